@@ -1,15 +1,11 @@
 //! The building blocks of traps.
 
-use std::ops::Range;
-
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::check::CheckResult;
 use crate::clock::{MILLISECOND, Nanos};
-use crate::cluster::active_faults::ActiveFaults;
-use crate::cluster::network::Network;
 use crate::cluster::state::Cluster;
-use crate::plan::setup::Setup;
+use crate::faults::disk::DiskFaults;
 use crate::workload::ops::ClientOpKind;
 use crate::world::requests::ask;
 use crate::world::state::World;
@@ -20,52 +16,54 @@ pub(super) const STEPS: u64 = 24;
 /// Interval between polls for a condition.
 pub(super) const POLL_INTERVAL: Nanos = MILLISECOND;
 
+/// One step of a trap.
+#[derive(Clone, Copy)]
+pub(super) struct TrapStep {
+    /// The trap's index among the active faults.
+    pub(super) active: usize,
+    /// Counts from 0.
+    pub(super) step: u64,
+    pub(super) group: GroupId,
+    /// The node that led the group when the trap began.
+    pub(super) leader: usize,
+    /// Selects among the trap's variants.
+    pub(super) choice: u32,
+    /// The length of the whole trap.
+    pub(super) span: Nanos,
+}
+
 /// Blocks traffic between a node and `others`; connections hang.
-pub(super) fn cut_off(
-    cluster: &Cluster,
-    network: &mut Network,
-    faults: &mut ActiveFaults,
-    active: usize,
-    node: usize,
-    others: &[usize],
-) {
+pub(super) fn cut_off(world: &mut World, active: usize, node: usize, others: &[usize]) {
     let both = others.iter().flat_map(|&other| [(node, other), (other, node)]);
-    faults[active].trap.cuts.extend(both);
-    faults.recompute_routes(cluster, network);
+    world.faults[active].trap.cuts.extend(both);
+    world.faults.recompute_routes(&world.cluster, &mut world.network);
 }
 
-/// The core of a node that has the group.
-pub(super) fn core_range_of(cluster: &Cluster, node: usize, group: GroupId) -> Range<usize> {
-    let (at, _) = cluster.home(node, group);
-    at.0..at.0 + 1
+/// Ends the trap's cuts, and delivers what they held back.
+pub(super) fn reconnect(world: &mut World, active: usize) {
+    world.faults[active].trap.cuts.clear();
+    world.faults.recompute_routes(&world.cluster, &mut world.network);
+    world.network.deliver_delayed(&mut world.timeline);
 }
 
-pub(super) fn slow_down(
-    setup: &Setup,
-    now: Nanos,
-    cluster: &mut Cluster,
-    faults: &mut ActiveFaults,
-    active: usize,
-    node: usize,
-    up_to: Nanos,
-) {
-    faults[active].trap.slow = Some((node, up_to));
-    faults.slow_disks(setup, now, cluster);
+/// Damages what a node wrote before its restart, and forces the group's core to read it from disk.
+pub(super) fn damage_old_entries(world: &mut World, active: usize, node: usize, group: GroupId) {
+    DiskFaults::of(world).damage_previous_boot(node, group);
+    let (at, _) = world.cluster.home(node, group);
+    world.faults[active].trap.cacheless_cores = at.0..at.0 + 1;
+    world.faults.empty_caches(&world.buggify);
+}
+
+pub(super) fn slow_down(world: &mut World, active: usize, node: usize, up_to: Nanos) {
+    world.faults[active].trap.slow = Some((node, up_to));
+    world.faults.slow_disks(&world.setup, world.timeline.now(), &mut world.cluster);
 }
 
 /// Picks a running voter other than the leader as the trap's target, if there is one.
-pub(super) fn choose_follower(
-    now: Nanos,
-    cluster: &Cluster,
-    faults: &mut ActiveFaults,
-    active: usize,
-    group: GroupId,
-    leader: usize,
-    choice: u32,
-) {
-    let others = cluster.other_voters(now, group, leader);
-    let caught = others.get(choice as usize % others.len().max(1));
-    faults[active].trap.others = caught.copied().into_iter().collect();
+pub(super) fn choose_follower(world: &mut World, trap: TrapStep) {
+    let others = world.cluster.other_voters(world.timeline.now(), trap.group, trap.leader);
+    let caught = others.get(trap.choice as usize % others.len().max(1));
+    world.faults[trap.active].trap.others = caught.copied().into_iter().collect();
 }
 
 /// A running node outside the leader's configuration.
@@ -89,13 +87,14 @@ pub(super) fn ask_if_up(world: &mut World, kind: ClientOpKind, group: GroupId, n
 pub(super) fn write_everywhere(world: &mut World, count: u32, first: u32) -> CheckResult {
     for group in 0..count.min(world.cluster.group_count()) {
         let group = world.cluster.group(first.wrapping_add(group));
-        if let Some(leader) = world
-            .cluster
-            .leader_of(group)
-            .filter(|&leader| world.cluster.nodes[leader].responds(world.timeline.now()))
-        {
-            ask_if_up(world, ClientOpKind::Propose, group, leader)?;
-        }
+        write_at_leader(world, group)?;
     }
     Ok(())
+}
+
+/// Proposes a write if the group has a leader that responds.
+pub(super) fn write_at_leader(world: &mut World, group: GroupId) -> CheckResult {
+    let responds = |&leader: &usize| world.cluster.nodes[leader].responds(world.timeline.now());
+    let Some(leader) = world.cluster.leader_of(group).filter(responds) else { return Ok(()) };
+    ask_if_up(world, ClientOpKind::Propose, group, leader)
 }

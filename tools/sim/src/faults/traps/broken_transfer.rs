@@ -3,7 +3,7 @@
 use logdrive::core::TransferStep;
 use logdrive_shard::GroupId;
 
-use super::blocks::{POLL_INTERVAL, STEPS, choose_follower, write_everywhere};
+use super::blocks::{POLL_INTERVAL, STEPS, TrapStep, choose_follower, write_everywhere};
 use crate::check::CheckResult;
 use crate::cluster::connection::SimConnection;
 use crate::cluster::node::CoreAt;
@@ -16,24 +16,10 @@ use crate::world::stop::stop_node;
 /// Maximum number of interrupted transfers per trap.
 const BREAKS_MAX: u32 = 3;
 
-pub(super) fn break_transfer(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    group: GroupId,
-    leader: usize,
-    choice: u32,
-) -> CheckResult {
+pub(super) fn break_transfer(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, choice, .. } = trap;
     if step == 0 {
-        choose_follower(
-            world.timeline.now(),
-            &world.cluster,
-            &mut world.faults,
-            active,
-            group,
-            leader,
-            choice,
-        );
+        choose_follower(world, trap);
     }
     let [away] = world.faults[active].trap.others[..] else { return Ok(()) };
     if step == 0 {

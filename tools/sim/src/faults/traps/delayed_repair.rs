@@ -5,13 +5,12 @@
 
 use logdrive_shard::GroupId;
 
-use super::blocks::{POLL_INTERVAL, ask_if_up, core_range_of};
+use super::blocks::{POLL_INTERVAL, TrapStep, ask_if_up, damage_old_entries, write_at_leader};
 use crate::check::CheckResult;
 use crate::clock::Nanos;
 use crate::cluster::active_faults::ActiveFaults;
 use crate::cluster::frame_filter::FrameFilter;
 use crate::cluster::state::Cluster;
-use crate::faults::disk::DiskFaults;
 use crate::plan::fault::Stop;
 use crate::plan::setup::Setup;
 use crate::workload::ops::ClientOpKind;
@@ -24,13 +23,8 @@ const WRITES: u64 = 3;
 /// Maximum number of groups per core written to during the delay.
 const WRITTEN_MAX: usize = 4;
 
-pub(super) fn delayed_repair(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    group: GroupId,
-    leader: usize,
-) -> CheckResult {
+pub(super) fn delayed_repair(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, group, leader, .. } = trap;
     if step < WRITES {
         return ask_if_up(world, ClientOpKind::Propose, group, leader);
     }
@@ -46,22 +40,14 @@ pub(super) fn delayed_repair(
     let [follower] = world.faults[active].trap.others[..] else { return Ok(()) };
     if world.faults[active].trap.muted.is_none() {
         if world.cluster.nodes[follower].is_up {
-            DiskFaults::of(world).damage_previous_boot(follower, group);
-            world.faults[active].trap.cacheless_cores = core_range_of(&world.cluster, follower, group);
-            world.faults.empty_caches(&world.buggify);
+            damage_old_entries(world, active, follower, group);
             world.faults[active].trap.muted = Some(FrameFilter::Repairs { to: follower });
             world.faults.recompute_routes(&world.cluster, &mut world.network);
         }
         return Ok(());
     }
     for group in unreadable_groups(&world.cluster, follower) {
-        let leader = world
-            .cluster
-            .leader_of(group)
-            .filter(|&leader| world.cluster.nodes[leader].responds(world.timeline.now()));
-        if let Some(leader) = leader {
-            ask_if_up(world, ClientOpKind::Propose, group, leader)?;
-        }
+        write_at_leader(world, group)?;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use logdrive_shard::GroupId;
 
-use super::blocks::{STEPS, ask_if_up, cut_off, slow_down};
+use super::blocks::{STEPS, TrapStep, ask_if_up, cut_off, slow_down};
 use crate::check::CheckResult;
 use crate::clock::{MILLISECOND, Nanos};
 use crate::plan::fault::{FaultKind, Stop};
@@ -19,23 +19,11 @@ fn start_lease(world: &mut World, group: GroupId, leader: usize) -> CheckResult 
     ask_if_up(world, kind, group, leader)
 }
 
-pub(super) fn lose_supporter(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    at: u64,
-    (group, leader): (GroupId, usize),
-) -> CheckResult {
+pub(super) fn lose_supporter(world: &mut World, trap: TrapStep, at: u64) -> CheckResult {
+    let TrapStep { active, step, group, leader, .. } = trap;
     if step == 0 {
         let others = world.cluster.other_voters(world.timeline.now(), group, leader);
-        cut_off(
-            &world.cluster,
-            &mut world.network,
-            &mut world.faults,
-            active,
-            leader,
-            &others[..others.len().min(1)],
-        );
+        cut_off(world, active, leader, &others[..others.len().min(1)]);
         world.faults[active].trap.others = others;
     }
     let [candidate, supporter, ..] = world.faults[active].trap.others[..] else { return Ok(()) };
@@ -58,7 +46,7 @@ pub(super) fn lose_supporter(
         }
         world.cluster.start_later(&mut world.timeline, supporter, MILLISECOND);
     } else {
-        cut_off(&world.cluster, &mut world.network, &mut world.faults, active, leader, &[supporter]);
+        cut_off(world, active, leader, &[supporter]);
         for connection in 0..world.network.connections().len() {
             let nodes = world.network.nodes_of(&world.cluster, connection);
             let notice = nodes.map(|end| if end == leader { 3 * world.setup.election_base() } else { 0 });
@@ -70,26 +58,12 @@ pub(super) fn lose_supporter(
     Ok(())
 }
 
-pub(super) fn leader_stalls(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    group: GroupId,
-    node: usize,
-    choice: u32,
-) -> CheckResult {
+pub(super) fn leader_stalls(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, group, leader: node, choice, .. } = trap;
     match step {
         0 => start_lease(world, group, node)?,
         2 => {
-            slow_down(
-                &world.setup,
-                world.timeline.now(),
-                &mut world.cluster,
-                &mut world.faults,
-                active,
-                node,
-                world.setup.election_base() * Nanos::from(20 + choice % 30),
-            );
+            slow_down(world, active, node, world.setup.election_base() * Nanos::from(20 + choice % 30));
             world.faults[active].trap.others = world.cluster.other_voters(world.timeline.now(), group, node);
         }
         // All followers campaign. Each can be elected once its lease promise expires.
@@ -109,13 +83,8 @@ pub(super) fn leader_stalls(
     ask_if_up(world, ClientOpKind::Propose, group, node)
 }
 
-pub(super) fn sleeping_leader(
-    world: &mut World,
-    step: u64,
-    group: GroupId,
-    node: usize,
-    span: Nanos,
-) -> CheckResult {
+pub(super) fn sleeping_leader(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { step, group, leader: node, span, .. } = trap;
     match step {
         0 | 1 => start_lease(world, group, node),
         2 if world.cluster.nodes[node].responds(world.timeline.now()) => {

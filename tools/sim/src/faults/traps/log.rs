@@ -1,13 +1,13 @@
 //! Traps for the log: writes that are replaced or left in flight, full disks, and entries that are unreadable when needed.
 
-use logdrive_shard::GroupId;
 use logdrive_wal::{Fault, FaultKind as DiskFaultKind, OpKind as DiskOpKind};
 
 use super::blocks::{
-    POLL_INTERVAL, ask_if_up, choose_follower, core_range_of, cut_off, slow_down, write_everywhere,
+    POLL_INTERVAL, TrapStep, ask_if_up, choose_follower, cut_off, damage_old_entries, reconnect, slow_down,
+    write_everywhere,
 };
 use crate::check::CheckResult;
-use crate::clock::{MILLISECOND, Nanos};
+use crate::clock::MILLISECOND;
 use crate::cluster::crashes::schedule_crash;
 use crate::counts::Tally;
 use crate::faults::disk::{DiskFaults, fill_disks, restore_reads};
@@ -27,34 +27,16 @@ const ROUNDS: u32 = 4;
 /// Number of failing snapshot writes.
 const WRITES: u32 = 3;
 
-pub(super) fn old_writes(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    group: GroupId,
-    node: usize,
-    span: Nanos,
-) -> CheckResult {
+pub(super) fn old_writes(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, group, leader: node, span, .. } = trap;
     match step {
         0 => {
             let others: Vec<usize> = (0..world.cluster.nodes.len()).filter(|&other| other != node).collect();
-            cut_off(&world.cluster, &mut world.network, &mut world.faults, active, node, &others);
-            slow_down(
-                &world.setup,
-                world.timeline.now(),
-                &mut world.cluster,
-                &mut world.faults,
-                active,
-                node,
-                2 * span,
-            );
+            cut_off(world, active, node, &others);
+            slow_down(world, active, node, 2 * span);
         }
         // The disk stays slow, so the replacements are in flight when the old writes complete.
-        16 => {
-            world.faults[active].trap.cuts.clear();
-            world.faults.recompute_routes(&world.cluster, &mut world.network);
-            world.network.deliver_delayed(&mut world.timeline);
-        }
+        16 => reconnect(world, active),
         _ => {}
     }
     match step {
@@ -63,24 +45,11 @@ pub(super) fn old_writes(
     }
 }
 
-pub(super) fn full_disk(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    node: usize,
-    choice: u32,
-) -> CheckResult {
+pub(super) fn full_disk(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, leader: node, choice, .. } = trap;
     if step == 0 {
         fill_disks(&mut world.cluster, node, u64::from(choice % 3) * 4096);
-        slow_down(
-            &world.setup,
-            world.timeline.now(),
-            &mut world.cluster,
-            &mut world.faults,
-            active,
-            node,
-            world.setup.election_base() / 16,
-        );
+        slow_down(world, active, node, world.setup.election_base() / 16);
     }
     if step % 2 == 1 && world.cluster.nodes[node].is_up {
         let operations = (choice >> (step % 16)) as u16 % 8;
@@ -89,17 +58,12 @@ pub(super) fn full_disk(
     write_everywhere(world, 4, choice.wrapping_add(step as u32))
 }
 
-pub(super) fn only_copy(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    group: GroupId,
-    leader: usize,
-) -> CheckResult {
+pub(super) fn only_copy(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, group, leader, .. } = trap;
     match step {
         0 => {
             let others = world.cluster.other_voters(world.timeline.now(), group, leader);
-            cut_off(&world.cluster, &mut world.network, &mut world.faults, active, leader, &others);
+            cut_off(world, active, leader, &others);
             world.faults[active].trap.others = others;
             ask_if_up(world, ClientOpKind::Propose, group, leader)
         }
@@ -114,13 +78,8 @@ pub(super) fn only_copy(
             Ok(())
         }
         5 => {
-            world.faults[active].trap.cuts.clear();
-            world.faults.recompute_routes(&world.cluster, &mut world.network);
-            world.network.deliver_delayed(&mut world.timeline);
-            DiskFaults::of(world).damage_previous_boot(leader, group);
-            // Force it to read the entries from disk.
-            world.faults[active].trap.cacheless_cores = core_range_of(&world.cluster, leader, group);
-            world.faults.empty_caches(&world.buggify);
+            reconnect(world, active);
+            damage_old_entries(world, active, leader, group);
             for other in world.faults[active].trap.others.clone() {
                 world.cluster.start_later(&mut world.timeline, other, POLL_INTERVAL);
             }
@@ -139,23 +98,10 @@ pub(super) fn only_copy(
 ///
 /// This exposes `empty_segment_recycled`: the dead process's write lands after its successor has read the
 /// files, and the third process crashes halfway through reusing the successor's empty segment.
-pub(super) fn late_writes(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    node: usize,
-    choice: u32,
-) -> CheckResult {
+pub(super) fn late_writes(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, leader: node, choice, .. } = trap;
     if step == 0 {
-        slow_down(
-            &world.setup,
-            world.timeline.now(),
-            &mut world.cluster,
-            &mut world.faults,
-            active,
-            node,
-            world.setup.election_base() / 4,
-        );
+        slow_down(world, active, node, world.setup.election_base() / 4);
     }
     if step < 4 || !step.is_multiple_of(3) {
         return write_everywhere(world, 8, choice.wrapping_add(step as u32));
@@ -193,25 +139,11 @@ fn restart_then_crash_in_startup(world: &mut World, node: usize, choice: u32) ->
 /// A follower cannot read entries that it must apply. Its repair requests are blocked until every peer
 /// has compacted them, while new entries keep arriving. Only then does a leader offer a snapshot to a
 /// member that already has its last entry.
-pub(super) fn unread(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    group: GroupId,
-    leader: usize,
-    choice: u32,
-) -> CheckResult {
+pub(super) fn unread(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, group, choice, .. } = trap;
     let all = world.cluster.group_count().min(32);
     if step == 0 {
-        choose_follower(
-            world.timeline.now(),
-            &world.cluster,
-            &mut world.faults,
-            active,
-            group,
-            leader,
-            choice,
-        );
+        choose_follower(world, trap);
     }
     let [caught] = world.faults[active].trap.others[..] else { return Ok(()) };
     match step {
@@ -241,9 +173,7 @@ pub(super) fn unread(
                 let fails = Fault::next(DiskOpKind::Write, DiskFaultKind::Errno(libc::EIO));
                 world.cluster.cores[at.0].snapshots.inject(Fault { times: WRITES, ..fails });
             }
-            world.faults[active].trap.cuts.clear();
-            world.faults.recompute_routes(&world.cluster, &mut world.network);
-            world.network.deliver_delayed(&mut world.timeline);
+            reconnect(world, active);
         }
         16 => {
             world.faults[active].trap.cacheless_cores = 0..0;

@@ -2,14 +2,12 @@
 
 use logdrive_shard::{GroupId, MemberKind, MemberStep};
 
-use super::blocks::{POLL_INTERVAL, cut_off, find_outsider};
+use super::blocks::{POLL_INTERVAL, TrapStep, cut_off, find_outsider};
 use crate::check::CheckResult;
 use crate::clock::{MILLISECOND, Nanos};
-use crate::cluster::state::Cluster;
 use crate::faults::disk::DiskFaults;
 use crate::plan::fault::Stop;
 use crate::workload::commands::{order_campaign, order_transfer};
-use crate::workload::operators::Operators;
 use crate::world::start::start_node;
 use crate::world::state::World;
 use crate::world::stop::stop_node;
@@ -21,14 +19,8 @@ pub(super) const VOTES_WITHIN: Nanos = 10 * MILLISECOND;
 const COMES_BACK_AT: u64 = 10;
 
 /// Transfers leadership to make a follower vote, then destroys that vote.
-pub(super) fn lost_vote(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    group: GroupId,
-    leader: usize,
-    choice: u32,
-) -> CheckResult {
+pub(super) fn lost_vote(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, group, leader, choice, .. } = trap;
     if step == 0 {
         let others = world.cluster.other_voters(world.timeline.now(), group, leader);
         let outsider = find_outsider(world.timeline.now(), &world.cluster, group, leader)
@@ -48,14 +40,7 @@ pub(super) fn lost_vote(
         [member, heir] => match step {
             2 => {
                 // It cannot reach the node it voted for, and another node requests its vote.
-                cut_off(
-                    &world.cluster,
-                    &mut world.network,
-                    &mut world.faults,
-                    active,
-                    heir,
-                    &[member, leader],
-                );
+                cut_off(world, active, heir, &[member, leader]);
                 world.cluster.start_later(&mut world.timeline, member, POLL_INTERVAL);
             }
             3.. => order_campaign(world.timeline.now(), &mut world.cluster, group, leader),
@@ -64,14 +49,7 @@ pub(super) fn lost_vote(
         [_, _, outsider] => match step {
             ..COMES_BACK_AT => {
                 if let Some(leader) = world.cluster.leader_of(group) {
-                    bring_in(
-                        world.timeline.now(),
-                        &mut world.cluster,
-                        &mut world.operators,
-                        group,
-                        leader,
-                        outsider,
-                    );
+                    bring_in(world, group, leader, outsider);
                 }
             }
             COMES_BACK_AT => {
@@ -79,7 +57,7 @@ pub(super) fn lost_vote(
                 // announce the new voter.
                 let rest = |&node: &usize| node != outsider;
                 let others: Vec<usize> = (0..world.cluster.nodes.len()).filter(rest).collect();
-                cut_off(&world.cluster, &mut world.network, &mut world.faults, active, outsider, &others);
+                cut_off(world, active, outsider, &others);
                 for node in others {
                     stop_node(world, node, Stop::Kill)?;
                     world.cluster.start_later(&mut world.timeline, node, POLL_INTERVAL);
@@ -109,14 +87,8 @@ fn loses_its_vote(world: &mut World, active: usize, node: usize, group: GroupId)
 }
 
 /// Takes the next step towards making a node a voter: add it as a learner, then promote it.
-fn bring_in(
-    now: Nanos,
-    cluster: &mut Cluster,
-    operators: &mut Operators,
-    group: GroupId,
-    leader: usize,
-    node: usize,
-) {
+fn bring_in(world: &mut World, group: GroupId, leader: usize, node: usize) {
+    let (now, cluster, operators) = (world.timeline.now(), &mut world.cluster, &mut world.operators);
     let id = cluster.nodes[node].id;
     let step = match cluster.replica(leader, group).map(|(core, slot)| core.membership(slot).0.kind(id)) {
         Some(MemberKind::Stranger) => MemberStep::AddLearner(id),

@@ -5,13 +5,10 @@
 
 use logdrive_shard::{GroupId, MemberKind, MemberStep};
 
-use super::blocks::{POLL_INTERVAL, STEPS, ask_if_up, cut_off, find_outsider};
+use super::blocks::{POLL_INTERVAL, STEPS, TrapStep, ask_if_up, cut_off, find_outsider};
 use crate::check::CheckResult;
-use crate::clock::Nanos;
-use crate::cluster::state::Cluster;
 use crate::plan::fault::Stop;
 use crate::workload::commands::order_campaign;
-use crate::workload::operators::Operators;
 use crate::workload::ops::ClientOpKind;
 use crate::world::state::World;
 use crate::world::stop::stop_node;
@@ -19,14 +16,8 @@ use crate::world::stop::stop_node;
 /// The step at which the member restarts. By then the removed member has discarded its log.
 const WAKES_AT: u64 = STEPS - 6;
 
-pub(super) fn missed_removal(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    group: GroupId,
-    leader: usize,
-    choice: u32,
-) -> CheckResult {
+pub(super) fn missed_removal(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, group, leader, choice, .. } = trap;
     if step == 0 {
         let mut others = world.cluster.other_voters(world.timeline.now(), group, leader);
         let first = choice as usize % others.len().max(1);
@@ -42,21 +33,13 @@ pub(super) fn missed_removal(
     let successor = rest.first().copied();
     if step < WAKES_AT {
         let Some(leader) = world.cluster.leader_of(group) else { return Ok(()) };
-        replace_in_steps(
-            world.timeline.now(),
-            &mut world.cluster,
-            &mut world.operators,
-            group,
-            leader,
-            gone,
-            successor,
-        );
+        replace_in_steps(world, group, leader, gone, successor);
         return ask_if_up(world, ClientOpKind::Propose, group, leader);
     }
     if step == WAKES_AT {
         let rest: Vec<usize> =
             (0..world.cluster.nodes.len()).filter(|&node| ![sleeper, gone].contains(&node)).collect();
-        cut_off(&world.cluster, &mut world.network, &mut world.faults, active, sleeper, &rest);
+        cut_off(world, active, sleeper, &rest);
         world.cluster.start_later(&mut world.timeline, sleeper, POLL_INTERVAL);
     }
     order_campaign(world.timeline.now(), &mut world.cluster, group, sleeper);
@@ -64,15 +47,8 @@ pub(super) fn missed_removal(
 }
 
 /// Requests the next change needed to remove `gone` and add `successor`, if any.
-fn replace_in_steps(
-    now: Nanos,
-    cluster: &mut Cluster,
-    operators: &mut Operators,
-    group: GroupId,
-    leader: usize,
-    gone: usize,
-    successor: Option<usize>,
-) {
+fn replace_in_steps(world: &mut World, group: GroupId, leader: usize, gone: usize, successor: Option<usize>) {
+    let (now, cluster, operators) = (world.timeline.now(), &mut world.cluster, &mut world.operators);
     let Some(membership) = cluster.replica(leader, group).map(|(core, slot)| core.membership(slot).0.clone())
     else {
         return;

@@ -1,6 +1,6 @@
 //! Runs the steps of traps, and undoes their effects.
 
-use super::blocks::{POLL_INTERVAL, STEPS};
+use super::blocks::{POLL_INTERVAL, STEPS, TrapStep};
 use super::broken_transfer::break_transfer;
 use super::delayed_repair::{delayed_repair, delayed_repair_pause};
 use super::leases::{leader_stalls, lose_supporter, sleeping_leader};
@@ -29,39 +29,40 @@ pub(crate) fn step_trap(world: &mut World, active: usize) -> CheckResult {
     }
     let step = trap.step;
     trap.step += 1;
+    let trap = TrapStep { active, step, group, leader: node, choice, span };
     let mut pause = span / STEPS;
     match what {
-        Trap::OldWrites => old_writes(world, active, step, group, node, span)?,
+        Trap::OldWrites => old_writes(world, trap)?,
         Trap::SupporterRestarts | Trap::SupporterLeaves => {
             let at = 8 + u64::from(choice % 8);
-            lose_supporter(world, active, step, at, (group, node))?;
+            lose_supporter(world, trap, at)?;
             if step >= at {
                 pause = world.setup.election_base() / 24;
             }
         }
-        Trap::LeaderStalls => leader_stalls(world, active, step, group, node, choice)?,
-        Trap::Sleeper => sleeping_leader(world, step, group, node, span)?,
-        Trap::FullDisk => full_disk(world, active, step, node, choice)?,
+        Trap::LeaderStalls => leader_stalls(world, trap)?,
+        Trap::Sleeper => sleeping_leader(world, trap)?,
+        Trap::FullDisk => full_disk(world, trap)?,
         Trap::Transfer => {
-            break_transfer(world, active, step, group, node, choice)?;
+            break_transfer(world, trap)?;
             if step >= STEPS / 2 {
                 pause = POLL_INTERVAL;
             }
         }
-        Trap::OnlyCopy => only_copy(world, active, step, group, node)?,
-        Trap::LateWrites => late_writes(world, active, step, node, choice)?,
-        Trap::Unread => unread(world, active, step, group, node, choice)?,
+        Trap::OnlyCopy => only_copy(world, trap)?,
+        Trap::LateWrites => late_writes(world, trap)?,
+        Trap::Unread => unread(world, trap)?,
         Trap::Doubt => {
-            lost_vote(world, active, step, group, node, choice)?;
+            lost_vote(world, trap)?;
             if step < 2 {
                 // The vote must be among the last writes.
                 pause = VOTES_WITHIN;
             }
         }
-        Trap::Slept => missed_removal(world, active, step, group, node, choice)?,
-        Trap::Unheard => unheard_leader(world, active, step, group, node)?,
+        Trap::Slept => missed_removal(world, trap)?,
+        Trap::Unheard => unheard_leader(world, trap)?,
         Trap::Wounds => {
-            delayed_repair(world, active, step, group, node)?;
+            delayed_repair(world, trap)?;
             pause = delayed_repair_pause(&world.setup, &world.faults, active, step);
         }
     }

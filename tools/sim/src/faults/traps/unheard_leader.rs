@@ -3,9 +3,7 @@
 //! Liveness is one exchange per pair of cores, for all their groups. When a follower abandons one group's
 //! leader, the only sign is a counter in its pulses.
 
-use logdrive_shard::GroupId;
-
-use super::blocks::{ask_if_up, cut_off};
+use super::blocks::{TrapStep, ask_if_up, cut_off};
 use crate::check::CheckResult;
 use crate::cluster::frame_filter::FrameFilter;
 use crate::workload::commands::order_campaign;
@@ -15,13 +13,8 @@ use crate::world::state::World;
 /// The step in which the follower leaves.
 const LEAVES_AT: u64 = 8;
 
-pub(super) fn unheard_leader(
-    world: &mut World,
-    active: usize,
-    step: u64,
-    group: GroupId,
-    leader: usize,
-) -> CheckResult {
+pub(super) fn unheard_leader(world: &mut World, trap: TrapStep) -> CheckResult {
+    let TrapStep { active, step, group, leader, .. } = trap;
     if step == 0 {
         let mut others = world.cluster.other_voters(world.timeline.now(), group, leader);
         if others.len() < 2 {
@@ -29,7 +22,7 @@ pub(super) fn unheard_leader(
         }
         // The isolated voters plus the deserter form a quorum. Until it deserts, the leader has one.
         let deaf: Vec<usize> = others.drain(..others.len() / 2).collect();
-        cut_off(&world.cluster, &mut world.network, &mut world.faults, active, leader, &deaf);
+        cut_off(world, active, leader, &deaf);
         world.faults[active].trap.others = others;
     }
     let Some(&deserter) = world.faults[active].trap.others.first() else { return Ok(()) };
