@@ -1,8 +1,8 @@
 //! All integration tests of the crate. They share one binary, because each binary links everything again.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+mod common;
 mod sim_backups;
-mod sim_coverage;
 mod sim_disk;
 mod sim_extremes;
 mod sim_fatal_entries;

@@ -1,10 +1,9 @@
 //! Runs that take backups.
 
 use logdrive_sim::plan::{Plan, Profile};
-use logdrive_sim::report;
 use logdrive_sim::run::run;
 
-use crate::sim_coverage::cover;
+use crate::common::{cover, run_clean};
 
 const PATHS: [&str; 4] =
     ["backups taken during faults", "backups taken", "backups failed", "backups: groups with a snapshot"];
@@ -30,20 +29,17 @@ fn run_with_backups_repeats() {
 #[test]
 fn killed_backup_releases_snapshot_of_removed_group() {
     let plan = Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Membership, 940_515) };
-    let outcome = run(&plan.with_backups());
-    assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+    run_clean(&plan.with_backups());
 }
 
 #[test]
 fn backup_misses_no_group_that_is_created_and_lost_meanwhile() {
     let plan = Plan { ticks: 1_500, ..Plan::with_dynamic_groups(Profile::Scale, 9_205_702) };
-    let outcome = run(&plan.with_backups());
-    assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+    run_clean(&plan.with_backups());
 }
 
 #[test]
 fn backup_does_not_keep_damaged_entries_from_being_cut() {
     let plan = Plan { ticks: 1_500, ..Plan::with_dynamic_groups(Profile::Disk, 75_000_955) };
-    let outcome = run(&plan.with_merges().with_programs().with_backups());
-    assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+    run_clean(&plan.with_merges().with_programs().with_backups());
 }

@@ -6,13 +6,12 @@ use logdrive_sim::clock::{MILLISECOND, SECOND};
 use logdrive_sim::disk_faults::Rot;
 use logdrive_sim::faults::{Fault, FaultId, FaultKind, Stop};
 use logdrive_sim::observer::{CheckResult, ensure};
-use logdrive_sim::oracle;
 use logdrive_sim::plan::{Plan, Profile, Size};
-use logdrive_sim::report;
-use logdrive_sim::run::{guard, outcome};
 use logdrive_sim::trace::Trace;
 use logdrive_sim::traps::Trap;
 use logdrive_sim::world::World;
+
+use crate::common::{checked, play_clean};
 
 /// Runs `play` with all checks on three busy two-core nodes, with no faults except those that it applies.
 fn play(seed: u64, play: impl FnOnce(&mut World) -> CheckResult) {
@@ -20,16 +19,12 @@ fn play(seed: u64, play: impl FnOnce(&mut World) -> CheckResult) {
     for (size, value) in [(Size::Groups, 6), (Size::Clients, 40)] {
         plan.override_size(size, value);
     }
-    let mut world = World::new(plan.clone(), Trace::new(plan.groups as usize, None));
-    oracle::all(&plan).into_iter().for_each(|observer| world.observe(observer));
-    let verdict = guard(&mut world, |world| {
-        world.start()?;
+    let world = World::new(plan.clone(), Trace::new(plan.groups as usize, None));
+    play_clean(checked(world), |world| {
         play(world)?;
         world.stop_clients();
         world.settle(world.longest_heal())
     });
-    let outcome = outcome(world, verdict);
-    assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
 }
 
 fn rot(world: &mut World, node: u32, place: u32, what: Rot) -> CheckResult {

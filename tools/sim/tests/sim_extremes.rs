@@ -2,7 +2,7 @@
 
 use logdrive_sim::plan::{NODES_MAX, Plan, Profile};
 
-use crate::sim_coverage::cover;
+use crate::common::cover;
 
 /// The extreme run with this number.
 fn extreme(profile: Profile, number: u64) -> Plan {

@@ -6,12 +6,10 @@ use logdrive_sim::faults::{Fault, FaultId, FaultKind, FaultSet};
 use logdrive_sim::observer::{CheckResult, Violation};
 use logdrive_sim::ops::ClientOpKind;
 use logdrive_sim::plan::{Plan, Profile};
-use logdrive_sim::run::{guard, outcome};
-use logdrive_sim::shape::Shape;
-use logdrive_sim::trace::Trace;
 use logdrive_sim::world::World;
-use logdrive_sim::{oracle, report};
 use logdrive_testkit_base::sweep::sweep;
+
+use crate::common::{brisk_world, play_clean};
 
 /// Runs `story` with all checks on three nodes and both kinds of machine, once an entry has stopped its group everywhere.
 fn play(seeds: u64, span: Nanos, restarts: bool, story: impl Fn(&mut World, GroupId) -> CheckResult) {
@@ -20,12 +18,7 @@ fn play(seeds: u64, span: Nanos, restarts: bool, story: impl Fn(&mut World, Grou
         let only = Some(FaultSet::default());
         let plan =
             Plan { nodes: 3, cores: 2, groups: 5, clients: 8, only, ticks: 1, ..new(Profile::Swarm, seed) };
-        let mut shape = Shape::of(&plan).brisk();
-        shape.everybody_votes = true;
-        let mut world = World::shaped(plan.clone(), shape, Trace::new(5, None));
-        oracle::all(&plan).into_iter().for_each(|check| world.observe(check));
-        let verdict = guard(&mut world, |world| {
-            world.start()?;
+        play_clean(brisk_world(plan, |_| {}), |world| {
             world.run_for(SECOND)?;
             let what = FaultKind::FatalEntry { after: 20, restarts };
             world.apply_fault(Fault { id: FaultId(0), at: world.now(), span, what })?;
@@ -37,8 +30,6 @@ fn play(seeds: u64, span: Nanos, restarts: bool, story: impl Fn(&mut World, Grou
             world.settle(world.longest_heal())?;
             world.every_group_takes_a_write(world.longest_heal())
         });
-        let outcome = outcome(world, verdict);
-        assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
     }
 }
 

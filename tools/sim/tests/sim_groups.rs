@@ -3,10 +3,9 @@
 use clap::Parser;
 use logdrive_sim::cli::Options;
 use logdrive_sim::plan::{Plan, Profile};
-use logdrive_sim::report;
 use logdrive_sim::run::run;
 
-use crate::sim_coverage::cover;
+use crate::common::{cover, run_clean};
 
 const PATHS: [&str; 7] = [
     "operations: created",
@@ -76,8 +75,7 @@ fn seeds_with_rare_merges_run_clean() {
         "logdrive sim --seed 8115121 --profile disk --ticks 1200 --merges --recover",
     ] {
         let options = options(line);
-        let outcome = run(&options.plan(line.split(' ').nth(3).unwrap().parse().unwrap()));
-        assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+        run_clean(&options.plan(line.split(' ').nth(3).unwrap().parse().unwrap()));
     }
 }
 
@@ -154,7 +152,6 @@ fn seeds_with_rare_sequences_run_clean() {
         // A group moves to its leader alone while a read waits for confirmation.
         Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Network, 10_011_599) },
     ] {
-        let outcome = run(&plan);
-        assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+        run_clean(&plan);
     }
 }

@@ -1,17 +1,15 @@
 //! Requests cross the mesh between the cores of a node in simulated runs: lanes fill, are served late and are lost with a node, clients
 //! leave before their answers come, and every request that is waited for is answered once.
 
-use crate::sim_coverage::cover;
 use logdrive::mesh::Limits;
 use logdrive_sim::clock::{MILLISECOND, SECOND};
 use logdrive_sim::faults::{Fault, FaultId, FaultKind, FaultSet, Stop};
-use logdrive_sim::oracle;
 use logdrive_sim::plan::{MachineKind, Plan, Profile};
 use logdrive_sim::run::guard;
-use logdrive_sim::shape::Shape;
-use logdrive_sim::trace::Trace;
 use logdrive_sim::world::World;
 use logdrive_testkit_base::sweep::is_full;
+
+use crate::common::{brisk_world, cover};
 
 /// Paths that the seeds below must reach.
 const PATHS: [&str; 6] = [
@@ -43,12 +41,7 @@ fn world(seed: u64, mesh: Limits) -> World {
         only: Some(FaultSet::default()),
         ..Plan::new(Profile::Swarm, seed)
     };
-    let mut shape = Shape::of(&plan).brisk();
-    (shape.everybody_votes, shape.mesh) = (true, mesh);
-    let checks = oracle::all(&plan);
-    let mut world = World::shaped(plan, shape, Trace::new(9, None));
-    checks.into_iter().for_each(|check| world.observe(check));
-    world
+    brisk_world(plan, |shape| shape.mesh = mesh)
 }
 
 fn met(world: &World, path: &str) -> u64 {

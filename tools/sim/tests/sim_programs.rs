@@ -3,7 +3,7 @@
 use logdrive_sim::plan::{Plan, Profile};
 use logdrive_sim::run::run;
 
-use crate::sim_coverage::cover;
+use crate::common::cover;
 
 const PATHS: [&str; 11] = [
     "calls: fenced writes",

@@ -3,9 +3,10 @@
 //! `LOGDRIVE_SIM_SEEDS` changes how many seeds each test runs.
 
 use logdrive_sim::plan::{Plan, Profile};
-use logdrive_sim::report;
 use logdrive_sim::run::run;
 use logdrive_testkit_base::sweep::sweep;
+
+use crate::common::run_clean;
 
 fn seeds(default: u64) -> u64 {
     std::env::var("LOGDRIVE_SIM_SEEDS")
@@ -15,8 +16,7 @@ fn seeds(default: u64) -> u64 {
 
 fn all_go_well(profile: Profile, from: u64, count: u64, ticks: u64) {
     for seed in from..from + seeds(count) {
-        let outcome = run(&Plan { ticks, ..Plan::new(profile, seed) });
-        assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+        let outcome = run_clean(&Plan { ticks, ..Plan::new(profile, seed) });
         assert!(outcome.simulated > ticks * 1_000_000);
     }
 }
@@ -62,6 +62,5 @@ fn same_seed_gives_same_run() {
 
 #[test]
 fn lone_node_writes_large_snapshots_without_looking_livelocked() {
-    let outcome = run(&Plan { ticks: 3_000, ..Plan::new(Profile::Swarm, 552_001_385) });
-    assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+    run_clean(&Plan { ticks: 3_000, ..Plan::new(Profile::Swarm, 552_001_385) });
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use logdrive_sim::multi_run::{MultiRunOptions, run_many};
 use logdrive_sim::plan::{Plan, Profile};
-use logdrive_sim::report;
-use logdrive_sim::run::run;
+
+use crate::common::run_clean;
 
 fn number(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
@@ -50,7 +50,6 @@ fn seeds_with_rare_sequences_run_clean() {
         (Profile::Membership, 2_000_725), // A snapshot comes from a leader that has no position in the group.
         (Profile::Disk, 7_000_103), // An order to campaign waits behind a full socket, long after its transfer.
     ] {
-        let outcome = run(&Plan { ticks: 3_000, ..Plan::new(profile, seed) });
-        assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+        run_clean(&Plan { ticks: 3_000, ..Plan::new(profile, seed) });
     }
 }

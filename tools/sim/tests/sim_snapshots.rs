@@ -1,6 +1,6 @@
 //! Simulated runs reach every step of snapshotting and lose no data.
 
-use crate::sim_coverage::{cover, cover_from};
+use crate::common::{cover, cover_from};
 use logdrive_sim::plan::{Plan, Profile};
 
 /// Paths that the seeds below must reach.

@@ -6,12 +6,12 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 use logdrive_sim::clock::{MILLISECOND, Nanos, SECOND};
 use logdrive_sim::faults::{CutDirection, Fault, FaultId, FaultKind, FaultSet, FaultTarget, Stop, TurnPoint};
 use logdrive_sim::ops::ClientOpKind;
-use logdrive_sim::oracle;
 use logdrive_sim::plan::{MachineKind, Plan, Profile};
 use logdrive_sim::shape::Shape;
-use logdrive_sim::trace::Trace;
 use logdrive_sim::world::World;
 use logdrive_testkit_base::sweep::{is_full, sweep};
+
+use crate::common::brisk_world;
 
 const GROUP: GroupId = GroupId(1);
 /// Three times the longest first election timeout of these worlds.
@@ -56,20 +56,18 @@ fn plan(seed: u64, nodes: u32) -> Plan {
 
 /// A world under load, with all checks.
 fn world(plan: Plan, change: impl FnOnce(&mut Shape)) -> World {
-    let mut shape = Shape::of(&plan).brisk();
-    shape.everybody_votes = true;
-    change(&mut shape);
-    let checks = oracle::all(&plan);
-    let mut world = World::shaped(plan, shape, Trace::new(5, None));
-    checks.into_iter().for_each(|check| world.observe(check));
+    let mut world = brisk_world(plan, change);
     world.start().expect("no violation");
     world
 }
 
 /// An idle world without clients, and the leader of group 1.
 fn calm(plan: Plan) -> (World, NodeId) {
-    let mut world = world(plan, |_| {});
-    world.run_for(800 * MILLISECOND).expect("no violation");
+    calm_after(world(plan, |_| {}), 800 * MILLISECOND)
+}
+
+fn calm_after(mut world: World, load: Nanos) -> (World, NodeId) {
+    world.run_for(load).expect("no violation");
     world.stop_clients();
     world.settle(5 * SECOND).expect("no violation");
     // Let leader balancing finish.
@@ -250,7 +248,7 @@ fn full_log_refuses_writes_and_serves_reads() {
         }
         world.stop_clients();
         world.run_for(300 * MILLISECOND).expect("no violation");
-        everything_can_be_read(&mut world);
+        can_be_read(&mut world, &groups);
         // Space is reserved for votes and a term's first entry. Reads need a quorum of up-to-date voters,
         // which is not guaranteed while one node is down, since another may have filled up earlier.
         // Nor is it if the leader has entries that no follower had room for: the next term's first entry comes behind those.
@@ -271,10 +269,6 @@ fn full_log_refuses_writes_and_serves_reads() {
 }
 
 /// Every group answers a linearizable read before long.
-fn everything_can_be_read(world: &mut World) {
-    can_be_read(world, &world.groups().collect::<Vec<_>>());
-}
-
 fn can_be_read(world: &mut World, groups: &[GroupId]) {
     for &group in groups {
         let end = world.now() + PATIENCE * 4;
@@ -381,15 +375,11 @@ fn remove(world: &mut World, leader: NodeId, out: NodeId, look: Nanos) {
 #[test]
 fn crash_while_dropping_group_is_not_data_loss() {
     for_seeds(6, |seed| {
-        let mut world = world(plan(seed, 4), |shape| {
+        let world = world(plan(seed, 4), |shape| {
             shape.snapshots.every_entries = 4;
             shape.snapshots.keep_trailing_entries = 0;
         });
-        world.run_for(3 * SECOND).expect("no violation");
-        world.stop_clients();
-        world.settle(5 * SECOND).expect("no violation");
-        world.run_for(500 * MILLISECOND).expect("no violation");
-        let leader = world.leader_seen_by(NodeId(1), GROUP);
+        let (mut world, leader) = calm_after(world, 3 * SECOND);
         let out = all_but(&world, leader)[0];
         apply_fault(&mut world, FaultKind::DiskSlow { node: place(out), up_to: 50 * MILLISECOND });
         remove(&mut world, leader, out, 100 * MILLISECOND / 1_000);

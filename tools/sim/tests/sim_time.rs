@@ -5,8 +5,8 @@ use std::path::Path;
 use logdrive_sim::clock::SECOND;
 use logdrive_sim::faults::{Fault, FaultId, FaultKind};
 use logdrive_sim::plan::{MachineKind, Plan, Profile, START};
-use logdrive_sim::report;
-use logdrive_sim::run::run;
+
+use crate::common::run_clean;
 
 #[test]
 fn time_recovers_after_all_clocks_step_by_a_day() {
@@ -22,8 +22,7 @@ fn time_recovers_after_all_clocks_step_by_a_day() {
             machine: MachineKind::Kv,
             ..Plan::new(Profile::Default, 1)
         };
-        let outcome = run(&plan.with_list(Path::new("step"), &[step]));
-        assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+        let outcome = run_clean(&plan.with_list(Path::new("step"), &[step]));
         assert_eq!(outcome.injected.get("system clock step"), Some(&1));
         assert_eq!(outcome.reached.contains_key("starts with a stepped clock"), reboots);
     }

@@ -1,6 +1,6 @@
 //! Simulated runs cover every trap, every buggify point and some rare paths.
 
-use crate::sim_coverage::cover_from;
+use crate::common::cover_from;
 use logdrive_sim::buggify::PLACES;
 use logdrive_sim::plan::{Plan, Profile};
 use logdrive_sim::traps::Trap;

@@ -8,9 +8,10 @@ use crate::machine::effects::{Cut, CutLog, Join};
 use crate::machine::range::KEYS;
 
 /// How far a group has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
     /// It may never exist.
+    #[default]
     Requested,
     /// Its parent has given up the keys, so it must come to exist.
     CutOff,
@@ -23,7 +24,7 @@ pub(crate) enum Stage {
 }
 
 /// One group.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct GroupRecord {
     pub(crate) stage: Stage,
     /// The ancestor without a parent. A root and a key identify a value.
@@ -109,25 +110,10 @@ impl Directory {
     pub(crate) fn add(&mut self, parent: Option<GroupId>) -> GroupId {
         let group = GroupId(self.records.len() as u64 + 1);
         self.records.push(GroupRecord {
-            stage: Stage::Requested,
             root: parent.map_or(group, |parent| self[parent].root),
             parent,
-            cut: None,
-            cut_at: None,
             keys: 0..KEYS as u32,
-            children: Vec::new(),
-            joins: Vec::new(),
-            reshaped: Vec::new(),
-            forwards: Vec::new(),
-            frozen_at: None,
-            successor: None,
-            joined: None,
-            is_guest: false,
-            is_contested: false,
-            is_removal_requested: false,
-            removed_at: None,
-            voter_sets: Vec::new(),
-            removed_after_ops: None,
+            ..GroupRecord::default()
         });
         group
     }

@@ -249,31 +249,9 @@ impl Clients {
         token: u64,
         result: Result<LogIndex, Error>,
     ) {
-        if self.client_waiting_for(history, token).is_some() {
-            self.on_client_answer(setup, timeline, cluster, history, token, result);
+        if self.client_waiting_for(history, token).is_none() {
+            return;
         }
-    }
-
-    fn client_waiting_for(&self, history: &RequestHistory, attempt: u64) -> Option<&BackgroundClient> {
-        self.all
-            .get(history.client_history().op_of(attempt).client as usize)
-            .filter(|client| client.waits_for == Some(attempt))
-    }
-
-    /// The index that opened an attempt's session, if its group must know it. No run is long enough for a session to expire.
-    pub(crate) fn session_opened_at(&self, history: &RequestHistory, attempt: u64) -> Option<LogIndex> {
-        self.client_waiting_for(history, attempt)?.session.as_ref()?.opened_at
-    }
-
-    fn on_client_answer(
-        &mut self,
-        setup: &Setup,
-        timeline: &mut Timeline,
-        cluster: &Cluster,
-        history: &RequestHistory,
-        token: u64,
-        result: Result<LogIndex, Error>,
-    ) {
         let op = history.client_history().op_of(token);
         let (group, kind, at) = (op.group, op.kind, op.client as usize);
         let client = &mut self.all[at];
@@ -329,6 +307,17 @@ impl Clients {
             Err(_) => 2 * MILLISECOND + self.random.below(20 * MILLISECOND).max(setup.shape.think / 10),
         };
         self.act_later(timeline, at, pause);
+    }
+
+    fn client_waiting_for(&self, history: &RequestHistory, attempt: u64) -> Option<&BackgroundClient> {
+        self.all
+            .get(history.client_history().op_of(attempt).client as usize)
+            .filter(|client| client.waits_for == Some(attempt))
+    }
+
+    /// The index that opened an attempt's session, if its group must know it. No run is long enough for a session to expire.
+    pub(crate) fn session_opened_at(&self, history: &RequestHistory, attempt: u64) -> Option<LogIndex> {
+        self.client_waiting_for(history, attempt)?.session.as_ref()?.opened_at
     }
 
     /// Abandons the requests to a stopped node. Their outcome stays unknown.
