@@ -74,6 +74,17 @@ pub(crate) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
+/// An HTML element for each text.
+pub(crate) fn elements(tag: &str, texts: &[String]) -> String {
+    texts.iter().map(|text| format!("<{tag}>{}</{tag}>", escape(text))).collect()
+}
+
+/// Replaces each `{{name}}`. It makes one pass, so that text from a result is never taken for a slot.
+pub(crate) fn fill_template(template: &str, slot: impl Fn(&str) -> String) -> String {
+    let fill = |part: &str| part.split_once("}}").map_or(part.to_owned(), |(name, rest)| slot(name) + rest);
+    template.split("{{").map(fill).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,7 +2,7 @@
 
 use super::chart::rates;
 use super::{Figure, Results, chart, scaling, text};
-use crate::format::escape;
+use crate::format::{elements, escape, fill_template};
 use crate::report::environment_rows;
 
 const TEMPLATE: &str = include_str!("report.html");
@@ -31,13 +31,7 @@ pub(super) fn page(results: &Results) -> String {
         "notes" => elements("li", &results.notes),
         _ => unreachable!("the template has an unknown slot: {name}"),
     };
-    // One pass, so that text from a result is never taken for a slot.
-    let fill = |part: &str| part.split_once("}}").map_or(part.to_owned(), |(name, rest)| slot(name) + rest);
-    TEMPLATE.split("{{").map(fill).collect()
-}
-
-fn elements(tag: &str, texts: &[String]) -> String {
-    texts.iter().map(|text| format!("<{tag}>{}</{tag}>", escape(text))).collect()
+    fill_template(TEMPLATE, slot)
 }
 
 fn table(rows: &[Vec<String>]) -> String {

@@ -154,7 +154,6 @@ impl<'a> InProcessCluster<'a> {
             return Ok((run, Details::default()));
         };
         let sampled_seconds = (after.at - before.at) as f64 / 1e9;
-        let grown = |count: fn(&LogCounts) -> u64| count(&after.log).saturating_sub(count(&before.log));
         let log = LogReport {
             writes_in_flight: self.arguments.cluster.log.writes_in_flight,
             segment_bytes: self.log.segment_bytes,
@@ -162,12 +161,7 @@ impl<'a> InProcessCluster<'a> {
             prepare_seconds: self.prepare_seconds,
             used_bytes_max: self.nodes.log_used_max(),
             outgrown: watch.outgrown,
-            ..LogReport::from_counts(
-                grown(|log| log.writes),
-                grown(|log| log.bytes),
-                grown(|log| log.records),
-                sampled_seconds,
-            )
+            ..after.log.since(before.log, sampled_seconds)
         };
         // Drop the last second if it is incomplete.
         watch.per_second.truncate(run.totals.seconds as usize);

@@ -20,6 +20,7 @@ use serde_json::json;
 
 use super::details::Details;
 use super::lockstep::{CoreClock, LockstepDisk, ROUND_NANOS};
+use super::nodes::LogCounts;
 use crate::cli::{ClusterArgs, LoadArgs, RunArgs};
 use crate::format::{bytes, count, plural};
 use crate::latency::Latencies;
@@ -391,8 +392,7 @@ impl<'a> Cores<'a> {
         }
         let seconds = self.clock.since(begin).as_secs_f64();
         let cpu = Usage::now().since(&usage);
-        let after = self.log_counts();
-        let log = LogReport::from_counts(after.0 - before.0, after.1 - before.1, after.2 - before.2, seconds);
+        let log = self.log_counts().since(before, seconds);
         let (completed, latency) = (latencies.count(), latencies.encode());
         let run = Run {
             started_unix_ms,
@@ -439,11 +439,8 @@ impl<'a> Cores<'a> {
         Details { fields, facts, notes, warnings: report::machine_warnings(cpu) }
     }
 
-    fn log_counts(&self) -> (u64, u64, u64) {
-        let status = self.members.iter().map(|m| m.core.status());
-        status.fold((0, 0, 0), |sum, s| {
-            (sum.0 + s.log_writes, sum.1 + s.log_write_bytes, sum.2 + s.log_records)
-        })
+    fn log_counts(&self) -> LogCounts {
+        LogCounts::sum(self.members.iter().map(|m| m.core.status()))
     }
 
     /// Waits for the outstanding proposals, then compares the nodes.

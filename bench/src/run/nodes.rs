@@ -16,6 +16,7 @@ use super::node::{self, BenchNode, NodeLauncher};
 use super::placement::Placement;
 use super::sample::NodeSample;
 use crate::progress::ProgressDisplay;
+use crate::report::LogReport;
 
 pub(super) struct NodeSet {
     pub(super) members: Vec<BenchNode>,
@@ -29,6 +30,29 @@ pub(super) struct LogCounts {
     pub(super) writes: u64,
     pub(super) bytes: u64,
     pub(super) records: u64,
+}
+
+impl LogCounts {
+    pub(super) fn sum(cores: impl Iterator<Item = CoreStatus>) -> LogCounts {
+        let mut counts = LogCounts::default();
+        for core in cores {
+            counts.writes += core.log_writes;
+            counts.bytes += core.log_write_bytes;
+            counts.records += core.log_records;
+        }
+        counts
+    }
+
+    /// The rates and means of the `seconds` since `before`.
+    pub(super) fn since(self, before: LogCounts, seconds: f64) -> LogReport {
+        let grown = |count: fn(LogCounts) -> u64| count(self).saturating_sub(count(before));
+        LogReport::from_counts(
+            grown(|log| log.writes),
+            grown(|log| log.bytes),
+            grown(|log| log.records),
+            seconds,
+        )
+    }
 }
 
 /// Snapshot counters summed over all nodes.
@@ -90,13 +114,7 @@ impl NodeSet {
     }
 
     pub(super) fn log_counts(&self) -> LogCounts {
-        let mut counts = LogCounts::default();
-        for core in self.cores() {
-            counts.writes += core.log_writes;
-            counts.bytes += core.log_write_bytes;
-            counts.records += core.log_records;
-        }
-        counts
+        LogCounts::sum(self.cores())
     }
 
     /// Bytes in the fullest log.

@@ -5,7 +5,7 @@ use anyhow::Result;
 use super::chart;
 use super::options::VersusArgs;
 use super::results::{Results, Row};
-use crate::format::{bytes, count, escape, micros, plural};
+use crate::format::{bytes, count, elements, escape, fill_template, micros, plural};
 use crate::report::{environment_rows, footer, write_file, write_json};
 use crate::{signals, stats, terminal};
 
@@ -122,33 +122,23 @@ fn text(results: &Results) -> String {
 }
 
 fn html(results: &Results, chart: &str) -> String {
-    let tagged = |tag: &str, texts: &[String]| -> String {
-        texts.iter().map(|text| format!("<{tag}>{}</{tag}>", escape(text))).collect()
-    };
     let rows = |table: Table| -> String {
         let row = |(index, cells): (usize, &Vec<String>)| {
-            format!("<tr>{}</tr>", tagged(if index == 0 { "th" } else { "td" }, cells))
+            format!("<tr>{}</tr>", elements(if index == 0 { "th" } else { "td" }, cells))
         };
         table.iter().enumerate().map(row).collect()
     };
     let machine =
         environment_rows(&results.environment).into_iter().map(|(label, text)| format!("{label}: {text}"));
-    let slots = [
-        ("verdict", escape(&verdict(results))),
-        ("warnings", tagged("li", &results.warnings)),
-        ("chart", chart.to_owned()),
-        ("figures", rows(figures(results))),
-        ("losses", tagged("li", &losses(results))),
-        ("tuning", rows(tuning(results))),
-        ("machine", tagged("li", &machine.collect::<Vec<_>>())),
-        ("notes", tagged("li", &NOTES.map(String::from))),
-    ];
-    // One pass, so that text from a result is never taken for a slot.
-    let fill = |part: &str| {
-        let filled = slots
-            .iter()
-            .find_map(|(name, text)| Some(text.clone() + part.strip_prefix(name)?.strip_prefix("}}")?));
-        filled.unwrap_or_else(|| part.to_owned())
-    };
-    TEMPLATE.split("{{").map(fill).collect()
+    fill_template(TEMPLATE, |name| match name {
+        "verdict" => escape(&verdict(results)),
+        "warnings" => elements("li", &results.warnings),
+        "chart" => chart.to_owned(),
+        "figures" => rows(figures(results)),
+        "losses" => elements("li", &losses(results)),
+        "tuning" => rows(tuning(results)),
+        "machine" => elements("li", &machine.clone().collect::<Vec<_>>()),
+        "notes" => elements("li", &NOTES.map(String::from)),
+        _ => unreachable!("the template has an unknown slot: {name}"),
+    })
 }
