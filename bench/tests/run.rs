@@ -72,7 +72,8 @@ fn core_target_passes_check_in_real_time() {
 
 #[test]
 fn lockstep_runs_do_the_same_work() {
-    let line = "core --lockstep --groups 6 --clients 12 --warmup 0 --seconds 0.1 --segment-mib 4";
+    let line =
+        "core --lockstep --groups 6 --clients 12 --warmup 0 --seconds 0.1 --segment-mib 4 --segments 7";
     let ((first, _), (second, _)) = (report(line), report(line));
     for figure in ["/committed", "/latency_us/max", "/log/durable_writes_per_s", "/log/bytes_per_s"] {
         assert!(number(&first, figure) > 0.0, "{figure}");
