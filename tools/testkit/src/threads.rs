@@ -78,9 +78,7 @@ impl Cluster {
 
     /// Starts all nodes and waits until the leaders have settled.
     pub fn run(mut self) -> Cluster {
-        for id in self.ids() {
-            self.start_node(id);
-        }
+        self.start_each(self.ids());
         self.await_preferred_leaders();
         self
     }
@@ -125,6 +123,20 @@ impl Cluster {
     #[track_caller]
     pub fn start_node(&mut self, id: u32) {
         self.try_start(id, Vec::new()).unwrap();
+    }
+
+    #[track_caller]
+    pub fn start_each(&mut self, ids: RangeInclusive<u32>) {
+        for id in ids {
+            self.start_node(id);
+        }
+    }
+
+    #[track_caller]
+    pub fn shutdown_each(&mut self, ids: RangeInclusive<u32>) {
+        for id in ids {
+            self.shutdown(id);
+        }
     }
 
     /// Stops a node as a crash would.
@@ -225,6 +237,13 @@ impl Cluster {
     pub fn set(&self, group: u64, key: &str, value: &str) {
         let reply = self.retry_at_leader(group, |group| block_on(group.propose(set(key, value)))).unwrap();
         assert_eq!(Reply::decode(&reply).unwrap(), Reply::Ok);
+    }
+
+    #[track_caller]
+    pub fn set_in_each(&self, groups: RangeInclusive<u64>, key: &str, value: &str) {
+        for group in groups {
+            self.set(group, key, value);
+        }
     }
 
     /// Reads at one node under a policy.

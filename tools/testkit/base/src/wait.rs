@@ -24,6 +24,12 @@ pub fn eventually<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     poll(what, Duration::from_millis(2), || ask().ok_or("timed out"))
 }
 
+/// Polls something in this process until `holds` is true.
+#[track_caller]
+pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    eventually(what, || holds().then_some(()));
+}
+
 /// Like [`eventually`], but polls less often, as suits another process.
 #[track_caller]
 pub fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {

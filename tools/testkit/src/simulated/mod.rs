@@ -7,6 +7,8 @@ mod journal;
 mod members;
 mod network;
 mod on_disk;
+mod requests;
+mod scenes;
 mod setup;
 pub mod store;
 mod test_core;
@@ -65,6 +67,11 @@ impl Node {
         self.boot += 1;
         let open = |device: &SimDevice| ErasedDisk::new(device.open().expect("the disk opens"));
         Disks { log: open(&self.device), snapshots: open(&self.snapshots) }
+    }
+
+    /// The disk of its snapshots, or that of its log.
+    pub fn disk(&self, of_snapshots: bool) -> &SimDevice {
+        if of_snapshots { &self.snapshots } else { &self.device }
     }
 
     /// Completes a start.

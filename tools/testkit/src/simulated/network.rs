@@ -77,6 +77,38 @@ impl Cluster {
         self.held.remove(&(from, to));
     }
 
+    /// Sets the delay in both directions between a node and each of `peers`.
+    pub fn set_delays_between(&mut self, node: u32, peers: &[u32], delay: Duration) {
+        for &peer in peers {
+            self.set_delay(node, peer, delay);
+            self.set_delay(peer, node, delay);
+        }
+    }
+
+    /// Holds the frames that `senders` send to a node.
+    pub fn hold_to(&mut self, node: u32, senders: &[u32]) {
+        senders.iter().for_each(|&from| self.hold(from, node));
+    }
+
+    pub fn unhold_to(&mut self, node: u32, senders: &[u32]) {
+        senders.iter().for_each(|&from| self.unhold(from, node));
+    }
+
+    /// Holds frames in both directions between a node and each of `peers`.
+    pub fn hold_between(&mut self, node: u32, peers: &[u32]) {
+        for &peer in peers {
+            self.hold(node, peer);
+            self.hold(peer, node);
+        }
+    }
+
+    pub fn unhold_between(&mut self, node: u32, peers: &[u32]) {
+        for &peer in peers {
+            self.unhold(node, peer);
+            self.unhold(peer, node);
+        }
+    }
+
     /// Whether frames from `from` stay in the socket of `to`: they are held, or its core does not read the link.
     pub(super) fn is_unread(&self, from: u32, to: u32) -> bool {
         let is_paused = |core: &TestCore| {

@@ -46,6 +46,15 @@ pub struct Setup {
     pub auto_timing: bool,
 }
 
+impl Setup {
+    /// Leaders stay where they are elected: no node is preferred, and balancing is off.
+    pub fn unbalanced(groups: u64) -> Setup {
+        let mut setup = Setup { groups, preferred: false, ..Setup::default() };
+        setup.settings.balance_leaders = false;
+        setup
+    }
+}
+
 impl Default for Setup {
     fn default() -> Setup {
         let mut settings = CoreSettings::default();
