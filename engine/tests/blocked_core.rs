@@ -8,7 +8,7 @@ use std::time::Duration;
 use logdrive::core::{CoreId, Fatal};
 use logdrive::runtime::Service;
 use logdrive_testkit::threads::Cluster;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 /// A node whose first core is blocked until the sender is dropped.
 fn blocked() -> (mpsc::Sender<()>, Cluster) {
@@ -33,7 +33,7 @@ fn blocked() -> (mpsc::Sender<()>, Cluster) {
     cluster.try_start(1, vec![service]).unwrap();
     cluster.set(1, "a", "kept");
     must_block.store(true, SeqCst);
-    eventually("core 0 blocks", || is_blocked.load(SeqCst).then_some(()));
+    until("core 0 blocks", || is_blocked.load(SeqCst));
     (release, cluster)
 }
 

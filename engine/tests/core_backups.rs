@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use logdrive::api::{DiskSettings, GroupOperation};
-use logdrive::core::Event;
 use logdrive::maintenance::archive::{self, Reader};
 use logdrive::maintenance::{BackupError, BackupOptions, BackupReport, Obstacle, Transport, backup};
 use logdrive::node::LEVEL_WITH_LIMITS;
@@ -29,11 +28,12 @@ fn setup(nodes: u32, groups: u64) -> Setup {
     setup
 }
 
-fn started(setup: Setup) -> Cluster {
+/// A cluster with a write in each group, and a directory for its backups.
+fn started(setup: Setup) -> (Cluster, tempfile::TempDir) {
     let mut cluster = Cluster::new(setup);
     (1..=cluster.setup.groups).for_each(|group| cluster.put(group, 1));
     cluster.run_for(ms(2_000));
-    cluster
+    (cluster, tempdir().unwrap())
 }
 
 fn options() -> BackupOptions {
@@ -69,22 +69,21 @@ fn missing(result: Result<BackupReport, BackupError>) -> Vec<(u64, Obstacle)> {
 /// Writes 40 KB to each group.
 fn fill(cluster: &mut Cluster) {
     for group in 1..=cluster.setup.groups {
-        (0..5).for_each(|_| _ = cluster.write(group, &[b'x'; 8_000]).result.unwrap());
+        (0..5).for_each(|_| _ = cluster.must_write(group, &[b'x'; 8_000]));
     }
 }
 
 fn compact(cluster: &mut Cluster, group: u64) {
     cluster.run_for(ms(200));
     for node in cluster.hosts(group) {
-        let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot: by_id(group) });
-        cluster.wait(node, token).result.unwrap();
+        cluster.snapshot(node, by_id(group));
     }
     cluster.run_for(ms(200));
 }
 
 /// Between the holds of nodes 1 and 3, a client writes on node 1, and on node 3 if that is acknowledged within `delay`.
 fn assert_dependent_writes_keep_their_order(delay: Duration) {
-    let (mut cluster, dir) = (started(setup(3, 3)), tempdir().unwrap());
+    let (mut cluster, dir) = started(setup(3, 3));
     let [first, second] =
         [1, 3].map(|node| (1..=3).find(|group| cluster.leading(*group) == Some(node)).unwrap());
     let (has_begun, written) = (Cell::new(false), Cell::new(None));
@@ -94,7 +93,7 @@ fn assert_dependent_writes_keep_their_order(delay: Duration) {
             let token = cluster.begin_put(1, first, 1);
             cluster.run_for(delay);
             if let Some(answer) = cluster.answer(1, token) {
-                written.set(Some((answer.result.unwrap(), cluster.write(second, b"later").result.unwrap())));
+                written.set(Some((answer.result.unwrap(), cluster.must_write(second, b"later"))));
             }
         }
         true
@@ -119,11 +118,9 @@ fn cut_with_expired_hold_is_repeated() {
 
 #[test]
 fn deposed_leader_gives_no_cut() {
-    let (mut cluster, dir) = (started(setup(3, 1)), tempdir().unwrap());
-    let old = cluster.leader(1);
-    let (new, third) = (old % 3 + 1, (old + 1) % 3 + 1);
-    cluster.hold(new, old);
-    cluster.hold(third, old);
+    let (mut cluster, dir) = started(setup(3, 1));
+    let [old, new, third] = cluster.roles(1);
+    cluster.hold_to(old, &[new, third]);
     cluster.transfer(old, 1, new);
     cluster.run_until(ms(100), |cluster| cluster.leading(1) == Some(new));
     cluster.put(1, 1);
@@ -135,7 +132,7 @@ fn deposed_leader_gives_no_cut() {
 
 #[test]
 fn writes_continue_when_the_coordinator_dies_during_the_cut() {
-    let (mut cluster, dir) = (started(setup(3, 1)), tempdir().unwrap());
+    let (mut cluster, dir) = started(setup(3, 1));
     let mut transport = cluster.transport();
     transport.intercept = Box::new(|_, _, kind| kind != RELEASE);
     let mut options = options();
@@ -149,7 +146,7 @@ fn writes_continue_when_the_coordinator_dies_during_the_cut() {
 
 #[test]
 fn second_backup_copies_only_new_entries_and_spares_the_leader() {
-    let (mut cluster, dir) = (started(setup(3, 1)), tempdir().unwrap());
+    let (mut cluster, dir) = started(setup(3, 1));
     fill(&mut cluster);
     compact(&mut cluster, 1);
     let leader = cluster.leader(1);
@@ -160,7 +157,7 @@ fn second_backup_copies_only_new_entries_and_spares_the_leader() {
     });
     let first = take_with(&mut transport, dir.path(), &options()).unwrap();
     drop(transport);
-    let index = cluster.write(1, b"new").result.unwrap();
+    let index = cluster.must_write(1, b"new");
     let second = take(&mut cluster, dir.path());
     assert!(first.bytes_copied > 4_096 && second.bytes_copied < 200, "{first:?}, {second:?}");
     assert_eq!((cuts(dir.path())[&1], second.pauses), (index, 1));
@@ -168,7 +165,7 @@ fn second_backup_copies_only_new_entries_and_spares_the_leader() {
 
 #[test]
 fn interrupted_backup_resumes_within_the_rate_limit() {
-    let (mut cluster, dir) = (started(setup(3, 8)), tempdir().unwrap());
+    let (mut cluster, dir) = started(setup(3, 8));
     fill(&mut cluster);
     let (mut options, began) = (options(), cluster.now);
     options.bytes_per_s = 100_000;
@@ -185,7 +182,7 @@ fn interrupted_backup_resumes_within_the_rate_limit() {
 #[test]
 fn entries_stay_for_a_slow_backup_only_within_its_bound() {
     for (retained_bytes_max, succeeds) in [(u64::MAX, true), (1_000, false)] {
-        let (mut cluster, dir) = (started(Setup { keeps: 1, ..setup(3, 1) }), tempdir().unwrap());
+        let (mut cluster, dir) = started(Setup { keeps: 1, ..setup(3, 1) });
         let mut transport = cluster.transport();
         transport.intercept = Box::new(|cluster, _, kind| {
             if kind == *READS.end() {
@@ -204,7 +201,7 @@ fn entries_stay_for_a_slow_backup_only_within_its_bound() {
 
 #[test]
 fn incomplete_backup_names_the_groups() {
-    let (mut cluster, dir) = (started(setup(5, 1)), tempdir().unwrap());
+    let (mut cluster, dir) = started(setup(5, 1));
     for (group, node, voters) in [(10, 3, &[3, 4, 5][..]), (11, 1, &[1]), (12, 5, &[5])] {
         cluster.operate(node, group, create(voters)).unwrap();
     }
@@ -224,7 +221,7 @@ fn incomplete_backup_names_the_groups() {
 
 #[test]
 fn group_is_missed_when_its_only_node_dies_during_the_backup() {
-    let (mut cluster, dir) = (started(setup(3, 1)), tempdir().unwrap());
+    let (mut cluster, dir) = started(setup(3, 1));
     cluster.operate(3, 10, create(&[3])).unwrap();
     cluster.put(10, 1);
     let mut transport = cluster.transport();
@@ -239,7 +236,7 @@ fn group_is_missed_when_its_only_node_dies_during_the_backup() {
 
 #[test]
 fn group_is_missed_when_only_a_failed_cut_has_seen_it() {
-    let (mut cluster, dir) = (started(setup(3, 1)), tempdir().unwrap());
+    let (mut cluster, dir) = started(setup(3, 1));
     let mut has_begun = false;
     let mut transport = cluster.transport();
     transport.intercept = Box::new(move |cluster, _, kind| {
@@ -256,7 +253,7 @@ fn group_is_missed_when_only_a_failed_cut_has_seen_it() {
 
 #[test]
 fn listed_group_is_missed_when_it_is_created_and_lost_just_before_the_cut() {
-    let (mut cluster, dir, created) = (started(setup(3, 1)), tempdir().unwrap(), Cell::new(None));
+    let ((mut cluster, dir), created) = (started(setup(3, 1)), Cell::new(None));
     let follower = cluster.leader(1) % 3 + 1;
     let mut transport = cluster.transport();
     transport.listed = Box::new(|| Vec::from_iter(created.get()));
@@ -273,7 +270,7 @@ fn listed_group_is_missed_when_it_is_created_and_lost_just_before_the_cut() {
 
 #[test]
 fn group_that_ended_on_a_removed_node_is_missed_only_if_expected() {
-    let (mut cluster, dir) = (started(setup(4, 1)), tempdir().unwrap());
+    let (mut cluster, dir) = started(setup(4, 1));
     cluster.operate(1, 10, create(&[1])).unwrap();
     cluster.must_operate(10, move_to(&[4]));
     cluster.settle_group(10);
@@ -289,7 +286,7 @@ fn group_that_ended_on_a_removed_node_is_missed_only_if_expected() {
 
 #[test]
 fn silent_source_is_given_up_for_all_groups_at_once() {
-    let (mut cluster, dir) = (started(setup(3, 64)), tempdir().unwrap());
+    let (mut cluster, dir) = started(setup(3, 64));
     let lost = Cell::new(0);
     let mut transport = cluster.transport();
     transport.intercept = Box::new(|_, node, kind| {
@@ -325,7 +322,7 @@ fn backup_follows_splits_and_removals_without_one_node() {
 
 #[test]
 fn prune_keeps_the_newest_intact_and_verify_finds_damage() {
-    let (mut cluster, dir) = (started(setup(3, 2)), tempdir().unwrap());
+    let (mut cluster, dir) = started(setup(3, 2));
     let dir = dir.path();
     for _ in 0..3 {
         fill(&mut cluster);

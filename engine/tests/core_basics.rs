@@ -6,8 +6,7 @@ use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
 
 #[test]
 fn three_cores_elect_commit_apply_and_answer() {
-    let mut cluster = Cluster::new(Setup::default());
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup::default());
     let mut tokens = Vec::new();
     for n in 0..640 {
         let group = n % 64 + 1;
@@ -25,13 +24,9 @@ fn three_cores_elect_commit_apply_and_answer() {
 
 #[test]
 fn proposals_are_pipelined_in_one_round_trip() {
-    let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 1, ..Setup::default() });
     let leader = cluster.leader(1);
-    for other in 1..=3 {
-        cluster.set_delay(leader, other, ms(10));
-        cluster.set_delay(other, leader, ms(10));
-    }
+    cluster.set_delays_between(leader, &[1, 2, 3], ms(10));
     // One proposal per millisecond, each in its own turn, without waiting for answers.
     let mut tokens = Vec::new();
     for n in 0..40 {
@@ -46,8 +41,7 @@ fn proposals_are_pipelined_in_one_round_trip() {
 
 #[test]
 fn restarted_node_replays_log_and_catches_up() {
-    let mut cluster = Cluster::new(Setup::default());
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup::default());
     for n in 0..256 {
         let group = n % 64 + 1;
         let leader = cluster.leader(group);
@@ -70,16 +64,14 @@ fn restarted_node_replays_log_and_catches_up() {
     for other in [1, 3] {
         cluster.connect(2, other);
     }
-    cluster.elect();
-    cluster.settle();
+    cluster.elect_and_settle();
     let applied: usize = cluster.core(2).journal().entries.iter().map(Vec::len).sum();
     assert_eq!(applied, 384);
 }
 
 #[test]
 fn cluster_wide_power_loss_keeps_acknowledged_writes() {
-    let mut cluster = Cluster::new(Setup { groups: 16, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 16, ..Setup::default() });
     let mut sent = Vec::new();
     for n in 0..400 {
         let group = n % 16 + 1;
@@ -89,14 +81,8 @@ fn cluster_wide_power_loss_keeps_acknowledged_writes() {
             cluster.run_for(ms(0) + std::time::Duration::from_micros(150));
         }
     }
-    for node in 1..=3 {
-        cluster.power_loss(node);
-    }
-    for node in 1..=3 {
-        cluster.start(node);
-    }
-    cluster.elect();
-    cluster.settle();
+    cluster.power_cycle();
+    cluster.elect_and_settle();
     let mut acknowledged = 0;
     for (group, leader, token, payload) in sent {
         if cluster.answer(leader, token).is_some_and(|answer| answer.result.is_ok()) {
@@ -113,8 +99,7 @@ fn a_follower_catches_up_from_cold_log_reads() {
     let mut setup = Setup { groups: 4, ..Setup::default() };
     // Far less than what is written: catching up needs the log.
     setup.settings.cache_bytes_max = 1;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     cluster.kill(3);
     cluster.elect();
     for n in 0..2000_u64 {
@@ -131,8 +116,7 @@ fn a_follower_catches_up_from_cold_log_reads() {
     assert!(evicted > 0, "the cache kept its bound");
     assert!(cluster.core(1).status().cache_bytes <= 256 << 10);
     cluster.start(3);
-    cluster.elect();
-    cluster.settle();
+    cluster.elect_and_settle();
     assert_eq!(cluster.core(3).journal().entries.iter().map(Vec::len).sum::<usize>(), 2000);
     let cold: u64 = [1, 2].map(|node| cluster.core(node).counters().cold_entries).iter().sum();
     assert!(cold >= 1000, "{cold} entries came from the log");
@@ -142,29 +126,24 @@ fn a_follower_catches_up_from_cold_log_reads() {
 fn entries_evicted_before_apply_are_read_from_log() {
     let mut setup = Setup { groups: 2, ..Setup::default() };
     setup.settings.cache_bytes_max = 1;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let leader = cluster.leader(1);
     // 1 MB in one turn, through a cache of 256 KiB.
     let tokens: Vec<u64> = (0..100).map(|n| cluster.propose(leader, 1, &vec![n; 10_000])).collect();
-    for token in tokens {
-        assert!(cluster.wait(leader, token).result.is_ok());
-    }
+    cluster.all_succeed(leader, tokens);
     cluster.settle();
     assert!(cluster.core(leader).counters().cold_entries > 0);
 }
 
 #[test]
 fn a_linearizable_read_sees_every_write_acknowledged_before_it() {
-    let mut cluster = Cluster::new(Setup { groups: 4, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 4, ..Setup::default() });
     for n in 0..50_u64 {
         let group = n % 4 + 1;
-        assert!(cluster.write(group, &payload(n)).result.is_ok());
+        cluster.must_write(group, &payload(n));
         let leader = cluster.leader(group);
         let policy = if n % 2 == 0 { ReadPolicy::Linearizable } else { ReadPolicy::LeaderLease };
-        let read = cluster.read(leader, group, policy);
-        let answer = cluster.wait(leader, read);
+        let answer = cluster.read_at(leader, group, policy);
         assert!(answer.result.is_ok());
         assert_eq!(answer.reply[8..], payload(n));
         let follower = leader % 3 + 1;
@@ -176,9 +155,7 @@ fn a_linearizable_read_sees_every_write_acknowledged_before_it() {
 
 #[test]
 fn many_reads_share_one_round() {
-    let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(Setup { groups: 1, ..Setup::default() });
     let leader = cluster.leader(1);
     let frames = cluster.core(leader).counters().frames_out;
     let reads: Vec<u64> = (0..1000).map(|_| cluster.read(leader, 1, ReadPolicy::Linearizable)).collect();
@@ -191,26 +168,17 @@ fn many_reads_share_one_round() {
 
 #[test]
 fn local_read_honours_min_index() {
-    let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 1, ..Setup::default() });
     let written = cluster.write(1, b"x").result.expect("written");
     let follower = cluster.leader(1) % 3 + 1;
-    let early = cluster.read(
-        follower,
-        1,
-        ReadPolicy::Local { min_index: written.next(), max_wait: std::time::Duration::ZERO },
-    );
-    let Err(Error::CommitLagging { have, want }) = cluster.wait(follower, early).result else {
+    let Err(Error::CommitLagging { have, want }) =
+        cluster.read_at(follower, 1, ReadPolicy::Local { min_index: written.next(), max_wait: ms(0) }).result
+    else {
         panic!("nothing beyond the last entry can be applied")
     };
     assert!(have <= written && want == written.next());
     cluster.settle();
-    let read = cluster.read(
-        follower,
-        1,
-        ReadPolicy::Local { min_index: written, max_wait: std::time::Duration::ZERO },
-    );
-    let answer = cluster.wait(follower, read);
+    let answer = cluster.read_at(follower, 1, ReadPolicy::Local { min_index: written, max_wait: ms(0) });
     assert_eq!(answer.result, Ok(written));
     assert_eq!(answer.reply[8..], *b"x");
 }
@@ -219,30 +187,22 @@ fn local_read_honours_min_index() {
 fn unknown_group_and_oversized_payload_are_refused() {
     let mut setup = Setup { groups: 1, ..Setup::default() };
     setup.settings.payload_bytes_max = 100;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    let token = cluster.propose(1, 99, b"x");
-    assert_eq!(cluster.wait(1, token).result, Err(Error::NoSuchGroup));
-    let token = cluster.read(1, 99, ReadPolicy::Linearizable);
-    assert_eq!(cluster.wait(1, token).result, Err(Error::NoSuchGroup));
+    let mut cluster = Cluster::elected(setup);
+    assert_eq!(cluster.write_at(1, 99, b"x").result, Err(Error::NoSuchGroup));
+    assert_eq!(cluster.read_at(1, 99, ReadPolicy::Linearizable).result, Err(Error::NoSuchGroup));
     let leader = cluster.leader(1);
     let token = cluster.propose(leader, 1, &[0; 101]);
     let error = Error::PayloadTooLarge { bytes: 101, limit: 100 };
     assert_eq!(cluster.wait(leader, token).result, Err(error));
-    let token = cluster.propose(leader, 1, &[0; 100]);
-    assert!(cluster.wait(leader, token).result.is_ok());
-    let token = cluster.propose(leader, 1, &[]);
-    assert!(cluster.wait(leader, token).result.is_ok(), "an empty payload is a payload");
+    assert!(cluster.write_at(leader, 1, &[0; 100]).result.is_ok());
+    assert!(cluster.write_at(leader, 1, &[]).result.is_ok(), "an empty payload is a payload");
     cluster.settle();
     assert_eq!(cluster.core(leader).journal().entries[0].len(), 2);
 }
 
 #[test]
 fn single_voter_works_without_peers() {
-    let mut cluster = Cluster::new(Setup { nodes: 1, groups: 3, ..Setup::default() });
-    cluster.elect();
-    let token = cluster.propose(1, 2, b"alone");
-    assert_eq!(cluster.wait(1, token).result, Ok(LogIndex(2)));
-    let read = cluster.read(1, 2, ReadPolicy::Linearizable);
-    assert_eq!(cluster.wait(1, read).result, Ok(LogIndex(2)));
+    let mut cluster = Cluster::elected(Setup { nodes: 1, groups: 3, ..Setup::default() });
+    assert_eq!(cluster.write_at(1, 2, b"alone").result, Ok(LogIndex(2)));
+    assert_eq!(cluster.read_at(1, 2, ReadPolicy::Linearizable).result, Ok(LogIndex(2)));
 }

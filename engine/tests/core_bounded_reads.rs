@@ -9,18 +9,15 @@ const POLICY: ReadPolicy = ReadPolicy::Bounded { max_age: Duration::from_millis(
 
 /// A cluster with one write, its leader and a follower.
 fn written() -> (Cluster, u32, u32) {
-    let mut cluster = Cluster::new(Setup { groups: 1, preferred: false, ..Setup::default() });
-    cluster.elect();
-    cluster.write(1, b"first").result.unwrap();
-    cluster.settle();
+    let mut cluster = Cluster::elected(Setup { groups: 1, preferred: false, ..Setup::default() });
+    cluster.replicate(1, b"first");
     let leader = cluster.leader(1);
     (cluster, leader, leader % 3 + 1)
 }
 
 /// The last payload, and the age.
 fn read(cluster: &mut Cluster, node: u32) -> Result<(Vec<u8>, Duration), Error> {
-    let token = cluster.read(node, 1, POLICY);
-    let answer = cluster.wait(node, token);
+    let answer = cluster.read_at(node, 1, POLICY);
     let (reply, age) = POLICY.split_age(&answer.reply);
     answer.result.map(|_| (reply[8..].to_vec(), age))
 }
@@ -51,7 +48,7 @@ fn a_replica_that_is_cut_off_answers_only_within_the_bound() {
         assert_eq!(read(&mut cluster, node), Err(Error::TooStale));
         cluster.heal();
         cluster.elect();
-        cluster.write(1, b"second").result.unwrap();
+        cluster.must_write(1, b"second");
         assert_eq!(read(&mut cluster, node).unwrap().0, b"second");
     }
 }

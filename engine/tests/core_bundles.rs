@@ -19,8 +19,7 @@ fn setup(nodes: u32) -> Setup {
 }
 
 fn start(setup: Setup) -> Cluster {
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     cluster.run_for(ms(300));
     cluster
 }
@@ -173,7 +172,7 @@ fn disk_that_data_has_filled_beside_bundles_recovers_after_deletes() {
     let accepted = fill(&mut cluster);
     assert!(accepted < KEEPS * GROUPS as usize / 2 && bundles(&mut cluster, 1) > 0, "{accepted}");
     for group in (1..=GROUPS).cycle().take(KEEPS * GROUPS as usize) {
-        assert!(cluster.write(group, b"-").result.is_ok());
+        cluster.must_write(group, b"-");
     }
     cluster.run_for(ms(2_000));
     assert!(fill(&mut cluster) >= accepted);

@@ -43,17 +43,15 @@ fn true_time(cluster: &Cluster) -> i64 {
 }
 
 fn write(cluster: &mut Cluster, group: u64, key: &[u8], expiry: Expiry) {
-    let answer = cluster.write(group, &set(key, expiry));
-    assert!(answer.result.is_ok(), "{answer:?}");
+    cluster.must_write(group, &set(key, expiry));
 }
 
 fn ask(cluster: &mut Cluster, group: u64, query: AnyQuery<'_>) -> i64 {
     let (mut request, leader) = (Vec::new(), cluster.leader(group));
     query.encode(&mut request);
     let (slot, policy) = (Cluster::slot(group), ReadPolicy::Linearizable);
-    let token =
-        cluster.ask(leader, |port, token| Event::Read { port, token, slot, policy, request: &request });
-    let answer = cluster.wait(leader, token);
+    let answer =
+        cluster.call(leader, |port, token| Event::Read { port, token, slot, policy, request: &request });
     let Ok(Reply::Integer(number)) = Reply::decode(&answer.reply) else { panic!("{answer:?}") };
     number
 }
@@ -170,7 +168,7 @@ fn lasting_step_is_followed_only_below_correction_level() {
 fn the_first_node_to_start_does_not_spread_its_wrong_clock() {
     let mut cluster = cluster();
     let end = write_witness(&mut cluster, 1);
-    ALL.into_iter().for_each(|node| cluster.kill(node));
+    cluster.kill_each(ALL);
     set_clocks(&mut cluster, &[1], DAY);
     for node in ALL {
         cluster.start(node);
@@ -200,7 +198,7 @@ fn keys_expire_across_suspend_and_shutdown() {
 #[test]
 fn node_follows_system_clock_step_that_agrees_with_peers() {
     let mut cluster = cluster();
-    ALL.into_iter().for_each(|node| cluster.kill(node));
+    cluster.kill_each(ALL);
     set_clocks(&mut cluster, &[1], -DAY);
     cluster.start(1);
     cluster.start(2);
@@ -266,8 +264,7 @@ fn node_that_missed_correction_does_not_lead_with_old_time() {
     reboot(&mut cluster, &ALL, DAY);
     let end = write_witness(&mut cluster, 1);
     set_clocks(&mut cluster, &ALL, 0);
-    let leader = cluster.leader(1);
-    let (absent, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let [leader, absent, other] = cluster.roles(1);
     [leader, other].into_iter().for_each(|node| cluster.disconnect(absent, node));
     cluster.run_for(ms(200));
     correct_on(&mut cluster, leader, false).unwrap();
@@ -277,8 +274,7 @@ fn node_that_missed_correction_does_not_lead_with_old_time() {
     cluster.connect(absent, other);
     recover(&mut cluster);
     if cluster.leader(1) != absent {
-        let token = cluster.transfer(other, 1, absent);
-        assert!(cluster.wait(other, token).result.is_ok());
+        assert!(cluster.transfer_at(other, 1, absent).result.is_ok());
     }
     check_all_expiry(&mut cluster, 1);
     check_witness(&mut cluster, 1, end);

@@ -42,8 +42,7 @@ fn entries_with_large_replies_are_applied_in_small_batches() {
     check_replies(&mut cluster, leader, &tokens);
     cluster.settle();
     // Restart a node so that it replays everything.
-    cluster.kill(leader);
-    cluster.start(leader);
+    cluster.restart(leader);
     cluster.run_for(Duration::from_secs(1));
     cluster.settle();
     for node in 1..=3 {

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use logdrive::core::Event;
 use logdrive_shard::{HistoryEvent, Random, StepDown};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
 use logdrive_testkit_base::sweep::sweep;
@@ -11,15 +10,16 @@ use logdrive_wal::{Fault, FaultKind, OpKind};
 
 const GROUPS: u64 = 16;
 
+/// The acknowledged payloads of each group.
+type Acknowledged = BTreeMap<u64, Vec<Vec<u8>>>;
+
 /// A cluster with writes in every group, and each group's acknowledged payloads.
-fn written(seed: u64, writes: u64) -> (Cluster, BTreeMap<u64, Vec<Vec<u8>>>) {
-    let mut cluster = Cluster::new(Setup { groups: GROUPS, seed, ..Setup::default() });
-    cluster.elect();
-    let mut acknowledged: BTreeMap<u64, Vec<Vec<u8>>> = BTreeMap::new();
+fn written(seed: u64, writes: u64) -> (Cluster, Acknowledged) {
+    let mut cluster = Cluster::elected(Setup { groups: GROUPS, seed, ..Setup::default() });
+    let mut acknowledged = Acknowledged::new();
     for n in 0..writes {
         let group = n % GROUPS + 1;
-        let answer = cluster.write(group, &payload(n));
-        assert!(answer.result.is_ok());
+        cluster.must_write(group, &payload(n));
         acknowledged.entry(group).or_default().push(payload(n));
     }
     cluster.settle();
@@ -38,7 +38,7 @@ fn used(cluster: &mut Cluster, node: u32) -> Vec<(String, u64)> {
 }
 
 /// Asserts that every node has all acknowledged writes and no remaining damage.
-fn assert_whole(cluster: &mut Cluster, acknowledged: &BTreeMap<u64, Vec<Vec<u8>>>) {
+fn assert_whole(cluster: &mut Cluster, acknowledged: &Acknowledged) {
     cluster.settle();
     for node in 1..=3 {
         assert_eq!(cluster.core(node).status().damaged, 0, "node {node}");
@@ -65,8 +65,7 @@ fn bit_flip_in_middle_of_log_is_repaired_from_leaders() {
     cluster.run_for(ms(5_000));
     assert_whole(&mut cluster, &acknowledged);
     // The repair is durable: the next start finds no damage.
-    cluster.kill(2);
-    cluster.start(2);
+    cluster.restart(2);
     assert_eq!(cluster.core(2).status().damaged, 0);
     cluster.elect();
     assert_whole(&mut cluster, &acknowledged);
@@ -111,12 +110,8 @@ fn damage_on_one_disk_loses_no_acknowledged_write() {
         }
         cluster.run_for(ms(10_000));
         assert_whole(&mut cluster, &acknowledged);
-        for node in 1..=3 {
-            cluster.kill(node);
-        }
-        for node in 1..=3 {
-            cluster.start(node);
-        }
+        cluster.kill_each(1..=3);
+        cluster.start_each(1..=3);
         cluster.elect();
         assert_whole(&mut cluster, &acknowledged);
     }
@@ -134,13 +129,12 @@ fn cold(seed: u64, scrub_interval_s: u32) -> Setup {
     setup
 }
 
-fn fill(cluster: &mut Cluster, writes: std::ops::Range<u64>) -> BTreeMap<u64, Vec<Vec<u8>>> {
-    let mut acknowledged: BTreeMap<u64, Vec<Vec<u8>>> = BTreeMap::new();
+fn fill(cluster: &mut Cluster, writes: std::ops::Range<u64>) -> Acknowledged {
+    let mut acknowledged = Acknowledged::new();
     for n in writes {
         let (group, mut bytes) = (n % GROUPS + 1, payload(n));
         bytes.resize(700, n as u8);
-        let answer = cluster.write(group, &bytes);
-        assert!(answer.result.is_ok(), "{answer:?}");
+        cluster.must_write(group, &bytes);
         acknowledged.entry(group).or_default().push(bytes);
     }
     cluster.settle();
@@ -164,8 +158,7 @@ fn scrubber_finds_and_repairs_damage_without_restart() {
         FaultKind::Flip { at: 300, mask: 2 },
     ];
     for (seed, what) in (11..).zip(kinds) {
-        let mut cluster = Cluster::new(cold(seed, 2));
-        cluster.elect();
+        let mut cluster = Cluster::elected(cold(seed, 2));
         let mut acknowledged = fill(&mut cluster, 0..320);
         let victim = seed as u32 % 3 + 1;
         damage(&mut cluster, victim, what);
@@ -178,16 +171,10 @@ fn scrubber_finds_and_repairs_damage_without_restart() {
         more.into_iter().for_each(|(group, writes)| acknowledged.entry(group).or_default().extend(writes));
         assert_whole(&mut cluster, &acknowledged);
         // The repaired entries survive a restart, even without the other two nodes.
-        for node in 1..=3 {
-            cluster.kill(node);
-        }
+        cluster.kill_each(1..=3);
         cluster.start_alone(victim);
         assert_eq!(cluster.core(victim).status().damaged, 0, "{what:?}");
-        for node in 1..=3 {
-            if node != victim {
-                cluster.start(node);
-            }
-        }
+        cluster.start_missing();
         cluster.elect();
         assert_whole(&mut cluster, &acknowledged);
     }
@@ -195,28 +182,20 @@ fn scrubber_finds_and_repairs_damage_without_restart() {
 
 #[test]
 fn leader_with_unreadable_entries_hands_over_and_is_repaired() {
-    let mut setup = cold(21, 3_600);
+    let mut setup = Setup { preferred: false, ..cold(21, 3_600) };
     // Nothing stays in memory: what a peer lacks is read from the disk.
     setup.settings.cache_bytes_max = 1 << 10;
-    setup.preferred = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    let leader = cluster.leader(1);
-    let behind = leader % 3 + 1;
+    let mut cluster = Cluster::elected(setup);
+    let [leader, behind, _] = cluster.roles(1);
     let mut acknowledged = fill(&mut cluster, 0..32);
     cluster.partition(&[&[behind], &[leader, behind % 3 + 1]]);
     for group in 1..=GROUPS {
-        cluster.run_until(ms(20_000), |cluster| {
-            cluster.find_leader(group).is_some_and(|leader| leader != behind)
-        });
+        cluster.await_successor(group, behind, ms(20_000));
     }
     for n in 32..480 {
         let (group, mut bytes) = (n % GROUPS + 1, payload(n));
         bytes.resize(700, n as u8);
-        let leader = cluster.leader(group);
-        let token = cluster.propose(leader, group, &bytes);
-        let answer = cluster.wait(leader, token);
-        assert!(answer.result.is_ok(), "{answer:?}");
+        cluster.must_write(group, &bytes);
         acknowledged.entry(group).or_default().push(bytes);
     }
     let leads = (1..=GROUPS).filter(|&group| cluster.leader(group) == leader).collect::<Vec<_>>();
@@ -244,21 +223,18 @@ fn leader_with_unreadable_entries_hands_over_and_is_repaired() {
 /// accept a transfer.
 #[test]
 fn leader_that_lost_only_copy_of_entries_steps_down() {
-    let mut setup = cold(41, 3_600);
+    let mut setup = Setup { preferred: false, ..cold(41, 3_600) };
     setup.settings.cache_bytes_max = 1 << 10;
-    setup.preferred = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let mut acknowledged = fill(&mut cluster, 0..64);
-    let leader = cluster.leader(1);
-    let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    let [leader, others @ ..] = cluster.roles(1);
     others.iter().for_each(|&other| cluster.hold(leader, other));
     // More than the cache keeps.
     for n in 0..48u8 {
         cluster.propose(leader, 1, &[n; 15_000]);
     }
     cluster.run_for(ms(50));
-    (1..=3).for_each(|node| cluster.kill(node));
+    cluster.kill_each(1..=3);
     others.iter().for_each(|&other| cluster.unhold(leader, other));
     // It comes back with a sound log, which is damaged while it runs.
     cluster.start_alone(leader);
@@ -273,12 +249,11 @@ fn leader_that_lost_only_copy_of_entries_steps_down() {
     cluster.run_for(ms(20_000));
     assert_eq!(cluster.find_leader(1), Some(leader));
     cluster.start(others[1]);
-    cluster.run_until(ms(60_000), |cluster| cluster.find_leader(1).is_some_and(|now| now != leader));
+    cluster.await_successor(1, leader, ms(60_000));
     let history = cluster.core(leader).group_status(Cluster::slot(1)).history;
     let stepped_down = HistoryEvent::SteppedDown { why: StepDown::Unreadable };
     assert!(history.iter().any(|(_, entry)| entry.event == stepped_down), "{history:?}");
-    let answer = cluster.write(1, b"onward");
-    assert!(answer.result.is_ok(), "{answer:?}");
+    cluster.must_write(1, b"onward");
     acknowledged.entry(1).or_default().push(b"onward".to_vec());
     cluster.run_until(ms(60_000), |cluster| cluster.core(leader).status().damaged == 0);
     assert_whole(&mut cluster, &acknowledged);
@@ -289,8 +264,7 @@ fn recurring_damage_stops_repairs_and_sheds_leadership() {
     let mut setup = cold(31, 1);
     setup.settings.snapshots.keep_trailing_entries = 0;
     setup.settings.snapshots.files.space_reserve_bytes = 0;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let acknowledged = fill(&mut cluster, 0..320);
     let victim = 2;
     assert!((1..=GROUPS).any(|group| cluster.leader(group) == victim));
@@ -320,8 +294,7 @@ fn recurring_damage_stops_repairs_and_sheds_leadership() {
     // Repair attempts have stopped, and the groups keep working.
     let (found, asked) = (cluster.core(victim).wal().damaged_entries(), cluster.core(victim).counters());
     for group in 1..=GROUPS {
-        let answer = cluster.write(group, b"onward");
-        assert!(answer.result.is_ok());
+        cluster.must_write(group, b"onward");
     }
     cluster.run_for(ms(5_000));
     assert_eq!(cluster.core(victim).counters().healed, asked.healed);
@@ -339,16 +312,13 @@ fn recurring_damage_stops_repairs_and_sheds_leadership() {
         waiting.into_iter().filter(|&token| cluster.answer(1, token).is_none()).collect();
     assert!(!unanswered.is_empty());
     cluster.start(3);
-    for token in unanswered {
-        assert!(cluster.wait(1, token).result.is_ok());
-    }
+    cluster.all_succeed(1, unanswered);
     // Damage that snapshots cover needs no repair.
     cluster.node(victim).device.clear_faults();
     assert!(cluster.core(victim).status().damaged > 0);
     cluster.run_for(ms(1_000));
     for slot in (1..=GROUPS).map(Cluster::slot) {
-        let token = cluster.ask(victim, |port, token| Event::Snapshot { port, token, slot });
-        cluster.wait(victim, token).result.unwrap();
+        cluster.snapshot(victim, slot);
     }
     cluster.run_until(ms(5_000), |cluster| cluster.core(victim).status().damaged == 0);
 }
@@ -357,16 +327,13 @@ fn recurring_damage_stops_repairs_and_sheds_leadership() {
 fn damage_covered_by_snapshot_is_discarded_at_start() {
     let mut setup = cold(41, 3_600);
     setup.settings.snapshots.files.space_reserve_bytes = 0;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let acknowledged = fill(&mut cluster, 0..320);
     for slot in (1..=GROUPS).map(Cluster::slot) {
-        let token = cluster.ask(2, |port, token| Event::Snapshot { port, token, slot });
-        cluster.wait(2, token).result.unwrap();
+        cluster.snapshot(2, slot);
     }
     damage(&mut cluster, 2, FaultKind::Garbage { sector: 0, seed: 9 });
-    cluster.kill(2);
-    cluster.start(2);
+    cluster.restart(2);
     assert!(!cluster.core(2).wal().recovered().damage.is_empty());
     assert!((1..=GROUPS).all(|group| cluster.core(2).unreadable(Cluster::slot(group)).is_none()));
     cluster.elect();
@@ -379,20 +346,18 @@ fn end_of_a_log_is_lost(before: u64, blocks: usize) {
     let mut setup = Setup { groups: 2, ..Setup::default() };
     let snapshots = &mut setup.settings.snapshots;
     (snapshots.every_entries, snapshots.every_bytes, snapshots.keep_trailing_entries) = (0, 0, 1_000);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    let mut acknowledged: BTreeMap<u64, Vec<Vec<u8>>> = BTreeMap::new();
+    let mut cluster = Cluster::elected(setup);
+    let mut acknowledged = Acknowledged::new();
     let mut write = |cluster: &mut Cluster, group: u64, n: u64| {
-        assert!(cluster.write(group, &payload(n)).result.is_ok());
+        cluster.must_write(group, &payload(n));
         acknowledged.entry(group).or_default().push(payload(n));
     };
     (0..20).for_each(|n| write(&mut cluster, 1, n));
     cluster.settle();
     let victim = cluster.leader(1) % 3 + 1;
     let slot = Cluster::slot(1);
-    let token = cluster.ask(victim, |port, token| Event::Snapshot { port, token, slot });
-    let index = cluster.wait(victim, token).result.expect("it is taken");
-    assert_eq!(cluster.core(victim).group_status(slot).raft.last, index, "all of the log is in the snapshot");
+    let index = cluster.snapshot(victim, slot);
+    assert_eq!(cluster.raft(victim, 1).last, index, "all of the log is in the snapshot");
     // Another group keeps writing, so the untraceable loss is not a torn tail.
     (20..26).for_each(|n| write(&mut cluster, 2, n));
     cluster.settle();
@@ -406,8 +371,7 @@ fn end_of_a_log_is_lost(before: u64, blocks: usize) {
     (26..32).for_each(|n| write(&mut cluster, n % 2 + 1, n));
     cluster.run_for(ms(5_000));
     assert_whole(&mut cluster, &acknowledged);
-    cluster.kill(victim);
-    cluster.start(victim);
+    cluster.restart(victim);
     cluster.elect();
     assert_whole(&mut cluster, &acknowledged);
 }

@@ -21,7 +21,7 @@ fn with_unlinked_core() -> (Cluster, u64, u64) {
     let mut setup = dynamic(4);
     setup.settings.disk_stall = ms(500);
     let mut cluster = Cluster::stopped(setup);
-    (1..=3).for_each(|node| cluster.start(node));
+    cluster.start_each(1..=3);
     // Node 4 plays that core.
     let (now, level) = (cluster.now, cluster.setup.level);
     let options = CoreOptions { core: CoreId(1), ..cluster.core_options(4) };

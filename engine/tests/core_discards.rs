@@ -90,7 +90,7 @@ fn discarded_log_without_successor_does_not_apply_uncommitted_tail() {
     assert!(applied.all(|(_, payload)| *payload != [b'#', UNCOMMITTED_KEY]));
 
     // The others never had the entry, and bring the member back without it.
-    (2..=3).for_each(|node| cluster.start(node));
+    cluster.start_each(2..=3);
     cluster.put(10, 1);
     assert_eq!(cluster.settle_group(10), [1, 2, 3]);
     assert_eq!((cluster.count(10, 1), cluster.count(10, UNCOMMITTED_KEY)), (Ok(2), Ok(0)));

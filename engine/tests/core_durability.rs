@@ -8,10 +8,7 @@ use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
 const SLOW: u64 = 40 * MS;
 
 fn slow_disks(nodes: u32) -> Cluster {
-    let mut setup =
-        Setup { nodes, groups: 1, preferred: false, disk_latency: SLOW..SLOW + 1, ..Setup::default() };
-    setup.settings.balance_leaders = false;
-    Cluster::new(setup)
+    Cluster::new(Setup { nodes, disk_latency: SLOW..SLOW + 1, ..Setup::unbalanced(1) })
 }
 
 #[test]
@@ -21,7 +18,7 @@ fn single_voter_acknowledges_only_when_durable() {
     for n in 0..5_u64 {
         cluster.settle();
         let asked = cluster.now;
-        assert!(cluster.write(1, &n.to_le_bytes()).result.is_ok());
+        cluster.must_write(1, &n.to_le_bytes());
         let took = cluster.now - asked;
         assert!(took >= SLOW, "answered after {took} ns, a write takes {SLOW} ns");
     }
@@ -30,14 +27,12 @@ fn single_voter_acknowledges_only_when_durable() {
 #[test]
 fn append_reply_is_sent_only_when_durable() {
     let mut cluster = slow_disks(3);
-    cluster.elect();
-    cluster.settle();
+    cluster.elect_and_settle();
     let leader = cluster.leader(1);
-    let slot = Cluster::slot(1);
-    let before = cluster.core(leader).group_status(slot).raft.commit;
+    let before = cluster.raft(leader, 1).commit;
     let asked = cluster.now;
     cluster.propose(leader, 1, b"slow");
-    cluster.run_until(ms(1_000), |cluster| cluster.core(leader).group_status(slot).raft.commit > before);
+    cluster.run_until(ms(1_000), |cluster| cluster.raft(leader, 1).commit > before);
     let took = cluster.now - asked;
     assert!(took >= SLOW, "committed after {took} ns, but no copy is durable before {SLOW} ns");
 }
@@ -45,9 +40,8 @@ fn append_reply_is_sent_only_when_durable() {
 #[test]
 fn vote_counts_only_when_durable() {
     let mut cluster = slow_disks(3);
-    let slot = Cluster::slot(1);
     let role = |cluster: &mut Cluster, node: u32| {
-        let raft = cluster.core(node).group_status(slot).raft;
+        let raft = cluster.raft(node, 1);
         (raft.role, raft.term)
     };
     let mut began = std::collections::BTreeMap::new();

@@ -11,16 +11,10 @@ const SLOT: Slot = Slot(0);
 /// The latency of a slow disk. It is below `disk_stall`.
 const SLOW: u64 = 400 * MS;
 
-fn one_group() -> Setup {
-    let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
-    setup
-}
-
 /// A settled cluster and its leader.
 fn settled(setup: Setup) -> (Cluster, u32) {
     let mut cluster = Cluster::new(setup);
-    cluster.run_until(ms(5_000), |cluster| cluster.find_leader(1).is_some());
+    cluster.await_leader(1, ms(5_000));
     cluster.run_for(ms(100));
     let leader = cluster.leader(1);
     (cluster, leader)
@@ -30,14 +24,10 @@ fn slow_down(cluster: &mut Cluster, node: u32) {
     cluster.core(node).log_disk().set_latency(SLOW..SLOW + 1);
 }
 
-fn durable(cluster: &mut Cluster, node: u32) -> LogIndex {
-    cluster.core(node).group_status(SLOT).raft.durable
-}
-
 /// Writes, and checks that the answer comes before the leader's own copy is durable.
 fn write_early(cluster: &mut Cluster, bytes: &[u8]) -> LogIndex {
-    let (leader, index) = (cluster.leader(1), cluster.write(1, bytes).result.unwrap());
-    assert!(durable(cluster, leader) < index);
+    let (leader, index) = (cluster.leader(1), cluster.must_write(1, bytes));
+    assert!(cluster.raft(leader, 1).durable < index);
     index
 }
 
@@ -48,13 +38,11 @@ fn has_applied(cluster: &mut Cluster, node: u32, bytes: &[u8]) -> bool {
 #[test]
 fn slow_leader_answers_about_as_fast_as_with_slow_follower() {
     let [leader, follower] = [0, 1].map(|offset| {
-        let (mut cluster, leader) = settled(one_group());
+        let (mut cluster, leader) = settled(Setup::unbalanced(1));
         let slow = (leader + offset - 1) % 3 + 1;
         cluster.core(slow).log_disk().set_latency(60 * MS..90 * MS);
         let began = cluster.now;
-        for n in 0..200 {
-            cluster.write(1, &payload(n)).result.unwrap();
-        }
+        cluster.write_payloads(1, 0..200);
         (cluster.now - began) / 200
     });
     println!("a write takes {leader} ns with a slow leader, and {follower} ns with a slow follower");
@@ -63,34 +51,34 @@ fn slow_leader_answers_about_as_fast_as_with_slow_follower() {
 
 #[test]
 fn reads_see_early_writes_without_waiting_for_the_disk() {
-    let (mut cluster, leader) = settled(one_group());
+    let (mut cluster, leader) = settled(Setup::unbalanced(1));
     slow_down(&mut cluster, leader);
     let index = write_early(&mut cluster, b"early");
     let local = ReadPolicy::Local { min_index: index, max_wait: ms(0) };
     for policy in [ReadPolicy::Linearizable, ReadPolicy::LeaderLease, local] {
-        let token = cluster.read(leader, 1, policy);
-        assert_eq!(cluster.wait(leader, token).result, Ok(index));
+        assert_eq!(cluster.read_at(leader, 1, policy).result, Ok(index));
     }
-    assert!(durable(&mut cluster, leader) < index);
+    assert!(cluster.raft(leader, 1).durable < index);
 }
 
 #[test]
 fn early_answer_survives_the_leaders_power_loss() {
-    let (mut cluster, leader) = settled(one_group());
+    let (mut cluster, leader) = settled(Setup::unbalanced(1));
     slow_down(&mut cluster, leader);
     let session = cluster.open_session(1);
     let command = SessionOp::Command { session, sequence: 1, answered_below: 0, command: b"once" };
-    let token = cluster.session(leader, 1, command);
-    let first = cluster.wait(leader, token);
+    let first = cluster.session_at(leader, 1, command);
     let index = first.result.unwrap();
     // The batch that is still open never reaches the disk.
     let last = (0..20).map(|n| write_early(&mut cluster, &payload(n))).last().unwrap();
     cluster.power_loss(leader);
     cluster.start_alone(leader);
-    let raft = cluster.core(leader).group_status(SLOT).raft;
+    let raft = cluster.raft(leader, 1);
     assert!(raft.commit <= raft.last && raft.last < last, "{raft:?}");
-    let token = cluster.read(leader, 1, ReadPolicy::Local { min_index: last, max_wait: ms(0) });
-    assert!(matches!(cluster.wait(leader, token).result, Err(Error::CommitLagging { .. })));
+    assert!(matches!(
+        cluster.read_at(leader, 1, ReadPolicy::Local { min_index: last, max_wait: ms(0) }).result,
+        Err(Error::CommitLagging { .. })
+    ));
 
     // One holder is enough.
     cluster.power_loss(leader % 3 + 1);
@@ -98,13 +86,12 @@ fn early_answer_survives_the_leaders_power_loss() {
     cluster.settle();
     assert!(has_applied(&mut cluster, leader, &payload(19)));
     let next = cluster.leader(1);
-    let token = cluster.session(next, 1, command);
-    assert_eq!(cluster.wait(next, token), first, "at {index}");
+    assert_eq!(cluster.session_at(next, 1, command), first, "at {index}");
 }
 
 #[test]
 fn clean_stop_keeps_what_was_applied_early() {
-    let (mut cluster, leader) = settled(one_group());
+    let (mut cluster, leader) = settled(Setup::unbalanced(1));
     slow_down(&mut cluster, leader);
     let index = write_early(&mut cluster, b"early");
     let now = Moment(cluster.now);
@@ -116,7 +103,7 @@ fn clean_stop_keeps_what_was_applied_early() {
 
 #[test]
 fn snapshot_waits_for_the_log_while_writes_go_on() {
-    let (mut cluster, leader) = settled(one_group());
+    let (mut cluster, leader) = settled(Setup::unbalanced(1));
     slow_down(&mut cluster, leader);
     let index = write_early(&mut cluster, b"covered");
     let order = cluster.ask(leader, |port, token| Event::Snapshot { port, token, slot: SLOT });
@@ -124,19 +111,18 @@ fn snapshot_waits_for_the_log_while_writes_go_on() {
     write_early(&mut cluster, b"not covered");
     assert_eq!(cluster.core(leader).snapshot_status(SLOT).index, LogIndex(0));
     assert_eq!(cluster.wait(leader, order).result, Ok(index));
-    assert!(durable(&mut cluster, leader) >= index);
-    cluster.power_loss(leader);
-    cluster.start(leader);
+    assert!(cluster.raft(leader, 1).durable >= index);
+    cluster.power_cycle_node(leader);
     cluster.settle();
 }
 
 #[test]
 fn follower_waits_for_its_own_disk() {
-    let (mut cluster, leader) = settled(one_group());
+    let (mut cluster, leader) = settled(Setup::unbalanced(1));
     let follower = leader % 3 + 1;
     slow_down(&mut cluster, follower);
-    let index = cluster.write(1, b"first").result.unwrap();
-    cluster.write(1, b"carries the commit index").result.unwrap();
+    let index = cluster.must_write(1, b"first");
+    cluster.must_write(1, b"carries the commit index");
     cluster.run_for(ms(50));
     let status = cluster.core(follower).group_status(SLOT);
     assert!(status.raft.commit >= index && status.applied < index, "{status:?}");
@@ -144,16 +130,16 @@ fn follower_waits_for_its_own_disk() {
 
 #[test]
 fn leader_that_needs_its_own_copy_waits_for_it() {
-    let (mut cluster, leader) = settled(one_group());
+    let (mut cluster, leader) = settled(Setup::unbalanced(1));
     cluster.kill(leader % 3 + 1);
     slow_down(&mut cluster, leader);
-    let index = cluster.write(1, b"one other copy").result.unwrap();
-    assert!(durable(&mut cluster, leader) >= index);
+    let index = cluster.must_write(1, b"one other copy");
+    assert!(cluster.raft(leader, 1).durable >= index);
 }
 
 #[test]
 fn configuration_and_later_entries_wait_for_the_leaders_disk() {
-    let (mut cluster, leader) = settled(Setup { nodes: 4, founders: 3, ..one_group() });
+    let (mut cluster, leader) = settled(Setup { nodes: 4, founders: 3, ..Setup::unbalanced(1) });
     slow_down(&mut cluster, leader);
     let before = write_early(&mut cluster, b"before");
     let change = cluster.change(leader, 1, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]));
@@ -167,7 +153,7 @@ fn configuration_and_later_entries_wait_for_the_leaders_disk() {
 
 #[test]
 fn joint_leader_needs_a_quorum_of_both_halves() {
-    let (mut cluster, leader) = settled(Setup { nodes: 4, founders: 3, ..one_group() });
+    let (mut cluster, leader) = settled(Setup { nodes: 4, founders: 3, ..Setup::unbalanced(1) });
     cluster.must_change(1, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]));
     cluster.run_for(ms(100));
     let mut replace = MembershipChange::replace(NodeId(leader % 3 + 1), NodeId(4));
@@ -177,19 +163,19 @@ fn joint_leader_needs_a_quorum_of_both_halves() {
     slow_down(&mut cluster, leader);
     write_early(&mut cluster, b"both halves");
     cluster.kill(4);
-    let index = cluster.write(1, b"only the old half").result.unwrap();
-    assert!(durable(&mut cluster, leader) >= index);
+    let index = cluster.must_write(1, b"only the old half");
+    assert!(cluster.raft(leader, 1).durable >= index);
 }
 
 #[test]
 fn long_backlog_makes_clients_wait_instead_of_refusing_them() {
-    let mut setup = one_group();
+    let mut setup = Setup::unbalanced(1);
     setup.settings.log_backlog_bytes_max = 256 << 10;
     let (mut cluster, leader) = settled(setup);
     slow_down(&mut cluster, leader);
     let ahead = (0..80).map(|_| {
-        let index = cluster.write(1, &[7; 10_000]).result.unwrap();
-        index.0 - durable(&mut cluster, leader).0.min(index.0)
+        let index = cluster.must_write(1, &[7; 10_000]);
+        index.0 - cluster.raft(leader, 1).durable.0.min(index.0)
     });
     let most = ahead.max().unwrap();
     // Four batches of 64 KiB in flight, and half of the backlog's limit of 128 KiB.
@@ -198,12 +184,12 @@ fn long_backlog_makes_clients_wait_instead_of_refusing_them() {
 
 #[test]
 fn deposed_leader_keeps_what_it_applied_early() {
-    let (mut cluster, old) = settled(one_group());
+    let (mut cluster, old) = settled(Setup::unbalanced(1));
     cluster.core(old).log_disk().set_latency(900 * MS..901 * MS);
     let index = write_early(&mut cluster, b"kept");
     cluster.partition(&[&[old], &[old % 3 + 1, (old + 1) % 3 + 1]]);
-    cluster.run_until(ms(800), |cluster| cluster.find_leader(1).is_some_and(|leader| leader != old));
-    cluster.write(1, b"of the next leader").result.unwrap();
+    cluster.await_successor(1, old, ms(800));
+    cluster.must_write(1, b"of the next leader");
     cluster.heal();
     cluster.run_for(ms(20));
     let status = cluster.core(old).group_status(SLOT);
@@ -214,12 +200,12 @@ fn deposed_leader_keeps_what_it_applied_early() {
 
 #[test]
 fn rebuild_after_panic_replays_entries_that_are_not_durable_yet() {
-    let (mut cluster, leader) = settled(Setup { panics_at: Some(b"bad"), ..one_group() });
+    let (mut cluster, leader) = settled(Setup { panics_at: Some(b"bad"), ..Setup::unbalanced(1) });
     slow_down(&mut cluster, leader);
     let index = write_early(&mut cluster, b"good");
     cluster.propose(leader, 1, b"bad");
     cluster.run_until(ms(100), |cluster| cluster.core(leader).panics() > 0);
-    assert!(durable(&mut cluster, leader) < index);
+    assert!(cluster.raft(leader, 1).durable < index);
     cluster.run_for(ms(3_000));
     assert_eq!(cluster.core(leader).apply_failure(SLOT).unwrap().index, index.next());
     assert_eq!(cluster.core(leader).applied(SLOT), index);
@@ -230,8 +216,7 @@ fn rebuild_after_panic_replays_entries_that_are_not_durable_yet() {
 #[test]
 fn leader_with_store_does_not_apply_beyond_its_durable_log() {
     let mut cluster =
-        Cluster::new(Setup { groups: 1, on_disk: Some(DiskSettings::default()), ..Setup::default() });
-    cluster.elect();
+        Cluster::elected(Setup { groups: 1, on_disk: Some(DiskSettings::default()), ..Setup::default() });
     cluster.run_for(ms(100));
     let leader = cluster.leader(1);
     cluster.core(leader).log_disk().set_latency(500 * MS..501 * MS);
@@ -248,7 +233,7 @@ fn leader_with_store_does_not_apply_beyond_its_durable_log() {
 
 #[test]
 fn leader_is_never_ahead_of_a_log_that_waits_for_disk_space() {
-    let mut setup = one_group();
+    let mut setup = Setup::unbalanced(1);
     setup.settings.snapshots.every_entries = 0;
     let segment_bytes = setup.settings.wal.segment_bytes;
     let (mut cluster, leader) = settled(setup);

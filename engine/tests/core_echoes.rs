@@ -24,7 +24,7 @@ fn supported(setup: Setup) -> Cluster {
     let mut cluster = Cluster::new(setup);
     cluster.run_for(ms(1_550));
     assert_eq!(cluster.leader(1), OLD);
-    cluster.write(1, b"older").result.unwrap();
+    cluster.must_write(1, b"older");
     read_all(&mut cluster);
     cluster
 }
@@ -82,8 +82,8 @@ fn reconnect(cluster: &mut Cluster, followers: &[u32]) {
 }
 
 fn write_at_successor(cluster: &mut Cluster) {
-    cluster.run_until(ms(5_000), |cluster| cluster.find_leader(1).is_some_and(|leader| leader != OLD));
-    cluster.write(1, b"newer").result.unwrap();
+    cluster.await_successor(1, OLD, ms(5_000));
+    cluster.must_write(1, b"newer");
     assert!(cluster.core(OLD).is_leader(SLOT), "node 2 has not noticed");
 }
 
@@ -114,7 +114,7 @@ fn with_patient_leader(nodes: u32) -> Cluster {
     }
     cluster.run_until(ms(10_000), |cluster| cluster.find_leader(1) == Some(OLD));
     cluster.run_for(ms(200));
-    cluster.write(1, b"older").result.unwrap();
+    cluster.must_write(1, b"older");
     read_all(&mut cluster);
     assert_eq!(messages(&mut cluster).1, 0);
     cluster
@@ -152,8 +152,7 @@ fn one_round_renews_support_after_a_reconnect_or_restart() {
     let mut cluster = supported(setup(3, 1));
     for restarts in [false, true] {
         if restarts {
-            cluster.power_loss(1);
-            cluster.start(1);
+            cluster.power_cycle_node(1);
         }
         reconnect(&mut cluster, &[1]);
         cluster.run_for(ms(100));
@@ -211,7 +210,7 @@ fn joint_configuration_takes_rounds() {
     let later = cluster.read(OLD, 1, ReadPolicy::Linearizable);
     cluster.run_for(ms(300));
     assert_eq!([change, earlier, later].map(|token| cluster.answer(OLD, token)), [None, None, None]);
-    assert!(cluster.core(OLD).group_status(SLOT).raft.membership.is_joint());
+    assert!(cluster.raft(OLD, 1).membership.is_joint());
     cluster.unhold(OLD, 4);
     [earlier, later].into_iter().for_each(|token| assert!(cluster.wait(OLD, token).result.is_ok()));
 }
@@ -279,12 +278,10 @@ fn echoes_on_a_new_connection_confirm_nothing() {
         let follower = hang_up_unnoticed(&mut cluster);
         hide_groups_from_old_leader(&mut cluster);
         if restarts {
-            cluster.kill(follower);
-            cluster.start(follower);
+            cluster.restart(follower);
         }
         reconnect(&mut cluster, &[follower]);
-        cluster.unhold(OLD, follower);
-        cluster.unhold(follower, OLD);
+        cluster.unhold_between(OLD, &[follower]);
         cluster.run_for(ms(200));
         let token = cluster.read(OLD, 1, ReadPolicy::Linearizable);
         cluster.run_for(ms(200));
@@ -330,8 +327,7 @@ fn echoes_from_another_core_of_a_follower_confirm_nothing() {
 /// and so keeps a quorum while that one reconnects.
 fn hang_up_unnoticed(cluster: &mut Cluster) -> u32 {
     for follower in [1, 3] {
-        cluster.hold(OLD, follower);
-        cluster.hold(follower, OLD);
+        cluster.hold_between(OLD, &[follower]);
         let (now, link) = (Moment(cluster.now), cluster.link(follower, OLD));
         cluster.core(follower).handle(now, Event::LinkDown { link }).unwrap();
         cluster.wake(follower);

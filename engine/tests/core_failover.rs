@@ -21,8 +21,7 @@ fn settled(mut cluster: Cluster) -> Cluster {
 }
 
 fn read(cluster: &mut Cluster, policy: ReadPolicy) {
-    let token = cluster.read(2, 1, policy);
-    cluster.wait(2, token).result.unwrap();
+    cluster.read_at(2, 1, policy).result.unwrap();
 }
 
 fn holds_lease(cluster: &mut Cluster) -> bool {
@@ -31,7 +30,7 @@ fn holds_lease(cluster: &mut Cluster) -> bool {
 }
 
 fn terms(cluster: &mut Cluster) -> [Term; 3] {
-    [1, 2, 3].map(|node| cluster.core(node).group_status(SLOT).raft.term)
+    [1, 2, 3].map(|node| cluster.raft(node, 1).term)
 }
 
 /// Kills node 2, and returns the milliseconds until the first and the last of its groups have a new leader.
@@ -57,16 +56,11 @@ fn fail_over(mut cluster: Cluster, restart_after_ms: Option<u64>) -> (u64, u64) 
 /// Resets the followers' connections to node 2 like a firewall would. Node 2 notices nothing.
 fn reset_unnoticed(cluster: &mut Cluster) {
     for follower in [1, 3] {
-        cluster.hold(2, follower);
-        cluster.hold(follower, 2);
+        cluster.hold_between(2, &[follower]);
         let (now, link) = (Moment(cluster.now), cluster.link(follower, 2));
         cluster.core(follower).handle(now, Event::LinkDown { link }).unwrap();
         cluster.wake(follower);
     }
-}
-
-fn wait_for_successor(cluster: &mut Cluster) {
-    cluster.run_until(ms(5_000), |cluster| cluster.find_leader(1).is_some_and(|leader| leader != 2));
 }
 
 #[test]
@@ -110,7 +104,7 @@ fn reset_connections_do_not_cut_a_lease_short() {
     read(&mut cluster, ReadPolicy::LeaderLease);
     assert!(holds_lease(&mut cluster), "the first read's round brings the lease");
     reset_unnoticed(&mut cluster);
-    wait_for_successor(&mut cluster);
+    cluster.await_successor(1, 2, ms(5_000));
     assert!(!holds_lease(&mut cluster));
 }
 
@@ -120,8 +114,8 @@ fn first_lease_read_does_not_count_on_waived_promises() {
     read(&mut cluster, ReadPolicy::Linearizable);
     reset_unnoticed(&mut cluster);
     let reset_at = cluster.now;
-    wait_for_successor(&mut cluster);
-    cluster.write(1, b"newer").result.unwrap();
+    cluster.await_successor(1, 2, ms(5_000));
+    cluster.must_write(1, b"newer");
     assert!(cluster.now - reset_at < 500 * MS && cluster.core(2).is_leader(SLOT));
     for _ in 0..2 {
         let token = cluster.read(2, 1, ReadPolicy::LeaderLease);
@@ -157,6 +151,5 @@ fn late_end_of_an_old_link_leaves_the_route_to_the_new_core() {
     cluster.core(2).handle(now, Event::LinkDown { link }).unwrap();
     cluster.run_for(ms(300));
     cluster.kill(1);
-    let token = cluster.propose(2, 1, &payload(1));
-    cluster.wait(2, token).result.unwrap();
+    cluster.write_at(2, 1, &payload(1)).result.unwrap();
 }

@@ -1,6 +1,6 @@
 //! What clients see when nodes, links and disks fail.
 
-use logdrive::api::{Busy, Error, ReadPolicy, TimingPreset};
+use logdrive::api::{Busy, Error, ReadPolicy};
 use logdrive::core::{Event, Fatal};
 use logdrive_shard::{LogIndex, Moment, NodeId};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
@@ -17,25 +17,21 @@ fn pending_limit_returns_busy_without_appending_and_recovers() {
     // The followers are slow but stay in contact.
     setup.settings.shard.election_base = ms(10_000);
     setup.settings.shard.election_spread = ms(1_000);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     // Let the preferred leader take over.
     cluster.run_for(ms(1_000));
     cluster.settle();
     let leader = cluster.leader(1);
-    for other in 1..=3 {
-        cluster.set_delay(leader, other, ms(1_500));
-        cluster.set_delay(other, leader, ms(1_500));
-    }
+    cluster.set_delays_between(leader, &[1, 2, 3], ms(1_500));
     let taken: Vec<u64> = (0..10).map(|n| cluster.propose(leader, 1, &payload(n))).collect();
-    let last = cluster.core(leader).group_status(Cluster::slot(1)).raft.last;
+    let last = cluster.raft(leader, 1).last;
     let refused: Vec<u64> = (10..30).map(|n| cluster.propose(leader, 1, &payload(n))).collect();
     cluster.run_for(ms(1));
     for token in refused {
         let answer = cluster.answer(leader, token).expect("refused at once");
         assert!(matches!(answer.result, Err(Error::Busy { why: Busy::GroupUncommitted, .. })), "{answer:?}");
     }
-    assert_eq!(cluster.core(leader).group_status(Cluster::slot(1)).raft.last, last);
+    assert_eq!(cluster.raft(leader, 1).last, last);
     cluster.run_for(ms(2_900));
     assert!(taken.iter().all(|&token| cluster.answer(leader, token).is_none()));
     cluster.run_for(ms(200));
@@ -43,9 +39,7 @@ fn pending_limit_returns_busy_without_appending_and_recovers() {
         assert!(cluster.answer(leader, token).expect("3 s have passed").result.is_ok());
     }
     assert_eq!(cluster.leader(1), leader);
-    let again = cluster.propose(leader, 1, b"again");
-    let answer = cluster.wait(leader, again);
-    assert!(answer.result.is_ok(), "{answer:?}");
+    cluster.write_at(leader, 1, b"again").result.unwrap();
     cluster.run_for(ms(10_000));
     cluster.settle();
     assert_eq!(cluster.core(leader).journal().entries[0].len(), 11);
@@ -57,9 +51,7 @@ fn core_limits_return_busy_before_append() {
     setup.settings.requests_max = 5;
     setup.settings.request_bytes_max = 1000;
     setup.settings.group_reads_max = 3;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(setup);
     let leader = cluster.leader(1);
     let why = |cluster: &mut Cluster, token| match cluster.answer(leader, token).expect("at once").result {
         Err(Error::Busy { why, .. }) => why,
@@ -68,51 +60,40 @@ fn core_limits_return_busy_before_append() {
     let reads: Vec<u64> = (0..4).map(|_| cluster.read(leader, 1, ReadPolicy::Linearizable)).collect();
     let bytes: Vec<u64> = (0..2).map(|_| cluster.propose(leader, 1, &[0; 600])).collect();
     let count: Vec<u64> = (0..2).map(|_| cluster.propose(leader, 1, b"x")).collect();
-    let last = cluster.core(leader).group_status(Cluster::slot(1)).raft.last;
+    let last = cluster.raft(leader, 1).last;
     cluster.run_for(ms(0));
     assert_eq!(why(&mut cluster, reads[3]), Busy::GroupReads);
     assert_eq!(why(&mut cluster, bytes[1]), Busy::CoreBytes);
     assert_eq!(why(&mut cluster, count[1]), Busy::CoreRequests);
     assert_eq!(cluster.core(leader).counters().busy, 3);
     assert_eq!(last, LogIndex(3), "the no-op and two proposals");
-    for token in [reads[0], reads[2], bytes[0], count[0]] {
-        assert!(cluster.wait(leader, token).result.is_ok());
-    }
+    cluster.all_succeed(leader, [reads[0], reads[2], bytes[0], count[0]]);
     assert_eq!(cluster.core(leader).requests_waiting(), 0);
 }
 
 #[test]
 fn retry_without_session_after_lost_reply_applies_twice() {
-    let mut cluster = Cluster::new(one_group());
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(one_group());
     let leader = cluster.leader(1);
-    for other in 1..=3 {
-        cluster.hold(other, leader);
-    }
+    cluster.hold_to(leader, &[1, 2, 3]);
     let token = cluster.propose(leader, 1, b"once?");
     cluster.run_for(ms(50));
     assert_eq!(cluster.answer(leader, token), None);
     cluster.kill(leader);
-    for other in 1..=3 {
-        cluster.unhold(other, leader);
-    }
+    cluster.unhold_to(leader, &[1, 2, 3]);
     cluster.elect();
     // The client does not know the outcome, and has no session.
-    assert!(cluster.write(1, b"once?").result.is_ok());
+    cluster.must_write(1, b"once?");
     cluster.start(leader);
-    cluster.elect();
-    cluster.settle();
+    cluster.elect_and_settle();
     let applied = cluster.core(leader).journal().entries[0].clone();
     assert_eq!(applied.iter().filter(|entry| entry.1 == b"once?").count(), 2);
 }
 
 #[test]
 fn quorum_loss_fails_writes_but_serves_local_reads_until_restart() {
-    let mut cluster = Cluster::new(one_group());
-    cluster.elect();
-    assert!(cluster.write(1, b"before").result.is_ok());
-    cluster.settle();
+    let mut cluster = Cluster::elected(one_group());
+    cluster.replicate(1, b"before");
     let leader = cluster.leader(1);
     let others: Vec<u32> = (1..=3).filter(|&node| node != leader).collect();
     let pending = cluster.propose(leader, 1, b"pending");
@@ -122,23 +103,16 @@ fn quorum_loss_fails_writes_but_serves_local_reads_until_restart() {
     assert_eq!(cluster.wait(leader, pending).result, Err(Error::Indeterminate));
     let error = cluster.wait(leader, read).result;
     assert_eq!(error, Err(Error::NotLeader { leader: NodeId::NONE }));
-    let refused = cluster.propose(leader, 1, b"refused");
-    let error = cluster.wait(leader, refused).result;
+    let error = cluster.write_at(leader, 1, b"refused").result;
     assert_eq!(error, Err(Error::NotLeader { leader: NodeId::NONE }));
-    let read = cluster.read(
-        leader,
-        1,
-        ReadPolicy::Local { min_index: LogIndex(2), max_wait: std::time::Duration::ZERO },
-    );
-    let answer = cluster.wait(leader, read);
+    let answer = cluster.read_at(leader, 1, ReadPolicy::Local { min_index: LogIndex(2), max_wait: ms(0) });
     assert_eq!((answer.result, &answer.reply[8..]), (Ok(LogIndex(2)), &b"before"[..]));
     cluster.start(others[0]);
     cluster.elect();
-    assert!(cluster.write(1, b"after").result.is_ok());
+    cluster.must_write(1, b"after");
     cluster.start(others[1]);
-    cluster.elect();
-    cluster.settle();
-    let payloads: Vec<_> = cluster.core(leader).journal().entries[0].iter().map(|e| e.1.clone()).collect();
+    cluster.elect_and_settle();
+    let payloads: Vec<_> = cluster.payloads(leader, 1);
     assert_eq!(payloads.first().map(Vec::as_slice), Some(&b"before"[..]));
     assert_eq!(payloads.last().map(Vec::as_slice), Some(&b"after"[..]));
     assert!(!payloads.contains(&b"refused".to_vec()));
@@ -146,48 +120,34 @@ fn quorum_loss_fails_writes_but_serves_local_reads_until_restart() {
 
 #[test]
 fn partitioned_leader_steps_down_and_loses_uncommitted_entries() {
-    let mut cluster = Cluster::new(one_group());
-    cluster.elect();
-    cluster.settle();
-    let old = cluster.leader(1);
-    let others: Vec<u32> = (1..=3).filter(|&node| node != old).collect();
+    let (mut cluster, old, others) = leader_and_others();
     let lost = cluster.propose(old, 1, b"lost");
     cluster.partition(&[&[old], &others]);
     assert_eq!(cluster.wait(old, lost).result, Err(Error::Indeterminate));
-    cluster.run_until(ms(10_000), |cluster| {
-        others.iter().any(|&node| cluster.core(node).is_leader(Cluster::slot(1)))
-    });
-    assert!(cluster.write(1, b"kept").result.is_ok());
+    cluster.run_until(ms(10_000), |cluster| others.iter().any(|&node| cluster.leads(node, 1)));
+    cluster.must_write(1, b"kept");
     cluster.heal();
-    cluster.elect();
-    cluster.settle();
-    let entries = cluster.core(old).journal().entries[0].clone();
-    assert_eq!(entries.iter().map(|entry| entry.1.clone()).collect::<Vec<_>>(), [b"kept".to_vec()]);
+    cluster.elect_and_settle();
+    assert_eq!(cluster.payloads(old, 1), [b"kept".to_vec()]);
 }
 
-/// A leader with one proposal in flight, and the other two nodes.
-fn with_a_proposal() -> (Cluster, u32, Vec<u32>) {
-    let mut setup = one_group();
-    TimingPreset::Lan.apply_to(&mut setup.settings.shard);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
+/// A settled cluster, its leader, and the other two nodes.
+fn leader_and_others() -> (Cluster, u32, Vec<u32>) {
+    let mut cluster = Cluster::settled(one_group());
     let old = cluster.leader(1);
     (cluster, old, (1..=3).filter(|&node| node != old).collect())
 }
 
 #[test]
 fn old_leader_answers_proposal_committed_by_successor() {
-    let (mut cluster, old, others) = with_a_proposal();
+    let (mut cluster, old, others) = leader_and_others();
     let token = cluster.propose(old, 1, b"kept");
     // The followers accept the entry, but their replies never arrive.
-    others.iter().for_each(|&other| cluster.hold(other, old));
-    cluster.run_until(ms(10_000), |cluster| {
-        others.iter().any(|&node| cluster.core(node).is_leader(Cluster::slot(1)))
-    });
-    assert!(!cluster.core(old).is_leader(Cluster::slot(1)));
+    cluster.hold_to(old, &others);
+    cluster.run_until(ms(10_000), |cluster| others.iter().any(|&node| cluster.leads(node, 1)));
+    assert!(!cluster.leads(old, 1));
     assert_eq!(cluster.answer(old, token), None);
-    others.iter().for_each(|&other| cluster.unhold(other, old));
+    cluster.unhold_to(old, &others);
     let answer = cluster.wait(old, token);
     let entries = cluster.core(old).journal().entries[0].clone();
     assert_eq!(entries, [(answer.result.expect("it was committed").0, b"kept".to_vec())]);
@@ -195,39 +155,32 @@ fn old_leader_answers_proposal_committed_by_successor() {
 
 #[test]
 fn overwritten_proposal_is_reported_as_not_written() {
-    let (mut cluster, old, others) = with_a_proposal();
+    let (mut cluster, old, others) = leader_and_others();
     cluster.partition(&[&[old], &others]);
     let tokens = [cluster.propose(old, 1, b"lost"), cluster.propose(old, 1, b"lost, too")];
-    cluster.run_until(ms(10_000), |cluster| {
-        others.iter().any(|&node| cluster.core(node).is_leader(Cluster::slot(1)))
-    });
-    assert!(cluster.write(1, b"kept").result.is_ok());
+    cluster.run_until(ms(10_000), |cluster| others.iter().any(|&node| cluster.leads(node, 1)));
+    cluster.must_write(1, b"kept");
     cluster.heal();
     for token in tokens {
         let result = cluster.wait(old, token).result;
         assert!(matches!(result, Err(Error::NotLeader { .. })), "{result:?}");
     }
     cluster.settle();
-    let entries = cluster.core(old).journal().entries[0].clone();
-    assert_eq!(entries.iter().map(|entry| entry.1.clone()).collect::<Vec<_>>(), [b"kept".to_vec()]);
+    assert_eq!(cluster.payloads(old, 1), [b"kept".to_vec()]);
 }
 
 /// The re-elected leader's log ends before the indexes of its earlier proposals.
 #[test]
 fn old_proposals_end_even_if_leader_is_reelected() {
-    let (mut cluster, old, others) = with_a_proposal();
+    let (mut cluster, old, others) = leader_and_others();
     cluster.partition(&[&[old], &others]);
     let tokens: Vec<u64> = (0..6).map(|_| cluster.propose(old, 1, b"lost")).collect();
-    cluster.run_until(ms(10_000), |cluster| {
-        others.iter().any(|&node| cluster.core(node).is_leader(Cluster::slot(1)))
-    });
+    cluster.run_until(ms(10_000), |cluster| others.iter().any(|&node| cluster.leads(node, 1)));
     cluster.heal();
-    cluster.run_until(ms(1_000), |cluster| {
-        cluster.core(old).group_status(Cluster::slot(1)).raft.leader.is_some()
-    });
+    cluster.run_until(ms(1_000), |cluster| cluster.raft(old, 1).leader.is_some());
     let leader = cluster.leader(1);
     cluster.transfer(leader, 1, old);
-    cluster.run_until(ms(500), |cluster| cluster.core(old).is_leader(Cluster::slot(1)));
+    cluster.run_until(ms(500), |cluster| cluster.leads(old, 1));
     for token in tokens {
         let result = cluster.wait(old, token).result;
         assert!(matches!(result, Err(Error::NotLeader { .. } | Error::Indeterminate)), "{result:?}");
@@ -238,13 +191,11 @@ fn old_proposals_end_even_if_leader_is_reelected() {
 fn full_log_refuses_proposals_but_allows_reads_and_restart() {
     let mut setup = Setup { groups: 4, ..Setup::default() };
     setup.settings.wal.budget_bytes = 5 << 20;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let leader = cluster.leader(1);
     let mut written = 0_u64;
     loop {
-        let token = cluster.propose(leader, 1, &vec![1; 20_000]);
-        match cluster.wait(leader, token).result {
+        match cluster.write_at(leader, 1, &vec![1; 20_000]).result {
             Ok(_) => written += 1,
             Err(Error::OutOfSpace { used, budget }) => {
                 assert!(used <= budget && budget == 5 << 20, "{used} of {budget}");
@@ -257,26 +208,22 @@ fn full_log_refuses_proposals_but_allows_reads_and_restart() {
     }
     assert!(written > 50, "{written}");
     assert!(cluster.core(leader).status().log_out_of_space);
-    let read = cluster.read(leader, 1, ReadPolicy::Linearizable);
-    let answer = cluster.wait(leader, read);
+    let answer = cluster.read_at(leader, 1, ReadPolicy::Linearizable);
     assert!(answer.result.is_ok());
     assert_eq!(answer.reply[..8], written.to_le_bytes());
     // Elections still work, and so do reads at the new leader.
     cluster.kill(leader);
     cluster.elect();
     let next = cluster.leader(1);
-    let read = cluster.read(next, 1, ReadPolicy::Linearizable);
-    assert_eq!(cluster.wait(next, read).reply[..8], written.to_le_bytes());
+    assert_eq!(cluster.read_at(next, 1, ReadPolicy::Linearizable).reply[..8], written.to_le_bytes());
     cluster.start(leader);
-    cluster.elect();
-    cluster.settle();
+    cluster.elect_and_settle();
     assert_eq!(cluster.core(leader).journal().entries[0].len() as u64, written);
 }
 
 #[test]
 fn full_disk_pauses_writes_until_space_returns() {
-    let mut cluster = Cluster::new(Setup { groups: 2, disk_bytes: 6 << 20, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 2, disk_bytes: 6 << 20, ..Setup::default() });
     let leader = cluster.leader(1);
     let mut refused = None;
     for _ in 0..2000 {
@@ -290,29 +237,23 @@ fn full_disk_pauses_writes_until_space_returns() {
         }
     }
     assert!(matches!(refused, Some(Err(Error::OutOfSpace { .. }))), "{refused:?}");
-    let read = cluster.read(leader, 1, ReadPolicy::Linearizable);
-    assert!(cluster.wait(leader, read).result.is_ok());
+    assert!(cluster.read_at(leader, 1, ReadPolicy::Linearizable).result.is_ok());
     for node in 1..=3 {
         cluster.node(node).device.set_capacity(256 << 20);
     }
     cluster.run_for(ms(2_000));
     cluster.elect();
-    assert!(cluster.write(1, b"again").result.is_ok());
-    cluster.settle();
+    cluster.replicate(1, b"again");
 }
 
 #[test]
 fn a_poisoned_log_ends_the_core_and_nothing_more_is_acknowledged() {
-    let mut cluster = Cluster::new(one_group());
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(one_group());
     let leader = cluster.leader(1);
     let mut fault = Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO));
     fault.durable = Some(true);
     cluster.node(leader).device.inject(fault);
-    for other in 1..=3 {
-        cluster.hold(other, leader);
-    }
+    cluster.hold_to(leader, &[1, 2, 3]);
     let token = cluster.propose(leader, 1, b"never acknowledged by this node");
     cluster.run_until(ms(1_000), |cluster| cluster.node(leader).fatal.is_some());
     let Some(Fatal::LogPoisoned { error, .. }) = cluster.node(leader).fatal.clone() else {
@@ -324,9 +265,7 @@ fn a_poisoned_log_ends_the_core_and_nothing_more_is_acknowledged() {
 
 #[test]
 fn frames_for_another_boot_or_group_are_ignored_and_counted() {
-    let mut cluster = Cluster::new(Setup::default());
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(Setup::default());
     // A frame from node 1 to node 2, delivered after node 2 restarts.
     cluster.stuffed.insert((1, 2));
     cluster.run_for(ms(50));
@@ -334,8 +273,7 @@ fn frames_for_another_boot_or_group_are_ignored_and_counted() {
     let link = cluster.link(1, 2);
     assert!(cluster.core(1).take_frames(link, &mut stale));
     cluster.stuffed.clear();
-    cluster.kill(2);
-    cluster.start(2);
+    cluster.restart(2);
     let ignored = cluster.core(2).counters().ignored;
     let now = cluster.now;
     cluster.receive(2, 1, &stale, now);
@@ -346,17 +284,13 @@ fn frames_for_another_boot_or_group_are_ignored_and_counted() {
     stale[last] ^= 1;
     let garbage = Event::Frame { link, bytes: &stale };
     assert!(cluster.core(2).handle(Moment(now), garbage).is_err());
-    cluster.elect();
-    cluster.settle();
+    cluster.elect_and_settle();
 }
 
 #[test]
 fn group_recreated_with_same_id_is_not_joined() {
-    let mut cluster = Cluster::new(one_group());
-    cluster.elect();
-    cluster.settle();
-    let leader = cluster.leader(1);
-    let other = leader % 3 + 1;
+    let mut cluster = Cluster::settled(one_group());
+    let [leader, other, _] = cluster.roles(1);
     cluster.disconnect(leader, other);
     let mut hello = cluster.core(other).hello();
     hello.groups[0].history ^= 2;
@@ -372,9 +306,7 @@ fn a_slow_peer_neither_holds_back_others_nor_grows_memory() {
     setup.settings.outbox_bytes_max = 200_000;
     setup.settings.shard.election_base = ms(60_000);
     setup.settings.shard.election_spread = ms(1_000);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(setup);
     let slow = 3;
     for from in 1..=2 {
         cluster.stuffed.insert((from, slow));
@@ -412,45 +344,32 @@ fn bytes_in_flight_to_peer_are_bounded() {
     setup.settings.peer_inflight_bytes_max = 200_000;
     setup.settings.shard.election_base = ms(60_000);
     setup.settings.shard.election_spread = ms(1_000);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(setup);
     let leader = cluster.leader(1);
-    for other in 1..=3 {
-        cluster.set_delay(leader, other, ms(20));
-        cluster.set_delay(other, leader, ms(20));
-    }
+    cluster.set_delays_between(leader, &[1, 2, 3], ms(20));
     let mut tokens = Vec::new();
     for n in 0..200_u8 {
         tokens.push(cluster.propose(leader, 1, &vec![n; 5_000]));
         cluster.run_for(std::time::Duration::from_micros(100));
     }
     assert!(cluster.core(leader).counters().held_back > 0);
-    for token in tokens {
-        assert!(cluster.wait(leader, token).result.is_ok());
-    }
+    cluster.all_succeed(leader, tokens);
 }
 
 #[test]
 fn core_with_stuck_disk_counts_as_dead() {
     let mut setup = one_group();
     setup.settings.disk_stall = ms(300);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(setup);
     let leader = cluster.leader(1);
     // Its writes now hang, but its loop keeps running.
     cluster.core(leader).log_disk().set_latency(100_000 * MS..100_001 * MS);
     let token = cluster.propose(leader, 1, b"stuck here, durable elsewhere");
-    cluster.run_until(ms(5_000), |cluster| {
-        (1..=3).any(|node| node != leader && cluster.core(node).is_leader(Cluster::slot(1)))
-    });
-    assert!(!cluster.core(leader).is_leader(Cluster::slot(1)));
+    cluster.run_until(ms(5_000), |cluster| (1..=3).any(|node| node != leader && cluster.leads(node, 1)));
+    assert!(!cluster.leads(leader, 1));
     // Its followers had committed the entry before it stepped down.
     assert!(cluster.answer(leader, token).is_some_and(|answer| answer.result.is_ok()));
-    let next = cluster.leader(1);
-    let token = cluster.propose(next, 1, b"without it");
-    assert!(cluster.wait(next, token).result.is_ok());
+    cluster.must_write(1, b"without it");
 }
 
 /// Terms and no-ops that do not fit even in the log's reserve are not acknowledged. A larger budget restores
@@ -460,13 +379,11 @@ fn exhausted_reserve_acknowledges_nothing_until_budget_grows() {
     let mut setup = Setup { groups: 200, preferred: false, ..Setup::default() };
     setup.settings.wal.budget_bytes = 5 << 20;
     setup.settings.balance_leaders = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let leader = cluster.leader(1);
     let mut written = 0;
     loop {
-        let token = cluster.propose(leader, 1, &vec![1; 20_000]);
-        match cluster.wait(leader, token).result {
+        match cluster.write_at(leader, 1, &vec![1; 20_000]).result {
             Ok(_) => written += 1,
             Err(_) => break,
         }
@@ -485,11 +402,9 @@ fn exhausted_reserve_acknowledges_nothing_until_budget_grows() {
     cluster.run_for(ms(5_000));
     cluster.setup.settings.wal.budget_bytes = 64 << 20;
     for node in 1..=3 {
-        cluster.kill(node);
-        cluster.start(node);
+        cluster.restart(node);
     }
     cluster.elect();
-    assert!(cluster.write(1, b"again").result.is_ok());
-    cluster.settle();
+    cluster.replicate(1, b"again");
     assert_eq!(cluster.core(1).journal().entries[0].len(), written + 1);
 }

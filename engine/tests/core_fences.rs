@@ -49,7 +49,7 @@ fn assert_ended(cluster: &mut Cluster, group: u64, term: Term) {
 fn spend_terms(cluster: &mut Cluster, group: u64) {
     for to in [2, 3, 2, 3, 1].map(NodeId) {
         let transfer = |port, token| Event::Transfer { port, token, slot: by_id(group), to };
-        cluster.at_leader(group, |cluster, node| cluster.ask(node, transfer)).result.unwrap();
+        cluster.call_leader(group, transfer).result.unwrap();
     }
 }
 
@@ -136,8 +136,7 @@ fn new_terms_fail_no_ordinary_request() {
 #[test]
 fn renewal_outlasts_a_lost_vote_of_a_voter_that_has_just_restarted() {
     for mut cluster in clusters() {
-        cluster.kill(2);
-        cluster.start(2);
+        cluster.restart(2);
         cluster.run_for(ms(50));
         cluster.kill(3);
         let slot = cluster.core(1).slot_of(GroupId(10)).unwrap().0;

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use logdrive::api::{Busy, Error};
-use logdrive::core::Event;
 use logdrive_shard::{MemberStep, MembershipChange, NodeId};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
@@ -31,8 +30,7 @@ fn write(cluster: &mut Cluster, group: u64, bytes: usize, what: &str) {
             cluster.run_for(ms(20));
             continue;
         };
-        let token = cluster.propose(leader, group, &vec![7; bytes]);
-        match cluster.wait(leader, token).result {
+        match cluster.write_at(leader, group, &vec![7; bytes]).result {
             Ok(_) => return,
             Err(error) => {
                 let space = cluster.core(leader).wal().space();
@@ -52,53 +50,41 @@ fn overwrite(cluster: &mut Cluster, groups: u64, bytes: u64, what: &str) {
 
 fn snapshot_all(cluster: &mut Cluster) {
     for group in 1..=cluster.setup.groups {
-        let slot = Cluster::slot(group);
-        let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot });
-        assert!(cluster.wait(1, token).result.is_ok());
+        cluster.snapshot(1, Cluster::slot(group));
     }
 }
 
 #[test]
 fn minimum_size_log_accepts_writes_indefinitely() {
-    let mut cluster = Cluster::new(smallest(1, 16));
-    cluster.elect();
+    let mut cluster = Cluster::elected(smallest(1, 16));
     let budget = cluster.setup.settings.wal.budget_bytes;
     overwrite(&mut cluster, 16, 5 * budget, "all groups");
     // No group has new entries now, and all keep trailing entries for slow followers. Then a single group
     // keeps writing.
     snapshot_all(&mut cluster);
     overwrite(&mut cluster, 1, 5 * budget, "after snapshots of all groups");
-    cluster.kill(1);
-    cluster.start(1);
+    cluster.restart(1);
     cluster.elect();
     overwrite(&mut cluster, 16, budget, "after a restart");
 }
 
 /// Three nodes. The last group has voters 1 and 2 only, node 2 leads it, and node 1 freezes.
 fn orphaned(groups: u64) -> Cluster {
-    let mut cluster = Cluster::new(smallest(3, groups));
-    cluster.elect();
+    let mut cluster = Cluster::elected(smallest(3, groups));
     let remove = MembershipChange::of(&[MemberStep::Remove(NodeId(3))]);
     cluster.must_change(groups, &remove);
-    cluster.run_until(ms(10_000), |cluster| cluster.find_leader(groups).is_some());
+    cluster.await_leader(groups, ms(10_000));
     cluster.run_for(ms(500));
     if cluster.leader(groups) != 2 {
-        let token = cluster.transfer(1, groups, 2);
-        assert!(cluster.wait(1, token).result.is_ok());
+        assert!(cluster.transfer_at(1, groups, 2).result.is_ok());
     }
-    for other in [2, 3] {
-        cluster.hold(1, other);
-        cluster.hold(other, 1);
-    }
+    cluster.hold_between(1, &[2, 3]);
     cluster
 }
 
 /// Node 1 resumes, and the last group's pending entries commit.
 fn reunite(mut cluster: Cluster, last: logdrive_shard::LogIndex) {
-    for other in [2, 3] {
-        cluster.unhold(1, other);
-        cluster.unhold(other, 1);
-    }
+    cluster.unhold_between(1, &[2, 3]);
     let slot = Cluster::slot(cluster.setup.groups);
     cluster.run_until(ms(60_000), |cluster| cluster.core(1).applied(slot) >= last);
 }
@@ -107,9 +93,7 @@ fn reunite(mut cluster: Cluster, last: logdrive_shard::LogIndex) {
 fn elect_without_1(cluster: &mut Cluster, groups: u64) {
     cluster.run_until(ms(20_000), |cluster| {
         (1..=groups).all(|group| {
-            let slot = Cluster::slot(group);
-            [2, 3].into_iter().any(|node| cluster.core(node).is_leader(slot))
-                && !cluster.core(1).is_leader(slot)
+            [2, 3].into_iter().any(|node| cluster.leads(node, group)) && !cluster.leads(1, group)
         })
     });
 }
@@ -124,7 +108,7 @@ fn uncommittable_small_entries_do_not_block_other_groups() {
     elect_without_1(&mut cluster, 7);
     let budget = cluster.setup.settings.wal.budget_bytes;
     overwrite(&mut cluster, 7, 5 * budget, "beside small entries");
-    let last = cluster.core(2).group_status(slot).raft.last;
+    let last = cluster.raft(2, 8).last;
     assert!(cluster.core(2).applied(slot).0 + 60 <= last.0, "they wait for node 1");
     reunite(cluster, last);
 }
@@ -132,7 +116,6 @@ fn uncommittable_small_entries_do_not_block_other_groups() {
 #[test]
 fn stuck_group_is_refused_at_its_quota_while_others_continue() {
     let mut cluster = orphaned(8);
-    let slot = Cluster::slot(8);
     let tokens: Vec<u64> = (0..100).map(|_| cluster.propose(2, 8, &[7; VALUE])).collect();
     cluster.run_for(ms(10));
     let refused = |cluster: &mut Cluster, token| match cluster.answer(2, token)?.result {
@@ -155,7 +138,7 @@ fn stuck_group_is_refused_at_its_quota_while_others_continue() {
         said.starts_with("group 8 has ") && said.contains("cannot commit without node 1: start it"),
         "{said}"
     );
-    let last = cluster.core(2).group_status(slot).raft.last;
+    let last = cluster.raft(2, 8).last;
     reunite(cluster, last);
 }
 
@@ -163,8 +146,7 @@ fn stuck_group_is_refused_at_its_quota_while_others_continue() {
 /// times the log.
 #[test]
 fn many_stuck_groups_are_refused_before_healthy_ones() {
-    let mut cluster = Cluster::new(smallest(3, 32));
-    cluster.elect();
+    let mut cluster = Cluster::elected(smallest(3, 32));
     let orphans = 17..=32;
     for group in orphans.clone() {
         cluster.must_change(group, &MembershipChange::of(&[MemberStep::Remove(NodeId(3))]));
@@ -172,11 +154,7 @@ fn many_stuck_groups_are_refused_before_healthy_ones() {
     cluster
         .run_until(ms(10_000), |cluster| orphans.clone().all(|group| cluster.find_leader(group).is_some()));
     for group in orphans.clone() {
-        let leader = cluster.leader(group);
-        if leader != 2 {
-            let token = cluster.transfer(leader, group, 2);
-            assert!(cluster.wait(leader, token).result.is_ok());
-        }
+        cluster.make_leader(2, group);
     }
     // Its disk freezes first. It still grants bytes, so their share of the log stops them before the window does.
     cluster.core(1).log_disk().set_latency(250_000_000..251_000_000);
@@ -185,10 +163,7 @@ fn many_stuck_groups_are_refused_before_healthy_ones() {
         tokens.extend(orphans.clone().map(|group| cluster.propose(2, group, &[7; 2_000])));
         cluster.run_for(ms(1));
     }
-    for other in [2, 3] {
-        cluster.hold(1, other);
-        cluster.hold(other, 1);
-    }
+    cluster.hold_between(1, &[2, 3]);
     let latency = cluster.setup.disk_latency.clone();
     cluster.core(1).log_disk().set_latency(latency);
     let reason = |cluster: &mut Cluster, token| match cluster.answer(2, token)?.result {
@@ -201,6 +176,6 @@ fn many_stuck_groups_are_refused_before_healthy_ones() {
     elect_without_1(&mut cluster, 16);
     let budget = cluster.setup.settings.wal.budget_bytes;
     overwrite(&mut cluster, 16, 5 * budget, "beside many orphans");
-    let last = cluster.core(2).group_status(Cluster::slot(32)).raft.last;
+    let last = cluster.raft(2, 32).last;
     reunite(cluster, last);
 }

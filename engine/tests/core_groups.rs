@@ -151,8 +151,7 @@ fn only_owning_core_creates_replica() {
 #[test]
 fn a_node_that_was_down_learns_of_creations_and_removals() {
     let mut cluster = Cluster::with_group(dynamic(3));
-    let token = cluster.ask(3, |port, token| Event::Snapshot { port, token, slot: by_id(10) });
-    cluster.wait(3, token).result.unwrap();
+    cluster.snapshot(3, by_id(10));
     cluster.kill(3);
     assert_eq!(cluster.operate(1, 11, create(&[1, 2, 3])), Ok(()));
     cluster.put(11, 4);
@@ -183,7 +182,7 @@ fn orphaned_replica_stays_until_told_of_removal() {
     let mut cluster = Cluster::with_group(dynamic(4));
     cluster.kill(3);
     cluster.must_operate(10, move_to(&[4]));
-    [1, 2, 4].into_iter().for_each(|node| cluster.kill(node));
+    cluster.kill_each([1, 2, 4]);
     cluster.start(3);
     cluster.run_for(ms(30_000));
     assert_eq!(cluster.hosts(10), [3]);
@@ -196,7 +195,7 @@ fn removing_stale_replica_does_not_affect_live_group() {
     let mut cluster = Cluster::with_group(Setup { level: logdrive::node::LEVEL_WITH_LIMITS, ..dynamic(4) });
     cluster.kill(3);
     cluster.must_operate(10, move_to(&[4]));
-    [1, 2, 4].into_iter().for_each(|node| cluster.kill(node));
+    cluster.kill_each([1, 2, 4]);
     cluster.start(3);
     cluster.core(3).set_removed_nodes(vec![NodeId(1), NodeId(2)]);
     cluster.run_for(ms(3_000));
@@ -256,10 +255,8 @@ fn slots_and_log_space_are_reused() {
         assert_eq!(cluster.operate(1, group, create(&[1, 2, 3])), Ok(()));
         assert_eq!(cluster.core(1).slot_of(GroupId(group)).unwrap().0, 2);
         for _ in 0..4 {
-            let ask = |cluster: &mut Cluster, node| {
-                cluster.ask(node, |port, token| Event::Propose { port, token, slot: by_id(group), payload })
-            };
-            cluster.at_leader(group, ask).result.unwrap();
+            let ask = |port, token| Event::Propose { port, token, slot: by_id(group), payload };
+            cluster.call_leader(group, ask).result.unwrap();
         }
         cluster.must_operate(group, Remove);
         assert_eq!(cluster.settle_group(group), NOBODY);
@@ -341,9 +338,9 @@ fn lose_later_configurations(group: u64, keeps_first: bool) {
     cluster.put(group, 4);
     let to = cluster.core(2).log().durable_end();
     (0..3).for_each(|_| cluster.put(10, 1));
-    (1..=2).for_each(|node| cluster.kill(node));
+    cluster.kill_each(1..=2);
     erase_log(&mut cluster, from, to);
-    (2..=3).for_each(|node| cluster.start(node));
+    cluster.start_each(2..=3);
     for _ in 0..2 {
         cluster.run_for(ms(5_000));
         assert_eq!(cluster.leading(group), None);
@@ -401,9 +398,9 @@ fn member_in_doubt_hears_removed_node_named_by_stale_peer() {
     cluster.put(1, 4);
     let to = cluster.core(2).log().durable_end();
     (0..3).for_each(|_| cluster.put(10, 1));
-    (1..=2).for_each(|node| cluster.kill(node));
+    cluster.kill_each(1..=2);
     erase_log(&mut cluster, from, to);
-    (2..=3).for_each(|node| cluster.start(node));
+    cluster.start_each(2..=3);
     cluster.run_for(ms(5_000));
     assert!(cluster.replica_status(2, 1).unwrap().raft.lost.state);
     cluster.start(1);

@@ -328,11 +328,7 @@ impl Run {
     }
 
     fn start_all(&mut self) {
-        for node in 1..=self.cluster.setup.nodes {
-            if !self.cluster.is_up(node) {
-                self.cluster.start(node);
-            }
-        }
+        self.cluster.start_missing();
         self.heal();
     }
 

@@ -4,7 +4,7 @@ use logdrive::api::ReadPolicy;
 use logdrive::core::Event;
 use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 /// Far longer than elections and reads may take.
 const LONG_MS: u64 = 20_000;
@@ -20,8 +20,7 @@ fn wait_for_helper(cluster: &mut Cluster, node: u32, token: u64) -> Vec<u8> {
 
 #[test]
 fn long_entry_holds_up_only_its_group() {
-    let mut cluster = Cluster::new(Setup { groups: 2, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 2, ..Setup::default() });
     let leader = cluster.leader(1);
     let gates: Vec<_> = (1..=3).map(|node| cluster.core(node).journal().gate.clone()).collect();
     let closed: Vec<_> = gates.iter().map(|gate| gate.lock().unwrap()).collect();
@@ -30,7 +29,7 @@ fn long_entry_holds_up_only_its_group() {
     cluster.run_for(ms(100));
     let read = cluster.read(leader, 1, ReadPolicy::Linearizable);
     cluster.run_for(ms(LONG_MS));
-    assert!(cluster.write(2, b"other").result.is_ok());
+    cluster.must_write(2, b"other");
     assert_eq!(cluster.leader(1), leader);
     for node in 1..=3 {
         assert_eq!(cluster.core(node).journal().entries[0].len(), 1, "node {node}");
@@ -39,16 +38,15 @@ fn long_entry_holds_up_only_its_group() {
     drop(closed);
     assert!(wait_for_helper(&mut cluster, leader, read).ends_with(b"after"));
     assert_eq!(wait_for_helper(&mut cluster, leader, writes[1]), b"long work");
-    eventually("all replicas apply the entries", || {
+    until("all replicas apply the entries", || {
         cluster.run_for(ms(2));
-        (1..=3).all(|node| cluster.core(node).journal().entries[0].len() == 3).then_some(())
+        (1..=3).all(|node| cluster.core(node).journal().entries[0].len() == 3)
     });
 }
 
 #[test]
 fn long_read_holds_up_only_later_reads_of_its_group() {
-    let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 1, ..Setup::default() });
     let (leader, slot, policy) = (cluster.leader(1), Cluster::slot(1), ReadPolicy::Linearizable);
     let gate = cluster.core(leader).journal().gate.clone();
     let closed = gate.lock().unwrap();
@@ -57,7 +55,7 @@ fn long_read_holds_up_only_later_reads_of_its_group() {
     });
     let short = cluster.read(leader, 1, policy);
     cluster.run_for(ms(LONG_MS));
-    assert!(cluster.write(1, b"meanwhile").result.is_ok());
+    cluster.must_write(1, b"meanwhile");
     assert!(cluster.answer(leader, long[0]).is_none());
 
     drop(closed);
@@ -66,9 +64,9 @@ fn long_read_holds_up_only_later_reads_of_its_group() {
 }
 
 fn wait_for_equal_states(cluster: &mut Cluster, group: u64) {
-    eventually("the replicas agree", || {
+    until("the replicas agree", || {
         cluster.run_for(ms(100));
-        cluster.is_settled(group).then_some(())
+        cluster.is_settled(group)
     });
 }
 
@@ -77,8 +75,7 @@ fn snapshot_and_new_leader_overtake_a_long_entry() {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     setup.settings.snapshots.keep_trailing_entries = 0;
     setup.settings.snapshots.files.space_reserve_bytes = 0;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let old = cluster.leader(1);
     let gate = cluster.core(old).journal().gate.clone();
     let closed = gate.lock().unwrap();
@@ -90,13 +87,12 @@ fn snapshot_and_new_leader_overtake_a_long_entry() {
     let new = cluster.leading(1).unwrap();
     let write = cluster.propose(new, 1, b"later");
     wait_for_helper(&mut cluster, new, write);
-    let snapshot = cluster.ask(new, |port, token| Event::Snapshot { port, token, slot: Cluster::slot(1) });
-    assert!(cluster.wait(new, snapshot).result.is_ok());
+    cluster.snapshot(new, Cluster::slot(1));
     others.iter().for_each(|other| cluster.connect(old, *other));
     cluster.run_until(ms(LONG_MS), |cluster| cluster.core(old).journal().entries[0].len() == 2);
 
     drop(closed);
-    assert!(cluster.write(1, b"last").result.is_ok());
+    cluster.must_write(1, b"last");
     wait_for_equal_states(&mut cluster, 1);
     assert_eq!(cluster.core(old).journal().entries[0].len(), 3);
 }
@@ -109,10 +105,10 @@ fn group_splits_and_leaves_a_node_during_a_long_entry() {
     let (slot, payload) = (by_id(10), b"long work");
     let write = cluster.ask(1, |port, token| Event::Propose { port, token, slot, payload });
     wait_for_helper(&mut cluster, 1, write);
-    eventually("the other follower applies it", || {
+    until("the other follower applies it", || {
         cluster.run_for(ms(2));
         let applied = |node| cluster.replica_status(node, 10).unwrap().applied;
-        (applied(2) == applied(1)).then_some(())
+        applied(2) == applied(1)
     });
     cluster.must_operate(10, split(11, 5));
     // The new member may get the entry too, so this waits for a thread as well.

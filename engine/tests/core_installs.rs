@@ -18,25 +18,10 @@ const SLOT: Slot = Slot(0);
 
 fn setup() -> Setup {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
-    // Take snapshots only on request.
-    (setup.settings.snapshots.every_entries, setup.settings.snapshots.every_bytes) = (0, 0);
     setup.settings.snapshots.keep_trailing_entries = 0;
     setup.settings.snapshots.files.chunk_bytes = 4096;
     setup.settings.snapshots.files.space_reserve_bytes = 0;
     setup
-}
-
-fn snapshot(cluster: &mut Cluster, node: u32) -> LogIndex {
-    let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot: SLOT });
-    cluster.wait(node, token).result.expect("a snapshot is taken")
-}
-
-fn journal(cluster: &mut Cluster, node: u32) -> Vec<Vec<u8>> {
-    cluster.core(node).journal().entries[0].iter().map(|entry| entry.1.clone()).collect()
-}
-
-fn term(cluster: &mut Cluster, node: u32) -> Term {
-    cluster.core(node).group_status(SLOT).raft.term
 }
 
 /// The newest snapshot of a node: its header and its chunks.
@@ -102,19 +87,14 @@ fn one_is_away(setup: Setup, leaves: impl FnOnce(&mut Cluster, u32)) -> (Cluster
     let mut cluster = Cluster::new(setup);
     cluster.lose_snapshots();
     cluster.elect();
-    for n in 0..10 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
-    }
+    cluster.write_payloads(1, 0..10);
     cluster.settle();
-    let leader = cluster.leader(1);
-    let lags = leader % 3 + 1;
+    let [_, lags, _] = cluster.roles(1);
     leaves(&mut cluster, lags);
-    for n in 10..60 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
-    }
+    cluster.write_payloads(1, 10..60);
     let leader = cluster.leader(1);
     for node in cluster.running().into_iter().filter(|&node| node != lags) {
-        snapshot(&mut cluster, node);
+        cluster.snapshot(node, SLOT);
     }
     cluster.run_for(ms(50));
     assert!(cluster.core(leader).snapshot_status(SLOT).log_first > LogIndex(50));
@@ -127,24 +107,21 @@ fn member_behind_compacted_log_recovers_from_snapshot() {
     let (mut cluster, leader, lags, file) = one_lags(setup());
     cluster.start(lags);
     cluster.run_for(ms(1_000));
-    assert!(journal(&mut cluster, lags).len() <= 10, "what it lacks is in no log");
-    let term = term(&mut cluster, leader);
+    assert!(cluster.payloads(lags, 1).len() <= 10, "what it lacks is in no log");
+    let term = cluster.raft(leader, 1).term;
     hand_over(&mut cluster, lags, (leader, term), &file);
     cluster.run_until(ms(10_000), |cluster| cluster.core(lags).snapshot_counters().installed == 1);
-    assert!(cluster.write(1, b"after").result.is_ok());
-    cluster.settle();
-    assert_eq!(journal(&mut cluster, lags).len(), 61);
+    cluster.replicate(1, b"after");
+    assert_eq!(cluster.payloads(lags, 1).len(), 61);
     let digests = [leader, lags].map(|node| cluster.core(node).group_digest(SLOT));
     assert_eq!(digests[0], digests[1]);
     // Appends within the snapshot are answered, and a second copy is not needed.
     assert!(hand_over(&mut cluster, lags, (leader, term), &file).is_none());
-    let token = cluster.read(lags, 1, ReadPolicy::Follower);
-    assert!(cluster.wait(lags, token).result.is_ok());
+    assert!(cluster.read_at(lags, 1, ReadPolicy::Follower).result.is_ok());
     // A restart resumes from the snapshot.
-    cluster.kill(lags);
-    cluster.start(lags);
+    cluster.restart(lags);
     cluster.settle();
-    assert_eq!(journal(&mut cluster, lags).len(), 61);
+    assert_eq!(cluster.payloads(lags, 1).len(), 61);
 }
 
 /// Crashes the member after `operations` operations on one disk, while it receives and installs a snapshot.
@@ -152,44 +129,30 @@ fn install_crash(operations: u64, of_snapshots: bool, power: bool) -> bool {
     let (mut cluster, leader, lags, file) = one_lags(setup());
     cluster.start(lags);
     cluster.run_for(ms(500));
-    let term = term(&mut cluster, leader);
-    let node = cluster.node(lags);
-    if of_snapshots {
-        node.snapshots.halt_after(operations)
-    } else {
-        node.device.halt_after(operations)
-    }
+    let term = cluster.raft(leader, 1).term;
+    cluster.node(lags).disk(of_snapshots).halt_after(operations);
     hand_over(&mut cluster, lags, (leader, term), &file);
     for n in 60..70 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
+        cluster.must_write(1, &payload(n));
         cluster.run_for(ms(5));
     }
-    let node = cluster.node(lags);
-    let halted = node.snapshots.halted() || node.device.halted();
-    if power {
-        cluster.power_loss(lags)
-    } else {
-        cluster.kill(lags)
-    }
-    let node = cluster.node(lags);
-    node.snapshots.revive();
-    node.device.revive();
+    let halted = cluster.crash_and_revive(lags, power);
     cluster.start(lags);
     cluster.run_for(ms(500));
     let context = format!("{operations} operations, snapshots {of_snapshots}, power {power}");
-    let found = journal(&mut cluster, lags);
+    let found = cluster.payloads(lags, 1);
     assert!((0..).zip(&found).all(|(n, found)| *found == payload(n)), "{context}");
     if cluster.core(lags).applied(SLOT) < LogIndex(60) {
         // The last one may not be known to be committed.
         assert!(found.len() >= 9, "{context}");
         let leader = cluster.leader(1);
-        let term = self::term(&mut cluster, leader);
+        let term = cluster.raft(leader, 1).term;
         hand_over(&mut cluster, lags, (leader, term), &file);
     }
     cluster.run_until(ms(10_000), |cluster| cluster.core(lags).applied(SLOT) >= LogIndex(60));
     assert!(cluster.write(1, &payload(70)).result.is_ok(), "{context}");
     cluster.settle();
-    assert_eq!(journal(&mut cluster, lags).len(), 71, "{context}");
+    assert_eq!(cluster.payloads(lags, 1).len(), 71, "{context}");
     halted
 }
 
@@ -235,8 +198,7 @@ fn damage_in_the_middle(cluster: &mut Cluster, node: u32) {
     if leader != node {
         // A node that has just started declines until its earlier promises have ended.
         cluster.run_for(cluster.setup.settings.shard.election_base);
-        let token = cluster.transfer(leader, 1, node);
-        cluster.wait(leader, token).result.expect("it hands over");
+        cluster.transfer_at(leader, 1, node).result.expect("it hands over");
         cluster.settle();
     }
     assert_eq!(cluster.leader(1), node);
@@ -247,9 +209,7 @@ fn parted(damaged_before: bool, power_loss_before_the_move: bool) {
     let mut cluster = Cluster::new(setup());
     cluster.lose_snapshots();
     cluster.elect();
-    for n in 0..10 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
-    }
+    cluster.write_payloads(1, 0..10);
     cluster.settle();
     let old = cluster.leader(1);
     if damaged_before {
@@ -271,18 +231,16 @@ fn parted(damaged_before: bool, power_loss_before_the_move: bool) {
     cluster.run_until(ms(20_000), |cluster| {
         cluster.find_leader(1).is_some_and(|leader| leader != old) && !cluster.core(old).is_leader(SLOT)
     });
-    for n in 10..30 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
-    }
+    cluster.write_payloads(1, 10..30);
     cluster.run_for(ms(500));
     let leader = cluster.leader(1);
     for &node in &others {
-        snapshot(&mut cluster, node);
+        cluster.snapshot(node, SLOT);
     }
     let file = fetch(&mut cluster, leader);
-    let last = cluster.core(old).group_status(SLOT).raft.last;
+    let last = cluster.raft(old, 1).last;
     assert!(last > LogIndex(60), "its log is the longer one");
-    let term = term(&mut cluster, leader);
+    let term = cluster.raft(leader, 1).term;
     if power_loss_before_the_move {
         // The file is complete, and the log disk halts.
         cluster.connect(old, leader);
@@ -303,25 +261,22 @@ fn parted(damaged_before: bool, power_loss_before_the_move: bool) {
         }
         cluster.power_loss(old);
         cluster.start_alone(old);
-        let lost = cluster.core(old).group_status(SLOT).raft.lost;
+        let lost = cluster.raft(old, 1).lost;
         assert!(
             !lost.is_any(),
             "the log that begins behind the snapshot is new, and has lost nothing: {lost}"
         );
     }
-    let status = cluster.core(old).group_status(SLOT).raft;
+    let status = cluster.raft(old, 1);
     assert!(status.last < LogIndex(60), "what was given up is gone: {}", status.last);
     // Also after another restart, with nothing written in between.
-    cluster.kill(old);
-    cluster.start(old);
+    cluster.restart(old);
     cluster.heal();
-    assert!(cluster.write(1, &payload(30)).result.is_ok());
+    cluster.replicate(1, &payload(30));
+    assert_eq!(cluster.payloads(old, 1), (0..31).map(payload).collect::<Vec<_>>());
+    cluster.restart(old);
     cluster.settle();
-    assert_eq!(journal(&mut cluster, old), (0..31).map(payload).collect::<Vec<_>>());
-    cluster.kill(old);
-    cluster.start(old);
-    cluster.settle();
-    assert_eq!(journal(&mut cluster, old), (0..31).map(payload).collect::<Vec<_>>());
+    assert_eq!(cluster.payloads(old, 1), (0..31).map(payload).collect::<Vec<_>>());
 }
 
 #[test]
@@ -355,14 +310,13 @@ fn term_from_snapshot_is_logged_before_it_is_used() {
         let (mut cluster, leader, lags, file) = one_is_away(setup, |cluster, lags| {
             let old = cluster.leader(1);
             cluster.kill(lags);
-            let token = cluster.transfer(old, 1, 6 - old - lags);
-            cluster.wait(old, token).result.expect("it hands over");
+            cluster.transfer_at(old, 1, 6 - old - lags).result.expect("it hands over");
             cluster.settle();
         });
-        let later = term(&mut cluster, leader);
+        let later = cluster.raft(leader, 1).term;
         // The file is complete, and the log disk halts.
         cluster.start_alone(lags);
-        let before = term(&mut cluster, lags);
+        let before = cluster.raft(lags, 1).term;
         // Let the startup writes become durable.
         cluster.run_for(ms(20));
         cluster.node(lags).device.halt_after(0);
@@ -375,7 +329,7 @@ fn term_from_snapshot_is_logged_before_it_is_used() {
         assert!(before < later && !files.is_empty(), "{before} {later} {files:?}");
 
         cluster.start_alone(lags);
-        assert_eq!(term(&mut cluster, lags), later);
+        assert_eq!(cluster.raft(lags, 1).term, later);
         let said = Rc::new(Cell::new(false));
         let sees = said.clone();
         cluster.tamper = Some(Box::new(move |_, (from, _), frame| {
@@ -394,47 +348,37 @@ fn term_from_snapshot_is_logged_before_it_is_used() {
             cluster.node(lags).snapshots.remove(&name);
         }
         cluster.start_alone(lags);
-        assert!(term(&mut cluster, lags) >= later);
+        assert!(cluster.raft(lags, 1).term >= later);
     }
 }
 
 #[test]
 fn snapshot_records_term_and_configuration_of_its_last_entry() {
-    let mut setup = setup();
-    setup.nodes = 4;
-    setup.founders = 3;
-    let mut cluster = Cluster::new(setup);
+    let mut cluster = Cluster::new(Setup { nodes: 4, founders: 3, ..setup() });
     cluster.lose_snapshots();
-    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
-    for n in 0..10 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
-    }
+    cluster.await_leader(1, ms(20_000));
+    cluster.write_payloads(1, 0..10);
     let leader = cluster.leader(1);
-    let first = snapshot(&mut cluster, leader);
+    let first = cluster.snapshot(leader, SLOT);
     let header = |cluster: &mut Cluster, index: LogIndex| {
         let store = cluster.core(leader).snapshots();
         store.snapshots().find(|header| header.index == index).expect("it is there").clone()
     };
     let before = header(&mut cluster, first);
     let add = logdrive_shard::MembershipChange::of(&[logdrive_shard::MemberStep::AddLearner(NodeId(4))]);
-    let token = cluster.ask(leader, |port, token| Event::Change { port, token, slot: SLOT, change: &add });
-    let changed = cluster.wait(leader, token).result.expect("it is changed");
-    assert!(cluster.write(1, &payload(10)).result.is_ok());
-    let second = snapshot(&mut cluster, leader);
+    let changed = cluster.change_at(leader, 1, &add).result.expect("it is changed");
+    cluster.must_write(1, &payload(10));
+    let second = cluster.snapshot(leader, SLOT);
     let after = header(&mut cluster, second);
     assert_eq!((before.membership_index, after.membership_index), (LogIndex(0), changed));
     assert_ne!(before.membership, after.membership);
-    let status = cluster.core(leader).group_status(SLOT).raft;
+    let status = cluster.raft(leader, 1);
     assert_eq!(after.membership, status.membership.encode());
     assert_eq!(after.term, status.term);
     // A restart from it has both.
-    for node in cluster.running() {
-        cluster.kill(node);
-    }
-    for node in 1..=4 {
-        cluster.start(node);
-    }
-    let status = cluster.core(leader).group_status(SLOT).raft;
+    cluster.kill_each(cluster.running());
+    cluster.start_each(1..=4);
+    let status = cluster.raft(leader, 1);
     assert_eq!((status.membership_index, status.membership.encode()), (changed, after.membership));
 }
 
@@ -448,19 +392,18 @@ fn snapshot_aborted_for_blocked_install_is_taken_later() {
     setup.settings.snapshots.slice_interval = std::time::Duration::from_micros(250);
     let mut old = None;
     let (mut cluster, leader, lags, file) = one_is_away(setup, |cluster, node| {
-        snapshot(cluster, node);
+        cluster.snapshot(node, SLOT);
         // Occupy the only read slot.
         let id = cluster.core(node).snapshots().snapshots().next().expect("it was taken").id;
         old = Some(cluster.core(node).snapshots().begin_read(id).expect("it is there"));
-        assert!(cluster.write(1, &[7; 8000]).result.is_ok());
-        cluster.settle();
+        cluster.replicate(1, &[7; 8000]);
         let others: Vec<u32> = cluster.running().into_iter().filter(|&other| other != node).collect();
         cluster.partition(&[&others, &[node]]);
     });
     // It is writing a snapshot when another arrives.
     let token = cluster.ask(lags, |port, token| Event::Snapshot { port, token, slot: SLOT });
     cluster.run_for(ms(1));
-    let term = term(&mut cluster, leader);
+    let term = cluster.raft(leader, 1).term;
     assert!(hand_over(&mut cluster, lags, (leader, term), &file).is_some());
     cluster.run_for(ms(1_000));
     let counters = cluster.core(lags).snapshot_counters();
@@ -473,7 +416,7 @@ fn snapshot_aborted_for_blocked_install_is_taken_later() {
     hand_over(&mut cluster, lags, (leader, term), &file);
     cluster.run_until(ms(10_000), |cluster| cluster.core(lags).snapshot_counters().installed == 1);
     cluster.settle();
-    assert_eq!(journal(&mut cluster, lags), journal(&mut cluster, leader));
+    assert_eq!(cluster.payloads(lags, 1), cluster.payloads(leader, 1));
 }
 
 /// The log reaches its limit during an installation, which is then dropped because the log caught up first.
@@ -488,17 +431,13 @@ fn full_log_gets_snapshot_after_abandoned_install() {
     let mut cluster = Cluster::new(setup);
     cluster.lose_snapshots();
     cluster.elect();
-    assert!(cluster.write(1, &payload(0)).result.is_ok());
-    cluster.settle();
-    let leader = cluster.leader(1);
-    let lags = leader % 3 + 1;
+    cluster.replicate(1, &payload(0));
+    let [leader, lags, _] = cluster.roles(1);
     let others: Vec<u32> = (1..=3).filter(|&node| node != lags).collect();
     cluster.partition(&[&others, &[lags]]);
-    for n in 1..21 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
-    }
-    snapshot(&mut cluster, leader);
-    let (file, term) = (fetch(&mut cluster, leader), term(&mut cluster, leader));
+    cluster.write_payloads(1, 1..21);
+    cluster.snapshot(leader, SLOT);
+    let (file, term) = (fetch(&mut cluster, leader), cluster.raft(leader, 1).term);
     hand_over(&mut cluster, lags, (leader, term), &file);
     assert!(cluster.core(lags).snapshot_status(SLOT).is_busy);
     cluster.heal();
@@ -524,19 +463,15 @@ fn snapshot_answers_unreadable_proposals_and_unblocks_later_ones() {
     let mut setup = setup();
     // Unapplied entries beyond this size are read from disk.
     setup.settings.cache_bytes_max = 1 << 10;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    for n in 0..10 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
-    }
+    let mut cluster = Cluster::elected(setup);
+    cluster.write_payloads(1, 0..10);
     cluster.settle();
-    let leader = cluster.leader(1);
-    let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    let [leader, others @ ..] = cluster.roles(1);
     // The followers have the entries, but their slow disks delay the replies. Pulses still open the window.
     others.iter().for_each(|&other| cluster.core(other).log_disk().set_latency(30_000_000..31_000_000));
     let waiting: Vec<u64> = (0..48).map(|n| cluster.propose(leader, 1, &[n; 15_000])).collect();
     cluster.run_for(ms(20));
-    let commit = |cluster: &mut Cluster| cluster.core(leader).group_status(SLOT).raft.commit;
+    let commit = |cluster: &mut Cluster| cluster.raft(leader, 1).commit;
     let committed = commit(&mut cluster);
     for (name, bytes) in cluster.node(leader).device.list() {
         for offset in (4096..bytes).step_by(4096).filter(|_| name.ends_with(".seg")) {
@@ -547,10 +482,10 @@ fn snapshot_answers_unreadable_proposals_and_unblocks_later_ones() {
     others.iter().for_each(|&other| cluster.core(other).log_disk().set_latency(latency.clone()));
     cluster.run_until(ms(1_000), |cluster| commit(cluster) >= LogIndex(committed.0 + 48));
     cluster.partition(&[&[leader], &others]);
-    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some_and(|now| now != leader));
-    assert!(cluster.write(1, b"meanwhile").result.is_ok());
+    cluster.await_successor(1, leader, ms(20_000));
+    cluster.must_write(1, b"meanwhile");
     for other in others {
-        snapshot(&mut cluster, other);
+        cluster.snapshot(other, SLOT);
     }
     let unanswered = |cluster: &mut Cluster| {
         waiting.iter().filter(|&&token| cluster.answer(leader, token).is_none()).count()
@@ -567,11 +502,9 @@ fn snapshot_answers_unreadable_proposals_and_unblocks_later_ones() {
     cluster.run_until(ms(60_000), |cluster| cluster.core(leader).status().damaged == 0);
     cluster.settle();
     let now = cluster.leader(1);
-    let token = cluster.transfer(now, 1, leader);
-    cluster.wait(now, token).result.expect("it hands over");
+    cluster.transfer_at(now, 1, leader).result.expect("it hands over");
     cluster.settle();
-    let token = cluster.propose(leader, 1, b"after");
-    assert!(cluster.wait(leader, token).result.is_ok());
+    assert!(cluster.write_at(leader, 1, b"after").result.is_ok());
     cluster.settle();
-    assert_eq!(journal(&mut cluster, leader).len(), 60);
+    assert_eq!(cluster.payloads(leader, 1).len(), 60);
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logdrive_shard::{MemberStep, MembershipChange, NodeId, Term};
-use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, ms, payload};
 use logdrive_testkit_base::sweep::is_full;
 
 const GROUP: u64 = 1;
@@ -28,15 +28,11 @@ struct JointChange {
 impl JointChange {
     /// Proposes a change that keeps one of three founders and promotes two learners.
     fn begin(leader_stays: bool) -> JointChange {
-        let mut setup = Setup { nodes: 5, founders: 3, groups: 1, preferred: false, ..Setup::default() };
-        setup.settings.balance_leaders = false;
-        let mut cluster = Cluster::new(setup);
-        cluster.run_until(ms(60_000), |cluster| cluster.find_leader(GROUP).is_some());
+        let mut cluster = Cluster::new(Setup { nodes: 5, founders: 3, ..Setup::unbalanced(1) });
+        cluster.await_leader(GROUP, ms(60_000));
         let learn: Vec<MemberStep> = [4, 5].map(|node| MemberStep::AddLearner(NodeId(node))).into();
         cluster.must_change(GROUP, &MembershipChange::of(&learn));
-        for n in 0..5 {
-            assert!(cluster.write(GROUP, &payload(n)).result.is_ok());
-        }
+        cluster.write_payloads(GROUP, 0..5);
         cluster.settle();
         let leader = cluster.leader(GROUP);
         let stays = if leader_stays { leader } else { leader % 3 + 1 };
@@ -187,8 +183,7 @@ impl JointChange {
 
     fn nothing_acknowledged_is_lost(&mut self, what: &str) {
         let leader = self.cluster.leader(GROUP);
-        let entries: Vec<Vec<u8>> =
-            self.cluster.core(leader).journal().entries[0].iter().map(|entry| entry.1.clone()).collect();
+        let entries: Vec<Vec<u8>> = self.cluster.payloads(leader, 1);
         for n in 0..5 {
             assert!(entries.contains(&payload(n)), "{what}: payload {n} is lost");
         }

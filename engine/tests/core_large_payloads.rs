@@ -9,8 +9,7 @@ fn value(seed: usize, len: usize) -> Vec<u8> {
 
 #[test]
 fn each_node_checksums_large_payload_once() {
-    let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 1, ..Setup::default() });
     for len in [4 << 10, (64 << 10) + 3] {
         let (before, leader) = (checksummed_bytes(), cluster.leader(1));
         let tokens = [0, 1, 2, 3].map(|seed| cluster.propose(leader, 1, &value(seed, len)));
@@ -23,8 +22,7 @@ fn each_node_checksums_large_payload_once() {
 
 #[test]
 fn large_and_small_payloads_survive_power_loss_everywhere() {
-    let mut cluster = Cluster::new(Setup { groups: 2, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 2, ..Setup::default() });
     for (seed, len) in [4096, 10, 4095, 4097, 30_001, 0, 5000, 5000].into_iter().enumerate() {
         let group = seed as u64 % 2 + 1;
         let leader = cluster.leader(group);
@@ -32,9 +30,7 @@ fn large_and_small_payloads_survive_power_loss_everywhere() {
     }
     cluster.settle();
     let applied = cluster.core(1).journal().entries.clone();
-    (1..=3).for_each(|node| cluster.power_loss(node));
-    (1..=3).for_each(|node| cluster.start(node));
-    cluster.elect();
-    cluster.settle();
+    cluster.power_cycle();
+    cluster.elect_and_settle();
     assert!(cluster.core(1).journal().entries == applied);
 }

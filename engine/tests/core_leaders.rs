@@ -21,8 +21,7 @@ fn misplaced(cluster: &mut Cluster) -> usize {
 
 #[test]
 fn leaders_rebalance_when_node_returns() {
-    let mut cluster = Cluster::new(Setup { groups: 90, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 90, ..Setup::default() });
     cluster.run_until(ms(5_000), |cluster| misplaced(cluster) == 0);
     cluster.kill(2);
     cluster.elect();
@@ -32,7 +31,7 @@ fn leaders_rebalance_when_node_returns() {
     cluster.run_until(ms(10_000), |cluster| misplaced(cluster) == 0);
     cluster.elect();
     for group in [1, 2, 3] {
-        assert!(cluster.write(group, b"x").result.is_ok());
+        cluster.must_write(group, b"x");
     }
 }
 
@@ -52,17 +51,15 @@ fn node_with_failed_snapshot_gets_no_leaders_until_caught_up() {
         cluster.run_until(ms(5_000), |cluster| cluster.find_leader(2) == Some(2));
     }
     for _ in 0..20 {
-        assert!(cluster.write(1, b"missed").result.is_ok());
+        cluster.must_write(1, b"missed");
     }
-    let slot = Cluster::slot(1);
-    let token = cluster.ask(2, |port, token| Event::Snapshot { port, token, slot });
-    assert!(cluster.wait(2, token).result.is_ok());
+    cluster.snapshot(2, Cluster::slot(1));
     let late = Fault::next(OpKind::Rename, FaultKind::Delay(800 * MS));
     cluster.node(3).snapshots.inject_all(&[late, Fault::next(OpKind::SyncDir, FaultKind::Errno(libc::EIO))]);
     cluster.heal();
     cluster.run_until(ms(30_000), |cluster| {
         let is_level = cluster.core(3).snapshot_counters().installed > 0;
-        assert!(is_level || !cluster.core(3).is_leader(Cluster::slot(2)), "it has not caught up");
+        assert!(is_level || !cluster.leads(3, 2), "it has not caught up");
         is_level
     });
     assert!(cluster.core(2).transfer_counters().failed > 0);
@@ -71,32 +68,22 @@ fn node_with_failed_snapshot_gets_no_leaders_until_caught_up() {
 
 #[test]
 fn requested_transfer_moves_leadership_without_losing_proposals() {
-    let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
-    let old = cluster.leader(1);
+    let (mut cluster, old) = unbalanced();
     let to = old % 3 + 1;
     let token = cluster.propose(old, 1, b"in flight");
     let order = cluster.transfer(old, 1, to);
     let during = cluster.propose(old, 1, b"during");
-    cluster.run_until(ms(1_000), |cluster| cluster.core(to).is_leader(Cluster::slot(1)));
+    cluster.run_until(ms(1_000), |cluster| cluster.leads(to, 1));
     assert!(cluster.wait(old, token).result.is_ok(), "it was committed before the successor campaigned");
     assert!(matches!(cluster.wait(old, during).result, Err(Error::Busy { .. })));
     let answer = cluster.wait(old, order);
     assert_eq!((answer.result, answer.reply), (Ok(LogIndex(0)), to.to_le_bytes().to_vec()));
-    cluster.elect();
-    cluster.settle();
+    cluster.elect_and_settle();
 }
 
 /// One group on three nodes whose leader stays where it is.
 fn unbalanced() -> (Cluster, u32) {
-    let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(Setup::unbalanced(1));
     let leader = cluster.leader(1);
     (cluster, leader)
 }
@@ -125,12 +112,14 @@ fn transfer_to_lagging_node_times_out_and_proposals_resume() {
     // Its disk is slower than an election timeout, so it does not acknowledge in time.
     cluster.core(slow).log_disk().set_latency(700 * MS..701 * MS);
     assert!(cluster.write(1, b"not there yet").result.is_ok(), "the other two are a majority");
-    let term = cluster.core(leader).group_status(Cluster::slot(1)).raft.term;
+    let term = cluster.raft(leader, 1).term;
     let (order, begun) = (cluster.transfer(leader, 1, slow), cluster.now);
     let again = cluster.transfer(leader, 1, slow);
     let elsewhere = cluster.transfer(leader, 1, other);
-    let during = cluster.propose(leader, 1, b"during");
-    assert!(matches!(cluster.wait(leader, during).result, Err(Error::Busy { why: Busy::Transferring, .. })));
+    assert!(matches!(
+        cluster.write_at(leader, 1, b"during").result,
+        Err(Error::Busy { why: Busy::Transferring, .. })
+    ));
     assert!(matches!(
         cluster.wait(leader, elsewhere).result,
         Err(Error::Busy { why: Busy::Transferring, .. })
@@ -145,13 +134,12 @@ fn transfer_to_lagging_node_times_out_and_proposals_resume() {
     );
     let took = Duration::from_nanos(cluster.now - begun);
     assert!((ms(140)..ms(250)).contains(&took), "one election timeout: {took:?}");
-    assert!(cluster.write(1, b"after").result.is_ok());
+    cluster.must_write(1, b"after");
     assert_eq!(cluster.leader(1), leader);
-    assert_eq!(cluster.core(leader).group_status(Cluster::slot(1)).raft.term, term);
+    assert_eq!(cluster.raft(leader, 1).term, term);
     assert_eq!(cluster.core(leader).requests_waiting(), 0);
     // The best target is the fully caught-up follower.
-    let best = cluster.transfer(leader, 1, 0);
-    assert_eq!(cluster.wait(leader, best).reply, other.to_le_bytes());
+    assert_eq!(cluster.transfer_at(leader, 1, 0).reply, other.to_le_bytes());
     cluster.core(slow).log_disk().set_latency(100_000..300_000);
     cluster.run_for(ms(1_000));
     cluster.settle();
@@ -161,10 +149,7 @@ fn transfer_to_lagging_node_times_out_and_proposals_resume() {
 fn invalid_transfers_are_refused_and_step_down_ends_pending_one() {
     let (mut cluster, leader) = unbalanced();
     let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let mut ask = |node, to| {
-        let token = cluster.transfer(node, 1, to);
-        cluster.wait(node, token).result
-    };
+    let mut ask = |node, to| cluster.transfer_at(node, 1, to).result;
     assert_eq!(ask(one, other), Err(Error::NotLeader { leader: NodeId(leader) }));
     assert_eq!(ask(leader, 9), Err(Error::BadTransferee { to: NodeId(9) }));
     assert_eq!(ask(leader, leader), Ok(LogIndex(0)), "it leads already");
@@ -173,13 +158,11 @@ fn invalid_transfers_are_refused_and_step_down_ends_pending_one() {
     cluster.core(one).handle(now, Event::Drain(true)).expect("only frames are refused");
     cluster.wake(one);
     cluster.run_for(ms(100));
-    let best = cluster.transfer(leader, 1, 0);
-    assert_eq!(cluster.wait(leader, best).reply, other.to_le_bytes());
+    assert_eq!(cluster.transfer_at(leader, 1, 0).reply, other.to_le_bytes());
     cluster.elect();
     cluster.kill(leader);
     cluster.run_for(ms(100));
-    let nobody = cluster.transfer(other, 1, 0);
-    assert_eq!(cluster.wait(other, nobody).result, Err(Error::NobodyToTakeOver));
+    assert_eq!(cluster.transfer_at(other, 1, 0).result, Err(Error::NobodyToTakeOver));
     // It loses its followers and so its leadership, without knowing the successor.
     let lost = cluster.transfer(other, 1, one);
     cluster.kill(one);
@@ -194,8 +177,7 @@ fn cancelled_transfer_answers_all_waiters_and_proposals_resume() {
     let slow = leader % 3 + 1;
     let slot = Cluster::slot(1);
     let cancel = |cluster: &mut Cluster, node| {
-        let token = cluster.ask(node, |port, token| Event::CancelTransfer { port, token, slot });
-        cluster.wait(node, token)
+        cluster.call(node, |port, token| Event::CancelTransfer { port, token, slot })
     };
     let nothing = cancel(&mut cluster, leader);
     assert_eq!((nothing.result, &nothing.reply[..]), (Ok(LogIndex(0)), &[0; 4][..]), "there is none");
@@ -203,7 +185,7 @@ fn cancelled_transfer_answers_all_waiters_and_proposals_resume() {
     assert_eq!(refused, Err(Error::NotLeader { leader: NodeId(leader) }));
 
     cluster.core(slow).log_disk().set_latency(700 * MS..701 * MS);
-    assert!(cluster.write(1, b"not there yet").result.is_ok());
+    cluster.must_write(1, b"not there yet");
     let begun = cluster.now;
     let orders = [cluster.transfer(leader, 1, slow), cluster.transfer(leader, 1, slow)];
     let cancelled = cancel(&mut cluster, leader);
@@ -212,7 +194,7 @@ fn cancelled_transfer_answers_all_waiters_and_proposals_resume() {
         let to = NodeId(slow);
         assert_eq!(cluster.wait(leader, order).result, Err(Error::TransferCancelled { to }));
     }
-    assert!(cluster.write(1, b"at once").result.is_ok());
+    cluster.must_write(1, b"at once");
     assert!(cluster.now - begun < 100 * MS, "nobody waited for the end of the transfer's time");
     assert_eq!(cluster.core(leader).requests_waiting(), 0);
     cluster.core(slow).log_disk().set_latency(100_000..300_000);
@@ -225,12 +207,11 @@ fn cancelled_transfer_answers_all_waiters_and_proposals_resume() {
 /// removes it.
 #[test]
 fn removing_transfer_target_cancels_transfer() {
-    let mut setup = Setup { nodes: 4, founders: 3, groups: 1, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
+    let mut setup = Setup { nodes: 4, founders: 3, ..Setup::unbalanced(1) };
     // Long enough not to end the transfer first.
     setup.settings.shard.election_base *= 10;
     let mut cluster = Cluster::new(setup);
-    cluster.run_until(ms(60_000), |cluster| cluster.find_leader(1).is_some());
+    cluster.await_leader(1, ms(60_000));
     cluster.must_change(1, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]));
     cluster.run_for(ms(100));
     let leader = cluster.leader(1);
@@ -239,25 +220,25 @@ fn removing_transfer_target_cancels_transfer() {
     let change = cluster.change(leader, 1, &MembershipChange::replace(NodeId(gone), NodeId(4)));
     let token = cluster.transfer(leader, 1, gone);
     cluster.run_for(ms(5));
-    let busy = cluster.propose(leader, 1, b"meanwhile");
-    assert!(matches!(cluster.wait(leader, busy).result, Err(Error::Busy { why: Busy::Transferring, .. })));
+    assert!(matches!(
+        cluster.write_at(leader, 1, b"meanwhile").result,
+        Err(Error::Busy { why: Busy::Transferring, .. })
+    ));
     cluster.disconnect(leader, gone);
     others.for_each(|other| cluster.unhold(other, leader));
     assert!(cluster.wait(leader, change).result.is_ok());
     assert_eq!(cluster.wait(leader, token).result, Err(Error::TransferCancelled { to: NodeId(gone) }));
     assert_eq!(cluster.leader(1), leader);
-    assert!(cluster.write(1, b"after").result.is_ok());
+    cluster.must_write(1, b"after");
 }
 
 #[test]
 fn stopping_node_hands_over_all_groups_and_refuses_proposals() {
-    let mut cluster = Cluster::new(Setup::default());
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup::default());
     cluster.run_until(ms(5_000), |cluster| misplaced(cluster) == 0);
     let now = Moment(cluster.now);
     cluster.core(1).handle(now, Event::HandOver).expect("only frames are refused");
-    let token = cluster.propose(1, 3, b"x");
-    assert!(matches!(cluster.wait(1, token).result, Err(Error::NotLeader { .. })));
+    assert!(matches!(cluster.write_at(1, 3, b"x").result, Err(Error::NotLeader { .. })));
     cluster.run_until(ms(1_000), |cluster| cluster.core(1).status().leaders == 0);
     cluster.elect();
     assert!(leaders(&mut cluster).iter().all(|&leader| leader != 1));
@@ -269,8 +250,7 @@ fn stopping_node_hands_over_all_groups_and_refuses_proposals() {
 fn ten_thousand_idle_groups_are_not_touched() {
     let mut setup = Setup { groups: 10_000, ..Setup::default() };
     setup.settings.wal.budget_bytes = 128 << 20;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     // Counting them after every step would take most of the test's time.
     let is_balanced = (0..600).any(|_| {
         cluster.run_for(ms(100));
@@ -287,38 +267,26 @@ fn ten_thousand_idle_groups_are_not_touched() {
     let frames = cluster.core(1).counters().frames_out - frames;
     let pulses = 2 * 180_000 / 30;
     assert!(frames <= pulses + 2, "{frames} frames; one pulse per link and interval is {pulses}");
-    assert!(cluster.write(5_000, b"awake").result.is_ok());
+    cluster.must_write(5_000, b"awake");
 }
 
 /// A `now` read before a pause must not validate a lease or round that ended during the pause.
 #[test]
 fn read_after_pause_needs_fresh_confirmation() {
-    let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    assert!(cluster.write(1, b"old").result.is_ok());
-    cluster.settle();
+    let mut cluster = Cluster::elected(Setup::unbalanced(1));
+    cluster.replicate(1, b"old");
     let old = cluster.leader(1);
     let others: Vec<u32> = (1..=3).filter(|&node| node != old).collect();
-    for &other in &others {
-        cluster.set_delay(old, other, ms(2));
-        cluster.set_delay(other, old, ms(2));
-    }
+    cluster.set_delays_between(old, &others, ms(2));
     // A first read sends its round; the answers are on their way when the process stops for five seconds.
     let before = cluster.read(old, 1, ReadPolicy::Linearizable);
     cluster.run_for(ms(3));
     assert_eq!(cluster.answer(old, before), None);
-    for &other in &others {
-        cluster.hold(other, old);
-        cluster.hold(old, other);
-    }
+    cluster.hold_between(old, &others);
     let stale_now = cluster.now;
     let paused = cluster.node(old).core.take();
-    cluster.run_until(ms(5_000), |cluster| {
-        others.iter().any(|&node| cluster.core(node).is_leader(Cluster::slot(1)))
-    });
-    assert!(cluster.write(1, b"new").result.is_ok());
+    cluster.run_until(ms(5_000), |cluster| others.iter().any(|&node| cluster.leads(node, 1)));
+    cluster.must_write(1, b"new");
     cluster.node(old).core = paused;
     // It wakes with a clock read before the pause, takes a read, and finds the old answers in its sockets.
     let after = cluster.token();
@@ -332,9 +300,7 @@ fn read_after_pause_needs_fresh_confirmation() {
     };
     cluster.core(old).handle(Moment(stale_now), read).expect("only frames are refused");
     let now = cluster.now;
-    for &other in &others {
-        cluster.unhold(other, old);
-    }
+    cluster.unhold_to(old, &others);
     cluster.now = stale_now + 300_000;
     cluster.turn(old);
     cluster.now = now;
@@ -354,13 +320,12 @@ fn read_after_pause_needs_fresh_confirmation() {
 fn election_backoff_resets_when_quorum_returns() {
     for seed in 1..=10 {
         let mut cluster =
-            Cluster::new(Setup { nodes: 5, groups: 3, seed, preferred: false, ..Setup::default() });
-        cluster.elect();
+            Cluster::elected(Setup { nodes: 5, groups: 3, seed, preferred: false, ..Setup::default() });
         cluster.kill(5);
         cluster.elect();
         assert!((1..=3).all(|group| cluster.write(group, b"more").result.is_ok()));
         cluster.settle();
-        (1..=2).for_each(|node| cluster.kill(node));
+        cluster.kill_each(1..=2);
         cluster.run_for(ms(60_000));
         cluster.start(5);
         let began = cluster.now;

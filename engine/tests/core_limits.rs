@@ -1,5 +1,4 @@
 //! Valid limits work, and invalid ones are refused at startup.
-#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use logdrive::api::{CoreSettings, Error, LimitError, PAYLOAD_BYTES_MAX};
 use logdrive::core::{Core, CoreId, CoreOptions, Disks, ErasedDisk, ErasedMachine, OpenError};
@@ -19,8 +18,7 @@ fn large(payload_bytes: u32) -> Setup {
 
 #[test]
 fn maximum_payload_commits_on_all_nodes() {
-    let mut cluster = Cluster::new(large(PAYLOAD_BYTES_MAX));
-    cluster.elect();
+    let mut cluster = Cluster::elected(large(PAYLOAD_BYTES_MAX));
     let payload = vec![7; PAYLOAD_BYTES_MAX as usize];
     let (small, large) = (cluster.write(1, b"small"), cluster.write(1, &payload));
     assert!(small.result.is_ok() && large.result.is_ok(), "{:?}, {:?}", small.result, large.result);
@@ -35,25 +33,18 @@ fn maximum_payload_commits_on_all_nodes() {
 /// Existing entries exceed the new limit, but still reach a lagging follower along with other entries.
 #[test]
 fn entries_from_before_the_limit_was_lowered_reach_a_follower() {
-    let mut cluster = Cluster::new(large(8 << 20));
-    cluster.elect();
-    let leader = cluster.leader(1);
-    let late = leader % 3 + 1;
+    let mut cluster = Cluster::elected(large(8 << 20));
+    let [_, late, _] = cluster.roles(1);
     cluster.kill(late);
     for n in 1..=3 {
-        assert!(cluster.write(1, &vec![n; 8 << 20]).result.is_ok());
+        cluster.must_write(1, &vec![n; 8 << 20]);
     }
-    for node in (1..=3).filter(|&node| node != late) {
-        cluster.kill(node);
-    }
+    cluster.kill_each((1..=3).filter(|&node| node != late));
     cluster.setup.settings.payload_bytes_max = 1 << 20;
     cluster.setup.settings.wal.payload_bytes_max = 8 << 20;
-    for node in 1..=3 {
-        cluster.start(node);
-    }
+    cluster.start_each(1..=3);
     cluster.elect();
-    assert!(cluster.write(1, b"small").result.is_ok());
-    cluster.settle();
+    cluster.replicate(1, b"small");
 }
 
 fn refusal(change: impl FnOnce(&mut CoreSettings)) -> OpenError {

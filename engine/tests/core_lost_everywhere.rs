@@ -1,7 +1,6 @@
 //! A running node loses entries that no other log still has. A snapshot replaces them.
 
-use logdrive::core::{Event, Slot};
-use logdrive_shard::LogIndex;
+use logdrive::core::Slot;
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive_wal::FaultKind;
 
@@ -28,11 +27,6 @@ fn large(n: u64) -> Vec<u8> {
     [&payload(n)[..], &[n as u8; 10_000]].concat()
 }
 
-fn snapshot(cluster: &mut Cluster, node: u32) -> LogIndex {
-    let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot: SLOT });
-    cluster.wait(node, token).result.expect("a snapshot is taken")
-}
-
 /// Damages every third block of a node's log.
 fn damage(cluster: &mut Cluster, node: u32) {
     let device = &cluster.node(node).device;
@@ -50,24 +44,22 @@ fn damage(cluster: &mut Cluster, node: u32) {
 fn one_has_what_it_cannot_read(cluster: &mut Cluster) -> (u32, u32) {
     cluster.elect();
     for n in 0..10 {
-        assert!(cluster.write(1, &large(n)).result.is_ok());
+        cluster.must_write(1, &large(n));
     }
     cluster.settle();
-    let leader = cluster.leader(1);
-    let away = leader % 3 + 1;
-    let third = (1..=3).find(|node| ![leader, away].contains(node)).expect("there are three");
+    let [leader, away, third] = cluster.roles(1);
     // Slow disks delay the replies, but not the pulses that open the window. The commit index never reaches it.
     for node in [away, third] {
         cluster.core(node).log_disk().set_latency(30 * MS..31 * MS);
     }
     let last = (10..110).map(|n| cluster.propose(leader, 1, &large(n))).last().expect("a hundred");
-    cluster.run_until(ms(29), |cluster| cluster.core(away).group_status(SLOT).raft.last.0 == 111);
+    cluster.run_until(ms(29), |cluster| cluster.raft(away, 1).last.0 == 111);
     cluster.hold(leader, away);
     for node in [away, third] {
         let latency = cluster.setup.disk_latency.clone();
         cluster.core(node).log_disk().set_latency(latency);
     }
-    cluster.run_until(ms(100), |cluster| cluster.core(away).group_status(SLOT).raft.durable.0 == 111);
+    cluster.run_until(ms(100), |cluster| cluster.raft(away, 1).durable.0 == 111);
     assert!(cluster.wait(leader, last).result.is_ok());
     cluster.run_for(ms(5));
     cluster.partition(&[&[leader, third], &[away]]);
@@ -75,9 +67,9 @@ fn one_has_what_it_cannot_read(cluster: &mut Cluster) -> (u32, u32) {
     assert_eq!(cluster.leader(1), leader);
     for node in [leader, third] {
         cluster.run_until(ms(5_000), |cluster| cluster.core(node).applied(SLOT).0 >= 110);
-        snapshot(cluster, node);
+        cluster.snapshot(node, SLOT);
     }
-    let status = cluster.core(away).group_status(SLOT).raft;
+    let status = cluster.raft(away, 1);
     let begins = cluster.core(leader).snapshot_status(SLOT).log_first;
     assert!(status.last >= begins, "its log ends at {}, the leader's begins at {begins}", status.last);
     assert!(cluster.core(away).applied(SLOT).0 < 60);
@@ -93,22 +85,18 @@ fn unapplied_entries_lost_everywhere_are_repaired_by_leader_snapshot() {
     cluster.run_until(ms(20_000), |cluster| cluster.core(away).wal().damaged_entries() > 0);
     cluster.run_until(ms(60_000), |cluster| cluster.core(away).status().damaged == 0);
     assert_eq!(cluster.core(away).snapshot_counters().installed, 1);
-    assert!(cluster.write(1, b"after").result.is_ok());
-    cluster.settle();
+    cluster.replicate(1, b"after");
     let counters = cluster.core(leader).transfer_counters();
     assert_eq!((counters.begun, counters.ended, counters.failed), (1, 1, 0), "{counters:?}");
     assert_eq!(cluster.core(leader).transfer_status(SLOT), []);
     // The repair survives a restart, and the member can lead.
-    cluster.kill(away);
-    cluster.start(away);
+    cluster.restart(away);
     assert_eq!(cluster.core(away).status().damaged, 0);
     cluster.settle();
     cluster.run_for(ms(2_000));
     let leader = cluster.leader(1);
-    let token = cluster.transfer(leader, 1, away);
-    assert_eq!(cluster.wait(leader, token).result.err(), None);
-    assert!(cluster.write(1, b"led by it").result.is_ok());
-    cluster.settle();
+    assert_eq!(cluster.transfer_at(leader, 1, away).result.err(), None);
+    cluster.replicate(1, b"led by it");
 }
 
 #[test]
@@ -133,13 +121,12 @@ fn new_entries_leave_room_for_the_snapshot_that_repairs_a_full_log() {
     cluster.partition(&[&others, &[away]]);
     cluster.run_for(ms(60_000));
     for node in others {
-        assert!(snapshot(&mut cluster, node) > cluster.core(away).group_status(SLOT).raft.last);
+        assert!(cluster.snapshot(node, SLOT) > cluster.raft(away, 1).last);
     }
     cluster.tamper = None;
     cluster.heal();
     cluster.run_until(ms(120_000), |cluster| cluster.core(away).status().damaged == 0);
-    assert!(cluster.write(1, b"after").result.is_ok());
-    cluster.settle();
+    cluster.replicate(1, b"after");
 }
 
 #[test]
@@ -152,35 +139,29 @@ fn new_leader_takes_over_snapshot_repair_of_damaged_log() {
     cluster.heal();
     cluster.run_until(ms(20_000), |cluster| cluster.core(leader).transfer_counters().bytes_sent > 16 << 10);
     let third = (1..=3).find(|node| ![leader, away].contains(node)).expect("there are three");
-    let token = cluster.transfer(leader, 1, third);
-    assert!(cluster.wait(leader, token).result.is_ok());
+    assert!(cluster.transfer_at(leader, 1, third).result.is_ok());
     cluster.run_until(ms(60_000), |cluster| cluster.core(away).status().damaged == 0);
-    assert!(cluster.write(1, b"after").result.is_ok());
-    cluster.settle();
+    cluster.replicate(1, b"after");
 }
 
 #[test]
 fn applied_entries_lost_everywhere_are_covered_by_own_snapshot() {
-    let mut cluster = Cluster::new(setup());
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup());
     for n in 0..110 {
-        assert!(cluster.write(1, &large(n)).result.is_ok());
+        cluster.must_write(1, &large(n));
     }
     cluster.settle();
-    let leader = cluster.leader(1);
-    let victim = leader % 3 + 1;
+    let [_, victim, _] = cluster.roles(1);
     for node in (1..=3).filter(|&node| node != victim) {
-        snapshot(&mut cluster, node);
+        cluster.snapshot(node, SLOT);
     }
     damage(&mut cluster, victim);
     cluster.run_until(ms(20_000), |cluster| cluster.core(victim).wal().damaged_entries() > 0);
     cluster.run_until(ms(20_000), |cluster| cluster.core(victim).status().damaged == 0);
     let counters = cluster.core(victim).snapshot_counters();
     assert_eq!((counters.written, counters.installed), (1, 0));
-    assert!(cluster.write(1, b"after").result.is_ok());
-    cluster.settle();
-    cluster.kill(victim);
-    cluster.start(victim);
+    cluster.replicate(1, b"after");
+    cluster.restart(victim);
     assert_eq!(cluster.core(victim).status().damaged, 0);
     cluster.settle();
 }

@@ -16,21 +16,29 @@ use logdrive_testkit::simulated::groups::{by_id, create, dynamic, merge, move_to
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
 use logdrive_testkit_base::sweep::is_full;
 
+use crate::core_sessions::command;
+
 pub(crate) const MOVED: Error = Error::Moved { group: GroupId(10) };
 const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: std::time::Duration::ZERO };
 
-/// In memory, and on disk. A parcel takes several entries.
-pub(crate) fn setups(nodes: u32) -> [Setup; 2] {
+/// A parcel takes several entries.
+pub(crate) fn in_memory(nodes: u32) -> Setup {
+    let mut setup = Setup { level: LEVEL_WITH_LIMITS, ..dynamic(nodes) };
+    setup.settings.snapshots.keep_trailing_entries = 0;
+    setup.settings.wal.segment_bytes = 256 << 10;
+    setup.settings.wal.payload_bytes_max = 4 << 10;
+    setup.settings.wal.batch_bytes_max = 16 << 10;
+    setup
+}
+
+fn on_disk(nodes: u32) -> Setup {
     let mut disk = DiskSettings::default();
     disk.sync_interval = ms(20);
-    [None, Some(disk)].map(|on_disk| {
-        let mut setup = Setup { level: LEVEL_WITH_LIMITS, on_disk, ..dynamic(nodes) };
-        setup.settings.snapshots.keep_trailing_entries = 0;
-        setup.settings.wal.segment_bytes = 256 << 10;
-        setup.settings.wal.payload_bytes_max = 4 << 10;
-        setup.settings.wal.batch_bytes_max = 16 << 10;
-        setup
-    })
+    Setup { on_disk: Some(disk), ..in_memory(nodes) }
+}
+
+pub(crate) fn setups(nodes: u32) -> [Setup; 2] {
+    [in_memory(nodes), on_disk(nodes)]
 }
 
 /// The key 1 was written once, and the key 9 twice: before the split and after it.
@@ -41,7 +49,7 @@ pub(crate) fn halves(setup: Setup) -> Cluster {
     for key in 20..28 {
         let payload = &[&[b'#', key][..], &[0; 1_500]].concat();
         let write = |port, token| Event::Propose { port, token, slot: by_id(11), payload };
-        cluster.at_leader(11, |cluster, node| cluster.ask(node, write)).result.unwrap();
+        cluster.call_leader(11, write).result.unwrap();
     }
     cluster.run_until(ms(20_000), |cluster| (cluster.leading(10), cluster.leading(11)) == (Some(1), Some(2)));
     cluster.run_for(ms(100));
@@ -113,11 +121,6 @@ pub(crate) fn release(cluster: &mut Cluster) {
     [2, 3].into_iter().for_each(|node| cluster.unhold(1, node));
 }
 
-fn snapshot(cluster: &mut Cluster, node: u32) {
-    let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot: by_id(10) });
-    cluster.wait(node, token).result.unwrap();
-}
-
 fn snapshot_bytes_sent(cluster: &mut Cluster) -> u64 {
     (1..=3).map(|node| cluster.core(node).transfer_counters().bytes_sent).sum()
 }
@@ -137,18 +140,12 @@ pub(crate) fn try_hold(
     let request = logdrive::api::Request::hold_changes(name, position, bytes_max);
     let kind = logdrive::runtime::Route::of(GroupId(group), &request).kind().unwrap();
     let node = cluster.leading(group).unwrap();
-    let token = cluster.ask(node, |port, token| kind.event(port, token, by_id(group), name.as_bytes()));
-    cluster.wait(node, token).result.map(drop)
-}
-
-fn command(session: u64, sequence: u64, command: &[u8]) -> SessionOp<'_> {
-    SessionOp::Command { session, sequence, answered_below: 1, command }
+    cluster.call(node, |port, token| kind.event(port, token, by_id(group), name.as_bytes())).result.map(drop)
 }
 
 #[test]
 fn merge_reunites_the_keys_and_can_be_repeated() {
-    for setup in setups(3) {
-        let mut cluster = halves(setup);
+    for mut cluster in setups(3).map(halves) {
         let began = cluster.now;
         assert_eq!(cluster.operate(1, 10, merge(11)), Ok(()));
         assert!(cluster.now - began < 150 * MS, "{} ms", (cluster.now - began) / MS);
@@ -166,8 +163,7 @@ fn merge_reunites_the_keys_and_can_be_repeated() {
 
 #[test]
 fn frozen_group_takes_no_write_session_entry_or_read() {
-    for setup in setups(3) {
-        let mut cluster = halves(setup);
+    for mut cluster in setups(3).map(halves) {
         let session = cluster.in_session(11, SessionOp::Open).unwrap();
         let merging = freeze(&mut cluster);
         let mut tokens = vec![(2, cluster.begin_put(2, 11, 9))];
@@ -194,8 +190,7 @@ fn frozen_group_takes_no_write_session_entry_or_read() {
 
 #[test]
 fn write_before_the_freeze_is_merged_although_the_left_leader_applies_it_late() {
-    let [_, on_disk] = setups(3);
-    let mut cluster = halves(on_disk);
+    let mut cluster = halves(on_disk(3));
     cluster.workers(1).stalled.insert(11);
     (0..3).for_each(|_| cluster.put(11, 9));
     let merging = cluster.begin(1, 10, merge(11));
@@ -208,8 +203,7 @@ fn write_before_the_freeze_is_merged_although_the_left_leader_applies_it_late() 
 
 #[test]
 fn merging_groups_keep_their_members_and_join_nothing_else() {
-    let [setup, _] = setups(4);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(4));
     cluster.operate(1, 12, create(&[1, 2, 3])).unwrap();
     let merging = freeze(&mut cluster);
     let change = &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]);
@@ -217,9 +211,14 @@ fn merging_groups_keep_their_members_and_join_nothing_else() {
         for operation in [Remove, move_to(&[1, 2, 4]), merge(12)] {
             assert_eq!(why_busy(cluster.operate(node, group, operation)), Some(Busy::Merging));
         }
-        let token =
-            cluster.ask(node, |port, token| Event::Change { port, token, slot: by_id(group), change });
-        assert_eq!(why_busy(cluster.wait(node, token).result), Some(Busy::ChangePending));
+        assert_eq!(
+            why_busy(
+                cluster
+                    .call(node, |port, token| Event::Change { port, token, slot: by_id(group), change })
+                    .result
+            ),
+            Some(Busy::ChangePending)
+        );
     }
     let (leader, splitting) = (cluster.leading(12).unwrap(), cluster.begin(2, 11, split(13, 7)));
     let rival = cluster.begin(leader, 12, merge(11));
@@ -232,8 +231,7 @@ fn merging_groups_keep_their_members_and_join_nothing_else() {
 
 #[test]
 fn groups_that_want_to_absorb_each_other_both_serve_on() {
-    let [setup, _] = setups(3);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(3));
     let tokens = [(1, cluster.begin(1, 10, merge(11))), (2, cluster.begin(2, 11, merge(10)))];
     reach(&mut cluster, 2, 11, "PrepareMerge");
     assert_eq!(cluster.count(11, 9), Ok(2));
@@ -244,8 +242,7 @@ fn groups_that_want_to_absorb_each_other_both_serve_on() {
 
 #[test]
 fn merge_is_called_off_in_time_if_the_left_leader_gets_no_parcel() {
-    let [_, on_disk] = setups(3);
-    let mut cluster = halves(on_disk);
+    let mut cluster = halves(on_disk(3));
     cluster.workers(1).stalled.insert(11);
     let (began, shard) = (cluster.now, cluster.setup.settings.shard.clone());
     assert_eq!(cluster.operate(1, 10, merge(11)), refused(MergeRefusal::Stalled));
@@ -277,8 +274,7 @@ fn refused_merge_gives_its_reason_and_changes_nothing() {
         cluster.put(13, 200);
         assert_apart(&mut cluster);
     }
-    let [setup, _] = setups(3);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(3));
     cluster.core(1).journal().extra_bytes.set(1_000);
     cluster.core(3).set_state_room(|| StateRoom::new(0, 0));
     let no_room = cluster.operate(1, 10, merge(11));
@@ -297,11 +293,10 @@ fn refused_merge_gives_its_reason_and_changes_nothing() {
 
 #[test]
 fn index_of_a_key_never_goes_back() {
-    for setup in setups(3) {
-        let mut cluster = halves(setup);
+    for mut cluster in setups(3).map(halves) {
         for _ in 0..10 {
             let tokens: Vec<_> = (0..500).map(|_| cluster.begin_put(2, 11, 8)).collect();
-            tokens.into_iter().for_each(|token| _ = cluster.wait(2, token).result.unwrap());
+            cluster.all_succeed(2, tokens);
         }
         let read = |cluster: &mut Cluster, node, group| {
             let token = cluster.begin_count(node, group, 9, ReadPolicy::Linearizable);
@@ -320,8 +315,7 @@ fn index_of_a_key_never_goes_back() {
 
 #[test]
 fn right_leader_that_is_cut_off_serves_no_read_after_the_left_has_written() {
-    let [setup, _] = setups(3);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(3));
     let lease_read = |cluster: &mut Cluster| cluster.begin_count(2, 11, 9, ReadPolicy::LeaderLease);
     // A leader by transfer has no lease at first.
     for _ in 0..20 {
@@ -342,8 +336,7 @@ fn right_leader_that_is_cut_off_serves_no_read_after_the_left_has_written() {
 
 #[test]
 fn freeze_waits_for_a_lease_that_a_program_holds() {
-    let [setup, _] = setups(3);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(3));
     let take_lease = |cluster: &mut Cluster| {
         let now = Moment(cluster.now);
         let lease = cluster.core(2).take_lease(now, by_id(11));
@@ -370,8 +363,7 @@ fn freeze_waits_for_a_lease_that_a_program_holds() {
 #[test]
 fn right_group_stays_frozen_while_the_deciding_entries_may_commit() {
     for (step, is_replicated) in [("CommitMerge", false), ("CommitMerge", true), ("Absorb", true)] {
-        let [setup, _] = setups(3);
-        let mut cluster = halves(setup);
+        let mut cluster = halves(in_memory(3));
         cluster.begin(1, 10, merge(11));
         reach(&mut cluster, if is_replicated { 2 } else { 1 }, 10, step);
         cluster.partition(&[&[1], &[2, 3]]);
@@ -388,8 +380,7 @@ fn right_group_stays_frozen_while_the_deciding_entries_may_commit() {
 
 #[test]
 fn left_group_keeps_its_word_until_the_right_has_committed_it() {
-    let [setup, _] = setups(3);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(3));
     cluster.begin(1, 10, merge(11));
     reach(&mut cluster, 1, 10, "CommitMerge");
     // The right group has to elect another leader, and the left one goes on meanwhile.
@@ -401,8 +392,7 @@ fn left_group_keeps_its_word_until_the_right_has_committed_it() {
 
 #[test]
 fn right_group_keeps_its_state_until_a_replica_has_applied_the_merge() {
-    let [_, on_disk] = setups(3);
-    let mut cluster = halves(on_disk);
+    let mut cluster = halves(on_disk(3));
     cluster.begin(1, 10, merge(11));
     reach(&mut cluster, 1, 10, "CommitMerge");
     (1..=3).for_each(|node| _ = cluster.workers(node).stalled.insert(10));
@@ -421,7 +411,7 @@ fn replica_that_skips_the_merge_with_a_snapshot_discards_the_right_group() {
         cluster.must_operate(10, merge(11));
         (0..600).for_each(|_| cluster.put(10, 2));
         assert_merged(&mut cluster, 2);
-        [1, 2].into_iter().for_each(|node| snapshot(&mut cluster, node));
+        [1, 2].into_iter().for_each(|node| _ = cluster.snapshot(node, by_id(10)));
         cluster.start(3);
         assert_merged(&mut cluster, 2);
         assert!(snapshot_bytes_sent(&mut cluster) > 0);
@@ -449,8 +439,7 @@ fn follower_that_learns_of_the_freeze_late_serves_no_waiting_read() {
         cluster.run_for(ms(5));
         assert_eq!(tokens.map(|token| cluster.answer(3, token)), [None, None]);
         if has_snapshot {
-            let token = cluster.ask(2, |port, token| Event::Snapshot { port, token, slot: by_id(11) });
-            cluster.wait(2, token).result.unwrap();
+            cluster.snapshot(2, by_id(11));
         } else {
             cluster.tamper = None;
         }
@@ -461,15 +450,14 @@ fn follower_that_learns_of_the_freeze_late_serves_no_waiting_read() {
 
 #[test]
 fn snapshot_in_the_middle_of_a_parcel_keeps_its_pieces() {
-    for setup in setups(3) {
-        let mut cluster = halves(setup);
+    for mut cluster in setups(3).map(halves) {
         cluster.begin(1, 10, merge(11));
         reach(&mut cluster, 1, 11, "Freeze");
         let applied = |cluster: &Cluster| cluster.replica_status(3, 10).unwrap().applied;
         let frozen_at = cluster.replica_status(1, 11).unwrap().raft.last;
         cluster.run_until(ms(1_000), |cluster| applied(cluster) > frozen_at);
         cluster.hold(1, 3);
-        snapshot(&mut cluster, 3);
+        cluster.snapshot(3, by_id(10));
         assert!(matches!(cluster.intent(3, 10), Some(Intent::PrepareMerge { .. })));
         cluster.power_loss(3);
         cluster.unhold(1, 3);
@@ -535,8 +523,7 @@ fn read_feed(cluster: &mut Cluster, group: u64, from: LogIndex) -> ChangeBatch {
 
 #[test]
 fn held_feed_reads_the_right_group_to_its_end_and_continues_in_the_left() {
-    for setup in setups(3) {
-        let mut cluster = halves(setup);
+    for mut cluster in setups(3).map(halves) {
         let from = cluster.replica_status(2, 11).unwrap().raft.last.next();
         hold(&mut cluster, from);
         cluster.put(11, 6);

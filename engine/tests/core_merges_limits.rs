@@ -7,14 +7,13 @@ use logdrive_testkit::simulated::groups::{by_id, create, merge, split};
 use logdrive_testkit::simulated::{Cluster, Simulated, ms};
 
 use crate::core_merges::{
-    MOVED, assert_apart, assert_merged, freeze, halves, hide_from_3, refused, release, setups, try_hold,
-    why_busy,
+    MOVED, assert_apart, assert_merged, freeze, halves, hide_from_3, in_memory, refused, release, setups,
+    try_hold, why_busy,
 };
 
 #[test]
 fn merge_is_refused_while_a_voter_in_contact_cannot_merge() {
-    let [setup, _] = setups(3);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(3));
     cluster.operate(1, 12, create(&[1, 2, 3])).unwrap();
     cluster.core(3).journal().cannot_split.set(true);
     for right in [11, 12] {
@@ -35,7 +34,7 @@ fn repeated_attempts_reach_a_group_that_is_far_ahead() {
     let mut cluster = halves(on_disk);
     for _ in 0..32 {
         let tokens: Vec<_> = (0..500).map(|_| cluster.begin_put(2, 11, 8)).collect();
-        tokens.into_iter().for_each(|token| _ = cluster.wait(2, token).result.unwrap());
+        cluster.all_succeed(2, tokens);
         cluster.run_for(ms(100));
     }
     let (shard, merging) = (cluster.setup.settings.shard.clone(), cluster.begin(1, 10, merge(11)));
@@ -73,9 +72,7 @@ fn merge_ends_only_the_session_whose_command_was_forgotten() {
         let run = |cluster: &mut Cluster, group, session, sequence, command| {
             let op = SessionOp::Command { session, sequence, answered_below: sequence, command };
             cluster
-                .at_leader(group, |cluster, node| {
-                    cluster.ask(node, |port, token| Event::Session { port, token, slot: by_id(group), op })
-                })
+                .call_leader(group, |port, token| Event::Session { port, token, slot: by_id(group), op })
                 .result
         };
         for session in [busy, forgotten] {
@@ -86,7 +83,7 @@ fn merge_ends_only_the_session_whose_command_was_forgotten() {
                 slot: by_id(11),
                 op: SessionOp::Close { session },
             };
-            cluster.at_leader(11, |cluster, node| cluster.ask(node, close)).result.unwrap();
+            cluster.call_leader(11, close).result.unwrap();
         }
         let index = run(&mut cluster, 10, busy, 2, b"#\x02").unwrap();
         cluster.power_cycle();
@@ -107,8 +104,7 @@ fn consumers(cluster: &mut Cluster, group: u64) -> Vec<String> {
 
 #[test]
 fn holds_of_a_frozen_or_merged_group_can_only_advance() {
-    for setup in setups(3) {
-        let mut cluster = halves(setup);
+    for mut cluster in setups(3).map(halves) {
         let change = |cluster: &mut Cluster| {
             try_hold(cluster, 11, "index", LogIndex(2), 1 << 20).unwrap();
             [("late", 1 << 20), ("index", 0), ("index", 1)]
@@ -127,8 +123,7 @@ fn holds_of_a_frozen_or_merged_group_can_only_advance() {
 
 #[test]
 fn merge_is_refused_until_the_consumers_of_both_groups_fit() {
-    for setup in setups(3) {
-        let mut cluster = halves(setup);
+    for mut cluster in setups(3).map(halves) {
         for n in 0..=CONSUMERS_MAX as u64 {
             try_hold(&mut cluster, 10 + n % 2, &n.to_string(), LogIndex(1), 1 << 20).unwrap();
         }
@@ -145,8 +140,7 @@ fn merge_is_refused_until_the_consumers_of_both_groups_fit() {
 
 #[test]
 fn follower_takes_a_hold_in_one_batch_with_the_thaw() {
-    for setup in setups(3) {
-        let mut cluster = halves(setup);
+    for mut cluster in setups(3).map(halves) {
         for n in 0..=CONSUMERS_MAX as u64 {
             try_hold(&mut cluster, 10 + n % 2, &n.to_string(), LogIndex(1), 1 << 20).unwrap();
         }

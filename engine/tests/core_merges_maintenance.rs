@@ -11,7 +11,9 @@ use logdrive_shard::{GroupId, Intent, Membership, NodeId, SessionOp};
 use logdrive_testkit::simulated::groups::{by_id, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, ms};
 
-use crate::core_merges::{MOVED, assert_apart, assert_merged, halves, hide_from_3, reach, settle, setups};
+use crate::core_merges::{
+    MOVED, assert_apart, assert_merged, halves, hide_from_3, in_memory, reach, settle, setups,
+};
 
 #[test]
 fn backup_at_any_step_has_each_key_in_one_group() {
@@ -50,7 +52,7 @@ fn backup_at_any_step_has_each_key_in_one_group() {
 
 /// Destroys nodes 1 and 2, and recovers from node 3.
 fn recover_from_3(cluster: &mut Cluster) -> RecoveryPlan {
-    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    cluster.kill_each([1, 2]);
     if !cluster.is_up(3) {
         cluster.start(3);
     }
@@ -75,8 +77,7 @@ fn recovery_before_the_absorbing_entry_keeps_both_groups() {
 
 #[test]
 fn recovery_after_the_absorbing_entry_ends_the_right_group() {
-    for setup in setups(3) {
-        let mut cluster = halves(setup);
+    for mut cluster in setups(3).map(halves) {
         cluster.begin(1, 10, merge(11));
         reach(&mut cluster, 3, 10, "Absorb");
         assert_eq!(recover_from_3(&mut cluster).without_survivor, []);
@@ -87,8 +88,7 @@ fn recovery_after_the_absorbing_entry_ends_the_right_group() {
 /// Node 3 misses the right group's log, so only its replica of the left group says what has happened.
 #[test]
 fn recovery_ends_a_right_group_whose_survivor_has_missed_the_merge() {
-    for setup in setups(3) {
-        let mut cluster = halves(setup);
+    for mut cluster in setups(3).map(halves) {
         hide_from_3(&mut cluster, 11);
         cluster.must_operate(10, merge(11));
         cluster.put(10, 9);
@@ -101,8 +101,7 @@ fn recovery_ends_a_right_group_whose_survivor_has_missed_the_merge() {
 
 #[test]
 fn recovery_revives_a_merged_group_whose_state_no_survivor_has_absorbed() {
-    let [setup, _] = setups(3);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(3));
     hide_from_3(&mut cluster, 10);
     cluster.must_operate(10, merge(11));
     reach(&mut cluster, 3, 11, "Merged");
@@ -113,8 +112,7 @@ fn recovery_revives_a_merged_group_whose_state_no_survivor_has_absorbed() {
 
 #[test]
 fn recovery_reports_a_removed_group_whose_state_no_survivor_has_absorbed() {
-    let [setup, _] = setups(3);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(3));
     hide_from_3(&mut cluster, 10);
     cluster.must_operate(10, merge(11));
     cluster.run_until(ms(10_000), |cluster| cluster.hosts(11).is_empty());
@@ -125,13 +123,12 @@ fn recovery_reports_a_removed_group_whose_state_no_survivor_has_absorbed() {
 
 #[test]
 fn recovery_reports_a_merged_group_of_which_only_a_later_child_has_a_part() {
-    let [setup, _] = setups(4);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(4));
     cluster.kill(3);
     cluster.must_operate(10, merge(11));
     cluster.must_operate(10, split(12, 20));
     cluster.must_operate(12, move_to(&[4]));
-    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    cluster.kill_each([1, 2]);
     cluster.start(3);
     cluster.run_for(ms(3_000));
     let mut options = RecoverOptions::new(&[NodeId(1), NodeId(2)]);
@@ -146,8 +143,7 @@ fn recovery_reports_a_merged_group_of_which_only_a_later_child_has_a_part() {
 
 #[test]
 fn group_that_alone_has_a_new_history_is_not_absorbed() {
-    let [setup, _] = setups(3);
-    let mut cluster = halves(setup);
+    let mut cluster = halves(in_memory(3));
     cluster.must_operate(10, move_to(&[3]));
     recover_from_3(&mut cluster);
     settle(&mut cluster, 11);
@@ -158,14 +154,13 @@ fn group_that_alone_has_a_new_history_is_not_absorbed() {
 
 #[test]
 fn session_that_a_recovery_has_ended_does_not_return_with_a_merge() {
-    let [setup, _] = setups(3);
-    let mut cluster = Cluster::with_group(setup);
+    let mut cluster = Cluster::with_group(in_memory(3));
     let session = cluster.in_session(10, SessionOp::Open).unwrap();
     cluster.must_operate(10, split(11, 5));
     let command = SessionOp::Command { session, sequence: 1, answered_below: 1, command: b"#\x02" };
     let run = |cluster: &mut Cluster| {
         let call = |port, token| Event::Session { port, token, slot: by_id(10), op: command };
-        cluster.at_leader(10, |cluster, node| cluster.ask(node, call)).result
+        cluster.call_leader(10, call).result
     };
     run(&mut cluster).unwrap();
     cluster.must_operate(11, move_to(&[3]));

@@ -23,8 +23,7 @@ fn rtt_is_exact_with_echo_delay_and_within_a_heartbeat_without() {
         }
         // The second delay is too long to stay in contact, but is still measured.
         for one_way in [7, 100, 1] {
-            cluster.set_delay(1, 2, ms(one_way));
-            cluster.set_delay(2, 1, ms(one_way));
+            cluster.set_delays_between(1, &[2], ms(one_way));
             cluster.run_for(ms(2_000));
             let link = metrics(&mut cluster, 1).links[0];
             let trip = link.round_trip.unwrap();
@@ -39,13 +38,11 @@ fn rtt_is_exact_with_echo_delay_and_within_a_heartbeat_without() {
 fn elections_are_counted_by_cause_and_refusals_by_candidate() {
     let mut setup = Setup { groups: 1, ..Setup::default() };
     setup.settings.balance_leaders = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     cluster.run_for(ms(500));
     assert_eq!(started(&mut cluster, ElectionCause::Startup), 1);
 
-    let leader = cluster.leader(1);
-    let other = leader % 3 + 1;
+    let [leader, other, _] = cluster.roles(1);
     cluster.ask(other, |_, _| Event::Campaign { slot: Cluster::slot(1) });
     cluster.run_for(ms(500));
     let refused = metrics(&mut cluster, leader).refused_votes;
@@ -54,8 +51,7 @@ fn elections_are_counted_by_cause_and_refusals_by_candidate() {
         "{refused:?}"
     );
 
-    let token = cluster.transfer(leader, 1, other);
-    assert!(cluster.wait(leader, token).result.is_ok());
+    assert!(cluster.transfer_at(leader, 1, other).result.is_ok());
     cluster.run_for(ms(500));
     assert_eq!(started(&mut cluster, ElectionCause::Transfer), 1);
     assert_eq!(started(&mut cluster, ElectionCause::LeaderLost), 0);
@@ -69,8 +65,8 @@ fn elections_are_counted_by_cause_and_refusals_by_candidate() {
 
 #[test]
 fn slow_disk_shows_in_durable_write_metrics() {
-    let mut cluster = Cluster::new(Setup { groups: 1, disk_latency: 20 * MS..21 * MS, ..Setup::default() });
-    cluster.elect();
+    let mut cluster =
+        Cluster::elected(Setup { groups: 1, disk_latency: 20 * MS..21 * MS, ..Setup::default() });
     cluster.write(1, b"slow");
     let p99 = metrics(&mut cluster, 1).durable_writes.quantile_nanos(0.99).unwrap();
     assert!((16 * MS..66 * MS).contains(&p99), "{p99}");
@@ -82,8 +78,7 @@ fn a_clock_that_is_ahead_shows_as_an_offset() {
     let now = Moment(cluster.now);
     cluster.core(1).set_clock(now, 1_000_000);
     cluster.core(2).set_clock(now, 1_005_000);
-    cluster.set_delay(1, 2, ms(20));
-    cluster.set_delay(2, 1, ms(20));
+    cluster.set_delays_between(1, &[2], ms(20));
     cluster.run_for(ms(2_000));
     for (node, expected) in [(1, 5_000), (2, -5_000)] {
         let offset = metrics(&mut cluster, node).links[0].clock_offset_ms.unwrap();
@@ -93,8 +88,7 @@ fn a_clock_that_is_ahead_shows_as_an_offset() {
 
 #[test]
 fn survey_runs_in_slices_and_matches_status() {
-    let mut cluster = Cluster::new(Setup { groups: 600, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 600, ..Setup::default() });
     let core = cluster.core(1);
     let mut survey = core.begin_survey();
     assert!(core.continue_survey(&mut survey) && survey.groups.len() < 300);

@@ -184,7 +184,7 @@ fn former_leader_waits_for_the_outcome_while_the_next_one_is_slow() {
     cluster.disconnect(1, 2);
     let token = cluster.propose(2, QUIET, b"in doubt");
     cluster.transfer(2, QUIET, 3);
-    cluster.run_until(ms(1_000), |cluster| cluster.core(3).is_leader(Cluster::slot(QUIET)));
+    cluster.run_until(ms(1_000), |cluster| cluster.leads(3, QUIET));
     cluster.node(1).device.inject(slow(OpKind::Write));
     cluster.run_for(ms(1_500));
     assert!(cluster.answer(2, token).is_none());
@@ -215,12 +215,11 @@ fn follower_catches_up_over_slow_link_without_rereading_or_delaying_small_writes
     let mut setup = slow_links();
     setup.settings.cache_bytes_max = 1;
     setup.settings.balance_leaders = false;
-    let mut cluster = Cluster::new(Setup { groups: 40, preferred: false, ..setup });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 40, preferred: false, ..setup });
     cluster.kill(3);
     cluster.elect();
     for group in (2..=40).chain(2..=40) {
-        assert!(cluster.write(group, &[0; LARGE]).result.is_ok());
+        cluster.must_write(group, &[0; LARGE]);
     }
     let read =
         |cluster: &mut Cluster| (1..=2).map(|node| cluster.core(node).counters().cold_entries).sum::<u64>();
@@ -306,8 +305,7 @@ fn stuck() -> (Cluster, Vec<u64>) {
     let mut setup = Setup { keeps: usize::MAX, level: LEVEL_WITH_GROUPS, ..setup() };
     setup.settings.shard.election_base = ms(60_000);
     let mut cluster = start(setup);
-    cluster.hold(1, 2);
-    cluster.hold(3, 2);
+    cluster.hold_to(2, &[1, 3]);
     let tokens = (0..20).map(|n| cluster.propose(2, 4, &[n; LARGE])).collect();
     cluster.run_for(ms(10));
     assert!(cluster.core(2).health().proposals_delayed > 0);
@@ -333,8 +331,7 @@ fn proposal_that_waits_too_long_is_refused_and_never_appended() {
         matches!(result, Some(Err(Error::Busy { why: Busy::LogBacklog, .. })))
     };
     let refused = tokens.iter().filter(is_refused).count();
-    cluster.unhold(1, 2);
-    cluster.unhold(3, 2);
+    cluster.unhold_to(2, &[1, 3]);
     cluster.settle();
     assert!(refused > 0 && cluster.core(2).journal().entries[3].len() + refused == tokens.len(), "{refused}");
 }
@@ -346,18 +343,11 @@ fn member_change_passes_links_whose_reserve_is_used_up() {
         cluster.propose(2, 7, &[0; 10_000]);
         cluster.run_for(ms(1));
     }
-    let last =
-        |cluster: &mut Cluster, node, group| cluster.core(node).group_status(Cluster::slot(group)).raft.last;
+    let last = |cluster: &mut Cluster, node, group| cluster.raft(node, group).last;
     cluster.change(2, QUIET, &MembershipChange::of(&[MemberStep::Remove(NodeId(3))]));
     cluster.run_for(ms(5));
     assert_eq!(cluster.membership(1, QUIET), cluster.membership(2, QUIET));
     assert!(last(&mut cluster, 1, QUIET) > last(&mut cluster, 1, 10));
-}
-
-fn all_succeed(cluster: &mut Cluster, node: u32, tokens: Vec<u64>) {
-    for token in tokens {
-        assert_eq!(cluster.wait(node, token).result.err(), None);
-    }
 }
 
 fn burst(cluster: &mut Cluster, node: u32, group: u64, count: usize) -> Vec<u64> {
@@ -368,9 +358,7 @@ fn burst(cluster: &mut Cluster, node: u32, group: u64, count: usize) -> Vec<u64>
 fn stall_is_forgotten_once_nothing_has_waited_for_a_second() {
     let mut setup = Setup { nodes: 1, groups: 1, ..setup() };
     setup.settings.disk_stall = ms(5_000);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(setup);
     cluster.core(1).log_disk().set_latency(1_200 * MS..1_201 * MS);
     burst(&mut cluster, 1, 1, 40);
     for _ in 0..11 {
@@ -381,7 +369,7 @@ fn stall_is_forgotten_once_nothing_has_waited_for_a_second() {
     cluster.core(1).log_disk().set_latency(100_000..300_000);
     cluster.run_for(ms(1_500));
     let tokens = burst(&mut cluster, 1, 1, 70);
-    all_succeed(&mut cluster, 1, tokens);
+    cluster.all_succeed(1, tokens);
 }
 
 #[test]
@@ -392,9 +380,8 @@ fn waiting_proposals_outlive_their_port_and_keep_its_id() {
     core.handle(now, Event::Propose { port, token: 0, slot: Cluster::slot(4), payload: b"orphan" }).unwrap();
     core.remove_port(port);
     assert_ne!(core.add_port(), port);
-    cluster.unhold(1, 2);
-    cluster.unhold(3, 2);
-    all_succeed(&mut cluster, 2, tokens);
+    cluster.unhold_to(2, &[1, 3]);
+    cluster.all_succeed(2, tokens);
     cluster.settle();
     assert_eq!(cluster.core(2).journal().entries[3].last().unwrap().1, b"orphan");
     assert_eq!(cluster.core(2).add_port(), port);
@@ -414,10 +401,9 @@ fn nothing_that_ends_leadership_overtakes_waiting_proposals() {
         let (mut cluster, tokens) = stuck();
         request(&mut cluster);
         cluster.run_for(ms(200));
-        assert!(cluster.core(2).group_status(Cluster::slot(4)).raft.last.0 > 20, "all are appended");
-        cluster.unhold(1, 2);
-        cluster.unhold(3, 2);
-        all_succeed(&mut cluster, 2, tokens);
+        assert!(cluster.raft(2, 4).last.0 > 20, "all are appended");
+        cluster.unhold_to(2, &[1, 3]);
+        cluster.all_succeed(2, tokens);
     }
 }
 
@@ -431,18 +417,19 @@ fn stuck_group_neither_delays_others_nor_gets_them_refused() {
     cluster.hold(1, 2);
     burst(&mut cluster, 2, 4, 120);
     cluster.run_for(ms(600));
-    let refused = cluster.propose(2, 4, &[7; LARGE]);
-    assert!(matches!(cluster.wait(2, refused).result, Err(Error::Busy { why: Busy::LogBacklog, .. })));
+    assert!(matches!(
+        cluster.write_at(2, 4, &[7; LARGE]).result,
+        Err(Error::Busy { why: Busy::LogBacklog, .. })
+    ));
     let (began, tokens) = (cluster.now, burst(&mut cluster, 2, 7, 20));
-    all_succeed(&mut cluster, 2, tokens);
+    cluster.all_succeed(2, tokens);
     assert!(cluster.now - began < 20 * MS);
 }
 
 #[test]
 fn backlog_of_large_writes_is_short_only_while_small_ones_meet_it() {
     let setup = Setup { nodes: 1, disk_latency: 19 * MS..21 * MS, ..setup() };
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let cluster = Cluster::elected(setup);
     let mut load = Load::new(cluster, 100, &(2..=GROUPS).collect::<Vec<_>>());
     let backlog_after = |load: &mut Load, millis| {
         load.run(ms(millis));
@@ -500,9 +487,7 @@ fn five_leaders_pause_together() {
 fn small_write_that_had_to_wait_still_passes_large_ones() {
     let mut setup = Setup { nodes: 1, groups: 41, ..slow_disks() };
     setup.settings.log_backlog_bytes_max = 256 << 10;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(setup);
     let large: Vec<_> = (12..=41).map(|group| cluster.propose(1, group, &[7; LARGE])).collect();
     cluster.run_for(ms(1));
     let delayed = cluster.core(1).health().proposals_delayed;
@@ -512,7 +497,7 @@ fn small_write_that_had_to_wait_still_passes_large_ones() {
     }
     let small = [0; 3].map(|n| cluster.propose(1, QUIET, &[n; 100]));
     assert!(cluster.core(1).health().proposals_delayed >= delayed + 3);
-    all_succeed(&mut cluster, 1, small.to_vec());
+    cluster.all_succeed(1, small.to_vec());
     let answered = large.iter().filter(|token| cluster.answer(1, **token).is_some()).count();
     assert!(answered <= 15, "{answered} large writes went first");
 }
@@ -522,7 +507,7 @@ fn slow_leader_stops_answering_early_before_proposals_have_to_wait() {
     let mut cluster = start(Setup { groups: 1, ..setup() });
     cluster.core(2).log_disk().set_latency(100 * MS..101 * MS);
     for _ in 0..40 {
-        assert!(cluster.write(1, &[7; LARGE]).result.is_ok());
+        cluster.must_write(1, &[7; LARGE]);
     }
     assert_eq!(cluster.core(2).health().proposals_delayed, 0);
 }
@@ -539,5 +524,5 @@ fn more_groups_wait_than_one_turn_visits_and_all_are_served() {
     cluster.run_for(ms(10));
     assert!(cluster.core(2).health().proposals_delayed >= 299);
     [1, 3].into_iter().for_each(|node| cluster.unhold(node, 2));
-    all_succeed(&mut cluster, 2, tokens);
+    cluster.all_succeed(2, tokens);
 }

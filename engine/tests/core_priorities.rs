@@ -7,12 +7,9 @@ const GROUPS: u64 = 30;
 
 /// Three nodes; nobody is preferred for any group, and no leader is moved.
 fn with_priorities(priorities: &[(u32, u8)]) -> Cluster {
-    let mut setup = Setup { groups: GROUPS, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
+    let mut setup = Setup::unbalanced(GROUPS);
     setup.settings.priorities = priorities.iter().map(|&(node, priority)| (NodeId(node), priority)).collect();
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster
+    Cluster::elected(setup)
 }
 
 /// How many groups each node leads.
@@ -36,7 +33,7 @@ fn highest_priority_live_node_leads() {
     assert_eq!(led(&mut cluster), [0, 0, GROUPS], "nobody is deposed for it");
     // The lowest-priority node leads when no other can.
     for group in 1..=GROUPS {
-        assert!(cluster.write(group, b"kept").result.is_ok());
+        cluster.must_write(group, b"kept");
     }
     cluster.settle();
     cluster.kill(3);
@@ -74,15 +71,13 @@ fn leaders_spread_over_highest_priority_nodes() {
 fn conflicting_priorities_back_off_transfers() {
     // Enough groups for transfers to queue.
     let groups = 600;
-    let mut cluster = Cluster::new(Setup { groups, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups, ..Setup::default() });
     cluster.kill(2);
     cluster.setup.turn = 1;
     cluster.start(2);
     cluster.run_for(ms(5_000));
-    let terms = |cluster: &mut Cluster| -> u64 {
-        (1..=groups).map(|group| cluster.core(1).group_status(Cluster::slot(group)).raft.term.0).sum()
-    };
+    let terms =
+        |cluster: &mut Cluster| -> u64 { (1..=groups).map(|group| cluster.raft(1, group).term.0).sum() };
     let before = terms(&mut cluster);
     cluster.run_for(ms(120_000));
     let each = (terms(&mut cluster) - before) as f64 / groups as f64;

@@ -88,15 +88,10 @@ fn run(seed: u64) {
         let micros = if random.below(8) == 0 { 400_000 } else { 8_000 };
         cluster.run_for(Duration::from_micros(random.below(micros)));
     }
-    for node in 1..=nodes {
-        if !cluster.is_up(node) {
-            cluster.start(node);
-        }
-    }
+    cluster.start_missing();
     cluster.heal();
     cluster.run_for(ms(1_000));
-    cluster.elect();
-    cluster.settle();
+    cluster.elect_and_settle();
     let mut acknowledged = 0;
     for sent in &sent {
         let Some(answer) = cluster.answer(sent.node, sent.token) else {

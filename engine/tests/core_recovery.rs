@@ -70,8 +70,7 @@ fn damaged_store_holds_up_only_its_groups_until_they_are_given_up() {
         (outcome(&done), done.without_survivor),
         ((vec![1], vec![]), vec![GroupId(1), GroupId(CREATED)])
     );
-    cluster.power_loss(1);
-    cluster.start(1);
+    cluster.power_cycle_node(1);
     cluster.put(1, 2);
     assert_eq!([(1, 1), (1, 2), (2, 1)].map(|(group, key)| cluster.count(group, key)), [Ok(0), Ok(1), Ok(1)]);
     assert!(cluster.hosts(CREATED).is_empty());
@@ -104,10 +103,8 @@ fn better_copy_is_not_dropped_when_it_fails_after_the_plan() {
 fn entry_that_fails_once_it_is_committed_by_force_can_be_given_up() {
     let setup =
         Setup { nodes: 5, groups: 2, level: LEVEL_WITH_LIMITS, panics_at: Some(BAD), ..Setup::default() };
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.write(1, b"kept").result.unwrap();
-    cluster.settle();
+    let mut cluster = Cluster::elected(setup);
+    cluster.replicate(1, b"kept");
     let leader = cluster.leader(1);
     let mut lost: Vec<u32> = (1..=5).filter(|node| *node != leader).collect();
     let other = lost.pop().unwrap();
@@ -124,7 +121,7 @@ fn entry_that_fails_once_it_is_committed_by_force_can_be_given_up() {
 
     options.give_up = vec![GroupId(1)];
     assert_eq!(run(&mut cluster, &options).groups[0].node, NodeId(other));
-    cluster.write(1, b"new").result.unwrap();
+    cluster.must_write(1, b"new");
     cluster.run_for(ms(5_000));
     for node in [leader, other] {
         let entries = cluster.core(node).journal().entries[0].clone();
@@ -134,9 +131,7 @@ fn entry_that_fails_once_it_is_committed_by_force_can_be_given_up() {
 
 #[test]
 fn full_snapshot_disk_is_reported_for_every_group_and_is_no_damage() {
-    let mut cluster = Cluster::new(Setup { groups: 12, level: LEVEL_WITH_LIMITS, ..Setup::default() });
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(Setup { groups: 12, level: LEVEL_WITH_LIMITS, ..Setup::default() });
     lose(&mut cluster, &[2, 3]);
     cluster.node(1).snapshots.set_capacity(0);
     let done = run(&mut cluster, &options(&[2, 3]));
@@ -150,15 +145,13 @@ fn full_snapshot_disk_is_reported_for_every_group_and_is_no_damage() {
 #[test]
 fn second_recovery_starts_beyond_a_first_that_only_left_its_fence() {
     let mut cluster =
-        Cluster::new(Setup { nodes: 5, groups: 1, level: LEVEL_WITH_LIMITS, ..Setup::default() });
-    cluster.elect();
-    cluster.settle();
+        Cluster::settled(Setup { nodes: 5, groups: 1, level: LEVEL_WITH_LIMITS, ..Setup::default() });
     lose(&mut cluster, &[3, 4, 5]);
     cluster.lose_snapshots();
     let chosen = run(&mut cluster, &options(&[3, 4, 5])).groups[0].node.0;
-    let first = cluster.write(1, b"lost").result.unwrap();
+    let first = cluster.must_write(1, b"lost");
     lose(&mut cluster, &[chosen]);
     assert!(run(&mut cluster, &options(&[chosen, 3, 4, 5])).groups[0].last < first);
-    let second = cluster.write(1, b"new").result.unwrap();
+    let second = cluster.must_write(1, b"new");
     assert!(second.0 > first.0 + (1 << 39), "{second} after {first}");
 }

@@ -22,10 +22,9 @@ fn write_until(cluster: &mut Cluster, is_over: impl Fn(&mut Cluster) -> bool) ->
         assert!(cluster.now < begun + ms(60_000).as_nanos() as u64, "it is not over after a minute");
         for group in 1..=cluster.setup.groups {
             let asked = cluster.now;
-            let taken = cluster.find_leader(group).is_some_and(|leader| {
-                let token = cluster.propose(leader, group, &[7; 20_000]);
-                cluster.wait(leader, token).result.is_ok()
-            });
+            let taken = cluster
+                .find_leader(group)
+                .is_some_and(|leader| cluster.write_at(leader, group, &[7; 20_000]).result.is_ok());
             let since = &mut refused_since[group as usize - 1];
             *since = if taken { None } else { Some(since.unwrap_or(asked)) };
             worst = worst.max(since.map_or(0, |since| cluster.now - since));
@@ -46,8 +45,7 @@ fn leader_with_full_disk_steps_aside_until_space_is_stable() {
     // Compact old entries, so that only the capped disk fills up.
     setup.settings.snapshots.every_bytes = 1 << 20;
     setup.settings.snapshots.files.space_reserve_bytes = 0;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     cluster.run_until(ms(10_000), |cluster| led_by(cluster, 1) == 3);
     cluster.node(1).snapshots.set_capacity(0);
     fill(&mut cluster, 1);
@@ -71,12 +69,11 @@ fn leader_with_full_disk_steps_aside_until_space_is_stable() {
 fn leaders_stay_and_serve_reads_when_all_logs_are_full() {
     let mut setup = Setup { groups: 3, disk_bytes: 6 << 20, ..Setup::default() };
     setup.settings.snapshots.files.space_reserve_bytes = 0;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     cluster.run_until(ms(10_000), |cluster| (1..=3).all(|node| led_by(cluster, node) == 1));
     write_until(&mut cluster, |cluster| (1..=3).all(|node| cluster.core(node).health().making_way));
     let terms = |cluster: &mut Cluster| {
-        let term = |group| cluster.core(1).group_status(Cluster::slot(group)).raft.term;
+        let term = |group| cluster.raft(1, group).term;
         (1..=3).map(term).collect::<Vec<_>>()
     };
     let before = terms(&mut cluster);
@@ -84,8 +81,7 @@ fn leaders_stay_and_serve_reads_when_all_logs_are_full() {
     assert_eq!(terms(&mut cluster), before, "nobody can take over");
     for group in 1..=3 {
         let leader = cluster.leader(group);
-        let token = cluster.read(leader, group, logdrive::api::ReadPolicy::Linearizable);
-        assert!(cluster.wait(leader, token).result.is_ok());
+        assert!(cluster.read_at(leader, group, logdrive::api::ReadPolicy::Linearizable).result.is_ok());
         let refused = cluster.write(group, &[7; 20_000]).result;
         assert!(matches!(refused, Err(Error::OutOfSpace { budget: u64::MAX, .. })), "{refused:?}");
         let said = cluster.core(leader).health().log_held_by.expect("it is full");
@@ -98,8 +94,7 @@ fn leader_with_failing_snapshots_hands_over_to_healthy_member() {
     let mut setup = Setup { groups: 3, keeps: 2, ..Setup::default() };
     setup.settings.snapshots.every_bytes = 128 << 10;
     setup.settings.snapshots.group_log_bytes_max = 512 << 10;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     cluster.run_until(ms(10_000), |cluster| led_by(cluster, 1) == 1);
     cluster.node(1).snapshots.set_capacity(0);
     let worst = write_until(&mut cluster, |cluster| led_by(cluster, 1) == 0);
@@ -116,14 +111,13 @@ fn leader_with_failing_snapshots_hands_over_to_healthy_member() {
 
 #[test]
 fn returning_node_leads_nothing_until_caught_up() {
-    let mut cluster = Cluster::new(Setup { groups: 30, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 30, ..Setup::default() });
     cluster.run_until(ms(10_000), |cluster| led_by(cluster, 1) == 10);
     cluster.kill(1);
     cluster.elect();
     for _ in 0..20 {
         for group in 1..=30 {
-            assert!(cluster.write(group, &[7; 20_000]).result.is_ok());
+            cluster.must_write(group, &[7; 20_000]);
         }
     }
     cluster.start(1);
@@ -131,10 +125,8 @@ fn returning_node_leads_nothing_until_caught_up() {
     cluster.core(1).log_disk().set_latency(ms(20).as_nanos() as u64..ms(21).as_nanos() as u64);
     let behind = |cluster: &mut Cluster| {
         (1..=30).any(|group| {
-            let slot = Cluster::slot(group);
             let leader = cluster.find_leader(group).unwrap_or(2);
-            cluster.core(1).group_status(slot).raft.durable
-                < cluster.core(leader).group_status(slot).raft.commit
+            cluster.raft(1, group).durable < cluster.raft(leader, group).commit
         })
     };
     cluster.run_for(ms(200));
@@ -148,22 +140,17 @@ fn returning_node_leads_nothing_until_caught_up() {
 
 #[test]
 fn just_started_node_declines_transfer_without_blocking_writes() {
-    let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
+    let mut setup = Setup::unbalanced(1);
     // No node may campaign for this long after starting.
     (setup.settings.shard.election_base, setup.settings.shard.election_spread) = (ms(5_000), ms(500));
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
-    let leader = cluster.leader(1);
-    let to = leader % 3 + 1;
-    cluster.kill(to);
-    cluster.start(to);
+    let mut cluster = Cluster::settled(setup);
+    let [leader, to, _] = cluster.roles(1);
+    cluster.restart(to);
     cluster.run_for(ms(500));
     let (order, begun) = (cluster.transfer(leader, 1, to), cluster.now);
     assert_eq!(cluster.wait(leader, order).result, Err(Error::TransferTimedOut { to: NodeId(to) }));
     assert!(cluster.now - begun < ms(100).as_nanos() as u64, "it said so");
-    assert!(cluster.write(1, b"after").result.is_ok());
+    cluster.must_write(1, b"after");
     let history = cluster.core(leader).group_status(Cluster::slot(1)).history;
     let declined = HistoryEvent::TransferEnded { to: NodeId(to), end: TransferEnd::Declined };
     assert!(history.iter().any(|(_, entry)| entry.event == declined), "{history:?}");
@@ -171,19 +158,14 @@ fn just_started_node_declines_transfer_without_blocking_writes() {
 
 #[test]
 fn member_stops_waiting_for_removed_leader_without_hearing_successor() {
-    let mut setup = Setup { nodes: 4, groups: 1, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { nodes: 4, ..Setup::unbalanced(1) });
     let lead = |cluster: &mut Cluster, to: u32| {
         let leader = cluster.leader(1);
-        let order = cluster.transfer(leader, 1, to);
-        assert!(cluster.wait(leader, order).result.is_ok());
+        assert!(cluster.transfer_at(leader, 1, to).result.is_ok());
     };
     lead(&mut cluster, 1);
     cluster.elect();
-    cluster.hold(2, 3);
-    cluster.hold(3, 2);
+    cluster.hold_between(2, &[3]);
     cluster.run_for(ms(1_000));
     lead(&mut cluster, 3);
     cluster.must_change(1, &MembershipChange::of(&[MemberStep::Remove(NodeId(1))]));
@@ -191,8 +173,6 @@ fn member_stops_waiting_for_removed_leader_without_hearing_successor() {
     cluster.kill(3);
     // Nodes 2 and 4 are a quorum and in contact.
     let ten_timeouts = 10 * cluster.setup.settings.shard.election_base;
-    cluster.run_until(ten_timeouts, |cluster| {
-        [2, 4].into_iter().any(|node| cluster.core(node).is_leader(Cluster::slot(1)))
-    });
-    assert!(cluster.write(1, b"on").result.is_ok());
+    cluster.run_until(ten_timeouts, |cluster| [2, 4].into_iter().any(|node| cluster.leads(node, 1)));
+    cluster.must_write(1, b"on");
 }

@@ -15,24 +15,29 @@ fn cluster(nodes: u32, level: u16) -> Cluster {
     founded(nodes, 3, level)
 }
 
+/// The same, with `count` payloads.
+fn written(nodes: u32, level: u16, count: u64) -> Cluster {
+    let mut cluster = cluster(nodes, level);
+    write(&mut cluster, 0, count);
+    cluster
+}
+
 fn founded(nodes: u32, founders: u32, level: u16) -> Cluster {
-    let mut setup = Setup { nodes, founders, groups: 1, preferred: false, level, ..Setup::default() };
-    setup.settings.balance_leaders = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.run_until(ms(60_000), |cluster| cluster.find_leader(1).is_some());
+    let mut cluster = Cluster::new(Setup { nodes, founders, level, ..Setup::unbalanced(1) });
+    cluster.await_leader(1, ms(60_000));
     cluster
 }
 
 fn write(cluster: &mut Cluster, from: u64, count: u64) {
     for n in from..from + count {
-        cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
+        cluster.await_leader(1, ms(20_000));
         let answer = cluster.write(1, &payload(n));
         assert!(answer.result.is_ok(), "payload {n}: {answer:?}");
     }
 }
 
 fn has_forgotten(cluster: &mut Cluster, node: u32) -> bool {
-    let raft = cluster.core(node).group_status(Cluster::slot(1)).raft;
+    let raft = cluster.raft(node, 1);
     raft.last == LogIndex(0) && raft.membership.is_empty()
 }
 
@@ -65,25 +70,21 @@ fn third(one: u32, other: u32) -> u32 {
 #[test]
 fn removed_member_without_log_does_not_elect_stale_member() {
     for (level, restart) in LEVELS.into_iter().flat_map(|level| [(level, false), (level, true)]) {
-        let mut cluster = cluster(4, level);
-        write(&mut cluster, 0, 10);
-        let leader = cluster.leader(1);
-        let sleeper = leader % 3 + 1;
-        let gone = third(leader, sleeper);
+        let mut cluster = written(4, level, 10);
+        let [leader, sleeper, gone] = cluster.roles(1);
         cluster.kill(sleeper);
         replace(&mut cluster, gone, 4);
         cluster.run_until(ms(20_000), |cluster| has_forgotten(cluster, gone));
         write(&mut cluster, 10, 40);
         if restart {
             cluster.run_for(ms(200));
-            cluster.power_loss(gone);
-            cluster.start(gone);
+            cluster.power_cycle_node(gone);
         }
         // At first, the returning node can reach only the removed member.
         cluster.start_alone(sleeper);
         cluster.connect(sleeper, gone);
         cluster.run_for(ms(3_000));
-        assert!(!cluster.core(sleeper).is_leader(Cluster::slot(1)), "elected by a member that was removed");
+        assert!(!cluster.leads(sleeper, 1), "elected by a member that was removed");
         cluster.heal();
         cluster.run_for(ms(1_000));
         write(&mut cluster, 50, 5);
@@ -93,8 +94,7 @@ fn removed_member_without_log_does_not_elect_stale_member() {
 
 #[test]
 fn immediately_readded_member_starts_empty_and_catches_up() {
-    let mut cluster = cluster(3, LEVEL_WITH_REPLICAS);
-    write(&mut cluster, 0, 10);
+    let mut cluster = written(3, LEVEL_WITH_REPLICAS, 10);
     let back = cluster.leader(1) % 3 + 1;
     for round in 1..=3 {
         cluster.must_change(1, &remove(back));
@@ -108,10 +108,9 @@ fn immediately_readded_member_starts_empty_and_catches_up() {
     cluster.run_for(ms(10_000));
     write(&mut cluster, 40, 5);
     await_payloads(&mut cluster, &[1, 2, 3], 45);
-    cluster.power_loss(back);
-    cluster.start(back);
+    cluster.power_cycle_node(back);
     await_payloads(&mut cluster, &[1, 2, 3], 45);
-    let number = cluster.core(back).group_status(Cluster::slot(1)).raft.membership.number_of(NodeId(back));
+    let number = cluster.raft(back, 1).membership.number_of(NodeId(back));
     assert_eq!(number.0, 4, "three replicas after the founder");
 }
 
@@ -127,7 +126,7 @@ fn truncated_removal_keeps_members_vote() {
     cluster.hold(victim, old);
     cluster.change(old, 1, &remove(victim));
     cluster.run_for(ms(20));
-    let heard = cluster.core(victim).group_status(Cluster::slot(1)).raft.membership;
+    let heard = cluster.raft(victim, 1).membership;
     assert!(!heard.contains(NodeId(victim)), "in force when it is appended: {heard}");
     cluster.kill(old);
     rest.iter().for_each(|&node| cluster.unhold(old, node));
@@ -148,14 +147,13 @@ fn truncated_removal_keeps_members_vote() {
 #[test]
 fn offline_member_finds_group_after_all_peers_are_replaced() {
     for level in LEVELS {
-        let mut cluster = cluster(5, level);
-        write(&mut cluster, 0, 10);
+        let mut cluster = written(5, level, 10);
         let sleeper = cluster.leader(1) % 3 + 1;
         cluster.kill(sleeper);
-        cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
+        cluster.await_leader(1, ms(20_000));
         let others: Vec<u32> = (1..=3).filter(|&node| node != sleeper).collect();
         replace(&mut cluster, others[0], 4);
-        cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
+        cluster.await_leader(1, ms(20_000));
         replace(&mut cluster, others[1], 5);
         cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some_and(|leader| leader > 3));
         write(&mut cluster, 10, 10);
@@ -165,15 +163,14 @@ fn offline_member_finds_group_after_all_peers_are_replaced() {
         // Its vote is needed, and counts.
         let victim = cluster.leader(1);
         cluster.kill(victim);
-        cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
+        cluster.await_leader(1, ms(20_000));
         write(&mut cluster, 20, 5);
     }
 }
 
 #[test]
 fn member_removed_while_offline_is_notified_and_drops_log() {
-    let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
-    write(&mut cluster, 0, 10);
+    let mut cluster = written(4, LEVEL_WITH_REPLICAS, 10);
     let gone = cluster.leader(1) % 3 + 1;
     cluster.kill(gone);
     replace(&mut cluster, gone, 4);
@@ -182,8 +179,7 @@ fn member_removed_while_offline_is_notified_and_drops_log() {
     cluster.run_until(ms(5_000), |cluster| has_forgotten(cluster, gone));
     // The removal survives a power loss, and the node returns as a new replica.
     cluster.run_for(ms(200));
-    cluster.power_loss(gone);
-    cluster.start(gone);
+    cluster.power_cycle_node(gone);
     assert!(has_forgotten(&mut cluster, gone));
     cluster.must_change(1, &add(gone));
     await_payloads(&mut cluster, &[1, 2, 3, 4], 15);
@@ -207,23 +203,20 @@ fn learner_that_missed_removal_and_leader_change_asks_and_retires() {
 
 #[test]
 fn a_new_replica_is_announced_only_once_its_number_is_durable() {
-    let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
-    write(&mut cluster, 0, 5);
+    let mut cluster = written(4, LEVEL_WITH_REPLICAS, 5);
     cluster.run_for(ms(1_000));
     cluster.core(4).log_disk().set_latency(100_000_000..100_000_001);
     cluster.must_change(1, &add(4));
     cluster.run_until(ms(1_000), |cluster| cluster.core(4).replica(Cluster::slot(1)).0.is_some());
     cluster.run_for(ms(90));
-    assert_eq!(cluster.core(4).group_status(Cluster::slot(1)).raft.leader, NodeId::NONE);
+    assert_eq!(cluster.raft(4, 1).leader, NodeId::NONE);
     await_payloads(&mut cluster, &[4], 5);
 }
 
 #[test]
 fn removed_replica_ignores_delayed_appends() {
-    let mut cluster = cluster(3, LEVEL_WITH_REPLICAS);
-    write(&mut cluster, 0, 5);
-    let leader = cluster.leader(1);
-    let gone = leader % 3 + 1;
+    let mut cluster = written(3, LEVEL_WITH_REPLICAS, 5);
+    let [leader, gone, _] = cluster.roles(1);
     cluster.hold(leader, gone);
     write(&mut cluster, 5, 5);
     cluster.must_change(1, &remove(gone));
@@ -232,17 +225,15 @@ fn removed_replica_ignores_delayed_appends() {
     cluster.unhold(leader, gone);
     let end = cluster.now + 1_000_000_000;
     while cluster.advance(end) {
-        let raft = cluster.core(gone).group_status(Cluster::slot(1)).raft;
+        let raft = cluster.raft(gone, 1);
         assert_eq!((raft.leader, raft.last), (NodeId::NONE, LogIndex(0)), "a tombstone follows nobody");
     }
 }
 
 #[test]
 fn a_delayed_invitation_does_not_revive_a_removed_replica() {
-    let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
-    write(&mut cluster, 0, 5);
-    let old = cluster.leader(1);
-    let new = old % 3 + 1;
+    let mut cluster = written(4, LEVEL_WITH_REPLICAS, 5);
+    let [old, new, _] = cluster.roles(1);
     cluster.hold(old, 4);
     cluster.must_change(1, &add(4));
     cluster.run_for(ms(1_000));
@@ -258,8 +249,7 @@ fn a_delayed_invitation_does_not_revive_a_removed_replica() {
 
 /// The leader that a node redirects clients to.
 fn named_by(cluster: &mut Cluster, node: u32) -> u32 {
-    let token = cluster.propose(node, 1, &payload(0));
-    let answer = cluster.wait(node, token);
+    let answer = cluster.write_at(node, 1, &payload(0));
     let Err(Error::NotLeader { leader }) = answer.result else { panic!("{answer:?}") };
     leader.0
 }
@@ -293,18 +283,13 @@ fn non_member_redirects_to_leader_only_if_one_exists() {
     // Only one of three members is left, so there is no leader.
     cluster.run_for(ms(5_000));
     assert_eq!(named_by(&mut cluster, 4), 0);
-    (1..=3)
-        .filter(|&node| !cluster.is_up(node))
-        .collect::<Vec<_>>()
-        .into_iter()
-        .for_each(|node| cluster.start(node));
+    cluster.start_missing();
     cluster.run_until(ms(10_000), |cluster| {
         let leader = cluster.find_leader(1);
         leader.is_some() && Some(named_by(cluster, 5)) == leader
     });
     // A former member also learns who leads.
-    let leader = cluster.leader(1);
-    let gone = leader % 3 + 1;
+    let [leader, gone, _] = cluster.roles(1);
     cluster.must_change(1, &remove(gone));
     cluster
         .run_until(ms(10_000), |cluster| has_forgotten(cluster, gone) && named_by(cluster, gone) == leader);
@@ -318,8 +303,7 @@ fn leader_reports_which_groups_include_a_node() {
         cluster.core(node).led_groups(NodeId(member), &mut led, &mut with_member);
         (led.len(), with_member.len())
     };
-    let leader = cluster.leader(1);
-    let follower = leader % 3 + 1;
+    let [leader, follower, _] = cluster.roles(1);
     assert_eq!(groups(&mut cluster, leader, follower), (1, 1));
     assert_eq!(groups(&mut cluster, follower, leader), (0, 0), "only the leader's word counts");
     assert_eq!(groups(&mut cluster, leader, 4), (1, 0));
@@ -332,8 +316,7 @@ fn leader_reports_which_groups_include_a_node() {
 #[test]
 fn a_new_member_hears_its_leader_however_many_nodes_it_has_met() {
     for level in LEVELS {
-        let mut cluster = cluster(18, level);
-        write(&mut cluster, 0, 3);
+        let mut cluster = written(18, level, 3);
         for node in 4..=18 {
             cluster.must_change(1, &add(node));
             write(&mut cluster, u64::from(node), 1);
@@ -345,8 +328,7 @@ fn a_new_member_hears_its_leader_however_many_nodes_it_has_met() {
 
 #[test]
 fn running_cluster_upgrades_to_numbered_replicas() {
-    let mut cluster = cluster(4, 1);
-    write(&mut cluster, 0, 10);
+    let mut cluster = written(4, 1, 10);
     let leader = cluster.leader(1);
     let (gone, slot) = (leader % 3 + 1, Cluster::slot(1));
     replace(&mut cluster, gone, 4);
@@ -414,11 +396,8 @@ fn edit_state(cluster: &mut Cluster, node: u32, edit: impl FnOnce(&mut Vec<u8>))
 
 #[test]
 fn member_emptied_by_first_release_refuses_unsafe_votes() {
-    let mut cluster = cluster(4, 1);
-    write(&mut cluster, 0, 10);
-    let leader = cluster.leader(1);
-    let sleeper = leader % 3 + 1;
-    let gone = third(leader, sleeper);
+    let mut cluster = written(4, 1, 10);
+    let [leader, sleeper, gone] = cluster.roles(1);
     cluster.kill(sleeper);
     replace(&mut cluster, gone, 4);
     cluster.run_until(ms(20_000), |cluster| has_forgotten(cluster, gone));
@@ -434,7 +413,7 @@ fn member_emptied_by_first_release_refuses_unsafe_votes() {
     cluster.start_alone(sleeper);
     cluster.connect(sleeper, gone);
     cluster.run_for(ms(3_000));
-    assert!(!cluster.core(sleeper).is_leader(Cluster::slot(1)), "elected by a member that was removed");
+    assert!(!cluster.leads(sleeper, 1), "elected by a member that was removed");
     cluster.heal();
     write(&mut cluster, 50, 5);
     await_payloads(&mut cluster, &[leader, 4, sleeper], 55);
@@ -456,25 +435,22 @@ fn put_in_doubt(cluster: &mut Cluster, node: u32) {
 fn member_in_doubt_without_witness_recovers_when_readded() {
     // With 18 nodes the new replica has no position for every voter.
     for nodes in [4, 18] {
-        let mut cluster = cluster(nodes, LEVEL_WITH_REPLICAS);
-        write(&mut cluster, 0, 10);
-        let leader = cluster.leader(1);
-        let doubter = leader % 3 + 1;
-        let gone = third(leader, doubter);
+        let mut cluster = written(nodes, LEVEL_WITH_REPLICAS, 10);
+        let [_, doubter, gone] = cluster.roles(1);
         cluster.kill(doubter);
         replace(&mut cluster, gone, nodes);
         cluster.kill(gone);
         put_in_doubt(&mut cluster, doubter);
         cluster.start(doubter);
         cluster.run_for(ms(2_000));
-        assert!(cluster.core(doubter).group_status(Cluster::slot(1)).raft.lost.state);
+        assert!(cluster.raft(doubter, 1).lost.state);
         cluster.must_change(1, &remove(doubter));
         cluster.disconnect(doubter, nodes);
         cluster.must_change(1, &add(doubter));
         cluster.run_for(ms(1_000));
         // It cannot know whether it has been this replica before, so it does not vote until it has the log.
         assert_eq!(cluster.core(doubter).replica(Cluster::slot(1)).0.0, 3);
-        let lost = cluster.core(doubter).group_status(Cluster::slot(1)).raft.lost;
+        let lost = cluster.raft(doubter, 1).lost;
         assert!(lost.state && lost.log.is_some(), "{lost:?}");
         // A voter that it has to ask is removed before it can answer.
         if nodes == 4 {
@@ -489,8 +465,7 @@ fn member_in_doubt_without_witness_recovers_when_readded() {
 
 #[test]
 fn learner_with_truncated_addition_can_rejoin_with_lower_number() {
-    let mut cluster = cluster(5, LEVEL_WITH_REPLICAS);
-    write(&mut cluster, 0, 5);
+    let mut cluster = written(5, LEVEL_WITH_REPLICAS, 5);
     let old = cluster.leader(1);
     let rest: Vec<u32> = (1..=3).filter(|&node| node != old).collect();
     for &node in &rest {
@@ -502,7 +477,7 @@ fn learner_with_truncated_addition_can_rejoin_with_lower_number() {
     let both = [MemberStep::AddLearner(NodeId(4)), MemberStep::AddLearner(NodeId(5))];
     cluster.change(old, 1, &MembershipChange::of(&both));
     cluster.run_for(ms(50));
-    let named = cluster.core(old).group_status(Cluster::slot(1)).raft.membership;
+    let named = cluster.raft(old, 1).membership;
     assert_eq!(named.number_of(NodeId(5)).0, 3);
     cluster.kill(old);
     write(&mut cluster, 5, 5);
@@ -515,11 +490,8 @@ fn learner_with_truncated_addition_can_rejoin_with_lower_number() {
 #[test]
 fn member_in_doubt_learns_term_from_removed_peer() {
     for level in LEVELS {
-        let mut cluster = cluster(4, level);
-        write(&mut cluster, 0, 10);
-        let leader = cluster.leader(1);
-        let doubter = leader % 3 + 1;
-        let gone = third(leader, doubter);
+        let mut cluster = written(4, level, 10);
+        let [leader, doubter, gone] = cluster.roles(1);
         cluster.kill(doubter);
         replace(&mut cluster, gone, 4);
         cluster.run_until(ms(20_000), |cluster| has_forgotten(cluster, gone));
@@ -535,11 +507,8 @@ fn member_in_doubt_learns_term_from_removed_peer() {
 
 #[test]
 fn member_added_while_offline_can_vote() {
-    let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
-    write(&mut cluster, 0, 10);
-    let leader = cluster.leader(1);
-    let dead = leader % 3 + 1;
-    let other = third(leader, dead);
+    let mut cluster = written(4, LEVEL_WITH_REPLICAS, 10);
+    let [leader, dead, other] = cluster.roles(1);
     cluster.kill(dead);
     cluster.kill(4);
     let forced =

@@ -30,15 +30,8 @@ fn cluster(trailing_entries: u64) -> Cluster {
 fn grow(cluster: &mut Cluster, group: u64, bytes: u64) {
     // A split gives this key to the child.
     let payload = &[&b"+#"[..], &vec![7; bytes as usize - 2]].concat();
-    let propose = |cluster: &mut Cluster, node| {
-        cluster.ask(node, |port, token| Event::Propose { port, token, slot: by_id(group), payload })
-    };
-    cluster.at_leader(group, propose).result.unwrap();
-}
-
-fn snapshot(cluster: &mut Cluster, node: u32, group: u64) {
-    let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot: by_id(group) });
-    cluster.wait(node, token).result.unwrap();
+    let propose = |port, token| Event::Propose { port, token, slot: by_id(group), payload };
+    cluster.call_leader(group, propose).result.unwrap();
 }
 
 /// Gives a node this much room until it restarts, or the result is changed.
@@ -168,7 +161,7 @@ fn child_without_its_snapshot_serves_no_local_read() {
 #[test]
 fn move_is_refused_or_cancelled_when_target_lacks_room() {
     let mut cluster = cluster(0);
-    snapshot(&mut cluster, 1, 10);
+    cluster.snapshot(1, by_id(10));
     let room = limit(&mut cluster, 4, BYTES - 1);
     assert_eq!(cluster.operate(1, 10, move_to(&[1, 2, 4])), lacks(4, Shortage::Memory, BYTES - 1));
     room.store(BYTES, Ordering::Relaxed);
@@ -184,7 +177,7 @@ fn move_is_refused_or_cancelled_when_target_lacks_room() {
 #[test]
 fn move_waits_for_the_room_that_another_has_leased() {
     let mut cluster = cluster(0);
-    snapshot(&mut cluster, 1, 10);
+    cluster.snapshot(1, by_id(10));
     limit(&mut cluster, 4, BYTES * 3 / 2);
     cluster.lose_snapshots();
     cluster.begin(1, 10, move_to(&[1, 2, 4]));
@@ -198,11 +191,11 @@ fn move_waits_for_the_room_that_another_has_leased() {
 /// Node 3 has a state of group 10 and this much room, and needs a snapshot that is larger by `growth`.
 fn lagging(room: u64, growth: u64) -> (Cluster, Arc<AtomicU64>) {
     let mut cluster = cluster(0);
-    snapshot(&mut cluster, 3, 10);
+    cluster.snapshot(3, by_id(10));
     cluster.kill(3);
     grow(&mut cluster, 10, growth);
     cluster.put(10, 1);
-    snapshot(&mut cluster, 1, 10);
+    cluster.snapshot(1, by_id(10));
     cluster.start(3);
     let room = limit(&mut cluster, 3, room);
     (cluster, room)
@@ -252,8 +245,7 @@ fn member_is_added_only_if_it_has_room() {
     let (room, _) = (limit(&mut cluster, 4, BYTES - 1), limit(&mut cluster, 1, 0));
     let change = &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]);
     let add = |cluster: &mut Cluster| {
-        let token = cluster.ask(1, |port, token| Event::Change { port, token, slot: by_id(10), change });
-        cluster.wait(1, token).result.map(drop)
+        cluster.call(1, |port, token| Event::Change { port, token, slot: by_id(10), change }).result.map(drop)
     };
     assert_eq!(add(&mut cluster), lacks(4, Shortage::Memory, BYTES - 1));
     assert_eq!(cluster.settle_group(10), [1, 2, 3]);
@@ -265,15 +257,16 @@ fn member_is_added_only_if_it_has_room() {
 #[test]
 fn new_member_keeps_its_room_until_it_has_caught_up() {
     let mut cluster = cluster(0);
-    snapshot(&mut cluster, 1, 10);
+    cluster.snapshot(1, by_id(10));
     (1..=3).for_each(|node| _ = limit(&mut cluster, node, 0));
     limit(&mut cluster, 4, BYTES * 3 / 2);
     cluster.lose_snapshots();
     let change = |cluster: &mut Cluster, group, step| {
         let (leader, change) = (cluster.leading(group).unwrap(), &MembershipChange::of(&[step]));
-        let token =
-            cluster.ask(leader, |port, token| Event::Change { port, token, slot: by_id(group), change });
-        cluster.wait(leader, token).result.map(drop)
+        cluster
+            .call(leader, |port, token| Event::Change { port, token, slot: by_id(group), change })
+            .result
+            .map(drop)
     };
     let add = MemberStep::AddLearner(NodeId(4));
     assert_eq!(change(&mut cluster, 10, add), Ok(()));
@@ -340,8 +333,10 @@ fn entries_that_replace_a_divergent_tail_need_room_too() {
     cluster.run_until(ms(10_000), |cluster| elected(cluster).is_some());
     let leader = elected(&cluster).unwrap();
     let payload = &[&b"+#"[..], &[7; BYTES as usize]].concat();
-    let token = cluster.ask(leader, |port, token| Event::Propose { port, token, slot: by_id(10), payload });
-    let index = cluster.wait(leader, token).result.unwrap();
+    let index = cluster
+        .call(leader, |port, token| Event::Propose { port, token, slot: by_id(10), payload })
+        .result
+        .unwrap();
     limit(&mut cluster, 1, 0);
     cluster.heal();
     cluster.run_for(ms(5_000));

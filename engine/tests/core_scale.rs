@@ -99,7 +99,7 @@ fn a_group_that_moved_onto_quiet_links_fails_over_in_the_usual_time() {
     }
     let leader = cluster.leader(1);
     cluster.vanish(leader);
-    cluster.run_until(ms(3_000), |cluster| cluster.find_leader(1).is_some());
+    cluster.await_leader(1, ms(3_000));
 }
 
 #[test]
@@ -165,8 +165,10 @@ fn a_voter_does_not_wait_for_the_bandwidth_limit_of_a_move() {
     let payload = &[7; 50_000];
     cluster.kill(3);
     for _ in 0..20 {
-        let token = cluster.ask(1, |port, token| Event::Propose { port, token, slot: by_id(10), payload });
-        cluster.wait(1, token).result.unwrap();
+        cluster
+            .call(1, |port, token| Event::Propose { port, token, slot: by_id(10), payload })
+            .result
+            .unwrap();
     }
     // The leader's cache is empty after this.
     cluster.power_cycle();

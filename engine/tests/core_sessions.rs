@@ -3,19 +3,17 @@
 use std::time::Duration;
 
 use logdrive::api::{Change, Error};
-use logdrive::core::{Event, FeedRequest};
+use logdrive::core::FeedRequest;
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::{GroupId, LogIndex, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SessionOp};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
-fn command(session: u64, sequence: u64, command: &[u8]) -> SessionOp<'_> {
+pub(crate) fn command(session: u64, sequence: u64, command: &[u8]) -> SessionOp<'_> {
     SessionOp::Command { session, sequence, answered_below: 1, command }
 }
 
 fn one_group() -> Cluster {
-    let mut cluster = Cluster::new(Setup { groups: 1, preferred: false, ..Setup::default() });
-    cluster.elect();
-    cluster
+    Cluster::elected(Setup { groups: 1, preferred: false, ..Setup::default() })
 }
 
 /// How often each node applied `payload` in group 1.
@@ -47,17 +45,17 @@ fn retry_applies_once_with_session_and_twice_without() {
     cluster.propose(leader, 1, b"outside");
     cluster.run_for(ms(20));
     cluster.kill(leader);
-    for follower in 1..=3 {
-        cluster.unhold(follower, leader);
-    }
+    cluster.unhold_to(leader, &[1, 2, 3]);
     cluster.elect();
     let next = cluster.leader(1);
-    let token = cluster.session(next, 1, command(session, 1, b"inside"));
-    let first = cluster.wait(next, token);
+    let first = cluster.session_at(next, 1, command(session, 1, b"inside"));
     assert_eq!(first.reply, b"inside");
-    assert!(cluster.write(1, b"outside").result.is_ok());
-    let token = cluster.session(next, 1, command(session, 1, b"inside"));
-    assert_eq!(cluster.wait(next, token), first, "the index and the reply of the first execution");
+    cluster.must_write(1, b"outside");
+    assert_eq!(
+        cluster.session_at(next, 1, command(session, 1, b"inside")),
+        first,
+        "the index and the reply of the first execution"
+    );
     cluster.start(leader);
     cluster.elect();
     assert_eq!(times_applied(&mut cluster, b"inside"), [1, 1, 1]);
@@ -67,19 +65,18 @@ fn retry_applies_once_with_session_and_twice_without() {
 #[test]
 fn failed_session_open_keeps_members_identical() {
     let mut cluster = one_group();
-    let leader = cluster.leader(1);
-    let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    let [leader, others @ ..] = cluster.roles(1);
     for other in others {
         cluster.hold(leader, other);
     }
     cluster.session(leader, 1, SessionOp::Open);
-    cluster.run_until(ms(10_000), |cluster| cluster.find_leader(1).is_some_and(|now| now != leader));
+    cluster.await_successor(1, leader, ms(10_000));
     for other in others {
         cluster.lose(leader, other);
         cluster.unhold(leader, other);
     }
     cluster.elect();
-    assert!(cluster.write(1, b"next").result.is_ok());
+    cluster.must_write(1, b"next");
     let digests = digests(&mut cluster);
     assert!(digests.iter().all(|digest| *digest == digests[0]), "{digests:x?}");
 }
@@ -96,8 +93,7 @@ fn duplicates_in_one_turn_execute_once_and_get_same_reply() {
     let stranger = cluster.session(leader, 1, command(other, 1, b"b"));
     let closed = cluster.session(leader, 1, SessionOp::Close { session: other });
     let late = cluster.session(leader, 1, command(other, 2, b"c"));
-    let kept = cluster.session(leader, 1, SessionOp::KeepAlive { session: one });
-    cluster.wait(leader, kept);
+    cluster.session_at(leader, 1, SessionOp::KeepAlive { session: one });
     let first = cluster.answer(leader, copies[0]).unwrap();
     assert_eq!(first.reply, b"a");
     for token in [copies[1], copies[2], again] {
@@ -129,20 +125,17 @@ fn a_restart_replays_the_sessions_with_their_replies() {
     }
     let before = digests(&mut cluster);
     assert!(before.iter().all(|&digest| digest == before[0]));
-    for node in 1..=3 {
-        cluster.power_loss(node);
-    }
-    for node in 1..=3 {
-        cluster.start(node);
-    }
+    cluster.power_cycle();
     cluster.elect();
     let after = digests(&mut cluster);
     assert!(after.iter().all(|&digest| digest == after[0]));
     let leader = cluster.leader(1);
     for sequence in 1..=5 {
         let payload = [sequence as u8; 40];
-        let token = cluster.session(leader, 1, command(session, sequence, &payload));
-        assert_eq!(cluster.wait(leader, token), answers[sequence as usize - 1]);
+        assert_eq!(
+            cluster.session_at(leader, 1, command(session, sequence, &payload)),
+            answers[sequence as usize - 1]
+        );
         assert_eq!(times_applied(&mut cluster, &payload), [1; 3]);
     }
     assert_eq!(cluster.core(leader).group_status(Cluster::slot(1)).sessions, 1);
@@ -156,11 +149,12 @@ fn invalid_session_commands_get_specific_errors() {
     let token = cluster.session(leader, 1, command(session, SESSION_WINDOW + 1, b"far"));
     let refused = Error::SessionSequence { sequence: SESSION_WINDOW + 1, from: 1 };
     assert_eq!(cluster.wait(leader, token).result, Err(refused));
-    let token = cluster.session(leader, 1, command(session + 7, 1, b"stranger"));
-    assert_eq!(cluster.wait(leader, token).result, Err(Error::UnknownSession { session: session + 7 }));
+    assert_eq!(
+        cluster.session_at(leader, 1, command(session + 7, 1, b"stranger")).result,
+        Err(Error::UnknownSession { session: session + 7 })
+    );
     let follower = leader % 3 + 1;
-    let token = cluster.session(follower, 1, command(session, 1, b"elsewhere"));
-    let answer = cluster.wait(follower, token);
+    let answer = cluster.session_at(follower, 1, command(session, 1, b"elsewhere"));
     assert!(matches!(answer.result, Err(Error::NotLeader { leader: node }) if node.0 == leader));
     assert!(cluster.core(leader).journal().entries[0].is_empty());
 }
@@ -169,25 +163,24 @@ fn invalid_session_commands_get_specific_errors() {
 fn sessions_expire_by_log_time_across_leader_changes() {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     setup.settings.session_expiry = Duration::from_secs(10);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let (idle, busy) = (cluster.open_session(1), cluster.open_session(1));
     // Leader changes do not reset the expiry clocks.
     for round in 1..=4_u64 {
         cluster.run_for(ms(4_000));
         let leader = cluster.leader(1);
-        let token = cluster.session(leader, 1, command(busy, round, b"busy"));
-        assert!(cluster.wait(leader, token).result.is_ok());
+        assert!(cluster.session_at(leader, 1, command(busy, round, b"busy")).result.is_ok());
         cluster.kill(leader);
         cluster.elect();
         cluster.start(leader);
         cluster.elect();
     }
     let leader = cluster.leader(1);
-    let token = cluster.session(leader, 1, command(idle, 1, b"idle"));
-    assert_eq!(cluster.wait(leader, token).result, Err(Error::UnknownSession { session: idle }));
-    let token = cluster.session(leader, 1, command(busy, 5, b"busy"));
-    assert!(cluster.wait(leader, token).result.is_ok());
+    assert_eq!(
+        cluster.session_at(leader, 1, command(idle, 1, b"idle")).result,
+        Err(Error::UnknownSession { session: idle })
+    );
+    assert!(cluster.session_at(leader, 1, command(busy, 5, b"busy")).result.is_ok());
     let all = digests(&mut cluster);
     assert!(all.iter().all(|&digest| digest == all[0]));
 }
@@ -196,13 +189,11 @@ fn sessions_expire_by_log_time_across_leader_changes() {
 fn idle_group_never_expires_sessions() {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     setup.settings.session_expiry = Duration::from_secs(60);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let session = cluster.open_session(1);
     cluster.run_for(ms(50_000));
     let leader = cluster.leader(1);
-    let token = cluster.session(leader, 1, command(session, 1, b"a"));
-    assert!(matches!(cluster.wait(leader, token).result, Ok(LogIndex(_))));
+    assert!(matches!(cluster.session_at(leader, 1, command(session, 1, b"a")).result, Ok(LogIndex(_))));
 }
 
 /// The leader's level decides, so members that have not heard of the new one yet do the same.
@@ -215,18 +206,12 @@ fn excess_replies_end_other_sessions_only_below_level_6() {
         let (modest, greedy) = (cluster.open_session(1), cluster.open_session(1));
         let call = |cluster: &mut Cluster, op| {
             let leader = cluster.leader(1);
-            let token = cluster.session(leader, 1, op);
-            cluster.wait(leader, token)
+            cluster.session_at(leader, 1, op)
         };
         let (first, large) = (call(&mut cluster, command(modest, 1, b"small")), vec![7; 100_000]);
         (1..=11).for_each(|n| assert_eq!(call(&mut cluster, command(greedy, n, &large)).reply, large));
         // One node starts from a snapshot, and the others from their logs.
-        let token = cluster.ask(1, |port, token| logdrive::core::Event::Snapshot {
-            port,
-            token,
-            slot: Cluster::slot(1),
-        });
-        assert!(cluster.wait(1, token).result.is_ok());
+        cluster.snapshot(1, Cluster::slot(1));
         cluster.setup.level = LEVEL_WITH_LIMITS;
         cluster.power_cycle();
         cluster.elect();
@@ -247,16 +232,13 @@ fn excess_replies_end_other_sessions_only_below_level_6() {
 
 /// Which writes a feed confirms after a restart, of a command that was sent twice before the last snapshot.
 fn confirmed_after_restart(level: u16) -> Vec<bool> {
-    let mut cluster = Cluster::new(Setup { nodes: 1, groups: 1, level, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { nodes: 1, groups: 1, level, ..Setup::default() });
     let session = cluster.open_session(1);
     for _ in 0..2 {
         let op = SessionOp::Command { session, sequence: 1, answered_below: 1, command: b"once" };
-        let token = cluster.session(1, 1, op);
-        cluster.wait(1, token).result.unwrap();
+        cluster.session_at(1, 1, op).result.unwrap();
     }
-    let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: Cluster::slot(1) });
-    cluster.wait(1, token).result.unwrap();
+    cluster.snapshot(1, Cluster::slot(1));
     cluster.power_cycle();
     cluster.elect();
     let (sender, batches) = std::sync::mpsc::channel();

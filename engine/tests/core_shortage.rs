@@ -50,7 +50,7 @@ fn full_disks_accept_deletes_and_then_new_writes() {
             cluster.elect();
             cluster.run_for(ms(2_000));
             for group in (1..=GROUPS).cycle().take(KEEPS * GROUPS as usize) {
-                assert!(cluster.write(group, DELETE).result.is_ok());
+                cluster.must_write(group, DELETE);
             }
             cluster.run_for(ms(2_000));
         }
@@ -69,11 +69,9 @@ fn log_gives_back_spare_segments_when_disk_is_short() {
         (settings.wal.segment_bytes, settings.wal.batch_bytes_max) = (128 << 10, 32 << 10);
         settings.snapshots.keep_trailing_entries = 0;
         settings.snapshots.files.space_reserve_bytes = 512 << 10;
-        let mut cluster = Cluster::new(setup);
-        cluster.elect();
+        let mut cluster = Cluster::elected(setup);
         assert!((0..100).all(|_| cluster.write(1, GROW).result.is_ok()));
-        let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: Slot(0) });
-        assert!(cluster.wait(1, token).result.is_ok());
+        cluster.snapshot(1, Slot(0));
         let unused_segments = |cluster: &mut Cluster| {
             cluster.run_for(ms(2_000));
             let files = cluster.node(1).device.list();
@@ -92,15 +90,13 @@ fn log_gives_back_spare_segments_when_disk_is_short() {
 
 #[test]
 fn one_replica_out_of_memory_blocks_growth_but_out_of_disk_does_not() {
-    let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 1, ..Setup::default() });
     cluster.run_for(ms(5_000));
-    let leader = cluster.leader(1);
-    let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let [_, one, other] = cluster.roles(1);
     let mut grow_after = |node, shortage| {
         cluster.core(node).journal().shortage.set(shortage);
         cluster.run_for(ms(100));
-        assert!(cluster.write(1, DELETE).result.is_ok());
+        cluster.must_write(1, DELETE);
         cluster.write(1, GROW).result.err()
     };
     let memory = Error::NoRoom { node: NodeId(one), shortage: Shortage::Memory };
@@ -121,8 +117,7 @@ fn snapshot_is_retried_if_memory_grows_far_beyond_the_limit() {
         let snapshots = &mut setup.settings.snapshots;
         (snapshots.every_entries, snapshots.slice_bytes, snapshots.slice_interval) = (0, 1 << 10, ms(5));
         snapshots.files.space_reserve_bytes = 0;
-        let mut cluster = Cluster::new(setup);
-        cluster.elect();
+        let mut cluster = Cluster::elected(setup);
         assert!((0..5).all(|_| cluster.write(1, GROW).result.is_ok()));
         cluster.settle();
         cluster.core(1).journal().shortage.set(Some(Shortage::Memory));

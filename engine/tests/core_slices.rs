@@ -45,8 +45,7 @@ fn snapshot(cluster: &mut Cluster, node: u32, step: u64, is_busy: bool) -> Vec<S
         true => cluster.time_slices_when_busy(node, Duration::from_nanos(step)),
         false => cluster.time_slices(node, Duration::from_nanos(step)),
     }
-    let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot: SLOT });
-    assert!(cluster.wait(node, token).result.is_ok());
+    cluster.snapshot(node, SLOT);
     slices_of(cluster, node)
 }
 
@@ -73,8 +72,7 @@ fn check_share(slices: &[Slice], step: u64, is_busy: bool) {
 
 /// The number of slices that a snapshot takes on increasingly slow machines.
 fn slices_of_ever_slower_machines(is_busy: bool) -> Vec<usize> {
-    let mut cluster = Cluster::new(Setup { nodes: 1, ..setup() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { nodes: 1, ..setup() });
     let mut counts = Vec::new();
     for (round, step) in [100, 9_000, 20_000, 200_000, 1_000_000].into_iter().enumerate() {
         write_all(&mut cluster, round as u64 * 40..round as u64 * 40 + 40);
@@ -89,8 +87,7 @@ fn slices_of_ever_slower_machines(is_busy: bool) -> Vec<usize> {
     }
     assert!(counts.is_sorted(), "a slower machine takes more slices, not longer ones: {counts:?}");
     let written = cluster.core(1).applied(SLOT);
-    cluster.kill(1);
-    cluster.start(1);
+    cluster.restart(1);
     cluster.elect();
     assert!(cluster.core(1).snapshot_status(SLOT).index >= written, "what slices wrote is a snapshot");
     assert_eq!(cluster.core(1).journal().entries[0].len(), 200);
@@ -107,11 +104,9 @@ fn slices_are_time_bounded_and_longer_on_idle_core() {
 #[test]
 fn snapshot_loads_in_time_bounded_slices() {
     let step = 20_000;
-    let mut cluster = Cluster::new(setup());
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup());
     write_all(&mut cluster, 0..20);
-    let leader = cluster.leader(1);
-    let away = leader % 3 + 1;
+    let [_, away, _] = cluster.roles(1);
     let others: Vec<u32> = (1..=3).filter(|&node| node != away).collect();
     cluster.partition(&[&others, &[away]]);
     write_all(&mut cluster, 20..200);
@@ -133,8 +128,7 @@ fn snapshot_loads_in_time_bounded_slices() {
 #[test]
 fn frames_are_sent_before_slice_and_writes_continue_between_slices() {
     let step = 400_000;
-    let mut cluster = Cluster::new(setup());
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup());
     write_all(&mut cluster, 0..60);
     let leader = cluster.leader(1);
     cluster.time_slices(leader, Duration::from_nanos(step));

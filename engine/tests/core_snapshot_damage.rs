@@ -1,6 +1,6 @@
 //! A start that finds snapshots missing, damaged or refused by the state machine.
 
-use crate::core_snapshots::{SLOT, numbers, rest, setup, snapshot, write_all};
+use crate::core_snapshots::{SLOT, rest, setup};
 use logdrive::api::Error;
 use logdrive::core::LEVEL_WITH_GROUPS;
 use logdrive_shard::LogIndex;
@@ -19,8 +19,7 @@ fn write_much(cluster: &mut Cluster) {
 
 #[test]
 fn restart_detects_gap_between_snapshot_and_log() {
-    let mut cluster = Cluster::new(setup());
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup());
     write_much(&mut cluster);
     let files = cluster.node(1).snapshots.list();
     cluster.kill(1);
@@ -31,26 +30,22 @@ fn restart_detects_gap_between_snapshot_and_log() {
     assert!(kept.is_some() && cluster.node(1).snapshots.remove(&newest));
     cluster.start(1);
     cluster.run_for(ms(5_000));
-    let token = cluster.propose(1, 1, b"no");
-    assert_eq!(cluster.wait(1, token).result, Err(Error::GroupCorrupt));
+    assert_eq!(cluster.write_at(1, 1, b"no").result, Err(Error::GroupCorrupt));
     assert!(!cluster.core(1).is_leader(SLOT));
     assert!(cluster.core(1).group_status(SLOT).raft.lost.is_any());
 }
 
 #[test]
 fn state_older_than_log_start_is_detected_and_only_copy_preserved() {
-    let mut cluster = Cluster::new(setup());
-    cluster.elect();
-    lose_and_restore_snapshots(cluster);
+    lose_and_restore_snapshots(Cluster::elected(setup()));
 }
 
 #[test]
 fn single_voter_keeps_log_while_snapshots_are_missing() {
-    let mut cluster = Cluster::new(Setup { nodes: 3, level: LEVEL_WITH_GROUPS, ..setup() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { nodes: 3, level: LEVEL_WITH_GROUPS, ..setup() });
     cluster.must_operate(1, move_to(&[1]));
     assert_eq!(cluster.settle_group(1), [1]);
-    (2..=3).for_each(|node| cluster.kill(node));
+    cluster.kill_each(2..=3);
     lose_and_restore_snapshots(cluster);
 }
 
@@ -63,16 +58,15 @@ fn lose_and_restore_snapshots(mut cluster: Cluster) {
     }
     cluster.start(1);
     cluster.run_for(ms(5_000));
-    let token = cluster.propose(1, 1, b"no");
-    assert_eq!(cluster.wait(1, token).result, Err(Error::GroupCorrupt));
+    assert_eq!(cluster.write_at(1, 1, b"no").result, Err(Error::GroupCorrupt));
     cluster.kill(1);
     // The operator restores the directory.
     cluster.node(1).snapshots = backup;
     cluster.start(1);
     cluster.elect();
     cluster.run_for(ms(200));
-    assert_eq!(numbers(&mut cluster, 1).len(), 300);
-    write_all(&mut cluster, 300..310);
+    assert_eq!(cluster.payloads(1, 1).len(), 300);
+    cluster.write_payloads(1, 300..310);
 }
 
 /// A killed node with two snapshots, and a log of 120 writes that reaches back to the older. Returns their indexes too.
@@ -80,14 +74,13 @@ fn two_snapshots() -> (Cluster, LogIndex, LogIndex) {
     let mut setup = setup();
     setup.settings.snapshots.every_entries = 0;
     setup.settings.snapshots.keep_trailing_entries = 1_000;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    write_all(&mut cluster, 0..50);
-    let older = snapshot(&mut cluster, 1);
-    write_all(&mut cluster, 50..100);
-    let newer = snapshot(&mut cluster, 1);
+    let mut cluster = Cluster::elected(setup);
+    cluster.write_payloads(1, 0..50);
+    let older = cluster.snapshot(1, SLOT);
+    cluster.write_payloads(1, 50..100);
+    let newer = cluster.snapshot(1, SLOT);
     assert!(newer > older && older > LogIndex(40));
-    write_all(&mut cluster, 100..120);
+    cluster.write_payloads(1, 100..120);
     cluster.kill(1);
     (cluster, older, newer)
 }
@@ -108,7 +101,7 @@ fn recover_from(cluster: &mut Cluster, index: LogIndex) {
     assert_eq!(cluster.core(1).snapshot_status(SLOT).index, index);
     cluster.elect();
     cluster.run_for(ms(200));
-    assert_eq!(numbers(cluster, 1).len(), 120);
+    assert_eq!(cluster.payloads(1, 1).len(), 120);
 }
 
 #[test]
@@ -138,25 +131,25 @@ fn the_log_is_not_compacted_for_a_file_that_the_state_machine_refused() {
     // The older file is surplus only if the newer one loads.
     cluster.setup.settings.snapshots.files.snapshots_kept = 0;
     recover_from(&mut cluster, older);
-    assert!(snapshot(&mut cluster, 1) > newer);
+    assert!(cluster.snapshot(1, SLOT) > newer);
 }
 
 #[test]
 fn voter_that_lost_configuration_with_snapshots_counts_as_damaged() {
     let mut cluster = Cluster::new(Setup { nodes: 4, founders: 3, level: LEVEL_WITH_GROUPS, ..setup() });
-    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
+    cluster.await_leader(1, ms(20_000));
     cluster.must_operate(1, move_to(&[1, 2, 4]));
     assert_eq!(cluster.settle_group(1), [1, 2, 4]);
     write_much(&mut cluster);
-    (1..=4).for_each(|node| cluster.kill(node));
+    cluster.kill_each(1..=4);
     for (name, _) in cluster.node(4).snapshots.list() {
         cluster.node(4).snapshots.remove(&name);
     }
     cluster.start(4);
     assert!(cluster.core(4).group_status(SLOT).raft.membership.is_empty());
     assert_eq!(cluster.core(4).status().damaged, 1);
-    (1..=3).for_each(|node| cluster.start(node));
-    cluster.run_until(ms(20_000), |cluster| numbers(cluster, 4).len() == 300);
+    cluster.start_each(1..=3);
+    cluster.run_until(ms(20_000), |cluster| cluster.payloads(4, 1).len() == 300);
     cluster.run_until(ms(20_000), |cluster| cluster.core(4).status().damaged == 0);
     assert_eq!(cluster.core(3).status().damaged, 0, "a removed member has lost nothing");
 }

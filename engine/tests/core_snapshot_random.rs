@@ -65,8 +65,7 @@ fn replicas_converge_under_random_faults_during_snapshots() {
     for seed in 0..seeds {
         println!("seed {seed}");
         let mut random = Random::new(seed);
-        let mut cluster = Cluster::new(setup(seed));
-        cluster.elect();
+        let mut cluster = Cluster::elected(setup(seed));
         let mut written = 0;
         for _ in 0..120 {
             trouble(&mut cluster, &mut random, &mut written);

@@ -1,7 +1,6 @@
 //! A follower sends snapshots for a leader that is at its transfer limit.
 
-use logdrive::core::{Event, Slot, TransferStep};
-use logdrive_shard::LogIndex;
+use logdrive::core::TransferStep;
 use logdrive_testkit::simulated::{Cluster, Setup, ms, payload};
 
 const GROUPS: u64 = 4;
@@ -11,8 +10,7 @@ const HELPER: u32 = 2;
 const AWAY: u32 = 3;
 
 fn setup() -> Setup {
-    let mut setup = Setup { groups: GROUPS, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
+    let mut setup = Setup::unbalanced(GROUPS);
     let snapshots = &mut setup.settings.snapshots;
     snapshots.keep_trailing_entries = 5;
     snapshots.transfers_max = 1;
@@ -22,11 +20,6 @@ fn setup() -> Setup {
     snapshots.files.chunk_bytes = 4096;
     snapshots.files.space_reserve_bytes = 0;
     setup
-}
-
-fn snapshot(cluster: &mut Cluster, node: u32, slot: Slot) -> LogIndex {
-    let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot });
-    cluster.wait(node, token).result.expect("a snapshot is taken")
 }
 
 /// One node leads all groups and sends one snapshot at a time. The second is up to date, and the third needs
@@ -46,14 +39,9 @@ fn away() -> Cluster {
 }
 
 fn led_by_one_node(setup: Setup) -> Cluster {
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     for group in 1..=GROUPS {
-        let leader = cluster.leader(group);
-        if leader != LEADER {
-            let token = cluster.transfer(leader, group, LEADER);
-            assert!(cluster.wait(leader, token).result.is_ok());
-        }
+        cluster.make_leader(LEADER, group);
     }
     cluster.settle();
     cluster
@@ -63,11 +51,11 @@ fn fill_and_compact(cluster: &mut Cluster, nodes: &[u32]) {
     for group in 1..=GROUPS {
         assert_eq!(cluster.leader(group), LEADER);
         for n in 0..150 {
-            assert!(cluster.write(group, &[&payload(n)[..], &[n as u8; 1000]].concat()).result.is_ok());
+            cluster.must_write(group, &[&payload(n)[..], &[n as u8; 1000]].concat());
         }
         cluster.run_for(ms(50));
         for &node in nodes {
-            snapshot(cluster, node, Cluster::slot(group));
+            cluster.snapshot(node, Cluster::slot(group));
         }
     }
 }
@@ -139,7 +127,7 @@ fn relaying_follower_replaces_its_damaged_files() {
     cluster.heal();
     cluster.run_until(ms(60_000), |cluster| cluster.core(HELPER).transfer_counters().failed > 0);
     // Nobody asks for the file again.
-    [LEADER, AWAY].into_iter().for_each(|node| cluster.kill(node));
+    cluster.kill_each([LEADER, AWAY]);
     cluster.run_for(ms(2_000));
     assert!(cluster.core(HELPER).snapshot_counters().written > before);
 }
@@ -150,10 +138,8 @@ fn follower_without_useful_snapshot_declines_relay() {
     // Make the helper's snapshots too old to be useful.
     cluster.partition(&[&[LEADER, HELPER], &[AWAY]]);
     for group in 1..=GROUPS {
-        for n in 150..200 {
-            assert!(cluster.write(group, &payload(n)).result.is_ok());
-        }
-        snapshot(&mut cluster, LEADER, Cluster::slot(group));
+        cluster.write_payloads(group, 150..200);
+        cluster.snapshot(LEADER, Cluster::slot(group));
     }
     let before = cluster.core(HELPER).transfer_counters().begun;
     cluster.heal();
@@ -183,8 +169,7 @@ fn new_leader_cancels_relays_of_old_leader() {
     let mut cluster = all_groups_are_behind();
     cluster.run_until(ms(20_000), |cluster| cluster.core(HELPER).transfer_counters().bytes_sent > 50_000);
     for group in relayed(&mut cluster) {
-        let token = cluster.transfer(LEADER, group, HELPER);
-        assert!(cluster.wait(LEADER, token).result.is_ok());
+        assert!(cluster.transfer_at(LEADER, group, HELPER).result.is_ok());
     }
     cluster.run_until(ms(60_000), |cluster| brought_up(cluster) >= GROUPS);
     cluster.settle();
@@ -203,8 +188,7 @@ fn stalled_receiver_does_not_block_other_transfers() {
     cluster.run_until(ms(20_000), |cluster| {
         (1..=GROUPS).all(|group| !cluster.core(LEADER).transfer_status(Cluster::slot(group)).is_empty())
     });
-    cluster.hold(LEADER, STILL);
-    cluster.hold(STILL, LEADER);
+    cluster.hold_between(LEADER, &[STILL]);
     cluster.connect(LEADER, AWAY);
     // The transfer that had begun ends after a silence of a hundred heartbeats. No other may follow it.
     cluster.run_for(heartbeat * 280);

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use logdrive::core::{Event, Slot, TransferStep};
+use logdrive::core::{Slot, TransferStep};
 use logdrive::wire::{FrameView, HEADER_LEN, VERSION_MAX};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
@@ -37,31 +37,23 @@ fn write_all(cluster: &mut Cluster, group: u64, numbers: std::ops::Range<u64>) {
     }
 }
 
-/// Requests a snapshot at a node and waits until the log is compacted.
-fn snapshot(cluster: &mut Cluster, node: u32, group: u64) -> LogIndex {
-    let slot = Cluster::slot(group);
-    let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot });
-    cluster.wait(node, token).result.expect("a snapshot is taken")
-}
-
 /// Cuts off one member while the others write, snapshot and compact. Returns the leader and that member.
-fn one_is_away(cluster: &mut Cluster, writes: u64) -> (u32, u32) {
-    cluster.elect();
-    write_all(cluster, 1, 0..20);
+fn one_is_away(setup: Setup, writes: u64) -> (Cluster, u32, u32) {
+    let mut cluster = Cluster::elected(setup);
+    write_all(&mut cluster, 1, 0..20);
     cluster.settle();
-    let leader = cluster.leader(1);
-    let away = leader % 3 + 1;
+    let [leader, away, _] = cluster.roles(1);
     let others: Vec<u32> = (1..=3).filter(|&node| node != away).collect();
     cluster.partition(&[&others, &[away]]);
-    write_all(cluster, 1, 20..writes);
+    write_all(&mut cluster, 1, 20..writes);
     assert_eq!(cluster.leader(1), leader);
     for node in others {
         cluster.run_until(ms(10_000), |cluster| cluster.core(node).applied(SLOT).0 > writes);
-        snapshot(cluster, node, 1);
+        cluster.snapshot(node, SLOT);
     }
     let reaches = cluster.core(leader).snapshot_status(SLOT).log_first;
-    assert!(reaches > cluster.core(away).group_status(SLOT).raft.last.next(), "the log begins at {reaches}");
-    (leader, away)
+    assert!(reaches > cluster.raft(away, 1).last.next(), "the log begins at {reaches}");
+    (cluster, leader, away)
 }
 
 fn is_bulk(frame: &[u8]) -> bool {
@@ -79,6 +71,12 @@ fn brought_up(cluster: &mut Cluster, node: u32) -> u64 {
     cluster.core(node).snapshot_counters().installed
 }
 
+/// Runs until a node has installed one snapshot, and then until all agree.
+fn catch_up(cluster: &mut Cluster, node: u32, limit: Duration) {
+    cluster.run_until(limit, |cluster| brought_up(cluster, node) == 1);
+    cluster.settle();
+}
+
 /// Runs until a node has sent `bytes` bytes of a snapshot.
 fn run_until_sent(cluster: &mut Cluster, from: u32, bytes: u64) {
     cluster.run_until(ms(20_000), |cluster| cluster.core(from).transfer_counters().bytes_sent >= bytes);
@@ -86,8 +84,7 @@ fn run_until_sent(cluster: &mut Cluster, from: u32, bytes: u64) {
 
 #[test]
 fn lagging_member_catches_up_by_snapshot_while_others_serve() {
-    let mut cluster = Cluster::new(setup());
-    let (leader, away) = one_is_away(&mut cluster, 300);
+    let (mut cluster, leader, away) = one_is_away(setup(), 300);
     cluster.heal();
     let mut written = 300;
     let mut steps = Vec::new();
@@ -117,20 +114,18 @@ fn lagging_member_catches_up_by_snapshot_while_others_serve() {
 
 #[test]
 fn empty_learner_catches_up_by_snapshot() {
-    let mut setup = setup();
-    (setup.nodes, setup.founders) = (4, 3);
+    let mut setup = Setup { nodes: 4, founders: 3, ..setup() };
     // Large chunks, which are sent in parts.
     setup.settings.snapshots.files.chunk_bytes = 256 << 10;
     setup.settings.snapshots.transfer_window_bytes = 128 << 10;
     let mut cluster = Cluster::new(setup);
-    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
+    cluster.await_leader(1, ms(20_000));
     write_all(&mut cluster, 1, 0..400);
     let leader = cluster.leader(1);
-    snapshot(&mut cluster, leader, 1);
+    cluster.snapshot(leader, SLOT);
     assert!(cluster.core(leader).snapshot_status(SLOT).log_first > LogIndex(300));
     let add = MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]);
-    let token = cluster.ask(leader, |port, token| Event::Change { port, token, slot: SLOT, change: &add });
-    assert!(cluster.wait(leader, token).result.is_ok());
+    assert!(cluster.change_at(leader, 1, &add).result.is_ok());
     cluster.settle();
     assert_eq!(brought_up(&mut cluster, 4), 1);
     let counters = cluster.core(leader).transfer_counters();
@@ -142,8 +137,7 @@ fn empty_learner_catches_up_by_snapshot() {
 #[test]
 fn transfer_tolerates_lost_duplicated_and_reordered_parts() {
     for seed in 1..=6_u64 {
-        let mut cluster = Cluster::new(setup());
-        let (_, away) = one_is_away(&mut cluster, 150);
+        let (mut cluster, _, away) = one_is_away(setup(), 150);
         let (mut random, mut kept) = (seed, Vec::new());
         cluster.tamper = Some(Box::new(move |_, (_, to), frame| {
             if to != away || !is_bulk(&frame) {
@@ -162,15 +156,13 @@ fn transfer_tolerates_lost_duplicated_and_reordered_parts() {
             }
         }));
         cluster.heal();
-        cluster.run_until(ms(60_000), |cluster| brought_up(cluster, away) == 1);
-        cluster.settle();
+        catch_up(&mut cluster, away, ms(60_000));
     }
 }
 
 #[test]
 fn damaged_part_is_rejected_and_resent() {
-    let mut cluster = Cluster::new(setup());
-    let (leader, away) = one_is_away(&mut cluster, 150);
+    let (mut cluster, leader, away) = one_is_away(setup(), 150);
     let mut seen = 0;
     cluster.tamper = Some(Box::new(move |_, (_, to), mut frame| {
         if to == away && is_bulk(&frame) {
@@ -183,24 +175,21 @@ fn damaged_part_is_rejected_and_resent() {
         vec![frame]
     }));
     cluster.heal();
-    cluster.run_until(ms(60_000), |cluster| brought_up(cluster, away) == 1);
-    cluster.settle();
+    catch_up(&mut cluster, away, ms(60_000));
     assert!(cluster.core(away).transfer_counters().parts_refused >= 1);
     assert!(cluster.core(leader).transfer_counters().resumed >= 1);
 }
 
 #[test]
 fn transfer_resumes_after_reconnect() {
-    let mut cluster = Cluster::new(setup());
-    let (leader, away) = one_is_away(&mut cluster, 300);
+    let (mut cluster, leader, away) = one_is_away(setup(), 300);
     cluster.heal();
     run_until_sent(&mut cluster, leader, 150_000);
     cluster.disconnect(leader, away);
     cluster.run_for(ms(200));
     assert_eq!(brought_up(&mut cluster, away), 0);
     cluster.connect(leader, away);
-    cluster.run_until(ms(20_000), |cluster| brought_up(cluster, away) == 1);
-    cluster.settle();
+    catch_up(&mut cluster, away, ms(20_000));
     let counters = cluster.core(leader).transfer_counters();
     assert!(counters.resumed >= 1, "{counters:?}");
     // Only data that was in flight may be sent twice.
@@ -211,8 +200,7 @@ fn transfer_resumes_after_reconnect() {
 #[test]
 fn transfer_resumes_after_receiver_crash() {
     for in_order in [false, true] {
-        let mut cluster = Cluster::new(setup());
-        let (leader, away) = one_is_away(&mut cluster, 300);
+        let (mut cluster, leader, away) = one_is_away(setup(), 300);
         cluster.heal();
         run_until_sent(&mut cluster, leader, 150_000);
         if in_order {
@@ -222,8 +210,7 @@ fn transfer_resumes_after_receiver_crash() {
         cluster.kill(away);
         cluster.run_for(ms(200));
         cluster.start(away);
-        cluster.run_until(ms(20_000), |cluster| brought_up(cluster, away) == 1);
-        cluster.settle();
+        catch_up(&mut cluster, away, ms(20_000));
         let counters = cluster.core(leader).transfer_counters();
         assert!(counters.resumed >= 1, "{counters:?}");
         // Only data in flight to the receiver or its disk may be sent twice.
@@ -235,21 +222,17 @@ fn transfer_resumes_after_receiver_crash() {
 
 #[test]
 fn transfer_resumes_with_same_file_after_sender_crash() {
-    let mut setup = setup();
-    (setup.nodes, setup.founders) = (2, 1);
-    let mut cluster = Cluster::new(setup);
-    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
+    let mut cluster = Cluster::new(Setup { nodes: 2, founders: 1, ..setup() });
+    cluster.await_leader(1, ms(20_000));
     write_all(&mut cluster, 1, 0..300);
-    snapshot(&mut cluster, 1, 1);
+    cluster.snapshot(1, SLOT);
     let add = MembershipChange::of(&[MemberStep::AddLearner(NodeId(2))]);
-    let token = cluster.ask(1, |port, token| Event::Change { port, token, slot: SLOT, change: &add });
-    assert!(cluster.wait(1, token).result.is_ok());
+    assert!(cluster.change_at(1, 1, &add).result.is_ok());
     run_until_sent(&mut cluster, 1, 150_000);
     cluster.kill(1);
     cluster.run_for(ms(200));
     cluster.start(1);
-    cluster.run_until(ms(20_000), |cluster| brought_up(cluster, 2) == 1);
-    cluster.settle();
+    catch_up(&mut cluster, 2, ms(20_000));
     let counters = cluster.core(1).transfer_counters();
     let once = cluster.core(1).snapshot_status(SLOT).file_bytes;
     assert!(counters.resumed >= 1 && counters.bytes_sent < once - 100_000, "{counters:?} of {once} bytes");
@@ -257,22 +240,19 @@ fn transfer_resumes_with_same_file_after_sender_crash() {
 
 #[test]
 fn newer_snapshot_does_not_replace_half_finished_transfer() {
-    let mut cluster = Cluster::new(setup());
-    let (leader, away) = one_is_away(&mut cluster, 300);
+    let (mut cluster, leader, away) = one_is_away(setup(), 300);
     cluster.heal();
     run_until_sent(&mut cluster, leader, 200_000);
     write_all(&mut cluster, 1, 300..310);
-    snapshot(&mut cluster, leader, 1);
-    cluster.run_until(ms(20_000), |cluster| brought_up(cluster, away) == 1);
-    cluster.settle();
+    cluster.snapshot(leader, SLOT);
+    catch_up(&mut cluster, away, ms(20_000));
     let counters = cluster.core(leader).transfer_counters();
     assert_eq!((counters.superseded, counters.begun), (0, 1), "{counters:?}");
 }
 
 #[test]
 fn leader_change_mid_transfer_does_not_mix_snapshots() {
-    let mut cluster = Cluster::new(setup());
-    let (leader, away) = one_is_away(&mut cluster, 300);
+    let (mut cluster, leader, away) = one_is_away(setup(), 300);
     // Record the old leader's frames to replay them later.
     let noted = Rc::new(RefCell::new(Vec::new()));
     let notes = noted.clone();
@@ -285,8 +265,7 @@ fn leader_change_mid_transfer_does_not_mix_snapshots() {
     cluster.heal();
     run_until_sent(&mut cluster, leader, 150_000);
     let next = (1..=3).find(|node| ![leader, away].contains(node)).expect("there are three");
-    let token = cluster.transfer(leader, 1, next);
-    assert!(cluster.wait(leader, token).result.is_ok());
+    assert!(cluster.transfer_at(leader, 1, next).result.is_ok());
     assert_eq!(cluster.leader(1), next);
     // Snapshots from different nodes have different ids.
     cluster.run_until(ms(20_000), |cluster| cluster.core(next).transfer_counters().bytes_sent > 60_000);
@@ -296,42 +275,36 @@ fn leader_change_mid_transfer_does_not_mix_snapshots() {
         cluster.receive(away, leader, &frame, now);
     }
     assert!(cluster.core(away).transfer_counters().parts_refused > refused + 10);
-    cluster.run_until(ms(20_000), |cluster| brought_up(cluster, away) == 1);
-    cluster.settle();
+    catch_up(&mut cluster, away, ms(20_000));
 }
 
 #[test]
 fn a_source_file_that_is_damaged_is_replaced_by_another_snapshot() {
-    let mut cluster = Cluster::new(setup());
-    let (leader, away) = one_is_away(&mut cluster, 200);
+    let (mut cluster, leader, away) = one_is_away(setup(), 200);
     let files = cluster.node(leader).snapshots.list();
     let name = files.iter().map(|file| file.0.clone()).filter(|name| name.ends_with(".snapshot")).max();
     assert!(cluster.node(leader).snapshots.flip(&name.expect("there is one"), 100_000, 0x10));
     cluster.heal();
-    cluster.run_until(ms(60_000), |cluster| brought_up(cluster, away) == 1);
-    cluster.settle();
+    catch_up(&mut cluster, away, ms(60_000));
     let counters = cluster.core(leader).transfer_counters();
     assert!(counters.failed >= 1 && counters.begun >= 2, "{counters:?}");
 }
 
 #[test]
 fn receiver_with_full_disk_catches_up_when_space_returns() {
-    let mut cluster = Cluster::new(setup());
-    let (leader, away) = one_is_away(&mut cluster, 200);
+    let (mut cluster, leader, away) = one_is_away(setup(), 200);
     cluster.node(away).snapshots.set_capacity(60_000);
     cluster.heal();
     cluster.run_until(ms(20_000), |cluster| cluster.core(leader).transfer_counters().failed > 0);
     write_all(&mut cluster, 1, 200..210);
     assert_eq!(brought_up(&mut cluster, away), 0);
     cluster.node(away).snapshots.set_capacity(1 << 30);
-    cluster.run_until(ms(60_000), |cluster| brought_up(cluster, away) == 1);
-    cluster.settle();
+    catch_up(&mut cluster, away, ms(60_000));
 }
 
 #[test]
 fn rejected_snapshot_is_not_resent_and_both_ends_report_it() {
-    let mut cluster = Cluster::new(setup());
-    let (leader, away) = one_is_away(&mut cluster, 200);
+    let (mut cluster, leader, away) = one_is_away(setup(), 200);
     cluster.core(away).journal().refuses.set(u32::MAX);
     cluster.heal();
     cluster.run_until(ms(20_000), |cluster| cluster.core(leader).transfer_counters().refused > 0);
@@ -347,14 +320,13 @@ fn rejected_snapshot_is_not_resent_and_both_ends_report_it() {
     assert_eq!(cluster.core(away).snapshot_counters().installs_failed, 1);
     // A new snapshot is tried, once.
     write_all(&mut cluster, 1, 200..210);
-    snapshot(&mut cluster, leader, 1);
+    cluster.snapshot(leader, SLOT);
     cluster.run_for(ms(30_000));
     assert_eq!(cluster.core(away).snapshot_counters().installs_failed, 2);
     cluster.core(away).journal().refuses.set(0);
     write_all(&mut cluster, 1, 210..220);
-    snapshot(&mut cluster, leader, 1);
-    cluster.run_until(ms(20_000), |cluster| brought_up(cluster, away) == 1);
-    cluster.settle();
+    cluster.snapshot(leader, SLOT);
+    catch_up(&mut cluster, away, ms(20_000));
     cluster.run_for(ms(2_000));
     assert_eq!(cluster.core(leader).transfer_status(SLOT), []);
     assert_eq!(cluster.core(away).snapshot_status(SLOT).failure, None);
@@ -363,13 +335,8 @@ fn rejected_snapshot_is_not_resent_and_both_ends_report_it() {
 /// Crashes the receiver after `operations` operations on one disk during the catch-up. Returns whether the
 /// crash point was reached.
 fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
-    let mut cluster = Cluster::new(setup());
-    let (_, away) = one_is_away(&mut cluster, 60);
-    let node = cluster.node(away);
-    match of_snapshots {
-        true => node.snapshots.halt_after(operations),
-        false => node.device.halt_after(operations),
-    }
+    let (mut cluster, _, away) = one_is_away(setup(), 60);
+    cluster.node(away).disk(of_snapshots).halt_after(operations);
     cluster.heal();
     let end = cluster.now + 2_000_000_000;
     let halted = |cluster: &mut Cluster| {
@@ -383,13 +350,7 @@ fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
         }
     }
     let came_to_it = halted(&mut cluster);
-    match power {
-        true => cluster.power_loss(away),
-        false => cluster.kill(away),
-    }
-    let node = cluster.node(away);
-    node.snapshots.revive();
-    node.device.revive();
+    cluster.crash_and_revive(away, power);
     cluster.run_for(ms(20));
     cluster.start(away);
     cluster.settle();
@@ -414,8 +375,7 @@ fn receiver_crashing_at_any_step_catches_up_after_restart() {
 
 #[test]
 fn snapshot_parts_are_bounded_and_do_not_delay_appends() {
-    let mut cluster = Cluster::new(setup());
-    let (leader, away) = one_is_away(&mut cluster, 400);
+    let (mut cluster, leader, away) = one_is_away(setup(), 400);
     #[derive(Default)]
     struct Seen {
         bulk: u64,
@@ -468,8 +428,7 @@ fn full_socket_limits_queued_parts_to_one_frame() {
     let mut setup = setup();
     setup.settings.snapshots.transfer_window_bytes = 64 << 20;
     setup.settings.snapshots.transfer_bytes_per_turn = 1 << 20;
-    let mut cluster = Cluster::new(setup);
-    let (leader, away) = one_is_away(&mut cluster, 900);
+    let (mut cluster, leader, away) = one_is_away(setup, 900);
     cluster.heal();
     run_until_sent(&mut cluster, leader, 1);
     cluster.stuffed.insert((leader, away));
@@ -478,22 +437,19 @@ fn full_socket_limits_queued_parts_to_one_frame() {
     cluster.run_for(ms(40));
     assert_eq!(cluster.core(leader).transfer_counters().bytes_sent, before);
     cluster.stuffed.clear();
-    cluster.run_until(ms(20_000), |cluster| brought_up(cluster, away) == 1);
-    cluster.settle();
+    catch_up(&mut cluster, away, ms(20_000));
 }
 
 /// All groups need a snapshot on one node, which is away.
 fn many_groups(mut setup: Setup, groups: u64, writes: u64) -> (Cluster, u32) {
     setup.groups = groups;
     setup.settings.balance_leaders = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let away = 3;
     for group in 1..=groups {
         let leader = cluster.leader(group);
         if leader != 1 {
-            let token = cluster.transfer(leader, group, 1);
-            cluster.wait(leader, token);
+            cluster.transfer_at(leader, group, 1);
         }
     }
     cluster.settle();
@@ -501,7 +457,7 @@ fn many_groups(mut setup: Setup, groups: u64, writes: u64) -> (Cluster, u32) {
     for group in 1..=groups {
         assert_eq!(cluster.leader(group), 1);
         write_all(&mut cluster, group, 0..writes);
-        snapshot(&mut cluster, 1, group);
+        cluster.snapshot(1, Cluster::slot(group));
     }
     (cluster, away)
 }
@@ -554,8 +510,7 @@ fn chunk_completes_when_parts_arrive_slower_than_probes() {
     (snapshots.transfer_window_bytes, snapshots.transfer_bytes_per_turn) = (256 << 10, 256 << 10);
     // One part per second.
     snapshots.transfer_bytes_per_s = 60_000;
-    let mut cluster = Cluster::new(setup);
-    let (leader, away) = one_is_away(&mut cluster, 300);
+    let (mut cluster, leader, away) = one_is_away(setup, 300);
     cluster.heal();
     cluster.run_until(ms(20_000), |cluster| brought_up(cluster, away) == 1);
     let counters = cluster.core(leader).transfer_counters();

@@ -1,7 +1,7 @@
 //! Local snapshots keep logs short, and a restart recovers the state after any crash.
 
 use logdrive::api::Error;
-use logdrive::core::{Event, Slot};
+use logdrive::core::Slot;
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, SessionOp};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
 
@@ -17,33 +17,17 @@ pub(crate) fn setup() -> Setup {
     setup
 }
 
-pub(crate) fn write_all(cluster: &mut Cluster, numbers: std::ops::Range<u64>) {
-    for n in numbers {
-        assert!(cluster.write(1, &payload(n)).result.is_ok(), "write {n}");
-    }
-}
-
 /// Waits until nothing is being written.
 pub(crate) fn rest(cluster: &mut Cluster, node: u32) {
     cluster.run_until(ms(10_000), |cluster| !cluster.core(node).snapshot_status(SLOT).is_busy);
 }
 
-pub(crate) fn snapshot(cluster: &mut Cluster, node: u32) -> LogIndex {
-    let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot: SLOT });
-    cluster.wait(node, token).result.expect("a snapshot is taken")
-}
-
-pub(crate) fn numbers(cluster: &mut Cluster, node: u32) -> Vec<Vec<u8>> {
-    cluster.core(node).journal().entries[0].iter().map(|entry| entry.1.clone()).collect()
-}
-
 #[test]
 fn a_log_stays_short_under_endless_writes() {
-    let mut cluster = Cluster::new(setup());
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup());
     let mut longest = 0;
     for n in 0..1_000 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
+        cluster.must_write(1, &payload(n));
         let status = cluster.core(1).snapshot_status(SLOT);
         longest = longest.max(cluster.core(1).applied(SLOT).0 - status.log_first.0);
     }
@@ -58,37 +42,27 @@ fn a_log_stays_short_under_endless_writes() {
 #[test]
 fn restart_restores_same_state_with_or_without_snapshots() {
     let run = |every_entries: u64| {
-        let mut setup = setup();
-        setup.nodes = 3;
-        setup.founders = 2;
+        let mut setup = Setup { nodes: 3, founders: 2, ..setup() };
         setup.settings.snapshots.every_entries = every_entries;
         let mut cluster = Cluster::new(setup);
-        cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
+        cluster.await_leader(1, ms(20_000));
         let session = cluster.open_session(1);
         let command =
             |sequence, command| SessionOp::Command { session, sequence, answered_below: 1, command };
         let leader = cluster.leader(1);
-        let token = cluster.session(leader, 1, command(1, b"first"));
-        let first = cluster.wait(leader, token);
-        write_all(&mut cluster, 0..100);
+        let first = cluster.session_at(leader, 1, command(1, b"first"));
+        cluster.write_payloads(1, 0..100);
         let add = MembershipChange::of(&[MemberStep::AddLearner(NodeId(3))]);
-        let token =
-            cluster.ask(leader, |port, token| Event::Change { port, token, slot: SLOT, change: &add });
-        assert!(cluster.wait(leader, token).result.is_ok());
-        write_all(&mut cluster, 100..220);
+        assert!(cluster.change_at(leader, 1, &add).result.is_ok());
+        cluster.write_payloads(1, 100..220);
         cluster.run_for(ms(1_000));
         let before: Vec<_> = [1, 2].map(|node| cluster.core(node).group_status(SLOT)).into();
-        for node in [1, 2] {
-            cluster.kill(node);
-        }
-        for node in [1, 2] {
-            cluster.start(node);
-        }
-        cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
+        cluster.kill_each([1, 2]);
+        cluster.start_each([1, 2]);
+        cluster.await_leader(1, ms(20_000));
         // The command is known, and not executed again.
         let leader = cluster.leader(1);
-        let token = cluster.session(leader, 1, command(1, b"first"));
-        assert_eq!(cluster.wait(leader, token), first);
+        assert_eq!(cluster.session_at(leader, 1, command(1, b"first")), first);
         cluster.run_for(ms(1_000));
         for (node, before) in [1, 2].into_iter().zip(&before) {
             let after = cluster.core(node).group_status(SLOT);
@@ -96,8 +70,8 @@ fn restart_restores_same_state_with_or_without_snapshots() {
             assert_eq!(after.raft.membership_index, before.raft.membership_index);
             assert_eq!(after.sessions, 1);
         }
-        let found = numbers(&mut cluster, 1);
-        assert_eq!(found, numbers(&mut cluster, 2));
+        let found = cluster.payloads(1, 1);
+        assert_eq!(found, cluster.payloads(2, 1));
         (found, cluster.core(1).snapshot_counters().written + cluster.core(1).snapshot_status(SLOT).index.0)
     };
     let (with, without) = (run(64), run(0));
@@ -108,15 +82,9 @@ fn restart_restores_same_state_with_or_without_snapshots() {
 /// Writes, snapshots and compacts, crashing after `operations` operations on one disk. All acknowledged
 /// writes must survive.
 fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
-    let mut cluster = Cluster::new(setup());
-    cluster.elect();
-    write_all(&mut cluster, 0..40);
-    let node = cluster.node(1);
-    if of_snapshots {
-        node.snapshots.halt_after(operations)
-    } else {
-        node.device.halt_after(operations)
-    }
+    let mut cluster = Cluster::elected(setup());
+    cluster.write_payloads(1, 0..40);
+    cluster.node(1).disk(of_snapshots).halt_after(operations);
     let mut acknowledged = 40;
     for n in 40..140 {
         let token = cluster.propose(1, 1, &payload(n));
@@ -127,27 +95,18 @@ fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
         }
         acknowledged = n + 1;
     }
-    let node = cluster.node(1);
-    let halted = node.snapshots.halted() || node.device.halted();
-    if power {
-        cluster.power_loss(1)
-    } else {
-        cluster.kill(1)
-    }
-    let node = cluster.node(1);
-    node.snapshots.revive();
-    node.device.revive();
+    let halted = cluster.crash_and_revive(1, power);
     cluster.start(1);
     cluster.elect();
     cluster.run_for(ms(200));
-    let found = numbers(&mut cluster, 1);
+    let found = cluster.payloads(1, 1);
     let context = format!("{operations} operations, snapshots {of_snapshots}, power {power}");
     assert!(found.len() as u64 >= acknowledged, "{context}: {} of {acknowledged}", found.len());
     assert!((0..).zip(&found).all(|(n, found)| *found == payload(n)), "{context}");
     let next = found.len() as u64;
-    write_all(&mut cluster, next..next + 80);
+    cluster.write_payloads(1, next..next + 80);
     rest(&mut cluster, 1);
-    assert_eq!(numbers(&mut cluster, 1).len() as u64, next + 80, "{context}");
+    assert_eq!(cluster.payloads(1, 1).len() as u64, next + 80, "{context}");
     halted
 }
 
@@ -174,17 +133,16 @@ fn crash_at_any_log_operation_during_snapshot_loses_nothing() {
 
 #[test]
 fn full_snapshot_disk_is_retried_without_blocking_writes() {
-    let mut cluster = Cluster::new(setup());
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup());
     cluster.node(1).snapshots.set_capacity(0);
-    write_all(&mut cluster, 0..200);
+    cluster.write_payloads(1, 0..200);
     let counters = cluster.core(1).snapshot_counters();
     assert!(counters.failed > 0 && counters.written == 0, "{counters:?}");
     let status = cluster.core(1).snapshot_status(SLOT);
     assert!(status.failure.is_some());
     cluster.node(1).snapshots.set_capacity(1 << 30);
     cluster.run_until(ms(120_000), |cluster| cluster.core(1).snapshot_counters().written > 0);
-    write_all(&mut cluster, 200..210);
+    cluster.write_payloads(1, 200..210);
     assert_eq!(cluster.core(1).snapshot_status(SLOT).failure, None);
 }
 
@@ -193,11 +151,10 @@ fn a_small_log_leaves_room_for_snapshots_on_a_small_disk() {
     let mut setup = setup();
     setup.settings.wal.budget_bytes = 8 << 20;
     setup.settings.snapshots.files.space_reserve_bytes = 64 << 20;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     // Less than the reserve for a large log.
     cluster.node(1).snapshots.set_capacity(24 << 20);
-    write_all(&mut cluster, 0..200);
+    cluster.write_payloads(1, 0..200);
     cluster.run_until(ms(10_000), |cluster| cluster.core(1).snapshot_counters().written > 0);
     assert_eq!(cluster.core(1).snapshot_counters().failed, 0);
 }
@@ -207,8 +164,7 @@ fn group_at_log_limit_refuses_proposals_until_snapshot_is_durable() {
     let mut setup = setup();
     setup.settings.snapshots.every_entries = 0;
     setup.settings.snapshots.group_log_bytes_max = 256 << 10;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     cluster.node(1).snapshots.set_capacity(0);
     let mut busy = None;
     for _ in 0..100 {
@@ -223,17 +179,15 @@ fn group_at_log_limit_refuses_proposals_until_snapshot_is_durable() {
     assert_eq!(cluster.core(1).snapshot_counters().logs_full, 1);
     cluster.node(1).snapshots.set_capacity(1 << 30);
     cluster.run_until(ms(120_000), |cluster| cluster.core(1).snapshot_counters().written > 0);
-    assert!(cluster.write(1, b"again").result.is_ok());
+    cluster.must_write(1, b"again");
 }
 
 #[test]
 fn cold_group_pinning_old_segments_snapshots_and_compacts() {
-    let mut setup = setup();
-    setup.groups = 2;
+    let mut setup = Setup { groups: 2, ..setup() };
     setup.settings.wal.budget_bytes = 8 << 20;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    write_all(&mut cluster, 0..20);
+    let mut cluster = Cluster::elected(setup);
+    cluster.write_payloads(1, 0..20);
     for _ in 0..600 {
         // A write may be refused briefly for lack of space.
         if cluster.write(2, &[7; 20_000]).result.is_err() {
@@ -245,21 +199,18 @@ fn cold_group_pinning_old_segments_snapshots_and_compacts() {
     assert!(status.index >= LogIndex(20), "{status:?}");
     assert_eq!(status.log_first, status.index.next(), "nothing is kept for slow followers");
     assert!(cluster.core(1).counters().log_pressure > 0);
-    cluster.kill(1);
-    cluster.start(1);
+    cluster.restart(1);
     cluster.elect();
     cluster.run_for(ms(200));
-    assert_eq!(numbers(&mut cluster, 1).len(), 20);
+    assert_eq!(cluster.payloads(1, 1).len(), 20);
 }
 
 #[test]
 fn many_groups_below_their_thresholds_do_not_fill_the_log() {
-    let mut setup = setup();
-    setup.groups = 16;
+    let mut setup = Setup { groups: 16, ..setup() };
     setup.settings.snapshots.every_entries = 1_000;
     setup.settings.wal.budget_bytes = 8 << 20;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     for n in 0..1_200 {
         let written = (0..100).any(|_| {
             let written = cluster.write(n % 16 + 1, &[7; 20_000]).result.is_ok();
@@ -274,25 +225,19 @@ fn many_groups_below_their_thresholds_do_not_fill_the_log() {
 
 #[test]
 fn a_group_that_left_this_node_leaves_no_snapshots_behind() {
-    let mut setup = setup();
-    setup.nodes = 3;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    write_all(&mut cluster, 0..100);
-    let leader = cluster.leader(1);
-    let gone = leader % 3 + 1;
-    snapshot(&mut cluster, gone);
+    let mut cluster = Cluster::elected(Setup { nodes: 3, ..setup() });
+    cluster.write_payloads(1, 0..100);
+    let [leader, gone, _] = cluster.roles(1);
+    cluster.snapshot(gone, SLOT);
     let remove = MembershipChange::of(&[MemberStep::Remove(NodeId(gone))]);
-    let token = cluster.ask(leader, |port, token| Event::Change { port, token, slot: SLOT, change: &remove });
-    assert!(cluster.wait(leader, token).result.is_ok());
+    assert!(cluster.change_at(leader, 1, &remove).result.is_ok());
     cluster.run_until(ms(60_000), |cluster| cluster.core(gone).applied(SLOT) == LogIndex(0));
     cluster.run_for(ms(200));
     let files = cluster.node(gone).snapshots.list();
     assert!(files.iter().all(|file| !file.0.ends_with(".snapshot")), "{files:?}");
-    cluster.kill(gone);
-    cluster.start(gone);
+    cluster.restart(gone);
     assert_eq!(cluster.core(gone).snapshot_status(SLOT).index, LogIndex(0));
-    write_all(&mut cluster, 100..110);
+    cluster.write_payloads(1, 100..110);
 }
 
 #[test]
@@ -302,12 +247,11 @@ fn trailing_log_is_bounded_in_entries_and_bytes() {
         setup.settings.snapshots.every_entries = 0;
         setup.settings.snapshots.keep_trailing_entries = 50;
         setup.settings.snapshots.keep_trailing_bytes = 100_000;
-        let mut cluster = Cluster::new(setup);
-        cluster.elect();
+        let mut cluster = Cluster::elected(setup);
         for _ in 0..200 {
-            assert!(cluster.write(1, &vec![7; entry]).result.is_ok());
+            cluster.must_write(1, &vec![7; entry]);
         }
-        snapshot(&mut cluster, 1);
+        cluster.snapshot(1, SLOT);
         cluster.run_for(ms(50));
         let status = cluster.core(1).snapshot_status(SLOT);
         status.index.0 + 1 - status.log_first.0
@@ -319,11 +263,9 @@ fn trailing_log_is_bounded_in_entries_and_bytes() {
 
 #[test]
 fn equally_growing_groups_stagger_their_snapshots() {
-    let mut setup = setup();
-    setup.groups = 48;
+    let mut setup = Setup { groups: 48, ..setup() };
     setup.settings.snapshots.at_once = 2;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let (mut most, mut begun) = (0, Vec::new());
     for n in 0..140 {
         for group in 1..=48 {
@@ -346,14 +288,12 @@ fn equally_growing_groups_stagger_their_snapshots() {
 #[test]
 fn small_snapshots_overlap_their_syncs_only_while_the_log_is_half_full() {
     const GROUPS: u64 = 64;
-    let mut setup = setup();
-    setup.groups = GROUPS;
+    let mut setup = Setup { groups: GROUPS, ..setup() };
     setup.settings.snapshots.at_once = 1;
     setup.settings.snapshots.slice_interval = std::time::Duration::from_micros(1);
     setup.settings.wal.segment_bytes = 2 << 20;
     setup.settings.wal.budget_bytes = 24 << 20;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let mut most = 0;
     for n in 0..2_000 {
         let token = cluster.propose(1, 1 + n % GROUPS, &[7; 8_000]);
@@ -369,22 +309,17 @@ fn small_snapshots_overlap_their_syncs_only_while_the_log_is_half_full() {
 
 #[test]
 fn startup_loads_few_snapshots_at_a_time_and_reports_progress() {
-    let mut setup = setup();
-    setup.groups = 12;
+    let mut setup = Setup { groups: 12, ..setup() };
     setup.settings.snapshots.every_entries = 0;
     setup.settings.snapshots.loads_at_once = 3;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     for group in 1..=12 {
         for n in 0..30 {
-            assert!(cluster.write(group, &[n; 2_000]).result.is_ok());
+            cluster.must_write(group, &[n; 2_000]);
         }
-        let slot = Cluster::slot(group);
-        let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot });
-        assert!(cluster.wait(1, token).result.is_ok());
+        cluster.snapshot(1, Cluster::slot(group));
     }
-    cluster.kill(1);
-    cluster.start(1);
+    cluster.restart(1);
     let (now, most) = cluster.core(1).journal().loads;
     assert_eq!((now, most), (0, 3));
     // Progress covers the snapshots and then the log. Each phase completes and never goes backwards.
@@ -404,8 +339,7 @@ fn byte_threshold_triggers_snapshot() {
     let mut setup = setup();
     setup.settings.snapshots.every_entries = 0;
     setup.settings.snapshots.every_bytes = 400 << 10;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let write = |cluster: &mut Cluster, count| {
         (0..count).for_each(|_| assert!(cluster.write(1, &[7; 10_000]).result.is_ok()));
         cluster.run_for(ms(100));
@@ -422,15 +356,11 @@ fn damaged_snapshot_is_replaced_immediately() {
     let snapshots = &mut setup.settings.snapshots;
     (snapshots.every_entries, snapshots.every_bytes, snapshots.keep_trailing_entries) = (0, 0, 0);
     snapshots.files.space_reserve_bytes = 0;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    for n in 0..20 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
-    }
+    let mut cluster = Cluster::elected(setup);
+    cluster.write_payloads(1, 0..20);
     cluster.settle();
     let slot = Cluster::slot(1);
-    let token = cluster.ask(2, |port, token| Event::Snapshot { port, token, slot });
-    let index = cluster.wait(2, token).result.expect("it is taken");
+    let index = cluster.snapshot(2, slot);
     cluster.run_for(ms(50));
     let status = cluster.core(2).snapshot_status(slot);
     assert_eq!(status.log_first, index.next(), "the log is cut: {status:?}");
@@ -451,10 +381,9 @@ fn large_state_is_not_snapshotted_for_short_log_by_default() {
     let taken = |every_entries: u64| {
         let mut setup = setup();
         setup.settings.snapshots.every_entries = every_entries;
-        let mut cluster = Cluster::new(setup);
-        cluster.elect();
+        let mut cluster = Cluster::elected(setup);
         (0..250).for_each(|_| assert!(cluster.write(1, &[7; 4_000]).result.is_ok()));
-        snapshot(&mut cluster, 1);
+        cluster.snapshot(1, SLOT);
         [12, 84].map(|thousands| {
             for _ in 0..thousands {
                 let last = (0..1_000).fold(0, |_, _| cluster.propose(1, 1, b"x"));

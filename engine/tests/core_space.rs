@@ -36,8 +36,7 @@ fn exhaust(cluster: &mut Cluster, leader: u32, node: u32, votes: u64) {
             continue;
         }
         let large = cluster.core(node).wal().admit(64 << 10).is_ok();
-        let token = cluster.propose(leader, 1, &vec![1; if large { 20_000 } else { 1 }]);
-        cluster.wait(leader, token);
+        cluster.write_at(leader, 1, &vec![1; if large { 20_000 } else { 1 }]);
         cluster.run_for(ms(300));
     }
     panic!("the disk never fills up");
@@ -76,34 +75,29 @@ fn vote_request(cluster: &mut Cluster, node: u32, term: Term) -> Vec<u8> {
 
 #[test]
 fn follower_survives_having_no_room_for_leaders_no_op() {
-    let mut cluster = Cluster::new(setup(3));
-    cluster.elect();
-    let leader = cluster.leader(1);
-    let (full, next) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let mut cluster = Cluster::elected(setup(3));
+    let [leader, full, next] = cluster.roles(1);
     // There is room for its vote, and then none for the no-op of the leader that it voted for.
     exhaust(&mut cluster, leader, full, 1);
     cluster.settle();
     cluster.transfer(leader, 1, next);
-    cluster.run_until(ms(5_000), |cluster| cluster.core(next).is_leader(Cluster::slot(1)));
+    cluster.run_until(ms(5_000), |cluster| cluster.leads(next, 1));
     cluster.run_for(ms(2_000));
     // It dropped only a message or two, and catches up once it has space.
     assert!(cluster.core(full).counters().appends_refused > 0);
     cluster.node(full).device.set_capacity(SPACE);
     cluster.run_for(ms(2_000));
     cluster.elect();
-    assert!(cluster.write(1, b"again").result.is_ok());
-    cluster.settle();
+    cluster.replicate(1, b"again");
 }
 
 #[test]
 fn unwritten_uncached_no_op_does_not_cause_busy_loop() {
     let mut setup = setup(3);
     setup.settings.cache_bytes_max = 0;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let slot = Cluster::slot(1);
-    let leader = cluster.leader(1);
-    let (full, next) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let [leader, full, next] = cluster.roles(1);
     // There is room for its vote for itself, and then none for its no-op.
     exhaust(&mut cluster, leader, full, 1);
     cluster.settle();
@@ -117,11 +111,11 @@ fn unwritten_uncached_no_op_does_not_cause_busy_loop() {
         cluster.run_for(ms(20));
         cluster.unhold(next, full);
         cluster.run_for(ms(20));
-        if cluster.core(full).is_leader(slot) {
+        if cluster.leads(full, 1) {
             break;
         }
     }
-    assert!(cluster.core(full).is_leader(slot) && cluster.core(full).holds_unwritten());
+    assert!(cluster.leads(full, 1) && cluster.core(full).holds_unwritten());
     // It retries reading its log only occasionally, leaving time for other work.
     let turns = cluster.core(full).counters().cold_entries;
     cluster.run_for(ms(2_000));
@@ -129,40 +123,34 @@ fn unwritten_uncached_no_op_does_not_cause_busy_loop() {
     cluster.node(full).device.set_capacity(SPACE);
     cluster.run_for(ms(2_000));
     cluster.elect();
-    assert!(cluster.write(1, b"again").result.is_ok());
+    cluster.must_write(1, b"again");
     cluster.start(leader);
     cluster.settle();
 }
 
 #[test]
 fn candidate_without_room_for_own_vote_wins_when_space_returns() {
-    let mut cluster = Cluster::new(setup(1));
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup(1));
     take_last_room(&mut cluster, 1);
-    cluster.kill(1);
-    cluster.start(1);
+    cluster.restart(1);
     cluster.run_for(ms(2_000));
-    assert!(!cluster.core(1).is_leader(Cluster::slot(1)), "there is no room for its vote");
+    assert!(!cluster.leads(1, 1), "there is no room for its vote");
     cluster.node(1).device.set_capacity(SPACE);
-    cluster.run_until(ms(10_000), |cluster| cluster.core(1).is_leader(Cluster::slot(1)));
-    assert!(cluster.write(1, b"again").result.is_ok());
+    cluster.run_until(ms(10_000), |cluster| cluster.leads(1, 1));
+    cluster.must_write(1, b"again");
 }
 
 #[test]
 fn delayed_hard_state_never_overwrites_newer_one() {
-    let mut cluster = Cluster::new(setup(3));
-    cluster.elect();
-    let leader = cluster.leader(1);
-    let (full, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let mut cluster = Cluster::elected(setup(3));
+    let [leader, full, other] = cluster.roles(1);
     exhaust(&mut cluster, leader, full, 0);
     cluster.settle();
     // The leader dies: the full node campaigns, or is asked for its vote, and cannot write it.
-    let before = cluster.core(full).group_status(Cluster::slot(1)).raft.term;
+    let before = cluster.raft(full, 1).term;
     cluster.kill(leader);
-    cluster.run_until(ms(10_000), |cluster| {
-        cluster.core(full).group_status(Cluster::slot(1)).raft.term > before
-    });
-    let refused = cluster.core(full).group_status(Cluster::slot(1)).raft.term;
+    cluster.run_until(ms(10_000), |cluster| cluster.raft(full, 1).term > before);
+    let refused = cluster.raft(full, 1).term;
     // Space returns, and the log notices during a turn's submit. From now on, every operation completes at
     // the next poll.
     cluster.node(full).device.set_capacity(SPACE);
@@ -191,7 +179,7 @@ fn delayed_hard_state_never_overwrites_newer_one() {
     assert!(term >= later);
     cluster.kill(full);
     cluster.start_alone(full);
-    let found = cluster.core(full).group_status(Cluster::slot(1)).raft.term;
+    let found = cluster.raft(full, 1).term;
     assert!(found >= term, "recovered term {found}, the node had told others of term {term}");
     assert!(cluster.core(full).applied(Cluster::slot(1)) > LogIndex(0));
 }
@@ -202,19 +190,16 @@ fn member_with_full_log_does_not_block_snapshots_to_others() {
     let snapshots = &mut setup.settings.snapshots;
     (snapshots.every_entries, snapshots.keep_trailing_entries, snapshots.transfers_max) = (0, 5, 1);
     snapshots.files.space_reserve_bytes = 0;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
+    let mut cluster = Cluster::settled(setup);
     let leader = cluster.leader(1);
     let (full, behind) = (leader % 5 + 1, (leader + 1) % 5 + 1);
     let others: Vec<u32> = (1..=5).filter(|node| ![full, behind].contains(node)).collect();
     cluster.partition(&[&others, &[full], &[behind]]);
     for n in 0..100 {
-        assert!(cluster.write(1, &[n; 100]).result.is_ok());
+        cluster.must_write(1, &[n; 100]);
     }
     // No other node has a snapshot to relay.
-    let token = cluster.ask(leader, |port, token| Event::Snapshot { port, token, slot: Cluster::slot(1) });
-    assert!(cluster.wait(leader, token).result.is_ok());
+    cluster.snapshot(leader, Cluster::slot(1));
     take_last_room(&mut cluster, full);
     // The leader sends one snapshot at a time, and the one without room is the first to ask.
     others.iter().for_each(|&other| cluster.connect(other, full));
@@ -236,11 +221,8 @@ fn follower_short_of_space_accepts_partial_append() {
     (wal.segment_bytes, wal.budget_bytes) = (64 << 10, 8 * (64 << 10));
     (wal.payload_bytes_max, wal.batch_bytes_max) = (16 << 10, 16 << 10);
     setup.settings.payload_bytes_max = 16 << 10;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
-    let leader = cluster.leader(1);
-    let (behind, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let mut cluster = Cluster::settled(setup);
+    let [leader, behind, other] = cluster.roles(1);
     cluster.partition(&[&[leader, other], &[behind]]);
     for _ in 0..30 {
         let tokens: Vec<u64> = (0..50).map(|_| cluster.propose(leader, 1, &[7])).collect();
@@ -257,7 +239,7 @@ fn follower_short_of_space_accepts_partial_append() {
         cluster.run_for(ms(5));
     }
     let has_refused = |cluster: &mut Cluster| cluster.core(behind).counters().appends_refused > 0;
-    let last_index = |cluster: &mut Cluster| cluster.core(behind).group_status(Cluster::slot(1)).raft.last;
+    let last_index = |cluster: &mut Cluster| cluster.raft(behind, 1).last;
     let before = last_index(&mut cluster);
     cluster.heal();
     cluster.run_until(ms(20_000), has_refused);

@@ -99,9 +99,7 @@ fn no_read_policy_serves_a_key_that_has_moved() {
 #[test]
 fn a_session_command_executes_once_across_a_split() {
     fn call(cluster: &mut Cluster, group: u64, op: SessionOp<'_>) -> Answer {
-        cluster.at_leader(group, |cluster, node| {
-            cluster.ask(node, |port, token| Event::Session { port, token, slot: by_id(group), op })
-        })
+        cluster.call_leader(group, |port, token| Event::Session { port, token, slot: by_id(group), op })
     }
     let mut cluster = Cluster::with_group(dynamic(3));
     let open = |cluster: &mut Cluster, group| {
@@ -157,8 +155,10 @@ fn a_parent_keeps_its_members_until_its_child_is_safe() {
         assert!(matches!(cluster.operate(1, 10, operation), Err(Error::Busy { why: Busy::Splitting, .. })));
     }
     let change = &MembershipChange::of(&[MemberStep::Remove(NodeId(3))]);
-    let token = cluster.ask(1, |port, token| Event::Change { port, token, slot: by_id(10), change });
-    assert!(matches!(cluster.wait(1, token).result, Err(Error::Busy { .. })));
+    assert!(matches!(
+        cluster.call(1, |port, token| Event::Change { port, token, slot: by_id(10), change }).result,
+        Err(Error::Busy { .. })
+    ));
     cluster.put(10, 2);
     (1..=3).for_each(|node| cluster.node(node).snapshots.set_capacity(256 << 20));
     assert_split(&mut cluster);
@@ -299,9 +299,7 @@ fn child_survives_unreadable_snapshot_with_or_without_other_copies() {
         // A learner is not a copy that could restore the group.
         let change = &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]);
         cluster
-            .at_leader(11, |cluster, node| {
-                cluster.ask(node, |port, token| Event::Change { port, token, slot: by_id(11), change })
-            })
+            .call_leader(11, |port, token| Event::Change { port, token, slot: by_id(11), change })
             .result
             .unwrap();
         cluster.settle_group(11);
@@ -393,7 +391,7 @@ fn split_cancellation_seen_only_in_recovery_leaves_no_child() {
         cluster.kill(node);
     }
     cluster.setup.panics_at = None;
-    (1..=3).for_each(|node| cluster.start(node));
+    cluster.start_each(1..=3);
     assert!(cluster.settle_group(11).is_empty());
     assert_eq!(cluster.count(10, 9), Ok(1));
 }

@@ -10,13 +10,9 @@ use logdrive_wal::{Fault, FaultKind, OpKind};
 const GROUPS: u64 = 8;
 
 fn cluster(seed: u64) -> Cluster {
-    let mut setup = Setup { groups: GROUPS, seed, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
+    let mut setup = Setup { seed, ..Setup::unbalanced(GROUPS) };
     setup.settings.disk_stall = ms(500);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    cluster.settle();
-    cluster
+    Cluster::settled(setup)
 }
 
 /// Adds `stall` to the latency of every operation on the node's disk until it is reset.
@@ -36,14 +32,12 @@ fn idle_leader_with_stalled_disk_sheds_leadership() {
     // Nothing is proposed; the log's once-a-second mark is the write that hangs.
     cluster.run_for(ms(1_000 + 500 + 2_000));
     for &group in &led {
-        assert!(!cluster.core(leader).is_leader(Cluster::slot(group)), "group {group}");
+        assert!(!cluster.leads(leader, group), "group {group}");
         let next = cluster.find_leader(group);
         assert!(next.is_some_and(|next| next != leader), "group {group} is led by {next:?}");
     }
     for group in 1..=GROUPS {
-        let next = cluster.leader(group);
-        let token = cluster.propose(next, group, b"goes on");
-        assert!(cluster.wait(next, token).result.is_ok());
+        cluster.must_write(group, b"goes on");
     }
 }
 
@@ -53,7 +47,7 @@ fn disk_stalls_lose_no_writes_and_only_long_ones_move_leadership() {
         let mut cluster = cluster(seed);
         let mut acknowledged: Vec<(u64, Vec<u8>)> = Vec::new();
         for n in 0..32 {
-            assert!(cluster.write(n % GROUPS + 1, &payload(n)).result.is_ok());
+            cluster.must_write(n % GROUPS + 1, &payload(n));
             acknowledged.push((n % GROUPS + 1, payload(n)));
         }
         cluster.settle();
@@ -70,7 +64,7 @@ fn disk_stalls_lose_no_writes_and_only_long_ones_move_leadership() {
                     acknowledged.push((group, payload(n)));
                 }
             }
-            kept &= cluster.core(leader).is_leader(Cluster::slot(1));
+            kept &= cluster.leads(leader, 1);
         }
         assert_eq!(kept, length < 500, "{length} ms, after {} ms", (cluster.now - began) / MS);
         cluster.node(leader).device.clear_faults();
@@ -82,7 +76,7 @@ fn disk_stalls_lose_no_writes_and_only_long_ones_move_leadership() {
                 assert!(applied.iter().any(|(_, payload)| payload == write), "{length} ms, node {node}");
             }
         }
-        assert!(cluster.write(1, b"and on").result.is_ok());
+        cluster.must_write(1, b"and on");
     }
 }
 
@@ -91,8 +85,7 @@ fn disk_stalls_lose_no_writes_and_only_long_ones_move_leadership() {
 fn leadership_avoids_repeatedly_stalling_disk() {
     let mut setup = Setup { groups: 9, ..Setup::default() };
     TimingPreset::Default.apply_to(&mut setup.settings.shard);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let led = |cluster: &mut Cluster| (1..=9).filter(|&group| cluster.find_leader(group) == Some(1)).count();
     cluster.run_until(ms(20_000), |cluster| led(cluster) == 3);
     for round in 0..6 {
@@ -122,14 +115,8 @@ fn refuse_writes(cluster: &mut Cluster, node: u32) {
 }
 
 fn led_by_node_1(nodes: u32) -> Cluster {
-    let mut cluster = Cluster::new(Setup { nodes, groups: 1, preferred: false, ..Setup::default() });
-    cluster.elect();
-    cluster.settle();
-    let leader = cluster.leader(1);
-    if leader != 1 {
-        let token = cluster.transfer(leader, 1, 1);
-        assert!(cluster.wait(leader, token).result.is_ok());
-    }
+    let mut cluster = Cluster::settled(Setup { nodes, groups: 1, preferred: false, ..Setup::default() });
+    cluster.make_leader(1, 1);
     cluster.settle();
     cluster
 }
@@ -160,7 +147,7 @@ fn accepted_requests_end_on_full_disks_and_commit_when_space_returns() {
 fn sole_voter_ends_requests_only_in_a_long_stall() {
     let mut cluster = led_by_node_1(1);
     stall(&mut cluster, 1, 2_000 * MS);
-    assert!(cluster.write(1, b"slow").result.is_ok());
+    cluster.must_write(1, b"slow");
     cluster.node(1).device.clear_faults();
     stall(&mut cluster, 1, 30_000 * MS);
     cluster.node(1).snapshots.inject(Fault::next(OpKind::Write, FaultKind::Delay(30_000 * MS)));
@@ -169,5 +156,5 @@ fn sole_voter_ends_requests_only_in_a_long_stall() {
     assert_eq!(cluster.wait(1, snapshot).result, Err(Error::SnapshotFailed));
     cluster.node(1).device.clear_faults();
     cluster.run_for(ms(35_000));
-    assert!(cluster.write(1, b"later").result.is_ok());
+    cluster.must_write(1, b"later");
 }

@@ -1,8 +1,7 @@
 //! When the state machine panics on an entry, one group stops and everything else keeps running.
-#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use logdrive::api::{Error, ReadPolicy, Retry};
-use logdrive::core::{Event, LEVEL_WITH_REPLICAS, Slot};
+use logdrive::core::{LEVEL_WITH_REPLICAS, Slot};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, SessionOp};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
 
@@ -51,7 +50,7 @@ fn others_are_equal(cluster: &mut Cluster) {
         let slot = Cluster::slot(group);
         cluster.run_until(ms(20_000), |cluster| {
             let leader = cluster.leader(group);
-            let last = cluster.core(leader).group_status(slot).raft.last;
+            let last = cluster.raft(leader, group).last;
             nodes.iter().all(|&node| cluster.core(node).applied(slot) == last)
         });
         let of = |cluster: &mut Cluster, node| cluster.core(node).journal().entries[slot.0 as usize].clone();
@@ -63,8 +62,7 @@ fn others_are_equal(cluster: &mut Cluster) {
 
 #[test]
 fn bad_command_stops_its_group_until_build_is_fixed() {
-    let mut cluster = Cluster::new(setup(4));
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup(4));
     let index = propose_bad_command(&mut cluster);
     others_are_equal(&mut cluster);
     let slot = Cluster::slot(2);
@@ -88,28 +86,24 @@ fn bad_command_stops_its_group_until_build_is_fixed() {
         assert!(matches!(error.retry(), Retry::After(_)));
     }
     let local = ReadPolicy::Local { min_index: LogIndex(0), max_wait: ms(0) };
-    let token = cluster.read(leader, 2, local);
-    assert_eq!(cluster.wait(leader, token).result, Ok(LogIndex(index.0 - 1)));
+    assert_eq!(cluster.read_at(leader, 2, local).result, Ok(LogIndex(index.0 - 1)));
     // The same build stops at the same entry after any restart.
     for node in 1..=3 {
-        cluster.kill(node);
-        cluster.start(node);
+        cluster.restart(node);
         assert_eq!(cluster.core(node).apply_failure(slot).map(|failure| failure.index), None, "not met yet");
         cluster.run_until(ms(10_000), |cluster| cluster.core(node).apply_failure(slot).is_some());
         assert_eq!(cluster.core(node).apply_failure(slot).unwrap().index, index);
     }
     cluster.elect();
-    assert!(cluster.write(3, b"goes on").result.is_ok());
+    cluster.must_write(3, b"goes on");
     others_are_equal(&mut cluster);
 
     cluster.setup.panics_at = None;
     for node in 1..=3 {
-        cluster.kill(node);
-        cluster.start(node);
+        cluster.restart(node);
     }
     cluster.elect();
-    assert!(cluster.write(2, b"at last").result.is_ok());
-    cluster.settle();
+    cluster.replicate(2, b"at last");
     let entries = &cluster.core(1).journal().entries[1];
     assert_eq!(entries.iter().filter(|entry| entry.1 == BAD).count(), 1, "applied, and once");
     assert!(entries.iter().any(|entry| entry.0 == index.0 && entry.1 == BAD));
@@ -119,8 +113,7 @@ fn bad_command_stops_its_group_until_build_is_fixed() {
 #[test]
 fn leadership_moves_to_member_that_can_apply() {
     for repaired in 1..=3 {
-        let mut cluster = Cluster::new(setup(4));
-        cluster.elect();
+        let mut cluster = Cluster::elected(setup(4));
         propose_bad_command(&mut cluster);
         cluster.kill(repaired);
         cluster.setup.panics_at = None;
@@ -129,7 +122,7 @@ fn leadership_moves_to_member_that_can_apply() {
             let leader = cluster.find_leader(2);
             leader == Some(repaired) && cluster.core(repaired).apply_failure(Cluster::slot(2)).is_none()
         });
-        assert!(cluster.write(2, b"goes on").result.is_ok());
+        cluster.must_write(2, b"goes on");
         // Leadership does not move back, and transfer attempts do not block writes.
         let mut refused = 0;
         for _ in 0..100 {
@@ -147,32 +140,27 @@ fn leadership_moves_to_member_that_can_apply() {
 fn other_groups_recover_from_snapshots_and_logs() {
     let mut setup = setup(3);
     (setup.settings.snapshots.every_entries, setup.settings.snapshots.keep_trailing_entries) = (20, 5);
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
+    let mut cluster = Cluster::elected(setup);
     let session = cluster.open_session(1);
     for n in 0..150 {
         for group in [1, 2, 3] {
-            assert!(cluster.write(group, &payload(n)).result.is_ok());
+            cluster.must_write(group, &payload(n));
         }
     }
     let op = SessionOp::Command { session, sequence: 1, answered_below: 1, command: b"once" };
     let leader = cluster.leader(1);
-    let token = cluster.session(leader, 1, op);
-    let first = cluster.wait(leader, token);
+    let first = cluster.session_at(leader, 1, op);
     assert!(first.result.is_ok());
     propose_bad_command(&mut cluster);
     others_are_equal(&mut cluster);
     let leader = cluster.leader(1);
-    let token = cluster.session(leader, 1, op);
-    assert_eq!(cluster.wait(leader, token), first, "the reply to it is known");
+    assert_eq!(cluster.session_at(leader, 1, op), first, "the reply to it is known");
     let entries = &cluster.core(leader).journal().entries[0];
     assert_eq!(entries.iter().filter(|entry| entry.1 == b"once").count(), 1);
     assert!(entries.len() > 150);
     // Snapshots continue too.
     let before = cluster.core(leader).status().snapshots_written;
-    for n in 0..60 {
-        assert!(cluster.write(1, &payload(n)).result.is_ok());
-    }
+    cluster.write_payloads(1, 0..60);
     cluster.run_until(ms(5_000), |cluster| cluster.core(leader).status().snapshots_written > before);
     others_are_equal(&mut cluster);
 }
@@ -187,13 +175,11 @@ fn snapshots_of_a_stopped_group_are_readable_and_lose_nothing() {
         let mut cluster = Cluster::new(setup);
         cluster.run_until(ms(60_000), |cluster| (1..=2).all(|group| cluster.find_leader(group).is_some()));
         cluster.must_change(2, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]));
-        for n in 0..50 {
-            assert!(cluster.write(2, &payload(n)).result.is_ok());
-        }
+        cluster.write_payloads(2, 0..50);
         let slot = Cluster::slot(2);
         if has_snapshot {
             all_have_the_last(&mut cluster, slot);
-            (1..=4).for_each(|node| assert!(snapshot(&mut cluster, node, slot).is_ok()));
+            (1..=4).for_each(|node| _ = cluster.snapshot(node, slot));
         }
         let index = propose_bad_command(&mut cluster);
         // The configuration is rewritten with replica numbers.
@@ -203,29 +189,27 @@ fn snapshots_of_a_stopped_group_are_readable_and_lose_nothing() {
             cluster.wake(node);
         }
         cluster.run_for(ms(2_000));
-        let raft = cluster.core(1).group_status(slot).raft;
+        let raft = cluster.raft(1, 2);
         assert!(raft.commit > index && raft.membership.is_numbered(), "{raft:?}");
         // After the first round, the logs record everything as committed, so startup hits the entry first.
         for is_last in [false, true] {
             for node in 1..=4 {
-                cluster.kill(node);
-                cluster.start(node);
+                cluster.restart(node);
                 cluster.run_until(ms(10_000), |cluster| cluster.core(node).apply_failure(slot).is_some());
                 cluster.run_for(ms(1_000));
                 if is_last {
-                    assert_eq!(snapshot(&mut cluster, node, slot), Ok(LogIndex(index.0 - 1)));
+                    assert_eq!(cluster.snapshot(node, slot), LogIndex(index.0 - 1));
                 }
             }
         }
         cluster.setup.panics_at = None;
         for node in 1..=4 {
-            cluster.kill(node);
-            cluster.start(node);
+            cluster.restart(node);
             let found = cluster.core(node).group_status(slot).snapshot.index;
             assert_eq!(found, LogIndex(index.0 - 1), "node {node} reads it");
         }
-        cluster.run_until(ms(60_000), |cluster| cluster.find_leader(2).is_some());
-        assert!(cluster.write(2, b"at last").result.is_ok());
+        cluster.await_leader(2, ms(60_000));
+        cluster.must_write(2, b"at last");
         all_have_the_last(&mut cluster, slot);
         for node in 1..=4 {
             let entries = &cluster.core(node).journal().entries[1];
@@ -240,9 +224,4 @@ fn all_have_the_last(cluster: &mut Cluster, slot: Slot) {
         let last = cluster.core(leader).group_status(slot).raft.last;
         (1..=4).all(|node| cluster.core(node).applied(slot) == last)
     });
-}
-
-fn snapshot(cluster: &mut Cluster, node: u32, slot: Slot) -> Result<LogIndex, Error> {
-    let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot });
-    cluster.wait(node, token).result
 }

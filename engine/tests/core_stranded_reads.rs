@@ -12,12 +12,8 @@ use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
 const LONGEST_MS: u64 = 6 * 300;
 
 fn three() -> (Cluster, u32) {
-    let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
-    setup.settings.balance_leaders = false;
-    let mut cluster = Cluster::new(setup);
-    cluster.elect();
-    assert!(cluster.write(1, &payload(0)).result.is_ok());
-    cluster.settle();
+    let mut cluster = Cluster::elected(Setup::unbalanced(1));
+    cluster.replicate(1, &payload(0));
     let leader = cluster.leader(1);
     (cluster, leader)
 }
@@ -65,14 +61,12 @@ fn ends_and_says_whom_to_ask(cluster: &mut Cluster, node: u32, token: u64) {
 fn reads_fail_at_follower_unaware_of_its_removal() {
     let (mut cluster, leader) = three();
     let (gone, next) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let slot = Cluster::slot(1);
     let loses = lose_appends_to(&mut cluster, gone);
     let token = confirmed_read(&mut cluster, leader, gone);
     let remove = MembershipChange::of(&[MemberStep::Remove(NodeId(gone))]);
-    let removed = cluster.change(leader, 1, &remove);
-    assert!(cluster.wait(leader, removed).result.is_ok());
+    assert!(cluster.change_at(leader, 1, &remove).result.is_ok());
     cluster.transfer(leader, 1, next);
-    cluster.run_until(ms(2_000), |cluster| cluster.core(next).is_leader(slot));
+    cluster.run_until(ms(2_000), |cluster| cluster.leads(next, 1));
     cluster.run_for(ms(5));
     loses.set(false);
     assert!(cluster.answer(gone, token).is_none());
@@ -88,9 +82,7 @@ fn reads_fail_at_follower_unaware_of_its_removal() {
     // Once it is a member again, it serves reads.
     cluster.must_change(1, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(gone))]));
     cluster.settle();
-    let token = cluster.read(gone, 1, ReadPolicy::Follower);
-    let answer = cluster.wait(gone, token);
-    assert!(answer.result.is_ok(), "{answer:?}");
+    cluster.read_at(gone, 1, ReadPolicy::Follower).result.unwrap();
 }
 
 #[test]
@@ -104,8 +96,7 @@ fn confirmed_follower_read_waits_only_while_entries_arrive() {
     let token = confirmed_read(&mut cluster, leader, follower);
     cluster.run_for(ms(500));
     loses.set(false);
-    let answer = cluster.wait(follower, token);
-    assert!(answer.result.is_ok(), "{answer:?}");
+    cluster.wait(follower, token).result.unwrap();
     assert_eq!(cluster.core(follower).counters().reads_given_up, 1);
 }
 
@@ -114,12 +105,11 @@ fn confirmed_follower_read_waits_only_while_entries_arrive() {
 #[test]
 fn confirmed_read_fails_when_leaders_log_hangs() {
     let (mut cluster, leader) = three();
-    let slot = Cluster::slot(1);
     let latency = 60_000 * MS;
     cluster.core(leader).log_disk().set_latency(latency..latency + 1);
     let written = (0..32).map(|_| cluster.propose(leader, 1, &[7; 100_000])).last().expect("there are some");
-    let last = cluster.core(leader).group_status(slot).raft.last;
-    cluster.run_until(ms(500), |cluster| cluster.core(leader).group_status(slot).raft.commit == last);
+    let last = cluster.raft(leader, 1).last;
+    cluster.run_until(ms(500), |cluster| cluster.raft(leader, 1).commit == last);
     let token = cluster.read(leader, 1, ReadPolicy::Linearizable);
     cluster.run_until(ms(20_000), |cluster| cluster.answer(leader, token).is_some());
     let answer = cluster.answer(leader, token).expect("it came").result;

@@ -32,16 +32,15 @@ fn has(cluster: &mut Cluster, key: &[u8]) -> bool {
     let (mut request, leader) = (Vec::new(), cluster.leader(GROUP));
     AnyQuery::Basic(Query::Exists { keys: &[key] }).encode(&mut request);
     let (slot, policy) = (Cluster::slot(GROUP), ReadPolicy::Linearizable);
-    let token =
-        cluster.ask(leader, |port, token| Event::Read { port, token, slot, policy, request: &request });
-    let answer = cluster.wait(leader, token);
+    let answer =
+        cluster.call(leader, |port, token| Event::Read { port, token, slot, policy, request: &request });
     assert!(answer.result.is_ok(), "{answer:?}");
     Reply::decode(&answer.reply).unwrap() == Reply::Integer(1)
 }
 
 fn last_index(cluster: &mut Cluster) -> u64 {
     let leader = cluster.leader(GROUP);
-    cluster.core(leader).group_status(Cluster::slot(GROUP)).raft.last.0
+    cluster.raft(leader, GROUP).last.0
 }
 
 #[test]
@@ -49,7 +48,7 @@ fn expired_key_stays_expired_under_leader_with_slower_clock() {
     for expiry in [200, 900] {
         let mut cluster = cluster([0, 0, 0], 2);
         let old = cluster.leader(GROUP);
-        assert!(cluster.write(GROUP, &set(b"lock", Expiry::After(expiry))).result.is_ok());
+        cluster.must_write(GROUP, &set(b"lock", Expiry::After(expiry)));
         assert!(has(&mut cluster, b"lock"));
         cluster.run_for(Duration::from_millis(expiry as u64 + 5));
         assert!(!has(&mut cluster, b"lock"), "the key expires on time without other writes");
@@ -58,7 +57,7 @@ fn expired_key_stays_expired_under_leader_with_slower_clock() {
         for clock in cluster.clocks.values_mut() {
             *clock = -500;
         }
-        cluster.run_until(ms(60_000), |cluster| cluster.find_leader(GROUP).is_some());
+        cluster.await_leader(GROUP, ms(60_000));
         for _ in 0..10 {
             assert!(!has(&mut cluster, b"lock"), "it came back");
             cluster.run_for(ms(100));
@@ -73,12 +72,8 @@ fn one_skewed_clock_neither_shortens_nor_extends_locks() {
     for ahead in [[HOUR, 0, 0], [0, HOUR, 0], [0, 0, -HOUR], [-HOUR, 0, 3]] {
         let mut cluster = cluster(ahead, 2);
         for leader in 1..=3 {
-            let now = cluster.leader(GROUP);
-            if now != leader {
-                let token = cluster.transfer(now, GROUP, leader);
-                assert!(cluster.wait(now, token).result.is_ok());
-            }
-            assert!(cluster.write(GROUP, &set(b"lock", Expiry::After(2_000))).result.is_ok());
+            cluster.make_leader(leader, GROUP);
+            cluster.must_write(GROUP, &set(b"lock", Expiry::After(2_000)));
             cluster.run_for(ms(1_900));
             assert!(has(&mut cluster, b"lock"), "node {leader} of {ahead:?} expired it early");
             cluster.run_for(ms(150));
@@ -91,7 +86,7 @@ fn one_skewed_clock_neither_shortens_nor_extends_locks() {
 fn idle_group_commits_time_only_when_keys_expire() {
     let mut cluster = cluster([0, 0, 0], 2);
     for n in 0..100_u8 {
-        assert!(cluster.write(GROUP, &set(&[n], Expiry::After(3_000))).result.is_ok());
+        cluster.must_write(GROUP, &set(&[n], Expiry::After(3_000)));
     }
     let last = last_index(&mut cluster);
     cluster.run_for(ms(2_500));
@@ -112,8 +107,7 @@ fn timed_entries_require_level_and_majority_of_clocks() {
     let answer = old.write(GROUP, &set(b"k", Expiry::After(1)));
     assert_eq!(answer.result, Err(Error::NeedsLevel { level: 2 }));
 
-    let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
-    cluster.elect();
+    let mut cluster = Cluster::elected(Setup { groups: 1, ..Setup::default() });
     let leader = cluster.leader(GROUP);
     cluster.clocks.insert(leader, 0);
     cluster.run_for(ms(200));
@@ -122,7 +116,7 @@ fn timed_entries_require_level_and_majority_of_clocks() {
     cluster.clocks.insert(leader % 3 + 1, 0);
     // It waits a second for the third clock.
     cluster.run_for(ms(1_300));
-    assert!(cluster.write(GROUP, &set(b"k", Expiry::After(1))).result.is_ok());
+    cluster.must_write(GROUP, &set(b"k", Expiry::After(1)));
 }
 
 #[test]
@@ -133,7 +127,7 @@ fn reads_of_expired_keys_succeed_while_log_is_full() {
     cluster.clocks = (1..=3).map(|node| (node, 0)).collect();
     cluster.elect();
     cluster.run_for(ms(200));
-    assert!(cluster.write(GROUP, &set(b"lock", Expiry::After(60_000))).result.is_ok());
+    cluster.must_write(GROUP, &set(b"lock", Expiry::After(60_000)));
     let begun = cluster.now;
     // Make snapshots fail, so that the log reaches its limit.
     for node in 1..=3 {

@@ -35,8 +35,7 @@ fn set_round_trip(cluster: &mut Cluster, millis: u64) {
 }
 
 fn take_lease(cluster: &mut Cluster) {
-    let token = cluster.read(2, 1, ReadPolicy::LeaderLease);
-    cluster.wait(2, token).result.unwrap();
+    cluster.read_at(2, 1, ReadPolicy::LeaderLease).result.unwrap();
 }
 
 #[test]
@@ -56,7 +55,7 @@ fn timeouts_follow_the_round_trip_up_and_down() {
     assert!(timeouts(&mut cluster).iter().all(|timeout| (2_400..3_000).contains(timeout)));
     let before = elections(&mut cluster);
     for group in 1..=3 {
-        cluster.write(group, b"far").result.unwrap();
+        cluster.must_write(group, b"far");
         cluster.run_for(ms(5_000));
     }
     set_round_trip(&mut cluster, 1);
@@ -80,12 +79,11 @@ fn short_pauses_teach_a_timeout_that_survives_longer_ones() {
 fn elections_and_transfers_succeed_when_all_disks_are_slow() {
     let mut cluster = settled(Setup { disk_latency: 150 * MS..200 * MS, ..setup(3) });
     for _ in 0..10 {
-        cluster.write(1, b"slowly").result.unwrap();
+        cluster.must_write(1, b"slowly");
         cluster.run_for(ms(300));
     }
     assert!(timeouts(&mut cluster).iter().all(|timeout| *timeout >= 600));
-    let token = cluster.transfer(2, 1, 3);
-    cluster.wait(2, token).result.unwrap();
+    cluster.transfer_at(2, 1, 3).result.unwrap();
     cluster.vanish(3);
     cluster.run_until(ms(4_000), |cluster| (1..=3).all(|group| cluster.find_leader(group).is_some()));
 }
@@ -141,7 +139,7 @@ fn node_with_fixed_timing_pulses_as_fast_as_its_peers_need() {
     cluster.run_for(ms(5_000));
     assert_eq!((timeouts(&mut cluster), cluster.leader(1)), ([200, 1_000, 200], 2));
     cluster.vanish(2);
-    cluster.run_until(ms(400), |cluster| cluster.find_leader(1).is_some());
+    cluster.await_leader(1, ms(400));
 }
 
 #[test]

@@ -43,17 +43,15 @@ fn write_until(cluster: &mut Cluster, seconds_max: u64, is_over: impl Fn(&mut Cl
 
 #[test]
 fn transfer_slower_than_writes_completes_with_small_log() {
-    let mut cluster = Cluster::new(setup());
-    cluster.elect();
-    let leader = cluster.leader(1);
-    let away = leader % 3 + 1;
+    let mut cluster = Cluster::elected(setup());
+    let [leader, away, _] = cluster.roles(1);
     let others: Vec<u32> = (1..=3).filter(|&node| node != away).collect();
     cluster.partition(&[&others, &[away]]);
     let until = cluster.now + ms(12_000).as_nanos() as u64;
     write_until(&mut cluster, 60, |cluster| cluster.now > until);
     let lags = |cluster: &mut Cluster| {
         let leader = cluster.find_leader(1).unwrap_or(leader);
-        let last = cluster.core(leader).group_status(SLOT).raft.last;
+        let last = cluster.raft(leader, 1).last;
         last.0 - cluster.core(away).applied(SLOT).0
     };
     assert!(lags(&mut cluster) > 1_000);

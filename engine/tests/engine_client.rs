@@ -16,7 +16,7 @@ use logdrive::runtime::{GroupClient, Service};
 use logdrive::wire::HELLO_BYTES_MAX;
 use logdrive::{GroupId, NodeId};
 use logdrive_testkit::threads::{Cluster, get, increment, set};
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 use crate::engine_groups::{range::Range, restart_all};
 
@@ -91,7 +91,7 @@ impl Trap {
         for node in &mut cluster.settings(last).nodes[..last as usize - 1] {
             node.peer = trap.clone().proxy(node.peer.parse().unwrap()).to_string();
         }
-        (1..=last).for_each(|id| cluster.start_node(id));
+        cluster.start_each(1..=last);
         caught
     }
 
@@ -135,7 +135,7 @@ impl Trap {
 fn every_node_writes_and_reads_from_tokio_while_leadership_moves() {
     let mut cluster = Cluster::new(3, 1, 2);
     (1..=3).for_each(|id| cluster.settings(id).cores = id as u16);
-    (1..=3).for_each(|id| cluster.start_node(id));
+    cluster.start_each(1..=3);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
     let writers = [1, 2, 3].map(|id| {
         let group = cluster.group(id, 2);
@@ -272,9 +272,7 @@ fn a_request_that_arrives_after_its_deadline_is_not_appended() {
     let mut caught = eventually("the request", || trap.try_recv().ok());
     caught.deliver();
     caught.target.write_all(&[0xff; 64]).unwrap();
-    eventually("node 1 has read past the request", || {
-        (cluster.engine(1).counters().frames_refused > 0).then_some(())
-    });
+    until("node 1 has read past the request", || cluster.engine(1).counters().frames_refused > 0);
     let local = cluster.engine(1).client(GROUP);
     block_on(local.propose_by(increment("after"), later())).unwrap();
     assert_eq!(value(&local, BAIT), None);

@@ -1,7 +1,5 @@
 //! Three nodes in one process: what a program that embeds the engine sees.
 
-#![allow(clippy::unwrap_used)]
-
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
@@ -10,7 +8,7 @@ use logdrive::kv::Reply;
 use logdrive::runtime::{Group, SettingsError, StartError};
 use logdrive_shard::{GroupId, LogIndex, NodeId, Role};
 use logdrive_testkit::threads::{Cluster, get, increment, log_to_stderr, set};
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
 
@@ -207,8 +205,8 @@ fn leadership_transfers_only_to_voters() {
     assert_eq!(block_on(group.transfer_leadership(NodeId(9))), Err(Error::BadTransferee { to: NodeId(9) }));
     assert_eq!(block_on(group.transfer_leadership(NodeId(leader))), Ok(()));
     assert_eq!(block_on(group.transfer_leadership(to)), Ok(()));
-    eventually("all nodes know the new leader", || {
-        cluster.running().all(|(_, engine)| engine.leader_of(GroupId(1)) == to).then_some(())
+    until("all nodes know the new leader", || {
+        cluster.running().all(|(_, engine)| engine.leader_of(GroupId(1)) == to)
     });
     let refused = block_on(group.transfer_leadership(NodeId(leader)));
     assert_eq!(refused, Err(Error::NotLeader { leader: to }));
@@ -244,15 +242,13 @@ fn transfer_can_be_cancelled() {
 fn status_reports_roles_links_and_progress() {
     let cluster = Cluster::steady(3, 1, 6).run();
     cluster.await_leaders();
-    for group in 1..=6 {
-        cluster.set(group, "k", "v");
-    }
-    eventually("six leaders, and everybody in contact", || {
+    cluster.set_in_each(1..=6, "k", "v");
+    until("six leaders, and everybody in contact", || {
         let all: Vec<_> = (1..=3).flat_map(|id| cluster.engine(id).status()).collect();
         let leaders: u32 = all.iter().map(|core| core.leaders).sum();
         let links: u32 = all.iter().map(|core| core.links_alive).sum();
         let followers: u32 = all.iter().map(|core| core.followers).sum();
-        (leaders == 6 && followers == 12 && links == 6).then_some(())
+        leaders == 6 && followers == 12 && links == 6
     });
     for id in 1..=3 {
         let peers = cluster.engine(id).peers();
@@ -272,23 +268,15 @@ fn status_reports_roles_links_and_progress() {
 fn node_and_cluster_restarts_keep_data() {
     log_to_stderr();
     let mut cluster = Cluster::start(3, 1, 4);
-    for group in 1..=4 {
-        cluster.set(group, "before", "crash");
-    }
+    cluster.set_in_each(1..=4, "before", "crash");
     cluster.crash(2);
-    for group in 1..=4 {
-        cluster.set(group, "while", "away");
-    }
+    cluster.set_in_each(1..=4, "while", "away");
     cluster.start_node(2);
     cluster.await_equal();
     assert_eq!(cluster.read(2, 3, "while", LOCAL), Ok(Some("away".to_owned())));
 
-    for id in 1..=3 {
-        cluster.shutdown(id);
-    }
-    for id in 1..=3 {
-        cluster.start_node(id);
-    }
+    cluster.shutdown_each(1..=3);
+    cluster.start_each(1..=3);
     for group in 1..=4 {
         assert_eq!(cluster.get(group, "before").as_deref(), Some("crash"));
         assert_eq!(cluster.get(group, "while").as_deref(), Some("away"));
@@ -299,9 +287,7 @@ fn node_and_cluster_restarts_keep_data() {
 fn shutdown_hands_over_groups_and_ends_pending_requests() {
     let mut cluster = Cluster::start(3, 1, 6);
     cluster.await_leaders();
-    for group in 1..=6 {
-        cluster.set(group, "k", "v");
-    }
+    cluster.set_in_each(1..=6, "k", "v");
     let orphan: Group = cluster.group(1, 1);
     cluster.shutdown(1);
     assert_eq!(block_on(orphan.propose(set("k", "w"))), Err(Error::Stopped));

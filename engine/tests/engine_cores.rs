@@ -1,7 +1,5 @@
 //! Several cores per node: the mesh between them, services on their executors, and nodes with different numbers of cores.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -15,7 +13,7 @@ use logdrive::kv::Reply;
 use logdrive::runtime::{CoreClient, Service};
 use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::threads::{Cluster, get, increment, log_to_stderr, set};
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 /// A service whose body is an async function of the core's client.
 fn service<F: Future<Output = ()> + 'static>(
@@ -101,9 +99,7 @@ fn exercised(cores: [u16; 3]) {
         cluster.try_start(id, vec![run]).unwrap();
     }
     // A rival from the first election can depose a leader until all nodes follow it.
-    for group in 1..=12 {
-        cluster.set(group, "first", "write");
-    }
+    cluster.set_in_each(1..=12, "first", "write");
     cluster.await_equal();
     is_settled.store(true, Ordering::Release);
     let total: u16 = cores.iter().sum();
@@ -123,14 +119,10 @@ fn exercised(cores: [u16; 3]) {
     let links = |id: u32| (1..=3).filter(|other| *other != id).map(|other| sharing(id, other)).sum::<u32>();
     for id in 1..=3 {
         let up = || cluster.engine(id).peers().iter().map(|peer| peer.links).sum::<u32>();
-        eventually("one connection per pair of cores with a common group", || {
-            (up() == links(id)).then_some(())
-        });
+        until("one connection per pair of cores with a common group", || up() == links(id));
     }
     cluster.await_equal();
-    for id in 1..=3 {
-        cluster.shutdown(id);
-    }
+    cluster.shutdown_each(1..=3);
 }
 
 #[track_caller]
@@ -153,22 +145,14 @@ fn nodes_with_different_numbers_of_cores_work_together() {
 #[test]
 fn two_core_node_keeps_data_across_restart() {
     let mut cluster = Cluster::start(3, 2, 6);
-    for group in 1..=6 {
-        cluster.set(group, "k", "1");
-    }
-    for id in 1..=3 {
-        cluster.shutdown(id);
-    }
-    for id in 1..=3 {
-        cluster.start_node(id);
-    }
+    cluster.set_in_each(1..=6, "k", "1");
+    cluster.shutdown_each(1..=3);
+    cluster.start_each(1..=3);
     for group in 1..=6 {
         assert_eq!(cluster.get(group, "k").as_deref(), Some("1"));
     }
     cluster.crash(1);
-    for group in 1..=6 {
-        cluster.set(group, "k", "2");
-    }
+    cluster.set_in_each(1..=6, "k", "2");
     cluster.start_node(1);
     cluster.await_equal();
 }
@@ -178,9 +162,8 @@ fn the_mesh_between_two_cores_is_bounded() {
     let mut cluster = Cluster::new(1, 2, 2);
     cluster.settings(1).runtime.mesh_requests_max = 8;
     let (sender, done) = channel();
-    let sender = Mutex::new(sender);
     let run = service(move |client| {
-        let sender = sender.lock().unwrap().clone();
+        let sender = sender.clone();
         async move {
             if client.core() != CoreId(0) {
                 return;
@@ -267,9 +250,8 @@ fn writes_through_ports_and_groups_are_fenced_by_term() {
 fn sessions_work_through_local_and_cross_core_ports() {
     let mut cluster = Cluster::new(1, 2, 2);
     let (sender, done) = channel();
-    let sender = Mutex::new(sender);
     let run = service(move |client| {
-        let sender = sender.lock().unwrap().clone();
+        let sender = sender.clone();
         async move {
             if client.core() != CoreId(0) {
                 return;
@@ -359,7 +341,7 @@ fn shutdown_signals_and_awaits_services_and_drops_their_tasks() {
         }
     });
     cluster.try_start(1, vec![run]).unwrap();
-    eventually("both services run", || (alive.load(Ordering::SeqCst) == 2).then_some(()));
+    until("both services run", || alive.load(Ordering::SeqCst) == 2);
     cluster.shutdown(1);
     assert_eq!(ended.load(Ordering::SeqCst), 2);
     assert_eq!(alive.load(Ordering::SeqCst), 0);

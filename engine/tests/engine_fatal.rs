@@ -1,8 +1,6 @@
 //! When a log write fails, the node stops acknowledging, reports the error once, and recovers on restart. The
 //! failure comes from a process-wide limit, so the test runs in its own process.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;

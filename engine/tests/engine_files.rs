@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures_lite::future::block_on;
 use logdrive::core::Fatal;
 use logdrive_testkit::threads::{Cluster, set};
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 /// Enough for their snapshots to share a bundle.
 const GROUPS: u64 = 12;
@@ -71,7 +71,7 @@ fn scrub_has_damaged_snapshots_replaced() {
     for path in &damaged {
         fs::File::options().write(true).open(path).unwrap().write_all_at(b"junk", 4096 + 20).unwrap();
     }
-    eventually("they are replaced", || damaged.iter().all(|path| !path.exists()).then_some(()));
+    until("they are replaced", || damaged.iter().all(|path| !path.exists()));
     cluster.crash(1);
     assert_starts_whole(&mut cluster);
 }

@@ -11,7 +11,7 @@ use logdrive::kv::KvMachine;
 use logdrive::runtime::Engine;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 use logdrive_testkit::threads::{Cluster, set};
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 #[path = "../examples/groups/range.rs"]
 pub(crate) mod range;
@@ -157,9 +157,9 @@ fn group_operations_work_across_different_core_counts() {
     }
     let handle = cluster.group(2, created.0);
     call(&cluster, |engine| block_on(engine.remove_group(created))).unwrap();
-    eventually("only the members have the groups", || {
+    until("only the members have the groups", || {
         let groups = [1, 2, 3].map(|id| cluster.engine(id).dynamic_groups());
-        (groups == [vec![], vec![first, second], vec![first, second]]).then_some(())
+        groups == [vec![], vec![first, second], vec![first, second]]
     });
     assert_eq!(block_on(handle.propose(vec![1, 1])), Err(Error::NoSuchGroup));
     assert_eq!(block_on(handle.status()).err(), Some(Error::NoSuchGroup));
@@ -211,9 +211,9 @@ fn first_release_directories_support_create_move_and_split() {
     let digest = || block_on(cluster.group(3, old.0).digest()).unwrap().digest;
     let before = digest();
     call(&cluster, |engine| block_on(engine.move_group(old, &all[..2]))).unwrap();
-    eventually("node 3 discards the group", || (digest() != before).then_some(()));
+    until("node 3 discards the group", || digest() != before);
     call(&cluster, |engine| block_on(engine.move_group(old, &all[2..]))).unwrap();
-    eventually("node 3 has the group again", || (digest() == before).then_some(()));
+    until("node 3 has the group again", || digest() == before);
 
     let (parent, child) = (GroupId(4), GroupId(10));
     let values: Vec<_> =

@@ -1,7 +1,5 @@
 //! Refused directories and connections.
 
-#![allow(clippy::unwrap_used)]
-
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -11,7 +9,7 @@ use futures_lite::future::block_on;
 use logdrive::node::NodeError;
 use logdrive::runtime::StartError;
 use logdrive_testkit::threads::Cluster;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 #[track_caller]
 fn refusal(cluster: &mut Cluster, id: u32) -> NodeError {
@@ -19,6 +17,16 @@ fn refusal(cluster: &mut Cluster, id: u32) -> NodeError {
         Err(StartError::Node(error)) => *error,
         other => panic!("expected the directory to be refused, got {other:?}"),
     }
+}
+
+/// Why nodes 1 and 3 refuse each other, as each of them reports it.
+fn refusals(cluster: &Cluster) -> (String, String) {
+    let reason = |id, other| cluster.engine(id).peers().into_iter().find(|peer| peer.node == other)?.refused;
+    eventually("the refusal is visible on both sides", || Some((reason(1, 3)?, reason(3, 1)?)))
+}
+
+fn links(cluster: &Cluster, id: u32) -> u32 {
+    cluster.engine(id).peers().iter().map(|peer| peer.links).sum()
 }
 
 #[test]
@@ -41,14 +49,10 @@ fn a_wiped_directory_under_a_known_identity_is_refused_by_the_others() {
     std::fs::remove_dir_all(&cluster.settings(3).dir).unwrap();
     cluster.settings(3).bootstrap = true;
     cluster.start_node(3);
-    let reason = eventually("the refusal is visible on both sides", || {
-        let here = cluster.engine(1).peers().into_iter().find(|peer| peer.node == 3)?.refused?;
-        let there = cluster.engine(3).peers().into_iter().find(|peer| peer.node == 1)?.refused?;
-        Some((here, there))
-    });
+    let reason = refusals(&cluster);
     assert!(reason.0.contains("wiped"), "{reason:?}");
     assert!(reason.1.contains("wiped"), "{reason:?}");
-    assert_eq!(cluster.engine(3).peers().iter().map(|peer| peer.links).sum::<u32>(), 0);
+    assert_eq!(links(&cluster, 3), 0);
     // The others continue without it.
     cluster.set(1, "a", "2");
 }
@@ -99,16 +103,12 @@ fn restored_backup_is_refused_even_with_known_boot_number() {
     // The copy's second start has an unseen boot number, but descends from the wrong boot 2.
     for boot in [2, 3] {
         cluster.start_node(3);
-        let reason = eventually("the refusal is visible on both sides", || {
-            let here = cluster.engine(1).peers().into_iter().find(|peer| peer.node == 3)?.refused?;
-            let there = cluster.engine(3).peers().into_iter().find(|peer| peer.node == 1)?.refused?;
-            Some((here, there))
-        });
+        let reason = refusals(&cluster);
         for reason in [&reason.0, &reason.1] {
             assert!(reason.contains("boot 2 of node 3 was known as"), "in boot {boot}: {reason}");
             assert!(reason.contains("replace it with a new member"), "in boot {boot}: {reason}");
         }
-        assert_eq!(cluster.engine(3).peers().iter().map(|peer| peer.links).sum::<u32>(), 0);
+        assert_eq!(links(&cluster, 3), 0);
         cluster.crash(3);
     }
     // The others continue without it.
@@ -160,11 +160,7 @@ fn backup_of_running_node_is_refused_on_every_restart() {
             });
             assert!(reason.contains("it has lost acknowledged entries"), "at start {start}: {reason}");
         }
-        assert_eq!(
-            cluster.engine(3).peers().iter().map(|peer| peer.links).sum::<u32>(),
-            0,
-            "at start {start}"
-        );
+        assert_eq!(links(&cluster, 3), 0, "at start {start}");
         // A clean shutdown makes the log longer.
         cluster.shutdown(3);
     }
@@ -222,15 +218,13 @@ fn a_cluster_does_not_talk_to_another() {
     let mut cluster = Cluster::new(3, 1, 1);
     // Node 3 was set up for another cluster under the addresses of this one.
     cluster.settings(3).cluster += 1;
-    for id in 1..=3 {
-        cluster.start_node(id);
-    }
+    cluster.start_each(1..=3);
     cluster.set(1, "a", "1");
     eventually("the refusal is visible", || {
         let peer = cluster.engine(1).peers().into_iter().find(|peer| peer.node == 3)?;
         peer.refused.filter(|reason| reason.contains("cluster"))
     });
-    assert_eq!(cluster.engine(3).peers().iter().map(|peer| peer.links).sum::<u32>(), 0);
+    assert_eq!(links(&cluster, 3), 0);
 }
 
 #[test]
@@ -238,7 +232,7 @@ fn garbage_on_peer_port_is_harmless() {
     let cluster = Cluster::start(3, 1, 1);
     cluster.set(1, "a", "1");
     let connected = || cluster.engine(2).peers().iter().all(|peer| peer.links == 1);
-    eventually("node 2 is connected", || connected().then_some(()));
+    until("node 2 is connected", || connected());
     let mut stranger = TcpStream::connect(cluster.engine(2).peer_address()).unwrap();
     stranger.write_all(b"GET / HTTP/1.1\r\nHost: logdrive\r\n\r\n").unwrap();
     let mut answer = Vec::new();
@@ -251,9 +245,7 @@ fn garbage_on_peer_port_is_harmless() {
     let mut stranger = TcpStream::connect(cluster.engine(2).peer_address()).unwrap();
     stranger.write_all(b"LDS\x1a0123456789abcdefghijklmnopqrstuvwxyz").unwrap();
     let _ = stranger.read_to_end(&mut answer);
-    eventually("the strangers are counted", || {
-        (cluster.engine(2).counters().handshakes_failed >= 3).then_some(())
-    });
+    until("the strangers are counted", || cluster.engine(2).counters().handshakes_failed >= 3);
     cluster.set(1, "a", "2");
     assert_eq!(cluster.get(1, "a").as_deref(), Some("2"));
     assert!(connected());
@@ -266,9 +258,7 @@ fn concurrent_handshakes_are_bounded() {
     cluster.start_node(1);
     let address = cluster.engine(1).peer_address();
     let silent: Vec<_> = (0..8).map(|_| TcpStream::connect(address).unwrap()).collect();
-    eventually("those over the bound are closed", || {
-        (cluster.engine(1).counters().handshakes_over_limit >= 4).then_some(())
-    });
+    until("those over the bound are closed", || cluster.engine(1).counters().handshakes_over_limit >= 4);
     drop(silent);
     cluster.set(1, "a", "1");
 }

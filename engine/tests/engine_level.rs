@@ -13,7 +13,7 @@ use logdrive::wire::{
 };
 use logdrive_shard::NodeId;
 use logdrive_testkit::threads::{CLUSTER, Cluster};
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 /// Node 2's greeting under the first release, which speaks only frame version 2.
 pub(crate) fn released(boot: u64) -> Handshake {
@@ -118,14 +118,14 @@ fn level_propagates_to_connected_and_later_nodes() {
         let settings = cluster.settings(id);
         (settings.bootstrap, settings.join) = (false, true);
     }
-    (1..=2).for_each(|id| cluster.start_node(id));
-    eventually("they are connected", || {
+    cluster.start_each(1..=2);
+    until("they are connected", || {
         let peers = cluster.engine(1).peers();
-        peers.iter().any(|peer| peer.node == 2 && peer.links == 2).then_some(())
+        peers.iter().any(|peer| peer.node == 2 && peer.links == 2)
     });
     assert_eq!(cluster.engine(1).upgrade(&[NodeId(3)]), Ok(LEVEL_MAX));
-    eventually("node 2 follows", || (cluster.engine(2).level() == LEVEL_MAX).then_some(()));
+    until("node 2 follows", || cluster.engine(2).level() == LEVEL_MAX);
     cluster.start_node(3);
-    eventually("node 3 follows", || (cluster.engine(3).level() == LEVEL_MAX).then_some(()));
+    until("node 3 follows", || cluster.engine(3).level() == LEVEL_MAX);
     cluster.await_links();
 }

@@ -8,7 +8,7 @@ use logdrive::kv::slots::{SLOTS, Split};
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 use logdrive_testkit::simulated::counting_machine::number;
 use logdrive_testkit::threads::{Cluster, get, increment};
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 use crate::engine_client::{later, operate};
 use crate::restore::common::{Machines, add, count, new_cluster, options, restore_all};
@@ -54,9 +54,7 @@ fn clients_with_old_maps_follow_merges() {
     );
     merge(&cluster, 1, 10).unwrap();
     assert!(matches!(block_on(feed.recv()), Ok(Change::Merge { right: GroupId(10), .. })));
-    eventually("the absorbed groups are removed", || {
-        cluster.engine(1).dynamic_groups().is_empty().then_some(())
-    });
+    until("the absorbed groups are removed", || cluster.engine(1).dynamic_groups().is_empty());
     assert_eq!(
         [10, 11, 1].map(|group| cluster.engine(1).merged_into(GroupId(group))),
         [1, 10, 0].map(|group| (group > 0).then_some(GroupId(group)))
@@ -90,8 +88,8 @@ fn merge_across_cores(nodes: u32, is_on_disk: bool) {
     let again = retry();
     assert_eq!((again.group, again.index, number(&again.reply)), (GroupId(left), first.index, 2));
     take_backup(&cluster, backups.path());
-    eventually("the right group is removed", || {
-        cluster.running().all(|(_, engine)| engine.dynamic_groups() == [GroupId(left)]).then_some(())
+    until("the right group is removed", || {
+        cluster.running().all(|(_, engine)| engine.dynamic_groups() == [GroupId(left)])
     });
     machines.restart(&mut cluster);
     assert_eq!([count(&cluster, left, b'a'), count(&cluster, right, b'z')], [(left, 1), (left, 2)]);

@@ -6,7 +6,7 @@ use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::{AddNodeError, PeerAddress, RemoveNodeError};
 use logdrive_shard::{BadChange, MemberStep, MembershipChange, NodeId};
 use logdrive_testkit::threads::Cluster;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 /// Three founders that know only each other; the others join, and are not started.
 fn founders_and(joining: u32) -> Cluster {
@@ -18,7 +18,7 @@ fn founders_and(joining: u32) -> Cluster {
         let settings = cluster.settings(id);
         (settings.bootstrap, settings.join) = (false, true);
     }
-    (1..=3).for_each(|id| cluster.start_node(id));
+    cluster.start_each(1..=3);
     cluster.await_leaders();
     cluster.await_links();
     cluster
@@ -112,9 +112,7 @@ fn listed(cluster: &Cluster, id: u32) -> Vec<u32> {
 
 #[track_caller]
 fn await_level(cluster: &Cluster) {
-    eventually("the highest level", || {
-        cluster.running().all(|(_, engine)| engine.level() == LEVEL_MAX).then_some(())
-    });
+    until("the highest level", || cluster.running().all(|(_, engine)| engine.level() == LEVEL_MAX));
 }
 
 #[test]
@@ -134,7 +132,7 @@ fn removed_node_is_forgotten_and_refused_even_by_offline_peers() {
     );
     assert_eq!(cluster.engine(1).remove_node(NodeId(4)), Ok(()));
     assert_eq!((cluster.engine(1).remove_node(NodeId(4)), listed(&cluster, 1)), (Ok(()), vec![2, 3]));
-    eventually("node 2 has heard of it", || (listed(&cluster, 2) == [1, 3]).then_some(()));
+    until("node 2 has heard of it", || listed(&cluster, 2) == [1, 3]);
     let is_refused = |cluster: &Cluster, by: &[u32]| {
         let peers = cluster.engine(4).peers();
         let mut by = peers.iter().filter(|peer| by.contains(&peer.node));
@@ -145,10 +143,10 @@ fn removed_node_is_forgotten_and_refused_even_by_offline_peers() {
     eventually("it is told why", || is_refused(&cluster, &[1, 2]));
     // The node that was down still knows it, and the two connect immediately.
     cluster.start_node(3);
-    eventually("node 3 has heard of it", || (listed(&cluster, 3) == [1, 2]).then_some(()));
+    until("node 3 has heard of it", || listed(&cluster, 3) == [1, 2]);
     cluster.shutdown(4);
     (1..=3).for_each(|id| cluster.shutdown(id));
-    (1..=4).for_each(|id| cluster.start_node(id));
+    cluster.start_each(1..=4);
     eventually("all refuse it", || is_refused(&cluster, &[1, 2, 3]));
     for id in 1..=3 {
         assert_eq!((cluster.engine(id).removed_nodes(), listed(&cluster, id).len()), (vec![NodeId(4)], 2));
@@ -186,7 +184,7 @@ fn group_member_cannot_be_removed_and_removal_overrides_config() {
     stays.iter().for_each(|id| cluster.start_node(*id));
     cluster.await_links();
     for id in &stays {
-        eventually("it is forgotten", || (listed(&cluster, *id).len() == 1).then_some(()));
+        until("it is forgotten", || listed(&cluster, *id).len() == 1);
     }
 }
 

@@ -13,7 +13,7 @@ use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::threads::{CLUSTER, Cluster, get, small};
 use logdrive_testkit_base::child::{Running, test_command};
 use logdrive_testkit_base::ports::free_port;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Passes the directory and all node addresses to the node's process.
@@ -95,12 +95,12 @@ fn leader_paused_past_its_lease_does_not_use_it() {
     paused.signal(Signal::CONT);
     let answers: Vec<String> = (0..READS).map(|_| paused.answer()).collect();
     assert!(answers.iter().all(|answer| answer != "old"), "a stale read: {answers:?}");
-    eventually("the node to know who leads", || {
+    until("the node to know who leads", || {
         paused.ask();
         let answer = paused.answer();
         // On a busy machine it may win a later election.
         let leads_again = answer == "new" && cluster.engine(2).leader_of(GroupId(1)) == NodeId(1);
-        (answer.contains("not the leader") || leads_again).then_some(())
+        answer.contains("not the leader") || leads_again
     });
 }
 

@@ -1,6 +1,5 @@
 //! Cores that sleep. An executor can park with runnable tasks: this happens occasionally when its thread is
 //! descheduled between polling its rings and running a task. A very short preemption timer makes it happen constantly.
-#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
@@ -8,7 +7,7 @@ use std::time::Duration;
 
 use logdrive::runtime::Service;
 use logdrive_testkit::threads::Cluster;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::until;
 use rustix::event::{Timespec, poll};
 use rustix::io::Errno;
 
@@ -21,7 +20,7 @@ fn watchdog_wakes_executor_parked_with_pending_work() {
     for round in 0..20 {
         cluster.set(1, "a", &round.to_string());
     }
-    eventually("the watchdog woke it", || (cluster.engine(1).counters().executors_roused > 0).then_some(()));
+    until("the watchdog woke it", || cluster.engine(1).counters().executors_roused > 0);
     cluster.set(1, "a", "it keeps running");
 }
 

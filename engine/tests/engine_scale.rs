@@ -8,7 +8,7 @@ use logdrive::core::GroupRegistry;
 use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::threads::Cluster;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 /// Node 1 has founded a cluster and added all other nodes, which are not started.
 fn founded(nodes: u32) -> Cluster {
@@ -27,8 +27,8 @@ fn founded(nodes: u32) -> Cluster {
 
 #[track_caller]
 fn await_links(cluster: &Cluster, from: u32, to: u32, links: u32) {
-    eventually(&format!("node {from} has {links} links to node {to}"), || {
-        cluster.engine(from).peers().iter().any(|peer| (peer.node, peer.links) == (to, links)).then_some(())
+    until(&format!("node {from} has {links} links to node {to}"), || {
+        cluster.engine(from).peers().iter().any(|peer| (peer.node, peer.links) == (to, links))
     });
 }
 
@@ -43,7 +43,7 @@ fn create(cluster: &Cluster, at: u32, group: u64, voters: &[u32]) {
 fn more_than_64_added_nodes_are_gossiped_and_survive_a_restart() {
     let mut cluster = founded(70);
     cluster.start_node(70);
-    eventually("the list arrives", || (cluster.engine(70).peers().len() == 69).then_some(()));
+    until("the list arrives", || cluster.engine(70).peers().len() == 69);
     cluster.crash(1);
     cluster.crash(70);
     cluster.start_node(70);
@@ -54,14 +54,14 @@ fn more_than_64_added_nodes_are_gossiped_and_survive_a_restart() {
 fn large_cluster_has_standing_links_until_groups_need_more() {
     let mut cluster = founded(10);
     (cluster.settings(9).cores, cluster.settings(10).cores) = (2, 3);
-    (2..=10).for_each(|id| cluster.start_node(id));
+    cluster.start_each(2..=10);
     let mut lasted = 0;
-    eventually("only the standing links are left", || {
+    until("only the standing links are left", || {
         let links =
             |engine: &logdrive::runtime::Engine| engine.peers().iter().map(|peer| peer.links).sum::<u32>();
         // The count also passes this value while the links first open.
         lasted = if links(cluster.engine(10)) == 9 * 3 { lasted + 1 } else { 0 };
-        (lasted == 200).then_some(())
+        lasted == 200
     });
     // Node 10 does not dial. Some of these groups live on cores without a standing link between them.
     for group in 2..8 {

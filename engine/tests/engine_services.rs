@@ -1,5 +1,4 @@
 //! Services with sockets: on glommio, and on the core's own loop.
-#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::future::poll_fn;
 use std::io::{Read, Write};

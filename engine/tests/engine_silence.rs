@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use logdrive_testkit::threads::Cluster;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::until;
 
 /// A TCP proxy in front of a node.
 struct Relay {
@@ -64,7 +64,7 @@ fn silent_connection_is_replaced() {
     cluster.set(1, "before", "1");
     let taken = relay.taken.load(Ordering::SeqCst);
     relay.swallowed.store(taken, Ordering::SeqCst);
-    eventually("node 1 dials again", || (relay.taken.load(Ordering::SeqCst) > taken).then_some(()));
+    until("node 1 dials again", || relay.taken.load(Ordering::SeqCst) > taken);
     cluster.set(1, "after", "2");
 }
 
@@ -82,7 +82,7 @@ fn lost_peer_is_redialled_often_despite_dropped_syns() {
     rustix::net::listen(&*listener, 0).unwrap();
     let failed = cluster.engine(1).counters().dials_failed;
     cluster.crash(2);
-    eventually("ten dials", || (cluster.engine(1).counters().dials_failed >= failed + 10).then_some(()));
+    until("ten dials", || cluster.engine(1).counters().dials_failed >= failed + 10);
     cluster.start_node(2);
     cluster.set(1, "after", "2");
 }

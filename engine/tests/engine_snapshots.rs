@@ -1,7 +1,5 @@
 //! Snapshots on real files. Nodes recover from them after a crash and after a clean stop.
 
-#![allow(clippy::unwrap_used)]
-
 use futures_lite::future::block_on;
 use logdrive_shard::LogIndex;
 use logdrive_testkit::threads::{Cluster, log_to_stderr};
@@ -31,9 +29,7 @@ fn crashed_node_recovers_from_snapshots_and_compacted_log() {
     }
     cluster.await_leaders();
     for n in 0..200 {
-        for group in 1..=4 {
-            cluster.set(group, &format!("key {}", n % 50), &format!("value {n}"));
-        }
+        cluster.set_in_each(1..=4, &format!("key {}", n % 50), &format!("value {n}"));
     }
     cluster.await_equal();
     for group in 1..=4 {

@@ -1,7 +1,5 @@
 //! When a real node's state machine panics, the process and all other groups keep running.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_lite::future::block_on;

@@ -10,7 +10,7 @@ use logdrive::{GroupId, NodeId};
 use logdrive_testkit::simulated::counting_machine::Counters;
 use logdrive_testkit::simulated::store::SimStore;
 use logdrive_testkit::threads::Cluster;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 use crate::engine_client::{create, later};
 use crate::engine_groups::restart_all;
@@ -58,7 +58,7 @@ fn a_state_expires_its_data_without_a_write() {
     for payload in [row(BRIEF, 50), imitation, row(BRIEF, 0)] {
         block_on(client.propose_by(payload, later())).unwrap();
     }
-    eventually("the rows expire", || (rows(&client, 1).len() == 1).then_some(()));
+    until("the rows expire", || rows(&client, 1).len() == 1);
 }
 
 #[test]

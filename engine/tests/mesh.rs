@@ -2,8 +2,6 @@
 //!
 //! `LOGDRIVE_MESH_SEED` runs one seed of the random test.
 
-#![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
-
 use std::collections::{BTreeMap, VecDeque};
 
 use logdrive::api::{Busy, Completions, Error, ReadPolicy};

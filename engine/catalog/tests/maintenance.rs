@@ -9,7 +9,7 @@ use logdrive::{GroupId, NodeId};
 use logdrive_catalog::*;
 use logdrive_testkit::temp_dir;
 use logdrive_testkit::threads::Cluster;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 use crate::nodes::{Nodes, deadline};
 
@@ -98,7 +98,7 @@ fn move_groups(nodes: &Nodes, groups: &[u64], voters: &[u32]) {
     }
     for (_, engine) in nodes.cluster.running().filter(|(id, _)| !voters.contains(id)) {
         let is_deleted = |group: &u64| engine.group(GroupId(*group)).is_err();
-        eventually("the old replicas to go", || groups.iter().all(is_deleted).then_some(()));
+        until("the old replicas to go", || groups.iter().all(is_deleted));
     }
 }
 
@@ -107,7 +107,7 @@ fn await_survivor(nodes: &Nodes, groups: &[u64]) {
     for &group in groups {
         let applied = |id| block_on(nodes.cluster.group(id, group).status()).unwrap().applied;
         let latest = applied(1).max(applied(2));
-        eventually("the survivor to catch up", || (applied(3) >= latest).then_some(()));
+        until("the survivor to catch up", || applied(3) >= latest);
     }
 }
 

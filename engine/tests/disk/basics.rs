@@ -16,8 +16,7 @@ fn lazy(mut setup: Setup) -> Setup {
 fn log_compacts_without_snapshot_and_restart_applies_only_the_rest() {
     let mut cluster = started(lazy(on_disk(1)));
     (0..20).for_each(|_| cluster.put(1, 1));
-    let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: by_id(1) });
-    let synced = cluster.wait(1, token).result.unwrap();
+    let synced = cluster.snapshot(1, by_id(1));
     (0..3).for_each(|_| cluster.put(1, 1));
     assert_eq!(cluster.replica_status(1, 1).unwrap().snapshot.log_first, synced.next());
     assert_eq!(cluster.core(1).snapshot_counters().begun, 0);
@@ -36,8 +35,7 @@ fn trailing_entries_of_idle_group_do_not_block_compaction() {
         let mut cluster = started(setup);
         (0..5).for_each(|_| cluster.put(2, 1));
         for _ in 0..200 {
-            let token = cluster.propose(1, 1, &[b'#'; 8_000]);
-            assert!(cluster.wait(1, token).result.is_ok());
+            assert!(cluster.write_at(1, 1, &[b'#'; 8_000]).result.is_ok());
             cluster.run_for(ms(2));
         }
         cluster.run_for(ms(100));
@@ -59,8 +57,7 @@ fn dropping_old_trailing_entry_keeps_recent_ones() {
     let mut has_cut = false;
     for round in 0..150 {
         for (group, bytes) in [(1, 8_000), (2, 2)] {
-            let token = cluster.propose(1, group, &vec![b'#'; bytes]);
-            assert!(cluster.wait(1, token).result.is_ok());
+            assert!(cluster.write_at(1, group, &vec![b'#'; bytes]).result.is_ok());
         }
         cluster.run_for(ms(5));
         let status = cluster.core(1).group_status(Cluster::slot(2));
@@ -200,18 +197,17 @@ fn expiry_is_committed_before_reads_see_it_and_without_reads() {
     cluster.put(1, 1);
     let is_held = |cluster: &mut Cluster| {
         let (slot, policy) = (by_id(1), ReadPolicy::Linearizable);
-        let token = cluster.ask(1, |port, token| Event::Read { port, token, slot, policy, request: b"T" });
-        let answer = cluster.wait(1, token);
+        let answer = cluster.call(1, |port, token| Event::Read { port, token, slot, policy, request: b"T" });
         (answer.result.unwrap(), answer.reply == [1])
     };
-    let index = cluster.write(1, b"T........\x0a").result.unwrap();
+    let index = cluster.must_write(1, b"T........\x0a");
     assert_eq!(is_held(&mut cluster), (index, true));
     cluster.run_for(ms(50));
     cluster.power_cycle();
     cluster.run_until(ms(100), |cluster| cluster.core(1).journal().next_end(None).is_some());
     cluster.run_until(ms(2_000), |cluster| cluster.core(1).journal().next_end(None).is_none());
     // The next scan is a second away.
-    let index = cluster.write(1, b"T........\x01").result.unwrap();
+    let index = cluster.must_write(1, b"T........\x01");
     cluster.run_for(ms(200));
     assert_eq!(cluster.replica_status(1, 1).unwrap().applied, index);
     assert_eq!(is_held(&mut cluster), (index.next(), false));
@@ -247,8 +243,7 @@ fn a_new_member_restarts_before_it_has_applied_a_configuration() {
     cluster.workers(4).latency = 20 * MS;
     cluster.must_change(1, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]));
     cluster.run_until(ms(5_000), |cluster| cluster.has_stored(4, 1));
-    cluster.kill(4);
-    cluster.start(4);
+    cluster.restart(4);
     cluster.converge(1);
 }
 
@@ -278,8 +273,7 @@ fn a_member_that_is_loading_declines_leadership_and_newer_snapshots() {
     cluster.workers(3).stalled.insert(1);
     cluster.run_for(ms(3_000));
     assert_eq!(cluster.core(3).snapshot_counters().installed, 1);
-    let token = cluster.transfer(2, 1, 3);
-    assert!(cluster.wait(2, token).result.is_err());
+    assert!(cluster.transfer_at(2, 1, 3).result.is_err());
     for _ in 0..3 {
         client.write(&mut cluster, 0..20);
         cluster.run_for(ms(6_000));

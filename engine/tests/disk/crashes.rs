@@ -121,8 +121,7 @@ fn sync_does_not_cover_later_commits() {
 #[test]
 fn unsynced_data_from_killed_process_survives_later_power_loss() {
     let (mut cluster, client) = alone();
-    cluster.kill(1);
-    cluster.start(1);
+    cluster.restart(1);
     cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: by_id(1) });
     cluster.run_for(ms(10));
     cluster.power_cycle();

@@ -6,8 +6,7 @@ use logdrive_wal::{SimDisk, SimOptions};
 use super::*;
 
 fn restart(cluster: &mut Cluster, node: u32) {
-    cluster.kill(node);
-    cluster.start(node);
+    cluster.restart(node);
 }
 
 #[test]

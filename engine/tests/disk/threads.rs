@@ -18,7 +18,7 @@ use logdrive_testkit::simulated::store::SimStore;
 use logdrive_testkit::temp_dir;
 use logdrive_testkit::threads::{Cluster, single_node};
 use logdrive_testkit_base::child::test_command;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 fn count(group: &Group) -> u64 {
     number(&eventually("a read", || block_on(group.read(ReadPolicy::Linearizable, b"#k".to_vec())).ok()))
@@ -76,7 +76,7 @@ fn shutdown_gives_up_on_a_call_that_never_returns() {
     assert_eq!(count(&group), 0);
     let _closed = gated.gate.write().unwrap();
     let _sleeping = submit(&group, b"#sleep");
-    eventually("the call", || (gated.sleepers.load(Ordering::Relaxed) > 0).then_some(()));
+    until("the call", || gated.sleepers.load(Ordering::Relaxed) > 0);
     assert!(matches!(engine.shutdown(), Err(Fatal::StoreStuck)));
 }
 
@@ -106,10 +106,10 @@ fn groups_that_sleep_in_apply_hold_up_no_other() {
             assert!(writes.into_iter().all(|write| number(&block_on(write).unwrap()) == round));
             println!("writes beside sleeper {round} took {:?}", began.elapsed());
         });
-        eventually("the other groups", || writer.is_finished().then_some(()));
+        until("the other groups", || writer.is_finished());
         writer.join().unwrap();
     }
-    eventually("all sleep", || (gated.sleepers.load(Ordering::Relaxed) == 16).then_some(()));
+    until("all sleep", || gated.sleepers.load(Ordering::Relaxed) == 16);
     assert_eq!(count(&groups[0]), 16);
     drop(closed);
     assert!(sleeping.into_iter().all(|write| block_on(write).is_ok()));

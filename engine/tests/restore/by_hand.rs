@@ -11,7 +11,7 @@ use logdrive::wire::EntryKind;
 use logdrive_shard::{GroupId, Intent, LogEnd, LogIndex, Membership, NodeId, Term};
 use logdrive_testkit::temp_dir;
 use logdrive_testkit::threads::CLUSTER;
-use logdrive_testkit_base::wait::eventually;
+use logdrive_testkit_base::wait::{eventually, until};
 
 use super::common::{Machines, add, count, new_cluster, options, restore_all, restore_node};
 use crate::engine_client::later;
@@ -221,11 +221,11 @@ fn nodes_of_another_restore_or_of_a_bootstrap_are_refused() {
     }
     cluster.settings(3).bootstrap = true;
     Machines::InMemory.restart(&mut cluster);
-    eventually("each pair has refused each other", || {
+    until("each pair has refused each other", || {
         let refusals = cluster.running().flat_map(|(_, engine)| engine.peers());
         let refusals =
             refusals.filter(|peer| peer.refused.as_ref().is_some_and(|why| why.contains("the same restore")));
-        (refusals.count() >= 3).then_some(())
+        refusals.count() >= 3
     });
     assert!(cluster.running().all(|(_, engine)| engine.peers().iter().all(|peer| peer.links == 0)));
 }

@@ -69,6 +69,14 @@ pub(crate) fn state(group: u64, index: u64, len: usize) -> Vec<u8> {
     bytes(group * 1_000_003 + index, len)
 }
 
+/// The id, header and chunks of a snapshot of group 1, as another node sends them.
+pub(crate) fn offer(seed: u64, index: u64, len: usize) -> (SnapshotId, Vec<u8>, Vec<Vec<u8>>) {
+    let mut from = Bench::open(sim(seed), settings());
+    let id = from.write(meta(1, index), &state(1, index, len)).unwrap();
+    let (header, chunks) = from.chunks(id);
+    (id, header, chunks)
+}
+
 /// A store, a clock and the unconsumed events.
 pub(crate) struct Bench<D: Disk> {
     pub(crate) store: SnapshotStore<D>,
@@ -131,6 +139,14 @@ impl<D: Disk> Bench<D> {
             }
         }
         panic!("there never was room");
+    }
+
+    /// Gives the chunks from `next` on, which must all be taken.
+    #[track_caller]
+    pub(crate) fn give_from(&mut self, write: WriteId, id: SnapshotId, chunks: &[Vec<u8>], next: u64) {
+        for (number, chunk) in (0..).zip(chunks).skip(next as usize) {
+            assert_eq!(self.give(write, id, number, chunk).unwrap(), Received::Taken);
+        }
     }
 
     /// Polls until `wanted` returns a value for some event.

@@ -4,7 +4,7 @@ use logdrive::snapshot::{Compression, DamageKind, ReadFailure, SnapshotFileSetti
 use logdrive_shard::GroupId;
 use logdrive_wal::{Fault, FaultKind, OpKind, SimDevice};
 
-use super::common::{Bench, meta, settings, sim, state};
+use super::common::{Bench, meta, offer, settings, sim, state};
 
 /// A disk with snapshots of group 1 at 10 and 20, and the newer one's name.
 fn two(compression: Compression, len: usize) -> (SimDevice, String) {
@@ -94,15 +94,11 @@ fn good_snapshot_replaces_damaged_one_at_same_index() {
 
 #[test]
 fn damage_is_tracked_per_life_for_same_snapshot() {
-    let mut from = Bench::open(sim(1), settings());
-    let id = from.write(meta(1, 20), &state(1, 20, 10_000)).unwrap();
-    let (header, chunks) = from.chunks(id);
+    let (id, header, chunks) = offer(1, 20, 10_000);
     let mut to = Bench::open(sim(2), settings());
     for life in [0, 1] {
         let write = to.store.begin_receive(&header, life).unwrap();
-        for (number, chunk) in (0..).zip(&chunks) {
-            to.give(write, id, number, chunk).unwrap();
-        }
+        to.give_from(write, id, &chunks, 0);
         to.wait(write).unwrap();
     }
     let device = to.store.disk().device();

@@ -3,23 +3,14 @@
 use logdrive::snapshot::{BeginError, SnapshotFileSettings, WriteFailure};
 use logdrive_wal::{Fault, FaultKind, OpKind};
 
-use super::common::{Bench, meta, settings, sim, state};
+use super::common::{Bench, meta, offer, settings, sim, state};
 
 /// Fails each operation of a write, and of a reception, in turn.
 #[test]
 fn failed_operation_keeps_old_snapshot_and_next_one_succeeds() {
-    let mut source = Bench::open(sim(9), settings());
-    let id = source.write(meta(1, 20), &state(1, 20, 20_000)).unwrap();
-    let (header, chunks) = source.chunks(id);
-    let kinds = [
-        OpKind::Open,
-        OpKind::Write,
-        OpKind::Sync,
-        OpKind::Read,
-        OpKind::Close,
-        OpKind::Rename,
-        OpKind::SyncDir,
-    ];
+    let (id, header, chunks) = offer(9, 20, 20_000);
+    use OpKind::{Close, Open, Read, Rename, Sync, SyncDir, Write};
+    let kinds = [Open, Write, Sync, Read, Close, Rename, SyncDir];
     let mut hits = 0;
     for received in [false, true] {
         for kind in kinds {

@@ -1,7 +1,5 @@
 //! Snapshot files, on the simulated disk and on a real one.
 
-#![allow(clippy::unwrap_used, reason = "what fails here fails the test")]
-
 mod basics;
 mod bundles;
 mod common;

@@ -1,7 +1,7 @@
 //! Random work on a disk that corrupts, loses and misdirects writes, and crashes. A read that completes
 //! always returns what was written.
 
-use logdrive::snapshot::{Compression, SnapshotFileSettings, SnapshotStore};
+use logdrive::snapshot::{Compression, SnapshotFileSettings};
 use logdrive_shard::GroupId;
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{Fault, FaultKind, OpKind, SimDisk};
@@ -82,12 +82,8 @@ fn random_disk_faults_never_load_wrong_data() {
                     device.power_loss();
                 }
                 device.clear_faults();
-                let (store, _) = SnapshotStore::open(
-                    device.open().unwrap(),
-                    SnapshotFileSettings { id_seed: seed << 8 | step, ..settings.clone() },
-                )
-                .unwrap();
-                bench = Bench::of(store);
+                let settings = SnapshotFileSettings { id_seed: seed << 8 | step, ..settings.clone() };
+                bench = Bench::open(device.open().unwrap(), settings);
                 let left = device.list();
                 assert!(left.iter().all(|(name, _)| name.ends_with(".snapshot")), "{place}: {left:?}");
             }

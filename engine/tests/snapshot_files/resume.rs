@@ -32,21 +32,22 @@ fn resume(bench: &mut Bench<SimDisk>, header: &[u8]) -> (WriteId, u64) {
     (write, bench.store.progress(write).unwrap().next)
 }
 
-fn rest(chunks: &[Vec<u8>], next: u64) -> impl Iterator<Item = (u64, &Vec<u8>)> {
-    (0..).zip(chunks).skip(next as usize)
-}
-
 /// Receives the first `count` chunks and lets them reach the disk.
 fn begun(chunks: &[Vec<u8>], header: &[u8], id: SnapshotId, count: u64) -> (Bench<SimDisk>, SimDevice) {
     let disk = sim(99);
     let device = disk.device();
     let mut bench = Bench::open(disk, settings());
     let write = bench.store.begin_receive(header, 0).unwrap();
-    for (number, chunk) in rest(chunks, 0).take(count as usize) {
-        assert_eq!(bench.give(write, id, number, chunk).unwrap(), Received::Taken);
-    }
+    bench.give_from(write, id, &chunks[..count as usize], 0);
     (0..20).for_each(|_| bench.poll());
     (bench, device)
+}
+
+/// The next process, after a crash with five chunks received.
+fn interrupted(chunks: &[Vec<u8>], header: &[u8], id: SnapshotId) -> (Bench<SimDisk>, SimDevice) {
+    let (bench, device) = begun(chunks, header, id, 5);
+    drop(bench);
+    (reopen(&device).0, device)
 }
 
 #[test]
@@ -60,9 +61,7 @@ fn receive_resumes_after_crash() {
         let (write, next) = resume(&mut bench, &header);
         assert_eq!(next, count, "all that the disk had");
         assert_eq!(bench.store.stats().resumed, 1);
-        for (number, chunk) in rest(&chunks, next) {
-            assert_eq!(bench.give(write, id, number, chunk).unwrap(), Received::Taken);
-        }
+        bench.give_from(write, id, &chunks, next);
         assert_eq!(bench.wait(write).unwrap(), id);
         assert_eq!(bench.read(id).unwrap().1, state(1, 10, LEN));
         drop(bench);
@@ -87,7 +86,7 @@ fn resume_refetches_damaged_part_of_partial_file() {
         let (mut bench, _) = reopen(&device);
         let (write, next) = resume(&mut bench, &header);
         assert!(next <= count, "seed {seed}: {next} of {count}");
-        for (number, chunk) in rest(&chunks, next) {
+        for (number, chunk) in (0..).zip(&chunks).skip(next as usize) {
             assert_eq!(bench.give(write, id, number, chunk).unwrap(), Received::Taken, "seed {seed}");
         }
         assert_eq!(bench.wait(write).unwrap(), id, "seed {seed}");
@@ -101,27 +100,19 @@ fn partial_file_is_deleted_when_superseded() {
     let (other, other_header, other_chunks) = sent(12);
     let is_there = |device: &SimDevice| device.list().iter().any(|(name, _)| name.ends_with("-part"));
     // Another one is offered.
-    let (bench, device) = begun(&chunks, &header, id, 5);
-    drop(bench);
-    let (mut bench, _) = reopen(&device);
+    let (mut bench, device) = interrupted(&chunks, &header, id);
     let write = bench.store.begin_receive(&other_header, 0).unwrap();
-    for (number, chunk) in rest(&other_chunks, 0) {
-        assert_eq!(bench.give(write, other, number, chunk).unwrap(), Received::Taken);
-    }
+    bench.give_from(write, other, &other_chunks, 0);
     assert_eq!(bench.wait(write).unwrap(), other);
     bench.settle();
     assert!(!is_there(&device));
     // This node has a newer one of its own.
-    let (bench, device) = begun(&chunks, &header, id, 5);
-    drop(bench);
-    let (mut bench, _) = reopen(&device);
+    let (mut bench, device) = interrupted(&chunks, &header, id);
     bench.write(meta(1, 11), b"newer").unwrap();
     bench.settle();
     assert!(!is_there(&device));
     // The group starts a new generation.
-    let (bench, device) = begun(&chunks, &header, id, 5);
-    drop(bench);
-    let (mut bench, _) = reopen(&device);
+    let (mut bench, device) = interrupted(&chunks, &header, id);
     bench.store.forget(GroupId(1), 0);
     bench.settle();
     assert!(!is_there(&device));
@@ -143,9 +134,7 @@ fn clean_shutdown_keeps_partial_file_and_abort_deletes_it() {
 #[test]
 fn receive_can_be_aborted_while_resuming() {
     let (id, header, chunks) = sent(10);
-    let (bench, device) = begun(&chunks, &header, id, 5);
-    drop(bench);
-    let (mut bench, _) = reopen(&device);
+    let (mut bench, device) = interrupted(&chunks, &header, id);
     let write = bench.store.begin_receive(&header, 0).unwrap();
     assert!(bench.store.is_resuming(write));
     assert_eq!(bench.store.receive(write, id, 5, &chunks[5]).unwrap(), Received::Full);

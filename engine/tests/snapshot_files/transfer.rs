@@ -6,7 +6,7 @@ use logdrive::snapshot::{
 };
 use logdrive_shard::{GroupId, LogIndex};
 
-use super::common::{Bench, meta, settings, sim, state};
+use super::common::{Bench, meta, offer, settings, sim, state};
 
 #[test]
 fn received_copy_matches_original_and_can_be_forwarded() {
@@ -17,9 +17,7 @@ fn received_copy_matches_original_and_can_be_forwarded() {
         // The receiver has different settings; the header determines the layout.
         let mut to = Bench::open(sim(2), SnapshotFileSettings { chunk_bytes: 8192, ..settings() });
         let write = to.store.begin_receive(&header, 3).unwrap();
-        for (number, chunk) in (0..).zip(&chunks) {
-            assert_eq!(to.give(write, id, number, chunk).unwrap(), Received::Taken);
-        }
+        to.give_from(write, id, &chunks, 0);
         assert_eq!(to.wait(write).unwrap(), id);
         let copy = to.store.newest(GroupId(5), 3).unwrap().unwrap().clone();
         assert_eq!(SnapshotHeader { life: 0, ..copy }, *from.store.header(id).unwrap());
@@ -33,9 +31,7 @@ fn received_copy_matches_original_and_can_be_forwarded() {
 
 #[test]
 fn receive_handles_reordering_duplicates_and_reconnects() {
-    let mut from = Bench::open(sim(1), settings());
-    let id = from.write(meta(1, 10), &state(1, 10, 40_000)).unwrap();
-    let (header, chunks) = from.chunks(id);
+    let (id, header, chunks) = offer(1, 10, 40_000);
     let mut to = Bench::open(sim(2), settings());
     let write = to.store.begin_receive(&header, 0).unwrap();
     for number in [1, 0, 4] {
@@ -96,9 +92,7 @@ fn chunks_of_two_snapshots_never_mix() {
 
 #[test]
 fn any_byte_corrupted_in_transit_is_detected() {
-    let mut from = Bench::open(sim(1), settings());
-    let id = from.write(meta(1, 10), &state(1, 10, 5_000)).unwrap();
-    let (header, chunks) = from.chunks(id);
+    let (id, header, chunks) = offer(1, 10, 5_000);
     let mut to = Bench::open(sim(2), settings());
     for at in 0..header.len() {
         let mut bad = header.clone();
@@ -126,9 +120,7 @@ fn any_byte_corrupted_in_transit_is_detected() {
 /// Every chunk is valid, but the header does not match them. Only the overall checksum can detect this.
 #[test]
 fn snapshot_with_wrong_overall_checksum_is_rejected() {
-    let mut from = Bench::open(sim(1), settings());
-    let id = from.write(meta(1, 10), &state(1, 10, 20_000)).unwrap();
-    let (header, chunks) = from.chunks(id);
+    let (id, header, chunks) = offer(1, 10, 20_000);
     let good = SnapshotHeader::decode(&header).unwrap();
     let others = [
         SnapshotHeader { content_crc: good.content_crc ^ 1, ..good.clone() },
@@ -138,9 +130,7 @@ fn snapshot_with_wrong_overall_checksum_is_rejected() {
         let mut to = Bench::open(sim(2), settings());
         to.write(meta(1, 5), &state(1, 5, 3000)).unwrap();
         let write = to.store.begin_receive(&other.encode(), 0).unwrap();
-        for (number, chunk) in (0..).zip(&chunks) {
-            to.give(write, id, number, chunk).unwrap();
-        }
+        to.give_from(write, id, &chunks, 0);
         let failure = to.wait(write).unwrap_err();
         assert!(failure.to_string().contains("the overall checksum does not match"), "{failure}");
         assert_eq!(to.newest_index(1), Some(5));
@@ -193,15 +183,11 @@ fn receives_respect_their_own_limit_and_free_space() {
 /// the log starts after it.
 #[test]
 fn received_snapshot_replaces_older_files_only_once_accepted() {
-    let mut from = Bench::open(sim(1), settings());
-    let id = from.write(meta(1, 20), &state(1, 20, 40_000)).unwrap();
-    let (header, chunks) = from.chunks(id);
+    let (id, header, chunks) = offer(1, 20, 40_000);
     let mut to = Bench::open(sim(2), SnapshotFileSettings { snapshots_kept: 0, ..settings() });
     let receive = |to: &mut Bench<_>| {
         let write = to.store.begin_receive(&header, 0).unwrap();
-        for (number, chunk) in (0..).zip(&chunks) {
-            to.give(write, id, number, chunk).unwrap();
-        }
+        to.give_from(write, id, &chunks, 0);
         assert_eq!(to.wait(write).unwrap(), id);
         to.settle();
     };
