@@ -1,17 +1,26 @@
 //! When [`Wal::submit`] returns false, no operation may still be queued for the disk. The owner would sleep
 //! and never be woken.
-#![allow(clippy::unwrap_used)]
+
+use std::marker::PhantomData;
 
 use crate::common::{Streams, header, payload, small};
 use logdrive_wal::{Buffer, Completion, Disk, Op, SimDisk, SimOptions, StreamId, Token, Wal};
 
 /// Operations reach the device with the next poll, as with a ring, and end at once, as in a page cache.
-struct Queued {
+struct Queued<T = ()> {
     inner: SimDisk,
     queue: Vec<(Token, Op)>,
+    /// Gives the disk subtypes.
+    marker: PhantomData<T>,
 }
 
-impl Queued {
+impl<T> Queued<T> {
+    fn new_log() -> Wal<Self> {
+        let disk =
+            Queued { inner: SimDisk::new(SimOptions::default()), queue: Vec::new(), marker: PhantomData };
+        Wal::open(disk, small(), 0, &mut Streams::default()).unwrap()
+    }
+
     fn hand_over(&mut self) {
         for (token, op) in self.queue.drain(..) {
             self.inner.submit(token, op);
@@ -19,9 +28,9 @@ impl Queued {
     }
 }
 
-impl logdrive_wal::Buggify for Queued {}
+impl<T> logdrive_wal::Buggify for Queued<T> {}
 
-impl Disk for Queued {
+impl<T> Disk for Queued<T> {
     fn submit(&mut self, token: Token, op: Op) {
         self.queue.push((token, op));
     }
@@ -66,8 +75,7 @@ fn turn_until_quiet(wal: &mut Wal<Queued>) {
 
 #[test]
 fn log_submits_all_queued_io_before_owner_sleeps() {
-    let disk = Queued { inner: SimDisk::new(SimOptions::default()), queue: Vec::new() };
-    let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
+    let mut wal: Wal<Queued> = Queued::new_log();
     let slot = wal.stream(StreamId(1));
     for index in 1..=200 {
         wal.append(slot, header(index), &payload(1, index, 3000)).unwrap();
@@ -83,4 +91,13 @@ fn log_submits_all_queued_io_before_owner_sleeps() {
     turn_until_quiet(&mut wal);
     assert!(wal.disk().queue.is_empty(), "nobody will hand over {:?}", wal.disk().queue);
     assert_eq!(wal.poll_read().unwrap().result.unwrap().len(), 200);
+}
+
+/// `Wal<D>` is covariant, but keeps calling the methods of the type that it was opened with.
+#[test]
+#[should_panic(expected = "a disk keeps its type")]
+fn disk_is_refused_as_its_supertype() {
+    let wal = Queued::<for<'a> fn(&'a u8)>::new_log();
+    let mut wal: Wal<Queued<fn(&'static u8)>> = wal;
+    wal.disk();
 }
