@@ -1,38 +1,17 @@
 //! Full disks and full budgets: nothing blocks, votes and compactions still succeed, the log still opens, and
 //! compaction alone frees enough space.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::{Streams, header, payload, settle};
+use crate::common::crashes::{End, end_process};
+use crate::common::logs::{Log, finish_read, new_log, recover, seeded_log, turn, turns};
+use crate::common::{Streams, header, payload, settle, small};
 use logdrive_wal::{
     AppendError, Fault, FaultKind, Health, OpKind, Options, SimDevice, SimDisk, SimOptions, StreamId, Wal,
 };
 
-type Log = Wal<SimDisk>;
-
 const SEGMENT: u64 = 1 << 20;
 
 fn options() -> Options {
-    Options {
-        segment_bytes: SEGMENT,
-        batch_bytes_max: 16 << 10,
-        payload_bytes_max: 8 << 10,
-        budget_bytes: 64 << 20,
-        ..Options::default()
-    }
-}
-
-fn reopen(device: &SimDevice, options: Options, what: &str) -> (Log, Streams) {
-    let mut found = Streams::default();
-    let wal = Wal::open(device.open().unwrap(), options, 0, &mut found);
-    (wal.unwrap_or_else(|error| panic!("{what}: {error}")), found)
-}
-
-fn turn(wal: &mut Log, now: &mut u64) {
-    *now += 20_000_000;
-    wal.poll(*now);
-    wal.submit(*now);
-    wal.poll(*now);
-    while wal.poll_pressure().is_some() {}
+    Options { segment_bytes: SEGMENT, ..small() }
 }
 
 /// Appends up to `most` entries, stopping at a refusal. Returns the next index.
@@ -61,32 +40,11 @@ fn read_all(wal: &mut Log, first: u64, last: u64) {
     let mut next = first;
     while next <= last {
         wal.read(1, slot, next, last, u32::MAX);
-        let done = loop {
-            wal.submit(1);
-            wal.poll(1);
-            if let Some(done) = wal.poll_read() {
-                break done;
-            }
-        };
+        let done = finish_read(wal, 1);
         for (found, bytes) in done.result.unwrap() {
             assert!(found == header(next) && bytes == payload(1, next, 3900), "{found:?} at {next}");
             next += 1;
         }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum End {
-    Close,
-    Kill,
-    Power,
-}
-
-fn end(wal: Log, how: End, now: u64) {
-    match how {
-        End::Close => wal.close(now).unwrap(),
-        End::Kill => drop(wal.into_disk().crash_kill()),
-        End::Power => drop(wal.into_disk().power_loss()),
     }
 }
 
@@ -97,9 +55,7 @@ fn is_full(device: &SimDevice) {
 
 /// A disk filled by entries, a few segments behind the beginning, and the next index.
 fn full_disk(seed: u64) -> (Log, SimDevice, u64, u64) {
-    let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-    let device = disk.device();
-    let mut wal = Wal::open(disk, options(), 0, &mut Streams::default()).unwrap();
+    let (mut wal, device) = seeded_log(seed, options());
     let mut now = 0;
     let next = fill(&mut wal, 1, 600, &mut now);
     settle(&mut wal, &mut now);
@@ -114,36 +70,32 @@ fn log_reopens_repeatedly_on_full_disk_without_spare_segment() {
     for (seed, how) in [(1, End::Close), (2, End::Kill), (3, End::Power)] {
         let (mut wal, device, next, mut now) = full_disk(seed);
         settle(&mut wal, &mut now);
-        end(wal, how, now);
+        end_process(wal, how, now);
         for restart in 0..20u64 {
             let what = format!("{how:?}, restart {restart}");
-            let (mut wal, found) = reopen(&device, options(), &what);
+            let (mut wal, found) = recover::<Streams>(&device, options(), &what);
             assert_eq!(found.entries[&1].len() as u64, next - 1, "{what}");
             let slot = wal.stream(StreamId(1));
             assert!(matches!(wal.admit(65), Err(AppendError::OutOfSpace { .. })), "{what}");
             let vote = wal.put_state(slot, &restart.to_le_bytes());
             let ticket = vote.unwrap_or_else(|error| panic!("{what}: {error}, {:?}", device.list()));
-            for _ in 0..10 {
-                turn(&mut wal, &mut now);
-            }
+            turns(&mut wal, &mut now, 10);
             assert!(wal.durable() >= ticket, "{what}: the vote is not written, {:?}", wal.health());
-            end(wal, how, now);
+            end_process(wal, how, now);
         }
         // No space is freed externally; compaction must be enough.
-        let (mut wal, found) = reopen(&device, options(), "the last time");
+        let (mut wal, found) = recover::<Streams>(&device, options(), "the last time");
         assert_eq!(found.states[&1], 19u64.to_le_bytes());
         read_all(&mut wal, 1, next - 1);
         let slot = wal.stream(StreamId(1));
         wal.compact(slot, next - 5).unwrap();
-        for _ in 0..100 {
-            turn(&mut wal, &mut now);
-        }
+        turns(&mut wal, &mut now, 100);
         assert_eq!(*wal.health(), Health::Running, "{how:?}: {:?}", wal.stats());
         let more = fill(&mut wal, next, 150, &mut now);
         assert_eq!(more, next + 150, "{how:?}");
         settle(&mut wal, &mut now);
-        end(wal, how, now);
-        let (mut wal, _) = reopen(&device, options(), "afterwards");
+        end_process(wal, how, now);
+        let (mut wal, _) = recover::<Streams>(&device, options(), "afterwards");
         read_all(&mut wal, next - 4, more - 1);
     }
 }
@@ -168,16 +120,14 @@ fn log_with_full_last_segment_opens_and_resumes_when_space_returns() {
     settle(&mut wal, &mut now);
     drop(wal.into_disk().crash_kill());
     is_full(&device);
-    let (mut wal, found) = reopen(&device, options(), "full to the end");
+    let (mut wal, found) = recover::<Streams>(&device, options(), "full to the end");
     let entries = &found.entries[&1];
     let (first, end) = (*entries.first_key_value().unwrap().0, *entries.last_key_value().unwrap().0);
     next = next.min(end + 1);
     read_all(&mut wal, first, next - 1);
     assert_eq!(*wal.health(), Health::OutOfSpace);
     device.set_capacity(1 << 30);
-    for _ in 0..40 {
-        turn(&mut wal, &mut now);
-    }
+    turns(&mut wal, &mut now, 40);
     assert_eq!(*wal.health(), Health::Running);
     assert_eq!(fill(&mut wal, next, 200, &mut now), next + 200);
 }
@@ -190,10 +140,8 @@ fn enospc_on_any_operation_is_recoverable() {
         for times in [1, 5] {
             for nth in 0..12 {
                 let what = format!("{kind:?} {nth}, {times} times");
-                let disk = SimDisk::new(SimOptions { seed: number as u64, ..SimOptions::default() });
-                let device = disk.device();
-                let small = Options { budget_bytes: 12 * (64 << 10), segment_bytes: 64 << 10, ..options() };
-                let mut wal = Wal::open(disk, small.clone(), 0, &mut Streams::default()).unwrap();
+                let tight = Options { budget_bytes: 12 * (64 << 10), segment_bytes: 64 << 10, ..options() };
+                let (mut wal, device) = seeded_log(number as u64, tight.clone());
                 let (mut now, mut refused) = (0, 0);
                 let fault = Fault::at(kind, nth, FaultKind::Errno(libc::ENOSPC));
                 device.inject(Fault { times, ..fault });
@@ -214,13 +162,11 @@ fn enospc_on_any_operation_is_recoverable() {
                     assert!(refused < 500, "{what}: {:?}", wal.health());
                 }
                 settle(&mut wal, &mut now);
-                for _ in 0..20 {
-                    turn(&mut wal, &mut now);
-                }
+                turns(&mut wal, &mut now, 20);
                 assert_eq!(*wal.health(), Health::Running, "{what}");
                 drop(wal.into_disk().power_loss());
                 device.clear_faults();
-                let (mut wal, found) = reopen(&device, small, &what);
+                let (mut wal, found) = recover::<Streams>(&device, tight, &what);
                 assert_eq!(*found.entries[&1].last_key_value().unwrap().0, 200, "{what}");
                 read_all(&mut wal, 190, 200);
             }
@@ -230,9 +176,8 @@ fn enospc_on_any_operation_is_recoverable() {
 
 #[test]
 fn writer_at_budget_is_refused_at_once_and_accepted_entries_persist() {
-    let disk = SimDisk::new(SimOptions::default());
-    let small = Options { budget_bytes: 6 * SEGMENT, ..options() };
-    let mut wal = Wal::open(disk, small, 0, &mut Streams::default()).unwrap();
+    let tight = Options { budget_bytes: 6 * SEGMENT, ..options() };
+    let (mut wal, _) = new_log(tight);
     let (mut now, mut next, mut refusals) = (0, 1, 0);
     let slot = wal.stream(StreamId(1));
     // The owner compacts only after a refusal. That must not lengthen a turn or delay accepted entries.
@@ -240,20 +185,14 @@ fn writer_at_budget_is_refused_at_once_and_accepted_entries_persist() {
         next = fill(&mut wal, next, 10_000, &mut now);
         refusals += 1;
         let taken = wal.last_ticket();
-        for _ in 0..3 {
-            turn(&mut wal, &mut now);
-        }
+        turns(&mut wal, &mut now, 3);
         assert!(wal.durable() >= taken, "what was taken is written, refused or not");
         let vote = wal.put_state(slot, &next.to_le_bytes()).unwrap();
         let truncation = wal.append(slot, header(next - 1), b"").unwrap();
-        for _ in 0..3 {
-            turn(&mut wal, &mut now);
-        }
+        turns(&mut wal, &mut now, 3);
         assert!(wal.durable() >= vote && wal.durable() >= truncation);
         wal.compact(slot, next - 2).unwrap();
-        for _ in 0..20 {
-            turn(&mut wal, &mut now);
-        }
+        turns(&mut wal, &mut now, 20);
         assert!(wal.space().used_bytes <= wal.space().budget_bytes);
     }
     assert!(next > 40 * 100, "{next}");
@@ -285,8 +224,8 @@ fn full_log_of_tiny_streams_regains_its_room() {
     }
     settle(&mut wal, &mut now);
     assert!(wal.stats().rewrites > 100);
-    end(wal, End::Close, now);
-    let (mut wal, _) = reopen(&device, options, "tiny streams");
+    end_process(wal, End::Close, now);
+    let (mut wal, _) = recover::<Streams>(&device, options, "tiny streams");
     for stream in 1..=streams {
         let slot = wal.stream(StreamId(stream));
         assert_eq!(wal.entries(slot), Some((1, 1)));

@@ -3,27 +3,18 @@
 //! unused bytes. It must never be a wrong entry or a silent loss.
 //!
 //! Unless the sweep is full, tests of "every" byte try one in seven.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::common::{Entry, Streams, header, payload, settle, small};
+use crate::common::logs::finish_read;
+use crate::common::ordered::same;
+use crate::common::{Entry, Random, Streams, Told, header, payload, settle, small};
 use logdrive_testkit_base::sweep::{stride, sweep};
 use logdrive_wal::{
-    EntryHeader, FaultKind, OpenError, Options, ReadError, Recovery, SimDevice, SimDisk, SimOptions,
-    StreamId, Wal,
+    EntryHeader, FaultKind, OpenError, Options, ReadError, SimDevice, SimDisk, SimOptions, StreamId, Wal,
 };
 
-/// What a damaged log gave back, and what it said of the rest.
-#[derive(Default)]
-struct Found {
-    streams: Streams,
-    damaged: Vec<(u64, u64, u64)>,
-    doubtful: BTreeSet<u64>,
-    unknown: bool,
-}
-
-impl Found {
+impl Told {
     fn is_damaged(&self, stream: u64, index: u64) -> bool {
         self.damaged.iter().any(|(s, first, last)| *s == stream && (*first..=*last).contains(&index))
     }
@@ -32,35 +23,7 @@ impl Found {
         self.unknown || self.damaged.iter().any(from)
     }
     fn is_named(&self, stream: u64) -> bool {
-        self.unknown || self.doubtful.contains(&stream) || self.damaged.iter().any(|(s, ..)| *s == stream)
-    }
-    fn names_anything(&self) -> bool {
-        self.unknown || !self.doubtful.is_empty() || !self.damaged.is_empty()
-    }
-}
-
-impl Recovery for Found {
-    fn entry(&mut self, stream: StreamId, header: EntryHeader, payload: &[u8]) {
-        self.streams.append(stream.0, header, payload);
-    }
-    fn state(&mut self, stream: StreamId, state: &[u8]) {
-        self.streams.states.insert(stream.0, state.to_vec());
-    }
-    fn compacted(&mut self, stream: StreamId, index: u64) {
-        self.streams.compact(stream.0, index);
-    }
-    fn damaged(&mut self, stream: StreamId, first: u64, last: u64) {
-        self.damaged.push((stream.0, first, last));
-        if last != u64::MAX {
-            // In the place of the entries that are missing: it replaces the stream from there on, as they did.
-            self.streams.entries.entry(stream.0).or_default().split_off(&first);
-        }
-    }
-    fn state_in_doubt(&mut self, stream: StreamId) {
-        self.doubtful.insert(stream.0);
-    }
-    fn streams_unknown(&mut self) {
-        self.unknown = true;
+        self.unknown || self.in_doubt.contains(&stream) || self.damaged.iter().any(|(s, ..)| *s == stream)
     }
 }
 
@@ -80,15 +43,6 @@ struct Log {
 
 /// A damaged byte.
 type Place<'a> = (&'a str, u64);
-
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.0 >> 33) % bound
-    }
-}
 
 /// A log of `batches` batches with entries, overwrites, states and compactions, ended by a power loss.
 fn log(options: Options, batches: u64, streams: u64, bytes: u64) -> Log {
@@ -144,13 +98,6 @@ enum Outcome {
     Named,
 }
 
-fn same(a: &Streams, b: &Streams) -> bool {
-    let live = |s: &Streams| -> Vec<(u64, BTreeMap<u64, Entry>)> {
-        s.entries.iter().filter(|(_, e)| !e.is_empty()).map(|(k, v)| (*k, v.clone())).collect()
-    };
-    live(a) == live(b) && a.states == b.states && a.compacted == b.compacted
-}
-
 impl Log {
     fn is_used(&self, (name, at): Place<'_>) -> bool {
         self.used.iter().any(|(file, first, end)| file == name && (*first..*end).contains(&at))
@@ -162,7 +109,7 @@ impl Log {
     fn outcome(&self, copy: &SimDevice, hits: &[Place<'_>]) -> Outcome {
         let damages = hits.len();
         let used: Vec<&Place<'_>> = hits.iter().filter(|place| self.is_used(**place)).collect();
-        let mut found = Found::default();
+        let mut found = Told::default();
         let opened = Wal::open(copy.open().unwrap(), self.options.clone(), 1, &mut found);
         let mut wal = match opened {
             Ok(wal) => wal,
@@ -192,8 +139,8 @@ impl Log {
         let shortest = last - damages.min(last);
         let allowed = (shortest..=last).rev().find(|n| same(&self.prefixes[*n], &found.streams));
         let outcome = match allowed {
-            Some(n) if n == last && !found.names_anything() => Outcome::Harmless,
-            Some(n) if !found.names_anything() => {
+            Some(n) if n == last && found.is_calm() => Outcome::Harmless,
+            Some(n) if found.is_calm() => {
                 assert_ne!(wal.recovered().cut, self.end, "{} batches less, and no cut", last - n);
                 Outcome::Cut
             }
@@ -230,18 +177,12 @@ impl Log {
     }
 
     /// Checks that recovered entries can be read and that damaged ones fail.
-    fn read_back(&self, wal: &mut Wal<SimDisk>, found: &Found) {
+    fn read_back(&self, wal: &mut Wal<SimDisk>, found: &Told) {
         for (stream, entries) in &found.streams.entries {
             let slot = wal.stream(StreamId(*stream));
             let Some((first, last)) = wal.entries(slot) else { continue };
             wal.read(*stream, slot, first, last, u32::MAX);
-            let done = loop {
-                wal.submit(2);
-                wal.poll(2);
-                if let Some(done) = wal.poll_read() {
-                    break done;
-                }
-            };
+            let done = finish_read(wal, 2);
             match done.result {
                 Ok(read) => {
                     for (header, payload) in read {
@@ -257,7 +198,7 @@ impl Log {
 }
 
 /// The first unreported difference from the acknowledged data.
-fn unexplained(model: &Streams, found: &Found) -> Option<String> {
+fn unexplained(model: &Streams, found: &Told) -> Option<String> {
     let none = BTreeMap::new();
     let streams: BTreeSet<u64> =
         [&model.entries, &found.streams.entries].iter().flat_map(|e| e.keys()).copied().collect();
@@ -278,9 +219,9 @@ fn unexplained(model: &Streams, found: &Found) -> Option<String> {
                 return Some(format!("entry {index} of stream {stream} (named: {:?})", found.damaged));
             }
         }
-        let doubtful = found.unknown || found.doubtful.contains(&stream);
+        let doubtful = found.unknown || found.in_doubt.contains(&stream);
         if model.states.get(&stream) != found.streams.states.get(&stream) && !doubtful {
-            return Some(format!("the state of stream {stream} (in doubt: {:?})", found.doubtful));
+            return Some(format!("the state of stream {stream} (in doubt: {:?})", found.in_doubt));
         }
         if model.compacted.get(&stream) != found.streams.compacted.get(&stream) && !found.is_named(stream) {
             return Some(format!("the compaction of stream {stream}"));
@@ -439,13 +380,7 @@ fn bit_flips_in_running_log_fail_affected_reads() {
             let slot = wal.stream(StreamId(*stream));
             for index in entries.keys() {
                 wal.read(*index, slot, *index, *index, u32::MAX);
-                let done = loop {
-                    wal.submit(2);
-                    wal.poll(2);
-                    if let Some(done) = wal.poll_read() {
-                        break done;
-                    }
-                };
+                let done = finish_read(&mut wal, 2);
                 match done.result {
                     Ok(read) => {
                         let (header, payload) = read.into_iter().next().unwrap();

@@ -1,26 +1,31 @@
 //! One suite that every disk passes: the ring and the threads on a real directory, and the simulated one.
-#![allow(clippy::unwrap_used)]
 
 use logdrive_testkit_base::seccomp;
 use logdrive_wal::{
-    ALIGNMENT, Completion, Disk, DiskBackend, DiskError, Done, DurableChoice, DurableWrites, FileId, Op,
+    ALIGNMENT, Disk, DiskBackend, DiskError, Done, DurableChoice, DurableWrites, ErasedDisk, FileId, Op,
     OpenMode, RingDisk, RingOptions, SimDevice, SimDisk, SimOptions, Token,
 };
 
+use crate::common::disks::{perform, temp_dir};
+
 /// Makes disks of one directory: a first one, and after it is gone another one.
 trait Factory {
-    type Disk: Disk;
-    fn open(&self) -> Self::Disk;
+    fn open(&self) -> ErasedDisk;
     /// A second one while the first is open.
     fn is_refused(&self) -> bool;
 }
 
 struct Ring(tempfile::TempDir, RingOptions);
 
-impl Factory for Ring {
-    type Disk = RingDisk;
-    fn open(&self) -> RingDisk {
+impl Ring {
+    fn open_ring(&self) -> RingDisk {
         RingDisk::open(self.0.path(), self.1.clone()).unwrap()
+    }
+}
+
+impl Factory for Ring {
+    fn open(&self) -> ErasedDisk {
+        ErasedDisk::new(self.open_ring())
     }
     fn is_refused(&self) -> bool {
         let options = RingOptions { lock_wait_ms: 100, ..self.1.clone() };
@@ -35,12 +40,11 @@ impl Factory for Ring {
 struct Threads(Ring);
 
 impl Factory for Threads {
-    type Disk = RingDisk;
-    fn open(&self) -> RingDisk {
+    fn open(&self) -> ErasedDisk {
         seccomp::refuse(&seccomp::IO_URING, libc::EPERM).unwrap();
-        let disk = self.0.open();
+        let disk = self.0.open_ring();
         assert_eq!(disk.backend(), DiskBackend::Threads);
-        disk
+        ErasedDisk::new(disk)
     }
     fn is_refused(&self) -> bool {
         self.0.is_refused()
@@ -50,9 +54,8 @@ impl Factory for Threads {
 struct Sim(SimDevice);
 
 impl Factory for Sim {
-    type Disk = SimDisk;
-    fn open(&self) -> SimDisk {
-        self.0.open().unwrap()
+    fn open(&self) -> ErasedDisk {
+        ErasedDisk::new(self.0.open().unwrap())
     }
     fn is_refused(&self) -> bool {
         self.0.open().is_err()
@@ -60,25 +63,25 @@ impl Factory for Sim {
 }
 
 fn ring() -> Ring {
-    Ring(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), RingOptions::default())
+    Ring(temp_dir(), RingOptions::default())
 }
 
 /// A background ring with a tiny queue and no registered buffers, as under a zero RLIMIT_MEMLOCK.
 fn bare_ring() -> Ring {
     let options = RingOptions { buffers: 0, queue_entries: 8, background: true, ..RingOptions::default() };
-    Ring(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), options)
+    Ring(temp_dir(), options)
 }
 
 /// Writes are made durable by an fdatasync linked behind each, in a queue that holds four such pairs.
 fn linked_ring() -> Ring {
     let options =
         RingOptions { durable_writes: DurableWrites::Fsync, queue_entries: 8, ..RingOptions::default() };
-    Ring(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), options)
+    Ring(temp_dir(), options)
 }
 
 fn dsync_ring() -> Ring {
     let options = RingOptions { durable_writes: DurableWrites::Dsync, ..RingOptions::default() };
-    Ring(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), options)
+    Ring(temp_dir(), options)
 }
 
 /// On a file system in memory, if there is one.
@@ -92,34 +95,22 @@ fn sim() -> Sim {
     Sim(SimDisk::new(SimOptions::default()).device())
 }
 
-fn perform<D: Disk>(disk: &mut D, op: Op) -> Completion {
-    disk.submit(Token(77), op);
-    let mut completions = Vec::new();
-    while completions.is_empty() {
-        disk.wait(&mut completions);
-    }
-    assert_eq!(completions.len(), 1);
-    let completion = completions.pop().unwrap();
-    assert_eq!(completion.token, Token(77));
-    completion
-}
-
-fn ok<D: Disk>(disk: &mut D, op: Op) -> Done {
+fn ok(disk: &mut dyn Disk, op: Op) -> Done {
     perform(disk, op).result.unwrap()
 }
 
-fn fails<D: Disk>(disk: &mut D, op: Op) -> DiskError {
+fn fails(disk: &mut dyn Disk, op: Op) -> DiskError {
     perform(disk, op).result.unwrap_err()
 }
 
-fn open<D: Disk>(disk: &mut D, name: &str, mode: OpenMode) -> (FileId, u64) {
+fn open(disk: &mut dyn Disk, name: &str, mode: OpenMode) -> (FileId, u64) {
     match ok(disk, Op::Open { name: name.to_owned(), mode }) {
         Done::Opened { file, len } => (file, len),
         other => panic!("{other:?}"),
     }
 }
 
-fn write<D: Disk>(disk: &mut D, file: FileId, offset: u64, fill: u8, len: u32, durable: bool) {
+fn write(disk: &mut dyn Disk, file: FileId, offset: u64, fill: u8, len: u32, durable: bool) {
     let mut buffer = disk.buffer(len as usize);
     buffer.as_mut_slice()[..len as usize].fill(fill);
     let completion = perform(disk, Op::Write { file, offset, buffer, len, durable });
@@ -127,7 +118,7 @@ fn write<D: Disk>(disk: &mut D, file: FileId, offset: u64, fill: u8, len: u32, d
     disk.recycle(completion.buffer.unwrap());
 }
 
-fn read<D: Disk>(disk: &mut D, file: FileId, offset: u64, len: u32) -> Vec<u8> {
+fn read(disk: &mut dyn Disk, file: FileId, offset: u64, len: u32) -> Vec<u8> {
     let buffer = disk.buffer(len as usize);
     let completion = perform(disk, Op::Read { file, offset, buffer, len });
     let Ok(Done::Transferred(bytes)) = completion.result else { panic!("{:?}", completion.result) };
@@ -137,7 +128,7 @@ fn read<D: Disk>(disk: &mut D, file: FileId, offset: u64, len: u32) -> Vec<u8> {
     out
 }
 
-fn names<D: Disk>(disk: &mut D) -> Vec<(String, u64)> {
+fn names(disk: &mut dyn Disk) -> Vec<(String, u64)> {
     match ok(disk, Op::List) {
         Done::Listed(names) => names,
         other => panic!("{other:?}"),
@@ -148,7 +139,7 @@ fn name(text: &str) -> String {
     text.to_owned()
 }
 
-fn bytes_written_are_read_back(factory: &impl Factory) {
+fn bytes_written_are_read_back(factory: &dyn Factory) {
     let mut disk = factory.open();
     let (file, len) = open(&mut disk, "a", OpenMode::CreateNew);
     assert_eq!(len, 0);
@@ -172,7 +163,7 @@ fn bytes_written_are_read_back(factory: &impl Factory) {
     assert_eq!(read(&mut disk, file, 0, 32768), bytes);
 }
 
-fn allocate<D: Disk>(disk: &mut D, file: FileId, offset: u64, len: u64) -> Result<Done, DiskError> {
+fn allocate(disk: &mut dyn Disk, file: FileId, offset: u64, len: u64) -> Result<Done, DiskError> {
     assert!(disk.submit_allocate(Token(78), file, offset, len));
     let mut completions = Vec::new();
     disk.wait(&mut completions);
@@ -181,7 +172,7 @@ fn allocate<D: Disk>(disk: &mut D, file: FileId, offset: u64, len: u64) -> Resul
     completion.result
 }
 
-fn allocation_extends_file_with_zeros_and_keeps_data(factory: &impl Factory) {
+fn allocation_extends_file_with_zeros_and_keeps_data(factory: &dyn Factory) {
     let mut disk = factory.open();
     let (file, _) = open(&mut disk, "a", OpenMode::CreateNew);
     write(&mut disk, file, 0, 1, 8192, false);
@@ -202,7 +193,7 @@ fn allocation_extends_file_with_zeros_and_keeps_data(factory: &impl Factory) {
     assert_eq!(allocate(&mut disk, reader, 0, 4096).unwrap_err().errno, libc::EBADF);
 }
 
-fn open_modes_are_enforced(factory: &impl Factory) {
+fn open_modes_are_enforced(factory: &dyn Factory) {
     let mut disk = factory.open();
     let missing = Op::Open { name: name("a"), mode: OpenMode::ReadWrite };
     assert_eq!(fails(&mut disk, missing).errno, libc::ENOENT);
@@ -225,7 +216,7 @@ fn open_modes_are_enforced(factory: &impl Factory) {
     }
 }
 
-fn directory_operations_update_listing(factory: &impl Factory) {
+fn directory_operations_update_listing(factory: &dyn Factory) {
     let mut disk = factory.open();
     for (number, text) in ["c", "a", "b"].into_iter().enumerate() {
         let (file, _) = open(&mut disk, text, OpenMode::CreateNew);
@@ -254,15 +245,15 @@ fn directory_operations_update_listing(factory: &impl Factory) {
     ok(&mut disk, Op::SyncDir);
 }
 
-fn many_operations_run_concurrently(factory: &impl Factory) {
+fn many_operations_run_concurrently(factory: &dyn Factory) {
     many_writes(factory, false);
 }
 
-fn many_durable_writes_run_concurrently(factory: &impl Factory) {
+fn many_durable_writes_run_concurrently(factory: &dyn Factory) {
     many_writes(factory, true);
 }
 
-fn many_writes(factory: &impl Factory, durable: bool) {
+fn many_writes(factory: &dyn Factory, durable: bool) {
     let mut disk = factory.open();
     let (file, _) = open(&mut disk, "a", OpenMode::CreateNew);
     const COUNT: u64 = 400;
@@ -290,7 +281,7 @@ fn many_writes(factory: &impl Factory, durable: bool) {
     assert!(completions.is_empty());
 }
 
-fn closed_and_unknown_files_are_refused(factory: &impl Factory) {
+fn closed_and_unknown_files_are_refused(factory: &dyn Factory) {
     let mut disk = factory.open();
     let (file, _) = open(&mut disk, "a", OpenMode::CreateNew);
     ok(&mut disk, Op::Close { file });
@@ -302,7 +293,7 @@ fn closed_and_unknown_files_are_refused(factory: &impl Factory) {
     assert_eq!(fails(&mut disk, Op::Close { file }).errno, libc::EBADF);
 }
 
-fn buffers_are_aligned_and_reused(factory: &impl Factory) {
+fn buffers_are_aligned_and_reused(factory: &dyn Factory) {
     let mut disk = factory.open();
     for len in [1, 4096, 5000, 256 << 10, 1 << 20] {
         let buffer = disk.buffer(len);
@@ -316,14 +307,14 @@ fn buffers_are_aligned_and_reused(factory: &impl Factory) {
     }
 }
 
-fn second_disk_on_same_directory_is_refused(factory: &impl Factory) {
+fn second_disk_on_same_directory_is_refused(factory: &dyn Factory) {
     let disk = factory.open();
     assert!(factory.is_refused());
     drop(disk);
     assert!(!factory.is_refused());
 }
 
-fn drop_with_operations_in_flight_is_safe(factory: &impl Factory) {
+fn drop_with_operations_in_flight_is_safe(factory: &dyn Factory) {
     let mut disk = factory.open();
     let (file, _) = open(&mut disk, "a", OpenMode::CreateNew);
     write(&mut disk, file, 0, 0, 1 << 20, true);
@@ -347,7 +338,7 @@ fn drop_with_operations_in_flight_is_safe(factory: &impl Factory) {
     }
 }
 
-fn free_and_total_space_are_reported(factory: &impl Factory) {
+fn free_and_total_space_are_reported(factory: &dyn Factory) {
     let mut disk = factory.open();
     let (free, total) = (disk.free_bytes(), disk.total_bytes());
     assert!(free > 0 && free <= total);
@@ -406,7 +397,7 @@ suite!(
 #[test]
 fn tmpfs_is_reported_as_not_durable() {
     let ring = memory_ring();
-    let disk = ring.open();
+    let disk = ring.open_ring();
     if disk.facts().file_system == "tmpfs" {
         assert!(!disk.facts().durable);
         assert!(disk.describe().contains("NOT DURABLE"), "{}", disk.describe());
@@ -416,13 +407,13 @@ fn tmpfs_is_reported_as_not_durable() {
 #[test]
 fn ring_reports_durable_write_mode_and_reason() {
     let (linked, dsync, auto) = (linked_ring(), dsync_ring(), ring());
-    let disk = linked.open();
+    let disk = linked.open_ring();
     assert_eq!(disk.facts().durable_writes, DurableChoice::Set(DurableWrites::Fsync));
     assert!(disk.describe().contains("write + fdatasync (as set)"), "{}", disk.describe());
-    let disk = dsync.open();
+    let disk = dsync.open_ring();
     assert_eq!(disk.facts().durable_writes, DurableChoice::Set(DurableWrites::Dsync));
     assert!(disk.describe().contains("RWF_DSYNC writes (as set)"), "{}", disk.describe());
-    let mut disk = auto.open();
+    let mut disk = auto.open_ring();
     match disk.facts().durable_writes {
         DurableChoice::Probed { chosen, dsync_us, fsync_us } => {
             assert_eq!(chosen == DurableWrites::Fsync, fsync_us < dsync_us - dsync_us / 8);
@@ -433,7 +424,7 @@ fn ring_reports_durable_write_mode_and_reason() {
     }
     assert_eq!(names(&mut disk), [], "the scratch file is gone");
     let in_memory = memory_ring();
-    let disk = in_memory.open();
+    let disk = in_memory.open_ring();
     if !disk.facts().durable {
         assert_eq!(disk.facts().durable_writes, DurableChoice::Unprobed);
     }
@@ -442,7 +433,7 @@ fn ring_reports_durable_write_mode_and_reason() {
 #[test]
 fn linked_sync_reports_error_of_failed_write() {
     let factory = linked_ring();
-    let mut disk = factory.open();
+    let mut disk = factory.open_ring();
     let (file, _) = open(&mut disk, "a", OpenMode::CreateNew);
     write(&mut disk, file, 0, 1, 4096, true);
     let (reader, _) = open(&mut disk, "a", OpenMode::ReadOnly);

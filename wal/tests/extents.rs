@@ -1,15 +1,12 @@
 //! A log is held against an earlier record of its extent.
 
-use logdrive_wal::{Extent, Fault, FaultKind, OpKind, OpenError, SimDevice, SimDisk, SimOptions, Wal};
+use logdrive_wal::{Extent, Fault, FaultKind, OpKind, OpenError, SimDevice, SimDisk, Wal};
 
+use crate::common::logs::new_device;
 use crate::common::{Streams, append, contents, settle, small};
 
 fn open(device: &SimDevice) -> Result<Wal<SimDisk>, OpenError> {
     Wal::open(device.open()?, small(), 0, &mut Streams::default())
-}
-
-fn empty(seed: u64) -> SimDevice {
-    SimDisk::new(SimOptions { seed, ..SimOptions::default() }).device()
 }
 
 fn fill(wal: &mut Wal<SimDisk>, stream: u64) {
@@ -25,7 +22,7 @@ fn check(extent: Extent, device: &SimDevice) -> Result<u64, OpenError> {
 
 #[test]
 fn any_set_of_deleted_files_is_refused_or_harmless_even_with_an_old_extent() {
-    let device = empty(1);
+    let device = new_device(1);
     let mut wal = open(&device).unwrap();
     let old = wal.extent();
     fill(&mut wal, 1);
@@ -52,7 +49,7 @@ fn any_set_of_deleted_files_is_refused_or_harmless_even_with_an_old_extent() {
 
 #[test]
 fn older_copy_of_the_whole_log_is_refused() {
-    let device = empty(1);
+    let device = new_device(1);
     let mut wal = open(&device).unwrap();
     fill(&mut wal, 1);
     let copy = device.copy(2);
@@ -65,7 +62,7 @@ fn power_loss_after_any_operation_passes_also_when_names_find_no_room() {
     for (operations, on) in
         (0..120).flat_map(|operations| [(operations, OpKind::Rename), (operations, OpKind::SyncDir)])
     {
-        let device = empty(operations);
+        let device = new_device(operations);
         let mut wal = open(&device).unwrap();
         let old = wal.extent();
         device.inject(Fault { times: 2, ..Fault::next(on, FaultKind::Errno(libc::ENOSPC)) });

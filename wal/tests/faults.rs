@@ -1,30 +1,15 @@
 //! The simulated disk's faults: each has its documented effect, random decisions can be replayed, and
 //! failures can be minimised.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::{Streams, header, payload, settle, small};
+use crate::common::disks::{create, perform};
+use crate::common::logs::{append_each, new_device, reopen};
+use crate::common::{Streams, contents, header, payload, small};
 use logdrive_wal::{
-    Completion, Disk, Done, Fault, FaultKind, FileId, Op, OpKind, OpenMode, SimDevice, SimDisk, SimOptions,
-    StreamId, Token, Wal, list_faults, minimise,
+    Disk, Done, Fault, FaultKind, FileId, Op, OpKind, OpenMode, SimDevice, SimDisk, SimOptions, StreamId,
+    Token, Wal, list_faults, minimise,
 };
 
 const BLOCK: usize = 4096;
-
-fn perform(disk: &mut SimDisk, op: Op) -> Completion {
-    disk.submit(Token(1), op);
-    let mut completions = Vec::new();
-    while completions.is_empty() {
-        disk.wait(&mut completions);
-    }
-    completions.pop().unwrap()
-}
-
-fn create(disk: &mut SimDisk, name: &str) -> FileId {
-    match perform(disk, Op::Open { name: name.to_owned(), mode: OpenMode::CreateNew }).result {
-        Ok(Done::Opened { file, .. }) => file,
-        other => panic!("{other:?}"),
-    }
-}
 
 /// Writes blocks of one byte each; the errno if it fails.
 fn write(disk: &mut SimDisk, file: FileId, block: u64, fill: &[u8], durable: bool) -> Result<u32, i32> {
@@ -299,8 +284,7 @@ fn fault_round_trips_through_text() {
 fn two_lives(device: &SimDevice) {
     let mut now = 0;
     for life in 0..2u64 {
-        let mut found = Streams::default();
-        let mut wal = Wal::open(device.open().unwrap(), small(), 0, &mut found).unwrap();
+        let (mut wal, _) = reopen(device, small());
         let slot = wal.stream(StreamId(1));
         wal.disk().hold();
         for _ in 0..20 {
@@ -315,20 +299,16 @@ fn two_lives(device: &SimDevice) {
     }
 }
 
-fn contents(device: &SimDevice) -> Vec<(String, Vec<u8>)> {
-    device.list().into_iter().map(|(name, _)| (name.clone(), device.read_file(&name).unwrap())).collect()
-}
-
 #[test]
 fn recorded_faults_replay_random_run() {
     let mut different = 0;
     for seed in 0..40 {
-        let wild = SimDisk::new(SimOptions { seed, ..SimOptions::default() }).device();
+        let wild = new_device(seed);
         wild.record();
         two_lives(&wild);
         let faults = wild.recorded();
         assert!(!faults.is_empty());
-        let calm = SimDisk::new(SimOptions { seed: 99, ..SimOptions::default() }).device();
+        let calm = new_device(99);
         calm.calm();
         calm.inject_all(&faults);
         two_lives(&calm);
@@ -348,12 +328,8 @@ fn loses(faults: &[Fault]) -> bool {
     device.calm();
     device.inject_all(faults);
     let Ok(mut wal) = Wal::open(disk, small(), 0, &mut Streams::default()) else { return false };
-    let slot = wal.stream(StreamId(1));
     let mut now = 0;
-    for index in 1..=30 {
-        wal.append(slot, header(index), &payload(1, index, 500)).unwrap();
-        settle(&mut wal, &mut now);
-    }
+    append_each(&mut wal, 1, 1..=30, 500, &mut now);
     drop(wal.into_disk().power_loss());
     device.clear_faults();
     let mut found = Streams::default();

@@ -1,14 +1,13 @@
 //! Directories written by earlier versions are read for ever. `LOGDRIVE_WRITE_FIXTURE=1 cargo test -p logdrive-wal fixture::`
 //! writes the one of this version, into a directory that does not exist yet.
-#![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
 
-use crate::common::{Streams, header, payload, settle};
+use crate::common::disks::put_file;
+use crate::common::logs::new_log;
+use crate::common::{Streams, append, payload, settle};
 use logdrive_wal::offline::Log;
-use logdrive_wal::{
-    Disk, Done, EntryHeader, Op, OpenError, OpenMode, Options, SimDisk, SimOptions, StreamId, Token, Wal,
-};
+use logdrive_wal::{EntryHeader, OpenError, Options, SimDisk, SimOptions, StreamId, Wal};
 
 fn options() -> Options {
     Options {
@@ -41,9 +40,7 @@ fn write(wal: &mut Wal<SimDisk>) -> Streams {
     }
     let slot = wal.stream(StreamId(1));
     for (index, len) in [(9, 0), (10, 6000), (11, 5)] {
-        let payload = payload(1, index, len);
-        wal.append(slot, header(index), &payload).unwrap();
-        model.append(1, header(index), &payload);
+        append(wal, &mut model, 1, index, len).unwrap();
     }
     wal.put_state(slot, b"a state").unwrap();
     model.states.insert(1, b"a state".to_vec());
@@ -57,35 +54,20 @@ fn write(wal: &mut Wal<SimDisk>) -> Streams {
     model
 }
 
-fn fresh() -> (Wal<SimDisk>, logdrive_wal::SimDevice) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    (Wal::open(disk, options(), 0, &mut Streams::default()).unwrap(), device)
-}
-
 /// A simulated disk with the files of a directory.
 fn load(directory: &Path) -> SimDisk {
     let mut disk = SimDisk::new(SimOptions::default());
     for entry in std::fs::read_dir(directory).unwrap() {
         let entry = entry.unwrap();
         let bytes = std::fs::read(entry.path()).unwrap();
-        let mut completions = Vec::new();
-        let name = entry.file_name().into_string().unwrap();
-        disk.submit(Token(1), Op::Open { name, mode: OpenMode::CreateNew });
-        disk.wait(&mut completions);
-        let Ok(Done::Opened { file, .. }) = completions[0].result else { panic!("{completions:?}") };
-        let mut buffer = disk.buffer(bytes.len());
-        buffer.as_mut_slice()[..bytes.len()].copy_from_slice(&bytes);
-        disk.submit(Token(2), Op::Write { file, offset: 0, buffer, len: bytes.len() as u32, durable: true });
-        disk.submit(Token(3), Op::SyncDir);
-        disk.wait(&mut completions);
+        put_file(&mut disk, entry.file_name().into_string().unwrap(), &bytes);
     }
     disk
 }
 
 #[test]
 fn a_directory_of_version_2_is_read() {
-    let (mut wal, device) = fresh();
+    let (mut wal, device) = new_log(options());
     let model = write(&mut wal);
     wal.close(0).unwrap();
     let directory = path(2);
@@ -106,7 +88,7 @@ fn a_directory_of_version_2_is_read() {
 
 #[test]
 fn this_version_still_writes_the_same_bytes() {
-    let (mut wal, device) = fresh();
+    let (mut wal, device) = new_log(options());
     write(&mut wal);
     wal.close(0).unwrap();
     for entry in std::fs::read_dir(path(2)).unwrap() {
@@ -150,6 +132,6 @@ fn a_reader_in_python_reads_the_fixture() {
             _ => found.compact(number(1), number(2)),
         }
     }
-    let (mut wal, _) = fresh();
+    let (mut wal, _) = new_log(options());
     assert_eq!(found, write(&mut wal));
 }

@@ -1,9 +1,9 @@
 //! A real, completely full 64 MiB file system: writes stop, reads continue, the log opens, and it resumes
 //! when space returns.
-#![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
 
+use crate::common::disks::temp_dir;
 use crate::common::{Streams, header, payload};
 use logdrive_testkit_base::mount::{mount, run};
 use logdrive_testkit_base::mounting_tests;
@@ -20,7 +20,7 @@ struct Mounted {
 
 impl Mounted {
     fn new() -> Mounted {
-        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let directory = temp_dir();
         let mounted = Mounted { directory };
         mount(&mounted.directory.path().join("image"), &mounted.root(), 64 << 20).unwrap();
         mounted

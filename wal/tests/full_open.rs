@@ -1,20 +1,12 @@
 //! Opening while the disk is full, whatever operation it refuses.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::{Streams, header, payload, settle, small};
+use crate::common::crashes::{End, end_process};
+use crate::common::logs::{Log, append_each, finish_read, recover, seeded_log, tick};
+use crate::common::{Streams, header, payload, small};
 use logdrive_wal::{
     AppendError, Fault, FaultKind, Health, OpKind, OpenError, Options, SimDevice, SimDisk, SimOptions,
     StreamId, Wal,
 };
-
-type Log = Wal<SimDisk>;
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum End {
-    Close,
-    Kill,
-    Power,
-}
 
 fn options() -> Options {
     Options { budget_bytes: 16 * (64 << 10), ..small() }
@@ -26,31 +18,15 @@ fn refuse(device: &SimDevice, on: OpKind, name: &str, skip: u32, times: u32, wha
 
 /// A log of `entries` entries whose process ended as given, leaving an unfinished file.
 fn log(seed: u64, entries: u64, end: End) -> SimDevice {
-    let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-    let device = disk.device();
-    let mut wal = Wal::open(disk, options(), 0, &mut Streams::default()).unwrap();
+    let (mut wal, device) = seeded_log(seed, options());
     let mut now = 0;
-    append(&mut wal, 1, entries, &mut now);
-    match end {
-        End::Close => wal.close(now).unwrap(),
-        End::Kill => drop(wal.into_disk().crash_kill()),
-        End::Power => drop(wal.into_disk().power_loss()),
-    }
+    append_each(&mut wal, 1, 1..=entries, 3000, &mut now);
+    end_process(wal, end, now);
     device
 }
 
-fn append(wal: &mut Log, first: u64, last: u64, now: &mut u64) {
-    let slot = wal.stream(StreamId(1));
-    for index in first..=last {
-        wal.append(slot, header(index), &payload(1, index, 3000)).unwrap();
-        settle(wal, now);
-    }
-}
-
 fn open(device: &SimDevice, what: &str) -> (Log, u64) {
-    let mut found = Streams::default();
-    let wal = Wal::open(device.open().unwrap(), options(), 0, &mut found)
-        .unwrap_or_else(|error| panic!("{what}: {error}"));
+    let (wal, found) = recover::<Streams>(device, options(), what);
     let entries = found.entries.get(&1).map_or(0, |entries| {
         assert!(entries.iter().all(|(index, entry)| entry.2 == payload(1, *index, 3000)), "{what}");
         entries.len() as u64
@@ -62,13 +38,9 @@ fn open(device: &SimDevice, what: &str) -> (Log, u64) {
 fn recovers(mut wal: Log, device: &SimDevice, entries: u64, what: &str) {
     device.clear_faults();
     let mut now = 0;
-    for _ in 0..100 {
-        now += 20_000_000;
-        wal.submit(now);
-        wal.poll(now);
-    }
+    (0..100).for_each(|_| tick(&mut wal, &mut now, 20_000_000));
     assert_eq!(*wal.health(), Health::Running, "{what}");
-    append(&mut wal, entries + 1, entries + 20, &mut now);
+    append_each(&mut wal, 1, entries + 1..=entries + 20, 3000, &mut now);
     drop(wal.into_disk().power_loss());
     let (wal, found) = open(device, what);
     assert_eq!(found, entries + 20, "{what}");
@@ -110,13 +82,7 @@ fn open_survives_enospc_on_any_operation() {
             // Reads go on.
             let slot = wal.stream(StreamId(1));
             wal.read(1, slot, entries, entries, u32::MAX);
-            let read = loop {
-                wal.submit(1);
-                wal.poll(1);
-                if let Some(done) = wal.poll_read() {
-                    break done.result.unwrap();
-                }
-            };
+            let read = finish_read(&mut wal, 1).result.unwrap();
             assert_eq!(read[0].1, payload(1, entries, 3000));
             recovers(wal, &device, entries, &what);
         }
@@ -140,11 +106,9 @@ fn tail_is_rewritten_when_full_disk_refuses_flush() {
     for seed in 0..20 {
         for entries in [1, 12, 40] {
             // The last entries were written by a process that died before anything attested them.
-            let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-            let device = disk.device();
-            let mut wal = Wal::open(disk, options(), 0, &mut Streams::default()).unwrap();
+            let (mut wal, device) = seeded_log(seed, options());
             let mut now = 0;
-            append(&mut wal, 1, entries, &mut now);
+            append_each(&mut wal, 1, 1..=entries, 3000, &mut now);
             let slot = wal.stream(StreamId(1));
             for index in entries + 1..=entries + 4 {
                 wal.append(slot, header(index), &payload(1, index, 3000)).unwrap();

@@ -1,6 +1,5 @@
 //! Runs the fuzz targets on a stable compiler, with the corpus and seeded mutations. `LOGDRIVE_FUZZ_SECONDS`
 //! sets a duration, `LOGDRIVE_SEED` sets the seed, and `LOGDRIVE_WRITE_CORPUS=1` regenerates the corpus.
-#![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

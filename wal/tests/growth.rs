@@ -1,6 +1,6 @@
 //! A growing log zeroes its new segments under a light load, and only allocates them under a heavy one.
-#![allow(clippy::unwrap_used)]
 
+use crate::common::disks::temp_dir;
 use crate::common::{Streams, Told, batches, header, payload};
 use logdrive_wal::{
     Buffer, Completion, Disk, Fault, FaultKind, FileId, Health, Op, OpKind, Options, RingDisk, RingOptions,
@@ -136,7 +136,7 @@ fn heavy_load_writes_each_byte_once_if_disk_allocates() {
     for allocates in [false, true] {
         let device = SimDisk::new(SimOptions::default()).device();
         check_growth("simulated", allocates, || device.open().unwrap());
-        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let directory = temp_dir();
         check_growth("real", allocates, || RingDisk::open(directory.path(), RingOptions::default()).unwrap());
     }
 }

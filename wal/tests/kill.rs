@@ -1,6 +1,5 @@
 //! Sends `kill -9` to a process appending to a real disk, fifty times, sometimes while it is stopped. No
 //! acknowledged entry may be lost. `LOGDRIVE_KILLS` sets the count.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Lines};
@@ -8,6 +7,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
+use crate::common::disks::temp_dir;
 use crate::common::{Streams, header, payload, small};
 use logdrive_wal::{DurableWrites, Options, RingDisk, RingError, RingOptions, StreamId, Wal};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
@@ -170,7 +170,7 @@ fn repeated_kills_while_appending_lose_nothing_acknowledged() {
         child(Path::new(&directory));
     }
     let rounds = std::env::var("LOGDRIVE_KILLS").map_or(50, |text| text.parse().unwrap());
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let directory = temp_dir();
     let mut acknowledged = 0;
     for round in 0..rounds {
         let mut writer = Writer::start(directory.path(), round % 2 == 1);

@@ -1,39 +1,11 @@
 //! Bugs that logs and disks have shipped before.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::{Streams, Told, batches, header, payload, settle, small};
+use crate::common::logs::{Log, append_each, finish_read, new_log, reopen, reopen_told, seeded_log, tick};
+use crate::common::{batches, header, payload, settle, small};
 use logdrive_wal::{
-    AppendError, DamageKind, Fault, FaultKind, Health, OpKind, Options, ReadError, SimDevice, SimDisk,
-    SimOptions, StreamId, StreamSlot, Ticket, Wal,
+    AppendError, DamageKind, Fault, FaultKind, Health, OpKind, Options, ReadError, SimDisk, StreamId,
+    StreamSlot, Ticket, Wal,
 };
-
-type Log = Wal<SimDisk>;
-
-fn new_log(options: Options) -> (Log, SimDevice) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    (Wal::open(disk, options, 0, &mut Streams::default()).unwrap(), device)
-}
-
-fn reopen(device: &SimDevice, options: Options) -> (Log, Streams) {
-    let mut found = Streams::default();
-    let wal = Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap();
-    (wal, found)
-}
-
-/// Appends entries one batch each, and waits for each.
-fn append(wal: &mut Log, stream: u64, indexes: std::ops::RangeInclusive<u64>, len: usize) -> Streams {
-    let mut model = Streams::default();
-    let slot = wal.stream(StreamId(stream));
-    let mut now = 0;
-    for index in indexes {
-        let payload = payload(stream, index, len);
-        wal.append(slot, header(index), &payload).unwrap();
-        model.append(stream, header(index), &payload);
-        settle(wal, &mut now);
-    }
-    model
-}
 
 fn put(wal: &mut Log, slot: StreamSlot, index: u64, len: usize) -> Ticket {
     wal.append(slot, header(index), &payload(0, index, len)).unwrap()
@@ -42,7 +14,7 @@ fn put(wal: &mut Log, slot: StreamSlot, index: u64, len: usize) -> Ticket {
 #[test]
 fn nothing_is_acknowledged_after_failed_write() {
     let (mut wal, device) = new_log(small());
-    let model = append(&mut wal, 1, 1..=3, 100);
+    let model = append_each(&mut wal, 1, 1..=3, 100, &mut 0);
     device.inject(Fault::next(OpKind::Write, FaultKind::Errno(libc::EIO)));
     let slot = wal.stream(StreamId(1));
     let acknowledged = wal.durable();
@@ -73,9 +45,7 @@ fn failed_sync_of_new_segment_is_not_retried() {
         if wal.append(slot, header(index), &[7; 4000]).is_err() {
             break;
         }
-        now += 1000;
-        wal.submit(now);
-        wal.poll(now);
+        tick(&mut wal, &mut now, 1000);
         assert!(index < 100);
     }
     assert!(matches!(wal.health(), Health::Poisoned(error) if error.op == "sync"));
@@ -152,7 +122,7 @@ fn new_segment_is_durable_only_after_old_segment_and_header() {
 fn old_batches_in_recycled_segment_are_not_replayed() {
     let (mut wal, device) = new_log(small());
     let slot = wal.stream(StreamId(1));
-    append(&mut wal, 1, 1..=60, 3900);
+    append_each(&mut wal, 1, 1..=60, 3900, &mut 0);
     wal.compact(slot, 60).unwrap();
     let mut now = 1_000_000_000;
     for index in 61..=106 {
@@ -172,23 +142,10 @@ fn old_batches_in_recycled_segment_are_not_replayed() {
     assert_eq!(found.entries[&1].keys().copied().collect::<Vec<_>>(), (61..=106).collect::<Vec<_>>());
 }
 
-fn append_one(wal: &mut Log, stream: u64, index: u64, now: &mut u64) {
-    let slot = wal.stream(StreamId(stream));
-    wal.append(slot, header(index), &payload(stream, index, 100)).unwrap();
-    settle(wal, now);
-}
-
-/// Opens the log and keeps its reports.
-fn told(device: &SimDevice, options: Options) -> (Log, Told) {
-    let mut told = Told::default();
-    let wal = Wal::open(device.open().unwrap(), options, 0, &mut told).unwrap();
-    (wal, told)
-}
-
 #[test]
 fn bit_flip_in_acknowledged_data_is_reported_without_truncation() {
     let (mut wal, device) = new_log(small());
-    let model = append(&mut wal, 1, 1..=30, 5000);
+    let model = append_each(&mut wal, 1, 1..=30, 5000, &mut 0);
     wal.close(1).unwrap();
     let places = batches(&device);
     assert_eq!(places.len(), 30);
@@ -197,7 +154,7 @@ fn bit_flip_in_acknowledged_data_is_reported_without_truncation() {
         for at in [0u64, 5, 9, 17, 33, 37, 49, 66, 100, u64::from(*len) / 2, u64::from(*len) - 1] {
             let copy = device.copy(number as u64);
             copy.flip(name, offset + at, 0x10);
-            let (mut wal, told) = told(&copy, small());
+            let (mut wal, told) = reopen_told(&copy, small());
             let what = format!("batch {number}, byte {at}");
             let index = number as u64 + 1;
             // A flipped bit of the header or of the repeated directory alone costs nothing.
@@ -219,7 +176,7 @@ fn bit_flip_in_acknowledged_data_is_reported_without_truncation() {
 #[test]
 fn damaged_segment_header_is_reported_and_loses_nothing() {
     let (mut wal, device) = new_log(small());
-    let model = append(&mut wal, 1, 1..=40, 3900);
+    let model = append_each(&mut wal, 1, 1..=40, 3900, &mut 0);
     wal.close(1).unwrap();
     for number in [0, 20, 39] {
         let name = batches(&device)[number].0.clone();
@@ -230,7 +187,7 @@ fn damaged_segment_header_is_reported_and_loses_nothing() {
                 "magic" => copy.flip(&name, 0, 1),
                 _ => copy.overwrite(&name, 0, &[0; 4096]),
             };
-            let (wal, told) = told(&copy, small());
+            let (wal, told) = reopen_told(&copy, small());
             assert_eq!(told.streams, model, "{name}, {damage}");
             assert!(told.is_calm());
             let found = &wal.recovered().damage;
@@ -242,19 +199,13 @@ fn damaged_segment_header_is_reported_and_loses_nothing() {
 #[test]
 fn read_of_damaged_bytes_fails_and_log_keeps_running() {
     let (mut wal, device) = new_log(small());
-    append(&mut wal, 1, 1..=10, 3000);
+    append_each(&mut wal, 1, 1..=10, 3000, &mut 0);
     let (name, offset, _) = batches(&device)[4].clone();
     device.flip(&name, offset + 1000, 2);
     let slot = wal.stream(StreamId(1));
     let mut read = |first, last| {
         wal.read(9, slot, first, last, u32::MAX);
-        loop {
-            wal.submit(1);
-            wal.poll(1);
-            if let Some(done) = wal.poll_read() {
-                return done.result;
-            }
-        }
+        finish_read(&mut wal, 1).result
     };
     assert_eq!(read(1, 4).unwrap().len(), 4);
     match read(1, 10) {
@@ -271,7 +222,7 @@ fn read_of_damaged_bytes_fails_and_log_keeps_running() {
 #[test]
 fn misplaced_batch_is_reported_as_misdirected_write() {
     let (mut wal, device) = new_log(small());
-    append(&mut wal, 1, 1..=12, 3000);
+    append_each(&mut wal, 1, 1..=12, 3000, &mut 0);
     let places = batches(&device);
     let bytes = device.read_file(&places[2].0).unwrap();
     let batch = bytes[places[2].1 as usize..places[2].1 as usize + 4096].to_vec();
@@ -280,18 +231,12 @@ fn misplaced_batch_is_reported_as_misdirected_write() {
     // A reader of the single record notices, too: the record is valid, and belongs elsewhere.
     let slot = wal.stream(StreamId(1));
     wal.read(1, slot, 8, 8, 4096);
-    let done = loop {
-        wal.submit(1);
-        wal.poll(1);
-        if let Some(done) = wal.poll_read() {
-            break done;
-        }
-    };
+    let done = finish_read(&mut wal, 1);
     assert!(matches!(done.result, Err(ReadError::Corrupt { .. })), "{done:?}");
     let mut now = 1;
-    append_one(&mut wal, 1, 13, &mut now);
+    append_each(&mut wal, 1, 13..=13, 100, &mut now);
     drop(wal);
-    let (wal, told) = self::told(&device, small());
+    let (wal, told) = reopen_told(&device, small());
     assert_eq!(told.damaged, [(1, 8, 8)]);
     let damage = &wal.recovered().damage;
     assert_eq!((damage[0].offset, damage[0].kind), (offset, DamageKind::Misdirected));
@@ -347,7 +292,7 @@ fn entry_takes_few_bytes_of_memory() {
 #[test]
 fn stale_batch_after_truncated_tail_is_not_replayed() {
     let (mut wal, device) = new_log(small());
-    let mut model = append(&mut wal, 1, 1..=3, 100);
+    let mut model = append_each(&mut wal, 1, 1..=3, 100, &mut 0);
     let slot = wal.stream(StreamId(1));
     wal.disk().hold();
     for index in 4..=5 {
@@ -403,10 +348,8 @@ fn batch_with_wrong_predecessor_ends_log() {
 #[test]
 fn late_write_from_killed_process_changes_nothing() {
     for seed in 0..200 {
-        let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-        let device = disk.device();
-        let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
-        let base = append(&mut wal, 1, 1..=3, 100);
+        let (mut wal, device) = seeded_log(seed, small());
+        let base = append_each(&mut wal, 1, 1..=3, 100, &mut 0);
         let slot = wal.stream(StreamId(1));
         wal.disk().hold();
         for index in 4..=6 {
@@ -440,10 +383,8 @@ fn late_write_from_killed_process_changes_nothing() {
 fn recovery_flushes_cached_data_before_using_it() {
     let mut unacknowledged_came_back = 0;
     for seed in 0..100 {
-        let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-        let device = disk.device();
-        let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
-        append(&mut wal, 1, 1..=2, 100);
+        let (mut wal, device) = seeded_log(seed, small());
+        append_each(&mut wal, 1, 1..=2, 100, &mut 0);
         let slot = wal.stream(StreamId(1));
         wal.disk().hold();
         put(&mut wal, slot, 3, 100);

@@ -1,25 +1,11 @@
 //! Bugs that logs and disks have shipped before, continued from `known_bugs.rs`: writes that overlap, directories that are not what they
 //! were.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 
-use crate::common::{Streams, header, payload, settle, small};
-use logdrive_wal::{EntryHeader, OpenError, Options, SimDevice, SimDisk, SimOptions, StreamId, Ticket, Wal};
-
-type Log = Wal<SimDisk>;
-
-fn new_log(seed: u64) -> (Log, SimDevice) {
-    let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-    let device = disk.device();
-    (Wal::open(disk, small(), 0, &mut Streams::default()).unwrap(), device)
-}
-
-fn reopen(device: &SimDevice) -> Streams {
-    let mut found = Streams::default();
-    Wal::open(device.open().unwrap(), small(), 0, &mut found).unwrap();
-    found
-}
+use crate::common::logs::{Log, append_each, new_log, reopen, seeded_log};
+use crate::common::{Streams, payload, settle, small};
+use logdrive_wal::{EntryHeader, OpenError, Options, SimDevice, StreamId, Ticket, Wal};
 
 /// Tags of a stream's entries, by index.
 fn tags(streams: &Streams) -> BTreeMap<u64, u64> {
@@ -33,7 +19,7 @@ fn tags(streams: &Streams) -> BTreeMap<u64, u64> {
 fn truncation_overlapping_write_leaves_old_or_new_history() {
     let mut seen = BTreeMap::new();
     for seed in 0..120 {
-        let (mut wal, device) = new_log(seed);
+        let (mut wal, device) = seeded_log(seed, small());
         let slot = wal.stream(StreamId(1));
         let mut now = 0;
         let put = |wal: &mut Log, index: u64, tag: u64| {
@@ -61,7 +47,7 @@ fn truncation_overlapping_write_leaves_old_or_new_history() {
         let durable = wal.durable();
         let crash = wal.into_disk();
         drop(if seed % 2 == 0 { crash.power_loss() } else { crash.crash_kill() });
-        let found = tags(&reopen(&device));
+        let found = tags(&reopen(&device, small()).1);
         let history = allowed.iter().position(|model| *model == found);
         let history = history.unwrap_or_else(|| panic!("seed {seed}: {found:?} is no history"));
         assert!(history as u64 + 1 >= durable.0, "seed {seed}: {durable:?} was acknowledged");
@@ -72,7 +58,7 @@ fn truncation_overlapping_write_leaves_old_or_new_history() {
 
 #[test]
 fn stale_write_completion_does_not_make_replacement_durable() {
-    let (mut wal, device) = new_log(1);
+    let (mut wal, device) = seeded_log(1, small());
     device.calm();
     let slot = wal.stream(StreamId(1));
     wal.disk().hold();
@@ -94,20 +80,13 @@ fn stale_write_completion_does_not_make_replacement_durable() {
     assert_eq!(wal.durable(), tickets[0], "the oldest vouches for itself alone");
     let copy = wal.into_disk();
     drop(copy.power_loss());
-    assert_eq!(tags(&reopen(&device)), [(1, 1)].into());
+    assert_eq!(tags(&reopen(&device, small()).1), [(1, 1)].into());
 }
 
 fn log_of(id: u64, entries: u64) -> (SimDevice, Streams) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    let mut wal = Wal::open(disk, Options { log_id: id, ..small() }, 0, &mut Streams::default()).unwrap();
-    let slot = wal.stream(StreamId(1));
-    let (mut model, mut now) = (Streams::default(), 0);
-    for index in 1..=entries {
-        wal.append(slot, header(index), &payload(1, index, 4000)).unwrap();
-        model.append(1, header(index), &payload(1, index, 4000));
-        settle(&mut wal, &mut now);
-    }
+    let (mut wal, device) = new_log(Options { log_id: id, ..small() });
+    let mut now = 0;
+    let model = append_each(&mut wal, 1, 1..=entries, 4000, &mut now);
     wal.close(now + 1).unwrap();
     (device, model)
 }

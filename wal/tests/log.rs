@@ -1,6 +1,7 @@
 //! The log on the simulated disk and on the ring: what was acknowledged comes back.
-#![allow(clippy::unwrap_used)]
 
+use crate::common::disks::temp_dir;
+use crate::common::logs::{new_log, reopen};
 use crate::common::{Streams, header, payload, settle, small};
 use logdrive_wal::{Disk, RingDisk, RingOptions, SimDisk, SimOptions, StreamId, Wal};
 
@@ -51,17 +52,14 @@ fn check_reads<D: Disk>(wal: &mut Wal<D>, model: &Streams) {
 
 #[test]
 fn acknowledged_data_is_recovered_on_simulated_disk() {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
     let mut model = Streams::default();
-    let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
+    let (mut wal, device) = new_log(small());
     fill(&mut wal, &mut model, 1..100);
     check_reads(&mut wal, &model);
     drop(wal);
     device.power_loss();
     for round in 1..4 {
-        let mut found = Streams::default();
-        let mut wal = Wal::open(device.open().unwrap(), small(), 0, &mut found).unwrap();
+        let (mut wal, found) = reopen(&device, small());
         assert_eq!(found, model);
         check_reads(&mut wal, &model);
         fill(&mut wal, &mut model, round * 100..(round + 1) * 100);
@@ -72,7 +70,7 @@ fn acknowledged_data_is_recovered_on_simulated_disk() {
 
 #[test]
 fn acknowledged_data_is_recovered_on_real_disk() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let directory = temp_dir();
     let mut model = Streams::default();
     for round in 0..3u64 {
         let disk = RingDisk::open(directory.path(), RingOptions::default()).unwrap();
@@ -98,7 +96,7 @@ fn closed_with_an_open_batch<D: Disk>(mut wal: Wal<D>) {
 
 #[test]
 fn close_flushes_open_batch() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let directory = temp_dir();
     let ring = || RingDisk::open(directory.path(), RingOptions::default()).unwrap();
     closed_with_an_open_batch(Wal::open(ring(), small(), 0, &mut Streams::default()).unwrap());
     let mut found = Streams::default();
@@ -108,7 +106,6 @@ fn close_flushes_open_batch() {
     let disk = SimDisk::new(SimOptions::default());
     let device = disk.device();
     closed_with_an_open_batch(Wal::open(disk, small(), 0, &mut Streams::default()).unwrap());
-    let mut found = Streams::default();
-    Wal::open(device.open().unwrap(), small(), 0, &mut found).unwrap();
+    let (_, found) = reopen(&device, small());
     assert_eq!(found.entries[&1].len(), 3);
 }

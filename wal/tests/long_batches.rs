@@ -1,9 +1,9 @@
 //! While the disk is behind, large records share batches beyond `batch_bytes_max`.
-#![allow(clippy::unwrap_used)]
 
-use logdrive_wal::{Options, SimDevice, SimDisk, SimOptions, Wal};
+use logdrive_wal::{Options, SimDevice, SimDisk, Wal};
 
-use crate::common::{Streams, Told, append, batches};
+use crate::common::logs::{reopen_told, seeded_log};
+use crate::common::{Streams, append, batches};
 
 const LARGE: usize = 64 << 10;
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -26,8 +26,7 @@ fn largest_batch_after(
     pause_nanos: u64,
     waits: bool,
 ) -> u32 {
-    let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-    let mut wal = Wal::open(disk, options(), 0, &mut Streams::default()).unwrap();
+    let (mut wal, _) = seeded_log(seed, options());
     wal.disk().set_latency(WRITE_NANOS / 2..WRITE_NANOS * 3 / 2);
     prepare(&mut wal);
     let (mut model, mut tickets, mut now) = (Streams::default(), Vec::new(), 0);
@@ -59,8 +58,7 @@ fn largest_batch_after(
 }
 
 fn assert_recovers(device: &SimDevice, model: &Streams, acknowledged: usize) {
-    let mut told = Told::default();
-    Wal::open(device.copy(1).open().unwrap(), options(), 0, &mut told).unwrap();
+    let (_, told) = reopen_told(&device.copy(1), options());
     let found = &told.streams.entries[&1];
     assert!(told.is_calm() && found.len() >= acknowledged, "{} of {acknowledged}", found.len());
     assert!(found.iter().eq(model.entries[&1].iter().take(found.len())));

@@ -1,30 +1,13 @@
 //! Per-stream damage reports at open, repeated until the entries are repaired or discarded, or the verdict is
 //! healed.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::{Streams, Told, batches, header, payload, settle, small};
-use logdrive_wal::{AppendError, EntryHeader, ReadError, SimDevice, SimDisk, SimOptions, StreamId, Wal};
-
-type Log = Wal<SimDisk>;
-
-fn new_log() -> (Log, SimDevice) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    (Wal::open(disk, small(), 0, &mut Streams::default()).unwrap(), device)
-}
-
-fn open(device: &SimDevice) -> (Log, Told) {
-    let mut told = Told::default();
-    let wal = Wal::open(device.open().unwrap(), small(), 0, &mut told).unwrap();
-    (wal, told)
-}
+use crate::common::logs::{Log, finish_read, new_log, reopen_told, tick};
+use crate::common::{Streams, batches, header, payload, settle, small};
+use logdrive_wal::{AppendError, EntryHeader, ReadError, SimDevice, StreamId};
 
 /// One entry, in a batch of its own.
 fn append(wal: &mut Log, model: &mut Streams, stream: u64, index: u64, now: &mut u64) {
-    let slot = wal.stream(StreamId(stream));
-    let bytes = payload(stream, index, 900);
-    wal.append(slot, header(index), &bytes).unwrap();
-    model.append(stream, header(index), &bytes);
+    crate::common::append(wal, model, stream, index, 900).unwrap();
     settle(wal, now);
 }
 
@@ -41,22 +24,21 @@ fn destroy(device: &SimDevice, batch: &(String, u64, u32)) {
     assert!(device.overwrite(name, *offset, &vec![0xa5; len]));
 }
 
+fn destroy_each(device: &SimDevice, numbers: impl IntoIterator<Item = usize>) {
+    let places = batches(device);
+    numbers.into_iter().for_each(|number| destroy(device, &places[number]));
+}
+
 fn read(wal: &mut Log, stream: u64, index: u64) -> Result<(EntryHeader, Vec<u8>), ReadError> {
     let slot = wal.stream(StreamId(stream));
     wal.read(3, slot, index, index, u32::MAX);
-    loop {
-        wal.submit(1);
-        wal.poll(1);
-        if let Some(done) = wal.poll_read() {
-            return done.result.map(|mut entries| entries.remove(0));
-        }
-    }
+    finish_read(wal, 1).result.map(|mut entries| entries.remove(0))
 }
 
 /// Writes `each` entries to three streams in turn, then stream 2's last entry (batch `3 * each`, from 0) and
 /// its state (the next batch), then more entries of stream 1.
 fn log_of(each: u64, behind: u64) -> (SimDevice, Streams) {
-    let (mut wal, device) = new_log();
+    let (mut wal, device) = new_log(small());
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=each {
         (1..=3).for_each(|stream| append(&mut wal, &mut model, stream, index, &mut now));
@@ -82,7 +64,7 @@ fn damaged_last_record_of_stream_is_identified_from_later_data() {
         let places = batches(&device);
         let copy = device.copy(1);
         destroy(&copy, &places[3]);
-        let (wal, told) = open(&copy);
+        let (wal, told) = reopen_told(&copy, small());
         assert_eq!(told.damaged, [(2, 2, 2)], "{behind} behind");
         assert_eq!(told.missing(&model, "entry"), 1);
         assert!(told.in_doubt.is_empty() && !told.unknown && told.before_unknown.is_empty());
@@ -92,7 +74,7 @@ fn damaged_last_record_of_stream_is_identified_from_later_data() {
         let is_copied = places.iter().filter(|place| place.0 != places[4].0).count() >= 2;
         let copy = device.copy(1);
         destroy(&copy, &places[4]);
-        let (wal, told) = open(&copy);
+        let (wal, told) = reopen_told(&copy, small());
         let in_doubt: &[u64] = if is_copied { &[] } else { &[2] };
         assert_eq!((told.in_doubt.as_slice(), told.damaged.len()), (in_doubt, 0), "{behind} behind");
         assert_eq!(told.missing(&model, "state"), 0);
@@ -101,7 +83,7 @@ fn damaged_last_record_of_stream_is_identified_from_later_data() {
 
         let copy = device.copy(1);
         destroy(&copy, places.last().unwrap());
-        let (_, told) = open(&copy);
+        let (_, told) = reopen_told(&copy, small());
         match behind {
             0 => assert_eq!(told.in_doubt, [2]),
             _ => assert_eq!(told.damaged, [(1, 1 + behind, 1 + behind)]),
@@ -117,7 +99,7 @@ fn lost_batch_and_directory_taint_streams_without_later_record() {
     for number in [3, 4] {
         destroy(&device, &places[number]);
     }
-    let (mut wal, told) = open(&device);
+    let (mut wal, told) = reopen_told(&device, small());
     // Stream 1 continues without a gap, so it lost nothing. The others may have.
     assert_eq!(told.damaged, [(2, 2, u64::MAX), (3, 2, u64::MAX)]);
     // The second batch's directory survives, and shows that the only lost state was stream 2's.
@@ -134,7 +116,7 @@ fn lost_batch_and_directory_taint_streams_without_later_record() {
 
 #[test]
 fn plain_append_is_not_mistaken_for_lost_replacement() {
-    let (mut wal, device) = new_log();
+    let (mut wal, device) = new_log(small());
     let (mut model, mut now) = (Streams::default(), 0);
     // Another leader replaces the last three.
     for index in [1, 2, 3, 4, 5, 3, 4, 5] {
@@ -146,7 +128,7 @@ fn plain_append_is_not_mistaken_for_lost_replacement() {
     for place in &batches(&device)[5..8] {
         destroy(&device, place);
     }
-    let (_, told) = open(&device);
+    let (_, told) = reopen_told(&device, small());
     assert_eq!(told.damaged[0], (2, 5, 5));
     assert!(told.damaged.contains(&(2, 1, u64::MAX)), "3 and 4 are not what they were: {:?}", told.damaged);
     assert_eq!(told.before_unknown, [5]);
@@ -161,7 +143,7 @@ fn gap_in_stream_is_reported_exactly_without_directory() {
         for place in &places[first..first + 3] {
             destroy(&device, place);
         }
-        let (_, told) = open(&device);
+        let (_, told) = reopen_told(&device, small());
         assert_eq!(told.missing(&model, "three batches"), 3);
         for stream in [1, 2] {
             assert!(told.damaged.contains(&(stream, round, round)), "{:?}", told.damaged);
@@ -175,13 +157,10 @@ fn gap_in_stream_is_reported_exactly_without_directory() {
 #[test]
 fn verdicts_are_reported_at_every_open_until_resolved() {
     let (device, mut model) = log(6);
-    let places = batches(&device);
-    for number in [3, 4] {
-        destroy(&device, &places[number]);
-    }
+    destroy_each(&device, [3, 4]);
     let mut now = 0;
     for round in 0..4 {
-        let (mut wal, told) = open(&device);
+        let (mut wal, told) = reopen_told(&device, small());
         // What was written to them since is no evidence.
         assert_eq!(told.damaged, [(2, 2, u64::MAX), (3, 2, u64::MAX)], "round {round}");
         assert_eq!(told.in_doubt, [2], "round {round}");
@@ -195,7 +174,7 @@ fn verdicts_are_reported_at_every_open_until_resolved() {
     }
     // The owner deals with one after the other.
     for healed in 1..=3 {
-        let (mut wal, told) = open(&device);
+        let (mut wal, told) = reopen_told(&device, small());
         assert_eq!(told.in_doubt, if healed <= 2 { vec![2] } else { vec![] });
         let tainted: Vec<u64> = told.damaged.iter().map(|lost| lost.0).collect();
         assert_eq!(tainted, (healed.max(2)..=3).collect::<Vec<_>>());
@@ -206,7 +185,7 @@ fn verdicts_are_reported_at_every_open_until_resolved() {
         settle(&mut wal, &mut now);
         drop(wal.into_disk().power_loss());
     }
-    let (_, told) = open(&device);
+    let (_, told) = reopen_told(&device, small());
     assert_eq!((told.damaged.len(), told.in_doubt.len()), (0, 0));
     for stream in 1..=3 {
         assert_eq!(told.streams.states[&stream], payload(stream, 50, 16));
@@ -217,11 +196,8 @@ fn verdicts_are_reported_at_every_open_until_resolved() {
 #[test]
 fn verdicts_outlive_the_segments_they_are_written_in() {
     let (device, _) = log(6);
-    let places = batches(&device);
-    for number in [3, 4] {
-        destroy(&device, &places[number]);
-    }
-    let (mut wal, _) = open(&device);
+    destroy_each(&device, [3, 4]);
+    let (mut wal, _) = reopen_told(&device, small());
     let (mut model, mut now) = (Streams::default(), 0);
     // The old segments go, with the damage and with the verdicts as they were written first.
     for stream in [1, 2, 3] {
@@ -233,13 +209,11 @@ fn verdicts_outlive_the_segments_they_are_written_in() {
         append(&mut wal, &mut model, 9, index, &mut now);
         let slot = wal.stream(StreamId(9));
         wal.compact(slot, index - 1).unwrap();
-        now += 30_000_000;
-        wal.submit(now);
-        wal.poll(now);
+        tick(&mut wal, &mut now, 30_000_000);
     }
     assert!(wal.stats().segments_recycled > 0);
     drop(wal.into_disk().power_loss());
-    let (_, told) = open(&device);
+    let (_, told) = reopen_told(&device, small());
     // Stream 9 first appeared after an opaque hole, so it may have lost records too.
     assert_eq!(told.in_doubt.iter().collect::<std::collections::BTreeSet<_>>(), [2, 9].iter().collect());
     assert!(told.damaged.iter().any(|lost| (lost.0, lost.2) == (2, u64::MAX)), "{:?}", told.damaged);
@@ -248,14 +222,11 @@ fn verdicts_outlive_the_segments_they_are_written_in() {
 #[test]
 fn damaged_entries_are_repaired_in_any_order_and_stay_repaired() {
     let (device, model) = log_of(4, 20);
-    let places = batches(&device);
-    for number in [3, 4, 5, 12] {
-        destroy(&device, &places[number]);
-    }
+    destroy_each(&device, [3, 4, 5, 12]);
     let lost = [(1, 2), (2, 2), (2, 5), (3, 2)];
     let mut now = 0;
     for (round, done) in (0..=lost.len()).enumerate() {
-        let (mut wal, told) = open(&device);
+        let (mut wal, told) = reopen_told(&device, small());
         assert_eq!(told.repaired.len(), done, "round {round}");
         // The damage and its repairs are reported as long as the segment exists.
         assert!(lost.iter().all(|&(stream, index)| {
@@ -287,11 +258,8 @@ fn damaged_entries_are_repaired_in_any_order_and_stay_repaired() {
 #[test]
 fn replacing_or_compacting_damaged_entries_clears_loss() {
     let (device, mut model) = log_of(4, 20);
-    let places = batches(&device);
-    for number in [3, 4, 5] {
-        destroy(&device, &places[number]);
-    }
-    let (mut wal, told) = open(&device);
+    destroy_each(&device, [3, 4, 5]);
+    let (mut wal, told) = reopen_told(&device, small());
     assert_eq!(told.missing(&model, "second entries"), 3);
     let mut now = 0;
     append(&mut wal, &mut model, 1, 2, &mut now);
@@ -305,7 +273,7 @@ fn replacing_or_compacting_damaged_entries_clears_loss() {
     let slot = wal.stream(StreamId(1));
     assert_eq!(wal.entries(slot), Some((1, 2)), "replaced from there on");
     drop(wal.into_disk().power_loss());
-    let (mut wal, _) = open(&device);
+    let (mut wal, _) = reopen_told(&device, small());
     for (stream, ranges) in [(1, 0), (2, 0), (3, 1)] {
         let slot = wal.stream(StreamId(stream));
         assert_eq!(wal.damaged_ranges(slot).len(), ranges, "stream {stream}");
@@ -314,7 +282,7 @@ fn replacing_or_compacting_damaged_entries_clears_loss() {
 
 #[test]
 fn recycling_earlier_segments_does_not_widen_known_damage() {
-    let (mut wal, device) = new_log();
+    let (mut wal, device) = new_log(small());
     let (mut model, mut now) = (Streams::default(), 0);
     // Stream 1 begins in the oldest segment.
     let oldest = device.list()[0].0.clone();
@@ -338,7 +306,7 @@ fn recycling_earlier_segments_does_not_widen_known_damage() {
     for place in &places[before..before + 2] {
         destroy(&device, place);
     }
-    let (mut wal, told) = open(&device);
+    let (mut wal, told) = reopen_told(&device, small());
     assert!(told.unknown && told.damaged.iter().all(|lost| lost.0 != 1), "{:?}", told.damaged);
     let streams: Vec<_> = [1, 2, 3].map(|stream| wal.stream(StreamId(stream))).into();
     for &stream in &streams {
@@ -358,12 +326,10 @@ fn recycling_earlier_segments_does_not_widen_known_damage() {
         assert!(written < 1_000, "{:?}: the oldest is never recycled", device.list());
         append(&mut wal, &mut model, 4, written, &mut now);
         wal.compact(other, written - 1).unwrap();
-        now += 30_000_000;
-        wal.submit(now);
-        wal.poll(now);
+        tick(&mut wal, &mut now, 30_000_000);
     }
     wal.close(now).unwrap();
-    let (wal, told) = open(&device);
+    let (wal, told) = reopen_told(&device, small());
     assert!(told.damaged.iter().all(|lost| lost.0 != 1), "{:?}", told.damaged);
     assert!(!told.in_doubt.contains(&1));
     assert_eq!(wal.recovered().damage.len(), 1, "the damage is still there");

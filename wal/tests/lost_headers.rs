@@ -2,11 +2,10 @@
 
 use std::ops::RangeInclusive;
 
-use logdrive_wal::{Fault, FaultKind, OpKind, OpenError, SimDevice, SimDisk, SimOptions, StreamId, Wal};
+use logdrive_wal::{Fault, FaultKind, OpKind, OpenError, SimDevice, SimDisk, SimOptions, Wal};
 
-use crate::common::{Told, batches, contents, header, payload, settle, small};
-
-type Log = Wal<SimDisk>;
+use crate::common::logs::{Log, append_each};
+use crate::common::{Told, batches, contents, small};
 
 const FIRST: &str = "wal-0000000000000001.seg";
 const SECOND: u64 = 1_000_000_000;
@@ -19,10 +18,8 @@ fn open(device: &SimDevice, now: u64) -> Result<(Log, Told), OpenError> {
 
 /// Entry `n` takes block `n` of the segment.
 fn append(wal: &mut Log, stream: u64, indexes: RangeInclusive<u64>) {
-    let slot = wal.stream(StreamId(stream));
     for index in indexes {
-        wal.append(slot, header(index), &payload(stream, index, 3000)).unwrap();
-        settle(wal, &mut 0);
+        append_each(wal, stream, index..=index, 3000, &mut 0);
     }
 }
 

@@ -1,12 +1,8 @@
 //! Damage to segment headers, seals and marks. The scrubber reports it and repairs it once.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::{Told, batches, header, payload, settle, small};
-use logdrive_wal::{
-    Damage, DamageKind, FaultKind, Health, Options, SimDevice, SimDisk, SimOptions, StreamId, Wal,
-};
-
-type Log = Wal<SimDisk>;
+use crate::common::logs::{Log, append_each, idle, new_log, reopen_told};
+use crate::common::{batches, settle, small};
+use logdrive_wal::{Damage, DamageKind, FaultKind, Health, Options, SimDevice, StreamId};
 
 /// Bytes of a slot of the marks.
 const SLOT: u64 = 64 << 10;
@@ -15,44 +11,21 @@ fn options() -> Options {
     Options { scrub_bytes_per_s: 1 << 20, scrub_interval_s: 1, ..small() }
 }
 
-fn open(device: &SimDevice) -> (Log, Told) {
-    let mut told = Told::default();
-    let wal = Wal::open(device.open().unwrap(), options(), 0, &mut told).unwrap();
-    (wal, told)
-}
-
 /// Entries of one stream over several segments.
 fn log(entries: u64) -> (Log, SimDevice, u64) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    let mut wal = Wal::open(disk, options(), 0, &mut Told::default()).unwrap();
+    let (mut wal, device) = new_log(options());
     let mut now = 0;
-    append(&mut wal, 1..=entries, &mut now);
+    append_each(&mut wal, 1, 1..=entries, 3000, &mut now);
     (wal, device, now)
-}
-
-fn append(wal: &mut Log, indexes: std::ops::RangeInclusive<u64>, now: &mut u64) {
-    let slot = wal.stream(StreamId(1));
-    for index in indexes {
-        wal.append(slot, header(index), &payload(1, index, 3000)).unwrap();
-        settle(wal, now);
-    }
-}
-
-fn turn(wal: &mut Log, now: &mut u64) {
-    let due = [wal.scrub_due_nanos(), wal.mark_due_nanos()].into_iter().flatten().min();
-    *now = due.unwrap_or(*now).max(*now + 1);
-    wal.submit(*now);
-    wal.poll(*now);
 }
 
 /// Runs two scrubber passes, so that one is complete. Returns the reported damage.
 fn pass(wal: &mut Log, now: &mut u64) -> Vec<Damage> {
     let passes = wal.stats().scrub_passes + 2;
     while wal.stats().scrub_passes < passes {
-        turn(wal, now);
+        idle(wal, now);
     }
-    (0..20).for_each(|_| turn(wal, now));
+    (0..20).for_each(|_| idle(wal, now));
     assert_eq!(wal.poll_damage(), None);
     std::iter::from_fn(|| wal.poll_damaged_place()).collect()
 }
@@ -99,7 +72,7 @@ fn damaged_header_is_reported_and_restored() {
     }
     assert_eq!((wal.stats().scrub_mended, wal.health()), (3, &Health::Running));
     drop(wal.into_disk().power_loss());
-    let (wal, told) = open(&device);
+    let (wal, told) = reopen_told(&device, options());
     assert_eq!((wal.recovered().damage.len(), told.streams.entries[&1].len()), (0, 60));
     assert!(told.is_calm());
 }
@@ -115,7 +88,7 @@ fn unreadable_header_is_mended_and_lost_one_reported_at_every_open() {
     device.flip(&name, 20, 1);
     drop(wal.into_disk().crash_kill());
     for _ in 0..3 {
-        let (mut wal, told) = open(&device);
+        let (mut wal, told) = reopen_told(&device, options());
         let damage = wal.recovered().damage.clone();
         assert_eq!((damage.len(), &damage[0].segment, damage[0].kind), (1, &name, DamageKind::Header));
         assert!(told.is_calm() && told.streams.entries[&1].len() == 60);
@@ -131,7 +104,7 @@ fn damaged_seal_is_reported_and_rewritten() {
         let (name, offset) = segments(&device)[1].clone();
         if restart {
             drop(wal.into_disk().crash_kill());
-            (wal, _) = open(&device);
+            (wal, _) = reopen_told(&device, options());
         }
         assert_eq!(&file(&device, &name)[offset as usize..][..4], b"LDS2", "a seal");
         // Hit the magic, the length, the position and the directory.
@@ -146,7 +119,7 @@ fn damaged_seal_is_reported_and_rewritten() {
             assert!(named[0].to_string().contains("seal"), "{}", named[0]);
             assert_eq!(pass(&mut wal, &mut now), []);
             drop(wal.into_disk().crash_kill());
-            (wal, _) = open(&device);
+            (wal, _) = reopen_told(&device, options());
         }
         // The repaired seal must work: damage the batch before it and the next segment's first.
         drop(wal.into_disk().crash_kill());
@@ -156,7 +129,7 @@ fn damaged_seal_is_reported_and_rewritten() {
         for (name, offset, _) in &places[last..=last + 1] {
             device.overwrite(name, *offset, &[0; 4096]);
         }
-        let (_, told) = open(&device);
+        let (_, told) = reopen_told(&device, options());
         assert_eq!((told.damaged, told.unknown), (vec![(1, lost[0], lost[0]), (1, lost[1], lost[1])], false));
     }
 }
@@ -166,9 +139,9 @@ fn never_sealed_segment_is_not_damage() {
     let (mut wal, device, mut now) = log(5);
     // Every process leaves a segment behind that is not full.
     for life in 1..=6 {
-        append(&mut wal, 5 + 8 * (life - 1) + 1..=5 + 8 * life, &mut now);
+        append_each(&mut wal, 1, 5 + 8 * (life - 1) + 1..=5 + 8 * life, 3000, &mut now);
         drop(wal.into_disk().power_loss());
-        (wal, _) = open(&device);
+        (wal, _) = reopen_told(&device, options());
         assert_eq!(pass(&mut wal, &mut now), []);
     }
     assert_eq!((wal.stats().scrub_damage, wal.failing()), (0, None));
@@ -187,12 +160,12 @@ fn damaged_mark_is_reported_and_overwritten() {
         }
         assert_eq!((named[0].segment.as_str(), named[0].offset), ("wal.marks", slot * SLOT));
         assert_eq!(named[0].kind, DamageKind::Mark);
-        (0..20).for_each(|_| turn(&mut wal, &mut now));
+        (0..20).for_each(|_| idle(&mut wal, &mut now));
         assert_eq!(pass(&mut wal, &mut now), []);
     }
     assert_eq!((wal.stats().scrub_mended, wal.failing()), (2, None));
     drop(wal.into_disk().power_loss());
-    let (wal, told) = open(&device);
+    let (wal, told) = reopen_told(&device, options());
     assert!(told.is_calm() && wal.recovered().damage.is_empty());
 }
 
@@ -210,7 +183,7 @@ fn open_reports_only_certainly_damaged_marks() {
         for slot in slots {
             copy.flip("wal.marks", slot * SLOT + 40, 1);
         }
-        let (wal, told) = open(&copy);
+        let (wal, told) = reopen_told(&copy, options());
         assert!(told.is_calm() && told.streams.entries[&1].len() == 20);
         let named = wal.recovered().damage.clone();
         assert!(named.iter().all(|damage| damage.kind == DamageKind::Mark), "{named:?}");
@@ -229,12 +202,12 @@ fn damaged_state_only_batch_is_reported_and_state_kept() {
     wal.put_state(slot, b"vote").unwrap();
     settle(&mut wal, &mut now);
     let (name, offset, _) = batches(&device).pop().unwrap();
-    append(&mut wal, 5..=40, &mut now);
+    append_each(&mut wal, 1, 5..=40, 3000, &mut now);
     device.flip(&name, offset + 10, 1);
     let named = pass(&mut wal, &mut now);
     assert_eq!((named.len(), &named[0].segment, named[0].offset), (1, &name, offset));
     settle(&mut wal, &mut now);
     drop(wal.into_disk().power_loss());
-    let (_, told) = open(&device);
+    let (_, told) = reopen_told(&device, options());
     assert_eq!((told.streams.states[&7].as_slice(), told.in_doubt.len()), (&b"vote"[..], 0));
 }

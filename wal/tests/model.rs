@@ -3,17 +3,17 @@
 //! and printed as code.
 //!
 //! It runs `LOGDRIVE_SEEDS` seeds (20 in a full sweep), starting at `LOGDRIVE_SEED` (1).
-#![allow(clippy::unwrap_used)]
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::common::{Streams, payload};
+use crate::common::logs::new_device;
+use crate::common::{Op, Random, Streams, payload, smaller_segments};
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{
-    EntryHeader, Fault, FaultKind, Health, OpKind, Options, ReadError, SimDevice, SimDisk, SimOptions,
-    StreamId, Ticket, Wal, list_faults, minimise,
+    EntryHeader, Fault, FaultKind, Health, OpKind, Options, ReadError, SimDevice, SimDisk, StreamId, Ticket,
+    Wal, list_faults, minimise,
 };
 
 /// What is done to a log. Numbers that choose something are taken modulo what there is.
@@ -67,24 +67,6 @@ enum LogAction {
     },
 }
 
-/// A stream's record as the model knows it.
-#[derive(Clone)]
-enum Done {
-    Append(u64, EntryHeader, Vec<u8>),
-    State(u64, Vec<u8>),
-    Compact(u64, u64),
-}
-
-fn apply(model: &mut Streams, done: &Done) {
-    match done {
-        Done::Append(stream, header, payload) => model.append(*stream, *header, payload),
-        Done::State(stream, state) => {
-            model.states.insert(*stream, state.clone());
-        }
-        Done::Compact(stream, index) => model.compact(*stream, *index),
-    }
-}
-
 /// What a log ought to give back, whatever it keeps beside that: entries, states, and how far streams were compacted.
 fn seen(streams: &Streams) -> Streams {
     let mut seen = streams.clone();
@@ -96,23 +78,7 @@ fn seen(streams: &Streams) -> Streams {
 const STREAMS: u64 = 4;
 
 fn options() -> Options {
-    Options {
-        segment_bytes: 32 << 10,
-        batch_bytes_max: 8 << 10,
-        payload_bytes_max: 6 << 10,
-        budget_bytes: 12 * (32 << 10),
-        writes_in_flight: 3,
-        ..Options::default()
-    }
-}
-
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.0 >> 33) % bound
-    }
+    Options { budget_bytes: 12 * (32 << 10), ..smaller_segments() }
 }
 
 fn steps(seed: u64, count: usize) -> Vec<LogAction> {
@@ -144,7 +110,7 @@ struct Life {
     now: u64,
     /// What the log began with.
     base: Streams,
-    journal: Vec<(Ticket, Done)>,
+    journal: Vec<(Ticket, Op)>,
     /// All of it applied.
     model: Streams,
     acknowledged: Ticket,
@@ -183,7 +149,7 @@ impl Life {
             if number >= acknowledged {
                 allowed.push(seen(&model));
             }
-            apply(&mut model, done);
+            done.apply(&mut model);
         }
         allowed.push(seen(&model));
         allowed
@@ -215,25 +181,10 @@ impl Life {
         Err("what was appended does not become durable".to_owned())
     }
 
-    fn write(&mut self, done: Done) {
-        let slot = |life: &mut Life, stream: u64| life.wal.stream(StreamId(stream));
-        let ticket = match &done {
-            Done::Append(stream, header, payload) => {
-                let slot = slot(self, *stream);
-                self.wal.append(slot, *header, payload)
-            }
-            Done::State(stream, state) => {
-                let slot = slot(self, *stream);
-                self.wal.put_state(slot, state)
-            }
-            Done::Compact(stream, index) => {
-                let slot = slot(self, *stream);
-                self.wal.compact(slot, *index)
-            }
-        };
+    fn write(&mut self, done: Op) {
         // Refused for want of space, or because the disk died: not written, and the model knows nothing of it.
-        if let Ok(ticket) = ticket {
-            apply(&mut self.model, &done);
+        if let Ok(ticket) = done.write(&mut self.wal) {
+            done.apply(&mut self.model);
             self.journal.push((ticket, done));
         }
     }
@@ -248,7 +199,7 @@ impl Life {
     fn append(&mut self, stream: u64, index: u64, len: usize) {
         let number = self.journal.len() as u64 + self.now;
         let header = EntryHeader { index, tag: number, note: index * 3 };
-        self.write(Done::Append(stream, header, payload(stream, number, len)));
+        self.write(Op::Append(stream, header, payload(stream, number, len)));
     }
 
     fn read(&mut self, stream: u64) -> Result<(), Failure> {
@@ -293,17 +244,17 @@ impl Life {
                 if let (Some((first, last)), _) = self.range(stream)
                     && last - first >= keep
                 {
-                    self.write(Done::Compact(stream, last - keep));
+                    self.write(Op::Compact(stream, last - keep));
                 }
             }
             LogAction::Drop { stream } => {
                 if let (Some((_, last)), _) = self.range(stream) {
-                    self.write(Done::Compact(stream, last));
-                    self.write(Done::State(stream, Vec::new()));
+                    self.write(Op::Compact(stream, last));
+                    self.write(Op::State(stream, Vec::new()));
                 }
             }
             LogAction::State { stream, len } => {
-                self.write(Done::State(stream, payload(stream, self.now + self.journal.len() as u64, len)));
+                self.write(Op::State(stream, payload(stream, self.now + self.journal.len() as u64, len)));
             }
             LogAction::Rewrite { stream } => {
                 let slot = self.wal.stream(StreamId(stream));
@@ -418,7 +369,7 @@ fn run(device: &SimDevice, steps: &[LogAction], stop: Option<Stop>) -> Result<u6
 
 /// A random disk or, if `faults` is given, a calm disk with exactly those.
 fn disk(seed: u64, faults: Option<&[Fault]>) -> SimDevice {
-    let device = SimDisk::new(SimOptions { seed, ..SimOptions::default() }).device();
+    let device = new_device(seed);
     match faults {
         Some(faults) => {
             device.calm();

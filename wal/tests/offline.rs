@@ -1,24 +1,26 @@
 //! Offline inspection of a closed log.
-#![allow(clippy::unwrap_used)]
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::common::{Streams, header, payload, settle, small};
+use crate::common::disks::temp_dir;
+use crate::common::{Streams, append, settle, small};
 use logdrive_wal::offline::{Log, OfflineError, RecordKind, SegmentUse};
-use logdrive_wal::{DamageKind, RingDisk, RingOptions, StreamId, Wal};
+use logdrive_wal::{DamageKind, EntryHeader, RingDisk, RingOptions, StreamId, Wal};
 
-fn write(directory: &Path) -> Streams {
+fn open(directory: &Path) -> Wal<RingDisk> {
     let disk = RingDisk::open(directory, RingOptions::default()).unwrap();
-    let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
+    Wal::open(disk, small(), 0, &mut Streams::default()).unwrap()
+}
+
+fn written() -> (tempfile::TempDir, Streams) {
+    let directory = temp_dir();
+    let mut wal = open(directory.path());
     let mut model = Streams::default();
     let mut now = 0;
     for index in 1..=60 {
         for stream in 1..=7 {
-            let slot = wal.stream(StreamId(stream));
-            let payload = payload(stream, index, 300);
-            wal.append(slot, header(index), &payload).unwrap();
-            model.append(stream, header(index), &payload);
+            append(&mut wal, &mut model, stream, index, 300).unwrap();
         }
         let slot = wal.stream(StreamId(index % 7 + 1));
         wal.put_state(slot, b"state").unwrap();
@@ -26,13 +28,12 @@ fn write(directory: &Path) -> Streams {
         settle(&mut wal, &mut now);
     }
     wal.close(now).unwrap();
-    model
+    (directory, model)
 }
 
 #[test]
 fn intact_log_verifies_and_lists_every_record() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let model = write(directory.path());
+    let (directory, model) = written();
     let log = Log::open(directory.path()).unwrap();
     assert!(!log.in_use());
     let mut found = Streams::default();
@@ -43,11 +44,7 @@ fn intact_log_verifies_and_lists_every_record() {
                 let record = record.unwrap();
                 match record.kind {
                     RecordKind::Entry => {
-                        let header = logdrive_wal::EntryHeader {
-                            index: record.index,
-                            tag: record.tag,
-                            note: record.note,
-                        };
+                        let header = EntryHeader { index: record.index, tag: record.tag, note: record.note };
                         found.append(record.stream, header, record.payload);
                     }
                     RecordKind::State => {
@@ -69,8 +66,7 @@ fn intact_log_verifies_and_lists_every_record() {
 
 #[test]
 fn verify_finds_damage_without_writing() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    write(directory.path());
+    let (directory, _) = written();
     let (name, offset) = {
         let log = Log::open(directory.path()).unwrap();
         let segment = &log.segments()[0];
@@ -94,10 +90,9 @@ fn verify_finds_damage_without_writing() {
 
 #[test]
 fn a_log_in_use_and_an_empty_directory_are_told_apart() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let directory = temp_dir();
     assert!(matches!(Log::open(directory.path()), Err(OfflineError::NoLog { .. })));
-    let disk = RingDisk::open(directory.path(), RingOptions::default()).unwrap();
-    let wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
+    let wal = open(directory.path());
     assert!(Log::open(directory.path()).unwrap().in_use());
     wal.close(0).unwrap();
     assert!(!Log::open(directory.path()).unwrap().in_use());
@@ -105,8 +100,7 @@ fn a_log_in_use_and_an_empty_directory_are_told_apart() {
 
 #[test]
 fn survey_reports_live_data_per_segment() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    write(directory.path());
+    let (directory, _) = written();
     let log = Log::open(directory.path()).unwrap();
     let survey = log.survey();
     assert_eq!(survey.damages, []);
@@ -127,8 +121,7 @@ fn survey_reports_live_data_per_segment() {
     }
 
     // Giving up half of a stream moves what is live.
-    let disk = RingDisk::open(directory.path(), RingOptions::default()).unwrap();
-    let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
+    let mut wal = open(directory.path());
     let slot = wal.stream(StreamId(1));
     wal.compact(slot, 30).unwrap();
     wal.close(1).unwrap();
@@ -140,8 +133,7 @@ fn survey_reports_live_data_per_segment() {
 
 #[test]
 fn survey_continues_past_damage_and_reports_affected_records() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    write(directory.path());
+    let (directory, _) = written();
     let log = Log::open(directory.path()).unwrap();
     let mut entries = Vec::new();
     for segment in log.segments() {
@@ -171,8 +163,7 @@ fn survey_continues_past_damage_and_reports_affected_records() {
 
 #[test]
 fn harmless_header_and_mark_damage_is_reported() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    write(directory.path());
+    let (directory, _) = written();
     let verify = || Log::open(directory.path()).unwrap().verify();
     let flip = |name: &str, offset: u64| {
         let path = directory.path().join(name);

@@ -1,33 +1,17 @@
 //! Directories that do not open, and what is cut where a log was torn.
 //!
 //! Unless the sweep is full, tests of "every" byte try one in seven.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::{Streams, Told, batches, header, payload, settle, small};
+use crate::common::disks::{put_file, temp_dir};
+use crate::common::logs::{append_each, closed_log, new_log};
+use crate::common::{Streams, Told, batches, contents, header, payload, settle, small};
 use logdrive_testkit_base::sweep::stride;
 use logdrive_wal::{
     OpenError, Options, RingDisk, RingError, RingOptions, SimDevice, SimDisk, SimOptions, StreamId, Wal,
 };
 
 fn log(entries: u64) -> (SimDevice, Streams) {
-    log_with(entries, small(), 0)
-}
-
-fn log_with(entries: u64, options: Options, now: u64) -> (SimDevice, Streams) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    let mut wal = Wal::open(disk, options, now, &mut Streams::default()).unwrap();
-    let mut model = Streams::default();
-    let mut clock = now;
-    let slot = wal.stream(StreamId(1));
-    for index in 1..=entries {
-        let payload = payload(1, index, 3000);
-        wal.append(slot, header(index), &payload).unwrap();
-        model.append(1, header(index), &payload);
-        settle(&mut wal, &mut clock);
-    }
-    wal.close(clock).unwrap();
-    (device, model)
+    closed_log(small(), 0, entries, 3000)
 }
 
 fn open(device: &SimDevice, options: Options) -> Result<(Wal<SimDisk>, Streams), OpenError> {
@@ -36,15 +20,12 @@ fn open(device: &SimDevice, options: Options) -> Result<(Wal<SimDisk>, Streams),
 }
 
 fn refused(device: &SimDevice, options: Options) -> OpenError {
-    let contents = || -> Vec<_> {
-        device.list().into_iter().map(|(name, _)| (device.read_file(&name).unwrap(), name)).collect()
-    };
-    let before = contents();
+    let before = contents(device);
     let error = match open(device, options) {
         Ok(_) => panic!("the log opened"),
         Err(error) => error,
     };
-    assert!(contents() == before, "a log that is refused is not changed");
+    assert!(contents(device) == before, "a log that is refused is not changed");
     error
 }
 
@@ -89,17 +70,17 @@ fn a_foreign_file_with_the_name_of_a_segment_is_refused() {
 
 #[test]
 fn a_segment_of_another_log_is_refused() {
-    let (device, _) = log_with(3, small(), 1);
-    let (other, _) = log_with(3, small(), 2);
+    let (device, _) = closed_log(small(), 1, 3, 3000);
+    let (other, _) = closed_log(small(), 2, 3, 3000);
     let name = used(&device)[0].clone();
     device.overwrite(&name, 0, &other.read_file(&name).unwrap()[..4096]);
     // It is the only segment in use, so the directory looks like the other log, unless the owner knows its number.
-    let (wanted, _) = log_with(1, Options { log_id: 77, ..small() }, 1);
+    let (wanted, _) = closed_log(Options { log_id: 77, ..small() }, 1, 1, 3000);
     assert!(matches!(refused(&device, Options { log_id: 77, ..small() }), OpenError::ForeignFile { .. }));
     assert!(open(&wanted, Options { log_id: 77, ..small() }).is_ok());
-    let (long, _) = log_with(40, small(), 1);
+    let (long, _) = closed_log(small(), 1, 40, 3000);
     let middle = used(&long)[1].clone();
-    let (foreign, _) = log_with(40, small(), 2);
+    let (foreign, _) = closed_log(small(), 2, 40, 3000);
     long.overwrite(&middle, 0, &foreign.read_file(&middle).unwrap()[..4096]);
     assert!(matches!(refused(&long, small()), OpenError::ForeignFile { name, .. } if name == middle));
 }
@@ -155,7 +136,7 @@ fn impossible_options_are_refused_with_the_reason() {
 
 #[test]
 fn second_process_is_refused_with_lock_holder() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let directory = temp_dir();
     let _first = RingDisk::open(directory.path(), RingOptions::default()).unwrap();
     let options = RingOptions { lock_wait_ms: 100, ..RingOptions::default() };
     match RingDisk::open(directory.path(), options) {
@@ -172,12 +153,8 @@ fn torn_last_batch_is_truncated_whole() {
     let (device, _) = log(5);
     // Three more batches of 6 KiB, two blocks each: the last one is torn at every sector, forwards and backwards.
     let mut wal = open(&device, small()).unwrap().0;
-    let slot = wal.stream(StreamId(1));
     let mut clock = 1;
-    for index in 6..=8 {
-        wal.append(slot, header(index), &payload(1, index, 6000)).unwrap();
-        settle(&mut wal, &mut clock);
-    }
+    append_each(&mut wal, 1, 6..=8, 6000, &mut clock);
     drop(wal);
     let name = used(&device).pop().unwrap();
     let full = device.read_file(&name).unwrap();
@@ -203,18 +180,9 @@ fn torn_last_batch_is_truncated_whole() {
 
 /// Copies a directory to another disk, with one file's bytes replaced.
 fn restore(mut disk: SimDisk, from: &SimDevice, changed: &str, bytes: &[u8]) {
-    use logdrive_wal::{Disk, Done, Op, OpenMode, Token};
-    for (name, len) in from.list() {
-        let source = if name == changed { bytes.to_vec() } else { from.read_file(&name).unwrap() };
-        let mut completions = Vec::new();
-        disk.submit(Token(1), Op::Open { name, mode: OpenMode::CreateNew });
-        disk.wait(&mut completions);
-        let Ok(Done::Opened { file, .. }) = completions[0].result else { panic!("{completions:?}") };
-        let mut buffer = disk.buffer(len as usize);
-        buffer.as_mut_slice()[..len as usize].copy_from_slice(&source);
-        disk.submit(Token(2), Op::Write { file, offset: 0, buffer, len: len as u32, durable: true });
-        disk.submit(Token(3), Op::SyncDir);
-        disk.wait(&mut completions);
+    for (name, source) in contents(from) {
+        let source = if name == changed { bytes } else { &source };
+        put_file(&mut disk, name, source);
     }
 }
 
@@ -223,9 +191,7 @@ fn flipped_byte_never_yields_wrong_entry() {
     let options =
         Options { segment_bytes: 24 << 10, batch_bytes_max: 4096, payload_bytes_max: 4000, ..small() };
     for marked in [false, true] {
-        let disk = SimDisk::new(SimOptions::default());
-        let device = disk.device();
-        let mut wal = Wal::open(disk, options.clone(), 0, &mut Streams::default()).unwrap();
+        let (mut wal, device) = new_log(options.clone());
         let mut prefixes = vec![Streams::default()];
         let mut clock = 0;
         for index in 1..=7u64 {
@@ -279,9 +245,7 @@ fn flipped_byte_never_yields_wrong_entry() {
 /// A log whose last open cut off a batch that landed later, and then wrote nothing. Only the empty segment's
 /// header excludes that batch. Also returns the expected contents.
 fn cut_and_landed_late() -> (SimDevice, Streams) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
+    let (mut wal, device) = new_log(small());
     let slot = wal.stream(StreamId(1));
     let (mut model, mut clock) = (Streams::default(), 0);
     // More than half a segment, so that opening does not move it.

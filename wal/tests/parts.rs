@@ -1,13 +1,11 @@
 //! The oldest segment is freed whatever pins it: the owner is asked before writes are refused, streams are
 //! moved in parts, and repairs and verdicts pin nothing.
-#![allow(clippy::unwrap_used)]
 
+use crate::common::logs::{Log, assert_recovers, fast_turn, new_log, reopen_told};
 use crate::common::ordered::{HOT, Ordered, same, summary};
-use crate::common::{Streams, Told, append, batches, header, payload, settle};
+use crate::common::{Random, Streams, Told, append, batches, header, payload, settle};
 use logdrive_testkit_base::sweep::sweep;
-use logdrive_wal::{AppendError, Options, SimDevice, SimDisk, SimOptions, StreamId, Wal};
-
-type Log = Wal<SimDisk>;
+use logdrive_wal::{AppendError, Options, SimDevice, StreamId, Wal};
 
 const SEGMENT: u64 = 64 << 10;
 const LARGE: u64 = HOT + 1;
@@ -24,20 +22,6 @@ fn smallest() -> Options {
     }
 }
 
-fn new_log(options: &Options) -> (Log, SimDevice) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    (Wal::open(disk, options.clone(), 0, &mut Streams::default()).unwrap(), device)
-}
-
-fn turn(wal: &mut Log, now: &mut u64) {
-    *now += 20_000_000;
-    for _ in 0..4 {
-        wal.submit(*now);
-        wal.poll(*now);
-    }
-}
-
 /// Writes and compacts one stream, retrying for a while after a refusal.
 fn overwrite(wal: &mut Log, model: &mut Streams, bytes: u64, now: &mut u64) {
     let slot = wal.stream(StreamId(HOT));
@@ -47,7 +31,7 @@ fn overwrite(wal: &mut Log, model: &mut Streams, bytes: u64, now: &mut u64) {
         while let Err(error) = append(wal, model, HOT, index, 3000) {
             tries += 1;
             assert!(tries < 100, "entry {index}: {error}; {:?}", wal.stats());
-            turn(wal, now);
+            fast_turn(wal, now);
             while let Some((asked, _)) = wal.poll_pressure() {
                 if asked == slot {
                     wal.compact(slot, index - 1).unwrap();
@@ -55,16 +39,13 @@ fn overwrite(wal: &mut Log, model: &mut Streams, bytes: u64, now: &mut u64) {
                 }
             }
         }
-        turn(wal, now);
+        fast_turn(wal, now);
     }
 }
 
-fn reopen(wal: Log, device: &SimDevice, options: &Options, model: &Streams) -> Log {
+fn cycle_and_compare(wal: Log, device: &SimDevice, options: &Options, model: &Streams) -> Log {
     drop(wal.into_disk().power_loss());
-    let mut found = Ordered::default();
-    let wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut found).unwrap();
-    assert!(same(model, &found.0), "{}\n{}", summary(&found.0), summary(model));
-    wal
+    assert_recovers(device, options.clone(), model, "after a power loss")
 }
 
 /// A few small, long-lived entries lie among large, short-lived ones.
@@ -77,7 +58,7 @@ fn long_lived_small_entries_do_not_block_minimum_budget_log() {
     {
         let budget_bytes = smallest().budget_bytes + more;
         let options = Options { rewrite_bytes_max, budget_bytes, ..smallest() };
-        let (mut wal, device) = new_log(&options);
+        let (mut wal, device) = new_log(options.clone());
         let (mut model, mut now) = (Streams::default(), 0);
         for index in 1..=15 {
             append(&mut wal, &mut model, 1, index, 10).unwrap();
@@ -86,7 +67,7 @@ fn long_lived_small_entries_do_not_block_minimum_budget_log() {
         for _ in 0..3 {
             overwrite(&mut wal, &mut model, 20 * options.budget_bytes, &mut now);
             settle(&mut wal, &mut now);
-            wal = reopen(wal, &device, &options, &model);
+            wal = cycle_and_compare(wal, &device, &options, &model);
         }
     }
 }
@@ -97,7 +78,7 @@ fn long_lived_small_entries_do_not_block_minimum_budget_log() {
 fn long_lived_small_entries_do_not_fill_first_release_log() {
     for more in [0, 6 * SEGMENT / 8] {
         let options = Options { budget_bytes: smallest().budget_bytes + more, ..smallest() };
-        let (mut wal, device) = new_log(&options);
+        let (mut wal, device) = new_log(options.clone());
         wal.keep_format_of_first_release(true);
         let (mut model, mut now, mut index) = (Streams::default(), 0, 0);
         for stream in 1..=3 {
@@ -108,12 +89,12 @@ fn long_lived_small_entries_do_not_fill_first_release_log() {
             while wal.admit(4000).is_ok() {
                 index += 1;
                 append(&mut wal, &mut model, HOT, index, 3000).unwrap();
-                turn(&mut wal, &mut now);
+                fast_turn(&mut wal, &mut now);
             }
             wal.compact(hot, index).unwrap();
             model.compact(HOT, index);
             for _ in 0..20 {
-                turn(&mut wal, &mut now);
+                fast_turn(&mut wal, &mut now);
                 while wal.poll_pressure().is_some() {}
             }
             let admitted = wal.admit(4000);
@@ -121,7 +102,7 @@ fn long_lived_small_entries_do_not_fill_first_release_log() {
         }
         assert_eq!(wal.moved_entries(), 0);
         settle(&mut wal, &mut now);
-        reopen(wal, &device, &options, &model);
+        cycle_and_compare(wal, &device, &options, &model);
     }
 }
 
@@ -129,11 +110,11 @@ fn long_lived_small_entries_do_not_fill_first_release_log() {
 #[test]
 fn a_large_stream_is_moved_in_parts_and_read_back_in_order() {
     let options = Options { budget_bytes: 12 * SEGMENT, rewrite_bytes_max: SEGMENT, ..smallest() };
-    let (mut wal, device) = new_log(&options);
+    let (mut wal, device) = new_log(options.clone());
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=100 {
         append(&mut wal, &mut model, LARGE, index, 2500).unwrap();
-        turn(&mut wal, &mut now);
+        fast_turn(&mut wal, &mut now);
     }
     for round in 1..=4u64 {
         let one = wal.stream(StreamId(LARGE));
@@ -146,7 +127,7 @@ fn a_large_stream_is_moved_in_parts_and_read_back_in_order() {
             while let Err(error) = append(&mut wal, &mut model, LARGE, index, 2000) {
                 tries += 1;
                 assert!(tries < 100, "round {round}, entry {index}: {error}; {:?}", wal.stats());
-                turn(&mut wal, &mut now);
+                fast_turn(&mut wal, &mut now);
             }
         }
         wal.compact(one, first + round).unwrap();
@@ -154,14 +135,14 @@ fn a_large_stream_is_moved_in_parts_and_read_back_in_order() {
         settle(&mut wal, &mut now);
         wal.read(9, one, first + round + 1, last + 3, u32::MAX);
         let read = loop {
-            turn(&mut wal, &mut now);
+            fast_turn(&mut wal, &mut now);
             if let Some(read) = wal.poll_read() {
                 break read.result.unwrap();
             }
         };
         assert!(read.iter().map(|(place, _)| place.index).eq(first + round + 1..=last + 3));
         assert!(read.iter().all(|(place, bytes)| model.entries[&LARGE][&place.index].2 == *bytes));
-        wal = reopen(wal, &device, &options, &model);
+        wal = cycle_and_compare(wal, &device, &options, &model);
         assert!(wal.recovered().damage.is_empty());
     }
 }
@@ -169,17 +150,17 @@ fn a_large_stream_is_moved_in_parts_and_read_back_in_order() {
 #[test]
 fn owners_of_oldest_segment_are_asked_to_compact_even_without_garbage() {
     let options = Options { budget_bytes: 12 * SEGMENT, ..smallest() };
-    let (mut wal, _) = new_log(&options);
+    let (mut wal, _) = new_log(options.clone());
     let (mut model, mut now, mut index) = (Streams::default(), 0, 0);
     while wal.admit(5000).is_ok() {
         index += 1;
         append(&mut wal, &mut model, 1 + index % 10, 1 + index / 10, 1100).unwrap();
         if index % 7 == 0 {
             // Little is lost by padding.
-            turn(&mut wal, &mut now);
+            fast_turn(&mut wal, &mut now);
         }
     }
-    (0..20).for_each(|_| turn(&mut wal, &mut now));
+    (0..20).for_each(|_| fast_turn(&mut wal, &mut now));
     let mut asked = 0;
     while let Some((stream, _)) = wal.poll_pressure() {
         let (_, last) = wal.entries(stream).unwrap();
@@ -187,7 +168,7 @@ fn owners_of_oldest_segment_are_asked_to_compact_even_without_garbage() {
         asked += 1;
     }
     assert_eq!(asked, 10, "all of them hold the oldest segment");
-    (0..20).for_each(|_| turn(&mut wal, &mut now));
+    (0..20).for_each(|_| fast_turn(&mut wal, &mut now));
     wal.admit(5000).unwrap();
 }
 
@@ -195,7 +176,7 @@ fn owners_of_oldest_segment_are_asked_to_compact_even_without_garbage() {
 #[test]
 fn repaired_or_judged_entries_pin_no_segment() {
     let options = smallest();
-    let (mut wal, device) = new_log(&options);
+    let (mut wal, device) = new_log(options.clone());
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=10 {
         append(&mut wal, &mut model, 1, index, 500).unwrap();
@@ -207,8 +188,7 @@ fn repaired_or_judged_entries_pin_no_segment() {
     for (name, offset, len) in &batches(&device)[4..6] {
         device.overwrite(name, *offset, &vec![0x55; (*len as usize).next_multiple_of(4096)]);
     }
-    let mut told = Told::default();
-    let mut wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut told).unwrap();
+    let (mut wal, told) = reopen_told(&device, options.clone());
     for (stream, first, last) in told.damaged.iter().filter(|(_, _, last)| *last != u64::MAX) {
         for index in *first..=*last {
             let slot = wal.stream(StreamId(*stream));
@@ -223,8 +203,7 @@ fn repaired_or_judged_entries_pin_no_segment() {
     assert!(wal.stats().segments_recycled > before + 50);
     settle(&mut wal, &mut now);
     drop(wal.into_disk().power_loss());
-    let mut again = Told::default();
-    let mut wal = Wal::open(device.open().unwrap(), options, 0, &mut again).unwrap();
+    let (mut wal, again) = reopen_told(&device, options);
     for stream in [1, 2] {
         assert!(again.streams.entries[&stream].keys().copied().eq(1..=10), "{:?}", again.damaged);
     }
@@ -247,7 +226,7 @@ fn every_budget_that_is_accepted_makes_progress() {
                 ..smallest()
             };
             let what = format!("{segments} segments of {segment} bytes, entries of {payload_max}");
-            let (mut wal, device) = new_log(&options);
+            let (mut wal, device) = new_log(options.clone());
             let (mut model, mut now) = (Streams::default(), 0);
             let (hot, len) = (wal.stream(StreamId(HOT)), payload_max as usize);
             // A stream that nobody gives up takes a quarter of what entries may use.
@@ -258,7 +237,7 @@ fn every_budget_that_is_accepted_makes_progress() {
                 while append(&mut wal, &mut model, HOT, index, len).is_err() {
                     tries += 1;
                     assert!(tries < 200, "{what}: entry {index}: {:?}", wal.stats());
-                    turn(&mut wal, &mut now);
+                    fast_turn(&mut wal, &mut now);
                     while let Some((asked, _)) = wal.poll_pressure() {
                         if asked == hot {
                             let compacted = wal.compact(hot, index - 1);
@@ -274,28 +253,23 @@ fn every_budget_that_is_accepted_makes_progress() {
                 if index % 2 == 0 && index / 2 <= stays {
                     let _ = append(&mut wal, &mut model, HOT + 1, index / 2, len);
                 }
-                turn(&mut wal, &mut now);
+                fast_turn(&mut wal, &mut now);
             }
             settle(&mut wal, &mut now);
-            reopen(wal, &device, &options, &model);
+            cycle_and_compare(wal, &device, &options, &model);
         }
     }
 }
 
 /// A workload over streams that move: 1 to 3 are never compacted, and begin at their first entry for ever.
 struct Busy {
-    random: u64,
+    random: Random,
     now: u64,
     model: Streams,
     options: Options,
 }
 
 impl Busy {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.random = self.random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.random >> 33) % bound
-    }
-
     /// Appends or replaces, and waits while it is refused. False if it stays so.
     fn put(&mut self, wal: &mut Log, stream: u64, index: u64, len: usize) -> bool {
         let hot = wal.stream(StreamId(HOT));
@@ -303,7 +277,7 @@ impl Busy {
             if append(wal, &mut self.model, stream, index, len).is_ok() {
                 return true;
             }
-            turn(wal, &mut self.now);
+            fast_turn(wal, &mut self.now);
             while let Some((asked, _)) = wal.poll_pressure() {
                 let (_, last) = wal.entries(asked).unwrap_or_default();
                 if asked == hot && last > 1 && wal.compact(hot, last - 1).is_ok() {
@@ -324,22 +298,22 @@ impl Busy {
             if next.is_multiple_of(8) && wal.compact(hot, next - 1).is_ok() {
                 self.model.compact(HOT, next - 1);
             }
-            turn(wal, &mut self.now);
+            fast_turn(wal, &mut self.now);
         }
     }
 
     fn step(&mut self, wal: &mut Log) {
-        let id = [1, 2, 3, HOT + 1, HOT + 2, HOT + 3][self.below(6) as usize];
+        let id = [1, 2, 3, HOT + 1, HOT + 2, HOT + 3][self.random.below(6) as usize];
         let stream = wal.stream(StreamId(id));
         let (first, last) = wal.entries(stream).unwrap_or((1, 0));
         let live: usize =
             self.model.entries.values().flat_map(|entries| entries.values()).map(|e| e.2.len()).sum();
-        let next = match self.below(9) {
+        let next = match self.random.below(9) {
             // All of it, or its end.
             0 => first,
-            1 | 2 => first + self.below(last + 1 - first.min(last)),
+            1 | 2 => first + self.random.below(last + 1 - first.min(last)),
             3 if id > HOT && last > first => {
-                let upto = first + self.below(last - first);
+                let upto = first + self.random.below(last - first);
                 if wal.compact(stream, upto).is_ok() {
                     self.model.compact(id, upto);
                 }
@@ -351,13 +325,13 @@ impl Busy {
                 return self.write_hot(wal, SEGMENT);
             }
             4 | 5 => {
-                let bytes = self.below(2 * self.options.budget_bytes);
+                let bytes = self.random.below(2 * self.options.budget_bytes);
                 return self.write_hot(wal, bytes);
             }
             _ if live > 3 * SEGMENT as usize => first,
             _ => last + 1,
         };
-        let (count, len) = (1 + self.below(25), 10 + self.below(3000) as usize);
+        let (count, len) = (1 + self.random.below(25), 10 + self.random.below(3000) as usize);
         for index in next.max(1)..next.max(1) + count {
             if !self.put(wal, id, index, len) {
                 return;
@@ -372,7 +346,7 @@ impl Busy {
         }
         let mut turns = 0;
         while wal.durable() < wal.last_ticket() {
-            turn(&mut wal, &mut self.now);
+            fast_turn(&mut wal, &mut self.now);
             turns += 1;
             assert!(turns < 1000, "what was let in is never written: {:?} {:?}", wal.space(), wal.stats());
         }
@@ -384,8 +358,8 @@ impl Busy {
 
 fn busy(seed: u64) -> (Busy, Log, SimDevice) {
     let options = Options { budget_bytes: 10 * SEGMENT, ..smallest() };
-    let (wal, device) = new_log(&options);
-    (Busy { random: seed, now: 0, model: Streams::default(), options }, wal, device)
+    let (wal, device) = new_log(options.clone());
+    (Busy { random: Random(seed), now: 0, model: Streams::default(), options }, wal, device)
 }
 
 #[test]
@@ -394,10 +368,10 @@ fn moved_streams_recover_intact_under_any_operations() {
     for seed in 1..=sweep(100) {
         let (mut busy, mut wal, device) = busy(seed);
         for life in 0..8 {
-            let steps = busy.below(20);
+            let steps = busy.random.below(20);
             moved += busy.live(wal, steps);
             let rewritten = [0, 4 << 10, 64 << 10, 16 << 20];
-            busy.options.rewrite_bytes_max = rewritten[busy.below(4) as usize];
+            busy.options.rewrite_bytes_max = rewritten[busy.random.below(4) as usize];
             let mut found = Ordered::default();
             let opened = Wal::open(device.open().unwrap(), busy.options.clone(), busy.now, &mut found);
             wal = opened.unwrap_or_else(|error| panic!("seed {seed}, life {life}: {error}"));
@@ -418,7 +392,7 @@ fn damaged_block_causes_no_later_loss() {
         drop(wal);
         // What is moved in parts in one life may be rewritten as a whole in the next.
         let open = |busy: &mut Busy, told: &mut Told, what: &str| {
-            busy.options.rewrite_bytes_max = [0, 16 << 10, 16 << 20][busy.below(3) as usize];
+            busy.options.rewrite_bytes_max = [0, 16 << 10, 16 << 20][busy.random.below(3) as usize];
             let opened = Wal::open(device.open().unwrap(), busy.options.clone(), busy.now, told);
             opened.unwrap_or_else(|error| panic!("seed {seed}, {what}: {error}"))
         };
@@ -463,7 +437,7 @@ fn owners_stopping_short_of_limit_are_still_asked_to_compact() {
     for eighths in [0, 5, 6, 7, 8, 12] {
         let budget_bytes = 5 * SEGMENT + eighths * SEGMENT / 8;
         let options = Options { budget_bytes, ..smallest() };
-        let (mut wal, _) = new_log(&options);
+        let (mut wal, _) = new_log(options.clone());
         let slot = wal.stream(StreamId(HOT));
         let (mut model, mut now) = (Streams::default(), 0);
         for index in 1..=5 * budget_bytes / 3000 {
@@ -471,13 +445,13 @@ fn owners_stopping_short_of_limit_are_still_asked_to_compact() {
             while wal.admit(3100 + budget_bytes / 16).is_err() {
                 tries += 1;
                 assert!(tries < 100, "{eighths} eighths more, entry {index}: {:?}", wal.space());
-                turn(&mut wal, &mut now);
+                fast_turn(&mut wal, &mut now);
                 while wal.poll_pressure().is_some() {
                     wal.compact(slot, index - 1).unwrap();
                 }
             }
             append(&mut wal, &mut model, HOT, index, 3000).unwrap();
-            turn(&mut wal, &mut now);
+            fast_turn(&mut wal, &mut now);
         }
     }
 }
@@ -486,11 +460,11 @@ fn owners_stopping_short_of_limit_are_still_asked_to_compact() {
 #[test]
 fn moved_entries_that_were_replaced_are_not_reported_as_lost() {
     let options = Options { budget_bytes: 12 * SEGMENT, rewrite_bytes_max: 0, ..smallest() };
-    let (mut wal, device) = new_log(&options);
+    let (mut wal, device) = new_log(options.clone());
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=40 {
         append(&mut wal, &mut model, LARGE, index, 2500).unwrap();
-        turn(&mut wal, &mut now);
+        fast_turn(&mut wal, &mut now);
     }
     let (large, hot) = (wal.stream(StreamId(LARGE)), wal.stream(StreamId(HOT)));
     let mut index = 0;
@@ -500,16 +474,15 @@ fn moved_entries_that_were_replaced_are_not_reported_as_lost() {
         append(&mut wal, &mut model, HOT, index, 3000).unwrap();
         // Keep the newest segments, so that they are freed one at a time.
         wal.compact(hot, index.saturating_sub(15)).unwrap();
-        turn(&mut wal, &mut now);
+        fast_turn(&mut wal, &mut now);
     }
     append(&mut wal, &mut model, LARGE, 2, 10).unwrap();
     wal.compact(large, 2).unwrap();
     for index in index + 1..index + 30 {
         append(&mut wal, &mut model, HOT, index, 3000).unwrap();
         wal.compact(hot, index - 15).unwrap();
-        turn(&mut wal, &mut now);
-        let mut told = Told::default();
-        Wal::open(device.copy(0).open().unwrap(), options.clone(), 0, &mut told).unwrap();
+        fast_turn(&mut wal, &mut now);
+        let (_, told) = reopen_told(&device.copy(0), options.clone());
         assert!(told.is_calm(), "{:?}", told.damaged);
     }
 }
@@ -517,7 +490,7 @@ fn moved_entries_that_were_replaced_are_not_reported_as_lost() {
 #[test]
 fn damaged_moved_entry_is_reported_if_trim_record_is_damaged_too() {
     let options = Options { rewrite_bytes_max: 0, ..smallest() };
-    let (mut wal, device) = new_log(&options);
+    let (mut wal, device) = new_log(options.clone());
     let (mut model, mut now) = (Streams::default(), 0);
     append(&mut wal, &mut model, LARGE, 1, 0).unwrap();
     let slot = wal.stream(StreamId(LARGE));
@@ -539,8 +512,7 @@ fn damaged_moved_entry_is_reported_if_trim_record_is_damaged_too() {
                 copy.flip(&name, offset + at as u64, 1);
             }
         }
-        let mut told = Told::default();
-        Wal::open(copy.open().unwrap(), options.clone(), 0, &mut told).unwrap();
+        let (_, told) = reopen_told(&copy, options.clone());
         assert!(told.damaged.contains(&(LARGE, 2, u64::MAX)), "{is_salvaged}: {:?}", told.damaged);
     }
 }

@@ -1,42 +1,18 @@
 //! Reading entries back: from memory, from writes under way, from the disk.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::{Streams, header, payload, settle, small};
-use logdrive_wal::{
-    EntryHeader, Fault, FaultKind, Health, OpKind, Options, ReadDone, ReadError, SimDisk, SimOptions,
-    StreamId, StreamSlot, Wal,
-};
+use crate::common::logs::{Log, finish_read, new_log, reads_in_flight, reopen, run_all_but_reads, tick};
+use crate::common::{header, payload, settle, small};
+use logdrive_wal::{EntryHeader, Fault, FaultKind, Health, OpKind, Options, ReadError, StreamId, StreamSlot};
 
-type Log = Wal<SimDisk>;
-
-fn new_log(options: Options) -> Log {
-    Wal::open(SimDisk::new(SimOptions::default()), options, 0, &mut Streams::default()).unwrap()
-}
+type Entries = Vec<(EntryHeader, Vec<u8>)>;
 
 fn put(wal: &mut Log, slot: StreamSlot, index: u64, len: usize) {
     wal.append(slot, header(index), &payload(3, index, len)).unwrap();
 }
 
-fn finish(wal: &mut Log) -> ReadDone {
-    for _ in 0..10_000 {
-        wal.submit(1);
-        wal.poll(1);
-        if let Some(done) = wal.poll_read() {
-            return done;
-        }
-    }
-    panic!("the read does not end");
-}
-
-fn read(
-    wal: &mut Log,
-    slot: StreamSlot,
-    first: u64,
-    last: u64,
-    max: u32,
-) -> Result<Vec<(EntryHeader, Vec<u8>)>, ReadError> {
+fn read(wal: &mut Log, slot: StreamSlot, first: u64, last: u64, max: u32) -> Result<Entries, ReadError> {
     wal.read(5, slot, first, last, max);
-    let done = finish(wal);
+    let done = finish_read(wal, 1);
     assert_eq!(done.token, 5);
     done.result
 }
@@ -51,7 +27,7 @@ fn assert_entries(entries: &[(EntryHeader, Vec<u8>)], first: u64, last: u64, len
 
 #[test]
 fn entries_of_the_open_batch_are_read_before_they_are_written() {
-    let mut wal = new_log(small());
+    let (mut wal, _) = new_log(small());
     let slot = wal.stream(StreamId(1));
     wal.disk().hold();
     for index in 1..=3 {
@@ -65,7 +41,7 @@ fn entries_of_the_open_batch_are_read_before_they_are_written() {
 
 #[test]
 fn in_flight_entries_are_read_once_write_completes() {
-    let mut wal = new_log(small());
+    let (mut wal, _) = new_log(small());
     let slot = wal.stream(StreamId(1));
     wal.disk().hold();
     put(&mut wal, slot, 1, 50);
@@ -79,12 +55,12 @@ fn in_flight_entries_are_read_once_write_completes() {
         assert!(wal.poll_read().is_none());
     }
     wal.disk().release();
-    assert_entries(&finish(&mut wal).result.unwrap(), 1, 3, 50);
+    assert_entries(&finish_read(&mut wal, 1).result.unwrap(), 1, 3, 50);
 }
 
 #[test]
 fn scattered_entries_of_a_stream_are_read_in_order() {
-    let mut wal = new_log(Options { budget_bytes: 512 << 20, ..small() });
+    let (mut wal, _) = new_log(Options { budget_bytes: 512 << 20, ..small() });
     let slots: Vec<_> = (0..40).map(|id| wal.stream(StreamId(id))).collect();
     let mut now = 0;
     for index in 1..=200 {
@@ -103,7 +79,7 @@ fn scattered_entries_of_a_stream_are_read_in_order() {
     }
     let mut seen = vec![false; 600];
     while seen.iter().any(|s| !s) {
-        let done = finish(&mut wal);
+        let done = finish_read(&mut wal, 1);
         assert!(!std::mem::replace(&mut seen[done.token as usize], true));
         assert_entries(&done.result.unwrap(), 1 + done.token % 100, 100 + done.token % 100, 700);
     }
@@ -118,9 +94,7 @@ fn large_records_that_span_windows_and_pieces_are_read() {
         budget_bytes: 1 << 30,
         ..small()
     };
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    let mut wal = Wal::open(disk, options.clone(), 0, &mut Streams::default()).unwrap();
+    let (mut wal, device) = new_log(options.clone());
     let slot = wal.stream(StreamId(1));
     let sizes = [10, 2 << 20, 1, 70_000, 65_536 - 64, 1 << 20, 0, 300_000];
     let mut now = 0;
@@ -139,8 +113,7 @@ fn large_records_that_span_windows_and_pieces_are_read() {
     };
     check(&mut wal, slot);
     drop(wal);
-    let mut found = Streams::default();
-    let mut wal = Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap();
+    let (mut wal, found) = reopen(&device, options);
     assert_eq!(found.entries[&1].values().map(|(_, _, p)| p.len()).collect::<Vec<_>>(), sizes);
     let slot = wal.stream(StreamId(1));
     check(&mut wal, slot);
@@ -148,7 +121,7 @@ fn large_records_that_span_windows_and_pieces_are_read() {
 
 #[test]
 fn a_read_is_bounded_in_bytes_and_gives_at_least_one_entry() {
-    let mut wal = new_log(small());
+    let (mut wal, _) = new_log(small());
     let slot = wal.stream(StreamId(1));
     let mut now = 0;
     for index in 1..=20 {
@@ -166,7 +139,7 @@ fn a_read_is_bounded_in_bytes_and_gives_at_least_one_entry() {
 
 #[test]
 fn missing_entries_are_not_found() {
-    let mut wal = new_log(small());
+    let (mut wal, _) = new_log(small());
     let slot = wal.stream(StreamId(1));
     assert_eq!(read(&mut wal, slot, 1, 1, 100), Err(ReadError::NotFound { index: 1 }));
     let mut now = 0;
@@ -183,7 +156,7 @@ fn missing_entries_are_not_found() {
 
 #[test]
 fn read_never_returns_replaced_entry() {
-    let mut wal = new_log(small());
+    let (mut wal, _) = new_log(small());
     let slot = wal.stream(StreamId(1));
     let mut now = 0;
     for index in 1..=10 {
@@ -196,7 +169,7 @@ fn read_never_returns_replaced_entry() {
     // While the read is under way entries from 5 on are replaced.
     wal.append(slot, EntryHeader { index: 5, tag: 99, note: 0 }, b"new").unwrap();
     wal.disk().release();
-    let entries = finish(&mut wal).result.unwrap();
+    let entries = finish_read(&mut wal, 1).result.unwrap();
     assert_entries(&entries[..4], 1, 4, 2000);
     assert!(entries[4..].iter().all(|(h, p)| h.tag == 99 && p == b"new"), "{}", entries.len());
     let entries = read(&mut wal, slot, 1, 5, u32::MAX).unwrap();
@@ -206,7 +179,7 @@ fn read_never_returns_replaced_entry() {
 
 #[test]
 fn a_failed_read_is_an_error_of_that_read_only() {
-    let mut wal = new_log(small());
+    let (mut wal, _) = new_log(small());
     let slot = wal.stream(StreamId(1));
     let mut now = 0;
     put(&mut wal, slot, 1, 100);
@@ -226,7 +199,7 @@ fn a_failed_read_is_an_error_of_that_read_only() {
 #[test]
 fn segments_that_are_read_are_not_recycled_under_the_reader() {
     let options = Options { budget_bytes: 8 * (64 << 10), ..small() };
-    let mut wal = new_log(options);
+    let (mut wal, _) = new_log(options);
     let slot = wal.stream(StreamId(1));
     let mut now = 0;
     for index in 1..=40 {
@@ -237,11 +210,7 @@ fn segments_that_are_read_are_not_recycled_under_the_reader() {
     wal.disk().hold();
     wal.read(9, slot, 1, 3, u32::MAX);
     wal.submit(now);
-    let reads = |wal: &mut Log| -> Vec<usize> {
-        let list = wal.disk().under_way().into_iter().enumerate();
-        list.filter(|(_, (kind, _, _))| *kind == OpKind::Read).map(|(place, _)| place).collect()
-    };
-    let under_way = reads(&mut wal).len();
+    let under_way = reads_in_flight(&mut wal);
     assert!(under_way > 0);
     wal.compact(slot, 39).unwrap();
     for index in 41..=55 {
@@ -249,37 +218,21 @@ fn segments_that_are_read_are_not_recycled_under_the_reader() {
         for _ in 0..6 {
             now += 20_000_000;
             wal.submit(now);
-            // Everything but the reads completes.
-            while let Some(place) = (0..wal.disk().in_flight()).find(|p| !reads(&mut wal).contains(p)) {
-                wal.disk().run_at(place);
-            }
+            run_all_but_reads(&mut wal);
             wal.poll(now);
         }
     }
-    assert_eq!(reads(&mut wal).len(), under_way);
+    assert_eq!(reads_in_flight(&mut wal), under_way);
     assert_eq!(wal.stats().segments_recycled, 0);
     wal.disk().release();
-    assert!(matches!(finish(&mut wal).result, Err(ReadError::NotFound { index: 1 })));
-    for _ in 0..10 {
-        now += 20_000_000;
-        wal.submit(now);
-        wal.poll(now);
-    }
+    assert!(matches!(finish_read(&mut wal, 1).result, Err(ReadError::NotFound { index: 1 })));
+    (0..10).for_each(|_| tick(&mut wal, &mut now, 20_000_000));
     assert!(wal.stats().segments_recycled > 0);
-}
-
-/// Performs everything that the disk has been given but its reads.
-fn run_all_but_reads(wal: &mut Log) {
-    loop {
-        let under_way = wal.disk().under_way();
-        let Some(place) = under_way.iter().position(|(kind, _, _)| *kind != OpKind::Read) else { return };
-        assert!(wal.disk().run_at(place));
-    }
 }
 
 #[test]
 fn a_lagging_reader_of_one_stream_never_blocks_the_writer() {
-    let mut wal = new_log(small());
+    let (mut wal, _) = new_log(small());
     let (lagging, other) = (wal.stream(StreamId(1)), wal.stream(StreamId(2)));
     let mut now = 0;
     for index in 1..=200 {
@@ -291,9 +244,7 @@ fn a_lagging_reader_of_one_stream_never_blocks_the_writer() {
         wal.read(token, lagging, 1, 200, u32::MAX);
     }
     wal.submit(now);
-    let reads =
-        |wal: &mut Log| wal.disk().under_way().iter().filter(|(kind, ..)| *kind == OpKind::Read).count();
-    assert!(reads(&mut wal) > 1, "the reads are with the disk");
+    assert!(reads_in_flight(&mut wal) > 1, "the reads are with the disk");
     // No read completes, yet the writer fills several times as many segments as the readers pin.
     let recycled = wal.stats().segments_recycled + wal.stats().segments_created;
     for index in 1..=600 {
@@ -317,7 +268,7 @@ fn a_lagging_reader_of_one_stream_never_blocks_the_writer() {
     wal.disk().release();
     let mut entries = 0;
     for _ in 0..4 {
-        entries += finish(&mut wal).result.unwrap().len();
+        entries += finish_read(&mut wal, 1).result.unwrap().len();
     }
     assert_eq!(entries, 4 * 200);
 }

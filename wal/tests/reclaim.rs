@@ -1,40 +1,15 @@
 //! Old segments become free whatever holds them: owners are asked, and cold streams are rewritten. Crashes meanwhile are
 //! in `reclaim_crash.rs`.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 
-use crate::common::ordered::{HOT, Ordered, same, summary};
-use crate::common::{Streams, append, header, payload, settle};
-use logdrive_wal::{AppendError, EntryHeader, Options, SimDevice, SimDisk, SimOptions, StreamId, Wal};
-
-type Log = Wal<SimDisk>;
+use crate::common::logs::{Log, assert_recovers, fast_turn, finish_read, new_log, seeded_log};
+use crate::common::ordered::HOT;
+use crate::common::{Streams, append, header, payload, settle, smaller_segments};
+use logdrive_wal::{AppendError, EntryHeader, Options, SimDevice, StreamId};
 
 fn options(segments: u64) -> Options {
-    Options {
-        segment_bytes: 32 << 10,
-        batch_bytes_max: 8 << 10,
-        payload_bytes_max: 6 << 10,
-        budget_bytes: segments * (32 << 10),
-        writes_in_flight: 3,
-        reclaim_patience_ms: 100,
-        ..Options::default()
-    }
-}
-
-fn new_log(options: Options) -> (Log, SimDevice) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    (Wal::open(disk, options, 0, &mut Streams::default()).unwrap(), device)
-}
-
-fn turn(wal: &mut Log, now: &mut u64) {
-    *now += 20_000_000;
-    // The disk is faster than the owner's loop.
-    for _ in 0..4 {
-        wal.submit(*now);
-        wal.poll(*now);
-    }
+    Options { budget_bytes: segments * (32 << 10), reclaim_patience_ms: 100, ..smaller_segments() }
 }
 
 fn read(wal: &mut Log, stream: u64, first: u64, last: u64, now: &mut u64) -> Vec<(EntryHeader, Vec<u8>)> {
@@ -42,13 +17,7 @@ fn read(wal: &mut Log, stream: u64, first: u64, last: u64, now: &mut u64) -> Vec
     let mut all = Vec::new();
     while all.len() as u64 <= last - first {
         wal.read(1, slot, first + all.len() as u64, last, u32::MAX);
-        let done = loop {
-            wal.submit(*now);
-            wal.poll(*now);
-            if let Some(done) = wal.poll_read() {
-                break done;
-            }
-        };
+        let done = finish_read(wal, *now);
         all.extend(done.result.unwrap());
     }
     all
@@ -74,13 +43,13 @@ fn run_hot(
         while let Err(error) = append(wal, model, HOT, index, 3000) {
             tries += 1;
             assert!(tries < 50, "entry {index} of the hot stream: {error}; {:?}", wal.stats());
-            turn(wal, now);
+            fast_turn(wal, now);
         }
         if index % 8 == 0 {
             wal.compact(slot, index - 4).unwrap();
             model.compact(HOT, index - 4);
         }
-        turn(wal, now);
+        fast_turn(wal, now);
         each(wal, index);
     }
 }
@@ -95,7 +64,7 @@ fn cold_streams_are_asked_to_compact_then_rewritten_within_budget() {
         for index in 1..=6 {
             append(&mut wal, &mut model, stream, index, 300).unwrap();
         }
-        turn(&mut wal, &mut now);
+        fast_turn(&mut wal, &mut now);
     }
     let mut asked = BTreeMap::new();
     run_hot(&mut wal, &mut model, 20 * budget, &mut now, |wal, _| {
@@ -121,9 +90,7 @@ fn cold_streams_are_asked_to_compact_then_rewritten_within_budget() {
     }
     settle(&mut wal, &mut now);
     drop(wal.into_disk().power_loss());
-    let mut found = Ordered::default();
-    drop(Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap());
-    assert!(same(&model, &found.0), "{}\n{}", summary(&found.0), summary(&model));
+    assert_recovers(&device, options, &model, "after the crash");
 }
 
 #[test]
@@ -182,7 +149,7 @@ fn log_full_of_live_entries_refuses_writes_without_rewrite_loop() {
         index += 1;
         // Seven to a batch, so that little is lost.
         match append(&mut wal, &mut model, 1 + index % 10, 1 + index / 10, 1100) {
-            Ok(()) if index % 7 == 0 => turn(&mut wal, &mut now),
+            Ok(()) if index % 7 == 0 => fast_turn(&mut wal, &mut now),
             Ok(()) => {}
             Err(error) => break error,
         }
@@ -190,15 +157,13 @@ fn log_full_of_live_entries_refuses_writes_without_rewrite_loop() {
     let AppendError::OutOfSpace { used, budget } = error else { panic!("{error}") };
     assert!(used <= budget && used * 2 > budget, "{used} of {budget}");
     let written = wal.stats().write_bytes;
-    for _ in 0..2_000 {
-        turn(&mut wal, &mut now);
-    }
+    (0..2_000).for_each(|_| fast_turn(&mut wal, &mut now));
     assert!(wal.stats().write_bytes <= written + (64 << 10), "{:?}", wal.stats());
     // Votes still succeed.
     let slot = wal.stream(StreamId(1));
     let ticket = wal.put_state(slot, b"vote").unwrap();
-    turn(&mut wal, &mut now);
-    turn(&mut wal, &mut now);
+    fast_turn(&mut wal, &mut now);
+    fast_turn(&mut wal, &mut now);
     assert!(wal.durable() >= ticket);
     // The owner compacts, and writes resume.
     for stream in 1..=9 {
@@ -206,9 +171,7 @@ fn log_full_of_live_entries_refuses_writes_without_rewrite_loop() {
         let (_, last) = wal.entries(slot).unwrap();
         wal.compact(slot, last).unwrap();
     }
-    for _ in 0..200 {
-        turn(&mut wal, &mut now);
-    }
+    (0..200).for_each(|_| fast_turn(&mut wal, &mut now));
     assert!(wal.stats().rewrites > 0, "the tenth stream holds every segment: {:?}", wal.stats());
     append(&mut wal, &mut model, 50, 1, 4000).unwrap();
 }
@@ -216,16 +179,15 @@ fn log_full_of_live_entries_refuses_writes_without_rewrite_loop() {
 #[test]
 fn readers_get_every_entry_during_rewrite() {
     for seed in 0..30 {
-        let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
         let options = Options { reclaim_patience_ms: 0, ..options(16) };
-        let mut wal = Wal::open(disk, options, 0, &mut Streams::default()).unwrap();
+        let (mut wal, _) = seeded_log(seed, options);
         let (mut model, mut now) = (Streams::default(), 0);
         for index in 1..=60 {
             append(&mut wal, &mut model, 1, index, 500).unwrap();
             if index % 3 == 0 {
                 append(&mut wal, &mut model, 2, index / 3, 2000).unwrap();
             }
-            turn(&mut wal, &mut now);
+            fast_turn(&mut wal, &mut now);
         }
         let reader = wal.stream(StreamId(1));
         let (mut begun, mut done) = (0, 0);
@@ -255,7 +217,7 @@ fn overwrite_or_compaction_aborts_rewrite_and_keeps_stream_intact() {
         for stream in [1, 2, HOT + 3] {
             append(&mut wal, &mut model, stream, index, 1000).unwrap();
         }
-        turn(&mut wal, &mut now);
+        fast_turn(&mut wal, &mut now);
     }
     let (mut changes, mut last) = (0, 100);
     let mut copies = model.clone();
@@ -291,9 +253,7 @@ fn overwrite_or_compaction_aborts_rewrite_and_keeps_stream_intact() {
     model.compacted = copies.compacted.into_iter().chain(model.compacted).collect();
     settle(&mut wal, &mut now);
     drop(wal.into_disk().crash_kill());
-    let mut found = Ordered::default();
-    drop(Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap());
-    assert!(same(&model, &found.0), "{}\n{}", summary(&found.0), summary(&model));
+    assert_recovers(&device, options, &model, "after the crash");
 }
 
 #[test]
@@ -340,7 +300,7 @@ fn rewrite_starting_in_oldest_segment_does_not_pin_it() {
         for index in 1..=2 {
             append(&mut wal, &mut model, stream, index, 5500).unwrap();
         }
-        turn(&mut wal, &mut now);
+        fast_turn(&mut wal, &mut now);
     }
     run_hot(&mut wal, &mut model, bytes, &mut now, |wal, _| while wal.poll_pressure().is_some() {});
     assert!(wal.stats().rewrites > 50, "{:?}", wal.stats());
@@ -357,7 +317,7 @@ fn pending_rewrites_do_not_cause_refusals_below_budget() {
             for stream in 1..=streams {
                 append(&mut wal, &mut model, stream, index, len).unwrap();
             }
-            turn(&mut wal, &mut now);
+            fast_turn(&mut wal, &mut now);
         }
         let slot = wal.stream(StreamId(HOT));
         for index in 1..=1_500 {
@@ -370,7 +330,7 @@ fn pending_rewrites_do_not_cause_refusals_below_budget() {
                 );
                 (tries, refused) = (tries + 1, refused + 1);
                 assert!(tries < 400, "{what}: entry {index}: {:?}", wal.stats());
-                turn(&mut wal, &mut now);
+                fast_turn(&mut wal, &mut now);
             }
             append(&mut wal, &mut model, HOT, index, 1000).unwrap();
             if index % 8 == 0 {
@@ -382,15 +342,13 @@ fn pending_rewrites_do_not_cause_refusals_below_budget() {
                 wal.put_state(slot, &index.to_le_bytes()).unwrap();
                 model.states.insert(HOT, index.to_le_bytes().to_vec());
             }
-            turn(&mut wal, &mut now);
+            fast_turn(&mut wal, &mut now);
             while wal.poll_pressure().is_some() {}
         }
         assert!(wal.stats().rewrites > 0, "{what}: {:?}", wal.stats());
         assert!(refused > 0, "{what}: the budget is hit now and then");
         settle(&mut wal, &mut now);
         drop(wal.into_disk().power_loss());
-        let mut found = Ordered::default();
-        drop(Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap());
-        assert!(same(&model, &found.0), "{what}: {}\n{}", summary(&found.0), summary(&model));
+        assert_recovers(&device, options, &model, &what);
     }
 }

@@ -1,14 +1,15 @@
 //! While streams are rewritten the process is killed, or power is lost, at every operation of the disk.
 //!
 //! Unless the sweep is full, tests of "every" operation try one in seven.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::ordered::{HOT, Ordered, same, summary};
+use crate::common::crashes::{End, Life, check, live_until};
+use crate::common::logs::{Log, new_device, recover};
+use crate::common::ordered::{HOT, Ordered};
 use crate::common::{Op, Streams, header, payload, random};
 use logdrive_testkit_base::sweep::stride;
-use logdrive_wal::{Health, Options, SimDevice, SimDisk, SimOptions, StreamId, Ticket, Wal};
+use logdrive_wal::{Health, Options, SimDevice, StreamId};
 
-type Log = Wal<SimDisk>;
+const TURNS: u64 = 400;
 
 fn crash_options() -> Options {
     Options {
@@ -20,14 +21,6 @@ fn crash_options() -> Options {
         reclaim_patience_ms: 0,
         ..Options::default()
     }
-}
-
-struct Life {
-    base: Streams,
-    journal: Vec<(Ticket, Op)>,
-    acknowledged: Ticket,
-    rewrites: u64,
-    recycled: u64,
 }
 
 /// The next thing that a random owner does: cold streams 1 to 4 are never compacted and seldom written, hot ones often.
@@ -55,32 +48,17 @@ fn next_op(wal: &mut Log, model: &Streams, rng: &mut u64, turn: u64) -> Op {
     }
 }
 
-fn live(wal: &mut Log, base: &Streams, seed: u64, turns: u64) -> Life {
+fn live(wal: &mut Log, base: &Streams, seed: u64) -> Life {
     let mut model = base.clone();
-    let mut life =
-        Life { base: base.clone(), journal: Vec::new(), acknowledged: Ticket(0), rewrites: 0, recycled: 0 };
+    let mut life = Life::new(base);
     let mut rng = seed;
     wal.disk().hold();
-    for turn in 1..=turns {
+    for turn in 1..=TURNS {
         let now = turn * 20_000_000;
         for _ in 0..random(&mut rng, 4) {
             let op = next_op(wal, &model, &mut rng, turn);
-            let ticket = match &op {
-                Op::Append(stream, header, payload) => {
-                    let slot = wal.stream(StreamId(*stream));
-                    wal.append(slot, *header, payload)
-                }
-                Op::State(stream, state) => {
-                    let slot = wal.stream(StreamId(*stream));
-                    wal.put_state(slot, state)
-                }
-                Op::Compact(stream, index) => {
-                    let slot = wal.stream(StreamId(*stream));
-                    wal.compact(slot, *index)
-                }
-            };
             // A full log refuses the write but keeps running.
-            let Ok(ticket) = ticket else { continue };
+            let Ok(ticket) = op.write(wal) else { continue };
             op.apply(&mut model);
             life.journal.push((ticket, op));
         }
@@ -88,9 +66,7 @@ fn live(wal: &mut Log, base: &Streams, seed: u64, turns: u64) -> Life {
         let count = 2 + random(&mut rng, 6) as usize;
         wal.disk().run_some(count);
         wal.poll(now);
-        life.acknowledged = wal.durable();
-        let stats = wal.stats();
-        (life.rewrites, life.recycled) = (stats.rewrites + wal.moved_entries(), stats.segments_recycled);
+        life.observe(wal);
         if *wal.health() != Health::Running {
             return life;
         }
@@ -98,72 +74,9 @@ fn live(wal: &mut Log, base: &Streams, seed: u64, turns: u64) -> Life {
     life
 }
 
-/// The recovered streams are those after some prefix of the journal that contains everything acknowledged.
-fn check(life: &Life, found: &Streams, what: &str) {
-    let mut model = life.base.clone();
-    let acknowledged = life.journal.iter().take_while(|(ticket, _)| *ticket <= life.acknowledged).count();
-    for (_, op) in &life.journal[..acknowledged] {
-        op.apply(&mut model);
-    }
-    for (number, step) in (acknowledged..=life.journal.len()).enumerate() {
-        if number > 0 {
-            life.journal[step - 1].1.apply(&mut model);
-        }
-        if same(&model, found) {
-            return;
-        }
-    }
-    panic!(
-        "{what}: {acknowledged} of {} operations were acknowledged, and the streams\n{}\nwere recovered instead of\n{}",
-        life.journal.len(),
-        summary(found),
-        summary(&model)
-    );
-}
-
 fn reopen(device: &SimDevice, options: &Options, what: &str) -> (Log, Streams) {
-    let mut found = Ordered::default();
-    let wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut found);
-    (wal.unwrap_or_else(|e| panic!("{what}: {e}")), found.0)
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Crash {
-    Kill,
-    Power,
-}
-
-/// Runs for `at` disk operations, and returns whether it got that far.
-fn live_until(
-    device: &SimDevice,
-    options: &Options,
-    base: &Streams,
-    seed: u64,
-    at: u64,
-    turns: u64,
-    how: Crash,
-) -> (Life, bool) {
-    let mut life =
-        Life { base: base.clone(), journal: Vec::new(), acknowledged: Ticket(0), rewrites: 0, recycled: 0 };
-    device.halt_after(at);
-    match Wal::open(device.open().unwrap(), options.clone(), 0, &mut Ordered::default()) {
-        Ok(mut wal) => {
-            life = live(&mut wal, base, seed, turns);
-            match how {
-                Crash::Kill => drop(wal.into_disk().crash_kill()),
-                Crash::Power => drop(wal.into_disk().power_loss()),
-            }
-        }
-        Err(error) => {
-            assert!(device.halted(), "seed {seed} at {at}: {error}");
-            if how == Crash::Power {
-                device.power_loss();
-            }
-        }
-    }
-    let halted = device.halted();
-    device.revive();
-    (life, halted)
+    let (wal, Ordered(found)) = recover(device, options.clone(), what);
+    (wal, found)
 }
 
 /// How many seeds: more with `LOGDRIVE_SEEDS`.
@@ -171,23 +84,20 @@ fn seeds() -> u64 {
     std::env::var("LOGDRIVE_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(1)
 }
 
-fn sweep(how: Crash, options: &Options) {
-    let turns = 400;
+fn sweep(how: End, options: &Options) {
     for seed in 1..=seeds() {
         // A full run first, to count its operations and confirm that it rewrites.
-        let fresh = |disk_seed| {
-            let disk = SimDisk::new(SimOptions { seed: disk_seed, ..SimOptions::default() });
-            disk.device()
-        };
-        let device = fresh(seed * 1000);
-        let (whole, _) = live_until(&device, options, &Streams::default(), seed, u64::MAX / 2, turns, how);
+        let device = new_device(seed * 1000);
+        let (whole, _) =
+            live_until::<Ordered>(&device, options, &Streams::default(), seed, u64::MAX / 2, how, live);
         assert!(whole.rewrites > 5 && whole.recycled > 5, "seed {seed}: {} rewrites", whole.rewrites);
         let mut crashes = 0;
         // Crash at every operation once the log is recycling segments. Another test covers the start.
         for at in (100..).step_by(stride()) {
-            let device = fresh(seed * 1000 + at);
+            let device = new_device(seed * 1000 + at);
             let what = format!("{how:?}, seed {seed}, operation {at}");
-            let (life, halted) = live_until(&device, options, &Streams::default(), seed, at, turns, how);
+            let (life, halted) =
+                live_until::<Ordered>(&device, options, &Streams::default(), seed, at, how, live);
             if !halted {
                 break;
             }
@@ -196,8 +106,9 @@ fn sweep(how: Crash, options: &Options) {
             check(&life, &found, &what);
             drop(wal);
             // Run again, crash the other way and reopen.
-            let other = if how == Crash::Kill { Crash::Power } else { Crash::Kill };
-            let (second, _) = live_until(&device, options, &found, seed + 77, at * 7 % 300, turns, other);
+            let other = if how == End::Kill { End::Power } else { End::Kill };
+            let (second, _) =
+                live_until::<Ordered>(&device, options, &found, seed + 77, at * 7 % 300, other, live);
             let (wal, found) = reopen(&device, options, &format!("{what}, second life"));
             check(&second, &found, &format!("{what}, second life"));
             drop(wal);
@@ -208,12 +119,12 @@ fn sweep(how: Crash, options: &Options) {
 
 #[test]
 fn kill_at_any_operation_during_rewrite_loses_nothing() {
-    sweep(Crash::Kill, &crash_options());
+    sweep(End::Kill, &crash_options());
 }
 
 #[test]
 fn power_loss_at_any_operation_during_rewrite_loses_nothing() {
-    sweep(Crash::Power, &crash_options());
+    sweep(End::Power, &crash_options());
 }
 
 /// No stream is small enough to be rewritten as a whole: all are moved in parts.
@@ -223,10 +134,10 @@ fn in_parts() -> Options {
 
 #[test]
 fn kill_at_any_operation_during_partial_move_loses_nothing() {
-    sweep(Crash::Kill, &in_parts());
+    sweep(End::Kill, &in_parts());
 }
 
 #[test]
 fn power_loss_at_any_operation_during_partial_move_loses_nothing() {
-    sweep(Crash::Power, &in_parts());
+    sweep(End::Power, &in_parts());
 }

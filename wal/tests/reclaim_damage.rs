@@ -1,9 +1,9 @@
 //! Damage in logs with rewritten streams: to copies, originals, begin and end records, trim records and
 //! headers. The log must open with no wrong entry and no silent loss.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 
+use crate::common::logs::tick;
 use crate::common::{Streams, Told, append, batches, settle};
 use logdrive_wal::{Options, SimDevice, SimDisk, SimOptions, StreamId, Wal};
 
@@ -41,9 +41,7 @@ fn rewritten(rewrites: u64, options: &Options) -> (SimDevice, Streams) {
         index += 1;
         assert!(index < 5000, "{:?}", wal.stats());
         while append(&mut wal, &mut model, HOT, index, 2500).is_err() {
-            now += 20_000_000;
-            wal.submit(now);
-            wal.poll(now);
+            tick(&mut wal, &mut now, 20_000_000);
         }
         if index % 8 == 0 {
             wal.compact(hot, index - 4).unwrap();
@@ -54,16 +52,10 @@ fn rewritten(rewrites: u64, options: &Options) -> (SimDevice, Streams) {
             let (_, last) = wal.entries(cold).unwrap();
             let _ = append(&mut wal, &mut model, 1, last + 1, 400);
         }
-        for _ in 0..4 {
-            now += 5_000_000;
-            wal.submit(now);
-            wal.poll(now);
-        }
+        (0..4).for_each(|_| tick(&mut wal, &mut now, 5_000_000));
     }
     settle(&mut wal, &mut now);
-    now += 3_000_000;
-    wal.submit(now);
-    wal.poll(now);
+    tick(&mut wal, &mut now, 3_000_000);
     drop(wal.into_disk().power_loss());
     (device, model)
 }
@@ -97,9 +89,7 @@ fn check(copy: &SimDevice, options: &Options, model: &Streams, what: &str) -> us
         append(&mut wal, &mut model, HOT + 1, round, 100).unwrap();
         for _ in 0..20 {
             settle(&mut wal, &mut now);
-            now += 20_000_000;
-            wal.submit(now);
-            wal.poll(now);
+            tick(&mut wal, &mut now, 20_000_000);
         }
         drop(wal.into_disk().power_loss());
     }

@@ -1,47 +1,16 @@
 //! Repairs, marks and state copies on a disk that fails at the worst moment. None of them may lose data.
-#![allow(clippy::unwrap_used)]
 
+use crate::common::logs::{Log, append_each, idle, new_log, reopen_told, seeded_log, tick};
 use crate::common::{Told, batches, contents, header, payload, settle, small};
 use logdrive_wal::{
-    AppendError, DamageKind, Fault, FaultKind, Health, LostEntries, OpKind, Options, SimDevice, SimDisk,
-    SimOptions, StreamId, Wal,
+    AppendError, DamageKind, Fault, FaultKind, Health, LostEntries, OpKind, Options, SimDevice, StreamId, Wal,
 };
-
-type Log = Wal<SimDisk>;
 
 const SECOND: u64 = 1_000_000_000;
 /// Bytes of a slot of the marks.
 const SLOT: usize = 64 << 10;
 /// Streams with an entry in each of the large batches: their directory takes more than one block.
 const STREAMS: u64 = 2500;
-
-fn new_log(options: &Options) -> (Log, SimDevice) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    (Wal::open(disk, options.clone(), 0, &mut Told::default()).unwrap(), device)
-}
-
-fn open(device: &SimDevice, options: &Options) -> (Log, Told) {
-    let mut told = Told::default();
-    let wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut told).unwrap();
-    (wal, told)
-}
-
-fn append(wal: &mut Log, indexes: std::ops::RangeInclusive<u64>, now: &mut u64) {
-    let slot = wal.stream(StreamId(1));
-    for index in indexes {
-        wal.append(slot, header(index), &payload(1, index, 3000)).unwrap();
-        settle(wal, now);
-    }
-}
-
-/// One turn of an idle owner, at the log's next deadline.
-fn idle(wal: &mut Log, now: &mut u64) {
-    let due = [wal.scrub_due_nanos(), wal.mark_due_nanos()].into_iter().flatten().min();
-    *now = due.unwrap_or(*now).max(*now + 1);
-    wal.submit(*now);
-    wal.poll(*now);
-}
 
 fn idle_until_met(wal: &mut Log, device: &SimDevice, now: &mut u64) {
     while device.faults().iter().any(|fault| fault.times > 0) {
@@ -95,12 +64,12 @@ fn blocks_with_vote(device: &SimDevice) -> Vec<(String, u64)> {
 /// with the first.
 #[test]
 fn a_state_outlives_the_loss_of_any_block() {
-    let (mut wal, device) = new_log(&small());
+    let (mut wal, device) = new_log(small());
     let vote = wal.stream(StreamId(7));
     wal.put_state(vote, VOTE).unwrap();
     let mut now = SECOND;
     settle(&mut wal, &mut now);
-    append(&mut wal, 1..=10, &mut now);
+    append_each(&mut wal, 1, 1..=10, 3000, &mut now);
     now += SECOND;
     wal.disk().hold();
     let one = wal.stream(StreamId(1));
@@ -117,18 +86,16 @@ fn a_state_outlives_the_loss_of_any_block() {
     wal.disk().release();
     settle(&mut wal, &mut now);
     while wal.stats().segments_recycled == 0 {
-        now += SECOND;
-        wal.submit(now);
-        wal.poll(now);
+        tick(&mut wal, &mut now, SECOND);
     }
-    append(&mut wal, 15..=18, &mut now);
+    append_each(&mut wal, 1, 15..=18, 3000, &mut now);
     drop(wal.into_disk().power_loss());
     let blocks = blocks_with_vote(&device);
     assert!(blocks.len() >= 2, "{blocks:?}");
     for (name, block) in blocks {
         let copy = device.copy(1);
         copy.damage(&name, block, FaultKind::Errno(libc::EIO));
-        let (_, told) = open(&copy, &small());
+        let (_, told) = reopen_told(&copy, small());
         assert_eq!(told.streams.states.get(&7).map(Vec::as_slice), Some(VOTE), "{name} at {block}");
         assert!(told.in_doubt.is_empty());
     }
@@ -137,19 +104,17 @@ fn a_state_outlives_the_loss_of_any_block() {
 /// Older logs may have both records of a state in one batch. Losing it must put the state in doubt.
 #[test]
 fn loss_of_state_copy_after_original_is_recycled_is_reported() {
-    let (mut wal, device) = new_log(&small());
+    let (mut wal, device) = new_log(small());
     let vote = wal.stream(StreamId(7));
     wal.put_state(vote, VOTE).unwrap();
     let mut now = SECOND;
-    append(&mut wal, 1..=40, &mut now);
+    append_each(&mut wal, 1, 1..=40, 3000, &mut now);
     let one = wal.stream(StreamId(1));
     wal.compact(one, 40).unwrap();
     while wal.stats().segments_recycled == 0 {
-        now += SECOND;
-        wal.submit(now);
-        wal.poll(now);
+        tick(&mut wal, &mut now, SECOND);
     }
-    append(&mut wal, 41..=44, &mut now);
+    append_each(&mut wal, 1, 41..=44, 3000, &mut now);
     drop(wal.into_disk().power_loss());
     let blocks = blocks_with_vote(&device);
     let is_needed = |(name, _): &&(String, u64)| device.read_file(name).unwrap()[24..32] != [0; 8];
@@ -157,7 +122,7 @@ fn loss_of_state_copy_after_original_is_recycled_is_reported() {
     for (name, block) in blocks {
         device.damage(&name, block, FaultKind::Errno(libc::EIO));
     }
-    let (_, told) = open(&device, &small());
+    let (_, told) = reopen_told(&device, small());
     assert!(told.streams.states.is_empty());
     assert!(told.in_doubt.contains(&7) || told.unknown, "the vote is lost in silence");
 }
@@ -167,25 +132,25 @@ fn loss_of_state_copy_after_original_is_recycled_is_reported() {
 #[test]
 fn temporarily_unreadable_batch_is_recovered_normally() {
     for behind in [1, 10, 40] {
-        let (mut wal, device) = new_log(&small());
+        let (mut wal, device) = new_log(small());
         let mut now = 0;
-        append(&mut wal, 1..=20, &mut now);
+        append_each(&mut wal, 1, 1..=20, 3000, &mut now);
         (0..10).for_each(|_| idle(&mut wal, &mut now));
         drop(wal.into_disk().power_loss());
         let (name, offset, _) = batches(&device).pop().unwrap();
         let good = device.read_file(&name).unwrap()[offset as usize..][..4096].to_vec();
         device.overwrite(&name, offset, &[0x55; 4096]);
-        let (mut wal, told) = open(&device, &small());
+        let (mut wal, told) = reopen_told(&device, small());
         assert_eq!(told.damaged, [(1, 20, 20)]);
         let one = wal.stream(StreamId(1));
         wal.repair(one, header(20), &payload(1, 20, 3000)).unwrap();
-        append(&mut wal, 21..=20 + behind, &mut now);
+        append_each(&mut wal, 1, 21..=20 + behind, 3000, &mut now);
         drop(wal.into_disk().power_loss());
         device.overwrite(&name, offset, &good);
-        let (mut wal, told) = open(&device, &small());
+        let (mut wal, told) = reopen_told(&device, small());
         assert_eq!(wal.recovered().damage, []);
         assert!(told.streams.entries[&1].keys().copied().eq(1..=20 + behind));
-        append(&mut wal, 21 + behind..=30 + behind, &mut now);
+        append_each(&mut wal, 1, 21 + behind..=30 + behind, 3000, &mut now);
     }
 }
 
@@ -193,9 +158,9 @@ fn temporarily_unreadable_batch_is_recovered_normally() {
 /// flipped bit.
 #[test]
 fn recovery_verifies_tail_before_writing_it_back() {
-    let (mut wal, device) = new_log(&small());
+    let (mut wal, device) = new_log(small());
     let mut now = 0;
-    append(&mut wal, 1..=12, &mut now);
+    append_each(&mut wal, 1, 1..=12, 3000, &mut now);
     drop(wal.into_disk().power_loss());
     let mut opened = 0;
     for (skip, fault) in (0..60).flat_map(|skip| {
@@ -214,7 +179,7 @@ fn recovery_verifies_tail_before_writing_it_back() {
         opened += 1;
         drop(wal.into_disk().power_loss());
         copy.clear_faults();
-        let (_, told) = open(&copy, &small());
+        let (_, told) = reopen_told(&copy, small());
         assert!(told.is_calm() && told.streams.entries[&1].len() == 12, "{fault:?} of read {skip} lasts");
     }
     assert!(opened > 30, "{opened}");
@@ -225,11 +190,9 @@ fn recovery_verifies_tail_before_writing_it_back() {
 #[test]
 fn data_dropped_by_failed_flush_is_rewritten() {
     for seed in 0..40 {
-        let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-        let device = disk.device();
-        let mut wal = Wal::open(disk, small(), 0, &mut Told::default()).unwrap();
+        let (mut wal, device) = seeded_log(seed, small());
         let mut now = 0;
-        append(&mut wal, 1..=5, &mut now);
+        append_each(&mut wal, 1, 1..=5, 3000, &mut now);
         wal.disk().hold();
         let one = wal.stream(StreamId(1));
         wal.append(one, header(6), &payload(1, 6, 3000)).unwrap();
@@ -237,16 +200,16 @@ fn data_dropped_by_failed_flush_is_rewritten() {
         drop(wal.into_disk().crash_kill());
         device.inject(Fault::next(OpKind::Sync, FaultKind::Forgets(libc::EIO)));
         assert!(Wal::open(device.open().unwrap(), small(), 0, &mut Told::default()).is_err());
-        let (wal, told) = open(&device, &small());
+        let (wal, told) = reopen_told(&device, small());
         drop(wal.into_disk().power_loss());
-        let (_, again) = open(&device, &small());
+        let (_, again) = reopen_told(&device, small());
         assert_eq!(again.streams, told.streams, "seed {seed}");
     }
 }
 
 #[test]
 fn new_mark_never_overwrites_last_good_one() {
-    let (mut wal, device) = new_log(&scrubbed());
+    let (mut wal, device) = new_log(scrubbed());
     let mut now = 0;
     append_to_all(&mut wal, 1, &mut now);
     (0..20).for_each(|_| idle(&mut wal, &mut now));
@@ -255,7 +218,7 @@ fn new_mark_never_overwrites_last_good_one() {
     device.inject(Fault { name_contains: "wal.marks".to_owned(), times: 3, ..short });
     idle_until_met(&mut wal, &device, &mut now);
     let crashed = device.copy(1);
-    let (log, _) = open(&crashed, &scrubbed());
+    let (log, _) = reopen_told(&crashed, scrubbed());
     assert_eq!(log.recovered().damage, [], "one mark is whole");
     // The mark is retried once the disk has room, and attests the last batch.
     (0..20).for_each(|_| idle(&mut wal, &mut now));
@@ -263,37 +226,37 @@ fn new_mark_never_overwrites_last_good_one() {
     drop(wal.into_disk().power_loss());
     let (name, offset, len) = batches(&device).pop().unwrap();
     device.overwrite(&name, offset, &vec![0x55; len as usize]);
-    let (_, told) = open(&device, &scrubbed());
+    let (_, told) = reopen_told(&device, scrubbed());
     assert_eq!(told.damaged.len() as u64, STREAMS);
 }
 
 /// No mark was ever intact, and the next one is torn too. That is not damage.
 #[test]
 fn torn_first_marks_are_not_damage() {
-    let (mut wal, device) = new_log(&scrubbed());
+    let (mut wal, device) = new_log(scrubbed());
     let mut now = 0;
     let short = Fault::next(OpKind::Write, FaultKind::Short(4096));
     device.inject(Fault { name_contains: "wal.marks".to_owned(), times: 3, ..short });
     append_to_all(&mut wal, 1, &mut now);
     idle_until_met(&mut wal, &device, &mut now);
     drop(wal.into_disk().power_loss());
-    let (wal, told) = open(&device, &scrubbed());
+    let (wal, told) = reopen_told(&device, scrubbed());
     assert_eq!((wal.recovered().damage.len(), told.streams.entries.len() as u64), (0, STREAMS));
 }
 
 #[test]
 fn torn_mark_is_not_damage_even_after_earlier_clean_close() {
-    let (mut wal, device) = new_log(&scrubbed());
+    let (mut wal, device) = new_log(scrubbed());
     let mut now = 0;
     append_to_all(&mut wal, 1, &mut now);
     wal.close(now).unwrap();
-    let (mut wal, _) = open(&device, &scrubbed());
+    let (mut wal, _) = reopen_told(&device, scrubbed());
     append_to_all(&mut wal, 2, &mut now);
     let torn = Fault::next(OpKind::Write, FaultKind::Torn { sectors: 1, errno: 0 });
     device.inject(Fault { name_contains: "wal.marks".to_owned(), ..torn });
     idle_until_met(&mut wal, &device, &mut now);
     drop(wal.into_disk().power_loss());
-    let (wal, _) = open(&device, &scrubbed());
+    let (wal, _) = reopen_told(&device, scrubbed());
     assert_eq!(wal.recovered().damage, []);
     wal.close(now).unwrap();
     // Damage to a closed log's mark is still reported.
@@ -301,7 +264,7 @@ fn torn_mark_is_not_damage_even_after_earlier_clean_close() {
     let number = |slot: usize| u64::from_le_bytes(marks[slot + 24..slot + 32].try_into().unwrap());
     let older = if number(0) < number(SLOT) { 0 } else { SLOT as u64 };
     assert!(device.flip("wal.marks", older + 20, 1));
-    let (wal, _) = open(&device, &scrubbed());
+    let (wal, _) = reopen_told(&device, scrubbed());
     assert_eq!(
         wal.recovered().damage.iter().map(|damage| damage.kind).collect::<Vec<_>>(),
         [DamageKind::Mark]
@@ -311,7 +274,7 @@ fn torn_mark_is_not_damage_even_after_earlier_clean_close() {
 /// The power fails while a seal is being written. Its remains are not damage.
 #[test]
 fn torn_seal_is_not_damage() {
-    let (mut wal, device) = new_log(&scrubbed());
+    let (mut wal, device) = new_log(scrubbed());
     let mut now = 0;
     append_to_all(&mut wal, 1, &mut now);
     let first = batches(&device)[0].0.clone();
@@ -335,7 +298,7 @@ fn torn_seal_is_not_damage() {
     let seal = offset.unwrap();
     assert_eq!(device.read_file(&name).unwrap()[seal as usize..][..4], *b"LDS2");
     device.damage(&name, seal, FaultKind::Torn { sectors: 1, errno: 0 });
-    let (mut wal, told) = open(&device, &scrubbed());
+    let (mut wal, told) = reopen_told(&device, scrubbed());
     assert!(told.is_calm());
     append_to_all(&mut wal, told.streams.entries[&1_000_003].len() as u64 + 1, &mut now);
     pass(&mut wal, &mut now);
@@ -344,7 +307,7 @@ fn torn_seal_is_not_damage() {
 
 /// The seal of the first of several segments, which takes more than one block.
 fn sealed_log() -> (Log, SimDevice, u64, String, u64) {
-    let (mut wal, device) = new_log(&scrubbed());
+    let (mut wal, device) = new_log(scrubbed());
     let mut now = 0;
     (1..=30).for_each(|index| append_to_all(&mut wal, index, &mut now));
     let all = batches(&device);
@@ -405,16 +368,14 @@ fn scrubber_reports_entries_lost_from_truncated_segment() {
 #[test]
 fn failed_segment_creation_is_retried() {
     for errno in [libc::EMFILE, libc::ENFILE, libc::ENOMEM] {
-        let (mut wal, device) = new_log(&small());
+        let (mut wal, device) = new_log(small());
         let fault = Fault::next(OpKind::Open, FaultKind::Errno(errno));
         device.inject(Fault { name_contains: ".new".to_owned(), times: 3, ..fault });
         let (mut now, one) = (0, wal.stream(StreamId(1)));
         for index in 1..=60 {
             while let Err(error) = wal.append(one, header(index), &payload(1, index, 3000)) {
                 assert!(matches!(error, AppendError::OutOfSpace { .. }), "errno {errno}: {error}");
-                now += SECOND / 5;
-                wal.submit(now);
-                wal.poll(now);
+                tick(&mut wal, &mut now, SECOND / 5);
             }
             settle(&mut wal, &mut now);
         }

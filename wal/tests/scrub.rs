@@ -1,16 +1,14 @@
 //! Damage found by reads and the scrubber: located exactly, reported once and repaired without a restart.
 //! Repairs stop on a disk that keeps losing data.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 
-use crate::common::{Streams, Told, batches, header, payload, settle, small};
+use crate::common::logs::{Log, finish_read, idle, new_log, reads_in_flight, run_all_but_reads, tick};
+use crate::common::{Streams, Told, append, batches, header, payload, settle, small};
 use logdrive_wal::{
     AppendError, DamageKind, Fault, FaultKind, Health, LostEntries, OpKind, Options, ReadError, SimDevice,
-    SimDisk, SimOptions, StreamId, Wal,
+    StreamId, Wal,
 };
-
-type Log = Wal<SimDisk>;
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -26,16 +24,12 @@ fn open(device: &SimDevice, now: u64) -> (Log, Told) {
 
 /// Three streams, an entry of each in every batch, over several segments; states in the first.
 fn log(rounds: u64, len: usize) -> (Log, SimDevice, Streams, u64) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    let mut wal = Wal::open(disk, options(), 0, &mut Streams::default()).unwrap();
+    let (mut wal, device) = new_log(options());
     let (mut model, mut now) = (Streams::default(), 0);
     for index in 1..=rounds {
         for stream in 1..=3 {
             let slot = wal.stream(StreamId(stream));
-            let bytes = payload(stream, index, len);
-            wal.append(slot, header(index), &bytes).unwrap();
-            model.append(stream, header(index), &bytes);
+            append(&mut wal, &mut model, stream, index, len).unwrap();
             if index == 2 {
                 wal.put_state(slot, &payload(stream, 0, 9)).unwrap();
                 model.states.insert(stream, payload(stream, 0, 9));
@@ -46,35 +40,21 @@ fn log(rounds: u64, len: usize) -> (Log, SimDevice, Streams, u64) {
     (wal, device, model, now)
 }
 
-/// Turns of an idle owner, that wakes when the log wants it to.
-fn turn(wal: &mut Log, now: &mut u64) {
-    let due = [wal.scrub_due_nanos(), wal.mark_due_nanos()].into_iter().flatten().min();
-    *now = due.unwrap_or(*now).max(*now + 1);
-    wal.submit(*now);
-    wal.poll(*now);
-}
-
 /// Runs until the scrubber has gone over everything once more.
 fn pass(wal: &mut Log, now: &mut u64) -> Vec<LostEntries> {
     let passes = wal.stats().scrub_passes;
     while wal.stats().scrub_passes == passes {
-        turn(wal, now);
+        idle(wal, now);
     }
     // Leave time to check the affected entries.
-    (0..100).for_each(|_| turn(wal, now));
+    (0..100).for_each(|_| idle(wal, now));
     std::iter::from_fn(|| wal.poll_damage()).collect()
 }
 
 fn read(wal: &mut Log, stream: u64, index: u64) -> Result<Vec<u8>, ReadError> {
     let slot = wal.stream(StreamId(stream));
     wal.read(9, slot, index, index, u32::MAX);
-    loop {
-        wal.submit(1);
-        wal.poll(1);
-        if let Some(done) = wal.poll_read() {
-            return done.result.map(|mut entries| entries.remove(0).1);
-        }
-    }
+    finish_read(wal, 1).result.map(|mut entries| entries.remove(0).1)
 }
 
 /// The reported ranges: stream, first and last index.
@@ -182,10 +162,7 @@ fn damaged_states_and_marks_are_rewritten_immediately() {
     settle(&mut wal, &mut now);
     for stream in 1..=3 {
         for index in 41..=60 {
-            let slot = wal.stream(StreamId(stream));
-            let bytes = payload(stream, index, 1500);
-            wal.append(slot, header(index), &bytes).unwrap();
-            model.append(stream, header(index), &bytes);
+            append(&mut wal, &mut model, stream, index, 1500).unwrap();
             settle(&mut wal, &mut now);
         }
     }
@@ -265,13 +242,7 @@ fn unreadable_block_loses_only_its_entries() {
     device.damage(&name, offset, FaultKind::Errno(libc::EIO));
     let slot = wal.stream(StreamId(1));
     wal.read(4, slot, 1, 20, u32::MAX);
-    let done = loop {
-        wal.submit(1);
-        wal.poll(1);
-        if let Some(done) = wal.poll_read() {
-            break done.result;
-        }
-    };
+    let done = finish_read(&mut wal, 1).result;
     let Err(ReadError::Corrupt { kind, segment, .. }) = done else { panic!("{done:?}") };
     assert_eq!((kind, &segment), (DamageKind::Unreadable, &name));
     let lost = wal.poll_damage().unwrap();
@@ -286,15 +257,13 @@ fn scrubber_keeps_its_rate_and_yields_to_writers_and_readers() {
     let (mut wal, _device, _, mut now) = log(200, 1500);
     now += SECOND;
     wal.disk().hold();
-    let reads =
-        |wal: &mut Log| wal.disk().under_way().iter().filter(|(kind, ..)| *kind == OpKind::Read).count();
     // A batch waits for a free write: it is the disk's turn.
     let slot = wal.stream(StreamId(1));
     for index in 201..=230 {
         wal.append(slot, header(index), &payload(1, index, 8000)).unwrap();
     }
     wal.submit(now);
-    assert_eq!((reads(&mut wal), wal.scrub_due_nanos()), (0, None));
+    assert_eq!((reads_in_flight(&mut wal), wal.scrub_due_nanos()), (0, None));
     wal.disk().release();
     settle(&mut wal, &mut now);
     wal.disk().hold();
@@ -302,16 +271,14 @@ fn scrubber_keeps_its_rate_and_yields_to_writers_and_readers() {
     // Somebody reads.
     wal.read(1, slot, 1, 1, 100);
     wal.submit(now);
-    assert_eq!((reads(&mut wal), wal.scrub_due_nanos()), (1, None));
+    assert_eq!((reads_in_flight(&mut wal), wal.scrub_due_nanos()), (1, None));
     wal.disk().run();
     wal.poll(now);
     wal.submit(now);
-    assert_eq!(reads(&mut wal), 1, "now it is the scrubber's");
+    assert_eq!(reads_in_flight(&mut wal), 1, "now it is the scrubber's");
     wal.disk().release();
     let (began, bytes) = (now, wal.stats().scrub_bytes);
-    for _ in 0..20 {
-        turn(&mut wal, &mut now);
-    }
+    (0..20).for_each(|_| idle(&mut wal, &mut now));
     let (rate, read) = (1u64 << 20, wal.stats().scrub_bytes - bytes);
     let allowed = rate * (now - began) / SECOND + (256 << 10);
     assert!(read > 0 && read <= allowed, "{read} bytes in {} ns", now - began);
@@ -346,19 +313,12 @@ fn segment_is_not_recycled_while_scrubbed() {
     for _ in 0..200 {
         now += 20_000_000;
         wal.submit(now);
-        let other = |(kind, ..): &(OpKind, String, Option<u64>)| *kind != OpKind::Read;
-        while let Some(place) = wal.disk().under_way().iter().position(other) {
-            wal.disk().run_at(place);
-        }
+        run_all_but_reads(&mut wal);
         wal.poll(now);
     }
     assert_eq!(wal.stats().segments_recycled, 0);
     wal.disk().release();
-    for _ in 0..200 {
-        now += 20_000_000;
-        wal.submit(now);
-        wal.poll(now);
-    }
+    (0..200).for_each(|_| tick(&mut wal, &mut now, 20_000_000));
     assert!(wal.stats().segments_recycled > 0);
     assert_eq!(wal.damaged_entries(), 0);
 }
@@ -377,9 +337,7 @@ fn repair_record_of_compacted_entry_does_not_block_open() {
     for index in 41..=100 {
         for stream in 1..=3 {
             let slot = wal.stream(StreamId(stream));
-            let bytes = payload(stream, index, 1500);
-            wal.append(slot, header(index), &bytes).unwrap();
-            model.append(stream, header(index), &bytes);
+            append(&mut wal, &mut model, stream, index, 1500).unwrap();
             if index == 50 {
                 wal.put_state(slot, &payload(stream, 0, 9)).unwrap();
                 wal.compact(slot, 35).unwrap();

@@ -1,34 +1,8 @@
 //! Running out of space, and recovering from it.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::{Streams, Told, batches, header, payload, settle, small};
-use logdrive_wal::{
-    AppendError, Fault, FaultKind, Health, OpKind, Options, SimDevice, SimDisk, SimOptions, StreamId, Wal,
-};
-
-type Log = Wal<SimDisk>;
-
-fn new_log(options: Options) -> (Log, SimDevice) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    (Wal::open(disk, options, 0, &mut Streams::default()).unwrap(), device)
-}
-
-fn reopen(device: &SimDevice, options: Options) -> (Log, Streams) {
-    let mut found = Streams::default();
-    let wal = Wal::open(device.open().unwrap(), options, 0, &mut found).unwrap();
-    (wal, found)
-}
-
-/// One turn of the owner's loop, 20 ms long.
-fn turn(wal: &mut Log, now: &mut u64) {
-    *now += 20_000_000;
-    wal.poll(*now);
-    wal.submit(*now);
-    wal.poll(*now);
-    // It is asked to compact, and does not.
-    while wal.poll_pressure().is_some() {}
-}
+use crate::common::logs::{Log, append_each, new_log, reopen, reopen_told, seeded_log, turn, turns};
+use crate::common::{Streams, batches, header, payload, settle, small};
+use logdrive_wal::{AppendError, Fault, FaultKind, Health, OpKind, Options, SimDevice, StreamId, Wal};
 
 fn read(wal: &mut Log, stream: u64, first: u64, last: u64) -> usize {
     let slot = wal.stream(StreamId(stream));
@@ -85,9 +59,7 @@ fn full_budget_refuses_entries_but_accepts_states_and_compactions() {
     // All but the reserve of three segments, and what the log needs for itself of the last.
     assert!((4 * SEGMENT_BATCHES..5 * SEGMENT_BATCHES).contains(&taken), "{taken}");
     assert!(matches!(wal.admit(4064), Err(AppendError::OutOfSpace { .. })));
-    for _ in 0..100 {
-        turn(&mut wal, &mut now);
-    }
+    turns(&mut wal, &mut now, 100);
     assert_eq!(wal.durable(), wal.last_ticket());
     let files = segment_bytes(&device);
     assert!(files <= wal.space().budget_bytes, "{files} bytes of files");
@@ -102,24 +74,18 @@ fn full_budget_refuses_entries_but_accepts_states_and_compactions() {
     assert_eq!(read(&mut wal, 1, 1, taken + 1) as u64, taken + 1);
     // A compaction frees segments, and appends go on.
     wal.compact(slot, taken).unwrap();
-    for _ in 0..10 {
-        turn(&mut wal, &mut now);
-    }
+    turns(&mut wal, &mut now, 10);
     assert!(wal.admit(1000).is_ok());
     // The first of these entries share a segment with old states. So they are moved when space becomes short, writers are refused
     // meanwhile, and then go on.
     let mut more = fill(&mut wal, 1, taken + 2, &mut now);
-    for _ in 0..20 {
-        turn(&mut wal, &mut now);
-    }
+    turns(&mut wal, &mut now, 20);
     assert!(wal.stats().rewrites == 1 || more + SEGMENT_BATCHES > taken, "{more}: {:?}", wal.stats());
     more += fill(&mut wal, 1, taken + 2 + more, &mut now);
     // In the end as many fit as before, but for less than a segment of the log's own records.
     assert!(more + SEGMENT_BATCHES > taken, "{more} after {taken}");
     let written = wal.stats().write_bytes;
-    for _ in 0..100 {
-        turn(&mut wal, &mut now);
-    }
+    turns(&mut wal, &mut now, 100);
     assert_eq!(wal.stats().write_bytes, written, "nothing is moved in circles");
     assert_eq!(fill(&mut wal, 1, taken + 2 + more, &mut now), 0);
     drop(wal.into_disk().power_loss());
@@ -142,9 +108,7 @@ fn exhausted_reserve_refuses_states_safely() {
         assert!(states < 10_000);
     }
     assert!(states > 10, "{states} states in the reserve");
-    for _ in 0..50 {
-        turn(&mut wal, &mut now);
-    }
+    turns(&mut wal, &mut now, 50);
     assert_eq!(wal.durable(), wal.last_ticket(), "what was taken is written");
     drop(wal.into_disk().power_loss());
     let (_, found) = reopen(&device, budget(5));
@@ -246,9 +210,7 @@ fn write_faults(fault: FaultKind) {
     assert_eq!(read(&mut wal, 1, 1, 4), 4);
     // Space returns: the log goes on by itself, nothing is lost or written twice.
     device.clear_faults();
-    for _ in 0..10 {
-        turn(&mut wal, &mut now);
-    }
+    turns(&mut wal, &mut now, 10);
     assert_eq!(*wal.health(), Health::Running);
     assert_eq!(wal.durable(), wal.last_ticket());
     wal.append(slot, header(5), b"entry 5").unwrap();
@@ -256,16 +218,7 @@ fn write_faults(fault: FaultKind) {
     drop(wal.into_disk().power_loss());
     let (_, found) = reopen(&device, small());
     let payloads: Vec<_> = found.entries[&1].values().map(|(_, _, p)| p.clone()).collect();
-    assert_eq!(
-        payloads,
-        [
-            b"before".to_vec(),
-            b"entry 2".to_vec(),
-            b"entry 3".to_vec(),
-            b"entry 4".to_vec(),
-            b"entry 5".to_vec()
-        ]
-    );
+    assert_eq!(payloads, ["before", "entry 2", "entry 3", "entry 4", "entry 5"].map(str::as_bytes));
 }
 
 #[test]
@@ -281,9 +234,7 @@ fn short_write_counts_as_full_disk_and_is_retried_in_place() {
 #[test]
 fn crash_on_full_disk_loses_nothing_acknowledged() {
     for seed in 0..50 {
-        let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
-        let device = disk.device();
-        let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
+        let (mut wal, device) = seeded_log(seed, small());
         let mut now = 0;
         let slot = wal.stream(StreamId(1));
         wal.append(slot, header(1), b"before").unwrap();
@@ -347,16 +298,12 @@ fn no_room_for_new_segment_refuses_entries_and_recovers() {
     let taken = fill(&mut wal, 1, 1, &mut now);
     assert!(taken >= 15, "{taken}");
     assert_eq!(*wal.health(), Health::OutOfSpace);
-    for _ in 0..20 {
-        turn(&mut wal, &mut now);
-    }
+    turns(&mut wal, &mut now, 20);
     assert_eq!(wal.durable(), wal.last_ticket());
     assert!(device.list().iter().all(|(name, _)| !name.ends_with(".new")), "{:?}", device.list());
     assert_eq!(read(&mut wal, 1, 1, taken) as u64, taken);
     device.set_capacity(1 << 30);
-    for _ in 0..40 {
-        turn(&mut wal, &mut now);
-    }
+    turns(&mut wal, &mut now, 40);
     assert_eq!(*wal.health(), Health::Running);
     let slot = wal.stream(StreamId(1));
     wal.append(slot, header(taken + 1), b"after").unwrap();
@@ -367,11 +314,7 @@ fn no_room_for_new_segment_refuses_entries_and_recovers() {
 fn log_opens_on_full_disk() {
     let (mut wal, device) = new_log(small());
     let mut now = 0;
-    let slot = wal.stream(StreamId(1));
-    for index in 1..=40 {
-        wal.append(slot, header(index), &payload(1, index, 4000)).unwrap();
-        settle(&mut wal, &mut now);
-    }
+    append_each(&mut wal, 1, 1..=40, 4000, &mut now);
     wal.close(now).unwrap();
     // The prepared segment is lost, and there is no room for another one.
     let spare = device.list().into_iter().rfind(|(name, _)| name.ends_with(".seg")).unwrap().0;
@@ -384,9 +327,7 @@ fn log_opens_on_full_disk() {
     assert!(matches!(wal.append(slot, header(41), b"x"), Err(AppendError::OutOfSpace { .. })));
     assert_eq!(*wal.health(), Health::OutOfSpace);
     device.set_capacity(1 << 30);
-    for _ in 0..40 {
-        turn(&mut wal, &mut now);
-    }
+    turns(&mut wal, &mut now, 40);
     assert_eq!(*wal.health(), Health::Running);
     wal.append(slot, header(41), b"x").unwrap();
     settle(&mut wal, &mut now);
@@ -456,10 +397,24 @@ fn log_reclaims_space_after_using_last_block_of_budget() {
             }
         }
         let mut now = 0;
-        (0..200).for_each(|_| turn(&mut wal, &mut now));
+        turns(&mut wal, &mut now, 200);
         let admitted = wal.admit(8 << 10);
         assert!(admitted.is_ok(), "{lives} lives, {votes} votes: {admitted:?}, {:?}", wal.stats());
     }
+}
+
+/// Writes votes until they are refused, in each of `lives` processes. The clock is stopped, so reclaim does not run.
+fn vote_until_full(mut wal: Log, options: &Options, lives: u32) -> Log {
+    for life in 0..lives {
+        if life > 0 {
+            wal = reopen_told(&wal.into_disk().power_loss(), options.clone()).0;
+        }
+        let hot = wal.stream(StreamId(2));
+        while wal.put_state(hot, b"vote").is_ok() {
+            settle(&mut wal, &mut 0);
+        }
+    }
+    wal
 }
 
 /// Verdicts are copied before their segment is freed. If votes have used up their room, the copies must use
@@ -478,8 +433,7 @@ fn full_log_copies_verdicts_even_without_room_for_votes() {
         for (name, offset, len) in &batches(&device)[4..6] {
             device.overwrite(name, *offset, &vec![0x55; (*len as usize).next_multiple_of(4096)]);
         }
-        let mut told = Told::default();
-        let mut wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut told).unwrap();
+        let (mut wal, told) = reopen_told(&device, options.clone());
         let damaged = wal.stream(StreamId(1));
         for (_, first, last) in told.damaged.iter().filter(|(stream, _, last)| *stream == 1 && *last < 11) {
             for index in *first..=*last {
@@ -489,26 +443,16 @@ fn full_log_copies_verdicts_even_without_room_for_votes() {
         // The owner of this one never comes back to it.
         let stranger = wal.stream(StreamId(3));
         assert!(wal.is_tainted(stranger).is_some());
-        // The clock is stopped, so reclaim does not run.
-        for life in 0..lives {
-            if life > 0 {
-                drop(wal.into_disk().power_loss());
-                wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut Told::default()).unwrap();
-            }
-            let hot = wal.stream(StreamId(2));
-            while wal.put_state(hot, b"vote").is_ok() {
-                settle(&mut wal, &mut 0);
-            }
-        }
+        wal = vote_until_full(wal, &options, lives);
         let (stranger, mut now) = (wal.stream(StreamId(3)), 0);
-        (0..200).for_each(|_| turn(&mut wal, &mut now));
+        turns(&mut wal, &mut now, 200);
         assert!(wal.admit(4000).is_ok(), "{lives} lives: {:?}, {:?}", wal.space(), wal.stats());
         assert!(wal.is_tainted(stranger).is_some(), "the verdict is told until it is dealt with");
     }
 }
 
 /// Stream 1 has three entries, of which the last is damaged. Stream 2 has a state.
-fn log_with_lost_third_entry(options: &Options) -> (Wal<SimDisk>, SimDevice) {
+fn log_with_lost_third_entry(options: &Options) -> Log {
     let (mut wal, device) = new_log(options.clone());
     let slot = wal.stream(StreamId(1));
     for index in 1..=3 {
@@ -523,10 +467,9 @@ fn log_with_lost_third_entry(options: &Options) -> (Wal<SimDisk>, SimDevice) {
     drop(wal.into_disk().power_loss());
     let (name, offset, _) = &batches(&device)[2];
     device.overwrite(name, *offset, &[0x55; 4096]);
-    let mut told = Told::default();
-    let wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut told).unwrap();
+    let (wal, told) = reopen_told(&device, options.clone());
     assert_eq!(told.damaged, [(1, 3, 3)]);
-    (wal, device)
+    wal
 }
 
 /// A lost entry cannot be moved. If it pins the oldest segment and votes have used up their room, the owner
@@ -535,22 +478,12 @@ fn log_with_lost_third_entry(options: &Options) -> (Wal<SimDisk>, SimDevice) {
 fn a_lost_entry_in_the_oldest_segment_of_a_full_log_can_be_replaced() {
     for (lives, keeps_format) in (1..=8).flat_map(|lives| [(lives, false), (lives, true)]) {
         let options = Options { budget_bytes: 6 * (64 << 10), ..small() };
-        let (mut wal, device) = log_with_lost_third_entry(&options);
-        // The clock is stopped, so reclaim does not run.
-        for life in 0..lives {
-            if life > 0 {
-                drop(wal.into_disk().power_loss());
-                wal = Wal::open(device.open().unwrap(), options.clone(), 0, &mut Told::default()).unwrap();
-            }
-            let hot = wal.stream(StreamId(2));
-            while wal.put_state(hot, b"vote").is_ok() {
-                settle(&mut wal, &mut 0);
-            }
-        }
+        let mut wal = log_with_lost_third_entry(&options);
+        wal = vote_until_full(wal, &options, lives);
         wal.keep_format_of_first_release(keeps_format);
         let (slot, mut now) = (wal.stream(StreamId(1)), 0);
         let what = format!("{lives} lives, {keeps_format}");
-        (0..200).for_each(|_| turn(&mut wal, &mut now));
+        turns(&mut wal, &mut now, 200);
         assert!(wal.admit(4000).is_err(), "{what}: the entry holds the log");
         wal.put_state(slot, b"the leader's term").unwrap_or_else(|error| panic!("{what}: {error}"));
         turn(&mut wal, &mut now);
@@ -558,7 +491,7 @@ fn a_lost_entry_in_the_oldest_segment_of_a_full_log_can_be_replaced() {
         for index in 3..=4 {
             wal.append(slot, header(index), &payload(1, index, 500)).unwrap();
         }
-        (0..200).for_each(|_| turn(&mut wal, &mut now));
+        turns(&mut wal, &mut now, 200);
         assert!(wal.admit(4000).is_ok(), "{what}: {:?}, {:?}", wal.space(), wal.stats());
     }
 }
@@ -567,14 +500,14 @@ fn a_lost_entry_in_the_oldest_segment_of_a_full_log_can_be_replaced() {
 #[test]
 fn repaired_entry_that_pins_a_full_log_can_be_compacted() {
     let options = Options { budget_bytes: 6 * (64 << 10), ..small() };
-    let (mut wal, _) = log_with_lost_third_entry(&options);
+    let mut wal = log_with_lost_third_entry(&options);
     wal.keep_format_of_first_release(true);
     let (slot, hot, mut now) = (wal.stream(StreamId(1)), wal.stream(StreamId(2)), 0);
     wal.repair(slot, header(3), &payload(1, 3, 500)).unwrap();
     while wal.put_state(hot, b"vote").is_ok() {
         settle(&mut wal, &mut now);
     }
-    (0..200).for_each(|_| turn(&mut wal, &mut now));
+    turns(&mut wal, &mut now, 200);
     assert!(wal.admit(4000).is_err() && wal.put_state(hot, b"vote").is_err(), "the entry holds the log");
     assert!(!wal.admit_repair(slot, 564), "appends would take the room of the compaction");
 
@@ -585,6 +518,6 @@ fn repaired_entry_that_pins_a_full_log_can_be_compacted() {
     assert!(wal.admit_discard(slot, 200), "elections leave room for the discard");
     wal.put_state(slot, b"after a snapshot").unwrap();
     wal.compact(slot, 3).unwrap();
-    (0..200).for_each(|_| turn(&mut wal, &mut now));
+    turns(&mut wal, &mut now, 200);
     assert!(wal.admit(4000).is_ok(), "{:?}, {:?}", wal.space(), wal.stats());
 }

@@ -1,8 +1,8 @@
 //! Freed segments are kept while they get used and nothing else needs their space.
-#![allow(clippy::unwrap_used)]
 
+use crate::common::logs::new_log;
 use crate::common::{Streams, header, payload, settle, small};
-use logdrive_wal::{Options, SimDevice, SimDisk, SimOptions, StreamId, Wal};
+use logdrive_wal::{Options, SimDevice, SimDisk, StreamId, Wal};
 
 const SECOND: u64 = 1_000_000_000;
 /// The active segment, and the eight that are always kept.
@@ -18,9 +18,7 @@ struct Log {
 impl Log {
     /// A log that has grown to about twenty segments, and freed them.
     fn after_cycle(options: Options) -> Log {
-        let disk = SimDisk::new(SimOptions::default());
-        let device = disk.device();
-        let wal = Wal::open(disk, options, 0, &mut Streams::default()).unwrap();
+        let (wal, device) = new_log(options);
         let mut log = Log { wal, device, now: 0, last: 0 };
         log.cycle(140);
         log

@@ -1,6 +1,5 @@
 //! A disk that stalls for 1 ms to 30 s. Nothing is acknowledged meanwhile, the owner can detect the stall
 //! even when idle, and writes resume in order.
-#![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, header, payload, small};
 use logdrive_wal::{Fault, FaultKind, Health, OpKind, SimDisk, SimOptions, StreamId, Wal};

@@ -1,6 +1,6 @@
 //! In the steady state nothing is allocated per record.
-#![allow(clippy::unwrap_used)]
 
+use crate::common::disks::temp_dir;
 use crate::common::{Streams, header};
 use logdrive_testkit_base::heap;
 use logdrive_wal::{Disk, DiskBackend, Options, RingDisk, RingOptions, StreamId, Wal};
@@ -47,7 +47,7 @@ fn steady_state_append_allocates_nothing_per_record() {
 }
 
 fn check_allocations(backend: DiskBackend) {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let directory = temp_dir();
     let disk = RingDisk::open_with(directory.path(), RingOptions::default(), backend).unwrap();
     println!("{}", disk.describe());
     let options = Options { segment_bytes: 4 << 20, budget_bytes: 256 << 20, ..Options::default() };

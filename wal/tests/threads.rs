@@ -1,28 +1,18 @@
 //! The disk's worker threads, where system calls are missing or fail. `disk.rs` has what all disks share.
-#![allow(clippy::unwrap_used)]
 
 use logdrive_testkit_base::seccomp::{without, without_io_uring};
 use logdrive_wal::{
-    ALIGNMENT, Completion, Disk, DiskBackend, Done, DurableWrites, FileId, Op, OpenMode, RingDisk, RingError,
+    ALIGNMENT, Completion, Disk, DiskBackend, DurableWrites, FileId, Op, OpenMode, RingDisk, RingError,
     RingOptions, Token,
 };
 
-fn directory() -> tempfile::TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
-}
+use crate::common::disks::{create, temp_dir};
 
 fn perform(disk: &mut RingDisk, op: Op) -> Completion {
     let mut ended = Vec::new();
     disk.submit(Token(0), op);
     disk.wait(&mut ended);
     ended.pop().unwrap()
-}
-
-fn create(disk: &mut RingDisk, name: &str) -> FileId {
-    match perform(disk, Op::Open { name: name.to_owned(), mode: OpenMode::CreateNew }).result {
-        Ok(Done::Opened { file, .. }) => file,
-        other => panic!("{other:?}"),
-    }
 }
 
 fn write(disk: &mut RingDisk, file: FileId, block: u64) -> Op {
@@ -33,7 +23,7 @@ fn write(disk: &mut RingDisk, file: FileId, block: u64) -> Op {
 
 #[test]
 fn refused_ring_falls_back_unless_that_is_forbidden() {
-    let directory = directory();
+    let directory = temp_dir();
     without_io_uring(|| {
         let forbidden = RingDisk::open_with(directory.path(), RingOptions::default(), DiskBackend::IoUring);
         assert!(matches!(forbidden, Err(RingError::Forbidden { .. })));
@@ -60,7 +50,7 @@ fn durable_write_succeeds_only_with_its_sync() {
         (DurableWrites::Fsync, &[sync], libc::EIO, false),
         (DurableWrites::Fsync, &[sync], libc::EAGAIN, false),
     ] {
-        let directory = directory();
+        let directory = temp_dir();
         without(calls, errno, || {
             let options = RingOptions { durable_writes, ..RingOptions::default() };
             let mut disk = RingDisk::open_with(directory.path(), options, DiskBackend::Threads).unwrap();
@@ -76,7 +66,7 @@ fn durable_write_succeeds_only_with_its_sync() {
 
 #[test]
 fn writes_in_flight_survive_a_close_and_a_drop_and_reach_no_other_file() {
-    let directory = directory();
+    let directory = temp_dir();
     let options = RingOptions { queue_entries: 8, ..RingOptions::default() };
     let mut disk = RingDisk::open_with(directory.path(), options, DiskBackend::Threads).unwrap();
     let file = create(&mut disk, "a");

@@ -1,27 +1,8 @@
 //! Unreadable blocks at open are reported as damage and do not prevent opening.
-#![allow(clippy::unwrap_used)]
 
-use crate::common::{Streams, Told, batches, header, payload, settle, small};
-use logdrive_wal::{
-    DamageKind, Fault, FaultKind, OpKind, OpenError, SimDevice, SimDisk, SimOptions, StreamId, Wal,
-};
-
-/// A closed log of `entries` entries, one per batch.
-fn log(entries: u64, len: usize) -> (SimDevice, Streams) {
-    let disk = SimDisk::new(SimOptions::default());
-    let device = disk.device();
-    let mut wal = Wal::open(disk, small(), 0, &mut Streams::default()).unwrap();
-    let (mut model, mut now) = (Streams::default(), 0);
-    for index in 1..=entries {
-        let slot = wal.stream(StreamId(1));
-        let bytes = payload(1, index, len);
-        wal.append(slot, header(index), &bytes).unwrap();
-        model.append(1, header(index), &bytes);
-        settle(&mut wal, &mut now);
-    }
-    wal.close(now).unwrap();
-    (device, model)
-}
+use crate::common::logs::closed_log;
+use crate::common::{Told, batches, small};
+use logdrive_wal::{DamageKind, Fault, FaultKind, OpKind, OpenError, SimDevice, SimDisk, Wal};
 
 fn open(device: &SimDevice) -> Result<(Wal<SimDisk>, Told), OpenError> {
     let mut told = Told::default();
@@ -31,7 +12,7 @@ fn open(device: &SimDevice) -> Result<(Wal<SimDisk>, Told), OpenError> {
 
 #[test]
 fn unreadable_block_is_local_damage_and_log_opens() {
-    let (device, model) = log(30, 5000);
+    let (device, model) = closed_log(small(), 0, 30, 5000);
     for (number, (name, offset, _)) in batches(&device).into_iter().enumerate() {
         for (block, errno) in [(0, libc::EIO), (1, libc::EILSEQ)] {
             let copy = device.copy(1);
@@ -51,7 +32,7 @@ fn unreadable_block_is_local_damage_and_log_opens() {
 
 #[test]
 fn unreadable_segment_header_is_reported_and_loses_nothing() {
-    let (device, model) = log(30, 3900);
+    let (device, model) = closed_log(small(), 0, 30, 3900);
     let name = batches(&device)[12].0.clone();
     device.damage(&name, 0, FaultKind::Errno(libc::EIO));
     let (wal, told) = open(&device).unwrap();
@@ -63,7 +44,7 @@ fn unreadable_segment_header_is_reported_and_loses_nothing() {
 /// The file was renamed for reuse, its process stopped before writing the header, and block 0 is unreadable.
 #[test]
 fn unreadable_unused_segment_does_not_block_open() {
-    let (device, model) = log(30, 3900);
+    let (device, model) = closed_log(small(), 0, 30, 3900);
     let used: Vec<String> = batches(&device).into_iter().map(|batch| batch.0).collect();
     let is_unused = |name: &String| name.ends_with(".seg") && !used.contains(name);
     let unused: Vec<String> = device.list().into_iter().map(|file| file.0).filter(is_unused).collect();
@@ -85,7 +66,7 @@ fn unreadable_unused_segment_does_not_block_open() {
 
 #[test]
 fn a_read_that_fails_once_is_tried_again_and_leaves_no_trace() {
-    let (device, model) = log(30, 3000);
+    let (device, model) = closed_log(small(), 0, 30, 3000);
     for skip in 0..12 {
         let copy = device.copy(1);
         copy.inject(Fault::at(OpKind::Read, skip, FaultKind::Errno(libc::EIO)));
@@ -97,7 +78,7 @@ fn a_read_that_fails_once_is_tried_again_and_leaves_no_trace() {
 
 #[test]
 fn unreadable_device_fails_open_instead_of_looking_empty() {
-    let (device, model) = log(30, 3000);
+    let (device, model) = closed_log(small(), 0, 30, 3000);
     device.inject(Fault { times: u32::MAX, ..Fault::next(OpKind::Read, FaultKind::Errno(libc::EIO)) });
     let Err(OpenError::Disk(error)) = open(&device).map(|_| ()) else { panic!("it opened") };
     assert_eq!((error.op, error.errno), ("read", libc::EIO));

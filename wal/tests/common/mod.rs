@@ -1,12 +1,16 @@
 //! What the tests of the log share: a model of what was appended, and a workload that drives a log.
-#![allow(dead_code)]
 
+pub(crate) mod crashes;
+pub(crate) mod disks;
+pub(crate) mod logs;
 pub(crate) mod ordered;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use logdrive_wal::{AppendError, Disk, EntryHeader, Options, Recovery, SimDevice, StreamId, Wal};
+use logdrive_wal::{
+    AppendError, Disk, EntryHeader, Options, Recovery, SimDevice, SimDisk, StreamId, Ticket, Wal,
+};
 
 /// Tag, note and payload.
 pub(crate) type Entry = (u64, u64, Vec<u8>);
@@ -52,6 +56,17 @@ pub(crate) fn small() -> Options {
         batch_bytes_max: 16 << 10,
         payload_bytes_max: 8 << 10,
         budget_bytes: 64 << 20,
+        ..Options::default()
+    }
+}
+
+/// Even smaller segments and batches, with three writes in flight.
+pub(crate) fn smaller_segments() -> Options {
+    Options {
+        segment_bytes: 32 << 10,
+        batch_bytes_max: 8 << 10,
+        payload_bytes_max: 6 << 10,
+        writes_in_flight: 3,
         ..Options::default()
     }
 }
@@ -193,6 +208,16 @@ pub(crate) enum Op {
 }
 
 impl Op {
+    pub(crate) fn write(&self, wal: &mut Wal<SimDisk>) -> Result<Ticket, AppendError> {
+        let (Op::Append(stream, ..) | Op::State(stream, _) | Op::Compact(stream, _)) = self;
+        let slot = wal.stream(StreamId(*stream));
+        match self {
+            Op::Append(_, header, payload) => wal.append(slot, *header, payload),
+            Op::State(_, state) => wal.put_state(slot, state),
+            Op::Compact(_, index) => wal.compact(slot, *index),
+        }
+    }
+
     pub(crate) fn apply(&self, model: &mut Streams) {
         match self {
             Op::Append(stream, header, payload) => model.append(*stream, *header, payload),
@@ -208,6 +233,15 @@ impl Op {
 pub(crate) fn random(state: &mut u64, bound: u64) -> u64 {
     *state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
     (*state >> 33) % bound
+}
+
+/// The state of [`random`].
+pub(crate) struct Random(pub(crate) u64);
+
+impl Random {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
+        random(&mut self.0, bound)
+    }
 }
 
 /// Appends an entry of `len` bytes to the log and, if it is accepted, to the model.
