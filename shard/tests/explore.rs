@@ -1,8 +1,8 @@
 //! Small models, explored to the end: see `explorer/mod.rs`.
 //!
 //! `LOGDRIVE_EXPLORE=n` looks at up to n million states of each model, with larger budgets than by default.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+use crate::common::changes::remove;
 use crate::explorer::model::{Action, Budget, Model};
 use crate::explorer::search::{explore, report};
 use logdrive_shard::{MemberStep, MembershipChange, NodeId};
@@ -30,6 +30,11 @@ fn visit(mut model: Model, large: Budget, at_least: u64) {
     assert!(may_stop || seen.complete, "{} is too large to be explored by default", model.name);
 }
 
+/// A model that starts with a leader.
+fn led(name: &'static str, budget: Budget) -> Model {
+    Model { led: true, ..Model::new(name, budget) }
+}
+
 // By symmetry, member 0 campaigns first and member 1 second.
 
 /// Two campaigns against each other, with a crash that loses what was not durable.
@@ -53,7 +58,7 @@ fn explore_elections_on_bad_links() {
 fn explore_replication_with_a_crash() {
     let budget = Budget { deadlines: 1, proposals: 1, crashes: 1, ..Budget::default() };
     let large = Budget { deadlines: 2, proposals: 2, crashes: 2, losses: 1, ..Budget::default() };
-    let model = Model { led: true, append_entries_max: 1, ..Model::new("replication, crash", budget) };
+    let model = Model { append_entries_max: 1, ..led("replication, crash", budget) };
     visit(model, large, 50_000);
 }
 
@@ -83,7 +88,7 @@ fn explore_logs_that_diverged() {
 fn explore_reads() {
     let budget = Budget { deadlines: 1, reads: 1, proposals: 1, ..Budget::default() };
     let large = Budget { deadlines: 2, reads: 2, proposals: 1, losses: 1, ..Budget::default() };
-    let model = Model { led: true, readers: vec![0], campaigners: vec![1], ..Model::new("reads", budget) };
+    let model = Model { readers: vec![0], campaigners: vec![1], ..led("reads", budget) };
     visit(model, large, 20_000);
 }
 
@@ -92,12 +97,7 @@ fn explore_reads() {
 fn explore_forwarded_reads() {
     let budget = Budget { deadlines: 1, reads: 1, ..Budget::default() };
     let large = Budget { deadlines: 2, reads: 2, proposals: 1, losses: 1, ..Budget::default() };
-    let model = Model {
-        led: true,
-        readers: vec![1, 2],
-        campaigners: vec![1],
-        ..Model::new("forwarded reads", budget)
-    };
+    let model = Model { readers: vec![1, 2], campaigners: vec![1], ..led("forwarded reads", budget) };
     visit(model, large, 1_000);
 }
 
@@ -115,7 +115,7 @@ fn explore_first_reads() {
 fn explore_contact_changes() {
     let budget = Budget { deadlines: 1, contacts: 2, proposals: 1, ..Budget::default() };
     let large = Budget { deadlines: 3, contacts: 3, proposals: 1, crashes: 1, ..Budget::default() };
-    let model = Model { led: true, pre_vote: true, check_quorum: true, ..Model::new("contact", budget) };
+    let model = Model { pre_vote: true, check_quorum: true, ..led("contact", budget) };
     visit(model, large, 20_000);
 }
 
@@ -125,7 +125,7 @@ fn explore_transfers() {
     let budget = Budget { transfers: 1, proposals: 1, crashes: 1, ..Budget::default() };
     let large =
         Budget { deadlines: 2, transfers: 2, proposals: 1, losses: 1, crashes: 1, ..Budget::default() };
-    visit(Model { led: true, ..Model::new("transfer", budget) }, large, 40_000);
+    visit(led("transfer", budget), large, 40_000);
 }
 
 /// A leader with a lease of two ticks, while its followers lose contact with it one by one, and one of them campaigns. In every state a read
@@ -134,13 +134,7 @@ fn explore_transfers() {
 fn explore_a_lease() {
     let budget = Budget { deadlines: 1, contacts: 2, ticks: 4, pulses: 1, ..Budget::default() };
     let large = Budget { deadlines: 2, contacts: 3, ticks: 5, pulses: 2, proposals: 1, ..Budget::default() };
-    let model = Model {
-        led: true,
-        leased: true,
-        check_quorum: true,
-        campaigners: vec![1],
-        ..Model::new("lease", budget)
-    };
+    let model = Model { leased: true, check_quorum: true, campaigners: vec![1], ..led("lease", budget) };
     visit(model, large, 5_000);
 }
 
@@ -149,8 +143,7 @@ fn explore_a_lease() {
 fn explore_a_lease_and_a_transfer() {
     let budget = Budget { transfers: 1, ticks: 1, pulses: 1, ..Budget::default() };
     let large = Budget { transfers: 1, ticks: 4, pulses: 2, crashes: 1, deadlines: 1, ..Budget::default() };
-    let model =
-        Model { led: true, leased: true, check_quorum: true, ..Model::new("lease, transfer", budget) };
+    let model = Model { leased: true, check_quorum: true, ..led("lease, transfer", budget) };
     visit(model, large, 1_000);
 }
 
@@ -186,24 +179,21 @@ fn explore_a_lost_vote() {
 fn explore_simple_changes() {
     let changes = vec![
         MembershipChange { even_if_behind: true, ..MembershipChange::of(&[MemberStep::AddVoter(NodeId(3))]) },
-        MembershipChange::of(&[MemberStep::Remove(NodeId(2))]),
+        remove(2),
     ];
     let budget = Budget { deadlines: 1, changes: 1, crashes: 1, ..Budget::default() };
     let large = Budget { deadlines: 2, changes: 2, crashes: 1, ..Budget::default() };
-    let model = Model { led: true, founders: 2, changes, ..Model::new("simple changes", budget) };
+    let model = Model { founders: 2, changes, ..led("simple changes", budget) };
     visit(model, large, 50_000);
 }
 
 /// A leader that is asked to remove both of the others, one after the other, while one of them campaigns.
 #[test]
 fn explore_two_changes() {
-    let changes = vec![
-        MembershipChange::of(&[MemberStep::Remove(NodeId(3))]),
-        MembershipChange::of(&[MemberStep::Remove(NodeId(2))]),
-    ];
+    let changes = vec![remove(3), remove(2)];
     let budget = Budget { deadlines: 1, changes: 2, ..Budget::default() };
     let large = Budget { deadlines: 2, changes: 2, crashes: 1, ..Budget::default() };
-    let model = Model { led: true, changes, campaigners: vec![1], ..Model::new("two changes", budget) };
+    let model = Model { changes, campaigners: vec![1], ..led("two changes", budget) };
     visit(model, large, 50_000);
 }
 
@@ -213,7 +203,7 @@ fn explore_a_joint_change() {
     let change = MembershipChange { even_if_behind: true, ..MembershipChange::replace(NodeId(2), NodeId(3)) };
     let budget = Budget { deadlines: 1, changes: 1, crashes: 1, ..Budget::default() };
     let large = Budget { deadlines: 2, changes: 2, crashes: 1, losses: 1, ..Budget::default() };
-    let model = Model { led: true, founders: 2, changes: vec![change], ..Model::new("joint change", budget) };
+    let model = Model { founders: 2, changes: vec![change], ..led("joint change", budget) };
     visit(model, large, 50_000);
 }
 
@@ -254,8 +244,7 @@ fn explore_a_learner() {
     ];
     let budget = Budget { deadlines: 1, changes: 2, ..Budget::default() };
     let large = Budget { deadlines: 2, changes: 2, crashes: 1, losses: 1, ..Budget::default() };
-    let model =
-        Model { led: true, founders: 2, changes, campaigners: vec![1, 2], ..Model::new("learner", budget) };
+    let model = Model { founders: 2, changes, campaigners: vec![1, 2], ..led("learner", budget) };
     visit(model, large, 10_000);
 }
 
@@ -263,16 +252,15 @@ fn explore_a_learner() {
 /// one campaigns by the old configuration.
 #[test]
 fn explore_a_removal_and_a_damaged_log() {
-    let changes = vec![MembershipChange::of(&[MemberStep::Remove(NodeId(3))])];
+    let changes = vec![remove(3)];
     let budget = Budget { deadlines: 1, changes: 1, damages: 1, ..Budget::default() };
     // The full model has a million states; use LOGDRIVE_EXPLORE.
     let model = Model {
-        led: true,
         changes,
         campaigners: vec![2],
         damaged: vec![1],
         first_states: Some(100_000),
-        ..Model::new("removal, damaged log", budget)
+        ..led("removal, damaged log", budget)
     };
     visit(model, budget, 100_000);
 }
@@ -299,10 +287,7 @@ fn explore_a_joint_change_and_a_damaged_log() {
 /// Four members and two leaders that each remove one: the single-server change bug of 2015.
 #[test]
 fn explore_changes_of_two_leaders() {
-    let changes = vec![
-        MembershipChange::of(&[MemberStep::Remove(NodeId(4))]),
-        MembershipChange::of(&[MemberStep::Remove(NodeId(1))]),
-    ];
+    let changes = vec![remove(4), remove(1)];
     let budget = Budget { deadlines: 1, changes: 1, ..Budget::default() };
     let large = Budget { deadlines: 2, changes: 1, losses: 1, ..Budget::default() };
     let deliver = |from, to| Action::Deliver { from, to, at: 0, keep: false };

@@ -30,7 +30,6 @@
 //! | apply before durable | `testdata/undurable_leader.txt` | |
 //!
 //! Failed and overlapping writes are tested in `wal`, and the in-flight byte limit in `smoke.rs`.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::common::node::{Entry, Start};
 use crate::common::{Cluster, Envelope, Message, config, ms};
@@ -39,11 +38,6 @@ use logdrive_shard::{
     SnapshotStatus, Term, VoteReply, VoteRequest,
 };
 
-/// Three nodes, all quiet, node 1 leads term 1.
-fn led_by_one() -> Cluster {
-    Cluster::led(3)
-}
-
 /// Nodes with the given logs, restarted long enough ago to vote.
 fn with_logs(logs: &[&[u64]], commit: u64) -> Cluster {
     let mut start = Start { commit, ..Start::default() };
@@ -51,14 +45,9 @@ fn with_logs(logs: &[&[u64]], commit: u64) -> Cluster {
         start.logs.insert(at as u32 + 1, log.to_vec());
         start.term = start.term.max(log.last().copied().unwrap_or(0));
     }
-    let mut cluster = Cluster::dark(logs.len() as u32, config(), 7, &start);
-    cluster.connect_all();
+    let mut cluster = Cluster::connected(logs.len() as u32, config(), 7, &start);
     cluster.now = cluster.now.after(config().election_base);
     cluster
-}
-
-fn from(from: u32, to: u32, message: Message) -> Envelope {
-    Envelope { from: NodeId(from), to: NodeId(to), message }
 }
 
 /// An append of `count` entries as a leader of `term` would send it.
@@ -104,10 +93,9 @@ fn single_voter_commits_only_durable_entries() {
 
 #[test]
 fn leader_counts_own_copy_only_when_durable() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     cluster.propose(1, 1, 10).unwrap();
-    cluster.deliver(|e| e.to.0 == 2);
-    cluster.complete_writes(2);
+    cluster.deliver_and_write(2);
     cluster.deliver(|e| e.from.0 == 2);
     assert_eq!(cluster.group(1).commit(), LogIndex(1), "one durable copy of three");
     cluster.complete_writes(1);
@@ -116,7 +104,7 @@ fn leader_counts_own_copy_only_when_durable() {
 
 #[test]
 fn replies_and_votes_are_sent_only_when_durable() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     cluster.propose(1, 1, 10).unwrap();
     cluster.deliver(|e| e.to.0 == 2);
     assert!(!cluster.network.iter().any(|e| e.from.0 == 2), "the append reply waits for the disk");
@@ -134,12 +122,12 @@ fn replies_and_votes_are_sent_only_when_durable() {
             last_term: Term(1),
         })
     };
-    cluster.hand_over(from(1, 3, request(false)));
+    cluster.inject(1, 3, request(false));
     assert!(cluster.network.is_empty());
     cluster.crash(3, 0);
     cluster.restart(3);
     cluster.now = cluster.now.after(config().election_base);
-    cluster.hand_over(from(2, 3, request(false)));
+    cluster.inject(2, 3, request(false));
     cluster.complete_writes(3);
     let votes: Vec<_> =
         cluster.network.iter().filter(|e| matches!(e.message, Message::VoteReply(_))).collect();
@@ -149,13 +137,13 @@ fn replies_and_votes_are_sent_only_when_durable() {
 #[test]
 fn candidate_counts_own_vote_only_when_durable() {
     let mut cluster = with_logs(&[&[1], &[1], &[1]], 0);
-    cluster.plain(1, |group, env| group.campaign(env));
+    cluster.campaign(1);
     cluster.deliver(|e| e.to.0 == 2);
     cluster.deliver(|e| e.from.0 == 2);
     assert_eq!(cluster.group(1).role(), Role::Candidate);
     // A peer's vote arrives before the candidate's own is durable.
     let vote = Message::VoteReply(VoteReply { pre_vote: false, granted: true, term: Term(2) });
-    cluster.hand_over(from(2, 1, vote));
+    cluster.inject(2, 1, vote);
     assert_eq!(cluster.group(1).role(), Role::Candidate);
     cluster.plain(1, |group, env| group.on_vote_durable(env, Term(1)));
     assert_eq!(cluster.group(1).role(), Role::Candidate, "the vote of another term is not this one");
@@ -166,7 +154,7 @@ fn candidate_counts_own_vote_only_when_durable() {
 #[test]
 fn follower_reports_matched_index_not_last_index() {
     let mut cluster = with_logs(&[&[1, 2, 2], &[1, 1, 1, 1, 1], &[1]], 0);
-    cluster.hand_over(from(1, 2, append(2, (1, 1), 2, 0, 0)));
+    cluster.inject(1, 2, append(2, (1, 1), 2, 0, 0));
     cluster.complete_writes(2);
     assert_eq!(last_reply(&cluster, 2).outcome, AppendOutcome::Matched(LogIndex(1)));
     assert_eq!(cluster.group(2).last_index(), LogIndex(5), "nothing contradicts the rest, so it stays");
@@ -176,27 +164,26 @@ fn follower_reports_matched_index_not_last_index() {
 fn follower_commits_only_up_to_matched_index() {
     let mut cluster = with_logs(&[&[1, 2, 2], &[1, 1, 1, 1, 1], &[1, 2, 2]], 0);
     // Three entries are committed in the leader's log; this append matches only the first.
-    cluster.hand_over(from(1, 2, append(2, (1, 1), 2, 0, 3)));
+    cluster.inject(1, 2, append(2, (1, 1), 2, 0, 3));
     assert_eq!(cluster.group(2).commit(), LogIndex(1));
-    cluster.hand_over(from(1, 2, append(2, (1, 1), 2, 2, 2)));
+    cluster.inject(1, 2, append(2, (1, 1), 2, 2, 2));
     assert_eq!((cluster.group(2).commit(), cluster.terms(2)), (LogIndex(2), vec![1, 2, 2]));
 }
 
 #[test]
 fn older_term_entry_is_not_committed_by_counting_replicas() {
     let mut cluster = with_logs(&[&[1, 2], &[1, 2], &[1]], 0);
-    cluster.plain(1, |group, env| group.campaign(env));
+    cluster.campaign(1);
     cluster.deliver(|e| e.to.0 == 2);
     cluster.deliver(|e| e.from.0 == 2);
     cluster.complete_writes(1);
-    cluster.deliver(|e| e.to.0 == 2);
-    cluster.complete_writes(2);
+    cluster.deliver_and_write(2);
     cluster.deliver(|e| e.from.0 == 2);
     assert_eq!(cluster.group(1).role(), Role::Leader);
     cluster.complete_writes(1);
     // Node 2 has entry 2, which is of term 2; the leader's term is 3. Durable on two of three, and not committed.
     let matched = AppendReply { term: Term(3), outcome: AppendOutcome::Matched(LogIndex(2)) };
-    cluster.hand_over(from(2, 1, Message::AppendReply(matched)));
+    cluster.inject(2, 1, Message::AppendReply(matched));
     assert_eq!(cluster.group(1).commit(), LogIndex(0));
     cluster.stabilize();
     assert_eq!(
@@ -209,7 +196,7 @@ fn older_term_entry_is_not_committed_by_counting_replicas() {
 #[test]
 fn reads_wait_for_commit_in_current_term() {
     let mut cluster = with_logs(&[&[1, 1], &[1, 1], &[1, 1]], 1);
-    cluster.plain(1, |group, env| group.campaign(env));
+    cluster.campaign(1);
     while cluster.group(1).role() != Role::Leader {
         cluster.complete_writes(1);
         cluster.complete_writes(2);
@@ -219,7 +206,7 @@ fn reads_wait_for_commit_in_current_term() {
     let is_heartbeat = |e: &Envelope| matches!(e.message, Message::Heartbeat(_));
     assert!(!cluster.network.iter().any(is_heartbeat), "the round does not even start");
     let reply = HeartbeatReply { term: Term(2), round };
-    cluster.hand_over(from(2, 1, Message::HeartbeatReply(reply)));
+    cluster.inject(2, 1, Message::HeartbeatReply(reply));
     assert!(cluster.nodes[&1].reads_confirmed.is_empty());
     cluster.stabilize();
     assert_eq!(cluster.nodes[&1].reads_confirmed, [(round, LogIndex(3))]);
@@ -227,11 +214,10 @@ fn reads_wait_for_commit_in_current_term() {
 
 #[test]
 fn late_answer_to_earlier_round_confirms_no_read() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     let first = cluster.read(1).unwrap();
     let late: Vec<Envelope> = {
-        cluster.deliver(|e| e.to.0 == 2);
-        cluster.complete_writes(2);
+        cluster.deliver_and_write(2);
         cluster.network.iter().filter(|e| e.from.0 == 2).cloned().collect()
     };
     assert_eq!(late.len(), 1);
@@ -253,7 +239,7 @@ fn late_answer_to_earlier_round_confirms_no_read() {
     }
     let term = cluster.group(1).term();
     let old = HeartbeatReply { term, round: first };
-    cluster.hand_over(from(2, 1, Message::HeartbeatReply(old)));
+    cluster.inject(2, 1, Message::HeartbeatReply(old));
     assert!(cluster.nodes[&1].reads_confirmed.is_empty());
     cluster.stabilize();
     assert_eq!(cluster.nodes[&1].reads_confirmed.len(), 1);
@@ -261,7 +247,7 @@ fn late_answer_to_earlier_round_confirms_no_read() {
 
 #[test]
 fn paused_deposed_leader_confirms_no_read() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     // Node 1 is paused, so its view of contact is frozen. The others replace it.
     for other in [2, 3] {
         cluster.set_contact_one_way(other, 1, false);
@@ -298,7 +284,7 @@ fn append_starting_inside_snapshot_is_accepted() {
     cluster.compact(2, LogIndex(4));
     // Entirely inside, reaching to its end, and beyond it.
     for (prev, count, matched) in [(1, 2, 3), (2, 2, 4), (2, 4, 6)] {
-        cluster.hand_over(from(1, 2, append(1, (prev, 1), 1, count, 0)));
+        cluster.inject(1, 2, append(1, (prev, 1), 1, count, 0));
         cluster.complete_writes(2);
         assert_eq!(last_reply(&cluster, 2).outcome, AppendOutcome::Matched(LogIndex(matched)));
     }
@@ -309,8 +295,8 @@ fn append_starting_inside_snapshot_is_accepted() {
 #[test]
 fn stale_write_completion_does_not_make_replacement_durable() {
     let mut cluster = with_logs(&[&[1], &[1], &[1]], 0);
-    cluster.hand_over(from(1, 3, append(1, (1, 1), 1, 2, 0)));
-    cluster.hand_over(from(2, 3, append(2, (1, 1), 2, 2, 0)));
+    cluster.inject(1, 3, append(1, (1, 1), 1, 2, 0));
+    cluster.inject(2, 3, append(2, (1, 1), 2, 2, 0));
     assert_eq!((cluster.terms(3), cluster.group(3).durable()), (vec![1, 2, 2], LogIndex(1)));
     assert!(cluster.complete_write(3), "entries 2 and 3 of term 1");
     assert_eq!(cluster.group(3).durable(), LogIndex(1));
@@ -323,8 +309,8 @@ fn stale_write_completion_does_not_make_replacement_durable() {
 #[test]
 fn kept_prefix_becomes_durable_with_truncating_write() {
     let mut cluster = with_logs(&[&[1], &[1], &[1]], 0);
-    cluster.hand_over(from(1, 3, append(1, (1, 1), 1, 3, 0)));
-    cluster.hand_over(from(2, 3, append(2, (2, 1), 2, 1, 0)));
+    cluster.inject(1, 3, append(1, (1, 1), 1, 3, 0));
+    cluster.inject(2, 3, append(2, (2, 1), 2, 1, 0));
     assert_eq!(cluster.terms(3), [1, 1, 2]);
     cluster.complete_write(3);
     assert_eq!(cluster.group(3).durable(), LogIndex(1), "its epoch ended, though entry 2 is the same");
@@ -341,20 +327,20 @@ fn log_ending_before_commit_index_panics() {
 #[test]
 fn term_and_vote_changes_are_saved_in_same_step() {
     // The cluster asserts it after each step; here are the ways to change them.
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     let higher = AppendReply { term: Term(5), outcome: AppendOutcome::Matched(LogIndex(0)) };
-    cluster.hand_over(from(2, 1, Message::AppendReply(higher)));
+    cluster.inject(2, 1, Message::AppendReply(higher));
     let reply = HeartbeatReply { term: Term(6), round: 0 };
-    cluster.hand_over(from(2, 1, Message::HeartbeatReply(reply)));
+    cluster.inject(2, 1, Message::HeartbeatReply(reply));
     let refusal = VoteReply { pre_vote: true, granted: false, term: Term(7) };
-    cluster.hand_over(from(2, 1, Message::VoteReply(refusal)));
-    cluster.hand_over(from(2, 1, append(8, (1, 1), 8, 0, 0)));
+    cluster.inject(2, 1, Message::VoteReply(refusal));
+    cluster.inject(2, 1, append(8, (1, 1), 8, 0, 0));
     let heartbeat = logdrive_shard::Heartbeat { term: Term(9), commit: LogIndex(0), round: 0 };
-    cluster.hand_over(from(2, 1, Message::Heartbeat(heartbeat)));
+    cluster.inject(2, 1, Message::Heartbeat(heartbeat));
     let (last_index, last_term) = (LogIndex(1), Term(1));
     let request = VoteRequest { pre_vote: false, transfer: true, term: Term(10), last_index, last_term };
-    cluster.hand_over(from(3, 1, Message::VoteRequest(request)));
-    cluster.hand_over(from(3, 1, Message::TimeoutNow(logdrive_shard::TimeoutNow { term: Term(11) })));
+    cluster.inject(3, 1, Message::VoteRequest(request));
+    cluster.inject(3, 1, Message::TimeoutNow(logdrive_shard::TimeoutNow { term: Term(11) }));
     assert_eq!(cluster.group(1).term(), Term(12));
     cluster.complete_writes(1);
     assert_eq!(cluster.nodes[&1].disk.hard_state.term, Term(12));
@@ -363,23 +349,23 @@ fn term_and_vote_changes_are_saved_in_same_step() {
 
 #[test]
 fn vote_in_already_saved_term_is_saved() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     // Node 3 learns of term 9 without voting in it, and that is durable before anybody asks for the vote.
     let refusal = VoteReply { pre_vote: false, granted: false, term: Term(9) };
-    cluster.hand_over(from(2, 3, Message::VoteReply(refusal)));
+    cluster.inject(2, 3, Message::VoteReply(refusal));
     cluster.complete_writes(3);
     let on_disk = cluster.nodes[&3].disk.hard_state;
     assert_eq!((on_disk.term, on_disk.vote), (Term(9), NodeId::NONE));
     let (last_index, last_term) = (LogIndex(9), Term(9));
     let request = VoteRequest { pre_vote: false, transfer: true, term: Term(9), last_index, last_term };
-    cluster.hand_over(from(2, 3, Message::VoteRequest(request)));
+    cluster.inject(2, 3, Message::VoteRequest(request));
     cluster.complete_writes(3);
     assert_eq!(cluster.nodes[&3].disk.hard_state.vote, NodeId(2), "a vote that is given is on disk");
 }
 
 #[test]
 fn restarted_node_waits_one_election_timeout_to_vote_or_campaign() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     cluster.crash(3, 0);
     cluster.restart(3);
     let request = |pre_vote| {
@@ -388,14 +374,14 @@ fn restarted_node_waits_one_election_timeout_to_vote_or_campaign() {
     };
     let granted = |cluster: &mut Cluster| {
         cluster.network.clear();
-        cluster.hand_over(from(2, 3, request(true)));
-        cluster.hand_over(from(2, 3, request(false)));
+        cluster.inject(2, 3, request(true));
+        cluster.inject(2, 3, request(false));
         cluster.complete_writes(3);
         let grants = |e: &&Envelope| matches!(&e.message, Message::VoteReply(reply) if reply.granted);
         cluster.network.iter().filter(grants).count()
     };
     cluster.now = cluster.now.after(ms(999));
-    cluster.plain(3, |group, env| group.campaign(env));
+    cluster.campaign(3);
     assert_eq!(cluster.group(3).role(), Role::Follower);
     assert!(cluster.group(3).next_deadline() >= Moment::default().after(ms(1_000)));
     assert_eq!(granted(&mut cluster), 0);
@@ -431,7 +417,7 @@ fn broken_link_to_leader_does_not_livelock_elections() {
 #[test]
 fn one_way_link_does_not_livelock_elections() {
     // Node 3 hears nobody, everybody hears node 3. Contact needs both directions, so there is none; its questions arrive.
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     for other in [1, 2] {
         cluster.set_contact(3, other, false);
     }
@@ -440,7 +426,7 @@ fn one_way_link_does_not_livelock_elections() {
         if cluster.group(3).next_deadline() <= cluster.now {
             cluster.fire_deadline(3);
         }
-        cluster.plain(3, |group, env| group.campaign(env));
+        cluster.campaign(3);
         cluster.discard(|e| e.to.0 == 3);
         cluster.stabilize();
     }
@@ -450,7 +436,7 @@ fn one_way_link_does_not_livelock_elections() {
 #[test]
 fn leader_with_stalled_disk_is_replaced() {
     // Contact requires recent disk writes, so it ends although messages still flow.
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     cluster.propose(1, 1, 1).unwrap();
     for other in [2, 3] {
         cluster.set_contact(1, other, false);
@@ -476,7 +462,7 @@ fn leader_with_stalled_disk_is_replaced() {
 
 #[test]
 fn read_waits_for_round_started_after_it() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     let first = cluster.read(1).unwrap();
     cluster.propose(1, 1, 1).unwrap();
     cluster.complete_writes(1);
@@ -496,10 +482,9 @@ fn read_waits_for_round_started_after_it() {
 
 #[test]
 fn duplicate_or_late_snapshot_report_is_ignored() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     cluster.cut(1, 3);
-    cluster.propose(1, 4, 1).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 4, 1);
     cluster.compact(1, LogIndex(4));
     cluster.connect(1, 3);
     cluster.stabilize();
@@ -516,7 +501,7 @@ fn duplicate_or_late_snapshot_report_is_ignored() {
     report(&mut cluster, 2);
     assert_eq!((progress(&cluster).state, progress(&cluster).next), ("probe", LogIndex(5)));
     let matched = AppendReply { term: Term(1), outcome: AppendOutcome::Matched(LogIndex(5)) };
-    cluster.hand_over(from(3, 1, Message::AppendReply(matched)));
+    cluster.inject(3, 1, Message::AppendReply(matched));
     report(&mut cluster, 5);
     assert_eq!((progress(&cluster).state, progress(&cluster).next), ("replicate", LogIndex(6)));
 }
@@ -537,7 +522,7 @@ fn healed_minority_with_higher_term_does_not_depose_leader() {
 
 #[test]
 fn mixed_pre_vote_settings_converge() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     cluster.cut(1, 3);
     // Node 3 runs without pre-vote: it campaigns in term 2, and the others stick to their leader.
     let on = std::mem::replace(&mut cluster.config, Config { pre_vote: false, ..config() });
@@ -572,11 +557,10 @@ fn hibernating_follower_wakes_when_leader_no_longer_leads() {
 
 #[test]
 fn leader_does_not_apply_beyond_its_durable_log() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     cluster.propose(1, 3, 1).unwrap();
     for id in [2, 3] {
-        cluster.deliver(|e| e.to.0 == id);
-        cluster.complete_writes(id);
+        cluster.deliver_and_write(id);
     }
     cluster.deliver(|e| e.to.0 == 1);
     assert_eq!((cluster.group(1).commit(), cluster.group(1).applicable()), (LogIndex(4), LogIndex(1)));
@@ -586,11 +570,10 @@ fn leader_does_not_apply_beyond_its_durable_log() {
 
 #[test]
 fn leader_applies_proposals_early_but_not_configurations() {
-    let mut cluster = led_by_one();
+    let mut cluster = Cluster::led(3);
     let commit_through_followers = |cluster: &mut Cluster| {
         for id in [2, 3] {
-            cluster.deliver(|e| e.to.0 == id);
-            cluster.complete_writes(id);
+            cluster.deliver_and_write(id);
         }
         cluster.deliver(|e| e.to.0 == 1);
         (cluster.group(1).commit().0, cluster.group(1).applicable_early().0)

@@ -1,12 +1,8 @@
 //! Membership bugs that other Raft implementations shipped, one test each. Continues `known_bugs.rs`.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+use crate::common::changes::remove;
 use crate::common::{Cluster, ms};
 use logdrive_shard::{LeaseRefused, LogIndex, MemberStep, MembershipChange, NodeId, Refused, Role, Route};
-
-fn remove(node: u32) -> MembershipChange {
-    MembershipChange::of(&[MemberStep::Remove(NodeId(node))])
-}
 
 fn voters(cluster: &Cluster, id: u32) -> Vec<u32> {
     cluster.group(id).membership().voters().iter().map(|node| node.0).collect()
@@ -141,7 +137,7 @@ fn an_idle_learner_that_missed_its_leader_for_a_while_asks_who_leads() {
     cluster.run_for(ms(5_000));
     let leader = cluster.leader().unwrap();
     // It knows that this is committed, and would not be elected.
-    cluster.plain(leader, |group, env| group.flush_commit(env));
+    cluster.flush_commit(leader);
     cluster.run_for(ms(1_000));
     // Only the learner misses the others: the leader sees no reason to say anything.
     (1..=2).for_each(|other| cluster.set_contact_one_way(3, other, false));

@@ -1,15 +1,11 @@
 //! Reads under a lease, and what the lease must not survive.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
-use crate::common::node::Start;
 use crate::common::{Cluster, Message, config, ms};
 use logdrive_shard::{Config, LeaseRefused, LogIndex, NodeId, Role};
 
 /// Nodes in contact, node 1 leads term 1, and a round has shown it that all follow.
 fn leased(nodes: u32) -> Cluster {
-    let start = Start { fresh: true, ..Start::default() };
-    let mut cluster = Cluster::dark(nodes, config(), 7, &start);
-    cluster.connect_all();
+    let mut cluster = Cluster::fresh(nodes, config());
     cluster.lead(1);
     cluster.pulse_all();
     confirm(&mut cluster, 1);
@@ -20,6 +16,15 @@ fn leased(nodes: u32) -> Cluster {
 fn confirm(cluster: &mut Cluster, leader: u32) {
     cluster.read(leader).unwrap();
     cluster.stabilize();
+}
+
+/// Nodes 2 and 3 exchange messages for a few rounds. Node 1 receives none.
+fn run_without_1(cluster: &mut Cluster) {
+    for _ in 0..6 {
+        (2..=3).for_each(|id| cluster.complete_writes(id));
+        cluster.discard(|e| e.to.0 == 1);
+        cluster.deliver(|_| true);
+    }
 }
 
 const NO_LEASE: Result<LogIndex, LeaseRefused> = Err(LeaseRefused::NoLease);
@@ -54,9 +59,7 @@ fn lease_starts_when_pulse_is_sent_not_answered() {
 
 #[test]
 fn a_lease_needs_a_round_in_its_own_term_and_a_quorum() {
-    let start = Start { fresh: true, ..Start::default() };
-    let mut cluster = Cluster::dark(5, config(), 7, &start);
-    cluster.connect_all();
+    let mut cluster = Cluster::fresh(5, config());
     cluster.pulse_all();
     cluster.lead(1);
     assert_eq!(cluster.lease_read(1), NO_LEASE, "answered pulses alone say nothing about this group");
@@ -86,10 +89,8 @@ fn new_connection_discards_old_lease_evidence() {
 
 #[test]
 fn maximum_clock_drift_disables_leases() {
-    let start = Start { fresh: true, ..Start::default() };
     let config = Config { clock_drift_permille: 1_000, ..config() };
-    let mut cluster = Cluster::dark(3, config, 7, &start);
-    cluster.connect_all();
+    let mut cluster = Cluster::fresh(3, config);
     cluster.lead(1);
     cluster.pulse_all();
     confirm(&mut cluster, 1);
@@ -105,7 +106,7 @@ fn restarted_member_keeps_its_lease_promise() {
     cluster.cut(1, 3);
     // Nodes 2 and 3 are a majority that the leader does not see; it reads its clock only now.
     cluster.now = cluster.now.after(ms(940));
-    cluster.plain(2, |group, env| group.campaign(env));
+    cluster.campaign(2);
     cluster.stabilize();
     assert_ne!(cluster.group(2).role(), Role::Leader, "the lease of node 1 may be in force");
 }
@@ -121,7 +122,7 @@ fn follower_keeps_lease_promise_after_losing_leader() {
     }
     // Both have lost the leader, and both are bound until a base after its last pulse.
     for id in [2, 3] {
-        cluster.plain(id, |group, env| group.campaign(env));
+        cluster.campaign(id);
     }
     cluster.deliver(|e| e.to.0 != 1);
     cluster.deliver(|e| e.to.0 != 1);
@@ -158,22 +159,14 @@ fn pulse_replies_from_former_follower_grant_no_lease() {
             cluster.answer(b, a);
         }
         cluster.fire_deadline(at.1);
-        for _ in 0..6 {
-            (2..=3).for_each(|id| cluster.complete_writes(id));
-            cluster.discard(|e| e.to.0 == 1);
-            cluster.deliver(|_| true);
-        }
+        run_without_1(&mut cluster);
         // Checked against what is committed anywhere.
         let _ = cluster.lease_read(1);
     }
     let leader = cluster.leader().unwrap();
     assert_ne!(leader, 1);
     cluster.propose(leader, 1, 1).unwrap();
-    for _ in 0..6 {
-        (2..=3).for_each(|id| cluster.complete_writes(id));
-        cluster.discard(|e| e.to.0 == 1);
-        cluster.deliver(|_| true);
-    }
+    run_without_1(&mut cluster);
     for _ in 0..5 {
         assert!(cluster.group(1).is_leader(), "it has not heard of it");
         cluster.pulse(1, 2);
@@ -204,18 +197,10 @@ fn order_to_campaign_ends_lease() {
     cluster.pulse_all();
     let _ = cluster.lease_read(1);
     cluster.hand_over(order);
-    for _ in 0..6 {
-        (2..=3).for_each(|id| cluster.complete_writes(id));
-        cluster.discard(|e| e.to.0 == 1);
-        cluster.deliver(|_| true);
-    }
+    run_without_1(&mut cluster);
     assert!(cluster.group(3).is_leader() && cluster.group(1).is_leader());
     cluster.propose(3, 1, 1).unwrap();
-    for _ in 0..6 {
-        (2..=3).for_each(|id| cluster.complete_writes(id));
-        cluster.discard(|e| e.to.0 == 1);
-        cluster.deliver(|_| true);
-    }
+    run_without_1(&mut cluster);
     assert_eq!(cluster.lease_read(1), NO_LEASE, "node 3 has committed something else");
 }
 
@@ -241,8 +226,7 @@ fn transfer_without_order_to_campaign_keeps_lease() {
 #[test]
 fn lease_reads_wait_for_commit_in_current_term() {
     let mut cluster = leased(3);
-    cluster.propose(1, 1, 1).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 1, 1);
     cluster.transfer(1, 2).unwrap();
     for _ in 0..3 {
         cluster.deliver(|_| true);

@@ -2,7 +2,6 @@
 //! runs, clients write, add and read with every read policy, some in sessions with retries.
 //!
 //! `LOGDRIVE_SEED=n` runs one seed with its trace, and `LOGDRIVE_SEEDS=n` runs n seeds.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::clients::history::Expected;
 use crate::clients::{Clients, Counted};

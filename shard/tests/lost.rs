@@ -1,6 +1,5 @@
 //! Members whose disks lost acknowledged data: what they refuse meanwhile, and how they recover
 //! automatically.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::common::node::Start;
 use crate::common::{Cluster, Message, config, ms};
@@ -10,15 +9,13 @@ use logdrive_shard::{
 
 /// Three nodes led by node 1, with `entries` committed everywhere.
 fn led_by_one(entries: u32) -> Cluster {
-    let start = Start { fresh: true, ..Start::default() };
-    let mut cluster = Cluster::dark(3, config(), 7, &start);
-    cluster.connect_all();
+    let mut cluster = Cluster::fresh(3, config());
     cluster.lead(1);
     for _ in 0..entries {
         cluster.propose(1, 1, 10).unwrap();
     }
     cluster.stabilize();
-    cluster.plain(1, |group, env| group.flush_commit(env));
+    cluster.flush_commit(1);
     cluster.run_for(ms(2_000));
     cluster
 }
@@ -28,7 +25,7 @@ fn damage(cluster: &mut Cluster, id: u32, keep: usize, vague: bool, back: Option
     if back.is_some() {
         cluster.checks.forget_own_votes(id);
     }
-    cluster.nodes.get_mut(&id).unwrap().disk.damage(keep, vague, back);
+    cluster.node(id).disk.damage(keep, vague, back);
 }
 
 #[test]
@@ -61,8 +58,7 @@ fn member_with_gap_neither_campaigns_nor_votes_below_its_floor() {
     // Entries that nodes 1 and 3 have and node 2 has not.
     cluster.cut(1, 2);
     cluster.cut(2, 3);
-    cluster.propose(1, 2, 10).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 2, 10);
     assert_eq!(cluster.group(1).commit(), LogIndex(7));
     damage(&mut cluster, 3, 4, false, None);
     cluster.crash(1, usize::MAX);
@@ -79,8 +75,7 @@ fn member_with_gap_neither_campaigns_nor_votes_below_its_floor() {
     assert_eq!(cluster.terms(3), cluster.terms(1));
     // And it counts again: without node 2 it commits what node 1 proposes.
     cluster.cut(1, 2);
-    cluster.propose(1, 1, 10).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 1, 10);
     assert_eq!(cluster.group(1).commit(), cluster.group(1).last_index());
 }
 
@@ -97,7 +92,7 @@ fn member_with_gap_votes_for_candidate_at_its_floor() {
 fn voter_with_lost_vote_waits_for_terms_of_all_voters() {
     let mut cluster = led_by_one(2);
     // Node 3 votes for node 2 in term 2; then its newest hard state is gone.
-    cluster.plain(2, |group, env| group.campaign(env));
+    cluster.campaign(2);
     cluster.crash(1, usize::MAX);
     cluster.set_contact(2, 3, true);
     cluster.run_for(ms(5_000));
@@ -153,8 +148,7 @@ fn voters_in_doubt_neither_acknowledge_nor_answer_each_other() {
 #[test]
 fn voter_that_lost_vote_and_configuration_asks_newer_voters() {
     let start = Start { voters: vec![1, 2, 3], fresh: true, ..Start::default() };
-    let mut cluster = Cluster::dark(4, config(), 7, &start);
-    cluster.connect_all();
+    let mut cluster = Cluster::connected(4, config(), 7, &start);
     cluster.lead(1);
     cluster.change(1, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))])).unwrap();
     cluster.run_for(ms(1_000));
@@ -167,7 +161,7 @@ fn voter_that_lost_vote_and_configuration_asks_newer_voters() {
     let before = cluster.group(3).term();
     while !cluster.group(4).is_leader() {
         cluster.discard(|envelope| envelope.from == NodeId(4) && envelope.message.kind() == "append");
-        cluster.plain(4, |group, env| group.campaign(env));
+        cluster.campaign(4);
         for _ in 0..20 {
             cluster.complete_writes(3);
             cluster.complete_writes(4);
@@ -223,8 +217,7 @@ fn a_single_voter_that_lost_entries_stays_down() {
     let start = Start { fresh: true, ..Start::default() };
     let mut cluster = Cluster::dark(1, config(), 7, &start);
     cluster.elect();
-    cluster.propose(1, 3, 10).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 3, 10);
     damage(&mut cluster, 1, 2, false, None);
     cluster.restart(1);
     cluster.run_for(ms(60_000));
@@ -238,13 +231,12 @@ fn member_with_unreadable_log_follows_and_votes_but_never_campaigns() {
     for id in [2, 3] {
         cluster.set_unreadable(id, 3);
     }
-    cluster.propose(1, 1, 10).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 1, 10);
     assert_eq!(cluster.group(2).last_index(), LogIndex(6), "they take what comes");
     assert_eq!(cluster.group(1).commit(), LogIndex(5), "and no commit rests on them");
     cluster.crash(1, usize::MAX);
     cluster.run_for(ms(20_000));
-    cluster.plain(2, |group, env| group.campaign(env));
+    cluster.campaign(2);
     cluster.run_for(ms(5_000));
     assert!([2, 3].iter().all(|&id| !cluster.group(id).is_leader()));
     assert_eq!(cluster.group(2).term(), Term(1), "nobody even tried");
@@ -266,11 +258,10 @@ fn repaired_member_acknowledges_entries_to_current_leader() {
     let mut cluster = led_by_one(4);
     cluster.set_unreadable(2, 3);
     cluster.propose(1, 3, 10).unwrap();
-    cluster.deliver(|envelope| envelope.to.0 == 2);
-    cluster.complete_writes(2);
+    cluster.deliver_and_write(2);
     assert_eq!(cluster.group(2).last_index(), LogIndex(8));
     cluster.crash(1, usize::MAX);
-    cluster.plain(3, |group, env| group.campaign(env));
+    cluster.campaign(3);
     cluster.run_for(ms(20_000));
     assert!(!cluster.group(3).is_leader(), "node 2 has more, and may not be the only one");
     // Node 1 restarts without its unsynced writes. Node 3 leads and can count only on node 1.
@@ -294,17 +285,16 @@ fn repaired_member_acknowledges_entries_to_current_leader() {
 fn unreadable_leader_leads_until_handover_and_refuses_transfer_back() {
     let mut cluster = led_by_one(4);
     cluster.set_unreadable(1, 3);
-    cluster.propose(1, 1, 10).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 1, 10);
     assert_eq!(cluster.group(1).commit(), LogIndex(6), "both of the others have it");
-    cluster.plain(1, |group, env| group.transfer_leadership(env, NodeId(2)).unwrap());
+    cluster.transfer(1, 2).unwrap();
     cluster.run_for(ms(1_000));
     assert!(cluster.group(2).is_leader());
-    cluster.plain(2, |group, env| group.transfer_leadership(env, NodeId(1)).unwrap());
+    cluster.transfer(2, 1).unwrap();
     cluster.run_for(ms(5_000));
     assert!(cluster.group(2).is_leader(), "the order to campaign is not followed");
     cluster.set_unreadable(1, 1);
-    cluster.plain(2, |group, env| group.transfer_leadership(env, NodeId(1)).unwrap());
+    cluster.transfer(2, 1).unwrap();
     cluster.run_for(ms(1_000));
     assert!(cluster.group(1).is_leader());
 }
@@ -320,9 +310,7 @@ fn single_voter_leads_despite_unreadable_log() {
 
 /// Node 1 leads, it alone has its last two entries, and its disk loses all it has.
 fn the_only_copies_are_lost(nodes: u32) -> Cluster {
-    let start = Start { fresh: true, ..Start::default() };
-    let mut cluster = Cluster::dark(nodes, config(), 7, &start);
-    cluster.connect_all();
+    let mut cluster = Cluster::fresh(nodes, config());
     cluster.lead(1);
     cluster.propose(1, 2, 10).unwrap();
     cluster.run_for(ms(2_000));
@@ -340,7 +328,7 @@ fn the_only_copies_are_lost(nodes: u32) -> Cluster {
 #[test]
 fn leader_blocking_followers_on_unreadable_entries_steps_down() {
     let mut cluster = the_only_copies_are_lost(3);
-    cluster.plain(1, |group, env| group.transfer_leadership(env, NodeId(2)).unwrap());
+    cluster.transfer(1, 2).unwrap();
     cluster.run_for(ms(20_000));
     let leader = cluster.leader().unwrap();
     assert_ne!(leader, 1, "one of the others leads, although contact with node 1 never ended");
@@ -357,7 +345,7 @@ fn unreadable_leader_needed_for_quorum_stays_and_serves_reads() {
     let mut cluster = the_only_copies_are_lost(3);
     cluster.crash(3, usize::MAX);
     for _ in 0..3 {
-        cluster.plain(1, |group, env| group.transfer_leadership(env, NodeId(2)).unwrap());
+        cluster.transfer(1, 2).unwrap();
         cluster.run_for(ms(20_000));
         assert!(cluster.group(1).is_leader(), "node 2 could not be elected: node 3 may have what it lacks");
     }
@@ -367,7 +355,7 @@ fn unreadable_leader_needed_for_quorum_stays_and_serves_reads() {
     // Node 3 is back and has not got the two entries either: now it is known that they were not committed.
     cluster.restart(3);
     cluster.run_for(ms(5_000));
-    cluster.plain(1, |group, env| group.transfer_leadership(env, NodeId(2)).unwrap());
+    cluster.transfer(1, 2).unwrap();
     cluster.run_for(ms(20_000));
     assert!(cluster.leader().is_some_and(|leader| leader != 1));
 }
@@ -381,7 +369,7 @@ fn unreadable_leader_stays_while_it_still_commits() {
         cluster.set_unreadable(id, 4);
     }
     for _ in 0..3 {
-        cluster.plain(1, |group, env| group.transfer_leadership(env, NodeId(2)).unwrap());
+        cluster.transfer(1, 2).unwrap();
         cluster.run_for(ms(5_000));
         assert!(cluster.group(1).is_leader(), "node 2 cannot lead");
         cluster.propose(1, 1, 10).unwrap();

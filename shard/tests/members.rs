@@ -3,7 +3,6 @@
 //! must converge.
 //!
 //! `LOGDRIVE_SEED=n` runs one seed with its trace, and `LOGDRIVE_SEEDS=n` runs n seeds.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::common::Cluster;
 use crate::common::chaos::{Chaos, for_seeds_of};
@@ -96,8 +95,7 @@ fn nine_voters_work_and_are_the_maximum() {
     for &id in &others[..4] {
         cluster.crash(id, 0);
     }
-    let proposed = cluster.propose(leader, 1, 1).unwrap();
-    cluster.stabilize();
+    let proposed = cluster.replicate(leader, 1, 1);
     assert_eq!(cluster.group(leader).commit(), proposed.first, "by five of nine");
     let tenth = MembershipChange::of(&[MemberStep::AddVoter(NodeId(10))]);
     let refused = cluster.change(leader, &tenth).unwrap_err();

@@ -111,7 +111,7 @@ fn behind_its_back(chaos: &mut Chaos, leader: u32, frozen: u32) -> Option<()> {
         3..7 => drop(chaos.cluster.deliver(|envelope| envelope.to.0 != frozen)),
         7..10 => chaos.cluster.complete_writes(id),
         10 => chaos.cluster.set_contact_one_way(other?, leader, false),
-        11 => chaos.cluster.plain(other?, |group, env| group.campaign(env)),
+        11 => chaos.cluster.campaign(other?),
         12 => chaos.cluster.now = chaos.cluster.now.after(ms(chaos.dice.below(200))),
         13 => drop(chaos.cluster.propose(other?, 1, 1)),
         14 if chaos.dice.below(3) == 0 => {

@@ -23,7 +23,6 @@
 //! | `status 1`, `logs`, `network`, `history 1` | current state and recent events |
 //!
 //! Any of them with `quiet` says only `ok`.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::common::node::{Node, Start};
 use crate::common::{Cluster, Envelope, Message, config, ms, show};
@@ -204,21 +203,13 @@ fn input(cluster: &mut Cluster, case: &mut TestCase, command: &str) -> Option<St
         Err(refused) => format!("refused: {refused}\n"),
     };
     Some(match command {
-        "campaign" => {
-            let id = node(cluster, case);
-            cluster.plain(id, |group, env| group.campaign(env));
-            String::new()
-        }
         "propose" => {
             let id = node(cluster, case);
             let (count, bytes) = (number(case, "count").unwrap_or(1), number(case, "bytes").unwrap_or(1));
             let result = cluster.propose(id, count, bytes);
             said(result.map(|p| format!("first {}@{}\n", p.first, p.term)))
         }
-        "read" => {
-            let id = node(cluster, case);
-            said(cluster.read(id).map(|round| format!("waits for round {round}\n")))
-        }
+        "read" => said(cluster.read(node(cluster, case)).map(|round| format!("waits for round {round}\n"))),
         "change" | "leave" => {
             let id = node(cluster, case);
             let change = change(case);
@@ -239,25 +230,12 @@ fn input(cluster: &mut Cluster, case: &mut TestCase, command: &str) -> Option<St
             let was = cluster.plain(id, |group, env| group.cancel_transfer(env));
             if was { String::new() } else { "there is none\n".to_owned() }
         }
-        "pulse" => {
-            cluster.pulse_all();
-            String::new()
-        }
-        "lease-read" => {
-            let id = node(cluster, case);
-            match cluster.lease_read(id) {
-                Ok(index) => format!("served at {index}\n"),
-                Err(refused) => format!("refused: {refused}\n"),
-            }
-        }
+        "lease-read" => match cluster.lease_read(node(cluster, case)) {
+            Ok(index) => format!("served at {index}\n"),
+            Err(refused) => format!("refused: {refused}\n"),
+        },
         "forward-read" => {
-            let id = node(cluster, case);
-            said(cluster.forward_read(id).map(|ticket| format!("waits for {ticket}\n")))
-        }
-        "flush-commit" => {
-            let id = node(cluster, case);
-            cluster.plain(id, |group, env| group.flush_commit(env));
-            String::new()
+            said(cluster.forward_read(node(cluster, case)).map(|ticket| format!("waits for {ticket}\n")))
         }
         "compact" => {
             let id = node(cluster, case);
@@ -335,19 +313,14 @@ fn world(cluster: &mut Cluster, case: &mut TestCase, command: &str) -> Option<St
             }
         }
         "deliver" => {
-            let matches = selection(case);
-            cluster.deliver(matches);
+            cluster.deliver(selection(case));
         }
-        "drop" => {
-            let matches = selection(case);
-            let count = cluster.discard(matches);
-            return Some(format!("{count} lost\n"));
-        }
+        "drop" => return Some(format!("{} lost\n", cluster.discard(selection(case)))),
+        "campaign" => cluster.campaign(node(cluster, case)),
+        "flush-commit" => cluster.flush_commit(node(cluster, case)),
+        "pulse" => cluster.pulse_all(),
         "stabilize" => cluster.stabilize(),
-        "deadline" => {
-            let id = node(cluster, case);
-            cluster.fire_deadline(id);
-        }
+        "deadline" => cluster.fire_deadline(node(cluster, case)),
         "elapse" => cluster.now = cluster.now.after(ms(number(case, "ms").unwrap())),
         "run" => cluster.run_for(ms(number(case, "ms").unwrap())),
         "crash" => {
@@ -366,16 +339,10 @@ fn world(cluster: &mut Cluster, case: &mut TestCase, command: &str) -> Option<St
                 cluster.checks.forget_own_votes(id);
             }
             let is_vague = case.take_flag("vague").unwrap();
-            cluster.nodes.get_mut(&id).unwrap().disk.damage(keep, is_vague, back);
+            cluster.node(id).disk.damage(keep, is_vague, back);
         }
-        "boot" => {
-            let id = node(cluster, case);
-            cluster.boot(id, false);
-        }
-        "restart" => {
-            let id = node(cluster, case);
-            cluster.restart(id);
-        }
+        "boot" => cluster.boot(node(cluster, case), false),
+        "restart" => cluster.restart(node(cluster, case)),
         "cut" => cluster.cut(number(case, "a").unwrap(), number(case, "b").unwrap()),
         "connect" => cluster.connect(number(case, "a").unwrap(), number(case, "b").unwrap()),
         "reroute" => cluster.reroute(number(case, "a").unwrap(), number(case, "b").unwrap()),
@@ -392,7 +359,7 @@ fn world(cluster: &mut Cluster, case: &mut TestCase, command: &str) -> Option<St
         "heal" => cluster.connect_all(),
         "cold" => {
             let id = node(cluster, case);
-            cluster.nodes.get_mut(&id).unwrap().cold_below = number(case, "below").unwrap();
+            cluster.node(id).cold_below = number(case, "below").unwrap();
         }
         "unreadable" => {
             let id = node(cluster, case);
@@ -401,7 +368,7 @@ fn world(cluster: &mut Cluster, case: &mut TestCase, command: &str) -> Option<St
         }
         "load" => {
             let id = node(cluster, case);
-            cluster.nodes.get_mut(&id).unwrap().wants_load = true;
+            cluster.node(id).wants_load = true;
             cluster.load_all();
         }
         _ => return None,
@@ -416,7 +383,7 @@ fn forged(cluster: &mut Cluster, case: &mut TestCase, command: &str) -> Option<S
             let id = node(cluster, case);
             let (pre_vote, check_quorum) = (is_on(case, "pre-vote"), is_on(case, "check-quorum"));
             let settings = Config { pre_vote, check_quorum, ..cluster.config.clone() };
-            cluster.nodes.get_mut(&id).unwrap().settings = Some(settings);
+            cluster.node(id).settings = Some(settings);
         }
         "send" => {
             let (from, to) = (number(case, "from").unwrap(), number(case, "to").unwrap());
@@ -478,10 +445,7 @@ fn question(cluster: &mut Cluster, case: &mut TestCase, command: &str) -> Option
             let chosen = if named.is_empty() { ids } else { named };
             Some(chosen.iter().map(|id| show::status(&cluster.nodes[id])).collect())
         }
-        "history" => {
-            let id = ids.iter().copied().find(|id| case.take_flag(&id.to_string()).unwrap()).unwrap();
-            Some(show::history(&cluster.nodes[&id]))
-        }
+        "history" => Some(show::history(&cluster.nodes[&node(cluster, case)])),
         "logs" => Some(cluster.nodes.values().map(show::log).collect()),
         "network" if cluster.network.is_empty() => Some("nothing is in flight\n".to_owned()),
         "network" => Some(cluster.network.iter().map(|envelope| format!("{envelope}\n")).collect()),

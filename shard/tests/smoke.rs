@@ -7,10 +7,9 @@ use logdrive_shard::{LogIndex, Moment, NodeId, Role};
 fn three_nodes_elect_replicate_and_go_idle() {
     let mut cluster = Cluster::new(3, config(), 1);
     let leader = cluster.elect();
-    cluster.propose(leader, 3, 100).unwrap();
-    cluster.stabilize();
+    cluster.replicate(leader, 3, 100);
     assert_eq!(cluster.group(leader).commit(), LogIndex(4));
-    cluster.plain(leader, |group, env| group.flush_commit(env));
+    cluster.flush_commit(leader);
     cluster.run_for(ms(10_000));
     for id in 1..=3 {
         assert_eq!(cluster.group(id).applicable(), LogIndex(4));
@@ -33,8 +32,7 @@ fn three_nodes_elect_replicate_and_go_idle() {
 fn a_single_voter_elects_itself() {
     let mut cluster = Cluster::new(1, config(), 1);
     cluster.run_for(ms(0));
-    cluster.propose(1, 1, 10).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 1, 10);
     assert_eq!(cluster.group(1).applicable(), LogIndex(2));
     assert_eq!(cluster.group(1).next_deadline(), Moment::NEVER);
 }

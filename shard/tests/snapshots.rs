@@ -1,6 +1,6 @@
 //! Snapshots: requests, installation, and recovery from a crash during installation.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+use crate::common::changes::remove;
 use crate::common::node::Start;
 use crate::common::snapshots::{Request, Snapshot};
 use crate::common::{Cluster, Envelope, Message, config, ms};
@@ -12,8 +12,7 @@ use logdrive_shard::{
 /// Nodes 1 to 3 found the group, and node 1 leads it.
 fn led_by_one(nodes: u32) -> Cluster {
     let start = Start { voters: vec![1, 2, 3], fresh: true, ..Start::default() };
-    let mut cluster = Cluster::dark(nodes, config(), 1, &start);
-    cluster.connect_all();
+    let mut cluster = Cluster::connected(nodes, config(), 1, &start);
     cluster.lead(1);
     cluster
 }
@@ -21,12 +20,10 @@ fn led_by_one(nodes: u32) -> Cluster {
 /// Node 1 leads three; node 3 was away while the others went on to index 10 and forgot everything up to it.
 fn one_is_behind() -> Cluster {
     let mut cluster = led_by_one(3);
-    cluster.propose(1, 2, 1).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 2, 1);
     cluster.cut(1, 3);
     cluster.cut(2, 3);
-    cluster.propose(1, 7, 1).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 7, 1);
     assert!(cluster.take_snapshot(1, Some(10), 0));
     cluster
 }
@@ -64,8 +61,7 @@ fn a_follower_that_is_too_far_behind_gets_a_snapshot_and_then_the_log() {
     let request = reconnect(&mut cluster);
     assert_eq!((request.wanted.term, request.wanted.at_least), (Term(1), LogIndex(10)));
     assert_eq!(state_of(&cluster, 1, 3).0, "snapshot");
-    cluster.propose(1, 2, 1).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 2, 1);
     assert_eq!(cluster.group(1).commit(), LogIndex(12), "the others do not wait for it");
     assert!(cluster.send_snapshot(1, request));
     cluster.stabilize();
@@ -108,8 +104,7 @@ fn snapshot_with_wrong_term_or_no_configuration_is_refused() {
 #[test]
 fn new_member_takes_configuration_from_snapshot() {
     let mut four = led_by_one(4);
-    four.propose(1, 4, 1).unwrap();
-    four.stabilize();
+    four.replicate(1, 4, 1);
     assert!(four.take_snapshot(1, None, 0));
     let add = MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]);
     four.change(1, &add).unwrap();
@@ -130,9 +125,8 @@ fn new_member_takes_configuration_from_snapshot() {
 #[test]
 fn snapshot_of_held_entries_with_stale_configuration_is_refused() {
     let mut cluster = led_by_one(3);
-    cluster.change(1, &MembershipChange::of(&[MemberStep::Remove(NodeId(2))])).unwrap();
-    cluster.deliver(|e| e.to.0 == 3);
-    cluster.complete_writes(3);
+    cluster.change(1, &remove(2)).unwrap();
+    cluster.deliver_and_write(3);
     let stale = cluster.group(3).last_index();
     assert!(cluster.group(3).commit() < stale && cluster.group(3).membership_index() == stale);
     cluster.complete_writes(1);
@@ -200,8 +194,7 @@ fn crash_during_install_leaves_no_gap_between_snapshot_and_log() {
             (LogIndex(11), LogIndex(10), LogIndex(10))
         );
         cluster.requests.clear();
-        cluster.propose(1, 1, 1).unwrap();
-        cluster.stabilize();
+        cluster.replicate(1, 1, 1);
         assert_eq!(state_of(&cluster, 1, 3), ("replicate", LogIndex(11)), "step {step}");
         assert!(cluster.requests.is_empty(), "step {step}: it has what it needs");
     }
@@ -211,8 +204,7 @@ fn crash_during_install_leaves_no_gap_between_snapshot_and_log() {
 fn duplicate_or_reordered_snapshots_change_nothing() {
     let mut cluster = one_is_behind();
     let older = snapshot_of(&cluster, 1);
-    cluster.propose(1, 3, 1).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 3, 1);
     assert!(cluster.take_snapshot(1, None, u64::MAX));
     let newer = snapshot_of(&cluster, 1);
     let request = reconnect(&mut cluster);
@@ -254,8 +246,7 @@ fn a_deposed_leaders_snapshot_is_refused_and_it_learns_why() {
 fn snapshot_of_held_entries_keeps_log_suffix() {
     let mut cluster = led_by_one(3);
     cluster.propose(1, 7, 1).unwrap();
-    cluster.deliver(|e| e.to.0 == 3);
-    cluster.complete_writes(3);
+    cluster.deliver_and_write(3);
     cluster.complete_writes(1);
     cluster.deliver(|e| e.to.0 == 1);
     let last = cluster.group(1).commit();
@@ -274,9 +265,8 @@ fn snapshot_of_held_entries_keeps_log_suffix() {
 #[test]
 fn member_with_unreadable_log_accepts_snapshot_of_committed_entries() {
     let mut cluster = led_by_one(3);
-    cluster.propose(1, 7, 1).unwrap();
-    cluster.stabilize();
-    cluster.plain(1, |group, env| group.flush_commit(env));
+    cluster.replicate(1, 7, 1);
+    cluster.flush_commit(1);
     cluster.stabilize();
     let last = cluster.group(3).commit();
     assert_eq!(last, cluster.group(1).commit());
@@ -295,14 +285,12 @@ fn member_with_unreadable_log_accepts_snapshot_of_committed_entries() {
 #[test]
 fn member_with_unreadable_log_accepts_snapshot_older_than_its_config() {
     let mut cluster = led_by_one(4);
-    cluster.propose(1, 4, 1).unwrap();
-    cluster.stabilize();
+    cluster.replicate(1, 4, 1);
     assert!(cluster.take_snapshot(1, None, 0));
     let (snapshot, from) = (snapshot_of(&cluster, 1), cluster.group(1).commit());
     cluster.change(1, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))])).unwrap();
-    cluster.propose(1, 2, 1).unwrap();
-    cluster.stabilize();
-    cluster.plain(1, |group, env| group.flush_commit(env));
+    cluster.replicate(1, 2, 1);
+    cluster.flush_commit(1);
     cluster.stabilize();
     let (last, changed) = (cluster.group(3).commit(), cluster.group(3).membership_index());
     assert!(changed > from && last > changed, "{from:?} {changed:?} {last:?}");
@@ -368,7 +356,7 @@ fn snapshot_past_damage_repairs_member() {
     let mut cluster = one_is_behind();
     let disk = |cluster: &mut Cluster, keep| {
         cluster.crash_unnoticed(3, 9);
-        cluster.nodes.get_mut(&3).unwrap().disk.damage(keep, false, None);
+        cluster.node(3).disk.damage(keep, false, None);
         cluster.restart(3);
     };
     disk(&mut cluster, 1);
@@ -382,7 +370,7 @@ fn snapshot_past_damage_repairs_member() {
 #[test]
 fn compaction_is_limited_to_applied_durable_snapshotted_entries() {
     let mut cluster = one_is_behind();
-    cluster.plain(1, |group, env| group.flush_commit(env));
+    cluster.flush_commit(1);
     cluster.stabilize();
     let group = cluster.group(2);
     assert_eq!(group.compactable(LogIndex(10), 3), Some(LogIndex(7)));

@@ -1,7 +1,6 @@
 //! Common scenarios: partitions, divergence, slow members, long links and retries. Those best read message by
 //! message are scripts in `testdata/*.txt`: figures 2 to 13 of the Raft paper, split votes, late heartbeats,
 //! stale pre-votes and joint changes during partitions.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,8 +18,7 @@ fn next_leader_commits_entry_replicated_to_majority() {
     let mut cluster = Cluster::led(3);
     let before = cluster.group(1).commit();
     let at = cluster.propose(1, 1, 10).unwrap().first;
-    cluster.deliver(|e| e.to.0 == 2);
-    cluster.complete_writes(2);
+    cluster.deliver_and_write(2);
     // On the disk of node 2, and its answer is on the way; the leader crashes before it hears it, and before its own write.
     assert_eq!(cluster.group(1).commit(), before);
     cluster.crash(1, 0);
@@ -112,7 +110,7 @@ fn three_way_partition_keeps_terms_and_elects_once_after_healing() {
     let mut cluster = Cluster::led(5);
     cluster.propose(1, 3, 1).unwrap();
     cluster.run_for(ms(1_000));
-    cluster.plain(1, |group, env| group.flush_commit(env));
+    cluster.flush_commit(1);
     cluster.run_for(ms(1_000));
     let (commit, term) = (cluster.group(1).commit(), cluster.group(1).term());
     cluster.partition(&[&[1], &[2, 3], &[4, 5]]);
@@ -136,8 +134,7 @@ fn messages_to_catch_up(leaders: &[u64], theirs: &[u64], per_append: u32) -> usi
         ..Start::default()
     };
     let settings = Config { append_bytes_max: per_append, inflight_messages_max: 8, ..config() };
-    let mut cluster = Cluster::dark(3, settings, 1, &start);
-    cluster.connect_all();
+    let mut cluster = Cluster::connected(3, settings, 1, &start);
     cluster.partition(&[&[1, 2], &[3]]);
     cluster.elect();
     cluster.run_for(ms(2_000));

@@ -9,6 +9,10 @@ use super::chaos::Chaos;
 use super::node::{Entry, Node};
 use super::{Cluster, ms};
 
+pub fn remove(node: u32) -> MembershipChange {
+    MembershipChange::of(&[MemberStep::Remove(NodeId(node))])
+}
+
 /// A plausible change, or an arbitrary one.
 pub fn any_change(
     dice: &mut Random,
@@ -132,7 +136,7 @@ impl Chaos {
         let term = self.cluster.group(leader).term();
         self.cluster.propose(leader, 1, 1).expect("a healthy leader accepts proposals");
         self.cluster.stabilize();
-        self.cluster.plain(leader, |group, env| group.flush_commit(env));
+        self.cluster.flush_commit(leader);
         self.cluster.run_for(ms(60_000));
         let group = self.cluster.group(leader);
         assert!(group.is_leader() && group.term() == term, "nobody disturbs");

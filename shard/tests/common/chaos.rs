@@ -48,8 +48,7 @@ impl Chaos {
         let mut dice = Random::new(seed ^ 0x5eed);
         let nodes = [3, 3, 5, 2, 4, 7][dice.below(6) as usize];
         let start = Start { fresh: dice.below(2) == 0, preferred: dice.below(3) as u32, ..Start::default() };
-        let mut cluster = Cluster::dark(nodes, tight(&mut dice), seed, &start);
-        cluster.connect_all();
+        let mut cluster = Cluster::connected(nodes, tight(&mut dice), seed, &start);
         if dice.below(2) == 0 {
             cluster.elect();
         }
@@ -101,8 +100,7 @@ impl Chaos {
             ..Config::default()
         };
         let start = Start { fresh: true, voters: (1..=founders).collect(), ..Start::default() };
-        let mut cluster = Cluster::dark(nodes, config, seed, &start);
-        cluster.connect_all();
+        let mut cluster = Cluster::connected(nodes, config, seed, &start);
         cluster.elect();
         let calm = 1 + dice.below(10);
         Chaos { cluster, dice, nodes, calm, changes: 0, damages: 0, leases: 0, taken: 0 }
@@ -173,11 +171,11 @@ impl Chaos {
             }
             87..89 => {
                 let id = self.live_node()?;
-                self.cluster.plain(id, |group, env| group.flush_commit(env));
+                self.cluster.flush_commit(id);
             }
             89 => {
                 let id = self.live_node()?;
-                self.cluster.plain(id, |group, env| group.campaign(env));
+                self.cluster.campaign(id);
             }
             90 => {
                 let id = self.live_node()?;
@@ -361,7 +359,7 @@ impl Chaos {
             self.cluster.nodes[&leader].reads_confirmed.iter().any(|r| r.0 >= round),
             "the read is confirmed"
         );
-        self.cluster.plain(leader, |group, env| group.flush_commit(env));
+        self.cluster.flush_commit(leader);
         self.cluster.run_for(ms(20_000));
         let last = self.cluster.group(leader).last_index();
         for id in 1..=self.nodes {

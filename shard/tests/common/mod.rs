@@ -3,11 +3,12 @@
 //! It performs the caller's duties. Each step's writes and parked messages form one batch in the node's
 //! journal. The messages are sent once that batch and all earlier ones are durable, and a crash loses the
 //! other batches. After each step it checks the safety properties of the Raft paper (figure 3).
-#![allow(dead_code, unreachable_pub)]
+#![allow(unreachable_pub)]
 
 pub mod changes;
 pub mod chaos;
 pub mod checks;
+mod driving;
 pub mod node;
 pub mod pulses;
 mod reading;
@@ -21,8 +22,8 @@ use std::time::Duration;
 
 use logdrive_shard::{
     Append, AppendReply, Config, Env, Group, Heartbeat, HeartbeatReply, LeaseRefused, LogIndex, Membership,
-    MembershipChange, Moment, NodeId, Proposed, Random, ReadIndexReply, ReadIndexRequest, Refused, Role,
-    Route, Term, TermQuery, TermReport, TimeoutNow, VoteReply, VoteRequest,
+    MembershipChange, Moment, NodeId, Proposed, Random, ReadIndexReply, ReadIndexRequest, Refused, Route,
+    Term, TermQuery, TermReport, TimeoutNow, VoteReply, VoteRequest,
 };
 
 use checks::Checks;
@@ -53,6 +54,8 @@ pub struct Envelope {
     pub to: NodeId,
     pub message: Message,
 }
+
+type Step<'a> = dyn FnMut(&mut Group, &mut Env<'_, Recorder<'_>>) -> (Vec<Entry>, u32) + 'a;
 
 pub struct Cluster {
     pub config: Config,
@@ -89,9 +92,18 @@ pub fn ms(ms: u64) -> Duration {
 impl Cluster {
     /// Nodes `1..=count`, new, all in contact with each other.
     pub fn new(count: u32, config: Config, seed: u64) -> Cluster {
-        let mut cluster = Cluster::dark(count, config, seed, &Start::default());
+        Cluster::connected(count, config, seed, &Start::default())
+    }
+
+    pub fn connected(count: u32, config: Config, seed: u64, start: &Start) -> Cluster {
+        let mut cluster = Cluster::dark(count, config, seed, start);
         cluster.connect_all();
         cluster
+    }
+
+    /// Connected nodes that have never run, so they may vote at once.
+    pub fn fresh(count: u32, config: Config) -> Cluster {
+        Cluster::connected(count, config, 7, &Start { fresh: true, ..Start::default() })
     }
 
     /// Nodes that know nothing of each other yet.
@@ -135,16 +147,31 @@ impl Cluster {
         self.nodes[&id].group.as_ref().expect("the node is up")
     }
 
+    pub fn node(&mut self, id: u32) -> &mut Node {
+        self.nodes.get_mut(&id).expect("a node of the cluster")
+    }
+
     pub fn is_up(&self, id: u32) -> bool {
         self.nodes[&id].group.is_some()
     }
 
-    /// Runs one step of a node and does the caller's duties after it.
+    /// Runs one step of a node and does the caller's duties after it. The step returns the entries to write, and their epoch.
     pub fn step<R>(
         &mut self,
         id: u32,
-        step: impl FnOnce(&mut Group, &mut Env<'_, Recorder<'_>>, &mut Vec<Entry>) -> (R, Vec<Entry>, u32),
+        step: impl FnOnce(&mut Group, &mut Env<'_, Recorder<'_>>) -> (R, Vec<Entry>, u32),
     ) -> R {
+        let (mut step, mut result) = (Some(step), None);
+        self.run_step(id, &mut |group, env| {
+            let (value, entries, epoch) = step.take().expect("a step runs once")(group, env);
+            result = Some(value);
+            (entries, epoch)
+        });
+        result.expect("the step has run")
+    }
+
+    /// Not generic, so that it is compiled once instead of once per closure.
+    fn run_step(&mut self, id: u32, step: &mut Step<'_>) {
         let node = self.nodes.get_mut(&id).expect("a node of the cluster");
         let mut group = node.group.take().expect("the node is up");
         let (was_commit, was_state) = (group.commit(), group.hard_state());
@@ -159,8 +186,7 @@ impl Cluster {
         );
         let mut env =
             Env { now: node.clock.at(self.now), config, random: &mut self.random, sink: &mut recorder };
-        let mut replaced = Vec::new();
-        let (result, entries, epoch) = step(&mut group, &mut env, &mut replaced);
+        let (entries, epoch) = step(&mut group, &mut env);
         let effects = recorder.finish();
         // What on_append accepted is kept before anything else happens.
         let mut writes = effects.writes;
@@ -200,7 +226,6 @@ impl Cluster {
         node.group = Some(group);
         self.release(id);
         self.check(id, &effects.reads_confirmed);
-        result
     }
 
     fn check(&mut self, id: u32, reads_confirmed: &[(u64, LogIndex)]) {
@@ -232,13 +257,13 @@ impl Cluster {
 
     /// A step that brings no entries to write.
     pub fn plain<R>(&mut self, id: u32, step: impl FnOnce(&mut Group, &mut Env<'_, Recorder<'_>>) -> R) -> R {
-        self.step(id, |group, env, _| (step(group, env), Vec::new(), 0))
+        self.step(id, |group, env| (step(group, env), Vec::new(), 0))
     }
 
     pub fn propose(&mut self, id: u32, count: u32, bytes: u32) -> Result<Proposed, Refused> {
         let first_data = self.next_data;
         self.next_data += u64::from(count);
-        let result = self.step(id, |group, env, _| {
+        let result = self.step(id, |group, env| {
             let result = group.propose(env, count, bytes * count);
             let (term, epoch) = result.map_or((Term(0), 0), |p| (p.term, p.epoch));
             let made = if result.is_ok() { u64::from(count) } else { 0 };
@@ -254,7 +279,7 @@ impl Cluster {
         let committed = self.checks.committed_len();
         let result = self.plain(id, |group, env| group.read_index(env));
         if let Ok(round) = result {
-            self.nodes.get_mut(&id).expect("a node").reads_waiting.push((round, committed));
+            self.node(id).reads_waiting.push((round, committed));
         }
         self.plain(id, |group, env| group.flush(env));
         result
@@ -265,7 +290,7 @@ impl Cluster {
         let committed = self.checks.committed_len();
         let result = self.plain(id, |group, env| group.forward_read(env));
         if let Ok(round) = result {
-            self.nodes.get_mut(&id).expect("a node").reads_waiting.push((round, committed));
+            self.node(id).reads_waiting.push((round, committed));
         }
         self.plain(id, |group, env| group.flush(env));
         result
@@ -307,7 +332,7 @@ impl Cluster {
         if let Message::Snapshot(leader_term, snapshot) = &message {
             return self.install_snapshot(from, to.0, *leader_term, snapshot);
         }
-        self.step(to.0, |group, env, _| {
+        self.step(to.0, |group, env| {
             let mut written = Vec::new();
             let mut epoch = 0;
             match &message {
@@ -392,7 +417,7 @@ impl Cluster {
             self.next_route += 1;
             let route = Route(self.next_route);
             if self.is_up(me) {
-                self.nodes.get_mut(&me).expect("a node").routes.insert(route.0, NodeId(peer));
+                self.node(me).routes.insert(route.0, NodeId(peer));
                 self.plain(me, |group, env| group.on_route(env, NodeId(peer), route));
             }
         }
@@ -484,109 +509,5 @@ impl Cluster {
                 self.connect(id, other);
             }
         }
-    }
-
-    // -- time and delivery ----------------------------------------------------------------------------------------
-
-    /// Delivers the messages now in flight that match, in order; what they cause stays in flight.
-    pub fn deliver(&mut self, matches: impl Fn(&Envelope) -> bool) -> usize {
-        let (chosen, rest): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.network).into_iter().partition(matches);
-        self.network = rest;
-        let count = chosen.len();
-        for envelope in chosen {
-            self.hand_over(envelope);
-        }
-        count
-    }
-
-    pub fn discard(&mut self, matches: impl Fn(&Envelope) -> bool) -> usize {
-        let before = self.network.len();
-        self.network.retain(|e| !matches(e));
-        before - self.network.len()
-    }
-
-    /// Delivers and writes until nothing is left to do; time stands still.
-    pub fn stabilize(&mut self) {
-        for _ in 0..10_000 {
-            for id in self.ids() {
-                self.complete_writes(id);
-            }
-            self.load_all();
-            if self.serving && self.serve_snapshots() {
-                continue;
-            }
-            if self.deliver(|_| true) == 0 && self.nodes.values().all(|n| n.journal.is_empty()) {
-                return;
-            }
-        }
-        panic!("the cluster does not come to rest");
-    }
-
-    /// The node whose deadline is next, and when.
-    pub fn next_deadline(&self) -> Option<(u32, Moment)> {
-        let deadline = |node: &Node| node.group.as_ref().map(|group| group.next_deadline());
-        let armed = |node: &Node| deadline(node).filter(|&at| at != Moment::NEVER);
-        let all = self.nodes.iter().filter_map(|(&id, node)| Some((id, node.clock.when(armed(node)?))));
-        all.min_by_key(|&(id, at)| (at, id))
-    }
-
-    pub fn fire_deadline(&mut self, id: u32) {
-        let deadline = self.group(id).next_deadline();
-        assert_ne!(deadline, Moment::NEVER, "node {id} has no deadline");
-        self.now = self.now.max(self.nodes[&id].clock.when(deadline));
-        self.plain(id, |group, env| group.on_deadline(env));
-    }
-
-    /// Lets time pass, with everything delivered and written at once and every deadline kept.
-    pub fn run_for(&mut self, duration: Duration) {
-        let end = self.now.after(duration);
-        self.stabilize();
-        while let Some((id, at)) = self.next_deadline().filter(|&(_, at)| at <= end) {
-            self.now = self.now.max(at);
-            self.plain(id, |group, env| group.on_deadline(env));
-            self.stabilize();
-        }
-        self.now = end;
-    }
-
-    /// Runs until somebody leads; returns who.
-    pub fn elect(&mut self) -> u32 {
-        for _ in 0..100 {
-            self.run_for(ms(500));
-            if let Some(leader) = self.leader() {
-                return leader;
-            }
-        }
-        panic!("nobody was elected in 50 s");
-    }
-
-    /// Makes `id` the leader by its own campaign.
-    pub fn lead(&mut self, id: u32) {
-        self.plain(id, |group, env| group.campaign(env));
-        self.stabilize();
-        assert_eq!(self.group(id).role(), Role::Leader, "node {id} was not elected");
-    }
-
-    /// An idle cluster of `nodes` nodes, led by node 1.
-    pub fn led(nodes: u32) -> Cluster {
-        let start = node::Start { fresh: true, ..node::Start::default() };
-        let mut cluster = Cluster::dark(nodes, config(), 7, &start);
-        cluster.connect_all();
-        cluster.lead(1);
-        cluster.plain(1, |group, env| group.flush_commit(env));
-        cluster.run_for(ms(2_000));
-        cluster
-    }
-
-    /// The leader with the highest term.
-    pub fn leader(&self) -> Option<u32> {
-        let up = self.nodes.iter().filter_map(|(&id, node)| Some((id, node.group.as_ref()?)));
-        up.filter(|(_, group)| group.is_leader()).max_by_key(|(_, group)| group.term()).map(|(id, _)| id)
-    }
-
-    /// The terms of a node's log.
-    pub fn terms(&self, id: u32) -> Vec<u64> {
-        self.nodes[&id].log.iter().map(|entry| entry.term.0).collect()
     }
 }

@@ -157,7 +157,7 @@ impl Cluster {
     pub fn install_snapshot(&mut self, from: NodeId, id: u32, leader_term: Term, snapshot: &Snapshot) {
         let before = self.receive_snapshot(id, snapshot);
         let mut decision = SnapshotDecision::Refused;
-        self.step(id, |group, env, _| {
+        self.step(id, |group, env| {
             decision = group.on_snapshot(env, from, leader_term, &snapshot.meta);
             match decision {
                 SnapshotDecision::Refused | SnapshotDecision::AlreadyHave => {}
