@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle, Thread};
 use std::{io, iter, mem};
 
-/// A bounded number of named, unpinned threads that take jobs in order. The owner bounds the jobs.
+/// A bounded number of named threads that take jobs in order. The owner bounds the jobs.
 ///
 /// A panic ends only its job. Dropping the pool does not wait: the threads run the queued jobs, and then end.
 pub struct ThreadPool(Arc<Shared>);
@@ -55,12 +55,14 @@ struct State {
 
 impl ThreadPool {
     /// A pool for rare work. A thread starts with a job and ends when none is left, which releases its allocator's memory.
+    /// A pinned core starts it, so it moves to the CPUs of the main thread.
     pub fn on_demand(name: &str, threads_max: usize) -> ThreadPool {
         ThreadPool(Arc::new(Shared { name: name.to_owned(), threads_max, ..Shared::default() }))
     }
 
     /// A pool whose threads stay. It starts `threads` now, or fails. The last idle thread starts another when it takes a job,
     /// so the owner never does. If the system refuses one, the jobs take turns on those that exist.
+    /// All have the CPUs that the calling thread has now, so call it before pinning.
     pub fn standing(
         name: &str,
         threads: usize,
@@ -75,6 +77,7 @@ impl ThreadPool {
     /// Queues a job. An on-demand pool returns it if the system refuses its thread.
     pub fn submit<F: FnOnce() + Send + 'static>(&self, job: F) -> Result<(), (io::Error, F)> {
         let mut state = self.0.state();
+        assert!(!state.is_closed, "pool {} has been joined", self.0.name);
         if !self.0.is_standing && state.threads < self.0.threads_max {
             match self.0.spawn() {
                 Ok(_) => state.threads += 1,
@@ -96,6 +99,7 @@ impl ThreadPool {
 
     /// Closes a standing pool, and waits until its jobs and threads have ended.
     pub fn join(&mut self) {
+        assert!(self.0.is_standing, "pool {} keeps no handles", self.0.name);
         self.close();
         // A thread lists the one that it starts before it ends itself.
         iter::from_fn(|| self.0.state().handles.pop()).for_each(|handle| drop(handle.join()));
@@ -132,7 +136,9 @@ impl Shared {
     }
 
     fn work(self: &Arc<Shared>) {
-        unpin();
+        if !self.is_standing {
+            unpin();
+        }
         self.options.on_start.inspect(|on_start| on_start());
         let me = thread::current();
         while let Some(job) = self.next_job(&me) {
@@ -217,17 +223,22 @@ mod tests {
     }
 
     #[test]
-    fn threads_are_named_and_unpinned() {
+    fn threads_do_not_follow_a_core_that_pins_itself() {
         let status = || std::fs::read_to_string("/proc/thread-self/status").unwrap();
-        let all = status().lines().find(|line| line.starts_with("Cpus_allowed:")).unwrap().to_owned();
+        let cpus =
+            move || status().lines().find(|line| line.starts_with("Cpus_allowed:")).unwrap().to_owned();
+        let all = cpus();
         let core = thread::spawn(move || {
+            let pools = both_kinds(2);
             // SAFETY: a CPU set of zeros is valid, and the call reads only the given size.
             unsafe {
                 let mut one: libc::cpu_set_t = mem::zeroed();
                 libc::CPU_SET(libc::sched_getcpu() as usize, &mut one);
                 assert_eq!(libc::sched_setaffinity(0, size_of_val(&one), &one), 0);
             }
-            both_kinds(1).map(|pool| run(&pool, status).recv().unwrap())
+            let [confined, _] = both_kinds(1);
+            assert!(run(&confined, status).recv().unwrap().contains(&cpus()));
+            pools.map(|pool| run(&pool, status).recv().unwrap())
         });
         for status in core.join().unwrap() {
             assert!(status.contains("Name:\tpool\n") && status.contains(&all), "{status}");

@@ -37,7 +37,7 @@ struct Queue {
 pub struct Overloaded;
 
 impl Pool {
-    /// Starts the threads. They run on the CPUs of the process's main thread.
+    /// Starts the threads. They inherit the caller's CPU affinity, so do not call this on a pinned core.
     pub fn new(name: &str, threads: usize, jobs_max: usize) -> io::Result<Pool> {
         // On Linux this affects only the calling thread. If it fails, the helper runs at normal priority.
         let options = ThreadOptions { on_start: Some(|| _ = nice(NICENESS)), stack_bytes: None };

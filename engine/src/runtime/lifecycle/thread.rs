@@ -115,6 +115,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
     let open = || -> Result<(Option<LocalExecutor>, Rc<Executor>, ErasedCore, Ledgers), StartError> {
         let failed = |error| StartError::Executor { core: id.0, error };
+        let pin = || cpu.map_or(Ok(()), pinning::pin_to).map_err(failed);
         let (host, backend) = match glommio.then(|| glommio_executor(&node, id, cpu)).transpose() {
             // The user's other processes count against the limit too.
             Err(source) if source.kind() == io::ErrorKind::OutOfMemory => {
@@ -123,10 +124,12 @@ fn open_and_run(start: CoreStart, machine: Machine) {
             }
             host => (host.map_err(failed)?, backend),
         };
-        // A ring's buffers should be near the core's CPU.
-        cpu.map_or(Ok(()), pinning::pin_to).map_err(failed)?;
+        // A ring's buffers should be near the core's CPU, but worker threads must not inherit it.
+        let pins_first = backend != DiskBackend::Threads;
+        pins_first.then(pin).transpose()?;
         let (Disks { log, snapshots }, ledgers) =
             open_disks(&node, &dirs, backend).map_err(|error| StartError::ring(id.0, error))?;
+        (!pins_first).then(pin).transpose()?;
         let executor = executor(&node, id)?;
         let log = match &wrap_log_disk {
             Some(wrap) => ErasedDisk::around(log, &**wrap),

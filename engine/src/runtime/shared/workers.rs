@@ -57,7 +57,7 @@ impl State {
 }
 
 impl Workers {
-    /// Call it on a thread that is not pinned, because the store's own threads inherit its processors.
+    /// Call it on a thread that is not pinned, because the workers and the store's own threads inherit its processors.
     pub(crate) fn add_pool(
         &mut self,
         node: &Arc<Node>,
@@ -75,6 +75,7 @@ impl Workers {
         let name = format!("store-{}-{}", node.settings.node, core.0);
         let failed = |error| StartError::Executor { core: core.0, error };
         let threads = ThreadPool::standing(&name, count, count, ThreadOptions::default()).map_err(failed)?;
+        // Each job lasts until the node stops, so it needs a thread of its own.
         for worker in 0..count {
             let (pool, node) = (pool.clone(), node.clone());
             let deliver = move |jobs| {
