@@ -9,7 +9,7 @@ use logdrive::api::ClockStatus;
 use logdrive::runtime::RuntimeCounters;
 use serde::{Deserialize, Serialize};
 
-/// The part of a [`Status`] that the command line reads and prints.
+/// The part of a [`Status`] that the command line reads and prints. The fields that it skips stay empty.
 pub type NodeReport = Status<CoreReport, PeerReport, false>;
 
 /// The reply to `STATUS`. The server writes every field, with the engine's own types for cores and peers.

@@ -9,7 +9,7 @@
 mod execution;
 
 use logdrive::kv::{AnyCommand, AnyQuery, Failure, Growth, Reply};
-use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::levels;
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
@@ -157,7 +157,7 @@ impl Connection {
             return self.cross_slot(context);
         }
         let padding = || transaction.steps().map(|(step, _)| Growth::of(step).padding_bytes).sum::<u64>();
-        if context.backend.level() < LEVEL_WITH_LIMITS && padding() > PADDING_BYTES_MAX {
+        if context.backend.level() < levels::LIMITED_ENTRIES && padding() > PADDING_BYTES_MAX {
             return self.error(context, Failure::EntryTooLarge.to_string());
         }
         if transaction.queued.is_empty() && watched.keys.is_empty() {
@@ -199,7 +199,7 @@ impl Connection {
         self.watched.slot = slot;
         self.watched.asked = keys.iter().map(|key| key.to_vec()).collect();
         // An account that only reads must not be able to push out the marks of those that write.
-        let request = if context.backend.level() >= LEVEL_WITH_LIMITS && self.access.has(Right::Write) {
+        let request = if context.backend.level() >= levels::LIMITED_ENTRIES && self.access.has(Right::Write) {
             EngineRequest::Write(AnyCommand::Watch { keys: &keys })
         } else {
             EngineRequest::Read(AnyQuery::Versions { keys: &keys })

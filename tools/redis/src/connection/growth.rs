@@ -6,7 +6,7 @@
 
 use logdrive::api::Error;
 use logdrive::kv::{ENTRY_MEMORY_BYTES_MAX, Failure, Growth, OBJECT_BYTES_MAX, Reply, limit_entry};
-use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::levels;
 use logdrive_shard::{LogIndex, Moment};
 
 use super::Connection;
@@ -34,7 +34,7 @@ impl Connection {
         seq: Seq,
         (growth, reply_bytes): (Growth, u64),
     ) -> Option<u64> {
-        let is_limited = growth.wants_limit && context.backend.level() >= LEVEL_WITH_LIMITS;
+        let is_limited = growth.wants_limit && context.backend.level() >= levels::LIMITED_ENTRIES;
         let weight = (context.topology.nodes().len() as u64).div_ceil(2).min(WEIGHT_MAX);
         let builds = growth.stores > 0 || growth.padding_bytes > 0;
         let disk = context.backend.disk_headroom_bytes().filter(|_| builds);

@@ -1,7 +1,7 @@
 //! `redis.call`: runs the frontend's own commands against a draft of the group.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Draft, Growth, Query, Reply, with_reply_limit};
-use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::levels;
 
 use super::all_keys::AllKeys;
 use super::caller::Caller;
@@ -58,7 +58,7 @@ impl<'a, 'm> Calls<'a, 'm> {
         request: &ScriptRequest<'_>,
         is_read_only: bool,
     ) -> Calls<'a, 'm> {
-        draft.set_limited(request.level >= LEVEL_WITH_LIMITS);
+        draft.set_limited(request.level >= levels::LIMITED_ENTRIES);
         Calls {
             caller,
             draft,

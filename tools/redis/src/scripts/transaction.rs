@@ -7,7 +7,7 @@
 //! queries and script requests. Its reply is that of a transaction's entry, with each script's result in RESP, or else an error in RESP.
 
 use logdrive::kv::{AnyCommand, AnyCommandView, Draft, Failure, Reply, with_reply_limit};
-use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::levels;
 use logdrive_shard::Moment;
 
 use super::log_form::log_form;
@@ -74,7 +74,7 @@ pub(super) fn run(
     mut draft: Draft<'_>,
     run_script: impl FnMut(&ScriptRequest<'_>, Draft<'_>) -> Result<Outcome, String>,
 ) -> (Outcome, bool) {
-    draft.set_limited(request.level >= LEVEL_WITH_LIMITS);
+    draft.set_limited(request.level >= levels::LIMITED_ENTRIES);
     draft.limit_work(request.work_max.saturating_mul(DRAFT_NANOS_PER_WORK));
     let room_bytes = request.memory_bytes_max.into();
     let mut run = Run { request, draft, room_bytes, writes: Vec::new(), outcome: Outcome::default() };
