@@ -15,12 +15,14 @@ fn compare_measures_two_binaries_in_pairs() {
     let json = workspace.json("r.json");
     let of_side = |side: u32, field: &str| number(&json, &format!("/points/{side}/{field}"));
     assert_eq!([0, 1].map(|side| of_side(side, "workload/clients")), [64.0, 1.0]);
-    // Whichever side was faster, the estimate lies among the ratios of new to old. A stalled round counts as a tiny rate.
+    // Whichever side was faster, the estimate is that of Hodges and Lehmann for new against old. A stalled round counts as a tiny rate.
     let rate = |side, pair: u32| of_side(side, &format!("runs/{pair}/per_s")).max(1e-3);
-    let mut ratios: Vec<f64> = (0..10).map(|pair| rate(1, pair) / rate(0, pair)).collect();
-    ratios.sort_by(f64::total_cmp);
+    let ratio = |pair| rate(1, pair) / rate(0, pair);
+    let mut means: Vec<f64> =
+        (0..10).flat_map(|a| (a..10).map(move |b| (ratio(a) * ratio(b)).sqrt())).collect();
+    means.sort_by(f64::total_cmp);
     let estimate = number(&json, "/ratio/estimate");
-    assert!((ratios[0] * 0.99..=ratios[9] * 1.01).contains(&estimate), "{ratios:?}: {text}");
+    assert!((estimate / means[means.len() / 2] - 1.0).abs() < 0.01, "{means:?}: {text}");
     assert!(estimate > 1.0 || json["outcome"] != "better", "{text}");
     assert!(text.contains("after 10 pairs") && text.contains("ok on both sides"), "{text}");
     assert_eq!(json["points"][1]["runs"].as_array().unwrap().len(), 10);

@@ -13,10 +13,14 @@ pub(crate) const RELEASED_RESULT: &str = include_str!("../fixtures/run-251487c.j
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_logdrive-bench");
 
 pub(crate) fn bench(line: &str, directory: &Path) -> Output {
+    command(line, directory).output().unwrap()
+}
+
+fn command(line: &str, directory: &Path) -> Command {
     let mut command = Command::new(BINARY);
     command.env_remove("CARGO");
     command.args(line.split_whitespace()).arg("--dir").arg(directory).stdin(Stdio::null());
-    command.output().unwrap()
+    command
 }
 
 /// Runs a benchmark that must succeed. Returns its JSON and its text report.
@@ -24,7 +28,7 @@ pub(crate) fn report(line: &str) -> (Value, String) {
     let directory = tempfile::tempdir().unwrap();
     let json = directory.path().join("result.json");
     let data = directory.path().join("data");
-    let output = bench(&format!("{line} --json {}", json.display()), &data);
+    let output = command(line, &data).arg("--json").arg(&json).output().unwrap();
     let table = String::from_utf8(output.stdout).unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{table}\n{errors}");
