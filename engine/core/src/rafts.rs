@@ -12,13 +12,13 @@ use crate::sink::StepSink;
 pub(crate) struct Rafts {
     pub(crate) groups: Vec<Group>,
     /// It has the timeouts in use.
-    pub(crate) config: ShardConfig,
+    pub(crate) step_config: ShardConfig,
     pub(crate) random: Random,
 }
 
 impl Rafts {
-    pub(crate) fn new(slots: usize, config: ShardConfig, seed: u64) -> Rafts {
-        Rafts { groups: Vec::with_capacity(slots), config, random: Random::new(seed) }
+    pub(crate) fn new(slots: usize, step_config: ShardConfig, seed: u64) -> Rafts {
+        Rafts { groups: Vec::with_capacity(slots), step_config, random: Random::new(seed) }
     }
 
     /// Puts a new Raft state into a slot. Its predecessor's leader must not count on it.
@@ -43,7 +43,7 @@ impl Rafts {
         parts.effects = StepEffects { commit: group.commit(), ..StepEffects::default() };
         let now = parts.now;
         let mut sink = StepSink { parts, slot };
-        input(group, &mut Env { now, config: &self.config, random: &mut self.random, sink: &mut sink })
+        input(group, &mut Env { now, config: &self.step_config, random: &mut self.random, sink: &mut sink })
     }
 }
 

@@ -119,7 +119,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let mut sink = StepSink { parts: &mut self.inner.parts, slot: slot.0 };
         let mut env = Env {
             now,
-            config: &self.inner.rafts.config,
+            config: &self.inner.rafts.step_config,
             random: &mut self.inner.rafts.random,
             sink: &mut sink,
         };

@@ -8,13 +8,13 @@
 //! A **split** takes three entries:
 //!
 //! 1. `Reserve`: the voters bind the child's id. If it turns out to be taken, the split is called off, and no data has moved.
-//! 2. `Split`: each replica cuts its state, and writes the child's part, the *seed*, as the child's first snapshot (`seeds.rs`).
+//! 2. `Split`: each replica cuts its state, and writes the child's part, the *seed*, as the child's first snapshot (`splits/seeds.rs`).
 //! 3. No intent: the child has committed an entry, so a majority holds its state. Until then, the parent takes no snapshot and
 //!    keeps its members. So a majority can always derive the seed again from the parent's log.
 //!
 //! Each replica of the parent then takes a snapshot, so that a restart need not cut again.
 //!
-//! A **merge** is in `merges/steps.rs`. Both begin new terms (`terms.rs`).
+//! A **merge** is in `merges/steps.rs`. Both begin new terms (`consensus/terms.rs`).
 
 use logdrive_shard::{Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId, Term};
 

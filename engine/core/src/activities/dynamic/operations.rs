@@ -1,7 +1,7 @@
 //! A client's request to create, remove, move, split or merge a group, or to prefer a leader for it.
 //!
 //! A request checks that the operation is possible, starts it, and then only watches. The operation finishes without it: founders
-//! tell each other of a new group (`sharing.rs`), and leaders carry out intents (`intents.rs`). A repeated request finds the
+//! tell each other of a new group (`consensus/sharing.rs`), and leaders carry out intents (`intents.rs`). A repeated request finds the
 //! operation in progress or done.
 
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId, SPLIT_ARGUMENT_BYTES_MAX};

@@ -273,7 +273,7 @@ impl InstallHandler<'_> {
         let mut copy: Group = self.rafts[slot as usize].clone();
         let mut random = self.rafts.random.clone();
         let sink = &mut TrialSink { peers: &self.parts.peers, slot };
-        let mut env = Env { now: self.parts.now, config: &self.rafts.config, random: &mut random, sink };
+        let mut env = Env { now: self.parts.now, config: &self.rafts.step_config, random: &mut random, sink };
         copy.on_snapshot(&mut env, from, leader_term, meta).installs()
     }
 

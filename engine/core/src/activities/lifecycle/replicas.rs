@@ -1,4 +1,4 @@
-//! Tracking which replica of a group is on which node. This file hears the configurations that `announce.rs` sends.
+//! Tracking which replica of a group is on which node. This file hears the configurations that `consensus/announce.rs` sends.
 //!
 //! A configuration names replicas (`shard/src/membership.rs`). Every core announces its replica of each group, in order with its other messages.
 //! Each message names both ends (`wire/replicas.rs`), and a message for another replica is ignored. As a result:

@@ -171,8 +171,8 @@ pub(crate) fn pulse_when_due(parts: &mut Parts, rafts: &mut Rafts) -> bool {
         return false;
     }
     let write_time = parts.slowness.delays().disk;
-    parts.peers.begin_round(parts.now, (parts.me, &rafts.groups), write_time, &mut rafts.config);
-    parts.config.election_base = rafts.config.election_base.max(parts.settings.shard.election_base);
+    parts.peers.begin_round(parts.now, (parts.me, &rafts.groups), write_time, &mut rafts.step_config);
+    parts.config.election_base = rafts.step_config.election_base.max(parts.settings.shard.election_base);
     parts.promises.persist(&mut parts.log, parts.now);
     let is_stalled = !is_healthy(parts);
     parts.eligibility.watch_disk(parts.now, parts.core_id, is_stalled, parts.settings.disk_stall);

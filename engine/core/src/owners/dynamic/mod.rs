@@ -1,6 +1,6 @@
 //! Groups that are created, moved, split, merged and removed at run time. `docs/internals/placement.md` describes the design.
 //!
-//! [`Dynamic`] owns the state, and `activities::dynamic` drives it.
+//! [`Dynamic`] owns the state. The activities `dynamic`, `splits`, `merges` and `lifecycle` drive it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
