@@ -149,6 +149,6 @@ mod tests {
         let mut replies = Vec::new();
         write_infos(&mut Writer::new(&mut replies, Protocol::Resp2), Some(names()));
         write_docs(&mut Writer::new(&mut replies, Protocol::Resp2), names());
-        assert_eq!(format!("{:x}", Sha1::digest(&replies)), "72813a56d38f9dd56ef8508dbf394f06899fcb40");
+        assert_eq!(format!("{:x}", Sha1::digest(&replies)), "7f2a68b3cc96a57ab3daf094545e76a1cf8d2406");
     }
 }
