@@ -1,4 +1,4 @@
-//! Deliberate bugs. `.ci/mutants` checks that the tests catch each.
+//! Deliberate bugs. `.ci/mutants` checks that each is caught by its test in `.ci/mutants.txt`.
 //!
 //! They exist only in a debug build with the feature `mutants`, where `LOGDRIVE_MUTANT` enables one by name. In any
 //! other build, each is the constant `false`.
