@@ -44,7 +44,8 @@ fn large_replies_to_many_clients_stay_within_the_memory_limit() {
         "[clients]\nmemory_bytes_max = \"256 MiB\"\n",
         "[clients]\nmemory_bytes_max = \"256 MiB\"\n[store]\nengine = \"disk\"\nmemory_bytes = \"32 MiB\"\n",
     ] {
-        let cluster = Cluster::start(Shape { nodes: 1, groups: 4, cores: 2, more, ..Shape::default() });
+        // A read fails if it waits three election timeouts for the store, and a job with these reads can take a second.
+        let cluster = Cluster::start(Shape { nodes: 1, cores: 2, more, ..Shape::steady(4) });
         let node = &cluster.nodes[0];
         let mut client = node.connect().unwrap();
         for field in 0..4 {
