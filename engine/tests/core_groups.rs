@@ -442,6 +442,31 @@ fn the_next_leader_finishes_a_move() {
 }
 
 #[test]
+fn move_off_the_leader_leaves_no_write_in_doubt() {
+    for voters in [&[2, 3][..], &[2, 3, 4], &[4]] {
+        let mut cluster = Cluster::with_group(dynamic(4));
+        cluster.set_delays_between(1, &[2, 3, 4], ms(3));
+        cluster.begin(1, 10, move_to(voters));
+        let mut tokens = Vec::new();
+        while cluster.leading(10) == Some(1) {
+            assert!(tokens.len() < 5_000, "{}", cluster.describe(10));
+            tokens.push(cluster.begin_put(1, 10, 7));
+            cluster.run_for(ms(1));
+        }
+        let mut written = 0;
+        for token in tokens {
+            match cluster.wait(1, token).result {
+                Ok(_) => written += 1,
+                Err(Error::Busy { why: Busy::Transferring, .. } | Error::NotLeader { .. }) => {}
+                Err(error) => panic!("move to {voters:?}: {error}"),
+            }
+        }
+        assert_eq!(cluster.settle_group(10), voters);
+        assert_eq!(cluster.count(10, 7), Ok(written));
+    }
+}
+
+#[test]
 fn a_move_to_the_current_voters_cancels_a_move() {
     let (mut cluster, token) = stalled_move();
     assert!(matches!(cluster.operate(1, 10, split(11, 5)), Err(Error::Busy { why: Busy::Moving, .. })));

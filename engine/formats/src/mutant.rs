@@ -210,3 +210,5 @@ pub const MERGE_IGNORES_HOLDS: Mutant = Mutant("merge_ignores_holds");
 pub const RECOVERS_ABSORBED: Mutant = Mutant("recovers_absorbed");
 /// A backup has an absorbed group beside the one that has its state.
 pub const BACKS_UP_ABSORBED: Mutant = Mutant("backs_up_absorbed");
+/// A leader appends proposals behind its own removal.
+pub const RESIGNING_APPENDS: Mutant = Mutant("resigning_appends");

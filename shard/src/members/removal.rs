@@ -17,6 +17,14 @@ impl Group {
         self.save(env);
     }
 
+    /// Whether this leader has appended a configuration in which it has no vote. It steps down as soon as that is committed, and
+    /// may never learn what became of later entries.
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_resigning(&self) -> bool {
+        self.flags.has(Flags::SLOW_PATH) && self.is_leader() && !self.membership().is_voter(self.cold.me)
+    }
+
     /// Steps down after committing this leader's own removal. The voter with the longest log is told to campaign
     /// at once.
     pub(super) fn resign<S: Sink>(&mut self, env: &mut Env<'_, S>) {

@@ -81,6 +81,9 @@ pub(crate) fn append_if(
     if let Some(intent) = group.closed_by() {
         admit_when_closed(group, intent, entry)?;
     }
+    if group.is_resigning() && !crate::mutant::RESIGNING_APPENDS.on() {
+        return Err(busy(Busy::Transferring));
+    }
     parts.requests.check_limits(payload.len())?;
     if parts.log.wal().backlog_bytes()
         > parts.settings.log_backlog_bytes_max.saturating_mul(SMALL_BACKLOG_FACTOR)
