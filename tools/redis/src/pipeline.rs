@@ -54,6 +54,8 @@ pub(crate) enum RetryReason {
     LogFull,
     /// A split has given the key to another group.
     Split,
+    /// The group is frozen for a merge, which may still be called off.
+    Merge,
 }
 
 /// The progress of a request.

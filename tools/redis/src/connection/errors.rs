@@ -15,7 +15,7 @@ pub(crate) fn moved<B: Backend>(context: &CoreContext<B>, slot: u16, leader: usi
 /// The error for a request that was never appended, and timed out or could not be parked.
 pub(super) fn refusal<B: Backend>(context: &CoreContext<B>, reason: RetryReason) -> String {
     match reason {
-        RetryReason::NoLeader | RetryReason::Split => {
+        RetryReason::NoLeader | RetryReason::Split | RetryReason::Merge => {
             context.counters().cluster_down.add(1);
             "CLUSTERDOWN Hash slot not served".to_owned()
         }

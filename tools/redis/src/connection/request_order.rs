@@ -32,7 +32,7 @@ const HANG_UP_PROBE: Duration = Duration::from_millis(200);
 
 /// How often a parked request checks for a leader.
 const LEADER_RETRY: Duration = Duration::from_millis(2);
-/// How long a request that came after a split waits for the slot map to show it.
+/// How long a request that meets a split or a merge waits for the slot map to show it.
 const SPLIT_RETRY: Duration = Duration::from_millis(20);
 /// Bounds of the pause that a busy engine asks for.
 const BUSY_RETRY_MIN: Duration = Duration::from_millis(1);
@@ -269,6 +269,10 @@ impl Connection {
                     Err(Error::Moved { .. }) => {
                         self.on_returned(queue, seq, RetryReason::Split, now.after(SPLIT_RETRY))
                     }
+                    Err(Error::Busy { why: Busy::Merging, .. }) => {
+                        self.prolong_wait(seq, now.after(context.limits.park()));
+                        self.on_returned(queue, seq, RetryReason::Merge, now.after(SPLIT_RETRY));
+                    }
                     Err(Error::Busy { why: Busy::Transferring, .. }) => {
                         let reason = context.full_log.reason_for_no_leader(now, context.limits.park());
                         self.on_returned(queue, seq, reason, now.after(LEADER_RETRY));
@@ -490,10 +494,10 @@ impl Connection {
         context.scratch = taken;
         let busy_deadline = now.after(context.limits.busy());
         for (seq, overtaken) in back {
+            let overtaken = overtaken && !self.was_overtaken_by_other_half(seq);
             let pending = self.pipeline.expect(seq);
             let reason = pending.reason;
-            // Whatever overtook a request for the other half of a split concerned other keys.
-            if (overtaken && reason != RetryReason::Split) || self.has_hung_up {
+            if overtaken || self.has_hung_up {
                 let text = refusal(context, reason);
                 self.answer(context, seq, false, |writer| writer.error(text));
                 continue;

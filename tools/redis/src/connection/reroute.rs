@@ -1,4 +1,4 @@
-//! Requests whose group has split, or has no replica on this node.
+//! Requests whose group has split or merged, or has no replica on this node.
 
 use logdrive::api::Error;
 use logdrive_shard::{LogIndex, Moment};
@@ -7,7 +7,7 @@ use super::Connection;
 use super::errors::moved;
 use crate::backend::Backend;
 use crate::context::{CoreContext, Owner};
-use crate::pipeline::{RequestKind, Seq};
+use crate::pipeline::{RequestKind, RequestState, RetryReason, Seq};
 use crate::slots::SlotMap;
 
 impl Connection {
@@ -18,6 +18,24 @@ impl Connection {
     pub(crate) fn on_split(&mut self, slots: &SlotMap) {
         self.pipeline.iter_mut().for_each(|pending| pending.group = slots.group_of(pending.slot));
         self.queues.iter_mut().for_each(|queue| queue.kind = RequestKind::Barrier);
+    }
+
+    /// Whether the requests that overtook a returned one belong to the other half of a split or a merge, and so concerned other keys.
+    pub(super) fn was_overtaken_by_other_half(&self, seq: Seq) -> bool {
+        let Some(pending) = self.pipeline.get(seq) else { return false };
+        let has_new_map = self.queues[usize::from(pending.queue)].kind == RequestKind::Barrier;
+        match pending.reason {
+            RetryReason::Split => true,
+            // The new map has one group for both halves. But it may show some other change, while this merge was called off.
+            RetryReason::Merge if has_new_map => {
+                let mut later = self.pipeline.newest_first().take_while(|(other, _)| *other != seq);
+                !later.any(|(_, later)| {
+                    (later.slot, later.state) == (pending.slot, RequestState::Done(true))
+                        && matches!(later.kind, RequestKind::Write | RequestKind::Read)
+                })
+            }
+            _ => false,
+        }
     }
 
     /// Whether a later request may write to the same slot.

@@ -23,7 +23,7 @@ pub(crate) struct Waiter {
     pub(crate) request: Request,
     pub(super) seq: Seq,
     slot: u16,
-    deadline: Moment,
+    pub(super) deadline: Moment,
     /// Its place in the room, once it is the connection's oldest request.
     pub(super) ticket: Option<Ticket>,
     /// What it is listed under in [`Waits`](crate::blocking::waits::Waits).

@@ -157,6 +157,14 @@ impl Connection {
         self.release(context, now, queue);
     }
 
+    /// If `seq` is a probe or a take, lets it stay parked until `until`, as far as its command's own timeout allows.
+    pub(super) fn prolong_wait(&mut self, seq: Seq, until: Moment) {
+        if let Some(waiting) = self.waiting.as_ref().filter(|waiting| waiting.seq == seq) {
+            let pending = self.pipeline.expect(seq);
+            pending.deadline = pending.deadline.max(until.min(waiting.deadline));
+        }
+    }
+
     /// The group that has a write of this connection's blocking command.
     fn take_in_flight(&self) -> Option<GroupId> {
         let pending = self.pipeline.get(self.waiting.as_ref()?.seq)?;

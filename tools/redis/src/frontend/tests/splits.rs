@@ -1,4 +1,4 @@
-//! Requests that meet a split. The key `b` goes to the child.
+//! Requests that meet a split or a merge. The key `b` goes to the child.
 
 use super::*;
 use crate::fake::CHILD;
@@ -130,4 +130,70 @@ fn read_of_empty_half_is_not_retried_after_later_write() {
     fixture.fail(0, Error::Timeout);
     fixture.lead(CHILD, NodeId(1));
     assert_eq!(finish(&mut fixture, key), "-TRYAGAIN the slot is moving to another group\r\n+OK\r\n");
+}
+
+const MERGING: Error = Error::Busy { why: Busy::Merging, retry_after: Duration::from_millis(5) };
+
+fn after_split() -> (Fixture, u32) {
+    let (mut fixture, key) = fixture();
+    fixture.split(AT);
+    fixture.reveal_split(AT);
+    (fixture, key)
+}
+
+/// Refuses all requests for a time, as a frozen group does.
+fn stay_frozen(fixture: &mut Fixture, millis: u64) {
+    for _ in 0..millis / 25 {
+        fixture.pass(25);
+        fixture.resume();
+        while !fixture.asked().is_empty() {
+            fixture.fail(0, MERGING);
+        }
+    }
+}
+
+#[test]
+fn merge_holds_requests_in_order() {
+    for is_called_off in [false, true] {
+        let (mut fixture, key) = after_split();
+        fixture.send(key, "APPEND b 1\r\nAPPEND b 2\r\nGET b\r\n");
+        stay_frozen(&mut fixture, 4_000);
+        if !is_called_off {
+            fixture.merge(AT);
+        }
+        assert_eq!(finish(&mut fixture, key), ":1\r\n:2\r\n$2\r\n12\r\n");
+    }
+}
+
+#[test]
+fn only_blocking_command_waits_for_merge_beyond_park_time() {
+    let (mut fixture, key) = after_split();
+    let waiter = fixture.connect();
+    fixture.send(waiter, "BLPOP b 0\r\n");
+    fixture.send(key, "RPUSH b x\r\n");
+    stay_frozen(&mut fixture, 6_000);
+    assert_eq!(fixture.received(key), "-CLUSTERDOWN Hash slot not served\r\n");
+    fixture.merge(AT);
+    assert_eq!(fixture.ask(key, "RPUSH b y"), ":1\r\n");
+    fixture.pass(25);
+    super::blocking::settle(&mut fixture);
+    assert_eq!(fixture.received(waiter), "*2\r\n$1\r\nb\r\n$1\r\ny\r\n");
+}
+
+#[test]
+fn write_to_absorbing_group_does_not_fail_held_write() {
+    let (mut fixture, key) = after_split();
+    fixture.send(key, format!("INCR b\r\nINCR {}\r\n", staying()));
+    fixture.fail(0, MERGING);
+    fixture.merge(AT);
+    assert_eq!(finish(&mut fixture, key), ":1\r\n:1\r\n");
+}
+
+#[test]
+fn cancelled_merge_does_not_reorder_writes() {
+    let (mut fixture, key) = after_split();
+    fixture.send(key, "SET b 1\r\nSET b 2\r\n");
+    fixture.fail(0, MERGING);
+    assert_eq!(finish(&mut fixture, key), "-CLUSTERDOWN Hash slot not served\r\n+OK\r\n");
+    assert_eq!(fixture.ask(key, "GET b"), "$1\r\n2\r\n");
 }
