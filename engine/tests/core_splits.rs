@@ -377,13 +377,39 @@ fn stopped_voters_learn_of_cancelled_split_from_peer() {
     cluster.run_until(ms(5_000), |cluster| cluster.hosts(11).is_empty());
 }
 
-#[test]
-fn split_cancellation_seen_only_in_recovery_leaves_no_child() {
+/// Runs until a leader has appended the cancellation of a split, which no replica can apply. Returns that leader too.
+fn cancel_split_of_stopped_parent() -> (Cluster, u32) {
     let mut cluster = Cluster::with_group(Setup { panics_at: Some(b"#\x03"), ..dynamic(3) });
     cluster.begin(1, 10, split(11, 5));
     cluster.run_until(ms(1_000), |cluster| cluster.intent(1, 10).is_some());
     // This write stops the group before the entry that calls the split off.
     cluster.begin_put(1, 10, 3);
+    cluster.run_until(ms(2_000), |cluster| {
+        cluster.leading(10).is_some_and(|leader| cluster.intent(leader, 10).is_none())
+    });
+    let leader = cluster.leading(10).unwrap();
+    (cluster, leader)
+}
+
+#[test]
+fn removal_of_stopped_parent_leaves_no_cancelled_child() {
+    let (mut cluster, leader) = cancel_split_of_stopped_parent();
+    assert!(cluster.hosts(11).contains(&leader));
+    cluster.run_for(ms(2_000));
+    cluster.must_operate(10, Remove);
+    assert!(cluster.settle_group(11).is_empty());
+}
+
+#[test]
+fn split_cancellation_seen_only_in_recovery_leaves_no_child() {
+    let (mut cluster, leader) = cancel_split_of_stopped_parent();
+    // The leader restarts before it sees the cancellation committed.
+    let others: Vec<u32> = (1..=3).filter(|node| *node != leader).collect();
+    cluster.hold_to(leader, &others);
+    cluster.run_for(ms(20));
+    cluster.kill(leader);
+    cluster.unhold_to(leader, &others);
+    cluster.start(leader);
     cluster.run_for(ms(2_000));
     assert_eq!((cluster.intent(1, 10), cluster.hosts(11), cluster.leading(11)), (None, vec![1, 2, 3], None));
     for node in 1..=3 {

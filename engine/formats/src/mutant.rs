@@ -212,3 +212,5 @@ pub const RECOVERS_ABSORBED: Mutant = Mutant("recovers_absorbed");
 pub const BACKS_UP_ABSORBED: Mutant = Mutant("backs_up_absorbed");
 /// A leader appends proposals behind its own removal.
 pub const RESIGNING_APPENDS: Mutant = Mutant("resigning_appends");
+/// The child of a cancelled split stays until some replica of the parent applies the cancellation.
+pub const CANCELS_ONLY_AT_APPLY: Mutant = Mutant("cancels_only_at_apply");

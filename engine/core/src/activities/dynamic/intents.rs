@@ -16,7 +16,7 @@
 //!
 //! A **merge** is in `merges/steps.rs`. Both begin new terms (`consensus/terms.rs`).
 
-use logdrive_shard::{Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId, Term};
+use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId, Term};
 
 use super::handler::DynamicHandler;
 use crate::activities::install::applied::on_move_called_off;
@@ -25,12 +25,14 @@ use crate::activities::splits::fork::accepts_split;
 use crate::api::Error;
 use crate::consensus::declare::{admit_intent, declare};
 use crate::consensus::discard::discard_unborn;
+use crate::consensus::hosting::hosted_slot;
 use crate::consensus::identity::child_of;
 use crate::consensus::numbers::on_removal_reported;
 use crate::consensus::refusals::{refused_change, stopped_error};
 use crate::consensus::step::end_step;
 use crate::consensus::terms::maybe_renew_term;
 use crate::mutant;
+use crate::owners::dynamic::Cancellation;
 use crate::wire::groups::{GroupOrigin, Stage};
 
 impl DynamicHandler<'_> {
@@ -113,13 +115,41 @@ impl DynamicHandler<'_> {
                 Some(false)
             };
             let Some(proceeds) = verdict else { return Ok(()) };
-            proceeds.then(|| Intent::Split { child, argument: argument.clone(), reserved_at: index })
+            if !proceeds {
+                return self.cancel_split(slot, child, origin);
+            }
+            Some(Intent::Split { child, argument: argument.clone(), reserved_at: index })
         } else if findings.stage(is_ours) >= Some(Stage::Established) || mutant::SPLIT_ENDS_EARLY.on() {
             None
         } else {
             return Ok(());
         };
         declare(self.parts, self.rafts, slot, next).map(drop)
+    }
+
+    fn cancel_split(&mut self, slot: u32, child: GroupId, origin: GroupOrigin) -> Result<(), Error> {
+        let (parent, term) = (self.parts.groups.id(slot), self.rafts[slot as usize].term());
+        let index = declare(self.parts, self.rafts, slot, None)?;
+        self.parts.dynamic.cancellations.push(Cancellation { parent, index, term, child, origin });
+        Ok(())
+    }
+
+    /// Discards a child once its cancellation is committed, and the other founders follow the tombstone. Applying the entry does the
+    /// same, but a parent that has stopped on every node may be removed without ever applying it.
+    pub(super) fn poll_cancellations(&mut self) {
+        for entry in std::mem::take(&mut self.parts.dynamic.cancellations) {
+            let Some(slot) = hosted_slot(&self.parts.groups, entry.parent) else { continue };
+            let raft = &self.rafts[slot as usize];
+            if raft.term_at(entry.index) != Some(entry.term) {
+                // Another leader may have gone on with the split.
+                continue;
+            }
+            if raft.commit() < entry.index {
+                self.parts.dynamic.cancellations.push(entry);
+            } else if !mutant::CANCELS_ONLY_AT_APPLY.on() {
+                discard_unborn(self.parts, self.rafts, entry.child, &entry.origin);
+            }
+        }
     }
 
     /// Leaves a tombstone for each cancelled child whose id is still free here. If only a minority had one, a repeated split could

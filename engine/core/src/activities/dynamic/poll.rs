@@ -27,6 +27,7 @@ impl DynamicHandler<'_> {
         let has_rung = self.parts.dynamic.bell.swap(false, Ordering::AcqRel);
         poll_bindings(self.parts);
         poll_untouched_logs(self.parts, self.rafts);
+        self.poll_cancellations();
         self.bury_cancelled();
         poll_claims(self.parts, self.rafts, self.snapshots);
         self.split_handler().poll_seeds();

@@ -33,6 +33,7 @@ pub(crate) struct Dynamic {
     pub(crate) inquiries: BTreeMap<GroupId, Inquiry>,
     /// Slots whose configuration has an intent.
     pub(crate) intents: BTreeSet<u32>,
+    pub(crate) cancellations: Vec<Cancellation>,
     /// The children of splits that were called off. This node has yet to bind and discard them.
     pub(crate) cancelled: Vec<(GroupId, GroupOrigin)>,
     /// By parent and index of the split.
@@ -67,6 +68,7 @@ impl Dynamic {
             additions: Vec::new(),
             inquiries: BTreeMap::new(),
             intents: BTreeSet::new(),
+            cancellations: Vec::new(),
             cancelled: Vec::new(),
             seeds: BTreeMap::new(),
             claims: Claims::default(),
@@ -130,6 +132,7 @@ impl Dynamic {
             && self.additions.is_empty()
             && self.inquiries.is_empty()
             && self.intents.is_empty()
+            && self.cancellations.is_empty()
             && self.cancelled.is_empty()
             && self.seeds.is_empty()
             && self.claims.is_empty()
@@ -138,6 +141,15 @@ impl Dynamic {
             && self.vacant.is_empty()
             && self.untouched.is_empty()
     }
+}
+
+/// An entry that calls off a split. This node has appended it as leader, and has not seen it committed yet.
+pub(crate) struct Cancellation {
+    pub(crate) parent: GroupId,
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
+    pub(crate) child: GroupId,
+    pub(crate) origin: GroupOrigin,
 }
 
 /// A log that does not match its snapshot. It may be the only copy, which restoring the snapshot would bring back.
