@@ -68,6 +68,26 @@ fn expired_key_stays_expired_under_leader_with_slower_clock() {
 }
 
 #[test]
+fn read_of_expired_key_is_not_overtaken() {
+    for policy in [ReadPolicy::Linearizable, ReadPolicy::LeaderLease] {
+        let mut cluster = cluster([0, 0, 0], 2);
+        // After the scan that this causes, the next is a second away.
+        cluster.must_write(GROUP, &set(b"first", Expiry::After(10)));
+        cluster.run_for(ms(100));
+        let index = cluster.must_write(GROUP, &set(b"lock", Expiry::After(10)));
+        cluster.run_for(ms(100));
+        let (leader, slot) = (cluster.leader(GROUP), Cluster::slot(GROUP));
+        let tokens = [b"data", b"lock", b"data", b"lock", b"data"].map(|key| {
+            let mut request = Vec::new();
+            AnyQuery::Basic(Query::Get { key }).encode(&mut request);
+            cluster.ask(leader, |port, token| Event::Read { port, token, slot, policy, request: &request })
+        });
+        let seen = tokens.map(|token| cluster.wait(leader, token).result.unwrap().0 - index.0);
+        assert_eq!(seen, [0, 1, 1, 1, 1], "{policy:?}");
+    }
+}
+
+#[test]
 fn one_skewed_clock_neither_shortens_nor_extends_locks() {
     for ahead in [[HOUR, 0, 0], [0, HOUR, 0], [0, 0, -HOUR], [-HOUR, 0, 3]] {
         let mut cluster = cluster(ahead, 2);

@@ -134,6 +134,8 @@ pub const SESSIONS_UNRECORDED: Mutant = Mutant("sessions_unrecorded");
 pub const LOAD_UNMARKED: Mutant = Mutant("load_unmarked");
 /// A loaded or forked state counts before its record is durable.
 pub const LOAD_UNSYNCED: Mutant = Mutant("load_unsynced");
+/// A read that waits for a time entry lets later reads pass, which then see an older state.
+pub const TIMED_READ_OVERTAKEN: Mutant = Mutant("timed_read_overtaken");
 /// A half-loaded state answers reads.
 pub const READ_DURING_LOAD: Mutant = Mutant("read_during_load");
 /// What a failed call has staged is committed with the next.

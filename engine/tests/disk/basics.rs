@@ -214,6 +214,29 @@ fn expiry_is_committed_before_reads_see_it_and_without_reads() {
 }
 
 #[test]
+fn read_of_expired_key_is_not_overtaken_in_its_job_or_the_next() {
+    let mut cluster = started(on_disk(1));
+    cluster.clocks.insert(1, 0);
+    cluster.put(1, 1);
+    // After the scan that this causes, the next is a second away.
+    cluster.must_write(1, b"T........\x01");
+    cluster.run_for(ms(200));
+    let index = cluster.must_write(1, b"T........\x01");
+    cluster.run_for(ms(200));
+    let (slot, policy) = (by_id(1), ReadPolicy::Linearizable);
+    cluster.workers(1).stalled.insert(1);
+    let earlier = cluster.begin_count(1, 1, 1, policy);
+    let expired = cluster.ask(1, |port, token| Event::Read { port, token, slot, policy, request: b"T" });
+    let in_same_job = cluster.begin_count(1, 1, 1, policy);
+    cluster.run_for(ms(5));
+    let in_next_job = cluster.begin_count(1, 1, 1, policy);
+    cluster.run_for(ms(5));
+    cluster.workers(1).stalled.clear();
+    let tokens = [earlier, expired, in_same_job, in_next_job];
+    assert_eq!(tokens.map(|token| cluster.wait(1, token).result.unwrap().0 - index.0), [0, 1, 1, 1]);
+}
+
+#[test]
 fn a_split_happens_inside_the_store_and_a_removal_leaves_nothing() {
     let mut cluster = started(on_disk(3));
     let mut client = Client::new(&mut cluster, 1);

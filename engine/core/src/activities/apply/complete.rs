@@ -5,7 +5,6 @@ use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
 use super::handler::ApplyHandler;
 use super::progress::end_range;
 use crate::activities::install::reset::note_membership;
-use crate::activities::reads::on_disk::answer_disk_read;
 use crate::activities::snapshots::cancel::end_restore;
 use crate::activities::snapshots::queue::sync_store_by;
 use crate::activities::store::damage::{is_handing_over_for_fault, stop_on_disk};
@@ -57,7 +56,7 @@ impl ApplyHandler<'_> {
     }
 
     fn complete_group_job(&mut self, job: GroupJob) {
-        let GroupJob { loan, applied, reads, task, is_isolated, staged, outcome, read_failure } = job;
+        let GroupJob { loan, applied, mut reads, task, is_isolated, staged, outcome, read_failure } = job;
         assert!(staged.is_none(), "a job is committed before it is completed");
         let (slot, group) = (loan.slot, loan.id.group);
         let is_current = take_back(self.backend, loan);
@@ -66,13 +65,15 @@ impl ApplyHandler<'_> {
         let is_rewound =
             failure.is_some_and(|failure| self.store_handler().on_job_failed(slot, &task, failure));
         let is_current = is_current && !is_rewound;
-        for mut read in reads {
+        for read in &mut reads {
             if read.result == Err(Error::QueryFailed)
                 && (is_rewound || is_handing_over_for_fault(self.parts, self.rafts, self.backend, slot))
             {
                 read.result = Err(busy(Busy::ApplyQueue));
             }
-            answer_disk_read(self.parts, self.rafts, self.machine, slot, applied, read);
+        }
+        if !reads.is_empty() {
+            self.read_handler().answer_disk_reads(slot, applied, reads);
         }
         match &outcome {
             Ok(Some(summary)) if is_current => self.note_summary(slot, *summary),

@@ -7,7 +7,8 @@
 //!   passed. Cores exchange their clocks in pulses.
 //! - **A successor with a slower clock must not revive expired data.** So the state machine keeps the latest time that it has applied. If the
 //!   answer to a read depends on a later expiry, the leader first appends a *time entry*, and answers once that is applied. (A local read may
-//!   be stale anyway, so it just omits expired data. A follower refers other such reads to the leader.)
+//!   be stale anyway, so it just omits expired data. A follower refers other such reads to the leader.) The read then sees later writes too, so
+//!   the reads behind it wait with it.
 //! - **An idle group must not keep expired data.** Once a second, a leader scans for such groups and appends a time entry. Groups in which
 //!   nothing expires cost nothing, and neither does a state machine that ignores time.
 //!
@@ -149,43 +150,44 @@ pub(crate) fn read_after_time(
     machine: &ErasedMachine,
     slot: u32,
     read: u32,
-    time: u64,
 ) {
-    let waiting = parts.requests.take_read(read);
-    repeat_after_time(
-        parts,
-        rafts,
-        machine,
-        slot,
-        (waiting.port, waiting.token),
-        &waiting.request,
-        time,
-        waiting.time > 0,
-    );
+    let read = parts.requests.take_read(read);
+    let (from, request) = ((read.port, read.token), &read.request[..]);
+    match time_entry_for_reads(parts, rafts, machine, slot, read.time > 0) {
+        Ok(entry) => {
+            parts.requests.await_time(
+                &mut parts.groups,
+                parts.now,
+                slot,
+                entry,
+                [(from, request)].into_iter(),
+            );
+        }
+        Err(error) => parts.requests.finish(from, request.len(), Err(error), &[]),
+    }
 }
 
-pub(crate) fn repeat_after_time(
+/// The index and time at which to repeat a read. They suit every read that has arrived so far, and no earlier read has seen later ones.
+/// A group's reads wait for one such entry at a time.
+#[cold]
+pub(crate) fn time_entry_for_reads(
     parts: &mut Parts,
     rafts: &mut Rafts,
     machine: &ErasedMachine,
     slot: u32,
-    from: (PortId, u64),
-    request: &[u8],
-    time: u64,
     has_waited: bool,
-) {
-    // The read may have got its time before a correction. Appending that would set the group ahead by the offset.
-    let time_entries = match time.min(time_of(rafts, &parts.clocks, parts.me, parts.now, slot)) {
+) -> Result<(LogIndex, u64), Error> {
+    if has_waited {
         // Its entry was replaced, and the client must ask the new leader.
-        _ if has_waited => Err(not_leader(parts, rafts, slot)),
-        0 => Err(busy(Busy::Clocks)),
-        time => append_time_entry(parts, rafts, machine, slot, time),
-    };
-    match time_entries {
-        Ok(entry) => {
-            parts.requests.await_time(&mut parts.groups, parts.now, slot, from, entry, request);
-        }
-        Err(error) => parts.requests.finish(from, request.len(), Err(error), &[]),
+        return Err(not_leader(parts, rafts, slot));
+    }
+    // The read may have got its own time before a correction. Appending that would set the group ahead by the offset.
+    let now = time_of(rafts, &parts.clocks, parts.me, parts.now, slot);
+    let group = &rafts[slot as usize];
+    match parts.clocks.usable_time_entry(slot, group, now) {
+        _ if now == 0 => Err(busy(Busy::Clocks)),
+        Some((index, time)) if time >= now => Ok((index.max(group.commit()), time)),
+        _ => append_stamped(parts, rafts, machine, slot, machine.time_entry().to_vec(), now),
     }
 }
 

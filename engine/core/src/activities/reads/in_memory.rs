@@ -75,7 +75,7 @@ impl ReadHandler<'_> {
             };
             charge_overrun(machine, (&read.request, cost), budget);
             if answered == Ok(true) {
-                read_after_time(self.parts, self.rafts, machine, slot, at, time);
+                read_after_time(self.parts, self.rafts, machine, slot, at);
                 continue;
             }
             *budget = budget.saturating_sub(reply.len() as u64);

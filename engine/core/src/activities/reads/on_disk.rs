@@ -3,7 +3,7 @@
 use logdrive_shard::LogIndex;
 
 use super::handler::ReadHandler;
-use crate::activities::proposals::time::{repeat_after_time, time_to_read};
+use crate::activities::proposals::time::{time_entry_for_reads, time_to_read};
 use crate::api::{Busy, Error, ReadPolicy, StateMachine};
 use crate::base::digest::GroupDigest;
 use crate::base::erased_machine::ErasedMachine;
@@ -15,8 +15,6 @@ use crate::ids::{PortId, Slot};
 use crate::owners::apply::disk::worker::job::{Read, ReadKind};
 use crate::owners::groups::Groups;
 use crate::owners::machine::sessions::Sessions;
-use crate::parts::Parts;
-use crate::rafts::Rafts;
 
 /// The most requests that wait for the digest of one group.
 const DIGESTS_MAX: usize = 16;
@@ -123,33 +121,45 @@ impl ReadHandler<'_> {
         });
         self.backend.on_disk().wake(slot);
     }
-}
 
-pub(crate) fn answer_disk_read(
-    parts: &mut Parts,
-    rafts: &mut Rafts,
-    machine: &ErasedMachine,
-    slot: u32,
-    applied: LogIndex,
-    mut read: Read,
-) {
-    if let ReadKind::Local { age } = read.kind {
-        ReadPolicy::append_age(age.filter(|_| read.result.is_ok()), &mut read.reply);
-    } else if read.result == Ok(true) {
-        repeat_after_time(
-            parts,
-            rafts,
-            machine,
-            slot,
-            read.from,
-            &read.request,
-            read.time,
-            read.kind == ReadKind::Repeated,
-        );
-        parts.groups[slot].flags.set(SlotFlags::HAS_READS);
-        return parts.groups.queue_reads(slot);
+    /// Answers the reads of a job that saw the state at `applied`. If one needs a time entry, the linearizable reads behind it wait too.
+    pub(crate) fn answer_disk_reads(&mut self, slot: u32, applied: LogIndex, reads: Vec<Read>) {
+        let (mut entry, mut repeated) = (None, Vec::new());
+        let keeps_order = !crate::mutant::TIMED_READ_OVERTAKEN.on();
+        for mut read in reads {
+            if let ReadKind::Local { age } = read.kind {
+                ReadPolicy::append_age(age.filter(|_| read.result.is_ok()), &mut read.reply);
+            } else if entry.is_some() && keeps_order {
+                repeated.push(read);
+                continue;
+            } else if read.result == Ok(true) {
+                let has_waited = read.kind == ReadKind::Repeated;
+                match time_entry_for_reads(self.parts, self.rafts, self.machine, slot, has_waited) {
+                    Ok(found) => {
+                        entry = Some(found);
+                        repeated.push(read);
+                        continue;
+                    }
+                    Err(error) => (read.result, read.reply) = (Err(error), Vec::new()),
+                }
+            }
+            self.parts.requests.finish(
+                read.from,
+                read.request.len(),
+                read.result.map(|_| applied),
+                &read.reply,
+            );
+        }
+        let Some(entry) = entry else { return };
+        // These became ready while the job ran.
+        let next = &mut self.backend.group(slot).reads;
+        repeated
+            .extend(next.extract_if(.., |read| keeps_order && !matches!(read.kind, ReadKind::Local { .. })));
+        let reads = repeated.iter().map(|read| (read.from, &read.request[..]));
+        self.parts.requests.await_time(&mut self.parts.groups, self.parts.now, slot, entry, reads);
+        self.parts.groups[slot].flags.set(SlotFlags::HAS_READS);
+        self.parts.groups.queue_reads(slot);
     }
-    parts.requests.finish(read.from, read.request.len(), read.result.map(|_| applied), &read.reply);
 }
 
 /// The digest of a group's state.

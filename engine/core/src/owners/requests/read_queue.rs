@@ -5,6 +5,7 @@ use logdrive_shard::{LogIndex, Moment};
 use crate::base::slot::put;
 use crate::base::window::NIL;
 use crate::ids::PortId;
+use crate::mutant;
 
 /// A linearizable read that waits.
 #[derive(Clone, Debug, Default)]
@@ -121,7 +122,7 @@ impl ReadQueues {
         self.slab[tail as usize].index = index.0;
     }
 
-    /// Adds a read that waits for the time entry at `index`.
+    /// Puts a dequeued read back in front, to wait for the time entry at `index`.
     pub(super) fn push_timed(
         &mut self,
         slot: usize,
@@ -130,9 +131,27 @@ impl ReadQueues {
         request: &[u8],
         (now, time): (Moment, u64),
     ) {
+        let ReadQueue { head, tail, .. } = self.queues[slot];
         self.push_confirmed(slot, from, index, request, now);
-        let tail = self.queues[slot].tail;
-        self.slab[tail as usize].time = time;
+        let queue = &mut self.queues[slot];
+        let at = queue.tail;
+        self.slab[at as usize].time = time;
+        if head != NIL && !mutant::TIMED_READ_OVERTAKEN.on() {
+            self.slab[tail as usize].next = NIL;
+            self.slab[at as usize].next = head;
+            (queue.head, queue.tail) = (at, tail);
+        }
+    }
+
+    /// Lets the confirmed reads at the front share the time entry at `index`. Otherwise each of them could meet a newer expiry, and
+    /// hold up the rest for another commit.
+    pub(super) fn share_time(&mut self, slot: usize, index: LogIndex, time: u64) {
+        let mut at = self.queues[slot].head;
+        while at != NIL && self.slab[at as usize].index != u64::MAX && !mutant::TIMED_READ_OVERTAKEN.on() {
+            let read = &mut self.slab[at as usize];
+            (read.index, read.time) = (read.index.max(index.0), time);
+            at = read.next;
+        }
     }
 
     /// Lets echoes confirm the read that was just added. If it is the group's first for that pulse, `ask` must ask for them and return
@@ -367,7 +386,7 @@ mod tests {
         reads.push_timed(0, (PortId(0), 4), LogIndex(5_001), b"d", (Moment(4), 78));
         let mut gone = Vec::new();
         reads.cut_unconfirmed(0, |_, token, bytes| gone.push((token, bytes)));
-        assert_eq!(gone, [(2, 2), (4, 1)]);
+        assert_eq!(gone, [(4, 1), (2, 2)]);
         for token in [1, 3] {
             let read = reads.pop_ready(0, LogIndex(6)).expect("served");
             assert_eq!(reads.get(read).token, token);
@@ -376,6 +395,23 @@ mod tests {
         assert_eq!(reads.count(0), 0);
         reads.push_confirmed(0, (PortId(0), 5), LogIndex(6), b"", Moment(5));
         assert!(reads.pop_ready(0, LogIndex(6)).is_some(), "the queue goes on");
+    }
+
+    #[test]
+    fn timed_read_returns_to_front_and_shares_its_entry() {
+        let mut reads = ReadQueues::new(1);
+        reads.push_confirmed(0, (PortId(0), 2), LogIndex(5), b"", Moment(1));
+        reads.push(0, (PortId(0), 3), 1, b"", Moment(1));
+        reads.share_time(0, LogIndex(6), 77);
+        reads.push_timed(0, (PortId(0), 1), LogIndex(6), b"", (Moment(2), 77));
+        reads.push(0, (PortId(0), 4), 1, b"", Moment(3));
+        reads.confirm(0, 1, LogIndex(5));
+        assert!(reads.pop_ready(0, LogIndex(5)).is_none());
+        for expected in [(1, 77), (2, 77), (3, 0), (4, 0)] {
+            let read = reads.pop_ready(0, LogIndex(6)).expect("served");
+            assert_eq!((reads.get(read).token, reads.get(read).time), expected);
+        }
+        assert!(reads.pop_ready(0, LogIndex(6)).is_none());
     }
 
     #[test]

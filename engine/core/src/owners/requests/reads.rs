@@ -80,17 +80,19 @@ impl Requests {
         self.watch_reads(groups, now, slot);
     }
 
-    /// Queues a read again, until the entry at `index` has advanced the state machine's clock to `time`.
-    pub(crate) fn await_time(
+    /// Puts dequeued reads back in front, in their order, until the entry at `index` has advanced the state machine's clock to `time`.
+    pub(crate) fn await_time<'r>(
         &mut self,
         groups: &mut Groups,
         now: Moment,
         slot: u32,
-        from: (PortId, u64),
         (index, time): (LogIndex, u64),
-        request: &[u8],
+        reads: impl DoubleEndedIterator<Item = ((PortId, u64), &'r [u8])>,
     ) {
-        self.reads.push_timed(slot as usize, from, index, request, (now, time));
+        self.reads.share_time(slot as usize, index, time);
+        for (from, request) in reads.rev() {
+            self.reads.push_timed(slot as usize, from, index, request, (now, time));
+        }
         self.watch_reads(groups, now, slot);
     }
 
