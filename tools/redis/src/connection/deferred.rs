@@ -180,17 +180,17 @@ impl Connection {
         let (kind, group, values) = (pending.kind, pending.group, pending.values);
         self.on_values(values, size.bytes_likely as usize);
         self.deferred += u32::from(!is_superseded);
-        if !is_superseded && kind == RequestKind::Read {
-            self.supersede_reads_after(seq, group);
+        if !is_superseded {
+            self.supersede_reads_after(seq, kind, group);
         }
         true
     }
 
     /// A read that is sent again may see later writes. So must the reads behind it.
-    fn supersede_reads_after(&mut self, seq: Seq, group: GroupId) {
+    fn supersede_reads_after(&mut self, seq: Seq, kind: RequestKind, group: GroupId) {
         let earlier = seq.wrapping_sub(self.pipeline.first()) as usize;
         for later in self.pipeline.iter_mut().skip(earlier) {
-            if (later.kind, later.state, later.group) == (RequestKind::Read, RequestState::InFlight, group) {
+            if (later.kind, later.state, later.group) == (kind, RequestState::InFlight, group) {
                 later.state = RequestState::Superseded;
                 self.deferred += 1;
             }

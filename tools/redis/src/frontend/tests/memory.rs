@@ -67,6 +67,26 @@ fn replies_are_built_as_the_client_reads_them() {
 }
 
 #[test]
+fn repeated_read_keeps_its_place_on_a_follower() {
+    let (mut fixture, key) = full_node();
+    let other = fixture.connect();
+    fixture.ask(key, "SET {big}n 1");
+    fixture.ask(key, "READONLY");
+    fixture.send(other, "INCR {big}n\r\n");
+    fixture.lead(group_of("big"), NodeId(2));
+    fixture.send(key, "MGET {big}n big\r\nGET {big}n\r\n");
+    // Both reads run before the write is applied, but the first reply exceeds its allowance.
+    [1, 1, 0].into_iter().for_each(|n| fixture.answer(n));
+    let mut replies = String::new();
+    while !fixture.frontend.is_idle(key) {
+        settle(&mut fixture);
+        replies += &fixture.received(key);
+    }
+    assert!(replies.starts_with("*2\r\n$1\r\n2\r\n"));
+    assert_eq!(&replies[replies.len() - 10..], "x\r\n$1\r\n2\r\n");
+}
+
+#[test]
 fn repeated_read_keeps_its_place_among_reads_and_writes() {
     let (mut fixture, key) = full_node();
     let other = fixture.connect();
