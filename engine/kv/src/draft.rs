@@ -1,9 +1,12 @@
 //! Speculative execution of commands.
 
 mod all_keys;
+mod deadlines;
 mod transaction;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 use super::answer::answer;
 use super::codec::AnyCommandView;
@@ -11,6 +14,7 @@ use super::digest::mix;
 use super::effort::{self, DRAFTED_NANOS_MAX};
 use super::keyspace::Step;
 use super::pack::unless_read_fails;
+use super::query::AnyQueryView;
 use super::read_context::ReadContext;
 use super::record::Record;
 use super::reply::{Failure, Reply};
@@ -40,6 +44,8 @@ pub struct Draft<'a> {
     work: u64,
     work_max: u64,
     saw_expired: bool,
+    /// Whether an answer has shown the time or a deadline, here or in a nested draft. `None` if the time is unknown.
+    saw_time: Option<Rc<Cell<bool>>>,
     has_failed: bool,
     /// The seed for random choices. It changes with each query.
     seed: u64,
@@ -62,6 +68,7 @@ impl<'a> Draft<'a> {
             work: 0,
             work_max: u64::MAX,
             saw_expired: false,
+            saw_time: (time > 0).then(Rc::default),
             has_failed: false,
             seed: mix(seed),
         }
@@ -79,13 +86,22 @@ impl<'a> Draft<'a> {
             Err(_) | Ok(AnyCommandView::Clear | AnyCommandView::Watch { .. }) => {
                 Reply::Failed(Failure::Malformed).encode(reply)
             }
-            Ok(command) => self.run(payload, reply, |copy, reply| copy.execute(command, reply)),
+            Ok(command) => {
+                if matches!(command, AnyCommandView::Expire { condition, .. } if condition.later || condition.earlier)
+                {
+                    self.show_time();
+                }
+                self.run(payload, reply, |copy, reply| copy.execute(command, reply));
+            }
         }
     }
 
     /// Answers an encoded query about these keys.
     pub fn query(&mut self, keys: &[&[u8]], request: &[u8], reply: &mut Vec<u8>) {
         self.take(keys);
+        if let Ok(AnyQueryView::End { .. } | AnyQueryView::TimeLeft { .. }) = AnyQueryView::decode(request) {
+            self.show_time();
+        }
         self.seed = self.seed.wrapping_add(1);
         let seed = self.seed;
         self.run(request, reply, |copy, reply| answer(&ReadContext::new(copy, 0, seed), request, reply));
@@ -114,10 +130,12 @@ impl<'a> Draft<'a> {
 
     /// The time at which the commands take effect, in milliseconds since 1970.
     pub fn time(&self) -> u64 {
+        self.show_time();
         self.copy.group_clock().time_of_day()
     }
 
-    /// An encoded command that has run here, in a form that has the same effect when it is applied later.
+    /// An encoded command that has run here, in a form that has the same effect when it is applied later, except for the deadline that
+    /// it sets.
     pub fn pinned(&self, payload: Vec<u8>) -> Vec<u8> {
         super::stream_calls::pin(&payload, self.copy.group_clock()).unwrap_or(payload)
     }
@@ -155,6 +173,12 @@ impl<'a> Draft<'a> {
     /// Whether an accessed key expired between the group's clock and the draft's time.
     pub fn saw_expired(&self) -> bool {
         self.saw_expired
+    }
+
+    fn show_time(&self) {
+        if let Some(saw_time) = &self.saw_time {
+            saw_time.set(true);
+        }
     }
 
     fn take(&mut self, keys: &[&[u8]]) {

@@ -67,7 +67,7 @@ impl Draft<'_> {
         self.seed = self.seed.wrapping_add(1);
         // Each nested draft makes other random choices.
         empty.begin(self.seed >> 1, false);
-        let (seed, outer) = (self.seed, RefCell::new(self));
+        let (seed, saw_time, outer) = (self.seed, self.saw_time.clone(), RefCell::new(self));
         let fetch = |key: &[u8]| {
             let mut outer = outer.borrow_mut();
             outer.take(&[key]);
@@ -77,6 +77,6 @@ impl Draft<'_> {
             outer.borrow_mut().survey(request, reply);
             false
         };
-        run(Draft::new(&empty, 0, seed).reading_from(&fetch).surveying(&survey))
+        run(Draft { saw_time, ..Draft::new(&empty, 0, seed) }.reading_from(&fetch).surveying(&survey))
     }
 }

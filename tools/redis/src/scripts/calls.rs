@@ -79,9 +79,10 @@ impl<'a, 'm> Calls<'a, 'm> {
     }
 
     /// The outcome of a script that has succeeded.
-    pub(super) fn finish(self, reply: Vec<u8>) -> Outcome {
+    pub(super) fn finish(mut self, reply: Vec<u8>) -> Outcome {
         let mut payload = Vec::new();
         if !self.steps.is_empty() {
+            self.draft.pin_deadlines(&mut self.steps);
             let watched: Vec<(&[u8], u64)> = self.draft.watched().collect();
             let steps: Vec<&[u8]> = self.steps.iter().map(Vec::as_slice).collect();
             AnyCommand::Transaction { watched: &watched, steps: &steps }.encode_timed(&mut payload);

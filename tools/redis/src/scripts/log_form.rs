@@ -1,6 +1,6 @@
 //! What the log keeps of a command that ran on a draft.
 
-use logdrive::kv::{AnyCommand, Operation, Reply};
+use logdrive::kv::{AnyCommand, AnyCommandView, Operation, Reply};
 
 use crate::table::Id;
 
@@ -16,7 +16,9 @@ fn counts_removals(id: Id) -> bool {
 /// The log form of an executed command, rewritten so that it has the same effect whenever it is applied. There is none if it had no effect.
 pub(super) fn log_form(id: Id, keys: &[&[u8]], body: Vec<u8>, reply: &[u8]) -> Option<Vec<u8>> {
     let reply = Reply::decode(reply).ok()?;
-    if matches!(reply, Reply::Failed(_)) || reply == Reply::Integer(0) && counts_removals(id) {
+    let is_expire = || matches!(AnyCommandView::decode(&body), Ok(AnyCommandView::Expire { .. }));
+    if matches!(reply, Reply::Failed(_)) || reply == Reply::Integer(0) && (counts_removals(id) || is_expire())
+    {
         return None;
     }
     if id != Id::Call(Operation::SPop) {

@@ -45,6 +45,41 @@ fn a_script_whose_keys_were_changed_meanwhile_runs_again() {
 }
 
 #[test]
+fn late_entry_stores_what_its_script_saw() {
+    // Each leaves 99 in `k`, with 50 ms to live.
+    let scripts = [
+        "c('SET', k, 100, 'PXAT', at(50)) c('DECR', k)",
+        "c('SET', k, 100) c('PEXPIREAT', k, at(50)) c('DECR', k)",
+        "c('SET', k, 100) c('GETEX', k, 'PXAT', at(50)) c('DECR', k)",
+        "c('SET', k, 99, 'PXAT', at(5)) c('PERSIST', k) c('PEXPIREAT', k, at(50), 'NX')",
+        "c('SET', k, 99, 'PXAT', at(50)) c('SET', k, 1, 'NX')",
+        "c('SET', k, 1, 'PXAT', at(0)) c('INCRBY', k, 99) c('PEXPIREAT', k, at(50))",
+        "c('SET', '{k}2', 100, 'PXAT', at(50)) c('RENAME', '{k}2', k) c('DECR', k)",
+        "c('SET', k, 99, 'PXAT', at(50)) c('PEXPIRE', k, 45, 'GT')",
+        "c('SET', k, 99, 'PXAT', at(55)) c('PEXPIRE', k, 50, 'LT')",
+        "c('SET', k, 99, 'PX', 50) c('PEXPIRETIME', k)",
+        "c('SET', k, 99, 'PX', 50) c('TIME')",
+    ];
+    let prelude = "local c, k = redis.call, KEYS[1] local function at(ms) return '17672256000' .. ('%02d'):format(ms) end";
+    for script in scripts {
+        let alone = format!("EVAL \"{prelude} {script}\" 1 k\r\n");
+        for request in [format!("MULTI\r\n{alone}EXEC\r\n"), alone] {
+            for (delay, stored) in [(10, "$2\r\n99\r\n:40\r\n"), (60, "$-1\r\n:-2\r\n")] {
+                let (mut fixture, key) = fixture();
+                fixture.send(key, &request);
+                fixture.received(key);
+                fixture.answer(0);
+                assert!(fixture.asked()[0].policy.is_none(), "{request}");
+                fixture.pass(delay);
+                fixture.answer_all();
+                let other = fixture.connect();
+                assert_eq!(fixture.ask(other, "GET k\r\nPTTL k"), stored, "{request} after {delay} ms");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_random_choice_is_made_once() {
     let (mut fixture, key) = fixture();
     fixture.ask(key, "SADD {a}s a b c d e f g h");

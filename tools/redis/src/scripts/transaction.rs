@@ -131,6 +131,7 @@ impl Run<'_, '_> {
         if !self.writes.is_empty() {
             // If one of the draft's keys changes first, the transaction runs again, and finds out whether the client had watched it.
             watched.extend(self.draft.watched());
+            self.draft.pin_deadlines(&mut self.writes);
             let steps: Vec<&[u8]> = self.writes.iter().map(Vec::as_slice).collect();
             AnyCommand::Transaction { watched: &watched, steps: &steps }
                 .encode_timed(&mut self.outcome.payload);
