@@ -57,7 +57,9 @@ impl Rehearsals {
             return Plan::Later;
         }
         let nanos = effort::of_command(group, command.clone());
-        let copy = (nanos > CORE_NANOS_MAX).then(|| Excerpt::of(group, &named_by(command))).flatten();
+        // A copy of a set would answer such a search differently.
+        let may_leave = nanos > CORE_NANOS_MAX && (allowance(payload).is_some() || !writes_by_name(&command));
+        let copy = may_leave.then(|| Excerpt::of(group, &named_by(command))).flatten();
         let Some(copy) = copy else { return Plan::Now(nanos / NANOS_PER_BYTE) };
         let (payload, (sender, receiver)) = (payload.to_vec(), channel());
         self.0.borrow_mut().insert(slot, (index.0, receiver));
@@ -103,6 +105,20 @@ fn is_always_short(command: &AnyCommandView<'_>) -> bool {
         AnyCommandView::Call { operation, .. } => matches!(operation, LMove | RPopLPush | SetBit),
         AnyCommandView::Transaction { .. } => false,
         _ => true,
+    }
+}
+
+/// Whether a command removes or stores a range of names.
+fn writes_by_name(command: &AnyCommandView<'_>) -> bool {
+    match command.clone() {
+        AnyCommandView::Call { operation: Operation::ZRangeStore, arguments } => {
+            arguments.skip(4).any(|word| word.eq_ignore_ascii_case(b"bylex"))
+        }
+        AnyCommandView::Call { operation, .. } => operation == Operation::ZRemRangeByLex,
+        AnyCommandView::Transaction { steps, .. } => steps
+            .filter_map(Step::decode)
+            .any(|step| matches!(step, Step::Command(step) if writes_by_name(&step))),
+        _ => false,
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::convert::Infallible;
 
+use logdrive_shard::{GroupId, LogIndex};
+
 use super::answer::answer_query;
 use super::codec::AnyCommandView;
 use super::cost::check;
@@ -125,6 +127,19 @@ pub(super) fn transact<K: Keyspace>(
         bytes += len + REPLY_OVERHEAD_BYTES;
     }
     Ok(())
+}
+
+/// Reports an entry without limits whose effect depends on the [parts](super::pack) of a set. No log records those, and a snapshot
+/// changes them. It is applied all the same, because the releases do no better when they replay it.
+#[cold]
+pub(super) fn warn_of_ambiguity(group: GroupId, index: LogIndex) {
+    tracing::warn!(
+        group = group.0,
+        index = index.0,
+        "an entry from below feature level 6 writes a BYLEX range of a sorted set with unequal scores, and may have chosen other \
+         members before this start or on other nodes; if you are upgrading, go back to the previous binary and run `logdrive group \
+         snapshot all` first; then run `logdrive group digest all` (see \"Ranges of names\" in docs/operate/deployment.md)"
+    );
 }
 
 fn is_too_large(reply: &[u8]) -> bool {

@@ -103,6 +103,8 @@ pub use view::KvView;
 pub use written::Written;
 
 #[cfg(test)]
+mod released_tests;
+#[cfg(test)]
 mod snapshot_tests;
 #[cfg(test)]
 mod time_tests;

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use logdrive_api::{ApplyEntry, BadSnapshot, Plan, Replies, StateMachine};
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::GroupId;
 
 use super::answer::answer;
 use super::aside::{Rehearsals, plan_query};
@@ -81,7 +81,14 @@ impl KvMachine {
         !self.garbage.is_empty()
     }
 
-    fn execute(&mut self, slot: u32, index: LogIndex, payload: &[u8], reply: &mut Vec<u8>) {
+    /// Whether a group has reported an ambiguous entry.
+    #[cfg(test)]
+    pub(super) fn is_ambiguous(&self, slot: u32) -> bool {
+        self.groups[slot as usize].is_ambiguous
+    }
+
+    fn execute(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>) {
+        let ApplyEntry { slot, index, payload, .. } = *entry;
         let Ok((time, command)) = AnyCommandView::decode_timed(payload) else {
             return Reply::Failed(Failure::Malformed).encode(reply);
         };
@@ -97,12 +104,16 @@ impl KvMachine {
         }
         let group = &mut self.groups[slot as usize];
         group.discarded = Some(Vec::new());
+        let was_ambiguous = group.is_ambiguous;
         match allowance {
             _ if self.rehearsals.finish(slot, group, reply) => {}
             None => group.execute(command, reply),
             Some(_) => {
                 let Ok(()) = entry::execute(group, command, allowance, reply);
             }
+        }
+        if group.is_ambiguous && !was_ambiguous {
+            entry::warn_of_ambiguity(entry.group, index);
         }
         self.garbage.add_records(group.discarded.take());
         self.schedule.note(slot, group);
@@ -206,7 +217,7 @@ impl StateMachine for KvMachine {
         for (n, batch) in entries.chunks(PREFETCH_BATCH).enumerate() {
             prefetcher.before_batch(n, &self.groups, entries);
             for entry in batch {
-                replies.push_with(|reply| self.execute(entry.slot, entry.index, entry.payload, reply));
+                replies.push_with(|reply| self.execute(entry, reply));
                 replies.charge(self.groups[entry.slot as usize].take_copied());
             }
         }

@@ -184,6 +184,19 @@ pub(super) fn unpack_score(bytes: &[u8]) -> f64 {
 }
 
 impl Sorted {
+    /// The set of `members`, with the [parts](super::pack) that adding them in this order gives. `order` may have repeats and others.
+    pub(super) fn added_in_order<'a>(members: NamedItems, order: impl Iterator<Item = &'a [u8]>) -> Sorted {
+        let mut sorted = Sorted { scores: Pack::default(), members };
+        for member in order {
+            if let Some(score) = sorted.score(member).map(pack_score)
+                && let (place, false) = sorted.search(&score, member)
+            {
+                sorted.scores.insert(place, [&score, member], &[]);
+            }
+        }
+        sorted
+    }
+
     pub(super) fn len(&self) -> usize {
         self.scores.len()
     }

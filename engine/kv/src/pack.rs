@@ -12,6 +12,9 @@
 //! frozen while the live one changes.
 //!
 //! The parts of a collection on disk are [`pages`], which are read as commands reach them.
+//!
+//! An entry below feature level 6 can search names that are not in order. What it finds depends on where the parts end, and even on
+//! where their `VecDeque` wraps around. So both must stay as in 5fc7dd0; `released_tests` checks that.
 
 mod builder;
 mod counted;
@@ -111,7 +114,7 @@ impl Pack {
         let part = Part::checked(piece.to_vec(), name_bytes_min)?;
         self.len += part.count as usize;
         self.bytes += piece.len();
-        self.parts.insert(self.parts.len(), part);
+        self.parts.push(part);
         Some(())
     }
 

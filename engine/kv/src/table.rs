@@ -110,6 +110,8 @@ pub(super) struct Table {
     index: u64,
     /// Whether that entry is [limited](super::limit_entry).
     is_limited: bool,
+    /// Whether an entry may have had [another effect elsewhere](super::entry::warn_of_ambiguity).
+    pub(super) is_ambiguous: bool,
     /// Whether the current operation is charged for the data it examines, which may far exceed its arguments.
     is_long: bool,
     /// Whether the group has ever held a collection. All replicas agree on this, even after the last one is

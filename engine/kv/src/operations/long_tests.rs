@@ -243,6 +243,12 @@ fn ordinary_work_is_accepted_and_only_long_work_leaves_the_core() {
 }
 
 #[test]
+fn unlimited_range_of_names_is_not_rehearsed() {
+    let (mut one, payload) = (One::new(), transaction(&[], ["zremrangebylex z [a [b", LONG_STEP]));
+    assert_eq!([payload.clone(), limited(payload)].map(|payload| one.run(payload, true).1), [false, true]);
+}
+
+#[test]
 fn long_read_sees_the_state_in_which_it_began() {
     let mut one = One::new();
     one.run(transaction(&[], ["sadd s old", "expire s"]), false);

@@ -1,6 +1,6 @@
 //! Unions, intersections and differences of sorted sets. Sets take part as if each member had the score 1.
 
-use crate::object::{Kind, NamedItems, ORDER_BYTES, SCORE_BYTES, Value, pack_score, unpack_score};
+use crate::object::{Kind, NamedItems, ORDER_BYTES, SCORE_BYTES, Sorted, Value, pack_score, unpack_score};
 use crate::pack::{PackBuilder, packed_len};
 use crate::read_context::ReadContext;
 use crate::reply::{Failure, check_workspace};
@@ -38,6 +38,7 @@ impl Aggregate {
 struct AlgebraOptions<'a> {
     algebra: Algebra,
     sources: Vec<Option<&'a NamedItems>>,
+    values: Vec<Option<&'a Value>>,
     weights: Vec<f64>,
     /// The total size of the sources.
     bytes: usize,
@@ -54,16 +55,17 @@ impl<'a> AlgebraOptions<'a> {
         let (keys, mut options) = counted_keys(arguments)?;
         let values = keys.iter().map(|key| match context.value(key)? {
             None => Ok(None),
-            Some(value @ Value::Set(set)) => Ok(Some((set, value.pack().bytes()))),
-            Some(Value::Sorted(sorted)) => Ok(Some((sorted.members(), sorted.bytes()))),
+            Some(value @ Value::Set(set)) => Ok(Some((set, value))),
+            Some(value @ Value::Sorted(sorted)) => Ok(Some((sorted.members(), value))),
             Some(_) => Err(Failure::WrongType),
         });
         let values = values.collect::<Result<Vec<_>, Failure>>()?;
-        let sizes = values.iter().flatten().map(|(members, bytes)| (members.len(), *bytes));
+        let sizes = values.iter().flatten().map(|(members, value)| (members.len(), value.pack().bytes()));
         let mut wanted = AlgebraOptions {
             algebra,
             bytes: check_size(context, keys.len(), sizes)?,
             sources: values.iter().map(|value| value.map(|(members, _)| members)).collect(),
+            values: values.iter().map(|value| value.map(|(_, value)| value)).collect(),
             weights: vec![1.0; keys.len()],
             aggregate: Aggregate::Sum,
             with_scores: false,
@@ -128,6 +130,19 @@ impl<'a> AlgebraOptions<'a> {
         ranked.sort_unstable();
         Ok(ranked)
     }
+
+    /// The members of the sources, in the order in which 5fc7dd0 adds them to the result.
+    fn released_order(&self) -> impl Iterator<Item = &'a [u8]> {
+        let len = |value: &&Option<&Value>| value.map_or(0, |value| value.pack().len());
+        let walked = match self.algebra {
+            Algebra::Union => &self.values[..],
+            Algebra::Intersection => self.values.iter().min_by_key(len).map_or(&[][..], std::slice::from_ref),
+            Algebra::Difference => &self.values[..1],
+        };
+        let names =
+            |value: &'a Value| value.pack().iter().map(|item| &item.name[value.kind().name_bytes_min()..]);
+        walked.iter().copied().flatten().flat_map(names)
+    }
 }
 
 fn tell(context: &ReadContext<'_>, algebra: Algebra, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -151,9 +166,15 @@ fn store(group: &mut Table, algebra: Algebra, arguments: &[&[u8]], reply: &mut V
         2 * members.bytes()
     })?;
     let (len, looked) = (ranked.len(), wanted.bytes);
-    ranked.into_iter().for_each(|(score, member)| scores.push([&score.to_be_bytes(), member], &[]));
+    let result = if group.is_limited() {
+        ranked.into_iter().for_each(|(score, member)| scores.push([&score.to_be_bytes(), member], &[]));
+        Value::from_packs(Kind::Sorted, scores.finish(), Some(members.finish()))
+    } else {
+        drop(ranked);
+        Value::Sorted(Box::new(Sorted::added_in_order(NamedItems(members.finish()), wanted.released_order())))
+    };
     group.charge(looked);
-    group.put(arguments[0], Value::from_packs(Kind::Sorted, scores.finish(), Some(members.finish())));
+    group.put(arguments[0], result);
     reply_integer(reply, len)
 }
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use crate::object::{Kind, Sorted, Value, pack_score};
-use crate::pack::PackBuilder;
+use crate::pack::{PART_BYTES_MAX, PackBuilder};
 use crate::read_context::ReadContext;
 use crate::reply::Failure;
 use crate::table::Table;
@@ -124,6 +124,14 @@ impl<'a> Bounds<'a> {
         let names = || sorted.iter_from(0).map(|(name, _)| name);
         let start = names().take_while(|name| low.is_behind(name)).count();
         Bounds::Found(start, names().take_while(|name| high.reaches(name)).count())
+    }
+
+    /// Whether replicas may find different positions. A small set has one part on all of them.
+    fn is_ambiguous(self, sorted: &Sorted) -> bool {
+        let is_name = |bound| matches!(bound, NameBound::Closed(_) | NameBound::Open(_));
+        matches!(self, Bounds::Names(low, high) if is_name(low) || is_name(high))
+            && sorted.bytes() > PART_BYTES_MAX / 2
+            && !has_one_score(sorted)
     }
 }
 
@@ -249,14 +257,22 @@ pub(super) fn store(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>)
     }
     let source = sorted(&ReadContext::new(group, 0, 0), arguments[1])?;
     wanted.ends = wanted.ends.agreed(source, group.is_limited());
-    let (range, mut scores) = (wanted.positions(source), PackBuilder::default());
-    for (member, score) in
-        source.into_iter().flat_map(|source| source.iter_from(range.start)).take(range.len())
-    {
-        scores.push([&pack_score(score), member], &[]);
-    }
-    group.put(arguments[0], Value::from_pack(Kind::Sorted, scores.finish()));
-    reply_integer(reply, range.len())
+    let is_ambiguous = source.is_some_and(|source| wanted.ends.is_ambiguous(source));
+    let result = if group.is_limited() {
+        let (range, mut scores) = (wanted.positions(source), PackBuilder::default());
+        let members = source.into_iter().flat_map(|source| source.iter_from(range.start)).take(range.len());
+        members.for_each(|(member, score)| scores.push([&pack_score(score), member], &[]));
+        Value::from_pack(Kind::Sorted, scores.finish())
+    } else {
+        // A later range of names depends on the parts that this order gives.
+        let mut result = Box::<Sorted>::default();
+        wanted.members(source).for_each(|(member, score)| _ = result.set(member, score));
+        Value::Sorted(result)
+    };
+    let len = result.pack().len();
+    group.is_ambiguous |= is_ambiguous;
+    group.put(arguments[0], result);
+    reply_integer(reply, len)
 }
 
 /// How many members a command on a range goes through. `arguments` follow the key of `source`.
@@ -309,13 +325,15 @@ pub(super) fn count_names(context: &ReadContext<'_>, arguments: &[&[u8]], reply:
 fn remove_between(group: &mut Table, arguments: &[&[u8]], by: RangeKind, reply: &mut Vec<u8>) -> Outcome {
     let [key, low, high] = *arguments else { return Err(Failure::Syntax) };
     let (ends, is_limited) = (Bounds::read(by, low, high)?, group.is_limited());
-    let removed = group.edit(key, Kind::Sorted, |value| {
+    let (removed, is_ambiguous) = group.edit(key, Kind::Sorted, |value| {
         let sorted = sorted_mut(value)?;
-        let range = ends.agreed(Some(sorted), is_limited).positions(Some(sorted));
+        let ends = ends.agreed(Some(sorted), is_limited);
+        let (range, is_ambiguous) = (ends.positions(Some(sorted)), ends.is_ambiguous(sorted));
         let removed = range.len();
         sorted.remove_range(range);
-        Ok((removed, removed > 0))
+        Ok(((removed, is_ambiguous), removed > 0))
     })?;
+    group.is_ambiguous |= is_ambiguous;
     reply_integer(reply, removed)
 }
 

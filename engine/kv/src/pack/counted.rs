@@ -18,9 +18,9 @@ pub(super) struct Counted {
 
 impl Counted {
     pub(super) fn new(parts: VecDeque<Part>) -> Counted {
-        let mut counted = Counted::default();
-        parts.into_iter().for_each(|part| counted.insert(counted.parts.len(), part));
-        counted
+        let mut totals = VecDeque::from(vec![0; parts.len().div_ceil(BLOCK_PARTS)]);
+        parts.iter().enumerate().for_each(|(index, part)| totals[index / BLOCK_PARTS] += part.count);
+        Counted { parts, totals, offset: 0 }
     }
 
     pub(super) fn parts(&self) -> &VecDeque<Part> {
@@ -81,7 +81,15 @@ impl Counted {
         if end - index < BLOCK_PARTS {
             return None;
         }
-        let bytes = self.parts.drain(index..end).map(|part| part.items.len()).sum();
+        let bytes = self.parts.range(index..end).map(|part| part.items.len()).sum();
+        // The rest ends up where single removals would leave it, each of which moves the shorter side.
+        let len = self.parts.len();
+        let front = len.saturating_sub(2 * index).min(end - index);
+        let back = end - index - front;
+        (0..index).rev().for_each(|at| self.parts.swap(at, at + front));
+        (end..len).for_each(|at| self.parts.swap(at, at - back));
+        self.parts.truncate(len - back);
+        (0..front).for_each(|_| drop(self.parts.pop_front()));
         *self = Counted::new(std::mem::take(&mut self.parts));
         Some((items, bytes))
     }

@@ -71,6 +71,14 @@ impl Parts {
         }
     }
 
+    /// Unlike an insertion, this does not wrap an empty `VecDeque` around.
+    pub(super) fn push(&mut self, part: Part) {
+        match self {
+            Parts::Flat(parts) if parts.is_empty() => parts.push_back(part),
+            _ => self.insert(self.len(), part),
+        }
+    }
+
     pub(super) fn remove(&mut self, index: usize) {
         match self {
             Parts::Flat(parts) => drop(parts.remove(index)),

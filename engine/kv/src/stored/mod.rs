@@ -76,6 +76,8 @@ pub struct StoredGroup {
     /// The last entry applied and a read counter, which seed random choices.
     index: u64,
     reads: u64,
+    /// Whether it has [reported](entry::warn_of_ambiguity) an ambiguous entry.
+    pub(super) is_ambiguous: bool,
 }
 
 // SAFETY: only `cache` and `loading` are not `Send`, because they contain `Rc`s. Between calls, all clones of those belong to this
@@ -128,6 +130,7 @@ impl StoredGroup {
             last_batch: (0, 0),
             index: 0,
             reads: 0,
+            is_ambiguous: false,
         })
     }
 
@@ -157,6 +160,9 @@ impl StoredGroup {
             set.table.begin(entry.index.0, allowance.is_some());
             replies.push_with(|reply| outcome = entry::execute(&mut set, command, allowance, reply));
             outcome?;
+            if set.table.is_ambiguous && !std::mem::replace(&mut set.group.is_ambiguous, true) {
+                entry::warn_of_ambiguity(entry.group, entry.index);
+            }
         }
         set.stage()?;
         self.last_batch = (self.staged.len(), self.summary.bytes.saturating_sub(self.saved.bytes));
