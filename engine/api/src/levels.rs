@@ -2,6 +2,8 @@
 
 /// Key-value entries carry limits on the work and memory that applying them takes.
 pub const LIMITED_ENTRIES: u16 = 6;
+/// The cost of a limited entry counts only what its commands reach.
+pub const MEASURED_ENTRIES: u16 = 7;
 /// Streams, and the other key-value operations that came with them.
 pub const STREAMS: u16 = 6;
 /// The store keeps collections as trees.

@@ -1,7 +1,7 @@
 //! Command encoding.
 //!
 //! ```text
-//! byte 0   version: 1 to 4
+//! byte 0   version: 1 to 5
 //! byte 1   operation
 //! byte 2   flags
 //! then     from version 2: time (u64), milliseconds since 1970; 0 until the leader appends the entry
@@ -18,9 +18,12 @@
 //!   [`Operation`].
 //! - Version 4 (since 3f80705) needs level 6. It is version 3 with [limits](super::limit_entry). In place of the flags, it has the
 //!   memory that the entry may take: `(8 + n % 8) << (n / 8)` bytes. The steps of a transaction never have this version.
+//! - Version 5 (not released yet) needs level 7. It is version 4 with a second, measured estimate of the cost.
 //!
 //! A transaction is operation 0 of version 3. Its first string holds pairs of strings: each watched key and
 //! its version (u64). Its steps follow as encoded commands and queries, so query numbers are permanent too.
+
+use logdrive_api::levels;
 
 use super::basic::{Command, CommandView, Condition};
 use super::encoding::{Malformed, Pairs, Strings, number, put_pairs, put_string};
@@ -31,6 +34,7 @@ const UNTIMED: u8 = 1;
 const TIMED: u8 = 2;
 const TYPED: u8 = 3;
 const LIMITED: u8 = 4;
+const MEASURED: u8 = 5;
 
 /// The offsets of the timestamp and of the strings that follow it.
 const TIME_AT: usize = 3;
@@ -310,7 +314,7 @@ impl<'a> AnyCommandView<'a> {
         let (time, operation, flags, strings) = split_timed(payload)?;
         let command = match payload[0] {
             TYPED => AnyCommandView::read_typed(operation, flags, strings),
-            LIMITED => AnyCommandView::read_typed(operation, 0, strings),
+            LIMITED | MEASURED => AnyCommandView::read_typed(operation, 0, strings),
             _ => AnyCommandView::read(operation, flags, strings),
         };
         Ok((time, command?))
@@ -407,8 +411,10 @@ pub(super) fn is_costly(payload: &[u8]) -> bool {
     match payload {
         [UNTIMED | TIMED, SET | SET_FOR, flags, ..] => flags & FLAG_GET != 0,
         [TIMED, EXPIRE | GET_EXPIRE | GET_DELETE | APPEND | SET_RANGE, ..] => true,
-        [TYPED | LIMITED, ..] if payload.len() > SHORT_BYTES_MAX => true,
-        [TYPED | LIMITED, operation, ..] => Operation::numbered(*operation).is_none_or(Operation::is_long),
+        [TYPED | LIMITED | MEASURED, ..] if payload.len() > SHORT_BYTES_MAX => true,
+        [TYPED | LIMITED | MEASURED, operation, ..] => {
+            Operation::numbered(*operation).is_none_or(Operation::is_long)
+        }
         _ => false,
     }
 }
@@ -422,29 +428,45 @@ pub(super) fn is_costly(payload: &[u8]) -> bool {
 /// [`Failure::NoRoom`]: super::Failure::NoRoom
 /// [`Failure::EntryTooLarge`]: super::Failure::EntryTooLarge
 pub fn limit_entry(payload: &mut [u8], memory_bytes: u64) {
-    if let [version @ (TYPED | LIMITED), _, code, ..] = payload {
+    limit_entry_at(payload, memory_bytes, levels::LIMITED_ENTRIES);
+}
+
+/// Like [`limit_entry`], with the closest estimate that the cluster's feature level allows.
+pub fn limit_entry_at(payload: &mut [u8], memory_bytes: u64, level: u16) {
+    if let [version @ (TYPED | LIMITED | MEASURED), _, code, ..] = payload {
         let bytes = memory_bytes.clamp(8, u32::MAX.into());
         let shift = bytes.ilog2() - 3;
-        (*version, *code) = (LIMITED, (shift << 3) as u8 | (bytes >> shift) as u8 & 7);
+        *version = if level >= levels::MEASURED_ENTRIES { MEASURED } else { LIMITED };
+        *code = (shift << 3) as u8 | (bytes >> shift) as u8 & 7;
     }
 }
 
-/// The memory that [`limit_entry`] has allowed an entry.
-pub(super) fn allowance(payload: &[u8]) -> Option<u64> {
-    let [LIMITED, _, code, ..] = *payload else { return None };
-    Some((8 + u64::from(code & 7)) << (code >> 3))
+/// What [`limit_entry`] has allowed an entry.
+#[derive(Clone, Copy)]
+pub(super) struct Allowance {
+    pub(super) memory_bytes: u64,
+    pub(super) is_measured: bool,
+}
+
+pub(super) fn allowance(payload: &[u8]) -> Option<Allowance> {
+    let [LIMITED | MEASURED, _, code, ..] = *payload else { return None };
+    Some(Allowance {
+        memory_bytes: (8 + u64::from(code & 7)) << (code >> 3),
+        is_measured: payload[0] == MEASURED,
+    })
 }
 
 /// Whether a command may add far more data than it carries. False is certain.
 #[inline]
 pub(super) fn may_build(payload: &[u8]) -> bool {
     matches!(payload, [TIMED, SET_RANGE, ..])
-        || matches!(payload, [TYPED | LIMITED, ..]) && is_costly(payload)
+        || matches!(payload, [TYPED | LIMITED | MEASURED, ..]) && is_costly(payload)
 }
 
 /// Where in a payload the leader writes the time.
 pub(super) fn time_at(payload: &[u8]) -> Option<usize> {
-    (matches!(payload.first(), Some(&(TIMED | TYPED | LIMITED))) && payload.len() >= TIMED_STRINGS_AT)
+    (matches!(payload.first(), Some(&(TIMED | TYPED | LIMITED | MEASURED)))
+        && payload.len() >= TIMED_STRINGS_AT)
         .then_some(TIME_AT)
 }
 
@@ -455,7 +477,7 @@ fn split_timed(payload: &[u8]) -> Result<(u64, u8, u8, Strings<'_>), Malformed> 
     match (*version, rest.split_first_chunk::<8>()) {
         // The first release rejects higher operations in version 1, so this build must too.
         (UNTIMED, _) if *operation <= UNTIMED_MAX => Ok((0, *operation, *flags, Strings::new(rest))),
-        (TIMED | TYPED | LIMITED, Some((time, rest))) => {
+        (TIMED | TYPED | LIMITED | MEASURED, Some((time, rest))) => {
             Ok((u64::from_le_bytes(*time), *operation, *flags, Strings::new(rest)))
         }
         _ => Err(Malformed),

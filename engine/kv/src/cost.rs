@@ -3,18 +3,22 @@
 //! The cost is estimated from above before anything changes, from the entry and the sizes of its keys. Those are equal on all replicas
 //! and in both stores, and a store on disk knows them without holding the values. Nothing ever has to be rolled back.
 //!
+//! From feature level 7, an entry that this would refuse gets a second, [`measured`] estimate, which looks into the collections.
+//!
 //! These rules decide which entries take effect, so they never change. Other rules need another version of the encoding.
 
+mod measured;
 mod values;
 
 use std::collections::BTreeMap;
 
 use super::basic::{CommandView, Condition};
-use super::codec::AnyCommandView;
+use super::codec::{Allowance, AnyCommandView};
 use super::decimal::integer;
 use super::encoding::Strings;
 use super::keys;
 use super::keyspace::{Keyspace, Size, Step};
+use super::operations::reach::Reach;
 use super::operations::{KEYS_BYTES_MAX, OBJECT_BYTES_MAX, Operation, range_size};
 use super::query::AnyQueryView;
 use super::record::KEY_BYTES_MAX;
@@ -35,6 +39,8 @@ const COMMAND_WORK_MAX: u64 = WORK_MAX / 4 * 3;
 const CORE_WORK_MAX: u64 = 64 << 20;
 /// A search of a list usually ends early, so it counts as this many times less than the list, unless it runs on the core.
 const SEARCH_RATIO: u64 = 64;
+/// What all measurements of an entry may take. Later commands count as in the first estimate.
+const ENTRY_LOOKS_MAX: u64 = 1 << 20;
 /// A scan stops after about this much.
 const SCAN_WORK_MAX: u64 = 16 << 20;
 /// The work per byte of a collection that is merged with another.
@@ -54,7 +60,21 @@ const DELETION_RATIO: u64 = 16;
 pub(super) fn check<K: Keyspace>(
     keys: &mut K,
     command: AnyCommandView<'_>,
+    allowance: Allowance,
+) -> Result<Result<(), Failure>, K::Error> {
+    match estimate(keys, command.clone(), allowance.memory_bytes, None)? {
+        Err(_) if allowance.is_measured => {
+            estimate(keys, command, allowance.memory_bytes, Some(ENTRY_LOOKS_MAX))
+        }
+        verdict => Ok(verdict),
+    }
+}
+
+fn estimate<K: Keyspace>(
+    keys: &mut K,
+    command: AnyCommandView<'_>,
     allowance: u64,
+    looks: Option<u64>,
 ) -> Result<Result<(), Failure>, K::Error> {
     let mut cost = Cost {
         keys,
@@ -65,12 +85,15 @@ pub(super) fn check<K: Keyspace>(
         searched: 0,
         skipped: 0,
         strings: 0,
+        string_ratio: STRING_BYTES_PER_WORK,
+        disk_work: 0,
+        looks,
     };
     cost.command(command)?;
     let memory = cost.built + cost.examined.max(cost.searched);
     // Work on one collection needs no allowance, as for an entry without limits. A full node must be able to trim it.
     let edited = cost.bounds.values().map(|bound| bound.edited).max().unwrap_or(0);
-    let stalls = cost.strings > COPIED_BYTES_MAX && cost.work + cost.skipped > CORE_WORK_MAX;
+    let stalls = cost.strings > COPIED_BYTES_MAX && cost.work - cost.disk_work + cost.skipped > CORE_WORK_MAX;
     Ok(match () {
         _ if stalls || cost.work > WORK_MAX || memory > ENTRY_MEMORY_BYTES_MAX => Err(Failure::EntryTooLarge),
         _ if cost.built - edited + cost.examined > allowance => Err(Failure::NoRoom),
@@ -91,6 +114,12 @@ struct Cost<'k, 'a, K> {
     skipped: u64,
     /// The size of the strings that are read, each counted once.
     strings: u64,
+    /// The bytes of a string that count as one unit of work in this step.
+    string_ratio: u64,
+    /// The part of `work` that only a store on disk has, off the core.
+    disk_work: u64,
+    /// What is left for measuring; `None` in the first estimate.
+    looks: Option<u64>,
 }
 
 /// A key after the steps so far, whichever of them succeed.
@@ -101,8 +130,12 @@ struct Bound {
     rewritten: u64,
     /// What edits of the collection have added to `built`.
     edited: u64,
-    /// An earlier step may have changed the collection.
-    is_changed: bool,
+    /// How many items earlier steps may have added, moved or removed; `u64::MAX` if any number.
+    changed_items: u64,
+    /// The size of those that they added or moved.
+    added_bytes: u64,
+    /// The number of items before the entry, once it was needed.
+    len: Option<u64>,
 }
 
 impl<'a, K: Keyspace> Cost<'_, 'a, K> {
@@ -137,18 +170,20 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
             AnyCommandView::Transaction { mut watched, steps } => {
                 watched.try_for_each(|(key, _)| self.may_set(key, &[]))?;
                 for step in steps.filter_map(Step::decode) {
-                    match step {
-                        Step::Command(command) => self.command(command)?,
-                        Step::Query(AnyQueryView::Call { operation, arguments }) => {
-                            self.call(operation, arguments)?;
-                        }
-                        Step::Query(query) => keys::of_query(query, &mut |key, _| self.may_set(key, &[]))?,
-                    }
+                    if self.looks.is_some() { self.measured_step(step)? } else { self.step(step)? }
                 }
             }
             AnyCommandView::Clear | AnyCommandView::Time | AnyCommandView::Watch { .. } => {}
         }
         Ok(())
+    }
+
+    fn step(&mut self, step: Step<'a>) -> Result<(), K::Error> {
+        match step {
+            Step::Command(command) => self.command(command),
+            Step::Query(AnyQueryView::Call { operation, arguments }) => self.call(operation, arguments),
+            Step::Query(query) => keys::of_query(query, &mut |key, _| self.may_set(key, &[])),
+        }
     }
 
     /// Charges for reading a key, and returns its bound. Once the entry is refused in any case, no more keys are read.
@@ -157,14 +192,14 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         let size = if is_wanted { self.keys.size(key)? } else { Size::default() };
         self.strings += size.string;
         let bound = self.bounds.entry(key).or_insert(Bound { size, ..Bound::default() });
-        self.work += bound.size.string / STRING_BYTES_PER_WORK;
+        self.work += bound.size.string / self.string_ratio;
         Ok(bound)
     }
 
     /// Dropping a value is free: it was paid for when it was written, and a full node must be able to delete.
     fn replace(&mut self, key: &'a [u8], value: &[u8]) {
         let size = Size { string: value.len() as u64, collection: 0 };
-        self.bounds.insert(key, Bound { size, is_changed: true, ..Bound::default() });
+        self.bounds.insert(key, Bound { size, changed_items: u64::MAX, ..Bound::default() });
     }
 
     fn may_set(&mut self, key: &'a [u8], value: &[u8]) -> Result<(), K::Error> {
@@ -198,14 +233,17 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         // A sorted set holds each member twice.
         let copies = if operation.name().starts_with('z') { 2 } else { 1 };
         if let (ZRangeStore, [_, (source, bytes)]) = (operation, &mut named[..])
-            && !self.bounds[source].is_changed
+            && self.bounds[source].changed_items == 0
             && self.work <= WORK_MAX
         {
             let arguments: Vec<_> = arguments.clone().collect();
-            let range = self.keys.with_collection(source, |table| range_size(table, &arguments))?;
+            let range = self.keys.with_collections(&[source], |table| range_size(table, &arguments))?;
             *bytes =
                 range.map_or(*bytes, |(members, names)| (names + members * ITEM_OVERHEAD_BYTES).min(*bytes));
         }
+        // An edit needs the whole sizes.
+        let whole = self.looks.map(|_| named.clone());
+        let reach = self.narrow(operation, &arguments, &mut named)?;
         if !operation.is_lookup() {
             self.skipped += named.iter().map(|(_, bytes)| bytes).sum::<u64>();
         }
@@ -224,7 +262,7 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
                 let result = result.unwrap_or(0).min(OBJECT_BYTES_MAX as u64);
                 self.built += copies * result;
                 let bound = self.bounds.entry(destination).or_default();
-                (bound.size.collection, bound.is_changed) = (bound.size.collection.max(result), true);
+                (bound.size.collection, bound.changed_items) = (bound.size.collection.max(result), u64::MAX);
             }
             (HScan | SScan | ZScan, [(_, bytes)]) => {
                 let pattern = arguments.clone().skip(1).map(|text| text.len() as u64).sum::<u64>();
@@ -238,7 +276,7 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
             _ => {}
         }
         if operation.is_write() && !operation.is_store() {
-            self.edit(operation, &arguments, &named, copies);
+            self.edit(operation, &arguments, whole.as_ref().unwrap_or(&named), copies, reach);
         }
         Ok(())
     }
@@ -257,7 +295,7 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
             let bound = self.bounds.entry(key).or_default();
             let built = bound.rewrite(touched, *bytes) + effort.added.min(*bytes * 8);
             bound.size.collection = (bytes + added + PART_BYTES).min(OBJECT_BYTES_MAX as u64);
-            (bound.edited, bound.is_changed) = (bound.edited + built, true);
+            (bound.edited, bound.changed_items) = (bound.edited + built, u64::MAX);
             self.built += built;
         }
     }
@@ -278,13 +316,27 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         arguments: &Strings<'a>,
         named: &[(&'a [u8], u64)],
         copies: u64,
+        reach: Option<Reach>,
     ) {
         use Operation::*;
         let items = arguments.clone().count() as u64;
         let mut added = arguments.clone().map(|text| text.len() as u64 + ITEM_OVERHEAD_BYTES).sum::<u64>();
         let count = arguments.clone().skip(1).last().and_then(integer).unwrap_or(1);
-        for (key, bytes) in named {
-            let touched = match operation {
+        let changed = match operation {
+            ZRemRangeByRank | ZRemRangeByScore | ZRemRangeByLex => reach.map(|reach| reach.items),
+            LRem => {
+                arguments.clone().nth(1).and_then(integer).map(i64::unsigned_abs).filter(|count| *count > 0)
+            }
+            LTrim => None,
+            LMove | RPopLPush => Some(1),
+            SPop | LPop | RPop | LMPop | ZPopMin | ZPopMax | ZMPop => Some(count.unsigned_abs()),
+            _ => Some(items),
+        };
+        let changed = changed.map_or(u64::MAX, |changed| changed.max(1));
+        let reached = reach.map_or(u64::MAX, |reach| reach.bytes);
+        let moved = if matches!(operation, LMove | RPopLPush) { reached } else { 0 };
+        for (n, (key, bytes)) in named.iter().enumerate() {
+            let mut touched = match operation {
                 LRem | ZRemRangeByRank | ZRemRangeByScore | ZRemRangeByLex => *bytes,
                 LTrim => bytes / DELETION_RATIO,
                 LMove | RPopLPush => KEY_BYTES_MAX as u64,
@@ -297,9 +349,16 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
                 _ => items * PART_BYTES,
             };
             let bound = self.bounds.entry(key).or_default();
+            bound.changed_items = bound.changed_items.saturating_add(changed);
+            let arrived = added.saturating_add(if n > 0 { moved } else { 0 });
+            bound.added_bytes = bound.added_bytes.saturating_add(arrived).min(OBJECT_BYTES_MAX as u64);
+            if self.looks.is_some() {
+                let taken = if operation == LRem { changed.saturating_mul(added) } else { reached };
+                touched = touched.min(bound.changed_items.saturating_mul(PART_BYTES).saturating_add(taken));
+            }
             let rewritten = bound.rewrite(touched, *bytes);
             bound.size.collection = (bytes + added).min(OBJECT_BYTES_MAX as u64);
-            (bound.edited, bound.is_changed) = (bound.edited + copies * rewritten, true);
+            bound.edited += copies * rewritten;
             self.built += copies * rewritten;
             if matches!(operation, LMove | RPopLPush) {
                 added += rewritten;

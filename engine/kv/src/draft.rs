@@ -155,6 +155,11 @@ impl<'a> Draft<'a> {
         self.known.contains(key)
     }
 
+    /// The string of a key that has been accessed, without copying it again.
+    pub fn string(&self, key: &[u8]) -> Option<&[u8]> {
+        self.copy.get(key)
+    }
+
     /// Roughly how many nanoseconds the commands and queries so far can have taken. It depends on them and on the data only.
     pub fn work(&self) -> u64 {
         self.work

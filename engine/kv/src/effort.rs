@@ -4,13 +4,17 @@
 
 use std::convert::Infallible;
 
+use super::basic::{CommandView, Condition};
 use super::codec::AnyCommandView;
 use super::decimal::integer;
 use super::encoding::Strings;
+use super::expiry::{Expiry, NEVER};
 use super::keys::{self, Need};
 use super::keyspace::{Size, Step};
-use super::object::{Value, elements};
-use super::operations::{Operation, SEARCHED_FROM, extended_len, is_in_place, range_len};
+use super::object::Value;
+use super::operations::reach::{self, COMMAND_LOOKS_MAX, Gauge, Reach};
+use super::operations::{Operation, SEARCHED_FROM, Scan, extended_len, is_in_place, range_len};
+use super::pack::Item;
 use super::query::AnyQueryView;
 use super::record::{KEY_BYTES_MAX, Record};
 use super::reply_limit::limit;
@@ -37,10 +41,12 @@ const SORT: u64 = 100;
 /// The bytes that are copied in a nanosecond.
 const BYTES_PER_NANO: u64 = 2;
 
-/// A search of a list is tried on this many elements, since most end early.
-const TRIED_ELEMENTS: usize = 1_024;
-/// The most items that a scan examines, and the most steps that its patterns take for each.
-const SCANNED_MAX: u64 = 10_000;
+/// Measuring what a command reaches gets one look for this much of its estimate. Less than the minimum is not worth measuring.
+const NANOS_PER_LOOK: u64 = 8 * PASS;
+const MEASURED_NANOS_MIN: u64 = 4_000;
+/// A search of a list is always tried on about this many elements, since most end early.
+const TRIED_ELEMENTS: u64 = 1_024;
+/// The most steps that the pattern of a scan takes for each item.
 const MATCH_STEPS: u64 = 1 << 10;
 
 /// The effort of a command, which may be a transaction.
@@ -58,9 +64,38 @@ pub(super) fn of_command(group: &Table, command: AnyCommandView<'_>) -> u64 {
 }
 
 pub(super) fn of_step(group: &Table, step: Step<'_>) -> u64 {
+    if let Some(bytes) = written_in_place(group, &step) {
+        return CACHED_LOOKUP + bytes / BYTES_PER_NANO;
+    }
     let mut effort = Effort::new(group);
     effort.step(step);
     effort.nanos
+}
+
+/// The bytes that a step on its own writes, if it does not copy the string that is there. One that grows has room to spare.
+fn written_in_place(group: &Table, step: &Step<'_>) -> Option<u64> {
+    use AnyCommandView::*;
+    match *step {
+        Step::Query(AnyQueryView::Type { .. } | AnyQueryView::Memory { .. }) => Some(0),
+        Step::Command(
+            Append { value, .. }
+            | Basic(CommandView::Set {
+                value,
+                condition: Condition::IfAbsent | Condition::IfPresent,
+                get: false,
+                ..
+            })
+            | SetFor { value, condition: Condition::IfAbsent | Condition::IfPresent, get: false, .. },
+        ) => Some(value.len() as u64),
+        Step::Command(SetRange { key, offset, value }) => {
+            let padding = offset.min(KEY_BYTES_MAX as u64).saturating_sub(Size::of(group.record(key)).string);
+            Some(padding + value.len() as u64)
+        }
+        Step::Command(Expire { key, expiry, .. }) => {
+            ((group.record(key)?.end() == NEVER) == (expiry == Expiry::Never)).then_some(0)
+        }
+        _ => None,
+    }
 }
 
 /// The size of a collection or a string.
@@ -120,7 +155,7 @@ impl<'a> Effort<'a> {
     }
 
     fn value(&self, key: &[u8]) -> Option<&'a Value> {
-        Some(&self.group.record(key)?.object()?.value)
+        reach::value(self.group, key)
     }
 
     fn shape(&self, key: &[u8]) -> Shape {
@@ -191,17 +226,18 @@ impl<'a> Effort<'a> {
         let number = |at: usize| arguments.get(at).and_then(|text| integer(text));
         let last = arguments[1..].last().and_then(|text| integer(text)).map_or(1, i64::unsigned_abs);
         match operation {
-            HGetAll | HKeys | HVals | SMembers => replied(first),
+            HKeys => {
+                let names = |gauge: &mut Gauge| {
+                    gauge
+                        .pass(self.value(arguments[0])?.pack().iter().map(|item| Item { value: &[], ..item }))
+                };
+                replied(self.measured(first.bytes / BYTES_PER_NANO, names).unwrap_or(first))
+            }
+            HGetAll | HVals | SMembers => replied(first),
             LRange => replied(first.part(span(number(1), number(2), first.items))),
             // Whole parts are dropped.
             LTrim => first.part(first.items - span(number(1), number(2), first.items)).bytes / 16,
-            LPos | LRem | LInsert if self.ends_early(operation, arguments) => TRIED_ELEMENTS as u64 * PASS,
-            // It may list every position.
-            LPos if arguments.iter().skip(2).any(|word| word.eq_ignore_ascii_case(b"count")) => {
-                first.nanos(3 * COPY)
-            }
-            LPos | LInsert => first.nanos(PASS),
-            LRem => first.nanos(3 * PASS),
+            LPos | LRem | LInsert => self.search(operation, arguments, first),
             // The first element to move is paid for by the reply. A transaction can drop its replies.
             LMove | RPopLPush => {
                 u64::from(self.has_written) * first.bytes.min(KEY_BYTES_MAX as u64) / BYTES_PER_NANO
@@ -216,9 +252,9 @@ impl<'a> Effort<'a> {
                 count.min(limit() as u64 / 4).saturating_mul(first.lookup() + first.part(1).nanos(0))
             }
             HScan | SScan | ZScan => {
-                let count = arguments.iter().skip(2).filter_map(|text| integer(text)).max().unwrap_or(0);
-                let scanned = first.part(count.unsigned_abs().clamp(10, SCANNED_MAX));
-                let pattern = arguments.iter().skip(2).map(|text| text.len() as u64).max().unwrap_or(0);
+                let Ok(scan) = Scan::read(&arguments[1..]) else { return 0 };
+                let (scanned, pattern) =
+                    (first.part(scan.looks as u64), scan.pattern.map_or(0, <[u8]>::len) as u64);
                 scanned.nanos(2 * COPY)
                     + scanned
                         .bytes
@@ -238,7 +274,9 @@ impl<'a> Effort<'a> {
             }
             SInter | SInterCard | SInterStore | ZInter | ZInterCard | ZInterStore | SUnion | SUnionStore
             | ZUnion | ZUnionStore | SDiff | SDiffStore | ZDiff | ZDiffStore => {
-                self.combine(operation, &shapes[usize::from(operation.is_store())..])
+                let whole = self.combine(operation, &shapes[usize::from(operation.is_store())..]);
+                let reached = self.reached(operation, arguments, whole);
+                reached.map_or(whole, |each| whole.min(each.nanos(2 * MERGE) * shapes.len() as u64))
             }
             _ if operation.is_on_streams() => self.on_streams(operation, arguments, largest),
             GetBit | BitFieldRo => 0,
@@ -302,7 +340,11 @@ impl<'a> Effort<'a> {
         if operation.is_store() {
             self.built = self.built.max(result);
         }
-        let built = result.nanos(if name.starts_with('z') { SORT + COPY } else { COPY });
+        let built = match name {
+            _ if name.ends_with("card") => 0,
+            _ if name.starts_with('z') => result.nanos(SORT + COPY),
+            _ => result.nanos(COPY),
+        };
         sources.iter().map(read).fold(built, u64::saturating_add)
     }
 
@@ -320,27 +362,35 @@ impl<'a> Effort<'a> {
         (there as u64).max(self.built.items).saturating_add(self.added.items)
     }
 
-    /// Whether a search of a list finds all that it wants near the end at which it starts.
-    fn ends_early(&self, operation: Operation, arguments: &[&[u8]]) -> bool {
-        let Some(Value::List(list)) = self.value(arguments[0]).filter(|_| !self.has_written) else {
-            return false;
-        };
-        let (element, wanted) = match (operation, &arguments[1..]) {
-            (Operation::LRem, [count, element]) => (element, integer(count)),
-            (Operation::LInsert, [_, element, _]) | (Operation::LPos, [element]) => (element, Some(1)),
-            (Operation::LPos, [element, option, rank]) if option.eq_ignore_ascii_case(b"rank") => {
-                (element, integer(rank))
+    fn search(&self, operation: Operation, arguments: &[&[u8]], list: Shape) -> u64 {
+        let each = match operation {
+            // It may list every position.
+            Operation::LPos if arguments.iter().skip(2).any(|word| word.eq_ignore_ascii_case(b"count")) => {
+                3 * COPY
             }
-            _ => return false,
+            Operation::LRem => 3 * PASS,
+            _ => PASS,
         };
-        let Some(wanted) = wanted.filter(|wanted| *wanted != 0) else { return false };
-        let nth = usize::try_from(wanted.unsigned_abs() - 1).unwrap_or(usize::MAX);
-        match wanted < 0 {
-            true => list.positions_from_end(element, TRIED_ELEMENTS).nth(nth).is_some(),
-            false => {
-                elements(list, 0).take(TRIED_ELEMENTS).filter(|other| other == element).nth(nth).is_some()
+        let (whole, tried) = (list.nanos(each), list.part(TRIED_ELEMENTS).nanos(NANOS_PER_LOOK));
+        match self.reached(operation, arguments, whole.max(tried)) {
+            Some(part) if part.items <= TRIED_ELEMENTS && each < COPY => {
+                part.nanos(each).min(TRIED_ELEMENTS * PASS)
             }
+            part => part.map_or(whole, |part| part.nanos(each).min(whole)),
         }
+    }
+
+    /// What an operation goes through before it stops, if finding that out takes far less than the `nanos` of going through all.
+    fn reached(&self, operation: Operation, arguments: &[&[u8]], nanos: u64) -> Option<Shape> {
+        self.measured(nanos, |gauge| operation.measure()?(gauge, self.group, operation.name(), arguments))
+    }
+
+    fn measured(&self, nanos: u64, measure: impl FnOnce(&mut Gauge) -> Option<Reach>) -> Option<Shape> {
+        if self.has_written || self.nanos > CORE_NANOS_MAX || nanos < MEASURED_NANOS_MIN {
+            return None;
+        }
+        let reach = measure(&mut Gauge { looks: (nanos / NANOS_PER_LOOK).min(COMMAND_LOOKS_MAX), slack: 0 })?;
+        Some(Shape { items: reach.items, bytes: reach.bytes })
     }
 }
 

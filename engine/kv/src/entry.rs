@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::answer::answer_query;
-use super::codec::AnyCommandView;
+use super::codec::{Allowance, AnyCommandView};
 use super::cost::check;
 use super::digest::mix;
 use super::encoding::{Pairs, Strings};
@@ -39,7 +39,7 @@ impl Keyspace for Table {
         Ok(Size::of(self.record(key)))
     }
 
-    fn with_collection<R>(&mut self, _: &[u8], look: impl FnOnce(&Table) -> R) -> Result<R, Infallible> {
+    fn with_collections<R>(&mut self, _: &[&[u8]], look: impl FnOnce(&Table) -> R) -> Result<R, Infallible> {
         Ok(look(self))
     }
 
@@ -62,7 +62,7 @@ impl Keyspace for Table {
 pub(super) fn execute<K: Keyspace>(
     keys: &mut K,
     command: AnyCommandView<'_>,
-    allowance: Option<u64>,
+    allowance: Option<Allowance>,
     reply: &mut Vec<u8>,
 ) -> Result<(), K::Error> {
     if let Some(allowance) = allowance

@@ -69,7 +69,7 @@ impl Growth {
 pub(super) fn built_bytes_max(payload: &[u8], state_bytes: u64) -> u64 {
     let Growth { padding_bytes, stores, .. } = Growth::of(payload);
     let stored = stores * 2 * state_bytes.min(OBJECT_BYTES_MAX as u64);
-    (padding_bytes + stored).min(allowance(payload).unwrap_or(u64::MAX))
+    (padding_bytes + stored).min(allowance(payload).map_or(u64::MAX, |allowance| allowance.memory_bytes))
 }
 
 /// Whether an encoded command can add data. As in Redis, overwriting a value counts as adding one, and setting an expiry does not.

@@ -15,8 +15,12 @@ pub(super) trait Keyspace {
     fn table(&self) -> &Table;
     fn watches(&self) -> &Watches;
     fn size(&mut self, key: &[u8]) -> Result<Size, Self::Error>;
-    /// Passes `look` a table that has the key if it is a collection.
-    fn with_collection<R>(&mut self, key: &[u8], look: impl FnOnce(&Table) -> R) -> Result<R, Self::Error>;
+    /// Passes `look` a table that has those of the keys that are collections.
+    fn with_collections<R>(
+        &mut self,
+        keys: &[&[u8]],
+        look: impl FnOnce(&Table) -> R,
+    ) -> Result<R, Self::Error>;
     /// 0 if the key does not exist.
     fn version(&mut self, key: &[u8]) -> Result<u64, Self::Error>;
     /// Executes a command that is not a transaction.

@@ -67,9 +67,9 @@ mod written;
 pub use basic::{Command, Condition, Query};
 #[doc(hidden)]
 pub use basic::{CommandView, QueryView};
-#[doc(hidden)]
-pub use codec::AnyCommandView;
 pub use codec::{AnyCommand, limit_entry};
+#[doc(hidden)]
+pub use codec::{AnyCommandView, limit_entry_at};
 pub use cost::ENTRY_MEMORY_BYTES_MAX;
 pub use digest::DigestMachine;
 #[doc(hidden)]
@@ -102,6 +102,8 @@ pub use view::KvView;
 #[doc(hidden)]
 pub use written::Written;
 
+#[cfg(test)]
+mod cost_tests;
 #[cfg(test)]
 mod released_tests;
 #[cfg(test)]

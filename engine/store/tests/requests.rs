@@ -132,7 +132,8 @@ impl Random {
     pub(crate) fn entry(&mut self) -> Vec<u8> {
         let mut payload = self.command();
         if self.below(2) == 0 {
-            logdrive::kv::limit_entry(&mut payload, 1 << (10 + self.below(12)));
+            let level = 6 + payload.len() as u16 % 2;
+            logdrive::kv::limit_entry_at(&mut payload, 1 << (10 + self.below(12)), level);
         }
         payload
     }

@@ -56,7 +56,7 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         let bound = self.read(key)?;
         bound.size.string = bound.size.string.max(size.string);
         bound.size.collection = bound.size.collection.max(size.collection);
-        bound.is_changed = true;
+        bound.changed_items = u64::MAX;
         self.built += size.string + COLLECTION_COPIES * size.collection;
         self.work += size.string * BUILT_STRING_WORK + size.collection / SEARCHED_BYTES_PER_WORK;
         Ok(())

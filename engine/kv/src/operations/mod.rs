@@ -20,6 +20,7 @@ mod lists;
 mod options;
 mod outcome;
 mod popping;
+pub(super) mod reach;
 mod renaming;
 mod sets;
 mod sorted;
@@ -31,7 +32,9 @@ pub(super) use bit_fields::{extended_len, is_in_place};
 pub(super) use combining::SEARCHED_FROM;
 pub(super) use limits::KEYS_BYTES_MAX;
 pub use limits::OBJECT_BYTES_MAX;
+pub(super) use options::Scan;
 use outcome::Outcome;
+use reach::{Gauge, Measure};
 pub(super) use sorted_ranges::{range_len, range_size};
 
 /// Looking an argument up takes far longer than copying it, so it counts as this many bytes towards the turn's budget.
@@ -259,6 +262,21 @@ impl Operation {
         matches!(self.handler(), Handler::Write(_)) && self != LTrim
             || matches!(self, HGet | HMGet | HLen | HExists | HStrLen | SIsMember | SMIsMember | SCard | LLen)
             || matches!(self, LIndex | ZScore | ZMScore | ZCard | ZRank | ZRevRank | ZCount | ZLexCount)
+    }
+
+    /// How to measure what it goes through, if its arguments can keep that small.
+    pub(super) fn measure(self) -> Option<Measure> {
+        use Operation::*;
+        Some(match self {
+            HScan | SScan | ZScan => Gauge::scan,
+            LPos | LRem | LInsert => Gauge::search,
+            LRange => Gauge::list_range,
+            LMove | RPopLPush => Gauge::list_end,
+            SInterCard | ZInterCard => Gauge::intersection,
+            ZRange | ZRevRange | ZRangeByScore | ZRevRangeByScore | ZRangeByLex | ZRevRangeByLex
+            | ZRangeStore | ZRemRangeByRank | ZRemRangeByScore | ZRemRangeByLex => Gauge::sorted_range,
+            _ => return None,
+        })
     }
 
     /// Whether it accepts this number of arguments, counting from the key.

@@ -59,6 +59,12 @@ pub(super) fn positions(start: i64, stop: i64, len: usize) -> Range<usize> {
     if start < end { start as usize..end as usize } else { 0..0 }
 }
 
+/// Moves the bounds of [`positions`] apart. Each keeps the end from which it counts.
+pub(super) fn widened(start: i64, stop: i64, slack: usize) -> (i64, i64) {
+    let (lower, higher) = (start.saturating_sub(slack as i64), stop.saturating_add(slack as i64));
+    (if start < 0 { lower } else { lower.max(0) }, if stop < 0 { higher.min(-1) } else { higher })
+}
+
 /// Arguments of an operation.
 type Texts<'a, 'b> = &'b [&'a [u8]];
 
@@ -83,16 +89,16 @@ pub(super) fn check_room(value: &Value, items: usize, bytes: usize) -> Result<()
 type Found<'v, V> = Vec<(&'v [u8], V)>;
 
 /// The options of a collection scan.
-pub(super) struct Scan<'a> {
+pub(crate) struct Scan<'a> {
     /// The order to resume from.
     pub(super) from: u32,
-    pub(super) looks: usize,
-    pattern: Option<&'a [u8]>,
+    pub(crate) looks: usize,
+    pub(crate) pattern: Option<&'a [u8]>,
 }
 
 impl<'a> Scan<'a> {
     /// Parses the arguments after the key.
-    pub(super) fn read(arguments: &[&'a [u8]]) -> Result<Scan<'a>, Failure> {
+    pub(crate) fn read(arguments: &[&'a [u8]]) -> Result<Scan<'a>, Failure> {
         let (cursor, options) = arguments.split_first().ok_or(Failure::Syntax)?;
         let cursor = std::str::from_utf8(cursor).ok().and_then(|cursor| cursor.parse::<u64>().ok());
         let cursor = cursor.ok_or(Failure::Cursor)?;

@@ -9,7 +9,7 @@ use crate::reply::Failure;
 use crate::table::Table;
 
 use super::lists::Side;
-use super::options::{number, positions, score as read_score};
+use super::options::{number, positions, score as read_score, widened};
 use super::outcome::{Outcome, reply_integer};
 use super::popping::outermost_first;
 use super::sorted::{reply_members, sorted, sorted_mut};
@@ -275,15 +275,40 @@ pub(super) fn store(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>)
     reply_integer(reply, len)
 }
 
-/// How many members a command on a range goes through. `arguments` follow the key of `source`.
-pub(crate) fn range_len(source: &Sorted, name: &str, arguments: &[&[u8]]) -> usize {
+/// Parses the arguments that follow the key in the command of this name.
+fn options_of<'a>(name: &str, arguments: &[&'a [u8]]) -> Result<RangeOptions<'a>, Failure> {
     let by = match name {
         _ if name.ends_with("score") => RangeKind::Score,
         _ if name.ends_with("lex") => RangeKind::Name,
         _ => RangeKind::Position,
     };
     let kind = (!matches!(name, "zrange" | "zrangestore")).then_some((by, name.starts_with("zrev")));
-    match RangeOptions::read(arguments, kind) {
+    RangeOptions::read(arguments, kind)
+}
+
+/// The positions that a command on a range may select once `slack` members have changed. `None` if it may pass over all others.
+pub(super) fn widened_range(
+    source: &Sorted,
+    name: &str,
+    arguments: &[&[u8]],
+    slack: usize,
+) -> Option<Range<usize>> {
+    let mut wanted = options_of(name, arguments).ok()?;
+    match &mut wanted.ends {
+        Bounds::Positions(start, stop) => (*start, *stop) = widened(*start, *stop, slack),
+        Bounds::Names(..) if slack > 0 || !has_one_score(source) => return None,
+        _ => {}
+    }
+    if let Some((skipped @ 0.., count)) = wanted.limit {
+        let count = if count < 0 { count } else { count.saturating_add(2 * slack as i64) };
+        wanted.limit = Some(((skipped - slack as i64).max(0), count));
+    }
+    Some(wanted.positions(Some(source)))
+}
+
+/// How many members a command on a range goes through. `arguments` follow the key of `source`.
+pub(crate) fn range_len(source: &Sorted, name: &str, arguments: &[&[u8]]) -> usize {
+    match options_of(name, arguments) {
         Ok(RangeOptions { ends: Bounds::Names(..), .. })
             if matches!(name, "zrangestore" | "zremrangebylex") && !has_one_score(source) =>
         {

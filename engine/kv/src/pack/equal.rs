@@ -6,6 +6,12 @@ use super::part::Part;
 use super::{Item, PART_BYTES_MAX, Pack, read};
 
 impl Pack {
+    /// All items, the last one first.
+    pub(crate) fn iter_from_end(&self) -> impl Iterator<Item = Item<'_>> {
+        let parts = (0..self.parts.len()).rev().map(|index| Vec::from_iter(items(&self.parts[index])));
+        parts.flat_map(|items| items.into_iter().rev().map(|(item, _)| item))
+    }
+
     /// The positions of the items with this value among the last `looks`, from the end.
     pub(crate) fn positions_from_end(&self, value: &[u8], looks: usize) -> impl Iterator<Item = usize> {
         let (first, mut end) = (self.len.saturating_sub(looks), self.len);

@@ -269,9 +269,9 @@ impl Keyspace for WorkingSet<'_> {
         Ok(size.unwrap_or_default())
     }
 
-    fn with_collection<R>(&mut self, key: &[u8], look: impl FnOnce(&Table) -> R) -> DiskResult<R> {
+    fn with_collections<R>(&mut self, keys: &[&[u8]], look: impl FnOnce(&Table) -> R) -> DiskResult<R> {
         self.make_room()?;
-        self.fetch(key, Need::Collection)?;
+        keys.iter().try_for_each(|key| self.fetch(key, Need::Collection))?;
         self.run(|table| look(table))
     }
 

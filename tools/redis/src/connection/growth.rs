@@ -5,8 +5,8 @@
 //! later until it has succeeded, or has been sent again with as much as the node can spare.
 
 use logdrive::api::Error;
-use logdrive::kv::{ENTRY_MEMORY_BYTES_MAX, Failure, Growth, OBJECT_BYTES_MAX, Reply, limit_entry};
 use logdrive::levels;
+use logdrive::kv::{ENTRY_MEMORY_BYTES_MAX, Failure, Growth, OBJECT_BYTES_MAX, Reply, limit_entry_at};
 use logdrive_shard::{LogIndex, Moment};
 
 use super::Connection;
@@ -64,7 +64,7 @@ impl Connection {
             // Other transactions only rewrite what is there, which is freed soon after.
             let all = Need { bytes_wanted: weight * most, ..Need::default() };
             let allowed = if growth.stores > 0 { reserved } else { context.budget.amount(all) };
-            limit_entry(self.pipeline.body_mut(seq), most.min(allowed / weight));
+            limit_entry_at(self.pipeline.body_mut(seq), most.min(allowed / weight), context.backend.level());
         }
         if disk.is_some() {
             self.pipeline.expect(seq).disk_reserved = bytes as u32;

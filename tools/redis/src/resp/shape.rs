@@ -238,7 +238,7 @@ fn write_plain(writer: &mut Writer<'_>, reply: Reply<'_>) {
 }
 
 /// Out-of-range positions are clamped.
-fn part(value: &[u8], from: i64, to: i64) -> &[u8] {
+pub(crate) fn part(value: &[u8], from: i64, to: i64) -> &[u8] {
     let len = value.len() as i64;
     let at = |position: i64| if position < 0 { (len + position.max(-len)).max(0) } else { position };
     // Two negative positions in the wrong order give an empty range, even if both lie before the start.

@@ -13,6 +13,7 @@ use crate::info::{REDIS_VERSION, write_time};
 use crate::pubsub::{Kind, Publication};
 use crate::resp::reply::{Protocol, Writer};
 use crate::resp::request::Arguments;
+use crate::resp::shape::{ReplyShape, part};
 use crate::script_request::{Outcome, ScriptRequest};
 use crate::slots::slot_of;
 use crate::table::{self, Command, Id};
@@ -176,6 +177,9 @@ impl<'a, 'm> Calls<'a, 'm> {
     ) -> Result<(), Limit> {
         let keys: Vec<&[u8]> = command.keys_of(arguments).collect();
         keys.iter().try_for_each(|key| self.copy_key(key))?;
+        if self.peek(writer, &keys, shape)? {
+            return Ok(());
+        }
         let body = if command.id == Id::Del { self.deletion_of_present(&keys)? } else { body };
         let growth = if is_write { Growth::of(&body) } else { Growth::default() };
         let built_key = keys.first().filter(|_| growth.padding_bytes > 0 || growth.stores > 0);
@@ -199,6 +203,20 @@ impl<'a, 'm> Calls<'a, 'm> {
         self.steps.extend(step);
         shape.write(writer, &reply);
         Ok(())
+    }
+
+    /// Answers STRLEN or GETRANGE, whose query would copy the whole string. Returns whether it has.
+    fn peek(&self, writer: &mut Writer<'_>, keys: &[&[u8]], shape: ReplyShape) -> Result<bool, Limit> {
+        let (ReplyShape::Length | ReplyShape::Range(..), [key]) = (shape, keys) else { return Ok(false) };
+        let Some(string) = self.draft.string(key) else { return Ok(false) };
+        if let ReplyShape::Range(from, to) = shape {
+            let part = part(string, from, to);
+            Held::new(self.meter).add(REPLY_COPIES * part.len())?;
+            writer.bulk(part);
+        } else {
+            writer.integer(string.len() as i64);
+        }
+        Ok(true)
     }
 
     /// Brings one of a command's keys into the draft, which copies strings. A command can name thousands.

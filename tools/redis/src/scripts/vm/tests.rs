@@ -284,6 +284,13 @@ fn panic_in_a_command_passes_through_pcall() {
 }
 
 #[test]
+fn string_that_is_not_returned_is_not_charged() {
+    let script = "redis.call('SETRANGE', 'k', 999999, 'x') local n = 0 for i = 1, 200 do \
+        n = redis.call('STRLEN', 'k') + #redis.call('GETRANGE', 'k', -2, -1) end return n";
+    assert_eq!(run_script(&mut Vm::new(), script), ":1000002\r\n");
+}
+
+#[test]
 fn scripts_leak_no_lua_memory() {
     let mut vm = Vm::new();
     for (script, expected) in [
