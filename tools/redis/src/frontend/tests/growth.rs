@@ -86,7 +86,7 @@ fn transaction_or_script_that_does_not_fit_writes_nothing() {
     let copies = |count| (0..count).map(|n| format!("SUNIONSTORE {{a}}{n} {{a}}set\r\n")).collect::<String>();
     // Each mention of the set counts.
     let script = "EVAL \"local set = KEYS[1] redis.call('SET', '{a}0', 1) \
-        return redis.call('SDIFFSTORE', '{a}1', '{a}none', set, set, set, set)\" 1 {a}set";
+        return redis.call('SDIFFSTORE', '{a}1', set, set, set, set)\" 1 {a}set";
     let (mut fixture, key) = node();
     for (count, error) in [(30, "-OOM the command"), (100, "-ERR the command")] {
         fixture.send(key, format!("MULTI\r\n{}EXEC\r\n", copies(count)));
