@@ -5,8 +5,8 @@
 //! later until it has succeeded, or has been sent again with as much as the node can spare.
 
 use logdrive::api::Error;
-use logdrive::levels;
 use logdrive::kv::{ENTRY_MEMORY_BYTES_MAX, Failure, Growth, OBJECT_BYTES_MAX, Reply, limit_entry_at};
+use logdrive::levels;
 use logdrive_shard::{LogIndex, Moment};
 
 use super::Connection;
