@@ -382,11 +382,8 @@ fn exhausted_reserve_acknowledges_nothing_until_budget_grows() {
     let mut cluster = Cluster::elected(setup);
     let leader = cluster.leader(1);
     let mut written = 0;
-    loop {
-        match cluster.write_at(leader, 1, &vec![1; 20_000]).result {
-            Ok(_) => written += 1,
-            Err(_) => break,
-        }
+    while cluster.write_at(leader, 1, &vec![1; 20_000]).result.is_ok() {
+        written += 1;
     }
     let refused = |cluster: &mut Cluster| (1..=3).any(|node| cluster.core(node).holds_unwritten());
     let mut rounds = 0;

@@ -232,7 +232,7 @@ fn garbage_on_peer_port_is_harmless() {
     let cluster = Cluster::start(3, 1, 1);
     cluster.set(1, "a", "1");
     let connected = || cluster.engine(2).peers().iter().all(|peer| peer.links == 1);
-    until("node 2 is connected", || connected());
+    until("node 2 is connected", connected);
     let mut stranger = TcpStream::connect(cluster.engine(2).peer_address()).unwrap();
     stranger.write_all(b"GET / HTTP/1.1\r\nHost: logdrive\r\n\r\n").unwrap();
     let mut answer = Vec::new();
