@@ -49,6 +49,8 @@ const ITEM_WORK: u64 = 4;
 const LOOKUP_WORK: u64 = 1 << 10;
 /// Copying this many bytes of a string is one unit of work.
 const STRING_BYTES_PER_WORK: u64 = 4;
+/// Beyond this many bytes of strings, a store on disk copies them again for each step.
+const RESIDENT_BYTES_MAX: u64 = 3 << 20;
 
 /// What a change to one item rewrites, and what an item takes beyond its own bytes.
 const PART_BYTES: u64 = 2 << 10;
@@ -192,7 +194,8 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         let size = if is_wanted { self.keys.size(key)? } else { Size::default() };
         self.strings += size.string;
         let bound = self.bounds.entry(key).or_insert(Bound { size, ..Bound::default() });
-        self.work += bound.size.string / self.string_ratio;
+        let is_resident = self.strings <= RESIDENT_BYTES_MAX;
+        self.work += bound.size.string / if is_resident { self.string_ratio } else { STRING_BYTES_PER_WORK };
         Ok(bound)
     }
 

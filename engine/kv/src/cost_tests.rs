@@ -81,6 +81,7 @@ fn cheap_transaction_is_accepted_from_level_7() {
 #[test]
 fn costly_transaction_is_still_refused() {
     let mut group = large();
+    group.run("setrange long 5000000 x");
     for (lines, times) in [
         ("sinter set other", 200),
         ("sdiff set few", 200),
@@ -95,6 +96,7 @@ fn costly_transaction_is_still_refused() {
         ("zadd ranks 0 x; zrangestore out ranks 21 -1981", 400),
         ("get text", 2_200),
         ("persist text", 2_200),
+        ("setrange long 0 x", 2_200),
     ] {
         assert!(!accepts(&mut group, (7, u64::MAX), lines, times), "{lines}");
     }

@@ -107,6 +107,8 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
     fn members(&mut self, key: &'a [u8]) -> Result<(u64, u64), K::Error> {
         let bound = self.bounds.entry(key).or_default();
         let len = match bound.len {
+            // What the key held before the entry does not matter, and may be a long string to fetch.
+            _ if bound.changed_items == u64::MAX || bound.size.collection == 0 => 0,
             Some(len) => len,
             None => self.keys.with_collections(&[key], |table| {
                 value(table, key).map_or(0, |value| value.pack().len() as u64)

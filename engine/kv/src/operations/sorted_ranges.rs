@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use crate::object::{Kind, Sorted, Value, pack_score};
-use crate::pack::{PART_BYTES_MAX, PackBuilder};
+use crate::pack::PackBuilder;
 use crate::read_context::ReadContext;
 use crate::reply::Failure;
 use crate::table::Table;
@@ -126,12 +126,10 @@ impl<'a> Bounds<'a> {
         Bounds::Found(start, names().take_while(|name| high.reaches(name)).count())
     }
 
-    /// Whether replicas may find different positions. A small set has one part on all of them.
+    /// Whether replicas may find different positions. Even a small set has several parts if it has shrunk.
     fn is_ambiguous(self, sorted: &Sorted) -> bool {
         let is_name = |bound| matches!(bound, NameBound::Closed(_) | NameBound::Open(_));
-        matches!(self, Bounds::Names(low, high) if is_name(low) || is_name(high))
-            && sorted.bytes() > PART_BYTES_MAX / 2
-            && !has_one_score(sorted)
+        matches!(self, Bounds::Names(low, high) if is_name(low) || is_name(high)) && !has_one_score(sorted)
     }
 }
 
