@@ -174,6 +174,11 @@ impl Writer {
         self.name_batch()
     }
 
+    /// Notes an upgrade during the copy, so that an older build refuses the backup instead of misreading its entries.
+    pub(crate) fn raise_level(&mut self, level: u16) {
+        self.source.level = self.source.level.max(level);
+    }
+
     /// Makes all files durable, and then writes the manifest. `unix_ms` is the time of the cut.
     pub fn finish(mut self, unix_ms: u64) -> Result<BackupInfo, ArchiveError> {
         let Source { cluster, level, configured_groups, .. } = self.source;

@@ -168,8 +168,9 @@ impl<'a> Copier<'a> {
     }
 
     /// Writes the manifest, after a successful copy up to a cut.
-    pub(super) fn finish(mut self, unix_ms: u64) -> Result<BackupInfo, ArchiveError> {
+    pub(super) fn finish(mut self, unix_ms: u64, level: u16) -> Result<BackupInfo, ArchiveError> {
         self.jobs.into_values().try_for_each(|job| self.writer.add_group(job.key, job.pieces))?;
+        self.writer.raise_level(level);
         self.writer.finish(unix_ms)
     }
 

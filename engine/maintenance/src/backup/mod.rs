@@ -64,7 +64,7 @@ pub fn backup(
     let (unix_ms, nodes) = taken?;
     let bytes_copied = copier.bytes_copied();
     Ok(BackupReport {
-        info: copier.finish(unix_ms)?,
+        info: copier.finish(unix_ms, nodes.source().level)?,
         bytes_copied,
         pauses: cutter.pauses,
         longest_pause: cutter.longest_pause,
