@@ -177,20 +177,23 @@ impl Connection {
         let size = oversized
             .unwrap_or(ReplySize { bytes_min: reply.len() as u32, bytes_likely: reply.len() as u32 });
         (pending.state, pending.size) = (RequestState::Deferred, size);
-        let (kind, group, values) = (pending.kind, pending.group, pending.values);
+        let (kind, group, slot, values) = (pending.kind, pending.group, pending.slot, pending.values);
         self.on_values(values, size.bytes_likely as usize);
         self.deferred += u32::from(!is_superseded);
-        if !is_superseded {
-            self.supersede_reads_after(seq, kind, group);
+        if !is_superseded && (kind == RequestKind::Read || !self.has_later_request(seq)) {
+            self.supersede_reads_after(seq, kind, (group, slot));
         }
         true
     }
 
-    /// A read that is sent again may see later writes. So must the reads behind it.
-    fn supersede_reads_after(&mut self, seq: Seq, kind: RequestKind, group: GroupId) {
+    /// A read that is sent again may see later writes. So must the reads behind it. After READONLY, a repetition can fail, so
+    /// only the reads of its slot are repeated.
+    fn supersede_reads_after(&mut self, seq: Seq, kind: RequestKind, (group, slot): (GroupId, u16)) {
         let earlier = seq.wrapping_sub(self.pipeline.first()) as usize;
         for later in self.pipeline.iter_mut().skip(earlier) {
-            if (later.kind, later.state, later.group) == (kind, RequestState::InFlight, group) {
+            if (later.kind, later.state, later.group) == (kind, RequestState::InFlight, group)
+                && (kind == RequestKind::Read || later.slot == slot)
+            {
                 later.state = RequestState::Superseded;
                 self.deferred += 1;
             }
