@@ -201,11 +201,6 @@ impl Sorted {
         self.scores.len()
     }
 
-    /// The packed size of all members and scores.
-    pub(super) fn bytes(&self) -> usize {
-        self.scores.bytes()
-    }
-
     /// The members by name, each with its packed score.
     pub(super) fn members(&self) -> &NamedItems {
         &self.members
