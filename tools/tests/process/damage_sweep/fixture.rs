@@ -135,6 +135,15 @@ fn write_snapshots(nodes: &[Node], model: &mut Model) {
         );
         (!victim.dir.join("core-0/wal-0000000000000001.seg").exists()).then_some(())
     });
+    // For a second after many snapshots at once, single ones go into bundles too.
+    let newest = Store::Memory.kinds().find(|kind| kind.name == "newest-snapshot").unwrap();
+    let newest_file = || newest.find(&Image::read(&victim.dir)).map(str::to_owned);
+    let before = newest_file();
+    wait_for("a snapshot in a file of its own", || {
+        model.groups[0].count(&mut client, "counter");
+        snapshot_each(victim, model, [1]);
+        (newest_file() > before).then_some(())
+    });
 }
 
 fn write_stage(nodes: &[Node], model: &mut Model, steps: std::ops::Range<u64>) {
