@@ -8,6 +8,7 @@ mod core_basics;
 mod core_bounded_reads;
 mod core_bundles;
 mod core_clock_steps;
+mod core_comparisons;
 mod core_costly;
 mod core_damage;
 mod core_demand;

@@ -224,13 +224,13 @@ pub use message::{
     TermQuery, TermReport, TimeoutNow, VoteReply, VoteRequest,
 };
 pub use random::Random;
-#[doc(hidden)]
-pub use sessions::ParcelPiece;
 pub use sessions::{
     Admitted, CONSUMER_NAME_BYTES_MAX, CONSUMERS_MAX, Consumer, MERGE_BYTES_MAX, ORDERED_FIRST,
     SESSION_HEADER_MAX, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, SessionEntry,
     SessionFormatError, SessionKey, SessionOp, SessionRefused, SessionTable,
 };
+#[doc(hidden)]
+pub use sessions::{Difference, MemberDigest, ParcelPiece};
 pub use sink::{Env, Fit, Sink, SnapshotWanted, Support};
 pub use snapshot::{SNAPSHOT_SILENCE_INTERVALS, SnapshotDecision, SnapshotMeta, SnapshotStatus};
 pub use start::{Start, StartError};

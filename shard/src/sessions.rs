@@ -37,6 +37,7 @@ use std::collections::BTreeMap;
 
 mod codec;
 mod consumers;
+mod difference;
 mod merge;
 #[cfg(test)]
 mod merge_tests;
@@ -49,6 +50,7 @@ mod tests;
 
 pub use codec::{SESSION_HEADER_MAX, SessionEntry, SessionFormatError, SessionOp};
 pub use consumers::{CONSUMER_NAME_BYTES_MAX, CONSUMERS_MAX, Consumer};
+pub use difference::{Difference, MemberDigest};
 use merge::Merges;
 pub use merge::{MERGE_BYTES_MAX, ParcelPiece};
 use pool::{Reply, ReplyPool};
@@ -120,7 +122,7 @@ pub enum Admitted<'t, 'e> {
     Opened(u64),
     /// The session was closed.
     Closed,
-    /// The session was kept alive, or a consumer or a piece of a parcel was entered.
+    /// The session was kept alive, or a consumer, a piece of a parcel or a difference was entered.
     KeptAlive,
     /// A new command. Execute it, then call [`SessionTable::executed`] with this key.
     Execute {
@@ -198,6 +200,8 @@ pub struct SessionTable {
     /// By name.
     consumers: Vec<Consumer>,
     merges: Merges,
+    /// Invariant: it names a member.
+    difference: Option<Box<Difference>>,
 }
 
 impl SessionTable {
@@ -226,11 +230,18 @@ impl SessionTable {
         &self.consumers
     }
 
-    /// A table with the same consumers and absorbed groups, and nothing else.
+    /// The members whose states differ, if any do.
+    #[doc(hidden)]
+    pub fn difference(&self) -> Option<&Difference> {
+        self.difference.as_deref()
+    }
+
+    /// A table with the same consumers, absorbed groups and difference, and nothing else.
     #[doc(hidden)]
     pub fn only_consumers(&self) -> SessionTable {
         let merges = Merges { absorbed: self.merges.absorbed.clone(), ..Merges::default() };
-        SessionTable { consumers: self.consumers.clone(), merges, ..SessionTable::default() }
+        let (consumers, difference) = (self.consumers.clone(), self.difference.clone());
+        SessionTable { consumers, merges, difference, ..SessionTable::default() }
     }
 
     /// The table of a split's child, whose log begins at `first`.
@@ -254,6 +265,10 @@ impl SessionTable {
         }
         if let Some(piece) = ParcelPiece::decode(entry) {
             self.add_piece(piece);
+            return Admitted::KeptAlive;
+        }
+        if let Some(difference) = Difference::decode_entry(entry) {
+            self.difference = (!difference.members.is_empty()).then(|| Box::new(difference));
             return Admitted::KeptAlive;
         }
         let is_pooled = codec::is_pooled(entry);

@@ -8,6 +8,7 @@ tests:
       - { series: 'logdrive_ready', values: '0x40' }
       - { series: 'logdrive_groups_without_leader', values: '3x40' }
       - { series: 'logdrive_groups_stopped', values: '1x40' }
+      - { series: 'logdrive_groups_differing', values: '1x40' }
       - { series: 'logdrive_peer_timing_margin_seconds{peer="2"}', values: '-0.1+0x40' }
       - { series: 'logdrive_peer_timing_margin_seconds{peer="3"}', values: '0.1x40' }
       - { series: 'logdrive_peer_round_trip_seconds{peer="3"}', values: '0.2x40' }
@@ -54,6 +55,7 @@ tests:
           - { labels: '{alertname="LogdriveDiskFilling"}', value: 1 }
           - { labels: '{alertname="LogdriveDiskSlow"}', value: 1 }
           - { labels: '{alertname="LogdriveDiskDamaged"}', value: 1 }
+          - { labels: '{alertname="LogdriveReplicasDiffer"}', value: 1 }
           - { labels: '{alertname="LogdriveSnapshotsFailing"}', value: 1 }
           - { labels: '{alertname="LogdriveMemoryHigh"}', value: 1 }
           - { labels: '{alertname="LogdriveOpenFilesHigh"}', value: 1 }
@@ -68,6 +70,7 @@ tests:
       - { series: 'logdrive_ready', values: '1x40' }
       - { series: 'logdrive_groups_without_leader', values: '0x40' }
       - { series: 'logdrive_groups_stopped', values: '0x40' }
+      - { series: 'logdrive_groups_differing', values: '0x40' }
       - { series: 'logdrive_peer_timing_margin_seconds{peer="2"}', values: '0.6x40' }
       - { series: 'logdrive_peer_timing_margin_seconds{peer="3"}', values: '0.6x40' }
       - { series: 'logdrive_peer_round_trip_seconds{peer="3"}', values: '0.2x40' }

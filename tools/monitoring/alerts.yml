@@ -145,6 +145,13 @@ groups:
           summary: "{{ $labels.instance }} has a disk that lost data"
           description: "Replace the node with `logdrive group replace`."
 
+      - alert: LogdriveReplicasDiffer
+        expr: logdrive_groups_differing > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has groups whose replicas hold different data"
+          description: "`logdrive doctor` names them. Nothing is discarded until you run `logdrive group refill`."
+
       - alert: LogdriveSnapshotsFailing
         expr: increase(logdrive_snapshots_failed_total[10m]) > 0
         for: 15m

@@ -154,6 +154,10 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn digest(&self, group: &Self::Group) -> DiskResult<u64> {
         self.snapshot(group)?.try_fold(0, |crc, piece| Ok(crc32c::crc32c_append(crc, &piece?))).map(u64::from)
     }
+    /// See [`StateMachine::digest_scheme`](super::StateMachine::digest_scheme). A group of unknown size counts as large.
+    fn digest_scheme(&self, _group: &Self::Group) -> crate::DigestScheme {
+        crate::DigestScheme::Unversioned
+    }
     /// Roughly the size of the group's data, or 0 if unknown. Asked after every commit.
     fn state_bytes(&self, _group: &Self::Group) -> u64 {
         0

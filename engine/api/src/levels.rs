@@ -38,3 +38,5 @@ pub const KEY_RANGES: u16 = 6;
 pub const CORE_CHANGES: u16 = 6;
 /// Backups, and recovery from a lost majority.
 pub const RECOVERY: u16 = 6;
+/// Leaders compare the replicas of their groups, and record those that differ.
+pub const COMPARISONS: u16 = 7;

@@ -13,6 +13,7 @@
 
 mod checkpoint;
 mod clock;
+mod digest;
 mod disk;
 mod group_store;
 mod key_range;
@@ -28,6 +29,7 @@ mod stamp;
 
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use clock::GroupClock;
+pub use digest::DigestScheme;
 pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use group_store::{GroupStore, PerGroupStore};
 pub use key_range::KeyRange;

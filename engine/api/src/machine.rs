@@ -265,6 +265,10 @@ pub trait StateMachine: 'static {
     /// they replayed entries or loaded a snapshot. It must not depend on how the state was reached, on hash
     /// table order or on the hardware. It may cost a pass over the group.
     fn digest(&self, slot: u32) -> u64;
+    /// How replicas are compared. Override it so that large groups are compared continuously, and a replica that differs is quarantined.
+    fn digest_scheme(&self, _slot: u32) -> crate::DigestScheme {
+        crate::DigestScheme::Unversioned
+    }
 
     /// Freezes the state of a group. Must be cheap whatever the size of the state: below a millisecond for a million keys.
     fn freeze(&mut self, slot: u32) -> Self::View;

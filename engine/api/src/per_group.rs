@@ -40,6 +40,9 @@ pub trait GroupState: Default + 'static {
     /// See [`StateMachine::feeds_replies`].
     const FEEDS_REPLIES: bool = false;
 
+    /// The version of the bytes that `save` writes. With one, a replica that differs is quarantined: see [`DigestScheme`](crate::DigestScheme).
+    const DIGEST_VERSION: Option<u16> = None;
+
     /// Applies an entry and appends the reply; the buffer may hold earlier ones. The result must depend only on the entries.
     fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>);
     /// Answers a read; appends the reply.
@@ -203,6 +206,10 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
         let bytes = self.saved(slot);
         // Two checksums with different seeds make 64 bits.
         u64::from(crc32c::crc32c(&bytes)) | u64::from(crc32c::crc32c_append(!0x9E37_79B9, &bytes[..])) << 32
+    }
+
+    fn digest_scheme(&self, _slot: u32) -> crate::DigestScheme {
+        crate::DigestScheme::blocking(S::DIGEST_VERSION)
     }
 
     fn freeze(&mut self, slot: u32) -> BytesView {

@@ -138,6 +138,10 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         }
     }
 
+    fn digest_scheme(&self, group: &Self::Group) -> logdrive::api::DigestScheme {
+        if group.catalog.is_some() { Default::default() } else { self.inner.digest_scheme(&group.inner) }
+    }
+
     fn accepts_split(&self, group: &Self::Group, argument: &[u8]) -> bool {
         group.catalog.is_none() && self.inner.accepts_split(&group.inner, argument)
     }

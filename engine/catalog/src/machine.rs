@@ -145,6 +145,10 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         self.catalog(slot).map_or_else(|| self.inner.digest(slot), |catalog| catalog.get().digest())
     }
 
+    fn digest_scheme(&self, slot: u32) -> logdrive::api::DigestScheme {
+        if self.catalog(slot).is_some() { Default::default() } else { self.inner.digest_scheme(slot) }
+    }
+
     fn freeze(&mut self, slot: u32) -> Self::View {
         match self.catalog(slot) {
             Some(catalog) if catalog.get().has_level_6() => Hosted::Frames(Box::new(catalog.freeze())),

@@ -2,6 +2,7 @@
 
 use crate::activities::apply::handler::ApplyHandler;
 use crate::activities::backup::handler::BackupHandler;
+use crate::activities::compare::handler::CompareHandler;
 use crate::activities::dynamic::handler::DynamicHandler;
 use crate::activities::feeds::handler::FeedHandler;
 use crate::activities::files::handler::FileHandler;
@@ -45,6 +46,7 @@ pub(crate) struct Inner {
 
 impl Inner {
     lend! {
+        compare_handler: CompareHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         snapshot_handler: SnapshotHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         store_handler: StoreHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         proposal_handler: ProposalHandler { parts, rafts, machine, backend, sessions, snapshots, scratch }

@@ -24,6 +24,7 @@
 //! | assembly | `rafts`, `parts`, `sink`, `scratch` | the groups; the owners that a step can reach; where its output goes; buffers |
 //! | `owners` | `apply`, `snapshots`, `recovery`, `feeds` | memory or disk; snapshots in progress; replaying the log; change feeds |
 //! | | `backup` | the cut of a backup, and its reads of the log |
+//! | | `comparisons` | a leader's comparisons of replicas |
 //! | | `leadership`, `lifecycle`, `dynamic` | leader placement; invitations and retirements; work on whole groups |
 //! | | `machine` | sessions, clocks, panics, stopped groups |
 //! | | `requests` | admission, waiting requests, answers |
@@ -61,7 +62,7 @@ use logdrive_formats::{api, bounded, ids, mutant, panics, placement, snapshot, w
 pub use self::activities::install::load::Offered;
 pub use self::activities::leadership::pledges::PledgedLease;
 pub use self::base::counters::Counters;
-pub use self::base::digest::GroupDigest;
+pub use self::base::digest::{Comparison, GroupDigest};
 pub use self::base::erased_machine::ErasedMachine;
 pub use self::base::errors::{Fatal, OpenError};
 pub use self::base::options::{CoreOptions, Disks, GroupSetup};

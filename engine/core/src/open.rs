@@ -191,5 +191,6 @@ fn open(
         inner.install_handler().rebuild_states();
     }
     stop_after_crashes(&mut inner.parts, &inner.rafts, &mut inner.guard);
+    inner.compare_handler().follow_differences();
     Ok(inner)
 }

@@ -1,6 +1,6 @@
 //! The parts of a core that a step of a group and its effects can reach. They know nothing of the state machine.
 
-use logdrive_shard::{Config as ShardConfig, LogIndex, Moment, NodeId, Route, SnapshotWanted};
+use logdrive_shard::{Config as ShardConfig, LogIndex, Moment, NodeId, Random, Route, SnapshotWanted};
 use logdrive_wal::Ticket;
 
 use crate::api::{CoreSettings, Shortage};
@@ -9,6 +9,7 @@ use crate::base::counters::Counters;
 use crate::base::options::CoreOptions;
 use crate::base::slot::SlotFlags;
 use crate::ids::CoreId;
+use crate::owners::comparisons::Comparisons;
 use crate::owners::dynamic::Dynamic;
 use crate::owners::groups::Groups;
 use crate::owners::leadership::balancer::Balancer;
@@ -68,6 +69,7 @@ pub(crate) struct Parts {
     pub(crate) retirements: Retirements,
     pub(crate) dynamic: Dynamic,
     pub(crate) clocks: Clocks,
+    pub(crate) comparisons: Comparisons,
 
     /// Output of the current step, handled when it ends.
     pub(crate) effects: StepEffects,
@@ -141,6 +143,7 @@ impl Parts {
             retirements: Retirements::default(),
             dynamic,
             clocks: Clocks::default(),
+            comparisons: Comparisons::new(Random::new(options.seed ^ options.boot).next_u64()),
             config: settings.shard.clone(),
             effects: StepEffects::default(),
             snapshot_orders: Vec::new(),
@@ -163,6 +166,12 @@ impl Parts {
             false => hot.creation_id,
         };
         Address { slot: remote, history }
+    }
+
+    /// Whether this node's replica of a group differs from the others, so that it must neither lead nor serve.
+    #[inline]
+    pub(crate) fn is_quarantined(&self, slot: u32) -> bool {
+        self.problems.is_quarantined(slot, self.me)
     }
 
     /// Whether all leaders should move to any node that accepts them.

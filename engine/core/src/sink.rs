@@ -236,7 +236,8 @@ impl Sink for StepSink<'_> {
         }
         let away = parts.sheds_leaders()
             || parts.repairs.is_damaged(self.slot)
-            || parts.problems.is_store_damaged(self.slot);
+            || parts.problems.is_store_damaged(self.slot)
+            || parts.is_quarantined(self.slot);
         parts.groups.queue_leader_change(self.slot);
         parts.terms.touch(self.slot);
         parts.peers.announce_leader(self.slot, parts.groups.replica(self.slot).number, role == Role::Leader);

@@ -73,6 +73,7 @@ fn turn(inner: &mut Inner, now: Moment) -> Result<(), Fatal> {
     inner.read_handler().decide_lease_reads();
     resume_drained(&mut inner.parts, &mut inner.rafts);
     inner.proposal_handler().propose_waiting();
+    inner.compare_handler().compare_when_due();
     flush_groups(inner);
     poll_confirmation(&mut inner.parts, &inner.rafts, &mut inner.backups);
     inner.log_handler().report_log_full();
@@ -115,7 +116,7 @@ fn due(inner: &Inner) -> Vec<&'static str> {
 
 /// The work that is left for the next turn.
 #[inline]
-fn pending_work(inner: &Inner) -> [(&'static str, bool); 7] {
+fn pending_work(inner: &Inner) -> [(&'static str, bool); 8] {
     let groups = &inner.parts.groups;
     [
         ("entries to apply", groups.apply_queue_len() > 0),
@@ -124,12 +125,13 @@ fn pending_work(inner: &Inner) -> [(&'static str, bool); 7] {
         ("completions of the log", inner.parts.log.has_completions()),
         ("links that drained", any_drained(&inner.parts.peers)),
         ("proposals that can be appended", inner.parts.requests.waiting.is_due()),
+        ("replicas that differ", !inner.sessions.changed.is_empty()),
         ("the state machine's own work", inner.machine_has_work),
     ]
 }
 
 #[inline]
-fn deadlines(inner: &Inner) -> [(&'static str, Moment); 26] {
+fn deadlines(inner: &Inner) -> [(&'static str, Moment); 27] {
     let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
     [
         ("a group's timer", inner.parts.groups.next_timer()),
@@ -156,6 +158,7 @@ fn deadlines(inner: &Inner) -> [(&'static str, Moment); 26] {
         ("helper threads", inner.backend.next_helper_poll()),
         ("snapshots", next_snapshot_work(&inner.parts, &inner.snapshots)),
         ("an expiry in the state machine", next_expiry_scan(&inner.parts, &inner.machine)),
+        ("comparisons", inner.parts.comparisons.next_work()),
         ("a backup", inner.backups.next_deadline().min(next_pin_check(&inner.snapshots))),
         ("groups that are ahead in time", inner.parts.clocks.next_group_check.unwrap_or(Moment::NEVER)),
     ]

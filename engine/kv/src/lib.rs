@@ -113,3 +113,8 @@ mod time_tests;
 
 #[cfg(test)]
 use logdrive_testkit_base::sweep;
+
+/// The digest is the same in memory and on stored rows. Its version must change if an equal state ever gets another.
+#[doc(hidden)]
+pub const DIGEST_SCHEME: logdrive_api::DigestScheme =
+    logdrive_api::DigestScheme::SnapshotTrailer { version: 1 };

@@ -262,6 +262,10 @@ impl StateMachine for KvMachine {
         self.groups.get(slot as usize).map_or(0, Table::digest)
     }
 
+    fn digest_scheme(&self, _slot: u32) -> logdrive_api::DigestScheme {
+        crate::DIGEST_SCHEME
+    }
+
     fn freeze(&mut self, slot: u32) -> KvView {
         self.garbage.sweep();
         KvView::new(slot, self.groups[slot as usize].freeze())

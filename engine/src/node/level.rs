@@ -11,7 +11,8 @@
 //!   collections as trees on disk, a pool for the replies of sessions, room for splits and moves, an end for stalled operations,
 //!   corrections of a group's clock, bundles of small snapshots, and snapshots on request for a store that is damaged or full.
 //!   It also adds backups, ordered sessions, preferred leaders, and the saved outcomes and consumers of change feeds.
-//! - Level 7 ensures that every start keeps the data directory's manifest, so that a missing one is damage.
+//! - Level 7 ensures that every start keeps the data directory's manifest, so that a missing one is damage. It adds comparisons of replicas, and
+//!   the entry that records their result.
 //!   It adds key-value entries whose cost is measured.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through

@@ -214,6 +214,10 @@ impl DiskMachine for KvStore {
         group.lock().group.digest(self.rows()?)
     }
 
+    fn digest_scheme(&self, _group: &KvGroup) -> logdrive::api::DigestScheme {
+        logdrive::kv::DIGEST_SCHEME
+    }
+
     fn state_bytes(&self, group: &KvGroup) -> u64 {
         group.lock().group.bytes()
     }

@@ -10,15 +10,19 @@
 //!                       8 open        of a session that is tracked through splits and merges
 //! or      version (1, = 1)  op (1, = 6)  6 bytes of zero  position (8)  bytes (8)  the name of a consumer
 //! or      version (1, = 1)  op (1, = 7)  6 bytes of zero  time ms (8)  offset (8)  a piece of a parcel
+//! or      version (1, = 1)  op (1, = 9)  6 bytes of zero  a difference
 //!
-//! table   version (1, = 1 to 4)  7 bytes of zero  time ms (8)  sessions (8)
+//! difference            index (8)  members (8)
+//!         per member    node (8)  quarantined (8: 0 or 1)
+//!
+//! table   version (1, = 1 to 5)  7 bytes of zero  time ms (8)  sessions (8)
 //!         per session   id (8)  used at (8)  used ms (8)  answered below (8)  replies (8)
 //!         per reply     number (8)  index (8)  length (8)  bytes
 //!         then, from version 2:  commands in the pool (8)
 //!         per command   session (8)  number (8)  index (8)  length (8)  bytes
 //!         then, from version 3:  consumers (8)
 //!         per consumer  position (8)  bytes (8)  length (8)  name
-//!         then, in version 4:
+//!         then, from version 4:
 //!         per session   sharing (8: 0 untracked, 1 private, 2 shared, 3 shared and has run a command since)  shared since ms (8)
 //!         once          length (8)  the parcel so far  closed (8: 0 no, 1 frozen, 2 merged)  merged into (8)
 //!                       the last ended session that was dropped: shared since ms (8)  id (8)
@@ -26,10 +30,11 @@
 //!         per session   shared since ms (8)  id (8)  highest number (8)
 //!         then          absorbed groups (8)
 //!         per group     id (8)  index (8)
+//!         then, in version 5:  a difference
 //! ```
 //!
 //! The top bit of a length in the pool marks a reply that was dropped, and no bytes follow. A table has the lowest version that holds it.
-//! Operations 5 to 8 and versions 2 to 4 begin at feature level 6.
+//! Operations 5 to 8 and versions 2 to 4 begin at feature level 6. Operation 9 and version 5 begin at level 7.
 
 use std::collections::BTreeMap;
 
@@ -38,21 +43,24 @@ use super::merge::{Merges, ParcelPiece};
 use super::pool::{Reply, ReplyPool};
 use super::sharing::Sharing;
 use super::{
-    Consumer, Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionKey,
+    Consumer, Difference, Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionKey,
     SessionRefused, SessionTable,
 };
 use crate::bytes::Reader;
+use crate::{LogIndex, MEMBERS_MAX, NodeId};
 
 const VERSION: u8 = 1;
 const VERSION_WITH_POOL: u8 = 2;
 const VERSION_WITH_CONSUMERS: u8 = 3;
 const VERSION_WITH_MERGES: u8 = 4;
+const VERSION_WITH_DIFFERENCE: u8 = 5;
 const OPEN: u8 = 1;
 const COMMAND: u8 = 4;
 const POOLED_COMMAND: u8 = 5;
 const CONSUMER: u8 = 6;
 const PIECE: u8 = 7;
 const TRACKED_OPEN: u8 = 8;
+const DIFFERENCE: u8 = 9;
 const DROPPED: u64 = 1 << 63;
 /// The maximum size of the header before an entry's command.
 pub const SESSION_HEADER_MAX: usize = 48;
@@ -183,7 +191,7 @@ impl Consumer {
         let mut reader = Decoder::new(entry);
         reader.head(VERSION).ok().filter(|head| head.1 == CONSUMER)?;
         let (position, bytes_max) = (reader.u64().ok()?, reader.u64().ok()?);
-        Consumer::new(reader.fields.rest(), crate::LogIndex(position), bytes_max)
+        Consumer::new(reader.fields.rest(), LogIndex(position), bytes_max)
     }
 }
 
@@ -201,6 +209,40 @@ impl<'e> ParcelPiece<'e> {
         reader.head(VERSION).ok().filter(|head| head.1 == PIECE)?;
         let (time_millis, offset) = (reader.u64().ok()?, reader.u64().ok()?);
         Some(ParcelPiece { time_millis, offset, bytes: reader.fields.rest() })
+    }
+}
+
+impl Difference {
+    /// The entry that replaces a table's difference by this one.
+    pub fn encode_entry(&self) -> Vec<u8> {
+        let mut entry = vec![VERSION, DIFFERENCE, 0, 0, 0, 0, 0, 0];
+        self.encode(&mut entry);
+        entry
+    }
+
+    /// Whether a session entry is of this kind.
+    #[inline]
+    pub fn is_entry(entry: &[u8]) -> bool {
+        entry.starts_with(&[VERSION, DIFFERENCE])
+    }
+
+    pub(super) fn decode_entry(entry: &[u8]) -> Option<Difference> {
+        let mut reader = Decoder::new(entry.get(8..).filter(|_| Difference::is_entry(entry))?);
+        Difference::decode(&mut reader).filter(|_| reader.end().is_ok())
+    }
+
+    fn encode(&self, to: &mut Vec<u8>) {
+        put_numbers(to, &[self.index.0, self.members.len() as u64]);
+        self.members
+            .iter()
+            .for_each(|&(node, is_quarantined)| put_numbers(to, &[node.0.into(), is_quarantined.into()]));
+    }
+
+    fn decode(reader: &mut Decoder<'_>) -> Option<Difference> {
+        let mut next = || reader.fields.u64();
+        let (index, count) = (LogIndex(next()?), next().filter(|count| *count <= MEMBERS_MAX as u64)?);
+        let member = |_| Some((NodeId(next()?.try_into().ok()?), next().filter(|flag| *flag <= 1)? == 1));
+        Some(Difference { index, members: (0..count).map(member).collect::<Option<_>>()? })
     }
 }
 
@@ -262,7 +304,7 @@ impl Merges {
         }
         for _ in 0..reader.u64()? {
             let (group, index) = (reader.u64()?, reader.u64()?);
-            merges.absorbed.push((crate::LogIndex(index), crate::GroupId(group)));
+            merges.absorbed.push((LogIndex(index), crate::GroupId(group)));
         }
         if merges.is_within_limits() { Ok(merges) } else { Err(reader.error()) }
     }
@@ -329,6 +371,7 @@ impl SessionTable {
         let mut put = |number: u64| to.extend_from_slice(&number.to_le_bytes());
         let is_tracking = self.sessions.values().any(|session| session.sharing != Sharing::Untracked);
         let version = match (pooled, self.consumers.len()) {
+            _ if self.difference.is_some() => VERSION_WITH_DIFFERENCE,
             _ if is_tracking || self.merges != Merges::default() => VERSION_WITH_MERGES,
             (0, 0) => VERSION,
             (_, 0) => VERSION_WITH_POOL,
@@ -374,10 +417,11 @@ impl SessionTable {
             );
             to.extend_from_slice(name.as_bytes());
         }
-        if version == VERSION_WITH_MERGES {
+        if version >= VERSION_WITH_MERGES {
             self.sessions.values().for_each(|session| put_numbers(to, &session.sharing.numbers()));
             self.merges.encode(to);
         }
+        self.difference.iter().for_each(|difference| difference.encode(to));
     }
 
     /// Decodes a table.
@@ -386,7 +430,7 @@ impl SessionTable {
     /// If the bytes are not a valid table.
     pub fn decode(bytes: &[u8]) -> Result<SessionTable, SessionFormatError> {
         let mut reader = Decoder::new(bytes);
-        let (version, _) = reader.head(VERSION_WITH_MERGES)?;
+        let (version, _) = reader.head(VERSION_WITH_DIFFERENCE)?;
         let mut table = SessionTable { now_millis: reader.u64()?, ..SessionTable::default() };
         for _ in 0..reader.u64()? {
             let id = reader.u64()?;
@@ -414,16 +458,21 @@ impl SessionTable {
         }
         for _ in 0..if version >= VERSION_WITH_CONSUMERS { reader.u64()? } else { 0 } {
             let (position, bytes_max, len) = (reader.u64()?, reader.u64()?, reader.u64()?);
-            let consumer = Consumer::new(reader.take(len)?, crate::LogIndex(position), bytes_max);
+            let consumer = Consumer::new(reader.take(len)?, LogIndex(position), bytes_max);
             if !consumer.is_some_and(|consumer| consumer.enter(&mut table.consumers, MERGED_CONSUMERS_MAX)) {
                 return Err(reader.error());
             }
         }
-        if version == VERSION_WITH_MERGES {
+        if version >= VERSION_WITH_MERGES {
             for session in table.sessions.values_mut() {
                 session.sharing = Sharing::decode(&mut reader)?;
             }
             table.merges = Merges::decode(&mut reader)?;
+        }
+        if version >= VERSION_WITH_DIFFERENCE {
+            let difference =
+                Difference::decode(&mut reader).filter(|difference| !difference.members.is_empty());
+            table.difference = Some(Box::new(difference.ok_or(reader.error())?));
         }
         reader.end()?;
         Ok(table)

@@ -4,6 +4,7 @@
 //! `logdrive group` follows that redirect.
 
 mod catalog;
+mod compare;
 mod maintain;
 mod nodes;
 mod replicas;
@@ -52,6 +53,10 @@ pub(crate) enum AdminRequest {
     CancelTransfer(GroupId),
     /// `GROUP DIGEST group`: blocks the group's core for a time proportional to the group's size.
     Digest(GroupId),
+    /// `GROUP COMPARE group [node]`: compares all members at one index, with a node to trust.
+    Compare(GroupId, Option<NodeId>),
+    /// `GROUP REFILL group`
+    Refill(GroupId),
     /// `GROUP SNAPSHOT group`
     Snapshot(GroupId),
     /// `GROUP CAMPAIGN group`
@@ -94,6 +99,11 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, Str
         (b"group", b"transfer", 5) if word(4) == b"cancel" => group().map(AdminRequest::CancelTransfer),
         (b"group", b"transfer", 5) => group().and_then(|group| Ok(AdminRequest::Transfer(group, node(4)?))),
         (b"group", b"digest", 4) => group().map(AdminRequest::Digest),
+        (b"group", b"compare", 4) => group().map(|group| AdminRequest::Compare(group, None)),
+        (b"group", b"compare", 5) => {
+            group().and_then(|group| Ok(AdminRequest::Compare(group, Some(node(4)?))))
+        }
+        (b"group", b"refill", 4) => group().map(AdminRequest::Refill),
         (b"group", b"snapshot", 4) => group().map(AdminRequest::Snapshot),
         (b"group", b"campaign", 4) => group().map(AdminRequest::Campaign),
         (b"group", sub, describe_event)
@@ -111,7 +121,7 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, Str
             }
             let usage = "GROUP LIST | GROUP SHOW group | GROUP DIGEST group | GROUP TRANSFER group [node|CANCEL] | GROUP CAMPAIGN group | GROUP SNAPSHOT group | \
                          GROUP ADD-LEARNER|ADD-VOTER|PROMOTE|DEMOTE|REMOVE group node | GROUP REPLACE group old new | \
-                         GROUP LEAVE group, these with [EXPECT index] [FORCE]";
+                         GROUP LEAVE group, these with [EXPECT index] [FORCE] | GROUP COMPARE group [node] | GROUP REFILL group";
             Err(format!("ERR invalid LOGDRIVE request: use {usage} | {}", nodes::USAGE))
         }
         _ => return None,
@@ -188,6 +198,8 @@ pub(crate) async fn perform(
             let digest = format!("{:016x}", state.digest);
             Ok(json(&Digest { node: client.node().0, group: group.0, applied: state.applied.0, digest }))
         }
+        AdminRequest::Compare(group, trusted) => compare::compare(client, group, trusted).await,
+        AdminRequest::Refill(group) => compare::refill(client, group).await,
         AdminRequest::Transfer(group, to) => {
             let moved = client.transfer_leadership(group, to).await;
             let leader = moved.map_err(|error| refusal(client, error))?;

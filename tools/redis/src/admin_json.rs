@@ -313,6 +313,23 @@ pub struct Digest {
     pub digest: String,
 }
 
+/// The reply to `GROUP COMPARE`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Compared {
+    /// All are at the same index.
+    pub digests: Vec<Digest>,
+    /// The members that gave none.
+    pub missing: Vec<u32>,
+    pub quarantined: Vec<u32>,
+}
+
+/// The reply to `GROUP REFILL`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Refilled {
+    /// The file on that node with the replaced state.
+    pub evidence: String,
+}
+
 /// The reply to `GROUP SNAPSHOT`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Snapshot {

@@ -26,6 +26,8 @@ pub(crate) struct File {
     pub(crate) pin_from: Option<Spanned<u16>>,
     /// Microseconds of spinning before an idle core parks.
     pub(crate) spin_us: Option<Spanned<u64>>,
+    /// Seconds between two comparisons of a group's replicas.
+    pub(crate) compare_interval_s: Option<Spanned<u64>>,
     /// What does the disk I/O.
     #[serde(default)]
     pub(crate) disk_backend: DiskBackend,

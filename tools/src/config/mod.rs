@@ -54,6 +54,7 @@ pub(crate) struct NodeConfig {
     pub(crate) lease_reads: bool,
     /// The part of a log's time that large writes get beside small ones.
     pub(crate) large_write_percent: u8,
+    pub(crate) compare_interval: std::time::Duration,
     pub(crate) auto_timing: bool,
     /// What does the disk I/O.
     pub(crate) disk_backend: logdrive_wal::DiskBackend,

@@ -67,6 +67,8 @@ pub(super) fn check(
         100,
         &mut large_write_percent,
     );
+    let mut compare_interval_s = logdrive::runtime::StartOptions::default().compare_interval.as_secs();
+    check.number("compare_interval_s", &file.compare_interval_s, 0, 31_536_000, &mut compare_interval_s);
     check.internal_keys(&file.log, &file.snapshots, &file.limits);
     let log_budget_bytes = check.log(&file.log, cores, &mut core);
 
@@ -100,6 +102,7 @@ pub(super) fn check(
             resources: file.clients.resources(),
             lease_reads: file.clients.lease_reads,
             large_write_percent,
+            compare_interval: std::time::Duration::from_secs(compare_interval_s),
             auto_timing: file.timing.is_auto(),
             disk_backend: file.disk_backend.into(),
             replicas,

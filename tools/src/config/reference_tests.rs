@@ -56,13 +56,14 @@ fn load(line: &str) -> Result<(String, String), String> {
     security.tls.get_or_insert_default();
     Ok((
         format!(
-            "{:?} {:?} {:?} {:?} {} {} {security:?} {:?} {}",
+            "{:?} {:?} {:?} {:?} {} {} {:?} {security:?} {:?} {}",
             config.engine,
             config.frontend,
             config.resources,
             config.store,
             config.lease_reads,
             config.large_write_percent,
+            config.compare_interval,
             config.logging,
             config.disk_backend
         ),

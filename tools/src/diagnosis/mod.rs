@@ -26,7 +26,7 @@ use serde::Serialize;
 use self::report::{Peer, Report};
 use crate::base::output::printable;
 pub(crate) use network::is_link_calm;
-pub(crate) use resources::SLOW_WRITE_MS;
+pub(crate) use resources::{SLOW_WRITE_MS, divergence};
 pub(crate) use settings::{CERTIFICATE_REMEDY, expired_certificate};
 pub(crate) use timing::timing_warnings;
 

@@ -73,6 +73,10 @@ pub(crate) struct Groups {
     pub(crate) following: u64,
     pub(crate) campaigning: u64,
     pub(crate) leaderless: u64,
+    /// The groups whose replicas differ, the first few of each core, and how many of them are quarantined on this node.
+    pub(crate) differing: u64,
+    pub(crate) differing_groups: Vec<u64>,
+    pub(crate) quarantined: u64,
     pub(crate) first_leaderless: Option<u64>,
     pub(crate) damaged: u64,
     pub(crate) stopped: u64,

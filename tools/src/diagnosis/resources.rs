@@ -14,6 +14,7 @@ pub(super) const RULES: &[Rule] = &[
     damage_found,
     old_damage,
     store_damaged,
+    differing,
     filling,
     slow,
     slow_node,
@@ -207,6 +208,36 @@ fn store_damaged(cluster: &Cluster) -> Option<Finding> {
     let next = "A damaged group is refilled from its leader: check again in a minute. That needs a healthy replica, and room for \
                 a snapshot. The node's log names the file. Check the disk, and replace the node if damage returns. A restart clears the count.";
     severity.finding("store_damaged", "A store on disk has found damage", evidence, next)
+}
+
+fn differing(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { groups, .. }| {
+        let (known, quarantined) = (count(groups.differing, "group"), groups.quarantined);
+        (groups.differing > 0).then(|| {
+            format!("{known}, such as {:?}; quarantined on this node: {quarantined}", groups.differing_groups)
+        })
+    });
+    divergence(
+        cluster,
+        *cluster.reports().find_map(|report| report.groups.differing_groups.first())?,
+        evidence,
+    )
+}
+
+/// The finding for replicas that differ, with one of their groups.
+pub(crate) fn divergence(cluster: &Cluster, group: u64, evidence: Vec<String>) -> Option<Finding> {
+    let next = format!(
+        "Confirm it with {}, which names the quarantined member. Read \"Replicas that differ\" in docs/operate/failures.md, because the \
+         majority may be wrong. Then {} replaces the member's data, and keeps the old as evidence.",
+        cluster.command(format_args!("group digest {group}")),
+        cluster.command(format_args!("group refill {group} NODE"))
+    );
+    Critical.finding(
+        "divergence",
+        "Replicas hold different data for the same committed entries",
+        evidence,
+        next,
+    )
 }
 
 fn snapshots(cluster: &Cluster) -> Option<Finding> {

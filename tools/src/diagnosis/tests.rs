@@ -88,6 +88,11 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("node_slow", |it| it.slow = Some("a write takes long".to_owned()), "node 1: a write takes long"),
     ("disk_stalled", |it| it.storage.oldest_write_ms = 12_000.0, "12 s"),
     ("store_damaged", |it| it.storage.store_damaged = 2, "2 damaged groups"),
+    (
+        "divergence",
+        |it| (it.groups.differing, it.groups.differing_groups) = (1, vec![7]),
+        "group refill 7 NODE",
+    ),
     ("disk_damaged", |it| it.groups.damaged = 2, "2 groups"),
     ("snapshots_failing", |it| it.storage.snapshots_failing = Some("of group 3".to_owned()), "group 3"),
     ("memory", |it| it.host.memory_bytes = 2 << 30, "2 GiB of 1 GiB"),

@@ -139,6 +139,7 @@ fn start_options(config: &NodeConfig) -> StartOptions {
     options.glommio = false;
     options.disk_backend = config.disk_backend;
     options.large_write_percent = config.large_write_percent;
+    options.compare_interval = config.compare_interval;
     options.auto_timing = config.auto_timing;
     options
 }

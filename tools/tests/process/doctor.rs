@@ -142,14 +142,14 @@ fn on_a_200_ms_network_the_other_presets_work() {
 }
 
 #[test]
-fn large_groups_are_not_compared_and_the_checklist_sees_a_failover() {
+fn large_groups_are_compared_and_the_checklist_sees_a_failover() {
     let mut cluster = Cluster::start(small("lan"));
-    // A short entry that makes a state too large for a digest.
+    // A short entry that makes a state too large for a digest that blocks.
     let grow = redis::cmd("SETRANGE").arg("large").arg(5 << 20).arg("x").clone();
     wait_for("a write", || grow.exec(&mut cluster.addresses().client()).ok());
     wait_for("equal digests", || {
         let digests = &json("doctor", &cluster.nodes[0])["digests"];
-        (digests["equal"] == 5 && digests["too_large"] == 1).then_some(())
+        (digests["equal"] == 6 && digests["too_large"] == 0).then_some(())
     });
 
     wait_for("leaders on node 3", || cluster.nodes[2].count("leaders").filter(|leaders| *leaders > 0));
@@ -169,7 +169,7 @@ fn large_groups_are_not_compared_and_the_checklist_sees_a_failover() {
     });
 }
 
-/// Replicas cannot be made to diverge, so a relay falsifies the digests that node 3 reports.
+/// A relay falsifies the digests that node 3 reports.
 #[test]
 fn differing_settings_accounts_and_digests_are_reported_by_node() {
     let mut cluster = Cluster::prepare(small("lan"));

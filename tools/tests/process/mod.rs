@@ -10,6 +10,7 @@ mod backup_page;
 mod blocking;
 mod catchup;
 mod checks;
+mod comparisons;
 mod config;
 mod config_files;
 mod cores;

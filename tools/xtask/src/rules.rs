@@ -46,12 +46,12 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "engine/core/src/activities",
-        "lend < feeds < snapshots < store < sending < proposals < backup < reads < merges < log < install < lifecycle
+        "lend < feeds < snapshots < store < sending < proposals < compare < backup < reads < merges < log < install < lifecycle
         < leadership < splits < receiving < dynamic < apply < files < peers < mod",
     ),
     (
         "engine/core/src/owners",
-        "backup feeds groups peers < leadership lifecycle log machine < apply dynamic requests snapshots < recovery < mod",
+        "backup comparisons feeds groups peers < leadership lifecycle log machine < apply dynamic requests snapshots < recovery < mod",
     ),
     ("engine/src", "mesh node < runtime < lib"),
     (

@@ -358,6 +358,10 @@ impl<S: GroupStore> DiskMachine for PerGroupStore<S> {
         Ok(handle.with(|store| store.digest())?? ^ handle.clock.now() ^ handle.clock.offset().rotate_left(32))
     }
 
+    fn digest_scheme(&self, handle: &Handle<S>) -> crate::DigestScheme {
+        crate::DigestScheme::blocking(handle.ask(|store| store.digest_version()))
+    }
+
     fn state_bytes(&self, handle: &Handle<S>) -> u64 {
         handle.ask(|store| store.state_bytes())
     }

@@ -62,6 +62,11 @@ pub trait GroupStore: Send + 'static {
         Ok(0)
     }
 
+    /// The version of `digest`. With one, a replica that differs is quarantined: see [`DigestScheme`](crate::DigestScheme).
+    fn digest_version(&self) -> Option<u16> {
+        None
+    }
+
     /// Roughly the size of the data, or 0 if unknown. Asked after every commit.
     fn state_bytes(&self) -> u64 {
         0

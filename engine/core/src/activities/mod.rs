@@ -7,6 +7,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod backup;
+pub(crate) mod compare;
 pub(crate) mod dynamic;
 pub(crate) mod feeds;
 pub(crate) mod files;

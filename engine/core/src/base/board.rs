@@ -26,6 +26,8 @@ pub(crate) struct Sighting {
     pub(crate) term: Term,
     pub(crate) last: LogIndex,
     pub(crate) state_bytes: u64,
+    /// One of its quarantined members.
+    pub(crate) quarantined: Option<logdrive_shard::NodeId>,
 }
 
 /// The parcel of a frozen group, or why there is none.

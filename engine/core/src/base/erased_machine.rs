@@ -89,6 +89,9 @@ macro_rules! forward_plain_methods {
         fn digest(&self, slot: u32) -> u64 {
             self.0.digest(slot)
         }
+        fn digest_scheme(&self, slot: u32) -> crate::api::DigestScheme {
+            self.0.digest_scheme(slot)
+        }
         fn time_at(&self, payload: &[u8]) -> Option<usize> {
             self.0.time_at(payload)
         }

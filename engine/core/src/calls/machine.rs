@@ -1,12 +1,15 @@
-//! The calls that concern the state machine: its jobs on disk, its time, its failures and its change feeds.
+//! The calls that concern the state machine: its jobs on disk, its time, its failures, its comparisons and its change feeds.
 
-use logdrive_shard::{Consumer, GroupId, LogIndex, Moment};
+use std::time::Duration;
+
+use logdrive_shard::{Consumer, GroupId, LogIndex, Moment, NodeId};
 use logdrive_wal::Disk;
 
+use crate::activities::compare::rounds::set_interval;
 use crate::activities::proposals::clock_steps::{clock_status, correct_time};
 use crate::activities::store::loans::take_disk_jobs;
 use crate::api::{ApplyFailure, ClockStatus, CorrectTimeError, Error, StateMachine};
-use crate::base::digest::GroupDigest;
+use crate::base::digest::{Comparison, GroupDigest};
 use crate::ids::Slot;
 use crate::owners::apply::disk::worker::job::DiskJob;
 use crate::owners::feeds::FeedRequest;
@@ -38,6 +41,29 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         reply: impl FnOnce(Result<GroupDigest, Error>) + Send + 'static,
     ) {
         self.inner.read_handler().request_digest(slot, reply);
+    }
+
+    /// Compares the replicas of a group that is led here, as `Group::compare` does. `trusted` may be `NONE`. A turn must follow.
+    #[doc(hidden)]
+    pub fn request_comparison(
+        &mut self,
+        slot: Slot,
+        trusted: NodeId,
+        reply: impl FnOnce(Result<Comparison, Error>) + Send + 'static,
+    ) {
+        self.inner.compare_handler().request_comparison(slot, trusted, Box::new(reply));
+    }
+
+    /// Replaces the state of a quarantined replica, as `Group::refill` does. A turn must follow.
+    #[doc(hidden)]
+    pub fn request_refill(&mut self, slot: Slot, reply: impl FnOnce(Result<String, Error>) + Send + 'static) {
+        self.inner.compare_handler().request_refill(slot, Box::new(reply));
+    }
+
+    /// See `StartOptions::compare_interval`. The default here is zero.
+    #[doc(hidden)]
+    pub fn set_compare_interval(&mut self, interval: Duration) {
+        set_interval(&mut self.inner.parts, interval);
     }
 
     /// Asks for a feed's next batch, and returns the request's id. As after an event, a turn must follow.

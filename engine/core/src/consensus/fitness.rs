@@ -4,8 +4,6 @@ use logdrive_shard::{Group, LogIndex, NodeId};
 
 use super::pulses::pulse_all;
 use crate::base::slot::SlotFlags;
-use crate::owners::groups::Groups;
-use crate::owners::leadership::problems::StateProblems;
 use crate::parts::Parts;
 
 /// Starts to move all leaders away, and tells the peers at once.
@@ -22,9 +20,8 @@ pub(crate) fn queue_all_leaders(parts: &mut Parts, rafts: &[Group]) {
 pub(crate) fn is_misplaced(parts: &Parts, rafts: &[Group], slot: u32) -> bool {
     let preferred = parts.balancer.preferred(slot);
     let elsewhere = preferred.is_some() && preferred != parts.me;
-    let unfit = parts.repairs.is_damaged(slot)
-        || is_stuck(&parts.groups, &parts.problems, slot)
-        || seeks_successor(parts, rafts, slot);
+    let unfit =
+        parts.repairs.is_damaged(slot) || is_stuck(parts, slot) || seeks_successor(parts, rafts, slot);
     rafts[slot as usize].is_leader() && (elsewhere || unfit || parts.sheds_leaders())
 }
 
@@ -59,12 +56,14 @@ pub(crate) fn maybe_misplaced(parts: &mut Parts, rafts: &[Group], slot: u32) {
     }
 }
 
-/// Whether a group takes no proposals here because its snapshots fail or its store is loading one, or is damaged in the store.
+/// Whether a group takes no proposals here because its snapshots fail or its store is loading one, or is damaged in the store or
+/// quarantined.
 #[inline]
-pub(crate) fn is_stuck(groups: &Groups, problems: &StateProblems, slot: u32) -> bool {
-    let is_full = groups[slot].flags.has(SlotFlags::LOG_FULL);
+pub(crate) fn is_stuck(parts: &Parts, slot: u32) -> bool {
+    let (is_full, problems) = (parts.groups[slot].flags.has(SlotFlags::LOG_FULL), &parts.problems);
     (is_full && (problems.has_snapshot_failed(slot) || problems.is_restoring(slot)))
         || problems.is_store_damaged(slot)
+        || parts.is_quarantined(slot)
 }
 
 /// Whether this member has stopped, and there is another voter.

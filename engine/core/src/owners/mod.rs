@@ -2,6 +2,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod backup;
+pub(crate) mod comparisons;
 pub(crate) mod dynamic;
 pub(crate) mod feeds;
 pub(crate) mod groups;

@@ -7,6 +7,7 @@ use logdrive_wal::{Disk, Health};
 
 use super::diagnosis::{log_held_by, snapshots_failing};
 use super::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
+use crate::activities::compare::quarantine::differing_members;
 use crate::activities::proposals::clock_steps::{clock_status, count_groups_ahead};
 use crate::activities::reads::on_disk::group_digest;
 use crate::activities::receiving::transfer::{transfer_counters, transfer_status};
@@ -313,7 +314,15 @@ pub(super) fn status_without_roles(inner: &Inner) -> CoreStatus {
 pub(super) fn health_without_groups(parts: &Parts, rafts: &[Group], snapshots: &Snapshots) -> CoreHealth {
     let counters = &parts.counters;
     let (store_damaged, groups) = damaged_in_store(&parts.groups, &parts.problems);
+    let differs =
+        |slot: &u32| differing_members(&parts.problems, &rafts[*slot as usize], *slot).next().is_some();
+    let differing = || parts.problems.differences.keys().copied().filter(differs);
     CoreHealth {
+        differing: differing().count() as u32,
+        differing_groups: differing().take(STOPPED_LISTED_MAX).map(|slot| parts.groups.id(slot).0).collect(),
+        quarantined: differing().filter(|slot| parts.is_quarantined(*slot)).count() as u32,
+        comparisons: parts.comparisons.complete,
+        comparisons_incomplete: parts.comparisons.incomplete,
         store_damaged,
         store_damaged_groups: groups.iter().map(|group| group.0).collect(),
         held_back: counters.held_back,

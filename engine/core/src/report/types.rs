@@ -93,6 +93,16 @@ pub struct CoreHealth {
     pub store_damaged: u32,
     /// The first eight of them.
     pub store_damaged_groups: Vec<u64>,
+    /// Groups whose replicas are known to differ.
+    pub differing: u32,
+    /// The first eight of them.
+    pub differing_groups: Vec<u64>,
+    /// Those whose replica on this core is quarantined.
+    pub quarantined: u32,
+    /// Comparisons that this core has led, and in which every member took part.
+    pub comparisons: u64,
+    /// Those that lacked a member, or were cut short.
+    pub comparisons_incomplete: u64,
     /// The election base in use. Only automatic timing changes it.
     pub election_base_ms: u64,
     /// This core is much slower than its peers, and leaves its groups to them.

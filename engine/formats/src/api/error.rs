@@ -436,6 +436,31 @@ pub enum Error {
         /// The reason.
         why: MergeRefusal,
     },
+    /// A move would discard a quarantined replica; nothing changed.
+    #[error(
+        "the replica on node {node} differs from the others and would be lost: refill it first (`logdrive group refill`), or remove \
+         it from the group; nothing changed"
+    )]
+    Quarantined {
+        /// Its node.
+        node: NodeId,
+    },
+    /// A comparison cannot trust a node without a replica.
+    #[error("node {node} is not a member of the group: name one that is")]
+    NotMember {
+        /// The node.
+        node: NodeId,
+    },
+    /// Only a quarantined replica can be refilled.
+    #[error(
+        "this replica is not quarantined: compare the group (`logdrive group digest`), if need be with a member to trust"
+    )]
+    NotQuarantined,
+    /// The leader has sent no snapshot for a refill. The replica is unchanged.
+    #[error(
+        "no snapshot arrived: check that the group has a leader that is not quarantined, and that both nodes have room"
+    )]
+    RefillStalled,
 }
 
 impl Error {
@@ -459,6 +484,7 @@ impl Error {
             | Error::GroupCorrupt
             | Error::ApplyFailed(_)
             | Error::MergeRefused { why: MergeRefusal::TooFarAhead { .. } }
+            | Error::RefillStalled
             | Error::SnapshotFailed => Retry::After(Duration::from_secs(1)),
             Error::Indeterminate | Error::Timeout => Retry::OnlyIfIdempotent,
             Error::PayloadTooLarge { .. }
@@ -489,6 +515,9 @@ impl Error {
             | Error::PredecessorFailed
             | Error::BadConsumer
             | Error::MergeRefused { .. }
+            | Error::Quarantined { .. }
+            | Error::NotQuarantined
+            | Error::NotMember { .. }
             | Error::Stopped => Retry::Never,
         }
     }

@@ -102,6 +102,12 @@ pub enum MergeRefusal {
         "the merge was called off: check that both groups have a leader and room in their logs, and retry"
     )]
     Stalled,
+    /// One of the groups has a quarantined replica.
+    #[error("a replica on node {node} differs from the others: refill it first (`logdrive group refill`)")]
+    Quarantined {
+        /// Its node.
+        node: NodeId,
+    },
 }
 
 /// A change that this node has seen. The events of one group arrive in order.

@@ -21,10 +21,10 @@ pub use groups::{
 };
 #[doc(inline)]
 pub use logdrive_api::{
-    ApplyEntry, BadSnapshot, BytesLoading, BytesView, CheckpointLoader, DiskFault, DiskMachine, DiskResult,
-    DiskSettings, GroupClock, GroupState, GroupStore, KeyRange, PerGroup, PerGroupStore, RecordWrite,
-    Replies, Shortage, SnapshotStream, Stamp, StateMachine, VIEWS_PER_GROUP_MAX, exactly, split_time,
-    stream_checkpoint,
+    ApplyEntry, BadSnapshot, BytesLoading, BytesView, CheckpointLoader, DigestScheme, DiskFault, DiskMachine,
+    DiskResult, DiskSettings, GroupClock, GroupState, GroupStore, KeyRange, PerGroup, PerGroupStore,
+    RecordWrite, Replies, Shortage, SnapshotStream, Stamp, StateMachine, VIEWS_PER_GROUP_MAX, exactly,
+    split_time, stream_checkpoint,
 };
 #[doc(hidden)]
 pub use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::bundle_format::{BUNDLE_BYTES_MAX, INDEX_BYTES, Index, MEMBERS_MAX, Member, second_index_at};
-use super::names::{FileKey, bundle_name};
+use super::names::{FileKey, bundle_name, is_evidence};
 use super::offline::{Depth, examine_all, find};
 
 /// A file or a bundle whose snapshots are all intact.
@@ -40,6 +40,11 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> DealError {
 impl Verified {
     /// Checks every byte of a core's complete snapshots. A start makes up for a damaged one with compacted entries, which are not copied.
     pub fn all_in(dir: &Path) -> Result<Vec<Verified>, DealError> {
+        let mut paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        if let Some(path) = paths.find(|path| is_evidence(&path.to_string_lossy())) {
+            let why = "it holds the data of a replica that differed, and would be lost: move it out of the data directory";
+            return Err(DealError::Io(path, io::Error::other(why)));
+        }
         let files = if dir.exists() { find(dir).map_err(failed(dir))?.files } else { Vec::new() };
         files.into_iter().filter(|file| file.parent() == Some(dir)).map(Verified::new).collect()
     }

@@ -5,6 +5,7 @@ use logdrive_shard::{GroupId, LogIndex};
 const SUFFIX: &str = ".snapshot";
 const TEMPORARY: &str = ".snapshot-tmp";
 const PARTIAL: &str = ".snapshot-part";
+const EVIDENCE: &str = ".evidence";
 const BUNDLE: &str = ".bundle";
 /// The number of hex digits for the group, generation, index and id.
 const WIDTHS: [usize; 4] = [16, 8, 16, 16];
@@ -26,6 +27,11 @@ impl FileKey {
     /// The name of the complete file.
     pub(super) fn name(self) -> String {
         self.stem() + SUFFIX
+    }
+
+    /// The name of a complete file that is kept as evidence.
+    pub(super) fn evidence(self) -> String {
+        self.stem() + EVIDENCE
     }
 
     /// The name while it is written.
@@ -81,6 +87,11 @@ pub(super) fn parse_bundle(name: &str) -> Option<u64> {
 /// Whether this is the name of a partly written file.
 pub(super) fn is_temporary(name: &str) -> bool {
     name.ends_with(TEMPORARY)
+}
+
+/// Whether this is the name of a file that is kept as evidence.
+pub(super) fn is_evidence(name: &str) -> bool {
+    name.ends_with(EVIDENCE)
 }
 
 /// Whether this is the name of a partly received file.

@@ -85,6 +85,8 @@ pub(super) struct Output {
     renamed: bool,
     /// Keep the incomplete file if the output is abandoned.
     pub(super) stays: bool,
+    /// It gets a name under which the store neither loads nor removes it.
+    pub(super) is_evidence: bool,
     decoder: Decoder,
     scratch: Vec<u8>,
 }
@@ -105,6 +107,7 @@ impl Output {
             header: None,
             renamed: false,
             stays: false,
+            is_evidence: false,
             decoder: Decoder::new(),
             scratch: Vec::new(),
         }
@@ -121,6 +124,10 @@ impl Output {
             Source::Local(_) => self.key.temporary(),
             Source::Remote(_) => self.key.partial(),
         }
+    }
+
+    pub(super) fn final_name(&self) -> String {
+        if self.is_evidence { self.key.evidence() } else { self.key.name() }
     }
 
     /// Whether it is still checking what an earlier process received.
@@ -278,7 +285,7 @@ impl Output {
                     self.stage = Stage::Renaming;
                     // The rename may take effect even if it reports an error.
                     self.renamed = true;
-                    self.submit(io, Op::Rename { from: self.working_name(), to: self.key.name() });
+                    self.submit(io, Op::Rename { from: self.working_name(), to: self.final_name() });
                 }
                 Stage::Renaming => {
                     self.stage = Stage::SyncDir;
@@ -293,7 +300,7 @@ impl Output {
                     self.stage = Stage::CleanUnlink;
                     self.submit(io, Op::Unlink { name: self.working_name() });
                     if self.renamed {
-                        self.submit(io, Op::Unlink { name: self.key.name() });
+                        self.submit(io, Op::Unlink { name: self.final_name() });
                     }
                 }
                 Stage::CleanUnlink => self.stage = Stage::Gone,

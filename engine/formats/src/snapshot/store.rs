@@ -416,6 +416,9 @@ impl<D: Disk> SnapshotStore<D> {
         let Some(output) = self.outputs.remove(&number) else { return };
         let write = WriteId(number);
         match (output.failure, output.header) {
+            (None, _) if output.is_evidence => {
+                self.events.push(StoreEvent::Durable { write, snapshot: output.key.id })
+            }
             (None, Some(header)) => {
                 let awaits_accept = matches!(output.source, Source::Remote(_));
                 let file = StoredFile { awaits_accept, ..StoredFile::new(header.file_bytes(), Ok(header)) };

@@ -21,6 +21,14 @@ impl<D: Disk> SnapshotStore<D> {
         self.begin_local(meta, state_bytes, None)
     }
 
+    /// Turns a write that has just begun into evidence, which the store never lists, loads or removes. Returns the file's name.
+    #[doc(hidden)]
+    pub fn keep_as_evidence(&mut self, write: WriteId) -> Option<String> {
+        let output = self.outputs.get_mut(&write.0)?;
+        output.is_evidence = true;
+        Some(output.final_name())
+    }
+
     /// `due`: if it may join a bundle, when to write that.
     pub(super) fn begin_local(
         &mut self,

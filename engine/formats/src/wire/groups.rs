@@ -19,8 +19,13 @@
 //! | 20 | `Merge` | the other group (8), index of the preparation (8), index of the absorption (8; 0 if called off) |
 //! | 21 | `AskRoom`: for a merge | as for 12 |
 //! | 22 | `Room`: cannot merge | |
+//! | 23, 24 | `Compare`: `Ask`, and the same on request | round (8), index (8) |
+//! | 25, 26 | `Compare`: `Working`, `Abstain` | round (8) |
+//! | 27 | `Compare`: `Digest` | round (8), version (4), digest (8) |
+//! | 28 | `Compare`: `Refill` | index (8) |
 //!
 //! Kinds 12 to 17 (since f22f8d2) and 20 to 22 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
+//! Kinds 23 to 28 are sent from level 7 on, and for configured groups too.
 //!
 //! An origin is the number of founders (2), their ids (4 each) and the parent (8; 0 for none). A parent is followed by the root (8),
 //! the index (8) and the argument's CRC32C (4).
@@ -179,6 +184,74 @@ pub struct MergeOutcome {
     pub absorbed_at: Option<LogIndex>,
 }
 
+/// A message between a leader that compares the replicas of a group, and a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CompareMessage {
+    /// Asks for the digest of the state at `index`, and is repeated until it comes. Only an operator's request may block a large group.
+    Ask {
+        round: u64,
+        index: LogIndex,
+        is_requested: bool,
+    },
+    /// The member is making progress.
+    Working {
+        round: u64,
+    },
+    Abstain {
+        round: u64,
+    },
+    Digest {
+        round: u64,
+        version: u32,
+        digest: u64,
+    },
+    /// A quarantined member asks for a snapshot with a higher index than this.
+    Refill {
+        after: LogIndex,
+    },
+}
+
+impl CompareMessage {
+    fn kind(self) -> u16 {
+        match self {
+            CompareMessage::Ask { is_requested, .. } => 23 + u16::from(is_requested),
+            CompareMessage::Working { .. } => 25,
+            CompareMessage::Abstain { .. } => 26,
+            CompareMessage::Digest { .. } => 27,
+            CompareMessage::Refill { .. } => 28,
+        }
+    }
+
+    fn encode(self, out: &mut Vec<u8>) {
+        match self {
+            CompareMessage::Ask { round, index, .. } => {
+                [round, index.0].into_iter().for_each(|it| out.put_u64(it))
+            }
+            CompareMessage::Working { round } | CompareMessage::Abstain { round } => out.put_u64(round),
+            CompareMessage::Digest { round, version, digest } => {
+                out.put_u64(round);
+                out.put_u32(version);
+                out.put_u64(digest);
+            }
+            CompareMessage::Refill { after } => out.put_u64(after.0),
+        }
+    }
+
+    fn decode(kind: u16, from: &mut Reader<'_>) -> Option<CompareMessage> {
+        let index = |from: &mut Reader<'_>| from.u64().filter(|index| *index < NUMBER_LIMIT).map(LogIndex);
+        Some(match kind {
+            23 | 24 => {
+                CompareMessage::Ask { round: from.u64()?, index: index(from)?, is_requested: kind == 24 }
+            }
+            25 => CompareMessage::Working { round: from.u64()? },
+            26 => CompareMessage::Abstain { round: from.u64()? },
+            27 => CompareMessage::Digest { round: from.u64()?, version: from.u32()?, digest: from.u64()? },
+            28 => CompareMessage::Refill { after: index(from)? },
+            _ => return None,
+        })
+    }
+}
+
 /// A message about one dynamic group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupMessage {
@@ -206,6 +279,7 @@ pub enum GroupMessage {
     /// Asks for a link between the sender and this core of the receiver's node. It names no group.
     Dial(CoreId),
     Merge(MergeOutcome),
+    Compare(CompareMessage),
 }
 
 impl GroupMessage {
@@ -229,6 +303,7 @@ impl GroupMessage {
             GroupMessage::Elsewhere(_) => (18, None),
             GroupMessage::Dial(_) => (19, None),
             GroupMessage::Merge(_) => (20, None),
+            GroupMessage::Compare(message) => (message.kind(), None),
         };
         let mut out = Vec::new();
         out.put_u16(kind);
@@ -259,6 +334,7 @@ impl GroupMessage {
                 out.put_u64(outcome.prepared_at.0);
                 out.put_u64(outcome.absorbed_at.unwrap_or_default().0);
             }
+            GroupMessage::Compare(message) => message.encode(&mut out),
             _ => {}
         }
         if let Some(origin) = origin {
@@ -324,7 +400,7 @@ impl GroupMessage {
                     .filter(|index| index.0 > 0),
             }),
             22 => GroupMessage::Room(RoomAnswer::CannotMerge),
-            _ => return None,
+            _ => GroupMessage::Compare(CompareMessage::decode(kind, from)?),
         };
         (from.left() == 0).then_some((group, message))
     }
@@ -373,6 +449,15 @@ mod tests {
             GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Disk, needed: 7, free: 5 }),
             GroupMessage::Elsewhere(CoreId(3)),
             GroupMessage::Dial(CoreId(300)),
+            GroupMessage::Compare(CompareMessage::Ask {
+                round: 1 << 40,
+                index: LogIndex(9),
+                is_requested: true,
+            }),
+            GroupMessage::Compare(CompareMessage::Working { round: 3 }),
+            GroupMessage::Compare(CompareMessage::Abstain { round: 3 }),
+            GroupMessage::Compare(CompareMessage::Digest { round: 3, version: 5, digest: u64::MAX }),
+            GroupMessage::Compare(CompareMessage::Refill { after: LogIndex(9) }),
             GroupMessage::Merge(MergeOutcome {
                 partner: GroupId(4),
                 prepared_at: LogIndex(7),

@@ -193,12 +193,12 @@ impl CoreClient {
 
     /// As [`Group::apply_failure`](crate::runtime::Group::apply_failure).
     pub async fn apply_failure(&self, group: GroupId) -> Result<Option<&'static ApplyFailure>, Error> {
-        Group::new(self.base().node.clone(), group)?.apply_failure().await
+        self.group(group)?.apply_failure().await
     }
 
     /// As [`Group::counters`](crate::runtime::Group::counters).
     pub async fn group_counters(&self, group: GroupId) -> Result<GroupCounters, Error> {
-        Group::new(self.base().node.clone(), group)?.counters().await
+        self.group(group)?.counters().await
     }
 
     /// How much more state this node can hold, by the gauge of [`Engine::set_state_room`](crate::runtime::Engine::set_state_room).
@@ -251,12 +251,14 @@ impl CoreClient {
         self.base().node.subscribers.subscribe()
     }
 
+    /// A handle to a group that has a replica on this node.
+    pub fn group(&self, group: GroupId) -> Result<Group, Error> {
+        Group::new(self.base().node.clone(), group)
+    }
+
     /// As [`Group::digest`](crate::runtime::Group::digest).
     pub async fn group_digest(&self, group: GroupId) -> Result<GroupDigest, Error> {
-        let location = self.base().node.hosted(group)?;
-        let (sender, waiting) = reply();
-        self.base().node.inbox(location.core).put(InboxItem::GroupDigest(location.slot, sender))?;
-        waiting.await.ok_or(Error::Stopped)?
+        self.group(group)?.digest().await
     }
 
     /// Transfers leadership to another voter, or to the best candidate if `to` is `NONE`. Returns the new

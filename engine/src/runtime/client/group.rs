@@ -1,6 +1,7 @@
 //! A thread-safe handle to one group.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,7 +13,7 @@ use super::lease::Lease;
 use crate::api::{
     Answer, ApplyFailure, Consumer, Error, GroupCounters, ReadPolicy, Session, SessionCall, Special,
 };
-use crate::core::{GroupDigest, GroupStatus};
+use crate::core::{Comparison, GroupDigest, GroupStatus};
 use crate::ids::GroupLocation;
 use crate::mesh::SessionKind;
 use crate::runtime::executor::reply::{ReplyReceiver, reply};
@@ -242,13 +243,52 @@ impl Group {
 
     /// The digest of the group's state on this node, for comparing nodes at the same applied index: see
     /// [`StateMachine::digest`](crate::api::StateMachine::digest). It may cost a pass over the state, during which the core of
-    /// the group does nothing else.
+    /// the group does nothing else. [`Group::compare`] avoids that, and works under load.
     pub fn digest(&self) -> impl Future<Output = Result<GroupDigest, Error>> + Send + use<> {
         let group = self.clone();
         async move {
             let (sender, waiting) = reply();
             group.put(InboxItem::GroupDigest(group.location.slot, sender))?;
             waiting.await.ok_or(Error::Stopped)?
+        }
+    }
+
+    /// Compares the states of all members at one index, while the group goes on serving. The engine also does this by itself: see
+    /// [`StartOptions::compare_interval`](crate::runtime::StartOptions::compare_interval).
+    ///
+    /// A member is quarantined if it differs from the `trusted` one. Without one, that takes a majority of the voters and a
+    /// [`DigestScheme`](crate::api::DigestScheme) with a version. A comparison that finds it equal again ends its quarantine.
+    ///
+    /// # Errors
+    ///
+    /// - `NotLeader`: this node is not the leader.
+    /// - `NeedsLevel`: the cluster is below feature level 7.
+    /// - `NotMember`, `NodeUnreachable`: the `trusted` node gave no digest.
+    pub fn compare(
+        &self,
+        trusted: Option<NodeId>,
+    ) -> impl Future<Output = Result<Comparison, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::Compare(group.location.slot, trusted.unwrap_or(NodeId::NONE), sender))?;
+            waiting.await.ok_or(Error::Stopped)?
+        }
+    }
+
+    /// Replaces the state of this node's quarantined replica by a snapshot from its leader. Call [`Group::compare`] afterwards, to end the
+    /// quarantine. The old state is first written to a snapshot file that the engine never loads or removes; this returns its path.
+    ///
+    /// # Errors
+    ///
+    /// - `NotQuarantined`: only a comparison decides that a replica is wrong.
+    /// - `SnapshotFailed`, `RefillStalled`: the file could not be written, or no snapshot came. The replica keeps its state.
+    pub fn refill(&self) -> impl Future<Output = Result<PathBuf, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::Refill(group.location.slot, sender))?;
+            waiting.await.ok_or(Error::Stopped)?.map(PathBuf::from)
         }
     }
 

@@ -177,6 +177,7 @@ impl Engine {
             from_copies,
             large_write_percent,
             auto_timing,
+            compare_interval,
             wrap_log_disk,
             disk_backend: _,
         } = options;
@@ -224,6 +225,7 @@ impl Engine {
                 backend,
                 cpu: cpus.as_ref().map(|cpus| cpus[usize::from(core)]),
                 large_write_percent,
+                compare_interval,
                 auto_timing,
                 wrap_log_disk: wrap_log_disk.clone(),
                 listener: listener.take(),

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use logdrive_wal::{DiskBackend, RingDisk};
 
@@ -37,6 +38,9 @@ pub struct StartOptions {
     /// Derives each core's election timeout from the round trips, loss and pauses that it measures. It starts at the configured
     /// `election_base`, and stays between a fifth of that and ten times it. Nodes with and without this option can share a cluster.
     pub auto_timing: bool,
+    /// Each core [compares](crate::runtime::Group::compare) the replicas of every group that it leads once in this time, or as often as 4 MiB
+    /// of state per second allow. The default is six hours. Zero leaves comparisons to the program.
+    pub compare_interval: Duration,
     /// Puts a disk of the program's around each log's, as the benchmark does to slow it down. That disk must signal its completions
     /// through the ring's eventfd.
     #[doc(hidden)]
@@ -55,6 +59,7 @@ impl Default for StartOptions {
             from_copies: None,
             large_write_percent: 100,
             auto_timing: false,
+            compare_interval: Duration::from_secs(6 * 3600),
             wrap_log_disk: None,
         }
     }

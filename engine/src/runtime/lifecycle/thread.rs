@@ -62,6 +62,7 @@ pub(crate) struct CoreStart {
     pub(crate) cpu: Option<usize>,
     pub(crate) large_write_percent: u8,
     pub(crate) auto_timing: bool,
+    pub(crate) compare_interval: std::time::Duration,
     pub(crate) wrap_log_disk: Option<super::start_options::WrapDisk>,
     /// Core 0 accepts for all.
     pub(crate) listener: Option<std::net::TcpListener>,
@@ -105,6 +106,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         backend,
         cpu,
         large_write_percent,
+        compare_interval,
         auto_timing,
         wrap_log_disk,
         listener,
@@ -164,6 +166,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
             StartError::Log { core: id.0, dir, error }
         })?;
         core.set_large_write_percent(large_write_percent);
+        core.set_compare_interval(compare_interval);
         if auto_timing {
             core.set_auto_timing(None);
         }
@@ -493,6 +496,16 @@ fn take_item(
         }
         InboxItem::GroupDigest(slot, reply) => {
             task.with_core(|core| core.request_digest(slot, |digest| reply.send(digest)));
+            task.base.turn.notify();
+        }
+        InboxItem::Compare(slot, trusted, reply) => {
+            task.with_core(|core| {
+                core.request_comparison(slot, trusted, |comparison| reply.send(comparison))
+            });
+            task.base.turn.notify();
+        }
+        InboxItem::Refill(slot, reply) => {
+            task.with_core(|core| core.request_refill(slot, |evidence| reply.send(evidence)));
             task.base.turn.notify();
         }
         InboxItem::DiskJobs(jobs) => task.complete_disk_jobs(jobs),

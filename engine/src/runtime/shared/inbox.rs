@@ -14,7 +14,8 @@ use crate::api::{
     GroupOperation, ReadPolicy,
 };
 use crate::core::{
-    ChangeBatch, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary, PledgedLease,
+    ChangeBatch, Comparison, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary,
+    PledgedLease,
 };
 use crate::ids::{CoreId, PeerAddress, Slot};
 use crate::mesh::{Lanes, SessionKind};
@@ -123,6 +124,10 @@ pub(crate) enum InboxItem {
     ApplyFailure(Slot, ReplySender<Result<Option<&'static ApplyFailure>, Error>>),
     /// Digest of a group's state.
     GroupDigest(Slot, ReplySender<Result<GroupDigest, Error>>),
+    /// A comparison of a group's replicas, with the member to trust.
+    Compare(Slot, NodeId, ReplySender<Result<Comparison, Error>>),
+    /// A refill of a quarantined replica. The reply holds the path of the evidence.
+    Refill(Slot, ReplySender<Result<String, Error>>),
     /// The next batch of a change feed. With `mark_since`, the feed's start, that may be a mark.
     Changes { group: GroupId, from: LogIndex, mark_since: Option<Moment>, reply: ReplySender<ChangeBatch> },
     /// The consumers that hold a group's log.

@@ -53,6 +53,7 @@ pub(super) fn refusal(client: &CoreClient, error: Error) -> String {
         Error::Indeterminate => "INDETERMINATE",
         Error::OutOfSpace { .. } => "OUTOFSPACE",
         Error::SnapshotFailed => "SNAPSHOTFAILED",
+        Error::NotQuarantined => "NOTQUARANTINED",
         _ => "ERR",
     };
     refused(code, &refusal)

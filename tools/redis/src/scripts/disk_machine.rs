@@ -180,6 +180,10 @@ impl DiskMachine for StoreMachine {
         group.catalog.as_ref().map_or_else(|| self.store.digest(&group.keys), |catalog| Ok(catalog.digest()))
     }
 
+    fn digest_scheme(&self, group: &StoreGroup) -> logdrive::api::DigestScheme {
+        if group.catalog.is_some() { Default::default() } else { self.store.digest_scheme(&group.keys) }
+    }
+
     fn accepts_split(&self, group: &StoreGroup, argument: &[u8]) -> bool {
         group.catalog.is_none() && self.store.accepts_split(&group.keys, argument)
     }

@@ -170,6 +170,10 @@ impl StateMachine for Machine {
         self.kv.digest(slot)
     }
 
+    fn digest_scheme(&self, slot: u32) -> logdrive::api::DigestScheme {
+        self.kv.digest_scheme(slot)
+    }
+
     fn freeze(&mut self, slot: u32) -> KvView {
         self.kv.freeze(slot)
     }

@@ -46,7 +46,10 @@ pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
     let cluster = args.target.cluster("healthy")?;
     let (mut findings, digests) =
         replicas::compare(&cluster, args.target.timeout(), Duration::from_secs(args.digest_seconds.into()));
-    findings.extend(diagnosis::diagnose(&cluster));
+    let reported = diagnosis::diagnose(&cluster);
+    // The nodes may already know of a difference, and which member is quarantined.
+    findings.retain(|found| reported.iter().all(|other| other.code != found.code));
+    findings.extend(reported);
     findings.sort_by_key(|finding| finding.severity);
     let problems = findings.iter().filter(|finding| finding.severity != Severity::Note).count() as u64;
     let (groups, leaderless) = (cluster.groups(), cluster.groups_without_leader());

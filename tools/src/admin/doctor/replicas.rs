@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-use logdrive_redis::admin_json::{Digest, GroupDetails, Replica};
+use logdrive_redis::admin_json::{Compared, Digest, GroupDetails, Replica};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::RECHECK_DELAY;
 use crate::admin::client::{Connection, RequestError};
-use crate::admin::cluster::Deadline;
+use crate::admin::cluster::{Deadline, words};
 use crate::base::output::count;
 use crate::base::units::Bytes;
-use crate::diagnosis::Severity::{Critical, Note, Warning};
-use crate::diagnosis::{Cluster, Finding, in_parallel};
+use crate::diagnosis::Severity::{Note, Warning};
+use crate::diagnosis::{Cluster, Finding, divergence, in_parallel};
 
-/// A digest blocks a core while it reads the whole group. Larger groups are left to the operator, so that a diagnosis never
-/// causes an election.
+/// Where leaders cannot compare their groups, a digest blocks a core while it reads the whole group. Larger groups are then left to the
+/// operator, so that a diagnosis never causes an election.
 const DIGEST_BYTES_MAX: u64 = 4 << 20;
 /// Digests are comparable only at the same applied index, which takes several tries in a group under write load.
 const DIGEST_ROUNDS: usize = 5;
@@ -69,6 +69,22 @@ impl Nodes {
         answers.into_iter().flatten().collect()
     }
 
+    /// The digests by node that a group's leader has collected; `None` if no node could.
+    fn ask_leader(&mut self, (group, replicas): Replicas<'_>) -> Option<BTreeMap<u32, Digest>> {
+        self.0.iter_mut().filter(|(node, _)| replicas.contains_key(node)).find_map(|(_, connection)| {
+            match connection.as_mut().ok()?.ask(&words(&["GROUP", "COMPARE"], &[*group])) {
+                Ok(Compared { digests, .. }) => {
+                    Some(digests.into_iter().map(|digest| (digest.node, digest)).collect())
+                }
+                Err(error @ RequestError::TimedOut) => {
+                    *connection = Err(error.to_string());
+                    Some(BTreeMap::new())
+                }
+                Err(_) => None,
+            }
+        })
+    }
+
     /// For each group, the answers of its replicas by node.
     fn ask_groups<T: DeserializeOwned + Send>(
         &mut self,
@@ -109,20 +125,13 @@ pub(super) fn compare(
     }
     groups.retain(|_, terms| terms.len() > 1);
     let drift = term_drift(cluster, &mut nodes, &groups);
-    let (large, mut small): (Vec<_>, Vec<_>) = groups.iter().partition(|(group, _)| large.contains(*group));
     // Start at a random group, so that runs that time out do not all skip the same groups.
-    let first = RandomState::new().hash_one(0) as usize % small.len().max(1);
-    small.rotate_left(first);
-    let (mut digests, differences) = compare_digests(&mut nodes, small, Deadline::after(digest_time));
-    digests.too_large = large.len() as u64;
-    let divergence = differences.first_key_value().and_then(|(group, _)| {
-        let next = format!(
-            "Confirm it with {}. Stop the node that disagrees with the majority, keep its directory for a bug report, and replace it: {}.",
-            cluster.command(format_args!("group digest {group}")),
-            cluster.command("node replace OLD NEW")
-        );
-        Critical.finding("divergence", "Replicas hold different data for the same committed entries", differences.values().cloned().collect(), next)
-    });
+    let mut all = Vec::from_iter(&groups);
+    all.rotate_left(RandomState::new().hash_one(0) as usize % groups.len().max(1));
+    let (digests, differences) = compare_digests(&mut nodes, all, &large, Deadline::after(digest_time));
+    let divergence = differences
+        .first_key_value()
+        .and_then(|(group, _)| divergence(cluster, *group, differences.values().cloned().collect()));
     ([divergence, drift, not_compared(cluster, &nodes, &digests)].into_iter().flatten().collect(), digests)
 }
 
@@ -162,10 +171,21 @@ enum Verdict {
 /// The counts, and the evidence by group.
 fn compare_digests(
     nodes: &mut Nodes,
-    mut left: Vec<Replicas<'_>>,
+    groups: Vec<Replicas<'_>>,
+    large: &BTreeSet<u64>,
     deadline: Deadline,
 ) -> (Digests, BTreeMap<u64, String>) {
-    let (mut digests, mut differences) = (Digests::default(), BTreeMap::new());
+    let (mut digests, mut differences, mut left) = (Digests::default(), BTreeMap::new(), Vec::new());
+    for group in groups {
+        let states = (!deadline.is_over()).then(|| nodes.ask_leader(group));
+        match states.map_or(Some(Verdict::Unsettled), |states| Some(verdict(group, &states?))) {
+            Some(Verdict::Equal) => digests.equal += 1,
+            Some(Verdict::Different(evidence)) => _ = differences.insert(*group.0, evidence),
+            Some(Verdict::Unsettled) => digests.unsettled += 1,
+            None if large.contains(group.0) => digests.too_large += 1,
+            None => left.push(group),
+        }
+    }
     for _ in 0..DIGEST_ROUNDS {
         for batch in std::mem::take(&mut left).chunks(DIGEST_BATCH) {
             if deadline.is_over() {
@@ -181,7 +201,8 @@ fn compare_digests(
             }
         }
     }
-    (Digests { different: differences.len() as u64, unsettled: left.len() as u64, ..digests }, differences)
+    digests.unsettled += left.len() as u64;
+    (Digests { different: differences.len() as u64, ..digests }, differences)
 }
 
 fn verdict((group, replicas): Replicas<'_>, states: &BTreeMap<u32, Digest>) -> Verdict {
@@ -192,7 +213,7 @@ fn verdict((group, replicas): Replicas<'_>, states: &BTreeMap<u32, Digest>) -> V
                 level().map(|(node, state)| format!("{} on node {node}", state.digest)).collect();
             return Verdict::Different(format!("group {group} at index {applied}: {}", digests.join(", ")));
         }
-        if level().count() == replicas.len() {
+        if level().count() >= replicas.len() {
             return Verdict::Equal;
         }
     }
@@ -207,7 +228,7 @@ fn not_compared(cluster: &Cluster, nodes: &Nodes, digests: &Digests) -> Option<F
     let mut evidence: Vec<String> = errors.collect();
     if digests.too_large > 0 {
         evidence.push(format!(
-            "{} over {}: a digest pauses the core while it reads the group",
+            "{} over {}: without a leader at feature level 7, a digest pauses the core while it reads the group",
             count(digests.too_large, "group"),
             Bytes(DIGEST_BYTES_MAX)
         ));
@@ -222,6 +243,9 @@ fn not_compared(cluster: &Cluster, nodes: &Nodes, digests: &Digests) -> Option<F
         "not_compared",
         "Not all replicas were compared",
         evidence,
-        format!("At a quiet time, run {} with the admin right.", cluster.command("group digest all")),
+        format!(
+            "Run {} with the admin right; below feature level 7, at a quiet time.",
+            cluster.command("group digest all")
+        ),
     )
 }

@@ -1,15 +1,18 @@
 //! `logdrive group digest`: whether all members of a group have the same state.
+//!
+//! The group's leader compares them. Where it cannot, as below feature level 7, each member is asked for its digest until their applied
+//! indexes happen to match.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::time::Duration;
 
-use logdrive_redis::admin_json::{Configuration, Digest, GroupDetails};
+use logdrive_redis::admin_json::{Compared, Configuration, Digest, GroupDetails, Refusal};
 use serde::Serialize;
 
-use super::selected_groups;
-use super::show;
+use super::{selected_groups, show};
 use crate::admin::args::CommonArgs;
-use crate::admin::cluster::{ClusterClient, Deadline, words};
+use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 use crate::base::failure::{Exit, Failure};
 use crate::base::groups::Groups;
 use crate::base::output;
@@ -17,6 +20,8 @@ use crate::base::output::to_json;
 
 /// How many applied indexes are remembered for a group whose members never line up.
 const INDEXES_MAX: usize = 64;
+/// After the deadline, an attempt that fails this slowly is the last. A leader waits for a member that lags, in each of its groups.
+const SLOW: Duration = Duration::from_secs(2);
 
 /// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -32,15 +37,20 @@ enum DigestVerdict {
 
 /// One group.
 #[derive(Clone, Debug, Default, Serialize)]
-struct GroupComparison {
+pub(super) struct GroupComparison {
     group: u64,
     /// The applied index at which the digests were taken.
     applied: u64,
     /// By node.
-    digests: BTreeMap<u32, String>,
+    pub(super) digests: BTreeMap<u32, String>,
     /// Members that did not answer, or were never seen at this index.
     missing: Vec<u32>,
     verdict: Option<DigestVerdict>,
+    /// Members that neither lead nor serve reads.
+    pub(super) quarantined: Vec<u32>,
+    /// Why the leader did not compare them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<Refusal>,
 }
 
 #[derive(Serialize)]
@@ -122,7 +132,7 @@ impl DigestSamples {
                 (false, false) => DigestVerdict::Unsettled,
             };
             if best.verdict.is_none() || missing.len() <= best.missing.len() || different {
-                best = GroupComparison { group, applied, digests, missing, verdict: Some(verdict) };
+                best = GroupComparison { group, applied, digests, missing, verdict: Some(verdict), ..best };
             }
             if different {
                 break;
@@ -133,11 +143,33 @@ impl DigestSamples {
     }
 }
 
-/// Compares the groups in turn. A group under write load is retried until its members are seen at the same index.
-pub(super) fn digest(groups: &Groups, deadline: Deadline, common: &CommonArgs) -> Result<Exit, Failure> {
+/// Compares each group, and then repeats those that lacked a member.
+pub(super) fn digest(
+    groups: &Groups,
+    trusted: Option<u32>,
+    deadline: Deadline,
+    common: &CommonArgs,
+) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
     let groups = selected_groups(groups, &mut cluster, common)?;
-    let compared = groups.into_iter().map(|group| compare(&mut cluster, group, deadline)).collect();
+    let mut seen = Vec::from_iter(groups.iter().map(|_| DigestSamples::default()));
+    let mut compared = Vec::from_iter(groups.iter().map(|group| DigestSamples::default().compare(*group)));
+    'passes: while compared.iter().any(GroupComparison::is_unsettled) {
+        let is_last = deadline.is_over();
+        for (compared, seen) in
+            compared.iter_mut().zip(&mut seen).filter(|(compared, _)| compared.is_unsettled())
+        {
+            let slow = Deadline::after(SLOW);
+            *compared = compare(&mut cluster, seen, (compared.group, trusted), is_last);
+            if compared.is_unsettled() && slow.is_over() && deadline.is_over() {
+                break 'passes;
+            }
+        }
+        if is_last {
+            break;
+        }
+        deadline.pause();
+    }
     let all = DigestReport::new(compared);
     output::print(&if common.json { to_json(&all)? } else { all.table() })?;
     Ok(match (all.different, all.unsettled) {
@@ -147,15 +179,38 @@ pub(super) fn digest(groups: &Groups, deadline: Deadline, common: &CommonArgs) -
     })
 }
 
-fn compare(cluster: &mut ClusterClient, group: u64, deadline: Deadline) -> GroupComparison {
+pub(super) fn ask_leader(
+    cluster: &mut ClusterClient,
+    group: u64,
+    trusted: Option<u32>,
+) -> Result<GroupComparison, AdminError> {
+    let numbers = Vec::from_iter([group].into_iter().chain(trusted.map(u64::from)));
+    let Compared { digests, missing, quarantined } =
+        cluster.ask_leader(&words(&["GROUP", "COMPARE"], &numbers), Deadline::after(Duration::ZERO))?;
     let mut seen = DigestSamples::default();
-    loop {
-        seen.sample(cluster, group);
-        let compared = seen.compare(group);
-        if compared.verdict != Some(DigestVerdict::Unsettled) || !deadline.pause() {
-            return compared;
+    seen.configuration.voters = digests.iter().map(|digest| digest.node).chain(missing).collect();
+    digests.into_iter().for_each(|Digest { node, applied, digest, .. }| seen.add(node, applied, digest));
+    Ok(GroupComparison { quarantined, ..seen.compare(group) })
+}
+
+/// One attempt. Samples record nothing and block their group, so they replace a leader that may soon be back only if it `is_last`.
+fn compare(
+    cluster: &mut ClusterClient,
+    seen: &mut DigestSamples,
+    (group, trusted): (u64, Option<u32>),
+    is_last: bool,
+) -> GroupComparison {
+    ask_leader(cluster, group, trusted).unwrap_or_else(|failed| {
+        let refusal = failed.refusal();
+        if trusted.is_none() && (is_last || !["NOTLEADER", "BUSY"].contains(&refusal.code.as_str())) {
+            seen.sample(cluster, group);
         }
-    }
+        let compared = seen.compare(group);
+        GroupComparison {
+            error: Some(refusal).filter(|_| compared.verdict != Some(DigestVerdict::Equal)),
+            ..compared
+        }
+    })
 }
 
 impl DigestReport {
@@ -178,11 +233,20 @@ impl DigestReport {
         let mut text = output::align(&rows);
         let DigestReport { equal, different, unsettled, .. } = self;
         let _ = writeln!(text, "\n{equal} groups equal, {different} different, {unsettled} unsettled");
+        if *different > 0 {
+            text.push_str(
+                "Nothing was discarded. See \"Replicas that differ\" in docs/operate/failures.md.\n",
+            );
+        }
         text
     }
 }
 
 impl GroupComparison {
+    fn is_unsettled(&self) -> bool {
+        self.verdict == Some(DigestVerdict::Unsettled)
+    }
+
     /// The common digest, or each node's digest if they differ.
     fn digests(&self) -> String {
         let mut text = match (self.verdict, self.digests.values().next()) {
@@ -192,9 +256,17 @@ impl GroupComparison {
                 each.collect::<Vec<_>>().join(", ")
             }
         };
-        if !self.missing.is_empty() {
-            let missing: Vec<String> = self.missing.iter().map(u32::to_string).collect();
-            let _ = write!(text, " (not seen at this index: node {})", missing.join(", "));
+        for (what, nodes) in [("not seen at this index", &self.missing), ("quarantined", &self.quarantined)] {
+            if !nodes.is_empty() {
+                let _ = write!(
+                    text,
+                    " ({what}: node {})",
+                    Vec::from_iter(nodes.iter().map(u32::to_string)).join(", ")
+                );
+            }
+        }
+        if let Some(error) = &self.error {
+            let _ = write!(text, " (its leader did not compare it: {})", error.message);
         }
         text
     }

@@ -2,6 +2,7 @@
 
 mod change;
 mod digest;
+mod refill;
 mod show;
 
 use std::time::Duration;
@@ -21,6 +22,7 @@ use change::{ChangeOptions, Goal};
 
 /// How long a change is retried without `--wait`, for example while a leader is new or a learner is behind.
 const CHANGE_S: u64 = 10;
+const REFILL_S: u64 = 600;
 
 /// `logdrive group ...`
 #[derive(Debug, clap::Subcommand)]
@@ -43,13 +45,32 @@ pub(crate) enum Command {
     },
     /// Compare digests of all members' states at the same applied index. Exits with 5 if any differ.
     ///
-    /// Groups under write load are retried, for 10 seconds in total unless `--wait` is given. Exits with 7 if the members of a
-    /// group never had the same applied index; pause the writers and try again. A digest reads all keys of the group on each
-    /// member and blocks the group's core meanwhile. `logdrive-bench snapshot` measures how long that takes.
+    /// A member that differs from a majority is quarantined: it neither leads nor serves reads until a comparison finds it equal.
+    /// Exits with 7 if some member gave no digest; that is retried for 10 seconds in total unless `--wait` is given.
+    ///
+    /// Groups go on serving meanwhile. Below feature level 7, a digest blocks its group, and a busy group may stay unsettled.
     Digest {
         /// Groups: `7`, `1-16,20` or `all`.
         #[arg(value_name = "GROUPS")]
         groups: Groups,
+        /// Quarantine the members that differ from this node, even if they are the majority.
+        #[arg(long, value_name = "NODE", value_parser = node_number())]
+        trust: Option<u32>,
+        #[command(flatten)]
+        wait: Wait,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Replace a node's quarantined replicas by copies from their leaders, and keep the old data in a file on that node.
+    ///
+    /// Of several groups, those that are not quarantined on the node are left alone. Waits for 10 minutes unless `--wait` is given.
+    Refill {
+        /// Groups: `7`, `1-16,20` or `all`.
+        #[arg(value_name = "GROUPS")]
+        groups: Groups,
+        /// The node's id.
+        #[arg(value_name = "NODE", value_parser = node_number())]
+        node: u32,
         #[command(flatten)]
         wait: Wait,
         #[command(flatten)]
@@ -198,9 +219,19 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::List { common } => show::list(common),
         Command::Show { groups, node, common } => show::show(groups, *node, common),
-        Command::Digest { groups, wait, common } => {
+        Command::Digest { groups, trust, wait, common } => {
             let time = Duration::from_secs(wait.wait.unwrap_or(CHANGE_S));
-            digest::digest(groups, Deadline::after(time), common)
+            digest::digest(groups, *trust, Deadline::after(time), common)
+        }
+        Command::Refill { groups, node, wait, common } => {
+            let deadline = Deadline::after(Duration::from_secs(wait.wait.unwrap_or(REFILL_S)));
+            let mut cluster = common.cluster()?;
+            let (address, skips) =
+                (cluster.address_of(*node)?, selected_groups(groups, &mut cluster, common)?.len() > 1);
+            for_each(groups, common, |cluster, group| {
+                let evidence = refill::refill(cluster, (group, *node, &address), skips, deadline)?;
+                Ok(Done { is_skipped: evidence.is_none(), evidence, ..Done::default() })
+            })
         }
         Command::Transfer { groups, cancel: true, common, .. } => for_each(groups, common, cancel_transfer),
         Command::Transfer { groups, to, wait, common, .. } => {
@@ -311,6 +342,12 @@ struct Done {
     configuration: Option<Configuration>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     snapshots: Vec<TakenSnapshot>,
+    /// The file with the state that a refill has replaced.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    evidence: Option<String>,
+    /// The replica needed no refill.
+    #[serde(skip)]
+    is_skipped: bool,
 }
 
 /// A snapshot of a group on a node.
@@ -358,7 +395,8 @@ fn selected_groups(
     })
 }
 
-fn report(outcomes: Vec<Outcome>, common: &CommonArgs) -> Result<Exit, Failure> {
+fn report(mut outcomes: Vec<Outcome>, common: &CommonArgs) -> Result<Exit, Failure> {
+    outcomes.retain(|outcome| !outcome.done.is_skipped);
     let exit = outcomes.iter().map(|outcome| outcome.exit).find(|exit| *exit != Exit::Done);
     let failed = outcomes.iter().filter(|outcome| outcome.error.is_some()).count();
     let outcomes = Outcomes { done: outcomes.len() - failed, failed, groups: outcomes };
@@ -381,7 +419,9 @@ impl Outcomes {
                 .collect();
             let taken = (!snapshots.is_empty()).then(|| snapshots.join(", "));
             let cancelled = done.cancelled.map(|to| format!("the transfer to node {to} was cancelled"));
-            let said = said.or(cancelled).or(members).or(taken).unwrap_or_else(|| "done".to_owned());
+            let refilled = done.evidence.as_ref().map(|file| format!("refilled; the old state is in {file}"));
+            let said =
+                said.or(refilled).or(cancelled).or(members).or(taken).unwrap_or_else(|| "done".to_owned());
             vec![outcome.group.to_string(), leader, said]
         }));
         output::align(&rows) + &format!("\n{} done, {} failed\n", self.done, self.failed)

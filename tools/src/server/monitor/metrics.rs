@@ -137,6 +137,14 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
         .value(report.storage.store_damaged);
     out.counter("store_damaged_files_total", "Damaged files that the store on disk has found.")
         .value(report.storage.store_damaged_files);
+    out.gauge("groups_differing", "Groups whose replicas hold different data.").value(groups.differing);
+    out.gauge("groups_quarantined", "Groups whose replica on this node differs, and serves nothing.")
+        .value(groups.quarantined);
+    let health = || reading.cores.iter().map(|core| &core.survey.health);
+    let complete: u64 = health().map(|core| core.comparisons).sum();
+    let results =
+        [("complete", complete), ("incomplete", health().map(|core| core.comparisons_incomplete).sum())];
+    out.counter("comparisons_total", "Comparisons of replicas that this node has led.").by("result", results);
     out.gauge("groups_stopped", "Groups whose state machine failed at an entry.").value(groups.stopped);
     out.gauge("draining", "Whether the node is drained of leaders.").value(u8::from(report.draining));
     out.gauge(

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use logdrive::GroupId;
 use logdrive::api::{
-    ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
+    ApplyEntry, DigestScheme, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
 };
 
 /// Rows are padded in a snapshot, so that a small state takes several chunks.
@@ -46,6 +46,15 @@ pub trait Backend: Send + Sync + 'static {
     fn headroom_bytes(&self) -> u64 {
         u64::MAX
     }
+    /// Its node, for [`is_lost_on`], and its scheme.
+    fn identity(&self) -> (u32, DigestScheme) {
+        Default::default()
+    }
+}
+
+/// Whether a node ignores a write, which makes its replica differ. Such a write has `!` after its key, and then the nodes.
+pub fn is_lost_on(payload: &[u8], node: u32) -> bool {
+    matches!(payload, [b'#', _, b'!', nodes @ ..] if nodes.contains(&(node as u8)))
 }
 
 pub struct Counters<B>(pub B, pub DiskSettings);
@@ -123,7 +132,7 @@ impl<B: Backend> DiskMachine for Counters<B> {
                 if payload[9] > 0 {
                     group.set(LOCK, group.get(TIME) + 100 * u64::from(payload[9]));
                 }
-            } else {
+            } else if !is_lost_on(payload, self.0.identity().0) {
                 group.set(row, group.get(row) + 1);
             }
             self.0.check(payload)?;
@@ -213,6 +222,10 @@ impl<B: Backend> DiskMachine for Counters<B> {
 
     fn state_bytes(&self, group: &Rows) -> u64 {
         (group.rows.len() * ROW_BYTES) as u64
+    }
+
+    fn digest_scheme(&self, _group: &Rows) -> DigestScheme {
+        self.0.identity().1
     }
 
     fn needs_tidying(&self, group: &Rows) -> bool {

@@ -4,11 +4,13 @@ use std::cell::Cell;
 use std::sync::{Arc, Mutex};
 
 use logdrive::api::{
-    ApplyEntry, BadSnapshot, BytesLoading, BytesView, Plan, Replies, Shortage, StateMachine,
+    ApplyEntry, BadSnapshot, BytesLoading, BytesView, DigestScheme, Plan, Replies, Shortage, StateMachine,
 };
 use logdrive::core::{DiskFront, ErasedMachine};
 use logdrive::kv::{AnyCommandView, KvMachine};
 use logdrive_shard::GroupId;
+
+use super::counting_machine::is_lost_on;
 
 /// The payload or query that takes a helper thread.
 const LONG_WORK: &[u8] = b"long work";
@@ -48,6 +50,8 @@ pub struct Journal {
     pub gate: Arc<Mutex<()>>,
     /// The last entry that got a task.
     pub planned: Cell<u64>,
+    /// Its node, for [`is_lost_on`], and its scheme.
+    pub identity: (u32, DigestScheme),
 }
 
 impl Journal {
@@ -85,6 +89,7 @@ impl Default for Journal {
             front: None,
             gate: Arc::default(),
             planned: Cell::new(0),
+            identity: Default::default(),
         }
     }
 }
@@ -172,7 +177,9 @@ impl StateMachine for Journal {
             }
             let journal = &mut self.entries[entry.slot as usize];
             assert!(journal.last().is_none_or(|last| last.0 < entry.index.0), "entries come in order");
-            journal.push((entry.index.0, entry.payload.to_vec()));
+            if !is_lost_on(entry.payload, self.identity.0) {
+                journal.push((entry.index.0, entry.payload.to_vec()));
+            }
             if journal.len() > self.keeps {
                 journal.remove(0);
             }
@@ -293,6 +300,10 @@ impl StateMachine for Journal {
                 .iter()
                 .fold(digest ^ index, |d, &byte| (d ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
         })
+    }
+
+    fn digest_scheme(&self, _slot: u32) -> DigestScheme {
+        self.identity.1
     }
 
     fn freeze(&mut self, slot: u32) -> BytesView {

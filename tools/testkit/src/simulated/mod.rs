@@ -246,7 +246,9 @@ impl Cluster {
         let (latency, level, auto_timing) =
             (self.setup.disk_latency.clone(), self.setup.level, self.setup.auto_timing);
         let (now, panics_at, keeps) = (self.now, self.setup.panics_at, self.setup.keeps);
+        let identity = (node, self.setup.digest_scheme);
         let this = self.node(node);
+        this.store.state().identity = identity;
         let disks = this.open_disks();
         this.told.clear();
         let mut tell = |done, total| this.told.push((done, total));
@@ -257,6 +259,7 @@ impl Cluster {
                 panics_at: panics_at.clone(),
                 keeps,
                 is_dynamic,
+                identity,
                 ..Journal::default()
             })
         });

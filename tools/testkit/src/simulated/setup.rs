@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive::api::{CoreSettings, DiskSettings, TimingPreset};
+use logdrive::api::{CoreSettings, DigestScheme, DiskSettings, TimingPreset};
 use logdrive::core::LEVEL_WITH_REPLICAS;
 use logdrive::wire::VERSION_MAX;
 
@@ -44,6 +44,8 @@ pub struct Setup {
     /// Pulses carry echo delays, as between real nodes.
     pub measures_round_trips: bool,
     pub auto_timing: bool,
+    /// What the state machines of nodes started from now on report.
+    pub digest_scheme: DigestScheme,
 }
 
 impl Setup {
@@ -87,6 +89,7 @@ impl Default for Setup {
             link_delay: Duration::from_micros(200),
             measures_round_trips: false,
             auto_timing: false,
+            digest_scheme: DigestScheme::Unversioned,
         }
     }
 }

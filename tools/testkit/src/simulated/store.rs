@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use logdrive::GroupId;
-use logdrive::api::{DiskFault, DiskResult, DiskSettings, RecordWrite};
+use logdrive::api::{DigestScheme, DiskFault, DiskResult, DiskSettings, RecordWrite};
 use logdrive::core::{DiskJob, DiskStore};
 use logdrive_shard::{Moment, Random};
 
@@ -48,6 +48,7 @@ pub struct StoreState {
     pub writes: u64,
     pub written_bytes: usize,
     pub syncs: u64,
+    pub identity: (u32, DigestScheme),
 }
 
 fn write_to(contents: &mut Contents, batch: Vec<RecordWrite>) {
@@ -88,6 +89,10 @@ impl SimStore {
 }
 
 impl Backend for SimStore {
+    fn identity(&self) -> (u32, DigestScheme) {
+        self.state().identity
+    }
+
     fn scan(&self, prefix: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
         let state = self.state();
         let rows = state.live.range(prefix.to_vec()..).take_while(|(key, _)| key.starts_with(prefix));

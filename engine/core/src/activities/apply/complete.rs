@@ -33,6 +33,7 @@ impl ApplyHandler<'_> {
             Work::Recover(_, run) => self.store_handler().on_recovery(run),
             Work::Scrub(damaged) => on_scrubbed(self.parts, self.rafts, self.backend, &damaged),
             Work::Pull(pull) => self.store_handler().on_pulled(*pull),
+            Work::Digest(pull) => self.compare_handler().on_digest_pulled(*pull),
             Work::Discard(_) => {}
         }
     }
@@ -86,6 +87,11 @@ impl ApplyHandler<'_> {
         match (task, outcome) {
             (Task::Digest(unanswered), _) => {
                 unanswered.into_iter().for_each(|reply| reply(Err(Error::QueryFailed)))
+            }
+            (Task::Compare { round, begun, .. }, outcome) => {
+                let (digester, stream) = begun.unzip();
+                let digester = digester.filter(|_| is_current && outcome.is_ok());
+                self.compare_handler().on_digested((slot, round), digester, stream.flatten());
             }
             (Task::Fork { child, base, .. }, outcome) => {
                 self.on_forked(child, outcome.is_ok().then_some(base));

@@ -10,10 +10,12 @@ impl ApplyHandler<'_> {
     pub(crate) fn apply_and_serve(&mut self) {
         if self.backend.disk.is_some() {
             self.queue_committed();
+            self.compare_handler().follow_differences();
             self.read_handler().queue_ready_reads();
         } else {
             poll_helpers(self.parts, &mut self.backend.helpers);
             self.apply_committed();
+            self.compare_handler().follow_differences();
             settle_catch_up_memory(self.parts);
             self.read_handler().serve_reads();
         }

@@ -1,5 +1,6 @@
 //! The owners that this activity borrows, and the activities that it lends them to.
 
+use crate::activities::compare::handler::CompareHandler;
 use crate::activities::feeds::handler::FeedHandler;
 use crate::activities::install::handler::InstallHandler;
 use crate::activities::lend::lend;
@@ -31,6 +32,7 @@ pub(crate) struct ApplyHandler<'a> {
 
 impl ApplyHandler<'_> {
     lend! {
+        compare_handler: CompareHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         snapshot_handler: SnapshotHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         store_handler: StoreHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         read_handler: ReadHandler { parts, rafts, machine, backend, sessions, guard, scratch }

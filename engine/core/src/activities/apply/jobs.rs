@@ -75,6 +75,11 @@ impl ApplyHandler<'_> {
         if !self.split_handler().adopt_fork(slot) {
             return postpone(self.backend, self.parts.now, slot);
         }
+        if !self.snapshots.digests.owed.is_empty()
+            && let Some(task) = self.compare_handler().digest_task(slot)
+        {
+            return Some(task);
+        }
         // Entries take turns with the other work, so that neither starves.
         let task = match self.backend.group(slot).has_applied {
             true => self.side_task(slot).or_else(|| self.entry_task(slot)),
@@ -121,6 +126,7 @@ impl ApplyHandler<'_> {
         let is_isolated = first <= self.backend.group(slot).isolated_until;
         let mut batch = self.backend.on_disk().spare_batches.pop().unwrap_or_default();
         let (care, last) = self.guard.suspects.care(self.parts.groups.id(slot), first.0);
+        let last = last.min(self.snapshots.digests.apply_limit(slot));
         batch.care = care;
         batch.outcomes_after =
             (self.parts.level >= levels::SAVED_OUTCOMES).then(|| self.sessions.outcomes.known_after(slot));

@@ -40,7 +40,13 @@ impl ApplyHandler<'_> {
         if self.parts.log.strikes(APPLY_ONE) {
             budget = 1;
         }
-        while budget > 0 && self.apply_some(&mut budget) {}
+        let mut has_more = true;
+        while budget > 0 && has_more {
+            has_more = self.apply_some(&mut budget);
+            if !self.snapshots.digests.owed.is_empty() {
+                self.compare_handler().begin_due_digests();
+            }
+        }
     }
 
     /// Applies entries in one call of the state machine. True if there may be more for this turn: the call was ended early.
@@ -197,6 +203,7 @@ impl ApplyHandler<'_> {
             let Some(slot) = self.parts.groups.peek_apply(0) else { break };
             let first = self.parts.groups[slot].applied.0 + 1;
             let (care, last) = self.guard.suspects.care(self.parts.groups.id(slot), first);
+            let last = last.min(self.snapshots.digests.apply_limit(slot));
             if care != Care::Shared && !ranges.is_empty() {
                 return (true, Care::Shared);
             }

@@ -43,7 +43,8 @@ pub(super) fn replicas(parts: &Parts, rafts: &Rafts) -> Vec<Replica> {
             is_fit: raft.is_member()
                 && raft.lost() == Lost::default()
                 && !groups[slot].flags.has(SlotFlags::STOPPED)
-                && !parts.problems.is_store_damaged(slot),
+                && !parts.problems.is_store_damaged(slot)
+                && !parts.is_quarantined(slot),
             leads: raft.is_leader().then(|| raft.membership().encode()),
         }
     };

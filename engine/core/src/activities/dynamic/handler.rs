@@ -1,5 +1,6 @@
 //! The owners that this activity borrows, and the activities that it lends them to.
 
+use crate::activities::compare::handler::CompareHandler;
 use crate::activities::lend::lend;
 use crate::activities::lifecycle::handler::LifecycleHandler;
 use crate::activities::merges::handler::MergeHandler;
@@ -27,6 +28,7 @@ pub(crate) struct DynamicHandler<'a> {
 
 impl DynamicHandler<'_> {
     lend! {
+        compare_handler: CompareHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         proposal_handler: ProposalHandler { parts, rafts, machine, backend, sessions, snapshots, scratch }
         lifecycle_handler: LifecycleHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         merge_handler: MergeHandler { parts, rafts, machine, backend, sessions, guard, snapshots }

@@ -25,6 +25,7 @@ impl DynamicHandler<'_> {
                     | GroupMessage::Room(_)
                     | GroupMessage::Dial(_)
                     | GroupMessage::Merge(_)
+                    | GroupMessage::Compare(_)
             ) || (self.parts.level >= LEVEL_WITH_GROUPS && self.parts.dynamic.registry.is_dynamic(*group))
         };
         let Some((group, message)) = GroupMessage::decode(bytes).filter(is_allowed) else {
@@ -43,9 +44,16 @@ impl DynamicHandler<'_> {
             }
             // The follower repeats it until it has had its effect.
             (GroupMessage::Merge(outcome), Some(slot)) => _ = conclude(self.parts, self.rafts, slot, outcome),
-            (GroupMessage::Unshare | GroupMessage::Members { .. } | GroupMessage::Merge(_), None) => {
-                self.parts.counters.ignored += 1
+            (GroupMessage::Compare(message), Some(slot)) => {
+                self.compare_handler().on_compare_message(at, slot, message)
             }
+            (
+                GroupMessage::Unshare
+                | GroupMessage::Members { .. }
+                | GroupMessage::Merge(_)
+                | GroupMessage::Compare(_),
+                None,
+            ) => self.parts.counters.ignored += 1,
             (GroupMessage::Query, _) => self.send_report(at, group, None),
             (GroupMessage::Create(origin), _) => self.send_report(at, group, Some(&origin)),
             (GroupMessage::Discard(origin), _) => discard_unborn(self.parts, self.rafts, group, &origin),

@@ -8,6 +8,7 @@ use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId, SPLIT_ARGUME
 
 use super::handler::DynamicHandler;
 use super::inquiry::LINK_ELECTIONS;
+use crate::activities::compare::quarantine::quarantined_members;
 use crate::activities::splits::fork::accepts_split;
 use crate::api::{Busy, Error, GroupOperation, MergeRefusal, StateMachine};
 use crate::base::errors::busy;
@@ -270,6 +271,12 @@ impl DynamicHandler<'_> {
         // A move to the current voters appends an entry too: it cancels any other move, and proves that this node still leads.
         let intent = (raft.membership().voters() != voters).then_some(intent);
         check_may_start(self.parts, self.rafts, slot)?;
+        let is_dropped = |node: &NodeId| {
+            raft.membership().is_voter(*node) && !voters.contains(node) && is_in_contact(*node)
+        };
+        if let Some(node) = quarantined_members(&self.parts.problems, raft, slot).find(is_dropped) {
+            return Err(Error::Quarantined { node });
+        }
         if let Some(node) = unreachable {
             // Right after a start, other cores may be in contact with the node before this one is.
             let was_lost =

@@ -1,5 +1,6 @@
 //! The owners that this activity borrows, and the activities that it lends them to.
 
+use crate::activities::compare::handler::CompareHandler;
 use crate::activities::install::handler::InstallHandler;
 use crate::activities::lend::lend;
 use crate::activities::receiving::handler::ReceiveHandler;
@@ -26,6 +27,7 @@ pub(crate) struct FileHandler<'a> {
 
 impl FileHandler<'_> {
     lend! {
+        compare_handler: CompareHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         snapshot_handler: SnapshotHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         store_handler: StoreHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         install_handler: InstallHandler { parts, rafts, machine, backend, sessions, guard, snapshots }

@@ -13,6 +13,7 @@ use crate::activities::store::restore::restored_from;
 use crate::api::DiskFault;
 use crate::owners::apply::disk::worker::failure::Failure;
 use crate::owners::snapshots::Snapshots;
+use crate::owners::snapshots::digests::RefillStage;
 use crate::owners::snapshots::jobs::SliceProgress;
 use crate::parts::Parts;
 use crate::snapshot::{SnapshotId, StoreEvent};
@@ -65,6 +66,15 @@ impl FileHandler<'_> {
             StoreEvent::Durable { write, snapshot } => match self.snapshots.writing(write) {
                 Some(at) if is_seed(self.rafts, &self.snapshots.writings[at]) => {
                     self.on_seed_written(at, snapshot)
+                }
+                Some(at)
+                    if self
+                        .snapshots
+                        .refills
+                        .values()
+                        .any(|refill| refill.stage == RefillStage::WritesEvidence(write)) =>
+                {
+                    self.compare_handler().on_evidence_written(at)
                 }
                 Some(at) => self.snapshot_handler().on_written(at),
                 None => self.install_handler().on_received(write, snapshot),

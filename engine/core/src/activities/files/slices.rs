@@ -1,7 +1,7 @@
 //! Dividing the work on snapshot files into slices.
 //!
 //! Writing a frozen state, or building one from a file, costs about as much per key as applying it did. So it is done in slices, each for one
-//! file. A driver with a **stopwatch** runs slices between turns, after it has sent the turn's output. Such a slice ends when its time is up,
+//! file or digest. A driver with a **stopwatch** runs slices between turns, after it has sent the turn's output. Such a slice ends when its time is up,
 //! however fast the machine is. A [`Share`] decides when the next may start, depending on whether the core has other work. Without a stopwatch
 //! (in a simulation) time stands still within a turn: there is one slice of `slice_bytes` per `slice_interval`.
 
@@ -11,13 +11,16 @@ use super::handler::FileHandler;
 use crate::activities::snapshots::queries::is_seed;
 use crate::base::buggify::TINY_SLICE;
 use crate::owners::snapshots::Snapshots;
+use crate::owners::snapshots::digests::OwedDigest;
 use crate::owners::snapshots::jobs::{Install, SliceProgress, SliceTimer, Writing};
 use crate::snapshot::Share;
 
 impl Snapshots {
     /// When a slice next has work. An installation waits while the log has no room for it.
     pub(crate) fn slice_wanted_at(&self) -> Moment {
-        let writes = self.writings.iter().any(Writing::wants_slice).then_some(Moment(0));
+        let has_views = self.writings.iter().any(Writing::wants_slice)
+            || self.digests.owed.iter().any(OwedDigest::wants_slice);
+        let writes = has_views.then_some(Moment(0));
         let installs = self.installs.iter().filter_map(Install::wants_slice_at);
         writes.into_iter().chain(installs).min().unwrap_or(Moment::NEVER)
     }
@@ -49,14 +52,16 @@ impl FileHandler<'_> {
         }
     }
 
-    /// Works on one file until nothing is left to do, `slice_bytes` are done, or the time is up.
+    /// Works on one file or digest until nothing is left to do, `slice_bytes` are done, or the time is up.
     pub(super) fn run_slice(&mut self, step_max: u64, mut is_up: impl FnMut() -> bool) -> SliceProgress {
         let snapshots = &*self.snapshots;
-        let (writings, all) = (snapshots.writings.len(), snapshots.writings.len() + snapshots.installs.len());
-        let first = snapshots.slices.turn;
-        let ready = (1..=all).map(|n| (first + n) % all).find(|&at| match at.checked_sub(writings) {
-            None => snapshots.writings[at].wants_slice(),
-            Some(at) => snapshots.installs[at].wants_slice(self.parts.now),
+        let (writings, files) =
+            (snapshots.writings.len(), snapshots.writings.len() + snapshots.installs.len());
+        let (first, all) = (snapshots.slices.turn, files + snapshots.digests.owed.len());
+        let ready = (1..=all).map(|n| (first + n) % all).find(|&at| match at {
+            _ if at < writings => snapshots.writings[at].wants_slice(),
+            _ if at < files => snapshots.installs[at - writings].wants_slice(self.parts.now),
+            _ => snapshots.digests.owed[at - files].wants_slice(),
         });
         // The child of a split serves nothing until its seed is written.
         let seed = snapshots
@@ -71,9 +76,10 @@ impl FileHandler<'_> {
         }
         loop {
             let bytes_max = left.min(step_max) as usize;
-            let step = match at.checked_sub(writings) {
-                None => self.snapshot_handler().write_step(at, bytes_max),
-                Some(at) => self.install_handler().load_step(at, bytes_max),
+            let step = match at {
+                _ if at < writings => self.snapshot_handler().write_step(at, bytes_max),
+                _ if at < files => self.install_handler().load_step(at - writings, bytes_max),
+                _ => self.compare_handler().digest_step(at - files, bytes_max),
             };
             let SliceProgress::Done(bytes) = step else { return step };
             left = left.saturating_sub(bytes.max(1));

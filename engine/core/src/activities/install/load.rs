@@ -12,7 +12,7 @@ use logdrive_shard::{
 use super::answers::send_refusal;
 use super::applied::on_members_applied;
 use super::handler::InstallHandler;
-use crate::activities::snapshots::cancel::{abandon_installs, abandon_writing};
+use crate::activities::snapshots::cancel::{abandon_digest, abandon_installs, abandon_writing};
 use crate::activities::snapshots::compaction::COMPACTION_RETRY;
 use crate::activities::snapshots::queue::{answer_waiters, resume_postponed_snapshot};
 use crate::activities::store::damage::is_refill;
@@ -211,6 +211,9 @@ impl InstallHandler<'_> {
             "slot {slot}: a new life cancels installations"
         );
         if is_refill(self.rafts, &self.parts.problems, self.backend, self.snapshots, slot, &header) {
+            if let Err(error) = self.machine.finish_load(slot, loading) {
+                return self.refuse_install((slot, from, leader_term), header.id, &error.to_string());
+            }
             return self.refill(slot, header, meta, sessions);
         }
         if meta.index <= self.parts.groups[slot].applied {
@@ -292,7 +295,7 @@ impl InstallHandler<'_> {
         self.snapshots.counters.fast_forwards += u64::from(keeps);
     }
 
-    /// Replaces the state in a store by a snapshot of entries that the log has too.
+    /// Replaces a damaged or quarantined state by a snapshot of entries that the log has too.
     fn refill(
         &mut self,
         slot: u32,
@@ -305,7 +308,25 @@ impl InstallHandler<'_> {
             u64::from(!crate::api::is_system_group(self.parts.groups.id(slot)));
         self.snapshots.store.accept(header.id);
         self.swap_state(slot, header.file_bytes(), meta, sessions);
-        self.store_handler().begin_restore(slot, header);
+        if self.backend.loads_by_jobs() {
+            self.store_handler().begin_restore(slot, header);
+        }
+    }
+
+    /// Ends the refill of a quarantined state that was replaced. A start must not fall back to one of its snapshots.
+    #[cold]
+    fn end_refill(&mut self, slot: u32, index: LogIndex) {
+        let of = (self.parts.groups.id(slot), self.parts.log.generation(slot).number());
+        let older = self
+            .snapshots
+            .store
+            .snapshots()
+            .filter(|file| (file.group, file.life) == of && file.index < index);
+        for file in Vec::from_iter(older.map(|file| file.id)) {
+            self.snapshots.store.remove(file);
+        }
+        abandon_digest(self.machine, self.backend, self.snapshots, slot);
+        self.snapshots.refills.remove(&slot).into_iter().for_each(|refill| refill.end(Ok(())));
     }
 
     pub(super) fn swap_state(
@@ -316,6 +337,9 @@ impl InstallHandler<'_> {
         sessions: SavedSessions,
     ) {
         let at = slot as usize;
+        if self.snapshots.awaits_refill(slot) {
+            self.end_refill(slot, meta.index);
+        }
         self.sessions.install(slot, meta.index, sessions);
         self.parts.groups[slot].applied = meta.index;
         self.parts.terms.touch(slot);

@@ -11,6 +11,7 @@ use super::load::fail_install;
 use crate::activities::snapshots::claims::room_to_load;
 use crate::activities::snapshots::compaction::COMPACTION_RETRY;
 use crate::activities::snapshots::queries::is_getting_snapshot;
+use crate::activities::store::damage::is_refill;
 use crate::api::{StateMachine, is_system_group};
 use crate::base::erased_machine::ErasedMachine;
 use crate::owners::apply::Backend;
@@ -68,6 +69,8 @@ impl InstallHandler<'_> {
         let Install { header, origin: Origin { slot, from, leader_term, .. }, read, .. } =
             &self.snapshots.installs[at];
         let (slot, read, index) = (*slot, *read, header.index);
+        let is_refill =
+            is_refill(self.rafts, &self.parts.problems, self.backend, self.snapshots, slot, header);
         let is_wanted = index > self.parts.groups[slot].applied
             && Membership::decode(&header.membership).is_ok_and(|membership| {
                 let membership_index = header.membership_index;
@@ -78,7 +81,7 @@ impl InstallHandler<'_> {
             self.snapshots.installs[at].not_before = self.parts.now.after(COMPACTION_RETRY);
             return;
         }
-        if !is_wanted {
+        if !is_wanted && !is_refill {
             self.snapshots.store.end_read(read);
             return self.finish_install(at);
         }
@@ -89,7 +92,7 @@ impl InstallHandler<'_> {
         let overdraft_permille = self.machine.memory_overdraft_permille();
         free_states(self.machine, [slot]);
         self.load_to_end(read, overdraft_permille);
-        if self.parts.groups[slot].applied != index {
+        if self.parts.groups[slot].applied != index || self.snapshots.awaits_refill(slot) {
             // The group's own snapshot and log are untouched.
             self.abandon_all_states().into_iter().for_each(|view| self.machine.release(view));
             let table = self.parts.groups.table();

@@ -58,7 +58,7 @@ impl InstallHandler<'_> {
 
     /// Cancels all writes and installations because the state machine is being replaced. Returns its frozen views.
     pub(super) fn abandon_all_states(&mut self) -> Vec<Opaque> {
-        let mut views = Vec::new();
+        let mut views = Vec::from_iter(self.snapshots.digests.take_views());
         for writing in std::mem::take(&mut self.snapshots.writings) {
             views.extend(abandon_write(self.snapshots, writing));
         }

@@ -76,9 +76,7 @@ impl LeadershipHandler<'_> {
             return None;
         }
         let parts = &*self.parts;
-        let must_go = parts.sheds_leaders()
-            || parts.repairs.is_damaged(slot)
-            || is_stuck(&parts.groups, &parts.problems, slot);
+        let must_go = parts.sheds_leaders() || parts.repairs.is_damaged(slot) || is_stuck(parts, slot);
         let successor = must_go.then(|| self.urgent_successor(slot)).flatten();
         if seeks_successor(parts, self.rafts, slot) {
             successor.or_else(|| self.successor_of_stopped(slot))
@@ -95,11 +93,14 @@ impl LeadershipHandler<'_> {
         let is_wanted = parts.peers.iter().any(Link::takes_leaders);
         let best = is_wanted.then(|| best_successor(parts, self.rafts, Slot(slot), has_declined)).flatten();
         // If the group would otherwise stand still, a successor that is full, draining or has declined is better than none.
-        if best.is_some() || !(parts.eligibility.is_handing_over() || group.holds_up_followers()) {
+        let stands_still =
+            parts.eligibility.is_handing_over() || group.holds_up_followers() || parts.is_quarantined(slot);
+        if best.is_some() || !stands_still {
             return best;
         }
-        let able = group.membership().members().filter(|node| group.peer_caught_up(*node));
-        able.min_by_key(|node| has_declined(*node))
+        let is_able =
+            |node: &NodeId| group.peer_caught_up(*node) && !parts.problems.is_quarantined(slot, *node);
+        group.membership().members().filter(is_able).min_by_key(|node| has_declined(*node))
     }
 
     /// A stopped leader serves nothing. So a voter that is full or draining will do if there is no other: it still serves reads. One that has
@@ -134,7 +135,10 @@ fn best_successor(
 ) -> Option<NodeId> {
     let group = &rafts[slot.0 as usize];
     let able = |node: NodeId| {
-        parts.peers.takes_leadership(slot.0, node) && group.peer_caught_up(node) && !excludes(node)
+        parts.peers.takes_leadership(slot.0, node)
+            && group.peer_caught_up(node)
+            && !excludes(node)
+            && !parts.problems.is_quarantined(slot.0, node)
     };
     let preferred = parts.balancer.preferred(slot.0);
     if preferred.is_some() && able(preferred) {
@@ -166,6 +170,7 @@ fn ready_preferred_leader(parts: &Parts, rafts: &[Group], slot: u32) -> Option<N
     let may_lead = is_ready(&parts.peers, &parts.balancer, parts.now, slot, preferred, CAUGHT_UP_AFTER)
         && parts.peers.takes_leadership(slot, preferred)
         && rafts[slot as usize].peer_caught_up(preferred)
+        && !parts.problems.is_quarantined(slot, preferred)
         && !parts.balancer.has_declined(now, slot, preferred, DECLINED_MAX);
     may_lead.then_some(preferred)
 }

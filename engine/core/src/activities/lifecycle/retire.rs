@@ -23,7 +23,7 @@ use logdrive_shard::{
 };
 
 use super::handler::LifecycleHandler;
-use crate::activities::snapshots::cancel::forget_snapshots;
+use crate::activities::snapshots::cancel::{abandon_digest, forget_snapshots};
 use crate::api::StateMachine;
 use crate::base::replica::{LEVEL_WITH_REPLICAS, LocalReplica};
 use crate::base::slot::SlotFlags;
@@ -169,6 +169,7 @@ impl LifecycleHandler<'_> {
         self.guard.resume(&mut self.parts.stops, &mut self.parts.groups, slot);
         self.machine.forget(slot);
         self.sessions.forget(slot);
+        abandon_digest(self.machine, self.backend, self.snapshots, slot);
         forget_snapshots(self.parts, self.machine, self.snapshots, slot);
         self.store_handler().forget_on_disk(slot);
         // A new replica has promised nothing, so it can vote when its leader hands over at the end of a move. Its predecessor's

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use logdrive_shard::{GroupId, Intent, LogIndex, Term};
 
 use super::handler::MergeHandler;
+use crate::activities::compare::quarantine::quarantined_members;
 use crate::api::{MERGE_BYTES_MAX, MergeRefusal, StateMachine};
 use crate::base::board::{FreezeRequest, Packed, Sighting, Watch};
 use crate::base::erased_machine::ErasedMachine;
@@ -126,6 +127,7 @@ pub(crate) fn sight(
             term: Term(0),
             last: LogIndex(0),
             state_bytes: 0,
+            quarantined: None,
         });
     };
     let raft = &rafts[slot as usize];
@@ -135,6 +137,7 @@ pub(crate) fn sight(
         root: root_of(groups, slot),
         committed: groups.replica(slot).retired_by.as_deref().cloned().unwrap_or((index, membership.clone())),
         is_applied: groups[slot].applied >= index,
+        quarantined: quarantined_members(&parts.problems, raft, slot).next(),
         term: raft.term_at(raft.commit()).unwrap_or(raft.term()),
         last: raft.last_index(),
         state_bytes: machine.state_bytes(slot),
@@ -148,6 +151,8 @@ pub(crate) fn obstacle(parts: &Parts, left: &Sighting, right: &Sighting) -> Opti
         Some(MergeRefusal::OtherRoot)
     } else if right.committed.1.voters() != left.committed.1.voters() || right.committed.1.is_joint() {
         Some(MergeRefusal::OtherVoters)
+    } else if let Some(node) = left.quarantined.or(right.quarantined) {
+        Some(MergeRefusal::Quarantined { node })
     } else if right.state_bytes > MERGE_BYTES_MAX {
         Some(MergeRefusal::TooLarge { bytes: right.state_bytes, limit: MERGE_BYTES_MAX })
     } else {

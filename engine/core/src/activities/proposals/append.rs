@@ -128,6 +128,9 @@ pub(crate) fn admit_entry(
     slot: Slot,
     bytes: u64,
 ) -> Result<(), Error> {
+    if parts.is_quarantined(slot.0) {
+        return Err(not_leader(parts, rafts, slot.0));
+    }
     parts.log.admit_proposal(bytes)?;
     admit_to_store(&parts.requests, backend)?;
     let flags = parts.groups[slot.0].flags;
@@ -154,7 +157,7 @@ pub(crate) fn admit_entry(
 
 /// Checks that there is room for an entry that a read depends on. It may use the headroom and exceed the group's share. It is
 /// refused if a quorum is full: it would never commit, and all later reads would wait.
-pub(super) fn admit_for_reads(parts: &Parts, rafts: &[Group], slot: Slot, bytes: u64) -> Result<(), Error> {
+pub(crate) fn admit_for_reads(parts: &Parts, rafts: &[Group], slot: Slot, bytes: u64) -> Result<(), Error> {
     parts.log.admit_into_headroom(bytes)?;
     if !parts.peers.quorum_has_room(parts.me, &rafts[slot.0 as usize]) {
         return Err(parts.log.out_of_space());

@@ -49,6 +49,9 @@ impl ReadHandler<'_> {
                 return Err(closed_error(intent));
             }
         }
+        if self.parts.is_quarantined(at) {
+            return Err(not_leader(self.parts, self.rafts, at));
+        }
         if let Some(counters) = self.parts.dynamic.counters(at) {
             counters.reads += 1;
         }

@@ -21,8 +21,11 @@ use crate::wire::{RelayWord, SnapshotRelay};
 pub(super) const RELAY_MESSAGES_MAX: usize = 64;
 
 impl SendHandler<'_> {
-    /// Opens a group's newest snapshot for sending if it is recent enough. Otherwise requests a new one.
+    /// Opens a group's newest snapshot for sending if it is recent enough. Otherwise requests a new one. A quarantined state is never sent.
     pub(super) fn begin_file(&mut self, slot: u32, wanted: SnapshotWanted) -> Option<Sending> {
+        if self.parts.is_quarantined(slot) {
+            return None;
+        }
         let (of, now) = (slot as usize, self.parts.now);
         let needed = wanted.at_least.max(LogIndex(self.rafts[of].first_index().0 - 1));
         let newest =

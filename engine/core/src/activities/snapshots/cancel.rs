@@ -10,6 +10,7 @@ use crate::owners::apply::Backend;
 use crate::owners::apply::disk::worker::job::Work;
 use crate::owners::leadership::problems::StateProblems;
 use crate::owners::snapshots::Snapshots;
+use crate::owners::snapshots::digests::DigestStage;
 use crate::owners::snapshots::group::GroupSnapshots;
 use crate::owners::snapshots::jobs::Writing;
 use crate::owners::snapshots::stored::Export;
@@ -44,6 +45,20 @@ pub(crate) fn end_export(
 pub(crate) fn discard_stream(backend: &mut Backend, stream: Option<SnapshotStream>) {
     if stream.is_some() {
         backend.on_disk().submit(Work::Discard(stream));
+    }
+}
+
+/// Gives up the digest that a group owes, if any.
+pub(crate) fn abandon_digest(
+    machine: &mut ErasedMachine,
+    backend: &mut Backend,
+    snapshots: &mut Snapshots,
+    slot: u32,
+) {
+    match snapshots.digests.position(slot).map(|at| snapshots.digests.owed.remove(at).stage) {
+        Some(DigestStage::View(_, view, _)) => machine.release(view),
+        Some(DigestStage::Stream(_, stream)) => discard_stream(backend, Some(stream)),
+        Some(DigestStage::Waiting | DigestStage::Lent) | None => {}
     }
 }
 
@@ -85,6 +100,11 @@ pub(crate) fn forget_snapshots(
     }
     abandon_writing(machine, snapshots, slot);
     abandon_installs(snapshots, slot);
+    snapshots
+        .refills
+        .remove(&slot)
+        .into_iter()
+        .for_each(|refill| refill.end(Err(crate::api::Error::NoSuchGroup)));
     let state = &mut snapshots.groups[at];
     let waiters = std::mem::take(&mut state.waiters);
     // The group stays in its queues, where it will find nothing to do.

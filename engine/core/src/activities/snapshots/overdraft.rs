@@ -14,7 +14,7 @@ use crate::owners::snapshots::jobs::Writing;
 use crate::parts::Parts;
 
 /// How much the overdraft may grow while a view is written, in thousandths of the limit.
-const GROWTH_PERMILLE_MAX: u32 = 30;
+pub(crate) const GROWTH_PERMILLE_MAX: u32 = 30;
 
 /// Growth counts from no higher than this, so that retries cannot climb on each other's memory.
 const BASELINE_PERMILLE_MAX: u32 = 50;

@@ -114,6 +114,9 @@ pub(crate) fn on_snapshot_failed(
         "could not write a snapshot; will retry after a pause. The group continues, and its log grows up to the per-group \
          limit"
     );
+    if !snapshots.awaits_refill(slot) {
+        snapshots.refills.remove(&slot).into_iter().for_each(|refill| refill.end(Err(Error::SnapshotFailed)));
+    }
     snapshots.counters.failed += 1;
     snapshots.failures.add(parts.now);
     parts.problems.set_snapshot_failure(slot, Some(why.into()));

@@ -52,7 +52,7 @@ impl SnapshotHandler<'_> {
         if self.backend.restarts_from_snapshots() {
             return None;
         }
-        if self.parts.problems.is_store_damaged(slot)
+        if (self.parts.problems.is_store_damaged(slot) || self.snapshots.awaits_refill(slot))
             && (!is_asked || is_getting_snapshot(self.parts, self.snapshots, slot))
         {
             // The snapshot that replaces the state may be older than it.

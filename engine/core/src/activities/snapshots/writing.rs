@@ -15,6 +15,7 @@ use crate::consensus::identity::is_child_at_risk;
 use crate::levels;
 use crate::mutant;
 use crate::owners::snapshots::Snapshots;
+use crate::owners::snapshots::digests::RefillStage;
 use crate::owners::snapshots::jobs::{SliceProgress, Writing};
 use crate::snapshot::{SnapshotMeta, WriteId};
 
@@ -48,11 +49,16 @@ impl SnapshotHandler<'_> {
             self.snapshots.groups[at].awaits_split = true;
             return;
         }
-        if state.is_busy || self.guard.is_behind(slot) {
+        let is_in_memory = self.backend.restarts_from_snapshots();
+        let refill = self.snapshots.refill_stage(slot).filter(|_| is_in_memory);
+        if state.is_busy || self.guard.is_behind(slot) || refill == Some(RefillStage::Fetching) {
             return;
         }
+        let is_evidence = refill == Some(RefillStage::WantsEvidence);
         let term = self.rafts[at].term_at(applied);
-        let (Some(term), true) = (term, applied > state.index && !state.membership.is_empty()) else {
+        let (Some(term), true) =
+            (term, (applied > state.index || is_evidence) && !state.membership.is_empty())
+        else {
             if awaits_probe(self.parts, self.backend, self.snapshots, slot) {
                 return;
             }
@@ -67,7 +73,7 @@ impl SnapshotHandler<'_> {
                 if is_newest { Ok(newest) } else { Err(Error::SnapshotFailed) },
             );
         };
-        if !self.backend.restarts_from_snapshots() {
+        if !is_in_memory {
             return sync_store_by(self.snapshots, slot, self.parts.now);
         }
         let meta = SnapshotMeta {
@@ -84,7 +90,7 @@ impl SnapshotHandler<'_> {
         };
         let meta = renumbered(&self.rafts[at], meta);
         let (state_bytes, file_bytes) = (self.machine.state_bytes(slot), self.next_file_bytes(slot));
-        let begun = match self.bundle_due(slot) {
+        let begun = match self.bundle_due(slot).filter(|_| !is_evidence) {
             Some(due) => self.snapshots.store.begin_shared_write(meta, file_bytes.min(state_bytes), due),
             None => self.snapshots.store.begin_write(meta, file_bytes.min(state_bytes)),
         };
@@ -94,6 +100,7 @@ impl SnapshotHandler<'_> {
                 return on_snapshot_failed(self.parts, self.rafts, self.snapshots, slot, &error.to_string());
             }
         };
+        self.snapshots.maybe_keep_as_evidence(slot, write);
         let state = &mut self.snapshots.groups[at];
         (state.is_busy, state.is_probed, state.frozen_bytes) = (true, false, state_bytes);
         let log_bytes = state.log_bytes;

@@ -16,7 +16,7 @@ pub(crate) fn admit_to_store(requests: &Requests, backend: &Backend) -> Result<(
 }
 
 /// Fails the reads that wait for a group's next job.
-pub(super) fn fail_disk_reads(requests: &mut Requests, backend: &mut Backend, slot: u32, error: Error) {
+pub(crate) fn fail_disk_reads(requests: &mut Requests, backend: &mut Backend, slot: u32, error: Error) {
     for read in std::mem::take(&mut backend.group(slot).reads) {
         requests.finish(read.from, read.request.len(), Err(error), &[]);
     }

@@ -86,7 +86,7 @@ pub(super) fn resumes_from_store(backend: &Backend, slot: u32) -> bool {
 }
 
 /// Marks a group as damaged if that is what the failure says.
-pub(super) fn note_damage(parts: &mut Parts, rafts: &[Group], slot: u32, failure: &Failure) {
+pub(crate) fn note_damage(parts: &mut Parts, rafts: &[Group], slot: u32, failure: &Failure) {
     if failure.fault != Some(DiskFault::Damaged) || parts.problems.is_store_damaged(slot) {
         return;
     }
@@ -131,8 +131,16 @@ pub(crate) fn is_refill(
     snapshot: &SnapshotHeader,
 ) -> bool {
     let group = &rafts[slot as usize];
-    faults_of(backend)
-        .is_some_and(|faults| problems.is_store_damaged(slot) || faults.waiting.contains_key(&slot))
+    let is_wanted = match faults_of(backend) {
+        Some(faults) => {
+            problems.is_store_damaged(slot)
+                || faults.waiting.contains_key(&slot)
+                || snapshots.awaits_refill(slot)
+        }
+        // A start loads the newest file.
+        None => snapshots.awaits_refill(slot) && snapshot.index > snapshots.groups[slot as usize].index,
+    };
+    is_wanted
         && (group.first_index().0 - 1..=group.applicable().0).contains(&snapshot.index.0)
         && group.term_at(snapshot.index) == Some(snapshot.term)
         && snapshot.membership_index >= applied_membership_index(snapshots, slot)

@@ -115,6 +115,7 @@ impl StoreHandler<'_> {
         };
         self.snapshots.groups[slot as usize].is_busy = true;
         self.snapshots.counters.begun += 1;
+        self.snapshots.maybe_keep_as_evidence(slot, write);
         self.snapshots.stored.exports.insert(slot, Export::Writing(write, Some(stream)));
         self.snapshots.writings.push(Writing {
             slot,

@@ -1,10 +1,11 @@
-//! What keeps a replica's state from following its log: failing snapshots, a load into the store, or damage or a hang there.
+//! What keeps a replica's state from following its log: failing snapshots, a load into the store, damage or a hang there, or a
+//! difference from the other members.
 //!
 //! The snapshots and the machine on disk report these here, so that leader placement needs to know neither.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logdrive_shard::Moment;
+use logdrive_shard::{Difference, Moment, NodeId};
 
 /// The problems of a core's groups, by slot. Usually there are none.
 #[derive(Default)]
@@ -17,6 +18,8 @@ pub(crate) struct StateProblems {
     damaged: BTreeMap<u32, Moment>,
     /// If a sync of the store hangs, when it began.
     pub(crate) hung_sync: Option<Moment>,
+    /// As in the groups' session tables.
+    pub(crate) differences: BTreeMap<u32, Difference>,
 }
 
 impl StateProblems {
@@ -24,6 +27,13 @@ impl StateProblems {
     pub(crate) fn add_slot(&mut self, slot: u32) {
         self.snapshot_failures.remove(&slot);
         self.damaged.remove(&slot);
+    }
+
+    /// Whether a member's state differs, so that it must neither lead nor serve.
+    #[inline]
+    pub(crate) fn is_quarantined(&self, slot: u32, node: NodeId) -> bool {
+        !self.differences.is_empty()
+            && self.differences.get(&slot).is_some_and(|known| known.quarantines(node))
     }
 
     /// Why the group's last snapshot failed, if it did.

@@ -3,9 +3,11 @@
 //! A batch of entries is applied in one call to the state machine. The outcome of each session entry is decided before that call, in order. A
 //! command that must be executed joins the call like any other entry. After the call, the other entries are answered and the replies are saved.
 
+use std::collections::BTreeSet;
+
 use logdrive_shard::{
-    Admitted, Consumer, GroupId, Intent, LogIndex, Moment, ParcelPiece, Random, SESSION_REPLY_BYTES_MAX,
-    SessionEntry, SessionKey, SessionOp, SessionRefused, SessionTable,
+    Admitted, Consumer, Difference, GroupId, Intent, LogIndex, Moment, ParcelPiece, Random,
+    SESSION_REPLY_BYTES_MAX, SessionEntry, SessionKey, SessionOp, SessionRefused, SessionTable,
 };
 
 use super::outcomes::{GroupOutcomes, Outcomes};
@@ -124,6 +126,8 @@ pub(crate) struct Sessions {
     replies: Vec<u8>,
     /// Kept for change feeds, by whoever applies entries on the core.
     pub(crate) outcomes: Outcomes,
+    /// The slots whose [`Difference`] may have changed since the core last looked.
+    pub(crate) changed: BTreeSet<u32>,
 }
 
 impl Sessions {
@@ -137,13 +141,25 @@ impl Sessions {
 
     /// Drops the sessions of all groups.
     pub(crate) fn clear(&mut self) {
-        *self =
-            Sessions { id_offsets: std::mem::take(&mut self.id_offsets), ..Sessions::new(self.groups.len()) };
+        (0..self.groups.len() as u32).for_each(|slot| self.note_difference(slot));
+        let (id_offsets, changed) = (std::mem::take(&mut self.id_offsets), std::mem::take(&mut self.changed));
+        *self = Sessions { id_offsets, changed, ..Sessions::new(self.groups.len()) };
+    }
+
+    /// The members of a group whose states differ, if any do.
+    pub(crate) fn difference(&self, slot: u32) -> Option<&Difference> {
+        self.table(slot)?.difference()
+    }
+
+    /// Call it before and after a group's table is replaced.
+    fn note_difference(&mut self, slot: u32) {
+        self.changed.extend(self.difference(slot).map(|_| slot));
     }
 
     pub(crate) fn add_slot(&mut self, slot: u32, group: GroupId) {
         // Indexes are below 2^62, so the sum cannot overflow.
         put(&mut self.id_offsets, slot, (1 << 62) + (Random::new(group.0).next_u64() >> 1));
+        self.note_difference(slot);
         put(&mut self.groups, slot, None);
         self.outcomes.replace(slot, GroupOutcomes::default());
     }
@@ -160,6 +176,7 @@ impl Sessions {
 
     /// Drops the sessions of a group that is reset.
     pub(crate) fn forget(&mut self, slot: u32) {
+        self.note_difference(slot);
         self.groups[slot as usize] = None;
         self.outcomes.replace(slot, GroupOutcomes::default());
     }
@@ -174,8 +191,10 @@ impl Sessions {
         let outcomes = outcomes.unwrap_or(GroupOutcomes::after(index.0));
         self.outcomes
             .replace(slot, if mutant::FEED_GUESSES.on() { GroupOutcomes::default() } else { outcomes });
+        self.note_difference(slot);
         self.groups[slot as usize] =
             table.map(|table| Box::new(GroupSessions { table, ..GroupSessions::default() }));
+        self.note_difference(slot);
     }
 
     /// The bytes of a group's sessions for a snapshot; none if it never had any.
@@ -271,6 +290,9 @@ impl Sessions {
         before: usize,
         now: Moment,
     ) -> Option<&'e [u8]> {
+        if Difference::is_entry(entry) {
+            self.changed.insert(slot);
+        }
         let group = self.groups[slot as usize].get_or_insert_default();
         let start = self.replies.len();
         let mut execute = None;
@@ -352,8 +374,11 @@ impl Sessions {
         self.table(slot).filter(|table| **table != SessionTable::default()).map_or(0, SessionTable::digest)
     }
 
-    /// Follows the time, the length and the consumers of a table that is with a machine on disk.
+    /// Follows the time, the length, the consumers and the difference of a table that is with a machine on disk.
     pub(crate) fn mirror(&mut self, slot: u32, now: Moment, table: &SessionTable) {
+        if self.difference(slot) != table.difference() {
+            self.changed.insert(slot);
+        }
         let (group, time) = (self.group(slot), table.now_millis());
         if group.time(now) < time {
             group.base = Some((time, now));

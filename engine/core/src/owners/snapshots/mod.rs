@@ -6,6 +6,7 @@
 //!
 //! The activities `snapshots`, `store`, `sending`, `receiving`, `install` and `files` drive this state.
 
+pub(crate) mod digests;
 pub(crate) mod disk_plan;
 pub(crate) mod group;
 pub(crate) mod jobs;
@@ -16,11 +17,12 @@ pub(crate) mod status;
 pub(crate) mod stored;
 pub(crate) mod transfers;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use logdrive_shard::{GroupId, Moment, NodeId};
 use logdrive_wal::{ErasedDisk, Ticket};
 
+use self::digests::{Digests, Refill, RefillStage};
 use self::disk_plan::DiskPlan;
 use self::group::GroupSnapshots;
 use self::jobs::{Incoming, Install, Slices, Writing};
@@ -31,7 +33,7 @@ use self::stored::StoreWork;
 use self::transfers::Transfers;
 use crate::api::CoreSettings;
 use crate::base::slot::put;
-use crate::snapshot::{SnapshotFileSettings, SnapshotOpenError, SnapshotStore, StoreEvent};
+use crate::snapshot::{SnapshotFileSettings, SnapshotOpenError, SnapshotStore, StoreEvent, WriteId};
 
 /// The snapshot state of a core.
 pub(crate) struct Snapshots {
@@ -41,6 +43,9 @@ pub(crate) struct Snapshots {
     pub(crate) writings: Vec<Writing>,
     pub(crate) incoming: Vec<Incoming>,
     pub(crate) installs: Vec<Install>,
+    pub(crate) digests: Digests,
+    /// By slot.
+    pub(crate) refills: BTreeMap<u32, Refill>,
     pub(crate) slices: Slices,
     /// Until then, small snapshots share bundles.
     pub(crate) crowded_until: Moment,
@@ -131,6 +136,8 @@ impl Snapshots {
             writings: Vec::new(),
             incoming: Vec::new(),
             installs: Vec::new(),
+            digests: Digests::default(),
+            refills: BTreeMap::new(),
             slices: Slices::default(),
             crowded_until: Moment(0),
             failures: FailureBackoff::default(),
@@ -167,6 +174,7 @@ impl Snapshots {
         state.is_busy
             || state.is_due
             || state.is_uncompacted
+            || self.digests.position(slot).is_some()
             || self.incoming.iter().any(|incoming| incoming.origin.slot == slot)
             || transfers.outgoing.iter().any(|outgoing| outgoing.slot == slot)
             || transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX))).next().is_some()
@@ -179,6 +187,7 @@ impl Snapshots {
             && self.due.is_empty()
             && self.uncompacted.is_empty()
             && self.installs.is_empty()
+            && self.digests.owed.is_empty()
             && self.transfers.is_quiet()
             && self.transfer_events.is_empty()
             && self.store.is_idle()
@@ -190,6 +199,26 @@ impl Snapshots {
         let Transfers { outgoing, queue, refused, .. } = &self.transfers;
         let members = outgoing.iter().chain(queue.values()).map(|wanted| (wanted.slot, wanted.to));
         members.filter(|member| !refused.contains_key(member)).map(|(_, to)| to)
+    }
+
+    pub(crate) fn refill_stage(&self, slot: u32) -> Option<RefillStage> {
+        self.refills.get(&slot).map(|refill| refill.stage)
+    }
+
+    /// Whether a group waits for the snapshot that replaces its quarantined state.
+    pub(crate) fn awaits_refill(&self, slot: u32) -> bool {
+        self.refill_stage(slot) == Some(RefillStage::Fetching)
+    }
+
+    /// Makes a file that has just begun the evidence of a refill, if one needs it.
+    pub(crate) fn maybe_keep_as_evidence(&mut self, slot: u32, write: WriteId) {
+        if let Some(refill) =
+            self.refills.get_mut(&slot).filter(|refill| refill.stage == RefillStage::WantsEvidence)
+            && let Some(name) = self.store.keep_as_evidence(write)
+        {
+            let path = format!("{}/{name}", logdrive_wal::Disk::root(self.store.disk()));
+            (refill.stage, refill.evidence) = (RefillStage::WritesEvidence(write), path);
+        }
     }
 
     /// The store, for queries.

@@ -138,6 +138,7 @@ variants!(MergeRefusal {
     7 OtherHistory,
     8 NodeCannotMerge { node },
     9 TooManyConsumers,
+    10 Quarantined { node },
 });
 
 variants!(MemberStep {
@@ -200,6 +201,7 @@ variants!(Error {
     42 OutOfOrder,
     43 BadConsumer,
     44 MergeRefused { why },
+    51 Quarantined { node },
 } else summary);
 
 /// Replaces an error whose details make sense only on the node that had it. The receiver knows which node that is.

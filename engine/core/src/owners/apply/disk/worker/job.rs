@@ -12,6 +12,7 @@ use super::record::Identity;
 use super::replica::{Replica, wipe};
 use super::store::{DiskStore, attempt};
 use crate::api::{DiskResult, Error, RecordWrite, SnapshotStream};
+use crate::base::digest::{BLOCKING_BYTES_MAX, Digester};
 use crate::ids::PortId;
 use crate::mutant;
 use crate::owners::machine::crash_marker::{Care, Entries};
@@ -35,6 +36,7 @@ pub(crate) enum Work {
     /// Yields the damaged groups.
     Scrub(Vec<GroupId>),
     Pull(Box<Pull>),
+    Digest(Box<DigestPull>),
     /// Drops a stream, which may delete files.
     Discard(Option<SnapshotStream>),
 }
@@ -48,6 +50,19 @@ pub(crate) struct Pull {
     pub(crate) bytes_max: usize,
     pub(crate) bytes: Result<Vec<u8>, Failure>,
 }
+
+/// Adds the next bytes of a snapshot stream to a digest.
+pub(crate) struct DigestPull {
+    pub(crate) slot: u32,
+    pub(crate) round: u64,
+    pub(crate) digester: Digester,
+    /// Comes back unless it has ended.
+    pub(crate) stream: Option<SnapshotStream>,
+    pub(crate) result: Result<(), Failure>,
+}
+
+/// One job digests about this much of a stream.
+const DIGEST_PULL_BYTES: usize = 1 << 20;
 
 /// A group's state, on loan from the core.
 pub(crate) struct Loan {
@@ -83,6 +98,12 @@ pub(crate) enum Task {
     Apply(Batch),
     Tidy,
     Digest(Vec<DigestReply>),
+    /// Yields the digest for a comparison, with the stream that it still needs. It yields nothing if that would block a large group.
+    Compare {
+        round: u64,
+        is_requested: bool,
+        begun: Option<(Digester, Option<SnapshotStream>)>,
+    },
     JudgeSplit {
         argument: Vec<u8>,
         is_accepted: bool,
@@ -202,6 +223,7 @@ impl DiskJob {
                 });
             }
             Work::Pull(pull) => pull.bytes = attempt(|| pull.run(store)),
+            Work::Digest(pull) => pull.result = attempt(|| pull.run()),
             Work::Discard(stream) => discard(stream.take()),
         }
     }
@@ -274,6 +296,19 @@ impl Pull {
     }
 }
 
+impl DigestPull {
+    fn run(&mut self) -> DiskResult<()> {
+        let (mut stream, mut bytes) = (self.stream.take().ok_or("the stream has ended")?, 0);
+        while bytes < DIGEST_PULL_BYTES {
+            let Some(piece) = stream.next().transpose()? else { return Ok(()) };
+            self.digester.add(&piece);
+            bytes += piece.len().max(1);
+        }
+        self.stream = Some(stream);
+        Ok(())
+    }
+}
+
 impl Task {
     /// Whether it syncs, or passes over a whole group. Only a few such tasks run at once.
     pub(crate) fn is_heavy(&self) -> bool {
@@ -321,6 +356,17 @@ impl GroupJob {
             Task::Digest(replies) => {
                 let digest = machine.digest(&replica.handle)? ^ replica.sessions.live.digest(0);
                 replies.drain(..).for_each(|reply| reply(Ok((self.applied, digest))));
+            }
+            Task::Compare { is_requested, begun, .. } => {
+                let handle = &replica.handle;
+                let mut digester =
+                    Digester::new(machine.digest_scheme(handle), replica.sessions.live.digest(0));
+                if digester.reads_snapshot() {
+                    *begun = Some((digester, Some(machine.snapshot(handle)?)));
+                } else if *is_requested || (1..=BLOCKING_BYTES_MAX).contains(&machine.state_bytes(handle)) {
+                    digester.add(&machine.digest(handle)?.to_le_bytes());
+                    *begun = Some((digester, None));
+                }
             }
             Task::JudgeSplit { argument, is_accepted } => {
                 *is_accepted = machine.accepts_split(&replica.handle, argument)

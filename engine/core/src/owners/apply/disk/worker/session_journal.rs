@@ -1,7 +1,7 @@
 //! A group's sessions in the store: a table, and the changes since. A table can reach a megabyte, too much for every commit.
 
 use logdrive_shard::bytes::Reader;
-use logdrive_shard::{Consumer, LogIndex, Moment, ParcelPiece, SESSION_HEADER_MAX};
+use logdrive_shard::{Consumer, Difference, LogIndex, Moment, ParcelPiece, SESSION_HEADER_MAX};
 
 use super::record::{DAMAGED, Identity, Record, SESSIONS};
 use crate::api::{DiskResult, RecordWrite};
@@ -66,7 +66,9 @@ impl SessionJournal {
         let mut value = Vec::new();
         for (index, entry, reply) in entries {
             value.extend(index.to_le_bytes());
-            let is_all_needed = Consumer::decode(entry).is_some() || ParcelPiece::decode(entry).is_some();
+            let is_all_needed = Consumer::decode(entry).is_some()
+                || ParcelPiece::decode(entry).is_some()
+                || Difference::is_entry(entry);
             let kept = if is_all_needed { entry.len() } else { SESSION_HEADER_MAX };
             for bytes in [&entry[..entry.len().min(kept)], reply] {
                 value.extend((bytes.len() as u64).to_le_bytes());

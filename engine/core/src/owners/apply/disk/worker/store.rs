@@ -187,6 +187,9 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn digest(&self, group: &Handle) -> DiskResult<u64> {
         self.0.digest(shared(group))
     }
+    fn digest_scheme(&self, group: &Handle) -> crate::api::DigestScheme {
+        self.0.digest_scheme(shared(group))
+    }
     fn key_range(&self, group: &Handle) -> Option<crate::api::KeyRange> {
         self.0.key_range(shared(group))
     }

@@ -1,0 +1,191 @@
+//! Following the differences that groups have recorded, and refilling a quarantined replica.
+//!
+//! A refill first writes the replica's state to a file that nothing loads or removes. Then it asks the leader for a snapshot, which
+//! replaces the state while the log stays. Only the next comparison ends the quarantine, so a crash at any point is harmless.
+
+use std::time::Duration;
+
+use logdrive_shard::{Difference, Group, LogIndex, NodeId};
+
+use super::handler::CompareHandler;
+use super::rounds::{ASK_INTERVAL, REPLIES_MAX};
+use crate::activities::snapshots::queries::is_getting_snapshot;
+use crate::activities::snapshots::queue::{resume_postponed_snapshot, want_snapshot};
+use crate::activities::store::backpressure::fail_disk_reads;
+use crate::activities::store::faults::on_snapshot_asked;
+use crate::api::{Busy, Error};
+use crate::base::errors::busy;
+use crate::consensus::fitness::maybe_misplaced;
+use crate::consensus::hosting::resolve;
+use crate::consensus::refusals::not_leader;
+use crate::ids::Slot;
+use crate::owners::leadership::problems::StateProblems;
+use crate::owners::snapshots::digests::{Refill, RefillReply, RefillStage};
+use crate::wire::EntryKind;
+use crate::wire::groups::CompareMessage;
+
+/// A refill fails after this long without progress. The leader writes its whole snapshot in that time.
+const REFILL_PATIENCE: Duration = Duration::from_secs(300);
+/// The most refills on a core.
+const REFILLS_MAX: usize = 16;
+
+impl CompareHandler<'_> {
+    /// Call it after entries were applied, and before reads are served.
+    #[inline]
+    pub(crate) fn follow_differences(&mut self) {
+        while !self.sessions.changed.is_empty()
+            && let Some(slot) = self.sessions.changed.pop_first()
+        {
+            self.follow_difference(slot);
+        }
+    }
+
+    #[cold]
+    fn follow_difference(&mut self, slot: u32) {
+        let (difference, known) = (self.sessions.difference(slot), &mut self.parts.problems.differences);
+        if difference == known.get(&slot) {
+            return;
+        }
+        let group = self.parts.groups.id(slot);
+        let Some(difference) = difference else {
+            known.remove(&slot);
+            return tracing::info!(%group, "no replica of the group is known to differ any more");
+        };
+        let nodes =
+            |wanted| Vec::from_iter(difference.members.iter().filter(|of| of.1 == wanted).map(|of| of.0.0));
+        tracing::error!(
+            %group,
+            index = %difference.index,
+            quarantined = ?nodes(true),
+            still_serving = ?nodes(false),
+            "replicas hold different data for the same entries. Nothing is discarded: see \"Replicas that differ\" in \
+             docs/operate/failures.md"
+        );
+        known.insert(slot, difference.clone());
+        if self.parts.is_quarantined(slot) {
+            let error = not_leader(self.parts, self.rafts, slot);
+            self.parts.requests.refuse_reads(&mut self.parts.groups, slot, error);
+            if self.backend.disk.is_some() {
+                fail_disk_reads(&mut self.parts.requests, self.backend, slot, error);
+            }
+            maybe_misplaced(self.parts, self.rafts, slot);
+        }
+    }
+
+    /// Begins a refill, or joins the one in progress.
+    pub(crate) fn request_refill(&mut self, slot: Slot, reply: RefillReply) {
+        let Some(Slot(slot)) =
+            resolve(&self.parts.groups, slot).filter(|slot| (slot.0 as usize) < self.rafts.len())
+        else {
+            return reply(Err(Error::NoSuchGroup));
+        };
+        if !self.parts.is_quarantined(slot) {
+            return reply(Err(Error::NotQuarantined));
+        }
+        let (now, refills) = (self.parts.now, &mut self.snapshots.refills);
+        if refills.len() >= REFILLS_MAX && !refills.contains_key(&slot) {
+            return reply(Err(busy(Busy::CoreRequests)));
+        }
+        let (stage, evidence) = (RefillStage::WantsEvidence, String::new());
+        let refill = refills.entry(slot).or_insert(Refill {
+            stage,
+            evidence,
+            moved: now,
+            next_ask: now,
+            replies: Vec::new(),
+        });
+        if refill.replies.len() >= REPLIES_MAX {
+            refill.replies.remove(0)(Err(busy(Busy::CoreRequests)));
+        }
+        refill.replies.push(reply);
+        self.parts.comparisons.poll_by(now);
+    }
+
+    /// The file at this position of the writings is durable, and is evidence.
+    pub(crate) fn on_evidence_written(&mut self, at: usize) {
+        let slot = self.snapshots.writings.swap_remove(at).slot;
+        self.snapshots.groups[slot as usize].is_busy = false;
+        let Some(refill) = self.snapshots.refills.get_mut(&slot) else { return };
+        (refill.stage, refill.moved, refill.next_ask) =
+            (RefillStage::Fetching, self.parts.now, self.parts.now);
+        tracing::warn!(group = %self.parts.groups.id(slot), file = refill.evidence, "kept the quarantined state as evidence");
+    }
+
+    pub(super) fn poll_refills(&mut self) {
+        for slot in Vec::from_iter(self.snapshots.refills.keys().copied()) {
+            if let Err(error) = self.poll_refill(slot)
+                && let Some(refill) = self.snapshots.refills.remove(&slot)
+            {
+                refill.end(Err(error));
+                resume_postponed_snapshot(&self.parts.groups, self.snapshots, slot);
+            }
+        }
+    }
+
+    fn poll_refill(&mut self, slot: u32) -> Result<(), Error> {
+        let (now, stage) = (self.parts.now, self.snapshots.refill_stage(slot));
+        let is_moving = match stage {
+            Some(RefillStage::WritesEvidence(write)) => self.snapshots.writing(write).is_some(),
+            Some(RefillStage::Fetching) => is_getting_snapshot(self.parts, self.snapshots, slot),
+            _ => self.snapshots.groups[slot as usize].is_busy,
+        };
+        let Some(refill) = self.snapshots.refills.get_mut(&slot) else { return Ok(()) };
+        if is_moving {
+            refill.moved = now;
+            return Ok(());
+        }
+        if !self.parts.is_quarantined(slot) {
+            return Err(Error::NotQuarantined);
+        }
+        let is_fetching = refill.stage == RefillStage::Fetching;
+        if now.since(refill.moved) >= REFILL_PATIENCE {
+            return Err(if is_fetching { Error::RefillStalled } else { Error::SnapshotFailed });
+        }
+        if now < refill.next_ask {
+            return Ok(());
+        }
+        refill.next_ask = now.after(ASK_INTERVAL);
+        let is_in_memory = self.backend.restarts_from_snapshots();
+        if is_fetching {
+            // A start loads the newest file, which must be the leader's.
+            let after = if is_in_memory { self.snapshots.groups[slot as usize].index } else { LogIndex(0) };
+            self.send(slot, self.rafts[slot as usize].leader(), CompareMessage::Refill { after });
+        } else {
+            refill.stage = RefillStage::WantsEvidence;
+            match is_in_memory {
+                true => want_snapshot(self.snapshots, slot, true),
+                false => self.store_handler().want_export(slot),
+            }
+        }
+        Ok(())
+    }
+
+    /// A member on this link asks for a snapshot beyond `after`. It asks again until one arrives.
+    pub(super) fn on_refill_asked(&mut self, link: usize, slot: u32, after: LogIndex) {
+        if self.parts.groups[slot].applied > after {
+            on_snapshot_asked(self.parts, self.machine, link, slot, u64::MAX);
+        } else if self.rafts[slot as usize].last_index() <= after {
+            _ = self.append(slot, (EntryKind::Empty, &[]));
+        }
+    }
+}
+
+/// What a group has recorded about the nodes that are still its members.
+pub(crate) fn differing_members<'a>(
+    problems: &'a StateProblems,
+    raft: &'a Group,
+    slot: u32,
+) -> impl Iterator<Item = (NodeId, bool)> + 'a {
+    let members = problems.differences.get(&slot).map_or(&[][..], |known: &Difference| &known.members);
+    members.iter().copied().filter(|member| raft.membership().contains(member.0))
+}
+
+/// The members of a group that are quarantined.
+pub(crate) fn quarantined_members<'a>(
+    problems: &'a StateProblems,
+    raft: &'a Group,
+    slot: u32,
+) -> impl Iterator<Item = NodeId> + 'a {
+    differing_members(problems, raft, slot)
+        .filter_map(|(node, is_quarantined)| is_quarantined.then_some(node))
+}
