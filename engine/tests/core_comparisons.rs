@@ -20,6 +20,10 @@ fn clusters(digest_scheme: DigestScheme) -> impl Iterator<Item = Cluster> {
         let mut setup = Setup { on_disk, digest_scheme, level: 7, ..dynamic(4) };
         setup.settings.snapshots.slice_bytes = 64;
         setup.settings.snapshots.keep_trailing_entries = 0;
+        // A store keeps this much for a member that lags.
+        setup.settings.snapshots.group_log_bytes_max = 4 << 10;
+        (setup.settings.wal.segment_bytes, setup.settings.wal.payload_bytes_max) = (256 << 10, 16 << 10);
+        setup.settings.wal.batch_bytes_max = 16 << 10;
         Cluster::with_group(setup)
     })
 }
@@ -154,6 +158,7 @@ fn differing_leader_is_quarantined_across_restarts_until_it_is_refilled() {
             cluster.snapshot(1, by_id(GROUP));
         }
         let path = refill(&mut cluster, 1, GROUP, load).unwrap();
+        assert_eq!(refill(&mut cluster, 1, GROUP, None).as_ref(), Ok(&path), "a repeated request");
         assert!(is_refused(&mut cluster, 1, GROUP), "only a comparison ends the quarantine");
         let comparison = compare(&mut cluster, GROUP, 0);
         assert_eq!((comparison.digests.len(), comparison.differing), (3, vec![]));
@@ -318,17 +323,65 @@ fn large_group_with_a_blocking_digest_is_compared_only_on_request() {
 #[test]
 fn comparison_ends_without_a_member_that_cannot_reach_the_index() {
     for mut cluster in clusters(SLICED) {
-        cluster.setup.settings.snapshots.group_log_bytes_max = 2 << 10;
-        cluster.restart(1);
-        cluster.kill(3);
-        (0..100).for_each(|key| cluster.put(GROUP, key));
-        let leader = cluster.leading(GROUP).unwrap();
-        cluster.snapshot(leader, by_id(GROUP));
+        leave_behind(&mut cluster, 3);
         cluster.lose_snapshots();
         cluster.start(3);
         cluster.run_for(ms(500));
-        let result = begin_comparison(&mut cluster, leader, GROUP, 0);
+        let result = begin_comparison(&mut cluster, 1, GROUP, 0);
         let comparison = wait(&mut cluster, result, Some(GROUP)).unwrap();
         assert_eq!((ids(&comparison.missing), comparison.differing), (vec![3], vec![]));
+    }
+}
+
+/// Makes the leader discard entries that `node` lacks, while that is down.
+fn leave_behind(cluster: &mut Cluster, node: u32) {
+    cluster.kill(node);
+    (10..110).for_each(|key| cluster.put(GROUP, key));
+    for node in cluster.running().into_iter().filter(|node| *node < 4) {
+        cluster.snapshot(node, by_id(GROUP));
+    }
+}
+
+#[test]
+fn lagging_quarantined_replica_keeps_evidence_before_it_takes_a_snapshot() {
+    for mut cluster in clusters(SLICED) {
+        lose_write(&mut cluster, GROUP, &[3]);
+        compare(&mut cluster, GROUP, 0);
+        leave_behind(&mut cluster, 3);
+        cluster.start(3);
+        cluster.converge(GROUP);
+        assert_eq!((cluster.core(3).snapshot_counters().installed, evidence(&mut cluster, 3).len()), (1, 1));
+    }
+}
+
+#[test]
+fn quarantined_leader_fills_a_lagging_voter_only_once_it_is_trusted() {
+    for mut cluster in clusters(SLICED) {
+        lose_write(&mut cluster, GROUP, &[3]);
+        compare(&mut cluster, GROUP, 0);
+        leave_behind(&mut cluster, 2);
+        cluster.kill(1);
+        cluster.start(2);
+        cluster.run_for(ms(10_000));
+        assert_eq!(cluster.core(2).snapshot_counters().installed, 0);
+        assert!(is_refused(&mut cluster, 3, GROUP));
+        drop(begin_comparison(&mut cluster, 3, GROUP, 3));
+        cluster.run_for(ms(10_000));
+        assert_eq!(cluster.count(GROUP, 109), Ok(1));
+    }
+}
+
+#[test]
+fn refill_ends_without_effect_if_the_operator_trusts_the_replica_after_all() {
+    for mut cluster in clusters(SLICED) {
+        lose_write(&mut cluster, GROUP, &[1, 2]);
+        compare(&mut cluster, GROUP, 0);
+        cluster.lose_snapshots();
+        let result = begin_refill(&mut cluster, 3, GROUP);
+        assert_eq!(ids(&compare(&mut cluster, GROUP, 3).quarantined), [1, 2]);
+        assert_eq!(result.try_recv(), Ok(Err(Error::NotQuarantined)));
+        cluster.tamper = None;
+        cluster.run_for(ms(10_000));
+        assert_eq!((cluster.leading(GROUP), cluster.count(GROUP, KEY)), (Some(3), Ok(1)));
     }
 }

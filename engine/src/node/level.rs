@@ -34,6 +34,8 @@ pub const LEVEL_WITH_TYPES: u16 = 3;
 pub const LEVEL_WITH_FORWARDING: u16 = 5;
 /// The first level whose entries carry limits on the work and memory that applying them takes.
 pub const LEVEL_WITH_LIMITS: u16 = logdrive_api::LEVEL_WITH_LIMITS;
+/// The level from which leaders compare their replicas.
+pub const LEVEL_WITH_COMPARISONS: u16 = logdrive_api::levels::COMPARISONS;
 /// The first level at which no build runs that ignores the manifest.
 pub(super) const LEVEL_WITH_MANIFEST: u16 = 7;
 

@@ -68,7 +68,9 @@ mod saved_nodes;
 
 pub use crate::wire::gossip::LEVEL_WITH_REMOVALS;
 pub use error::NodeError;
-pub use level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_FORWARDING, LEVEL_WITH_LIMITS, LEVEL_WITH_TYPES};
+pub use level::{
+    LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_COMPARISONS, LEVEL_WITH_FORWARDING, LEVEL_WITH_LIMITS, LEVEL_WITH_TYPES,
+};
 
 #[doc(hidden)]
 pub use admission::{Accepted, Own, judge};

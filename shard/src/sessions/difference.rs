@@ -35,7 +35,8 @@ impl Difference {
         self.members.iter().find(|member| member.0 == node).map(|member| member.1)
     }
 
-    /// The members that differ after a comparison. One without a digest keeps its standing.
+    /// The members that differ after a comparison. One without a digest keeps its standing, unless another differs
+    /// from the `trusted` one: it may be a copy of that other.
     ///
     /// A member is quarantined if it differs from the `trusted` one, or from a majority of the voters with the same version. Those in
     /// quarantine do not count towards a majority, or they would overrule the operator who has put them there.
@@ -64,7 +65,10 @@ impl Difference {
             .next()
             .filter(|first| may_vouch && witnesses().all(|other| other.digest == first.digest));
         let reference = digest_of(trusted).or(majority).or(unanimous).map(|of| of.digest);
+        let is_overruled =
+            digest_of(trusted).is_some_and(|of| digests.iter().any(|other| other.digest != of.digest));
         let standing = |node| match digest_of(node) {
+            None if is_overruled => Some(true),
             None => self.standing(node),
             Some(own) if Some(own.digest) == reference => None,
             Some(_) => Some(is_conclusive || self.quarantines(node)),
@@ -122,7 +126,9 @@ mod tests {
     #[test]
     fn trusted_member_overrules_majority_for_good() {
         let overruled = [(1, true), (2, true)];
-        assert_eq!(after(&[(3, true)], "aab.", 3, 0), overruled);
+        assert_eq!(after(&[(3, true)], "aabb", 3, 0), overruled);
+        assert_eq!(after(&[], "a.bb", 3, 0), overruled, "a silent member may be a copy of a wrong one");
+        assert_eq!(after(&[], "b.bb", 3, 0), []);
         assert_eq!(after(&overruled, "aab.", 0, 1), overruled);
         assert_eq!(after(&overruled, "bab.", 0, 1), [(2, true)]);
     }

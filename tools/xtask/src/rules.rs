@@ -46,7 +46,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "engine/core/src/activities",
-        "lend < feeds < snapshots < store < sending < proposals < compare < backup < reads < merges < log < install < lifecycle
+        "lend < feeds < snapshots < store < sending < proposals < backup < compare < reads < merges < log < install < lifecycle
         < leadership < splits < receiving < dynamic < apply < files < peers < mod",
     ),
     (

@@ -15,6 +15,8 @@ pub(crate) struct Comparisons {
     pub(crate) rounds: BTreeMap<u32, Round>,
     /// The id of the latest round. A member's answer to an earlier one may have the same index, and an outdated digest.
     pub(crate) last_id: u64,
+    /// By slot: the term in which an operator has trusted this quarantined leader. It may send snapshots, which its quorum may need.
+    pub(crate) self_trusted: BTreeMap<u32, Term>,
     /// In this time, the automatic comparisons visit every slot.
     pub(crate) interval: Duration,
     /// The slot that they visit next, and when.
@@ -51,6 +53,7 @@ impl Comparisons {
         Comparisons {
             rounds: BTreeMap::new(),
             last_id: seed,
+            self_trusted: BTreeMap::new(),
             interval: Duration::ZERO,
             cursor: (seed >> 32) as u32,
             next_visit: Moment::NEVER,

@@ -149,6 +149,11 @@ impl Connection {
         }
     }
 
+    /// Changes how long requests wait for their answer.
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) -> Result<(), RequestError> {
+        Ok(self.inner.set_read_timeout(Some(timeout))?)
+    }
+
     /// Whether the node answers on this connection within `timeout`.
     pub(crate) fn is_alive(&mut self, timeout: Duration) -> bool {
         self.inner.set_read_timeout(Some(timeout)).is_ok() && redis::cmd("PING").exec(&mut self.inner).is_ok()

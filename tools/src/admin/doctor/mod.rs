@@ -46,10 +46,14 @@ pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
     let cluster = args.target.cluster("healthy")?;
     let (mut findings, digests) =
         replicas::compare(&cluster, args.target.timeout(), Duration::from_secs(args.digest_seconds.into()));
-    let reported = diagnosis::diagnose(&cluster);
-    // The nodes may already know of a difference, and which member is quarantined.
-    findings.retain(|found| reported.iter().all(|other| other.code != found.code));
-    findings.extend(reported);
+    let compared = findings.len();
+    for reported in diagnosis::diagnose(&cluster) {
+        // The nodes may already know of a difference.
+        match findings[..compared].iter_mut().find(|found| found.code == reported.code) {
+            Some(found) => found.evidence.extend(reported.evidence),
+            None => findings.push(reported),
+        }
+    }
     findings.sort_by_key(|finding| finding.severity);
     let problems = findings.iter().filter(|finding| finding.severity != Severity::Note).count() as u64;
     let (groups, leaderless) = (cluster.groups(), cluster.groups_without_leader());

@@ -70,8 +70,13 @@ impl Nodes {
     }
 
     /// The digests by node that a group's leader has collected; `None` if no node could.
-    fn ask_leader(&mut self, (group, replicas): Replicas<'_>) -> Option<BTreeMap<u32, Digest>> {
+    fn ask_leader(
+        &mut self,
+        (group, replicas): Replicas<'_>,
+        timeout: Duration,
+    ) -> Option<BTreeMap<u32, Digest>> {
         self.0.iter_mut().filter(|(node, _)| replicas.contains_key(node)).find_map(|(_, connection)| {
+            connection.as_mut().ok()?.set_timeout(timeout).ok()?;
             match connection.as_mut().ok()?.ask(&words(&["GROUP", "COMPARE"], &[*group])) {
                 Ok(Compared { digests, .. }) => {
                     Some(digests.into_iter().map(|digest| (digest.node, digest)).collect())
@@ -128,7 +133,8 @@ pub(super) fn compare(
     // Start at a random group, so that runs that time out do not all skip the same groups.
     let mut all = Vec::from_iter(&groups);
     all.rotate_left(RandomState::new().hash_one(0) as usize % groups.len().max(1));
-    let (digests, differences) = compare_digests(&mut nodes, all, &large, Deadline::after(digest_time));
+    let (digests, differences) =
+        compare_digests(&mut nodes, all, &large, (timeout, Deadline::after(digest_time)));
     let divergence = differences
         .first_key_value()
         .and_then(|(group, _)| divergence(cluster, *group, differences.values().cloned().collect()));
@@ -173,11 +179,11 @@ fn compare_digests(
     nodes: &mut Nodes,
     groups: Vec<Replicas<'_>>,
     large: &BTreeSet<u64>,
-    deadline: Deadline,
+    (timeout, deadline): (Duration, Deadline),
 ) -> (Digests, BTreeMap<u64, String>) {
     let (mut digests, mut differences, mut left) = (Digests::default(), BTreeMap::new(), Vec::new());
     for group in groups {
-        let states = (!deadline.is_over()).then(|| nodes.ask_leader(group));
+        let states = (!deadline.is_over()).then(|| nodes.ask_leader(group, timeout.max(deadline.left())));
         match states.map_or(Some(Verdict::Unsettled), |states| Some(verdict(group, &states?))) {
             Some(Verdict::Equal) => digests.equal += 1,
             Some(Verdict::Different(evidence)) => _ = differences.insert(*group.0, evidence),

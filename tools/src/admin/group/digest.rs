@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use logdrive::node::LEVEL_WITH_COMPARISONS;
 use logdrive_redis::admin_json::{Compared, Configuration, Digest, GroupDetails, Refusal};
 use serde::Serialize;
 
@@ -100,6 +101,11 @@ impl DigestSamples {
         }
     }
 
+    fn sample_and_compare(&mut self, cluster: &mut ClusterClient, group: u64) -> GroupComparison {
+        self.sample(cluster, group);
+        self.compare(group)
+    }
+
     fn add(&mut self, node: u32, applied: u64, digest: String) {
         self.digests.entry(applied).or_default().insert(node, digest);
         while self.digests.len() > INDEXES_MAX {
@@ -154,21 +160,36 @@ pub(super) fn digest(
     let groups = selected_groups(groups, &mut cluster, common)?;
     let mut seen = Vec::from_iter(groups.iter().map(|_| DigestSamples::default()));
     let mut compared = Vec::from_iter(groups.iter().map(|group| DigestSamples::default().compare(*group)));
+    let has_leaders = cluster.status(&common.addr).is_ok_and(|status| status.level >= LEVEL_WITH_COMPARISONS);
+    let mut answering = BTreeSet::new();
     'passes: while compared.iter().any(GroupComparison::is_unsettled) {
         let is_last = deadline.is_over();
         for (compared, seen) in
             compared.iter_mut().zip(&mut seen).filter(|(compared, _)| compared.is_unsettled())
         {
+            // Another round would cost the others a digest each, and lack the same nodes.
+            if has_leaders
+                && !compared.digests.is_empty()
+                && compared.missing.iter().all(|node| !answering.contains(node))
+            {
+                continue;
+            }
             let slow = Deadline::after(SLOW);
-            *compared = compare(&mut cluster, seen, (compared.group, trusted), is_last);
-            if compared.is_unsettled() && slow.is_over() && deadline.is_over() {
+            *compared = match has_leaders || trusted.is_some() {
+                true => compare(&mut cluster, seen, (compared.group, trusted), is_last),
+                false => seen.sample_and_compare(&mut cluster, compared.group),
+            };
+            if has_leaders && compared.is_unsettled() && slow.is_over() && deadline.is_over() {
                 break 'passes;
             }
         }
-        if is_last {
+        if is_last || !compared.iter().any(GroupComparison::is_unsettled) {
             break;
         }
         deadline.pause();
+        let statuses =
+            cluster.addresses().into_iter().filter(|_| has_leaders).map(|address| cluster.status(&address));
+        answering = statuses.filter_map(|status| Some(status.ok()?.node)).collect();
     }
     let all = DigestReport::new(compared);
     output::print(&if common.json { to_json(&all)? } else { all.table() })?;
@@ -193,7 +214,7 @@ pub(super) fn ask_leader(
     Ok(GroupComparison { quarantined, ..seen.compare(group) })
 }
 
-/// One attempt. Samples record nothing and block their group, so they replace a leader that may soon be back only if it `is_last`.
+/// One attempt. Samples record nothing and block their group, so only the last attempt takes one, and only if no node knows a leader.
 fn compare(
     cluster: &mut ClusterClient,
     seen: &mut DigestSamples,
@@ -202,14 +223,12 @@ fn compare(
 ) -> GroupComparison {
     ask_leader(cluster, group, trusted).unwrap_or_else(|failed| {
         let refusal = failed.refusal();
-        if trusted.is_none() && (is_last || !["NOTLEADER", "BUSY"].contains(&refusal.code.as_str())) {
-            seen.sample(cluster, group);
-        }
-        let compared = seen.compare(group);
-        GroupComparison {
-            error: Some(refusal).filter(|_| compared.verdict != Some(DigestVerdict::Equal)),
-            ..compared
-        }
+        let compared =
+            match is_last && trusted.is_none() && refusal.code == "NOTLEADER" && refusal.leader.is_none() {
+                true => seen.sample_and_compare(cluster, group),
+                false => seen.compare(group),
+            };
+        GroupComparison { error: Some(refusal), ..compared }
     })
 }
 

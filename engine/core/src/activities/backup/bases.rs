@@ -25,6 +25,11 @@ impl BackupHandler<'_> {
     pub(super) fn open_base(&mut self, backup: u64, slot: u32) -> Result<Option<SnapshotHeader>, Refusal> {
         let (group, raft) = (self.parts.groups.id(slot), &self.rafts[slot as usize]);
         close_bases(&mut self.parts.requests, self.snapshots, |of, other| (of, other) == (backup, group));
+        if self.parts.is_quarantined(slot) {
+            return Err(Refusal::Failed(
+                "its replica differs from the others, and is quarantined".to_owned(),
+            ));
+        }
         let newest =
             self.snapshots.store.newest(group, self.parts.log.generation(slot).number()).ok().flatten();
         let newest =

@@ -69,6 +69,9 @@ impl CompareHandler<'_> {
     fn end_digest(&mut self, at: usize, digester: Option<Digester>) {
         let OwedDigest { slot, leader, round, .. } = self.snapshots.digests.owed[at];
         abandon_digest(self.machine, self.backend, self.snapshots, slot);
+        if digester.is_some() {
+            self.snapshots.refilled.remove(&slot);
+        }
         let answer = match digester.map(Digester::finish) {
             Some((version, digest)) => CompareMessage::Digest { round, version, digest },
             None => CompareMessage::Abstain { round },

@@ -4,8 +4,8 @@
 //! freeze its state, and go on. It digests the frozen state in slices. A member that has passed the index, with a snapshot or before a
 //! restart, abstains. Nothing is appended unless the result changes which members differ, so an idle group writes nothing.
 //!
-//! A quarantined member still votes and stores entries, so no group loses its quorum. It serves nothing, sends no snapshots, and hands over
-//! its leadership. It keeps its state until an operator has it refilled, because two members that agree may be copies of each other.
+//! A quarantined member still votes and stores entries, so it still counts towards a quorum. It serves nothing, sends no snapshots, and hands over
+//! its leadership. No snapshot replaces its state before that is saved as evidence, because two members that agree may be copies of each other.
 //!
 //! | file | |
 //! |---|---|

@@ -2,6 +2,7 @@
 //!
 //! A refill first writes the replica's state to a file that nothing loads or removes. Then it asks the leader for a snapshot, which
 //! replaces the state while the log stays. Only the next comparison ends the quarantine, so a crash at any point is harmless.
+//! A quarantined replica that needs a snapshot to catch up writes that file first, too.
 
 use std::time::Duration;
 
@@ -9,6 +10,8 @@ use logdrive_shard::{Difference, Group, LogIndex, NodeId};
 
 use super::handler::CompareHandler;
 use super::rounds::{ASK_INTERVAL, REPLIES_MAX};
+use crate::activities::backup::bases::close_bases;
+use crate::activities::sending::outgoing::abort_transfers;
 use crate::activities::snapshots::queries::is_getting_snapshot;
 use crate::activities::snapshots::queue::{resume_postponed_snapshot, want_snapshot};
 use crate::activities::store::backpressure::fail_disk_reads;
@@ -20,7 +23,10 @@ use crate::consensus::hosting::resolve;
 use crate::consensus::refusals::not_leader;
 use crate::ids::Slot;
 use crate::owners::leadership::problems::StateProblems;
+use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::digests::{Refill, RefillReply, RefillStage};
+use crate::owners::snapshots::jobs::Writing;
+use crate::parts::Parts;
 use crate::wire::EntryKind;
 use crate::wire::groups::CompareMessage;
 
@@ -42,37 +48,53 @@ impl CompareHandler<'_> {
 
     #[cold]
     fn follow_difference(&mut self, slot: u32) {
+        let (group, was_quarantined) = (self.parts.groups.id(slot), self.parts.is_quarantined(slot));
         let (difference, known) = (self.sessions.difference(slot), &mut self.parts.problems.differences);
-        if difference == known.get(&slot) {
-            return;
-        }
-        let group = self.parts.groups.id(slot);
-        let Some(difference) = difference else {
-            known.remove(&slot);
-            return tracing::info!(%group, "no replica of the group is known to differ any more");
-        };
-        let nodes =
-            |wanted| Vec::from_iter(difference.members.iter().filter(|of| of.1 == wanted).map(|of| of.0.0));
-        tracing::error!(
-            %group,
-            index = %difference.index,
-            quarantined = ?nodes(true),
-            still_serving = ?nodes(false),
-            "replicas hold different data for the same entries. Nothing is discarded: see \"Replicas that differ\" in \
-             docs/operate/failures.md"
-        );
-        known.insert(slot, difference.clone());
-        if self.parts.is_quarantined(slot) {
-            let error = not_leader(self.parts, self.rafts, slot);
-            self.parts.requests.refuse_reads(&mut self.parts.groups, slot, error);
-            if self.backend.disk.is_some() {
-                fail_disk_reads(&mut self.parts.requests, self.backend, slot, error);
+        match difference {
+            _ if difference == known.get(&slot) => return,
+            Some(difference) => {
+                let nodes = |wanted| {
+                    Vec::from_iter(difference.members.iter().filter(|of| of.1 == wanted).map(|of| of.0.0))
+                };
+                tracing::error!(
+                    %group,
+                    index = %difference.index,
+                    quarantined = ?nodes(true),
+                    still_serving = ?nodes(false),
+                    "replicas hold different data for the same entries. Nothing is discarded: see \"Replicas that differ\" in \
+                     docs/operate/failures.md"
+                );
+                known.insert(slot, difference.clone());
             }
-            maybe_misplaced(self.parts, self.rafts, slot);
+            None => {
+                known.remove(&slot);
+                tracing::info!(%group, "no replica of the group is known to differ any more");
+            }
+        }
+        match (was_quarantined, self.parts.is_quarantined(slot)) {
+            (false, true) => self.begin_quarantine(slot),
+            (true, false) => {
+                self.snapshots.refilled.remove(&slot);
+                self.parts.comparisons.self_trusted.remove(&slot);
+                self.fail_refill(slot, Error::NotQuarantined);
+            }
+            _ => {}
         }
     }
 
-    /// Begins a refill, or joins the one in progress.
+    /// Ends all that was about to hand out the replica's state.
+    fn begin_quarantine(&mut self, slot: u32) {
+        let (group, error) = (self.parts.groups.id(slot), not_leader(self.parts, self.rafts, slot));
+        self.parts.requests.refuse_reads(&mut self.parts.groups, slot, error);
+        if self.backend.disk.is_some() {
+            fail_disk_reads(&mut self.parts.requests, self.backend, slot, error);
+        }
+        abort_transfers(self.parts, self.rafts, self.snapshots, |of| of == slot);
+        close_bases(&mut self.parts.requests, self.snapshots, |_, of| of == group);
+        maybe_misplaced(self.parts, self.rafts, slot);
+    }
+
+    /// Begins a refill, or joins the one that is in progress or has just ended.
     pub(crate) fn request_refill(&mut self, slot: Slot, reply: RefillReply) {
         let Some(Slot(slot)) =
             resolve(&self.parts.groups, slot).filter(|slot| (slot.0 as usize) < self.rafts.len())
@@ -82,30 +104,33 @@ impl CompareHandler<'_> {
         if !self.parts.is_quarantined(slot) {
             return reply(Err(Error::NotQuarantined));
         }
-        let (now, refills) = (self.parts.now, &mut self.snapshots.refills);
-        if refills.len() >= REFILLS_MAX && !refills.contains_key(&slot) {
-            return reply(Err(busy(Busy::CoreRequests)));
+        if let Some(evidence) = self.snapshots.refilled.get(&slot) {
+            return reply(Ok(evidence.clone()));
         }
-        let (stage, evidence) = (RefillStage::WantsEvidence, String::new());
-        let refill = refills.entry(slot).or_insert(Refill {
-            stage,
-            evidence,
-            moved: now,
-            next_ask: now,
-            replies: Vec::new(),
-        });
+        let Some(refill) = begin_refill(self.parts, self.snapshots, slot) else {
+            return reply(Err(busy(Busy::CoreRequests)));
+        };
         if refill.replies.len() >= REPLIES_MAX {
             refill.replies.remove(0)(Err(busy(Busy::CoreRequests)));
         }
         refill.replies.push(reply);
-        self.parts.comparisons.poll_by(now);
+    }
+
+    fn fail_refill(&mut self, slot: u32, error: Error) {
+        if let Some(refill) = self.snapshots.refills.remove(&slot) {
+            refill.end(Err(error));
+            resume_postponed_snapshot(&self.parts.groups, self.snapshots, slot);
+        }
     }
 
     /// The file at this position of the writings is durable, and is evidence.
     pub(crate) fn on_evidence_written(&mut self, at: usize) {
-        let slot = self.snapshots.writings.swap_remove(at).slot;
+        let Writing { slot, write, .. } = self.snapshots.writings.swap_remove(at);
         self.snapshots.groups[slot as usize].is_busy = false;
-        let Some(refill) = self.snapshots.refills.get_mut(&slot) else { return };
+        let refill = self.snapshots.refills.get_mut(&slot);
+        let Some(refill) = refill.filter(|refill| refill.stage == RefillStage::WritesEvidence(write)) else {
+            return resume_postponed_snapshot(&self.parts.groups, self.snapshots, slot);
+        };
         (refill.stage, refill.moved, refill.next_ask) =
             (RefillStage::Fetching, self.parts.now, self.parts.now);
         tracing::warn!(group = %self.parts.groups.id(slot), file = refill.evidence, "kept the quarantined state as evidence");
@@ -113,12 +138,7 @@ impl CompareHandler<'_> {
 
     pub(super) fn poll_refills(&mut self) {
         for slot in Vec::from_iter(self.snapshots.refills.keys().copied()) {
-            if let Err(error) = self.poll_refill(slot)
-                && let Some(refill) = self.snapshots.refills.remove(&slot)
-            {
-                refill.end(Err(error));
-                resume_postponed_snapshot(&self.parts.groups, self.snapshots, slot);
-            }
+            self.poll_refill(slot).unwrap_or_else(|error| self.fail_refill(slot, error));
         }
     }
 
@@ -134,14 +154,11 @@ impl CompareHandler<'_> {
             refill.moved = now;
             return Ok(());
         }
-        if !self.parts.is_quarantined(slot) {
-            return Err(Error::NotQuarantined);
-        }
         let is_fetching = refill.stage == RefillStage::Fetching;
         if now.since(refill.moved) >= REFILL_PATIENCE {
             return Err(if is_fetching { Error::RefillStalled } else { Error::SnapshotFailed });
         }
-        if now < refill.next_ask {
+        if now < refill.next_ask || (is_fetching && refill.replies.is_empty()) {
             return Ok(());
         }
         refill.next_ask = now.after(ASK_INTERVAL);
@@ -168,6 +185,22 @@ impl CompareHandler<'_> {
             _ = self.append(slot, (EntryKind::Empty, &[]));
         }
     }
+}
+
+/// The refill of a group, which begins now unless it is in progress; `None` if the core has too many.
+pub(crate) fn begin_refill<'a>(
+    parts: &mut Parts,
+    snapshots: &'a mut Snapshots,
+    slot: u32,
+) -> Option<&'a mut Refill> {
+    parts.comparisons.poll_by(parts.now);
+    let has_room = snapshots.refills.len() < REFILLS_MAX || snapshots.refills.contains_key(&slot);
+    has_room.then(|| snapshots.refills.entry(slot).or_insert(Refill::new(parts.now)))
+}
+
+/// Whether no snapshot may replace a replica's state yet, because that is quarantined and has no copy.
+pub(crate) fn lacks_evidence(parts: &Parts, snapshots: &Snapshots, slot: u32) -> bool {
+    parts.is_quarantined(slot) && !snapshots.awaits_refill(slot) && !snapshots.refilled.contains_key(&slot)
 }
 
 /// What a group has recorded about the nodes that are still its members.

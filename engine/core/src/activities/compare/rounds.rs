@@ -38,6 +38,9 @@ impl CompareHandler<'_> {
             Ok(slot) => slot,
             Err(error) => return reply(Err(error)),
         };
+        if trusted == self.parts.me && self.parts.is_quarantined(slot) {
+            self.parts.comparisons.self_trusted.insert(slot, self.rafts[slot as usize].term());
+        }
         let mut replies = vec![reply];
         match self.parts.comparisons.rounds.get_mut(&slot) {
             Some(round) if !round.replies.is_empty() && round.trusted == trusted => {

@@ -186,6 +186,9 @@ impl FeedHandler<'_> {
             });
         };
         check_not_merged(self.rafts[slot as usize].committed_membership().1, request.from)?;
+        if self.parts.is_quarantined(slot) {
+            return Err(ChangesError::ReplicaFailed { index: request.from });
+        }
         let (first, wanted) = (self.rafts[slot as usize].first_index(), request.from);
         let is_in_reach = (first..=horizon(&self.rafts[slot as usize])).contains(&wanted);
         if is_in_reach { Ok(slot) } else { Err(ChangesError::Compacted { wanted, first }) }

@@ -13,7 +13,6 @@ use crate::activities::store::restore::restored_from;
 use crate::api::DiskFault;
 use crate::owners::apply::disk::worker::failure::Failure;
 use crate::owners::snapshots::Snapshots;
-use crate::owners::snapshots::digests::RefillStage;
 use crate::owners::snapshots::jobs::SliceProgress;
 use crate::parts::Parts;
 use crate::snapshot::{SnapshotId, StoreEvent};
@@ -67,13 +66,7 @@ impl FileHandler<'_> {
                 Some(at) if is_seed(self.rafts, &self.snapshots.writings[at]) => {
                     self.on_seed_written(at, snapshot)
                 }
-                Some(at)
-                    if self
-                        .snapshots
-                        .refills
-                        .values()
-                        .any(|refill| refill.stage == RefillStage::WritesEvidence(write)) =>
-                {
+                Some(at) if self.snapshots.writings[at].is_evidence => {
                     self.compare_handler().on_evidence_written(at)
                 }
                 Some(at) => self.snapshot_handler().on_written(at),

@@ -12,6 +12,7 @@ use logdrive_shard::{
 use super::answers::send_refusal;
 use super::applied::on_members_applied;
 use super::handler::InstallHandler;
+use crate::activities::compare::quarantine::lacks_evidence;
 use crate::activities::snapshots::cancel::{abandon_digest, abandon_installs, abandon_writing};
 use crate::activities::snapshots::compaction::COMPACTION_RETRY;
 use crate::activities::snapshots::queue::{answer_waiters, resume_postponed_snapshot};
@@ -93,7 +94,7 @@ impl InstallHandler<'_> {
     }
 
     /// Whether a snapshot would be installed.
-    fn is_useful(&self, slot: u32, leader_term: Term, snapshot: &SnapshotHeader) -> bool {
+    pub(crate) fn is_useful(&self, slot: u32, leader_term: Term, snapshot: &SnapshotHeader) -> bool {
         let (group, index) = (&self.rafts[slot as usize], snapshot.index);
         (index > self.parts.groups[slot].applied && group.needs_snapshot(leader_term, index))
             || is_refill(self.rafts, &self.parts.problems, self.backend, self.snapshots, slot, snapshot)
@@ -210,6 +211,11 @@ impl InstallHandler<'_> {
             generation.life,
             "slot {slot}: a new life cancels installations"
         );
+        if lacks_evidence(self.parts, self.snapshots, slot) {
+            // The quarantine began after the offer, which the leader repeats.
+            self.snapshots.store.remove(header.id);
+            return resume_postponed_snapshot(&self.parts.groups, self.snapshots, slot);
+        }
         if is_refill(self.rafts, &self.parts.problems, self.backend, self.snapshots, slot, &header) {
             if let Err(error) = self.machine.finish_load(slot, loading) {
                 return self.refuse_install((slot, from, leader_term), header.id, &error.to_string());
@@ -326,7 +332,10 @@ impl InstallHandler<'_> {
             self.snapshots.store.remove(file);
         }
         abandon_digest(self.machine, self.backend, self.snapshots, slot);
-        self.snapshots.refills.remove(&slot).into_iter().for_each(|refill| refill.end(Ok(())));
+        if let Some(refill) = self.snapshots.refills.remove(&slot) {
+            self.snapshots.refilled.insert(slot, refill.evidence.clone());
+            refill.end(Ok(()));
+        }
     }
 
     pub(super) fn swap_state(

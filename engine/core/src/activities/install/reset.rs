@@ -63,7 +63,7 @@ impl InstallHandler<'_> {
             views.extend(abandon_write(self.snapshots, writing));
         }
         // The rebuild needs the store's read capacity. The transfers restart soon.
-        abort_transfers(self.parts, self.rafts, self.snapshots);
+        abort_transfers(self.parts, self.rafts, self.snapshots, |_| true);
         close_bases(&mut self.parts.requests, self.snapshots, |_, _| true);
         for slot in 0..self.rafts.len() as u32 {
             abandon_installs(self.snapshots, slot);

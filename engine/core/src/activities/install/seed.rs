@@ -56,6 +56,7 @@ impl InstallHandler<'_> {
                     overdraft_permille: None,
                     is_streaming: false,
                     awaits_log: false,
+                    is_evidence: false,
                     write,
                     index: seed.index,
                     log_bytes: 0,

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use logdrive_shard::{Config as ShardConfig, Group, Moment};
 
 use super::handler::ReceiveHandler;
+use crate::activities::compare::quarantine::{begin_refill, lacks_evidence};
 use crate::activities::install::answers::answer_stray;
 use crate::activities::install::load::Offered;
 use crate::activities::snapshots::queries::{IDLE_AFTER, heartbeats};
@@ -43,6 +44,12 @@ impl ReceiveHandler<'_> {
         if is_seeding(self.parts, self.rafts, self.snapshots, slot)
             || is_store_busy(self.rafts, &self.parts.problems, self.backend, self.snapshots, slot)
         {
+            return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Busy);
+        }
+        if lacks_evidence(self.parts, self.snapshots, slot)
+            && self.install_handler().is_useful(slot, offer.term, &header)
+        {
+            begin_refill(self.parts, self.snapshots, slot);
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Busy);
         }
         if self.install_handler().refuses_for_room(slot, &header) {

@@ -21,9 +21,11 @@ use crate::wire::{RelayWord, SnapshotRelay};
 pub(super) const RELAY_MESSAGES_MAX: usize = 64;
 
 impl SendHandler<'_> {
-    /// Opens a group's newest snapshot for sending if it is recent enough. Otherwise requests a new one. A quarantined state is never sent.
+    /// Opens a group's newest snapshot for sending if it is recent enough. Otherwise requests a new one. A quarantined state needs an operator's trust.
     pub(super) fn begin_file(&mut self, slot: u32, wanted: SnapshotWanted) -> Option<Sending> {
-        if self.parts.is_quarantined(slot) {
+        if self.parts.is_quarantined(slot)
+            && self.parts.comparisons.self_trusted.get(&slot) != Some(&wanted.term)
+        {
             return None;
         }
         let (of, now) = (slot as usize, self.parts.now);
@@ -111,9 +113,14 @@ pub(super) fn remove_outgoing(snapshots: &mut Snapshots, at: usize) -> Outgoing 
     outgoing
 }
 
-/// Aborts all outgoing transfers.
-pub(crate) fn abort_transfers(parts: &mut Parts, rafts: &mut Rafts, snapshots: &mut Snapshots) {
-    while let Some(at) = snapshots.transfers.outgoing.len().checked_sub(1) {
+/// Aborts the outgoing transfers of some slots.
+pub(crate) fn abort_transfers(
+    parts: &mut Parts,
+    rafts: &mut Rafts,
+    snapshots: &mut Snapshots,
+    is_meant: impl Fn(u32) -> bool,
+) {
+    while let Some(at) = snapshots.transfers.outgoing.iter().rposition(|outgoing| is_meant(outgoing.slot)) {
         fail_outgoing(parts, rafts, snapshots, at, SnapshotStatus::Failed);
     }
 }

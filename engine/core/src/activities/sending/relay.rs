@@ -67,7 +67,9 @@ impl SendHandler<'_> {
         let has_it = |node: NodeId| {
             report.peers.iter().any(|p| p.node == node && p.alive && p.matched >= waiting.wanted.at_least)
         };
-        able.into_iter().find(|(_, node)| has_it(*node)).map(|(link, node)| (node, link))
+        able.into_iter()
+            .find(|(_, node)| has_it(*node) && !self.parts.problems.is_quarantined(slot, *node))
+            .map(|(link, node)| (node, link))
     }
 
     pub(crate) fn on_snapshot_relay(&mut self, link: usize, slot: u32, relay: &SnapshotRelay) {

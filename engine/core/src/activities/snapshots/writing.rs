@@ -6,7 +6,7 @@ use logdrive_shard::{Group, Moment};
 
 use super::handler::SnapshotHandler;
 use super::lost_files::awaits_probe;
-use super::queries::renumbered;
+use super::queries::{is_getting_snapshot, renumbered};
 use super::queue::{answer_waiters, on_snapshot_failed, sync_store_by, want_snapshot};
 use crate::api::{Error, StateMachine};
 use crate::base::buggify::CROWDED;
@@ -51,7 +51,11 @@ impl SnapshotHandler<'_> {
         }
         let is_in_memory = self.backend.restarts_from_snapshots();
         let refill = self.snapshots.refill_stage(slot).filter(|_| is_in_memory);
-        if state.is_busy || self.guard.is_behind(slot) || refill == Some(RefillStage::Fetching) {
+        // It would overtake the leader's, but the log is shared with other groups.
+        let is_arriving =
+            || is_getting_snapshot(self.parts, self.snapshots, slot) && self.parts.log.has_ample_room();
+        let yields = refill == Some(RefillStage::Fetching) && (!state.under_pressure || is_arriving());
+        if state.is_busy || self.guard.is_behind(slot) || yields {
             return;
         }
         let is_evidence = refill == Some(RefillStage::WantsEvidence);
@@ -100,7 +104,7 @@ impl SnapshotHandler<'_> {
                 return on_snapshot_failed(self.parts, self.rafts, self.snapshots, slot, &error.to_string());
             }
         };
-        self.snapshots.maybe_keep_as_evidence(slot, write);
+        let is_evidence = self.snapshots.maybe_keep_as_evidence(slot, write);
         let state = &mut self.snapshots.groups[at];
         (state.is_busy, state.is_probed, state.frozen_bytes) = (true, false, state_bytes);
         let log_bytes = state.log_bytes;
@@ -110,6 +114,7 @@ impl SnapshotHandler<'_> {
             overdraft_permille: Some(self.machine.memory_overdraft_permille()),
             is_streaming: false,
             awaits_log: applied > self.rafts[at].durable() && !mutant::SNAPSHOT_BEFORE_LOG.on(),
+            is_evidence,
             write,
             index: applied,
             log_bytes,

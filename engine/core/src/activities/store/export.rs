@@ -115,7 +115,7 @@ impl StoreHandler<'_> {
         };
         self.snapshots.groups[slot as usize].is_busy = true;
         self.snapshots.counters.begun += 1;
-        self.snapshots.maybe_keep_as_evidence(slot, write);
+        let is_evidence = self.snapshots.maybe_keep_as_evidence(slot, write);
         self.snapshots.stored.exports.insert(slot, Export::Writing(write, Some(stream)));
         self.snapshots.writings.push(Writing {
             slot,
@@ -123,6 +123,7 @@ impl StoreHandler<'_> {
             overdraft_permille: None,
             is_streaming: true,
             awaits_log: false,
+            is_evidence,
             write,
             index,
             log_bytes: 0,

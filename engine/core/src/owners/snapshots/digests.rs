@@ -78,6 +78,7 @@ pub(crate) struct Refill {
     /// The last sign of progress.
     pub(crate) moved: Moment,
     pub(crate) next_ask: Moment,
+    /// Without any, the replica lags, and waits for the snapshot that its leader offers anyway.
     pub(crate) replies: Vec<RefillReply>,
 }
 
@@ -86,11 +87,21 @@ pub(crate) enum RefillStage {
     /// The group's next file is the evidence.
     WantsEvidence,
     WritesEvidence(WriteId),
-    /// The evidence is durable. The group takes no snapshots of its own, which would overtake the leader's.
+    /// The evidence is durable. The group avoids snapshots of its own, which would overtake the leader's.
     Fetching,
 }
 
 impl Refill {
+    pub(crate) fn new(now: Moment) -> Refill {
+        Refill {
+            stage: RefillStage::WantsEvidence,
+            evidence: String::new(),
+            moved: now,
+            next_ask: now,
+            replies: Vec::new(),
+        }
+    }
+
     pub(crate) fn end(self, result: Result<(), Error>) {
         self.replies.into_iter().for_each(|reply| reply(result.map(|()| self.evidence.clone())));
     }

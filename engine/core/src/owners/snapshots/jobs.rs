@@ -20,6 +20,8 @@ pub(crate) struct Writing {
     pub(crate) is_streaming: bool,
     /// A leader froze a state that is ahead of its durable log. Nothing is written until the log has caught up.
     pub(crate) awaits_log: bool,
+    /// It keeps a quarantined state, and no start will load it.
+    pub(crate) is_evidence: bool,
     pub(crate) write: WriteId,
     pub(crate) index: LogIndex,
     /// The size of the group's log when the state was frozen.

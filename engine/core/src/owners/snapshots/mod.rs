@@ -46,6 +46,8 @@ pub(crate) struct Snapshots {
     pub(crate) digests: Digests,
     /// By slot.
     pub(crate) refills: BTreeMap<u32, Refill>,
+    /// The quarantined replicas that were replaced and not compared since, with the path of their evidence.
+    pub(crate) refilled: BTreeMap<u32, String>,
     pub(crate) slices: Slices,
     /// Until then, small snapshots share bundles.
     pub(crate) crowded_until: Moment,
@@ -138,6 +140,7 @@ impl Snapshots {
             installs: Vec::new(),
             digests: Digests::default(),
             refills: BTreeMap::new(),
+            refilled: BTreeMap::new(),
             slices: Slices::default(),
             crowded_until: Moment(0),
             failures: FailureBackoff::default(),
@@ -210,15 +213,17 @@ impl Snapshots {
         self.refill_stage(slot) == Some(RefillStage::Fetching)
     }
 
-    /// Makes a file that has just begun the evidence of a refill, if one needs it.
-    pub(crate) fn maybe_keep_as_evidence(&mut self, slot: u32, write: WriteId) {
-        if let Some(refill) =
-            self.refills.get_mut(&slot).filter(|refill| refill.stage == RefillStage::WantsEvidence)
-            && let Some(name) = self.store.keep_as_evidence(write)
-        {
-            let path = format!("{}/{name}", logdrive_wal::Disk::root(self.store.disk()));
-            (refill.stage, refill.evidence) = (RefillStage::WritesEvidence(write), path);
-        }
+    /// Makes a file that has just begun the evidence of a refill, if one needs it. Returns whether it did.
+    pub(crate) fn maybe_keep_as_evidence(&mut self, slot: u32, write: WriteId) -> bool {
+        let refill = self.refills.get_mut(&slot).filter(|refill| refill.stage == RefillStage::WantsEvidence);
+        let Some((name, refill)) =
+            refill.and_then(|refill| Some((self.store.keep_as_evidence(write)?, refill)))
+        else {
+            return false;
+        };
+        let path = format!("{}/{name}", logdrive_wal::Disk::root(self.store.disk()));
+        (refill.stage, refill.evidence) = (RefillStage::WritesEvidence(write), path);
+        true
     }
 
     /// The store, for queries.
