@@ -4,6 +4,8 @@
 pub const LIMITED_ENTRIES: u16 = 6;
 /// The cost of a limited entry counts only what its commands reach.
 pub const MEASURED_ENTRIES: u16 = 7;
+/// Time entries drop the marks of watched keys.
+pub const AGING_MARKS: u16 = 7;
 /// Streams, and the other key-value operations that came with them.
 pub const STREAMS: u16 = 6;
 /// The store keeps collections as trees.

@@ -361,6 +361,9 @@ pub trait StateMachine: 'static {
     fn shortage(&self) -> Option<Shortage> {
         None
     }
+    /// Reports that the feature level has risen. Replicas learn that at different times, so `apply` must ignore it.
+    #[doc(hidden)]
+    fn set_level(&mut self, _level: u16) {}
     /// How far this node is above its memory limit, in thousandths of the limit. If that grows by 3 % while a view is written and
     /// [`StateMachine::shortage`] reports memory, the engine releases the view and takes the snapshot later.
     #[doc(hidden)]

@@ -227,6 +227,10 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         self.inner.may_grow(payload)
     }
 
+    fn set_level(&mut self, level: u16) {
+        self.inner.set_level(level);
+    }
+
     fn memory_overdraft_permille(&self) -> u32 {
         self.inner.memory_overdraft_permille()
     }

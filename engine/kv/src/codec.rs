@@ -20,6 +20,8 @@
 //!   memory that the entry may take: `(8 + n % 8) << (n / 8)` bytes. The steps of a transaction never have this version.
 //! - Version 5 (not released yet) needs level 7. It is version 4 with a second, measured estimate of the cost.
 //!
+//! From level 7 (not released yet), a time entry with the flag 2 or 4 also drops the marks of watched keys: see [`Aging`].
+//!
 //! A transaction is operation 0 of version 3. Its first string holds pairs of strings: each watched key and
 //! its version (u64). Its steps follow as encoded commands and queries, so query numbers are permanent too.
 
@@ -29,6 +31,7 @@ use super::basic::{Command, CommandView, Condition};
 use super::encoding::{Malformed, Pairs, Strings, number, put_pairs, put_string};
 use super::expiry::{ExpireIf, Expiry};
 use super::operations::Operation;
+use super::watches::Aging;
 
 const UNTIMED: u8 = 1;
 const TIMED: u8 = 2;
@@ -67,6 +70,9 @@ const FLAG_IF_PRESENT: u8 = 2;
 const FLAG_GET: u8 = 4;
 /// Makes [`TIME`] a correction, from feature level 6 on (since 5ad0fa5).
 const FLAG_CORRECTION: u8 = 1;
+/// Make [`TIME`] drop marks, from feature level 7 on.
+const FLAG_AGING: u8 = 2;
+const FLAG_EARLY_AGING: u8 = 4;
 
 /// A write to one group, with the semantics of the named Redis command. All keys must belong to that group.
 ///
@@ -162,7 +168,8 @@ pub enum AnyCommand<'a> {
     /// WATCH. Replies with a little-endian u64 for each key: a version that a transaction accepts until the key is next written or
     /// expires, even if it then gets its old value back. Needs feature level 6.
     ///
-    /// A group remembers the last 65,536 keys that were watched, each for at least ten minutes. It treats others as changed.
+    /// A group remembers the last 65,536 keys that were watched, each for at least ten minutes. It treats others as changed. The server
+    /// forgets them sooner if they take much of its memory.
     Watch {
         /// Keys.
         keys: &'a [&'a [u8]],
@@ -337,7 +344,11 @@ impl<'a> AnyCommandView<'a> {
     }
 
     fn read(operation: u8, flags: u8, mut strings: Strings<'a>) -> Result<AnyCommandView<'a>, Malformed> {
-        if flags != 0 && !matches!((operation, flags), (SET | SET_FOR | EXPIRE, _) | (TIME, FLAG_CORRECTION))
+        if flags != 0
+            && !matches!(
+                (operation, flags),
+                (SET | SET_FOR | EXPIRE, _) | (TIME, FLAG_CORRECTION | FLAG_AGING | FLAG_EARLY_AGING)
+            )
         {
             return Err(Malformed);
         }
@@ -399,6 +410,25 @@ pub(super) const TIME_ENTRY: &[u8] = &[TIMED, TIME, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 /// An entry that only corrects the clock.
 pub(super) const CORRECTION_ENTRY: &[u8] = &[TIMED, TIME, FLAG_CORRECTION, 0, 0, 0, 0, 0, 0, 0, 0];
 
+/// The time entry that a leader in this process appends now.
+pub(super) fn time_entry(level: u16) -> &'static [u8] {
+    match Aging::at(level) {
+        Aging::None => TIME_ENTRY,
+        Aging::Usual => &[TIMED, TIME, FLAG_AGING, 0, 0, 0, 0, 0, 0, 0, 0],
+        Aging::Early => &[TIMED, TIME, FLAG_EARLY_AGING, 0, 0, 0, 0, 0, 0, 0, 0],
+    }
+}
+
+/// Which marks an entry drops.
+#[inline]
+pub(super) fn aging(payload: &[u8]) -> Aging {
+    match payload {
+        [TIMED, TIME, FLAG_AGING, ..] => Aging::Usual,
+        [TIMED, TIME, FLAG_EARLY_AGING, ..] => Aging::Early,
+        _ => Aging::None,
+    }
+}
+
 pub(super) fn is_correction(payload: &[u8]) -> bool {
     matches!(payload, [TIMED, TIME, FLAG_CORRECTION, ..])
 }
@@ -411,6 +441,7 @@ pub(super) fn is_costly(payload: &[u8]) -> bool {
     match payload {
         [UNTIMED | TIMED, SET | SET_FOR, flags, ..] => flags & FLAG_GET != 0,
         [TIMED, EXPIRE | GET_EXPIRE | GET_DELETE | APPEND | SET_RANGE, ..] => true,
+        [TIMED, TIME, FLAG_AGING | FLAG_EARLY_AGING, ..] => true,
         [TYPED | LIMITED | MEASURED, ..] if payload.len() > SHORT_BYTES_MAX => true,
         [TYPED | LIMITED | MEASURED, operation, ..] => {
             Operation::numbered(*operation).is_none_or(Operation::is_long)

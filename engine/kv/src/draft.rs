@@ -54,6 +54,7 @@ pub struct Draft<'a> {
 impl<'a> Draft<'a> {
     pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> Draft<'a> {
         let mut copy = Table::default();
+        copy.is_draft = true;
         // The entry that it leads to is limited.
         copy.begin(group.index() + 1, true);
         copy.set_clock(group.group_clock().advanced(time));

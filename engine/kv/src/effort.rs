@@ -289,9 +289,10 @@ impl<'a> Effort<'a> {
             }
             Rename | RenameNx | Copy => {
                 self.built = self.built.max(first);
-                // A collection shares its parts, and a string is copied twice.
+                // A string is copied twice, and so may a collection be: a sorted set holds each member twice.
+                let copied = if operation == Copy && !self.group.is_draft { first.bytes } else { 0 };
                 let string = self.value(arguments[0]).map_or(first.bytes.min(KEY_BYTES_MAX as u64), |_| 0);
-                largest.bytes / 16 + 2 * string / BYTES_PER_NANO
+                largest.bytes / 16 + 2 * string.max(copied) / BYTES_PER_NANO
             }
             // Any other may go through all that its keys hold, and leave that in one of them.
             _ => {

@@ -16,11 +16,13 @@ pub(super) struct ExpirySchedule {
     ends: BTreeSet<(u64, u32)>,
     /// The slots with expired keys that have not been freed yet.
     ended: BTreeSet<u32>,
+    /// The feature level, which says whether the marks of watched keys come due too.
+    pub(super) level: u16,
 }
 
 impl ExpirySchedule {
-    pub(super) fn new(slots: usize) -> ExpirySchedule {
-        ExpirySchedule { next: vec![NEVER; slots], ..ExpirySchedule::default() }
+    pub(super) fn new(slots: usize, level: u16) -> ExpirySchedule {
+        ExpirySchedule { next: vec![NEVER; slots], level, ..ExpirySchedule::default() }
     }
 
     pub(super) fn grow(&mut self, slots: usize) {
@@ -30,7 +32,7 @@ impl ExpirySchedule {
     /// Updates the schedule after a group has changed.
     #[inline]
     pub(super) fn note(&mut self, slot: u32, table: &Table) {
-        let next = table.next_end();
+        let next = table.next_end().min(table.watches.due(self.level, table.group_clock()));
         if next != self.next[slot as usize] {
             self.move_end(slot, next);
         }

@@ -2,8 +2,8 @@
 
 use super::basic::CommandView;
 use super::codec::{AnyCommandView, allowance, may_build};
+use super::expiry::Expiry;
 use super::keyspace::Step;
-
 use super::operations::{OBJECT_BYTES_MAX, Operation, extended_len};
 use super::record::KEY_BYTES_MAX;
 
@@ -31,6 +31,12 @@ impl Growth {
             growth.add(command);
         }
         growth
+    }
+
+    /// Whether an encoded command can take more memory at all. Beyond what [`may_grow`](logdrive_api::StateMachine::may_grow) reports,
+    /// that is true of some commands that help to empty a node, or do little harm one at a time.
+    pub fn is_possible(payload: &[u8]) -> bool {
+        any_command(payload, |command| adds(command) || adds_by_the_way(command))
     }
 
     fn add(&mut self, command: AnyCommandView<'_>) {
@@ -74,12 +80,33 @@ pub(super) fn built_bytes_max(payload: &[u8], state_bytes: u64) -> u64 {
 
 /// Whether an encoded command can add data. As in Redis, overwriting a value counts as adding one, and setting an expiry does not.
 pub(super) fn may_grow(payload: &[u8]) -> bool {
+    any_command(payload, adds)
+}
+
+fn any_command(payload: &[u8], test: fn(&AnyCommandView<'_>) -> bool) -> bool {
     match AnyCommandView::decode(payload) {
         Ok(AnyCommandView::Transaction { mut steps, .. }) => {
-            steps.any(|step| AnyCommandView::decode(step).is_ok_and(|command| adds(&command)))
+            steps.any(|step| AnyCommandView::decode(step).is_ok_and(|command| test(&command)))
         }
-        Ok(command) => adds(&command),
+        Ok(command) => test(&command),
         Err(_) => false,
+    }
+}
+
+/// Whether a command leaves a mark, a deadline, a consumer, a pending entry, a further key or a longer name.
+fn adds_by_the_way(command: &AnyCommandView<'_>) -> bool {
+    use Operation::*;
+    match command.clone() {
+        AnyCommandView::Call { operation: Rename | RenameNx, mut arguments } => {
+            arguments.next().map(<[u8]>::len) < arguments.next().map(<[u8]>::len)
+        }
+        AnyCommandView::Call { operation, .. } => {
+            matches!(operation, SMove | XReadGroup | XClaim | XAutoClaim | XAt)
+        }
+        AnyCommandView::Expire { expiry, .. } | AnyCommandView::GetExpire { expiry, .. } => {
+            !matches!(expiry, Expiry::Never | Expiry::After(..=0))
+        }
+        command => matches!(command, AnyCommandView::Watch { .. }),
     }
 }
 

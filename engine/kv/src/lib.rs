@@ -100,10 +100,14 @@ pub use reply::{Failure, Reply, Scanned, Values};
 pub use reply_limit::{Oversized, with_reply_limit};
 pub use view::KvView;
 #[doc(hidden)]
+pub use watches::limit_marks;
+#[doc(hidden)]
 pub use written::Written;
 
 #[cfg(test)]
 mod cost_tests;
+#[cfg(test)]
+mod memory_tests;
 #[cfg(test)]
 mod released_tests;
 #[cfg(test)]

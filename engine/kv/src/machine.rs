@@ -3,12 +3,12 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use logdrive_api::{ApplyEntry, BadSnapshot, Plan, Replies, StateMachine};
+use logdrive_api::{ApplyEntry, BadSnapshot, Plan, Replies, StateMachine, levels};
 use logdrive_shard::GroupId;
 
 use super::answer::answer;
 use super::aside::{Rehearsals, plan_query};
-use super::codec::{AnyCommandView, CORRECTION_ENTRY, TIME_ENTRY, allowance, is_costly, time_at};
+use super::codec::{AnyCommandView, CORRECTION_ENTRY, aging, allowance, is_costly, time_at, time_entry};
 use super::draft::Draft;
 use super::entry;
 use super::expiry_schedule::ExpirySchedule;
@@ -19,7 +19,7 @@ use super::prefetch::{PREFETCH_BATCH, Prefetcher};
 use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};
 use super::slots::{Ownership, Split};
-use super::table::Table;
+use super::table::{Relocation, Table};
 use super::view::KvView;
 
 /// A key-value [`StateMachine`]. See [`Command`](super::Command) and [`Query`](super::Query) for its
@@ -39,6 +39,8 @@ pub struct KvMachine {
     reads: Cell<u64>,
     /// Some group here has been part of a split.
     has_split: bool,
+    /// The slot that a [compaction](KvMachine::compact) has reached, and the place in it.
+    compaction: Option<(usize, Relocation)>,
 }
 
 impl KvMachine {
@@ -75,6 +77,27 @@ impl KvMachine {
         if self.has_split { self.groups.get(slot as usize)?.ownership } else { None }
     }
 
+    /// Begins to move all keys to new places in memory, bit by bit in [`StateMachine::tidy`]. They then fill the holes that scattered
+    /// deletes have left, and the allocator gets whole pages back. Returns false if the last compaction is still running.
+    #[doc(hidden)]
+    pub fn compact(&mut self) -> bool {
+        let is_idle = self.compaction.is_none();
+        // An entry below that level can depend on how a sorted set is laid out.
+        if is_idle && self.schedule.level >= levels::LIMITED_ENTRIES {
+            self.compaction = Some(Default::default());
+        }
+        is_idle
+    }
+
+    fn continue_compaction(&mut self) {
+        let Some((slot, at)) = &mut self.compaction else { return };
+        match self.groups.get_mut(*slot).map(|group| group.relocate(at)) {
+            None => self.compaction = None,
+            Some(true) => (*slot, *at) = (*slot + 1, Relocation::default()),
+            Some(false) => {}
+        }
+    }
+
     /// Whether anything waits to be freed.
     #[cfg(test)]
     pub(super) fn has_garbage(&self) -> bool {
@@ -103,6 +126,10 @@ impl KvMachine {
             self.replace(slot, empty);
         }
         let group = &mut self.groups[slot as usize];
+        if command == AnyCommandView::Time {
+            let freed = group.watches.age(aging(payload), group.clock());
+            group.add_copied(freed);
+        }
         group.discarded = Some(Vec::new());
         let was_ambiguous = group.is_ambiguous;
         match allowance {
@@ -139,7 +166,7 @@ impl StateMachine for KvMachine {
         self.groups.clear();
         self.rehearsals = Rehearsals::default();
         self.groups.resize_with(groups.len(), Table::default);
-        self.schedule = ExpirySchedule::new(groups.len());
+        self.schedule = ExpirySchedule::new(groups.len(), self.schedule.level);
     }
 
     fn supports_dynamic_groups(&self) -> bool {
@@ -231,6 +258,12 @@ impl StateMachine for KvMachine {
         super::growth::may_grow(payload)
     }
 
+    fn set_level(&mut self, level: u16) {
+        if std::mem::replace(&mut self.schedule.level, level) != level {
+            (0..).zip(&self.groups).for_each(|(slot, group)| self.schedule.note(slot, group));
+        }
+    }
+
     fn costly(&self) -> Option<fn(&[u8]) -> bool> {
         Some(is_costly)
     }
@@ -301,7 +334,7 @@ impl StateMachine for KvMachine {
     }
 
     fn time_entry(&self) -> &[u8] {
-        TIME_ENTRY
+        time_entry(self.schedule.level)
     }
 
     fn correction_entry(&self) -> &[u8] {
@@ -329,7 +362,8 @@ impl StateMachine for KvMachine {
         if !self.garbage.is_empty() {
             self.garbage.sweep();
         }
-        self.schedule.sweep(&mut self.groups) || !self.garbage.is_empty()
+        self.continue_compaction();
+        self.schedule.sweep(&mut self.groups) || !self.garbage.is_empty() || self.compaction.is_some()
     }
 }
 

@@ -372,6 +372,26 @@ impl Value {
         [Some(self.pack()), members]
     }
 
+    /// [`Value::packs`] for changes that leave their items as they are.
+    pub(super) fn packs_mut(&mut self) -> impl Iterator<Item = &mut Pack> {
+        let (first, second) = match self {
+            Value::Hash(named) | Value::Set(named) => (&mut named.0, None),
+            Value::List(pack) | Value::Stream(Stream(pack)) => (pack, None),
+            Value::Sorted(sorted) => (&mut sorted.scores, Some(&mut sorted.members.0)),
+        };
+        std::iter::once(first).chain(second)
+    }
+
+    /// See [`Record::relocate`](super::record::Record::relocate).
+    pub(super) fn relocate(&mut self, part: &mut usize, bytes_left: &mut usize) -> bool {
+        let parts = self.packs_mut().map(|pack| pack.piece_count()).max().unwrap_or(0);
+        while *part < parts && *bytes_left > 0 {
+            *bytes_left = bytes_left.saturating_sub(self.packs_mut().map(|pack| pack.relocate(*part)).sum());
+            *part += 1;
+        }
+        *part >= parts
+    }
+
     pub(super) fn kind(&self) -> Kind {
         match self {
             Value::Hash(_) => Kind::Hash,
@@ -428,13 +448,15 @@ impl Value {
             | Value::Set(NamedItems(pack))
             | Value::List(pack)
             | Value::Stream(Stream(pack)) => {
-                pack.push_back([item.name, &[]], item.value);
+                pack.insert_tightly(pack.end(), [item.name, &[]], item.value);
                 true
             }
             Value::Sorted(sorted) => {
-                sorted.scores.push_back([item.name, &[]], &[]);
+                sorted.scores.insert_tightly(sorted.scores.end(), [item.name, &[]], &[]);
                 let (score, member) = item.name.split_at(SCORE_BYTES);
-                sorted.members.set(member, score)
+                let (order, place, is_there) = sorted.members.search(member);
+                sorted.members.0.insert_tightly(place, [&order, member], score);
+                !is_there
             }
         }
     }

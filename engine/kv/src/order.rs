@@ -32,3 +32,11 @@ pub(super) fn address(hash: u64) -> u32 {
 pub(super) fn bucket_hash(order: u32) -> u64 {
     u64::from(order).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
+
+/// Gives back the memory of a table that is less than a quarter full. The smallest ones stay, so that one key can come and go for free.
+#[inline]
+pub(super) fn shrink_if_sparse<T>(table: &mut hashbrown::HashTable<T>, hash: impl Fn(&T) -> u64) {
+    if table.allocation_size() > (4 * table.len()).max(8) * (size_of::<T>() + 1) {
+        table.shrink_to(table.len() * 3 / 2, hash);
+    }
+}

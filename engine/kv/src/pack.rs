@@ -19,6 +19,7 @@
 mod builder;
 mod counted;
 mod equal;
+mod memory;
 mod pages;
 mod part;
 mod parts;
@@ -30,6 +31,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 pub(super) use self::builder::PackBuilder;
+pub(super) use self::memory::RELOCATED_BYTES_MAX;
 pub(super) use self::pages::{Root, page_key};
 use self::part::Part;
 use self::parts::Parts;
@@ -203,9 +205,14 @@ impl Pack {
 
     /// Appends an item. Its name is given in two pieces.
     pub(super) fn push_back(&mut self, name: [&[u8]; 2], value: &[u8]) {
+        self.insert(self.end(), name, value);
+    }
+
+    /// The place after the last item.
+    pub(super) fn end(&self) -> Place {
         let part = self.parts.len().saturating_sub(1);
         let (at, nth) = self.parts.get(part).map_or((0, 0), |part| (part.items.len(), part.count as usize));
-        self.insert(Place { part, at, nth, len: 0 }, name, value);
+        Place { part, at, nth, len: 0 }
     }
 
     /// Inserts an item before the one at `place`.
@@ -230,7 +237,8 @@ impl Pack {
             (_, true) if has_room(self.parts.get(part + 1)) => (part + 1, 0),
             (true, _) | (_, true) => {
                 let part = if at == 0 { part } else { part + 1 };
-                let mut items = Vec::new();
+                // A long item gets no room to spare, since few others could join it.
+                let mut items = Vec::with_capacity(if added > PART_BYTES_MAX / 2 { added } else { 0 });
                 splice(&mut items, 0, 0, &pieces);
                 return self.parts.insert(part, Part { items: Arc::new(items), count: 1 });
             }

@@ -9,6 +9,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 use super::digest::mix;
 use super::expiry::NEVER;
 use super::object::Object;
+use super::pack::RELOCATED_BYTES_MAX;
 use super::reply::Failure;
 
 /// The two lengths that precede a record in a snapshot.
@@ -31,6 +32,9 @@ const HAS_EXPIRY: u32 = 1 << 31;
 /// A growing value of at least this length reserves an extra eighth, so that appends do not copy it every
 /// time.
 const SPARE_CAPACITY_FROM_BYTES: usize = 4_096;
+
+/// Up to this many parts, the list of a collection's parts is relocated with them.
+const CLONED_PARTS_MAX: usize = 256;
 
 /// A key with its expiry and value.
 ///
@@ -232,6 +236,28 @@ impl Record {
         }
         bytes[start..end].copy_from_slice(part);
         self.len = end.max(len) as u32;
+    }
+
+    /// Moves the record to a new place in memory, or as much of a collection from `part` onwards as `bytes_left` allows. Returns true
+    /// if that was all. What others share stays, because it would then exist twice.
+    pub(super) fn relocate(&mut self, part: &mut usize, bytes_left: &mut usize) -> bool {
+        match &mut self.body {
+            Body::String(bytes) if bytes.len() <= RELOCATED_BYTES_MAX => {
+                *bytes_left = bytes_left.saturating_sub(bytes.len());
+                *bytes = bytes.iter().as_slice().into();
+                true
+            }
+            Body::String(_) => true,
+            Body::Object(object) => {
+                if *part == 0
+                    && Arc::strong_count(object) == 1
+                    && object.value.pack().piece_count() <= CLONED_PARTS_MAX
+                {
+                    *object = Arc::new(Object::clone(object));
+                }
+                Arc::get_mut(object).is_none_or(|object| object.value.relocate(part, bytes_left))
+            }
+        }
     }
 
     /// Moves the record to another epoch.

@@ -9,7 +9,7 @@ use logdrive_api::{GroupClock, VIEWS_PER_GROUP_MAX};
 
 use super::digest::clock_digest;
 use super::expiry::NEVER;
-use super::order::{address, bucket_hash, hash_of, order};
+use super::order::{address, bucket_hash, hash_of, order, shrink_if_sparse};
 use super::record::{Content, RECORD_HEADER_BYTES, Record};
 use super::slots::Ownership;
 use super::watches::Watches;
@@ -29,12 +29,6 @@ const KEY_OVERHEAD_BYTES: u64 = 64;
 /// The approximate extra overhead of an expiring key.
 const EXPIRY_OVERHEAD_BYTES: u64 = 24;
 
-/// The size limit for the keys that one scan returns. The last key may exceed it.
-pub(super) const SCAN_BYTES_MAX: usize = 1 << 20;
-
-/// How many pattern-matching steps cost as much as examining one short key.
-pub(super) const MATCH_STEPS_PER_ITEM: usize = 1 << 10;
-
 /// A larger collection has so many parts that freeing it counts as work.
 const LARGE_BYTES: usize = 256 << 10;
 
@@ -43,11 +37,15 @@ const EPOCHS_MAX: u32 = u32::MAX / 2;
 
 mod edit;
 mod overlay;
+mod relocate;
 mod saving;
+mod scan;
 mod split_off;
 
 pub(super) use overlay::{AHEAD, Overlay};
+pub(super) use relocate::Relocation;
 use saving::{is_alive, note_undo, save, seen};
+pub(super) use scan::{MATCH_STEPS_PER_ITEM, SCAN_BYTES_MAX};
 
 /// One of the small hash tables that make up a [`Table`].
 pub(super) type Chunk = HashTable<Record>;
@@ -112,6 +110,8 @@ pub(super) struct Table {
     is_limited: bool,
     /// Whether an entry may have had [another effect elsewhere](super::entry::warn_of_ambiguity).
     pub(super) is_ambiguous: bool,
+    /// Whether it belongs to a [draft](super::Draft), and so is gone soon.
+    pub(super) is_draft: bool,
     /// Whether the current operation is charged for the data it examines, which may far exceed its arguments.
     is_long: bool,
     /// Whether the group has ever held a collection. All replicas agree on this, even after the last one is
@@ -373,6 +373,7 @@ impl Table {
     fn on_removed(&mut self, hash: u64, record: Record) {
         self.len -= 1;
         self.bytes -= record.len() as u64;
+        self.shrink(hash);
         if record.end() != NEVER {
             self.ends.remove(&(record.end(), hash));
         }
@@ -384,6 +385,16 @@ impl Table {
         {
             discarded.push(record);
         }
+    }
+
+    /// Gives back the buckets that the removal of a key has left over.
+    fn shrink(&mut self, hash: u64) {
+        let place = place(address(hash), self.mask, self.chunks());
+        let chunk = chunk_mut(&mut self.first, &mut self.rest, place);
+        if place > 0 && chunk.is_empty() {
+            *chunk = Chunk::new();
+        }
+        shrink_if_sparse(chunk, |record| bucket_hash(record.order()));
     }
 
     /// Adds a key that the table does not have; returns its part of the digest.
@@ -493,48 +504,6 @@ impl Table {
     pub(super) fn chunk_bytes(&self, chunk: &Chunk) -> u64 {
         let each = self.bytes / self.len.max(1) as u64 + RECORD_HEADER_BYTES as u64;
         chunk.len() as u64 * each
-    }
-
-    /// Examines about `looks_max` records starting at order `from`. Returns the `wanted` keys and the next
-    /// cursor, or `None` at the end.
-    ///
-    /// Keys with the same order are returned together, so concurrent insertions cause no misses or
-    /// duplicates. Matching may take key length times `pattern_len` steps, so a long key counts as several
-    /// records.
-    pub(super) fn scan(
-        &self,
-        from: u32,
-        looks_max: usize,
-        pattern_len: usize,
-        wanted: impl Fn(&Record) -> bool,
-    ) -> (Vec<&[u8]>, Option<u32>) {
-        let (mut looks, mut bytes, mut keys) = (0, 0, Vec::new());
-        let mut next = u64::from(from);
-        while let Ok(start) = u32::try_from(next) {
-            if looks >= looks_max {
-                return (keys, Some(start));
-            }
-            let (chunk, end, _) = self.range_from(start);
-            let mut records: Vec<&Record> = chunk.iter().filter(|record| record.order() >= start).collect();
-            records.sort_unstable_by_key(|record| record.order());
-            for same in records.chunk_by(|a, b| a.order() == b.order()) {
-                if looks >= looks_max || bytes >= SCAN_BYTES_MAX {
-                    return (keys, Some(same[0].order()));
-                }
-                let cost = |record: &&Record| {
-                    1 + record.key().len().saturating_mul(pattern_len) / MATCH_STEPS_PER_ITEM
-                };
-                looks += same.iter().map(cost).sum::<usize>();
-                for record in same.iter().filter(|record| record.is_live(self.clock) && wanted(record)) {
-                    bytes += record.key().len();
-                    keys.push(record.key());
-                }
-            }
-            // An empty chunk also counts.
-            looks += 1;
-            next = end;
-        }
-        (keys, None)
     }
 
     /// All unexpired records.

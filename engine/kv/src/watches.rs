@@ -12,14 +12,18 @@
 //! | splits and merges | A mark has its key's slot, and goes where the key goes. |
 //! | other keys change | They have other marks. Keys that nobody watches have none, and take no more space. |
 //! | a client goes away | Later WATCH entries drop old marks. That can only make a transaction fail. |
+//! | no WATCH follows | From feature level 7, time entries drop them too. The leader chooses the [`Aging`], and the entry records it. |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use hashbrown::HashTable;
+use logdrive_api::{GroupClock, levels};
 
 use super::digest::mix;
-use super::order::hash_of;
+use super::expiry::NEVER;
+use super::order::{hash_of, shrink_if_sparse};
 use super::slots::slot_of;
 
 /// The most marks in a group. Like the next two, it decides what entries do, so it never changes.
@@ -32,7 +36,52 @@ const AGED_PER_ENTRY: usize = 256;
 /// The size of an encoded mark.
 pub(super) const MARK_BYTES: usize = 26;
 /// Its approximate size in memory.
-const MARK_MEMORY_BYTES: u64 = 80;
+const MARK_MEMORY_BYTES: u64 = 112;
+
+/// What [`Aging::Early`] spares: the marks up to this age, and this many of the others. These never change either.
+const EARLY_AGE_MS: u64 = 1_000;
+const EARLY_KEPT: usize = 64;
+/// Marks that reach their age within this time are dropped by one entry.
+const AGING_INTERVAL_MS: u64 = 60_000;
+
+/// The memory of all marks in this process, and the amount above which its leaders drop them early.
+static ALL_BYTES: AtomicU64 = AtomicU64::new(0);
+static ALL_BYTES_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
+
+/// Sets how much memory the marks of watched keys may take in this process before they are dropped early.
+pub fn limit_marks(bytes: u64) {
+    ALL_BYTES_MAX.store(bytes, Ordering::Relaxed);
+}
+
+/// Which marks a time entry drops.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Aging {
+    None,
+    /// Those that are older than [`MARK_AGE_MS_MAX`].
+    Usual,
+    /// Also all that no transaction is likely to need.
+    Early,
+}
+
+impl Aging {
+    /// The choice of a leader in this process.
+    pub(super) fn at(level: u16) -> Aging {
+        match () {
+            _ if level < levels::AGING_MARKS => Aging::None,
+            _ if ALL_BYTES.load(Ordering::Relaxed) > ALL_BYTES_MAX.load(Ordering::Relaxed) => Aging::Early,
+            _ => Aging::Usual,
+        }
+    }
+
+    /// The age beyond which the oldest of `marks` marks is dropped.
+    fn age_ms(self, marks: usize) -> u64 {
+        match self {
+            Aging::None => NEVER,
+            Aging::Early if marks > EARLY_KEPT => EARLY_AGE_MS,
+            _ => MARK_AGE_MS_MAX,
+        }
+    }
+}
 
 /// Says that a key has not changed since it was first watched.
 #[derive(Clone, Copy)]
@@ -67,11 +116,30 @@ impl Mark {
     }
 }
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct Marks {
     by_hash: HashTable<Mark>,
     /// `(watched_at, hash)` of each.
     by_age: BTreeSet<(u64, u64)>,
+}
+
+impl Marks {
+    fn bytes(&self) -> u64 {
+        self.by_hash.len() as u64 * MARK_MEMORY_BYTES
+    }
+}
+
+impl Clone for Marks {
+    fn clone(&self) -> Marks {
+        ALL_BYTES.fetch_add(self.bytes(), Ordering::Relaxed);
+        Marks { by_hash: self.by_hash.clone(), by_age: self.by_age.clone() }
+    }
+}
+
+impl Drop for Marks {
+    fn drop(&mut self) {
+        ALL_BYTES.fetch_sub(self.bytes(), Ordering::Relaxed);
+    }
 }
 
 /// The marks of one group.
@@ -103,7 +171,7 @@ impl Watches {
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
-        self.len() as u64 * MARK_MEMORY_BYTES
+        self.marks.as_deref().map_or(0, Marks::bytes)
     }
 
     pub(super) fn digest(&self) -> u64 {
@@ -131,12 +199,32 @@ impl Watches {
 
     /// Drops old marks before an entry watches `keys` keys.
     pub(super) fn drop_aged(&mut self, keys: usize, clock: u64) {
-        for _ in 0..keys + AGED_PER_ENTRY {
+        self.drop_oldest(keys + AGED_PER_ENTRY, Aging::Usual, clock);
+    }
+
+    /// Applies a time entry. Returns the memory that it has freed.
+    pub(super) fn age(&mut self, aging: Aging, clock: u64) -> u64 {
+        let before = self.memory_bytes();
+        self.drop_oldest(MARKS_MAX, aging, clock);
+        before - self.memory_bytes()
+    }
+
+    fn drop_oldest(&mut self, count_max: usize, aging: Aging, clock: u64) {
+        for _ in 0..count_max {
             match self.oldest() {
-                Some((at, hash)) if clock.saturating_sub(at) > MARK_AGE_MS_MAX => self.remove(hash),
+                Some((at, hash)) if clock.saturating_sub(at) > aging.age_ms(self.len()) => self.remove(hash),
                 _ => break,
             }
         }
+    }
+
+    /// The time of day at which a leader should append a time entry for these marks, or [`NEVER`].
+    #[inline]
+    pub(super) fn due(&self, level: u16, clock: GroupClock) -> u64 {
+        let Some((at, _)) = self.oldest() else { return NEVER };
+        let age = Aging::at(level).age_ms(self.len());
+        let wait = if age == EARLY_AGE_MS { 1 } else { AGING_INTERVAL_MS };
+        clock.time_of_day_at(at).saturating_add(age).saturating_add(wait)
     }
 
     /// Call this when the key with this hash changes.
@@ -156,6 +244,7 @@ impl Watches {
         let marks = Arc::make_mut(self.marks.get_or_insert_default());
         marks.by_hash.insert_unique(mark.hash, mark, |mark| mark.hash);
         marks.by_age.insert((mark.watched_at, mark.hash));
+        ALL_BYTES.fetch_add(MARK_MEMORY_BYTES, Ordering::Relaxed);
         self.note_unsaved(mark.hash);
     }
 
@@ -194,7 +283,9 @@ impl Watches {
         marks.by_age.remove(&(mark.watched_at, hash));
         if let Ok(found) = marks.by_hash.find_entry(hash, |mark| mark.hash == hash) {
             found.remove();
+            ALL_BYTES.fetch_sub(MARK_MEMORY_BYTES, Ordering::Relaxed);
         }
+        shrink_if_sparse(&mut marks.by_hash, |mark| mark.hash);
         if marks.by_hash.is_empty() {
             self.marks = None;
         }

@@ -58,6 +58,11 @@ impl CollectionCache {
         self.level.fetch_max(level, Ordering::Relaxed);
     }
 
+    /// `None` until the engine has reported it.
+    pub(crate) fn level(&self) -> Option<u16> {
+        Some(self.level.load(Ordering::Relaxed)).filter(|level| *level > 0)
+    }
+
     pub(crate) fn handle(&self, group: StoredGroup) -> KvGroup {
         KvGroup(Arc::new(Mutex::new(Shared { group, last_use: None, level: Arc::clone(&self.level) })))
     }

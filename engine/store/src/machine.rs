@@ -239,7 +239,7 @@ impl DiskMachine for KvStore {
     }
 
     fn time_entry(&self) -> &[u8] {
-        StoredGroup::TIME_ENTRY
+        StoredGroup::time_entry(self.cache.level().unwrap_or(0))
     }
 
     fn correction_entry(&self) -> &[u8] {
@@ -251,7 +251,9 @@ impl DiskMachine for KvStore {
     }
 
     fn next_expiry(&self, group: &KvGroup) -> Option<u64> {
-        group.lock().group.next_expiry()
+        // A start asks before it reports the level. If that turns out too low, one time entry is wasted.
+        let (group, level) = (&group.lock().group, self.cache.level().unwrap_or(u16::MAX));
+        group.next_expiry().into_iter().chain(group.marks_due(level)).min()
     }
 
     fn supports_splits(&self) -> bool {

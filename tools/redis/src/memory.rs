@@ -20,6 +20,43 @@ static OVERHEAD: AtomicU64 = AtomicU64::new(0);
 /// Adds memory that the allocator can neither reuse nor give back to the bytes in use.
 pub fn set_overhead(bytes: u64) {
     OVERHEAD.store(bytes, Ordering::Relaxed);
+    COMPACTIONS.review(used_bytes(), bytes, LIMIT.load(Ordering::Relaxed));
+}
+
+/// The bytes in use above which the node is full.
+pub(crate) static LIMIT: AtomicU64 = AtomicU64::new(u64::MAX);
+
+/// A compaction is worth trying once the overhead has changed by the limit divided by this.
+const COMPACTION_DIVISOR: u64 = 64;
+
+/// Decides when the state machines move their keys together.
+struct Compactions {
+    wanted: AtomicU64,
+    /// The overhead when the last one was wanted.
+    overhead: AtomicU64,
+}
+
+static COMPACTIONS: Compactions = Compactions::new();
+
+impl Compactions {
+    const fn new() -> Compactions {
+        Compactions { wanted: AtomicU64::new(0), overhead: AtomicU64::new(0) }
+    }
+
+    /// A full node wants one after deletes have raised the overhead, and a further one as long as the last has lowered it.
+    fn review(&self, used: u64, overhead: u64, limit: u64) {
+        if used > limit
+            && overhead.abs_diff(self.overhead.load(Ordering::Relaxed)) > limit / COMPACTION_DIVISOR
+        {
+            self.overhead.store(overhead, Ordering::Relaxed);
+            self.wanted.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// A number that rises whenever the keys should be compacted.
+pub(crate) fn compactions_wanted() -> u64 {
+    COMPACTIONS.wanted.load(Ordering::Relaxed)
 }
 
 /// The bytes in use. Falls back to the resident size if [`measure_with`] was not called.
@@ -142,6 +179,18 @@ mod tests {
         let sample = Sample::new();
         let seen = [0, 1, 999, 1_000, 1_999, 5_000].map(|now_us| sample.get(now_us, || now_us + 7));
         assert_eq!(seen, [7, 7, 7, 1_007, 1_007, 5_007]);
+    }
+
+    #[test]
+    fn full_node_compacts_only_while_its_overhead_changes() {
+        let compactions = Compactions::new();
+        let steps =
+            [(900, 300), (1_010, 5), (1_010, 300), (1_010, 305), (1_010, 200), (1_010, 200), (1_010, 400)];
+        let wanted = steps.map(|(used, overhead)| {
+            compactions.review(used, overhead, 1_000);
+            compactions.wanted.load(Ordering::Relaxed)
+        });
+        assert_eq!(wanted, [0, 0, 1, 1, 2, 2, 3]);
     }
 
     #[test]

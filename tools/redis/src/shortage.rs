@@ -1,19 +1,26 @@
 //! What this process is short of, as its state machines report it to the engine.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use logdrive::api::Shortage;
+use logdrive::kv::{Growth, limit_marks};
 
-static MEMORY_BYTES_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
+use crate::memory::LIMIT;
+
+/// The marks of watched keys are dropped early once they take more than the limit divided by this.
+const MARKS_DIVISOR: u64 = 32;
+/// A node that is further above its limit refuses everything that can take memory.
+const OVERDRAFT_PERMILLE_MAX: u32 = 100;
 
 /// Sets the memory in use above which the groups that have a replica here stop growing; 0 means no limit.
 pub fn limit_memory(bytes: u64) {
-    MEMORY_BYTES_MAX.store(if bytes == 0 { u64::MAX } else { bytes }, Ordering::Relaxed);
+    LIMIT.store(if bytes == 0 { u64::MAX } else { bytes }, Ordering::Relaxed);
+    limit_marks(memory_bytes_max() / MARKS_DIVISOR);
 }
 
 /// `u64::MAX` if there is no limit.
 pub(crate) fn memory_bytes_max() -> u64 {
-    MEMORY_BYTES_MAX.load(Ordering::Relaxed)
+    LIMIT.load(Ordering::Relaxed)
 }
 
 /// How far the memory in use is above the limit, in thousandths of the limit.
@@ -24,6 +31,11 @@ pub(crate) fn overdraft_permille() -> u32 {
     }
     u32::try_from(crate::memory::used_bytes().saturating_sub(limit).saturating_mul(1_000) / limit)
         .unwrap_or(u32::MAX)
+}
+
+/// Whether a command that a full node accepts would take this one too far.
+pub(crate) fn overdraws(payload: &[u8]) -> bool {
+    Growth::is_possible(payload) && overdraft_permille() > OVERDRAFT_PERMILLE_MAX
 }
 
 pub(crate) fn current() -> Option<Shortage> {

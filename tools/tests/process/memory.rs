@@ -106,3 +106,57 @@ fn node_with_less_memory_than_its_peers_catches_up_only_after_deletes() {
     let peak = cluster.nodes[2].peak_resident_bytes();
     assert!(peak <= SMALL_BYTES * 115 / 100, "{} MiB", peak >> 20);
 }
+
+const MIB: u64 = 1 << 20;
+
+fn small_node() -> (Cluster, redis::Connection) {
+    let more = "[clients]\nmemory_bytes_max = \"256 MiB\"\n";
+    let cluster = Cluster::start(Shape { nodes: 1, groups: 4, more, ..Shape::default() });
+    let client = cluster.nodes[0].connect().unwrap();
+    (cluster, client)
+}
+
+/// Sends commands for the numbers from `first` on, and returns the number of the first that finds the node full.
+fn until_full(client: &mut redis::Connection, first: usize, command: impl Fn(usize) -> redis::Cmd) -> usize {
+    let refusal = |n| final_reply(|| command(n).exec(client)).err().map(|error| (n, error));
+    let (n, error) = (first..1_000).find_map(refusal).expect("memory has an end");
+    assert_eq!(error.code(), Some("OOM"), "{error}");
+    n
+}
+
+#[test]
+fn scattered_deletes_make_room_for_values_of_another_size() {
+    let (mut cluster, mut client) = small_node();
+    // Half a megabyte, in values of one size.
+    let batch = |bytes: usize, n: usize| {
+        let mut command = redis::cmd("MSET");
+        (0..500_000 / bytes)
+            .for_each(|at| _ = command.arg(format!("{{{n}}}{bytes}-{at}")).arg(vec![b'x'; bytes]));
+        command
+    };
+    let small = until_full(&mut client, 0, |n| batch(2_000, n));
+    for n in 0..small {
+        let keys = Vec::from_iter((0..250).filter(|at| at % 4 > 0).map(|at| format!("{{{n}}}2000-{at}")));
+        retry("a delete", || client.del::<_, ()>(&keys));
+    }
+    let mut large = 0;
+    wait_for("half of the memory to be used again", || {
+        large = until_full(&mut client, large, |n| batch(20_000, n));
+        (large > small / 2).then_some(())
+    });
+    assert!(cluster.nodes[0].peak_resident_bytes() < 256 * MIB * 115 / 100);
+    cluster.nodes[0].stop();
+}
+
+#[test]
+fn commands_that_a_full_node_accepts_do_not_overfill_it() {
+    let (mut cluster, mut client) = small_node();
+    (0..1_000).for_each(|n| retry("a key", || client.set::<_, _, ()>(format!("{{{n}}}"), "")));
+    let name = "x".repeat(500_000);
+    until_full(&mut client, 0, |n| {
+        redis::cmd("RENAME").arg(format!("{{{n}}}")).arg(format!("{{{n}}}{name}")).clone()
+    });
+    retry("a flush", || redis::cmd("FLUSHALL").exec(&mut client));
+    retry("a write", || client.set::<_, _, ()>("key", "value"));
+    cluster.nodes[0].stop();
+}

@@ -122,6 +122,9 @@ macro_rules! forward_plain_methods {
         fn may_grow(&self, payload: &[u8]) -> bool {
             self.0.may_grow(payload)
         }
+        fn set_level(&mut self, level: u16) {
+            self.0.set_level(level)
+        }
         fn memory_overdraft_permille(&self) -> u32 {
             self.0.memory_overdraft_permille()
         }

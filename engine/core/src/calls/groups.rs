@@ -131,5 +131,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     #[inline(never)]
     pub fn set_level(&mut self, level: u16) {
         set_level(&mut self.inner.parts, &mut self.inner.rafts, &self.inner.backend, level);
+        crate::api::StateMachine::set_level(&mut self.inner.machine, self.inner.parts.level);
     }
 }

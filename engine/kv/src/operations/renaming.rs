@@ -66,7 +66,7 @@ enum Source {
     Removed,
 }
 
-/// Gives `destination` the value and the expiry of `source`. In memory, a collection is moved, or shares its parts with its copy.
+/// Gives `destination` the value and the expiry of `source`. A copy shares nothing, because it would not after a restart either.
 fn transfer(group: &mut Table, source: &[u8], destination: &[u8], fate: Source) {
     let Some(record) = group.record(source).cloned() else { return };
     if fate == Source::Removed {
@@ -78,8 +78,11 @@ fn transfer(group: &mut Table, source: &[u8], destination: &[u8], fate: Source) 
     }
     let Some(object) = record.object().cloned() else { return };
     drop(record);
-    let Object { end, value, .. } = Arc::unwrap_or_clone(object);
+    let Object { end, mut value, .. } = Arc::unwrap_or_clone(object);
     group.remove(destination);
+    if fate == Source::Kept && !group.is_draft && !value.pack().is_paged() {
+        value.packs_mut().for_each(Pack::unshare);
+    }
     group.insert_object(Object {
         key: destination.into(),
         end,

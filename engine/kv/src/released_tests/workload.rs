@@ -57,7 +57,7 @@ pub(super) fn outcomes(level: u8) -> Vec<String> {
 pub(crate) struct Group {
     pub(crate) machine: KvMachine,
     pub(crate) stored: StoredGroup,
-    rows: MapRows,
+    pub(crate) rows: MapRows,
     level: u8,
     index: u64,
     random: u64,
@@ -273,7 +273,7 @@ pub(crate) fn encode(words: &[impl AsRef<str>]) -> Vec<u8> {
 }
 
 #[derive(Default)]
-struct MapRows(RefCell<BTreeMap<Vec<u8>, Vec<u8>>>);
+pub(crate) struct MapRows(RefCell<BTreeMap<Vec<u8>, Vec<u8>>>);
 
 impl Rows for MapRows {
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {

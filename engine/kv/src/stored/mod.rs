@@ -90,6 +90,11 @@ impl StoredGroup {
     /// See [`StateMachine::correction_entry`](logdrive_api::StateMachine::correction_entry).
     pub const CORRECTION_ENTRY: &[u8] = codec::CORRECTION_ENTRY;
 
+    /// The time entry at a feature level. Unlike [`StoredGroup::TIME_ENTRY`], it drops the marks that are [due](StoredGroup::marks_due).
+    pub fn time_entry(level: u16) -> &'static [u8] {
+        codec::time_entry(level)
+    }
+
     /// See [`StateMachine::time_at`](logdrive_api::StateMachine::time_at).
     pub fn time_at(payload: &[u8]) -> Option<usize> {
         codec::time_at(payload)
@@ -156,6 +161,9 @@ impl StoredGroup {
             if command == AnyCommandView::Clear {
                 set.clear();
             }
+            if command == AnyCommandView::Time {
+                set.group.watches.age(codec::aging(entry.payload), set.table.clock());
+            }
             let (allowance, mut outcome) = (codec::allowance(entry.payload), Ok(()));
             set.table.begin(entry.index.0, allowance.is_some());
             replies.push_with(|reply| outcome = entry::execute(&mut set, command, allowance, reply));
@@ -191,6 +199,11 @@ impl StoredGroup {
     pub fn next_expiry(&self) -> Option<u64> {
         let time = Some(self.summary.next_expiry).filter(|time| *time != NEVER)?;
         Some(self.summary.group_clock().time_of_day_at(time))
+    }
+
+    /// When the marks of watched keys need a [time entry](StoredGroup::time_entry) of this level.
+    pub fn marks_due(&self, level: u16) -> Option<u64> {
+        Some(self.watches.due(level, self.summary.group_clock())).filter(|time| *time != NEVER)
     }
 
     /// See [`StateMachine::applied_time`](logdrive_api::StateMachine::applied_time).

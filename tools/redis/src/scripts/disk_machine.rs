@@ -210,7 +210,7 @@ impl DiskMachine for StoreMachine {
     }
 
     fn may_grow(&self, payload: &[u8]) -> bool {
-        self.store.may_grow(payload)
+        self.store.may_grow(payload) || crate::shortage::overdraws(payload)
     }
 
     fn shortage(&self) -> Option<logdrive::api::Shortage> {

@@ -25,6 +25,8 @@ pub struct Machine {
     reporter: Reporter,
     /// By slot.
     groups: Vec<GroupId>,
+    /// How many of the compactions that the process has wanted are dealt with.
+    compactions: u64,
 }
 
 impl Machine {
@@ -115,7 +117,11 @@ impl StateMachine for Machine {
     }
 
     fn may_grow(&self, payload: &[u8]) -> bool {
-        self.kv.may_grow(payload)
+        self.kv.may_grow(payload) || crate::shortage::overdraws(payload)
+    }
+
+    fn set_level(&mut self, level: u16) {
+        self.kv.set_level(level);
     }
 
     fn memory_overdraft_permille(&self) -> u32 {
@@ -237,6 +243,10 @@ impl StateMachine for Machine {
     }
 
     fn tidy(&mut self) -> bool {
+        let wanted = crate::memory::compactions_wanted();
+        if wanted != self.compactions && self.kv.compact() {
+            self.compactions = wanted;
+        }
         self.kv.tidy()
     }
 
