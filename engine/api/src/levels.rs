@@ -6,6 +6,8 @@ pub const LIMITED_ENTRIES: u16 = 6;
 pub const MEASURED_ENTRIES: u16 = 7;
 /// Time entries drop the marks of watched keys.
 pub const AGING_MARKS: u16 = 7;
+/// Key-value entries carry the limit on the size of a collection, and may be compressed.
+pub const LARGE_COLLECTIONS: u16 = 7;
 /// Streams, and the other key-value operations that came with them.
 pub const STREAMS: u16 = 6;
 /// The store keeps collections as trees.

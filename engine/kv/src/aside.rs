@@ -13,6 +13,7 @@ use logdrive_api::{ApplyEntry, GroupClock, Plan};
 
 use super::answer::answer;
 use super::codec::{AnyCommandView, SHORT_BYTES_MAX, allowance};
+use super::compression::expanded;
 use super::cost::COPIED_BYTES_MAX;
 use super::effort::{self, CORE_NANOS_MAX};
 use super::entry;
@@ -48,6 +49,7 @@ impl Rehearsals {
     /// See `StateMachine::plan_entry`.
     pub(super) fn plan(&self, group: &Table, entry: &ApplyEntry<'_>, can_wait: bool) -> Plan {
         let ApplyEntry { slot, index, payload, .. } = *entry;
+        let payload = &*expanded(payload);
         let Ok((time, command)) = AnyCommandView::decode_timed(payload) else { return Plan::Now(0) };
         let is_planned = self.0.borrow().get(&slot).is_some_and(|(planned, _)| *planned == index.0);
         if is_planned || payload.len() <= SHORT_BYTES_MAX && is_always_short(&command) {
@@ -125,8 +127,7 @@ fn writes_by_name(command: &AnyCommandView<'_>) -> bool {
 fn rehearse(copy: Excerpt, (index, time): (u64, u64), payload: &[u8]) -> Rehearsed {
     let (mut table, mut reply, allowance) = (copy.into_table(), Vec::new(), allowance(payload));
     let command = AnyCommandView::decode(payload).expect("it was decoded for its plan");
-    table.begin(index, allowance.is_some());
-    table.apply_timestamp(time, payload);
+    table.begin_entry(index, time, payload);
     let Ok(()) = entry::execute(&mut table, command.clone(), allowance, &mut reply);
     // A transaction that did not run has not replaced the strings whose values were left out.
     let has_run = !matches!(command, AnyCommandView::Transaction { .. }) || is_values(&reply);

@@ -1,7 +1,7 @@
 //! Command encoding.
 //!
 //! ```text
-//! byte 0   version: 1 to 5
+//! byte 0   version: 1 to 6, or 84 to 96
 //! byte 1   operation
 //! byte 2   flags
 //! then     from version 2: time (u64), milliseconds since 1970; 0 until the leader appends the entry
@@ -19,60 +19,34 @@
 //! - Version 4 (since 3f80705) needs level 6. It is version 3 with [limits](super::limit_entry). In place of the flags, it has the
 //!   memory that the entry may take: `(8 + n % 8) << (n / 8)` bytes. The steps of a transaction never have this version.
 //! - Version 5 (not released yet) needs level 7. It is version 4 with a second, measured estimate of the cost.
+//! - Version 6 (not released yet) needs level 7. It is a [compressed](super::compression) entry.
+//! - Versions 84 to 96 (not released yet) need level 7. They [limit collections](super::limit_collections) to `1 << (version - 64)` bytes.
+//!   Otherwise they are version 3 if byte 2 is 0, and version 5 if it is not. The steps of a transaction never have them either.
 //!
-//! From level 7 (not released yet), a time entry with the flag 2 or 4 also drops the marks of watched keys: see [`Aging`].
+//! From level 7 (not released yet), a time entry with the flag 2 or 4 also drops the marks of watched keys: see [`Aging`](super::watches::Aging).
 //!
 //! A transaction is operation 0 of version 3. Its first string holds pairs of strings: each watched key and
 //! its version (u64). Its steps follow as encoded commands and queries, so query numbers are permanent too.
 
-use logdrive_api::levels;
+mod header;
+mod numbers;
 
+pub(super) use self::header::{
+    Allowance, CORRECTION_ENTRY, SHORT_BYTES_MAX, TIME_ENTRY, aging, allowance, is_correction, is_costly,
+    is_step, may_build, size_limit, time_at, time_entry,
+};
+pub use self::header::{limit_collections, limit_entry, limit_entry_at};
+use self::numbers::{
+    APPEND, CLEAR, DELETE, EXPIRE, FLAG_AGING, FLAG_CORRECTION, FLAG_EARLY_AGING, FLAG_GET, FLAG_IF_ABSENT,
+    FLAG_IF_PRESENT, GET_DELETE, GET_EXPIRE, INCREMENT, INCREMENT_DECIMAL, LIMITED, MEASURED, SET, SET_FOR,
+    SET_MANY, SET_MANY_IF_ABSENT, SET_RANGE, SIZED_MAX, SIZED_MIN, TIME, TIMED, TRANSACTION, TYPED, UNTIMED,
+    UNTIMED_MAX, WATCH, typed,
+};
+pub(super) use self::numbers::{COMPRESSED, TIME_AT, TIMED_STRINGS_AT};
 use super::basic::{Command, CommandView, Condition};
 use super::encoding::{Malformed, Pairs, Strings, number, put_pairs, put_string};
 use super::expiry::{ExpireIf, Expiry};
 use super::operations::Operation;
-use super::watches::Aging;
-
-const UNTIMED: u8 = 1;
-const TIMED: u8 = 2;
-const TYPED: u8 = 3;
-const LIMITED: u8 = 4;
-const MEASURED: u8 = 5;
-
-/// The offsets of the timestamp and of the strings that follow it.
-const TIME_AT: usize = 3;
-const TIMED_STRINGS_AT: usize = TIME_AT + 8;
-
-const SET: u8 = 1;
-const DELETE: u8 = 2;
-const INCREMENT: u8 = 3;
-const SET_MANY: u8 = 4;
-/// The highest operation in version 1.
-const UNTIMED_MAX: u8 = SET_MANY;
-const SET_FOR: u8 = 5;
-const EXPIRE: u8 = 6;
-const GET_EXPIRE: u8 = 7;
-const GET_DELETE: u8 = 8;
-const APPEND: u8 = 9;
-const SET_RANGE: u8 = 10;
-const SET_MANY_IF_ABSENT: u8 = 11;
-const INCREMENT_DECIMAL: u8 = 12;
-const CLEAR: u8 = 13;
-const TIME: u8 = 14;
-/// From feature level 6 on.
-const WATCH: u8 = 180;
-
-/// In version 3, every other number is an [`Operation`].
-const TRANSACTION: u8 = 0;
-
-const FLAG_IF_ABSENT: u8 = 1;
-const FLAG_IF_PRESENT: u8 = 2;
-const FLAG_GET: u8 = 4;
-/// Makes [`TIME`] a correction, from feature level 6 on (since 5ad0fa5).
-const FLAG_CORRECTION: u8 = 1;
-/// Make [`TIME`] drop marks, from feature level 7 on.
-const FLAG_AGING: u8 = 2;
-const FLAG_EARLY_AGING: u8 = 4;
 
 /// A write to one group, with the semantics of the named Redis command. All keys must belong to that group.
 ///
@@ -321,7 +295,7 @@ impl<'a> AnyCommandView<'a> {
         let (time, operation, flags, strings) = split_timed(payload)?;
         let command = match payload[0] {
             TYPED => AnyCommandView::read_typed(operation, flags, strings),
-            LIMITED | MEASURED => AnyCommandView::read_typed(operation, 0, strings),
+            LIMITED | MEASURED | SIZED_MIN..=SIZED_MAX => AnyCommandView::read_typed(operation, 0, strings),
             _ => AnyCommandView::read(operation, flags, strings),
         };
         Ok((time, command?))
@@ -405,102 +379,6 @@ impl<'a> AnyCommandView<'a> {
     }
 }
 
-/// An entry that only advances the clock.
-pub(super) const TIME_ENTRY: &[u8] = &[TIMED, TIME, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-/// An entry that only corrects the clock.
-pub(super) const CORRECTION_ENTRY: &[u8] = &[TIMED, TIME, FLAG_CORRECTION, 0, 0, 0, 0, 0, 0, 0, 0];
-
-/// The time entry that a leader in this process appends now.
-pub(super) fn time_entry(level: u16) -> &'static [u8] {
-    match Aging::at(level) {
-        Aging::None => TIME_ENTRY,
-        Aging::Usual => &[TIMED, TIME, FLAG_AGING, 0, 0, 0, 0, 0, 0, 0, 0],
-        Aging::Early => &[TIMED, TIME, FLAG_EARLY_AGING, 0, 0, 0, 0, 0, 0, 0, 0],
-    }
-}
-
-/// Which marks an entry drops.
-#[inline]
-pub(super) fn aging(payload: &[u8]) -> Aging {
-    match payload {
-        [TIMED, TIME, FLAG_AGING, ..] => Aging::Usual,
-        [TIMED, TIME, FLAG_EARLY_AGING, ..] => Aging::Early,
-        _ => Aging::None,
-    }
-}
-
-pub(super) fn is_correction(payload: &[u8]) -> bool {
-    matches!(payload, [TIMED, TIME, FLAG_CORRECTION, ..])
-}
-
-/// A longer operation may have thousands of arguments to look up.
-pub(super) const SHORT_BYTES_MAX: usize = 16 << 10;
-
-/// Whether a command may take far longer than copying it.
-pub(super) fn is_costly(payload: &[u8]) -> bool {
-    match payload {
-        [UNTIMED | TIMED, SET | SET_FOR, flags, ..] => flags & FLAG_GET != 0,
-        [TIMED, EXPIRE | GET_EXPIRE | GET_DELETE | APPEND | SET_RANGE, ..] => true,
-        [TIMED, TIME, FLAG_AGING | FLAG_EARLY_AGING, ..] => true,
-        [TYPED | LIMITED | MEASURED, ..] if payload.len() > SHORT_BYTES_MAX => true,
-        [TYPED | LIMITED | MEASURED, operation, ..] => {
-            Operation::numbered(*operation).is_none_or(Operation::is_long)
-        }
-        _ => false,
-    }
-}
-
-/// Makes an encoded [transaction](AnyCommand::Transaction) or [call](AnyCommand::Call) subject to limits. Needs feature level 6.
-///
-/// The entry fails and changes nothing if the sizes of its keys show that it may take more than `memory_bytes` ([`Failure::NoRoom`]),
-/// or more memory or work than any entry may ([`Failure::EntryTooLarge`]). The amount is rounded down by up to an eighth. Other
-/// commands are left as they are: they cost little more than one value at a time.
-///
-/// [`Failure::NoRoom`]: super::Failure::NoRoom
-/// [`Failure::EntryTooLarge`]: super::Failure::EntryTooLarge
-pub fn limit_entry(payload: &mut [u8], memory_bytes: u64) {
-    limit_entry_at(payload, memory_bytes, levels::LIMITED_ENTRIES);
-}
-
-/// Like [`limit_entry`], with the closest estimate that the cluster's feature level allows.
-pub fn limit_entry_at(payload: &mut [u8], memory_bytes: u64, level: u16) {
-    if let [version @ (TYPED | LIMITED | MEASURED), _, code, ..] = payload {
-        let bytes = memory_bytes.clamp(8, u32::MAX.into());
-        let shift = bytes.ilog2() - 3;
-        *version = if level >= levels::MEASURED_ENTRIES { MEASURED } else { LIMITED };
-        *code = (shift << 3) as u8 | (bytes >> shift) as u8 & 7;
-    }
-}
-
-/// What [`limit_entry`] has allowed an entry.
-#[derive(Clone, Copy)]
-pub(super) struct Allowance {
-    pub(super) memory_bytes: u64,
-    pub(super) is_measured: bool,
-}
-
-pub(super) fn allowance(payload: &[u8]) -> Option<Allowance> {
-    let [LIMITED | MEASURED, _, code, ..] = *payload else { return None };
-    Some(Allowance {
-        memory_bytes: (8 + u64::from(code & 7)) << (code >> 3),
-        is_measured: payload[0] == MEASURED,
-    })
-}
-
-/// Whether a command may add far more data than it carries. False is certain.
-#[inline]
-pub(super) fn may_build(payload: &[u8]) -> bool {
-    matches!(payload, [TIMED, SET_RANGE, ..])
-        || matches!(payload, [TYPED | LIMITED | MEASURED, ..]) && is_costly(payload)
-}
-
-/// Where in a payload the leader writes the time.
-pub(super) fn time_at(payload: &[u8]) -> Option<usize> {
-    (matches!(payload.first(), Some(&(TIMED | TYPED | LIMITED | MEASURED)))
-        && payload.len() >= TIMED_STRINGS_AT)
-        .then_some(TIME_AT)
-}
-
 fn split_timed(payload: &[u8]) -> Result<(u64, u8, u8, Strings<'_>), Malformed> {
     let Some(([version, operation, flags], rest)) = payload.split_first_chunk::<3>() else {
         return Err(Malformed);
@@ -508,7 +386,7 @@ fn split_timed(payload: &[u8]) -> Result<(u64, u8, u8, Strings<'_>), Malformed> 
     match (*version, rest.split_first_chunk::<8>()) {
         // The first release rejects higher operations in version 1, so this build must too.
         (UNTIMED, _) if *operation <= UNTIMED_MAX => Ok((0, *operation, *flags, Strings::new(rest))),
-        (TIMED | TYPED | LIMITED | MEASURED, Some((time, rest))) => {
+        (TIMED | typed!(), Some((time, rest))) => {
             Ok((u64::from_le_bytes(*time), *operation, *flags, Strings::new(rest)))
         }
         _ => Err(Malformed),

@@ -72,6 +72,31 @@ pub(super) fn check<K: Keyspace>(
     }
 }
 
+/// A call needs no allowance to rewrite or search one collection of up to [`OBJECT_BYTES_MAX`]. On a larger one, it is limited like any
+/// other entry.
+#[inline]
+pub(super) fn implied_allowance<K: Keyspace>(
+    keys: &mut K,
+    command: &AnyCommandView<'_>,
+) -> Result<Option<Allowance>, K::Error> {
+    use Operation::*;
+    let AnyCommandView::Call {
+        operation:
+            operation @ (LRem | LInsert | SPop | ZPopMin | ZPopMax | ZMPop | ZRemRangeByRank | ZRemRangeByScore),
+        arguments,
+    } = command
+    else {
+        return Ok(None);
+    };
+    let mut is_large = false;
+    if keys.table().size_limit.0.is_some() && arguments.clone().nth(1).is_some() {
+        keys::of_call(*operation, arguments.clone(), &mut |key, _| {
+            keys.size(key).map(|size| is_large |= size.collection > OBJECT_BYTES_MAX as u64)
+        })?;
+    }
+    Ok(is_large.then_some(Allowance { memory_bytes: ENTRY_MEMORY_BYTES_MAX, is_measured: true }))
+}
+
 fn estimate<K: Keyspace>(
     keys: &mut K,
     command: AnyCommandView<'_>,
@@ -79,6 +104,7 @@ fn estimate<K: Keyspace>(
     looks: Option<u64>,
 ) -> Result<Result<(), Failure>, K::Error> {
     let mut cost = Cost {
+        collection_bytes_max: keys.table().size_limit.bytes() as u64,
         keys,
         bounds: BTreeMap::new(),
         work: 0,
@@ -105,6 +131,8 @@ fn estimate<K: Keyspace>(
 
 struct Cost<'k, 'a, K> {
     keys: &'k mut K,
+    /// No collection grows beyond this, although some may be larger already.
+    collection_bytes_max: u64,
     bounds: BTreeMap<&'a [u8], Bound>,
     work: u64,
     /// The bytes that are held until the entry ends.
@@ -130,6 +158,8 @@ struct Bound {
     size: Size,
     /// How much of the value is counted as built. Rewriting it again takes no more memory.
     rewritten: u64,
+    /// What trimming counts in `rewritten`. A part is deleted only once, however many steps trim.
+    deletions: u64,
     /// What edits of the collection have added to `built`.
     edited: u64,
     /// How many items earlier steps may have added, moved or removed; `u64::MAX` if any number.
@@ -262,7 +292,8 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
                     SInterStore | ZInterStore => sizes.min(),
                     _ => sizes.next(),
                 };
-                let result = result.unwrap_or(0).min(OBJECT_BYTES_MAX as u64);
+                let result_max = if operation == ZRangeStore { u64::MAX } else { OBJECT_BYTES_MAX as u64 };
+                let result = result.unwrap_or(0).min(result_max);
                 self.built += copies * result;
                 let bound = self.bounds.entry(destination).or_default();
                 (bound.size.collection, bound.changed_items) = (bound.size.collection.max(result), u64::MAX);
@@ -293,11 +324,12 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         self.work += effort.scanned + effort.copied / STRING_BYTES_PER_WORK;
         let added =
             effort.added + arguments.iter().map(|text| text.len() as u64 + ITEM_OVERHEAD_BYTES).sum::<u64>();
-        let touched = effort.lookups * PART_BYTES + effort.scanned + effort.dropped / DELETION_RATIO;
+        let touched = effort.lookups * PART_BYTES + effort.scanned;
         for (key, bytes) in named.iter().filter(|_| operation.is_write()) {
             let bound = self.bounds.entry(key).or_default();
-            let built = bound.rewrite(touched, *bytes) + effort.added.min(*bytes * 8);
-            bound.size.collection = (bytes + added + PART_BYTES).min(OBJECT_BYTES_MAX as u64);
+            let deletions = bound.delete(effort.dropped / DELETION_RATIO, self.looks.is_some());
+            let built = bound.rewrite(touched + deletions, *bytes) + effort.added.min(*bytes * 8);
+            bound.size.collection = (bytes + added + PART_BYTES).min(self.collection_bytes_max.max(*bytes));
             (bound.edited, bound.changed_items) = (bound.edited + built, u64::MAX);
             self.built += built;
         }
@@ -354,13 +386,16 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
             let bound = self.bounds.entry(key).or_default();
             bound.changed_items = bound.changed_items.saturating_add(changed);
             let arrived = added.saturating_add(if n > 0 { moved } else { 0 });
-            bound.added_bytes = bound.added_bytes.saturating_add(arrived).min(OBJECT_BYTES_MAX as u64);
+            bound.added_bytes = bound.added_bytes.saturating_add(arrived).min(self.collection_bytes_max);
             if self.looks.is_some() {
                 let taken = if operation == LRem { changed.saturating_mul(added) } else { reached };
                 touched = touched.min(bound.changed_items.saturating_mul(PART_BYTES).saturating_add(taken));
             }
+            if operation == LTrim {
+                touched = bound.delete(touched, self.looks.is_some());
+            }
             let rewritten = bound.rewrite(touched, *bytes);
-            bound.size.collection = (bytes + added).min(OBJECT_BYTES_MAX as u64);
+            bound.size.collection = (bytes + added).min(self.collection_bytes_max.max(*bytes));
             bound.edited += copies * rewritten;
             self.built += copies * rewritten;
             if matches!(operation, LMove | RPopLPush) {
@@ -371,6 +406,13 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
 }
 
 impl Bound {
+    /// Counts the deletions of a trim, and returns how many bytes of them are new. In the first estimate, all are.
+    fn delete(&mut self, bytes: u64, is_measured: bool) -> u64 {
+        let more = if is_measured { bytes.saturating_sub(self.deletions) } else { bytes };
+        self.deletions += more;
+        more
+    }
+
     /// Counts up to `bytes` more of a value of `size` as rewritten, and returns how many that were.
     fn rewrite(&mut self, bytes: u64, size: u64) -> u64 {
         let more = bytes.min(size.saturating_sub(self.rewritten));

@@ -18,6 +18,7 @@ use super::query::AnyQueryView;
 use super::read_context::ReadContext;
 use super::record::Record;
 use super::reply::{Failure, Reply};
+use super::size_limit::SizeLimit;
 use super::table::Table;
 
 /// Reads a key that is not in memory.
@@ -174,6 +175,11 @@ impl<'a> Draft<'a> {
     /// Says whether the entry that the draft leads to is [limited](super::limit_entry), as is assumed. One that is not refuses more.
     pub fn set_limited(&mut self, is_limited: bool) {
         self.copy.begin(self.copy.index(), is_limited);
+    }
+
+    /// Adopts the limit that the entry [will carry](super::limit_collections).
+    pub fn limit_collections(&mut self, bytes: u64) {
+        self.copy.size_limit = SizeLimit(Some(SizeLimit::log2(bytes)));
     }
 
     /// Whether an accessed key expired between the group's clock and the draft's time.

@@ -206,6 +206,8 @@ impl<'a> Effort<'a> {
         let count = arguments.len() as u64;
         let each = match operation {
             Operation::LPush | Operation::LPushX | Operation::RPush | Operation::RPushX => CACHED_LOOKUP,
+            // Its arguments are only copied.
+            Operation::XAdd => COPY,
             // A sorted set is searched by name, and then by score.
             _ if operation.name().starts_with('z') => 2 * first.lookup(),
             _ => first.lookup(),
@@ -317,12 +319,15 @@ impl<'a> Effort<'a> {
                 let returned = stream.part(entries.saturating_add(self.added.items));
                 replied(Shape { items: returned.items * 4 + returned.bytes / 16, ..returned })
             }
+            // Both ends of a busy stream stay in the cache.
+            Operation::XAdd => effort.lookups * LOOKUP,
             // The first delivery is paid for by the reply. A transaction can drop its replies.
             _ if self.has_written => effort.lookups * stream.lookup() + effort.copied / BYTES_PER_NANO,
             Operation::XReadGroup => effort.lookups.min(entries * LOOKUPS_PER_DELIVERY) * stream.lookup(),
             _ => effort.lookups * stream.lookup(),
         };
-        passed + rest + effort.dropped / 16
+        let trimmed = || operation.stream_trim(self.group, arguments) + self.added.items + self.built.items;
+        passed + rest + if effort.dropped > 0 { stream.part(trimmed()).bytes / 16 } else { 0 }
     }
 
     fn combine(&mut self, operation: Operation, sources: &[Shape]) -> u64 {

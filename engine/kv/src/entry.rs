@@ -6,7 +6,7 @@ use logdrive_shard::{GroupId, LogIndex};
 
 use super::answer::answer_query;
 use super::codec::{Allowance, AnyCommandView};
-use super::cost::check;
+use super::cost::{check, implied_allowance};
 use super::digest::mix;
 use super::encoding::{Pairs, Strings};
 use super::keyspace::{Keyspace, Size, Step};
@@ -65,6 +65,7 @@ pub(super) fn execute<K: Keyspace>(
     allowance: Option<Allowance>,
     reply: &mut Vec<u8>,
 ) -> Result<(), K::Error> {
+    let allowance = if allowance.is_none() { implied_allowance(keys, &command)? } else { allowance };
     if let Some(allowance) = allowance
         && let Err(failure) = check(keys, command.clone(), allowance)?
     {

@@ -1,7 +1,7 @@
 //! Command execution.
 
 use super::basic::{CommandView, Condition};
-use super::codec::{AnyCommandView, is_correction};
+use super::codec::{AnyCommandView, allowance, is_correction, size_limit};
 use super::decimal::{DECIMAL_BYTES_MAX, Decimal, Digits, decimal, integer};
 use super::digest::mix;
 use super::encoding::{Pairs, Strings};
@@ -15,9 +15,11 @@ use super::table::{Change, LiveValue, Table};
 use super::watches::MARKS_MAX;
 
 impl Table {
-    /// Advances the clock to the timestamp of an entry, or corrects it if that is the entry's purpose.
+    /// Takes the limits of an entry, and advances the clock to its timestamp, or corrects it if that is the entry's purpose.
     #[inline]
-    pub(super) fn apply_timestamp(&mut self, time: u64, payload: &[u8]) {
+    pub(super) fn begin_entry(&mut self, index: u64, time: u64, payload: &[u8]) {
+        self.begin(index, allowance(payload).is_some());
+        self.size_limit = size_limit(payload);
         let clock = self.group_clock();
         self.set_clock(if is_correction(payload) { clock.corrected(time) } else { clock.advanced(time) });
     }

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use super::pack::Sweeper;
 use super::record::Record;
 use super::saved::SavedRecords;
 use super::table::{Chunk, Expiries, Overlay, Table};
@@ -24,11 +25,16 @@ pub(super) struct Garbage {
     saved: Vec<SavedRecords>,
     /// Large collections that were deleted.
     records: Vec<Record>,
+    blocks: Sweeper,
 }
 
 impl Garbage {
     pub(super) fn is_empty(&self) -> bool {
-        self.chunks.is_empty() && self.ends.is_empty() && self.saved.is_empty() && self.records.is_empty()
+        self.chunks.is_empty()
+            && self.ends.is_empty()
+            && self.saved.is_empty()
+            && self.records.is_empty()
+            && self.blocks.is_idle()
     }
 
     #[inline]
@@ -60,7 +66,7 @@ impl Garbage {
 
     /// Frees a batch of records.
     pub(super) fn sweep(&mut self) {
-        let mut freed = 0;
+        let mut freed = if self.blocks.sweep() { RECORDS_PER_SWEEP - 1 } else { 0 };
         while freed < RECORDS_PER_SWEEP {
             if let Some(record) = self.records.pop() {
                 freed += 1 + record.len() / BYTES_PER_RECORD;

@@ -1,11 +1,15 @@
 //! Which commands a full node still accepts, and which need room to be set aside.
 
 use super::basic::CommandView;
-use super::codec::{AnyCommandView, allowance, may_build};
+use super::codec::{AnyCommandView, allowance, may_build, size_limit};
+use super::compression::expanded;
 use super::expiry::Expiry;
 use super::keyspace::Step;
 use super::operations::{OBJECT_BYTES_MAX, Operation, extended_len};
 use super::record::KEY_BYTES_MAX;
+
+/// The most memory that a byte of an entry becomes. The engine counts that only for the bytes that it sees.
+const BYTES_PER_CARRIED_BYTE: u64 = 16;
 
 /// How much data an encoded command may add beyond its own size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,9 +77,12 @@ impl Growth {
 /// The most that an encoded command builds in a group of `state_bytes`. A stored result has no member that the group lacks, but may
 /// take twice the space for each.
 pub(super) fn built_bytes_max(payload: &[u8], state_bytes: u64) -> u64 {
-    let Growth { padding_bytes, stores, .. } = Growth::of(payload);
-    let stored = stores * 2 * state_bytes.min(OBJECT_BYTES_MAX as u64);
-    (padding_bytes + stored).min(allowance(payload).map_or(u64::MAX, |allowance| allowance.memory_bytes))
+    let entry = &*expanded(payload);
+    let Growth { padding_bytes, stores, .. } = Growth::of(entry);
+    let stored = stores * 2 * state_bytes.min(size_limit(entry).bytes().max(OBJECT_BYTES_MAX) as u64);
+    let built =
+        (padding_bytes + stored).min(allowance(entry).map_or(u64::MAX, |allowance| allowance.memory_bytes));
+    built + entry.len().saturating_sub(payload.len()) as u64 * BYTES_PER_CARRIED_BYTE
 }
 
 /// Whether an encoded command can add data. As in Redis, overwriting a value counts as adding one, and setting an expiry does not.
@@ -84,7 +91,7 @@ pub(super) fn may_grow(payload: &[u8]) -> bool {
 }
 
 fn any_command(payload: &[u8], test: fn(&AnyCommandView<'_>) -> bool) -> bool {
-    match AnyCommandView::decode(payload) {
+    match AnyCommandView::decode(&expanded(payload)) {
         Ok(AnyCommandView::Transaction { mut steps, .. }) => {
             steps.any(|step| AnyCommandView::decode(step).is_ok_and(|command| test(&command)))
         }

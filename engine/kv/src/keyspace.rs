@@ -1,11 +1,11 @@
 //! What executing an entry and estimating its cost need to know: a group's keys, and the steps of a transaction.
 
 use super::basic::QueryView;
-use super::codec::{AnyCommandView, aging, allowance};
+use super::codec::{AnyCommandView, is_step};
 use super::query::AnyQueryView;
 use super::record::{Content, Record};
 use super::table::Table;
-use super::watches::{Aging, Watches};
+use super::watches::Watches;
 
 /// The keys of a group. Each call names what it needs, so a store holds the values of one step at a time.
 pub(super) trait Keyspace {
@@ -41,9 +41,7 @@ impl<'a> Step<'a> {
             Ok(AnyCommandView::Clear | AnyCommandView::Transaction { .. } | AnyCommandView::Watch { .. }) => {
                 None
             }
-            // The releases cannot decode such a step, so it fails.
-            Ok(AnyCommandView::Time) if aging(step) != Aging::None => None,
-            Ok(command) => allowance(step).is_none().then_some(Step::Command(command)),
+            Ok(command) => is_step(step).then_some(Step::Command(command)),
             Err(_) => match AnyQueryView::decode(step).ok()? {
                 AnyQueryView::Memory { .. }
                 | AnyQueryView::Scan { .. }

@@ -22,6 +22,7 @@ mod answer;
 mod aside;
 mod basic;
 mod codec;
+mod compression;
 mod cost;
 mod decimal;
 mod digest;
@@ -53,6 +54,7 @@ mod record;
 mod reply;
 mod reply_limit;
 mod saved;
+mod size_limit;
 pub mod slots;
 #[doc(hidden)]
 pub mod stored;
@@ -67,9 +69,11 @@ mod written;
 pub use basic::{Command, Condition, Query};
 #[doc(hidden)]
 pub use basic::{CommandView, QueryView};
-pub use codec::{AnyCommand, limit_entry};
+pub use codec::{AnyCommand, limit_collections, limit_entry};
 #[doc(hidden)]
 pub use codec::{AnyCommandView, limit_entry_at};
+#[doc(hidden)]
+pub use compression::compress_entry;
 pub use cost::ENTRY_MEMORY_BYTES_MAX;
 pub use digest::DigestMachine;
 #[doc(hidden)]
@@ -98,6 +102,8 @@ pub use record::KEY_BYTES_MAX;
 pub use reply::{Failure, Reply, Scanned, Values};
 #[doc(hidden)]
 pub use reply_limit::{Oversized, with_reply_limit};
+#[doc(hidden)]
+pub use size_limit::{COLLECTION_LIMITS, NearlyFull, nearly_full};
 pub use view::KvView;
 #[doc(hidden)]
 pub use watches::limit_marks;
@@ -106,6 +112,8 @@ pub use written::Written;
 
 #[cfg(test)]
 mod cost_tests;
+#[cfg(test)]
+mod large_tests;
 #[cfg(test)]
 mod memory_tests;
 #[cfg(test)]

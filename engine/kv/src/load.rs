@@ -120,6 +120,11 @@ impl KvLoading {
         &mut self.table
     }
 
+    /// The collection whose items are being read. The caller may move them to a store.
+    pub(super) fn partial_mut(&mut self) -> Option<&mut Object> {
+        self.object.as_mut().map(|partial| &mut partial.object)
+    }
+
     /// The table, if it is complete.
     pub(super) fn finish(mut self) -> Result<Table, BadSnapshot> {
         self.table.watches = self.watches;

@@ -9,10 +9,12 @@ use logdrive_shard::GroupId;
 use super::answer::answer;
 use super::aside::{Rehearsals, plan_query};
 use super::codec::{AnyCommandView, CORRECTION_ENTRY, aging, allowance, is_costly, time_at, time_entry};
+use super::compression::expanded;
 use super::draft::Draft;
 use super::entry;
 use super::expiry_schedule::ExpirySchedule;
 use super::garbage::Garbage;
+use super::keyspace::Size;
 use super::load::KvLoading;
 use super::merge::Merge;
 use super::prefetch::{PREFETCH_BATCH, Prefetcher};
@@ -112,12 +114,12 @@ impl KvMachine {
 
     fn execute(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>) {
         let ApplyEntry { slot, index, payload, .. } = *entry;
+        let payload = &*expanded(payload);
         let Ok((time, command)) = AnyCommandView::decode_timed(payload) else {
             return Reply::Failed(Failure::Malformed).encode(reply);
         };
         let allowance = allowance(payload);
-        self.groups[slot as usize].begin(index.0, allowance.is_some());
-        self.groups[slot as usize].apply_timestamp(time, payload);
+        self.groups[slot as usize].begin_entry(index.0, time, payload);
         if command == AnyCommandView::Clear {
             let mut empty = Table::default();
             empty.set_clock(self.groups[slot as usize].group_clock());
@@ -132,12 +134,15 @@ impl KvMachine {
         }
         group.discarded = Some(Vec::new());
         let was_ambiguous = group.is_ambiguous;
-        match allowance {
+        match command {
             _ if self.rehearsals.finish(slot, group, reply) => {}
-            None => group.execute(command, reply),
-            Some(_) => {
+            AnyCommandView::Basic(_) => group.execute(command, reply),
+            _ => {
                 let Ok(()) = entry::execute(group, command, allowance, reply);
             }
+        }
+        if let Some(key) = group.fullest.key() {
+            group.fullest.review(Size::of(group.record(key)).collection, group.size_limit);
         }
         if group.is_ambiguous && !was_ambiguous {
             entry::warn_of_ambiguity(entry.group, index);

@@ -4,6 +4,7 @@ use logdrive_shard::GroupId;
 
 use super::basic::{CommandView, QueryView};
 use super::codec::AnyCommandView;
+use super::compression::expanded;
 use super::encoding::Strings;
 use super::operations::Operation;
 use super::query::AnyQueryView;
@@ -13,7 +14,7 @@ impl Ownership {
     /// [`Ownership::key_moved`] for an encoded command. Its first key decides, so all its keys must share a slot.
     pub fn entry_moved(self, payload: &[u8]) -> Option<GroupId> {
         self.next()?;
-        self.key_moved(match AnyCommandView::decode(payload).ok()? {
+        self.key_moved(match AnyCommandView::decode(&expanded(payload)).ok()? {
             AnyCommandView::Transaction { mut watched, mut steps } => steps
                 .find_map(|step| AnyCommandView::decode(step).map_or_else(|_| query_key(step), command_key))
                 .or_else(|| Some(watched.next()?.0))?,

@@ -16,6 +16,7 @@
 //! An entry below feature level 6 can search names that are not in order. What it finds depends on where the parts end, and even on
 //! where their `VecDeque` wraps around. So both must stay as in 5fc7dd0; `released_tests` checks that.
 
+mod blocks;
 mod builder;
 mod counted;
 mod equal;
@@ -30,9 +31,10 @@ use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
 
+pub(super) use self::blocks::Sweeper;
 pub(super) use self::builder::PackBuilder;
 pub(super) use self::memory::RELOCATED_BYTES_MAX;
-pub(super) use self::pages::{Root, page_key};
+pub(super) use self::pages::{Root, Walk, page_key};
 use self::part::Part;
 use self::parts::Parts;
 pub use self::source::with_load_limit;
@@ -222,6 +224,7 @@ impl Pack {
         let added: usize = pieces.iter().map(|piece| piece.len()).sum();
         self.len += 1;
         self.bytes += added;
+        self.parts.adapt_to(self.bytes);
         let has_room =
             |part: Option<&Part>| part.is_some_and(|part| part.items.len() + added <= PART_BYTES_MAX);
         let here = self.parts.get(place.part);
@@ -237,8 +240,7 @@ impl Pack {
             (_, true) if has_room(self.parts.get(part + 1)) => (part + 1, 0),
             (true, _) | (_, true) => {
                 let part = if at == 0 { part } else { part + 1 };
-                // A long item gets no room to spare, since few others could join it.
-                let mut items = Vec::with_capacity(if added > PART_BYTES_MAX / 2 { added } else { 0 });
+                let mut items = Vec::new();
                 splice(&mut items, 0, 0, &pieces);
                 return self.parts.insert(part, Part { items: Arc::new(items), count: 1 });
             }
@@ -260,6 +262,7 @@ impl Pack {
         let pieces = [&header[..header_len], name[0], name[1], value];
         let added: usize = pieces.iter().map(|piece| piece.len()).sum();
         self.bytes = self.bytes - place.len + added;
+        self.parts.adapt_to(self.bytes);
         let is_too_large = self.parts.update(place.part, |part| {
             splice(unshared(&mut part.items), place.at, place.len, &pieces);
             is_too_large(part)
@@ -280,9 +283,8 @@ impl Pack {
         let mut left = positions.end.min(self.len).saturating_sub(positions.start);
         let Place { mut part, mut at, mut nth, .. } = self.place(positions.start);
         while left > 0 {
-            if let Parts::Counted(counted) = &mut self.parts
-                && at == 0
-                && let Some((items, bytes)) = counted.remove_run(part, left)
+            if at == 0
+                && let Some((items, bytes)) = self.parts.remove_run(part, left)
             {
                 (self.len, self.bytes, left) = (self.len - items, self.bytes - bytes, left - items);
                 continue;

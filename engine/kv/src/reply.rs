@@ -296,6 +296,11 @@ pub enum Failure {
     /// BITFIELD_RO with SET or INCRBY.
     #[error("ERR BITFIELD_RO only supports the GET subcommand")]
     OnlyGet,
+    /// The key would exceed the limit that [its entry carries](super::limit_collections).
+    #[error(
+        "ERR the key is at the size limit of a collection (clients.collection_bytes_max); remove elements, acknowledge pending entries, or raise the limit"
+    )]
+    CollectionFull,
 }
 
 /// Indexed by failure code minus 1.
@@ -384,6 +389,7 @@ const FAILURES: &[Failure] = &[
     Failure::NotAFieldType,
     Failure::NotAnOverflow,
     Failure::OnlyGet,
+    Failure::CollectionFull,
 ];
 
 /// The result of a command or query.

@@ -104,6 +104,16 @@ impl Operation {
         (returned, of_groups)
     }
 
+    /// The most entries that it trims off a stream as that is now.
+    pub(super) fn stream_trim(self, group: &Table, arguments: &[&[u8]]) -> u64 {
+        let ((XAdd | XTrim, [key, options @ ..]) | (XAt, [key, _, _, options @ ..])) = (self, arguments)
+        else {
+            return 0;
+        };
+        let stream = find(&ReadContext::new(group, 0, 0), key).ok().flatten();
+        stream.map_or(0, |stream| entries::trimmed_max(stream, options))
+    }
+
     /// What it may do to a stream of `bytes`.
     pub(super) fn stream_effort(self, arguments: &[&[u8]], bytes: u64) -> StreamEffort {
         let from = |at: usize| arguments.get(at..).unwrap_or_default();

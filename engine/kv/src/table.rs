@@ -11,6 +11,7 @@ use super::digest::clock_digest;
 use super::expiry::NEVER;
 use super::order::{address, bucket_hash, hash_of, order, shrink_if_sparse};
 use super::record::{Content, RECORD_HEADER_BYTES, Record};
+use super::size_limit::{Fullest, SizeLimit};
 use super::slots::Ownership;
 use super::watches::Watches;
 
@@ -108,6 +109,9 @@ pub(super) struct Table {
     index: u64,
     /// Whether that entry is [limited](super::limit_entry).
     is_limited: bool,
+    /// What that entry allows a collection.
+    pub(super) size_limit: SizeLimit,
+    pub(super) fullest: Fullest,
     /// Whether an entry may have had [another effect elsewhere](super::entry::warn_of_ambiguity).
     pub(super) is_ambiguous: bool,
     /// Whether it belongs to a [draft](super::Draft), and so is gone soon.

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use super::codec::AnyCommandView;
+use super::codec::{AnyCommandView, COMPRESSED};
 use super::keys;
 use super::keyspace::Step;
 use super::operations::Operation;
@@ -29,6 +29,7 @@ impl<'a> Written<'a> {
                 }
             }
             Ok(command) => of_command(command, visit),
+            Err(_) if payload.first() == Some(&COMPRESSED) => visit(Written::All),
             Err(_) => {}
         }
     }

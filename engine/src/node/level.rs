@@ -12,7 +12,8 @@
 //!   corrections of a group's clock, bundles of small snapshots, and snapshots on request for a store that is damaged or full.
 //!   It also adds backups, ordered sessions, preferred leaders, and the saved outcomes and consumers of change feeds.
 //! - Level 7 ensures that every start keeps the data directory's manifest, so that a missing one is damage.
-//!   It adds key-value entries whose cost is measured.
+//!   It adds key-value entries whose cost is measured, that carry the size limit of a collection, that are compressed, or that drop
+//!   the marks of watched keys.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

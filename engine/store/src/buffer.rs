@@ -13,7 +13,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use logdrive::api::{DiskResult, RecordWrite};
-use logdrive::kv::stored::{RowIter, Rows};
+use logdrive::kv::stored::{FrozenRows, RowIter, Rows};
 use ring::digest::{SHA256, digest};
 
 use crate::batch::Batch;
@@ -237,9 +237,13 @@ impl Rows for BufferedTree {
     }
 
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
+        Ok(self.freeze(keys.clone())?(keys))
+    }
+
+    fn freeze(&self, keys: Range<Vec<u8>>) -> DiskResult<FrozenRows> {
         self.flush()?;
-        let (start, rows) = (keys.start.clone(), self.tree().range(keys));
-        if self.groups.is_lost(&start) { Err(self.tree().lost().into()) } else { Ok(rows) }
+        let rows = self.tree().freeze();
+        if self.groups.is_lost(&keys.start) { Err(self.tree().lost().into()) } else { Ok(Box::new(rows)) }
     }
 
     fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {

@@ -105,6 +105,9 @@ pub struct ResourceLimits {
     pub script_work_max: u64,
     /// Unsent bytes beyond which a subscriber is disconnected instead of getting another message.
     pub subscriber_bytes_max: u64,
+    /// The most that a hash, set, list, sorted set or stream may take from feature level 7, rounded down to a power of two from 1 MiB to
+    /// 4 GiB. Each write carries the limit of its leader, so give all nodes the same.
+    pub collection_bytes_max: u64,
 }
 
 impl Default for ResourceLimits {
@@ -116,6 +119,7 @@ impl Default for ResourceLimits {
             unread_bytes_sum_max: 1 << 30,
             script_work_max: 2_000_000,
             subscriber_bytes_max: 32 << 20,
+            collection_bytes_max: 1 << 30,
         }
     }
 }

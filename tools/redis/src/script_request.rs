@@ -1,7 +1,9 @@
 //! The script request and reply that the frontend and the state machine exchange. They never leave the process, so the format can
 //! change freely.
 
+use logdrive::kv::Draft;
 use logdrive::kv::slots::Ownership;
+use logdrive::levels;
 use logdrive_shard::GroupId;
 use logdrive_shard::bytes::Reader;
 
@@ -14,7 +16,7 @@ pub(crate) type Digest = [u8; 20];
 const TAG: u8 = 0xe5;
 
 /// Where keys and arguments begin.
-pub(crate) const TEXTS_AT: usize = 2 + 20 + 4 + 8 + 2 + 2 + 2 + 4;
+pub(crate) const TEXTS_AT: usize = 2 + 20 + 4 + 8 + 8 + 2 + 2 + 2 + 4;
 
 const READ_ONLY: u8 = 1;
 const RESP3: u8 = 2;
@@ -32,6 +34,7 @@ pub(crate) struct ScriptRequest<'a> {
     pub(crate) memory_bytes_max: u32,
     /// See [`ResourceLimits::script_work_max`](crate::ResourceLimits::script_work_max).
     pub(crate) work_max: u64,
+    pub(crate) collection_bytes_max: u64,
     /// The cluster's feature level.
     pub(crate) level: u16,
     /// The protocol of the reply.
@@ -53,6 +56,7 @@ impl<'a> ScriptRequest<'a> {
         out.extend_from_slice(&self.digest);
         out.extend_from_slice(&self.memory_bytes_max.to_le_bytes());
         out.extend_from_slice(&self.work_max.to_le_bytes());
+        out.extend_from_slice(&self.collection_bytes_max.to_le_bytes());
         out.extend_from_slice(&self.level.to_le_bytes());
         out.extend_from_slice(&self.slots.0.to_le_bytes());
         out.extend_from_slice(&self.slots.1.to_le_bytes());
@@ -68,6 +72,7 @@ impl<'a> ScriptRequest<'a> {
         let mut reader = Reader::new(bytes);
         let [TAG, flags] = reader.array()? else { return None };
         let (digest, memory_bytes_max, work_max) = (reader.array()?, reader.u32()?, reader.u64()?);
+        let collection_bytes_max = reader.u64()?;
         let (level, slots, keys) = (reader.u16()?, (reader.u16()?, reader.u16()?), reader.u32()?);
         let mut texts = Vec::new();
         while reader.left() >= size_of::<u32>() {
@@ -81,12 +86,21 @@ impl<'a> ScriptRequest<'a> {
             refuses_growth: flags & OUT_OF_MEMORY != 0,
             memory_bytes_max,
             work_max,
+            collection_bytes_max,
             level,
             protocol: if flags & RESP3 != 0 { Protocol::Resp3 } else { Protocol::Resp2 },
             slots,
             keys: texts,
             arguments,
         })
+    }
+
+    /// Gives a draft the limits that its entry will have.
+    pub(crate) fn limit(&self, draft: &mut Draft<'_>) {
+        draft.set_limited(self.level >= levels::LIMITED_ENTRIES);
+        if self.level >= levels::LARGE_COLLECTIONS {
+            draft.limit_collections(self.collection_bytes_max);
+        }
     }
 
     /// Adopts the group's own slots, because the frontend may not know of the latest split.

@@ -1,8 +1,12 @@
 //! `[clients]`: the limits of the Redis frontend, and how it reads.
 
+use logdrive::kv::COLLECTION_LIMITS;
+use logdrive_config::Check;
 use logdrive_redis::ResourceLimits;
 use serde::Deserialize;
 use toml::Spanned;
+
+use crate::base::units::Bytes;
 
 /// The fields of [`logdrive_redis::Limits`] and [`ResourceLimits`] in one table. With `#[serde(flatten)]`, errors would lose their position.
 #[derive(Debug, Deserialize)]
@@ -24,6 +28,7 @@ pub(crate) struct Limits {
     park_ms: u64,
     busy_ms: u64,
     script_work_max: u64,
+    collection_bytes_max: Option<Spanned<Bytes>>,
     pub(super) lease_reads: bool,
     pub(super) large_write_percent: Option<Spanned<u64>>,
 }
@@ -48,6 +53,7 @@ impl Default for Limits {
             park_ms: limits.park_ms,
             busy_ms: limits.busy_ms,
             script_work_max: resources.script_work_max,
+            collection_bytes_max: None,
             lease_reads: false,
             large_write_percent: None,
         }
@@ -70,7 +76,7 @@ impl Limits {
         }
     }
 
-    pub(super) fn resources(&self) -> ResourceLimits {
+    pub(super) fn resources(&self, check: &mut Check<'_>) -> ResourceLimits {
         let mut resources = ResourceLimits::default();
         resources.memory_bytes_max = self.memory_bytes_max;
         resources.files_reserved = self.files_reserved;
@@ -78,6 +84,22 @@ impl Limits {
         resources.unread_bytes_sum_max = self.unread_bytes_sum_max;
         resources.script_work_max = self.script_work_max;
         resources.subscriber_bytes_max = self.subscriber_bytes_max;
+        let (key, bytes) = ("clients.collection_bytes_max", &mut resources.collection_bytes_max);
+        check.size(
+            key,
+            &self.collection_bytes_max,
+            *COLLECTION_LIMITS.start(),
+            *COLLECTION_LIMITS.end(),
+            bytes,
+        );
+        if let Some(written) = self.collection_bytes_max.as_ref().filter(|_| !bytes.is_power_of_two()) {
+            check
+                .refuse(
+                    written.span(),
+                    format!("`{key}` is {}; it must be a power of two", written.get_ref()),
+                )
+                .set_help(format!("write \"{}\"", Bytes(bytes.next_power_of_two())));
+        }
         resources
     }
 }

@@ -67,6 +67,7 @@ pub(super) fn check(
         100,
         &mut large_write_percent,
     );
+    let resources = file.clients.resources(&mut check.file);
     check.internal_keys(&file.log, &file.snapshots, &file.limits);
     let log_budget_bytes = check.log(&file.log, cores, &mut core);
 
@@ -97,7 +98,7 @@ pub(super) fn check(
         NodeConfig {
             engine,
             frontend,
-            resources: file.clients.resources(),
+            resources,
             lease_reads: file.clients.lease_reads,
             large_write_percent,
             auto_timing: file.timing.is_auto(),

@@ -1,11 +1,12 @@
 //! Interprets the nodes' reports: the findings of `logdrive status`, `logdrive doctor` and the status page, and the checklist of `logdrive check`.
 //!
 //! `report` is what a node says about itself. The rules are pure functions of a [`Cluster`], by subject: `timing`, `network`,
-//! `consensus`, `placement`, `resources`, `settings`. Causes come before their symptoms. `fitness` says whether one node does its work,
+//! `consensus`, `placement`, `resources`, `collections`, `settings`. Causes come before their symptoms. `fitness` says whether one node does its work,
 //! and `stop` whether the others can do without it.
 
 pub(crate) mod checklist;
 pub(crate) mod clocks;
+mod collections;
 mod consensus;
 pub(crate) mod fitness;
 mod network;
@@ -313,6 +314,7 @@ pub(crate) fn diagnose(cluster: &Cluster) -> Vec<Finding> {
         timing::RULES,
         network::RULES,
         resources::RULES,
+        collections::RULES,
         settings::RULES,
         consensus::RULES,
         placement::RULES,

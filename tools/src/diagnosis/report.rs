@@ -233,6 +233,22 @@ pub(crate) struct Clients {
     pub(crate) recent_reads_per_s: f64,
     pub(crate) recent_write_p99_ms: Option<f64>,
     pub(crate) recent_read_p99_ms: Option<f64>,
+    pub(crate) nearly_full: Vec<Collection>,
+}
+
+/// A collection that is close to its size limit. A report needs no login, so it does not name the key.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Collection {
+    pub(crate) slot: u16,
+    pub(crate) bytes: u64,
+    pub(crate) bytes_max: u64,
+}
+
+impl From<logdrive::kv::NearlyFull> for Collection {
+    fn from(logdrive::kv::NearlyFull { slot, bytes, bytes_max, .. }: logdrive::kv::NearlyFull) -> Collection {
+        Collection { slot, bytes, bytes_max }
+    }
 }
 
 /// The timeouts that a node uses.

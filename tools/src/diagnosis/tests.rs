@@ -4,7 +4,9 @@ use logdrive::api::TimingPreset;
 
 use super::checklist::{Outcome, points};
 use super::*;
-use crate::diagnosis::report::{Elections, Groups, Host, RefusedVotes, Storage, Timing, VoterSet};
+use crate::diagnosis::report::{
+    Collection, Elections, Groups, Host, RefusedVotes, Storage, Timing, VoterSet,
+};
 
 type Fault = fn(&mut Report);
 
@@ -112,6 +114,11 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("node_down", |it| it.groups.voter_sets[0].voters = vec![1, 2, 4], "node replace 4 NEW"),
     ("under_replicated", |it| it.groups.voter_sets[0].voters = vec![1], "3 groups only on node 1"),
     ("clients_refused", |it| (it.clients.connections, it.clients.connections_limit) = (9, 8), "room for 8"),
+    (
+        "collection_filling",
+        |it| it.clients.nearly_full = vec![Collection { slot: 7, bytes: 800 << 20, bytes_max: 1 << 30 }],
+        "slot 7 holds 800 MiB of 1 GiB",
+    ),
     ("clients_refused", |it| it.clients.recent_refused = 3, "refused 3"),
     ("disk_damaged", |it| it.groups.catalog_damaged = true, "the catalog"),
     ("output_stalled", |it| it.host.output_stalled_s = 9, "for 9 s"),

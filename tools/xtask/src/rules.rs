@@ -85,7 +85,7 @@ const CYCLES: &[(&str, &str)] = &[
     ("tools/src/admin/group", "change digest mod show"),
     ("tools/src/admin/import", "mod target"),
     ("tools/src/config", "mod node"),
-    ("tools/src/diagnosis", "consensus mod network placement resources settings timing"),
+    ("tools/src/diagnosis", "collections consensus mod network placement resources settings timing"),
     ("tools/src/offline/snapshot", "inspect mod verify"),
     ("tools/src/offline/wal", "dump mod survey verify"),
     ("tools/src/server/monitor", "metrics mod page routes"),

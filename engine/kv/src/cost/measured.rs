@@ -59,7 +59,7 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
         let end = if matches!(operation, LMove | RPopLPush) { 1 } else { named.len() };
         let Some(sources @ [_, ..]) = named.get_mut(first..end) else { return Ok(None) };
         // A store on disk would leave some of them out.
-        if sources.iter().map(|(_, bytes)| bytes).sum::<u64>() > KEYS_BYTES_MAX as u64 {
+        if sources.len() > 1 && sources.iter().map(|(_, bytes)| bytes).sum::<u64>() > KEYS_BYTES_MAX as u64 {
             return Ok(None);
         }
         match operation {

@@ -6,7 +6,7 @@ use crate::read_context::{ReadContext, draw};
 use crate::reply::{Failure, Reply, put_values};
 use crate::table::Table;
 
-use super::options::{SampleOptions, Scan, check_room, is, number};
+use super::options::{SampleOptions, Scan, is, number};
 use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
 
 /// The hash stored at a key, if any.
@@ -29,8 +29,9 @@ pub(super) fn set(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -
     if !rest.is_empty() {
         return Err(Failure::Syntax);
     }
+    let limit = group.size_limit;
     let added = group.edit(arguments[0], Kind::Hash, |value| {
-        check_room(value, pairs.len(), arguments[1..].iter().map(|argument| argument.len()).sum())?;
+        limit.check_room(value, pairs.len(), arguments[1..].iter().map(|argument| argument.len()).sum())?;
         let hash = hash_mut(value)?;
         Ok((pairs.iter().filter(|[field, value]| hash.set(field, value)).count(), true))
     })?;
@@ -39,8 +40,9 @@ pub(super) fn set(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -
 
 pub(super) fn set_if_absent(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let [key, field, new] = *arguments else { return Err(Failure::Syntax) };
+    let limit = group.size_limit;
     let is_new = group.edit(key, Kind::Hash, |value| {
-        check_room(value, 1, field.len() + new.len())?;
+        limit.check_room(value, 1, field.len() + new.len())?;
         let hash = hash_mut(value)?;
         let is_new = !hash.contains(field) && hash.set(field, new);
         Ok((is_new, is_new))
@@ -103,8 +105,9 @@ pub(super) fn value_len(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &
 pub(super) fn increment(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let [key, field, by] = *arguments else { return Err(Failure::Syntax) };
     let by = number(by)?;
+    let limit = group.size_limit;
     let sum = group.edit(key, Kind::Hash, |value| {
-        check_room(value, 1, field.len() + size_of::<Digits>())?;
+        limit.check_room(value, 1, field.len() + size_of::<Digits>())?;
         let hash = hash_mut(value)?;
         let before = hash.get(field).map_or(Some(0), integer).ok_or(Failure::FieldNotAnInteger)?;
         let sum = before.checked_add(by).ok_or(Failure::Overflow)?;
@@ -119,8 +122,9 @@ pub(super) fn increment_decimal(group: &mut Table, arguments: &[&[u8]], reply: &
     let [key, field, by] = *arguments else { return Err(Failure::Syntax) };
     let parse = |text: &[u8]| if text.len() > DECIMAL_BYTES_MAX { None } else { Decimal::parse(text) };
     let by = parse(by).ok_or(Failure::NotADecimal)?;
+    let limit = group.size_limit;
     let sum = group.edit(key, Kind::Hash, |value| {
-        check_room(value, 1, field.len() + DECIMAL_BYTES_MAX)?;
+        limit.check_room(value, 1, field.len() + DECIMAL_BYTES_MAX)?;
         let hash = hash_mut(value)?;
         let before = hash.get(field).map_or(Some(Decimal::ZERO), parse).ok_or(Failure::FieldNotADecimal)?;
         let mut sum = Vec::new();

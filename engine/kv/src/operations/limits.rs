@@ -1,6 +1,7 @@
 //! Limits on the size and work of one operation.
 
-/// The maximum packed size of a collection.
+/// The maximum packed size of a collection, unless the entry [carries another](crate::limit_collections). It always applies to the
+/// result of combining sets.
 pub const OBJECT_BYTES_MAX: usize = 64 << 20;
 
 /// The maximum total size of the collections in one operation.

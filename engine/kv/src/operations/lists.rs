@@ -6,7 +6,7 @@ use crate::read_context::ReadContext;
 use crate::reply::{Failure, Reply, check_workspace, put_values};
 use crate::table::Table;
 
-use super::options::{check_room, is, number, positions as range_of};
+use super::options::{is, number, positions as range_of};
 use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
 
 /// The list stored at a key, if any.
@@ -41,8 +41,9 @@ pub(super) fn push(list: &mut Pack, side: Side, element: &[u8]) {
 
 fn add(group: &mut Table, arguments: &[&[u8]], side: Side, creates: bool, reply: &mut Vec<u8>) -> Outcome {
     let new = &arguments[1..];
+    let limit = group.size_limit;
     let len = group.edit(arguments[0], Kind::List, |value| {
-        check_room(value, new.len(), new.iter().map(|element| element.len()).sum())?;
+        limit.check_room(value, new.len(), new.iter().map(|element| element.len()).sum())?;
         let list = list_mut(value)?;
         let adds = creates || !list.is_empty();
         new.iter().filter(|_| adds).for_each(|element| push(list, side, element));
@@ -93,12 +94,13 @@ pub(super) fn range(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut 
 
 pub(super) fn set(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let [key, index, element] = *arguments else { return Err(Failure::Syntax) };
+    let limit = group.size_limit;
     group.edit(key, Kind::List, |value| {
         if value.is_empty() {
             return Err(Failure::NoSuchKey);
         }
         let index = number(index)?;
-        check_room(value, 1, element.len())?;
+        limit.check_room(value, 1, element.len())?;
         let list = list_mut(value)?;
         let position = position(index, list.len()).ok_or(Failure::IndexOutOfRange)?;
         list.replace(list.place(position), [&[], &[]], element);
@@ -115,8 +117,9 @@ pub(super) fn insert(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
         side if is(side, "after") => 1,
         _ => return Err(Failure::Syntax),
     };
+    let limit = group.size_limit;
     let len = group.edit(key, Kind::List, |value| {
-        check_room(value, 1, element.len())?;
+        limit.check_room(value, 1, element.len())?;
         let list = list_mut(value)?;
         if list.is_empty() {
             return Ok((0, false));

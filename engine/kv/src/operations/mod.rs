@@ -15,7 +15,7 @@ mod bit_fields;
 mod bits;
 mod combining;
 mod hashes;
-mod limits;
+pub(super) mod limits;
 mod lists;
 mod options;
 mod outcome;

@@ -6,11 +6,9 @@ use std::ops::Range;
 
 use crate::decimal::integer;
 use crate::glob::{PATTERN_BYTES_MAX, matches};
-use crate::object::{NamedItems, Value};
+use crate::object::NamedItems;
 use crate::read_context::{ReadContext, draw};
 use crate::reply::{Failure, VALUES_BYTES_MAX, check_workspace};
-
-use super::limits::OBJECT_BYTES_MAX;
 
 /// How many items a scan examines by default.
 const SCAN_COUNT: usize = 10;
@@ -25,9 +23,6 @@ const STEPS_MAX: usize = 1 << 26;
 /// The maximum size of a random sample with repetition: a larger one fits in no reply. An entry that is not limited allows less.
 const REPEATED_MAX: usize = VALUES_BYTES_MAX / size_of::<u32>();
 const RELEASED_REPEATED_MAX: usize = 1 << 17;
-
-/// The maximum overhead per item.
-const ITEM_OVERHEAD_BYTES: usize = 16;
 
 pub(super) fn number(text: &[u8]) -> Result<i64, Failure> {
     integer(text).ok_or(Failure::NotAnInteger)
@@ -77,12 +72,6 @@ pub(super) fn counted_keys<'a, 'b>(
         ..=0 => Err(Failure::NoKeys),
         count => rest.split_at_checked(count as usize).ok_or(Failure::Syntax),
     }
-}
-
-/// Checks that the collection has room for `items` more items totalling `bytes`.
-pub(super) fn check_room(value: &Value, items: usize, bytes: usize) -> Result<(), Failure> {
-    let after = value.pack().bytes() + items * ITEM_OVERHEAD_BYTES + bytes;
-    if after > OBJECT_BYTES_MAX { Err(Failure::KeyFull) } else { Ok(()) }
 }
 
 /// Names with their values.

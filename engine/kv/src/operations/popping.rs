@@ -10,7 +10,7 @@ use crate::reply::{Failure, Reply, VALUES_BYTES_MAX, begin_values};
 use crate::table::Table;
 
 use super::lists::{Side, list, list_mut, push};
-use super::options::{check_room, count, counted_keys, is};
+use super::options::{count, counted_keys, is};
 use super::outcome::{Outcome, reply_value, reply_values};
 use super::sorted::{sorted, sorted_mut};
 
@@ -158,7 +158,7 @@ fn move_between(
     let Some(element) = element else { return reply_value(reply, None) };
     let there = context.object(destination, Kind::List)?;
     if let Some(value) = there.filter(|_| source != destination) {
-        check_room(value, 1, element.len())?;
+        group.size_limit.check_room(value, 1, element.len())?;
     }
     if source == destination {
         group.edit(source, Kind::List, |value| {

@@ -10,8 +10,7 @@ use crate::reply::{Failure, check_workspace};
 use crate::table::Table;
 
 use super::combining::{Algebra, check_size, combine};
-use super::limits::OBJECT_BYTES_MAX;
-use super::options::{SampleOptions, Scan, check_room, choose, count, counted_keys, is};
+use super::options::{SampleOptions, Scan, choose, count, counted_keys, is};
 use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
 
 /// The set stored at a key, if any.
@@ -35,8 +34,9 @@ fn names(set: Option<&NamedItems>) -> impl Iterator<Item = &[u8]> {
 
 pub(super) fn add(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let members = &arguments[1..];
+    let limit = group.size_limit;
     let added = group.edit(arguments[0], Kind::Set, |value| {
-        check_room(value, members.len(), members.iter().map(|member| member.len()).sum())?;
+        limit.check_room(value, members.len(), members.iter().map(|member| member.len()).sum())?;
         let set = set_mut(value)?;
         let added = members.iter().filter(|member| !set.contains(member) && set.set(member, &[])).count();
         Ok((added, added > 0))
@@ -114,7 +114,7 @@ pub(super) fn move_member(group: &mut Table, arguments: &[&[u8]], reply: &mut Ve
     let has_source = context.find(source).is_some();
     let there = if has_source { context.object(destination, Kind::Set)? } else { None };
     if is_there && source != destination {
-        there.map_or(Ok(()), |value| check_room(value, 1, member.len()))?;
+        there.map_or(Ok(()), |value| group.size_limit.check_room(value, 1, member.len()))?;
         group.edit(source, Kind::Set, |value| Ok((set_mut(value)?.remove(member), true)))?;
         group.edit(destination, Kind::Set, |value| {
             let set = set_mut(value)?;
@@ -156,7 +156,7 @@ fn store(group: &mut Table, algebra: Algebra, arguments: &[&[u8]], reply: &mut V
     let mut result = PackBuilder::default();
     combine(algebra, &sets, |name, _| {
         result.push([name, &[]], &[]);
-        if result.bytes() > OBJECT_BYTES_MAX { Err(Failure::KeyFull) } else { Ok(true) }
+        group.size_limit.check_combined(result.bytes()).map(|()| true)
     })?;
     group.charge(looked);
     let result = NamedItems(result.finish());

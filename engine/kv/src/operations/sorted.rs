@@ -5,7 +5,7 @@ use crate::read_context::{ReadContext, draw};
 use crate::reply::{Failure, put_values};
 use crate::table::Table;
 
-use super::options::{SampleOptions, Scan, check_room, choose, is, score as read_score};
+use super::options::{SampleOptions, Scan, choose, is, score as read_score};
 use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
 
 /// The sorted set stored at a key, if any.
@@ -111,8 +111,9 @@ pub(super) fn add(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -
         .iter()
         .map(|[score, member]| Ok((read_score(score).ok_or(Failure::NotADecimal)?, *member)))
         .collect::<Result<_, Failure>>()?;
+    let limit = group.size_limit;
     let (added, changed, last) = group.edit(arguments[0], Kind::Sorted, |value| {
-        check_room(value, new.len(), new.iter().map(|(_, member)| member.len()).sum())?;
+        limit.check_room(value, new.len(), new.iter().map(|(_, member)| member.len()).sum())?;
         let sorted = sorted_mut(value)?;
         let (mut added, mut changed, mut last) = (0, 0, None);
         for (score, member) in &new {

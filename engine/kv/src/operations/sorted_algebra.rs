@@ -4,10 +4,10 @@ use crate::object::{Kind, NamedItems, ORDER_BYTES, SCORE_BYTES, Sorted, Value, p
 use crate::pack::{PackBuilder, packed_len};
 use crate::read_context::ReadContext;
 use crate::reply::{Failure, check_workspace};
+use crate::size_limit::SizeLimit;
 use crate::table::Table;
 
 use super::combining::{Algebra, check_size, combine};
-use super::limits::OBJECT_BYTES_MAX;
 use super::options::{count, counted_keys, is, score as read_score};
 use super::outcome::{Outcome, reply_integer};
 use super::sorted::reply_members;
@@ -44,6 +44,8 @@ struct AlgebraOptions<'a> {
     bytes: usize,
     aggregate: Aggregate,
     with_scores: bool,
+    /// The limit of a result that is stored.
+    limit: SizeLimit,
 }
 
 impl<'a> AlgebraOptions<'a> {
@@ -69,6 +71,7 @@ impl<'a> AlgebraOptions<'a> {
             weights: vec![1.0; keys.len()],
             aggregate: Aggregate::Sum,
             with_scores: false,
+            limit: SizeLimit::default(),
         };
         while let [option, rest @ ..] = options {
             options = match option.to_ascii_uppercase().as_slice() {
@@ -109,9 +112,7 @@ impl<'a> AlgebraOptions<'a> {
         let mut bytes = 0;
         combine(self.algebra, &self.sources, |name, holders| {
             bytes += packed_len(name.len() - ORDER_BYTES + SCORE_BYTES, 0);
-            if bytes > OBJECT_BYTES_MAX {
-                return Err(Failure::KeyFull);
-            }
+            self.limit.check_combined(bytes)?;
             let score = holders.iter().map(weighted).reduce(|a, b| self.aggregate.of(a, b));
             take(name, pack_score(score.unwrap_or_default()))
         })
@@ -156,7 +157,8 @@ fn tell(context: &ReadContext<'_>, algebra: Algebra, arguments: &[&[u8]], reply:
 }
 
 fn store(group: &mut Table, algebra: Algebra, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let wanted = AlgebraOptions::read(&ReadContext::new(group, 0, 0), algebra, &arguments[1..])?;
+    let mut wanted = AlgebraOptions::read(&ReadContext::new(group, 0, 0), algebra, &arguments[1..])?;
+    wanted.limit = group.size_limit;
     if wanted.with_scores {
         return Err(Failure::Syntax);
     }

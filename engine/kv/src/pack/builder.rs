@@ -49,6 +49,7 @@ impl PackBuilder {
                 items.shrink_to_fit();
             }
             self.pack.parts.insert(self.pack.parts.len(), Part { items: Arc::new(items), count });
+            self.pack.parts.adapt_to(self.pack.bytes);
         }
     }
 }

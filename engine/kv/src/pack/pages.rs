@@ -104,6 +104,13 @@ impl Pages {
         Root { bytes, ids, height: self.root.first().map_or(0, |link| link.height), links }
     }
 
+    /// The keys of the stored pages, and a walk through the parts.
+    pub(super) fn walk(&self) -> (Range<Vec<u8>>, Walk) {
+        let key = |id| page_key(&self.location.prefix, id);
+        let links = self.root.iter().rev().cloned().collect();
+        (key(self.ids.start)..key(self.ids.end), Walk { location: self.location.clone(), links })
+    }
+
     pub(super) fn len(&self) -> usize {
         parts_of(&self.root)
     }
@@ -184,6 +191,26 @@ impl Pages {
         {
             self.removed.push(only.id);
             self.root = below.clone();
+        }
+    }
+}
+
+/// The pieces of a stored pack. Unlike the pack, it keeps no page that it has passed.
+pub(crate) struct Walk {
+    location: Location,
+    /// What is left, last first.
+    links: Vec<Link>,
+}
+
+impl Iterator for Walk {
+    type Item = Arc<Vec<u8>>;
+
+    fn next(&mut self) -> Option<Arc<Vec<u8>>> {
+        loop {
+            match self.links.pop()?.page(&self.location) {
+                Page::Part(part) => return Some(Arc::clone(&part.items)),
+                Page::Branch(below) => self.links.extend(below.iter().rev().cloned()),
+            }
         }
     }
 }
@@ -327,7 +354,7 @@ fn store_links(
             stage((page_key(prefix, id), Some(bytes)));
         }
         row.extend(id.to_be_bytes());
-        // A pack has at most 64 MiB.
+        // A pack has at most 4 GiB, and an item at least two bytes.
         row.extend([link.parts, link.items].into_iter().flat_map(|count| (count as u32).to_be_bytes()));
         row.push(link.name.len() as u8);
         row.extend_from_slice(&link.name);

@@ -1,13 +1,18 @@
 //! The parts of a pack, in memory or in a store.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use logdrive_api::RecordWrite;
 
 use super::Pack;
+use super::blocks::Blocks;
 use super::counted::{BLOCK_PARTS, Counted};
-use super::pages::{Pages, Root};
+use super::pages::{Pages, Root, Walk};
 use super::part::Part;
+
+/// No release has a larger pack, so the layout of one is free.
+const CONTIGUOUS_BYTES_MAX: usize = 64 << 20;
 
 /// A sequence of parts.
 #[derive(Clone, Debug)]
@@ -15,6 +20,8 @@ pub(super) enum Parts {
     Flat(VecDeque<Part>),
     /// What a flat sequence becomes when it grows long.
     Counted(Box<Counted>),
+    /// What either becomes beyond [`CONTIGUOUS_BYTES_MAX`].
+    Blocks(Box<Blocks>),
     /// Each is read from the store when it is first used.
     Paged(Box<Pages>),
 }
@@ -31,6 +38,7 @@ impl Parts {
         match self {
             Parts::Flat(parts) => parts.len(),
             Parts::Counted(counted) => counted.parts().len(),
+            Parts::Blocks(blocks) => blocks.len(),
             Parts::Paged(pages) => pages.len(),
         }
     }
@@ -40,6 +48,7 @@ impl Parts {
         match self {
             Parts::Flat(parts) => parts.get(index),
             Parts::Counted(counted) => counted.parts().get(index),
+            Parts::Blocks(blocks) => blocks.get(index),
             Parts::Paged(pages) => pages.get(index),
         }
     }
@@ -54,6 +63,7 @@ impl Parts {
         match self {
             Parts::Flat(parts) => change(&mut parts[index]),
             Parts::Counted(counted) => counted.update(index, change),
+            Parts::Blocks(blocks) => blocks.update(index, change),
             Parts::Paged(pages) => pages.update(index, change),
         }
     }
@@ -67,6 +77,7 @@ impl Parts {
         match self {
             Parts::Flat(parts) => parts.insert(index, part),
             Parts::Counted(counted) => counted.insert(index, part),
+            Parts::Blocks(blocks) => blocks.insert(index, part),
             Parts::Paged(pages) => pages.insert(index, part),
         }
     }
@@ -83,7 +94,26 @@ impl Parts {
         match self {
             Parts::Flat(parts) => drop(parts.remove(index)),
             Parts::Counted(counted) => counted.remove(index),
+            Parts::Blocks(blocks) => blocks.remove(index),
             Parts::Paged(pages) => pages.remove(index),
+        }
+    }
+
+    /// Removes many whole parts among `items_max` items from `index` onwards, if that is quicker than one by one. Returns their items and
+    /// bytes.
+    pub(super) fn remove_run(&mut self, index: usize, items_max: usize) -> Option<(usize, usize)> {
+        match self {
+            Parts::Counted(counted) => counted.remove_run(index, items_max),
+            Parts::Blocks(blocks) => blocks.remove_run(index, items_max),
+            Parts::Flat(_) | Parts::Paged(_) => None,
+        }
+    }
+
+    /// Call this when they have grown to `bytes`.
+    #[inline]
+    pub(super) fn adapt_to(&mut self, bytes: usize) {
+        if bytes > CONTIGUOUS_BYTES_MAX && matches!(self, Parts::Flat(_) | Parts::Counted(_)) {
+            *self = Parts::Blocks(Box::new(Blocks::new(self.iter().cloned())));
         }
     }
 
@@ -93,6 +123,7 @@ impl Parts {
         match self {
             Parts::Flat(parts) => parts.partition_point(|part| is_before(part.first_name())),
             Parts::Counted(counted) => counted.parts().partition_point(|part| is_before(part.first_name())),
+            Parts::Blocks(blocks) => blocks.partition_point(|part| is_before(part.first_name())),
             Parts::Paged(pages) => pages.partition_point(&is_before),
         }
     }
@@ -104,6 +135,7 @@ impl Parts {
             Parts::Flat(parts) if index <= parts.len() / 2 => parts.range(..index).map(count).sum(),
             Parts::Flat(parts) => len - parts.range(index..).map(count).sum::<usize>(),
             Parts::Counted(counted) => counted.items_before(index),
+            Parts::Blocks(blocks) => blocks.items_before(index),
             Parts::Paged(pages) => pages.items_before(index),
         }
     }
@@ -128,6 +160,7 @@ impl Parts {
                 (index, position - end)
             }
             Parts::Counted(counted) => counted.locate(position, len),
+            Parts::Blocks(blocks) => blocks.locate(position),
             Parts::Paged(pages) => pages.locate(position),
         }
     }
@@ -154,6 +187,11 @@ impl Pack {
     /// Whether it was opened from a [`Root`].
     pub(crate) fn is_paged(&self) -> bool {
         matches!(self.parts, Parts::Paged(_))
+    }
+
+    /// The keys of its pages, and a walk through them. `None` unless it is paged.
+    pub(crate) fn walk(&self) -> Option<(Range<Vec<u8>>, Walk)> {
+        if let Parts::Paged(pages) = &self.parts { Some(pages.walk()) } else { None }
     }
 
     /// A copy that needs no store.

@@ -10,6 +10,7 @@
 
 mod layout;
 mod query;
+mod records;
 mod staging;
 mod tidy;
 mod transfer;
@@ -19,6 +20,7 @@ mod working_set;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 
 use logdrive_api::levels;
 use logdrive_api::{ApplyEntry, DiskResult, RecordWrite, Replies};
@@ -29,16 +31,22 @@ use self::staging::Chain;
 use self::vacancies::Vacancies;
 use self::working_set::WorkingSet;
 use super::codec::{self, AnyCommandView};
+use super::compression::expanded;
 use super::entry;
 use super::expiry::NEVER;
+use super::keyspace::Keyspace;
 use super::load::KvLoading;
 use super::pack::Damaged;
 use super::reply::{Failure, Reply};
+use super::size_limit::Fullest;
 use super::slots::Ownership;
 use super::watches::{Mark, Watches};
 
 /// Keys and values in ascending order of the keys.
 pub type RowIter = Box<dyn Iterator<Item = DiskResult<(Vec<u8>, Vec<u8>)>> + Send>;
+
+/// Reads any range of some rows as they were at one moment.
+pub type FrozenRows = Box<dyn Fn(Range<Vec<u8>>) -> RowIter + Send>;
 
 /// An ordered map of byte strings, shared by all groups. Their keys start with 1 or 2, and are shorter than 512 bytes.
 pub trait Rows {
@@ -46,6 +54,17 @@ pub trait Rows {
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>>;
     /// The rows in a range as they are now. Later writes must not affect the iterator.
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter>;
+    /// The same, for reading in any order. The default copies them, so it only suits rows in memory.
+    fn freeze(&self, keys: Range<Vec<u8>>) -> DiskResult<FrozenRows> {
+        let rows: Arc<[_]> = self.range(keys)?.collect::<DiskResult<_>>()?;
+        Ok(Box::new(move |keys| {
+            let (rows, [start, end]) = (
+                Arc::clone(&rows),
+                [keys.start, keys.end].map(|key| rows.partition_point(|row| row.0 < key)),
+            );
+            Box::new((start..end).map(move |at| Ok(rows[at].clone())))
+        }))
+    }
     /// Writes and deletes rows atomically.
     fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()>;
     /// A collision-resistant hash that stands in for a long key. It must never change.
@@ -67,6 +86,7 @@ pub struct StoredGroup {
     vacancies: Vacancies,
     /// All marks are kept in memory, so that a write needs no row to find its key's.
     watches: Watches,
+    fullest: Fullest,
     loading: Option<Box<KvLoading>>,
     /// Where tidying resumes, so that it does not step over its own tombstones again.
     expired_cursor: Vec<u8>,
@@ -129,6 +149,7 @@ impl StoredGroup {
             unconverted: BTreeSet::new(),
             vacancies: Vacancies::default(),
             watches,
+            fullest: Fullest::default(),
             loading: None,
             expired_cursor: Vec::new(),
             garbage_cursor: Vec::new(),
@@ -152,27 +173,33 @@ impl StoredGroup {
         replies: &mut Replies,
     ) -> DiskResult<()> {
         let mut set = WorkingSet::new(self, rows);
+        set.table.fullest = std::mem::take(&mut set.group.fullest);
         for entry in entries {
-            let Ok((time, command)) = AnyCommandView::decode_timed(entry.payload) else {
+            let payload = &*expanded(entry.payload);
+            let Ok((time, command)) = AnyCommandView::decode_timed(payload) else {
                 replies.push_with(|reply| Reply::Failed(Failure::Malformed).encode(reply));
                 continue;
             };
-            set.table.apply_timestamp(time, entry.payload);
+            set.table.begin_entry(entry.index.0, time, payload);
             if command == AnyCommandView::Clear {
                 set.clear();
             }
             if command == AnyCommandView::Time {
-                set.group.watches.age(codec::aging(entry.payload), set.table.clock());
+                set.group.watches.age(codec::aging(payload), set.table.clock());
             }
-            let (allowance, mut outcome) = (codec::allowance(entry.payload), Ok(()));
-            set.table.begin(entry.index.0, allowance.is_some());
+            let (allowance, mut outcome) = (codec::allowance(payload), Ok(()));
             replies.push_with(|reply| outcome = entry::execute(&mut set, command, allowance, reply));
             outcome?;
             if set.table.is_ambiguous && !std::mem::replace(&mut set.group.is_ambiguous, true) {
                 entry::warn_of_ambiguity(entry.group, entry.index);
             }
         }
+        let mut fullest = std::mem::take(&mut set.table.fullest);
+        if let Some(key) = fullest.key() {
+            fullest.review(set.size(key)?.collection, set.table.size_limit);
+        }
         set.stage()?;
+        self.fullest = fullest;
         self.last_batch = (self.staged.len(), self.summary.bytes.saturating_sub(self.saved.bytes));
         self.index = entries.last().map_or(self.index, |entry| entry.index.0);
         self.update_next_expiry(rows)
@@ -244,5 +271,6 @@ impl StoredGroup {
         };
         self.staged.clear();
         self.cache.clear();
+        self.fullest = Fullest::default();
     }
 }

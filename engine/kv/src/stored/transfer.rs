@@ -1,22 +1,20 @@
 //! Passes over a whole group: digests, snapshots, splits and merges.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::iter::Peekable;
-
-use logdrive_api::{BadSnapshot, DiskResult, SnapshotStream};
+use logdrive_api::{BadSnapshot, DiskResult, RecordWrite, SnapshotStream};
 use logdrive_shard::GroupId;
 
-use super::layout::{HEADS, Head, PAGES, PARTS, Summary, name_of, suffix};
+use super::layout::{Summary, name_of, suffix};
+use super::records::{Records, WHOLE_BYTES_MAX};
 use super::staging::Original;
 use super::tidy::delete_range;
-use super::{RowIter, Rows, StoredGroup};
+use super::{Rows, StoredGroup};
 use crate::expiry::NEVER;
 use crate::load::KvLoading;
 use crate::merge::Merge;
-use crate::object::Value;
-use crate::pack::{page_key, reading_from};
-use crate::record::Record;
+use crate::object::{Kind, Object};
+use crate::operations::OBJECT_BYTES_MAX;
+use crate::pack::{Damaged, Pack, Walk, reading_from};
+use crate::record::{ObjectDigest, Record};
 use crate::slots::Split;
 use crate::view::{
     END_OF_RECORDS, MAGIC, VERSION, VERSION_SPLIT, VERSION_TIMED, VERSION_UNTIMED, put_clock_offset,
@@ -29,15 +27,14 @@ const PIECE_BYTES: usize = 128 << 10;
 impl StoredGroup {
     /// The digest that a [`KvMachine`](crate::KvMachine) has in the same state. Reads the whole group.
     pub fn digest(&self, rows: &dyn Rows) -> DiskResult<u64> {
-        let (mut records, mut digest) = (Records::new(rows, self.summary)?, self.digest_without_keys());
-        while let Some(same_order) = records.next_order()? {
-            digest = same_order.iter().map(Record::digest).fold(digest, u64::wrapping_add);
-        }
-        Ok(digest)
+        let mut body = self.body(rows, false)?;
+        while body.next_piece()?.is_some() {}
+        Ok(body.digest)
     }
 
-    fn digest_without_keys(&self) -> u64 {
-        self.summary.empty_table().digest().wrapping_add(self.watches.digest())
+    fn body(&self, rows: &dyn Rows, is_timed: bool) -> DiskResult<SnapshotBody> {
+        let digest = self.summary.empty_table().digest().wrapping_add(self.watches.digest());
+        Ok(SnapshotBody { records: Some(Records::new(rows, self.summary)?), large: None, is_timed, digest })
     }
 
     /// The group as it is now, in the snapshot format of a [`KvMachine`](crate::KvMachine).
@@ -58,20 +55,53 @@ impl StoredGroup {
         if is_timed {
             header.extend(summary.clock.to_le_bytes());
         }
-        let records = Some(Records::new(rows, summary)?);
-        let mut body = SnapshotBody { records, is_timed, digest: self.digest_without_keys() };
+        let mut body = self.body(rows, is_timed)?;
         Ok(Box::new(
             std::iter::once(Ok(header)).chain(std::iter::from_fn(move || body.next_piece().transpose())),
         ))
     }
 
-    /// Stages the next bytes of a snapshot, in a group that began empty.
+    /// Stages the next bytes of a snapshot, in a group that began empty. It writes the pages of a large collection.
     pub fn load(&mut self, rows: &dyn Rows, bytes: &[u8]) -> DiskResult<()> {
-        let loading = self.loading.get_or_insert_with(|| Box::new(KvLoading::new()));
-        loading.push(bytes)?;
+        let mut loading = self.loading.take().unwrap_or_else(|| Box::new(KvLoading::new()));
+        let outcome = self.load_into(rows, &mut loading, bytes);
+        self.loading = Some(loading);
+        outcome
+    }
+
+    fn load_into(&mut self, rows: &dyn Rows, loading: &mut KvLoading, bytes: &[u8]) -> DiskResult<()> {
+        reading_from(&|key| self.row(rows, key), || loading.push(bytes))??;
         self.summary.update_from(loading.table_mut());
         let loaded = std::mem::replace(loading.table_mut(), self.summary.empty_table());
-        loaded.iter().try_for_each(|record| self.stage_new(rows, record))
+        for record in loaded.iter() {
+            match record.object() {
+                Some(object) if object.value.pack().is_paged() => {
+                    let mut object = Object::clone(object);
+                    self.write_pages(rows, &mut object, usize::MAX)?;
+                    self.stage_new(rows, &Record::with_object(object, 0, record.order()))?;
+                }
+                _ => self.stage_new(rows, record)?,
+            }
+        }
+        // A restore loads before the level is known. But only a level with trees has larger collections.
+        let whole_bytes_max = if self.writes_trees { WHOLE_BYTES_MAX } else { OBJECT_BYTES_MAX };
+        let large = loading.partial_mut().filter(|object| object.value.pack().bytes() > whole_bytes_max);
+        // The members of a sorted set arrive in random order, so they stay in memory until the last.
+        large.map_or(Ok(()), |object| self.write_pages(rows, object, 1))
+    }
+
+    /// Writes the first `packs` of a collection that is being loaded as trees, in pieces, and keeps only their roots.
+    fn write_pages(&self, rows: &dyn Rows, object: &mut Object, packs: usize) -> DiskResult<()> {
+        let (name, kinds) = (name_of(rows, &object.key), [object.value.kind(), Kind::Hash]);
+        for ((number, kind), pack) in (0..).zip(kinds).zip(object.value.packs_mut()).take(packs) {
+            let (prefix, mut pieces) =
+                (self.summary.pages_prefix(&[&name[..], &[number]].concat()), Pieces::new(rows));
+            let root = pack.store(&prefix, 1, &mut |row| pieces.add(row));
+            pieces.finish()?;
+            *pack =
+                root.open(prefix, kind.name_bytes_min()).ok_or(Damaged("a loaded collection has no root"))?;
+        }
+        Ok(())
     }
 
     /// Whether a load has begun, and is not finished.
@@ -134,10 +164,21 @@ impl StoredGroup {
         (self.summary.clock, self.summary.is_typed) = (source.clock, source.is_typed);
         self.summary.clock_offset = source.clock_offset;
         let (mut records, mut written) = (Records::new(rows, source)?, 0);
-        while let Some(same_order) = records.next_order()? {
-            for record in same_order.iter().filter(|record| wanted(record.key())) {
-                self.stage_new(rows, record)?;
+        while let Some(record) = records.next_record()? {
+            if !wanted(record.key()) {
+                continue;
             }
+            // The pages of a large collection keep their ids, and so its roots stay valid.
+            let (packs, mut pieces) =
+                (record.object().map_or([None; 2], |object| object.value.packs()), Pieces::new(rows));
+            for (keys, _) in packs.into_iter().flatten().filter_map(Pack::walk) {
+                for page in records.pages_in(keys) {
+                    let (key, page) = page?;
+                    pieces.add((self.summary.pages_prefix(suffix(&key)), Some(page)));
+                }
+            }
+            pieces.finish()?;
+            self.stage_new(rows, &record)?;
             if self.summary.bytes - written >= PIECE_BYTES as u64 {
                 written = self.summary.bytes;
                 rows.write(std::mem::take(&mut self.staged).into_iter().collect())?;
@@ -152,10 +193,47 @@ impl StoredGroup {
     }
 }
 
+/// Rows that are written in pieces. After a failure, the rest are dropped.
+struct Pieces<'a> {
+    rows: &'a dyn Rows,
+    piece: Vec<RecordWrite>,
+    bytes: usize,
+    outcome: DiskResult<()>,
+}
+
+impl<'a> Pieces<'a> {
+    fn new(rows: &'a dyn Rows) -> Pieces<'a> {
+        Pieces { rows, piece: Vec::new(), bytes: 0, outcome: Ok(()) }
+    }
+
+    fn add(&mut self, row: RecordWrite) {
+        self.bytes += row.1.as_ref().map_or(0, Vec::len);
+        self.piece.push(row);
+        if self.bytes >= PIECE_BYTES {
+            self.write();
+        }
+    }
+
+    fn write(&mut self) {
+        let piece = std::mem::take(&mut self.piece);
+        self.bytes = 0;
+        if self.outcome.is_ok() && !piece.is_empty() {
+            self.outcome = self.rows.write(piece);
+        }
+    }
+
+    fn finish(mut self) -> DiskResult<()> {
+        self.write();
+        self.outcome
+    }
+}
+
 /// The records and the trailer of a snapshot.
 struct SnapshotBody {
     /// `None` after the trailer or an error.
     records: Option<Records>,
+    /// The collection that is written page by page.
+    large: Option<(Walk, ObjectDigest)>,
     is_timed: bool,
     digest: u64,
 }
@@ -164,77 +242,38 @@ impl SnapshotBody {
     fn next_piece(&mut self) -> DiskResult<Option<Vec<u8>>> {
         let Some(mut records) = self.records.take() else { return Ok(None) };
         let mut out = Vec::new();
-        while let Some(same_order) = records.next_order()? {
-            for record in same_order {
-                put_head(&record, &mut out);
-                if let Some(object) = record.object() {
-                    object.value.pack().pieces().for_each(|piece| out.extend_from_slice(piece));
+        while out.len() < PIECE_BYTES {
+            if let Some((walk, digest)) = &mut self.large {
+                if let Some(piece) = records.next_piece(walk)? {
+                    out.extend_from_slice(&piece);
+                    digest.add(&piece);
+                } else {
+                    self.digest = self.digest.wrapping_add(digest.end());
+                    self.large = None;
                 }
-                self.digest = self.digest.wrapping_add(record.digest());
-            }
-            if out.len() >= PIECE_BYTES {
-                self.records = Some(records);
+            } else if let Some(record) = records.next_record()? {
+                self.put(&record, &mut out);
+            } else {
+                if self.is_timed {
+                    out.extend(END_OF_RECORDS);
+                }
+                out.extend(self.digest.to_le_bytes());
                 return Ok(Some(out));
             }
         }
-        if self.is_timed {
-            out.extend(END_OF_RECORDS);
-        }
-        out.extend(self.digest.to_le_bytes());
+        self.records = Some(records);
         Ok(Some(out))
     }
-}
 
-/// A frozen group. Heads, parts and pages are all sorted by name, so one pass over each joins them.
-struct Records {
-    summary: Summary,
-    heads: Peekable<RowIter>,
-    parts: Peekable<RowIter>,
-    pages: Peekable<RowIter>,
-}
-
-impl Records {
-    fn new(rows: &dyn Rows, summary: Summary) -> DiskResult<Records> {
-        let section = |section| rows.range(summary.section(section, &[])).map(Iterator::peekable);
-        Ok(Records { summary, heads: section(HEADS)?, parts: section(PARTS)?, pages: section(PAGES)? })
-    }
-
-    /// The unexpired records of the next order, sorted by key. There is rarely more than one.
-    fn next_order(&mut self) -> DiskResult<Option<Vec<Record>>> {
-        let (mut records, mut order) = (Vec::new(), Vec::new());
-        while let Some((key, row)) = next_with_prefix(&mut self.heads, &order)? {
-            let name = suffix(&key);
-            order = name.iter().copied().take(size_of::<u32>()).collect();
-            let parts = std::iter::from_fn(|| next_with_prefix(&mut self.parts, name).transpose());
-            let mut parts = parts.collect::<DiskResult<BTreeMap<_, _>>>()?;
-            let head = Head::decode(name, &row)?;
-            if head.end > self.summary.clock {
-                let read = |part| Ok(parts.remove(&self.summary.part_key(name, part)));
-                let mut record = head.record(&self.summary, name, read)?.0;
-                self.load_pages(name, &head, &mut record)?;
-                records.push(record);
+    fn put(&mut self, record: &Record, out: &mut Vec<u8>) {
+        put_head(record, out);
+        if let Some(object) = record.object() {
+            self.large = object.value.pack().walk().map(|(_, walk)| (walk, ObjectDigest::new(object)));
+            if self.large.is_some() {
+                return;
             }
+            object.value.pack().pieces().for_each(|piece| out.extend_from_slice(piece));
         }
-        records.sort_unstable_by(|a, b| a.key().cmp(b.key()));
-        Ok((!order.is_empty()).then_some(records))
+        self.digest = self.digest.wrapping_add(record.digest());
     }
-
-    /// Reads all items of a collection in trees. The pages before them are of other trees, or of dropped ones.
-    fn load_pages(&mut self, name: &[u8], head: &Head<'_>, record: &mut Record) -> DiskResult<()> {
-        let (Some(root), Some(object)) = (head.trees.first(), record.object_mut()) else { return Ok(()) };
-        let prefix = self.summary.pages_prefix(&[name, &[0]].concat());
-        let (start, end) = (page_key(&prefix, root.ids.start), page_key(&prefix, root.ids.end));
-        let rows =
-            std::iter::from_fn(|| self.pages.next_if(|row| row.as_ref().map_or(true, |row| row.0 < end)));
-        let pages = rows.filter(|row| row.as_ref().map_or(true, |row| row.0 >= start));
-        let pages = RefCell::new(pages.collect::<DiskResult<BTreeMap<_, _>>>()?);
-        let pack = reading_from(&|key| Ok(pages.borrow_mut().remove(key)), || object.value.pack().loaded())?;
-        object.value = Value::from_pack(object.value.kind(), pack);
-        Ok(())
-    }
-}
-
-/// The next row, if its name starts with `prefix`.
-fn next_with_prefix(rows: &mut Peekable<RowIter>, prefix: &[u8]) -> DiskResult<Option<(Vec<u8>, Vec<u8>)>> {
-    rows.next_if(|row| row.as_ref().map_or(true, |(key, _)| suffix(key).starts_with(prefix))).transpose()
 }

@@ -40,7 +40,11 @@ impl Table {
         let object = record.object_mut().expect("the key holds a collection");
         let packed = object.value.pack().bytes();
         self.copied += if self.is_long { packed as u64 } else { 0 };
-        let (result, is_changed) = edit(&mut object.value)?;
+        let outcome = edit(&mut object.value);
+        if !self.is_draft {
+            self.fullest.note(key, object.value.pack().bytes(), self.size_limit);
+        }
+        let (result, is_changed) = outcome?;
         if is_changed {
             object.changed = self.index;
             self.watches.on_change(hash);

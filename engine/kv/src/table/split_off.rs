@@ -10,7 +10,7 @@ impl Table {
     /// Moves the child's keys into a new table. Live views keep them.
     pub(crate) fn split_off(&mut self, split: Split, child: GroupId) -> Table {
         let (lower, upper) = split.halves(self.ownership, child);
-        self.ownership = Some(lower);
+        (self.ownership, self.fullest) = (Some(lower), Default::default());
         let mut half = Table {
             clock: self.clock,
             clock_offset: self.clock_offset,

@@ -239,28 +239,34 @@ impl Tree {
 
     /// The rows in a range as they are now.
     pub(crate) fn range(&self, keys: Range<Vec<u8>>) -> RowIter {
+        self.freeze()(keys)
+    }
+
+    /// Reads any range as it is now.
+    pub(crate) fn freeze(&self) -> impl Fn(Range<Vec<u8>>) -> RowIter + Send + use<> {
         let lsm = self.shared.lsm();
         // The version comes first: its tables then hold nothing that is not visible. It keeps its files, so compactions need not
         // keep old rows for it.
         let version = lsm.get_version_history_lock().latest_version();
-        let rows = lsm_tree::Tree::create_internal_range(
-            version,
-            &keys,
-            self.shared.visible.load(Ordering::Acquire),
-            None,
-        );
+        let visible = self.shared.visible.load(Ordering::Acquire);
         let (token, shared, dir) =
             (Arc::clone(&self.shared.iterators), Arc::downgrade(&self.shared), self.shared.dir.clone());
-        let mut last: Option<Slice> = None;
-        let rows = rows.map(move |row| match (row, &token) {
-            (Ok(row), _) => Ok((last.insert(row.key.user_key).to_vec(), row.value.to_vec())),
-            (Err(error), _) => Err(match shared.upgrade() {
-                Some(shared) => shared.read_failed(error, last.as_deref().unwrap_or(&keys.start), &keys.end),
-                None => failed(READ, &dir)(error),
-            }
-            .into()),
-        });
-        Box::new(rows)
+        move |keys| {
+            let rows = lsm_tree::Tree::create_internal_range(version.clone(), &keys, visible, None);
+            let (token, shared, dir) = (Arc::clone(&token), shared.clone(), dir.clone());
+            let mut last: Option<Slice> = None;
+            let rows = rows.map(move |row| match (row, &token) {
+                (Ok(row), _) => Ok((last.insert(row.key.user_key).to_vec(), row.value.to_vec())),
+                (Err(error), _) => Err(match shared.upgrade() {
+                    Some(shared) => {
+                        shared.read_failed(error, last.as_deref().unwrap_or(&keys.start), &keys.end)
+                    }
+                    None => failed(READ, &dir)(error),
+                }
+                .into()),
+            });
+            Box::new(rows)
+        }
     }
 
     /// The size of the tables and the active memtable, which leaves out the journal.

@@ -66,7 +66,7 @@ impl Connection {
         let (group, body) = (pending.group, self.pipeline.body(pending));
         match pending.kind {
             RequestKind::Write => {
-                context.backend.propose(token, group, body);
+                self.propose(context, seq, (token, group));
                 self.hold_back_if_tentative(seq);
             }
             RequestKind::StaleRead => {

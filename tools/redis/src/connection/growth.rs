@@ -5,15 +5,19 @@
 //! later until it has succeeded, or has been sent again with as much as the node can spare.
 
 use logdrive::api::Error;
-use logdrive::kv::{ENTRY_MEMORY_BYTES_MAX, Failure, Growth, OBJECT_BYTES_MAX, Reply, limit_entry_at};
+use logdrive::kv::{
+    ENTRY_MEMORY_BYTES_MAX, Failure, Growth, OBJECT_BYTES_MAX, Reply, compress_entry, limit_collections,
+    limit_entry_at,
+};
 use logdrive::levels;
-use logdrive_shard::{LogIndex, Moment};
+use logdrive_shard::{GroupId, LogIndex, Moment};
 
 use super::Connection;
 use crate::backend::Backend;
 use crate::budget::{Need, SMALL_BYTES};
 use crate::context::CoreContext;
 use crate::pipeline::{Attempt, RequestState, Seq};
+use crate::resp::shape::ReplyShape;
 
 /// A first attempt gets this share of the spare memory.
 const FIRST_SHARE: u64 = 512;
@@ -72,6 +76,27 @@ impl Connection {
             context.budget.reserve_disk(bytes);
         }
         Some(reserved)
+    }
+
+    /// Gives a write to the engine, in the form that the feature level allows.
+    #[inline]
+    pub(super) fn propose<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        seq: Seq,
+        (token, group): (u64, GroupId),
+    ) {
+        let is_script = self.pipeline.expect(seq).shape == ReplyShape::ScriptWrites;
+        let (body, bytes_max) =
+            (self.pipeline.body_mut(seq), context.request_limits.argument_bytes_max as usize);
+        let mut compressed = None;
+        if context.backend.level() >= levels::LARGE_COLLECTIONS {
+            limit_collections(body, context.resources.collection_bytes_max);
+            // A client can split its own transactions, but not the scripts of its library.
+            compressed =
+                (is_script && body.len() > bytes_max).then(|| compress_entry(body, bytes_max)).flatten();
+        }
+        context.backend.propose(token, group, compressed.as_deref().unwrap_or(body));
     }
 
     /// Call this once the engine has a write.

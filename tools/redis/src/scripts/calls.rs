@@ -1,7 +1,6 @@
 //! `redis.call`: runs the frontend's own commands against a draft of the group.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Draft, Growth, Query, Reply, with_reply_limit};
-use logdrive::levels;
 
 use super::all_keys::AllKeys;
 use super::caller::Caller;
@@ -59,7 +58,7 @@ impl<'a, 'm> Calls<'a, 'm> {
         request: &ScriptRequest<'_>,
         is_read_only: bool,
     ) -> Calls<'a, 'm> {
-        draft.set_limited(request.level >= levels::LIMITED_ENTRIES);
+        request.limit(&mut draft);
         Calls {
             caller,
             draft,

@@ -97,6 +97,7 @@ impl Connection {
             may_write: self.access.has(Right::Write),
             refuses_growth,
             work_max: context.resources.script_work_max,
+            collection_bytes_max: context.resources.collection_bytes_max,
             level: context.backend.level(),
             memory_bytes_max: context
                 .budget

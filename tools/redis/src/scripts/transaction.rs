@@ -7,7 +7,6 @@
 //! queries and script requests. Its reply is that of a transaction's entry, with each script's result in RESP, or else an error in RESP.
 
 use logdrive::kv::{AnyCommand, AnyCommandView, Draft, Failure, Reply, with_reply_limit};
-use logdrive::levels;
 use logdrive_shard::Moment;
 
 use super::log_form::log_form;
@@ -74,7 +73,7 @@ pub(super) fn run(
     mut draft: Draft<'_>,
     run_script: impl FnMut(&ScriptRequest<'_>, Draft<'_>) -> Result<Outcome, String>,
 ) -> (Outcome, bool) {
-    draft.set_limited(request.level >= levels::LIMITED_ENTRIES);
+    request.limit(&mut draft);
     draft.limit_work(request.work_max.saturating_mul(DRAFT_NANOS_PER_WORK));
     let room_bytes = request.memory_bytes_max.into();
     let mut run = Run { request, draft, room_bytes, writes: Vec::new(), outcome: Outcome::default() };

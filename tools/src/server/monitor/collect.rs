@@ -72,6 +72,7 @@ fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
         ("snapshots.every_entries", core.snapshots.every_entries.to_string()),
         ("snapshots.every_bytes", Bytes(core.snapshots.every_bytes).to_string()),
         ("clients.request_bytes_max", Bytes(clients.request_bytes_max.into()).to_string()),
+        ("clients.collection_bytes_max", Bytes(config.resources.collection_bytes_max).to_string()),
         ("clients.arguments_max", clients.arguments_max.to_string()),
         ("clients.park_ms", clients.park_ms.to_string()),
         ("clients.large_write_percent", config.large_write_percent.to_string()),
@@ -155,6 +156,7 @@ impl Measured<'_> {
             recent_reads_per_s: per_second(&self.recent.reads),
             recent_write_p99_ms: p99_ms(&self.recent.writes),
             recent_read_p99_ms: p99_ms(&self.recent.reads),
+            nearly_full: logdrive::kv::nearly_full().into_iter().map(Into::into).collect(),
         };
     }
 

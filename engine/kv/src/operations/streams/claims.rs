@@ -11,6 +11,7 @@ use crate::nested::{Builder, Token};
 use crate::operations::options::is;
 use crate::operations::outcome::Outcome;
 use crate::reply::Failure;
+use crate::size_limit::SizeLimit;
 use crate::stream::{Changes, Delivery, Entry, Group, Id, Pending, Stream};
 use crate::table::Table;
 
@@ -114,7 +115,8 @@ pub(super) fn claim_at(
         return Ok(());
     }
     group.last = group.last.max(options.last);
-    edit(table, key, |stream| hand_over(stream, (name, group), consumer, clock, &changes))
+    let limit = table.size_limit;
+    edit(table, key, |stream| hand_over(stream, (name, group), consumer, (clock, limit), &changes))
 }
 
 pub(crate) fn claim_idle(table: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -190,7 +192,8 @@ pub(super) fn claim_idle_at(
     if changes.is_empty() {
         return Ok(());
     }
-    edit(table, key, |stream| hand_over(stream, (name, group), consumer, clock, &changes))
+    let limit = table.size_limit;
+    edit(table, key, |stream| hand_over(stream, (name, group), consumer, (clock, limit), &changes))
 }
 
 fn put_claimed(out: &mut Builder<'_>, entry: Entry<'_>, is_just_id: bool) -> Outcome {
@@ -206,18 +209,18 @@ fn hand_over(
     stream: &mut Stream,
     (name, mut group): (&[u8], Group),
     consumer: &[u8],
-    clock: GroupClock,
+    (clock, limit): (GroupClock, SizeLimit),
     changes: &Changes,
 ) -> Result<((), bool), Failure> {
     let claimed = || changes.iter().filter(|(_, change)| change.is_some()).map(|(id, _)| *id);
     if claimed().next().is_some() {
         let added = claimed().count() * Pending::bytes(consumer);
         // Only a stream that is nearly full needs to know what the former owners free.
-        if check_new_name(stream, consumer, added).is_err() {
+        if check_new_name(stream, consumer, added, limit).is_err() {
             let former = claimed().filter_map(|id| stream.pending(&group, id));
             let freed: usize = former.map(|pending| Pending::bytes(pending.consumer)).sum();
             if added > freed || stream.consumer(&group, consumer).is_none() {
-                check_new_name(stream, consumer, added.saturating_sub(freed))?;
+                check_new_name(stream, consumer, added.saturating_sub(freed), limit)?;
             }
         }
         stream.see_consumer(&mut group, consumer, clock.now());

@@ -2,7 +2,7 @@
 
 use logdrive_api::GroupClock;
 
-use super::shared::{ADDING_BYTES_MAX, edit, find, parse_ids, put_entry};
+use super::shared::{edit, find, parse_ids, put_entry};
 use super::trimming::Trim;
 use crate::nested::Builder;
 use crate::operations::options::{is, number};
@@ -10,6 +10,7 @@ use crate::operations::outcome::{Outcome, reply_integer, reply_value};
 use crate::read_context::ReadContext;
 use crate::record::KEY_BYTES_MAX;
 use crate::reply::{Failure, Reply};
+use crate::size_limit::SizeLimit;
 use crate::stream::{Entry, ITEM_BYTES_MAX, Id, Stream};
 use crate::table::Table;
 
@@ -64,6 +65,11 @@ pub(crate) fn may_trim(mut options: &[&[u8]]) -> bool {
     take_add_options(&mut options).is_ok_and(|(trim, _)| trim.is_given())
 }
 
+/// The most entries of a stream that those remove, apart from one for the entry that XADD adds.
+pub(crate) fn trimmed_max(stream: &Stream, mut options: &[&[u8]]) -> u64 {
+    take_add_options(&mut options).map_or(0, |(trim, _)| trim.count_max(stream))
+}
+
 pub(crate) fn add(table: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     add_at(table, table.group_clock(), arguments, reply)
 }
@@ -88,32 +94,34 @@ pub(super) fn add_at(
     if body.len() > KEY_BYTES_MAX || pairs.len() > FIELDS_MAX {
         return Err(Failure::TooLarge);
     }
+    let limit = table.size_limit;
     let id = edit(table, key, |stream| {
         if must_exist && !stream.exists() {
             return Ok((None, false));
         }
         let id = wanted.after(stream.header().last, clock.time_of_day())?;
-        append(stream, Entry { id, body }, &trim)?;
+        append(stream, Entry { id, body }, &trim, limit)?;
         Ok((Some(id.text()), true))
     })?;
     reply_value(reply, id.as_ref().map(AsRef::as_ref))
 }
 
 /// Appends an entry and trims, if the stream has room for the result.
-fn append(stream: &mut Stream, entry: Entry<'_>, trim: &Trim) -> Outcome {
+fn append(stream: &mut Stream, entry: Entry<'_>, trim: &Trim, limit: SizeLimit) -> Outcome {
+    let full = limit.failure(Failure::StreamFull);
     let change = |stream: &mut Stream| {
         stream.append(entry);
         trim.apply(stream);
     };
-    if stream.bytes() + ITEM_BYTES_MAX + entry.body.len() <= ADDING_BYTES_MAX {
+    if stream.bytes() + ITEM_BYTES_MAX + entry.body.len() <= limit.adding_bytes() {
         change(stream);
         return Ok(());
     }
     // The copy shares its parts with the stream.
-    let mut copy = trim.is_given().then(|| stream.clone()).ok_or(Failure::StreamFull)?;
+    let mut copy = trim.is_given().then(|| stream.clone()).ok_or(full)?;
     change(&mut copy);
-    if copy.bytes() > stream.bytes().max(ADDING_BYTES_MAX) {
-        return Err(Failure::StreamFull);
+    if copy.bytes() > stream.bytes().max(limit.adding_bytes()) {
+        return Err(full);
     }
     *stream = copy;
     Ok(())

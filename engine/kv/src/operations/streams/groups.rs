@@ -4,6 +4,7 @@ use super::shared::{check_new_name, edit, find, parse_ids, reply_bad_subcommand,
 use crate::operations::options::{is, number};
 use crate::operations::outcome::{Outcome, reply_integer};
 use crate::reply::{Failure, Reply};
+use crate::size_limit::SizeLimit;
 use crate::stream::{Changes, Id, Stream};
 use crate::table::Table;
 
@@ -71,12 +72,18 @@ impl<'a> Request<'a> {
     }
 
     /// Returns the reply, and whether anything changed.
-    fn apply(&self, stream: &mut Stream, now: u64) -> Result<(Reply<'static>, bool), Failure> {
+    fn apply(
+        &self,
+        stream: &mut Stream,
+        now: u64,
+        limit: SizeLimit,
+    ) -> Result<(Reply<'static>, bool), Failure> {
         let (name, last) = (self.name, stream.header().last);
         let (reply, group) = match (self.action, stream.group(name)) {
             (Action::Create(id), existing) => {
                 let id = if id == b"$" { last } else { Id::parse(id)? };
-                existing.map_or_else(|| check_new_name(stream, name, 0), |_| Err(Failure::GroupExists))?;
+                existing
+                    .map_or_else(|| check_new_name(stream, name, 0, limit), |_| Err(Failure::GroupExists))?;
                 stream.create_group(name, id, self.read);
                 return Ok((Reply::Ok, true));
             }
@@ -93,7 +100,7 @@ impl<'a> Request<'a> {
             (Action::CreateConsumer(consumer), Some(mut group))
                 if stream.consumer(&group, consumer).is_none() =>
             {
-                check_new_name(stream, consumer, 0)?;
+                check_new_name(stream, consumer, 0, limit)?;
                 stream.see_consumer(&mut group, consumer, now);
                 (Reply::Integer(1), group)
             }
@@ -124,7 +131,8 @@ pub(crate) fn manage(table: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
         _ => {}
     }
     let now = table.clock();
-    edit(table, request.key, |stream| request.apply(stream, now))?.encode(reply);
+    let limit = table.size_limit;
+    edit(table, request.key, |stream| request.apply(stream, now, limit))?.encode(reply);
     Ok(())
 }
 

@@ -4,8 +4,7 @@ use std::ops::Range;
 
 use super::progress::Extent;
 use super::shared::{
-    BATCH_MAX, DELIVERING_BYTES_MAX, DELIVERY_BYTES_MAX, check_new_name, count_or_all, edit, find, put_entry,
-    reply_error, view,
+    BATCH_MAX, DELIVERY_BYTES_MAX, check_new_name, count_or_all, edit, find, put_entry, reply_error, view,
 };
 use crate::decimal::integer;
 use crate::nested::{Builder, Token};
@@ -14,6 +13,7 @@ use crate::operations::outcome::{Outcome, reply_value};
 use crate::read_context::ReadContext;
 use crate::record::KEY_BYTES_MAX;
 use crate::reply::{Failure, put_values};
+use crate::size_limit::SizeLimit;
 use crate::stream::{Changes, Delivery, Group, Id, NAME_BYTES_MAX, Pending, Stream};
 use crate::table::Table;
 
@@ -203,14 +203,21 @@ pub(crate) fn read_group(table: &mut Table, arguments: &[&[u8]], reply: &mut Vec
     if consumer.len() > NAME_BYTES_MAX {
         return Err(Failure::NameTooLong);
     }
-    let mut reader = Reader { out: Builder::new(reply), request: &request, consumer, now, entries: 0 };
+    let mut reader = Reader {
+        out: Builder::new(reply),
+        request: &request,
+        consumer,
+        now,
+        limit: table.size_limit,
+        entries: 0,
+    };
     let (open, mut served, mut refusal) = (reader.out.open(Token::Keyed), 0, None);
     for (key, start) in request.keys.iter().zip(starts) {
         let outcome = edit(table, key, |stream| reader.serve(stream, key, name, start).map(|it| (it, it)));
         match outcome {
             Ok(is_served) => served += usize::from(is_served),
             // A full stream must not hold up the others.
-            Err(Failure::KeyFull) => refusal = Some(Failure::KeyFull),
+            Err(full @ (Failure::KeyFull | Failure::CollectionFull)) => refusal = Some(full),
             Err(failure) => return Err(failure),
         }
         if reader.out.bytes() >= REPLY_BYTES_MAX {
@@ -231,6 +238,7 @@ struct Reader<'a, 'o> {
     request: &'a Request<'a>,
     consumer: &'a [u8],
     now: u64,
+    limit: SizeLimit,
     /// The entries in the reply so far.
     entries: usize,
 }
@@ -241,14 +249,16 @@ impl Reader<'_, '_> {
         let Some(mut group) = stream.group(name) else { return Ok(false) };
         let Some(first) = start.next().or_else(|| first_after(stream, group.last)) else { return Ok(false) };
         if stream.consumer(&group, self.consumer).is_none() {
-            check_new_name(stream, self.consumer, 0)?;
+            check_new_name(stream, self.consumer, 0, self.limit)?;
         }
         let room = match start == UNDELIVERED && self.request.needs_ack {
-            true => DELIVERING_BYTES_MAX.saturating_sub(stream.bytes()) / Pending::bytes(self.consumer),
+            true => {
+                self.limit.delivering_bytes().saturating_sub(stream.bytes()) / Pending::bytes(self.consumer)
+            }
             false => usize::MAX,
         };
         if room == 0 {
-            return Err(Failure::KeyFull);
+            return Err(self.limit.failure(Failure::KeyFull));
         }
         self.out.put(Token::Pair);
         self.out.text(key);

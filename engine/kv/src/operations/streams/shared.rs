@@ -2,10 +2,10 @@
 
 use crate::nested::{Builder, Token};
 use crate::object::{Kind, Value};
-use crate::operations::limits::OBJECT_BYTES_MAX;
 use crate::operations::outcome::Outcome;
 use crate::read_context::ReadContext;
 use crate::reply::Failure;
+use crate::size_limit::SizeLimit;
 use crate::stream::{Entry, Group, ITEM_BYTES_MAX, Id, NAME_BYTES_MAX, Stream};
 use crate::table::Table;
 
@@ -16,11 +16,6 @@ pub(crate) const BATCH_MAX: usize = 10_000;
 /// for the reply to a write before it knows the entries.
 #[doc(hidden)]
 pub const DELIVERY_BYTES_MAX: usize = 1 << 20;
-
-/// XADD stops at this size, so that a full stream can still be delivered.
-pub(super) const ADDING_BYTES_MAX: usize = OBJECT_BYTES_MAX - (4 << 20);
-/// XREADGROUP stops at this size, so that new consumers can still claim what is pending.
-pub(super) const DELIVERING_BYTES_MAX: usize = OBJECT_BYTES_MAX - (1 << 20);
 
 /// The stream at a key, if any.
 pub(crate) fn find<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a Stream>, Failure> {
@@ -57,11 +52,10 @@ pub(super) fn edit<R>(
 }
 
 /// Checks a name that a group or a consumer is to be created with, and that the stream has room for it and for `bytes` more.
-pub(super) fn check_new_name(stream: &Stream, name: &[u8], bytes: usize) -> Outcome {
+pub(super) fn check_new_name(stream: &Stream, name: &[u8], bytes: usize, limit: SizeLimit) -> Outcome {
     match name.len() {
         len if len > NAME_BYTES_MAX => Err(Failure::NameTooLong),
-        len if stream.bytes() + ITEM_BYTES_MAX + len + bytes > OBJECT_BYTES_MAX => Err(Failure::KeyFull),
-        _ => Ok(()),
+        len => limit.check(stream.bytes() + ITEM_BYTES_MAX + len + bytes),
     }
 }
 

@@ -66,16 +66,22 @@ impl Trim {
         self.threshold.is_some()
     }
 
-    /// Returns the number of entries removed.
-    pub(super) fn apply(&self, stream: &mut Stream) -> u64 {
-        let mut count = match self.threshold {
-            None => return 0,
+    /// The entries beyond the threshold, up to the limit of `~`.
+    pub(super) fn count_max(&self, stream: &Stream) -> u64 {
+        let count = match self.threshold {
+            None => 0,
             Some(Threshold::Len(len)) => stream.header().len.saturating_sub(len),
             Some(Threshold::MinId(id)) => stream.count_before(id),
         };
+        let limit = self.limit.unwrap_or(DEFAULT_LIMIT);
+        if self.is_approximate && limit > 0 { count.min(limit) } else { count }
+    }
+
+    /// Returns the number of entries removed.
+    pub(super) fn apply(&self, stream: &mut Stream) -> u64 {
+        let mut count = self.count_max(stream);
         if self.is_approximate && count > 0 {
-            let limit = self.limit.unwrap_or(DEFAULT_LIMIT);
-            count = whole_batches(stream, if limit == 0 { count } else { count.min(limit) });
+            count = whole_batches(stream, count);
         }
         stream.trim(count);
         count

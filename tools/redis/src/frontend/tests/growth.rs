@@ -110,3 +110,36 @@ fn growth_stays_reserved_after_its_client_has_gone() {
     assert_eq!(fixture.frontend.context.budget.taken(), 0);
     assert!(fixture.frontend.context.memory_bytes > 10_000_000);
 }
+
+#[test]
+fn writes_and_scripts_get_the_configured_limit_from_level_7() {
+    let value = "x".repeat(60_000);
+    let script = format!("EVAL \"return redis.pcall('RPUSH', KEYS[1], ARGV[1])\" 1 {{a}}list {value}");
+    for level in [6, 7] {
+        let (mut fixture, key) = fixture();
+        fixture.set_level(level);
+        fixture.frontend.context.resources.collection_bytes_max = MIB;
+        (0..17).for_each(|_| assert!(fixture.ask(key, &format!("RPUSH {{a}}list {value}")).starts_with(':')));
+        for line in [&format!("RPUSH {{a}}list {value}"), &script] {
+            fixture.send(key, format!("{line}\r\n"));
+            let reply = replies(&mut fixture, &[key]);
+            assert_eq!(reply.contains("clients.collection_bytes_max"), level == 7, "{reply}");
+        }
+    }
+}
+
+#[test]
+fn script_whose_writes_exceed_a_payload_is_compressed_from_level_7() {
+    let script =
+        "EVAL \"for n = 1, 1200 do redis.call('RPUSH', KEYS[1], n .. string.rep('x', 1000)) end\" 1 {a}list";
+    for level in [6, 7] {
+        let (mut fixture, key) = fixture();
+        fixture.set_level(level);
+        fixture.send(key, format!("{script}\r\n"));
+        fixture.answer(0);
+        fixture.resume();
+        assert_eq!(fixture.asked()[0].bytes.len() < 1 << 16, level == 7);
+        replies(&mut fixture, &[key]);
+        assert_eq!(fixture.ask(key, "LLEN {a}list"), ":1200\r\n");
+    }
+}
