@@ -2,12 +2,13 @@
 //!
 //! Clients can write faster than snapshots free the log. Such a shortage passes by itself, so requests wait it out instead of failing. A
 //! log that has accepted no write for a whole `park_ms` needs an operator: from then on requests fail at once, and hold up no reads.
-//! A group that has stopped for lack of space gets the same time to resume, or to find a leader with more room.
+//! A group that has stopped for lack of space gets the same time to resume, or to find a leader with more room. So does one whose own
+//! log is at its limit, to finish its snapshot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logdrive::api::{DiskFault, Error};
+use logdrive::api::{Busy, DiskFault, Error};
 use logdrive_shard::{GroupId, Moment};
 
 use crate::pipeline::RetryReason;
@@ -28,6 +29,7 @@ impl FullLog {
         let since = match error {
             Error::OutOfSpace { .. } => *self.since.get_or_insert(now),
             Error::ApplyFailed(failure) if failure.disk_fault() == Some(DiskFault::Full) => now,
+            Error::Busy { why: Busy::GroupLog, .. } => now,
             _ => return false,
         };
         self.latest = Some((now, error));

@@ -9,9 +9,11 @@ use super::{PART_BYTES_MAX, Pack, Place, copy_with_capacity};
 pub(crate) const RELOCATED_BYTES_MAX: usize = 512 << 10;
 
 impl Pack {
-    /// Copies the parts that it shares with other packs.
+    /// Gives it copies of its parts. They have no room to spare, which the cost of an entry does not count.
     pub(crate) fn unshare(&mut self) {
-        (0..self.parts.len()).for_each(|index| self.parts.update(index, copy));
+        for index in 0..self.parts.len() {
+            self.parts.update(index, |part| part.items = Arc::new(part.items.to_vec()));
+        }
     }
 
     /// Moves a part to a new place, unless it is shared or missing. Returns the work, in bytes.

@@ -285,6 +285,13 @@ impl Connection {
                     Err(Error::NeedsLevel { .. }) if context.has_time() => {
                         self.on_returned(queue, seq, RetryReason::Busy, now.after(BUSY_RETRY_MIN));
                     }
+                    // The snapshot of a large collection takes far longer than an overload may.
+                    Err(error @ Error::Busy { why: Busy::GroupLog, .. })
+                        if context.backend.level() >= logdrive::levels::LARGE_COLLECTIONS
+                            && context.full_log.on_refusal(now, group, context.limits.park(), error) =>
+                    {
+                        self.on_returned(queue, seq, RetryReason::LogFull, now.after(BUSY_RETRY_MAX));
+                    }
                     Err(Error::Busy { retry_after, .. }) => {
                         let pause = retry_after.clamp(BUSY_RETRY_MIN, BUSY_RETRY_MAX);
                         self.on_returned(queue, seq, RetryReason::Busy, now.after(pause));

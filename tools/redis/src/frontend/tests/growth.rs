@@ -136,10 +136,29 @@ fn script_whose_writes_exceed_a_payload_is_compressed_from_level_7() {
         let (mut fixture, key) = fixture();
         fixture.set_level(level);
         fixture.send(key, format!("{script}\r\n"));
-        fixture.answer(0);
-        fixture.resume();
+        while fixture.asked()[0].policy.is_some() {
+            fixture.answer(0);
+            fixture.resume();
+        }
         assert_eq!(fixture.asked()[0].bytes.len() < 1 << 16, level == 7);
         replies(&mut fixture, &[key]);
         assert_eq!(fixture.ask(key, "LLEN {a}list"), ":1200\r\n");
+    }
+}
+
+#[test]
+fn write_waits_for_the_snapshot_of_its_group_from_level_7() {
+    use logdrive::api::{Busy, Error};
+    let full = Error::Busy { why: Busy::GroupLog, retry_after: std::time::Duration::ZERO };
+    for (level, millis, reply) in [(6, 1_000, "-BUSY"), (7, 3_000, "+OK"), (7, 6_000, "-BUSY")] {
+        let (mut fixture, key) = fixture();
+        fixture.set_level(level);
+        fixture.send(key, "SET foo 1\r\n");
+        for _ in 0..millis / 50 {
+            (0..fixture.asked().len()).for_each(|_| fixture.fail(0, full));
+            fixture.pass(50);
+        }
+        fixture.answer_all();
+        assert!(fixture.received(key).starts_with(reply), "{millis} ms at level {level}");
     }
 }
