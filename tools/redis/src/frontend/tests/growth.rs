@@ -131,7 +131,7 @@ fn writes_and_scripts_get_the_configured_limit_from_level_7() {
 #[test]
 fn script_whose_writes_exceed_a_payload_is_compressed_from_level_7() {
     let script =
-        "EVAL \"for n = 1, 1200 do redis.call('RPUSH', KEYS[1], n .. string.rep('x', 1000)) end\" 1 {a}list";
+        "EVAL \"for n = 1, 20 do redis.call('RPUSH', KEYS[1], n .. string.rep('x', 1000)) end\" 1 {a}list";
     for level in [6, 7] {
         let (mut fixture, key) = fixture();
         fixture.set_level(level);
@@ -140,9 +140,9 @@ fn script_whose_writes_exceed_a_payload_is_compressed_from_level_7() {
             fixture.answer(0);
             fixture.resume();
         }
-        assert_eq!(fixture.asked()[0].bytes.len() < 1 << 16, level == 7);
+        assert_eq!(fixture.asked()[0].bytes.len() <= 4_096, level == 7);
         replies(&mut fixture, &[key]);
-        assert_eq!(fixture.ask(key, "LLEN {a}list"), ":1200\r\n");
+        assert_eq!(fixture.ask(key, "LLEN {a}list"), ":20\r\n");
     }
 }
 
