@@ -92,18 +92,20 @@ fn large_stream_keeps_its_groups_under_a_new_name() {
 }
 
 #[test]
-fn values_in_memory_are_not_copied() {
+fn values_in_memory_are_copied_only_by_copy() {
     let mut pair = Pair::new();
     let element = "e".repeat(2_000);
     pair.apply((0..1_000).map(|_| command(&format!("rpush list {element}"))).collect());
     pair.apply(vec![set(b"bits", &vec![0x55; 2 * MIB], Expiry::Never)]);
     let lines = ["setbit bits 8000000 1", "getbit bits 9000000", "bitcount bits", "bitpos bits 1 1000000"];
-    let more = ["bitfield bits incrby u8 0 1 set i64 #200000 -1", "rename list other", "copy other list"];
+    let more = ["bitfield bits incrby u8 0 1 set i64 #200000 -1", "rename list other"];
     // A view must not cause copies either.
     let _view = pair.memory.freeze(0);
     for line in lines.into_iter().chain(more) {
         assert!(peak_in_memory(&mut pair, line) < MIB / 16, "{line}");
     }
+    // A copy takes at once what it would take after a restart, and no more.
+    assert!((2_000_000..2_000_000 + MIB / 8).contains(&peak_in_memory(&mut pair, "copy other list")));
 }
 
 #[test]
