@@ -1,7 +1,7 @@
 //! What executing an entry and estimating its cost need to know: a group's keys, and the steps of a transaction.
 
 use super::basic::QueryView;
-use super::codec::{AnyCommandView, allowance};
+use super::codec::{AnyCommandView, is_step};
 use super::query::AnyQueryView;
 use super::record::{Content, Record};
 use super::table::Table;
@@ -41,7 +41,7 @@ impl<'a> Step<'a> {
             Ok(AnyCommandView::Clear | AnyCommandView::Transaction { .. } | AnyCommandView::Watch { .. }) => {
                 None
             }
-            Ok(command) => allowance(step).is_none().then_some(Step::Command(command)),
+            Ok(command) => is_step(step).then_some(Step::Command(command)),
             Err(_) => match AnyQueryView::decode(step).ok()? {
                 AnyQueryView::Memory { .. }
                 | AnyQueryView::Scan { .. }

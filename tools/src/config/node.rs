@@ -69,6 +69,7 @@ pub(super) fn check(
     );
     let mut compare_interval_s = logdrive::runtime::StartOptions::default().compare_interval.as_secs();
     check.number("compare_interval_s", &file.compare_interval_s, 0, 31_536_000, &mut compare_interval_s);
+    let resources = file.clients.resources(&mut check.file);
     check.internal_keys(&file.log, &file.snapshots, &file.limits);
     let log_budget_bytes = check.log(&file.log, cores, &mut core);
 
@@ -99,7 +100,7 @@ pub(super) fn check(
         NodeConfig {
             engine,
             frontend,
-            resources: file.clients.resources(),
+            resources,
             lease_reads: file.clients.lease_reads,
             large_write_percent,
             compare_interval: std::time::Duration::from_secs(compare_interval_s),

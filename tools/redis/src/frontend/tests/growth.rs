@@ -110,3 +110,55 @@ fn growth_stays_reserved_after_its_client_has_gone() {
     assert_eq!(fixture.frontend.context.budget.taken(), 0);
     assert!(fixture.frontend.context.memory_bytes > 10_000_000);
 }
+
+#[test]
+fn writes_and_scripts_get_the_configured_limit_from_level_7() {
+    let value = "x".repeat(60_000);
+    let script = format!("EVAL \"return redis.pcall('RPUSH', KEYS[1], ARGV[1])\" 1 {{a}}list {value}");
+    for level in [6, 7] {
+        let (mut fixture, key) = fixture();
+        fixture.set_level(level);
+        fixture.frontend.context.resources.collection_bytes_max = MIB;
+        (0..17).for_each(|_| assert!(fixture.ask(key, &format!("RPUSH {{a}}list {value}")).starts_with(':')));
+        for line in [&format!("RPUSH {{a}}list {value}"), &script] {
+            fixture.send(key, format!("{line}\r\n"));
+            let reply = replies(&mut fixture, &[key]);
+            assert_eq!(reply.contains("clients.collection_bytes_max"), level == 7, "{reply}");
+        }
+    }
+}
+
+#[test]
+fn script_whose_writes_exceed_a_payload_is_compressed_from_level_7() {
+    let script =
+        "EVAL \"for n = 1, 20 do redis.call('RPUSH', KEYS[1], n .. string.rep('x', 1000)) end\" 1 {a}list";
+    for level in [6, 7] {
+        let (mut fixture, key) = fixture();
+        fixture.set_level(level);
+        fixture.send(key, format!("{script}\r\n"));
+        while fixture.asked()[0].policy.is_some() {
+            fixture.answer(0);
+            fixture.resume();
+        }
+        assert_eq!(fixture.asked()[0].bytes.len() <= 4_096, level == 7);
+        replies(&mut fixture, &[key]);
+        assert_eq!(fixture.ask(key, "LLEN {a}list"), ":20\r\n");
+    }
+}
+
+#[test]
+fn write_waits_for_the_snapshot_of_its_group_from_level_7() {
+    use logdrive::api::{Busy, Error};
+    let full = Error::Busy { why: Busy::GroupLog, retry_after: std::time::Duration::ZERO };
+    for (level, millis, reply) in [(6, 1_000, "-BUSY"), (7, 3_000, "+OK"), (7, 6_000, "-BUSY")] {
+        let (mut fixture, key) = fixture();
+        fixture.set_level(level);
+        fixture.send(key, "SET foo 1\r\n");
+        for _ in 0..millis / 50 {
+            (0..fixture.asked().len()).for_each(|_| fixture.fail(0, full));
+            fixture.pass(50);
+        }
+        fixture.answer_all();
+        assert!(fixture.received(key).starts_with(reply), "{millis} ms at level {level}");
+    }
+}
