@@ -13,10 +13,4 @@
 pub mod simulated;
 pub mod threads;
 
-/// A directory on the disk of the build, removed when dropped. The system's temporary directory may be in memory.
-pub fn temp_dir() -> tempfile::TempDir {
-    // Cargo gives `CARGO_TARGET_TMPDIR` only to test programs. They are in `target/PROFILE/deps`.
-    let parent = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("tmp");
-    std::fs::create_dir_all(&parent).unwrap();
-    tempfile::tempdir_in(parent).unwrap()
-}
+pub use logdrive_testkit_base::temp_dir;

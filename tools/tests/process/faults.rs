@@ -8,7 +8,7 @@ use std::time::Duration;
 use logdrive_testkit_base::mounting_tests;
 use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::wait::{retry, wait_for};
-use logdrive_testkit_processes::{Addresses, Cluster, Node, Shape, edit};
+use logdrive_testkit_processes::{Addresses, Cluster, Mounted, Node, Shape, edit};
 use redis::Commands;
 use rustix::process::Signal;
 
@@ -19,7 +19,6 @@ use super::full_disks::SMALL;
 use super::identity::copy;
 use super::log::find;
 use super::metrics::get;
-use super::mounted::Mounted;
 use super::placement::{done, restart};
 use super::relay::Relay;
 

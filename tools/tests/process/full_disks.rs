@@ -3,11 +3,10 @@
 use logdrive_testkit_base::mounting_tests;
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_testkit_base::wait::{now, patience, wait_for};
-use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, text};
+use logdrive_testkit_processes::{Cluster, Mounted, Node, Shape, logdrive, text};
 use redis::Commands;
 
 use super::admin::{DONE, ask};
-use super::mounted::Mounted;
 
 /// A log that needs no more than a small file system has.
 pub(super) const SMALL: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"10 MiB\"\n\

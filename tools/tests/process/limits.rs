@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use logdrive_shard::Random;
 use logdrive_testkit_base::mounting_tests;
 use logdrive_testkit_base::wait::{now, patience, retry, wait_for};
-use logdrive_testkit_processes::{Cluster, Node, RetryingClient, Shape};
+use logdrive_testkit_processes::{Cluster, Mounted, Node, RetryingClient, Shape};
 use redis::{Cmd, Commands, cmd};
 use rustix::process::Signal;
 
 use super::admin::say;
-use super::mounted::Mounted;
 use super::placement::{done, key_in};
 
 const MIB: u64 = 1 << 20;

@@ -32,7 +32,6 @@ mod members;
 mod memory;
 mod merges;
 mod metrics;
-mod mounted;
 mod on_disk;
 mod placement;
 mod placement_trouble;

@@ -1,13 +1,12 @@
 //! A wiped node is replaced by one command, and a dead or frozen one by none.
 
 use logdrive_testkit_base::wait::wait_for;
-use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, text};
+use logdrive_testkit_processes::{Cluster, Mounted, Node, Shape, edit, logdrive, text};
 use serde_json::{Value, json};
 
 use super::admin::{REFUSED, TIMED_OUT, UNWELL, wait_for_groups, wait_for_output};
 use super::doctor::wait_for_findings;
 use super::load::{check_cluster, under_load, wait_for_writes};
-use super::mounted::Mounted;
 use super::placement::{done, expect, grow, start_in_zones, wait_until_whole};
 
 /// Wipes a node, and gives its addresses another number.

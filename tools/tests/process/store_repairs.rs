@@ -2,12 +2,11 @@
 
 use logdrive_testkit_base::mounting_tests;
 use logdrive_testkit_base::wait::{retry, wait_for};
-use logdrive_testkit_processes::{Cluster, Node, Shape, edit};
+use logdrive_testkit_processes::{Cluster, Mounted, Node, Shape, edit};
 use redis::Commands;
 
 use super::admin::{UNWELL, wait_for_output};
 use super::doctor::{wait_for_findings, wait_for_no_findings};
-use super::mounted::Mounted;
 use super::on_disk::{shape, start, value};
 
 /// Nodes with the default reserve, each with its log and its store on one file system.

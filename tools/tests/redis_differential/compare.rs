@@ -1,6 +1,7 @@
 //! Removes from a reply what two correct servers may answer differently: order, chance, time and internal layout.
 
-use super::generate::Command;
+use logdrive_testkit_processes::commands::Command;
+
 use crate::redis_common::Reply;
 
 /// The fields of XINFO that depend on the clock or on Redis's radix tree.

@@ -3,16 +3,16 @@
 //! `LOGDRIVE_REDIS_SEEDS=FROM..TO` runs other seeds.
 
 mod compare;
-mod generate;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use logdrive_shard::Random;
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_testkit_processes::Shape;
+use logdrive_testkit_processes::commands::{Command, Generator, Template, keys, templates};
 
 use self::compare::{normalise, sort};
-use self::generate::{Command, Generator, Template, keys, templates};
 use crate::redis_common::{Client, Cluster, Reply};
 use crate::redis_server::Redis;
 
@@ -32,11 +32,16 @@ const UNWATCHED_BY_REDIS: [&str; 6] = ["XGROUP", "XREADGROUP", "XACK", "XCLAIM",
 /// The commands that [`Pair`] sends itself.
 const OWN_COMMANDS: [&str; 6] = ["MULTI", "WATCH", "FLUSHALL", "FLUSHDB", "RESET", "QUIT"];
 
+fn generator(seed: u64) -> Generator {
+    let mut random = Random::new(seed);
+    Generator::new(move |bound| random.below(bound))
+}
+
 #[test]
 fn every_command_is_generated() {
     let cluster = Cluster::start(1, 1, 1);
     let Reply::Array(offered) = Client::connect(cluster.address(1)).ask(&["COMMAND"]) else { panic!() };
-    let mut generator = Generator::new(0);
+    let mut generator = generator(0);
     let mut sent = BTreeSet::from(OWN_COMMANDS.map(String::from));
     for text in templates().iter().flat_map(|template| template.text.split(" ; ")).chain([SUBSCRIPTIONS]) {
         sent.extend((0..100).map(|_| generator.command(text).remove(0)));
@@ -76,7 +81,7 @@ fn compare_store(store: &str, first_seed: u64) {
     let mut differences = BTreeMap::new();
     for seed in seeds {
         let mut pair = Pair::connect(addresses, 2 + seed % 2);
-        if let Err((name, report)) = pair.run(&mut Generator::new(seed)) {
+        if let Err((name, report)) = pair.run(&mut generator(seed)) {
             differences.entry(name).or_insert(format!("seed {seed}, RESP{}: {report}", pair.protocol));
         }
     }

@@ -1,9 +1,12 @@
 //! The test kit's cluster of `logdrive` processes. However a test ends, its processes are killed by pid.
 //!
-//! It is a crate of its own so that the Redis client is neither optimised nor compiled for the engine's tests.
+//! It is a crate of its own so that the Redis client is neither optimised nor compiled for the engine's tests. It depends on no
+//! crate of the engine, so `logdrive-chaos` compiles without them.
 #![allow(missing_docs, clippy::unwrap_used, reason = "test helpers, in which a panic fails the test")]
 
 mod client;
+pub mod commands;
+mod mounted;
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -13,14 +16,14 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use logdrive::node::LEVEL_MAX;
-use logdrive_testkit::temp_dir;
 use logdrive_testkit_base::child::Running;
 use logdrive_testkit_base::ports::free_port;
+use logdrive_testkit_base::temp_dir;
 use logdrive_testkit_base::wait::{eventually, patience, retry, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 
 pub use client::{Addresses, RetryingClient, final_reply, is_transient};
+pub use mounted::{Frozen, Mounted};
 
 /// A cluster mostly waits, so several share a machine well. One per core of a large machine would crowd its disk.
 const CLUSTERS_MAX: u32 = 6;
@@ -88,10 +91,15 @@ impl Node {
     /// A node that is not running, on two free ports.
     fn new(id: u32, parent: &Path) -> Node {
         let address = || format!("127.0.0.1:{}", free_port());
+        Node::at(id, parent, address(), address())
+    }
+
+    /// A node that is not running, with its files in `parent`. The caller writes its configuration.
+    pub fn at(id: u32, parent: &Path, clients: String, peers: String) -> Node {
         Node {
             id,
-            clients: address(),
-            peers: address(),
+            clients,
+            peers,
             config: parent.join(format!("node-{id}.toml")),
             dir: parent.join(format!("node-{id}")),
             stderr: parent.join(format!("node-{id}.stderr")),
@@ -212,13 +220,17 @@ impl Node {
 
     /// The most memory that the process has had, as the kernel counts it, without the pages of the binary.
     pub fn peak_resident_bytes(&self) -> u64 {
-        let status = std::fs::read_to_string(self.proc_path("status")).unwrap();
+        self.peak_if_running().unwrap_or_else(|| panic!("node {} has died: {}", self.id, self.stderr()))
+    }
+
+    /// [`Node::peak_resident_bytes`] of a process that may have died.
+    pub fn peak_if_running(&self) -> Option<u64> {
+        let status = std::fs::read_to_string(self.proc_path("status")).ok()?;
         let kib = |name| {
-            let value = status.lines().find_map(|line| line.strip_prefix(name));
-            let value = value.unwrap_or_else(|| panic!("node {} has died: {}", self.id, self.stderr()));
-            value.trim_end_matches("kB").trim().parse::<u64>().unwrap()
+            let value = status.lines().find_map(|line| line.strip_prefix(name))?;
+            value.trim_end_matches("kB").trim().parse::<u64>().ok()
         };
-        (kib("VmHWM:") - kib("RssFile:")) << 10
+        Some(kib("VmHWM:")?.saturating_sub(kib("RssFile:")?) << 10)
     }
 
     pub fn wait_end(&mut self) -> ExitStatus {
@@ -351,7 +363,9 @@ impl Cluster {
         cluster.nodes.iter_mut().for_each(Node::wait_ready);
         for node in &cluster.nodes {
             node.wait_for_peers(cluster.nodes.len() - 1);
-            wait_for("the highest level", || node.status().filter(|status| status["level"] == LEVEL_MAX));
+            wait_for("the highest level", || {
+                node.status().filter(|status| status["level"] == status["level_max"])
+            });
         }
         wait_for("a complete catalog", || {
             cluster.nodes[0].status().filter(|status| {

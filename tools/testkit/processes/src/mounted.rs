@@ -4,47 +4,68 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use logdrive_testkit::temp_dir;
 use logdrive_testkit_base::mount::{mount, run};
+use logdrive_testkit_base::temp_dir;
 use logdrive_testkit_base::wait::retry;
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::ioctl::{Opcode, Setter, ioctl, opcode};
 
 /// A mounted file system, unmounted with this value. Its loop device goes with it.
-pub(crate) struct Mounted {
+pub struct Mounted {
     image: tempfile::TempDir,
-    pub(crate) root: PathBuf,
+    pub root: PathBuf,
 }
 
 impl Mounted {
     /// Creates `root` and mounts a new file system of `bytes` there.
-    pub(crate) fn new(root: &Path, bytes: u64) -> Mounted {
-        let directory = temp_dir();
+    pub fn new(root: &Path, bytes: u64) -> Mounted {
+        Mounted::with_image_in(temp_dir(), root, bytes)
+    }
+
+    /// Like [`Mounted::new`], with the data of the loop device in `directory`.
+    pub fn with_image_in(directory: tempfile::TempDir, root: &Path, bytes: u64) -> Mounted {
         mount(&directory.path().join("image"), root, bytes).unwrap();
         Mounted { image: directory, root: root.to_owned() }
     }
 
+    /// The file behind the loop device.
+    pub fn image(&self) -> PathBuf {
+        self.image.path().join("image")
+    }
+
     /// Fills the file system completely with an unrelated file.
-    pub(crate) fn fill(&self) {
+    pub fn fill(&self) {
         let mut filler = std::fs::File::options().append(true).create(true).open(self.filler()).unwrap();
         for piece in [1 << 20, 4096, 1] {
             while filler.write_all(&vec![7; piece]).and_then(|()| filler.sync_data()).is_ok() {}
         }
     }
 
-    pub(crate) fn make_room(&self) {
+    /// Takes all the free space but about `bytes`, without writing it.
+    pub fn fill_except(&self, bytes: u64) {
+        let filler = std::fs::File::create(self.filler()).unwrap();
+        let free = statvfs(&self.root).unwrap();
+        let mut size = (free.f_bfree * free.f_frsize).saturating_sub(bytes);
+        // A node may write meanwhile, and ext4 keeps some blocks for itself.
+        while size > 0 && fallocate(&filler, FallocateFlags::empty(), 0, size).is_err() {
+            size = size.saturating_sub(256 << 10);
+        }
+    }
+
+    pub fn make_room(&self) {
         std::fs::remove_file(self.filler()).unwrap();
         // Otherwise a power cut could bring the file back.
         std::fs::File::open(&self.root).unwrap().sync_all().unwrap();
     }
 
     /// Makes every write wait, until the result is dropped.
-    pub(crate) fn freeze(&self) -> Frozen<'_> {
+    pub fn freeze(&self) -> Frozen<'_> {
         run("fsfreeze", &["--freeze".as_ref(), &self.root]).unwrap();
         Frozen(self)
     }
 
     /// Stops the file system without flushing it: what was not durable is gone, and every further call fails.
-    pub(crate) fn cut_power(&self) {
+    pub fn cut_power(&self) {
         const SHUTDOWN: Opcode = opcode::read::<u32>(b'X', 125);
         const WITHOUT_FLUSH: u32 = 2;
         let root = std::fs::File::open(&self.root).unwrap();
@@ -53,10 +74,9 @@ impl Mounted {
     }
 
     /// Mounts it again, once nothing uses it.
-    pub(crate) fn restore_power(&self) {
+    pub fn restore_power(&self) {
         retry("the unmount", || run("umount", &[&self.root]));
-        let image = self.image.path().join("image");
-        retry("the mount", || run("mount", &["-o".as_ref(), "loop".as_ref(), &image, &self.root]));
+        retry("the mount", || run("mount", &["-o".as_ref(), "loop".as_ref(), &self.image(), &self.root]));
     }
 
     fn filler(&self) -> PathBuf {
@@ -64,7 +84,7 @@ impl Mounted {
     }
 }
 
-pub(crate) struct Frozen<'a>(&'a Mounted);
+pub struct Frozen<'a>(&'a Mounted);
 
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {

@@ -1,24 +1,22 @@
 //! Random commands from the templates in `commands.txt`.
 //!
-//! `(a|b)` is one of the alternatives, `[a|b]` one or none, and `(a)+` one to three repetitions. `$name` is drawn from [`Generator::draw`].
+//! `(a|b)` is one of the alternatives, `[a|b]` one or none, and `(a)+` one to three repetitions. `$name` is drawn from `Generator::draw`.
 //! A bracket within a word is text.
 
-use logdrive_shard::Random;
-
-pub(super) type Command = Vec<String>;
+pub type Command = Vec<String>;
 
 const TYPES: [&str; 6] = ["string", "hash", "set", "list", "sorted", "stream"];
 
 /// Arguments that are wrong in most places. None is a short time to live.
 const WRONG: [&str; 7] = ["{t}x", "-1", "0", "", "1.5", "99999999999999999999", "{t}string1"];
 
-pub(super) struct Template {
-    pub(super) text: &'static str,
-    pub(super) may_be_wrong: bool,
-    pub(super) may_be_nested: bool,
+pub struct Template {
+    pub text: &'static str,
+    pub may_be_wrong: bool,
+    pub may_be_nested: bool,
 }
 
-pub(super) fn templates() -> Vec<Template> {
+pub fn templates() -> Vec<Template> {
     let lines =
         include_str!("commands.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let template = |line: &'static str| Template {
@@ -30,27 +28,28 @@ pub(super) fn templates() -> Vec<Template> {
 }
 
 /// Every key that a template names.
-pub(super) fn keys() -> impl Iterator<Item = String> {
+pub fn keys() -> impl Iterator<Item = String> {
     let typed = TYPES.into_iter().flat_map(|kind| [1, 2].map(|n| format!("{{t}}{kind}{n}")));
     typed.chain(["{t}number", "{t}level", "{t}x"].map(String::from))
 }
 
-pub(super) struct Generator {
-    random: Random,
+pub struct Generator {
+    below: Box<dyn FnMut(u64) -> u64 + Send>,
     /// The time of the latest id for a new stream entry.
     id: u64,
 }
 
 impl Generator {
-    pub(super) fn new(seed: u64) -> Generator {
-        Generator { random: Random::new(seed), id: 0 }
+    /// `below` draws a number below its argument.
+    pub fn new(below: impl FnMut(u64) -> u64 + Send + 'static) -> Generator {
+        Generator { below: Box::new(below), id: 0 }
     }
 
-    pub(super) fn below(&mut self, bound: usize) -> usize {
-        self.random.below(bound as u64) as usize
+    pub fn below(&mut self, bound: usize) -> usize {
+        (self.below)(bound as u64) as usize
     }
 
-    pub(super) fn commands(&mut self, template: &Template) -> Vec<Command> {
+    pub fn commands(&mut self, template: &Template) -> Vec<Command> {
         let mut commands: Vec<Command> = template.text.split(" ; ").map(|text| self.command(text)).collect();
         if template.may_be_wrong && self.below(8) == 0 {
             let (command, wrong) = (&mut commands[0], self.one_of(&WRONG));
@@ -65,7 +64,7 @@ impl Generator {
         commands
     }
 
-    pub(super) fn command(&mut self, text: &str) -> Command {
+    pub fn command(&mut self, text: &str) -> Command {
         let mut command = Vec::new();
         self.expand(text, &mut command);
         command
