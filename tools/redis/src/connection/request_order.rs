@@ -292,6 +292,10 @@ impl Connection {
                     Err(error) if context.full_log.on_refusal(now, group, context.limits.park(), error) => {
                         self.on_returned(queue, seq, RetryReason::LogFull, now.after(BUSY_RETRY_MAX));
                     }
+                    // That read is sent again, and may then see later writes. So must this one.
+                    Ok(_) if kind == RequestKind::Read && self.follows_read_without_leader(queue, seq) => {
+                        self.on_returned(queue, seq, RetryReason::NoLeader, now.after(LEADER_RETRY));
+                    }
                     _ => self.finish(context, now, seq, result, reply),
                 }
                 self.maybe_continue(context, now, queue);

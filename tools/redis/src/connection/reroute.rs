@@ -38,6 +38,19 @@ impl Connection {
         }
     }
 
+    /// Whether an earlier read of the same group was returned to wait for a leader. During a transfer, a leader still answers
+    /// reads, except those that need a time entry.
+    pub(super) fn follows_read_without_leader(&self, queue: usize, seq: Seq) -> bool {
+        self.queues[queue].returned > 0 && {
+            let group = self.pipeline.get(seq).map(|pending| pending.group);
+            let mut earlier = self.pipeline.newest_first().rev().take_while(|(other, _)| *other != seq);
+            earlier.any(|(_, earlier)| {
+                (earlier.state, earlier.reason) == (RequestState::Returned, RetryReason::NoLeader)
+                    && Some(earlier.group) == group
+            })
+        }
+    }
+
     /// Whether a later request may write to the same slot.
     pub(super) fn has_later_request(&self, seq: Seq) -> bool {
         let slot = self.pipeline.get(seq).map(|pending| pending.slot);

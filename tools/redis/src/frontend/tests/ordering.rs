@@ -96,6 +96,22 @@ fn a_request_waits_while_leadership_is_handed_over() {
 }
 
 #[test]
+fn read_refused_during_transfer_takes_later_reads_with_it() {
+    let transferring = Error::Busy { why: Busy::Transferring, retry_after: Duration::from_millis(5) };
+    for (leader, reply) in [(NodeId(2), "-MOVED 12182 127.0.0.1:7002\r\n"), (NodeId(1), "$-1\r\n")] {
+        let (mut fixture, key) = fixture();
+        fixture.send(key, "GET {foo}expired\r\nGET foo\r\n");
+        fixture.fail(0, transferring);
+        fixture.answer(0);
+        assert_eq!(fixture.received(key), "");
+        fixture.lead(group_of("foo"), leader);
+        fixture.pass(2);
+        fixture.answer_all();
+        assert_eq!(fixture.received(key), reply.repeat(2));
+    }
+}
+
+#[test]
 fn requests_without_a_leader_wait_for_one_and_keep_their_order() {
     let (mut fixture, key) = fixture();
     let group = group_of("foo");
