@@ -24,12 +24,12 @@ pub struct Rules<'a> {
 /// The rules of this repository.
 pub const RULES: Rules<'static> = Rules {
     crates: "logdrive-shard logdrive-wal logdrive-support logdrive-testkit-base logdrive-xtask
-        < logdrive-api
-        < logdrive-formats logdrive-kv
+        < logdrive-api logdrive-testkit-processes
+        < logdrive-formats logdrive-kv logdrive-chaos
         < logdrive-core logdrive-maintenance
         < logdrive
         < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-sim logdrive-testkit
-        < logdrive-bench logdrive-redis logdrive-testkit-processes
+        < logdrive-bench logdrive-redis
         < logdrive-tools",
     layers: LAYERS,
     cycles: CYCLES,
@@ -59,6 +59,10 @@ const LAYERS: &[(&str, &str)] = &[
         "executor < base < net resize < identity < shared < task < cluster < routing < client < lifecycle < restore < mod",
     ),
     ("tools/src", "base < config diagnosis left_out < admin offline server < lib main"),
+    (
+        "tools/chaos/src",
+        "options report < client sandbox < cluster workloads < faults operator < modes < main",
+    ),
     (
         "tools/sim/src",
         "clock counts random < check plan < machine trace < cluster < workload < world < faults oracle < report

@@ -1,0 +1,16 @@
+//! A Redis Cluster client that never repeats what may have been executed, unlike those that applications use.
+
+mod connection;
+mod directory;
+mod requests;
+
+pub(crate) use connection::{Connection, Reply};
+pub(crate) use directory::Directory;
+pub(crate) use logdrive_testkit_processes::commands::Command;
+pub(crate) use requests::{Client, Outcome};
+
+/// Builds a [`Command`] from anything that can be displayed.
+macro_rules! command {
+    ($($word:expr),+ $(,)?) => { vec![$($word.to_string()),+] };
+}
+pub(crate) use command;

@@ -1,0 +1,81 @@
+//! A node's `node.toml`. Logs are small and snapshots frequent, so that a run of minutes recycles and transfers them often.
+
+use fastrand::Rng;
+
+use super::host::Host;
+use super::memory::{STORE_BYTES, limit_bytes};
+use crate::options::{Mode, Options};
+use crate::sandbox::Sandbox;
+
+/// The configuration of `host`, which lists `nodes`. It has only keys that the last release knows.
+pub(super) fn text(
+    options: &Options,
+    sandbox: &Sandbox,
+    cluster: u64,
+    host: &Host,
+    nodes: &[Host],
+    rng: &mut Rng,
+) -> String {
+    let addresses =
+        |host: &Host| format!("peers = \"{}\"\nclients = \"{}\"\n", host.node.peers, host.node.clients);
+    let mut text = format!(
+        "cluster = {cluster}\nnode = {}\ndirectory = {:?}\ngroups = {}\ncores = {}\n[listen]\n{}",
+        host.node.id,
+        host.node.dir,
+        options.groups,
+        options.cores,
+        addresses(host)
+    );
+    // A file lists at most nine nodes, and a node that joins is the last.
+    for node in &nodes[nodes.len().saturating_sub(9)..] {
+        text += &format!("[[nodes]]\nid = {}\n{}", node.node.id, addresses(node));
+    }
+    text += "[security]\ninsecure = true\n[limits]\npayload_bytes = \"256 KiB\"\n";
+    text += &(timing(options) + &clients(options, sandbox) + &storage(options, rng));
+    if host.is_on_disk {
+        text += &format!("[store]\nengine = \"disk\"\nmemory_bytes = {STORE_BYTES}\n");
+    }
+    if options.automatic {
+        text += "[ranges]\nautomatic = true\nbytes_max = \"192 KiB\"\nload_max = 400\ninterval_ms = 500\nmerge_after_s = 3\n";
+    }
+    text
+}
+
+fn timing(options: &Options) -> String {
+    let keys = match (options.mode, options.slow) {
+        // An election is a failure, so a stall of the machine must not cause one.
+        (Mode::Planned, true) => "preset = \"wan\"\nelection_base_ms = 20000\ndisk_stall_ms = 600000",
+        (Mode::Planned, false) => "preset = \"wan\"\ndisk_stall_ms = 60000",
+        (_, true) => "preset = \"cross-zone\"\ndisk_stall_ms = 60000",
+        (_, false) => "preset = \"lan\"",
+    };
+    format!("[timing]\n{keys}\n")
+}
+
+fn clients(options: &Options, sandbox: &Sandbox) -> String {
+    // This also raises a script's limit on CPU time, which an unoptimised Lua would reach.
+    let mut text = "[clients]\nscript_work_max = 200000000\n".to_owned();
+    if sandbox.cgroup.is_none() {
+        text += &format!("memory_bytes_max = {}\n", limit_bytes(options));
+    }
+    if options.mode == Mode::Planned && options.slow {
+        text += "park_ms = 120000\nbusy_ms = 120000\n";
+    }
+    text
+}
+
+fn storage(options: &Options, rng: &mut Rng) -> String {
+    let (budget_bytes, group_bytes) = (options.log_bytes(), options.log_bytes() / 8);
+    // Large groups would do nothing but write snapshots.
+    let every_entries = if options.fills_memory() { 20_000 } else { 400 };
+    let durable_writes = if rng.bool() { "dsync" } else { "fsync" };
+    let compression = if rng.bool() { "lz4" } else { "off" };
+    format!(
+        "[log]\nbudget_bytes = {budget_bytes}\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"128 KiB\"\n\
+         durable_writes = \"{durable_writes}\"\n\
+         [snapshots]\nevery_entries = {every_entries}\nevery_bytes = {}\n\
+         keep_trailing_entries = 60\nkeep_trailing_bytes = \"256 KiB\"\ngroup_log_bytes = {group_bytes}\n\
+         compression = \"{compression}\"\n",
+        group_bytes / 4
+    )
+}

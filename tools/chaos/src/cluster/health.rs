@@ -1,0 +1,147 @@
+//! Waits until a cluster works. A wait that runs out is a violation.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
+
+use super::host::Host;
+use super::nodes::Cluster;
+use crate::client::{Connection, Reply, command};
+use crate::report::{after, require, retry, say, should_stop, violation};
+
+impl Cluster {
+    pub(crate) fn check_alive(&mut self) {
+        self.hosts.iter_mut().for_each(Host::check_alive);
+    }
+
+    /// Repeats `attempt` for at most `time`, and watches the processes meanwhile. A violation ends the wait.
+    pub(crate) fn wait_for<T>(
+        &mut self,
+        time: Duration,
+        mut attempt: impl FnMut(&mut Cluster) -> Result<T>,
+    ) -> Result<T> {
+        retry(time, || {
+            self.check_alive();
+            match attempt(self) {
+                Err(error) if !should_stop() => Err(error),
+                result => Ok(result),
+            }
+        })?
+    }
+
+    /// Waits until a new cluster has its catalog, and gives each group its number of replicas.
+    pub(crate) fn form(&mut self) -> Result<()> {
+        let (time, replicas) = (self.options.long_patience(), self.options.replicas);
+        self.wait_for(time, |cluster| {
+            cluster.hosts.iter().try_for_each(check_cores)?;
+            let line = format!("rebalance --replicas {replicas} {}", cluster.admin.wait());
+            cluster.admin.run(&line)?.success()
+        })
+        .context("the cluster did not form")?;
+        Ok(())
+    }
+
+    /// Every core of every node answers, hears its peers, and knows a leader of each group. Leaders alone would not show that.
+    pub(crate) fn wait_for_cores(&mut self, time: Duration) {
+        for at in self.all() {
+            if require("healthy nodes", self.wait_for(time, |cluster| check_cores(&cluster.hosts[at])))
+                .is_none()
+            {
+                self.hosts[at].save_stacks();
+            }
+        }
+    }
+
+    /// No node lacks data or space, so that the cluster can bear the loss of one.
+    pub(crate) fn wait_for_repairs(&mut self) {
+        let time = self.options.long_patience();
+        self.wait_for_cores(time);
+        let is_repaired = |host: &Host| {
+            let status = status(host)?;
+            let is_intact = |core: &Value| {
+                core["damaged"] == 0 && core["stopped"] == 0 && core["log_out_of_space"] == false
+            };
+            ensure!(cores(&status).iter().all(is_intact), "node {}: {}", host.node.id, status["cores"]);
+            Ok(())
+        };
+        require("repairs", self.wait_for(time, |cluster| cluster.hosts.iter().try_for_each(is_repaired)));
+    }
+
+    /// Lets a drained node lead again.
+    pub(crate) fn end_drain(&mut self, at: usize) {
+        let line = format!("node drain {} --undo", self.hosts[at].node.id);
+        let undone =
+            self.wait_for(self.options.long_patience(), |cluster| cluster.admin.run(&line)?.success());
+        require("admin commands", undone);
+    }
+
+    /// The catalog has finished what it accepted.
+    pub(crate) fn wait_for_operations(&mut self) {
+        let has_ended = self.wait_for(self.options.long_patience(), |cluster| {
+            let overview = cluster.admin.run("node list")?.success()?;
+            let running = overview["running"].as_array().context("`node list` has no field `running`")?;
+            ensure!(
+                running.is_empty() && overview["queued"] == 0,
+                "still under way: {}",
+                overview["running"]
+            );
+            Ok(())
+        });
+        require("operations end", has_ended);
+    }
+
+    /// All replicas of every group have the same state.
+    pub(crate) fn compare_digests(&mut self, when: &str) {
+        // A group may move or end while it is compared.
+        let compared = self.wait_for(self.options.long_patience(), |cluster| {
+            let answer = cluster.admin.run("group digest all --wait 10")?;
+            let groups = answer.json["groups"].as_array().into_iter().flatten();
+            let different: Vec<_> = groups.filter(|group| group["verdict"] == "different").collect();
+            if !different.is_empty() {
+                violation("digests", format_args!("{when}: {}", serde_json::to_string(&different)?));
+                return Ok(());
+            }
+            let equal = answer.success()?["equal"].as_u64().unwrap_or(0);
+            ensure!(equal >= cluster.options.groups, "only {equal} groups were compared");
+            say(format_args!("{when}: the replicas of {equal} groups are equal"));
+            Ok(())
+        });
+        require("digests", compared.context(when.to_owned()));
+    }
+
+    /// The feature level in use on a node, and the highest of its build.
+    pub(crate) fn levels(&mut self, at: usize) -> Result<(u64, u64)> {
+        let status = self.wait_for(self.options.long_patience(), |cluster| status(&cluster.hosts[at]))?;
+        status["level"].as_u64().zip(status["level_max"].as_u64()).context("the status has no feature levels")
+    }
+
+    /// Checks the logs, and ends all processes.
+    pub(crate) fn shut_down(&mut self) {
+        self.check_alive();
+        self.hosts.iter_mut().for_each(Host::retire);
+    }
+}
+
+fn check_cores(host: &Host) -> Result<()> {
+    let status = status(host)?;
+    let is_well = |core: &Value| core["leaderless"] == 0 && core["links_alive"] != 0;
+    let cores = cores(&status);
+    ensure!(!cores.is_empty() && cores.iter().all(is_well), "node {}: {}", host.node.id, status["cores"]);
+    Ok(())
+}
+
+fn cores(status: &Value) -> &[Value] {
+    status["cores"].as_array().map_or(&[], Vec::as_slice)
+}
+
+fn status(host: &Host) -> Result<Value> {
+    let id = host.node.id;
+    let mut connection = Connection::open(host.address()).with_context(|| format!("node {id}"))?;
+    let (replies, error) =
+        connection.exchange(&[command!["LOGDRIVE", "STATUS"]], after(Duration::from_secs(5)));
+    let [Reply::Text(json)] = &replies[..] else {
+        bail!("node {id} gives no status: {replies:?}, {error:?}")
+    };
+    Ok(serde_json::from_str(json)?)
+}

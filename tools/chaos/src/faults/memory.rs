@@ -1,0 +1,105 @@
+//! Fills the nodes' memory. They must stay under their cap, also through a restart, and take writes again after deletes.
+
+use anyhow::{Context, Result};
+use rustix::process::Signal;
+
+use crate::client::{Client, Command, command};
+use crate::cluster::{Cluster, cap_bytes};
+use crate::report::{require, should_stop};
+use crate::workloads::{noise, tags, wait_for_service};
+
+const VALUE_BYTES: usize = 200_000;
+
+/// One step adds this many values, or a copy of a hash that is as large.
+const VALUES_PER_STEP: usize = 10;
+const STEP_BYTES: u64 = (VALUES_PER_STEP * VALUE_BYTES) as u64;
+
+/// The fields of that hash for each value.
+const FIELDS: usize = 400;
+
+/// Long names take much memory in few entries.
+const WATCHED_NAME_BYTES: usize = 2000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Filler {
+    Strings,
+    /// They share their parts until they are loaded from a snapshot.
+    Copies,
+    /// They leave no key to delete.
+    Watches,
+}
+
+pub(super) fn fill(cluster: &mut Cluster, filler: Filler) -> Result<String> {
+    let (options, mut client) = (cluster.options, cluster.client("filler"));
+    cluster.wait_for_repairs();
+    let (tags, value) = (tags(options), noise(&mut cluster.rng, VALUE_BYTES));
+    // By tag.
+    let mut keys: Vec<Vec<String>> = vec![Vec::new(); tags.len()];
+    if filler == Filler::Copies {
+        for (tag, keys) in tags.iter().zip(&mut keys) {
+            keys.push(create_template(&mut client, tag, &value)?);
+        }
+    }
+    // If nothing counted it, this would take each node beyond its cap.
+    let offered_bytes = cap_bytes(options) * 5 / 4 * u64::from(options.nodes) / u64::from(options.replicas);
+    let (mut accepted_bytes, mut refusals) = (0, 0);
+    for step in 0..(offered_bytes / STEP_BYTES) as usize {
+        let (tag, keys) = (&tags[step % tags.len()], &mut keys[step % tags.len()]);
+        let count = if filler == Filler::Copies { 1 } else { VALUES_PER_STEP };
+        let names: Vec<String> = (0..count).map(|number| format!("{tag}filler{step}-{number}")).collect();
+        let commands: Vec<Command> =
+            names.iter().flat_map(|key| commands(filler, tag, key, &value)).collect();
+        match client.pipeline(tag, &commands).iter().all(|outcome| outcome.reply().is_some()) {
+            true => (accepted_bytes, refusals) = (accepted_bytes + STEP_BYTES, 0),
+            false => refusals += 1,
+        }
+        keys.extend(names);
+        if refusals == tags.len() || should_stop() {
+            break;
+        }
+    }
+    let at = restart_from_snapshots(cluster)?;
+    for (tag, keys) in tags.iter().zip(keys).filter(|(_, keys)| !keys.is_empty() && !should_stop()) {
+        let deleted = client.insist(tag, &[[command!["DEL"], keys].concat()]);
+        require("deletes on a full node", deleted).context("the memory stays full")?;
+    }
+    require("writes after deletes", wait_for_service(&mut client, options.long_patience()));
+    let full = if refusals == tags.len() { " until all groups refused" } else { "" };
+    Ok(format!("{} MiB{full}, with a restart of node {}", accepted_bytes >> 20, cluster.hosts[at].node.id))
+}
+
+fn commands(filler: Filler, tag: &str, key: &str, value: &str) -> Vec<Command> {
+    match filler {
+        Filler::Strings => vec![command!["SET", key, value]],
+        Filler::Copies => vec![command!["COPY", format!("{tag}template"), key]],
+        Filler::Watches => {
+            let name = |number| format!("{key}-{number}{}", &value[..WATCHED_NAME_BYTES]);
+            let names = (0..VALUE_BYTES / WATCHED_NAME_BYTES).map(name);
+            vec![command!["WATCH"].into_iter().chain(names).collect(), command!["UNWATCH"]]
+        }
+    }
+}
+
+fn create_template(client: &mut Client, tag: &str, value: &str) -> Result<String> {
+    let key = format!("{tag}template");
+    for batch in 0..VALUES_PER_STEP {
+        let fields =
+            (0..FIELDS).flat_map(|field| command![batch * FIELDS + field, value[..VALUE_BYTES / FIELDS]]);
+        client.insist(tag, &[command!["HSET", key].into_iter().chain(fields).collect()])?;
+    }
+    Ok(key)
+}
+
+/// Restarts a node that keeps its keys in memory, if there is one, and returns its index.
+fn restart_from_snapshots(cluster: &mut Cluster) -> Result<usize> {
+    let order = cluster.shuffled();
+    let at = order.iter().copied().find(|at| !cluster.hosts[*at].is_on_disk).unwrap_or(order[0]);
+    cluster
+        .admin
+        .run(&format!("group snapshot all --node {} --timeout-ms 60000", cluster.hosts[at].node.id))?;
+    cluster.check_alive();
+    cluster.hosts[at].stop(Signal::KILL);
+    cluster.hosts[at].start();
+    cluster.wait_for_cores(cluster.options.long_patience());
+    Ok(at)
+}

@@ -1,0 +1,43 @@
+//! Restores backups into new clusters, and checks that each is a consistent cut.
+
+use anyhow::Result;
+
+use crate::cluster::{Cluster, Host};
+use crate::operator::{BACKUPS, Backup};
+use crate::options::{Mode, Options};
+use crate::report::require;
+use crate::workloads::{Ledgers, wait_for_service};
+
+/// Restores the last backup, and an earlier one if there is any. `original` has been shut down.
+pub(super) fn check_backups(mut original: Cluster, backups: &[Backup], ledgers: &Ledgers) -> Result<()> {
+    let Some((last, earlier)) = backups.split_last() else { return Ok(()) };
+    require("backups", original.admin.run_offline(&format!("backup verify {BACKUPS}"))?.success());
+    original.hosts.clear();
+    // A restored cluster begins with elections, which must neither take long nor count as errors.
+    let options = Options { mode: Mode::Faults, automatic: false, ..original.options.clone() };
+    let options: &'static Options = Box::leak(Box::new(options));
+    for (id, backup) in (2..).zip(original.rng.choice(earlier).into_iter().chain([last])) {
+        let mut cluster = Cluster::prepare(options, original.sandbox, id, id as u32)?;
+        let restored = restore(&mut cluster, backup, ledgers);
+        require("backups", restored.map_err(|error| error.context(format!("backup {}", backup.number))));
+        cluster.shut_down();
+    }
+    Ok(())
+}
+
+fn restore(cluster: &mut Cluster, backup: &Backup, ledgers: &Ledgers) -> Result<()> {
+    for host in &cluster.hosts {
+        let config = host.node.config.strip_prefix(&cluster.sandbox.directory)?.display();
+        cluster
+            .admin
+            .run_offline(&format!("restore {BACKUPS} --backup {} --config ../{config}", backup.number))?
+            .success()?;
+    }
+    cluster.hosts.iter_mut().for_each(Host::start);
+    let (time, mut client) = (cluster.options.long_patience(), cluster.client("restored"));
+    cluster.wait_for_cores(time);
+    let appends = ledgers.check_restored(&mut client, &backup.during)?;
+    wait_for_service(&mut client, time)?;
+    cluster.compare_digests(&format!("backup {} is a consistent cut with {appends} appends", backup.number));
+    Ok(())
+}

@@ -1,0 +1,212 @@
+//! The command line.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, ValueEnum};
+
+/// Runs logdrive nodes in network namespaces of their own, and checks what clients see. Needs root.
+///
+/// Exits with 1 on a violation, with 2 for an invalid command line, and with 3 if the test could not run.
+#[derive(Clone, Debug, Parser)]
+#[command(name = "logdrive-chaos")]
+pub(crate) struct Options {
+    pub(crate) mode: Mode,
+    /// The `logdrive` binary to test.
+    #[arg(long, value_name = "PATH", value_parser = existing_file)]
+    pub(crate) binary: PathBuf,
+    /// The binary to upgrade from: release da519fc or later.
+    #[arg(long, value_name = "PATH", value_parser = existing_file, required_if_eq("mode", "upgrade"))]
+    pub(crate) old: Option<PathBuf>,
+    /// Fixes the random choices, but not how they interleave.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// How long to go on. Each chosen fault, or planned operation, happens at least once even if that takes longer.
+    #[arg(long, default_value_t = 240)]
+    pub(crate) seconds: u64,
+    /// The faults of the mode `faults`. By default all but those that fill the memory.
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) faults: Vec<Fault>,
+    /// What the operator does. By default everything.
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) operations: Vec<Operation>,
+    /// Let the cluster split, merge and move its groups by itself too.
+    #[arg(long)]
+    pub(crate) automatic: bool,
+    /// Where the nodes keep their keys.
+    #[arg(long, default_value = "mixed")]
+    pub(crate) store: Store,
+    /// The number of nodes.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(3..=9))]
+    pub(crate) nodes: u32,
+    /// The voters of each group.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=9))]
+    pub(crate) replicas: u32,
+    /// The number of configured groups.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=64))]
+    pub(crate) groups: u64,
+    /// The cores of each node.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=8))]
+    pub(crate) cores: u64,
+    /// The mean rest of the busiest clients between two steps. The others rest in proportion.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=1000))]
+    pub(crate) rest_ms: u64,
+    /// For a loaded machine or an unoptimised server: the nodes get long timeouts, and minutes instead of seconds to recover.
+    #[arg(long)]
+    pub(crate) slow: bool,
+    /// Keep the nodes' disks in memory, away from a busy disk. They still lose power.
+    #[arg(long)]
+    pub(crate) ram: bool,
+    /// Give each start of a node a monotonic clock that begins elsewhere.
+    #[arg(long)]
+    pub(crate) shift_clocks: bool,
+    /// Go on after the first violation.
+    #[arg(long)]
+    pub(crate) keep_going: bool,
+    /// Each run gets a directory in here. That of a failed run stays, with the nodes' logs and the history.
+    #[arg(long, default_value = "target/chaos")]
+    pub(crate) dir: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Mode {
+    /// Inject faults while the operator works.
+    Faults,
+    /// Inject no failure. Every request must succeed through the planned operations.
+    Planned,
+    /// Mix --old with --binary, roll back, upgrade, and compare the replicas at each stage.
+    Upgrade,
+    /// Cause violations on purpose. Passes only if each check finds its own.
+    Control,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Store {
+    Memory,
+    Disk,
+    /// Even nodes keep their keys on disk.
+    Mixed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Fault {
+    /// SIGKILL or SIGTERM for up to a majority.
+    Kill,
+    /// SIGKILL for all nodes at once.
+    KillAll,
+    /// SIGSTOP for up to 8 seconds.
+    Stop,
+    /// A minority is cut off. Clients mostly still reach it, and ask it for stale reads.
+    Partition,
+    /// A node hears nobody, or is heard by nobody.
+    OneWay,
+    /// Each node reaches only its neighbours.
+    Ring,
+    /// Up to 35 % of the packets between nodes are lost.
+    Loss,
+    /// One-way cuts that keep changing.
+    Flap,
+    /// A drained node is cut off, and must have fresh data soon afterwards.
+    Rejoin,
+    /// Another file fills the disks, sometimes with a restart meanwhile.
+    FullDisk,
+    /// Nodes lose what was not durable.
+    Power,
+    /// Disks fail under running nodes.
+    DeadDisk,
+    /// All nodes are cut off with uncommitted writes, and then stop, lose their disks or hand over.
+    Limbo,
+    /// A node falls far behind, and loses power while it installs snapshots.
+    Lag,
+    /// Files of a running or stopped node are deleted.
+    Files,
+    /// Leaders are drained and transferred while a node is cut off.
+    Drain,
+    /// A node is replaced while it, or another one, is cut off or dead.
+    Replace,
+    /// Strings fill the memory, a node restarts, and deletes must make room again.
+    FullMemory,
+    /// The same with copies of a collection.
+    Copies,
+    /// The same with the marks of watched keys.
+    Watches,
+}
+
+impl Fault {
+    pub(crate) fn fills_memory(self) -> bool {
+        matches!(self, Fault::FullMemory | Fault::Copies | Fault::Watches)
+    }
+
+    pub(crate) fn needs_own_disk(self) -> bool {
+        matches!(self, Fault::FullDisk | Fault::Power | Fault::DeadDisk | Fault::Limbo | Fault::Lag)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Operation {
+    Split,
+    Merge,
+    /// Move a group, mostly off its leader.
+    Move,
+    /// Transfer a group's leadership.
+    Transfer,
+    Snapshot,
+    Rebalance,
+    /// Take a backup. Two of them are restored at the end.
+    Backup,
+    /// Drain a node and restart it. Only the mode `planned` does this.
+    Restart,
+}
+
+impl Options {
+    /// Parses the command line, or exits with 2.
+    pub(crate) fn read() -> Options {
+        let mut options = Options::parse();
+        let refuse = |text: &str| Options::command().error(ErrorKind::ArgumentConflict, text).exit();
+        if options.mode != Mode::Faults && !options.faults.is_empty() {
+            refuse("only the mode `faults` takes --faults");
+        }
+        if options.replicas > options.nodes {
+            refuse("--replicas must not exceed --nodes");
+        }
+        if options.mode == Mode::Faults && options.faults.is_empty() {
+            options.faults.extend(Fault::value_variants().iter().filter(|fault| !fault.fills_memory()));
+        }
+        if options.operations.is_empty() {
+            options.operations = Operation::value_variants().to_vec();
+        }
+        if options.mode != Mode::Planned {
+            options.operations.retain(|operation| *operation != Operation::Restart);
+        }
+        options
+    }
+
+    /// How soon the cluster must serve again after a fault has ended.
+    pub(crate) fn patience(&self) -> Duration {
+        Duration::from_secs(if self.slow { 120 } else { 10 })
+    }
+
+    /// How long anything may take that copies data or waits for the catalog.
+    pub(crate) fn long_patience(&self) -> Duration {
+        Duration::from_secs(if self.slow { 240 } else { 90 })
+    }
+
+    /// The budget of a node's log. A full log refuses writes, which only a run with faults is there to see.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.cores * if self.mode == Mode::Faults && !self.fills_memory() { 16 << 20 } else { 128 << 20 }
+    }
+
+    pub(crate) fn fills_memory(&self) -> bool {
+        self.faults.iter().any(|fault| fault.fills_memory())
+    }
+}
+
+/// The name of a value on the command line.
+pub(crate) fn name(value: impl ValueEnum) -> String {
+    value.to_possible_value().expect("no value is hidden").get_name().to_owned()
+}
+
+fn existing_file(path: &str) -> Result<PathBuf, String> {
+    std::fs::canonicalize(path).map_err(|error| format!("{error}; build it first"))
+}

@@ -1,0 +1,108 @@
+//! Runs the clients of the workloads, each on its own thread.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use fastrand::Rng;
+
+use crate::client::{Client, Directory};
+use crate::options::Options;
+use crate::report::{counted, require, violation};
+
+pub(crate) trait Workload: Send + Sync {
+    /// Names its counts and its violations.
+    fn name(&self) -> &'static str;
+
+    /// The number of its clients, and how many times `--rest-ms` each rests between two steps.
+    fn pace(&self) -> (usize, u64);
+
+    fn prepare(&self, _client: &mut Client) -> Result<()> {
+        Ok(())
+    }
+
+    /// One step of the client with this number. An error is a violation.
+    fn step(&self, client: &mut Client, number: usize) -> Result<()>;
+
+    /// Checks the history against the final state, once all clients have stopped. An error is a violation.
+    fn check(&self, _client: &mut Client) -> Result<()> {
+        Ok(())
+    }
+}
+
+pub(crate) struct Load {
+    options: &'static Options,
+    directory: Directory,
+    rng: Rng,
+    workloads: Vec<Arc<dyn Workload>>,
+    threads: Vec<JoinHandle<()>>,
+    /// Each step holds it for reading.
+    gate: Arc<RwLock<()>>,
+    has_ended: Arc<AtomicBool>,
+}
+
+impl Load {
+    pub(crate) fn new(options: &'static Options, directory: &Directory, rng: Rng) -> Load {
+        let (directory, gate, has_ended) = (directory.clone(), Arc::default(), Arc::default());
+        Load { options, directory, rng, workloads: Vec::new(), threads: Vec::new(), gate, has_ended }
+    }
+
+    pub(crate) fn start(&mut self, workload: Arc<dyn Workload>) -> Result<()> {
+        workload.prepare(&mut self.client("set-up"))?;
+        let (clients, rests) = workload.pace();
+        let rest_us = self.options.rest_ms * rests * 1000;
+        for number in 0..clients {
+            let (workload, gate, has_ended) = (workload.clone(), self.gate.clone(), self.has_ended.clone());
+            let mut client = self.client(workload.name());
+            self.threads.push(std::thread::spawn(move || {
+                while !has_ended.load(Ordering::Relaxed) {
+                    let entered = gate.read();
+                    require(workload.name(), workload.step(&mut client, number));
+                    drop(entered);
+                    std::thread::sleep(Duration::from_micros(client.rng.u64(rest_us / 2..rest_us * 3 / 2)));
+                }
+            }));
+        }
+        self.workloads.push(workload);
+        Ok(())
+    }
+
+    /// Runs `during` while no client is in a step.
+    pub(crate) fn paused<T>(&self, during: impl FnOnce() -> T) -> T {
+        let _closed = self.gate.write().unwrap_or_else(PoisonError::into_inner);
+        during()
+    }
+
+    /// The workloads that have had no answer yet. They would pass their checks without showing anything.
+    pub(crate) fn unanswered(&self) -> Vec<&'static str> {
+        self.workloads
+            .iter()
+            .map(|workload| workload.name())
+            .filter(|name| counted(name, "done") == 0)
+            .collect()
+    }
+
+    pub(crate) fn stop(&mut self) -> Result<()> {
+        self.has_ended.store(true, Ordering::Relaxed);
+        self.threads
+            .drain(..)
+            .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a client has panicked")))
+    }
+
+    /// Runs each workload's final check.
+    pub(crate) fn check(&mut self) {
+        for name in self.unanswered() {
+            violation("service", format_args!("no request of {name} was answered"));
+        }
+        let mut client = self.client("final reads");
+        for workload in &self.workloads {
+            require(workload.name(), workload.check(&mut client));
+        }
+    }
+
+    fn client(&mut self, name: &'static str) -> Client {
+        Client::new(name, self.options, &self.directory, self.rng.fork())
+    }
+}

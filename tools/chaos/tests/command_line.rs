@@ -1,0 +1,36 @@
+//! The process test refuses a run that could not do what was asked, before it creates anything.
+
+use std::process::Command;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_logdrive-chaos");
+
+#[track_caller]
+fn assert_refused(arguments: &[&str], reason: &str) {
+    let directory = logdrive_testkit_base::temp_dir();
+    let output =
+        Command::new(PROGRAM).args(arguments).arg("--dir").arg(directory.path()).output().expect("it starts");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains(reason), "{stderr}");
+    assert_eq!(directory.path().read_dir().expect("it is still there").count(), 0);
+}
+
+#[test]
+fn missing_binary_is_refused() {
+    assert_refused(&["faults", "--binary", "absent/logdrive"], "absent/logdrive");
+}
+
+#[test]
+fn upgrade_needs_old_binary() {
+    assert_refused(&["upgrade", "--binary", PROGRAM], "--old");
+}
+
+#[test]
+fn planned_mode_refuses_faults() {
+    assert_refused(&["planned", "--binary", PROGRAM, "--faults", "kill"], "--faults");
+}
+
+#[test]
+fn more_replicas_than_nodes_are_refused() {
+    assert_refused(&["faults", "--binary", PROGRAM, "--nodes", "3", "--replicas", "5"], "--replicas");
+}
