@@ -25,7 +25,7 @@
 //! | `faults`, `oracle` | the effects of faults and traps; the checks, which only read the world |
 //! | `report` | outcomes and totals, as text and JSON |
 //! | `run` | the event loop, the phases of a run, seed ranges, shrinking and the command |
-//! | `user` | [`Simulation`] and its replay |
+//! | `user` | [`Simulation`], for a machine of your own |
 //!
 //! `README.md` in this directory describes the fault model and how to add a fault or a check.
 

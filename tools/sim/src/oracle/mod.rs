@@ -29,6 +29,7 @@ mod promises;
 mod raft;
 mod recovery;
 pub(crate) mod remains;
+pub(crate) mod replay;
 mod replicas;
 mod snapshot_answers;
 mod space_refusals;

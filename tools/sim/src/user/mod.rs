@@ -1,7 +1,6 @@
 //! Testing your own state machine under the simulator's faults. Start with [`Simulation`].
 
 mod blocking;
-mod replay;
 mod simulation;
 
 pub use self::blocking::Blocking;

@@ -8,13 +8,13 @@ use logdrive::api::{DiskMachine, StateMachine, TimingPreset};
 use logdrive_shard::Random;
 
 use super::blocking::Blocking;
-use super::replay::{Invariant, Replay};
 use crate::check::Violation;
 use crate::clock::MILLISECOND;
 use crate::machine::effects::StepLog;
 use crate::machine::erased::{AnyMachine, erase};
 use crate::machine::journal::{StoreFactory, store_factory};
 use crate::oracle;
+use crate::oracle::replay::{Invariant, Replay};
 use crate::plan::inputs::{GROUPS_MAX, MachineKind, Plan, Profile};
 use crate::plan::shape::Shape;
 use crate::report::outcome::Outcome;

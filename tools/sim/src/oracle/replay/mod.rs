@@ -148,7 +148,7 @@ impl GroupLog {
     }
 }
 
-pub(super) struct Replay {
+pub(crate) struct Replay {
     new_machine: Rc<dyn Fn() -> AnyMachine>,
     invariants: Vec<Invariant>,
     steps: StepLog,
@@ -172,7 +172,7 @@ fn open(mut machine: AnyMachine, plan: &Plan) -> AnyMachine {
 }
 
 impl Replay {
-    pub(super) fn new(
+    pub(crate) fn new(
         new_machine: Rc<dyn Fn() -> AnyMachine>,
         invariants: Vec<Invariant>,
         plan: &Plan,
@@ -445,4 +445,4 @@ impl Observer for Replay {
     }
 }
 
-pub(super) type Invariant = Rc<dyn Fn(&dyn Any, u32) -> Result<(), String>>;
+pub(crate) type Invariant = Rc<dyn Fn(&dyn Any, u32) -> Result<(), String>>;
