@@ -160,6 +160,8 @@ impl ProposalHandler<'_> {
 
     fn propose_session_entry(&mut self, (port, token): (PortId, u64), slot: Slot, op: SessionOp<'_>) {
         let mut entry = std::mem::take(&mut self.scratch.entry);
+        // It stays empty if the group is not here, and the proposal is refused.
+        entry.clear();
         if (slot.0 as usize) < self.rafts.len() {
             let expiry = u64::try_from(self.parts.settings.session_expiry.as_millis()).unwrap_or(u64::MAX);
             let is_pooled = self.parts.level >= levels::POOLED_SESSIONS;
