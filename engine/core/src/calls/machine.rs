@@ -30,6 +30,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         take_disk_jobs(&mut self.inner.backend, jobs);
     }
 
+    /// Runs long tasks on this thread instead of helpers, for a simulator. While tasks wait, `choose` is asked every millisecond with
+    /// their number, and picks the one that ends.
+    #[doc(hidden)]
+    pub fn simulate_helpers(&mut self, choose: impl FnMut(usize) -> Option<usize> + 'static) {
+        self.inner.backend.helpers.chooser = Some(Box::new(choose));
+    }
+
     /// Like [`Core::group_digest`], for either kind of machine. One on disk calls `reply` later, from a job, so a turn must follow.
     #[inline(never)]
     pub fn request_digest(

@@ -1,6 +1,6 @@
 //! The threads that do the long work of a state machine in memory, so that its core can go on.
 //!
-//! A task works on a copy, so only the time at which it ends depends on the threads. The simulator's machines have no tasks.
+//! A task works on a copy, so only the time at which it ends depends on the threads. The simulator has none, and chooses that time.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
@@ -35,8 +35,13 @@ pub(crate) struct LongRead {
 /// A group's slot, and the read that the task answers. Without one, it prepares the group's next entry.
 type Purpose = (u32, Option<LongRead>);
 
+/// Given the number of waiting tasks, picks the one that ends now, if any.
+type Chooser = Box<dyn FnMut(usize) -> Option<usize>>;
+
 #[derive(Default)]
 pub(crate) struct Helpers {
+    /// Takes the place of the threads in a simulation.
+    pub(crate) chooser: Option<Chooser>,
     threads: Option<ThreadPool>,
     waiting: VecDeque<(Purpose, Task)>,
     running: Vec<(Purpose, Receiver<Outcome>)>,
@@ -71,6 +76,11 @@ impl Helpers {
     #[inline]
     pub(crate) fn poll(&mut self, now: Moment) -> Option<(Purpose, Outcome)> {
         self.next_poll?;
+        if let Some(choose) = &mut self.chooser
+            && let Some((purpose, task)) = choose(self.waiting.len()).and_then(|at| self.waiting.remove(at))
+        {
+            self.running.push((purpose, start(None, task)));
+        }
         let ended = self.running.iter().enumerate().find_map(|(at, (_, outcome))| match outcome.try_recv() {
             Ok(outcome) => Some((at, outcome)),
             Err(TryRecvError::Empty) => None,
@@ -86,13 +96,14 @@ impl Helpers {
 
     fn start_waiting(&mut self, now: Moment) {
         while self.running.len() < THREADS_MAX
+            && self.chooser.is_none()
             && let Some((purpose, task)) = self.waiting.pop_front()
         {
             let threads =
                 self.threads.get_or_insert_with(|| ThreadPool::on_demand("logdrive-helper", THREADS_MAX));
-            self.running.push((purpose, start(threads, task)));
+            self.running.push((purpose, start(Some(threads), task)));
         }
-        self.next_poll = (!self.running.is_empty()).then(|| now.after(POLL_INTERVAL));
+        self.next_poll = (!self.busy.is_empty()).then(|| now.after(POLL_INTERVAL));
     }
 }
 
@@ -104,13 +115,17 @@ impl Drop for Helpers {
     }
 }
 
-/// Runs a task on another thread, or here if the system refuses one.
-fn start(threads: &ThreadPool, task: Task) -> Receiver<Outcome> {
+/// Runs a task on another thread, or here if there is none.
+fn start(threads: Option<&ThreadPool>, task: Task) -> Receiver<Outcome> {
     let (sender, outcome) = channel();
     let work = move || {
         let mut reply = Vec::new();
         // The core may have stopped.
         let _ = sender.send(contained(|| task(&mut reply)).map(|()| reply));
+    };
+    let Some(threads) = threads else {
+        work();
+        return outcome;
     };
     if let Err((error, work)) = threads.submit(work) {
         tracing::warn!(%error, "cannot start a thread for a long command, so it holds up its core; raise the limit on threads");
