@@ -22,7 +22,7 @@
 //! | `cluster` | nodes, disks, network, clocks and the faults in effect |
 //! | `workload` | clients, their connections and history, programs and the operators |
 //! | `world` | all parts together, and what the checks must see: requests, frames, turns, starts and stops |
-//! | `faults`, `oracle` | the effects of faults and traps; the checks, which only read the world |
+//! | `faults`, `oracle` | the effects of faults and traps; the checks and the replay, which only read the world |
 //! | `report` | outcomes and totals, as text and JSON |
 //! | `run` | the event loop, the phases of a run, seed ranges, shrinking and the command |
 //! | `user` | [`Simulation`], for a machine of your own |

@@ -37,7 +37,7 @@ pub fn stream(seed: u64, purpose: RandomPurpose, thing: u64) -> Random {
     numbered_stream(seed, purpose as u64, thing)
 }
 
-/// The stream that decides when the cluster begins to number its replicas.
+/// The stream that decides the feature levels of a run, and when they rise.
 pub(crate) fn level_stream(seed: u64) -> Random {
     numbered_stream(seed, RandomPurpose::Mesh as u64 + 1, 0)
 }

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use clap::Parser;
+use logdrive_sim::cli::Options;
 use logdrive_sim::observer::CheckResult;
 use logdrive_sim::plan::Plan;
 use logdrive_sim::run::{Outcome, guard, outcome, run};
@@ -10,6 +12,22 @@ use logdrive_sim::trace::Trace;
 use logdrive_sim::world::World;
 use logdrive_sim::{oracle, report};
 use logdrive_testkit_base::sweep::is_full;
+
+/// Parses a command line that begins with `logdrive sim`.
+pub(crate) fn options(line: &str) -> Options {
+    #[derive(Parser)]
+    struct Command {
+        #[command(flatten)]
+        options: Options,
+    }
+    Command::try_parse_from(line.split(' ').skip(1)).unwrap().options
+}
+
+/// The plan of a command line that names one seed.
+pub(crate) fn plan_of(line: &str) -> Plan {
+    let options = options(line);
+    options.plan(options.args.seed.unwrap())
+}
 
 /// Runs seeds from the start of `seeds` until each wanted fault has struck and each wanted path was reached; a full sweep runs at least
 /// all of `seeds`. Every run must be clean.

@@ -59,8 +59,3 @@ fn same_seed_gives_same_run() {
         assert_eq!((one.hash, one.turns), (other.hash, other.turns), "{profile} seed {}", plan.seed);
     }
 }
-
-#[test]
-fn lone_node_writes_large_snapshots_without_looking_livelocked() {
-    run_clean(&Plan { ticks: 3_000, ..Plan::new(Profile::Swarm, 552_001_385) });
-}

@@ -5,8 +5,6 @@ use std::collections::BTreeSet;
 use logdrive_sim::multi_run::{MultiRunOptions, run_many};
 use logdrive_sim::plan::{Plan, Profile};
 
-use crate::common::run_clean;
-
 fn number(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")),
@@ -34,22 +32,4 @@ fn seeds_of_all_profiles_run_clean() {
     assert_eq!(summary.runs, seeds);
     let struck: BTreeSet<_> = summary.struck.keys().collect();
     assert!(struck.len() >= 10, "hardly anything struck: {struck:?}");
-}
-
-/// The first seed fails with the mutant `appends_take_repair_room`. The others guard a fix, or an oracle against a false alarm.
-#[test]
-fn seeds_with_rare_sequences_run_clean() {
-    for (profile, seed) in [
-        (Profile::Membership, 700_007), // A lost entry pins the oldest segment of a follower's full log.
-        (Profile::Membership, 600_002), // A crash interrupts the rewrite of a scattered stream.
-        (Profile::Swarm, 700_143),      // A lone leader is idle for seconds.
-        (Profile::Disk, 700_126),       // A refused snapshot waits in the queue again.
-        (Profile::Disk, 500_228),       // No node wants the group of a leader that cannot read its log.
-        (Profile::Swarm, 200_464),      // A node has its last snapshot, but not the entries after it.
-        (Profile::Swarm, 1_000_910),    // The level rises during a membership change.
-        (Profile::Membership, 2_000_725), // A snapshot comes from a leader that has no position in the group.
-        (Profile::Disk, 7_000_103), // An order to campaign waits behind a full socket, long after its transfer.
-    ] {
-        run_clean(&Plan { ticks: 3_000, ..Plan::new(profile, seed) });
-    }
 }

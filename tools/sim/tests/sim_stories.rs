@@ -490,8 +490,8 @@ fn service_returns_when_the_disk_of_the_leader_is_full() {
 
 #[test]
 fn new_members_hear_their_leaders_among_eighteen_nodes() {
-    // This seed's cluster does not number its replicas, so that every node takes a position in every group.
-    let plan = Plan { groups: 24, cores: 1, clients: 0, ..plan(2, 18) };
+    // At level 1 a cluster does not number its replicas, so that every node takes a position in every group.
+    let plan = Plan { groups: 24, cores: 1, clients: 0, ..plan(2, 18) }.with_levels(&[1]);
     let mut world = world(plan, |shape| (shape.everybody_votes, shape.filler_bytes) = (false, 0));
     world.run_for(PATIENCE).expect("no violation");
     for group in 0..24 {

@@ -1,6 +1,7 @@
 //! A seeded [`logdrive_wal::Buggify`]: makes production code do less at a time, or act sooner, than usual.
 //!
-//! Each run draws which points fire and how often. Each boot of each core has its own random stream.
+//! Each run draws which points fire and how often. Each boot of each core has its own random stream. A point that is not listed here
+//! is a coverage mark: it is counted, and never fires.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -8,7 +9,7 @@ use std::rc::Rc;
 use logdrive_shard::Random;
 use logdrive_wal::Point;
 
-use crate::counts::Counts;
+use crate::counts::{Counts, Marks, Tally};
 use crate::plan::inputs::Plan;
 use crate::random::{RandomPurpose, chance, stream};
 
@@ -43,6 +44,7 @@ pub struct RunBuggify {
     /// Bit set of cores whose caches are emptied in every turn.
     cacheless_cores: Cell<u128>,
     struck: RefCell<[u64; POINTS.len()]>,
+    pub(crate) marks: Marks,
 }
 
 impl RunBuggify {
@@ -63,6 +65,7 @@ impl RunBuggify {
             is_on: Cell::new(true),
             cacheless_cores: Cell::new(0),
             struck,
+            marks: Marks::default(),
         })
     }
 
@@ -83,13 +86,12 @@ impl RunBuggify {
         self.cacheless_cores.set(cores.fold(0, |bits, core| bits | 1 << core));
     }
 
-    /// Adds the points that fired to the coverage counts.
+    /// Adds the points that fired, and the marks, to the coverage counts.
     pub(crate) fn count(&self, reached: &mut Counts) {
         for ((_, name, _), &count) in POINTS.iter().zip(self.struck.borrow().iter()) {
-            if count > 0 {
-                *reached.entry(name).or_default() += count;
-            }
+            reached.tally_by(name, count);
         }
+        self.marks.borrow().iter().for_each(|(name, count)| reached.tally_by(name, *count));
     }
 }
 
@@ -103,7 +105,10 @@ pub struct CoreBuggify {
 
 impl CoreBuggify {
     pub(crate) fn strikes(&mut self, point: Point) -> bool {
-        let Some(place) = POINTS.iter().position(|(name, ..)| *name == point.0) else { return false };
+        let Some(place) = POINTS.iter().position(|(name, ..)| *name == point.0) else {
+            self.buggify.marks.borrow_mut().tally(point.0);
+            return false;
+        };
         let one_in = self.buggify.one_in[place];
         if POINTS[place].0 == CACHE_EMPTIED && self.buggify.cacheless_cores.get() >> self.core & 1 == 1 {
             // Draw no random number, so that the other points are unaffected.
@@ -141,6 +146,14 @@ mod tests {
         assert_eq!(strikes(), [false, true]);
         buggify.empty_caches(0..0);
         assert_eq!(strikes(), [false, false]);
+    }
+
+    #[test]
+    fn mark_is_counted_and_never_fires() {
+        let (buggify, mut counts) = (RunBuggify::of(&Plan::new(Profile::Swarm, 1), false), Counts::new());
+        assert!(!RunBuggify::of_core(&buggify, 0, 1).strikes(Point("a rare case")));
+        buggify.count(&mut counts);
+        assert_eq!(counts, Counts::from([("a rare case", 1)]));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use logdrive::core::LinkId;
 use logdrive::wire::{FrameView, VERSION_MAX};
 
 use super::node::CoreAt;
+use super::state::Cluster;
 use crate::check::Violation;
 use crate::clock::Nanos;
 use crate::plan::fault::LinkTrouble;
@@ -54,10 +55,16 @@ pub(crate) struct SimConnection {
     pub(crate) is_disturbed: bool,
     /// The last handshake was refused.
     pub(crate) is_refused: bool,
+    /// It is dialled whenever it is closed. Any other is dialled only while it is wanted.
+    pub(crate) is_kept: bool,
+    /// Side 0 has asked for it, and has not had it since.
+    pub(crate) is_wanted: bool,
+    /// Side 0 found it quiet after its last turn.
+    pub(crate) is_quiet: bool,
 }
 
 impl SimConnection {
-    pub(crate) fn new(ends: [CoreAt; 2]) -> SimConnection {
+    pub(crate) fn new(ends: [CoreAt; 2], is_kept: bool) -> SimConnection {
         SimConnection {
             ends,
             is_open: false,
@@ -68,6 +75,9 @@ impl SimConnection {
             unread_since: [None; 2],
             is_disturbed: false,
             is_refused: false,
+            is_kept,
+            is_wanted: false,
+            is_quiet: false,
         }
     }
 
@@ -115,6 +125,18 @@ impl SimConnection {
     pub(crate) fn is_socket_full(&self, to: usize, socket_bytes: usize) -> bool {
         self.bytes[to] >= socket_bytes
     }
+}
+
+pub(super) fn is_standing(cluster: &Cluster, ends: [CoreAt; 2]) -> bool {
+    let [ours, theirs] =
+        ends.map(|at| (cluster.cores[at.0].id, cluster.nodes[cluster.node_of(at)].cores.len() as u16));
+    logdrive::core::is_standing(ours, theirs)
+}
+
+/// Whether a link stays open whatever the dynamic groups need. Call it before there are any.
+pub(super) fn is_kept(cluster: &Cluster, ends: [CoreAt; 2]) -> bool {
+    let [ours, theirs] = ends.map(|at| cluster.groups_of(at));
+    is_standing(cluster, ends) || ours.iter().any(|group| theirs.iter().any(|other| other.id == group.id))
 }
 
 /// Parses a frame as its receiver will. Every frame that a core emits must parse.

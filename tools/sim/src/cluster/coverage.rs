@@ -1,13 +1,15 @@
 //! Counts the faults that struck a core and the paths that it reached.
 
 use logdrive::core::Slot;
-use logdrive_shard::LogIndex;
+use logdrive_shard::{LogIndex, Role};
 use logdrive_wal::OpKind;
 
 use super::node::CoreAt;
 use super::state::Cluster;
+use crate::check::ChangedSlot;
 use crate::counts::{Counts, Tally};
 use crate::plan::disk_fault::name_of;
+use crate::plan::setup::Setup;
 
 /// Counts the groups that detect data loss at startup.
 pub(crate) fn count_losses(cluster: &Cluster, reached: &mut Counts, at: CoreAt) {
@@ -28,6 +30,7 @@ pub(crate) fn count_losses(cluster: &Cluster, reached: &mut Counts, at: CoreAt) 
 pub(crate) fn collect_counters(cluster: &Cluster, reached: &mut Counts, at: CoreAt) {
     let Some(live) = &cluster.cores[at.0].live else { return };
     let counters = live.core.counters();
+    let health = live.core.health();
     let (evictions, read_errors) = live.core.cache_evictions_and_read_errors();
     let counts = [
         ("entries applied", counters.applied),
@@ -35,6 +38,8 @@ pub(crate) fn collect_counters(cluster: &Cluster, reached: &mut Counts, at: Core
         ("reads", counters.reads),
         ("lease reads", counters.lease_reads),
         ("busy", counters.busy),
+        ("proposals delayed", health.proposals_delayed),
+        ("proposals shed", health.proposals_shed),
         ("frames", counters.frames_out),
         ("frames ignored", counters.ignored),
         ("messages dropped", counters.dropped),
@@ -109,6 +114,24 @@ fn collect_snapshot_counters(cluster: &Cluster, reached: &mut Counts, at: CoreAt
     for (name, count) in counts {
         reached.tally_by(name, count);
     }
+}
+
+/// Counts the cases that only a core's last turn shows.
+pub(crate) fn count_turn_paths(
+    setup: &Setup,
+    cluster: &mut Cluster,
+    reached: &mut Counts,
+    at: CoreAt,
+    changed: &[ChangedSlot],
+) {
+    let Some(live) = &mut cluster.cores[at.0].live else { return };
+    let early = changed.iter().filter(|it| it.now.applied > it.before.applied.max(it.now.durable));
+    reached.tally_by("applies ahead of the log", early.count() as u64);
+    let resigned = changed.iter().filter(|it| it.before.role == Role::Leader && it.now.role != Role::Leader);
+    reached.tally_by("leaders shed", resigned.filter(|_| live.core.refuses_leaders()).count() as u64);
+    // One record can make an ordinary batch larger than its limit.
+    let usual_max = setup.settings.wal.batch_bytes_max + setup.settings.wal.payload_bytes_max;
+    reached.tally_by("long batches", (live.core.wal().disk().take_longest_write() > usual_max).into());
 }
 
 pub(crate) fn trace_leaders(cluster: &mut Cluster, reached: &mut Counts, at: CoreAt) {

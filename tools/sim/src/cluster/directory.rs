@@ -4,7 +4,7 @@ use std::ops::{Index, IndexMut, Range};
 
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId};
 
-use crate::machine::effects::{Cut, CutLog, Join};
+use crate::machine::effects::{Cut, CutLog, Forwarding, Join};
 use crate::machine::range::KEYS;
 
 /// How far a group has come.
@@ -142,12 +142,16 @@ impl Directory {
         let owned = self[parent].owned();
         let given = cut.key..owned.end.max(cut.key + 1);
         (self[cut.child].keys, self[cut.child].cut) = (given.clone(), Some(cut));
-        if cut.inherits {
-            self[cut.child].forwards = [&self[parent].forwards[..], &[(0..cut.key, parent)]].concat();
-        }
+        let known = self[parent].forwards.clone();
+        let (inherited, passed_on) = match cut.forwarding {
+            Forwarding::ToChildren => (Vec::new(), given),
+            Forwarding::BothWays => ([known, vec![(0..cut.key, parent)]].concat(), given),
+            Forwarding::Upwards => (known, cut.key..KEYS as u32),
+        };
+        self[cut.child].forwards = inherited;
         self[parent].children.push(cut);
         self[parent].reshaped.push((cut.place, owned.start..cut.key));
-        self[parent].forwards.push((given, cut.child));
+        self[parent].forwards.push((passed_on, cut.child));
         self.advance(cut.child, Stage::CutOff);
     }
 

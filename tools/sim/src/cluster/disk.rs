@@ -105,13 +105,22 @@ pub struct WatchedDisk {
     /// Names of the files that were opened.
     files: Vec<(FileId, String)>,
     written: VecDeque<WrittenBlocks>,
+    longest_write: u32,
 }
 
 impl WatchedDisk {
     /// Wraps a disk, recording into `events` if given.
     pub fn new(inner: SimDisk, events: Option<DiskEvents>) -> WatchedDisk {
         let written = VecDeque::with_capacity(WRITES_KEPT);
-        WatchedDisk { inner, events, buggify: None, opening: Vec::new(), files: Vec::new(), written }
+        WatchedDisk {
+            inner,
+            events,
+            buggify: None,
+            opening: Vec::new(),
+            files: Vec::new(),
+            written,
+            longest_write: 0,
+        }
     }
 
     /// Enables buggify points for the disk's owner.
@@ -169,6 +178,11 @@ impl WatchedDisk {
         Some((name.clone(), block))
     }
 
+    /// The length of the longest write since the last call, apart from those that zero a file.
+    pub(crate) fn take_longest_write(&mut self) -> u32 {
+        std::mem::take(&mut self.longest_write)
+    }
+
     fn name(&self, file: FileId) -> Option<&str> {
         self.files.iter().find(|(id, _)| *id == file).map(|(_, name)| name.as_str())
     }
@@ -176,7 +190,10 @@ impl WatchedDisk {
     fn remember(&mut self, token: Token, op: &Op) {
         match op {
             Op::Open { name, .. } => self.opening.push((token, name.clone())),
-            &Op::Write { file, offset, len, .. } => {
+            &Op::Write { file, offset, len, ref buffer, .. } => {
+                if buffer.as_slice().iter().take(64).any(|byte| *byte != 0) {
+                    self.longest_write = self.longest_write.max(len);
+                }
                 if self.written.len() == WRITES_KEPT {
                     self.written.pop_front();
                 }

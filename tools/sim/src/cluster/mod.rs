@@ -8,6 +8,7 @@ pub(crate) mod connection;
 pub(crate) mod coverage;
 pub(crate) mod crashes;
 pub(crate) mod damage_tracker;
+mod demand;
 pub(crate) mod directory;
 pub(crate) mod disaster;
 pub mod disk;

@@ -8,7 +8,7 @@ use logdrive::node::{Own, judge};
 use logdrive::wire::{Handshake, Hello, Versions};
 use logdrive_shard::{NodeId, Random};
 
-use super::connection::{Packet, Route, SimConnection, parse_own_frame};
+use super::connection::{Packet, Route, SimConnection, is_kept, is_standing, parse_own_frame};
 use super::frame_filter::{FrameFilter, says};
 use super::node::{CLUSTER, CoreAt};
 use super::state::Cluster;
@@ -27,7 +27,8 @@ const SPARES_MAX: usize = 256;
 
 /// All connections, and the conditions on the routes between nodes.
 pub(crate) struct Network {
-    connections: Vec<SimConnection>,
+    pub(super) connections: Vec<SimConnection>,
+    is_on_demand: bool,
     node_count: usize,
     /// Indexed by `from * node_count + to`.
     routes: Vec<Route>,
@@ -44,6 +45,7 @@ impl Network {
         let node_count = plan.nodes as usize;
         Network {
             connections: Vec::new(),
+            is_on_demand: plan.has_links_on_demand(),
             node_count,
             routes: vec![Route::default(); node_count * node_count],
             muted: Vec::new(),
@@ -83,7 +85,9 @@ impl Network {
         for a in 0..cluster.cores.len() {
             for b in a + 1..cluster.cores.len() {
                 if cluster.cores[a].node != cluster.cores[b].node {
-                    self.connections.push(SimConnection::new([CoreAt(a), CoreAt(b)]));
+                    let ends = [CoreAt(a), CoreAt(b)];
+                    self.connections
+                        .push(SimConnection::new(ends, !self.is_on_demand || is_kept(cluster, ends)));
                     let connection = self.connections.len() as u32 - 1;
                     timeline.put_after(MILLISECOND, WorldEvent::Connect { connection });
                 }
@@ -199,10 +203,15 @@ impl Network {
         side: usize,
         bytes: &[u8],
     ) -> CheckResult {
-        let core = self.connections[connection].ends[side];
+        let ends = self.connections[connection].ends;
+        let (core, may_close) = (ends[side], !is_standing(cluster, ends));
         let Ok(Handshake::Groups(hello)) = Handshake::decode(bytes) else {
             return Err(Violation::new("handshakes can be read", "cannot decode the group table"));
         };
+        let cores = cluster.nodes[cluster.node_of(ends[1 - side])].cores.len() as u16;
+        if let Some(live) = &mut cluster.cores[core.0].live {
+            live.core.set_links_on_demand(hello.node, self.is_on_demand.then_some(cores));
+        }
         cluster.input(now, core, CoreEvent::LinkUp { hello: &hello });
         let Some(live) = &mut cluster.cores[core.0].live else { return Ok(()) };
         let Some(link) = live.core.link_of(hello.node, hello.core) else {
@@ -212,6 +221,10 @@ impl Network {
             ));
         };
         live.core.send_echo_delays(link);
+        if self.is_on_demand {
+            live.core.allow_quiet(link, may_close);
+        }
+        self.connections[connection].is_wanted &= side != 0;
         if live.connections.len() <= usize::from(link.0) {
             live.connections.resize(usize::from(link.0) + 1, usize::MAX);
         }
@@ -301,6 +314,7 @@ impl Network {
             }
             self.reset(timeline, connection, notice);
             self.connections[connection].links[side] = None;
+            self.connections[connection].is_wanted &= side != 0;
         }
     }
 
@@ -362,7 +376,7 @@ impl Links<'_> {
         let nodes = self.network.nodes_of(self.cluster, connection);
         let [a, b] = nodes;
         let state = &self.network.connections[connection];
-        if state.is_open {
+        if state.is_open || !(state.is_kept || state.is_wanted) {
             return Ok(());
         }
         let route_is_clear = !self.network.route(a, b).is_cut && !self.network.route(b, a).is_cut;

@@ -9,8 +9,15 @@ use super::node::CoreAt;
 use super::state::Cluster;
 use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::counts::{Counts, Tally};
-use crate::machine::effects::{Cut, Join, Reshape};
+use crate::machine::effects::{Cut, Forwarding, Join, Reshape};
 use crate::plan::setup::Setup;
+
+const SPLIT_PATHS: [&str; 2] = ["key-value: splits in memory", "key-value: splits on disk"];
+const MERGE_PATHS: [&str; 2] = ["key-value: merges in memory", "key-value: merges on disk"];
+
+fn slots_path(cluster: &Cluster, [in_memory, on_disk]: [&'static str; 2]) -> &'static str {
+    if cluster.store_factory().is_some() { on_disk } else { in_memory }
+}
 
 /// Enters the splits and merges that state machines have applied.
 pub(crate) fn note_cuts(cluster: &mut Cluster, reached: &mut Counts) -> CheckResult {
@@ -32,6 +39,7 @@ fn note_cut(cluster: &mut Cluster, reached: &mut Counts, cut: Cut) -> CheckResul
     if known.is_none() {
         cluster.directory.on_cut(parent, cut);
         reached.tally("groups split");
+        reached.tally_by(slots_path(cluster, SPLIT_PATHS), (cut.forwarding == Forwarding::Upwards).into());
     }
     Ok(())
 }
@@ -45,6 +53,9 @@ fn note_join(cluster: &mut Cluster, reached: &mut Counts, join: Join) -> CheckRe
     if known.is_none() {
         cluster.directory.on_join(join);
         reached.tally("groups merged");
+        let has_slots =
+            cluster.directory[join.right].cut.is_some_and(|cut| cut.forwarding == Forwarding::Upwards);
+        reached.tally_by(slots_path(cluster, MERGE_PATHS), has_slots.into());
         let is_apart = |node| cluster.home(node, join.left).0 != cluster.home(node, join.right).0;
         reached.tally_by("groups merged across cores", (0..cluster.nodes.len()).any(is_apart).into());
     }

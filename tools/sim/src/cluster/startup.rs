@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use logdrive::core::{CoreId, GroupRegistry, LEVEL_WITH_REPLICAS};
+use logdrive::core::{CoreId, GroupRegistry};
 use logdrive::node::{LEVEL_MAX, PeersMemory};
 use logdrive::wire::BootNames;
 use logdrive_shard::{Moment, NodeId};
@@ -12,7 +12,7 @@ use logdrive_wal::{SimDevice, SimDisk, SimOptions};
 use super::node::{CoreStall, CoreState, SimNode};
 use super::state::Cluster;
 use super::timeline::{Timeline, WorldEvent};
-use crate::clock::{MILLISECOND, NEVER, NodeClock, SECOND};
+use crate::clock::{NEVER, NodeClock, SECOND};
 use crate::plan::setup::Setup;
 use crate::plan::shape::DISK_BYTES;
 use crate::random::{RandomPurpose, level_stream, stream, within};
@@ -23,7 +23,7 @@ pub(crate) fn place_nodes(setup: &Setup, timeline: &mut Timeline, cluster: &mut 
     let nodes = setup.plan.nodes as usize;
     for node in 0..nodes {
         let first = cluster.cores.len();
-        for core in 0..setup.plan.cores {
+        for core in 0..setup.plan.cores_of(node) {
             let options = SimOptions { seed: random.next_u64(), capacity_bytes: DISK_BYTES };
             cluster.cores.push(CoreState {
                 node,
@@ -55,7 +55,7 @@ pub(crate) fn place_nodes(setup: &Setup, timeline: &mut Timeline, cluster: &mut 
             boot: 0,
             incarnation: random.next_u64() | 1,
             memory: PeersMemory::default(),
-            registry: empty_registry(setup),
+            registry: empty_registry(setup, node),
             store: None,
             journal: Arc::default(),
             wall_step_ms: 0,
@@ -76,33 +76,24 @@ pub(crate) fn place_nodes(setup: &Setup, timeline: &mut Timeline, cluster: &mut 
         });
     }
     cluster.place_groups(setup, &mut random);
-    choose_level(setup, timeline, cluster, has_user);
+    choose_levels(setup, timeline, cluster, has_user);
 }
 
-pub(crate) fn empty_registry(setup: &Setup) -> Arc<GroupRegistry> {
-    Arc::new(GroupRegistry::new(setup.plan.cores as u16, setup.plan.groups.into()))
+pub(crate) fn empty_registry(setup: &Setup, node: usize) -> Arc<GroupRegistry> {
+    Arc::new(GroupRegistry::new(setup.plan.cores_of(node) as u16, setup.plan.groups.into()))
 }
 
-/// Chooses when replica numbering is enabled: from the start, node by node during the run, or never.
-fn choose_level(setup: &Setup, timeline: &mut Timeline, cluster: &mut Cluster, has_user: bool) {
+/// Sets the first feature level, and schedules the upgrades. Each node learns of one at its own time, or from a peer before that.
+fn choose_levels(setup: &Setup, timeline: &mut Timeline, cluster: &mut Cluster, has_user: bool) {
     let mut random = level_stream(setup.plan.seed);
-    match random.below(6) {
-        _ if setup.shape.is_dynamic || has_user || setup.plan.has_backups() || setup.plan.has_programs() => {
-            cluster.nodes.iter_mut().for_each(|node| node.level = LEVEL_MAX)
+    let levels = if has_user { vec![LEVEL_MAX] } else { setup.plan.levels(&mut random) };
+    cluster.nodes.iter_mut().for_each(|node| node.level = levels[0]);
+    let (mut rises, end) = (timeline.now(), setup.plan.faults_end());
+    for &level in &levels[1..] {
+        rises = within(&mut random, rises..end);
+        for node in 0..cluster.nodes.len() as u32 {
+            timeline.put(end.min(rises + random.below(SECOND)), WorldEvent::Level { node, level });
         }
-        // Heavy runs need this level, which lets streams be moved in parts.
-        _ if setup.shape.is_heavy => {
-            cluster.nodes.iter_mut().for_each(|node| node.level = LEVEL_WITH_REPLICAS)
-        }
-        0 => {}
-        1 | 2 => {
-            let rises = within(&mut random, 0..setup.plan.ticks * MILLISECOND);
-            for node in 0..cluster.nodes.len() as u32 {
-                let at = timeline.now() + rises + within(&mut random, 0..SECOND);
-                timeline.put(at, WorldEvent::Level { node });
-            }
-        }
-        _ => cluster.nodes.iter_mut().for_each(|node| node.level = LEVEL_WITH_REPLICAS),
     }
 }
 

@@ -11,6 +11,7 @@ use super::node::{CoreAt, CoreState, SimCore, SimNode};
 use super::timeline::{Timeline, WorldEvent};
 use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::clock::{MICROSECOND, Nanos};
+use crate::machine::effects::StepLog;
 use crate::machine::journal::StoreFactory;
 use crate::plan::inputs::Plan;
 use crate::plan::setup::Setup;
@@ -36,6 +37,8 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<SimNode>,
     pub(crate) directory: Directory,
     pub(crate) disaster: Disaster,
+    /// What the replicas have done since the replay last looked, if the run has one.
+    pub(crate) steps: StepLog,
     pub(crate) random: RandomStreams,
     configured_groups: u32,
     /// Where each configured group lives: `node * groups + group - 1`.
@@ -56,6 +59,7 @@ impl Cluster {
             nodes: Vec::new(),
             directory: Directory::new(plan.groups),
             disaster: Disaster::default(),
+            steps: StepLog::default(),
             random: RandomStreams {
                 schedule: stream(plan.seed, RandomPurpose::Schedule, 0),
                 lifecycle: stream(plan.seed, RandomPurpose::Lives, 0),
@@ -82,6 +86,11 @@ impl Cluster {
     /// Enters the initial voters of the group that the directory added last.
     pub(crate) fn add_founders(&mut self, founders: Vec<NodeId>) {
         self.founders.push(founders);
+    }
+
+    /// The feature level that all nodes know of.
+    pub(crate) fn lowest_level(&self) -> u16 {
+        self.nodes.iter().map(|node| node.level).min().unwrap_or_default()
     }
 
     /// All cores.
@@ -169,7 +178,7 @@ impl Cluster {
         group.0 > u64::from(self.configured_groups)
     }
 
-    /// Gives each configured group a random core and slot on each node.
+    /// Gives each configured group a random core and slot on each node. Links on demand rely on the cores being dealt out in turn.
     pub(super) fn place_groups(&mut self, setup: &Setup, random: &mut Random) {
         let nodes = self.nodes.len();
         self.homes = vec![(CoreAt(0), Slot(0)); nodes * self.configured_groups as usize];
@@ -178,7 +187,11 @@ impl Cluster {
             let preferred_leader = founders[random.below(founders.len() as u64) as usize];
             for node in 0..nodes {
                 let cores = self.nodes[node].cores.clone();
-                let core = cores.start + random.below(cores.len() as u64) as usize;
+                let core = match setup.plan.has_links_on_demand() {
+                    true => (group - 1) % cores.len() as u64,
+                    false => random.below(cores.len() as u64),
+                };
+                let core = cores.start + core as usize;
                 let is_founder = founders.contains(&self.nodes[node].id);
                 let setup = GroupSetup {
                     id: GroupId(group),

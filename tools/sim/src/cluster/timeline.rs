@@ -23,7 +23,7 @@ pub(crate) enum WorldEvent {
     /// A node starts.
     Start { node: u32 },
     /// A node learns of a higher cluster feature level.
-    Level { node: u32 },
+    Level { node: u32, level: u16 },
     /// A fault of the list begins.
     BeginFault { fault: u32 },
     /// An active fault ends.
@@ -36,6 +36,8 @@ pub(crate) enum WorldEvent {
     Operate,
     /// Something is due for a program.
     Program { id: u64 },
+    /// A leader gets many large writes at once.
+    Burst,
 }
 
 /// The time, and the events ordered by time, with random tie-breaking.

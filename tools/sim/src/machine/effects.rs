@@ -4,7 +4,10 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 
+use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, LogIndex, Term};
+
+use super::range::SLOTS_PER_KEY;
 
 /// A split that a state machine has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,18 +17,32 @@ pub(crate) struct Cut {
     pub(crate) key: u32,
     /// The number of the parent's commands before the split. The child continues that count.
     pub(crate) place: u64,
-    /// The child passes on all keys but its own. This too means nothing if the machine is a user's.
-    pub(crate) inherits: bool,
+    /// This too means nothing if the machine is a user's.
+    pub(crate) forwarding: Forwarding,
+}
+
+/// Which requests the halves of a split pass on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Forwarding {
+    /// The parent passes on the keys that it gave to the child.
+    ToChildren,
+    /// The child also passes on all keys but its own.
+    BothWays,
+    /// Each passes all higher keys to its upper neighbour, as the key-value machine does.
+    Upwards,
 }
 
 impl Cut {
     pub(crate) fn new(child: GroupId, argument: &[u8], place: u64) -> Cut {
-        Cut {
-            child,
-            key: argument.first().map_or(0, |key| (*key).into()),
-            place,
-            inherits: argument.len() > 1,
-        }
+        let (key, forwarding) = match (Split::decode(argument), argument) {
+            (Some(split), _) => {
+                let first = split.halves(None, child).1.slots().start;
+                ((first / SLOTS_PER_KEY).into(), Forwarding::Upwards)
+            }
+            (None, [key, _, ..]) => ((*key).into(), Forwarding::BothWays),
+            (None, _) => (argument.first().map_or(0, |key| (*key).into()), Forwarding::ToChildren),
+        };
+        Cut { child, key, place, forwarding }
     }
 }
 
@@ -62,14 +79,31 @@ pub(crate) enum Reshape {
 /// Splits and merges that are not in the directory yet.
 pub(crate) type CutLog = Rc<RefCell<Vec<Reshape>>>;
 
-/// What a replica did about one command or split.
+/// What a replica did about one entry or read.
 pub(crate) enum Step {
     /// It is about to apply the command.
     Command(LogIndex, Term, Vec<u8>),
     Reply(Vec<u8>),
     /// It is about to split off this child, with this argument.
     Split(GroupId, Vec<u8>),
+    /// It is about to absorb this group, which has this state.
+    Merge(GroupId, Vec<u8>),
+    /// It is about to apply an entry of the engine, which advances or corrects the time.
+    Time(LogIndex, Vec<u8>),
+    /// It has answered this attempt at this time.
+    Read {
+        attempt: u64,
+        time: u64,
+    },
     Digest(u64),
+}
+
+impl Step {
+    /// The step of a read, if it has a time. Its request begins with the attempt number.
+    pub(super) fn of_read(request: &[u8], time: u64) -> Option<Step> {
+        let attempt = request.first_chunk().copied().map(u64::from_le_bytes).filter(|_| time > 0)?;
+        Some(Step::Read { attempt, time })
+    }
 }
 
 /// Steps that are not checked yet, each with its group and the number of commands before it.

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+use logdrive::api::{ApplyEntry, BadSnapshot, Plan, Replies, StateMachine};
 use logdrive_shard::GroupId;
 
 /// A view or a loading state of the hidden machine.
@@ -18,7 +18,7 @@ pub(crate) trait HiddenMachine: StateMachine<View = Opaque, Loading = Opaque> {
 
 const OWN: &str = "a machine gets back only what it has made";
 
-/// Hides a machine's type. It gets timestamps, but no entries that only advance the time.
+/// Hides a machine's type.
 pub(crate) fn erase(machine: impl StateMachine) -> AnyMachine {
     Box::new(Erased(machine))
 }
@@ -81,6 +81,38 @@ impl<M: StateMachine> StateMachine for Erased<M> {
 
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
         self.0.time_at(payload)
+    }
+
+    fn costly(&self) -> Option<fn(&[u8]) -> bool> {
+        self.0.costly()
+    }
+
+    fn query_cost(&self, request: &[u8]) -> u64 {
+        self.0.query_cost(request)
+    }
+
+    fn plan_entry(&self, entry: &ApplyEntry<'_>, can_wait: bool) -> Plan {
+        self.0.plan_entry(entry, can_wait)
+    }
+
+    fn plan_query(&self, time: u64, slot: u32, request: &[u8], can_wait: bool) -> Plan {
+        self.0.plan_query(time, slot, request, can_wait)
+    }
+
+    fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
+        self.0.query_at(time, slot, request, reply)
+    }
+
+    fn reads_time(&self) -> bool {
+        self.0.reads_time()
+    }
+
+    fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
+        self.0.next_end(behind)
+    }
+
+    fn time_entry(&self) -> &[u8] {
+        self.0.time_entry()
     }
 
     fn correction_entry(&self) -> &[u8] {

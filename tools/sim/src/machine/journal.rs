@@ -15,7 +15,7 @@ use logdrive_shard::{GroupId, LogIndex, Term};
 use super::bug::Bug;
 use super::effects::{Cut, Reshape, Step, Steps};
 use super::simulated::{
-    Applied, CommandCounter, HEADER, apply_inner, inner_command, inner_entries, inner_part,
+    Applied, CommandCounter, HEADER, apply_inner, inner_command, inner_entries, inner_part, is_from_engine,
 };
 
 /// A call that may change a store. A group has one handle at a time, so the group names it.
@@ -25,6 +25,7 @@ pub(crate) enum Call {
     Apply { group: GroupId, slot: u32, entries: Vec<(LogIndex, Term, Vec<u8>)> },
     Commit(Vec<GroupId>, Vec<RecordWrite>),
     Sync,
+    SetLevel(u16),
     Load(GroupId, Vec<u8>),
     FinishLoad(GroupId),
     Destroy(GroupId),
@@ -46,6 +47,8 @@ pub(crate) struct Journal {
     pub(crate) trailing_log_bytes: u64,
     /// Change feeds get the replies, whatever the machine says.
     pub(crate) feeds_replies: bool,
+    /// The machine learns of the feature level.
+    pub(crate) follows_level: bool,
     /// These three wait for the checks.
     pub(crate) applied: Vec<Applied>,
     pub(crate) cuts: Vec<Reshape>,
@@ -76,7 +79,7 @@ impl<D: DiskMachine> Journaled<D> {
 
     fn repeat(&self, call: &Call, handles: &mut BTreeMap<GroupId, Handle<D::Group>>) -> DiskResult<()> {
         let ids = match call {
-            Call::Sync => Vec::new(),
+            Call::Sync | Call::SetLevel(_) => Vec::new(),
             Call::Commit(groups, _) => groups.clone(),
             Call::Fork { parent, child, .. } => vec![*parent, *child],
             Call::Open(group)
@@ -111,6 +114,7 @@ impl<D: DiskMachine> Journaled<D> {
                 self.commit(&mut used.iter_mut().collect::<Vec<_>>(), records)?
             }
             (Call::Sync, _) => {}
+            (Call::SetLevel(level), _) => self.machine.set_level(*level),
             (Call::Load(_, bytes), [handle]) => _ = self.load(handle, bytes)?,
             (Call::FinishLoad(_), [handle]) => self.finish_load(handle)?,
             (Call::Tidy(_), [handle]) => self.tidy(handle)?,
@@ -157,8 +161,8 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         entries: &[ApplyEntry<'_>],
         replies: &mut Replies,
     ) -> DiskResult<()> {
-        let (mut journal, first) = (lock(&self.journal), group.counter.count);
-        if entries.iter().any(|entry| journal.bug.strikes(entry.payload)) {
+        let mut journal = lock(&self.journal);
+        if entries.iter().any(|entry| !is_from_engine(entry.payload) && journal.bug.strikes(entry.payload)) {
             // The engine must not use this handle again.
             group.counter.count += 1;
             return Err("a bug of the state machine".into());
@@ -170,19 +174,26 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
             .map(|(n, entry)| (entry.index, term(n), entry.payload.to_vec()))
             .collect();
         journal.calls.push(Call::Apply { group: group.id, slot: entries[0].slot, entries: payloads });
-        journal.applied.extend(entries.iter().map(|entry| group.counter.count_up(entry)));
-        let commands = inner_entries(entries);
-        for (n, command) in commands.iter().enumerate() {
-            let step = Step::Command(command.index, term(n), command.payload.to_vec());
-            journal.steps.push((group.id, first + n as u64, step));
+        let (commands, mut places) = (inner_entries(entries), Vec::new());
+        for (n, (entry, command)) in entries.iter().zip(&commands).enumerate() {
+            let (place, payload) = (group.counter.count, command.payload.to_vec());
+            // An entry of the engine is no command, so only the inner machine sees it.
+            let is_command = !is_from_engine(entry.payload);
+            journal.applied.extend(is_command.then(|| group.counter.count_up(entry)));
+            let step = match is_command {
+                true => Step::Command(entry.index, term(n), payload),
+                false => Step::Time(entry.index, payload),
+            };
+            journal.steps.push((group.id, place, step));
+            places.push(is_command.then_some(place));
         }
         let (result, inner_replies) = apply_inner(&commands, replies, |commands, replies| {
             self.machine.apply(&mut group.inner, commands, replies)
         });
         result.transpose()?;
-        for (place, reply) in (first..).zip((0..inner_replies.len()).map(|n| inner_replies.get(n))) {
-            journal.steps.push((group.id, place, Step::Reply(reply.to_vec())));
-            replies.push(&[&(place + 1).to_le_bytes(), reply].concat());
+        for (place, reply) in places.into_iter().zip((0..inner_replies.len()).map(|n| inner_replies.get(n))) {
+            journal.steps.extend(place.map(|place| (group.id, place, Step::Reply(reply.to_vec()))));
+            replies.push(&place.map_or_else(Vec::new, |place| [&(place + 1).to_le_bytes(), reply].concat()));
         }
         Ok(())
     }
@@ -212,6 +223,21 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
     fn query(&self, group: &Self::Group, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {
         reply.extend_from_slice(&group.counter.count.to_le_bytes());
         inner_part(request).map_or(Ok(()), |request| self.machine.query(&group.inner, request, reply))
+    }
+
+    fn query_at(
+        &self,
+        time: u64,
+        group: &Self::Group,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        let Some((step, query)) = Step::of_read(request, time).zip(inner_part(request)) else {
+            return self.query(group, request, reply).map(|()| false);
+        };
+        lock(&self.journal).steps.push((group.id, group.counter.count, step));
+        reply.extend_from_slice(&group.counter.count.to_le_bytes());
+        self.machine.query_at(time, &group.inner, query, reply)
     }
 
     fn snapshot(&self, group: &Self::Group) -> DiskResult<SnapshotStream> {
@@ -264,6 +290,29 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         self.machine.time_at(payload)
     }
 
+    fn time_entry(&self) -> &[u8] {
+        self.machine.time_entry()
+    }
+
+    fn correction_entry(&self) -> &[u8] {
+        self.machine.correction_entry()
+    }
+
+    fn applied_time(&self, group: &Self::Group) -> u64 {
+        self.machine.applied_time(&group.inner)
+    }
+
+    fn next_expiry(&self, group: &Self::Group) -> Option<u64> {
+        self.machine.next_expiry(&group.inner)
+    }
+
+    fn set_level(&self, level: u16) {
+        if lock(&self.journal).follows_level {
+            self.record(Call::SetLevel(level));
+            self.machine.set_level(level);
+        }
+    }
+
     fn feeds_replies(&self) -> bool {
         lock(&self.journal).feeds_replies || self.machine.feeds_replies()
     }
@@ -302,6 +351,7 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         let (counter, rest) = state.split_first_chunk().ok_or("the state has no counter")?;
         let join = group.counter.join((group.id, right), CommandCounter::from_bytes(*counter));
         lock(&self.journal).cuts.push(Reshape::Join(join));
+        lock(&self.journal).steps.push((group.id, join.place, Step::Merge(right, rest.to_vec())));
         self.machine.merge(&mut group.inner, right, rest)
     }
 

@@ -3,10 +3,13 @@
 pub(crate) mod bug;
 pub(crate) mod effects;
 pub(crate) mod erased;
+mod filler;
 pub(crate) mod journal;
 pub(crate) mod range;
 pub(crate) mod range_store;
 pub(crate) mod simulated;
+pub(crate) mod stored;
+pub(crate) mod tasks;
 
 pub use self::bug::{Bug, Program};
 pub use self::simulated::{Applied, AppliedLog, Loading, Machine, View, next_digest};

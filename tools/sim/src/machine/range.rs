@@ -4,10 +4,14 @@ use std::ops::Range;
 
 use logdrive::api::{ApplyEntry, BadSnapshot, GroupState, exactly};
 use logdrive::kv::Reply;
+use logdrive::kv::slots::SLOTS;
 use logdrive_shard::GroupId;
 
 /// The keys of a group that has no parent.
 pub(crate) const KEYS: usize = 16;
+
+/// If the machine is the key-value one, each key stands for this many hash slots.
+pub(crate) const SLOTS_PER_KEY: u16 = SLOTS / KEYS as u16;
 
 /// A read, with room for an attempt number, whose reply has a bit for each key that the group owns.
 pub(crate) const OWNED_KEYS_QUERY: [u8; 9] = [KEYS as u8; 9];

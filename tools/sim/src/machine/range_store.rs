@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use logdrive::api::{ApplyEntry, DiskMachine, DiskResult, GroupState, RecordWrite, Replies, SnapshotStream};
+use logdrive::kv::stored::Rows;
 use logdrive_shard::GroupId;
 
 use super::journal::lock;
 use super::range::{KeyRange, STATE_BYTES};
+use super::stored::MapRows;
 
 /// The committed state of a node.
 #[derive(Default)]
@@ -15,7 +17,7 @@ pub(crate) struct RangeStore {
     /// A snapshot repeats the state this often, so that a load takes several commits.
     copies: usize,
     groups: Mutex<BTreeMap<GroupId, KeyRange>>,
-    records: Mutex<BTreeMap<Vec<u8>, Vec<u8>>>,
+    records: MapRows,
 }
 
 impl RangeStore {
@@ -38,12 +40,7 @@ impl DiskMachine for RangeStore {
     type Group = (GroupId, KeyRange);
 
     fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
-        let records = lock(&self.records);
-        Ok(records
-            .iter()
-            .filter(|(key, _)| key.starts_with(prefix))
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect())
+        Ok(self.records.with_prefix(prefix))
     }
 
     fn open(&self, group: GroupId) -> DiskResult<Self::Group> {
@@ -62,13 +59,7 @@ impl DiskMachine for RangeStore {
 
     fn commit(&self, groups: &mut [&mut Self::Group], records: &[RecordWrite]) -> DiskResult<()> {
         lock(&self.groups).extend(groups.iter().map(|(group, range)| (*group, range.clone())));
-        for (key, value) in records {
-            match value {
-                Some(value) => lock(&self.records).insert(key.clone(), value.clone()),
-                None => lock(&self.records).remove(key),
-            };
-        }
-        Ok(())
+        self.records.write(records.to_vec())
     }
 
     fn sync(&self) -> DiskResult<()> {

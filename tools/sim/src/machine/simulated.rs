@@ -5,11 +5,9 @@
 //! counter after the command (8 bytes), then the inner machine's reply.
 
 use std::cell::RefCell;
-use std::ops::Range;
 use std::rc::Rc;
-use std::sync::LazyLock;
 
-use logdrive::api::{ApplyEntry, BadSnapshot, PerGroup, Replies, StateMachine};
+use logdrive::api::{ApplyEntry, BadSnapshot, PerGroup, Plan, Replies, StateMachine};
 use logdrive::core::DiskFront;
 use logdrive::kv::KvMachine;
 use logdrive_shard::{GroupId, LogIndex};
@@ -17,7 +15,9 @@ use logdrive_shard::{GroupId, LogIndex};
 use super::bug::Program;
 use super::effects::{Cut, CutLog, Join, Reshape, Step, StepLog};
 use super::erased::{AnyMachine, Opaque, erase};
+use super::filler::fill;
 use super::range::KeyRange;
+use super::tasks::LongTasks;
 use crate::plan::inputs::MachineKind;
 
 /// An entry that a node applied.
@@ -79,7 +79,7 @@ impl CommandCounter {
     }
 }
 
-/// Takes the place of the attempt number in a correction of the time, which no client proposes.
+/// Takes the place of the attempt number in an entry that advances or corrects the time, which no client proposes.
 const FROM_ENGINE: [u8; 8] = [0xff; 8];
 
 pub(crate) fn is_from_engine(payload: &[u8]) -> bool {
@@ -134,9 +134,12 @@ pub struct Machine {
     inner: Option<AnyMachine>,
     /// Empty unless the inner machine is the key-value one.
     correction_entry: Vec<u8>,
+    /// Empty unless its groups are also dynamic. Then the engine expires keys, and reads get the time.
+    time_entry: Vec<u8>,
+    tasks: Option<LongTasks>,
     /// Set if groups are dynamic.
     cuts: Option<CutLog>,
-    /// Set if the inner machine is a user's.
+    /// Set if the inner machine is checked against a replay.
     steps: Option<StepLog>,
     /// Bytes that follow the counter in snapshots.
     filler_bytes: u32,
@@ -159,6 +162,8 @@ impl Machine {
             ids: Vec::new(),
             inner,
             correction_entry,
+            time_entry: Vec::new(),
+            tasks: None,
             cuts: None,
             steps: None,
             filler_bytes,
@@ -180,8 +185,20 @@ impl Machine {
         Machine { inner: Some(erase(PerGroup::<KeyRange>::default())), cuts: Some(Rc::clone(cuts)), ..self }
     }
 
-    /// Holds a user's machine, and records what it does into `steps`.
-    pub(crate) fn with_user(self, inner: AnyMachine, steps: &StepLog, cuts: Option<CutLog>) -> Machine {
+    /// Passes on all that concerns the time.
+    pub(crate) fn with_time(self) -> Machine {
+        let Some(inner) = &self.inner else { return self };
+        let [time_entry, correction_entry] =
+            [inner.time_entry(), inner.correction_entry()].map(|entry| [&FROM_ENGINE, entry].concat());
+        Machine { time_entry, correction_entry, ..self }
+    }
+
+    pub(crate) fn with_tasks(self, tasks: Option<LongTasks>) -> Machine {
+        Machine { tasks, ..self }
+    }
+
+    /// Holds any machine, and records what it does into `steps`.
+    pub(crate) fn with_inner(self, inner: AnyMachine, steps: &StepLog, cuts: Option<CutLog>) -> Machine {
         Machine { inner: Some(inner), steps: Some(Rc::clone(steps)), cuts, ..self }
     }
 
@@ -212,12 +229,21 @@ impl Machine {
 
     /// Records a split for the checks.
     fn record_cut(&self, slot: u32, child: GroupId, argument: &[u8]) -> Option<()> {
-        let (parent, place) = (self.ids[slot as usize], self.count(slot));
-        self.cuts.as_ref()?.borrow_mut().push(Reshape::Cut(Cut::new(child, argument, place)));
-        if let Some(steps) = &self.steps {
-            steps.borrow_mut().push((parent, place, Step::Split(child, argument.to_vec())));
-        }
+        self.cuts.as_ref()?.borrow_mut().push(Reshape::Cut(Cut::new(child, argument, self.count(slot))));
+        self.record(slot, || Some(Step::Split(child, argument.to_vec())));
         Some(())
+    }
+
+    /// Records a step for the replay, if there is one.
+    fn record(&self, slot: u32, step: impl FnOnce() -> Option<Step>) {
+        if let Some(steps) = &self.steps {
+            steps.borrow_mut().extend(step().map(|step| (self.ids[slot as usize], self.count(slot), step)));
+        }
+    }
+
+    /// The inner machine, if it gets the time.
+    fn timed(&self) -> Option<&AnyMachine> {
+        self.inner.as_ref().filter(|_| !self.time_entry.is_empty())
     }
 
     /// The inner machine's part of a read. Except for the key-value machine's, it follows an attempt number, so that it can be empty.
@@ -232,25 +258,6 @@ impl Machine {
 
 /// Size of the counter and digest at the start of a snapshot.
 pub(super) const HEADER: usize = 16;
-
-/// Size of the random pool that filler is taken from, at an offset derived from the state.
-const NOISE_BYTES: usize = 1 << 20;
-
-/// Appends part of a state's filler. It depends on the digest, so a file spliced from two states fails to
-/// load.
-fn fill(digest: u64, places: Range<u32>, out: &mut Vec<u8>) {
-    static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
-        let mut random = logdrive_shard::Random::new(1);
-        (0..NOISE_BYTES / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect()
-    });
-    let mut from = (digest.wrapping_add(places.start.into()) % NOISE_BYTES as u64) as usize;
-    let mut left = places.len();
-    while left > 0 {
-        let piece = &NOISE[from..NOISE_BYTES.min(from + left)];
-        out.extend_from_slice(piece);
-        (from, left) = (0, left - piece.len());
-    }
-}
 
 /// A frozen state: the counter, and the view of the inner machine.
 pub struct View {
@@ -292,8 +299,10 @@ impl StateMachine for Machine {
         if let Some(at) = entries.iter().position(|entry| is_from_engine(entry.payload)) {
             // It is no command, so only the inner machine sees it.
             self.apply(&entries[..at], replies);
+            let entry = inner_entries(&entries[at..=at])[0];
+            self.record(entry.slot, || Some(Step::Time(entry.index, entry.payload.to_vec())));
             if let Some(inner) = &mut self.inner {
-                inner.apply(&inner_entries(&entries[at..=at]), &mut Replies::default());
+                inner.apply(&[entry], &mut Replies::default());
             }
             replies.push(&[]);
             return self.apply(&entries[at + 1..], replies);
@@ -345,6 +354,54 @@ impl StateMachine for Machine {
         }
     }
 
+    fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
+        let Some((inner, query)) = self.timed().zip(self.inner_query(request)) else {
+            self.query(slot, request, reply);
+            return false;
+        };
+        // The counter.
+        self.query(slot, &[], reply);
+        self.record(slot, || Step::of_read(request, time));
+        inner.query_at(time, slot, query, reply)
+    }
+
+    fn costly(&self) -> Option<fn(&[u8]) -> bool> {
+        self.tasks.as_ref()?;
+        Some(|payload| !is_from_engine(payload))
+    }
+
+    fn query_cost(&self, _: &[u8]) -> u64 {
+        self.tasks.is_some().into()
+    }
+
+    fn plan_entry(&self, entry: &ApplyEntry<'_>, can_wait: bool) -> Plan {
+        let Some(tasks) = &self.tasks else { return Plan::Now(0) };
+        let command = inner_entries(&[*entry])[0];
+        let inner = self.inner.as_ref().filter(|inner| inner.costly().is_some_and(|is| is(command.payload)));
+        tasks.plan_entry(inner.map(|inner| inner.plan_entry(&command, can_wait)), entry, can_wait)
+    }
+
+    fn plan_query(&self, time: u64, slot: u32, request: &[u8], can_wait: bool) -> Plan {
+        let Some(tasks) = &self.tasks else { return Plan::Now(0) };
+        self.record(slot, || Step::of_read(request, time));
+        let inner =
+            self.timed().zip(self.inner_query(request)).filter(|(inner, query)| inner.query_cost(query) > 0);
+        let own = inner.map(|(inner, query)| inner.plan_query(time, slot, query, can_wait));
+        tasks.plan_query(own, self.count(slot), |reply| self.query_at(time, slot, request, reply) && can_wait)
+    }
+
+    fn reads_time(&self) -> bool {
+        self.timed().is_some_and(|inner| inner.reads_time())
+    }
+
+    fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
+        self.timed()?.next_end(behind)
+    }
+
+    fn time_entry(&self) -> &[u8] {
+        &self.time_entry
+    }
+
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
         // Skip the attempt number.
         self.inner.as_ref()?.time_at(inner_command(payload)?).map(|at| at + 8)
@@ -356,7 +413,7 @@ impl StateMachine for Machine {
 
     fn applied_time(&self, slot: u32) -> u64 {
         let inner = self.inner.as_ref().filter(|_| self.cuts.is_none() && self.steps.is_none());
-        inner.map_or(0, |inner| inner.applied_time(slot))
+        inner.or(self.timed()).map_or(0, |inner| inner.applied_time(slot))
     }
 
     fn tidy(&mut self) -> bool {
@@ -477,8 +534,8 @@ impl StateMachine for Machine {
     }
 
     fn has_split(&self) -> bool {
-        let user = self.inner.as_ref().filter(|_| self.steps.is_some());
-        self.supports_splits() && user.is_none_or(|user| user.has_split())
+        let replayed = self.inner.as_ref().filter(|_| self.steps.is_some());
+        self.supports_splits() && replayed.is_none_or(|inner| inner.has_split())
     }
 
     fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
@@ -513,12 +570,11 @@ impl StateMachine for Machine {
     }
 
     fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
-        let (Some(inner), Some(cuts), Some(counter), Some(rest)) = (
-            &mut self.inner,
-            &self.cuts,
-            state.first_chunk(),
-            state.get(HEADER + self.filler_bytes as usize..),
-        ) else {
+        let inner_state = state.get(HEADER + self.filler_bytes as usize..);
+        self.record(slot, || Some(Step::Merge(right, inner_state?.to_vec())));
+        let (Some(inner), Some(cuts), Some(counter), Some(rest)) =
+            (&mut self.inner, &self.cuts, state.first_chunk(), inner_state)
+        else {
             return Err(BadSnapshot::Truncated { bytes: state.len() as u64 });
         };
         inner.merge(slot, right, rest)?;

@@ -119,6 +119,14 @@ impl Observer for BackupCuts {
         "backup cuts"
     }
 
+    fn outlasts_recovery(&self) -> bool {
+        true
+    }
+
+    fn interrupted(&mut self, world: &World) -> CheckResult {
+        self.finished(world)
+    }
+
     fn applied(&mut self, world: &World, _: CoreAt, applied: &Applied) -> CheckResult {
         if let Some(attempt) = applied.attempt.and_then(|at| world.client_history().attempts.get(at as usize))
         {
@@ -127,7 +135,7 @@ impl Observer for BackupCuts {
         Ok(())
     }
 
-    fn backed_up(&mut self, _: &World, backup: &TakenBackup) -> CheckResult {
+    fn backed_up(&mut self, world: &World, backup: &TakenBackup) -> CheckResult {
         let (number, groups) = (backup.reader.info().number, backup.reader.groups());
         let ends: BTreeMap<_, _> = groups.iter().map(|group| (group.key.group, group.cut().index)).collect();
         let lacking =
@@ -135,12 +143,15 @@ impl Observer for BackupCuts {
         ensure(lacking.is_none(), "a backup has every group", || {
             format!("backup {number} lacks {lacking:?}")
         })?;
-        self.cuts.push(BackupCut { number, began: backup.began, ends, removed: backup.removed.clone() });
+        // A recovery has given up writes, and may have undone splits and merges.
+        if !world.cluster.disaster.has_struck {
+            self.cuts.push(BackupCut { number, began: backup.began, ends, removed: backup.removed.clone() });
+        }
         Ok(())
     }
 
     fn finished(&mut self, world: &World) -> CheckResult {
-        self.cuts
+        std::mem::take(&mut self.cuts)
             .iter()
             .try_for_each(|cut| check_owners(world, cut).and_then(|()| self.check_order(world, cut)))
     }

@@ -109,6 +109,10 @@ impl Observer for Feeds {
         })
     }
 
+    fn interrupted(&mut self, world: &World) -> CheckResult {
+        self.finished(world)
+    }
+
     /// Compares the replies with those that clients got.
     fn finished(&mut self, world: &World) -> CheckResult {
         for Executed { applied, change, .. } in self.executed.values() {

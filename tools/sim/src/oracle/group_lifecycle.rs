@@ -90,11 +90,14 @@ fn check_answer(world: &World, group: GroupId, attempt: u64, reply: &[u8], is_la
         Some(Err(Error::Moved { group })) => {
             ensure(record.forwards(key, group), "`Moved` names the group that took the key", describe)
         }
-        Some(Err(Error::UnknownSession { .. })) => ensure(
-            world.clients.session_opened_at(&world.history, attempt).is_none(),
-            "sessions continue in both halves",
-            describe,
-        ),
+        Some(Err(Error::UnknownSession { .. })) => {
+            let mut line =
+                std::iter::successors(Some(record), |it| Some(&world.cluster.directory[it.parent?]));
+            let may_have_ended = world.clients.session_opened_at(&world.history, attempt).is_none()
+                || (world.clients.is_in_old_session(&world.history, attempt)
+                    && line.any(|it| !it.joins.is_empty()));
+            ensure(may_have_ended, "sessions continue in both halves", describe)
+        }
         Some(Ok(_)) => {
             let is_late = is_late || record.removed_after_ops.is_some_and(|ops| what.op >= ops);
             ensure(

@@ -87,6 +87,9 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
     } else if plan.machine == MachineKind::Kv {
         all.push(Box::<group_time::GroupTime>::default());
     }
+    if plan.has_slots() {
+        all.push(Box::new(replay::Replay::of_slots(plan)));
+    }
     if plan.has_recovery() {
         all.push(Box::<recovery::Recovery>::default());
     }

@@ -4,6 +4,11 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
+use logdrive::core::LEVEL_WITH_REPLICAS;
+use logdrive::levels::SAVED_OUTCOMES;
+use logdrive::node::{LEVEL_MAX, LEVEL_MIN};
+use logdrive_shard::Random;
+
 use super::fault::Fault;
 use super::fault_file::FaultList;
 use super::fault_set::FaultSet;
@@ -73,7 +78,7 @@ impl fmt::Display for Profile {
 /// Which state machine the groups have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum MachineKind {
-    /// A counter and a digest.
+    /// A counter and a digest. Dynamic groups add a range of integer keys.
     #[default]
     Register,
     /// The real key-value machine, plus the counter.
@@ -149,26 +154,29 @@ fn is_extreme(seed: u64) -> bool {
     seed % 7 == 6
 }
 
-/// The override of runs with dynamic groups.
+// The overrides that turn features on.
 const DYNAMIC_GROUPS: &str = "--dynamic-groups";
-
-/// The override of runs whose machine is on disk.
 const ON_DISK: &str = "--on-disk";
-
-/// The override of runs that take backups.
 const BACKUPS: &str = "--backups";
-
-/// The override of runs with the built-in programs.
 const PROGRAMS: &str = "--programs";
-
-/// The override of runs that merge groups.
 const MERGES: &str = "--merges";
-
-/// The override of runs whose nodes derive their timeouts.
 const AUTO_TIMING: &str = "--auto-timing";
-
-/// The override of runs that lose nodes for good, and recover.
 const RECOVER: &str = "--recover";
+const LINKS_ON_DEMAND: &str = "--links-on-demand";
+const LONG_TASKS: &str = "--long-tasks";
+const BURSTS: &str = "--bursts";
+const LEVELS: &str = "--levels ";
+
+/// The highest feature level of each release.
+const RELEASED_LEVELS: [u16; 3] = [1, 5, 6];
+
+/// The feature levels that a run goes through. Most have only the newest. The others begin at that of a release, and half of those
+/// go through each later release.
+pub(crate) fn draw_levels(random: &mut Random) -> Vec<u16> {
+    let draw = random.below(8 * RELEASED_LEVELS.len() as u64) as usize;
+    let steps = if draw.is_multiple_of(2) { 1 } else { usize::MAX };
+    RELEASED_LEVELS.into_iter().skip(draw / 2).take(steps).chain([LEVEL_MAX]).collect()
+}
 
 impl Plan {
     /// The run of a profile and a seed.
@@ -199,7 +207,7 @@ impl Plan {
     }
 
     /// The run of a profile and a seed in which groups are also created, moved, split and removed. The profile determines only the mix of
-    /// faults. [`Plan::groups`] counts the configured groups, and [`Plan::machine`] is ignored.
+    /// faults. [`Plan::groups`] counts the configured groups, and only [`Plan::with_machine`] chooses the machine.
     pub fn with_dynamic_groups(profile: Profile, seed: u64) -> Plan {
         let mut random = stream(seed, RandomPurpose::Shape, 8);
         // The cost of a run grows with the number of links.
@@ -217,74 +225,156 @@ impl Plan {
 
     /// Like [`Plan::with_dynamic_groups`], with a state machine on disk.
     pub fn on_disk(profile: Profile, seed: u64) -> Plan {
-        let mut plan = Plan::with_dynamic_groups(profile, seed);
-        plan.overrides.push(ON_DISK.to_owned());
-        plan
+        Plan::with_dynamic_groups(profile, seed).with(ON_DISK)
     }
 
-    /// The same run at the highest feature level, with backups during the faults and afterwards.
-    #[must_use]
-    pub fn with_backups(mut self) -> Plan {
-        self.overrides.push(BACKUPS.to_owned());
+    fn with(mut self, option: &str) -> Plan {
+        self.overrides.push(option.to_owned());
         self
+    }
+
+    fn has(&self, option: &str) -> bool {
+        self.overrides.iter().any(|given| given == option)
+    }
+
+    /// The same run with backups during the faults and afterwards.
+    #[must_use]
+    pub fn with_backups(self) -> Plan {
+        self.with(BACKUPS)
     }
 
     pub(crate) fn has_backups(&self) -> bool {
-        self.overrides.iter().any(|option| option == BACKUPS)
+        self.has(BACKUPS)
     }
 
-    /// The same run at the highest feature level, with programs that use pipelines, fenced writes, leases, bounded reads and feeds.
+    /// The same run with programs that use pipelines, fenced writes, leases, bounded reads and feeds.
     #[must_use]
-    pub fn with_programs(mut self) -> Plan {
-        self.overrides.push(PROGRAMS.to_owned());
-        self
+    pub fn with_programs(self) -> Plan {
+        self.with(PROGRAMS)
     }
 
     pub(crate) fn has_programs(&self) -> bool {
-        self.overrides.iter().any(|option| option == PROGRAMS)
+        self.has(PROGRAMS)
     }
 
     /// The same run with merges, if it has dynamic groups.
     #[must_use]
-    pub fn with_merges(mut self) -> Plan {
-        self.overrides.push(MERGES.to_owned());
-        self
+    pub fn with_merges(self) -> Plan {
+        self.with(MERGES)
     }
 
     pub(crate) fn has_merges(&self) -> bool {
-        self.overrides.iter().any(|option| option == MERGES)
+        self.has(MERGES)
     }
 
     /// The same run, in which most nodes derive their timeouts from what they measure.
     #[must_use]
-    pub fn with_auto_timing(mut self) -> Plan {
-        self.overrides.push(AUTO_TIMING.to_owned());
-        self
+    pub fn with_auto_timing(self) -> Plan {
+        self.with(AUTO_TIMING)
     }
 
     pub(crate) fn has_auto_timing(&self) -> bool {
-        self.overrides.iter().any(|option| option == AUTO_TIMING)
+        self.has(AUTO_TIMING)
     }
 
     /// The same run, in which most nodes are destroyed when the faults end, and the rest are recovered.
     #[must_use]
-    pub fn with_recovery(mut self) -> Plan {
-        self.overrides.push(RECOVER.to_owned());
-        self
+    pub fn with_recovery(self) -> Plan {
+        self.with(RECOVER)
     }
 
     pub(crate) fn has_recovery(&self) -> bool {
-        self.overrides.iter().any(|option| option == RECOVER)
+        self.has(RECOVER)
+    }
+
+    /// The same run, in which links open, go quiet and close as groups need them.
+    #[must_use]
+    pub fn with_links_on_demand(self) -> Plan {
+        self.with(LINKS_ON_DEMAND)
+    }
+
+    pub(crate) fn has_links_on_demand(&self) -> bool {
+        self.has(LINKS_ON_DEMAND)
+    }
+
+    /// The same run, in which some commands and reads of a machine in memory wait for a helper.
+    #[must_use]
+    pub fn with_long_tasks(self) -> Plan {
+        self.with(LONG_TASKS)
+    }
+
+    pub(crate) fn has_long_tasks(&self) -> bool {
+        self.has(LONG_TASKS)
+    }
+
+    /// The same run with bursts of large writes.
+    #[must_use]
+    pub fn with_bursts(self) -> Plan {
+        self.with(BURSTS)
+    }
+
+    pub(crate) fn has_bursts(&self) -> bool {
+        self.has(BURSTS)
+    }
+
+    /// The same run with this state machine.
+    #[must_use]
+    pub fn with_machine(self, machine: MachineKind) -> Plan {
+        Plan { machine, ..self }.with(&format!("--machine {}", machine.name()))
+    }
+
+    /// Whether the groups are dynamic, and hold hash slots of the key-value machine.
+    pub(crate) fn has_slots(&self) -> bool {
+        self.has_dynamic_groups() && self.has("--machine kv")
+    }
+
+    /// The same run, which begins at the first of these feature levels and is upgraded to the others during the faults.
+    #[must_use]
+    pub fn with_levels(self, levels: &[u16]) -> Plan {
+        let levels: Vec<String> = levels.iter().map(u16::to_string).collect();
+        self.with(&format!("{LEVELS}{}", levels.join(",")))
+    }
+
+    /// The feature levels that the run goes through. They are raised to what its other features need.
+    pub(crate) fn levels(&self, random: &mut Random) -> Vec<u16> {
+        let needs_newest = self.has_dynamic_groups() || self.has_backups() || self.has_programs();
+        let drawn = draw_levels(random);
+        let mut levels = match self.overrides.iter().find_map(|option| option.strip_prefix(LEVELS)) {
+            Some(given) => given.split(',').filter_map(|level| level.parse().ok()).collect(),
+            None if needs_newest => Vec::new(),
+            None => drawn,
+        };
+        if needs_newest || levels.is_empty() {
+            levels.push(LEVEL_MAX);
+        }
+        let least = match self.has_programs() {
+            true => SAVED_OUTCOMES,
+            // This level lets streams be moved in parts.
+            false if self.is_heavy() => LEVEL_WITH_REPLICAS,
+            false => LEVEL_MIN,
+        };
+        levels.iter_mut().for_each(|level| *level = least.max(*level));
+        levels.dedup();
+        levels
     }
 
     /// Whether the state machine is on disk.
     pub fn is_on_disk(&self) -> bool {
-        self.overrides.iter().any(|option| option == ON_DISK)
+        self.has(ON_DISK)
     }
 
     /// Whether groups are created, moved, split and removed.
     pub fn has_dynamic_groups(&self) -> bool {
-        self.overrides.iter().any(|option| option == DYNAMIC_GROUPS)
+        self.has(DYNAMIC_GROUPS)
+    }
+
+    /// The number of cores of a node, from 0. A group needs a link on demand only between nodes that have several cores, but not equally
+    /// many.
+    pub(crate) fn cores_of(&self, node: usize) -> u32 {
+        match self.has_links_on_demand() && self.has_dynamic_groups() {
+            true => self.cores.max(2) + node as u32 % 2,
+            false => self.cores,
+        }
     }
 
     /// About how many groups exist at once.

@@ -26,6 +26,16 @@ const MESH: Limits = Limits { requests_max: 16_384, bytes_max: 16 << 20 };
 /// The budget of a log that is hardly ever full.
 const LOG_BYTES: u64 = 2 << 30;
 
+/// About the size of a group of the key-value machine with hash slots.
+const SLOTS_STATE_BYTES: u32 = 32 << 10;
+
+/// A batch of the log grows long only if its segment holds many such batches, and hundreds of kilobytes are in flight.
+const BURST_SEGMENT_BYTES: u64 = 1 << 20;
+const BURST_BATCH_BYTES: u32 = 32 << 10;
+const BURST_WRITES_IN_FLIGHT: u32 = 16;
+/// Half of this may wait to be appended, which is less than a burst.
+const BURST_REQUEST_BYTES: u64 = 2 << 20;
+
 /// Per-group allowance in a small budget, on top of the segments that every log needs.
 const LOG_BYTES_OF_GROUP: u64 = 8 << 10;
 
@@ -87,6 +97,14 @@ pub struct Shape {
     pub(crate) is_heavy: bool,
     /// Groups are created, moved, split and removed.
     pub(crate) is_dynamic: bool,
+    /// The machine is the key-value one, and its groups are dynamic.
+    pub(crate) has_slots: bool,
+    /// Links open, go quiet and close as groups need them.
+    pub(crate) has_links_on_demand: bool,
+    /// The log is set up for long batches.
+    has_bursts: bool,
+    /// A core takes only part of a burst.
+    sheds_bursts: bool,
     /// The built-in programs run.
     pub(crate) has_programs: bool,
     /// The built-in machine has its replies delivered by change feeds.
@@ -125,11 +143,14 @@ impl Shape {
         let filler_bytes =
             snapshot_settings::filler_bytes(plan, &mut stream(plan.seed, RandomPurpose::Shape, 3));
         let mut snapshots = snapshot_settings::settings(&mut stream(plan.seed, RandomPurpose::Shape, 2));
-        snapshot_settings::ensure_minimum_rates(&mut snapshots, plan, filler_bytes);
+        let state_bytes = if plan.has_slots() { SLOTS_STATE_BYTES } else { filler_bytes };
+        snapshot_settings::ensure_minimum_rates(&mut snapshots, plan, state_bytes);
         let mut more = stream(plan.seed, RandomPurpose::Shape, 4);
         let socket_bytes = [4 << 10, 64 << 10, 256 << 10, 256 << 10][more.below(4) as usize];
         let scrubs = chance(&mut more, 2);
         let segment_bytes = [32 << 10, 64 << 10, 128 << 10, 128 << 10][more.below(4) as usize];
+        let has_bursts = plan.has_bursts() && !plan.is_heavy();
+        let segment_bytes = if has_bursts { BURST_SEGMENT_BYTES } else { segment_bytes };
         let log_bytes =
             log_bytes(plan, segment_bytes, &snapshots, &mut stream(plan.seed, RandomPurpose::Shape, 6));
         let mut mesh = stream(plan.seed, RandomPurpose::Shape, 5);
@@ -160,6 +181,10 @@ impl Shape {
             snapshots,
             is_heavy: plan.is_heavy(),
             is_dynamic: plan.has_dynamic_groups(),
+            has_slots: plan.has_slots(),
+            has_links_on_demand: plan.has_links_on_demand(),
+            has_bursts,
+            sheds_bursts: has_bursts && chance(&mut more, 2),
             has_programs: plan.has_programs(),
             feeds_replies: plan.has_programs() && chance(&mut stream(plan.seed, RandomPurpose::Shape, 20), 2),
             has_small_groups: false,
@@ -202,6 +227,13 @@ impl Shape {
         settings.wal.rewrite_bytes_max = self.rewrite_bytes;
         settings.wal.batch_bytes_max = rarely(64 << 10, 4096) as u32;
         settings.wal.writes_in_flight = rarely(4, 1) as u32;
+        if self.has_bursts {
+            settings.wal.batch_bytes_max = BURST_BATCH_BYTES;
+            settings.wal.writes_in_flight = BURST_WRITES_IN_FLIGHT;
+        }
+        if self.sheds_bursts {
+            settings.request_bytes_max = BURST_REQUEST_BYTES;
+        }
         settings.payload_bytes_max = 8 << 10;
         settings.cache_bytes_max = rarely(1 << 20, 4 << 10);
         settings.shard.append_bytes_max = rarely(64 << 10, 512) as u32;
@@ -250,6 +282,10 @@ fn make_dynamic(shape: &mut Shape, random: &mut Random) {
     shape.think = pick(&[100, 300, 600]) * MILLISECOND;
     shape.filler_bytes = shape.filler_bytes.min(9_000);
     shape.has_small_groups = pick(&[0, 0, 0, 1]) == 1;
+    if shape.has_slots {
+        // Collections need more commands to grow, and make filler unnecessary.
+        (shape.think, shape.filler_bytes) = (shape.think / 3, 0);
+    }
 }
 
 /// Turns the shape of an ordinary run into that of a heavy one, in which clients overwrite small logs several times a second. So a

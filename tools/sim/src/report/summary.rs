@@ -1,5 +1,5 @@
-//! Coverage over many runs: the faults that took effect and the code paths reached. Zero counts are flagged,
-//! to expose a profile that tests too little.
+//! Coverage over many runs: the faults that took effect and the code paths reached. A marked path that is never reached is
+//! flagged, and fails a sweep that requires coverage.
 
 use std::fmt::Write;
 
@@ -9,7 +9,7 @@ use crate::clock::SECOND;
 use crate::counts::Counts;
 use crate::plan::fault::FaultKind;
 
-/// Paths that a range of seeds should reach. Other paths are listed only if reached. The names are JSON keys.
+/// Marked paths, which a range of seeds should reach. Other paths are listed only if reached. The names are JSON keys.
 ///
 /// The length is part of the type, so the array never grows; [`Summary::paths`] lists all.
 pub const PATHS: [&str; 59] = [
@@ -74,12 +74,51 @@ pub const PATHS: [&str; 59] = [
     "transfers resumed",
 ];
 
-/// The other paths that a range of seeds should reach. Add new ones here.
+/// The other marked paths. Add new ones here, if several of any 300 seeds of all profiles and features reach them.
 const MORE_PATHS: &[&str] = &[
-    "logs refused for deleted files",
+    "backups taken",
+    "backups taken after a recovery",
+    "backups taken during faults",
+    "calls: bounded reads",
+    "calls: fenced writes",
+    "calls: moved",
+    "calls: session commands",
     "deaths at a fatal entry",
+    "faults at a step of a merge",
+    "feeds: changes",
+    "final checks passed",
     "groups ahead in time",
+    "groups merged",
+    "groups recovered",
+    "groups removed",
+    "groups split",
+    "helpers: entries",
+    "helpers: key-value entries",
+    "helpers: key-value reads",
+    "helpers: reads",
+    "key-value: merges in memory",
+    "key-value: merges on disk",
+    "key-value: splits in memory",
+    "key-value: splits on disk",
+    "leaders shed",
+    "leases taken",
+    "links: closed as spare",
+    "links: dialled on demand",
+    "links: gone quiet",
+    "logs refused for deleted files",
+    "long batches",
+    "operations: moved",
+    "proposals delayed",
+    "proposals shed",
+    "recoveries interrupted",
+    "splits repeated by a recovery",
     "starts with a stepped clock",
+    "store: crashes inside a job",
+    "store: unsynced calls lost",
+    "timed session commands for absent groups",
+    "upgrades from level 1",
+    "upgrades from level 5",
+    "upgrades from level 6",
 ];
 
 /// Totals over runs.
@@ -133,6 +172,11 @@ impl Summary {
         names.sort_unstable();
         names.dedup();
         names.into_iter().map(|name| (name, self.reached.get(name).copied().unwrap_or(0))).collect()
+    }
+
+    /// The marked cases that no run has reached.
+    pub fn unreached(&self) -> Vec<&'static str> {
+        self.paths().into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| name).collect()
     }
 
     /// The totals as a table, with unexpected zeros flagged.
@@ -193,6 +237,7 @@ impl Summary {
             "turns": self.turns,
             "faults": faults,
             "paths": paths,
+            "unreached": self.unreached(),
         })
     }
 }

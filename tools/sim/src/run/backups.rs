@@ -1,6 +1,7 @@
 //! Takes backups into one directory: one after another during the faults, and one more of the healed cluster.
 
 use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use logdrive::maintenance::archive::{GroupBackup, Reader};
@@ -14,56 +15,67 @@ use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, Nanos, SECOND};
 use crate::cluster::directory::Stage;
 use crate::counts::Tally;
+use crate::plan::inputs::Plan;
 use crate::random::{RandomPurpose, chance, stream, within};
 use crate::world::state::{TakenBackup, World};
 
 /// The second byte of the request that begins a cut.
 const HOLD_KIND: u8 = 17;
 
+/// The backups of a run.
 pub(super) struct Backups {
-    dir: TempDir,
+    /// `None` if the plan has no backups.
+    dir: Option<TempDir>,
     random: Random,
 }
 
 impl Backups {
-    /// Takes backups until the faults end. `None` if the plan has none.
-    pub(super) fn during_faults(world: &mut World) -> Result<Option<Backups>, Box<Violation>> {
-        if !world.plan().has_backups() {
-            return Ok(None);
-        }
-        let dir = tempfile::tempdir()
-            .map_err(|error| Violation::new("backups have a directory", error.to_string()))?;
-        let mut backups =
-            Backups { dir, random: stream(world.plan().seed, RandomPurpose::Clients, u64::MAX) };
-        let end = world.plan().faults_end();
+    pub(super) fn new(plan: &Plan) -> Result<Backups, Box<Violation>> {
+        let dir = plan.has_backups().then(tempfile::tempdir).transpose();
+        let dir = dir.map_err(|error| Violation::new("backups have a directory", error.to_string()))?;
+        Ok(Backups { dir, random: stream(plan.seed, RandomPurpose::Clients, u64::MAX) })
+    }
+
+    fn path(&self) -> Option<PathBuf> {
+        self.dir.as_ref().map(|dir| dir.path().to_owned())
+    }
+
+    /// Runs the world until `end`, and takes one backup after another meanwhile. The last coordinator is killed.
+    pub(super) fn run_until(&mut self, world: &mut World, end: Nanos) -> CheckResult {
+        let Some(dir) = self.path() else { return run_until(world, end) };
         loop {
-            run_until(world, end.min(world.now() + backups.random.below(200 * MILLISECOND)))?;
+            run_until(world, end.min(world.now() + self.random.below(200 * MILLISECOND)).max(world.now()))?;
             if world.now() >= end {
-                return Ok(Some(backups));
+                return Ok(());
             }
-            let random = &mut backups.random;
+            let random = &mut self.random;
             let mut options = BackupOptions::default();
             options.patience = Duration::from_nanos(random.below(SECOND));
             options.bytes_per_s = if chance(random, 4) { 256 << 10 } else { 0 };
             options.retained_bytes_max = if chance(random, 4) { 4 << 10 } else { u64::MAX };
             let dies_at = if chance(random, 8) { world.now() + random.below(100 * MILLISECOND) } else { end };
-            if backups.take(world, options, dies_at.min(end))?.is_err() {
+            if self.take(world, &dir, options, dies_at.min(end))?.is_err() {
                 world.reached.tally("backups failed");
             }
         }
     }
 
-    /// Takes a backup that must succeed, unless a node is gone for good or two groups have one id.
+    /// Takes a backup that must succeed, unless a node is gone without a recovery, or two groups have one id.
     pub(super) fn after_healing(mut self, world: &mut World) -> CheckResult {
+        let Some(dir) = self.path() else { return Ok(()) };
         let mut options = BackupOptions::default();
         options.patience = Duration::from_nanos(world.setup.longest_heal());
         let directory = &world.cluster.directory;
-        let is_excused = world.cluster.nodes.iter().any(|node| node.has_lost_data || !node.is_up)
+        let mut nodes =
+            world.cluster.nodes.iter().filter(|node| !world.cluster.disaster.lost.contains(&node.id));
+        let is_excused = nodes.any(|node| node.has_lost_data || !node.is_up)
             || directory.ids().any(|group| directory[group].is_contested);
         if is_excused {
             options.patience = Duration::ZERO;
         }
-        let taken = self.take(world, options, world.now() + 4 * world.setup.longest_heal())?;
+        let taken = self.take(world, &dir, options, world.now() + 4 * world.setup.longest_heal())?;
+        let is_after_recovery = taken.is_ok() && world.cluster.disaster.has_struck;
+        world.reached.tally_by("backups taken after a recovery", is_after_recovery.into());
         ensure(is_excused || taken.is_ok(), "a healed cluster can be backed up", || format!("{taken:?}"))
     }
 
@@ -71,6 +83,7 @@ impl Backups {
     fn take(
         &mut self,
         world: &mut World,
+        dir: &Path,
         mut options: BackupOptions,
         dies_at: Nanos,
     ) -> Result<Result<(), BackupError>, Box<Violation>> {
@@ -87,7 +100,7 @@ impl Backups {
             dies_at,
             dead_for: Duration::ZERO,
         };
-        let taken = backup(&mut transport, self.dir.path(), &options, &mut |_| ControlFlow::Continue(()));
+        let taken = backup(&mut transport, dir, &options, &mut |_| ControlFlow::Continue(()));
         let has_silent_nodes = taken.as_ref().is_ok_and(|report| !report.silent_nodes.is_empty());
         transport.inner.finish()?;
         let unreadable = |error: &dyn std::error::Error| {
@@ -105,8 +118,7 @@ impl Backups {
         world.reached.tally(if began < faults_end { "backups taken during faults" } else { "backups taken" });
         world.reached.tally_by("backups without some nodes", has_silent_nodes.into());
         world.reached.tally_by("backups: cuts repeated", u64::from(report.pauses - 1));
-        let reader =
-            Reader::open(self.dir.path(), Some(report.info.number)).map_err(|error| unreadable(&error))?;
+        let reader = Reader::open(dir, Some(report.info.number)).map_err(|error| unreadable(&error))?;
         let has_base = |group: &&GroupBackup| group.pieces.iter().any(|piece| piece.after.is_none());
         world.reached.tally_by(
             "backups: groups with a snapshot",
@@ -137,7 +149,9 @@ impl Coordinator<'_, '_> {
 
 impl Transport for Coordinator<'_, '_> {
     fn nodes(&mut self) -> Result<Vec<NodeId>, TransportError> {
-        self.inner.nodes()
+        let mut nodes = self.inner.nodes()?;
+        nodes.retain(|node| !self.inner.world.cluster.disaster.lost.contains(node));
+        Ok(nodes)
     }
 
     /// As a catalog would. Otherwise nobody could miss a group that is created and falls silent between two surveys.

@@ -4,6 +4,8 @@ use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 
 use clap::Args as ClapArgs;
+use logdrive::node::LEVEL_MAX;
+use logdrive_shard::VOTERS_MAX;
 
 use super::minimise::minimise;
 use super::multi_run::{MultiRunOptions, run_many, stopwatch};
@@ -13,8 +15,10 @@ use crate::plan::fault_schedule::faults;
 use crate::plan::fault_set::FaultSet;
 use crate::plan::inputs::{
     CLIENTS_MAX, CORES_MAX, GROUPS_MAX, MachineKind, NODES_MAX, Plan, Profile, Seeds, Size, TICKS_DEFAULT,
+    draw_levels,
 };
 use crate::plan::shape::Shape;
+use crate::random::{RandomPurpose, level_stream, stream};
 use crate::report::outcome::Outcome;
 use crate::report::summary::Summary;
 use crate::report::text;
@@ -74,7 +78,7 @@ pub struct Args {
     /// Where `--minimise` writes the remaining faults (default: `sim-PROFILE-SEED.faults`).
     #[arg(long, value_name = "FILE", requires = "minimise")]
     pub minimised: Option<PathBuf>,
-    /// Cycle through the profiles: seed 0 uses `default`, seed 1 `disk`, and so on. Every third round has dynamic groups.
+    /// Cycle through the profiles: seed 0 uses `default`, seed 1 `disk`, and so on. Implies `--all-features`.
     #[arg(long, requires = "seeds", conflicts_with = "profile")]
     pub all_profiles: bool,
     /// Print one JSON object per line: the run, or with `--seeds` the failed runs and a summary.
@@ -82,62 +86,118 @@ pub struct Args {
     pub json: bool,
 }
 
-/// The whole command line.
+/// The whole command line. All features combine.
 #[derive(Clone, Debug, ClapArgs)]
 #[non_exhaustive]
 pub struct Options {
     /// The seeds, faults, sizes and output.
     #[command(flatten)]
     pub args: Args,
+    /// Draw further features from each seed: those below, and the machine.
+    #[arg(long)]
+    pub all_features: bool,
     /// Also create, move, split and remove groups.
-    #[arg(long, conflicts_with = "machine")]
+    #[arg(long)]
     pub dynamic_groups: bool,
     /// Use a state machine on disk. Implies `--dynamic-groups`.
-    #[arg(long, conflicts_with = "machine")]
+    #[arg(long)]
     pub on_disk: bool,
-    /// Also take backups, into a temporary directory. With `--all-profiles`, every fourth round does.
+    /// Also take backups, into a temporary directory.
     #[arg(long)]
     pub backups: bool,
     /// Destroy most nodes when the faults end, and recover from the rest under further faults.
-    #[arg(long, conflicts_with = "backups")]
+    #[arg(long)]
     pub recover: bool,
-    /// Also run programs with pipelines, fenced writes, leases, bounded reads and feeds. With `--all-profiles`, every fifth round does.
-    #[arg(long, conflicts_with = "recover")]
+    /// Also run programs with pipelines, fenced writes, leases, bounded reads and feeds.
+    #[arg(long)]
     pub programs: bool,
     /// Also merge groups. Implies `--dynamic-groups`.
-    #[arg(long, conflicts_with = "machine")]
+    #[arg(long)]
     pub merges: bool,
-    /// Let most nodes derive their timeouts. With `--all-profiles`, every seventh round does.
+    /// Let most nodes derive their timeouts.
     #[arg(long)]
     pub auto_timing: bool,
+    /// Let links open, go quiet and close as groups need them.
+    #[arg(long)]
+    pub links_on_demand: bool,
+    /// Let some commands and reads of a machine in memory wait for a helper.
+    #[arg(long)]
+    pub long_tasks: bool,
+    /// Also send bursts of large writes.
+    #[arg(long)]
+    pub bursts: bool,
+    /// Begin at the first of these feature levels, and upgrade to the others during the faults, for example `5,6,7`.
+    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=i64::from(LEVEL_MAX)))]
+    pub levels: Vec<u16>,
+    /// Also fail if no seed reaches one of the marked cases. That takes about 300 seeds of `--all-profiles`.
+    #[arg(long, requires = "seeds")]
+    pub require_coverage: bool,
 }
 
 impl Options {
     /// The plan of one seed.
     pub fn plan(&self, seed: u64) -> Plan {
-        let round = seed / Profile::ALL.len() as u64;
-        let is_its_turn = self.args.all_profiles && self.args.machine.is_none() && round % 3 == 2;
-        let plan = match self.dynamic_groups || self.merges || is_its_turn {
-            _ if self.on_disk => self.args.plan_from(Plan::on_disk, seed),
-            true => self.args.plan_from(Plan::with_dynamic_groups, seed),
-            false => self.args.plan(seed),
-        };
-        let plan = if self.merges { plan.with_merges() } else { plan };
-        let has_auto_timing = self.auto_timing || (self.args.all_profiles && round % 7 == 6);
-        let plan = if has_auto_timing { plan.with_auto_timing() } else { plan };
-        if self.recover {
-            return plan.with_recovery();
+        match self.all_features || self.args.all_profiles {
+            true => self.with_drawn_features(seed).given_plan(seed),
+            false => self.given_plan(seed),
         }
-        let has_programs = self.programs || (self.args.all_profiles && round % 5 == 4);
-        let plan = if has_programs { plan.with_programs() } else { plan };
-        // A thousand groups would write too many files.
-        let has_backups = self.args.all_profiles && round % 4 == 3 && plan.groups < 100;
-        if self.backups || has_backups { plan.with_backups() } else { plan }
     }
 
-    /// Runs the command. Returns true if every run passed.
+    /// The plan with exactly the features that are named.
+    fn given_plan(&self, seed: u64) -> Plan {
+        let new = match self.dynamic_groups || self.merges {
+            _ if self.on_disk => Plan::on_disk,
+            true => Plan::with_dynamic_groups,
+            false => Plan::new,
+        };
+        let mut plan = self.args.plan_from(new, seed);
+        for (is_on, add) in [
+            (self.merges, Plan::with_merges as fn(Plan) -> Plan),
+            (self.auto_timing, Plan::with_auto_timing),
+            (self.programs, Plan::with_programs),
+            (self.backups, Plan::with_backups),
+            (self.recover, Plan::with_recovery),
+            (self.links_on_demand, Plan::with_links_on_demand),
+            (self.long_tasks, Plan::with_long_tasks),
+            (self.bursts, Plan::with_bursts),
+        ] {
+            plan = if is_on { add(plan) } else { plan };
+        }
+        if self.levels.is_empty() { plan } else { plan.with_levels(&self.levels) }
+    }
+
+    /// Adds each feature by a draw of its own, so that all combinations occur.
+    fn with_drawn_features(&self, seed: u64) -> Options {
+        let (mut all, mut random) = (self.clone(), stream(seed, RandomPurpose::Shape, 30));
+        let mut draw = |percent: u64| random.below(100) < percent;
+        let configured = self.args.plan(seed);
+        let is_wide = configured.nodes as usize > VOTERS_MAX;
+        // Dynamic groups would replace the sizes that make these runs extreme.
+        all.dynamic_groups |= draw(66) && !configured.is_heavy() && !is_wide;
+        let is_dynamic = all.dynamic_groups || all.merges || all.on_disk;
+        all.on_disk |= draw(40) && is_dynamic;
+        all.merges |= draw(60) && is_dynamic;
+        if draw(50) && is_dynamic {
+            all.args.machine.get_or_insert(MachineKind::Kv);
+        }
+        all.auto_timing |= draw(20);
+        all.programs |= draw(20);
+        // Hundreds of groups would write too many files, and their recovery takes as long as fifty other seeds.
+        let has_few_groups = is_dynamic || configured.groups < 100;
+        all.backups |= draw(25) && has_few_groups;
+        all.recover |= draw(20) && has_few_groups;
+        all.links_on_demand |= draw(if is_wide { 70 } else { 12 });
+        all.long_tasks |= draw(40) && !all.on_disk;
+        all.bursts |= draw(8);
+        if all.levels.is_empty() {
+            all.levels = draw_levels(&mut level_stream(seed));
+        }
+        all
+    }
+
+    /// Runs the command. Returns true if every run passed, and the coverage is as required.
     pub fn run(&self, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
-        run_plans(&self.args, &|seed| self.plan(seed), out)
+        run_plans(&self.args, &|seed| self.plan(seed), self.require_coverage, out)
     }
 }
 
@@ -162,11 +222,7 @@ impl Args {
                 plan.override_size(size, value);
             }
         }
-        if let Some(machine) = self.machine {
-            plan.machine = machine;
-            plan.overrides.push(format!("--machine {}", machine.name()));
-        }
-        plan
+        self.machine.into_iter().fold(plan, Plan::with_machine)
     }
 }
 
@@ -189,16 +245,21 @@ pub enum SimError {
 
 /// Like [`Options::run`], with configured groups only.
 pub fn command(args: &Args, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
-    run_plans(args, &|seed| args.plan(seed), out)
+    run_plans(args, &|seed| args.plan(seed), false, out)
 }
 
 /// The plan of each seed.
 type Plans<'a> = &'a (dyn Fn(u64) -> Plan + Sync);
 
-fn run_plans(args: &Args, plans: Plans<'_>, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
+fn run_plans(
+    args: &Args,
+    plans: Plans<'_>,
+    requires_coverage: bool,
+    out: &mut (dyn Write + Send),
+) -> Result<bool, SimError> {
     match args.seed {
         Some(seed) => one(args, plans(seed), out),
-        None => many(args, plans, out),
+        None => many(args, plans, requires_coverage, out),
     }
 }
 
@@ -250,7 +311,12 @@ fn list_faults(args: &Args, plan: &Plan, out: &mut dyn Write) -> Result<(), SimE
     Ok(())
 }
 
-fn many(args: &Args, plans: Plans<'_>, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
+fn many(
+    args: &Args,
+    plans: Plans<'_>,
+    requires_coverage: bool,
+    out: &mut (dyn Write + Send),
+) -> Result<bool, SimError> {
     let seeds = args.seeds.clone().map_or(0..0, |seeds| seeds.0);
     let options = MultiRunOptions { jobs: args.jobs, until_broken: args.minimise, json: args.json };
     let (summary, first, took) = run_many(seeds, options, plans, out);
@@ -262,7 +328,11 @@ fn many(args: &Args, plans: Plans<'_>, out: &mut (dyn Write + Send)) -> Result<b
     if let Some(first) = first.filter(|_| args.minimise) {
         minimise_and_report(args, &first, out)?;
     }
-    Ok(summary.broken == 0)
+    let unreached = if requires_coverage { summary.unreached() } else { Vec::new() };
+    if !unreached.is_empty() && !args.json {
+        let _ = writeln!(out, "FAILED: no seed reached these marked cases: {}", unreached.join("; "));
+    }
+    Ok(summary.broken == 0 && unreached.is_empty())
 }
 
 fn minimise_and_report(args: &Args, broken: &Outcome, out: &mut dyn Write) -> Result<(), SimError> {

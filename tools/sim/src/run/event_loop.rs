@@ -6,16 +6,19 @@ use crate::cluster::node::CoreAt;
 use crate::cluster::startup::place_nodes;
 use crate::cluster::timeline::WorldEvent;
 use crate::faults::apply::{apply_listed_fault, continue_fault, end_fault, repeat_fault};
-use crate::workload::commands::raise_level;
-use crate::world::frames::arrive;
+use crate::random::within;
+use crate::world::frames::{arrive, upgrade};
 use crate::world::programs::on_program_event;
-use crate::world::requests::client_acts;
+use crate::world::requests::{burst, client_acts};
 use crate::world::start::{start_if_due, start_node};
 use crate::world::state::World;
 use crate::world::turn::run_turn;
 
 /// Maximum number of queued events. More indicates a leak.
 const EVENTS_MAX: usize = 4_000_000;
+
+/// The bursts of a run that has any.
+const BURSTS: u32 = 3;
 
 /// Starts all nodes, the clients and the list of faults.
 pub(super) fn start_world(world: &mut World) -> CheckResult {
@@ -28,6 +31,10 @@ pub(super) fn start_world(world: &mut World) -> CheckResult {
     world.programs.resume(&world.setup.plan, &mut world.timeline);
     if world.setup.shape.is_dynamic {
         world.group_operator.start(&world.setup, &mut world.timeline, &world.faults);
+    }
+    for _ in (0..BURSTS).filter(|_| world.setup.plan.has_bursts()) {
+        let at = within(world.group_operator.random(), world.timeline.now()..world.setup.plan.faults_end());
+        world.timeline.put(at, WorldEvent::Burst);
     }
     for at in 0..world.faults.listed().len() {
         world.timeline.put(world.faults.listed()[at].at, WorldEvent::BeginFault { fault: at as u32 });
@@ -88,16 +95,11 @@ fn dispatch(world: &mut World, event: WorldEvent) -> CheckResult {
         WorldEvent::PollMesh { node, lane } => world.lanes().serve_lane(node as usize, lane as usize),
         WorldEvent::Client { client } => client_acts(world, client as usize),
         WorldEvent::Start { node } => start_if_due(world, node as usize),
-        WorldEvent::Level { node } => {
-            raise_level(
-                world.timeline.now(),
-                &mut world.cluster,
-                &mut world.operators,
-                &mut world.reached,
-                node as usize,
-            );
+        WorldEvent::Level { node, level } => {
+            upgrade(world, node as usize, level);
             Ok(())
         }
+        WorldEvent::Burst => burst(world),
         WorldEvent::Operate => {
             world.group_operations().operate();
             Ok(())

@@ -28,6 +28,9 @@ use crate::world::stop::stop_node;
 /// How often convergence is checked.
 const POLL_INTERVAL: Nanos = 20 * MILLISECOND;
 
+/// A core checks every three seconds whether it needs a link, and closes one at the second check.
+const LINKS_REST: Nanos = 7 * SECOND;
+
 /// Runs until all groups are idle and their members agree.
 pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
     let end = world.timeline.now() + limit;
@@ -133,6 +136,15 @@ pub(super) fn load_then_settle(world: &mut World) -> CheckResult {
     )
 }
 
+/// Leaves the cluster idle until the links that no group needs are quiet or closed. It must then work as before.
+pub(super) fn rest_links(world: &mut World) -> CheckResult {
+    if !world.setup.shape.has_links_on_demand {
+        return Ok(());
+    }
+    run_for(world, LINKS_REST)?;
+    load_then_settle(world)
+}
+
 /// Pauses the follower of a two-voter group and floods the group. The other groups must keep working
 /// until the node returns.
 pub(super) fn orphan_a_group(world: &mut World) -> CheckResult {
@@ -218,9 +230,8 @@ fn check_times(world: &mut World, limit: Nanos) -> CheckResult {
         ensure(clock.agrees_with_system(), "the cores return to the true time", || format!("{clock:?}"))
             .map_err(|broken| broken.on_node(world.cluster.node_id(at)))?;
     }
-    let has_time = world.setup.plan.machine == MachineKind::Kv
-        && !world.setup.shape.is_dynamic
-        && world.clients.user().is_none();
+    let has_time = world.setup.shape.has_slots
+        || (world.setup.plan.machine == MachineKind::Kv && !world.setup.shape.is_dynamic);
     for group in world
         .cluster
         .groups()

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use logdrive::api::ReadPolicy;
+use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership, Split};
 use logdrive::maintenance::{
     RecoverError, RecoverOptions, RecoveryPlan, Transport, TransportError, plan_recovery, recover,
 };
@@ -13,9 +14,10 @@ use logdrive::mesh::Kind;
 use logdrive::node::LEVEL_MAX;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId, Random};
 
-use super::event_loop::{run_for, run_until, start_world};
+use super::backups::Backups;
+use super::event_loop::{run_for, start_world};
 use super::heal::heal;
-use super::liveness::load_then_settle;
+use super::liveness::{load_then_settle, run_final_checks};
 use super::transport::WorldTransport;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
@@ -23,11 +25,12 @@ use crate::cluster::directory::Stage;
 use crate::cluster::stores::replica_counter;
 use crate::counts::Tally;
 use crate::faults::apply::{apply_fault, is_transient};
-use crate::machine::range::OWNED_KEYS_QUERY;
+use crate::machine::range::{KEYS, OWNED_KEYS_QUERY};
 use crate::plan::fault::{Fault, Stop};
 use crate::plan::inputs::START;
 use crate::random::{RandomPurpose, chance, stream};
 use crate::workload::commands::set_level;
+use crate::workload::slots::first_slot;
 use crate::world::state::World;
 use crate::world::stop::stop_node;
 
@@ -39,7 +42,8 @@ const CALM_MAX: u64 = 4;
 pub(super) fn phases(world: &mut World) -> CheckResult {
     let mut random = stream(world.plan().seed, RandomPurpose::Heal, 1);
     start_world(world)?;
-    destroy_nodes(world, &mut random)?;
+    let mut backups = Backups::new(world.plan())?;
+    destroy_nodes(world, &mut backups, &mut random)?;
     let mut held = Vec::new();
     let has_losses = recover_until_done(world, &mut random, &mut held)?;
     for group in world.cluster.directory.ids().collect::<Vec<_>>() {
@@ -60,11 +64,17 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
         load_then_settle(world)?;
     }
     check_owners(world, has_losses, &held)?;
+    backups.after_healing(world)?;
+    // The final program needs to know the keys of group 1, and the directory does not if a recovery may have undone a merge.
+    let directory = &world.cluster.directory;
+    if directory.ids().all(|group| directory[group].root != GroupId(1) || directory[group].joins.is_empty()) {
+        run_final_checks(world)?;
+    }
     world.notify(|observer, world| observer.finished(world))
 }
 
 /// Runs the faults. Some survivors stop early, so that they miss what happens last. Then the other nodes are lost for good.
-fn destroy_nodes(world: &mut World, random: &mut Random) -> CheckResult {
+fn destroy_nodes(world: &mut World, backups: &mut Backups, random: &mut Random) -> CheckResult {
     let end = world.plan().faults_end();
     let mut nodes: Vec<usize> = (0..world.nodes()).collect();
     let kept = 1 + random.below(nodes.len().div_ceil(2) as u64) as usize;
@@ -75,11 +85,12 @@ fn destroy_nodes(world: &mut World, random: &mut Random) -> CheckResult {
     stops.retain(|_| chance(random, 2));
     stops.sort_unstable_by(|one, other| other.cmp(one));
     for (before, node) in stops {
-        run_until(world, end.saturating_sub(before).max(START))?;
+        backups.run_until(world, end.saturating_sub(before).max(START))?;
         world.cluster.nodes[node].stays_down = true;
         stop_node(world, node, Stop::PowerLoss)?;
     }
-    run_until(world, end)?;
+    backups.run_until(world, end)?;
+    world.notify(|observer, world| observer.interrupted(world))?;
     // A node that its peers refuse, or that cannot start, is no survivor.
     let is_fit = |node: &usize| !world.has_lost_data(*node);
     nodes.retain(is_fit);
@@ -206,7 +217,12 @@ fn split_arguments(world: &World) -> BTreeMap<(GroupId, GroupId), Vec<u8>> {
         let start = absorbed.map(|right| right.owned().start as u8).fold(cut.key as u8, Ord::min);
         for ancestor in std::iter::successors(directory[descendant].parent, |group| directory[*group].parent)
         {
-            arguments.insert((ancestor, descendant), vec![start]);
+            let argument = match world.setup.shape.has_slots {
+                true => Split::cut(first_slot(directory[ancestor].keys.start), first_slot(cut.key))
+                    .map(Split::encode),
+                false => Some(vec![start]),
+            };
+            arguments.extend(argument.map(|argument| ((ancestor, descendant), argument)));
         }
     }
     arguments
@@ -315,11 +331,21 @@ fn owned_keys(world: &mut World, group: GroupId) -> Result<Option<u16>, Box<Viol
     let ((at, slot), token) = (world.cluster.request_target(leader, group), world.maintenance.next_token());
     let Some(port) = world.cluster.cores[at.0].live.as_ref().map(|live| live.port) else { return Ok(None) };
     let read = Kind::Read(ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO });
-    world.cluster.input(world.timeline.now(), at, read.event(port, token, slot, &OWNED_KEYS_QUERY));
+    let has_slots = world.setup.shape.has_slots;
+    let query = if has_slots { [&[u8::MAX; 8], OWNERSHIP_QUERY].concat() } else { OWNED_KEYS_QUERY.into() };
+    // The reply follows the counter. A group with hash slots that was never split has all of them.
+    let keys_in = |reply: Vec<u8>| match Ownership::decode(&reply[8..]).map(Ownership::slots) {
+        _ if !has_slots => reply.last_chunk().copied().map(u16::from_le_bytes),
+        Some(slots) => {
+            Some((0..KEYS as u32).filter(|key| slots.contains(&first_slot(*key))).map(|key| 1 << key).sum())
+        }
+        None => Some(u16::MAX),
+    };
+    world.cluster.input(world.timeline.now(), at, read.event(port, token, slot, &query));
     for _ in 0..SECOND / MILLISECOND {
         run_for(world, MILLISECOND)?;
         if let Some(reply) = world.maintenance.take(token) {
-            return Ok(reply.ok().and_then(|reply| reply.last_chunk().copied().map(u16::from_le_bytes)));
+            return Ok(reply.ok().and_then(keys_in));
         }
     }
     Err(Violation::new("a local read is answered", String::new()).in_group(group))

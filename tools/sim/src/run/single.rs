@@ -6,9 +6,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 
 use super::backups::Backups;
-use super::event_loop::{run_until, start_world};
+use super::event_loop::start_world;
 use super::heal::{heal_a_quorum, heal_the_rest};
-use super::liveness::{await_cleanup, load_then_settle, orphan_a_group, run_final_checks, time_returns};
+use super::liveness::{
+    await_cleanup, load_then_settle, orphan_a_group, rest_links, run_final_checks, time_returns,
+};
 use crate::check::{CheckResult, Violation};
 use crate::cluster::coverage::{collect_counters, count_disk_faults};
 use crate::oracle;
@@ -96,13 +98,14 @@ pub(crate) fn run_world(mut world: World, observers: Vec<Box<dyn Observer>>) -> 
 /// Injects faults, heals a quorum, then heals all nodes.
 fn phases(world: &mut World) -> CheckResult {
     start_world(world)?;
-    let backups = Backups::during_faults(world)?;
-    run_until(world, world.plan().faults_end())?;
+    let mut backups = Backups::new(world.plan())?;
+    backups.run_until(world, world.plan().faults_end())?;
     heal_a_quorum(world)?;
     load_then_settle(world)?;
     heal_the_rest(world)?;
     load_then_settle(world)?;
-    backups.map_or(Ok(()), |backups| backups.after_healing(world))?;
+    rest_links(world)?;
+    backups.after_healing(world)?;
     time_returns(world)?;
     orphan_a_group(world)?;
     await_cleanup(world)?;

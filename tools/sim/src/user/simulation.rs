@@ -10,7 +10,6 @@ use logdrive_shard::Random;
 use super::blocking::Blocking;
 use crate::check::Violation;
 use crate::clock::MILLISECOND;
-use crate::machine::effects::StepLog;
 use crate::machine::erased::{AnyMachine, erase};
 use crate::machine::journal::{StoreFactory, store_factory};
 use crate::oracle;
@@ -213,17 +212,11 @@ impl Scenario {
     }
 
     fn run_plan(&self, plan: &Plan) -> Outcome {
-        let (machine, steps) = (Rc::clone(&self.machine), StepLog::default());
-        let user = UserRun::new(
-            plan.seed,
-            machine,
-            Rc::clone(&steps),
-            self.generators.clone(),
-            self.programs.clone(),
-        );
+        let machine = Rc::clone(&self.machine);
+        let user = UserRun::new(plan.seed, machine, self.generators.clone(), self.programs.clone());
         let trace = Trace::new(plan.groups as usize, None);
         let mut world = World::with_machine(plan.clone(), shape(plan), trace, self.store.clone(), Some(user));
-        world.observe(Box::new(Replay::new(Rc::clone(&self.machine), self.invariants.clone(), plan, steps)));
+        world.observe(Box::new(Replay::new(Rc::clone(&self.machine), self.invariants.clone(), plan)));
         run_world(world, oracle::all(plan).into_iter().chain(oracle::for_programs()).collect())
     }
 }

@@ -5,10 +5,12 @@ use std::ops::Range;
 
 use logdrive::api::{Error, Session, SessionCall};
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Expiry, Query};
+use logdrive::levels::POOLED_SESSIONS;
 use logdrive_shard::{GroupId, LogIndex, Random};
 
 use super::history::RequestHistory;
 use super::ops::{ClientOp, ClientOpKind, counter_of};
+use super::slots::{self, SlotRequests};
 use super::user::UserRun;
 use crate::clock::{MILLISECOND, Nanos};
 use crate::cluster::directory::Stage;
@@ -16,9 +18,9 @@ use crate::cluster::state::Cluster;
 use crate::cluster::timeline::{Timeline, WorldEvent};
 use crate::machine::range;
 use crate::machine::range::KeyAction;
-use crate::plan::inputs::MachineKind;
+use crate::plan::inputs::{MachineKind, Plan};
 use crate::plan::setup::Setup;
-use crate::random::{RandomPurpose, chance, stream};
+use crate::random::{RandomPurpose, chance, stream, within};
 use crate::trace::Trace;
 
 /// Keys per group. As many locks follow them: keys that are only set, with a short TTL. Members must agree on when those expire.
@@ -35,6 +37,9 @@ const LARGE_ONE_IN: u64 = 12;
 
 /// Maximum padding of a large value. Leaves room for a session header in the payload.
 const LARGE_BYTES: u64 = 8_000;
+
+/// The size of a value in a burst. The log counts smaller ones as ordinary.
+const BURST_BYTES: Range<u64> = 5_000..7_900;
 
 /// A client's session in one group.
 struct ClientSession {
@@ -57,6 +62,8 @@ struct BackgroundClient {
     /// When it acts next. Events queued for other times are stale.
     acts_at: Nanos,
     session: Option<ClientSession>,
+    /// Its latest session may have been opened below the feature level from which sessions survive a merge.
+    has_old_session: bool,
     /// Commands go through sessions.
     has_sessions: bool,
     /// A user's operation whose data has moved, and the group to repeat it in.
@@ -69,11 +76,27 @@ pub(crate) struct Clients {
     are_running: bool,
     random: Random,
     user: Option<UserRun>,
+    /// Set if the groups hold hash slots.
+    slots: Option<SlotRequests>,
+    /// The writes that begin now are large.
+    pub(crate) is_bursting: bool,
 }
 
 impl Clients {
-    pub(crate) fn new(seed: u64, user: Option<UserRun>) -> Clients {
-        Clients { all: Vec::new(), are_running: true, random: stream(seed, RandomPurpose::Clients, 0), user }
+    pub(crate) fn new(plan: &Plan, user: Option<UserRun>) -> Clients {
+        let (random, slots) = (
+            stream(plan.seed, RandomPurpose::Clients, 0),
+            plan.has_slots().then(|| SlotRequests::new(plan.seed)),
+        );
+        Clients { all: Vec::new(), are_running: true, random, user, slots, is_bursting: false }
+    }
+
+    /// The command or query of an operation, if only the replay can tell its result.
+    pub(crate) fn request_of(&self, op: u64) -> Option<&[u8]> {
+        match &self.user {
+            Some(user) => user.requests[op as usize].as_deref(),
+            None => self.slots.as_ref()?.drawn.get(&op).map(Vec::as_slice),
+        }
     }
 
     /// Set if the machine and the workload are a user's.
@@ -179,11 +202,9 @@ impl Clients {
         key: Option<(u32, KeyAction)>,
         has_time: bool,
     ) -> Vec<u8> {
-        if let Some(user) = &self.user {
-            let request = &user.requests[history.client_history().attempts[token as usize].op as usize];
-            return request
-                .as_ref()
-                .map_or_else(Vec::new, |request| [&token.to_le_bytes(), &request[..]].concat());
+        let request = self.request_of(history.client_history().attempts[token as usize].op);
+        if request.is_some() || self.user.is_some() {
+            return request.map_or_else(Vec::new, |request| [&token.to_le_bytes(), request].concat());
         }
         let mut out = Vec::new();
         if kind.is_write() || (setup.shape.is_dynamic && key.is_some()) {
@@ -191,23 +212,24 @@ impl Clients {
         }
         let Some((key, action)) = key else {
             if kind.is_write() {
-                let padding_max = self.padding_max(setup);
-                let padding = self.random.below(padding_max) as usize;
-                out.resize(8 + padding, token as u8);
+                out.resize(8 + self.padding(setup), token as u8);
             }
             return out;
         };
-        if setup.shape.is_dynamic {
+        if setup.shape.is_dynamic && !setup.shape.has_slots {
             range::encode(key, action, &mut out);
-            out.resize(out.len() + self.random.below(setup.shape.padding) as usize, token as u8);
+            out.resize(out.len() + self.padding(setup), token as u8);
             return out;
         }
-        let is_lock = u64::from(key) >= KEYS;
+        let is_lock = u64::from(key) >= KEYS && !setup.shape.has_slots;
         let value = match action {
             KeyAction::Set(value) if !is_lock => value.to_string(),
+            _ if self.is_bursting => "x".repeat(self.padding(setup)),
             _ => String::new(),
         };
-        let (value, key) = (value.as_bytes(), &key.to_le_bytes()[..]);
+        let key =
+            if setup.shape.has_slots { slots::name(key, "").into_bytes() } else { key.to_le_bytes().into() };
+        let (value, key) = (value.as_bytes(), &key[..]);
         let (condition, get) = (Condition::Always, false);
         let command = match action {
             KeyAction::Set(number) if has_time && is_lock => {
@@ -233,10 +255,13 @@ impl Clients {
         out
     }
 
-    /// Maximum padding of the next value.
-    fn padding_max(&mut self, setup: &Setup) -> u64 {
+    /// The padding of the next value.
+    fn padding(&mut self, setup: &Setup) -> usize {
+        if self.is_bursting {
+            return within(&mut self.random, BURST_BYTES) as usize;
+        }
         let is_large = setup.shape.is_heavy && chance(&mut self.random, LARGE_ONE_IN);
-        if is_large { LARGE_BYTES } else { setup.shape.padding }
+        self.random.below(if is_large { LARGE_BYTES } else { setup.shape.padding }) as usize
     }
 
     /// Delivers an answer if its client is still waiting.
@@ -320,6 +345,11 @@ impl Clients {
         self.client_waiting_for(history, attempt)?.session.as_ref()?.opened_at
     }
 
+    /// Whether an attempt's session is too old to survive a merge.
+    pub(crate) fn is_in_old_session(&self, history: &RequestHistory, attempt: u64) -> bool {
+        self.client_waiting_for(history, attempt).is_some_and(|client| client.has_old_session)
+    }
+
     /// Abandons the requests to a stopped node. Their outcome stays unknown.
     pub(crate) fn abandon_requests_to(
         &mut self,
@@ -367,7 +397,7 @@ impl Requests<'_> {
         if let Some(user) = &mut self.clients.user {
             user.draw(kind, client as usize >= self.clients.all.len());
         }
-        let random = &mut self.clients.random;
+        let (random, is_bursting) = (&mut self.clients.random, self.clients.is_bursting);
         let has_keys = (self.setup.plan.machine == MachineKind::Kv || self.setup.shape.is_dynamic)
             && kind != ClientOpKind::OpenSession
             && self.clients.user.is_none();
@@ -379,7 +409,10 @@ impl Requests<'_> {
                     if self.cluster.disaster.has_struck
                         && !self.cluster.directory[group].joins.is_empty() =>
                 {
-                    0..range::KEYS as u32
+                    // The key-value machine passes on only higher keys.
+                    let is_upwards = self.setup.shape.has_slots;
+                    (if is_upwards { self.cluster.directory[group].keys.start } else { 0 })
+                        ..range::KEYS as u32
                 }
                 // The client's map of keys may be out of date.
                 (true, None) if chance(random, 3) => self.cluster.directory[group].keys.clone(),
@@ -389,7 +422,7 @@ impl Requests<'_> {
             let key = keys.start + random.below(keys.len() as u64) as u32;
             let action = match random.below(6) {
                 _ if !kind.is_write() => KeyAction::Get,
-                _ if number.is_multiple_of(5) && !self.setup.shape.is_dynamic => {
+                _ if (number.is_multiple_of(5) || is_bursting) && !self.setup.shape.is_dynamic => {
                     return (KEYS as u32 + key, KeyAction::Set(number));
                 }
                 0 => KeyAction::Delete,
@@ -398,6 +431,12 @@ impl Requests<'_> {
             };
             (key, action)
         });
+        if let Some((slots, (key, _))) = self.clients.slots.as_mut().zip(key) {
+            match is_bursting {
+                true => slots.draw_large(number, key, BURST_BYTES),
+                false => slots.draw(number, key, kind.is_write(), self.cluster.lowest_level()),
+            }
+        }
         let begun = (self.now, self.trace.number());
         self.history.add_op(ClientOp {
             group,
@@ -450,6 +489,7 @@ impl Requests<'_> {
                 return (op, Some(call));
             }
         } else if self.clients.all[at].has_sessions && draw < 6 {
+            self.clients.all[at].has_old_session = self.cluster.lowest_level() < POOLED_SESSIONS;
             return (self.begin_op(ClientOpKind::OpenSession, group, client), None);
         }
         let kind = match draw {

@@ -1,6 +1,6 @@
 //! Operator commands whose answers are ignored: transfers, campaigns, snapshots, upgrades and corrections of the time.
 
-use logdrive::core::{Event as CoreEvent, LEVEL_WITH_REPLICAS};
+use logdrive::core::Event as CoreEvent;
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
@@ -10,7 +10,6 @@ use crate::clock::Nanos;
 use crate::cluster::node::CoreAt;
 use crate::cluster::state::Cluster;
 use crate::cluster::wall_clocks::WallClocks;
-use crate::counts::{Counts, Tally};
 use crate::trace::Trace;
 
 /// The token of requests whose answers are ignored: transfers and snapshots.
@@ -39,18 +38,7 @@ pub(crate) fn order_snapshots(now: Nanos, cluster: &mut Cluster, node: usize, fi
     }
 }
 
-/// Persists a node's higher feature level and passes it to its cores.
-pub(crate) fn raise_level(
-    now: Nanos,
-    cluster: &mut Cluster,
-    operators: &mut Operators,
-    reached: &mut Counts,
-    node: usize,
-) {
-    reached.tally("levels risen while a cluster runs");
-    set_level(now, cluster, operators, node, LEVEL_WITH_REPLICAS);
-}
-
+/// Persists a node's feature level and passes it to its cores, if it is higher.
 pub(crate) fn set_level(
     now: Nanos,
     cluster: &mut Cluster,

@@ -5,6 +5,7 @@ use logdrive::api::{Error, GroupOperation, MergeRefusal};
 use logdrive_shard::{GroupId, NodeId, Random};
 
 use super::history::RequestHistory;
+use super::slots::split_argument;
 use super::user::Generator;
 use crate::check::{CheckResult, ensure};
 use crate::clock::{MILLISECOND, Nanos};
@@ -129,14 +130,15 @@ impl GroupOperations<'_> {
     /// Merges two groups, mostly neighbours. If they have other voters, or there are none, it prepares for that.
     fn work_towards_merge(&mut self, group: GroupId) {
         let (directory, random) = (&self.cluster.directory, &mut self.group_operator.random);
-        // Programs would follow `Moved` with keys that the other family does not have.
+        // Programs would follow `Moved` with keys that the other family does not have, and hash slots merge only upwards.
+        let has_slots = self.setup.shape.has_slots;
         let (is_careless, takes_guest) =
-            (chance(random, 10), chance(random, 3) && !self.setup.shape.has_programs);
+            (chance(random, 10), chance(random, 3) && !self.setup.shape.has_programs && !has_slots);
         let has_family =
             |group| directory.ids().any(|it| it != group && directory[it].root == directory[group].root);
         let fits = |&(left, right): &(GroupId, GroupId)| {
             let (own, other) = (directory[left].owned(), directory[right].owned());
-            let is_next = own.end == other.start || other.end == own.start;
+            let is_next = own.end == other.start || (other.end == own.start && !has_slots);
             match directory[left].root == directory[right].root {
                 true => !takes_guest && (is_next || is_careless),
                 false => takes_guest && !has_family(right),
@@ -176,6 +178,10 @@ impl GroupOperations<'_> {
         let owned = self.cluster.directory[group].owned();
         let argument = match &self.group_operator.user_splits {
             Some(draw) => draw(&mut self.group_operator.random),
+            None if self.setup.shape.has_slots => {
+                let key = owned.start + self.group_operator.below(owned.len()) as u32;
+                split_argument(owned, key)
+            }
             None => {
                 let key = (owned.start as usize + self.group_operator.below(owned.len())) as u8;
                 let parent = group.0.to_le_bytes().into_iter().filter(|_| self.setup.plan.has_merges());

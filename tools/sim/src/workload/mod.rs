@@ -9,4 +9,5 @@ pub(crate) mod mesh;
 pub(crate) mod operators;
 pub(crate) mod ops;
 pub(crate) mod programs;
+pub(crate) mod slots;
 pub(crate) mod user;

@@ -122,6 +122,10 @@ impl Operators {
         self.upgraded.retain(|open| open.0 != at);
     }
 
+    pub(crate) fn has_open_change(&self, at: CoreAt) -> bool {
+        self.open.iter().any(|open| open.0 == at)
+    }
+
     /// Notes the changes outstanding at a core whose level rises.
     pub(super) fn note_upgraded_changes(&mut self, at: CoreAt) {
         self.upgraded.extend(self.open.iter().filter(|open| open.0 == at));

@@ -6,7 +6,6 @@ use logdrive_shard::Random;
 
 use super::ops::ClientOpKind;
 use super::programs::state::UserPrograms;
-use crate::machine::effects::StepLog;
 use crate::machine::erased::AnyMachine;
 use crate::machine::simulated::PROBE;
 use crate::random::{RandomPurpose, stream};
@@ -24,7 +23,6 @@ pub(crate) struct Generators {
 /// The user's part of a world.
 pub(crate) struct UserRun {
     pub(crate) machine: Rc<dyn Fn() -> AnyMachine>,
-    pub(crate) steps: StepLog,
     pub(crate) generators: Generators,
     pub(crate) programs: UserPrograms,
     random: Random,
@@ -36,12 +34,11 @@ impl UserRun {
     pub(crate) fn new(
         seed: u64,
         machine: Rc<dyn Fn() -> AnyMachine>,
-        steps: StepLog,
         generators: Generators,
         programs: UserPrograms,
     ) -> UserRun {
         let random = stream(seed, RandomPurpose::Clients, 2);
-        UserRun { machine, steps, generators, programs, random, requests: Vec::new() }
+        UserRun { machine, generators, programs, random, requests: Vec::new() }
     }
 
     /// Draws the command or query of the next operation. After a split, only a client that follows `Moved` can find their group, so

@@ -14,6 +14,7 @@ use crate::workload::commands::UNTRACKED_TOKEN;
 use crate::workload::group_operator::is_operation;
 use crate::workload::maintenance::is_maintenance;
 use crate::workload::operators::is_change;
+use crate::workload::ops::ClientOpKind;
 
 /// Delivers a turn's answers to local ports, and puts traffic for other cores into the lanes.
 pub(super) fn take_answers(world: &mut World, at: CoreAt) -> CheckResult {
@@ -119,6 +120,9 @@ fn core_answers(world: &mut World, token: u64, result: Result<LogIndex, Error>, 
         Err(Error::Moved { .. }) => "requests for keys that moved",
         Err(_) => "requests refused",
     });
+    if kind == ClientOpKind::InSession && result == Err(Error::NoSuchGroup) && world.setup.shape.has_slots {
+        world.reached.tally("timed session commands for absent groups");
+    }
     if let Some(call) = world.programs.call_of(token) {
         world.reached.tally(call.path(result));
         world.programs.on_result(&mut world.timeline, token, result.map(|index| (index, reply.to_vec())));

@@ -11,6 +11,7 @@ use crate::cluster::node::CoreAt;
 use crate::cluster::tracing::trace_frame;
 use crate::counts::Tally;
 use crate::plan::fault::TurnPoint;
+use crate::workload::commands::set_level;
 
 /// Sends the frames of all links. Returns true if the node crashed partway.
 pub(super) fn send_frames(world: &mut World, at: CoreAt) -> Result<bool, Box<Violation>> {
@@ -87,6 +88,22 @@ pub(crate) fn arrive(world: &mut World, connection: usize, generation: u32, to: 
     Ok(())
 }
 
+/// Tells a node of the cluster's feature level.
+pub(crate) fn upgrade(world: &mut World, node: usize, level: u16) {
+    let path = match world.cluster.nodes[node].level {
+        known if known >= level => return,
+        1 => "upgrades from level 1",
+        5 => "upgrades from level 5",
+        6 => "upgrades from level 6",
+        _ => "upgrades from other levels",
+    };
+    let is_changing = world.cores_of(node).any(|at| world.operators.has_open_change(at));
+    world.reached.tally_by("upgrades during a membership change", is_changing.into());
+    world.reached.tally(path);
+    world.reached.tally("levels risen while a cluster runs");
+    set_level(world.timeline.now(), &mut world.cluster, &mut world.operators, node, level);
+}
+
 fn take_frame(
     world: &mut World,
     connection: usize,
@@ -99,6 +116,8 @@ fn take_frame(
         return Err(Violation::new("the handshake comes first", "a frame arrived before it"));
     };
     let from = world.network.connections()[connection].ends[1 - to];
+    // Gossip travels ahead of anything that needs a higher level.
+    upgrade(world, world.node_of(core), world.cluster.nodes[world.node_of(from)].level);
     if !damaged {
         world.notify(|observer, world| observer.frame_comes(world, from, core, &bytes))?;
     }

@@ -18,6 +18,9 @@ use crate::workload::commands::UNTRACKED_TOKEN;
 use crate::workload::mesh::ANONYMOUS_CLIENT;
 use crate::workload::ops::{ClientOp, ClientOpKind};
 
+/// The writes of one burst. Together they fill all the writes that a log may have in flight, several times over.
+const BURST_WRITES: u32 = 300;
+
 /// Submits an operation directly to the group's core, as the embedding program does. Returns the attempt
 /// number.
 pub(crate) fn ask(
@@ -132,6 +135,17 @@ pub(crate) fn client_acts(world: &mut World, at: usize) -> CheckResult {
     let patience = world.mesh.patience(&world.setup);
     world.clients.await_answer(&mut world.timeline, at, attempt, patience);
     Ok(())
+}
+
+/// Hands many large writes at once to the leader of a random group.
+pub(crate) fn burst(world: &mut World) -> CheckResult {
+    let group = world.cluster.group(world.group_operator.random().next_u64() as u32);
+    let leader = world.leader_of(group).filter(|&node| world.cluster.is_participating(world.now(), node));
+    let Some(node) = leader.map(|leader| world.cluster.nodes[leader].id) else { return Ok(()) };
+    world.clients.is_bursting = true;
+    let asked = (0..BURST_WRITES).try_for_each(|_| ask(world, ClientOpKind::Propose, group, node).map(drop));
+    world.clients.is_bursting = false;
+    asked
 }
 
 /// Sends requests to leaders that have just appended or committed a cut, a removal or a step of a merge.

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use logdrive::api::CoreSettings;
 use logdrive::core::{Core, CoreOptions, Disks, OpenError};
+use logdrive::kv::KvMachine;
 use logdrive::mesh::Mesh;
 use logdrive::wire::BootName;
-use logdrive_shard::Moment;
+use logdrive_shard::{Moment, Random};
 
 use super::jobs::stop_store;
 use super::show::{show_applied, show_disk};
@@ -24,15 +25,15 @@ use crate::cluster::disk::{DiskEvents, WatchedDisk};
 use crate::cluster::node::{CLUSTER, CoreAt, Jobs, RunningCore, SimCore};
 use crate::cluster::stages::{note_cuts, note_stages, take_events};
 use crate::cluster::startup::empty_registry;
-use crate::cluster::state::Cluster;
 use crate::cluster::stores::open_store;
 use crate::counts::Tally;
+use crate::machine::erased::erase;
 use crate::machine::journal::lock;
 use crate::machine::simulated::{AppliedLog, Machine};
+use crate::machine::tasks::LongTasks;
 use crate::plan::fault::Stop;
-use crate::plan::setup::Setup;
+use crate::plan::shape::Shape;
 use crate::random::{chance, within};
-use crate::workload::clients::Clients;
 
 /// A node with damaged disks is abandoned after this many consecutive failed starts.
 const REFUSALS_MAX: u32 = 5;
@@ -74,8 +75,9 @@ pub(crate) fn start_node(world: &mut World, node: usize) -> CheckResult {
     world.mesh.begin_boot(&world.cluster, node);
     world.fatal.open_marker(&world.cluster, node);
     lock(&world.cluster.nodes[node].journal).feeds_replies = world.setup.shape.feeds_replies;
+    lock(&world.cluster.nodes[node].journal).follows_level = world.setup.shape.has_slots;
     open_store(&mut world.cluster, &world.fatal, node)?;
-    world.cluster.nodes[node].registry = empty_registry(&world.setup);
+    world.cluster.nodes[node].registry = empty_registry(&world.setup, node);
     for at in world.cluster.nodes[node].cores.clone() {
         let (id, state) = (world.cluster.nodes[node].id, &mut world.cluster.cores[at]);
         state.names = state.names.begin(name);
@@ -169,33 +171,40 @@ fn on_start_failed(world: &mut World, node: usize, error: &OpenError) -> CheckRe
     Ok(())
 }
 
-fn machine_factory(
-    setup: &Setup,
-    cluster: &Cluster,
-    clients: &Clients,
-    at: CoreAt,
-    applied: &AppliedLog,
-) -> Box<dyn FnMut() -> Machine> {
-    let (kind, filler_bytes, feeds_replies) =
-        (setup.plan.machine, setup.shape.filler_bytes, setup.shape.feeds_replies);
+fn machine_factory(world: &World, at: CoreAt, applied: &AppliedLog) -> Box<dyn FnMut() -> Machine> {
+    let (setup, cluster) = (&world.setup, &world.cluster);
+    let (kind, Shape { filler_bytes, feeds_replies, has_slots, .. }) =
+        (setup.plan.machine, setup.shape.clone());
     let (program, applied) = (Rc::clone(&cluster.nodes[cluster.node_of(at)].program), Rc::clone(applied));
-    let cuts = setup.shape.is_dynamic.then(|| Rc::clone(&cluster.directory.cuts));
-    let user = clients.user().map(|user| (Rc::clone(&user.machine), Rc::clone(&user.steps)));
+    let (cuts, steps) =
+        (setup.shape.is_dynamic.then(|| Rc::clone(&cluster.directory.cuts)), Rc::clone(&cluster.steps));
+    let user = world.clients.user().map(|user| Rc::clone(&user.machine));
+    let marks = setup.plan.has_long_tasks().then(|| Rc::clone(&world.buggify.marks));
     Box::new(move || {
-        let machine =
-            Machine::new(kind, filler_bytes, Rc::clone(&applied)).of(&program).feeding_replies(feeds_replies);
+        let machine = Machine::new(kind, filler_bytes, Rc::clone(&applied))
+            .of(&program)
+            .feeding_replies(feeds_replies)
+            .with_tasks(marks.clone().map(|marks| LongTasks::new(at.0 as u64, marks)));
         match (&user, &cuts) {
-            (Some((make, steps)), _) => machine.with_user(make(), steps, cuts.clone()),
+            (Some(make), _) => machine.with_inner(make(), &steps, cuts.clone()),
+            _ if has_slots => machine.with_inner(erase(KvMachine::new()), &steps, cuts.clone()).with_time(),
             (_, Some(cuts)) => machine.with_ranges(cuts),
             _ => machine,
         }
     })
 }
 
+/// Ends a core's long tasks in any order. They take a few milliseconds, and in some starts tens of them.
+fn helper_schedule(seed: u64) -> impl FnMut(usize) -> Option<usize> {
+    let mut random = Random::new(seed);
+    let one_in = [2, 2, 4, 20][random.below(4) as usize];
+    move |waiting| chance(&mut random, one_in).then(|| random.below(waiting as u64) as usize)
+}
+
 fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box<Violation>> {
     let seed = world.cluster.random.lifecycle.next_u64();
     let applied = Rc::default();
-    let make = machine_factory(&world.setup, &world.cluster, &world.clients, at, &applied);
+    let make = machine_factory(world, at, &applied);
     let disk_events = world.watches_disks().then(Rc::default);
     let state = &mut world.cluster.cores[at.0];
     let node = &world.cluster.nodes[state.node];
@@ -220,7 +229,11 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box
     let now = Moment(node.clock.shows(world.timeline.now()));
     let opened = match node.store.clone() {
         Some(store) => {
-            Core::open_on_disk(now, options, disks, store, Machine::in_front_of_store, &mut |_, _| {})
+            let wrap = match world.setup.shape.has_slots {
+                true => |front| Machine::in_front_of_store(front).with_time(),
+                false => Machine::in_front_of_store,
+            };
+            Core::open_on_disk(now, options, disks, store, wrap, &mut |_, _| {})
         }
         None => {
             Core::open_with_marker(now, options, disks, make, world.fatal.marker(state.node), &mut |_, _| {})
@@ -235,6 +248,7 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box
         core.set_removed_nodes(world.cluster.disaster.lost.clone());
     }
     core.set_level(node.level);
+    core.simulate_helpers(helper_schedule(seed));
     // One start in four has fixed timing. The others forget delays quickly, so that timeouts rise and fall many times in a run.
     if world.setup.plan.has_auto_timing()
         && !(u64::from(node.id.0) + node.boot + world.setup.plan.seed).is_multiple_of(4)
@@ -267,8 +281,10 @@ fn run_core(
     core.wal().disk().inner.advance(world.timeline.now());
     core.snapshot_disk().inner.set_latency(world.setup.shape.disk_takes.clone());
     core.snapshot_disk().inner.advance(world.timeline.now());
-    let port = core.add_port();
-    let mesh = Mesh::new(world.setup.plan.cores as u16, world.setup.shape.mesh, port, || core.add_port());
+    // Those of the recovery are no batches.
+    core.wal().disk().take_longest_write();
+    let (port, cores) = (core.add_port(), world.cluster.cores_of(world.node_of(at)).count());
+    let mesh = Mesh::new(cores as u16, world.setup.shape.mesh, port, || core.add_port());
     let mut summaries = Vec::new();
     core.slot_list(&mut summaries);
     let (connections, steps) = (Vec::new(), [0; 3]);

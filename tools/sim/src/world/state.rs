@@ -23,6 +23,7 @@ use crate::counts::Counts;
 use crate::machine::journal::{StoreFactory, store_factory};
 use crate::machine::range_store::RangeStore;
 use crate::machine::simulated::Applied;
+use crate::machine::stored::StoredKv;
 use crate::plan::fault::Fault;
 use crate::plan::fault_schedule;
 use crate::plan::inputs::{Plan, START};
@@ -88,7 +89,10 @@ impl World {
 
     /// Like [`World::new`], with explicit parameters.
     pub fn shaped(plan: Plan, shape: Shape, trace: Trace) -> World {
-        let store = plan.is_on_disk().then(|| store_factory(move || RangeStore::new(shape.filler_bytes)));
+        let store = plan.is_on_disk().then(|| match shape.has_slots {
+            true => store_factory(StoredKv::default),
+            false => store_factory(move || RangeStore::new(shape.filler_bytes)),
+        });
         World::with_machine(plan, shape, trace, store, None)
     }
 
@@ -111,7 +115,7 @@ impl World {
                 &plan,
                 user.as_ref().map(|user| user.programs.clone()).unwrap_or_default(),
             ),
-            clients: Clients::new(seed, user),
+            clients: Clients::new(&plan, user),
             history: RequestHistory::default(),
             operators: Operators::default(),
             group_operator: GroupOperator::new(seed, user_splits),
@@ -238,6 +242,12 @@ pub trait Observer {
     /// Whether the check goes on once a majority of the nodes is lost. Most expect Raft's promises, which a recovery breaks.
     fn outlasts_recovery(&self) -> bool {
         false
+    }
+
+    /// Most nodes are about to be destroyed. A check that waits for the end of the run can judge what has happened so far.
+    #[doc(hidden)]
+    fn interrupted(&mut self, world: &World) -> CheckResult {
+        Ok(())
     }
 
     /// A recovery has committed a replica's whole log by force, in the turn that just ended.

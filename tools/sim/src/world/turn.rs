@@ -13,7 +13,7 @@ use super::state::World;
 use super::stop::{log_failed, maybe_crash_at, maybe_crash_in_snapshot, maybe_die};
 use crate::check::{CheckResult, Violation};
 use crate::clock::{MICROSECOND, Nanos};
-use crate::cluster::coverage::trace_leaders;
+use crate::cluster::coverage::{count_turn_paths, trace_leaders};
 use crate::cluster::leases::check_leases;
 use crate::cluster::node::CoreAt;
 use crate::cluster::stages::{note_cuts, note_refoundings, note_stages, take_events};
@@ -96,8 +96,7 @@ fn show_turn(world: &mut World, at: CoreAt) -> CheckResult {
     note_cuts(&mut world.cluster, &mut world.reached)?;
     let events = take_events(&world.setup, &mut world.cluster, at);
     note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &changed, &events);
-    let early = changed.iter().filter(|it| it.now.applied > it.before.applied.max(it.now.durable));
-    world.reached.tally_by("applies ahead of the log", early.count() as u64);
+    count_turn_paths(&world.setup, &mut world.cluster, &mut world.reached, at, &changed);
     for applied in &applied {
         world.trace.mix(applied.index.0 ^ u64::from(applied.crc) << 32);
         show_applied(world, at, applied)?;
@@ -145,6 +144,9 @@ fn send_turn_output(world: &mut World, at: CoreAt) -> CheckResult {
     let node = world.cluster.cores[at.0].node;
     if send_frames(world, at)? || maybe_crash_at(world, node, TurnPoint::BeforeAnswers)? {
         return Ok(());
+    }
+    if world.setup.shape.has_links_on_demand {
+        world.links().follow_demand(at)?;
     }
     take_answers(world, at)
 }

@@ -36,10 +36,17 @@ impl Observer for Linearizability {
         "linear"
     }
 
+    fn interrupted(&mut self, world: &World) -> CheckResult {
+        self.finished(world)
+    }
+
     fn finished(&mut self, world: &World) -> CheckResult {
         let mut keys: BTreeMap<(GroupId, u32), Vec<Positioned>> = BTreeMap::new();
         for (number, op) in (0..).zip(&world.client_history().ops) {
             let (Some((key, _)), Some(key_op)) = (op.key, key_op(op)) else { continue };
+            if world.clients.request_of(number).is_some() {
+                continue;
+            }
             let position = match key_op.answer {
                 Some(_) => counter_of(&op.reply),
                 None => world.history.applied_position(number),

@@ -1,30 +1,33 @@
-//! Checks a user's machine against a sequential replay of the committed log. `oracle/commands.rs` has shown that each answer names the
+//! Checks a user's machine, or the key-value one, against a sequential replay of the committed log. `oracle/commands.rs` has shown that each answer names the
 //! right position in that log, so matching the replay there makes the history linearizable.
+
+mod log;
+#[cfg(test)]
+mod tests;
 
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use logdrive::api::{ApplyEntry, Error, Replies};
+use logdrive::api::Error;
+use logdrive::kv::KvMachine;
 use logdrive_shard::{GroupId, LogIndex, Random, Term};
 
+use self::log::{Command, Effect, GroupLog, Interlude, REPLICAS, Split, show};
 use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::node::CoreAt;
-use crate::machine::effects::{Step, StepLog};
-use crate::machine::erased::{AnyMachine, Opaque};
+use crate::machine::effects::Step;
+use crate::machine::erased::{AnyMachine, Opaque, erase};
 use crate::machine::simulated::{Applied, PROBE};
 use crate::plan::inputs::Plan;
 use crate::random::{RandomPurpose, chance, stream};
-use crate::workload::ops::counter_of;
+use crate::workload::ops::{ClientOpKind, counter_of};
+use crate::workload::slots::probes;
 use crate::world::state::{Observer, World};
 
 const SNAPSHOTS: &str = "a snapshot restores the state";
 
-const REPLICAS: &str = "replicas match a sequential replay";
-
 const DETERMINISM: &str = "the machine is deterministic";
-
-const SPLITS: &str = "a split gives two states";
 
 const MOVED: &str = "`Moved` leads to the group that has the data";
 
@@ -37,121 +40,13 @@ const SNAPSHOT_ONE_IN: u64 = 4;
 /// A view that needs more calls makes no progress.
 const PARTS_MAX: usize = 1 << 20;
 
-/// How much of a command or reply a report shows.
-const SHOWN_BYTES_MAX: usize = 200;
-
-/// What a command does.
-#[derive(PartialEq)]
-struct Effect {
-    reply: Vec<u8>,
-    digest: u64,
-}
-
-struct Command {
-    index: LogIndex,
-    term: Term,
-    payload: Vec<u8>,
-}
-
-impl Command {
-    fn apply(&self, machine: &mut AnyMachine, slot: u32, group: GroupId) -> Result<Effect, Box<Violation>> {
-        let (Command { index, term, payload }, mut replies) = (self, Replies::default());
-        replies.set_term(0, *term);
-        match payload == PROBE {
-            true => replies.push(&[]),
-            false => machine.apply(&[ApplyEntry { slot, group, index: *index, payload }], &mut replies),
-        }
-        ensure(replies.len() == 1, "each command gets one reply", || {
-            format!("{} got {}", show(payload), replies.len())
-        })?;
-        Ok(Effect { reply: replies.get(0).to_vec(), digest: machine.digest(slot) })
-    }
-
-    fn expect_reply(&self, assertion: &'static str, reply: &[u8], expected: &[u8]) -> CheckResult {
-        ensure(reply == expected, assertion, || {
-            format!("{self} gave the reply {} instead of {}", show(reply), show(expected))
-        })
-    }
-}
-
-impl std::fmt::Display for Command {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "command {} at index {}", show(&self.payload), self.index)
-    }
-}
-
-struct Split {
-    /// The number of commands before it.
-    place: usize,
-    child: GroupId,
-    child_slot: u32,
-    argument: Vec<u8>,
-}
-
-impl Split {
-    /// Returns the digests of both halves. `in_memory` prefers `split_in_memory`.
-    fn apply(
-        &self,
-        machine: &mut AnyMachine,
-        slot: u32,
-        in_memory: bool,
-    ) -> Result<[u64; 2], Box<Violation>> {
-        let Split { child, child_slot, ref argument, .. } = *self;
-        let broken = |why: &dyn std::fmt::Display| Violation::new(SPLITS, format!("{self}: {why}"));
-        let loading = match in_memory.then(|| machine.split_in_memory(slot, child, argument)).flatten() {
-            Some(loading) => {
-                machine.add_group(child_slot, child);
-                loading
-            }
-            None => {
-                let bytes =
-                    machine.split(slot, child, argument).ok_or_else(|| broken(&"`split` returned `None`"))?;
-                machine.add_group(child_slot, child);
-                let mut loading = machine.begin_load(child_slot);
-                machine.load_part(&mut loading, &bytes).map_err(|error| broken(&error))?;
-                loading
-            }
-        };
-        machine.finish_load(child_slot, loading).map_err(|error| broken(&error))?;
-        Ok([slot, child_slot].map(|slot| machine.digest(slot)))
-    }
-}
-
-impl std::fmt::Display for Split {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "the split at {} into group {}", show(&self.argument), self.child)
-    }
-}
-
-/// What a group has applied.
-#[derive(Default)]
-struct GroupLog {
-    slot: u32,
-    /// A child begins with its parent's commands before the split.
-    commands: Vec<Rc<(Command, Effect)>>,
-    inherited: usize,
-    splits: Vec<Split>,
-    /// The digests that splits gave it, each with the number of commands before.
-    split_digests: Vec<(usize, u64)>,
-}
-
-impl GroupLog {
-    fn expect_digest(&self, commands: usize, digest: u64) -> CheckResult {
-        let last = commands.checked_sub(1).and_then(|place| self.commands.get(place));
-        let Some((command, effect)) = last.map(|last| &**last) else { return Ok(()) };
-        let after_splits = self.split_digests.iter().filter(|it| it.0 == commands).map(|it| it.1);
-        let own = (commands > self.inherited).then_some(effect.digest);
-        let expected: Vec<u64> = own.into_iter().chain(after_splits).collect();
-        ensure(expected.contains(&digest), REPLICAS, || {
-            format!("after {command}, the digest is {digest:#x} instead of {expected:#x?}")
-        })
-    }
-}
-
 pub(crate) struct Replay {
     new_machine: Rc<dyn Fn() -> AnyMachine>,
     invariants: Vec<Invariant>,
-    steps: StepLog,
+    /// Queries whose answers no split or merge may change, each with its answer in an empty group.
+    probes: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The time of each attempt that read at one.
+    read_times: BTreeMap<u64, u64>,
     random: Random,
     logs: BTreeMap<GroupId, GroupLog>,
     reference: AnyMachine,
@@ -161,9 +56,15 @@ pub(crate) struct Replay {
     restored: AnyMachine,
 }
 
-fn show(bytes: &[u8]) -> String {
-    let more = if bytes.len() > SHOWN_BYTES_MAX { "..." } else { "" };
-    format!("\"{}\"{more}", bytes[..bytes.len().min(SHOWN_BYTES_MAX)].escape_ascii())
+/// The answer to a read; `None` if its data has moved. A time of 0 is unknown.
+fn query(machine: &AnyMachine, slot: u32, time: u64, request: &[u8]) -> Option<Vec<u8>> {
+    let mut reply = Vec::new();
+    match time {
+        _ if machine.supports_splits() && machine.query_moved(slot, request).is_some() => return None,
+        0 => machine.query(slot, request, &mut reply),
+        _ => _ = machine.query_at(time, slot, request, &mut reply),
+    }
+    Some(reply)
 }
 
 fn open(mut machine: AnyMachine, plan: &Plan) -> AnyMachine {
@@ -176,14 +77,14 @@ impl Replay {
         new_machine: Rc<dyn Fn() -> AnyMachine>,
         invariants: Vec<Invariant>,
         plan: &Plan,
-        steps: StepLog,
     ) -> Replay {
         let [reference, twin, restored] = [(); 3].map(|()| open(new_machine(), plan));
         let log = |slot: u32| (GroupId(u64::from(slot) + 1), GroupLog { slot, ..GroupLog::default() });
         Replay {
             new_machine,
             invariants,
-            steps,
+            probes: Vec::new(),
+            read_times: BTreeMap::new(),
             random: stream(plan.seed, RandomPurpose::Clients, 3),
             logs: (0..plan.groups).map(log).collect(),
             reference,
@@ -192,11 +93,32 @@ impl Replay {
         }
     }
 
+    /// The replay of the key-value machine. It is in memory, also if the replicas are on disk.
+    pub(super) fn of_slots(plan: &Plan) -> Replay {
+        let replay = Replay::new(Rc::new(|| erase(KvMachine::new())), Vec::new(), plan);
+        let blank = |probe: Vec<u8>| Some((query(&replay.reference, 0, 0, &probe)?, probe));
+        let probes = probes().into_iter().filter_map(blank).map(|(answer, probe)| (probe, answer)).collect();
+        Replay { probes, ..replay }
+    }
+
     fn check_steps(&mut self, world: &World, at: CoreAt) -> CheckResult {
-        self.steps.take().into_iter().try_for_each(|(group, place, step)| {
+        world.cluster.steps.take().into_iter().try_for_each(|(group, place, step)| {
+            if !self.logs.contains_key(&group) && world.cluster.directory[group].parent.is_none() {
+                self.create(group);
+            }
             self.check_step(group, place as usize, step)
                 .map_err(|broken| broken.in_group(group).on_node(world.node_id(at)))
         })
+    }
+
+    fn machines(&mut self) -> [&mut AnyMachine; 3] {
+        [&mut self.reference, &mut self.twin, &mut self.restored]
+    }
+
+    fn create(&mut self, group: GroupId) {
+        let slot = self.logs.len() as u32;
+        self.machines().into_iter().for_each(|machine| machine.add_group(slot, group));
+        self.logs.insert(group, GroupLog { slot, ..GroupLog::default() });
     }
 
     fn check_step(&mut self, group: GroupId, place: usize, step: Step) -> CheckResult {
@@ -218,7 +140,16 @@ impl Replay {
             }
             (Step::Digest(digest), _) => log.expect_digest(place, digest),
             (Step::Split(child, argument), None) if !self.logs.contains_key(&child) => {
-                self.split(group, Split { place, child, child_slot: self.logs.len() as u32, argument })
+                self.split(group, Split { child, child_slot: self.logs.len() as u32, argument })
+            }
+            (Step::Merge(right, state), None) => self.merge(group, right, state),
+            (Step::Time(index, payload), None) if index > log.timed_at => {
+                self.log_mut(group).timed_at = index;
+                self.interpose(group, Interlude::Time(Command { index, term: Term(0), payload })).map(drop)
+            }
+            (Step::Read { attempt, time }, _) => {
+                self.read_times.insert(attempt, time);
+                Ok(())
             }
             _ => Ok(()),
         }
@@ -263,7 +194,9 @@ impl Replay {
         let commands = self.logs[&group].commands.clone();
         let recent = commands.iter().rev().take(OFFERED_COMMANDS).map(|known| &known.0);
         let owned: Vec<_> = recent.filter(|command| self.moved(slot, &command.payload).is_none()).collect();
+        let before = self.contents(&[slot]);
         let digests = split.apply(&mut self.reference, slot, false)?;
+        self.expect_contents(&[slot, split.child_slot], before)?;
         let repeat = |machine: &mut AnyMachine, in_memory, assertion| {
             let again = split.apply(machine, slot, in_memory)?;
             ensure(again == digests, assertion, || {
@@ -283,13 +216,70 @@ impl Replay {
                 format!("after {split}, neither half takes {}", show(&command.payload))
             })?;
         }
-        let (inherited, split_digests) = (split.place, vec![(split.place, digests[1])]);
-        let child =
-            GroupLog { slot: split.child_slot, commands, inherited, splits: Vec::new(), split_digests };
+        let (slot, inherited) = (split.child_slot, commands.len());
+        let child = GroupLog {
+            slot,
+            commands,
+            inherited,
+            digests: vec![(inherited, digests[1])],
+            ..GroupLog::default()
+        };
         self.logs.insert(split.child, child);
-        self.log_mut(group).split_digests.push((split.place, digests[0]));
-        self.log_mut(group).splits.push(split);
+        self.log_mut(group).add(Interlude::Split(split), digests[0]);
         Ok(())
+    }
+
+    fn merge(&mut self, group: GroupId, right: GroupId, state: Vec<u8>) -> CheckResult {
+        let (left, Some(absorbed)) = (&self.logs[&group], self.logs.get(&right)) else {
+            return Err(Violation::new(
+                REPLICAS,
+                format!("it absorbs group {right}, which no split has made"),
+            ));
+        };
+        let (slot, places) = (left.slot, left.commands.len().max(absorbed.commands.len()) + 1);
+        let before = self.contents(&[slot, absorbed.slot]);
+        let digest = self.interpose(group, Interlude::Merge(right, state))?;
+        let probe = Command { index: LogIndex(0), term: Term(0), payload: PROBE.to_vec() };
+        self.log_mut(group).commands.resize(places, Rc::new((probe, Effect { reply: Vec::new(), digest })));
+        self.expect_contents(&[slot], before)
+    }
+
+    /// Applies a merge or an entry of the engine to all machines. Returns the group's digest.
+    fn interpose(&mut self, group: GroupId, interlude: Interlude) -> Result<u64, Box<Violation>> {
+        let slot = self.logs[&group].slot;
+        let [digest, twin, restored] = self.machines().map(|machine| interlude.apply(machine, slot, group));
+        let digest = digest?;
+        for (other, assertion) in [(twin?, DETERMINISM), (restored?, SNAPSHOTS)] {
+            ensure(other == digest, assertion, || {
+                format!("a merge or a new time gave the digest {other:#x} instead of {digest:#x}")
+            })?;
+        }
+        self.log_mut(group).add(interlude, digest);
+        Ok(digest)
+    }
+
+    /// For each probe, the answers of those groups that have something.
+    fn contents(&self, slots: &[u32]) -> Vec<Vec<Vec<u8>>> {
+        let found = |(probe, blank): &(Vec<u8>, Vec<u8>)| {
+            let answers = slots.iter().filter_map(|slot| query(&self.reference, *slot, 0, probe));
+            answers.filter(|answer| answer != blank).collect()
+        };
+        self.probes.iter().map(found).collect()
+    }
+
+    fn expect_contents(&self, slots: &[u32], before: Vec<Vec<Vec<u8>>>) -> CheckResult {
+        self.probes.iter().zip(before).zip(self.contents(slots)).try_for_each(
+            |(((probe, _), before), after)| {
+                ensure(before == after, "splits and merges keep every value", || {
+                    format!(
+                        "{} gave {}, and now {}",
+                        show(probe),
+                        show(&before.concat()),
+                        show(&after.concat())
+                    )
+                })
+            },
+        )
     }
 
     fn moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
@@ -299,8 +289,8 @@ impl Replay {
 
     /// Checks that the restored machine remembers the splits of a group.
     fn compare_owners(&self, group: GroupId) -> Result<(), String> {
-        let GroupLog { slot, commands, splits, .. } = &self.logs[&group];
-        let earlier = &commands[..splits.last().map_or(0, |split| split.place)];
+        let GroupLog { slot, commands, interludes, .. } = &self.logs[&group];
+        let earlier = &commands[..interludes.last().map_or(0, |(place, _)| *place)];
         let mut payloads = earlier.iter().rev().take(OFFERED_COMMANDS).map(|known| &known.0.payload[..]);
         let is_forgotten = |payload: &&[u8]| {
             self.moved(*slot, payload)
@@ -346,32 +336,32 @@ impl Replay {
         }
     }
 
-    /// Replays a group's log once more, and repeats each read at the position that its answer names. Where splits share that
-    /// position, any of its states may explain the read.
+    /// Replays a group's log once more, and repeats each read at the position that its answer names. Where interludes share
+    /// that position, any of its states may explain the read.
     fn check_reads(&self, world: &World, machine: &mut AnyMachine, group: GroupId) -> CheckResult {
-        let requests = world.clients.user().into_iter().flat_map(|user| &user.requests);
         let mut reads: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-        for (op, request) in world.client_history().ops.iter().zip(requests) {
+        for (number, op) in (0..).zip(&world.client_history().ops) {
             let is_served = op.group == group && !op.kind.is_write() && matches!(op.answer, Some(Ok(_)));
-            if let (true, Some(commands), Some(request)) = (is_served, counter_of(&op.reply), request) {
-                reads.entry(commands as usize).or_default().push((&request[..], &op.reply[8..]));
+            let request = world.clients.request_of(number).filter(|_| is_served);
+            if let Some((commands, request)) = counter_of(&op.reply).zip(request) {
+                let time = self.read_times.get(&op.attempt).copied().unwrap_or(0);
+                reads.entry(commands as usize).or_default().push((time, request, &op.reply[8..]));
             }
         }
         let log = &self.logs[&group];
-        let query = |machine: &AnyMachine, request: &[u8]| {
-            let mut reply = Vec::new();
-            let has_moved = machine.supports_splits() && machine.query_moved(log.slot, request).is_some();
-            (!has_moved).then(|| machine.query(log.slot, request, &mut reply)).map(|()| reply)
+        let differs = |machine: &AnyMachine, &(time, request, reply): &(u64, &[u8], &[u8])| {
+            query(machine, log.slot, time, request).as_deref() != Some(reply)
         };
         for place in log.inherited..=log.commands.len() {
             let mut open = reads.remove(&place).unwrap_or_default();
-            open.retain(|(request, reply)| query(machine, request).as_deref() != Some(reply));
-            for split in log.splits.iter().filter(|split| split.place == place) {
-                split.apply(machine, log.slot, false)?;
-                open.retain(|(request, reply)| query(machine, request).as_deref() != Some(reply));
+            open.retain(|read| differs(machine, read));
+            for (_, interlude) in log.interludes.iter().filter(|it| it.0 == place) {
+                interlude.apply(machine, log.slot, group)?;
+                open.retain(|read| differs(machine, read));
             }
-            if let Some((request, reply)) = open.first() {
-                let expected = query(machine, request).map_or("`Moved`".to_owned(), |reply| show(&reply));
+            if let Some(&(time, request, reply)) = open.first() {
+                let expected = query(machine, log.slot, time, request);
+                let expected = expected.map_or("`Moved`".to_owned(), |reply| show(&reply));
                 let what = format!(
                     "after {place} commands, query {} gave {} instead of {expected}",
                     show(request),
@@ -413,8 +403,7 @@ impl Observer for Replay {
         let (what, group) =
             (world.client_history().attempts[attempt as usize], world.group_of_attempt(attempt));
         self.check_steps(world, world.home(what.node.0 as usize - 1, group).0)?;
-        let request = world.clients.user().and_then(|user| user.requests[what.op as usize].as_deref());
-        let request = || show(request.unwrap_or_default());
+        let request = || show(world.clients.request_of(what.op).unwrap_or_default());
         let checked = match what.answer {
             Some(Err(error @ (Error::QueryFailed | Error::PayloadTooLarge { .. }))) => {
                 Err(Violation::new("each request can be served", format!("{}: {error}", request())))
@@ -426,7 +415,14 @@ impl Observer for Replay {
             }
             Some(Ok(_)) if world.client_history().op_of(attempt).kind.is_write() => {
                 let place = counter_of(reply).and_then(|count| count.checked_sub(1));
-                let known = place.and_then(|place| self.logs.get(&group)?.commands.get(place as usize));
+                let at_place = |log: &GroupLog| log.commands.get(place? as usize).cloned();
+                // The successor of a merged group answers a repeated command with what that group did.
+                let may_be_repeat = world.plan().has_merges()
+                    && world.client_history().op_of(attempt).kind == ClientOpKind::InSession;
+                let is_repeat =
+                    |log| may_be_repeat && at_place(log).is_some_and(|known| known.1.reply == reply[8..]);
+                let known =
+                    self.logs.get(&group).and_then(at_place).filter(|_| !self.logs.values().any(is_repeat));
                 known.map_or(Ok(()), |known| {
                     known.0.expect_reply("answers match a sequential replay", &reply[8..], &known.1.reply)
                 })
@@ -436,10 +432,17 @@ impl Observer for Replay {
         checked.map_err(|broken| broken.in_group(group).on_node(what.node))
     }
 
+    fn interrupted(&mut self, world: &World) -> CheckResult {
+        self.finished(world)
+    }
+
     /// Each group is replayed to its end before the next, and a parent has a lower id than its children.
     fn finished(&mut self, world: &World) -> CheckResult {
         let mut machine = open((self.new_machine)(), world.plan());
-        self.logs.keys().try_for_each(|&group| {
+        self.logs.iter().try_for_each(|(&group, log)| {
+            if world.cluster.is_dynamic(group) && world.cluster.directory[group].parent.is_none() {
+                machine.add_group(log.slot, group);
+            }
             self.check_reads(world, &mut machine, group).map_err(|broken| broken.in_group(group))
         })
     }
