@@ -29,6 +29,7 @@ mod promises;
 mod raft;
 mod recovery;
 pub(crate) mod remains;
+pub(crate) mod replay;
 mod replicas;
 mod snapshot_answers;
 mod space_refusals;
@@ -85,6 +86,9 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
         all.push(Box::new(group_lifecycle::GroupLifecycle::default()));
     } else if plan.machine == MachineKind::Kv {
         all.push(Box::<group_time::GroupTime>::default());
+    }
+    if plan.has_slots() {
+        all.push(Box::new(replay::Replay::of_slots(plan)));
     }
     if plan.has_recovery() {
         all.push(Box::<recovery::Recovery>::default());
