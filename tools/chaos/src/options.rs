@@ -129,13 +129,11 @@ pub(crate) enum Fault {
     FullMemory,
     /// The same with copies of a collection.
     Copies,
-    /// The same with the marks of watched keys.
-    Watches,
 }
 
 impl Fault {
     pub(crate) fn fills_memory(self) -> bool {
-        matches!(self, Fault::FullMemory | Fault::Copies | Fault::Watches)
+        matches!(self, Fault::FullMemory | Fault::Copies)
     }
 
     pub(crate) fn needs_own_disk(self) -> bool {

@@ -1,6 +1,6 @@
 //! Fills the nodes' memory. They must stay under their cap, also through a restart, and take writes again after deletes.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 
 use crate::client::{Client, Command, command};
@@ -17,16 +17,11 @@ const STEP_BYTES: u64 = (VALUES_PER_STEP * VALUE_BYTES) as u64;
 /// The fields of that hash for each value.
 const FIELDS: usize = 400;
 
-/// Long names take much memory in few entries.
-const WATCHED_NAME_BYTES: usize = 2000;
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Filler {
     Strings,
     /// They share their parts until they are loaded from a snapshot.
     Copies,
-    /// They leave no key to delete.
-    Watches,
 }
 
 pub(super) fn fill(cluster: &mut Cluster, filler: Filler) -> Result<String> {
@@ -47,8 +42,7 @@ pub(super) fn fill(cluster: &mut Cluster, filler: Filler) -> Result<String> {
         let (tag, keys) = (&tags[step % tags.len()], &mut keys[step % tags.len()]);
         let count = if filler == Filler::Copies { 1 } else { VALUES_PER_STEP };
         let names: Vec<String> = (0..count).map(|number| format!("{tag}filler{step}-{number}")).collect();
-        let commands: Vec<Command> =
-            names.iter().flat_map(|key| commands(filler, tag, key, &value)).collect();
+        let commands: Vec<Command> = names.iter().map(|key| filling(filler, tag, key, &value)).collect();
         match client.pipeline(tag, &commands).iter().all(|outcome| outcome.reply().is_some()) {
             true => (accepted_bytes, refusals) = (accepted_bytes + STEP_BYTES, 0),
             false => refusals += 1,
@@ -58,6 +52,7 @@ pub(super) fn fill(cluster: &mut Cluster, filler: Filler) -> Result<String> {
             break;
         }
     }
+    ensure!(accepted_bytes > 0, "the nodes took nothing, so this fault would show nothing");
     let at = restart_from_snapshots(cluster)?;
     for (tag, keys) in tags.iter().zip(keys).filter(|(_, keys)| !keys.is_empty() && !should_stop()) {
         let deleted = client.insist(tag, &[[command!["DEL"], keys].concat()]);
@@ -68,15 +63,10 @@ pub(super) fn fill(cluster: &mut Cluster, filler: Filler) -> Result<String> {
     Ok(format!("{} MiB{full}, with a restart of node {}", accepted_bytes >> 20, cluster.hosts[at].node.id))
 }
 
-fn commands(filler: Filler, tag: &str, key: &str, value: &str) -> Vec<Command> {
+fn filling(filler: Filler, tag: &str, key: &str, value: &str) -> Command {
     match filler {
-        Filler::Strings => vec![command!["SET", key, value]],
-        Filler::Copies => vec![command!["COPY", format!("{tag}template"), key]],
-        Filler::Watches => {
-            let name = |number| format!("{key}-{number}{}", &value[..WATCHED_NAME_BYTES]);
-            let names = (0..VALUE_BYTES / WATCHED_NAME_BYTES).map(name);
-            vec![command!["WATCH"].into_iter().chain(names).collect(), command!["UNWATCH"]]
-        }
+        Filler::Strings => command!["SET", key, value],
+        Filler::Copies => command!["COPY", format!("{tag}template"), key],
     }
 }
 

@@ -38,6 +38,5 @@ pub(crate) fn inject(
         Fault::Replace => members::replace(cluster, operator_lock),
         Fault::FullMemory => memory::fill(cluster, memory::Filler::Strings),
         Fault::Copies => memory::fill(cluster, memory::Filler::Copies),
-        Fault::Watches => memory::fill(cluster, memory::Filler::Watches),
     }
 }
