@@ -20,6 +20,7 @@ use super::keys;
 use super::keyspace::{Keyspace, Size, Step};
 use super::operations::reach::Reach;
 use super::operations::{KEYS_BYTES_MAX, OBJECT_BYTES_MAX, Operation, range_size};
+use super::pack::PART_BYTES_MAX;
 use super::query::AnyQueryView;
 use super::record::KEY_BYTES_MAX;
 use super::reply::Failure;
@@ -284,6 +285,12 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
             (SRandMember | HRandField | ZRandMember, _) => {
                 let draws = arguments.clone().nth(1).and_then(integer).map_or(1, i64::unsigned_abs);
                 self.skipped += draws.min(CORE_WORK_MAX) * LOOKUP_WORK;
+                // On disk, each draw keeps a page. Up to the usual size, a whole collection may be loaded anyway.
+                let (bytes, usual) =
+                    (named.iter().map(|(_, bytes)| bytes).sum::<u64>(), OBJECT_BYTES_MAX as u64);
+                if bytes.min(self.collection_bytes_max) > usual {
+                    self.built += bytes.min(draws.saturating_mul(PART_BYTES_MAX as u64));
+                }
             }
             (_, [(destination, _), sources @ ..]) if operation.is_store() => {
                 let (mut sizes, sum) = (sources.iter().map(|(_, bytes)| *bytes), self.examine(sources));

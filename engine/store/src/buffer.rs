@@ -91,14 +91,6 @@ impl BufferedTree {
         self.commit_without(rows, |_| false)
     }
 
-    /// Commits a part of a snapshot.
-    pub(crate) fn write_loaded(&self, rows: Vec<RecordWrite>) -> Result<(), StoreError> {
-        match self.tree().space().has_room_to_load() {
-            true => self.commit_without(rows, |key| self.groups.is_lost(key)),
-            false => Err(self.tree().out_of_space()),
-        }
-    }
-
     fn commit_without(
         &self,
         rows: Vec<RecordWrite>,
@@ -249,6 +241,13 @@ impl Rows for BufferedTree {
     fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {
         let value_bytes = || rows.iter().flat_map(|(_, value)| value).map(Vec::len).sum::<usize>();
         if self.tree().space().headroom() == 0 && value_bytes() > SMALL_COMMIT_BYTES {
+            return Err(self.tree().out_of_space().into());
+        }
+        Ok(self.commit_without(rows, |key| self.groups.is_lost(key))?)
+    }
+
+    fn write_loaded(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {
+        if !self.tree().space().has_room_to_load() {
             return Err(self.tree().out_of_space().into());
         }
         Ok(self.commit_without(rows, |key| self.groups.is_lost(key))?)

@@ -151,7 +151,7 @@ impl DiskMachine for KvStore {
         groups.iter().for_each(|handle| handle.lock().group.take_staged(&mut rows));
         rows.extend(records.iter().map(|(key, value)| ([&[RECORDS], &key[..]].concat(), value.clone())));
         match groups {
-            [handle] if handle.lock().group.is_loading() => Ok(self.rows()?.write_loaded(rows)?),
+            [handle] if handle.lock().group.is_loading() => self.rows()?.write_loaded(rows),
             _ => self.rows()?.write(rows),
         }
     }

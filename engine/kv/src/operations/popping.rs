@@ -28,6 +28,15 @@ fn check_reply(bytes: usize, items: usize) -> Result<(), Failure> {
     if reply > VALUES_BYTES_MAX { Err(Failure::ReplyTooLarge) } else { Ok(()) }
 }
 
+/// Stops at the limit, because on disk every item that it passes stays in memory.
+fn check_items(mut lengths: impl Iterator<Item = usize>, items: usize) -> Result<(), Failure> {
+    let mut bytes = 0;
+    lengths.try_for_each(|len| {
+        bytes += len;
+        check_reply(bytes, items)
+    })
+}
+
 /// The encoding overhead per item of a reply.
 const REPLY_ITEM_BYTES: usize = 8;
 
@@ -56,7 +65,7 @@ fn take(
     reply: &mut Vec<u8>,
 ) -> Result<bool, Failure> {
     let range = at_end(side, count, list.len());
-    check_reply(elements(list, range.start).take(range.len()).map(<[u8]>::len).sum(), range.len())?;
+    check_items(elements(list, range.start).take(range.len()).map(<[u8]>::len), range.len())?;
     let taken = outermost_first(range.clone(), side, |start| elements(list, start));
     reply_values(reply, key.into_iter().chain(taken))?;
     list.remove_range(range.clone());
@@ -80,8 +89,8 @@ fn take_scored(
     reply: &mut Vec<u8>,
 ) -> Result<bool, Failure> {
     let range = at_end(side, count, sorted.len());
-    let bytes = sorted.iter_from(range.start).take(range.len()).map(|(member, _)| member.len() + 8).sum();
-    check_reply(bytes, 2 * range.len())?;
+    let lengths = sorted.iter_from(range.start).take(range.len()).map(|(member, _)| member.len() + 8);
+    check_items(lengths, 2 * range.len())?;
     let start = reply.len();
     begin_values(reply, usize::from(key.is_some()) + 2 * range.len());
     key.inspect(|key| put_string(reply, key));

@@ -67,6 +67,10 @@ pub trait Rows {
     }
     /// Writes and deletes rows atomically.
     fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()>;
+    /// The same for a part of a snapshot that is being loaded. A nearly full disk should take it, since the snapshot may free space.
+    fn write_loaded(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {
+        self.write(rows)
+    }
     /// A collision-resistant hash that stands in for a long key. It must never change.
     fn hash(&self, key: &[u8]) -> [u8; 32];
 }

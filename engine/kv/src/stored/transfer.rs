@@ -94,8 +94,8 @@ impl StoredGroup {
     fn write_pages(&self, rows: &dyn Rows, object: &mut Object, packs: usize) -> DiskResult<()> {
         let (name, kinds) = (name_of(rows, &object.key), [object.value.kind(), Kind::Hash]);
         for ((number, kind), pack) in (0..).zip(kinds).zip(object.value.packs_mut()).take(packs) {
-            let (prefix, mut pieces) =
-                (self.summary.pages_prefix(&[&name[..], &[number]].concat()), Pieces::new(rows));
+            let prefix = self.summary.pages_prefix(&[&name[..], &[number]].concat());
+            let mut pieces = Pieces::new(|piece| rows.write_loaded(piece));
             let root = pack.store(&prefix, 1, &mut |row| pieces.add(row));
             pieces.finish()?;
             *pack =
@@ -169,8 +169,8 @@ impl StoredGroup {
                 continue;
             }
             // The pages of a large collection keep their ids, and so its roots stay valid.
-            let (packs, mut pieces) =
-                (record.object().map_or([None; 2], |object| object.value.packs()), Pieces::new(rows));
+            let packs = record.object().map_or([None; 2], |object| object.value.packs());
+            let mut pieces = Pieces::new(|piece| rows.write(piece));
             for (keys, _) in packs.into_iter().flatten().filter_map(Pack::walk) {
                 for page in records.pages_in(keys) {
                     let (key, page) = page?;
@@ -194,16 +194,16 @@ impl StoredGroup {
 }
 
 /// Rows that are written in pieces. After a failure, the rest are dropped.
-struct Pieces<'a> {
-    rows: &'a dyn Rows,
+struct Pieces<W> {
+    write: W,
     piece: Vec<RecordWrite>,
     bytes: usize,
     outcome: DiskResult<()>,
 }
 
-impl<'a> Pieces<'a> {
-    fn new(rows: &'a dyn Rows) -> Pieces<'a> {
-        Pieces { rows, piece: Vec::new(), bytes: 0, outcome: Ok(()) }
+impl<W: Fn(Vec<RecordWrite>) -> DiskResult<()>> Pieces<W> {
+    fn new(write: W) -> Pieces<W> {
+        Pieces { write, piece: Vec::new(), bytes: 0, outcome: Ok(()) }
     }
 
     fn add(&mut self, row: RecordWrite) {
@@ -218,7 +218,7 @@ impl<'a> Pieces<'a> {
         let piece = std::mem::take(&mut self.piece);
         self.bytes = 0;
         if self.outcome.is_ok() && !piece.is_empty() {
-            self.outcome = self.rows.write(piece);
+            self.outcome = (self.write)(piece);
         }
     }
 
