@@ -45,7 +45,8 @@ impl Connection {
             let group = self.pipeline.get(seq).map(|pending| pending.group);
             let mut earlier = self.pipeline.newest_first().rev().take_while(|(other, _)| *other != seq);
             earlier.any(|(_, earlier)| {
-                (earlier.state, earlier.reason) == (RequestState::Returned, RetryReason::NoLeader)
+                earlier.state == RequestState::Returned
+                    && matches!(earlier.reason, RetryReason::NoLeader | RetryReason::LogFull)
                     && Some(earlier.group) == group
             })
         }
