@@ -117,6 +117,23 @@ fn former_catalog_leader_does_not_revive_finished_move() {
     assert_eq!(cluster.hosts(2), [4]);
 }
 
+#[test]
+fn move_ends_if_dead_voter_that_it_keeps_was_replaced_meanwhile() {
+    let mut cluster = Cluster::new();
+    cluster.perform(Change::Move { group: CATALOG_GROUPS.start, voters: vec![1] });
+    let request = cluster.request(&[Change::Move { group: 2, voters: vec![1, 4, 5] }]);
+    let id = cluster.submit(&request)[0].id;
+    [1, 5].into_iter().for_each(|node| cluster.cut_power(node));
+    cluster.until("a leader", |cluster| cluster.leader(2).is_some());
+    let replacement = GroupOperation::Move { voters: [2, 3, 4].map(NodeId).into() };
+    cluster.operate(cluster.leader(2).unwrap(), 2, replacement);
+    cluster.until("the new member", |cluster| cluster.hosts(2).contains(&2));
+    (0..300).for_each(|_| cluster.step());
+    cluster.start(1);
+    let phase = cluster.finish(id).phase;
+    assert!(matches!(&phase, Phase::Failed(reason) if reason.starts_with("node 5 is down")), "{phase:?}");
+}
+
 fn stall_of(cluster: &Cluster, node: u32, group: u64) -> Option<&str> {
     Some(cluster.directory(node).overview.as_ref()?.stalls.get(&group)?)
 }

@@ -85,8 +85,10 @@ impl Agent {
     /// Why an operation cannot make progress, and for how long it may wait.
     fn obstacle(&self, operation: &Operation, reports: &Reports<'_>) -> Option<(String, Option<Duration>)> {
         let absent = match (&operation.change, &operation.phase) {
-            (Change::Move { voters, .. }, Phase::Queued | Phase::Running) => {
-                self.absent_node(&operation.before.voters, voters)
+            (Change::Move { group, voters }, Phase::Queued | Phase::Running) => {
+                // A replacement may have taken a dead voter out since the operation began.
+                let present = reports.get(group).map_or(&operation.before, |(_, report)| &report.record);
+                self.absent_node(&present.voters, voters)
             }
             (Change::Create { voters }, _) => self.absent_node(voters, voters),
             (Change::Merge { .. }, _) => self.absent_node(&operation.before.voters, &operation.before.voters),
