@@ -5,7 +5,7 @@ use logdrive_sim::run::run;
 
 use crate::common::{options, plan_of};
 
-const FEATURES: [&str; 11] = [
+const FEATURES: [&str; 12] = [
     "--dynamic-groups",
     "--on-disk",
     "--merges",
@@ -17,6 +17,7 @@ const FEATURES: [&str; 11] = [
     "--links-on-demand",
     "--long-tasks",
     "--bursts",
+    "--comparisons",
 ];
 
 /// The replay commands of the seeds that CI runs.

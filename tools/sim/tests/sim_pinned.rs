@@ -158,7 +158,7 @@ fn unmarked_seeds_run_clean() {
         "--seed 9502533 --profile network --ticks 3000 --on-disk",
         // A leader's pulse is late once, and its groups are idle from then on.
         "--seed 9802193 --profile default --ticks 3000 --dynamic-groups",
-        // A split was called off in a parent that had stopped. `core_splits` in `engine` has that case.
+        // A split is called off in a parent that has stopped. `core_splits` in `engine` builds that case.
         "--seed 9205771 --profile disk --ticks 1500 --dynamic-groups --backups",
     ] {
         run_clean(&plan_of(&format!("logdrive sim {line}")));

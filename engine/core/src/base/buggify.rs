@@ -12,8 +12,3 @@ pub(crate) const CACHE_EMPTIED: Point = Point("cached entries given up");
 pub(crate) const APPLY_ONE: Point = Point("one entry applied in a turn");
 /// A turn sends one part of a snapshot at most.
 pub(crate) const ONE_PART: Point = Point("one part of a snapshot in a turn");
-
-// Coverage marks. These points never strike: the simulator counts that the case was reached.
-
-/// A split is called off in a parent that cannot apply the entry.
-pub(crate) const CANCELLED_WHILE_STOPPED: Point = Point("splits called off in a stopped group");

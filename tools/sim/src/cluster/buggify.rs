@@ -1,7 +1,6 @@
 //! A seeded [`logdrive_wal::Buggify`]: makes production code do less at a time, or act sooner, than usual.
 //!
-//! Each run draws which points fire and how often. Each boot of each core has its own random stream. A point that is not listed here
-//! is a coverage mark: it is counted, and never fires.
+//! Each run draws which points fire and how often. Each boot of each core has its own random stream.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -105,10 +104,7 @@ pub struct CoreBuggify {
 
 impl CoreBuggify {
     pub(crate) fn strikes(&mut self, point: Point) -> bool {
-        let Some(place) = POINTS.iter().position(|(name, ..)| *name == point.0) else {
-            self.buggify.marks.borrow_mut().tally(point.0);
-            return false;
-        };
+        let Some(place) = POINTS.iter().position(|(name, ..)| *name == point.0) else { return false };
         let one_in = self.buggify.one_in[place];
         if POINTS[place].0 == CACHE_EMPTIED && self.buggify.cacheless_cores.get() >> self.core & 1 == 1 {
             // Draw no random number, so that the other points are unaffected.
@@ -146,14 +142,6 @@ mod tests {
         assert_eq!(strikes(), [false, true]);
         buggify.empty_caches(0..0);
         assert_eq!(strikes(), [false, false]);
-    }
-
-    #[test]
-    fn mark_is_counted_and_never_fires() {
-        let (buggify, mut counts) = (RunBuggify::of(&Plan::new(Profile::Swarm, 1), false), Counts::new());
-        assert!(!RunBuggify::of_core(&buggify, 0, 1).strikes(Point("a rare case")));
-        buggify.count(&mut counts);
-        assert_eq!(counts, Counts::from([("a rare case", 1)]));
     }
 
     #[test]

@@ -40,6 +40,8 @@ pub(crate) fn collect_counters(cluster: &Cluster, reached: &mut Counts, at: Core
         ("busy", counters.busy),
         ("proposals delayed", health.proposals_delayed),
         ("proposals shed", health.proposals_shed),
+        ("comparisons complete", health.comparisons),
+        ("comparisons incomplete", health.comparisons_incomplete),
         ("frames", counters.frames_out),
         ("frames ignored", counters.ignored),
         ("messages dropped", counters.dropped),

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use logdrive::api::{ApplyEntry, BadSnapshot, Plan, Replies, StateMachine};
+use logdrive::api::{ApplyEntry, BadSnapshot, DigestScheme, Plan, Replies, StateMachine};
 use logdrive_shard::GroupId;
 
 /// A view or a loading state of the hidden machine.
@@ -53,6 +53,10 @@ impl<M: StateMachine> StateMachine for Erased<M> {
 
     fn digest(&self, slot: u32) -> u64 {
         self.0.digest(slot)
+    }
+
+    fn digest_scheme(&self, slot: u32) -> DigestScheme {
+        self.0.digest_scheme(slot)
     }
 
     fn freeze(&mut self, slot: u32) -> Opaque {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use logdrive::api::{
-    ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
+    ApplyEntry, DigestScheme, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
 };
 use logdrive::core::DiskStore;
 use logdrive_shard::{GroupId, LogIndex, Term};
@@ -270,6 +270,14 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         self.record(Call::Destroy(group));
         lock(&self.journal).groups.remove(&group);
         self.machine.destroy(group)
+    }
+
+    fn digest(&self, group: &Self::Group) -> DiskResult<u64> {
+        Ok(group.counter.digest ^ self.machine.digest(&group.inner)?)
+    }
+
+    fn digest_scheme(&self, group: &Self::Group) -> DigestScheme {
+        self.machine.digest_scheme(&group.inner)
     }
 
     fn state_bytes(&self, group: &Self::Group) -> u64 {

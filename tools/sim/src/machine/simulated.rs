@@ -425,6 +425,12 @@ impl StateMachine for Machine {
         self.groups[slot as usize].digest ^ self.inner.as_ref().map_or(0, |inner| inner.digest(slot))
     }
 
+    /// The inner machine's snapshot comes last, so its trailer is the trailer of the whole.
+    fn digest_scheme(&self, slot: u32) -> logdrive::api::DigestScheme {
+        let own = logdrive::api::DigestScheme::SnapshotBytes { version: 1 };
+        self.inner.as_ref().map_or(own, |inner| inner.digest_scheme(slot))
+    }
+
     fn freeze(&mut self, slot: u32) -> View {
         assert!(!self.is_broken, "a state machine that panicked is not used again");
         let counter = self.groups[slot as usize];

@@ -129,6 +129,10 @@ impl DiskMachine for StoredKv {
         lock(group).digest(&self.rows)
     }
 
+    fn digest_scheme(&self, _: &Handle) -> logdrive::api::DigestScheme {
+        logdrive::kv::DIGEST_SCHEME
+    }
+
     fn state_bytes(&self, group: &Handle) -> u64 {
         lock(group).bytes()
     }

@@ -165,6 +165,7 @@ const RECOVER: &str = "--recover";
 const LINKS_ON_DEMAND: &str = "--links-on-demand";
 const LONG_TASKS: &str = "--long-tasks";
 const BURSTS: &str = "--bursts";
+const COMPARISONS: &str = "--comparisons";
 const LEVELS: &str = "--levels ";
 
 /// The highest feature level of each release.
@@ -315,6 +316,16 @@ impl Plan {
 
     pub(crate) fn has_bursts(&self) -> bool {
         self.has(BURSTS)
+    }
+
+    /// The same run, in which leaders compare their replicas all the time.
+    #[must_use]
+    pub fn with_comparisons(self) -> Plan {
+        self.with(COMPARISONS)
+    }
+
+    pub(crate) fn has_comparisons(&self) -> bool {
+        self.has(COMPARISONS)
     }
 
     /// The same run with this state machine.

@@ -83,6 +83,8 @@ const MORE_PATHS: &[&str] = &[
     "calls: fenced writes",
     "calls: moved",
     "calls: session commands",
+    "comparisons complete",
+    "comparisons incomplete",
     "deaths at a fatal entry",
     "faults at a step of a merge",
     "feeds: changes",

@@ -126,6 +126,9 @@ pub struct Options {
     /// Also send bursts of large writes.
     #[arg(long)]
     pub bursts: bool,
+    /// Let leaders compare their replicas all the time.
+    #[arg(long)]
+    pub comparisons: bool,
     /// Begin at the first of these feature levels, and upgrade to the others during the faults, for example `5,6,7`.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=i64::from(LEVEL_MAX)))]
     pub levels: Vec<u16>,
@@ -160,6 +163,7 @@ impl Options {
             (self.links_on_demand, Plan::with_links_on_demand),
             (self.long_tasks, Plan::with_long_tasks),
             (self.bursts, Plan::with_bursts),
+            (self.comparisons, Plan::with_comparisons),
         ] {
             plan = if is_on { add(plan) } else { plan };
         }
@@ -189,6 +193,7 @@ impl Options {
         all.links_on_demand |= draw(if is_wide { 70 } else { 12 });
         all.long_tasks |= draw(40) && !all.on_disk;
         all.bursts |= draw(8);
+        all.comparisons |= draw(30) && has_few_groups;
         if all.levels.is_empty() {
             all.levels = draw_levels(&mut level_stream(seed));
         }

@@ -271,7 +271,16 @@ pub(super) fn run_final_checks(world: &mut World) -> CheckResult {
         world.programs.stop();
         settle(world, limit)?;
     }
-    Ok(())
+    check_no_difference(world)
+}
+
+/// Other checks show that the replicas are equal, so a recorded difference is a false alarm. The record outlasts restarts.
+fn check_no_difference(world: &World) -> CheckResult {
+    let cores = world.cluster.cores.iter().filter_map(|core| core.live.as_ref());
+    let groups: Vec<_> = cores.flat_map(|live| live.core.health().differing_groups).collect();
+    ensure(groups.is_empty(), "equal replicas are never reported to differ", || {
+        format!("groups {groups:?} are")
+    })
 }
 
 /// How long a node keeps a removed group's snapshot for a backup whose coordinator was killed, with a second to delete it.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use logdrive::api::CoreSettings;
 use logdrive::core::{Core, CoreOptions, Disks, OpenError};
@@ -37,6 +38,9 @@ use crate::random::{chance, within};
 
 /// A node with damaged disks is abandoned after this many consecutive failed starts.
 const REFUSALS_MAX: u32 = 5;
+
+/// Short enough for each group to be compared several times during the faults.
+const COMPARE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Performs a scheduled start unless it was superseded.
 pub(crate) fn start_if_due(world: &mut World, node: usize) -> CheckResult {
@@ -256,6 +260,9 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box
         core.set_auto_timing(Some(world.setup.settings.shard.election_base / 2));
     }
     core.set_node_count(world.setup.plan.nodes as usize);
+    if world.setup.plan.has_comparisons() {
+        core.set_compare_interval(COMPARE_INTERVAL);
+    }
     state.read_clock = now;
     core.set_clock(
         now,

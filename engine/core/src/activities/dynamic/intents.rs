@@ -23,8 +23,6 @@ use crate::activities::install::applied::on_move_called_off;
 use crate::activities::snapshots::queue::resume_snapshot_after_split;
 use crate::activities::splits::fork::accepts_split;
 use crate::api::Error;
-use crate::base::buggify::CANCELLED_WHILE_STOPPED;
-use crate::base::slot::SlotFlags;
 use crate::consensus::declare::{admit_intent, declare};
 use crate::consensus::discard::discard_unborn;
 use crate::consensus::hosting::hosted_slot;
@@ -149,9 +147,6 @@ impl DynamicHandler<'_> {
             if raft.commit() < entry.index {
                 self.parts.dynamic.cancellations.push(entry);
             } else if !mutant::CANCELS_ONLY_AT_APPLY.on() {
-                if self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
-                    self.parts.log.mark(CANCELLED_WHILE_STOPPED);
-                }
                 discard_unborn(self.parts, self.rafts, entry.child, &entry.origin);
             }
         }

@@ -237,11 +237,6 @@ impl Log {
     pub(crate) fn strikes(&mut self, point: Point) -> bool {
         cfg!(feature = "fault-points") && self.wal.disk().strikes(point)
     }
-
-    /// Tells the simulator that a rare case was reached.
-    pub(crate) fn mark(&mut self, case: Point) {
-        self.strikes(case);
-    }
 }
 
 /// Figures of the cache and the queues, for reports.
