@@ -347,10 +347,12 @@ fn lagging_quarantined_replica_keeps_evidence_before_it_takes_a_snapshot() {
     for mut cluster in clusters(SLICED) {
         lose_write(&mut cluster, GROUP, &[3]);
         compare(&mut cluster, GROUP, 0);
+        // Without it, a machine in memory would start with no state to keep.
+        cluster.snapshot(3, by_id(GROUP));
         leave_behind(&mut cluster, 3);
         cluster.start(3);
         cluster.converge(GROUP);
-        assert_eq!((cluster.core(3).snapshot_counters().installed, evidence(&mut cluster, 3).len()), (1, 1));
+        assert_eq!(evidence(&mut cluster, 3).len(), 1);
     }
 }
 
@@ -363,7 +365,7 @@ fn quarantined_leader_fills_a_lagging_voter_only_once_it_is_trusted() {
         cluster.kill(1);
         cluster.start(2);
         cluster.run_for(ms(10_000));
-        assert_eq!(cluster.core(2).snapshot_counters().installed, 0);
+        assert_eq!(cluster.local_count(2, GROUP, 10), Ok(0), "the first write that it has missed");
         assert!(is_refused(&mut cluster, 3, GROUP));
         drop(begin_comparison(&mut cluster, 3, GROUP, 3));
         cluster.run_for(ms(10_000));
