@@ -101,6 +101,8 @@ const NOT_SWEPT: &[&str] = &[
     "snapshots-0/#-#-#-#.snapshot-part",
     "snapshots-0/#.snapshot-tmp",
     "core-0/wal-#.new",
+    "placement.new",
+    "restored.new",
     "store/tree/.tmp",
     "store/tree/keyspaces/#/.tmp*",
     "store/rewritten",
