@@ -29,6 +29,6 @@ fn filling(cluster: &Cluster) -> Option<Finding> {
         "collection_filling",
         "A collection is close to its size limit, where writes to it fail",
         fullest.into_iter().map(line).collect(),
-        format!("Find the key with `redis-cli --memkeys` on the slot's leader. Trim it or let its consumers catch up, or {raise}."),
+        format!("`CLUSTER KEYSLOT` and `MEMORY USAGE` show which of your keys it is. Trim it or let its consumers catch up, or {raise}."),
     )
 }

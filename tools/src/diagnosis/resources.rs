@@ -214,7 +214,10 @@ fn differing(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|Report { groups, .. }| {
         let (known, quarantined) = (count(groups.differing, "group"), groups.quarantined);
         (groups.differing > 0).then(|| {
-            format!("{known}, such as {:?}; quarantined on this node: {quarantined}", groups.differing_groups)
+            format!(
+                "{known}, such as {:?}; {quarantined} of them quarantined on this node",
+                groups.differing_groups
+            )
         })
     });
     divergence(

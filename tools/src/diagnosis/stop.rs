@@ -59,6 +59,10 @@ fn unfitness(cluster: &Cluster, node: &Node, limit: u64) -> Option<String> {
     let mut older = cluster.reports().filter(|leader| leader.groups.quorums.is_none());
     fitness::fault(report)
         .or_else(|| fitness::problem(report))
+        .or_else(|| {
+            let groups = Some(report.groups.quarantined).filter(|groups| *groups > 0)?;
+            Some(format!("quarantined: it cannot serve {}", count(groups, "group")))
+        })
         .or_else(|| fitness::backlog(report, limit))
         .or_else(|| {
             let leader = older
@@ -195,7 +199,7 @@ mod tests {
         assert!(needed(|_, _| {}).is_empty());
         assert!(needed(|all, _| all[4].groups.damaged = 1).is_empty());
         assert!(needed(|_, it| (it.voters, it.behind) = (vec![1, 2, 3, 4, 5], vec![3])).is_empty());
-        let faults: [Change; 8] = [
+        let faults: [Change; 9] = [
             |_, it| it.behind = vec![3],
             |_, it| it.voters = vec![1, 2],
             |all, _| all[2].groups.damaged = 1,
@@ -203,9 +207,10 @@ mod tests {
             |all, _| all[2].groups.apply_lag = 50_000,
             |all, _| all[2].storage.oldest_write_ms = 9_000.0,
             |all, _| all[2].storage.out_of_space = true,
+            |all, _| all[2].groups.quarantined = 1,
             |all, _| all[2].stopping = true,
         ];
-        assert_eq!(faults.map(needed), [[1, 2]; 8]);
+        assert_eq!(faults.map(needed), [[1, 2]; 9]);
     }
 
     #[test]

@@ -49,7 +49,7 @@ fn differing_replica_is_found_under_load_and_refilled_from_the_other_store() {
             cluster.nodes[2].stop();
             tamper(&cluster.nodes[2], key);
             start(&mut cluster.nodes[2..], false);
-            wait_for_findings(&cluster.nodes[0], &[("divergence", "quarantined on this node: 1")]);
+            wait_for_findings(&cluster.nodes[0], &[("divergence", "1 of them quarantined on this node")]);
             if value == 2 {
                 wait_for("the majority's quarantine", || {
                     let (code, compared) = ask(cluster, &["group", "digest", "1", "--trust", "3"]);

@@ -34,13 +34,19 @@ pub(super) struct Digests {
     too_large: u64,
     /// The members never had the same applied index within the time limit.
     unsettled: u64,
+    /// The replicas on nodes that do not report were left out.
+    #[serde(skip)]
+    is_partial: bool,
 }
 
 impl Digests {
     pub(super) fn summary(&self) -> String {
         match (self.equal, self.different) {
             (0, 0) => "No digests were compared.".to_owned(),
-            (equal, 0) => format!("The digests of {} were compared and are equal.", count(equal, "group")),
+            (equal, 0) => {
+                let scope = if self.is_partial { " on the nodes that report" } else { "" };
+                format!("The digests of {} were compared and are equal{scope}.", count(equal, "group"))
+            }
             (equal, different) => {
                 format!("Digests differ in {different} of {} compared.", count(equal + different, "group"))
             }
@@ -133,8 +139,9 @@ pub(super) fn compare(
     // Start at a random group, so that runs that time out do not all skip the same groups.
     let mut all = Vec::from_iter(&groups);
     all.rotate_left(RandomState::new().hash_one(0) as usize % groups.len().max(1));
-    let (digests, differences) =
+    let (mut digests, differences) =
         compare_digests(&mut nodes, all, &large, (timeout, Deadline::after(digest_time)));
+    digests.is_partial = cluster.nodes.iter().any(|node| node.report().is_none());
     let divergence = differences
         .first_key_value()
         .and_then(|(group, _)| divergence(cluster, *group, differences.values().cloned().collect()));
