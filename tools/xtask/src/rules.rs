@@ -86,7 +86,6 @@ const CYCLES: &[(&str, &str)] = &[
     ("tools/redis/src", "net net/tls"),
     ("tools/src/admin/dev", "layout mod node watch"),
     ("tools/src/admin/doctor", "mod replicas"),
-    ("tools/src/admin/group", "change digest mod show"),
     ("tools/src/admin/import", "mod target"),
     ("tools/src/config", "mod node"),
     ("tools/src/diagnosis", "collections consensus mod network placement resources settings timing"),

@@ -11,7 +11,8 @@ use logdrive::node::LEVEL_WITH_COMPARISONS;
 use logdrive_redis::admin_json::{Compared, Configuration, Digest, GroupDetails, Refusal};
 use serde::Serialize;
 
-use super::{selected_groups, show};
+use super::selection::selected_groups;
+use super::show;
 use crate::admin::args::CommonArgs;
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 use crate::base::failure::{Exit, Failure};

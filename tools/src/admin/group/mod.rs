@@ -3,6 +3,7 @@
 mod change;
 mod digest;
 mod refill;
+mod selection;
 mod show;
 
 use std::time::Duration;
@@ -19,6 +20,7 @@ use crate::base::output;
 use crate::base::output::to_json;
 pub(crate) use change::replace_member;
 use change::{ChangeOptions, Goal};
+use selection::selected_groups;
 
 /// How long a change is retried without `--wait`, for example while a leader is new or a learner is behind.
 const CHANGE_S: u64 = 10;
@@ -373,26 +375,6 @@ fn for_each(
         }
     };
     report(groups.into_iter().map(outcome).collect(), common)
-}
-
-/// The selected groups, validated against the cluster.
-fn selected_groups(
-    groups: &Groups,
-    cluster: &mut ClusterClient,
-    common: &CommonArgs,
-) -> Result<Vec<u64>, Failure> {
-    let status = cluster.status(&common.addr).map_err(|error| {
-        let help = "pass the client address of a running node with --addr";
-        Failure::with_help(Exit::Unhealthy, format!("{}: {error}", common.addr), help)
-    })?;
-    let known = status.group_ids();
-    groups.among(&known).map_err(|group| {
-        let what = match known.last() == Some(&status.groups) {
-            true => format!("there is no group {group}: the cluster has groups 1 to {}", status.groups),
-            false => format!("there is no group {group}"),
-        };
-        Failure::with_help(Exit::Refused, what, "`logdrive group list` lists them")
-    })
 }
 
 fn report(mut outcomes: Vec<Outcome>, common: &CommonArgs) -> Result<Exit, Failure> {

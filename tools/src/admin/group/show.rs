@@ -9,7 +9,7 @@ use logdrive_redis::admin_json::{GroupDetails, GroupEvent, GroupList, GroupRow, 
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
-use super::selected_groups;
+use super::selection::selected_groups;
 use crate::admin::args::CommonArgs;
 use crate::admin::client::RequestError;
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
