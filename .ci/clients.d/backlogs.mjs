@@ -6,7 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "bullmq";
 import { Cluster } from "ioredis";
 
-const PATIENCE_MS = 180_000;
+const PATIENCE_MS = 600_000;
 const BATCH = 250;
 
 const connection = new Cluster(process.argv[2].split(",").map((address) => `redis://${address}`), { redisOptions: { maxRetriesPerRequest: null } });
