@@ -1,14 +1,13 @@
 //! Counts of faults that struck and of paths that were reached.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 
 /// Counts of what happened, by name.
 pub type Counts = BTreeMap<&'static str, u64>;
 
 /// The cases that were reached inside a core, which cannot borrow the world.
-pub(crate) type Marks = Rc<RefCell<Counts>>;
+pub(crate) type Marks = Arc<Mutex<Counts>>;
 
 /// Adds to [`Counts`].
 pub(crate) trait Tally {

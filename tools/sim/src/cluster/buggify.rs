@@ -9,6 +9,7 @@ use logdrive_shard::Random;
 use logdrive_wal::Point;
 
 use crate::counts::{Counts, Marks, Tally};
+use crate::machine::journal::lock;
 use crate::plan::inputs::Plan;
 use crate::random::{RandomPurpose, chance, stream};
 
@@ -90,7 +91,7 @@ impl RunBuggify {
         for ((_, name, _), &count) in POINTS.iter().zip(self.struck.borrow().iter()) {
             reached.tally_by(name, count);
         }
-        self.marks.borrow().iter().for_each(|(name, count)| reached.tally_by(name, *count));
+        lock(&self.marks).iter().for_each(|(name, count)| reached.tally_by(name, *count));
     }
 }
 

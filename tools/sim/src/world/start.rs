@@ -183,7 +183,7 @@ fn machine_factory(world: &World, at: CoreAt, applied: &AppliedLog) -> Box<dyn F
     let (cuts, steps) =
         (setup.shape.is_dynamic.then(|| Rc::clone(&cluster.directory.cuts)), Rc::clone(&cluster.steps));
     let user = world.clients.user().map(|user| Rc::clone(&user.machine));
-    let marks = setup.plan.has_long_tasks().then(|| Rc::clone(&world.buggify.marks));
+    let marks = setup.plan.has_long_tasks().then(|| Arc::clone(&world.buggify.marks));
     Box::new(move || {
         let machine = Machine::new(kind, filler_bytes, Rc::clone(&applied))
             .of(&program)
