@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use logdrive::api::{ApplyEntry, Plan};
 use logdrive_shard::{GroupId, LogIndex};
 
-use super::journal::lock;
 use crate::counts::{Marks, Tally};
 
 /// One entry or read in this many gets a task.
@@ -66,7 +65,7 @@ impl LongTasks {
     }
 
     fn aside(&self, case: &'static str, task: impl FnOnce(&mut Vec<u8>) + Send + 'static) -> Plan {
-        lock(&self.marks).tally(case);
+        self.marks.lock().expect("no count panics").tally(case);
         Plan::Aside(Box::new(task))
     }
 }
