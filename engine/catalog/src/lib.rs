@@ -33,7 +33,7 @@
 //! - `machine`, `disk`: host it beside another state machine, and answer each `probe` of that machine's ranges.
 //! - `bulletin`: what each node tells the others, and `exchange`: how. `directory`: what a node concludes from that. `reporter`: what it
 //!   tells the catalog.
-//! - `agent`: a node's part in all this, free of I/O. `service` connects it to a running engine.
+//! - `agent`: a node's part in all this, free of I/O. `service` connects it to a running engine, or to the simulator.
 //! - `plan`: the planner, on request or under a `policy`.
 //! - `client`: requests by key, and the ranges' part in a forced recovery.
 //!
@@ -86,6 +86,8 @@ pub use plan::{Goal, Move, Plan, PlanError, place, plan};
 pub use policy::Policy;
 pub use record::{GroupRecord, NodeRecord};
 pub use service::CatalogService;
+#[doc(hidden)]
+pub use service::{Host, HostFuture, HostReply};
 pub use state::Catalog;
 #[doc(hidden)]
 pub use stored::StoredCatalog;

@@ -47,10 +47,14 @@ pub use base::status::{CoreReading, LedGroups, PeerStatus, RuntimeCounters, Scop
 pub use client::changes::Changes;
 pub use client::core_client::{CoreClient, Service};
 pub use client::group::Group;
+#[doc(hidden)]
+pub use client::group_client::Dispatch;
 pub use client::group_client::{GroupCall, GroupClient};
 pub use client::lease::Lease;
 pub use client::meter::{Meter, Reading};
 pub use executor::AsyncSocket;
+#[doc(hidden)]
+pub use executor::reply::{ReplyReceiver, ReplySender, reply};
 pub use lifecycle::checks::GROUPS_MAX;
 pub use lifecycle::engine::Engine;
 pub use lifecycle::pinning::pinned_cpus;

@@ -59,7 +59,7 @@ impl CatalogService {
         if !self.options().has_keys {
             return Err(Error::Unsupported { method: "key_range" });
         }
-        let (routes, sessions, looks_up_from) = (Mutex::default(), Mutex::default(), Mutex::new(now()));
+        let (routes, sessions, looks_up_from) = (Mutex::default(), Mutex::default(), Mutex::new(any.now()));
         Ok(RangeClient(Arc::new(Shared { any, service: self.clone(), routes, sessions, looks_up_from })))
     }
 }
@@ -108,7 +108,7 @@ impl RangeClient {
         let group = GroupId(directory.catalog.unwrap_or(CATALOG_GROUPS.start));
         let voters = directory.overview.iter().flat_map(|overview| &overview.voters);
         let catalog = self.0.any.for_group(group).via(&Vec::from_iter(voters.copied().map(NodeId)));
-        let answer = catalog.call(request, deadline.saturating_duration_since(now())).await?;
+        let answer = catalog.call(request, deadline.saturating_duration_since(self.now())).await?;
         serde_json::from_slice(&answer.reply).map_err(|_| CallError::new(group, Error::QueryFailed))
     }
 
@@ -120,7 +120,7 @@ impl RangeClient {
             return route.clone();
         }
         let may_look_up =
-            self.0.service.directory().catalog.is_some() && now() >= *lock(&self.0.looks_up_from);
+            self.0.service.directory().catalog.is_some() && self.now() >= *lock(&self.0.looks_up_from);
         if may_look_up {
             let query = Query::Ranges {
                 key: below.cloned().unwrap_or(key.into()),
@@ -128,7 +128,8 @@ impl RangeClient {
                 count: LOOKED_UP,
             };
             let request = Request::read(LOCAL, query.encode());
-            match self.ask_catalog::<Vec<RangeOverview>>(request, share_of(deadline, LOOK_UP_MAX)).await {
+            match self.ask_catalog::<Vec<RangeOverview>>(request, self.share_of(deadline, LOOK_UP_MAX)).await
+            {
                 Ok(ranges) => {
                     let mut routes = lock(&self.0.routes);
                     for RangeOverview { group, keys, voters, .. } in ranges {
@@ -136,10 +137,20 @@ impl RangeClient {
                         keys.map(|keys| routes.learn(Route { group, keys, members })).unwrap_or_default();
                     }
                 }
-                Err(_) => *lock(&self.0.looks_up_from) = now() + LOOK_UP_PAUSE,
+                Err(_) => *lock(&self.0.looks_up_from) = self.now() + LOOK_UP_PAUSE,
             }
         }
         lock(&self.0.routes).nearest(below.map_or(Bound::Included(key), |below| Bound::Excluded(below)))
+    }
+
+    fn now(&self) -> Instant {
+        self.0.any.now()
+    }
+
+    /// The end of a step that may take `time`, and at most half of what is left.
+    fn share_of(&self, deadline: Instant, time: Duration) -> Instant {
+        let now = self.now();
+        now + time.min(deadline.saturating_duration_since(now) / 2)
     }
 
     fn group(&self, route: &Route) -> GroupClient {
@@ -181,7 +192,7 @@ impl KeyClient<'_> {
                     outcome: CallOutcome::NeverRan,
                     group: asked,
                     ..
-                }) if now() < deadline => {
+                }) if self.client.now() < deadline => {
                     if asked.0 != group {
                         self.locate(deadline).await?;
                     }
@@ -252,7 +263,8 @@ impl KeyClient<'_> {
             lock(&self.client.0.routes).forget(&asked);
             let served = Route { group: answer.group.0, members: vec![answer.node], ..asked };
             let probe = Request::read(ReadPolicy::Linearizable, Probe::Locate { key: self.key }.encode());
-            let patience = share_of(deadline, LOOK_UP_MAX).saturating_duration_since(now());
+            let patience =
+                self.client.share_of(deadline, LOOK_UP_MAX).saturating_duration_since(self.client.now());
             if let Ok(located) = self.client.group(&served).call(probe, patience).await {
                 self.client.learn(&located);
             }
@@ -270,7 +282,7 @@ impl KeyClient<'_> {
         let (mut below, mut is_in_doubt) = (None, false);
         loop {
             let route = self.client.route(self.key, below.as_ref(), deadline).await;
-            let began = now();
+            let began = self.client.now();
             let patience = deadline.saturating_duration_since(began).min(ATTEMPT_MAX);
             let mut failure = match self.client.group(&route).call(request.clone(), patience).await {
                 Ok(answer) => return Ok((route, answer)),
@@ -281,12 +293,12 @@ impl KeyClient<'_> {
             }
             is_in_doubt |= failure.outcome == CallOutcome::Unknown && request.is_command();
             let is_gone = failure.error == Error::NoSuchGroup && route.group != 1;
-            let has_timed_out = now().duration_since(began) >= patience.mul_f32(0.9);
+            let has_timed_out = self.client.now().duration_since(began) >= patience.mul_f32(0.9);
             let may_repeat = is_repeatable || failure.outcome == CallOutcome::NeverRan;
             if is_gone || has_timed_out {
                 lock(&self.client.0.routes).forget(&route);
             }
-            if !(is_gone || has_timed_out) || !may_repeat || now() >= deadline {
+            if !(is_gone || has_timed_out) || !may_repeat || self.client.now() >= deadline {
                 return Err(failure);
             }
             // While a node is down, a group that was merged cannot be told from one without a leader. So its lower neighbour takes turns
@@ -351,15 +363,4 @@ impl Scan {
 
 fn no_range(answer: &Answer) -> CallError {
     CallError::new(answer.group, Error::Unsupported { method: "key_range" })
-}
-
-/// The end of a step that may take `time`, and at most half of what is left.
-fn share_of(deadline: Instant, time: Duration) -> Instant {
-    let now = now();
-    now + time.min(deadline.saturating_duration_since(now) / 2)
-}
-
-#[allow(clippy::disallowed_methods, reason = "a client's deadlines are real time")]
-fn now() -> Instant {
-    Instant::now()
 }

@@ -12,7 +12,7 @@ use logdrive::GroupId;
 use logdrive::api::{CallError, Caller, Error, GroupOperation, KeyRange, ReadPolicy, Request};
 use logdrive::maintenance::{RecoverOptions, RecoveryPlan, SplitArgument};
 
-use super::{ATTEMPT_MAX, RangeClient, now};
+use super::{ATTEMPT_MAX, RangeClient};
 use crate::command::{self, Command, Refusal};
 use crate::keys::{Key, Keys};
 use crate::operation::Change;
@@ -256,12 +256,15 @@ impl Mender<'_> {
     }
 
     fn catalog(&self) -> Result<Catalog, MendError> {
-        self.retry("the catalog", || block_on(self.client.catalog_by(now() + ATTEMPT_MAX)).map(Some))
+        self.retry("the catalog", || {
+            block_on(self.client.catalog_by(self.client.now() + ATTEMPT_MAX)).map(Some)
+        })
     }
 
     fn list(&self, from: &[u8]) -> Result<Vec<(u64, Keys)>, MendError> {
-        let ranges =
-            self.retry("the catalog", || block_on(self.client.list_by(from, now() + ATTEMPT_MAX)).map(Some))?;
+        let ranges = self.retry("the catalog", || {
+            block_on(self.client.list_by(from, self.client.now() + ATTEMPT_MAX)).map(Some)
+        })?;
         Ok(ranges.into_iter().filter_map(|range| Some((range.group, range.keys?))).collect())
     }
 
@@ -301,7 +304,7 @@ impl Mender<'_> {
     fn send(&self, request: command::Request) -> Result<bool, MendError> {
         let command = Command::Request(request);
         match self.retry("the catalog", || {
-            block_on(self.client.submit_by(&command, now() + ATTEMPT_MAX)).map(Some)
+            block_on(self.client.submit_by(&command, self.client.now() + ATTEMPT_MAX)).map(Some)
         })? {
             Ok(_) => Ok(true),
             Err(
@@ -328,7 +331,7 @@ impl Mender<'_> {
     }
 
     fn pause(&self, what: &str, cause: Option<CallError>) -> Result<(), MendError> {
-        if now() >= self.deadline {
+        if self.client.now() >= self.deadline {
             return Err(MendError::TimedOut { what: what.to_owned(), cause });
         }
         std::thread::sleep(RETRY_PAUSE);

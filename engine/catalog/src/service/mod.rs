@@ -1,11 +1,13 @@
 //! Connects a node's part in the catalog to a running engine, on its first core.
 
 mod calls;
+mod host;
 mod ranges;
 mod runner;
 mod shared;
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use logdrive::levels;
 use logdrive::runtime::{CoreClient, Service};
 use logdrive_shard::{GroupId, NodeId};
 
-use self::calls::{ask, is_up};
+pub use self::host::{Host, HostFuture, HostReply};
 use self::runner::{round_time, run};
 use self::shared::Shared;
 use crate::command::Command;
@@ -41,8 +43,17 @@ impl CatalogService {
     /// The service to start the engine with, on every node. It creates the catalog once the cluster has
     /// [`LEVEL_WITH_CATALOG`](crate::LEVEL_WITH_CATALOG).
     pub fn service(&self) -> Box<Service> {
-        let shared = self.0.clone();
-        Box::new(move |client| Box::pin(run(shared.clone(), client)))
+        let service = self.clone();
+        Box::new(move |client| match client.core().0 {
+            0 => service.run_on(Rc::new(client)),
+            _ => Box::pin(async {}),
+        })
+    }
+
+    /// Runs the service until its node stops.
+    #[doc(hidden)]
+    pub fn run_on(&self, host: Rc<dyn Host>) -> HostFuture<'static, ()> {
+        Box::pin(run(self.0.clone(), host))
     }
 
     /// Where groups are. The pointer stays the same while nothing changes.
@@ -75,7 +86,7 @@ impl CatalogService {
     /// Reads the whole catalog. Fails with `NotLeader` unless this node leads it.
     pub async fn read(&self, client: &CoreClient) -> Result<Catalog, Error> {
         let group = self.led_group(client)?;
-        let bytes = ask(client, |port| port.read(0, group, ReadPolicy::Linearizable, &[])).await?;
+        let bytes = client.read(group, ReadPolicy::Linearizable, &[]).await?;
         Catalog::decode(&bytes).map_err(|_| Error::QueryFailed)
     }
 
@@ -87,7 +98,7 @@ impl CatalogService {
             return Err(Error::NeedsLevel { level: levels::KEY_RANGES });
         }
         let group = self.led_group(client)?;
-        ask(client, |port| port.propose(0, group, &command.encode())).await
+        client.propose(group, &command.encode()).await
     }
 
     /// Replaces a lost catalog with an empty one on up to three reachable nodes. It fills itself from the groups. Weights, drains and
@@ -96,7 +107,7 @@ impl CatalogService {
     /// Call it only on a node that hears a majority of the nodes: two sides of a partition must not both rebuild.
     pub async fn rebuild(&self, client: &CoreClient) -> Result<GroupId, Error> {
         let up: BTreeSet<NodeId> =
-            client.nodes().iter().map(|known| known.node).filter(|node| is_up(client, *node)).collect();
+            client.nodes().iter().map(|known| known.node).filter(|node| client.is_up(*node)).collect();
         let create = GroupOperation::Create { voters: up.into_iter().take(3).collect() };
         let mut group = GroupId(self.directory().catalog.unwrap_or(CATALOG_GROUPS.start));
         loop {

@@ -1,14 +1,15 @@
 //! Runs the [`Reporter`], and on the catalog's leader the rounds of the planner. It is idle with hash slots, unless there is a
 //! policy or lost nodes are replaced.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive::api::{Caller, Error, Request};
-use logdrive::runtime::CoreClient;
 use logdrive_shard::{GroupId, NodeId};
 
-use super::calls::{Results, ask, now, read, sample};
+use super::calls::{Results, read, sample};
+use super::host::Host;
 use super::shared::Shared;
 use crate::agent::Agent;
 use crate::command::{Command, Update};
@@ -31,7 +32,7 @@ enum Finished {
 }
 
 pub(super) struct Ranges {
-    client: CoreClient,
+    host: Rc<dyn Host>,
     shared: Arc<Shared>,
     pub(super) reporter: Reporter,
     /// Only while this node leads the catalog, and plans by itself.
@@ -42,10 +43,10 @@ pub(super) struct Ranges {
 }
 
 impl Ranges {
-    pub(super) fn new(client: CoreClient, shared: Arc<Shared>) -> Ranges {
+    pub(super) fn new(host: Rc<dyn Host>, shared: Arc<Shared>) -> Ranges {
         let reporter = Reporter::new(shared.options.node, shared.options.policy.clone());
         Ranges {
-            client,
+            host,
             shared,
             reporter,
             schedule: None,
@@ -60,7 +61,7 @@ impl Ranges {
         let options = &self.shared.options;
         if let Some(patience) = options.patience().filter(|_| catalog.queues_splits) {
             let new = || Schedule::new(options.policy.clone(), patience, options.groups);
-            self.schedule.get_or_insert_with(new).on_catalog(now(&self.client), catalog);
+            self.schedule.get_or_insert_with(new).on_catalog(self.host.now(), catalog);
         }
     }
 
@@ -68,15 +69,13 @@ impl Ranges {
     pub(super) fn poll(&mut self, agent: &mut Agent) -> bool {
         self.collect();
         while self.measurements < MEASUREMENTS_MAX
-            && let Some(group) = self.reporter.poll_due(now(&self.client))
+            && let Some(group) = self.reporter.poll_due(self.host.now())
         {
             self.measurements += 1;
-            self.spawn(async move |client| {
-                Finished::Sample(group, sample(&client, GroupId(group)).await.ok())
-            });
+            self.spawn(async move |host| Finished::Sample(group, sample(host, GroupId(group)).await.ok()));
         }
         if self.shared.options.patience().is_some() {
-            agent.set_room(self.client.room_bytes());
+            agent.set_room(self.host.room_bytes());
         }
         let is_reporting = self.report(agent);
         self.plan(agent);
@@ -84,13 +83,13 @@ impl Ranges {
     }
 
     fn collect(&mut self) {
-        let now = now(&self.client);
+        let now = self.host.now();
         for finished in self.finished.take() {
             let (group, sample, key) = match finished {
                 Finished::Sample(group, Some(sample)) if self.reporter.wants_key(group, sample) => {
                     if self.shared.options.has_keys {
-                        self.spawn(async move |client| {
-                            Finished::SplitKey(group, sample, split_key(&client, group).await)
+                        self.spawn(async move |host| {
+                            Finished::SplitKey(group, sample, split_key(host, group).await)
                         });
                         continue;
                     }
@@ -122,8 +121,8 @@ impl Ranges {
         let overview = directory.overview.as_ref().filter(|overview| overview.ranges.is_some());
         let Some((group, overview)) = directory.catalog.zip(overview) else { return false };
         self.reporter.set_catalog(group, overview.recalls);
-        if let Some(update) = self.reporter.poll_report(now(&self.client)) {
-            let catalog = self.client.client(GroupId(group)).via(&[NodeId(overview.leader)]);
+        if let Some(update) = self.reporter.poll_report(self.host.now()) {
+            let catalog = self.host.client(GroupId(group)).via(&[NodeId(overview.leader)]);
             let payload = Command::Update(update).encode();
             self.shared.note_message(&payload);
             let call = catalog.call(Request::write(payload), REPORT_PATIENCE);
@@ -140,34 +139,34 @@ impl Ranges {
     fn plan(&mut self, agent: &Agent) {
         let Some(group) = agent.led_catalog() else { return self.schedule = None };
         let Some(schedule) = self.schedule.as_mut().filter(|_| !self.is_planning) else { return };
-        if let Some(situation) = schedule.poll(now(&self.client), agent.node_conditions()) {
+        if let Some(situation) = schedule.poll(self.host.now(), agent.node_conditions()) {
             let query = Query::Plan(Box::new(situation.clone())).encode();
             self.is_planning = true;
             let shared = self.shared.clone();
-            self.spawn(async move |client| Finished::Round(plan(&client, &shared, group, &query).await));
+            self.spawn(async move |host| Finished::Round(plan(host, &shared, group, &query).await));
         }
     }
 
-    fn spawn(&self, work: impl AsyncFnOnce(CoreClient) -> Finished + 'static) {
-        let client = self.client.clone();
-        self.finished.spawn(&self.client, async move { work(client).await });
+    fn spawn(&self, work: impl AsyncFnOnce(&dyn Host) -> Finished + 'static) {
+        let host = self.host.clone();
+        self.finished.spawn(&*self.host, async move { work(&*host).await });
     }
 }
 
 /// A key that is too long for a split still divides the data if it is cut short.
-async fn split_key(client: &CoreClient, group: u64) -> Option<Key> {
-    let reply = read(client, GroupId(group), &Probe::SplitKey.encode()).await.ok()?;
+async fn split_key(host: &dyn Host, group: u64) -> Option<Key> {
+    let reply = read(host, GroupId(group), &Probe::SplitKey.encode()).await.ok()?;
     let (_, key) = Probed::read(group, &reply)?;
     Some(key[..key.len().min(logdrive::api::KeyRange::BOUND_BYTES_MAX)].into())
 }
 
 /// Has the catalog plan a round, and proposes its steps.
-async fn plan(client: &CoreClient, shared: &Shared, catalog: GroupId, query: &[u8]) -> Option<Round> {
-    let mut round: Round = serde_json::from_slice(&read(client, catalog, query).await.ok()?).ok()?;
+async fn plan(host: &dyn Host, shared: &Shared, catalog: GroupId, query: &[u8]) -> Option<Round> {
+    let mut round: Round = serde_json::from_slice(&read(host, catalog, query).await.ok()?).ok()?;
     while !round.steps.is_empty() {
         let payload = Command::Update(Update { steps: round.steps.clone(), ..Update::default() }).encode();
         shared.note_message(&payload);
-        match ask(client, |port| port.propose(0, catalog, &payload)).await {
+        match host.propose(catalog, &payload).await {
             Ok(_) => break,
             Err(Error::PayloadTooLarge { .. }) => round.steps.truncate(round.steps.len() / 2),
             Err(_) => return None,

@@ -1,16 +1,17 @@
 //! The rounds of the service: each tells the [`Agent`] what has changed, and starts its actions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use logdrive::api::{Error, GroupEvent};
 use logdrive::levels;
-use logdrive::runtime::{CoreClient, GroupEvents};
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
-use super::calls::{Results, ask, inspect, is_up, now, read};
+use super::calls::{Results, inspect, read};
+use super::host::Host;
 use super::ranges::Ranges;
 use super::shared::Shared;
 use crate::agent::{Action, Agent, Peer, Task};
@@ -42,10 +43,10 @@ enum Finished {
 
 struct Runner {
     shared: Arc<Shared>,
-    client: CoreClient,
+    host: Rc<dyn Host>,
     agent: Agent,
     ranges: Ranges,
-    events: GroupEvents,
+    events: Box<dyn FnMut() -> Option<GroupEvent>>,
     bulletins: BTreeMap<NodeId, Arc<[u8]>>,
     /// Groups whose report may be outdated.
     changed: BTreeSet<GroupId>,
@@ -65,19 +66,15 @@ struct Runner {
     news_at: Moment,
 }
 
-pub(super) async fn run(shared: Arc<Shared>, client: CoreClient) {
-    if client.core().0 != 0 {
-        return;
-    }
-
+pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
     let level = if shared.options.has_keys { levels::KEY_RANGES } else { LEVEL_WITH_CATALOG };
-    while client.level() < level && !client.is_stopping() {
-        client.sleep_coarse(PAUSE).await;
+    while host.level() < level && !host.is_stopping() {
+        host.sleep_coarse(PAUSE).await;
     }
     let mut runner = Runner {
         agent: Agent::new(shared.options.clone()),
-        ranges: Ranges::new(client.clone(), shared.clone()),
-        events: client.events(),
+        ranges: Ranges::new(host.clone(), shared.clone()),
+        events: host.events(),
         bulletins: BTreeMap::new(),
         changed: BTreeSet::new(),
         unsettled: BTreeSet::new(),
@@ -87,26 +84,26 @@ pub(super) async fn run(shared: Arc<Shared>, client: CoreClient) {
         applied: None,
         copied: Position::default(),
         rounds_unread: 0,
-        news_at: now(&client),
+        news_at: host.now(),
         shared,
-        client,
+        host,
     };
     runner.survey().await;
     let mut has_work = false;
-    while !runner.client.is_stopping() {
+    while !runner.host.is_stopping() {
         runner.watch_groups().await;
         let listed =
             if runner.shared.options.has_keys { 0 } else { runner.agent.directory().dynamic_groups.len() };
-        let pause = round_time(runner.client.groups() + listed as u64);
-        if has_work || now(&runner.client).since(runner.news_at) < ALERT_FOR {
+        let pause = round_time(runner.host.groups() + listed as u64);
+        if has_work || runner.host.now().since(runner.news_at) < ALERT_FOR {
             runner.pause(pause).await;
         } else {
-            runner.client.sleep_coarse(pause).await;
+            runner.host.sleep_coarse(pause).await;
         }
         runner.collect();
         runner.watch_nodes();
         runner.watch_catalog().await;
-        let plans = runner.shared.options.patience().is_some() && runner.client.level() >= levels::KEY_RANGES;
+        let plans = runner.shared.options.patience().is_some() && runner.host.level() >= levels::KEY_RANGES;
         has_work = (runner.reports() || plans) && runner.ranges.poll(&mut runner.agent);
         runner.act();
     }
@@ -116,37 +113,37 @@ impl Runner {
     /// Whether leaders report to the catalog themselves.
     fn reports(&self) -> bool {
         let options = &self.shared.options;
-        (options.has_keys || options.policy.is_some()) && self.client.level() >= levels::KEY_RANGES
+        (options.has_keys || options.policy.is_some()) && self.host.level() >= levels::KEY_RANGES
     }
 
     /// A bulletin that comes in pieces should not take a long round for each.
     async fn pause(&mut self, mut time: Duration) {
-        while time >= 2 * PAUSE && self.client.level() >= levels::KEY_RANGES {
-            self.client.sleep(PAUSE).await;
+        while time >= 2 * PAUSE && self.host.level() >= levels::KEY_RANGES {
+            self.host.sleep(PAUSE).await;
             time -= PAUSE;
             self.watch_bulletins();
             self.agent.poll_message().iter().for_each(|message| self.publish(message));
         }
-        self.client.sleep(time).await;
+        self.host.sleep(time).await;
     }
 
     /// Marks all groups as changed.
     async fn survey(&mut self) {
         for group in CATALOG_GROUPS.map(GroupId) {
-            if self.client.core_of(group).is_some() {
+            if self.host.has_replica(group) {
                 self.agent.on_group(group);
             }
         }
-        let known = (1..=self.client.groups())
+        let known = (1..=self.host.groups())
             .chain(CATALOG_GROUPS)
             .chain(self.agent.directory().dynamic_groups.iter().copied())
             .chain(self.ranges.reporter.groups());
         self.changed.extend(known.map(GroupId));
-        self.changed.extend(self.client.group_list().await.iter().map(|group| group.id));
+        self.changed.extend(self.host.group_ids().await);
     }
 
     async fn watch_groups(&mut self) {
-        while let Some(event) = self.events.try_recv() {
+        while let Some(event) = (self.events)() {
             match event {
                 GroupEvent::Added { group } => self.agent.on_group(group),
                 GroupEvent::Dropped { group, .. }
@@ -164,13 +161,13 @@ impl Runner {
             self.unsettled.remove(&group);
             if self.inspections.contains(&group) {
                 repeated.push(group);
-            } else if self.client.leader_of(group) != self.client.node() {
+            } else if self.host.leader_of(group) != self.host.node() {
                 self.set_report(group, None);
             } else {
                 self.inspections.insert(group);
-                let (client, shared) = (self.client.clone(), self.shared.clone());
-                self.finished.spawn(&self.client, async move {
-                    Finished::Inspection(group, inspect(&client, group, &shared.options).await)
+                let (host, shared) = (self.host.clone(), self.shared.clone());
+                self.finished.spawn(&*self.host, async move {
+                    Finished::Inspection(group, inspect(&*host, group, &shared.options).await)
                 });
             }
         }
@@ -178,7 +175,7 @@ impl Runner {
     }
 
     fn collect(&mut self) {
-        let now = now(&self.client);
+        let now = self.host.now();
         for finished in self.finished.take() {
             self.news_at = now;
             match finished {
@@ -212,7 +209,7 @@ impl Runner {
         let is_always_told = !self.shared.options.has_keys || group == 1 || CATALOG_GROUPS.contains(&group);
         let report =
             report.filter(|it| is_always_told || it.underway.is_some() || self.operated.contains(&group));
-        self.agent.set_report(now(&self.client), GroupId(group), report);
+        self.agent.set_report(self.host.now(), GroupId(group), report);
     }
 
     /// Tells the agent of the key ranges whose operations have begun or ended.
@@ -227,13 +224,13 @@ impl Runner {
     }
 
     fn watch_nodes(&mut self) {
-        self.agent.set_level(self.client.level());
-        self.agent.set_condition(self.client.is_disk_hung(), self.client.refuses_leaders());
-        let nodes = self.client.nodes();
+        self.agent.set_level(self.host.level());
+        self.agent.set_condition(self.host.is_disk_hung(), self.host.refuses_leaders());
+        let nodes = self.host.nodes();
         self.agent.set_nodes(
             nodes
                 .iter()
-                .map(|known| (known.node.0, Peer::new(&known.client, is_up(&self.client, known.node))))
+                .map(|known| (known.node.0, Peer::new(&known.client, self.host.is_up(known.node))))
                 .collect(),
         );
         self.agent.excuse(&std::mem::take(&mut *lock(&self.shared.excused)));
@@ -242,17 +239,16 @@ impl Runner {
     }
 
     fn watch_bulletins(&mut self) {
-        for node in
-            self.client.nodes().iter().map(|known| known.node).filter(|node| *node != self.client.node())
+        for node in self.host.nodes().iter().map(|known| known.node).filter(|node| *node != self.host.node())
         {
-            if let Some(bulletin) = self.client.bulletin(node)
+            if let Some(bulletin) = self.host.bulletin(node)
                 && self
                     .bulletins
                     .insert(node, bulletin.clone())
                     .is_none_or(|before| !Arc::ptr_eq(&before, &bulletin))
             {
                 self.agent.on_bulletin(node.0, &bulletin);
-                self.news_at = now(&self.client);
+                self.news_at = self.host.now();
             }
         }
     }
@@ -271,7 +267,7 @@ impl Runner {
         if is_streaming && !has_keys && is_calm && self.rounds_unread < UNREAD_MAX {
             return self.rounds_unread += 1;
         }
-        if let Ok(status) = self.client.group_status(group).await
+        if let Ok(status) = self.host.group_status(group).await
             && (status.applied == status.raft.last || (is_streaming && !self.agent.is_updating()))
             && self.applied != Some((group, status.applied))
             && self.read_catalog(group).await.is_some()
@@ -286,12 +282,12 @@ impl Runner {
         let mut position = if self.agent.has_catalog() { self.copied } else { Position::default() };
         let (mut changed, mut is_whole) = (BTreeMap::new(), false);
         let bytes = loop {
-            let query = match self.client.level() {
+            let query = match self.host.level() {
                 ..levels::KEY_RANGES => Vec::new(),
                 _ if has_keys => Query::Excerpt.encode(),
                 _ => Query::Changes(position).encode(),
             };
-            let bytes = read(&self.client, group, &query).await.ok()?;
+            let bytes = read(&*self.host, group, &query).await.ok()?;
             self.shared.note_message(&bytes);
             if has_keys && let Ok(excerpt) = serde_json::from_slice::<Excerpt>(&bytes) {
                 self.ranges.on_catalog(&excerpt.catalog);
@@ -324,7 +320,7 @@ impl Runner {
     }
 
     fn act(&mut self) {
-        let now = now(&self.client);
+        let now = self.host.now();
         if !self.agent.is_due(now) {
             return;
         }
@@ -339,20 +335,17 @@ impl Runner {
             self.shared.directory_changes.fetch_add(1, Ordering::Release);
         }
         for action in actions {
-            let client = self.client.clone();
+            let host = self.host.clone();
             match action {
                 Action::Publish(bulletin) => self.publish(&bulletin),
                 Action::Propose(task, group, payload) => {
                     self.shared.note_message(&payload);
-                    self.finished.spawn(&self.client, async move {
-                        Finished::Task(
-                            task,
-                            ask(&client, |port| port.propose(0, group, &payload)).await.map(drop),
-                        )
+                    self.finished.spawn(&*self.host, async move {
+                        Finished::Task(task, host.propose(group, &payload).await.map(drop))
                     })
                 }
-                Action::Operate(task, group, operation) => self.finished.spawn(&self.client, async move {
-                    Finished::Task(task, client.operate(group, operation).await)
+                Action::Operate(task, group, operation) => self.finished.spawn(&*self.host, async move {
+                    Finished::Task(task, host.operate(group, operation).await)
                 }),
             }
         }
@@ -360,7 +353,7 @@ impl Runner {
 
     fn publish(&self, bulletin: &[u8]) {
         self.shared.note_message(bulletin);
-        if let Err(error) = self.client.publish(bulletin) {
+        if let Err(error) = self.host.publish(bulletin) {
             tracing::warn!(%error, "cannot tell the other nodes which groups this node leads");
         }
     }

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId, Term};
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId, Term};
 
 use crate::api::{
     Action, Answer, CallError, Caller, Error, GroupOperation, PAYLOAD_BYTES_MAX, Pipeline, ReadPolicy,
     Request, Session, SessionCall,
 };
 use crate::runtime::executor::clock;
-use crate::runtime::executor::reply::{ReplyReceiver, reply};
+use crate::runtime::executor::reply::{ReplyReceiver, ReplySender, reply};
 use crate::runtime::shared::inbox::{Call, InboxItem};
 use crate::runtime::shared::node::Node;
 
@@ -41,14 +41,60 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// - `NeedsLevel`: the leader runs a build that takes no forwarded requests.
 #[derive(Clone)]
 pub struct GroupClient {
-    node: Arc<Node>,
+    node: Arc<dyn Dispatch>,
     group: GroupId,
     members: Vec<NodeId>,
 }
 
+/// The node that takes a client's calls: a running one, or the simulator's.
+pub trait Dispatch: Send + Sync {
+    /// The time that deadlines refer to.
+    fn now(&self) -> Instant;
+
+    /// Begins a call. Unless that fails, `reply` gets its result.
+    fn dispatch(
+        &self,
+        group: GroupId,
+        members: &[NodeId],
+        request: Request,
+        patience: Duration,
+        reply: ReplySender<Result<Answer, CallError>>,
+    ) -> Result<(), Error>;
+}
+
+impl Dispatch for Node {
+    fn now(&self) -> Instant {
+        clock::instant()
+    }
+
+    fn dispatch(
+        &self,
+        group: GroupId,
+        members: &[NodeId],
+        Request { action, payload }: Request,
+        patience: Duration,
+        reply: ReplySender<Result<Answer, CallError>>,
+    ) -> Result<(), Error> {
+        let deadline = clock::now().after(patience);
+        let call = Call { group, members: members.to_vec(), action, payload, deadline };
+        let (bytes, limit) = (call.bytes(), u64::from(PAYLOAD_BYTES_MAX));
+        if bytes > limit {
+            return Err(Error::PayloadTooLarge { bytes, limit });
+        }
+        self.inbox(self.core_for(group)).put(InboxItem::Call(Box::new(call), reply))
+    }
+}
+
 impl GroupClient {
-    pub(crate) fn new(node: Arc<Node>, group: GroupId) -> GroupClient {
+    #[doc(hidden)]
+    pub fn new(node: Arc<dyn Dispatch>, group: GroupId) -> GroupClient {
         GroupClient { node, group, members: Vec::new() }
+    }
+
+    /// The time that deadlines refer to. Outside the simulator, it is [`Instant::now`].
+    #[doc(hidden)]
+    pub fn now(&self) -> Instant {
+        self.node.now()
     }
 
     /// The group.
@@ -107,10 +153,7 @@ impl GroupClient {
                     results.push(call.await);
                     bytes -= len;
                 }
-                calls.push_back((
-                    payload.len(),
-                    client.start(Request::write(payload), clock::moment_of(deadline)),
-                ));
+                calls.push_back((payload.len(), client.start(Request::write(payload), deadline)));
             }
             for (_, call) in calls {
                 results.push(call.await);
@@ -260,19 +303,11 @@ impl GroupClient {
     }
 
     async fn call_by(self, request: Request, deadline: Instant) -> Result<Answer, CallError> {
-        self.start(request, clock::moment_of(deadline)).await
+        self.start(request, deadline).await
     }
 
-    fn start(&self, Request { action, payload }: Request, deadline: Moment) -> GroupCall {
-        let GroupClient { ref node, group, ref members } = *self;
-        let call = Call { group, members: members.clone(), action, payload, deadline };
-        let (bytes, limit) = (call.bytes(), u64::from(PAYLOAD_BYTES_MAX));
-        let (sender, waiting) = reply();
-        let sent = match bytes > limit {
-            true => Err(Error::PayloadTooLarge { bytes, limit }),
-            false => node.inbox(node.core_for(group)).put(InboxItem::Call(Box::new(call), sender)),
-        };
-        GroupCall { waiting, unanswered: CallError::new(group, sent.err().unwrap_or(Error::Stopped)) }
+    fn start(&self, request: Request, deadline: Instant) -> GroupCall {
+        self.call(request, deadline.saturating_duration_since(self.now()))
     }
 }
 
@@ -280,7 +315,9 @@ impl Caller for GroupClient {
     type Call = GroupCall;
 
     fn call(&self, request: Request, patience: Duration) -> GroupCall {
-        self.start(request, clock::now().after(patience))
+        let (sender, waiting) = reply();
+        let sent = self.node.dispatch(self.group, &self.members, request, patience, sender);
+        GroupCall { waiting, unanswered: CallError::new(self.group, sent.err().unwrap_or(Error::Stopped)) }
     }
 
     fn for_group(&self, group: GroupId) -> GroupClient {

@@ -30,8 +30,8 @@ pub(crate) fn now_and_time() -> (Moment, u64) {
     (now, time)
 }
 
-/// Converts a caller's deadline.
+/// The time by which callers set their deadlines.
 #[allow(clippy::disallowed_methods, reason = "the runtime reads the clock")]
-pub(crate) fn moment_of(deadline: Instant) -> Moment {
-    now().after(deadline.saturating_duration_since(Instant::now()))
+pub(crate) fn instant() -> Instant {
+    Instant::now()
 }

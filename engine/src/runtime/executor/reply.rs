@@ -28,27 +28,29 @@ impl<T> Shared<T> {
 }
 
 /// The sending half. If it is dropped without sending, the receiver gets `None`.
-pub(crate) struct ReplySender<T> {
+pub struct ReplySender<T> {
     shared: Arc<Shared<T>>,
 }
 
 /// Waits for the value; `None` if the core went away. May be dropped at any time.
-pub(crate) struct ReplyReceiver<T> {
+pub struct ReplyReceiver<T> {
     shared: Arc<Shared<T>>,
 }
 
-pub(crate) fn reply<T>() -> (ReplySender<T>, ReplyReceiver<T>) {
+/// A new channel.
+pub fn reply<T>() -> (ReplySender<T>, ReplyReceiver<T>) {
     let shared = Arc::new(Shared { state: Mutex::new(State { value: None, closed: false, waker: None }) });
     (ReplySender { shared: shared.clone() }, ReplyReceiver { shared })
 }
 
 impl<T> ReplySender<T> {
     /// Whether the receiver still exists.
-    pub(crate) fn is_awaited(&self) -> bool {
+    pub fn is_awaited(&self) -> bool {
         Arc::strong_count(&self.shared) > 1
     }
 
-    pub(crate) fn send(self, value: T) {
+    /// Delivers the value.
+    pub fn send(self, value: T) {
         self.shared.with(|state| state.value = Some(value));
         // Dropping `self` wakes the receiver.
     }

@@ -102,6 +102,12 @@ impl Route {
         Route::new(group, request.action.clone(), Vec::new())
     }
 
+    /// Names nodes that probably have a replica.
+    #[must_use]
+    pub fn via(self, members: Vec<NodeId>) -> Route {
+        Route { members, ..self }
+    }
+
     /// What an attempt asks of a port; `None` if no port takes it.
     pub fn kind(&self) -> Option<Kind> {
         Kind::of(&self.action)
