@@ -5,7 +5,7 @@ use logdrive_sim::run::run;
 
 use crate::common::{options, plan_of};
 
-const FEATURES: [&str; 12] = [
+const FEATURES: [&str; 13] = [
     "--dynamic-groups",
     "--on-disk",
     "--merges",
@@ -18,6 +18,7 @@ const FEATURES: [&str; 12] = [
     "--long-tasks",
     "--bursts",
     "--comparisons",
+    "--catalog",
 ];
 
 /// The replay commands of the seeds that CI runs.

@@ -28,8 +28,8 @@ pub const RULES: Rules<'static> = Rules {
         < logdrive-formats logdrive-kv logdrive-chaos
         < logdrive-core logdrive-maintenance
         < logdrive
-        < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-sim logdrive-testkit
-        < logdrive-bench logdrive-redis
+        < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-testkit
+        < logdrive-bench logdrive-redis logdrive-sim
         < logdrive-tools",
     layers: LAYERS,
     cycles: CYCLES,

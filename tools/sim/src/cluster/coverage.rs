@@ -1,7 +1,7 @@
 //! Counts the faults that struck a core and the paths that it reached.
 
 use logdrive::core::Slot;
-use logdrive_shard::{LogIndex, Role};
+use logdrive_shard::{GroupId, LogIndex, NodeId, Role};
 use logdrive_wal::OpKind;
 
 use super::node::CoreAt;
@@ -136,10 +136,16 @@ pub(crate) fn count_turn_paths(
     reached.tally_by("long batches", (live.core.wal().disk().take_longest_write() > usual_max).into());
 }
 
-pub(crate) fn trace_leaders(cluster: &mut Cluster, reached: &mut Counts, at: CoreAt) {
-    let Some(live) = &mut cluster.cores[at.0].live else { return };
+/// Takes the groups of a core whose leader has changed, each with the new one.
+pub(crate) fn take_leaders(
+    cluster: &mut Cluster,
+    reached: &mut Counts,
+    at: CoreAt,
+) -> Vec<(GroupId, NodeId)> {
+    let Some(live) = &mut cluster.cores[at.0].live else { return Vec::new() };
     let mut changes = Vec::new();
     live.core.leadership_changes(&mut changes);
     let led = changes.iter().filter(|(_, leader)| leader.is_some()).count() as u64;
     reached.tally_by("leaders learned of", led);
+    changes.into_iter().map(|(slot, leader)| (live.core.group_of(slot), leader)).collect()
 }

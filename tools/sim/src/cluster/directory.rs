@@ -2,10 +2,14 @@
 
 use std::ops::{Index, IndexMut, Range};
 
-use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId};
+use logdrive::api::SYSTEM_GROUPS;
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId, Random};
 
 use crate::machine::effects::{Cut, CutLog, Forwarding, Join};
 use crate::machine::range::KEYS;
+
+/// The catalog's group. No run replaces it.
+pub(crate) const CATALOG: GroupId = GroupId(SYSTEM_GROUPS.start);
 
 /// How far a group has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,6 +34,8 @@ pub(crate) struct GroupRecord {
     /// The ancestor without a parent. A root and a key identify a value.
     pub(crate) root: GroupId,
     pub(crate) parent: Option<GroupId>,
+    /// The members that it was founded with. Empty for the child of a split.
+    pub(crate) founders: Vec<NodeId>,
     pub(crate) cut: Option<Cut>,
     /// The index of the parent's entry that made the cut.
     pub(crate) cut_at: Option<LogIndex>,
@@ -85,10 +91,11 @@ impl GroupRecord {
     }
 }
 
-/// All groups. Their ids are consecutive, and start at 1.
+/// All groups. Except for the catalog's, their ids are consecutive, and start at 1.
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     records: Vec<GroupRecord>,
+    catalog: Option<GroupRecord>,
     /// The groups that must be available.
     live: Vec<GroupId>,
     pub(crate) cuts: CutLog,
@@ -97,8 +104,9 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    pub(crate) fn new(configured: u32) -> Directory {
-        let mut directory = Directory::default();
+    pub(crate) fn new(configured: u32, has_catalog: bool) -> Directory {
+        let catalog = has_catalog.then(|| GroupRecord { root: CATALOG, ..GroupRecord::default() });
+        let mut directory = Directory { catalog, ..Directory::default() };
         for _ in 0..configured {
             let group = directory.add(None);
             directory.advance(group, Stage::Established);
@@ -119,11 +127,29 @@ impl Directory {
     }
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = GroupId> + use<> {
-        (1..=self.records.len() as u64).map(GroupId)
+        (1..=self.records.len() as u64).map(GroupId).chain(self.catalog.is_some().then_some(CATALOG))
     }
 
     pub(crate) fn contains(&self, group: GroupId) -> bool {
-        (1..=self.records.len() as u64).contains(&group.0)
+        (1..=self.records.len() as u64).contains(&group.0) || (group == CATALOG && self.catalog.is_some())
+    }
+
+    /// Enters an id that the catalog has allocated. Returns false if it belongs to a group of another origin.
+    pub(crate) fn claim(&mut self, group: GroupId, parent: Option<GroupId>) -> bool {
+        while !self.contains(group) {
+            self.add(None);
+        }
+        if self[group].parent.is_none() && self[group].founders.is_empty() {
+            (self[group].parent, self[group].root) =
+                (parent, parent.map_or(group, |parent| self[parent].root));
+        }
+        self[group].parent == parent
+    }
+
+    /// Picks a group for a client from the first `count` live ones. The catalog's has no keys.
+    pub(crate) fn choose(&self, random: &mut Random, count: usize) -> GroupId {
+        let group = self.live[random.below(self.live.len().min(count) as u64) as usize];
+        if group == CATALOG { GroupId(1) } else { group }
     }
 
     pub(crate) fn live(&self) -> &[GroupId] {
@@ -146,7 +172,7 @@ impl Directory {
         let (inherited, passed_on) = match cut.forwarding {
             Forwarding::ToChildren => (Vec::new(), given),
             Forwarding::BothWays => ([known, vec![(0..cut.key, parent)]].concat(), given),
-            Forwarding::Upwards => (known, cut.key..KEYS as u32),
+            Forwarding::Upwards | Forwarding::Ordered => (known, cut.key..KEYS as u32),
         };
         self[cut.child].forwards = inherited;
         self[parent].children.push(cut);
@@ -201,13 +227,19 @@ impl Index<GroupId> for Directory {
     type Output = GroupRecord;
 
     fn index(&self, group: GroupId) -> &GroupRecord {
-        &self.records[group.0 as usize - 1]
+        self.catalog
+            .as_ref()
+            .filter(|_| group == CATALOG)
+            .unwrap_or_else(|| &self.records[group.0 as usize - 1])
     }
 }
 
 impl IndexMut<GroupId> for Directory {
     fn index_mut(&mut self, group: GroupId) -> &mut GroupRecord {
-        &mut self.records[group.0 as usize - 1]
+        self.catalog
+            .as_mut()
+            .filter(|_| group == CATALOG)
+            .unwrap_or_else(|| &mut self.records[group.0 as usize - 1])
     }
 }
 
@@ -217,7 +249,7 @@ mod tests {
 
     #[test]
     fn heir_follows_the_merges_that_have_ended() {
-        let mut directory = Directory::new(3);
+        let mut directory = Directory::new(3, false);
         for (left, right) in [(2, 3), (1, 2)] {
             directory[GroupId(right)].successor = Some((GroupId(left), LogIndex(5)));
             assert_eq!(directory.heir(GroupId(3)).root, GroupId(right));

@@ -108,6 +108,11 @@ impl Network {
         *self.route(from, to) == Default::default()
     }
 
+    /// Whether nothing travels from one node to another.
+    pub(crate) fn is_blocked(&self, from: usize, to: usize) -> bool {
+        self.route(from, to).is_cut || self.route(from, to).is_clogged
+    }
+
     fn connect_later(&mut self, timeline: &mut Timeline, connection: usize, pause: std::ops::Range<Nanos>) {
         let at = timeline.now() + within(&mut self.random, pause);
         timeline.put(at, WorldEvent::Connect { connection: connection as u32 });

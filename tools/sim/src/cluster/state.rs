@@ -43,8 +43,6 @@ pub(crate) struct Cluster {
     configured_groups: u32,
     /// Where each configured group lives: `node * groups + group - 1`.
     homes: Vec<(CoreAt, Slot)>,
-    /// Each group's initial voters.
-    founders: Vec<Vec<NodeId>>,
     /// Set if the machine is on disk.
     store_factory: Option<StoreFactory>,
     turns: u64,
@@ -57,7 +55,7 @@ impl Cluster {
         Cluster {
             cores: Vec::new(),
             nodes: Vec::new(),
-            directory: Directory::new(plan.groups),
+            directory: Directory::new(plan.groups, plan.has_catalog()),
             disaster: Disaster::default(),
             steps: StepLog::default(),
             random: RandomStreams {
@@ -68,7 +66,6 @@ impl Cluster {
             },
             configured_groups: plan.groups,
             homes: Vec::new(),
-            founders: Vec::new(),
             store_factory,
             turns: 0,
             spare_summaries: Vec::new(),
@@ -81,11 +78,6 @@ impl Cluster {
 
     pub(crate) fn turns(&self) -> u64 {
         self.turns
-    }
-
-    /// Enters the initial voters of the group that the directory added last.
-    pub(crate) fn add_founders(&mut self, founders: Vec<NodeId>) {
-        self.founders.push(founders);
     }
 
     /// The feature level that all nodes know of.
@@ -170,7 +162,7 @@ impl Cluster {
 
     /// The members that a group was founded with. Empty for the child of a split.
     pub(crate) fn founders(&self, group: GroupId) -> &[NodeId] {
-        &self.founders[group.0 as usize - 1]
+        &self.directory[group].founders
     }
 
     /// Whether a group is not a configured one.
@@ -203,7 +195,7 @@ impl Cluster {
                 groups.insert(slot, setup);
                 self.cores[core].configured += 1;
             }
-            self.founders.push(founders);
+            self.directory[GroupId(group)].founders = founders;
         }
         for (at, core) in self.cores.iter().enumerate() {
             for (slot, setup) in core.groups.iter().enumerate() {

@@ -30,6 +30,8 @@ pub(crate) enum Forwarding {
     BothWays,
     /// Each passes all higher keys to its upper neighbour, as the key-value machine does.
     Upwards,
+    /// The same between key ranges.
+    Ordered,
 }
 
 impl Cut {
@@ -39,6 +41,7 @@ impl Cut {
                 let first = split.halves(None, child).1.slots().start;
                 ((first / SLOTS_PER_KEY).into(), Forwarding::Upwards)
             }
+            (None, [key, _]) => ((*key).into(), Forwarding::Ordered),
             (None, [key, _, ..]) => ((*key).into(), Forwarding::BothWays),
             (None, _) => (argument.first().map_or(0, |key| (*key).into()), Forwarding::ToChildren),
         };

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use logdrive::api::{ApplyEntry, BadSnapshot, GroupState, exactly};
+use logdrive::api::{self, ApplyEntry, BadSnapshot, GroupState, exactly};
 use logdrive::kv::Reply;
 use logdrive::kv::slots::SLOTS;
 use logdrive_shard::GroupId;
@@ -26,6 +26,11 @@ const DELETE: u8 = 2;
 const KEY_BYTES: usize = 9;
 
 pub(super) const STATE_BYTES: usize = KEYS * KEY_BYTES;
+
+/// A key as the catalog and the range client see it. It is also the argument of a split at that key.
+pub(crate) fn ordered_name(key: u32) -> [u8; 2] {
+    [key as u8, b'.']
+}
 
 /// Appends a command or query: the key, then for a command its kind and operand.
 pub(crate) fn encode(key: u32, action: KeyAction, out: &mut Vec<u8>) {
@@ -56,11 +61,23 @@ impl Key {
     }
 }
 
-/// The state of one group.
+/// The state of one group: its keys, and the bounds that follow from them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct KeyRange([Key; KEYS]);
+pub(crate) struct KeyRange([Key; KEYS], api::KeyRange);
 
 impl KeyRange {
+    fn of(keys: [Key; KEYS]) -> KeyRange {
+        let mut range = KeyRange(keys, api::KeyRange::default());
+        let owned = range.owned();
+        if owned.start > 0 {
+            range.1 = range.1.upper_part(&ordered_name(owned.start as u32));
+        }
+        if let Some(Key::MovedTo(next)) = keys.get(owned.end) {
+            range.1.split(*next, &ordered_name(owned.end as u32));
+        }
+        range
+    }
+
     fn owned(&self) -> Range<usize> {
         let start = self.0.iter().take_while(|key| !key.is_owned()).count();
         start..start + self.0.iter().filter(|key| key.is_owned()).count()
@@ -110,7 +127,7 @@ impl GroupState for KeyRange {
     fn load(bytes: &[u8]) -> Result<KeyRange, BadSnapshot> {
         let bytes: [u8; STATE_BYTES] = exactly(bytes)?;
         let (keys, _) = bytes.as_chunks::<KEY_BYTES>();
-        Ok(KeyRange(std::array::from_fn(|at| match keys[at] {
+        Ok(KeyRange::of(std::array::from_fn(|at| match keys[at] {
             [0, ..] => Key::Unset,
             [1, value @ ..] => Key::Value(i64::from_le_bytes(value)),
             [2, group @ ..] => Key::MovedTo(GroupId(u64::from_le_bytes(group))),
@@ -118,14 +135,28 @@ impl GroupState for KeyRange {
         })))
     }
 
-    /// The argument is the child's first key, and in runs with merges the parent's id. Each half must get a key.
+    fn key_range(&self) -> Option<&api::KeyRange> {
+        Some(&self.1)
+    }
+
+    fn split_key(&self) -> Option<Vec<u8>> {
+        let owned = self.owned();
+        (owned.len() > 1).then(|| ordered_name(owned.start.midpoint(owned.end) as u32).into())
+    }
+
+    /// The argument is the child's first key, and in runs with merges the parent's id; or else an [`ordered_name`]. Each half must get a key.
     fn accepts_split(&self, argument: &[u8]) -> bool {
         let first = usize::from(argument[0]);
         first > 0 && self.0[first - 1].is_owned() && self.0[first].is_owned()
     }
 
     fn split(&mut self, child: GroupId, argument: &[u8]) -> Option<KeyRange> {
-        let mut upper = KeyRange([Key::Foreign; KEYS]);
+        let mut upper = KeyRange([Key::Foreign; KEYS], api::KeyRange::default());
+        if let [first, _] = *argument {
+            upper = self.clone();
+            upper.0[..first.into()].fill(Key::MovedTo(GroupId(1)));
+            self.0[first.into()..].fill(Key::MovedTo(child));
+        }
         if let Some(parent) = argument[1..].first_chunk() {
             // The child may absorb either neighbour, so it passes on all other keys.
             upper = self.clone();
@@ -136,7 +167,8 @@ impl GroupState for KeyRange {
                 *moved = std::mem::replace(key, Key::MovedTo(child));
             }
         }
-        Some(upper)
+        *self = KeyRange::of(self.0);
+        Some(KeyRange::of(upper.0))
     }
 
     /// A range with all keys is of another family, and may be on another core. A merge takes only its count and its sessions.
@@ -153,6 +185,7 @@ impl GroupState for KeyRange {
         let (own, other) = (self.owned(), right.owned());
         let side = if other.start > own.start { other.start..KEYS } else { 0..other.end };
         self.0[side.clone()].copy_from_slice(&right.0[side]);
+        *self = KeyRange::of(self.0);
     }
 
     fn entry_moved(&self, payload: &[u8]) -> Option<GroupId> {

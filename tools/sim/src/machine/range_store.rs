@@ -96,6 +96,14 @@ impl DiskMachine for RangeStore {
         true
     }
 
+    fn key_range(&self, (_, range): &Self::Group) -> Option<logdrive::api::KeyRange> {
+        range.key_range().cloned()
+    }
+
+    fn split_key(&self, (_, range): &Self::Group) -> DiskResult<Option<Vec<u8>>> {
+        Ok(range.split_key())
+    }
+
     fn accepts_split(&self, (_, range): &Self::Group, argument: &[u8]) -> bool {
         range.accepts_split(argument)
     }

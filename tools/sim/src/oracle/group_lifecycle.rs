@@ -8,7 +8,7 @@ use logdrive::wire::FrameView;
 use logdrive_shard::{GroupId, LogIndex};
 
 use crate::check::{ChangedSlot, CheckResult, ensure};
-use crate::cluster::directory::Stage;
+use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::node::CoreAt;
 use crate::cluster::state::carries;
 use crate::machine::simulated::Applied;
@@ -131,8 +131,8 @@ impl Observer for GroupLifecycle {
         let record = &world.cluster.directory[applied.group];
         let key = applied.attempt.and_then(|attempt| world.client_history().op_of(attempt).key);
         let is_owner = key.is_some_and(|(key, _)| record.owned_at(applied.place).contains(&key));
-        // The replay checks the keys of a user's machine.
-        let is_owner = is_owner || world.clients.user().is_some();
+        // The replay checks the keys of a user's machine, and the catalog has none.
+        let is_owner = is_owner || world.clients.user().is_some() || applied.group == CATALOG;
         let is_late = record.removed_at.is_some_and(|removal| applied.index > removal)
             || record.joined.is_some_and(|join| applied.place >= join.taken.0);
         let describe = || format!("{key:?} at {}; {record:?}", applied.index);

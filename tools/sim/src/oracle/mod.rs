@@ -7,6 +7,7 @@ mod availability;
 mod backup_cuts;
 mod bounds;
 mod calls;
+pub(crate) mod catalog;
 mod commands;
 mod config_changes;
 pub(crate) mod convergence;
@@ -87,8 +88,11 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
     } else if plan.machine == MachineKind::Kv {
         all.push(Box::<group_time::GroupTime>::default());
     }
-    if plan.has_slots() {
-        all.push(Box::new(replay::Replay::of_slots(plan)));
+    if let Some(replay) = replay::Replay::of_builtin(plan) {
+        all.push(Box::new(replay));
+    }
+    if plan.has_catalog() {
+        all.push(Box::new(catalog::KeyedCalls));
     }
     if plan.has_recovery() {
         all.push(Box::<recovery::Recovery>::default());

@@ -166,6 +166,7 @@ const LINKS_ON_DEMAND: &str = "--links-on-demand";
 const LONG_TASKS: &str = "--long-tasks";
 const BURSTS: &str = "--bursts";
 const COMPARISONS: &str = "--comparisons";
+const CATALOG: &str = "--catalog";
 const LEVELS: &str = "--levels ";
 
 /// The highest feature level of each release.
@@ -326,6 +327,16 @@ impl Plan {
 
     pub(crate) fn has_comparisons(&self) -> bool {
         self.has(COMPARISONS)
+    }
+
+    /// The same run, if it has merges, in which the catalog places the groups. It begins with one, which has all keys or slots.
+    #[must_use]
+    pub fn with_catalog(self) -> Plan {
+        Plan { groups: 1, ..self }.with(CATALOG)
+    }
+
+    pub(crate) fn has_catalog(&self) -> bool {
+        self.has(CATALOG)
     }
 
     /// The same run with this state machine.

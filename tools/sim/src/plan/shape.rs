@@ -99,6 +99,8 @@ pub struct Shape {
     pub(crate) is_dynamic: bool,
     /// The machine is the key-value one, and its groups are dynamic.
     pub(crate) has_slots: bool,
+    /// The catalog places the groups.
+    pub(crate) has_catalog: bool,
     /// Links open, go quiet and close as groups need them.
     pub(crate) has_links_on_demand: bool,
     /// The log is set up for long batches.
@@ -182,6 +184,7 @@ impl Shape {
             is_heavy: plan.is_heavy(),
             is_dynamic: plan.has_dynamic_groups(),
             has_slots: plan.has_slots(),
+            has_catalog: plan.has_catalog(),
             has_links_on_demand: plan.has_links_on_demand(),
             has_bursts,
             sheds_bursts: has_bursts && chance(&mut more, 2),

@@ -129,6 +129,9 @@ pub struct Options {
     /// Let leaders compare their replicas all the time.
     #[arg(long)]
     pub comparisons: bool,
+    /// Let the catalog place the groups, on request and by a policy, and route requests by key. Implies `--merges`.
+    #[arg(long, conflicts_with = "groups")]
+    pub catalog: bool,
     /// Begin at the first of these feature levels, and upgrade to the others during the faults, for example `5,6,7`.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=i64::from(LEVEL_MAX)))]
     pub levels: Vec<u16>,
@@ -148,14 +151,15 @@ impl Options {
 
     /// The plan with exactly the features that are named.
     fn given_plan(&self, seed: u64) -> Plan {
-        let new = match self.dynamic_groups || self.merges {
+        let merges = self.merges || self.catalog;
+        let new = match self.dynamic_groups || merges {
             _ if self.on_disk => Plan::on_disk,
             true => Plan::with_dynamic_groups,
             false => Plan::new,
         };
         let mut plan = self.args.plan_from(new, seed);
         for (is_on, add) in [
-            (self.merges, Plan::with_merges as fn(Plan) -> Plan),
+            (merges, Plan::with_merges as fn(Plan) -> Plan),
             (self.auto_timing, Plan::with_auto_timing),
             (self.programs, Plan::with_programs),
             (self.backups, Plan::with_backups),
@@ -164,6 +168,7 @@ impl Options {
             (self.long_tasks, Plan::with_long_tasks),
             (self.bursts, Plan::with_bursts),
             (self.comparisons, Plan::with_comparisons),
+            (self.catalog, Plan::with_catalog),
         ] {
             plan = if is_on { add(plan) } else { plan };
         }
@@ -178,7 +183,7 @@ impl Options {
         let is_wide = configured.nodes as usize > VOTERS_MAX;
         // Dynamic groups would replace the sizes that make these runs extreme.
         all.dynamic_groups |= draw(66) && !configured.is_heavy() && !is_wide;
-        let is_dynamic = all.dynamic_groups || all.merges || all.on_disk;
+        let is_dynamic = all.dynamic_groups || all.merges || all.on_disk || all.catalog;
         all.on_disk |= draw(40) && is_dynamic;
         all.merges |= draw(60) && is_dynamic;
         if draw(50) && is_dynamic {
@@ -194,6 +199,7 @@ impl Options {
         all.long_tasks |= draw(40) && !all.on_disk;
         all.bursts |= draw(8);
         all.comparisons |= draw(30) && has_few_groups;
+        all.catalog |= draw(35) && is_dynamic && all.args.groups.is_none();
         if all.levels.is_empty() {
             all.levels = draw_levels(&mut level_stream(seed));
         }

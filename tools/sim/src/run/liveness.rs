@@ -7,7 +7,7 @@ use super::event_loop::run_for;
 use super::heal::{flood_orphans, heal_the_rest};
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, Nanos, SECOND};
-use crate::cluster::directory::Stage;
+use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::quorums::{groups_with_quorum, is_orphaned};
 use crate::cluster::wall_clocks::true_time;
 use crate::counts::Tally;
@@ -232,11 +232,9 @@ fn check_times(world: &mut World, limit: Nanos) -> CheckResult {
     }
     let has_time = world.setup.shape.has_slots
         || (world.setup.plan.machine == MachineKind::Kv && !world.setup.shape.is_dynamic);
-    for group in world
-        .cluster
-        .groups()
-        .filter(|&group| has_time && !is_orphaned(world.timeline.now(), &world.cluster, group))
-    {
+    for group in world.cluster.groups().filter(|&group| {
+        has_time && group != CATALOG && !is_orphaned(world.timeline.now(), &world.cluster, group)
+    }) {
         let replicas = (0..world.cluster.nodes.len())
             .filter(|&node| world.cluster.is_participating(world.timeline.now(), node));
         let replicas = replicas.filter_map(|node| world.cluster.replica(node, group));

@@ -1,6 +1,7 @@
 //! Drives worlds: the event loop, the phases of a run, ranges of seeds, shrinking and the command.
 
 mod backups;
+mod catalog;
 pub mod cli;
 mod control;
 mod event_loop;

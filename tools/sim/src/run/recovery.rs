@@ -21,11 +21,11 @@ use super::liveness::{load_then_settle, run_final_checks};
 use super::transport::WorldTransport;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
-use crate::cluster::directory::Stage;
+use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::stores::replica_counter;
 use crate::counts::Tally;
 use crate::faults::apply::{apply_fault, is_transient};
-use crate::machine::range::{KEYS, OWNED_KEYS_QUERY};
+use crate::machine::range::{KEYS, OWNED_KEYS_QUERY, ordered_name};
 use crate::plan::fault::{Fault, Stop};
 use crate::plan::inputs::START;
 use crate::random::{RandomPurpose, chance, stream};
@@ -96,6 +96,7 @@ fn destroy_nodes(world: &mut World, backups: &mut Backups, random: &mut Random) 
     nodes.retain(is_fit);
     nodes.extend((0..world.nodes()).find(is_fit).filter(|_| nodes.is_empty()));
     world.cluster.disaster.has_struck = true;
+    (0..world.nodes()).for_each(|node| world.services.stop(node));
     world.keep_observers(|observer| observer.outlasts_recovery());
     for node in (0..world.nodes()).filter(|node| !nodes.contains(node)) {
         give_up(world, node)?;
@@ -220,6 +221,7 @@ fn split_arguments(world: &World) -> BTreeMap<(GroupId, GroupId), Vec<u8>> {
             let argument = match world.setup.shape.has_slots {
                 true => Split::cut(first_slot(directory[ancestor].keys.start), first_slot(cut.key))
                     .map(Split::encode),
+                false if world.setup.shape.has_catalog => Some(ordered_name(cut.key).into()),
                 false => Some(vec![start]),
             };
             arguments.extend(argument.map(|argument| ((ancestor, descendant), argument)));
@@ -296,7 +298,8 @@ impl Transport for Disturbed<'_> {
 fn check_owners(world: &mut World, has_losses: bool, held: &[GroupId]) -> CheckResult {
     let mut owners = BTreeMap::<GroupId, u16>::new();
     let mut incomplete = BTreeSet::new();
-    for group in world.cluster.directory.ids().filter(|_| world.setup.shape.is_dynamic).collect::<Vec<_>>() {
+    let ids = world.cluster.directory.ids().filter(|group| world.setup.shape.is_dynamic && *group != CATALOG);
+    for group in ids.collect::<Vec<_>>() {
         let record = &world.cluster.directory[group];
         let root = record.root;
         let has_merged = record.successor.is_some() && held.contains(&group);

@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 
 use super::backups::Backups;
+use super::catalog::catalog_catches_up;
 use super::event_loop::start_world;
 use super::heal::{heal_a_quorum, heal_the_rest};
 use super::liveness::{
@@ -104,6 +105,7 @@ fn phases(world: &mut World) -> CheckResult {
     load_then_settle(world)?;
     heal_the_rest(world)?;
     load_then_settle(world)?;
+    catalog_catches_up(world)?;
     rest_links(world)?;
     backups.after_healing(world)?;
     time_returns(world)?;

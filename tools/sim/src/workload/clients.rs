@@ -1,6 +1,7 @@
 //! The client workload: plain commands, session commands that are retried until answered, and all kinds of
 //! read.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use logdrive::api::{Error, Session, SessionCall};
@@ -13,7 +14,7 @@ use super::ops::{ClientOp, ClientOpKind, counter_of};
 use super::slots::{self, SlotRequests};
 use super::user::UserRun;
 use crate::clock::{MILLISECOND, Nanos};
-use crate::cluster::directory::Stage;
+use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::state::Cluster;
 use crate::cluster::timeline::{Timeline, WorldEvent};
 use crate::machine::range;
@@ -78,6 +79,8 @@ pub(crate) struct Clients {
     user: Option<UserRun>,
     /// Set if the groups hold hash slots.
     slots: Option<SlotRequests>,
+    /// The requests of the catalog and the range client, by operation number.
+    verbatim: BTreeMap<u64, Vec<u8>>,
     /// The writes that begin now are large.
     pub(crate) is_bursting: bool,
 }
@@ -88,7 +91,15 @@ impl Clients {
             stream(plan.seed, RandomPurpose::Clients, 0),
             plan.has_slots().then(|| SlotRequests::new(plan.seed)),
         );
-        Clients { all: Vec::new(), are_running: true, random, user, slots, is_bursting: false }
+        Clients {
+            all: Vec::new(),
+            are_running: true,
+            random,
+            user,
+            slots,
+            verbatim: BTreeMap::new(),
+            is_bursting: false,
+        }
     }
 
     /// The command or query of an operation, if only the replay can tell its result.
@@ -160,10 +171,7 @@ impl Clients {
             (Some((_, group)), _) => group,
             (None, Some(session)) => session.group,
             _ if self.user.is_some() => GroupId(1 + self.random.below(setup.plan.groups.into())),
-            _ => {
-                let live = cluster.directory.live();
-                live[self.random.below(live.len() as u64) as usize]
-            }
+            _ => cluster.directory.choose(&mut self.random, usize::MAX),
         };
         let node = self.choose_node(cluster, group);
         // A paused process's sockets still accept data, which it reads on resuming.
@@ -202,7 +210,8 @@ impl Clients {
         key: Option<(u32, KeyAction)>,
         has_time: bool,
     ) -> Vec<u8> {
-        let request = self.request_of(history.client_history().attempts[token as usize].op);
+        let op = history.client_history().attempts[token as usize].op;
+        let request = self.request_of(op).or(self.verbatim.get(&op).map(Vec::as_slice));
         if request.is_some() || self.user.is_some() {
             return request.map_or_else(Vec::new, |request| [&token.to_le_bytes(), request].concat());
         }
@@ -400,7 +409,8 @@ impl Requests<'_> {
         let (random, is_bursting) = (&mut self.clients.random, self.clients.is_bursting);
         let has_keys = (self.setup.plan.machine == MachineKind::Kv || self.setup.shape.is_dynamic)
             && kind != ClientOpKind::OpenSession
-            && self.clients.user.is_none();
+            && self.clients.user.is_none()
+            && group != CATALOG;
         let key = has_keys.then(|| {
             let keys = match (self.setup.shape.is_dynamic, keys) {
                 (true, Some(keys)) => keys,
@@ -437,7 +447,31 @@ impl Requests<'_> {
                 false => slots.draw(number, key, kind.is_write(), self.cluster.lowest_level()),
             }
         }
-        let begun = (self.now, self.trace.number());
+        self.add_op(kind, group, client, key)
+    }
+
+    /// Begins an operation that is about no key, and whose request goes to the machine as it is.
+    pub(crate) fn begin_verbatim(
+        &mut self,
+        kind: ClientOpKind,
+        group: GroupId,
+        client: u32,
+        request: &[u8],
+    ) -> u64 {
+        let op = self.add_op(kind, group, client, None);
+        self.clients.verbatim.insert(op, request.to_vec());
+        op
+    }
+
+    fn add_op(
+        &mut self,
+        kind: ClientOpKind,
+        group: GroupId,
+        client: u32,
+        key: Option<(u32, KeyAction)>,
+    ) -> u64 {
+        let (number, begun) =
+            (self.history.client_history().ops.len() as u64, (self.now, self.trace.number()));
         self.history.add_op(ClientOp {
             group,
             kind,

@@ -7,10 +7,10 @@ use logdrive_shard::{GroupId, NodeId, Random};
 use super::history::RequestHistory;
 use super::slots::split_argument;
 use super::user::Generator;
-use crate::check::{CheckResult, ensure};
+use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, Nanos};
 use crate::cluster::active_faults::ActiveFaults;
-use crate::cluster::directory::Stage;
+use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::node::CoreAt;
 use crate::cluster::state::Cluster;
 use crate::cluster::timeline::{Timeline, WorldEvent};
@@ -86,6 +86,14 @@ impl GroupOperations<'_> {
         let group = live[self.group_operator.below(live.len())];
         let is_crowded = live.len() >= self.setup.plan.groups as usize + GROUPS_MAX;
         let is_user = self.group_operator.user_splits.is_some();
+        if self.setup.shape.has_catalog {
+            // The catalog allocates the ids, but must follow a move that it knows nothing of.
+            if chance(&mut self.group_operator.random, 8) {
+                let voters = self.choose_voters();
+                self.request(group, GroupOperation::Move { voters });
+            }
+            return;
+        }
         if self.setup.plan.has_merges() && chance(&mut self.group_operator.random, 2) {
             return self.work_towards_merge(group);
         }
@@ -116,7 +124,7 @@ impl GroupOperations<'_> {
 
     fn request_creation(&mut self) {
         let (group, voters) = (self.cluster.directory.add(None), self.choose_voters());
-        self.cluster.add_founders(voters.clone());
+        self.cluster.directory[group].founders.clone_from(&voters);
         let outsider = self.cluster.nodes.iter().map(|node| node.id).find(|node| !voters.contains(node));
         if let Some(outsider) = outsider.filter(|_| chance(&mut self.group_operator.random, 6)) {
             // With one more voter, each majority of the rival overlaps each of the original.
@@ -158,7 +166,7 @@ impl GroupOperations<'_> {
                 return self.request_split(group);
             };
             let guest = self.cluster.directory.add(None);
-            self.cluster.add_founders(voters.clone());
+            self.cluster.directory[guest].founders.clone_from(&voters);
             return self.request(guest, GroupOperation::Create { voters });
         };
         match voters(left).filter(|wanted| !is_careless && voters(right).as_ref() != Some(wanted)) {
@@ -189,7 +197,6 @@ impl GroupOperations<'_> {
             }
         };
         let child = self.cluster.directory.add(Some(group));
-        self.cluster.add_founders(Vec::new());
         self.request(group, GroupOperation::Split { child, argument });
     }
 
@@ -208,10 +215,49 @@ impl GroupOperations<'_> {
         self.send_request(self.group_operator.requests.len() - 1);
     }
 
+    /// Passes an operation of the catalog's service to its node. Returns the token of the answer.
+    pub(crate) fn relay(
+        &mut self,
+        node: usize,
+        group: GroupId,
+        operation: GroupOperation,
+    ) -> Result<u64, Box<Violation>> {
+        let directory = &mut self.cluster.directory;
+        let is_sound = match &operation {
+            GroupOperation::Create { voters } => {
+                let is_new = directory.claim(group, None);
+                let record = &mut directory[group];
+                if record.founders.is_empty() {
+                    record.founders.clone_from(voters);
+                }
+                // Two leaders of group 1 may each found the catalog, with the voters that they know.
+                record.is_contested |= record.founders != *voters && record.stage < Stage::Established;
+                is_new && (record.founders == *voters || group == CATALOG)
+            }
+            GroupOperation::Split { child, .. } => directory.claim(*child, Some(group)),
+            GroupOperation::Remove => {
+                directory[group].is_removal_requested = true;
+                ![GroupId(1), CATALOG].contains(&directory[group].root)
+            }
+            _ => true,
+        };
+        ensure(is_sound, "the catalog uses an id once, and removes no keys", || format!("{operation:?}"))
+            .map_err(|broken| broken.in_group(group).on_node(self.cluster.nodes[node].id))?;
+        let request = self.group_operator.requests.len();
+        self.group_operator.requests.push((group, operation));
+        self.send_request_to(node, request);
+        Ok(OPERATION | request as u64)
+    }
+
     fn send_request(&mut self, request: usize) {
-        let (group, operation) = self.group_operator.requests[request].clone();
+        let (group, _) = self.group_operator.requests[request];
         let leader = self.cluster.leader_of(group).filter(|_| !chance(&mut self.group_operator.random, 10));
         let node = leader.unwrap_or(self.group_operator.below(self.cluster.nodes.len()));
+        self.send_request_to(node, request);
+    }
+
+    fn send_request_to(&mut self, node: usize, request: usize) {
+        let (group, operation) = self.group_operator.requests[request].clone();
         let (at, _) = self.cluster.home(node, group);
         let state = &mut self.cluster.cores[at.0];
         let Some(live) = &mut state.live else { return };
@@ -256,6 +302,11 @@ impl GroupOperations<'_> {
             }
             (GroupOperation::Split { child, .. }, Err(Error::SplitCancelled { .. })) => {
                 ("operations: splits cancelled", self.cluster.directory[*child].cut.is_none())
+            }
+            (GroupOperation::Create { voters }, Err(Error::GroupExists { .. }))
+                if self.cluster.founders(group) != voters =>
+            {
+                ("operations: refused", true)
             }
             (_, Err(Error::GroupExists { group, .. } | Error::GroupContested { group })) => {
                 ("operations: refused", self.cluster.directory[group].is_contested)

@@ -1,5 +1,6 @@
 //! Who asks the cluster for something: clients, their connections and the operators. Nothing here knows the world.
 
+pub(crate) mod catalog;
 pub(crate) mod clients;
 pub(crate) mod commands;
 pub(crate) mod group_operator;

@@ -52,6 +52,9 @@ fn deliver_to_embedder(world: &mut World, at: CoreAt, answers: &Completions) -> 
         }
         if is_operation(completion.token) {
             world.group_operations().operation_answered(at, completion.token, completion.result.map(drop))?;
+            if let Some(reply) = world.services.operations.remove(&completion.token) {
+                reply.send(completion.result.map(drop));
+            }
             continue;
         }
         if is_change(completion.token) {

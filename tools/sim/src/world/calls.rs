@@ -9,20 +9,21 @@ use super::requests::{begin_attempt, hand_over, payload_of};
 use super::state::World;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::Nanos;
+use crate::cluster::directory::CATALOG;
 use crate::counts::Tally;
 use crate::random::chance;
 use crate::workload::mesh::ANONYMOUS_CLIENT;
 use crate::workload::ops::ClientOpKind;
 use crate::workload::programs::builtin::Piped;
 use crate::workload::programs::client::{CallResult, NewCall};
-use crate::workload::programs::state::{AttemptResult, Call, Due};
+use crate::workload::programs::state::{AttemptResult, Call, Due, Keyed};
 
 /// One connection in this many breaks before the answer.
 const BREAKS_ONE_IN: u64 = 100;
 
 pub(super) fn begin_call(world: &mut World, new: NewCall) -> CheckResult {
-    let NewCall { group, node, request, patience, promise } = new;
-    let route = Route::of(group, &request);
+    let NewCall { group, node, members, request, patience, promise } = new;
+    let route = Route::of(group, &request).via(members);
     let Some(kind) = route.kind() else {
         return Err(Violation::new("client logic only writes and reads", format!("{request:?}")));
     };
@@ -36,18 +37,51 @@ pub(super) fn begin_call(world: &mut World, new: NewCall) -> CheckResult {
         }
         kind => kind,
     };
-    let mut call = Call { route, kind, request, node, op: None, promise: Some(promise), outcome: None };
+    let is_local = patience.is_none();
+    let mut call =
+        Call { route, kind, request, node, is_local, op: None, promise: Some(promise), outcome: None };
     call.op = call.request.is_command().then(|| command_op(world, &call));
     let number = world.programs.calls.len();
     world.programs.calls.push(call);
+    let Some(patience) = patience else {
+        return on_request(world, number, group, world.cluster.nodes[node].id, world.boot(node));
+    };
     world.programs.schedule(&mut world.timeline, patience, Due::Deadline { call: number });
     take_step(world, number);
     Ok(())
 }
 
+/// Begins an operation if it belongs to the catalog, the range client or a client by key. The payloads of other programs are shorter
+/// than a probe.
+fn catalog_op(
+    world: &mut World,
+    kind: ClientOpKind,
+    group: GroupId,
+    payload: &[u8],
+    is_local: bool,
+) -> Option<u64> {
+    if !world.setup.shape.has_catalog || kind == ClientOpKind::OpenSession {
+        return None;
+    }
+    if is_local || group == CATALOG || payload.len() > size_of::<Piped>() {
+        return Some(world.requests().begin_verbatim(kind, group, ANONYMOUS_CLIENT, payload));
+    }
+    let keyed = Keyed::decode(payload)?;
+    if let Some(op) = world.programs.keyed_ops.get(&keyed) {
+        return Some(*op);
+    }
+    let key = u32::from(keyed.key);
+    let op = world.requests().begin_op_on(kind, group, ANONYMOUS_CLIENT, Some(key..key + 1));
+    world.programs.keyed_ops.extend(kind.is_write().then_some((keyed, op)));
+    Some(op)
+}
+
 /// The operation of a command. It is new unless a session repeats the command.
 fn command_op(world: &mut World, call: &Call) -> u64 {
     let (group, payload) = (call.route.group, call.request.payload());
+    if let Some(op) = catalog_op(world, call.op_kind(), group, payload, call.is_local) {
+        return op;
+    }
     let record = &world.cluster.directory[group];
     let key = match (call.kind, call.op_kind()) {
         (Kind::Session(SessionKind::Command(named)), ClientOpKind::InSession) => {
@@ -93,7 +127,11 @@ pub(super) fn take_step(world: &mut World, number: usize) {
             // A paused process is suspected only after a while.
             let is_reached =
                 state.responds(world.timeline.now()) || (state.is_up && chance(&mut programs.random, 3));
-            if is_reached {
+            let (from, to) = (call.node, node.0 as usize - 1);
+            let is_cut_off = world.network.is_blocked(from, to)
+                || world.network.is_blocked(to, from)
+                || state.has_lost_data;
+            if is_reached && !(is_cut_off && world.setup.shape.has_catalog) {
                 call.route.on_sent();
                 (programs.latency(), Due::Request { call: number, group, node, boot: state.boot })
             } else {
@@ -121,8 +159,9 @@ pub(super) fn on_request(
         return Ok(());
     }
     let known = &world.programs.calls[call];
-    let (kind, op, op_kind, payload) =
-        (known.kind, known.op, known.op_kind(), known.request.payload().to_vec());
+    let (kind, op, op_kind, is_local, payload) =
+        (known.kind, known.op, known.op_kind(), known.is_local, known.request.payload().to_vec());
+    let op = op.or_else(|| catalog_op(world, op_kind, group, &payload, is_local));
     let is_for_machine = op_kind != ClientOpKind::OpenSession;
     let op = op.unwrap_or_else(|| match world.plan().has_programs() && world.programs.is_final() {
         // Another key may have gone to a group that was removed.
@@ -137,12 +176,13 @@ pub(super) fn on_request(
             is_for_machine.then(|| payload.clone()),
         ),
     });
-    let door = world.mesh.connect_client(&mut world.cluster, ANONYMOUS_CLIENT, at);
+    let door =
+        if is_local { None } else { world.mesh.connect_client(&mut world.cluster, ANONYMOUS_CLIENT, at) };
     world.programs.attempts.insert(world.client_history().attempts.len() as u64, call);
     let attempt = begin_attempt(world, op, group, node)?;
     let payload = if is_for_machine { payload_of(world, attempt) } else { payload };
     hand_over(world, attempt, door, kind, &payload);
-    if !world.programs.is_final() && chance(&mut world.programs.random, BREAKS_ONE_IN) {
+    if !is_local && !world.programs.is_final() && chance(&mut world.programs.random, BREAKS_ONE_IN) {
         world.programs.schedule(&mut world.timeline, 0, lost);
     } else {
         world.programs.unanswered.insert(attempt, node);
@@ -166,10 +206,14 @@ pub(super) fn on_result(world: &mut World, number: usize, node: NodeId, result: 
                 // The simulator's counter is no part of the machine's reply.
                 reply.drain(..8);
             }
-            world.programs.last_served.insert((call.node, call.route.group), node);
+            world
+                .programs
+                .last_served
+                .extend((!call.is_local).then_some(((call.node, call.route.group), node)));
             let answer = call.route.answer(node, index, reply);
             end_call(call, Ok(answer));
         }
+        Err(error) if call.is_local => end_call(call, Err(call.route.failure(error))),
         Err(error) => match call.route.on_failure(node, error) {
             Ok(()) => take_step(world, number),
             Err(error) => fail(world, number, error),
@@ -193,6 +237,6 @@ fn fail(world: &mut World, call: usize, error: Error) {
 fn end_call(call: &mut Call, result: CallResult) {
     call.outcome = result.as_ref().err().map(|failure| failure.outcome);
     if let Some(promise) = call.promise.take() {
-        promise.keep(result);
+        promise.send(result);
     }
 }

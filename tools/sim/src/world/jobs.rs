@@ -34,7 +34,7 @@ fn run_jobs(world: &mut World, at: CoreAt, due: Nanos) -> CheckResult {
     world.cluster.directory.cuts.borrow_mut().append(&mut journal.cuts);
     let (applied, steps) = (std::mem::take(&mut journal.applied), std::mem::take(&mut journal.steps));
     drop(journal);
-    if world.clients.user().is_some() || world.setup.shape.has_slots {
+    if world.clients.user().is_some() || world.setup.shape.has_slots || world.setup.shape.has_catalog {
         world.cluster.steps.borrow_mut().extend(steps);
     }
     world.reached.tally("store: batches of jobs");

@@ -8,6 +8,7 @@ mod jobs;
 mod local_calls;
 pub(crate) mod programs;
 pub(crate) mod requests;
+mod services;
 mod show;
 pub(crate) mod start;
 pub(crate) mod state;

@@ -6,10 +6,12 @@ use logdrive_shard::GroupId;
 
 use super::calls::{begin_call, on_deadline, on_request, on_result, take_step};
 use super::local_calls::call_locally;
+use super::services::{poll_services, serve_errands};
 use super::state::World;
 use crate::check::{CheckResult, Violation};
 use crate::clock::MILLISECOND;
 use crate::counts::Tally;
+use crate::machine::journal::lock;
 use crate::random::chance;
 use crate::workload::programs::client::SimClient;
 use crate::workload::programs::state::Due;
@@ -24,7 +26,7 @@ const BUSY_GROUPS: usize = 10;
 /// Carries out what is due, then polls the programs that it has woken.
 pub(crate) fn on_program_event(world: &mut World, id: u64) -> CheckResult {
     let Some(due) = world.programs.take_due(id) else { return Ok(()) };
-    world.programs.mailbox.borrow_mut().now = world.now();
+    lock(&world.programs.mailbox).now = world.now();
     match due {
         Due::Start { runner, life } | Due::Kill { runner, life }
             if world.programs.runners[runner].life != life => {}
@@ -36,11 +38,12 @@ pub(crate) fn on_program_event(world: &mut World, id: u64) -> CheckResult {
             world.reached.tally("programs killed");
             world.programs.restart_later(&mut world.timeline, runner);
         }
-        Due::Timer(promise) => promise.keep(()),
+        Due::Timer(promise) => promise.send(()),
         Due::Step { call } => take_step(world, call),
         Due::Deadline { call } => on_deadline(world, call),
         Due::Request { call, group, node, boot } => on_request(world, call, group, node, boot)?,
         Due::Result { call, node, result } => on_result(world, call, node, result),
+        Due::Service { node, boot } => serve_errands(world, node, boot)?,
         Due::Local { life } if life != world.programs.life => {}
         Due::Local { life } => {
             let group = busy_group(world);
@@ -53,14 +56,13 @@ pub(crate) fn on_program_event(world: &mut World, id: u64) -> CheckResult {
 }
 
 fn busy_group(world: &mut World) -> GroupId {
-    let live = world.cluster.directory.live();
-    live[world.programs.random.below(live.len().min(BUSY_GROUPS) as u64) as usize]
+    world.cluster.directory.choose(&mut world.programs.random, BUSY_GROUPS)
 }
 
 /// Starts a program on a random node. Half of them are killed, after a time of any order of magnitude.
 pub(crate) fn start_program(world: &mut World, runner: usize, group: GroupId) {
     let programs = &mut world.programs;
-    programs.mailbox.borrow_mut().now = world.timeline.now();
+    lock(&programs.mailbox).now = world.timeline.now();
     let node = programs.random.below(world.cluster.nodes.len() as u64) as usize;
     let state = &mut programs.runners[runner];
     state.task = Some(Task::new(&state.logic, SimClient::new(group, node, &programs.mailbox)));
@@ -78,7 +80,10 @@ pub(crate) fn poll_programs(world: &mut World) -> CheckResult {
         let woken = runners.find_map(|(at, runner)| {
             Some((at, runner.is_final, runner.task.as_mut().filter(|task| task.is_woken())?))
         });
-        let Some((runner, is_final, task)) = woken else { return empty_mailbox(world) };
+        let Some((runner, is_final, task)) = woken else {
+            poll_services(world);
+            return empty_mailbox(world);
+        };
         let Poll::Ready(result) = task.poll() else { continue };
         let assertion = if is_final { "the final check passes" } else { "client logic succeeds" };
         result.map_err(|error| Violation::new(assertion, error.to_string()))?;
@@ -89,7 +94,7 @@ pub(crate) fn poll_programs(world: &mut World) -> CheckResult {
 }
 
 fn empty_mailbox(world: &mut World) -> CheckResult {
-    let mut mailbox = world.programs.mailbox.borrow_mut();
+    let mut mailbox = lock(&world.programs.mailbox);
     let (calls, timers) = (std::mem::take(&mut mailbox.calls), std::mem::take(&mut mailbox.timers));
     drop(mailbox);
     for (delay, promise) in timers {

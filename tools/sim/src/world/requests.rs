@@ -10,6 +10,7 @@ use logdrive_shard::{GroupId, Intent, LogIndex, NodeId, Role};
 use super::state::World;
 use crate::check::{ChangedSlot, CheckResult, Violation};
 use crate::clock::MILLISECOND;
+use crate::cluster::directory::CATALOG;
 use crate::cluster::node::CoreAt;
 use crate::cluster::timeline::WorldEvent;
 use crate::random::chance;
@@ -41,6 +42,12 @@ pub(crate) fn ask_somewhere(
 ) -> Result<u64, Box<Violation>> {
     let door = world.mesh.connect_client(&mut world.cluster, ANONYMOUS_CLIENT, node.0 as usize - 1);
     ask_through(world, kind, group, node, door)
+}
+
+/// Reads the whole catalog at a node. Returns the attempt number.
+pub(crate) fn ask_for_catalog(world: &mut World, node: NodeId) -> Result<u64, Box<Violation>> {
+    let op = world.requests().begin_verbatim(ClientOpKind::ReadLinearizable, CATALOG, ANONYMOUS_CLIENT, &[]);
+    send_attempt(world, op, CATALOG, node, None, None)
 }
 
 fn ask_through(

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use logdrive::api::CoreSettings;
 use logdrive::core::{Core, CoreOptions, Disks, OpenError};
-use logdrive::kv::KvMachine;
 use logdrive::mesh::Mesh;
 use logdrive::wire::BootName;
 use logdrive_shard::{Moment, Random};
 
 use super::jobs::stop_store;
+use super::services::start_service;
 use super::show::{show_applied, show_disk};
 use super::state::World;
 use crate::check::{CheckResult, Violation};
@@ -28,8 +28,8 @@ use crate::cluster::stages::{note_cuts, note_stages, take_events};
 use crate::cluster::startup::empty_registry;
 use crate::cluster::stores::open_store;
 use crate::counts::Tally;
-use crate::machine::erased::erase;
 use crate::machine::journal::lock;
+use crate::machine::replayed::replayed_machine;
 use crate::machine::simulated::{AppliedLog, Machine};
 use crate::machine::tasks::LongTasks;
 use crate::plan::fault::Stop;
@@ -118,6 +118,7 @@ pub(crate) fn start_node(world: &mut World, node: usize) -> CheckResult {
         state.names = state.names.with_end(end);
     }
     world.cluster.nodes[node].refusals = 0;
+    start_service(world, node);
     Ok(())
 }
 
@@ -183,16 +184,18 @@ fn machine_factory(world: &World, at: CoreAt, applied: &AppliedLog) -> Box<dyn F
     let (cuts, steps) =
         (setup.shape.is_dynamic.then(|| Rc::clone(&cluster.directory.cuts)), Rc::clone(&cluster.steps));
     let user = world.clients.user().map(|user| Rc::clone(&user.machine));
+    let replayed = replayed_machine(&setup.plan);
     let marks = setup.plan.has_long_tasks().then(|| Arc::clone(&world.buggify.marks));
     Box::new(move || {
         let machine = Machine::new(kind, filler_bytes, Rc::clone(&applied))
             .of(&program)
             .feeding_replies(feeds_replies)
             .with_tasks(marks.clone().map(|marks| LongTasks::new(at.0 as u64, marks)));
-        match (&user, &cuts) {
-            (Some(make), _) => machine.with_inner(make(), &steps, cuts.clone()),
-            _ if has_slots => machine.with_inner(erase(KvMachine::new()), &steps, cuts.clone()).with_time(),
-            (_, Some(cuts)) => machine.with_ranges(cuts),
+        match (&user, replayed, &cuts) {
+            (Some(make), ..) => machine.with_inner(make(), &steps, cuts.clone()),
+            (_, Some(make), _) if has_slots => machine.with_inner(make(), &steps, cuts.clone()).with_time(),
+            (_, Some(make), _) => machine.with_inner(make(), &steps, cuts.clone()),
+            (.., Some(cuts)) => machine.with_ranges(cuts),
             _ => machine,
         }
     })

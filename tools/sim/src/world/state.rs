@@ -5,6 +5,7 @@ use std::rc::Rc;
 use logdrive::api::{Completions, GroupEvent};
 use logdrive::maintenance::archive::Reader;
 use logdrive::wire::FrameView;
+use logdrive_catalog::WithCatalog;
 use logdrive_shard::GroupId;
 
 use crate::check::{ChangedSlot, CheckResult};
@@ -31,6 +32,7 @@ use crate::plan::setup::Setup;
 use crate::plan::shape::Shape;
 use crate::random::{RandomPurpose, stream};
 use crate::trace::Trace;
+use crate::workload::catalog::Services;
 use crate::workload::clients::{Clients, Requests};
 use crate::workload::group_operator::{GroupOperations, GroupOperator};
 use crate::workload::history::RequestHistory;
@@ -53,6 +55,7 @@ pub struct World {
     pub(crate) mesh: SimMesh,
     pub(crate) clients: Clients,
     pub(crate) programs: Programs,
+    pub(crate) services: Services,
     pub(crate) history: RequestHistory,
     pub(crate) operators: Operators,
     pub(crate) group_operator: GroupOperator,
@@ -89,9 +92,11 @@ impl World {
 
     /// Like [`World::new`], with explicit parameters.
     pub fn shaped(plan: Plan, shape: Shape, trace: Trace) -> World {
-        let store = plan.is_on_disk().then(|| match shape.has_slots {
-            true => store_factory(StoredKv::default),
-            false => store_factory(move || RangeStore::new(shape.filler_bytes)),
+        let store = plan.is_on_disk().then(|| match (shape.has_slots, shape.has_catalog) {
+            (true, false) => store_factory(StoredKv::default),
+            (true, true) => store_factory(|| WithCatalog::new(StoredKv::default())),
+            (false, false) => store_factory(move || RangeStore::new(shape.filler_bytes)),
+            (false, true) => store_factory(move || WithCatalog::new(RangeStore::new(shape.filler_bytes))),
         });
         World::with_machine(plan, shape, trace, store, None)
     }
@@ -106,15 +111,15 @@ impl World {
     ) -> World {
         let seed = plan.seed;
         let user_splits = user.as_ref().and_then(|user| user.generators.splits.clone());
+        let services = Services::default();
+        let programs = user.as_ref().map_or_else(|| services.programs(&shape), |user| user.programs.clone());
         World {
             timeline: Timeline::new(START, stream(seed, RandomPurpose::Schedule, 1)),
             cluster: Cluster::new(&plan, store),
             network: Network::new(&plan),
             mesh: SimMesh::new(&plan),
-            programs: Programs::new(
-                &plan,
-                user.as_ref().map(|user| user.programs.clone()).unwrap_or_default(),
-            ),
+            programs: Programs::new(&plan, programs),
+            services,
             clients: Clients::new(&plan, user),
             history: RequestHistory::default(),
             operators: Operators::default(),

@@ -35,6 +35,7 @@ pub(crate) fn stop_node(world: &mut World, node: usize, how: Stop) -> CheckResul
     world.mesh.end_boot(&world.cluster, &mut world.reached, node);
     world.clients.abandon_requests_to(&mut world.timeline, &world.cluster, &world.history, node);
     world.programs.on_node_stopped(&mut world.timeline, &world.cluster, node);
+    world.services.stop(node);
     clear_read_corruption(&mut world.cluster, node);
     world.notify(|observer, world| observer.stopped(world, node))
 }

@@ -13,7 +13,7 @@ use super::state::World;
 use super::stop::{log_failed, maybe_crash_at, maybe_crash_in_snapshot, maybe_die};
 use crate::check::{CheckResult, Violation};
 use crate::clock::{MICROSECOND, Nanos};
-use crate::cluster::coverage::{count_turn_paths, trace_leaders};
+use crate::cluster::coverage::{count_turn_paths, take_leaders};
 use crate::cluster::leases::check_leases;
 use crate::cluster::node::CoreAt;
 use crate::cluster::stages::{note_cuts, note_refoundings, note_stages, take_events};
@@ -112,7 +112,10 @@ fn show_turn(world: &mut World, at: CoreAt) -> CheckResult {
         show_events(world, at, &events)?;
         show_batches(world)?;
     }
-    trace_leaders(&mut world.cluster, &mut world.reached, at);
+    let leaders = take_leaders(&mut world.cluster, &mut world.reached, at);
+    if let Some(host) = world.services.host(world.node_of(at)) {
+        host.on_turn(leaders, events);
+    }
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Checks a user's machine, or the key-value one, against a sequential replay of the committed log. `oracle/commands.rs` has shown that each answer names the
+//! Checks a user's machine, the key-value one or the catalog against a sequential replay of the committed log. `oracle/commands.rs` has shown that each answer names the
 //! right position in that log, so matching the replay there makes the history linearizable.
 
 mod log;
@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use logdrive::api::Error;
-use logdrive::kv::KvMachine;
 use logdrive_shard::{GroupId, LogIndex, Random, Term};
 
 use self::log::{Command, Effect, GroupLog, Interlude, REPLICAS, Split, show};
 use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::node::CoreAt;
 use crate::machine::effects::Step;
-use crate::machine::erased::{AnyMachine, Opaque, erase};
+use crate::machine::erased::{AnyMachine, Opaque};
+use crate::machine::replayed::replayed_machine;
 use crate::machine::simulated::{Applied, PROBE};
 use crate::plan::inputs::Plan;
 use crate::random::{RandomPurpose, chance, stream};
@@ -93,12 +93,15 @@ impl Replay {
         }
     }
 
-    /// The replay of the key-value machine. It is in memory, also if the replicas are on disk.
-    pub(super) fn of_slots(plan: &Plan) -> Replay {
-        let replay = Replay::new(Rc::new(|| erase(KvMachine::new())), Vec::new(), plan);
+    /// The replay of the key-value machine or the catalog. It is in memory, also if the replicas are on disk.
+    pub(super) fn of_builtin(plan: &Plan) -> Option<Replay> {
+        let replay = Replay::new(Rc::new(replayed_machine(plan)?), Vec::new(), plan);
+        if !plan.has_slots() {
+            return Some(replay);
+        }
         let blank = |probe: Vec<u8>| Some((query(&replay.reference, 0, 0, &probe)?, probe));
         let probes = probes().into_iter().filter_map(blank).map(|(answer, probe)| (probe, answer)).collect();
-        Replay { probes, ..replay }
+        Some(Replay { probes, ..replay })
     }
 
     fn check_steps(&mut self, world: &World, at: CoreAt) -> CheckResult {

@@ -13,7 +13,7 @@ use super::task::{ClientResult, Logic, logic};
 use crate::random::chance;
 
 /// The patience of a program that must succeed.
-const LONG: Duration = Duration::from_secs(30);
+pub(crate) const LONG: Duration = Duration::from_secs(30);
 
 /// A command of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,11 +76,11 @@ fn next_pipeline(ledger: &SharedLedger) -> u32 {
 }
 
 /// Mostly long enough for an election, and sometimes too short for any answer.
-fn patience(random: &mut Random) -> Duration {
+pub(crate) fn patience(random: &mut Random) -> Duration {
     Duration::from_millis([2, 30, 500, 2_000, 2_000, 5_000][random.below(6) as usize])
 }
 
-async fn pause(client: &SimClient, random: &mut Random, millis_max: u64) {
+pub(crate) async fn pause(client: &SimClient, random: &mut Random, millis_max: u64) {
     client.sleep(Duration::from_micros(random.below(millis_max * 1_000))).await;
 }
 

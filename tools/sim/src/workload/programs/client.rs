@@ -1,16 +1,17 @@
 //! What a program sees of the simulator.
 
-use std::cell::RefCell;
 use std::fmt;
 use std::pin::Pin;
-use std::rc::{Rc, Weak};
-use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::sync::{Arc, LazyLock, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
-use logdrive::api::{Answer, CallError, Caller, Request};
-use logdrive_shard::{GroupId, Random};
+use logdrive::api::{Answer, CallError, Caller, Error, Request};
+use logdrive::runtime::{Dispatch, GroupClient, ReplyReceiver, ReplySender, reply};
+use logdrive_shard::{GroupId, NodeId, Random};
 
 use crate::clock::Nanos;
+use crate::machine::journal::lock;
 use crate::plan::inputs::START;
 
 /// A client of a simulated cluster. It is a [`Caller`], like the `GroupClient` of a real one, and retries by the same rules.
@@ -20,13 +21,13 @@ use crate::plan::inputs::START;
 pub struct SimClient {
     group: GroupId,
     /// The node that the program runs on, from 0.
-    node: usize,
-    mailbox: Rc<RefCell<Mailbox>>,
+    pub(crate) node: usize,
+    mailbox: Arc<Mutex<Mailbox>>,
 }
 
 impl SimClient {
-    pub(crate) fn new(group: GroupId, node: usize, mailbox: &Rc<RefCell<Mailbox>>) -> SimClient {
-        SimClient { group, node, mailbox: Rc::clone(mailbox) }
+    pub(crate) fn new(group: GroupId, node: usize, mailbox: &Arc<Mutex<Mailbox>>) -> SimClient {
+        SimClient { group, node, mailbox: Arc::clone(mailbox) }
     }
 
     /// The group that calls start at. A program gets a client of group 1.
@@ -36,19 +37,74 @@ impl SimClient {
 
     /// A new stream of random numbers, which the run's seed determines.
     pub fn random(&self) -> Random {
-        Random::new(self.mailbox.borrow_mut().random.next_u64())
+        Random::new(lock(&self.mailbox).random.next_u64())
     }
 
     /// The simulated time since the run began.
     pub fn now(&self) -> Duration {
-        Duration::from_nanos(self.mailbox.borrow().now - START)
+        Duration::from_nanos(lock(&self.mailbox).now - START)
     }
 
     /// Waits in simulated time.
     pub fn sleep(&self, duration: Duration) -> SimFuture<()> {
         let (promise, future) = promise();
-        self.mailbox.borrow_mut().timers.push((nanos(duration), promise));
+        lock(&self.mailbox).timers.push((nanos(duration), promise));
         future
+    }
+
+    /// The production client of this node.
+    pub(crate) fn group_client(&self, group: GroupId) -> GroupClient {
+        GroupClient::new(Arc::new(self.clone()), group)
+    }
+
+    /// Makes one attempt at this node's own replica.
+    pub(crate) fn ask_locally(&self, group: GroupId, request: Request) -> SimFuture<CallResult> {
+        let (promise, future) = promise();
+        let call = NewCall { group, node: self.node, members: Vec::new(), request, patience: None, promise };
+        lock(&self.mailbox).calls.push(call);
+        future
+    }
+
+    fn send(
+        &self,
+        group: GroupId,
+        members: &[NodeId],
+        request: Request,
+        patience: Duration,
+        promise: ReplySender<CallResult>,
+    ) {
+        let (members, patience) = (members.to_vec(), Some(nanos(patience)));
+        lock(&self.mailbox).calls.push(NewCall {
+            group,
+            node: self.node,
+            members,
+            request,
+            patience,
+            promise,
+        });
+    }
+}
+
+impl Dispatch for SimClient {
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "there is no other way to an `Instant`, and runs see only differences"
+    )]
+    fn now(&self) -> Instant {
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        *ORIGIN + self.now()
+    }
+
+    fn dispatch(
+        &self,
+        group: GroupId,
+        members: &[NodeId],
+        request: Request,
+        patience: Duration,
+        reply: ReplySender<CallResult>,
+    ) -> Result<(), Error> {
+        self.send(group, members, request, patience, reply);
+        Ok(())
     }
 }
 
@@ -57,9 +113,7 @@ impl Caller for SimClient {
 
     fn call(&self, request: Request, patience: Duration) -> SimFuture<CallResult> {
         let (promise, future) = promise();
-        let call =
-            NewCall { group: self.group, node: self.node, request, patience: nanos(patience), promise };
-        self.mailbox.borrow_mut().calls.push(call);
+        self.send(self.group, &[], request, patience, promise);
         future
     }
 
@@ -76,43 +130,21 @@ impl fmt::Debug for SimClient {
 
 /// A call or a pause of a [`SimClient`]. It has already begun. A call that is dropped makes no further attempts.
 #[must_use]
-pub struct SimFuture<T>(Rc<RefCell<Shared<T>>>);
+pub struct SimFuture<T>(ReplyReceiver<T>);
 
 impl<T> Future for SimFuture<T> {
     type Output = T;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let mut shared = self.0.borrow_mut();
-        shared.waker = Some(context.waker().clone());
-        shared.value.take().map_or(Poll::Pending, Poll::Ready)
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        ready!(Pin::new(&mut self.0).poll(context)).map_or(Poll::Pending, Poll::Ready)
     }
 }
 
 pub(crate) type CallResult = Result<Answer, CallError>;
 
-struct Shared<T> {
-    value: Option<T>,
-    waker: Option<Waker>,
-}
-
-/// The other end of a [`SimFuture`].
-pub(crate) struct Promise<T>(Weak<RefCell<Shared<T>>>);
-
-impl<T> Promise<T> {
-    pub(crate) fn is_awaited(&self) -> bool {
-        self.0.strong_count() > 0
-    }
-
-    pub(crate) fn keep(self, value: T) {
-        let Some(shared) = self.0.upgrade() else { return };
-        let before = shared.replace(Shared { value: Some(value), waker: None });
-        before.waker.into_iter().for_each(Waker::wake);
-    }
-}
-
-fn promise<T>() -> (Promise<T>, SimFuture<T>) {
-    let shared = Rc::new(RefCell::new(Shared { value: None, waker: None }));
-    (Promise(Rc::downgrade(&shared)), SimFuture(shared))
+pub(crate) fn promise<T>() -> (ReplySender<T>, SimFuture<T>) {
+    let (sender, receiver) = reply();
+    (sender, SimFuture(receiver))
 }
 
 /// A duration that can be added to any time of a run.
@@ -123,9 +155,11 @@ fn nanos(duration: Duration) -> Nanos {
 pub(crate) struct NewCall {
     pub(crate) group: GroupId,
     pub(crate) node: usize,
+    pub(crate) members: Vec<NodeId>,
     pub(crate) request: Request,
-    pub(crate) patience: Nanos,
-    pub(crate) promise: Promise<CallResult>,
+    /// `None` for a single attempt at the caller's own node.
+    pub(crate) patience: Option<Nanos>,
+    pub(crate) promise: ReplySender<CallResult>,
 }
 
 /// What all programs share with the world.
@@ -133,5 +167,5 @@ pub(crate) struct Mailbox {
     pub(crate) now: Nanos,
     pub(crate) random: Random,
     pub(crate) calls: Vec<NewCall>,
-    pub(crate) timers: Vec<(Nanos, Promise<()>)>,
+    pub(crate) timers: Vec<(Nanos, ReplySender<()>)>,
 }

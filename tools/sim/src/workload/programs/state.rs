@@ -4,20 +4,22 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use logdrive::api::{CallOutcome, Error, ReadPolicy, Request};
 use logdrive::mesh::{Kind, SessionKind};
-use logdrive::runtime::Route;
+use logdrive::runtime::{ReplySender, Route};
 use logdrive_shard::{GroupId, LogIndex, NodeId, Random};
 
 use super::builtin::{self, Ledger};
-use super::client::{CallResult, Mailbox, Promise};
+use super::client::{CallResult, Mailbox};
 use super::local::LocalCalls;
 use super::task::{Logic, Task};
 use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
 use crate::cluster::state::Cluster;
 use crate::cluster::timeline::{Timeline, WorldEvent};
+use crate::machine::journal::lock;
 use crate::plan::inputs::{Plan, START};
 use crate::random::{RandomPurpose, chance, stream};
 use crate::workload::ops::ClientOpKind;
@@ -28,7 +30,7 @@ const CLIENTS_PER_PROGRAM: usize = 3;
 /// One message in this many between a program and a node is late.
 const LATE_ONE_IN: u64 = 40;
 
-/// A user's programs.
+/// A user's programs, or those of a run with a catalog.
 #[derive(Clone, Default)]
 pub(crate) struct UserPrograms {
     pub(crate) clients: Vec<Logic>,
@@ -52,10 +54,12 @@ pub(crate) struct Call {
     pub(crate) request: Request,
     /// The program's node, from 0.
     pub(crate) node: usize,
+    /// It makes one attempt, at that node.
+    pub(crate) is_local: bool,
     /// Set for a command. Repeated calls of a session share it.
     pub(crate) op: Option<u64>,
     /// `None` once the call has ended.
-    pub(crate) promise: Option<Promise<CallResult>>,
+    pub(crate) promise: Option<ReplySender<CallResult>>,
     /// What the program was told of a failure.
     pub(crate) outcome: Option<CallOutcome>,
 }
@@ -119,7 +123,7 @@ pub(crate) enum Due {
         runner: usize,
         life: u64,
     },
-    Timer(Promise<()>),
+    Timer(ReplySender<()>),
     /// A call takes its next step.
     Step {
         call: usize,
@@ -144,12 +148,35 @@ pub(crate) enum Due {
     Local {
         life: u64,
     },
+    /// The catalog's service on a node looks for work, or gets what it has asked its cores for.
+    Service {
+        node: usize,
+        boot: u64,
+    },
+}
+
+/// A write or read by key. Its payload only names it: the simulator draws the action, as for any client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Keyed {
+    pub(crate) key: u8,
+    pub(crate) number: u32,
+}
+
+impl Keyed {
+    pub(crate) fn encode(self) -> Vec<u8> {
+        [&[self.key][..], &self.number.to_le_bytes()].concat()
+    }
+
+    pub(crate) fn decode(payload: &[u8]) -> Option<Keyed> {
+        let (key, number) = payload.split_first()?;
+        Some(Keyed { key: *key, number: u32::from_le_bytes(number.try_into().ok()?) })
+    }
 }
 
 pub(crate) struct Programs {
     pub(crate) runners: Vec<Runner>,
     pub(crate) finally: Vec<Logic>,
-    pub(crate) mailbox: Rc<RefCell<Mailbox>>,
+    pub(crate) mailbox: Arc<Mutex<Mailbox>>,
     pub(crate) random: Random,
     /// Counts how often the programs were stopped.
     pub(crate) life: u64,
@@ -162,6 +189,8 @@ pub(crate) struct Programs {
     pub(crate) unanswered: BTreeMap<u64, NodeId>,
     /// The operations of session commands, by root group, session, sequence number and payload.
     pub(crate) session_ops: BTreeMap<(GroupId, u64, u64, Vec<u8>), u64>,
+    /// The operations of the writes by key. The range client may make several calls for one.
+    pub(crate) keyed_ops: BTreeMap<Keyed, u64>,
     /// The keys that the group of each built-in pipeline had at its first command. Only they can be reached with its session.
     pub(crate) pipeline_keys: BTreeMap<u32, Range<u32>>,
     /// The node that served each node's last call to a group.
@@ -185,8 +214,13 @@ impl Programs {
                 .into_iter()
                 .map(|logic| Runner { logic, task: None, life: 0, is_final: false })
                 .collect(),
-            finally: if plan.has_programs() { vec![builtin::finally(&ledger)] } else { user.finally },
-            mailbox: Rc::new(RefCell::new(Mailbox {
+            finally: plan
+                .has_programs()
+                .then(|| builtin::finally(&ledger))
+                .into_iter()
+                .chain(user.finally)
+                .collect(),
+            mailbox: Arc::new(Mutex::new(Mailbox {
                 now: START,
                 random,
                 calls: Vec::new(),
@@ -199,6 +233,7 @@ impl Programs {
             attempts: BTreeMap::new(),
             unanswered: BTreeMap::new(),
             session_ops: BTreeMap::new(),
+            keyed_ops: BTreeMap::new(),
             pipeline_keys: BTreeMap::new(),
             last_served: BTreeMap::new(),
             ledger,
@@ -226,7 +261,7 @@ impl Programs {
         for runner in &mut self.runners {
             (runner.task, runner.life) = (None, runner.life + 1);
         }
-        let mut mailbox = self.mailbox.borrow_mut();
+        let mut mailbox = lock(&self.mailbox);
         mailbox.calls.clear();
         mailbox.timers.clear();
         (self.life, self.first_live_call) = (self.life + 1, self.calls.len());

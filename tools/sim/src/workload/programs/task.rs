@@ -38,7 +38,11 @@ pub(crate) struct Task {
 
 impl Task {
     pub(crate) fn new(logic: &Logic, client: SimClient) -> Task {
-        Task { running: logic(client), woken: Arc::new(Woken(AtomicBool::new(true))) }
+        Task::of(logic(client))
+    }
+
+    pub(crate) fn of(running: Running) -> Task {
+        Task { running, woken: Arc::new(Woken(AtomicBool::new(true))) }
     }
 
     pub(crate) fn is_woken(&self) -> bool {

@@ -1,0 +1,83 @@
+//! What the catalog must achieve in a healed cluster.
+
+use logdrive_catalog::{Catalog, Change, Phase};
+
+use super::event_loop::run_for;
+use super::liveness::settle;
+use crate::check::{CheckResult, Violation};
+use crate::clock::{MILLISECOND, Nanos, SECOND};
+use crate::cluster::directory::CATALOG;
+use crate::cluster::quorums::groups_with_quorum;
+use crate::counts::Tally;
+use crate::oracle::catalog::why_outdated;
+use crate::world::requests::ask_for_catalog;
+use crate::world::state::World;
+
+const POLL_INTERVAL: Nanos = 100 * MILLISECOND;
+
+/// The catalog ends an operation that has lacked a node for this long.
+const STALL_MAX: Nanos = 30 * SECOND;
+
+/// Runs until the catalog exists, has ended its operations and matches the groups, and all nodes route by it.
+pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {
+    if !world.setup.shape.has_catalog {
+        return Ok(());
+    }
+    let has_lost_node = world.cluster.nodes.iter().any(|node| node.has_lost_data);
+    // A silent node might hold a catalog, so none is founded without it.
+    let is_excused = (has_lost_node && !world.cluster.directory.live().contains(&CATALOG))
+        || !world.cluster.groups().eq(groups_with_quorum(world.now(), &world.cluster));
+    if is_excused {
+        world.reached.tally("catalog: final check skipped");
+        return Ok(());
+    }
+    let limit = world.setup.longest_heal() + if has_lost_node { 2 * STALL_MAX } else { 0 };
+    let end = world.now() + limit;
+    loop {
+        let why = match read_catalog(world)? {
+            Some(catalog) => match why_outdated(world, &catalog) {
+                Some(why) => why,
+                None => break count_operations(world, &catalog),
+            },
+            None => "it cannot be read".to_owned(),
+        };
+        if world.now() >= end {
+            let what = format!("after {} ms: {why}", limit / MILLISECOND);
+            return Err(Violation::new("the catalog comes to match the groups", what).in_group(CATALOG));
+        }
+    }
+    settle(world, limit)
+}
+
+/// Lets [`POLL_INTERVAL`] pass, and reads the catalog at its end.
+fn read_catalog(world: &mut World) -> Result<Option<Catalog>, Box<Violation>> {
+    let reading = POLL_INTERVAL / 10;
+    run_for(world, POLL_INTERVAL - reading)?;
+    let leader = world.leader_of(CATALOG).map(|leader| world.cluster.nodes[leader].id);
+    let attempt = leader.map(|leader| ask_for_catalog(world, leader)).transpose()?;
+    run_for(world, reading)?;
+    let attempt = attempt.filter(|attempt| matches!(world.answer(*attempt), Some(Ok(_))));
+    let decoded = attempt.map(|attempt| Catalog::decode(&world.client_history().op_of(attempt).reply[8..]));
+    decoded.transpose().map_err(|error| Violation::new("the catalog can be read", error.to_string()))
+}
+
+fn count_operations(world: &mut World, catalog: &Catalog) {
+    let has_slots = world.setup.shape.has_slots;
+    world.reached.tally(if has_slots {
+        "catalog: matches hash slots"
+    } else {
+        "catalog: matches key ranges"
+    });
+    for operation in &catalog.operations {
+        world.reached.tally(match (&operation.change, operation.reason.is_some()) {
+            _ if operation.phase != Phase::Done => "catalog: operations failed",
+            (Change::Split { .. } | Change::SplitAt { .. }, true) => "catalog: splits by policy",
+            (Change::Split { .. } | Change::SplitAt { .. }, false) => "catalog: splits on request",
+            (Change::Merge { .. }, true) => "catalog: merges by policy",
+            (Change::Merge { .. }, false) => "catalog: merges on request",
+            (Change::Move { .. }, true) => "catalog: moves by policy",
+            (Change::Move { .. }, false) => "catalog: moves on request",
+            _ => "catalog: creations and removals",
+        });
+    }
+}

@@ -1,0 +1,209 @@
+//! A simulated node as the catalog's service sees it.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use logdrive::api::{Error, GroupCounters, GroupEvent, GroupOperation, ReadPolicy, Request};
+use logdrive::core::{GroupRegistry, GroupStatus};
+use logdrive::runtime::{GroupClient, PeerAddress, ReplySender};
+use logdrive_catalog::{Host, HostFuture, HostReply};
+use logdrive_shard::{GroupId, Moment, NodeId};
+
+use crate::clock::Nanos;
+use crate::cluster::state::Cluster;
+use crate::workload::programs::client::{SimClient, promise};
+
+/// How late a coarse timer is, at most.
+const COARSE_DELAY_MICROS: u64 = 50_000;
+
+/// A question to one of the node's cores.
+pub(crate) enum Errand {
+    List(ReplySender<Vec<GroupId>>),
+    Status(GroupId, ReplySender<Result<GroupStatus, Error>>),
+    Counters(GroupId, ReplySender<Result<GroupCounters, Error>>),
+    Operate(GroupId, GroupOperation, ReplySender<Result<(), Error>>),
+}
+
+/// What the world has told the service, and what the service has left for the world.
+#[derive(Default)]
+pub(crate) struct Desk {
+    pub(crate) now: Moment,
+    pub(crate) level: u16,
+    pub(crate) heard: Vec<NodeId>,
+    pub(crate) is_disk_hung: bool,
+    pub(crate) refuses_leaders: bool,
+    pub(crate) bulletins: BTreeMap<NodeId, Arc<[u8]>>,
+    /// Its own bulletin, and the world time from which others have it; `None` until the world has seen it.
+    pub(crate) published: Option<(Arc<[u8]>, Option<Nanos>)>,
+    pub(crate) errands: Vec<Errand>,
+    /// An event of the world will look at the errands and poll the tasks.
+    pub(crate) is_scheduled: bool,
+    /// The leader of group 1. The registry has those of the other groups.
+    first_leader: NodeId,
+    spawned: Vec<HostFuture<'static, ()>>,
+}
+
+pub(crate) struct SimHost {
+    pub(crate) desk: RefCell<Desk>,
+    client: SimClient,
+    nodes: Arc<[PeerAddress]>,
+    registry: Arc<GroupRegistry>,
+    /// `None` until the service subscribes.
+    events: Rc<RefCell<Option<VecDeque<GroupEvent>>>>,
+}
+
+impl SimHost {
+    pub(crate) fn new(cluster: &Cluster, client: SimClient) -> SimHost {
+        let address =
+            |node: NodeId| PeerAddress { node, peer: String::new(), client: format!("node-{node}") };
+        SimHost {
+            desk: RefCell::default(),
+            nodes: cluster.nodes.iter().map(|node| address(node.id)).collect(),
+            registry: Arc::clone(&cluster.nodes[client.node].registry),
+            events: Rc::default(),
+            client,
+        }
+    }
+
+    /// Records a turn's leader changes, and passes them on with its other events, as the runtime does.
+    pub(crate) fn on_turn(&self, leaders: Vec<(GroupId, NodeId)>, mut events: Vec<GroupEvent>) {
+        for (group, leader) in leaders.into_iter().filter(|(group, leader)| self.leader_of(*group) != *leader)
+        {
+            match group {
+                GroupId(1) => self.desk.borrow_mut().first_leader = leader,
+                _ => self.registry.update(group, |known| known.leader = leader),
+            }
+            events.extend(self.has_replica(group).then_some(GroupEvent::Leader { group, leader }));
+        }
+        if let Some(queue) = &mut *self.events.borrow_mut() {
+            queue.extend(events);
+        }
+    }
+
+    pub(crate) fn take_spawned(&self) -> Vec<HostFuture<'static, ()>> {
+        std::mem::take(&mut self.desk.borrow_mut().spawned)
+    }
+
+    fn errand<T: 'static>(&self, errand: impl FnOnce(ReplySender<T>) -> Errand) -> HostFuture<'static, T> {
+        let (sender, future) = promise();
+        self.desk.borrow_mut().errands.push(errand(sender));
+        Box::pin(future)
+    }
+
+    fn ask(&self, group: GroupId, request: Request) -> HostReply {
+        let call = self.client.ask_locally(group, request);
+        Box::pin(async { call.await.map(|answer| answer.reply).map_err(|failure| failure.error) })
+    }
+}
+
+impl Host for SimHost {
+    fn node(&self) -> NodeId {
+        self.nodes[self.client.node].node
+    }
+
+    fn nodes(&self) -> Arc<[PeerAddress]> {
+        Arc::clone(&self.nodes)
+    }
+
+    fn groups(&self) -> u64 {
+        1
+    }
+
+    fn level(&self) -> u16 {
+        self.desk.borrow().level
+    }
+
+    fn now(&self) -> Moment {
+        self.desk.borrow().now
+    }
+
+    /// A node that stops drops the service's tasks.
+    fn is_stopping(&self) -> bool {
+        false
+    }
+
+    fn is_up(&self, node: NodeId) -> bool {
+        node == self.node() || self.desk.borrow().heard.contains(&node)
+    }
+
+    fn has_replica(&self, group: GroupId) -> bool {
+        group == GroupId(1) || self.registry.get(group).is_some_and(|known| known.is_hosted)
+    }
+
+    fn leader_of(&self, group: GroupId) -> NodeId {
+        match group {
+            GroupId(1) => self.desk.borrow().first_leader,
+            _ => self.registry.get(group).map_or(NodeId::NONE, |known| known.leader),
+        }
+    }
+
+    fn is_disk_hung(&self) -> bool {
+        self.desk.borrow().is_disk_hung
+    }
+
+    fn refuses_leaders(&self) -> bool {
+        self.desk.borrow().refuses_leaders
+    }
+
+    fn room_bytes(&self) -> u64 {
+        self.registry.lasting_room_bytes()
+    }
+
+    fn events(&self) -> Box<dyn FnMut() -> Option<GroupEvent>> {
+        let queue = Rc::clone(&self.events);
+        queue.replace(Some(VecDeque::new()));
+        Box::new(move || queue.borrow_mut().as_mut()?.pop_front())
+    }
+
+    fn bulletin(&self, node: NodeId) -> Option<Arc<[u8]>> {
+        self.desk.borrow().bulletins.get(&node).cloned()
+    }
+
+    fn publish(&self, bulletin: &[u8]) -> Result<(), Error> {
+        self.desk.borrow_mut().published = Some((bulletin.into(), None));
+        Ok(())
+    }
+
+    fn client(&self, group: GroupId) -> GroupClient {
+        self.client.group_client(group)
+    }
+
+    fn spawn(&self, task: HostFuture<'static, ()>) {
+        self.desk.borrow_mut().spawned.push(task);
+    }
+
+    fn sleep(&self, time: Duration) -> HostFuture<'_, ()> {
+        Box::pin(self.client.sleep(time))
+    }
+
+    fn sleep_coarse(&self, time: Duration) -> HostFuture<'_, ()> {
+        self.sleep(time + Duration::from_micros(self.client.random().below(COARSE_DELAY_MICROS)))
+    }
+
+    fn group_ids(&self) -> HostFuture<'_, Vec<GroupId>> {
+        self.errand(Errand::List)
+    }
+
+    fn group_status(&self, group: GroupId) -> HostFuture<'_, Result<GroupStatus, Error>> {
+        self.errand(|reply| Errand::Status(group, reply))
+    }
+
+    fn group_counters(&self, group: GroupId) -> HostFuture<'_, Result<GroupCounters, Error>> {
+        self.errand(|reply| Errand::Counters(group, reply))
+    }
+
+    fn operate(&self, group: GroupId, operation: GroupOperation) -> HostFuture<'_, Result<(), Error>> {
+        self.errand(|reply| Errand::Operate(group, operation, reply))
+    }
+
+    fn read(&self, group: GroupId, policy: ReadPolicy, request: &[u8]) -> HostReply {
+        self.ask(group, Request::read(policy, request.to_vec()))
+    }
+
+    fn propose(&self, group: GroupId, payload: &[u8]) -> HostReply {
+        self.ask(group, Request::write(payload.to_vec()))
+    }
+}

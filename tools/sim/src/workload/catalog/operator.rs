@@ -1,0 +1,105 @@
+//! An operator who changes the cluster through the catalog. Several work at once, and each may be killed.
+
+use logdrive::api::{Caller, ReadPolicy, Request};
+use logdrive::levels;
+use logdrive_catalog::{Catalog, Change, Command, Goal, Host, Reply, place, plan};
+use logdrive_shard::{GroupId, Random};
+
+use super::Handles;
+use crate::machine::range::{KEYS, ordered_name};
+use crate::random::chance;
+use crate::workload::programs::builtin::{patience, pause};
+use crate::workload::programs::client::SimClient;
+use crate::workload::programs::task::ClientResult;
+use crate::workload::slots::first_slot;
+
+/// With this many groups, the operator adds none.
+const GROUPS_MAX: usize = 8;
+
+pub(super) async fn operate(
+    handles: Option<Handles>,
+    client: SimClient,
+    has_small_groups: bool,
+) -> ClientResult {
+    let (Some(Handles { host, service, .. }), mut random) = (handles, client.random()) else { return Ok(()) };
+    for _ in 0..4 {
+        pause(&client, &mut random, 300).await;
+        let Some(group) = service.directory().catalog.map(|group| host.client(GroupId(group))) else {
+            continue;
+        };
+        let read = Request::read(ReadPolicy::Linearizable, Vec::new());
+        let Ok(answer) = group.call(read, patience(&mut random)).await else { continue };
+        let catalog = Catalog::decode(&answer.reply)?;
+        let can_merge = host.level() >= levels::KEY_RANGES;
+        let Some(command) = draw(&catalog, &mut random, has_small_groups, can_merge) else { continue };
+        // A repetition must not start anything again.
+        let mut started = None;
+        for _ in 0..=random.below(2) {
+            let Ok(answer) = group.call(Request::write(command.encode()), patience(&mut random)).await else {
+                continue;
+            };
+            let Ok(operations) = serde_json::from_slice::<Reply>(&answer.reply)? else { continue };
+            let ids: Vec<u64> = operations.iter().map(|operation| operation.id).collect();
+            let first = started.get_or_insert_with(|| ids.clone());
+            if !ids.iter().all(|id| first.contains(id)) {
+                return Err(format!("{command:?} started operations {first:?}, and then {ids:?}").into());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> Option<T> {
+    choices.get(random.below(choices.len().max(1) as u64) as usize).copied()
+}
+
+/// A command for the catalog as it was read. It may be outdated or invalid.
+fn draw(catalog: &Catalog, random: &mut Random, has_small_groups: bool, can_merge: bool) -> Option<Command> {
+    let (groups, mut nodes) =
+        (Vec::from_iter(&catalog.groups), Vec::from_iter(catalog.nodes.keys().copied()));
+    let ((&group, record), node) = (pick(random, &groups)?, pick(random, &nodes)?);
+    let count = pick(random, if has_small_groups { &[1, 2, 3] } else { &[3, 3, 4] })?;
+    let (mut request, has_room) = (catalog.request(random.next_u64()), groups.len() < GROUPS_MAX);
+    match random.below(24) {
+        0..8 if has_room => {
+            let key = 1 + random.below(KEYS as u64 - 1) as u32;
+            let (at, name) = (first_slot(key), ordered_name(key));
+            request.changes.extend(catalog.data_groups().find_map(|(group, record)| match &record.keys {
+                Some(keys) => keys.contains(&name).then(|| Change::SplitAt { group, key: name[..].into() }),
+                None => record.slots.contains(&at).then_some(Change::Split { group, at }),
+            }));
+        }
+        0..13 if can_merge => {
+            let mut uppers = catalog.data_groups().filter(|(_, upper)| match (&record.keys, &upper.keys) {
+                (Some(own), Some(other)) => own.end.as_ref() == Some(&other.start),
+                _ => !upper.slots.is_empty() && record.slots.end == upper.slots.start,
+            });
+            request.changes.push(Change::Merge { group, upper: uppers.next()?.0 });
+        }
+        0..17 if nodes.len() >= count => {
+            while nodes.len() > count {
+                nodes.remove(random.below(nodes.len() as u64) as usize);
+            }
+            request.changes.push(Change::Move { group, voters: nodes });
+        }
+        17 if has_room => {
+            request.changes.push(Change::Create { voters: place(catalog, &Goal::default()).ok()? })
+        }
+        17 | 18 => request.changes.push(Change::Remove { group }),
+        19 => return Some(Command::Stop),
+        20 => {
+            request.draining.insert(node, chance(random, 2));
+            request.weights.insert(node, pick(random, &[25, 100, 400])?);
+        }
+        21 => (request.replicas, request.moves_max) = (Some(count as u8), pick(random, &[1, 4])),
+        _ => {
+            let mut goal = Goal::default();
+            goal.down.extend(chance(random, 3).then_some(node));
+            let moves = plan(catalog, &goal).ok()?.moves.into_iter();
+            request
+                .changes
+                .extend(moves.map(|planned| Change::Move { group: planned.group, voters: planned.to }));
+        }
+    }
+    Some(Command::Request(request))
+}
