@@ -29,6 +29,9 @@ pub struct Options {
     /// How long a node must have been down, or its disk have hung, before its replicas are restored elsewhere. `None` means never, or 10 minutes under a
     /// policy. Give all nodes the same value. It needs feature level 6.
     pub replace_after: Option<Duration>,
+    /// Replaces the times after which the range client tries another way, which are longer than a simulated run.
+    #[doc(hidden)]
+    pub client_patience: Option<Duration>,
     /// Whether the state machine has [key ranges](logdrive::api::KeyRange).
     pub(crate) has_keys: bool,
     /// This node's leader priority.
@@ -47,6 +50,7 @@ impl Options {
             transfer_bytes_per_s: settings.core.snapshots.transfer_bytes_per_s,
             policy: None,
             replace_after: None,
+            client_patience: None,
             has_keys: false,
             priority: priority.map_or(0, |(_, priority)| (*priority).into()),
         }

@@ -137,7 +137,7 @@ impl RangeClient {
                         keys.map(|keys| routes.learn(Route { group, keys, members })).unwrap_or_default();
                     }
                 }
-                Err(_) => *lock(&self.0.looks_up_from) = self.now() + LOOK_UP_PAUSE,
+                Err(_) => *lock(&self.0.looks_up_from) = self.now() + self.patience(LOOK_UP_PAUSE),
             }
         }
         lock(&self.0.routes).nearest(below.map_or(Bound::Included(key), |below| Bound::Excluded(below)))
@@ -145,6 +145,10 @@ impl RangeClient {
 
     fn now(&self) -> Instant {
         self.0.any.now()
+    }
+
+    fn patience(&self, usual: Duration) -> Duration {
+        self.0.service.options().client_patience.unwrap_or(usual)
     }
 
     /// The end of a step that may take `time`, and at most half of what is left.
@@ -283,7 +287,7 @@ impl KeyClient<'_> {
         loop {
             let route = self.client.route(self.key, below.as_ref(), deadline).await;
             let began = self.client.now();
-            let patience = deadline.saturating_duration_since(began).min(ATTEMPT_MAX);
+            let patience = deadline.saturating_duration_since(began).min(self.client.patience(ATTEMPT_MAX));
             let mut failure = match self.client.group(&route).call(request.clone(), patience).await {
                 Ok(answer) => return Ok((route, answer)),
                 Err(failure) => failure,

@@ -11,6 +11,9 @@ use crate::machine::range::KEYS;
 /// The catalog's group. No run replaces it.
 pub(crate) const CATALOG: GroupId = GroupId(SYSTEM_GROUPS.start);
 
+/// An operation that fails early leaves its id unused.
+const SKIPPED_IDS_MAX: u64 = 1_000;
+
 /// How far a group has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
@@ -134,8 +137,11 @@ impl Directory {
         (1..=self.records.len() as u64).contains(&group.0) || (group == CATALOG && self.catalog.is_some())
     }
 
-    /// Enters an id that the catalog has allocated. Returns false if it belongs to a group of another origin.
+    /// Enters an id that the catalog has allocated. Returns false if it belongs to a group of another origin, or is far from all others.
     pub(crate) fn claim(&mut self, group: GroupId, parent: Option<GroupId>) -> bool {
+        if group != CATALOG && group.0 > self.records.len() as u64 + SKIPPED_IDS_MAX {
+            return false;
+        }
         while !self.contains(group) {
             self.add(None);
         }

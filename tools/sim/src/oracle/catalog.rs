@@ -1,13 +1,15 @@
-//! The catalog and the nodes' directories come to match the groups, and what a client by key is told of its writes is true.
+//! The catalog and the nodes' directories come to match the groups, the planner clears the nodes that it should, and what a client by key is told of its writes is true.
 
 use std::ops::Range;
 
 use logdrive::api::CallOutcome;
-use logdrive_catalog::{Catalog, GroupRecord};
-use logdrive_shard::GroupId;
+use logdrive_catalog::{Catalog, Change, GroupRecord, Operation, Phase};
+use logdrive_shard::{GroupId, NodeId};
 
 use crate::check::{CheckResult, ensure};
+use crate::cluster::directory::{CATALOG, Stage};
 use crate::machine::range::{KEYS, ordered_name};
+use crate::workload::catalog::options;
 use crate::workload::programs::state::Keyed;
 use crate::workload::slots::first_slot;
 use crate::world::state::{Observer, World};
@@ -48,8 +50,13 @@ pub(crate) fn why_outdated(world: &World, catalog: &Catalog) -> Option<String> {
     if let Some(operation) = catalog.under_way().next() {
         return Some(format!("operation {}: {operation}", operation.id));
     }
+    if let Some(operation) =
+        catalog.operations.iter().find(|it| it.phase == Phase::Done && !has_happened(world, it))
+    {
+        return Some(format!("operation {} has not happened: {operation}", operation.id));
+    }
     let live = world.cluster.directory.live();
-    if let Some(gone) = catalog.groups.keys().find(|group| !live.contains(&GroupId(**group))) {
+    if let Some((gone, _)) = catalog.data_groups().find(|(group, _)| !live.contains(&GroupId(*group))) {
         return Some(format!("it lists group {gone}"));
     }
     live.iter().find_map(|&group| {
@@ -64,8 +71,39 @@ pub(crate) fn why_outdated(world: &World, catalog: &Catalog) -> Option<String> {
         if !has_keys(listed, &keys, world.setup.shape.has_slots) || voters.as_ref() != Some(&listed.voters) {
             return Some(format!("group {group} has keys {keys:?} and voters {voters:?}, not {listed:?}"));
         }
-        misrouted(world, group, keys)
+        misplaced(world, catalog, group).or_else(|| misrouted(world, group, keys))
     })
+}
+
+fn has_happened(world: &World, operation: &Operation) -> bool {
+    let directory = &world.cluster.directory;
+    let record =
+        |group: u64| Some(GroupId(group)).filter(|it| directory.contains(*it)).map(|it| &directory[it]);
+    match operation.change {
+        Change::Move { group, ref voters } => record(group).is_some_and(|record| {
+            // A group that was never moved has the voters that it began with.
+            *voters == operation.before.voters
+                || record.voter_sets.iter().any(|set| set.iter().map(|node| &node.0).eq(voters))
+        }),
+        Change::Merge { upper, .. } => record(upper).is_some_and(|record| record.successor.is_some()),
+        Change::Remove { group } => record(group).is_some_and(|record| record.stage == Stage::Removed),
+        _ => operation.new_group.and_then(record).is_some_and(|record| record.stage >= Stage::Established),
+    }
+}
+
+/// A voter that the planner must replace by itself, because it is lost or draining and enough other nodes are left. Zones may forbid that.
+fn misplaced(world: &World, catalog: &Catalog, group: GroupId) -> Option<String> {
+    let (options, voters) = (options(world.plan(), NodeId(1)), &catalog.groups[&group.0].voters);
+    let is_lost = |node: u32| world.has_lost_data(node as usize - 1);
+    let is_draining = |node: u32| catalog.nodes.get(&node).is_some_and(|record| record.draining);
+    let usable = catalog.nodes.keys().filter(|node| !is_lost(**node) && !is_draining(**node)).count();
+    let must_go = |node: &&u32| match voters.iter().any(|node| is_lost(*node)) {
+        true => is_lost(**node) && options.replace_after.is_some(),
+        false => is_draining(**node) && options.policy.is_some(),
+    };
+    let can_move =
+        group != CATALOG && options.zone.is_none() && usable >= voters.len().max(catalog.replicas().into());
+    voters.iter().find(must_go).filter(|_| can_move).map(|node| format!("group {group} stays on node {node}"))
 }
 
 fn has_keys(listed: &GroupRecord, keys: &Range<u32>, has_slots: bool) -> bool {

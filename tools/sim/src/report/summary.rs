@@ -93,6 +93,7 @@ const MORE_PATHS: &[&str] = &[
     "catalog: operations failed",
     "catalog: splits by policy",
     "catalog: splits on request",
+    "catalog: writes by key that took several calls",
     "comparisons complete",
     "comparisons incomplete",
     "deaths at a fatal entry",

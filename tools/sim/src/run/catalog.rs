@@ -6,7 +6,7 @@ use super::event_loop::run_for;
 use super::liveness::settle;
 use crate::check::{CheckResult, Violation};
 use crate::clock::{MILLISECOND, Nanos, SECOND};
-use crate::cluster::directory::CATALOG;
+use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::quorums::groups_with_quorum;
 use crate::counts::Tally;
 use crate::oracle::catalog::why_outdated;
@@ -18,14 +18,14 @@ const POLL_INTERVAL: Nanos = 100 * MILLISECOND;
 /// The catalog ends an operation that has lacked a node for this long.
 const STALL_MAX: Nanos = 30 * SECOND;
 
-/// Runs until the catalog exists, has ended its operations and matches the groups, and all nodes route by it.
+/// Runs until the catalog exists, has ended its operations and matches the groups.
 pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {
     if !world.setup.shape.has_catalog {
         return Ok(());
     }
     let has_lost_node = world.cluster.nodes.iter().any(|node| node.has_lost_data);
     // A silent node might hold a catalog, so none is founded without it.
-    let is_excused = (has_lost_node && !world.cluster.directory.live().contains(&CATALOG))
+    let is_excused = (has_lost_node && world.cluster.directory[CATALOG].stage < Stage::Established)
         || !world.cluster.groups().eq(groups_with_quorum(world.now(), &world.cluster));
     if is_excused {
         world.reached.tally("catalog: final check skipped");

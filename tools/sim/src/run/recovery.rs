@@ -97,6 +97,10 @@ fn destroy_nodes(world: &mut World, backups: &mut Backups, random: &mut Random) 
     nodes.extend((0..world.nodes()).find(is_fit).filter(|_| nodes.is_empty()));
     world.cluster.disaster.has_struck = true;
     (0..world.nodes()).for_each(|node| world.services.stop(node));
+    if world.setup.shape.has_catalog {
+        // The last check is that of the clients by key, who need the services.
+        world.programs.finally.pop();
+    }
     world.keep_observers(|observer| observer.outlasts_recovery());
     for node in (0..world.nodes()).filter(|node| !nodes.contains(node)) {
         give_up(world, node)?;

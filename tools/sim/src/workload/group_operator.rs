@@ -234,7 +234,14 @@ impl GroupOperations<'_> {
                 record.is_contested |= record.founders != *voters && record.stage < Stage::Established;
                 is_new && (record.founders == *voters || group == CATALOG)
             }
-            GroupOperation::Split { child, .. } => directory.claim(*child, Some(group)),
+            GroupOperation::Split { child, .. } => {
+                let is_rival = |earlier: &GroupOperation| {
+                    matches!(earlier, GroupOperation::Split { child: same, .. } if same == child)
+                        && *earlier != operation
+                };
+                directory.claim(*child, Some(group))
+                    && !self.group_operator.requests.iter().any(|(_, it)| is_rival(it))
+            }
             GroupOperation::Remove => {
                 directory[group].is_removal_requested = true;
                 ![GroupId(1), CATALOG].contains(&directory[group].root)

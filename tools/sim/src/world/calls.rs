@@ -68,6 +68,7 @@ fn catalog_op(
     }
     let keyed = Keyed::decode(payload)?;
     if let Some(op) = world.programs.keyed_ops.get(&keyed) {
+        world.reached.tally("catalog: writes by key that took several calls");
         return Some(*op);
     }
     let key = u32::from(keyed.key);

@@ -18,6 +18,8 @@ use crate::workload::programs::task::Task;
 /// How often a service is tried again while a core that it needs gets no CPU.
 const STALL_POLL: Nanos = 10 * MILLISECOND;
 
+const REPEATS_ONE_IN: u64 = 200;
+
 /// Starts the service of a node that has started. One that its peers refuse could affect nobody, and none outlasts a disaster.
 pub(super) fn start_service(world: &mut World, node: usize) {
     if world.setup.shape.has_catalog && !world.has_lost_data(node) && !world.cluster.disaster.has_struck {
@@ -142,7 +144,9 @@ fn bring_news(world: &World, node: usize, host: &SimHost) {
             && desk.heard.contains(&id)
             && !world.network.is_blocked(other, node)
         {
-            desk.bulletins.insert(id, bulletin.clone());
+            // Gossip repeats a bulletin, and the service cannot tell that from a new one.
+            desk.bulletins
+                .insert(id, if host.chance(REPEATS_ONE_IN) { bulletin[..].into() } else { bulletin.clone() });
         }
     }
 }

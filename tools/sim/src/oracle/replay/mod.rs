@@ -14,6 +14,7 @@ use logdrive_shard::{GroupId, LogIndex, Random, Term};
 
 use self::log::{Command, Effect, GroupLog, Interlude, REPLICAS, Split, show};
 use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
+use crate::cluster::directory::CATALOG;
 use crate::cluster::node::CoreAt;
 use crate::machine::effects::Step;
 use crate::machine::erased::{AnyMachine, Opaque};
@@ -67,6 +68,11 @@ fn query(machine: &AnyMachine, slot: u32, time: u64, request: &[u8]) -> Option<V
     Some(reply)
 }
 
+/// The simulator's own integer keys need no replay, and their store has another snapshot and digest.
+fn is_replayed(world: &World, group: GroupId) -> bool {
+    group == CATALOG || world.setup.shape.has_slots || !world.setup.shape.has_catalog
+}
+
 fn open(mut machine: AnyMachine, plan: &Plan) -> AnyMachine {
     machine.open(&(1..=plan.groups.into()).map(GroupId).collect::<Vec<_>>());
     machine
@@ -106,6 +112,9 @@ impl Replay {
 
     fn check_steps(&mut self, world: &World, at: CoreAt) -> CheckResult {
         world.cluster.steps.take().into_iter().try_for_each(|(group, place, step)| {
+            if !is_replayed(world, group) {
+                return Ok(());
+            }
             if !self.logs.contains_key(&group) && world.cluster.directory[group].parent.is_none() {
                 self.create(group);
             }
@@ -408,6 +417,7 @@ impl Observer for Replay {
         self.check_steps(world, world.home(what.node.0 as usize - 1, group).0)?;
         let request = || show(world.clients.request_of(what.op).unwrap_or_default());
         let checked = match what.answer {
+            _ if !is_replayed(world, group) => Ok(()),
             Some(Err(error @ (Error::QueryFailed | Error::PayloadTooLarge { .. }))) => {
                 Err(Violation::new("each request can be served", format!("{}: {error}", request())))
             }

@@ -14,10 +14,14 @@ use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::clock::Nanos;
 use crate::cluster::state::Cluster;
+use crate::random::chance;
 use crate::workload::programs::client::{SimClient, promise};
 
 /// How late a coarse timer is, at most.
-const COARSE_DELAY_MICROS: u64 = 50_000;
+const COARSE_DELAY_MICROS: u64 = 100_000;
+
+/// One turn with events in this many overflows the queue.
+const LAGS_ONE_IN: u64 = 50;
 
 /// A question to one of the node's cores.
 pub(crate) enum Errand {
@@ -79,8 +83,15 @@ impl SimHost {
             events.extend(self.has_replica(group).then_some(GroupEvent::Leader { group, leader }));
         }
         if let Some(queue) = &mut *self.events.borrow_mut() {
+            if !events.is_empty() && self.chance(LAGS_ONE_IN) {
+                *queue = [GroupEvent::Lagged].into();
+            }
             queue.extend(events);
         }
+    }
+
+    pub(crate) fn chance(&self, one_in: u64) -> bool {
+        chance(&mut self.client.random(), one_in)
     }
 
     pub(crate) fn take_spawned(&self) -> Vec<HostFuture<'static, ()>> {

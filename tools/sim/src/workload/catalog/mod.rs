@@ -97,7 +97,7 @@ impl Services {
 }
 
 /// Two runs in three have a policy. Its limits are so low, and its times so short, that the clients' load splits and merges ranges.
-fn options(plan: &Plan, node: NodeId) -> Options {
+pub(crate) fn options(plan: &Plan, node: NodeId) -> Options {
     let settings = NodeSettings::new(0, node, "", ([0; 4], 0).into(), Vec::new(), plan.groups.into());
     let mut options =
         if plan.has_slots() { Options::new(&settings) } else { Options::for_key_ranges(&settings) };
@@ -112,5 +112,6 @@ fn options(plan: &Plan, node: NodeId) -> Options {
     options.replace_after =
         Some(Duration::from_millis(pick(&[0, 100, 1_000]))).filter(|time| !time.is_zero());
     options.zone = (pick(&[0, 0, 1]) == 1).then(|| (node.0 % 3).to_string());
+    options.client_patience = Some(Duration::from_millis(pick(&[40, 300, 5_000])));
     options
 }

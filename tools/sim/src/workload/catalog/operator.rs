@@ -32,13 +32,21 @@ pub(super) async fn operate(
         let catalog = Catalog::decode(&answer.reply)?;
         let can_merge = host.level() >= levels::KEY_RANGES;
         let Some(command) = draw(&catalog, &mut random, has_small_groups, can_merge) else { continue };
-        // A repetition must not start anything again.
+        // A repetition must be recognised, and start nothing.
         let mut started = None;
         for _ in 0..=random.below(2) {
             let Ok(answer) = group.call(Request::write(command.encode()), patience(&mut random)).await else {
                 continue;
             };
-            let Ok(operations) = serde_json::from_slice::<Reply>(&answer.reply)? else { continue };
+            let operations = match serde_json::from_slice::<Reply>(&answer.reply)? {
+                Ok(operations) => operations,
+                Err(refusal) if started.is_some() => {
+                    return Err(
+                        format!("{command:?} was accepted, and its repetition refused: {refusal}").into()
+                    );
+                }
+                Err(_) => continue,
+            };
             let ids: Vec<u64> = operations.iter().map(|operation| operation.id).collect();
             let first = started.get_or_insert_with(|| ids.clone());
             if !ids.iter().all(|id| first.contains(id)) {
