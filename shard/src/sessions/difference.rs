@@ -8,6 +8,7 @@ use crate::{LogIndex, Membership, NodeId};
 /// What the latest comparisons have found.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Difference {
     /// The index of the comparison that last changed the members.
     pub index: LogIndex,
@@ -18,6 +19,7 @@ pub struct Difference {
 /// A member's digest at the index of a comparison.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MemberDigest {
     pub node: NodeId,
     /// Equal states have equal digests within a version. With 0, the state machine does not promise that across its builds.
@@ -25,7 +27,17 @@ pub struct MemberDigest {
     pub digest: u64,
 }
 
+impl MemberDigest {
+    pub fn new(node: NodeId, version: u32, digest: u64) -> MemberDigest {
+        MemberDigest { node, version, digest }
+    }
+}
+
 impl Difference {
+    pub fn new(index: LogIndex, members: Vec<(NodeId, bool)>) -> Difference {
+        Difference { index, members }
+    }
+
     /// Whether a node must neither lead nor serve.
     pub fn quarantines(&self, node: NodeId) -> bool {
         self.members.contains(&(node, true))

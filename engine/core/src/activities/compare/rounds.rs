@@ -186,7 +186,7 @@ impl CompareHandler<'_> {
         let digests =
             Vec::from_iter(round.digests.iter().map(|of| format!("node {}: {:016x}", of.node, of.digest)));
         tracing::info!(group = %round.group, index = %round.index, digests = digests.join(", "), "recording the result of a comparison");
-        let entry = Difference { index: round.index, members }.encode_entry();
+        let entry = Difference::new(round.index, members).encode_entry();
         round.recorded = Some((self.append(slot, (EntryKind::Session, &entry))?, self.parts.now));
         Ok(None)
     }
@@ -227,7 +227,7 @@ pub(super) fn on_answer(parts: &mut Parts, slot: u32, node: NodeId, answer: Comp
         CompareMessage::Working { round: id } if id == round.id => return round.awaited[at].1 = parts.now,
         CompareMessage::Abstain { round: id } if id == round.id => {}
         CompareMessage::Digest { round: id, version, digest } if id == round.id => {
-            round.digests.push(MemberDigest { node, version, digest });
+            round.digests.push(MemberDigest::new(node, version, digest));
         }
         _ => return,
     }
