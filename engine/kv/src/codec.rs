@@ -33,7 +33,7 @@ mod numbers;
 
 pub(super) use self::header::{
     Allowance, CORRECTION_ENTRY, SHORT_BYTES_MAX, TIME_ENTRY, aging, allowance, is_correction, is_costly,
-    is_step, may_build, size_limit, time_at, time_entry,
+    is_from_level_7, is_step, may_build, size_limit, time_at, time_entry,
 };
 pub use self::header::{limit_collections, limit_entry, limit_entry_at};
 use self::numbers::{

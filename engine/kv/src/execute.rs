@@ -1,7 +1,7 @@
 //! Command execution.
 
 use super::basic::{CommandView, Condition};
-use super::codec::{AnyCommandView, allowance, is_correction, size_limit};
+use super::codec::{AnyCommandView, allowance, is_correction, is_from_level_7, size_limit};
 use super::decimal::{DECIMAL_BYTES_MAX, Decimal, Digits, decimal, integer};
 use super::digest::mix;
 use super::encoding::{Pairs, Strings};
@@ -20,6 +20,7 @@ impl Table {
     pub(super) fn begin_entry(&mut self, index: u64, time: u64, payload: &[u8]) {
         self.begin(index, allowance(payload).is_some());
         self.size_limit = size_limit(payload);
+        self.searches_parts = !is_from_level_7(payload);
         let clock = self.group_clock();
         self.set_clock(if is_correction(payload) { clock.corrected(time) } else { clock.advanced(time) });
     }

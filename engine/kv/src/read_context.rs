@@ -18,6 +18,8 @@ pub(super) struct ReadContext<'a> {
     pub(super) random: Cell<u64>,
     /// The read is part of an entry that is not limited, so it keeps the limits and the reply of the releases.
     pub(super) is_released: bool,
+    /// See [`Table::searches_parts`].
+    pub(super) searches_parts: bool,
 }
 
 impl<'a> ReadContext<'a> {
@@ -25,12 +27,13 @@ impl<'a> ReadContext<'a> {
     pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> ReadContext<'a> {
         let time = group.group_clock().advanced(time).now();
         let (saw_expired, random) = (Cell::new(false), Cell::new(mix(seed ^ time)));
-        ReadContext { group, time, saw_expired, random, is_released: !group.is_limited() }
+        let (is_released, searches_parts) = (!group.is_limited(), group.searches_parts);
+        ReadContext { group, time, saw_expired, random, is_released, searches_parts }
     }
 
     /// For a read that is not part of an entry.
     pub(super) fn plain(group: &'a Table, time: u64, seed: u64) -> ReadContext<'a> {
-        ReadContext { is_released: false, ..ReadContext::new(group, time, seed) }
+        ReadContext { is_released: false, searches_parts: false, ..ReadContext::new(group, time, seed) }
     }
 
     pub(super) fn saw_expired(&self) -> bool {

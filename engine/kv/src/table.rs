@@ -109,6 +109,8 @@ pub(super) struct Table {
     index: u64,
     /// Whether that entry is [limited](super::limit_entry).
     is_limited: bool,
+    /// Whether that entry is from below feature level 7, so that its reads search for names along the [parts](super::pack) of a set.
+    pub(super) searches_parts: bool,
     /// What that entry allows a collection.
     pub(super) size_limit: SizeLimit,
     pub(super) fullest: Fullest,

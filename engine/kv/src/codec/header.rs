@@ -98,6 +98,12 @@ pub(crate) fn size_limit(payload: &[u8]) -> SizeLimit {
     SizeLimit(if let [version @ SIZED_MIN..=SIZED_MAX, ..] = *payload { Some(version - SIZED) } else { None })
 }
 
+/// Whether a call or a transaction has a form that needs feature level 7.
+#[inline]
+pub(crate) fn is_from_level_7(payload: &[u8]) -> bool {
+    matches!(payload, [MEASURED | SIZED_MIN..=SIZED_MAX, ..])
+}
+
 /// Whether a command has none of the forms that only a whole entry may have.
 pub(crate) fn is_step(payload: &[u8]) -> bool {
     matches!(payload, [UNTIMED | TIMED | TYPED, ..]) && aging(payload) == Aging::None

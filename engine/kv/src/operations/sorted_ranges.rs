@@ -126,6 +126,17 @@ impl<'a> Bounds<'a> {
         Bounds::Found(start, names().take_while(|name| high.reaches(name)).count())
     }
 
+    /// The same for a read, which must not take that long. It bisects the positions, which all replicas agree on.
+    fn bisected(self, sorted: Option<&Sorted>, searches_parts: bool) -> Bounds<'a> {
+        let (Bounds::Names(low, high), Some(sorted), false) = (self, sorted, searches_parts) else {
+            return self;
+        };
+        if !self.is_ambiguous(sorted) {
+            return self;
+        }
+        Bounds::Found(bisect(sorted, |name| low.is_behind(name)), bisect(sorted, |name| high.reaches(name)))
+    }
+
     /// Whether replicas may find different positions. Even a small set has several parts if it has shrunk.
     fn is_ambiguous(self, sorted: &Sorted) -> bool {
         let is_name = |bound| matches!(bound, NameBound::Closed(_) | NameBound::Open(_));
@@ -211,9 +222,10 @@ fn tell(
     kind: Option<(RangeKind, bool)>,
     reply: &mut Vec<u8>,
 ) -> Outcome {
-    let wanted = RangeOptions::read(&arguments[1..], kind)?;
-    let members = wanted.members(sorted(context, arguments[0])?);
-    reply_members(reply, members, wanted.with_scores)
+    let mut wanted = RangeOptions::read(&arguments[1..], kind)?;
+    let source = sorted(context, arguments[0])?;
+    wanted.ends = wanted.ends.bisected(source, context.searches_parts);
+    reply_members(reply, wanted.members(source), wanted.with_scores)
 }
 
 pub(super) fn range(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -312,9 +324,24 @@ pub(crate) fn range_len(source: &Sorted, name: &str, arguments: &[&[u8]]) -> usi
         {
             source.len()
         }
-        Ok(wanted) => wanted.positions(Some(source)).len(),
+        Ok(wanted) => RangeOptions { ends: wanted.ends.bisected(Some(source), false), ..wanted }
+            .positions(Some(source))
+            .len(),
         Err(_) => 0,
     }
+}
+
+/// A position at which `is_before` turns false. Replies in the log depend on which one, so this never changes.
+fn bisect(sorted: &Sorted, is_before: impl Fn(&[u8]) -> bool) -> usize {
+    let (mut start, mut end) = (0, sorted.len());
+    while start < end {
+        let middle = start + (end - start) / 2;
+        match sorted.iter_from(middle).next() {
+            Some((name, _)) if is_before(name) => start = middle + 1,
+            _ => end = middle,
+        }
+    }
+    start
 }
 
 fn has_one_score(sorted: &Sorted) -> bool {
@@ -342,7 +369,8 @@ pub(super) fn count(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut 
 
 pub(super) fn count_names(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let ends = Bounds::read(RangeKind::Name, arguments[1], arguments[2])?;
-    reply_integer(reply, ends.positions(sorted(context, arguments[0])?).len())
+    let source = sorted(context, arguments[0])?;
+    reply_integer(reply, ends.bisected(source, context.searches_parts).positions(source).len())
 }
 
 fn remove_between(group: &mut Table, arguments: &[&[u8]], by: RangeKind, reply: &mut Vec<u8>) -> Outcome {

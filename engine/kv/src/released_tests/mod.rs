@@ -10,9 +10,9 @@
 
 pub(crate) mod workload;
 
-use logdrive_api as api;
+use logdrive_api::{self as api, StateMachine};
 
-use self::workload::{COMMANDS, Group, outcomes};
+use self::workload::{COMMANDS, Group, encode, outcomes, transaction};
 use crate as kv;
 
 fn check(level: u8, recorded: &str) {
@@ -52,5 +52,34 @@ fn ambiguous_range_of_names_is_reported() {
         (0..9).for_each(|n| group.run(&format!("zadd z {} m{n}{:0500}", n % 2 * score, 0)));
         group.run(line);
         assert_eq!([group.machine.is_ambiguous(0), group.stored.is_ambiguous], [is_ambiguous; 2], "{line}");
+    }
+}
+
+#[test]
+fn reads_of_names_ignore_the_layout_from_level_7() {
+    let (mut group, mut reloaded) = (Group::new(7, ""), Group::new(7, ""));
+    group.stored.set_level(7);
+    for n in 0..300 {
+        let score = group.below(50);
+        group.run(&format!("zadd z {score} {}{n:0200}", char::from(b'a' + n as u8 % 24)));
+    }
+    let mut loading = reloaded.machine.begin_load(0);
+    for piece in group.stored.snapshot(&group.rows).unwrap() {
+        reloaded.machine.load_part(&mut loading, &piece.unwrap()).unwrap();
+    }
+    reloaded.machine.finish_load(0, loading).unwrap();
+    for template in ["zlexcount z b b", "zrangebylex z b b", "zrange z b b bylex |rev |limit,c,i"].repeat(20)
+    {
+        let read = encode(&group.draw(template));
+        let payload = group.limited(transaction(&[], &[&read]), u8::MAX);
+        let [memory, rows] = group.apply(payload.clone());
+        assert!(memory == rows && memory == reloaded.apply(payload)[0], "{template}");
+        // The rules of the last entry do not carry over to a plain read.
+        group.run("del none");
+        let mut replies = [(); 3].map(|()| Vec::new());
+        group.machine.query_at(0, 0, &read, &mut replies[0]);
+        reloaded.machine.query_at(0, 0, &read, &mut replies[1]);
+        group.stored.query_at(&group.rows, 0, &read, &mut replies[2]).unwrap();
+        assert!(replies.iter().all(|reply| memory.ends_with(reply) && *reply == replies[0]), "{template}");
     }
 }

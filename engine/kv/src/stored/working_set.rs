@@ -228,7 +228,7 @@ impl<'a> WorkingSet<'a> {
         }
         let staged = std::mem::replace(&mut self.table, self.group.summary.empty_table());
         self.table.begin(staged.index(), staged.is_limited());
-        self.table.is_ambiguous = staged.is_ambiguous;
+        (self.table.is_ambiguous, self.table.searches_parts) = (staged.is_ambiguous, staged.searches_parts);
         (self.table.size_limit, self.table.fullest) = (staged.size_limit, staged.fullest);
         self.read_bytes.set(0);
         Ok(())
