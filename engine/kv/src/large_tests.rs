@@ -77,6 +77,33 @@ fn each_entry_is_subject_to_the_limit_that_it_carries() {
     }
 }
 
+#[test]
+fn full_collection_takes_writes_that_do_not_grow_it() {
+    let long = "x".repeat(1 << 20);
+    for (fill, accepted, refused) in [
+        (
+            "hset k long # n 10 f ab",
+            "hset k long #, hset k f c n 11, hsetnx k f #, hincrby k n 88, hincrbyfloat k n -1",
+            "hset k f cd, hset k f c new 1, hsetnx k new 1, hincrby k n 2, hincrbyfloat k n 0.5",
+        ),
+        ("rpush k # ab", "lset k 0 #, lset k 1 c", "lset k 1 cd"),
+        ("sadd k # a", "sadd k a #", "sadd k a new"),
+        ("zadd k 1 # 2 a", "zadd k 3 #, zincrby k 1 a, zadd k xx 1 new", "zadd k 1 a 1 new"),
+    ] {
+        let mut group = group();
+        assert_eq!(failure(&mut group, limited(command(&fill.replace('#', &long)), GIB)), None);
+        for (lines, expected) in [(accepted, None), (refused, Some(Failure::CollectionFull))] {
+            for line in lines.split(", ") {
+                assert_eq!(
+                    failure(&mut group, limited(command(&line.replace('#', &long)), MIB)),
+                    expected,
+                    "{line}"
+                );
+            }
+        }
+    }
+}
+
 /// A group whose key `large` has 70 MB.
 fn large(line: &str, item: &str) -> Group {
     let mut group = group();
@@ -153,6 +180,25 @@ fn large_collection_is_shared_and_freed_by_blocks() {
 }
 
 #[test]
+fn pops_and_samples_of_a_large_sorted_set_count_what_they_take() {
+    let mut group = group();
+    let add = |n: usize| command(&format!("zadd large 1 {n}{}", "x".repeat(1 << 20)));
+    (0..66).for_each(|n| assert_eq!(failure(&mut group, limited(add(n), GIB)), None));
+    for (line, expected) in
+        [("zrandmember large -3", None), ("zrandmember large -1000", Some(Failure::NoRoom))]
+    {
+        let mut entry = transaction(&[], &[&command(line)]);
+        limit_entry_at(&mut entry, MIB, 7);
+        limit_collections(&mut entry, GIB);
+        assert_eq!(failure(&mut group, entry), expected, "{line}");
+    }
+    assert_eq!(failure(&mut group, limited(command("zpopmin large 66"), GIB)), Some(Failure::ReplyTooLarge));
+    assert_eq!(failure(&mut group, limited(command("zpopmax large"), GIB)), None);
+    // The other 65 MiB are still there, and a released entry has no room even for an overwrite.
+    assert_eq!(failure(&mut group, add(0)), Some(Failure::KeyFull));
+}
+
+#[test]
 fn trimming_a_large_stream_costs_what_it_removes() {
     let mut group = group();
     for _ in 0..70 {
@@ -187,6 +233,10 @@ fn call_that_would_go_through_too_much_of_a_large_collection_is_refused() {
     }
     assert_eq!(failure(&mut group, limited(command("lrem l 0 a"), GIB)), Some(Failure::EntryTooLarge));
     assert_eq!(failure(&mut group, limited(command("lrem l 1 a"), GIB)), None);
+    // A pop reads no more of the 200 MiB than fits into a reply.
+    let pop = limited(command("lpop l 50"), GIB);
+    let peak = peak_of(|| assert_eq!(failure(&mut group, pop), Some(Failure::ReplyTooLarge)));
+    assert!(peak < 100 << 20, "{peak}");
 }
 
 #[test]

@@ -56,9 +56,29 @@ impl SizeLimit {
         self.check(value.pack().bytes() + items * ITEM_OVERHEAD_BYTES + bytes)
     }
 
+    /// The same for a command that may only replace items. Without a limit in the entry, it needs room for them all the same.
+    pub(super) fn room(self, value: &Value, items: usize, bytes: usize) -> Result<Room, Failure> {
+        match self.check_room(value, items, bytes) {
+            Err(failure) if self.0.is_none() => Err(failure),
+            checked => Ok(Room(checked)),
+        }
+    }
+
     /// Checks the result of combining sets. It is built at once, so a higher limit does not apply.
     pub(super) fn check_combined(self, bytes: usize) -> Result<(), Failure> {
         if bytes > OBJECT_BYTES_MAX { Err(Failure::KeyFull) } else { self.check(bytes) }
+    }
+}
+
+/// Whether a collection may grow by what a command carries.
+#[must_use]
+pub(super) struct Room(Result<(), Failure>);
+
+impl Room {
+    /// Fails if there is none, and the command adds an item or makes one longer.
+    #[inline]
+    pub(super) fn check(self, grows: impl FnOnce() -> bool) -> Result<(), Failure> {
+        self.0.or_else(|failure| if grows() { Err(failure) } else { Ok(()) })
     }
 }
 

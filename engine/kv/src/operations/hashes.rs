@@ -24,6 +24,10 @@ fn hash_mut(value: &mut Value) -> Result<&mut NamedItems, Failure> {
     }
 }
 
+fn grows(hash: &NamedItems, field: &[u8], new: &[u8]) -> bool {
+    hash.get(field).is_none_or(|old| old.len() < new.len())
+}
+
 pub(super) fn set(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let (pairs, rest) = arguments[1..].as_chunks::<2>();
     if !rest.is_empty() {
@@ -31,8 +35,10 @@ pub(super) fn set(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -
     }
     let limit = group.size_limit;
     let added = group.edit(arguments[0], Kind::Hash, |value| {
-        limit.check_room(value, pairs.len(), arguments[1..].iter().map(|argument| argument.len()).sum())?;
+        let room =
+            limit.room(value, pairs.len(), arguments[1..].iter().map(|argument| argument.len()).sum())?;
         let hash = hash_mut(value)?;
+        room.check(|| pairs.iter().any(|[field, new]| grows(hash, field, new)))?;
         Ok((pairs.iter().filter(|[field, value]| hash.set(field, value)).count(), true))
     })?;
     reply_integer(reply, added)
@@ -42,8 +48,9 @@ pub(super) fn set_if_absent(group: &mut Table, arguments: &[&[u8]], reply: &mut 
     let [key, field, new] = *arguments else { return Err(Failure::Syntax) };
     let limit = group.size_limit;
     let is_new = group.edit(key, Kind::Hash, |value| {
-        limit.check_room(value, 1, field.len() + new.len())?;
+        let room = limit.room(value, 1, field.len() + new.len())?;
         let hash = hash_mut(value)?;
+        room.check(|| !hash.contains(field))?;
         let is_new = !hash.contains(field) && hash.set(field, new);
         Ok((is_new, is_new))
     })?;
@@ -107,11 +114,14 @@ pub(super) fn increment(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<
     let by = number(by)?;
     let limit = group.size_limit;
     let sum = group.edit(key, Kind::Hash, |value| {
-        limit.check_room(value, 1, field.len() + size_of::<Digits>())?;
+        let room = limit.room(value, 1, field.len() + size_of::<Digits>())?;
         let hash = hash_mut(value)?;
         let before = hash.get(field).map_or(Some(0), integer).ok_or(Failure::FieldNotAnInteger)?;
         let sum = before.checked_add(by).ok_or(Failure::Overflow)?;
-        hash.set(field, decimal(sum, &mut Digits::default()));
+        let digits = &mut Digits::default();
+        let new = decimal(sum, digits);
+        room.check(|| grows(hash, field, new))?;
+        hash.set(field, new);
         Ok((sum, true))
     })?;
     Reply::Integer(sum).encode(reply);
@@ -124,11 +134,12 @@ pub(super) fn increment_decimal(group: &mut Table, arguments: &[&[u8]], reply: &
     let by = parse(by).ok_or(Failure::NotADecimal)?;
     let limit = group.size_limit;
     let sum = group.edit(key, Kind::Hash, |value| {
-        limit.check_room(value, 1, field.len() + DECIMAL_BYTES_MAX)?;
+        let room = limit.room(value, 1, field.len() + DECIMAL_BYTES_MAX)?;
         let hash = hash_mut(value)?;
         let before = hash.get(field).map_or(Some(Decimal::ZERO), parse).ok_or(Failure::FieldNotADecimal)?;
         let mut sum = Vec::new();
         before.add(by).ok_or(Failure::DecimalOverflow)?.write(&mut sum);
+        room.check(|| grows(hash, field, &sum))?;
         hash.set(field, &sum);
         Ok((sum, true))
     })?;

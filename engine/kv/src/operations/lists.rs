@@ -100,9 +100,10 @@ pub(super) fn set(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -
             return Err(Failure::NoSuchKey);
         }
         let index = number(index)?;
-        limit.check_room(value, 1, element.len())?;
+        let room = limit.room(value, 1, element.len())?;
         let list = list_mut(value)?;
         let position = position(index, list.len()).ok_or(Failure::IndexOutOfRange)?;
+        room.check(|| list.get(position).is_none_or(|old| old.value.len() < element.len()))?;
         list.replace(list.place(position), [&[], &[]], element);
         Ok(((), true))
     })?;

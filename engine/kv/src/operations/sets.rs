@@ -36,8 +36,9 @@ pub(super) fn add(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -
     let members = &arguments[1..];
     let limit = group.size_limit;
     let added = group.edit(arguments[0], Kind::Set, |value| {
-        limit.check_room(value, members.len(), members.iter().map(|member| member.len()).sum())?;
+        let room = limit.room(value, members.len(), members.iter().map(|member| member.len()).sum())?;
         let set = set_mut(value)?;
+        room.check(|| !members.iter().all(|member| set.contains(member)))?;
         let added = members.iter().filter(|member| !set.contains(member) && set.set(member, &[])).count();
         Ok((added, added > 0))
     })?;

@@ -113,8 +113,9 @@ pub(super) fn add(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -
         .collect::<Result<_, Failure>>()?;
     let limit = group.size_limit;
     let (added, changed, last) = group.edit(arguments[0], Kind::Sorted, |value| {
-        limit.check_room(value, new.len(), new.iter().map(|(_, member)| member.len()).sum())?;
+        let room = limit.room(value, new.len(), new.iter().map(|(_, member)| member.len()).sum())?;
         let sorted = sorted_mut(value)?;
+        room.check(|| !options.if_present && new.iter().any(|(_, member)| sorted.score(member).is_none()))?;
         let (mut added, mut changed, mut last) = (0, 0, None);
         for (score, member) in &new {
             let before = sorted.score(member);
