@@ -1,7 +1,12 @@
 //! Requests that reach little of a large key are accepted, and those that reach much are not.
 
+use logdrive_api::{ApplyEntry, Replies};
+use logdrive_shard::{GroupId, LogIndex};
+use logdrive_testkit_base::heap::peak_of;
+
 use crate::released_tests::workload::{COMMANDS, Group, encode, transaction};
-use crate::{Failure, Reply, limit_entry_at};
+use crate::stored::StoredGroup;
+use crate::{Failure, Operation, Reply, limit_entry_at};
 
 fn step(line: &str) -> Vec<u8> {
     encode(&line.split(' ').collect::<Vec<_>>())
@@ -106,9 +111,7 @@ fn costly_transaction_is_still_refused() {
 fn stores_agree_on_measured_costs() {
     let mut group = Group::filled(7, "", 900);
     group.stored.set_level(7);
-    // What a read finds by name among unequal scores depends on the parts.
-    let is_agreed = |line: &str| !line.contains("lex") || line.starts_with("zrem") || line.contains("store");
-    let templates = Vec::from_iter(COMMANDS.lines().filter(|line| !line.is_empty() && is_agreed(line)));
+    let templates = Vec::from_iter(COMMANDS.lines().filter(|line| !line.is_empty()));
     for _ in 0..crate::sweep::sweep(2_000) {
         let first = group.below(templates.len() - 12);
         let steps = [(); 3].map(|()| {
@@ -154,4 +157,61 @@ fn draft_counts_only_what_a_command_reaches() {
         draft.step(&step(line), &mut (1 << 30), &mut Vec::new());
         assert_eq!(draft.work() < 200_000, is_cheap, "{line}: {}", draft.work());
     }
+}
+
+/// The keys that templates name. Those with a 0 have 2 MB, and the other sets three members.
+fn mixed() -> Group {
+    let mut group = Group::filled(7, "", 20);
+    group.stored.set_level(7);
+    for (start, item) in [("hset H0", "# 1"), ("sadd T0", "#"), ("rpush L0", "#"), ("zadd Z0", "2 #")] {
+        let item = |n| format!(" {}", item.replace('#', &format!("m{n:0999}")));
+        group.apply(step(&format!("{start}{}", String::from_iter((0..2_000).map(item)))));
+    }
+    ["setrange S0 2000000 x", "del T1 Z1", "sadd T1 w w w", "zadd Z1 f w f w f w"]
+        .iter()
+        .for_each(|line| group.run(line));
+    group
+}
+
+/// The memory that a call takes on disk, where it holds every page that it reads until it ends. Its changes are dropped.
+fn loaded_bytes(group: &Group, step: &[u8]) -> usize {
+    let mut stored = StoredGroup::open(&group.rows, GroupId(1)).unwrap();
+    stored.set_level(7);
+    let payload = &group.limited(transaction(&[], &[step]), u8::MAX);
+    let entry = ApplyEntry { slot: 0, group: GroupId(1), index: LogIndex(1), payload };
+    peak_of(|| stored.apply(&group.rows, &[entry], &mut Replies::default()).unwrap())
+}
+
+/// 5fc7dd0 has these commands and no estimates, so only their real work may get them refused. That is measured in bytes: those loaded
+/// for a collection, and those copied for a string.
+#[test]
+fn random_command_that_touches_little_is_estimated_low() {
+    let (mut group, mut cheap, draws) = (mixed(), 0, crate::sweep::sweep(5_000) as usize);
+    for template in COMMANDS.lines().take_while(|line| !line.is_empty()).cycle().take(draws) {
+        let words = group.draw(template);
+        let (line, step, mut reply) = (words.join(" "), encode(&words), Vec::new());
+        let (is_read, is_call) = (step[0] == 1, Operation::ALL.iter().any(|it| it.name() == words[0]));
+        // VERSIONS hashes a string without copying it. A write by name among unequal scores counts the whole set.
+        if words[0] == "versions" || (!is_read && line.contains("bylex")) {
+            continue;
+        }
+        let mut draft = group.machine.draft(0, 0);
+        draft.query(&[b"S0"], &encode(&["exists", "none"]), &mut Vec::new());
+        let copied = peak_of(|| drop(draft.step(&step, &mut (1 << 30), &mut reply)));
+        let (nanos, real) = (draft.work(), if is_call { loaded_bytes(&group, &step) } else { copied });
+        drop(draft);
+        if real > 128 << 10 || matches!(Reply::decode(&reply), Ok(Reply::Failed(_))) {
+            continue;
+        }
+        assert!(nanos < 400_000, "{line} touches {real} bytes, but counts as {nanos} ns in a script");
+        // Only a read does the same each time. A store needs room to rewrite a string.
+        let times = if is_read { ((8 << 20) / real).min(2_200) } else { 1 };
+        let allowance = if is_call { 1 << 20 } else { u64::MAX };
+        assert!(
+            accepts(&mut group, (7, allowance), &line, times),
+            "{line} touches {real} bytes, but {times} are refused"
+        );
+        cheap += 1;
+    }
+    assert!(cheap > draws / 2, "{cheap}");
 }

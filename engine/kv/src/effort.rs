@@ -91,6 +91,7 @@ fn written_in_place(group: &Table, step: &Step<'_>) -> Option<u64> {
             let padding = offset.min(KEY_BYTES_MAX as u64).saturating_sub(Size::of(group.record(key)).string);
             Some(padding + value.len() as u64)
         }
+        Step::Command(Expire { expiry: Expiry::After(..=0), .. }) => Some(0),
         Step::Command(Expire { key, expiry, .. }) => {
             ((group.record(key)?.end() == NEVER) == (expiry == Expiry::Never)).then_some(0)
         }

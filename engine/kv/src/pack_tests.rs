@@ -125,3 +125,23 @@ fn parts_of_a_large_pack_have_blocks_of_one_size() {
     let others = pack.parts.iter().filter(|part| part.items.capacity() != PART_BYTES_MAX).count();
     assert!(others * 10 < pack.piece_count(), "{others} of {}", pack.piece_count());
 }
+
+/// 5fc7dd0 removes parts one by one, and its searches depend on where their `VecDeque` wraps around afterwards.
+#[test]
+fn removing_a_run_of_parts_leaves_the_layout_of_single_removals() {
+    for seed in 0..100 {
+        let below = |salt: u64, bound: usize| crate::digest::mix(4 * seed + salt) as usize % bound;
+        let run = counted::BLOCK_PARTS + below(1, 200);
+        let (index, len) = (below(2, 200), run + 200 + below(3, 200));
+        let parts = || {
+            let mut parts = std::collections::VecDeque::from(vec![Part { count: 1, ..Part::default() }; len]);
+            parts.reserve_exact(1);
+            parts.rotate_left(below(4, len));
+            parts
+        };
+        let (mut at_once, mut singly) = (counted::Counted::new(parts()), parts());
+        assert_eq!(at_once.remove_run(index, run), Some((run, 0)));
+        (0..run).for_each(|_| drop(singly.remove(index)));
+        assert_eq!(at_once.parts().as_slices().0.len(), singly.as_slices().0.len(), "seed {seed}");
+    }
+}
