@@ -1,11 +1,15 @@
 //! Comparing replicas, quarantining one that differs, and refilling it. Each test runs in memory and on disk.
 
+use std::ops::ControlFlow;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use logdrive::api::{DigestScheme, DiskSettings, Error, MergeRefusal, ReadPolicy};
-use logdrive::core::{Comparison, Event};
-use logdrive_shard::NodeId;
+use logdrive::api::{ChangesError, DigestScheme, DiskSettings, Error, MergeRefusal, ReadPolicy};
+use logdrive::core::{Comparison, Event, FeedRequest};
+use logdrive::maintenance::{BackupOptions, RecoverOptions, backup, plan_recovery, recover};
+use logdrive::wire::maintenance::Question;
+use logdrive::wire::maintenance::backup::OpenBase;
+use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::simulated::groups::{by_id, dynamic, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
@@ -28,7 +32,7 @@ fn clusters(digest_scheme: DigestScheme) -> impl Iterator<Item = Cluster> {
     })
 }
 
-fn lose_write(cluster: &mut Cluster, group: u64, nodes: &[u8]) {
+pub(crate) fn lose_write(cluster: &mut Cluster, group: u64, nodes: &[u8]) {
     let payload = &[&[b'#', KEY, b'!'], nodes].concat();
     let write = |cluster: &mut Cluster, node| {
         cluster.ask(node, |port, token| Event::Propose { port, token, slot: by_id(group), payload })
@@ -72,7 +76,7 @@ fn wait<T>(cluster: &mut Cluster, result: Receiver<T>, load: Option<u64>) -> T {
     panic!("no result:\n{}", cluster.describe(GROUP));
 }
 
-fn compare(cluster: &mut Cluster, group: u64, trusted: u32) -> Comparison {
+pub(crate) fn compare(cluster: &mut Cluster, group: u64, trusted: u32) -> Comparison {
     cluster.run_for(ms(1_500));
     let result = begin_comparison(cluster, cluster.leading(group).unwrap(), group, trusted);
     let comparison = wait(cluster, result, None).unwrap();
@@ -385,5 +389,87 @@ fn refill_ends_without_effect_if_the_operator_trusts_the_replica_after_all() {
         cluster.tamper = None;
         cluster.run_for(ms(10_000));
         assert_eq!((cluster.leading(GROUP), cluster.count(GROUP, KEY)), (Some(3), Ok(1)));
+    }
+}
+
+#[test]
+fn quarantined_replica_serves_no_feed_until_it_is_refilled() {
+    for mut cluster in clusters(SLICED) {
+        let read_next_write = |cluster: &mut Cluster, node| {
+            let (from, (sender, batch)) =
+                (cluster.replica_status(1, GROUP).unwrap().raft.last.next(), channel());
+            cluster.put(GROUP, 7);
+            cluster.run_for(ms(100));
+            let reply = Box::new(move |batch| sender.send(batch).unwrap());
+            cluster.core(node).request_changes(FeedRequest { group: GroupId(GROUP), from, reply });
+            cluster.wake(node);
+            wait(cluster, batch, None).map(|(changes, _)| changes.len())
+        };
+        lose_write(&mut cluster, GROUP, &[3]);
+        compare(&mut cluster, GROUP, 0);
+        assert_eq!(read_next_write(&mut cluster, 2), Ok(1));
+        assert!(matches!(read_next_write(&mut cluster, 3), Err(ChangesError::ReplicaFailed { .. })));
+        refill(&mut cluster, 3, GROUP, None).unwrap();
+        compare(&mut cluster, GROUP, 0);
+        assert_eq!(read_next_write(&mut cluster, 3), Ok(1));
+    }
+}
+
+#[test]
+fn backup_fails_rather_than_copy_a_quarantined_replica() {
+    for mut cluster in clusters(SLICED) {
+        let back_up_from = |cluster: &mut Cluster, source| {
+            let (mut transport, dir) = (cluster.transport(), tempfile::tempdir().unwrap());
+            transport.intercept = Box::new(move |_, node, kind| kind != OpenBase::KIND || node == source);
+            let mut options = BackupOptions::default();
+            (options.patience, options.skips_syncs) = (ms(3_000), true);
+            backup(&mut transport, dir.path(), &options, &mut |_| ControlFlow::Continue(()))
+        };
+        lose_write(&mut cluster, GROUP, &[3]);
+        back_up_from(&mut cluster, 3).unwrap();
+        compare(&mut cluster, GROUP, 0);
+        back_up_from(&mut cluster, 2).unwrap();
+        let refused = back_up_from(&mut cluster, 3).unwrap_err().to_string();
+        assert!(refused.contains("is quarantined"), "{refused}");
+    }
+}
+
+/// Recovers [`GROUP`]. Returns the survivor that it continues from, and those that are quarantined.
+fn recover_without(cluster: &mut Cluster, lost: &[u32]) -> (u32, Vec<u32>) {
+    cluster.run_for(ms(3_000));
+    let options = RecoverOptions::new(&Vec::from_iter(lost.iter().copied().map(NodeId)));
+    let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
+    let done = recover(&mut cluster.transport(), &options, &plan).unwrap();
+    let [planned, done] =
+        [&plan, &done].map(|plan| plan.groups.iter().find(|it| it.group.0 == GROUP).unwrap());
+    assert_eq!(planned, done);
+    cluster.run_for(ms(10_000));
+    (done.node.0, ids(&done.quarantined))
+}
+
+#[test]
+fn recovery_prefers_a_sound_survivor_to_a_longer_quarantined_log() {
+    for mut cluster in clusters(SLICED) {
+        cluster.must_operate(GROUP, move_to(&[1, 2, 3, 4]));
+        lose_write(&mut cluster, GROUP, &[3]);
+        compare(&mut cluster, GROUP, 0);
+        cluster.kill(4);
+        cluster.put(GROUP, 7);
+        cluster.kill_each([1, 2]);
+        cluster.start(4);
+        assert_eq!(recover_without(&mut cluster, &[1, 2]), (4, vec![3]));
+        assert_eq!([KEY, 7].map(|key| cluster.local_count(3, GROUP, key)), [Ok(1), Ok(0)]);
+        assert_eq!(evidence(&mut cluster, 3).len(), 1);
+    }
+}
+
+#[test]
+fn recovery_reports_that_its_only_survivor_is_quarantined() {
+    for mut cluster in clusters(SLICED) {
+        lose_write(&mut cluster, GROUP, &[3]);
+        compare(&mut cluster, GROUP, 0);
+        cluster.kill_each([1, 2]);
+        assert_eq!(recover_without(&mut cluster, &[1, 2]), (3, vec![3]));
+        assert_eq!([1, KEY].map(|key| cluster.count(GROUP, key)), [Ok(1), Ok(0)]);
     }
 }

@@ -1,9 +1,15 @@
 //! Recoveries of the test cluster, in cases that the simulator does not draw: unusable survivors, and a second loss.
 
+use std::time::Duration;
+
 use logdrive::api::DiskSettings;
-use logdrive::maintenance::{RecoverError, RecoverOptions, RecoveryPlan, plan_recovery, recover};
+use logdrive::maintenance::{
+    RecoverError, RecoverOptions, RecoveryPlan, Transport, TransportError, plan_recovery, recover,
+};
 use logdrive::node::LEVEL_WITH_LIMITS;
-use logdrive_shard::{GroupId, NodeId};
+use logdrive::wire::maintenance::Question;
+use logdrive::wire::maintenance::recovery::SurveyQuarantines;
+use logdrive_shard::{GroupId, Moment, NodeId};
 use logdrive_testkit::simulated::groups::{create, dynamic};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
@@ -154,4 +160,50 @@ fn second_recovery_starts_beyond_a_first_that_only_left_its_fence() {
     assert!(run(&mut cluster, &options(&[chosen, 3, 4, 5])).groups[0].last < first);
     let second = cluster.must_write(1, b"new");
     assert!(second.0 > first.0 + (1 << 39), "{second} after {first}");
+}
+
+/// Reaches nodes of a build without quarantines, and passes on only the text of their errors.
+struct OlderNodes<T>(T);
+
+impl<T: Transport> Transport for OlderNodes<T> {
+    fn nodes(&mut self) -> Result<Vec<NodeId>, TransportError> {
+        self.0.nodes()
+    }
+
+    fn exchange(
+        &mut self,
+        mut requests: Vec<(NodeId, Vec<u8>)>,
+        patience: Duration,
+    ) -> Vec<Result<Vec<u8>, TransportError>> {
+        for (_, request) in requests.iter_mut().filter(|(_, request)| request[1] == SurveyQuarantines::KIND) {
+            request[1] = u8::MAX;
+        }
+        let replies = self.0.exchange(requests, patience).into_iter();
+        replies.map(|reply| reply.map_err(|error| error.to_string().into())).collect()
+    }
+
+    fn sleep(&mut self, time: Duration) {
+        self.0.sleep(time);
+    }
+
+    fn now(&self) -> Moment {
+        self.0.now()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        self.0.unix_ms()
+    }
+
+    fn exclude(&mut self, on: NodeId, lost: &[NodeId], patience: Duration) -> Result<(), TransportError> {
+        self.0.exclude(on, lost, patience)
+    }
+}
+
+#[test]
+fn nodes_that_know_no_quarantines_are_recovered() {
+    let mut cluster = on_disk(3);
+    lose(&mut cluster, &[2, 3]);
+    let (mut transport, options) = (OlderNodes(cluster.transport()), options(&[2, 3]));
+    let plan = plan_recovery(&mut transport, &options).unwrap();
+    assert_eq!(outcome(&recover(&mut transport, &options, &plan).unwrap()), (vec![1, 2, CREATED], vec![]));
 }

@@ -1,7 +1,10 @@
 //! A follower sends snapshots for a leader that is at its transfer limit.
 
+use logdrive::api::DigestScheme;
 use logdrive::core::TransferStep;
 use logdrive_testkit::simulated::{Cluster, Setup, ms, payload};
+
+use crate::core_comparisons::{compare, lose_write};
 
 const GROUPS: u64 = 4;
 /// The leader of all groups, the up-to-date follower, and the lagging node.
@@ -147,6 +150,22 @@ fn follower_without_useful_snapshot_declines_relay() {
     cluster.settle();
     let [leader, helper] = [LEADER, HELPER].map(|node| cluster.core(node).transfer_counters());
     assert!(leader.relayed >= 1 && helper.begun == before, "{leader:?} {helper:?}");
+}
+
+#[test]
+fn quarantined_follower_relays_no_snapshot() {
+    let digest_scheme = DigestScheme::SnapshotBytes { version: 1 };
+    let mut cluster = led_by_one_node(Setup { level: 7, digest_scheme, ..setup() });
+    for group in 1..=GROUPS {
+        lose_write(&mut cluster, group, &[HELPER as u8]);
+        assert_eq!(compare(&mut cluster, group, 0).quarantined.len(), 1);
+    }
+    cluster.partition(&[&[LEADER, HELPER], &[AWAY]]);
+    fill_and_compact(&mut cluster, &[LEADER, HELPER]);
+    cluster.heal();
+    cluster.run_until(ms(60_000), |cluster| brought_up(cluster) == GROUPS);
+    let [leader, helper] = [LEADER, HELPER].map(|node| cluster.core(node).transfer_counters());
+    assert_eq!((leader.relayed, helper.begun), (0, 0));
 }
 
 #[test]

@@ -4,17 +4,19 @@ use logdrive_shard::{LogIndex, Moment};
 use logdrive_wal::Disk;
 
 use crate::activities::lifecycle::copies::end_copy;
-use crate::activities::lifecycle::refound::survey;
+use crate::activities::lifecycle::refound::{quarantines, survey};
 use crate::api::{Error, StateMachine};
 use crate::ids::{CoreId, PortId};
 use crate::inner::Inner;
 use crate::state::Core;
 use crate::wire::maintenance::common::{Describe, Description};
 use crate::wire::maintenance::copies::EndCopy;
-use crate::wire::maintenance::recovery::{Abandon, Discard, Dissolve, Fence, Probe, Refound, Survey};
+use crate::wire::maintenance::recovery::{
+    Abandon, Discard, Dissolve, Fence, Probe, Refound, Survey, SurveyQuarantines,
+};
 use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
 
-/// The answer to a request that cannot be read.
+/// The answer to a request that cannot be read. A recovery recognises an older build by it.
 const UNREADABLE: Error = Error::QueryFailed;
 
 /// The core that a request of a `Transport` is for.
@@ -73,6 +75,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             16..48 => self.inner.backup_handler().on_backup_question(from, request).ok_or(UNREADABLE),
             Survey::KIND => at_once(request, |question| {
                 survey(&self.inner.parts, &self.inner.rafts, &self.inner.sessions, question)
+            }),
+            SurveyQuarantines::KIND => at_once(request, |SurveyQuarantines(question)| {
+                let Inner { parts, rafts, sessions, .. } = &self.inner;
+                let surveyed = survey(parts, rafts, sessions, question);
+                let known =
+                    surveyed.replicas.iter().map(|report| quarantines(parts, sessions, report)).collect();
+                (surveyed, known)
             }),
             Probe::KIND => at_once(request, |question| self.inner.lifecycle_handler().probe(question)),
             Fence::KIND => at_once(request, |question| self.inner.lifecycle_handler().fence(question)),

@@ -8,7 +8,7 @@ use logdrive_shard::{
 
 use super::families::{Families, has_cut};
 use super::merges::Merges;
-use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of};
+use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of, quarantined};
 use super::types::{GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan};
 use crate::mutant;
 use crate::wire::groups::Parent;
@@ -57,6 +57,7 @@ impl Choice<'_> {
             voters: self.voters.clone(),
             cuts: self.cuts.iter().map(|cut| cut.0).collect(),
             from_parent: None,
+            quarantined: quarantined(self.survivors).collect(),
         }
     }
 }
@@ -167,14 +168,14 @@ fn has_lost_its_id(census: &Census, healthy: &BTreeSet<GroupKey>, key: &GroupKey
     rivals(census, key).any(|(rival, _)| (rank(rival), rival) > (rank(key), key))
 }
 
-fn known_commit(survivors: &[Survivor]) -> LogEnd {
-    survivors.iter().map(Survivor::commit).max_by_key(|commit| commit.index).unwrap_or_default()
+fn known_commit<'a>(survivors: impl IntoIterator<Item = &'a Survivor>) -> LogEnd {
+    survivors.into_iter().map(Survivor::commit).max_by_key(|commit| commit.index).unwrap_or_default()
 }
 
-/// The newest log among those that hold everything that a survivor knows to be committed. A newer one that does not was overwritten by
+/// The newest [`eligible`] log among those that hold everything that another knows to be committed. A newer one that does not was overwritten by
 /// the lost nodes. A hindered copy yields only to an equal one. `None` if no survivor has any state.
 fn choose(group: GroupId, survivors: &[Survivor]) -> Option<&Survivor> {
-    let commit = known_commit(survivors);
+    let commit = known_commit(eligible(survivors));
     let rank = |survivor: &&Survivor| {
         let reach = if survivor.holds(commit) { commit.index } else { survivor.commit().index };
         let reach = if mutant::RECOVERS_FROM_NEWEST.on() { LogIndex(0) } else { reach };
@@ -183,7 +184,7 @@ fn choose(group: GroupId, survivors: &[Survivor]) -> Option<&Survivor> {
         let is_voter = survivor.membership.is_voter(survivor.node());
         (reach, survivor.last(), survivor.report.problem.is_none(), is_voter, turn)
     };
-    survivors.iter().filter(|survivor| survivor.has_state()).max_by_key(rank)
+    eligible(survivors).filter(|survivor| survivor.has_state()).max_by_key(rank)
 }
 
 /// The node on which a configured group starts again as empty. Every node has a slot for it.

@@ -3,7 +3,7 @@
 use super::*;
 use crate::ids::CoreId;
 use crate::wire::groups::GroupOrigin;
-use crate::wire::maintenance::recovery::ReplicaReport;
+use crate::wire::maintenance::recovery::{Quarantines, ReplicaReport};
 
 const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 const PARENT: GroupId = GroupId(1);
@@ -77,6 +77,40 @@ fn hindered_survivor_yields_only_to_an_equal_one_or_on_request() {
     options.give_up = vec![PARENT];
     let planned = plan(groups(), &options).unwrap().groups.remove(0);
     assert_eq!((planned.node, planned.commit, planned.last), (NodeId(2), LogIndex(9), LogIndex(5)));
+}
+
+/// A survivor that has applied its whole log, and knows these nodes to be quarantined.
+fn knowing(node: u32, applied: u64, nodes: &[u32]) -> Survivor {
+    let quarantines = Quarantines { applied, nodes: nodes.to_vec() };
+    Survivor { quarantines, ..survivor(node, &[(2, applied)], None) }
+}
+
+#[test]
+fn quarantined_survivor_yields_to_any_sound_one() {
+    let planned = plan_one(vec![knowing(1, 9, &[1]), knowing(2, 5, &[])]);
+    assert_eq!((planned.node, planned.commit, planned.last), (NodeId(2), LogIndex(9), LogIndex(5)));
+    assert_eq!(planned.quarantined, [NodeId(1)]);
+    let unaware = survivor(1, &[(2, 4), (2, 9)], None);
+    assert_eq!(plan_one(vec![unaware, knowing(2, 5, &[1])]).node, NodeId(2));
+    let planned = plan_one(vec![knowing(1, 9, &[1, 2, 3]), knowing(2, 5, &[])]);
+    assert_eq!((planned.node, planned.quarantined), (NodeId(1), NODES.to_vec()));
+}
+
+#[test]
+fn quarantine_that_has_ended_is_ignored() {
+    let planned = plan_one(vec![knowing(1, 9, &[]), knowing(2, 5, &[1])]);
+    assert_eq!((planned.node, planned.quarantined), (NodeId(1), Vec::new()));
+}
+
+#[test]
+fn merge_that_only_a_quarantined_survivor_has_made_does_not_end_the_right_group() {
+    let mut merged = knowing(1, 40, &[1]);
+    merged.report.absorbed = vec![(CHILD.0, 30)];
+    let mut behind = knowing(2, 25, &[]);
+    behind.report.committed_membership = 21;
+    let right = (child_key(CHILD, PARENT, RESERVED_AT), vec![knowing(2, 25, &[])]);
+    let planned = plan(vec![((PARENT, Vec::new()), vec![merged, behind]), right], &RecoverOptions::new(&[]));
+    assert!(planned.unwrap().groups.iter().map(|it| (it.group, it.node.0)).eq([(PARENT, 2), (CHILD, 2)]));
 }
 
 #[test]

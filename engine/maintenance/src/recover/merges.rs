@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
 
-use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of};
+use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of};
 use crate::mutant;
 
 /// The merges that the surviving states include.
@@ -40,7 +40,7 @@ impl Merges {
         }
         let mut heard = Vec::new();
         for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERS_ABSORBED.on()) {
-            for &(right, index) in survivors.iter().flat_map(|survivor| &survivor.report.absorbed) {
+            for &(right, index) in eligible(survivors).flat_map(|survivor| &survivor.report.absorbed) {
                 let (right, index) = (GroupId(right), LogIndex(index));
                 match ancestor_at(census, key, index) {
                     Some(left) => heard.push((right, left, index)),
@@ -100,7 +100,8 @@ impl Merges {
             census.replicas_of(left).any(Survivor::has_state)
                 && !census.with_id(left).any(|(_, survivors)| is_removed(survivors))
                 && census
-                    .replicas_of(left)
+                    .with_id(left)
+                    .flat_map(|(_, survivors)| eligible(survivors))
                     .all(|survivor| survivor.report.committed_membership < absorbed_at.0)
         };
         match self.absorbed.get(&group) {

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use logdrive_shard::{GroupId, Intent, LogEnd, LogIndex, Membership, NodeId, ReplicaNumber, Term};
 
 use super::types::RecoverError;
+use crate::api::Error;
 use crate::ask::{PATIENCE, Place, ask};
 use crate::transport::Transport;
 use crate::wire::bytes::Reader;
 use crate::wire::groups::{GroupOrigin, Parent};
 use crate::wire::maintenance::Question;
-use crate::wire::maintenance::recovery::{ReplicaReport, SURVEYED_MAX, Survey};
+use crate::wire::maintenance::recovery::{
+    Quarantines, ReplicaReport, SURVEYED_MAX, Survey, SurveyQuarantines, Surveyed,
+};
 
 /// The id and the encoded origin. Two callers that race for an id may create two groups.
 pub(super) type GroupKey = (GroupId, Vec<u8>);
@@ -25,13 +28,15 @@ pub(super) struct Survivor {
     pub(super) retired_by: Option<(LogIndex, Membership)>,
     /// Its commit index, if it is hindered and to be given up. It then appears empty already.
     pub(super) given_up: Option<LogIndex>,
+    pub(super) quarantines: Quarantines,
 }
 
 impl Survivor {
     pub(super) fn new(place: Place, report: ReplicaReport) -> Survivor {
         let decode = |bytes: &[u8]| Membership::decode(bytes).unwrap_or_default();
         let retired_by = report.retired_by.as_ref().map(|by| (LogIndex(by.0), decode(&by.1)));
-        Survivor { place, membership: decode(&report.membership), retired_by, report, given_up: None }
+        let (membership, quarantines) = (decode(&report.membership), Quarantines::default());
+        Survivor { place, membership, retired_by, report, given_up: None, quarantines }
     }
 
     pub(super) fn node(&self) -> NodeId {
@@ -79,6 +84,20 @@ impl Survivor {
 
 fn end(run: Option<&(u64, u64)>) -> LogEnd {
     run.map_or_else(LogEnd::default, |run| LogEnd { term: Term(run.0), index: LogIndex(run.1) })
+}
+
+/// The survivors with a quarantined state, according to the one that has applied the most.
+pub(super) fn quarantined(survivors: &[Survivor]) -> impl Iterator<Item = NodeId> {
+    let newest = survivors.iter().map(|survivor| &survivor.quarantines).max_by_key(|known| known.applied);
+    let nodes = survivors.iter().filter(|survivor| survivor.has_state()).map(Survivor::node);
+    nodes.filter(move |node| newest.is_some_and(|known| known.nodes.contains(&node.0)))
+}
+
+/// The survivors that a group may continue from. Beside a sound state, a quarantined one counts as lost, however long its log is.
+pub(super) fn eligible(survivors: &[Survivor]) -> impl Iterator<Item = &Survivor> + Clone {
+    let is_sound = |survivor: &Survivor| quarantined(survivors).all(|node| node != survivor.node());
+    let has_sound = survivors.iter().any(|survivor| survivor.has_state() && is_sound(survivor));
+    survivors.iter().filter(move |survivor| !has_sound || is_sound(survivor))
 }
 
 /// Whether the group's removal was committed. A creation or split that was called off leaves a removal at index 1.
@@ -138,20 +157,47 @@ pub(super) fn take_census(transport: &mut dyn Transport, cores: &[Place]) -> Res
     let mut census = Census::default();
     let mut open: Vec<_> = cores.iter().map(|place| (*place, Survey { from: 0 })).collect();
     while !open.is_empty() {
-        let answers = ask_all(transport, &open)?;
-        for ((place, _), answer) in std::mem::take(&mut open).into_iter().zip(answers) {
+        let answers = survey(transport, &open)?;
+        for ((place, _), (answer, known)) in std::mem::take(&mut open).into_iter().zip(answers) {
             census.logs.entry(place).or_insert((answer.boot, answer.durable));
             if let Some(last) = answer.replicas.get(SURVEYED_MAX - 1) {
                 open.push((place, Survey { from: last.group.saturating_add(1) }));
             }
-            for report in answer.replicas {
+            let known = known.into_iter().chain(std::iter::repeat_with(Quarantines::default));
+            for (report, quarantines) in answer.replicas.into_iter().zip(known) {
                 let key = (GroupId(report.group), report.origin.clone());
-                census.groups.entry(key).or_default().push(Survivor::new(place, report));
+                census
+                    .groups
+                    .entry(key)
+                    .or_default()
+                    .push(Survivor { quarantines, ..Survivor::new(place, report) });
             }
         }
     }
     census.groups.values_mut().for_each(|survivors| survivors.sort_by_key(|survivor| survivor.place));
     Ok(census)
+}
+
+/// A build that cannot read the question has no quarantines either, and gets the older one.
+fn survey(
+    transport: &mut dyn Transport,
+    cores: &[(Place, Survey)],
+) -> Result<Vec<(Surveyed, Vec<Quarantines>)>, RecoverError> {
+    let questions =
+        Vec::from_iter(cores.iter().map(|(place, survey)| (*place, SurveyQuarantines(survey.clone()))));
+    let mut answers = Vec::new();
+    for (asked, answer) in cores.iter().zip(ask(transport, &questions, PATIENCE)) {
+        match answer {
+            Ok(answer) => answers.push(answer),
+            // A transport may pass on only the text of an error.
+            Err(error) if error.to_string().contains(&Error::QueryFailed.to_string()) => {
+                let older = ask_all(transport, std::slice::from_ref(asked))?;
+                answers.extend(older.into_iter().map(|surveyed| (surveyed, Vec::new())));
+            }
+            Err(error) => return Err(RecoverError::Unreachable { node: asked.0.0, error }),
+        }
+    }
+    Ok(answers)
 }
 
 /// Fails unless every core answers.

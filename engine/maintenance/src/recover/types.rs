@@ -99,7 +99,7 @@ pub struct GroupRecovery {
     /// The end of that log; 0 for a group that starts again as empty. Any later write is lost, even if it was acknowledged.
     pub last: LogIndex,
     /// The highest index that a survivor knows to be committed. Entries after it are kept, although they may never have been
-    /// acknowledged. It is beyond `last` only if a better copy is given up.
+    /// acknowledged. It is beyond `last` only if a longer copy is given up or quarantined.
     pub commit: LogIndex,
     /// The voters according to that log.
     pub old_voters: Vec<NodeId>,
@@ -109,6 +109,8 @@ pub struct GroupRecovery {
     pub cuts: Vec<GroupId>,
     /// The parent, if the group gets its state only when that one's log is applied.
     pub from_parent: Option<GroupId>,
+    /// The survivors whose state a comparison has quarantined. `node` is one of them only if no other survivor has any state.
+    pub quarantined: Vec<NodeId>,
 }
 
 /// Why a recovery did not begin, or did not finish. It can always be repeated, and then continues where it stopped.

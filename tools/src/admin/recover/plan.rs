@@ -27,6 +27,8 @@ pub(super) struct Plan {
     pub(super) without_survivor: Vec<Unrecoverable>,
     /// The children of splits that are called off.
     unborn: Vec<u64>,
+    /// The groups that continue from a quarantined replica, including the catalog.
+    from_quarantined: Vec<u64>,
     pub(super) catalog: CatalogFate,
 }
 
@@ -42,6 +44,7 @@ pub(super) struct Recovered {
     voters: Vec<u32>,
     cuts: Vec<u64>,
     from_parent: Option<u64>,
+    quarantined: Vec<u32>,
 }
 
 /// See [`logdrive::maintenance::HinderedGroup`].
@@ -109,6 +112,7 @@ impl Plan {
             voters: nodes(&planned.voters),
             cuts: ids(&planned.cuts),
             from_parent: planned.from_parent.map(|parent| parent.0),
+            quarantined: nodes(&planned.quarantined),
         };
         let unborn = ids(&plan.unborn);
         let gone = survey
@@ -127,6 +131,7 @@ impl Plan {
         };
         let kept =
             plan.groups.iter().filter(|planned| is_data(&planned.group.0) && !starts_empty(plan, planned));
+        let doubtful = plan.groups.iter().filter(|planned| planned.quarantined.contains(&planned.node));
         Plan {
             lost: lost.to_vec(),
             survivors: nodes(&plan.survivors),
@@ -139,6 +144,7 @@ impl Plan {
                 .collect(),
             without_survivor: gone.into_iter().map(|(group, slots)| Unrecoverable { group, slots }).collect(),
             unborn,
+            from_quarantined: doubtful.map(|planned| planned.group.0).collect(),
             catalog,
         }
     }
@@ -168,6 +174,14 @@ impl Plan {
         if !self.groups.is_empty() {
             let _ = write!(text, "\n{}", self.groups_text());
         }
+        if !self.from_quarantined.is_empty() {
+            let _ = writeln!(
+                text,
+                "\nThese groups have only QUARANTINED survivors, whose data differed from the other members' and may be wrong: {}\n\
+                 The recovery ends their quarantine. A backup may be the better choice.",
+                listed(&self.from_quarantined)
+            );
+        }
         if !self.hindered.is_empty() {
             let _ = write!(text, "\n{}", self.hindered_text());
         }
@@ -191,7 +205,10 @@ impl Plan {
     fn groups_text(&self) -> String {
         let mut groups: Vec<_> = self.groups.iter().collect();
         groups.sort_by_key(|group| {
-            group.cuts.is_empty() && group.from_parent.is_none() && group.commit <= group.last
+            group.cuts.is_empty()
+                && group.from_parent.is_none()
+                && group.commit <= group.last
+                && group.quarantined.is_empty()
         });
         let head = ["group", "slots", "survivor", "voters", "may be lost"];
         let mut text = table(&head, groups.iter().map(|group| group.row()));
@@ -266,6 +283,9 @@ impl Recovered {
             let _ =
                 write!(loss, "; it missed the split of group {}, which keeps its slots", listed(&self.cuts));
         }
+        if !self.quarantined.is_empty() {
+            let _ = write!(loss, "; node {} is quarantined", listed(&self.quarantined));
+        }
         let voters = format!("{} -> {}", listed(&self.old_voters), listed(&self.voters));
         vec![
             self.group.to_string(),
@@ -307,5 +327,12 @@ mod tests {
             text.contains("missed the split of group 10001") && text.contains("5000    node 2"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn plan_names_quarantined_survivors() {
+        let groups = vec![Recovered { group: 7, node: 3, quarantined: vec![3], ..Recovered::default() }];
+        let text = Plan { groups, from_quarantined: vec![7], ..Plan::default() }.text(false);
+        assert!(text.contains("node 3 is quarantined") && text.contains("may be wrong: 7\n"), "{text}");
     }
 }

@@ -19,8 +19,8 @@ use crate::rafts::Rafts;
 use crate::wire::EntryKind;
 use crate::wire::groups::GroupOrigin;
 use crate::wire::maintenance::recovery::{
-    Abandon, Discard, Dissolve, Fence, Fenced, Position, Probe, Refound, ReplicaReport, SURVEYED_MAX, Survey,
-    Surveyed,
+    Abandon, Discard, Dissolve, Fence, Fenced, Position, Probe, Quarantines, Refound, ReplicaReport,
+    SURVEYED_MAX, Survey, Surveyed,
 };
 
 impl LifecycleHandler<'_> {
@@ -135,6 +135,14 @@ pub(crate) fn survey(parts: &Parts, rafts: &Rafts, sessions: &Sessions, Survey {
     };
     let replicas = groups.iter().filter_map(report).take(SURVEYED_MAX).collect();
     Surveyed { boot: parts.boot, durable: parts.log.wal().durable().0, replicas }
+}
+
+/// What a replica knows of its group's quarantines. A tombstone knows nothing.
+pub(crate) fn quarantines(parts: &Parts, sessions: &Sessions, report: &ReplicaReport) -> Quarantines {
+    let Some(slot) = parts.groups.slot_of(GroupId(report.group)) else { return Quarantines::default() };
+    let members = sessions.difference(slot).map_or(&[][..], |difference| &difference.members);
+    let nodes = members.iter().filter(|(_, is_quarantined)| *is_quarantined).map(|(node, _)| node.0);
+    Quarantines { applied: parts.groups[slot].applied.0, nodes: nodes.collect() }
 }
 
 fn report_replica(group: GroupId, origin: Option<&GroupOrigin>, replica: &LocalReplica) -> ReplicaReport {

@@ -12,6 +12,7 @@ questions! {
     52 Discard -> (),
     53 Abandon -> (),
     54 Dissolve -> (),
+    55 SurveyQuarantines -> (Surveyed, Vec<Quarantines>),
 }
 
 /// The most replicas in one answer to a [`Survey`].
@@ -29,6 +30,17 @@ pub struct Surveyed {
     /// The ticket up to which the log is durable.
     pub durable: u64,
     pub replicas: Vec<ReplicaReport>,
+}
+
+/// A [`Survey`] that also lists [`Quarantines`] for each replica, in the same order. Builds without feature level 7 cannot read it.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct SurveyQuarantines(pub Survey);
+
+/// The members that are quarantined, according to the entries that one replica has applied.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub struct Quarantines {
+    pub applied: u64,
+    pub nodes: Vec<u32>,
 }
 
 /// A term and an index in a group's log.
