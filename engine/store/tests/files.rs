@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use logdrive::api::{ApplyEntry, DiskMachine, Replies, Shortage};
-use logdrive::kv::{AnyCommand, Command, Expiry, Query, Reply};
+use logdrive::kv::{AnyCommand, Command, Expiry, Operation, Query, Reply};
 use logdrive_shard::{GroupId, LogIndex};
 use logdrive_store::{KvGroup, KvStore, Options, Tree};
 
-use crate::requests::{Random, encode, request, set};
+use crate::pair::Pair;
+use crate::requests::{Random, call, encode, request, set};
 
 pub(crate) fn options(dir: &Path) -> Options {
     let mut options = Options::new(dir.join("store"));
@@ -167,6 +168,30 @@ fn store_short_of_space_reclaims_deleted_keys_by_itself() {
     let store = KvStore::new(options);
     let group = store.open(GroupId(1)).unwrap();
     assert!((0..=255).all(|key| get(&store, &group, &[key]).as_ref() == (key % 3 > 0).then_some(&value)));
+}
+
+#[test]
+fn store_below_its_floor_still_loads_a_large_collection() {
+    let (mut source, elements) = (Pair::new(), [&[7; 1 << 20][..]; 10]);
+    source.apply(vec![call(Operation::RPush, &[&[&b"list"[..]], &elements[..]].concat())]);
+    let snapshot = source.snapshot();
+    // Three quarters of the shared room lie below the floor for writes, and half of it below that for loading.
+    for (shared_halves, has_room) in [(3, true), (8, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (system, mut options) = (rustix::fs::statvfs(dir.path()).unwrap(), options(dir.path()));
+        options.shared_bytes = system.f_bavail * system.f_frsize / 2 * shared_halves;
+        let store = KvStore::new(options);
+        store.set_level(7);
+        let mut group = store.open(GroupId(1)).unwrap();
+        let load = |piece| store.load(&mut group, piece).and_then(|_| store.commit(&mut [&mut group], &[]));
+        let loaded = snapshot.chunks(1 << 20).try_for_each(load);
+        assert_eq!(loaded.is_ok(), has_room, "{loaded:?}");
+        let mut other = store.open(GroupId(2)).unwrap();
+        let payload = set(b"key", elements[0], Expiry::Never);
+        let entry = ApplyEntry { slot: 0, group: GroupId(2), index: LogIndex(1), payload: &payload };
+        let applied = store.apply(&mut other, &[entry], &mut Replies::default());
+        assert!(applied.and_then(|()| store.commit(&mut [&mut other], &[])).is_err());
+    }
 }
 
 fn size_of_journals(store: &Path) -> u64 {

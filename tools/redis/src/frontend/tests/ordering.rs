@@ -112,6 +112,21 @@ fn read_refused_during_transfer_takes_later_reads_with_it() {
 }
 
 #[test]
+fn read_refused_during_transfer_off_a_full_log_takes_later_reads_with_it() {
+    let (mut fixture, key) = fixture();
+    let writer = fixture.connect();
+    fixture.send(writer, "SET bar 1\r\n");
+    fixture.fail(0, Error::OutOfSpace { used: 9, budget: 10 });
+    fixture.send(key, "GET {foo}expired\r\nGET foo\r\n");
+    fixture.fail(0, Error::Busy { why: Busy::Transferring, retry_after: Duration::from_millis(5) });
+    fixture.answer(0);
+    assert_eq!(fixture.received(key), "");
+    fixture.lead(group_of("foo"), NodeId(2));
+    fixture.pass(2);
+    assert_eq!(fixture.received(key), "-MOVED 12182 127.0.0.1:7002\r\n".repeat(2));
+}
+
+#[test]
 fn requests_without_a_leader_wait_for_one_and_keep_their_order() {
     let (mut fixture, key) = fixture();
     let group = group_of("foo");
