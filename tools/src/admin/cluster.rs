@@ -87,6 +87,8 @@ pub(crate) struct ClusterClient {
     hint: String,
     /// Addresses whose last request got no answer.
     silent: BTreeSet<String>,
+    /// The address at which a request last timed out.
+    overdue: Option<String>,
 }
 
 impl ClusterClient {
@@ -103,6 +105,7 @@ impl ClusterClient {
             connections: BTreeMap::new(),
             hint: address.to_owned(),
             silent: BTreeSet::new(),
+            overdue: None,
         })
     }
 
@@ -144,6 +147,9 @@ impl ClusterClient {
         words: &[String],
     ) -> Result<T, RequestError> {
         let answer = self.connection(address).and_then(|node| node.ask(words));
+        if matches!(answer, Err(RequestError::TimedOut)) {
+            self.overdue = Some(address.to_owned());
+        }
         if matches!(answer, Err(RequestError::Redis(_) | RequestError::TimedOut)) {
             // The connection may be in the middle of a reply, so reconnect.
             self.connections.remove(address);
@@ -157,6 +163,18 @@ impl ClusterClient {
     /// Fetches a node's status.
     pub(crate) fn status(&mut self, address: &str) -> Result<NodeReport, RequestError> {
         self.connection(address)?.status()
+    }
+
+    /// Refuses the command line if it names a node that the cluster does not have.
+    pub(crate) fn check_known(&self, node: u32) -> Result<(), Failure> {
+        if self.nodes.iter().any(|known| known.node == node) {
+            return Ok(());
+        }
+        Err(Failure::with_help(
+            Exit::Refused,
+            format!("there is no node {node}"),
+            "`logdrive status` lists the nodes",
+        ))
     }
 
     /// The client address of a node.
@@ -199,6 +217,34 @@ impl ClusterClient {
         }
     }
 
+    /// Asks a group's leader for work that may outlast the timeout, and that a repeated request joins. Waits until `deadline` for a node
+    /// that is otherwise responsive, but not for an election.
+    pub(crate) fn await_leader<T: DeserializeOwned>(
+        &mut self,
+        words: &[String],
+        deadline: Deadline,
+    ) -> Result<T, AdminError> {
+        loop {
+            self.overdue = None;
+            let (answer, timeout) = (self.follow(words, Deadline::after(Duration::ZERO)), self.timeout);
+            let Some(address) = self.overdue.take().filter(|_| answer.is_err()) else { return answer };
+            if !self.connection(&address).is_ok_and(|node| node.is_alive(timeout)) {
+                self.connections.remove(&address);
+                return answer;
+            }
+            if deadline.is_over() {
+                let message = format!("{address} is still at work; repeat the command with a longer --wait");
+                return Err(AdminError::Refused(Box::new(Refusal {
+                    code: "TIMEOUT".to_owned(),
+                    message,
+                    ..Refusal::default()
+                })));
+            }
+            self.silent.remove(&address);
+            self.hint = address;
+        }
+    }
+
     /// Tries each node and follows its redirects, until one completes the request or refuses it outright.
     fn follow<T: DeserializeOwned>(&mut self, words: &[String], deadline: Deadline) -> Result<T, AdminError> {
         let mut next = vec![self.hint.clone()];
@@ -235,6 +281,7 @@ pub(crate) fn words(words: &[&str], numbers: &[u64]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader, Write};
     use std::net::TcpListener;
 
     use super::*;
@@ -251,11 +298,44 @@ mod tests {
             connections: BTreeMap::new(),
             hint: addresses[1].clone(),
             silent: BTreeSet::new(),
+            overdue: None,
         };
         let [over, later] = [0, 3_600].map(|seconds| Deadline::after(Duration::from_secs(seconds)));
         assert_eq!(cluster.search_stack(later)[2], addresses[1]);
         assert!(cluster.ask::<u64>(&addresses[1], &["STATUS".to_owned()]).is_err());
         assert_eq!(cluster.search_stack(over)[0], addresses[1]);
         assert_eq!(cluster.search_stack(later), [addresses[0].clone(), addresses[2].clone()]);
+    }
+
+    #[test]
+    fn long_work_is_awaited_while_its_node_answers_pings() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        // It ignores the work until it has been pinged.
+        std::thread::spawn(move || {
+            let mut was_pinged = false;
+            for stream in listener.incoming().flatten() {
+                for line in BufReader::new(&stream).lines().map_while(Result::ok) {
+                    was_pinged |= line == "PING";
+                    _ = (&stream).write_all(match line.as_str() {
+                        "CLIENT" => b"+OK\r\n",
+                        "PING" => b"+PONG\r\n",
+                        "WORK" if was_pinged => b"+7\r\n",
+                        _ => b"",
+                    });
+                }
+            }
+        });
+        let mut cluster = ClusterClient {
+            timeout: Duration::from_secs(1),
+            nodes: vec![KnownNode { node: 1, address: address.clone() }],
+            connections: BTreeMap::new(),
+            hint: address,
+            silent: BTreeSet::new(),
+            overdue: None,
+        };
+        let answer =
+            cluster.await_leader::<u64>(&words(&["WORK"], &[]), Deadline::after(Duration::from_secs(3_600)));
+        assert_eq!(answer.unwrap(), 7);
     }
 }

@@ -5,7 +5,7 @@ use logdrive::kv::Command;
 use logdrive_shard::{GroupId, LogIndex};
 use logdrive_store::{KvStore, Options};
 use logdrive_testkit_base::wait::wait_for;
-use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive};
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, text};
 use redis::Commands;
 use serde_json::json;
 
@@ -14,6 +14,7 @@ use super::doctor::{wait_for_findings, wait_for_no_findings};
 use super::load::{check_cluster, under_load};
 use super::on_disk::start;
 use super::placement::key_in;
+use super::resize::set_cores;
 
 /// The logs are long, so that no snapshot replaces a restarted node's state.
 const STORE: &str = "[store]\nengine = \"disk\"\nmemory_bytes = \"4 MiB\"\nreserve_bytes = 0\n";
@@ -75,4 +76,15 @@ fn differing_replica_is_found_under_load_and_refilled_from_the_other_store() {
     check_cluster(&cluster.addresses(), &written);
     assert_eq!(cluster.client().get(key), Ok(2));
     wait_for_no_findings(&cluster.nodes[0]);
+
+    for words in [["group", "digest", "1", "--trust=9"], ["group", "refill", "1", "9"]] {
+        let (code, said) = say(&cluster, &words);
+        assert!(code == 2 && said.contains("there is no node 9"), "{said}");
+    }
+    let config = &cluster.nodes[2].config;
+    let check = || logdrive(&["serve", "--check", "--config", config.to_str().unwrap()]);
+    assert!(check().status.success());
+    set_cores(&cluster.nodes[2], 3);
+    let refused = check();
+    assert!(refused.status.code() == Some(3) && text(&refused.stderr).contains("differed"), "{refused:?}");
 }

@@ -14,7 +14,7 @@ use super::placement::{done, wait_until_whole, words};
 const GROUPS: u64 = 4;
 const IN_MEMORY: &str = "[snapshots]\nevery_entries = 60\nkeep_trailing_entries = 5\n";
 
-fn set_cores(node: &Node, cores: u16) {
+pub(super) fn set_cores(node: &Node, cores: u16) {
     let config = std::fs::read_to_string(&node.config).unwrap();
     let line = config.lines().find(|line| line.starts_with("cores = ")).unwrap();
     edit(&node.config, line, &format!("cores = {cores}"));

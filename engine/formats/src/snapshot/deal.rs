@@ -37,14 +37,20 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> DealError {
     move |error| DealError::Io(path.to_owned(), error)
 }
 
+/// Fails if a core's directory has a file that is kept as evidence.
+pub fn check_no_evidence(dir: &Path) -> Result<(), DealError> {
+    let mut paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    if let Some(path) = paths.find(|path| is_evidence(&path.to_string_lossy())) {
+        let why = "it holds the data of a replica that differed, and would be lost: move it out of the data directory";
+        return Err(DealError::Io(path, io::Error::other(why)));
+    }
+    Ok(())
+}
+
 impl Verified {
     /// Checks every byte of a core's complete snapshots. A start makes up for a damaged one with compacted entries, which are not copied.
     pub fn all_in(dir: &Path) -> Result<Vec<Verified>, DealError> {
-        let mut paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        if let Some(path) = paths.find(|path| is_evidence(&path.to_string_lossy())) {
-            let why = "it holds the data of a replica that differed, and would be lost: move it out of the data directory";
-            return Err(DealError::Io(path, io::Error::other(why)));
-        }
+        check_no_evidence(dir)?;
         let files = if dir.exists() { find(dir).map_err(failed(dir))?.files } else { Vec::new() };
         files.into_iter().filter(|file| file.parent() == Some(dir)).map(Verified::new).collect()
     }

@@ -12,6 +12,7 @@ use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 use crate::runtime::identity::directory_writer::{create_directory, with_start};
 use crate::runtime::identity::verify::{Checker, verify};
+use crate::runtime::resize::check_evidence;
 
 impl Engine {
     /// Creates the data directory as a first start would: for a founder of a new cluster, or with `settings.join` for a new node of
@@ -40,6 +41,7 @@ impl Engine {
         let wal = settings.core.clone().checked().map_err(|error| StartError::Settings(error.into()))?.wal;
         let occupied = dir.exists() && has_subdirectories(dir)?;
         with_start(settings, occupied, |start| verify(dir, start, Checker::Bystander))?;
+        check_evidence(settings)?;
         wal.check(file_system_bytes).map(drop).map_err(|error| StartError::Log {
             core: 0,
             dir: dirs_of_core(dir, 0).log,

@@ -38,7 +38,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> CoresError {
     move |error| CoresError::Io { path: path.to_owned(), error }
 }
 
-fn not_dealt(error: DealError) -> CoresError {
+pub(super) fn not_dealt(error: DealError) -> CoresError {
     match error {
         DealError::Damaged(path) => CoresError::Damaged { path },
         DealError::Io(path, error) => CoresError::Io { path, error },

@@ -24,6 +24,8 @@ use crate::base::output::to_json;
 const INDEXES_MAX: usize = 64;
 /// After the deadline, an attempt that fails this slowly is the last. A leader waits for a member that lags, in each of its groups.
 const SLOW: Duration = Duration::from_secs(2);
+/// How long one group may take by default. The members read all of its state.
+const COMPARISON_MAX: Duration = Duration::from_secs(600);
 
 /// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -150,14 +152,15 @@ impl DigestSamples {
     }
 }
 
-/// Compares each group, and then repeats those that lacked a member.
+/// Compares each group, and then repeats those that lacked a member. A comparison in progress may outlast a deadline that is not strict.
 pub(super) fn digest(
     groups: &Groups,
     trusted: Option<u32>,
-    deadline: Deadline,
+    (deadline, is_strict): (Deadline, bool),
     common: &CommonArgs,
 ) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
+    trusted.map(|node| cluster.check_known(node)).transpose()?;
     let groups = selected_groups(groups, &mut cluster, common)?;
     let mut seen = Vec::from_iter(groups.iter().map(|_| DigestSamples::default()));
     let mut compared = Vec::from_iter(groups.iter().map(|group| DigestSamples::default().compare(*group)));
@@ -176,8 +179,9 @@ pub(super) fn digest(
                 continue;
             }
             let slow = Deadline::after(SLOW);
+            let limit = if is_strict { deadline } else { Deadline::after(COMPARISON_MAX) };
             *compared = match has_leaders || trusted.is_some() {
-                true => compare(&mut cluster, seen, (compared.group, trusted), is_last),
+                true => compare(&mut cluster, seen, (compared.group, trusted), limit, is_last),
                 false => seen.sample_and_compare(&mut cluster, compared.group),
             };
             if has_leaders && compared.is_unsettled() && slow.is_over() && deadline.is_over() {
@@ -205,10 +209,11 @@ pub(super) fn ask_leader(
     cluster: &mut ClusterClient,
     group: u64,
     trusted: Option<u32>,
+    deadline: Deadline,
 ) -> Result<GroupComparison, AdminError> {
     let numbers = Vec::from_iter([group].into_iter().chain(trusted.map(u64::from)));
     let Compared { digests, missing, quarantined } =
-        cluster.ask_leader(&words(&["GROUP", "COMPARE"], &numbers), Deadline::after(Duration::ZERO))?;
+        cluster.await_leader(&words(&["GROUP", "COMPARE"], &numbers), deadline)?;
     let mut seen = DigestSamples::default();
     seen.configuration.voters = digests.iter().map(|digest| digest.node).chain(missing).collect();
     digests.into_iter().for_each(|Digest { node, applied, digest, .. }| seen.add(node, applied, digest));
@@ -220,9 +225,10 @@ fn compare(
     cluster: &mut ClusterClient,
     seen: &mut DigestSamples,
     (group, trusted): (u64, Option<u32>),
+    deadline: Deadline,
     is_last: bool,
 ) -> GroupComparison {
-    ask_leader(cluster, group, trusted).unwrap_or_else(|failed| {
+    ask_leader(cluster, group, trusted, deadline).unwrap_or_else(|failed| {
         let refusal = failed.refusal();
         let compared =
             match is_last && trusted.is_none() && refusal.code == "NOTLEADER" && refusal.leader.is_none() {

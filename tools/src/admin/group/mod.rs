@@ -48,7 +48,8 @@ pub(crate) enum Command {
     /// Compare digests of all members' states at the same applied index. Exits with 5 if any differ.
     ///
     /// A member that differs from a majority is quarantined: it neither leads nor serves reads until a comparison finds it equal.
-    /// Exits with 7 if some member gave no digest; that is retried for 10 seconds in total unless `--wait` is given.
+    /// Exits with 7 if some member gave no digest; that is retried for 10 seconds in total. A large group may take up to 10 minutes.
+    /// `--wait` replaces both limits.
     ///
     /// Groups go on serving meanwhile. Below feature level 7, a digest blocks its group, and a busy group may stay unsettled.
     Digest {
@@ -223,11 +224,12 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Show { groups, node, common } => show::show(groups, *node, common),
         Command::Digest { groups, trust, wait, common } => {
             let time = Duration::from_secs(wait.wait.unwrap_or(CHANGE_S));
-            digest::digest(groups, *trust, Deadline::after(time), common)
+            digest::digest(groups, *trust, (Deadline::after(time), wait.wait.is_some()), common)
         }
         Command::Refill { groups, node, wait, common } => {
             let deadline = Deadline::after(Duration::from_secs(wait.wait.unwrap_or(REFILL_S)));
             let mut cluster = common.cluster()?;
+            cluster.check_known(*node)?;
             let (address, skips) =
                 (cluster.address_of(*node)?, selected_groups(groups, &mut cluster, common)?.len() > 1);
             for_each(groups, common, |cluster, group| {

@@ -31,7 +31,9 @@ pub(super) fn refill(
             Err(RequestError::TimedOut) => {
                 return Err(refused(
                     "TIMEOUT",
-                    "the refill goes on: repeat this command to wait for it".to_owned(),
+                    format!(
+                        "the refill goes on: repeat this command to wait for it. If node {node} lacks room for the leader's snapshot, its log says so"
+                    ),
                 ));
             }
             Err(error) => return Err(AdminError::Unreachable(format!("{address}: {error}"))),
@@ -39,7 +41,7 @@ pub(super) fn refill(
     };
     let next = format!("Its old state is in {evidence}. Run `logdrive group digest {group}`");
     loop {
-        match ask_leader(cluster, group, None) {
+        match ask_leader(cluster, group, None, deadline) {
             Ok(compared) if !compared.quarantined.contains(&node) => {
                 return Ok(Some(evidence));
             }
