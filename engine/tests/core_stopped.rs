@@ -61,6 +61,15 @@ fn others_are_equal(cluster: &mut Cluster) {
 }
 
 #[test]
+fn machine_made_after_a_panic_learns_the_feature_level() {
+    let mut cluster = Cluster::elected(Setup { level: LEVEL_WITH_REPLICAS, ..setup(2) });
+    propose_bad_command(&mut cluster);
+    for node in 1..=3 {
+        assert_eq!(cluster.core(node).journal().level, LEVEL_WITH_REPLICAS, "on node {node}");
+    }
+}
+
+#[test]
 fn bad_command_stops_its_group_until_build_is_fixed() {
     let mut cluster = Cluster::elected(setup(4));
     let index = propose_bad_command(&mut cluster);

@@ -52,6 +52,8 @@ pub struct Journal {
     pub planned: Cell<u64>,
     /// Its node, for [`is_lost_on`], and its scheme.
     pub identity: (u32, DigestScheme),
+    /// The feature level that the core has reported.
+    pub level: u16,
 }
 
 impl Journal {
@@ -72,6 +74,7 @@ impl Journal {
 impl Default for Journal {
     fn default() -> Journal {
         Journal {
+            level: 0,
             entries: Vec::new(),
             panics_at: None,
             keeps: usize::MAX,
@@ -250,6 +253,10 @@ impl StateMachine for Journal {
             return front.time_entry();
         }
         self.kv.time_entry()
+    }
+
+    fn set_level(&mut self, level: u16) {
+        self.level = level;
     }
 
     fn correction_entry(&self) -> &[u8] {

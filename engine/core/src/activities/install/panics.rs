@@ -23,6 +23,7 @@ use logdrive_shard::{LogIndex, SnapshotMeta};
 use super::handler::InstallHandler;
 use crate::activities::snapshots::cancel::reset_applied_membership;
 use crate::activities::snapshots::queue::{rely_on_snapshot_up_to, resume_postponed_snapshot};
+use crate::api::StateMachine;
 use crate::consensus::schedule::drop_seeds;
 use crate::consensus::stops::stop_group;
 use crate::mutant;
@@ -55,7 +56,8 @@ impl InstallHandler<'_> {
     /// Replaces the state machine with a new one.
     fn replace_machine(&mut self) {
         self.guard.note_panic();
-        let Some(machine) = self.guard.new_machine(self.parts.groups.table()) else { return };
+        let Some(mut machine) = self.guard.new_machine(self.parts.groups.table()) else { return };
+        machine.set_level(self.parts.level);
         let broken = std::mem::replace(self.machine, machine);
         let views = self.abandon_all_states();
         // Free as much of its memory as possible.
