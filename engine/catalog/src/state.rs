@@ -75,8 +75,13 @@ impl Catalog {
         self.operations.iter().filter(|operation| !operation.has_ended())
     }
 
-    /// The number of voters that a group should have: as last requested, or else what most groups have.
+    /// The number of voters that a group should have: as last requested, or else what most groups have. Until the first group has
+    /// reported, it is what the catalog's own has, or up to three.
     pub fn replicas(&self) -> u8 {
+        if self.replicas.is_none() && self.data_groups().next().is_none() {
+            let own = self.groups.values().next_back().map(|own| own.voters.len());
+            return own.unwrap_or(self.nodes.len().min(3)).clamp(1, VOTERS_MAX) as u8;
+        }
         self.replicas_by(|voters| {
             self.data_groups().filter(|(_, it)| it.voters.len() == voters).count() as u64
         })

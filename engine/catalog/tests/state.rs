@@ -2,7 +2,7 @@
 
 use logdrive::GroupId;
 use logdrive::kv::slots::initial_slots;
-use logdrive_catalog::{Catalog, Change, Command, GroupRecord, Phase, Refusal, Reply};
+use logdrive_catalog::{Catalog, Change, Command, Goal, GroupRecord, Phase, Refusal, Reply, place};
 
 /// Nodes in `zones` zones by turns, and groups that are all on the first three.
 pub(crate) fn catalog(nodes: u32, zones: u32, groups: u64) -> Catalog {
@@ -149,6 +149,13 @@ fn splits_queue_only_after_level_6_update() {
         assert_eq!(catalog.under_way().count(), running);
         assert_eq!(String::from_utf8_lossy(&catalog.encode()).contains("queues_splits"), running == 4);
     }
+}
+
+#[test]
+fn group_placed_before_the_first_report_gets_more_than_one_voter() {
+    let mut catalog = catalog(5, 0, 2);
+    catalog.groups.clear();
+    assert_eq!(place(&catalog, &Goal::default()).unwrap().len(), 3);
 }
 
 #[test]
