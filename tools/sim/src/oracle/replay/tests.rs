@@ -1,7 +1,7 @@
 use logdrive::kv::{AnyCommand, Operation};
 
 use super::*;
-use crate::plan::inputs::Profile;
+use crate::plan::inputs::{MachineKind, Profile};
 use crate::workload::slots::{name, split_argument};
 
 const LEFT: GroupId = GroupId(1);
@@ -16,7 +16,8 @@ fn state_of_right(replay: &mut Replay) -> Vec<u8> {
 
 /// Splits, writes to the child, and merges it as it was before or after that write.
 fn split_and_merge(is_stale: bool) -> CheckResult {
-    let mut replay = Replay::of_slots(&Plan { groups: 1, ..Plan::new(Profile::Default, 1) });
+    let plan = Plan::with_dynamic_groups(Profile::Default, 1).with_machine(MachineKind::Kv);
+    let mut replay = Replay::of_builtin(&Plan { groups: 1, ..plan }).expect("the plan has hash slots");
     replay.check_step(LEFT, 0, Step::Split(RIGHT, split_argument(0..16, 8)))?;
     let (stale, key, mut payload) = (state_of_right(&mut replay), name(8, "T0"), Vec::new());
     AnyCommand::Call { operation: Operation::SAdd, arguments: &[key.as_bytes(), b"a"] }.encode(&mut payload);
