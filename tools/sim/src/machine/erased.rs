@@ -127,6 +127,10 @@ impl<M: StateMachine> StateMachine for Erased<M> {
         self.0.applied_time(slot)
     }
 
+    fn set_level(&mut self, level: u16) {
+        self.0.set_level(level);
+    }
+
     fn tidy(&mut self) -> bool {
         self.0.tidy()
     }

@@ -367,7 +367,8 @@ impl StateMachine for Machine {
 
     fn costly(&self) -> Option<fn(&[u8]) -> bool> {
         self.tasks.as_ref()?;
-        Some(|payload| !is_from_engine(payload))
+        // A time entry that drops the marks of watched keys is costly too.
+        Some(|_| true)
     }
 
     fn query_cost(&self, _: &[u8]) -> u64 {
@@ -414,6 +415,14 @@ impl StateMachine for Machine {
     fn applied_time(&self, slot: u32) -> u64 {
         let inner = self.inner.as_ref().filter(|_| self.cuts.is_none() && self.steps.is_none());
         inner.or(self.timed()).map_or(0, |inner| inner.applied_time(slot))
+    }
+
+    fn set_level(&mut self, level: u16) {
+        let Some(inner) = &mut self.inner else { return };
+        inner.set_level(level);
+        if !self.time_entry.is_empty() {
+            self.time_entry = [&FROM_ENGINE, inner.time_entry()].concat();
+        }
     }
 
     fn tidy(&mut self) -> bool {

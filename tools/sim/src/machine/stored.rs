@@ -65,9 +65,14 @@ pub(crate) struct StoredKv {
 type Handle = Mutex<StoredGroup>;
 
 impl StoredKv {
+    /// 0 until the engine reports it.
+    fn level(&self) -> u16 {
+        self.level.load(Ordering::Relaxed)
+    }
+
     fn group<'a>(&self, handle: &'a Handle) -> MutexGuard<'a, StoredGroup> {
         let mut group = lock(handle);
-        group.set_level(self.level.load(Ordering::Relaxed));
+        group.set_level(self.level());
         group
     }
 }
@@ -150,7 +155,7 @@ impl DiskMachine for StoredKv {
     }
 
     fn time_entry(&self) -> &[u8] {
-        StoredGroup::TIME_ENTRY
+        StoredGroup::time_entry(self.level())
     }
 
     fn correction_entry(&self) -> &[u8] {
@@ -162,7 +167,9 @@ impl DiskMachine for StoredKv {
     }
 
     fn next_expiry(&self, group: &Handle) -> Option<u64> {
-        lock(group).next_expiry()
+        // Like the real store, it assumes the newest level until it knows better.
+        let (group, level) = (lock(group), if self.level() == 0 { u16::MAX } else { self.level() });
+        group.next_expiry().into_iter().chain(group.marks_due(level)).min()
     }
 
     fn supports_splits(&self) -> bool {
