@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 /// Counts of what happened, by name.
 pub type Counts = BTreeMap<&'static str, u64>;
 
-/// The cases that were reached inside a core, which cannot borrow the world.
+/// The cases that were reached inside a core or a check, which cannot change the world.
 pub(crate) type Marks = Arc<Mutex<Counts>>;
 
 /// Adds to [`Counts`].

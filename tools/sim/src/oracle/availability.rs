@@ -92,6 +92,8 @@ impl Availability {
             return Ok(());
         }
         let timeout = timeout(world);
+        let was_idle = self.next_poll_at > 0 && world.now() - self.next_poll_at > ELECTIONS * timeout;
+        world.mark("lone nodes idle for ten timeouts", was_idle && world.nodes() == 1);
         self.next_poll_at = world.now() + timeout / POLLS_PER_TIMEOUT;
         self.look_at_nodes(world, timeout);
         for group in world.groups() {

@@ -104,6 +104,7 @@ impl Commands {
         let gap = sequence.applied.len() as u64..place;
         let mut merges = world.cluster.directory[group].joins.iter().filter(|_| refounding.is_some());
         if let Some(join) = merges.find(|join| join.places() == gap) {
+            world.mark("merges that a survivor has at another index", true);
             let kept = sequence.kept;
             sequence.applied.extend(gap.map(|_| (kept, u64::MAX, join.crc())));
         }

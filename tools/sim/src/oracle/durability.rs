@@ -57,6 +57,7 @@ impl Durability {
             let (id, life) = life_of(record.stream);
             for (id, life) in scattered_streams(record).map(life_of) {
                 if let Some(member) = members.get_mut(&id).filter(|member| member.life() == life) {
+                    world.mark("streams scattered past a complete rewrite", !member.is_scattered());
                     member.scatter();
                 }
             }
@@ -295,6 +296,8 @@ impl Durability {
             }
             if self.member(from, group).was_acknowledged(index) {
                 // The reply was queued by a replica that held these entries until its removal committed.
+                let has_successor = index > LogIndex(0) && self.member(from, group).has_replica;
+                world.mark("acknowledgements after the next replica's creation", has_successor);
                 continue;
             }
             let own = world.core(from).and_then(|core| core.term_at(slot, index));
@@ -356,6 +359,12 @@ impl Observer for Durability {
         }
         let (Some(core), node) = (world.core(at), world.node_id(at)) else { return Ok(()) };
         self.cores[at.0].memberships.clear();
+        for member in self.cores[at.0].members.values_mut() {
+            world.mark(
+                "starts between a tombstone and the compaction",
+                std::mem::take(&mut member.has_dead_entries),
+            );
+        }
         self.cores[at.0].log.opened(world.device(at), core.log().durable_end());
         // Ignore entries applied by a replica that was removed later in the log.
         let summaries = world.summaries(at);
@@ -367,6 +376,10 @@ impl Observer for Durability {
         durable_groups::check_slots(&self.cores, world, at)?;
         for (slot, now) in (0..).map(Slot).zip(world.summaries(at)).filter(|(_, now)| now.id != NO_GROUP) {
             let member = self.cores[at.0].members.entry(now.id).or_default();
+            world.mark(
+                "rewrites of a scattered stream cut short",
+                std::mem::take(&mut member.is_rewritten) && member.is_scattered(),
+            );
             // An installed snapshot may be ahead of the log or conflict with it. The log then restarts after
             // the snapshot.
             let snapshot = core.snapshot_status(slot).index;

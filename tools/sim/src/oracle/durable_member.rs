@@ -52,6 +52,10 @@ pub(super) struct DurableMember {
     copies: Vec<(u64, u64)>,
     /// Entries were moved one by one since the last complete rewrite. Recovery then adopts each copy by itself.
     is_scattered: bool,
+    /// A rewrite has begun, and not ended.
+    pub(super) is_rewritten: bool,
+    /// The replica has a tombstone, but its entries are not discarded yet.
+    pub(super) has_dead_entries: bool,
     /// The durable term; `state_at` is the position of the term and vote.
     term: Term,
     vote: NodeId,
@@ -79,6 +83,10 @@ impl DurableMember {
     /// The last compacted index.
     pub(super) fn compacted(&self) -> u64 {
         self.compacted
+    }
+
+    pub(super) fn is_scattered(&self) -> bool {
+        self.is_scattered
     }
 
     /// The last entry of the log.
@@ -141,6 +149,7 @@ impl DurableMember {
     /// A record of the group became durable.
     pub(super) fn take(&mut self, agreed: &mut AgreedLog, life: u32, record: &Record<'_>) -> CheckResult {
         if life < self.life {
+            self.has_dead_entries = false;
             return Ok(());
         }
         if life > self.life {
@@ -150,9 +159,18 @@ impl DurableMember {
             // A removal and the next replica's creation are two lives, and replies can wait for both.
             let buried_last =
                 if is_new_log || self.last() == LogIndex(0) { self.buried_last } else { self.last() };
+            let has_dead_entries = !is_new_log && !self.entries.is_empty();
             let DurableMember { term, vote, snapshot, .. } = *self;
-            *self =
-                DurableMember { life, term, vote, snapshot, left, buried_last, ..DurableMember::default() };
+            *self = DurableMember {
+                life,
+                term,
+                vote,
+                snapshot,
+                left,
+                buried_last,
+                has_dead_entries,
+                ..DurableMember::default()
+            };
         }
         match record.kind {
             RecordKind::Entry => {
@@ -185,6 +203,7 @@ impl DurableMember {
                 })
             }
             RecordKind::RewriteBegin => {
+                self.is_rewritten = true;
                 self.copies.clear();
                 Ok(())
             }
@@ -207,7 +226,7 @@ impl DurableMember {
                 ensure(same, "a copied entry matches the original", || format!("index {}", record.index))
             }
             RecordKind::RewriteEnd => {
-                self.is_scattered = false;
+                (self.is_scattered, self.is_rewritten) = (false, false);
                 self.adopt_copies();
                 Ok(())
             }

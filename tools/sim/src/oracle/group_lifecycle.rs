@@ -69,6 +69,7 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
         // A damaged log may have lost the origin of that copy.
         let may_have_lost_copy =
             world.cluster.store_factory().is_some() && world.disk_lied(world.node_of(at));
+        world.mark("stores of learners synced past a split", is_stored_learner && snapshot >= cut);
         ensure(
             snapshot < cut
                 || may_have_lost_copy

@@ -67,7 +67,9 @@ impl Observer for LeaderTransfers {
             let is_ordered =
                 self.ordered.get(&group).is_some_and(|at| at + ORDER_LASTS * patience > world.now());
             let behind_for = self.behind.get(&(to, from)).map_or(0, |since| world.now() - since);
-            let is_free = !is_ordered && is_transferring(world, from, group) && !must_go(world, from, group);
+            let is_current = is_transferring(world, from, group);
+            world.mark("orders to campaign after their transfer", !is_current);
+            let is_free = !is_ordered && is_current && !must_go(world, from, group);
             ensure(
                 !is_free || behind_for < IS_KNOWN_AFTER * patience,
                 "leadership moves only to caught-up nodes",
@@ -97,8 +99,14 @@ impl LeaderTransfers {
                     self.refused.remove(&member);
                     return false;
                 }
-                if summary.leader.is_some() && refuses_snapshot(world, node, summary) {
+                // A refusal can last as long as the member's disk is full, so transfers do not wait for it.
+                if summary.leader.is_some() && has_transfer(world, node, summary, TransferStep::Refused) {
                     self.refused.insert(member, summary.last);
+                } else if summary.leader.is_some() && self.refused.get(&member) == Some(&summary.last) {
+                    world.mark(
+                        "refused snapshots queued again",
+                        has_transfer(world, node, summary, TransferStep::Waiting),
+                    );
                 }
                 summary.leader.is_some()
                     && is_led_there(world, node, summary)
@@ -129,13 +137,12 @@ fn is_led_there(world: &World, node: usize, summary: &GroupSummary) -> bool {
     })
 }
 
-/// Whether a member refused a snapshot that it needs. That can last as long as its disk is full, so transfers
-/// do not wait for it.
-fn refuses_snapshot(world: &World, node: usize, summary: &GroupSummary) -> bool {
+/// Whether the leader's snapshot for a member is at this step.
+fn has_transfer(world: &World, node: usize, summary: &GroupSummary, step: TransferStep) -> bool {
     let leader = world.replica(summary.leader.0 as usize - 1, summary.id);
     let transfers = leader.map(|(core, slot)| core.transfer_status(slot)).unwrap_or_default();
     let to = NodeId(node as u32 + 1);
-    transfers.iter().any(|transfer| transfer.peer == to && transfer.step == TransferStep::Refused)
+    transfers.iter().any(|transfer| transfer.peer == to && transfer.step == step)
 }
 
 /// Whether a transfer is in progress. Its order can wait behind a full socket until long after it has ended.

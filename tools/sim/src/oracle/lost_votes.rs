@@ -91,6 +91,10 @@ impl Observer for LostVotes {
         let Ok(frame) = parse_own_frame(bytes) else { return Ok(()) };
         // Reports that arrive after the doubt has ended are ignored, and may name more voters.
         for (address, report) in frame.term_reports() {
+            if let Some((_, reports)) = self.members.get(&(to, Slot(address.slot))) {
+                let names_more = report.voters.iter().any(|voter| !reports.named.contains(voter));
+                world.mark("term reports that name a new voter", names_more);
+            }
             if self.is_in_doubt(world, to, Slot(address.slot))
                 && let Some((group, reports)) = self.members.get_mut(&(to, Slot(address.slot)))
                 && world.addressee(to, address) == Some(*group)

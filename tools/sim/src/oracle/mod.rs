@@ -28,6 +28,7 @@ mod lost_votes;
 mod pre_votes;
 mod promises;
 mod raft;
+mod rare_cases;
 mod recovery;
 pub(crate) mod remains;
 pub(crate) mod replay;
@@ -75,6 +76,7 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
         Box::<Availability>::default(),
         Box::<LeaderTransfers>::default(),
         Box::<SpaceRefusals>::default(),
+        Box::<rare_cases::RareCases>::default(),
     ];
     if plan.has_backups() {
         all.push(Box::<backup_cuts::BackupCuts>::default());

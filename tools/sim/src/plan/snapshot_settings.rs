@@ -67,3 +67,21 @@ pub(super) fn filler_bytes(plan: &Plan, random: &mut Random) -> u32 {
     };
     choices[random.below(choices.len() as u64) as usize]
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::plan::inputs::Profile;
+
+    #[test]
+    fn large_snapshots_take_too_few_slices_to_look_like_a_livelock() {
+        let mut settings = SnapshotSettings::default();
+        (settings.slice_bytes, settings.slice_interval) = (64, Duration::from_micros(50));
+        let mut plan = Plan::new(Profile::Swarm, 1);
+        (plan.groups, plan.cores) = (25, 1);
+        ensure_minimum_rates(&mut settings, &plan, 150_000);
+        assert!(25 * 150_000 / u64::from(settings.slice_bytes) <= SLICES_MAX, "{settings:?}");
+    }
+}

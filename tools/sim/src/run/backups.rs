@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use logdrive::maintenance::archive::{GroupBackup, Reader};
-use logdrive::maintenance::{BackupError, BackupOptions, Transport, TransportError, backup};
+use logdrive::maintenance::{
+    BackupError, BackupOptions, MissingGroup, Obstacle, Transport, TransportError, backup,
+};
 use logdrive_shard::{GroupId, Moment, NodeId, Random};
 use tempfile::TempDir;
 
@@ -110,6 +112,12 @@ impl Backups {
             Ok(report) => report,
             Err(BackupError::Archive(error)) => return Err(unreadable(&error)),
             Err(error) => {
+                if let BackupError::Incomplete { missing, .. } = &error {
+                    let is_new = |it: &MissingGroup| {
+                        it.obstacle == Obstacle::NoReplica && !options.expected_groups.contains(&it.group)
+                    };
+                    world.mark("backups that miss a group created meanwhile", missing.iter().any(is_new));
+                }
                 world.trace.note(world.now(), NodeId::NONE, format!("no backup: {error}"));
                 return Ok(Err(error));
             }

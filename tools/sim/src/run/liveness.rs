@@ -46,6 +46,11 @@ pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
             broken.group = group;
             return Err(broken);
         }
+        let is_absorbed = |group| world.cluster.directory[group].stage == Stage::Merged;
+        world.mark(
+            "waits for the members of an absorbed group",
+            group.is_some_and(is_absorbed) && world.setup.shape.has_programs,
+        );
         run_for(world, POLL_INTERVAL)?;
         if let Some(group) = group {
             restart_after_failed_loads(world, group)?;
@@ -295,11 +300,16 @@ pub(super) fn await_cleanup(world: &mut World) -> CheckResult {
         settle(world, world.setup.longest_heal())?;
     }
     let kept_for = if world.plan().has_backups() { BACKUP_LEASE } else { 0 };
-    let end = (world.timeline.now() + world.setup.longest_heal()).max(world.plan().faults_end() + kept_for);
+    let began = world.timeline.now();
+    let end = (began + world.setup.longest_heal()).max(world.plan().faults_end() + kept_for);
     while let Some(broken) = find_remains(&world.setup, world.timeline.now(), &world.cluster, &world.damage) {
         if world.timeline.now() >= end {
             return Err(broken);
         }
+        world.mark(
+            "waits for the lease of a killed backup",
+            kept_for > 0 && world.timeline.now() >= began + kept_for / 3,
+        );
         run_for(world, 100 * MILLISECOND)?;
     }
     settle(world, world.setup.longest_heal())

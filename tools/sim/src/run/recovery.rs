@@ -25,6 +25,7 @@ use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::stores::replica_counter;
 use crate::counts::Tally;
 use crate::faults::apply::{apply_fault, is_transient};
+use crate::machine::effects::Cut;
 use crate::machine::range::{KEYS, OWNED_KEYS_QUERY, ordered_name};
 use crate::plan::fault::{Fault, Stop};
 use crate::plan::inputs::START;
@@ -144,6 +145,9 @@ fn recover_until_done(
                 return Ok(has_losses || !plan.without_survivor.is_empty());
             }
             Ok((plan, done)) => {
+                let lacks_room =
+                    plan.hindered.iter().chain(&done.hindered).any(|it| it.why.contains("log is full"));
+                world.mark("recoveries hindered by a full log", lacks_room);
                 has_losses |= !plan.without_survivor.is_empty() || !done.without_survivor.is_empty();
                 count(world, done);
                 // The advice for the problems that outlast faults is a restart.
@@ -309,6 +313,11 @@ fn check_owners(world: &mut World, has_losses: bool, held: &[GroupId]) -> CheckR
         let has_merged = record.successor.is_some() && held.contains(&group);
         // A recovery cannot tell such a group from one that was removed, even if a child of it has survived.
         let is_unknown = record.cut.is_none() && world.cluster.is_dynamic(group) && !held.contains(&group);
+        let has_survived = |cut: &Cut| is_held(world, cut.child);
+        world.mark(
+            "lost groups with a surviving child",
+            is_unknown && !record.is_removal_requested && record.children.iter().any(has_survived),
+        );
         if record.is_removal_requested
             || is_unknown
             || (record.cut.is_some() && !is_held(world, group) && !has_merged)
@@ -320,6 +329,11 @@ fn check_owners(world: &mut World, has_losses: bool, held: &[GroupId]) -> CheckR
         ensure(leaders <= 1, "one group lives under an id", String::new)
             .map_err(|broken| broken.in_group(group))?;
         let Some(keys) = owned_keys(world, group)? else { continue };
+        let mut first_keys = world.cluster.directory[group].keys.clone().filter(|key| *key < KEYS as u32);
+        world.mark(
+            "recovered groups without their first keys",
+            keys != 0 && first_keys.all(|key| keys >> key & 1 == 0),
+        );
         let taken = owners.entry(root).or_default();
         ensure(*taken & keys == 0, "no key has two owners", || format!("{keys:#018b} and {taken:#018b}"))
             .map_err(|broken| broken.in_group(group))?;

@@ -9,11 +9,20 @@ use super::state::World;
 use crate::clock::Nanos;
 use crate::cluster::node::{CoreAt, SimCore};
 use crate::cluster::quorums::waits_for_lost_voter;
+use crate::counts::Tally;
+use crate::machine::journal::lock;
 use crate::plan::fault::Fault;
 use crate::plan::inputs::Plan;
 use crate::workload::ops::ClientHistory;
 
 impl World {
+    /// Counts a case if it holds. This is for checks, which cannot change the world.
+    pub(crate) fn mark(&self, case: &'static str, holds: bool) {
+        if holds {
+            lock(&self.buggify.marks).tally(case);
+        }
+    }
+
     /// The time allowed for convergence after faults end.
     pub fn longest_heal(&self) -> Nanos {
         self.setup.longest_heal()

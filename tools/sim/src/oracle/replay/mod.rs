@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use logdrive::api::Error;
+use logdrive::kv::KvMachine;
 use logdrive_shard::{GroupId, LogIndex, Random, Term};
 
 use self::log::{Command, Effect, GroupLog, Interlude, REPLICAS, Split, show};
@@ -118,9 +119,22 @@ impl Replay {
             if !self.logs.contains_key(&group) && world.cluster.directory[group].parent.is_none() {
                 self.create(group);
             }
+            let before = matches!(step, Step::Time(..)).then(|| self.kv_size(group)).flatten();
             self.check_step(group, place as usize, step)
-                .map_err(|broken| broken.in_group(group).on_node(world.node_id(at)))
+                .map_err(|broken| broken.in_group(group).on_node(world.node_id(at)))?;
+            if let Some((keys, bytes)) = before {
+                let has_shrunk = self.kv_size(group).is_some_and(|now| now.0 == keys && now.1 < bytes);
+                world.mark("key-value: marks of watched keys aged", has_shrunk);
+            }
+            Ok(())
         })
+    }
+
+    /// The number of a group's keys and its size, if the machine is the key-value one.
+    fn kv_size(&self, group: GroupId) -> Option<(usize, u64)> {
+        let (kv, slot) =
+            (self.reference.original().downcast_ref::<KvMachine>()?, self.logs.get(&group)?.slot);
+        Some((kv.len(slot), self.reference.state_bytes(slot)))
     }
 
     fn machines(&mut self) -> [&mut AnyMachine; 3] {
