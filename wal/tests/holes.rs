@@ -17,6 +17,27 @@ fn loss_of_first_entries_in_opaque_hole_is_reported() {
 }
 
 #[test]
+fn jump_of_the_index_in_opaque_hole_does_not_hang_the_start() {
+    const JUMP: u64 = 1 << 42;
+    let ((mut wal, _), now) = (new_log(small()), &mut 0);
+    append_each(&mut wal, 1, 1..=2, 3000, now);
+    let slot = wal.stream(StreamId(1));
+    wal.compact(slot, JUMP).unwrap();
+    settle(&mut wal, now);
+    append_each(&mut wal, 1, JUMP + 1..=JUMP + 5, 3000, now);
+    let device = wal.into_disk().power_loss();
+    for (name, offset, _) in &batches(&device)[2..5] {
+        device.damage(name, *offset, FaultKind::Lost);
+    }
+    for _ in 0..2 {
+        let (_, told) = reopen_told(&device, small());
+        let (_, first, last) = told.damaged[0];
+        assert!((JUMP - 2_000..=JUMP + 1).contains(&first) && last == JUMP + 2, "{:?}", told.damaged);
+        assert!(told.streams.entries[&1].keys().copied().eq(JUMP + 3..=JUMP + 5));
+    }
+}
+
+#[test]
 fn a_state_salvaged_from_a_hole_does_not_hide_the_loss_of_a_newer_one() {
     let (mut wal, _) = new_log(small());
     let slot = wal.stream(StreamId(7));

@@ -8,13 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::hole::{Hole, HoleDirectory};
 use super::rewrite_recovery::RewriteRecovery;
 use crate::format::{
-    BatchHeader, Directory, Effect, Effects, Kind, Lsn, MARK_SLOT_BYTES, Record, RecordHeader, SegmentId,
+    BatchHeader, Directory, Effect, Effects, Kind, Lsn, MARK_SLOT_BYTES, RECORD_FIXED_BYTES, Record,
+    RecordHeader, SegmentId,
 };
 use crate::index::Index;
 use crate::mutant;
 use crate::wal::damage::{Losses, VERDICT_STATE, VERDICT_TAINTED, Verdict};
 use crate::wal::reclaim::LastRewrite;
 use crate::wal::{Damage, EntryHeader, Recovery, StreamId, StreamSlot};
+
+/// A longer gap is not made of lost entries: the index has jumped, and the record of that compaction is lost.
+const GAP_MAX: u64 = 1 << 28;
 
 /// The state built from the records replayed so far.
 pub(super) struct ReplayIndex {
@@ -50,6 +54,8 @@ pub(super) struct ReplayIndex {
     pub(super) gaps: bool,
     /// The end of the last opaque hole.
     pub(super) unknown_until: Lsn,
+    /// The size of all holes so far.
+    hole_bytes: u64,
 }
 
 /// An opaque hole, and the evidence found after it.
@@ -87,6 +93,7 @@ impl ReplayIndex {
             unknown: None,
             gaps: false,
             unknown_until: Lsn(0),
+            hole_bytes: 0,
             rewrites: RewriteRecovery::default(),
             newest_moved: BTreeMap::new(),
             entries: 0,
@@ -156,13 +163,7 @@ impl ReplayIndex {
                 }
                 recovery.state(id, record.payload);
             }
-            Kind::Compacted => {
-                let slot = self.index.slot(id);
-                self.index.compact(slot, header.index);
-                self.losses.compacted(slot, header.index);
-                self.index.stream_mut(slot).compacted_at = Some(lsn);
-                recovery.compacted(id, header.index);
-            }
+            Kind::Compacted => self.compact(recovery, id, lsn, header.index),
             Kind::Trim => self.first_live = self.first_live.max(SegmentId(header.index)),
             Kind::Repair => self.repair(recovery, id, lsn, record)?,
             Kind::Moved => self.take_moved(recovery, lsn, record)?,
@@ -243,6 +244,14 @@ impl ReplayIndex {
         Ok(())
     }
 
+    fn compact(&mut self, recovery: &mut dyn Recovery, id: StreamId, lsn: Lsn, index: u64) {
+        let slot = self.index.slot(id);
+        self.index.compact(slot, index);
+        self.losses.compacted(slot, index);
+        self.index.stream_mut(slot).compacted_at = Some(lsn);
+        recovery.compacted(id, index);
+    }
+
     /// Records that the stream was first seen after an opaque hole, so its start is lost too.
     pub(super) fn note_begun(&mut self, slot: StreamSlot) {
         if let Some(unknown) = &mut self.unknown {
@@ -316,6 +325,11 @@ impl ReplayIndex {
         if first > last {
             return;
         }
+        if last - first >= GAP_MAX {
+            // Only as many as fit into the holes can have come after that compaction.
+            first = last - (self.hole_bytes / RECORD_FIXED_BYTES as u64).min(GAP_MAX - 1);
+            self.compact(recovery, id, lsn, first - 1);
+        }
         for index in first..=last {
             let replaces = index < self.index.stream(slot).next;
             self.replaced = self.replaced.wrapping_add(u32::from(replaces && index == first));
@@ -329,6 +343,7 @@ impl ReplayIndex {
     pub(super) fn take_hole(&mut self, recovery: &mut dyn Recovery, hole: &Hole, damage: &mut Damage) {
         self.last_batch = None;
         self.directory.clear();
+        self.hole_bytes += hole.end.0.saturating_sub(hole.start.0);
         if let Some(head) = &hole.head {
             self.count(head.states, head.replaced);
         }
@@ -463,13 +478,7 @@ impl ReplayIndex {
                 }
             }
             // The directory holds the whole meaning of these records.
-            Kind::Compacted => {
-                let slot = self.index.slot(id);
-                self.index.compact(slot, last);
-                self.losses.compacted(slot, last);
-                self.index.stream_mut(slot).compacted_at = Some(hole.start);
-                recovery.compacted(id, last);
-            }
+            Kind::Compacted => self.compact(recovery, id, hole.start, last),
             Kind::Trim => self.first_live = self.first_live.max(SegmentId(last)),
             // Still damaged.
             Kind::Repair => damage.entries.push((id.0, first, last)),
