@@ -96,7 +96,11 @@ fn misplaced(world: &World, catalog: &Catalog, group: GroupId) -> Option<String>
     let (options, voters) = (options(world.plan(), NodeId(1)), &catalog.groups[&group.0].voters);
     let is_lost = |node: u32| world.has_lost_data(node as usize - 1);
     let is_draining = |node: u32| catalog.nodes.get(&node).is_some_and(|record| record.draining);
-    let usable = catalog.nodes.keys().filter(|node| !is_lost(**node) && !is_draining(**node)).count();
+    let usable = catalog
+        .nodes
+        .keys()
+        .filter(|node| !is_lost(**node) && !is_draining(**node) && !world.holds_damage(**node as usize - 1))
+        .count();
     let must_go = |node: &&u32| match voters.iter().any(|node| is_lost(*node)) {
         true => is_lost(**node) && options.replace_after.is_some(),
         false => is_draining(**node) && options.policy.is_some(),

@@ -24,8 +24,10 @@ pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {
         return Ok(());
     }
     let has_lost_node = world.cluster.nodes.iter().any(|node| node.has_lost_data);
-    // A silent node might hold a catalog, so none is founded without it.
-    let is_excused = (has_lost_node && world.cluster.directory[CATALOG].stage < Stage::Established)
+    // A silent node might hold a catalog, and a damaged log may take no new groups. So none is founded until such a node is replaced.
+    let has_damage = (0..world.nodes()).any(|node| world.holds_damage(node));
+    let is_excused = ((has_lost_node || has_damage)
+        && world.cluster.directory[CATALOG].stage < Stage::Established)
         || !world.cluster.groups().eq(groups_with_quorum(world.now(), &world.cluster));
     if is_excused {
         world.reached.tally("catalog: final check skipped");

@@ -6,7 +6,7 @@ use logdrive::api::{Answer, CallError, CallOutcome, Caller, ReadPolicy, Request}
 use logdrive_catalog::{Host, RangeClient};
 use logdrive_shard::GroupId;
 
-use super::{Handles, SharedRef, handles_of};
+use super::shared::{Handles, SharedRef, handles_of};
 use crate::machine::range::{KEYS, ordered_name};
 use crate::random::chance;
 use crate::workload::programs::builtin::{LONG, patience, pause};

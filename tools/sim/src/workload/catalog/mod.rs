@@ -3,49 +3,24 @@
 mod clients;
 pub(crate) mod host;
 mod operator;
+mod shared;
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use logdrive::api::{CallOutcome, Error};
+use logdrive::api::Error;
 use logdrive::runtime::{NodeSettings, ReplySender};
-use logdrive_catalog::{CatalogService, Host, Options, Policy, RangeClient};
+use logdrive_catalog::{CatalogService, Host, Options, Policy};
 use logdrive_shard::{GroupId, NodeId};
 
 use self::host::SimHost;
-use super::programs::client::SimClient;
-use super::programs::state::{Keyed, UserPrograms};
+use self::shared::{Handles, SharedRef, handles_of};
+use super::programs::state::UserPrograms;
 use super::programs::task::{Task, logic};
 use crate::plan::inputs::Plan;
 use crate::plan::shape::Shape;
 use crate::random::{RandomPurpose, stream};
-
-/// What the programs of a node hold. They keep it when the node stops.
-#[derive(Clone)]
-pub(crate) struct Handles {
-    pub(crate) host: Rc<SimHost>,
-    pub(crate) service: CatalogService,
-    /// `None` with hash slots.
-    ranges: Option<RangeClient>,
-}
-
-/// What the programs share with the world.
-#[derive(Default)]
-pub(crate) struct Shared {
-    /// By node, from 0, while its service runs.
-    pub(crate) nodes: BTreeMap<usize, Handles>,
-    /// What the clients were told of their writes.
-    pub(crate) outcomes: BTreeMap<Keyed, CallOutcome>,
-    calls: u32,
-}
-
-type SharedRef = Rc<RefCell<Shared>>;
-
-fn handles_of(shared: &SharedRef, client: &SimClient) -> Option<Handles> {
-    shared.borrow().nodes.get(&client.node).cloned()
-}
 
 /// The services of all nodes. Without a catalog, there are none.
 #[derive(Default)]

@@ -5,7 +5,7 @@ use logdrive::levels;
 use logdrive_catalog::{Catalog, Change, Command, Goal, Host, Reply, place, plan};
 use logdrive_shard::{GroupId, Random};
 
-use super::Handles;
+use super::shared::Handles;
 use crate::machine::range::{KEYS, ordered_name};
 use crate::random::chance;
 use crate::workload::programs::builtin::{patience, pause};

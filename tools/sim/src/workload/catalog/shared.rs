@@ -1,0 +1,37 @@
+//! What the programs of a run with a catalog share with its services and checks.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use logdrive::api::CallOutcome;
+use logdrive_catalog::{CatalogService, RangeClient};
+
+use super::host::SimHost;
+use crate::workload::programs::client::SimClient;
+use crate::workload::programs::state::Keyed;
+
+/// What the programs of a node hold. They keep it when the node stops.
+#[derive(Clone)]
+pub(crate) struct Handles {
+    pub(crate) host: Rc<SimHost>,
+    pub(crate) service: CatalogService,
+    /// `None` with hash slots.
+    pub(super) ranges: Option<RangeClient>,
+}
+
+/// What the programs share with the world.
+#[derive(Default)]
+pub(crate) struct Shared {
+    /// By node, from 0, while its service runs.
+    pub(crate) nodes: BTreeMap<usize, Handles>,
+    /// What the clients were told of their writes.
+    pub(crate) outcomes: BTreeMap<Keyed, CallOutcome>,
+    pub(super) calls: u32,
+}
+
+pub(super) type SharedRef = Rc<RefCell<Shared>>;
+
+pub(super) fn handles_of(shared: &SharedRef, client: &SimClient) -> Option<Handles> {
+    shared.borrow().nodes.get(&client.node).cloned()
+}
