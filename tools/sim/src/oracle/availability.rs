@@ -21,6 +21,9 @@ use crate::world::state::{Observer, World};
 /// A group must recover within this many maximum election timeouts.
 const ELECTIONS: Nanos = 10;
 
+/// More unapplied entries than this are the rest of a burst.
+const BACKLOG_MIN: u64 = 50;
+
 /// Polls per election timeout.
 const POLLS_PER_TIMEOUT: Nanos = 8;
 
@@ -36,6 +39,8 @@ struct GroupAvailability {
     /// When the group last made progress.
     at: Nanos,
     task: Option<ProgressTarget>,
+    /// The most that a leader had applied at any poll.
+    applied: LogIndex,
 }
 
 /// Checks that groups with a healthy quorum make progress.
@@ -127,15 +132,22 @@ impl Availability {
     fn look_at(&mut self, world: &World, group: GroupId, limit: Nanos) -> CheckResult {
         let now = world.now();
         let task = self.task_of(world, group);
-        let service = self.groups.entry(group).or_insert(GroupAvailability { at: now, task: None });
+        let service = self.groups.entry(group).or_insert(GroupAvailability {
+            at: now,
+            task: None,
+            applied: LogIndex(0),
+        });
         if task.is_some_and(|(task, applied)| {
             // A lone, idle node is polled rarely, so there may be no earlier target.
             applied >= task.last
                 || service.task.is_some_and(|before| before.term == task.term && applied >= before.last)
+                // Under tight limits, a burst takes seconds. The group must keep working it off.
+                || (world.plan().has_bursts() && applied > service.applied && task.last.0 > applied.0 + BACKLOG_MIN)
         }) {
             service.at = now;
         }
         service.task = task.map(|(task, _)| task);
+        service.applied = task.map_or(service.applied, |(_, applied)| applied.max(service.applied));
         let (at, begin) = (service.at, now.saturating_sub(limit));
         if at == now {
             return Ok(());

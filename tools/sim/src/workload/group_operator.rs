@@ -87,8 +87,9 @@ impl GroupOperations<'_> {
         let is_crowded = live.len() >= self.setup.plan.groups as usize + GROUPS_MAX;
         let is_user = self.group_operator.user_splits.is_some();
         if self.setup.shape.has_catalog {
-            // The catalog allocates the ids, but must follow a move that it knows nothing of.
-            if chance(&mut self.group_operator.random, 8) {
+            // The catalog allocates the ids, but must follow a move that it knows nothing of. Group 1 must stay until it is founded.
+            let is_founded = self.cluster.directory[CATALOG].stage >= Stage::Established;
+            if chance(&mut self.group_operator.random, 8) && is_founded {
                 let voters = self.choose_voters();
                 self.request(group, GroupOperation::Move { voters });
             }
