@@ -217,6 +217,19 @@ fn node_that_missed_a_merge_and_a_split_at_the_same_slot_learns_the_new_group() 
 }
 
 #[test]
+fn merge_ends_if_its_upper_group_would_have_to_move_to_a_dead_node() {
+    let mut cluster = Cluster::new();
+    cluster.perform(Change::Split { group: 2, at: 12_000 });
+    cluster.perform(Change::Move { group: 3, voters: vec![1, 2, 3] });
+    cluster.check();
+    cluster.cut_power(5);
+    let phase = cluster.perform(Change::Merge { group: 2, upper: 3 }).phase;
+    assert!(matches!(&phase, Phase::Failed(reason) if reason.starts_with("node 5 is down")), "{phase:?}");
+    cluster.start_all();
+    cluster.check();
+}
+
+#[test]
 fn configured_group_is_not_merged_away_or_moved_for_it() {
     let mut cluster = Cluster::new();
     let phase = cluster.perform(Change::Merge { group: 1, upper: 2 }).phase;

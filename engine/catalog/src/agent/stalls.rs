@@ -91,7 +91,11 @@ impl Agent {
                 self.absent_node(&present.voters, voters)
             }
             (Change::Create { voters }, _) => self.absent_node(voters, voters),
-            (Change::Merge { .. }, _) => self.absent_node(&operation.before.voters, &operation.before.voters),
+            (Change::Merge { upper, .. }, _) => {
+                // The upper group has to move to all voters of the lower one.
+                let present = reports.get(upper).map_or(&operation.before, |(_, report)| &report.record);
+                self.absent_node(&present.voters, &operation.before.voters)
+            }
             _ => None,
         };
         if let Some(node) = absent {
