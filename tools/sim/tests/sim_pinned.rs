@@ -184,6 +184,11 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
             "--seed 9913197 --profile default --ticks 3000 --dynamic-groups",
             &["groups removed", "members in doubt about their vote"],
         ),
+        // A hole hides the jump of a scattered stream's index. The start must end; this case has no mark of its own.
+        (
+            "--seed 66201945 --profile membership --ticks 1000 --machine kv --merges --programs --recover --bursts --comparisons --levels 1,7",
+            &["groups recovered", "logs refused for deleted files"],
+        ),
         // "merges that a survivor has at another index"
         (
             "--seed 8111027 --profile swarm --ticks 1200 --merges --recover",

@@ -325,11 +325,7 @@ impl ReplayIndex {
         if first > last {
             return;
         }
-        if last - first >= GAP_MAX {
-            // Only as many as fit into the holes can have come after that compaction.
-            first = last - (self.hole_bytes / RECORD_FIXED_BYTES as u64).min(GAP_MAX - 1);
-            self.compact(recovery, id, lsn, first - 1);
-        }
+        let first = self.skip_jump(recovery, id, lsn, (first, last));
         for index in first..=last {
             let replaces = index < self.index.stream(slot).next;
             self.replaced = self.replaced.wrapping_add(u32::from(replaces && index == first));
@@ -337,6 +333,23 @@ impl ReplayIndex {
         }
         self.losses.damage(slot, first, last);
         recovery.damaged(id, first, last);
+    }
+
+    /// Returns the first entry of a gap that counts as lost. If the index has jumped, it compacts those before.
+    pub(super) fn skip_jump(
+        &mut self,
+        recovery: &mut dyn Recovery,
+        id: StreamId,
+        lsn: Lsn,
+        (first, last): (u64, u64),
+    ) -> u64 {
+        if last - first < GAP_MAX {
+            return first;
+        }
+        // Only as many as fit into the holes can have come after that compaction.
+        let first = last - (self.hole_bytes / RECORD_FIXED_BYTES as u64).min(GAP_MAX - 1);
+        self.compact(recovery, id, lsn, first - 1);
+        first
     }
 
     /// Replays a hole: its intact records, and the effects that the next directory lists.

@@ -19,9 +19,7 @@
 use super::replay_index::ReplayIndex;
 use crate::disk::{Disk, DiskError, FileId};
 use crate::format::{BLOCK, Effect, Kind, Lsn, RECORD_OVERHEAD_MAX, Record, RecordFault, decode_record};
-use crate::index::Index;
 use crate::wal::blocking_io::read_past_errors;
-use crate::wal::damage::Losses;
 use crate::wal::space::Segment;
 use crate::wal::{Damage, EntryHeader, Recovery, StreamId, StreamSlot};
 
@@ -133,7 +131,7 @@ impl ReplayIndex {
         let mut window = Window::default();
         for id in std::mem::take(&mut self.rewrites.scattered) {
             let slot = self.index.slot(StreamId(id));
-            fill_gaps(&mut self.index, &mut self.losses, slot);
+            self.fill_gaps(recovery, slot);
             let (first, next) = (self.index.stream(slot).first, self.index.stream(slot).next);
             if self.index.stream(slot).compacted == 0 && first > 1 && first < next {
                 self.note_begun(slot);
@@ -165,18 +163,18 @@ impl ReplayIndex {
         }
         Ok(())
     }
-}
 
-/// Marks the gaps in a scattered stream as lost. Their entries were in an opaque hole.
-fn fill_gaps(index: &mut Index, losses: &mut Losses, slot: StreamSlot) {
-    let mut from = index.stream(slot).first;
-    while let Some((first, last)) = index.gap(slot, from) {
-        let Some(after) = index.stream(slot).lsn(last + 1) else { return };
-        for missing in first..=last {
-            index.place(slot, missing, after);
-            losses.lose(slot, missing);
+    /// Marks the gaps in a scattered stream as lost. Their entries were in an opaque hole.
+    fn fill_gaps(&mut self, recovery: &mut dyn Recovery, slot: StreamSlot) {
+        let (id, mut from) = (self.index.stream(slot).id, self.index.stream(slot).first);
+        while let Some((first, last)) = self.index.gap(slot, from) {
+            let Some(after) = self.index.stream(slot).lsn(last + 1) else { return };
+            for missing in self.skip_jump(recovery, id, after, (first, last))..=last {
+                self.index.place(slot, missing, after);
+                self.losses.lose(slot, missing);
+            }
+            from = last + 1;
         }
-        from = last + 1;
     }
 }
 
