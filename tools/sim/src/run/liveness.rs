@@ -224,6 +224,8 @@ fn check_times(world: &mut World, limit: Nanos) -> CheckResult {
     // A correction leaves a group alone that is within the tolerance, and a leader's time may lag by as much.
     let slack = 2 * CLOCK_TOLERANCE_MS;
     let earliest = true_time(world.timeline.now()) - slack;
+    // A group that a policy splits off meanwhile gets no write.
+    let written = Vec::from_iter(world.cluster.groups().filter(|group| *group != CATALOG));
     every_group_takes_a_write(world, limit)?;
     let true_times = earliest..=true_time(world.timeline.now()) + slack;
     for at in world
@@ -238,7 +240,7 @@ fn check_times(world: &mut World, limit: Nanos) -> CheckResult {
     let has_time = world.setup.shape.has_slots
         || (world.setup.plan.machine == MachineKind::Kv && !world.setup.shape.is_dynamic);
     for group in world.cluster.groups().filter(|&group| {
-        has_time && group != CATALOG && !is_orphaned(world.timeline.now(), &world.cluster, group)
+        has_time && written.contains(&group) && !is_orphaned(world.timeline.now(), &world.cluster, group)
     }) {
         let replicas = (0..world.cluster.nodes.len())
             .filter(|&node| world.cluster.is_participating(world.timeline.now(), node));
