@@ -2,7 +2,7 @@
 
 use logdrive::api::{Caller, ReadPolicy, Request};
 use logdrive::levels;
-use logdrive_catalog::{Catalog, Change, Command, Goal, Host, Reply, place, plan};
+use logdrive_catalog::{Catalog, Change, Command, Goal, Host, Refusal, Reply, place, plan};
 use logdrive_shard::{GroupId, Random};
 
 use super::shared::Handles;
@@ -40,6 +40,8 @@ pub(super) async fn operate(
             };
             let operations = match serde_json::from_slice::<Reply>(&answer.reply)? {
                 Ok(operations) => operations,
+                // A forced recovery has taken the catalog back.
+                Err(Refusal::Outdated { expected, actual }) if actual < expected => continue,
                 Err(refusal) if started.is_some() => {
                     return Err(
                         format!("{command:?} was accepted, and its repetition refused: {refusal}").into()
