@@ -28,6 +28,7 @@ use crate::owners::machine::crash_marker::CrashMarker;
 use crate::owners::machine::panic_guard::PanicGuard;
 use crate::owners::recovery::{Recovered, recover};
 use crate::owners::snapshots::Snapshots;
+use crate::owners::snapshots::schedule::Triggers;
 use crate::parts::Parts;
 use crate::rafts::Rafts;
 use crate::scratch::Scratch;
@@ -155,7 +156,9 @@ fn open(
     let election_base = Promises::of_earlier_runs(&config, promised);
     let earlier = ShardConfig { election_base, ..config.clone() };
 
-    let snapshots = Snapshots::new(store, replayed.len(), options.seed, &settings);
+    let triggers =
+        Triggers::new(&options.settings.snapshots, &settings.snapshots, log.wal().entry_bytes_max());
+    let snapshots = Snapshots::new(store, replayed.len(), options.seed, &settings, triggers);
     let dynamic = Dynamic::new(groups.table().configured(), has_unknown_losses);
     let mut inner = Inner {
         parts: Parts::new(now, &options, settings, groups, log, promises, dynamic),

@@ -131,7 +131,7 @@ fn pending_work(inner: &Inner) -> [(&'static str, bool); 8] {
 }
 
 #[inline]
-fn deadlines(inner: &Inner) -> [(&'static str, Moment); 27] {
+fn deadlines(inner: &Inner) -> [(&'static str, Moment); 29] {
     let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
     [
         ("a group's timer", inner.parts.groups.next_timer()),
@@ -139,6 +139,8 @@ fn deadlines(inner: &Inner) -> [(&'static str, Moment); 27] {
         ("notices", inner.parts.groups.next_commit_notice()),
         ("proposals that wait", inner.parts.requests.waiting.next_deadline()),
         ("a pause of large writes", inner.parts.log.pause_end()),
+        ("the throttle", inner.parts.log.next_throttle_update()),
+        ("old entries", inner.snapshots.reclaim.next_deadline()),
         ("proposals in doubt", inner.parts.requests.next_doubt_deadline()),
         ("a full log", inner.parts.log.next_write_retry().min(inner.parts.eligibility.next_room_decision())),
         ("requests that a log blocks", next_blocked_check(&inner.parts)),

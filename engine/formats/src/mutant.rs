@@ -216,3 +216,13 @@ pub const BACKS_UP_ABSORBED: Mutant = Mutant("backs_up_absorbed");
 pub const RESIGNING_APPENDS: Mutant = Mutant("resigning_appends");
 /// The child of a cancelled split stays until some replica of the parent applies the cancellation.
 pub const CANCELS_ONLY_AT_APPLY: Mutant = Mutant("cancels_only_at_apply");
+/// Snapshots get one short slice per turn, however long the turn was.
+pub const ONE_SLICE_PER_TURN: Mutant = Mutant("one_slice_per_turn");
+/// Writes fill the log at full speed while it waits for snapshots.
+pub const WRITES_UNTHROTTLED: Mutant = Mutant("writes_unthrottled");
+/// The default triggers ignore the size of a group's state.
+pub const SNAPSHOT_COST_IGNORED: Mutant = Mutant("snapshot_cost_ignored");
+/// A large group takes a snapshot to free a few old entries.
+pub const COLD_GROUPS_REWRITTEN: Mutant = Mutant("cold_groups_rewritten");
+/// When the log wants space, a leader discards the recent entries that a member still lacks.
+pub const LAGGARDS_CUT_OFF: Mutant = Mutant("laggards_cut_off");

@@ -87,9 +87,8 @@ impl Check<'_> {
             && settings.every_entries == 0
             && settings.every_bytes == 0
         {
-            self.warn(every.span(), "both snapshot triggers are disabled").set_help(
-                "each group's log will grow to snapshots.group_log_bytes, and restarts will take longer",
-            );
+            self.warn(every.span(), "both snapshot triggers are disabled, so snapshots are taken only on request: without requests, the log fills and then refuses writes")
+                .set_help("run `logdrive group snapshot all` regularly, or enable a trigger");
         }
         if let Some(bound) = &written.group_log_bytes
             && settings.group_log_bytes_max < settings.every_bytes

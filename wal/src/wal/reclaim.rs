@@ -6,7 +6,7 @@
 //!
 //! 1. The owner is asked to compact the streams that pin the oldest segment ([`Wal::poll_pressure`]).
 //! 2. After a delay, or at once if space is short, the remaining entries are copied (`rewrite.rs`,
-//!    `relocate.rs`).
+//!    `relocate.rs`), unless the owner has taken them on (`owner.rs`).
 //! 3. States and compaction records that still pin the segment are copied (`trim.rs`).
 //! 4. Once all that is durable, a trim record names the first needed segment. Once that is durable, the
 //!    earlier files are free.
@@ -14,6 +14,7 @@
 //! `recovery/rewrite_recovery.rs` explains why recovery always finds one complete copy.
 
 mod live_bytes;
+mod owner;
 mod piece;
 mod pressure;
 mod relocate;
@@ -95,6 +96,10 @@ pub(super) struct Reclaim {
     /// The number of rounds postponed for that reason, and the count at which one runs anyway.
     postponed: u32,
     trial_after: u32,
+    /// The owner may take streams out of a round, so none begins before it has heard the requests.
+    owner_plans: bool,
+    /// The owner frees nothing until this many bytes are used, so there is no point in asking it.
+    owner_start_bytes: u64,
     round: Option<ReclaimRound>,
     rewriter: Rewriter,
 }
@@ -122,6 +127,8 @@ impl Reclaim {
             asks_all: false,
             postponed: 0,
             trial_after: TRIAL_AFTER,
+            owner_plans: false,
+            owner_start_bytes: 0,
             round: None,
             rewriter: Rewriter::default(),
         }

@@ -44,6 +44,8 @@ pub struct CoreMetrics {
     pub damage_found: u64,
     /// Damaged places that the log had when it opened, if no group needed what was there. They stay until their segment is recycled.
     pub harmless_damage: u64,
+    /// For how long writes were slowed since the core opened, because snapshots, syncs of the store or reclaim freed the log too slowly.
+    pub throttled: Duration,
 }
 
 /// The votes refused to one candidate for one reason.
@@ -176,6 +178,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             damage_found: in_log + self.inner.snapshots.damaged_files(),
             // What the scrubber finds may hold no live entry.
             harmless_damage: harmless_damage.max(if in_log == 0 { wal.stats().scrub_damage } else { 0 }),
+            throttled: self.inner.parts.log.throttled_time(),
             elections: self.inner.parts.elections.counts(),
             refused_votes: refused_votes.collect(),
             links: links.collect(),

@@ -38,7 +38,5 @@ pub use request::{CallError, CallOutcome, Caller, Request};
 #[doc(hidden)]
 pub use session::Special;
 pub use session::{Session, SessionCall};
-#[doc(hidden)]
-pub use settings::EVERY_ENTRIES_DEFAULT;
 pub use settings::{CoreSettings, LimitError, PAYLOAD_BYTES_MAX, ReadPolicy, SnapshotSettings, TimingPreset};
 pub use time::{CLOCK_TOLERANCE_MS, ClockStatus, CorrectTimeError};

@@ -289,7 +289,8 @@ pub struct SnapshotSettings {
     /// until its log is four times the size of its last snapshot.
     pub every_entries: u64,
     /// The same trigger in log bytes; 0 disables it. A group also takes a snapshot when it has used a quarter
-    /// of the log's entry space. If both triggers are 0, snapshots are taken only on request.
+    /// of the log's entry space. There, and at the default of 64 MiB, a large group waits in the same way. If
+    /// both triggers are 0, snapshots are taken only on request.
     pub every_bytes: u64,
     /// How many entries covered by a snapshot stay in the log, for followers that are slightly behind.
     pub keep_trailing_entries: u64,
@@ -300,16 +301,17 @@ pub struct SnapshotSettings {
     /// waiting for the disk do not count. Nor do small ones that wait for a file that they share.
     pub at_once: u32,
     /// A group refuses proposals while more than this many bytes of its log are not covered by a snapshot.
-    /// Capped at half of the log's entry space, unless snapshots are taken only on request.
+    /// Capped at half of the log's entry space, unless snapshots are taken only on request. The default of
+    /// 256 MiB grows to about five times the size of a large group's last snapshot.
     pub group_log_bytes_max: u64,
     /// The maximum amount of state written or loaded in one uninterrupted piece of work (a "slice").
     pub slice_bytes: u32,
     /// The maximum duration of a slice. Enforcing it needs a real clock; in a simulation, only `slice_bytes`
     /// applies.
     pub slice_time: Duration,
-    /// Slices use at most `slice_time` of each such interval. The effective interval is at least twice
-    /// `slice_time`. A core that has been otherwise idle for an interval runs slices four times as long, with
-    /// only short pauses.
+    /// Slices get `slice_time` of each such interval, and up to nine tenths of the time as the log fills. After
+    /// a long turn, several run in a row. The effective interval is at least twice `slice_time`. A core that
+    /// has been otherwise idle for an interval runs slices four times as long, with only short pauses.
     pub slice_interval: Duration,
     /// Snapshots loaded at the same time when a core opens.
     pub loads_at_once: u32,
@@ -334,14 +336,10 @@ impl SnapshotSettings {
     }
 }
 
-/// See [`SnapshotSettings::every_entries`].
-#[doc(hidden)]
-pub const EVERY_ENTRIES_DEFAULT: u64 = 10_000;
-
 impl Default for SnapshotSettings {
     fn default() -> SnapshotSettings {
         SnapshotSettings {
-            every_entries: EVERY_ENTRIES_DEFAULT,
+            every_entries: 10_000,
             every_bytes: 64 << 20,
             keep_trailing_entries: 1_000,
             keep_trailing_bytes: 8 << 20,

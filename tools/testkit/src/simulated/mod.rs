@@ -87,6 +87,9 @@ pub struct Timed {
     clock: Rc<Cell<u64>>,
     pub slices: Vec<Slice>,
     is_busy: bool,
+    /// What a turn costs for each entry that it applies, and when the work so far is over.
+    entry_nanos: u64,
+    busy_until: u64,
 }
 
 /// A slice's start, its duration, and the number of frames sent in the preceding turn.

@@ -50,11 +50,9 @@ impl Cluster {
         let mut next = u64::MAX;
         for node in &self.nodes {
             let Some(core) = &node.core else { continue };
-            if node.dirty {
-                return self.now;
-            }
-            next = next.min(core.next_deadline().0).min(node.disk_due.unwrap_or(u64::MAX));
-            next = next.min(node.snapshot_due.unwrap_or(u64::MAX));
+            let disks = node.disk_due.unwrap_or(u64::MAX).min(node.snapshot_due.unwrap_or(u64::MAX));
+            let due = if node.dirty { self.now } else { core.next_deadline().0.min(disks) };
+            next = next.min(due.max(node.timed.as_ref().map_or(0, |timed| timed.busy_until)));
             next = next.min(node.workers.as_ref().map_or(u64::MAX, SimWorkers::next_due));
         }
         for (&(from, to), wire) in &self.wires {
@@ -120,9 +118,11 @@ impl Cluster {
             core.set_clock(Moment(now), time);
         }
         let disk_is_due = [this.disk_due, this.snapshot_due].into_iter().flatten().any(|due| due <= now);
-        if !this.dirty && !disk_is_due && core.next_deadline().0 > now {
+        let is_busy = this.timed.as_ref().is_some_and(|timed| now < timed.busy_until);
+        if is_busy || (!this.dirty && !disk_is_due && core.next_deadline().0 > now) {
             return;
         }
+        let applied = core.counters().applied;
         this.dirty = false;
         core.log_disk().advance(now);
         if this.snapshot_due.is_some_and(|due| due <= now) {
@@ -138,6 +138,9 @@ impl Cluster {
         this.disk_due = core.log_disk().next_due();
         this.snapshot_due = core.snapshots_disk().next_due();
         this.workers.iter_mut().for_each(|workers| workers.collect(now, core));
+        if let Some(timed) = &mut this.timed {
+            timed.busy_until = now + timed.entry_nanos * (core.counters().applied - applied);
+        }
         self.collect_answers(node);
         let frames = self.collect_frames(node);
         self.slice(node, frames);
@@ -151,7 +154,14 @@ impl Cluster {
             reads.set(reads.get() + step);
             Moment(reads.get())
         });
-        self.node(node).timed = Some(Timed { clock, slices: Vec::new(), is_busy: false });
+        self.node(node).timed =
+            Some(Timed { clock, slices: Vec::new(), is_busy: false, entry_nanos: 0, busy_until: 0 });
+    }
+
+    /// Like [`Cluster::time_slices`], but the node's work takes time, in which it has no turn: its slices, and `entry` for each entry that it applies.
+    pub fn charge_work(&mut self, node: u32, step: Duration, entry: Duration) {
+        self.time_slices(node, step);
+        self.node(node).timed.as_mut().expect("it was just made").entry_nanos = entry.as_nanos() as u64;
     }
 
     /// Like [`Cluster::time_slices`], but the core always appears busy.
@@ -165,6 +175,7 @@ impl Cluster {
         let now = self.now;
         let this = self.node(node);
         let (Some(core), Some(timed)) = (this.core.as_mut(), this.timed.as_mut()) else { return };
+        let now = now.max(timed.busy_until);
         if timed.is_busy {
             core.handle(Moment(now), Event::Disk).expect("only frames are refused");
         }
@@ -172,6 +183,9 @@ impl Cluster {
             timed.clock.set(now);
             core.work_on_snapshots(Moment(now));
             timed.slices.push(Slice { at: now, took: timed.clock.get() - now, frames });
+            if timed.entry_nanos > 0 {
+                timed.busy_until = timed.clock.get();
+            }
             this.disk_due = core.log_disk().next_due();
             this.snapshot_due = core.snapshots_disk().next_due();
         }

@@ -7,7 +7,7 @@ use crate::wal::Wal;
 /// How much of the space for entries is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pressure {
-    /// Less than half.
+    /// Less than half, or than the owner lets the log grow to.
     Low,
     /// Half or more. If a quarter of the log is garbage, the owner is asked to compact, and live data is
     /// rewritten after a delay.
@@ -31,6 +31,7 @@ impl<D: Disk> Wal<D> {
         let limit = limit - part;
         let used = match self.segments.used_bytes().saturating_mul(8) / limit.max(1) {
             0..4 => Pressure::Low,
+            4..6 if self.segments.used_bytes() < self.reclaim.owner_start_bytes => Pressure::Low,
             4..6 => Pressure::Moderate,
             6 => Pressure::Urgent,
             _ => Pressure::Critical,

@@ -80,6 +80,10 @@ impl Rewriter {
     pub(super) fn is_busy(&self) -> bool {
         self.job.is_some() || self.relocation.is_some()
     }
+
+    pub(super) fn has_orders(&self) -> bool {
+        !self.orders.is_empty()
+    }
 }
 
 impl<D: Disk> Wal<D> {
@@ -223,8 +227,10 @@ impl<D: Disk> Wal<D> {
         let heard = self.reclaim.requests_delivered();
         let Some(round) = &mut self.reclaim.round else { return false };
         let may_begin = match pressure {
-            Pressure::Critical => true,
-            Pressure::Urgent => heard || now_nanos >= round.since_nanos.saturating_add(patience),
+            Pressure::Critical if !self.reclaim.owner_plans => true,
+            Pressure::Critical | Pressure::Urgent => {
+                heard || now_nanos >= round.since_nanos.saturating_add(patience)
+            }
             Pressure::Low | Pressure::Moderate => now_nanos >= round.since_nanos.saturating_add(patience),
         };
         if !may_begin {

@@ -13,12 +13,8 @@ use crate::activities::store::restore::restored_from;
 use crate::api::DiskFault;
 use crate::owners::apply::disk::worker::failure::Failure;
 use crate::owners::snapshots::Snapshots;
-use crate::owners::snapshots::jobs::SliceProgress;
 use crate::parts::Parts;
 use crate::snapshot::{SnapshotId, StoreEvent};
-
-/// Bytes between two readings of the stopwatch: a few microseconds of work.
-const STEP_BYTES: u64 = 2 << 10;
 
 impl FileHandler<'_> {
     /// Deletes the files of lives whose end is durable. If they were deleted earlier, a start after a crash would report data loss.
@@ -35,6 +31,7 @@ impl FileHandler<'_> {
 
     /// Does a turn's snapshot work, after everything that clients and peers wait for.
     pub(crate) fn poll_snapshots(&mut self) {
+        self.snapshots.slices.on_turn(self.parts.now, self.parts.foreground_at);
         self.delete_ended_lives();
         resume_after_log(self.rafts, self.snapshots);
         if self.snapshots.is_quiet()
@@ -50,7 +47,7 @@ impl FileHandler<'_> {
         self.poll_store();
     }
 
-    fn poll_store(&mut self) {
+    pub(super) fn poll_store(&mut self) {
         let mut events = std::mem::take(&mut self.snapshots.events);
         self.snapshots.more = self.snapshots.store.poll(self.parts.now, &mut events) || !events.is_empty();
         for event in events.drain(..) {
@@ -110,24 +107,6 @@ impl FileHandler<'_> {
         let slot = self.snapshots.writings.swap_remove(at).slot;
         self.snapshots.groups[slot as usize].is_busy = false;
         self.split_handler().on_seed_durable(slot, file);
-    }
-
-    /// Runs one slice of snapshot work, if one is due, until its time is up.
-    pub(crate) fn work_on_snapshots(&mut self, now: Moment) {
-        self.parts.advance_clock(now);
-        let Some(mut timed) = self.snapshots.slices.timed.take() else { return };
-        if self.snapshots.slice_wanted_at() <= self.parts.now
-            && let Some(granted) = timed.share.grant(self.parts.now, self.parts.foreground_at)
-        {
-            let began = (timed.stopwatch)();
-            let step = self.run_slice(STEP_BYTES, || (timed.stopwatch)().since(began) >= granted);
-            // Handing chunks to the disk is work as well.
-            self.poll_store();
-            // Finished work may have produced writes or messages, which need a turn.
-            self.snapshots.more |= step == SliceProgress::Over;
-            timed.share.spend((timed.stopwatch)().since(began));
-        }
-        self.snapshots.slices.timed = Some(timed);
     }
 }
 

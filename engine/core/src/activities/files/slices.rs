@@ -4,16 +4,28 @@
 //! file or digest. A driver with a **stopwatch** runs slices between turns, after it has sent the turn's output. Such a slice ends when its time is up,
 //! however fast the machine is. A [`Share`] decides when the next may start, depending on whether the core has other work. Without a stopwatch
 //! (in a simulation) time stands still within a turn: there is one slice of `slice_bytes` per `slice_interval`.
+//!
+//! One slice per turn would starve snapshots on a core whose turns are long. So after such a turn, slices follow each other until they
+//! have had their share of its time. That share grows as the log fills.
+
+use std::time::Duration;
 
 use logdrive_shard::Moment;
 
 use super::handler::FileHandler;
 use crate::activities::snapshots::queries::is_seed;
 use crate::base::buggify::TINY_SLICE;
+use crate::mutant;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::digests::OwedDigest;
 use crate::owners::snapshots::jobs::{Install, SliceProgress, SliceTimer, Writing};
+use crate::owners::snapshots::schedule::time_after;
 use crate::snapshot::Share;
+
+/// Bytes between two readings of the stopwatch: a few microseconds of work.
+const STEP_BYTES: u64 = 2 << 10;
+/// The longest run of slices, unless a third of the heartbeat interval is shorter.
+const RUN_MAX: Duration = Duration::from_millis(10);
 
 impl Snapshots {
     /// When a slice next has work. An installation waits while the log has no room for it.
@@ -43,6 +55,52 @@ impl FileHandler<'_> {
         self.snapshots.slices.timed = Some(SliceTimer { stopwatch: Box::new(stopwatch), share });
     }
 
+    /// Runs the slices that are due between two turns.
+    pub(crate) fn work_on_snapshots(&mut self, now: Moment) {
+        self.parts.advance_clock(now);
+        let Some(mut timed) = self.snapshots.slices.timed.take() else { return };
+        if self.snapshots.slice_wanted_at() <= self.parts.now
+            && let Some(granted) = timed.share.grant(self.parts.now, self.parts.foreground_at)
+        {
+            let (busy, urgency) =
+                (self.parts.now.since(self.snapshots.slices.busy_since), self.urgency_permille());
+            let run = time_after(busy, urgency, &self.parts.settings.snapshots);
+            let run = run.min(RUN_MAX).min(self.parts.config.heartbeat_interval / 3);
+            let is_run = run > granted && !mutant::ONE_SLICE_PER_TURN.on();
+            let (began, allowed) = ((timed.stopwatch)(), if is_run { run } else { granted });
+            let took = loop {
+                let step = self.run_slice(STEP_BYTES, || (timed.stopwatch)().since(began) >= allowed);
+                // Handing chunks to the disk is work as well.
+                self.poll_store();
+                // Finished work may have produced writes or messages, which need a turn.
+                self.snapshots.more |= step == SliceProgress::Over || is_run;
+                let took = (timed.stopwatch)().since(began);
+                if !is_run || took >= allowed {
+                    break took;
+                }
+                self.snapshot_handler().begin_due_snapshots();
+                if self.snapshots.slice_wanted_at() > self.parts.now {
+                    break took;
+                }
+            };
+            // The turn has paid for a run. A pause repays an overrun, unless the log cannot wait.
+            let (owed, ended) = (took.saturating_sub(allowed - granted), self.parts.now.after(took));
+            timed.share.spend(if urgency > 0 { owed.min(granted) } else { owed });
+            (self.snapshots.slices.busy_since, self.snapshots.slices.last_work) = (ended, ended);
+        }
+        self.snapshots.slices.timed = Some(timed);
+    }
+
+    /// How close the core's log, or that of a group which is being written, is to refusing writes.
+    fn urgency_permille(&self) -> u64 {
+        let snapshots = &*self.snapshots;
+        let states = snapshots.writings.iter().map(|writing| &snapshots.groups[writing.slot as usize]);
+        let groups =
+            states.map(|state| snapshots.triggers.urgency_permille(state.log_bytes, state.file_bytes));
+        let log = if self.parts.log.is_throttled() { 1000 } else { snapshots.reclaim.urgency_permille };
+        groups.fold(log, u64::max)
+    }
+
     /// Runs a slice within the turn, if there is no stopwatch.
     pub(super) fn slice_in_turn(&mut self) {
         let slices = &self.snapshots.slices;
@@ -53,7 +111,7 @@ impl FileHandler<'_> {
     }
 
     /// Works on one file or digest until nothing is left to do, `slice_bytes` are done, or the time is up.
-    pub(super) fn run_slice(&mut self, step_max: u64, mut is_up: impl FnMut() -> bool) -> SliceProgress {
+    fn run_slice(&mut self, step_max: u64, mut is_up: impl FnMut() -> bool) -> SliceProgress {
         let snapshots = &*self.snapshots;
         let (writings, files) =
             (snapshots.writings.len(), snapshots.writings.len() + snapshots.installs.len());

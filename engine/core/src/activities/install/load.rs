@@ -184,11 +184,20 @@ impl InstallHandler<'_> {
         SliceProgress::Done(0)
     }
 
+    /// Each install may take a block of the log's reserve, which the throttle does not guard. Hundreds in a row would leave reclaim no
+    /// room to work in. One that frees the oldest segment goes ahead.
+    fn must_await_reclaim(&self, slot: u32) -> bool {
+        let wal = self.parts.log.wal();
+        let oldest = wal.oldest_position(self.parts.groups[slot].stream);
+        let frees_oldest = || oldest.zip(wal.excess_end(u64::MAX)).is_some_and(|(at, end)| at < end);
+        self.snapshots.reclaim.is_active && self.parts.log.is_nearly_full() && !frees_oldest()
+    }
+
     /// The state is built: the group decides, and everything is moved in this turn.
     pub(super) fn finish_install(&mut self, at: usize) {
         let Origin { slot, generation, from, leader_term } = self.snapshots.installs[at].origin;
         let of = slot as usize;
-        if !self.can_move_log(slot) {
+        if self.must_await_reclaim(slot) || !self.can_move_log(slot) {
             self.snapshots.installs[at].not_before = self.parts.now.after(COMPACTION_RETRY);
             return;
         }

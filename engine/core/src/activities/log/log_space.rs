@@ -1,7 +1,6 @@
 //! Reacting to a log that fills up.
 //!
-//! The log asks groups to discard old entries that pin segments. Such a group takes a snapshot, if it has anything new, and compacts its log
-//! without keeping entries for slow followers. Nothing depends on that: if the group has not compacted after
+//! The log asks groups to discard old entries that pin segments, and `snapshots::reclaim` decides how. If a group can do nothing, and has not compacted after
 //! [`reclaim_patience_ms`](logdrive_wal::Options::reclaim_patience_ms), the log rewrites its entries at the head, or asks again if they are too many.
 //!
 //! If the log fills up anyway, the core tells its peers at once, and sheds its leaders a little later.
@@ -17,14 +16,14 @@ impl LogHandler<'_> {
         while let Some((slot, bytes)) = self.parts.log.poll_pressure(&self.parts.groups) {
             self.on_log_pressure(slot, bytes);
         }
-        self.snapshot_handler().reclaim_when_half_full();
+        self.snapshot_handler().reclaim_when_due();
     }
 
     /// A group pins old segments with about `bytes` of entries. Unless it compacts in time, the log moves them itself.
     fn on_log_pressure(&mut self, slot: u32, bytes: u64) {
         self.parts.counters.log_pressure += 1;
         tracing::debug!(group = %self.parts.groups.id(slot), bytes, "the log asks the group to discard old entries");
-        self.snapshot_handler().reclaim_log(slot);
+        self.snapshot_handler().on_log_request(slot);
     }
 
     /// Tells all peers at once when this log fills up or has room again.

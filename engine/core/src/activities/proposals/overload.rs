@@ -54,6 +54,7 @@ impl ProposalHandler<'_> {
                 self.parts.now,
                 self.parts.core_id.0,
                 cost(payload.len()),
+                self.parts.log.is_throttled(),
             )),
             false => {
                 self.parts.requests.check_limits(payload.len() + self.parts.requests.waiting.bytes() as usize)
@@ -141,7 +142,12 @@ pub(super) fn expire_waiting(parts: &mut Parts) {
     while let Some(found) = parts.requests.waiting.find_expired(parts.now, position)
         && let Some(WaitingProposal { from, payload, .. }) = parts.requests.take_waiting(found)
     {
-        let error = parts.requests.waiting.refusal(parts.now, parts.core_id.0, cost(payload.len()));
+        let error = parts.requests.waiting.refusal(
+            parts.now,
+            parts.core_id.0,
+            cost(payload.len()),
+            parts.log.is_throttled(),
+        );
         refuse(&mut parts.requests, &mut parts.counters, from.0, from.1, error);
         parts.requests.end_waiting(from.0);
         position = found;

@@ -7,6 +7,7 @@ use logdrive_shard::{Consumer, LogIndex};
 use super::handler::SnapshotHandler;
 use super::queries::{bytes_after, unreadable};
 use crate::ids::Slot;
+use crate::mutant;
 
 /// How often to retry a compaction that the log had no room to record.
 pub(crate) const COMPACTION_RETRY: Duration = Duration::from_millis(100);
@@ -26,7 +27,12 @@ impl SnapshotHandler<'_> {
     pub(crate) fn compact_log(&mut self, slot: u32) {
         let at = slot as usize;
         // A member that receives a snapshot needs the entries after it.
-        let held = self.retained_for_transfers(slot, self.snapshots.groups[at].under_pressure);
+        let is_asked = self.snapshots.groups[at].under_pressure;
+        let held = self.retained_for_transfers(slot, is_asked);
+        let held = self
+            .kept_for_laggards(slot)
+            .filter(|_| is_asked && !mutant::LAGGARDS_CUT_OFF.on())
+            .map_or(held, |kept| held.min(kept));
         let settings = &self.parts.settings.snapshots;
         let state = &mut self.snapshots.groups[at];
         let trailing = match std::mem::take(&mut state.under_pressure) {
@@ -40,6 +46,19 @@ impl SnapshotHandler<'_> {
             .filter(|(first, _)| trailing == 0 && *first <= state.index);
         let upto = state.index.min(damaged.map_or(held, |(_, last)| held.max(last)));
         self.cut_log(slot, upto, trailing);
+    }
+
+    /// The index after which a leader's entries stay although the log wants space. Those that a member still lacks pin no old segment if
+    /// they are recent, and without them it would need a snapshot.
+    fn kept_for_laggards(&self, slot: u32) -> Option<LogIndex> {
+        let (raft, log) = (&self.rafts[slot as usize], &self.parts.log);
+        let (needed, wal) = (raft.needed_from(), log.wal());
+        let age_bytes = wal.bytes_since(self.parts.groups[slot].stream, needed.0);
+        // A member that is not connected needs index 1.
+        let is_close = needed > LogIndex(1)
+            && needed >= raft.first_index()
+            && age_bytes + 2 * self.parts.settings.wal.segment_bytes < wal.entry_bytes_max() / 2;
+        (is_close && log.has_ample_room() && !wal.is_disk_full()).then(|| LogIndex(needed.0 - 1))
     }
 
     /// The index after which a group's entries stay for change feeds, once all that it has applied is in a snapshot.

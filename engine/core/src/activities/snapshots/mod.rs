@@ -1,6 +1,6 @@
 //! Taking snapshots, and cutting the log after them.
 //!
-//! `triggers` puts a group into the `queue`, `writing` makes its file durable, and `compaction` cuts its log.
+//! `triggers` or `reclaim` puts a group into the `queue`, `writing` makes its file durable, and `compaction` cuts its log.
 
 pub(crate) mod backlog;
 pub(crate) mod cancel;
@@ -12,6 +12,7 @@ pub(crate) mod lost_files;
 pub(crate) mod overdraft;
 pub(crate) mod queries;
 pub(crate) mod queue;
+pub(crate) mod reclaim;
 pub(crate) mod retention;
 mod shrinkage;
 pub(crate) mod triggers;

@@ -2,7 +2,7 @@
 //!
 //! They are kept even when the log asks for old entries; otherwise a transfer under load would restart forever. Three rules bound this. A
 //! transfer that makes no progress retains nothing. A transfer exceeds `transfer_bytes_per_s` if the retained entries, or the writes of other
-//! groups, would otherwise outgrow its share of the log ([`is_urgent`]). And if proposals are about to be refused anyway, the entries are discarded.
+//! groups, would otherwise outgrow its share of the log ([`is_urgent`]). And once the log is seven eighths full, the entries are discarded.
 
 use logdrive_shard::{Group, LogIndex, Moment, NodeId};
 
@@ -24,7 +24,7 @@ impl SnapshotHandler<'_> {
     /// The index after which entries must be kept for receivers of snapshots, and for backups. `is_asked`: the log has asked for old entries.
     pub(crate) fn retained_for_transfers(&mut self, slot: u32, is_asked: bool) -> LogIndex {
         renew_retentions(self.parts, self.rafts, self.snapshots, |of| of == slot);
-        if is_asked && (!self.parts.log.has_ample_room() || mutant::TRANSFER_OUTRUN.on()) {
+        if is_asked && (self.parts.log.is_nearly_full() || mutant::TRANSFER_OUTRUN.on()) {
             return LogIndex(u64::MAX);
         }
         let (now, keep) = (self.parts.now, heartbeats(&self.parts.config, KEEP_FOR));

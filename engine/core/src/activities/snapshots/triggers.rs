@@ -1,24 +1,21 @@
-//! Deciding which group needs a snapshot: because its log has grown, the log needs space, or an operator asks.
+//! Deciding which group needs a snapshot: because its log has grown, or an operator asks.
 //!
 //! Growth is checked now and then as entries are applied, so an idle group costs nothing. Groups that grow at the same rate would all be due
 //! at once, so each has its own thresholds, somewhat below the configured ones. Due groups are queued, and a few are written at a time.
-
-use std::time::Duration;
 
 use logdrive_shard::{Group, LogIndex};
 
 use super::disk_space::count_growth;
 use super::handler::SnapshotHandler;
 use super::queue::want_snapshot;
-use crate::api::{Busy, EVERY_ENTRIES_DEFAULT, Error};
+use crate::api::{Busy, Error};
 use crate::base::errors::busy;
-use crate::base::slot::{SlotFlags, SlotState};
+use crate::base::slot::SlotFlags;
 use crate::consensus::fitness::maybe_misplaced;
 use crate::consensus::refusals::refuse;
 use crate::ids::{PortId, Slot};
-use crate::mutant;
 use crate::owners::snapshots::Snapshots;
-use crate::owners::snapshots::group::{GroupSnapshots, SnapshotWaiter};
+use crate::owners::snapshots::group::SnapshotWaiter;
 use crate::owners::snapshots::jobs::Writing;
 use crate::owners::snapshots::schedule::{OVERLAPPING_MAX, spread_out};
 use crate::parts::Parts;
@@ -27,61 +24,8 @@ use crate::parts::Parts;
 const WAITERS_MAX: usize = 16;
 /// Bytes that accumulate in a group's hot state before its growth is checked.
 const CHECK_BYTES: u64 = 1 << 16;
-/// With the default `every_entries`, a snapshot waits until the log is this many times as large as the last one (dissertation, 5.1.2).
-/// Otherwise a large group under small writes would rewrite its state all the time.
-const EXPANSION: u64 = 4;
-/// How often to check whether the log is half full.
-const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
-/// The most groups that one such check queues.
-const RECLAIMED_AT_ONCE: usize = 128;
 
 impl SnapshotHandler<'_> {
-    /// Frees a group's old entries: at once those that a snapshot covers, and the rest after the next snapshot.
-    pub(crate) fn reclaim_log(&mut self, slot: u32) {
-        self.snapshots.groups[slot as usize].under_pressure = true;
-        if self.snapshots.groups[slot as usize].is_uncompacted {
-            // There is no room even to record a compaction. It is retried after a pause, however often the log asks.
-            return;
-        }
-        self.compact_log(slot);
-        if !self.parts.settings.snapshots.are_on_order_only() {
-            self.snapshots.groups[slot as usize].under_pressure = true;
-            want_snapshot(self.snapshots, slot, false);
-        }
-    }
-
-    /// The log asks for old entries only when that frees more than it costs to move the live ones. If many groups fill it while each
-    /// stays below its threshold, everything is live, and it would not ask until it is full. So when it is half full, the groups
-    /// with the longest logs take their snapshots early.
-    pub(crate) fn reclaim_when_half_full(&mut self) {
-        if self.parts.now < self.snapshots.next_reclaim {
-            return;
-        }
-        self.snapshots.next_reclaim = self.parts.now.after(RECLAIM_INTERVAL);
-        let space = self.parts.log.wal().space();
-        let room = if mutant::PRESSURE_SILENT.on() {
-            space.budget_bytes
-        } else {
-            self.parts.log.wal().entry_bytes_max()
-        };
-        if space.used_bytes < room / 2 || !self.snapshots.due.is_empty() {
-            return;
-        }
-        // A group that holds less than its share is not what fills the log.
-        let share = space.used_bytes / (2 * self.rafts.len().max(1) as u64);
-        let hot_states = self.parts.groups.states();
-        let length = |(hot, state): (&SlotState, &GroupSnapshots)| {
-            let has_news = hot.applied > state.index && !state.is_busy && !state.is_due;
-            if has_news { state.log_bytes + u64::from(hot.uncounted_bytes) } else { 0 }
-        };
-        let lengths = hot_states.iter().zip(&self.snapshots.groups).map(length);
-        let mut longest: Vec<(u64, u32)> = lengths.zip(0..).filter(|&(bytes, _)| bytes > share).collect();
-        longest.sort_unstable_by_key(|&(bytes, slot)| (std::cmp::Reverse(bytes), slot));
-        for (_, slot) in longest.into_iter().take(RECLAIMED_AT_ONCE) {
-            self.reclaim_log(slot);
-        }
-    }
-
     pub(crate) fn on_snapshot_order(&mut self, port: PortId, token: u64, slot: Slot) {
         if !self.parts.requests.is_open(port) {
             return;
@@ -153,17 +97,12 @@ fn check_growth(parts: &mut Parts, rafts: &[Group], snapshots: &mut Snapshots, s
     let at = slot as usize;
     snapshots.groups[at].log_bytes += bytes;
     let state = &snapshots.groups[at];
-    let settings = &parts.settings.snapshots;
-    let is_full = state.log_bytes >= settings.group_log_bytes_max;
+    let is_full = state.log_bytes >= snapshots.triggers.log_bytes_max(state.file_bytes);
     // The first snapshots of groups that were created together are spread the most.
     let spread = if state.index == LogIndex(0) { 768 } else { 256 };
     let threshold = |threshold| spread_out(threshold, snapshots.seed, parts.groups.id(slot).0, spread);
     let entries = parts.groups[slot].applied.0 - state.index.0;
-    let is_worth_it = settings.every_entries != EVERY_ENTRIES_DEFAULT
-        || state.log_bytes >= state.file_bytes.saturating_mul(EXPANSION);
-    let is_due = is_full
-        || (settings.every_entries > 0 && is_worth_it && entries >= threshold(settings.every_entries))
-        || (settings.every_bytes > 0 && state.log_bytes >= threshold(settings.every_bytes));
+    let is_due = is_full || snapshots.triggers.are_due(entries, state.log_bytes, state.file_bytes, threshold);
     if is_full && parts.groups[slot].flags.set(SlotFlags::LOG_FULL) {
         snapshots.counters.logs_full += 1;
         maybe_misplaced(parts, rafts, slot);

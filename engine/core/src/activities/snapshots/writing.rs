@@ -205,6 +205,7 @@ impl SnapshotHandler<'_> {
             state.log_bytes = state.log_bytes.saturating_sub(writing.log_bytes);
             state.measured = Some((index, state.frozen_bytes));
             state.has_lost_file = false;
+            self.snapshots.reclaim.pins.get_mut(at).into_iter().for_each(|pin| pin.moves = 0);
             state.peak_bytes = state.frozen_bytes;
         }
         self.compact_log(slot);
@@ -218,7 +219,8 @@ impl SnapshotHandler<'_> {
             return self.update_backpressure(slot);
         }
         let at = slot as usize;
-        if self.snapshots.groups[at].log_bytes < self.parts.settings.snapshots.group_log_bytes_max {
+        let state = &self.snapshots.groups[at];
+        if state.log_bytes < self.snapshots.triggers.log_bytes_max(state.file_bytes) {
             self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
         } else {
             want_snapshot(self.snapshots, slot, true);

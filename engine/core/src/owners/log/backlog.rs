@@ -8,6 +8,7 @@ use logdrive_wal::Health;
 use super::Log;
 use super::intake::SMALL_BACKLOG_FACTOR;
 use super::pacing::Pacing;
+use super::throttle::Position;
 use crate::base::flow::{DrainRate, scale};
 use crate::wire::Grant;
 
@@ -15,10 +16,52 @@ impl Log {
     /// Measures how fast the log drains. Call it once per turn, after [`Log::submit`].
     #[inline]
     pub(crate) fn update_intake(&mut self, now: Moment) {
-        let wal = &self.wal;
-        let is_writing = wal.durable() < wal.last_ticket() && *wal.health() == Health::Running;
-        self.intake.update(now, wal.durable_end(), is_writing.then(|| wal.backlog_bytes()));
+        if self.throttle.is_on(now) {
+            self.update_throttle(now);
+        }
+        let (wal, debt) = (&self.wal, self.throttle.debt());
+        let is_writing = (wal.durable() < wal.last_ticket() || debt > 0) && *wal.health() == Health::Running;
+        self.intake.update(now, wal.durable_end().saturating_sub(debt), is_writing.then(|| self.backlog()));
         self.wal.allow_long_batches(!self.intake.mix.is_mixed());
+    }
+
+    #[cold]
+    fn update_throttle(&mut self, now: Moment) {
+        let stats = self.wal.stats();
+        let position = Position {
+            written: self.wal.durable_end().saturating_sub(stats.rewritten_bytes),
+            freed: stats.segments_recycled,
+            // The margin is for the writes that were granted already.
+            room: self.wal.entry_room().saturating_sub(2 * self.headroom),
+        };
+        self.throttle.update(now, position, self.intake.limit());
+    }
+
+    /// Says that old segments are being freed, so that writes are [slowed](super::throttle) until then if they outrun that.
+    pub(crate) fn throttle_until(&mut self, until: Moment) {
+        self.throttle.until = until;
+    }
+
+    /// Whether writes wait because old segments are freed too slowly.
+    #[inline]
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.throttle.is_binding()
+    }
+
+    /// For how long that was so in total.
+    pub(crate) fn throttled_time(&self) -> Duration {
+        Duration::from_nanos(self.throttle.bound_nanos)
+    }
+
+    #[inline]
+    pub(crate) fn next_throttle_update(&self) -> Moment {
+        self.throttle.next_update()
+    }
+
+    /// The bytes that wait for the disk, and the throttle's debt.
+    #[inline]
+    fn backlog(&self) -> u64 {
+        self.wal.backlog_bytes() + self.throttle.backlog()
     }
 
     pub(crate) fn drain_rate(&self) -> &DrainRate {
@@ -43,14 +86,14 @@ impl Log {
     /// The bytes that may be proposed without a look at their size.
     #[inline]
     pub(crate) fn free_bytes(&self) -> u64 {
-        let room = self.intake.limit().saturating_sub(self.wal.backlog_bytes());
+        let room = self.intake.limit().saturating_sub(self.backlog());
         if self.owes_pause() { 0 } else { room }
     }
 
     /// Whether the backlog has reached its limit. A log that is out of space does not count: it refuses entries anyway.
     #[inline]
     pub(crate) fn is_behind(&self) -> bool {
-        self.wal.backlog_bytes() >= self.intake.limit() && *self.wal.health() == Health::Running
+        self.backlog() >= self.intake.limit() && *self.wal.health() == Health::Running
     }
 
     /// Whether the backlog has room for a proposal of this kind.
@@ -79,7 +122,7 @@ impl Log {
     /// What a peer that is `round_trip` away may send. It shrinks to nothing as the backlog grows.
     pub(crate) fn grant(&self, round_trip: Duration) -> Grant {
         let intake = &self.intake;
-        let backlog = if *self.wal.health() == Health::Running { self.wal.backlog_bytes() } else { 0 };
+        let backlog = if *self.wal.health() == Health::Running { self.backlog() } else { 0 };
         let on_the_way = intake.rate.bytes_in(round_trip);
         // Twice what drains in a round trip, so that a peer can show that the log is faster than its estimate.
         let most = intake.limit().saturating_add(on_the_way).saturating_mul(2);

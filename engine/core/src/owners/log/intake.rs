@@ -117,7 +117,7 @@ impl Intake {
     #[inline]
     pub(super) fn update(&mut self, now: Moment, durable_end: u64, backlog: Option<u64>) {
         let drained = durable_end.saturating_sub(self.durable_end);
-        self.durable_end = durable_end;
+        self.durable_end += drained;
         let load = match backlog {
             None => Load::Idle,
             Some(bytes) if bytes < self.batch_bytes.min(self.limit) => Load::Busy,

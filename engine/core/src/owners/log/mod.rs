@@ -17,6 +17,7 @@ pub(crate) mod restored;
 pub(crate) mod space;
 mod spare_payloads;
 mod streams;
+mod throttle;
 mod write;
 
 use std::time::Duration;
@@ -29,6 +30,7 @@ use self::awaiting_durable::AwaitingDurable;
 use self::cache::EntryCache;
 use self::cold_reads::ColdReads;
 use self::intake::Intake;
+use self::throttle::Throttle;
 use crate::api::CoreSettings;
 use crate::base::generation::Generation;
 use crate::owners::groups::Groups;
@@ -51,6 +53,7 @@ pub(crate) struct Log {
     cold_reads: ColdReads,
     awaiting: AwaitingDurable,
     intake: Intake,
+    throttle: Throttle,
     unwritten: Vec<Unwritten>,
     /// Bytes reserved for entries from other leaders; see `space`.
     headroom: u64,
@@ -103,6 +106,7 @@ impl Log {
             headroom: Self::headroom(settings, wal.space().budget_bytes),
             state_record_bytes: Self::state_record_bytes(groups.table().dynamic().next().is_some()),
             intake: Intake::new(settings, wal.durable_end()),
+            throttle: Throttle::default(),
             wal,
             streams: groups.states().iter().map(|hot| hot.stream).collect(),
             generations,

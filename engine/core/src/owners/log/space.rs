@@ -55,6 +55,11 @@ impl Log {
         self.wal.admit(2 * self.headroom).is_ok()
     }
 
+    /// Whether less than an eighth of the space for entries is free.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        !self.has_ample_room() || self.wal.entry_room() < self.wal.entry_bytes_max() / 8
+    }
+
     /// Checks that an entry of `bytes` fits and leaves the headroom free.
     #[inline]
     pub(crate) fn admit_proposal(&self, bytes: u64) -> Result<(), Error> {

@@ -232,13 +232,17 @@ impl Waiting {
     }
 
     /// Counts a refusal and returns its error. The clients are asked to return one by one, as fast as the queue drains.
-    pub(crate) fn refusal(&mut self, now: Moment, core: u16, cost: u64) -> Error {
+    pub(crate) fn refusal(&mut self, now: Moment, core: u16, cost: u64, is_throttled: bool) -> Error {
         self.refused += 1;
         if now >= self.next_warning {
             self.next_warning = now.after(WARNING_INTERVAL);
             tracing::warn!(
                 core,
-                behind = if self.waits_for_log { "its log" } else { "its followers, or the network" },
+                behind = match (self.waits_for_log, is_throttled) {
+                    (true, true) => "the snapshots that free its log",
+                    (true, false) => "its log",
+                    (false, _) => "its followers, or the network",
+                },
                 bytes_per_s = self.rate.bytes_in(Duration::from_secs(1)),
                 refused_total = self.refused,
                 "the core is overloaded: writes arrive faster than they can be stored, and some are refused"

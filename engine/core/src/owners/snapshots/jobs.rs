@@ -125,6 +125,19 @@ pub(crate) struct Slices {
     /// Without a stopwatch: the earliest time for the next slice.
     pub(crate) next: Moment,
     pub(crate) timed: Option<SliceTimer>,
+    /// When the work of the latest turn began, with its first input.
+    pub(crate) busy_since: Moment,
+    /// The time of the latest turn, or the end of the slice after it.
+    pub(crate) last_work: Moment,
+}
+
+impl Slices {
+    /// `input_at` is the time of the latest input, which may have belonged to an earlier turn.
+    #[inline]
+    pub(crate) fn on_turn(&mut self, now: Moment, input_at: Moment) {
+        self.busy_since = if input_at > self.last_work { input_at } else { now };
+        self.last_work = now;
+    }
 }
 
 pub(crate) struct SliceTimer {

@@ -12,6 +12,7 @@ pub(crate) mod group;
 pub(crate) mod jobs;
 pub(crate) mod load;
 pub(crate) mod pins;
+pub(crate) mod reclaim;
 pub(crate) mod schedule;
 pub(crate) mod status;
 pub(crate) mod stored;
@@ -27,7 +28,8 @@ use self::disk_plan::DiskPlan;
 use self::group::GroupSnapshots;
 use self::jobs::{Incoming, Install, Slices, Writing};
 use self::pins::Pins;
-use self::schedule::{FailureBackoff, OVERLAPPING_MAX, check_shift};
+use self::reclaim::Reclaim;
+use self::schedule::{FailureBackoff, OVERLAPPING_MAX, Triggers, check_shift};
 use self::status::SnapshotCounters;
 use self::stored::StoreWork;
 use self::transfers::Transfers;
@@ -71,8 +73,8 @@ pub(crate) struct Snapshots {
     pub(crate) stored: StoreWork,
     /// Lives that have ended. Their files are deleted once the ticket that records the end is durable.
     pub(crate) ended_lives: Vec<(GroupId, u32, Ticket)>,
-    /// When to check next whether the log is half full.
-    pub(crate) next_reclaim: Moment,
+    pub(crate) triggers: Triggers,
+    pub(crate) reclaim: Reclaim,
     /// When to look next for groups that have shrunk, and the count of applied entries at the last look.
     pub(crate) shrinkage_check: (Moment, u64),
     /// Spreads the groups' thresholds.
@@ -130,6 +132,7 @@ impl Snapshots {
         slots: usize,
         seed: u64,
         settings: &CoreSettings,
+        triggers: Triggers,
     ) -> Snapshots {
         Snapshots {
             store,
@@ -155,7 +158,8 @@ impl Snapshots {
             transfers: Transfers::new(settings.snapshots.transfer_bytes_per_s),
             pins: Pins::default(),
             stored: StoreWork::default(),
-            next_reclaim: Moment(0),
+            triggers,
+            reclaim: Reclaim::default(),
             shrinkage_check: (Moment(0), 0),
             seed,
             check_shift: check_shift(settings.snapshots.every_entries),
@@ -182,6 +186,15 @@ impl Snapshots {
             || transfers.outgoing.iter().any(|outgoing| outgoing.slot == slot)
             || transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX))).next().is_some()
             || transfers.receiving.iter().any(|receiving| receiving.slot == slot)
+    }
+
+    /// Whether a group's snapshot, or the sync that stands for it, is queued or has begun.
+    pub(crate) fn is_under_way(&self, slot: u32) -> bool {
+        let (state, stored) = (&self.groups[slot as usize], &self.stored);
+        state.is_due
+            || state.is_busy
+            || stored.unsynced.contains(&slot)
+            || stored.syncing.as_ref().is_some_and(|covered| covered.contains_key(&slot))
     }
 
     /// Whether there is nothing to do: the usual case, which costs a turn as little as possible.

@@ -1,8 +1,12 @@
-//! The arithmetic of snapshot scheduling: how often to check a group, its thresholds, and the backoff after failures.
+//! The arithmetic of snapshot scheduling: how often to check a group, its thresholds, the length of slices, and the backoff after failures.
 
 use std::time::Duration;
 
 use logdrive_shard::{Moment, Random};
+
+use crate::api::SnapshotSettings;
+use crate::base::flow::scale;
+use crate::mutant;
 
 /// The most snapshots in progress while the log is half full, including those that only wait for the disk.
 pub(crate) const OVERLAPPING_MAX: u32 = 16;
@@ -17,6 +21,81 @@ const CHECK_SHIFT_MAX: u32 = 10;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// With a default trigger, a snapshot waits until the log is this many times as large as the last one (dissertation, 5.1.2).
+/// Otherwise a large group would rewrite its state all the time.
+const EXPANSION: u64 = 4;
+/// The share of a busy core that snapshots get when they are most urgent.
+const SHARE_PERMILLE_MAX: u64 = 900;
+
+/// When a group's log is long enough for a snapshot, and when it is too long. Defaults follow the size of the group's last snapshot, and
+/// values that an operator has set are followed exactly.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Triggers {
+    /// Entries and bytes of log after which a snapshot is taken if it is worth its cost, and after which it is taken anyway. 0 is never.
+    if_worth_it: (u64, u64),
+    anyway: (u64, u64),
+    /// The limit of a group's log, and how far that grows for a large group.
+    log_bytes: (u64, u64),
+}
+
+impl Triggers {
+    /// `bounded` is `set` after [`CoreSettings::bound_groups`](crate::api::CoreSettings::bound_groups), for that `space`.
+    pub(crate) fn new(set: &SnapshotSettings, bounded: &SnapshotSettings, space: u64) -> Triggers {
+        let default = SnapshotSettings::default();
+        let unless_default = |value, default| if value == default { 0 } else { value };
+        let grows = set.group_log_bytes_max == default.group_log_bytes_max && !set.are_on_order_only();
+        Triggers {
+            if_worth_it: (bounded.every_entries, bounded.every_bytes),
+            anyway: (
+                unless_default(set.every_entries, default.every_entries),
+                unless_default(set.every_bytes, default.every_bytes),
+            ),
+            log_bytes: (bounded.group_log_bytes_max, if grows { space / 2 } else { 0 }),
+        }
+    }
+
+    /// The log at which a group refuses writes.
+    pub(crate) fn log_bytes_max(&self, file_bytes: u64) -> u64 {
+        scale(file_bytes, 4 * EXPANSION, 3).min(self.log_bytes.1).max(self.log_bytes.0)
+    }
+
+    /// A snapshot is worth any cost from here on. The last quarter is for the writes that arrive while it is written.
+    fn late_bytes(&self, file_bytes: u64) -> u64 {
+        self.log_bytes_max(file_bytes) / 4 * 3
+    }
+
+    /// `threshold` makes the group's own from a configured one.
+    pub(crate) fn are_due(
+        &self,
+        entries: u64,
+        log_bytes: u64,
+        file_bytes: u64,
+        threshold: impl Fn(u64) -> u64,
+    ) -> bool {
+        let reaches = |(every_entries, every_bytes): (u64, u64)| {
+            (every_entries > 0 && entries >= threshold(every_entries))
+                || (every_bytes > 0 && log_bytes >= threshold(every_bytes))
+        };
+        let is_worth_it = log_bytes >= file_bytes.saturating_mul(EXPANSION).min(self.late_bytes(file_bytes))
+            || mutant::SNAPSHOT_COST_IGNORED.on();
+        reaches(self.anyway) || (is_worth_it && reaches(self.if_worth_it))
+    }
+
+    /// How close a group is to its limit: 0 until the last quarter, and 1,000 halfway through that.
+    pub(crate) fn urgency_permille(&self, log_bytes: u64, file_bytes: u64) -> u64 {
+        let late = self.late_bytes(file_bytes);
+        scale(log_bytes.saturating_sub(late), 1000, late / 6).min(1000)
+    }
+}
+
+/// The time that snapshots get after the core has spent `busy` on other work. Their share is the configured one, and grows with their urgency.
+pub(crate) fn time_after(busy: Duration, urgency_permille: u64, settings: &SnapshotSettings) -> Duration {
+    let nanos = |time: Duration| time.as_nanos() as u64;
+    let least = scale(1000, nanos(settings.slice_time), nanos(settings.slice_interval)).min(500);
+    let share = least + (SHARE_PERMILLE_MAX - least) * urgency_permille / 1000;
+    let busy = if urgency_permille > 0 { busy.max(settings.slice_interval) } else { busy };
+    Duration::from_nanos(scale(nanos(busy), share, 1000 - share))
+}
 
 /// The backoff after consecutive failures. It applies to all groups, because the cause (usually a full disk) is likely to affect
 /// them all.
@@ -43,6 +122,10 @@ impl FailureBackoff {
     /// Cuts the pause to the shortest, for a snapshot that may succeed where others have failed.
     pub(crate) fn shorten(&mut self) {
         self.pause_until = self.pause_until.min(self.failed_at.after(PAUSE_MIN));
+    }
+
+    pub(crate) fn is_failing(&self) -> bool {
+        self.count > 0
     }
 
     pub(crate) fn clear(&mut self) {
