@@ -3,10 +3,12 @@
 use logdrive_shard::{Append, AppendOutcome, AppendReply, LogIndex, Term};
 use rkyv::primitive::{ArchivedU32, ArchivedU64};
 
-use super::frame::{
-    Address, COUNT_FETCHED, EntryKind, KIND_SHIFT, LENGTH_MASK, OUTCOME_FETCH, OUTCOME_MATCHED,
+use super::frame::{Address, COUNT_FETCHED, EntryKind, KIND_SHIFT, LENGTH_MASK};
+use super::records::{
+    ArchivedWireAppend, ArchivedWireAppendReply, ArchivedWireHint, OUTCOME_FETCH, OUTCOME_MATCHED,
+    TERM_ELSEWHERE,
 };
-use super::records::{ArchivedWireAppend, ArchivedWireAppendReply, ArchivedWireHint, TERM_ELSEWHERE};
+use super::short::{self, Position, ShortAppend};
 
 pub(super) fn address(slot: ArchivedU32, history: ArchivedU32) -> Address {
     Address { slot: slot.to_native(), history: history.to_native() }
@@ -17,6 +19,7 @@ pub(super) fn address(slot: ArchivedU32, history: ArchivedU32) -> Address {
 pub struct Appends<'a> {
     /// Yield fetched entries instead of appends.
     pub(super) fetched: bool,
+    pub(super) short: std::slice::Iter<'a, ShortAppend>,
     pub(super) appends: std::slice::Iter<'a, ArchivedWireAppend>,
     /// The entries of the remaining appends.
     pub(super) entries: &'a [ArchivedU32],
@@ -42,6 +45,19 @@ impl<'a> Appends<'a> {
     /// The next record with its entries, and whether it answers a fetch.
     #[inline(always)]
     fn step(&mut self) -> Option<(bool, (Address, Append, Entries<'a>))> {
+        let (is_fetched, (to, append)) = match self.short.next() {
+            Some(record) => (false, short::append(record)),
+            None => self.next_archived()?,
+        };
+        let (words, later) = self.entries.split_at(append.count as usize);
+        let bytes = words.iter().map(|word| (word.to_native() & LENGTH_MASK) as usize).sum();
+        let (payloads, later_payloads) = self.payloads.split_at(bytes);
+        (self.entries, self.payloads) = (later, later_payloads);
+        Some((is_fetched, (to, append, Entries { words: words.iter(), payloads })))
+    }
+
+    #[inline(always)]
+    fn next_archived(&mut self) -> Option<(bool, (Address, Append))> {
         let m = self.appends.next()?;
         let term = m.term.to_native();
         let entry_term = match m.entry_term_gap.to_native() {
@@ -56,12 +72,7 @@ impl<'a> Appends<'a> {
             count: m.count.to_native() & !COUNT_FETCHED,
             commit: LogIndex(m.commit.to_native()),
         };
-        let (words, later) = self.entries.split_at(append.count as usize);
-        let bytes = words.iter().map(|word| (word.to_native() & LENGTH_MASK) as usize).sum();
-        let (payloads, later_payloads) = self.payloads.split_at(bytes);
-        (self.entries, self.payloads) = (later, later_payloads);
-        let is_fetched = m.count.to_native() & COUNT_FETCHED != 0;
-        Some((is_fetched, (address(m.slot, m.history), append, Entries { words: words.iter(), payloads })))
+        Some((m.count.to_native() & COUNT_FETCHED != 0, (address(m.slot, m.history), append)))
     }
 }
 
@@ -117,6 +128,7 @@ impl ExactSizeIterator for Entries<'_> {}
 /// See [`FrameView::append_replies`](super::FrameView::append_replies).
 #[derive(Clone, Debug)]
 pub struct AppendReplies<'a> {
+    pub(super) short: std::slice::Iter<'a, Position>,
     pub(super) replies: std::slice::Iter<'a, ArchivedWireAppendReply>,
     pub(super) hints: std::slice::Iter<'a, ArchivedWireHint>,
 }
@@ -126,6 +138,9 @@ impl Iterator for AppendReplies<'_> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
+        if let Some(record) = self.short.next() {
+            return Some(short::reply(record));
+        }
         let m = loop {
             let m = self.replies.next()?;
             if m.outcome.to_native() != OUTCOME_FETCH {

@@ -5,13 +5,13 @@
 //!      0      4  magic "LDF\x1a"
 //!      4      4  CRC32C of everything from offset 8 to the end of the frame
 //!      8      2  version
-//!     10      2  zero
+//!     10      2  1 if there are short records (`short.rs`), or else zero
 //!     12      4  length of the whole frame
 //!     16      8  the receiver's boot: a frame for an earlier boot is not delivered
 //!     24      4  offset of the archive
 //!     28      4  length of the replica updates (`replicas.rs`); zero in version 2
 //!     32         payload area: entry payloads back to back, then the headers of snapshot offers,
-//!                then snapshot parts, then replica updates
+//!                then snapshot parts, then short records, then replica updates
 //!      a         archive (rkyv, unaligned, little-endian, 32-bit pointers), its root at the end of the frame
 //! ```
 //!
@@ -27,19 +27,22 @@ use rkyv::rancor::Failure;
 use rkyv::ser::allocator::SubAllocator;
 
 use super::payloads::{LARGE_PAYLOAD_BYTES, SharedPayload, Splice, move_frame, spliced_crc};
+pub use super::records::Address;
 use super::records::{
-    ArchivedBody, Body, ECHO_DELAY_STEP_US, PULSE_HIGH_FLAGS, PULSE_SHORT_OF_DISK, PULSE_SHORT_OF_MEMORY,
-    PULSE_WAIVES_PROMISES, TERM_ELSEWHERE, WireAppend, WireAppendReply, WireHeartbeat, WireHeartbeatReply,
-    WireHint, WirePulse, WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm,
-    WireTermReport, WireTimeoutNow, WireVoteReply, WireVoteRequest,
+    ArchivedBody, Body, ECHO_DELAY_STEP_US, OUTCOME_FETCH, OUTCOME_MATCHED, OUTCOME_REJECTED,
+    PULSE_HIGH_FLAGS, PULSE_SHORT_OF_DISK, PULSE_SHORT_OF_MEMORY, PULSE_WAIVES_PROMISES, TERM_ELSEWHERE,
+    WireAppend, WireAppendReply, WireHeartbeat, WireHeartbeatReply, WireHint, WirePulse, WireReadIndex,
+    WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm, WireTermReport, WireTimeoutNow,
+    WireVoteReply, WireVoteRequest,
 };
 use super::replicas::{ClockState, Credit, ReplicaNews, Vitals};
+use super::short;
 use super::snapshots::{
     OFFER_BYTES_MAX, PART_BYTES_MAX, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay,
 };
 use super::version::{
     VERSION_MAX, VERSION_MIN, VERSION_WITH_CLOCK_STATE, VERSION_WITH_CREDIT, VERSION_WITH_NEWS,
-    VERSION_WITH_SHORTAGE, VERSION_WITH_VITALS,
+    VERSION_WITH_SHORT, VERSION_WITH_SHORTAGE, VERSION_WITH_VITALS,
 };
 use crate::api::Shortage;
 
@@ -60,9 +63,6 @@ pub const APPEND_BYTES_MAX: u32 = (FRAME_BYTES_MAX - FRAME_RESERVE_BYTES - 2 * F
 const _: () = assert!(APPEND_BYTES_MAX == crate::api::PAYLOAD_BYTES_MAX);
 
 pub(super) const MAGIC: u32 = u32::from_le_bytes(*b"LDF\x1a");
-pub(super) const OUTCOME_MATCHED: u64 = 0;
-pub(super) const OUTCOME_REJECTED: u64 = 1;
-pub(super) const OUTCOME_FETCH: u64 = 2;
 /// See [`WireAppend::count`].
 pub(super) const COUNT_FETCHED: u32 = 1 << 31;
 pub(super) const KIND_SHIFT: u32 = 28;
@@ -122,15 +122,6 @@ pub struct Pulse {
     pub promise_ms: u32,
     /// The durable end of the sender's log; see `logdrive::node::PeersMemory`.
     pub durable_end: u64,
-}
-
-/// Which group of the receiver a message is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Address {
-    /// The receiver's slot of the group.
-    pub slot: u32,
-    /// The group's creation id, which differs if a group is recreated under the same group id.
-    pub history: u32,
 }
 
 /// Collects the messages of a turn for one link. Its buffers are reused: building allocates nothing once they have grown.
@@ -512,7 +503,7 @@ impl FrameBuilder {
         !(self.body.has_only_pulses() && self.news.is_empty())
     }
 
-    /// The frame's current length. Finish the frame before another message could push it past
+    /// The frame's current length, without what short records will save. Finish the frame before another message could push it past
     /// [`FRAME_BYTES_MAX`].
     #[inline]
     pub fn bytes(&self) -> usize {
@@ -538,6 +529,7 @@ impl FrameBuilder {
         self.start();
         self.frame.extend_from_slice(&self.offers);
         self.frame.extend_from_slice(&self.parts);
+        let has_short = version >= VERSION_WITH_SHORT && short::write(&mut self.body, &mut self.frame);
         if version < VERSION_WITH_SHORTAGE {
             self.body.pulses.iter_mut().for_each(|pulse| pulse.flags &= !PULSE_HIGH_FLAGS);
         }
@@ -561,7 +553,7 @@ impl FrameBuilder {
         let written =
             rkyv::api::low::to_bytes_in_with_alloc::<_, _, Failure>(&self.body, frame, SubAllocator::empty());
         self.frame = written.expect("flat records need no scratch space");
-        self.write_header(receiver_boot, version, archive_offset);
+        self.write_header(receiver_boot, (version, has_short), archive_offset);
         move_frame((&mut self.frame, &mut self.splices), out, splices);
         self.clear();
     }
@@ -595,7 +587,7 @@ impl FrameBuilder {
     }
 
     /// `archive_at` is an offset in `frame`, which lacks the spliced payloads.
-    fn write_header(&mut self, receiver_boot: u64, version: u16, archive_at: usize) {
+    fn write_header(&mut self, receiver_boot: u64, (version, has_short): (u16, bool), archive_at: usize) {
         let spliced: usize = self.splices.iter().map(|splice| splice.payload.bytes().len()).sum();
         let length = self.frame.len() + spliced;
         assert!(length <= FRAME_BYTES_MAX, "a frame of {length} bytes was built");
@@ -604,6 +596,7 @@ impl FrameBuilder {
         header.fill(0);
         header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         header[8..10].copy_from_slice(&version.to_le_bytes());
+        header[10] = has_short.into();
         header[12..16].copy_from_slice(&length.to_le_bytes());
         header[16..24].copy_from_slice(&receiver_boot.to_le_bytes());
         header[24..28].copy_from_slice(&archive_offset.to_le_bytes());

@@ -121,7 +121,22 @@ fn about_snapshots() -> impl Strategy<Value = Message> {
 
 fn messages() -> impl Strategy<Value = Vec<(Address, Message)>> {
     let to = (any::<u32>(), any::<u32>()).prop_map(|(slot, history)| Address { slot, history });
-    vec((to, message()), 0..40)
+    prop_oneof![vec((to.clone(), message()), 0..40), vec((to, steady_message()), 0..8)]
+}
+
+/// A message that fits a short record, or only just does not.
+fn steady_message() -> impl Strategy<Value = Message> {
+    let near = |limit: u64| prop_oneof![8 => 0..limit, 1 => limit - 1..=limit];
+    let position = (near(1 << 24).prop_map(Term), near(1 << 40).prop_map(LogIndex));
+    (position, near(1 << 16), 0..3_u32, 0..3).prop_map(|((term, index), commit, count, kind)| match kind {
+        0 => {
+            let commit = LogIndex((index.0 + commit).saturating_sub(1 << 15));
+            let append = Append { term, prev_index: index, prev_term: term, entry_term: term, count, commit };
+            Message::Append(append, vec![(0, vec![7; 9]); count as usize])
+        }
+        1 => Message::AppendReply(AppendReply { term, outcome: AppendOutcome::Matched(index) }),
+        _ => Message::Heartbeat(Heartbeat { term, commit: index, round: 0 }),
+    })
 }
 
 fn pulse() -> impl Strategy<Value = Option<Pulse>> {
@@ -220,7 +235,7 @@ fn build(messages: &[(Address, Message)], pulse: Option<Pulse>, boot: u64) -> Ve
     let mut out = Vec::new();
     builder.finish(boot, VERSION_MAX, &mut out);
     assert!(builder.is_empty());
-    assert_eq!(bytes, out.len());
+    assert!(out.len() == bytes || (out[10] == 1 && out.len() < bytes));
     out
 }
 
@@ -322,6 +337,25 @@ fn one_append(count: u32) -> Append {
 }
 
 const TO: Address = Address { slot: 4, history: 5 };
+
+#[test]
+fn steady_write_costs_a_follower_56_bytes_from_version_8() {
+    let bytes = |writes, version| {
+        let (mut builder, mut out, term, index) = (FrameBuilder::new(), Vec::new(), Term(3), LogIndex(10));
+        for _ in 0..writes {
+            let append = Append { prev_term: term, ..one_append(1) };
+            builder.append(TO, &append, [(EntryKind::Payload, &[][..])].into_iter());
+            builder.append_reply(TO, &AppendReply { term, outcome: AppendOutcome::Matched(index) });
+            builder.heartbeat(TO, &Heartbeat { term, commit: index, round: 0 });
+        }
+        builder.finish(1, version, &mut out);
+        let frame = FrameView::parse(&out, version).unwrap();
+        assert_eq!(read(&frame).len(), 3 * writes);
+        assert_eq!([frame.append_slot(0), frame.append_reply_slot(0), frame.heartbeat_slot(0)], [Some(4); 3]);
+        out.len()
+    };
+    assert_eq!([7, 8].map(|version| bytes(2, version) - bytes(1, version)), [116, 56]);
+}
 
 #[test]
 fn frames_parse_at_any_alignment() {

@@ -5,6 +5,7 @@
 //!
 //! - `frame`: one frame per link and turn carries the messages of all groups that two cores share.
 //! - `view`, `validate`: validating a received frame and reading it in place.
+//! - `short`: short records for the commonest messages.
 //! - `payloads`: large payloads, which frames share with the entry cache, and their checksums.
 //! - `replicas`, `snapshots`: replica updates and snapshot transfers, carried in the same frames.
 //! - `groups`: the replica updates of dynamic groups.
@@ -36,6 +37,7 @@ mod reject;
 pub mod replicas;
 #[doc(hidden)]
 pub mod requests;
+mod short;
 mod snapshots;
 mod validate;
 mod version;

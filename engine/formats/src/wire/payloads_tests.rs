@@ -39,7 +39,11 @@ fn sharing_changes_no_byte_of_frame() {
         assert_eq!(copied[4..8], crc32c::crc32c(&copied[8..]).to_le_bytes());
         for step in [1, 2, 3] {
             let shared = builder(&payloads, |n| n % step == 0);
-            assert_eq!(shared.bytes(), copied.len(), "flow control counts shared payloads");
+            assert_eq!(
+                shared.bytes(),
+                builder(&payloads, |_| false).bytes(),
+                "flow control counts shared payloads"
+            );
             assert!(finish(shared) == copied, "{lengths:?}, sharing one in {step}");
         }
     }

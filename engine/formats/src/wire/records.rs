@@ -5,6 +5,15 @@
 
 use rkyv::{Archive, Serialize};
 
+/// Which group of the receiver a message is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Address {
+    /// The receiver's slot of the group.
+    pub slot: u32,
+    /// The group's creation id, which differs if a group is recreated under the same group id.
+    pub history: u32,
+}
+
 /// An append: 48 bytes.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 #[repr(C)]
@@ -39,6 +48,10 @@ pub(super) struct WireAppendReply {
     /// fetch of entries that the sender's disk lost, from `index` to the next hint's index.
     pub(super) outcome: u64,
 }
+
+pub(super) const OUTCOME_MATCHED: u64 = 0;
+pub(super) const OUTCOME_REJECTED: u64 = 1;
+pub(super) const OUTCOME_FETCH: u64 = 2;
 
 /// A rejecting follower's guess at where its log matches the leader's.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]

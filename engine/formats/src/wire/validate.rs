@@ -1,19 +1,19 @@
 //! Consistency and range checks on a received frame's archive.
 
-use super::frame::{
-    COUNT_FETCHED, EntryKind, KIND_SHIFT, LENGTH_MASK, OUTCOME_FETCH, OUTCOME_MATCHED, OUTCOME_REJECTED,
+use super::frame::{COUNT_FETCHED, EntryKind, KIND_SHIFT, LENGTH_MASK};
+use super::records::{
+    ArchivedBody, NUMBER_LIMIT, OUTCOME_FETCH, OUTCOME_MATCHED, OUTCOME_REJECTED, TERM_ELSEWHERE,
 };
-use super::records::{ArchivedBody, NUMBER_LIMIT, TERM_ELSEWHERE};
 use super::snapshots::{OFFER_BYTES_MAX, OFFSET_MAX, PART_BYTES_MAX, RelayWord, SnapshotVerdict};
 
 /// The maximum number of voters in a configuration, including outgoing ones.
 const REPORT_VOTERS_MAX: u64 = 2 * logdrive_shard::VOTERS_MAX as u64;
 
 /// Checks that the archive's arrays agree with each other and with the payload area, and that all numbers are
-/// in range.
-pub(super) fn check(body: &ArchivedBody, payload_bytes: u64) -> Result<(), &'static str> {
+/// in range. Short records take `short_entries` of the entries.
+pub(super) fn check(body: &ArchivedBody, short_entries: u64, payload_bytes: u64) -> Result<(), &'static str> {
     let mut numbers = 0;
-    let (mut count, mut elsewhere) = (0_u64, 0);
+    let (mut count, mut elsewhere) = (short_entries, 0);
     for m in body.appends.iter() {
         numbers |= m.term.to_native() | m.prev_index.to_native() | m.prev_term.to_native();
         numbers |= m.commit.to_native();

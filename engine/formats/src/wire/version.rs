@@ -19,7 +19,7 @@ pub const VERSION_MIN: u16 = 2;
 /// - Version 6 identifies builds that support feature level 5 and take forwarded requests. Unused links go quiet.
 /// - Version 7 (commit bd2c471) identifies builds that support feature level 6. Pulses report a shortage of memory or disk, come
 ///   with the state of the sender's clock and a grant of bytes, and may waive lease promises. Cores are linked only where they need to be.
-/// - Version 8 identifies builds that support feature level 7, and adds messages that compare replicas.
+/// - Version 8 identifies builds that support feature level 7, and adds short records and messages that compare replicas.
 pub const VERSION_MAX: u16 = 8;
 
 /// The first version with replica updates.
@@ -51,3 +51,5 @@ pub const VERSION_WITH_WAIVER: u16 = 7;
 pub const VERSION_WITH_CREDIT: u16 = 7;
 /// The first version in which pulses report their sender's timing and delays.
 pub(crate) const VERSION_WITH_VITALS: u16 = 7;
+/// The first version with short records.
+pub(crate) const VERSION_WITH_SHORT: u16 = 8;

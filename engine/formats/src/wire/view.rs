@@ -11,21 +11,20 @@ use crate::snapshot::SnapshotId;
 
 use super::appends::{AppendReplies, Appends, address};
 use super::error::FrameError;
-use super::frame::{
-    Address, FRAME_BYTES_MAX, HEADER_LEN, LENGTH_MASK, MAGIC, OUTCOME_FETCH, OUTCOME_MATCHED, Pulse,
-};
+use super::frame::{Address, FRAME_BYTES_MAX, HEADER_LEN, LENGTH_MASK, MAGIC, Pulse};
 use super::payloads::{LARGE_PAYLOAD_BYTES, PayloadChecksums};
 use super::records::{
-    ArchivedBody, ECHO_DELAY_STEP_US, PULSE_HIGH_FLAGS, PULSE_SHORT_OF_DISK, PULSE_SHORTAGES,
-    PULSE_WAIVES_PROMISES,
+    ArchivedBody, ECHO_DELAY_STEP_US, OUTCOME_FETCH, OUTCOME_MATCHED, PULSE_HIGH_FLAGS, PULSE_SHORT_OF_DISK,
+    PULSE_SHORTAGES, PULSE_WAIVES_PROMISES,
 };
 use super::replicas;
 use super::replicas::{ClockState, Credit, ReplicaNews, Vitals};
+use super::short::{self, Short};
 use super::snapshots::{
     RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
 use super::validate::{check, check_snapshots};
-use super::version::{VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS};
+use super::version::{VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS, VERSION_WITH_SHORT};
 use crate::api::Shortage;
 
 /// A field of the header.
@@ -69,6 +68,7 @@ pub struct FrameView<'a> {
     parts: &'a [u8],
     /// Replica updates.
     news: &'a [u8],
+    short: Short<'a>,
     body: &'a ArchivedBody,
 }
 
@@ -109,7 +109,8 @@ impl<'a> FrameView<'a> {
     #[inline]
     fn parse_structure(bytes: &'a [u8], version: u16) -> Result<FrameView<'a>, FrameError> {
         let news_bytes = u32::from_le_bytes(field(bytes, 28)) as usize;
-        if field(bytes, 10) != [0; 2] || (news_bytes > 0 && version < VERSION_WITH_NEWS) {
+        let has_short = field(bytes, 10) == [1, 0] && version >= VERSION_WITH_SHORT;
+        if (field(bytes, 10) != [0; 2] && !has_short) || (news_bytes > 0 && version < VERSION_WITH_NEWS) {
             return Err(FrameError::Malformed { what: "reserved bytes are not zero" });
         }
         let archive_offset = u32::from_le_bytes(field(bytes, 24)) as usize;
@@ -122,15 +123,17 @@ impl<'a> FrameView<'a> {
         let payloads = &head[HEADER_LEN..];
         let malformed = |what| FrameError::Malformed { what };
         let end = payloads.len().checked_sub(news_bytes);
-        let (payloads, news) =
+        let (mut payloads, news) =
             payloads.split_at(end.ok_or(malformed("the replica updates exceed the payload area"))?);
         if !replicas::is_sound(news) {
             return Err(malformed("invalid replica updates"));
         }
+        let short = if has_short { Short::split_off(&mut payloads) } else { Some(Short::default()) };
+        let short = short.ok_or(malformed("the short records exceed the payload area"))?;
         let (offer_bytes, part_bytes) = check_snapshots(body).map_err(malformed)?;
         let entry_bytes = (payloads.len() as u64).checked_sub(offer_bytes + part_bytes);
         let entry_bytes = entry_bytes.ok_or(malformed("the snapshot data exceeds the payload area"))?;
-        check(body, entry_bytes).map_err(malformed)?;
+        check(body, short.entry_count(), entry_bytes).map_err(malformed)?;
         let unknown_flags = if version < VERSION_WITH_NEWS { !7 } else { 0 };
         if body.pulses.iter().any(|pulse| pulse.flags.to_native() & unknown_flags != 0) {
             return Err(malformed("unknown pulse flags"));
@@ -139,7 +142,7 @@ impl<'a> FrameView<'a> {
         let (payloads, rest) = payloads.split_at(entry_bytes as usize);
         let (offers, parts) = rest.split_at(offer_bytes as usize);
         let receiver_boot = u64::from_le_bytes(field(bytes, 16));
-        Ok(FrameView { receiver_boot, payloads, offers, parts, news, body })
+        Ok(FrameView { receiver_boot, payloads, offers, parts, news, short, body })
     }
 
     fn entry_lengths(&self) -> impl Iterator<Item = usize> + use<'a> {
@@ -246,6 +249,7 @@ impl<'a> FrameView<'a> {
     fn appends_of(&self, fetched: bool) -> Appends<'a> {
         Appends {
             fetched,
+            short: self.short.appends.iter(),
             appends: self.body.appends.iter(),
             entries: &self.body.entries,
             terms: self.body.entry_terms.iter(),
@@ -256,26 +260,42 @@ impl<'a> FrameView<'a> {
     /// The receiver's slot of the `n`th append, for prefetching; `None` past the end.
     #[inline]
     pub fn append_slot(&self, n: usize) -> Option<u32> {
-        Some(self.body.appends.get(n)?.slot.to_native())
+        self.short
+            .appends
+            .get(n)
+            .map(short::slot)
+            .or_else(|| Some(self.body.appends.get(n)?.slot.to_native()))
     }
 
     /// The receiver's slot of the `n`th append reply, for prefetching; `None` past the end.
     #[inline]
     pub fn append_reply_slot(&self, n: usize) -> Option<u32> {
-        Some(self.body.append_replies.get(n)?.slot.to_native())
+        self.short
+            .replies
+            .get(n)
+            .map(short::slot)
+            .or_else(|| Some(self.body.append_replies.get(n)?.slot.to_native()))
     }
 
     /// The receiver's slot of the `n`th heartbeat, for prefetching; `None` past the end.
     #[inline]
     #[doc(hidden)]
     pub fn heartbeat_slot(&self, n: usize) -> Option<u32> {
-        Some(self.body.heartbeats.get(n)?.slot.to_native())
+        self.short
+            .notices
+            .get(n)
+            .map(short::slot)
+            .or_else(|| Some(self.body.heartbeats.get(n)?.slot.to_native()))
     }
 
     /// The append replies.
     #[inline]
     pub fn append_replies(&self) -> AppendReplies<'a> {
-        AppendReplies { replies: self.body.append_replies.iter(), hints: self.body.hints.iter() }
+        AppendReplies {
+            short: self.short.replies.iter(),
+            replies: self.body.append_replies.iter(),
+            hints: self.body.hints.iter(),
+        }
     }
 
     /// Requests for entries that the sender's disk lost, each with its first and last index.
@@ -291,10 +311,10 @@ impl<'a> FrameView<'a> {
 
     /// The heartbeats.
     pub fn heartbeats(&self) -> impl Iterator<Item = (Address, Heartbeat)> + use<'a> {
-        self.body.heartbeats.iter().map(|m| {
+        self.short.notices.iter().map(short::notice).chain(self.body.heartbeats.iter().map(|m| {
             let (term, commit) = (Term(m.term.to_native()), LogIndex(m.commit.to_native()));
             (address(m.slot, m.history), Heartbeat { term, commit, round: m.round.to_native() })
-        })
+        }))
     }
 
     /// The heartbeat replies.
