@@ -28,7 +28,7 @@ pub(crate) fn later() -> Instant {
     Instant::now() + Duration::from_secs(60)
 }
 
-fn soon() -> Instant {
+pub(crate) fn soon() -> Instant {
     Instant::now() + Duration::from_millis(200)
 }
 
@@ -58,7 +58,9 @@ fn value(client: &GroupClient, key: &str) -> Option<String> {
 }
 
 /// Starts a call without waiting for it.
-fn begin<T: 'static>(call: impl Future<Output = T> + 'static) -> futures_lite::future::BoxedLocal<T> {
+pub(crate) fn begin<T: 'static>(
+    call: impl Future<Output = T> + 'static,
+) -> futures_lite::future::BoxedLocal<T> {
     let mut call = Box::pin(call);
     match block_on(poll_once(&mut call)) {
         Some(result) => Box::pin(async { result }),

@@ -15,8 +15,9 @@ use rustix::io::Errno;
 fn watchdog_wakes_executor_parked_with_pending_work() {
     let mut cluster = Cluster::new(1, 1, 1);
     cluster.settings(1).runtime.preempt_timer = Duration::from_micros(20);
-    // Without services, nothing opts out of glommio.
-    cluster.start_node(1);
+    // The core waits in glommio for a service that does not opt out.
+    let service: Box<Service> = Box::new(|_| Box::pin(async {}));
+    cluster.try_start(1, vec![service]).unwrap();
     for round in 0..20 {
         cluster.set(1, "a", &round.to_string());
     }

@@ -6,6 +6,7 @@
 //! This crate is internal to logdrive's programs, and may change in any release.
 
 mod check;
+mod executor;
 mod internal;
 mod numbers;
 mod preset;
@@ -18,6 +19,7 @@ mod text;
 mod units;
 
 pub use check::Check;
+pub use executor::Executor;
 pub use numbers::{deserialize, deserialize_with};
 pub use preset::Preset;
 pub use problem::{Invalid, Problem, Source, printable};

@@ -68,7 +68,17 @@ pub(crate) fn shape_problem(source: &Source, error: &toml::de::Error) -> Problem
         "each node is an entry of a list: write [[nodes]] with double brackets"
     } else if matches!(
         unknown,
-        Some("cluster" | "node" | "directory" | "groups" | "cores" | "pin_from" | "spin_us" | "disk_backend")
+        Some(
+            "cluster"
+                | "node"
+                | "directory"
+                | "groups"
+                | "cores"
+                | "pin_from"
+                | "spin_us"
+                | "disk_backend"
+                | "executor"
+        )
     ) {
         "this key belongs at the top of the file, before the first [table]"
     } else if message.ends_with("expected a string") {

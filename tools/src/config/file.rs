@@ -31,6 +31,9 @@ pub(crate) struct File {
     /// What does the disk I/O.
     #[serde(default)]
     pub(crate) disk_backend: DiskBackend,
+    /// What runs each core's loop.
+    #[serde(default)]
+    pub(crate) executor: logdrive_config::Executor,
     /// Where this node listens.
     #[serde(default)]
     pub(crate) listen: Listen,

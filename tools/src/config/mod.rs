@@ -58,6 +58,8 @@ pub(crate) struct NodeConfig {
     pub(crate) auto_timing: bool,
     /// What does the disk I/O.
     pub(crate) disk_backend: logdrive_wal::DiskBackend,
+    /// What runs each core's loop.
+    pub(crate) executor: logdrive_config::Executor,
     /// The addresses for replica reads, if this node has one.
     pub(crate) replicas: Option<ReplicaConfig>,
     /// The HTTP port and the zones.

@@ -106,6 +106,7 @@ pub(super) fn check(
             compare_interval: std::time::Duration::from_secs(compare_interval_s),
             auto_timing: file.timing.is_auto(),
             disk_backend: file.disk_backend.into(),
+            executor: file.executor,
             replicas,
             monitoring,
             log_budget_bytes,

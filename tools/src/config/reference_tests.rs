@@ -56,7 +56,7 @@ fn load(line: &str) -> Result<(String, String), String> {
     security.tls.get_or_insert_default();
     Ok((
         format!(
-            "{:?} {:?} {:?} {:?} {} {} {:?} {security:?} {:?} {}",
+            "{:?} {:?} {:?} {:?} {} {} {:?} {security:?} {:?} {} {}",
             config.engine,
             config.frontend,
             config.resources,
@@ -65,7 +65,8 @@ fn load(line: &str) -> Result<(String, String), String> {
             config.large_write_percent,
             config.compare_interval,
             config.logging,
-            config.disk_backend
+            config.disk_backend,
+            config.executor
         ),
         warnings.iter().map(ToString::to_string).collect(),
     ))
@@ -153,6 +154,7 @@ fn other_spellings_give_the_same_settings() {
         ("timing.balance_leaders", "false", &["False", "'0'", "'off'"]),
         ("logging.format", "'json'", &["'JSON'", "'${env:LOGDRIVE_UNSET:-Json }'"]),
         ("disk_backend", "'io_uring'", &["'IO-URING'"]),
+        ("executor", "'glommio'", &["'Glommio'"]),
         ("timing.preset", "'cross-zone'", &["'Cross_Zone'"]),
         ("security.tls", "'off'", &["'OFF'"]),
         ("clients.memory_bytes_max", "2_000_000_000", &["'2GB'", "'2_000_000_000'", "'1953125Ki'"]),

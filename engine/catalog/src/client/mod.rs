@@ -5,9 +5,10 @@ mod routes;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
 use logdrive::api::{Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, Session};
 use logdrive::runtime::GroupClient;
 use logdrive::{GroupId, NodeId};
@@ -46,7 +47,8 @@ pub struct RangeClient(Arc<Shared>);
 struct Shared {
     any: GroupClient,
     service: CatalogService,
-    routes: Mutex<Routes>,
+    /// Every request reads it, and each thread locks only its own shard for that.
+    routes: ShardedLock<Routes>,
     /// Idle sessions, by their group and id.
     sessions: Mutex<BTreeMap<(u64, u64), Session>>,
     looks_up_from: Mutex<Instant>,
@@ -59,7 +61,8 @@ impl CatalogService {
         if !self.options().has_keys {
             return Err(Error::Unsupported { method: "key_range" });
         }
-        let (routes, sessions, looks_up_from) = (Mutex::default(), Mutex::default(), Mutex::new(any.now()));
+        let (routes, sessions, looks_up_from) =
+            (ShardedLock::default(), Mutex::default(), Mutex::new(any.now()));
         Ok(RangeClient(Arc::new(Shared { any, service: self.clone(), routes, sessions, looks_up_from })))
     }
 }
@@ -113,12 +116,17 @@ impl RangeClient {
     }
 
     /// A group that is safe to ask for `key`. With `below`, it begins before that key.
-    async fn route(&self, key: &[u8], below: Option<&Key>, deadline: Instant) -> Route {
+    async fn route(&self, key: &[u8], below: Option<&Key>, deadline: Instant) -> Arc<Route> {
         if below.is_none()
-            && let Some(route) = lock(&self.0.routes).owner(key)
+            && let Some(route) = self.routes().owner(key)
         {
             return route.clone();
         }
+        // Boxed, to keep the future of every request small.
+        Box::pin(self.look_up(key, below, deadline)).await
+    }
+
+    async fn look_up(&self, key: &[u8], below: Option<&Key>, deadline: Instant) -> Arc<Route> {
         let may_look_up =
             self.0.service.directory().catalog.is_some() && self.now() >= *lock(&self.0.looks_up_from);
         if may_look_up {
@@ -131,7 +139,7 @@ impl RangeClient {
             match self.ask_catalog::<Vec<RangeOverview>>(request, self.share_of(deadline, LOOK_UP_MAX)).await
             {
                 Ok(ranges) => {
-                    let mut routes = lock(&self.0.routes);
+                    let mut routes = self.routes_mut();
                     for RangeOverview { group, keys, voters, .. } in ranges {
                         let members = voters.into_iter().map(NodeId).collect();
                         keys.map(|keys| routes.learn(Route { group, keys, members })).unwrap_or_default();
@@ -140,7 +148,15 @@ impl RangeClient {
                 Err(_) => *lock(&self.0.looks_up_from) = self.now() + self.patience(LOOK_UP_PAUSE),
             }
         }
-        lock(&self.0.routes).nearest(below.map_or(Bound::Included(key), |below| Bound::Excluded(below)))
+        self.routes().nearest(below.map_or(Bound::Included(key), |below| Bound::Excluded(below)))
+    }
+
+    fn routes(&self) -> ShardedLockReadGuard<'_, Routes> {
+        self.0.routes.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn routes_mut(&self) -> ShardedLockWriteGuard<'_, Routes> {
+        self.0.routes.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn now(&self) -> Instant {
@@ -165,7 +181,7 @@ impl RangeClient {
     fn learn<'a>(&self, answer: &'a Answer) -> Option<(Route, &'a [u8])> {
         let (Probed { range, .. }, rest) = Probed::read(answer.group.0, &answer.reply)?;
         let route = Route { group: answer.group.0, keys: Keys::of(&range?), members: vec![answer.node] };
-        lock(&self.0.routes).learn(route.clone());
+        self.routes_mut().learn(route.clone());
         Some((route, rest))
     }
 }
@@ -250,7 +266,7 @@ impl KeyClient<'_> {
         let (asked, answer) =
             self.send(&Request::read(ReadPolicy::Linearizable, probe), deadline, true).await?;
         if asked.group != answer.group.0 {
-            lock(&self.client.0.routes).forget(&asked);
+            self.client.routes_mut().forget(&asked);
         }
         self.client.learn(&answer).map(|(route, _)| route).ok_or(no_range(&answer))
     }
@@ -264,8 +280,9 @@ impl KeyClient<'_> {
     ) -> Result<Answer, CallError> {
         let (asked, answer) = self.send(request, deadline, is_repeatable).await?;
         if asked.group != answer.group.0 || !asked.keys.contains(self.key) {
-            lock(&self.client.0.routes).forget(&asked);
-            let served = Route { group: answer.group.0, members: vec![answer.node], ..asked };
+            self.client.routes_mut().forget(&asked);
+            let served =
+                Route { group: answer.group.0, members: vec![answer.node], keys: asked.keys.clone() };
             let probe = Request::read(ReadPolicy::Linearizable, Probe::Locate { key: self.key }.encode());
             let patience =
                 self.client.share_of(deadline, LOOK_UP_MAX).saturating_duration_since(self.client.now());
@@ -282,7 +299,7 @@ impl KeyClient<'_> {
         request: &Request,
         deadline: Instant,
         is_repeatable: bool,
-    ) -> Result<(Route, Answer), CallError> {
+    ) -> Result<(Arc<Route>, Answer), CallError> {
         let (mut below, mut is_in_doubt) = (None, false);
         loop {
             let route = self.client.route(self.key, below.as_ref(), deadline).await;
@@ -300,14 +317,14 @@ impl KeyClient<'_> {
             let has_timed_out = self.client.now().duration_since(began) >= patience.mul_f32(0.9);
             let may_repeat = is_repeatable || failure.outcome == CallOutcome::NeverRan;
             if is_gone || has_timed_out {
-                lock(&self.client.0.routes).forget(&route);
+                self.client.routes_mut().forget(&route);
             }
             if !(is_gone || has_timed_out) || !may_repeat || self.client.now() >= deadline {
                 return Err(failure);
             }
             // While a node is down, a group that was merged cannot be told from one without a leader. So its lower neighbour takes turns
             // with it.
-            below = (is_gone || below.is_none()).then_some(route.keys.start);
+            below = (is_gone || below.is_none()).then(|| route.keys.start.clone());
         }
     }
 }
@@ -347,7 +364,7 @@ impl Scan {
             let read = Request::read(policy, probe.clone());
             let (asked, mut answer) = self.client.for_key(&key).send(&read, deadline, true).await?;
             if asked.group != answer.group.0 {
-                lock(&self.client.0.routes).forget(&asked);
+                self.client.routes_mut().forget(&asked);
             }
             if let Some((route, reply)) = self.client.learn(&answer) {
                 answer.reply.drain(..answer.reply.len() - reply.len());

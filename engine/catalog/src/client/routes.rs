@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use logdrive::NodeId;
 
@@ -23,21 +24,23 @@ pub(super) struct Route {
 
 #[derive(Debug, Default)]
 pub(super) struct Routes {
-    by_start: BTreeMap<Key, Route>,
+    by_start: BTreeMap<Key, Arc<Route>>,
     /// Where the last eviction was. They go round, so that no part of the keys suffers more than another.
     hand: Key,
 }
 
 impl Routes {
     /// The range that had `key` when it was last heard of.
-    pub(super) fn owner(&self, key: &[u8]) -> Option<&Route> {
+    pub(super) fn owner(&self, key: &[u8]) -> Option<&Arc<Route>> {
         self.last_within(Bound::Included(key)).filter(|route| route.keys.contains(key))
     }
 
     /// The last known range that begins within `bound`. Group 1 begins at the lowest key, and is never merged away.
-    pub(super) fn nearest(&self, bound: Bound<&[u8]>) -> Route {
+    pub(super) fn nearest(&self, bound: Bound<&[u8]>) -> Arc<Route> {
         let keys = Keys { start: Key::default(), end: Some(Key::default()) };
-        self.last_within(bound).cloned().unwrap_or(Route { group: 1, keys, members: Vec::new() })
+        self.last_within(bound)
+            .cloned()
+            .unwrap_or_else(|| Route { group: 1, keys, members: Vec::new() }.into())
     }
 
     /// Replaces what is known about these keys.
@@ -50,7 +53,7 @@ impl Routes {
             self.hand = next.map(|(start, _)| start.clone()).unwrap_or_default();
             self.by_start.remove(&self.hand);
         }
-        self.by_start.insert(route.keys.start.clone(), route);
+        self.by_start.insert(route.keys.start.clone(), route.into());
     }
 
     pub(super) fn forget(&mut self, route: &Route) {
@@ -59,7 +62,7 @@ impl Routes {
         }
     }
 
-    fn last_within(&self, bound: Bound<&[u8]>) -> Option<&Route> {
+    fn last_within(&self, bound: Bound<&[u8]>) -> Option<&Arc<Route>> {
         self.by_start.range::<[u8], _>((Bound::Unbounded, bound)).next_back().map(|(_, route)| route)
     }
 }

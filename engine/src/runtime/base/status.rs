@@ -62,6 +62,10 @@ pub struct CoreReading {
     pub survey: Survey,
     /// The longest that the survey kept the core from other work.
     pub longest_slice: Duration,
+    /// The bytes of entries that its log has moved to free their segments. [`CoreStatus::log_write_bytes`](crate::core::CoreStatus::log_write_bytes) includes them.
+    pub reclaim_written_bytes: u64,
+    /// The bytes that it has written to snapshot files, also for snapshots that it received.
+    pub snapshot_written_bytes: u64,
 }
 
 /// The groups that this node leads, and the groups that include a given other node.

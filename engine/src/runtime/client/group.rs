@@ -11,7 +11,7 @@ use super::changes::Changes;
 use super::group_client::GroupClient;
 use super::lease::Lease;
 use crate::api::{
-    Answer, ApplyFailure, Consumer, Error, GroupCounters, ReadPolicy, Session, SessionCall, Special,
+    Action, Answer, ApplyFailure, Consumer, Error, GroupCounters, ReadPolicy, Session, SessionCall, Special,
 };
 use crate::core::{Comparison, GroupDigest, GroupStatus};
 use crate::ids::GroupLocation;
@@ -60,7 +60,7 @@ impl Group {
         payload: Vec<u8>,
         deadline: Instant,
     ) -> impl Future<Output = Result<Answer, Error>> + Send + use<> {
-        self.client().propose_by(payload, deadline)
+        self.client().plain_call(Action::Propose, payload, deadline)
     }
 
     /// Reads on a node that can serve `policy`, waiting through elections until `deadline`. See [`GroupClient::read_by`].
@@ -70,7 +70,7 @@ impl Group {
         request: Vec<u8>,
         deadline: Instant,
     ) -> impl Future<Output = Result<Answer, Error>> + Send + use<> {
-        self.client().read_by(policy, request, deadline)
+        self.client().plain_call(Action::Read { policy }, request, deadline)
     }
 
     /// Proposes and waits for the reply of the state machine. Fails with `NotLeader` unless this node leads the group.

@@ -15,7 +15,7 @@ use crate::api::{
 };
 use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::{ReplyReceiver, ReplySender, reply};
-use crate::runtime::shared::inbox::{Call, InboxItem};
+use crate::runtime::shared::inbox::{Call, InboxItem, NodeList};
 use crate::runtime::shared::node::Node;
 
 /// The most writes of one batch that are in flight, and their size.
@@ -43,7 +43,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 pub struct GroupClient {
     node: Arc<dyn Dispatch>,
     group: GroupId,
-    members: Vec<NodeId>,
+    members: NodeList,
 }
 
 /// The node that takes a client's calls: a running one, or the simulator's.
@@ -76,19 +76,19 @@ impl Dispatch for Node {
         reply: ReplySender<Result<Answer, CallError>>,
     ) -> Result<(), Error> {
         let deadline = clock::now().after(patience);
-        let call = Call { group, members: members.to_vec(), action, payload, deadline };
+        let call = Call { group, members: NodeList::from_slice(members), action, payload, deadline };
         let (bytes, limit) = (call.bytes(), u64::from(PAYLOAD_BYTES_MAX));
         if bytes > limit {
             return Err(Error::PayloadTooLarge { bytes, limit });
         }
-        self.inbox(self.core_for(group)).put(InboxItem::Call(Box::new(call), reply))
+        self.inbox(self.core_for(group)).put(InboxItem::Call(call, reply))
     }
 }
 
 impl GroupClient {
     #[doc(hidden)]
     pub fn new(node: Arc<dyn Dispatch>, group: GroupId) -> GroupClient {
-        GroupClient { node, group, members: Vec::new() }
+        GroupClient { node, group, members: NodeList::new() }
     }
 
     /// The time that deadlines refer to. Outside the simulator, it is [`Instant::now`].
@@ -110,7 +110,7 @@ impl GroupClient {
     /// Names the group's members, which saves asking every node. A stale list only costs time.
     #[must_use]
     pub fn via(self, members: &[NodeId]) -> GroupClient {
-        GroupClient { members: members.to_vec(), ..self }
+        GroupClient { members: NodeList::from_slice(members), ..self }
     }
 
     /// Proposes a payload, which executes at most once. If a split has moved its data, it executes in the group that has the data.
@@ -298,8 +298,13 @@ impl GroupClient {
         self.hold_changes_by(name, LogIndex(0), 0, deadline)
     }
 
-    async fn plain_call(self, action: Action, payload: Vec<u8>, deadline: Instant) -> Result<Answer, Error> {
-        self.call_by(Request { action, payload }, deadline).await.map_err(|failure| failure.error)
+    pub(super) async fn plain_call(
+        self,
+        action: Action,
+        payload: Vec<u8>,
+        deadline: Instant,
+    ) -> Result<Answer, Error> {
+        self.start(Request { action, payload }, deadline).await.map_err(|failure| failure.error)
     }
 
     async fn call_by(self, request: Request, deadline: Instant) -> Result<Answer, CallError> {

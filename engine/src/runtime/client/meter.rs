@@ -108,8 +108,12 @@ pub(crate) async fn answer(task: Rc<CoreTask>, scope: Scope, reply: ReplySender<
 }
 
 async fn measure(task: &CoreTask, scope: Scope) -> Option<CoreReading> {
-    let metrics = task.with_core(|core| core.metrics(clock::now()))?;
-    let mut reading = CoreReading { metrics, ..CoreReading::default() };
+    let mut reading = task.with_core(|core| CoreReading {
+        metrics: core.metrics(clock::now()),
+        reclaim_written_bytes: core.log().stats().rewritten_bytes,
+        snapshot_written_bytes: core.snapshots().stats().written_bytes,
+        ..CoreReading::default()
+    })?;
     for metrics in &mut reading.metrics.links {
         if let Some(info) = task.links.get(metrics.link).and_then(|link| tcp_info(link.connection.fd())) {
             metrics.segments_sent = info.tcpi_data_segs_out.into();

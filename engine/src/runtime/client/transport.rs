@@ -10,7 +10,7 @@ use crate::api::{Action, Error};
 use crate::maintenance::{Transport, TransportError};
 use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::reply;
-use crate::runtime::shared::inbox::{Call, InboxItem};
+use crate::runtime::shared::inbox::{Call, InboxItem, NodeList};
 use crate::runtime::shared::node::Node;
 use crate::wire::maintenance::LEVEL_WITH_MAINTENANCE;
 
@@ -40,9 +40,9 @@ impl Transport for Forwarding {
             }
             let (sender, waiting) = reply();
             let action = Action::Maintain { node };
-            let call = Call { group: GroupId(0), members: Vec::new(), action, payload, deadline };
+            let call = Call { group: GroupId(0), members: NodeList::new(), action, payload, deadline };
             let inbox = &self.0.inboxes[node.0 as usize % self.0.inboxes.len()];
-            inbox.put(InboxItem::Call(Box::new(call), sender)).map(|()| waiting)
+            inbox.put(InboxItem::Call(call, sender)).map(|()| waiting)
         };
         let sent: Vec<_> = requests.into_iter().map(send).collect();
         // A call that has begun always answers, even when its core stops.

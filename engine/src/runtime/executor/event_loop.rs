@@ -37,14 +37,16 @@ pub(crate) struct Executor {
     spin: Duration,
     /// The number of live [`GlommioUse`](super::GlommioUse)s.
     pub(super) glommio_uses: Cell<u32>,
+    /// They count only once glommio is seen to have work: see [`Executor::doubt_glommio_uses`].
+    pub(super) doubts_uses: Cell<bool>,
 }
 
 impl Executor {
     pub(crate) fn new(poll_interval: Duration, spin: Duration) -> io::Result<Rc<Executor>> {
         let tasks = Tasks::new()?;
         let poller = Poller::new(tasks.wake_fd())?;
-        let (timers, glommio_uses) = Default::default();
-        Ok(Rc::new(Executor { tasks, timers, poller, poll_interval, spin, glommio_uses }))
+        let (timers, glommio_uses, doubts_uses) = Default::default();
+        Ok(Rc::new(Executor { tasks, timers, poller, poll_interval, spin, glommio_uses, doubts_uses }))
     }
 
     /// Schedules a task. It never runs immediately, so callers may hold borrows. Does nothing after [`Executor::cancel_others`].
@@ -54,6 +56,8 @@ impl Executor {
 
     /// Drops every task but the caller's.
     pub(crate) fn cancel_others(&self) {
+        // glommio may have tasks to drop.
+        self.doubts_uses.set(false);
         self.tasks.cancel_others();
     }
 
@@ -69,27 +73,34 @@ impl Executor {
     }
 
     pub(super) fn needs_glommio(&self) -> bool {
-        self.glommio_uses.get() > 0
+        self.glommio_uses.get() > 0 && !self.doubts_uses.get()
     }
 
-    /// The loop while nothing needs glommio.
-    pub(super) fn run_alone(&self) {
+    /// The loop while nothing needs glommio. If something may, it returns at `visit_at`.
+    pub(super) fn run_alone(&self, visit_at: Moment) {
         let mut poll_at = Moment(0);
         loop {
             self.tasks.run_ready(|| false);
             if self.tasks.is_finished() || self.needs_glommio() {
                 return;
             }
-            if !self.tasks.has_ready() {
-                poll_at = self.wait().after(self.poll_interval);
+            let until = if self.glommio_uses.get() > 0 { visit_at } else { Moment::NEVER };
+            let now = if !self.tasks.has_ready() {
+                self.wait(until)
             } else if clock::now() >= poll_at {
-                poll_at = self.poll(false).after(self.poll_interval);
+                self.poll(false)
+            } else {
+                continue;
+            };
+            if now >= until {
+                return;
             }
+            poll_at = now.after(self.poll_interval);
         }
     }
 
-    /// Waits for events, and returns the time.
-    fn wait(&self) -> Moment {
+    /// Waits for events, at most until `limit`, and returns the time.
+    fn wait(&self, limit: Moment) -> Moment {
         if !self.spin.is_zero() {
             let until = clock::now().after(self.spin);
             while self.poll(false) < until && !self.tasks.has_ready() {}
@@ -97,7 +108,7 @@ impl Executor {
                 return clock::now();
             }
         }
-        self.poller.set_alarm(self.timers.earliest());
+        self.poller.set_alarm(self.timers.earliest().min(limit));
         self.poll(self.tasks.prepare_to_block())
     }
 

@@ -1,5 +1,5 @@
 //! Runs the loop as a task of glommio. While something needs glommio, the loop yields after each pass, and lets glommio wait for
-//! the epoll descriptor.
+//! the epoll descriptor. While something only may need it, the loop runs alone, and visits glommio now and then to find out.
 
 use std::future::poll_fn;
 use std::os::fd::{FromRawFd, IntoRawFd};
@@ -12,6 +12,7 @@ use futures_lite::{AsyncReadExt, FutureExt};
 
 use super::clock;
 use super::event_loop::{CURRENT, Executor};
+use super::tasks::HAS_WOKEN;
 
 /// How often to look for events while the process has no file descriptor left to wait with.
 const FALLBACK_PAUSE: Duration = Duration::from_millis(1);
@@ -19,6 +20,9 @@ const FALLBACK_PAUSE: Duration = Duration::from_millis(1);
 const BACKSTOP_DELAY: Duration = Duration::from_millis(5);
 /// The same if the loop has no timer.
 const BACKSTOP_MAX: Duration = Duration::from_secs(1);
+/// The pauses between visits to glommio double from the first to the longest. Its first use on a core waits for one or two of them.
+const VISIT_PAUSE_FIRST: Duration = Duration::from_millis(1);
+const VISIT_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Keeps glommio's I/O, timers and tasks running for as long as it lives.
 pub(crate) struct GlommioUse(Rc<Executor>);
@@ -37,6 +41,12 @@ impl Drop for GlommioUse {
 }
 
 impl Executor {
+    /// Has the loop run alone despite its [`GlommioUse`]s, until a visit finds that glommio has work. Most programs never use glommio,
+    /// and do not say so. One that does use it waits in glommio from then on.
+    pub(crate) fn doubt_glommio_uses(&self) {
+        self.doubts_uses.set(true);
+    }
+
     /// Runs tasks until `main` ends, then drops the others. Await this on a glommio executor, unless there will be no [`GlommioUse`].
     ///
     /// `set_alone` learns when the loop begins to run without glommio, and when it is about to return to it.
@@ -51,16 +61,63 @@ impl Executor {
             main.await;
             executor.cancel_others();
         });
+        let mut pause = VISIT_PAUSE_FIRST;
         while !self.tasks.is_finished() {
             if self.needs_glommio() {
                 run_in_glommio(&self).await;
-            } else {
-                set_alone(true);
-                self.run_alone();
-                set_alone(false);
+                continue;
+            }
+            set_alone(true);
+            self.run_alone(clock::now().after(pause));
+            set_alone(false);
+            if self.doubts_uses.get() && self.glommio_uses.get() > 0 {
+                self.doubts_uses.set(!visit_glommio(&self).await);
+                pause = (2 * pause).min(VISIT_PAUSE_MAX);
             }
         }
         CURRENT.set(None);
+    }
+}
+
+/// Lets glommio look at its rings and timers once, and run its tasks. Returns whether it ran one, or woke one of the loop's.
+async fn visit_glommio(executor: &Executor) -> bool {
+    let mut visit = pin!(pass_through_glommio().or(async {
+        loop {
+            glommio::timer::sleep(BACKSTOP_DELAY).await;
+        }
+    }));
+    let mut own_runs = 0;
+    HAS_WOKEN.set(false);
+    poll_fn(|context| {
+        // The watchdog needs a waker.
+        executor.tasks.set_host(Some(context.waker().clone()));
+        let polled = visit.as_mut().poll(context);
+        own_runs += u64::from(polled.is_pending());
+        polled
+    })
+    .await;
+    executor.tasks.set_host(None);
+    executor.tasks.take_remote();
+    // Reading resets the count. If a service has read it, it is too low, and that service uses glommio too.
+    HAS_WOKEN.get() || glommio::executor().executor_stats().tasks_executed() != own_runs
+}
+
+async fn pass_through_glommio() {
+    // Only a task that waits makes glommio poll its rings. A timer that has expired by then does not make it park.
+    let (mut nap, mut has_waited) = (Duration::from_micros(1), false);
+    while !has_waited {
+        let mut timer = glommio::timer::Timer::new(nap);
+        poll_fn(|context| {
+            let polled = timer.poll(context);
+            has_waited |= polled.is_pending();
+            polled
+        })
+        .await;
+        nap *= 2;
+    }
+    // glommio counts tasks when it leaves their queue: first those before this one, then those behind it.
+    for _ in 0..2 {
+        glommio::executor().yield_task_queue_now().await;
     }
 }
 

@@ -4,8 +4,8 @@
 //! sockets, disks, timers and other threads. Parking in glommio instead takes about ten `io_uring_enter` calls, several timers and a
 //! `membarrier`, which is most of what a light load would cost.
 //!
-//! glommio does not run during that call. So while anything may need it ([`GlommioUse`]), the loop waits in glommio, for the epoll
-//! descriptor.
+//! glommio does not run during that call. So while anything needs it ([`GlommioUse`]), the loop waits in glommio, for the epoll
+//! descriptor. A node without services does that only once a short visit has found work in glommio.
 //!
 //! | module | job |
 //! |---|---|
@@ -14,7 +14,7 @@
 //! | `timers` | sleeping tasks by deadline |
 //! | `poller` | the epoll instance and each descriptor's readiness |
 //! | `socket` | nonblocking sockets |
-//! | `host` | waiting in glommio |
+//! | `host` | visiting glommio, and waiting in it |
 //! | `notify`, `reply` | wake-ups between tasks, and answers to other threads |
 //! | `interrupt` | waking a parked executor, for the watchdog |
 //! | `clock` | the only place where the engine reads clocks |

@@ -16,6 +16,8 @@ thread_local! {
     static RUNNING: Cell<usize> = const { Cell::new(0) };
     /// The slots of that loop's ready tasks. A thread has one loop at a time.
     static READY: RefCell<VecDeque<usize>> = const { RefCell::new(VecDeque::new()) };
+    /// This thread has woken a task from outside that task's loop.
+    pub(super) static HAS_WOKEN: Cell<bool> = const { Cell::new(false) };
 }
 
 pub(super) struct Tasks {
@@ -176,10 +178,14 @@ impl Wake for Header {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
+        let is_local = self.remote.is_running_here();
+        if !is_local {
+            HAS_WOKEN.set(true);
+        }
         if self.is_queued.swap(true, Ordering::AcqRel) {
             return;
         }
-        if self.remote.is_running_here() {
+        if is_local {
             READY.with_borrow_mut(|ready| ready.push_back(self.slot));
         } else {
             self.remote.notify(Some(self.slot));

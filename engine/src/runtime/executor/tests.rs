@@ -175,6 +175,56 @@ fn glommio_runs_while_it_is_in_use_and_its_tasks_can_use_the_loop() {
     });
 }
 
+/// Runs `test` on a loop that may need glommio, and returns whether it then waits there.
+fn finds_glommio_in_use(test: impl AsyncFnOnce() + 'static) -> bool {
+    let (executor, found) = (Executor::new(MS, Duration::ZERO).unwrap(), Rc::new(Cell::new(false)));
+    executor.doubt_glommio_uses();
+    let (_glommio, result) = (GlommioUse::new(executor.clone()), found.clone());
+    let main = async move {
+        // The first visits find nothing.
+        sleep(10 * MS).await;
+        assert!(!current().needs_glommio());
+        test().await;
+        result.set(current().needs_glommio());
+    };
+    let host = glommio::LocalExecutorBuilder::default().io_memory(64 << 10);
+    host.preempt_timer(Duration::from_secs(60)).make().unwrap().run(executor.run(main, |_| ()));
+    found.get()
+}
+
+#[test]
+fn loop_stays_out_of_glommio_while_only_other_threads_wake_it() {
+    assert!(!finds_glommio_in_use(async || {
+        let until = clock::now().after(100 * MS);
+        while clock::now() < until {
+            let (sender, answer) = reply();
+            std::thread::spawn(move || sender.send(()));
+            answer.await;
+        }
+    }));
+}
+
+#[test]
+fn late_use_of_glommio_is_found() {
+    assert!(finds_glommio_in_use(async || glommio::executor()
+        .spawn_blocking(|| std::thread::sleep(50 * MS))
+        .await));
+    // A task of glommio that wakes none of the loop's.
+    assert!(finds_glommio_in_use(async || {
+        let is_done = Rc::new(Cell::new(false));
+        let done = is_done.clone();
+        let task = async move {
+            glommio::executor().yield_task_queue_now().await;
+            glommio::timer::sleep(MS).await;
+            done.set(true);
+        };
+        glommio::spawn_local(task).detach();
+        while !is_done.get() {
+            yield_once().await;
+        }
+    }));
+}
+
 #[test]
 fn waiting_in_glommio_ends_only_with_an_event() {
     on_each_loop(async || {

@@ -20,6 +20,9 @@ pub struct StartOptions {
     /// Whether each core's thread has a glommio executor; true by default. Without one, a core saves three rings, a thread and their
     /// locked memory, and the node needs no watchdog and sends no signals. Any use of glommio on a core then aborts the process.
     ///
+    /// Without services, a core waits in glommio only once it has seen its state machine use it, and looks for that five times a second.
+    /// So the first such use on each core may be up to 0.4 s late. An empty service avoids that.
+    ///
     /// glommio needs io_uring, so a node that runs without io_uring has none. If a service then uses glommio as it starts, the node fails
     /// with [`StartError::NeedsGlommio`](crate::runtime::StartError::NeedsGlommio); any later use aborts.
     pub glommio: bool,

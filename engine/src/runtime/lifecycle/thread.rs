@@ -266,8 +266,11 @@ impl Lifecycle {
         let glommio_use = || glommio.then(|| GlommioUse::new(executor.clone()));
         let claim = |_| GlommioClaim::new(Cell::new(glommio_use()));
         let claims: Vec<_> = services.iter().map(claim).collect();
-        // The state machine may use glommio too, and only a service can opt out.
-        let _without_services = services.is_empty().then(glommio_use);
+        // The state machine may use glommio too, and only a service can opt out. Hardly any does, so the loop waits to see it.
+        let _without_services = services.is_empty().then(|| {
+            executor.doubt_glommio_uses();
+            glommio_use()
+        });
         for (service, claim) in services.iter().zip(&claims) {
             let client = CoreClient::new(task.clone(), claim.clone());
             self.services.set(self.services.get() + 1);
@@ -405,7 +408,7 @@ fn take_item(
     item: InboxItem,
 ) {
     match item {
-        InboxItem::Call(call, reply) => router.start(*call, reply),
+        InboxItem::Call(call, reply) => router.start(call, reply),
         InboxItem::Propose { slot, payloads, reply } => task.propose_batch(slot, &payloads, reply),
         InboxItem::Session { slot, op, reply } => task.session_one(slot, &op, reply),
         InboxItem::Read { slot, policy, request, reply } => task.read_one(slot, policy, &request, reply),

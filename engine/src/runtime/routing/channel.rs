@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::pending::Outcome;
+use super::call::Outcome;
 use crate::api::{Busy, Error};
 use crate::runtime::executor::notify::{Notify, yield_once};
 use crate::runtime::identity::handshake_io::HandshakeFailed;
@@ -38,13 +38,13 @@ impl Outbox {
         self.queued.notify();
     }
 
-    pub(super) fn push_answer(&self, id: u64, outcome: Outcome, is_read: bool) {
+    pub(super) fn push_answer(&self, id: u64, outcome: Outcome<'_>, is_read: bool) {
         let error = match outcome {
             Ok((_, reply)) if reply.len() > REPLY_BYTES_MAX => {
                 Error::ReplyTooLarge { bytes: reply.len() as u64, limit: REPLY_BYTES_MAX as u64 }
             }
             Ok(_) if is_read && self.bytes.borrow().len() >= UNSENT_REPLY_BYTES_MAX => QUEUE_FULL,
-            Ok((index, reply)) => return self.push(&Message::Answer { id, index }, &reply),
+            Ok((index, reply)) => return self.push(&Message::Answer { id, index }, reply),
             Err(error) => error,
         };
         self.push(&Message::Failure { id, error }, &[]);
@@ -61,7 +61,11 @@ impl Outbox {
     pub(super) async fn write_to(&self, connection: &Connection) -> Ended {
         loop {
             self.queued.notified().await;
-            connection.write_all(self.bytes.take()).await?;
+            // The next batch is probably as large, and need not grow step by step.
+            let bytes = self.bytes.replace_with(|bytes| {
+                Vec::with_capacity(bytes.capacity().min(2 * bytes.len()).min(READ_BYTES))
+            });
+            connection.write_all(bytes).await?;
         }
     }
 }
@@ -101,8 +105,8 @@ mod tests {
     #[test]
     fn slow_peer_drops_read_replies_but_keeps_write_replies() {
         let (outbox, index) = (Outbox::default(), LogIndex(7));
-        (0..5)
-            .for_each(|id| outbox.push_answer(id, Ok((index, vec![0; UNSENT_REPLY_BYTES_MAX / 2])), id < 4));
+        let reply = vec![0; UNSENT_REPLY_BYTES_MAX / 2];
+        (0..5).for_each(|id| outbox.push_answer(id, Ok((index, &reply)), id < 4));
         let bytes = outbox.bytes.take();
         let mut rest = &bytes[..];
         for id in 0..5 {

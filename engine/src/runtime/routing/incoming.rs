@@ -5,12 +5,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use logdrive_shard::NodeId;
+use logdrive_shard::{GroupId, NodeId};
 
+use super::call::Outcome;
 use super::channel::{Ended, Outbox, PULSE_INTERVAL, read_from};
-use super::local::Local;
-use crate::api::{Action, Error};
+use super::local;
+use crate::api::{Action, Completions, Error};
 use crate::levels;
+use crate::mesh::Kind;
 use crate::runtime::cluster::handshake::{admit_peer, send_greeting};
 use crate::runtime::executor::{clock, sleep};
 use crate::runtime::identity::authenticator::{Authenticator, Permit};
@@ -19,6 +21,7 @@ use crate::runtime::net::connection::{Connection, Detached};
 use crate::runtime::shared::node::count;
 use crate::runtime::shared::peer::MessageOrder;
 use crate::runtime::task::core_task::CoreTask;
+use crate::runtime::task::port::Port;
 use crate::wire::Reject;
 use crate::wire::gossip::Greeting;
 use crate::wire::requests::Message;
@@ -30,7 +33,6 @@ const FULL_PAUSE: Duration = Duration::from_millis(1);
 
 struct Incoming {
     task: Rc<CoreTask>,
-    local: Rc<Local>,
     outbox: Outbox,
     executing: Cell<u32>,
     peer: NodeId,
@@ -38,14 +40,15 @@ struct Incoming {
     order: Option<MessageOrder>,
 }
 
+/// The ports of one connection. A token is the peer's id for the request, so nothing is kept here for each.
+struct Ports {
+    /// Apart, because only their replies may be dropped.
+    reads: Port,
+    others: Port,
+}
+
 /// Completes the handshake, and serves the connection until it ends.
-pub(super) async fn serve(
-    task: Rc<CoreTask>,
-    local: Rc<Local>,
-    socket: Detached,
-    greeting: Box<Greeting>,
-    permit: Permit,
-) {
+pub(super) async fn serve(task: Rc<CoreTask>, socket: Detached, greeting: Box<Greeting>, permit: Permit) {
     let (node, authenticator, peer) = (&task.base.node, permit.authenticator.clone(), greeting.hello.node);
     let handshake = async {
         let connection = socket.attach(&node.settings.runtime)?;
@@ -65,15 +68,17 @@ pub(super) async fn serve(
     drop(permit);
     let incoming = Rc::new(Incoming {
         task: task.clone(),
-        local,
         outbox: Outbox::default(),
         executing: Cell::new(0),
         peer,
         order,
     });
+    let ports = Ports { reads: Port::open(task.clone()), others: Port::open(task.clone()) };
     let Err(error) = incoming
         .pulse(&authenticator, &connection, peer)
-        .or(read_from(&connection, async |message, payload| incoming.take(message, payload).await))
+        .or(read_from(&connection, async |message, payload| incoming.take(&ports, message, payload).await))
+        .or(incoming.pass_answers(&ports.others, false))
+        .or(incoming.pass_answers(&ports.reads, true))
         .or(incoming.outbox.write_to(&connection))
         .await;
     connection.shut();
@@ -107,7 +112,12 @@ impl Incoming {
         }
     }
 
-    async fn take(self: &Rc<Incoming>, message: Message, payload: &[u8]) -> Result<(), HandshakeFailed> {
+    async fn take(
+        self: &Rc<Incoming>,
+        ports: &Ports,
+        message: Message,
+        payload: &[u8],
+    ) -> Result<(), HandshakeFailed> {
         if let (Message::Service { topic }, Some(order)) = (&message, &self.order) {
             if !order.unless_overtaken(|| self.task.base.mail.deliver(self.peer, *topic, payload)) {
                 count(&self.task.base.node.counters.messages_dropped);
@@ -121,17 +131,34 @@ impl Incoming {
             sleep(FULL_PAUSE).await;
         }
         self.executing.update(|count| count + 1);
-        let (incoming, payload) = (self.clone(), payload.to_vec());
-        let is_read = matches!(action, Action::Read { .. });
-        self.task.base.executor.spawn(async move {
-            let outcome = match clock::now() < expires {
-                true => incoming.local.execute(group, action, &payload).await,
-                false => Err(Error::Unavailable),
-            };
-            let outcome = outcome.map_err(|error| incoming.known_to_peers(error));
-            incoming.executing.update(|count| count - 1);
-            incoming.outbox.push_answer(id, outcome, is_read);
-        });
+        match Kind::of(&action) {
+            _ if clock::now() >= expires => self.answer(id, Err(Error::Unavailable), false),
+            Some(kind @ Kind::Read(_)) => ports.reads.ask(id, group, kind, payload),
+            Some(kind) => ports.others.ask(id, group, kind, payload),
+            None => self.task.base.executor.spawn(self.clone().execute(id, group, action, payload.to_vec())),
+        }
         Ok(())
+    }
+
+    async fn execute(self: Rc<Incoming>, id: u64, group: GroupId, action: Action, payload: Vec<u8>) {
+        match local::execute(&self.task.base.node, group, action, payload).await {
+            Ok((index, reply)) => self.answer(id, Ok((index, &reply)), false),
+            Err(error) => self.answer(id, Err(error), false),
+        }
+    }
+
+    async fn pass_answers(&self, port: &Port, are_reads: bool) -> Ended {
+        let mut answers = Completions::default();
+        loop {
+            port.answers(&mut answers).await;
+            for (answer, reply) in answers.iter() {
+                self.answer(answer.token, answer.result.map(|index| (index, reply)), are_reads);
+            }
+        }
+    }
+
+    fn answer(&self, id: u64, outcome: Outcome<'_>, is_read: bool) {
+        self.executing.update(|count| count - 1);
+        self.outbox.push_answer(id, outcome.map_err(|error| self.known_to_peers(error)), is_read);
     }
 }

@@ -1,17 +1,20 @@
 //! Takes the calls of a [`GroupClient`](crate::runtime::GroupClient) to the node that can serve them.
 //!
-//! Each call is a task on one core of the caller's node, and only that task ever retries it.
+//! Each call runs on one core of the caller's node, and only that core ever retries it. An attempt goes straight to a port or a
+//! connection. A call gets a task only to pause, to wait for a dial, or for an action that no port takes.
 //!
 //! | module | job |
 //! |---|---|
 //! | `route` | which node to ask next, and when to give up; no I/O |
 //! | `router` | running a core's calls within their deadlines and limits |
-//! | `local` | executing a request on this node |
+//! | `call` | a call in progress, and those limits |
+//! | `local` | executing on this node what no port takes |
 //! | `outgoing`, `incoming` | the two ends of a connection for forwarded requests |
 //! | `courier` | sending the messages of services over such a connection |
 //! | `channel` | sending and receiving its messages |
-//! | `pending` | matching answers with requests |
+//! | `pending` | the calls that wait for an answer, and their deadlines |
 
+mod call;
 mod channel;
 mod courier;
 mod incoming;

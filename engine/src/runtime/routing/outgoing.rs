@@ -8,11 +8,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use logdrive_shard::{GroupId, Moment};
+use logdrive_shard::Moment;
 
+use super::call::{Outcome, Running};
 use super::channel::{Ended, Outbox, PULSE_INTERVAL, QUEUE_FULL, read_from};
-use super::pending::{Outcome, Pending};
-use crate::api::{Action, Error};
+use super::pending::Pending;
+use crate::api::Error;
 use crate::ids::CoreId;
 use crate::node::LEVEL_WITH_FORWARDING;
 use crate::runtime::cluster::handshake::{admit_peer, durable_end};
@@ -67,14 +68,14 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn dial(
+    pub(super) fn new(
         task: Rc<CoreTask>,
         authenticator: Arc<Authenticator>,
         peer: Arc<Peer>,
         failures: usize,
-    ) -> Rc<Outgoing> {
+    ) -> Outgoing {
         let now = clock::now();
-        let outgoing = Rc::new(Outgoing {
+        Outgoing {
             task,
             authenticator,
             peer,
@@ -86,10 +87,8 @@ impl Outgoing {
             used_at: Cell::new(now),
             silence: Cell::default(),
             outbox: Outbox::default(),
-            pending: Pending::default(),
-        });
-        outgoing.task.base.executor.spawn(outgoing.clone().run());
-        outgoing
+            pending: Pending::new(),
+        }
     }
 
     pub(super) fn is_retired(&self) -> bool {
@@ -100,49 +99,52 @@ impl Outgoing {
         self.failures.get()
     }
 
-    /// Waits briefly for a dial in progress, and fails unless a request can be sent now.
-    pub(super) async fn ready(&self) -> Result<(), Error> {
-        let is_dialling = || self.state.get() == State::Dialling;
-        if is_dialling() {
-            let patience = self.dialled_at.after(DIAL_PATIENCE).since(clock::now());
-            if !patience.is_zero() {
-                self.state_changed.wait_while(is_dialling).or(sleep(patience)).await;
-            }
-        }
+    /// Whether a call should wait for the dial.
+    pub(super) fn is_worth_awaiting(&self) -> bool {
+        self.state.get() == State::Dialling && clock::now() < self.dialled_at.after(DIAL_PATIENCE)
+    }
+
+    /// Waits briefly for a dial in progress.
+    pub(super) async fn dialled(&self) {
+        let patience = self.dialled_at.after(DIAL_PATIENCE).since(clock::now());
+        self.state_changed.wait_while(|| self.state.get() == State::Dialling).or(sleep(patience)).await;
+    }
+
+    /// A deadline on the peer's clock. Fails unless a request can be sent now.
+    pub(super) fn expiry(&self, deadline: Moment) -> Result<Moment, Error> {
         match self.state.get() {
             State::Down(error) => Err(error),
-            _ if is_dialling() || self.silence.get() >= SUSPECT_AFTER => Err(Error::Unavailable),
-            _ if self.outbox.is_full() => Err(QUEUE_FULL),
-            _ => Ok(()),
+            State::Dialling => Err(Error::Unavailable),
+            State::Up { .. } if self.silence.get() >= SUSPECT_AFTER => Err(Error::Unavailable),
+            State::Up { .. } if self.outbox.is_full() => Err(QUEUE_FULL),
+            State::Up { theirs, ours } => {
+                self.used_at.set(ours);
+                Ok(theirs.after(deadline.since(ours)))
+            }
         }
     }
 
-    /// Makes one attempt. The peer drops the request if it arrives after `deadline`.
-    pub(super) async fn forward(
-        &self,
-        group: GroupId,
-        action: Action,
-        payload: &[u8],
-        deadline: Moment,
-    ) -> Outcome {
-        let State::Up { theirs, ours } = self.state.get() else { return Err(Error::Unavailable) };
-        self.used_at.set(ours);
-        let expires = theirs.after(deadline.since(ours));
-        self.pending
-            .ask(|id| self.outbox.push(&Message::Request { id, expires, group, action }, payload))
-            .await
+    /// Makes one attempt, right after [`Outgoing::expiry`]. The peer drops the request if it arrives after `expires`.
+    pub(super) fn forward(&self, call: Running, expires: Moment) {
+        self.pending.ask(call, |id, Running { route, payload, .. }| {
+            let request = Message::Request { id, expires, group: route.group, action: route.action.clone() };
+            self.outbox.push(&request, payload);
+        });
     }
 
-    async fn run(self: Rc<Outgoing>) {
+    /// Dials, and runs the connection until it ends. `on_outcome` gets each call back, unless its deadline passes.
+    pub(super) async fn run(self: Rc<Outgoing>, on_outcome: impl Fn(Running, Outcome<'_>)) {
         let runtime = &self.task.base.node.settings.runtime;
         let dial = connect(&self.task, &self.authenticator, &self.peer, self.failures.get());
         let (error, pause) = match within(runtime.handshake_timeout, dial).await {
             Ok((connection, VERSION_WITH_REQUESTS..)) => {
                 self.failures.set(0);
-                let Err(error) = read_from(&connection, async |message, reply| self.take(message, reply))
-                    .or(self.outbox.write_to(&connection))
-                    .or(self.watch(&connection))
-                    .await;
+                let Err(error) =
+                    read_from(&connection, async |message, reply| self.take(message, reply, &on_outcome))
+                        .or(self.outbox.write_to(&connection))
+                        .or(self.watch(&connection))
+                        .or(self.pending.expire())
+                        .await;
                 connection.shut();
                 tracing::debug!(peer = self.peer.node.0, %error, "a connection for forwarded requests ended");
                 (Error::Unavailable, runtime.dial_backoff_min)
@@ -158,15 +160,21 @@ impl Outgoing {
         };
         self.set_state(State::Down(error));
         self.outbox.clear();
-        self.pending.abandon();
+        self.pending.take_all().for_each(|call| on_outcome(call, Err(Error::Indeterminate)));
         sleep(pause).await;
         self.is_retired.set(true);
     }
 
-    fn take(&self, message: Message, reply: &[u8]) -> Result<(), HandshakeFailed> {
+    fn take(
+        &self,
+        message: Message,
+        reply: &[u8],
+        on_outcome: impl Fn(Running, Outcome<'_>),
+    ) -> Result<(), HandshakeFailed> {
+        let answer = |id, outcome| self.pending.take(id).map_or((), |call| on_outcome(call, outcome));
         match message {
-            Message::Answer { id, index } => self.pending.answer(id, Ok((index, reply.to_vec()))),
-            Message::Failure { id, error } => self.pending.answer(id, Err(error)),
+            Message::Answer { id, index } => answer(id, Ok((index, reply))),
+            Message::Failure { id, error } => answer(id, Err(error)),
             Message::Pulse { now } => self.set_state(State::Up { theirs: now, ours: clock::now() }),
             Message::Request { .. } | Message::Service { .. } => return Err(HandshakeFailed::Unexpected),
         }

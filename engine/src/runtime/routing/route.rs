@@ -12,6 +12,7 @@ use crate::api::{
 };
 use crate::mesh::Kind;
 use crate::node::LEVEL_WITH_FORWARDING;
+use crate::runtime::shared::inbox::NodeList;
 
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -51,7 +52,7 @@ pub struct Route {
     pub group: GroupId,
     pub(super) action: Action,
     /// Nodes that probably have a replica.
-    members: Vec<NodeId>,
+    members: NodeList,
     /// The leader that the last answer named.
     hint: NodeId,
     round: Round,
@@ -70,7 +71,7 @@ pub struct Route {
 
 #[derive(Default)]
 struct Round {
-    asked: Vec<NodeId>,
+    asked: NodeList,
     /// The node that was asked last is the presumed leader.
     is_at_leader: bool,
     denied: usize,
@@ -80,7 +81,7 @@ struct Round {
 }
 
 impl Route {
-    pub(super) fn new(group: GroupId, action: Action, members: Vec<NodeId>) -> Route {
+    pub(super) fn new(group: GroupId, action: Action, members: NodeList) -> Route {
         Route {
             group,
             action,
@@ -99,13 +100,13 @@ impl Route {
 
     /// The route of a request whose group's members are unknown.
     pub fn of(group: GroupId, request: &Request) -> Route {
-        Route::new(group, request.action.clone(), Vec::new())
+        Route::new(group, request.action.clone(), NodeList::new())
     }
 
     /// Names nodes that probably have a replica.
     #[must_use]
     pub fn via(self, members: Vec<NodeId>) -> Route {
-        Route { members, ..self }
+        Route { members: members.into(), ..self }
     }
 
     /// What an attempt asks of a port; `None` if no port takes it.
@@ -158,6 +159,11 @@ impl Route {
             let searches = !self.round.has_met_member || self.rounds % SEARCH_EVERY == SEARCH_EVERY - 1;
             searches.then(nodes)?.into_iter().find(is_new)
         })
+    }
+
+    /// Whether the chosen node is the call's first.
+    pub(super) fn is_first_attempt(&self) -> bool {
+        self.rounds == 0 && self.hops == 0 && self.round.asked.len() == 1
     }
 
     /// Call this when the request leaves for the chosen node.

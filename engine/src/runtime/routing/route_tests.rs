@@ -19,7 +19,7 @@ fn run(
     mut answer: impl FnMut(u32, GroupId) -> Result<(), Error>,
 ) -> (Result<(), Error>, Vec<u32>) {
     let view = View { me: NodeId(1), has_slot: false, leader: NodeId::NONE, last_served: NodeId::NONE };
-    let (mut route, mut asked) = (Route::new(GroupId(10), action, vec![NodeId(2)]), Vec::new());
+    let (mut route, mut asked) = (Route::new(GroupId(10), action, vec![NodeId(2)].into()), Vec::new());
     while route.rounds < rounds {
         let node = match route.next(&view, || (1..=4).map(NodeId).collect()) {
             Step::Ask(node) => node,
@@ -119,7 +119,7 @@ fn read_waits_for_a_leader_that_is_slow_to_apply() {
 #[test]
 fn refusal_of_an_operation_leaves_an_earlier_attempt_in_doubt() {
     let mut route =
-        Route::new(GroupId(10), Action::Operate { operation: GroupOperation::Remove }, Vec::new());
+        Route::new(GroupId(10), Action::Operate { operation: GroupOperation::Remove }, NodeList::new());
     assert_eq!(route.failure(Error::NoSuchGroup).outcome, CallOutcome::NeverRan);
     route.on_failure(NodeId(2), Error::Indeterminate).unwrap();
     assert_eq!(route.failure(Error::NoSuchGroup).outcome, CallOutcome::Unknown);

@@ -1,28 +1,30 @@
 //! Runs the calls of one core.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_lite::FutureExt;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
+use super::call::{Budget, Outcome, Running};
 use super::channel::QUEUE_FULL;
-use super::local::Local;
 use super::outgoing::Outgoing;
-use super::pending::Outcome;
-use super::route::{Route, Step, View};
-use super::{courier, incoming};
-use crate::api::{Action, Answer, CallError, Error};
+use super::pending::Pending;
+use super::route::{Step, View};
+use super::{courier, incoming, local};
+use crate::api::{Action, CallError, Completions, Error};
+use crate::ids::GroupLocation;
 use crate::levels;
-use crate::mesh::Kind;
 use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{clock, sleep};
 use crate::runtime::identity::authenticator::{Authenticator, Permit};
 use crate::runtime::net::connection::Detached;
-use crate::runtime::shared::inbox::Call;
+use crate::runtime::shared::inbox::{Call, CallResult};
 use crate::runtime::task::core_task::CoreTask;
+use crate::runtime::task::port::Port;
 use crate::wire::gossip::Greeting;
 
 /// The most groups whose last server a core remembers.
@@ -34,20 +36,14 @@ const PAUSE_PER_CALL: Duration = Duration::from_micros(50);
 pub(crate) struct Router {
     task: Rc<CoreTask>,
     authenticator: Arc<Authenticator>,
-    local: OnceCell<Rc<Local>>,
+    port: OnceCell<Port>,
+    /// The calls that wait for `port`.
+    pending: Pending,
     outgoing: RefCell<BTreeMap<NodeId, Rc<Outgoing>>>,
     last_served: RefCell<BTreeMap<GroupId, NodeId>>,
-    running: Budget,
+    running: Rc<Budget>,
     /// Half of `running`, so that a group without a leader cannot crowd out the others.
-    paused: Budget,
-}
-
-/// A call in progress.
-struct Running {
-    route: Route,
-    payload: Vec<u8>,
-    deadline: Moment,
-    reply: Option<ReplySender<Result<Answer, CallError>>>,
+    paused: Rc<Budget>,
 }
 
 impl Router {
@@ -59,112 +55,168 @@ impl Router {
             paused: Budget::new(runtime.queue_requests_max / 2, runtime.queue_bytes_max / 2),
             task,
             authenticator,
-            local: OnceCell::new(),
+            port: OnceCell::new(),
+            pending: Pending::new(),
             outgoing: RefCell::default(),
             last_served: RefCell::default(),
         })
     }
 
-    /// Starts a call.
-    pub(crate) fn start(self: &Rc<Router>, call: Call, reply: ReplySender<Result<Answer, CallError>>) {
-        let (router, bytes) = (self.clone(), call.bytes());
-        let Call { group, members, action, payload, deadline } = call;
-        let mut call =
-            Running { route: Route::new(group, action, members), payload, deadline, reply: Some(reply) };
-        self.task.base.executor.spawn(async move {
-            let too_late = async {
-                sleep(deadline.since(clock::now())).await;
-                None
-            };
-            let result =
-                futures_lite::future::or(async { Some(router.run(&mut call, bytes).await) }, too_late).await;
-            call.finish(result.unwrap_or(Err(call.route.on_deadline())));
-        });
+    /// Starts a call, and usually sends its first attempt.
+    pub(crate) fn start(self: &Rc<Router>, call: Call, reply: ReplySender<CallResult>) {
+        match self.running.take(call.bytes()) {
+            Some(share) => self.advance(Running::new(call, share, reply)),
+            None => reply.send(Err(CallError::new(call.group, QUEUE_FULL))),
+        }
     }
 
     /// Serves a connection on which another node forwards requests.
     pub(crate) fn adopt(&self, socket: Detached, greeting: Box<Greeting>, permit: Permit) {
-        self.task.base.executor.spawn(incoming::serve(
-            self.task.clone(),
-            self.local().clone(),
-            socket,
-            greeting,
-            permit,
-        ));
+        self.task.base.executor.spawn(incoming::serve(self.task.clone(), socket, greeting, permit));
     }
 
-    async fn run(&self, call: &mut Running, bytes: u64) -> Result<Answer, Error> {
-        let _running = self.running.take(bytes).ok_or(QUEUE_FULL)?;
-        while call.is_wanted() {
-            let group = call.route.group;
-            let view = self.view(group);
-            match call.route.next(&view, || self.task.base.node.known_nodes.ids()) {
-                Step::Ask(node) => match self.ask(node, call).await {
-                    Ok((index, reply)) => {
-                        if node != view.leader && node != view.last_served {
-                            self.remember(group, node);
-                        }
-                        return Ok(call.route.answer(node, index, reply));
-                    }
-                    Err(error) => call.route.on_failure(node, error)?,
-                },
-                Step::Pause(pause) => {
-                    let _paused = self.paused.take(bytes).ok_or(call.route.unless_in_doubt(QUEUE_FULL))?;
-                    sleep(pause + PAUSE_PER_CALL * self.paused.calls.get()).await;
+    /// Follows a call's route until it has to wait, or ends.
+    fn advance(self: &Rc<Router>, mut call: Running) {
+        let base = &self.task.base;
+        while call.is_wanted(clock::now()) {
+            let (location, leader) = base.location_and_leader(call.route.group);
+            let last_served =
+                self.last_served.borrow().get(&call.route.group).copied().unwrap_or(NodeId::NONE);
+            let view =
+                View { me: base.node.settings.node, has_slot: location.is_some(), leader, last_served };
+            let node = match call.route.next(&view, || base.node.known_nodes.ids()) {
+                Step::Ask(node) => node,
+                Step::Pause(pause) => return self.pause(call, pause),
+                Step::Fail(error) => return call.fail(error),
+            };
+            (call.node, call.is_node_new) = (node, node != leader && node != last_served);
+            let refusal = if node == view.me {
+                match self.check_local(&call, location, leader) {
+                    Ok(()) => return self.ask_here(call, location),
+                    Err(error) => error,
                 }
-                Step::Fail(error) => return Err(error),
+            } else {
+                match self.outgoing(node, &call.route.action) {
+                    Ok(outgoing) if outgoing.is_worth_awaiting() => return self.await_dial(call, outgoing),
+                    Ok(outgoing) => match outgoing.expiry(call.deadline) {
+                        Ok(expires) => return outgoing.forward(call, expires),
+                        Err(error) => error,
+                    },
+                    Err(error) => error,
+                }
+            };
+            if let Err(error) = call.route.on_failure(node, refusal) {
+                return call.fail(error);
             }
         }
-        Err(call.route.on_deadline())
+        call.give_up();
     }
 
-    async fn ask(&self, node: NodeId, call: &mut Running) -> Outcome {
-        let (group, action) = (call.route.group, call.route.action.clone());
-        if node == self.task.base.node.settings.node {
-            self.check_local(group, &action)?;
-            call.route.on_sent();
-            return self.local().execute(group, action, &call.payload).await;
+    /// Takes the end of an attempt.
+    fn on_outcome(self: &Rc<Router>, mut call: Running, outcome: Outcome<'_>) {
+        match outcome {
+            Ok((index, reply)) => {
+                if call.is_node_new {
+                    self.remember(call.route.group, call.node);
+                }
+                call.succeed(index, reply);
+            }
+            Err(error) => match call.route.on_failure(call.node, error) {
+                Ok(()) => self.advance(call),
+                Err(error) => call.fail(error),
+            },
         }
-        if action.is_new() && self.task.level.get() < levels::FORWARDED_ACTIONS {
-            return Err(Error::NeedsLevel { level: levels::FORWARDED_ACTIONS });
-        }
-        let outgoing = self.outgoing(node).ok_or(Error::NoSuchGroup)?;
-        outgoing.ready().await?;
-        if !call.is_wanted() {
-            return Err(Error::Unavailable);
-        }
-        call.route.on_sent();
-        outgoing.forward(group, action, &call.payload, call.deadline).await
     }
 
     /// Refuses a write that this node cannot take. An attempt that the deadline interrupted would make the call `Indeterminate`.
-    fn check_local(&self, group: GroupId, action: &Action) -> Result<(), Error> {
-        if matches!(action, Action::Read { .. } | Action::Operate { .. } | Action::Maintain { .. }) {
+    fn check_local(
+        &self,
+        call: &Running,
+        location: Option<GroupLocation>,
+        leader: NodeId,
+    ) -> Result<(), Error> {
+        let (base, route) = (&self.task.base, &call.route);
+        if matches!(route.action, Action::Read { .. } | Action::Operate { .. } | Action::Maintain { .. }) {
             return Ok(());
         }
-        let Some(location) = self.task.base.location(group) else {
+        let Some(location) = location else {
             // Only a request for data follows a merge.
-            let registry = &self.task.base.node.registry;
-            return Err(if Kind::of(action).is_some() {
-                registry.absence(group)
-            } else {
-                Error::NoSuchGroup
-            });
+            let absence = route.kind().map(|_| base.node.registry.absence(route.group));
+            return Err(absence.unwrap_or(Error::NoSuchGroup));
         };
-        if location.core != self.task.base.id {
+        // Asking the core would end its batch of proposals, so a first attempt relies on the last turn.
+        if location.core != base.id || (leader == call.node && route.is_first_attempt()) {
             return Ok(());
         }
         self.task.with_group(location.slot, |core, slot| core.check_leader(slot))?
     }
 
-    fn view(&self, group: GroupId) -> View {
-        let base = &self.task.base;
-        View {
-            me: base.node.settings.node,
-            has_slot: base.location(group).is_some(),
-            leader: base.leader_of(group),
-            last_served: self.last_served.borrow().get(&group).copied().unwrap_or(NodeId::NONE),
-        }
+    fn ask_here(self: &Rc<Router>, call: Running, location: Option<GroupLocation>) {
+        let Some(kind) = call.route.kind() else { return self.execute(call) };
+        let port = self.port.get_or_init(|| {
+            self.task.base.executor.spawn(self.clone().take_answers());
+            Port::open(self.task.clone())
+        });
+        self.pending.ask(call, |id, call| port.ask_at(location, id, call.route.group, kind, &call.payload));
+    }
+
+    async fn take_answers(self: Rc<Router>) {
+        let port = self.port.get().expect("a task never runs while it is being spawned");
+        let take = async {
+            let mut answers = Completions::default();
+            loop {
+                port.answers(&mut answers).await;
+                for (answer, reply) in answers.iter() {
+                    if let Some(call) = self.pending.take(answer.token) {
+                        self.on_outcome(call, answer.result.map(|index| (index, reply)));
+                    }
+                }
+            }
+        };
+        take.or(self.pending.expire()).await
+    }
+
+    /// Makes an attempt on this node that no port takes.
+    #[cold]
+    fn execute(self: &Rc<Router>, mut call: Running) {
+        let router = self.clone();
+        self.task.base.executor.spawn(async move {
+            call.route.on_sent();
+            let (group, action) = (call.route.group, call.route.action.clone());
+            let attempt = local::execute(&router.task.base.node, group, action, call.payload.clone());
+            match until(call.deadline, attempt).await {
+                Some(Ok((index, reply))) => router.on_outcome(call, Ok((index, &reply))),
+                Some(Err(error)) => router.on_outcome(call, Err(error)),
+                None => call.give_up(),
+            }
+        });
+    }
+
+    #[cold]
+    fn pause(self: &Rc<Router>, call: Running, pause: Duration) {
+        let Some(share) = self.paused.take(call.bytes()) else {
+            let error = call.route.unless_in_doubt(QUEUE_FULL);
+            return call.fail(error);
+        };
+        let (router, pause) = (self.clone(), pause + PAUSE_PER_CALL * self.paused.calls());
+        self.task.base.executor.spawn(async move {
+            sleep(pause.min(call.deadline.since(clock::now()))).await;
+            drop(share);
+            router.advance(call);
+        });
+    }
+
+    #[cold]
+    fn await_dial(self: &Rc<Router>, call: Running, outgoing: Rc<Outgoing>) {
+        let router = self.clone();
+        self.task.base.executor.spawn(async move {
+            until(call.deadline, outgoing.dialled()).await;
+            match outgoing.expiry(call.deadline) {
+                _ if !call.is_wanted(clock::now()) => call.give_up(),
+                Ok(expires) => outgoing.forward(call, expires),
+                Err(error) => router.on_outcome(call, Err(error)),
+            }
+        });
     }
 
     fn remember(&self, group: GroupId, node: NodeId) {
@@ -175,78 +227,34 @@ impl Router {
         last_served.insert(group, node);
     }
 
-    fn local(&self) -> &Rc<Local> {
-        self.local.get_or_init(|| Local::start(&self.task))
-    }
-
-    /// The connection to a node, which is dialled if necessary. `None` if the node is not in the cluster.
-    fn outgoing(&self, to: NodeId) -> Option<Rc<Outgoing>> {
+    /// The connection on which to send `action` to a node. It is dialled if necessary.
+    fn outgoing(self: &Rc<Router>, to: NodeId, action: &Action) -> Result<Rc<Outgoing>, Error> {
+        if action.is_new() && self.task.level.get() < levels::FORWARDED_ACTIONS {
+            return Err(Error::NeedsLevel { level: levels::FORWARDED_ACTIONS });
+        }
         let mut all = self.outgoing.borrow_mut();
         if let Some(outgoing) = all.get(&to).filter(|outgoing| !outgoing.is_retired()) {
-            return Some(outgoing.clone());
+            return Ok(outgoing.clone());
         }
         let node = &self.task.base.node;
-        let peer = node.peer(to).filter(|_| !node.known_nodes.is_removed(to))?;
+        let peer = node.peer(to).filter(|_| !node.known_nodes.is_removed(to)).ok_or(Error::NoSuchGroup)?;
         let failures = all.get(&to).map_or(0, |last| last.failures());
-        let outgoing = Outgoing::dial(self.task.clone(), self.authenticator.clone(), peer, failures);
+        let outgoing = Rc::new(Outgoing::new(self.task.clone(), self.authenticator.clone(), peer, failures));
+        let router = self.clone();
+        self.task
+            .base
+            .executor
+            .spawn(outgoing.clone().run(move |call, outcome| router.on_outcome(call, outcome)));
         all.insert(to, outgoing.clone());
-        Some(outgoing)
+        Ok(outgoing)
     }
 }
 
-impl Running {
-    fn is_wanted(&self) -> bool {
-        self.reply.as_ref().is_some_and(ReplySender::is_awaited) && clock::now() < self.deadline
-    }
-
-    fn finish(&mut self, result: Result<Answer, Error>) {
-        if let Some(reply) = self.reply.take() {
-            reply.send(result.map_err(|error| self.route.failure(error)));
-        }
-    }
-}
-
-impl Drop for Running {
-    /// A stopping core cancels its tasks.
-    fn drop(&mut self) {
-        self.finish(Err(self.route.unless_in_doubt(Error::Stopped)));
-    }
-}
-
-/// A limit on calls and their bytes.
-struct Budget {
-    calls: Cell<u32>,
-    bytes: Cell<u64>,
-    calls_max: u32,
-    bytes_max: u64,
-}
-
-/// One call's part of a [`Budget`], returned on drop.
-struct Share<'a> {
-    budget: &'a Budget,
-    bytes: u64,
-}
-
-impl Budget {
-    fn new(calls_max: u32, bytes_max: u64) -> Budget {
-        Budget { calls: Cell::new(0), bytes: Cell::new(0), calls_max, bytes_max }
-    }
-
-    /// A call of any size is admitted when it is the only one.
-    fn take(&self, bytes: u64) -> Option<Share<'_>> {
-        let (calls, total) = (self.calls.get() + 1, self.bytes.get() + bytes);
-        if calls > 1 && (calls > self.calls_max || total > self.bytes_max) {
-            return None;
-        }
-        self.calls.set(calls);
-        self.bytes.set(total);
-        Some(Share { budget: self, bytes })
-    }
-}
-
-impl Drop for Share<'_> {
-    fn drop(&mut self) {
-        self.budget.calls.update(|calls| calls - 1);
-        self.budget.bytes.update(|bytes| bytes - self.bytes);
-    }
+/// `None` if `deadline` comes first.
+async fn until<T>(deadline: Moment, work: impl Future<Output = T>) -> Option<T> {
+    let too_late = async {
+        sleep(deadline.since(clock::now())).await;
+        None
+    };
+    async { Some(work.await) }.or(too_late).await
 }

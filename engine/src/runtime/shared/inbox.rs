@@ -7,6 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId};
+use smallvec::SmallVec;
 
 use super::peer::Peer;
 use crate::api::{
@@ -29,10 +30,16 @@ use crate::wire::gossip::Greeting;
 /// The reply of a state machine, or why there is none.
 pub(crate) type Outcome = Result<Vec<u8>, Error>;
 
+/// How a [`Call`] ends.
+pub(crate) type CallResult = Result<Answer, CallError>;
+
+/// A list of nodes that needs no allocation for the members of a usual group.
+pub(crate) type NodeList = SmallVec<[NodeId; 5]>;
+
 /// A request of a [`GroupClient`](crate::runtime::GroupClient).
 pub(crate) struct Call {
     pub(crate) group: GroupId,
-    pub(crate) members: Vec<NodeId>,
+    pub(crate) members: NodeList,
     pub(crate) action: Action,
     pub(crate) payload: Vec<u8>,
     pub(crate) deadline: Moment,
@@ -67,7 +74,7 @@ impl From<SessionKind> for SessionRequest {
 /// A message to a core from any thread.
 pub(crate) enum InboxItem {
     /// A request to take to whichever node can serve it.
-    Call(Box<Call>, ReplySender<Result<Answer, CallError>>),
+    Call(Call, ReplySender<CallResult>),
     /// Proposals to one group, answered together.
     Propose { slot: Slot, payloads: Vec<Vec<u8>>, reply: ReplySender<Vec<Outcome>> },
     /// An operation on a session of one group.

@@ -337,7 +337,10 @@ impl Node {
 
     /// The core that handles requests for a group, whether or not this node has a replica.
     pub(crate) fn core_for(&self, group: GroupId) -> CoreId {
-        self.location(group).map_or_else(|| self.registry.core_of(group), |location| location.core)
+        if self.settings.cores == 1 {
+            return CoreId(0);
+        }
+        self.locations.get(group).map_or_else(|| self.registry.core_of(group), |location| location.core)
     }
 
     /// A group's location, or `NoSuchGroup`.

@@ -46,6 +46,18 @@ impl TaskContext {
         Some(GroupLocation { core: known.core, slot: Slot::by_id(group) })
     }
 
+    /// Both [`TaskContext::location`] and [`TaskContext::leader_of`], with one look-up.
+    #[inline]
+    pub(crate) fn location_and_leader(&self, group: GroupId) -> (Option<GroupLocation>, NodeId) {
+        if group.0 <= self.node.settings.groups {
+            return (self.node.location(group), self.node.leader_of(group));
+        }
+        self.own_groups.get(&self.node.registry, self.id, group).map_or((None, NodeId::NONE), |known| {
+            let location = GroupLocation { core: known.core, slot: Slot::by_id(group) };
+            (known.is_hosted.then_some(location), known.leader)
+        })
+    }
+
     /// As [`Node::leader_of`], but takes no lock for a group of this core.
     #[inline]
     pub(crate) fn leader_of(&self, group: GroupId) -> NodeId {

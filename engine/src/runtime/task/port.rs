@@ -74,8 +74,21 @@ impl Port {
     }
 
     pub(crate) fn ask(&self, token: u64, group: GroupId, kind: Kind, bytes: &[u8]) {
+        self.ask_at(self.core.base().location(group), token, group, kind, bytes);
+    }
+
+    /// Like `ask`, for a caller that has just looked the group up.
+    #[inline]
+    pub(crate) fn ask_at(
+        &self,
+        location: Option<GroupLocation>,
+        token: u64,
+        group: GroupId,
+        kind: Kind,
+        bytes: &[u8],
+    ) {
         let base = self.core.base();
-        let taken = match base.location(group) {
+        let taken = match location {
             None => Err(base.node.registry.absence(group)),
             Some(GroupLocation { core, slot }) if core == base.id => {
                 self.core.request(kind.event(self.state.id(), token, slot, bytes))
