@@ -1,36 +1,56 @@
 //! Merges commits before they reach the tree.
 //!
 //! With many groups, a commit has about one entry for each. It would write three rows per entry: the key, the group's summary and the
-//! engine's record. Merging leaves one version of each row, and lets the tree insert them in order. A batch consists of whole,
+//! engine's record. Merging leaves one version of each row. A batch consists of whole,
 //! consecutive commits, so a crash still loses only the latest ones.
 //!
 //! A batch takes tens of milliseconds to write, so a thread does that. A commit that did it would hold up its groups, and soon the
 //! clients of all others.
+//!
+//! Reads and commits lock only the shards of their groups. Locks are taken in the order of the fields of [`Shared`].
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread::JoinHandle;
 
 use logdrive::api::{DiskResult, RecordWrite};
-use logdrive::kv::stored::{FrozenRows, RowIter, Rows};
+use logdrive::kv::stored::{FrozenRows, Outline, RowIter, Rows};
+use logdrive_shard::GroupId;
 use ring::digest::{SHA256, digest};
 
-use crate::batch::Batch;
+use crate::batch::{Batch, HashedKey};
 use crate::error::failed;
+use crate::keys::RECORDS;
 use crate::lock::lock;
 use crate::lost::Groups;
+use crate::outlines::Outlines;
+use crate::runs::{self, Run, Runs};
+use crate::shards::{self, Shards};
 use crate::{Options, StoreError, Tree};
 
 /// Below the floor of free space, a commit with more bytes of values is refused. Deletes write only a few small rows.
 const SMALL_COMMIT_BYTES: usize = 64 << 10;
+/// A range read searches an open batch of up to this many rows. A larger one becomes a run, which is sorted.
+const SEARCHED_ROWS_MAX: usize = 128;
 
 /// A tree with a write buffer in front.
 pub(crate) struct BufferedTree {
     pub(crate) groups: Groups,
+    pub(crate) outlines: Outlines,
     recovering: Mutex<()>,
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
+}
+
+/// Rows that are written together.
+#[derive(Clone, Copy)]
+pub(crate) struct Commit<'a> {
+    pub(crate) rows: &'a [RecordWrite],
+    /// Their keys lack the tag.
+    pub(crate) records: &'a [RecordWrite],
 }
 
 struct Shared {
@@ -40,13 +60,28 @@ struct Shared {
     state: Mutex<State>,
     /// Signals that a batch became full, was sealed, was written or failed, or that the tree is closed.
     changed: Condvar,
+    /// Commits share it. A batch is sealed without any of them, so it has all of a commit or nothing.
+    committing: RwLock<()>,
+    shards: Shards<Shard>,
+    /// What commits have added since the last batch was sealed. It is 0 only if there were none.
+    open_bytes: AtomicUsize,
+    /// Whether the state has a failure.
+    has_failed: AtomicBool,
+}
+
+#[derive(Default)]
+struct Shard {
+    /// Its part of the sealed batch, oldest first.
+    sealed: Vec<Run>,
+    /// The older rows of the open batch, which range reads have needed.
+    sorted: Runs,
+    open: Batch,
 }
 
 #[derive(Default)]
 struct State {
-    open: Batch,
-    /// The batch that is being written, or that failed. Reads still find its rows here, and the next batch waits for it.
-    sealed: Option<Arc<Batch>>,
+    /// Whether a batch is being written, or has failed. Reads still find its rows in the shards, and the next batch waits for it.
+    is_sealed: bool,
     is_writing: bool,
     batches_written: u64,
     /// No write may follow one that failed, until the tree has recovered.
@@ -58,18 +93,23 @@ impl BufferedTree {
     pub(crate) fn open(options: &Options) -> Result<BufferedTree, StoreError> {
         let tree = Tree::open(options)?;
         let groups = Groups::read(&tree);
+        let outlines = Outlines::new(options.outline_bytes()).map_err(failed("open", &options.dir))?;
         let shared = Arc::new(Shared {
-            batch_bytes: options.buffer_bytes().min(tree.space().unit_bytes as usize / 2),
+            batch_bytes: tree.batch_bytes(),
             tree,
             state: Mutex::default(),
             changed: Condvar::new(),
+            committing: RwLock::default(),
+            shards: Shards::default(),
+            open_bytes: AtomicUsize::new(0),
+            has_failed: AtomicBool::new(false),
         });
         let for_thread = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
             .name("store-writer".to_owned())
             .spawn(move || for_thread.write_full_batches())
             .map_err(failed("open", &options.dir))?;
-        Ok(BufferedTree { groups, recovering: Mutex::default(), shared, thread: Some(thread) })
+        Ok(BufferedTree { groups, outlines, recovering: Mutex::default(), shared, thread: Some(thread) })
     }
 
     pub(crate) fn tree(&self) -> &Tree {
@@ -86,27 +126,65 @@ impl BufferedTree {
         self.shared.flush()
     }
 
-    /// Adds a commit to the open batch, whatever the free space and the damage.
-    pub(crate) fn commit(&self, rows: Vec<RecordWrite>) -> Result<(), StoreError> {
-        self.commit_without(rows, |_| false)
+    /// Adds a commit to the open batch if there is room on the disk, at the pace that compaction allows.
+    pub(crate) fn admit(&self, commit: Commit<'_>, is_loading: bool) -> Result<(), StoreError> {
+        let (tree, all) = (self.tree(), || commit.rows.iter().chain(commit.records));
+        let value_bytes = all().flat_map(|(_, value)| value).map(Vec::len).sum::<usize>();
+        let has_room = match is_loading {
+            true => tree.space().has_room_to_load(),
+            false => tree.space().headroom() > 0 || value_bytes <= SMALL_COMMIT_BYTES,
+        };
+        if !has_room {
+            return Err(tree.out_of_space());
+        }
+        tree.pace(value_bytes + all().map(|(key, _)| key.len()).sum::<usize>());
+        self.commit_without(commit, |key| self.groups.is_lost(key))
     }
 
-    fn commit_without(
-        &self,
-        rows: Vec<RecordWrite>,
-        is_lost: impl Fn(&[u8]) -> bool,
-    ) -> Result<(), StoreError> {
+    /// Adds a commit to the open batch, whatever the free space and the damage.
+    pub(crate) fn commit(&self, rows: Vec<RecordWrite>) -> Result<(), StoreError> {
+        self.commit_without(Commit { rows: &rows, records: &[] }, |_| false)
+    }
+
+    /// From now on, commits leave out the rows of these groups. Failing a commit would fail the other groups in it.
+    pub(crate) fn mark_lost(&self, groups: &BTreeSet<GroupId>) {
+        // No commit may keep only some rows of a group, or add one after its mark.
+        let _alone = self.shared.committing.write();
+        self.groups.mark_lost(groups);
+    }
+
+    fn commit_without(&self, commit: Commit<'_>, is_lost: impl Fn(&[u8]) -> bool) -> Result<(), StoreError> {
+        let shared = &*self.shared;
         // Wait for room first, so that a commit that fails has had no effect.
-        let batch_bytes = self.shared.batch_bytes;
-        let mut state = self.shared.wait_while(|state| state.open.memory_bytes() >= 2 * batch_bytes)?;
-        let was_full = state.open.memory_bytes() >= batch_bytes;
-        // A group counts as lost before its mark is committed, so under this lock none of its rows can follow the mark. Failing the
-        // commit would fail the other groups in it.
-        rows.iter()
-            .filter(|(key, _)| !is_lost(key))
-            .for_each(|(key, value)| state.open.put(key, value.as_deref()));
-        if !was_full && state.open.memory_bytes() >= batch_bytes {
-            self.shared.changed.notify_all();
+        let is_full = || shared.open_bytes.load(Relaxed) >= 2 * shared.batch_bytes;
+        if is_full() || shared.has_failed.load(Relaxed) {
+            drop(shared.wait_while(|_| is_full())?);
+        }
+        let committing = shared.committing.read();
+        let (mut added, mut record_key) =
+            (usize::from(!commit.rows.is_empty() || !commit.records.is_empty()), Vec::new());
+        let mut put = |key: &[u8], value: Option<&[u8]>| {
+            if !is_lost(key) {
+                self.outlines.update(key, value);
+                let open = &mut shared.shards.lock(shards::of_key(key)).open;
+                let before = open.memory_bytes();
+                open.put(key, value);
+                added += open.memory_bytes() - before;
+            }
+        };
+        commit.rows.iter().for_each(|(key, value)| put(key, value.as_deref()));
+        for (key, value) in commit.records {
+            record_key.clear();
+            record_key.push(RECORDS);
+            record_key.extend_from_slice(key);
+            put(&record_key, value.as_deref());
+        }
+        let before = shared.open_bytes.fetch_add(added, Relaxed);
+        drop(committing);
+        if before < shared.batch_bytes && before + added >= shared.batch_bytes {
+            // The thread may have looked already, and not be waiting yet.
+            drop(lock(&shared.state));
+            shared.changed.notify_all();
         }
         Ok(())
     }
@@ -115,8 +193,8 @@ impl BufferedTree {
     pub(crate) fn recover(&self) -> Result<(), StoreError> {
         let _alone = lock(&self.recovering);
         let (tree, state) = (self.tree(), lock(&self.shared.state));
-        let (has_failed, is_writing, sealed) =
-            (state.failure.is_some(), state.is_writing, state.sealed.clone());
+        let (has_failed, is_writing, is_sealed) =
+            (state.failure.is_some(), state.is_writing, state.is_sealed);
         drop(state);
         if !has_failed {
             tree.space().measure();
@@ -130,10 +208,13 @@ impl BufferedTree {
             return Err(tree.poisoned());
         }
         tree.recover()?;
-        sealed.iter().try_for_each(|batch| self.shared.write(batch))?;
+        if is_sealed {
+            self.shared.write_sealed()?;
+        }
         let mut state = lock(&self.shared.state);
-        state.batches_written += u64::from(state.sealed.take().is_some());
+        state.batches_written += u64::from(std::mem::take(&mut state.is_sealed));
         state.failure = None;
+        self.shared.has_failed.store(false, Relaxed);
         self.shared.changed.notify_all();
         Ok(())
     }
@@ -155,7 +236,7 @@ impl Shared {
     /// Runs until the tree is closed.
     fn write_full_batches(&self) {
         let is_due = |state: &State| {
-            state.open.memory_bytes() >= self.batch_bytes && state.sealed.is_none() && state.failure.is_none()
+            self.open_bytes.load(Relaxed) >= self.batch_bytes && !state.is_sealed && state.failure.is_none()
         };
         loop {
             let state =
@@ -173,24 +254,25 @@ impl Shared {
     fn flush(&self) -> Result<(), StoreError> {
         let wanted = {
             let state = lock(&self.state);
-            state.batches_written + u64::from(state.sealed.is_some()) + u64::from(!state.open.is_empty())
+            state.batches_written + u64::from(state.is_sealed) + u64::from(self.open_bytes.load(Relaxed) > 0)
         };
-        let state = self.wait_while(|state| state.batches_written < wanted && state.sealed.is_some())?;
+        let state = self.wait_while(|state| state.batches_written < wanted && state.is_sealed)?;
         if state.batches_written < wanted { self.write_open_batch(state) } else { Ok(()) }
     }
 
     /// No batch may be sealed.
     fn write_open_batch(&self, mut state: MutexGuard<'_, State>) -> Result<(), StoreError> {
-        let next = state.open.successor(self.batch_bytes);
-        let batch = Arc::new(std::mem::replace(&mut state.open, next));
-        (state.sealed, state.is_writing) = (Some(Arc::clone(&batch)), true);
-        drop(state);
+        let alone = self.committing.write();
+        shards::all().for_each(|shard| self.shards.lock(shard).seal(self.batch_bytes));
+        self.open_bytes.store(0, Relaxed);
+        (state.is_sealed, state.is_writing) = (true, true);
+        drop((alone, state));
         self.changed.notify_all();
-        let written = self.write(&batch);
+        let written = self.write_sealed();
         let mut state = lock(&self.state);
         match &written {
-            Ok(()) => (state.sealed, state.batches_written) = (None, state.batches_written + 1),
-            Err(error) => _ = state.failure.get_or_insert_with(|| error.clone()),
+            Ok(()) => (state.is_sealed, state.batches_written) = (false, state.batches_written + 1),
+            Err(error) => self.note_failure(&mut state, error),
         }
         state.is_writing = false;
         drop(state);
@@ -198,14 +280,26 @@ impl Shared {
         written
     }
 
-    fn write(&self, batch: &Batch) -> Result<(), StoreError> {
-        catch_unwind(AssertUnwindSafe(|| self.tree.write(&batch.sorted())))
-            .unwrap_or_else(|_| Err(self.tree.poisoned()))
+    /// Moves the sealed batch to the tree.
+    fn write_sealed(&self) -> Result<(), StoreError> {
+        let part = |shard| {
+            let sealed = self.shards.lock(shard).sealed.clone();
+            Some((shard, runs::merge(&sealed)?))
+        };
+        catch_unwind(AssertUnwindSafe(|| self.tree.write_parts(shards::all().filter_map(part).collect())))
+            .unwrap_or_else(|_| Err(self.tree.poisoned()))?;
+        shards::all().for_each(|shard| self.shards.lock(shard).sealed.clear());
+        Ok(())
     }
 
     fn fail(&self, error: &StoreError) {
-        lock(&self.state).failure.get_or_insert_with(|| error.clone());
+        self.note_failure(&mut lock(&self.state), error);
         self.changed.notify_all();
+    }
+
+    fn note_failure(&self, state: &mut State, error: &StoreError) {
+        state.failure.get_or_insert_with(|| error.clone());
+        self.has_failed.store(true, Relaxed);
     }
 
     /// Locks the state once `must_wait` is false, unless a write has failed by then.
@@ -218,39 +312,66 @@ impl Shared {
     }
 }
 
+impl Shard {
+    fn runs(&self) -> impl DoubleEndedIterator<Item = &Run> {
+        self.sealed.iter().chain(self.sorted.as_slice())
+    }
+
+    fn get(&self, key: HashedKey<'_>) -> Option<Option<Vec<u8>>> {
+        self.open.get(key).or_else(|| runs::get(self.runs(), key)).map(|value| value.map(<[u8]>::to_vec))
+    }
+
+    /// Appends runs that have all its rows in a range, oldest first.
+    fn collect(&mut self, keys: &Range<Vec<u8>>, out: &mut Vec<Run>) {
+        if self.open.len() > SEARCHED_ROWS_MAX || self.open.row_bytes() > SMALL_COMMIT_BYTES {
+            self.sorted.push(Arc::new(self.open.take(SMALL_COMMIT_BYTES)));
+        }
+        out.extend(self.runs().cloned());
+        let mut found = Batch::default();
+        let rows = self.open.rows().filter(|(key, _)| *keys.start <= **key && **key < *keys.end);
+        rows.for_each(|(key, value)| found.put(key, value));
+        out.extend((!found.is_empty()).then(|| Arc::new(found)));
+    }
+
+    fn seal(&mut self, batch_bytes: usize) {
+        self.sealed.extend_from_slice(std::mem::take(&mut self.sorted).as_slice());
+        let open = self.open.take(batch_bytes);
+        self.sealed.extend((!open.is_empty()).then(|| Arc::new(open)));
+    }
+}
+
 impl Rows for BufferedTree {
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
-        let state = lock(&self.shared.state);
-        let buffered = state.open.get(key).or_else(|| state.sealed.as_ref()?.get(key));
-        let buffered = buffered.map(|value| value.map(<[u8]>::to_vec));
-        drop(state);
-        let value = buffered.map_or_else(|| self.tree().get(key), Ok)?;
+        let hashed = HashedKey::new(key);
+        let buffered = self.shared.shards.lock(shards::of_key(key)).get(hashed);
+        let value = buffered.map_or_else(|| self.tree().get_hashed(hashed), Ok)?;
         if self.groups.is_lost(key) { Err(self.tree().lost().into()) } else { Ok(value) }
+    }
+
+    fn outline(&self, key: &[u8]) -> Option<Outline> {
+        self.outlines.get(key).filter(|_| !self.groups.is_lost(key))
     }
 
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
         Ok(self.freeze(keys.clone())?(keys))
     }
 
+    /// The rows of a group are those of one moment, because none of its commits overlaps this call.
     fn freeze(&self, keys: Range<Vec<u8>>) -> DiskResult<FrozenRows> {
-        self.flush()?;
-        let rows = self.tree().freeze();
+        // Rows move from here to the tree, so this order misses none.
+        let mut buffered = Vec::new();
+        shards::of_range(&keys)
+            .for_each(|shard| self.shared.shards.lock(shard).collect(&keys, &mut buffered));
+        let rows = self.tree().freeze(&keys, buffered);
         if self.groups.is_lost(&keys.start) { Err(self.tree().lost().into()) } else { Ok(Box::new(rows)) }
     }
 
     fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {
-        let value_bytes = || rows.iter().flat_map(|(_, value)| value).map(Vec::len).sum::<usize>();
-        if self.tree().space().headroom() == 0 && value_bytes() > SMALL_COMMIT_BYTES {
-            return Err(self.tree().out_of_space().into());
-        }
-        Ok(self.commit_without(rows, |key| self.groups.is_lost(key))?)
+        Ok(self.admit(Commit { rows: &rows, records: &[] }, false)?)
     }
 
     fn write_loaded(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {
-        if !self.tree().space().has_room_to_load() {
-            return Err(self.tree().out_of_space().into());
-        }
-        Ok(self.commit_without(rows, |key| self.groups.is_lost(key))?)
+        Ok(self.admit(Commit { rows: &rows, records: &[] }, true)?)
     }
 
     fn hash(&self, key: &[u8]) -> [u8; 32] {
@@ -259,50 +380,4 @@ impl Rows for BufferedTree {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn open(dir: &tempfile::TempDir) -> BufferedTree {
-        BufferedTree::open(&Options { memory_bytes: 0, ..Options::new(dir.path().join("store")) }).unwrap()
-    }
-
-    /// Commits a row as large as a batch.
-    fn fill(rows: &BufferedTree, key: u8) -> DiskResult<()> {
-        rows.write(vec![(vec![1, key], Some(vec![key; rows.shared.batch_bytes]))])
-    }
-
-    #[test]
-    fn commits_wait_for_a_slow_tree_only_when_two_batches_are_full() {
-        let dir = tempfile::tempdir().unwrap();
-        let rows = open(&dir);
-        // This stands for a slow write.
-        lock(&rows.shared.state).sealed = Some(Arc::default());
-        (1..=2).for_each(|key| fill(&rows, key).unwrap());
-        std::thread::scope(|scope| {
-            let third = scope.spawn(|| fill(&rows, 3).unwrap());
-            std::thread::sleep(std::time::Duration::from_millis(50));
-            assert!(!third.is_finished());
-            assert_eq!(rows.get(&[1, 2]).unwrap().unwrap()[0], 2);
-            lock(&rows.shared.state).sealed = None;
-            rows.shared.changed.notify_all();
-        });
-        // No sync or scan asks for this.
-        drop(rows.shared.wait_while(|state| !state.open.is_empty()).unwrap());
-        drop(rows);
-        let rows = open(&dir);
-        assert!((1..=3).all(|key| rows.get(&[1, key]).unwrap().unwrap()[0] == key));
-    }
-
-    #[test]
-    fn background_write_panic_fails_later_writes_but_not_reads() {
-        let dir = tempfile::tempdir().unwrap();
-        let rows = open(&dir);
-        // The tree panics over an empty key.
-        rows.write(vec![(Vec::new(), None)]).unwrap();
-        fill(&rows, 1).unwrap();
-        let error = (2..=9).find_map(|key| fill(&rows, key).err()).unwrap();
-        assert!(error.to_string().contains("an earlier write failed"), "{error}");
-        assert!(rows.sync().is_err());
-        assert_eq!(rows.get(&[1, 1]).unwrap().unwrap()[0], 1);
-    }
-}
+mod tests;

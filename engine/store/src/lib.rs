@@ -7,11 +7,12 @@
 //! |---|---|
 //! | `machine` | the engine's contract, in terms of `logdrive::kv::stored` |
 //! | `cache` | one memory limit for the decoded collections of all groups |
-//! | `buffer`, `batch` | merge many small commits into one batch, which a thread writes |
+//! | `outlines` | lets a write replace a string without reading it |
+//! | `buffer` | merges many small commits into one batch, which a thread writes |
+//! | `batch`, `runs`, `shards` | rows in memory, for the buffer and the memtables |
 //! | `tree` | everything that knows fjall: the journal, compaction, reclaiming space and finding damage |
 //! | `space` | the reserve, and what may use it |
 //! | `lost`, `repair` | groups that damage has cost rows, and discarding that damage |
-//! | `memtable_filter` | lets most reads skip the memtables |
 //!
 //! `FORMAT.md` describes the rows. Deliberately absent: a sync per write, because the Raft log is the durable copy.
 
@@ -19,12 +20,15 @@ mod batch;
 mod buffer;
 mod cache;
 mod error;
+mod keys;
 mod lock;
 mod lost;
 mod machine;
-mod memtable_filter;
 mod options;
+mod outlines;
 mod repair;
+mod runs;
+mod shards;
 mod space;
 mod tree;
 

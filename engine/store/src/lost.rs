@@ -11,16 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use logdrive_shard::GroupId;
 
 use crate::Tree;
+use crate::keys::{DATA, LOST, RECORD_PREFIX_BYTES, RECORDS, SUMMARIES, group_of, key_of};
 use crate::lock::lock;
 use crate::tree::Hole;
-
-// The first byte of each kind of row.
-pub(crate) const SUMMARIES: u8 = 1;
-pub(crate) const DATA: u8 = 2;
-pub(crate) const RECORDS: u8 = 3;
-pub(crate) const LOST: u8 = 4;
-/// The tag and the core in front of the group in a record's key.
-const RECORD_PREFIX_BYTES: usize = 3;
 
 /// The groups of a store, as far as damage is concerned.
 #[derive(Default)]
@@ -90,13 +83,4 @@ impl Hole {
 /// The groups that the readable rows of one kind name.
 pub(crate) fn named_in(tree: &Tree, tag: u8) -> impl Iterator<Item = GroupId> {
     tree.range(vec![tag]..vec![tag + 1]).map_while(Result::ok).filter_map(|(key, _)| group_of(&key))
-}
-
-pub(crate) fn key_of(tag: u8, group: GroupId) -> Vec<u8> {
-    [&[tag][..], &group.0.to_be_bytes()].concat()
-}
-
-pub(crate) fn group_of(key: &[u8]) -> Option<GroupId> {
-    let id = key.get(if key.first() == Some(&RECORDS) { RECORD_PREFIX_BYTES } else { 1 }..)?;
-    Some(GroupId(u64::from_be_bytes(*id.first_chunk()?)))
 }

@@ -7,13 +7,13 @@ use logdrive::api::{
 };
 use logdrive::kv::Draft;
 use logdrive::kv::slots::Split;
-use logdrive::kv::stored::{Rows, StoredGroup};
+use logdrive::kv::stored::StoredGroup;
 use logdrive_shard::GroupId;
 
-use crate::buffer::BufferedTree;
+use crate::buffer::{BufferedTree, Commit};
 use crate::cache::{CollectionCache, KvGroup};
+use crate::keys::RECORDS;
 use crate::lock::lock;
-use crate::lost::RECORDS;
 use crate::{Options, StoreError, Tree};
 
 /// The keys of all groups of a node, on disk.
@@ -90,6 +90,12 @@ impl KvStore {
         self.opened().map_or(0, |rows| rows.tree().damage_count())
     }
 
+    /// The bytes that the store has written since it was opened: its journal, and the tables of flushes and compactions. A table counts
+    /// once it is complete.
+    pub fn written_bytes(&self) -> u64 {
+        self.opened().map_or(0, |rows| rows.tree().written_bytes())
+    }
+
     /// The tree, without waiting for it to open.
     fn opened(&self) -> Option<&BufferedTree> {
         self.tree.get()?.as_ref().ok()
@@ -147,13 +153,10 @@ impl DiskMachine for KvStore {
     }
 
     fn commit(&self, groups: &mut [&mut KvGroup], records: &[RecordWrite]) -> DiskResult<()> {
-        let mut rows = Vec::with_capacity(2 * groups.len() + records.len());
+        let mut rows = Vec::with_capacity(2 * groups.len());
         groups.iter().for_each(|handle| handle.lock().group.take_staged(&mut rows));
-        rows.extend(records.iter().map(|(key, value)| ([&[RECORDS], &key[..]].concat(), value.clone())));
-        match groups {
-            [handle] if handle.lock().group.is_loading() => self.rows()?.write_loaded(rows),
-            _ => self.rows()?.write(rows),
-        }
+        let is_loading = matches!(groups, [handle] if handle.lock().group.is_loading());
+        Ok(self.rows()?.admit(Commit { rows: &rows, records }, is_loading)?)
     }
 
     fn sync(&self) -> DiskResult<()> {

@@ -45,24 +45,33 @@ impl Options {
     }
 
     pub(crate) fn block_cache_bytes(&self) -> u64 {
-        self.share(3)
+        self.share(4)
+    }
+
+    pub(crate) fn outline_bytes(&self) -> usize {
+        self.share(5) as usize
     }
 
     pub(crate) fn collection_cache_bytes(&self) -> usize {
         self.share(8) as usize
     }
 
-    /// Up to four memtables are alive at once. The cap bounds the journal that a restart replays.
+    /// Up to three memtables are alive at once. The cap bounds the journal that a restart replays.
     pub(crate) fn memtable_bytes(&self) -> u64 {
-        self.share(12).min(64 << 20)
+        self.share(10).min(128 << 20)
     }
 
     /// The size at which the write buffer is written. Two buffers are alive at once, and each may grow to twice this.
     pub(crate) fn buffer_bytes(&self) -> usize {
-        self.share(64).min(4 << 20) as usize
+        self.memtable_bytes() as usize / 8
     }
 
     fn share(&self, divisor: u64) -> u64 {
         self.memory_bytes.max(Options::MEMORY_BYTES_MIN) / divisor
     }
+}
+
+/// The number of processors that the store's threads may use.
+pub(crate) fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }

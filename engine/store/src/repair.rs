@@ -7,8 +7,9 @@ use logdrive_shard::GroupId;
 
 use crate::StoreError;
 use crate::buffer::BufferedTree;
+use crate::keys::{DATA, LOST, RECORDS, SUMMARIES, group_of, key_of};
 use crate::lock::lock;
-use crate::lost::{DATA, LOST, RECORDS, SUMMARIES, group_of, key_of, named_in};
+use crate::lost::named_in;
 use crate::tree::Hole;
 
 const DELETED_AT_ONCE: usize = 1024;
@@ -68,6 +69,8 @@ impl BufferedTree {
         }
         self.commit(vec![(key_of(SUMMARIES, group), None), (key_of(LOST, group), None)])?;
         self.sync()?;
+        // The rows in the hole were not deleted one by one.
+        self.outlines.clear();
         if self.groups.forget(group) {
             self.tree().delete_kept_tables()?;
         }
@@ -95,7 +98,7 @@ impl BufferedTree {
             self.flush()?;
             let mut groups = self.groups_in(hole);
             groups.extend(replaced);
-            self.groups.mark_lost(&groups);
+            self.mark_lost(&groups);
             self.commit(groups.iter().flat_map(|group| self.mark_rows(*group)).collect())?;
             self.sync()?;
             Ok(groups.iter().any(|group| Some(*group) != replaced))

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use logdrive::api::{ApplyEntry, DiskResult, RecordWrite, Replies, StateMachine};
 use logdrive::kv::slots::Split;
-use logdrive::kv::stored::{RowIter, Rows, StoredGroup};
+use logdrive::kv::stored::{Outline, RowIter, Rows, StoredGroup};
 use logdrive::kv::{KvMachine, Query};
 use logdrive_shard::{GroupId, LogIndex};
 
@@ -22,6 +22,9 @@ pub(crate) struct FakeRows {
     pub(crate) written: Cell<usize>,
     pub(crate) read_bytes: Cell<usize>,
     pub(crate) written_bytes: Cell<usize>,
+    /// Whether it knows only every other outline that it is asked for.
+    pub(crate) forgets_outlines: Cell<bool>,
+    outlines_asked: Cell<usize>,
     /// The deleted rows, and how many of them scans have passed on the way to their first row.
     tombstones: RefCell<BTreeSet<Vec<u8>>>,
     pub(crate) tombstones_passed: Cell<usize>,
@@ -49,6 +52,13 @@ impl Rows for FakeRows {
         let row = self.rows.borrow().get(key).cloned();
         self.read_bytes.update(|bytes| bytes + key.len() + row.as_ref().map_or(0, Vec::len));
         self.access().map(|()| row)
+    }
+
+    fn outline(&self, key: &[u8]) -> Option<Outline> {
+        self.outlines_asked.update(|count| count + 1);
+        let is_forgotten = self.forgets_outlines.get() && self.outlines_asked.get().is_multiple_of(2);
+        assert!(Outline::applies_to(key));
+        Outline::of(self.rows.borrow().get(key)?).filter(|_| !is_forgotten)
     }
 
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
@@ -97,6 +107,7 @@ impl Pair {
     pub(crate) fn at_level(level: u16) -> Pair {
         let (mut memory, rows, group) = (KvMachine::new(), FakeRows::default(), GroupId(1));
         memory.open(&[group]);
+        rows.forgets_outlines.set(true);
         Pair {
             memory,
             stored: StoredGroup::open(&rows, group).unwrap(),

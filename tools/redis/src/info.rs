@@ -52,6 +52,9 @@ pub(crate) struct NodeStatus {
     /// The feature level, as this node knows it.
     pub(crate) level: u16,
     pub(crate) disk_backend: logdrive::wal::DiskBackend,
+    pub(crate) written: crate::written::WrittenBytes,
+    /// Summed over the cores.
+    pub(crate) throttled: std::time::Duration,
 }
 
 /// A set of INFO's sections.
@@ -294,6 +297,11 @@ fn logdrive_fields<B: Backend>(
         ("elections_won", totals.elections_won.to_string()),
         ("log_writes", totals.log_writes.to_string()),
         ("log_written_bytes", totals.log_written.to_string()),
+        ("applied_payload_bytes", status.written.payload.to_string()),
+        ("reclaim_written_bytes", status.written.reclaim.to_string()),
+        ("snapshot_written_bytes", status.written.snapshots.to_string()),
+        ("store_written_bytes", status.written.store.to_string()),
+        ("writes_throttled_ms", status.throttled.as_millis().to_string()),
         ("log_used_bytes", totals.log_used.to_string()),
         ("log_budget_bytes", totals.log_budget.to_string()),
         ("log_out_of_space", u8::from(totals.out_of_space).to_string()),

@@ -77,6 +77,7 @@ mod slow_log;
 mod spare;
 mod start;
 mod table;
+mod written;
 
 use std::net::TcpListener;
 use std::rc::Rc;
@@ -89,7 +90,9 @@ use logdrive_shard::NodeId;
 pub use observer::{ClientMeter, ClientStats, Observer};
 pub use scripts::{Machine, StoreGroup, StoreMachine};
 #[doc(hidden)]
-pub use start::{start_engine, start_engine_with_options};
+pub use start::{start_engine, start_engine_on_any_executor, start_engine_with_options};
+#[doc(hidden)]
+pub use written::WrittenBytes;
 
 use crate::security::Security;
 use backend::Topology;

@@ -21,7 +21,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use logdrive::api::{Completions, ReadPolicy};
-use logdrive::runtime::{AsyncSocket, CoreClient, Port, TLS_FIRST_BYTE};
+use logdrive::runtime::{AsyncSocket, CoreClient, Port, Scope, TLS_FIRST_BYTE};
 use logdrive_shard::{Moment, NodeId};
 
 pub(crate) use self::port_backend::PortBackend;
@@ -34,6 +34,7 @@ use crate::frontend::Frontend;
 use crate::info::NodeStatus;
 use crate::security::{Security, Verdict};
 use crate::spare::Full;
+use crate::written::WrittenBytes;
 use crate::{admin, memory};
 
 /// Bytes read at once.
@@ -401,8 +402,11 @@ impl Server {
         let server = self.clone();
         self.client.spawn(async move {
             let now = server.now();
+            let reading = server.client.measure(Scope::Cores).await;
             let status = NodeStatus {
                 cores: server.client.node_health().await,
+                written: WrittenBytes::of(&reading),
+                throttled: reading.cores.iter().map(|core| core.metrics.throttled).sum(),
                 peers: server.client.peers(),
                 uptime_s: now.since(server.started).as_secs(),
                 memory_bytes: memory::used_bytes(),

@@ -30,6 +30,16 @@ pub fn start_engine_with_options(
     mut options: StartOptions,
 ) -> Result<Engine, StartError> {
     options.glommio = false;
+    start_engine_on_any_executor(settings, store, options)
+}
+
+/// As [`start_engine_with_options`], but it leaves [`StartOptions::glommio`] as it is.
+#[doc(hidden)]
+pub fn start_engine_on_any_executor(
+    settings: NodeSettings,
+    store: Option<Arc<KvStore>>,
+    options: StartOptions,
+) -> Result<Engine, StartError> {
     match store {
         Some(store) => Engine::start_on_disk_with_options(settings, StoreMachine::new(store), options),
         None => Engine::start_with_options(settings, |_| WithCatalog::new(Machine::new()), options),

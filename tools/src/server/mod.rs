@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use logdrive::core::{CoreId, Fatal};
-use logdrive::runtime::{Engine, Hooks, StartOptions};
+use logdrive::runtime::{Engine, Hooks, Service, StartOptions};
 use logdrive_catalog::CatalogService;
 use logdrive_redis::{ServiceOptions, memory};
 use sd_notify::NotifyState;
@@ -133,10 +133,18 @@ fn prepare(config: &mut NodeConfig) -> Result<Reloader, Failure> {
     Ok(reloader)
 }
 
+/// With `executor = "glommio"`, a core would otherwise wait in glommio, which the server's services do not use.
+fn opted_out(service: Box<Service>) -> Box<Service> {
+    Box::new(move |client| {
+        client.opt_out_of_glommio();
+        service(client)
+    })
+}
+
 /// The engine's options that come from the configuration.
 fn start_options(config: &NodeConfig) -> StartOptions {
     let mut options = StartOptions::default();
-    options.glommio = false;
+    options.glommio = config.executor == logdrive_config::Executor::Glommio;
     options.disk_backend = config.disk_backend;
     options.large_write_percent = config.large_write_percent;
     options.compare_interval = config.compare_interval;
@@ -180,12 +188,13 @@ fn serve(args: &Args, mut config: NodeConfig) -> Result<Exit, Failure> {
     options.limits_replies = true;
     options.lease_reads = config.lease_reads;
     let frontend = logdrive_redis::service_with_options(config.frontend, options);
-    let services = vec![frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
+    let services =
+        [frontend.map_err(|error| frontend_failure(&error))?, catalog.service()].map(opted_out).into();
     let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);
     let mut options = engine_options;
     options.tls = Some(tls);
     (options.services, options.from_copies) = (services, args.from_copies.clone());
-    let engine = logdrive_redis::start_engine_with_options(config.engine, store, options);
+    let engine = logdrive_redis::start_engine_on_any_executor(config.engine, store, options);
     drop(prefaulter);
     let engine = engine.map_err(|error| start_failure(&error))?;
     engine.set_state_room(room);

@@ -6,6 +6,7 @@ use logdrive_api::{DiskResult, GroupClock};
 use logdrive_shard::GroupId;
 
 use super::Rows;
+use super::outline::Outline;
 use crate::expiry::NEVER;
 use crate::keyspace::Size;
 use crate::object::{Kind, Object, Value};
@@ -55,12 +56,22 @@ pub(super) fn suffix(key: &[u8]) -> &[u8] {
     key.get(PREFIX_BYTES..).unwrap_or_default()
 }
 
+fn is_head_key(key: &[u8]) -> bool {
+    // The last generation holds marks.
+    matches!(key.first_chunk::<PREFIX_BYTES>(), Some([DATA, .., HEADS])) && key[9..17] != [u8::MAX; 8]
+}
+
 /// A key's *name* in rows. Names sort by the key's order, and none is a prefix of another.
 pub(super) fn name_of(rows: &dyn Rows, key: &[u8]) -> Vec<u8> {
-    let order = order_of(key).to_be_bytes();
+    with_name(rows, key, |header, rest| [header, rest].concat())
+}
+
+/// Passes `join` the two parts of a key's name.
+fn with_name(rows: &dyn Rows, key: &[u8], join: impl FnOnce(&[u8], &[u8]) -> Vec<u8>) -> Vec<u8> {
+    let [a, b, c, d] = order_of(key).to_be_bytes();
     match u8::try_from(key.len()) {
-        Ok(len) if len < LONG_KEY_BYTES => [&order[..], &[len], key].concat(),
-        _ => [&order[..], &[LONG_KEY_BYTES], &rows.hash(key)].concat(),
+        Ok(len) if len < LONG_KEY_BYTES => join(&[a, b, c, d, len], key),
+        _ => join(&[a, b, c, d, LONG_KEY_BYTES], &rows.hash(key)),
     }
 }
 
@@ -184,6 +195,11 @@ impl Summary {
         self.row_key(HEADS, name, &[])
     }
 
+    /// The same for a key instead of its name.
+    pub(super) fn head_key_of(&self, rows: &dyn Rows, key: &[u8]) -> Vec<u8> {
+        with_name(rows, key, |header, rest| self.row_key(HEADS, header, rest))
+    }
+
     pub(super) fn part_key(&self, name: &[u8], part: u64) -> Vec<u8> {
         self.row_key(PARTS, name, &part.to_be_bytes())
     }
@@ -218,8 +234,14 @@ impl Summary {
     }
 
     fn row_key(&self, section: u8, first: &[u8], second: &[u8]) -> Vec<u8> {
-        [&[DATA][..], &self.group.0.to_be_bytes(), &self.generation.to_be_bytes(), &[section], first, second]
-            .concat()
+        let mut key = Vec::with_capacity(PREFIX_BYTES + first.len() + second.len());
+        key.push(DATA);
+        key.extend_from_slice(&self.group.0.to_be_bytes());
+        key.extend_from_slice(&self.generation.to_be_bytes());
+        key.push(section);
+        key.extend_from_slice(first);
+        key.extend_from_slice(second);
+        key
     }
 }
 
@@ -294,6 +316,20 @@ impl<'a> Head<'a> {
         };
         let (key, inline) = halves.ok_or(Damaged("a key is truncated"))?;
         Ok(Head { key, end, kind, changed, first_part, part_bytes, trees, inline })
+    }
+
+    /// The expiry time and the value in the row of a string whose name holds its key.
+    fn split_string(row: &[u8]) -> Option<(u64, &[u8])> {
+        match row.split_first()? {
+            (0, value) => Some((NEVER, value)),
+            (&HAS_EXPIRY, mut rest) => Some((take_number(&mut rest).ok()?, rest)),
+            _ => None,
+        }
+    }
+
+    /// The row of such a string, up to its value.
+    pub(super) fn string_prefix(end: u64) -> Vec<u8> {
+        if end == NEVER { vec![0] } else { [&[HAS_EXPIRY][..], &end.to_be_bytes()].concat() }
     }
 
     /// The size of the key and its value.
@@ -378,4 +414,16 @@ fn take_root(row: &mut &[u8]) -> Result<Root, Damaged> {
     let root = row.split_off(..len).zip(u8::try_from(height).ok());
     let (links, height) = root.ok_or(Damaged("the root of a collection is invalid"))?;
     Ok(Root { bytes, ids, height, links: links.to_vec() })
+}
+
+impl Outline {
+    /// Whether a row with this key may have an outline.
+    pub fn applies_to(key: &[u8]) -> bool {
+        is_head_key(key)
+    }
+
+    /// The outline of such a row. Collections have none, and neither have keys that are named by their hash.
+    pub fn of(row: &[u8]) -> Option<Outline> {
+        Head::split_string(row).map(|(end, value)| Outline { end, value_bytes: value.len() })
+    }
 }

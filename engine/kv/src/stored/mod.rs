@@ -9,6 +9,7 @@
 //! the group and open it again.
 
 mod layout;
+mod outline;
 mod query;
 mod records;
 mod staging;
@@ -42,6 +43,8 @@ use super::size_limit::Fullest;
 use super::slots::Ownership;
 use super::watches::{Mark, Watches};
 
+pub use self::outline::Outline;
+
 /// Keys and values in ascending order of the keys.
 pub type RowIter = Box<dyn Iterator<Item = DiskResult<(Vec<u8>, Vec<u8>)>> + Send>;
 
@@ -52,6 +55,11 @@ pub type FrozenRows = Box<dyn Fn(Range<Vec<u8>>) -> RowIter + Send>;
 pub trait Rows {
     /// The value of a row.
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>>;
+    /// The outline of a row, if it has one and the store knows it without a read.
+    #[doc(hidden)]
+    fn outline(&self, _key: &[u8]) -> Option<Outline> {
+        None
+    }
     /// The rows in a range as they are now. Later writes must not affect the iterator.
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter>;
     /// The same, for reading in any order. The default copies them, so it only suits rows in memory.

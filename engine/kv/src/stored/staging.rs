@@ -2,7 +2,7 @@
 
 use logdrive_api::DiskResult;
 
-use super::layout::{Head, name_of};
+use super::layout::{Head, name_of, suffix};
 use super::{Rows, StoredGroup};
 use crate::expiry::NEVER;
 use crate::operations::OBJECT_BYTES_MAX;
@@ -26,9 +26,10 @@ pub(super) struct Chain {
 /// A key as stored.
 #[derive(Default)]
 pub(super) struct Original {
-    pub(super) name: Vec<u8>,
+    /// The key of its head row, in the current generation.
+    pub(super) head_key: Vec<u8>,
     pub(super) head: Option<Vec<u8>>,
-    /// The length of the value that was cut off the end of `head`, to save memory.
+    /// The length of the value that is missing from the end of `head`, because it was not read or not kept.
     pub(super) omitted_bytes: usize,
     /// `None` if there is no chain, or it was not read.
     pub(super) chain: Option<Chain>,
@@ -37,6 +38,21 @@ pub(super) struct Original {
 }
 
 impl StoredGroup {
+    /// Reads a head row, which may be staged. Unless the caller `needs_string`, an outline will do.
+    pub(super) fn original(
+        &self,
+        rows: &dyn Rows,
+        head_key: Vec<u8>,
+        needs_string: bool,
+    ) -> DiskResult<Original> {
+        let may_omit = !needs_string && !self.staged.contains_key(&head_key);
+        let (head, omitted_bytes) = match may_omit.then(|| rows.outline(&head_key)).flatten() {
+            Some(outline) => (Some(Head::string_prefix(outline.end)), outline.value_bytes),
+            None => (self.row(rows, &head_key)?, 0),
+        };
+        Ok(Original { head_key, head, omitted_bytes, ..Original::default() })
+    }
+
     /// Stages the rows that turn `original` into `record`. Returns the chain as it will be stored, if it is one.
     pub(super) fn stage_key(
         &mut self,
@@ -44,7 +60,7 @@ impl StoredGroup {
         original: Original,
         record: Option<&Record>,
     ) -> DiskResult<Option<Chain>> {
-        let name = &original.name[..];
+        let name = suffix(&original.head_key);
         let old = original.head.as_deref().map(|row| Head::decode(name, row)).transpose()?;
         let before = original.chain.or_else(|| self.take_cached(old.as_ref()?));
         if let (Some(old), None) = (&old, &before) {
@@ -75,7 +91,7 @@ impl StoredGroup {
         }
         let row = new.as_ref().map(Head::encode);
         if row != original.head || original.omitted_bytes > 0 {
-            self.staged.insert(summary.head_key(name), row);
+            self.staged.insert(original.head_key, row);
         }
         Ok(record.filter(|_| !parts.is_empty()).map(|record| Chain { record: record.clone(), parts }))
     }

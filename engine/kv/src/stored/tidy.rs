@@ -6,7 +6,6 @@ use logdrive_api::DiskResult;
 use logdrive_shard::GroupId;
 
 use super::layout::{Summary, suffix, take_number};
-use super::staging::Original;
 use super::{Rows, StoredGroup};
 use crate::expiry::NEVER;
 use crate::pack::Damaged;
@@ -103,12 +102,9 @@ impl StoredGroup {
                 self.expired_cursor = key;
                 return Ok(());
             }
-            let head = rows.get(&before.head_key(name))?.ok_or(Damaged("an expiring key is missing"))?;
-            self.stage_key(
-                rows,
-                Original { name: name.to_vec(), head: Some(head), ..Original::default() },
-                None,
-            )?;
+            let original = self.original(rows, before.head_key(name), false)?;
+            original.head.as_ref().ok_or(Damaged("an expiring key is missing"))?;
+            self.stage_key(rows, original, None)?;
         }
         self.summary.expired_from = NEVER;
         Ok(())

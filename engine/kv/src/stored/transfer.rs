@@ -148,9 +148,8 @@ impl StoredGroup {
         self.summary.is_typed |= merge.is_typed();
         merge.merge_watches(&mut self.watches);
         for record in merge.records() {
-            let name = name_of(rows, record.key());
-            let head = self.row(rows, &self.summary.head_key(&name))?;
-            self.stage_key(rows, Original { name, head, ..Original::default() }, Some(&record))?;
+            let original = self.original(rows, self.summary.head_key_of(rows, record.key()), false)?;
+            self.stage_key(rows, original, Some(&record))?;
         }
         self.update_next_expiry(rows)
     }
@@ -188,7 +187,8 @@ impl StoredGroup {
     }
 
     fn stage_new(&mut self, rows: &dyn Rows, record: &Record) -> DiskResult<()> {
-        let original = Original { name: name_of(rows, record.key()), ..Original::default() };
+        let original =
+            Original { head_key: self.summary.head_key_of(rows, record.key()), ..Original::default() };
         self.stage_key(rows, original, Some(record)).map(drop)
     }
 }

@@ -80,7 +80,8 @@ impl StoredGroup {
 
     /// Stages a collection as trees, if it is still a chain.
     pub(super) fn convert(&mut self, rows: &dyn Rows, name: Vec<u8>) -> DiskResult<()> {
-        let Some(row) = rows.get(&self.summary.head_key(&name))? else { return Ok(()) };
+        let head_key = self.summary.head_key(&name);
+        let Some(row) = rows.get(&head_key)? else { return Ok(()) };
         let head = Head::decode(&name, &row)?;
         if head.first_part == 0 || head.end <= self.summary.clock {
             return Ok(());
@@ -91,7 +92,7 @@ impl StoredGroup {
             Some(chain) => chain.record.clone(),
             None => head.record(&self.summary, &name, read)?.0,
         };
-        let original = Original { name, head: Some(row), omitted_bytes: 0, chain, is_converted: true };
+        let original = Original { head_key, head: Some(row), omitted_bytes: 0, chain, is_converted: true };
         self.stage_key(rows, original, Some(&record)).map(drop)
     }
 }

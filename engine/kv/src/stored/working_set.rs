@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use logdrive_api::DiskResult;
 
-use super::layout::{Head, name_of};
+use super::layout::{Head, suffix};
 use super::staging::{Chain, Original};
 use super::{Rows, StoredGroup};
 use crate::answer::{answer_query, version_at};
@@ -64,20 +64,24 @@ impl<'a> WorkingSet<'a> {
         self.read_bytes.get() > READ_BYTES_MAX
     }
 
-    fn read_head(&self, key: &[u8]) -> DiskResult<Original> {
-        let name = name_of(self.rows, key);
-        let head = self.group.row(self.rows, &self.group.summary.head_key(&name))?;
-        Ok(Original { name, head, ..Original::default() })
+    fn read_head(&self, key: &[u8], need: Need) -> DiskResult<Original> {
+        let head_key = self.group.summary.head_key_of(self.rows, key);
+        self.group.original(self.rows, head_key, matches!(need, Need::String | Need::Value))
     }
 
     /// Reads a key into the table, unless it is there.
     fn fetch(&mut self, key: &[u8], need: Need) -> DiskResult<()> {
-        if self.originals.contains_key(key) { Ok(()) } else { self.insert(key, self.read_head(key)?, need) }
+        if self.originals.contains_key(key) {
+            Ok(())
+        } else {
+            self.insert(key, self.read_head(key, need)?, need)
+        }
     }
 
     fn insert(&mut self, key: &[u8], mut original: Original, need: Need) -> DiskResult<()> {
         if let Some(row) = &mut original.head {
-            let head = Head::decode(&original.name, row)?;
+            let name = suffix(&original.head_key);
+            let head = Head::decode(name, row)?;
             let is_live = head.end > self.table.clock();
             let is_wanted = match (need, head.kind) {
                 (Need::Value, _) | (Need::String, None) | (Need::Stream, Some(Kind::Stream)) => true,
@@ -94,7 +98,7 @@ impl<'a> WorkingSet<'a> {
                 _ if is_wanted => {
                     let is_source = need == Need::Collection && head.end > self.time;
                     self.source_bytes += if is_source { head.size().collection } else { 0 };
-                    let (record, chain) = self.read_value(&original.name, &head)?;
+                    let (record, chain) = self.read_value(name, &head)?;
                     self.table.insert_record(record);
                     original.chain = chain;
                 }
@@ -110,8 +114,8 @@ impl<'a> WorkingSet<'a> {
                 self.borrowed.push(key.to_vec());
                 original.head = None;
             } else if !(is_live && is_wanted) {
-                original.omitted_bytes = head.inline.len();
-                row.truncate(row.len() - original.omitted_bytes);
+                original.omitted_bytes += head.inline.len();
+                row.truncate(row.len() - head.inline.len());
                 row.shrink_to(KEPT_CAPACITY_BYTES);
             }
         }
@@ -259,8 +263,9 @@ impl Keyspace for WorkingSet<'_> {
         if self.originals.contains_key(key) {
             return Ok(Size::of(self.table.record(key)));
         }
-        let original = self.read_head(key)?;
-        let head = original.head.as_deref().map(|row| Head::decode(&original.name, row)).transpose()?;
+        let original = self.read_head(key, Need::Value)?;
+        let head =
+            original.head.as_deref().map(|row| Head::decode(suffix(&original.head_key), row)).transpose()?;
         let is_small = head.as_ref().is_none_or(|head| head.memory_bytes() <= SIZED_BYTES_MAX as u64);
         let size = head.filter(|head| head.end > self.table.clock()).map(|head| head.size());
         if is_small && !self.is_full() {

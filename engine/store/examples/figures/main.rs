@@ -8,6 +8,7 @@
 mod alone;
 mod collections;
 mod node;
+mod overwrites;
 mod sleep;
 mod workload;
 
@@ -60,6 +61,9 @@ struct Args {
     /// The feature level for that.
     #[arg(long, default_value_t = logdrive::node::LEVEL_MAX)]
     level: u16,
+    /// Measures only the CPU time and the bytes written per overwrite of 128 bytes, without and with a TTL.
+    #[arg(long, conflicts_with = "elements")]
+    overwrites: bool,
     #[arg(long, hide = true)]
     phase: Option<Phase>,
     #[arg(long, hide = true, default_value_t = 1024)]
@@ -91,6 +95,12 @@ fn main() -> DiskResult<()> {
         };
     }
     let new_dir = || tempfile::tempdir_in(&args.dir);
+    if args.overwrites {
+        let workload = Workload::new(Args { value_bytes: 128, ..args.clone() }, Phase::Alone);
+        return [false, true]
+            .into_iter()
+            .try_for_each(|has_ttl| overwrites::run(new_dir()?.path(), &workload, has_ttl));
+    }
     if !args.elements.is_empty() {
         return args
             .elements
@@ -159,11 +169,15 @@ fn measure(dir: &Path, phase: &str, bytes: usize, unit: &str) -> DiskResult<Meas
 
 /// Reports a phase's figure to the parent. Exits without destructors, so the files are as after `kill -9`.
 fn finish(figure: f64, details: &str) -> ! {
-    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let (status, stat) = (read("/proc/self/status"), read("/proc/self/stat"));
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let peak = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
     let peak_kib: u64 = peak.and_then(|kib| kib.parse().ok()).unwrap_or(0);
-    let ticks: f64 = stat.split(' ').skip(13).take(2).flat_map(str::parse::<f64>).sum();
-    println!("{figure:.0} {} {details}CPU {:.1} s", peak_kib >> 10, ticks / 100.0);
+    println!("{figure:.0} {} {details}CPU {:.1} s", peak_kib >> 10, cpu_seconds());
     std::process::exit(0)
+}
+
+/// The CPU time of the process so far.
+fn cpu_seconds() -> f64 {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    stat.split(' ').skip(13).take(2).flat_map(str::parse::<f64>).sum::<f64>() / 100.0
 }

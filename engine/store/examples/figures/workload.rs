@@ -53,8 +53,18 @@ impl Workload {
             // The last key that each group acknowledged.
             Phase::Restart => (per_group - 1) * groups + n,
             Phase::Soak => mix(n) % (per_group * groups),
-            _ => mix(n) % self.args.keys,
+            _ => self.random_id(n),
         };
+        self.key_and_value(id)
+    }
+
+    pub(crate) fn random_id(&self, n: u64) -> u64 {
+        mix(n) % self.args.keys
+    }
+
+    /// The group, key and value with this id.
+    pub(crate) fn key_and_value(&self, id: u64) -> (u64, [u8; 16], &[u8]) {
+        let groups = self.args.groups;
         let key = (u128::from(mix(id)) << 64 | u128::from(id)).to_be_bytes();
         (1 + id % groups, key, &self.noise[(mix(id) % NOISE_BYTES) as usize..][..self.args.value_bytes])
     }

@@ -8,15 +8,19 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, PullDown};
-use lsm_tree::{AbstractTree, SeqNo, Table, TableId};
+use lsm_tree::{AbstractTree, InternalValue, SeqNo, Table, TableId, ValueType};
 
-use super::first_level::RUNS_WANTED_MAX;
+use super::pacing::tables_to_compact;
 use super::{DATABASE, Shared, Tree, journal};
 use crate::StoreError;
 use crate::error::failed;
 use crate::lock::lock;
+use crate::options::processors;
+use crate::runs::Merged;
 
-const COMPACTION_THREADS: usize = 3;
+/// Half of the processors compact, within these bounds. Two compactions rarely find work in the same levels.
+const COMPACTION_THREADS_MIN: usize = 2;
+const COMPACTION_THREADS_MAX: usize = 6;
 /// How soon work is tried again after it has failed or found no room.
 const RETRY: Duration = Duration::from_millis(500);
 const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
@@ -24,8 +28,8 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
 const FUTILE_PAUSE_FACTOR: u32 = 3;
 
 /// What the threads share.
-#[derive(Default)]
 pub(super) struct Background {
+    pub(super) compaction_threads: usize,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -34,7 +38,7 @@ pub(super) struct Background {
 struct State {
     /// Counts the changes of the tree that may make work.
     changes: u64,
-    compactions: usize,
+    compactions: isize,
     /// Why the last flush failed.
     flush_failure: Option<StoreError>,
     compaction_has_failed: bool,
@@ -50,6 +54,11 @@ enum Next {
 }
 
 impl Background {
+    pub(super) fn new() -> Background {
+        let compaction_threads = (processors() / 2).clamp(COMPACTION_THREADS_MIN, COMPACTION_THREADS_MAX);
+        Background { compaction_threads, state: Mutex::default(), changed: Condvar::new() }
+    }
+
     pub(super) fn notify(&self) {
         lock(&self.state).changes += 1;
         self.changed.notify_all();
@@ -95,7 +104,8 @@ impl Tree {
     pub(super) fn spawn_threads(&mut self) -> std::io::Result<()> {
         self.spawn("store-flush", Shared::flush_step)?;
         self.spawn("store-space", Shared::space_step)?;
-        (0..COMPACTION_THREADS).try_for_each(|_| self.spawn("store-compact", Shared::compaction_step))
+        (0..self.shared.background.compaction_threads)
+            .try_for_each(|_| self.spawn("store-compact", Shared::compaction_step))
     }
 
     fn spawn(&mut self, name: &str, step: fn(&Shared) -> Next) -> std::io::Result<()> {
@@ -127,9 +137,11 @@ impl Shared {
         let flushed = contain(|| {
             self.check_home()?;
             self.check_room_for_run()?;
+            // The rows that fjall has replayed are the oldest.
             if lsm.flush(&lsm.get_flush_lock(), SeqNo::MAX)?.is_some() {
-                self.background.notify();
+                self.on_tables_changed(&lsm);
             }
+            self.flush_sealed(&lsm)?;
             Ok(journal::delete_before(&self.dir.join(DATABASE), active)?)
         });
         let flushed = flushed.map_err(failed("write to", &self.dir));
@@ -145,13 +157,39 @@ impl Shared {
         flushed
     }
 
-    /// Whether writes should wait for a running compaction. They do so earlier if space is tight, because all runs of the first level
-    /// are compacted at once.
-    pub(super) fn is_compaction_behind(&self) -> bool {
-        let lsm = self.lsm();
-        let is_roomy = self.space.is_roomy(lsm.disk_space(), COMPACTION_THREADS as u64);
-        lsm.l0_run_count() >= RUNS_WANTED_MAX / if is_roomy { 1 } else { 2 }
-            && lock(&self.background.state).compactions > 0
+    /// All rows get the last sequence number: only its order among the tables matters.
+    fn flush_sealed(&self, lsm: &lsm_tree::Tree) -> lsm_tree::Result<()> {
+        let Some((seqno, runs)) = self.memtables.sealed() else { return Ok(()) };
+        let mut rows = Merged::new(&runs, &[]);
+        let stream = std::iter::from_fn(|| {
+            let row = match rows.peek()? {
+                (key, Some(value)) => InternalValue::from_components(key, value, seqno, ValueType::Value),
+                (key, None) => InternalValue::new_tombstone(key, seqno),
+            };
+            rows.advance();
+            Some(Ok(row))
+        });
+        if let Some((tables, _)) = lsm.flush_to_tables(stream)? {
+            lsm.register_tables(&tables, None, None, &[], SeqNo::MAX)?;
+        }
+        self.on_tables_changed(lsm);
+        self.memtables.on_flushed(seqno);
+        Ok(())
+    }
+
+    fn on_tables_changed(&self, lsm: &lsm_tree::Tree) {
+        self.publish_tables(lsm);
+        self.written.add_new_tables(lsm);
+        self.update_pace(0);
+        self.background.notify();
+    }
+
+    /// Call it when the tables have changed, and with the number of compactions that have begun or ended.
+    fn update_pace(&self, begun: isize) {
+        let mut state = lock(&self.background.state);
+        state.compactions += begun;
+        let runs = if state.compactions > 0 { self.tables().first_level_runs } else { 0 };
+        self.pacer.set_backlog(runs, self.is_roomy());
     }
 
     /// Deletes the files of work that failed. The caller holds no lock.
@@ -195,10 +233,12 @@ impl Shared {
     }
 
     fn compaction_step(&self) -> Next {
-        let strategy = Leveled::default().with_table_target_size(self.space.unit_bytes);
-        let tree_bytes = self.lsm().disk_space();
+        let is_roomy = self.is_roomy();
+        let tables = tables_to_compact(is_roomy);
+        let strategy =
+            Leveled::default().with_table_target_size(self.space.unit_bytes).with_l0_threshold(tables);
         let has_failed = lock(&self.background.state).compaction_has_failed;
-        let compacted = if self.space.is_roomy(tree_bytes, COMPACTION_THREADS as u64) && !has_failed {
+        let compacted = if is_roomy && !has_failed {
             let _shared = self.compacting.read();
             self.compact(strategy)
         } else {
@@ -256,15 +296,16 @@ impl Shared {
     fn compact(&self, strategy: impl CompactionStrategy + 'static) -> Result<(), StoreError> {
         let lsm = self.lsm().clone();
         let (first, version) = (lsm.next_table_id(), lsm.current_version().id());
-        lock(&self.background.state).compactions += 1;
+        self.update_pace(1);
         let compacted = contain(|| {
             self.mend_tables()?;
+            self.written.add_new_tables(&lsm);
             Ok(lsm.compact(Arc::new(strategy), SeqNo::MAX)?)
         });
-        lock(&self.background.state).compactions -= 1;
         if lsm.current_version().id() != version {
-            self.background.notify();
+            self.on_tables_changed(&lsm);
         }
+        self.update_pace(-1);
         compacted.map_err(failed("compact", &self.dir)).inspect_err(|_| self.background.note_leftovers(first))
     }
 }
@@ -275,4 +316,28 @@ fn bytes_of(tables: &[Table]) -> u64 {
 
 fn contain(work: impl FnOnce() -> fjall::Result<()>) -> fjall::Result<()> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or(Err(fjall::Error::Poisoned))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Options, Tree};
+
+    #[test]
+    fn endless_compaction_slows_writes_but_stops_neither_them_nor_syncs() {
+        let dir = tempfile::tempdir().unwrap();
+        let options =
+            Options { memory_bytes: 0, reserve_bytes: Some(0), ..Options::new(dir.path().join("store")) };
+        let (tree, value) = (Tree::open(&options).unwrap(), vec![7; 500_000]);
+        let _compacting = tree.shared.compacting.write();
+        tree.shared.update_pace(1);
+        assert_eq!(tree.shared.pacer.nanos_per_byte(), 0);
+        for key in 0..22 {
+            tree.write(&[(&[1, key], Some(&value))]).and_then(|()| tree.sync()).unwrap();
+            tree.shared.flush().unwrap();
+        }
+        assert!(tree.shared.tables().first_level_runs > 20 && tree.shared.pacer.nanos_per_byte() > 0);
+        assert!(tree.written_bytes() > 40 * 500_000, "each row is in a journal and in a table");
+        tree.shared.update_pace(-1);
+        assert_eq!(tree.shared.pacer.nanos_per_byte(), 0);
+    }
 }

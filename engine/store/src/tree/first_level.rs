@@ -13,7 +13,7 @@ use crate::StoreError;
 use crate::error::failed;
 
 /// From this many runs on, the level is too long.
-pub(super) const RUNS_WANTED_MAX: usize = 16;
+const RUNS_WANTED_MAX: usize = 16;
 /// No memtable is begun from this many runs on. The flushes that repairs need may go on for a while.
 const RUNS_FOR_WRITES_MAX: usize = 200;
 const RUNS_MAX: usize = 250;

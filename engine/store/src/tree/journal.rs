@@ -7,10 +7,12 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use lsm_tree::{InternalValue, SeqNo, ValueType};
+use lsm_tree::{SeqNo, ValueType};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 use super::files::{damaged, is_at};
+use crate::batch::Row;
+use crate::runs::Run;
 
 pub(super) const FORMAT_KEY: &[u8] = &[0];
 pub(super) const FORMAT: u8 = 1;
@@ -99,16 +101,22 @@ impl Journal {
         }
     }
 
-    /// Adds the link to `rows`, appends them as a batch, and returns its size.
-    pub(super) fn append(&mut self, seqno: SeqNo, rows: &mut Vec<InternalValue>) -> io::Result<u64> {
-        let link = [seqno, self.previous].map(u64::to_be_bytes);
-        rows.push(InternalValue::from_components(LINK_KEY, link.as_flattened(), seqno, ValueType::Value));
+    /// The value of the link row for the next batch.
+    pub(super) fn link(&self, seqno: SeqNo) -> [u8; 16] {
+        (u128::from(seqno) << 64 | u128::from(self.previous)).to_be_bytes()
+    }
+
+    /// Appends the rows of `parts` and the link as one batch, and returns its size.
+    pub(super) fn append(&mut self, seqno: SeqNo, parts: &[(usize, Run)]) -> io::Result<u64> {
+        let link = self.link(seqno);
+        let rows = parts.iter().flat_map(|(_, run)| run.sorted()).chain([(LINK_KEY, Some(&link[..]))]);
         self.guarded(|journal| {
             let (before, mut checksum) = (journal.end.1, Xxh3Default::new());
-            let count = u32::try_from(rows.len()).map_err(io::Error::other)?;
+            let count = 1 + parts.iter().map(|(_, run)| run.len()).sum::<usize>();
+            let count = u32::try_from(count).map_err(io::Error::other)?;
             journal.put(&[&[START][..], &count.to_le_bytes(), &seqno.to_le_bytes()].concat())?;
-            for row in rows.iter() {
-                for bytes in [&item_header(journal.keyspace, row)[..], &row.key.user_key, &row.value] {
+            for row in rows {
+                for bytes in [&item_header(journal.keyspace, row)[..], row.0, row.1.unwrap_or_default()] {
                     checksum.update(bytes);
                     journal.put(bytes)?;
                 }
@@ -165,11 +173,12 @@ impl Journal {
 }
 
 /// The tag, the type, no compression, the keyspace, and the lengths of the key, the value and the stored value.
-fn item_header(keyspace: u64, row: &InternalValue) -> [u8; ITEM_HEADER_BYTES] {
+fn item_header(keyspace: u64, (key, value): Row<'_>) -> [u8; ITEM_HEADER_BYTES] {
     let mut header = [0; ITEM_HEADER_BYTES];
-    // An `InternalValue` checks both lengths.
-    let (key_len, value_len) = (row.key.user_key.len() as u16, row.value.len() as u32);
-    (header[0], header[1]) = (ITEM, row.key.value_type.into());
+    assert!((1..=usize::from(u16::MAX)).contains(&key.len()), "a row's key has {} bytes", key.len());
+    // A batch checks the length of the value.
+    let (key_len, value_len) = (key.len() as u16, value.map_or(0, <[u8]>::len) as u32);
+    (header[0], header[1]) = (ITEM, value.map_or(ValueType::Tombstone, |_| ValueType::Value).into());
     header[3..11].copy_from_slice(&keyspace.to_le_bytes());
     header[11..13].copy_from_slice(&key_len.to_le_bytes());
     header[13..17].copy_from_slice(&value_len.to_le_bytes());

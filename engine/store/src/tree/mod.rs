@@ -6,13 +6,16 @@
 //! | file | job |
 //! |---|---|
 //! | `open`, `journal` | starting, and surviving a crash |
+//! | `memtables`, `reading` | the rows in memory, and reading them together with the tables |
 //! | `verify`, `replay` | the read-only checks before a start |
 //! | `files`, `inventory` | fjall's metadata, and what it lacks to recognise a table |
 //! | `watch` | files that are deleted or replaced while the store is open |
 //! | `background` | flushes and compactions |
+//! | `pacing` | slowing writes while compaction is behind |
 //! | `first_level` | bounding the flushed tables while no compaction can take them |
 //! | `rewrite` | replacing one table at a time by a part of its rows |
 //! | `reclaim`, `damage` | which tables to rewrite: those with dead rows, and those that cannot be read |
+//! | `written` | counting the bytes written |
 //!
 //! Locks are taken in the order of the fields of [`Shared`].
 
@@ -22,36 +25,41 @@ mod files;
 mod first_level;
 mod inventory;
 mod journal;
+mod memtables;
 mod open;
+mod pacing;
+mod reading;
 mod reclaim;
 mod replay;
 mod rewrite;
 mod verify;
 mod watch;
+mod written;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use logdrive::kv::stored::RowIter;
-use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
-use lsm_tree::{AbstractTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, ValueType};
+use lsm_tree::{AbstractTree, SeqNo, SequenceNumberCounter};
 
 use self::background::Background;
 use self::damage::{Findings, Scrub};
-use self::journal::{FORMAT, FORMAT_KEY, Journal};
+use self::journal::{FORMAT, FORMAT_KEY, Journal, LINK_KEY};
+use self::memtables::{Memtables, divide};
 use self::open::Opened;
+use self::pacing::Pacer;
+use self::reading::Tables;
 use self::reclaim::Cycle;
 use self::verify::Verified;
 use self::watch::Watched;
+use self::written::Written;
 use crate::error::{OPEN, READ, failed};
 use crate::lock::lock;
-use crate::memtable_filter::MemtableFilters;
+use crate::runs::Run;
 use crate::space::Space;
 use crate::{Options, StoreError};
 
@@ -63,6 +71,9 @@ const DATABASE: &str = "tree";
 const DAMAGED: &str = "damaged";
 const REWRITTEN: &str = "rewritten";
 
+/// fjall divides a flush into tables of this size. A table must not exceed a unit of space, so only where units are as large may a
+/// memtable take more than one.
+const FLUSHED_TABLE_BYTES: u64 = 64 << 20;
 /// Writes wait while this many memtables are being flushed.
 const SEALED_MEMTABLES_MAX: usize = 2;
 const STALL_POLL: Duration = Duration::from_millis(2);
@@ -77,9 +88,13 @@ pub struct Tree {
 
 struct Shared {
     dir: PathBuf,
-    memtable_bytes: u64,
-    filters: MemtableFilters,
+    /// The size of a memtable if there is room to spare.
+    memtable_bytes_max: u64,
+    batch_bytes: usize,
+    memtables: Memtables,
+    pacer: Pacer,
     space: Space,
+    written: Written,
     seqno: SequenceNumberCounter,
     /// The batches with lower sequence numbers are whole in the memtables.
     visible: AtomicU64,
@@ -95,7 +110,7 @@ struct Shared {
     rewriting: Mutex<Cycle>,
     /// Shared by compactions that may run together.
     compacting: RwLock<()>,
-    /// Held during a write, so that its keys enter a memtable that their filter and their journal cover.
+    /// Held during a write, so that its keys enter the memtable that their journal covers.
     journal: Mutex<Journal>,
     flushing: Mutex<()>,
     /// Held while files are checked, written again or swapped.
@@ -104,6 +119,8 @@ struct Shared {
     lsm: RwLock<lsm_tree::Tree>,
     findings: Mutex<Findings>,
     background: Background,
+    /// What reads use.
+    tables: RwLock<Arc<Tables>>,
     /// The database's directory.
     home: Mutex<File>,
 }
@@ -120,17 +137,23 @@ impl Tree {
             open::open(options, &replay).map_err(failed(OPEN, &dir))?;
         let space = Space::new(options).map_err(failed(OPEN, &dir))?;
         let home = File::open(dir.join(DATABASE)).map_err(failed(OPEN, &dir))?;
-        let (memtable_bytes, recovered) =
-            (options.memtable_bytes().min(space.unit_bytes), lsm.active_memtable());
-        let hashes = recovered.iter().map(|row| Bloom::get_hash(&row.key.user_key));
+        let batch_bytes = options.buffer_bytes().min(space.unit_bytes as usize / 2);
+        // A batch that was cut short by a sync is usually not worth a copy either.
+        let memtables = Memtables::new(batch_bytes as u64 / 2);
+        open::take_replayed(&lsm, &memtables);
         let shared = Arc::new(Shared {
             dir,
-            memtable_bytes,
-            filters: MemtableFilters::new(
-                memtable_bytes,
-                (lsm.sealed_memtable_count() == 0).then_some(hashes),
-            ),
+            memtable_bytes_max: options.memtable_bytes().min(if space.unit_bytes < FLUSHED_TABLE_BYTES {
+                space.unit_bytes
+            } else {
+                u64::MAX
+            }),
+            batch_bytes,
+            memtables,
+            pacer: Pacer::default(),
+            tables: RwLock::new(Arc::new(Tables::of(&lsm))),
             space,
+            written: Written::new(&lsm),
             visible: AtomicU64::new(seqno.get()),
             seqno,
             active_journal: AtomicU64::new(journal.number()),
@@ -145,7 +168,7 @@ impl Tree {
             watched: Mutex::new(Watched { lock: locked, constants, stamps: BTreeMap::new() }),
             lsm: RwLock::new(lsm),
             findings: Mutex::new(Findings::new(was_damaged)),
-            background: Background::default(),
+            background: Background::new(),
             home: Mutex::new(home),
         });
         let mut tree = Tree { shared, threads: Vec::new() };
@@ -170,22 +193,26 @@ impl Tree {
         if open::exists(&options.dir, has_run)? { open::check(&options.dir).map(drop) } else { Ok(()) }
     }
 
-    /// The value of a row.
-    pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        let (shared, hash) = (&*self.shared, Bloom::get_hash(key));
-        let lsm = shared.lsm();
-        let value = match shared.filters.may_contain(hash) {
-            true => lsm.get(key, SeqNo::MAX),
-            false => get_flushed(&lsm, key, hash),
-        };
-        drop(lsm);
-        Ok(value.map_err(|error| shared.read_failed(error, key, key))?.map(|value| value.to_vec()))
-    }
-
     /// Writes and deletes rows atomically, without a sync. Keys must be distinct, and have 1 to 65,535 bytes. The keys `[0]` and `[0, 0]`
     /// are the tree's own.
     pub fn write(&self, rows: &[(&[u8], Option<&[u8]>)]) -> Result<(), StoreError> {
-        if rows.is_empty() {
+        self.pace(rows.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len)).sum());
+        self.write_parts(divide(rows.iter().copied()))
+    }
+
+    /// Waits while compaction is behind, for a time that follows the `bytes` that are to be written. The caller holds no lock.
+    pub(crate) fn pace(&self, bytes: usize) {
+        self.shared.pacer.admit(bytes);
+    }
+
+    /// The size at which a batch is worth writing.
+    pub(crate) fn batch_bytes(&self) -> usize {
+        self.shared.batch_bytes
+    }
+
+    /// Writes a batch that has at most one run for each shard.
+    pub(crate) fn write_parts(&self, mut parts: Vec<(usize, Run)>) -> Result<(), StoreError> {
+        if parts.is_empty() {
             return Ok(());
         }
         let shared = &*self.shared;
@@ -200,19 +227,16 @@ impl Tree {
         }
         let mut journal = lock(&shared.journal);
         if shared.is_memtable_full() {
-            shared.wait_for_background()?;
+            shared.wait_for_flushes()?;
             shared.seal(&mut journal).map_err(failed("write to", &shared.dir))?;
         }
         let seqno = shared.seqno.next();
-        let item = |&(key, value): &(&[u8], Option<&[u8]>)| match value {
-            Some(value) => InternalValue::from_components(key, value, seqno, ValueType::Value),
-            None => InternalValue::new_tombstone(key, seqno),
-        };
-        let mut items = Vec::with_capacity(rows.len() + 1);
-        items.extend(rows.iter().map(item));
-        let bytes = journal.append(seqno, &mut items).map_err(failed("write to", &shared.dir))?;
-        shared.insert(seqno, items);
+        let link = journal.link(seqno);
+        let bytes = journal.append(seqno, &parts).map_err(failed("write to", &shared.dir))?;
+        parts.extend(divide([(LINK_KEY, Some(&link[..]))]));
+        shared.insert(seqno, &parts);
         shared.space.on_written(bytes);
+        shared.written.add(bytes);
         Ok(())
     }
 
@@ -225,11 +249,16 @@ impl Tree {
         lock(&shared.journal).sync().map_err(failed("sync", &shared.dir))
     }
 
+    /// The bytes written to journals and tables since the tree was opened.
+    pub fn written_bytes(&self) -> u64 {
+        self.shared.written.bytes()
+    }
+
     /// Makes the tree writable after a write or a sync has failed. The memtables have all that was written since the last good sync, so
     /// they go to new files, and the journal is deleted without being synced again.
     pub(crate) fn recover(&self) -> Result<(), StoreError> {
         let shared = &*self.shared;
-        if shared.space.measure() < shared.memtable_bytes || shared.space.is_exhausted() {
+        if shared.space.measure() < shared.memtable_bytes() || shared.space.is_exhausted() {
             return Err(self.out_of_space());
         }
         shared.check_room_for_memtable()?;
@@ -237,42 +266,9 @@ impl Tree {
         flushed.inspect_err(|_| shared.delete_leftovers())
     }
 
-    /// The rows in a range as they are now.
-    pub(crate) fn range(&self, keys: Range<Vec<u8>>) -> RowIter {
-        self.freeze()(keys)
-    }
-
-    /// Reads any range as it is now.
-    pub(crate) fn freeze(&self) -> impl Fn(Range<Vec<u8>>) -> RowIter + Send + use<> {
-        let lsm = self.shared.lsm();
-        // The version comes first: its tables then hold nothing that is not visible. It keeps its files, so compactions need not
-        // keep old rows for it.
-        let version = lsm.get_version_history_lock().latest_version();
-        let visible = self.shared.visible.load(Ordering::Acquire);
-        let (token, shared, dir) =
-            (Arc::clone(&self.shared.iterators), Arc::downgrade(&self.shared), self.shared.dir.clone());
-        move |keys| {
-            let rows = lsm_tree::Tree::create_internal_range(version.clone(), &keys, visible, None);
-            let (token, shared, dir) = (Arc::clone(&token), shared.clone(), dir.clone());
-            let mut last: Option<Slice> = None;
-            let rows = rows.map(move |row| match (row, &token) {
-                (Ok(row), _) => Ok((last.insert(row.key.user_key).to_vec(), row.value.to_vec())),
-                (Err(error), _) => Err(match shared.upgrade() {
-                    Some(shared) => {
-                        shared.read_failed(error, last.as_deref().unwrap_or(&keys.start), &keys.end)
-                    }
-                    None => failed(READ, &dir)(error),
-                }
-                .into()),
-            });
-            Box::new(rows)
-        }
-    }
-
     /// The size of the tables and the active memtable, which leaves out the journal.
     pub(crate) fn bytes(&self) -> u64 {
-        let lsm = self.shared.lsm();
-        lsm.disk_space() + lsm.active_memtable().size()
+        self.shared.tables().bytes + self.shared.memtables.active_bytes()
     }
 
     pub(crate) fn space(&self) -> &Space {
@@ -300,26 +296,33 @@ impl Shared {
         self.lsm.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether any compactions that may run together fit above the reserve.
+    fn is_roomy(&self) -> bool {
+        self.space.is_roomy(self.tables().bytes, self.background.compaction_threads as u64)
+    }
+
+    fn memtable_bytes(&self) -> u64 {
+        self.memtable_bytes_max.min(if self.is_roomy() { u64::MAX } else { self.space.unit_bytes })
+    }
+
     fn is_memtable_full(&self) -> bool {
-        self.lsm().active_memtable().size() >= self.memtable_bytes
+        self.memtables.active_bytes() >= self.memtable_bytes()
+    }
+
+    /// Includes those that fjall has replayed.
+    fn sealed_count(&self) -> usize {
+        self.memtables.sealed_count() + self.lsm().sealed_memtable_count()
     }
 
     /// The journal must be locked.
-    fn insert(&self, seqno: SeqNo, items: Vec<InternalValue>) {
-        let lsm = self.lsm();
-        self.filters.retain(lsm.sealed_memtable_count());
-        self.filters.insert(items.iter().map(|item| Bloom::get_hash(&item.key.user_key)));
-        let memtable = lsm.active_memtable();
-        items.into_iter().for_each(|item| _ = memtable.insert(item));
+    fn insert(&self, seqno: SeqNo, parts: &[(usize, Run)]) {
+        self.memtables.insert(seqno, parts);
         self.visible.store(seqno + 1, Ordering::Release);
     }
 
-    fn wait_for_background(&self) -> Result<(), StoreError> {
-        while self.lsm().sealed_memtable_count() >= SEALED_MEMTABLES_MAX {
+    fn wait_for_flushes(&self) -> Result<(), StoreError> {
+        while self.sealed_count() >= SEALED_MEMTABLES_MAX {
             self.background.check_flushes()?;
-            std::thread::sleep(STALL_POLL);
-        }
-        while self.is_compaction_behind() {
             std::thread::sleep(STALL_POLL);
         }
         self.check_room_for_memtable()
@@ -337,22 +340,17 @@ impl Shared {
 
     /// The journal must be locked.
     fn seal_memtable(&self) {
-        if self.lsm().active_memtable().is_empty() {
-            return;
+        if self.memtables.active_bytes() > 0 {
+            self.memtables.seal(self.renew_format_row());
         }
-        self.renew_format_row();
-        self.lsm().rotate_memtable();
-        self.filters.on_sealed();
     }
 
     /// A start skips the batches up to the highest number in the tables. No compaction drops this row, so that never goes back. The
     /// journal must be locked.
-    fn renew_format_row(&self) {
+    fn renew_format_row(&self) -> SeqNo {
         let seqno = self.seqno.next();
-        self.insert(
-            seqno,
-            vec![InternalValue::from_components(FORMAT_KEY, [FORMAT], seqno, ValueType::Value)],
-        );
+        self.insert(seqno, &divide([(FORMAT_KEY, Some(&[FORMAT][..]))]));
+        seqno
     }
 
     /// Writes all memtables to tables, and begins an empty journal. It does not rely on the present one.
@@ -363,15 +361,4 @@ impl Shared {
         self.active_journal.store(journal.number(), Ordering::Release);
         self.flush()
     }
-}
-
-/// The second half of the tree's own `get`: the tables, newest first.
-fn get_flushed(lsm: &lsm_tree::Tree, key: &[u8], hash: u64) -> lsm_tree::Result<Option<Slice>> {
-    let version = lsm.current_version();
-    for table in version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| run.get_for_key(key)) {
-        if let Some(row) = table.get(key, SeqNo::MAX, hash)? {
-            return Ok((!row.is_tombstone()).then_some(row.value));
-        }
-    }
-    Ok(None)
 }

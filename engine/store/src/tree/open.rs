@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use fjall::config::{PartitioningPolicy, PinningPolicy};
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
-use lsm_tree::{AnyTree, Config, DescriptorTable, SeqNo, SequenceNumberCounter};
+use lsm_tree::{AnyTree, Config, DescriptorTable, Memtable, SeqNo, SequenceNumberCounter};
 
 use super::files::{LOCK, TEMPORARY, at};
-use super::journal::{FORMAT, FORMAT_KEY, Journal, LINK_KEY};
+use super::journal::{FORMAT, FORMAT_KEY, ITEM_HEADER_BYTES, Journal, LINK_KEY};
+use super::memtables::{Divided, Memtables};
 use super::replay::Replay;
 use super::verify::{Verified, verify};
 use super::{DAMAGED, DATABASE, REWRITTEN};
@@ -94,7 +95,26 @@ pub(super) fn open(options: &Options, replay: &Replay) -> fjall::Result<Opened> 
     Ok(Opened { lsm, seqno, journal, lock, was_damaged: damage.is_some() })
 }
 
-/// Opens the tables of `lsm` anew. It must have no sealed memtable. The active one is copied.
+/// Moves the rows of the last journal out of fjall's memtable, which stays empty from then on.
+pub(super) fn take_replayed(lsm: &lsm_tree::Tree, memtables: &Memtables) {
+    let replayed = lsm.active_memtable();
+    let Some(seqno) = replayed.get_highest_seqno() else { return };
+    let (mut batches, mut bytes) = (Divided::default(), 0);
+    // The versions of a key come newest first.
+    for row in replayed.iter().rev() {
+        batches.put((&row.key.user_key, (!row.is_tombstone()).then_some(&row.value)));
+        bytes += (ITEM_HEADER_BYTES + row.key.user_key.len() + row.value.len()) as u64;
+    }
+    memtables.insert(seqno, &batches.into_parts());
+    // Without the replaced rows, a journal could grow with each start.
+    memtables.count_at_least(bytes);
+    let mut versions = lsm.get_version_history_lock();
+    let mut version = versions.latest_version();
+    version.active_memtable = Arc::new(Memtable::new(lsm.memtable_id_counter.next()));
+    versions.replace_latest_version(version);
+}
+
+/// Opens the tables of `lsm` anew. It must have no sealed memtable.
 pub(super) fn reopen(lsm: &lsm_tree::Tree, seqno: &SequenceNumberCounter) -> fjall::Result<lsm_tree::Tree> {
     let old = lsm.tree_config();
     let mut config = Config::new(&old.path, seqno.clone(), SequenceNumberCounter::default())
@@ -110,10 +130,7 @@ pub(super) fn reopen(lsm: &lsm_tree::Tree, seqno: &SequenceNumberCounter) -> fja
     config.index_block_partitioning_policy = old.index_block_partitioning_policy.clone();
     config.filter_block_partitioning_policy = old.filter_block_partitioning_policy.clone();
     config.filter_policy = old.filter_policy.clone();
-    let reopened = standard(config.open()?)?;
-    let memtable = reopened.active_memtable();
-    lsm.active_memtable().iter().for_each(|row| _ = memtable.insert(row));
-    Ok(reopened)
+    standard(config.open()?)
 }
 
 /// Builds a new store under a temporary name, because fjall cannot recover from a crash during its creation.

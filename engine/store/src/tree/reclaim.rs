@@ -141,6 +141,9 @@ impl Shared {
     fn is_dead(&self, row: &InternalValue, successors: Successors) -> bool {
         let (lsm, key) = (self.lsm(), &row.key.user_key);
         if !row.is_tombstone() && successors == Successors::Anywhere {
+            if self.memtables.has_later(key, row.key.seqno) {
+                return true;
+            }
             let latest = lsm.get_internal_entry(key, SeqNo::MAX);
             return latest.is_ok_and(|latest| latest.is_none_or(|latest| latest.key.seqno > row.key.seqno));
         }

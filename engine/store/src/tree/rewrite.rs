@@ -12,6 +12,7 @@ use lsm_tree::table::Writer;
 use lsm_tree::{AbstractTree, InternalValue, Table, TableId};
 
 use super::inventory::Inventory;
+use super::reading::Tables;
 use super::{DATABASE, REWRITTEN, Shared, files, open};
 use crate::StoreError;
 use crate::error::failed;
@@ -69,6 +70,7 @@ impl Shared {
             Ok(rewritten.path.metadata()?.len())
         };
         rewritten.bytes = write().map_err(failed("compact", &self.dir))?;
+        self.written.add(rewritten.bytes);
         Ok(rewritten)
     }
 
@@ -94,15 +96,15 @@ impl Shared {
         let mut watched = lock(&self.watched);
         for _ in 0..IDLE_ATTEMPTS_MAX {
             let mut lsm = self.lsm.write().unwrap_or_else(PoisonError::into_inner);
+            let mut published = self.tables_mut();
             if Arc::strong_count(&self.iterators) == 1 {
                 // The new tree has no descriptors yet.
                 watched.stamps.clear();
-                return self
-                    .swap_files(&mut lsm, tables)
-                    .map(|()| true)
-                    .map_err(failed("compact", &self.dir));
+                self.swap_files(&mut lsm, tables).map_err(failed("compact", &self.dir))?;
+                *published = Arc::new(Tables::of(&lsm));
+                return Ok(true);
             }
-            drop(lsm);
+            drop((published, lsm));
             std::thread::sleep(IDLE_POLL);
         }
         Ok(false)

@@ -174,7 +174,7 @@ impl Shared {
         let mut journal = lock(&self.journal);
         let reasons: Vec<_> = bad_list.into_iter().chain(journal.check().err()).collect();
         if !reasons.is_empty() {
-            if self.lsm().sealed_memtable_count() == 0 {
+            if self.sealed_count() == 0 {
                 self.renew_format_row();
             }
             self.flush_all(&mut journal)?;

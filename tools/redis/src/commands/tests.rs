@@ -363,6 +363,8 @@ fn status() -> NodeStatus {
         disk_backend: logdrive::wal::DiskBackend::IoUring,
         cores,
         peers: vec![peer],
+        written: Default::default(),
+        throttled: Default::default(),
         uptime_s: 90_000,
         memory_bytes: 4_096,
         resident_bytes: 8_192,

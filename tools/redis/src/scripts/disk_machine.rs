@@ -89,6 +89,7 @@ impl DiskMachine for StoreMachine {
         let Some(catalog) = &mut group.catalog else {
             // A probe that this causes runs after the entries, since it needs the group.
             self.reporter.on_applied(entries);
+            crate::written::count_payloads(entries);
             return Workspace::for_writes(&mut group.workspace, || {
                 self.store.apply(&mut group.keys, entries, replies)
             });
@@ -193,7 +194,7 @@ impl DiskMachine for StoreMachine {
     }
 
     fn sync(&self) -> DiskResult<()> {
-        self.store.sync()
+        self.store.sync().inspect(|()| crate::written::set_store_bytes(self.store.written_bytes()))
     }
 
     fn destroy(&self, group: GroupId) -> DiskResult<()> {

@@ -110,6 +110,7 @@ impl StateMachine for Machine {
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
         self.kv.apply(entries, replies);
         self.reporter.on_applied(entries);
+        crate::written::count_payloads(entries);
     }
 
     fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use logdrive::core::{CoreHealth, CoreStatus, ElectionCause, ElectionCounts, GroupSummary, VOTE_REFUSALS};
 use logdrive::runtime::Reading;
-use logdrive_redis::ClientStats;
+use logdrive_redis::{ClientStats, WrittenBytes};
 
 use super::Monitor;
 use super::exposition::Exposition;
@@ -197,6 +197,11 @@ fn backpressure(out: &mut Exposition, reading: &Reading) {
     )
     .value(total(|core| core.proposals_shed));
     out.counter(
+        "writes_throttled_seconds_total",
+        "Time in which a core slowed writes because snapshots freed its log too slowly, summed over the cores.",
+    )
+    .value(reading.cores.iter().map(|core| core.metrics.throttled.as_secs_f64()).sum::<f64>());
+    out.counter(
         "reads_given_up_total",
         "Linearizable reads that this node abandoned because their group made no progress.",
     )
@@ -260,6 +265,16 @@ fn storage(out: &mut Exposition, report: &Report, reading: &Reading) {
     out.gauge("log_out_of_space", "Whether the log refuses writes.").value(u8::from(storage.out_of_space));
     out.counter("log_written_bytes_total", "Bytes written to the log.")
         .value(sum(reading, |core| core.log_write_bytes));
+    let written = WrittenBytes::of(reading);
+    out.counter(
+        "reclaim_written_bytes_total",
+        "Bytes of entries that the log has moved to free their segments.",
+    )
+    .value(written.reclaim);
+    out.counter("snapshot_written_bytes_total", "Bytes written to snapshot files.").value(written.snapshots);
+    out.counter("store_written_bytes_total", "Bytes written by the store on disk.").value(written.store);
+    out.counter("applied_payload_bytes_total", "Payload bytes of the entries applied.")
+        .value(written.payload);
     out.gauge("disk_failing", "Whether the disk lost data again after a repair.")
         .value(u8::from(storage.disk_failing));
     out.gauge("snapshots", "Snapshots on disk; several may share a file.").value(storage.snapshots);

@@ -1,0 +1,144 @@
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::keys::{DATA, key_of};
+
+fn open(dir: &tempfile::TempDir) -> BufferedTree {
+    BufferedTree::open(&Options { memory_bytes: 0, ..Options::new(dir.path().join("store")) }).unwrap()
+}
+
+/// Commits a row as large as a batch.
+fn fill(rows: &BufferedTree, key: u8) -> DiskResult<()> {
+    rows.write(vec![(vec![1, key], Some(vec![key; rows.shared.batch_bytes]))])
+}
+
+#[test]
+fn commits_wait_for_a_slow_tree_only_when_two_batches_are_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let rows = open(&dir);
+    // This stands for a slow write.
+    lock(&rows.shared.state).is_sealed = true;
+    (1..=2).for_each(|key| fill(&rows, key).unwrap());
+    std::thread::scope(|scope| {
+        let third = scope.spawn(|| fill(&rows, 3).unwrap());
+        std::thread::sleep(std::time::Duration::from_millis(50));
+        assert!(!third.is_finished());
+        assert_eq!(rows.get(&[1, 2]).unwrap().unwrap()[0], 2);
+        lock(&rows.shared.state).is_sealed = false;
+        rows.shared.changed.notify_all();
+    });
+    // No sync or scan asks for this.
+    drop(rows.shared.wait_while(|_| rows.shared.open_bytes.load(Relaxed) > 0).unwrap());
+    drop(rows);
+    let rows = open(&dir);
+    assert!((1..=3).all(|key| rows.get(&[1, key]).unwrap().unwrap()[0] == key));
+}
+
+#[test]
+fn background_write_panic_fails_later_writes_but_not_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let rows = open(&dir);
+    // The tree panics over an empty key.
+    rows.write(vec![(Vec::new(), None)]).unwrap();
+    fill(&rows, 1).unwrap();
+    let error = (2..=9).find_map(|key| fill(&rows, key).err()).unwrap();
+    assert!(error.to_string().contains("an earlier write failed"), "{error}");
+    assert!(rows.sync().is_err());
+    assert_eq!(rows.get(&[1, 1]).unwrap().unwrap()[0], 1);
+}
+
+fn read_all(rows: RowIter) -> Vec<(Vec<u8>, Vec<u8>)> {
+    rows.map(Result::unwrap).collect()
+}
+
+fn data_key(group: u64, n: u64) -> Vec<u8> {
+    [key_of(DATA, GroupId(group)), n.to_be_bytes().to_vec()].concat()
+}
+
+#[test]
+fn range_reads_see_the_buffer_and_write_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let rows = open(&dir);
+    for n in 0..3 * SEARCHED_ROWS_MAX as u64 {
+        rows.write(vec![(data_key(1, n), Some(Vec::new())), (data_key(2, n), None)]).unwrap();
+        assert_eq!(rows.range(data_key(1, 0)..data_key(1, u64::MAX)).unwrap().count() as u64, n + 1);
+    }
+    assert_eq!(rows.range(vec![DATA]..vec![DATA + 1]).unwrap().count(), 3 * SEARCHED_ROWS_MAX);
+    assert_eq!(rows.tree().written_bytes(), 0);
+}
+
+type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// The commit of a step: some rows of two groups, which may be in different shards. Both get the step's number as row 0.
+fn commit_of(thread: u64, step: u64) -> Vec<RecordWrite> {
+    let mut rows = BTreeMap::new();
+    for group in [thread, thread + 100] {
+        for row in 0..4 {
+            let random = (step << 16 | group << 4 | row).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 24;
+            let value =
+                (!random.is_multiple_of(5)).then(|| step.to_be_bytes().repeat((random >> 8) as usize % 40));
+            rows.insert(data_key(group, 1 + (random >> 16) % 300), value);
+        }
+        rows.insert(data_key(group, 0), Some(step.to_be_bytes().to_vec()));
+    }
+    rows.into_iter().collect()
+}
+
+fn apply(model: &mut Model, commit: Vec<RecordWrite>) {
+    for (key, value) in commit {
+        match value {
+            Some(value) => model.insert(key, value),
+            None => model.remove(&key),
+        };
+    }
+}
+
+/// Commits, and compares reads with a model. Some ranges are read long after they were frozen.
+fn write_and_check(rows: &BufferedTree, thread: u64, steps: Range<u64>, model: &mut Model) {
+    let mut frozen = None;
+    for step in steps {
+        rows.write(commit_of(thread, step)).unwrap();
+        apply(model, commit_of(thread, step));
+        let key = data_key(thread, step * 7 % 300);
+        assert_eq!(rows.get(&key).unwrap().as_ref(), model.get(&key), "step {step}");
+        // Some threads leave their shards unsorted for long.
+        if step % (1 + 20 * (thread - 1)) == 0 {
+            let keys = key..data_key(thread, step * 7 % 300 + 20);
+            let expected =
+                Vec::from_iter(model.range(keys.clone()).map(|(key, value)| (key.clone(), value.clone())));
+            assert_eq!(read_all(rows.range(keys.clone()).unwrap()), expected, "step {step}");
+            if step % 200 < 5
+                && let Some((earlier, expected)) = frozen.replace((rows.range(keys).unwrap(), expected))
+            {
+                assert_eq!(read_all(earlier), expected, "step {step}");
+            }
+        }
+        if step % 500 == 100 * thread {
+            rows.sync().unwrap();
+        }
+    }
+}
+
+#[test]
+fn concurrent_commits_and_reads_match_models_across_crashes() {
+    const STEPS: u64 = 1500;
+    let dir = tempfile::tempdir().unwrap();
+    let mut synced = 0;
+    for _start in 0..3 {
+        let rows = &open(&dir);
+        let run = |thread| {
+            let last = rows.get(&data_key(thread, 0)).unwrap();
+            let last = last.map_or(0, |step| u64::from_be_bytes(step.try_into().unwrap()));
+            assert!(last >= synced);
+            let mut model = Model::new();
+            (1..=last).for_each(|step| apply(&mut model, commit_of(thread, step)));
+            let of_group =
+                |group| read_all(rows.range(data_key(group, 0)..data_key(group, u64::MAX)).unwrap());
+            assert_eq!(Model::from_iter([thread, thread + 100].into_iter().flat_map(of_group)), model);
+            write_and_check(rows, thread, last + 1..last + 1 + STEPS, &mut model);
+        };
+        std::thread::scope(|scope| drop([1, 2, 3, 4].map(|thread| scope.spawn(move || run(thread)))));
+        synced += STEPS - 500;
+        assert!(rows.tree().written_bytes() > 4 << 20, "many memtables were flushed");
+    }
+}

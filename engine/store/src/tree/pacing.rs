@@ -1,0 +1,132 @@
+//! Slowing writes down to what compaction can take.
+//!
+//! Each flush adds a run to the first level. While that level is too long and a compaction is running, every byte has a price in time,
+//! which grows with the square of the excess. So writes settle at the speed of any disk, and never stop. They pay before they enter
+//! the store, where they hold no lock that a sync needs.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use crate::lock::lock;
+
+/// With room to spare, and without: the first level is compacted from this many tables on. The second holds as many, and both together
+/// must fit the reserve's share for a compaction.
+const TABLES_TO_COMPACT: [u8; 2] = [8, 4];
+/// Writes are free up to this many runs.
+const RUNS_FREE_MAX: [usize; 2] = [11, 5];
+/// What a further run adds to the excess. All runs are compacted at once, so without room there must be few.
+const RUN_WEIGHT: [u64; 2] = [1, 8];
+/// This is 100 KB/s.
+const NANOS_PER_BYTE_MAX: u64 = 10_000;
+/// A sync may have to wait for a worker, and so for one write. After 30 seconds, the store would count as hung.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// A write does not sleep for less than this. The next one pays its debt.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// How soon a write notices that the backlog has ended, and how much unused time it may claim.
+const POLL: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct Pacer {
+    nanos_per_byte: AtomicU64,
+    /// The end of the time that writes have reserved.
+    paid_until: Mutex<Option<Instant>>,
+}
+
+pub(super) fn tables_to_compact(is_roomy: bool) -> u8 {
+    TABLES_TO_COMPACT[usize::from(!is_roomy)]
+}
+
+impl Pacer {
+    /// `runs` are those of the first level, or 0 if no compaction is running: waiting would then gain nothing.
+    pub(super) fn set_backlog(&self, runs: usize, is_roomy: bool) {
+        let case = usize::from(!is_roomy);
+        let excess = runs.saturating_sub(RUNS_FREE_MAX[case]) as u64 * RUN_WEIGHT[case];
+        self.nanos_per_byte.store(excess.pow(2).min(NANOS_PER_BYTE_MAX), Relaxed);
+        if excess == 0 {
+            *lock(&self.paid_until) = None;
+        }
+    }
+
+    pub(super) fn nanos_per_byte(&self) -> u64 {
+        self.nanos_per_byte.load(Relaxed)
+    }
+
+    /// Returns when a write of `bytes` may proceed.
+    #[allow(clippy::disallowed_methods, reason = "writes are paced by the clock")]
+    pub(super) fn admit(&self, bytes: usize) {
+        self.admit_by(bytes, Instant::now, std::thread::sleep);
+    }
+
+    fn admit_by(&self, bytes: usize, now: impl Fn() -> Instant, sleep: impl Fn(Duration)) {
+        if self.nanos_per_byte() == 0 {
+            return;
+        }
+        let (mut paid_until, began) = (lock(&self.paid_until), now());
+        let from = paid_until.max(began.checked_sub(POLL)).unwrap_or(began);
+        let price = Duration::from_nanos(self.nanos_per_byte().saturating_mul(bytes as u64));
+        let until = *paid_until.insert((from + price.min(PAUSE_MAX)).min(began + PAUSE_MAX));
+        drop(paid_until);
+        loop {
+            let left = until.saturating_duration_since(now());
+            if left < PAUSE_MIN || self.nanos_per_byte() == 0 {
+                return;
+            }
+            sleep(left.min(POLL));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// Admits a write on a clock that moves only by sleeping, and returns its pause.
+    fn pause(pacer: &Pacer, clock: &Cell<Instant>, bytes: usize, on_sleep: impl Fn()) -> Duration {
+        let (began, sleep) = (clock.get(), |time| (clock.set(clock.get() + time), on_sleep()).0);
+        pacer.admit_by(bytes, || clock.get(), sleep);
+        clock.get() - began
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "any moment will do")]
+    fn clock() -> Cell<Instant> {
+        Cell::new(Instant::now())
+    }
+
+    #[test]
+    fn endless_load_settles_at_any_compaction_speed() {
+        const MEMTABLE: usize = 32 << 20;
+        const WRITE: usize = 256 << 10;
+        for mib_per_s in [2.0, 20.0, 200.0] {
+            let (pacer, clock, mut runs) = (Pacer::default(), clock(), 8);
+            let (mut longest, mut runs_max) = (Duration::ZERO, 0);
+            for _compaction in 0..12 {
+                // It rewrites its runs and a level of 512 MiB. The writer alone would reach 500 MiB/s.
+                let ends = clock.get() + Duration::from_secs_f64(f64::from(32 * runs + 512) / mib_per_s);
+                let mut written = 0;
+                while clock.get() < ends {
+                    pacer.set_backlog(runs as usize + written / MEMTABLE, true);
+                    longest = longest.max(pause(&pacer, &clock, WRITE, || ()));
+                    clock.set(clock.get() + Duration::from_micros(500));
+                    written += WRITE;
+                }
+                runs_max = runs_max.max(runs as usize + written / MEMTABLE);
+                runs = (written / MEMTABLE).max(8) as u32;
+            }
+            assert!(
+                runs_max < 64 && longest < Duration::from_secs(1),
+                "{mib_per_s}: {runs_max}, {longest:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn huge_write_pauses_briefly_and_ends_with_the_backlog() {
+        let (pacer, clock) = (Pacer::default(), clock());
+        pacer.set_backlog(199, false);
+        assert!((PAUSE_MAX - 2 * POLL..=PAUSE_MAX).contains(&pause(&pacer, &clock, 1 << 30, || ())));
+        assert!(pause(&pacer, &clock, 1 << 30, || pacer.set_backlog(0, false)) <= POLL);
+    }
+}
