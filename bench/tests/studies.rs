@@ -79,6 +79,19 @@ fn tune_keeps_defaults_if_no_candidate_meets_limit() {
 }
 
 #[test]
+fn tune_starts_from_the_file_and_judges_no_round_without_snapshots() {
+    let workspace = Workspace::new();
+    // No group reaches either trigger.
+    let file = "[snapshots]\nevery_entries = 1000000000\nevery_bytes = 0\n";
+    workspace.write("node.toml", file);
+    let options = "--for latency --round 0.1 --budget 5 --candidates 1 --write node.toml --json r.json";
+    let text = workspace.run(&format!("tune {options} -- {SMALL} --nodes 1 --rate 100"), 0);
+    assert!(text.contains("keep your settings") && text.contains("lacks snapshots"), "{text}");
+    assert_eq!(workspace.json("r.json")["points"], serde_json::json!([]));
+    assert!(workspace.read("node.toml").ends_with(file));
+}
+
+#[test]
 fn failover_times_every_group_after_every_fault() {
     let trial = |fault: &str| {
         let workspace = Workspace::new();

@@ -1,86 +1,66 @@
-//! The settings that `tune` tries.
+//! The changes that `tune` tries.
 
-use logdrive_config::Setting;
-
+use super::knobs::{Knob, Settings, UNPINNED};
 use crate::cli::TuningGoal;
 
-/// A key of `node.toml` and the option of `run` that has the same effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Knob {
-    pub(super) table: Option<&'static str>,
-    pub(super) key: &'static str,
-    pub(super) option: &'static str,
+/// The most that a node accepts.
+const CORES_MAX: i64 = 256;
+
+/// New values for some knobs.
+pub(super) type Change = Vec<(Knob, i64)>;
+
+/// The CPUs that a node can have.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Room {
+    /// Zero if the nodes outnumber the CPUs.
+    pub(super) cpus: i64,
+    /// The numbers of cores that may be tried.
+    pub(super) cores: (i64, i64),
 }
 
-pub(super) const WRITES: Knob =
-    Knob { table: Some("log"), key: "writes_in_flight", option: "--writes-in-flight" };
-const BATCH: Knob = Knob { table: Some("log"), key: "batch_bytes", option: "--batch-bytes" };
-const LINGER: Knob = Knob { table: Some("log"), key: "batch_bytes_min", option: "--batch-bytes-min" };
-const SNAPSHOTS: Knob = Knob { table: Some("snapshots"), key: "every_entries", option: "--snapshot-every" };
-pub(super) const CORES: Knob = Knob { table: None, key: "cores", option: "--cores-per-node" };
-pub(super) const PIN: Knob = Knob { table: None, key: "pin_from", option: "--pin" };
-const SPIN: Knob = Knob { table: None, key: "spin_us", option: "--spin-us" };
-pub(super) const KNOBS: [Knob; 7] = [WRITES, BATCH, LINGER, SNAPSHOTS, CORES, PIN, SPIN];
+/// The most promising come first.
+pub(super) fn list(goal: TuningGoal, room: Room) -> Vec<Change> {
+    use Knob::{Batch, Cores, EveryEntries, Linger, Pin, Spin, Writes};
+    let (for_latency, defaults) = (goal == TuningGoal::Latency, Settings::default());
+    let reset = |knobs: &[Knob]| knobs.iter().map(|&knob| (knob, defaults[knob])).collect::<Change>();
+    // One bad setting can hide the gain from mending another, so all return to their defaults together first.
+    let (batches, snapshots) = (reset(&Knob::BATCHES), reset(&Knob::SNAPSHOTS));
+    let mut list = vec![[batches.clone(), snapshots.clone()].concat(), batches, snapshots];
+    // On an IOPS-limited disk, fewer writes help only if each can be larger.
+    list.push(if for_latency { vec![(Writes, 1)] } else { vec![(Writes, 1), (Batch, 1 << 20)] });
+    let (least, most) = (room.cores.0, room.cores.1.min(CORES_MAX));
+    let pin = if for_latency { vec![(Pin, 0), (Spin, 50)] } else { vec![(Pin, 0)] };
+    let [first, second] = match for_latency {
+        true => [
+            [(Cores, 2), (Batch, 64 << 10), (Writes, 16), (Writes, 8)],
+            [(Cores, most), (Linger, 64 << 10), (Writes, 2), (Cores, most / 2)],
+        ],
+        false => [
+            [(Cores, most), (Batch, 1 << 20), (Batch, 4 << 20), (Writes, 16)],
+            [(Cores, most / 2), (Linger, 64 << 10), (Writes, 2), (Cores, most / 4)],
+        ],
+    };
+    list.extend(first.map(|setting| vec![setting]));
+    list.push(pin);
+    list.extend(second.map(|setting| vec![setting]));
+    // From many small writes, neither half of this step helps alone.
+    list.extend((!for_latency).then(|| vec![(Writes, defaults[Writes]), (Batch, 4 << 20)]));
+    // Rare snapshots take the longest to judge.
+    list.push(vec![(EveryEntries, 100_000)]);
+    list.retain(|change| change.iter().all(|(knob, value)| *knob != Cores || (least..=most).contains(value)));
+    list
+}
 
-/// Changes to the defaults.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct CandidateSettings(pub(super) Vec<(Knob, i64)>);
-
-impl CandidateSettings {
-    /// At most seven candidates, the most promising first. `spare_cpus` is the number of CPUs available to each node.
-    pub(super) fn list(
-        goal: TuningGoal,
-        spare_cpus: usize,
-        may_change_cores: bool,
-    ) -> Vec<CandidateSettings> {
-        let for_latency = goal == TuningGoal::Latency;
-        // On an IOPS-limited disk, fewer writes help only if each can be larger.
-        let fewer_writes = if for_latency { vec![(WRITES, 1)] } else { vec![(WRITES, 1), (BATCH, 1 << 20)] };
-        let mut list = vec![fewer_writes, vec![(BATCH, if for_latency { 64 << 10 } else { 1 << 20 })]];
-        if spare_cpus >= 2 && may_change_cores {
-            list.push(vec![(CORES, if for_latency { 2 } else { spare_cpus.min(4) as i64 })]);
+impl Room {
+    /// The settings after a change, unless a node could not run with them.
+    pub(super) fn apply(self, settings: Settings, change: &Change) -> Option<Settings> {
+        let mut changed = settings.with(change);
+        // Keep the operator's choice of CPUs.
+        if settings[Knob::Pin] != UNPINNED {
+            changed = changed.with(&[(Knob::Pin, settings[Knob::Pin])]);
         }
-        if spare_cpus >= 1 {
-            list.push(if for_latency { vec![(PIN, 0), (SPIN, 50)] } else { vec![(PIN, 0)] });
-        }
-        list.extend(
-            [(WRITES, 16), (LINGER, 64 << 10), (SNAPSHOTS, 100_000), (WRITES, 2)]
-                .map(|setting| vec![setting]),
-        );
-        list.push(if for_latency { vec![(WRITES, 8)] } else { vec![(WRITES, 1), (BATCH, 4 << 20)] });
-        list.into_iter().take(7).map(CandidateSettings).collect()
-    }
-
-    /// All settings of these candidates; where they disagree, the earlier one wins.
-    pub(super) fn combine<'a>(candidates: impl Iterator<Item = &'a CandidateSettings>) -> CandidateSettings {
-        let settings: Vec<(Knob, i64)> = candidates.flat_map(|candidate| candidate.0.clone()).collect();
-        CandidateSettings(
-            KNOBS.iter().filter_map(|knob| settings.iter().find(|(set, _)| set == knob).copied()).collect(),
-        )
-    }
-
-    pub(super) fn name(&self) -> String {
-        if self.0.is_empty() {
-            return "defaults".to_owned();
-        }
-        self.0.iter().map(|(knob, value)| format!("{}={value}", knob.key)).collect::<Vec<_>>().join(" ")
-    }
-
-    pub(super) fn to_settings(&self) -> Vec<Setting> {
-        let setting = |(knob, value): &(Knob, i64)| Setting {
-            table: knob.table.map(str::to_owned),
-            key: knob.key.to_owned(),
-            value: value.to_string(),
-        };
-        self.0.iter().map(setting).collect()
-    }
-
-    /// Unlike `run`, a node is not pinned by default.
-    pub(super) fn options(&self) -> Vec<String> {
-        let option = |&(knob, value): &(Knob, i64)| {
-            if knob == PIN { "--pin=on".to_owned() } else { format!("{}={value}", knob.option) }
-        };
-        std::iter::once("--pin=off".to_owned()).chain(self.0.iter().map(option)).collect()
+        let fits = changed[Knob::Pin] == UNPINNED || changed[Knob::Cores] <= self.cpus;
+        (fits && changed[Knob::Linger] <= changed[Knob::Batch]).then_some(changed)
     }
 }
 
@@ -90,33 +70,19 @@ mod tests {
     use crate::cli::RunArgs;
 
     #[test]
-    fn candidates_fit_the_machine_and_are_valid_options() {
+    fn candidates_use_all_cpus_and_no_more() {
         for goal in [TuningGoal::Latency, TuningGoal::Throughput] {
-            for cpus in [0, 1, 8] {
-                let mut list = CandidateSettings::list(goal, cpus, true);
-                let all = CandidateSettings::combine(list.iter());
-                let has = |knob| all.0.iter().any(|(set, _)| *set == knob);
-                assert!([WRITES, BATCH, LINGER, SNAPSHOTS].into_iter().all(has));
-                assert_eq!((list.len(), has(PIN), has(CORES)), (7, cpus >= 1, cpus >= 2));
-                list.push(all);
-                list.iter().for_each(|candidate| drop(RunArgs::from_options(&candidate.options()).unwrap()));
+            for cpus in [0, 1, 6, 48, 384] {
+                let room = Room { cpus, cores: (1, cpus) };
+                let changes = list(goal, room);
+                let all: Vec<Settings> =
+                    changes.iter().filter_map(|change| room.apply(Settings::default(), change)).collect();
+                assert_eq!(all.iter().map(|settings| settings[Knob::Cores]).max(), Some(cpus.clamp(1, 256)));
+                assert_eq!(all.iter().any(|settings| settings[Knob::Pin] == 0), cpus >= 1);
+                for settings in all {
+                    RunArgs::from_options(&settings.options()).unwrap().engine_keys().unwrap();
+                }
             }
         }
-    }
-
-    #[test]
-    fn baseline_matches_node_defaults() {
-        let cluster = RunArgs::from_options(&CandidateSettings::default().options()).unwrap().cluster;
-        let (node, log) = (logdrive::api::CoreSettings::default(), &cluster.log);
-        assert_eq!(
-            (log.writes_in_flight, log.batch_bytes, log.batch_bytes_min, cluster.snapshot_every),
-            (
-                node.wal.writes_in_flight,
-                node.wal.batch_bytes_max,
-                node.wal.batch_bytes_min,
-                node.snapshots.every_entries
-            )
-        );
-        assert!(!cluster.is_pinned());
     }
 }

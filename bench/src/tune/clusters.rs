@@ -1,15 +1,15 @@
-//! The two real clusters on which `tune` measures a candidate against the defaults.
+//! The two real clusters on which `tune` measures a candidate against the best settings so far.
 
 use anyhow::Result;
 
-use super::candidates::CandidateSettings;
-use super::selection::{Disqualification, Testbed};
+use super::knobs::Settings;
+use super::selection::{Round, Testbed};
 use crate::compare::side::{LaunchMode, Side};
 use crate::directory::DataDir;
 use crate::latency::LatencyLimit;
 use crate::progress::ProgressDisplay;
 use crate::results::{Figure, Point, Results, Run};
-use crate::{child, clock};
+use crate::{child, clock, signals};
 
 /// Short unmeasured rounds. Under a limit, they also find the client count.
 const WARMUP_ROUNDS: u32 = 4;
@@ -51,6 +51,10 @@ impl Clusters<'_> {
     }
 }
 
+pub(super) fn has_snapshots(run: &Run) -> bool {
+    run.nodes.iter().any(|node| node.snapshots > 0)
+}
+
 /// The next round's client count; `headroom` is the limit divided by the last latency. Backing off faster than growing keeps
 /// most rounds within the limit despite noise.
 fn steer(clients: u32, headroom: f64) -> u32 {
@@ -61,52 +65,63 @@ fn steer(clients: u32, headroom: f64) -> u32 {
 }
 
 impl Testbed for Clusters<'_> {
-    fn begin(&mut self, candidate: &CandidateSettings) -> Result<()> {
-        self.progress.status(&format!("starting {}", candidate.name()));
+    fn begin(&mut self, sides: [Settings; 2]) -> Result<bool> {
+        self.progress.status(&format!("starting {}", sides[1].name()));
         self.directory.clear()?;
-        for (settings, place) in [(&CandidateSettings::default(), "defaults"), (candidate, "candidate")] {
+        for (settings, place) in sides.iter().zip(["baseline", "candidate"]) {
             let (options, place) =
                 ([self.options, &settings.options()].concat(), self.directory.path().join(place));
-            self.sides.push(Side::start(
-                &settings.name(),
-                &child::this_program(),
-                LaunchMode::Worker,
-                &options,
-                place,
-            )?);
+            match Side::start(&settings.name(), &child::this_program(), LaunchMode::Worker, &options, place) {
+                Ok(side) => self.sides.push(side),
+                Err(error) if self.sides.is_empty() || signals::interrupted() => return Err(error),
+                // The logs of many cores may not fit on the disk, for example.
+                Err(error) => {
+                    self.results.warn(format!("a candidate did not start: {error:#}"));
+                    return Ok(false);
+                }
+            }
         }
         self.clients[1] = self.clients[0];
         let seconds = self.round_seconds / f64::from(WARMUP_ROUNDS);
-        (0..2 * WARMUP_ROUNDS as usize).try_for_each(|round| self.round(round % 2, seconds).map(drop))
+        (0..2 * WARMUP_ROUNDS as usize).try_for_each(|round| self.round(round % 2, seconds).map(drop))?;
+        Ok(true)
     }
 
-    fn measure(&mut self, side: usize) -> Result<f64> {
+    fn measure(&mut self, side: usize) -> Result<Round> {
         let (run, value) = self.round(side, self.round_seconds)?;
+        let misses = |limit: LatencyLimit| Figure::Latency(limit.percentile).of(&run) > limit.micros;
+        let (has_snapshots, misses_limit) = (has_snapshots(&run), self.limit.is_some_and(misses));
+        let round = Round { value, has_snapshots, misses_limit, is_void: run.void };
         self.sides[side].point.runs.push(run);
-        Ok(value)
+        Ok(round)
     }
 
-    fn end(&mut self, is_final: bool) -> Result<Option<Disqualification>> {
+    fn discard(&mut self, side: usize) {
+        self.sides[side].point.runs.pop();
+    }
+
+    fn end(&mut self, is_final: bool) -> Result<()> {
         self.sides.iter_mut().try_for_each(Side::finish)?;
-        let (defaults, candidate) = (&self.sides[0].point, &self.sides[1].point);
-        let holds = self
-            .limit
-            .is_none_or(|limit| candidate.median(Figure::Latency(limit.percentile)) <= limit.micros);
-        let is_void = defaults.is_void() || candidate.is_void();
-        if !is_final {
+        if let [baseline, candidate] = &self.sides[..]
+            && self.sides.iter().all(|side| !side.point.runs.is_empty())
+        {
             let [theirs, ours] =
-                [defaults, candidate].map(|point| self.figure.show(point.median(self.figure)));
-            self.progress.say(&format!("{}: {} {ours}, defaults {theirs}", candidate.label, self.figure));
+                [baseline, candidate].map(|side| self.figure.show(side.point.median(self.figure)));
+            self.progress
+                .say(&format!("{}: {} {ours}, against {theirs}", candidate.point.label, self.figure));
         }
         for Side { point, .. } in self.sides.drain(..) {
-            let label = if is_final { format!("fresh: {}", point.label) } else { point.label };
+            let name = if is_final { format!("fresh: {}", point.label) } else { point.label };
+            // The machine drifts, so a candidate can be compared only with the rounds that ran beside it. Those get a row of their own.
+            let earlier =
+                self.results.points.iter().filter(|known| known.label.split(" (").next() == Some(&name));
+            let label = match earlier.count() {
+                0 => name,
+                earlier => format!("{name} ({})", earlier + 1),
+            };
             self.results.add(Point { series: label.clone(), label, ..point });
         }
-        Ok(if is_void {
-            Some(Disqualification::Void)
-        } else {
-            (!holds).then_some(Disqualification::MissesLimit)
-        })
+        Ok(())
     }
 
     fn used_after(&self, pairs: usize) -> f64 {

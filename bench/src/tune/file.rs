@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use logdrive_config::Setting;
 use toml_edit::{DocumentMut, Item, Value};
 
-use super::candidates::{CORES, CandidateSettings, KNOBS, Knob, PIN};
+use super::knobs::Knob;
 use crate::report::{check_path, write_file};
 use crate::terminal;
 
@@ -29,7 +29,7 @@ impl NodeToml {
             read => read.with_context(|| format!("cannot read {name}"))?,
         };
         let document: DocumentMut = text.parse().with_context(|| format!("--write {name}"))?;
-        for table in KNOBS.iter().filter_map(|knob| knob.table) {
+        for table in Knob::ALL.into_iter().filter_map(Knob::table) {
             ensure!(
                 document.get(table).is_none_or(Item::is_table_like),
                 "--write {name}: `{table}` must be a table"
@@ -46,11 +46,26 @@ impl NodeToml {
         Some(std::path::absolute(&self.path).ok()?.parent()?.join(self.document.get("directory")?.as_str()?))
     }
 
-    /// The tunable keys that the file sets and the candidate does not.
-    pub(super) fn other_keys(&self, candidate: &CandidateSettings) -> Vec<&'static str> {
-        let is_set = |knob: &Knob| self.has(&CandidateSettings(vec![(*knob, 0)]).to_settings()[0]);
-        let is_other = |knob: &Knob| *knob != CORES && candidate.0.iter().all(|(set, _)| set != knob);
-        KNOBS.into_iter().filter(is_other).filter(is_set).map(|knob| knob.key).collect()
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// As it would follow `--set`.
+    pub(super) fn value(&self, knob: Knob) -> Option<String> {
+        let table = knob.table().map_or(Some(self.document.as_item()), |table| self.document.get(table))?;
+        Some(match table.get(knob.key())?.as_value()? {
+            Value::Integer(number) => number.value().to_string(),
+            Value::String(text) => text.value().clone(),
+            other => other.clone().decorated("", "").to_string(),
+        })
+    }
+
+    pub(super) fn remove(&mut self, knob: Knob) {
+        let table = match knob.table() {
+            Some(table) => self.document.get_mut(table),
+            None => Some(self.document.as_item_mut()),
+        };
+        table.and_then(Item::as_table_like_mut).and_then(|table| table.remove(knob.key()));
     }
 
     /// The file's keys for snapshots and the log that are not among these settings.
@@ -63,18 +78,8 @@ impl NodeToml {
         keys("snapshots").chain(keys("log")).filter(is_other).collect()
     }
 
-    pub(super) fn has(&self, setting: &Setting) -> bool {
-        let table =
-            setting.table.as_ref().map_or(Some(self.document.as_item()), |table| self.document.get(table));
-        table.is_some_and(|table| table.get(&setting.key).is_some())
-    }
-
     pub(super) fn write(mut self, settings: &[Setting], evidence: &[String]) -> Result<()> {
         for setting in settings {
-            // Keep the operator's choice of CPUs.
-            if setting.key == PIN.key && self.has(setting) {
-                continue;
-            }
             let table = match &setting.table {
                 Some(table) => self.document[table].or_insert(toml_edit::table()),
                 None => self.document.as_item_mut(),
@@ -98,7 +103,6 @@ impl NodeToml {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use super::super::candidates::WRITES;
     use super::*;
 
     #[test]
@@ -112,12 +116,11 @@ mod tests {
         .unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
         std::os::unix::fs::symlink(&path, &link).unwrap();
-        let candidate = CandidateSettings(vec![(WRITES, 1), (CORES, 2), (PIN, 0)]);
+        let settings = [Knob::Writes.setting(1), Knob::Cores.setting(2)];
         for evidence in ["first", "second\nnode = 7"] {
             let file = NodeToml::read(&link).unwrap();
-            assert_eq!(file.other_keys(&candidate), ["batch_bytes"]);
-            assert_eq!(file.other_snapshot_keys(&candidate.to_settings()), ["log.batch_bytes"]);
-            file.write(&candidate.to_settings(), &[evidence.to_owned()]).unwrap();
+            assert_eq!(file.other_snapshot_keys(&settings), ["log.batch_bytes"]);
+            file.write(&settings, &[evidence.to_owned()]).unwrap();
         }
         assert_eq!(
             std::fs::read_to_string(&path).unwrap(),

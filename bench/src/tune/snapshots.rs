@@ -7,6 +7,7 @@ use anyhow::{Result, bail, ensure};
 use logdrive_config::Setting;
 use serde_json::json;
 
+use super::clusters::has_snapshots;
 use super::file::NodeToml;
 use super::setup::prepare;
 use crate::cli::{RunArgs, TuneArgs};
@@ -126,7 +127,7 @@ struct Trials<'a> {
     results: Results,
     progress: ProgressDisplay,
     started: u64,
-    /// The candidates that were still changing when they were measured.
+    /// The candidates that were still changing when they were measured, or took no snapshot then.
     unsteady: Vec<String>,
 }
 
@@ -147,12 +148,10 @@ impl Trials<'_> {
         let snapshots = arguments.engine_keys()?.core.snapshots.files.snapshots_kept + 1;
         let settled = target.settle(workload, snapshots, seconds * SETTLE_SHARE, &self.progress)?;
         let cycle = settled.map_or(f64::MAX, |settled| settled / f64::from(snapshots));
-        let cycle = cycle.max(MEASURED_SECONDS_MIN).min(seconds * (0.9 - SETTLE_SHARE));
-        let workload = Workload {
-            warmup: cycle.min(10.0) / 10.0,
-            seconds: self.arguments.round.unwrap_or(cycle),
-            ..workload
-        };
+        // A shorter round could fall between two snapshots.
+        let most = seconds * (0.9 - SETTLE_SHARE);
+        let seconds = cycle.min(most).max(self.arguments.round.unwrap_or(MEASURED_SECONDS_MIN.min(most)));
+        let workload = Workload { warmup: seconds.min(10.0) / 10.0, seconds, ..workload };
         let (run, _) = target.measure_last(workload, &mut self.progress)?;
         signals::check()?;
         let (description, check) = (target.describe(), target.finish()?);
@@ -165,7 +164,7 @@ impl Trials<'_> {
             run.line(),
             micros(run.restart_seconds.unwrap_or(0.0) * 1e6)
         ));
-        self.unsteady.extend(settled.is_none().then(|| label.clone()));
+        self.unsteady.extend((settled.is_none() || !has_snapshots(&run)).then(|| label.clone()));
         let series = label.clone();
         self.results.add(Point {
             label,
@@ -246,7 +245,7 @@ pub(super) fn run(arguments: &TuneArgs, mut options: Vec<String>, file: Option<&
         outcome = NodeToml::read(path).and_then(|file| {
             let measured = [settings, &baseline.cluster.set].concat();
             let others = file.other_snapshot_keys(&measured).join(", ");
-            if recommended.is_some() && !others.is_empty() {
+            if !others.is_empty() {
                 let path = path.display();
                 results.warn(format!(
                     "{path} also sets {others}; remove these keys to match the measured settings"
