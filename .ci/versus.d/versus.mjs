@@ -39,13 +39,15 @@ async function bench(line, interruptAt) {
 }
 
 async function versus() {
-  const small = "versus --groups 6 --rounds 1 --warmup 0.2";
+  const small = "versus --groups 6 --state 1MiB --rounds 1 --warmup 0.2";
   await bench(`${small} --seconds 0.5 --clients 32 --json tuned.json`);
   await bench(`${small} --seconds 0.5 --clients 1 --no-tuning --json one.json`);
-  const { rows } = result("tuned.json");
+  const { rows, real_rows } = result("tuned.json");
   const expected = ["logdrive", "raft-rs", "openraft", "limit", "logdrive-server", "etcd", "redis"];
   assert.deepEqual(rows.map(row => row.system).filter(system => system !== "valkey"), expected);
-  for (const { system, rounds, tuning } of rows) {
+  const cases = [6, 3].flatMap(groups => expected.slice(0, 3).map(system => [system, groups]));
+  assert.deepEqual(real_rows.map(row => [row.system, row.real.groups]), cases);
+  for (const { system, rounds, tuning } of [...rows, ...real_rows]) {
     assert(rounds[0].committed_per_s > 0 && rounds[0].p99_us >= rounds[0].p50_us, system);
     assert.equal(tuning.length > 1, system !== "logdrive", system);
   }
@@ -73,7 +75,7 @@ async function studies() {
 async function reportInBrowser() {
   const merge = spawn(program, "versus --from one.json tuned.json --json all.json --html report.html --svg chart.svg".split(" "), { stdio: "ignore" });
   assert.deepEqual(await once(merge, "exit"), [0, null]);
-  const { rows, losses } = result("all.json");
+  const { rows, real_rows, losses } = result("all.json");
   const browser = await chromium.launch({ executablePath });
   try {
     for (const [file, colorScheme] of ["chart.svg", "report.html"].flatMap(file => [[file, "light"], [file, "dark"]])) {
@@ -93,7 +95,7 @@ async function reportInBrowser() {
       assert.equal(paper === "rgb(255, 255, 255)", colorScheme === "light");
       if (file.endsWith(".svg")) continue;
       assert.deepEqual(await page.locator("#losses li").allInnerTexts(), losses);
-      assert.equal(await page.locator("#figures tr").count(), 1 + rows.length);
+      assert.equal(await page.locator("#figures tr").count(), 3 + rows.length + real_rows.length);
       await page.screenshot({ path: `report-${colorScheme}.png`, fullPage: true });
       await page.setViewportSize({ width: 390, height: 800 });
       assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), "wider than a phone");

@@ -17,6 +17,12 @@ pub(crate) fn since(earlier: u64) -> Duration {
     Duration::from_nanos(now_nanos().saturating_sub(earlier))
 }
 
+/// A deadline for a call of the library.
+#[allow(clippy::disallowed_methods)] // As above.
+pub(crate) fn deadline(patience: Duration) -> Instant {
+    Instant::now() + patience
+}
+
 /// This thread's CPU time in nanoseconds.
 pub(crate) fn thread_cpu_nanos() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);

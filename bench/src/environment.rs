@@ -172,7 +172,7 @@ fn cpu_field(cpuinfo: &str, name: &str) -> Option<String> {
     Some(line.split_once(':')?.1.trim().to_owned())
 }
 
-fn memory_bytes() -> u64 {
+pub(crate) fn memory_bytes() -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kilobytes = |l: &str| l.split_ascii_whitespace().nth(1)?.parse::<u64>().ok();
     text.lines().find(|l| l.starts_with("MemTotal:")).and_then(kilobytes).map_or(0, |k| k * 1024)

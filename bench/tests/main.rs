@@ -5,6 +5,7 @@ mod benchmarks;
 mod common;
 mod frontend;
 mod hosts;
+mod library;
 mod load;
 mod run;
 mod studies;

@@ -13,7 +13,8 @@ use crate::common::{Workspace, assert_environment, number};
 const RIVAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/rival.sh");
 const VERSUS: &str = "versus --peers peers --dir data --groups 3 --value 16 --warmup 0.1 --seconds 0.3";
 /// The first row is measured before openraft's turn.
-const TWO_RIVALS: &str = "--systems raft-rs,openraft --clients 2 --rounds 1 --no-tuning --json r.json";
+const TWO_RIVALS: &str =
+    "--systems raft-rs,openraft --cases engine --clients 2 --rounds 1 --no-tuning --json r.json";
 
 struct Arena {
     workspace: Workspace,
@@ -51,14 +52,17 @@ impl Arena {
 #[test]
 fn report_names_the_rows_that_logdrive_loses() {
     let arena = Arena::new();
-    let options = "--systems logdrive,raft-rs,openraft,limit --clients 3 --rounds 1 --no-tuning";
+    let options = "--systems logdrive,raft-rs,openraft,limit --state 64k --clients 3 --rounds 1 --no-tuning";
     let text = arena.run(&format!("{options} --json r.json --html r.html --svg r.svg"), "", 0);
     let (result, html) = (arena.workspace.json("r.json"), arena.workspace.read("r.html"));
     assert_environment(&result);
     assert!(number(&result, "/rows/0/rounds/0/p99_us") > 0.0);
+    assert!(number(&result, "/real_rows/0/rounds/0/committed_per_s") > 0.0);
+    assert_eq!(result["real_rows"][0]["system"], "logdrive");
     for loss in [
         "I/O limit beats logdrive with 3 clients: 1,000,000,000/s against",
         "openraft beats logdrive with 3 clients: ",
+        "openraft beats logdrive with 3 clients and 4,096 keys in 3 groups: ",
     ] {
         assert!(
             text.contains(loss) && html.contains(loss) && result["losses"].to_string().contains(loss),
@@ -73,7 +77,7 @@ fn report_names_the_rows_that_logdrive_loses() {
 #[test]
 fn tuned_rivals_take_turns_under_one_load() {
     let arena = Arena::new();
-    arena.run("--systems raft-rs,limit --clients 5 --rounds 2 --json r.json", "", 0);
+    arena.run("--systems raft-rs,limit --cases engine --clients 5 --rounds 2 --json r.json", "", 0);
     let load = " --dir data --groups 3 --clients 5 --value 16 --warmup 0.1 --seconds 0.3";
     let calls = arena.workspace.read("calls");
     let calls: Vec<String> =
@@ -87,6 +91,30 @@ fn tuned_rivals_take_turns_under_one_load() {
     );
     let row = &arena.workspace.json("r.json")["rows"][0];
     assert_eq!((&row["settings"], row["rounds"].as_array().unwrap().len()), (&json!("--inline-writes"), 2));
+}
+
+#[test]
+fn libraries_get_the_same_state_in_each_case() {
+    let arena = Arena::new();
+    let line = "versus --peers peers --dir data --systems raft-rs,openraft,limit --groups 8 --state 1MiB --clients 5 --rounds 1 \
+                --no-tuning --json r.json";
+    let text = arena.workspace.run_with(line, &[("RIVAL_CALLS", &arena.calls)], 0);
+    let (calls, result) = (arena.workspace.read("calls"), arena.workspace.json("r.json"));
+    let shared = " --clients 5 --value 128 --warmup 1 --seconds 2";
+    let calls = calls.lines().map(|call| call.split_once(" peer-").unwrap().1.replace(shared, ""));
+    let expected = [
+        "tikv-blocks --groups 8",
+        "openraft --groups 8",
+        "pipeline-limit --groups 8",
+        "tikv-blocks --groups 3 --key-count=8192",
+        "openraft --groups 3 --key-count=8192",
+        "tikv-blocks --groups 8 --key-count=8192",
+        "openraft --groups 8 --key-count=8192",
+    ];
+    assert_eq!(Vec::from_iter(calls.map(|call| call.replace(" --dir data", ""))), expected);
+    assert_eq!(["rows", "real_rows"].map(|rows| result[rows].as_array().unwrap().len()), [3, 4]);
+    assert_eq!(result["real_rows"][0]["real"], json!({ "groups": 8, "key_count": 8192 }));
+    assert!(text.contains("real state and clients, 8,192 keys in 3 groups"), "{text}");
 }
 
 #[test]
@@ -134,6 +162,8 @@ fn saved_results_merge_and_their_text_stays_text() {
     let workspace = &arena.workspace;
     arena.run(TWO_RIVALS, "", 0);
     let mut result = workspace.json("r.json");
+    // Earlier releases do not write this field.
+    result.as_object_mut().unwrap().remove("real_rows").unwrap();
     (result["environment"]["cpu_model"], result["warnings"]) = (json!("<img>{{chart}}"), json!(["<img>"]));
     workspace.write("a.json", &result.to_string());
     workspace.write("b.json", &result.to_string().replace(r#""clients":2"#, r#""clients":9"#));
@@ -168,6 +198,7 @@ fn missing_program_is_named_with_a_remedy() {
     for (line, message) in [
         ("versus --systems etcd", "there is no program `etcd`: install it"),
         ("versus --systems limit --peers .", "there is no program peer-pipeline-limit in"),
+        ("versus --systems etcd --cases real", "or `engine` to --cases"),
         ("study instructions", "there is no program `valgrind`: install it"),
         ("study cores --logdrive nowhere", "--logdrive nowhere: there is no such program"),
         ("study cores --logdrive /bin/false", "the study `cores` stopped: logdrive node"),

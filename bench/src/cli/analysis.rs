@@ -76,21 +76,21 @@ pub(crate) struct TuneArgs {
     /// candidates. May be repeated; all combinations are tried.
     #[arg(long, value_name = "KEY=VALUE,...")]
     pub(crate) set: Vec<logdrive_config::Setting>,
-    /// Put the result into this node.toml, with the evidence as comments; the rest of the file is kept.
+    /// Start from the settings in this node.toml, and put the result into it with the evidence as comments; the rest of the file is kept.
     #[arg(long, value_name = "FILE")]
     pub(crate) write: Option<PathBuf>,
     /// Time limit for tuning.
     #[arg(long, default_value = "15m", value_parser = positive_seconds)]
     pub(crate) budget: f64,
-    /// Length of a round (default: what fits the budget, at most 3s).
+    /// Length of a round (default: what fits the budget, at most 3s); with --for snapshots, its least length.
     #[arg(long, value_parser = positive_seconds)]
     pub(crate) round: Option<f64>,
     /// Maximum number of candidates.
-    #[arg(long, default_value_t = 8, value_parser = value_parser!(u8).range(1..=8))]
+    #[arg(long, default_value_t = 16, value_parser = value_parser!(u8).range(1..=32))]
     pub(crate) candidates: u8,
     #[command(flatten)]
     pub(crate) output: ReportOutputArgs,
-    /// Options of `run` that describe your load and cluster.
+    /// Options of `run` that describe your load and cluster, and any settings to start from.
     #[arg(last = true, value_name = "RUN OPTIONS")]
     pub(crate) options: Vec<String>,
 }

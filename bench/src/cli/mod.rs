@@ -19,7 +19,7 @@ use crate::results::ReportArgs;
 pub(crate) use self::analysis::{ChildArgs, CompareArgs, FailoverArgs, FailoverFault, TuneArgs, TuningGoal};
 pub(crate) use self::hosts::{HostArgs, HostName};
 pub(crate) use self::log::LogArgs;
-pub(crate) use self::run::{ClusterArgs, LoadArgs, RunArgs, Switch};
+pub(crate) use self::run::{ClusterArgs, LoadArgs, RunArgs, SETTLE_SECONDS, Switch};
 
 /// Benchmarks for logdrive: a whole cluster, or the log, snapshots and disk in isolation.
 ///
@@ -51,7 +51,7 @@ pub(crate) enum Command {
     /// Two binaries stay up and take turns in random order until there is a verdict at 99 % confidence. Two results need at
     /// least five runs each (`run --repeat 5`).
     Compare(CompareArgs),
-    /// Find settings that beat the defaults on this machine and disk, or recommend keeping the defaults.
+    /// Find settings that beat yours, or the defaults, on this machine and disk.
     Tune(TuneArgs),
     /// Turn results into one offline HTML file, CSV or an HdrHistogram log.
     Report(ReportArgs),

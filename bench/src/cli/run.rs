@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
+use clap::builder::ArgPredicate;
 use clap::{Args, Parser, ValueEnum, value_parser};
-use logdrive_config::Preset;
-use logdrive_config::Setting;
+use logdrive_config::{Executor, Preset, Setting};
 use logdrive_wal::DiskBackend;
 
 use super::hosts::HostArgs;
@@ -13,8 +13,8 @@ use super::log::LogArgs;
 use super::units::{self, VALUE_BYTES, count, positive_seconds, seconds, size};
 use crate::latency::LatencyLimit;
 use crate::load::{
-    Arrivals, CLOSED_LOOP_CLIENTS, DATA_BYTES_MAX, KeyDistribution, OPEN_LOOP_CLIENTS, ReadMode, Sizes,
-    Workload, WriteKind, Ycsb,
+    Arrivals, CLOSED_LOOP_CLIENTS, ClientKind, DATA_BYTES_MAX, KeyDistribution, OPEN_LOOP_CLIENTS, ReadMode,
+    Sizes, Workload, WriteKind, Ycsb,
 };
 use crate::machine::{KEYS_PER_GROUP, MachineKind};
 use crate::output::ReportOutputArgs;
@@ -22,12 +22,19 @@ use crate::output::ReportOutputArgs;
 #[derive(Parser, Clone, Debug)]
 #[command(name = "run", args_override_self = true)]
 pub(crate) struct RunArgs {
-    /// Seconds to measure (default: 10; with --limit, 3 for each rate).
+    /// Measure what a program with the library's defaults gets: --state 1GiB --client any --executor glommio --pin off --turns 3,
+    /// unless you give other values. A last round measures the engine alone.
+    #[arg(long)]
+    pub(crate) library: bool,
+    /// Seconds to measure (default: 10; with --limit, 3 for each rate; with --turns, at most 1800).
     #[arg(long, value_parser = positive_seconds)]
     pub(crate) seconds: Option<f64>,
     /// Minutes to measure, instead of --seconds.
     #[arg(long, value_parser = value_parser!(u32).range(1..=10_080), conflicts_with = "seconds")]
     pub(crate) minutes: Option<u32>,
+    /// End a run once every log has freed this many times its largest size, if that comes before --seconds.
+    #[arg(long, value_parser = value_parser!(u32).range(1..=10_000), default_value_if("library", "true", "3"))]
+    pub(crate) turns: Option<u32>,
     /// Seconds under load before the measurement (default: 3; with --limit, 1).
     #[arg(long, value_parser = seconds)]
     pub(crate) warmup: Option<f64>,
@@ -100,6 +107,12 @@ pub(crate) struct LoadArgs {
     /// Clients, each with one request in flight (default: 1024; in the open loop, up to 65536).
     #[arg(long, value_parser = count::<u32>(1..=1_000_000))]
     pub(crate) clients: Option<u32>,
+    /// How the clients of a closed loop call the nodes in this process.
+    #[arg(long, value_enum, default_value_t = ClientKind::Port, default_value_if("library", "true", "any"))]
+    pub(crate) client: ClientKind,
+    /// Worker threads of the clients' tokio runtime (default: one for each CPU).
+    #[arg(long, value_name = "THREADS", value_parser = value_parser!(u16).range(1..=1024))]
+    pub(crate) client_threads: Option<u16>,
     /// Search for the highest rate that meets a latency limit such as p99=5ms, starting at --rate if given.
     #[arg(long, value_parser = units::limit)]
     pub(crate) limit: Option<LatencyLimit>,
@@ -124,12 +137,16 @@ pub(crate) struct LoadArgs {
     /// Distinct keys (default: 64 per group; fewer if their values would exceed 256 MiB).
     #[arg(long, value_parser = count::<u64>(1..=1_000_000_000))]
     pub(crate) key_count: Option<u64>,
+    /// Instead of --key-count: as many keys as make their values this large, such as 1GiB. Implies --machine kv and --preload.
+    #[arg(long, value_name = "SIZE", value_parser = units::large_size, conflicts_with = "key_count")]
+    #[arg(default_value_if("library", "true", "1GiB"))]
+    pub(crate) state: Option<u64>,
     /// Size of a value, or a range such as 100..4k to draw from uniformly.
     #[arg(long, value_parser = units::sizes, conflicts_with = "payload")]
     pub(crate) value: Option<Sizes>,
     /// The same as --value with one size.
     #[arg(long, default_value_t = 128, value_parser = size(VALUE_BYTES))]
-    #[arg(default_value_if("ycsb", clap::builder::ArgPredicate::IsPresent, "1000"))]
+    #[arg(default_value_if("ycsb", ArgPredicate::IsPresent, "1000"))]
     pub(crate) payload: u32,
     /// Generator processes that share the load; their results are merged (default: 1, or on other hosts one for each core of a node;
     /// a closed loop of uniform keys in this process needs none).
@@ -147,6 +164,9 @@ const ON_HELP: &str = "What to load: `process` (nodes in this process), `process
     cores in one thread, without executors or sockets), `dev` (a `logdrive dev` started for the run), HOST:PORT (a running \
     cluster) or redis[s]://[USER:PASSWORD@]HOST[:PORT][/DB]";
 const GENERATORS_MAX: u32 = 64;
+/// The default of `--settle`, where it applies.
+pub(crate) const SETTLE_SECONDS: f64 = 120.0;
+const TURNS_SECONDS_MAX: f64 = 1800.0;
 
 #[derive(Args, Clone, Debug, PartialEq)]
 pub(crate) struct ClusterArgs {
@@ -162,15 +182,23 @@ pub(crate) struct ClusterArgs {
     /// Raft groups.
     #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]
     pub(crate) groups: u64,
-    /// State machine of the groups (default: digest; with reads, kv).
+    /// State machine of the groups (default: digest; kv with reads, --state, --client key or a store on disk).
     #[arg(long, value_enum)]
     pub(crate) machine: Option<MachineKind>,
-    /// Entries between snapshots of a group; 0 disables both the entry and the byte trigger.
+    /// Entries between snapshots of a group; with 0, snapshots are taken only on request, so the logs fill up.
     #[arg(long, default_value_t = 10_000, value_name = "ENTRIES", value_parser = count::<u64>(0..=1 << 40))]
     pub(crate) snapshot_every: u64,
     /// Pin each executor to a CPU (auto: if there are enough).
-    #[arg(long, value_enum, default_value_t = Switch::Auto)]
+    #[arg(long, value_enum, default_value_t = Switch::Auto, default_value_if("library", "true", "off"))]
     pub(crate) pin: Switch,
+    /// What runs each core's loop: epoll, as in the server, or glommio, as in the library.
+    #[arg(
+        long,
+        default_value = "epoll",
+        value_name = "NAME",
+        default_value_if("library", "true", "glommio")
+    )]
+    pub(crate) executor: Executor,
     /// Microseconds that a pinned executor polls before it sleeps.
     #[arg(long, default_value_t = 0, value_parser = count::<u64>(0..=1_000_000))]
     pub(crate) spin_us: u64,
@@ -235,16 +263,20 @@ impl RunArgs {
 
     /// Whether neither the load nor the cluster was changed.
     pub(crate) fn is_default(&self) -> bool {
-        RunArgs::from_options(&[])
-            .is_ok_and(|defaults| self.load == defaults.load && self.cluster == defaults.cluster)
+        RunArgs::from_options(&[]).is_ok_and(|defaults| {
+            self.load == defaults.load && self.cluster == defaults.cluster && self.turns.is_none()
+        })
     }
 
     pub(crate) fn settle_seconds(&self) -> f64 {
+        if self.snapshots_are_manual() {
+            return 0.0;
+        }
         let sets_snapshots = self.cluster.set.iter().any(|key| key.table.as_deref() == Some("snapshots"));
         let is_timed = self.warmup.is_some() || self.start_at.is_some() || self.load.limit.is_some();
         let is_automatic =
             (self.is_default() || self.cluster.has_hosts || sets_snapshots) && !is_timed && !self.soak;
-        self.settle.unwrap_or(if is_automatic { 120.0 } else { 0.0 })
+        self.settle.unwrap_or(if is_automatic { SETTLE_SECONDS } else { 0.0 })
     }
 
     /// The hosts of the generators; none stands for this machine.
@@ -262,6 +294,7 @@ impl RunArgs {
 
     pub(crate) fn seconds(&self) -> f64 {
         let given = self.minutes.map(|minutes| f64::from(minutes) * 60.0).or(self.seconds);
+        let given = given.or(self.turns.map(|_| TURNS_SECONDS_MAX));
         given.unwrap_or(if self.load.limit.is_some() { 3.0 } else { 10.0 })
     }
 
@@ -281,7 +314,20 @@ impl RunArgs {
     }
 
     pub(crate) fn machine(&self) -> MachineKind {
-        self.cluster.machine.unwrap_or(if self.reads() > 0.0 { MachineKind::Kv } else { MachineKind::Digest })
+        let wants_keys = self.reads() > 0.0 || self.needs_keys();
+        self.cluster.machine.unwrap_or(if wants_keys { MachineKind::Kv } else { MachineKind::Digest })
+    }
+
+    /// Whether an option works only with the key-value machine.
+    pub(crate) fn needs_keys(&self) -> bool {
+        self.load.state.is_some() || self.load.client == ClientKind::Key || self.is_on_disk()
+    }
+
+    /// Whether every key is written before the run.
+    pub(crate) fn preloads(&self) -> bool {
+        let workload = self.workload();
+        let reads = workload.reads > 0.0 || workload.writes == WriteKind::ReadModifyWrite;
+        reads || self.load.preload || self.load.state.is_some()
     }
 
     /// The load that these arguments ask for.
@@ -292,6 +338,7 @@ impl RunArgs {
         let clients = if is_open { OPEN_LOOP_CLIENTS.min(fitting as u32) } else { CLOSED_LOOP_CLIENTS };
         // In this process every group gets a key, even if that exceeds the size bound.
         let least = if self.has_own_nodes() { groups } else { 1 };
+        let of_state = load.state.map(|bytes| bytes.div_ceil(value.min.midpoint(value.max).into()));
         Workload {
             rate: load.rate.map(|rate| rate as f64),
             arrivals: load.arrivals,
@@ -300,7 +347,10 @@ impl RunArgs {
             writes: load.writes.or(load.ycsb.map(Ycsb::writes)).unwrap_or_default(),
             read_policy: load.read_policy,
             keys: load.keys.or(load.ycsb.map(Ycsb::keys)).unwrap_or(KeyDistribution::Uniform),
-            key_count: load.key_count.unwrap_or((groups * KEYS_PER_GROUP).min(fitting).max(least)),
+            key_count: load
+                .key_count
+                .or(of_state)
+                .unwrap_or((groups * KEYS_PER_GROUP).min(fitting).max(least)),
             value,
             seed: self.seed,
             warmup: self.warmup(),

@@ -1,7 +1,9 @@
 //! `--set`, and the options that stand for keys of `node.toml`.
 
+use std::path::Path;
+
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use logdrive_config::{EngineKeys, Setting};
+use logdrive_config::{Bytes, EngineKeys, Setting};
 
 use super::run::{RunArgs, Switch};
 use crate::machine::COMMAND_BYTES;
@@ -9,6 +11,8 @@ use crate::machine::COMMAND_BYTES;
 /// The tables that the benchmark's own nodes have.
 const ENGINE_TABLES: [&str; 4] = ["timing", "log", "snapshots", "limits"];
 const NODES_MAX: usize = 9;
+/// As in `node.toml`.
+const STORE_MEMORY_BYTES_MAX: u64 = 1 << 44;
 
 impl RunArgs {
     /// Completes the options that were parsed from `words` with what follows from `--hosts` and `--set`.
@@ -66,18 +70,52 @@ impl RunArgs {
                 cluster.disk_backend =
                     super::run::disk_backend(&setting.value).map_err(|reason| anyhow!(reason))?
             }
+            "executor" => cluster.executor = setting.value.parse().map_err(|reason: &str| anyhow!(reason))?,
             _ if !has_own_nodes => return Ok(false),
+            "store.engine" => {
+                ensure!(
+                    ["memory", "disk"].contains(&&*setting.value.to_lowercase()),
+                    "expected memory or disk"
+                );
+                return Ok(false);
+            }
+            "store.memory_bytes" => return store_memory_bytes(setting).map(|_| false),
             "spin_us" => cluster.spin_us = number(0, 1_000_000)?,
             "pin_from" => (cluster.pin, cluster.pin_from) = (Switch::On, number(0, 959)? as usize),
             _ => match setting.table.as_deref() {
                 Some(table) if ENGINE_TABLES.contains(&table) => return Ok(false),
                 Some("clients" | "store" | "security") => {
-                    bail!("only the Redis node has this table: add --on dev")
+                    bail!("only the Redis node has this key: add --on dev")
                 }
                 _ => bail!("node.toml has no such key; see docs/reference/configuration.md"),
             },
         }
         Ok(true)
+    }
+
+    fn setting(&self, name: &str) -> Option<&Setting> {
+        self.cluster.set.iter().rfind(|setting| setting.name() == name)
+    }
+
+    pub(crate) fn is_on_disk(&self) -> bool {
+        self.setting("store.engine").is_some_and(|engine| engine.value.eq_ignore_ascii_case("disk"))
+    }
+
+    /// The settings of a store in `dir`.
+    pub(crate) fn store_options(&self, dir: &Path) -> Result<logdrive_store::Options> {
+        let mut options = logdrive_store::Options::new(dir);
+        options.memory_bytes =
+            self.setting("store.memory_bytes").map_or(Ok(options.memory_bytes), store_memory_bytes)?;
+        Ok(options)
+    }
+
+    /// Whether the nodes that this run starts take snapshots only on request, and need them to cut their logs.
+    pub(crate) fn snapshots_are_manual(&self) -> bool {
+        let is_manual =
+            |keys: EngineKeys| keys.core.snapshots.every_entries == 0 && keys.core.snapshots.every_bytes == 0;
+        let applies = self.has_own_nodes()
+            || self.load.on == "dev" && self.setting("snapshots.every_entries").is_some();
+        applies && !self.is_on_disk() && self.engine_keys().is_ok_and(is_manual)
     }
 
     /// The engine's settings, checked as a node would check them.
@@ -94,16 +132,32 @@ impl RunArgs {
             format!("log.segment_bytes={}", log.segment_mib << 20),
             format!("snapshots.every_entries={}", cluster.snapshot_every),
         ];
-        let is_set = |name: &str| cluster.set.iter().any(|setting| setting.name() == name);
-        let no_bytes = (cluster.snapshot_every == 0 && !is_set("snapshots.every_entries"))
+        let no_bytes = (cluster.snapshot_every == 0 && self.setting("snapshots.every_entries").is_none())
             .then_some("snapshots.every_bytes=0");
         let options = options.iter().map(String::as_str).chain(no_bytes).map(str::parse);
-        let settings =
-            options.chain(cluster.set.iter().cloned().map(Ok)).collect::<Result<Vec<Setting>, _>>();
+        let of_engine =
+            |setting: &&Setting| setting.table.as_deref().is_some_and(|table| ENGINE_TABLES.contains(&table));
+        let settings = options
+            .chain(cluster.set.iter().filter(of_engine).cloned().map(Ok))
+            .collect::<Result<Vec<Setting>, _>>();
         settings
             .and_then(|settings| EngineKeys::new(&settings, cluster.cores_per_node))
             .map_err(|reason| anyhow!(reason))
     }
+}
+
+fn store_memory_bytes(setting: &Setting) -> Result<u64> {
+    let (Bytes(bytes), least) = (
+        Bytes::parse(&setting.value).map_err(|reason| anyhow!(reason))?,
+        logdrive_store::Options::MEMORY_BYTES_MIN,
+    );
+    ensure!(
+        (least..=STORE_MEMORY_BYTES_MAX).contains(&bytes),
+        "it must be from {} to {}",
+        Bytes(least),
+        Bytes(STORE_MEMORY_BYTES_MAX)
+    );
+    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -121,7 +175,10 @@ mod tests {
         assert_eq!(run.engine_keys().unwrap().core.snapshots.files.snapshots_kept, 0);
         assert_eq!(parse("--on dev --set store.engine=disk").unwrap().cluster.set.len(), 1);
         for (line, reason) in [
-            ("--set store.engine=disk", "add --on dev"),
+            ("--set store.reserve_bytes=0", "add --on dev"),
+            ("--set store.engine=tape", "expected memory or disk"),
+            ("--set store.memory_bytes=1KiB", "it must be from 4 MiB"),
+            ("--set executor=tokio", "expected epoll or glommio"),
             ("--set core=2", "no such key"),
             ("--set snapshots.at_once=0", "it must be from 1 to 64"),
             ("--hosts a,b --nodes 3", "needs as many --hosts"),

@@ -48,7 +48,7 @@ pub(crate) fn run() -> Result<()> {
     writer.join().ok().context("the result writer panicked")?
 }
 
-fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + 'static) -> Result<()> {
+fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + Send + 'static) -> Result<()> {
     claim_cpu(job)?;
     let (mut client, mut mix) = (ClusterClient::connect(job)?, RequestMix::new(job));
     if job.preload {

@@ -133,6 +133,20 @@ impl ReadMode {
     }
 }
 
+/// How the closed-loop clients of the nodes in this process make their requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ClientKind {
+    /// In batches through a port, on the core that leads the group.
+    Port,
+    /// Tokio tasks on `propose_by`, each call on the node that leads its group.
+    Leader,
+    /// Tokio tasks on `propose_by`, each task on one node, which forwards its calls where needed.
+    Any,
+    /// Like `any`, through `for_key` of logdrive-catalog. Each group is a key range.
+    Key,
+}
+
 /// An inclusive range of sizes in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Sizes {

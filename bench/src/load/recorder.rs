@@ -1,11 +1,16 @@
 //! What a source of load reports: a slice for each second, then its totals.
 
+use std::time::Duration;
+
+use logdrive::api::{Error, Retry};
 use serde::{Deserialize, Serialize};
 
 use super::Workload;
 use crate::latency::Latencies;
 
 const SECOND_NANOS: i64 = 1_000_000_000;
+/// The pause before a retry, unless the engine names one.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(1);
 
 /// The times of a run on [`crate::clock::shared_nanos`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -101,6 +106,21 @@ pub(crate) struct Refusals {
     pub(crate) out_of_space: u64,
 }
 
+impl Refusals {
+    /// Counts an error of the engine. Returns the pause before a retry, or why the run must end.
+    #[cold]
+    pub(crate) fn count(&mut self, error: Error) -> Result<Duration, String> {
+        match error {
+            Error::Busy { .. } | Error::CommitLagging { .. } => self.busy += 1,
+            Error::NotLeader { .. } | Error::Unavailable => self.not_leader += 1,
+            Error::Indeterminate | Error::Timeout => self.unknown += 1,
+            Error::OutOfSpace { .. } => self.out_of_space += 1,
+            other => return Err(format!("a request failed: {other}")),
+        }
+        Ok(if let Retry::After(pause) = error.retry() { pause } else { RETRY_PAUSE })
+    }
+}
+
 /// Counts of a whole run, warm-up included.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -146,11 +166,11 @@ impl RunTotals {
 pub(crate) struct Recorder {
     pub(crate) window: RunWindow,
     slice: Box<Slice>,
-    emit: Box<dyn Fn(LoadEvent)>,
+    emit: Box<dyn Fn(LoadEvent) + Send>,
 }
 
 impl Recorder {
-    pub(crate) fn new(window: RunWindow, emit: impl Fn(LoadEvent) + 'static) -> Recorder {
+    pub(crate) fn new(window: RunWindow, emit: impl Fn(LoadEvent) + Send + 'static) -> Recorder {
         let slice = Box::new(Slice { second: window.second(window.start), ..Slice::default() });
         Recorder { window, slice, emit: Box::new(emit) }
     }

@@ -13,6 +13,7 @@ mod nodes;
 mod point;
 mod scaling;
 mod text;
+mod written;
 
 use anyhow::Result;
 

@@ -2,10 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::{bytes, count};
+use crate::format::{bytes, count, plural};
 
 /// A resource that is in use for this share of the time limits the throughput.
 const SATURATED_SHARE: f64 = 0.85;
+/// So does a node that slows writes for this share.
+const THROTTLED_SHARE: f64 = 0.1;
 
 /// What its source cannot tell is `None`. Shares are from 0 to 1.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -24,6 +26,22 @@ pub(crate) struct NodeFigures {
     pub(crate) log_writes_per_s: Option<f64>,
     pub(crate) log_bytes_per_s: Option<f64>,
     pub(crate) log_used_bytes: Option<u64>,
+    pub(crate) log_peak_bytes: Option<u64>,
+    pub(crate) log_budget_bytes: Option<u64>,
+    /// The space that its logs freed, over the most that they used.
+    pub(crate) log_turns: Option<f64>,
+    /// Set if a log was seen to refuse writes: what held its space, or empty.
+    pub(crate) log_full: Option<String>,
+    /// How often a group reached the limit of its own log.
+    pub(crate) group_logs_full: u64,
+    /// The share of the time in which it slowed writes so that its log would not fill, if it did.
+    pub(crate) throttled: Option<f64>,
+    /// Of the entries that it applied.
+    pub(crate) payload_bytes_per_s: Option<f64>,
+    /// Written for each purpose. `log_bytes_per_s` includes the first.
+    pub(crate) reclaim_bytes_per_s: Option<f64>,
+    pub(crate) snapshot_bytes_per_s: Option<f64>,
+    pub(crate) store_bytes_per_s: Option<f64>,
     /// The share of the allowed writes that was in flight.
     pub(crate) log_busy: Option<f64>,
     /// CPU seconds per second.
@@ -50,7 +68,7 @@ fn percent(share: f64) -> String {
 /// A column for each node, and a row for each figure that is known.
 pub(super) fn table(nodes: &[NodeFigures]) -> Vec<Vec<String>> {
     let rate = |value| bytes(value) + "/s";
-    let rows: [Row; 18] = [
+    let rows: [Row; 21] = [
         ("leaders", |node| Some(node.leaders? as f64), count),
         ("requests/s", |node| node.requests_per_s, count),
         ("elections won", |node| Some(node.elections as f64), count),
@@ -62,6 +80,9 @@ pub(super) fn table(nodes: &[NodeFigures]) -> Vec<Vec<String>> {
         ("log written", |node| node.log_bytes_per_s, rate),
         ("log busy", |node| node.log_busy, percent),
         ("log size", |node| Some(node.log_used_bytes? as f64), bytes),
+        ("log size, peak", |node| Some(node.log_peak_bytes? as f64), bytes),
+        ("log budget", |node| Some(node.log_budget_bytes? as f64), bytes),
+        ("writes slowed", |node| node.throttled, percent),
         ("snapshots taken", |node| Some(node.snapshots as f64), count),
         ("snapshots' size", |node| Some(node.snapshot_bytes? as f64), bytes),
         ("disk written", |node| node.disk_bytes_per_s, rate),
@@ -82,6 +103,36 @@ pub(super) fn table(nodes: &[NodeFigures]) -> Vec<Vec<String>> {
             .then(|| std::iter::once(label.to_owned()).chain(cells).collect())
     };
     std::iter::once(header).chain(rows.into_iter().filter_map(row)).collect()
+}
+
+/// Why the engine itself held writes back, if it did; the gravest cause first. That explains a run better than a busy resource, which
+/// may only be busy with retries. `out_of_space` counts the refusals that clients saw, which samples can miss.
+pub(super) fn held_back(nodes: &[NodeFigures], out_of_space: u64) -> Option<String> {
+    let full_log = || {
+        let (node, holder) = nodes.iter().find_map(|node| Some((&node.name, node.log_full.as_ref()?)))?;
+        Some(format!(
+            "the log of {node} was full and refused writes{}{holder}",
+            if holder.is_empty() { "" } else { ": " }
+        ))
+    };
+    let refusals = || (out_of_space > 0).then(|| "a log was full and refused writes".to_owned());
+    let full_groups = || {
+        let times = nodes.iter().map(|node| node.group_logs_full).max().filter(|times| *times > 0)?;
+        Some(format!(
+            "a group's log reached its limit {}, and refused writes until a snapshot covered it",
+            plural(times, "time")
+        ))
+    };
+    let throttle = || {
+        let shares = nodes.iter().filter_map(|node| Some((node.throttled?, &node.name)));
+        let (share, node) =
+            shares.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|most| most.0 >= THROTTLED_SHARE)?;
+        Some(format!(
+            "{node} slowed writes for {} of the time, because its log was freed too slowly: raise log.budget_bytes",
+            percent(share)
+        ))
+    };
+    full_log().or_else(refusals).or_else(full_groups).or_else(throttle)
 }
 
 /// The busiest resource in words, if the nodes tell enough.

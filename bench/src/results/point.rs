@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::figure::Figure;
 use super::nodes::NodeFigures;
+use super::written::Written;
 use crate::format::{count, micros};
 use crate::latency::Distribution;
 use crate::load::Workload;
@@ -56,6 +57,12 @@ pub(crate) struct Run {
     pub(crate) nodes: Vec<NodeFigures>,
     /// With `--restart`: from starting node 1 again after a kill until it had recovered its state.
     pub(crate) restart_seconds: Option<f64>,
+    /// The rate of the slowest whole period over the mean rate.
+    pub(crate) slowest_second_to_mean: Option<f64>,
+    pub(crate) slowest_request_to_median: Option<f64>,
+    /// Those of the node with the fewest.
+    pub(crate) log_turns: Option<f64>,
+    pub(crate) written_per_payload_byte: Option<Written>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -69,7 +76,7 @@ pub(crate) struct Period {
 }
 
 impl Run {
-    /// Derives the rate and the flags from the counts.
+    /// Derives the rate, the ratios and the flags from the counts.
     pub(crate) fn judged(mut self) -> Run {
         let seconds = self.totals.seconds;
         self.per_s = if seconds > 0.0 { self.completed as f64 / seconds } else { 0.0 };
@@ -83,6 +90,12 @@ impl Run {
             is_late && p99(&self.lateness) > p99(&self.service) && self.totals.generator_busy > 0.9;
         self.overloaded = (is_behind || self.totals.unanswered > 0) && !is_generator_slow;
         self.void = is_late && !self.overloaded;
+        let ratio = |value: f64, base: f64| (base > 0.0).then(|| value / base);
+        self.slowest_second_to_mean =
+            self.rates().into_iter().reduce(f64::min).and_then(|rate| ratio(rate, self.per_s));
+        self.slowest_request_to_median = ratio(self.latency.us.max, self.latency.us.p50);
+        self.log_turns = self.nodes.iter().filter_map(|node| node.log_turns).reduce(f64::min);
+        self.written_per_payload_byte = Written::of(&self.nodes);
         self
     }
 

@@ -1,5 +1,6 @@
 //! Results in words: the verdict, the table of points and the page for the terminal.
 
+use super::written::Written;
 use super::{Figure, Point, Results, Run, SearchSummary, nodes, scaling};
 use crate::format::{bytes, count, micros, plural};
 use crate::latency::{Distribution, Percentile};
@@ -79,6 +80,10 @@ impl Results {
         let points = self.points.iter().filter(|point| !point.extra && self.benchmark != "failover");
         let runs = points.flat_map(|point| point.runs.iter().map(move |run| (point, run)));
         let elections = runs.clone().fold(0.0, |sum, (_, run)| sum + run.elections() as f64);
+        let held_back = runs.clone().find_map(|(point, run)| {
+            let cause = nodes::held_back(&run.nodes, run.totals.refused.out_of_space)?;
+            Some(if point.label.is_empty() { cause } else { format!("{}: {cause}", point.label) })
+        });
         let swings =
             runs.filter(|(_, run)| run.offered_per_s.is_none() || run.overloaded).map(|(point, run)| {
                 let (low, high) = stats::range(&run.rates());
@@ -93,6 +98,7 @@ impl Results {
                 count(high)
             ));
         }
+        held_back.into_iter().for_each(|cause| self.warn(cause));
         if elections > 0.0 {
             self.warn(format!("{} took place during the measurement", plural(elections as u64, "election")));
         }
@@ -237,7 +243,34 @@ fn points_table(points: &[Point]) -> Vec<Vec<String>> {
             flaw(point).unwrap_or_default().to_owned(),
         ]);
     }
-    for column in (1..header.len()).rev() {
+    without_empty_columns(rows)
+}
+
+/// For a sweep: how steady each point was, and what it wrote for each byte of payload.
+fn strain_table(points: &[&Point]) -> Vec<Vec<String>> {
+    let header = ["", "slowest s/mean", "max/p50", "log turns", "written/byte: log"];
+    let mut rows =
+        vec![Vec::from_iter(header.iter().chain(&Written::NAMES[1..]).map(|name| (*name).to_owned()))];
+    for point in points {
+        let median = |of: &dyn Fn(&Run) -> Option<f64>, digits: usize| {
+            let values: Vec<f64> = point.runs.iter().filter_map(of).collect();
+            if values.is_empty() { String::new() } else { format!("{:.digits$}", stats::median(values)) }
+        };
+        let mut row = vec![
+            point.name().to_owned(),
+            median(&|run| run.slowest_second_to_mean, 2),
+            median(&|run| run.slowest_request_to_median, 0),
+            median(&|run| run.log_turns, 1),
+        ];
+        let part = |at: usize| median(&|run| Some(run.written_per_payload_byte?.parts()[at]), 2);
+        row.extend((0..Written::NAMES.len()).map(part));
+        rows.push(row);
+    }
+    Some(without_empty_columns(rows)).filter(|rows| rows[0].len() > 1).unwrap_or_default()
+}
+
+fn without_empty_columns(mut rows: Vec<Vec<String>>) -> Vec<Vec<String>> {
+    for column in (1..rows[0].len()).rev() {
         if rows[1..].iter().all(|row| row[column].is_empty()) {
             rows.iter_mut().for_each(|row| _ = row.remove(column));
         }
@@ -270,11 +303,27 @@ pub(super) fn facts(results: &Results) -> Vec<(&str, String)> {
             let (line, top) = (sparkline(&rates, SPARKLINE_COLUMNS), stats::range(&rates).1);
             rows.push(("rate", format!("{line}  up to {}/s", count(top))));
         }
-        rows.push(("elections", count(run.elections() as f64)));
+        let slowest = [
+            run.slowest_second_to_mean.map(|share| format!("second: {share:.2} of the mean rate")),
+            run.slowest_request_to_median.map(|times| format!("request: {times:.0} times the median")),
+        ];
         rows.extend(
-            nodes::bottleneck(&run.nodes, run.totals.generator_busy).map(|text| ("ran out first", text)),
+            slowest
+                .into_iter()
+                .flatten()
+                .reduce(|all, next| all + "; " + &next)
+                .map(|text| ("slowest", text)),
         );
+        rows.extend(run.written_per_payload_byte.map(|written| ("written", written.describe())));
+        rows.extend(
+            run.log_turns
+                .map(|turns| ("log turns", format!("{turns:.1} (space freed over the largest size)"))),
+        );
+        rows.push(("elections", count(run.elections() as f64)));
         let refused = run.totals.refused;
+        let space = nodes::held_back(&run.nodes, refused.out_of_space).map(|cause| format!("space; {cause}"));
+        let limit = space.or_else(|| nodes::bottleneck(&run.nodes, run.totals.generator_busy));
+        rows.extend(limit.map(|text| ("ran out first", text)));
         let [busy, moved, unknown, full] =
             [refused.busy, refused.not_leader, refused.unknown, refused.out_of_space]
                 .map(|n| count(n as f64));
@@ -287,12 +336,14 @@ pub(super) fn facts(results: &Results) -> Vec<(&str, String)> {
     rows
 }
 
-/// The command's own table, the points, any scaling, and the nodes of a single point's typical run.
+/// The command's own table, the points, any scaling, and the nodes of a single point's typical run or the strain of a sweep.
 pub(super) fn tables(results: &Results) -> Vec<Vec<Vec<String>>> {
     let mut tables = vec![results.table.clone(), points_table(&results.points)];
     tables.extend(scaling::find(&results.points).iter().map(scaling::Scaling::table));
-    if let [point] = results.main_points()[..] {
-        tables.extend(point.runs.get(point.typical()).map(|run| nodes::table(&run.nodes)));
+    match &results.main_points()[..] {
+        [point] => tables.extend(point.runs.get(point.typical()).map(|run| nodes::table(&run.nodes))),
+        points if results.benchmark == "run" => tables.push(strain_table(points)),
+        _ => {}
     }
     tables.retain(|rows| !rows.is_empty());
     tables

@@ -1,4 +1,4 @@
-//! How the main thread gives work to the clients on the nodes' executors.
+//! How the main thread gives work to the clients in this process.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
@@ -15,7 +15,7 @@ pub(super) struct Assignment {
     pub(super) window: RunWindow,
     /// Set to end the run early.
     pub(super) stop: AtomicBool,
-    /// Receives one event per core per second, so the run's length bounds the queue.
+    /// Receives one event per source per second, so the run's length bounds the queue.
     pub(super) events: Sender<LoadEvent>,
 }
 

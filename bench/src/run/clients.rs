@@ -10,13 +10,13 @@ use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::time::Duration;
 
-use logdrive::api::{Completions, Error, Retry};
+use logdrive::api::{Completions, Error};
 use logdrive::runtime::{CoreClient, Port};
 use logdrive_shard::GroupId;
 
 use super::assignment::{Assignment, AssignmentSlot};
 use crate::clock;
-use crate::load::recorder::{LoadEvent, Recorder, RunTotals};
+use crate::load::recorder::{LoadEvent, RETRY_PAUSE, Recorder, RunTotals};
 use crate::load::{Sampler, Workload};
 use crate::machine::{MachineKind, Requests};
 use crate::payload::Payloads;
@@ -26,7 +26,7 @@ const TICK: Duration = Duration::from_millis(5);
 /// The table of led groups is rebuilt at most this often: with many groups that takes a while.
 const REFRESH_NANOS: u64 = 5_000_000;
 /// The delay before a retry when this node is not the leader.
-const REPICK_NANOS: u64 = 1_000_000;
+const REPICK_NANOS: u64 = RETRY_PAUSE.as_nanos() as u64;
 /// Answer batches handled before yielding, so that reads that complete immediately cannot starve the node.
 const BATCHES_MAX: usize = 2;
 
@@ -160,21 +160,11 @@ impl ClientPool<'_> {
 
     #[cold]
     fn on_refusal(&mut self, client: usize, error: Error, now: u64) {
-        let refused = &mut self.totals.refused;
-        match error {
-            Error::Busy { .. } | Error::CommitLagging { .. } => refused.busy += 1,
-            Error::NotLeader { .. } => refused.not_leader += 1,
-            Error::Indeterminate | Error::Timeout => refused.unknown += 1,
-            Error::OutOfSpace { .. } => refused.out_of_space += 1,
-            Error::Stopped => return,
-            other => {
-                let _ = self.assignment.events.send(LoadEvent::Failed(format!("a request failed: {other}")));
-                return;
-            }
+        match self.totals.refused.count(error) {
+            Ok(pause) => self.paused.push((client, now + pause.as_nanos() as u64)),
+            Err(_) if error == Error::Stopped => {}
+            Err(reason) => _ = self.assignment.events.send(LoadEvent::Failed(reason)),
         }
-        let pause =
-            if let Retry::After(pause) = error.retry() { pause.as_nanos() as u64 } else { REPICK_NANOS };
-        self.paused.push((client, now + pause));
     }
 
     fn start(&mut self, client: usize, now: u64) {

@@ -18,14 +18,17 @@ use super::node::{BenchNode, LogPlan, NodeLauncher};
 use super::node_stats::NodeStats;
 use super::nodes::{LogCounts, NodeSet};
 use super::placement::Placement;
+use super::prepare;
 use super::sample::NodeSample;
 use super::soak::MinuteLog;
 use super::sources::{self, Sources};
+use super::tasks::TaskClients;
 use crate::cli::RunArgs;
 use crate::clock;
-use crate::load::Workload;
+use crate::format::{bytes, plural};
 use crate::load::job::GeneratorJob;
-use crate::load::recorder::Slice;
+use crate::load::recorder::{RunTotals, Slice};
+use crate::load::{ClientKind, Workload};
 use crate::progress::ProgressDisplay;
 use crate::report::{CheckReport, LogReport};
 use crate::results::Run;
@@ -35,17 +38,25 @@ use crate::usage::Usage;
 const SPACE_POLL_SECONDS: f64 = 0.06;
 const SNAPSHOT_POLL: Duration = Duration::from_millis(2);
 
+/// The way from the clients to the nodes.
+enum Load {
+    /// Clients on the executors, or generators with this job.
+    Ports(Box<GeneratorJob>),
+    Tasks(TaskClients),
+}
+
 pub(super) struct InProcessCluster<'a> {
     pub(super) arguments: &'a RunArgs,
     directory: &'a Path,
     nodes: NodeSet,
     log: LogPlan,
-    job: GeneratorJob,
+    load: Load,
     write_counts: WriteCounts,
     /// With a fixed log size, end the run before the logs fill up instead of measuring reclaim.
     pub(super) ends_when_full: bool,
     prepare_seconds: f64,
     election_seconds: f64,
+    preload_seconds: f64,
     uneven_leaders: Option<String>,
 }
 
@@ -65,18 +76,27 @@ impl<'a> InProcessCluster<'a> {
             is_restart: false,
         })?;
         let prepare_seconds = clock::since(start).as_secs_f64();
+        prepare::split_ranges(&nodes.members[0], Placement::of(&arguments.cluster), progress)?;
         let uneven_leaders = nodes.wait_until_ready(Placement::of(&arguments.cluster), progress)?;
         let election_seconds = clock::since(start).as_secs_f64() - prepare_seconds;
-        let job = sources::gateway_job(arguments, nodes.members[0].gateways[0]);
-        let mut write_counts = WriteCounts::default();
-        write_counts.add(&sources::preload(&job, arguments, progress)?);
+        let load = match nodes.members[0].gateways.first() {
+            Some(&gateway) => Load::Ports(Box::new(sources::gateway_job(arguments, gateway))),
+            None => Load::Tasks(TaskClients::new(arguments)?),
+        };
+        let (mut write_counts, start) = (WriteCounts::default(), clock::now_nanos());
+        write_counts.add(&match &load {
+            _ if !arguments.preloads() => RunTotals::default(),
+            Load::Ports(job) if arguments.load.state.is_none() => sources::preload(job, arguments, progress)?,
+            _ => prepare::preload(&nodes.members, arguments, progress)?,
+        });
         let ends_when_full = false;
         Ok(InProcessCluster {
             arguments,
             directory,
             nodes,
             log,
-            job,
+            load,
+            preload_seconds: clock::since(start).as_secs_f64(),
             write_counts,
             ends_when_full,
             prepare_seconds,
@@ -92,21 +112,44 @@ impl<'a> InProcessCluster<'a> {
     ) -> Result<(Run, Details)> {
         let (run, mut details) = self.observe(self.sources(workload)?, progress)?;
         self.write_counts.add(&run.totals);
-        if sources::needs_generators(self.arguments, workload) {
-            details.facts.push(("generators", sources::placement(&self.job, self.arguments)));
-            details.notes.push(sources::GATEWAY_NOTE);
-        } else {
-            details.notes.push(
-                "clients run on the nodes' executors and share their CPU time; each sends to groups that its \
+        if self.arguments.preloads() {
+            let (keys, seconds) = (plural(workload.key_count, "key"), self.preload_seconds);
+            let size =
+                bytes(workload.key_count as f64 * f64::from(workload.value.min.midpoint(workload.value.max)));
+            details.facts.push(("state", format!("{keys} with {size} of values, loaded in {seconds:.1} s")));
+        }
+        match &self.load {
+            Load::Tasks(tasks) => {
+                let calls = match self.arguments.load.client {
+                    ClientKind::Leader => "propose_by on the leader's node",
+                    ClientKind::Key => "for_key, forwarded where needed",
+                    _ => "propose_by, forwarded where needed",
+                };
+                details.facts.push(("clients", format!("tokio tasks on {} call {calls}", plural(tasks.threads as u64, "thread"))));
+                details.notes.push("the library retries a call for up to 10 s by itself; only its last error counts as refused");
+            }
+            Load::Ports(job) if sources::needs_generators(self.arguments, workload) => {
+                details.facts.push(("generators", sources::placement(job, self.arguments)));
+                details.notes.push(sources::GATEWAY_NOTE);
+            }
+            Load::Ports(_) => details.notes.push(
+                "clients with ports run on the nodes' executors and share their CPU time; each sends to groups that its \
                  own node leads",
-            );
+            ),
         }
         Ok((run, details))
     }
 
     fn sources(&self, workload: Workload) -> Result<Sources> {
-        if sources::needs_generators(self.arguments, workload) {
-            return Sources::generators(&self.job, workload, self.arguments);
+        match &self.load {
+            Load::Tasks(tasks) => {
+                let start = |assignment| tasks.start(assignment, &self.nodes.members, self.arguments);
+                return Sources::clients(start, tasks.threads, &[], workload, self.arguments);
+            }
+            Load::Ports(job) if sources::needs_generators(self.arguments, workload) => {
+                return Sources::generators(job, workload, self.arguments);
+            }
+            Load::Ports(_) => {}
         }
         let needs_no_leader = workload.reads == 1.0 && !workload.read_policy.needs_leader();
         let with_keys =
@@ -115,7 +158,8 @@ impl<'a> InProcessCluster<'a> {
         if needs_no_leader || weights.iter().all(|weight| *weight == 0) {
             weights.fill(1);
         }
-        Sources::clients(&self.nodes.assignments, &weights, workload, self.arguments)
+        let start = |assignment| self.nodes.assignments.issue(assignment);
+        Sources::clients(start, self.arguments.cluster.cores() as usize, &weights, workload, self.arguments)
     }
 
     /// Measures a closed loop while every node takes one snapshot after another.

@@ -4,7 +4,6 @@
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -13,6 +12,7 @@ use logdrive::core::{
     Core, CoreId, CoreOptions, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, GroupSetup, LinkId,
     PortId, Slot,
 };
+use logdrive::kv::DigestMachine;
 use logdrive_shard::{GroupId, Moment, NodeId, Random};
 use logdrive_wal::{RingDisk, RingOptions};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -26,7 +26,7 @@ use crate::format::{bytes, count, plural};
 use crate::latency::Latencies;
 use crate::load::Workload;
 use crate::load::recorder::RunTotals;
-use crate::machine::{CountingMachine, MachineKind};
+use crate::machine::CountingMachine;
 use crate::payload::Payloads;
 use crate::progress::ProgressDisplay;
 use crate::report::{self, CheckReport, LogReport};
@@ -79,7 +79,11 @@ impl DrivenCore {
     }
 
     fn applied(&self) -> u64 {
-        self.core.machine().downcast_ref::<CountingMachine>().expect("it was opened with one").applied()
+        self.core
+            .machine()
+            .downcast_ref::<CountingMachine<DigestMachine>>()
+            .expect("it was opened with one")
+            .applied()
     }
 }
 
@@ -201,7 +205,7 @@ impl<'a> Cores<'a> {
                 groups: groups.clone(),
                 settings: settings.clone(),
             };
-            let machine = CountingMachine::new(MachineKind::Digest, Arc::new(AtomicU64::new(0)));
+            let machine = CountingMachine::new(DigestMachine::new(), Arc::default());
             let now = Moment(clock.nanos());
             let disks = Disks { log: erase(log), snapshots: erase(snapshots) };
             let mut core = Core::open(now, options, disks, ErasedMachine::new(machine), &mut |_, _| ())

@@ -29,6 +29,10 @@ pub(crate) fn describe_cluster(cluster: &ClusterArgs) -> String {
     }
     let is_chosen = cluster.disk_backend != logdrive_wal::DiskBackend::Auto;
     parts.extend(is_chosen.then(|| format!("disk I/O on {}", cluster.disk_backend)));
+    parts.extend(
+        (cluster.executor != logdrive_config::Executor::default())
+            .then(|| format!("on {}", cluster.executor)),
+    );
     parts.extend(cluster.set.iter().map(ToString::to_string));
     parts.join(", ")
 }
@@ -41,6 +45,10 @@ pub(super) fn settings_fields(arguments: &RunArgs, workload: &Workload) -> Value
         "cores_per_node": cluster.cores_per_node,
         "groups": cluster.groups,
         "disk_backend": cluster.disk_backend.to_string(),
+        "executor": cluster.executor,
+        "client": arguments.load.client,
+        "store": if arguments.is_on_disk() { "disk" } else { "memory" },
+        "key_count": workload.key_count,
         "payload_bytes": workload.value.min.midpoint(workload.value.max),
         "clients": workload.clients,
         "seconds": workload.seconds,
@@ -52,6 +60,6 @@ pub(super) fn settings_fields(arguments: &RunArgs, workload: &Workload) -> Value
         "spin_us": cluster.spin_us,
         "batch_bytes_max": cluster.log.batch_bytes,
         "batch_bytes_min": cluster.log.batch_bytes_min,
-    "set": cluster.set.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "set": cluster.set.iter().map(ToString::to_string).collect::<Vec<_>>(),
     })
 }

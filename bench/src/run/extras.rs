@@ -1,4 +1,4 @@
-//! Two short rounds that show what the main figure leaves out: snapshots and the frontend.
+//! Short rounds that show what the main figure leaves out: snapshots, the frontend, and the engine alone.
 
 use std::path::{Path, PathBuf};
 
@@ -6,14 +6,16 @@ use anyhow::Result;
 
 use super::cluster::InProcessCluster;
 use super::server::Server;
-use crate::cli::{RunArgs, Switch};
+use super::target::Target;
+use crate::cli::{RunArgs, SETTLE_SECONDS, Switch, words};
 use crate::load::Workload;
 use crate::progress::ProgressDisplay;
-use crate::report;
+use crate::report::{self, CheckReport};
 use crate::results::{Point, Results, Run};
 use crate::{programs, signals, terminal};
 
 const SECONDS: f64 = 2.0;
+const ALONE_SECONDS: f64 = 20.0;
 const WARMUP: f64 = 0.5;
 const FRONTEND: &str = "frontend";
 
@@ -37,6 +39,32 @@ pub(super) fn measure_snapshots(
     add_round(results, "during snapshots", workload, run, "while every node takes snapshots back to back");
     progress.finish_step();
     Ok(())
+}
+
+/// Measures a new cluster of the same size as `run` does by default.
+pub(super) fn measure_engine_alone(
+    main: &RunArgs,
+    directory: &Path,
+    results: &mut Results,
+    progress: &mut ProgressDisplay,
+) -> Result<CheckReport> {
+    let (cluster, Workload { clients, value, .. }) = (&main.cluster, main.workload());
+    let mut arguments = RunArgs::from_options(&words(&format!(
+        "--nodes {} --cores-per-node {} --groups {} --segment-mib {} --clients {clients} --value {}..{}",
+        cluster.nodes, cluster.cores_per_node, cluster.groups, cluster.log.segment_mib, value.min, value.max
+    )))?;
+    arguments.seconds = Some(main.seconds().min(ALONE_SECONDS));
+    (arguments.warmup, arguments.requests) = (main.warmup, main.requests);
+    let (workload, mut target) = (arguments.workload(), Target::start(&arguments, directory, progress)?);
+    let settle = main.settle.unwrap_or(if main.warmup.is_some() { 0.0 } else { SETTLE_SECONDS });
+    let is_steady = target.settle(workload, 1, settle, progress)?.is_some();
+    let conditions = format!(
+        "on a new cluster with ports for clients, a checksum for a state machine and no glommio, {} its snapshots were steady",
+        if is_steady { "once" } else { "before" }
+    );
+    add_round(results, "engine alone", workload, target.measure(workload, progress)?.0, &conditions);
+    progress.finish_step();
+    target.finish()
 }
 
 /// Adds the frontend round and delivers the results. If `logdrive` has to be built, which can take minutes, the report

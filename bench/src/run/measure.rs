@@ -59,7 +59,8 @@ pub(crate) fn measure(
     while running > 0 || ended_at.is_none() {
         let now = clock::shared_nanos();
         let is_over = now >= window.end
-            || sources.requests.is_some_and(|requests| collector.whole.completed >= requests);
+            || sources.requests.is_some_and(|requests| collector.whole.completed >= requests)
+            || sources.turns.is_some_and(|turns| collector.has_turned(turns));
         if let Some(ended_at) = ended_at {
             let waited = (now - ended_at) / 1_000_000_000;
             ensure!(
@@ -98,7 +99,7 @@ struct Collector<'a> {
     /// The snapshots and elections so far, at the start of each period and at the end.
     events: Vec<(u64, u64)>,
     first: Vec<NodeSample>,
-    /// The latest, but with the highest disk use.
+    /// The latest, with the peaks of the run.
     last: Vec<NodeSample>,
     run: Run,
 }
@@ -113,15 +114,18 @@ impl Collector<'_> {
         self.observer.on_tick((now as i64 - begin as i64) as f64 / 1e9)
     }
 
+    fn has_turned(&self, turns: u32) -> bool {
+        let of_nodes = self.last.iter().zip(&self.first).filter_map(|(last, first)| last.log_turns(first));
+        of_nodes.reduce(f64::min).is_some_and(|least| least >= turns.into())
+    }
+
     fn sample(&mut self) -> Result<()> {
         let mut nodes = self.observer.samples()?;
         self.events.push((
             nodes.iter().map(|node| node.snapshots).sum(),
             nodes.iter().map(|node| node.elections).sum(),
         ));
-        for (node, before) in nodes.iter_mut().zip(&self.last) {
-            node.disk_use_bytes = node.disk_use_bytes.max(before.disk_use_bytes);
-        }
+        nodes.iter_mut().zip(&self.last).for_each(|(node, previous)| node.follow(previous));
         if self.first.is_empty() {
             self.first.clone_from(&nodes);
         }

@@ -2,7 +2,7 @@
 //!
 //! A [`target`] is a [`cluster`] in this process, its bare [`cores`], a node per [`process`] here or on other hosts, or a [`server`].
 //! [`sources`] of load are the [`clients`] on
-//! the executors or generator processes, and [`measure`] turns what they report into a run.
+//! the executors, [`tasks`] or generator processes, and [`measure`] turns what they report into a run.
 
 mod assignment;
 pub(crate) mod check;
@@ -20,6 +20,7 @@ mod node;
 mod node_stats;
 mod nodes;
 mod placement;
+mod prepare;
 pub(crate) mod process;
 pub(crate) mod sample;
 mod search;
@@ -28,6 +29,7 @@ mod server_watch;
 mod soak;
 pub(crate) mod sources;
 pub(crate) mod target;
+mod tasks;
 pub(crate) mod worker;
 
 use anyhow::{Result, ensure};
@@ -41,7 +43,7 @@ use crate::directory::DataDir;
 use crate::environment::Environment;
 use crate::format::bytes;
 use crate::latency::LatencyLimit;
-use crate::load::{CLOSED_LOOP_CLIENTS, Workload};
+use crate::load::{CLOSED_LOOP_CLIENTS, ClientKind, Workload};
 use crate::machine::MachineKind;
 use crate::progress::ProgressDisplay;
 use crate::report::{self, CheckReport};
@@ -156,14 +158,14 @@ pub(crate) fn run(plans: &mut [PointPlan]) -> Result<bool> {
     let mut sweep = Sweep {
         directory: directory.as_ref(),
         results,
-        progress: ProgressDisplay::new(steps + usize::from(has_extras)),
+        progress: ProgressDisplay::new(steps + usize::from(has_extras) + usize::from(first.library)),
         is_single: steps == 1,
         has_extras,
         details: Vec::new(),
         checks: Vec::new(),
     };
     signals::keep_results();
-    let outcome = sweep.measure_all(plans);
+    let outcome = sweep.measure_all(plans).and_then(|()| sweep.measure_engine_alone(first));
     if sweep.results.points.is_empty() {
         return outcome.and(signals::check()).map(|()| true);
     }
@@ -186,19 +188,21 @@ fn align(plans: &mut [PointPlan]) -> Result<()> {
         !varies_cluster || plans.iter().any(|plan| plan.is_local() || plan.arguments.cluster.has_hosts),
         "a running server keeps its own settings: they cannot be swept"
     );
+    let has_ports =
+        |arguments: &RunArgs| arguments.load.on == "process" && arguments.load.client == ClientKind::Port;
     let needs_generators = plans.iter().any(|PointPlan { arguments, .. }| {
-        arguments.load.on == "process" && sources::needs_generators(arguments, arguments.workload())
+        has_ports(arguments) && sources::needs_generators(arguments, arguments.workload())
     });
     let settle = plans.iter().map(|plan| plan.arguments.settle_seconds()).fold(f64::MAX, f64::min);
     for PointPlan { arguments, .. } in plans.iter_mut() {
         if arguments.settle_seconds() > settle {
             arguments.settle.get_or_insert(settle);
         }
-        if needs_generators && arguments.load.on == "process" {
+        if needs_generators && has_ports(arguments) {
             arguments.load.generators = Some(arguments.generators());
         }
     }
-    if plans.iter().any(|plan| plan.arguments.reads() > 0.0) {
+    if plans.iter().any(|plan| plan.arguments.reads() > 0.0 || plan.arguments.needs_keys()) {
         for plan in plans
             .iter_mut()
             .filter(|plan| plan.arguments.has_own_nodes() && plan.arguments.cluster.machine.is_none())
@@ -233,6 +237,20 @@ impl Sweep<'_> {
         Ok(())
     }
 
+    fn measure_engine_alone(&mut self, arguments: &RunArgs) -> Result<()> {
+        if let Some(directory) = self.directory.filter(|_| arguments.library && !signals::interrupted()) {
+            directory.clear()?;
+            let check = extras::measure_engine_alone(
+                arguments,
+                directory.path(),
+                &mut self.results,
+                &mut self.progress,
+            )?;
+            self.checks.extend((!check.ok).then_some(check));
+        }
+        Ok(())
+    }
+
     fn measure_plan(&mut self, plan: &PointPlan, is_last: bool) -> Result<()> {
         let arguments = &plan.arguments;
         self.directory.map_or(Ok(()), DataDir::clear)?;
@@ -245,7 +263,14 @@ impl Sweep<'_> {
             if let Kind::Process(cluster) = &mut target.0 {
                 cluster.ends_when_full = arguments.cluster.log.segments.is_some() && !arguments.soak;
             }
-            self.measure(&mut target, &plan.choices, arguments.workload())?;
+            let run = self.measure(&mut target, arguments, &plan.choices, arguments.workload())?;
+            if let Some((wanted, seen)) =
+                arguments.turns.zip(run.log_turns).filter(|(wanted, seen)| *seen < f64::from(*wanted))
+            {
+                self.results.warn(format!(
+                    "the run ended after {seen:.1} of {wanted} turns of the log: raise --seconds"
+                ));
+            }
         }
         if let Kind::Process(cluster) = &mut target.0
             && self.has_extras
@@ -270,7 +295,12 @@ impl Sweep<'_> {
                 "loading until snapshots are steady, for at most {seconds_max} s; --settle 0 skips this"
             ));
         }
-        match target.settle(arguments.workload(), 1, seconds_max, &self.progress)? {
+        match target.settle(
+            arguments.workload(),
+            (!arguments.is_on_disk()).into(),
+            seconds_max,
+            &self.progress,
+        )? {
             Some(seconds) if self.is_single => {
                 self.results.fact("settled", format!("after {seconds:.0} s of load"))
             }
@@ -282,10 +312,18 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    fn measure(&mut self, target: &mut Target<'_>, choices: &[String], workload: Workload) -> Result<Run> {
+    fn measure(
+        &mut self,
+        target: &mut Target<'_>,
+        arguments: &RunArgs,
+        choices: &[String],
+        workload: Workload,
+    ) -> Result<Run> {
         let (run, details) = target.measure_last(workload, &mut self.progress)?;
         let is_ours = run.nodes.iter().any(|node| node.groups.is_some());
-        if is_ours && workload.reads < 1.0 && run.nodes.iter().all(|node| node.snapshots == 0) {
+        let takes_snapshots =
+            workload.reads < 1.0 && !arguments.snapshots_are_manual() && !arguments.is_on_disk();
+        if is_ours && takes_snapshots && run.nodes.iter().all(|node| node.snapshots == 0) {
             self.results.note("no snapshot was taken while a run was measured, though a node takes them in the long run: see --settle");
         }
         self.progress.finish_step();
@@ -332,7 +370,8 @@ impl Sweep<'_> {
         for _ in 0..plan.arguments.load.steps {
             let Some(rate) = search.rate().filter(|_| !signals::interrupted()) else { break };
             let choices = [&plan.choices[..], &[format!("rate={rate}")]].concat();
-            let run = self.measure(target, &choices, Workload { rate: Some(rate), ..workload })?;
+            let run =
+                self.measure(target, &plan.arguments, &choices, Workload { rate: Some(rate), ..workload })?;
             if !signals::interrupted() {
                 let holds = !run.overloaded && Figure::Latency(limit.percentile).of(&run) <= limit.micros;
                 search.record(holds, run.void, run.overloaded);

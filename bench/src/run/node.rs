@@ -3,21 +3,28 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_lite::future::{block_on, poll_once};
 use logdrive::api::Error;
-use logdrive::core::CoreStatus;
-use logdrive::runtime::{Engine, Hooks, NodeSettings, PeerAddress, Scope, Service};
+use logdrive::core::{CoreStatus, ErasedDisk};
+use logdrive::runtime::{
+    CoreReading, Engine, Hooks, NodeSettings, PeerAddress, Scope, Service, StartOptions,
+};
+use logdrive_catalog::{CatalogService, RangeClient};
+use logdrive_config::Executor;
 use logdrive_shard::{GroupId, MemberStep, MembershipChange, NodeId};
+use logdrive_store::KvStore;
 
 use super::gateway::{self, GatewayAddresses};
 use super::members::FinalState;
 use super::placement::Placement;
 use super::sample::NodeSample;
 use crate::cli::RunArgs;
+use crate::load::ClientKind;
+use crate::machine::{Applied, State};
+use crate::slow_disk::SlowDisk;
 use crate::{clock, directory, environment, machine, space, terminal, usage};
 
 /// As on a real node, the default budget of its logs is this part of the file system, up to a cap.
@@ -79,11 +86,22 @@ pub(crate) struct BenchNode {
     pub(crate) engine: Engine,
     id: NodeId,
     placement: Placement,
+    cores: usize,
     writes_in_flight: u32,
-    /// The number of client entries that its state machines have applied, unless it has restarted.
-    applied: Option<Arc<AtomicU64>>,
-    /// By core.
+    /// The client entries that its state machines have applied since it started.
+    applied: Arc<Applied>,
+    is_restart: bool,
+    store: Option<Arc<KvStore>>,
+    /// With key ranges.
+    pub(super) ranges: Option<RangeClient>,
+    /// By core; none if the clients are tasks.
     pub(crate) gateways: Vec<SocketAddr>,
+}
+
+/// For each group, the index of the node that leads it; 0 if none does.
+pub(super) fn leader_indexes(nodes: &[BenchNode], groups: u64) -> Vec<usize> {
+    let leader = |group| nodes.iter().position(|node| node.engine.leader_of(group) == node.id);
+    (1..=groups).map(|group| leader(GroupId(group)).unwrap_or(0)).collect()
 }
 
 /// A socket for a node's peers.
@@ -92,7 +110,8 @@ pub(crate) fn listen(address: SocketAddr) -> Result<TcpListener> {
 }
 
 impl NodeLauncher<'_> {
-    /// Starts the node with this index in `peers`, with a gateway and `service` on each core.
+    /// Starts the node with this index in `peers`, with a gateway and `service` on each core. If the clients are tasks, it has
+    /// neither, like a program that only embeds the library.
     pub(crate) fn start(
         &self,
         index: usize,
@@ -108,25 +127,51 @@ impl NodeLauncher<'_> {
         let gateway: Box<Service> = Box::new(move |core| {
             Box::pin(gateway::serve(core, address, kind, placement, Arc::clone(&directory), bound.clone()))
         });
-        let applied = Arc::default();
-        let delay = cluster.slow_disk + if id.0 > placement.leading { cluster.slow_follower } else { 0.0 };
-        let (services, delay) = (vec![gateway, service], Duration::from_secs_f64(delay));
-        let mut options = logdrive::runtime::StartOptions::default();
-        options.disk_backend = cluster.disk_backend;
-        options.auto_timing = self.arguments.engine_keys()?.auto_timing;
-        let engine = machine::start_slowed(settings, kind, Arc::clone(&applied), services, delay, options)
+        let (client, cores) = (self.arguments.load.client, usize::from(cluster.cores_per_node));
+        let catalog = (client == ClientKind::Key)
+            .then(|| CatalogService::new(logdrive_catalog::Options::for_key_ranges(&settings)));
+        let (mut options, applied) = (self.options(id)?, Arc::<Applied>::default());
+        options.services = match client {
+            ClientKind::Port => vec![gateway, service],
+            _ => catalog.iter().map(CatalogService::service).collect(),
+        };
+        let store = self.arguments.store_options(&settings.dir.join("store"))?;
+        let store = self.arguments.is_on_disk().then(|| Arc::new(KvStore::new(store)));
+        let in_memory = if catalog.is_some() { State::Ranges } else { State::InMemory(kind) };
+        let state = store.clone().map_or(in_memory, State::OnDisk);
+        let engine = machine::start_with_options(settings, state, Arc::clone(&applied), options)
             .with_context(|| format!("node {} did not start", index + 1))?;
-        let gateways = (0..self.arguments.cluster.cores_per_node).map(|_| addresses.recv_timeout(LISTEN_MAX));
+        let gateways = (0..if client == ClientKind::Port { cores } else { 0 })
+            .map(|_| addresses.recv_timeout(LISTEN_MAX));
         let mut gateways = gateways.collect::<Result<Vec<_>, _>>().context("a gateway did not start")?;
         gateways.sort_unstable_by_key(|(core, _)| *core);
         Ok(BenchNode {
+            ranges: catalog.map(|catalog| catalog.client(engine.client(GroupId(1)))).transpose()?,
             engine,
             id,
             placement,
+            cores,
             writes_in_flight: cluster.log.writes_in_flight,
-            applied: (!self.is_restart).then_some(applied),
+            applied,
+            is_restart: self.is_restart,
+            store,
             gateways: gateways.into_iter().map(|(_, address)| address).collect(),
         })
+    }
+
+    fn options(&self, node: NodeId) -> Result<StartOptions> {
+        let (cluster, mut options) = (&self.arguments.cluster, StartOptions::default());
+        options.glommio = cluster.executor == Executor::Glommio;
+        options.disk_backend = cluster.disk_backend;
+        options.auto_timing = self.arguments.engine_keys()?.auto_timing;
+        let is_slow_follower = node.0 > Placement::of(cluster).leading;
+        let delay = Duration::from_secs_f64(
+            cluster.slow_disk + if is_slow_follower { cluster.slow_follower } else { 0.0 },
+        );
+        if !delay.is_zero() {
+            options.wrap_log_disk = Some(Arc::new(move |ring| ErasedDisk::new(SlowDisk::new(ring, delay))));
+        }
+        Ok(options)
     }
 
     fn settings(&self, index: usize, peers: &[SocketAddr]) -> Result<NodeSettings> {
@@ -138,8 +183,9 @@ impl NodeLauncher<'_> {
         };
         let (node, nodes) = (NodeId(index as u32 + 1), (1..).zip(peers).map(address).collect());
         let path = self.directory.join(format!("node-{node}"));
-        let mut settings =
-            NodeSettings::new(arguments.seed | 1, node, path, peers[index], nodes, cluster.groups);
+        // Key ranges are split off group 1.
+        let groups = if arguments.load.client == ClientKind::Key { 1 } else { cluster.groups };
+        let mut settings = NodeSettings::new(arguments.seed | 1, node, path, peers[index], nodes, groups);
         settings.cores = cluster.cores_per_node;
         settings.bootstrap = !self.is_restart;
         let before = if cluster.has_hosts { 0 } else { index * usize::from(cluster.cores_per_node) };
@@ -169,13 +215,14 @@ impl BenchNode {
     /// The counters of the node itself, and its machine's CPU time.
     pub(crate) fn sample(&self) -> Result<NodeSample> {
         let (cores, id) = (self.engine.meter().measure(Scope::Cores, SAMPLE_MAX).cores, self.id);
-        ensure!(cores.len() == self.gateways.len(), "a core of node {id} does not answer");
+        ensure!(cores.len() == self.cores, "a core of node {id} does not answer");
         let statuses = self.engine.status();
         let sum = |of: fn(&CoreStatus) -> u64| statuses.iter().map(of).sum::<u64>();
         let write_seconds: f64 =
             cores.iter().map(|core| core.metrics.durable_writes.sum_nanos as f64 / 1e9).sum();
         let core_seconds = usage::thread_seconds(&format!("logdrive-{id}-"));
-        let applied = self.applied.as_ref().filter(|_| sum(|core| core.snapshots_installed) == 0);
+        let has_applied_all = !self.is_restart && sum(|core| core.snapshots_installed) == 0;
+        let written = |of: fn(&CoreReading) -> u64| Some(cores.iter().map(of).sum::<u64>() as f64);
         Ok(NodeSample {
             name: format!("node {id}"),
             at: clock::now_nanos() as f64 / 1e9,
@@ -184,19 +231,36 @@ impl BenchNode {
             ),
             leaders: Some(sum(|core| core.leaders.into())),
             requests: sum(|core| core.proposals + core.reads),
-            applied: applied.map(|applied| applied.load(Ordering::Acquire)),
+            applied: has_applied_all.then(|| self.applied.entries()),
+            payload_bytes: Some(self.applied.payload_bytes() as f64),
             elections: cores.iter().map(|core| core.metrics.elections.won).sum(),
             snapshots: sum(|core| core.snapshots_written),
             snapshot_bytes: Some(sum(|core| core.snapshot_bytes)),
             log_writes: Some(sum(|core| core.log_writes) as f64),
             log_bytes: Some(sum(|core| core.log_write_bytes) as f64),
             log_used_bytes: Some(sum(|core| core.log_used_bytes)),
+            log_budget_bytes: Some(sum(|core| core.log_budget_bytes)),
+            log_full: statuses.iter().any(|core| core.log_out_of_space).then(|| self.log_held_by()),
+            throttled_seconds: Some(
+                cores.iter().map(|core| core.metrics.throttled.as_secs_f64()).sum::<f64>()
+                    / cores.len() as f64,
+            ),
+            group_logs_full: sum(|core| core.group_logs_full),
+            reclaim_written_bytes: written(|core| core.reclaim_written_bytes),
+            snapshot_written_bytes: written(|core| core.snapshot_written_bytes),
+            store_written_bytes: self.store.as_ref().map(|store| store.written_bytes() as f64),
             log_busy_seconds: Some(write_seconds / cores.len() as f64 / f64::from(self.writes_in_flight)),
             cpu_seconds: Some(core_seconds.iter().sum()),
             core_seconds,
             machine_ticks: usage::machine_ticks(),
             ..NodeSample::default()
         })
+    }
+
+    /// The engine's explanation of a full log. It takes a survey of all groups.
+    fn log_held_by(&self) -> String {
+        let cores = self.engine.meter().measure(Scope::Groups, SAMPLE_MAX).cores;
+        cores.into_iter().find_map(|core| core.survey.health.log_held_by).unwrap_or_default()
     }
 
     pub(crate) fn led(&self) -> impl Iterator<Item = GroupId> {

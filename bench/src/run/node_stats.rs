@@ -83,7 +83,9 @@ impl NodeStats<'_> {
         rows.push(("memory", format!("{} peak", bytes(environment::memory_peak_bytes() as f64))));
         rows.extend(report::log_rows(&self.log, cluster.cores().into()));
         let when = match cluster.snapshot_every {
-            0 => "only when a log grows too long".to_owned(),
+            _ if self.arguments.is_on_disk() => "only for a peer that needs one".to_owned(),
+            _ if self.arguments.snapshots_are_manual() => "only on request".to_owned(),
+            0 => "by the size of a group's log".to_owned(),
             every => format!("every {} entries of a group", count(every as f64)),
         };
         let SnapshotCounts { written, failed, bytes: size, .. } = self.snapshots;

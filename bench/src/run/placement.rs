@@ -30,14 +30,17 @@ impl Placement {
         (u64::from(node.0 - 1 + self.nodes) - first) % u64::from(self.nodes) < self.replicas.into()
     }
 
-    /// How many groups each node leads once no leader is left to move. The engine takes a group's voters in turn.
+    /// The node that leads a group once no leader is left to move. The engine takes a group's voters in turn.
+    pub(super) fn leader(self, group: GroupId) -> NodeId {
+        let voters: Vec<NodeId> =
+            (1..=self.leading).map(NodeId).filter(|&node| self.holds(node, group)).collect();
+        voters[(group.0 - 1) as usize % voters.len()]
+    }
+
+    /// How many groups each node then leads.
     pub(super) fn leaders(self) -> Vec<u64> {
         let mut leaders = vec![0; self.nodes as usize];
-        for group in 1..=self.groups {
-            let voters: Vec<u32> =
-                (1..=self.leading).filter(|&node| self.holds(NodeId(node), GroupId(group))).collect();
-            leaders[voters[(group - 1) as usize % voters.len()] as usize - 1] += 1;
-        }
+        (1..=self.groups).for_each(|group| leaders[self.leader(GroupId(group)).0 as usize - 1] += 1);
         leaders
     }
 }

@@ -9,6 +9,7 @@ use crate::usage::Traffic;
 
 /// What a source cannot tell is `None` or empty.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct NodeSample {
     pub(crate) name: String,
     /// Seconds on a clock that is the same for all samples of the node.
@@ -25,6 +26,21 @@ pub(crate) struct NodeSample {
     pub(crate) log_writes: Option<f64>,
     pub(crate) log_bytes: Option<f64>,
     pub(crate) log_used_bytes: Option<u64>,
+    /// The most that the logs have used since the run began.
+    pub(crate) log_peak_bytes: Option<u64>,
+    pub(crate) log_budget_bytes: Option<u64>,
+    /// Set if a log refuses writes, or has done so since the run began: what holds its space, if the node tells.
+    pub(crate) log_full: Option<String>,
+    /// How often a group has reached the limit of its own log.
+    pub(crate) group_logs_full: u64,
+    /// For how long its average core has slowed writes, so that its log does not fill.
+    pub(crate) throttled_seconds: Option<f64>,
+    /// Of the entries that it applied.
+    pub(crate) payload_bytes: Option<f64>,
+    /// Part of `log_bytes`.
+    pub(crate) reclaim_written_bytes: Option<f64>,
+    pub(crate) snapshot_written_bytes: Option<f64>,
+    pub(crate) store_written_bytes: Option<f64>,
     /// The time that durable writes took, divided by the number that may be in flight.
     pub(crate) log_busy_seconds: Option<f64>,
     pub(crate) cpu_seconds: Option<f64>,
@@ -39,6 +55,19 @@ pub(crate) struct NodeSample {
 }
 
 impl NodeSample {
+    /// Keeps the peaks and the trouble of the run's previous sample.
+    pub(super) fn follow(&mut self, previous: &NodeSample) {
+        self.disk_use_bytes = self.disk_use_bytes.max(previous.disk_use_bytes);
+        self.log_peak_bytes = self.log_used_bytes.max(previous.log_used_bytes).max(previous.log_peak_bytes);
+        self.log_full = self.log_full.take().or_else(|| previous.log_full.clone());
+    }
+
+    /// The space that the logs have freed since `before`, over the most that they have used. Logs that only grow have no turns.
+    pub(super) fn log_turns(&self, before: &NodeSample) -> Option<f64> {
+        let freed = |node: &NodeSample| Some((node.log_bytes? - node.log_used_bytes? as f64).max(0.0));
+        Some((freed(self)? - freed(before)?).max(0.0) / self.log_peak_bytes?.max(1) as f64)
+    }
+
     /// The figures from `before` until this sample.
     pub(super) fn since(&self, before: &NodeSample) -> NodeFigures {
         let seconds = self.at - before.at;
@@ -67,6 +96,16 @@ impl NodeSample {
             log_writes_per_s: rate(|node| node.log_writes),
             log_bytes_per_s: rate(|node| node.log_bytes),
             log_used_bytes: self.log_used_bytes,
+            log_peak_bytes: self.log_peak_bytes,
+            log_budget_bytes: self.log_budget_bytes,
+            log_turns: self.log_turns(before),
+            log_full: self.log_full.clone(),
+            group_logs_full: self.group_logs_full.saturating_sub(before.group_logs_full),
+            throttled: rate(|node| node.throttled_seconds).filter(|share| *share > 0.0),
+            payload_bytes_per_s: rate(|node| node.payload_bytes),
+            reclaim_bytes_per_s: rate(|node| node.reclaim_written_bytes),
+            snapshot_bytes_per_s: rate(|node| node.snapshot_written_bytes),
+            store_bytes_per_s: rate(|node| node.store_written_bytes),
             log_busy: rate(|node| node.log_busy_seconds),
             cpus: rate(|node| node.cpu_seconds),
             busiest_core: cores.reduce(f64::max),

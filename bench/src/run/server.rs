@@ -106,9 +106,12 @@ impl<'a> Server<'a> {
             format!("--cores={}", cluster.cores_per_node),
             format!("--timing={}", cluster.timing),
         ]);
-        // Older builds do not have the key.
+        // Older builds do not have these keys.
         if cluster.disk_backend != logdrive_wal::DiskBackend::Auto {
             command.arg(format!("--set=disk_backend={}", cluster.disk_backend));
+        }
+        if cluster.executor != logdrive_config::Executor::default() {
+            command.arg(format!("--set=executor={}", cluster.executor));
         }
         command.args(cluster.set.iter().map(|setting| format!("--set={setting}")));
         let mut dev = Child::spawn("`logdrive dev`", &mut command, Signal::TERM)?;

@@ -105,6 +105,17 @@ fn sample(connection: &mut BlockingConnection, endpoint: &Endpoint, kind: Server
         log_writes: number("log_writes"),
         log_bytes: number("log_written_bytes"),
         log_used_bytes: count("log_used_bytes").or(count("aof_current_size")),
+        log_budget_bytes: count("log_budget_bytes"),
+        log_full: (count("log_out_of_space") == Some(1))
+            .then(|| logdrive_config::printable(field(&info, "log_held_by").unwrap_or_default())),
+        group_logs_full: sum(&["group_logs_full"]),
+        throttled_seconds: number("writes_throttled_ms")
+            .zip(number("cores"))
+            .map(|(ms, cores)| ms / 1e3 / cores),
+        payload_bytes: number("applied_payload_bytes"),
+        reclaim_written_bytes: number("reclaim_written_bytes"),
+        snapshot_written_bytes: number("snapshot_written_bytes"),
+        store_written_bytes: number("store_written_bytes"),
         cpu_seconds: number("used_cpu_user").zip(number("used_cpu_sys")).map(|(user, system)| user + system),
         resident_bytes: count("used_memory_rss"),
         ..NodeSample::default()

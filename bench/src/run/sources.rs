@@ -1,4 +1,4 @@
-//! The active load sources: clients on the executors, or generator processes.
+//! The active load sources: clients in this process, or generator processes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-use super::assignment::{Assignment, AssignmentSlot};
+use super::assignment::Assignment;
 use super::placement::Placement;
 use crate::child::Child;
 use crate::cli::RunArgs;
@@ -29,6 +29,8 @@ pub(crate) struct Sources {
     pub(super) count: usize,
     /// The run ends early once this many requests have completed.
     pub(super) requests: Option<u64>,
+    /// Or once every log has made this many turns.
+    pub(super) turns: Option<u32>,
     clients: Option<(Arc<Assignment>, Receiver<LoadEvent>)>,
     /// Those that have not finished.
     generators: Vec<Child>,
@@ -63,10 +65,7 @@ pub(crate) fn preload(
     arguments: &RunArgs,
     progress: &ProgressDisplay,
 ) -> Result<RunTotals> {
-    if job.workload.reads == 0.0
-        && job.workload.writes != WriteKind::ReadModifyWrite
-        && !arguments.load.preload
-    {
+    if !arguments.preloads() {
         return Ok(RunTotals::default());
     }
     progress.status("loading the keys");
@@ -102,9 +101,10 @@ fn divide(clients: u32, weights: &[u64]) -> Vec<u32> {
 }
 
 impl Sources {
-    /// `weights` says how the clients are divided among the nodes.
+    /// Clients in this process, which report as `count` sources. `weights` says how those on the executors are divided among the nodes.
     pub(super) fn clients(
-        assignments: &AssignmentSlot,
+        start: impl FnOnce(Arc<Assignment>),
+        count: usize,
         weights: &[u64],
         workload: Workload,
         arguments: &RunArgs,
@@ -118,13 +118,13 @@ impl Sources {
             stop: false.into(),
             events,
         });
-        assignments.issue(Arc::clone(&assignment));
-        let count = arguments.cluster.cores() as usize;
+        start(Arc::clone(&assignment));
         Ok(Sources {
             workload,
             window,
             count,
             requests: arguments.requests,
+            turns: arguments.turns,
             clients: Some((assignment, receiver)),
             generators: Vec::new(),
         })
@@ -154,6 +154,7 @@ impl Sources {
             window,
             count: generators.len(),
             requests: arguments.requests,
+            turns: arguments.turns,
             clients: None,
             generators,
         })

@@ -11,11 +11,11 @@ use super::placement::Placement;
 use super::process::cluster::ProcessCluster;
 use super::server::Server;
 use crate::cli::{ClusterArgs, RunArgs, Switch};
-use crate::format::{bytes, plural};
+use crate::format::{bytes, plural, value_name};
 use crate::hosts::HostReport;
 use crate::load::endpoint::Endpoint;
-use crate::load::{ReadMode, Workload};
-use crate::machine::COMMAND_BYTES;
+use crate::load::{ClientKind, KeyDistribution, ReadMode, Workload, WriteKind};
+use crate::machine::{COMMAND_BYTES, MachineKind};
 use crate::progress::ProgressDisplay;
 use crate::report::CheckReport;
 use crate::results::Run;
@@ -23,6 +23,8 @@ use crate::{clock, environment, hosts, programs, signals};
 
 /// Memory that an executor registers with io_uring: the log's buffers and the executor's own.
 const LOCKED_BYTES_PER_CORE: u64 = 4 << 20;
+/// As for `--key-count`.
+const KEYS_MAX: u64 = 1_000_000_000;
 /// While a cluster settles, it is examined this often.
 const SETTLE_ROUND_SECONDS: f64 = 2.0;
 
@@ -179,6 +181,15 @@ pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
         !arguments.restart || load.on == "processes" && load.limit.is_none(),
         "--restart needs the benchmark's own nodes, and no --limit"
     );
+    ensure!(
+        arguments.turns.is_none() || !arguments.snapshots_are_manual() && load.on != "core",
+        "--turns needs logs that are cut: leave out --turns, or --on core and --snapshot-every 0"
+    );
+    validate_client(arguments)?;
+    ensure!(
+        arguments.workload().key_count <= KEYS_MAX,
+        "--state needs more than a billion keys: lower it, or raise --value"
+    );
     match load.on.as_str() {
         "process" | "processes" => return validate_process(arguments),
         "core" => return cores::validate(arguments).map(|()| Vec::new()),
@@ -191,14 +202,44 @@ pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
     let mut effective = RunArgs::from_options(&[])?.cluster;
     let warning = if load.on == "dev" {
         programs::find_logdrive(arguments.logdrive.as_deref())?;
-        let ClusterArgs { nodes, cores_per_node, groups, timing, set, .. } = cluster.clone();
-        effective = ClusterArgs { nodes, cores_per_node, groups, timing, set, ..effective };
-        "--on dev ignores all cluster options except --nodes, --cores-per-node, --groups, --timing and --set"
+        let ClusterArgs { nodes, cores_per_node, groups, timing, executor, set, .. } = cluster.clone();
+        effective = ClusterArgs { nodes, cores_per_node, groups, timing, executor, set, ..effective };
+        "--on dev ignores all cluster options except --nodes, --cores-per-node, --groups, --timing, --executor and --set"
     } else {
         Endpoint::parse(&load.on, load.ca.as_deref())?;
         "cluster options do not apply to a running server, which keeps its own settings"
     };
-    Ok((effective != *cluster).then(|| warning.to_owned()).into_iter().collect())
+    let mut warnings =
+        if arguments.snapshots_are_manual() { arguments.engine_keys()?.warnings } else { Vec::new() };
+    warnings.extend((effective != *cluster).then(|| warning.to_owned()));
+    Ok(warnings)
+}
+
+fn validate_client(arguments: &RunArgs) -> Result<()> {
+    let (load, workload) = (&arguments.load, arguments.workload());
+    if load.client == ClientKind::Port {
+        return Ok(());
+    }
+    let option = format!("--client {}", value_name(&load.client));
+    ensure!(
+        load.on == "process",
+        "{option} calls nodes in this process: leave out --on, --hosts and --restart"
+    );
+    ensure!(
+        load.rate.is_none() && load.limit.is_none() && load.generators.is_none(),
+        "{option} runs a closed loop: leave out --rate, --limit and --generators"
+    );
+    ensure!(
+        workload.writes == WriteKind::Update && workload.keys != KeyDistribution::Latest,
+        "{option} only reads and updates keys: choose other --writes, --keys or --ycsb"
+    );
+    let cluster = &arguments.cluster;
+    ensure!(
+        load.client != ClientKind::Key
+            || !arguments.is_on_disk() && !Placement::of(cluster).is_partial() && cluster.cores_per_node == 1,
+        "{option} keeps its ranges in memory, on one core of every node: leave out store.engine, --replicas and --cores-per-node"
+    );
+    Ok(())
 }
 
 fn validate_process(arguments: &RunArgs) -> Result<Vec<String>> {
@@ -212,6 +253,10 @@ fn validate_process(arguments: &RunArgs) -> Result<Vec<String>> {
         cluster.log.segment_mib >= least,
         "a segment must hold two values: use --segment-mib {least} or more"
     );
+    ensure!(
+        !arguments.needs_keys() || arguments.machine() == MachineKind::Kv,
+        "--state, --client key and a store on disk need keys: leave out --machine digest"
+    );
     let keys = arguments.engine_keys()?;
     let timing = &keys.core.shard;
     ensure!(
@@ -219,9 +264,21 @@ fn validate_process(arguments: &RunArgs) -> Result<Vec<String>> {
         "--rtt is longer than the election timeout of {:?}: lower it, or choose a slower --timing",
         timing.election_base
     );
-    let mut warnings = if cluster.set.is_empty() { Vec::new() } else { keys.warnings };
+    let mut warnings =
+        if cluster.set.is_empty() && !arguments.snapshots_are_manual() { Vec::new() } else { keys.warnings };
     if cluster.has_hosts {
         return Ok([warnings, host_warnings(arguments)?].concat());
+    }
+    if let Some(state) =
+        arguments.load.state.filter(|_| arguments.load.key_count.is_none() && !arguments.is_on_disk())
+    {
+        let (all, memory) = (state * u64::from(Placement::of(cluster).replicas), environment::memory_bytes());
+        ensure!(
+            all < memory,
+            "the replicas of --state need more than {}, but this machine has {}: lower it, or add --set store.engine=disk",
+            bytes(all as f64),
+            bytes(memory as f64)
+        );
     }
     let (cores, cpus) = (cluster.cores(), environment::cores());
     ensure!(

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::results::{Figures, Results};
+use super::results::{Figures, Row};
 use super::system::System;
 use crate::format::{count, escape, micros, plural};
 use crate::stats;
@@ -56,7 +56,7 @@ impl Axis {
     }
 }
 
-pub(super) fn draw(results: &Results, subtitle: &str) -> String {
+pub(super) fn draw(rows: &[Row], subtitle: &str) -> String {
     let title = "Durable writes: throughput against p99 latency";
     let mut svg = format!(
         r#"<svg xmlns="http://www.w3.org/2000/svg" class="versus" width="{WIDTH}" height="{HEIGHT}" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{title}">
@@ -67,25 +67,24 @@ pub(super) fn draw(results: &Results, subtitle: &str) -> String {
 "#
     );
     svg += &(text("title", (20.0, 30.0), title) + &text("", (20.0, 51.0), subtitle));
-    let all =
-        |figure: fn(Figures) -> f64| results.rows.iter().map(|row| figure(row.median())).collect::<Vec<_>>();
+    let all = |figure: fn(Figures) -> f64| rows.iter().map(|row| figure(row.median())).collect::<Vec<_>>();
     let y = Axis::enclosing(&all(|figures| figures.p99_us), (BOTTOM, TOP));
     svg.extend(y.ticks().map(|tick| {
         text("end", (LEFT - 8.0, y.at(tick) + 4.0), &micros(tick).replace(".00", "").replace("us", "µs"))
     }));
 
-    let panels: BTreeSet<System> = results.rows.iter().map(|row| row.system.counterpart()).collect();
+    let panels: BTreeSet<System> = rows.iter().map(|row| row.system.counterpart()).collect();
     let width = (RIGHT - LEFT + GAP) / panels.len() as f64;
     for (index, ours) in panels.into_iter().enumerate() {
         let left = LEFT + width * index as f64;
         svg += &panel(
-            results,
+            rows,
             ours,
             Axis::enclosing(&all(|figures| figures.committed_per_s), (left, left + width - GAP)),
             y,
         );
     }
-    let loads: BTreeSet<u32> = results.rows.iter().map(|row| row.clients).collect();
+    let loads: BTreeSet<u32> = rows.iter().map(|row| row.clients).collect();
     let loads: Vec<String> = loads.into_iter().map(|clients| count(clients.into())).collect();
     let lead = if loads.len() == 1 { "Clients" } else { "Clients along each line" };
     let caption = format!("Lower right is better. {lead}: {}.", loads.join("; "));
@@ -93,7 +92,7 @@ pub(super) fn draw(results: &Results, subtitle: &str) -> String {
 }
 
 /// The systems that are compared with `ours`.
-fn panel(results: &Results, ours: System, x: Axis, y: Axis) -> String {
+fn panel(rows: &[Row], ours: System, x: Axis, y: Axis) -> String {
     let (left, right) = x.pixels;
     let heading = if ours == System::Logdrive { "Libraries" } else { "Servers" };
     let mut svg = text("panel", (left, TOP - 34.0), heading);
@@ -109,7 +108,7 @@ fn panel(results: &Results, ours: System, x: Axis, y: Axis) -> String {
     svg += &text("middle", ((left + right) / 2.0, BOTTOM + 37.0), "writes per second");
 
     let systems: BTreeSet<System> =
-        results.rows.iter().map(|row| row.system).filter(|system| system.counterpart() == ours).collect();
+        rows.iter().map(|row| row.system).filter(|system| system.counterpart() == ours).collect();
     let (mut legend, mut lines) = (left + 5.0, Vec::new());
     for system in systems {
         let name = if system == System::Redis || system == System::Valkey {
@@ -120,16 +119,16 @@ fn panel(results: &Results, ours: System, x: Axis, y: Axis) -> String {
         svg += &(marker(system, "key", (legend, TOP - 18.0), &name)
             + &text("", (legend + 10.0, TOP - 14.0), &name));
         legend += 26.0 + CHARACTER * name.len() as f64;
-        lines.push(line(results, system, x, y));
+        lines.push(line(rows, system, x, y));
     }
     // logdrive is drawn last, on top.
     svg.extend(lines.into_iter().rev());
     svg
 }
 
-fn line(results: &Results, system: System, x: Axis, y: Axis) -> String {
+fn line(rows: &[Row], system: System, x: Axis, y: Axis) -> String {
     let (mut points, mut markers) = (String::new(), String::new());
-    for row in results.rows.iter().filter(|row| row.system == system) {
+    for row in rows.iter().filter(|row| row.system == system) {
         let Figures { committed_per_s, p99_us, .. } = row.median();
         let (place, load) = ((x.at(committed_per_s), y.at(p99_us)), plural(row.clients.into(), "client"));
         points += &format!("{},{} ", place.0, place.1);

@@ -15,11 +15,11 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
 pub(crate) use self::options::VersusArgs;
-use self::results::{Attempt, Conditions, Figures, Results, Row};
+use self::results::{Attempt, Conditions, Figures, Load, Results, Row};
 use self::system::{Settings, System};
 use self::trial::Contender;
 use crate::directory::DataDir;
-use crate::format::{count, micros, plural, value_name};
+use crate::format::{count, micros, value_name};
 use crate::report::{FORMAT, INTERRUPTED, machine_warnings};
 use crate::usage::Usage;
 use crate::{disk, process, programs, signals, terminal};
@@ -34,7 +34,7 @@ pub(crate) fn run(arguments: &VersusArgs) -> Result<()> {
         None => measure(arguments)?,
     };
     results.tidy();
-    if results.rows.is_empty() {
+    if results.all().next().is_none() {
         return outcome.and(Err(anyhow::anyhow!("there is no measurement to report")));
     }
     report::deliver(&results, arguments)?;
@@ -65,14 +65,15 @@ fn measure(arguments: &VersusArgs) -> Result<(Results, Result<()>)> {
         format: FORMAT,
         conditions,
         rows: Vec::new(),
+        real_rows: Vec::new(),
         warnings,
         environment,
     };
     terminal::note("running; Ctrl-C stops early and reports the results so far");
     let mut contest = Contest { arguments, contenders: &contenders, directory: directory.path(), results };
-    let outcome = BTreeSet::from_iter(&arguments.clients)
-        .into_iter()
-        .try_for_each(|&clients| contest.run_load(clients));
+    let clients = BTreeSet::from_iter(&arguments.clients);
+    let loads = |real| clients.iter().map(move |&&clients| Load { real, clients });
+    let outcome = arguments.cases().into_iter().flat_map(loads).try_for_each(|load| contest.run_load(load));
     if outcome.is_err() {
         let failed = "a measurement failed: the figures cover only part of the benchmark";
         contest.results.warnings.push(if signals::interrupted() { INTERRUPTED } else { failed }.to_owned());
@@ -83,9 +84,7 @@ fn measure(arguments: &VersusArgs) -> Result<(Results, Result<()>)> {
 /// Finds the servers and builds the rivals. A missing server is an error only if its system was asked for.
 fn contenders(arguments: &VersusArgs, warnings: &mut Vec<String>) -> Result<Vec<Contender>> {
     let (is_default, mut contenders, mut missing) = (arguments.systems.is_empty(), Vec::new(), Vec::new());
-    for &system in
-        System::value_variants().iter().filter(|system| is_default || arguments.systems.contains(system))
-    {
+    for &system in System::value_variants().iter().filter(|&&system| arguments.is_wanted(system)) {
         let (server, remedy) = match system {
             System::LogdriveServer => (
                 programs::logdrive(arguments.logdrive.as_deref())?,
@@ -140,19 +139,25 @@ struct Contest<'a> {
 
 impl Contest<'_> {
     /// Tunes each system for this load, then lets them take turns.
-    fn run_load(&mut self, clients: u32) -> Result<()> {
-        let (first_row, mut chosen) = (self.results.rows.len(), Vec::new());
-        for contender in self.contenders {
-            let (settings, tuning) = self.tune(contender, clients)?;
+    fn run_load(&mut self, load: Load) -> Result<()> {
+        let (Load { real, clients }, first_row, mut chosen) = (load, self.rows(load).len(), Vec::new());
+        for contender in
+            self.contenders.iter().filter(|contender| contender.system.takes_part(real.is_some()))
+        {
+            let (settings, tuning) = self.tune(contender, load)?;
             let system = contender.system;
-            self.results.rows.push(Row {
+            self.rows(load).push(Row {
                 system,
                 clients,
+                real,
                 settings: settings.describe(),
                 tuning,
                 rounds: Vec::new(),
             });
-            chosen.push(settings);
+            chosen.push((contender, settings));
+        }
+        if chosen.is_empty() {
+            return Ok(());
         }
         for round in 1..=self.arguments.rounds {
             let before = Usage::now();
@@ -161,16 +166,20 @@ impl Contest<'_> {
             self.results.warnings.extend(
                 busy.map(|warning| format!("before round {round} of --clients {clients}, {warning}")),
             );
-            for (row, (contender, settings)) in (first_row..).zip(self.contenders.iter().zip(&chosen)) {
-                let figures = self.trial(&format!("round {round}"), contender, clients, settings)?;
-                self.results.rows[row].rounds.push(figures);
+            for (row, (contender, settings)) in (first_row..).zip(&chosen) {
+                let figures = self.trial(&format!("round {round}"), contender, load, settings)?;
+                self.rows(load)[row].rounds.push(figures);
             }
         }
         Ok(())
     }
 
+    fn rows(&mut self, load: Load) -> &mut Vec<Row> {
+        if load.real.is_some() { &mut self.results.real_rows } else { &mut self.results.rows }
+    }
+
     /// The attempts do not count as rounds, because the best of several is partly luck.
-    fn tune(&self, contender: &Contender, clients: u32) -> Result<(Settings, Vec<Attempt>)> {
+    fn tune(&self, contender: &Contender, load: Load) -> Result<(Settings, Vec<Attempt>)> {
         let (steps, mut best, mut attempts) =
             (contender.system.tuning_steps(), Settings::default(), Vec::new());
         if self.arguments.no_tuning || steps.is_empty() {
@@ -178,7 +187,7 @@ impl Contest<'_> {
         }
         for step in std::iter::once(None).chain(steps.iter().map(Some)) {
             let settings = step.map_or_else(Settings::default, |&step| best.with(step));
-            let committed_per_s = self.trial("tuning", contender, clients, &settings)?.committed_per_s;
+            let committed_per_s = self.trial("tuning", contender, load, &settings)?.committed_per_s;
             let is_best = attempts.iter().all(|earlier: &Attempt| committed_per_s > earlier.committed_per_s);
             attempts.push(Attempt { settings: settings.describe(), committed_per_s });
             if is_best {
@@ -188,17 +197,11 @@ impl Contest<'_> {
         Ok((best, attempts))
     }
 
-    fn trial(
-        &self,
-        phase: &str,
-        contender: &Contender,
-        clients: u32,
-        settings: &Settings,
-    ) -> Result<Figures> {
+    fn trial(&self, phase: &str, contender: &Contender, load: Load, settings: &Settings) -> Result<Figures> {
         signals::check()?;
         let name = format!("{} {}", contender.system.name(), settings.describe());
-        let name = format!("{}, {}", name.trim_end(), plural(clients.into(), "client"));
-        let figures = contender.measure(self.results.conditions, clients, settings, self.directory);
+        let name = format!("{}, {}", name.trim_end(), load.describe());
+        let figures = contender.measure(self.results.conditions, load, settings, self.directory);
         signals::check()?;
         let figures =
             figures.with_context(|| format!("cannot measure {name} (--systems can leave it out)"))?;

@@ -1,20 +1,42 @@
 //! The options of `versus`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use clap::{Args, value_parser};
+use clap::{Args, ValueEnum, value_parser};
 
+use super::results::Real;
 use super::system::System;
-use crate::cli::units::{count, positive_seconds, seconds, size};
+use crate::cli::units::{count, large_size, positive_seconds, seconds, size};
 use crate::output::ReportOutputArgs;
 use crate::report::check_path;
+
+/// openraft batches only within a group, and each of three nodes should lead one.
+const FEW_GROUPS: u64 = 3;
+const KEYS_MAX: u64 = 1_000_000_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Case {
+    /// All systems. The libraries keep a checksum, and their clients run on the leaders' threads.
+    Engine,
+    /// The libraries with a key-value map of --state, and tokio tasks that write to any group.
+    Real,
+    /// The same with 3 groups, which is openraft's best case.
+    FewGroups,
+}
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct VersusArgs {
     /// Systems to run (default: all whose servers are installed).
     #[arg(long, value_enum, value_delimiter = ',')]
     pub(super) systems: Vec<System>,
+    /// What to compare, with each number of clients.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "engine,real,few-groups")]
+    cases: Vec<Case>,
+    /// The size of all values in a library's key-value map.
+    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = large_size)]
+    state: u64,
     /// Numbers of clients, each with one write in flight.
     #[arg(long, value_delimiter = ',', default_value = "1,64,1024,8192", value_parser = count::<u32>(1..=100_000))]
     pub(super) clients: Vec<u32>,
@@ -52,8 +74,10 @@ pub(crate) struct VersusArgs {
     pub(super) svg: Option<PathBuf>,
 }
 
-const MEASURING: [&str; 11] = [
+const MEASURING: [&str; 13] = [
     "systems",
+    "cases",
+    "state",
     "clients",
     "groups",
     "value",
@@ -67,10 +91,35 @@ const MEASURING: [&str; 11] = [
 ];
 
 impl VersusArgs {
+    /// `None` stands for the engine alone.
+    pub(super) fn cases(&self) -> BTreeSet<Option<Real>> {
+        let real =
+            |groups| Some(Real { groups, key_count: self.state.div_ceil(self.value.into()).max(groups) });
+        let of = |case: &Case| match case {
+            Case::Engine => None,
+            Case::Real => real(self.groups),
+            Case::FewGroups => real(FEW_GROUPS),
+        };
+        self.cases.iter().map(of).collect()
+    }
+
     pub(super) fn check(&self) -> Result<()> {
+        ensure!(
+            self.cases().iter().flatten().all(|real| real.key_count <= KEYS_MAX),
+            "--state takes more than a billion keys: lower it, or raise --value"
+        );
+        ensure!(
+            self.systems.is_empty() || self.systems.iter().any(|&system| self.is_wanted(system)),
+            "only logdrive, raft-rs and openraft have a real state: add one to --systems, or `engine` to --cases"
+        );
         let is_taken = [&self.output.html, &self.output.data.json].contains(&&self.svg);
         ensure!(self.svg.is_none() || !is_taken, "--svg names the same file as --json or --html");
         check_path("--svg", self.svg.as_deref())?;
         self.output.check()
+    }
+
+    pub(super) fn is_wanted(&self, system: System) -> bool {
+        (self.systems.is_empty() || self.systems.contains(&system))
+            && self.cases().into_iter().any(|real| system.takes_part(real.is_some()))
     }
 }

@@ -4,15 +4,17 @@ use anyhow::Result;
 
 use super::chart;
 use super::options::VersusArgs;
-use super::results::{Results, Row};
+use super::results::{Real, Results, Row};
 use crate::format::{bytes, count, elements, escape, fill_template, micros, plural};
 use crate::report::{environment_rows, footer, write_file, write_json};
 use crate::{signals, stats, terminal};
 
 const TEMPLATE: &str = include_str!("report.html");
-const NOTES: [&str; 5] = [
+const NOTES: [&str; 6] = [
     "a write counts once it is durable on two of three nodes and applied; Redis and Valkey are one server that syncs each write, \
      and the I/O limit has neither Raft nor a state machine",
+    "with real state, a library keeps a key-value map, and its clients are tokio tasks that write to any group; otherwise it keeps \
+     a checksum, and its clients run on the leaders' threads",
     "all nodes and clients share this machine's CPUs and one disk; each client waits for its answer (a closed loop)",
     "figures are medians of the rounds, and spread is the range of their rates over the median; a difference within the spread may be noise",
     "ratio is logdrive's rate over the row's: the library's for libraries, and the server's for servers",
@@ -25,7 +27,8 @@ type Table = Vec<Vec<String>>;
 pub(super) fn deliver(results: &Results, arguments: &VersusArgs) -> Result<()> {
     let mut json = serde_json::to_value(results)?;
     (json["losses"], json["interrupted"]) = (losses(results).into(), signals::interrupted().into());
-    let svg = chart::draw(results, &title(results));
+    let charted = results.cases().next().unwrap_or_default();
+    let svg = chart::draw(charted, &title(results));
     let outcomes = [
         arguments.output.data.json.as_ref().map(|path| write_json(&json, path)),
         arguments.output.html.as_ref().map(|path| write_file(path, html(results, &svg).as_bytes())),
@@ -37,9 +40,10 @@ pub(super) fn deliver(results: &Results, arguments: &VersusArgs) -> Result<()> {
 
 fn title(results: &Results) -> String {
     let (conditions, machine) = (results.conditions, &results.environment);
+    let real = results.all().next().and_then(|row| row.real);
     format!(
         "{}, values of {}; {} s after {} s of warm-up; everything on {} x {}",
-        plural(conditions.groups, "group"),
+        real.map_or(plural(conditions.groups, "group"), Real::describe),
         bytes(conditions.value_bytes.into()),
         conditions.seconds,
         conditions.warmup_seconds,
@@ -49,7 +53,7 @@ fn title(results: &Results) -> String {
 }
 
 fn verdict(results: &Results) -> String {
-    let compared = results.rows.iter().filter(|row| results.ours(row).is_some()).count();
+    let compared = results.all().filter(|row| results.ours(row).is_some()).count();
     format!(
         "logdrive loses {} of {} on throughput or p99",
         losses(results).len(),
@@ -68,13 +72,18 @@ fn losses(results: &Results) -> Vec<String> {
             .then(|| format!("p99 {} against {}", micros(theirs.p99_us), micros(ours.p99_us)));
         let figures: Vec<String> = [rate, latency].into_iter().flatten().collect();
         let (winner, loser, load) =
-            (row.system.name(), row.system.counterpart().name(), plural(row.clients.into(), "client"));
+            (row.system.name(), row.system.counterpart().name(), row.load().describe());
         (!figures.is_empty()).then(|| format!("{winner} beats {loser} with {load}: {}", figures.join("; ")))
     };
-    results.rows.iter().filter_map(loss).collect()
+    results.all().filter_map(loss).collect()
 }
 
-fn figures(results: &Results) -> Table {
+fn heading(rows: &[Row]) -> Option<String> {
+    rows.first()?.real.map(|real| format!("real state and clients, {}", real.describe()))
+}
+
+/// Of the rows of one case.
+fn figures(results: &Results, rows: &[Row]) -> Table {
     let cells = |row: &Row| {
         let median = row.median();
         let rates: Vec<f64> = row.rounds.iter().map(|round| round.committed_per_s).collect();
@@ -93,16 +102,17 @@ fn figures(results: &Results) -> Table {
         ]
     };
     let head = ["system", "clients", "writes/s", "spread", "p50", "p99", "ratio"];
-    std::iter::once(head.map(String::from).to_vec()).chain(results.rows.iter().map(cells)).collect()
+    std::iter::once(head.map(String::from).to_vec()).chain(rows.iter().map(cells)).collect()
 }
 
 /// Empty if nothing was tuned.
 fn tuning(results: &Results) -> Table {
-    let mut rows: Vec<&Row> = results.rows.iter().filter(|row| !row.tuning.is_empty()).collect();
-    rows.sort_by_key(|row| (row.system, row.clients));
+    let mut rows: Vec<&Row> = results.all().filter(|row| !row.tuning.is_empty()).collect();
+    rows.sort_by_key(|row| row.system);
     let cells = |row: &Row| {
         let rates: Vec<f64> = row.tuning.iter().map(|attempt| attempt.committed_per_s).collect();
-        let name = format!("{} {}", row.system.name(), row.settings).trim_end().to_owned();
+        let real = row.real.map(|real| format!(" ({})", real.describe())).unwrap_or_default();
+        let name = format!("{} {}", row.system.name(), row.settings).trim_end().to_owned() + &real;
         vec![name, count(row.clients.into()), count(rates[0]), count(stats::range(&rates).1)]
     };
     let head = ["settings that tuning chose", "clients", "untuned/s", "tuned/s"].map(String::from).to_vec();
@@ -111,9 +121,13 @@ fn tuning(results: &Results) -> Table {
 
 fn text(results: &Results) -> String {
     let losses: String = losses(results).iter().map(|loss| terminal::wrap("  - ", loss)).collect();
+    let case = |rows| {
+        let heading = heading(rows).map(|heading| terminal::wrap("", &heading));
+        heading.unwrap_or_default() + &terminal::table(&figures(results, rows))
+    };
     let parts = [
         terminal::wrap("", &format!("logdrive-bench versus: {}", title(results))),
-        terminal::table(&figures(results)),
+        results.cases().map(case).collect::<Vec<_>>().join("\n"),
         terminal::wrap("", &verdict(results)) + &losses,
         terminal::table(&tuning(results)),
         footer(&results.environment, &NOTES.map(String::from), &results.warnings),
@@ -128,13 +142,17 @@ fn html(results: &Results, chart: &str) -> String {
         };
         table.iter().enumerate().map(row).collect()
     };
+    let case = |case: &[Row]| {
+        let heading = elements("h3", heading(case).as_slice());
+        format!("{heading}<div class=\"scroll\"><table>{}</table></div>", rows(figures(results, case)))
+    };
     let machine =
         environment_rows(&results.environment).into_iter().map(|(label, text)| format!("{label}: {text}"));
     fill_template(TEMPLATE, |name| match name {
         "verdict" => escape(&verdict(results)),
         "warnings" => elements("li", &results.warnings),
         "chart" => chart.to_owned(),
-        "figures" => rows(figures(results)),
+        "figures" => results.cases().map(case).collect(),
         "losses" => elements("li", &losses(results)),
         "tuning" => rows(tuning(results)),
         "machine" => elements("li", &machine.clone().collect::<Vec<_>>()),

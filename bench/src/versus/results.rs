@@ -1,5 +1,6 @@
 //! What `versus` measured. This is also its JSON.
 
+use std::cmp::Reverse;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -8,6 +9,7 @@ use serde_json::Value;
 
 use super::system::System;
 use crate::environment::Environment;
+use crate::format::{count, plural};
 use crate::stats;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -15,7 +17,11 @@ pub(super) struct Results {
     pub(super) benchmark: String,
     pub(super) format: u32,
     pub(super) conditions: Conditions,
+    /// Of the engine alone, and of the servers. A system and a number of clients name one row.
     pub(super) rows: Vec<Row>,
+    /// With real state and clients.
+    #[serde(default)]
+    pub(super) real_rows: Vec<Row>,
     pub(super) warnings: Vec<String>,
     pub(super) environment: Environment,
 }
@@ -29,11 +35,40 @@ pub(super) struct Conditions {
     pub(super) seconds: f64,
 }
 
+/// A key-value map for a state machine, and tokio tasks for clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Real {
+    pub(super) groups: u64,
+    pub(super) key_count: u64,
+}
+
+/// What the systems that take turns have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Load {
+    pub(super) real: Option<Real>,
+    pub(super) clients: u32,
+}
+
+impl Real {
+    pub(super) fn describe(self) -> String {
+        format!("{} keys in {}", count(self.key_count as f64), plural(self.groups, "group"))
+    }
+}
+
+impl Load {
+    pub(super) fn describe(self) -> String {
+        let real = self.real.map(|real| format!(" and {}", real.describe()));
+        plural(self.clients.into(), "client") + &real.unwrap_or_default()
+    }
+}
+
 /// One system under one load.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Row {
     pub(super) system: System,
     pub(super) clients: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) real: Option<Real>,
     /// The options that tuning chose.
     pub(super) settings: String,
     pub(super) tuning: Vec<Attempt>,
@@ -66,6 +101,10 @@ impl Figures {
 }
 
 impl Row {
+    pub(super) fn load(&self) -> Load {
+        Load { real: self.real, clients: self.clients }
+    }
+
     pub(super) fn median(&self) -> Figures {
         let median = |figure: fn(&Figures) -> f64| stats::median(self.rounds.iter().map(figure).collect());
         Figures {
@@ -89,27 +128,37 @@ impl Results {
         let machine = |results: &Results| (results.environment.cpu_model.clone(), results.environment.cores);
         ensure!(machine(self) == machine(&other), "it is from another machine");
         // Systems are compared only if they took turns.
-        if let Some(row) =
-            other.rows.iter().find(|new| self.rows.iter().any(|old| old.clients == new.clients))
-        {
+        if let Some(row) = other.all().find(|new| self.all().any(|old| old.load() == new.load())) {
             anyhow::bail!("an earlier file also has --clients {}", row.clients);
         }
         self.rows.extend(other.rows);
+        self.real_rows.extend(other.real_rows);
         self.warnings.extend(other.warnings);
         Ok(())
     }
 
     /// Sorts the rows, and drops those without a round and repeated warnings.
     pub(super) fn tidy(&mut self) {
-        self.rows.retain(|row| !row.rounds.is_empty());
-        self.rows.sort_by_key(|row| (row.clients, row.system));
+        for rows in [&mut self.rows, &mut self.real_rows] {
+            rows.retain(|row| !row.rounds.is_empty());
+            rows.sort_by_key(|row| (Reverse(row.real), row.clients, row.system));
+        }
         self.warnings.sort();
         self.warnings.dedup();
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Row> {
+        self.rows.iter().chain(&self.real_rows)
+    }
+
+    /// The sorted rows, with a slice for each case.
+    pub(super) fn cases(&self) -> impl Iterator<Item = &[Row]> {
+        [&self.rows, &self.real_rows].into_iter().flat_map(|rows| rows.chunk_by(|a, b| a.real == b.real))
     }
 
     /// logdrive's medians under the load of a rival's row.
     pub(super) fn ours(&self, rival: &Row) -> Option<Figures> {
         let system = Some(rival.system.counterpart()).filter(|system| *system != rival.system)?;
-        self.rows.iter().find(|row| row.system == system && row.clients == rival.clients).map(Row::median)
+        self.all().find(|row| row.system == system && row.load() == rival.load()).map(Row::median)
     }
 }

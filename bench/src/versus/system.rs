@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum System {
-    /// The library, with clients on the nodes' threads.
+    /// The library.
     Logdrive,
     /// raft-rs on raft-engine, arranged as in TiKV.
     RaftRs,
@@ -44,6 +44,11 @@ impl System {
             System::Logdrive | System::RaftRs | System::Openraft | System::Limit => System::Logdrive,
             _ => System::LogdriveServer,
         }
+    }
+
+    /// Only the libraries with a state machine run with real state and clients.
+    pub(super) fn takes_part(self, is_real: bool) -> bool {
+        !is_real || matches!(self, System::Logdrive | System::RaftRs | System::Openraft)
     }
 
     /// Its program in bench/peers.

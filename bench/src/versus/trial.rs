@@ -6,10 +6,13 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 
-use super::results::{Conditions, Figures};
+use super::results::{Conditions, Figures, Load};
 use super::system::{Settings, System};
 use crate::machine::KEYS_PER_GROUP;
 use crate::process::{Process, connect, free_ports, run_load, wait_for};
+
+/// What a program gets with the library's defaults.
+const REAL_OPTIONS: &str = "--machine kv --preload --client any --executor glommio --pin off";
 
 /// A system and its programs.
 pub(super) struct Contender {
@@ -22,7 +25,7 @@ impl Contender {
     pub(super) fn measure(
         &self,
         conditions: Conditions,
-        clients: u32,
+        Load { real, clients }: Load,
         settings: &Settings,
         parent: &Path,
     ) -> Result<Figures> {
@@ -31,6 +34,7 @@ impl Contender {
             tempfile::tempdir_in(parent).with_context(|| format!("cannot write in {}", parent.display()))?;
         let (directory, mut servers) = (directory.path(), Vec::new());
         let Conditions { groups, value_bytes, warmup_seconds, seconds } = conditions;
+        let groups = real.map_or(groups, |real| real.groups);
         let target = match (self.system, &self.server) {
             (System::LogdriveServer, _) => "--on dev".to_owned(),
             (System::Etcd, Some(etcd)) => start_etcd(etcd, settings, directory, &mut servers)?,
@@ -44,6 +48,7 @@ impl Contender {
         let result = if let Some(peer) = &self.peer {
             let mut command = Command::new(peer);
             command.args(["--dir", "data"]).args(options.split_whitespace());
+            command.args(real.map(|real| format!("--key-count={}", real.key_count)));
             let process = Process::start(
                 self.system.peer().unwrap_or_default(),
                 &mut command,
@@ -52,7 +57,10 @@ impl Contender {
             )?;
             process.result(None, warmup_seconds + seconds, &mut servers)?
         } else {
-            let options = format!("{options} --key-count {}", groups * KEYS_PER_GROUP);
+            let options = match real {
+                Some(real) => format!("{options} --key-count {} {REAL_OPTIONS}", real.key_count),
+                None => format!("{options} --key-count {}", groups * KEYS_PER_GROUP),
+            };
             let logdrive = self.server.as_deref().filter(|_| self.system == System::LogdriveServer);
             run_load(&options, logdrive, directory, warmup_seconds + seconds, &mut servers)?
         };

@@ -30,7 +30,7 @@ pub struct Clients {
 impl Clients {
     /// The share of `node`, which counts from 0.
     pub fn new(load: &Load, node: usize, window: Window) -> Clients {
-        let share = |total: usize| (total + NODES - 1 - node) / NODES;
+        let share = |total: usize| total.saturating_sub(node).div_ceil(NODES);
         let first_draw = (node as u64) << 48;
         let words = (POOL_BYTES + load.value).div_ceil(8) as u64;
         Clients {

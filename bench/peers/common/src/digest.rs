@@ -1,25 +1,23 @@
-//! The state machine, and the check that all nodes applied the same entries.
+//! A summary of a group's state, and the check that all nodes applied the same entries.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use serde::{Deserialize, Serialize};
 
 use crate::load::NODES;
 
 /// Followers may learn the last commit index only from a heartbeat.
 const SETTLE_MAX: Duration = Duration::from_secs(30);
 
-/// One group's state. It does the same work per entry as logdrive's `DigestMachine`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Stands for one group's state. As a state machine, it does the same work per entry as logdrive's `DigestMachine`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest {
-    checksum: u64,
-    entries: u64,
+    pub(crate) checksum: u64,
+    pub(crate) entries: u64,
 }
 
 impl Digest {
-    /// Applies a client's entry.
-    pub fn apply(&mut self, index: u64, value: &[u8]) {
+    pub(crate) fn apply(&mut self, index: u64, value: &[u8]) {
         self.checksum = mix(mix(self.checksum ^ index) ^ u64::from(crc32c::crc32c(value)));
         self.entries += 1;
     }

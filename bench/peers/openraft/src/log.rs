@@ -125,7 +125,8 @@ mod tests {
         async fn build(&self) -> Result<(TempDir, Log, Machine), openraft::StorageError<Types>> {
             let directory = TempDir::new().unwrap();
             let writer = Writer::start(log::open(directory.path(), LogOptions::default()).unwrap());
-            Ok((directory, Log::new(writer.for_group(0)), Machine::new(writer.for_group(0))))
+            let machine = Machine::new(Default::default(), writer.for_group(0), directory.path().into(), 0);
+            Ok((directory, Log::new(writer.for_group(0)), machine))
         }
     }
 

@@ -12,6 +12,7 @@ mod writer;
 
 use std::collections::BTreeSet;
 use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,10 @@ use clap::Parser;
 use futures_util::future::try_join_all;
 use openraft::{Config, SnapshotPolicy};
 use peer_common::log::LogOptions;
-use peer_common::{Clients, Load, NODES, Outcome, Window, await_agreement, exit_on_error, finish};
+use peer_common::{
+    Caller, Clients, Load, NODES, Outcome, StateOptions, Window, await_agreement, exit_on_error, finish,
+    leader_of, run_tasks,
+};
 use tokio::runtime::{Builder, Handle};
 
 use log::Log;
@@ -40,6 +44,8 @@ struct Options {
     load: Load,
     #[command(flatten)]
     log: LogOptions,
+    #[command(flatten)]
+    state: StateOptions,
     /// Run all nodes on one tokio runtime with a thread per CPU, instead of each on a thread of its own.
     #[arg(long)]
     shared_runtime: bool,
@@ -48,10 +54,22 @@ struct Options {
     sequential: bool,
 }
 
+#[derive(Clone)]
 struct Node {
     runtime: Handle,
     groups: Arc<[Raft]>,
     machines: Vec<Machine>,
+    /// By peer.
+    links: Arc<[Option<Arc<Link>>; NODES]>,
+}
+
+impl Caller for Node {
+    async fn write(&self, group: usize, command: Bytes) -> Result<()> {
+        match &self.links[leader_of(group)] {
+            Some(link) => link.forward(group, Value(command)).await,
+            None => Ok(self.groups[group].client_write(Value(command)).await.map(drop)?),
+        }
+    }
 }
 
 /// A node's connections: those on which it calls, by peer, and those on which it answers.
@@ -77,9 +95,22 @@ fn main() -> Result<()> {
         node.runtime.block_on(elections).context("some groups elected no leader; try fewer --groups")?;
     }
 
-    let (window, mut shares) = (Window::open(&options.load), Vec::new());
+    let (outcome, cpu) = match options.state.key_count {
+        Some(key_count) => {
+            let callers = nodes.iter().map(|node| (node.runtime.clone(), node.clone()));
+            run_tasks(&options.load, key_count, callers.collect())?
+        }
+        None => run_on_leaders(&options.load, &nodes)?,
+    };
+    let digests = |id: usize| nodes[id].machines.iter().map(Machine::digest).collect();
+    finish(&options.load, &outcome, Some(cpu), await_agreement(outcome.acknowledged(), digests))
+}
+
+/// Runs clients that write only to the groups that their node leads.
+fn run_on_leaders(load: &Load, nodes: &[Node]) -> Result<(Outcome, Duration)> {
+    let (window, mut shares) = (Window::open(load), Vec::new());
     for (id, node) in nodes.iter().enumerate() {
-        let clients = Clients::new(&options.load, id, window);
+        let clients = Clients::new(load, id, window);
         let (count, clients) = (clients.count(), Arc::new(Mutex::new(clients)));
         let spawn = |_| node.runtime.spawn(write(Arc::clone(&node.groups), Arc::clone(&clients)));
         shares.push(((0..count).map(spawn).collect::<Vec<_>>(), clients));
@@ -89,11 +120,10 @@ fn main() -> Result<()> {
         nodes[0].runtime.block_on(try_join_all(tasks))?;
         outcome.add(&lock(&clients));
     }
-    let digests = |id: usize| nodes[id].machines.iter().map(Machine::digest).collect();
-    finish(&options.load, &outcome, Some(cpu), await_agreement(outcome.acknowledged(), digests))
+    Ok((outcome, cpu))
 }
 
-fn config() -> Result<Config> {
+fn config(options: &Options) -> Result<Config> {
     let config = Config {
         // The timing of the raft-rs rival. The default of 50 ms would spend much of the CPU time on heartbeats.
         heartbeat_interval: 2_000,
@@ -102,8 +132,7 @@ fn config() -> Result<Config> {
         // Appends stand in for heartbeats.
         heartbeat_min_interval: Some(2_000),
         max_payload_entries: 4096,
-        // logdrive's default.
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(10_000),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(options.state.snapshot_entries(&options.load)),
         max_in_snapshot_log_to_keep: 10_000,
         ..Config::default()
     };
@@ -130,12 +159,14 @@ fn own_runtime() -> Result<Handle> {
 }
 
 async fn start(id: usize, options: &Options, connections: Connections) -> Result<Node> {
-    let writer = Writer::start(peer_common::log::open(&options.load.create_directory(id)?, options.log)?);
+    let directory: Arc<Path> = options.load.create_directory(id)?.into();
+    let writer = Writer::start(peer_common::log::open(&directory, options.log)?);
     let links = connections.outgoing.map(|stream| stream.map(|stream| exit_on_error(Link::start(stream))));
-    let (links, config) = (Arc::new(links), Arc::new(config()?));
+    let (links, config) = (Arc::new(links), Arc::new(config(options)?));
     let (mut groups, mut machines) = (Vec::new(), Vec::new());
-    for group in 0..options.load.groups {
-        let (log, machine) = (Log::new(writer.for_group(group)), Machine::new(writer.for_group(group)));
+    for (group, state) in options.state.preload(&options.load).into_iter().enumerate() {
+        let log = Log::new(writer.for_group(group));
+        let machine = Machine::new(state, writer.for_group(group), Arc::clone(&directory), group);
         let network = Network { group, links: Arc::clone(&links), is_pipelined: !options.sequential };
         groups.push(Raft::new(id as u64, Arc::clone(&config), network, log, machine.clone()).await?);
         machines.push(machine);
@@ -145,7 +176,7 @@ async fn start(id: usize, options: &Options, connections: Connections) -> Result
         let serving = server::serve(stream, Arc::clone(&groups));
         tokio::spawn(async { exit_on_error(serving.await) });
     }
-    Ok(Node { runtime: Handle::current(), groups, machines })
+    Ok(Node { runtime: Handle::current(), groups, machines, links })
 }
 
 /// The node that initialises a group campaigns at once.

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
@@ -15,11 +16,12 @@ use openraft::raft::{
     VoteResponse,
 };
 use openraft::type_config::alias::VoteOf;
-use peer_common::{Digest, NODES, exit_on_error};
+use peer_common::{NODES, exit_on_error};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
 
 use crate::machine::Snapshot;
-use crate::types::{Types, lock};
+use crate::types::{Types, Value, lock};
 use crate::wire::{self, CallId, Outbox, Reply, Request};
 
 type RpcResult<T> = Result<T, RPCError<Types>>;
@@ -29,6 +31,7 @@ pub(crate) struct Link {
     outbox: Arc<Outbox>,
     next_call: AtomicU64,
     calls: Mutex<HashMap<CallId, UnboundedSender<Reply>>>,
+    writes: Mutex<HashMap<CallId, oneshot::Sender<()>>>,
 }
 
 /// One group's view of its node's links.
@@ -58,17 +61,32 @@ impl Link {
     /// Call this on the node's runtime.
     pub(crate) fn start(stream: std::net::TcpStream) -> Result<Arc<Link>> {
         let (outbox, mut inbox) = wire::split(stream)?;
-        let link = Arc::new(Link { outbox, next_call: AtomicU64::new(0), calls: Mutex::default() });
+        let link = Arc::new(Link {
+            outbox,
+            next_call: AtomicU64::new(0),
+            calls: Mutex::default(),
+            writes: Mutex::default(),
+        });
         let receiving = Arc::clone(&link);
         tokio::spawn(async move {
             loop {
                 let (id, reply): (CallId, Reply) = exit_on_error(inbox.receive().await);
-                if let Some(call) = lock(&receiving.calls).get(&id) {
+                if matches!(reply, Reply::Written) {
+                    let _ = lock(&receiving.writes).remove(&id).map(|write| write.send(()));
+                } else if let Some(call) = lock(&receiving.calls).get(&id) {
                     let _ = call.send(reply);
                 }
             }
         });
         Ok(link)
+    }
+
+    /// Has the peer write to a group that it leads.
+    pub(crate) async fn forward(&self, group: usize, value: Value) -> Result<()> {
+        let (id, (reply, answer)) = (self.next_call.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+        lock(&self.writes).insert(id, reply);
+        self.outbox.send(&(id, group, Request::Write(value)));
+        answer.await.context("the link has closed")
     }
 }
 
@@ -122,7 +140,7 @@ fn wrong_reply() -> NetworkError<Types> {
 }
 
 impl RaftNetworkV2<Types> for Client {
-    type SnapshotData = Digest;
+    type SnapshotData = Bytes;
 
     async fn append_entries(
         &mut self,

@@ -38,6 +38,10 @@ pub(crate) async fn serve(stream: std::net::TcpStream, groups: Arc<[Raft]>) -> R
             Request::Vote(request) => {
                 answer(raft, id, &outbox, |raft| async move { Ok(Reply::Vote(raft.vote(request).await?)) });
             }
+            Request::Write(value) => answer(raft, id, &outbox, |raft| async move {
+                raft.client_write(value).await?;
+                Ok(Reply::Written)
+            }),
             Request::Snapshot(vote, meta, snapshot) => answer(raft, id, &outbox, |raft| async move {
                 Ok(Reply::Snapshot(raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await?))
             }),

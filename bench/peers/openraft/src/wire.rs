@@ -3,13 +3,13 @@
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, ensure};
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
     VoteResponse,
 };
 use openraft::type_config::alias::{SnapshotMetaOf, VoteOf};
-use peer_common::{Digest, exit_on_error};
+use peer_common::exit_on_error;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::Notify;
 
-use crate::types::{Types, lock};
+use crate::types::{Types, Value, lock};
 
 const HEADER_BYTES: usize = 4;
 const READ_BYTES: usize = 256 << 10;
@@ -30,9 +30,11 @@ pub(crate) type CallId = u64;
 pub(crate) enum Request {
     Append(AppendEntriesRequest<Types>),
     Vote(VoteRequest<Types>),
-    Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, Digest),
+    Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, Bytes),
     StreamItem(AppendEntriesRequest<Types>),
     StreamEnd,
+    /// A client's write, forwarded to the leader.
+    Write(Value),
 }
 
 /// Travels as `(CallId, Reply)`.
@@ -43,6 +45,7 @@ pub(crate) enum Reply {
     Snapshot(SnapshotResponse<Types>),
     StreamItem(StreamAppendResult<Types>),
     StreamEnd,
+    Written,
 }
 
 /// The sending half. Messages that are queued together leave in one write.

@@ -1,7 +1,9 @@
 //! What a store thread receives and reports.
 
+use bytes::Bytes;
 use crossbeam_channel::Sender;
 use peer_common::{Clients, Digest};
+use tokio::sync::oneshot;
 
 use crate::network::Messages;
 use crate::writer::WriteTask;
@@ -11,6 +13,17 @@ pub(crate) enum Event {
     /// Tasks come back in the order of their submission.
     Persisted(Box<WriteTask>),
     Start(Box<Clients>),
+    /// From a task, for any group.
+    Write {
+        group: usize,
+        command: Bytes,
+        reply: oneshot::Sender<()>,
+    },
+    /// A snapshot that covers the entries up to this index is durable.
+    Snapshotted {
+        group: usize,
+        index: u64,
+    },
     /// Asks for the groups' digests, and has leaders announce their commit index.
     Inspect(Sender<Vec<Digest>>),
 }

@@ -1,23 +1,43 @@
 //! Loopback TCP between the nodes: one connection per pair, and one frame per turn and peer.
 //!
-//! A frame is its length as a little-endian `u32`, then for each message a varint group and a length-delimited `eraftpb.Message`.
+//! A frame is its length as a little-endian `u32`, then its items. Each begins with a varint, which is its group times four plus its kind.
 
 use std::io::{BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use crossbeam_channel::Sender;
-use peer_common::{NODES, exit_on_error};
+use peer_common::{NODES, exit_on_error, leader_of};
 use protobuf::{CodedInputStream, CodedOutputStream, Message as _};
 use raft::eraftpb::Message;
 
 const HEADER_BYTES: usize = 4;
 const READ_BYTES: usize = 256 << 10;
+const RAFT: u32 = 0;
+const CALL: u32 = 1;
+const ANSWER: u32 = 2;
 
-/// Messages with their groups.
-pub(crate) type Messages = Vec<(usize, Message)>;
+/// Items with their groups.
+pub(crate) type Messages = Vec<(usize, Item)>;
+
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most items are Raft's, and a box would cost each an allocation"
+)]
+pub(crate) enum Item {
+    Raft(Message),
+    /// A write that `node` forwards to the leader. raft-rs can forward proposals itself, but returns no answer.
+    Call {
+        node: usize,
+        call: usize,
+        command: Bytes,
+    },
+    Answer {
+        call: usize,
+    },
+}
 
 /// A node's connections, by peer. Its store and its writer both send on them.
 pub(crate) type Links = [Option<Arc<Mutex<TcpStream>>>; NODES];
@@ -29,16 +49,35 @@ pub(crate) struct Frames([Vec<u8>; NODES]);
 impl Frames {
     pub(crate) fn push(&mut self, group: usize, messages: &[Message]) -> Result<()> {
         for message in messages {
-            let (frame, size) = (&mut self.0[message.to as usize - 1], message.compute_size());
-            frame.resize(frame.len().max(HEADER_BYTES), 0);
-            frame.reserve(size as usize + 16);
-            let mut output = CodedOutputStream::vec(frame);
-            output.write_raw_varint32(group as u32)?;
+            let size = message.compute_size();
+            let mut output = self.begin(message.to as usize - 1, group, RAFT, size as usize)?;
             output.write_raw_varint32(size)?;
             message.write_to_with_cached_sizes(&mut output)?;
             output.flush()?;
         }
         Ok(())
+    }
+
+    pub(crate) fn push_call(&mut self, group: usize, node: usize, call: usize, command: &[u8]) -> Result<()> {
+        let mut output = self.begin(leader_of(group), group, CALL, command.len())?;
+        output.write_raw_varint32((call * NODES + node) as u32)?;
+        output.write_bytes_no_tag(command)?;
+        Ok(output.flush()?)
+    }
+
+    pub(crate) fn push_answer(&mut self, node: usize, call: usize) -> Result<()> {
+        let mut output = self.begin(node, 0, ANSWER, 0)?;
+        output.write_raw_varint32(call as u32)?;
+        Ok(output.flush()?)
+    }
+
+    fn begin(&mut self, peer: usize, group: usize, kind: u32, bytes: usize) -> Result<CodedOutputStream<'_>> {
+        let frame = &mut self.0[peer];
+        frame.resize(frame.len().max(HEADER_BYTES), 0);
+        frame.reserve(bytes + 16);
+        let mut output = CodedOutputStream::vec(frame);
+        output.write_raw_varint32(group as u32 * 4 + kind)?;
+        Ok(output)
     }
 
     pub(crate) fn send(&mut self, links: &Links) -> Result<()> {
@@ -83,7 +122,21 @@ fn receive(input: &mut impl Read) -> Result<Messages> {
     let body = Bytes::from(body);
     let (mut input, mut messages) = (CodedInputStream::from_carllerche_bytes(&body), Vec::new());
     while !input.eof()? {
-        messages.push((input.read_raw_varint32()? as usize, input.read_message()?));
+        let tag = input.read_raw_varint32()?;
+        let item = match tag % 4 {
+            RAFT => Item::Raft(input.read_message()?),
+            CALL => {
+                let number = input.read_raw_varint32()? as usize;
+                Item::Call {
+                    node: number % NODES,
+                    call: number / NODES,
+                    command: input.read_carllerche_bytes()?,
+                }
+            }
+            ANSWER => Item::Answer { call: input.read_raw_varint32()? as usize },
+            kind => bail!("a frame has an item of the unknown kind {kind}"),
+        };
+        messages.push((tag as usize / 4, item));
     }
     Ok(messages)
 }

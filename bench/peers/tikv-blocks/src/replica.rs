@@ -1,24 +1,27 @@
 //! One group on one node.
 
 use std::collections::VecDeque;
-use std::time::Instant;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use peer_common::Digest;
+use peer_common::State;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, RawNode, StateRole};
 
+use crate::calls::Waiter;
 use crate::storage::EntryCache;
 
 pub(crate) struct Replica {
     pub(crate) raft: RawNode<EntryCache>,
-    pub(crate) digest: Digest,
-    applied: u64,
+    pub(crate) state: State,
+    pub(crate) applied: u64,
+    /// The applied index of the last snapshot that was begun, and of the last that is durable.
+    pub(crate) snapshot_begun: u64,
+    pub(crate) snapshot_durable: u64,
     /// The proposals of this turn.
     proposals: Vec<Entry>,
-    /// When each unanswered proposal was sent, in log order.
-    sent: VecDeque<Instant>,
+    /// One for each unanswered proposal, in log order.
+    waiters: VecDeque<Waiter>,
     /// The number of the last `Ready` that is being written, or 0.
     pub(crate) writing: u64,
     pub(crate) is_marked: bool,
@@ -26,7 +29,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn new(node: usize, logger: &slog::Logger) -> Result<Replica> {
+    pub(crate) fn new(node: usize, state: State, logger: &slog::Logger) -> Result<Replica> {
         let config = Config {
             id: node as u64 + 1,
             election_tick: 10,
@@ -42,10 +45,12 @@ impl Replica {
         };
         Ok(Replica {
             raft: RawNode::new(&config, EntryCache::default(), logger)?,
-            digest: Digest::default(),
+            state,
             applied: 0,
+            snapshot_begun: 0,
+            snapshot_durable: 0,
             proposals: Vec::new(),
-            sent: VecDeque::new(),
+            waiters: VecDeque::new(),
             writing: 0,
             is_marked: false,
             has_unsaved_state: false,
@@ -56,9 +61,9 @@ impl Replica {
         self.raft.raft.state == StateRole::Leader
     }
 
-    pub(crate) fn queue(&mut self, data: Bytes, now: Instant) {
+    pub(crate) fn queue(&mut self, data: Bytes, waiter: Waiter) {
         self.proposals.push(Entry { data, ..Entry::default() });
-        self.sent.push_back(now);
+        self.waiters.push_back(waiter);
     }
 
     /// Proposes the queued entries in one message, so that each follower gets one append.
@@ -71,13 +76,13 @@ impl Replica {
         self.raft.step(message).context("a proposal was dropped")
     }
 
-    /// Applies committed entries. On the leader, adds to `answered` when each was sent.
-    pub(crate) fn apply(&mut self, entries: &[Entry], answered: &mut Vec<Instant>) {
+    /// Applies committed entries. On the leader, adds their waiters to `answered`.
+    pub(crate) fn apply(&mut self, entries: &[Entry], answered: &mut Vec<Waiter>) {
         for entry in entries {
             self.applied = entry.index;
             if !entry.data.is_empty() {
-                self.digest.apply(entry.index, &entry.data);
-                answered.extend(self.sent.pop_front());
+                self.state.apply(entry.index, &entry.data);
+                answered.extend(self.waiters.pop_front());
             }
         }
     }

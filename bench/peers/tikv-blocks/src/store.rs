@@ -8,12 +8,16 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender};
 use peer_common::log::Entries;
-use peer_common::{Clients, NODES, leader_of};
+use peer_common::{Clients, NODES, State, leader_of};
 use raft_engine::Command;
+use slab::Slab;
+use tokio::sync::oneshot;
 
+use crate::calls::Waiter;
 use crate::event::{Event, Notice};
-use crate::network::{Frames, Links};
+use crate::network::{Frames, Item, Links};
 use crate::replica::Replica;
+use crate::snapshots::Snapshots;
 use crate::writer::{WriteTask, Writer};
 
 /// TiKV's default, which makes a heartbeat every 2 s and an election timeout of 10 s.
@@ -41,15 +45,19 @@ pub(crate) struct Store {
     clients: Option<Box<Clients>>,
     /// The clients that have not had their last answer.
     active_clients: usize,
-    /// When each write that this turn has applied was sent.
-    answered: Vec<Instant>,
+    /// Those of the writes that this turn has applied.
+    answered: Vec<Waiter>,
+    /// The tasks that wait for another node, by the number of their call.
+    forwarded: Slab<oneshot::Sender<()>>,
+    snapshots: Snapshots,
     notices: Sender<Notice>,
 }
 
 impl Store {
     pub(crate) fn new(
         node: usize,
-        groups: usize,
+        states: Vec<State>,
+        snapshots: Snapshots,
         writer: Writer,
         links: Links,
         notices: Sender<Notice>,
@@ -57,7 +65,10 @@ impl Store {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         Ok(Store {
             node,
-            replicas: (0..groups).map(|_| Replica::new(node, &logger)).collect::<Result<_>>()?,
+            replicas: states
+                .into_iter()
+                .map(|state| Replica::new(node, state, &logger))
+                .collect::<Result<_>>()?,
             marked: Vec::new(),
             unsaved: Vec::new(),
             campaigns: 0,
@@ -69,6 +80,8 @@ impl Store {
             clients: None,
             active_clients: 0,
             answered: Vec::new(),
+            forwarded: Slab::new(),
+            snapshots,
             notices,
         })
     }
@@ -82,7 +95,7 @@ impl Store {
         let (mut next_tick, mut ticks) = (Instant::now() + TICK, 0);
         loop {
             let first = if self.marked.is_empty() { events.recv_deadline(next_tick).ok() } else { None };
-            first.into_iter().chain(events.try_iter()).for_each(|event| self.on_event(event));
+            first.into_iter().chain(events.try_iter()).try_for_each(|event| self.on_event(event))?;
             let now = Instant::now();
             if now >= next_tick {
                 (next_tick, ticks) = (now + TICK, ticks + 1);
@@ -100,12 +113,16 @@ impl Store {
         replica
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: Event) -> Result<()> {
         match event {
-            // Raft drops a message that it rejects.
-            Event::Messages(messages) => {
-                messages.into_iter().for_each(|(group, message)| _ = self.mark(group).raft.step(message));
+            Event::Messages(items) => items.into_iter().for_each(|(group, item)| self.on_item(group, item)),
+            Event::Write { group, command, reply } if leader_of(group) == self.node => {
+                self.mark(group).queue(command, Waiter::Task(reply));
             }
+            Event::Write { group, command, reply } => {
+                self.frames.push_call(group, self.node, self.forwarded.insert(reply), &command)?;
+            }
+            Event::Snapshotted { group, index } => self.replicas[group].snapshot_durable = index,
             Event::Persisted(mut task) => {
                 for (group, number) in task.readies.drain(..) {
                     let replica = self.mark(group);
@@ -125,8 +142,20 @@ impl Store {
             }
             Event::Inspect(reply) => {
                 (0..self.replicas.len()).for_each(|group| self.mark(group).raft.ping());
-                let _ = reply.send(self.replicas.iter().map(|replica| replica.digest).collect());
+                let _ = reply.send(self.replicas.iter().map(|replica| replica.state.digest()).collect());
             }
+        }
+        Ok(())
+    }
+
+    fn on_item(&mut self, group: usize, item: Item) {
+        match item {
+            // Raft drops a message that it rejects.
+            Item::Raft(message) => _ = self.mark(group).raft.step(message),
+            Item::Call { node, call, command } => {
+                self.mark(group).queue(command, Waiter::Peer { node, call })
+            }
+            Item::Answer { call } => _ = self.forwarded.try_remove(call).map(|reply| reply.send(())),
         }
     }
 
@@ -137,7 +166,9 @@ impl Store {
             }
         }
         for group in (ticks % COMPACTION_TICKS..self.replicas.len()).step_by(COMPACTION_TICKS) {
-            let index = self.replicas[group].last_needless();
+            let replica = &self.replicas[group];
+            let covered = if replica.state.has_keys() { replica.snapshot_durable } else { u64::MAX };
+            let index = replica.last_needless().min(covered);
             self.task.batch.add_command(group as u64 + 1, Command::Compact { index });
         }
     }
@@ -146,6 +177,11 @@ impl Store {
         let mut marked = std::mem::take(&mut self.marked);
         marked.drain(..).try_for_each(|group| self.collect_ready(group))?;
         self.marked = marked;
+        for waiter in &self.answered {
+            if let Waiter::Peer { node, call } = *waiter {
+                self.frames.push_answer(node, call)?;
+            }
+        }
         self.frames.send(&self.links)?;
         self.answer_clients();
         // A new commit index alone needs no sync, so it waits for the next write that does.
@@ -160,7 +196,7 @@ impl Store {
         if !self.task.batch.is_empty() || !self.task.readies.is_empty() {
             let task = std::mem::replace(&mut self.task, self.spare_tasks.pop().unwrap_or_default());
             if let Some(task) = self.writer.submit(task)? {
-                self.on_event(Event::Persisted(task));
+                self.on_event(Event::Persisted(task))?;
             }
         }
         Ok(())
@@ -187,6 +223,7 @@ impl Store {
         // A leader's messages may leave before its own entries are durable.
         self.frames.push(group, ready.messages())?;
         replica.apply(&ready.take_committed_entries(), &mut self.answered);
+        self.snapshots.maybe_take(group, replica);
         if ready.hs().is_some() && !std::mem::replace(&mut replica.has_unsaved_state, true) {
             self.unsaved.push(group);
         }
@@ -211,23 +248,26 @@ impl Store {
     }
 
     fn answer_clients(&mut self) {
-        let Some(mut clients) = self.clients.take() else { return };
-        let now = Instant::now();
-        while let Some(sent) = self.answered.pop() {
-            if clients.on_answer(sent, now) {
-                self.send_write(&mut clients, now);
-            } else {
-                self.active_clients -= 1;
+        let (mut clients, now) = (self.clients.take(), Instant::now());
+        let mut answered = std::mem::take(&mut self.answered);
+        for waiter in answered.drain(..) {
+            match (waiter, &mut clients) {
+                (Waiter::Task(reply), _) => _ = reply.send(()),
+                (Waiter::Inline(sent), Some(clients)) => match clients.on_answer(sent, now) {
+                    true => self.send_write(clients, now),
+                    false => self.active_clients -= 1,
+                },
+                _ => {}
             }
         }
-        if self.active_clients == 0 {
-            let _ = self.notices.send(Notice::Finished(clients));
-        } else {
-            self.clients = Some(clients);
+        self.answered = answered;
+        match clients {
+            Some(clients) if self.active_clients == 0 => _ = self.notices.send(Notice::Finished(clients)),
+            clients => self.clients = clients,
         }
     }
 
     fn send_write(&mut self, clients: &mut Clients, now: Instant) {
-        self.mark(clients.group()).queue(Bytes::copy_from_slice(clients.value()), now);
+        self.mark(clients.group()).queue(Bytes::copy_from_slice(clients.value()), Waiter::Inline(now));
     }
 }
