@@ -324,8 +324,9 @@ fn backup_follows_splits_and_removals_without_one_node() {
 fn prune_keeps_the_newest_intact_and_verify_finds_damage() {
     let (mut cluster, dir) = started(setup(3, 2));
     let dir = dir.path();
+    fill(&mut cluster);
     for _ in 0..3 {
-        fill(&mut cluster);
+        cluster.put(1, 1);
         compact(&mut cluster, 1);
         take(&mut cluster, dir);
     }

@@ -8,7 +8,7 @@ use logdrive::maintenance::{
 };
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive::wire::maintenance::Question;
-use logdrive::wire::maintenance::recovery::SurveyQuarantines;
+use logdrive::wire::maintenance::recovery::SurveyDetails;
 use logdrive_shard::{GroupId, Moment, NodeId};
 use logdrive_testkit::simulated::groups::{create, dynamic};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
@@ -175,7 +175,7 @@ impl<T: Transport> Transport for OlderNodes<T> {
         mut requests: Vec<(NodeId, Vec<u8>)>,
         patience: Duration,
     ) -> Vec<Result<Vec<u8>, TransportError>> {
-        for (_, request) in requests.iter_mut().filter(|(_, request)| request[1] == SurveyQuarantines::KIND) {
+        for (_, request) in requests.iter_mut().filter(|(_, request)| request[1] == SurveyDetails::KIND) {
             request[1] = u8::MAX;
         }
         let replies = self.0.exchange(requests, patience).into_iter();

@@ -13,7 +13,7 @@
 use crate::role::Flags;
 use crate::state::recovering::Recovering;
 use crate::types::NUMBER_MAX;
-use crate::{Env, Group, Intent, LogEnd, Lost, Membership, Sink, SnapshotDecision, SnapshotMeta};
+use crate::{Env, Group, Intent, LogEnd, LogIndex, Lost, Membership, Sink, SnapshotDecision, SnapshotMeta};
 
 /// No damage takes this many entries from a log.
 const FENCE_DISTANCE_MIN: u64 = 1 << 39;
@@ -95,6 +95,25 @@ impl Group {
     pub fn commit_refounding<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if self.is_being_refounded() && self.commit < self.tail.last && self.durable == self.tail.last {
             self.commit = self.tail.last;
+            self.on_members_committed();
+            env.sink.committed(self.commit);
+        }
+    }
+
+    /// Commits the log of a fenced member up to `limit`, so that its state can be set aside with the writes that may have been acknowledged. It stops
+    /// before a configuration that could take keys or the replica away.
+    #[doc(hidden)]
+    pub fn commit_fenced<S: Sink>(&mut self, env: &mut Env<'_, S>, limit: LogIndex) {
+        let last = self.membership();
+        let is_harmless =
+            matches!(last.intent(), None | Some(Intent::Move { .. })) && last.contains(self.cold.me);
+        let end = match self.membership_index() {
+            index if index > self.commit && !is_harmless => LogIndex(index.0 - 1).min(self.durable),
+            _ => self.durable,
+        }
+        .min(limit);
+        if self.is_fenced() && self.commit < end {
+            self.commit = end;
             self.on_members_committed();
             env.sink.committed(self.commit);
         }

@@ -31,6 +31,7 @@ tests:
       - { series: 'logdrive_open_files', values: '95x40' }
       - { series: 'logdrive_open_files_limit', values: '100x40' }
       - { series: 'logdrive_certificate_expiry_timestamp_seconds', values: '90000x40' }
+      - { series: 'logdrive_last_backup_timestamp_seconds', values: '-100000x40' }
       - { series: 'logdrive_security_reload_failing', values: '1x40' }
       - { series: 'logdrive_logins_failed_total', values: '0+60x40' }
     promql_expr_test:
@@ -60,6 +61,7 @@ tests:
           - { labels: '{alertname="LogdriveMemoryHigh"}', value: 1 }
           - { labels: '{alertname="LogdriveOpenFilesHigh"}', value: 1 }
           - { labels: '{alertname="LogdriveCertificateExpiring"}', value: 1 }
+          - { labels: '{alertname="LogdriveBackupOld"}', value: 1 }
           - { labels: '{alertname="LogdriveReloadFailing"}', value: 1 }
           - { labels: '{alertname="LogdriveFailedLogins"}', value: 1 }
 
@@ -93,6 +95,7 @@ tests:
       - { series: 'logdrive_open_files', values: '50x40' }
       - { series: 'logdrive_open_files_limit', values: '100x40' }
       - { series: 'logdrive_certificate_expiry_timestamp_seconds', values: '9000000x40' }
+      - { series: 'logdrive_last_backup_timestamp_seconds{node="1"}', values: '0x40' }
       - { series: 'logdrive_security_reload_failing', values: '0x40' }
       - { series: 'logdrive_logins_failed_total', values: '3x40' }
     promql_expr_test:

@@ -183,6 +183,15 @@ groups:
           summary: "{{ $labels.instance }} has a certificate that expires in {{ $value | humanizeDuration }}"
           description: "Renew it; the node reloads it without a restart."
 
+      # It is silent until the first backup. Add your cluster's label to `max` if you monitor several.
+      - alert: LogdriveBackupOld
+        expr: time() - max by (job) (logdrive_last_backup_timestamp_seconds != 0) > 26 * 3600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last complete backup is {{ $value | humanizeDuration }} old"
+          description: "Run `logdrive backup` by hand, and read its error."
+
       - alert: LogdriveReloadFailing
         expr: logdrive_security_reload_failing == 1
         for: 5m

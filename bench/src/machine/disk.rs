@@ -56,6 +56,7 @@ impl DiskMachine for CountingStore {
         digest_scheme(group: &KvGroup) -> DigestScheme;
         state_bytes(group: &KvGroup) -> u64;
         key_range(group: &KvGroup) -> Option<KeyRange>;
+        holdings(group: &KvGroup) -> logdrive::api::Holdings;
         split_key(group: &KvGroup) -> DiskResult<Option<Vec<u8>>>;
         may_grow(payload: &[u8]) -> bool;
         shortage() -> Option<Shortage>;

@@ -115,6 +115,10 @@ impl<M: StateMachine> StateMachine for CountingMachine<M> {
         self.inner.finish_load(slot, loading.inner).map(|()| self.set_range(slot, range))
     }
 
+    fn holdings(&self, slot: u32) -> logdrive::api::Holdings {
+        self.key_range(slot).into()
+    }
+
     fn key_range(&self, slot: u32) -> Option<KeyRange> {
         self.range(slot).cloned()
     }

@@ -166,6 +166,11 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn key_range(&self, _group: &Self::Group) -> Option<crate::KeyRange> {
         None
     }
+    /// See [`StateMachine::holdings`](super::StateMachine::holdings).
+    #[doc(hidden)]
+    fn holdings(&self, group: &Self::Group) -> crate::Holdings {
+        self.key_range(group).into()
+    }
     /// See [`StateMachine::split_key`](super::StateMachine::split_key).
     fn split_key(&self, _group: &Self::Group) -> DiskResult<Option<Vec<u8>>> {
         Ok(None)

@@ -44,3 +44,5 @@ pub const CORE_CHANGES: u16 = 6;
 pub const RECOVERY: u16 = 6;
 /// Leaders compare the replicas of their groups, and record those that differ.
 pub const COMPARISONS: u16 = 7;
+/// A recovery begins a new history, and an operator can pause placement.
+pub const HISTORIES: u16 = 7;

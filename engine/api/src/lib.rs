@@ -16,6 +16,7 @@ mod clock;
 mod digest;
 mod disk;
 mod group_store;
+mod holdings;
 mod key_range;
 #[doc(hidden)]
 pub mod levels;
@@ -32,6 +33,8 @@ pub use clock::GroupClock;
 pub use digest::DigestScheme;
 pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use group_store::{GroupStore, PerGroupStore};
+#[doc(hidden)]
+pub use holdings::Holdings;
 pub use key_range::KeyRange;
 pub use machine::{ApplyEntry, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
 #[doc(hidden)]

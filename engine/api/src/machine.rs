@@ -344,6 +344,11 @@ pub trait StateMachine: 'static {
     fn key_range(&self, _slot: u32) -> Option<crate::KeyRange> {
         None
     }
+    /// As [`StateMachine::key_range`], also for hash slots.
+    #[doc(hidden)]
+    fn holdings(&self, slot: u32) -> crate::Holdings {
+        self.key_range(slot).into()
+    }
     /// A key that divides the group's data about in half; `None` if there is none. It is asked only of a group that is too large or
     /// too busy, and need not be the same on every replica.
     fn split_key(&self, _slot: u32) -> Option<Vec<u8>> {

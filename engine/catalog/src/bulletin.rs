@@ -148,6 +148,9 @@ pub struct Overview {
     /// The groups that a recovery has found without a replica.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub lost: BTreeSet<u64>,
+    /// An operator has paused the catalog's own planning.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused: bool,
     /// The ranges by size and load. Only with key ranges or a policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ranges: Option<RangesOverview>,

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use logdrive::api::Error;
+use logdrive::levels;
 use serde::{Deserialize, Serialize};
 
 use crate::operation::{Change, Operation, Outcome};
@@ -32,6 +34,16 @@ impl Command {
         [&PREFIX[..], &crate::to_json(self)].concat()
     }
 
+    /// Fails if a build of a cluster at this level could apply it differently.
+    pub(crate) fn check_level(&self, present: u16) -> Result<(), Error> {
+        let level = match self {
+            Command::Request(request) if request.is_paused.is_some() => levels::HISTORIES,
+            Command::Request(request) if request.needs_level_6() => levels::KEY_RANGES,
+            _ => 0,
+        };
+        if present < level { Err(Error::NeedsLevel { level }) } else { Ok(()) }
+    }
+
     pub(crate) fn decode(payload: &[u8]) -> Option<Command> {
         serde_json::from_slice(logdrive::api::split_time(payload).0.strip_prefix(PREFIX)?).ok()
     }
@@ -54,6 +66,10 @@ pub struct Request {
     pub replicas: Option<u8>,
     /// How many moves, how many splits and how many merges may run at once from now on.
     pub moves_max: Option<u16>,
+    /// Whether the catalog stops planning by itself from now on: for a policy, and to replace lost nodes. Operations that are under
+    /// way go on, and so do those that are requested. From feature level 7 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_paused: Option<bool>,
     /// Groups that have no replica left after a recovery. Nodes stop routing to them. From feature level 6 on.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -65,7 +81,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// Whether older builds would apply it differently.
+    /// Whether builds before feature level 6 would apply it differently.
     pub(crate) fn needs_level_6(&self) -> bool {
         let is_new = |change: &Change| {
             matches!(

@@ -154,6 +154,10 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         outside_catalog_entry(self.inner.time_at(payload), payload)
     }
 
+    fn holdings(&self, group: &Self::Group) -> logdrive::api::Holdings {
+        group.catalog.as_ref().map_or_else(|| self.inner.holdings(&group.inner), |stored| stored.holdings())
+    }
+
     fn applied_time(&self, group: &Self::Group) -> u64 {
         if group.catalog.is_some() { 0 } else { self.inner.applied_time(&group.inner) }
     }

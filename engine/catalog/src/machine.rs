@@ -282,6 +282,10 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         self.inner.correction_entry()
     }
 
+    fn holdings(&self, slot: u32) -> logdrive::api::Holdings {
+        self.catalog(slot).map_or_else(|| self.inner.holdings(slot), |catalog| catalog.get().holdings())
+    }
+
     fn applied_time(&self, slot: u32) -> u64 {
         if self.catalog(slot).is_some() { 0 } else { self.inner.applied_time(slot) }
     }

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
+use logdrive::api::Holdings;
 use logdrive::kv::slots::Split;
-use logdrive_shard::VOTERS_MAX;
+use logdrive_shard::{GroupId, VOTERS_MAX};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, Refusal, Reply, Request, Step, Update};
@@ -34,6 +35,9 @@ pub struct Catalog {
     pub operations: Vec<Operation>,
     /// An operator has placed the catalog's group. Until then, it follows the voters of group 1.
     pub is_pinned: bool,
+    /// The catalog plans nothing by itself: see [`Request::is_paused`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_paused: bool,
     pub(crate) replicas: Option<u8>,
     moves_max: Option<u16>,
     pub(crate) last_group: u64,
@@ -68,6 +72,16 @@ impl Catalog {
     /// All groups except the catalog's own.
     pub fn data_groups(&self) -> impl Iterator<Item = (u64, &GroupRecord)> {
         self.groups.range(..CATALOG_GROUPS.start).map(|(id, group)| (*id, group))
+    }
+
+    /// For backups: the groups that no range leads to, including those that are being created.
+    pub(crate) fn holdings(&self) -> Holdings {
+        let keyless =
+            self.data_groups().filter(|(_, record)| record.keys.is_none() && record.slots.is_empty());
+        let creations =
+            self.under_way().filter(|operation| matches!(operation.change, Change::Create { .. }));
+        let ids = keyless.map(|(id, _)| id).chain(creations.filter_map(|operation| operation.new_group));
+        Holdings::Directory { keyless: ids.map(GroupId).collect() }
     }
 
     /// The operations that have not ended.
@@ -201,7 +215,7 @@ impl Catalog {
             return false;
         }
         let Some(known) = self.groups.get(&group) else {
-            return !self.removed.contains(&group) && !self.is_taken(group, report);
+            return !self.removed.contains(&group) && self.taken_by(group, report).is_none();
         };
         let differs = !known.has_range_of(report)
             || known.voters != report.voters
@@ -209,13 +223,22 @@ impl Catalog {
         known.version <= report.version && (differs || report.usage.is_some())
     }
 
-    /// Whether another group has the first key of an unknown one. Either that one was merged and its report is late, or it was split off
+    /// The group that has the first key of an unknown one. Either that one was merged and its report is late, or it was split off
     /// without the catalog, and has to wait for its parent's report.
-    fn is_taken(&self, group: u64, report: &GroupRecord) -> bool {
-        let Some(keys) = report.range().filter(|_| self.queues_splits) else { return false };
-        let lower = self.index().last_within(Bound::Included(&keys.start));
-        let lower = lower.and_then(|(_, lower)| self.groups.get(&lower)?.range());
-        lower.is_some_and(|lower| lower.contains(&keys.start)) && self.creator_of(group).is_none()
+    fn taken_by(&self, group: u64, report: &GroupRecord) -> Option<u64> {
+        let keys = report.range().filter(|_| self.queues_splits && self.creator_of(group).is_none())?;
+        let (_, lower) = self.index().last_within(Bound::Included(&keys.start))?;
+        self.groups.get(&lower)?.range()?.contains(&keys.start).then_some(lower)
+    }
+
+    /// The record with the first slot of an unknown and later group, ended there. It stands in for the report of a parent that is lost.
+    pub(crate) fn trimmed_for(&self, group: u64, report: &GroupRecord) -> Option<(u64, GroupRecord)> {
+        let is_unknown = !self.groups.contains_key(&group) && !self.removed.contains(&group);
+        let lower = is_unknown.then(|| self.taken_by(group, report))??;
+        let known = &self.groups[&lower];
+        let slots = known.slots.start..report.slots.start;
+        (!slots.is_empty() && known.version.1 < report.version.1)
+            .then(|| (lower, GroupRecord { slots, usage: None, ..known.clone() }))
     }
 
     fn creator_of(&self, group: u64) -> Option<&Operation> {
@@ -289,6 +312,7 @@ impl Catalog {
         self.revision += 1;
         self.replicas = request.replicas.or(self.replicas);
         self.moves_max = request.moves_max.or(self.moves_max);
+        self.is_paused = request.is_paused.unwrap_or(self.is_paused);
         for (node, weight) in request.weights {
             self.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode { node })?.weight = weight;
         }
@@ -319,6 +343,7 @@ impl Catalog {
         for Step { change, version, leader, reason } in steps {
             let known = change.group().and_then(|group| self.groups.get(&group));
             if known.is_some_and(|known| known.version == version)
+                && !self.is_paused
                 && !change.groups().any(|group| busy.contains_key(&group))
                 && self.begin(change).is_ok()
                 && let Some(operation) = self.operations.last_mut()
@@ -361,7 +386,7 @@ impl Catalog {
         Vec::from_iter(self.groups.keys().copied()).into_iter().for_each(|group| self.set_group(group, None));
         self.recalls += 1;
         self.requests.clear();
-        (self.is_pinned, self.replicas) = (false, None);
+        (self.is_pinned, self.is_paused, self.replicas) = (false, false, None);
         // The slots or keys of a lost group need an owner in the new cluster too.
         self.operations.retain(|operation| {
             !operation.has_ended()

@@ -87,6 +87,11 @@ impl StoredCatalog {
         self.live.get().query(request)
     }
 
+    /// The result for `holdings`.
+    pub fn holdings(&self) -> logdrive::api::Holdings {
+        self.live.get().holdings()
+    }
+
     /// See [`Catalog::digest`].
     pub fn digest(&self) -> u64 {
         self.live.get().digest()

@@ -210,6 +210,14 @@ pub const SUCCESSOR_FORGOTTEN: Mutant = Mutant("successor_forgotten");
 pub const MERGE_IGNORES_HOLDS: Mutant = Mutant("merge_ignores_holds");
 /// Recovery revives a group that a survivor has absorbed (tikv#12627).
 pub const RECOVERS_ABSORBED: Mutant = Mutant("recovers_absorbed");
+/// Nodes of two histories accept each other.
+pub const HISTORIES_MEET: Mutant = Mutant("histories_meet");
+/// Recovery replaces a state without setting it aside.
+pub const RECOVERY_KEEPS_NOTHING: Mutant = Mutant("recovery_keeps_nothing");
+/// Recovery judges only by lineage, and not by the keys that the survivors hold.
+pub const RECOVERY_IGNORES_KEYS: Mutant = Mutant("recovery_ignores_keys");
+/// A backup does not check that its groups cover all keys.
+pub const BACKUP_IGNORES_KEYS: Mutant = Mutant("backup_ignores_keys");
 /// A backup has an absorbed group beside the one that has its state.
 pub const BACKS_UP_ABSORBED: Mutant = Mutant("backs_up_absorbed");
 /// A leader appends proposals behind its own removal.

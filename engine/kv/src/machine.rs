@@ -350,6 +350,10 @@ impl StateMachine for KvMachine {
         CORRECTION_ENTRY
     }
 
+    fn holdings(&self, slot: u32) -> logdrive_api::Holdings {
+        Ownership::holdings(self.ownership(slot))
+    }
+
     fn applied_time(&self, slot: u32) -> u64 {
         self.groups.get(slot as usize).map_or(0, |group| group.group_clock().time_of_day())
     }

@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 
+use logdrive_api::Holdings;
 use logdrive_shard::GroupId;
 
 use super::digest::mix;
@@ -163,6 +164,13 @@ impl Ownership {
     /// The group that was split off where these slots end, if any.
     pub fn next(self) -> Option<GroupId> {
         (self.next != 0).then_some(GroupId(self.next.into()))
+    }
+
+    /// The result for `holdings`. A group that was never part of a split has all slots of its family.
+    #[doc(hidden)]
+    pub fn holdings(own: Option<Ownership>) -> Holdings {
+        let next = own.and_then(|own| Some((own.end, own.next()?)));
+        Holdings::Slots { first: own.map_or(0, |own| own.first), next }
     }
 
     /// The group to ask for a key that a split has taken. That group may pass it on again.

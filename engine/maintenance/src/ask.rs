@@ -5,6 +5,7 @@ use std::time::Duration;
 use logdrive_shard::NodeId;
 
 use super::transport::{Transport, TransportError};
+use crate::api::Error;
 use crate::ids::CoreId;
 use crate::wire::maintenance::common::{Describe, Description};
 use crate::wire::maintenance::{Question, decode};
@@ -27,13 +28,32 @@ pub(super) fn ask<Q: Question>(
     replies.into_iter().map(|reply| reply.and_then(answer)).collect()
 }
 
+/// As [`ask`], for a question of feature level 7. The answer is `None` from a build that cannot read it.
+pub(super) fn ask_if_known<Q: Question>(
+    transport: &mut dyn Transport,
+    questions: &[(Place, Q)],
+    patience: Duration,
+) -> Vec<Result<Option<Q::Answer>, TransportError>> {
+    let excuse = |answer: Result<_, TransportError>| match answer {
+        // A transport may pass on only the text of an error.
+        Err(error) if error.to_string().contains(&Error::QueryFailed.to_string()) => Ok(None),
+        answer => answer.map(Some),
+    };
+    ask(transport, questions, patience).into_iter().map(excuse).collect()
+}
+
+/// The same question for each of these nodes.
+pub(super) fn for_nodes<Q: Clone>(nodes: &[NodeId], question: &Q) -> Vec<(Place, Q)> {
+    nodes.iter().map(|node| ((*node, CoreId(0)), question.clone())).collect()
+}
+
 /// Asks each node to describe itself. One that has another id counts as not answering.
 pub(super) fn describe(
     transport: &mut dyn Transport,
     nodes: &[NodeId],
     patience: Duration,
 ) -> Vec<(NodeId, Result<Description, TransportError>)> {
-    let questions: Vec<_> = nodes.iter().map(|node| ((*node, CoreId(0)), Describe)).collect();
+    let questions = for_nodes(nodes, &Describe);
     let check = |node: NodeId, found: Description| match found.node == node.0 {
         true => Ok(found),
         false => Err(format!("node {} answers at its address", found.node).into()),

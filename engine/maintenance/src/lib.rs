@@ -20,7 +20,7 @@ pub use self::backup::{
 #[doc(hidden)]
 pub use self::jump::jump;
 pub use self::recover::{
-    GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SplitArgument, plan_recovery,
-    recover,
+    GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SetAside, SplitArgument,
+    plan_recovery, recover,
 };
 pub use self::transport::{Transport, TransportError};

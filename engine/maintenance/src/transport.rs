@@ -21,6 +21,12 @@ pub trait Transport {
         Vec::new()
     }
 
+    /// The node that the operator has addressed. A backup is of its history.
+    #[doc(hidden)]
+    fn home(&mut self) -> Option<NodeId> {
+        None
+    }
+
     /// Sends all requests at once, each to `CoreClient::maintain` on its node, and returns the
     /// replies in the same order. A request fails if it has no reply after `patience`. None is sent twice.
     fn exchange(

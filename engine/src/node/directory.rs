@@ -8,6 +8,7 @@ use logdrive_wal::{Disk, SimDisk};
 use crate::levels;
 use crate::wire::bytes::{Put, Reader};
 use crate::wire::gossip::LEVEL_WITH_REMOVALS;
+use crate::wire::history::Standing;
 use crate::wire::{BootName, BootNames, CoresChange};
 
 use super::files::{Files, Format};
@@ -16,6 +17,7 @@ use super::log_ends::LogEnds;
 use super::manifest::{COPIES, Copies, CoreFiles, Manifest};
 use super::restore_mark::{RESTORED, read_fingerprint};
 use super::saved_nodes::{WITH_HINTS, WITH_REMOVED};
+use super::times::{TIMES, Times};
 use super::{NodeError, PeersMemory, Placement, Roster, SavedNodes, copy};
 
 /// Version 2 adds boot names and version 3 adds the feature level. Level 1 is written as version 2, so a
@@ -52,6 +54,9 @@ const PEERS: Format =
 /// Written from the second start onwards. Older builds ignore it.
 pub(super) const ENDS: Format =
     Format { name: "ends", temporary: "ends.new", magic: *b"LDE\x1a", version: 1, oldest: 1, room: ROOM };
+/// Written once the node takes part in a recovery, or hears of one.
+pub(super) const HISTORY: Format =
+    Format { name: "history", temporary: "history.new", magic: *b"LDH\x1a", version: 1, oldest: 1, room: 0 };
 /// The files that an interrupted bootstrap may have left.
 pub(super) const FIRST_FILES: [&Format; 5] = [&IDENTITY, &PLACEMENT, &NODES, &PEERS, &ENDS];
 /// Enough for 64 cores, nine nodes and 32 boots. Larger files need free space when they are written.
@@ -120,6 +125,7 @@ pub struct NodeDirectory<D: Disk> {
     peers: PeersMemory,
     ends: LogEnds,
     restore: Option<u64>,
+    standing: Standing,
     manifest: Manifest,
     copies: Copies,
 }
@@ -127,7 +133,7 @@ pub struct NodeDirectory<D: Disk> {
 impl NodeDirectory<SimDisk> {
     /// Opens a copy of `dir` in memory, to see whether a start would be refused.
     pub(crate) fn rehearse(dir: &Path, start: &Start<'_>) -> Result<(), NodeError> {
-        let files = Files::copy_of(dir, &[&FIRST_FILES[..], &[&RESTORED, &copy::COPY]].concat())?;
+        let files = Files::copy_of(dir, &[&FIRST_FILES[..], &[&RESTORED, &copy::COPY, &HISTORY]].concat())?;
         copy::read(&mut NodeDirectory::open_files(files, start)?.files).map(drop)
     }
 }
@@ -179,6 +185,11 @@ impl<D: Disk> NodeDirectory<D> {
             }
             false => LogEnds::default(),
         };
+        let standing = match names.iter().any(|name| name == HISTORY.name) {
+            true => Standing::decode(&files.read(&HISTORY)?.1)
+                .ok_or_else(|| files.damaged(&HISTORY, "contradictory"))?,
+            false => Standing::default(),
+        };
         let copies = Copies::read(&mut files);
         let found = copies.valid_for(identity.boot, level);
         let lacks_manifest = found.is_none() && level >= LEVEL_WITH_MANIFEST;
@@ -193,6 +204,7 @@ impl<D: Disk> NodeDirectory<D> {
             peers,
             ends,
             restore,
+            standing,
             manifest,
             copies,
         };
@@ -239,6 +251,7 @@ impl<D: Disk> NodeDirectory<D> {
         (manifest.boot, manifest.level, manifest.is_restored) =
             (self.identity.boot, self.level, self.restore.is_some());
         manifest.nodes_version = saved_nodes_version(&self.files);
+        manifest.has_history = self.files.known(&HISTORY).is_some();
         self.copies.save(&mut self.files, manifest)
     }
 
@@ -257,6 +270,8 @@ impl<D: Disk> NodeDirectory<D> {
         let is_adopted = incarnation != self.identity.incarnation;
         if is_adopted {
             self.save_peers(&PeersMemory::default())?;
+            // The copies may be from both sides of a recovery.
+            self.save_standing(Standing::default())?;
             self.identity.incarnation = incarnation;
             write_identity(&mut self.files, &self.identity, self.level)?;
         }
@@ -273,6 +288,30 @@ impl<D: Disk> NodeDirectory<D> {
         self.manifest.is_copy = false;
         self.save_manifest()?;
         copy::end(&mut self.files)
+    }
+
+    pub(crate) fn standing(&self) -> &Standing {
+        &self.standing
+    }
+
+    /// Durably replaces the node's standing. A node that was left out stays so in memory even if that fails.
+    pub(crate) fn save_standing(&mut self, standing: Standing) -> Result<(), NodeError> {
+        if standing != self.standing {
+            self.standing.is_left_out |= standing.is_left_out;
+            self.files.write(&HISTORY, &standing.encode())?;
+            self.standing = standing;
+            self.advance_manifest()?;
+        }
+        Ok(())
+    }
+
+    /// The default if the file is missing or damaged.
+    pub(crate) fn read_times(&mut self) -> Times {
+        self.files.read_once(&TIMES).map(|(_, body)| Times::decode(&body)).unwrap_or_default()
+    }
+
+    pub(crate) fn save_times(&mut self, times: &Times) -> Result<(), NodeError> {
+        self.files.overwrite(&TIMES, &times.encode())
     }
 
     /// The level of the cluster, as far as this node knows: see [`LEVEL_MAX`].

@@ -7,7 +7,7 @@ use logdrive_wal::{Disk, Extent};
 use super::NodeError;
 use super::copy::{self, COPY};
 use super::directory::{
-    ENDS, FIRST_FILES, IDENTITY, NODES, PLACEMENT, read_identity, read_peers, read_placement,
+    ENDS, FIRST_FILES, HISTORY, IDENTITY, NODES, PLACEMENT, read_identity, read_peers, read_placement,
     saved_nodes_version,
 };
 use super::files::Files;
@@ -62,6 +62,7 @@ impl Inventory {
             (NODES, manifest.boot > 0 || level > 1),
             (RESTORED, manifest.is_restored),
             (COPY, manifest.is_copy),
+            (HISTORY, manifest.has_history),
         ];
         if let Some((format, _)) = needs.iter().find(|(format, is_needed)| *is_needed && !has(format.name)) {
             return Err(files.damaged(format, "missing"));

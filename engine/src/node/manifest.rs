@@ -9,7 +9,7 @@
 //!     8  the boot that wrote it
 //!     2  feature level
 //!     8  version of the node list
-//!     1  flags: 1 the node has a store, 2 the file `restored`, 4 the file `copy`
+//!     1  flags: 1 the node has a store, 2 the file `restored`, 4 the file `copy`, 8 the file `history`
 //!     2  number of logs; 0 before they are first opened, and while the number of cores changes
 //!    33  per log: its id, durable end, newest segment and that one's successor (8 each), and 1 if its core has snapshots
 //! ```
@@ -44,6 +44,7 @@ pub(super) struct Manifest {
     pub(super) has_store: bool,
     pub(super) is_restored: bool,
     pub(super) is_copy: bool,
+    pub(super) has_history: bool,
     pub(super) cores: Vec<CoreFiles>,
 }
 
@@ -59,7 +60,8 @@ impl Manifest {
         out.put_u64(self.boot);
         out.put_u16(self.level);
         out.put_u64(self.nodes_version);
-        out.push(u8::from(self.has_store) | u8::from(self.is_restored) << 1 | u8::from(self.is_copy) << 2);
+        let flags = [self.has_history, self.is_copy, self.is_restored, self.has_store];
+        out.push(flags.into_iter().fold(0, |flags, flag| flags << 1 | u8::from(flag)));
         out.put_u16(self.cores.len() as u16);
         for CoreFiles { log, has_snapshots } in &self.cores {
             [log.log_id, log.end, log.segment, log.successor]
@@ -74,7 +76,7 @@ impl Manifest {
         let mut body = Reader::new(body);
         let (sequence, boot, level, nodes_version) = (body.u64()?, body.u64()?, body.u16()?, body.u64()?);
         let flags = body.bytes(1)?[0];
-        let [has_store, is_restored, is_copy] = [1, 2, 4].map(|flag| flags & flag != 0);
+        let [has_store, is_restored, is_copy, has_history] = [1, 2, 4, 8].map(|flag| flags & flag != 0);
         let mut cores = Vec::new();
         for _ in 0..body.u16()? {
             let mut log = Extent::default();
@@ -82,7 +84,10 @@ impl Manifest {
                 (body.u64()?, body.u64()?, body.u64()?, body.u64()?);
             cores.push(CoreFiles { log, has_snapshots: body.bytes(1)?[0] != 0 });
         }
-        Some((sequence, Manifest { boot, level, nodes_version, has_store, is_restored, is_copy, cores }))
+        Some((
+            sequence,
+            Manifest { boot, level, nodes_version, has_store, is_restored, is_copy, has_history, cores },
+        ))
     }
 }
 

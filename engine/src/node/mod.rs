@@ -11,6 +11,8 @@
 //! ends        where the logs ended at the start of each recent boot
 //! manifest-a  what the directory must have at least (`manifest.rs`); `manifest-b` is its copy
 //! copy        only from a start from copies until their recovery: the new incarnation
+//! history     only after a recovery: the node's history, and whether it was left out (`wire/history.rs`)
+//! times       when each peer was last heard, and the cluster last backed up
 //! applying    the entries being applied, and those that killed the process (`CrashMarker`; not managed here)
 //! restored    the fingerprint of the restore that created the directory; named `restoring` until that has finished
 //! core-N/     the log of core N (not managed by this module)
@@ -33,6 +35,8 @@
 //! | `applying` | 1 | e4f0a67, at any level; older builds ignore it, and it may be deleted while the node is down | |
 //! | `restoring`, `restored` | 1 | 4adfc710, at level 6 | |
 //! | `manifest-a`, `manifest-b` | 1 | d448729c, at any level; older builds ignore them, and level 7 requires one | |
+//! | `history` | 1 | @HIST@, once the node has met a recovery at level 7; older builds ignore it | |
+//! | `times` | 1 | @HIST@, at any level; older builds ignore it, and it may be deleted | |
 //!
 //! The feature level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.
@@ -65,6 +69,7 @@ mod peers;
 mod restore_mark;
 mod restoring;
 mod saved_nodes;
+mod times;
 
 pub use crate::wire::gossip::LEVEL_WITH_REMOVALS;
 pub use error::NodeError;
@@ -92,3 +97,4 @@ pub(crate) use restoring::Restoring;
 #[doc(hidden)]
 pub use saved_nodes::{ADDED_MAX, Roster, SavedNodes, added_max};
 pub(crate) use saved_nodes::{is_address, may_replace};
+pub(crate) use times::Times;

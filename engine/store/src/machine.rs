@@ -253,6 +253,10 @@ impl DiskMachine for KvStore {
         StoredGroup::CORRECTION_ENTRY
     }
 
+    fn holdings(&self, group: &KvGroup) -> logdrive::api::Holdings {
+        logdrive::kv::slots::Ownership::holdings(group.ownership())
+    }
+
     fn applied_time(&self, group: &KvGroup) -> u64 {
         group.lock().group.applied_time()
     }

@@ -9,7 +9,7 @@ use logdrive_testkit::threads::Cluster;
 use super::common::{Machines, new_cluster, options, restore_all};
 use super::live::{assert_history, write_history};
 
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 fn path(version: u32) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/backup-v{version}"))

@@ -4,3 +4,4 @@ mod by_hand;
 pub(crate) mod common;
 mod fixture;
 pub(crate) mod live;
+mod years;

@@ -28,6 +28,12 @@ pub(crate) struct Args {
     /// Keep trying for this long while a group has no leader, or is in the middle of a split.
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = units::seconds::<u64>)]
     wait: u64,
+    /// Begin every group with its newest snapshot, instead of adding entries to the files of earlier backups.
+    #[arg(long)]
+    full: bool,
+    /// If groups are still down after --wait, back up the others. The backup is marked as partial, and the command exits with 5.
+    #[arg(long)]
+    partial: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -60,6 +66,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut options = BackupOptions::default();
     options.bytes_per_s = args.rate.0;
     options.patience = Duration::from_secs(args.wait);
+    (options.is_full, options.allows_partial) = (args.full, args.partial);
     let mut transport = ClientPorts::open(&args.common)?;
     let (began, mut progress) = (os::now(), Progress::new());
     let mut show = |&BackupProgress { groups, groups_copied, bytes_copied, setback, .. }: &BackupProgress| {
@@ -71,7 +78,10 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         ControlFlow::Continue(())
     };
     match backup(&mut transport, dir, &options, &mut show) {
-        Ok(report) => print(&report, os::now().duration_since(began), args.common.json).map(|()| Exit::Done),
+        Ok(report) => {
+            print(&report, os::now().duration_since(began), args.common.json)?;
+            Ok(if report.info.lacks.is_some() { Exit::Unhealthy } else { Exit::Done })
+        }
         Err(error) => {
             if let (BackupError::Incomplete { missing, .. }, true) = (&error, args.common.json) {
                 let groups = missing
@@ -109,13 +119,16 @@ fn print(report: &BackupReport, time: Duration, as_json: bool) -> Result<(), Fai
         all["silent_nodes"] = json!(silent);
         return output::print(&output::to_json(&all)?);
     }
-    if !silent.is_empty() {
+    if let Some(lacks) = &report.info.lacks {
+        note(format_args!("the backup lacks {}", output::printable(lacks)));
+    } else if !silent.is_empty() {
         let noun = if silent.len() == 1 { "node" } else { "nodes" };
         note(format_args!("{noun} {} did not answer; the other nodes had every group", listed(&silent)));
     }
     output::print(&format!(
-        "backup {} is complete: {}, {}; copied {} in {:.1} s; writes paused for {pause_ms:.1} ms\n",
+        "backup {} is {}: {}, {}; copied {} in {:.1} s; writes paused for {pause_ms:.1} ms\n",
         report.info.number,
+        if report.info.lacks.is_some() { "PARTIAL" } else { "complete" },
         count(report.info.groups, "group"),
         Bytes(report.info.bytes),
         Bytes(report.bytes_copied),
@@ -128,7 +141,7 @@ fn failure(error: BackupError) -> Failure {
         BackupError::Archive(error) => return backups::failure(error),
         BackupError::Incomplete { .. } | BackupError::TooFewNodes { .. } => (
             Exit::Unhealthy,
-            "`logdrive doctor` shows what is wrong. Then repeat this command: it keeps what it has copied",
+            "`logdrive doctor` shows what is wrong. Then repeat this command: it keeps what it has copied. --partial backs up the groups that are up",
         ),
         BackupError::TooSlow { .. } => (Exit::Failed, "repeat this command with a higher --rate"),
         _ => (Exit::Failed, ""),

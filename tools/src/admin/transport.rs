@@ -71,6 +71,10 @@ impl Transport for ClientPorts {
         Ok(ids)
     }
 
+    fn home(&mut self) -> Option<NodeId> {
+        Some(NodeId(Connection::open(&self.first, self.timeout).ok()?.own_id_and_nodes().ok()?.0))
+    }
+
     /// The catalog's groups, except lost ones that had no slots.
     fn listed_groups(&mut self) -> Vec<GroupId> {
         let mut ports: Vec<&Port> = self.ports.values().collect();

@@ -18,10 +18,16 @@ pub(crate) fn failure(error: ArchiveError) -> Failure {
             (Exit::Unhealthy, "`logdrive backup verify DIR` shows which backups are intact")
         }
         ArchiveError::Empty { .. } => (Exit::Refused, ""),
-        ArchiveError::NoSuchBackup { .. } | ArchiveError::SeveralClusters { .. } => {
+        ArchiveError::NoSuchBackup { .. }
+        | ArchiveError::SeveralClusters { .. }
+        | ArchiveError::NewestIsDoubtful { .. } => {
             (Exit::Refused, "see `logdrive backup list DIR`, and pass --backup NUMBER")
         }
         ArchiveError::Locked { .. } => (Exit::Directory, ""),
+        _ if error.is_out_of_space() => (
+            Exit::Failed,
+            "free space with `logdrive backup prune DIR --keep N --leftovers`. The disk needs room for a second backup",
+        ),
         _ => (Exit::Failed, ""),
     };
     Failure::with_help(exit, error.to_string(), help)
@@ -38,6 +44,9 @@ pub(crate) fn to_json(backup: &BackupInfo) -> Value {
         "configured_groups": backup.configured_groups,
         "groups": backup.groups,
         "bytes": backup.bytes,
+        "completeness": backup.completeness,
+        "lacks": backup.lacks,
+        "recoveries": Vec::from_iter(backup.recoveries.iter().map(|id| format!("{id:x}"))),
     })
 }
 

@@ -6,11 +6,49 @@ use super::{Cluster, Finding, Rule, named, timing};
 use crate::base::output::{count, listed};
 use crate::diagnosis::report::{RefusedVotes, Report};
 
-pub(super) const RULES: &[Rule] =
-    &[awaits_recovery, no_leader, stopped, leader_unheard, catching_up, elections, lag, backlog, drained];
+pub(super) const RULES: &[Rule] = &[
+    left_out,
+    awaits_recovery,
+    no_leader,
+    stopped,
+    leader_unheard,
+    catching_up,
+    elections,
+    lag,
+    backlog,
+    drained,
+    paused,
+];
 
 /// More entries than even a busy node has in flight.
 const LAG_ENTRIES_MAX: u64 = 100_000;
+
+fn left_out(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|report| report.left_out.then_some("takes no writes, and keeps its data"));
+    let next = "Send clients to the nodes that took part. Do not add these to them: see \"Nodes that were left out\" in docs/operate/backup.md.";
+    Critical.finding(
+        "left_out",
+        "A recovery has continued the cluster without some nodes",
+        evidence,
+        next.to_owned(),
+    )
+}
+
+fn paused(cluster: &Cluster) -> Option<Finding> {
+    cluster.reports().filter_map(|report| report.placement.as_ref()).find(|overview| overview.is_paused)?;
+    let evidence =
+        vec!["the cluster splits, merges and moves no group by itself, and replaces no lost node".to_owned()];
+    Note.finding(
+        "placement_paused",
+        "Automatic placement is paused",
+        evidence,
+        format!("Run {}.", cluster.command("rebalance --unpause")),
+    )
+}
+
+fn refounding(cluster: &Cluster) -> u64 {
+    cluster.reports().map(|report| report.groups.refounding).sum()
+}
 
 fn awaits_recovery(cluster: &Cluster) -> Option<Finding> {
     let evidence =
@@ -31,7 +69,7 @@ fn awaits_recovery(cluster: &Cluster) -> Option<Finding> {
 fn recovery_advice(cluster: &Cluster) -> String {
     let silent = cluster.nodes.iter().filter(|node| node.view().is_none() && !cluster.is_heard(node.node));
     let silent: Vec<u32> = silent.map(|node| node.node).collect();
-    if cluster.reports().any(|report| report.awaits_recovery) {
+    if cluster.reports().any(|report| report.awaits_recovery) || refounding(cluster) > 0 {
         String::new()
     } else if !silent.is_empty() {
         let command = cluster.command(format_args!("recover --lost {}", listed(&silent)));
@@ -63,12 +101,21 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
             "no reachable node leads them or misses their leader: all their replicas may be down".to_owned(),
         );
     }
+    evidence.extend(cluster.by_node(|report| {
+        let groups = Some(report.groups.refounding).filter(|groups| *groups > 0)?;
+        Some(format!(
+            "still applies the entries and writes the first snapshots of {}",
+            count(groups, "group")
+        ))
+    }));
     evidence.extend(refusals(cluster));
     let group =
         cluster.reports().filter_map(|report| Some((report.groups.first_leaderless?, report.node))).max();
     let (group, node) = group.unwrap_or((1, 1));
     let advice = if cluster.reports().any(|report| report.awaits_recovery) {
         "Recover the copies first."
+    } else if refounding(cluster) > 0 {
+        "Wait: they are still being restored or recovered. Start any node that is down."
     } else if has_removed_voters(cluster) {
         "Voters were removed by a recovery that has not finished: repeat `logdrive recover`."
     } else if timing::impossible(cluster).is_some() {

@@ -28,6 +28,8 @@ pub(crate) fn outage(report: &Report) -> Option<String> {
     let storage = &report.storage;
     Some(if report.stopping {
         "stopping: it is transferring leadership".to_owned()
+    } else if report.left_out && !report.removed.contains(&report.node) {
+        "left out: a recovery has continued the cluster without it".to_owned()
     } else if report.awaits_recovery {
         "waiting: it was started from a copy, and needs `logdrive recover`".to_owned()
     } else if storage.oldest_write_ms >= HUNG_WRITE_MS && !storage.out_of_space {

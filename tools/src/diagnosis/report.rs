@@ -28,6 +28,10 @@ pub(crate) struct Report {
     pub(crate) serves_metrics: bool,
     /// The node was started from a copy of its directory, and the cluster is not recovered yet.
     pub(crate) awaits_recovery: bool,
+    /// The cluster has gone on without it.
+    pub(crate) left_out: bool,
+    /// The time of the newest complete backup that it took part in.
+    pub(crate) last_backup_ms: Option<u64>,
     /// The nodes that it knows to be removed, which may include itself.
     pub(crate) removed: Vec<u32>,
     pub(crate) clients_listen: Option<std::net::SocketAddr>,
@@ -87,6 +91,8 @@ pub(crate) struct Groups {
     /// What the groups led here depend on, the catalog included; `None` from older versions.
     pub(crate) quorums: Option<Vec<Quorum>>,
     pub(crate) catalog_damaged: bool,
+    /// The groups that apply their logs and write a snapshot after a restore or a recovery.
+    pub(crate) refounding: u64,
 }
 
 /// Groups whose voters are in the same state: see [`logdrive::core::Quorum`].

@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
-use logdrive::maintenance::archive::{self, ArchiveError, BackupInfo, BadFile};
+use logdrive::maintenance::archive::{self, ArchiveError, BackupInfo, BadFile, Completeness, PruneOptions};
 use serde_json::{Value, json};
 
 use crate::base::backups::{self, Progress};
@@ -28,9 +28,15 @@ pub(crate) enum Command {
     Prune {
         #[command(flatten)]
         args: Args,
-        /// Keep the newest N backups of each cluster.
-        #[arg(long, value_name = "N")]
-        keep: NonZeroUsize,
+        /// Keep the newest N backups of each cluster. Partial ones displace no complete one, and the last before a recovery stays.
+        #[arg(long, value_name = "N", required_unless_present_any = ["drop", "leftovers"])]
+        keep: Option<NonZeroUsize>,
+        /// Remove the backups with these numbers, even damaged ones and those that --keep spares.
+        #[arg(long, value_name = "NUMBER,...", value_delimiter = ',')]
+        drop: Vec<u64>,
+        /// Also remove what an interrupted backup has copied.
+        #[arg(long)]
+        leftovers: bool,
     },
 }
 
@@ -49,7 +55,11 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::List(args) => list(args),
         Command::Verify { args, backup } => verify(args, *backup),
-        Command::Prune { args, keep } => prune(args, *keep),
+        Command::Prune { args, keep, drop, leftovers } => {
+            let mut options = PruneOptions::default();
+            (options.keep, options.drop, options.removes_leftovers) = (*keep, drop.clone(), *leftovers);
+            prune(args, &options)
+        }
     }
 }
 
@@ -61,7 +71,7 @@ fn list(args: &Args) -> Result<Exit, Failure> {
     } else if found.is_empty() && bad_files.is_empty() {
         output::print(&format!("{} has no complete backup\n", args.dir.display()))?;
     } else {
-        output::print(&(table(found) + &describe_bad_files(bad_files)))?;
+        output::print(&(table(found) + &describe_lacks(found) + &describe_bad_files(bad_files)))?;
     }
     Ok(exit_for(bad_files))
 }
@@ -86,7 +96,8 @@ fn verify(args: &Args, number: Option<u64>) -> Result<Exit, Failure> {
         }))?;
     } else {
         output::print(&format!(
-            "{}checked {} ({}): {} intact, {} damaged\n",
+            "{}{}checked {} ({}): {} intact, {} damaged\n",
+            describe_lacks(&verified.intact),
             describe_bad_files(bad_files),
             count(verified.files, "file"),
             Bytes(verified.bytes),
@@ -97,15 +108,17 @@ fn verify(args: &Args, number: Option<u64>) -> Result<Exit, Failure> {
     Ok(exit_for(bad_files))
 }
 
-fn prune(args: &Args, keep: NonZeroUsize) -> Result<Exit, Failure> {
+fn prune(args: &Args, options: &PruneOptions) -> Result<Exit, Failure> {
     let mut progress = Progress::new();
-    let pruned = archive::prune(&args.dir, keep, &mut |done, total| progress.show("verified", done, total));
+    let pruned =
+        archive::prune_with(&args.dir, options, &mut |done, total| progress.show("verified", done, total));
     let pruned = pruned.map_err(|error| match error {
         ArchiveError::BadFile { .. } => Failure::with_help(
             Exit::Unhealthy,
             error.to_string(),
-            "nothing was removed. Take a new backup, and delete the manifests of those that `logdrive backup verify` reports",
+            "nothing was removed. Take a new backup, and pass those that `logdrive backup verify` reports to --drop",
         ),
+        ArchiveError::NoSuchBackup { .. } => Failure::with_help(Exit::Refused, error.to_string(), "nothing was removed"),
         error => backups::failure(error),
     })?;
     if args.json {
@@ -138,10 +151,37 @@ fn table(found: &[BackupInfo]) -> String {
             true => format!("{} (history {:x})", backup.cluster, backup.history),
             false => backup.cluster.to_string(),
         };
-        vec![backup.number.to_string(), time, cluster, backup.groups.to_string(), size]
+        let complete = match backup.completeness {
+            Completeness::Keys => "yes, by keys",
+            Completeness::Partial => "PARTIAL",
+            _ => "yes, by lineage",
+        };
+        let recovery = backup.recoveries.last().map_or_else(|| "-".to_owned(), |id| format!("{id:x}"));
+        vec![
+            backup.number.to_string(),
+            time,
+            cluster,
+            backup.groups.to_string(),
+            size,
+            complete.to_owned(),
+            recovery,
+        ]
     };
-    let head = ["backup", "taken", "cluster", "groups", "size"].map(str::to_owned).to_vec();
+    let head = ["backup", "taken", "cluster", "groups", "size", "complete", "after recovery"]
+        .map(str::to_owned)
+        .to_vec();
     output::align(&std::iter::once(head).chain(found.iter().map(row)).collect::<Vec<_>>())
+}
+
+fn describe_lacks(found: &[BackupInfo]) -> String {
+    let line = |backup: &BackupInfo| {
+        Some(format!(
+            "PARTIAL: backup {} lacks {}\n",
+            backup.number,
+            output::printable(backup.lacks.as_ref()?)
+        ))
+    };
+    found.iter().filter_map(line).collect()
 }
 
 fn describe_bad_files(bad_files: &[BadFile]) -> String {

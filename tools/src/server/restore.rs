@@ -7,14 +7,14 @@ use serde_json::json;
 
 use crate::base::backups::{self, Progress};
 use crate::base::failure::{Exit, Failure};
-use crate::base::output::{count, say};
+use crate::base::output::{count, printable, say};
 use crate::base::units::Bytes;
 use crate::config::NodeConfig;
 
 /// Arguments of `restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The backup directory. It is only read.
+    /// The backup directory, or a file that a recovery has set aside. It is only read.
     dir: PathBuf,
     /// The new node's configuration file. It needs an unused cluster id, and `groups` as in the backup.
     #[arg(long, value_name = "FILE")]
@@ -62,14 +62,25 @@ pub(super) fn run(
         ));
         return Ok(Exit::Done);
     }
+    let source = match args.dir.is_file() {
+        true => args.dir.display().to_string(),
+        false => format!(
+            "backup {} of cluster {}, taken {}",
+            backup.number,
+            backup.cluster,
+            backups::utc(backup.unix_ms)
+        ),
+    };
+    if let Some(lacks) = backup.lacks.as_deref().map(printable) {
+        say(format_args!(
+            "the backup lacks {lacks}\nonce the nodes run, `logdrive recover --empty-lost-slots` serves the other slots, without their keys"
+        ));
+    }
     say(format_args!(
-        "node {node} of cluster {cluster} {} restored from backup {} of cluster {}, taken {}: {}, {}\n\
+        "node {node} of cluster {cluster} {} restored from {source}: {}, {}\n\
          before it serves, it writes new snapshots of about that size, so keep that much free besides the reserve\n\
          restore the other nodes from the same backup, and start this one with `logdrive serve --config {}`",
         if restored.was_done { "was already" } else { "is" },
-        backup.number,
-        backup.cluster,
-        backups::utc(backup.unix_ms),
         count(restored.groups, "group"),
         Bytes(restored.bytes),
         args.config.display(),

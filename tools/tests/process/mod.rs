@@ -24,6 +24,7 @@ mod full_disks;
 mod grown;
 mod identity;
 mod import;
+mod last_copies;
 mod leases;
 mod limits;
 mod load;

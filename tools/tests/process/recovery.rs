@@ -18,31 +18,31 @@ use super::on_disk::ON_DISK;
 use super::placement::{done, expect, key_in, restart, wait_until_whole, words};
 
 /// One key in each of these equal parts of the slots.
-const PARTS: usize = 16;
+pub(super) const PARTS: usize = 16;
 
-fn start(nodes: u32, groups: u64, more: &'static str) -> Cluster {
+pub(super) fn start(nodes: u32, groups: u64, more: &'static str) -> Cluster {
     Cluster::start(Shape { nodes, groups, more, ..Shape::default() })
 }
 
-fn write(cluster: &Cluster, value: &str) {
+pub(super) fn write(cluster: &Cluster, value: &str) {
     let mut client = cluster.client();
     (0..PARTS).for_each(|n| client.set(key_in(n, PARTS), value).unwrap());
 }
 
 /// The first letter of each key's value, or a dot.
-fn read(cluster: &Cluster) -> String {
+pub(super) fn read(cluster: &Cluster) -> String {
     let mut client = cluster.client();
     let letter = |value: Option<String>| value.map_or('.', |value| value.chars().next().unwrap());
     (0..PARTS).map(|n| letter(client.get(key_in(n, PARTS)).unwrap())).collect()
 }
 
 /// Waits until all replicas have applied the same.
-fn settle(cluster: &Cluster) {
+pub(super) fn settle(cluster: &Cluster) {
     done(cluster, "group digest all");
 }
 
 /// Waits until nodes have deleted their replicas of groups that have moved away. Until then, a recovery could continue from those.
-fn await_deletion(cluster: &Cluster, nodes: &[usize], groups: &[u64]) {
+pub(super) fn await_deletion(cluster: &Cluster, nodes: &[usize], groups: &[u64]) {
     for &at in nodes {
         wait_for("old replicas to be deleted", || {
             let log = cluster.nodes[at].stderr();
@@ -82,7 +82,7 @@ pub(super) fn recover(cluster: &Cluster, options: &str, code: i32) -> Value {
 }
 
 /// One field of each item of a list.
-fn each(list: &Value, field: &str) -> Value {
+pub(super) fn each(list: &Value, field: &str) -> Value {
     list.as_array().unwrap().iter().map(|item| item[field].clone()).collect()
 }
 
@@ -103,7 +103,7 @@ pub(super) fn catalog_map(cluster: &Cluster) -> Vec<(u64, u64, u64)> {
     map
 }
 
-fn join(cluster: &mut Cluster) {
+pub(super) fn join(cluster: &mut Cluster) {
     let at = cluster.add_node();
     let Node { id, peers, clients, .. } = &cluster.nodes[at];
     done(cluster, &format!("node add {id} --peers {peers} --clients {clients}"));
@@ -133,7 +133,9 @@ fn two_of_three_are_lost(more: &'static str) {
     assert_eq!(recover(&cluster, "--lost 2,3", DONE)["done"]["groups"], json!([]));
 
     cluster.nodes[1].spawn(false);
-    wait_for("the refusal of node 2", || cluster.nodes[1].stderr().contains("was removed").then_some(()));
+    wait_for("the refusal of node 2", || {
+        cluster.nodes[1].stderr().contains("gone on without this node").then_some(())
+    });
     cluster.nodes[1].kill();
     (0..2).for_each(|_| join(&mut cluster));
     wait_for_json(&cluster, &["rebalance"], |plan| plan["replicas"] == json!({ "1": 5, "4": 5, "5": 5 }));
@@ -361,6 +363,7 @@ fn group_with_all_copies_damaged_continues_before_the_damage() {
     }
     restart(&mut cluster, &[0, 1, 2]);
     expect(&cluster, "doctor", UNWELL, "recover --dry-run");
+    expect(&cluster, "recover --dry-run", DONE, "after DAMAGE, certainly those up to entry");
     let report = recover(&cluster, "", DONE);
     assert_eq!(each(&report["done"]["groups"], "group"), json!([2]));
     assert_eq!(read(&cluster), "bbbbaaaaaaaaaaaa");

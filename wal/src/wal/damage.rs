@@ -7,7 +7,7 @@ mod scrub;
 
 use std::collections::VecDeque;
 
-pub(super) use self::losses::{Losses, Place, VERDICT_STATE, VERDICT_TAINTED, Verdict};
+pub(super) use self::losses::{JUDGED_FORGIVEN, Losses, Place, VERDICT_STATE, VERDICT_TAINTED, Verdict};
 pub(super) use self::metadata_repair::is_torn_seal;
 pub(super) use self::scrub::Scrub;
 use super::blocking_io::is_unreadable;

@@ -95,6 +95,9 @@ impl Agent {
             .take(self.records_max)
             .map(|(group, (_, report))| (*group, report.record.clone()))
             .collect();
+        let settled = reports.iter().filter(|(_, (_, report))| report.is_settled && !self.options.has_keys);
+        let trimmed = settled.filter_map(|(group, (_, report))| catalog.trimmed_for(*group, &report.record));
+        update.groups.extend(trimmed.filter(|(lower, _)| !reports.contains_key(lower)).take(1));
         update
     }
 
@@ -140,6 +143,7 @@ impl Agent {
             catalog.under_way().filter(|operation| operation.phase != Phase::Queued).cloned().collect();
         overview.queued = (catalog.under_way().count() - overview.running.len()) as u64;
         overview.lost.clone_from(&catalog.lost);
+        overview.is_paused = catalog.is_paused;
         overview
     }
 }

@@ -99,6 +99,9 @@ impl RangeClient {
 
     /// Has the catalog execute a command. Repeating it is safe.
     pub async fn submit_by(&self, command: &Command, deadline: Instant) -> Result<Reply, CallError> {
+        // Key ranges have no catalog below their own level.
+        let level = self.0.service.level().max(logdrive::levels::KEY_RANGES);
+        command.check_level(level).map_err(|error| CallError::new(GroupId(CATALOG_GROUPS.start), error))?;
         self.ask_catalog(Request::write(command.encode()), deadline).await
     }
 

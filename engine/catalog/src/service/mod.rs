@@ -13,7 +13,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use logdrive::api::{Error, GroupOperation, ReadPolicy};
-use logdrive::levels;
 use logdrive::runtime::{CoreClient, Service};
 use logdrive_shard::{GroupId, NodeId};
 
@@ -38,6 +37,11 @@ impl CatalogService {
 
     pub(crate) fn options(&self) -> &Options {
         &self.0.options
+    }
+
+    /// The feature level, once the service runs.
+    pub(crate) fn level(&self) -> u16 {
+        self.0.level.load(Ordering::Relaxed)
     }
 
     /// The service to start the engine with, on every node. It creates the catalog once the cluster has
@@ -92,11 +96,7 @@ impl CatalogService {
 
     /// Proposes a command, and returns the [`Reply`](crate::Reply) in JSON. Fails with `NotLeader` unless this node leads the catalog.
     pub async fn submit(&self, client: &CoreClient, command: &Command) -> Result<Vec<u8>, Error> {
-        if matches!(command, Command::Request(request) if request.needs_level_6())
-            && client.level() < levels::KEY_RANGES
-        {
-            return Err(Error::NeedsLevel { level: levels::KEY_RANGES });
-        }
+        command.check_level(client.level())?;
         let group = self.led_group(client)?;
         client.propose(group, &command.encode()).await
     }

@@ -138,7 +138,10 @@ impl Ranges {
 
     fn plan(&mut self, agent: &Agent) {
         let Some(group) = agent.led_catalog() else { return self.schedule = None };
-        let Some(schedule) = self.schedule.as_mut().filter(|_| !self.is_planning) else { return };
+        let is_paused = agent.directory().overview.as_ref().is_some_and(|overview| overview.is_paused);
+        let Some(schedule) = self.schedule.as_mut().filter(|_| !self.is_planning && !is_paused) else {
+            return;
+        };
         if let Some(situation) = schedule.poll(self.host.now(), agent.node_conditions()) {
             let query = Query::Plan(Box::new(situation.clone())).encode();
             self.is_planning = true;

@@ -91,6 +91,7 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
     runner.survey().await;
     let mut has_work = false;
     while !runner.host.is_stopping() {
+        runner.shared.level.store(runner.host.level(), std::sync::atomic::Ordering::Relaxed);
         runner.watch_groups().await;
         let listed =
             if runner.shared.options.has_keys { 0 } else { runner.agent.directory().dynamic_groups.len() };

@@ -1,6 +1,6 @@
 //! What the service on the first core shares with the other threads.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::agent::Agent;
@@ -13,6 +13,7 @@ pub(super) struct Shared {
     pub(super) directory: Mutex<Arc<Directory>>,
     pub(super) directory_changes: AtomicU64,
     pub(super) message_bytes_max: AtomicU64,
+    pub(super) level: AtomicU16,
     pub(super) excused: Mutex<Vec<u32>>,
 }
 
@@ -20,8 +21,8 @@ impl Shared {
     pub(super) fn new(mut options: Options) -> Shared {
         options.has_slots &= !options.has_keys;
         let directory = Mutex::new(Arc::new(Agent::new(options.clone()).directory().clone()));
-        let (directory_changes, message_bytes_max, excused) = Default::default();
-        Shared { options, directory, directory_changes, message_bytes_max, excused }
+        let (directory_changes, message_bytes_max, level, excused) = Default::default();
+        Shared { options, directory, directory_changes, message_bytes_max, level, excused }
     }
 
     /// Notes the size of a bulletin, of an entry, or of the reply to a query.

@@ -137,6 +137,9 @@ macro_rules! forward_plain_methods {
         fn key_range(&self, slot: u32) -> Option<crate::api::KeyRange> {
             self.0.key_range(slot)
         }
+        fn holdings(&self, slot: u32) -> crate::api::Holdings {
+            self.0.holdings(slot)
+        }
         fn split_key(&self, slot: u32) -> Option<Vec<u8>> {
             self.0.split_key(slot)
         }

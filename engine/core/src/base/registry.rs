@@ -27,6 +27,8 @@ pub struct GroupRegistry {
     removed_nodes: RwLock<Vec<NodeId>>,
     /// The node was started from a copy of its directory, and the cluster is not recovered yet.
     awaits_recovery: AtomicBool,
+    /// The cluster has gone on without this node.
+    is_left_out: AtomicBool,
 }
 
 /// Every request looks its group up, so the cores must not all meet at one lock.
@@ -57,6 +59,7 @@ impl GroupRegistry {
             board: Board::new(cores),
             removed_nodes: RwLock::default(),
             awaits_recovery: AtomicBool::new(false),
+            is_left_out: AtomicBool::new(false),
         }
     }
 
@@ -77,6 +80,18 @@ impl GroupRegistry {
     #[doc(hidden)]
     pub fn awaits_recovery(&self) -> bool {
         self.awaits_recovery.load(Ordering::Acquire)
+    }
+
+    /// Makes all cores refuse writes and current reads, or serve them again. Returns the setting before.
+    #[doc(hidden)]
+    pub fn set_left_out(&self, is_left_out: bool) -> bool {
+        self.is_left_out.swap(is_left_out, Ordering::AcqRel)
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_left_out(&self) -> bool {
+        self.is_left_out.load(Ordering::Acquire)
     }
 
     /// The room for groups that move here; `u64::MAX` without a gauge.

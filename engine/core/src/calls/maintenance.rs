@@ -4,7 +4,7 @@ use logdrive_shard::{LogIndex, Moment};
 use logdrive_wal::Disk;
 
 use crate::activities::lifecycle::copies::end_copy;
-use crate::activities::lifecycle::refound::{quarantines, survey};
+use crate::activities::lifecycle::refound::survey;
 use crate::api::{Error, StateMachine};
 use crate::ids::{CoreId, PortId};
 use crate::inner::Inner;
@@ -12,7 +12,7 @@ use crate::state::Core;
 use crate::wire::maintenance::common::{Describe, Description};
 use crate::wire::maintenance::copies::EndCopy;
 use crate::wire::maintenance::recovery::{
-    Abandon, Discard, Dissolve, Fence, Probe, Refound, Survey, SurveyQuarantines,
+    Abandon, Discard, Dissolve, Fence, Forgive, Probe, Refound, SetAside, Survey, SurveyDetails,
 };
 use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
 
@@ -76,13 +76,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Survey::KIND => at_once(request, |question| {
                 survey(&self.inner.parts, &self.inner.rafts, &self.inner.sessions, question)
             }),
-            SurveyQuarantines::KIND => at_once(request, |SurveyQuarantines(question)| {
-                let Inner { parts, rafts, sessions, .. } = &self.inner;
-                let surveyed = survey(parts, rafts, sessions, question);
-                let known =
-                    surveyed.replicas.iter().map(|report| quarantines(parts, sessions, report)).collect();
-                (surveyed, known)
+            SurveyDetails::KIND => at_once(request, |SurveyDetails(question)| {
+                self.inner.lifecycle_handler().survey_details(question)
             }),
+            SetAside::KIND => at_once(request, |SetAside { groups }| {
+                groups.into_iter().map(|group| self.inner.lifecycle_handler().set_aside(group)).collect()
+            }),
+            Forgive::KIND => at_once(request, |Forgive| self.inner.lifecycle_handler().forgive()),
             Probe::KIND => at_once(request, |question| self.inner.lifecycle_handler().probe(question)),
             Fence::KIND => at_once(request, |question| self.inner.lifecycle_handler().fence(question)),
             Refound::KIND => at_once(request, |question| self.inner.lifecycle_handler().refound(question)),

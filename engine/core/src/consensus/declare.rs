@@ -56,8 +56,11 @@ pub(crate) fn check_may_start(parts: &Parts, rafts: &[Group], slot: u32) -> Resu
     let raft = &rafts[slot as usize];
     match raft.membership().intent() {
         _ if parts.groups.is_vacant(slot) => Err(Error::NoSuchGroup),
+        _ if parts.dynamic.registry.is_left_out() => Err(Error::LeftOut),
         _ if !raft.serves() || parts.eligibility.is_handing_over() => Err(not_leader(parts, rafts, slot)),
-        _ if raft.membership().auto_leave() => Err(busy(Busy::ChangePending)),
+        _ if raft.membership().auto_leave() || parts.now < parts.dynamic.calm_until => {
+            Err(busy(Busy::ChangePending))
+        }
         Some(Intent::Remove) => Err(busy(Busy::Removing)),
         Some(intent) if intent.merge_partner().is_some() => Err(busy(Busy::Merging)),
         Some(intent) if intent.is_exclusive() => Err(busy(Busy::Splitting)),

@@ -110,6 +110,8 @@ pub struct Survey {
     pub quorums: BTreeMap<Quorum, (u32, GroupId)>,
     /// The system groups with unrepaired damage, which `status` leaves out.
     pub system_groups_damaged: u32,
+    /// The groups that apply their logs and write a snapshot after a restore or a recovery. They have no leader until then.
+    pub refounding: u32,
     next_slot: usize,
 }
 
@@ -218,6 +220,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let heard = heard_nodes(&self.inner.parts);
         for at in slots.filter(|&at| self.inner.rafts[at].is_member()) {
             let (raft, is_system) = (&self.inner.rafts[at], is_system(&self.inner.parts.groups, at));
+            survey.refounding += u32::from(raft.is_being_refounded());
             if raft.is_leader() {
                 let id = self.inner.parts.groups.id(at as u32);
                 survey.quorums.entry(Quorum::of(raft, is_system)).or_insert((0, id)).0 += 1;

@@ -461,6 +461,12 @@ pub enum Error {
         "no snapshot arrived: check that the group has a leader that is not quarantined, and that both nodes have room"
     )]
     RefillStalled,
+    /// A recovery has continued the cluster without this node, or the node was removed. Nothing was appended.
+    #[error(
+        "the cluster has gone on without this node, so it takes no writes and serves no current reads: use another node, and see \
+         \"Nodes that were left out\" in docs/operate/backup.md"
+    )]
+    LeftOut,
 }
 
 impl Error {
@@ -517,6 +523,7 @@ impl Error {
             | Error::MergeRefused { .. }
             | Error::Quarantined { .. }
             | Error::NotQuarantined
+            | Error::LeftOut
             | Error::NotMember { .. }
             | Error::Stopped => Retry::Never,
         }

@@ -25,6 +25,7 @@ use super::handshake::{
     HANDSHAKE_HEADER_LEN, HandshakeError, Hello, KIND_GOSSIP, SMALL_BODY_MAX, is_handshake, malformed,
     open_message, read_hello, seal_message, start_message,
 };
+use super::history::Claim;
 
 /// The maximum number of nodes in one message, below [`LEVEL_WITH_MANY_NODES`].
 pub(crate) const GOSSIP_NODES_MAX: usize = 256;
@@ -50,6 +51,7 @@ const FLAG_REQUESTS: u16 = 0x100;
 const FLAG_FOUNDED: u16 = 0x200;
 const FLAG_RESTORED: u16 = 0x400;
 const FLAG_CORES_CHANGED: u16 = 2048;
+const FLAG_HISTORY: u16 = 0x1000;
 
 /// How the sender's data directory was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,6 +95,8 @@ pub struct Introduction {
     pub lineage: Lineage,
     /// The latest changes of its number of cores, oldest first.
     pub cores_changes: Vec<CoresChange>,
+    /// `None` from builds that know only the cluster's first history.
+    pub history: Option<Claim>,
 }
 
 /// A node in a list that nodes exchange.
@@ -129,9 +133,11 @@ impl Introduction {
         if !self.cores_changes.is_empty() {
             CoresChange::encode_all(&self.cores_changes, &mut tail);
         }
+        self.history.iter().for_each(|claim| claim.encode(&mut tail));
         message.put_u16(self.level);
         message.put_u16(
             lineage
+                | (u16::from(self.history.is_some()) * FLAG_HISTORY)
                 | (u16::from(!self.cores_changes.is_empty()) * FLAG_CORES_CHANGED)
                 | (u16::from(self.is_announcement) * FLAG_ANNOUNCEMENT)
                 | (u16::from(self.forwards_requests) * FLAG_REQUESTS)
@@ -175,6 +181,10 @@ impl Introduction {
             cores_changes: match flags & FLAG_CORES_CHANGED {
                 0 => Vec::new(),
                 _ => CoresChange::decode_all(&mut body)?,
+            },
+            history: match flags & FLAG_HISTORY {
+                0 => None,
+                _ => Some(Claim::decode(&mut body)?),
             },
         })
     }
@@ -279,6 +289,11 @@ pub struct Greeting {
 }
 
 impl Greeting {
+    /// `None` from builds that know only the cluster's first history.
+    pub fn claim(&self) -> Option<&Claim> {
+        self.introduction.as_ref()?.history.as_ref()
+    }
+
     pub fn forwards_requests(&self) -> bool {
         self.introduction.as_ref().is_some_and(|introduction| introduction.forwards_requests)
     }

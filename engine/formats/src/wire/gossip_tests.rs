@@ -48,7 +48,9 @@ proptest! {
         peer in "[a-z.]{0,250}:17001", client in "[a-z.]{0,250}:7001",
     ) {
         let cores_changes = vec![crate::wire::CoresChange { boot: 3, cores: 2, ends: 9 }; usize::from(level % 5)];
-        let introduction = Introduction { cores_changes, level, is_announcement, forwards_requests: is_announcement && is_new, is_new, wants_echo_delay, list_version, peer, client, lineage };
+        let claim = crate::wire::history::Claim { recoveries: vec![7; usize::from(level % 3)], invited: 9, is_left_out: is_new, is_blank: is_announcement };
+        let history = Some(claim).filter(|_| level % 2 == 0);
+        let introduction = Introduction { history, cores_changes, level, is_announcement, forwards_requests: is_announcement && is_new, is_new, wants_echo_delay, list_version, peer, client, lineage };
         let bytes = introduced(&introduction);
         prop_assert!(bytes.len() <= HELLO_BYTES_MAX);
         prop_assert_eq!(Handshake::decode(&bytes), Ok(Handshake::Hello(a_hello())));

@@ -29,6 +29,8 @@ pub mod groups;
 #[doc(hidden)]
 pub mod handshake;
 #[doc(hidden)]
+pub mod history;
+#[doc(hidden)]
 pub mod maintenance;
 mod payloads;
 mod records;

@@ -179,6 +179,28 @@ pub enum Reject {
         /// The refused node.
         node: NodeId,
     },
+    /// A recovery has continued the node's history without it.
+    #[error(
+        "node {node} was left out of a recovery, and can never connect again. Do not add it: it may have writes that the cluster \
+         lacks. See \"Nodes that were left out\" in docs/operate/backup.md"
+    )]
+    LeftOut {
+        /// The refused node.
+        node: NodeId,
+        /// The id of its history.
+        history: u64,
+        /// The id of the data directory of the node that took part.
+        incarnation: u64,
+    },
+    /// Neither node's history continues the other's.
+    #[error(
+        "node {node} and its peer were recovered separately, and have different data: keep one side, and stop the other. See \
+         \"Nodes that were left out\" in docs/operate/backup.md"
+    )]
+    OtherHistory {
+        /// The refused node.
+        node: NodeId,
+    },
     /// A reason added by a later version.
     #[error("refused with reason code {code}, which this version does not know: see the other node's log")]
     Unknown {
@@ -211,6 +233,8 @@ pub(super) fn put_reject(out: &mut Vec<u8>, reject: Reject) {
         Reject::TlsOff => (15, 0, 0, 0, 0),
         Reject::WrongCertificate { node } => (16, node.0, 0, 0, 0),
         Reject::OtherRestore { node } => (18, node.0, 0, 0, 0),
+        Reject::LeftOut { node, history, incarnation } => (19, node.0, 0, history, incarnation),
+        Reject::OtherHistory { node } => (20, node.0, 0, 0, 0),
         Reject::Unknown { code } => (code, 0, 0, 0, 0),
     };
     out.put_u16(code);
@@ -252,6 +276,8 @@ pub(super) fn reject(body: &mut Reader<'_>) -> Option<Reject> {
         15 => Reject::TlsOff,
         16 => Reject::WrongCertificate { node },
         18 => Reject::OtherRestore { node },
+        19 => Reject::LeftOut { node, history: a, incarnation: b },
+        20 => Reject::OtherHistory { node },
         code => Reject::Unknown { code },
     })
 }

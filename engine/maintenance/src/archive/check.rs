@@ -1,5 +1,7 @@
 //! Verifying one data file.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
 use logdrive_shard::{GroupId, LogEnd};
@@ -9,6 +11,7 @@ use super::error::Flaw;
 use super::piece::{NUMBER_MAX, Piece};
 use super::state::StateReader;
 use crate::snapshot::offline::{Depth, examine};
+use crate::snapshot::{HEADER_BYTES, SnapshotHeader};
 
 /// Reads the whole file, and compares it with what the manifest or its name says.
 pub(super) fn check_piece(path: &Path, group: GroupId, piece: Piece) -> Result<(), Flaw> {
@@ -35,4 +38,15 @@ pub(super) fn check_snapshot(path: &Path, group: GroupId, depth: Depth) -> Resul
     });
     let header = header.ok_or_else(|| Flaw::malformed(format_args!("it is no snapshot of group {group}")))?;
     Ok(LogEnd { index: header.index, term: header.term })
+}
+
+/// Verifies a snapshot file that is in no manifest.
+pub(super) fn describe_snapshot(path: &Path) -> Result<(GroupId, Piece), Flaw> {
+    let (mut file, mut header) = (File::open(path)?, vec![0; HEADER_BYTES]);
+    file.read_exact(&mut header)?;
+    let group = SnapshotHeader::decode(&header).map_err(Flaw::malformed)?.group;
+    let end = check_snapshot(path, group, Depth::All)?;
+    let mut whole = crc32c::Crc32cReader::new(header.as_slice().chain(file));
+    let bytes = std::io::copy(&mut whole, &mut std::io::sink())?;
+    Ok((group, Piece { after: None, end, bytes, crc: whole.crc32c() }))
 }

@@ -47,6 +47,16 @@ pub enum ArchiveError {
         /// The directory.
         dir: PathBuf,
     },
+    /// None was chosen, and the newest may not be the one that is wanted.
+    #[error("backup {number} is the newest in {}, but {why}; list the backups and choose one by its number", dir.display())]
+    NewestIsDoubtful {
+        /// The directory.
+        dir: PathBuf,
+        /// Its number.
+        number: u64,
+        /// The doubt.
+        why: &'static str,
+    },
     /// A file is missing, damaged or of a later version.
     #[error("{}: {flaw}", path.display())]
     BadFile {
@@ -63,6 +73,14 @@ pub enum ArchiveError {
         /// What is wrong with them.
         what: &'static str,
     },
+}
+
+impl ArchiveError {
+    /// Whether the disk or the quota is full.
+    pub fn is_out_of_space(&self) -> bool {
+        let is_full = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        matches!(self, ArchiveError::Io { error, .. } if is_full(error.kind()))
+    }
 }
 
 /// What is wrong with a file of a backup.

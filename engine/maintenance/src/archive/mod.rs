@@ -15,10 +15,12 @@
 //! | `entries` | the encoding of a run of entries |
 //! | `state` | reading a snapshot |
 //! | `manifest` | the description of one backup |
+//! | `coverage` | whether groups hold each key exactly once |
 //! | `directory` | paths, locks and syncs |
 //! | `check` | verifying one data file |
 //! | `writer` | adding a backup |
-//! | `upkeep` | listing, verifying and pruning |
+//! | `upkeep` | listing and verifying |
+//! | `prune` | removing backups and leftovers |
 //! | `reader` | reading one backup |
 //!
 //! # What is deliberately absent
@@ -26,11 +28,13 @@
 //! Object stores and encryption. Files never change, so any tool that copies directories can carry them.
 
 mod check;
+mod coverage;
 mod directory;
 mod entries;
 mod error;
 mod manifest;
 mod piece;
+mod prune;
 mod reader;
 mod state;
 #[cfg(test)]
@@ -39,8 +43,13 @@ mod upkeep;
 mod writer;
 
 pub use self::error::{ArchiveError, Flaw};
-pub use self::manifest::BackupInfo;
-pub use self::upkeep::{BadFile, Listing, Pruned, Verified, list, prune, verify};
+pub use self::manifest::{BackupInfo, Completeness};
+pub use self::prune::{PruneOptions, Pruned, prune, prune_with};
+pub use self::upkeep::{BadFile, Listing, Verified, list, verify};
+
+pub(crate) use self::coverage::{Misfit, Spans, misfits};
+pub(crate) use self::manifest::Proof;
+pub(crate) use self::prune::free_leftovers;
 
 #[doc(hidden)]
 pub use self::entries::{EntriesReader, Entry};

@@ -7,7 +7,7 @@ use logdrive_shard::{GroupId, LogEnd, LogIndex, Term};
 use crate::wire::bytes::Reader;
 use crate::wire::groups::GroupOrigin;
 
-/// The format version of manifests and runs of entries.
+/// The format version of runs of entries.
 pub(super) const VERSION: u32 = 1;
 /// No index or term comes near this, so sums of them cannot overflow.
 pub(super) const NUMBER_MAX: u64 = 1 << 62;

@@ -13,7 +13,7 @@ const KEY: GroupKey = GroupKey { group: GroupId(1), origin: Vec::new() };
 /// The last digit of `run` is the id of the data directory.
 fn open(dir: &Path, run: u64) -> Result<Writer, ArchiveError> {
     let source =
-        Source { cluster: 7, incarnations: vec![run % 10], runs: vec![run], level: 6, configured_groups: 1 };
+        Source { cluster: 7, incarnations: vec![run % 10], runs: vec![run], level: 7, configured_groups: 1 };
     Writer::open(dir, source).map(Writer::without_syncs)
 }
 
@@ -139,4 +139,73 @@ fn prune_and_second_writer_are_locked_out() {
     let _writer = open(dir.path(), 1).unwrap();
     assert!(matches!(open(dir.path(), 1), Err(ArchiveError::Locked { .. })));
     assert!(matches!(keep_one(dir.path()), Err(ArchiveError::Locked { .. })));
+}
+
+/// Adds a backup of an empty group.
+fn take_with(
+    dir: &Path,
+    completeness: Completeness,
+    recoveries: &[u64],
+    end: Option<&[u8]>,
+) -> Result<BackupInfo, ArchiveError> {
+    let span =
+        crate::wire::maintenance::common::Span { end: end.map(Into::into), next: 2, ..Default::default() };
+    let mut writer = open(dir, 1)?;
+    writer.add_group(KEY, Vec::new())?;
+    writer.describe_cut(
+        7,
+        Proof { completeness, lacks: None, recoveries: recoveries.into(), spans: [(KEY.group, span)].into() },
+    );
+    writer.finish(0)
+}
+
+#[test]
+fn prune_keeps_the_last_complete_backup_of_each_history_until_it_is_named() {
+    use Completeness::{Keys, Partial};
+    let dir = tempfile::tempdir().unwrap();
+    let is_doubtful = || matches!(Reader::open(dir.path(), None), Err(ArchiveError::NewestIsDoubtful { .. }));
+    for (completeness, recoveries) in
+        [(Keys, &[][..]), (Keys, &[]), (Partial, &[5]), (Keys, &[5]), (Keys, &[5]), (Partial, &[5])]
+    {
+        take_with(dir.path(), completeness, recoveries, None).unwrap();
+        assert_eq!(is_doubtful(), completeness == Partial);
+    }
+    keep_one(dir.path()).unwrap();
+    assert_eq!(intact(dir.path()), [2, 5, 6]);
+    // A node that was left out continues the first history.
+    take_with(dir.path(), Keys, &[], None).unwrap();
+    keep_one(dir.path()).unwrap();
+    assert!(is_doubtful() && intact(dir.path()) == [5, 6, 7]);
+    prune_with(dir.path(), &PruneOptions { drop: vec![6, 7], ..PruneOptions::default() }, &mut |_, _| ())
+        .unwrap();
+    assert_eq!(Reader::open(dir.path(), None).unwrap().info().recoveries, [5]);
+}
+
+#[test]
+fn manifest_with_a_gap_cannot_claim_to_be_complete() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(matches!(
+        take_with(dir.path(), Completeness::Keys, &[], Some(b"m")),
+        Err(ArchiveError::BadPieces { .. })
+    ));
+    take_with(dir.path(), Completeness::Partial, &[], Some(b"m")).unwrap();
+    let path = dir.path().join("backup-000001.manifest");
+    let body = std::fs::read_to_string(&path).unwrap().split_once('\n').unwrap().1.replace("partial", "keys");
+    std::fs::write(&path, format!("logdrive-backup 2 {:08x}\n{body}", crc32c::crc32c(body.as_bytes())))
+        .unwrap();
+    let verified = verify(dir.path(), None, &mut |_, _| ()).unwrap();
+    assert!(
+        verified.bad_files[0].flaw.to_string().contains("group 2: no group has its keys"),
+        "{verified:?}"
+    );
+}
+
+#[test]
+fn leftovers_go_on_request_even_without_any_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    take(dir.path(), 1, 2);
+    std::fs::remove_file(dir.path().join("backup-000001.manifest")).unwrap();
+    let options = PruneOptions { removes_leftovers: true, ..PruneOptions::default() };
+    assert_eq!(prune_with(dir.path(), &options, &mut |_, _| ()).unwrap().files, 1);
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "only the locks are left");
 }

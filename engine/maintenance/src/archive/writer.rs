@@ -13,9 +13,9 @@ use super::directory::{
     Lock, TEMPORARY, all_series, manifest_numbers, manifest_path, names_in, remove, run_name, series_path,
     sync, touch, witness_name,
 };
-use super::entries::{encode_head, encode_header};
+use super::entries::{EntriesReader, encode_head, encode_header};
 use super::error::{ArchiveError, failed};
-use super::manifest::{BackupInfo, GroupBackup, Manifest};
+use super::manifest::{BackupInfo, GroupBackup, Manifest, Proof};
 use super::piece::{GroupKey, Owner, Piece, best_chain, check_chain};
 use crate::snapshot::offline::Depth;
 use crate::wire::EntryKind;
@@ -25,6 +25,8 @@ const BATCH_FILES_MAX: usize = 1024;
 const BATCH_BYTES_MAX: u64 = 64 << 20;
 /// A larger batch syncs the whole file system once. That also waits for the writes of other programs.
 const SYNCS_MAX: usize = 64;
+/// A group's chain ends in at most two runs that are shorter than this.
+const SHORT_RUN_BYTES: u64 = 32 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
 /// The disk begins to write a file in pieces of this size, while the next ones are fetched.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
@@ -57,6 +59,9 @@ pub struct Writer {
     pieces: BTreeMap<Owner, Vec<Piece>>,
     /// The pieces that this writer has written or read in full.
     intact: BTreeSet<(Owner, Piece)>,
+    /// Those of them that the directory did not have before.
+    added: BTreeSet<(Owner, Piece)>,
+    proof: Proof,
     /// Finished files that still have their temporary names, with the names that they will get.
     batch: Vec<(PathBuf, String)>,
     batch_bytes: u64,
@@ -93,6 +98,8 @@ impl Writer {
             history,
             is_durable: true,
             intact: BTreeSet::new(),
+            added: BTreeSet::new(),
+            proof: Proof::default(),
             batch: Vec::new(),
             batch_bytes: 0,
             files_begun: 0,
@@ -169,14 +176,43 @@ impl Writer {
         Ok(())
     }
 
+    /// Joins the short runs at the end of a chain, so that its files do not pile up. The first of them is rewritten only once the others
+    /// have a quarter of its size.
+    pub(crate) fn join_runs(&mut self, key: &GroupKey, pieces: &mut Vec<Piece>) -> Result<(), ArchiveError> {
+        let short = pieces
+            .iter()
+            .rev()
+            .take_while(|piece| piece.after.is_some() && piece.bytes < SHORT_RUN_BYTES)
+            .count();
+        if short <= 2 {
+            return Ok(());
+        }
+        let first = pieces.len() - short;
+        let is_first_spared =
+            4 * pieces[first + 1..].iter().map(|piece| piece.bytes).sum::<u64>() < pieces[first].bytes;
+        let runs = pieces.split_off(first + usize::from(is_first_spared));
+        let mut joined = self.begin_entries(key, runs[0].after.unwrap_or_default())?;
+        for run in runs {
+            let name = run.name(key.owner());
+            let unnamed = self.batch.iter().find(|(_, next)| *next == name);
+            let path = unnamed.map_or_else(|| self.folder.join(&name), |(path, _)| path.clone());
+            let mut entries = EntriesReader::open(&path, key.group, run).map_err(|flaw| flaw.at(&path))?;
+            while let Some(entry) = entries.next_entry()? {
+                joined.push(entry.kind, entry.position.term, entry.payload)?;
+            }
+        }
+        pieces.push(self.end_entries(joined)?);
+        Ok(())
+    }
+
     /// Makes the finished files available to the next backup, even if this process is killed.
     pub fn checkpoint(&mut self) -> Result<(), ArchiveError> {
         self.name_batch()
     }
 
-    /// Notes an upgrade during the copy, so that an older build refuses the backup instead of misreading its entries.
-    pub(crate) fn raise_level(&mut self, level: u16) {
-        self.source.level = self.source.level.max(level);
+    /// Notes what was found at the cut. After an upgrade during the copy, an older build must refuse the backup.
+    pub(crate) fn describe_cut(&mut self, level: u16, proof: Proof) {
+        (self.source.level, self.proof) = (self.source.level.max(level), proof);
     }
 
     /// Makes all files durable, and then writes the manifest. `unix_ms` is the time of the cut.
@@ -191,6 +227,7 @@ impl Writer {
             level,
             configured_groups,
             groups,
+            proof: std::mem::take(&mut self.proof),
         };
         manifest.check().map_err(|(group, what)| ArchiveError::BadPieces { group, what })?;
         self.name_batch()?;
@@ -207,7 +244,23 @@ impl Writer {
         self.sync(&self.dir)?;
         // The directory itself may be new. Its parent need not be readable.
         let _ = self.sync(&self.dir.join(".."));
+        self.tidy(&manifest);
         Ok(info)
+    }
+
+    /// Removes the new files that the backup has no use for, and the marks of ended processes. What it fails to remove does no harm.
+    fn tidy(&mut self, manifest: &Manifest) {
+        for GroupBackup { key, pieces } in &manifest.groups {
+            pieces.iter().for_each(|piece| _ = self.added.remove(&(key.owner(), *piece)));
+        }
+        let running: Vec<_> = self.source.runs.iter().map(|run| run_name(*run)).collect();
+        let ended = names_in(&self.folder)
+            .into_iter()
+            .flatten()
+            .filter(|name| name.ends_with(".run") && !running.contains(name));
+        for name in ended.chain(self.added.iter().map(|(owner, piece)| piece.name(*owner))) {
+            let _ = remove(&self.folder.join(name));
+        }
     }
 
     fn begin(&mut self, key: &GroupKey) -> Result<Output, ArchiveError> {
@@ -227,6 +280,7 @@ impl Writer {
         let (owner, piece) = (output.owner, Piece { after, end, bytes: output.bytes, crc: output.crc });
         if self.intact.insert((owner, piece)) {
             output.is_kept = true;
+            self.added.extend((!self.folder.join(piece.name(owner)).exists()).then_some((owner, piece)));
             if self.is_durable && piece.bytes >= BUFFER_BYTES as u64 {
                 output.begin_write_back();
             }

@@ -21,9 +21,13 @@ pub struct BackupOptions {
     /// The most bytes of entries that a core keeps only for this backup. It never keeps more than a quarter of its log, the default.
     pub retained_bytes_max: u64,
     /// Dynamic groups that the backup must have, unless it finds their removal. Only a group's members know it, so one that is not
-    /// listed here is overlooked if all of them are lost, or silent since before the backup saw it. The backup fails anyway if as many
-    /// nodes are silent as any group that it finds has voters.
+    /// listed here is overlooked if all of them are lost, or silent since before the backup saw it. That does not apply to a group that
+    /// has a part of another's keys. Without the catalog, the backup fails anyway if as many nodes are silent as any group has voters.
     pub expected_groups: Vec<GroupId>,
+    /// Once the patience is over, takes a [partial](crate::archive::Completeness::Partial) backup of the groups that have a leader.
+    pub allows_partial: bool,
+    /// Begins each group with its newest snapshot, instead of continuing the files of earlier backups.
+    pub is_full: bool,
     /// For simulations.
     #[doc(hidden)]
     pub skips_syncs: bool,
@@ -36,6 +40,8 @@ impl Default for BackupOptions {
             patience: Duration::from_secs(30),
             retained_bytes_max: u64::MAX,
             expected_groups: Vec::new(),
+            allows_partial: false,
+            is_full: false,
             skips_syncs: false,
         }
     }
@@ -126,6 +132,23 @@ impl BackupError {
     pub(super) fn may_pass(&self) -> bool {
         matches!(self, Self::Incomplete { .. } | Self::TooFewNodes { .. } | Self::NoCut { .. })
     }
+
+    /// Whether any group has such an obstacle.
+    pub(super) fn has(&self, wanted: impl Fn(&Obstacle) -> bool) -> bool {
+        matches!(self, Self::Incomplete { missing, .. } if missing.iter().any(|group| wanted(&group.obstacle)))
+    }
+
+    /// What a partial backup lacks that was taken in spite of this; `None` if there can be none.
+    pub(super) fn lack(&self) -> Option<String> {
+        match self {
+            _ if self.has(|obstacle| !obstacle.is_lack()) => None,
+            Self::Incomplete { missing, .. } => Some(ByObstacle(missing).to_string()),
+            Self::TooFewNodes { silent_nodes } => {
+                Some(format!("any group that only silent nodes know of{}", Silent(silent_nodes)))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// A group that cannot be backed up.
@@ -157,6 +180,15 @@ pub enum Obstacle {
     /// Two unrelated groups were created with this id.
     #[error("two groups have this id; remove one")]
     Ambiguous,
+    /// Its lower neighbour ends where it began, and no group has the keys from there on.
+    #[error("its keys or slots are in no group")]
+    Gap,
+    /// It has keys that belong to its upper neighbour.
+    #[error("it has keys or slots of group {upper}")]
+    Overlap {
+        /// That neighbour.
+        upper: GroupId,
+    },
     /// No replica gave its data.
     #[error("node {node} gives no data: {cause}")]
     Unreadable {
@@ -165,6 +197,13 @@ pub enum Obstacle {
         /// What happened there.
         cause: String,
     },
+}
+
+impl Obstacle {
+    /// Whether a partial backup can do without the group.
+    pub(super) fn is_lack(&self) -> bool {
+        matches!(self, Self::NoReplica | Self::NoLeader | Self::Gap | Self::Overlap { .. })
+    }
 }
 
 struct ByObstacle<'a>(&'a [MissingGroup]);

@@ -1,16 +1,17 @@
 //! Asking every core which groups it has, or once had.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, NodeId};
 
 use super::api::BackupError;
 use crate::archive::Source;
-use crate::ask::{Place, ask, describe};
+use crate::ask::{Place, ask, ask_if_known, describe, for_nodes};
 use crate::ids::CoreId;
 use crate::transport::Transport;
 use crate::wire::maintenance::backup::{Departure, Replica, Survey};
+use crate::wire::maintenance::common::{Memory, Recall};
 
 /// A node that takes longer counts as silent.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -31,9 +32,17 @@ pub(super) struct Nodes {
     pub(super) configured_groups: u64,
     /// See [`Transport::listed_groups`].
     pub(super) listed_groups: Vec<GroupId>,
+    /// The ids of the recoveries that led to the history which is backed up.
+    pub(super) recoveries: Vec<u64>,
+    /// The groups that the last one has left down.
+    pub(super) down: BTreeSet<GroupId>,
+    /// The silent nodes that no other has ever been connected to. They have no data of this cluster.
+    pub(super) strangers: Vec<NodeId>,
+    pub(super) level: u16,
+    /// See [`Transport::home`].
+    home: Option<NodeId>,
     ids: Vec<NodeId>,
     cluster: Option<u64>,
-    level: u16,
     incarnations: Vec<u64>,
     runs: Vec<u64>,
 }
@@ -42,7 +51,7 @@ impl Nodes {
     /// The first survey. At least one node must answer.
     pub(super) fn survey(transport: &mut dyn Transport) -> Result<Nodes, BackupError> {
         let ids = transport.nodes().map_err(|error| BackupError::NoNodes { cause: error.to_string() })?;
-        let mut nodes = Nodes { ids, ..Nodes::default() };
+        let mut nodes = Nodes { ids, home: transport.home(), ..Nodes::default() };
         nodes.fill(transport);
         if nodes.replicas.is_empty() {
             let cause = nodes.silent.into_values().next().unwrap_or_else(|| "none is known".to_owned());
@@ -52,9 +61,9 @@ impl Nodes {
     }
 
     pub(super) fn survey_again(self, transport: &mut dyn Transport) -> Nodes {
-        let Nodes { ids, cluster, configured_groups, last_seen, mut replicas, .. } = self;
+        let Nodes { ids, home, cluster, configured_groups, last_seen, mut replicas, .. } = self;
         let ids = transport.nodes().unwrap_or(ids);
-        let mut nodes = Nodes { ids, cluster, configured_groups, ..Nodes::default() };
+        let mut nodes = Nodes { ids, home, cluster, configured_groups, ..Nodes::default() };
         nodes.fill(transport);
         replicas.extend(last_seen);
         replicas.retain(|place, _| nodes.silent.contains_key(&place.0));
@@ -93,6 +102,8 @@ impl Nodes {
                 Err(error) => _ = self.silent.insert(node, error.to_string()),
             }
         }
+        self.recall(transport);
+        questions.retain(|(place, _)| !self.silent.contains_key(&place.0));
         for ((place, _), answer) in questions.iter().zip(ask(transport, &questions, PATIENCE)) {
             match answer {
                 Ok(census) => {
@@ -107,5 +118,46 @@ impl Nodes {
         }
         self.incarnations.dedup();
         self.replicas.retain(|place, _| !self.silent.contains_key(&place.0));
+    }
+
+    /// Makes the nodes of other histories count as silent. Without a home, the history is the latest that a node is in.
+    fn recall(&mut self, transport: &mut dyn Transport) {
+        let answering = self.answering();
+        let mut memories = BTreeMap::new();
+        for (&node, answer) in
+            answering.iter().zip(ask_if_known(transport, &for_nodes(&answering, &Recall), PATIENCE))
+        {
+            match answer {
+                Ok(memory) => memories.extend(memory.map(|memory| (node, memory))),
+                Err(error) => _ = self.silent.insert(node, error.to_string()),
+            }
+        }
+        let rank = |(node, Memory { standing, is_unconnected, .. }): &(&NodeId, &Memory)| {
+            (
+                !is_unconnected,
+                Some(**node) == self.home,
+                !standing.is_left_out,
+                standing.history.recoveries.len(),
+            )
+        };
+        let Some((&home, Memory { standing: own, .. })) = memories.iter().max_by_key(rank) else { return };
+        self.recoveries.clone_from(&own.history.recoveries);
+        for (&node, Memory { standing, is_unconnected, removed, .. }) in &memories {
+            if removed.contains(&home.0) || (standing.history.id() != own.history.id() && !is_unconnected) {
+                self.silent.insert(node, format!("a recovery has separated it from node {home}"));
+            } else {
+                self.down.extend(standing.history.down.iter().copied().map(GroupId));
+            }
+        }
+        if memories.len() == answering.len() {
+            let is_met = |node: &NodeId| {
+                memories.contains_key(node) || memories.values().any(|it| it.met.contains(&node.0))
+            };
+            self.strangers = self.silent.keys().copied().filter(|node| !is_met(node)).collect();
+        }
+    }
+
+    pub(super) fn answering(&self) -> Vec<NodeId> {
+        self.ids.iter().copied().filter(|node| !self.silent.contains_key(node)).collect()
     }
 }

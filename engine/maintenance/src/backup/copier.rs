@@ -8,8 +8,9 @@ use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::api::{BackupError, BackupOptions, BackupProgress, MissingGroup, Obstacle};
 use super::job::Job;
+use super::proof::inspect;
 use super::roll::Present;
-use crate::archive::{ArchiveError, BackupInfo, Writer};
+use crate::archive::{ArchiveError, BackupInfo, Proof, Writer};
 use crate::ask::{PATIENCE, Place, ask};
 use crate::transport::Transport;
 use crate::wire::maintenance::backup::{BASES_MAX, Finish, LEASE, Renew};
@@ -104,7 +105,7 @@ impl<'a> Copier<'a> {
         groups: Vec<Present>,
         is_cut: bool,
     ) -> Result<(), BackupError> {
-        self.aim(groups, is_cut)?;
+        self.aim(transport, groups, is_cut)?;
         let mut idle = IDLE_MIN;
         while !(self.active.is_empty() && self.pending.is_empty()) {
             let (began, bytes_before) = (transport.now(), self.bytes_copied);
@@ -168,13 +169,32 @@ impl<'a> Copier<'a> {
     }
 
     /// Writes the manifest, after a successful copy up to a cut.
-    pub(super) fn finish(mut self, unix_ms: u64, level: u16) -> Result<BackupInfo, ArchiveError> {
-        self.jobs.into_values().try_for_each(|job| self.writer.add_group(job.key, job.pieces))?;
-        self.writer.raise_level(level);
+    pub(super) fn finish(
+        mut self,
+        unix_ms: u64,
+        level: u16,
+        proof: Proof,
+    ) -> Result<BackupInfo, ArchiveError> {
+        for Job { key, mut pieces, .. } in self.jobs.into_values() {
+            self.writer.join_runs(&key, &mut pieces)?;
+            self.writer.add_group(key, pieces)?;
+        }
+        self.writer.describe_cut(level, proof);
         self.writer.finish(unix_ms)
     }
 
-    fn aim(&mut self, groups: Vec<Present>, is_cut: bool) -> Result<(), BackupError> {
+    fn aim(
+        &mut self,
+        transport: &mut dyn Transport,
+        groups: Vec<Present>,
+        is_cut: bool,
+    ) -> Result<(), BackupError> {
+        let new = groups.iter().filter(|group| !self.jobs.contains_key(&group.key.group));
+        let mut sizes = inspect(
+            transport,
+            new.filter_map(|group| Some((group.key.group, *group.sources.first()?))),
+            false,
+        );
         let (mut before, count) = (std::mem::take(&mut self.jobs), groups.len());
         (self.active, self.pending, self.is_final) = (VecDeque::new(), BTreeSet::new(), is_cut);
         self.unfinished.clear();
@@ -182,7 +202,10 @@ impl<'a> Copier<'a> {
             let id = group.key.group;
             let mut job = match before.remove(&id).filter(|job| job.key == group.key) {
                 Some(job) => job,
-                None => self.report(count, None).map(|()| Job::new(&mut self.writer, &group))?,
+                None => {
+                    self.report(count, None)?;
+                    Job::new(&mut self.writer, &group, sizes.remove(&id).flatten(), self.options.is_full)
+                }
             };
             let source = job.source();
             job.aim(if is_cut { group.last } else { group.commit }, group.sources);
@@ -228,6 +251,9 @@ impl<'a> Copier<'a> {
             let job = self.jobs.get_mut(&group).expect("an active group has a job");
             let lease = self.leases.entry(place).or_default();
             if job.on_replies(&mut self.writer, replies.into_iter(), (now, lease.served_at))? {
+                if !self.is_final {
+                    job.maybe_begin_anew();
+                }
                 (lease.served_at, has_advanced) = (now, true);
             } else if job.is_preparing {
                 lease.served_at = now;

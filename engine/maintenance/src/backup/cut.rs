@@ -7,7 +7,7 @@ use logdrive_shard::GroupId;
 
 use super::api::{BackupError, BackupOptions, MissingGroup, Obstacle};
 use super::census::{Nodes, Replicas};
-use super::roll::{Present, call_roll};
+use super::roll::{Roll, call_roll};
 use crate::ask::{PATIENCE, Place, ask};
 use crate::transport::Transport;
 use crate::wire::maintenance::backup::{HOLD_MAX, Hold, Release, Released, Replica};
@@ -36,7 +36,8 @@ impl Cutter {
         transport: &mut dyn Transport,
         nodes: &mut Nodes,
         options: &BackupOptions,
-    ) -> Result<(Vec<Present>, u64), BackupError> {
+        is_lenient: bool,
+    ) -> Result<(Roll, u64), BackupError> {
         self.pauses += 1;
         let (backup, attempt, limit) = (self.backup, self.pauses, (LIMIT_FACTOR * self.wait).min(HOLD_MAX));
         let hold = Hold { backup, attempt, limit_ms: limit.as_millis() as u32 };
@@ -95,8 +96,8 @@ impl Cutter {
             nodes.listed_groups = transport.listed_groups();
         }
         // A core that was late counts as silent. The cut holds without it if it leads no group.
-        let groups = call_roll(nodes, &held, options).map_err(|error| late.unwrap_or(error))?;
-        Ok((groups, unix_ms))
+        let roll = call_roll(nodes, &held, options, is_lenient && late.is_none());
+        Ok((roll.map_err(|error| late.unwrap_or(error))?, unix_ms))
     }
 
     fn note_pause(&mut self, pause: Duration) {

@@ -8,11 +8,11 @@ use super::api::{BackupError, Obstacle};
 use super::roll::Present;
 use crate::archive::{ArchiveError, EntriesFile, GroupKey, Piece, SnapshotFile, Writer};
 use crate::ask::Place;
-use crate::snapshot::SnapshotHeader;
+use crate::snapshot::{HEADER_BYTES, SnapshotHeader};
 use crate::transport::TransportError;
 use crate::wire::EntryKind;
 use crate::wire::maintenance::backup::{
-    CHUNKS_MAX, LOG_BATCH_BYTES, LogEntry, OpenBase, ReadBase, ReadLog, Refusal,
+    CHUNKS_MAX, Inspected, LOG_BATCH_BYTES, LogEntry, OpenBase, ReadBase, ReadLog, Refusal,
 };
 use crate::wire::maintenance::{Question, decode};
 
@@ -20,8 +20,10 @@ use crate::wire::maintenance::{Question, decode};
 const RUN_BYTES_MAX: u64 = 64 << 20;
 /// A shorter one is not worth a file of its own at a checkpoint.
 const RUN_BYTES_MIN: u64 = 1 << 20;
-/// A stored chain is given up for a new snapshot once its entries exceed twice its snapshot by this much. It bounds a restore's replay.
-const CHAIN_SLACK_BYTES: u64 = 64 << 20;
+/// A stored chain is given up once it has this many times the bytes of a new one. That bounds the directory, and a restore's replay.
+const CHAIN_FACTOR_MAX: u64 = 2;
+/// If the source does not say what a new chain would take, it is assumed to be the old one's snapshot and this.
+const ASSUMED_ENTRIES_BYTES: u64 = 32 << 20;
 /// How often a group may start again because its entries were discarded before they were copied.
 const RESTARTS_MAX: u32 = 4;
 /// How many requests in a row may fail before another replica is read.
@@ -50,6 +52,10 @@ pub(super) struct Job {
     waits_since: Option<Moment>,
     errors: u32,
     bases: u32,
+    /// While it continues the chain of an earlier backup: the size at which it begins anew.
+    bytes_max: Option<u64>,
+    /// It reuses no entries of earlier backups.
+    is_fresh: bool,
 }
 
 enum Stage {
@@ -80,11 +86,23 @@ impl From<ArchiveError> for Setback {
 }
 
 impl Job {
-    /// Reads and verifies what the directory has of the group.
-    pub(super) fn new(writer: &mut Writer, group: &Present) -> Job {
+    /// Reads and verifies what the directory has of the group. `source` is what the first source has said.
+    pub(super) fn new(writer: &mut Writer, group: &Present, source: Option<Inspected>, is_full: bool) -> Job {
         let beyond = LogEnd { index: LogIndex(group.last + 1), term: Term(group.term) };
-        let pieces = Some(writer.held(&group.key, beyond)).filter(|chain| is_worth_continuing(chain));
+        let held = if is_full { Vec::new() } else { writer.held(&group.key, beyond) };
+        let base_bytes = held.first().filter(|piece| piece.after.is_none()).map_or(0, |base| base.bytes);
+        let fresh_bytes = match source {
+            Some(source) if source.is_estimate => {
+                source.fresh_bytes.min(base_bytes.max(2 * HEADER_BYTES as u64))
+            }
+            Some(source) => source.fresh_bytes,
+            None => base_bytes + ASSUMED_ENTRIES_BYTES,
+        };
+        let bytes_max = fresh_bytes.saturating_mul(CHAIN_FACTOR_MAX);
+        let pieces = Some(held).filter(|chain| (1..=bytes_max).contains(&bytes_of(chain)));
         Job {
+            bytes_max: pieces.is_some().then_some(bytes_max),
+            is_fresh: is_full,
             key: group.key.clone(),
             stage: if pieces.is_some() { Stage::UNCONFIRMED } else { Stage::Open },
             pieces: pieces.unwrap_or_default(),
@@ -124,7 +142,18 @@ impl Job {
     pub(super) fn bytes(&self) -> u64 {
         match &self.stage {
             Stage::Base { header, .. } => header.file_bytes(),
-            _ => self.pieces.iter().map(|piece| piece.bytes).sum(),
+            Stage::Log { run: Some(run), .. } => bytes_of(&self.pieces) + run.bytes(),
+            _ => bytes_of(&self.pieces),
+        }
+    }
+
+    /// Gives up the chain of an earlier backup that has grown too long.
+    pub(super) fn maybe_begin_anew(&mut self) {
+        if !self.needs_base()
+            && self.source().is_some()
+            && self.bytes_max.is_some_and(|max| self.bytes() > max)
+        {
+            (self.pieces, self.stage, self.bytes_max, self.is_fresh) = (Vec::new(), Stage::Open, None, true);
         }
     }
 
@@ -237,7 +266,9 @@ impl Job {
         let header = Box::new(SnapshotHeader::decode(&bytes).map_err(|_| invalid_reply())?);
         let end = LogEnd { index: header.index, term: header.term };
         let held = writer.held(&self.key, end);
-        if held.last().is_some_and(|piece| piece.end == end) && is_worth_continuing(&held) {
+        let factor = if self.is_fresh { 1 } else { CHAIN_FACTOR_MAX };
+        let is_usable = |last: &Piece| last.end == end && (last.after.is_none() || !self.is_fresh);
+        if held.last().is_some_and(is_usable) && bytes_of(&held) <= factor * header.file_bytes() {
             self.begin_chain(held);
             return Ok(());
         }
@@ -248,7 +279,7 @@ impl Job {
     }
 
     fn begin_chain(&mut self, pieces: Vec<Piece>) {
-        (self.pieces, self.stage) = (pieces, Stage::UNCONFIRMED);
+        (self.pieces, self.stage, self.bytes_max) = (pieces, Stage::UNCONFIRMED, None);
         self.bases += 1;
     }
 
@@ -320,10 +351,8 @@ impl Stage {
     const UNCONFIRMED: Stage = Stage::Log { run: None, is_confirmed: false };
 }
 
-fn is_worth_continuing(chain: &[Piece]) -> bool {
-    let bytes =
-        |is_run| chain.iter().filter(move |piece| piece.after.is_some() == is_run).map(|piece| piece.bytes);
-    !chain.is_empty() && bytes(true).sum::<u64>() <= 2 * bytes(false).sum::<u64>() + CHAIN_SLACK_BYTES
+fn bytes_of(chain: &[Piece]) -> u64 {
+    chain.iter().map(|piece| piece.bytes).sum()
 }
 
 fn accept<T>(answer: Option<Result<T, Refusal>>) -> Result<T, Setback> {

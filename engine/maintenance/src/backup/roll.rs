@@ -22,8 +22,32 @@ pub(super) struct Present {
     pub(super) term: u64,
     pub(super) last: u64,
     pub(super) commit: u64,
+    pub(super) leader: Place,
     /// The replicas to read from, best first.
     pub(super) sources: Vec<Place>,
+}
+
+/// The groups that belong in a backup.
+pub(super) struct Roll {
+    pub(super) present: Vec<Present>,
+    /// Those that a partial backup does without.
+    pub(super) missing: BTreeMap<GroupId, Obstacle>,
+    /// The groups that are known to be removed or absorbed.
+    pub(super) ended: BTreeSet<GroupId>,
+    pub(super) silent_nodes: Vec<NodeId>,
+    /// So many nodes are silent that a whole group could be on them.
+    pub(super) may_hide_groups: bool,
+}
+
+impl Roll {
+    /// The error for what is missing, if anything is.
+    pub(super) fn error(&self) -> Option<BackupError> {
+        let missing =
+            self.missing.iter().map(|(&group, obstacle)| MissingGroup { group, obstacle: obstacle.clone() });
+        let silent_nodes = self.silent_nodes.clone();
+        (!self.missing.is_empty())
+            .then(|| BackupError::Incomplete { missing: missing.collect(), silent_nodes })
+    }
 }
 
 /// All that is known of one group.
@@ -35,23 +59,31 @@ struct Traces<'a> {
     has_lived: bool,
 }
 
-/// `replicas` are those of the survey in `nodes`, or of a hold that followed it.
+/// `replicas` are those of the survey in `nodes`, or of a hold that followed it. Only a lenient roll may have missing groups.
 pub(super) fn call_roll(
     nodes: &Nodes,
     replicas: &Replicas,
     options: &BackupOptions,
-) -> Result<Vec<Present>, BackupError> {
+    is_lenient: bool,
+) -> Result<Roll, BackupError> {
     let silent_nodes = nodes.silent_in(replicas);
     let expected: BTreeSet<GroupId> = options.expected_groups.iter().copied().collect();
     let all = collect_traces(nodes, replicas);
     let mut present: BTreeMap<GroupId, (Present, Membership)> = BTreeMap::new();
-    let mut missing = BTreeMap::new();
+    let (mut missing, mut ended, mut merged) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
     for (key, traces) in &all {
         let obstacle = match traces.led(key) {
             // The group that has absorbed it committed that before this configuration was appended.
-            Some((_, last)) if last.merged_into().is_some() && !mutant::BACKS_UP_ABSORBED.on() => None,
+            Some((_, last)) if last.merged_into().is_some() && !mutant::BACKS_UP_ABSORBED.on() => {
+                merged.insert(key.group);
+                None
+            }
             Some(found) => present.insert(key.group, found).map(|_| Obstacle::Ambiguous),
-            None if traces.is_removed() => None,
+            None if traces.removal().is_some() => {
+                ended.insert(key.group);
+                merged.extend(traces.removal().and_then(|last| last.merged_into()).map(|_| key.group));
+                None
+            }
             None if traces.is_unborn(key, &silent_nodes) && !expected.contains(&key.group) => None,
             None if traces.is_abandoned(&silent_nodes) && !expected.contains(&key.group) => None,
             None if traces.replicas.is_empty() => Some(Obstacle::NoReplica),
@@ -75,18 +107,19 @@ pub(super) fn call_roll(
 
     let required = (1..=nodes.configured_groups).map(GroupId).chain(expected);
     missing.extend(required.filter(|group| !known.contains(group)).map(|group| (group, Obstacle::NoReplica)));
-    for group in nodes.listed_groups.iter().filter(|group| !present.contains_key(group)) {
+    // A directory learns of a merge only afterwards.
+    for group in
+        nodes.listed_groups.iter().filter(|group| !present.contains_key(group) && !merged.contains(group))
+    {
         missing.entry(*group).or_insert(Obstacle::NoReplica);
     }
-    if !missing.is_empty() {
-        let missing = missing.into_iter().map(|(group, obstacle)| MissingGroup { group, obstacle }).collect();
-        return Err(BackupError::Incomplete { missing, silent_nodes });
-    }
     let fewest_voters = present.values().map(|(_, membership)| membership.voters().len()).min();
-    if silent_nodes.len() >= fewest_voters.unwrap_or(1) {
-        return Err(BackupError::TooFewNodes { silent_nodes });
-    }
-    Ok(present.into_values().map(|(group, _)| group).collect())
+    let may_hide_groups = silent_nodes.len() - nodes.strangers.len() >= fewest_voters.unwrap_or(1);
+    ended.extend(merged);
+    let present: Vec<_> = present.into_values().map(|(group, _)| group).collect();
+    let is_tolerated = is_lenient && !present.is_empty() && missing.values().all(Obstacle::is_lack);
+    let roll = Roll { present, missing, ended, silent_nodes, may_hide_groups };
+    roll.error().filter(|_| !is_tolerated).map_or(Ok(roll), Err)
 }
 
 fn collect_traces<'a>(nodes: &'a Nodes, replicas: &'a Replicas) -> BTreeMap<GroupKey, Traces<'a>> {
@@ -129,17 +162,16 @@ impl Traces<'_> {
         sources[..followers].rotate_left(turn as usize);
         let sources = sources.into_iter().map(|(place, _)| place).collect();
         let Replica { term, last, commit, .. } = *leader;
-        Some((Present { key: key.clone(), term, last, commit, sources }, membership))
+        Some((Present { key: key.clone(), term, last, commit, leader: leads_at, sources }, membership))
     }
 
-    /// A replica that was left behind removes itself, so a removal counts only if nothing later is known.
-    fn is_removed(&self) -> bool {
+    /// The configuration that removed it. A replica that was left behind removes itself, so that counts only if nothing later is known.
+    fn removal(&self) -> Option<Membership> {
         let commits = self.replicas.iter().map(|(_, replica)| replica.commit);
         let latest = commits.chain(self.departures.iter().map(|departure| departure.index)).max();
-        self.departures.iter().any(|departure| {
-            Some(departure.index) == latest
-                && Membership::decode(&departure.membership).is_ok_and(|last| last.is_removal())
-        })
+        let last = self.departures.iter().filter(|departure| Some(departure.index) == latest);
+        last.filter_map(|departure| Membership::decode(&departure.membership).ok())
+            .find(Membership::is_removal)
     }
 
     /// Whether it moved to nodes that have since left the cluster, and no other has it. Its tombstones or its data left with them.

@@ -3,13 +3,17 @@
 use std::collections::BTreeSet;
 
 use logdrive_shard::{
-    GroupId, Intent, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId, ReplicaNumber, VOTERS_MAX,
+    GroupId, Intent, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId, ReplicaNumber,
+    SPLIT_ARGUMENT_BYTES_MAX, VOTERS_MAX,
 };
 
+use super::aside;
 use super::families::{Families, has_cut};
 use super::merges::Merges;
+use super::spans::Spans;
 use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of, quarantined};
-use super::types::{GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan};
+use super::types::{GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SetAside};
+use crate::ask::Place;
 use crate::mutant;
 use crate::wire::groups::Parent;
 
@@ -44,7 +48,18 @@ impl Choice<'_> {
     }
 
     fn describe(&self) -> GroupRecovery {
+        let damaged = self.survivors.iter().filter(|survivor| survivor.details.is_damaged);
+        let ends = damaged.filter_map(|survivor| Some(LogIndex(survivor.report.floor?.1)));
+        // Beside an intact copy, a log of unknown length proves nothing.
+        let is_known = |end: &LogIndex| end.0 < u64::MAX;
+        let end = ends
+            .filter(|end| {
+                *end > self.chosen.last().index && (is_known(end) || self.chosen.details.is_damaged)
+            })
+            .max();
         GroupRecovery {
+            is_damaged: end.is_some(),
+            end_before_damage: end.filter(is_known),
             group: self.key.0,
             node: self.chosen.node(),
             last: self.chosen.last().index,
@@ -70,8 +85,12 @@ pub(super) struct Decision<'a> {
     pub(super) discards: Vec<&'a GroupKey>,
     /// Groups that others have absorbed, with the configuration that ends each.
     pub(super) absorbed: Vec<(&'a GroupKey, (LogIndex, Membership))>,
+    /// Those of them that commit nothing, each with its best survivor. They are only fenced.
+    pub(super) ending: Vec<Choice<'a>>,
     /// Groups that must wait for the end of a merge.
     pub(super) postponed: Vec<GroupId>,
+    /// Those of the plan, each with its core.
+    pub(super) set_aside: Vec<(Place, SetAside)>,
     pub(super) plan: RecoveryPlan,
 }
 
@@ -82,7 +101,15 @@ pub(super) fn decide<'a>(
     nodes: &[NodeId],
     options: &RecoverOptions,
 ) -> Result<Decision<'a>, RecoverError> {
-    let merges = Merges::new(census, healthy, choose);
+    let spans = Spans::new(census, |key, survivors| match healthy.contains(key) {
+        _ if has_lost_its_id(census, healthy, key) => None,
+        true => survivors
+            .iter()
+            .filter(|survivor| survivor.has_state())
+            .max_by_key(|survivor| survivor.details.applied),
+        false => choose(key.0, survivors),
+    });
+    let merges = Merges::new(census, healthy, &spans, choose);
     let families = Families::new(census, &merges);
     let mut decision = Decision::default();
     let mut stateless = Vec::new();
@@ -100,6 +127,8 @@ pub(super) fn decide<'a>(
                 matches!(survivor.membership.intent(), Some(Intent::Merged { frozen_at, .. }) if committed > *frozen_at)
             });
             let has_replica = survivors.iter().any(|survivor| survivor.number().is_some());
+            let best = choose(key.0, survivors).filter(|_| !healthy.contains(key));
+            decision.ending.extend(best.map(|best| continue_from(key, best, survivors, Vec::new(), nodes)));
             decision
                 .absorbed
                 .extend((has_replica && !(knows && healthy.contains(key))).then_some((key, ending)));
@@ -113,13 +142,13 @@ pub(super) fn decide<'a>(
             continue;
         }
         let chosen = choose(key.0, survivors);
-        // A leader still has its majority, so force would not help.
-        let leader =
-            survivors.iter().find(|survivor| survivor.report.leads && survivor.report.problem.is_some());
-        if let Some((node, Some(why))) =
-            leader.or(chosen).map(|best| (best.node(), best.report.problem.clone()))
-        {
-            decision.plan.hindered.push(HinderedGroup { group: key.0, node, why });
+        // A leader still has its majority, so force would not help. A log without room cannot be fenced.
+        let mut troubled = survivors.iter().filter(|survivor| survivor.report.problem.is_some());
+        let best =
+            troubled.find(|survivor| survivor.report.leads || survivor.details.is_unwritten).or(chosen);
+        if let Some((best, why)) = best.and_then(|best| Some((best, best.report.problem.clone()?))) {
+            let (node, only_waits) = (best.node(), best.details.only_waits);
+            decision.plan.hindered.push(HinderedGroup { group: key.0, node, why, only_waits });
             continue;
         }
         let is_configured = key.1.is_empty();
@@ -129,7 +158,12 @@ pub(super) fn decide<'a>(
         let empty = (is_configured && options.discard_lost_groups).then(|| place_empty(key.0, survivors));
         match chosen.or(empty) {
             Some(chosen) => {
-                let cuts = families.missed_splits(key, chosen, options, &mut decision.plan.may_overlap)?;
+                let may_overlap = &mut decision.plan.may_overlap;
+                let mut cuts = families.missed_splits(key, chosen, options, may_overlap)?;
+                let inside = chosen
+                    .span()
+                    .and_then(|span| spans.lowest_inside(key, span, |upper| !merges.is_absorbed(upper.0)));
+                trim(chosen, inside, options, &mut cuts, may_overlap);
                 let taken: Vec<_> =
                     rivals(census, key).flat_map(|rival| rival.1).map(Survivor::node).collect();
                 let free: Vec<_> = nodes.iter().copied().filter(|node| !taken.contains(node)).collect();
@@ -140,6 +174,12 @@ pub(super) fn decide<'a>(
         }
     }
     decision.plan.groups = decision.choices.iter().map(Choice::describe).collect();
+    let replaced =
+        decision.choices.iter().flat_map(|it| aside::at_risk(it.chosen, it.survivors, !it.cuts.is_empty()));
+    let ended = decision.ending.iter().flat_map(|it| aside::at_risk(it.chosen, it.survivors, true));
+    decision.set_aside =
+        aside::list(census, replaced.chain(ended).filter(|_| !mutant::RECOVERY_KEEPS_NOTHING.on()));
+    decision.plan.set_aside = decision.set_aside.iter().map(|(_, state)| state.clone()).collect();
     for (key, survivors) in stateless {
         decide_stateless(&mut decision, census, key, survivors, options);
     }
@@ -148,6 +188,34 @@ pub(super) fn decide<'a>(
     decision.plan.survivors = nodes.to_vec();
     decision.plan.healthy = healthy.iter().map(|key| key.0).collect();
     Ok(decision)
+}
+
+/// Adds a cut where `upper` begins inside the chosen state, unless one is planned or in its log. After a merge, `upper` need not be a
+/// descendant.
+fn trim(
+    chosen: &Survivor,
+    upper: Option<&GroupKey>,
+    options: &RecoverOptions,
+    cuts: &mut Vec<(GroupId, Vec<u8>)>,
+    may_overlap: &mut Vec<(GroupId, GroupId)>,
+) {
+    let Some((upper, origin)) = upper.and_then(|upper| Some((upper.0, parent_of(upper)?))) else { return };
+    let pair = (GroupId(chosen.report.group), upper);
+    let is_in_log =
+        matches!(chosen.membership.intent(), Some(Intent::Split { child, .. }) if *child == upper);
+    if is_in_log
+        || chosen.refounds_at().is_some()
+        || cuts.iter().any(|cut| cut.0 == upper)
+        || may_overlap.contains(&pair)
+    {
+        return;
+    }
+    match (options.split_argument)(pair.0, upper, origin.argument_crc)
+        .filter(|it| it.len() <= SPLIT_ARGUMENT_BYTES_MAX)
+    {
+        Some(argument) => cuts.push((upper, argument)),
+        None => may_overlap.push(pair),
+    }
 }
 
 /// The groups with the same id and another origin.

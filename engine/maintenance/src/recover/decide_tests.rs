@@ -3,7 +3,8 @@
 use super::*;
 use crate::ids::CoreId;
 use crate::wire::groups::GroupOrigin;
-use crate::wire::maintenance::recovery::{Quarantines, ReplicaReport};
+use crate::wire::maintenance::common::{Held, Span};
+use crate::wire::maintenance::recovery::{Details, ReplicaReport};
 
 const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 const PARENT: GroupId = GroupId(1);
@@ -34,6 +35,9 @@ fn plan(
     options: &RecoverOptions,
 ) -> Result<RecoveryPlan, RecoverError> {
     let mut census = Census { groups: groups.into_iter().collect(), ..Census::default() };
+    for (key, survivors) in &mut census.groups {
+        survivors.iter_mut().for_each(|survivor| survivor.report.group = key.0.0);
+    }
     census.give_up(|key| options.give_up.contains(&key.0));
     decide(&census, &BTreeSet::new(), &NODES, options).map(|decision| decision.plan)
 }
@@ -81,8 +85,8 @@ fn hindered_survivor_yields_only_to_an_equal_one_or_on_request() {
 
 /// A survivor that has applied its whole log, and knows these nodes to be quarantined.
 fn knowing(node: u32, applied: u64, nodes: &[u32]) -> Survivor {
-    let quarantines = Quarantines { applied, nodes: nodes.to_vec() };
-    Survivor { quarantines, ..survivor(node, &[(2, applied)], None) }
+    let details = Details { applied, quarantined: nodes.to_vec(), ..Details::default() };
+    Survivor { details, ..survivor(node, &[(2, applied)], None) }
 }
 
 #[test]
@@ -191,4 +195,65 @@ fn grandchild_of_an_untraced_group_is_reported() {
     let orphan = (child_key(GroupId(101), CHILD, LogIndex(50)), vec![survivor(2, &[(2, 60)], None)]);
     let groups = vec![((PARENT, Vec::new()), vec![survivor(1, &[(2, 10)], None)]), orphan];
     assert_eq!(plan(groups, &RecoverOptions::new(&[])).unwrap().may_overlap, [(PARENT, GroupId(101))]);
+}
+
+/// A survivor that has applied its whole log, and holds the keys from `start` up to `end`.
+fn holding(node: u32, applied: u64, start: &str, end: Option<&str>) -> Survivor {
+    let span = Span { start: start.into(), end: end.map(Into::into), ..Span::default() };
+    let details = Details { applied, held: Held::Keys(span), ..Details::default() };
+    Survivor { details, ..survivor(node, &[(2, applied)], None) }
+}
+
+fn set_aside(plan: &RecoveryPlan) -> Vec<(u64, u32)> {
+    plan.set_aside.iter().map(|state| (state.group.0, state.node.0)).collect()
+}
+
+#[test]
+fn stale_state_with_other_keys_is_set_aside() {
+    for (end, expected) in [(None, vec![(1, 2)]), (Some("m"), vec![]), (Some("g"), vec![])] {
+        let survivors = vec![holding(1, 30, "", Some("m")), holding(2, 10, "", end)];
+        let planned = plan(vec![((PARENT, Vec::new()), survivors)], &RecoverOptions::new(&[])).unwrap();
+        assert_eq!(set_aside(&planned), expected);
+    }
+}
+
+/// Node 1 has group 1 and its child from "m" on. It has missed their merge, and the split of group 101 at `later`, which node 2 has.
+fn plan_after_merge(later: &'static str) -> RecoveryPlan {
+    let (mut parent, mut heir) = (holding(1, 25, "", Some("m")), holding(2, 60, later, None));
+    (parent.report.committed_membership, heir.report.absorbed) = (22, vec![(CHILD.0, 40)]);
+    let mut options = RecoverOptions::new(&[]);
+    options.split_argument = Box::new(move |_, _, _| Some(later.into()));
+    let groups = vec![
+        ((PARENT, Vec::new()), vec![parent]),
+        (child_key(CHILD, PARENT, RESERVED_AT), vec![holding(1, 30, "m", None)]),
+        (child_key(GroupId(101), PARENT, LogIndex(50)), vec![heir]),
+    ];
+    plan(groups, &options).unwrap()
+}
+
+#[test]
+fn absorbed_group_with_the_last_copy_of_its_keys_is_trimmed() {
+    let planned = plan_after_merge("x");
+    assert_eq!((planned.groups[1].group, &planned.groups[1].cuts), (CHILD, &vec![GroupId(101)]));
+    assert_eq!((set_aside(&planned), planned.without_survivor), (vec![(1, 1), (100, 1)], vec![]));
+}
+
+#[test]
+fn absorbed_group_whose_first_key_a_later_one_holds_is_set_aside_and_ended() {
+    for later in ["g", "m"] {
+        let planned = plan_after_merge(later);
+        assert!(
+            planned.groups.iter().all(|group| group.group != CHILD)
+                && set_aside(&planned).contains(&(100, 1))
+        );
+    }
+}
+
+#[test]
+fn plan_names_what_damage_has_cut_off() {
+    let mut damaged = survivor(1, &[(2, 5)], None);
+    (damaged.details.is_damaged, damaged.report.floor) = (true, Some((2, 2_005)));
+    let planned = plan_one(vec![damaged.clone()]);
+    assert_eq!((planned.is_damaged, planned.end_before_damage), (true, Some(LogIndex(2_005))));
+    assert!(!plan_one(vec![damaged, survivor(2, &[(2, 2_005)], None)]).is_damaged);
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use logdrive_shard::{GroupId, Intent, LogIndex, SPLIT_ARGUMENT_BYTES_MAX};
 
 use super::merges::Merges;
-use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of};
+use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of, root_of};
 use super::types::{RecoverError, RecoverOptions};
 use crate::mutant;
 use crate::wire::groups::Parent;
@@ -99,7 +99,7 @@ impl<'a> Families<'a> {
                 argument.ok_or(RecoverError::UnknownSplit { parent: group, child, crc })?,
             ));
         }
-        let root = parent_of(key).map_or(group, |own| own.root);
+        let root = root_of(key);
         // A child's log continues its parent's indexes, so a survivor that is past the orphan's split is past all earlier ones.
         let may_predate = |orphan: &&(Parent, &GroupKey)| {
             orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key

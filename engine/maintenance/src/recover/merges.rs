@@ -4,8 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
 
+use super::spans::Spans;
 use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of};
 use crate::mutant;
+
+/// A log that is this far beyond a merge was refounded since, so an earlier recovery has kept the group.
+const REFOUNDED_DISTANCE: u64 = 1 << 39;
 
 /// The merges that the surviving states include.
 #[derive(Debug, Default)]
@@ -23,6 +27,7 @@ impl Merges {
     pub(super) fn new(
         census: &Census,
         healthy: &BTreeSet<GroupKey>,
+        spans: &Spans<'_>,
         choose: impl Fn(GroupId, &[Survivor]) -> Option<&Survivor>,
     ) -> Merges {
         let mut merges = Merges::default();
@@ -42,7 +47,12 @@ impl Merges {
         for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERS_ABSORBED.on()) {
             for &(right, index) in eligible(survivors).flat_map(|survivor| &survivor.report.absorbed) {
                 let (right, index) = (GroupId(right), LogIndex(index));
+                let is_later = |survivor: &Survivor| {
+                    survivor.last().index.max(survivor.refounds_at().unwrap_or_default())
+                        > index.plus(REFOUNDED_DISTANCE)
+                };
                 match ancestor_at(census, key, index) {
+                    _ if census.replicas_of(right).any(is_later) => {}
                     Some(left) => heard.push((right, left, index)),
                     None => merges.note(right, key.0, index),
                 }
@@ -53,11 +63,32 @@ impl Merges {
             merges.inherited.insert(right);
             merges.note(right, left, index);
         }
+        for (key, survivors) in
+            census.groups.iter().filter(|(key, _)| !healthy.contains(*key) && !key.1.is_empty())
+        {
+            match spans.covered.get(key) {
+                // A state lists only its latest merges. The index of a refounded one says nothing about its age.
+                Some(&(left, index))
+                    if survivors.iter().any(|it| index < it.last().index.plus(REFOUNDED_DISTANCE)) =>
+                {
+                    merges.note(key.0, left, index)
+                }
+                // The part of the absorbing group that had its keys is lost. Its older copy is better than none.
+                None if merges.is_absorbed(key.0) && spans.has_last_copy(key) && !is_removed(survivors) => {
+                    _ = merges.absorbed.remove(&key.0)
+                }
+                _ => {}
+            }
+        }
         merges
     }
 
     fn note(&mut self, right: GroupId, left: GroupId, index: LogIndex) {
         self.absorbed.entry(right).or_insert((left, index));
+    }
+
+    pub(super) fn is_absorbed(&self, group: GroupId) -> bool {
+        self.absorbed.contains_key(&group)
     }
 
     /// Whether a group waits for the word of one that still works.

@@ -1,16 +1,20 @@
 //! The way back from a lost majority.
 //!
-//! 1. Every survivor removes the lost nodes, durably.
+//! 1. Every survivor moves to a new history (`history.rs`) and removes the lost nodes, durably.
 //! 2. Each group gets a few election timeouts to commit an entry. That also outlasts any lease of a lost leader.
-//! 3. All survivors of the other groups are fenced, so that their logs stand still (`shard/src/refound.rs`).
+//! 3. All survivors of the other groups are fenced, so that their logs stand still (`shard/src/refound.rs`). States that will be cut,
+//!    replaced or ended are then written to files (`aside.rs`).
 //! 4. One survivor of each is refounded (`decide.rs`).
 //!
 //! Steps 2 to 4 repeat until all groups commit, because applying a parent's log may give a child its state. The coordinator keeps
 //! nothing: after an interruption, the next run finds each group in one of these steps.
 
+mod aside;
 mod decide;
 mod families;
+mod history;
 mod merges;
+mod spans;
 mod survey;
 mod types;
 
@@ -20,17 +24,22 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, LogEnd, LogIndex, NodeId, Random, Term};
 
 use self::decide::{Choice, Decision, decide};
+use self::history::{Memories, tell};
+use self::spans::lost_neighbours;
 use self::survey::{Census, GroupKey, Survivor, ask_all, is_removed, parent_of, take_census};
 pub use self::types::{
-    GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SplitArgument,
+    GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SetAside, SplitArgument,
 };
 use super::ask::{PATIENCE, Place, describe};
 use super::jump::jump;
 use super::transport::Transport;
 use crate::ids::CoreId;
 use crate::mutant;
+use crate::wire::maintenance::common::Held;
 use crate::wire::maintenance::copies::EndCopy;
-use crate::wire::maintenance::recovery::{Abandon, Discard, Dissolve, Fence, Position, Probe, Refound};
+use crate::wire::maintenance::recovery::{
+    Abandon, Discard, Dissolve, Fence, Forgive, Position, Probe, Refound,
+};
 
 /// The longest election timeouts that may pass without any group's first commit, before the rest count as stuck.
 const ELECTIONS_AWAITED: u32 = 4;
@@ -42,6 +51,9 @@ const LOST_PATIENCE: Duration = Duration::from_secs(2);
 const ROUNDS_MAX: u32 = 6;
 /// Two recoveries from the same logs start up to this far apart, so that they do not take each other's sessions.
 const SPREAD_INDEXES: u64 = 1 << 44;
+/// How often, and at what interval, a census is repeated while stores are being asked for their keys.
+const RECOUNTS_MAX: u32 = 20;
+const RECOUNT_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a long wait is reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -56,11 +68,13 @@ pub fn plan_recovery(
 ) -> Result<RecoveryPlan, RecoverError> {
     let mut run = Run::begin(transport, options)?;
     let census = run.await_commits()?;
-    Ok(decide(&census, &run.healthy, &run.nodes, options)?.plan)
+    let mut plan = decide(&census, &run.healthy, &run.nodes, options)?.plan;
+    run.memories.describe(&options.lost, &mut plan);
+    Ok(plan)
 }
 
 /// Removes the lost nodes for good, and makes every group with a survivor commit again. **Writes that only the lost nodes had are
-/// lost, even if they were acknowledged.** If those nodes still run somewhere, nothing stops them from serving their own clients.
+/// lost, even if they were acknowledged.** If those nodes still run somewhere, they serve their own clients until they reach a survivor.
 ///
 /// It recovers only the groups in `plan` and their children, and returns what it did. Their sessions end, and their indexes jump far
 /// ahead. Each has one voter at first, and the other survivors join it by themselves.
@@ -73,6 +87,7 @@ pub fn recover(
     plan: &RecoveryPlan,
 ) -> Result<RecoveryPlan, RecoverError> {
     let mut run = Run::begin(transport, options)?;
+    run.begin_history(plan)?;
     run.exclude_lost()?;
     let own_log = |planned: &GroupRecovery| planned.from_parent.map_or(planned.last, |_| LogIndex(0));
     let mut allowed = plan.groups.iter().map(|planned| (planned.group, own_log(planned))).collect();
@@ -94,8 +109,10 @@ pub fn recover(
             given_up.iter().map(|copy| copy.1).chain(decision.choices.iter().map(|choice| choice.key.0));
         let open = open.chain(decision.postponed.iter().copied());
         let Some(group) = open.clone().next() else {
+            run.set_aside(&decision, &mut done.0.set_aside)?;
             run.dissolve(&census, &decision)?;
             run.discard(&census, &decision)?;
+            run.forgive(&census)?;
             done.0.hindered = decision.plan.hindered;
             break;
         };
@@ -107,12 +124,13 @@ pub fn recover(
             run.abandon(given_up)?;
             continue;
         }
-        let (floors, census) = run.fence(&decision)?;
+        let (floors, census) = run.fence(&decision.choices)?;
         let mut decision = decide(&census, &run.healthy, &run.nodes, options)?;
         decision
             .choices
             .retain(|choice| floors.get(choice.key).is_some_and(|floor| is_fenced(choice, *floor)));
         check_planned(&decision, &mut allowed)?;
+        run.set_aside(&decision, &mut done.0.set_aside)?;
         // Once a group has its new log, nothing says that it made these merges, or never made these splits.
         run.dissolve(&census, &decision)?;
         run.discard(&census, &decision)?;
@@ -161,6 +179,9 @@ struct Run<'a> {
     options: &'a RecoverOptions,
     nodes: Vec<NodeId>,
     cores: Vec<Place>,
+    memories: Memories,
+    /// Some of the lost nodes are not removed yet.
+    has_lost_members: bool,
     /// The longest election timeout of any survivor.
     election: Duration,
     /// The groups that have committed an entry during this run.
@@ -184,6 +205,7 @@ impl<'a> Run<'a> {
         for (node, answer) in describe(transport, &nodes, PATIENCE) {
             found.push((node, answer.map_err(|error| RecoverError::Unreachable { node, error })?));
         }
+        let memories = Memories::recall(transport, &nodes)?;
         let (mut cores, mut election) = (Vec::new(), Duration::from_millis(POLLS_PER_ELECTION.into()));
         for &(node, ref found) in &found {
             if let Some(&gone) = options.lost.iter().find(|gone| found.in_contact.contains(&gone.0)) {
@@ -198,7 +220,43 @@ impl<'a> Run<'a> {
             election = election
                 .max(Duration::from_millis(found.election_base_ms.saturating_add(found.election_spread_ms)));
         }
-        Ok(Run { transport, options, nodes, cores, election, healthy: BTreeSet::new() })
+        let has_lost_members = !lost.is_empty();
+        Ok(Run {
+            transport,
+            options,
+            nodes,
+            cores,
+            memories,
+            has_lost_members,
+            election,
+            healthy: BTreeSet::new(),
+        })
+    }
+
+    fn begin_history(&mut self, plan: &RecoveryPlan) -> Result<(), RecoverError> {
+        let stays_down =
+            |group: &GroupId| !plan.unborn.contains(group) && plan.groups.iter().all(|it| it.group != *group);
+        let down = Vec::from_iter(
+            lost_neighbours(&self.census()?).filter(stays_down).chain(plan.without_survivor.clone()),
+        );
+        let discards = self.options.discard_lost_groups;
+        let has_work = self.has_lost_members || !plan.groups.is_empty() || (discards && !down.is_empty());
+        self.memories.begin_history(self.transport, &self.nodes, has_work, Some(down).filter(|_| !discards))
+    }
+
+    /// Lets a core with unknown losses take new groups again, if it has a replica of every group that counts on its vote.
+    fn forgive(&mut self, census: &Census) -> Result<(), RecoverError> {
+        let lacks = |node: NodeId, survivors: &[Survivor]| {
+            let newest = survivors.iter().max_by_key(|survivor| survivor.last());
+            newest.is_some_and(|newest| newest.membership.is_voter(node))
+                && !survivors.iter().any(|survivor| survivor.node() == node && survivor.number().is_some())
+        };
+        let is_whole = |place: &&Place| {
+            census.groups.values().all(|survivors| is_removed(survivors) || !lacks(place.0, survivors))
+        };
+        let questions: Vec<_> =
+            census.with_unknown_losses.iter().filter(is_whole).map(|place| (*place, Forgive)).collect();
+        if questions.is_empty() { Ok(()) } else { ask_all(self.transport, &questions).map(drop) }
     }
 
     fn exclude_lost(&mut self) -> Result<(), RecoverError> {
@@ -213,14 +271,21 @@ impl<'a> Run<'a> {
 
     /// Tells the nodes that were started from copies to hold no more replicas back.
     fn end_copies(&mut self) -> Result<(), RecoverError> {
-        let questions: Vec<_> = self.nodes.iter().map(|node| ((*node, CoreId(0)), EndCopy)).collect();
-        self.nodes.iter().zip(ask_all(self.transport, &questions)?).try_for_each(|(&node, ended)| {
-            ended.map_err(|error| RecoverError::Unreachable { node, error: error.into() })
-        })
+        tell(self.transport, &self.nodes, &EndCopy)
     }
 
     fn census(&mut self) -> Result<Census, RecoverError> {
         let mut census = take_census(self.transport, &self.cores)?;
+        for _ in 0..RECOUNTS_MAX {
+            let is_pending = |it: &Survivor| {
+                it.details.held == Held::Pending && !it.is_busy() && it.report.problem.is_none()
+            };
+            if !census.groups.values().flatten().any(is_pending) {
+                break;
+            }
+            self.transport.sleep(RECOUNT_INTERVAL);
+            census = take_census(self.transport, &self.cores)?;
+        }
         census.give_up(|key| self.options.give_up.contains(&key.0) && !self.healthy.contains(key));
         Ok(census)
     }
@@ -304,16 +369,16 @@ impl<'a> Run<'a> {
         ask_all(self.transport, &orders.into_iter().collect::<Vec<_>>()).map(drop)
     }
 
-    /// Fences the groups of a decision. Returns their floors, and a census in which every fence is durable.
+    /// Fences groups. Returns their floors, and a census in which every fence is durable.
     fn fence(
         &mut self,
-        decision: &Decision<'_>,
+        choices: &[Choice<'_>],
     ) -> Result<(BTreeMap<GroupKey, LogEnd>, Census), RecoverError> {
-        (self.options.on_step)(&format!("stopping the survivors of {} groups", decision.choices.len()));
+        (self.options.on_step)(&format!("stopping the survivors of {} groups", choices.len()));
         let unix_ms = self.transport.unix_ms();
         let spread = Random::new(unix_ms).next_u64() % SPREAD_INDEXES;
         let (mut floors, mut fences) = (BTreeMap::new(), BTreeMap::<Place, Fence>::new());
-        for choice in &decision.choices {
+        for choice in choices {
             let survivors = choice.survivors.iter();
             let index = survivors.clone().map(Survivor::highest_index).max();
             let term = survivors.map(|survivor| Term(survivor.report.term)).max();
@@ -350,6 +415,22 @@ impl<'a> Run<'a> {
                 Some(_) => self.transport.sleep(self.election / POLLS_PER_ELECTION),
             }
         }
+    }
+
+    /// Call it once the groups that continue are fenced. Only then may a replica apply the end of its log.
+    fn set_aside(&mut self, decision: &Decision<'_>, done: &mut Vec<SetAside>) -> Result<(), RecoverError> {
+        if !decision.ending.is_empty() {
+            self.fence(&decision.ending)?;
+        }
+        let best: BTreeMap<_, _> =
+            decision.choices.iter().chain(&decision.ending).map(|it| (it.key.0, it.chosen)).collect();
+        // Another copy must not come to know of a later commit than the best one, or a repetition would choose it.
+        let limit = |best: &Survivor, place: &Place| if best.place == *place { best.last() } else { best.commit() }.index;
+        let states = decision
+            .set_aside
+            .iter()
+            .filter_map(|(place, state)| Some((*place, state, limit(best.get(&state.group)?, place))));
+        aside::write(self.transport, self.options, states, done)
     }
 
     fn refound(
@@ -431,12 +512,15 @@ impl Done {
         fn once<T: Ord>(items: Vec<T>) -> Vec<T> {
             BTreeSet::from_iter(items).into_iter().collect()
         }
-        let RecoveryPlan { mut groups, hindered, without_survivor, unborn, may_overlap, .. } = self.0;
+        let RecoveryPlan {
+            mut groups, hindered, without_survivor, unborn, may_overlap, mut set_aside, ..
+        } = self.0;
+        set_aside.sort_by_key(|state| (state.group, state.node));
         groups.retain(|done| hindered.iter().all(|hindered| hindered.group != done.group));
         groups.sort_by_key(|done| done.group);
         groups.dedup_by_key(|done| done.group);
         let is_untouched = |group: &_| groups.binary_search_by_key(group, |done| done.group).is_err();
-        RecoveryPlan {
+        let mut plan = RecoveryPlan {
             healthy: run.healthy.iter().map(|key| key.0).filter(is_untouched).collect(),
             survivors: run.nodes,
             groups,
@@ -444,6 +528,10 @@ impl Done {
             without_survivor: once(without_survivor),
             unborn: once(unborn),
             may_overlap: once(may_overlap),
-        }
+            set_aside,
+            ..RecoveryPlan::default()
+        };
+        run.memories.describe(&run.options.lost, &mut plan);
+        plan
     }
 }

@@ -1,18 +1,18 @@
 //! What the survivors hold of each group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{GroupId, Intent, LogEnd, LogIndex, Membership, NodeId, ReplicaNumber, Term};
 
 use super::types::RecoverError;
-use crate::api::Error;
-use crate::ask::{PATIENCE, Place, ask};
+use crate::ask::{PATIENCE, Place, ask, ask_if_known};
 use crate::transport::Transport;
 use crate::wire::bytes::Reader;
 use crate::wire::groups::{GroupOrigin, Parent};
 use crate::wire::maintenance::Question;
+use crate::wire::maintenance::common::{Held, Span};
 use crate::wire::maintenance::recovery::{
-    Quarantines, ReplicaReport, SURVEYED_MAX, Survey, SurveyQuarantines, Surveyed,
+    Detailed, Details, ReplicaReport, SURVEYED_MAX, Survey, SurveyDetails,
 };
 
 /// The id and the encoded origin. Two callers that race for an id may create two groups.
@@ -28,15 +28,16 @@ pub(super) struct Survivor {
     pub(super) retired_by: Option<(LogIndex, Membership)>,
     /// Its commit index, if it is hindered and to be given up. It then appears empty already.
     pub(super) given_up: Option<LogIndex>,
-    pub(super) quarantines: Quarantines,
+    /// The default from a build without feature level 7.
+    pub(super) details: Details,
 }
 
 impl Survivor {
     pub(super) fn new(place: Place, report: ReplicaReport) -> Survivor {
         let decode = |bytes: &[u8]| Membership::decode(bytes).unwrap_or_default();
         let retired_by = report.retired_by.as_ref().map(|by| (LogIndex(by.0), decode(&by.1)));
-        let (membership, quarantines) = (decode(&report.membership), Quarantines::default());
-        Survivor { place, membership, retired_by, report, given_up: None, quarantines }
+        let (membership, details) = (decode(&report.membership), Details::default());
+        Survivor { place, membership, retired_by, report, given_up: None, details }
     }
 
     pub(super) fn node(&self) -> NodeId {
@@ -57,6 +58,14 @@ impl Survivor {
 
     pub(super) fn last(&self) -> LogEnd {
         end(self.report.terms.last())
+    }
+
+    /// The keys of its state. Its log may have a split or a merge that this does not show yet.
+    pub(super) fn span(&self) -> Option<&Span> {
+        match &self.details.held {
+            Held::Keys(span) | Held::Changing(span) if self.has_state() => Some(span),
+            _ => None,
+        }
     }
 
     /// Whether its log or snapshot has this committed entry.
@@ -88,9 +97,9 @@ fn end(run: Option<&(u64, u64)>) -> LogEnd {
 
 /// The survivors with a quarantined state, according to the one that has applied the most.
 pub(super) fn quarantined(survivors: &[Survivor]) -> impl Iterator<Item = NodeId> {
-    let newest = survivors.iter().map(|survivor| &survivor.quarantines).max_by_key(|known| known.applied);
+    let newest = survivors.iter().map(|survivor| &survivor.details).max_by_key(|known| known.applied);
     let nodes = survivors.iter().filter(|survivor| survivor.has_state()).map(Survivor::node);
-    nodes.filter(move |node| newest.is_some_and(|known| known.nodes.contains(&node.0)))
+    nodes.filter(move |node| newest.is_some_and(|known| known.quarantined.contains(&node.0)))
 }
 
 /// The survivors that a group may continue from. Beside a sound state, a quarantined one counts as lost, however long its log is.
@@ -113,12 +122,21 @@ pub(super) fn parent_of(key: &GroupKey) -> Option<Parent> {
     GroupOrigin::decode(&mut Reader::new(&key.1))?.parent
 }
 
+/// The configured or created group that a group descends from.
+pub(super) fn root_of(key: &GroupKey) -> GroupId {
+    parent_of(key).map_or(key.0, |parent| parent.root)
+}
+
 /// The state of all survivors, each core at its own moment.
 #[derive(Default)]
 pub(super) struct Census {
     pub(super) groups: BTreeMap<GroupKey, Vec<Survivor>>,
     /// Each core's boot, and the ticket that was durable before its first replica was listed.
     pub(super) logs: BTreeMap<Place, (u64, u64)>,
+    /// The room for snapshots on each core that can set a state aside.
+    pub(super) free_bytes: BTreeMap<Place, u64>,
+    /// The cores that take no new groups, because their logs may have lost all records of one.
+    pub(super) with_unknown_losses: BTreeSet<Place>,
 }
 
 impl Census {
@@ -155,49 +173,36 @@ impl Census {
 
 pub(super) fn take_census(transport: &mut dyn Transport, cores: &[Place]) -> Result<Census, RecoverError> {
     let mut census = Census::default();
-    let mut open: Vec<_> = cores.iter().map(|place| (*place, Survey { from: 0 })).collect();
+    let mut open: Vec<_> = cores.iter().map(|place| (*place, SurveyDetails(Survey { from: 0 }))).collect();
     while !open.is_empty() {
-        let answers = survey(transport, &open)?;
-        for ((place, _), (answer, known)) in std::mem::take(&mut open).into_iter().zip(answers) {
+        let answers = ask_if_known(transport, &open, PATIENCE);
+        for ((place, SurveyDetails(asked)), answer) in std::mem::take(&mut open).into_iter().zip(answers) {
+            let (answer, details) =
+                match answer.map_err(|error| RecoverError::Unreachable { node: place.0, error })? {
+                    Some(Detailed { surveyed, details, free_bytes, has_unknown_losses }) => {
+                        census.free_bytes.insert(place, free_bytes);
+                        census.with_unknown_losses.extend(has_unknown_losses.then_some(place));
+                        (surveyed, details)
+                    }
+                    None => (ask_all(transport, &[(place, asked)])?.remove(0), Vec::new()),
+                };
             census.logs.entry(place).or_insert((answer.boot, answer.durable));
             if let Some(last) = answer.replicas.get(SURVEYED_MAX - 1) {
-                open.push((place, Survey { from: last.group.saturating_add(1) }));
+                open.push((place, SurveyDetails(Survey { from: last.group.saturating_add(1) })));
             }
-            let known = known.into_iter().chain(std::iter::repeat_with(Quarantines::default));
-            for (report, quarantines) in answer.replicas.into_iter().zip(known) {
+            let details = details.into_iter().chain(std::iter::repeat_with(Details::default));
+            for (report, details) in answer.replicas.into_iter().zip(details) {
                 let key = (GroupId(report.group), report.origin.clone());
                 census
                     .groups
                     .entry(key)
                     .or_default()
-                    .push(Survivor { quarantines, ..Survivor::new(place, report) });
+                    .push(Survivor { details, ..Survivor::new(place, report) });
             }
         }
     }
     census.groups.values_mut().for_each(|survivors| survivors.sort_by_key(|survivor| survivor.place));
     Ok(census)
-}
-
-/// A build that cannot read the question has no quarantines either, and gets the older one.
-fn survey(
-    transport: &mut dyn Transport,
-    cores: &[(Place, Survey)],
-) -> Result<Vec<(Surveyed, Vec<Quarantines>)>, RecoverError> {
-    let questions =
-        Vec::from_iter(cores.iter().map(|(place, survey)| (*place, SurveyQuarantines(survey.clone()))));
-    let mut answers = Vec::new();
-    for (asked, answer) in cores.iter().zip(ask(transport, &questions, PATIENCE)) {
-        match answer {
-            Ok(answer) => answers.push(answer),
-            // A transport may pass on only the text of an error.
-            Err(error) if error.to_string().contains(&Error::QueryFailed.to_string()) => {
-                let older = ask_all(transport, std::slice::from_ref(asked))?;
-                answers.extend(older.into_iter().map(|surveyed| (surveyed, Vec::new())));
-            }
-            Err(error) => return Err(RecoverError::Unreachable { node: asked.0.0, error }),
-        }
-    }
-    Ok(answers)
 }
 
 /// Fails unless every core answers.

@@ -24,6 +24,8 @@ pub struct RecoverOptions {
     /// parent can keep the rest; see also [`RecoveryPlan::may_overlap`]. A cut that `accepts_split` refuses is skipped. If the child may have
     /// absorbed its lower neighbour since, answer with where it begins now: the argument of its split would leave that data in both groups.
     pub split_argument: SplitArgument,
+    /// Goes on if a state of [`RecoveryPlan::set_aside`] has an obstacle, or cannot be written. Keys that only it has are then lost.
+    pub deletes_unsaved: bool,
     /// How long the chosen survivor may fail to apply its log or to write its snapshot before it counts as hindered; 30 s by default.
     pub patience: Duration,
     /// Is told each step as it begins, in words.
@@ -38,6 +40,7 @@ impl RecoverOptions {
             discard_lost_groups: false,
             give_up: Vec::new(),
             split_argument: Box::new(|_, _, _| None),
+            deletes_unsaved: false,
             patience: Duration::from_secs(30),
             on_step: Box::new(|_| ()),
         }
@@ -50,6 +53,7 @@ impl fmt::Debug for RecoverOptions {
             .field("lost", &self.lost)
             .field("discard_lost_groups", &self.discard_lost_groups)
             .field("give_up", &self.give_up)
+            .field("deletes_unsaved", &self.deletes_unsaved)
             .finish_non_exhaustive()
     }
 }
@@ -74,6 +78,30 @@ pub struct RecoveryPlan {
     /// Pairs of a recovered group and a relative whose parent left no trace, and for which no argument was given. If the first missed
     /// that parent's split, both have the same data, which only the program can tell.
     pub may_overlap: Vec<(GroupId, GroupId)>,
+    /// The states that are cut, replaced or ended, and may have the last copy of some keys.
+    pub set_aside: Vec<SetAside>,
+    /// The last time at which each survivor is known to have heard a lost node, in milliseconds since 1970. A survivor that was in step
+    /// with its groups lacks only the writes since about then.
+    pub last_contacts_ms: Vec<(NodeId, u64)>,
+    /// The time of the newest complete backup that a survivor took part in.
+    pub last_backup_ms: Option<u64>,
+}
+
+/// A survivor's state that a recovery writes to a file, beside the node's snapshots. Nothing loads or removes that file, but it can be
+/// restored as a cluster of one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SetAside {
+    /// The group.
+    pub group: GroupId,
+    /// The survivor.
+    pub node: NodeId,
+    /// The expected size of the file.
+    pub bytes: u64,
+    /// Why it will probably fail.
+    pub obstacle: Option<String>,
+    /// The path on that node, once it is written.
+    pub file: Option<String>,
 }
 
 /// A group whose best copy cannot continue. Fix the cause and recover again, or see [`RecoverOptions::give_up`].
@@ -86,6 +114,8 @@ pub struct HinderedGroup {
     pub node: NodeId,
     /// What the node reports.
     pub why: String,
+    /// The copy is intact, and only waits for room on its node.
+    pub only_waits: bool,
 }
 
 /// How one group continues.
@@ -101,6 +131,10 @@ pub struct GroupRecovery {
     /// The highest index that a survivor knows to be committed. Entries after it are kept, although they may never have been
     /// acknowledged. It is beyond `last` only if a longer copy is given up or quarantined.
     pub commit: LogIndex,
+    /// Damage has cut a survivor's log short, which went beyond `last`. Those writes are certainly lost.
+    pub is_damaged: bool,
+    /// Where that log ended before, if that is known.
+    pub end_before_damage: Option<LogIndex>,
     /// The voters according to that log.
     pub old_voters: Vec<NodeId>,
     /// The voters once the other survivors have its snapshot.
@@ -148,6 +182,26 @@ pub enum RecoverError {
         node: NodeId,
         /// The other.
         other: NodeId,
+    },
+    /// Two survivors are from different sides of an earlier recovery.
+    #[error(
+        "nodes {node} and {other} are from different sides of an earlier recovery: stop the nodes of one side, name them as lost, and try again"
+    )]
+    OtherHistory {
+        /// One survivor.
+        node: NodeId,
+        /// The other.
+        other: NodeId,
+    },
+    /// A state cannot be written to a file. Nothing has replaced it. See [`RecoverOptions::deletes_unsaved`].
+    #[error("node {node} cannot set its state of group {group} aside: {why}")]
+    CannotSetAside {
+        /// The group.
+        group: GroupId,
+        /// The survivor.
+        node: NodeId,
+        /// What the node reports.
+        why: String,
     },
     /// [`RecoverOptions::split_argument`] gave no argument.
     #[error(

@@ -43,6 +43,10 @@ pub struct Reading {
     pub awaits_recovery: bool,
     /// The nodes that were removed from the cluster. This node is among them once a peer has refused it for that reason.
     pub removed: Vec<NodeId>,
+    /// The cluster has gone on without this node, which answers with [`Error::LeftOut`](crate::api::Error::LeftOut).
+    pub is_left_out: bool,
+    /// The time of the newest complete backup that this node took part in, in milliseconds since 1970.
+    pub last_backup_ms: Option<u64>,
 }
 
 impl Reading {
@@ -54,6 +58,8 @@ impl Reading {
         Reading {
             cores,
             removed,
+            is_left_out: node.registry.is_left_out(),
+            last_backup_ms: Some(node.peer_records.times().backup_ms).filter(|time| *time > 0),
             awaits_recovery: node.registry.awaits_recovery(),
             nodes: node.known_nodes.nodes().to_vec(),
             peers: node.peer_status(),

@@ -28,6 +28,10 @@ impl Transport for Forwarding {
             .collect())
     }
 
+    fn home(&mut self) -> Option<NodeId> {
+        Some(self.0.settings.node)
+    }
+
     fn exchange(
         &mut self,
         requests: Vec<(NodeId, Vec<u8>)>,

@@ -143,7 +143,7 @@ pub(crate) fn adopt(
         let shaken = within(timeout, answer(&task, &authenticator, socket, &greeting)).await;
         drop(permit);
         match shaken {
-            Ok(Some((link, peer))) => serve_link(&task, &authenticator, &link, &peer, &greeting.hello).await,
+            Ok(Some((link, peer))) => serve_link(&task, &authenticator, &link, &peer, &greeting).await,
             Ok(None) => {}
             Err(error) => {
                 count(&task.base.node.counters.handshakes_failed);

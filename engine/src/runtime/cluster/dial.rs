@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use logdrive_shard::Moment;
 
-use super::demand;
 use super::handshake::{admit_peer, our_groups, report_failure, send_greeting};
 use super::link_task::{link_up, serve_link};
+use super::{demand, history};
 use crate::ids::CoreId;
 use crate::runtime::base::settings::RuntimeSettings;
 use crate::runtime::executor::notify::Notify;
@@ -142,7 +142,7 @@ impl Dialler {
         loop {
             let ended = Notify::default();
             let run = async {
-                serve_link(&self.task, &self.authenticator, &link, &self.peer, &greeting.hello).await;
+                serve_link(&self.task, &self.authenticator, &link, &self.peer, &greeting).await;
                 ended.notify();
             };
             let ((), next) = futures_lite::future::zip(run, self.move_to_tls(core, &link, &ended)).await;
@@ -193,6 +193,9 @@ impl Dialler {
         self.attempt.set(self.attempt.get().wrapping_add(1));
         let from = format!("node {} core {}", self.peer().node, core.0);
         report_failure(&self.authenticator, Some(self.peer()), &from, error, is_announcement);
+        if let HandshakeFailed::RefusedByPeer(reject) = error {
+            history::on_refusal(&self.task, &self.authenticator, self.peer().node, *reject);
+        }
     }
 
     async fn dial(

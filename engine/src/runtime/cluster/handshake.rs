@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use logdrive_shard::NodeId;
 
-use super::gossip;
+use super::{gossip, history};
 use crate::ids::{CoreId, PeerAddress};
 use crate::node::{LEVEL_MAX, LEVEL_MIN, versions_at};
 use crate::runtime::executor::clock;
@@ -44,10 +44,16 @@ pub(crate) async fn admit_peer(
 ) -> Result<u16, HandshakeFailed> {
     let Greeting { hello, introduction } = greeting;
     let authentic = authenticator.authenticate(connection, hello.node);
-    let version = match authentic.and_then(|()| judge(task, authenticator, greeting, dialled)) {
+    let judged = async {
+        authentic?;
+        history::judge(&task.base.node, &authenticator.identity, greeting).await?;
+        judge(task, authenticator, greeting, dialled)
+    };
+    let version = match judged.await {
         Ok(version) => version,
         Err(reject) => return Err(refuse(connection, reject).await),
     };
+    history::follow(&task.base.node, &authenticator.identity, greeting).await?;
     let is_new = authenticator.identity.is_new();
     authenticator.identity.remember(hello).await?;
     if let Some(Introduction { level, peer, client, is_new: is_also_new, is_announcement, .. }) = introduction
@@ -141,6 +147,7 @@ fn at_fault(error: &HandshakeFailed, peer: NodeId) -> NodeId {
         HandshakeFailed::Refused(reject) | HandshakeFailed::RefusedByPeer(reject) => match reject {
             Reject::UnknownNode { node }
             | Reject::Removed { node }
+            | Reject::LeftOut { node, .. }
             | Reject::OlderBoot { node, .. }
             | Reject::OtherBoot { node, .. }
             | Reject::OtherIncarnation { node, .. }

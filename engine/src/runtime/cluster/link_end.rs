@@ -17,6 +17,8 @@ pub(crate) enum LinkEnd {
     Overrun,
     #[error("the connection is unencrypted, and TLS is now required")]
     TlsRequired,
+    #[error("one of the two nodes has had a part in a recovery, or was left out of one")]
+    OtherHistory,
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
     #[error("nothing received for {} ms", silence.as_millis())]

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::link_end::LinkEnd;
-use super::{demand, gossip};
+use super::{demand, gossip, history};
 use crate::core::{Event, LinkDemand, is_standing};
 use crate::runtime::executor::clock;
 use crate::runtime::executor::notify::yield_once;
@@ -67,8 +67,9 @@ pub(crate) async fn serve_link(
     authenticator: &Authenticator,
     link: &Rc<Link>,
     peer: &Arc<Peer>,
-    hello: &Hello,
+    greeting: &Greeting,
 ) {
+    let hello = &greeting.hello;
     if peer.set_shape(hello.cores, hello.versions.max) {
         // This fails only if the core has already stopped.
         task.base.node.inboxes.iter().for_each(|inbox| _ = inbox.put(InboxItem::Dial(peer.clone())));
@@ -79,11 +80,12 @@ pub(crate) async fn serve_link(
     task.base.node.known_nodes.connected(peer.node, true);
     if peer.accept() {
         tracing::info!(peer = peer.node.0, "the peer is accepted again");
+        history::refresh(&task.base.node, &authenticator.identity);
     }
     tracing::debug!(core = task.base.id.0, peer = peer.node.0, peer_core = hello.core.0, "connected");
     let end = futures_lite::future::or(
         run_link(task, authenticator, link),
-        maintain(task, authenticator, link, peer, hello),
+        maintain(task, authenticator, link, peer, greeting),
     )
     .await;
     peer.links.fetch_sub(1, Ordering::Relaxed);
@@ -105,6 +107,7 @@ pub(crate) async fn serve_link(
     link.close();
     if task.links.remove(link) {
         remember_end(task, authenticator, link, hello);
+        authenticator.identity.peers.save_times_soon();
         let _ = task.input(Event::LinkDown { link: link.id });
     }
 }
@@ -112,17 +115,21 @@ pub(crate) async fn serve_link(
 /// How often a peer's durable end is recorded.
 const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Notes the peer's durable end, and ends a link that is unused, overrun, or plain although TLS is required.
+/// Notes the peer's durable end, and ends a link that is unused, overrun, of another history, or plain although TLS is required.
 async fn maintain(
     task: &CoreTask,
     authenticator: &Authenticator,
     link: &Link,
     peer: &Peer,
-    hello: &Hello,
+    greeting: &Greeting,
 ) -> LinkEnd {
+    let claim = greeting.claim().cloned().unwrap_or_default();
     loop {
         task.base.coarse_timers.tick(REMEMBER_INTERVAL).await;
-        remember_end(task, authenticator, link, hello);
+        remember_end(task, authenticator, link, &greeting.hello);
+        if !authenticator.identity.keeps(peer.node, &claim) {
+            return LinkEnd::OtherHistory;
+        }
         if link.connection.is_plain() && authenticator.tls_from(TlsMode::Require).is_some() {
             return LinkEnd::TlsRequired;
         }
@@ -133,6 +140,17 @@ async fn maintain(
 }
 
 fn remember_end(task: &CoreTask, authenticator: &Authenticator, link: &Link, hello: &Hello) {
+    // The times of a copy say how old it is.
+    if !task.base.node.registry.awaits_recovery()
+        && task.with_core(|core| core.hears(hello.node)) == Some(true)
+    {
+        authenticator
+            .identity
+            .peers
+            .times()
+            .heard_ms
+            .insert(hello.node, crate::runtime::executor::clock::time());
+    }
     if let Some(end) = task.with_core(|core| core.peer_durable_end(link.id)) {
         authenticator.identity.remember_end(hello.node, hello.core, hello.boot, end);
     }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `accept`, `dial` | the two ends of a new connection |
 //! | `handshake` | the steps that they share: greeting and admitting a peer |
+//! | `history` | keeping the two sides of a recovery apart |
 //! | `link_task`, `link_end` | a link from its handshake to its end |
 //! | `demand` | which links are open |
 //! | `gossip` | spreading the level and the node list |
@@ -14,6 +15,7 @@ pub(super) mod demand;
 pub(super) mod dial;
 pub(super) mod gossip;
 pub(super) mod handshake;
+pub(super) mod history;
 pub(super) mod link_end;
 pub(super) mod link_task;
 pub(super) mod node_admin;

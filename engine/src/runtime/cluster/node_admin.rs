@@ -7,6 +7,8 @@ use std::time::Duration;
 use logdrive_shard::NodeId;
 
 use super::gossip::spread;
+use super::history;
+use crate::api::Error;
 use crate::ids::PeerAddress;
 use crate::node::{LEVEL_WITH_REMOVALS, is_address};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
@@ -17,9 +19,9 @@ use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::shared::inbox::{InboxItem, Outcome};
 use crate::runtime::shared::node::Node;
 use crate::runtime::task::core_task::CoreTask;
-use crate::wire::maintenance::common::Exclude;
+use crate::wire::maintenance::common::{Exclude, NoteBackup, Recall};
 use crate::wire::maintenance::copies::EndCopy;
-use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Request, encode};
+use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
 
 /// How many times, and at what interval, to check whether the local groups have dropped a node.
 const CHECKS_MAX: u32 = 20;
@@ -109,6 +111,16 @@ pub(crate) fn maintain(
             reply.send(vec![Ok(encode(&ended))]);
         });
     }
+    if Request::read(request).is_some_and(|request| (Recall::KIND..=NoteBackup::KIND).contains(&request.kind))
+    {
+        let (node, authenticator, request) =
+            (task.base.node.clone(), authenticator.clone(), request.to_vec());
+        return task.base.executor.spawn(async move {
+            let answer =
+                async { history::answer(&node, &authenticator.identity, Request::read(&request)?).await };
+            reply.send(vec![answer.await.ok_or(Error::QueryFailed)]);
+        });
+    }
     let exclusion = Request::read(request).and_then(Request::question::<Exclude>);
     let Some(Exclude { nodes }) = exclusion.filter(|_| task.level.get() >= LEVEL_WITH_MAINTENANCE) else {
         return task.maintain(request, reply);
@@ -131,6 +143,7 @@ async fn exclude(node: &Node, authenticator: &Authenticator, lost: Vec<u32>) -> 
         tracing::warn!(peer = gone.0, "a lost node was removed by force");
     }
     node.registry.set_removed_nodes(node.known_nodes.removed());
+    history::refresh(node, &authenticator.identity);
     spread(node);
     for inbox in &node.inboxes {
         let (sender, waiting) = reply();

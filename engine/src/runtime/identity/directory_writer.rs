@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use logdrive_shard::NodeId;
+use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::{DiskBackend, RingDisk, RingOptions};
 
 use super::verify::{Checker, verify};
@@ -19,14 +19,16 @@ use crate::core::DiskStore;
 use crate::ids::PeerAddress;
 use crate::node::{
     CoreFiles, DirectoryLock, Identity, NodeDirectory, NodeError, PeersMemory, Placement, SavedNodes, Start,
-    added_max, has_subdirectories,
+    Times, added_max, has_subdirectories,
 };
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
+use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::{ReplySender, reply};
 use crate::runtime::resize::resize;
 use crate::wire::gossip::{Gossip, REMOVED_MAX};
+use crate::wire::history::Standing;
 use crate::wire::{BootName, BootNames, CoresChange};
 
 /// The peer records, shared by the cores and the directory writer.
@@ -39,12 +41,28 @@ pub(crate) struct SharedPeers {
     /// saved.
     pub(super) urgent: AtomicU64,
     pub(super) urgent_saved: AtomicU64,
+    times: Mutex<Times>,
+    /// The times are worth saving. On an idle node they only advance in memory.
+    pub(super) has_new_times: AtomicBool,
 }
 
 impl SharedPeers {
     /// The nodes with which this one has ever completed a handshake.
     pub(crate) fn met(&self) -> Vec<NodeId> {
         self.lock().incarnations().map(|(node, _)| node).collect()
+    }
+
+    pub(crate) fn times(&self) -> MutexGuard<'_, Times> {
+        self.times.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn note_backup(&self, unix_ms: u64) {
+        self.times().backup_ms = unix_ms;
+        self.save_times_soon();
+    }
+
+    pub(crate) fn save_times_soon(&self) {
+        self.has_new_times.store(true, Ordering::Release);
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, PeersMemory> {
@@ -59,6 +77,9 @@ pub(super) struct ClusterState {
     pub(super) log_base: AtomicU64,
     pub(super) cores_changes: OnceLock<Vec<CoresChange>>,
     saved_nodes: Mutex<SavedNodes>,
+    standing: Mutex<Standing>,
+    /// The directory was a copy when the node started.
+    pub(super) was_copy: AtomicBool,
     /// The fingerprint of the restore that created the directory, if one did.
     pub(super) restore: OnceLock<u64>,
 }
@@ -68,7 +89,12 @@ impl ClusterState {
         self.saved_nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) fn standing(&self) -> MutexGuard<'_, Standing> {
+        self.standing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn refresh(&self, directory: &NodeDirectory<RingDisk>) {
+        *self.standing() = directory.standing().clone();
         self.level.store(directory.level(), Ordering::Release);
         self.cores_changes.get_or_init(|| directory.cores_changes().to_vec());
         self.log_base.store(directory.log_base(), Ordering::Release);
@@ -86,8 +112,12 @@ pub(super) enum WriterRequest {
     /// Saves a peer's gossip, and replies whether that succeeded.
     Learn(NodeId, Gossip, ReplySender<bool>),
     EndCopy(ReplySender<Result<(), NodeError>>),
+    Stand(StandingChange, ReplySender<Result<(), NodeError>>),
     Stop,
 }
+
+/// Gets the standing that is saved, and returns a new one if that is to change.
+pub(super) type StandingChange = Box<dyn FnOnce(&Standing) -> Option<Standing> + Send>;
 
 /// The thread that locks and writes the data directory. Dropping this ends the thread.
 pub(crate) struct DirectoryWriter {
@@ -148,6 +178,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Non-urgent changes are saved after this long without a request, as when the watch of the files waits for another drive.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The least time between two saves of the times.
+const TIMES_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The flag says whether the directory is a copy that awaits its recovery.
 type OpenedDirectory = Result<(Identity, Placement, SavedNodes, bool), StartError>;
 
@@ -167,6 +200,8 @@ pub(super) fn run_writer(
         }
     };
     *peers.lock() = directory.peers().clone();
+    *peers.times() = directory.read_times();
+    known.was_copy.store(is_copy, Ordering::Release);
     known.refresh(&directory);
     directory.restore().inspect(|fingerprint| _ = known.restore.set(*fingerprint));
     let found =
@@ -174,8 +209,18 @@ pub(super) fn run_writer(
     if opened.send(Ok(found)).is_err() {
         return;
     }
+    let mut times_due = Moment(0);
     loop {
         let request = requests.recv_timeout(SAVE_INTERVAL);
+        let is_quiet = matches!(request, Ok(WriterRequest::Keep(..)) | Err(_)) && clock::now() >= times_due;
+        if (is_quiet || matches!(request, Ok(WriterRequest::Stop)))
+            && peers.has_new_times.swap(false, Ordering::AcqRel)
+        {
+            let times = peers.times().clone();
+            // Only reports use them.
+            let _ = directory.save_times(&times);
+            times_due = clock::now().after(TIMES_INTERVAL);
+        }
         let mut saved = true;
         let urgent = peers.urgent.load(Ordering::Acquire);
         // The handshakes of all cores wait here at once. If each cost a write, the last ones would time out.
@@ -207,6 +252,11 @@ pub(super) fn run_writer(
                 }
             }
             Ok(WriterRequest::EndCopy(reply)) => reply.send(directory.end_copy()),
+            Ok(WriterRequest::Stand(change, reply)) => {
+                let saved = change(directory.standing()).map_or(Ok(()), |new| directory.save_standing(new));
+                known.refresh(&directory);
+                reply.send(saved);
+            }
             Ok(WriterRequest::AddNode(node, reply)) => {
                 let added = add_node(&mut directory, node);
                 known.refresh(&directory);

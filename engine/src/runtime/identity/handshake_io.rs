@@ -33,6 +33,8 @@ pub(crate) enum HandshakeFailed {
     NotSaved(#[from] NotSaved),
     #[error("{0}")]
     NotLearned(#[from] LearnError),
+    #[error("the peer has not joined the cluster yet, or cannot take this node in")]
+    NotYet,
     #[error("the handshake timed out")]
     TimedOut,
     #[error("refused by this node: {0}")]

@@ -13,6 +13,7 @@ use crate::node::{Identity, LEVEL_MAX, Own, Remember, judge, may_replace, versio
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
 use crate::runtime::executor::reply::reply;
 use crate::wire::gossip::{Gossip, GossipNode, Greeting, Introduction, Lineage};
+use crate::wire::history::Standing;
 use crate::wire::{BootNames, Hello, Reject};
 
 /// This node's identity and its records of other nodes, shared by the handshakes of all cores.
@@ -101,7 +102,40 @@ impl NodeIdentity {
             client,
             lineage: self.lineage(),
             cores_changes: self.known.cores_changes.get().cloned().unwrap_or_default(),
+            history: Some(self.standing().claim(self.is_unconnected())),
         }
+    }
+
+    pub(crate) fn standing(&self) -> Standing {
+        self.known.standing().clone()
+    }
+
+    /// See [`Standing::keeps`].
+    pub(crate) fn keeps(&self, peer: NodeId, claim: &crate::wire::history::Claim) -> bool {
+        self.known.standing().keeps(peer, claim)
+    }
+
+    /// Whether this node was created to join, and has never accepted a peer.
+    pub(crate) fn is_unconnected(&self) -> bool {
+        self.lineage() == Lineage::Joined
+            && self.peers.lock().is_empty()
+            && !self.known.was_copy.load(Ordering::Acquire)
+    }
+
+    /// Durably replaces the standing with what `change` makes of it, if anything.
+    pub(crate) async fn change_standing(
+        &self,
+        change: impl FnOnce(&Standing) -> Option<Standing> + Send + 'static,
+    ) -> Result<(), String> {
+        let (sender, saved) = reply();
+        // If the writer has stopped, there is no reply.
+        let _ = self.requests.send(WriterRequest::Stand(Box::new(change), sender));
+        saved.await.ok_or("the node is stopping")?.map_err(|error| error.to_string())
+    }
+
+    /// Whether this node has met another data directory under that id.
+    pub(crate) fn knows_another(&self, node: NodeId, incarnation: u64) -> bool {
+        ![0, incarnation].contains(&self.peers.lock().remembered(node, CoreId(0)).incarnation)
     }
 
     fn lineage(&self) -> Lineage {
@@ -284,6 +318,7 @@ impl NodeIdentity {
         let change = self.peers.lock().remember_end(node, core, boot, durable_end);
         if change != Remember::Unchanged {
             self.peers.changed.store(true, Ordering::Release);
+            self.peers.save_times_soon();
         }
     }
 }

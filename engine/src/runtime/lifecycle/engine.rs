@@ -197,6 +197,7 @@ impl Engine {
         let node =
             Arc::new(Node::new(settings, locations, &is_preferred, known_nodes, level, memory.peers.clone()));
         node.registry.set_awaits_recovery(is_copy);
+        crate::runtime::cluster::history::refresh(&node, &memory);
         let authenticator = Arc::new(Authenticator::new(memory, tls));
         let services = Arc::new(services);
         let mut listener = Some(listener);

@@ -95,6 +95,7 @@ impl CoreWriter<'_> {
     ) -> Result<(), RestoreError> {
         let mut source = self.reader.snapshot(&group.backup.key, base)?;
         let header = SnapshotHeader {
+            group: group.replica.group,
             life: group.replica.life(),
             membership: group.members.with_numbers().encode(),
             membership_index: LogIndex(0),

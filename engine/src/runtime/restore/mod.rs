@@ -69,6 +69,8 @@ pub struct Restored {
 /// The settings need a cluster id that was never used, and the backup's number of configured groups. Nodes, cores and addresses are free.
 /// The state machine must read the old one's snapshots and entries; one on disk starts with an empty store.
 ///
+/// `backups` may also be one snapshot file, such as a state that a recovery has set aside. It becomes the only configured group.
+///
 /// It verifies the whole backup, including the groups of other nodes. After an interruption, call it again.
 ///
 /// # Errors

@@ -52,7 +52,7 @@ pub(super) fn error_text<B: Backend>(context: &CoreContext<B>, error: &Error) ->
             "ERR the store has failed for group {} on this node; nothing was written. See `logdrive doctor`",
             failure.group
         ),
-        Error::Stopped => format!("CLUSTERDOWN {error}"),
+        Error::Stopped | Error::LeftOut => format!("CLUSTERDOWN {error}"),
         Error::NotLeader { .. } | Error::GroupCorrupt => refusal(context, RetryReason::NoLeader),
         Error::Busy { .. } => refusal(context, RetryReason::Busy),
         _ => format!("ERR {error}"),

@@ -273,6 +273,10 @@ impl DiskMachine for StoreMachine {
         self.store.correction_entry()
     }
 
+    fn holdings(&self, group: &StoreGroup) -> logdrive::api::Holdings {
+        self.store.holdings(&group.keys)
+    }
+
     fn applied_time(&self, group: &StoreGroup) -> u64 {
         self.store.applied_time(&group.keys)
     }

@@ -218,6 +218,10 @@ impl StateMachine for Machine {
         self.kv.correction_entry()
     }
 
+    fn holdings(&self, slot: u32) -> logdrive::api::Holdings {
+        self.kv.holdings(slot)
+    }
+
     fn applied_time(&self, slot: u32) -> u64 {
         self.kv.applied_time(slot)
     }

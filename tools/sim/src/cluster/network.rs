@@ -5,6 +5,7 @@
 
 use logdrive::core::{Event as CoreEvent, LinkId};
 use logdrive::node::{Own, judge};
+use logdrive::wire::history::Meeting;
 use logdrive::wire::{Handshake, Hello, Versions};
 use logdrive_shard::{NodeId, Random};
 
@@ -434,6 +435,11 @@ impl Links<'_> {
             dialled: (side == 0).then_some((hello.node, hello.core)),
         };
         let nodes = self.network.nodes_of(self.cluster, connection);
+        if self.cluster.disaster.have_returned
+            && nodes.iter().any(|node| self.cluster.disaster.intact.contains(node))
+        {
+            return Ok(self.meet(nodes[side], nodes[1 - side]));
+        }
         let has_lost_data = nodes.iter().any(|&node| self.cluster.nodes[node].has_lost_data);
         let node = &mut self.cluster.nodes[nodes[side]];
         match judge(&own, &node.memory, hello) {
@@ -465,6 +471,24 @@ impl Links<'_> {
             )
             .on_node(own.node)),
         }
+    }
+
+    /// Whether a node accepts a peer by their histories alone, as if no survivor had known the nodes that were lost.
+    fn meet(&mut self, node: usize, peer: usize) -> bool {
+        let [own, theirs] = [node, peer].map(|node| self.cluster.disaster.standing(node));
+        let (left_out, is_accepted) = match own.meet(false, self.cluster.nodes[peer].id, &theirs.claim(false))
+        {
+            Meeting::Accept => (None, true),
+            Meeting::Become(new) => (new.is_left_out.then_some(node), true),
+            Meeting::LeftOut => (Some(node), false),
+            Meeting::PeerLeftOut => (Some(peer), false),
+            Meeting::NotYet | Meeting::Unrelated => (None, false),
+        };
+        if let Some(node) = left_out {
+            self.cluster.disaster.standings.entry(node).or_default().is_left_out = true;
+            self.cluster.nodes[node].registry.set_left_out(true);
+        }
+        is_accepted
     }
 
     fn send(&mut self, connection: usize, to: usize, packet: Packet, overtakes: bool) {

@@ -123,6 +123,10 @@ impl<M: StateMachine> StateMachine for Erased<M> {
         self.0.correction_entry()
     }
 
+    fn holdings(&self, slot: u32) -> logdrive::api::Holdings {
+        self.0.holdings(slot)
+    }
+
     fn applied_time(&self, slot: u32) -> u64 {
         self.0.applied_time(slot)
     }

@@ -306,6 +306,10 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         self.machine.correction_entry()
     }
 
+    fn holdings(&self, group: &Self::Group) -> logdrive::api::Holdings {
+        self.machine.holdings(&group.inner)
+    }
+
     fn applied_time(&self, group: &Self::Group) -> u64 {
         self.machine.applied_time(&group.inner)
     }

@@ -72,8 +72,9 @@ impl KeyRange {
         if owned.start > 0 {
             range.1 = range.1.upper_part(&ordered_name(owned.start as u32));
         }
-        if let Some(Key::MovedTo(next)) = keys.get(owned.end) {
-            range.1.split(*next, &ordered_name(owned.end as u32));
+        if let Some(&above) = keys.get(owned.end) {
+            let next = if let Key::MovedTo(next) = above { next } else { GroupId(0) };
+            range.1.split(next, &ordered_name(owned.end as u32));
         }
         range
     }

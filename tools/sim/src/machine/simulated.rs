@@ -412,6 +412,10 @@ impl StateMachine for Machine {
         &self.correction_entry
     }
 
+    fn holdings(&self, slot: u32) -> logdrive::api::Holdings {
+        self.inner.as_ref().map_or(logdrive::api::Holdings::Unknown, |inner| inner.holdings(slot))
+    }
+
     fn applied_time(&self, slot: u32) -> u64 {
         let inner = self.inner.as_ref().filter(|_| self.cuts.is_none() && self.steps.is_none());
         inner.or(self.timed()).map_or(0, |inner| inner.applied_time(slot))

@@ -162,6 +162,10 @@ impl DiskMachine for StoredKv {
         StoredGroup::CORRECTION_ENTRY
     }
 
+    fn holdings(&self, group: &Handle) -> logdrive::api::Holdings {
+        logdrive::kv::slots::Ownership::holdings(lock(group).ownership())
+    }
+
     fn applied_time(&self, group: &Handle) -> u64 {
         lock(group).applied_time()
     }

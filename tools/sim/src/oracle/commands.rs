@@ -26,6 +26,8 @@ struct Sequence {
     kept: LogIndex,
     /// The number of merges that have their places in `applied`.
     joins: usize,
+    /// By fenced replica: its commit index at the fence, and what it has applied since. That counts only if it is chosen.
+    fenced: BTreeMap<CoreAt, (LogIndex, Vec<Applied>)>,
 }
 
 /// What the check knows about an operation.
@@ -71,7 +73,30 @@ fn sequence_of<'a>(
     sequence
 }
 
+/// Whether a replica is fenced, and has not been chosen for that fence.
+fn awaits_choice(world: &World, at: CoreAt, group: GroupId) -> bool {
+    let refounding = world.cluster.disaster.refoundings.get(&group);
+    let replica = world.replica(world.node_of(at), group).filter(|_| world.cluster.disaster.has_struck);
+    let Some(raft) = replica.map(|(core, slot)| core.group_status(slot).raft) else { return false };
+    raft.lost.log.is_some_and(|floor| {
+        (raft.last.0 + (1 << 39)..u64::MAX).contains(&floor.index.0)
+            && refounding.is_none_or(|it| (it.at, it.restart) != (at, floor.index))
+    })
+}
+
 impl Sequence {
+    /// A survivor may have its own entry for a merge that the lost history had at another index. The digests show whether it does.
+    fn maybe_add_merge(&mut self, world: &World, group: GroupId, count: u64) {
+        let (gap, is_refounded) =
+            (self.applied.len() as u64..count, world.cluster.disaster.refoundings.contains_key(&group));
+        if let Some(join) =
+            world.cluster.directory[group].joins.iter().find(|join| is_refounded && join.places() == gap)
+        {
+            world.mark("merges that a survivor has at another index", true);
+            self.applied.extend(gap.map(|_| (self.kept, u64::MAX, join.crc())));
+        }
+    }
+
     fn count_and_digest(&self) -> (u64, u64) {
         (self.applied.len() as u64, self.applied.iter().map(|applied| applied.2).fold(0, next_digest))
     }
@@ -89,6 +114,10 @@ impl Commands {
             ));
         };
         let sequence = sequence_of(&mut self.groups, world, group);
+        if awaits_choice(world, core, group) {
+            sequence.fenced.entry(core).or_insert((LogIndex(u64::MAX), Vec::new())).1.push(*applied);
+            return Ok(());
+        }
         let refounding = world.cluster.disaster.refoundings.get(&group);
         let forced = refounding.filter(|refounding| sequence.kept < index && index < refounding.restart);
         if forced.is_some_and(|forced| forced.at != core) {
@@ -100,14 +129,7 @@ impl Commands {
                 format!("position {place}: first applied {:?}, now {:?}", known, (index, attempt, crc))
             });
         }
-        // A survivor may have its own entry for a merge that the lost history had at another index. The digests show whether it does.
-        let gap = sequence.applied.len() as u64..place;
-        let mut merges = world.cluster.directory[group].joins.iter().filter(|_| refounding.is_some());
-        if let Some(join) = merges.find(|join| join.places() == gap) {
-            world.mark("merges that a survivor has at another index", true);
-            let kept = sequence.kept;
-            sequence.applied.extend(gap.map(|_| (kept, u64::MAX, join.crc())));
-        }
+        sequence.maybe_add_merge(world, group, place);
         ensure(sequence.applied.len() as u64 == place, "no entry is skipped", || {
             format!("position {place} is applied after {}", sequence.applied.len())
         })?;
@@ -203,9 +225,14 @@ impl Commands {
                 )
             })?;
         }
-        ensure(counter <= sequence.applied.len() as u64, "no answer is ahead of the commands", || {
-            format!("attempt {attempt} saw {counter} of {}", sequence.applied.len())
-        })?;
+        sequence.maybe_add_merge(world, world.group_of_attempt(attempt), counter);
+        let is_fenced_state = op.kind == ClientOpKind::ReadLocal
+            && sequence.fenced.values().flat_map(|it| &it.1).any(|it| it.place + 1 == counter);
+        ensure(
+            counter <= sequence.applied.len() as u64 || is_fenced_state,
+            "no answer is ahead of the commands",
+            || format!("attempt {attempt} saw {counter} of {}", sequence.applied.len()),
+        )?;
         if op.kind != ClientOpKind::ReadLocal {
             sequence.floor = sequence.floor.max(counter);
         }
@@ -224,8 +251,14 @@ impl Observer for Commands {
 
     fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         let Some(core) = world.core(at).filter(|_| world.plan().has_recovery()) else { return Ok(()) };
-        for &ChangedSlot { slot, now, .. } in changed.iter().filter(|it| it.now.commit > it.before.commit) {
-            let terms = &mut sequence_of(&mut self.groups, world, now.id).terms;
+        for &ChangedSlot { slot, before, now } in changed.iter().filter(|it| it.now.commit > it.before.commit)
+        {
+            let Sequence { terms, fenced, .. } = sequence_of(&mut self.groups, world, now.id);
+            if awaits_choice(world, at, now.id) {
+                let (commit, _) = fenced.entry(at).or_insert((before.commit, Vec::new()));
+                *commit = before.commit.min(*commit);
+                continue;
+            }
             let new = (0..=now.commit.0).rev().map(LogIndex).take_while(|index| !terms.contains_key(index));
             let new: Vec<_> = new.map_while(|index| Some((index, core.term_at(slot, index)?))).collect();
             terms.extend(new);
@@ -246,7 +279,9 @@ impl Observer for Commands {
             .terms
             .range(..now.last)
             .rfind(|(index, term)| core.term_at(slot, **index) == Some(**term));
-        let kept = held.map_or(before.commit, |held| before.commit.max(*held.0));
+        let (commit, tail) = sequence.fenced.remove(&at).unwrap_or((before.commit, Vec::new()));
+        let commit = commit.min(before.commit);
+        let kept = held.map_or(commit, |held| commit.max(*held.0));
         sequence.terms.split_off(&kept.next());
         let count = sequence.applied.partition_point(|applied| applied.0 <= kept);
         sequence.applied.truncate(count);
@@ -255,7 +290,7 @@ impl Observer for Commands {
         for (known, _) in ops.filter(|(_, op)| world.group_of_attempt(op.attempt) == now.id) {
             known.floor = known.floor.min(count as u64);
         }
-        Ok(())
+        tail.iter().try_for_each(|applied| self.fits(world, at, applied))
     }
 
     fn asked(&mut self, world: &World, attempt: u64) -> CheckResult {

@@ -102,7 +102,10 @@ impl Observer for Recovery {
         for (node, other, slot) in others(world, at, now.id) {
             let raft = other.group_status(slot).raft;
             let describe = || format!("node {} has {raft:?}", node + 1);
-            let is_usable = other.apply_failure(slot).is_none() && !world.disk_lied(node);
+            // A state that was set aside has committed the end of its own log for that.
+            let is_usable = other.apply_failure(slot).is_none()
+                && !world.disk_lied(node)
+                && !world.cluster.disaster.set_aside.contains(&(now.id, node));
             ensure(
                 !is_usable
                     || raft.commit == LogIndex(0)

@@ -76,6 +76,7 @@ pub const PATHS: [&str; 59] = [
 
 /// The other marked paths. Add new ones here, if several of any 300 seeds of all profiles and features reach them.
 const MORE_PATHS: &[&str] = &[
+    "backups proved by their keys",
     "backups taken",
     "backups taken after a recovery",
     "backups taken during faults",

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use logdrive::maintenance::archive::{GroupBackup, Reader};
+use logdrive::maintenance::archive::{Completeness, GroupBackup, Reader};
 use logdrive::maintenance::{
     BackupError, BackupOptions, MissingGroup, Obstacle, Transport, TransportError, backup,
 };
@@ -62,8 +62,9 @@ impl Backups {
         }
     }
 
-    /// Takes a backup that must succeed, unless a node is gone without a recovery, or two groups have one id.
-    pub(super) fn after_healing(mut self, world: &mut World) -> CheckResult {
+    /// Takes a backup that must succeed, unless a node is gone without a recovery, or two groups have one id. With `has_gaps`, a recovery
+    /// has left keys of the catalog without an owner, so only a partial one may.
+    pub(super) fn after_healing(mut self, world: &mut World, has_gaps: bool) -> CheckResult {
         let Some(dir) = self.path() else { return Ok(()) };
         let mut options = BackupOptions::default();
         options.patience = Duration::from_nanos(world.setup.longest_heal());
@@ -75,20 +76,28 @@ impl Backups {
         if is_excused {
             options.patience = Duration::ZERO;
         }
+        if has_gaps {
+            (options.patience, options.allows_partial) = (options.patience.min(Duration::from_secs(2)), true);
+        }
         let taken = self.take(world, &dir, options, world.now() + 4 * world.setup.longest_heal())?;
+        let is_true = |is_partial: &bool| *is_partial == has_gaps;
+        ensure(taken.iter().all(is_true), "a backup is partial exactly if it lacks keys", || {
+            format!("{taken:?}")
+        })?;
+        world.mark("partial backups", has_gaps && taken.is_ok());
         let is_after_recovery = taken.is_ok() && world.cluster.disaster.has_struck;
         world.reached.tally_by("backups taken after a recovery", is_after_recovery.into());
         ensure(is_excused || taken.is_ok(), "a healed cluster can be backed up", || format!("{taken:?}"))
     }
 
-    /// Takes one backup, and shows it to the checks.
+    /// Takes one backup, and shows it to the checks. Returns whether it is partial.
     fn take(
         &mut self,
         world: &mut World,
         dir: &Path,
         mut options: BackupOptions,
         dies_at: Nanos,
-    ) -> Result<Result<(), BackupError>, Box<Violation>> {
+    ) -> Result<Result<bool, BackupError>, Box<Violation>> {
         let (began, faults_end) = (world.now(), world.plan().faults_end());
         options.skips_syncs = true;
         // As an operator would, whose groups may have fewer voters than the configured ones.
@@ -126,6 +135,7 @@ impl Backups {
         world.reached.tally(if began < faults_end { "backups taken during faults" } else { "backups taken" });
         world.reached.tally_by("backups without some nodes", has_silent_nodes.into());
         world.reached.tally_by("backups: cuts repeated", u64::from(report.pauses - 1));
+        world.mark("backups proved by their keys", report.info.completeness == Completeness::Keys);
         let reader = Reader::open(dir, Some(report.info.number)).map_err(|error| unreadable(&error))?;
         let has_base = |group: &&GroupBackup| group.pieces.iter().any(|piece| piece.after.is_none());
         world.reached.tally_by(
@@ -135,7 +145,9 @@ impl Backups {
         let directory = &world.cluster.directory;
         let removed = directory.ids().filter(|group| directory[*group].stage >= Stage::Merged).collect();
         let taken = TakenBackup { reader, began, expected: options.expected_groups, removed };
-        world.notify(|observer, world| observer.backed_up(world, &taken)).map(Ok)
+        world
+            .notify(|observer, world| observer.backed_up(world, &taken))
+            .map(|()| Ok(report.info.lacks.is_some()))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Drives worlds: the event loop, the phases of a run, ranges of seeds, shrinking and the command.
 
+mod aftermath;
 mod backups;
 mod catalog;
 pub mod cli;

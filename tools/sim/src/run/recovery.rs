@@ -1,19 +1,18 @@
 //! Destroys nodes while faults are at their worst, and recovers the cluster under further faults.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use logdrive::api::ReadPolicy;
-use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership, Split};
+use logdrive::kv::slots::Split;
 use logdrive::maintenance::{
     RecoverError, RecoverOptions, RecoveryPlan, Transport, TransportError, plan_recovery, recover,
 };
-use logdrive::mesh::Kind;
 use logdrive::node::LEVEL_MAX;
-use logdrive_shard::{GroupId, LogIndex, Moment, NodeId, Random};
+use logdrive_shard::{GroupId, Moment, NodeId, Random};
 
+use super::aftermath::{Survived, check_owners, is_held, return_lost_nodes};
 use super::backups::Backups;
 use super::event_loop::{run_for, start_world};
 use super::heal::heal;
@@ -25,8 +24,7 @@ use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::stores::replica_counter;
 use crate::counts::Tally;
 use crate::faults::apply::{apply_fault, is_transient};
-use crate::machine::effects::Cut;
-use crate::machine::range::{KEYS, OWNED_KEYS_QUERY, ordered_name};
+use crate::machine::range::ordered_name;
 use crate::plan::fault::{Fault, Stop};
 use crate::plan::inputs::START;
 use crate::random::{RandomPurpose, chance, stream};
@@ -45,8 +43,9 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
     start_world(world)?;
     let mut backups = Backups::new(world.plan())?;
     destroy_nodes(world, &mut backups, &mut random)?;
-    let mut held = Vec::new();
-    let has_losses = recover_until_done(world, &mut random, &mut held)?;
+    let mut survived = None;
+    let has_losses = recover_until_done(world, &mut random, &mut survived)?;
+    let survived = survived.unwrap_or_default();
     for group in world.cluster.directory.ids().collect::<Vec<_>>() {
         let record = &world.cluster.directory[group];
         if is_held(world, group) || !world.cluster.is_dynamic(group) {
@@ -54,8 +53,12 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
         }
         let may_be_gone =
             record.is_removal_requested || record.successor.is_some() || record.stage < Stage::Established;
-        ensure(may_be_gone || !held.contains(&group), "a group with a survivor is recovered", String::new)
-            .map_err(|broken| broken.in_group(group))?;
+        ensure(
+            may_be_gone || !survived.groups.contains(&group),
+            "a group with a survivor is recovered",
+            String::new,
+        )
+        .map_err(|broken| broken.in_group(group))?;
         world.cluster.directory.advance(group, Stage::Removed);
     }
     load_then_settle(world)?;
@@ -64,14 +67,15 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
         heal(world)?;
         load_then_settle(world)?;
     }
-    check_owners(world, has_losses, &held)?;
-    backups.after_healing(world)?;
+    let has_gaps = check_owners(world, has_losses, &survived)?;
+    backups.after_healing(world, has_gaps && world.setup.shape.has_catalog && is_held(world, CATALOG))?;
     // The final program needs to know the keys of group 1, and the directory does not if a recovery may have undone a merge.
     let directory = &world.cluster.directory;
     if directory.ids().all(|group| directory[group].root != GroupId(1) || directory[group].joins.is_empty()) {
         run_final_checks(world)?;
     }
-    world.notify(|observer, world| observer.finished(world))
+    world.notify(|observer, world| observer.finished(world))?;
+    return_lost_nodes(world)
 }
 
 /// Runs the faults. Some survivors stop early, so that they miss what happens last. Then the other nodes are lost for good.
@@ -82,7 +86,8 @@ fn destroy_nodes(world: &mut World, backups: &mut Backups, random: &mut Random) 
     while nodes.len() > kept {
         nodes.remove(random.below(nodes.len() as u64) as usize);
     }
-    let mut stops: Vec<_> = nodes.iter().map(|&node| (random.below(3 * SECOND / 2), node)).collect();
+    let longest = if chance(random, 3) { end.saturating_sub(START).max(1) } else { 3 * SECOND / 2 };
+    let mut stops: Vec<_> = nodes.iter().map(|&node| (random.below(longest), node)).collect();
     stops.retain(|_| chance(random, 2));
     stops.sort_unstable_by(|one, other| other.cmp(one));
     for (before, node) in stops {
@@ -114,6 +119,9 @@ fn destroy_nodes(world: &mut World, backups: &mut Backups, random: &mut Random) 
 
 fn give_up(world: &mut World, node: usize) -> CheckResult {
     stop_node(world, node, Stop::PowerLoss)?;
+    if !world.has_lost_data(node) && !world.disk_lied(node) {
+        world.cluster.disaster.intact.insert(node);
+    }
     let state = &mut world.cluster.nodes[node];
     (state.has_lost_data, state.stays_down) = (true, true);
     world.trace.note(world.timeline.now(), state.id, "is lost for good".to_owned());
@@ -121,24 +129,17 @@ fn give_up(world: &mut World, node: usize) -> CheckResult {
     Ok(())
 }
 
-/// Whether a running node has any state of a group.
-fn is_held(world: &World, group: GroupId) -> bool {
-    let mut replicas = (0..world.nodes()).filter_map(|node| world.replica(node, group));
-    replicas.any(|(core, slot)| core.group_status(slot).raft.last > LogIndex(0))
-}
-
 /// Repeats the recovery as an operator would, until a plan finds nothing to do. Returns whether any group was given up.
-/// `held` gets the groups with a survivor at the first plan: until then, replicas that were removed earlier still retire.
 fn recover_until_done(
     world: &mut World,
     random: &mut Random,
-    held: &mut Vec<GroupId>,
+    survived: &mut Option<Survived>,
 ) -> Result<bool, Box<Violation>> {
     let disturbed = random.below(DISTURBED_MAX + 1);
     let (mut has_losses, mut last) = (false, None);
     for attempt in 0..=disturbed + CALM_MAX {
         run_for(world, 2 * world.setup.election_base())?;
-        let result = attempt_recovery(world, Random::new(random.next_u64()), attempt < disturbed, held)?;
+        let result = attempt_recovery(world, Random::new(random.next_u64()), attempt < disturbed, survived)?;
         world.trace.note(world.timeline.now(), NodeId::NONE, format!("the recovery ends: {result:?}"));
         match &result {
             Ok((plan, _)) if attempt >= disturbed && plan.groups.is_empty() && plan.hindered.is_empty() => {
@@ -175,6 +176,7 @@ fn count(world: &mut World, done: &RecoveryPlan) {
         ("groups without a survivor", done.without_survivor.len()),
         ("splits called off by a recovery", done.unborn.len()),
         ("splits repeated by a recovery", cuts),
+        ("states set aside by a recovery", done.set_aside.len()),
     ] {
         world.reached.tally_by(path, count as u64);
     }
@@ -187,7 +189,7 @@ fn attempt_recovery(
     world: &mut World,
     mut random: Random,
     is_disturbed: bool,
-    held: &mut Vec<GroupId>,
+    survived: &mut Option<Survived>,
 ) -> Result<Attempt, Box<Violation>> {
     // A survivor whose disks keep it from starting has been given up meanwhile.
     let lost: Vec<_> =
@@ -202,8 +204,8 @@ fn attempt_recovery(
         world.faults().iter().filter(|fault| is_disturbed && is_transient(&fault.what)).cloned().collect();
     let mut transport = WorldTransport::new(world, Random::new(random.next_u64()));
     let plan = plan_recovery(&mut transport, &options);
-    if plan.is_ok() && held.is_empty() {
-        held.extend(transport.world.cluster.directory.ids().filter(|group| is_held(transport.world, *group)));
+    if let Some(plan) = plan.as_ref().ok().filter(|_| survived.is_none()) {
+        *survived = Some(Survived::take(transport.world, plan));
     }
     let mut disturbed = Disturbed { transport, faults, hot: Rc::clone(&hot), random, verdict: Ok(()) };
     options.on_step = Box::new(move |_| hot.set(EXCHANGES_PER_STEP));
@@ -211,28 +213,28 @@ fn attempt_recovery(
     disturbed.verdict.and(disturbed.transport.finish()).map(|()| result)
 }
 
-/// For each group and each of its descendants, the argument of the split that separates them.
+/// For each two groups of a family, the argument that ends the first where the second begins.
 fn split_arguments(world: &World) -> BTreeMap<(GroupId, GroupId), Vec<u8>> {
     let directory = &world.cluster.directory;
     let mut arguments = BTreeMap::new();
-    for descendant in directory.ids() {
-        let Some(cut) = directory[descendant].cut else { continue };
+    for upper in directory.ids() {
+        let Some(cut) = directory[upper].cut else { continue };
         // One that has absorbed its lower neighbour begins where that one did.
-        let survivors = (0..world.nodes()).filter(|&node| world.replica(node, descendant).is_some());
-        let homes = survivors.map(|node| world.home(node, descendant));
+        let survivors = (0..world.nodes()).filter(|&node| world.replica(node, upper).is_some());
+        let homes = survivors.map(|node| world.home(node, upper));
         let count = homes.map(|(at, slot)| replica_counter(&world.cluster, at, slot).count).max();
-        let joins = directory[descendant].joins.iter().filter(|join| count >= Some(join.places().end));
+        let joins = directory[upper].joins.iter().filter(|join| count >= Some(join.places().end));
         let absorbed = joins.map(|join| &directory[join.right]).filter(|right| !right.is_guest);
         let start = absorbed.map(|right| right.owned().start as u8).fold(cut.key as u8, Ord::min);
-        for ancestor in std::iter::successors(directory[descendant].parent, |group| directory[*group].parent)
-        {
+        let root = directory[upper].root;
+        for lower in directory.ids().filter(|other| directory[*other].root == root && *other != upper) {
             let argument = match world.setup.shape.has_slots {
-                true => Split::cut(first_slot(directory[ancestor].keys.start), first_slot(cut.key))
+                true => Split::cut(first_slot(directory[lower].keys.start), first_slot(cut.key))
                     .map(Split::encode),
                 false if world.setup.shape.has_catalog => Some(ordered_name(cut.key).into()),
                 false => Some(vec![start]),
             };
-            arguments.extend(argument.map(|argument| ((ancestor, descendant), argument)));
+            arguments.extend(argument.map(|argument| ((lower, upper), argument)));
         }
     }
     arguments
@@ -300,74 +302,4 @@ impl Transport for Disturbed<'_> {
         cluster.disaster.informed.insert(node);
         Ok(())
     }
-}
-
-/// Checks that no key has two owners, and that each has one unless groups were given up or removed.
-fn check_owners(world: &mut World, has_losses: bool, held: &[GroupId]) -> CheckResult {
-    let mut owners = BTreeMap::<GroupId, u16>::new();
-    let mut incomplete = BTreeSet::new();
-    let ids = world.cluster.directory.ids().filter(|group| world.setup.shape.is_dynamic && *group != CATALOG);
-    for group in ids.collect::<Vec<_>>() {
-        let record = &world.cluster.directory[group];
-        let root = record.root;
-        let has_merged = record.successor.is_some() && held.contains(&group);
-        // A recovery cannot tell such a group from one that was removed, even if a child of it has survived.
-        let is_unknown = record.cut.is_none() && world.cluster.is_dynamic(group) && !held.contains(&group);
-        let has_survived = |cut: &Cut| is_held(world, cut.child);
-        world.mark(
-            "lost groups with a surviving child",
-            is_unknown && !record.is_removal_requested && record.children.iter().any(has_survived),
-        );
-        if record.is_removal_requested
-            || is_unknown
-            || (record.cut.is_some() && !is_held(world, group) && !has_merged)
-        {
-            incomplete.insert(root);
-        }
-        let replicas = (0..world.nodes()).filter_map(|node| world.replica(node, group));
-        let leaders = replicas.filter(|(core, slot)| core.is_leader(*slot)).count();
-        ensure(leaders <= 1, "one group lives under an id", String::new)
-            .map_err(|broken| broken.in_group(group))?;
-        let Some(keys) = owned_keys(world, group)? else { continue };
-        let mut first_keys = world.cluster.directory[group].keys.clone().filter(|key| *key < KEYS as u32);
-        world.mark(
-            "recovered groups without their first keys",
-            keys != 0 && first_keys.all(|key| keys >> key & 1 == 0),
-        );
-        let taken = owners.entry(root).or_default();
-        ensure(*taken & keys == 0, "no key has two owners", || format!("{keys:#018b} and {taken:#018b}"))
-            .map_err(|broken| broken.in_group(group))?;
-        *taken |= keys;
-    }
-    owners.retain(|root, _| !has_losses && !incomplete.contains(root));
-    owners.into_iter().try_for_each(|(root, keys)| {
-        ensure(keys == u16::MAX, "every key has an owner", || format!("{keys:#018b}"))
-            .map_err(|broken| broken.in_group(root))
-    })
-}
-
-/// Asks the leader, if there is one.
-fn owned_keys(world: &mut World, group: GroupId) -> Result<Option<u16>, Box<Violation>> {
-    let Some(leader) = world.leader_of(group) else { return Ok(None) };
-    let ((at, slot), token) = (world.cluster.request_target(leader, group), world.maintenance.next_token());
-    let Some(port) = world.cluster.cores[at.0].live.as_ref().map(|live| live.port) else { return Ok(None) };
-    let read = Kind::Read(ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO });
-    let has_slots = world.setup.shape.has_slots;
-    let query = if has_slots { [&[u8::MAX; 8], OWNERSHIP_QUERY].concat() } else { OWNED_KEYS_QUERY.into() };
-    // The reply follows the counter. A group with hash slots that was never split has all of them.
-    let keys_in = |reply: Vec<u8>| match Ownership::decode(&reply[8..]).map(Ownership::slots) {
-        _ if !has_slots => reply.last_chunk().copied().map(u16::from_le_bytes),
-        Some(slots) => {
-            Some((0..KEYS as u32).filter(|key| slots.contains(&first_slot(*key))).map(|key| 1 << key).sum())
-        }
-        None => Some(u16::MAX),
-    };
-    world.cluster.input(world.timeline.now(), at, read.event(port, token, slot, &query));
-    for _ in 0..SECOND / MILLISECOND {
-        run_for(world, MILLISECOND)?;
-        if let Some(reply) = world.maintenance.take(token) {
-            return Ok(reply.ok().and_then(keys_in));
-        }
-    }
-    Err(Violation::new("a local read is answered", String::new()).in_group(group))
 }

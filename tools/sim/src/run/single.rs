@@ -107,7 +107,7 @@ fn phases(world: &mut World) -> CheckResult {
     load_then_settle(world)?;
     catalog_catches_up(world)?;
     rest_links(world)?;
-    backups.after_healing(world)?;
+    backups.after_healing(world, false)?;
     time_returns(world)?;
     orphan_a_group(world)?;
     await_cleanup(world)?;

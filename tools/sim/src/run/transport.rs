@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use logdrive::core::maintenance_core;
 use logdrive::maintenance::{Transport, TransportError};
-use logdrive_shard::{Moment, NodeId, Random};
+use logdrive::wire::maintenance::common::{Adopt, Invite, Memory, Recall};
+use logdrive::wire::maintenance::recovery::{Aside, SetAside};
+use logdrive::wire::maintenance::{Request, decode, encode};
+use logdrive_shard::{GroupId, Moment, NodeId, Random};
 
 use super::event_loop::run_until;
 use crate::check::CheckResult;
@@ -32,7 +35,7 @@ pub(crate) struct WorldTransport<'w> {
 
 enum Call {
     Travelling { arrives: Nanos, request: Vec<u8> },
-    Taken { token: u64, boot: u64 },
+    Taken { token: u64, boot: u64, request: Vec<u8> },
     Ended(Result<Vec<u8>, TransportError>),
 }
 
@@ -73,19 +76,70 @@ impl<'w> WorldTransport<'w> {
                 match core.filter(|at| world.core(*at).is_some()) {
                     Some(at) if world.cluster.stalled_until(at) > self.now => {}
                     Some(at) => {
-                        *call = Call::Taken { token: deliver(world, at, request), boot: world.boot(node) }
+                        *call = match answer_for_runtime(world, node, request) {
+                            Some(reply) => Call::Ended(Ok(reply)),
+                            None => Call::Taken {
+                                token: deliver(world, at, request),
+                                boot: world.boot(node),
+                                request: std::mem::take(request),
+                            },
+                        }
                     }
                     None => *call = Call::Ended(Err("connection refused".into())),
                 }
             }
-            Call::Taken { token, boot } => match world.maintenance.take(*token) {
-                Some(reply) => *call = Call::Ended(reply.map_err(Into::into)),
+            Call::Taken { token, boot, request } => match world.maintenance.take(*token) {
+                Some(reply) => {
+                    let written = reply.as_ref().ok().and_then(|reply| groups_set_aside(request, reply));
+                    world
+                        .cluster
+                        .disaster
+                        .set_aside
+                        .extend(written.into_iter().flatten().map(|group| (group, node)));
+                    *call = Call::Ended(reply.map_err(Into::into));
+                }
                 None if world.is_up(node) && world.boot(node) == *boot => {}
                 None => *call = Call::Ended(Err("the connection broke".into())),
             },
             Call::Ended(_) => {}
         }
     }
+}
+
+/// The reply to a question about a node's history, which is kept outside its cores.
+fn answer_for_runtime(world: &mut World, node: usize, request: &[u8]) -> Option<Vec<u8>> {
+    let (request, cluster) = (Request::read(request)?, &mut world.cluster);
+    let mut standing = cluster.disaster.standing(node);
+    if let Some(Recall) = request.question() {
+        let met = cluster.nodes.iter().map(|node| node.id.0).collect();
+        return Some(encode(&Memory {
+            level: cluster.nodes[node].level,
+            standing,
+            met,
+            ..Memory::default()
+        }));
+    }
+    let outcome = if let Some(Invite(invitation)) = request.question() {
+        standing.invitation = invitation;
+        Ok(())
+    } else {
+        let Adopt(id) = request.question()?;
+        standing = standing.adopted(id).unwrap_or(standing);
+        (standing.history.id() == id).then_some(()).ok_or_else(|| "it was not invited".to_owned())
+    };
+    cluster.disaster.standings.insert(node, standing);
+    Some(encode(&outcome))
+}
+
+fn groups_set_aside(request: &[u8], reply: &[u8]) -> Option<Vec<GroupId>> {
+    let SetAside { groups } = Request::read(request)?.question()?;
+    let answers = groups.into_iter().zip(decode::<Vec<Aside>>(reply)?);
+    Some(
+        answers
+            .filter(|(_, answer)| matches!(answer, Aside::Done(_)))
+            .map(|((group, _), _)| GroupId(group))
+            .collect(),
+    )
 }
 
 fn deliver(world: &mut World, at: CoreAt, request: &[u8]) -> u64 {

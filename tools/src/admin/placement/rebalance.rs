@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::{CatalogClient, OperationArgs, admin_failure, exit_of, no_plan, print_operations, refused};
 use crate::admin::args::{CommonArgs, node_number};
+use crate::admin::cluster::Deadline;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output;
 use crate::base::output::{count, listed, to_json};
@@ -29,6 +30,12 @@ pub(crate) struct Args {
     /// Wait for the moves that are under way, and then plan whatever is left.
     #[arg(long)]
     resume: bool,
+    /// Pause automatic placement: the cluster starts no move, split or merge by itself, not even to replace a lost node.
+    #[arg(long, conflicts_with_all = ["PlanOptions", "resume", "stop"])]
+    pause: bool,
+    /// End that pause.
+    #[arg(long, conflicts_with_all = ["PlanOptions", "resume", "stop", "pause"])]
+    unpause: bool,
     #[command(flatten)]
     operation: OperationArgs,
 }
@@ -71,6 +78,9 @@ struct Report {
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let OperationArgs { wait, common } = &args.operation;
     let mut client = CatalogClient::open(common)?;
+    if args.pause || args.unpause {
+        return pause(client, args.pause, common);
+    }
     let mut moving = moving(&client);
     if args.stop {
         let is_queued = |operation: &&Operation| {
@@ -97,6 +107,31 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         }
     }
     rebalance(client, &args.options, *wait, common)
+}
+
+fn pause(mut client: CatalogClient, is_paused: bool, common: &CommonArgs) -> Result<Exit, Failure> {
+    let mut request = client.request()?;
+    request.is_paused = Some(is_paused);
+    client.submit(&request)?;
+    let deadline = Deadline::after(client.patience);
+    while client.overview.is_paused != is_paused {
+        // A leader of an older version ignores the request.
+        if !deadline.pause() {
+            let help = "this needs feature level 7: see `logdrive cluster upgrade`";
+            return Err(Failure::with_help(Exit::Refused, "the catalog has not taken the change", help));
+        }
+        client.refresh()?;
+    }
+    let under_way = client.catalog.under_way().count() as u64;
+    output::print(&match (common.json, is_paused) {
+        (true, _) => to_json(&serde_json::json!({ "paused": is_paused, "under_way": under_way }))?,
+        (false, false) => "automatic placement is not paused\n".to_owned(),
+        (false, true) => format!(
+            "automatic placement is paused until `logdrive rebalance --unpause`; {} under way\n",
+            count(under_way, "operation")
+        ),
+    })
+    .map(|()| Exit::Done)
 }
 
 /// `logdrive node drain --replicas`.

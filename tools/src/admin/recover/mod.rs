@@ -43,6 +43,9 @@ pub(crate) struct Args {
     /// Delete the copies of these groups that the plan lists as unusable. Each continues from an older copy, or has no survivor.
     #[arg(long, value_name = "GROUP,...", value_delimiter = ',')]
     give_up: Vec<u64>,
+    /// Go on if a state cannot be set aside in a file. Keys that only it has are lost.
+    #[arg(long)]
+    delete_unsaved: bool,
     /// Print the plan, and change nothing.
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
@@ -68,6 +71,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let before = Rc::new(Survey::take(&mut cluster, &lost).map_err(|error| failure(&error, UNCHANGED))?);
     let mut options = RecoverOptions::new(&lost.iter().copied().map(NodeId).collect::<Vec<_>>());
     options.discard_lost_groups = args.empty_lost_slots;
+    options.deletes_unsaved = args.delete_unsaved;
     options.give_up = args.give_up.iter().copied().map(GroupId).collect();
     let slots = before.clone();
     options.split_argument = Box::new(move |parent, child, crc| slots.cut(parent.0, child.0, crc));
@@ -76,7 +80,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut transport = ClientPorts::open(&args.common)?;
     let planned = plan_recovery(&mut transport, &options).map_err(|error| failure(&error, UNCHANGED))?;
     let plan = Plan::new(&lost, &planned, &before);
-    let (text, json) = (plan.text(args.empty_lost_slots), args.common.json);
+    let (text, json) = (plan.text(args.empty_lost_slots, args.delete_unsaved), args.common.json);
     if !json {
         output::print(&text)?;
     }
@@ -119,6 +123,14 @@ fn check_level(cluster: &mut ClusterClient, address: &str) -> Result<(), Failure
             format!("the cluster is at level {level}: a recovery requires level {}", levels::RECOVERY),
             "run this version on all survivors, then `logdrive cluster upgrade --without NODE,...` with the lost nodes",
         )),
+        Ok(level) if level < levels::HISTORIES => {
+            output::note(format_args!(
+                "below feature level {}, only the nodes named as lost are kept away, and `backup prune` does not know of the recovery. \
+                 To raise it first, run `logdrive cluster upgrade --without NODE,...`",
+                levels::HISTORIES
+            ));
+            Ok(())
+        }
         // The next question reports a node that does not answer.
         _ => Ok(()),
     }
@@ -150,6 +162,9 @@ fn conclusion(done: &Plan, down: u64, replicas: u8) -> String {
     } else if done.lost_slots() > 0 {
         text += &format!("{} are empty now\n", count(done.lost_slots(), "slot"));
     }
+    if !done.set_aside.is_empty() {
+        text += &format!("\n{}\n", done.files_text());
+    }
     if !done.hindered.is_empty() {
         text += &format!("\n{}\n", done.hindered_text());
     }
@@ -169,6 +184,12 @@ fn failure(error: &RecoverError, help: &str) -> Failure {
         RecoverError::PlanOutdated { .. } => Exit::Mismatch,
         RecoverError::Stuck { .. } | RecoverError::UnknownSplit { .. } => Exit::Failed,
         _ => Exit::Unhealthy,
+    };
+    let help = match error {
+        RecoverError::CannotSetAside { .. } => {
+            "fix that and repeat this command. To go on and lose that state, add --delete-unsaved"
+        }
+        _ => help,
     };
     Failure::with_help(exit, printable(&error.to_string()), help)
 }

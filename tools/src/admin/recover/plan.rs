@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::Range;
 
-use logdrive::maintenance::{GroupRecovery, RecoveryPlan};
+use logdrive::maintenance::{GroupRecovery, RecoveryPlan, SetAside};
 use logdrive_catalog::{CATALOG_GROUPS, GroupRecord};
 use logdrive_shard::{GroupId, NodeId};
 use serde::Serialize;
 
 use super::slots::Survey;
+use crate::base::backups::utc;
 use crate::base::output::{align, count, listed, printable};
+use crate::base::units::Bytes;
 
 /// The most rows of a table. The JSON has all.
 const SHOWN_MAX: usize = 20;
@@ -30,6 +32,20 @@ pub(super) struct Plan {
     /// The groups that continue from a quarantined replica, including the catalog.
     from_quarantined: Vec<u64>,
     pub(super) catalog: CatalogFate,
+    pub(super) set_aside: Vec<Aside>,
+    /// By survivor: when it last heard a lost node.
+    last_contact_ms: BTreeMap<u32, u64>,
+    last_backup_ms: Option<u64>,
+}
+
+/// See [`SetAside`].
+#[derive(Debug, Serialize)]
+pub(super) struct Aside {
+    group: u64,
+    node: u32,
+    bytes: u64,
+    obstacle: Option<String>,
+    file: Option<String>,
 }
 
 /// See [`GroupRecovery`].
@@ -40,6 +56,8 @@ pub(super) struct Recovered {
     node: u32,
     last: u64,
     commit: u64,
+    damaged: bool,
+    end_before_damage: Option<u64>,
     pub(super) old_voters: Vec<u32>,
     voters: Vec<u32>,
     cuts: Vec<u64>,
@@ -53,6 +71,7 @@ pub(super) struct Hindered {
     pub(super) group: u64,
     node: u32,
     why: String,
+    only_waits: bool,
 }
 
 /// A group of which nothing is left.
@@ -108,6 +127,8 @@ impl Plan {
             node: planned.node.0,
             last: planned.last.0,
             commit: planned.commit.0,
+            damaged: planned.is_damaged,
+            end_before_damage: planned.end_before_damage.map(|end| end.0),
             old_voters: nodes(&planned.old_voters),
             voters: nodes(&planned.voters),
             cuts: ids(&planned.cuts),
@@ -132,6 +153,13 @@ impl Plan {
         let kept =
             plan.groups.iter().filter(|planned| is_data(&planned.group.0) && !starts_empty(plan, planned));
         let doubtful = plan.groups.iter().filter(|planned| planned.quarantined.contains(&planned.node));
+        let aside = |SetAside { group, node, bytes, obstacle, file, .. }| Aside {
+            group: group.0,
+            node: node.0,
+            bytes,
+            obstacle,
+            file,
+        };
         Plan {
             lost: lost.to_vec(),
             survivors: nodes(&plan.survivors),
@@ -140,12 +168,20 @@ impl Plan {
             hindered: plan
                 .hindered
                 .iter()
-                .map(|it| Hindered { group: it.group.0, node: it.node.0, why: it.why.clone() })
+                .map(|it| Hindered {
+                    group: it.group.0,
+                    node: it.node.0,
+                    why: it.why.clone(),
+                    only_waits: it.only_waits,
+                })
                 .collect(),
             without_survivor: gone.into_iter().map(|(group, slots)| Unrecoverable { group, slots }).collect(),
             unborn,
             from_quarantined: doubtful.map(|planned| planned.group.0).collect(),
             catalog,
+            set_aside: plan.set_aside.iter().cloned().map(aside).collect(),
+            last_contact_ms: plan.last_contacts_ms.iter().map(|(node, time)| (node.0, *time)).collect(),
+            last_backup_ms: plan.last_backup_ms,
         }
     }
 
@@ -158,7 +194,7 @@ impl Plan {
             .sum()
     }
 
-    pub(super) fn text(&self, empties_slots: bool) -> String {
+    pub(super) fn text(&self, empties_slots: bool, deletes_unsaved: bool) -> String {
         let mut text = format!("surviving nodes: {}\n", listed(&self.survivors));
         if !self.lost.is_empty() {
             let _ = writeln!(text, "lost nodes, to be removed for good: {}", listed(&self.lost));
@@ -173,6 +209,16 @@ impl Plan {
         };
         if !self.groups.is_empty() {
             let _ = write!(text, "\n{}", self.groups_text());
+        }
+        if self.groups.iter().any(|group| group.damaged) {
+            text += "\nDAMAGE has cut logs short. The entries after it are certainly lost, even those that are intact on the disk. Copy that \
+                     node's directory first if you may need them. A backup may be the better choice.\n";
+        }
+        if !self.groups.is_empty() || !self.without_survivor.is_empty() {
+            let _ = write!(text, "\n{}", self.ages_text());
+        }
+        if !self.set_aside.is_empty() {
+            let _ = write!(text, "\n{}", self.aside_text(deletes_unsaved));
         }
         if !self.from_quarantined.is_empty() {
             let _ = writeln!(
@@ -196,8 +242,7 @@ impl Plan {
             let _ = write!(text, "\n{}", self.losses_text(empties_slots));
         }
         if !self.lost.is_empty() {
-            text += "\nMake sure that the lost nodes stay off. The survivors will refuse them, but cannot stop them from serving their \
-                     own clients.\n";
+            text += "\nMake sure that the lost nodes stay off. They serve their own clients until they reach a survivor.\n";
         }
         text
     }
@@ -208,6 +253,7 @@ impl Plan {
             group.cuts.is_empty()
                 && group.from_parent.is_none()
                 && group.commit <= group.last
+                && !group.damaged
                 && group.quarantined.is_empty()
         });
         let head = ["group", "slots", "survivor", "voters", "may be lost"];
@@ -232,10 +278,66 @@ impl Plan {
 
     pub(super) fn hindered_text(&self) -> String {
         let row = |it: &Hindered| vec![it.group.to_string(), format!("node {}", it.node), printable(&it.why)];
-        table(
+        let (waiting, broken): (Vec<_>, Vec<_>) = self.hindered.iter().partition(|it| it.only_waits);
+        let mut text = table(
             &["group", "best copy", "stays down, because that copy is unusable"],
             self.hindered.iter().map(row),
-        ) + "\nFix the cause and repeat this command. To delete such a copy instead, add --give-up GROUP.\n"
+        );
+        text += "\nFix the cause and repeat this command.";
+        if !waiting.is_empty() {
+            let _ = write!(text, " Copies that only wait for room, and are intact: {}.", waiting.len());
+        }
+        if !broken.is_empty() {
+            text += " To delete a broken copy instead, add --give-up GROUP.";
+        }
+        text + "\n"
+    }
+
+    /// What one needs to choose between the survivors and a backup.
+    fn ages_text(&self) -> String {
+        let mut text = String::new();
+        for node in self.survivors.iter().filter(|_| !self.lost.is_empty()) {
+            let _ = match self.last_contact_ms.get(node) {
+                Some(time) => writeln!(
+                    text,
+                    "node {node} last heard a lost node at about {}, so it lacks their writes since then",
+                    utc(*time)
+                ),
+                None => writeln!(text, "node {node} does not know when it last heard a lost node"),
+            };
+        }
+        text + &match self.last_backup_ms {
+            Some(time) => {
+                format!("the last complete backup that a survivor took part in is of {}\n", utc(time))
+            }
+            None => "no survivor knows of a backup\n".to_owned(),
+        }
+    }
+
+    fn aside_text(&self, deletes_unsaved: bool) -> String {
+        let row = |it: &Aside| {
+            let fate = match &it.obstacle {
+                Some(why) if deletes_unsaved => format!("is DELETED: {}", printable(why)),
+                Some(why) => format!("may FAIL to be set aside: {}", printable(why)),
+                None => "is set aside in a file".to_owned(),
+            };
+            vec![it.group.to_string(), format!("node {}", it.node), Bytes(it.bytes).to_string(), fate]
+        };
+        let text = table(
+            &["group", "copy", "size", "before it is cut or replaced, it"],
+            self.set_aside.iter().map(row),
+        );
+        let is_doubtful = !deletes_unsaved && self.set_aside.iter().any(|it| it.obstacle.is_some());
+        let advice = "The recovery stops if one cannot be written. Fix the cause first, or add --delete-unsaved to lose it.\n";
+        text + "\nThese states may have the last copy of some keys.\n" + if is_doubtful { advice } else { "" }
+    }
+
+    pub(super) fn files_text(&self) -> String {
+        let row = |it: &Aside| {
+            vec![it.group.to_string(), it.node.to_string(), printable(it.file.as_deref().unwrap_or("-"))]
+        };
+        table(&["group", "node", "state set aside in"], self.set_aside.iter().map(row))
+            + "\n`logdrive restore FILE` serves such a file as a cluster of its own. Delete it once it is not needed.\n"
     }
 
     fn losses_text(&self, empties_slots: bool) -> String {
@@ -279,6 +381,12 @@ impl Recovered {
         if self.commit > self.last {
             let _ = write!(loss, "; certainly those up to entry {}", self.commit);
         }
+        if self.damaged {
+            let end = self
+                .end_before_damage
+                .map_or_else(|| "the end of the log".to_owned(), |end| format!("entry {end}"));
+            let _ = write!(loss, "; after DAMAGE, certainly those up to {end}");
+        }
         if !self.cuts.is_empty() {
             let _ =
                 write!(loss, "; it missed the split of group {}, which keeps its slots", listed(&self.cuts));
@@ -321,7 +429,7 @@ mod tests {
             cuts: if group == 9_000 { vec![10_001] } else { Vec::new() },
             ..Recovered::default()
         };
-        let text = Plan { groups: (1..=10_000).map(group).collect(), ..Plan::default() }.text(false);
+        let text = Plan { groups: (1..=10_000).map(group).collect(), ..Plan::default() }.text(false, false);
         assert!(text.lines().count() < 40, "{text}");
         assert!(
             text.contains("missed the split of group 10001") && text.contains("5000    node 2"),
@@ -332,7 +440,7 @@ mod tests {
     #[test]
     fn plan_names_quarantined_survivors() {
         let groups = vec![Recovered { group: 7, node: 3, quarantined: vec![3], ..Recovered::default() }];
-        let text = Plan { groups, from_quarantined: vec![7], ..Plan::default() }.text(false);
+        let text = Plan { groups, from_quarantined: vec![7], ..Plan::default() }.text(false, false);
         assert!(text.contains("node 3 is quarantined") && text.contains("may be wrong: 7\n"), "{text}");
     }
 }

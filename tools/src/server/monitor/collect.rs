@@ -129,6 +129,7 @@ impl Measured<'_> {
         report.level = self.reading.level;
         report.met_nodes = self.reading.met_nodes.iter().map(|node| node.0).collect();
         report.awaits_recovery = self.reading.awaits_recovery;
+        (report.left_out, report.last_backup_ms) = (self.reading.is_left_out, self.reading.last_backup_ms);
         report.removed = self.reading.removed.iter().map(|node| node.0).collect();
         report.draining = self.cores().any(|core| core.draining);
         report.slow = self
@@ -204,6 +205,7 @@ impl Measured<'_> {
                 .collect(),
             quorums: Some(self.quorums()),
             catalog_damaged: surveys().any(|survey| survey.system_groups_damaged > 0),
+            refounding: surveys().map(|survey| u64::from(survey.refounding)).sum(),
         }
     }
 

@@ -66,6 +66,11 @@ fn process(out: &mut Exposition, report: &Report) {
         1,
     );
     out.gauge("feature_level", "The feature level in use; 0 while the node starts.").value(report.level);
+    out.gauge(
+        "last_backup_timestamp_seconds",
+        "The cut of the last complete backup that the node took part in; 0 without one.",
+    )
+    .value(report.last_backup_ms.unwrap_or(0) / 1000);
     out.gauge("uptime_seconds", "Time since the process started.").value(report.uptime_s);
     out.counter("output_lines_dropped_total", "Lines lost because their reader stalled or was gone.")
         .value(logging::dropped_lines());

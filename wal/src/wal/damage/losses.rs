@@ -12,6 +12,8 @@ use crate::wal::{AppendError, EntryHeader, Health, StreamId, StreamSlot, Ticket,
 pub(crate) const VERDICT_TAINTED: u64 = 1;
 /// Bit of a verdict's note: the newest state may be lost.
 pub(crate) const VERDICT_STATE: u64 = 2;
+/// The note of a judged record after which new streams are trusted again.
+pub(crate) const JUDGED_FORGIVEN: u64 = 2;
 
 /// Records that a stream may have lost data, where the disk cannot show exactly what.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -338,6 +340,21 @@ impl<D: Disk> Wal<D> {
         self.losses.heal(stream);
         self.reclaim.wanted = true;
         Ok(ticket)
+    }
+
+    /// Trusts new streams again after [`Recovery::streams_unknown`](crate::Recovery::streams_unknown). The owner must know that nothing
+    /// relies on a stream that it has not opened. Returns false if the log has no room for that now.
+    #[doc(hidden)]
+    pub fn forgive_unknown_streams(&mut self) -> bool {
+        let has_room = self.reserve_room >= RECORD_OVERHEAD_MAX as u64 && !self.has_unwritten_verdicts();
+        if self.losses.unknown && has_room {
+            self.put(
+                &RecordHeader { kind: Kind::Judged, stream: 0, index: 0, tag: 0, note: JUDGED_FORGIVEN },
+                &[],
+            );
+            self.losses.unknown = false;
+        }
+        !self.losses.unknown
     }
 
     /// Damaged entries of a stream that are not repaired yet: inclusive ranges, ascending.

@@ -13,7 +13,7 @@ use crate::format::{
 };
 use crate::index::Index;
 use crate::mutant;
-use crate::wal::damage::{Losses, VERDICT_STATE, VERDICT_TAINTED, Verdict};
+use crate::wal::damage::{JUDGED_FORGIVEN, Losses, VERDICT_STATE, VERDICT_TAINTED, Verdict};
 use crate::wal::reclaim::LastRewrite;
 use crate::wal::{Damage, EntryHeader, Recovery, StreamId, StreamSlot};
 
@@ -188,7 +188,8 @@ impl ReplayIndex {
                 if self.unknown.as_ref().is_some_and(|unknown| unknown.end.0 <= header.tag) {
                     self.unknown = None;
                 }
-                self.losses.unknown |= header.note != 0;
+                self.losses.unknown =
+                    header.note != JUDGED_FORGIVEN && (self.losses.unknown || header.note != 0);
                 // The hole may be readable again, but later records were written without knowing its
                 // contents.
                 self.gaps = true;

@@ -126,6 +126,9 @@ impl ApplyHandler<'_> {
             (Task::Apply(batch), Err(_)) => {
                 self.backend.group(slot).isolated_until = applied.plus(batch.kinds.len() as u64)
             }
+            (Task::Holdings(holdings), _) => {
+                self.backend.group(slot).holdings = is_current.then(|| Box::new((applied, holdings)));
+            }
             (Task::JudgeSplit { argument, is_accepted }, _) => {
                 let mut verdicts = self.backend.group(slot).verdicts.iter_mut();
                 if let Some((_, verdict)) = verdicts.find(|asked| asked.0 == argument) {

@@ -95,6 +95,9 @@ impl ApplyHandler<'_> {
         }
         let takes_heavy_job = takes_heavy_job(self.backend);
         let group = self.backend.group(slot);
+        if std::mem::take(&mut group.wants_holdings) {
+            return Some(Task::Holdings(crate::api::Holdings::Unknown));
+        }
         if let Some((argument, _)) = group.verdicts.iter().find(|(_, verdict)| verdict.is_none()) {
             return Some(Task::JudgeSplit { argument: argument.clone(), is_accepted: false });
         }

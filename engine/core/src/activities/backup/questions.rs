@@ -8,7 +8,7 @@ use super::handler::BackupHandler;
 use super::survey::{find_replica, survey};
 use crate::ids::PortId;
 use crate::wire::maintenance::backup::{
-    Finish, Hold, OpenBase, ReadBase, ReadLog, Refusal, Release, Renew, Survey,
+    CALM_MAX, Calm, Finish, Hold, Inspect, OpenBase, ReadBase, ReadLog, Refusal, Release, Renew, Survey,
 };
 use crate::wire::maintenance::{Question, Request, encode};
 
@@ -37,6 +37,12 @@ impl BackupHandler<'_> {
             Renew::KIND => answer(request, |renew: Renew| Some(self.on_renew(&renew))),
             Finish::KIND => answer(request, |Finish { backup }| {
                 self.end_lease(backup);
+                Some(())
+            }),
+            Inspect::KIND => answer(request, |Inspect { groups }| Some(self.inspect(groups))),
+            Calm::KIND => answer(request, |Calm { limit_ms }| {
+                let limit = std::time::Duration::from_millis(limit_ms.into());
+                self.parts.dynamic.calm_until = self.parts.now.after(limit.min(CALM_MAX));
                 Some(())
             }),
             _ => None,

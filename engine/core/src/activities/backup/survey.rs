@@ -2,6 +2,9 @@
 
 use logdrive_shard::{Group, GroupId, LogIndex, Lost};
 
+use super::handler::BackupHandler;
+use crate::activities::snapshots::queries::bytes_after;
+use crate::api::StateMachine;
 use crate::base::replica::LocalReplica;
 use crate::base::slot::SlotFlags;
 use crate::consensus::hosting::is_hosted;
@@ -10,8 +13,33 @@ use crate::owners::groups::Groups;
 use crate::owners::log::record::{decode_origin, decode_state};
 use crate::parts::Parts;
 use crate::rafts::Rafts;
+use crate::snapshot::HEADER_BYTES;
 use crate::wire::groups::GroupOrigin;
-use crate::wire::maintenance::backup::{Census, Departure, Refusal, Replica};
+use crate::wire::maintenance::backup::{Census, Departure, Inspected, Refusal, Replica};
+use crate::wire::maintenance::common::Held;
+
+impl BackupHandler<'_> {
+    pub(super) fn inspect(&mut self, groups: Vec<(u64, bool)>) -> Vec<Inspected> {
+        let inspect = |(group, wants_keys): (u64, bool)| {
+            let slot = self.parts.groups.slot_of(GroupId(group));
+            let slot = slot.filter(|slot| has_replica(self.rafts, &self.parts.groups, *slot))?;
+            let held = if wants_keys { self.store_handler().held(slot) } else { Held::Unknown };
+            let (raft, state) = (&self.rafts[slot as usize], &self.snapshots.groups[slot as usize]);
+            let is_estimate = !self.backend.restarts_from_snapshots() && raft.first_index() > LogIndex(1);
+            let (base_bytes, base) = match self.backend.restarts_from_snapshots() {
+                true => (state.file_bytes, state.index),
+                false if is_estimate => {
+                    (self.machine.state_bytes(slot) + 2 * HEADER_BYTES as u64, raft.commit())
+                }
+                false => (0, LogIndex(0)),
+            };
+            let fresh_bytes = base_bytes + bytes_after(&self.parts.groups, &self.parts.log, slot, base);
+            let (commit, configured_at) = (raft.commit().0, raft.membership_index().0);
+            Some(Inspected { group, commit, configured_at, held, fresh_bytes, is_estimate })
+        };
+        groups.into_iter().filter_map(inspect).collect()
+    }
+}
 
 pub(super) fn survey(parts: &Parts, rafts: &Rafts, backups: &Backups) -> Census {
     let (groups, table) = (&parts.groups, parts.groups.table());

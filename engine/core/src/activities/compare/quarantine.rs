@@ -133,7 +133,16 @@ impl CompareHandler<'_> {
         };
         (refill.stage, refill.moved, refill.next_ask) =
             (RefillStage::Fetching, self.parts.now, self.parts.now);
-        tracing::warn!(group = %self.parts.groups.id(slot), file = refill.evidence, "kept the quarantined state as evidence");
+        let (group, file) = (self.parts.groups.id(slot), refill.evidence.clone());
+        if refill.is_for_recovery {
+            tracing::warn!(%group, file, "set the group's state aside for a recovery; delete the file once it is not needed");
+            self.snapshots.set_aside.insert(slot, (self.parts.groups[slot].applied, file));
+        } else {
+            tracing::warn!(%group, file, "kept the quarantined state as evidence");
+        }
+        if !self.parts.is_quarantined(slot) {
+            self.fail_refill(slot, Error::NotQuarantined);
+        }
     }
 
     pub(super) fn poll_refills(&mut self) {

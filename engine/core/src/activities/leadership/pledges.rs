@@ -39,6 +39,9 @@ pub(crate) fn report_terms(parts: &mut Parts, rafts: &Rafts) {
 pub(crate) fn take_lease(parts: &mut Parts, rafts: &mut Rafts, slot: u32) -> Result<PledgedLease, Error> {
     let raft = rafts.get(slot as usize).ok_or(Error::NoSuchGroup)?;
     let (term, hot) = (raft.term(), &parts.groups[slot]);
+    if parts.dynamic.registry.is_left_out() {
+        return Err(Error::LeftOut);
+    }
     let is_unfit = hot.flags.has(SlotFlags::STOPPED) || parts.is_quarantined(slot);
     if !raft.serves() || is_unfit || parts.eligibility.is_handing_over() {
         return Err(not_leader(parts, rafts, slot));

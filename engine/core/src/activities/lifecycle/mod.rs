@@ -6,5 +6,6 @@ pub(crate) mod handler;
 pub(crate) mod refound;
 mod replicas;
 mod retire;
+mod salvage;
 pub(crate) mod slots;
 mod start;

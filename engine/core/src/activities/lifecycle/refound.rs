@@ -19,8 +19,8 @@ use crate::rafts::Rafts;
 use crate::wire::EntryKind;
 use crate::wire::groups::GroupOrigin;
 use crate::wire::maintenance::recovery::{
-    Abandon, Discard, Dissolve, Fence, Fenced, Position, Probe, Quarantines, Refound, ReplicaReport,
-    SURVEYED_MAX, Survey, Surveyed,
+    Abandon, Discard, Dissolve, Fence, Fenced, Position, Probe, Refound, ReplicaReport, SURVEYED_MAX, Survey,
+    Surveyed,
 };
 
 impl LifecycleHandler<'_> {
@@ -137,14 +137,6 @@ pub(crate) fn survey(parts: &Parts, rafts: &Rafts, sessions: &Sessions, Survey {
     Surveyed { boot: parts.boot, durable: parts.log.wal().durable().0, replicas }
 }
 
-/// What a replica knows of its group's quarantines. A tombstone knows nothing.
-pub(crate) fn quarantines(parts: &Parts, sessions: &Sessions, report: &ReplicaReport) -> Quarantines {
-    let Some(slot) = parts.groups.slot_of(GroupId(report.group)) else { return Quarantines::default() };
-    let members = sessions.difference(slot).map_or(&[][..], |difference| &difference.members);
-    let nodes = members.iter().filter(|(_, is_quarantined)| *is_quarantined).map(|(node, _)| node.0);
-    Quarantines { applied: parts.groups[slot].applied.0, nodes: nodes.collect() }
-}
-
 fn report_replica(group: GroupId, origin: Option<&GroupOrigin>, replica: &LocalReplica) -> ReplicaReport {
     let mut report = ReplicaReport {
         group: group.0,
@@ -186,9 +178,10 @@ fn report_slot(parts: &Parts, rafts: &Rafts, sessions: &Sessions, slot: u32) -> 
 }
 
 /// Why a replica cannot apply its log, lead, or finish its refounding.
-fn problem(parts: &Parts, rafts: &Rafts, slot: u32) -> Option<String> {
+pub(super) fn problem(parts: &Parts, rafts: &Rafts, slot: u32) -> Option<String> {
     let (parts, raft) = (parts, &rafts[slot as usize]);
-    let needs_room = raft.is_leader() || raft.is_being_refounded();
+    let needs_room =
+        raft.is_leader() || raft.is_being_refounded() || parts.groups[slot].flags.has(SlotFlags::UNWRITTEN);
     let is_unapplied = parts.groups[slot].applied < raft.last_index();
     match parts.stops.failure(slot) {
         Some(failure) => Some(failure.to_string()),

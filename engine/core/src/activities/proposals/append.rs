@@ -75,6 +75,10 @@ pub(crate) fn append_if(
     if payload.len() > limit as usize {
         return Err(Error::PayloadTooLarge { bytes: payload.len() as u64, limit: u64::from(limit) });
     }
+    // A recovery that continues from this node probes its groups with empty entries.
+    if parts.dynamic.registry.is_left_out() && entry.0 != EntryKind::Empty {
+        return Err(Error::LeftOut);
+    }
     if !group.serves() || parts.eligibility.is_handing_over() {
         return Err(not_leader(parts, rafts, at));
     }

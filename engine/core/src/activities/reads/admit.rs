@@ -58,6 +58,10 @@ impl ReadHandler<'_> {
         if let ReadPolicy::Local { min_index, max_wait } = read.policy {
             return self.read_local(read, min_index, max_wait);
         }
+        if self.parts.dynamic.registry.is_left_out() && !crate::api::is_system_group(self.parts.groups.id(at))
+        {
+            return Err(Error::LeftOut);
+        }
         let max_age = if let ReadPolicy::Bounded { max_age } = read.policy { Some(max_age) } else { None };
         let forwards =
             read.policy == ReadPolicy::Follower || (max_age.is_some() && self.rafts[at as usize].is_member());

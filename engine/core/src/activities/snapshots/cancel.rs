@@ -105,6 +105,7 @@ pub(crate) fn forget_snapshots(
         .remove(&slot)
         .into_iter()
         .for_each(|refill| refill.end(Err(crate::api::Error::NoSuchGroup)));
+    snapshots.set_aside.remove(&slot);
     let state = &mut snapshots.groups[at];
     let waiters = std::mem::take(&mut state.waiters);
     // The group stays in its queues, where it will find nothing to do.

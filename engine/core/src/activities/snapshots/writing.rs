@@ -38,14 +38,16 @@ impl SnapshotHandler<'_> {
         let at = slot as usize;
         let applied = self.parts.groups[slot].applied;
         let state = &self.snapshots.groups[at];
-        if is_child_at_risk(
-            self.parts,
-            self.rafts,
-            self.machine,
-            slot,
-            state.membership_index,
-            &state.membership,
-        ) {
+        if !self.snapshots.sets_aside(slot)
+            && is_child_at_risk(
+                self.parts,
+                self.rafts,
+                self.machine,
+                slot,
+                state.membership_index,
+                &state.membership,
+            )
+        {
             self.snapshots.groups[at].awaits_split = true;
             return;
         }

@@ -17,14 +17,16 @@ impl StoreHandler<'_> {
     /// Begins an export if there is capacity. The caller asks again otherwise.
     pub(crate) fn want_export(&mut self, slot: u32) {
         let state = &self.snapshots.groups[slot as usize];
-        if is_child_at_risk(
-            self.parts,
-            self.rafts,
-            self.machine,
-            slot,
-            state.membership_index,
-            &state.membership,
-        ) {
+        if !self.snapshots.sets_aside(slot)
+            && is_child_at_risk(
+                self.parts,
+                self.rafts,
+                self.machine,
+                slot,
+                state.membership_index,
+                &state.membership,
+            )
+        {
             // It could not freeze, and the child may need the capacity.
             return;
         }
@@ -72,14 +74,15 @@ impl StoreHandler<'_> {
         let (state, index) = (&self.snapshots.groups[slot as usize], self.parts.groups[slot].applied);
         let is_possible = !state.is_busy
             && !state.membership.is_empty()
-            && !is_child_at_risk(
-                self.parts,
-                self.rafts,
-                self.machine,
-                slot,
-                state.membership_index,
-                &state.membership,
-            );
+            && (self.snapshots.sets_aside(slot)
+                || !is_child_at_risk(
+                    self.parts,
+                    self.rafts,
+                    self.machine,
+                    slot,
+                    state.membership_index,
+                    &state.membership,
+                ));
         let Some(term) = self.rafts[slot as usize].term_at(index).filter(|_| is_possible) else {
             end_export(self.machine, self.backend, self.snapshots, slot);
             return false;

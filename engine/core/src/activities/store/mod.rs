@@ -5,6 +5,7 @@ pub(crate) mod damage;
 mod export;
 pub(crate) mod faults;
 pub(crate) mod handler;
+mod holdings;
 pub(crate) mod loans;
 mod open;
 pub(crate) mod restore;

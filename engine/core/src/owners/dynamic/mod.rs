@@ -24,6 +24,8 @@ pub(crate) struct Dynamic {
     pub(crate) registry: Arc<GroupRegistry>,
     /// The log may have lost every record of some group, so no id is known to be new to this core.
     pub(crate) has_unknown_losses: bool,
+    /// Until then no operation begins, so that a backup finds a cut.
+    pub(crate) calm_until: Moment,
     pub(crate) next_poll: Moment,
     /// The earliest time for the next poll. The more work there is, the more news one poll handles.
     pub(crate) rests_until: Moment,
@@ -61,6 +63,7 @@ impl Dynamic {
             registry,
             merges: Merges::default(),
             has_unknown_losses,
+            calm_until: Moment(0),
             next_poll: Moment::NEVER,
             rests_until: Moment(0),
             untouched: BTreeMap::new(),

@@ -80,6 +80,8 @@ pub(crate) struct Refill {
     pub(crate) next_ask: Moment,
     /// Without any, the replica lags, and waits for the snapshot that its leader offers anyway.
     pub(crate) replies: Vec<RefillReply>,
+    /// A recovery waits for the evidence. Unless the replica is quarantined, nothing follows it.
+    pub(crate) is_for_recovery: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,6 +101,7 @@ impl Refill {
             moved: now,
             next_ask: now,
             replies: Vec::new(),
+            is_for_recovery: false,
         }
     }
 

@@ -20,7 +20,7 @@ pub(crate) mod transfers;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use logdrive_shard::{GroupId, Moment, NodeId};
+use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 use logdrive_wal::{ErasedDisk, Ticket};
 
 use self::digests::{Digests, Refill, RefillStage};
@@ -50,6 +50,8 @@ pub(crate) struct Snapshots {
     pub(crate) refills: BTreeMap<u32, Refill>,
     /// The quarantined replicas that were replaced and not compared since, with the path of their evidence.
     pub(crate) refilled: BTreeMap<u32, String>,
+    /// The files that were set aside for a recovery, until it asks. Each comes with the applied index.
+    pub(crate) set_aside: BTreeMap<u32, (LogIndex, String)>,
     pub(crate) slices: Slices,
     /// Until then, small snapshots share bundles.
     pub(crate) crowded_until: Moment,
@@ -144,6 +146,7 @@ impl Snapshots {
             digests: Digests::default(),
             refills: BTreeMap::new(),
             refilled: BTreeMap::new(),
+            set_aside: BTreeMap::new(),
             slices: Slices::default(),
             crowded_until: Moment(0),
             failures: FailureBackoff::default(),
@@ -224,6 +227,11 @@ impl Snapshots {
     /// Whether a group waits for the snapshot that replaces its quarantined state.
     pub(crate) fn awaits_refill(&self, slot: u32) -> bool {
         self.refill_stage(slot) == Some(RefillStage::Fetching)
+    }
+
+    /// Whether a group's next file is set aside for a recovery. It frees no log, so it need not wait for the end of a split.
+    pub(crate) fn sets_aside(&self, slot: u32) -> bool {
+        self.refills.get(&slot).is_some_and(|it| it.is_for_recovery && it.stage == RefillStage::WantsEvidence)
     }
 
     /// Makes a file that has just begun the evidence of a refill, if one needs it. Returns whether it did.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::codec::questions;
+use super::common::Held;
 
 questions! {
     16 Survey -> Census,
@@ -18,6 +19,8 @@ questions! {
     21 ReadLog -> Result<Vec<LogEntry>, Refusal>,
     22 Renew -> Vec<(u64, u64)>,
     23 Finish -> (),
+    24 Inspect -> Vec<Inspected>,
+    25 Calm -> (),
 }
 
 /// How long a core keeps files and entries for a silent coordinator.
@@ -26,6 +29,8 @@ pub const LEASE: Duration = Duration::from_secs(30);
 pub const LEASE_MAX: Duration = Duration::from_secs(3600);
 /// The longest hold. It is below the time after which a waiting proposal is refused.
 pub const HOLD_MAX: Duration = Duration::from_millis(750);
+/// The longest [`Calm`].
+pub const CALM_MAX: Duration = Duration::from_secs(3);
 /// The most snapshots that one backup has open on a core.
 pub const BASES_MAX: usize = 4;
 /// The most requests for chunks of one snapshot that wait.
@@ -167,4 +172,30 @@ pub struct Renew {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug)]
 pub struct Finish {
     pub backup: u64,
+}
+
+/// Asks about the replicas of these groups, and if the flag is set, about their keys. The answer leaves out those that the core lacks.
+/// Builds without feature level 7 cannot read this, nor [`Calm`].
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub struct Inspect {
+    pub groups: Vec<(u64, bool)>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct Inspected {
+    pub group: u64,
+    pub commit: u64,
+    /// The index of the last configuration in its log.
+    pub configured_at: u64,
+    pub held: Held,
+    /// About how much a first backup would copy from this replica.
+    pub fresh_bytes: u64,
+    /// That is the size of a snapshot that is yet to be written, and may be far too high.
+    pub is_estimate: bool,
+}
+
+/// Makes the core's leaders refuse new splits, merges, moves and removals for a while. Those that have begun go on.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct Calm {
+    pub limit_ms: u32,
 }

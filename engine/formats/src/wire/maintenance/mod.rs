@@ -13,3 +13,5 @@ pub use self::codec::{Question, Request, decode, encode};
 
 /// The first feature level at which nodes take these requests.
 pub const LEVEL_WITH_MAINTENANCE: u16 = 6;
+/// The feature level from which a recovery begins a new history.
+pub const LEVEL_WITH_HISTORIES: u16 = crate::levels::HISTORIES;

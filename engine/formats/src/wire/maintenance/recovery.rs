@@ -3,6 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::codec::questions;
+use super::common::Held;
 
 questions! {
     48 Survey -> Surveyed,
@@ -12,7 +13,9 @@ questions! {
     52 Discard -> (),
     53 Abandon -> (),
     54 Dissolve -> (),
-    55 SurveyQuarantines -> (Surveyed, Vec<Quarantines>),
+    55 SurveyDetails -> Detailed,
+    56 SetAside -> Vec<Aside>,
+    57 Forgive -> (),
 }
 
 /// The most replicas in one answer to a [`Survey`].
@@ -32,15 +35,38 @@ pub struct Surveyed {
     pub replicas: Vec<ReplicaReport>,
 }
 
-/// A [`Survey`] that also lists [`Quarantines`] for each replica, in the same order. Builds without feature level 7 cannot read it.
+/// A [`Survey`] that also describes each replica's state. Builds without feature level 7 cannot read it, nor the later kinds.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug)]
-pub struct SurveyQuarantines(pub Survey);
+pub struct SurveyDetails(pub Survey);
 
-/// The members that are quarantined, according to the entries that one replica has applied.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct Detailed {
+    pub surveyed: Surveyed,
+    /// In the order of the replicas.
+    pub details: Vec<Details>,
+    /// The free space for snapshots.
+    pub free_bytes: u64,
+    /// The log may have lost all records of some group, so the core takes no new ones.
+    pub has_unknown_losses: bool,
+}
+
+/// A replica's state, as of the entries that it has applied.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
-pub struct Quarantines {
+pub struct Details {
     pub applied: u64,
-    pub nodes: Vec<u32>,
+    /// The members that are quarantined.
+    pub quarantined: Vec<u32>,
+    pub held: Held,
+    /// Its machine supports splits.
+    pub may_split: bool,
+    /// The expected size of a snapshot.
+    pub file_bytes: u64,
+    /// Its disk has lost the end of its log. The floor says how much.
+    pub is_damaged: bool,
+    /// Its problem ends once there is room.
+    pub only_waits: bool,
+    /// The log has no room for its last write.
+    pub is_unwritten: bool,
 }
 
 /// A term and an index in a group's log.
@@ -126,3 +152,26 @@ pub struct Abandon {
 pub struct Dissolve {
     pub groups: Vec<(u64, u64, Vec<u8>)>,
 }
+
+/// Writes the states of these groups to files that nothing loads or removes. A fenced replica first applies its log up
+/// to the given index. Repeat it for each group until it is done.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub struct SetAside {
+    pub groups: Vec<(u64, u64)>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum Aside {
+    /// The file is durable at this path.
+    Done(String),
+    /// The replica is gone, or has applied nothing.
+    Empty,
+    /// The core is writing this file or another.
+    Writing,
+    /// With the reason, if there is one.
+    Waiting(Option<String>),
+}
+
+/// The node has a replica of every group that counts on it, so new groups are new to it, whatever its log has lost.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct Forgive;

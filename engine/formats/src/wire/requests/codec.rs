@@ -202,6 +202,7 @@ variants!(Error {
     43 BadConsumer,
     44 MergeRefused { why },
     51 Quarantined { node },
+    52 LeftOut,
 } else summary);
 
 /// Replaces an error whose details make sense only on the node that had it. The receiver knows which node that is.

@@ -89,6 +89,9 @@ pub(crate) struct DiskGroup {
     pub(crate) forked: Option<Box<SnapshotMeta>>,
     /// For a merge, with the index of the configuration that it belongs to.
     pub(crate) errand: Option<Box<(LogIndex, ErrandState)>>,
+    pub(crate) wants_holdings: bool,
+    /// As of this applied index.
+    pub(crate) holdings: Option<Box<(LogIndex, crate::api::Holdings)>>,
 }
 
 pub(crate) enum ErrandState {
@@ -187,7 +190,7 @@ impl OnDisk {
         (group.needs_summary, group.needs_tidying, group.forked) = (false, false, None);
         group.isolated_until = LogIndex(0);
         group.verdicts.clear();
-        group.errand = None;
+        (group.errand, group.wants_holdings, group.holdings) = (None, false, None);
         self.faults.forget(slot);
         problems.clear_damage(slot);
         self.front.update(slot, Summary::default());

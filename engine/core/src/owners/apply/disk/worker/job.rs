@@ -108,6 +108,7 @@ pub(crate) enum Task {
         argument: Vec<u8>,
         is_accepted: bool,
     },
+    Holdings(crate::api::Holdings),
     /// For the merge whose configuration is at `index`.
     Errand {
         index: LogIndex,
@@ -368,6 +369,7 @@ impl GroupJob {
                     *begun = Some((digester, None));
                 }
             }
+            Task::Holdings(holdings) => *holdings = machine.holdings(&replica.handle),
             Task::JudgeSplit { argument, is_accepted } => {
                 *is_accepted = machine.accepts_split(&replica.handle, argument)
             }

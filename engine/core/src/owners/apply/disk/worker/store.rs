@@ -193,6 +193,9 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn key_range(&self, group: &Handle) -> Option<crate::api::KeyRange> {
         self.0.key_range(shared(group))
     }
+    fn holdings(&self, group: &Handle) -> crate::api::Holdings {
+        self.0.holdings(shared(group))
+    }
     fn split_key(&self, group: &Handle) -> DiskResult<Option<Vec<u8>>> {
         self.0.split_key(shared(group))
     }

@@ -1,0 +1,99 @@
+//! Telling a recovery what a replica's state is worth, and setting it aside before it is replaced.
+
+use logdrive_shard::{GroupId, LogIndex};
+
+use super::handler::LifecycleHandler;
+use super::refound::{problem, survey};
+use crate::activities::compare::quarantine::begin_refill;
+use crate::api::{DiskFault, StateMachine};
+use crate::base::slot::SlotFlags;
+use crate::consensus::hosting::hosted_slot;
+use crate::consensus::step::end_step;
+use crate::levels;
+use crate::wire::maintenance::common::Held;
+use crate::wire::maintenance::recovery::{Aside, Detailed, Details, Survey};
+
+impl LifecycleHandler<'_> {
+    pub(crate) fn survey_details(&mut self, question: Survey) -> Detailed {
+        let surveyed = survey(self.parts, self.rafts, self.sessions, question);
+        let details = surveyed.replicas.iter().map(|report| {
+            self.parts
+                .groups
+                .slot_of(GroupId(report.group))
+                .map(|slot| self.details(slot))
+                .unwrap_or_default()
+        });
+        let (details, free_bytes) = (details.collect(), self.snapshots.store.available_bytes());
+        Detailed { surveyed, details, free_bytes, has_unknown_losses: self.parts.dynamic.has_unknown_losses }
+    }
+
+    fn details(&mut self, slot: u32) -> Details {
+        let (applied, may_split) = (self.parts.groups[slot].applied, self.machine.supports_splits());
+        let is_data = !crate::api::is_system_group(self.parts.groups.id(slot));
+        let has_keys =
+            may_split && is_data && applied > LogIndex(0) && !self.parts.problems.is_restoring(slot);
+        let held = if has_keys { self.store_handler().held(slot) } else { Held::Unknown };
+        let (parts, raft) = (&self.parts, &self.rafts[slot as usize]);
+        let members = self.sessions.difference(slot).map_or(&[][..], |difference| &difference.members);
+        let is_lasting = match parts.stops.failure(slot) {
+            Some(failure) => failure.disk_fault() != Some(DiskFault::Full),
+            None => parts.problems.is_store_damaged(slot) || parts.repairs.is_damaged(slot),
+        };
+        Details {
+            applied: applied.0,
+            quarantined: members.iter().filter(|member| member.1).map(|(node, _)| node.0).collect(),
+            held,
+            may_split: may_split && is_data,
+            file_bytes: self.snapshots.groups[slot as usize].next_file_bytes(self.machine.state_bytes(slot)),
+            // The floor of a copy only holds it back.
+            is_damaged: raft.lost().log.is_some_and(|floor| {
+                !raft.is_fenced() && (floor.index.0 < u64::MAX || !parts.dynamic.registry.awaits_recovery())
+            }),
+            only_waits: !is_lasting,
+            is_unwritten: parts.groups[slot].flags.has(SlotFlags::UNWRITTEN),
+        }
+    }
+
+    /// The file is the evidence of a refill that goes no further.
+    pub(crate) fn set_aside(&mut self, (group, limit): (u64, u64)) -> Aside {
+        let Some(slot) = hosted_slot(&self.parts.groups, GroupId(group)) else { return Aside::Empty };
+        self.rafts.step(self.parts, slot, |group, env| group.commit_fenced(env, LogIndex(limit)));
+        end_step(self.parts, self.rafts, slot);
+        let (snapshots, applied) = (&mut *self.snapshots, self.parts.groups[slot].applied);
+        let evidence = snapshots.refills.get(&slot).filter(|_| snapshots.awaits_refill(slot));
+        let evidence = evidence.map(|refill| &refill.evidence).or(snapshots.refilled.get(&slot)).cloned();
+        if let Some(path) = evidence {
+            return Aside::Done(path);
+        }
+        let (why, goal) = (problem(self.parts, self.rafts, slot), self.rafts[slot as usize].applicable());
+        if applied < goal {
+            return if why.is_none() { Aside::Writing } else { Aside::Waiting(why) };
+        }
+        // An interrupted recovery may have left an earlier one.
+        if let Some((_, path)) = snapshots.set_aside.remove(&slot).filter(|(index, _)| *index == applied) {
+            return Aside::Done(path);
+        }
+        if applied == LogIndex(0) {
+            return Aside::Empty;
+        }
+        begin_refill(self.parts, snapshots, slot)
+            .into_iter()
+            .for_each(|refill| refill.is_for_recovery = true);
+        match why.or_else(|| self.parts.problems.snapshot_failure(slot).map(Into::into)) {
+            None if !snapshots.writings.is_empty() => Aside::Writing,
+            why => Aside::Waiting(why),
+        }
+    }
+
+    pub(crate) fn forgive(&mut self) {
+        if self.parts.dynamic.has_unknown_losses
+            && self.parts.level >= levels::HISTORIES
+            && self.parts.log.wal_mut().forgive_unknown_streams()
+        {
+            self.parts.dynamic.has_unknown_losses = false;
+            tracing::info!(
+                "a recovery has accounted for what the log lost, so this core takes new groups again"
+            );
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Asking a group's state which keys it holds: at once in memory, or in a job.
+
+use logdrive_shard::{GroupId, Intent, LogIndex};
+
+use super::handler::StoreHandler;
+use crate::activities::snapshots::queries::applied_membership_index;
+use crate::api::{Holdings, StateMachine};
+use crate::base::slot::SlotFlags;
+use crate::wire::maintenance::common::{Held, Span};
+
+impl StoreHandler<'_> {
+    pub(crate) fn held(&mut self, slot: u32) -> Held {
+        let (hot, raft) = (&self.parts.groups[slot], &self.rafts[slot as usize]);
+        let (applied, is_stopped) = (hot.applied, hot.flags.has(SlotFlags::STOPPED));
+        // A log has at most one configuration that is not known to be committed.
+        let is_reshaping =
+            matches!(raft.membership().intent(), Some(Intent::Split { .. } | Intent::Absorb { .. }));
+        let is_settled =
+            applied >= if is_reshaping { raft.membership_index() } else { raft.committed_membership().0 };
+        let has_failed = self.parts.problems.is_store_damaged(slot)
+            || (is_stopped && (!is_settled || self.backend.disk.is_some()));
+        if has_failed || raft.last_index() == LogIndex(0) {
+            return Held::Unknown;
+        }
+        let span = match self.holdings(slot).filter(|_| applied > LogIndex(0)) {
+            None => return Held::Pending,
+            Some(Holdings::Keys(range)) => Span {
+                start: range.start().to_vec(),
+                end: range.end().map(<[u8]>::to_vec),
+                next: range.next().map_or(0, |next| next.0),
+                are_slots: false,
+            },
+            Some(Holdings::Slots { first, next }) => Span {
+                start: first.to_be_bytes().to_vec(),
+                end: next.map(|(end, _)| end.to_be_bytes().to_vec()),
+                next: next.map_or(0, |(_, next)| next.0),
+                are_slots: true,
+            },
+            Some(Holdings::Directory { keyless }) => {
+                return Held::Directory(keyless.into_iter().map(|GroupId(id)| id).collect());
+            }
+            Some(_) => return Held::Unknown,
+        };
+        if is_settled { Held::Keys(span) } else { Held::Changing(span) }
+    }
+
+    /// `None` means: call again.
+    fn holdings(&mut self, slot: u32) -> Option<Holdings> {
+        let Some(disk) = &mut self.backend.disk else {
+            let ask =
+                || self.guard.call_read_only(|| self.machine.holdings(slot)).unwrap_or(Holdings::Unknown);
+            return (!self.guard.is_behind(slot)).then(ask);
+        };
+        let (group, changed_at) = (disk.group(slot), applied_membership_index(self.snapshots, slot));
+        let Some(known) = group.holdings.take().filter(|known| known.0 >= changed_at.max(LogIndex(1))) else {
+            group.wants_holdings = self.parts.groups[slot].applied > LogIndex(0);
+            disk.wake(slot);
+            return None;
+        };
+        let holdings = known.1.clone();
+        // Keys change only with a configuration, but a directory with any entry.
+        group.holdings = Some(known).filter(|known| !matches!(known.1, Holdings::Directory { .. }));
+        Some(holdings)
+    }
+}

@@ -1,0 +1,107 @@
+//! Which survivors hold the same keys, according to their own states.
+//!
+//! A child's log continues its parent's indexes, and a merge takes the absorbing group's log beyond the other's. So of two states that
+//! hold a key, the one with the higher index is the later.
+
+use std::collections::BTreeMap;
+
+use logdrive_shard::{GroupId, LogIndex};
+
+use super::survey::{Census, GroupKey, Survivor, is_removed, root_of};
+use crate::mutant;
+use crate::wire::maintenance::common::{Held, Span};
+
+/// The best state of one group.
+#[derive(Clone, Copy)]
+struct State<'a> {
+    key: &'a GroupKey,
+    index: LogIndex,
+    span: &'a Span,
+}
+
+#[derive(Default)]
+struct Family<'a> {
+    /// Ascending by their first keys.
+    states: Vec<State<'a>>,
+    /// Some state is unknown, or about to change.
+    is_unsure: bool,
+}
+
+/// The spans of all groups, by family.
+#[derive(Default)]
+pub(super) struct Spans<'a> {
+    families: BTreeMap<GroupId, Family<'a>>,
+    /// For each group whose first key a later state holds: the group with the latest, and its index.
+    pub(super) covered: BTreeMap<&'a GroupKey, (GroupId, LogIndex)>,
+}
+
+impl<'a> Spans<'a> {
+    /// `best` returns the survivor whose state counts.
+    pub(super) fn new(
+        census: &'a Census,
+        best: impl Fn(&'a GroupKey, &'a [Survivor]) -> Option<&'a Survivor>,
+    ) -> Spans<'a> {
+        let mut spans = Spans::default();
+        let living = census
+            .groups
+            .iter()
+            .filter(|(_, survivors)| !is_removed(survivors) && !mutant::RECOVERY_IGNORES_KEYS.on());
+        for (key, best) in living.filter_map(|(key, survivors)| Some((key, best(key, survivors)?))) {
+            let family = spans.families.entry(root_of(key)).or_default();
+            family.is_unsure |= !matches!(best.details.held, Held::Keys(_));
+            family.states.extend(best.span().map(|span| State {
+                key,
+                index: LogIndex(best.details.applied),
+                span,
+            }));
+        }
+        for family in spans.families.values_mut() {
+            family.states.sort_by_key(|state| (&state.span.start, std::cmp::Reverse(state.index)));
+            let mut open: Vec<State<'_>> = Vec::new();
+            for state in &family.states {
+                open.retain(|lower| lower.span.contains(&state.span.start));
+                let later =
+                    open.iter().filter(|lower| lower.index > state.index).max_by_key(|lower| lower.index);
+                spans.covered.extend(later.map(|later| (state.key, (later.key.0, later.index))));
+                open.push(*state);
+            }
+        }
+        spans
+    }
+
+    /// Whether the group's survivor certainly has the latest copy of its first key.
+    pub(super) fn has_last_copy(&self, key: &GroupKey) -> bool {
+        let is_known =
+            |family: &Family<'_>| !family.is_unsure && family.states.iter().any(|state| state.key == key);
+        !self.covered.contains_key(key) && self.families.get(&root_of(key)).is_some_and(is_known)
+    }
+
+    /// The lowest group that begins inside `span`, and stays.
+    pub(super) fn lowest_inside(
+        &self,
+        key: &GroupKey,
+        span: &Span,
+        stays: impl Fn(&GroupKey) -> bool,
+    ) -> Option<&'a GroupKey> {
+        let states = &self.families.get(&root_of(key))?.states;
+        let above = &states[states.partition_point(|state| state.span.start <= span.start)..];
+        above
+            .iter()
+            .take_while(|state| span.contains(&state.span.start))
+            .map(|state| state.key)
+            .find(|key| stays(key))
+    }
+}
+
+/// The groups that a surviving state names as its upper neighbour, and that have left no state and no record of their end.
+pub(super) fn lost_neighbours(census: &Census) -> impl Iterator<Item = GroupId> {
+    let newest = census.groups.values().filter(|survivors| !is_removed(survivors));
+    let newest = newest
+        .filter_map(|survivors| survivors.iter().max_by_key(|survivor| survivor.details.applied)?.span());
+    newest.map(|span| GroupId(span.next)).filter(|next| {
+        next.0 != 0
+            && !census
+                .with_id(*next)
+                .any(|(_, survivors)| is_removed(survivors) || survivors.iter().any(Survivor::has_state))
+    })
+}
