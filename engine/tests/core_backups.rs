@@ -345,6 +345,7 @@ fn prune_keeps_the_newest_intact_and_verify_finds_damage() {
     let bad_files: Vec<_> = verify().bad_files.into_iter().map(|bad| (bad.path, bad.spoils)).collect();
     assert_eq!(bad_files, [(path, vec![2, 3])]);
     assert!(archive::prune(dir, NonZeroUsize::MIN, &mut |_, _| {}).is_err());
+    // The next backup copies the file again, which mends the earlier ones too.
     let repaired = take(&mut cluster, dir);
-    assert_eq!(verify().intact, [repaired.info]);
+    assert_eq!(verify().intact, [pruned.kept, vec![repaired.info]].concat());
 }

@@ -142,7 +142,7 @@ fn recovery_reports_a_merged_group_of_which_only_a_later_child_has_a_part() {
 }
 
 #[test]
-fn group_that_alone_has_a_new_history_is_not_absorbed() {
+fn group_that_alone_has_a_new_history_is_not_absorbed_at_level_6() {
     let mut cluster = halves(in_memory(3));
     cluster.must_operate(10, move_to(&[3]));
     recover_from_3(&mut cluster);

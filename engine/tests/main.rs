@@ -32,6 +32,7 @@ mod core_limits;
 mod core_lost_everywhere;
 mod core_members;
 mod core_merges;
+mod core_merges_jumps;
 mod core_merges_limits;
 mod core_merges_maintenance;
 mod core_metrics;

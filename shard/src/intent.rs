@@ -2,7 +2,7 @@
 
 use crate::bytes::Reader;
 use crate::types::NUMBER_MAX;
-use crate::{GroupId, LogIndex, NodeId};
+use crate::{GroupId, LogIndex, NodeId, Term};
 
 /// The maximum length of a split's argument.
 pub const SPLIT_ARGUMENT_BYTES_MAX: usize = 256;
@@ -24,6 +24,8 @@ const COMMIT_MERGE: u8 = 7;
 const ABSORB: u8 = 8;
 const FREEZE: u8 = 9;
 const MERGED: u8 = 10;
+// This begins at feature level 7, and was first written by commit @JUMP@.
+const JUMP: u8 = 11;
 
 /// An operation in progress. The group only stores it; the caller carries it out. See [`crate::Group::declare`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -100,6 +102,18 @@ pub enum Intent {
         /// The group ends here, as with [`Intent::Remove`]. Until then, it keeps its log for change feeds.
         is_removal: bool,
     },
+    /// The group serves nothing until its state at this entry has become a snapshot at `index`, from which its log goes on with
+    /// [`Intent::PrepareMerge`]. This cannot be called off.
+    Jump {
+        /// The group that is to end, and is far ahead.
+        right: GroupId,
+        /// The index of that snapshot.
+        index: LogIndex,
+        /// Its term.
+        term: Term,
+        /// This entry ends the sessions that other groups have had too, because `right` has lost its notes on them in a recovery.
+        ends_sessions: bool,
+    },
 }
 
 impl Intent {
@@ -122,6 +136,7 @@ impl Intent {
     pub fn merge_partner(&self) -> Option<GroupId> {
         match *self {
             Intent::PrepareMerge { right }
+            | Intent::Jump { right, .. }
             | Intent::CommitMerge { right, .. }
             | Intent::Absorb { right, .. } => Some(right),
             Intent::Freeze { left, .. } | Intent::Merged { left, .. } => Some(left),
@@ -144,6 +159,9 @@ impl Intent {
             }
             Intent::Merged { left, absorbed_at, frozen_at, is_removal } => {
                 numbers(MERGED, &[left.0, absorbed_at.0, frozen_at.0, (*is_removal).into()])
+            }
+            Intent::Jump { right, index, term, ends_sessions } => {
+                numbers(JUMP, &[right.0, index.0, term.0, (*ends_sessions).into()])
             }
             Intent::Move { voters } => {
                 [MOVE].into_iter().chain(voters.iter().flat_map(|node| node.0.to_le_bytes())).collect()
@@ -207,6 +225,12 @@ impl Intent {
                 frozen_at: index(frozen_at)?,
                 is_removal: is_removal == 1,
             },
+            (JUMP, &[right, at, term @ 1..=NUMBER_MAX, ends_sessions @ 0..=1]) => Intent::Jump {
+                right: GroupId(right),
+                index: index(at)?,
+                term: Term(term),
+                ends_sessions: ends_sessions == 1,
+            },
             _ => return None,
         })
     }
@@ -226,6 +250,9 @@ impl std::fmt::Display for Intent {
             Intent::PrepareMerge { right } => write!(f, "preparing to absorb group {right}"),
             Intent::CommitMerge { right, .. } | Intent::Absorb { right, .. } => {
                 write!(f, "absorbing group {right}")
+            }
+            Intent::Jump { right, index, .. } => {
+                write!(f, "jumping to index {index} to absorb group {right}")
             }
             Intent::Freeze { left, .. } => write!(f, "frozen for a merge into group {left}"),
             Intent::Merged { left, .. } => write!(f, "merged into group {left}"),
@@ -274,6 +301,7 @@ mod tests {
             Intent::PrepareMerge { right: child },
             Intent::CommitMerge { right: child, prepared_at: LogIndex(4) },
             Intent::Absorb { right: child, prepared_at: LogIndex(4) },
+            Intent::Jump { right: child, index: LogIndex(1 << 50), term: Term(7), ends_sessions: true },
             Intent::Freeze { left: child, left_creation: u32::MAX, prepared_at: LogIndex(4) },
             Intent::Merged {
                 left: child,

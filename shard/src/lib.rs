@@ -178,6 +178,7 @@ mod history;
 mod inflights;
 mod intent;
 mod joint;
+mod jump;
 mod lazy;
 mod lease;
 mod lost;

@@ -247,9 +247,12 @@ impl Membership {
         if let Some(Intent::Merged { left, .. }) = self.intent() { Some(*left) } else { None }
     }
 
-    /// Whether the group serves no requests under this configuration, because it is frozen, merged or removed.
+    /// Whether the group serves no requests under this configuration, because it jumps, or is frozen, merged or removed.
     pub fn is_closed(&self) -> bool {
-        matches!(self.intent(), Some(Intent::Remove | Intent::Freeze { .. } | Intent::Merged { .. }))
+        matches!(
+            self.intent(),
+            Some(Intent::Remove | Intent::Jump { .. } | Intent::Freeze { .. } | Intent::Merged { .. })
+        )
     }
 
     /// Whether decisions need two majorities.

@@ -15,8 +15,18 @@ use crate::state::recovering::Recovering;
 use crate::types::NUMBER_MAX;
 use crate::{Env, Group, Intent, LogEnd, LogIndex, Lost, Membership, Sink, SnapshotDecision, SnapshotMeta};
 
-/// No damage takes this many entries from a log.
+/// Only a fence records a floor this far beyond its log: see [`Lost::floor_of_damage`].
 const FENCE_DISTANCE_MIN: u64 = 1 << 39;
+
+impl Lost {
+    /// The floor of a member whose log once reached `end`, and now ends at `last`. If it has lost a jump of the index, the extent counts as
+    /// unknown, so that the floor is not taken for a fence.
+    #[doc(hidden)]
+    pub fn floor_of_damage(end: LogEnd, last: LogIndex) -> LogEnd {
+        let is_far = last.0 > 0 && end.index.0.saturating_sub(last.0) >= FENCE_DISTANCE_MIN;
+        LogEnd { index: if is_far { LogIndex(u64::MAX) } else { end.index }, ..end }
+    }
+}
 
 impl Group {
     /// Fences this member. Returns false if it has reached the floor's term in another way, or the floor is out of range.

@@ -46,3 +46,5 @@ pub const RECOVERY: u16 = 6;
 pub const COMPARISONS: u16 = 7;
 /// A recovery begins a new history, and an operator can pause placement.
 pub const HISTORIES: u16 = 7;
+/// A merge lets the absorbing group's index jump.
+pub const JUMPS: u16 = 7;

@@ -210,6 +210,7 @@ fn expire_deadlines(inner: &mut Inner) {
     retry_crashed_when_due(&mut inner.parts, &inner.rafts, &mut inner.guard);
     if inner.parts.dynamic.next_poll() <= inner.parts.now {
         inner.dynamic_handler().poll_dynamic();
+        inner.feed_handler().poll_carries();
     }
     inner.lifecycle_handler().retire_when_due();
     invite_when_due(&mut inner.parts, &inner.rafts);

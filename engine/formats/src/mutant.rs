@@ -206,6 +206,10 @@ pub const MERGE_NOT_REPLAYED: Mutant = Mutant("merge_not_replayed");
 pub const MERGE_DROPS_SESSIONS: Mutant = Mutant("merge_drops_sessions");
 /// The tombstone of an absorbed group names no successor.
 pub const SUCCESSOR_FORGOTTEN: Mutant = Mutant("successor_forgotten");
+/// A group takes writes after the entry of its jump.
+pub const JUMP_TAKES_WRITES: Mutant = Mutant("jump_takes_writes");
+/// A jump carries no changes for the group's holds.
+pub const JUMP_DROPS_HOLDS: Mutant = Mutant("jump_drops_holds");
 /// An absorbed group is removed although a feed holds its log.
 pub const MERGE_IGNORES_HOLDS: Mutant = Mutant("merge_ignores_holds");
 /// Recovery revives a group that a survivor has absorbed (tikv#12627).

@@ -79,7 +79,11 @@ impl SessionTable {
             _ => None,
         };
         let has_shared = matches!(intent, Some(Intent::Split { .. })) && self.share_sessions();
-        std::mem::replace(&mut self.merges.closed, closed) != closed || has_shared
+        let ends_sessions = matches!(intent, Some(Intent::Jump { ends_sessions: true, .. }));
+        if ends_sessions {
+            self.end_shared_sessions();
+        }
+        std::mem::replace(&mut self.merges.closed, closed) != closed || has_shared || ends_sessions
     }
 
     /// Ends the sessions that other tables may have had. It prepares a merge with a table that has lost its notes on them.

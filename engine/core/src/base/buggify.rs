@@ -12,3 +12,5 @@ pub(crate) const CACHE_EMPTIED: Point = Point("cached entries given up");
 pub(crate) const APPLY_ONE: Point = Point("one entry applied in a turn");
 /// A turn sends one part of a snapshot at most.
 pub(crate) const ONE_PART: Point = Point("one part of a snapshot in a turn");
+/// A merge jumps to the other group's index although that is close.
+pub(crate) const EARLY_JUMP: Point = Point("jumps over short distances");

@@ -62,6 +62,7 @@ pub(crate) fn maybe_misplaced(parts: &mut Parts, rafts: &[Group], slot: u32) {
 pub(crate) fn is_stuck(parts: &Parts, slot: u32) -> bool {
     let (is_full, problems) = (parts.groups[slot].flags.has(SlotFlags::LOG_FULL), &parts.problems);
     (is_full && (problems.has_snapshot_failed(slot) || problems.is_restoring(slot)))
+        || (problems.has_snapshot_failed(slot) && parts.dynamic.merges.carries.contains_key(&slot))
         || problems.is_store_damaged(slot)
         || parts.is_quarantined(slot)
 }

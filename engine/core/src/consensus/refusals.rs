@@ -33,7 +33,7 @@ pub(crate) fn refused_change(refused: Refused) -> Error {
 pub(crate) fn closed_error(intent: &Intent) -> Error {
     match *intent {
         Intent::Merged { left, .. } => Error::Moved { group: left },
-        Intent::Freeze { .. } => busy(Busy::Merging),
+        Intent::Freeze { .. } | Intent::Jump { .. } => busy(Busy::Merging),
         _ => busy(Busy::Removing),
     }
 }

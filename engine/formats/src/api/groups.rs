@@ -75,9 +75,11 @@ pub enum MergeRefusal {
         /// The distance between the two logs.
         entries: u64,
     },
-    /// A recovery has given only the group to absorb a new history, at an index that the other cannot reach.
+    /// A recovery has given only the group to absorb a new history, and the other cannot jump to its index: the feature level is below 7,
+    /// or a hold keeps more of its log than a jump carries.
     #[error(
-        "a recovery has put the log of the group to absorb out of reach: keep the groups apart, or swap them if the state machine allows it"
+        "a recovery has put the log of the group to absorb out of reach: raise the feature level to 7, and let the consumers that hold the \
+         absorbing group's log catch up"
     )]
     OtherHistory,
     /// A voter's state machine does not [support merges](super::StateMachine::supports_merges).

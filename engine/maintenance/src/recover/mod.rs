@@ -43,6 +43,8 @@ use crate::wire::maintenance::recovery::{
 
 /// The longest election timeouts that may pass without any group's first commit, before the rest count as stuck.
 const ELECTIONS_AWAITED: u32 = 4;
+/// The terms of a thousand jumps before merges, which the survivors may have missed.
+const MISSED_TERMS_MAX: u64 = 1 << 30;
 /// How often the survivors are asked in each of them.
 const POLLS_PER_ELECTION: u32 = 10;
 /// How long a node that is named as lost has to answer.
@@ -135,6 +137,7 @@ pub fn recover(
         run.dissolve(&census, &decision)?;
         run.discard(&census, &decision)?;
         run.refound(&decision.choices, &floors)?;
+        run.refounded.extend(decision.choices.iter().map(|choice| choice.key.clone()));
         done.add_groups(decision);
     }
     run.end_copies()?;
@@ -186,6 +189,8 @@ struct Run<'a> {
     election: Duration,
     /// The groups that have committed an entry during this run.
     healthy: BTreeSet<GroupKey>,
+    /// The groups that this run has given a new log.
+    refounded: BTreeSet<GroupKey>,
 }
 
 impl<'a> Run<'a> {
@@ -230,6 +235,7 @@ impl<'a> Run<'a> {
             has_lost_members,
             election,
             healthy: BTreeSet::new(),
+            refounded: BTreeSet::new(),
         })
     }
 
@@ -343,7 +349,14 @@ impl<'a> Run<'a> {
                     reported_at = now;
                 }
             }
-            if !is_waiting || now.since(progress_at) >= self.election * ELECTIONS_AWAITED {
+            // These need no lost node, so a slow election is no reason to force them again.
+            let expects_leader = self.refounded.iter().any(|key| {
+                let is_sound = |survivor: &Survivor| survivor.report.problem.is_none();
+                let may_lead = |all: &Vec<Survivor>| !is_removed(all) && all.iter().all(is_sound);
+                !self.healthy.contains(key) && census.groups.get(key).is_some_and(may_lead)
+            });
+            let elections = ELECTIONS_AWAITED * if expects_leader { 4 } else { 1 };
+            if !is_waiting || now.since(progress_at) >= self.election * elections {
                 let unfinished = census.groups.values_mut().flatten().filter(|survivor| survivor.is_busy());
                 for survivor in unfinished.filter(|survivor| survivor.report.problem.is_none()) {
                     survivor.report.problem =
@@ -381,8 +394,9 @@ impl<'a> Run<'a> {
         for choice in choices {
             let survivors = choice.survivors.iter();
             let index = survivors.clone().map(Survivor::highest_index).max();
-            let term = survivors.map(|survivor| Term(survivor.report.term)).max();
-            let floor = jump(index.unwrap_or_default(), term.unwrap_or_default(), unix_ms);
+            let term = survivors.map(Survivor::highest_term).max().unwrap_or_default();
+            let term = Term(term.0.saturating_add(MISSED_TERMS_MAX));
+            let floor = jump(index.unwrap_or_default(), term, unix_ms);
             let floor = LogEnd { index: floor.index.plus(spread), ..floor };
             for survivor in to_fence(choice) {
                 let fence = fences.entry(survivor.place).or_default();

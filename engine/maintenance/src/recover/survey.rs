@@ -82,7 +82,20 @@ impl Survivor {
     /// The highest index that it knows any history to have used. Its floor may be the start of an earlier recovery.
     pub(super) fn highest_index(&self) -> LogIndex {
         let floor = self.report.floor.map(|floor| floor.1).filter(|index| *index < u64::MAX);
-        self.last().index.max(LogIndex(floor.unwrap_or(0))).max(self.refounds_at().unwrap_or_default())
+        let next_log = self.refounds_at().unwrap_or_default().max(self.jumps_to().index);
+        self.last().index.max(LogIndex(floor.unwrap_or(0))).max(next_log)
+    }
+
+    /// The highest term that it knows any history to have used.
+    pub(super) fn highest_term(&self) -> Term {
+        Term(self.report.term).max(self.jumps_to().term)
+    }
+
+    fn jumps_to(&self) -> LogEnd {
+        match self.membership.intent() {
+            Some(&Intent::Jump { index, term, .. }) => LogEnd { term, index },
+            _ => LogEnd::default(),
+        }
     }
 
     /// The index at which its new log will start, while it is being refounded.

@@ -29,9 +29,21 @@ pub const PLACES: [(&str, &str, u64); 8] = [
 ];
 
 /// All points. The length of [`PLACES`] is part of its type, so that array never grows.
-const POINTS: [(&str, &str, u64); 9] = {
+const POINTS: [(&str, &str, u64); 10] = {
     let [a, b, c, d, e, f, g, h] = PLACES;
-    [a, b, c, d, e, f, g, h, ("snapshots in bundles", "buggify: snapshots in bundles", 2)]
+    let bundles = ("snapshots in bundles", "buggify: snapshots in bundles", 2);
+    [
+        a,
+        b,
+        c,
+        d,
+        e,
+        f,
+        g,
+        h,
+        bundles,
+        ("jumps over short distances", "buggify: jumps over short distances", 1),
+    ]
 };
 
 /// Buggify state shared by all cores of a run.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use logdrive::core::GroupStatus;
 use logdrive::wire::FrameView;
-use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Membership, NodeId, Role, Term};
+use logdrive_shard::{AppendOutcome, GroupId, Intent, LogIndex, Membership, NodeId, Role, Term};
 
 use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::cluster::node::CoreAt;
@@ -47,6 +47,8 @@ struct ObservedGroup {
     promises: BTreeMap<NodeId, Promise>,
     /// Term and last index of members whose last entry is from their current term.
     in_term: BTreeMap<NodeId, (Term, LogIndex)>,
+    /// The indexes that the log may jump to, each with the entry that says so.
+    jumps: BTreeMap<LogIndex, LogIndex>,
 }
 
 /// Checks Raft's safety properties.
@@ -86,13 +88,16 @@ impl ObservedGroup {
             seen.leads = Some(leads);
         }
         self.members.insert(node, seen);
+        if let Some(&Intent::Jump { index, .. }) = raft.membership.intent() {
+            self.jumps.insert(index, raft.membership_index);
+        }
         if raft.role == Role::Leader && raft.commit > self.commit {
             self.commit = raft.commit;
+            // Each member jumps by itself.
+            let entry = self.jumps.get(&raft.commit).copied().unwrap_or(raft.commit);
             // The commit may predate a configuration appended in the same turn.
-            let quorum = self.holds_quorum(&raft.membership, raft.commit, &lied)
-                || before
-                    .membership
-                    .is_some_and(|membership| self.holds_quorum(&membership, raft.commit, &lied));
+            let quorum = self.holds_quorum(&raft.membership, entry, &lied)
+                || before.membership.is_some_and(|membership| self.holds_quorum(&membership, entry, &lied));
             ensure(quorum, "committed entries are durable on a quorum", || {
                 format!("{} is committed under {:?}; {:?}", raft.commit, raft.membership, self.members)
             })?;

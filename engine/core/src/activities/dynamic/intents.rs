@@ -45,6 +45,10 @@ impl DynamicHandler<'_> {
                 self.lifecycle_handler().advance_refounding(slot);
                 continue;
             }
+            if raft.jumps_to().is_some() {
+                self.lifecycle_handler().advance_jump(slot);
+                continue;
+            }
             if raft.has_reshaped_in_term() {
                 maybe_renew_term(self.parts, self.rafts, slot, Term(0));
             }

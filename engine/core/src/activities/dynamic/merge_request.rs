@@ -24,7 +24,8 @@ impl DynamicHandler<'_> {
         let slot = hosted_slot(&self.parts.groups, group);
         if let Some(raft) = slot.map(|slot| &self.rafts[slot as usize]) {
             let is_under_way = |known: &Membership| {
-                !known.is_closed() && known.intent().and_then(Intent::merge_partner) == Some(right)
+                let is_left = !matches!(known.intent(), Some(Intent::Freeze { .. } | Intent::Merged { .. }));
+                is_left && known.intent().and_then(Intent::merge_partner) == Some(right)
             };
             let configurations = [raft.committed_membership(), (raft.membership_index(), raft.membership())];
             if let Some((index, _)) = configurations.into_iter().find(|(_, known)| is_under_way(known)) {

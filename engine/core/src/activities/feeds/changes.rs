@@ -21,7 +21,7 @@ use crate::wire::EntryKind;
 const BATCH_ENTRIES_MAX: u64 = 1024;
 /// A batch ends with the entry that reaches this size.
 const BATCH_BYTES: u32 = 256 << 10;
-/// Only a recovery or a restore takes a log this far.
+/// Only a recovery or a restore takes a log this far, or a merge with a group that had one.
 const JUMPED_INDEX_MIN: u64 = 1 << 40;
 /// No replica lags this far behind a feed of its own history.
 const AHEAD_MAX: u64 = 1 << 32;
@@ -126,8 +126,10 @@ impl FeedHandler<'_> {
     pub(crate) fn on_feed_read(&mut self, ReadDone { token: id, result }: ReadDone) {
         let Some((source, request)) = self.feeds.end_read(id) else { return };
         // The group may have been compacted, replaced or removed during the read.
-        let is_current =
-            self.feed_slot(&request).is_ok_and(|slot| source == (slot, self.parts.log.generation(slot)));
+        let is_current = self.feed_slot(&request).is_ok_and(|slot| {
+            source == (slot, self.parts.log.generation(slot))
+                && request.from >= self.rafts[slot as usize].first_index()
+        });
         match result {
             _ if !is_current => self.serve_feed(id, request),
             // A state that is rebuilt has gone back, and its outcomes with it.
@@ -189,7 +191,8 @@ impl FeedHandler<'_> {
         if self.parts.is_quarantined(slot) {
             return Err(ChangesError::ReplicaFailed { index: request.from });
         }
-        let (first, wanted) = (self.rafts[slot as usize].first_index(), request.from);
+        let first = self.sessions.outcomes.first_fed(slot, self.rafts[slot as usize].first_index());
+        let wanted = request.from;
         let is_in_reach = (first..=horizon(&self.rafts[slot as usize])).contains(&wanted);
         if is_in_reach { Ok(slot) } else { Err(ChangesError::Compacted { wanted, first }) }
     }
@@ -197,6 +200,11 @@ impl FeedHandler<'_> {
     fn read_changes(&mut self, slot: u32, applied: LogIndex, id: u64, request: FeedRequest) {
         if let Err(error) = self.feed_slot(&request) {
             return (request.reply)(Err(error));
+        }
+        let carried = self.sessions.outcomes.carried(slot, self.rafts[slot as usize].first_index());
+        if let Some(carried) = carried.filter(|carried| request.from <= carried.to) {
+            let batch = carried.batch(request.from, BATCH_BYTES as usize);
+            return (request.reply)(batch.ok_or(ChangesError::ReplicaFailed { index: request.from }));
         }
         let (first, last) = (request.from.0, applied.0.min(request.from.0 + BATCH_ENTRIES_MAX - 1));
         let cached = |index| self.parts.log.cached(&self.parts.groups[slot], index);
@@ -226,9 +234,11 @@ fn check_not_merged(last: &Membership, from: LogIndex) -> Result<(), ChangesErro
 }
 
 /// The last position that a feed may wait for. Later ones are of another history, such as another restore of the same backup. A replica
-/// that is fenced is about to jump, and cannot tell.
+/// that is fenced or in a merge may be about to jump, and cannot tell.
 fn horizon(raft: &Group) -> LogIndex {
-    match raft.last_index().0 >= JUMPED_INDEX_MIN && raft.lost().log.is_none() {
+    let may_jump =
+        || raft.lost().log.is_some() || raft.membership().intent().and_then(Intent::merge_partner).is_some();
+    match raft.last_index().0 >= JUMPED_INDEX_MIN && !may_jump() {
         true => raft.last_index().plus(AHEAD_MAX),
         false => LogIndex(u64::MAX),
     }

@@ -1,4 +1,5 @@
 //! Serving change feeds.
 
+mod carry;
 mod changes;
 pub(crate) mod handler;

@@ -112,6 +112,11 @@ impl LifecycleHandler<'_> {
         }
     }
 
+    /// Takes the next step for a group that has committed `Intent::Jump`.
+    pub(crate) fn advance_jump(&mut self, slot: u32) {
+        self.install_handler().restart_from_snapshot(slot);
+    }
+
     /// Takes the next step for a group whose log ends with `Intent::Refound`.
     pub(crate) fn advance_refounding(&mut self, slot: u32) {
         self.rafts.step(self.parts, slot, |group, env| group.commit_refounding(env));

@@ -1,4 +1,6 @@
-//! The left leader's part while a merge is prepared: it fills its log up to the right group's index, and appends that group's parcel.
+//! The left leader's part while a merge is prepared: it takes its log to the right group's index, and appends that group's parcel.
+//!
+//! A short distance is filled with empty entries while the group serves. A long one is crossed by a jump (`shard/src/jump.rs`).
 
 use std::sync::Arc;
 
@@ -9,11 +11,14 @@ use super::watches::{FREEZE_LEAD_MAX, OTHER_HISTORY_LEAD_MIN, obstacle};
 use crate::activities::proposals::append::{admit_entry, append_if};
 use crate::api::MergeRefusal;
 use crate::base::board::{Packed, Sighting};
+use crate::base::buggify::EARLY_JUMP;
+use crate::consensus::declare::declare;
 use crate::consensus::schedule::{after_elections, poll_again};
 use crate::consensus::terms::maybe_renew_term;
 use crate::ids::Slot;
+use crate::levels;
 use crate::mutant;
-use crate::owners::dynamic::{Delivery, MergeStep};
+use crate::owners::dynamic::{Delivery, JumpPlan, MergeStep};
 use crate::owners::machine::merge::{Errand, Parcel};
 use crate::parts::Parts;
 use crate::wire::EntryKind;
@@ -24,6 +29,9 @@ const STALL_ELECTIONS: u32 = 4;
 const FILL_ELECTIONS: u32 = 30;
 /// One poll appends at most this many empty entries, and none while this many are not applied.
 const FILL_ENTRIES_MAX: u64 = 1024;
+/// A jump pauses the group for a snapshot. It is worth that if it saves this many entries, and one more for each [`ENTRY_BYTES`] of state.
+const JUMP_LEAD_MIN: u64 = 1 << 16;
+const ENTRY_BYTES: u64 = 32;
 const PIECE_BYTES_MAX: usize = 128 << 10;
 /// No piece is appended while this much is uncommitted, so that the group's own writes get through.
 const UNCOMMITTED_BYTES_MAX: u32 = 512 << 10;
@@ -65,6 +73,18 @@ impl MergeHandler<'_> {
                 return Ok(false);
             }
             let entries = seen.last.0.saturating_sub(left.last.0);
+            if step.jump.is_none() && self.is_worth_a_jump(slot, entries, left.state_bytes) {
+                step.jump = Some(JumpPlan::OnTrial);
+            }
+            match step.jump {
+                Some(JumpPlan::OnTrial) => return Ok(false),
+                Some(JumpPlan::Ready) => {
+                    self.maybe_jump(slot, right, (&left, &seen));
+                    return Ok(false);
+                }
+                _ if entries > OTHER_HISTORY_LEAD_MIN => return Err(MergeRefusal::OtherHistory),
+                _ => {}
+            }
             let is_far = entries > FREEZE_LEAD_MAX;
             if is_far && self.parts.now >= after_elections(&self.parts.config, step.began, FILL_ELECTIONS) {
                 return Err(MergeRefusal::TooFarAhead { entries });
@@ -81,6 +101,28 @@ impl MergeHandler<'_> {
             step.since = self.parts.now;
         }
         Ok(delivery.appended_bytes == delivery.parcel.len())
+    }
+
+    fn is_worth_a_jump(&mut self, slot: u32, entries: u64, state_bytes: u64) -> bool {
+        let raft = &self.rafts[slot as usize];
+        let has_just_jumped = raft.membership_index() < raft.first_index();
+        self.parts.level >= levels::JUMPS
+            && (entries > JUMP_LEAD_MIN + state_bytes / ENTRY_BYTES
+                || (!has_just_jumped && self.parts.log.strikes(EARLY_JUMP)))
+    }
+
+    /// Appends the entry of a jump if this node could finish that. Otherwise a later poll tries again, until the merge has stalled.
+    fn maybe_jump(&mut self, slot: u32, right: GroupId, (left, seen): (&Sighting, &Sighting)) {
+        let file_bytes = self.snapshots.groups[slot as usize].next_file_bytes(left.state_bytes);
+        if self.snapshots.store.available_bytes() > file_bytes
+            && !self.parts.problems.has_snapshot_failed(slot)
+            && self.parts.stops.failure(slot).is_none()
+            && !self.parts.peers.has_full_member(&self.rafts[slot as usize])
+        {
+            let is_recovered = seen.last > left.last.plus(OTHER_HISTORY_LEAD_MIN);
+            let jump = self.rafts[slot as usize].jump_beyond(seen.last, right, is_recovered);
+            _ = declare(self.parts, self.rafts, slot, Some(jump));
+        }
     }
 
     /// Asks the state machine about a parcel. `None` until it has answered.

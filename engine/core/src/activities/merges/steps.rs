@@ -3,6 +3,7 @@
 //! | left | right | |
 //! |---|---|---|
 //! | `PrepareMerge` | | |
+//! | `Jump`, then `PrepareMerge` again | | Only if the right group's log is far ahead (`gather.rs`). |
 //! | | `Freeze` | It serves nothing from here on. |
 //! | the parcel | | The right group's state and sessions at its freeze (`gather.rs`). |
 //! | `CommitMerge` | | Until here, the left leader may clear its intent instead. The right group then does the same. |
@@ -127,7 +128,13 @@ impl MergeHandler<'_> {
     fn take_step(&mut self, slot: u32, index: LogIndex) -> MergeStep {
         let id = (self.rafts[slot as usize].term(), index);
         let known = self.parts.dynamic.merges.steps.remove(&slot).filter(|step| step.id == id);
-        known.unwrap_or(MergeStep { id, began: self.parts.now, since: self.parts.now, delivery: None })
+        known.unwrap_or(MergeStep {
+            id,
+            began: self.parts.now,
+            since: self.parts.now,
+            delivery: None,
+            jump: None,
+        })
     }
 
     /// Acts on an outcome, or tells the leader, whose own replica of the other group may lag.

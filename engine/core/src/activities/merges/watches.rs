@@ -12,6 +12,7 @@ use crate::base::erased_machine::ErasedMachine;
 use crate::consensus::declare::declare;
 use crate::consensus::identity::root_of;
 use crate::ids::CoreId;
+use crate::levels;
 use crate::mutant;
 use crate::owners::log::record::{decode_origin, decode_state};
 use crate::owners::machine::merge::Errand;
@@ -20,7 +21,7 @@ use crate::rafts::Rafts;
 
 /// A group freezes only when the other's log is this close to its own, so that it is not frozen for long.
 pub(super) const FREEZE_LEAD_MAX: u64 = 4096;
-/// Only a recovery puts a group this far ahead of another.
+/// Only a recovery puts a group this far ahead of another, or a jump to one that was recovered.
 pub(super) const OTHER_HISTORY_LEAD_MIN: u64 = 1 << 38;
 
 impl MergeHandler<'_> {
@@ -156,7 +157,8 @@ pub(crate) fn obstacle(parts: &Parts, left: &Sighting, right: &Sighting) -> Opti
     } else if right.state_bytes > MERGE_BYTES_MAX {
         Some(MergeRefusal::TooLarge { bytes: right.state_bytes, limit: MERGE_BYTES_MAX })
     } else {
-        (entries > OTHER_HISTORY_LEAD_MIN).then_some(MergeRefusal::OtherHistory)
+        (entries > OTHER_HISTORY_LEAD_MIN && parts.level < levels::JUMPS)
+            .then_some(MergeRefusal::OtherHistory)
     }
 }
 

@@ -107,17 +107,22 @@ pub(crate) fn append_if(
     Ok((proposed.first, proposed.term))
 }
 
-/// Until its removal, a frozen or merged group takes the entries that change neither its state nor its sessions.
+/// Until its removal, a frozen or merged group takes the entries that change neither its state nor its sessions. One that jumps takes
+/// only empty ones.
 #[cold]
 fn admit_when_closed(
     group: &Group,
     intent: &Intent,
     (kind, payload): (EntryKind, &[u8]),
 ) -> Result<(), Error> {
-    let is_admitted = match kind {
+    let is_admitted = match (kind, intent) {
         _ if group.is_being_removed() => crate::mutant::REMOVED_SERVES.on(),
-        EntryKind::Empty => true,
-        EntryKind::Session if Consumer::decode(payload).is_some() => true,
+        (_, &Intent::Jump { index, .. }) => {
+            (kind == EntryKind::Empty && group.has_room_before(index))
+                || crate::mutant::JUMP_TAKES_WRITES.on()
+        }
+        (EntryKind::Empty, _) => true,
+        (EntryKind::Session, _) if Consumer::decode(payload).is_some() => true,
         _ => crate::mutant::FROZEN_WRITES.on(),
     };
     if is_admitted { Ok(()) } else { Err(closed_error(intent)) }

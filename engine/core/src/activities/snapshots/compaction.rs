@@ -74,14 +74,15 @@ impl SnapshotHandler<'_> {
     /// log is nearly full.
     fn held_for_consumers(&self, slot: u32) -> LogIndex {
         let (log, first) = (&self.parts.log, self.rafts[slot as usize].first_index());
+        let first_fed = self.sessions.outcomes.first_fed(slot, first);
         let holds = |consumer: &Consumer| {
             let position = consumer.position.max(LogIndex(1));
             let (after, stream) = (LogIndex(position.0 - 1), self.parts.groups[slot].stream);
             // The first is an estimate from the mean size, and the second includes the entries of other groups.
             let bytes = bytes_after(&self.parts.groups, log, slot, after)
-                .min(log.wal().bytes_since(stream, position.0));
+                .min(log.wal().bytes_since(stream, position.max(first).0));
             let bytes_max = consumer.bytes_max.min(log.wal().entry_bytes_max() / HELD_DIVISOR);
-            (position >= first && log.has_ample_room() && bytes <= bytes_max).then_some(after)
+            (position >= first_fed && log.has_ample_room() && bytes <= bytes_max).then_some(after)
         };
         self.sessions.consumers(slot).iter().filter_map(holds).min().unwrap_or(LogIndex(u64::MAX))
     }
@@ -93,7 +94,7 @@ impl SnapshotHandler<'_> {
         // A repair that no peer can serve ends only when the damaged entries are discarded.
         let damaged = unreadable(&self.parts.groups, &self.parts.log, Slot(slot)).filter(|_| trailing == 0);
         let held = damaged.map_or(held, |(_, last)| held.max(last));
-        let first = raft.first_index();
+        let first = self.sessions.outcomes.first_fed(slot, raft.first_index());
         let Some(index) =
             raft.compactable(upto, trailing).and_then(|index| raft.compactable(index.min(held), 0))
         else {

@@ -8,12 +8,13 @@ use crate::mutant;
 use crate::owners::groups::Groups;
 use crate::owners::leadership::problems::StateProblems;
 use crate::owners::log::Log;
+use crate::owners::machine::outcomes::GroupOutcomes;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::jobs::Writing;
 use crate::owners::snapshots::status::{SnapshotCounters, SnapshotStatus, TransferStatus, TransferStep};
 use crate::owners::snapshots::transfers::Outgoing;
 use crate::parts::Parts;
-use crate::snapshot::SnapshotMeta;
+use crate::snapshot::{SnapshotMeta, split_outcomes, with_outcomes};
 
 // The following times are in heartbeat intervals.
 /// A reception that is silent for this long may be displaced by another.
@@ -143,15 +144,34 @@ pub(crate) fn heartbeats(config: &ShardConfig, count: u32) -> std::time::Duratio
     config.heartbeat_interval * count
 }
 
-/// Turns the snapshot of a log that ends with `Intent::Refound` into the first of the new log. Any other stays as it is.
-pub(crate) fn renumbered(raft: &Group, meta: SnapshotMeta) -> SnapshotMeta {
-    let Some(new) = raft.refounded_at().filter(|_| meta.index == raft.last_index()) else { return meta };
+/// The first snapshot after a jump, and the changes that it carries, once a state at `applied` can become that.
+pub(crate) fn due_jump<'a>(
+    parts: &'a Parts,
+    raft: &Group,
+    slot: u32,
+    applied: LogIndex,
+) -> Option<(logdrive_shard::SnapshotMeta, &'a [u8])> {
+    let jump = raft.jumps_to().filter(|_| applied >= raft.membership_index())?;
+    parts.dynamic.merges.carried(slot, jump.index).map(|carried| (jump, carried))
+}
+
+/// Turns the snapshot of a log that ends with `Intent::Refound` or `Intent::Jump` into the first of the new log. Any other stays as it is.
+pub(crate) fn renumbered(parts: &Parts, raft: &Group, slot: u32, meta: SnapshotMeta) -> SnapshotMeta {
+    let (new, sessions) = if let Some((jump, carried)) = due_jump(parts, raft, slot, meta.index) {
+        let mut sessions = with_outcomes(split_outcomes(&meta.sessions).0);
+        GroupOutcomes::carrying(jump.index, carried).encode(0, &mut sessions);
+        (jump, sessions)
+    } else if let Some(new) = raft.refounded_at().filter(|_| meta.index == raft.last_index()) {
+        (new, if mutant::REFOUNDING_KEEPS_SESSIONS.on() { meta.sessions } else { Vec::new() })
+    } else {
+        return meta;
+    };
     SnapshotMeta {
         index: new.index,
         term: new.term,
         membership_index: new.membership_index,
         membership: new.membership.encode(),
-        sessions: if mutant::REFOUNDING_KEEPS_SESSIONS.on() { meta.sessions } else { Vec::new() },
+        sessions,
         ..meta
     }
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{Group, Moment};
+use logdrive_shard::{Group, LogIndex, Moment};
 
 use super::handler::SnapshotHandler;
 use super::lost_files::awaits_probe;
-use super::queries::{is_getting_snapshot, renumbered};
+use super::queries::{due_jump, is_getting_snapshot, renumbered};
 use super::queue::{answer_waiters, on_snapshot_failed, sync_store_by, want_snapshot};
 use crate::api::{Error, StateMachine};
 use crate::base::buggify::CROWDED;
@@ -62,9 +62,9 @@ impl SnapshotHandler<'_> {
         }
         let is_evidence = refill == Some(RefillStage::WantsEvidence);
         let term = self.rafts[at].term_at(applied);
-        let (Some(term), true) =
-            (term, (applied > state.index || is_evidence) && !state.membership.is_empty())
-        else {
+        let is_new =
+            applied > state.index || is_evidence || (is_in_memory && self.lacks_jump_file(slot, applied));
+        let (Some(term), true) = (term, is_new && !state.membership.is_empty()) else {
             if awaits_probe(self.parts, self.backend, self.snapshots, slot) {
                 return;
             }
@@ -94,7 +94,7 @@ impl SnapshotHandler<'_> {
                 false => self.sessions.encoded(slot),
             },
         };
-        let meta = renumbered(&self.rafts[at], meta);
+        let meta = renumbered(self.parts, &self.rafts[at], slot, meta);
         let (state_bytes, file_bytes) = (self.machine.state_bytes(slot), self.next_file_bytes(slot));
         let begun = match self.bundle_due(slot).filter(|_| !is_evidence) {
             Some(due) => self.snapshots.store.begin_shared_write(meta, file_bytes.min(state_bytes), due),
@@ -129,6 +129,13 @@ impl SnapshotHandler<'_> {
         self.snapshots.counters.begun += 1;
     }
 
+    fn lacks_jump_file(&self, slot: u32, applied: LogIndex) -> bool {
+        due_jump(self.parts, &self.rafts[slot as usize], slot, applied).is_some_and(|(jump, _)| {
+            let (group, life) = (self.parts.groups.id(slot), self.parts.log.generation(slot).number());
+            self.snapshots.store.newest(group, life).ok().flatten().is_none_or(|file| file.index < jump.index)
+        })
+    }
+
     /// If the group's snapshot may join a bundle: when to write that, at the latest.
     fn bundle_due(&mut self, slot: u32) -> Option<Moment> {
         if self.parts.level < levels::BUNDLES {
@@ -142,6 +149,7 @@ impl SnapshotHandler<'_> {
         let state = &self.snapshots.groups[slot as usize];
         let is_urgent = state.under_pressure
             || !state.waiters.is_empty()
+            || self.parts.dynamic.merges.carries.contains_key(&slot)
             || self.parts.groups[slot].flags.has(SlotFlags::LOG_FULL);
         (self.parts.now < self.snapshots.crowded_until)
             .then(|| if is_urgent { self.parts.now } else { self.parts.now.after(LINGER) })

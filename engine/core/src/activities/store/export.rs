@@ -108,7 +108,8 @@ impl StoreHandler<'_> {
             return discard_stream(self.backend, Some(stream));
         };
         let index = meta.index;
-        let meta = renumbered(&self.rafts[slot as usize], SnapshotMeta { sessions, ..meta });
+        let meta =
+            renumbered(self.parts, &self.rafts[slot as usize], slot, SnapshotMeta { sessions, ..meta });
         let write = match self.snapshots.store.begin_write(meta, self.machine.state_bytes(slot)) {
             Ok(write) => write,
             Err(error) => {

@@ -2,9 +2,9 @@
 //!
 //! [`Dynamic`] owns the state. The activities `dynamic`, `splits`, `merges` and `lifecycle` drive it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId, Term};
 use logdrive_wal::Ticket;
@@ -13,6 +13,7 @@ use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation};
 use crate::base::registry::GroupRegistry;
 use crate::base::room::{Claimed, Need};
 use crate::ids::{CoreId, PortId, Slot};
+use crate::owners::feeds::ChangeBatch;
 use crate::owners::machine::split::Seed;
 use crate::wire::groups::{GroupOrigin, IdStatus, RoomAnswer};
 
@@ -225,12 +226,56 @@ pub(crate) struct Merges {
     pub(crate) is_watched: bool,
     /// By slot.
     pub(crate) steps: BTreeMap<u32, MergeStep>,
+    /// By slot, for the groups that jump.
+    pub(crate) carries: BTreeMap<u32, Carry>,
 }
 
 impl Merges {
     pub(crate) fn is_idle(&self) -> bool {
-        self.watches.is_empty() && !self.is_watched && self.steps.is_empty()
+        self.watches.is_empty() && !self.is_watched && self.steps.is_empty() && self.carries.is_empty()
     }
+
+    /// What a replica carries over its jump to `index`, once it has read all of that.
+    pub(crate) fn carried(&self, slot: u32, index: LogIndex) -> Option<&[u8]> {
+        self.carries.get(&slot).filter(|carry| carry.to == Some(index))?.encoded.as_deref()
+    }
+}
+
+/// A replica reads its latest changes before a jump, as a feed would.
+#[derive(Default)]
+pub(crate) struct Carry {
+    /// The index of the jump; `None` in a trial.
+    pub(crate) to: Option<LogIndex>,
+    /// It has all changes in `from..next`, and is complete when `next` reaches `end`.
+    pub(crate) from: LogIndex,
+    pub(crate) next: LogIndex,
+    pub(crate) end: LogIndex,
+    /// When it last made progress.
+    pub(crate) since: Moment,
+    /// Encoded, each with its index.
+    pub(crate) changes: VecDeque<(LogIndex, Vec<u8>)>,
+    pub(crate) bytes: u64,
+    /// Gets the batch that was asked for.
+    pub(crate) batch: Option<Arc<OnceLock<ChangeBatch>>>,
+    pub(crate) encoded: Option<Vec<u8>>,
+}
+
+impl Carry {
+    /// Begins again after entries that cannot be read.
+    pub(crate) fn skip_to(&mut self, index: LogIndex) {
+        let from = index.max(self.next.next()).min(self.end);
+        *self = Carry { to: self.to, from, next: from, end: self.end, since: self.since, ..Carry::default() };
+    }
+}
+
+/// How far a leader has come that wants its group to jump.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum JumpPlan {
+    /// It reads what the group's holds keep.
+    OnTrial,
+    Ready,
+    /// They keep more than a jump carries.
+    Barred,
 }
 
 /// What a leader keeps about the step of a merge that it is in. The next leader starts that step again.
@@ -242,6 +287,7 @@ pub(crate) struct MergeStep {
     pub(crate) since: Moment,
     /// Once the state machine has accepted the parcel.
     pub(crate) delivery: Option<Delivery>,
+    pub(crate) jump: Option<JumpPlan>,
 }
 
 /// A parcel on its way into the log.

@@ -1,5 +1,6 @@
 //! What the core keeps for the state machine: client sessions, the time of day, and a guard against its panics and crashes.
 
+pub(crate) mod carried;
 pub(crate) mod clocks;
 pub(crate) mod crash_marker;
 pub(crate) mod merge;

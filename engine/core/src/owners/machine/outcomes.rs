@@ -5,13 +5,18 @@
 //!
 //! ```text
 //! known after (8)
-//! per item   index (8), then  length (8) and a reply,  or  a number of skipped entries with the top bit set (8)
+//! per item   index (8), then  length (8) and a reply,  or  a number of skipped entries with the top bit set (8),
+//!                             or  length with bit 62 set (8) and the changes carried over a jump to this index (`carried.rs`)
 //! ```
+//!
+//! Carried changes begin at feature level 7.
 
 use std::collections::BTreeMap;
 
+use logdrive_shard::LogIndex;
 use logdrive_shard::bytes::Reader;
 
+use super::carried::Carried;
 use crate::api::{ApplyEntry, Replies};
 
 /// The most bytes for one group. They must fit in the session table's part of a snapshot.
@@ -21,6 +26,7 @@ const CORE_BYTES_MAX: u64 = 128 << 20;
 /// An item's size in memory, in addition to its reply.
 const ITEM_BYTES: u64 = 64;
 const SKIPPED: u64 = 1 << 63;
+const CARRIED: u64 = 1 << 62;
 
 /// What is known of one applied entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,11 +42,12 @@ enum Item {
     /// This many consecutive entries.
     Skipped(u64),
     Reply(Box<[u8]>),
+    Carried(Box<[u8]>),
 }
 
 impl Item {
     fn bytes(&self) -> u64 {
-        ITEM_BYTES + if let Item::Reply(reply) = self { reply.len() as u64 } else { 0 }
+        ITEM_BYTES + if let Item::Reply(bytes) | Item::Carried(bytes) = self { bytes.len() as u64 } else { 0 }
     }
 
     /// Its last index, if it begins at `first`.
@@ -63,6 +70,13 @@ impl GroupOutcomes {
     /// Knows nothing of the entries up to `index`.
     pub(crate) fn after(index: u64) -> GroupOutcomes {
         GroupOutcomes { known_after: index, ..GroupOutcomes::default() }
+    }
+
+    /// The outcomes of a log that starts with a jump to `index`.
+    pub(crate) fn carrying(index: LogIndex, carried: &[u8]) -> GroupOutcomes {
+        let mut outcomes = GroupOutcomes::after(index.0 - 1);
+        outcomes.insert(index.0, Item::Carried(carried.into()));
+        outcomes
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -100,6 +114,7 @@ impl GroupOutcomes {
             let (length, reply) = match item {
                 Item::Skipped(count) => (count | SKIPPED, &[][..]),
                 Item::Reply(reply) => (reply.len() as u64, &reply[..]),
+                Item::Carried(changes) => (changes.len() as u64 | CARRIED, &changes[..]),
             };
             out.extend_from_slice([first, length].map(u64::to_le_bytes).as_flattened());
             out.extend_from_slice(reply);
@@ -114,6 +129,9 @@ impl GroupOutcomes {
             let first = reader.u64().filter(|first| *first < SKIPPED)?;
             let item = match reader.u64()? {
                 count if count > SKIPPED => Item::Skipped(count - SKIPPED),
+                length if length > CARRIED => {
+                    Item::Carried(reader.bytes(usize::try_from(length - CARRIED).ok()?)?.into())
+                }
                 length => Item::Reply(reader.bytes(usize::try_from(length).ok()?)?.into()),
             };
             self.insert(first, item);
@@ -158,11 +176,27 @@ impl Outcomes {
     pub(crate) fn get(&self, slot: u32, index: u64) -> Outcome<'_> {
         let item = self.groups.get(&slot).and_then(|group| group.items.range(..=index).next_back());
         match item.filter(|(first, item)| item.last(**first) >= index) {
-            Some((_, Item::Skipped(_))) => Outcome::Skipped,
+            Some((_, Item::Skipped(_) | Item::Carried(_))) => Outcome::Skipped,
             Some((_, Item::Reply(reply))) => Outcome::Executed(Some(reply)),
             None if index > self.known_after(slot) => Outcome::Executed(None),
             None => Outcome::Unknown,
         }
+    }
+
+    /// The changes before a log that starts at `first`, if it does so after a jump.
+    pub(crate) fn carried(&self, slot: u32, first: LogIndex) -> Option<Carried<'_>> {
+        // A start may skip the first entry, to know the term before the next. After a jump, that is a leader's empty one.
+        self.groups.get(&slot)?.items.range(first.0.saturating_sub(2)..first.0).find_map(|(_, item)| {
+            match item {
+                Item::Carried(bytes) => Carried::new(LogIndex(first.0 - 1), bytes),
+                _ => None,
+            }
+        })
+    }
+
+    /// The first index that a feed can get, with a log that starts at `first`.
+    pub(crate) fn first_fed(&self, slot: u32, first: LogIndex) -> LogIndex {
+        self.carried(slot, first).map_or(first, |carried| carried.from)
     }
 
     /// All outcomes after this index are known.

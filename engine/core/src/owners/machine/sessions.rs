@@ -197,6 +197,11 @@ impl Sessions {
         self.note_difference(slot);
     }
 
+    /// A group's present sessions, to be installed with other outcomes.
+    pub(crate) fn saved_with(&self, slot: u32, outcomes: GroupOutcomes) -> SavedSessions {
+        SavedSessions { table: self.table(slot).cloned(), outcomes: Some(outcomes) }
+    }
+
     /// The bytes of a group's sessions for a snapshot; none if it never had any.
     pub(crate) fn encoded(&self, slot: u32) -> Vec<u8> {
         let mut bytes = Vec::new();

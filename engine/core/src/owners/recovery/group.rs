@@ -5,8 +5,8 @@
 use std::collections::VecDeque;
 
 use logdrive_shard::{
-    GroupId, HardState, InvalidMembership, LogEnd, LogIndex, LogState, Membership, NodeId, ReplicaNumber,
-    SnapshotMeta, Start, StartError, Term,
+    GroupId, HardState, InvalidMembership, LogEnd, LogIndex, LogState, Lost, Membership, NodeId,
+    ReplicaNumber, SnapshotMeta, Start, StartError, Term,
 };
 use logdrive_wal::EntryHeader;
 
@@ -192,10 +192,10 @@ impl RecoveredGroup {
         let mut hard_state = self.hard_state();
         let last = self.log.term_runs.last().map_or(self.log.prev_term, |run| run.1);
         let term = if last.0 > 0 { last } else { hard_state.term };
-        let floor = LogEnd { term, index: self.log.last };
-        hard_state.lost.log = hard_state.lost.log.max(Some(floor));
         let base = self.base.as_ref();
         let (index, prev_term) = base.map_or_else(Default::default, |base| (base.index, base.term));
+        let floor = Lost::floor_of_damage(LogEnd { term, index: self.log.last }, index);
+        hard_state.lost.log = hard_state.lost.log.max(Some(floor));
         let founding = self.founding().map(|founding| (LogIndex(0), founding));
         let own = base.map(|base| (base.membership_index, base.membership.clone()));
         hard_state.commit = index;
@@ -408,7 +408,7 @@ impl RecoveredGroup {
             term: gap.term.unwrap_or(state.term).max(log.term_runs.last().map_or(Term(0), |run| run.1)),
             index: LogIndex(gap.last),
         });
-        state.lost.log = state.lost.log.max(found);
+        state.lost.log = state.lost.log.max(found.map(|end| Lost::floor_of_damage(end, log.last)));
         state.lost.state |= self.in_doubt;
         if state.lost.state {
             state.term = state.term.max(log.term_runs.last().map_or(log.prev_term, |run| run.1));

@@ -33,6 +33,15 @@ impl OutcomeJournal {
         Some(outcomes)
     }
 
+    /// The writes for the encoded outcomes of a snapshot at `index`.
+    pub(super) fn begin(&mut self, id: Identity, index: LogIndex, outcomes: &[u8]) -> [RecordWrite; 2] {
+        (self.records, self.has_begun) = ([index.0].into(), true);
+        [
+            (id.key(OUTCOMES_AFTER), Some(0_u64.to_le_bytes().to_vec())),
+            (id.outcomes_key(index.0), Some(outcomes.to_vec())),
+        ]
+    }
+
     /// Adds the writes for a settled batch that follows `applied`.
     pub(super) fn save(
         &mut self,

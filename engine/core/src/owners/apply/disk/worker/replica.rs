@@ -12,6 +12,7 @@ use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, MergeRefusal, RecordW
 use crate::mutant;
 use crate::owners::machine::merge::{Errand, ErrandResult, Parcel, settle_parcel};
 use crate::owners::machine::sessions::{SavedSessions, command_of};
+use crate::snapshot::split_outcomes;
 use crate::wire::EntryKind;
 
 /// The most bytes of a snapshot that a machine may leave unused while it waits for more.
@@ -138,14 +139,17 @@ impl Replica {
         base: &SnapshotMeta,
         sessions: Vec<u8>,
     ) -> DiskResult<()> {
-        self.sessions = SessionJournal::new(self.id, &sessions)?;
+        let (sessions, outcomes) = split_outcomes(&sessions);
+        self.sessions = SessionJournal::new(self.id, sessions)?;
         store.machine().commit(&mut [&mut self.handle], &[])?;
         store.sync()?;
-        let records = [
+        let mut records = vec![
             self.id.head(base.index, base.term, 0),
             self.id.configuration(base.membership_index, &base.membership.encode()),
-            (self.id.key(SESSIONS), Some(sessions)),
+            (self.id.key(SESSIONS), Some(sessions.to_vec())),
         ];
+        records
+            .extend(outcomes.into_iter().flat_map(|bytes| self.outcomes.begin(self.id, base.index, bytes)));
         store.machine().commit(&mut [], &records)?;
         if mutant::LOAD_UNSYNCED.on() { Ok(()) } else { Ok(store.sync()?) }
     }
