@@ -551,3 +551,22 @@ fn held_feed_reads_the_right_group_to_its_end_and_continues_in_the_left() {
         assert_eq!(read_feed(&mut cluster, 11, from), Err(ChangesError::Removed));
     }
 }
+
+#[test]
+fn held_feed_of_a_child_keeps_its_first_entry_through_restarts() {
+    for setup in setups(3) {
+        let mut cluster = Cluster::with_group(setup);
+        try_hold(&mut cluster, 10, "index", LogIndex(1), 1 << 20).unwrap();
+        cluster.must_operate(10, split(11, 5));
+        cluster.put(11, 6);
+        settle(&mut cluster, 11);
+        let slot = cluster.core(3).slot_of(GroupId(11)).unwrap();
+        let from = cluster.core(3).consumers(slot)[0].position;
+        for _ in 0..3 {
+            cluster.snapshot(3, by_id(11));
+            cluster.power_cycle();
+            settle(&mut cluster, 11);
+            assert_eq!(read_feed(&mut cluster, 11, from).map(|(changes, _)| changes.len()), Ok(1));
+        }
+    }
+}

@@ -133,7 +133,7 @@ fn feeds_and_holds_cross_the_jump_on_every_replica() {
         cluster.wait(leader, merging).result.unwrap();
         assert!(matches!(waiting.get(), Some(Ok((changes, next))) if changes.is_empty() && next.0 > 1 << 39));
         cluster.put(10, 7);
-        for _ in 0..2 {
+        for _ in 0..3 {
             settle(&mut cluster, 10);
             for node in 1..=3 {
                 cluster.snapshot(node, by_id(10));

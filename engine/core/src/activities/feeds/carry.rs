@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use logdrive_shard::{Consumer, LogIndex};
 
 use super::handler::FeedHandler;
+use super::reach::first_fed;
 use crate::api::ChangesError;
 use crate::consensus::schedule::{STALL_ELECTIONS, after_elections, poll_again};
 use crate::mutant;
@@ -47,7 +48,8 @@ impl FeedHandler<'_> {
     /// The earliest position of a hold that is within its bound, or of the trailing entries that are likely to fit.
     fn first_to_carry(&self, slot: u32, end: LogIndex, with_trailing: bool) -> LogIndex {
         let (first, stream) = (self.rafts[slot as usize].first_index(), self.parts.groups[slot].stream);
-        let (first_fed, wal) = (self.sessions.outcomes.first_fed(slot, first), self.parts.log.wal());
+        let (first_fed, wal) =
+            (first_fed(self.parts, &self.rafts[slot as usize], self.sessions, slot), self.parts.log.wal());
         let mean_bytes = (wal.entry_bytes(stream) / end.0.saturating_sub(first.0).max(1)).max(1);
         let held = |consumer: &Consumer| {
             let position = consumer.position.max(LogIndex(1));

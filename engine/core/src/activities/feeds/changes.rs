@@ -5,6 +5,7 @@ use logdrive_shard::{Group, Intent, LogIndex, Membership, SessionEntry, SessionO
 use logdrive_wal::ReadDone;
 
 use super::handler::FeedHandler;
+use super::reach::{first_fed, first_stored};
 use crate::api::{Change, ChangesError, SessionCall, StateMachine};
 use crate::base::erased_machine::ErasedMachine;
 use crate::base::slot::SlotFlags;
@@ -128,7 +129,7 @@ impl FeedHandler<'_> {
         // The group may have been compacted, replaced or removed during the read.
         let is_current = self.feed_slot(&request).is_ok_and(|slot| {
             source == (slot, self.parts.log.generation(slot))
-                && request.from >= self.rafts[slot as usize].first_index()
+                && request.from >= first_stored(self.parts, &self.rafts[slot as usize], slot)
         });
         match result {
             _ if !is_current => self.serve_feed(id, request),
@@ -191,7 +192,7 @@ impl FeedHandler<'_> {
         if self.parts.is_quarantined(slot) {
             return Err(ChangesError::ReplicaFailed { index: request.from });
         }
-        let first = self.sessions.outcomes.first_fed(slot, self.rafts[slot as usize].first_index());
+        let first = first_fed(self.parts, &self.rafts[slot as usize], self.sessions, slot);
         let wanted = request.from;
         let is_in_reach = (first..=horizon(&self.rafts[slot as usize])).contains(&wanted);
         if is_in_reach { Ok(slot) } else { Err(ChangesError::Compacted { wanted, first }) }
@@ -201,7 +202,8 @@ impl FeedHandler<'_> {
         if let Err(error) = self.feed_slot(&request) {
             return (request.reply)(Err(error));
         }
-        let carried = self.sessions.outcomes.carried(slot, self.rafts[slot as usize].first_index());
+        let carried =
+            self.sessions.outcomes.carried(slot, first_stored(self.parts, &self.rafts[slot as usize], slot));
         if let Some(carried) = carried.filter(|carried| request.from <= carried.to) {
             let batch = carried.batch(request.from, BATCH_BYTES as usize);
             return (request.reply)(batch.ok_or(ChangesError::ReplicaFailed { index: request.from }));

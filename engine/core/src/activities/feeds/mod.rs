@@ -3,3 +3,4 @@
 mod carry;
 mod changes;
 pub(crate) mod handler;
+pub(crate) mod reach;

@@ -6,6 +6,7 @@ use logdrive_shard::{Consumer, LogIndex};
 
 use super::handler::SnapshotHandler;
 use super::queries::{bytes_after, unreadable};
+use crate::activities::feeds::reach::first_fed;
 use crate::ids::Slot;
 use crate::mutant;
 
@@ -74,7 +75,7 @@ impl SnapshotHandler<'_> {
     /// log is nearly full.
     fn held_for_consumers(&self, slot: u32) -> LogIndex {
         let (log, first) = (&self.parts.log, self.rafts[slot as usize].first_index());
-        let first_fed = self.sessions.outcomes.first_fed(slot, first);
+        let first_fed = first_fed(self.parts, &self.rafts[slot as usize], self.sessions, slot);
         let holds = |consumer: &Consumer| {
             let position = consumer.position.max(LogIndex(1));
             let (after, stream) = (LogIndex(position.0 - 1), self.parts.groups[slot].stream);
@@ -94,12 +95,12 @@ impl SnapshotHandler<'_> {
         // A repair that no peer can serve ends only when the damaged entries are discarded.
         let damaged = unreadable(&self.parts.groups, &self.parts.log, Slot(slot)).filter(|_| trailing == 0);
         let held = damaged.map_or(held, |(_, last)| held.max(last));
-        let first = self.sessions.outcomes.first_fed(slot, raft.first_index());
+        let first = first_fed(self.parts, raft, self.sessions, slot);
         let Some(index) =
             raft.compactable(upto, trailing).and_then(|index| raft.compactable(index.min(held), 0))
         else {
             if trailing == 0 {
-                self.cut_skipped_entries(slot, upto);
+                self.cut_skipped_entries(slot, upto.min(held));
             }
             return;
         };

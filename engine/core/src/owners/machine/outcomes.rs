@@ -185,18 +185,11 @@ impl Outcomes {
 
     /// The changes before a log that starts at `first`, if it does so after a jump.
     pub(crate) fn carried(&self, slot: u32, first: LogIndex) -> Option<Carried<'_>> {
-        // A start may skip the first entry, to know the term before the next. After a jump, that is a leader's empty one.
-        self.groups.get(&slot)?.items.range(first.0.saturating_sub(2)..first.0).find_map(|(_, item)| {
-            match item {
-                Item::Carried(bytes) => Carried::new(LogIndex(first.0 - 1), bytes),
-                _ => None,
-            }
-        })
-    }
-
-    /// The first index that a feed can get, with a log that starts at `first`.
-    pub(crate) fn first_fed(&self, slot: u32, first: LogIndex) -> LogIndex {
-        self.carried(slot, first).map_or(first, |carried| carried.from)
+        let to = first.0.checked_sub(1)?;
+        match self.groups.get(&slot)?.items.get(&to)? {
+            Item::Carried(bytes) => Carried::new(LogIndex(to), bytes),
+            _ => None,
+        }
     }
 
     /// All outcomes after this index are known.
