@@ -77,6 +77,37 @@ fn clients_follow_ranges_on_disk() {
 }
 
 #[test]
+fn burst_of_calls_shares_sessions_through_a_split_and_a_failover() {
+    const CALLS: u64 = 5_000;
+    let mut nodes = Nodes::start(false, None);
+    let (client, runtime) = (nodes.client(4), tokio::runtime::Runtime::new().unwrap());
+    let burst = |nodes: &mut Nodes| {
+        Vec::from_iter((0..CALLS).map(|n| {
+            let (client, key) = (client.clone(), format!("{:02}", n % 100));
+            *nodes.expected.entry(key.clone()).or_default() += 1;
+            runtime.spawn(async move {
+                client.for_key(key.as_bytes()).propose_once_by(format!("+{key}").into(), deadline()).await
+            })
+        }))
+    };
+    let finish = |calls: Vec<tokio::task::JoinHandle<Result<logdrive::api::Answer, _>>>| {
+        calls
+            .into_iter()
+            .map(|call| runtime.block_on(call).unwrap().map(|answer| answer.index))
+            .collect::<Result<Vec<_>, _>>()
+    };
+    let last = finish(burst(&mut nodes)).unwrap().into_iter().max().unwrap();
+    assert!(last.0 < 2 * CALLS, "{last} entries");
+    let calls = burst(&mut nodes);
+    nodes.split(1, "50");
+    finish(calls).unwrap();
+    let calls = burst(&mut nodes);
+    nodes.cluster.crash(1);
+    finish(calls).unwrap();
+    nodes.assert_scan(&client);
+}
+
+#[test]
 fn policy_splits_spreads_and_merges_ranges_under_writes() {
     let mut policy = Policy::default();
     (policy.range_bytes_max, policy.range_load_max) = (1_000, u64::MAX);

@@ -2,20 +2,23 @@
 
 mod recovery;
 mod routes;
+mod sessions;
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
-use logdrive::api::{Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, Session};
+use futures_lite::FutureExt;
+use futures_timer::Delay;
+use logdrive::api::{Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, SessionCall};
 use logdrive::runtime::GroupClient;
 use logdrive::{GroupId, NodeId};
 use serde::de::DeserializeOwned;
 
 pub use self::recovery::MendError;
 use self::routes::{Route, Routes};
+use self::sessions::{Sessions, Turn};
 use crate::command::{Command, Reply};
 use crate::keys::{Key, Keys};
 use crate::probe::{Probe, Probed};
@@ -33,8 +36,6 @@ const LOOK_UP_MAX: Duration = Duration::from_millis(500);
 const LOOK_UP_PAUSE: Duration = Duration::from_secs(5);
 /// How many ranges one look-up brings.
 const LOOKED_UP: usize = 16;
-/// The most idle sessions. Further ones are dropped, and expire.
-const SESSIONS_MAX: usize = 1 << 16;
 
 /// A client that finds the range of a key, remembers it, and follows splits, merges and moves. Get one from
 /// [`CatalogService::client`]. It works from any thread and any async runtime, and its clones share one cache.
@@ -49,8 +50,7 @@ struct Shared {
     service: CatalogService,
     /// Every request reads it, and each thread locks only its own shard for that.
     routes: ShardedLock<Routes>,
-    /// Idle sessions, by their group and id.
-    sessions: Mutex<BTreeMap<(u64, u64), Session>>,
+    sessions: Sessions,
     looks_up_from: Mutex<Instant>,
 }
 
@@ -62,7 +62,7 @@ impl CatalogService {
             return Err(Error::Unsupported { method: "key_range" });
         }
         let (routes, sessions, looks_up_from) =
-            (ShardedLock::default(), Mutex::default(), Mutex::new(any.now()));
+            (ShardedLock::default(), Sessions::default(), Mutex::new(any.now()));
         Ok(RangeClient(Arc::new(Shared { any, service: self.clone(), routes, sessions, looks_up_from })))
     }
 }
@@ -202,12 +202,13 @@ impl KeyClient<'_> {
         self.call(&Request::write(payload), deadline, false).await
     }
 
-    /// Proposes a payload, and retries through the loss of a leader until it has executed exactly once. The client keeps the sessions that
-    /// this takes: one for each concurrent call to a range.
+    /// Proposes a payload, and retries through the loss of a leader until it has executed exactly once. A client and its clones have up to
+    /// 1,024 of these in flight for each range, in 16 sessions. Further calls wait their turn, until their deadline.
     pub async fn propose_once_by(self, payload: Vec<u8>, deadline: Instant) -> Result<Answer, CallError> {
         loop {
-            let (group, mut session) = self.session(deadline).await?;
-            let call = session.next_call().expect("an idle session has no unanswered command");
+            let group = self.client.route(self.key, None, deadline).await.group;
+            let mut turn = self.client.0.sessions.queue(group);
+            let call = self.number(&mut turn, GroupId(group), deadline).await?;
             match self.call(&Request::in_session(call, payload.clone()), deadline, true).await {
                 // It has expired, or was opened after the key had left its group.
                 Err(CallError {
@@ -216,21 +217,11 @@ impl KeyClient<'_> {
                     group: asked,
                     ..
                 }) if self.client.now() < deadline => {
-                    if asked.0 != group {
-                        self.locate(deadline).await?;
+                    if asked.0 == group || self.locate(deadline).await?.group == group {
+                        turn.forget(call.session);
                     }
                 }
-                Err(failure) => return Err(failure),
-                Ok(answer) => {
-                    session.answered(call);
-                    let mut sessions = lock(&self.client.0.sessions);
-                    // A merge usually ends the younger group.
-                    if sessions.len() >= SESSIONS_MAX {
-                        sessions.pop_last();
-                    }
-                    sessions.insert((answer.group.0, session.id()), session);
-                    return Ok(answer);
-                }
+                result => return result,
             }
         }
     }
@@ -250,17 +241,23 @@ impl KeyClient<'_> {
         self.locate(deadline).await.map(|route| self.client.group(&route))
     }
 
-    async fn session(self, deadline: Instant) -> Result<(u64, Session), CallError> {
-        let route = self.client.route(self.key, None, deadline).await;
-        let idle = lock(&self.client.0.sessions)
-            .extract_if((route.group, 0)..=(route.group, u64::MAX), |_, _| true)
-            .next();
-        if let Some((_, session)) = idle {
-            return Ok((route.group, session));
+    /// Waits for a command's number in a session with `group`, and opens one if that is its turn.
+    async fn number(
+        self,
+        turn: &mut Turn<'_>,
+        group: GroupId,
+        deadline: Instant,
+    ) -> Result<SessionCall, CallError> {
+        // The timer is made only if the call has to wait.
+        let time_out = async {
+            Delay::new(deadline.saturating_duration_since(self.client.now())).await;
+            Err(CallError::new(group, Error::Unavailable))
+        };
+        if let Some(call) = async { Ok(turn.wait().await) }.or(time_out).await? {
+            return Ok(call);
         }
         let answer = self.send(&Request::open_session(), deadline, true).await?.1;
-        let session = answer.session().ok_or(CallError::new(answer.group, Error::SessionFormat))?;
-        Ok((answer.group.0, session))
+        Ok(turn.on_opened(answer.session().ok_or(CallError::new(answer.group, Error::SessionFormat))?))
     }
 
     /// Asks the groups themselves which of them has the key.
