@@ -570,3 +570,18 @@ fn held_feed_of_a_child_keeps_its_first_entry_through_restarts() {
         }
     }
 }
+
+#[test]
+fn merged_group_that_waits_for_a_feed_keeps_a_node_only_if_it_needs_its_vote() {
+    let mut cluster = halves(in_memory(3));
+    hold(&mut cluster, LogIndex(1));
+    let keeps =
+        |cluster: &mut Cluster| cluster.core(1).groups_with_member(NodeId(3)).any(|id| id == GroupId(11));
+    assert!(keeps(&mut cluster));
+    cluster.must_operate(10, merge(11));
+    cluster.run_for(ms(1_000));
+    assert!(cluster.hosts(11).contains(&1) && !keeps(&mut cluster));
+    cluster.kill(2);
+    cluster.run_for(ms(3_000));
+    assert!(keeps(&mut cluster));
+}

@@ -99,6 +99,8 @@ struct Led {
     gauge: Option<Gauge>,
     /// Its entry in `Reporter::due`.
     due: Moment,
+    /// It is over the policy's limit, and has no key to split at.
+    is_unsplittable: bool,
 }
 
 #[derive(Debug)]
@@ -163,7 +165,10 @@ impl Reporter {
         let gauge = kept.map_or_else(|| Gauge::new(self.node, sample), |kept| Gauge { last: sample, ..kept });
         let due = self.policy.as_ref().map_or(Moment::NEVER, |policy| sample.at.after(policy.interval));
         self.due.extend((self.policy.is_some() && report.is_settled).then_some((due, group)));
-        self.led.insert(group, Led { report, gauge: self.policy.is_some().then_some(gauge), due });
+        self.led.insert(
+            group,
+            Led { report, gauge: self.policy.is_some().then_some(gauge), due, is_unsplittable: false },
+        );
         self.changed.insert(group);
     }
 
@@ -197,12 +202,25 @@ impl Reporter {
     ) {
         // A group that has changed meanwhile is due at another time.
         let led = self.led.get_mut(&group).filter(|led| led.due == Moment::NEVER);
-        let (Some(Led { report, gauge: Some(gauge), due }), Some(policy)) = (led, &self.policy) else {
+        let (Some(Led { report, gauge: Some(gauge), due, is_unsplittable }), Some(policy)) =
+            (led, &self.policy)
+        else {
             return;
         };
         *due = now.after(policy.interval);
         self.due.insert((*due, group));
-        let split_key = split_key.filter(|key| report.record.range().is_some_and(|keys| keys.splits_at(key)));
+        let (has_answered, keys) = (split_key.is_some(), report.record.range());
+        let split_key = split_key.filter(|key| keys.as_ref().is_some_and(|keys| keys.splits_at(key)));
+        let bytes = sample.map_or(0, |sample| sample.bytes);
+        let is_stuck = bytes > policy.range_bytes_max && has_answered && split_key.is_none();
+        if !std::mem::replace(is_unsplittable, is_stuck) && is_stuck {
+            tracing::warn!(
+                group,
+                bytes,
+                "the range is over the policy's limit, but cannot split: `split_key` returns none, or one that equals the range's start in \
+                 its first 240 bytes. Give the keys shorter common prefixes"
+            );
+        }
         if sample.is_some_and(|sample| gauge.measure(policy, sample, split_key, report.merges)) {
             self.drifted.insert(group);
         }

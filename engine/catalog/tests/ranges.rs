@@ -178,3 +178,32 @@ fn policy_takes_the_preference_from_a_drained_node() {
     });
     assert_ne!(leader, 3);
 }
+
+#[test]
+fn drained_node_loses_its_ranges_without_a_policy_even_if_it_is_down() {
+    let mut nodes = Nodes::start(false, None);
+    nodes.split(1, "m");
+    nodes.submit(|request| _ = request.draining.insert(3, true)).unwrap();
+    nodes.await_ranges("the drain", |ranges| ranges.iter().all(|range| range.voters == [1, 2, 4]));
+    eventually("the catalog follows", || {
+        let voters = &nodes.services[&1].directory().overview.clone()?.voters;
+        (*voters == [1, 2, 4]).then_some(())
+    });
+    nodes.cluster.crash(2);
+    eventually("another drain", || {
+        nodes.submit(|request| request.draining.extend([(2, true), (3, false)])).ok()
+    });
+    nodes.await_ranges("that drain", |ranges| ranges.iter().all(|range| range.voters == [1, 3, 4]));
+    nodes.write(&nodes.client(1), '+', "x");
+}
+
+#[test]
+fn policy_takes_the_voters_beyond_the_requested_number() {
+    let mut policy = Policy::default();
+    policy.interval = Duration::from_millis(100);
+    let nodes = Nodes::run(logdrive_testkit::threads::Cluster::new(5, 1, 1), false, Some(policy));
+    nodes.await_ranges("the first range", |ranges| ranges[0].voters.len() == 5);
+    nodes.split(1, "m");
+    eventually("the request", || nodes.submit(|request| request.replicas = Some(3)).ok());
+    nodes.await_ranges("three voters", |ranges| ranges.iter().all(|range| range.voters.len() == 3));
+}

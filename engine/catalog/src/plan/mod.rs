@@ -2,7 +2,7 @@
 //!
 //! - On request, [`plan`] gives all the moves that spread replicas and leaders evenly by their number (`layout`).
 //! - Under a policy, `round` gives the next few splits, merges and moves by size and load (`draft`, `balance`). `schedule` decides when.
-//!   With only `replace_after`, a round just restores the replicas of lost nodes.
+//!   Without one, a round just restores the replicas of lost nodes, and takes key ranges off draining ones.
 
 mod balance;
 mod draft;

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::balance::balance;
 use super::draft::{Draft, Figure, Host, Situation, size};
+use super::sites::{Goal, Sites};
 use crate::CATALOG_GROUPS;
 use crate::command::Step;
 use crate::operation::{Change, Phase};
@@ -26,12 +27,15 @@ pub(crate) struct Round {
     pub(crate) is_balancing: [bool; 2],
     /// Many nodes are missing at once, so none was given up.
     pub(crate) is_outage: bool,
+    /// Why the replicas of a draining node have nowhere to go.
+    pub(crate) drain_obstacle: Option<String>,
 }
 
 pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
     let is_outage = is_outage(catalog, situation);
-    let situation =
-        &Situation { lost: if is_outage { [].into() } else { situation.lost.clone() }, ..situation.clone() };
+    let mut lost = situation.lost.clone();
+    lost.extend(draining(catalog).filter(|node| situation.down.contains(node)));
+    let situation = &Situation { lost: if is_outage { [].into() } else { lost }, ..situation.clone() };
     let mut draft = Draft::new(catalog, situation);
     // Unless an operator has placed it, the catalog's own group follows group 1.
     if let Some((&group, record)) = catalog.groups.range(CATALOG_GROUPS).next_back()
@@ -40,7 +44,7 @@ pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
     {
         restore(&mut draft, group, record, None);
     }
-    if situation.only_replaces && situation.lost.is_empty() {
+    if situation.only_replaces && situation.lost.is_empty() && draining(catalog).next().is_none() {
         return Round { is_outage, ..Round::default() };
     }
     let replicas = (!situation.only_replaces).then(|| catalog.indexed_replicas().into());
@@ -62,29 +66,46 @@ pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
         steps: draft.steps,
         is_balancing,
         is_outage,
+        drain_obstacle: drain_obstacle(catalog, situation),
         cursor: groups.next().map_or(0, |(group, _)| *group),
     }
+}
+
+/// The draining nodes that still have key ranges. With hash slots, the operator's command plans the moves.
+fn draining(catalog: &Catalog) -> impl Iterator<Item = u32> {
+    let draining = catalog.nodes.iter().filter(|(_, node)| node.draining && catalog.has_keys);
+    draining.map(|(node, _)| *node).filter(|node| has_replicas(catalog, *node))
+}
+
+fn has_replicas(catalog: &Catalog, node: u32) -> bool {
+    catalog.index().nodes.get(&node).is_some_and(|share| !share.bytes.groups.is_empty())
+}
+
+fn drain_obstacle(catalog: &Catalog, situation: &Situation) -> Option<String> {
+    let (node, goal) =
+        (draining(catalog).next()?, Goal { down: situation.down.clone(), allows_zone_majority: true });
+    let why = Sites::of(catalog, &goal, catalog.indexed_replicas().into()).err()?;
+    Some(format!("node {node} cannot be drained: {why}"))
 }
 
 /// Whether several nodes are missing, and at least a third of all. That is more likely a failed switch or zone than so many dead machines,
 /// and their data would overload the rest. A node that is down without replicas is not missed.
 fn is_outage(catalog: &Catalog, Situation { down, .. }: &Situation) -> bool {
-    let has_replicas =
-        |node: &&u32| catalog.index().nodes.get(node).is_some_and(|share| !share.bytes.groups.is_empty());
-    let missing = down.iter().filter(has_replicas).count();
+    let missing = down.iter().filter(|node| has_replicas(catalog, **node)).count();
     let up = catalog.nodes.keys().filter(|node| !down.contains(node)).count();
     missing > 1 && 2 * missing >= up
 }
 
-/// Replaces the voters that are lost. Given the wanted number of `replicas`, it also replaces those that are draining or too many in their
-/// zone, and adds those that are missing. The group must have its quorum, and every voter is up afterwards.
+/// Replaces the voters that are lost, or draining key ranges. Given the wanted number of `replicas`, it also replaces those that are draining
+/// or too many in their zone, and adds those that are missing. A key range loses those beyond a number that was set. The group must have its quorum, and every voter is up afterwards.
 fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: Option<usize>) -> Option<()> {
     let (Situation { down, lost, .. }, before) = (draft.situation, &record.voters);
     let stays = |at: usize| match replicas {
         Some(_) => draft.fits(before[..at].iter().copied(), before[at]),
-        None => !lost.contains(&before[at]),
+        None => !lost.contains(&before[at]) && draining(draft.catalog).all(|node| node != before[at]),
     };
-    let replicas = replicas.unwrap_or(0).max(before.len());
+    let may_shrink = draft.catalog.has_keys && draft.catalog.replicas.is_some();
+    let replicas = replicas.filter(|replicas| may_shrink || *replicas > before.len()).unwrap_or(before.len());
     let absent = before.iter().filter(|node| down.contains(node));
     if draft.moves_left == 0
         || (before.len() == replicas && (0..before.len()).all(stays))
@@ -100,8 +121,16 @@ fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: Op
             format!("the zone of node {node} has too many of its voters")
         }
         Some(node) => format!("node {node} is draining or was removed"),
+        None if replicas < before.len() => format!("it has {} voters instead of {replicas}", before.len()),
         None => format!("it has {} of {replicas} voters", before.len()),
     };
+    // The leader stays, and the fullest nodes go.
+    let rank = |node: &u32| {
+        let host = draft.hosts.get(node).filter(|_| record.leader() != Some(*node));
+        host.map(|host| (host.share(Figure::Bytes) as u64, host.replicas))
+    };
+    voters.sort_by_key(rank);
+    voters.truncate(replicas);
     while voters.len() < replicas {
         let able = draft.hosts.iter().filter(|(node, _)| {
             !voters.contains(node)

@@ -30,6 +30,7 @@ pub(crate) struct Schedule {
     down_since: BTreeMap<u32, Moment>,
     /// The last round found many nodes missing. No node's time runs meanwhile, so that they may return one by one.
     is_outage: bool,
+    drain_obstacle: Option<String>,
     avoided_until: BTreeMap<u64, Moment>,
     /// By upper group: how many merges have failed, and when to try again. Some can never succeed, so each failure doubles the pause.
     failed_merges: BTreeMap<u64, (u32, Moment)>,
@@ -46,6 +47,7 @@ impl Schedule {
             situation: Situation { policy, only_replaces, configured, ..Situation::default() },
             replace_after,
             is_outage: false,
+            drain_obstacle: None,
             down_since: BTreeMap::new(),
             avoided_until: BTreeMap::new(),
             failed_merges: BTreeMap::new(),
@@ -119,7 +121,12 @@ impl Schedule {
         if round.is_outage && !self.is_outage {
             tracing::warn!(down = ?self.situation.down, "too many nodes are missing: their replicas stay where they are");
         }
-        self.is_outage = round.is_outage;
+        if let Some(why) =
+            round.drain_obstacle.as_ref().filter(|_| round.drain_obstacle != self.drain_obstacle)
+        {
+            tracing::warn!("{why}. Add a node, lower `replicas`, or end the drain");
+        }
+        (self.is_outage, self.drain_obstacle) = (round.is_outage, round.drain_obstacle.clone());
         (self.situation.cursor, self.situation.is_balancing) = (round.cursor, round.is_balancing);
     }
 }

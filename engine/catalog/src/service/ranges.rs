@@ -59,7 +59,9 @@ impl Ranges {
     /// Takes a new state of the catalog that this node leads.
     pub(super) fn on_catalog(&mut self, catalog: &Catalog) {
         let options = &self.shared.options;
-        if let Some(patience) = options.patience().filter(|_| catalog.queues_splits) {
+        if let Some(patience) =
+            options.patience().or(options.has_keys.then_some(Duration::MAX)).filter(|_| catalog.queues_splits)
+        {
             let new = || Schedule::new(options.policy.clone(), patience, options.groups);
             self.schedule.get_or_insert_with(new).on_catalog(self.host.now(), catalog);
         }

@@ -100,6 +100,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Adds the groups that this core leads to `led`. Also adds those that have `member`, or are about to, to `with_member`.
     pub fn led_groups(&self, member: NodeId, led: &mut Vec<GroupId>, with_member: &mut Vec<GroupId>) {
+        let heard = heard_nodes(&self.inner.parts);
         for (id, group) in self
             .inner
             .parts
@@ -110,7 +111,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             .filter(|(_, group)| group.serves())
         {
             led.push(*id);
-            if has_member(group, member) {
+            if has_member(group, member, &heard) {
                 with_member.push(*id);
             }
         }
@@ -118,10 +119,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// The groups that have `member`, as far as this core knows. It learns late about groups that others lead.
     pub fn groups_with_member(&self, member: NodeId) -> impl Iterator<Item = GroupId> {
+        let heard = heard_nodes(&self.inner.parts);
         let groups = self.inner.parts.groups.ids().iter().zip(self.inner.rafts.iter());
         groups
             .filter(move |(id, group)| {
-                !is_system_group(**id) && group.is_member() && has_member(group, member)
+                !is_system_group(**id) && group.is_member() && has_member(group, member, &heard)
             })
             .map(|(id, _)| *id)
     }
@@ -423,7 +425,13 @@ pub(super) fn group_summary(rafts: &[Group], groups: &Groups, at: usize, heard: 
 }
 
 /// Whether a group has a node as a member, or is about to.
-fn has_member(group: &Group, member: NodeId) -> bool {
+/// A merged group only waits for its feeds, and does not count while the other voters that are `heard` can end it.
+fn has_member(group: &Group, member: NodeId, heard: &[NodeId]) -> bool {
+    let last = group.committed_membership().1;
+    let others = last.voters().iter().filter(|node| **node != member && heard.contains(node));
+    if last.merged_into().is_some() && 2 * others.count() > last.voters().len() {
+        return false;
+    }
     let named = |membership: &Membership| membership.members().any(|node| node == member);
-    named(group.membership()) || named(group.committed_membership().1)
+    named(group.membership()) || named(last)
 }
