@@ -55,6 +55,8 @@ pub struct Standing {
     pub invitation: History,
     /// It has heard of a later history in which it has no part.
     pub is_left_out: bool,
+    /// It was created to join, and has met only other such nodes. So it is still blank.
+    pub knows_only_joiners: bool,
 }
 
 /// What a node says in a handshake.
@@ -75,7 +77,7 @@ pub enum Meeting {
     Accept,
     /// Accept it, once this is durable.
     Become(Standing),
-    /// One of them is blank, and the other cannot take it into the cluster.
+    /// One of them is blank, and the other was left out.
     NotYet,
     /// Refuse it, and tell it that it was left out.
     PeerLeftOut,
@@ -86,7 +88,7 @@ pub enum Meeting {
 }
 
 impl Standing {
-    /// `is_unconnected`: the node was created to join, and has never accepted a peer.
+    /// `is_unconnected`: the node was created to join, and has never accepted a member.
     pub fn claim(&self, is_unconnected: bool) -> Claim {
         Claim {
             recoveries: self.history.recoveries.clone(),
@@ -106,8 +108,10 @@ impl Standing {
     pub fn meet(&self, is_unconnected: bool, peer: NodeId, claim: &Claim) -> Meeting {
         let theirs = History { recoveries: claim.recoveries.clone(), ..History::default() };
         let (own_id, is_blank) = (self.history.id(), self.claim(is_unconnected).is_blank);
-        if is_blank && (claim.is_blank || claim.is_left_out) || (claim.is_blank && self.is_left_out) {
+        if (is_blank && claim.is_left_out) || (claim.is_blank && self.is_left_out) {
             Meeting::NotYet
+        } else if is_blank && theirs.id() == 0 && self.knows_only_joiners != claim.is_blank {
+            Meeting::Become(Standing { knows_only_joiners: claim.is_blank, ..self.clone() })
         } else if theirs.id() == own_id && claim.is_left_out && !self.is_left_out {
             Meeting::Become(Standing { is_left_out: true, ..self.clone() })
         } else if theirs.id() == own_id || claim.is_blank || (own_id != 0 && claim.invited == own_id) {
@@ -137,18 +141,19 @@ impl Standing {
         is_ours && !is_news
     }
 
-    /// A byte that is 1 if it was left out, then the history and the invitation. Each is three lists: a count (u32), and ids (u64).
+    /// A byte of flags (1: left out; 2: knows only joiners), then the history and the invitation. Each is three lists: a count (u32), and ids (u64).
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![self.is_left_out.into()];
+        let mut out = vec![u8::from(self.is_left_out) | u8::from(self.knows_only_joiners) << 1];
         [&self.history, &self.invitation].into_iter().for_each(|history| history.encode(&mut out));
         out
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Standing> {
         let mut from = Reader::new(bytes);
-        let is_left_out = from.bytes(1)? != [0];
+        let flags = from.u8()?;
+        let (is_left_out, knows_only_joiners) = (flags & 1 != 0, flags & 2 != 0);
         let (history, invitation) = (History::decode(&mut from)?, History::decode(&mut from)?);
-        (from.left() == 0).then_some(Standing { history, invitation, is_left_out })
+        (from.left() == 0).then_some(Standing { history, invitation, is_left_out, knows_only_joiners })
     }
 }
 
@@ -234,9 +239,21 @@ mod tests {
         assert_eq!(blank.meet(true, NodeId(1), &member.claim(false)), Meeting::Become(joined));
         assert_eq!(member.meet(false, NodeId(4), &blank.claim(true)), Meeting::Accept);
         let left_out = Standing { is_left_out: true, ..Standing::default() };
-        for claim in [blank.claim(true), left_out.claim(false)] {
-            assert_eq!(blank.meet(true, NodeId(5), &claim), Meeting::NotYet);
-        }
+        assert_eq!(blank.meet(true, NodeId(5), &left_out.claim(false)), Meeting::NotYet);
+    }
+
+    #[test]
+    fn nodes_that_join_together_connect_and_stay_blank() {
+        let (blank, paired) =
+            (Standing::default(), Standing { knows_only_joiners: true, ..Standing::default() });
+        assert_eq!(blank.meet(true, NodeId(5), &blank.claim(true)), Meeting::Become(paired.clone()));
+        assert_eq!(paired.meet(true, NodeId(5), &blank.claim(true)), Meeting::Accept);
+        assert_eq!(paired.meet(true, NodeId(1), &blank.claim(false)), Meeting::Become(blank));
+        let joined = Standing {
+            history: History { recoveries: vec![5], ..History::default() },
+            ..Standing::default()
+        };
+        assert_eq!(paired.meet(true, NodeId(1), &node(&[5]).claim(false)), Meeting::Become(joined));
     }
 
     #[test]
@@ -246,7 +263,12 @@ mod tests {
 
     #[test]
     fn standing_round_trips_and_truncated_one_is_refused() {
-        let standing = Standing { history: history(&[5]), invitation: history(&[5, 6]), is_left_out: true };
+        let standing = Standing {
+            invitation: history(&[5, 6]),
+            is_left_out: true,
+            knows_only_joiners: true,
+            ..node(&[5])
+        };
         let bytes = standing.encode();
         assert!((0..bytes.len()).all(|len| Standing::decode(&bytes[..len]).is_none()));
         assert_eq!(Standing::decode(&bytes), Some(standing));

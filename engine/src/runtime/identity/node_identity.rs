@@ -1,6 +1,6 @@
 //! This node's side of a handshake: what it says about itself, and what it knows and saves about its peers.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
@@ -21,6 +21,8 @@ pub(crate) struct NodeIdentity {
     pub(super) identity: Identity,
     /// Each core's boot names and log ends. Set before the first handshake.
     pub(super) names: OnceLock<Vec<BootNames>>,
+    /// The start has found replicas of dynamic groups, which a cluster of only joined nodes may have.
+    pub(crate) has_groups: AtomicBool,
     pub(super) cores: u16,
     pub(super) known_nodes: Arc<KnownNodes>,
     pub(crate) peers: Arc<SharedPeers>,
@@ -115,10 +117,12 @@ impl NodeIdentity {
         self.known.standing().keeps(peer, claim)
     }
 
-    /// Whether this node was created to join, and has never accepted a peer.
+    /// Whether this node was created to join, and has never accepted a member.
     pub(crate) fn is_unconnected(&self) -> bool {
+        let knows_only_joiners =
+            self.known.standing().knows_only_joiners && !self.has_groups.load(Ordering::Acquire);
         self.lineage() == Lineage::Joined
-            && self.peers.lock().is_empty()
+            && (self.peers.lock().is_empty() || knows_only_joiners)
             && !self.known.was_copy.load(Ordering::Acquire)
     }
 

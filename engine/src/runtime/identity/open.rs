@@ -72,8 +72,16 @@ pub(crate) fn open(
     let known_nodes = Arc::new(KnownNodes::new(&settings.nodes, &saved_nodes));
     let level = known.level.clone();
     let (cores, names) = (settings.cores, OnceLock::new());
-    let memory =
-        NodeIdentity { identity, names, cores, known_nodes: known_nodes.clone(), peers, known, requests };
+    let memory = NodeIdentity {
+        identity,
+        names,
+        has_groups: false.into(),
+        cores,
+        known_nodes: known_nodes.clone(),
+        peers,
+        known,
+        requests,
+    };
     Ok(OpenedNode { identity, memory, writer, locations, groups, dirs, known_nodes, level, is_copy })
 }
 

@@ -240,6 +240,8 @@ impl Engine {
         let watchdog = watchdog.map_err(|error| StartError::Executor { core: 0, error })?;
         let cores = starting.await_open()?;
         let (ends, files) = cores.iter().map(|it| (it.end, core_files(&node, it.core, &it.ledgers))).unzip();
+        let has_groups = !node.registry.hosted().is_empty();
+        authenticator.identity.has_groups.store(has_groups, std::sync::atomic::Ordering::Release);
         // This must precede every log write and handshake of this boot.
         authenticator.identity.begin(writer.begin_logs(ends, files)?);
         let files = FileWatch::start(
