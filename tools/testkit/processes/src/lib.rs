@@ -8,12 +8,13 @@ mod client;
 pub mod commands;
 mod mounted;
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::time::Duration;
 
 use logdrive_testkit_base::child::Running;
@@ -34,9 +35,15 @@ static CLUSTER_ENDED: Condvar = Condvar::new();
 struct Permit;
 
 impl Permit {
-    fn acquire() -> Permit {
-        *CLUSTER_ENDED.wait_while(CLUSTERS.lock().unwrap(), |count| *count >= CLUSTERS_MAX).unwrap() += 1;
-        Permit
+    /// A thread's clusters share one. Tests that each waited for a second would wait for ever.
+    fn acquire() -> Arc<Permit> {
+        thread_local!(static HELD: RefCell<Weak<Permit>> = const { RefCell::new(Weak::new()) });
+        HELD.with_borrow(Weak::upgrade).unwrap_or_else(|| {
+            *CLUSTER_ENDED.wait_while(CLUSTERS.lock().unwrap(), |count| *count >= CLUSTERS_MAX).unwrap() += 1;
+            let permit = Arc::new(Permit);
+            HELD.set(Arc::downgrade(&permit));
+            permit
+        })
     }
 }
 
@@ -318,7 +325,7 @@ impl Cluster {
 
     /// The directories and files of a cluster, nothing started.
     pub fn prepare(shape: Shape) -> Cluster {
-        Cluster::prepare_with(shape, Arc::new(Permit::acquire()))
+        Cluster::prepare_with(shape, Permit::acquire())
     }
 
     /// Prepares another cluster of this shape, for a test that runs several at a time. Together they count as one.

@@ -47,6 +47,7 @@ const IN_BOTH: &[Kind] = &[
     kind("nodes", "nodes", Layout::NodeFile),
     kind("peers", "peers", Layout::NodeFile).busy(),
     kind("ends", "ends", Layout::NodeFile),
+    kind("times", "times", Layout::NodeFile).expendable(),
     kind("spare-identity", "identity.new", Layout::Opaque).expendable(),
     kind("spare-nodes", "nodes.new", Layout::Opaque).expendable(),
     kind("spare-peers", "peers.new", Layout::Opaque).expendable(),
