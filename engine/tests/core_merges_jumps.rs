@@ -108,6 +108,19 @@ fn busy_group_is_absorbed_without_an_entry_for_each_of_its_writes() {
 }
 
 #[test]
+fn groups_that_want_to_absorb_each_other_do_not_jump_in_turns() {
+    let [setup, _] = both_stores();
+    let mut cluster = far_apart(setup);
+    let (leader, right_end) = (cluster.leading(11).unwrap(), last(&cluster, 1, 11));
+    cluster.begin(leader, 11, merge(10));
+    begin_merge(&mut cluster);
+    cluster.run_for(ms(10_000));
+    assert!(last(&cluster, 1, 10) < right_end.plus(2 << 20));
+    assert_eq!(cluster.intent(1, 10), None);
+    cluster.put(10, 2);
+}
+
+#[test]
 fn group_refuses_writes_and_holds_until_it_has_jumped() {
     for mut cluster in both_stores().map(far_apart) {
         let (leader, merging) = begin_merge(&mut cluster);

@@ -28,7 +28,7 @@ fn seeds_with_configured_groups_reach_their_cases() {
         ),
         // A start keeps a stream scattered past a complete rewrite. No known seed reaches "rewrites of a scattered stream cut short".
         (
-            "--seed 67330381 --profile disk --ticks 1500 --nodes 3 --cores 1 --backups --links-on-demand --comparisons --levels 6,7",
+            "--seed 67330381 --profile disk --ticks 1500 --nodes 3 --cores 1 --links-on-demand --comparisons --levels 6,7",
             &["streams scattered past a complete rewrite"],
         ),
         // A returning node installs hundreds of snapshots, which must leave reclaim room to work in. This case has no mark of its own.
@@ -94,12 +94,12 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A learner has the longest log, and a voter needs its vote.
         (
-            "--seed 67100627 --profile swarm --ticks 1500 --dynamic-groups --machine kv --backups --levels 5,6,7",
+            "--seed 67322461 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
             &["learners with the longest log in an election"],
         ),
         // A leader's pulse is late once, and its group does not step when it comes.
         (
-            "--seed 67100252 --profile network --ticks 1500 --on-disk --machine kv --merges --backups --levels 7",
+            "--seed 67321153 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
             &["leaders heard again without a step"],
         ),
         // A split is called off. `core_splits` in `engine` does that in a parent that has stopped.
@@ -114,12 +114,12 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A killed backup releases the snapshot of a removed group.
         (
-            "--seed 67311076 --profile disk --ticks 1000 --dynamic-groups --nodes 3 --cores 1 --programs --backups --levels 7",
+            "--seed 68123297 --profile membership --ticks 600 --nodes 4 --cores 1 --merges --backups --levels 7",
             &["waits for the lease of a killed backup"],
         ),
         // A backup does not keep damaged entries from being cut.
         (
-            "--seed 66100284 --profile default --ticks 1500 --on-disk --machine kv --merges --backups --levels 7",
+            "--seed 66100284 --profile default --ticks 1500 --on-disk --machine kv --backups --comparisons --levels 7",
             &["damage below a snapshot during backups"],
         ),
         // A session's timed command reaches a node that does not have its group.
@@ -145,7 +145,7 @@ fn seeds_with_merges_reach_their_cases() {
     reach(&[
         // A group has given up all the keys that it began with, and outlasts a recovery.
         (
-            "--seed 66201184 --profile scale --ticks 1000 --on-disk --merges --auto-timing --recover --links-on-demand --comparisons --levels 7",
+            "--seed 68100414 --profile scale --ticks 1000 --on-disk --cores 1 --merges --recover --levels 7",
             &["recovered groups without their first keys"],
         ),
         // A member lags in a group that was absorbed, and that a program still holds.

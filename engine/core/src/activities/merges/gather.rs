@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use logdrive_shard::{CONSUMERS_MAX, Consumer, Group, GroupId, LogIndex, SESSION_HEADER_MAX};
+use logdrive_shard::{CONSUMERS_MAX, Consumer, Group, GroupId, Intent, LogIndex, SESSION_HEADER_MAX};
 
 use super::handler::MergeHandler;
 use super::watches::{FREEZE_LEAD_MAX, OTHER_HISTORY_LEAD_MIN, obstacle};
@@ -77,6 +77,10 @@ impl MergeHandler<'_> {
                 step.jump = Some(JumpPlan::OnTrial);
             }
             match step.jump {
+                // It has frozen, so it is close.
+                Some(_)
+                    if matches!(seen.committed.1.intent(), Some(Intent::Freeze { .. }))
+                        && entries <= FREEZE_LEAD_MAX => {}
                 Some(JumpPlan::OnTrial) => return Ok(false),
                 Some(JumpPlan::Ready) => {
                     self.maybe_jump(slot, right, (&left, &seen));
@@ -105,16 +109,20 @@ impl MergeHandler<'_> {
 
     fn is_worth_a_jump(&mut self, slot: u32, entries: u64, state_bytes: u64) -> bool {
         let raft = &self.rafts[slot as usize];
-        let has_just_jumped = raft.membership_index() < raft.first_index();
+        // A right group that outruns a jump must not keep this one closed with the next.
+        let may_have_jumped =
+            raft.membership_index() < raft.first_index() && entries <= OTHER_HISTORY_LEAD_MIN;
         self.parts.level >= levels::JUMPS
-            && (entries > JUMP_LEAD_MIN + state_bytes / ENTRY_BYTES
-                || (!has_just_jumped && self.parts.log.strikes(EARLY_JUMP)))
+            && !may_have_jumped
+            && (entries > JUMP_LEAD_MIN + state_bytes / ENTRY_BYTES || self.parts.log.strikes(EARLY_JUMP))
     }
 
     /// Appends the entry of a jump if this node could finish that. Otherwise a later poll tries again, until the merge has stalled.
     fn maybe_jump(&mut self, slot: u32, right: GroupId, (left, seen): (&Sighting, &Sighting)) {
         let file_bytes = self.snapshots.groups[slot as usize].next_file_bytes(left.state_bytes);
-        if self.snapshots.store.available_bytes() > file_bytes
+        // Two groups that want to absorb each other would take turns for ever.
+        if seen.committed.1.intent().is_none()
+            && self.snapshots.store.available_bytes() > file_bytes
             && !self.parts.problems.has_snapshot_failed(slot)
             && self.parts.stops.failure(slot).is_none()
             && !self.parts.peers.has_full_member(&self.rafts[slot as usize])
