@@ -23,7 +23,7 @@ use crate::output::ReportOutputArgs;
 #[command(name = "run", args_override_self = true)]
 pub(crate) struct RunArgs {
     /// Measure what a program with the library's defaults gets: --state 1GiB --client any --executor glommio --pin off --turns 3,
-    /// unless you give other values. A last round measures the engine alone.
+    /// unless you give other values. A last round measures the engine alone, without --set.
     #[arg(long)]
     pub(crate) library: bool,
     /// Seconds to measure (default: 10; with --limit, 3 for each rate; with --turns, at most 1800).

@@ -127,6 +127,8 @@ pub(super) fn preload(
 struct Writes {
     in_flight: VecDeque<(GroupCall, GroupClient, Request)>,
     retries: u32,
+    /// The number of calls in flight that began before the last pause. If they fail, they have waited already.
+    paused: usize,
     totals: RunTotals,
 }
 
@@ -139,14 +141,19 @@ impl Writes {
         while self.in_flight.len() > count
             && let Some((call, client, request)) = self.in_flight.pop_front()
         {
-            let start = clock::now_nanos();
+            let (start, has_paused) = (clock::now_nanos(), self.paused > 0);
+            self.paused = self.paused.saturating_sub(1);
             match block_on(call) {
                 Ok(_) => self.totals.acknowledged += 1,
                 Err(failure) => {
                     self.retries += 1;
                     let has_hope = self.retries <= RETRIES_MAX && clock::since(start) < PATIENCE / 2;
                     let pause = self.totals.refused.count(failure.error).ok().filter(|_| has_hope);
-                    std::thread::sleep(pause.with_context(|| format!("cannot load the keys: {failure}"))?);
+                    let pause = pause.with_context(|| format!("cannot load the keys: {failure}"))?;
+                    if !has_paused {
+                        std::thread::sleep(pause);
+                        self.paused = self.in_flight.len();
+                    }
                     self.start(client, request);
                 }
             }
