@@ -46,6 +46,7 @@ pub(crate) fn to_json(backup: &BackupInfo) -> Value {
         "bytes": backup.bytes,
         "completeness": backup.completeness,
         "lacks": backup.lacks,
+        "left_out": backup.is_left_out,
         "recoveries": Vec::from_iter(backup.recoveries.iter().map(|id| format!("{id:x}"))),
     })
 }

@@ -157,6 +157,7 @@ fn table(found: &[BackupInfo]) -> String {
             _ => "yes, by lineage",
         };
         let recovery = backup.recoveries.last().map_or_else(|| "-".to_owned(), |id| format!("{id:x}"));
+        let recovery = recovery + if backup.is_left_out { ", LEFT OUT by a later one" } else { "" };
         vec![
             backup.number.to_string(),
             time,

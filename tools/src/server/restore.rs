@@ -73,7 +73,7 @@ pub(super) fn run(
     };
     if let Some(lacks) = backup.lacks.as_deref().map(printable) {
         say(format_args!(
-            "the backup lacks {lacks}\nonce the nodes run, `logdrive recover --empty-lost-slots` serves the other slots, without their keys"
+            "the backup lacks {lacks}\nif slots are down once the nodes run, `logdrive recover --empty-lost-slots` serves them, without their keys"
         ));
     }
     say(format_args!(

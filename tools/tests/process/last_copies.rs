@@ -125,6 +125,7 @@ fn nodes_that_the_survivor_never_knew_are_left_out_and_keep_their_data() {
     expect(&cluster, "doctor", UNWELL, "continued the cluster without some nodes");
     let taken = done(&cluster, &format!("backup {}", backups.path().display()));
     assert_eq!((&taken["recoveries"], &taken["silent_nodes"]), (&json!([]), &json!([1, 2, 3])));
+    assert_eq!(taken["left_out"], true);
     assert_eq!(read(&restore_on_one(backups.path(), 2, "")), "b".repeat(PARTS));
     cluster.nodes[3].kill();
     recover(&cluster, "--lost 1,2,3", DONE);

@@ -44,6 +44,8 @@ pub struct BackupInfo {
     pub lacks: Option<String>,
     /// The random ids of the cluster's latest forced recoveries, oldest first. They are known from feature level 7 on.
     pub recoveries: Vec<u64>,
+    /// It is of nodes that had learned that a recovery left them out.
+    pub is_left_out: bool,
 }
 
 impl BackupInfo {
@@ -80,6 +82,7 @@ pub(crate) struct Proof {
     pub(crate) completeness: Completeness,
     pub(crate) lacks: Option<String>,
     pub(crate) recoveries: Vec<u64>,
+    pub(crate) is_left_out: bool,
     /// Before a gap that was made on purpose, `next` is 0.
     pub(crate) spans: Spans,
 }
@@ -128,6 +131,8 @@ struct Json {
     lacks: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     recoveries: Vec<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    left_out: bool,
     groups: Vec<GroupJson>,
 }
 
@@ -157,7 +162,7 @@ impl Manifest {
     pub(super) fn encode(&self) -> Vec<u8> {
         let has_proof =
             self.level >= LEVEL_WITH_HISTORIES || self.proof.completeness == Completeness::Partial;
-        let Proof { completeness, lacks, recoveries, spans } =
+        let Proof { completeness, lacks, recoveries, is_left_out, spans } =
             if has_proof { self.proof.clone() } else { Proof::default() };
         let group = |GroupBackup { key, pieces }: &GroupBackup| GroupJson {
             group: key.group.0,
@@ -180,6 +185,7 @@ impl Manifest {
             completeness,
             lacks,
             recoveries,
+            left_out: is_left_out,
             groups,
         };
         let body = serde_json::to_string(&json).expect("numbers and strings can be encoded") + "\n";
@@ -201,6 +207,7 @@ impl Manifest {
         let proof = Proof {
             completeness: json.completeness.unwrap_or_default(),
             lacks: json.lacks,
+            is_left_out: json.left_out,
             recoveries: json.recoveries.iter().map(number_in).collect::<Result<_, _>>()?,
             spans: json.groups.iter().filter_map(span_of).collect(),
         };
@@ -224,6 +231,7 @@ impl Manifest {
             completeness: manifest.proof.completeness,
             lacks: manifest.proof.lacks.clone(),
             recoveries: manifest.proof.recoveries.clone(),
+            is_left_out: manifest.proof.is_left_out,
         };
         Ok((manifest, info))
     }

@@ -105,7 +105,7 @@ pub(crate) fn free_leftovers(dir: &Path, bytes_min: u64) -> Result<bool, Archive
     files.iter().filter(|_| is_worth_it).try_for_each(|(path, _)| remove(path)).map(|()| is_worth_it)
 }
 
-/// Whether `keep` later backups are at least as good, and one of them has its history too.
+/// Whether `keep` later backups are at least as good, and one of them has its history too. Nodes that were left out may be stale.
 fn is_displaced(backup: &BackupInfo, others: &[&BackupInfo], keep: NonZeroUsize) -> bool {
     let has_history = |other: &BackupInfo| {
         other.has_cluster_of(backup) && other.recoveries.last() == backup.recoveries.last()
@@ -113,6 +113,7 @@ fn is_displaced(backup: &BackupInfo, others: &[&BackupInfo], keep: NonZeroUsize)
     let is_partial = backup.completeness == Completeness::Partial;
     let mut later = others.iter().filter(|other| {
         other.number > backup.number
+            && (backup.is_left_out || !other.is_left_out)
             && (has_history(other) || other.is_recovered_from(backup))
             && (is_partial || other.completeness != Completeness::Partial)
     });

@@ -125,7 +125,9 @@ fn check_default(dir: &Path, newest: &BackupInfo) -> Result<(), ArchiveError> {
         return Err(ArchiveError::SeveralClusters { dir });
     } else if newest.completeness == Completeness::Partial {
         "it is partial"
-    } else if others.iter().any(|other| other.is_recovered_from(newest)) {
+    } else if (newest.is_left_out && others.len() > 1)
+        || others.iter().any(|other| other.is_recovered_from(newest))
+    {
         "it is of nodes that a recovery has left out"
     } else {
         return Ok(());

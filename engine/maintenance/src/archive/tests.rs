@@ -154,7 +154,12 @@ fn take_with(
     writer.add_group(KEY, Vec::new())?;
     writer.describe_cut(
         7,
-        Proof { completeness, lacks: None, recoveries: recoveries.into(), spans: [(KEY.group, span)].into() },
+        Proof {
+            completeness,
+            recoveries: recoveries.into(),
+            spans: [(KEY.group, span)].into(),
+            ..Proof::default()
+        },
     );
     writer.finish(0)
 }
@@ -179,6 +184,20 @@ fn prune_keeps_the_last_complete_backup_of_each_history_until_it_is_named() {
     prune_with(dir.path(), &PruneOptions { drop: vec![6, 7], ..PruneOptions::default() }, &mut |_, _| ())
         .unwrap();
     assert_eq!(Reader::open(dir.path(), None).unwrap().info().recoveries, [5]);
+}
+
+#[test]
+fn backup_of_nodes_that_were_left_out_displaces_only_its_like() {
+    let dir = tempfile::tempdir().unwrap();
+    for is_left_out in [false, true, true] {
+        let mut writer = open(dir.path(), 1).unwrap();
+        writer.add_group(KEY, Vec::new()).unwrap();
+        writer.describe_cut(7, Proof { is_left_out, ..Proof::default() });
+        writer.finish(0).unwrap();
+    }
+    keep_one(dir.path()).unwrap();
+    assert_eq!(intact(dir.path()), [1, 3]);
+    assert!(matches!(Reader::open(dir.path(), None), Err(ArchiveError::NewestIsDoubtful { .. })));
 }
 
 #[test]

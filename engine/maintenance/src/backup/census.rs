@@ -34,6 +34,8 @@ pub(super) struct Nodes {
     pub(super) listed_groups: Vec<GroupId>,
     /// The ids of the recoveries that led to the history which is backed up.
     pub(super) recoveries: Vec<u64>,
+    /// A later recovery has left that history behind.
+    pub(super) is_left_out: bool,
     /// The groups that the last one has left down.
     pub(super) down: BTreeSet<GroupId>,
     /// The silent nodes that no other has ever been connected to. They have no data of this cluster.
@@ -142,6 +144,7 @@ impl Nodes {
         };
         let Some((&home, Memory { standing: own, .. })) = memories.iter().max_by_key(rank) else { return };
         self.recoveries.clone_from(&own.history.recoveries);
+        self.is_left_out = own.is_left_out;
         for (&node, Memory { standing, is_unconnected, removed, .. }) in &memories {
             if removed.contains(&home.0) || (standing.history.id() != own.history.id() && !is_unconnected) {
                 self.silent.insert(node, format!("a recovery has separated it from node {home}"));

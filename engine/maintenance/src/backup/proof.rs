@@ -87,7 +87,13 @@ pub(super) fn prove(
         None if has_all_keys => Completeness::Keys,
         None => Completeness::Lineage,
     };
-    Ok(Proof { completeness, lacks, recoveries: nodes.recoveries.clone(), spans })
+    Ok(Proof {
+        completeness,
+        lacks,
+        recoveries: nodes.recoveries.clone(),
+        is_left_out: nodes.is_left_out,
+        spans,
+    })
 }
 
 /// The groups' keys at the cut, and what a directory among them lists besides. Keys change only with a configuration, so the leader's

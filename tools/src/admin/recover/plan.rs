@@ -121,9 +121,20 @@ impl Plan {
         let nodes = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
         let is_data = |group: &u64| !CATALOG_GROUPS.contains(group);
         let ids = |groups: &[GroupId]| groups.iter().map(|group| group.0).filter(is_data).collect::<Vec<_>>();
+        // A replica that has missed its merge is in no list of the plan, and its slots belong to the group below.
+        let is_absorbed = |group: u64| {
+            let planned =
+                plan.groups.iter().map(|it| it.group).chain(plan.hindered.iter().map(|it| it.group));
+            planned.chain(plan.healthy.iter().copied()).all(|other| other.0 != group)
+        };
+        let slots = |group: u64| {
+            let upper = map.overlaps.iter().find(|(lower, upper)| *lower == group && is_absorbed(*upper));
+            let own = map.owners.get(&group)?;
+            Some(own.start..upper.and_then(|(_, upper)| map.owners.get(upper)).unwrap_or(own).end)
+        };
         let recovered = |planned: &GroupRecovery| Recovered {
             group: planned.group.0,
-            slots: map.owners.get(&planned.group.0).cloned(),
+            slots: slots(planned.group.0),
             node: planned.node.0,
             last: planned.last.0,
             commit: planned.commit.0,
