@@ -24,7 +24,7 @@ const COMMIT_MERGE: u8 = 7;
 const ABSORB: u8 = 8;
 const FREEZE: u8 = 9;
 const MERGED: u8 = 10;
-// This begins at feature level 7, and was first written by commit @JUMP@.
+// This begins at feature level 7, and was first written by commit 0da2fe27.
 const JUMP: u8 = 11;
 
 /// An operation in progress. The group only stores it; the caller carries it out. See [`crate::Group::declare`].

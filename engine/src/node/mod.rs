@@ -35,8 +35,8 @@
 //! | `applying` | 1 | e4f0a67, at any level; older builds ignore it, and it may be deleted while the node is down | |
 //! | `restoring`, `restored` | 1 | 4adfc710, at level 6 | |
 //! | `manifest-a`, `manifest-b` | 1 | d448729c, at any level; older builds ignore them, and level 7 requires one | |
-//! | `history` | 1 | @HIST@, once the node has met a recovery at level 7; older builds ignore it | |
-//! | `times` | 1 | @HIST@, at any level; older builds ignore it, and it may be deleted | |
+//! | `history` | 1 | 1eb8feaa, once the node has met a recovery at level 7; older builds ignore it | |
+//! | `times` | 1 | 1eb8feaa, at any level; older builds ignore it, and it may be deleted | |
 //!
 //! The feature level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.
