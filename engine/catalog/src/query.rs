@@ -51,13 +51,19 @@ impl Query {
     pub(crate) fn encode(&self) -> Vec<u8> {
         [PREFIX, &to_json(self)].concat()
     }
+
+    pub(crate) fn decode(request: &[u8]) -> Option<Query> {
+        serde_json::from_slice(request.strip_prefix(PREFIX)?).ok()
+    }
 }
 
 impl Catalog {
     /// Answers a read of the catalog's group, for a machine that hosts it. The reply to an empty request is [`Catalog::encode`].
     pub fn query(&self, request: &[u8]) -> Vec<u8> {
-        let Some(json) = request.strip_prefix(PREFIX) else { return self.encode() };
-        match serde_json::from_slice(json).ok() {
+        if !request.starts_with(PREFIX) {
+            return self.encode();
+        }
+        match Query::decode(request) {
             Some(Query::Ranges { key, is_before, count }) => {
                 let bound = if is_before { Bound::Excluded(&*key) } else { Bound::Included(&*key) };
                 to_json(&self.ranges_from(bound, count.min(RANGES_MAX)))

@@ -52,6 +52,8 @@ pub use client::group_client::Dispatch;
 pub use client::group_client::{GroupCall, GroupClient};
 pub use client::lease::Lease;
 pub use client::meter::{Meter, Reading};
+#[doc(hidden)]
+pub use client::remote::Remote;
 pub use executor::AsyncSocket;
 #[doc(hidden)]
 pub use executor::reply::{ReplyReceiver, ReplySender, reply};
@@ -61,10 +63,12 @@ pub use lifecycle::pinning::pinned_cpus;
 pub use lifecycle::start_options::StartOptions;
 #[doc(hidden)]
 pub use net::throttle::LogThrottle;
+#[doc(hidden)]
+pub use net::tls::ClientTls;
 pub use net::tls::{ByteStream, PeerTls, TLS_FIRST_BYTE, TlsHandshake, TlsMode, TlsSession};
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 #[doc(hidden)]
-pub use routing::{Route, Step, View};
+pub use routing::{DialFailures, Duplex, Gatekeeper, IoFuture, RemoteOptions, Route, Step, View};
 pub use shared::events::GroupEvents;
 pub use task::mail::MessageListener;
 pub use task::port::Port;

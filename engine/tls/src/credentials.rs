@@ -195,7 +195,7 @@ pub fn check_authorities(ca: &[u8]) -> Result<(), CredentialsError> {
     roots(ca).map(drop)
 }
 
-fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     #[allow(
         deprecated,
         reason = "ring has no post-quantum key exchange, but it builds quickly with only a C compiler"
@@ -221,7 +221,7 @@ fn server_config(
     Ok(Arc::new(config))
 }
 
-fn roots(ca: &[u8]) -> Result<RootCertStore, CredentialsError> {
+pub(crate) fn roots(ca: &[u8]) -> Result<RootCertStore, CredentialsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(ca, Part::Ca)? {
         roots.add(certificate).map_err(|_| CredentialsError::NoCertificate(Part::Ca))?;

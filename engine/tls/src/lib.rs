@@ -16,19 +16,22 @@
 //! ```
 //!
 //! - `credentials`: a node's certificate, key and trusted authorities, checked against each other.
-//! - `session`: the handshake and the record layer. `node`: what the engine calls.
+//! - `session`: the handshake and the record layer. `node`: what the engine calls. `client`: the same for a client that is no node.
 //! - `pool`: the helper threads that keep public-key operations off the cores.
 //! - `authority`: a small certificate authority.
 //!
 //! Deliberately absent: file access, kTLS, revocation lists, and session resumption, which would skip the certificate checks.
 
 mod authority;
+mod client;
 mod credentials;
 mod node;
 mod pool;
 mod session;
 
 pub use authority::{Authority, AuthorityError, Issued};
+#[doc(hidden)]
+pub use client::TrustedNodes;
 pub use credentials::{Credentials, CredentialsError, Part, Timestamp, check_authorities, node_name};
 pub use node::NodeTls;
 pub use pool::{Overloaded, Pool};

@@ -22,6 +22,8 @@ use self::shared::Shared;
 use crate::command::Command;
 use crate::directory::Directory;
 use crate::options::Options;
+use crate::probe::Probe;
+use crate::query::Query;
 use crate::state::Catalog;
 use crate::{CATALOG_GROUPS, lock};
 
@@ -33,6 +35,35 @@ impl CatalogService {
     /// Does nothing until its [service](CatalogService::service) runs.
     pub fn new(options: Options) -> CatalogService {
         CatalogService(Arc::new(Shared::new(options)))
+    }
+
+    /// For a client that is no node. It never runs, and learns what it needs through [`CatalogService::on_welcome`].
+    #[doc(hidden)]
+    pub fn outside() -> CatalogService {
+        CatalogService::new(Options { groups: 1, has_keys: true, ..Options::default() })
+    }
+
+    /// Takes a node's word for the feature level and the catalog's group. Both only rise.
+    #[doc(hidden)]
+    pub fn on_welcome(&self, level: u16, catalog: Option<GroupId>) {
+        self.0.level.fetch_max(level, Ordering::Relaxed);
+        let directory = &mut *lock(&self.0.directory);
+        Arc::make_mut(directory).catalog = directory.catalog.max(catalog.map(|group| group.0));
+    }
+
+    /// Whether a read only asks where keys are, which any client must do.
+    #[doc(hidden)]
+    pub fn is_look_up(group: GroupId, request: &[u8]) -> bool {
+        match CATALOG_GROUPS.contains(&group.0) {
+            true => matches!(Query::decode(request), Some(Query::Ranges { .. })),
+            false => matches!(Probe::decode(request), Some(Probe::Range | Probe::Locate { .. })),
+        }
+    }
+
+    /// Whether an operator may propose this to the catalog. The other commands come from nodes.
+    #[doc(hidden)]
+    pub fn is_operators(payload: &[u8]) -> bool {
+        matches!(Command::decode(payload), Some(Command::Request(_) | Command::Stop))
     }
 
     pub(crate) fn options(&self) -> &Options {

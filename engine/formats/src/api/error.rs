@@ -467,6 +467,11 @@ pub enum Error {
          \"Nodes that were left out\" in docs/operate/backup.md"
     )]
     LeftOut,
+    /// A client that is no node has sent a request that its account does not allow.
+    #[error(
+        "the account lacks the right for this request, or no client may send it: see docs/operate/security.md"
+    )]
+    Denied,
 }
 
 impl Error {
@@ -524,6 +529,7 @@ impl Error {
             | Error::Quarantined { .. }
             | Error::NotQuarantined
             | Error::LeftOut
+            | Error::Denied
             | Error::NotMember { .. }
             | Error::Stopped => Retry::Never,
         }

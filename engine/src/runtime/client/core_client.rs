@@ -23,6 +23,7 @@ use crate::runtime::base::settings::ANSWER_MAX;
 use crate::runtime::base::status::{LedGroups, PeerStatus, RuntimeCounters, Scope};
 use crate::runtime::executor::reply::{ReplySender, reply};
 use crate::runtime::executor::{AsyncSocket, GlommioUse, clock};
+use crate::runtime::routing::{Duplex, Gatekeeper, serve_client};
 use crate::runtime::shared::events::GroupEvents;
 use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::requests::{index_reply, maintain, node_reply, operate, transfer};
@@ -52,6 +53,17 @@ impl CoreClient {
 
     fn base(&self) -> &TaskContext {
         self.core.base()
+    }
+
+    /// Serves a client that is no node, on a connection that began with `received`. Returns why that has ended.
+    #[doc(hidden)]
+    pub async fn serve_client(
+        &self,
+        stream: &dyn Duplex,
+        received: Vec<u8>,
+        gatekeeper: Rc<dyn Gatekeeper>,
+    ) -> std::io::Error {
+        serve_client(self.core.clone(), stream, received, gatekeeper).await
     }
 
     /// This core.

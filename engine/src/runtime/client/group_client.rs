@@ -71,18 +71,26 @@ impl Dispatch for Node {
         &self,
         group: GroupId,
         members: &[NodeId],
-        Request { action, payload }: Request,
+        request: Request,
         patience: Duration,
         reply: ReplySender<Result<Answer, CallError>>,
     ) -> Result<(), Error> {
-        let deadline = clock::now().after(patience);
-        let call = Call { group, members: NodeList::from_slice(members), action, payload, deadline };
-        let (bytes, limit) = (call.bytes(), u64::from(PAYLOAD_BYTES_MAX));
-        if bytes > limit {
-            return Err(Error::PayloadTooLarge { bytes, limit });
-        }
+        let call = checked_call(group, members, request, patience, PAYLOAD_BYTES_MAX)?;
         self.inbox(self.core_for(group)).put(InboxItem::Call(call, reply))
     }
+}
+
+pub(super) fn checked_call(
+    group: GroupId,
+    members: &[NodeId],
+    Request { action, payload }: Request,
+    patience: Duration,
+    bytes_max: u32,
+) -> Result<Call, Error> {
+    let deadline = clock::now().after(patience);
+    let call = Call { group, members: NodeList::from_slice(members), action, payload, deadline };
+    let (bytes, limit) = (call.bytes(), u64::from(bytes_max));
+    if bytes > limit { Err(Error::PayloadTooLarge { bytes, limit }) } else { Ok(call) }
 }
 
 impl GroupClient {

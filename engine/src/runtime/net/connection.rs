@@ -9,7 +9,7 @@ use logdrive_shard::NodeId;
 use rustix::net::{Shutdown, shutdown};
 
 use super::send_buffer::OUT_KEEP_BYTES;
-use super::tls::{PeerTls, TlsSession};
+use super::tls::{ClientTls, PeerTls, TlsSession};
 use crate::runtime::base::settings::RuntimeSettings;
 use crate::runtime::executor::{self, AsyncSocket};
 
@@ -51,6 +51,11 @@ impl Connection {
 
     pub(crate) async fn dial_tls(&mut self, tls: &dyn PeerTls, node: NodeId) -> io::Result<()> {
         self.tls = Some(Encryption::new(tls.dial(&mut self.socket, node).await?)?);
+        Ok(())
+    }
+
+    pub(crate) async fn dial_tls_as_client(&mut self, tls: &dyn ClientTls, host: &str) -> io::Result<()> {
+        self.tls = Some(Encryption::new(tls.dial(&mut self.socket, host).await?)?);
         Ok(())
     }
 

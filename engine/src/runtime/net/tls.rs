@@ -59,6 +59,12 @@ pub trait PeerTls: Send + Sync {
     fn dial<'a>(&'a self, stream: &'a mut dyn ByteStream, node: NodeId) -> TlsHandshake<'a>;
 }
 
+/// TLS for a client that is no node.
+pub trait ClientTls: Send + Sync {
+    /// Starts a handshake with the node at `host`, a name or an address.
+    fn dial<'a>(&'a self, stream: &'a mut dyn ByteStream, host: &'a str) -> TlsHandshake<'a>;
+}
+
 /// An established TLS connection, as a state machine without I/O.
 pub trait TlsSession: Send {
     /// Whether the other side proved that it is `node` of this cluster.

@@ -1,7 +1,9 @@
 //! Sends and receives the messages of a connection for forwarded requests.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
+use std::io;
+use std::pin::Pin;
 use std::time::Duration;
 
 use super::call::Outcome;
@@ -25,11 +27,34 @@ const READ_BYTES: usize = 64 << 10;
 /// The result of a loop that runs until its connection ends.
 pub(super) type Ended = Result<Infallible, HandshakeFailed>;
 
+/// A read or write of a [`Duplex`].
+pub type IoFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + 'a>>;
+
+/// A connection on which one read and one write can wait at the same time.
+pub trait Duplex {
+    /// Reads into a buffer that is not empty. Returns 0 at the end.
+    fn read<'a>(&'a self, buffer: &'a mut [u8]) -> IoFuture<'a, usize>;
+    /// Writes all bytes.
+    fn write_all(&self, bytes: Vec<u8>) -> IoFuture<'_, ()>;
+}
+
+impl Duplex for Connection {
+    fn read<'a>(&'a self, buffer: &'a mut [u8]) -> IoFuture<'a, usize> {
+        Box::pin(Connection::read(self, buffer))
+    }
+
+    fn write_all(&self, bytes: Vec<u8>) -> IoFuture<'_, ()> {
+        Box::pin(Connection::write_all(self, bytes))
+    }
+}
+
 /// Unsent messages. All that are queued before the writer runs share one write.
 #[derive(Default)]
 pub(super) struct Outbox {
     bytes: RefCell<Vec<u8>>,
     queued: Notify,
+    /// The size of the write in progress.
+    writing_bytes: Cell<usize>,
 }
 
 impl Outbox {
@@ -54,31 +79,38 @@ impl Outbox {
         self.bytes.borrow().len() >= UNSENT_BYTES_MAX
     }
 
+    pub(super) fn held_bytes(&self) -> usize {
+        self.bytes.borrow().len() + self.writing_bytes.get()
+    }
+
     pub(super) fn clear(&self) {
         self.bytes.take();
     }
 
-    pub(super) async fn write_to(&self, connection: &Connection) -> Ended {
+    pub(super) async fn write_to(&self, connection: &dyn Duplex) -> Ended {
         loop {
             self.queued.notified().await;
             // The next batch is probably as large, and need not grow step by step.
             let bytes = self.bytes.replace_with(|bytes| {
                 Vec::with_capacity(bytes.capacity().min(2 * bytes.len()).min(READ_BYTES))
             });
+            self.writing_bytes.set(bytes.len());
             connection.write_all(bytes).await?;
+            self.writing_bytes.set(0);
         }
     }
 }
 
-/// Passes each received message and its data to `handle`.
+/// Passes each received message and its data to `handle`. After each read, `on_unread` gets the size of the incomplete message.
 pub(super) async fn read_from(
-    connection: &Connection,
+    connection: &dyn Duplex,
+    on_unread: impl Fn(usize) -> Result<(), HandshakeFailed>,
     mut handle: impl AsyncFnMut(Message, &[u8]) -> Result<(), HandshakeFailed>,
 ) -> Ended {
     let (mut chunk, mut received) = (vec![0; READ_BYTES], Vec::new());
     loop {
         match connection.read(&mut chunk).await? {
-            0 => return Err(HandshakeFailed::Io(std::io::ErrorKind::UnexpectedEof.into())),
+            0 => return Err(HandshakeFailed::Io(io::ErrorKind::UnexpectedEof.into())),
             count => received.extend_from_slice(&chunk[..count]),
         }
         let mut taken = 0;
@@ -91,6 +123,7 @@ pub(super) async fn read_from(
             received.drain(..taken);
             received.shrink_to(4 * READ_BYTES);
         }
+        on_unread(received.len())?;
         // A fast sender must not keep the turn from running.
         yield_once().await;
     }

@@ -13,7 +13,8 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 
 use super::channel::{Ended, PULSE_INTERVAL, read_from};
-use super::outgoing::{IDLE_MAX, connect};
+use super::dial::connect;
+use super::outgoing::IDLE_MAX;
 use crate::runtime::executor::notify::yield_once;
 use crate::runtime::executor::sleep;
 use crate::runtime::identity::authenticator::Authenticator;
@@ -91,10 +92,14 @@ impl Courier {
 
     /// Returns why the connection has ended.
     async fn carry(&self, connection: &Connection, first: Vec<u8>) -> HandshakeFailed {
-        let pulses = read_from(connection, async |message, _| match message {
-            Message::Pulse { .. } => Ok(()),
-            _ => Err(HandshakeFailed::Unexpected),
-        });
+        let pulses = read_from(
+            connection,
+            |_| Ok(()),
+            async |message, _| match message {
+                Message::Pulse { .. } => Ok(()),
+                _ => Err(HandshakeFailed::Unexpected),
+            },
+        );
         let Err(error) = pulses.or(self.write(connection, first)).or(self.watch(connection)).await;
         error
     }

@@ -1,4 +1,4 @@
-//! Serves the requests that another node forwards, and delivers the messages of its services.
+//! Serves the requests that another node forwards or a client sends, and delivers the messages of services.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -8,19 +8,19 @@ use futures_lite::FutureExt;
 use logdrive_shard::{GroupId, NodeId};
 
 use super::call::Outcome;
-use super::channel::{Ended, Outbox, PULSE_INTERVAL, read_from};
+use super::channel::{Duplex, Ended, Outbox, PULSE_INTERVAL, read_from};
 use super::local;
 use crate::api::{Action, Completions, Error};
 use crate::levels;
 use crate::mesh::Kind;
 use crate::runtime::cluster::handshake::{admit_peer, send_greeting};
 use crate::runtime::executor::{clock, sleep};
-use crate::runtime::identity::authenticator::{Authenticator, Permit};
+use crate::runtime::identity::authenticator::Permit;
 use crate::runtime::identity::handshake_io::{HandshakeFailed, within};
-use crate::runtime::net::connection::{Connection, Detached};
+use crate::runtime::net::connection::Detached;
 use crate::runtime::shared::node::count;
 use crate::runtime::shared::peer::MessageOrder;
-use crate::runtime::task::core_task::CoreTask;
+use crate::runtime::task::core_task::{CoreTask, LocalCore};
 use crate::runtime::task::port::Port;
 use crate::wire::Reject;
 use crate::wire::gossip::Greeting;
@@ -28,16 +28,50 @@ use crate::wire::requests::Message;
 
 /// The most requests of one connection that execute at once. The cores limit their bytes.
 const EXECUTING_MAX: u32 = 16_384;
+/// Roughly the memory of one of them, beside its payload.
+const REQUEST_BYTES: usize = 512;
 /// How long reading pauses while the connection is over a limit.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 
-struct Incoming {
+/// What differs between the requests of a peer and those of a client.
+pub(super) trait Origin {
+    fn permits(&self, _group: GroupId, _action: &Action, _payload: &[u8]) -> bool {
+        true
+    }
+
+    /// Learns how much memory the connection holds. An error ends it.
+    fn on_held(&self, _unread_bytes: usize, _other_bytes: usize) -> Result<(), HandshakeFailed> {
+        Ok(())
+    }
+
+    fn on_service_message(&self, _topic: u32, _payload: &[u8]) -> Result<(), HandshakeFailed> {
+        Err(HandshakeFailed::Unexpected)
+    }
+}
+
+struct PeerOrigin {
     task: Rc<CoreTask>,
-    outbox: Outbox,
-    executing: Cell<u32>,
     peer: NodeId,
     /// `None` if the peer is not known.
     order: Option<MessageOrder>,
+}
+
+impl Origin for PeerOrigin {
+    fn on_service_message(&self, topic: u32, payload: &[u8]) -> Result<(), HandshakeFailed> {
+        let order = self.order.as_ref().ok_or(HandshakeFailed::Unexpected)?;
+        if !order.unless_overtaken(|| self.task.base.mail.deliver(self.peer, topic, payload)) {
+            count(&self.task.base.node.counters.messages_dropped);
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct Incoming {
+    core: Rc<dyn LocalCore>,
+    origin: Box<dyn Origin>,
+    pub(super) outbox: Outbox,
+    executing: Cell<u32>,
+    unread_bytes: Cell<usize>,
 }
 
 /// The ports of one connection. A token is the peer's id for the request, so nothing is kept here for each.
@@ -66,21 +100,19 @@ pub(super) async fn serve(task: Rc<CoreTask>, socket: Detached, greeting: Box<Gr
         }
     };
     drop(permit);
-    let incoming = Rc::new(Incoming {
-        task: task.clone(),
-        outbox: Outbox::default(),
-        executing: Cell::new(0),
-        peer,
-        order,
-    });
-    let ports = Ports { reads: Port::open(task.clone()), others: Port::open(task.clone()) };
-    let Err(error) = incoming
-        .pulse(&authenticator, &connection, peer)
-        .or(read_from(&connection, async |message, payload| incoming.take(&ports, message, payload).await))
-        .or(incoming.pass_answers(&ports.others, false))
-        .or(incoming.pass_answers(&ports.reads, true))
-        .or(incoming.outbox.write_to(&connection))
-        .await;
+    let incoming = Incoming::new(task.clone(), Box::new(PeerOrigin { task: task.clone(), peer, order }));
+    // For as long as the peer would be admitted.
+    let pulses = async {
+        while !node.known_nodes.is_removed(peer) {
+            if connection.is_plain() {
+                authenticator.authenticate(&connection, peer).map_err(HandshakeFailed::Refused)?;
+            }
+            incoming.pulse()?;
+            sleep(PULSE_INTERVAL).await;
+        }
+        Err(HandshakeFailed::Refused(Reject::Removed { node: peer }))
+    };
+    let Err(error) = pulses.or(incoming.run(&connection)).await;
     connection.shut();
     if matches!(error, HandshakeFailed::InvalidMessage(_) | HandshakeFailed::Unexpected) {
         count(&node.counters.frames_refused);
@@ -89,23 +121,40 @@ pub(super) async fn serve(task: Rc<CoreTask>, socket: Detached, greeting: Box<Gr
 }
 
 impl Incoming {
-    /// Sends pulses for as long as the peer would be admitted.
-    async fn pulse(&self, authenticator: &Authenticator, connection: &Connection, peer: NodeId) -> Ended {
-        while !self.task.base.node.known_nodes.is_removed(peer) {
-            if connection.is_plain() {
-                authenticator.authenticate(connection, peer).map_err(HandshakeFailed::Refused)?;
-            }
-            if !self.outbox.is_full() {
-                self.outbox.push(&Message::Pulse { now: clock::now() }, &[]);
-            }
-            sleep(PULSE_INTERVAL).await;
+    pub(super) fn new(core: Rc<dyn LocalCore>, origin: Box<dyn Origin>) -> Rc<Incoming> {
+        let (outbox, executing, unread_bytes) = Default::default();
+        Rc::new(Incoming { core, origin, outbox, executing, unread_bytes })
+    }
+
+    /// Takes requests, and sends their answers.
+    pub(super) async fn run(self: &Rc<Incoming>, stream: &dyn Duplex) -> Ended {
+        let ports = Ports { reads: Port::open(self.core.clone()), others: Port::open(self.core.clone()) };
+        let on_unread = |bytes| {
+            self.unread_bytes.set(bytes);
+            self.report_memory()
+        };
+        read_from(stream, on_unread, async |message, payload| self.take(&ports, message, payload).await)
+            .or(self.pass_answers(&ports.others, false))
+            .or(self.pass_answers(&ports.reads, true))
+            .or(self.outbox.write_to(stream))
+            .await
+    }
+
+    pub(super) fn pulse(&self) -> Result<(), HandshakeFailed> {
+        if !self.outbox.is_full() {
+            self.outbox.push(&Message::Pulse { now: clock::now() }, &[]);
         }
-        Err(HandshakeFailed::Refused(Reject::Removed { node: peer }))
+        self.report_memory()
+    }
+
+    fn report_memory(&self) -> Result<(), HandshakeFailed> {
+        let requests_bytes = self.executing.get() as usize * REQUEST_BYTES;
+        self.origin.on_held(self.unread_bytes.get(), self.outbox.held_bytes() + requests_bytes)
     }
 
     /// Replaces an error that a node of an earlier release could not decode.
     fn known_to_peers(&self, error: Error) -> Error {
-        let level = self.task.base.node.level.load(std::sync::atomic::Ordering::Acquire);
+        let level = self.core.base().node.level.load(std::sync::atomic::Ordering::Acquire);
         match error {
             Error::NoRoom { .. } if level < levels::ROOM => Error::OutOfSpace { used: 0, budget: u64::MAX },
             error => error,
@@ -118,11 +167,8 @@ impl Incoming {
         message: Message,
         payload: &[u8],
     ) -> Result<(), HandshakeFailed> {
-        if let (Message::Service { topic }, Some(order)) = (&message, &self.order) {
-            if !order.unless_overtaken(|| self.task.base.mail.deliver(self.peer, *topic, payload)) {
-                count(&self.task.base.node.counters.messages_dropped);
-            }
-            return Ok(());
+        if let Message::Service { topic } = message {
+            return self.origin.on_service_message(topic, payload);
         }
         let Message::Request { id, expires, group, action } = message else {
             return Err(HandshakeFailed::Unexpected);
@@ -132,16 +178,19 @@ impl Incoming {
         }
         self.executing.update(|count| count + 1);
         match Kind::of(&action) {
+            _ if !self.origin.permits(group, &action, payload) => self.answer(id, Err(Error::Denied), false),
             _ if clock::now() >= expires => self.answer(id, Err(Error::Unavailable), false),
             Some(kind @ Kind::Read(_)) => ports.reads.ask(id, group, kind, payload),
             Some(kind) => ports.others.ask(id, group, kind, payload),
-            None => self.task.base.executor.spawn(self.clone().execute(id, group, action, payload.to_vec())),
+            None => {
+                self.core.base().executor.spawn(self.clone().execute(id, group, action, payload.to_vec()))
+            }
         }
         Ok(())
     }
 
     async fn execute(self: Rc<Incoming>, id: u64, group: GroupId, action: Action, payload: Vec<u8>) {
-        match local::execute(&self.task.base.node, group, action, payload).await {
+        match local::execute(&self.core.base().node, group, action, payload).await {
             Ok((index, reply)) => self.answer(id, Ok((index, &reply)), false),
             Err(error) => self.answer(id, Err(error), false),
         }
@@ -154,6 +203,7 @@ impl Incoming {
             for (answer, reply) in answers.iter() {
                 self.answer(answer.token, answer.result.map(|index| (index, reply)), are_reads);
             }
+            self.report_memory()?;
         }
     }
 

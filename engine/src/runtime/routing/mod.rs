@@ -10,19 +10,29 @@
 //! | `call` | a call in progress, and those limits |
 //! | `local` | executing on this node what no port takes |
 //! | `outgoing`, `incoming` | the two ends of a connection for forwarded requests |
+//! | `dial` | opening one to another node |
+//! | `remote`, `clients` | the two ends of the login of a client that is no node, and its limits |
 //! | `courier` | sending the messages of services over such a connection |
 //! | `channel` | sending and receiving its messages |
 //! | `pending` | the calls that wait for an answer, and their deadlines |
 
 mod call;
 mod channel;
+mod clients;
 mod courier;
+mod dial;
 mod incoming;
 mod local;
 mod outgoing;
 mod pending;
+mod remote;
 mod route;
 mod router;
 
+pub use channel::{Duplex, IoFuture};
+pub use clients::Gatekeeper;
+pub(crate) use clients::serve as serve_client;
+pub(crate) use remote::Cluster;
+pub use remote::{DialFailures, RemoteOptions};
 pub use route::{Route, Step, View};
 pub(crate) use router::Router;

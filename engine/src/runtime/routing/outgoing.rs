@@ -1,10 +1,8 @@
-//! A core's connection for forwarding requests to one node. It is dialled on demand and closed when idle.
+//! A core's or a client's connection for forwarding requests to one node. It is dialled on demand and closed when idle.
 
 use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
@@ -12,26 +10,16 @@ use logdrive_shard::Moment;
 
 use super::call::{Outcome, Running};
 use super::channel::{Ended, Outbox, PULSE_INTERVAL, QUEUE_FULL, read_from};
+use super::dial::{DIAL_PATIENCE, Dialler};
 use super::pending::Pending;
 use crate::api::Error;
-use crate::ids::CoreId;
 use crate::node::LEVEL_WITH_FORWARDING;
-use crate::runtime::cluster::handshake::{admit_peer, durable_end};
 use crate::runtime::executor::notify::Gate;
-use crate::runtime::executor::{self, clock, sleep};
-use crate::runtime::identity::authenticator::Authenticator;
-use crate::runtime::identity::handshake_io::{HandshakeFailed, receive_greeting, within};
+use crate::runtime::executor::{clock, sleep};
+use crate::runtime::identity::handshake_io::{HandshakeFailed, within};
 use crate::runtime::net::connection::Connection;
-use crate::runtime::net::resolve::look_up;
-use crate::runtime::net::tls::TlsMode;
-use crate::runtime::shared::peer::Peer;
-use crate::runtime::task::core_task::CoreTask;
-use crate::wire::Handshake;
-use crate::wire::gossip::Introduction;
 use crate::wire::requests::{Message, VERSION_WITH_REQUESTS};
 
-/// How long calls wait for a dial before they try other nodes. The dial continues.
-const DIAL_PATIENCE: Duration = Duration::from_millis(100);
 /// An unused connection closes after this time.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(30);
 /// After this much silence no request is sent, because its outcome would probably stay unknown.
@@ -51,9 +39,7 @@ enum State {
 }
 
 pub(super) struct Outgoing {
-    task: Rc<CoreTask>,
-    authenticator: Arc<Authenticator>,
-    peer: Arc<Peer>,
+    dialler: Box<dyn Dialler>,
     state: Cell<State>,
     state_changed: Gate,
     /// New calls dial a new connection.
@@ -68,17 +54,10 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn new(
-        task: Rc<CoreTask>,
-        authenticator: Arc<Authenticator>,
-        peer: Arc<Peer>,
-        failures: usize,
-    ) -> Outgoing {
+    pub(super) fn new(dialler: Box<dyn Dialler>, failures: usize) -> Outgoing {
         let now = clock::now();
         Outgoing {
-            task,
-            authenticator,
-            peer,
+            dialler,
             state: Cell::new(State::Dialling),
             state_changed: Gate::default(),
             is_retired: Cell::new(false),
@@ -134,28 +113,36 @@ impl Outgoing {
 
     /// Dials, and runs the connection until it ends. `on_outcome` gets each call back, unless its deadline passes.
     pub(super) async fn run(self: Rc<Outgoing>, on_outcome: impl Fn(Running, Outcome<'_>)) {
-        let runtime = &self.task.base.node.settings.runtime;
-        let dial = connect(&self.task, &self.authenticator, &self.peer, self.failures.get());
+        let (runtime, peer) = (self.dialler.settings(), self.dialler.node().0);
+        let dial = self.dialler.dial(self.failures.get());
         let (error, pause) = match within(runtime.handshake_timeout, dial).await {
             Ok((connection, VERSION_WITH_REQUESTS..)) => {
                 self.failures.set(0);
-                let Err(error) =
-                    read_from(&connection, async |message, reply| self.take(message, reply, &on_outcome))
-                        .or(self.outbox.write_to(&connection))
-                        .or(self.watch(&connection))
-                        .or(self.pending.expire())
-                        .await;
+                let Err(error) = read_from(
+                    &connection,
+                    |_| Ok(()),
+                    async |message, reply| self.take(message, reply, &on_outcome),
+                )
+                .or(self.outbox.write_to(&connection))
+                .or(self.watch(&connection))
+                .or(self.pending.expire())
+                .await;
                 connection.shut();
-                tracing::debug!(peer = self.peer.node.0, %error, "a connection for forwarded requests ended");
+                tracing::debug!(peer, %error, "a connection for forwarded requests ended");
                 (Error::Unavailable, runtime.dial_backoff_min)
             }
             Ok(_) => (Error::NeedsLevel { level: LEVEL_WITH_FORWARDING }, runtime.dial_backoff_max),
             Err(error) => {
                 self.failures.update(|failures| failures + 1);
                 if self.failures.get() == 1 {
-                    tracing::info!(peer = self.peer.node.0, %error, "cannot forward requests to a peer");
+                    tracing::info!(peer, %error, "cannot forward requests to a peer");
                 }
-                (Error::Unavailable, runtime.dial_backoff_min)
+                // Each try of a refused login costs the node a password's hash.
+                let is_refused = matches!(&error, HandshakeFailed::Io(error) if error.kind() == io::ErrorKind::InvalidData);
+                (
+                    Error::Unavailable,
+                    if is_refused { runtime.dial_backoff_max } else { runtime.dial_backoff_min },
+                )
             }
         };
         self.set_state(State::Down(error));
@@ -176,22 +163,21 @@ impl Outgoing {
             Message::Answer { id, index } => answer(id, Ok((index, reply))),
             Message::Failure { id, error } => answer(id, Err(error)),
             Message::Pulse { now } => self.set_state(State::Up { theirs: now, ours: clock::now() }),
-            Message::Request { .. } | Message::Service { .. } => return Err(HandshakeFailed::Unexpected),
+            Message::Welcome { welcome } => self.dialler.on_welcome(&welcome)?,
+            _ => return Err(HandshakeFailed::Unexpected),
         }
         Ok(())
     }
 
     /// Ends a connection that is silent or no longer needed. A pause of this process counts as only one interval of silence.
     async fn watch(&self, connection: &Connection) -> Ended {
-        let node = &self.task.base.node;
-        while self.silence.get() < node.settings.core.shard.election_base.max(SILENCE_MIN) {
+        while self.silence.get() < self.dialler.election_timeout().max(SILENCE_MIN) {
             let before = connection.received_bytes();
             sleep(PULSE_INTERVAL).await;
             let is_silent = connection.received_bytes() == before;
             self.silence.update(|silence| if is_silent { silence + PULSE_INTERVAL } else { Duration::ZERO });
-            let needs_tls = connection.is_plain() && self.authenticator.tls_from(TlsMode::Dial).is_some();
             let is_idle = self.pending.is_empty() && clock::now().since(self.used_at.get()) >= IDLE_MAX;
-            if needs_tls || is_idle || node.known_nodes.is_removed(self.peer.node) {
+            if is_idle || self.dialler.is_outdated(connection) {
                 self.is_retired.set(true);
             }
             if self.is_retired() && self.pending.is_empty() {
@@ -205,34 +191,4 @@ impl Outgoing {
         self.state.set(state);
         self.state_changed.open();
     }
-}
-
-/// Dials a peer after `failures` failed dials in a row. Returns the connection and its frame version.
-pub(super) async fn connect(
-    task: &Rc<CoreTask>,
-    authenticator: &Arc<Authenticator>,
-    peer: &Peer,
-    failures: usize,
-) -> Result<(Connection, u16), HandshakeFailed> {
-    let to = peer.node;
-    let runtime = &task.base.node.settings.runtime;
-    let name = task.base.node.known_nodes.peer_address(to).unwrap_or_default();
-    let addresses = look_up(&peer.addresses, name, DIAL_PATIENCE).await?;
-    let address = addresses[failures % addresses.len()];
-    let mut connection =
-        Connection::new(executor::connect(address, runtime.connect_timeout).await?, runtime)?;
-    authenticator.secure_dialled(&mut connection, to).await?;
-
-    // Any core will do. This choice spreads the load, and between equal nodes it is usually the core that has the group.
-    let core = CoreId(task.base.id.0 % peer.cores.load(Ordering::Relaxed).max(1));
-    let mut hello = Vec::new();
-    Handshake::Hello(authenticator.identity.hello(task.base.id, durable_end(task), to, core))
-        .encode(&mut hello);
-    // An older build sees only the announcement, and answers with its versions.
-    Introduction { forwards_requests: true, ..authenticator.identity.introduction(true) }
-        .append_to(&mut hello);
-    connection.write_all(hello).await?;
-    let greeting = receive_greeting(&connection).await?;
-    let version = admit_peer(task, authenticator, &connection, &greeting, Some((to, core))).await?;
-    Ok((connection, version))
 }

@@ -145,8 +145,9 @@ impl Route {
         let is_new = |node: &NodeId| node.is_some() && !self.round.asked.contains(node);
         let replica = if view.has_slot { view.me } else { NodeId::NONE };
         let first = match self.action {
-            Action::Operate { operation: GroupOperation::Create { .. } } => {
-                return Some(view.me).filter(is_new);
+            Action::Operate { operation: GroupOperation::Create { ref voters } } => {
+                // Always the same node, also for a client that is none.
+                return [view.me].iter().chain(voters).copied().find(|node| node.is_some()).filter(is_new);
             }
             Action::Maintain { node } => return Some(node).filter(is_new),
             Action::Read {

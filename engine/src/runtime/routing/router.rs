@@ -1,4 +1,4 @@
-//! Runs the calls of one core.
+//! Runs the calls of one core, or of a client that is no node.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -11,15 +11,18 @@ use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::call::{Budget, Outcome, Running};
 use super::channel::QUEUE_FULL;
+use super::dial::{Dialler, PeerDialler};
 use super::outgoing::Outgoing;
 use super::pending::Pending;
+use super::remote::Cluster;
 use super::route::{Step, View};
 use super::{courier, incoming, local};
 use crate::api::{Action, CallError, Completions, Error};
 use crate::ids::GroupLocation;
 use crate::levels;
+use crate::runtime::base::settings::RuntimeSettings;
 use crate::runtime::executor::reply::ReplySender;
-use crate::runtime::executor::{clock, sleep};
+use crate::runtime::executor::{self, clock, sleep};
 use crate::runtime::identity::authenticator::{Authenticator, Permit};
 use crate::runtime::net::connection::Detached;
 use crate::runtime::shared::inbox::{Call, CallResult};
@@ -32,10 +35,16 @@ const REMEMBERED_MAX: usize = 1 << 16;
 /// Each paused call lengthens the next pause by this much, so that retries leave the core time for the election that they await.
 const PAUSE_PER_CALL: Duration = Duration::from_micros(50);
 
-/// The calls of one core. It opens no port or connection before the first.
+/// Where the calls come from.
+enum Home {
+    Core(Rc<CoreTask>, Arc<Authenticator>),
+    /// A client that is no node. It has no replicas, so all its attempts go over connections.
+    Outside(Arc<Cluster>),
+}
+
+/// The calls of one core, or of one client. It opens no port or connection before the first.
 pub(crate) struct Router {
-    task: Rc<CoreTask>,
-    authenticator: Arc<Authenticator>,
+    home: Home,
     port: OnceCell<Port>,
     /// The calls that wait for `port`.
     pending: Pending,
@@ -48,13 +57,19 @@ pub(crate) struct Router {
 
 impl Router {
     pub(crate) fn new(task: Rc<CoreTask>, authenticator: Arc<Authenticator>) -> Rc<Router> {
-        let runtime = &task.base.node.settings.runtime;
         task.base.executor.spawn(courier::dispatch(task.clone(), authenticator.clone()));
+        Router::at(Home::Core(task.clone(), authenticator), &task.base.node.settings.runtime)
+    }
+
+    pub(crate) fn outside(cluster: Arc<Cluster>) -> Rc<Router> {
+        Router::at(Home::Outside(cluster.clone()), &cluster.settings)
+    }
+
+    fn at(home: Home, runtime: &RuntimeSettings) -> Rc<Router> {
         Rc::new(Router {
             running: Budget::new(runtime.queue_requests_max, runtime.queue_bytes_max),
             paused: Budget::new(runtime.queue_requests_max / 2, runtime.queue_bytes_max / 2),
-            task,
-            authenticator,
+            home,
             port: OnceCell::new(),
             pending: Pending::new(),
             outgoing: RefCell::default(),
@@ -72,19 +87,26 @@ impl Router {
 
     /// Serves a connection on which another node forwards requests.
     pub(crate) fn adopt(&self, socket: Detached, greeting: Box<Greeting>, permit: Permit) {
-        self.task.base.executor.spawn(incoming::serve(self.task.clone(), socket, greeting, permit));
+        executor::current().spawn(incoming::serve(self.task().clone(), socket, greeting, permit));
     }
 
     /// Follows a call's route until it has to wait, or ends.
     fn advance(self: &Rc<Router>, mut call: Running) {
-        let base = &self.task.base;
         while call.is_wanted(clock::now()) {
-            let (location, leader) = base.location_and_leader(call.route.group);
+            let (me, (location, leader)) = match &self.home {
+                Home::Core(task, _) => {
+                    (task.base.node.settings.node, task.base.location_and_leader(call.route.group))
+                }
+                Home::Outside(_) => (NodeId::NONE, (None, NodeId::NONE)),
+            };
             let last_served =
                 self.last_served.borrow().get(&call.route.group).copied().unwrap_or(NodeId::NONE);
-            let view =
-                View { me: base.node.settings.node, has_slot: location.is_some(), leader, last_served };
-            let node = match call.route.next(&view, || base.node.known_nodes.ids()) {
+            let view = View { me, has_slot: location.is_some(), leader, last_served };
+            let nodes = || match &self.home {
+                Home::Core(task, _) => task.base.node.known_nodes.ids(),
+                Home::Outside(cluster) => cluster.nodes(),
+            };
+            let node = match call.route.next(&view, nodes) {
                 Step::Ask(node) => node,
                 Step::Pause(pause) => return self.pause(call, pause),
                 Step::Fail(error) => return call.fail(error),
@@ -121,6 +143,10 @@ impl Router {
                 }
                 call.succeed(index, reply);
             }
+            // The other nodes have gone on without it.
+            Err(Error::LeftOut) if matches!(self.home, Home::Outside(_)) => {
+                self.on_outcome(call, Err(Error::ReplicaFailed { node: NodeId::NONE }))
+            }
             Err(error) => match call.route.on_failure(call.node, error) {
                 Ok(()) => self.advance(call),
                 Err(error) => call.fail(error),
@@ -135,7 +161,7 @@ impl Router {
         location: Option<GroupLocation>,
         leader: NodeId,
     ) -> Result<(), Error> {
-        let (base, route) = (&self.task.base, &call.route);
+        let (base, route) = (&self.task().base, &call.route);
         if matches!(route.action, Action::Read { .. } | Action::Operate { .. } | Action::Maintain { .. }) {
             return Ok(());
         }
@@ -148,14 +174,14 @@ impl Router {
         if location.core != base.id || (leader == call.node && route.is_first_attempt()) {
             return Ok(());
         }
-        self.task.with_group(location.slot, |core, slot| core.check_leader(slot))?
+        self.task().with_group(location.slot, |core, slot| core.check_leader(slot))?
     }
 
     fn ask_here(self: &Rc<Router>, call: Running, location: Option<GroupLocation>) {
         let Some(kind) = call.route.kind() else { return self.execute(call) };
         let port = self.port.get_or_init(|| {
-            self.task.base.executor.spawn(self.clone().take_answers());
-            Port::open(self.task.clone())
+            executor::current().spawn(self.clone().take_answers());
+            Port::open(self.task().clone())
         });
         self.pending.ask(call, |id, call| port.ask_at(location, id, call.route.group, kind, &call.payload));
     }
@@ -180,10 +206,10 @@ impl Router {
     #[cold]
     fn execute(self: &Rc<Router>, mut call: Running) {
         let router = self.clone();
-        self.task.base.executor.spawn(async move {
+        executor::current().spawn(async move {
             call.route.on_sent();
             let (group, action) = (call.route.group, call.route.action.clone());
-            let attempt = local::execute(&router.task.base.node, group, action, call.payload.clone());
+            let attempt = local::execute(&router.task().base.node, group, action, call.payload.clone());
             match until(call.deadline, attempt).await {
                 Some(Ok((index, reply))) => router.on_outcome(call, Ok((index, &reply))),
                 Some(Err(error)) => router.on_outcome(call, Err(error)),
@@ -199,7 +225,7 @@ impl Router {
             return call.fail(error);
         };
         let (router, pause) = (self.clone(), pause + PAUSE_PER_CALL * self.paused.calls());
-        self.task.base.executor.spawn(async move {
+        executor::current().spawn(async move {
             sleep(pause.min(call.deadline.since(clock::now()))).await;
             drop(share);
             router.advance(call);
@@ -209,7 +235,7 @@ impl Router {
     #[cold]
     fn await_dial(self: &Rc<Router>, call: Running, outgoing: Rc<Outgoing>) {
         let router = self.clone();
-        self.task.base.executor.spawn(async move {
+        executor::current().spawn(async move {
             until(call.deadline, outgoing.dialled()).await;
             match outgoing.expiry(call.deadline) {
                 _ if !call.is_wanted(clock::now()) => call.give_up(),
@@ -217,6 +243,20 @@ impl Router {
                 Err(error) => router.on_outcome(call, Err(error)),
             }
         });
+    }
+
+    fn task(&self) -> &Rc<CoreTask> {
+        match &self.home {
+            Home::Core(task, _) => task,
+            Home::Outside(_) => unreachable!("a route never chooses the node NONE"),
+        }
+    }
+
+    fn level(&self) -> u16 {
+        match &self.home {
+            Home::Core(task, _) => task.level.get(),
+            Home::Outside(cluster) => cluster.level(),
+        }
     }
 
     fn remember(&self, group: GroupId, node: NodeId) {
@@ -229,21 +269,26 @@ impl Router {
 
     /// The connection on which to send `action` to a node. It is dialled if necessary.
     fn outgoing(self: &Rc<Router>, to: NodeId, action: &Action) -> Result<Rc<Outgoing>, Error> {
-        if action.is_new() && self.task.level.get() < levels::FORWARDED_ACTIONS {
+        if action.is_new() && self.level() < levels::FORWARDED_ACTIONS {
             return Err(Error::NeedsLevel { level: levels::FORWARDED_ACTIONS });
         }
         let mut all = self.outgoing.borrow_mut();
         if let Some(outgoing) = all.get(&to).filter(|outgoing| !outgoing.is_retired()) {
             return Ok(outgoing.clone());
         }
-        let node = &self.task.base.node;
-        let peer = node.peer(to).filter(|_| !node.known_nodes.is_removed(to)).ok_or(Error::NoSuchGroup)?;
+        let dialler: Box<dyn Dialler> = match &self.home {
+            Home::Core(task, authenticator) => {
+                let node = &task.base.node;
+                let peer =
+                    node.peer(to).filter(|_| !node.known_nodes.is_removed(to)).ok_or(Error::NoSuchGroup)?;
+                Box::new(PeerDialler { task: task.clone(), authenticator: authenticator.clone(), peer })
+            }
+            // It may be a new node, of which the next welcome tells.
+            Home::Outside(cluster) => cluster.dialler(to).ok_or(Error::Unavailable)?,
+        };
         let failures = all.get(&to).map_or(0, |last| last.failures());
-        let outgoing = Rc::new(Outgoing::new(self.task.clone(), self.authenticator.clone(), peer, failures));
-        let router = self.clone();
-        self.task
-            .base
-            .executor
+        let (outgoing, router) = (Rc::new(Outgoing::new(dialler, failures)), self.clone());
+        executor::current()
             .spawn(outgoing.clone().run(move |call, outcome| router.on_outcome(call, outcome)));
         all.insert(to, outgoing.clone());
         Ok(outgoing)

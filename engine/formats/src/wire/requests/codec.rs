@@ -9,7 +9,7 @@ use logdrive_shard::{
     BadChange, GroupId, LogIndex, MemberKind, MemberStep, MembershipChange, Moment, NodeId, Term, Transition,
 };
 
-use super::message::{Message, REPLY_BYTES_MAX};
+use super::message::{ListedNode, Message, REPLY_BYTES_MAX, Welcome};
 use crate::api::{
     Action, Busy, Error, GroupOperation, MergeRefusal, ReadPolicy, Retry, SessionCall, Shortage,
 };
@@ -33,6 +33,11 @@ impl Message {
 
     /// The length of the message at the start of `bytes`, once all of it is there.
     pub fn complete_len(bytes: &[u8]) -> Result<Option<usize>, HandshakeError> {
+        Ok(Message::announced_len(bytes)?.filter(|len| *len <= bytes.len()))
+    }
+
+    /// The length of the message at the start of `bytes`, once its header is there.
+    pub fn announced_len(bytes: &[u8]) -> Result<Option<usize>, HandshakeError> {
         let Some(header) = bytes.get(..HANDSHAKE_HEADER_LEN) else { return Ok(None) };
         let mut fields = Reader::new(&header[8..]);
         let (true, Some(KIND_REQUESTS), Some(0), Some(len)) =
@@ -43,7 +48,7 @@ impl Message {
         if len as usize > BODY_BYTES_MAX {
             return Err(HandshakeError::TooLong { len: len.into(), limit: BODY_BYTES_MAX as u64 });
         }
-        Ok(Some(HANDSHAKE_HEADER_LEN + len as usize).filter(|len| *len <= bytes.len()))
+        Ok(Some(HANDSHAKE_HEADER_LEN + len as usize))
     }
 
     /// Reads a whole message, header included, and returns it with its data.
@@ -95,6 +100,9 @@ variants!(Message {
     3 Failure { id, error },
     4 Pulse { now },
     5 Service { topic },
+    6 Login { version, user },
+    7 Welcome { welcome },
+    8 Refused,
 });
 
 variants!(Action {
@@ -203,6 +211,7 @@ variants!(Error {
     44 MergeRefused { why },
     51 Quarantined { node },
     52 LeftOut,
+    60 Denied,
 } else summary);
 
 /// Replaces an error whose details make sense only on the node that had it. The receiver knows which node that is.
@@ -292,6 +301,18 @@ fields!(Moment: 0);
 fields!(Term: 0);
 fields!(MembershipChange: expected, steps, transition, even_if_behind);
 fields!(SessionCall: session, sequence, answered_below);
+fields!(Welcome: version, cluster, node, level, payload_bytes_max, election_timeout, catalog, has_keys, nodes, removed);
+fields!(ListedNode: node, address);
+
+impl<T: Field> Field for Box<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        T::put(self, out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Option<Box<T>> {
+        T::get(from).map(Box::new)
+    }
+}
 
 impl Field for usize {
     fn put(&self, out: &mut Vec<u8>) {

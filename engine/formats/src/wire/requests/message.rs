@@ -1,6 +1,8 @@
 //! The messages.
 
-use logdrive_shard::{GroupId, LogIndex, Moment};
+use std::time::Duration;
+
+use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
 use crate::api::{Action, Error};
 
@@ -15,4 +17,32 @@ pub enum Message {
     Failure { id: u64, error: Error },
     Pulse { now: Moment },
     Service { topic: u32 },
+    Login { version: u16, user: Vec<u8> },
+    Welcome { welcome: Box<Welcome> },
+    Refused,
+}
+
+/// What a node tells a client about the cluster: after the login, and whenever it changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Welcome {
+    /// The highest frame version that both speak.
+    pub version: u16,
+    pub cluster: u64,
+    /// The sender.
+    pub node: NodeId,
+    pub level: u16,
+    pub payload_bytes_max: u32,
+    pub election_timeout: Duration,
+    pub catalog: Option<GroupId>,
+    /// Whether the groups are key ranges.
+    pub has_keys: bool,
+    pub nodes: Vec<ListedNode>,
+    pub removed: Vec<NodeId>,
+}
+
+/// A node and its address for clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedNode {
+    pub node: NodeId,
+    pub address: Vec<u8>,
 }

@@ -11,6 +11,9 @@
 //!                    4 Pulse    the acceptor's monotonic clock; sent first, and then every 100 ms
 //! ```
 //!
+//! A client that is no node speaks the same messages at a node's client address, from frame version 8. It begins with `6 Login`, and gets
+//! `7 Welcome` or `8 Refused`. It may not send `Service`.
+//!
 //! `codec.rs` lists the codes and fields. The acceptor executes a request once or not at all, and never forwards it further.
 
 mod codec;
@@ -18,9 +21,11 @@ mod message;
 #[cfg(test)]
 mod tests;
 
-pub use self::message::{Message, REPLY_BYTES_MAX};
+pub use self::message::{ListedNode, Message, REPLY_BYTES_MAX, Welcome};
 
 /// The first frame version whose builds take forwarded requests.
 pub const VERSION_WITH_REQUESTS: u16 = 6;
 /// The first frame version whose builds take messages between services.
 pub const VERSION_WITH_MESSAGES: u16 = 7;
+/// The first frame version whose builds take clients that are no nodes.
+pub const VERSION_WITH_CLIENTS: u16 = 8;

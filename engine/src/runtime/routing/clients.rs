@@ -1,0 +1,171 @@
+//! Serves a client that is no node: its login, its rights and its share of the core's memory.
+
+use std::cell::Cell;
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_lite::FutureExt;
+use logdrive_shard::GroupId;
+
+use super::channel::{Duplex, Ended, PULSE_INTERVAL};
+use super::incoming::{Incoming, Origin};
+use crate::api::Action;
+use crate::runtime::executor::sleep;
+use crate::runtime::identity::handshake_io::{HandshakeFailed, within};
+use crate::runtime::shared::node::Node;
+use crate::runtime::task::core_task::LocalCore;
+use crate::wire::handshake::HandshakeError;
+use crate::wire::requests::{ListedNode, Message, VERSION_WITH_CLIENTS, Welcome};
+
+/// The largest login, and the room beside the payload of a request.
+const SMALL_BYTES_MAX: usize = 4 << 10;
+/// While the clients of a core hold more than this in all, those that hold more than [`CLIENT_BYTES_ALWAYS`] are disconnected.
+const CORE_BYTES_MAX: usize = 256 << 20;
+const CLIENT_BYTES_ALWAYS: usize = 1 << 20;
+
+thread_local! {
+    static CORE_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// What the program that listens for clients knows about one of them.
+pub trait Gatekeeper {
+    /// Checks a login. The user is empty if the client has none. An error is sent to the client.
+    fn log_in<'a>(
+        &'a self,
+        user: &'a [u8],
+        password: &'a [u8],
+    ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>>;
+    /// How long the login may take.
+    fn login_timeout(&self) -> Duration;
+    /// Whether the login still holds. Asked ten times a second.
+    fn is_admitted(&self) -> bool;
+    /// Whether the client may send this request.
+    fn permits(&self, group: GroupId, action: &Action, payload: &[u8]) -> bool;
+    /// The catalog's group, once there is one.
+    fn catalog(&self) -> Option<GroupId>;
+    /// Whether the groups are key ranges.
+    fn has_keys(&self) -> bool;
+}
+
+struct Client {
+    gatekeeper: Rc<dyn Gatekeeper>,
+    message_bytes_max: usize,
+    /// Its part of `CORE_BYTES`.
+    held_bytes: Cell<usize>,
+}
+
+/// Serves a connection that began with `received`, until it ends.
+pub(crate) async fn serve(
+    core: Rc<dyn LocalCore>,
+    stream: &dyn Duplex,
+    received: Vec<u8>,
+    gatekeeper: Rc<dyn Gatekeeper>,
+) -> io::Error {
+    let serve = async {
+        within(gatekeeper.login_timeout(), log_in(stream, received, &*gatekeeper)).await?;
+        let node = &core.base().node;
+        let message_bytes_max = node.settings.core.payload_bytes_max as usize + SMALL_BYTES_MAX;
+        let client = Client { gatekeeper: gatekeeper.clone(), message_bytes_max, held_bytes: Cell::new(0) };
+        let incoming = Incoming::new(core.clone(), Box::new(client));
+        inform(&incoming, node, &*gatekeeper).or(incoming.run(stream)).await
+    };
+    match serve.await {
+        Err(HandshakeFailed::Io(error)) => error,
+        Err(error) => io::Error::new(io::ErrorKind::InvalidData, error.to_string()),
+    }
+}
+
+async fn log_in(
+    stream: &dyn Duplex,
+    mut received: Vec<u8>,
+    gatekeeper: &dyn Gatekeeper,
+) -> Result<(), HandshakeFailed> {
+    while Message::complete_len(&received)?.is_none() {
+        let mut chunk = vec![0; SMALL_BYTES_MAX.saturating_sub(received.len())];
+        if chunk.is_empty() {
+            return Err(too_long(received.len(), SMALL_BYTES_MAX));
+        }
+        match stream.read(&mut chunk).await? {
+            0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            count => received.extend_from_slice(&chunk[..count]),
+        }
+    }
+    let verdict = match Message::decode(&received)? {
+        (Message::Login { version: VERSION_WITH_CLIENTS.., user }, password) => {
+            gatekeeper.log_in(&user, password).await
+        }
+        (Message::Login { version, .. }, _) => {
+            Err(format!("the client speaks frame version {version}, which is too old: upgrade it"))
+        }
+        _ => return Err(HandshakeFailed::Unexpected),
+    };
+    let Err(reason) = verdict else { return Ok(()) };
+    let mut refusal = Vec::new();
+    Message::Refused.encode(reason.as_bytes(), &mut refusal);
+    stream.write_all(refusal).await?;
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, reason).into())
+}
+
+/// Sends a welcome at first and after each change, and pulses for as long as the login holds.
+async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -> Ended {
+    let mut told = None;
+    while gatekeeper.is_admitted() {
+        let (level, catalog) = (node.level.load(Ordering::Acquire), gatekeeper.catalog());
+        let state = Some((node.known_nodes.epoch(), level, catalog));
+        if std::mem::replace(&mut told, state) != state {
+            let (settings, nodes) = (&node.settings, node.known_nodes.nodes());
+            let listed =
+                nodes.iter().filter(|it| !it.client.is_empty() && !node.known_nodes.is_removed(it.node));
+            let welcome = Welcome {
+                version: VERSION_WITH_CLIENTS,
+                cluster: settings.cluster,
+                node: settings.node,
+                level,
+                payload_bytes_max: settings.core.payload_bytes_max,
+                election_timeout: settings.core.shard.election_base,
+                catalog,
+                has_keys: gatekeeper.has_keys(),
+                nodes: listed
+                    .map(|it| ListedNode { node: it.node, address: it.client.clone().into() })
+                    .collect(),
+                removed: node.known_nodes.removed(),
+            };
+            incoming.outbox.push(&Message::Welcome { welcome: Box::new(welcome) }, &[]);
+        }
+        incoming.pulse()?;
+        sleep(PULSE_INTERVAL).await;
+    }
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, "its login no longer holds").into())
+}
+
+impl Origin for Client {
+    fn permits(&self, group: GroupId, action: &Action, payload: &[u8]) -> bool {
+        !matches!(action, Action::Maintain { .. }) && self.gatekeeper.permits(group, action, payload)
+    }
+
+    fn on_held(&self, unread_bytes: usize, other_bytes: usize) -> Result<(), HandshakeFailed> {
+        let held = unread_bytes + other_bytes;
+        CORE_BYTES.set(CORE_BYTES.get() + held - self.held_bytes.replace(held));
+        if unread_bytes > self.message_bytes_max {
+            return Err(too_long(unread_bytes, self.message_bytes_max));
+        }
+        if held > CLIENT_BYTES_ALWAYS && CORE_BYTES.get() > CORE_BYTES_MAX {
+            let reason = format!("it holds {held} bytes, and the core's clients more than {CORE_BYTES_MAX}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason).into());
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        CORE_BYTES.set(CORE_BYTES.get() - self.held_bytes.get());
+    }
+}
+
+fn too_long(len: usize, limit: usize) -> HandshakeFailed {
+    HandshakeError::TooLong { len: len as u64, limit: limit as u64 }.into()
+}
