@@ -1,6 +1,5 @@
-//! Serves a client that is no node: its login, its rights and its share of the core's memory.
+//! Serves a client that is no node: its login, its rights and its share of the memory.
 
-use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -22,13 +21,6 @@ use crate::wire::requests::{ListedNode, Message, VERSION_WITH_CLIENTS, Welcome};
 
 /// The largest login, and the room beside the payload of a request.
 const SMALL_BYTES_MAX: usize = 4 << 10;
-/// While the clients of a core hold more than this in all, those that hold more than [`CLIENT_BYTES_ALWAYS`] are disconnected.
-const CORE_BYTES_MAX: usize = 256 << 20;
-const CLIENT_BYTES_ALWAYS: usize = 1 << 20;
-
-thread_local! {
-    static CORE_BYTES: Cell<usize> = const { Cell::new(0) };
-}
 
 /// What the program that listens for clients knows about one of them.
 pub trait Gatekeeper {
@@ -44,6 +36,8 @@ pub trait Gatekeeper {
     fn is_admitted(&self) -> bool;
     /// Whether the client may send this request.
     fn permits(&self, group: GroupId, action: &Action, payload: &[u8]) -> bool;
+    /// Notes the memory that the connection holds now. False disconnects it.
+    fn hold(&self, bytes: usize) -> bool;
     /// The catalog's group, once there is one.
     fn catalog(&self) -> Option<GroupId>;
     /// Whether the groups are key ranges.
@@ -53,8 +47,6 @@ pub trait Gatekeeper {
 struct Client {
     gatekeeper: Rc<dyn Gatekeeper>,
     message_bytes_max: usize,
-    /// Its part of `CORE_BYTES`.
-    held_bytes: Cell<usize>,
 }
 
 /// Serves a connection that began with `received`, until it ends.
@@ -68,7 +60,7 @@ pub(crate) async fn serve(
         within(gatekeeper.login_timeout(), log_in(stream, received, &*gatekeeper)).await?;
         let node = &core.base().node;
         let message_bytes_max = node.settings.core.payload_bytes_max as usize + SMALL_BYTES_MAX;
-        let client = Client { gatekeeper: gatekeeper.clone(), message_bytes_max, held_bytes: Cell::new(0) };
+        let client = Client { gatekeeper: gatekeeper.clone(), message_bytes_max };
         let incoming = Incoming::new(core.clone(), Box::new(client));
         inform(&incoming, node, &*gatekeeper).or(incoming.run(stream)).await
     };
@@ -147,22 +139,17 @@ impl Origin for Client {
     }
 
     fn on_held(&self, unread_bytes: usize, other_bytes: usize) -> Result<(), HandshakeFailed> {
-        let held = unread_bytes + other_bytes;
-        CORE_BYTES.set(CORE_BYTES.get() + held - self.held_bytes.replace(held));
         if unread_bytes > self.message_bytes_max {
             return Err(too_long(unread_bytes, self.message_bytes_max));
         }
-        if held > CLIENT_BYTES_ALWAYS && CORE_BYTES.get() > CORE_BYTES_MAX {
-            let reason = format!("it holds {held} bytes, and the core's clients more than {CORE_BYTES_MAX}");
+        let held = unread_bytes + other_bytes;
+        if !self.gatekeeper.hold(held) {
+            let reason = format!(
+                "its requests and unread replies take {held} bytes, and the memory for clients is used up"
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason).into());
         }
         Ok(())
-    }
-}
-
-impl Drop for Client {
-    fn drop(&mut self) {
-        CORE_BYTES.set(CORE_BYTES.get() - self.held_bytes.get());
     }
 }
 
