@@ -15,7 +15,7 @@ use crate::core_merges::{
     assert_apart, assert_merged, halves, reach, refused, settle, setups, try_hold, why_busy,
 };
 
-fn both_stores() -> [Setup; 2] {
+pub(crate) fn both_stores() -> [Setup; 2] {
     setups(5).map(|setup| Setup { level: LEVEL_MAX, ..setup })
 }
 
@@ -42,7 +42,7 @@ fn far_apart(setup: Setup) -> Cluster {
     cluster
 }
 
-fn last(cluster: &Cluster, node: u32, group: u64) -> LogIndex {
+pub(crate) fn last(cluster: &Cluster, node: u32, group: u64) -> LogIndex {
     cluster.replica_status(node, group).unwrap().raft.last
 }
 
@@ -61,7 +61,11 @@ fn ask_feed(cluster: &mut Cluster, node: u32, from: LogIndex) -> Arc<OnceLock<Ch
 }
 
 /// The keys that a node's feed of group 10 delivers from an index on, with 0 for a merge.
-fn fed_keys(cluster: &mut Cluster, node: u32, mut from: LogIndex) -> Result<Vec<u8>, ChangesError> {
+pub(crate) fn fed_keys(
+    cluster: &mut Cluster,
+    node: u32,
+    mut from: LogIndex,
+) -> Result<Vec<u8>, ChangesError> {
     let mut keys = Vec::new();
     while from <= cluster.replica_status(node, 10).unwrap().applied {
         let batch = ask_feed(cluster, node, from);

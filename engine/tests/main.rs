@@ -22,6 +22,7 @@ mod core_fences;
 mod core_full;
 mod core_groups;
 mod core_groups_random;
+mod core_held_moves;
 mod core_helpers;
 mod core_installs;
 mod core_joint;

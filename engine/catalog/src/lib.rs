@@ -35,7 +35,7 @@
 //!   tells the catalog.
 //! - `agent`: a node's part in all this, free of I/O. `service` connects it to a running engine, or to the simulator.
 //! - `plan`: the planner, on request or under a `policy`.
-//! - `client`: requests by key, and the ranges' part in a forced recovery.
+//! - `client`: requests and feeds by key, and the ranges' part in a forced recovery.
 //!
 //! Deliberately absent: transactions across ranges, and moves, splits or merges without a request or a policy. Node and group ids are
 //! plain numbers here, as in the JSON that `FORMAT.md` describes.
@@ -72,7 +72,9 @@ use std::time::Duration;
 
 pub use agent::{Action, Agent, Peer, Task};
 pub use bulletin::{GroupReport, NodeOverview, Overview};
-pub use client::{KeyClient, MendError, RangeClient, Scan, ScanPart};
+pub use client::{
+    Feed, FeedChange, FeedError, FeedOptions, FeedToken, KeyClient, MendError, RangeClient, Scan, ScanPart,
+};
 pub use command::{Command, Refusal, Reply, Request, Update};
 pub use directory::Directory;
 pub use disk::HostedGroup;

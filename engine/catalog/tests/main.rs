@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
 
 mod cluster;
+mod feeds;
 mod interruptions;
 mod ledger;
 mod maintenance;
@@ -12,3 +13,4 @@ mod ranges;
 mod state;
 mod trouble;
 mod tutorial;
+mod warnings;

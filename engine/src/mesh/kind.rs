@@ -29,6 +29,7 @@ impl Kind {
             Action::KeepSession { session } => SessionKind::KeepAlive(session),
             Action::CloseSession { session } => SessionKind::Close(session),
             Action::Change { .. }
+            | Action::Changes { .. }
             | Action::Operate { .. }
             | Action::Transfer { .. }
             | Action::Maintain { .. } => return None,

@@ -8,7 +8,8 @@ mod ledger;
 use std::time::Duration;
 
 use logdrive::GroupId;
-use logdrive::api::{ApplyEntry, BadSnapshot, GroupState, PerGroup, Pipeline};
+use logdrive::api::{ApplyEntry, BadSnapshot, Caller, Change, GroupState, PerGroup, Pipeline, Request};
+use logdrive::wire::requests::ChangesReply;
 use logdrive_sim::{ClientResult, Random, SimClient, Simulation};
 
 use self::coordinator::{decide, prepare, send};
@@ -139,6 +140,24 @@ fn a_pipeline_keeps_its_order_for_a_user() {
         Ok(())
     });
     assert!(simulation.run_seeds(0..4).unwrap().reached.contains_key("calls: session commands"));
+}
+
+#[test]
+fn a_read_of_changes_has_an_acknowledged_write() {
+    let simulation = bank::<Ledger>().client(|client| async move {
+        let ((Transaction { id, payer }, _), patience) = (draw(&client), Duration::from_secs(1));
+        let payload = encode(&(payer, Command::Decide(id, false)));
+        let Ok(written) = client.call(Request::write(payload.clone()), patience).await else { return Ok(()) };
+        let read = Request::read_changes(written.index, u32::MAX, patience / 4);
+        let Ok(answer) = client.for_group(written.group).call(read, patience).await else { return Ok(()) };
+        let reply = ChangesReply::decode(written.index, &answer).ok_or("a malformed reply")?;
+        match reply.changes.first() {
+            Some(Change::Write { payload: fed, .. }) if *fed == payload => Ok(()),
+            None if reply.next == written.index => Ok(()),
+            other => Err(format!("{other:?} instead of {written:?}").into()),
+        }
+    });
+    assert!(simulation.run_seeds(0..4).unwrap().reached.contains_key("calls: reads of changes"));
 }
 
 #[test]

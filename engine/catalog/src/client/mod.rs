@@ -1,5 +1,6 @@
 //! Requests by key, in a cluster of key ranges.
 
+mod feed;
 mod recovery;
 mod routes;
 mod sessions;
@@ -16,6 +17,7 @@ use logdrive::runtime::GroupClient;
 use logdrive::{GroupId, NodeId};
 use serde::de::DeserializeOwned;
 
+pub use self::feed::{Feed, FeedChange, FeedError, FeedOptions, FeedToken};
 pub use self::recovery::MendError;
 use self::routes::{Route, Routes};
 use self::sessions::{Sessions, Turn};

@@ -8,12 +8,14 @@ use logdrive_wal::Disk;
 use crate::activities::compare::rounds::set_interval;
 use crate::activities::proposals::clock_steps::{clock_status, correct_time};
 use crate::activities::store::loans::take_disk_jobs;
-use crate::api::{ApplyFailure, ClockStatus, CorrectTimeError, Error, StateMachine};
+use crate::api::{ApplyFailure, ChangesError, ClockStatus, CorrectTimeError, Error, StateMachine};
 use crate::base::digest::{Comparison, GroupDigest};
+use crate::consensus::pulses::hears;
 use crate::ids::Slot;
 use crate::owners::apply::disk::worker::job::DiskJob;
-use crate::owners::feeds::FeedRequest;
+use crate::owners::feeds::{ChangeBatch, FeedRequest};
 use crate::state::Core;
+use crate::wire::requests::ChangesReply;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Takes back one of this core's jobs, after [`DiskJob::run`] and [`DiskJob::commit`]. As after an event, a turn must follow.
@@ -84,6 +86,38 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     #[doc(hidden)]
     pub fn withdraw_changes(&mut self, group: GroupId, id: u64) -> bool {
         self.inner.feeds.unpark(group, id).is_some()
+    }
+
+    /// The result of an attempt of `Request::read_changes`. `batch` is `None` if no entry has come. A replica without a leader cannot
+    /// tell whether there is one, and fails with `TooStale`.
+    #[doc(hidden)]
+    pub fn changes_answer(
+        &self,
+        (group, from, bytes_max): (GroupId, LogIndex, u32),
+        batch: Option<ChangeBatch>,
+    ) -> Result<(LogIndex, Vec<u8>), Error> {
+        let (parts, slot) = (&self.inner.parts, self.inner.parts.groups.slot_of(group));
+        let is_led = |slot: u32| {
+            let raft = &self.inner.rafts[slot as usize];
+            raft.is_leader() || hears(&parts.peers, parts.now, raft.leader())
+        };
+        let mut reply = ChangesReply { next: from, ..ChangesReply::default() };
+        match batch {
+            None if slot.is_some_and(is_led) => {}
+            None => return Err(Error::TooStale),
+            Some(Ok(batch)) => (reply.changes, reply.next) = batch,
+            Some(Err(ChangesError::Merged { group, position })) => reply.merged = Some((group, position)),
+            Some(Err(ChangesError::Compacted { .. } | ChangesError::Removed)) => {
+                return Err(Error::Compacted);
+            }
+            Some(Err(ChangesError::NoReplica)) => return Err(Error::NoSuchGroup),
+            Some(Err(_)) => return Err(Error::ReplicaFailed { node: parts.me }),
+        }
+        if let Some(slot) = slot {
+            reply.has_more = reply.merged.is_none() && reply.next <= parts.groups[slot].applied;
+            reply.is_held = self.inner.sessions.consumers(slot).iter().any(|it| it.position <= from);
+        }
+        Ok(reply.encode(bytes_max))
     }
 
     /// Whether `position` follows all that this replica has applied, and is past every write that was acknowledged before `since`. It may

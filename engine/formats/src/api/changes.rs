@@ -115,7 +115,7 @@ pub enum ChangesError {
         /// The first index available.
         first: LogIndex,
     },
-    /// This node is not, or no longer, a member of the group.
+    /// This node is not, or no longer, a member of the group, and no consumer holds the feed's position on another.
     #[error("this node has no replica of the group: resume the feed on a member")]
     NoReplica,
     /// The group was removed, and its log with it.

@@ -430,6 +430,18 @@ pub enum Error {
         logdrive_shard::CONSUMER_NAME_BYTES_MAX
     )]
     BadConsumer,
+    /// No replica that has answered has the changes that a feed needs next.
+    #[error(
+        "no replica has the feed's next changes: its hold was exceeded or released, or the group was recovered or restored. Read the \
+         state, and begin a new feed"
+    )]
+    Compacted,
+    /// A move was called off, because it would have discarded changes that a feed's consumer holds.
+    #[error(
+        "the move was called off, because a feed's consumer holds more changes than a move takes along: let it catch up, or release its \
+         hold. The leader's log names it"
+    )]
+    MoveHeld,
     /// Two groups were not merged; nothing changed.
     #[error("cannot merge the groups: {why}; nothing changed")]
     MergeRefused {
@@ -520,6 +532,8 @@ impl Error {
             | Error::TermEnded { .. }
             | Error::PredecessorFailed
             | Error::BadConsumer
+            | Error::Compacted
+            | Error::MoveHeld
             | Error::MergeRefused { .. }
             | Error::Quarantined { .. }
             | Error::NotQuarantined

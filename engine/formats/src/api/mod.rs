@@ -33,7 +33,7 @@ pub use logdrive_api::{Holdings, Plan, Task};
 pub use logdrive_shard::{Consumer, MERGE_BYTES_MAX};
 pub use pipeline::{Pipeline, Pipelined};
 #[doc(hidden)]
-pub use request::Action;
+pub use request::{Action, LEVEL_WITH_REMOTE_FEEDS};
 pub use request::{CallError, CallOutcome, Caller, Request};
 #[doc(hidden)]
 pub use session::Special;

@@ -72,6 +72,13 @@ impl Request {
         Request::hold_changes(name, LogIndex(0), 0)
     }
 
+    /// Reads the next changes from any replica that has them, and waits up to `wait` for an entry. The answer is a `ChangesReply` of at
+    /// most `bytes_max`, which may be too small for any change. With `u32::MAX`, it ends with the entry that reaches 256 KiB.
+    #[doc(hidden)]
+    pub fn read_changes(from: LogIndex, bytes_max: u32, wait: Duration) -> Request {
+        Action::Changes { from, bytes_max, wait }.into()
+    }
+
     /// A change of the members. The answer has the index of the final configuration. Unless `change` names the configuration that it
     /// expects, check the members before you repeat it after [`CallOutcome::Unknown`].
     pub fn change_members(change: MembershipChange) -> Request {
@@ -126,9 +133,28 @@ pub enum Action {
     Operate { operation: GroupOperation },
     Transfer { to: NodeId },
     Maintain { node: NodeId },
+    Changes { from: LogIndex, bytes_max: u32, wait: Duration },
 }
 
+/// The first feature level at which nodes read each other's changes, and a move takes held changes along.
+#[doc(hidden)]
+pub const LEVEL_WITH_REMOTE_FEEDS: u16 = 7;
+
 impl Action {
+    /// The lowest feature level at which it may be sent to a node that takes forwarded requests.
+    pub fn level(&self) -> u16 {
+        match self {
+            Action::Changes { .. } => LEVEL_WITH_REMOTE_FEEDS,
+            _ if self.is_new() => crate::levels::FORWARDED_ACTIONS,
+            _ => 0,
+        }
+    }
+
+    /// Whether it changes nothing, so that any attempt may be repeated.
+    pub fn is_read(&self) -> bool {
+        matches!(self, Action::Read { .. } | Action::Changes { .. })
+    }
+
     /// Whether a build of feature level 5 would not understand it.
     pub fn is_new(&self) -> bool {
         if let Action::Command { call } = *self {
@@ -138,6 +164,7 @@ impl Action {
             self,
             Action::ProposeInTerm { .. }
                 | Action::Change { .. }
+                | Action::Changes { .. }
                 | Action::Read { policy: ReadPolicy::Bounded { .. } }
                 | Action::Operate {
                     operation: GroupOperation::PreferLeader { .. } | GroupOperation::Merge { .. }
@@ -215,5 +242,6 @@ mod tests {
         };
         let requests = [command(1), command(ORDERED_FIRST), Request::release_changes("mirror")];
         assert_eq!(requests.map(|request| request.action.is_new()), [false, true, true]);
+        assert_eq!(Request::read_changes(LogIndex(1), 0, Duration::ZERO).action.level(), 7);
     }
 }

@@ -6,24 +6,32 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_lite::{FutureExt, Stream};
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
-use crate::api::{Change, ChangesError};
+use super::group_client::{GroupCall, GroupClient};
+use crate::api::{Caller, Change, ChangesError, Error, LEVEL_WITH_REMOTE_FEEDS, Request};
 use crate::core::{ChangeBatch, FeedRequest};
 use crate::runtime::executor::reply::{ReplyReceiver, ReplySender, reply};
 use crate::runtime::executor::{clock, sleep};
 use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::node::Node;
 use crate::runtime::task::core_task::CoreTask;
+use crate::wire::requests::ChangesReply;
 
 /// How often a feed without new entries checks that its consumer and its replica still exist.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The first such pause of a feed that waits for its leader to confirm a mark. It doubles.
 const MARK_INTERVAL: Duration = Duration::from_millis(1);
+/// The longest that a replica lets a call wait for an entry.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+/// How long a feed without a replica waits for entries on another node, and how long it tries to reach one.
+const REMOTE_WAIT: Duration = Duration::from_secs(2);
+const REMOTE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A change feed: see [`Group::changes`](crate::runtime::Group::changes). As a [`Stream`], it ends after its first error.
 pub struct Changes {
@@ -33,11 +41,16 @@ pub struct Changes {
     /// The index after `batch`.
     next: LogIndex,
     waiting: Option<ReplyReceiver<ChangeBatch>>,
+    /// Asks the other nodes, because this one has no replica.
+    remote: Option<GroupCall>,
+    /// The last batch came from another node.
+    is_remote: bool,
     has_ended: bool,
     /// When the feed began, if it has marks.
     marks_since: Option<Moment>,
     /// It has delivered nothing since its last mark.
     is_marked: bool,
+    has_marked: bool,
 }
 
 impl Changes {
@@ -48,14 +61,17 @@ impl Changes {
             batch: VecDeque::new(),
             next: from.max(LogIndex(1)),
             waiting: None,
+            remote: None,
+            is_remote: false,
             has_ended: false,
             marks_since: None,
             is_marked: false,
+            has_marked: false,
         }
     }
 
     /// Adds a [`Change::CaughtUp`] whenever the feed has caught up: once at first, and then after new changes. A replica that is cut off
-    /// from its leader gives no first mark.
+    /// from its leader gives no first mark, and neither does one on another node.
     #[must_use]
     pub fn with_marks(self) -> Changes {
         Changes { marks_since: Some(clock::now()), ..self }
@@ -75,7 +91,14 @@ impl Changes {
         loop {
             if let Some(change) = self.batch.pop_front() {
                 self.is_marked = matches!(change, Change::CaughtUp { .. });
+                self.has_marked |= self.is_marked;
                 return Poll::Ready(Ok(change));
+            }
+            if let Some(call) = &mut self.remote {
+                let answer = ready!(call.poll(context));
+                (self.remote, self.is_remote) = (None, false);
+                self.take_remote(answer.ok().and_then(|answer| ChangesReply::decode(self.next, &answer)))?;
+                continue;
             }
             let waiting = self.waiting.get_or_insert_with(|| {
                 let (reply, waiting) = reply();
@@ -87,9 +110,43 @@ impl Changes {
             });
             let batch = ready!(waiting.poll(context));
             self.waiting = None;
-            let (changes, next) = batch.unwrap_or(Err(ChangesError::Stopped))?;
-            (self.batch, self.next) = (changes.into(), next);
+            match batch.unwrap_or(Err(ChangesError::Stopped)) {
+                Ok((changes, next)) => (self.batch, self.next) = (changes.into(), next),
+                Err(ChangesError::NoReplica)
+                    if self.node.level.load(Ordering::Acquire) >= LEVEL_WITH_REMOTE_FEEDS =>
+                {
+                    let wait = if self.is_remote && !self.is_remote_mark_due() {
+                        REMOTE_WAIT
+                    } else {
+                        Duration::ZERO
+                    };
+                    let client = GroupClient::new(self.node.clone(), self.group);
+                    self.remote =
+                        Some(client.call(Request::read_changes(self.next, u32::MAX, wait), REMOTE_PATIENCE));
+                }
+                Err(error) => return Poll::Ready(Err(error)),
+            }
         }
+    }
+
+    /// Only a replica on this node can vouch for the first mark.
+    fn is_remote_mark_due(&self) -> bool {
+        self.has_marked && !self.is_marked
+    }
+
+    /// Takes a batch from another node. Only a feed whose position is held follows its group there.
+    fn take_remote(&mut self, reply: Option<ChangesReply>) -> Result<(), ChangesError> {
+        let reply = reply.ok_or(ChangesError::NoReplica)?;
+        if let Some((group, position)) = reply.merged {
+            return Err(ChangesError::Merged { group, position });
+        } else if !reply.is_held {
+            return Err(ChangesError::NoReplica);
+        }
+        (self.batch, self.next, self.is_remote) = (reply.changes.into(), reply.next, true);
+        if self.is_remote_mark_due() && self.batch.is_empty() && !reply.has_more {
+            self.batch.push_back(Change::caught_up(LogIndex(self.next.0 - 1)));
+        }
+        Ok(())
     }
 }
 
@@ -126,21 +183,51 @@ pub(crate) async fn fetch(
         if mark_since.and_then(is_caught_up) == Some(true) {
             return consumer.send(Ok((vec![Change::caught_up(LogIndex(from.0 - 1))], from)));
         }
-        let (sender, waiting) = reply();
-        let request = FeedRequest { group, from, reply: Box::new(|batch| sender.send(batch)) };
-        let Some(id) = task.with_core(|core| core.request_changes(request)) else { return };
-        task.base.turn.notify();
-        let withdrawn = async {
-            loop {
-                sleep(interval).await;
-                if task.with_core(|core| core.withdraw_changes(group, id)) != Some(false) {
-                    return None;
-                }
-            }
-        };
-        if let Some(batch) = waiting.or(withdrawn).await {
-            return consumer.send(batch);
+        match await_batch(&task, group, from, interval).await {
+            Some(batch) => return consumer.send(batch),
+            None => interval = CHECK_INTERVAL.min(2 * interval),
         }
-        interval = CHECK_INTERVAL.min(2 * interval);
     }
+}
+
+/// Makes an attempt of [`Request::read_changes`], on the group's core.
+pub(crate) async fn answer(
+    task: Rc<CoreTask>,
+    (group, from, bytes_max): (GroupId, LogIndex, u32),
+    wait: Duration,
+    caller: ReplySender<Result<(LogIndex, Vec<u8>), Error>>,
+) {
+    let (from, end) = (from.max(LogIndex(1)), clock::now().after(wait.min(WAIT_MAX)));
+    while caller.is_awaited() {
+        let batch = await_batch(&task, group, from, end.since(clock::now()).min(CHECK_INTERVAL)).await;
+        let is_last = batch.is_some() || clock::now() >= end;
+        match task.with_core(|core| core.changes_answer((group, from, bytes_max), batch)) {
+            Some(Ok(_)) if !is_last => {}
+            answer => return caller.send(answer.unwrap_or(Err(Error::Stopped))),
+        }
+    }
+}
+
+/// `None` if no entry has come within `interval`.
+async fn await_batch(
+    task: &CoreTask,
+    group: GroupId,
+    from: LogIndex,
+    interval: Duration,
+) -> Option<ChangeBatch> {
+    let (sender, waiting) = reply();
+    let request = FeedRequest { group, from, reply: Box::new(|batch| sender.send(batch)) };
+    let Some(id) = task.with_core(|core| core.request_changes(request)) else {
+        return Some(Err(ChangesError::Stopped));
+    };
+    task.base.turn.notify();
+    let withdrawn = async {
+        sleep(interval).await;
+        // A request that reads the disk may have to wait for an entry after all.
+        while task.with_core(|core| core.withdraw_changes(group, id)) == Some(false) {
+            sleep(interval.max(MARK_INTERVAL)).await;
+        }
+        None
+    };
+    waiting.or(withdrawn).await
 }

@@ -194,7 +194,8 @@ impl Group {
     ///
     /// The feed reads the log one batch at a time, as it is polled. It delays neither writes nor compaction:
     /// [`SnapshotSettings::keep_trailing_entries`](crate::api::SnapshotSettings::keep_trailing_entries) sets how far it may lag, unless
-    /// its consumer [holds the log](GroupClient::hold_changes_by).
+    /// its consumer [holds the log](GroupClient::hold_changes_by). A feed whose position is held goes on from other nodes if this
+    /// node loses its replica.
     pub fn changes(&self, from: LogIndex) -> Changes {
         Changes::new(self.node.clone(), self.id, from)
     }

@@ -474,6 +474,9 @@ fn take_item(
         InboxItem::Changes { group, from, mark_since, reply } => {
             task.base.executor.spawn(changes::fetch(task.clone(), group, from, mark_since, reply))
         }
+        InboxItem::ReadChanges { group, from, bytes_max, wait, reply } => {
+            task.base.executor.spawn(changes::answer(task.clone(), (group, from, bytes_max), wait, reply))
+        }
         InboxItem::Consumers(slot, reply) => {
             reply.send(task.with_group(slot, |core, slot| core.consumers(slot).to_vec()))
         }

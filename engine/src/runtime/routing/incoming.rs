@@ -141,8 +141,9 @@ impl Incoming {
     }
 
     async fn execute(self: Rc<Incoming>, id: u64, group: GroupId, action: Action, payload: Vec<u8>) {
+        let is_read = action.is_read();
         match local::execute(&self.task.base.node, group, action, payload).await {
-            Ok((index, reply)) => self.answer(id, Ok((index, &reply)), false),
+            Ok((index, reply)) => self.answer(id, Ok((index, &reply)), is_read),
             Err(error) => self.answer(id, Err(error), false),
         }
     }

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use logdrive_shard::{GroupId, LogIndex, MemberStep};
 
 use crate::api::{Action, Error};
+use crate::runtime::executor::reply::reply;
+use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::node::Node;
 use crate::runtime::shared::requests::{change_members, check_known, maintain, operate, transfer};
 
@@ -23,6 +25,12 @@ pub(super) async fn execute(
             });
             check_known(node, added)?;
             return Ok((change_members(node, group, change).await?, Vec::new()));
+        }
+        Action::Changes { from, bytes_max, wait } => {
+            let (reply, answer) = reply();
+            let item = InboxItem::ReadChanges { group, from, bytes_max, wait, reply };
+            node.inbox(node.core_for(group)).put(item)?;
+            return answer.await.unwrap_or(Err(Error::Stopped));
         }
         Action::Operate { operation } => {
             operate(node.clone(), group, operation).await.map(|()| Vec::new())?

@@ -20,6 +20,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 const SEARCH_EVERY: u32 = 16;
 /// How many rounds in a row all nodes must deny the group. One is not enough, because the group may move while they are asked.
 const DENIALS_NEEDED: u32 = 2;
+/// Each failed attempt halves the wait for changes down to this, so that a call which fails late still ends in time.
+const CHANGES_WAIT_MIN: Duration = Duration::from_millis(500);
 /// How many splits and merges a call follows.
 const HOPS_MAX: u32 = 1024;
 
@@ -109,6 +111,11 @@ impl Route {
         Route { members: members.into(), ..self }
     }
 
+    /// What the next attempt asks.
+    pub fn action(&self) -> &Action {
+        &self.action
+    }
+
     /// What an attempt asks of a port; `None` if no port takes it.
     pub fn kind(&self) -> Option<Kind> {
         Kind::of(&self.action)
@@ -128,7 +135,9 @@ impl Route {
         self.denials =
             if round.denied == round.asked.len() && round.pause.is_none() { self.denials + 1 } else { 0 };
         if self.denials >= DENIALS_NEEDED {
-            self.reason = Error::NoSuchGroup;
+            if self.reason != Error::Compacted {
+                self.reason = Error::NoSuchGroup;
+            }
             // The child of a split may not exist yet.
             if self.hops == 0 {
                 return Step::Fail(self.on_deadline());
@@ -174,6 +183,9 @@ impl Route {
     /// Takes the failure of an attempt. Returns an error if that ends the call.
     pub fn on_failure(&mut self, node: NodeId, error: Error) -> Result<(), Error> {
         self.is_in_flight = false;
+        if let Action::Changes { wait, .. } = &mut self.action {
+            *wait = (*wait / 2).max(CHANGES_WAIT_MIN).min(*wait);
+        }
         match error {
             _ if error != Error::Unavailable && matches!(self.action, Action::Maintain { .. }) => {
                 return Err(error);
@@ -206,6 +218,8 @@ impl Route {
                 self.members.retain(|member| *member != node);
                 self.round.denied += 1;
             }
+            // Another replica may reach further back.
+            Error::Compacted => (self.reason, self.round.denied) = (error, self.round.denied + 1),
             Error::Unavailable | Error::Stopped => {}
             Error::NeedsLevel { level: LEVEL_WITH_FORWARDING } if self.round.is_at_leader => {
                 return Err(self.unless_in_doubt(error));
@@ -266,7 +280,7 @@ impl Route {
 
     /// An error that says that nothing was appended must hold for every attempt.
     pub(super) fn unless_in_doubt(&self, error: Error) -> Error {
-        let is_read = matches!(self.action, Action::Read { .. });
+        let is_read = self.action.is_read();
         if (self.is_in_flight || self.is_in_doubt) && !is_read { Error::Indeterminate } else { error }
     }
 

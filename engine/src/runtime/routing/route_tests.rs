@@ -124,3 +124,20 @@ fn refusal_of_an_operation_leaves_an_earlier_attempt_in_doubt() {
     route.on_failure(NodeId(2), Error::Indeterminate).unwrap();
     assert_eq!(route.failure(Error::NoSuchGroup).outcome, CallOutcome::Unknown);
 }
+
+#[test]
+fn changes_are_compacted_only_when_no_node_has_them() {
+    let changes = Action::Changes { from: LogIndex(5), bytes_max: 100, wait: Duration::from_secs(1) };
+    let with_node_4 = |last| {
+        move |node, _| match node {
+            1 => Err(Error::NoSuchGroup),
+            2 | 3 => Err(Error::Compacted),
+            _ => last,
+        }
+    };
+    assert_eq!(run(changes.clone(), 9, with_node_4(Ok(()))), (Ok(()), vec![2, 1, 3, 4]));
+    for (last, attempts) in [(Error::Compacted, 8), (Error::Indeterminate, 36)] {
+        let (result, asked) = run(changes.clone(), 9, with_node_4(Err(last)));
+        assert_eq!((result, asked.len()), (Err(Error::Compacted), attempts));
+    }
+}

@@ -17,7 +17,6 @@ use super::route::{Step, View};
 use super::{courier, incoming, local};
 use crate::api::{Action, CallError, Completions, Error};
 use crate::ids::GroupLocation;
-use crate::levels;
 use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{clock, sleep};
 use crate::runtime::identity::authenticator::{Authenticator, Permit};
@@ -136,7 +135,8 @@ impl Router {
         leader: NodeId,
     ) -> Result<(), Error> {
         let (base, route) = (&self.task.base, &call.route);
-        if matches!(route.action, Action::Read { .. } | Action::Operate { .. } | Action::Maintain { .. }) {
+        if route.action.is_read() || matches!(route.action, Action::Operate { .. } | Action::Maintain { .. })
+        {
             return Ok(());
         }
         let Some(location) = location else {
@@ -229,8 +229,8 @@ impl Router {
 
     /// The connection on which to send `action` to a node. It is dialled if necessary.
     fn outgoing(self: &Rc<Router>, to: NodeId, action: &Action) -> Result<Rc<Outgoing>, Error> {
-        if action.is_new() && self.task.level.get() < levels::FORWARDED_ACTIONS {
-            return Err(Error::NeedsLevel { level: levels::FORWARDED_ACTIONS });
+        if self.task.level.get() < action.level() {
+            return Err(Error::NeedsLevel { level: action.level() });
         }
         let mut all = self.outgoing.borrow_mut();
         if let Some(outgoing) = all.get(&to).filter(|outgoing| !outgoing.is_retired()) {

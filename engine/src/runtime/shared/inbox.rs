@@ -137,6 +137,14 @@ pub(crate) enum InboxItem {
     Refill(Slot, ReplySender<Result<String, Error>>),
     /// The next batch of a change feed. With `mark_since`, the feed's start, that may be a mark.
     Changes { group: GroupId, from: LogIndex, mark_since: Option<Moment>, reply: ReplySender<ChangeBatch> },
+    /// An attempt of a call that reads a group's changes.
+    ReadChanges {
+        group: GroupId,
+        from: LogIndex,
+        bytes_max: u32,
+        wait: Duration,
+        reply: ReplySender<Result<(LogIndex, Vec<u8>), Error>>,
+    },
     /// The consumers that hold a group's log.
     Consumers(Slot, ReplySender<Result<Vec<Consumer>, Error>>),
     /// A lease for the program.

@@ -1,10 +1,11 @@
 //! Carries out the calls of programs. The production [`Route`] chooses the nodes and decides when a call ends.
 
-use logdrive::api::{Error, ReadPolicy};
+use logdrive::api::{Action, Error, ReadPolicy};
 use logdrive::mesh::{Kind, SessionKind};
 use logdrive::runtime::{Route, Step, View};
 use logdrive_shard::{GroupId, NodeId};
 
+use super::remote_feeds::read_changes;
 use super::requests::{begin_attempt, hand_over, payload_of};
 use super::state::World;
 use crate::check::{CheckResult, Violation, ensure};
@@ -24,7 +25,9 @@ const BREAKS_ONE_IN: u64 = 100;
 pub(super) fn begin_call(world: &mut World, new: NewCall) -> CheckResult {
     let NewCall { group, node, members, request, patience, promise } = new;
     let route = Route::of(group, &request).via(members);
-    let Some(kind) = route.kind() else {
+    // No port takes a read of changes. It is kept like any other read.
+    let Some(kind) = route.kind().or(route.action().is_read().then_some(Kind::Read(ReadPolicy::Follower)))
+    else {
         return Err(Violation::new("client logic only writes and reads", format!("{request:?}")));
     };
     ensure(world.cluster.directory.contains(group), "client logic calls groups that exist", || {
@@ -160,6 +163,10 @@ pub(super) fn on_request(
         return Ok(());
     }
     let known = &world.programs.calls[call];
+    if let Action::Changes { from, bytes_max, wait } = *known.route.action() {
+        read_changes(world, call, at, (group, from, bytes_max), wait);
+        return Ok(());
+    }
     let (kind, op, op_kind, is_local, payload) =
         (known.kind, known.op, known.op_kind(), known.is_local, known.request.payload().to_vec());
     let op = op.or_else(|| catalog_op(world, op_kind, group, &payload, is_local));
@@ -203,7 +210,7 @@ pub(super) fn on_result(world: &mut World, number: usize, node: NodeId, result: 
     }
     match result {
         Ok((index, mut reply)) => {
-            if call.op_kind() != ClientOpKind::OpenSession {
+            if call.op_kind() != ClientOpKind::OpenSession && call.route.kind().is_some() {
                 // The simulator's counter is no part of the machine's reply.
                 reply.drain(..8);
             }

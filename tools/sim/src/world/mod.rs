@@ -7,6 +7,7 @@ pub(crate) mod frames;
 mod jobs;
 mod local_calls;
 pub(crate) mod programs;
+mod remote_feeds;
 pub(crate) mod requests;
 mod services;
 mod show;

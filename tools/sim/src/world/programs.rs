@@ -6,6 +6,7 @@ use logdrive_shard::GroupId;
 
 use super::calls::{begin_call, on_deadline, on_request, on_result, take_step};
 use super::local_calls::call_locally;
+use super::remote_feeds::check_changes;
 use super::services::{poll_services, serve_errands};
 use super::state::World;
 use crate::check::{CheckResult, Violation};
@@ -43,6 +44,7 @@ pub(crate) fn on_program_event(world: &mut World, id: u64) -> CheckResult {
         Due::Deadline { call } => on_deadline(world, call),
         Due::Request { call, group, node, boot } => on_request(world, call, group, node, boot)?,
         Due::Result { call, node, result } => on_result(world, call, node, result),
+        Due::Changes(poll) => check_changes(world, poll),
         Due::Service { node, boot } => serve_errands(world, node, boot)?,
         Due::Local { life } if life != world.programs.life => {}
         Due::Local { life } => {

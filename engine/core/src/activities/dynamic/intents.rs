@@ -1,7 +1,7 @@
 //! Carrying out the intent in a group's configuration. Whichever node leads takes the next step.
 //!
 //! A **move** has added its new nodes as learners. Once they have caught up, one membership change makes them the voters. It is
-//! called off if one of them runs out of room.
+//! called off if one of them runs out of room. It may wait for a feed (`held_moves.rs`).
 //!
 //! A **removal** retires every replica once it is committed, so it spreads like the removal of a member.
 //!
@@ -80,6 +80,25 @@ impl DynamicHandler<'_> {
     /// Replaces the voters. The group refuses until the new ones have caught up.
     fn advance_move(&mut self, slot: u32, from: &[NodeId], to: &[NodeId]) -> Result<(), Error> {
         admit_intent(&self.parts.groups, &self.parts.log, slot)?;
+        let added: Vec<NodeId> = to.iter().copied().filter(|node| !from.contains(node)).collect();
+        let appended =
+            if self.wait_for_holds(slot, from, to)? { Ok(()) } else { self.replace_voters(slot, from, to) };
+        if matches!(self.rafts[slot as usize].membership().intent(), Some(Intent::Move { .. }))
+            && let Err(error @ Error::NoRoomForGroup { .. }) = self.secure_room(slot, &added, false)
+        {
+            self.call_off_move(slot, to, error)?;
+        }
+        appended
+    }
+
+    pub(super) fn call_off_move(&mut self, slot: u32, to: &[NodeId], error: Error) -> Result<(), Error> {
+        declare(self.parts, self.rafts, slot, None)?;
+        tracing::warn!(group = %self.parts.groups.id(slot), %error, "calling off a move");
+        on_move_called_off(&mut self.parts.dynamic, &self.parts.groups, slot, to, error);
+        Ok(())
+    }
+
+    fn replace_voters(&mut self, slot: u32, from: &[NodeId], to: &[NodeId]) -> Result<(), Error> {
         let promoted = to.iter().filter(|node| !from.contains(node)).map(|node| MemberStep::Promote(*node));
         let removed = from.iter().filter(|node| !to.contains(node)).map(|node| MemberStep::Remove(*node));
         let change = MembershipChange::of(&promoted.chain(removed).collect::<Vec<_>>());
@@ -87,13 +106,6 @@ impl DynamicHandler<'_> {
         end_step(self.parts, self.rafts, slot);
         if appended.is_ok() {
             self.parts.groups.queue_flush(slot);
-            return Ok(());
-        }
-        let added: Vec<NodeId> = to.iter().copied().filter(|node| !from.contains(node)).collect();
-        if let Err(error @ Error::NoRoomForGroup { .. }) = self.secure_room(slot, &added, false) {
-            declare(self.parts, self.rafts, slot, None)?;
-            tracing::warn!(group = %self.parts.groups.id(slot), %error, "calling off a move");
-            on_move_called_off(&mut self.parts.dynamic, &self.parts.groups, slot, to, error);
         }
         appended.map(drop).map_err(refused_change)
     }

@@ -5,6 +5,7 @@
 
 mod additions;
 pub(crate) mod handler;
+mod held_moves;
 pub(crate) mod inquiry;
 mod intents;
 mod merge_request;

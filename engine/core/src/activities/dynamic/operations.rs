@@ -214,6 +214,9 @@ impl DynamicHandler<'_> {
         let raft = &self.rafts[slot as usize];
         if raft.is_being_removed() {
             progress.started = Some(raft.membership_index());
+        } else if raft.is_leader() && raft.committed_membership().1.merged_into().is_some() {
+            // It only waits for its feeds. The last step of the merge sees this request.
+            progress.started = Some(raft.membership_index());
         } else if progress.started.is_none() && remove_if_left_behind(self.parts, self.rafts, slot) {
             progress.started = Some(LogIndex(0));
         } else if progress.started.is_none() {

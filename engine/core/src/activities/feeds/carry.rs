@@ -13,14 +13,16 @@ use crate::consensus::schedule::{STALL_ELECTIONS, after_elections, poll_again};
 use crate::mutant;
 use crate::owners::dynamic::{Carry, JumpPlan};
 use crate::owners::feeds::FeedRequest;
-use crate::owners::machine::carried::{CARRIED_BYTES_MAX, encode_change};
+use crate::owners::machine::carried::CARRIED_BYTES_MAX;
+use crate::wire::requests::encode_change;
 
-/// The most that holds may keep in a trial. The rest is for the writes that follow it.
-const HELD_BYTES_MAX: u64 = 4 << 20;
+/// The most that holds may keep in a trial or a move. The rest is for the writes that follow it.
+pub(super) const HELD_BYTES_MAX: u64 = 4 << 20;
 
 impl FeedHandler<'_> {
     /// Reads one more batch for each group that has applied the entry of its jump, and for each trial.
     pub(crate) fn poll_carries(&mut self) {
+        self.poll_moves();
         let mut carries = std::mem::take(&mut self.parts.dynamic.merges.carries);
         for slot in self.parts.dynamic.intents.clone() {
             let (raft, applied) = (&self.rafts[slot as usize], self.parts.groups[slot].applied);
@@ -36,7 +38,7 @@ impl FeedHandler<'_> {
             };
             let mut carry = carries.remove(&slot).filter(|carry| carry.to == to).unwrap_or_else(|| {
                 let from = self.first_to_carry(slot, end, to.is_some());
-                Carry { to, end, from, next: from, since: self.parts.now, ..Carry::default() }
+                Carry { to, end, ..Carry::new(from, self.parts.now) }
             });
             if carry.encoded.is_none() {
                 self.read_on(slot, &mut carry);
@@ -66,7 +68,8 @@ impl FeedHandler<'_> {
         self.sessions.consumers(slot).iter().filter_map(held).fold(trailing, Ord::min).min(end)
     }
 
-    fn read_on(&mut self, slot: u32, carry: &mut Carry) {
+    /// Takes the batch that was asked for, if it has come. Returns false while the log cannot be read.
+    pub(super) fn take_batch(&self, carry: &mut Carry) -> bool {
         let now = self.parts.now;
         let answer =
             carry.batch.take_if(|batch| batch.get().is_some()).and_then(|batch| batch.get().cloned());
@@ -81,10 +84,29 @@ impl FeedHandler<'_> {
                 (carry.next, carry.since) = (next, now);
             }
             // Feeds get the same answer for these entries.
-            Some(Err(ChangesError::Compacted { first, .. })) => carry.skip_to(first),
+            Some(Err(ChangesError::Compacted { first, .. })) => {
+                carry.skip_to(first, "the log no longer has them")
+            }
             // A repair may bring them back, or a peer's snapshot that carries them may come first.
-            Some(Err(_)) if now < after_elections(&self.parts.config, carry.since, STALL_ELECTIONS) => return,
-            Some(Err(_)) => carry.skip_to(carry.end),
+            Some(Err(_)) if now < after_elections(&self.parts.config, carry.since, STALL_ELECTIONS) => {
+                return false;
+            }
+            Some(Err(_)) => carry.skip_to(carry.end, "the log cannot be read"),
+        }
+        true
+    }
+
+    pub(super) fn ask_for_batch(&mut self, slot: u32, carry: &mut Carry) {
+        let batch = Arc::clone(carry.batch.insert(Arc::new(OnceLock::new())));
+        let reply = Box::new(move |result| _ = batch.set(result));
+        let request = FeedRequest { group: self.parts.groups.id(slot), from: carry.next, reply };
+        carry.request = self.request_changes(request);
+    }
+
+    fn read_on(&mut self, slot: u32, carry: &mut Carry) {
+        let now = self.parts.now;
+        if !self.take_batch(carry) {
+            return;
         }
         let is_read = carry.next >= carry.end;
         if carry.to.is_none() {
@@ -100,15 +122,26 @@ impl FeedHandler<'_> {
             && let Some((index, change)) = carry.changes.pop_front()
         {
             (carry.from, carry.bytes) = (index.next(), carry.bytes - change.len() as u64);
+            carry.dropped_because = Some("they exceed the 6 MiB that a jump carries");
         }
         poll_again(&mut self.parts.dynamic, now);
         if is_read {
-            let changes = carry.changes.drain(..).flat_map(|(_, change)| change);
-            carry.encoded = Some(carry.from.0.to_le_bytes().into_iter().chain(changes).collect());
+            carry.encoded = Some(carry.encode(carry.end));
+            carry.changes.clear();
+            self.log_dropped(slot, carry);
         } else if carry.batch.is_none() {
-            let batch = Arc::clone(carry.batch.insert(Arc::new(OnceLock::new())));
-            let reply = Box::new(move |result| _ = batch.set(result));
-            self.request_changes(FeedRequest { group: self.parts.groups.id(slot), from: carry.next, reply });
+            self.ask_for_batch(slot, carry);
         }
+    }
+
+    fn log_dropped(&self, slot: u32, carry: &Carry) {
+        let Some(why) = carry.dropped_because else { return };
+        let (group, from, before) = (self.parts.groups.id(slot), carry.wanted, carry.from);
+        let consumers = self.sessions.consumers(slot).iter();
+        let consumers = Vec::from_iter(consumers.filter(|it| it.position < before).map(|it| &it.name));
+        tracing::warn!(
+            %group, %from, %before, ?consumers,
+            "this replica drops changes at the jump before a merge, because {why}. Feeds that need them get `Compacted` here"
+        );
     }
 }

@@ -121,6 +121,7 @@ impl FeedHandler<'_> {
         let horizon = horizon(&self.rafts[slot as usize]);
         while let Some((id, request)) = self.feeds.pop_due(self.parts.groups.id(slot), last, horizon) {
             self.read_changes(slot, last, id, request);
+            self.follow_move(slot);
         }
     }
 
@@ -204,9 +205,8 @@ impl FeedHandler<'_> {
         }
         let carried =
             self.sessions.outcomes.carried(slot, first_stored(self.parts, &self.rafts[slot as usize], slot));
-        if let Some(carried) = carried.filter(|carried| request.from <= carried.to) {
-            let batch = carried.batch(request.from, BATCH_BYTES as usize);
-            return (request.reply)(batch.ok_or(ChangesError::ReplicaFailed { index: request.from }));
+        if let Some(carried) = carried.filter(|carried| (carried.from..=carried.to).contains(&request.from)) {
+            return (request.reply)(Ok(carried.batch(request.from, BATCH_BYTES as usize)));
         }
         let (first, last) = (request.from.0, applied.0.min(request.from.0 + BATCH_ENTRIES_MAX - 1));
         let cached = |index| self.parts.log.cached(&self.parts.groups[slot], index);

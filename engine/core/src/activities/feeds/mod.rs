@@ -3,4 +3,5 @@
 mod carry;
 mod changes;
 pub(crate) mod handler;
+pub(crate) mod moves;
 pub(crate) mod reach;

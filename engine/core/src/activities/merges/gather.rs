@@ -189,7 +189,7 @@ impl MergeHandler<'_> {
         is_appended
     }
 
-    fn append(&mut self, slot: u32, entry: (EntryKind, &[u8])) -> bool {
+    pub(crate) fn append(&mut self, slot: u32, entry: (EntryKind, &[u8])) -> bool {
         let admit = |parts: &Parts, rafts: &[Group], slot, bytes| {
             admit_entry(parts, rafts, self.backend, self.snapshots, slot, bytes)
         };

@@ -10,7 +10,7 @@
 //! | `Absorb` | | Each replica merges the parcel into its state. |
 //! | | `Merged` | It answers `Moved`. |
 //! | no intent | | |
-//! | | `Merged`, as a removal | Once its feeds have had their time. |
+//! | | `Merged`, as a removal | Once its feeds have had their time, or on request. |
 //!
 //! The groups have the same voters, and each acts on what the other has committed on the same node (`watches.rs`). The left group
 //! keeps `Absorb` until the right one has committed `Merged`. So if a frozen group sees it go on to anything else, the merge is off.
@@ -22,17 +22,20 @@ use logdrive_shard::{GroupId, Intent, LogIndex};
 use super::gather::Sides;
 use super::handler::MergeHandler;
 use super::watches::{ask_to_freeze, sight, watch};
+use crate::activities::feeds::reach::holders;
 use crate::api::{Error, GroupOperation};
 use crate::base::board::Sighting;
 use crate::consensus::declare::declare;
+use crate::consensus::hosting::hosted_slot;
 use crate::consensus::schedule::after_elections;
 use crate::mutant;
-use crate::owners::dynamic::MergeStep;
+use crate::owners::dynamic::{MergeStep, Pending};
 use crate::parts::Parts;
 use crate::rafts::Rafts;
 use crate::wire::groups::{GroupMessage, MergeOutcome};
 
-/// For how many election timeouts an absorbed group keeps its log: always, and while a feed holds it.
+/// For how many election timeouts an absorbed group keeps its log: always, and while any consumer is behind. One that is still
+/// in use keeps it for as long as its hold is within its bound.
 const LINGER_ELECTIONS: u32 = 1;
 const HELD_ELECTIONS: u32 = 300;
 
@@ -69,14 +72,19 @@ impl MergeHandler<'_> {
                 let is_held =
                     self.sessions.consumers(slot).iter().any(|consumer| consumer.position < frozen_at)
                         && !mutant::MERGE_IGNORES_HOLDS.on();
-                let step = self.take_step(slot, index);
+                let group = self.parts.groups.id(slot);
+                let is_asked = |it: &Pending| it.group == group && it.operation == GroupOperation::Remove;
+                let is_held = is_held && !self.parts.dynamic.operations.iter().any(is_asked);
+                let mut step = self.take_step(slot, index);
                 let due = after_elections(
                     &self.parts.config,
                     step.since,
                     if is_held { HELD_ELECTIONS } else { LINGER_ELECTIONS },
                 );
+                let is_due = self.parts.now >= due
+                    && !(is_held && self.awaits_consumer(slot, &mut step, (left, absorbed_at), frozen_at));
                 self.parts.dynamic.merges.steps.insert(slot, step);
-                if self.parts.now >= due && self.parts.groups[slot].applied >= index {
+                if is_due && self.parts.groups[slot].applied >= index {
                     declare(
                         self.parts,
                         self.rafts,
@@ -88,6 +96,36 @@ impl MergeHandler<'_> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether a merged group stays for a consumer. One that has gone past the merge in the left group, or was released there, is done.
+    fn awaits_consumer(
+        &self,
+        slot: u32,
+        step: &mut MergeStep,
+        (left, absorbed_at): (GroupId, LogIndex),
+        frozen_at: LogIndex,
+    ) -> bool {
+        let groups = &self.parts.groups;
+        let heir = hosted_slot(groups, left).filter(|heir| groups[*heir].applied >= absorbed_at);
+        let is_in_use = |name: &str| {
+            heir.is_none_or(|heir| {
+                let mut consumers = self.sessions.consumers(heir).iter();
+                consumers.any(|other| other.name == name && other.position <= absorbed_at.next())
+            })
+        };
+        let mut holders = holders(self.parts, &self.rafts[slot as usize], self.sessions, slot);
+        let Some(holder) = holders.find(|it| it.position < frozen_at && is_in_use(&it.name)) else {
+            return false;
+        };
+        if !std::mem::replace(&mut step.is_wait_logged, true) {
+            tracing::warn!(
+                group = %groups.id(slot), consumer = ?holder.name,
+                "a merged group stays on its nodes until a feed's consumer has read its changes: resume that feed, release it, or remove \
+                 the group"
+            );
+        }
+        true
     }
 
     fn prepare(&mut self, slot: u32, prepared_at: LogIndex, right: GroupId) -> Result<(), Error> {
@@ -134,6 +172,7 @@ impl MergeHandler<'_> {
             since: self.parts.now,
             delivery: None,
             jump: None,
+            is_wait_logged: false,
         })
     }
 

@@ -4,6 +4,7 @@ use logdrive_shard::{NodeId, SnapshotStatus};
 
 use super::handler::SendHandler;
 use super::outgoing::report_transfer;
+use crate::activities::feeds::moves::{SnapshotFor, snapshot_for};
 use crate::activities::snapshots::queries::{ASK_AFTER, REPORT_AFTER, heartbeats};
 use crate::owners::snapshots::transfers::Outgoing;
 
@@ -27,11 +28,17 @@ impl SendHandler<'_> {
             let has_capacity = self.snapshots.transfers.outgoing.len() < capacity;
             // A receiver that stands still would hold a place for a long silence, once for each of its groups.
             let in_contact = self.parts.peers[waiting.link].in_contact();
-            if !self.is_relayed(waiting, in_contact && !has_capacity)
+            let held = snapshot_for(self.parts, &self.rafts[of], self.sessions, slot, to);
+            let may_relay = in_contact && !has_capacity && held == SnapshotFor::Anyone;
+            if !self.is_relayed(waiting, may_relay)
                 && in_contact
                 && has_capacity
-                && let Some(file) = self.begin_file(slot, waiting.wanted)
+                && let Some(wanted) = held.wanted(waiting.wanted)
+                && let Some(file) = self.begin_file(slot, wanted)
             {
+                if let Some(held) = self.parts.dynamic.moves.get_mut(&slot) {
+                    held.on_sent(to, file.header.index);
+                }
                 let begun = Outgoing { file: Some(Box::new(file)), ..*waiting };
                 self.snapshots.transfers.outgoing.push(begun);
                 self.snapshots.transfers.queue_cursor = (slot, NodeId(to.0.saturating_add(1)));

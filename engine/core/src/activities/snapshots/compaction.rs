@@ -5,16 +5,13 @@ use std::time::Duration;
 use logdrive_shard::{Consumer, LogIndex};
 
 use super::handler::SnapshotHandler;
-use super::queries::{bytes_after, unreadable};
-use crate::activities::feeds::reach::first_fed;
+use super::queries::unreadable;
+use crate::activities::feeds::reach::{first_fed, holders};
 use crate::ids::Slot;
 use crate::mutant;
 
 /// How often to retry a compaction that the log had no room to record.
 pub(crate) const COMPACTION_RETRY: Duration = Duration::from_millis(100);
-
-/// The consumers of one group may hold the space for entries divided by this.
-const HELD_DIVISOR: u64 = 4;
 
 impl SnapshotHandler<'_> {
     /// At a start: discards the damaged entries that the group does without, so that they are not reported as awaiting repair.
@@ -71,21 +68,10 @@ impl SnapshotHandler<'_> {
         self.held_for_consumers(slot).min(LogIndex(trailing))
     }
 
-    /// The index after which a group's consumers hold its log. One that is beyond its bound or has lost entries holds nothing, and neither does any when the
-    /// log is nearly full.
+    /// The index after which a group's consumers hold its log.
     fn held_for_consumers(&self, slot: u32) -> LogIndex {
-        let (log, first) = (&self.parts.log, self.rafts[slot as usize].first_index());
-        let first_fed = first_fed(self.parts, &self.rafts[slot as usize], self.sessions, slot);
-        let holds = |consumer: &Consumer| {
-            let position = consumer.position.max(LogIndex(1));
-            let (after, stream) = (LogIndex(position.0 - 1), self.parts.groups[slot].stream);
-            // The first is an estimate from the mean size, and the second includes the entries of other groups.
-            let bytes = bytes_after(&self.parts.groups, log, slot, after)
-                .min(log.wal().bytes_since(stream, position.max(first).0));
-            let bytes_max = consumer.bytes_max.min(log.wal().entry_bytes_max() / HELD_DIVISOR);
-            (position >= first_fed && log.has_ample_room() && bytes <= bytes_max).then_some(after)
-        };
-        self.sessions.consumers(slot).iter().filter_map(holds).min().unwrap_or(LogIndex(u64::MAX))
+        let holders = holders(self.parts, &self.rafts[slot as usize], self.sessions, slot);
+        LogIndex(holders.map(|consumer| consumer.position.0.saturating_sub(1)).min().unwrap_or(u64::MAX))
     }
 
     /// Discards the entries up to `trailing` before `upto`, which a durable snapshot covers.

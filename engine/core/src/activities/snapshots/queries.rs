@@ -2,6 +2,7 @@
 
 use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
 
+pub(crate) use crate::activities::feeds::reach::bytes_after;
 use crate::api::CoreSettings;
 use crate::ids::Slot;
 use crate::mutant;
@@ -100,15 +101,6 @@ pub(crate) fn refused_transfers(
     })
 }
 
-/// The approximate size of a group's entries after `index`.
-pub(crate) fn bytes_after(groups: &Groups, log: &Log, slot: u32, index: LogIndex) -> u64 {
-    let stream = groups[slot].stream;
-    let Some((first, last)) = log.wal().entries(stream) else { return 0 };
-    let behind = u128::from(last.saturating_sub(index.0.max(first - 1)));
-    let bytes = behind * u128::from(log.wal().entry_bytes(stream)) / u128::from(last - first + 1);
-    u64::try_from(bytes).unwrap_or(u64::MAX)
-}
-
 pub(crate) fn is_seed(rafts: &[Group], writing: &Writing) -> bool {
     rafts[writing.slot as usize].last_index() == LogIndex(0)
 }
@@ -155,14 +147,21 @@ pub(crate) fn due_jump<'a>(
     parts.dynamic.merges.carried(slot, jump.index).map(|carried| (jump, carried))
 }
 
-/// Turns the snapshot of a log that ends with `Intent::Refound` or `Intent::Jump` into the first of the new log. Any other stays as it is.
-pub(crate) fn renumbered(parts: &Parts, raft: &Group, slot: u32, meta: SnapshotMeta) -> SnapshotMeta {
-    let (new, sessions) = if let Some((jump, carried)) = due_jump(parts, raft, slot, meta.index) {
+/// Turns the snapshot of a log that ends with `Intent::Refound` or `Intent::Jump` into the first of the new log, and adds the held changes to
+/// that of a move. Any other stays as it is.
+pub(crate) fn renumbered(parts: &mut Parts, raft: &Group, slot: u32, meta: SnapshotMeta) -> SnapshotMeta {
+    let carrying = |index, carried: &[u8]| {
         let mut sessions = with_outcomes(split_outcomes(&meta.sessions).0);
-        GroupOutcomes::carrying(jump.index, carried).encode(0, &mut sessions);
+        GroupOutcomes::carrying(index, carried).encode(0, &mut sessions);
+        sessions
+    };
+    let (new, sessions) = if let Some((jump, carried)) = due_jump(parts, raft, slot, meta.index) {
+        let sessions = carrying(jump.index, carried);
         (jump, sessions)
     } else if let Some(new) = raft.refounded_at().filter(|_| meta.index == raft.last_index()) {
         (new, if mutant::REFOUNDING_KEEPS_SESSIONS.on() { meta.sessions } else { Vec::new() })
+    } else if let Some(carried) = parts.dynamic.moves.get_mut(&slot).and_then(|held| held.pack(meta.index)) {
+        return SnapshotMeta { sessions: carrying(meta.index, &carried), ..meta };
     } else {
         return meta;
     };

@@ -43,6 +43,8 @@ pub(crate) struct Dynamic {
     pub(crate) seeds: BTreeMap<(GroupId, LogIndex), Seed>,
     pub(crate) claims: Claims,
     pub(crate) merges: Merges,
+    /// By slot, for the moving groups that are led here and have consumers.
+    pub(crate) moves: BTreeMap<u32, HeldMove>,
     /// Set by any core that has news for this one on the board.
     pub(crate) bell: Arc<AtomicBool>,
     pub(crate) search: Search,
@@ -63,6 +65,7 @@ impl Dynamic {
             bell: Arc::clone(registry.board.bell(CoreId(0))),
             registry,
             merges: Merges::default(),
+            moves: BTreeMap::new(),
             has_unknown_losses,
             calm_until: Moment(0),
             next_poll: Moment::NEVER,
@@ -141,6 +144,7 @@ impl Dynamic {
             && self.seeds.is_empty()
             && self.claims.is_empty()
             && self.merges.is_idle()
+            && self.moves.is_empty()
             && self.binding.is_empty()
             && self.vacant.is_empty()
             && self.untouched.is_empty()
@@ -241,15 +245,18 @@ impl Merges {
     }
 }
 
-/// A replica reads its latest changes before a jump, as a feed would.
+/// A replica reads its latest changes before a jump or for a move, as a feed would.
 #[derive(Default)]
 pub(crate) struct Carry {
-    /// The index of the jump; `None` in a trial.
+    /// The index of the jump; `None` in a trial or a move.
     pub(crate) to: Option<LogIndex>,
     /// It has all changes in `from..next`, and is complete when `next` reaches `end`.
     pub(crate) from: LogIndex,
     pub(crate) next: LogIndex,
     pub(crate) end: LogIndex,
+    /// Where it began, and why `from` is later.
+    pub(crate) wanted: LogIndex,
+    pub(crate) dropped_because: Option<&'static str>,
     /// When it last made progress.
     pub(crate) since: Moment,
     /// Encoded, each with its index.
@@ -257,14 +264,66 @@ pub(crate) struct Carry {
     pub(crate) bytes: u64,
     /// Gets the batch that was asked for.
     pub(crate) batch: Option<Arc<OnceLock<ChangeBatch>>>,
+    pub(crate) request: u64,
     pub(crate) encoded: Option<Vec<u8>>,
 }
 
 impl Carry {
+    pub(crate) fn new(from: LogIndex, now: Moment) -> Carry {
+        Carry { from, next: from, wanted: from, since: now, ..Carry::default() }
+    }
+
     /// Begins again after entries that cannot be read.
-    pub(crate) fn skip_to(&mut self, index: LogIndex) {
+    pub(crate) fn skip_to(&mut self, index: LogIndex, why: &'static str) {
         let from = index.max(self.next.next()).min(self.end);
-        *self = Carry { to: self.to, from, next: from, end: self.end, since: self.since, ..Carry::default() };
+        let (to, end, wanted, dropped_because) = (self.to, self.end, self.wanted, Some(why));
+        *self = Carry { to, end, wanted, dropped_because, ..Carry::new(from, self.since) };
+    }
+
+    /// The changes before `end`, as a snapshot carries them.
+    pub(crate) fn encode(&self, end: LogIndex) -> Vec<u8> {
+        let mut bytes = self.from.0.to_le_bytes().to_vec();
+        self.changes.iter().filter(|(index, _)| *index < end).for_each(|(_, change)| bytes.extend(change));
+        bytes
+    }
+}
+
+/// What a leader keeps about a move of a group with consumers. See `feeds/moves.rs`.
+#[derive(Default)]
+pub(crate) struct HeldMove {
+    /// The leader's term, and the index of the move's configuration.
+    pub(crate) id: (Term, LogIndex),
+    /// It follows the log. `None` if nothing is held, or too much.
+    pub(crate) carry: Option<Carry>,
+    /// The leader cannot read earlier changes, so a hold on them is lost already.
+    pub(crate) readable_from: LogIndex,
+    /// The first index after the carry had caught up. Snapshots from there on can have it.
+    pub(crate) carries_from: Option<LogIndex>,
+    /// The latest snapshots that have it, each with the first index that it covers.
+    pub(crate) snapshots: BTreeMap<LogIndex, LogIndex>,
+    /// The first index that the feeds of each new member reach.
+    pub(crate) first_fed: BTreeMap<NodeId, LogIndex>,
+    pub(crate) waits_since: Option<Moment>,
+}
+
+impl HeldMove {
+    /// Only the newest complete snapshot is sent, and one more may be in progress.
+    const SNAPSHOTS_MAX: usize = 4;
+
+    /// What a snapshot at `index` carries, if anything.
+    pub(crate) fn pack(&mut self, index: LogIndex) -> Option<Vec<u8>> {
+        self.snapshots.remove(&index);
+        let carry = self.carry.as_ref().filter(|carry| (carry.from..carry.next).contains(&index))?;
+        self.snapshots.insert(index, carry.from);
+        if self.snapshots.len() > HeldMove::SNAPSHOTS_MAX {
+            self.snapshots.pop_first();
+        }
+        Some(carry.encode(index.next()))
+    }
+
+    /// The snapshot at `index` is on its way to `node`.
+    pub(crate) fn on_sent(&mut self, node: NodeId, index: LogIndex) {
+        self.first_fed.insert(node, self.snapshots.get(&index).copied().unwrap_or(index.next()));
     }
 }
 
@@ -288,6 +347,8 @@ pub(crate) struct MergeStep {
     /// Once the state machine has accepted the parcel.
     pub(crate) delivery: Option<Delivery>,
     pub(crate) jump: Option<JumpPlan>,
+    /// The log has said which consumer a merged group waits for.
+    pub(crate) is_wait_logged: bool,
 }
 
 /// A parcel on its way into the log.

@@ -1,119 +1,81 @@
-//! The latest changes of a log that has ended in a jump, kept for its feeds. They travel with the group's [outcomes](super::outcomes).
+//! Changes that a replica keeps for its feeds without their entries, because its log began after them: with a jump, or with the snapshot
+//! of a move. They travel with the group's [outcomes](super::outcomes).
 //!
-//! ```text
-//! the first index that they cover (8)
-//! per change   kind (1)  index (8), then by kind:
-//!              1 write   term (8)  flags (1: time, reply, call)  time (8)  session (8)  number (8)  answered below (8)  payload  reply
-//!              2 split   child (8)  argument
-//!              3 merge   right (8)
-//! ```
-//!
-//! A payload, a reply and an argument each follow their length (4).
+//! They are encoded as the first index that they cover (8), and then each change as in `wire/requests/changes.rs`.
 
+use logdrive_shard::LogIndex;
 use logdrive_shard::bytes::Reader;
-use logdrive_shard::{GroupId, LogIndex, Term};
 
-use crate::api::{Change, SessionCall};
-use crate::wire::bytes::Put;
+use crate::api::Change;
+use crate::wire::requests::decode_change;
 
-/// The most bytes that a jump carries. They must fit among a group's outcomes.
+/// The most bytes that a snapshot carries. They must fit among a group's outcomes.
 pub(crate) const CARRIED_BYTES_MAX: u64 = 6 << 20;
+/// A batch decodes about this much before its first change, at most.
+const BOOKMARK_BYTES: usize = 16 << 10;
 
-const WRITE: u8 = 1;
-const SPLIT: u8 = 2;
-const MERGE: u8 = 3;
-
-/// All changes from `from` up to and including `to`, the index of the jump.
-#[derive(Clone, Copy)]
-pub(crate) struct Carried<'a> {
+/// All changes from `from` up to and including `to`, the index of the snapshot.
+#[derive(Debug)]
+pub(crate) struct Carried {
     pub(crate) from: LogIndex,
     pub(crate) to: LogIndex,
-    pub(crate) changes: &'a [u8],
+    pub(crate) bytes: Box<[u8]>,
+    /// The indexes and offsets of some changes, in order.
+    bookmarks: Vec<(LogIndex, usize)>,
 }
 
-impl<'a> Carried<'a> {
-    pub(crate) fn new(to: LogIndex, bytes: &'a [u8]) -> Option<Carried<'a>> {
-        let (from, changes) = bytes.split_first_chunk()?;
-        Some(Carried { from: LogIndex(u64::from_le_bytes(*from)), to, changes })
+impl Carried {
+    /// `None` if they are malformed.
+    pub(crate) fn new(to: LogIndex, bytes: &[u8]) -> Option<Carried> {
+        let mut reader = Reader::new(bytes);
+        let from = LogIndex(reader.u64()?);
+        let mut bookmarks = vec![(LogIndex(0), size_of::<u64>())];
+        while reader.left() > 0 {
+            let (offset, index) = (bytes.len() - reader.left(), decode_change(&mut reader)?.index());
+            if bookmarks.last().is_some_and(|last| offset >= last.1 + BOOKMARK_BYTES) {
+                bookmarks.push((index, offset));
+            }
+        }
+        Some(Carried { from, to, bytes: bytes.into(), bookmarks })
     }
 
-    /// The changes from `wanted` on, until they have `bytes_max`, and the index after them. `None` if they are malformed.
-    pub(crate) fn batch(&self, wanted: LogIndex, bytes_max: usize) -> Option<(Vec<Change>, LogIndex)> {
-        let (mut reader, mut changes, mut bytes) = (Reader::new(self.changes), Vec::new(), 0);
-        while reader.left() > 0 {
-            let (left, change) = (reader.left(), decode_change(&mut reader)?);
+    /// The changes from `wanted` on, until they have `bytes_max`, and the index after them.
+    pub(crate) fn batch(&self, wanted: LogIndex, bytes_max: usize) -> (Vec<Change>, LogIndex) {
+        let (_, offset) = self.bookmarks[self.bookmarks.partition_point(|(index, _)| *index <= wanted) - 1];
+        let (mut reader, mut changes, mut bytes) = (Reader::new(&self.bytes[offset..]), Vec::new(), 0);
+        while let (left, Some(change)) = (reader.left(), decode_change(&mut reader)) {
             if bytes >= bytes_max {
-                return Some((changes, change.index()));
+                return (changes, change.index());
             } else if change.index() >= wanted {
                 bytes += left - reader.left();
                 changes.push(change);
             }
         }
-        Some((changes, self.to.next()))
-    }
-}
-
-pub(crate) fn encode_change(change: &Change) -> Vec<u8> {
-    let begin = |kind: u8, number: u64| {
-        [&[kind][..], &change.index().0.to_le_bytes(), &number.to_le_bytes()].concat()
-    };
-    let with = |mut out: Vec<u8>, field: &[u8]| {
-        out.put_u32(field.len() as u32);
-        out.extend_from_slice(field);
-        out
-    };
-    match change {
-        Change::Write { term, payload, time, reply, call, .. } => {
-            let mut out = begin(WRITE, term.0);
-            out.push(
-                u8::from(time.is_some()) | u8::from(reply.is_some()) << 1 | u8::from(call.is_some()) << 2,
-            );
-            let call =
-                call.map(|call| [call.session, call.sequence, call.answered_below]).unwrap_or_default();
-            [time.unwrap_or(0)].into_iter().chain(call).for_each(|number| out.put_u64(number));
-            with(with(out, payload), reply.as_deref().unwrap_or_default())
-        }
-        Change::Split { child, argument, .. } => with(begin(SPLIT, child.0), argument),
-        Change::Merge { right, .. } => begin(MERGE, right.0),
-        _ => Vec::new(),
-    }
-}
-
-fn decode_change(reader: &mut Reader<'_>) -> Option<Change> {
-    let (kind, index, number) = (reader.u8()?, LogIndex(reader.u64()?), reader.u64()?);
-    match kind {
-        WRITE => {
-            let flags = reader.u8()?;
-            let [time, session, sequence, answered_below] = reader.numbers(u64::from_le_bytes)?;
-            let (payload, reply) = (reader.prefixed()?.to_vec(), reader.prefixed()?);
-            let (time, reply) = ((flags & 1 != 0).then_some(time), (flags & 2 != 0).then(|| reply.to_vec()));
-            let call = (flags & 4 != 0).then_some(SessionCall { session, sequence, answered_below });
-            Some(Change::write(index, Term(number), payload, time, reply, call, true))
-        }
-        SPLIT => Some(Change::split(index, GroupId(number), reader.prefixed()?.to_vec())),
-        MERGE => Some(Change::merge(index, GroupId(number))),
-        _ => None,
+        (changes, self.to.next())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use logdrive_shard::Term;
+
     use super::*;
+    use crate::wire::requests::encode_change;
 
     #[test]
-    fn carried_changes_return_in_batches() {
-        let call = SessionCall { session: 7, sequence: 8, answered_below: 6 };
-        let changes = [
-            Change::write(LogIndex(3), Term(2), vec![1; 90], None, None, None, true),
-            Change::write(LogIndex(4), Term(2), Vec::new(), Some(0), Some(Vec::new()), Some(call), true),
-            Change::split(LogIndex(6), GroupId(9), vec![5]),
-            Change::merge(LogIndex(9), GroupId(9)),
-        ];
-        let bytes: Vec<u8> = changes.iter().flat_map(encode_change).collect();
-        let carried = Carried { from: LogIndex(2), to: LogIndex(99), changes: &bytes };
-        assert_eq!(carried.batch(LogIndex(2), 100), Some((changes[..1].to_vec(), LogIndex(4))));
-        assert_eq!(carried.batch(LogIndex(4), 100), Some((changes[1..].to_vec(), LogIndex(100))));
-        assert_eq!(carried.batch(LogIndex(50), 100), Some((Vec::new(), LogIndex(100))));
-        assert_eq!(Carried { changes: &bytes[1..], ..carried }.batch(LogIndex(2), 100), None);
+    fn carried_changes_return_in_batches_from_any_index() {
+        let write = |n: u64| Change::write(LogIndex(2 * n), Term(2), vec![1; 1_000], None, None, None, true);
+        let changes: Vec<Change> = (1..=60).map(write).collect();
+        let bytes: Vec<u8> =
+            1u64.to_le_bytes().into_iter().chain(changes.iter().flat_map(encode_change)).collect();
+        let carried = Carried::new(LogIndex(130), &bytes).unwrap();
+        assert!(carried.bookmarks.len() > 2);
+        for wanted in 1..=130 {
+            let mut rest = changes.iter().filter(|change| change.index().0 >= wanted).cloned();
+            let batch = Vec::from_iter(rest.by_ref().take(2));
+            let next = rest.next().map_or(LogIndex(131), |change| change.index());
+            assert_eq!(carried.batch(LogIndex(wanted), 1_500), (batch, next));
+        }
+        assert!(Carried::new(LogIndex(130), &bytes[..bytes.len() - 1]).is_none());
     }
 }

@@ -6,7 +6,7 @@
 //! ```text
 //! known after (8)
 //! per item   index (8), then  length (8) and a reply,  or  a number of skipped entries with the top bit set (8),
-//!                             or  length with bit 62 set (8) and the changes carried over a jump to this index (`carried.rs`)
+//!                             or  length with bit 62 set (8) and the changes carried up to this index (`carried.rs`)
 //! ```
 //!
 //! Carried changes begin at feature level 7.
@@ -42,12 +42,17 @@ enum Item {
     /// This many consecutive entries.
     Skipped(u64),
     Reply(Box<[u8]>),
-    Carried(Box<[u8]>),
+    Carried(Box<Carried>),
 }
 
 impl Item {
     fn bytes(&self) -> u64 {
-        ITEM_BYTES + if let Item::Reply(bytes) | Item::Carried(bytes) = self { bytes.len() as u64 } else { 0 }
+        ITEM_BYTES
+            + match self {
+                Item::Skipped(_) => 0,
+                Item::Reply(bytes) => bytes.len() as u64,
+                Item::Carried(carried) => carried.bytes.len() as u64,
+            }
     }
 
     /// Its last index, if it begins at `first`.
@@ -72,9 +77,10 @@ impl GroupOutcomes {
         GroupOutcomes { known_after: index, ..GroupOutcomes::default() }
     }
 
-    /// The outcomes of a log that starts with a jump to `index`.
+    /// The outcomes of a snapshot at `index` that carries changes. No item ever precedes them.
     pub(crate) fn carrying(index: LogIndex, carried: &[u8]) -> GroupOutcomes {
         let mut outcomes = GroupOutcomes::after(index.0 - 1);
+        let carried = Carried::new(index, carried).expect("this core has encoded them");
         outcomes.insert(index.0, Item::Carried(carried.into()));
         outcomes
     }
@@ -114,7 +120,7 @@ impl GroupOutcomes {
             let (length, reply) = match item {
                 Item::Skipped(count) => (count | SKIPPED, &[][..]),
                 Item::Reply(reply) => (reply.len() as u64, &reply[..]),
-                Item::Carried(changes) => (changes.len() as u64 | CARRIED, &changes[..]),
+                Item::Carried(carried) => (carried.bytes.len() as u64 | CARRIED, &carried.bytes[..]),
             };
             out.extend_from_slice([first, length].map(u64::to_le_bytes).as_flattened());
             out.extend_from_slice(reply);
@@ -130,7 +136,8 @@ impl GroupOutcomes {
             let item = match reader.u64()? {
                 count if count > SKIPPED => Item::Skipped(count - SKIPPED),
                 length if length > CARRIED => {
-                    Item::Carried(reader.bytes(usize::try_from(length - CARRIED).ok()?)?.into())
+                    let bytes = reader.bytes(usize::try_from(length - CARRIED).ok()?)?;
+                    Item::Carried(Carried::new(LogIndex(first), bytes)?.into())
                 }
                 length => Item::Reply(reader.bytes(usize::try_from(length).ok()?)?.into()),
             };
@@ -176,18 +183,17 @@ impl Outcomes {
     pub(crate) fn get(&self, slot: u32, index: u64) -> Outcome<'_> {
         let item = self.groups.get(&slot).and_then(|group| group.items.range(..=index).next_back());
         match item.filter(|(first, item)| item.last(**first) >= index) {
-            Some((_, Item::Skipped(_) | Item::Carried(_))) => Outcome::Skipped,
+            Some((_, Item::Skipped(_))) => Outcome::Skipped,
             Some((_, Item::Reply(reply))) => Outcome::Executed(Some(reply)),
             None if index > self.known_after(slot) => Outcome::Executed(None),
-            None => Outcome::Unknown,
+            Some((_, Item::Carried(_))) | None => Outcome::Unknown,
         }
     }
 
-    /// The changes before a log that starts at `first`, if it does so after a jump.
-    pub(crate) fn carried(&self, slot: u32, first: LogIndex) -> Option<Carried<'_>> {
-        let to = first.0.checked_sub(1)?;
-        match self.groups.get(&slot)?.items.get(&to)? {
-            Item::Carried(bytes) => Carried::new(LogIndex(to), bytes),
+    /// The carried changes, if they reach a log that starts at `first`.
+    pub(crate) fn carried(&self, slot: u32, first: LogIndex) -> Option<&Carried> {
+        match self.groups.get(&slot)?.items.first_key_value()? {
+            (_, Item::Carried(carried)) if carried.to.next() >= first => Some(carried),
             _ => None,
         }
     }

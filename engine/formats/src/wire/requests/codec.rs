@@ -109,6 +109,7 @@ variants!(Action {
     9 Maintain { node },
     10 ProposeInTerm { term },
     11 Change { change },
+    12 Changes { from, bytes_max, wait },
 });
 
 variants!(ReadPolicy {
@@ -203,6 +204,8 @@ variants!(Error {
     44 MergeRefused { why },
     51 Quarantined { node },
     52 LeftOut,
+    60 Compacted,
+    61 MoveHeld,
 } else summary);
 
 /// Replaces an error whose details make sense only on the node that had it. The receiver knows which node that is.

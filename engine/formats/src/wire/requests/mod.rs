@@ -13,11 +13,13 @@
 //!
 //! `codec.rs` lists the codes and fields. The acceptor executes a request once or not at all, and never forwards it further.
 
+mod changes;
 mod codec;
 mod message;
 #[cfg(test)]
 mod tests;
 
+pub use self::changes::{ChangesReply, decode_change, encode_change};
 pub use self::message::{Message, REPLY_BYTES_MAX};
 
 /// The first frame version whose builds take forwarded requests.

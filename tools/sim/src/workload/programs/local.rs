@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use logdrive::api::{Change, ChangesError};
+use logdrive::core::ChangeBatch;
 use logdrive_shard::{GroupId, LogIndex, Moment, Term};
 
 use crate::clock::Nanos;
@@ -42,6 +43,17 @@ pub(crate) struct OpenFeed {
     pub(crate) at: CoreAt,
     pub(crate) group: GroupId,
     pub(crate) id: u64,
+}
+
+/// An attempt of a call that reads changes, while its node waits for them.
+pub(crate) struct ChangesPoll {
+    pub(crate) call: usize,
+    pub(crate) feed: OpenFeed,
+    pub(crate) boot: u64,
+    pub(crate) from: LogIndex,
+    pub(crate) bytes_max: u32,
+    pub(crate) end: Nanos,
+    pub(crate) batch: Arc<Mutex<Option<ChangeBatch>>>,
 }
 
 #[derive(Default)]

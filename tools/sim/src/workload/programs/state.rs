@@ -14,7 +14,7 @@ use logdrive_shard::{GroupId, LogIndex, NodeId, Random};
 
 use super::builtin::{self, Ledger};
 use super::client::{CallResult, Mailbox};
-use super::local::LocalCalls;
+use super::local::{ChangesPoll, LocalCalls};
 use super::task::{Logic, Task};
 use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
 use crate::cluster::state::Cluster;
@@ -144,6 +144,8 @@ pub(crate) enum Due {
         node: NodeId,
         result: AttemptResult,
     },
+    /// A node looks whether it can answer a read of changes.
+    Changes(Box<ChangesPoll>),
     /// A built-in program asks its own node for a lease or a feed, or the operator sets a preference.
     Local {
         life: u64,

@@ -1,0 +1,134 @@
+//! Moves and merges of groups whose logs a feed's consumer holds.
+
+use logdrive::api::{Error, GroupOperation};
+use logdrive::core::Event;
+use logdrive_shard::{Intent, LogIndex};
+use logdrive_testkit::simulated::groups::{by_id, merge, move_to};
+use logdrive_testkit::simulated::{Cluster, Setup, ms};
+
+use crate::core_merges::{halves, settle, try_hold};
+use crate::core_merges_jumps::{both_stores, fed_keys, last};
+
+/// Group 10 on nodes 1 to 3, and the position of its hold.
+fn held(setup: Setup) -> (Cluster, LogIndex) {
+    let mut cluster = Cluster::with_group(setup);
+    cluster.put(10, 1);
+    settle(&mut cluster, 10);
+    (1..=3).for_each(|node| _ = cluster.snapshot(node, by_id(10)));
+    let from = last(&cluster, 1, 10).next();
+    try_hold(&mut cluster, 10, "index", from, 1 << 30).unwrap();
+    (cluster, from)
+}
+
+fn snapshot_everywhere(cluster: &mut Cluster) {
+    settle(cluster, 10);
+    cluster.hosts(10).into_iter().for_each(|node| _ = cluster.snapshot(node, by_id(10)));
+}
+
+/// Holds more than a move carries.
+fn far_behind() -> (Cluster, LogIndex) {
+    let [setup, _] = both_stores();
+    let ((mut cluster, from), payload) = (held(setup), &[&b"#\x02"[..], &[0; 3_500]].concat());
+    for _ in 0..1_300 {
+        cluster
+            .call_leader(10, |port, token| Event::Propose { port, token, slot: by_id(10), payload })
+            .result
+            .unwrap();
+    }
+    snapshot_everywhere(&mut cluster);
+    (cluster, from)
+}
+
+fn elections(cluster: &Cluster, count: u32) -> std::time::Duration {
+    let config = &cluster.setup.settings.shard;
+    (config.election_base + config.election_spread) * count
+}
+
+#[test]
+fn held_changes_reach_every_new_replica_and_survive_its_restarts() {
+    for (mut cluster, from) in both_stores().map(held) {
+        let mut keys = Vec::new();
+        for (key, voters) in [(2, &[4, 5][..]), (3, &[1, 2, 3])] {
+            cluster.put(10, key);
+            snapshot_everywhere(&mut cluster);
+            let leader = cluster.leading(10).unwrap();
+            let moving = cluster.begin(leader, 10, move_to(voters));
+            cluster.put(10, 9);
+            cluster.wait(leader, moving).result.unwrap();
+            keys.extend([key, 9]);
+            for _ in 0..2 {
+                settle(&mut cluster, 10);
+                for node in voters {
+                    assert_eq!(fed_keys(&mut cluster, *node, from).as_ref(), Ok(&keys), "node {node}");
+                }
+                cluster.power_cycle();
+                snapshot_everywhere(&mut cluster);
+            }
+        }
+    }
+}
+
+#[test]
+fn move_keeps_held_changes_when_its_leader_fails_at_any_moment() {
+    for (setup, delay) in both_stores().into_iter().flat_map(|it| [2, 8, 15, 25, 40].map(|n| (it.clone(), n)))
+    {
+        let (mut cluster, from) = held(setup);
+        cluster.put(10, 2);
+        snapshot_everywhere(&mut cluster);
+        let leader = cluster.leading(10).unwrap();
+        cluster.begin(leader, 10, move_to(&[4, 5]));
+        cluster.run_for(ms(delay));
+        cluster.power_loss(leader);
+        cluster.start(leader);
+        cluster.run_for(elections(&cluster, 10));
+        cluster.insist_on(10, move_to(&[4, 5]));
+        settle(&mut cluster, 10);
+        for node in [4, 5] {
+            assert_eq!(fed_keys(&mut cluster, node, from), Ok(vec![2]), "node {node} after {delay} ms");
+        }
+    }
+}
+
+#[test]
+fn move_waits_for_a_consumer_that_holds_more_than_it_carries() {
+    let (mut cluster, from) = far_behind();
+    let leader = cluster.leading(10).unwrap();
+    let moving = cluster.begin(leader, 10, move_to(&[4, 5]));
+    cluster.run_for(elections(&cluster, 125));
+    assert_eq!(cluster.wait(leader, moving).result, Err(Error::MoveHeld));
+    assert_eq!(fed_keys(&mut cluster, leader, from), Ok(vec![2; 1_300]));
+
+    let moving = cluster.begin(leader, 10, move_to(&[4, 5]));
+    cluster.run_for(elections(&cluster, 10));
+    assert!(matches!(cluster.intent(leader, 10), Some(Intent::Move { .. })));
+    let caught_up = last(&cluster, leader, 10).next();
+    try_hold(&mut cluster, 10, "index", caught_up, 1 << 30).unwrap();
+    cluster.wait(leader, moving).result.unwrap();
+}
+
+#[test]
+fn dead_voter_is_replaced_whatever_is_held() {
+    let (mut cluster, _) = far_behind();
+    cluster.kill(3);
+    cluster.run_for(elections(&cluster, 3));
+    cluster.must_operate(10, move_to(&[1, 2, 4]));
+}
+
+#[test]
+fn merged_group_stays_for_an_absent_consumer_until_it_is_released_or_removed() {
+    for is_released in [true, false] {
+        let [setup, _] = both_stores();
+        let mut cluster = halves(setup);
+        let from = last(&cluster, 2, 11).next();
+        try_hold(&mut cluster, 11, "index", from, 1 << 20).unwrap();
+        cluster.put(11, 6);
+        cluster.must_operate(10, merge(11));
+        cluster.run_for(elections(&cluster, 310));
+        assert_eq!(cluster.hosts(11), [1, 2, 3]);
+        match is_released {
+            true => try_hold(&mut cluster, 10, "index", from, 0).unwrap(),
+            false => cluster.must_operate(11, GroupOperation::Remove),
+        }
+        cluster.run_until(ms(60_000), |cluster| cluster.hosts(11).is_empty());
+    }
+}
