@@ -11,6 +11,7 @@ use logdrive::{GroupId, LogIndex};
 use logdrive_catalog::*;
 use logdrive_testkit_base::wait::{eventually, patience};
 
+use crate::maintenance::{await_survivor, recover_without};
 use crate::nodes::{Nodes, deadline};
 
 const NAME: &str = "mirror";
@@ -221,4 +222,17 @@ fn held_feed_of_one_group_goes_on_when_its_replica_leaves() {
             "{change:?}"
         );
     }
+}
+
+#[test]
+fn recovery_is_an_error_for_a_token_from_before_it() {
+    let mut nodes = Nodes::start(false, None);
+    let mut mirror = Mirror::begin(&nodes, FeedOptions::new(NAME, b"", None));
+    mirror.write(&nodes.client(4), '+', ["a"]);
+    mirror.catch_up(&nodes, 1);
+    await_survivor(&nodes, &[1]);
+    recover_without(&mut nodes, &[1, 2], false);
+    mirror.write(&nodes.client(4), '+', ["a"]);
+    let next = in_time(mirror.open(&nodes.client(4)).next());
+    assert!(matches!(next, Err(FeedError::Lost { group: GroupId(1), .. })), "{next:?}");
 }

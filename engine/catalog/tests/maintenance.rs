@@ -80,7 +80,7 @@ fn backups_before_during_and_after_merges_restore_all_keys() {
 }
 
 /// Recovers from the loss of some nodes, and returns the lost keys.
-fn recover_without(nodes: &mut Nodes, lost: &[u32], discards: bool) -> Vec<String> {
+pub(crate) fn recover_without(nodes: &mut Nodes, lost: &[u32], discards: bool) -> Vec<String> {
     lost.iter().for_each(|id| nodes.cluster.engines[*id as usize - 1] = None);
     let client = nodes.any_client();
     let mut transport = nodes.cluster.running().last().unwrap().1.transport();
@@ -103,7 +103,7 @@ fn move_groups(nodes: &Nodes, groups: &[u64], voters: &[u32]) {
 }
 
 /// Waits until node 3, which is to survive, has all entries of these groups.
-fn await_survivor(nodes: &Nodes, groups: &[u64]) {
+pub(crate) fn await_survivor(nodes: &Nodes, groups: &[u64]) {
     for &group in groups {
         let applied = |id| block_on(nodes.cluster.group(id, group).status()).unwrap().applied;
         let latest = applied(1).max(applied(2));
