@@ -19,7 +19,6 @@ use super::route::{Step, View};
 use super::{courier, incoming, local};
 use crate::api::{Action, CallError, Completions, Error};
 use crate::ids::GroupLocation;
-use crate::levels;
 use crate::runtime::base::settings::RuntimeSettings;
 use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{self, clock, sleep};
@@ -162,7 +161,8 @@ impl Router {
         leader: NodeId,
     ) -> Result<(), Error> {
         let (base, route) = (&self.task().base, &call.route);
-        if matches!(route.action, Action::Read { .. } | Action::Operate { .. } | Action::Maintain { .. }) {
+        if route.action.is_read() || matches!(route.action, Action::Operate { .. } | Action::Maintain { .. })
+        {
             return Ok(());
         }
         let Some(location) = location else {
@@ -269,8 +269,8 @@ impl Router {
 
     /// The connection on which to send `action` to a node. It is dialled if necessary.
     fn outgoing(self: &Rc<Router>, to: NodeId, action: &Action) -> Result<Rc<Outgoing>, Error> {
-        if action.is_new() && self.level() < levels::FORWARDED_ACTIONS {
-            return Err(Error::NeedsLevel { level: levels::FORWARDED_ACTIONS });
+        if self.level() < action.level() {
+            return Err(Error::NeedsLevel { level: action.level() });
         }
         let mut all = self.outgoing.borrow_mut();
         if let Some(outgoing) = all.get(&to).filter(|outgoing| !outgoing.is_retired()) {

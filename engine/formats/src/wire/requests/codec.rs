@@ -117,6 +117,7 @@ variants!(Action {
     9 Maintain { node },
     10 ProposeInTerm { term },
     11 Change { change },
+    12 Changes { from, bytes_max, wait },
 });
 
 variants!(ReadPolicy {
@@ -211,7 +212,9 @@ variants!(Error {
     44 MergeRefused { why },
     51 Quarantined { node },
     52 LeftOut,
-    60 Denied,
+    60 Compacted,
+    61 MoveHeld,
+    62 Denied,
 } else summary);
 
 /// Replaces an error whose details make sense only on the node that had it. The receiver knows which node that is.
