@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use crate::base::failure::{Exit, Failure};
+use logdrive_server::base::failure::{Exit, Failure};
 
 /// Accepts any arguments, so that the error is about the build and not about them.
 #[derive(Debug, clap::Args)]

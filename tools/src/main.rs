@@ -1,28 +1,26 @@
 //! `logdrive`: runs nodes and local clusters, and provides the admin tools.
 //!
-//! `server`, `admin` and `offline` hold the commands, and import nothing from each other. They share `base`, the configuration file in
-//! `config`, and the reports and findings in `diagnosis`.
+//! `server`, `admin` and `offline` hold the commands, and import nothing from each other. What they share is in
+//! `logdrive-server`: `base`, the configuration file in `config`, and the reports and findings in `diagnosis`.
 //!
 //! No request passes through this package, so it is built without optimisation. Code that runs for each request, and any use of the
 //! engine with a state machine as its type argument, belongs in `logdrive-redis`.
 
 mod admin;
-mod base;
-mod config;
-mod diagnosis;
 #[cfg(not(all(feature = "import", feature = "sim")))]
 mod left_out;
 mod offline;
 mod server;
+mod version;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use logdrive_server::base::failure::{self, EXIT_CODES, Exit, Failure};
+use logdrive_server::base::output;
 use logdrive_support::allocator;
 
 use admin::{client, dev, doctor, group, node, placement, recover, status, upgrade};
-use base::failure::{self, EXIT_CODES, Exit, Failure};
-use base::output;
 use offline::{account, cert, manual, snapshot, wal};
 
 /// Thousands of Raft groups on one shared log per core, behind a Redis Cluster interface.
@@ -36,12 +34,12 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run one node until SIGTERM or Ctrl-C.
-    Serve(server::Args),
+    Serve(logdrive_server::node::Args),
     /// Create a node's data directory, once: for a new cluster, or to join an existing one.
     ///
     /// Run it on each node, as the user that runs the node. `serve` then never needs --bootstrap or --join. Never run it for a node
     /// that has lost its data, unless that node has a new number and you pass --join.
-    Init(server::init::Args),
+    Init(logdrive_server::node::init::Args),
     /// Run a cluster of processes on this machine.
     Dev(dev::Args),
     /// Show the nodes of a running cluster, their groups and their logs.
@@ -68,12 +66,12 @@ enum Command {
     /// Bring back the groups that have lost their majority for good, or start a cluster from copies of its directories.
     ///
     /// Prints a plan, and asks before it changes anything. Each such group continues from its best survivor, so writes that only the
-    /// lost nodes had are gone. If it is interrupted, repeat it. Exits with 5 if it is refused, or if some hash slots stay down.
+    /// lost nodes had are gone. If it is interrupted, repeat it. Exits with 5 if it is refused, or if some data stays down.
     Recover(recover::Args),
     /// Create a node of a new cluster from a backup. Run it on each node, and then `serve`.
     ///
     /// It needs no running cluster, and never overwrites data. If it is interrupted, run it again.
-    Restore(server::restore::Args),
+    Restore(logdrive_server::node::restore::Args),
     /// Copy the keys of a running Redis into the cluster.
     #[cfg(feature = "import")]
     Import(admin::import::Args),
@@ -118,8 +116,8 @@ struct Backup {
 
 fn main() -> ExitCode {
     allocator::tune();
-    logdrive_redis::memory::measure_with(allocator::used_bytes);
-    logdrive_redis::memory::count_allocations_with(allocator::allocations);
+    logdrive_server::memory::measure_with(allocator::used_bytes);
+    logdrive_server::memory::count_allocations_with(allocator::allocations);
     failure::install_printer();
     let matches = definition().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -136,14 +134,14 @@ fn main() -> ExitCode {
 }
 
 fn definition() -> clap::Command {
-    let version: &'static str = base::version::long().leak();
+    let version: &'static str = version::long().leak();
     client::login::add_options(Cli::command().long_version(version))
 }
 
 fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Serve(args) => server::run(args),
-        Command::Init(args) => server::init(args),
+        Command::Init(args) => logdrive_server::node::init(&server::program(), args),
         Command::Dev(args) => dev::run(args),
         Command::Status(args) => status::run(args),
         Command::Doctor(args) => doctor::doctor(args),
@@ -155,7 +153,7 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Cluster(command) => upgrade::run(command),
         Command::Backup(Backup { command: Some(command), .. }) => offline::backup::run(command),
         Command::Backup(Backup { args, .. }) => admin::backup::run(args),
-        Command::Restore(args) => server::restore(args),
+        Command::Restore(args) => logdrive_server::node::restore(&server::program(), args),
         #[cfg(feature = "import")]
         Command::Import(args) => admin::import::run(args),
         #[cfg(not(feature = "import"))]

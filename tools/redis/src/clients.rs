@@ -5,10 +5,10 @@ use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use logdrive_server::resp::request::is;
+use logdrive_server::security::DEFAULT_USER;
 use logdrive_shard::Moment;
 
-use crate::resp::request::is;
-use crate::security::DEFAULT_USER;
 use crate::table;
 
 /// A connected client. Its core writes here without a lock.

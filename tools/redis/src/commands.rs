@@ -17,9 +17,11 @@ pub(super) mod transaction;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use logdrive::kv::{AnyCommand, AnyQuery, Operation, Query};
+use logdrive_server::admin;
+use logdrive_server::resp::request::{Arguments, decimal, is};
+use logdrive_server::security::Rights;
 use logdrive_shard::{GroupId, Moment};
 
-use crate::admin;
 use crate::backend::Backend;
 use crate::clients::is_pubsub_type;
 use crate::connection::barrier::BarrierKind;
@@ -28,9 +30,7 @@ use crate::connection::{Closing, Connection};
 use crate::context::{CoreContext, Owner};
 use crate::info::{self, Sections};
 use crate::resp::reply::{Protocol, Writer};
-use crate::resp::request::{Arguments, decimal, is};
 use crate::resp::shape::ReplyShape;
-use crate::security::Rights;
 use crate::slots::slot_of;
 use crate::table::{self, Id};
 

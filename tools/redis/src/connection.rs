@@ -18,6 +18,8 @@ pub(super) mod waiting;
 use std::sync::Arc;
 use std::time::Duration;
 
+use logdrive_server::admin::AdminRequest;
+use logdrive_server::limits::Limits;
 use logdrive_shard::Moment;
 
 use self::access::Access;
@@ -28,11 +30,9 @@ use self::in_progress::{Execution, Scan, Script, Stage, Transaction, Watched};
 use self::output::Output;
 use self::request_order::{OrderedQueue, QUEUES};
 use self::waiter::Waiter;
-use crate::admin::AdminRequest;
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
 use crate::clients::Client;
-use crate::config::Limits;
 use crate::context::CoreContext;
 use crate::pipeline::{Pending, Pipeline, RequestKind, RequestState, Seq};
 use crate::pubsub::Subscriber;
@@ -61,17 +61,6 @@ pub(crate) enum Closing {
     /// Closes immediately and drops unsent replies.
     Now,
     /// The client is gone, but engine requests may still be outstanding.
-    Gone,
-}
-
-/// Whether a client is still connected, as seen by polling its socket without reading.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Presence {
-    /// There is no sign of a disconnect.
-    Connected,
-    /// It has closed its sending side, possibly with input still unread. It may be waiting for replies, or it may be gone.
-    HungUp,
-    /// It has closed the connection.
     Gone,
 }
 

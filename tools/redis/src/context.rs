@@ -8,26 +8,26 @@ use std::time::Duration;
 use logdrive::core::LEVEL_WITH_TIME;
 use logdrive::levels;
 use logdrive_catalog::CatalogService;
+use logdrive_server::admin::AdminRequest;
+use logdrive_server::counters::{self, Counter, Counters};
+use logdrive_server::limits::{Limits, ResourceLimits};
+use logdrive_server::observer::Observer;
+use logdrive_server::resp::request::RequestLimits;
+use logdrive_server::security::{Attempt, Policy, Security};
 use logdrive_shard::{GroupId, Moment};
 
-use crate::admin::AdminRequest;
 use crate::backend::{Backend, Topology};
 use crate::blocking::room::Room;
 use crate::blocking::waits::Waits;
 use crate::budget::{Budget, NodeBudget};
 use crate::clients::Clients;
 use crate::cluster::ReplyCache;
-use crate::config::{Limits, ResourceLimits};
-use crate::counters::{self, Counter, Counters};
 use crate::full_log::FullLog;
 use crate::handovers::Handovers;
 use crate::memory_charge::ChargeTotal;
-use crate::observer::Observer;
 use crate::pipeline::Seq;
 use crate::pubsub::{Hub, LocalChannels};
-use crate::resp::request::RequestLimits;
 use crate::script_turns::ScriptTurns;
-use crate::security::{Attempt, Policy, Security};
 use crate::slow_log::SlowLog;
 
 /// The size of the buffer pool for replies that complete out of order.
@@ -303,7 +303,7 @@ impl<B: Backend> CoreContext<B> {
 
     /// From level 6, the engine knows whether a majority has room. Refusing here would only make the groups of this node unwritable.
     pub(crate) fn refuses_for_disk(&self) -> bool {
-        crate::disk_space::is_low()
+        logdrive_server::disk_space::is_low()
             && (self.topology.nodes().len() == 1 || self.backend.level() < levels::ROOM)
     }
 

@@ -13,15 +13,15 @@ use logdrive::kv::slots::Split;
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::PeerAddress;
 use logdrive_catalog::Directory;
+use logdrive_server::admin::status::NodeStatus;
+use logdrive_server::limits::Limits;
+use logdrive_server::net::socket::Presence;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
 use super::scripts::Machine;
 use crate::backend::{Backend, Topology};
-use crate::config::Limits;
-use crate::connection::Presence;
 use crate::context::{CoreContext, NodeContext};
 use crate::frontend::Frontend;
-use crate::info::NodeStatus;
 
 /// The node under test.
 pub(crate) const ME: NodeId = NodeId(1);

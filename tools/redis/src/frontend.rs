@@ -9,22 +9,23 @@ mod reply_queue;
 pub(super) mod waiters;
 
 use logdrive::api::{Completions, Error};
+use logdrive_server::admin::status::NodeStatus;
+use logdrive_server::admin::{AdminRequest, AdminResult};
+use logdrive_server::net::socket::Presence;
+use logdrive_server::net::spare::Spare;
+use logdrive_server::resp::request::{Parsed, Parser, TooLarge};
 use logdrive_shard::{LogIndex, Moment};
 
 use self::reply_queue::{LongReplies, SHORT_BYTES_MAX};
-use crate::admin::{AdminRequest, AdminResult};
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
 use crate::cluster::ReplyCache;
 use crate::connection::deferred::NO_MEMORY;
 use crate::connection::waiting::FENCE;
-use crate::connection::{Closing, Connection, Presence};
+use crate::connection::{Closing, Connection};
 use crate::context::{BlockedQueue, CoreContext};
-use crate::info::NodeStatus;
 use crate::pipeline::Seq;
 use crate::pubsub::Deliveries;
-use crate::resp::request::{Parsed, Parser, TooLarge};
-use crate::spare::Spare;
 
 /// How much consumed input may accumulate before the input buffer is compacted.
 const CONSUMED_SLACK: usize = 32 * 1024;
@@ -503,7 +504,7 @@ impl ConnectionEntry {
                 }
                 Ok(Parsed::Request(bytes)) => {
                     let arguments = self.parser.arguments(rest);
-                    if arguments.len() > 0 {
+                    if !arguments.is_empty() {
                         if let Some(spare) = &mut self.spare
                             && !spare.admits(now, arguments, self.connection.access.rights.is_some())
                         {

@@ -4,10 +4,9 @@ use std::fmt::Write;
 
 use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::node::LEVEL_MAX;
-use logdrive::runtime::{PeerStatus, RuntimeCounters};
-use serde::Serialize;
+use logdrive_server::admin::status::{NodeStatus, Surroundings};
+use logdrive_server::base::product::Product;
 
-use crate::admin_json::Status;
 use crate::backend::Backend;
 use crate::context::CoreContext;
 use crate::pubsub::Kind;
@@ -36,26 +35,6 @@ const NAMES: [&str; 11] = [
     "security",
     "logdrive",
 ];
-
-/// What the node says about itself, for INFO and LOGDRIVE STATUS.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct NodeStatus {
-    pub(crate) cores: Vec<(CoreStatus, CoreHealth)>,
-    pub(crate) peers: Vec<PeerStatus>,
-    pub(crate) uptime_s: u64,
-    pub(crate) awaits_recovery: bool,
-    /// Memory in use, bytes.
-    pub(crate) memory_bytes: u64,
-    /// Resident bytes, including memory that the allocator retains.
-    pub(crate) resident_bytes: u64,
-    pub(crate) runtime: RuntimeCounters,
-    /// The feature level, as this node knows it.
-    pub(crate) level: u16,
-    pub(crate) disk_backend: logdrive::wal::DiskBackend,
-    pub(crate) written: crate::written::WrittenBytes,
-    /// Summed over the cores.
-    pub(crate) throttled: std::time::Duration,
-}
 
 /// A set of INFO's sections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -226,7 +205,7 @@ fn fields<B: Backend>(
             ("used_memory", status.memory_bytes.to_string()),
             ("used_memory_rss", status.resident_bytes.to_string()),
             ("mem_clients_normal", context.budget.taken().to_string()),
-            ("allocator_allocations", crate::memory::allocations().to_string()),
+            ("allocator_allocations", logdrive_server::memory::allocations().to_string()),
             ("maxmemory", context.resources.memory_bytes_max.to_string()),
             ("maxmemory_policy", "noeviction".to_owned()),
         ],
@@ -346,42 +325,19 @@ fn first_message(status: &NodeStatus, of: impl Fn(&CoreHealth) -> Option<&str>) 
     status.cores.iter().find_map(|(_, health)| of(health)).unwrap_or_default().replace(['\r', '\n'], " ")
 }
 
-#[derive(Serialize)]
-struct CoreJson<'a> {
-    #[serde(flatten)]
-    status: &'a CoreStatus,
-    #[serde(flatten)]
-    health: &'a CoreHealth,
-}
-
 /// The node's counts as JSON.
 pub(crate) fn status_json<B: Backend>(context: &CoreContext<B>, status: &NodeStatus) -> Vec<u8> {
     let me = &context.topology.nodes()[context.topology.me()];
-    let directory = context.backend.directory().unwrap_or_default();
-    let json = Status::<_, _, true> {
-        node: me.node.0,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+    status.json(Surroundings {
+        node: me.node,
         client: format!("{}:{}", me.host, me.port),
-        groups: u64::from(context.topology.slots().configured()) + directory.dynamic_groups.len() as u64,
-        dynamic_groups: directory.dynamic_groups.clone(),
-        has_catalog: directory.catalog.is_some(),
-        placement: directory.overview.clone(),
-        leaderless: Totals::of(&status.cores).leaderless,
-        uptime_s: status.uptime_s,
-        memory_bytes: status.resident_bytes,
-        connections: context.shared.sum(|c| &c.connections),
-        commands: context.shared.sum(|c| &c.commands),
-        cores: status.cores.iter().map(|(status, health)| CoreJson { status, health }).collect(),
-        security: context.shared.security.report(),
-        peers: status.peers.clone(),
-        runtime: status.runtime,
-        level: status.level,
-        level_max: LEVEL_MAX,
-        disk_backend: Some(status.disk_backend.to_string()),
-        awaits_recovery: status.awaits_recovery,
-        warnings: context.shared.observer.as_ref().map(|observer| observer.warnings()).unwrap_or_default(),
-    };
-    serde_json::to_vec(&json).expect("numbers and strings always serialize")
+        product: Product::default(),
+        configured_groups: context.topology.slots().configured().into(),
+        directory: &context.backend.directory().unwrap_or_default(),
+        counters: &context.shared.cores,
+        security: &context.shared.security,
+        observer: context.shared.observer.as_deref(),
+    })
 }
 
 /// `CONFIG GET pattern...`: the settings Redis has that mean something here.

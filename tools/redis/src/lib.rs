@@ -8,20 +8,18 @@
 //! - `scripts`: Lua, and the state machines that run it.
 //! - `commands`: the dispatch of a request, and the commands.
 //! - `connection`: one client's rights, request order and output buffer. `info` writes INFO and the node's status.
-//! - `context`: the state that connections share, per core and per node. It holds `clients`, `slow_log`, `counters` and the cached
+//! - `context`: the state that connections share, per core and per node. It holds `clients`, `slow_log` and the cached
 //!   replies of `cluster`.
-//! - `admin`: the LOGDRIVE commands that operators use to manage groups, nodes and the feature level. `admin_json` has their replies.
 //! - `script_turns`: the order in which scripts write to a slot.
-//! - `observer`: the interface to the node's monitoring.
 //! - `blocking`: the clients that wait for keys, and how the state machines wake them.
 //! - `pipeline`: one client's unanswered requests.
-//! - `spare`: the connections beyond the limit, for admin commands.
 //! - `table`: one row per command, with its name, arity, flags, keys and rights.
 //! - `pubsub`: the subscriptions of a node and of each core, and the messages on their way. `slots` maps keys to groups.
-//! - `resp`: the request parser and the reply encoder.
+//! - `resp`: the reply encoder.
 //! - `budget`, `allowance`: the node's memory for clients, and how a reply is kept within it.
-//! - [`security`]: accounts and logins.
-//! - [`memory`], [`disk_space`], [`shortage`]: facts about the whole process.
+//! - [`shortage`]: what the process is short of.
+//!
+//! The request parser, the admin commands, listening, [`security`], [`memory`] and [`disk_space`] are those of `logdrive-server`.
 //!
 //! A module imports only from those that are listed after it. To add a command, describe it in `table` and dispatch it in `commands`.
 //! Commands on collections need only the row, which names an operation of `logdrive-kv`. `CONTRIBUTING.md` lists the steps.
@@ -39,9 +37,6 @@
 //!
 //! Deliberately absent: any command that would behave differently from Redis. Those get `-ERR unknown command`.
 
-mod admin;
-#[doc(hidden)]
-pub mod admin_json;
 mod allowance;
 mod backend;
 mod blocking;
@@ -49,56 +44,75 @@ mod budget;
 mod clients;
 mod cluster;
 mod commands;
-mod config;
 mod connection;
 mod context;
-mod counters;
-pub mod disk_space;
 #[cfg(test)]
 mod fake;
 mod frontend;
 mod full_log;
 mod handovers;
 mod info;
-pub mod memory;
 mod memory_charge;
 mod net;
-mod observer;
 mod pipeline;
 mod pubsub;
 mod resp;
 mod script_request;
 mod script_turns;
 mod scripts;
-pub mod security;
 pub mod shortage;
 mod slots;
 mod slow_log;
-mod spare;
 mod start;
 mod table;
-mod written;
 
 use std::net::TcpListener;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
-pub use config::{FrontDoorConfig, FrontDoorError, Limits, ReplicaConfig, ResourceLimits};
 use logdrive::runtime::{CoreClient, Service};
 use logdrive_catalog::CatalogService;
+#[doc(inline)]
+pub use logdrive_server::limits::{FrontDoorConfig, FrontDoorError, Limits, ReplicaConfig, ResourceLimits};
+use logdrive_server::net::listen;
+#[doc(inline)]
+pub use logdrive_server::observer::{ClientMeter, ClientStats, Observer};
+use logdrive_server::security::Security;
+#[doc(hidden)]
+pub use logdrive_server::{admin_json, written::WrittenBytes};
 use logdrive_shard::NodeId;
-pub use observer::{ClientMeter, ClientStats, Observer};
 pub use scripts::{Machine, StoreGroup, StoreMachine};
 #[doc(hidden)]
 pub use start::{start_engine, start_engine_on_any_executor, start_engine_with_options};
-#[doc(hidden)]
-pub use written::WrittenBytes;
 
-use crate::security::Security;
 use backend::Topology;
 use context::{CoreContext, NodeContext};
 use frontend::Frontend;
-use net::{PortBackend, Server, listen};
+use net::{PortBackend, Server};
+
+/// Whether this process's store is short of disk space, and what damage it has found.
+pub mod disk_space {
+    #[doc(inline)]
+    pub use logdrive_server::disk_space::{damaged_files, is_low, set_low};
+}
+
+/// Measures the memory that this process uses, and the memory available to it.
+pub mod memory {
+    #[doc(inline)]
+    pub use logdrive_server::memory::{
+        available_bytes, count_allocations_with, measure_with, private_bytes, resident_bytes, set_overhead,
+        used_bytes,
+    };
+}
+
+/// A node's requirements for connections: TLS and a login. All cores share one [`Security`], which can change at run time.
+pub mod security {
+    #[doc(inline)]
+    pub use logdrive_server::security::{
+        Account, Accounts, AccountsError, DEFAULT_USER, PasswordHash, Policy, Report, Right, Rights,
+        Security, generate_password,
+    };
+}
 
 /// The optional parts of a frontend. Start from [`ServiceOptions::default`].
 #[derive(Debug, Default)]
@@ -184,11 +198,8 @@ pub fn service_with_options(
     shared.commit = commit;
     let shared = Arc::new(shared);
     if let Some(observer) = &shared.observer {
-        observer.attach(ClientMeter {
-            cores: Arc::downgrade(&shared.cores),
-            security: Arc::downgrade(&shared.security),
-            hub: Arc::downgrade(&shared.hub),
-        });
+        let hub = Arc::downgrade(&shared.hub);
+        observer.attach(ClientMeter::new(&shared.cores, &shared.security, Some(hub)));
     }
     let replicas: Arc<[(NodeId, String)]> = replicas.into();
     Ok(Box::new(move |client: CoreClient| {

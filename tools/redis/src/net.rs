@@ -4,9 +4,7 @@
 //! waking the connection tasks. A connection's own task writes only after its socket buffer was full.
 
 mod deliveries;
-pub(super) mod listen;
 mod port_backend;
-mod socket;
 mod ticks;
 mod tls;
 mod waiters;
@@ -21,38 +19,33 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use logdrive::api::{Completions, ReadPolicy};
-use logdrive::runtime::{AsyncSocket, CoreClient, Port, Scope, TLS_FIRST_BYTE};
+use logdrive::runtime::{AsyncSocket, CoreClient, Port, TLS_FIRST_BYTE};
+use logdrive_server::admin;
+use logdrive_server::admin::status::NodeStatus;
+use logdrive_server::limits::TICK;
+use logdrive_server::net::listen::{ACCEPT_PAUSE, ACCEPTS_PER_POLL};
+use logdrive_server::net::socket;
+use logdrive_server::net::socket::Presence;
+use logdrive_server::net::spare::Full;
+use logdrive_server::net::tls::{Encryption, PENDING_READ_BYTES};
+use logdrive_server::security::admission::Transport;
+use logdrive_server::security::{Security, Verdict};
 use logdrive_shard::{Moment, NodeId};
 
 pub(crate) use self::port_backend::PortBackend;
-use self::tls::Encryption;
 use crate::budget::SMALL_BYTES;
-use crate::config::TICK;
-use crate::connection::Presence;
-use crate::connection::access::Transport;
 use crate::frontend::Frontend;
-use crate::info::NodeStatus;
-use crate::security::{Security, Verdict};
-use crate::spare::Full;
-use crate::written::WrittenBytes;
-use crate::{admin, memory};
 
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1024;
-/// The same for TLS before the login, where tiny records must not cost the core much.
-const PENDING_READ_BYTES: usize = 2 * 1024;
 /// Reads of one connection before another task gets its turn.
 const READS_PER_POLL: usize = 4;
 /// During shutdown, a connection that is idle for this long is closed: its client has presumably moved to the new leaders.
 const QUIET: Duration = Duration::from_millis(100);
 /// During shutdown, connections get this long to go quiet, and the same again to finish their requests.
 const DRAIN: Duration = Duration::from_secs(1);
-/// Connections accepted before the other tasks of the core get their turn.
-const ACCEPTS_PER_POLL: u64 = 16;
 /// How often a login that waits for its hash checks whether its connection was closed.
 const LOGIN_WATCH: Duration = Duration::from_secs(1);
-/// Pause after an accept that failed (no file descriptors left, most likely).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
 struct Socket {
     stream: AsyncSocket,
@@ -261,9 +254,7 @@ impl Server {
                 None => return,
                 Some(Ok(stream)) => self.open(stream, to_replica),
                 Some(Err(error)) => {
-                    if self.security.accept_log.admit(self.now()).is_some() {
-                        tracing::warn!(%error, "a client connection could not be accepted");
-                    }
+                    self.security.on_accept_failed(self.now(), &error);
                     self.client.sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -401,21 +392,7 @@ impl Server {
         }
         let server = self.clone();
         self.client.spawn(async move {
-            let now = server.now();
-            let reading = server.client.measure(Scope::Cores).await;
-            let status = NodeStatus {
-                cores: server.client.node_health().await,
-                written: WrittenBytes::of(&reading),
-                throttled: reading.cores.iter().map(|core| core.metrics.throttled).sum(),
-                peers: server.client.peers(),
-                uptime_s: now.since(server.started).as_secs(),
-                memory_bytes: memory::used_bytes(),
-                resident_bytes: memory::resident_bytes(),
-                runtime: server.client.counters(),
-                level: server.client.level(),
-                disk_backend: server.client.disk_backend(),
-                awaits_recovery: server.client.awaits_recovery(),
-            };
+            let status = NodeStatus::measure(&server.client, server.started).await;
             let mut state = server.state.borrow_mut();
             for (key, seq) in wanted {
                 state.frontend.on_status(key, seq, &status);

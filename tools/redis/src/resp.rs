@@ -1,6 +1,5 @@
-//! The Redis wire protocol, RESP2 and RESP3: parsing requests and encoding replies.
+//! The Redis wire protocol, RESP2 and RESP3: numbers and replies. `logdrive_server::resp` parses the requests.
 
 pub(super) mod number;
 pub(super) mod reply;
-pub(super) mod request;
 pub(super) mod shape;

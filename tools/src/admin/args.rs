@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use logdrive_server::base::failure::Failure;
+use logdrive_server::base::units;
+
 use super::cluster::{ClusterClient, Deadline};
-use crate::base::failure::Failure;
-use crate::base::units;
 
 /// The default value of `--wait`, in seconds.
 const WAIT_S: &str = "60";

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use logdrive::maintenance::{BackupError, BackupOptions, BackupProgress, BackupReport, backup};
+use logdrive_server::base::backups::{self, Progress};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::os;
+use logdrive_server::base::output::{self, count, listed, note};
+use logdrive_server::base::units::{self, Bytes};
 use serde_json::json;
 
 use crate::admin::args::CommonArgs;
 use crate::admin::transport::ClientPorts;
-use crate::base::backups::{self, Progress};
-use crate::base::failure::{Exit, Failure};
-use crate::base::os;
-use crate::base::output::{self, count, listed, note};
-use crate::base::units::{self, Bytes};
 
 /// Arguments of `backup` without a subcommand.
 #[derive(Debug, clap::Args)]
@@ -68,7 +68,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     options.patience = Duration::from_secs(args.wait);
     (options.is_full, options.allows_partial) = (args.full, args.partial);
     let mut transport = ClientPorts::open(&args.common)?;
-    let (began, mut progress) = (os::now(), Progress::new());
+    let (began, mut progress) = (os::now(), Progress::start());
     let mut show = |&BackupProgress { groups, groups_copied, bytes_copied, setback, .. }: &BackupProgress| {
         match setback {
             Some(setback) => progress.say(format_args!("waiting: {setback}")),

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use logdrive_redis::admin_json::Refusal;
-use serde::de::DeserializeOwned;
+use logdrive_catalog::{CATALOG_GROUPS, Catalog};
+use logdrive_server::admin_json::{GroupList, Refusal};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::product::Keyspace;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::admin::client::{Connection, KnownNode, NodeReport, RequestError};
-use crate::base::failure::{Exit, Failure};
 
 /// The pause between retries.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -163,6 +165,29 @@ impl ClusterClient {
     /// Fetches a node's status.
     pub(crate) fn status(&mut self, address: &str) -> Result<NodeReport, RequestError> {
         self.connection(address)?.status()
+    }
+
+    /// The status of the node at `--addr`, or of the last leader that was found. It says what kind of cluster this is.
+    pub(crate) fn first_status(&mut self) -> Result<NodeReport, Failure> {
+        let address = self.hint.clone();
+        let status = self.status(&address);
+        status
+            .map_err(|error| Failure::with_help(Exit::Unhealthy, format!("{address}: {error}"), error.help()))
+    }
+
+    /// The ids of all groups. A node's status has no key ranges, so those come from the catalog, or else from all nodes that answer.
+    pub(crate) fn group_ids(&mut self, status: &NodeReport) -> BTreeSet<u64> {
+        if status.product.keyspace != Keyspace::Ranges {
+            return status.group_ids();
+        }
+        let catalog = self.ask_leader(&words(&["CATALOG", "SHOW"], &[]), Deadline::after(Duration::ZERO));
+        if let Ok((catalog, IgnoredAny)) = catalog {
+            return Catalog::data_groups(&catalog).map(|(group, _)| group).chain([1]).collect();
+        }
+        let addresses = self.addresses();
+        let ask = |address: String| self.ask::<GroupList>(&address, &words(&["GROUP", "LIST"], &[])).ok();
+        let rows = addresses.into_iter().filter_map(ask).flat_map(|list| list.groups);
+        rows.map(|row| row.group).filter(|group| !CATALOG_GROUPS.contains(group)).chain([1]).collect()
     }
 
     /// Refuses the command line if it names a node that the cluster does not have.

@@ -1,16 +1,16 @@
-//! `logdrive status`: the nodes of a running cluster, their groups and their logs. [`crate::diagnosis`] judges them, as for `doctor`.
+//! `logdrive status`: the nodes of a running cluster, their groups and their logs. [`logdrive_server::diagnosis`] judges them, as for `doctor`.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::units::{self, Bytes};
+use logdrive_server::diagnosis::{self, Answer, Finding, Severity, clocks};
 use serde::Serialize;
 
 use crate::admin::client::NodeReport;
 use crate::admin::survey::{FirstAt, Survey};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::units::{self, Bytes};
-use crate::diagnosis::{self, Answer, Finding, Severity, clocks};
 
 /// Arguments of `status`.
 #[derive(Debug, clap::Args)]
@@ -228,7 +228,7 @@ impl Node {
 /// These nodes give no reports, like those of the first release. `diagnosis/tests.rs` has the rules for the others.
 #[cfg(test)]
 mod tests {
-    use logdrive_redis::admin_json::PeerReport;
+    use logdrive_server::admin_json::PeerReport;
 
     use super::*;
     use crate::admin::client::{CoreReport, RequestError};

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use logdrive_server::diagnosis::report::{Groups, Peer, Report, Storage};
+use logdrive_server::diagnosis::{Answer, Cluster, Node};
+
 use crate::admin::client::login::given_options;
 use crate::admin::client::{Connection, KnownNode, NodeReport, RequestError};
 use crate::admin::cluster::Deadline;
-use crate::diagnosis::report::{Groups, Peer, Report, Storage};
-use crate::diagnosis::{Answer, Cluster, Node};
 
 /// A node's `LOGDRIVE STATUS`, and its report unless its version has none.
 pub(super) type Reply = Result<(NodeReport, Option<Report>), RequestError>;
@@ -120,6 +121,7 @@ fn outline(status: &NodeReport) -> Report {
     });
     Report {
         node: status.node,
+        product: status.product.clone(),
         draining: cores().any(|core| core.draining),
         awaits_recovery: status.awaits_recovery,
         has_catalog: status.has_catalog,

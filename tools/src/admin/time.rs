@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use logdrive::api::{CLOCK_TOLERANCE_MS, ClockStatus};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output::to_json;
+use logdrive_server::base::{os, output};
+use logdrive_server::diagnosis::clocks::{CLOCK_REMEDY, problems, summary};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
 use crate::admin::args::CommonArgs;
 use crate::admin::client::{KnownNode, RequestError};
 use crate::admin::cluster::{ClusterClient, Deadline};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::to_json;
-use crate::base::{os, output};
-use crate::diagnosis::clocks::{CLOCK_REMEDY, problems, summary};
 
 /// How long the nodes have to correct their groups.
 const CORRECTION_TIMEOUT: Duration = Duration::from_secs(30);

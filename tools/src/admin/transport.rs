@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use logdrive::maintenance::{Transport, TransportError};
+use logdrive_server::base::failure::Failure;
+use logdrive_server::base::os;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::admin::args::CommonArgs;
 use crate::admin::client::{Connection, RequestError};
 use crate::admin::cluster::Deadline;
-use crate::base::failure::Failure;
-use crate::base::os;
 
 /// The limits of one command. A node runs several requests of a command at a time, and its commands one after the other.
 const BATCH_REQUESTS_MAX: usize = 4_096;
@@ -177,7 +177,7 @@ fn first_batch<'a>(requests: &'a [&'a [u8]]) -> &'a [&'a [u8]] {
     &requests[..fitting.count().max(1)]
 }
 
-/// `tools/redis/src/admin/maintain.rs` describes the records.
+/// `tools/server/src/admin/maintain.rs` describes the records.
 fn read_records(mut records: &[u8]) -> Option<Vec<Outcome>> {
     let mut outcomes = Vec::new();
     while let Some((&is_reply, rest)) = records.split_first() {

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logdrive_catalog::LEVEL_WITH_CATALOG;
-use logdrive_redis::admin_json::{UpgradeBlocker, Upgraded};
+use logdrive_server::admin_json::{UpgradeBlocker, Upgraded};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::output::to_json;
 use serde::Serialize;
 
 use crate::admin::args::CommonArgs;
 use crate::admin::client::RequestError;
 use crate::admin::cluster::{ClusterClient, Deadline};
 use crate::admin::placement;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::output::to_json;
 
 /// How long the other nodes have to adopt the new level.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);

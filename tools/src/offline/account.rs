@@ -3,11 +3,10 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use logdrive_redis::security::{Account, Accounts, PasswordHash, Right, generate_password};
-
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::secrets::{self, PRIVATE, refused};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::secrets::{self, PRIVATE, refused};
+use logdrive_server::security::{Account, Accounts, PasswordHash, Right, generate_password};
 
 const HEADER: &str =
     "# Written by `logdrive account`, which drops comments. Keep this file identical on all nodes.\n\n";

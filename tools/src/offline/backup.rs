@@ -4,12 +4,11 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use logdrive::maintenance::archive::{self, ArchiveError, BackupInfo, BadFile, Completeness, PruneOptions};
+use logdrive_server::base::backups::{self, Progress};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output::{self, count, listed};
+use logdrive_server::base::units::Bytes;
 use serde_json::{Value, json};
-
-use crate::base::backups::{self, Progress};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::{self, count, listed};
-use crate::base::units::Bytes;
 
 /// Subcommands of `backup`.
 #[derive(Debug, clap::Subcommand)]
@@ -77,7 +76,7 @@ fn list(args: &Args) -> Result<Exit, Failure> {
 }
 
 fn verify(args: &Args, number: Option<u64>) -> Result<Exit, Failure> {
-    let mut progress = Progress::new();
+    let mut progress = Progress::start();
     let verified =
         archive::verify(&args.dir, number, &mut |done, total| progress.show("verified", done, total));
     let verified = verified.map_err(backups::failure)?;
@@ -109,7 +108,7 @@ fn verify(args: &Args, number: Option<u64>) -> Result<Exit, Failure> {
 }
 
 fn prune(args: &Args, options: &PruneOptions) -> Result<Exit, Failure> {
-    let mut progress = Progress::new();
+    let mut progress = Progress::start();
     let pruned =
         archive::prune_with(&args.dir, options, &mut |done, total| progress.show("verified", done, total));
     let pruned = pruned.map_err(|error| match error {

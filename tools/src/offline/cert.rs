@@ -5,13 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use logdrive::runtime::PeerAddress;
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output::say;
+use logdrive_server::base::secrets::{self, PRIVATE, PUBLIC, refused};
+use logdrive_server::base::units::split_address;
+use logdrive_server::config::{self, Machine, NodeConfig, Program};
 use logdrive_tls::{Authority, AuthorityError, Credentials, node_name};
-
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::say;
-use crate::base::secrets::{self, PRIVATE, PUBLIC, refused};
-use crate::base::units::split_address;
-use crate::config::{self, Machine, NodeConfig};
 
 const DEFAULT_DIRECTORY: &str = "certs";
 /// Records a `--host` in front of the certificate, where PEM allows text.
@@ -41,7 +40,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
-    let config = config::load_for_command(&args.config, Machine::Any)?;
+    let config = config::load_for_command(&Program::any(), &args.config, Machine::Any)?;
     let (cluster, nodes) = (config.engine.cluster, &config.engine.nodes);
     if let Some(unknown) = args.node.iter().find(|id| nodes.iter().all(|node| node.node.0 != **id)) {
         return Err(refused(

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::print;
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output::print;
 
 /// Arguments of `completions`.
 #[derive(Debug, clap::Args)]

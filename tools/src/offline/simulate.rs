@@ -1,13 +1,12 @@
 //! `logdrive sim`: runs the library's simulator and maps its result to an exit code.
 
+use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_sim::cli::Options;
-
-use crate::base::failure::{Exit, Failure};
 
 /// Exits with 1 if a run fails. `RUST_LOG` enables the nodes' log output.
 pub(crate) fn run(options: &Options) -> Result<Exit, Failure> {
     if std::env::var_os("RUST_LOG").is_some() {
-        crate::base::logging::start_tracing();
+        logdrive_server::base::logging::start_tracing();
     }
     match options.run(&mut std::io::stdout()) {
         Ok(true) => Ok(Exit::Done),

@@ -1,342 +1,55 @@
-//! `logdrive serve`: runs one node until it receives a stop signal.
+//! `logdrive serve`: the node of `logdrive-server`, with the Redis frontend, its state machines and this program's allocator.
 
-mod check;
-mod failures;
-pub(crate) mod init;
-mod monitor;
 mod prefault;
 mod resident;
-pub(crate) mod restore;
-mod room;
-mod security;
-mod store;
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use logdrive::core::{CoreId, Fatal};
-use logdrive::runtime::{Engine, Hooks, Service, StartOptions};
-use logdrive_catalog::CatalogService;
-use logdrive_redis::{ServiceOptions, memory};
-use sd_notify::NotifyState;
-
-use self::failures::{frontend_failure, start_failure};
-use self::monitor::Monitor;
-use self::security::Reloader;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::{self, note, say};
-use crate::base::units::Bytes;
-use crate::base::{logging, os};
-use crate::config::{self, Machine, NodeConfig, StoreEngine};
-
-/// The default log budget is a fraction of the file system, with a cap per node.
-const BUDGET_PART: u64 = 10;
-const BUDGET_BYTES_MAX: u64 = 64 << 30;
-
-/// With this many segments the reserved ones are a small share, and space is reclaimed in small steps. With eight, clients that
-/// overwrite at full speed are occasionally refused. The minimum is five.
-const SEGMENTS_WANTED: u64 = 32;
-/// On a small file system, the segment size is a multiple of this.
-const SEGMENT_STEP: u64 = 1 << 20;
-
-/// File descriptors needed per process and per core, not counting segments and peer connections: listeners, rings and snapshot
-/// files.
-const OPEN_FILES_BASE: u64 = 64;
-const OPEN_FILES_OF_CORE: u64 = 64;
+use logdrive_redis::ServiceOptions;
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::config::{NodeConfig, Program, StoreEngine};
+use logdrive_server::node::failures::{frontend_failure, start_failure};
+use logdrive_server::node::{self, Launch, Launched};
+use logdrive_store::KvStore;
 
 /// A node should have this much memory for each core, and once more for itself.
 const MEMORY_STEP_BYTES: u64 = 128 << 20;
 
-/// A smaller log is recovered too quickly for progress reports to be useful.
-const PROGRESS_BYTES_MIN: u64 = 256 << 20;
-
-/// Arguments of `serve`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    /// The node's configuration file.
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
-    /// Start a node of a new cluster for the first time, creating its data directory if needed.
-    ///
-    /// Without this flag, a missing or empty directory is refused. A node that lost its disk must not return under its old
-    /// identity, because it may have acknowledged data that it no longer has.
-    #[arg(long)]
-    bootstrap: bool,
-    /// Start a node that joins an existing cluster for the first time, creating its data directory if needed.
-    ///
-    /// Register the node first with `logdrive node add`. It belongs to no group until you run `logdrive rebalance`,
-    /// or add it with `logdrive group`.
-    #[arg(long, conflicts_with = "bootstrap")]
-    join: bool,
-    /// Start from a copy of the data directory, such as a volume snapshot, together with copies of the other nodes.
-    ///
-    /// Give all nodes the same NAME, and one that the cluster has not had before, such as the date. They serve nothing until you run
-    /// `logdrive recover`, and never again connect to nodes that knew the originals. A later start with the same NAME is an ordinary one.
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["bootstrap", "join", "check"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    from_copies: Option<String>,
-    /// If the data directory is empty, wait for `logdrive init` or `logdrive restore` instead of exiting.
-    ///
-    /// Meanwhile the node is live and not ready. This is for containers, in which a command can be run only while they run.
-    #[arg(long, conflicts_with_all = ["bootstrap", "join", "from_copies"])]
-    wait_for_init: bool,
-    /// Run the checks of a start with these flags, and exit with its code. This changes nothing, and the node may be running.
-    #[arg(long)]
-    check: bool,
-    /// With --check: check only the file, as on a machine that will not run the node.
-    #[arg(long, requires = "check")]
-    file_only: bool,
+pub(crate) fn program() -> Program {
+    Program::redis(crate::version::COMMIT)
 }
 
 /// Runs a node until SIGTERM or SIGINT.
-pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
-    let (mut config, warnings) =
-        config::load(&args.config, if args.file_only { Machine::Any } else { Machine::This })?;
-    if !args.check {
-        logging::start_queued(config.logging).map_err(|error| Failure::io("the logging threads", &error))?;
-    }
-    config::warn(warnings);
-    config.frontend.check(&config.resources).map_err(|error| frontend_failure(&error))?;
-    if args.file_only {
-        say(format_args!(
-            "{}: ok\nnot checked: the machine, the data directory and the files under [security]",
-            args.config.display()
-        ));
-        return Ok(Exit::Done);
-    }
-    if args.wait_for_init && !args.check && !config.has_data() {
-        return init::wait(&config);
-    }
-    (config.engine.bootstrap, config.engine.join) = (args.bootstrap, args.join);
-    if args.check {
-        let reloader = prepare(&mut config)?;
-        if let Some(problem) =
-            security::exposure(&reloader.security.policy()).filter(|_| !config.security.insecure)
-        {
-            note(format_args!(
-                "warning: {problem}; --bootstrap and `logdrive init` refuse this (see docs/operate/security.md)"
-            ));
-        }
-        let options = start_options(&config);
-        return check::run(&args.config, config, &options);
-    }
-    serve(args, config)
+pub(crate) fn run(args: &node::Args) -> Result<Exit, Failure> {
+    node::serve(&program(), args, launch, |_| Ok(()))
 }
 
-/// Completes the settings for this machine, and loads the files under `[security]`. Every way to create, check or start a node does this.
-fn prepare(config: &mut NodeConfig) -> Result<Reloader, Failure> {
-    set_memory(config);
-    store::check(config)?;
-    set_budget(config);
-    let reloader = Reloader::new(config)?;
-    reloader.check_exposure(config)?;
-    Ok(reloader)
-}
-
-/// With `executor = "glommio"`, a core would otherwise wait in glommio, which the server's services do not use.
-fn opted_out(service: Box<Service>) -> Box<Service> {
-    Box::new(move |client| {
-        client.opt_out_of_glommio();
-        service(client)
-    })
-}
-
-/// The engine's options that come from the configuration.
-fn start_options(config: &NodeConfig) -> StartOptions {
-    let mut options = StartOptions::default();
-    options.glommio = config.executor == logdrive_config::Executor::Glommio;
-    options.disk_backend = config.disk_backend;
-    options.large_write_percent = config.large_write_percent;
-    options.compare_interval = config.compare_interval;
-    options.auto_timing = config.auto_timing;
-    options
-}
-
-fn serve(args: &Args, mut config: NodeConfig) -> Result<Exit, Failure> {
-    let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
-    os::block_stop_signals().map_err(|error| Failure::io("blocking signals", &error))?;
-    let reloader = prepare(&mut config)?;
-    if !config.has_data() {
-        // A first start that is refused leaves no directory behind.
-        Engine::check_directory(&config.engine).map_err(|error| start_failure(&error))?;
-    }
-    warn_of_little_memory(&config);
-    let open_files_wanted = reserve_open_files(&mut config);
-    config.engine.hooks = hooks();
+fn launch(
+    Launch { config, security, observer, catalog, mut options }: Launch<'_>,
+) -> Result<Launched, Failure> {
     let memory_bytes_max = config.resources.memory_bytes_max;
+    logdrive_redis::shortage::limit_memory(memory_bytes_max);
+    warn_of_little_memory(config);
     resident::watch(memory_bytes_max).map_err(|error| Failure::io("the memory thread", &error))?;
-    let (tls, security) = (reloader.tls.clone(), reloader.security.clone());
-    reloader.spawn(args.config.clone(), config.security.clone())?;
-    let mut placement = logdrive_catalog::Options::new(&config.engine);
-    placement.zone = config.monitoring.zones.get(&placement.node).cloned();
-    placement.policy = config.policy.clone();
-    placement.replace_after = config.replace_after;
-    let catalog = CatalogService::new(placement);
-    let monitor = Monitor::start(&config, open_files_wanted, catalog.clone())?;
-    let store = store::open(&config)?;
-    let room = room::gauge(&config, store.as_ref());
+    let is_on_disk = config.store.engine == StoreEngine::Disk;
+    let store = is_on_disk.then(|| Arc::new(KvStore::new(node::store::options(config))));
 
-    let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
-    let (clients, engine_options) = (config.frontend.listen, start_options(&config));
-    let mut options = ServiceOptions::default();
-    options.replicas = config.replicas;
-    options.resources = config.resources;
-    options.security = security;
-    options.observer = Some(monitor.clone());
-    options.catalog = Some(catalog.clone());
-    options.commit = Some(crate::base::version::COMMIT);
-    options.limits_replies = true;
-    options.lease_reads = config.lease_reads;
-    let frontend = logdrive_redis::service_with_options(config.frontend, options);
-    let services =
-        [frontend.map_err(|error| frontend_failure(&error))?, catalog.service()].map(opted_out).into();
-    let prefaulter = prefault::Prefaulter::start(cores, memory_bytes_max);
-    let mut options = engine_options;
-    options.tls = Some(tls);
-    (options.services, options.from_copies) = (services, args.from_copies.clone());
-    let engine = logdrive_redis::start_engine_on_any_executor(config.engine, store, options);
+    let mut frontend = ServiceOptions::default();
+    frontend.replicas = config.replicas.clone();
+    frontend.resources = config.resources;
+    frontend.security = security;
+    frontend.observer = Some(observer);
+    frontend.catalog = Some(catalog);
+    frontend.commit = Some(config.program.commit);
+    frontend.limits_replies = true;
+    frontend.lease_reads = config.lease_reads;
+    let frontend = logdrive_redis::service_with_options(config.frontend.clone(), frontend);
+    options.services.insert(0, node::opted_out(frontend.map_err(|error| frontend_failure(&error))?));
+    let prefaulter = prefault::Prefaulter::start(config.engine.cores, memory_bytes_max);
+    let engine = logdrive_redis::start_engine_on_any_executor(config.engine.clone(), store.clone(), options);
     drop(prefaulter);
-    let engine = engine.map_err(|error| start_failure(&error))?;
-    engine.set_state_room(room);
-    monitor.watch(engine.meter()).map_err(|error| Failure::io("the monitoring thread", &error))?;
-    config::warn(config.listed.warnings(&engine.removed_nodes()));
-    let peers = engine.peer_address();
-    let pid = std::process::id();
-    // A script that waits for the next line finds the warnings of the start before it.
-    logging::flush();
-    say(format_args!(
-        "ready node={node} clients={clients} peers={peers} groups={groups} cores={cores} pid={pid}"
-    ));
-    notify(NotifyState::Ready);
-    // The signal thread owns the sender and never exits.
-    let signal = stop.recv().unwrap_or("the end of the signal thread");
-    monitor.stopping();
-    notify(NotifyState::Stopping);
-    tracing::info!("{signal}: transferring leadership and stopping");
-    engine.shutdown().map_err(|fatal| Failure::with_help(Exit::Failed, fatal.to_string(), ""))?;
-    say(format_args!("stopped node={node}"));
-    Ok(Exit::Done)
-}
-
-/// Tells systemd, if it started this process and asked for that.
-fn notify(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(std::slice::from_ref(&state)) {
-        tracing::warn!(%error, %state, "cannot notify the service manager at $NOTIFY_SOCKET");
-    }
-}
-
-/// Creates a node's empty data directory, after the checks of a first start.
-pub(crate) fn init(args: &init::Args) -> Result<Exit, Failure> {
-    let mut config = config::load_for_command(&args.config, Machine::This)?;
-    (config.engine.bootstrap, config.engine.join) = (!args.join, args.join);
-    prepare(&mut config)?;
-    init::run(&config)
-}
-
-/// Creates a node's data directory from a backup, with the log that `serve` would give it.
-pub(crate) fn restore(args: &restore::Args) -> Result<Exit, Failure> {
-    let mut config = config::load_for_command(&args.config, Machine::This)?;
-    // A restore founds a cluster, as a bootstrap does.
-    config.engine.bootstrap = true;
-    Reloader::new(&config)?.check_exposure(&config)?;
-    set_budget(&mut config);
-    os::raise_open_files();
-    restore::run(args, &config, start_failure)
-}
-
-/// The callbacks through which the engine reports to this process.
-fn hooks() -> Hooks {
-    let reported = Mutex::new(BTreeMap::new());
-    let on_progress = move |core: CoreId, done: u64, total: u64| {
-        let tenths = done.saturating_mul(10) / total.max(1);
-        // Poisoned only if another core's thread panicked, and then this process is about to end.
-        let Ok(mut reported) = reported.lock() else { return };
-        if total >= PROGRESS_BYTES_MIN && reported.insert(core, tenths) != Some(tenths) {
-            tracing::info!(
-                "core {}: recovered {} of {} in this pass (snapshots first, then the log)",
-                core.0,
-                Bytes(done),
-                Bytes(total)
-            );
-        }
-    };
-    let on_fatal = |fatal: &Fatal| {
-        let help = match fatal {
-            Fatal::FileLost { .. } => "see \"Missing files\" in docs/operate/failures.md",
-            _ => "acknowledged writes are safe on disk and on the other nodes",
-        };
-        output::report(&Failure::with_help(Exit::Failed, fatal.to_string(), help));
-        std::process::exit(Exit::Failed as i32);
-    };
-    Hooks { on_fatal: Arc::new(on_fatal), on_progress: Arc::new(on_progress) }
-}
-
-/// The default budget depends on the file system and is divided between the node's cores.
-fn set_budget(config: &mut NodeConfig) {
-    let existing = config.engine.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
-    // If this fails, keep the log's own default. The log will hit the same error and report it.
-    let Ok(space) = rustix::fs::statvfs(existing) else { return };
-    let total = space.f_blocks.saturating_mul(space.f_frsize);
-    let Some(budget) =
-        adjusted_budget(config.log_budget_bytes, total, config.engine.cores, &config.engine.core.wal)
-    else {
-        return;
-    };
-    if config.log_budget_bytes != 0 {
-        tracing::warn!(
-            file_system_bytes = total,
-            budget_bytes = budget,
-            "log.budget_bytes leaves no room for snapshots on this file system; using a smaller budget"
-        );
-        config.engine.core.wal.budget_bytes = budget / u64::from(config.engine.cores);
-        return;
-    }
-    let wal = &mut config.engine.core.wal;
-    wal.budget_bytes = budget / u64::from(config.engine.cores);
-    if !config.has_segment_bytes {
-        // The live data of an existing segment must fit into a new one. Another number of cores begins new logs.
-        let (cores, has) = (config.engine.cores, |name: String| config.engine.dir.join(name).exists());
-        let keeps_logs = has(format!("core-{}", cores - 1))
-            && !has(format!("core-{cores}"))
-            && !has(format!("resize-{cores}"));
-        let known = if keeps_logs { largest_segment(&config.engine.dir).min(wal.segment_bytes) } else { 0 };
-        wal.segment_bytes = fitting_segment(wal).max(known);
-    }
-}
-
-/// The node's budget on a file system of `total` bytes, if it differs from the configured one. With too large a budget, the log
-/// would fill the file system before it triggers snapshots, leaving no room for them.
-fn adjusted_budget(written: u64, total: u64, cores: u16, wal: &logdrive_wal::Options) -> Option<u64> {
-    if written == 0 {
-        return Some((total / BUDGET_PART).min(BUDGET_BYTES_MAX));
-    }
-    let least = crate::config::SEGMENTS_MIN * wal.segment_bytes * u64::from(cores);
-    (total > 0 && written > total / 10 * 9).then(|| (total / 2).max(least))
-}
-
-/// The size of the largest segment in a data directory; 0 if there is none.
-fn largest_segment(dir: &Path) -> u64 {
-    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let segments = entries(dir).flat_map(|core| entries(&core.path()).collect::<Vec<_>>());
-    let segments = segments.filter(|file| file.path().extension().is_some_and(|end| end == "seg"));
-    segments.filter_map(|file| file.metadata().ok()).map(|file| file.len()).max().unwrap_or(0)
-}
-
-/// The default segment size, or a smaller one if a small file system or many cores leave each core a small budget.
-fn fitting_segment(wal: &logdrive_wal::Options) -> u64 {
-    let least = 2 * u64::from(wal.payload_bytes_max.max(wal.batch_bytes_max));
-    let fitting = (wal.budget_bytes / SEGMENTS_WANTED).max(least);
-    wal.segment_bytes.min(fitting.next_multiple_of(SEGMENT_STEP))
-}
-
-/// Sets the default memory limit. All replicas hold the same data, so if one were killed for running out of memory, all would be.
-fn set_memory(config: &mut NodeConfig) {
-    let limit = &mut config.resources.memory_bytes_max;
-    if *limit == 0 {
-        // The rest is for allocator overhead, for snapshots built alongside the live state, and for the system.
-        *limit = memory::available_bytes().map_or(0, |bytes| bytes / 4 * 3);
-    }
-    logdrive_redis::shortage::limit_memory(*limit);
+    let engine = engine.map_err(|error| start_failure(&config.program, &error))?;
+    Ok(Launched { engine, store: store.map(|store| store as _) })
 }
 
 /// The smallest budgets for clients and scripts do not shrink with the limit, and a write on disk may load a whole collection.
@@ -350,69 +63,5 @@ fn warn_of_little_memory(config: &NodeConfig) {
             wanted_bytes,
             "clients.memory_bytes_max is so low that large requests can exceed it by more than 15 %: raise it, or use fewer cores"
         );
-    }
-}
-
-/// Each log segment and each client takes a file descriptor. A log that cannot open its next segment stops all writes, so clients
-/// are refused first. Returns the limit that the log and all clients need together.
-fn reserve_open_files(config: &mut NodeConfig) -> u64 {
-    let limit = os::raise_open_files();
-    let (engine, clients) = (&config.engine, &config.frontend.limits);
-    let (cores, wal) = (u64::from(engine.cores), &engine.core.wal);
-    let segments = wal.budget_bytes.div_ceil(wal.segment_bytes) + u64::from(wal.segments_ahead);
-    // Enough for peers with an older build, which link every pair of cores.
-    let links = engine.nodes.len() as u64 * cores;
-    let http = config.monitoring.listen.map_or(0, |_| (monitor::CONNECTIONS_MAX + engine.nodes.len()) as u64);
-    let store =
-        if config.store.engine == StoreEngine::Disk { logdrive_store::Options::OPEN_FILES } else { 0 };
-    let needed = OPEN_FILES_BASE + store + http + cores * (segments + links + OPEN_FILES_OF_CORE);
-    // If there are too few for both, each gets half, since the log is not always at its maximum size.
-    let reserved = needed.max(config.resources.files_reserved.into()).min(limit / 2);
-    config.resources.files_reserved = u32::try_from(reserved).unwrap_or(u32::MAX);
-    let wanted = needed + u64::from(clients.connections_max) * cores;
-    if limit < wanted {
-        let clients = limit - reserved;
-        tracing::warn!(
-            limit,
-            wanted,
-            clients,
-            "the open file limit restricts how many clients can connect; raise it with `ulimit -n`"
-        );
-    }
-    wanted
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_budget_that_the_file_system_cannot_hold_is_lowered() {
-        let budget = |written: u64, total: u64| {
-            adjusted_budget(written << 20, total << 20, 1, &logdrive_wal::Options::default())
-        };
-        assert_eq!(budget(65_536, 20_000), Some(10_000 << 20));
-        assert_eq!(budget(65_536, 500), Some(320 << 20), "not below what a log needs");
-        assert_eq!([budget(15_000, 20_000), budget(15_000, 0)], [None, None]);
-    }
-
-    #[test]
-    fn a_small_file_system_and_many_cores_get_segments_that_fit() {
-        let segment = |budget_bytes| {
-            fitting_segment(&logdrive_wal::Options { budget_bytes, ..logdrive_wal::Options::default() }) >> 20
-        };
-        assert_eq!([64 << 30, 512 << 20, 204 << 20, 1 << 20].map(segment), [64, 16, 7, 2]);
-    }
-
-    #[test]
-    fn existing_segments_are_measured() {
-        let dir = tempfile::tempdir().unwrap();
-        assert_eq!(largest_segment(&dir.path().join("new")), 0);
-        std::fs::create_dir(dir.path().join("core-0")).unwrap();
-        for (name, bytes) in [("wal-01.seg", 4096), ("wal-02.seg", 8192), ("other", 20_000)] {
-            std::fs::write(dir.path().join("core-0").join(name), vec![0; bytes]).unwrap();
-        }
-        std::fs::write(dir.path().join("identity"), "").unwrap();
-        assert_eq!(largest_segment(dir.path()), 8192);
     }
 }

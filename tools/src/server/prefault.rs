@@ -7,7 +7,7 @@
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use logdrive_redis::memory::{available_bytes, used_bytes};
+use logdrive_server::memory::{available_bytes, used_bytes};
 
 /// The pages that are kept ready.
 const AHEAD_BYTES: usize = 64 << 20;

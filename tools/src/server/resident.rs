@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use logdrive_redis::memory;
+use logdrive_server::memory;
 use logdrive_support::allocator;
 
 /// The resident size, in percent of the limit, from which unallocated memory counts in part, and from which it counts in full.

@@ -26,6 +26,7 @@ mod identity;
 mod import;
 mod last_copies;
 mod leases;
+mod library;
 mod limits;
 mod load;
 mod log;

@@ -29,6 +29,7 @@ pub const RULES: Rules<'static> = Rules {
         < logdrive-core logdrive-maintenance
         < logdrive
         < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-testkit
+        < logdrive-server
         < logdrive-bench logdrive-redis logdrive-sim
         < logdrive-tools",
     layers: LAYERS,
@@ -58,7 +59,12 @@ const LAYERS: &[(&str, &str)] = &[
         "engine/src/runtime",
         "executor < base < net resize < identity < shared < task < cluster < routing < client < lifecycle < restore < mod",
     ),
-    ("tools/src", "base < config diagnosis left_out < admin offline server < lib main"),
+    ("tools/src", "left_out version < admin offline server < lib main"),
+    (
+        "tools/server/src",
+        "base counters disk_space limits memory resp written < security < admin_json config diagnosis net observer < admin connection
+        < requests < port < node < server < lib",
+    ),
     (
         "tools/chaos/src",
         "options report < client sandbox < cluster workloads < faults operator < modes < main",
@@ -84,14 +90,14 @@ const CYCLES: &[(&str, &str)] = &[
          connection/request_order",
     ),
     ("tools/redis/src", "net net/tls"),
+    ("tools/server/src/config", "mod node"),
+    ("tools/server/src/diagnosis", "collections consensus mod network placement resources settings timing"),
+    ("tools/server/src/node/monitor", "metrics mod page routes"),
     ("tools/src/admin/dev", "layout mod node watch"),
     ("tools/src/admin/doctor", "mod replicas"),
     ("tools/src/admin/import", "mod target"),
-    ("tools/src/config", "mod node"),
-    ("tools/src/diagnosis", "collections consensus mod network placement resources settings timing"),
     ("tools/src/offline/snapshot", "inspect mod verify"),
     ("tools/src/offline/wal", "dump mod survey verify"),
-    ("tools/src/server/monitor", "metrics mod page routes"),
     ("tools/testkit/src/simulated", "mod store"),
     ("wal/src", "sim sim/handle sim/perform"),
     (

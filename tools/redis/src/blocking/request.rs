@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive::kv::{AnyQuery, Failure, Operation, Reply};
+use logdrive_server::resp::request::decimal;
 
 use super::probe::Probe;
 use super::room::{Class, LineId, Room};
-use crate::resp::request::decimal;
 use crate::resp::shape::ReplyShape;
 
 /// The keys that one command may wait for. Each step of a waiter handles all of them under the room's lock.

@@ -2,6 +2,9 @@
 
 use std::net::SocketAddr;
 
+use logdrive_server::resp::request::{Arguments, decimal, is};
+use logdrive_server::security::admission::{NO_ACCOUNTS, THROTTLED, WRONG_PASSWORD};
+use logdrive_server::security::{Account, Attempt, DEFAULT_USER, Right, Rights, User, Verdict};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
@@ -13,15 +16,10 @@ use crate::context::CoreContext;
 use crate::info::REDIS_VERSION;
 use crate::pipeline::Seq;
 use crate::resp::reply::{Protocol, Writer};
-use crate::resp::request::{Arguments, decimal, is};
-use crate::security::{Account, Attempt, DEFAULT_USER, Right, Rights, User, Verdict};
 
-// Client libraries recognise the next three by their text.
-const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+// Client libraries recognise the next two by their text.
 const NO_PASSWORD_SET: &str = "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?";
 const HELLO_NEEDS_LOGIN: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise use HELLO <proto> AUTH <user> <pass>";
-const NO_ACCOUNTS: &str = "WRONGPASS this node has no accounts";
-const THROTTLED: &str = "ERR too many login attempts for this account from your address, try again later";
 const READ_ONLY_ACL: &str =
     "ERR accounts are kept in a file: change it with `logdrive account` and copy it to all nodes";
 

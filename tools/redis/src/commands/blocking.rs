@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use logdrive::kv::{AnyCommand, Operation};
+use logdrive_server::resp::request::{Arguments, decimal, is};
 use logdrive_shard::Moment;
 
 use super::{NOT_AN_INTEGER, SYNTAX};
@@ -13,7 +14,6 @@ use crate::blocking::room::Unblock;
 use crate::connection::Connection;
 use crate::connection::request_order::EngineRequest;
 use crate::context::CoreContext;
-use crate::resp::request::{Arguments, decimal, is};
 use crate::resp::shape::ReplyShape;
 use crate::slots::common_slot;
 use crate::table::Command;

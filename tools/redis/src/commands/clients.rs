@@ -1,5 +1,6 @@
 //! CLIENT LIST, INFO and KILL. Each connection belongs to one core, but these commands cover the whole node.
 
+use logdrive_server::resp::request::{Arguments, decimal, is};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
@@ -7,7 +8,6 @@ use crate::clients::{Client, is_pubsub_type};
 use crate::commands::SYNTAX;
 use crate::connection::{Closing, Connection};
 use crate::context::CoreContext;
-use crate::resp::request::{Arguments, decimal, is};
 
 /// The clients that CLIENT KILL selects.
 #[derive(Default)]

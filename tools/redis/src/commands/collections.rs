@@ -2,6 +2,7 @@
 //! chooses the shape of their replies.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Operation};
+use logdrive_server::resp::request::{Arguments, decimal, is};
 use logdrive_shard::Moment;
 
 use super::checks::{Refusal, add_options, check};
@@ -9,7 +10,6 @@ use crate::backend::Backend;
 use crate::connection::Connection;
 use crate::connection::request_order::EngineRequest;
 use crate::context::CoreContext;
-use crate::resp::request::{Arguments, decimal, is};
 use crate::resp::shape::ReplyShape;
 use crate::slots::common_slot;
 use crate::table::{Command, Id};

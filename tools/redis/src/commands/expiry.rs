@@ -1,6 +1,7 @@
 //! Commands that set or query a key's expiry.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Condition, ExpireIf, Expiry, Query};
+use logdrive_server::resp::request::{Arguments, decimal, is};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
@@ -8,7 +9,6 @@ use crate::commands::{NOT_AN_INTEGER, SYNTAX};
 use crate::connection::Connection;
 use crate::connection::request_order::EngineRequest;
 use crate::context::CoreContext;
-use crate::resp::request::{Arguments, decimal, is};
 use crate::resp::shape::ReplyShape;
 use crate::slots::slot_of;
 use crate::table::Unit;

@@ -1,5 +1,6 @@
 //! The commands of publish and subscribe, and RESET.
 
+use logdrive_server::resp::request::{Arguments, is};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
@@ -7,7 +8,6 @@ use crate::connection::Connection;
 use crate::connection::in_progress::Watched;
 use crate::context::CoreContext;
 use crate::pubsub::{Action, CHANGE_WORK, Kind, Publication, SLICE_WORK, Topic};
-use crate::resp::request::{Arguments, is};
 use crate::slots::common_slot;
 use crate::table::{Command, FULL_NAME_IF_SUBSCRIBED, WHILE_SUBSCRIBED};
 

@@ -15,6 +15,7 @@ use logdrive::api::{Error, ReadPolicy};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
 use logdrive::kv::{AnyQuery, PATTERN_BYTES_MAX, Scanned};
 use logdrive::node::LEVEL_WITH_FORWARDING;
+use logdrive_server::resp::request::{Arguments, decimal, is};
 use logdrive_shard::{GroupId, LogIndex};
 
 use crate::allowance::ReplySize;
@@ -28,7 +29,6 @@ use crate::connection::in_progress::Scan;
 use crate::context::{CoreContext, Owner};
 use crate::pipeline::Seq;
 use crate::resp::number::cursor;
-use crate::resp::request::{Arguments, decimal, is};
 use crate::slots::{SLOTS, SlotMap};
 
 /// The default COUNT, as in Redis.

@@ -1,10 +1,11 @@
 //! SLOWLOG: commands that took long from arrival to reply. That includes waiting for a leader, the network and a majority's
 //! disks, since the client waits for those too.
 
+use logdrive_server::resp::request::{Arguments, decimal, is};
+
 use crate::backend::Backend;
 use crate::connection::Connection;
 use crate::context::CoreContext;
-use crate::resp::request::{Arguments, decimal, is};
 
 /// The default count of SLOWLOG GET.
 const SHOWN: usize = 10;

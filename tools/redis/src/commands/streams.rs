@@ -1,9 +1,10 @@
 //! The subcommands of XGROUP and XINFO. As in Redis, their names and arities are checked before they run or are queued.
 
+use logdrive_server::resp::request::{Arguments, is};
+
 use crate::backend::Backend;
 use crate::connection::Connection;
 use crate::context::CoreContext;
-use crate::resp::request::{Arguments, is};
 use crate::table::{Command, fits};
 
 impl Connection {

@@ -1,6 +1,7 @@
 //! Commands on string values, and commands that take several keys.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Expiry, Query};
+use logdrive_server::resp::request::{Arguments, decimal};
 use logdrive_shard::Moment;
 
 use super::checks::{Increment, increment};
@@ -10,7 +11,6 @@ use crate::backend::Backend;
 use crate::connection::Connection;
 use crate::connection::request_order::EngineRequest;
 use crate::context::CoreContext;
-use crate::resp::request::{Arguments, decimal};
 use crate::resp::shape::ReplyShape;
 use crate::slots::{common_slot, slot_of};
 use crate::table::{self, Id};

@@ -2,11 +2,11 @@
 
 use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::runtime::{PeerStatus, RuntimeCounters};
+use logdrive_server::admin::status::NodeStatus;
+use logdrive_server::limits::Limits;
 use logdrive_shard::{GroupId, NodeId};
 
-use crate::config::Limits;
 use crate::fake::{Fixture, GROUPS, check, fixture};
-use crate::info::NodeStatus;
 
 #[test]
 fn keyed_commands_answer_as_redis() {

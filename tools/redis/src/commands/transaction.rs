@@ -10,6 +10,8 @@ mod execution;
 
 use logdrive::kv::{AnyCommand, AnyQuery, Failure, Growth, Reply};
 use logdrive::levels;
+use logdrive_server::resp::request::Arguments;
+use logdrive_server::security::Right;
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
@@ -21,9 +23,7 @@ use crate::connection::in_progress::{Call, Execution, Queued, Transaction, Watch
 use crate::connection::request_order::EngineRequest;
 use crate::context::{CoreContext, Owner};
 use crate::memory_charge::Charge;
-use crate::resp::request::Arguments;
 use crate::resp::shape::ReplyShape;
-use crate::security::Right;
 use crate::slots::{common_slot, slot_of};
 use crate::table::{Command, Id, Role};
 

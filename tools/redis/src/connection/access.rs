@@ -5,34 +5,21 @@
 
 use std::sync::atomic::Ordering;
 
-use logdrive::runtime::TlsMode;
+use logdrive_server::net::spare::Full;
+use logdrive_server::resp::request::Arguments;
+use logdrive_server::security::admission::{
+    NO_AUTH, PENDING_BYTES_MAX, REQUEST_BYTES_MIN, SENT_TOO_MUCH, Transport,
+};
+use logdrive_server::security::{DEFAULT_USER, Policy, Right, Rights, User};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
 use crate::connection::in_progress::Login;
 use crate::connection::{Closing, Connection};
 use crate::context::{Admission, CoreContext};
-use crate::resp::request::Arguments;
-use crate::security::{DEFAULT_USER, Policy, Right, Rights, User};
-use crate::spare::Full;
 use crate::table::{Command, FULL_NAME_IF_DENIED, Id};
 
-/// Request bytes that a pending connection may send in all.
-const PENDING_BYTES_MAX: usize = 16 << 10;
-/// A request counts as at least this many bytes, which bounds the replies too.
-const REQUEST_BYTES_MIN: usize = 128;
-
-const NO_AUTH: &str = "NOAUTH Authentication required.";
 const NO_TLS: &str = "NOTLS this node requires TLS: connect with rediss:// or redis-cli --tls";
-
-/// Plain or TLS, as detected from a connection's first byte.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Transport {
-    Unknown,
-    Plain,
-    Handshaking,
-    Tls,
-}
 
 /// A connection's authentication state.
 pub(crate) struct Access {
@@ -68,11 +55,7 @@ impl Access {
     }
 
     pub(crate) fn lacks_tls(&self, policy: &Policy) -> bool {
-        match self.transport {
-            Transport::Tls => false,
-            Transport::Handshaking => true,
-            Transport::Unknown | Transport::Plain => policy.tls == TlsMode::Require,
-        }
+        self.transport.lacks_tls(policy)
     }
 }
 
@@ -152,7 +135,7 @@ impl Connection {
             self.access.pending_bytes = total;
         }
         if total > PENDING_BYTES_MAX {
-            self.note_refusal(context, now, "it sent too much before logging in");
+            self.note_refusal(context, now, SENT_TOO_MUCH);
             self.refuse_pending(context);
             self.closing = Closing::AfterReplies;
         }

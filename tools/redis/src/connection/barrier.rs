@@ -3,22 +3,20 @@
 
 use logdrive::api::{Error, ReadPolicy};
 use logdrive::kv::{AnyQuery, Query, Reply};
+use logdrive_server::admin::status::NodeStatus;
+use logdrive_server::admin::{AdminRequest, AdminResult, MAINTAIN_BYTES_MAX};
 use logdrive_shard::{GroupId, LogIndex};
 
-use crate::admin::{AdminRequest, AdminResult};
 use crate::backend::Backend;
 use crate::budget::{Need, REPLY_COPIES};
 use crate::connection::Connection;
 use crate::context::CoreContext;
-use crate::info::{self, NodeStatus, Sections};
+use crate::info::{self, Sections};
 use crate::pipeline::{Pending, RequestKind, RequestState, Seq};
 
 /// A read of whatever this node has applied.
 pub(crate) const LOCAL: ReadPolicy =
     ReadPolicy::Local { min_index: LogIndex(0), max_wait: std::time::Duration::ZERO };
-
-/// The largest reply to LOGDRIVE MAINTAIN, on a node with memory to spare.
-const MAINTAIN_BYTES_MAX: u64 = 256 << 20;
 
 /// What a barrier is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 
+use logdrive_server::resp::request::Arguments;
+use logdrive_server::security::User;
+
 use crate::allowance::ReplySize;
 use crate::memory_charge::Charge;
 use crate::resp::reply::Protocol;
-use crate::resp::request::Arguments;
 use crate::resp::shape::ReplyShape;
 use crate::script_turns::ScriptTurn;
-use crate::security::User;
 use crate::table::Command;
 
 /// The commands queued since MULTI.

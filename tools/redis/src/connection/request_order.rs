@@ -15,11 +15,12 @@ use std::time::Duration;
 
 use logdrive::api::{Busy, Error};
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Query};
+use logdrive_server::net::socket::Presence;
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
 use crate::backend::{Backend, Captured};
 use crate::connection::errors::{error_text, moved, refusal};
-use crate::connection::{Closing, Connection, Presence};
+use crate::connection::{Closing, Connection};
 use crate::context::{BlockedQueue, CoreContext, Owner};
 use crate::pipeline::{Pending, RequestKind, RequestState, RetryReason, Seq};
 use crate::resp::shape::{ReplyShape, write_all};
@@ -571,7 +572,8 @@ impl Connection {
     fn note_latency<B: Backend>(&mut self, context: &CoreContext<B>, now: Moment, seq: Seq) {
         let Some(pending) = self.pipeline.get(seq) else { return };
         let took = now.since(pending.since);
-        context.counters().latencies(pending.kind).record(took);
+        let (counters, is_write) = (context.counters(), pending.kind == RequestKind::Write);
+        if is_write { &counters.write_latencies } else { &counters.read_latencies }.record(took);
         if took > SLOW {
             context.shared.slow.add(&self.info, took, pending.command, self.pipeline.body(pending));
         }

@@ -5,12 +5,14 @@
 //! other requests need. Timeouts and CLIENT UNBLOCK act only then, and therefore never hide the result of a take.
 
 use logdrive::kv::{AnyCommand, AnyQuery};
+use logdrive_server::net::socket::Presence;
+use logdrive_server::security::Right;
 use logdrive_shard::{GroupId, Moment};
 
 use super::barrier::LOCAL;
 use super::request_order::OrderedQueue;
 use super::waiter::{End, Waiter};
-use super::{Closing, Connection, Presence};
+use super::{Closing, Connection};
 use crate::backend::Backend;
 use crate::blocking::probe::Probe;
 use crate::blocking::request::Request;
@@ -18,7 +20,6 @@ use crate::blocking::room::Step;
 use crate::context::CoreContext;
 use crate::pipeline::{Pending, RequestKind, RequestState, Seq};
 use crate::resp::shape::ReplyShape;
-use crate::security::Right;
 
 /// Marks the token of a fence: a local read that follows a take to its group, and so shows that the take has arrived there.
 pub(crate) const FENCE: u64 = 1 << 63;

@@ -3,18 +3,15 @@
 use std::sync::atomic::Ordering;
 
 use logdrive::runtime::TlsMode;
+use logdrive_server::net::spare::{Full, SPARES_MAX, Spare};
+use logdrive_server::security::admission::{self, Transport};
+use logdrive_server::security::{Attempt, Verdict};
 use logdrive_shard::Moment;
 
 use super::Frontend;
 use crate::backend::Backend;
 use crate::connection::Closing;
-use crate::connection::access::Transport;
 use crate::pipeline::Seq;
-use crate::security::{Attempt, Verdict};
-use crate::spare::{Full, SPARES_MAX, Spare};
-
-/// Pending connections closed at once. Thousands that time out together must not hold up the core.
-const EXPIRIES_PER_TICK: usize = 128;
 
 impl<B: Backend> Frontend<B> {
     /// A connection has sent its first byte, or completed its handshake. Returns false if it wants TLS and that is off.
@@ -23,7 +20,7 @@ impl<B: Backend> Frontend<B> {
         let (connection, context) = (&mut entry.connection, &mut self.context);
         let mode = context.admission.policy.tls;
         if transport == Transport::Handshaking && mode == TlsMode::Off {
-            connection.note_refusal(context, now, "it uses TLS, which is off on this node");
+            connection.note_refusal(context, now, admission::TLS_IS_OFF);
             connection.error(context, "ERR TLS is off on this node");
             connection.closing = Closing::AfterReplies;
             self.touch(key);
@@ -33,7 +30,7 @@ impl<B: Backend> Frontend<B> {
             context.shared.security.counters.plain_clients.fetch_add(1, Ordering::Relaxed);
             if mode == TlsMode::Require {
                 // It stays pending: libraries ignore errors in their first commands, and would only report a lost connection.
-                connection.note_refusal(context, now, "it does not use TLS, which this node requires");
+                connection.note_refusal(context, now, admission::LACKS_TLS);
             }
         }
         connection.access.transport = transport;
@@ -69,11 +66,11 @@ impl<B: Backend> Frontend<B> {
         let oldest = pending.iter().find(|(_, (key, _))| !self.spares.contains(key));
         let Some((&client, &(key, _))) = oldest else { return false };
         pending.remove(&client);
-        self.reject(now, key, "it had not logged in when the node ran out of connections");
+        self.reject(now, key, admission::DISPLACED);
         true
     }
 
-    /// Registers a [spare](crate::spare) connection, if there is a place. Without a descriptor to spare, it can only displace another.
+    /// Registers a [spare](logdrive_server::net::spare) connection, if there is a place. Without a descriptor to spare, it can only displace another.
     pub(crate) fn open_spare(&mut self, now: Moment, full: Full, has_file: bool) -> Option<u32> {
         let entries = self.spares.iter().filter_map(|key| self.connections[*key as usize].as_deref());
         let staying = entries.filter(|entry| !entry.connection.is_finished());
@@ -126,19 +123,12 @@ impl<B: Backend> Frontend<B> {
             || self.context.admission.epoch != self.context.shared.security.epoch()
     }
 
-    /// Closes the oldest pending connections while they are too many or too old. Refusing the newest instead would let
-    /// idle sockets lock everybody out.
+    /// Closes the oldest pending connections while they are too many or too old.
     pub(super) fn expire_pending(&mut self, now: Moment) {
-        for _ in 0..EXPIRIES_PER_TICK {
+        for _ in 0..admission::EXPIRIES_PER_TICK {
             let (policy, pending) = (&self.context.admission.policy, &mut self.context.admission.pending);
             let Some((_, &(key, since))) = pending.first_key_value() else { return };
-            let reason = if pending.len() > policy.pending_connections_max as usize {
-                "too many connections have not logged in (security.pending_connections_max)"
-            } else if now >= since.after(policy.login_timeout) {
-                "no handshake or login in time (security.login_timeout_ms)"
-            } else {
-                return;
-            };
+            let Some(reason) = admission::expiry(policy, pending.len(), since, now) else { return };
             pending.pop_first();
             self.reject(now, key, reason);
         }
@@ -161,7 +151,7 @@ impl<B: Backend> Frontend<B> {
                 connection.access.rights.is_some() && connection.access.transport != Transport::Unknown;
             connection.review_access(&mut self.context, now);
             if was_served && connection.access.rights.is_none() {
-                connection.note_refusal(&self.context, now, "the new security settings no longer admit it");
+                connection.note_refusal(&self.context, now, admission::REVOKED);
                 connection.closing = Closing::AfterReplies;
                 self.flush_later(key);
             }

@@ -3,9 +3,11 @@
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
+use logdrive_server::net::socket::Presence;
+use logdrive_server::security::Right;
 use logdrive_shard::Moment;
 
-use super::{ConnectionEntry, Frontend, Presence};
+use super::{ConnectionEntry, Frontend};
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
 use crate::connection::{Closing, Connection};
@@ -13,7 +15,6 @@ use crate::context::Owner;
 use crate::pubsub::{
     CHANGE_WORK, ConnectionRef, Deliveries, Item, Kind, Publication, Topic, match_work, matches,
 };
-use crate::security::Right;
 
 /// The work of appending a message to an output, beyond its bytes.
 const PUSH_WORK: u64 = 128;

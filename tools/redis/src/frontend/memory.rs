@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use logdrive_server::net::socket::Presence;
 use logdrive_shard::Moment;
 
-use super::{ConnectionEntry, Frontend, Presence};
+use super::{ConnectionEntry, Frontend};
 use crate::backend::Backend;
 use crate::budget::SMALL_BYTES;
 use crate::connection::Closing;

@@ -15,10 +15,10 @@ mod streams;
 use std::time::Duration;
 
 use logdrive::api::{Busy, Error, ReadPolicy};
+use logdrive_server::limits::Limits;
+use logdrive_server::net::socket::Presence;
 use logdrive_shard::{GroupId, NodeId};
 
-use crate::config::Limits;
-use crate::connection::Presence;
 use crate::connection::request_order::QUEUES;
 use crate::fake::{BUSY, Fixture, GROUPS, NOBODY};
 use crate::slots::{SlotMap, slot_of};

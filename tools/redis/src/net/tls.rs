@@ -3,69 +3,15 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use futures_lite::{AsyncRead, AsyncWrite};
-use logdrive::runtime::{AsyncSocket, TlsSession};
+use logdrive::runtime::AsyncSocket;
+use logdrive_server::net::tls::Encryption;
+use logdrive_server::security::admission::{self, Transport};
 use logdrive_shard::Moment;
-use logdrive_tls::Session;
 
 use super::{Server, ServerState, Stopping, set_waker};
-use crate::connection::access::Transport;
-use crate::net::socket;
-
-/// Reply bytes encrypted at once.
-const CHUNK_BYTES: usize = 64 << 10;
-/// Capacity for records that an idle connection keeps.
-const KEPT_BYTES: usize = 16 << 10;
-/// The limit on record bytes between handshake and login. The frontend counts only plaintext, and key updates carry none.
-const PENDING_BYTES_MAX: usize = 32 << 10;
-
-/// The TLS state of one client.
-pub(super) struct Encryption {
-    session: Session,
-    /// Encrypted replies, of which `sent` bytes are on the wire.
-    records: Vec<u8>,
-    sent: usize,
-    /// The plaintext bytes that `records` carries.
-    carried: usize,
-    pending_bytes: usize,
-}
-
-impl Encryption {
-    /// Sends a prefix of `output` through `send`. Bytes count as sent only once their records are, so backpressure works as it
-    /// does without TLS. After `Pending`, call again with the same prefix.
-    pub(super) fn poll_send(
-        &mut self,
-        output: &[u8],
-        mut send: impl FnMut(&[u8]) -> Poll<io::Result<usize>>,
-    ) -> Poll<io::Result<usize>> {
-        if self.records.is_empty() {
-            self.carried = output.len().min(CHUNK_BYTES);
-            self.session.encrypt(&output[..self.carried], &mut self.records)?;
-        }
-        while self.sent < self.records.len() {
-            self.sent += ready!(send(&self.records[self.sent..]))?;
-        }
-        self.sent = 0;
-        self.records.clear();
-        if self.carried >= output.len() {
-            self.records.shrink_to(KEPT_BYTES);
-        }
-        // The output is shorter only if the frontend dropped it to disconnect the client.
-        Poll::Ready(Ok(self.carried.min(output.len())))
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
-        self.session.is_closed()
-    }
-
-    /// Sends close_notify if the socket has room. OpenSSL reports an error without it.
-    pub(super) fn close(&mut self, stream: &AsyncSocket) {
-        self.session.close(&mut self.records);
-        let _ = socket::send_now(stream, &self.records[self.sent..]);
-    }
-}
 
 impl ServerState {
     /// Decrypts the first `count` bytes of the input buffer for the frontend. Returns false if the connection is broken.
@@ -73,15 +19,12 @@ impl ServerState {
         let Some(tls) = self.sockets[key as usize].as_mut().and_then(|socket| socket.tls.as_mut()) else {
             return false;
         };
-        if self.frontend.is_pending(key) {
-            tls.pending_bytes += count;
-            if tls.pending_bytes > PENDING_BYTES_MAX {
-                self.frontend.reject(now, key, "it sent too much before logging in");
-                return false;
-            }
+        if self.frontend.is_pending(key) && !tls.charge_pending(count) {
+            self.frontend.reject(now, key, admission::SENT_TOO_MUCH);
+            return false;
         }
         self.decrypted.clear();
-        let is_valid = tls.session.decrypt(&self.input[..count], &mut self.decrypted).is_ok();
+        let is_valid = tls.decrypt(&self.input[..count], &mut self.decrypted).is_ok();
         if is_valid {
             self.frontend.on_input(now, key, &self.decrypted);
         }
@@ -114,13 +57,7 @@ impl Server {
             }
         };
         let Some(socket) = &mut state.sockets[key as usize] else { return false };
-        socket.tls = Some(Box::new(Encryption {
-            session,
-            records: Vec::new(),
-            sent: 0,
-            carried: 0,
-            pending_bytes: 0,
-        }));
+        socket.tls = Some(Box::new(Encryption::new(session)));
         // The first requests often arrive with the end of the handshake.
         let continues =
             state.frontend.on_transport(now, key, Transport::Tls) && state.on_records(now, key, 0);

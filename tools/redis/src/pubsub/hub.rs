@@ -39,6 +39,12 @@ pub(crate) struct Table {
     bytes: u64,
 }
 
+impl logdrive_server::observer::Messages for Hub {
+    fn dropped(&self) -> u64 {
+        Hub::dropped(self)
+    }
+}
+
 impl Hub {
     pub(crate) fn new(cores: u16) -> Hub {
         let inboxes = (0..cores).map(|_| Inbox::default()).collect();

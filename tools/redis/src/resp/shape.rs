@@ -1,11 +1,11 @@
 //! Converts state machine replies to RESP. Many commands differ only in this conversion.
 
 use logdrive::kv::{Failure, Reply, Token, Tokens, Values};
+use logdrive_server::resp::request::decimal;
 
 use crate::budget::SMALL_BYTES;
 use crate::resp::number::Float;
 use crate::resp::reply::{Protocol, Writer, double_text};
-use crate::resp::request::decimal;
 
 /// How the key-value machine's reply is presented to the client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

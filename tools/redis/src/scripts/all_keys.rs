@@ -1,13 +1,13 @@
 //! KEYS, SCAN and DBSIZE in a script. They cover the script's group, with the script's own changes.
 
 use logdrive::kv::{AnyQuery, Draft, PATTERN_BYTES_MAX, Query, Scanned, with_reply_limit};
+use logdrive_server::resp::request::{Arguments, decimal, is};
 
 use super::memory::Held;
 use super::meter::{Limit, Meter};
 use crate::commands::scan::PATTERN_TOO_LONG;
 use crate::commands::{NOT_AN_INTEGER, SYNTAX};
 use crate::resp::reply::Writer;
-use crate::resp::request::{Arguments, decimal, is};
 use crate::resp::shape::ReplyShape;
 
 /// The keys that one query examines.

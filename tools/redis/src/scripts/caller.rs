@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use logdrive::api::ReadPolicy;
 use logdrive::runtime::PeerAddress;
+use logdrive_server::limits::Limits;
+use logdrive_server::resp::request::Arguments;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::backend::{Backend, Captured, Topology};
-use crate::config::Limits;
 use crate::connection::Connection;
 use crate::context::{CoreContext, NodeContext};
 use crate::resp::reply::Protocol;
-use crate::resp::request::Arguments;
 
 const ME: NodeId = NodeId(1);
 

@@ -1,6 +1,7 @@
 //! `redis.call`: runs the frontend's own commands against a draft of the group.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Draft, Growth, Query, Reply, with_reply_limit};
+use logdrive_server::resp::request::Arguments;
 
 use super::all_keys::AllKeys;
 use super::caller::Caller;
@@ -11,7 +12,6 @@ use crate::backend::Captured;
 use crate::info::{REDIS_VERSION, write_time};
 use crate::pubsub::{Kind, Publication};
 use crate::resp::reply::{Protocol, Writer};
-use crate::resp::request::Arguments;
 use crate::resp::shape::{ReplyShape, part};
 use crate::script_request::{Outcome, ScriptRequest};
 use crate::slots::slot_of;

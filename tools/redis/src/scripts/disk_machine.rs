@@ -89,7 +89,7 @@ impl DiskMachine for StoreMachine {
         let Some(catalog) = &mut group.catalog else {
             // A probe that this causes runs after the entries, since it needs the group.
             self.reporter.on_applied(entries);
-            crate::written::count_payloads(entries);
+            logdrive_server::written::count_payloads(entries);
             return Workspace::for_writes(&mut group.workspace, || {
                 self.store.apply(&mut group.keys, entries, replies)
             });
@@ -194,7 +194,7 @@ impl DiskMachine for StoreMachine {
     }
 
     fn sync(&self) -> DiskResult<()> {
-        self.store.sync().inspect(|()| crate::written::set_store_bytes(self.store.written_bytes()))
+        self.store.sync().inspect(|()| logdrive_server::written::set_store_bytes(self.store.written_bytes()))
     }
 
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
@@ -219,13 +219,13 @@ impl DiskMachine for StoreMachine {
     }
 
     fn shortage(&self) -> Option<logdrive::api::Shortage> {
-        crate::disk_space::set_low(self.store.shortage().is_some());
+        logdrive_server::disk_space::set_low(self.store.shortage().is_some());
         crate::shortage::current()
     }
 
     fn headroom_bytes(&self) -> u64 {
         let bytes = self.store.headroom_bytes();
-        crate::disk_space::set_headroom_bytes(bytes);
+        logdrive_server::disk_space::set_headroom_bytes(bytes);
         bytes
     }
 
@@ -238,7 +238,9 @@ impl DiskMachine for StoreMachine {
     }
 
     fn scrub(&self) -> DiskResult<Vec<GroupId>> {
-        self.store.scrub().inspect(|_| crate::disk_space::set_damaged_files(self.store.damage_count()))
+        self.store
+            .scrub()
+            .inspect(|_| logdrive_server::disk_space::set_damaged_files(self.store.damage_count()))
     }
 
     fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {

@@ -110,7 +110,7 @@ impl StateMachine for Machine {
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
         self.kv.apply(entries, replies);
         self.reporter.on_applied(entries);
-        crate::written::count_payloads(entries);
+        logdrive_server::written::count_payloads(entries);
     }
 
     fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {
@@ -252,7 +252,7 @@ impl StateMachine for Machine {
     }
 
     fn tidy(&mut self) -> bool {
-        let wanted = crate::memory::compactions_wanted();
+        let wanted = logdrive_server::memory::compactions_wanted();
         if wanted != self.compactions && self.kv.compact() {
             self.compactions = wanted;
         }

@@ -31,6 +31,9 @@ mod values;
 mod vm;
 
 use logdrive::kv::AnyCommandView;
+use logdrive_server::resp::request::is;
+use logdrive_server::resp::request::{Arguments, decimal};
+use logdrive_server::security::Right;
 use logdrive_shard::Moment;
 
 pub use disk_machine::{StoreGroup, StoreMachine};
@@ -42,14 +45,11 @@ use super::commands::NOT_AN_INTEGER;
 use super::connection::Connection;
 use super::connection::request_order::EngineRequest;
 use super::context::CoreContext;
-use super::resp::request::{Arguments, decimal};
 use super::resp::shape::ReplyShape;
 use crate::connection::in_progress::Script;
 use crate::pipeline::{RequestKind, Seq};
-use crate::resp::request::is;
 use crate::script_request::{Digest, Outcome, ScriptRequest};
 use crate::script_turns::ScriptTurn;
-use crate::security::Right;
 use crate::slots::{common_slot, slot_of};
 
 impl Connection {

@@ -2,10 +2,11 @@
 
 use std::cell::Cell;
 
+use logdrive_server::resp::request::Arguments;
+
 use super::meter::Limit;
 use super::numbers::LUA_DIGITS;
 use crate::resp::reply::Protocol;
-use crate::resp::request::Arguments;
 
 /// The deepest nesting of a result, and of what is encoded or decoded. Each level takes some of the thread's stack.
 pub(super) const DEPTH_MAX: usize = 1_000;

@@ -1,5 +1,6 @@
 //! Conversions between Lua values and RESP.
 
+use logdrive_server::resp::request::decimal;
 use logdrive_shard::bytes::Reader;
 
 use super::lua::{Error, Index, Kind, Result, Stack};
@@ -8,7 +9,6 @@ use super::meter::NUMBER_WORK;
 use super::numbers::{leading, truncated};
 use super::session::DEPTH_MAX;
 use crate::resp::reply::{Protocol, Writer};
-use crate::resp::request::decimal;
 
 /// What RESP adds to a value, at most.
 const FRAMING_BYTES: usize = 24;

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use logdrive::kv::Draft;
+use logdrive_server::resp::request::Arguments;
 
 use super::caller::Caller;
 use super::calls::Calls;
@@ -19,7 +20,6 @@ use super::store::{self, NO_SCRIPT, hex};
 use super::values;
 use crate::commands::OUT_OF_MEMORY;
 use crate::resp::reply::Writer;
-use crate::resp::request::Arguments;
 use crate::script_request::{Digest, Outcome, ScriptRequest};
 
 /// The most that an interpreter keeps between scripts, mostly compiled ones. Beyond it, a new interpreter takes its place.

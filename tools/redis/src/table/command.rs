@@ -2,11 +2,11 @@
 
 use logdrive::kv::Operation;
 use logdrive::node::LEVEL_MIN;
+use logdrive_server::resp::request::{Arguments, decimal, is};
+use logdrive_server::security::Right;
 
 use super::terms::*;
 use crate::pubsub::Kind;
-use crate::resp::request::{Arguments, decimal, is};
-use crate::security::Right;
 
 /// Where a command's keys are, and what it does with them.
 #[derive(Clone, Copy, Debug)]

@@ -7,11 +7,11 @@ use logdrive::core::LEVEL_WITH_TIME;
 use logdrive::kv::Operation::*;
 use logdrive::levels;
 use logdrive::node::LEVEL_WITH_TYPES;
+use logdrive_server::security::Right::{Admin, Read, Write};
 
 use super::command::{Command, Id, Role, Unit, call, row};
 use super::terms::*;
 use crate::pubsub::Kind;
-use crate::security::Right::{Admin, Read, Write};
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Command] = &[

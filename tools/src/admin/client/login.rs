@@ -5,13 +5,12 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, value_parser};
-use logdrive_redis::security::DEFAULT_USER;
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::secrets::{self, refused};
+use logdrive_server::security::DEFAULT_USER;
 use redis::{
     Client, Connection, IntoConnectionInfo, RedisConnectionInfo, RedisError, RedisResult, TlsCertificates,
 };
-
-use crate::base::failure::{Exit, Failure};
-use crate::base::secrets::{self, refused};
 
 /// Commands that do not connect to a cluster. All others accept the options.
 const LOCAL_COMMANDS: [&str; 10] =

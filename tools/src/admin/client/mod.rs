@@ -4,12 +4,11 @@ pub(crate) mod login;
 
 use std::time::Duration;
 
-use logdrive_redis::admin_json::Refusal;
-pub(crate) use logdrive_redis::admin_json::{CoreReport, NodeReport};
+use logdrive_server::admin_json::Refusal;
+pub(crate) use logdrive_server::admin_json::{CoreReport, NodeReport};
+use logdrive_server::diagnosis::CERTIFICATE_REMEDY;
+use logdrive_server::diagnosis::report::Report;
 use serde::de::DeserializeOwned;
-
-use crate::diagnosis::CERTIFICATE_REMEDY;
-use crate::diagnosis::report::Report;
 
 /// Why a request to a node failed.
 #[derive(Debug, thiserror::Error)]

@@ -3,13 +3,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use logdrive_redis::memory;
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::config::{Machine, Program, StoreEngine, load_for_command};
+use logdrive_server::memory;
 use serde::{Deserialize, Serialize};
 
 use super::Args;
 use super::ports::Ports;
-use crate::base::failure::{Exit, Failure};
-use crate::config::{Machine, StoreEngine, load_for_command};
 
 /// A peer port is the client port plus this offset, if that port is free.
 const PEER_PORT_OFFSET: u16 = 10_000;
@@ -141,10 +141,9 @@ impl Layout {
             return Err(Failure::with_help(Exit::Refused, "--set cannot change `groups`", "use --groups"));
         }
         // One report of a bad setting is enough.
-        self.nodes
-            .iter()
-            .take(args.set.len().min(1))
-            .try_for_each(|node| load_for_command(&node.config, Machine::This).map(drop))
+        self.nodes.iter().take(args.set.len().min(1)).try_for_each(|node| {
+            load_for_command(&Program::redis(crate::version::COMMIT), &node.config, Machine::This).map(drop)
+        })
     }
 }
 

@@ -9,12 +9,13 @@ use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::os;
+use logdrive_server::base::output::{note, say};
+use logdrive_server::base::units;
+use logdrive_server::config::{DISK_STALL_MS, GROUPS_MAX, StoreEngine};
+
 use crate::admin::client::NodeReport;
-use crate::base::failure::{Exit, Failure};
-use crate::base::os;
-use crate::base::output::{note, say};
-use crate::base::units;
-use crate::config::{DISK_STALL_MS, GROUPS_MAX, StoreEngine};
 use layout::Layout;
 use node::NodeProcess;
 use watch::{LeaderCounts, LeaderWatch};

@@ -6,13 +6,13 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
+use logdrive_server::base::failure::Failure;
+use logdrive_server::base::os;
+use logdrive_server::base::output::note;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Event;
 use super::layout::NodeLayout;
-use crate::base::failure::Failure;
-use crate::base::os;
-use crate::base::output::note;
 
 /// Longer output lines are cut, since they are only for display.
 const LINE_BYTES_MAX: u64 = 16 << 10;

@@ -1,18 +1,18 @@
-//! `logdrive doctor` and `logdrive check`: collect every node's report and print the results of [`crate::diagnosis`].
+//! `logdrive doctor` and `logdrive check`: collect every node's report and print the results of [`logdrive_server::diagnosis`].
 
 mod replicas;
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output::{self, count, printable};
+use logdrive_server::base::units;
+use logdrive_server::diagnosis::checklist::{self, Outcome};
+use logdrive_server::diagnosis::{self, Cluster, Finding, Severity, section};
 use serde_json::json;
 
 use crate::admin::survey::{FirstAt, Survey};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::{self, count, printable};
-use crate::base::units;
-use crate::diagnosis::checklist::{self, Outcome};
-use crate::diagnosis::{self, Cluster, Finding, Severity, section};
 
 /// Leaders also move in a healthy cluster. Findings that a move could explain are checked again after this pause.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);

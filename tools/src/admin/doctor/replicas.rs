@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-use logdrive_redis::admin_json::{Compared, Digest, GroupDetails, Replica};
+use logdrive_server::admin_json::{Compared, Digest, GroupDetails, Replica};
+use logdrive_server::base::output::count;
+use logdrive_server::base::units::Bytes;
+use logdrive_server::diagnosis::Severity::{Note, Warning};
+use logdrive_server::diagnosis::{Cluster, Finding, divergence, in_parallel};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::RECHECK_DELAY;
 use crate::admin::client::{Connection, RequestError};
 use crate::admin::cluster::{Deadline, words};
-use crate::base::output::count;
-use crate::base::units::Bytes;
-use crate::diagnosis::Severity::{Note, Warning};
-use crate::diagnosis::{Cluster, Finding, divergence, in_parallel};
 
 /// Where leaders cannot compare their groups, a digest blocks a core while it reads the whole group. Larger groups are then left to the
 /// operator, so that a diagnosis never causes an election.

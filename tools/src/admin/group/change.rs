@@ -1,6 +1,6 @@
 //! Membership changes. Each step is planned from the configuration just read, and is conditional on that configuration's index.
 
-use logdrive_redis::admin_json::{Changed, Configuration, GroupDetails, Refusal};
+use logdrive_server::admin_json::{Changed, Configuration, GroupDetails, Refusal};
 use serde::Serialize;
 
 use super::show::leader_view;

@@ -8,17 +8,17 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use logdrive::node::LEVEL_WITH_COMPARISONS;
-use logdrive_redis::admin_json::{Compared, Configuration, Digest, GroupDetails, Refusal};
+use logdrive_server::admin_json::{Compared, Configuration, Digest, GroupDetails, Refusal};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::groups::Groups;
+use logdrive_server::base::output;
+use logdrive_server::base::output::to_json;
 use serde::Serialize;
 
 use super::selection::selected_groups;
 use super::show;
 use crate::admin::args::CommonArgs;
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
-use crate::base::failure::{Exit, Failure};
-use crate::base::groups::Groups;
-use crate::base::output;
-use crate::base::output::to_json;
 
 /// How many applied indexes are remembered for a group whose members never line up.
 const INDEXES_MAX: usize = 64;

@@ -8,16 +8,16 @@ mod show;
 
 use std::time::Duration;
 
-use logdrive_redis::admin_json::{Cancelled, Configuration, LeaderReply, Refusal, Snapshot};
+use logdrive_server::admin_json::{Cancelled, Configuration, LeaderReply, Refusal, Snapshot};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::groups::Groups;
+use logdrive_server::base::output;
+use logdrive_server::base::output::to_json;
 use serde::Serialize;
 
 use crate::admin::args::{CommonArgs, Wait, node_number};
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 use crate::admin::placement;
-use crate::base::failure::{Exit, Failure};
-use crate::base::groups::Groups;
-use crate::base::output;
-use crate::base::output::to_json;
 pub(crate) use change::replace_member;
 use change::{ChangeOptions, Goal};
 use selection::selected_groups;
@@ -29,7 +29,7 @@ const REFILL_S: u64 = 600;
 /// `logdrive group ...`
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// List all groups with their leaders, voters and hash slots.
+    /// List all groups with their leaders, voters, and hash slots or keys.
     List {
         #[command(flatten)]
         common: CommonArgs,
@@ -101,7 +101,7 @@ pub(crate) enum Command {
     AddVoter(MemberArgs),
     /// Promote a learner to voter once it has caught up.
     Promote(MemberArgs),
-    /// Remove a node from groups, even if it is down or is the leader. Without NODE, remove whole groups that have no hash slots.
+    /// Remove a node from groups, even if it is down or is the leader. Without NODE, remove whole groups that have no hash slots or keys.
     Remove {
         /// Groups: `7`, `1-16,20` or `all`.
         #[arg(value_name = "GROUPS")]

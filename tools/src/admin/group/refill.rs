@@ -1,6 +1,6 @@
 //! `logdrive group refill`: replacing a quarantined replica's state.
 
-use logdrive_redis::admin_json::{Refilled, Refusal};
+use logdrive_server::admin_json::{Refilled, Refusal};
 
 use super::digest::ask_leader;
 use crate::admin::client::RequestError;

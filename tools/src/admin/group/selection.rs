@@ -1,9 +1,10 @@
 //! The groups that a command names.
 
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::groups::Groups;
+
 use crate::admin::args::CommonArgs;
 use crate::admin::cluster::ClusterClient;
-use crate::base::failure::{Exit, Failure};
-use crate::base::groups::Groups;
 
 /// The selected groups, validated against the cluster.
 pub(super) fn selected_groups(
@@ -15,9 +16,9 @@ pub(super) fn selected_groups(
         let help = "pass the client address of a running node with --addr";
         Failure::with_help(Exit::Unhealthy, format!("{}: {error}", common.addr), help)
     })?;
-    let known = status.group_ids();
+    let known = cluster.group_ids(&status);
     groups.among(&known).map_err(|group| {
-        let what = match known.last() == Some(&status.groups) {
+        let what = match known.iter().copied().eq(1..=status.groups) {
             true => format!("there is no group {group}: the cluster has groups 1 to {}", status.groups),
             false => format!("there is no group {group}"),
         };

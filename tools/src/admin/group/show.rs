@@ -4,8 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use logdrive_catalog::Catalog;
-use logdrive_redis::admin_json::{GroupDetails, GroupEvent, GroupList, GroupRow, Peer, Snapshots, Transfer};
+use logdrive_catalog::{Catalog, Keys};
+use logdrive_server::admin_json::{GroupDetails, GroupEvent, GroupList, GroupRow, Peer, Snapshots, Transfer};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::groups::Groups;
+use logdrive_server::base::output;
+use logdrive_server::base::output::{listed, to_json};
+use logdrive_server::base::product::Keyspace;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
@@ -13,10 +18,6 @@ use super::selection::selected_groups;
 use crate::admin::args::CommonArgs;
 use crate::admin::client::RequestError;
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
-use crate::base::failure::{Exit, Failure};
-use crate::base::groups::Groups;
-use crate::base::output;
-use crate::base::output::{listed, to_json};
 
 /// How long to search for a group's leader before falling back to another member's view.
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
@@ -37,6 +38,9 @@ struct Row {
     voters: Vec<u32>,
     /// The first and the last hash slot, from the catalog.
     slots: Option<[u16; 2]>,
+    /// Its key range, from the catalog.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keys: Option<Keys>,
 }
 
 #[derive(Serialize)]
@@ -49,6 +53,7 @@ struct List {
 /// Lists each group as its leader sees it. A group without a leader is reported by the member with the highest term.
 pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
+    let keyspace = cluster.first_status()?.product.keyspace;
     let mut best: BTreeMap<u64, Row> = BTreeMap::new();
     let mut catalog = None;
     let mut nodes_unreachable = Vec::new();
@@ -77,25 +82,31 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     for (group, record) in catalog.iter().flat_map(|(catalog, _)| catalog.data_groups()) {
         let row = best.entry(group).or_insert(Row { group, ..Row::default() });
         row.voters.clone_from(&record.voters);
+        row.keys.clone_from(&record.keys);
         row.slots = record.slots.clone().next_back().map(|last| [record.slots.start, last]);
     }
     let groups: Vec<Row> = best.into_values().collect();
     let without_leader = groups.iter().filter(|row| row.leader == 0).count();
     let list = List { groups, without_leader, nodes_unreachable };
-    output::print(&if common.json { to_json(&list)? } else { list.table() })?;
+    output::print(&if common.json { to_json(&list)? } else { list.table(keyspace) })?;
     let is_healthy = list.without_leader == 0 && list.nodes_unreachable.is_empty();
     Ok(if is_healthy { Exit::Done } else { Exit::Unhealthy })
 }
 
 impl List {
-    fn table(&self) -> String {
-        let heads = ["group", "leader", "term", "commit", "applied", "last", "voters", "slots"];
+    fn table(&self, keyspace: Keyspace) -> String {
+        let data = if keyspace == Keyspace::Slots { "slots" } else { "keys" };
+        let heads = ["group", "leader", "term", "commit", "applied", "last", "voters", data];
         let mut rows = vec![heads.map(str::to_owned).to_vec()];
         rows.extend(self.groups.iter().map(|row| {
             let numbers = [row.group, row.leader.into(), row.term, row.commit, row.applied, row.last];
             let slots = row.slots.map_or("-".to_owned(), |[first, last]| format!("{first}-{last}"));
-            numbers.iter().map(u64::to_string).chain([listed(&row.voters), slots]).collect()
+            let data = row.keys.as_ref().map_or(slots, Keys::to_string);
+            numbers.iter().map(u64::to_string).chain([listed(&row.voters), data]).collect()
         }));
+        if keyspace == Keyspace::Plain {
+            rows.iter_mut().for_each(|row| _ = row.pop());
+        }
         let mut text = output::align(&rows);
         let _ = writeln!(text, "\n{} groups, {} without a leader", self.groups.len(), self.without_leader);
         for silent in &self.nodes_unreachable {

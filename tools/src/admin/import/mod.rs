@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
 use redis::{Client, RedisError};
 
 use crate::admin::client::RequestError;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
 use progress::Progress;
 use source::{Source, Sources};
 use target::Target;

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use logdrive_server::base::failure::{Exit, Failure};
 use serde::{Deserialize, Serialize};
-
-use crate::base::failure::{Exit, Failure};
 
 /// Cursors by the run id of the source server, since a restart invalidates them.
 #[derive(Debug, Default, Deserialize, Serialize)]

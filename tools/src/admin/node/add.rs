@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use logdrive_redis::admin_json::NodeAdded;
+use logdrive_server::admin_json::NodeAdded;
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output::{self, to_json};
+use logdrive_server::base::units::split_address;
 use serde::Serialize;
 
 use crate::admin::args::CommonArgs;
 use crate::admin::client::RequestError;
 use crate::admin::cluster::ClusterClient;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::{self, to_json};
-use crate::base::units::split_address;
 
 /// Validates an address and returns it unchanged.
 pub(super) fn address(text: &str) -> Result<String, String> {

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output::{self, printable, to_json};
+use logdrive_server::base::units::split_address;
+use logdrive_server::diagnosis::stop::{self, Verdict};
 use serde_json::json;
 
 use crate::admin::args::{CommonArgs, Wait, node_number};
 use crate::admin::survey::{FirstAt, Survey};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::{self, printable, to_json};
-use crate::base::units::split_address;
-use crate::diagnosis::stop::{self, Verdict};
 
 /// Each attempt makes every node visit its groups.
 const PAUSE: Duration = Duration::from_millis(500);

@@ -5,7 +5,10 @@ mod can_stop;
 mod remove;
 mod replace;
 
-use logdrive_redis::admin_json::Drained;
+use logdrive_server::admin_json::Drained;
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::output::to_json;
 use serde::Serialize;
 
 use self::add::address;
@@ -13,9 +16,6 @@ use crate::admin::args::{CommonArgs, Wait, node_number};
 use crate::admin::client::RequestError;
 use crate::admin::cluster::words;
 use crate::admin::placement;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::output::to_json;
 
 /// `logdrive node ...`
 #[derive(Debug, clap::Subcommand)]

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use logdrive::node::LEVEL_WITH_REMOVALS;
 use logdrive_catalog::CATALOG_GROUPS;
-use logdrive_redis::admin_json::{LedGroups, NodeRemoved};
+use logdrive_server::admin_json::{LedGroups, NodeRemoved};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::output::to_json;
 use serde::Serialize;
 
 use super::add::name_nodes;
@@ -13,9 +16,6 @@ use crate::admin::args::CommonArgs;
 use crate::admin::client::{KnownNode, NodeReport, RequestError};
 use crate::admin::cluster::{ClusterClient, Deadline};
 use crate::admin::placement;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::output::to_json;
 
 /// How long to wait for elections before a group's membership counts as unknown, and for followers to learn it.
 const ELECTION_WAIT: Duration = Duration::from_secs(10);
@@ -126,7 +126,7 @@ impl Memberships {
         common: &CommonArgs,
     ) -> Result<Memberships, Failure> {
         let status = status(cluster, common)?;
-        let (unknown, lacks_catalog) = (status.group_ids(), status.has_catalog);
+        let (unknown, lacks_catalog) = (cluster.group_ids(&status), status.has_catalog);
         let (itself, others): (Vec<_>, Vec<_>) =
             cluster.nodes().iter().cloned().partition(|known| known.node == node);
         let mut memberships =

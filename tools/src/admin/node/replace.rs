@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logdrive_catalog::CATALOG_GROUPS;
-use logdrive_redis::admin_json::{Addresses, LedGroups};
+use logdrive_server::admin_json::{Addresses, LedGroups};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output::{self, count, to_json};
+use logdrive_server::base::units;
 use serde::{Deserialize, Serialize};
 
 use super::add::{address, check_distinct, register};
@@ -12,9 +15,6 @@ use super::remove::{Memberships, Removed, check_level, try_remove};
 use crate::admin::args::{CommonArgs, node_number};
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 use crate::admin::{group, placement};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::{self, count, to_json};
-use crate::base::units;
 
 const REPEAT: &str = "repeat the command to continue";
 
@@ -113,7 +113,12 @@ fn await_start(
     deadline: Deadline,
 ) -> Result<(), Failure> {
     let mut is_noted = false;
-    let start = format!("start it as node {} with an empty directory and `logdrive serve --join`", args.new);
+    let program = cluster.first_status().map(|status| status.product).unwrap_or_default().program;
+    let start = format!(
+        "start it as node {} with an empty directory and `{} serve --join`",
+        args.new,
+        output::printable(&program)
+    );
     loop {
         let status = words(&["NODE", "GROUPS"], &[args.new.into()]);
         let why = match cluster.ask::<Responder>(clients, &status) {

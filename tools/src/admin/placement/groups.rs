@@ -7,17 +7,19 @@ use std::time::Duration;
 
 use logdrive::api::MERGE_BYTES_MAX;
 use logdrive::kv::slots::SLOTS;
-use logdrive_catalog::{CATALOG_GROUPS, Change, Operation, Phase, Refusal, place};
-use logdrive_redis::admin_json::{GroupList, Replica};
+use logdrive_catalog::{CATALOG_GROUPS, Change, GroupRecord, Key, Operation, Phase, Refusal, place};
+use logdrive_server::admin_json::{GroupList, Replica};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::groups::Groups;
+use logdrive_server::base::output;
+use logdrive_server::base::output::{listed, to_json};
+use logdrive_server::base::product::Keyspace;
 use serde_json::json;
 
+use super::coverage::bounds;
 use super::{CatalogClient, OperationArgs, exit_of, no_plan, print_operations, refused};
 use crate::admin::args::{CommonArgs, node_number};
 use crate::admin::cluster::words;
-use crate::base::failure::{Exit, Failure};
-use crate::base::groups::Groups;
-use crate::base::output;
-use crate::base::output::{listed, to_json};
 
 /// How long writes are counted to find the busiest groups.
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
@@ -36,12 +38,12 @@ pub(crate) enum Command {
         #[command(flatten)]
         args: OperationArgs,
     },
-    /// Split groups in two. Each new group gets the upper hash slots and the same voters.
+    /// Split groups in two. Each new group gets the upper hash slots or keys, and the same voters.
     ///
     /// A few groups split at a time. A split fails if a voter has no room for a second copy of the group.
     Split {
         /// Groups: `7`, `1-16,20` or `all`.
-        #[arg(value_name = "GROUPS", required_unless_present = "busiest")]
+        #[arg(value_name = "GROUPS", required_unless_present_any = ["busiest", "at_key"])]
         groups: Option<Groups>,
         /// Split the N groups that commit the most entries in one second, among those that can be split.
         #[arg(long, value_name = "N", conflicts_with_all = ["groups", "at"], value_parser = clap::value_parser!(u16).range(1..))]
@@ -49,6 +51,9 @@ pub(crate) enum Command {
         /// The first slot of the new group. Defaults to the middle.
         #[arg(long, value_name = "SLOT")]
         at: Option<u16>,
+        /// With key ranges: the first key of the new group, with `\xNN` for any byte. It splits the range that has this key.
+        #[arg(long, value_name = "KEY", conflicts_with_all = ["groups", "busiest", "at"], value_parser = key)]
+        at_key: Option<Key>,
         #[command(flatten)]
         args: OperationArgs,
     },
@@ -84,6 +89,7 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     | Command::Merge { args, .. }
     | Command::Move { args, .. }) = command;
     let mut client = CatalogClient::open(&args.common)?;
+    check_keyspace(command, client.keyspace)?;
     let operations = match command {
         Command::Create { slots, on, .. } => {
             client.check_nodes(on)?;
@@ -96,6 +102,15 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
                 Some(slots) => client.isolate(slots, voters, args.wait)?,
                 None => client.perform(vec![Change::Create { voters }], args.wait)?,
             }
+        }
+        Command::Split { at_key: Some(key), .. } => {
+            let has_key =
+                |(_, record): &(u64, &GroupRecord)| record.keys.as_ref().is_some_and(|it| it.contains(key));
+            let (group, _) = client.catalog.data_groups().find(has_key).ok_or_else(|| {
+                let what = format!("the catalog lists no range with the key {key}");
+                Failure::with_help(Exit::Unhealthy, what, "`logdrive doctor` shows groups without a leader")
+            })?;
+            client.perform(vec![Change::SplitAt { group, key: key.clone() }], args.wait)?
         }
         Command::Split { groups, busiest, at, .. } => {
             let groups = match busiest {
@@ -129,6 +144,28 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     };
     print_operations(&operations, &args.common)?;
     Ok(exit_of(&operations, args.wait))
+}
+
+/// Refuses a command that is for another kind of cluster.
+fn check_keyspace(command: &Command, keyspace: Keyspace) -> Result<(), Failure> {
+    let (what, help) = match (keyspace, command) {
+        (Keyspace::Slots, Command::Split { at_key: Some(_), .. }) => {
+            ("this cluster has hash slots, not key ranges", "name a group, and a slot with --at")
+        }
+        (Keyspace::Ranges, Command::Split { at_key: None, .. } | Command::Create { .. }) => (
+            "this cluster has key ranges, and a new one begins at a key",
+            "run `logdrive group split --at-key KEY`; `logdrive group list` shows the ranges",
+        ),
+        (
+            Keyspace::Plain,
+            Command::Split { .. } | Command::Merge { .. } | Command::Create { slots: Some(_), .. },
+        ) => (
+            "this cluster has plain groups, whose data cannot be divided or joined",
+            "`logdrive group create` adds an empty group, and `logdrive group move` moves one",
+        ),
+        _ => return Ok(()),
+    };
+    Err(Failure::with_help(Exit::Refused, what, help))
 }
 
 /// `logdrive group remove` without a node.
@@ -230,15 +267,18 @@ impl CatalogClient {
 
     /// A group takes part in one merge at a time, so adjacent ones take several rounds. The lowest go first, so that none grows before its turn.
     fn merge(&mut self, groups: &Groups, wait_s: u32) -> Result<Vec<Operation>, Failure> {
-        let split_off = self.overview.dynamic_groups.iter().filter(|(_, slots)| !slots.is_empty());
-        let mut waiting = groups.among(&split_off.map(|(group, _)| *group).collect()).map_err(|group| {
+        let with_slots = self.overview.dynamic_groups.iter().filter(|(_, slots)| !slots.is_empty());
+        let with_keys =
+            self.catalog.data_groups().filter(|(group, record)| *group > 1 && record.keys.is_some());
+        let split_off = with_slots.map(|(group, _)| *group).chain(with_keys.map(|(group, _)| group));
+        let mut waiting = groups.among(&split_off.collect()).map_err(|group| {
             if !self.catalog.groups.contains_key(&group) {
                 let help = "it may be merged already; `logdrive group list` shows the groups";
                 return Failure::with_help(Exit::Refused, format!("the catalog has no group {group}"), help);
             }
-            let what = format!(
-                "group {group} is a configured group or has no hash slots, so it cannot be merged away"
-            );
+            let data = if self.keyspace == Keyspace::Slots { "hash slots" } else { "keys" };
+            let what =
+                format!("group {group} is a configured group or has no {data}, so it cannot be merged away");
             Failure::with_help(
                 Exit::Refused,
                 what,
@@ -257,11 +297,11 @@ impl CatalogClient {
         while !waiting.is_empty()
             && operations.iter().all(|operation: &Operation| operation.phase == Phase::Done)
         {
-            let with_slots = self.catalog.data_groups().filter(|(_, group)| !group.slots.is_empty());
-            let by_end: BTreeMap<u16, u64> = with_slots.map(|(id, group)| (group.slots.end, id)).collect();
+            let ends = self.catalog.data_groups().filter_map(|(id, group)| Some((bounds(group)?.1?, id)));
+            let by_end: BTreeMap<Vec<u8>, u64> = ends.collect();
             let (mut changes, ending) = (Vec::new(), BTreeSet::from_iter(std::mem::take(&mut waiting)));
             for &upper in &ending {
-                let lower = self.catalog.groups.get(&upper).and_then(|group| by_end.get(&group.slots.start));
+                let lower = self.catalog.groups.get(&upper).and_then(|group| by_end.get(&bounds(group)?.0));
                 match *lower.ok_or_else(|| refused(&Refusal::NoSuchGroup { group: upper }))? {
                     group if ending.contains(&group) => waiting.push(upper),
                     group => changes.push(Change::Merge { group, upper }),
@@ -330,5 +370,40 @@ fn slot_range(text: &str) -> Result<Range<u16>, String> {
     match (first.parse::<u16>(), last.parse::<u16>()) {
         (Ok(first), Ok(last)) if first <= last && last < SLOTS => Ok(first..last + 1),
         _ => Err(format!("use a slot or a range of slots from 0 to {}, such as 800-899", SLOTS - 1)),
+    }
+}
+
+/// Reads a key as it is printed between its quotes.
+fn key(text: &str) -> Result<Key, String> {
+    let (mut key, mut bytes) = (Vec::new(), text.bytes());
+    let digit = |byte: Option<u8>| char::from(byte?).to_digit(16);
+    while let Some(byte) = bytes.next() {
+        let byte = match (byte == b'\\').then(|| bytes.next()) {
+            None => Some(byte),
+            Some(Some(b'x')) => {
+                digit(bytes.next()).zip(digit(bytes.next())).map(|(high, low)| (high << 4 | low) as u8)
+            }
+            Some(Some(b'n')) => Some(b'\n'),
+            Some(Some(b'r')) => Some(b'\r'),
+            Some(Some(b't')) => Some(b'\t'),
+            Some(other) => other.filter(|other| b"\\'\"".contains(other)),
+        };
+        key.push(byte.ok_or(r"write a backslash as \\, and any byte as \x and two hexadecimal digits")?);
+    }
+    Ok(key[..].into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn printed_keys_are_read_back() {
+        let all = Key::from(&Vec::from_iter(0..=255)[..]);
+        let printed = all.to_string();
+        assert_eq!(key(&printed[1..printed.len() - 1]), Ok(all));
+        for bad in [r"a\", r"\x4", r"\xzz", r"\q"] {
+            assert!(key(bad).is_err(), "{bad}");
+        }
     }
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use logdrive_catalog::{Catalog, Change, GroupRecord, Operation, Overview, Phase, Refusal, Reply};
+use logdrive_catalog::{Change, GroupRecord, Operation, Phase, Refusal, Reply};
+use logdrive_server::base::failure::{Exit, Failure};
 use serde_json::{Value, json};
 
 use super::{CatalogClient, POLL_INTERVAL, admin_failure, interrupted, refused};
 use crate::admin::args::CommonArgs;
 use crate::admin::cluster::{AdminError, Deadline, words};
-use crate::base::failure::{Exit, Failure};
 
 /// How long the catalog may be without a leader. The nodes are busy with snapshots after a recovery.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -43,12 +43,7 @@ impl RecoveredCatalog {
                 _ => {}
             }
         }
-        let mut client = CatalogClient {
-            cluster,
-            patience: PATIENCE,
-            catalog: Catalog::default(),
-            overview: Overview::default(),
-        };
+        let mut client = CatalogClient::new(cluster, PATIENCE)?;
         client.try_refresh().map_err(|failed| stopped(&failed))?;
         Ok(RecoveredCatalog { client, reclaims: Vec::new() })
     }

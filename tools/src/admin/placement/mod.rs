@@ -1,5 +1,6 @@
 //! The commands that work through the catalog: `rebalance`, and those of `group`, `node` and `cluster` that place groups.
 
+mod coverage;
 pub(crate) mod groups;
 pub(crate) mod losses;
 pub(crate) mod nodes;
@@ -8,19 +9,20 @@ pub(crate) mod rebalance;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logdrive::kv::slots::SLOTS;
 use logdrive_catalog::{
     CATALOG_GROUPS, Catalog, Change, Goal, Operation, Overview, Phase, PlanError, Refusal, Reply, Request,
 };
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::output::to_json;
+use logdrive_server::base::product::Keyspace;
+use logdrive_server::base::units;
+use logdrive_server::diagnosis::placement::stall;
 use serde_json::{Value, json};
 
+use self::coverage::Unindexed;
 use crate::admin::args::CommonArgs;
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::output::to_json;
-use crate::base::units;
-use crate::diagnosis::placement::stall;
 
 /// How often a command checks on its operations.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,6 +49,9 @@ pub(crate) struct CatalogClient {
     cluster: ClusterClient,
     /// How long the catalog may be without a leader.
     patience: Duration,
+    keyspace: Keyspace,
+    /// The number of configured groups, unless they are key ranges.
+    configured: u64,
     pub(crate) catalog: Catalog,
     overview: Overview,
 }
@@ -55,15 +60,25 @@ impl CatalogClient {
     /// Reads the catalog, once it has caught up with the nodes and groups.
     pub(crate) fn open(common: &CommonArgs) -> Result<CatalogClient, Failure> {
         let patience = Duration::from_millis(common.timeout_ms) * 2;
-        let mut client = CatalogClient {
-            cluster: common.cluster()?,
-            patience,
-            catalog: Catalog::default(),
-            overview: Overview::default(),
-        };
+        let mut client = CatalogClient::new(common.cluster()?, patience)?;
         client.refresh()?;
         client.settle()?;
         Ok(client)
+    }
+
+    /// It has not read the catalog yet.
+    fn new(mut cluster: ClusterClient, patience: Duration) -> Result<CatalogClient, Failure> {
+        let status = cluster.first_status()?;
+        let (keyspace, configured) =
+            (status.product.keyspace, status.groups.saturating_sub(status.dynamic_groups.len() as u64));
+        Ok(CatalogClient {
+            cluster,
+            patience,
+            keyspace,
+            configured,
+            catalog: Catalog::default(),
+            overview: Overview::default(),
+        })
     }
 
     fn refresh(&mut self) -> Result<(), Failure> {
@@ -85,12 +100,11 @@ impl CatalogClient {
 
     fn is_current(&self) -> bool {
         let has_nodes = self.cluster.nodes().iter().all(|known| self.catalog.nodes.contains_key(&known.node));
-        has_nodes && self.unindexed_slots() == 0 && self.overview.is_current
+        has_nodes && self.unindexed().is_none() && self.overview.is_current
     }
 
-    fn unindexed_slots(&self) -> usize {
-        usize::from(SLOTS)
-            .saturating_sub(self.catalog.data_groups().map(|(_, group)| group.slots.len()).sum())
+    fn unindexed(&self) -> Unindexed {
+        Unindexed::of(&self.catalog, self.keyspace, self.configured)
     }
 
     /// Every request to the catalog can be repeated safely.
@@ -209,16 +223,12 @@ pub(crate) fn rebuild(force: bool, common: &CommonArgs) -> Result<Exit, Failure>
     let asked = cluster.ask_leader::<Value>(&request, Deadline::after(Duration::ZERO));
     asked.map_err(|failed| admin_failure(&failed))?;
     let client = CatalogClient::open(common)?;
-    let (groups, missing) = (client.catalog.data_groups().count(), client.unindexed_slots());
-    let text = format!(
-        "the new catalog has {groups} groups; {missing} hash slots belong to groups without a leader\n"
-    );
-    output::print(&if common.json {
-        to_json(&json!({ "groups": groups, "unindexed_slots": missing }))?
-    } else {
-        text
-    })?;
-    Ok(if missing == 0 { Exit::Done } else { Exit::Unhealthy })
+    let (groups, missing) = (client.catalog.data_groups().count(), client.unindexed());
+    let text = format!("the new catalog has {groups} groups; {missing} belong to groups without a leader\n");
+    let mut report = json!(missing);
+    report["groups"] = json!(groups);
+    output::print(&if common.json { to_json(&report)? } else { text })?;
+    Ok(if missing.is_none() { Exit::Done } else { Exit::Unhealthy })
 }
 
 /// Whether any node leads the catalog. Waits out an election.

@@ -3,14 +3,14 @@
 use std::fmt::Write as _;
 
 use logdrive_catalog::Overview;
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::output::{count, listed, to_json};
+use logdrive_server::diagnosis::placement::{NAMED_MAX, stall, under_replicated};
 use serde_json::json;
 
 use super::CatalogClient;
 use crate::admin::args::CommonArgs;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::output::{count, listed, to_json};
-use crate::diagnosis::placement::{NAMED_MAX, stall, under_replicated};
 
 pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let overview = CatalogClient::open(common)?.overview;
@@ -81,5 +81,10 @@ pub(crate) fn summary(overview: &Overview) -> String {
         let _ =
             writeln!(text, "{}; start their nodes, or run `logdrive rebalance`", under_replicated(overview));
     }
-    text + &overview.ranges.as_ref().map(|ranges| format!("\n{ranges}")).unwrap_or_default()
+    let Some(mut ranges) = overview.ranges.clone() else { return text };
+    // Plain groups have no bounds, and an account that cannot read is not told them.
+    if ranges.largest.iter().all(|range| range.keys.is_none() && range.slots.is_empty()) {
+        (ranges.largest, ranges.busiest) = (Vec::new(), Vec::new());
+    }
+    format!("{text}\n{ranges}")
 }

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use logdrive_catalog::{CatalogService, Change, Command, Move, Operation, Phase, Plan, Reply, Request, plan};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::output::{count, listed, to_json};
+use logdrive_server::base::units::Bytes;
 use serde::Serialize;
 
+use super::coverage::Unindexed;
 use super::{CatalogClient, OperationArgs, admin_failure, exit_of, no_plan, print_operations, refused};
 use crate::admin::args::{CommonArgs, node_number};
 use crate::admin::cluster::Deadline;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::output::{count, listed, to_json};
-use crate::base::units::Bytes;
 
 /// The most moves in the table. The JSON has all.
 const SHOWN_MAX: usize = 20;
@@ -70,8 +71,8 @@ struct Report {
     seconds: u64,
     bytes_per_s: u64,
     moves_at_once: u16,
-    /// Slots of groups that have never reported to this catalog.
-    unindexed_slots: usize,
+    #[serde(flatten)]
+    unindexed: Unindexed,
     operations: Vec<Operation>,
 }
 
@@ -182,7 +183,7 @@ fn rebalance(
         Exit::Done
             if !report.plan.without_quorum.is_empty()
                 || !report.plan.busy.is_empty()
-                || report.unindexed_slots > 0 =>
+                || !report.unindexed.is_none() =>
         {
             Exit::Unhealthy
         }
@@ -223,7 +224,7 @@ fn prepare(
         seconds: rate.map_or(0, |rate| bytes.div_ceil(rate)) + fixed.as_secs(),
         bytes_per_s: rate.unwrap_or(0),
         moves_at_once: catalog.moves_max(),
-        unindexed_slots: client.unindexed_slots(),
+        unindexed: client.unindexed(),
         operations: Vec::new(),
     };
     Ok((report, sizes))
@@ -316,11 +317,11 @@ impl Report {
                 listed(&self.plan.busy)
             );
         }
-        if self.unindexed_slots > 0 {
+        if !self.unindexed.is_none() {
             let _ = writeln!(
                 text,
-                "the groups of {} hash slots were left out: they have had no leader to report them",
-                self.unindexed_slots
+                "the groups of {} were left out: they have had no leader to report them",
+                self.unindexed
             );
         }
         text

@@ -1,10 +1,12 @@
 //! Bringing the catalog's map in line with the recovered groups.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use logdrive::maintenance::RecoveryPlan;
 use logdrive_catalog::{CATALOG_GROUPS, Change};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output::printable;
+use logdrive_server::base::product::Keyspace;
 use logdrive_shard::GroupId;
 
 use super::plan::{CatalogFate, Plan};
@@ -12,8 +14,6 @@ use super::slots::{Gap, Survey};
 use crate::admin::args::CommonArgs;
 use crate::admin::cluster::{ClusterClient, Deadline};
 use crate::admin::placement::losses::{Losses, RecoveredCatalog};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::printable;
 
 pub(super) const REPEAT: &str = "the recovery is not finished: repeat this command, and it continues";
 
@@ -42,15 +42,17 @@ pub(super) fn mend_catalog(
     common: &CommonArgs,
     cluster: &mut ClusterClient,
     outcome: &Outcome<'_>,
-    wait_s: u32,
+    deadline: Deadline,
 ) -> Result<u8, Failure> {
-    let (done, deadline) = (outcome.done, Deadline::after(Duration::from_secs(wait_s.into())));
+    let done = outcome.done;
     let is_rebuilt = done.catalog == CatalogFate::Rebuilt;
     if done.hindered.iter().any(|hindered| CATALOG_GROUPS.contains(&hindered.group)) {
         let what = "the other groups are recovered, but the catalog's best copy is unusable";
         return Err(Failure::with_help(Exit::Unhealthy, what, done.hindered_text()));
     }
-    let mut catalog = RecoveredCatalog::open(common, is_rebuilt)?;
+    // The catalog of key ranges is replaced already, and knows its losses.
+    let has_ranges = done.product.keyspace == Keyspace::Ranges;
+    let mut catalog = RecoveredCatalog::open(common, is_rebuilt && !has_ranges)?;
     // A new catalog knows only the shrunken groups. Nodes that never heard of the old one may have founded it by now.
     let is_new = is_rebuilt || outcome.plan.catalog == CatalogFate::Rebuilt;
     let replicas = done.groups.iter().map(|group| group.old_voters.len() as u8).max();
@@ -61,10 +63,10 @@ pub(super) fn mend_catalog(
     };
     loop {
         // The catalog mentions groups too, so it was read first.
-        let survey = Survey::take(cluster, &done.lost)
+        let survey = Survey::take(cluster, &done.product, &done.lost)
             .map_err(|error| Failure::with_help(Exit::Unhealthy, printable(&error.to_string()), REPEAT))?;
         let Difference { lost, changes, obstacle } = outcome.compare(&catalog, &survey);
-        losses.groups = lost;
+        losses.groups = if has_ranges { BTreeSet::new() } else { lost };
         let knows_all = catalog.tell(&mut losses, changes)?;
         let untold = || (!knows_all).then(|| "the catalog still lists lost groups or nodes".to_owned());
         let Some(what) = obstacle.or_else(untold) else { return Ok(catalog.replicas()) };

@@ -2,18 +2,26 @@
 //!
 //! The library recovers the groups. This adds what only a key-value node knows: the hash slots in the plan (`plan.rs`), the cuts for
 //! missed splits (`slots.rs`), and afterwards the catalog's map (`mend.rs`).
+//! With key ranges, a survivor finds the cuts and the lost keys (`ranges.rs`). Plain groups have neither.
 //! Every step depends only on the present state, so it can be repeated.
 
 mod mend;
 mod plan;
+mod ranges;
 mod slots;
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::rc::Rc;
+use std::time::Duration;
 
 use logdrive::levels;
 use logdrive::maintenance::{RecoverError, RecoverOptions, plan_recovery, recover};
+use logdrive_catalog::Keys;
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output::{self, count, listed, printable, to_json};
+use logdrive_server::base::product::Keyspace;
+use logdrive_server::base::units;
 use logdrive_shard::{GroupId, NodeId};
 use serde_json::json;
 
@@ -21,11 +29,8 @@ use self::mend::{Outcome, REPEAT, mend_catalog};
 use self::plan::Plan;
 use self::slots::Survey;
 use crate::admin::args::{CommonArgs, node_number};
-use crate::admin::cluster::ClusterClient;
+use crate::admin::cluster::Deadline;
 use crate::admin::transport::ClientPorts;
-use crate::base::failure::{Exit, Failure};
-use crate::base::output::{self, count, printable, to_json};
-use crate::base::units;
 
 const UNCHANGED: &str = "nothing was changed";
 
@@ -37,8 +42,8 @@ pub(crate) struct Args {
     /// Leave it out if all nodes run: after a start from copies, or for a group whose copies are all damaged.
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = node_number())]
     lost: Vec<u32>,
-    /// Serve the hash slots that have no survivor again, without their keys. Otherwise they stay down.
-    #[arg(long)]
+    /// Serve the hash slots, key ranges or plain groups that have no survivor again, without their data. Otherwise they stay down.
+    #[arg(long, visible_alias = "empty-lost")]
     empty_lost_slots: bool,
     /// Delete the copies of these groups that the plan lists as unusable. Each continues from an older copy, or has no survivor.
     #[arg(long, value_name = "GROUP,...", value_delimiter = ',')]
@@ -62,19 +67,25 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let lost = Vec::from_iter(BTreeSet::from_iter(args.lost.iter().copied()));
     let mut cluster = args.common.cluster()?;
-    check_level(&mut cluster, &args.common.addr)?;
+    let status = cluster.first_status()?;
+    check_level(status.level.max(1))?;
+    let product = status.product;
     for node in lost.iter().filter(|node| cluster.nodes().iter().all(|known| known.node != **node)) {
         output::note(format_args!(
             "node {node} is not in the cluster: it was removed already, or never existed"
         ));
     }
-    let before = Rc::new(Survey::take(&mut cluster, &lost).map_err(|error| failure(&error, UNCHANGED))?);
+    let before =
+        Rc::new(Survey::take(&mut cluster, &product, &lost).map_err(|error| failure(&error, UNCHANGED))?);
     let mut options = RecoverOptions::new(&lost.iter().copied().map(NodeId).collect::<Vec<_>>());
     options.discard_lost_groups = args.empty_lost_slots;
     options.deletes_unsaved = args.delete_unsaved;
     options.give_up = args.give_up.iter().copied().map(GroupId).collect();
     let slots = before.clone();
-    options.split_argument = Box::new(move |parent, child, crc| slots.cut(parent.0, child.0, crc));
+    options.split_argument = match product.keyspace {
+        Keyspace::Ranges => ranges::split_argument(&args.common),
+        _ => Box::new(move |parent, child, crc| slots.cut(parent.0, child.0, crc)),
+    };
     options.on_step = Box::new(|step| output::note(printable(step)));
 
     let mut transport = ClientPorts::open(&args.common)?;
@@ -97,33 +108,81 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     }
 
     let recovered = recover(&mut transport, &options, &planned).map_err(|error| failure(&error, REPEAT))?;
-    let after = Survey::take(&mut cluster, &lost).map_err(|error| failure(&error, REPEAT))?;
+    let after = Survey::take(&mut cluster, &product, &lost).map_err(|error| failure(&error, REPEAT))?;
     let done = Plan::new(&lost, &recovered, &after);
     output::note(
         "the recovered groups serve again; waiting until the other survivors have them, and the catalog lists them",
     );
-    let replicas = mend_catalog(
-        &args.common,
-        &mut cluster,
-        &Outcome { plan: &plan, recovered: &recovered, done: &done, empties_slots: args.empty_lost_slots },
-        args.wait,
-    )?;
-    let down = if args.empty_lost_slots { 0 } else { done.lost_slots() };
-    output::print(&match json {
-        true => to_json(&json!({ "plan": plan, "done": done, "slots_down": down }))?,
-        false => conclusion(&done, down, replicas),
-    })?;
-    Ok(if down == 0 && done.hindered.is_empty() { Exit::Done } else { Exit::Unhealthy })
+    let (deadline, empties) = (Deadline::after(Duration::from_secs(args.wait.into())), args.empty_lost_slots);
+    let losses = match product.keyspace {
+        Keyspace::Slots => Losses::Slots(done.lost_slots()),
+        Keyspace::Plain => Losses::Groups(done.without_survivor.iter().map(|gone| gone.group).collect()),
+        Keyspace::Ranges if !done.hindered.is_empty() => {
+            let what =
+                "the other groups are recovered, but the catalog cannot be mended while one is hindered";
+            return Err(Failure::with_help(Exit::Unhealthy, what, done.hindered_text()));
+        }
+        Keyspace::Ranges => Losses::Keys(ranges::mend(&args.common, (&lost, empties), &recovered, deadline)?),
+    };
+    let outcome = Outcome { plan: &plan, recovered: &recovered, done: &done, empties_slots: empties };
+    let replicas = mend_catalog(&args.common, &mut cluster, &outcome, deadline)?;
+    let is_down = !empties && !losses.is_empty();
+    let mut report = json!({ "plan": plan, "done": done });
+    match &losses {
+        Losses::Slots(slots) => report["slots_down"] = json!(if empties { 0 } else { *slots }),
+        Losses::Keys(keys) => (report["lost_keys"], report["is_down"]) = (json!(keys), json!(is_down)),
+        Losses::Groups(_) => report["is_down"] = json!(is_down),
+    }
+    output::print(&if json { to_json(&report)? } else { conclusion(&done, &losses, empties, replicas) })?;
+    Ok(if !is_down && done.hindered.is_empty() { Exit::Done } else { Exit::Unhealthy })
 }
 
-fn check_level(cluster: &mut ClusterClient, address: &str) -> Result<(), Failure> {
-    match cluster.status(address).map(|status| status.level.max(1)) {
-        Ok(level) if level < levels::RECOVERY => Err(Failure::with_help(
+/// The data that no survivor has.
+enum Losses {
+    Slots(u64),
+    Keys(Vec<Keys>),
+    Groups(Vec<u64>),
+}
+
+impl Losses {
+    fn is_empty(&self) -> bool {
+        match self {
+            Losses::Slots(slots) => *slots == 0,
+            Losses::Keys(keys) => keys.is_empty(),
+            Losses::Groups(groups) => groups.is_empty(),
+        }
+    }
+
+    fn text(&self, keyspace: Keyspace, are_emptied: bool) -> String {
+        let what = match self {
+            Losses::Slots(slots) => count(*slots, "slot"),
+            Losses::Keys(keys) => {
+                format!("the keys {}", Vec::from_iter(keys.iter().map(Keys::to_string)).join(", "))
+            }
+            Losses::Groups(groups) => format!("the groups {}", listed(groups)),
+        };
+        let flag = keyspace.empty_lost_flag();
+        match (self, are_emptied) {
+            (Losses::Groups(_), true) => {
+                format!("{what} are empty now if they are configured, and otherwise removed\n")
+            }
+            (_, true) => format!("{what} are empty now\n"),
+            (Losses::Slots(_), false) => {
+                format!("{what} stay down; `logdrive recover {flag}` serves them again, without their keys\n")
+            }
+            (_, false) => format!("{what} stay down; `logdrive recover {flag}` goes on without their data\n"),
+        }
+    }
+}
+
+fn check_level(level: u16) -> Result<(), Failure> {
+    match level {
+        level if level < levels::RECOVERY => Err(Failure::with_help(
             Exit::Refused,
             format!("the cluster is at level {level}: a recovery requires level {}", levels::RECOVERY),
             "run this version on all survivors, then `logdrive cluster upgrade --without NODE,...` with the lost nodes",
         )),
-        Ok(level) if level < levels::HISTORIES => {
+        level if level < levels::HISTORIES => {
             output::note(format_args!(
                 "below feature level {}, only the nodes named as lost are kept away, and `backup prune` does not know of the recovery. \
                  To raise it first, run `logdrive cluster upgrade --without NODE,...`",
@@ -131,7 +190,6 @@ fn check_level(cluster: &mut ClusterClient, address: &str) -> Result<(), Failure
             ));
             Ok(())
         }
-        // The next question reports a node that does not answer.
         _ => Ok(()),
     }
 }
@@ -149,18 +207,13 @@ fn confirm(plan: Option<&String>) -> bool {
     std::io::stdin().read_line(&mut answer).is_ok() && answer.trim() == "yes"
 }
 
-fn conclusion(done: &Plan, down: u64, replicas: u8) -> String {
-    if done.lost.is_empty() && done.groups.is_empty() && done.hindered.is_empty() && done.lost_slots() == 0 {
+fn conclusion(done: &Plan, losses: &Losses, are_emptied: bool, replicas: u8) -> String {
+    if done.lost.is_empty() && done.groups.is_empty() && done.hindered.is_empty() && losses.is_empty() {
         return "\nthere was nothing to recover\n".to_owned();
     }
     let mut text = format!("\nrecovered {}\n", count(done.groups.len() as u64, "group"));
-    if down > 0 {
-        text += &format!(
-            "{} stay down; `logdrive recover --empty-lost-slots` serves them again, without their keys\n",
-            count(down, "slot")
-        );
-    } else if done.lost_slots() > 0 {
-        text += &format!("{} are empty now\n", count(done.lost_slots(), "slot"));
+    if !losses.is_empty() {
+        text += &losses.text(done.product.keyspace, are_emptied);
     }
     if !done.set_aside.is_empty() {
         text += &format!("\n{}\n", done.files_text());

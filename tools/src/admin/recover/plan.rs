@@ -6,13 +6,14 @@ use std::ops::Range;
 
 use logdrive::maintenance::{GroupRecovery, RecoveryPlan, SetAside};
 use logdrive_catalog::{CATALOG_GROUPS, GroupRecord};
+use logdrive_server::base::backups::utc;
+use logdrive_server::base::output::{align, count, listed, printable};
+use logdrive_server::base::product::{Keyspace, Product};
+use logdrive_server::base::units::Bytes;
 use logdrive_shard::{GroupId, NodeId};
 use serde::Serialize;
 
 use super::slots::Survey;
-use crate::base::backups::utc;
-use crate::base::output::{align, count, listed, printable};
-use crate::base::units::Bytes;
 
 /// The most rows of a table. The JSON has all.
 const SHOWN_MAX: usize = 20;
@@ -20,6 +21,8 @@ const SHOWN_MAX: usize = 20;
 /// What a recovery would do, or has done.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Plan {
+    #[serde(skip)]
+    pub(super) product: Product,
     pub(super) lost: Vec<u32>,
     pub(super) survivors: Vec<u32>,
     /// The groups that can still commit, apart from the catalog.
@@ -172,6 +175,7 @@ impl Plan {
             file,
         };
         Plan {
+            product: survey.product.clone(),
             lost: lost.to_vec(),
             survivors: nodes(&plan.survivors),
             untouched: ids(&plan.healthy),
@@ -252,6 +256,9 @@ impl Plan {
         if !self.without_survivor.is_empty() {
             let _ = write!(text, "\n{}", self.losses_text(empties_slots));
         }
+        if self.product.keyspace == Keyspace::Ranges && !self.lost.is_empty() {
+            text += "\nThis plan lacks ranges that only the lost nodes knew. The recovery lists the keys whose data is lost.\n";
+        }
         if !self.lost.is_empty() {
             text += "\nMake sure that the lost nodes stay off. They serve their own clients until they reach a survivor.\n";
         }
@@ -268,7 +275,8 @@ impl Plan {
                 && group.quarantined.is_empty()
         });
         let head = ["group", "slots", "survivor", "voters", "may be lost"];
-        let mut text = table(&head, groups.iter().map(|group| group.row()));
+        let mut text =
+            self.table_with_slots(&head, groups.iter().map(|group| group.row(self.product.is_redis())));
         if groups.len() > SHOWN_MAX {
             let mut alike = BTreeMap::<_, u64>::new();
             for group in groups {
@@ -348,7 +356,22 @@ impl Plan {
             vec![it.group.to_string(), it.node.to_string(), printable(it.file.as_deref().unwrap_or("-"))]
         };
         table(&["group", "node", "state set aside in"], self.set_aside.iter().map(row))
-            + "\n`logdrive restore FILE` serves such a file as a cluster of its own. Delete it once it is not needed.\n"
+            + &format!(
+                "\n`{} restore FILE` serves such a file as a cluster of its own. Delete it once it is not needed.\n",
+                printable(&self.product.program)
+            )
+    }
+
+    /// A table whose second column has the slots, and is left out in a cluster without any.
+    fn table_with_slots(&self, head: &[&str], rows: impl ExactSizeIterator<Item = Vec<String>>) -> String {
+        fn fit<T>(mut row: Vec<T>, has_slots: bool) -> Vec<T> {
+            if !has_slots {
+                row.remove(1);
+            }
+            row
+        }
+        let has_slots = self.product.is_redis();
+        table(&fit(head.to_vec(), has_slots), rows.map(|row| fit(row, has_slots)))
     }
 
     fn losses_text(&self, empties_slots: bool) -> String {
@@ -356,13 +379,18 @@ impl Plan {
         gone.sort_by_key(|gone| gone.slots.is_none());
         let row = |gone: &&Unrecoverable| {
             let fate = match (&gone.slots, empties_slots) {
+                (_, true) if !self.product.is_redis() => "ALL ITS DATA IS LOST; it is given up",
+                (_, false) if !self.product.is_redis() => "ALL ITS DATA IS LOST; it stays down",
                 (None, _) => "is dropped; any slots go with the group below it",
                 (Some(_), true) => "ALL KEYS ARE LOST; the slots become empty",
                 (Some(_), false) => "ALL KEYS ARE LOST; the slots stay down",
             };
             vec![gone.group.to_string(), slots_text(gone.slots.as_ref()), fate.to_owned()]
         };
-        let mut text = table(&["group", "slots", "without a survivor"], gone.iter().map(row));
+        let mut text = self.table_with_slots(&["group", "slots", "without a survivor"], gone.iter().map(row));
+        if !self.product.is_redis() && !empties_slots {
+            text += "\nTo go on without that data, add --empty-lost.\n";
+        }
         if self.lost_slots() > 0 && !empties_slots {
             let _ = writeln!(
                 text,
@@ -384,7 +412,7 @@ impl Recovered {
         }
     }
 
-    fn row(&self) -> Vec<String> {
+    fn row(&self, has_slots: bool) -> Vec<String> {
         let mut loss = match self.from_parent {
             Some(parent) => format!("writes after its split from group {parent}"),
             None => format!("writes after entry {}", self.last),
@@ -399,8 +427,9 @@ impl Recovered {
             let _ = write!(loss, "; after DAMAGE, certainly those up to {end}");
         }
         if !self.cuts.is_empty() {
+            let data = if has_slots { "slots" } else { "keys" };
             let _ =
-                write!(loss, "; it missed the split of group {}, which keeps its slots", listed(&self.cuts));
+                write!(loss, "; it missed the split of group {}, which keeps its {data}", listed(&self.cuts));
         }
         if !self.quarantined.is_empty() {
             let _ = write!(loss, "; node {} is quarantined", listed(&self.quarantined));

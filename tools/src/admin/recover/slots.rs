@@ -7,7 +7,8 @@ use std::ops::Range;
 
 use logdrive::kv::slots::{SLOTS, Split, initial_slots};
 use logdrive::maintenance::RecoverError;
-use logdrive_redis::admin_json::NodeSlots;
+use logdrive_server::admin_json::NodeSlots;
+use logdrive_server::base::product::{Keyspace, Product};
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::admin::client::{KnownNode, RequestError};
@@ -17,6 +18,8 @@ use crate::admin::cluster::{ClusterClient, words};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Survey {
     nodes: BTreeMap<u32, NodeSlots>,
+    /// Only the Redis server has slots. The maps of any other are empty.
+    pub(super) product: Product,
     configured: u64,
     /// Of the groups that were split off.
     first_slots: BTreeMap<u64, u16>,
@@ -48,7 +51,11 @@ pub(super) struct SlotMap {
 impl Survey {
     /// Asks every node that is not lost, twice. A group has replicas before anything mentions it. So one that is mentioned the first
     /// time and has no replica either time is lost, whatever splits and moves meanwhile.
-    pub(super) fn take(cluster: &mut ClusterClient, lost: &[u32]) -> Result<Survey, RecoverError> {
+    pub(super) fn take(
+        cluster: &mut ClusterClient,
+        product: &Product,
+        lost: &[u32],
+    ) -> Result<Survey, RecoverError> {
         let survivors: Vec<_> =
             cluster.nodes().iter().filter(|known| !lost.contains(&known.node)).cloned().collect();
         let mut ask = |KnownNode { node, address }: &KnownNode| match cluster
@@ -67,7 +74,7 @@ impl Survey {
         let mut once = || survivors.iter().map(&mut ask).collect::<Result<_, _>>().map(Survey::new);
         let mut survey = once()?;
         survey.replicated.extend(once()?.replicated);
-        Ok(survey)
+        Ok(Survey { product: product.clone(), ..survey })
     }
 
     fn new(nodes: BTreeMap<u32, NodeSlots>) -> Survey {
@@ -78,7 +85,7 @@ impl Survey {
         let held = held.flat_map(|(&group, &(first, end, next))| [(group, first), (next, end)]);
         let first_slots = heard.chain(held).filter(|(group, _)| *group > configured).collect();
         let replicated = nodes.values().flat_map(|node| node.applied.keys()).copied().collect();
-        Survey { nodes, configured, first_slots, replicated }
+        Survey { nodes, product: Product::default(), configured, first_slots, replicated }
     }
 
     pub(super) fn is_configured(&self, group: u64) -> bool {
@@ -87,6 +94,7 @@ impl Survey {
 
     pub(super) fn first_slot(&self, group: u64) -> Option<u16> {
         match self.is_configured(group) {
+            _ if self.product.keyspace != Keyspace::Slots => None,
             true => Some(initial_slots(GroupId(group), self.configured).start),
             false => self.first_slots.get(&group).copied(),
         }

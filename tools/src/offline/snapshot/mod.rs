@@ -7,9 +7,8 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use logdrive::snapshot::offline::{Depth, Examined, Found, examine_all, find};
+use logdrive_server::base::failure::{Exit, Failure};
 use serde_json::{Value, json};
-
-use crate::base::failure::{Exit, Failure};
 
 /// Subcommands of `snapshot`. All are read-only.
 #[derive(Debug, clap::Subcommand)]

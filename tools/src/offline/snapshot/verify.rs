@@ -3,12 +3,12 @@
 use std::fmt::Write as _;
 
 use logdrive::snapshot::offline::{Depth, Examined};
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::units::Bytes;
 use serde_json::{Value, json};
 
 use super::{Args, examine_if_present, files, half_written, to_json};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::units::Bytes;
 
 pub(super) fn verify(args: &Args) -> Result<Exit, Failure> {
     let found = files(&args.path)?;

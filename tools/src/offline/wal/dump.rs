@@ -3,13 +3,13 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::units::Bytes;
 use logdrive_wal::offline::{Batch, Record, RecordKind, Segment};
 use serde_json::json;
 
 use super::{NamedLog, describe_use, open};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::units::Bytes;
 
 /// Output is flushed at this size, because a dump may not fit in memory.
 const PRINT_BYTES: usize = 64 << 10;

@@ -6,9 +6,8 @@ mod verify;
 
 use std::path::{Path, PathBuf};
 
+use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_wal::offline::{Log, OfflineError, SegmentUse};
-
-use crate::base::failure::{Exit, Failure};
 
 /// Subcommands of `wal`. All are read-only and work on a stopped node or a copy of its files.
 #[derive(Debug, clap::Subcommand)]

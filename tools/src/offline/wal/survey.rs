@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::units::Bytes;
 use logdrive_wal::offline::{Log, SegmentUse, Survey};
 use serde_json::{Value, json};
 
 use super::{NamedLog, open};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::units::Bytes;
 
 /// The number of groups that `stats` shows without `--all`.
 const GROUPS_SHOWN: usize = 10;

@@ -4,15 +4,15 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use logdrive::node::log_extents;
+use logdrive_server::base::failure::{Exit, Failure};
+use logdrive_server::base::output;
+use logdrive_server::base::units::Bytes;
 use logdrive_wal::OpenError;
 use logdrive_wal::offline::{Damage, Summary, Survey, check_extent, in_use};
 use serde_json::{Value, json};
 
 use super::survey::print_json;
 use super::{NamedLog, open};
-use crate::base::failure::{Exit, Failure};
-use crate::base::output;
-use crate::base::units::Bytes;
 
 /// How many records and ranges the text lists per damaged region. The JSON has all of them.
 const NAMED_MAX: usize = 20;

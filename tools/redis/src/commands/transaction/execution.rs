@@ -4,6 +4,7 @@
 //! commands as usual, one at a time. It collects all replies in their order, and sends them as one.
 
 use logdrive::kv::{Failure, Reply};
+use logdrive_server::resp::request::is;
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;
@@ -11,7 +12,6 @@ use crate::connection::in_progress::{Call, Execution, Queued, Stage};
 use crate::connection::{Closing, Connection};
 use crate::context::{BlockedQueue, CoreContext};
 use crate::resp::reply::{Protocol, Writer};
-use crate::resp::request::is;
 use crate::resp::shape::ReplyShape;
 use crate::table::Id;
 

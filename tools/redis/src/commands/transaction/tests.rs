@@ -1,9 +1,9 @@
 use logdrive::api::Error;
+use logdrive_server::admin::status::NodeStatus;
+use logdrive_server::limits::Limits;
 use logdrive_shard::NodeId;
 
-use crate::config::Limits;
 use crate::fake::{Fixture, fixture};
-use crate::info::NodeStatus;
 use crate::slots::slot_of;
 
 const INCREMENT: &str = "EVAL \"return redis.call('incr', KEYS[1])\" 1 {a}n";

@@ -1,10 +1,11 @@
 use std::collections::BTreeMap;
 
+use logdrive_server::limits::Limits;
+use logdrive_server::net::spare::SPARES_MAX;
+use logdrive_server::security::{Account, Accounts, PasswordHash, Verdict};
+
 use super::*;
-use crate::config::Limits;
 use crate::fake::Fixture;
-use crate::security::{Account, Accounts, PasswordHash, Verdict};
-use crate::spare::SPARES_MAX;
 use crate::table;
 
 /// Sets a policy with one account for each right, named after it, changed by `change`.
@@ -214,7 +215,7 @@ fn a_new_policy_applies_to_connected_clients() {
         accounts.insert("default".into(), with_password);
     });
     assert_eq!(keys.map(|key| fixture.frontend.is_finished(key)), [true, true, false]);
-    set_policy(&mut fixture, |policy, _| policy.tls = TlsMode::Require);
+    set_policy(&mut fixture, |policy, _| policy.tls = logdrive::runtime::TlsMode::Require);
     assert!(fixture.frontend.is_finished(keys[2]));
     let plain = fixture.connect();
     check(&mut fixture, plain, &[("AUTH write right", "-NOTLS")]);

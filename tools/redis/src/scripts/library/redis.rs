@@ -1,11 +1,11 @@
 //! The table `redis`.
 
+use logdrive_server::resp::request::Arguments;
 use logdrive_shard::bytes::Reader;
 
 use super::log;
 use crate::info::REDIS_VERSION;
 use crate::resp::reply::Protocol;
-use crate::resp::request::Arguments;
 use crate::scripts::lua::{Error, Function, Index, Kind, Result, Stack};
 use crate::scripts::memory::{Buffer, Held, message};
 use crate::scripts::meter::{NUMBER_WORK, PARSED_BYTES};

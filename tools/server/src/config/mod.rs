@@ -1,0 +1,269 @@
+//! Reads and validates a node's `node.toml` before anything starts.
+//!
+//! [`load`] reads the file, and [`node`] converts it into engine settings. All problems are collected with their locations, so
+//! that the user can fix them in one pass. The engine's own tables are in the crate `logdrive-config`, which the benchmark shares.
+
+mod check;
+mod clients;
+mod environment;
+mod file;
+mod listen;
+mod monitoring;
+mod node;
+mod placement;
+mod program;
+mod ranges;
+#[cfg(test)]
+mod reference_tests;
+mod security;
+mod store;
+
+use std::io::Read;
+use std::ops::Range;
+use std::path::Path;
+
+use logdrive::runtime::NodeSettings;
+use logdrive_shard::NodeId;
+use miette::Report;
+
+use crate::base::failure::{Exit, Failure};
+use crate::base::logging::Format;
+use crate::base::output::note;
+use crate::base::units::Bytes;
+use crate::limits::{FrontDoorConfig, ReplicaConfig, ResourceLimits};
+
+pub use check::Machine;
+pub use logdrive_config::{DISK_STALL_MS, Invalid, Problem, SEGMENTS_MIN, Source};
+pub use monitoring::Monitoring;
+pub use node::GROUPS_MAX;
+pub use program::{Program, StoreEngine};
+pub use security::{SecuritySettings, TlsFiles};
+pub use store::StoreSettings;
+
+/// A larger file cannot be a configuration.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// A node as configured.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    /// The program that has read the file.
+    pub program: Program,
+    /// For the engine.
+    pub engine: NodeSettings,
+    /// The address and the limits for clients.
+    pub frontend: FrontDoorConfig,
+    /// The frontend's limits on memory and files.
+    pub resources: ResourceLimits,
+    /// Whether the frontend reads under leases.
+    pub lease_reads: bool,
+    /// The part of a log's time that large writes get beside small ones.
+    pub large_write_percent: u8,
+    pub compare_interval: std::time::Duration,
+    pub auto_timing: bool,
+    /// What does the disk I/O.
+    pub disk_backend: logdrive_wal::DiskBackend,
+    /// What runs each core's loop.
+    pub executor: logdrive_config::Executor,
+    /// The addresses for replica reads, if this node has one.
+    pub replicas: Option<ReplicaConfig>,
+    /// The HTTP port and the zones.
+    pub monitoring: Monitoring,
+    /// The configured log budget for the whole node. 0 selects the default, which depends on the file system.
+    pub log_budget_bytes: u64,
+    /// Whether the file sets the segment size. If not, a small file system gets smaller segments.
+    pub has_segment_bytes: bool,
+    /// The location of each node's entry in the file.
+    pub listed: NodeEntries,
+    /// Where the keys are kept.
+    pub store: StoreSettings,
+    /// When groups split, merge and move by themselves, if at all.
+    pub policy: Option<logdrive_catalog::Policy>,
+    /// How long a node may be down before its replicas are restored elsewhere.
+    pub replace_after: Option<std::time::Duration>,
+    /// TLS and accounts.
+    pub security: SecuritySettings,
+    /// How the node writes its log.
+    pub logging: Format,
+}
+
+impl NodeConfig {
+    /// Whether the data directory holds a node.
+    pub fn has_data(&self) -> bool {
+        check::has_data(&self.engine.dir)
+    }
+}
+
+/// The `[[nodes]]` entries, with their source locations.
+#[derive(Clone, Debug)]
+pub struct NodeEntries {
+    source: Source,
+    nodes: Vec<(NodeId, Range<usize>)>,
+}
+
+impl NodeEntries {
+    /// Warnings for entries whose nodes have been removed from the cluster.
+    pub fn warnings(&self, removed: &[NodeId]) -> Vec<Problem> {
+        let gone = self.nodes.iter().filter(|(node, _)| removed.contains(node));
+        let warning = |(node, place): &(NodeId, Range<usize>)| {
+            let reason =
+                format!("node {node} was removed from the cluster: this entry of [[nodes]] has no effect");
+            let mut problem = Problem::warning(&self.source, place.clone(), reason);
+            problem.set_help("delete the entry from the configuration of every node");
+            problem
+        };
+        gone.map(warning).collect()
+    }
+}
+
+/// Why the configuration could not be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The file could not be read.
+    #[error("{name}: {error}")]
+    Unreadable {
+        /// The path as the user typed it.
+        name: String,
+        /// The cause.
+        error: std::io::Error,
+    },
+    /// The file has errors.
+    #[error(transparent)]
+    Invalid(Invalid),
+}
+
+/// Validates the result of [`read`]. Also returns the warnings, for the caller to print.
+pub fn load_from(
+    program: &Program,
+    path: &Path,
+    bytes: std::io::Result<Vec<u8>>,
+    machine: Machine,
+) -> Result<(NodeConfig, Vec<Problem>), LoadError> {
+    let name = path.display().to_string();
+    let bytes = bytes.map_err(|error| LoadError::Unreadable { name: name.clone(), error })?;
+    let text =
+        logdrive_config::decode(&name, &bytes).map_err(|problem| LoadError::Invalid(problem.into()))?;
+    let base = path.parent().unwrap_or(Path::new(""));
+    parse(program, &name, text, base, machine).map_err(LoadError::Invalid)
+}
+
+/// The bytes of a configuration file.
+pub fn read(path: &Path) -> std::io::Result<Vec<u8>> {
+    // Enough for most files in one read.
+    let mut bytes = Vec::with_capacity(4 << 10);
+    if std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(std::io::Error::other(format!(
+            "over {}, too large for a configuration",
+            Bytes(FILE_BYTES_MAX)
+        )));
+    }
+    Ok(bytes)
+}
+
+/// Validates a file's text. A relative data directory is resolved against `base`.
+pub fn parse(
+    program: &Program,
+    name: &str,
+    text: String,
+    base: &Path,
+    machine: Machine,
+) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
+    let source = Source::new(name, text);
+    let mut foreign_keys = Vec::new();
+    let file: file::File = logdrive_config::deserialize_with(&source, |file| {
+        foreign_keys = program.foreign_keys(file);
+        environment::apply(&source, file, &|name| std::env::var(name))
+    })?;
+    node::check(program, &source, (&file, foreign_keys), base, machine)
+}
+
+/// Reads and validates a file. Also returns the warnings, for the caller to print.
+pub fn load(program: &Program, path: &Path, machine: Machine) -> Result<(NodeConfig, Vec<Problem>), Failure> {
+    load_from(program, path, read(path), machine).map_err(|error| match error {
+        LoadError::Invalid(invalid) => Failure::new(Exit::Refused, invalid),
+        error @ LoadError::Unreadable { .. } => {
+            let help = "pass an existing file with --config; README.md has an example";
+            Failure::with_help(Exit::Refused, error.to_string(), help)
+        }
+    })
+}
+
+/// Loads a configuration and prints its warnings.
+pub fn load_for_command(program: &Program, path: &Path, machine: Machine) -> Result<NodeConfig, Failure> {
+    let (config, warnings) = load(program, path, machine)?;
+    warn(warnings);
+    Ok(config)
+}
+
+pub fn warn(warnings: Vec<Problem>) {
+    for warning in warnings {
+        note(format_args!("{:?}", Report::new(warning)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::time::Duration;
+
+    use super::{Machine, Program, StoreEngine};
+    use crate::base::product::{Keyspace, Product};
+
+    #[test]
+    fn other_programs_have_their_own_defaults_and_refuse_keys_of_redis() {
+        let parse = |keyspace, lines: &str| {
+            let product = Product { program: "shelf".to_owned(), keyspace };
+            let program =
+                Program { product, groups: 1, store: Some(StoreEngine::Disk), ..Program::redis("") };
+            let node = "nodes = [{ id = 1, peers = 'localhost:1', clients = 'localhost:2' }]";
+            let text = format!("cluster = 1\nnode = 1\ndirectory = 'data'\n{node}\n{lines}");
+            let parsed = super::parse(&program, "node.toml", text, Path::new(""), Machine::Any);
+            parsed.map_err(|invalid| Vec::from_iter(invalid.problems.iter().map(ToString::to_string)))
+        };
+        let (config, warnings) =
+            parse(Keyspace::Ranges, "ranges.load_max = 5\nstore.memory_bytes = '8MiB'").unwrap();
+        assert_eq!((config.engine.groups, config.store.engine, warnings.len()), (1, StoreEngine::Disk, 0));
+        assert_eq!(config.policy.unwrap().range_load_max, 5);
+        assert_eq!(parse(Keyspace::Ranges, "ranges.automatic = false").unwrap().0.policy, None);
+        let plain = parse(Keyspace::Plain, "groups = 8").unwrap().0;
+        assert_eq!((plain.engine.groups, plain.policy), (8, None));
+
+        let lines =
+            "groups = 8\nstore.engine = 'disk'\n[clients]\nconnections_max = 9\nscript_work_max = 20000";
+        let problems = parse(Keyspace::Ranges, lines).unwrap_err();
+        let expected = [
+            "node.toml:6:7: `store.engine` is a key of the Redis server, and shelf does not have it",
+            "node.toml:9:1: `clients.script_work_max` is a key of the Redis server, and shelf does not have it",
+            "node.toml:5:10: `groups` is 8, but key ranges begin as one group",
+        ];
+        assert_eq!(problems, expected);
+    }
+
+    #[test]
+    fn quoted_numbers_and_units_are_parsed() {
+        let text = r#"
+            cluster = "7"
+            node = "1"
+            directory = "1"
+            nodes = [{ id = "1", peers = "localhost:1", clients = "localhost:2", zone = "2" }]
+            timing = { heartbeat_ms = "30ms", election_base_ms = "1.5 s" }
+            log = { budget_bytes = "1.5 GiB", scrub_interval_s = "2h" }
+            snapshots = { slice_interval_us = "0.1ms" }
+            clients = { output_bytes_max = "2 mib", park_ms = "1 min", connections_max = " 12 " }
+        "#;
+        let (config, _) =
+            super::parse(&Program::redis(""), "node.toml", text.to_owned(), Path::new(""), Machine::Any)
+                .unwrap();
+        let (core, clients) = (&config.engine.core, &config.frontend.limits);
+        assert_eq!((config.engine.cluster, config.engine.dir.as_path()), (7, Path::new("1")));
+        assert_eq!(
+            [core.shard.heartbeat_interval, core.shard.election_base],
+            [30, 1_500].map(Duration::from_millis)
+        );
+        assert_eq!((config.log_budget_bytes, core.wal.scrub_interval_s), (3 << 29, 7_200));
+        assert_eq!(core.snapshots.slice_interval, Duration::from_micros(100));
+        assert_eq!(
+            (clients.output_bytes_max, clients.park_ms, clients.connections_max),
+            (2 << 20, 60_000, 12)
+        );
+    }
+}

@@ -1,0 +1,102 @@
+//! Rules about the catalog and the number of replicas.
+
+use logdrive_catalog::Overview;
+
+use super::Severity::Warning;
+use super::{Cluster, Finding, Node, Rule, named};
+use crate::base::output::{self, count, listed};
+use crate::base::product::Keyspace;
+
+/// The most groups or operations that a summary names.
+pub const NAMED_MAX: usize = 10;
+/// The fewest voters that survive the loss of one.
+const VOTERS_MIN: usize = 3;
+
+pub(super) const RULES: &[Rule] = &[no_catalog, too_few_replicas, stalled_operations];
+
+/// With fewer than two nodes missing, an election is about to settle it. With no group served, `no_leader` says it all.
+fn no_catalog(cluster: &Cluster) -> Option<Finding> {
+    if cluster.reports().any(|report| report.placement.is_some())
+        || cluster.groups_without_leader() == cluster.groups()
+    {
+        return None;
+    }
+    let evidence = cluster.by_node(|report| {
+        let missing = report.peers.iter().filter(|peer| !peer.in_contact).count();
+        (report.has_catalog && missing >= 2)
+            .then(|| format!("hears no leader of the catalog, and has no contact with {missing} nodes"))
+    });
+    let next = format!(
+        "Data is served without it, but groups cannot be moved or split. Start the nodes that are down. If they are lost, run {}.",
+        cluster.command("cluster rebuild-catalog")
+    );
+    Warning.finding("no_catalog", "The catalog has no leader", evidence, next)
+}
+
+/// Reported only if the nodes could hold more replicas. The catalog's goal may itself be too low: unless an operator sets it, it is
+/// what most groups have. So a single voter is reported whatever the goal.
+fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
+    let overview = cluster.overview();
+    let is_usable = |node: &&Node| {
+        let is_draining =
+            overview.and_then(|it| it.nodes.get(&node.node)).is_some_and(|it| it.record.draining);
+        !is_draining && (node.view().is_some() || cluster.is_heard(node.node))
+    };
+    let usable = cluster.nodes.iter().filter(is_usable).count();
+    let below_goal = overview.filter(|it| !it.under_replicated.is_empty() && usable >= it.replicas.into());
+    let mut evidence = Vec::from_iter(below_goal.map(under_replicated));
+    // The overview does not list the key ranges that lack replicas.
+    let goal = overview
+        .filter(|_| cluster.product().keyspace == Keyspace::Ranges)
+        .map_or(0, |it| it.replicas.into());
+    for (voters, groups) in cluster.voter_sets() {
+        if (2..goal).contains(&voters.len()) && usable >= goal {
+            evidence.push(format!(
+                "{} only on {}, instead of {goal} nodes",
+                count(groups, "group"),
+                named(voters)
+            ));
+        }
+        if voters.len() == 1 && usable >= VOTERS_MIN {
+            evidence.push(format!(
+                "{} only on {}: one lost node stops them",
+                count(groups, "group"),
+                named(voters)
+            ));
+        }
+    }
+    let next = match overview {
+        Some(overview) if overview.replicas > 1 => format!(
+            "Start the nodes that are down, or restore the replicas on a spare node with {}.",
+            cluster.command("rebalance")
+        ),
+        Some(_) => format!("Run {}.", cluster.command(format_args!("rebalance --replicas {VOTERS_MIN}"))),
+        None => format!("Add voters with {}.", cluster.command("group add-voter all NODE --wait")),
+    };
+    Warning.finding("under_replicated", "Some groups lack replicas", evidence, next)
+}
+
+fn stalled_operations(cluster: &Cluster) -> Option<Finding> {
+    let overview = cluster.overview()?;
+    let evidence = overview.stalls.iter().map(|(group, reason)| stall(*group, reason)).collect();
+    let next = format!(
+        "Remove the cause, or wait: an operation that lacks a node or a leader fails after 30 s. {} calls off moves and queued splits.",
+        cluster.command("rebalance --stop")
+    );
+    Warning.finding("operation_stalled", "Some operations make no progress", evidence, next)
+}
+
+pub fn stall(group: u64, reason: &str) -> String {
+    format!("the operation on group {group} is stalled: {}", output::printable(reason))
+}
+
+pub fn under_replicated(overview: &Overview) -> String {
+    let groups = &overview.under_replicated;
+    let more = if groups.len() > NAMED_MAX { ",..." } else { "" };
+    format!(
+        "{} with fewer than {} reachable replicas: {}{more}",
+        count(groups.len() as u64, "group"),
+        overview.replicas,
+        listed(&groups[..groups.len().min(NAMED_MAX)])
+    )
+}

@@ -1,0 +1,86 @@
+//! `serve --check`: the refusals of a start, without starting.
+//!
+//! Up to here, a check has run the same code as a start. What is left changes something when a start does it: binding the addresses,
+//! and opening the directory.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use logdrive::runtime::{Engine, StartError, StartOptions};
+use rustix::net::{AddressFamily, SocketType, bind, socket, sockopt};
+
+use super::failures::{frontend_failure, start_failure};
+use super::monitor;
+use crate::base::failure::{Exit, Failure};
+use crate::base::output::say;
+use crate::config::NodeConfig;
+use crate::limits::FrontDoorError;
+
+/// Checks the machine and the directory, and says what remains unknown. `path` is the configuration's.
+pub(super) fn run(path: &Path, mut config: NodeConfig, options: &StartOptions) -> Result<Exit, Failure> {
+    let (dir, is_new) = (config.engine.dir.clone(), !config.has_data());
+    // The released `--check` precedes the first start, and takes none of its flags.
+    let assumes_first_start = is_new && !config.engine.bootstrap && !config.engine.join;
+    config.engine.bootstrap |= assumes_first_start;
+    let is_running = is_locked(&dir);
+    check_addresses(&config, is_running)?;
+    Engine::check(&config.engine, options).map_err(|error| start_failure(&config.program, &error))?;
+    Engine::check_directory(&config.engine).map_err(|error| start_failure(&config.program, &error))?;
+    say(format_args!("{}: ok", path.display()));
+    if assumes_first_start {
+        say(format_args!(
+            "{} is empty: the node starts only after `{} init`, or with --bootstrap or --join",
+            dir.display(),
+            config.program.name()
+        ));
+    }
+    if is_running {
+        say(format_args!(
+            "a node is running in {}: this one starts only after it has stopped",
+            dir.display()
+        ));
+        say("not checked: whether the addresses in use are that node's");
+    }
+    if !is_new {
+        say(
+            "not checked: the contents of the logs, snapshots and store; see `logdrive wal verify` and `snapshot verify`",
+        );
+        say("not checked: whether a store on a drive of its own is mounted");
+        say("not checked: if `cores` has changed, whether there is room to convert the logs");
+    }
+    say("not checked: whether the disk takes writes, and whether the other nodes accept this one");
+    Ok(Exit::Done)
+}
+
+/// Whether a process holds the data directory. One that starts meanwhile waits for this probe.
+pub(super) fn is_locked(dir: &Path) -> bool {
+    File::open(dir).is_ok_and(|dir| matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// In the order of a start.
+fn check_addresses(config: &NodeConfig, is_running: bool) -> Result<(), Failure> {
+    let probe = |address| match probe(address) {
+        Err(error) if is_running && error.kind() == io::ErrorKind::AddrInUse => Ok(()),
+        result => result,
+    };
+    if let Some(address) = config.monitoring.listen {
+        probe(address).map_err(|error| monitor::listen_failure(address, &error))?;
+    }
+    for address in
+        [config.frontend.listen].into_iter().chain(config.replicas.as_ref().map(|door| door.listen))
+    {
+        probe(address).map_err(|error| frontend_failure(&FrontDoorError::Listen { address, error }))?;
+    }
+    let address = config.engine.listen;
+    probe(address).map_err(|error| start_failure(&config.program, &StartError::Listen { address, error }))
+}
+
+/// Binds without listening, which disturbs neither a client nor a node that is starting.
+fn probe(address: SocketAddr) -> io::Result<()> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = socket(family, SocketType::STREAM, None)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    Ok(bind(&socket, &address)?)
+}

@@ -1,0 +1,439 @@
+//! `serve`, `init` and `restore`, for the Redis server and for any other program. Each brings its own [`Launch`] of the engine.
+
+mod check;
+pub mod failures;
+pub mod init;
+mod monitor;
+pub mod restore;
+mod room;
+pub mod running;
+mod security;
+pub mod store;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use logdrive::core::{CoreId, Fatal};
+use logdrive::runtime::{Engine, Hooks, Service, StartOptions};
+use logdrive_catalog::CatalogService;
+use sd_notify::NotifyState;
+
+use self::failures::{frontend_failure, start_failure};
+use self::monitor::Monitor;
+use self::running::{Helpers, Node, notify};
+use self::security::Reloader;
+use self::store::StoreHooks;
+use crate::base::failure::{Exit, Failure};
+use crate::base::output::{self, note, say};
+use crate::base::product::Keyspace;
+use crate::base::units::Bytes;
+use crate::base::{logging, os};
+use crate::config::{self, Machine, NodeConfig, Program, StoreEngine};
+use crate::memory;
+use crate::observer::Observer;
+use crate::security::Security;
+
+/// The default log budget is a fraction of the file system, with a cap per node.
+const BUDGET_PART: u64 = 10;
+const BUDGET_BYTES_MAX: u64 = 64 << 30;
+
+/// With this many segments the reserved ones are a small share, and space is reclaimed in small steps. With eight, clients that
+/// overwrite at full speed are occasionally refused. The minimum is five.
+const SEGMENTS_WANTED: u64 = 32;
+/// On a small file system, the segment size is a multiple of this.
+const SEGMENT_STEP: u64 = 1 << 20;
+
+/// File descriptors needed per process and per core, not counting segments and peer connections: listeners, rings and snapshot
+/// files.
+const OPEN_FILES_BASE: u64 = 64;
+const OPEN_FILES_OF_CORE: u64 = 64;
+
+/// A smaller log is recovered too quickly for progress reports to be useful.
+const PROGRESS_BYTES_MIN: u64 = 256 << 20;
+
+/// Arguments of `serve`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The node's configuration file.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Start a node of a new cluster for the first time, creating its data directory if needed.
+    ///
+    /// Without this flag, a missing or empty directory is refused. A node that lost its disk must not return under its old
+    /// identity, because it may have acknowledged data that it no longer has.
+    #[arg(long)]
+    bootstrap: bool,
+    /// Start a node that joins an existing cluster for the first time, creating its data directory if needed.
+    ///
+    /// Register the node first with `logdrive node add`. It belongs to no group until you run `logdrive rebalance`,
+    /// or add it with `logdrive group`.
+    #[arg(long, conflicts_with = "bootstrap")]
+    join: bool,
+    /// Start from a copy of the data directory, such as a volume snapshot, together with copies of the other nodes.
+    ///
+    /// Give all nodes the same NAME, and one that the cluster has not had before, such as the date. They serve nothing until you run
+    /// `logdrive recover`, and never again connect to nodes that knew the originals. A later start with the same NAME is an ordinary one.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["bootstrap", "join", "check"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    from_copies: Option<String>,
+    /// If the data directory is empty, wait for `init` or `restore` instead of exiting.
+    ///
+    /// Meanwhile the node is live and not ready. This is for containers, in which a command can be run only while they run.
+    #[arg(long, conflicts_with_all = ["bootstrap", "join", "from_copies"])]
+    wait_for_init: bool,
+    /// Run the checks of a start with these flags, and exit with its code. This changes nothing, and the node may be running.
+    #[arg(long)]
+    check: bool,
+    /// With --check: check only the file, as on a machine that will not run the node.
+    #[arg(long, requires = "check")]
+    file_only: bool,
+}
+
+/// What a program gets to start the engine with its machine and its service for clients.
+pub struct Launch<'a> {
+    pub config: &'a NodeConfig,
+    pub security: Arc<Security>,
+    pub observer: Arc<dyn Observer>,
+    pub catalog: CatalogService,
+    /// Complete, and with the catalog's service.
+    pub options: StartOptions,
+}
+
+/// What it has started.
+pub struct Launched {
+    pub engine: Engine,
+    pub store: Option<Arc<dyn StoreHooks>>,
+}
+
+/// Runs a node until SIGTERM or SIGINT.
+pub fn serve(
+    program: &Program,
+    args: &Args,
+    launch: impl FnOnce(Launch<'_>) -> Result<Launched, Failure>,
+    on_start: impl FnOnce(&Node) -> Result<(), Failure>,
+) -> Result<Exit, Failure> {
+    let (mut config, warnings) =
+        config::load(program, &args.config, if args.file_only { Machine::Any } else { Machine::This })?;
+    if !args.check {
+        logging::start_queued(config.logging).map_err(|error| Failure::io("the logging threads", &error))?;
+    }
+    config::warn(warnings);
+    config.frontend.check(&config.resources).map_err(|error| frontend_failure(&error))?;
+    if args.file_only {
+        say(format_args!(
+            "{}: ok\nnot checked: the machine, the data directory and the files under [security]",
+            args.config.display()
+        ));
+        return Ok(Exit::Done);
+    }
+    if args.wait_for_init && !args.check && !config.has_data() {
+        return init::wait(&config);
+    }
+    (config.engine.bootstrap, config.engine.join) = (args.bootstrap, args.join);
+    if args.check {
+        let reloader = prepare(&mut config)?;
+        if let Some(problem) =
+            security::exposure(&reloader.security.policy()).filter(|_| !config.security.insecure)
+        {
+            note(format_args!(
+                "warning: {problem}; --bootstrap and `{} init` refuse this (see docs/operate/security.md)",
+                program.name()
+            ));
+        }
+        let options = start_options(&config);
+        return check::run(&args.config, config, &options);
+    }
+    let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
+    os::block_stop_signals().map_err(|error| Failure::io("blocking signals", &error))?;
+    let (id, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
+    let clients = config.frontend.listen;
+    let node = start_node(&args.config, config, args.from_copies.clone(), launch, on_start)?;
+    let (peers, pid) = (node.engine.peer_address(), std::process::id());
+    // A script that waits for the next line finds the warnings of the start before it.
+    logging::flush();
+    say(format_args!(
+        "ready node={id} clients={clients} peers={peers} groups={groups} cores={cores} pid={pid}"
+    ));
+    notify(NotifyState::Ready);
+    // The signal thread owns the sender and never exits.
+    let signal = stop.recv().unwrap_or("the end of the signal thread");
+    tracing::info!("{signal}: transferring leadership and stopping");
+    node.stop()?;
+    say(format_args!("stopped node={id}"));
+    Ok(Exit::Done)
+}
+
+/// Starts a node in a process that has other things to do.
+pub(crate) fn start(
+    program: &Program,
+    path: &Path,
+    launch: impl FnOnce(Launch<'_>) -> Result<Launched, Failure>,
+    on_start: impl FnOnce(&Node) -> Result<(), Failure>,
+) -> Result<Node, Failure> {
+    let config = config::load_for_command(program, path, Machine::This)?;
+    config.frontend.check(&config.resources).map_err(|error| frontend_failure(&error))?;
+    start_node(path, config, None, launch, on_start).inspect(|_| notify(NotifyState::Ready))
+}
+
+/// Completes the settings for this machine, and loads the files under `[security]`. Every way to create, check or start a node does this.
+fn prepare(config: &mut NodeConfig) -> Result<Reloader, Failure> {
+    set_memory(config);
+    store::check(config)?;
+    set_budget(config);
+    let reloader = Reloader::new(config)?;
+    reloader.check_exposure(config)?;
+    Ok(reloader)
+}
+
+/// With `executor = "glommio"`, a core would otherwise wait in glommio, which the server's services do not use.
+pub fn opted_out(service: Box<Service>) -> Box<Service> {
+    Box::new(move |client| {
+        client.opt_out_of_glommio();
+        service(client)
+    })
+}
+
+/// The engine's options that come from the configuration.
+fn start_options(config: &NodeConfig) -> StartOptions {
+    let mut options = StartOptions::default();
+    options.glommio = config.executor == logdrive_config::Executor::Glommio;
+    options.disk_backend = config.disk_backend;
+    options.large_write_percent = config.large_write_percent;
+    options.compare_interval = config.compare_interval;
+    options.auto_timing = config.auto_timing;
+    options
+}
+
+fn start_node(
+    path: &Path,
+    mut config: NodeConfig,
+    from_copies: Option<String>,
+    launch: impl FnOnce(Launch<'_>) -> Result<Launched, Failure>,
+    on_start: impl FnOnce(&Node) -> Result<(), Failure>,
+) -> Result<Node, Failure> {
+    let reloader = prepare(&mut config)?;
+    if !config.has_data() {
+        // A first start that is refused leaves no directory behind.
+        Engine::check_directory(&config.engine).map_err(|error| start_failure(&config.program, &error))?;
+    }
+    let open_files_wanted = reserve_open_files(&mut config);
+    config.engine.hooks = hooks();
+    let (tls, security) = (reloader.tls.clone(), reloader.security.clone());
+    let reloader = reloader.spawn(path.to_owned(), &config)?;
+    let catalog = CatalogService::new(placement(&config));
+    let (monitor, http) = Monitor::start(&config, open_files_wanted, catalog.clone())?;
+    let helpers = Helpers { monitor: monitor.clone(), _http: http, _reloader: reloader };
+
+    let mut options = start_options(&config);
+    options.tls = Some(tls);
+    (options.services, options.from_copies) = (vec![opted_out(catalog.service())], from_copies);
+    let Launched { engine, store } = launch(Launch {
+        config: &config,
+        security,
+        observer: monitor.clone(),
+        catalog: catalog.clone(),
+        options,
+    })?;
+    let node = Node { store, engine, catalog, helpers };
+    let store = node.store.as_ref().map(Arc::downgrade);
+    node.engine.set_state_room(room::gauge(&config, store.clone()));
+    store.clone().map_or(Ok(()), |store| store::keep_reclaiming(&config, store))?;
+    monitor
+        .watch(node.engine.meter(), store)
+        .map_err(|error| Failure::io("the monitoring thread", &error))?;
+    config::warn(config.listed.warnings(&node.engine.removed_nodes()));
+    match on_start(&node) {
+        Ok(()) => Ok(node),
+        Err(failure) => node.stop().and(Err(failure)),
+    }
+}
+
+fn placement(config: &NodeConfig) -> logdrive_catalog::Options {
+    let keyspace = config.program.product.keyspace;
+    let mut options = match keyspace {
+        Keyspace::Ranges => logdrive_catalog::Options::for_key_ranges(&config.engine),
+        Keyspace::Slots | Keyspace::Plain => logdrive_catalog::Options::new(&config.engine),
+    };
+    options.has_slots = keyspace == Keyspace::Slots;
+    options.zone = config.monitoring.zones.get(&options.node).cloned();
+    options.policy = config.policy.clone();
+    options.replace_after = config.replace_after;
+    options
+}
+
+/// Creates a node's empty data directory, after the checks of a first start.
+pub fn init(program: &Program, args: &init::Args) -> Result<Exit, Failure> {
+    let mut config = config::load_for_command(program, &args.config, Machine::This)?;
+    (config.engine.bootstrap, config.engine.join) = (!args.join, args.join);
+    prepare(&mut config)?;
+    init::run(&config)
+}
+
+/// Creates a node's data directory from a backup, with the log that `serve` would give it.
+pub fn restore(program: &Program, args: &restore::Args) -> Result<Exit, Failure> {
+    let mut config = config::load_for_command(program, &args.config, Machine::This)?;
+    // A restore founds a cluster, as a bootstrap does.
+    config.engine.bootstrap = true;
+    Reloader::new(&config)?.check_exposure(&config)?;
+    set_budget(&mut config);
+    os::raise_open_files();
+    restore::run(args, &config)
+}
+
+/// The callbacks through which the engine reports to this process.
+fn hooks() -> Hooks {
+    let reported = Mutex::new(BTreeMap::new());
+    let on_progress = move |core: CoreId, done: u64, total: u64| {
+        let tenths = done.saturating_mul(10) / total.max(1);
+        // Poisoned only if another core's thread panicked, and then this process is about to end.
+        let Ok(mut reported) = reported.lock() else { return };
+        if total >= PROGRESS_BYTES_MIN && reported.insert(core, tenths) != Some(tenths) {
+            tracing::info!(
+                "core {}: recovered {} of {} in this pass (snapshots first, then the log)",
+                core.0,
+                Bytes(done),
+                Bytes(total)
+            );
+        }
+    };
+    let on_fatal = |fatal: &Fatal| {
+        let help = match fatal {
+            Fatal::FileLost { .. } => "see \"Missing files\" in docs/operate/failures.md",
+            _ => "acknowledged writes are safe on disk and on the other nodes",
+        };
+        output::report(&Failure::with_help(Exit::Failed, fatal.to_string(), help));
+        std::process::exit(Exit::Failed as i32);
+    };
+    Hooks { on_fatal: Arc::new(on_fatal), on_progress: Arc::new(on_progress) }
+}
+
+/// The default budget depends on the file system and is divided between the node's cores.
+fn set_budget(config: &mut NodeConfig) {
+    let existing = config.engine.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+    // If this fails, keep the log's own default. The log will hit the same error and report it.
+    let Ok(space) = rustix::fs::statvfs(existing) else { return };
+    let total = space.f_blocks.saturating_mul(space.f_frsize);
+    let Some(budget) =
+        adjusted_budget(config.log_budget_bytes, total, config.engine.cores, &config.engine.core.wal)
+    else {
+        return;
+    };
+    if config.log_budget_bytes != 0 {
+        tracing::warn!(
+            file_system_bytes = total,
+            budget_bytes = budget,
+            "log.budget_bytes leaves no room for snapshots on this file system; using a smaller budget"
+        );
+        config.engine.core.wal.budget_bytes = budget / u64::from(config.engine.cores);
+        return;
+    }
+    let wal = &mut config.engine.core.wal;
+    wal.budget_bytes = budget / u64::from(config.engine.cores);
+    if !config.has_segment_bytes {
+        // The live data of an existing segment must fit into a new one. Another number of cores begins new logs.
+        let (cores, has) = (config.engine.cores, |name: String| config.engine.dir.join(name).exists());
+        let keeps_logs = has(format!("core-{}", cores - 1))
+            && !has(format!("core-{cores}"))
+            && !has(format!("resize-{cores}"));
+        let known = if keeps_logs { largest_segment(&config.engine.dir).min(wal.segment_bytes) } else { 0 };
+        wal.segment_bytes = fitting_segment(wal).max(known);
+    }
+}
+
+/// The node's budget on a file system of `total` bytes, if it differs from the configured one. With too large a budget, the log
+/// would fill the file system before it triggers snapshots, leaving no room for them.
+fn adjusted_budget(written: u64, total: u64, cores: u16, wal: &logdrive_wal::Options) -> Option<u64> {
+    if written == 0 {
+        return Some((total / BUDGET_PART).min(BUDGET_BYTES_MAX));
+    }
+    let least = crate::config::SEGMENTS_MIN * wal.segment_bytes * u64::from(cores);
+    (total > 0 && written > total / 10 * 9).then(|| (total / 2).max(least))
+}
+
+/// The size of the largest segment in a data directory; 0 if there is none.
+fn largest_segment(dir: &Path) -> u64 {
+    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let segments = entries(dir).flat_map(|core| entries(&core.path()).collect::<Vec<_>>());
+    let segments = segments.filter(|file| file.path().extension().is_some_and(|end| end == "seg"));
+    segments.filter_map(|file| file.metadata().ok()).map(|file| file.len()).max().unwrap_or(0)
+}
+
+/// The default segment size, or a smaller one if a small file system or many cores leave each core a small budget.
+fn fitting_segment(wal: &logdrive_wal::Options) -> u64 {
+    let least = 2 * u64::from(wal.payload_bytes_max.max(wal.batch_bytes_max));
+    let fitting = (wal.budget_bytes / SEGMENTS_WANTED).max(least);
+    wal.segment_bytes.min(fitting.next_multiple_of(SEGMENT_STEP))
+}
+
+/// Sets the default memory limit. All replicas hold the same data, so if one were killed for running out of memory, all would be.
+fn set_memory(config: &mut NodeConfig) {
+    let limit = &mut config.resources.memory_bytes_max;
+    if *limit == 0 {
+        // The rest is for allocator overhead, for snapshots built alongside the live state, and for the system.
+        *limit = memory::available_bytes().map_or(0, |bytes| bytes / 4 * 3);
+    }
+}
+
+/// Each log segment and each client takes a file descriptor. A log that cannot open its next segment stops all writes, so clients
+/// are refused first. Returns the limit that the log and all clients need together.
+fn reserve_open_files(config: &mut NodeConfig) -> u64 {
+    let limit = os::raise_open_files();
+    let (engine, clients) = (&config.engine, &config.frontend.limits);
+    let (cores, wal) = (u64::from(engine.cores), &engine.core.wal);
+    let segments = wal.budget_bytes.div_ceil(wal.segment_bytes) + u64::from(wal.segments_ahead);
+    // Enough for peers with an older build, which link every pair of cores.
+    let links = engine.nodes.len() as u64 * cores;
+    let http = config.monitoring.listen.map_or(0, |_| (monitor::CONNECTIONS_MAX + engine.nodes.len()) as u64);
+    let store =
+        if config.store.engine == StoreEngine::Disk { logdrive_store::Options::OPEN_FILES } else { 0 };
+    let needed = OPEN_FILES_BASE + store + http + cores * (segments + links + OPEN_FILES_OF_CORE);
+    // If there are too few for both, each gets half, since the log is not always at its maximum size.
+    let reserved = needed.max(config.resources.files_reserved.into()).min(limit / 2);
+    config.resources.files_reserved = u32::try_from(reserved).unwrap_or(u32::MAX);
+    let wanted = needed + u64::from(clients.connections_max) * cores;
+    if limit < wanted {
+        let clients = limit - reserved;
+        tracing::warn!(
+            limit,
+            wanted,
+            clients,
+            "the open file limit restricts how many clients can connect; raise it with `ulimit -n`"
+        );
+    }
+    wanted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_budget_that_the_file_system_cannot_hold_is_lowered() {
+        let budget = |written: u64, total: u64| {
+            adjusted_budget(written << 20, total << 20, 1, &logdrive_wal::Options::default())
+        };
+        assert_eq!(budget(65_536, 20_000), Some(10_000 << 20));
+        assert_eq!(budget(65_536, 500), Some(320 << 20), "not below what a log needs");
+        assert_eq!([budget(15_000, 20_000), budget(15_000, 0)], [None, None]);
+    }
+
+    #[test]
+    fn a_small_file_system_and_many_cores_get_segments_that_fit() {
+        let segment = |budget_bytes| {
+            fitting_segment(&logdrive_wal::Options { budget_bytes, ..logdrive_wal::Options::default() }) >> 20
+        };
+        assert_eq!([64 << 30, 512 << 20, 204 << 20, 1 << 20].map(segment), [64, 16, 7, 2]);
+    }
+
+    #[test]
+    fn existing_segments_are_measured() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(largest_segment(&dir.path().join("new")), 0);
+        std::fs::create_dir(dir.path().join("core-0")).unwrap();
+        for (name, bytes) in [("wal-01.seg", 4096), ("wal-02.seg", 8192), ("other", 20_000)] {
+            std::fs::write(dir.path().join("core-0").join(name), vec![0; bytes]).unwrap();
+        }
+        std::fs::write(dir.path().join("identity"), "").unwrap();
+        assert_eq!(largest_segment(dir.path()), 8192);
+    }
+}

@@ -1,0 +1,90 @@
+//! `restore`: creates the data directory of one node of a new cluster from a backup.
+
+use std::path::PathBuf;
+
+use logdrive::runtime::{RestoreError, RestoreOptions, restore};
+use serde_json::json;
+
+use super::failures::start_failure;
+use crate::base::backups::{self, Progress};
+use crate::base::failure::{Exit, Failure};
+use crate::base::output::{count, printable, say};
+use crate::base::units::Bytes;
+use crate::config::NodeConfig;
+
+/// Arguments of `restore`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The backup directory, or a file that a recovery has set aside. It is only read.
+    dir: PathBuf,
+    /// The new node's configuration file. It needs an unused cluster id, and `groups` as in the backup.
+    #[arg(long, value_name = "FILE")]
+    pub(super) config: PathBuf,
+    /// Restore the backup with this number [default: the newest].
+    #[arg(long, value_name = "NUMBER")]
+    backup: Option<u64>,
+    /// Give each group this many voters [default: all nodes of the configuration].
+    #[arg(long, value_name = "N")]
+    replicas: Option<usize>,
+    /// Print JSON instead of text.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
+    let mut options = RestoreOptions::default();
+    (options.backup, options.replicas) = (args.backup, args.replicas);
+    options.system_entry = Some(logdrive_catalog::Command::Restored.encode());
+    let (settings, mut progress) = (&config.engine, Progress::start());
+    let restored =
+        restore(settings, &args.dir, &options, &mut |done, total| progress.show("read", done, total));
+    let restored = restored.map_err(|error| match error {
+        RestoreError::Archive(error) => backups::failure(error),
+        RestoreError::Node(error) => start_failure(&config.program, &error),
+        RestoreError::Write { .. } => Failure::with_help(Exit::Failed, error.to_string(), ""),
+        _ => Failure::with_help(Exit::Refused, error.to_string(), ""),
+    })?;
+    let (backup, node, cluster) = (&restored.backup, settings.node, settings.cluster);
+    if args.json {
+        say(format_args!(
+            "{:#}",
+            json!({
+                "backup": backups::to_json(backup),
+                "cluster": cluster,
+                "node": node.0,
+                "groups": restored.groups,
+                "bytes": restored.bytes,
+                "was_done": restored.was_done,
+            })
+        ));
+        return Ok(Exit::Done);
+    }
+    let source = match args.dir.is_file() {
+        true => args.dir.display().to_string(),
+        false => format!(
+            "backup {} of cluster {}, taken {}",
+            backup.number,
+            backup.cluster,
+            backups::utc(backup.unix_ms)
+        ),
+    };
+    if let Some(lacks) = backup.lacks.as_deref().map(printable) {
+        let product = &config.program.product;
+        let (parts, flag) =
+            (if product.is_redis() { "slots" } else { "groups" }, product.keyspace.empty_lost_flag());
+        say(format_args!(
+            "the backup lacks {lacks}\nif {parts} are down once the nodes run, `logdrive recover {flag}` serves them, without their keys"
+        ));
+    }
+    say(format_args!(
+        "node {node} of cluster {cluster} {} restored from {source}: {}, {}\n\
+         before it serves, it writes new snapshots of about that size, so keep that much free besides the reserve\n\
+         restore the other nodes from the same backup, and start this one with `{} serve --config {}`",
+        if restored.was_done { "was already" } else { "is" },
+        count(restored.groups, "group"),
+        Bytes(restored.bytes),
+        config.program.name(),
+        args.config.display(),
+    ));
+    Ok(Exit::Done)
+}

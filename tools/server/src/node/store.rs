@@ -1,0 +1,142 @@
+//! Chooses between memory and disk, and looks after the space of a store on disk.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Weak;
+use std::time::Duration;
+
+use logdrive::api::DiskResult;
+use logdrive_store::KvStore;
+
+use crate::base::failure::{Exit, Failure};
+use crate::base::units::Bytes;
+use crate::config::{NodeConfig, StoreEngine};
+
+/// On the log's file system, the store leaves the log's budget free, up to this. The log of a node on disk is cut as it is written.
+const LOG_BYTES_MAX: u64 = 1 << 30;
+/// With the room for snapshots, it leaves no more than the file system divided by this.
+const SHARED_DIVISOR: u64 = 4;
+
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What a store on disk can tell its node beyond [`DiskMachine`](logdrive::api::DiskMachine). Any thread calls these, from the end
+/// of the start until the shutdown.
+pub trait StoreHooks: Send + Sync + 'static {
+    /// How much more data fits. Splits, moves and snapshots that need more are refused. The cores ask often, so it must be quick.
+    fn room_bytes(&self) -> u64 {
+        u64::MAX
+    }
+
+    /// Returns the space of deleted data to the file system, using at most `free_bytes` meanwhile. It is called every ten seconds, and may
+    /// block for long. Returns whether it freed any.
+    fn reclaim(&self, _free_bytes: u64) -> DiskResult<bool> {
+        Ok(false)
+    }
+
+    /// For the metric `store_written_bytes_total`.
+    fn written_bytes(&self) -> u64 {
+        0
+    }
+
+    /// The damaged files that it has found, for the metric `store_damaged_files_total` and for `logdrive doctor`.
+    fn damage_count(&self) -> u64 {
+        0
+    }
+}
+
+impl StoreHooks for KvStore {
+    fn room_bytes(&self) -> u64 {
+        KvStore::room_bytes(self)
+    }
+
+    fn reclaim(&self, free_bytes: u64) -> DiskResult<bool> {
+        KvStore::reclaim(self, free_bytes)
+    }
+
+    fn written_bytes(&self) -> u64 {
+        KvStore::written_bytes(self)
+    }
+
+    fn damage_count(&self) -> u64 {
+        KvStore::damage_count(self)
+    }
+}
+
+/// Refuses settings that cannot work with this directory or memory limit.
+pub(super) fn check(config: &NodeConfig) -> Result<(), Failure> {
+    let (options, limit) = (&config.store.options, config.resources.memory_bytes_max);
+    match config.store.engine {
+        StoreEngine::Memory if options.dir.exists() && config.program.store.is_some() => {
+            Err(Failure::with_help(
+                Exit::Directory,
+                format!(
+                    "this node keeps its state on disk, in {}, but {} keeps it in memory",
+                    options.dir.display(),
+                    config.program.name()
+                ),
+                "run the program that has created the store; to return to memory, replace the node",
+            ))
+        }
+        StoreEngine::Memory if options.dir.exists() => Err(Failure::with_help(
+            Exit::Directory,
+            format!(
+                "this node keeps its keys on disk, in {}, but `store.engine` is \"memory\"",
+                options.dir.display()
+            ),
+            "set `engine = \"disk\"` under [store], or pass `--store disk` to `logdrive dev`; to return to memory, replace the node",
+        )),
+        StoreEngine::Disk if (1..=options.memory_bytes).contains(&limit) => Err(Failure::with_help(
+            Exit::Refused,
+            format!(
+                "`store.memory_bytes` is {}, but the node refuses writes once it uses {}",
+                Bytes(options.memory_bytes),
+                Bytes(limit)
+            ),
+            "lower `memory_bytes` under [store], or raise `memory_bytes_max` under [clients]",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// The settings of a store on disk.
+pub fn options(config: &NodeConfig) -> logdrive_store::Options {
+    let mut options = config.store.options.clone();
+    options.shared_bytes = shared_bytes(config);
+    options
+}
+
+/// Gives space back on a thread that ends with the store.
+pub(super) fn keep_reclaiming(config: &NodeConfig, weak: Weak<dyn StoreHooks>) -> Result<(), Failure> {
+    let dir = config.store.options.dir.clone();
+    let reclaim = move || {
+        while let Some(store) = weak.upgrade() {
+            if let Err(error) = store.reclaim(space(&dir).map_or(0, |(free, _)| free)) {
+                tracing::debug!(%error, "cannot reclaim space now");
+            }
+            drop(store);
+            std::thread::sleep(RECLAIM_INTERVAL);
+        }
+    };
+    let thread = std::thread::Builder::new().name("store-reclaim".to_owned()).spawn(reclaim);
+    thread.map(drop).map_err(|error| Failure::io("the thread store-reclaim", &error))
+}
+
+/// What the log and the snapshot files need to stay writable, if they are on the store's file system.
+fn shared_bytes(config: &NodeConfig) -> u64 {
+    let (dir, core) = (&config.store.options.dir, &config.engine.core);
+    // Neither directory need exist yet.
+    let device = |path: &Path| path.ancestors().find_map(|path| path.metadata().ok()).map(|file| file.dev());
+    if device(dir) != dir.parent().and_then(device) {
+        return 0;
+    }
+    let total = dir.ancestors().find_map(space).map_or(0, |(_, total)| total);
+    let log = core.wal.budget_bytes.saturating_mul(config.engine.cores.into());
+    let for_snapshots = core.snapshots.files.space_reserve_bytes.min(core.wal.budget_bytes);
+    (log.min(LOG_BYTES_MAX) + for_snapshots).min(total / SHARED_DIVISOR)
+}
+
+/// The free and the total bytes of a directory's file system.
+fn space(dir: &Path) -> Option<(u64, u64)> {
+    let space = rustix::fs::statvfs(dir).ok()?;
+    Some((space.f_bavail.saturating_mul(space.f_frsize), space.f_blocks.saturating_mul(space.f_frsize)))
+}

@@ -1,0 +1,117 @@
+//! The `clients` address of a node that is not the Redis server.
+//!
+//! Each core accepts its own connections. After any TLS handshake, the first bytes say what a client speaks: logdrive's frames go to
+//! `requests`, and anything else is RESP, for the admin `commands`.
+
+mod commands;
+
+use std::future::poll_fn;
+use std::io;
+use std::net::TcpListener;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_lite::future::{or, yield_now};
+use logdrive::runtime::{CoreClient, Service};
+use logdrive::wire::{HandshakeError, handshake_len};
+use logdrive_catalog::CatalogService;
+use logdrive_shard::Moment;
+
+use crate::config::NodeConfig;
+use crate::connection::{Connection, Memory, Shared, Table};
+use crate::counters::Counters;
+use crate::limits::{FrontDoorError, TICK};
+use crate::net::listen::{self, ACCEPT_PAUSE, ACCEPTS_PER_POLL};
+use crate::observer::{ClientMeter, Observer};
+use crate::requests;
+use crate::security::Security;
+
+/// The time between two reviews of all connections.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
+/// During shutdown, connections get this long to finish their requests.
+const DRAIN: Duration = Duration::from_secs(1);
+/// The length of the magic that begins a handshake of logdrive's frames.
+const MAGIC_BYTES: usize = 4;
+
+/// Binds the address, and returns the service for each core.
+pub(crate) fn service(
+    config: &NodeConfig,
+    security: Arc<Security>,
+    observer: Arc<dyn Observer>,
+    catalog: CatalogService,
+) -> Result<Box<Service>, FrontDoorError> {
+    let cores = config.engine.cores;
+    let listeners = Mutex::new(listen::share(listen::listen_with_retry(config.frontend.listen)?, cores)?);
+    let shared = Arc::new(Shared {
+        product: config.program.product.clone(),
+        limits: config.frontend.limits.clone(),
+        files_reserved: config.resources.files_reserved,
+        memory: Memory::new(config.resources.memory_bytes_max),
+        counters: (0..cores).map(|_| Counters::default()).collect(),
+        security,
+        observer,
+        catalog,
+    });
+    shared.observer.attach(ClientMeter::new(&shared.counters, &shared.security, None));
+    Ok(Box::new(move |client| {
+        let listener = listeners.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        Box::pin(run(client, shared.clone(), listener.expect("there is a listener for each core")))
+    }))
+}
+
+async fn run(client: CoreClient, shared: Arc<Shared>, listener: TcpListener) {
+    let table = Table::new(client.clone(), shared.clone());
+    let review = async {
+        loop {
+            client.sleep_coarse(REVIEW_INTERVAL).await;
+            table.tick();
+            shared.security.counters.plain_peer_links.store(client.plain_links(), Ordering::Relaxed);
+        }
+    };
+    or(client.stopping(), or(review, accept(&client, &shared, &table, listener))).await;
+    // Leadership has moved, so the remaining requests are soon answered.
+    table.end_inputs();
+    let end = Moment(client.now_nanos()).after(DRAIN);
+    while !table.is_empty() && Moment(client.now_nanos()) < end {
+        client.sleep(TICK).await;
+    }
+    table.close_all();
+}
+
+async fn accept(client: &CoreClient, shared: &Shared, table: &Rc<Table>, listener: TcpListener) {
+    let listener = client.socket(listener);
+    for round in 1_u64.. {
+        if round.is_multiple_of(ACCEPTS_PER_POLL) {
+            yield_now().await;
+        }
+        match poll_fn(|context| listener.poll_accept(context)).await.map(|socket| table.admit(socket)) {
+            // An error ends the connection, and concerns nobody else.
+            Ok(Some(connection)) => client.spawn(async move { _ = serve(connection).await }),
+            Ok(None) => {}
+            Err(error) => {
+                shared.security.on_accept_failed(Moment(client.now_nanos()), &error);
+                client.sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+async fn serve(connection: Rc<Connection>) -> io::Result<()> {
+    let mut received = connection.establish().await?;
+    while received.len() < MAGIC_BYTES {
+        let mut more = [0; MAGIC_BYTES];
+        match connection.read(&mut more).await? {
+            0 => return Ok(()),
+            count => received.extend_from_slice(&more[..count]),
+        }
+    }
+    if matches!(handshake_len(&received[..MAGIC_BYTES]), Err(HandshakeError::Magic { .. })) {
+        return commands::serve(&connection, received).await;
+    }
+    if connection.check_place(None).is_ok() {
+        requests::serve(connection.client().clone(), connection, received).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,218 @@
+//! The builder, and the command line of a program that uses it.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use clap::{CommandFactory, FromArgMatches, Parser};
+use logdrive::api::{DiskMachine, StateMachine};
+use logdrive::core::CoreId;
+use logdrive::runtime::{CoreClient, Engine, Service, StartOptions};
+use logdrive_catalog::{CatalogService, WithCatalog};
+
+use crate::base::failure::{self, EXIT_CODES, Error, Exit, Failure};
+use crate::base::output;
+use crate::base::product::{Keyspace, Product};
+use crate::config::{NodeConfig, Program, StoreEngine};
+use crate::node::failures::{frontend_failure, start_failure};
+use crate::node::running::Node;
+use crate::node::store::{self, StoreHooks};
+use crate::node::{self, Launch, Launched};
+use crate::port;
+
+type AnyError = Box<dyn std::error::Error + Send + Sync>;
+/// It is made where the machine's type is known, so the engine's generic code is compiled and optimised in the program's own crate.
+type StartEngine = Box<dyn FnOnce(&NodeConfig, StartOptions) -> Result<Launched, Failure> + Send>;
+type MakeService = Box<dyn FnOnce(CatalogService) -> Box<Service> + Send>;
+type OnStart = Box<dyn FnOnce(&Node) -> Result<(), AnyError> + Send>;
+
+/// A program's node, before it runs.
+///
+/// The machine has [key ranges](logdrive::api::KeyRange) unless [`Server::plain_groups`] is called. Group 1 then starts with all keys,
+/// and ranges split, merge and move by themselves, as `[ranges]` in the file says.
+#[must_use = "call `run` or `start`"]
+pub struct Server {
+    keyspace: Keyspace,
+    groups: u64,
+    store: StoreEngine,
+    start_engine: StartEngine,
+    services: Vec<MakeService>,
+    on_start: Vec<OnStart>,
+}
+
+/// Runs one node. The `logdrive` command operates the cluster.
+#[derive(Debug, Parser)]
+#[command(after_help = EXIT_CODES)]
+enum Command {
+    /// Run one node until SIGTERM or Ctrl-C.
+    Serve(node::Args),
+    /// Create a node's data directory, once: for a new cluster, or to join an existing one.
+    ///
+    /// Never run it for a node that has lost its data, unless that node has a new number and you pass --join.
+    Init(node::init::Args),
+    /// Create a node of a new cluster from a backup. Run it on each node, and then `serve`.
+    Restore(node::restore::Args),
+}
+
+impl Server {
+    /// A node whose state is in memory. `machine` is called on each core, as in [`Engine::start`].
+    pub fn with_machine<M: StateMachine>(machine: impl Fn(CoreId) -> M + Send + Sync + 'static) -> Server {
+        let start = move |config: &NodeConfig, options| {
+            let machine = move |core| WithCatalog::new(machine(core));
+            let engine = Engine::start_with_options(config.engine.clone(), machine, options);
+            Ok(Launched {
+                engine: engine.map_err(|error| start_failure(&config.program, &error))?,
+                store: None,
+            })
+        };
+        Server::new(StoreEngine::Memory, Box::new(start))
+    }
+
+    /// A node whose state is on disk. `open` gets the store's directory and the settings of `[store]`.
+    ///
+    /// It is called before the engine has checked and locked the data directory, so it should leave the files to
+    /// [`DiskMachine::verify`] and the calls after that.
+    pub fn with_disk_machine<M: DiskMachine>(
+        open: impl FnOnce(&Path, logdrive_store::Options) -> Result<M, AnyError> + Send + 'static,
+    ) -> Server {
+        Server::on_disk(move |dir, options| Ok((open(dir, options)?, None)))
+    }
+
+    /// As [`Server::with_disk_machine`], for a store that also tells its room and its metrics, and gives space back.
+    pub fn with_store<M: DiskMachine, H: StoreHooks>(
+        open: impl FnOnce(&Path, logdrive_store::Options) -> Result<(M, Arc<H>), AnyError> + Send + 'static,
+    ) -> Server {
+        Server::on_disk(move |dir, options| {
+            open(dir, options).map(|(machine, hooks)| (machine, Some(hooks as _)))
+        })
+    }
+
+    /// Uses numbered groups instead of key ranges: 1 to `count`, unless the file sets `groups`. They move, but never split.
+    pub fn plain_groups(self, count: u64) -> Server {
+        Server { keyspace: Keyspace::Plain, groups: count, ..self }
+    }
+
+    /// Runs a [service](Service) on every core. It should return once the node is [stopping](CoreClient::stopping).
+    pub fn service<F: Future<Output = ()> + 'static>(
+        mut self,
+        service: impl Fn(CoreClient, CatalogService) -> F + Send + Sync + 'static,
+    ) -> Server {
+        self.services
+            .push(Box::new(|catalog| Box::new(move |client| Box::pin(service(client, catalog.clone())))));
+        self
+    }
+
+    /// Calls `hook` once the node runs, to start the program's own threads. An error stops the node again.
+    pub fn on_start(mut self, hook: impl FnOnce(&Node) -> Result<(), AnyError> + Send + 'static) -> Server {
+        self.on_start.push(Box::new(hook));
+        self
+    }
+
+    /// The program's `main`: runs `init`, `serve` or `restore`, with the flags and exit codes that `logdrive` has.
+    ///
+    /// `serve` takes over the process's logging and stop signals, and any panic outside the machine aborts.
+    pub fn run(self) -> ExitCode {
+        self.run_from(std::env::args_os().collect())
+    }
+
+    /// As [`Server::run`], with this command line.
+    #[doc(hidden)]
+    pub fn run_from(self, arguments: Vec<OsString>) -> ExitCode {
+        failure::install_printer();
+        let program = self.program(arguments.first());
+        let matches = Command::command().name(&*program.name().to_owned().leak()).get_matches_from(arguments);
+        let command = Command::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        logdrive::runtime::abort_on_panics();
+        let result = match command {
+            Command::Serve(args) => {
+                let (launch, on_start) = self.into_parts();
+                node::serve(&program, &args, launch, on_start)
+            }
+            Command::Init(args) => node::init(&program, &args),
+            Command::Restore(args) => node::restore(&program, &args),
+        };
+        ExitCode::from(result.inspect_err(output::report).unwrap_or_else(|failure| failure.exit))
+    }
+
+    /// Creates the data directory of a founder of a new cluster, as the command `init` does.
+    pub fn init(&self, config: impl AsRef<Path>) -> Result<(), Error> {
+        let args = node::init::Args { config: config.as_ref().to_owned(), join: false };
+        Ok(node::init(&self.program(std::env::args_os().next().as_ref()), &args).map(drop)?)
+    }
+
+    /// Starts the node of a configuration file, whose directory `init` or `restore` has created.
+    ///
+    /// The program keeps its own `tracing` subscriber, panic hook and signals. A failure of the log still ends the process.
+    pub fn start(self, config: impl AsRef<Path>) -> Result<Node, Error> {
+        let program = self.program(std::env::args_os().next().as_ref());
+        let (launch, on_start) = self.into_parts();
+        Ok(node::start(&program, config.as_ref(), launch, on_start)?)
+    }
+
+    fn new(store: StoreEngine, start_engine: StartEngine) -> Server {
+        let (services, on_start) = (Vec::new(), Vec::new());
+        Server { keyspace: Keyspace::Ranges, groups: 1, store, start_engine, services, on_start }
+    }
+
+    fn on_disk<M: DiskMachine>(
+        open: impl FnOnce(&Path, logdrive_store::Options) -> Result<(M, Option<Arc<dyn StoreHooks>>), AnyError>
+        + Send
+        + 'static,
+    ) -> Server {
+        let start = move |config: &NodeConfig, options| {
+            let dir = &config.store.options.dir;
+            let (machine, store) = open(dir, store::options(config)).map_err(|error| {
+                Failure::with_help(Exit::Directory, format!("{}: {error}", dir.display()), "")
+            })?;
+            let engine =
+                Engine::start_on_disk_with_options(config.engine.clone(), WithCatalog::new(machine), options);
+            Ok(Launched { engine: engine.map_err(|error| start_failure(&config.program, &error))?, store })
+        };
+        Server::new(StoreEngine::Disk, Box::new(start))
+    }
+
+    /// `path` is the first word of the command line.
+    fn program(&self, path: Option<&OsString>) -> Program {
+        let name = path.and_then(|path| Path::new(path).file_name()).map(|name| name.to_string_lossy());
+        Program {
+            product: Product {
+                program: name.unwrap_or("PROGRAM".into()).into_owned(),
+                keyspace: self.keyspace,
+            },
+            commit: "unknown",
+            groups: self.groups,
+            store: Some(self.store),
+            is_guessed: false,
+        }
+    }
+
+    #[allow(clippy::type_complexity, reason = "the two closures that a start takes")]
+    fn into_parts(
+        self,
+    ) -> (impl FnOnce(Launch<'_>) -> Result<Launched, Failure>, impl FnOnce(&Node) -> Result<(), Failure>)
+    {
+        let Server { start_engine, services, on_start, .. } = self;
+        let launch = move |Launch { config, security, observer, catalog, mut options }: Launch<'_>| {
+            // The address comes first: a second process for this node then never opens its store.
+            let port = port::service(config, security, observer, catalog.clone());
+            options.services.push(node::opted_out(port.map_err(|error| frontend_failure(&error))?));
+            options.services.extend(services.into_iter().map(|make| make(catalog.clone())));
+            start_engine(config, options)
+        };
+        let on_start = move |node: &Node| {
+            let result = on_start.into_iter().try_for_each(|hook| hook(node));
+            result.map_err(|error| Failure::with_help(Exit::Failed, error.to_string(), ""))
+        };
+        (launch, on_start)
+    }
+}
+
+impl std::fmt::Debug for Server {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Server")
+            .field("keyspace", &self.keyspace)
+            .field("store", &self.store)
+            .finish_non_exhaustive()
+    }
+}
