@@ -74,6 +74,8 @@ impl DiskMachine for CountingStore {
         accepts_split(group: &KvGroup, argument: &[u8]) -> bool;
         fork(parent: &KvGroup, child: &mut KvGroup, argument: &[u8]) -> DiskResult<()>;
         split(parent: &mut KvGroup, child: GroupId, argument: &[u8]) -> DiskResult<()>;
+        forks_in_place() -> bool;
+        refound(group: &mut KvGroup) -> DiskResult<()>;
         entry_moved(group: &KvGroup, payload: &[u8]) -> Option<GroupId>;
         query_moved(group: &KvGroup, request: &[u8]) -> Option<GroupId>;
         supports_merges() -> bool;

@@ -253,6 +253,17 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn split(&self, _parent: &mut Self::Group, _child: GroupId, _argument: &[u8]) -> DiskResult<()> {
         Err("this state machine cannot split".into())
     }
+    /// Whether `fork` hands the parent's data over instead of copying it. It must then only stage. `split` follows at once, and one
+    /// `commit` takes both groups. Runs on a core.
+    #[doc(hidden)]
+    fn forks_in_place(&self) -> bool {
+        false
+    }
+    /// Stages that the group was recovered by force or restored, and so may have lost acknowledged entries. It is applied like an entry.
+    #[doc(hidden)]
+    fn refound(&self, _group: &mut Self::Group) -> DiskResult<()> {
+        Ok(())
+    }
     /// See [`StateMachine::entry_moved`](super::StateMachine::entry_moved).
     fn entry_moved(&self, _group: &Self::Group, _payload: &[u8]) -> Option<GroupId> {
         None

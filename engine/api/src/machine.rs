@@ -28,6 +28,8 @@ pub struct Replies {
     work_bytes: u64,
     /// The position of the first entry of each run with one term.
     terms: Vec<(usize, Term)>,
+    /// The positions of the entries that have changed nothing, ascending.
+    without_effect: Vec<usize>,
 }
 
 impl Replies {
@@ -41,6 +43,19 @@ impl Replies {
     pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.bytes);
         self.ends.push(self.bytes.len());
+    }
+
+    /// Says that the entry of the last reply has changed nothing, so that change feeds leave it out. Only for a machine on disk.
+    #[doc(hidden)]
+    pub fn mark_without_effect(&mut self) {
+        self.without_effect.extend(self.ends.len().checked_sub(1));
+    }
+
+    /// False if entry `n` was [marked](Replies::mark_without_effect).
+    #[doc(hidden)]
+    #[inline]
+    pub fn has_effect(&self, n: usize) -> bool {
+        self.without_effect.binary_search(&n).is_err()
     }
 
     /// The term of the entry that gets the next reply. Like its index, it is the same on every replica.
@@ -119,6 +134,7 @@ impl Replies {
         clear_replies(&mut self.bytes);
         self.ends.clear();
         self.terms.clear();
+        self.without_effect.clear();
         self.work_bytes = 0;
     }
 }

@@ -174,6 +174,14 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         self.inner.split(&mut parent.inner, child, argument)
     }
 
+    fn forks_in_place(&self) -> bool {
+        self.inner.forks_in_place()
+    }
+
+    fn refound(&self, group: &mut Self::Group) -> DiskResult<()> {
+        if group.catalog.is_some() { Ok(()) } else { self.inner.refound(&mut group.inner) }
+    }
+
     fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
         self.inner.records(prefix)
     }

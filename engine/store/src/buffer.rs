@@ -9,7 +9,6 @@
 //!
 //! Reads and commits lock only the shards of their groups. Locks are taken in the order of the fields of [`Shared`].
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -26,6 +25,7 @@ use crate::error::failed;
 use crate::keys::RECORDS;
 use crate::lock::lock;
 use crate::lost::Groups;
+use crate::options::ORDERED_FORMAT;
 use crate::outlines::Outlines;
 use crate::runs::{self, Run, Runs};
 use crate::shards::{self, Shards};
@@ -40,6 +40,8 @@ const SEARCHED_ROWS_MAX: usize = 128;
 pub(crate) struct BufferedTree {
     pub(crate) groups: Groups,
     pub(crate) outlines: Outlines,
+    /// Whether groups own their rows through extents.
+    pub(crate) has_extents: bool,
     recovering: Mutex<()>,
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -51,6 +53,14 @@ pub(crate) struct Commit<'a> {
     pub(crate) rows: &'a [RecordWrite],
     /// Their keys lack the tag.
     pub(crate) records: &'a [RecordWrite],
+    /// Groups among which rows change their owner. The commit fails if one is lost.
+    pub(crate) handover: &'a [GroupId],
+}
+
+impl Commit<'_> {
+    fn of(rows: &[RecordWrite]) -> Commit<'_> {
+        Commit { rows, records: &[], handover: &[] }
+    }
 }
 
 struct Shared {
@@ -109,7 +119,15 @@ impl BufferedTree {
             .name("store-writer".to_owned())
             .spawn(move || for_thread.write_full_batches())
             .map_err(failed("open", &options.dir))?;
-        Ok(BufferedTree { groups, outlines, recovering: Mutex::default(), shared, thread: Some(thread) })
+        let has_extents = options.format == ORDERED_FORMAT;
+        Ok(BufferedTree {
+            groups,
+            outlines,
+            has_extents,
+            recovering: Mutex::default(),
+            shared,
+            thread: Some(thread),
+        })
     }
 
     pub(crate) fn tree(&self) -> &Tree {
@@ -143,14 +161,21 @@ impl BufferedTree {
 
     /// Adds a commit to the open batch, whatever the free space and the damage.
     pub(crate) fn commit(&self, rows: Vec<RecordWrite>) -> Result<(), StoreError> {
-        self.commit_without(Commit { rows: &rows, records: &[] }, |_| false)
+        self.commit_without(Commit::of(&rows), |_| false)
     }
 
-    /// From now on, commits leave out the rows of these groups. Failing a commit would fail the other groups in it.
-    pub(crate) fn mark_lost(&self, groups: &BTreeSet<GroupId>) {
-        // No commit may keep only some rows of a group, or add one after its mark.
+    /// Runs `work` while no commit does. It may read, but not write or flush.
+    pub(crate) fn between_commits<T>(&self, work: impl FnOnce() -> T) -> T {
         let _alone = self.shared.committing.write();
-        self.groups.mark_lost(groups);
+        work()
+    }
+
+    /// The value of a row, even if its group is lost.
+    #[inline]
+    pub(crate) fn get_unchecked(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        let hashed = HashedKey::new(key);
+        let buffered = self.shared.shards.read(shards::of_key(key)).get(hashed);
+        buffered.map_or_else(|| self.tree().get_hashed(hashed), Ok)
     }
 
     fn commit_without(&self, commit: Commit<'_>, is_lost: impl Fn(&[u8]) -> bool) -> Result<(), StoreError> {
@@ -161,6 +186,9 @@ impl BufferedTree {
             drop(shared.wait_while(|_| is_full())?);
         }
         let committing = shared.committing.read();
+        if commit.handover.iter().any(|group| self.groups.has_lost(*group)) {
+            return Err(self.tree().lost());
+        }
         let (mut added, mut record_key) =
             (usize::from(!commit.rows.is_empty() || !commit.records.is_empty()), Vec::new());
         let mut put = |key: &[u8], value: Option<&[u8]>| {
@@ -342,9 +370,7 @@ impl Shard {
 
 impl Rows for BufferedTree {
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
-        let hashed = HashedKey::new(key);
-        let buffered = self.shared.shards.lock(shards::of_key(key)).get(hashed);
-        let value = buffered.map_or_else(|| self.tree().get_hashed(hashed), Ok)?;
+        let value = self.get_unchecked(key)?;
         if self.groups.is_lost(key) { Err(self.tree().lost().into()) } else { Ok(value) }
     }
 
@@ -367,11 +393,11 @@ impl Rows for BufferedTree {
     }
 
     fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {
-        Ok(self.admit(Commit { rows: &rows, records: &[] }, false)?)
+        Ok(self.admit(Commit::of(&rows), false)?)
     }
 
     fn write_loaded(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {
-        Ok(self.admit(Commit { rows: &rows, records: &[] }, true)?)
+        Ok(self.admit(Commit::of(&rows), true)?)
     }
 
     fn hash(&self, key: &[u8]) -> [u8; 32] {

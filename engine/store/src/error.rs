@@ -8,6 +8,8 @@ use std::{fmt, io};
 use logdrive::api::DiskFault;
 use rustix::io::Errno;
 
+use crate::options::{KEY_VALUE_FORMAT, ORDERED_FORMAT};
+
 /// A failure of the store. Its [source](Error::source) is the [`DiskFault`] that it amounts to, if any.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -104,6 +106,16 @@ impl fmt::Display for StoreError {
             StoreError::Access { doing, dir, cause } => {
                 write!(f, "cannot {doing} the store in {}: {}", dir.display(), explain(doing, cause))
             }
+            StoreError::Format { dir, found: KEY_VALUE_FORMAT, known: ORDERED_FORMAT } => write!(
+                f,
+                "the store in {} holds the keys of a Redis node, not ordered rows; give this program a directory of its own",
+                dir.display()
+            ),
+            StoreError::Format { dir, found: ORDERED_FORMAT, known: KEY_VALUE_FORMAT } => write!(
+                f,
+                "the store in {} holds ordered rows, not the keys of a Redis node; run the program that wrote it",
+                dir.display()
+            ),
             StoreError::Format { dir, found, known } => write!(
                 f,
                 "the store in {} has format {found}, but this build reads format {known}; run the build that wrote it",

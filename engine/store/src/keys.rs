@@ -1,5 +1,6 @@
 //! What the store reads from a row's key: its kind and its group.
 
+use logdrive_rows::layout;
 use logdrive_shard::GroupId;
 
 // The first byte of each kind of row.
@@ -7,6 +8,9 @@ pub(crate) const SUMMARIES: u8 = 1;
 pub(crate) const DATA: u8 = 2;
 pub(crate) const RECORDS: u8 = 3;
 pub(crate) const LOST: u8 = 4;
+/// Only in an ordered store. These rows have a space in place of a group, and the group's one row of `DATA` says which are its own.
+pub(crate) const SPACES: u8 = layout::SPACES;
+const _: () = assert!(layout::SUMMARIES == SUMMARIES && layout::EXTENTS == DATA && SPACES > LOST);
 /// The tag and the core in front of the group in a record's key.
 pub(crate) const RECORD_PREFIX_BYTES: usize = 3;
 

@@ -1,11 +1,15 @@
-//! The key-value state machine on disk, on [fjall](https://docs.rs/fjall).
+//! State machines on disk, on [fjall](https://docs.rs/fjall).
 //!
 //! [`KvStore`] is a [`DiskMachine`](logdrive::api::DiskMachine) with the commands, replies, digests and snapshots of
 //! [`KvMachine`](logdrive::kv::KvMachine), so the two can replicate the same groups. Pass it to `Engine::start_on_disk`.
 //!
+//! [`OrderedStore`] runs your own [`Machine`](logdrive_rows::Machine) on the same tree.
+//!
 //! | module | job |
 //! |---|---|
 //! | `machine` | the engine's contract, in terms of `logdrive::kv::stored` |
+//! | `ordered` | the tree as the store of `logdrive-rows` |
+//! | `backend` | what the two share: opening the tree, the engine's records, and reclaiming space |
 //! | `cache` | one memory limit for the decoded collections of all groups |
 //! | `outlines` | lets a write replace a string without reading it |
 //! | `buffer` | merges many small commits into one batch, which a thread writes |
@@ -16,6 +20,7 @@
 //!
 //! `FORMAT.md` describes the rows. Deliberately absent: a sync per write, because the Raft log is the durable copy.
 
+mod backend;
 mod batch;
 mod buffer;
 mod cache;
@@ -25,6 +30,7 @@ mod lock;
 mod lost;
 mod machine;
 mod options;
+mod ordered;
 mod outlines;
 mod repair;
 mod runs;
@@ -36,4 +42,5 @@ pub use cache::KvGroup;
 pub use error::StoreError;
 pub use machine::KvStore;
 pub use options::Options;
+pub use ordered::{OrderedStore, RowStore};
 pub use tree::Tree;

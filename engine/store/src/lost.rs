@@ -49,6 +49,12 @@ impl Groups {
             && group_of(key).is_some_and(|group| lock(&self.lost).contains(&group))
     }
 
+    /// Like [`Groups::is_lost`], for rows that do not name their group.
+    pub(crate) fn has_lost(&self, group: GroupId) -> bool {
+        self.any_lost.load(Ordering::Acquire) && lock(&self.lost).contains(&group)
+    }
+
+    /// From now on, commits leave out the rows of these groups. Failing a commit would fail the other groups in it.
     pub(crate) fn mark_lost(&self, groups: &BTreeSet<GroupId>) {
         let mut lost = lock(&self.lost);
         lost.extend(groups);
@@ -65,8 +71,8 @@ impl Groups {
 }
 
 impl Hole {
-    /// Whether rows of a group may be among the unreadable ones.
-    pub(crate) fn touches(&self, group: GroupId) -> bool {
+    /// Whether rows that name a group may be among the unreadable ones.
+    pub(crate) fn names(&self, group: GroupId) -> bool {
         let has_prefix = |prefix: &[u8]| {
             self.last[..] >= *prefix && (self.first[..] <= *prefix || self.first.starts_with(prefix))
         };

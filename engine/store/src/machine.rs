@@ -1,7 +1,5 @@
 //! The engine's contract for machines on disk.
 
-use std::sync::{Mutex, OnceLock};
-
 use logdrive::api::{
     ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, Shortage, SnapshotStream,
 };
@@ -10,27 +8,15 @@ use logdrive::kv::slots::Split;
 use logdrive::kv::stored::StoredGroup;
 use logdrive_shard::GroupId;
 
+use crate::backend::Backend;
 use crate::buffer::{BufferedTree, Commit};
 use crate::cache::{CollectionCache, KvGroup};
-use crate::keys::RECORDS;
-use crate::lock::lock;
-use crate::{Options, StoreError, Tree};
+use crate::{Options, StoreError};
 
 /// The keys of all groups of a node, on disk.
 pub struct KvStore {
-    options: Options,
-    tree: OnceLock<Result<BufferedTree, StoreError>>,
+    backend: Backend,
     cache: CollectionCache,
-    reclaiming: Mutex<Reclaiming>,
-}
-
-/// What [`KvStore::reclaim`] remembers between calls.
-#[derive(Default)]
-struct Reclaiming {
-    /// The size of the tree at the previous call.
-    tree_bytes: u64,
-    /// How far the last compaction stayed above the estimate. Another one would not free that either.
-    excess_bytes: u64,
 }
 
 impl KvStore {
@@ -39,9 +25,7 @@ impl KvStore {
     pub fn new(options: Options) -> KvStore {
         KvStore {
             cache: CollectionCache::new(options.collection_cache_bytes()),
-            tree: OnceLock::new(),
-            reclaiming: Mutex::default(),
-            options,
+            backend: Backend::new(options),
         }
     }
 
@@ -62,47 +46,27 @@ impl KvStore {
     /// It acts only if little was written since the last call and at least half of the store is dead. It works a few files at a time,
     /// and uses at most `free_bytes` meanwhile.
     pub fn reclaim(&self, free_bytes: u64) -> DiskResult<bool> {
-        let Some(rows) = self.opened() else { return Ok(false) };
-        let (mut state, little) = (lock(&self.reclaiming), self.options.buffer_bytes() as u64);
-        let bytes = rows.tree().bytes();
-        if std::mem::replace(&mut state.tree_bytes, bytes).abs_diff(bytes) > little
-            || bytes < self.options.memtable_bytes()
-        {
-            return Ok(false);
-        }
-        let Some(live) = StoredGroup::total_bytes(rows)? else { return Ok(false) };
-        if 2 * (live + state.excess_bytes) > bytes || free_bytes == 0 {
-            return Ok(false);
-        }
-        rows.flush()?;
-        let Some(has_freed) = rows.tree().reclaim(free_bytes)? else { return Ok(false) };
-        state.excess_bytes = rows.tree().bytes().saturating_sub(live);
-        Ok(has_freed)
+        self.backend.reclaim(free_bytes, |rows| StoredGroup::total_bytes(rows))
     }
 
     /// How much more data fits before the store reaches its reserve.
     pub fn room_bytes(&self) -> u64 {
-        self.opened().map_or(u64::MAX, |rows| rows.tree().space().room())
+        self.backend.room_bytes()
     }
 
     /// How many damaged files the store has found since it was opened.
     pub fn damage_count(&self) -> u64 {
-        self.opened().map_or(0, |rows| rows.tree().damage_count())
+        self.backend.damage_count()
     }
 
     /// The bytes that the store has written since it was opened: its journal, and the tables of flushes and compactions. A table counts
     /// once it is complete.
     pub fn written_bytes(&self) -> u64 {
-        self.opened().map_or(0, |rows| rows.tree().written_bytes())
-    }
-
-    /// The tree, without waiting for it to open.
-    fn opened(&self) -> Option<&BufferedTree> {
-        self.tree.get()?.as_ref().ok()
+        self.backend.written_bytes()
     }
 
     fn rows(&self) -> Result<&BufferedTree, StoreError> {
-        self.tree.get_or_init(|| BufferedTree::open(&self.options)).as_ref().map_err(Clone::clone)
+        self.backend.rows()
     }
 }
 
@@ -110,25 +74,7 @@ impl DiskMachine for KvStore {
     type Group = KvGroup;
 
     fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
-        let start = [&[RECORDS], prefix].concat();
-        let mut end = start.clone();
-        while end.pop_if(|last| *last == u8::MAX).is_some() {}
-        *end.last_mut().expect("the first byte is lower") += 1;
-        let rows = self.rows()?;
-        let read = || -> DiskResult<Vec<_>> {
-            rows.flush()?;
-            // Those of a lost group may be outdated or incomplete.
-            let all = rows.tree().range(start.clone()..end.clone());
-            let valid = all.filter(|row| !row.as_ref().is_ok_and(|(key, _)| rows.groups.is_lost(key)));
-            valid.map(|row| row.map(|(key, value)| (key[1..].to_vec(), value))).collect()
-        };
-        match read() {
-            // Only a start asks for a whole core.
-            Err(_) if prefix.len() <= size_of::<u16>() => {
-                rows.drop_damaged_records().map_err(Into::into).and_then(|()| read())
-            }
-            records => records,
-        }
+        self.backend.records(prefix)
     }
 
     fn open(&self, group: GroupId) -> DiskResult<KvGroup> {
@@ -156,7 +102,7 @@ impl DiskMachine for KvStore {
         let mut rows = Vec::with_capacity(2 * groups.len());
         groups.iter().for_each(|handle| handle.lock().group.take_staged(&mut rows));
         let is_loading = matches!(groups, [handle] if handle.lock().group.is_loading());
-        Ok(self.rows()?.admit(Commit { rows: &rows, records }, is_loading)?)
+        Ok(self.rows()?.admit(Commit { rows: &rows, records, handover: &[] }, is_loading)?)
     }
 
     fn sync(&self) -> DiskResult<()> {
@@ -189,8 +135,7 @@ impl DiskMachine for KvStore {
     }
 
     fn verify(&self, has_run: bool) -> DiskResult<()> {
-        // An open tree has passed, and its files are changing.
-        if self.opened().is_some() { Ok(()) } else { Ok(Tree::verify(&self.options, has_run)?) }
+        self.backend.verify(has_run)
     }
 
     fn recover(&self) -> DiskResult<()> {
@@ -198,7 +143,7 @@ impl DiskMachine for KvStore {
     }
 
     fn scrub(&self) -> DiskResult<Vec<GroupId>> {
-        Ok(self.rows()?.scrub(self.options.scrub_bytes_per_s))
+        self.backend.scrub()
     }
 
     fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
@@ -206,11 +151,11 @@ impl DiskMachine for KvStore {
     }
 
     fn shortage(&self) -> Option<Shortage> {
-        self.opened()?.tree().space().is_short().then_some(Shortage::Disk)
+        self.backend.shortage()
     }
 
     fn headroom_bytes(&self) -> u64 {
-        self.opened().map_or(u64::MAX, |rows| rows.tree().space().headroom())
+        self.backend.headroom_bytes()
     }
 
     fn digest(&self, group: &KvGroup) -> DiskResult<u64> {
@@ -312,7 +257,7 @@ impl DiskMachine for KvStore {
     }
 
     fn settings(&self) -> DiskSettings {
-        self.options.engine.clone()
+        self.backend.options.engine.clone()
     }
 }
 

@@ -22,7 +22,12 @@ pub struct Options {
     pub scrub_bytes_per_s: u64,
     /// How the engine drives the store.
     pub engine: DiskSettings,
+    /// The value of the format row, which says what kind of store this is.
+    pub(crate) format: u8,
 }
+
+pub(crate) const KEY_VALUE_FORMAT: u8 = 1;
+pub(crate) const ORDERED_FORMAT: u8 = 129;
 
 impl Options {
     /// The least memory that a store works with.
@@ -41,11 +46,13 @@ impl Options {
             shared_bytes: 0,
             scrub_bytes_per_s: 4 << 20,
             engine,
+            format: KEY_VALUE_FORMAT,
         }
     }
 
     pub(crate) fn block_cache_bytes(&self) -> u64 {
-        self.share(4)
+        // Ordered rows have no other cache.
+        self.share(if self.format == ORDERED_FORMAT { 2 } else { 4 })
     }
 
     pub(crate) fn outline_bytes(&self) -> usize {

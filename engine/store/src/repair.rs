@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use logdrive::api::{DiskResult, RecordWrite};
+use logdrive::kv::stored::Rows;
+use logdrive_rows::layout;
 use logdrive_shard::GroupId;
 
 use crate::StoreError;
 use crate::buffer::BufferedTree;
-use crate::keys::{DATA, LOST, RECORDS, SUMMARIES, group_of, key_of};
+use crate::keys::{DATA, LOST, RECORDS, SPACES, SUMMARIES, group_of, key_of};
 use crate::lock::lock;
 use crate::lost::named_in;
 use crate::tree::Hole;
@@ -42,7 +44,7 @@ impl BufferedTree {
         unwanted.remove(&group);
         self.tree().examine_suspects()?;
         let is_own = |hole: &Hole| self.groups_in(hole).iter().all(|other| *other == group);
-        let may_go = |hole: &Hole| hole.touches(group) && (is_replaced || is_own(hole));
+        let may_go = |hole: &Hole| self.touches(hole, group) && (is_replaced || is_own(hole));
         self.tree().repairing(|| {
             if self.tree().holes().iter().any(may_go) && self.flush().is_err() {
                 // The damage may be what has stopped the writes.
@@ -50,7 +52,7 @@ impl BufferedTree {
             }
             self.drop_holes(may_go, Some(group), is_replaced)
         })?;
-        if self.tree().holes().iter().any(|hole| hole.touches(group)) {
+        if self.has_hole(group) {
             unwanted.insert(group);
         }
         let lost = lock(&self.groups.lost).clone();
@@ -67,12 +69,32 @@ impl BufferedTree {
             let own = rows.into_iter().filter(|(key, _)| group_of(key) == Some(group));
             self.commit(own.map(|(key, _)| (key, None)).collect())?;
         }
+        if self.has_extents
+            && let Err(error) = self.delete_unclaimed(group)
+        {
+            tracing::warn!(%group, %error, "some rows of a damaged group stay in the store until the next repair");
+        }
         self.commit(vec![(key_of(SUMMARIES, group), None), (key_of(LOST, group), None)])?;
         self.sync()?;
         // The rows in the hole were not deleted one by one.
         self.outlines.clear();
         if self.groups.forget(group) {
             self.tree().delete_kept_tables()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the rows that no other group claims. The lost group's own extents may be gone, or outdated.
+    fn delete_unclaimed(&self, lost: GroupId) -> DiskResult<()> {
+        let all = vec![SPACES]..vec![SPACES + 1];
+        let (rows, extents) =
+            self.between_commits(|| (self.freeze(all.clone()), self.range(vec![DATA]..vec![DATA + 1])));
+        let (rows, extents) = (rows?, extents?.collect::<DiskResult<Vec<_>>>()?);
+        for gap in layout::unclaimed(&all, lost, &extents)? {
+            let mut rows = rows(gap);
+            while let Some(deletions) = Some(layout::next_deletions(&mut rows)?).filter(|it| !it.is_empty()) {
+                self.commit(deletions)?;
+            }
         }
         Ok(())
     }
@@ -85,7 +107,7 @@ impl BufferedTree {
             let keys = self.tree().keys_beside_holes(tag)?;
             lock(&self.groups.known).extend(keys.iter().filter_map(|key| group_of(key)));
         }
-        self.drop_holes(|hole| hole.last[..] >= [RECORDS][..], None, false)
+        self.drop_holes(|hole| hole.last[..] >= [RECORDS][..] && hole.first[..] < [SPACES][..], None, false)
     }
 
     fn drop_holes(
@@ -96,9 +118,12 @@ impl BufferedTree {
     ) -> Result<(), StoreError> {
         self.tree().drop_holes(may_go, is_replaced, |hole| {
             self.flush()?;
-            let mut groups = self.groups_in(hole);
-            groups.extend(replaced);
-            self.mark_lost(&groups);
+            // No commit may keep only some rows of a group, add one after its mark, or hand the hole to another.
+            let groups = self.between_commits(|| {
+                let groups = self.groups_in(hole).into_iter().chain(replaced).collect();
+                self.groups.mark_lost(&groups);
+                groups
+            });
             self.commit(groups.iter().flat_map(|group| self.mark_rows(*group)).collect())?;
             self.sync()?;
             Ok(groups.iter().any(|group| Some(*group) != replaced))
@@ -112,10 +137,24 @@ impl BufferedTree {
         [(key_of(LOST, group), Some(summary)), (key_of(SUMMARIES, group), Some(Vec::new()))]
     }
 
+    pub(crate) fn has_hole(&self, group: GroupId) -> bool {
+        self.tree().holes().iter().any(|hole| self.touches(hole, group))
+    }
+
+    /// Whether rows of a group may be among the unreadable ones.
+    fn touches(&self, hole: &Hole, group: GroupId) -> bool {
+        let is_in_extents = || -> DiskResult<bool> {
+            let Some(row) = self.get_unchecked(&key_of(DATA, group))? else { return Ok(false) };
+            Ok(layout::claimed_by(&row)?.iter().any(|span| span.start <= hole.last && hole.first < span.end))
+        };
+        hole.names(group)
+            || (self.has_extents && hole.last[..] >= [SPACES][..] && is_in_extents().unwrap_or(true))
+    }
+
     fn groups_in(&self, hole: &Hole) -> BTreeSet<GroupId> {
         let mut groups = lock(&self.groups.known).clone();
         groups.extend([SUMMARIES, RECORDS].into_iter().flat_map(|tag| named_in(self.tree(), tag)));
-        groups.retain(|group| hole.touches(*group));
+        groups.retain(|group| self.touches(hole, *group));
         groups
     }
 }

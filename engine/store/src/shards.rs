@@ -1,10 +1,10 @@
-//! Rows in memory are divided by their group. A group has one call at a time, so two threads rarely want the same lock.
+//! Rows in memory are divided by their group. A group has one call at a time, so two threads rarely want the same lock. Ordered
+//! rows go by their space, which many ranges may have in common. So readers share the lock.
 
 use std::ops::Range;
-use std::sync::{LazyLock, Mutex, MutexGuard};
+use std::sync::{LazyLock, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::keys::{group_of, group_prefix};
-use crate::lock::lock;
 use crate::options::processors;
 
 /// The number of shards. The first has the rows without a group.
@@ -15,18 +15,26 @@ static COUNT: LazyLock<usize> = LazyLock::new(|| 1 + (4 * processors()).clamp(8,
 #[repr(align(128))]
 pub(crate) struct Padded<T>(pub(crate) Mutex<T>);
 
+#[derive(Default)]
+#[repr(align(128))]
+struct Shard<T>(RwLock<T>);
+
 /// One value for each shard.
-pub(crate) struct Shards<T>(Box<[Padded<T>]>);
+pub(crate) struct Shards<T>(Box<[Shard<T>]>);
 
 impl<T: Default> Default for Shards<T> {
     fn default() -> Shards<T> {
-        Shards(all().map(|_| Padded::default()).collect())
+        Shards(all().map(|_| Shard::default()).collect())
     }
 }
 
 impl<T> Shards<T> {
-    pub(crate) fn lock(&self, shard: usize) -> MutexGuard<'_, T> {
-        lock(&self.0[shard].0)
+    pub(crate) fn lock(&self, shard: usize) -> RwLockWriteGuard<'_, T> {
+        self.0[shard].0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn read(&self, shard: usize) -> RwLockReadGuard<'_, T> {
+        self.0[shard].0.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -113,13 +113,13 @@ pub(crate) fn with_tables(options: &Options, value_bytes: usize) -> PathBuf {
     options.dir.join("tree/keyspaces/1/tables")
 }
 
-fn damage_value(tables: &Path, value: &[u8]) {
+pub(crate) fn damage_value(tables: &Path, value: &[u8]) {
     let places = find(tables, &value[2..18]);
     assert!(!places.is_empty());
     places.iter().for_each(|(path, at)| overwrite(path, *at, &[value[2] ^ 1]));
 }
 
-fn is_damage(error: &(dyn Error + 'static)) -> bool {
+pub(crate) fn is_damage(error: &(dyn Error + 'static)) -> bool {
     error.source().and_then(|source| source.downcast_ref()) == Some(&DiskFault::Damaged)
 }
 

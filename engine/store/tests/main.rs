@@ -8,6 +8,7 @@ mod equivalence;
 mod files;
 mod large;
 mod metadata;
+mod ordered;
 mod overwrites;
 mod pair;
 mod requests;

@@ -25,7 +25,7 @@ pub struct Rules<'a> {
 pub const RULES: Rules<'static> = Rules {
     crates: "logdrive-shard logdrive-wal logdrive-support logdrive-testkit-base logdrive-xtask
         < logdrive-api logdrive-testkit-processes
-        < logdrive-formats logdrive-kv logdrive-chaos
+        < logdrive-formats logdrive-kv logdrive-rows logdrive-chaos
         < logdrive-core logdrive-maintenance
         < logdrive
         < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-testkit

@@ -15,7 +15,6 @@ use crate::batch::Row;
 use crate::runs::Run;
 
 pub(super) const FORMAT_KEY: &[u8] = &[0];
-pub(super) const FORMAT: u8 = 1;
 /// The last row of each batch. It repeats the sequence number, which fjall's checksum leaves out, and names the previous batch. Only a
 /// later link replaces it, so the highest sequence number in the tables always covers the batches that were flushed.
 pub(super) const LINK_KEY: &[u8] = &[0, 0];

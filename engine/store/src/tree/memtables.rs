@@ -78,13 +78,13 @@ impl Memtables {
 
     /// `Some(None)` if the row was deleted.
     pub(super) fn get(&self, key: HashedKey<'_>) -> Option<Option<Vec<u8>>> {
-        let shard = self.shards.lock(shards::of_key(key.bytes));
+        let shard = self.shards.read(shards::of_key(key.bytes));
         runs::get(shard.runs(), key).map(|value| value.map(<[u8]>::to_vec))
     }
 
     /// Whether a row in a table, with this sequence number, has a later version here.
     pub(super) fn has_later(&self, key: &[u8], seqno: SeqNo) -> bool {
-        let shard = self.shards.lock(shards::of_key(key));
+        let shard = self.shards.read(shards::of_key(key));
         // A run stays for a moment after its flush.
         let later = shard.settled.iter().filter(|(settled_at, _)| *settled_at > seqno).map(|(_, run)| run);
         runs::get(later.chain(shard.recent.as_slice()), HashedKey::new(key)).is_some()
@@ -92,7 +92,7 @@ impl Memtables {
 
     /// Appends the runs of a shard to `out`, oldest first.
     pub(super) fn collect(&self, shard: usize, out: &mut Vec<Run>) {
-        out.extend(self.shards.lock(shard).runs().cloned());
+        out.extend(self.shards.read(shard).runs().cloned());
     }
 
     pub(super) fn active_bytes(&self) -> u64 {

@@ -48,7 +48,7 @@ use lsm_tree::{AbstractTree, SeqNo, SequenceNumberCounter};
 
 use self::background::Background;
 use self::damage::{Findings, Scrub};
-use self::journal::{FORMAT, FORMAT_KEY, Journal, LINK_KEY};
+use self::journal::{FORMAT_KEY, Journal, LINK_KEY};
 use self::memtables::{Memtables, divide};
 use self::open::Opened;
 use self::pacing::Pacer;
@@ -88,6 +88,7 @@ pub struct Tree {
 
 struct Shared {
     dir: PathBuf,
+    format: u8,
     /// The size of a memtable if there is room to spare.
     memtable_bytes_max: u64,
     batch_bytes: usize,
@@ -132,7 +133,7 @@ impl Tree {
         if !open::exists(&dir, false)? {
             open::create(options).map_err(failed("create", &dir))?;
         }
-        let Verified { replay, constants, format } = open::check(&dir)?;
+        let Verified { replay, constants, format } = open::check(options)?;
         let Opened { lsm, seqno, journal, lock: locked, was_damaged } =
             open::open(options, &replay).map_err(failed(OPEN, &dir))?;
         let space = Space::new(options).map_err(failed(OPEN, &dir))?;
@@ -143,6 +144,7 @@ impl Tree {
         open::take_replayed(&lsm, &memtables);
         let shared = Arc::new(Shared {
             dir,
+            format: options.format,
             memtable_bytes_max: options.memtable_bytes().min(if space.unit_bytes < FLUSHED_TABLE_BYTES {
                 space.unit_bytes
             } else {
@@ -174,7 +176,7 @@ impl Tree {
         let mut tree = Tree { shared, threads: Vec::new() };
         if format.is_none() {
             // Damage has cost even the first batch.
-            tree.write(&[(FORMAT_KEY, Some(&[FORMAT]))])?;
+            tree.write(&[(FORMAT_KEY, Some(&[options.format]))])?;
         }
         let shared = &*tree.shared;
         if replay.has_unlinked() && !shared.space.is_pressed() {
@@ -190,7 +192,7 @@ impl Tree {
 
     /// Makes the checks of [`Tree::open`] without changing anything. A store that `has_run` must not be an empty directory.
     pub(crate) fn verify(options: &Options, has_run: bool) -> Result<(), StoreError> {
-        if open::exists(&options.dir, has_run)? { open::check(&options.dir).map(drop) } else { Ok(()) }
+        if open::exists(&options.dir, has_run)? { open::check(options).map(drop) } else { Ok(()) }
     }
 
     /// Writes and deletes rows atomically, without a sync. Keys must be distinct, and have 1 to 65,535 bytes. The keys `[0]` and `[0, 0]`
@@ -349,7 +351,7 @@ impl Shared {
     /// journal must be locked.
     fn renew_format_row(&self) -> SeqNo {
         let seqno = self.seqno.next();
-        self.insert(seqno, &divide([(FORMAT_KEY, Some(&[FORMAT][..]))]));
+        self.insert(seqno, &divide([(FORMAT_KEY, Some(&[self.format][..]))]));
         seqno
     }
 

@@ -10,7 +10,7 @@ use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode
 use lsm_tree::{AnyTree, Config, DescriptorTable, Memtable, SeqNo, SequenceNumberCounter};
 
 use super::files::{LOCK, TEMPORARY, at};
-use super::journal::{FORMAT, FORMAT_KEY, ITEM_HEADER_BYTES, Journal, LINK_KEY};
+use super::journal::{FORMAT_KEY, ITEM_HEADER_BYTES, Journal, LINK_KEY};
 use super::memtables::{Divided, Memtables};
 use super::replay::Replay;
 use super::verify::{Verified, verify};
@@ -47,15 +47,16 @@ pub(super) fn exists(store: &Path, has_run: bool) -> Result<bool, StoreError> {
 }
 
 /// Verifies a database that exists, and changes nothing.
-pub(super) fn check(store: &Path) -> Result<Verified, StoreError> {
+pub(super) fn check(options: &Options) -> Result<Verified, StoreError> {
+    let (store, known) = (&options.dir, options.format);
     let dir = store.join(DATABASE);
     let lock = File::options().write(true).open(dir.join(LOCK)).ok();
     lock.iter().try_for_each(try_lock).map_err(failed(OPEN, store))?;
-    let verified = verify(&dir);
+    let verified = verify(&dir, known);
     let verified = lock.iter().try_for_each(File::unlock).and(verified).map_err(failed(OPEN, store))?;
-    match verified.format {
-        None | Some(FORMAT) => Ok(verified),
-        Some(found) => Err(StoreError::Format { dir: store.to_owned(), found, known: FORMAT }),
+    match verified.format.filter(|found| *found != known) {
+        None => Ok(verified),
+        Some(found) => Err(StoreError::Format { dir: store.to_owned(), found, known }),
     }
 }
 
@@ -143,7 +144,7 @@ pub(super) fn create(options: &Options) -> fjall::Result<()> {
         if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }?;
     }
     let (database, rows) = open_keyspace(&temporary, options)?;
-    rows.insert(FORMAT_KEY, [FORMAT])?;
+    rows.insert(FORMAT_KEY, [options.format])?;
     database.persist(PersistMode::SyncAll)?;
     drop((rows, database));
     std::fs::rename(&temporary, &dir)?;

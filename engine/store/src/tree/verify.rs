@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::files::{self, List, ROWS, SETTINGS, at, damaged};
 use super::inventory::Inventory;
-use super::journal::{FORMAT, FORMAT_KEY};
+use super::journal::FORMAT_KEY;
 use super::replay::Replay;
 
 /// A database that is safe to open.
@@ -24,7 +24,7 @@ pub(super) struct Verified {
     pub(super) format: Option<u8>,
 }
 
-pub(super) fn verify(dir: &Path) -> io::Result<Verified> {
+pub(super) fn verify(dir: &Path, own_format: u8) -> io::Result<Verified> {
     check_names(dir)?;
     let constants = read_constants(dir)?;
     let (list, inventory) = (List::read(&dir.join(ROWS))?, Inventory::read(dir));
@@ -44,7 +44,7 @@ pub(super) fn verify(dir: &Path) -> io::Result<Verified> {
         if format.is_none() && **table.metadata.key_range.min() == *FORMAT_KEY {
             // The scrub reports a damaged block, and the next flush writes the row again.
             let row = table.get(FORMAT_KEY, SeqNo::MAX, Bloom::get_hash(FORMAT_KEY));
-            format = row.map_or(Some(FORMAT), |row| row?.value.first().copied());
+            format = row.map_or(Some(own_format), |row| row?.value.first().copied());
         }
     }
     let replay = Replay::read(dir, flushed)?;

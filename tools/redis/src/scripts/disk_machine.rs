@@ -299,6 +299,14 @@ impl DiskMachine for StoreMachine {
         self.store.split(&mut parent.keys, child, argument)
     }
 
+    fn forks_in_place(&self) -> bool {
+        self.store.forks_in_place()
+    }
+
+    fn refound(&self, group: &mut StoreGroup) -> DiskResult<()> {
+        self.store.refound(&mut group.keys)
+    }
+
     fn entry_moved(&self, group: &StoreGroup, payload: &[u8]) -> Option<GroupId> {
         self.store.entry_moved(&group.keys, payload)
     }

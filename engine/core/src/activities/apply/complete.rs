@@ -9,7 +9,7 @@ use crate::activities::snapshots::cancel::end_restore;
 use crate::activities::snapshots::queue::sync_store_by;
 use crate::activities::store::damage::{is_handing_over_for_fault, stop_on_disk};
 use crate::activities::store::faults::on_scrubbed;
-use crate::api::{Busy, Error, MergeRefusal, StateMachine};
+use crate::api::{Busy, DiskFault, Error, MergeRefusal, StateMachine};
 use crate::base::errors::busy;
 use crate::base::slot::SlotFlags;
 use crate::consensus::announce::invite_learners;
@@ -93,10 +93,14 @@ impl ApplyHandler<'_> {
                 let digester = digester.filter(|_| is_current && outcome.is_ok());
                 self.compare_handler().on_digested((slot, round), digester, stream.flatten());
             }
-            (Task::Fork { child, base, .. }, outcome) => {
-                self.on_forked(child, outcome.is_ok().then_some(base));
-                if is_current && let Err(why) = outcome {
-                    stop_on_disk(self.parts, self.rafts, self.backend, slot, why);
+            (Task::Fork { child, base, split, .. }, outcome) => {
+                self.on_forked(child, (outcome.is_ok() || split.is_some()).then_some(base), split.is_some());
+                match (outcome, split) {
+                    (Err(why), _) if is_current => {
+                        stop_on_disk(self.parts, self.rafts, self.backend, slot, why)
+                    }
+                    (Ok(_), Some(split)) if is_current => self.on_batch_applied(slot, applied, &split),
+                    _ => {}
                 }
             }
             (Task::Freeze(Some((stream, sessions))), _) => {
@@ -113,6 +117,16 @@ impl ApplyHandler<'_> {
                 }
             }
             _ if !is_current => {}
+            (Task::ConfirmFork { .. }, Err(why)) if why.fault != Some(DiskFault::Damaged) => {
+                self.backend.on_disk().faults.hindered.insert(slot);
+            }
+            (Task::ConfirmFork { is_stored: true, .. }, _) => {
+                self.backend.group(slot).is_fork_unconfirmed = false
+            }
+            (Task::ConfirmFork { .. }, _) => {
+                let (group, durable) = (self.backend.group(slot), self.parts.log.wal().durable());
+                (group.wipe_after, group.forked) = (Some(durable), None);
+            }
             (Task::Freeze(None), outcome) => {
                 self.store_handler().on_freeze_failed(slot, &outcome.err().unwrap_or_default().to_string())
             }
@@ -150,12 +164,13 @@ impl ApplyHandler<'_> {
         }
     }
 
-    fn on_forked(&mut self, child: Loan, base: Option<Box<SnapshotMeta>>) {
+    fn on_forked(&mut self, child: Loan, base: Option<Box<SnapshotMeta>>, is_in_place: bool) {
         let (slot, durable) = (child.slot, self.parts.log.wal().durable());
         if take_back(self.backend, child) {
             let group = self.backend.group(slot);
             // Half a copy would keep the room that other groups need.
             (group.wipe_after, group.forked) = (base.is_none().then_some(durable), base);
+            group.is_fork_unconfirmed = is_in_place;
         }
     }
 

@@ -72,6 +72,11 @@ impl ApplyHandler<'_> {
         if self.parts.problems.is_restoring(slot) {
             return self.store_handler().next_restore_task(slot);
         }
+        let group = self.backend.group(slot);
+        if let Some(base) = group.forked.as_ref().filter(|_| group.is_fork_unconfirmed) {
+            let index = base.index;
+            return self.split_handler().confirmation_task(slot, index);
+        }
         if !self.split_handler().adopt_fork(slot) {
             return postpone(self.backend, self.parts.now, slot);
         }
@@ -146,6 +151,11 @@ impl ApplyHandler<'_> {
         let last = first.plus(batch.kinds.len() as u64 - 1);
         // A slow group should not hold one of the few buffers for cold entries.
         self.parts.log.on_applied(slot, last.0);
+        for (n, index) in (first.0..=last.0).enumerate() {
+            let term = self.rafts[slot as usize].term_at(LogIndex(index));
+            batch.payloads.set_term(n, term.expect("unapplied entries are in the log"));
+        }
+        batch.founding = (first == LogIndex(1)).then(|| applied_membership_bytes(self.snapshots, slot));
         if batch.kinds[0] == EntryKind::Config
             && let Ok(membership) = Membership::decode(batch.payloads.get(0))
         {
@@ -153,15 +163,10 @@ impl ApplyHandler<'_> {
                 ChildState::Settled => {}
                 ChildState::Unready => return postpone(self.backend, self.parts.now, slot),
                 ChildState::Empty(child) => {
-                    return fork_task(self.parts, self.backend, child, first, &membership);
+                    return fork_task(self.parts, self.backend, child, first, &membership, batch);
                 }
             }
         }
-        for (n, index) in (first.0..=last.0).enumerate() {
-            let term = self.rafts[slot as usize].term_at(LogIndex(index));
-            batch.payloads.set_term(n, term.expect("unapplied entries are in the log"));
-        }
-        batch.founding = (first == LogIndex(1)).then(|| applied_membership_bytes(self.snapshots, slot));
         Some(Task::Apply(batch))
     }
 
@@ -189,7 +194,7 @@ impl ApplyHandler<'_> {
 
     fn dispatch(&mut self, slot: u32, task: Task) {
         let (loan, applied) = (lend(self.parts, self.backend, slot), self.parts.groups[slot].applied);
-        let has_state = !matches!(task, Task::Wipe)
+        let has_state = !matches!(task, Task::Wipe | Task::ConfirmFork { .. })
             && (!self.parts.problems.is_restoring(slot) || mutant::READ_DURING_LOAD.on());
         let disk = self.backend.on_disk();
         disk.heavy_jobs += u32::from(task.is_heavy());

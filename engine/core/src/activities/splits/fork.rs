@@ -3,15 +3,19 @@
 //! A parent waits before the entry that splits it until its child on this node needs nothing from it. If the child is empty, a job forks
 //! it and makes it durable, and its log then begins after that entry. So a crash at any point leaves either a parent that can fork again,
 //! or a complete child.
+//!
+//! A machine that forks *in place* hands its data over, so the parent applies the entry in the same commit. The child then has the only
+//! copy, and is not deleted after a failure. A job of its own syncs the store and looks whether the commit is there.
 
 use logdrive_shard::{Intent, LogIndex, Membership, SnapshotMeta};
 
 use super::handler::SplitHandler;
-use crate::activities::store::loans::{lend, takes_heavy_job};
+use crate::activities::store::loans::{lend, postpone, takes_heavy_job};
 use crate::api::StateMachine;
 use crate::base::erased_machine::ErasedMachine;
 use crate::consensus::schedule::has_outgrown_seed;
 use crate::owners::apply::Backend;
+use crate::owners::apply::disk::worker::batch::Batch;
 use crate::owners::apply::disk::worker::job::Task;
 use crate::owners::machine::panic_guard::PanicGuard;
 use crate::owners::machine::split::SEED_TERM;
@@ -50,6 +54,14 @@ impl SplitHandler<'_> {
         } else {
             ChildState::Unready
         }
+    }
+
+    /// The job that confirms a fork in place at `index`, if it can start. After a failure, it waits for an attempt to recover.
+    pub(crate) fn confirmation_task(&mut self, slot: u32, index: LogIndex) -> Option<Task> {
+        if self.backend.on_disk().faults.hindered.contains(&slot) || !takes_heavy_job(self.backend) {
+            return postpone(self.backend, self.parts.now, slot);
+        }
+        Some(Task::ConfirmFork { index, is_stored: false })
     }
 
     /// Starts a child's log after its forked state, if it has one. Returns false if the log has no room yet.
@@ -93,9 +105,11 @@ pub(crate) fn fork_task(
     child: u32,
     index: LogIndex,
     split: &Membership,
+    entry: Batch,
 ) -> Option<Task> {
     let (_, argument) = split.intent()?.split()?;
     let membership = Membership::founding(split.voters()).expect("the voters of a valid configuration");
     let base = Box::new(SnapshotMeta { index, term: SEED_TERM, membership, membership_index: LogIndex(0) });
-    Some(Task::Fork { child: lend(parts, backend, child), argument: argument.to_vec(), base })
+    let split = backend.on_disk().store.machine().forks_in_place().then_some(entry);
+    Some(Task::Fork { child: lend(parts, backend, child), argument: argument.to_vec(), base, split })
 }

@@ -87,6 +87,8 @@ pub(crate) struct DiskGroup {
     pub(crate) verdicts: Vec<(Vec<u8>, Option<bool>)>,
     /// The store has this forked state, and the log does not know yet.
     pub(crate) forked: Option<Box<SnapshotMeta>>,
+    /// `forked` was made in place, and may not be durable or even committed.
+    pub(crate) is_fork_unconfirmed: bool,
     /// For a merge, with the index of the configuration that it belongs to.
     pub(crate) errand: Option<Box<(LogIndex, ErrandState)>>,
     pub(crate) wants_holdings: bool,

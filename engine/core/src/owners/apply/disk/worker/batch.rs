@@ -26,11 +26,11 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// The entries that a change feed cannot tell from the log: those that did not execute and, if wanted, the others with their replies.
+    /// The entries that a change feed cannot tell from the log: those that did not execute or had no effect and, if wanted, the others with their replies.
     #[inline]
     pub(crate) fn outcomes(&self, with_replies: bool) -> impl Iterator<Item = (u64, Option<&[u8]>)> {
         self.results.iter().enumerate().filter_map(move |(n, &(index, result))| {
-            match result == Ok(LogIndex(index)) {
+            match result == Ok(LogIndex(index)) && self.replies.has_effect(n) {
                 true => with_replies.then(|| (index, Some(self.replies.get(n)))),
                 false => Some((index, None)),
             }

@@ -9,7 +9,7 @@ use logdrive_shard::{GroupId, LogIndex, SnapshotMeta};
 use super::batch::{Batch, Summary};
 use super::failure::Failure;
 use super::record::Identity;
-use super::replica::{Replica, wipe};
+use super::replica::{Replica, confirm_fork, wipe};
 use super::store::{DiskStore, attempt};
 use crate::api::{DiskResult, Error, RecordWrite, SnapshotStream};
 use crate::base::digest::{BLOCKING_BYTES_MAX, Digester};
@@ -119,6 +119,13 @@ pub(crate) enum Task {
         child: Loan,
         argument: Vec<u8>,
         base: Box<SnapshotMeta>,
+        /// For a fork in place: the parent's entry, which shares its commit.
+        split: Option<Batch>,
+    },
+    /// The child's job after a fork in place at `index`.
+    ConfirmFork {
+        index: LogIndex,
+        is_stored: bool,
     },
     /// Yields a snapshot stream and the sessions.
     Freeze(Option<(SnapshotStream, Vec<u8>)>),
@@ -313,7 +320,7 @@ impl DigestPull {
 impl Task {
     /// Whether it syncs, or passes over a whole group. Only a few such tasks run at once.
     pub(crate) fn is_heavy(&self) -> bool {
-        matches!(self, Task::Digest(_) | Task::Fork { .. } | Task::Wipe)
+        matches!(self, Task::Digest(_) | Task::Fork { .. } | Task::ConfirmFork { .. } | Task::Wipe)
     }
 }
 
@@ -337,8 +344,11 @@ impl GroupJob {
         }
         let (machine, Loan { slot, id, replica, .. }) = (store.machine(), &mut self.loan);
         let open = replica.take().filter(|_| !matches!(self.task, Task::Wipe | Task::BeginLoad));
-        let replica = replica.insert(match (open, &self.task) {
+        let replica = replica.insert(match (open, &mut self.task) {
             (_, Task::Wipe) => return wipe(store, *id),
+            (_, Task::ConfirmFork { index, is_stored }) => {
+                return confirm_fork(store, *id, *index).map(|found| *is_stored = found);
+            }
             (_, Task::BeginLoad) => {
                 store.machine().discard_damage(id.group, true)?;
                 Replica::create(store, *id)?
@@ -374,17 +384,24 @@ impl GroupJob {
                 *is_accepted = machine.accepts_split(&replica.handle, argument)
             }
             Task::Errand { errand, result, .. } => *result = Some(replica.run_errand(store, errand)?),
-            Task::Fork { child, argument, base } => {
+            Task::Fork { child, argument, base, split } => {
                 (child.replica, child.run) = (None, run);
                 let mut forked = Replica::create(store, child.id)?;
                 machine.fork(&replica.handle, &mut forked.handle, argument)?;
-                forked.seal(store, base, replica.sessions.live.encoded_for_child(0, base.index))?;
-                child.replica = Some(forked);
+                let sessions = replica.sessions.live.encoded_for_child(0, base.index);
+                if let Some(split) = split {
+                    let mut records = replica.apply(store, *slot, self.applied, split)?;
+                    records.extend(forked.first_records(base, &sessions)?);
+                    machine.commit(&mut [&mut replica.handle, &mut forked.handle], &records)?;
+                } else {
+                    forked.seal(store, base, sessions)?;
+                    child.replica = Some(forked);
+                }
             }
             Task::Freeze(frozen) => {
                 *frozen = Some((machine.snapshot(&replica.handle)?, replica.sessions.live.encoded(0)))
             }
-            Task::Wipe | Task::BeginLoad => return Ok(()),
+            Task::Wipe | Task::BeginLoad | Task::ConfirmFork { .. } => return Ok(()),
             Task::Load(bytes) => return replica.load(store, &std::mem::take(bytes)),
             Task::FinishLoad { base, sessions } => {
                 replica.finish_load(store)?;

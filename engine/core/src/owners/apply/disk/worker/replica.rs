@@ -32,6 +32,12 @@ fn read_record(store: &DiskStore, id: Identity) -> DiskResult<Option<Record>> {
     Ok(id.owner.read(store, Some(id.group))?.remove(&id.group))
 }
 
+/// Makes a fork in place durable. Returns whether the store has it: its commit may have failed, or a recovery may have lost it.
+pub(super) fn confirm_fork(store: &DiskStore, id: Identity, index: LogIndex) -> DiskResult<bool> {
+    store.sync()?;
+    Ok(read_record(store, id)?.is_some_and(|record| (record.life, record.index) == (id.life, index)))
+}
+
 /// What a starting core must know of a group before its first job: the consumers that hold its log, and the outcomes for their feeds.
 /// That job reports any damage.
 pub(crate) fn saved_for_feeds(id: Identity, record: &Record) -> SavedSessions {
@@ -139,10 +145,21 @@ impl Replica {
         base: &SnapshotMeta,
         sessions: Vec<u8>,
     ) -> DiskResult<()> {
-        let (sessions, outcomes) = split_outcomes(&sessions);
-        self.sessions = SessionJournal::new(self.id, sessions)?;
+        let records = self.first_records(base, &sessions)?;
         store.machine().commit(&mut [&mut self.handle], &[])?;
         store.sync()?;
+        store.machine().commit(&mut [], &records)?;
+        if mutant::LOAD_UNSYNCED.on() { Ok(()) } else { Ok(store.sync()?) }
+    }
+
+    /// Takes the sessions of a state at `base`, and returns the records that vouch for that state.
+    pub(super) fn first_records(
+        &mut self,
+        base: &SnapshotMeta,
+        sessions: &[u8],
+    ) -> DiskResult<Vec<RecordWrite>> {
+        let (sessions, outcomes) = split_outcomes(sessions);
+        self.sessions = SessionJournal::new(self.id, sessions)?;
         let mut records = vec![
             self.id.head(base.index, base.term, 0),
             self.id.configuration(base.membership_index, &base.membership.encode()),
@@ -150,8 +167,7 @@ impl Replica {
         ];
         records
             .extend(outcomes.into_iter().flat_map(|bytes| self.outcomes.begin(self.id, base.index, bytes)));
-        store.machine().commit(&mut [], &records)?;
-        if mutant::LOAD_UNSYNCED.on() { Ok(()) } else { Ok(store.sync()?) }
+        Ok(records)
     }
 
     /// Stages the entries after `applied`, fills in their answers, and returns the records to commit with them.
@@ -203,9 +219,12 @@ impl Replica {
         batch.executed = entries.len() as u64;
         records.extend(configuration);
         if self.sessions.live.has_unsettled() {
-            self.settle(&entries, &replies, |index, result, reply| {
+            self.settle(&entries, &replies, |index, result, reply, has_effect| {
                 batch.results.push((index, result));
                 batch.replies.push(reply);
+                if !has_effect {
+                    batch.replies.mark_without_effect();
+                }
             });
             if !of_sessions.is_empty() && !mutant::SESSIONS_UNRECORDED.on() {
                 let reply = |n: Option<usize>| n.map_or(&[][..], |n| replies.get(n));
@@ -227,7 +246,7 @@ impl Replica {
         Ok(records)
     }
 
-    /// Stages the split or the merge that the configuration at `index` may ask for. Returns the records that change with it.
+    /// Stages the split, merge or refounding that the configuration at `index` may ask for. Returns the records that change with it.
     fn reshape(
         &mut self,
         store: &DiskStore,
@@ -239,6 +258,9 @@ impl Replica {
             && (reserved_at.0 > 0 || machine.accepts_split(&self.handle, argument))
         {
             machine.split(&mut self.handle, *child, argument)?;
+        }
+        if let Some(Intent::Refound { .. }) = intent {
+            machine.refound(&mut self.handle)?;
         }
         let merge = |right, state: &[u8]| machine.merge(&mut self.handle, right, state);
         let has_changed = settle_parcel(&mut self.sessions.live, 0, (index, intent), merge)?;
@@ -267,16 +289,16 @@ impl Replica {
         &mut self,
         entries: &[ApplyEntry<'_>],
         replies: &Replies,
-        mut answer: impl FnMut(u64, Result<LogIndex, Error>, &[u8]),
+        mut answer: impl FnMut(u64, Result<LogIndex, Error>, &[u8], bool),
     ) {
         let sessions = &mut self.sessions.live;
         for n in 0..=entries.len() {
             while let Some(known) = sessions.next_before(n) {
-                answer(known.index, known.result, known.reply);
+                answer(known.index, known.result, known.reply, true);
             }
             if let Some(entry) = entries.get(n) {
                 sessions.executed(n, replies.get(n));
-                answer(entry.index.0, Ok(entry.index), replies.get(n));
+                answer(entry.index.0, Ok(entry.index), replies.get(n), replies.has_effect(n));
             }
         }
         sessions.end_batch();

@@ -256,6 +256,12 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn split(&self, parent: &mut Handle, child: GroupId, argument: &[u8]) -> DiskResult<()> {
         self.0.split(exclusive(parent), child, argument)
     }
+    fn forks_in_place(&self) -> bool {
+        self.0.forks_in_place()
+    }
+    fn refound(&self, group: &mut Handle) -> DiskResult<()> {
+        self.0.refound(exclusive(group))
+    }
     fn entry_moved(&self, group: &Handle, payload: &[u8]) -> Option<GroupId> {
         self.0.entry_moved(shared(group), payload)
     }

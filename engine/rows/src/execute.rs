@@ -1,0 +1,283 @@
+//! Applying a range's entries, and answering its queries.
+
+use logdrive_api::{ApplyEntry, DiskResult, Replies};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::layout::{Lane, id_key};
+use crate::range::RangeHandle;
+use crate::rows::{Partitions, Rows, RowsMut};
+use crate::sizes::row_bytes;
+use crate::store::Store;
+use crate::wire::{self, Command, Entry, Query, RowRef, put_reply};
+use crate::{Error, ErrorKind, Machine, RequestId};
+
+/// The outer error is the node's own, and the inner one is the reply.
+type Outcome = DiskResult<Result<Vec<u8>, Error>>;
+
+/// A user's machine on a store.
+pub(crate) struct Executor<'a, M> {
+    pub(crate) machine: &'a M,
+    pub(crate) partitions: Partitions<'a>,
+    pub(crate) store: &'a dyn Store,
+}
+
+/// Fails if data needs a later version of the machine.
+pub(crate) fn check_version<M: Machine>(version: u32) -> DiskResult<()> {
+    if version <= M::VERSION {
+        return Ok(());
+    }
+    let known = M::VERSION;
+    Err(format!(
+        "the range needs version {version} of the machine, but this program has {known}; upgrade this node"
+    )
+    .into())
+}
+
+impl<M: Machine> Executor<'_, M> {
+    /// Stages an entry whose key is in the range, and pushes its reply.
+    pub(crate) fn apply(
+        &self,
+        range: &mut RangeHandle,
+        entry: &ApplyEntry<'_>,
+        replies: &mut Replies,
+    ) -> DiskResult<()> {
+        let (time, decoded) = Entry::decode(entry.payload).unzip();
+        (range.header.index, range.unsaved.header) = (entry.index.0, true);
+        range.header.advance(time.unwrap_or(0));
+        let mut has_effect = false;
+        let result = match decoded {
+            Some(entry) if entry.key().is_some_and(|key| !range.header.keys.contains(key)) => {
+                Err(misrouted())
+            }
+            Some(Entry::Command(command)) => return self.command(range, command, replies),
+            Some(Entry::Load(rows)) => match checked_rows(rows) {
+                Ok(rows) => self.load(range, &rows, &mut has_effect)?,
+                Err(error) => Err(error),
+            },
+            Some(Entry::Time) => Ok(Vec::new()),
+            Some(Entry::Correction) => {
+                range.header.time = time.filter(|time| *time > 0).unwrap_or(range.header.time);
+                Ok(Vec::new())
+            }
+            Some(Entry::Refused) => Err(too_new()),
+            None => Err(malformed()),
+        };
+        push(replies, &result, has_effect);
+        Ok(())
+    }
+
+    fn command(
+        &self,
+        range: &mut RangeHandle,
+        command: Command<'_>,
+        replies: &mut Replies,
+    ) -> DiskResult<()> {
+        // The leader knew this version, so other replicas run the command.
+        check_version::<M>(command.version)?;
+        if let Err(error) = Error::check_size("a key", command.key.len(), wire::KEY_BYTES_MAX) {
+            push(replies, &Err(error), false);
+            return Ok(());
+        }
+        let Some(id) = command.id else {
+            let result = self.run(range, command)?;
+            push(replies, &result, result.is_ok());
+            return Ok(());
+        };
+        let stored_key = Lane::Ids.stored_key(range.extents.space_of(command.key), &id_key(command.key, id));
+        let is_expired = id.time_ms() < range.header.expired_below;
+        let known = if is_expired { None } else { range.view(self.store).get(&stored_key)? };
+        let hash = xxh3_64(command.body).to_le_bytes();
+        match known.as_deref().map(|row| row.strip_prefix(&hash)) {
+            Some(Some(reply)) => {
+                replies.push(reply);
+                replies.mark_without_effect();
+            }
+            Some(None) => {
+                let reused = Error::invalid(format_args!(
+                    "request {id} has run with another command; use a new id for each"
+                ));
+                push(replies, &Err(reused), false);
+            }
+            None => match check_new_id(range, id) {
+                Ok(()) => {
+                    let result = self.run(range, command)?;
+                    push(replies, &result, result.is_ok());
+                    range.stage_id(stored_key, [&hash, replies.get(replies.len() - 1)].concat());
+                }
+                Err(error) => push(replies, &Err(error), false),
+            },
+        }
+        Ok(())
+    }
+
+    fn run(&self, range: &mut RangeHandle, command: Command<'_>) -> Outcome {
+        range.header.version = range.header.version.max(command.version);
+        let spare = std::mem::take(&mut range.spare);
+        let view = (range.view(self.store), &range.header.keys);
+        let mut rows = RowsMut(Rows::new(view, self.partitions, command.key, range.header.time, spare));
+        let result = self.machine.apply(command.key, command.body, &mut rows);
+        let result = checked_reply(result, wire::COMMAND_REPLY_BYTES_MAX);
+        let mut written = rows.0.finish()?;
+        if result.is_ok() {
+            while let Some((key, value)) = written.pop_first() {
+                range.stage(self.store, key, value)?;
+            }
+            range.spare = written;
+        }
+        Ok(result)
+    }
+
+    /// Stages all rows or none, so that a change feed can take them from the entry.
+    fn load(&self, range: &mut RangeHandle, rows: &[RowRef<'_>], has_effect: &mut bool) -> Outcome {
+        let (Some((first, _)), Some((last, _))) = (rows.first(), rows.last()) else {
+            return Ok(Ok(Vec::new()));
+        };
+        if !range.header.keys.contains(last) {
+            let inside = rows.partition_point(|(key, _)| range.header.keys.contains(key));
+            return Ok(Ok((inside as u32).to_le_bytes().to_vec()));
+        }
+        let (view, mut new) = (range.view(self.store), Vec::with_capacity(rows.len()));
+        let end = Some([last, &[0][..]].concat());
+        let is_vacant = view.scan(Lane::Rows, first.to_vec(), end, None).next().transpose()?.is_none();
+        for &(key, value) in rows {
+            let stored_key = view.stored_key(key);
+            match if is_vacant { None } else { view.get(&stored_key)? } {
+                None => new.push((key, stored_key, value)),
+                Some(old) if old == value => {}
+                Some(_) => {
+                    let key = key.escape_ascii();
+                    return Ok(Err(Error::rejected(format_args!(
+                        "cannot load \"{key}\", which has another value; delete it first, or leave it out"
+                    ))));
+                }
+            }
+        }
+        *has_effect = !new.is_empty();
+        for (key, stored_key, value) in new {
+            range.add_bytes(key, row_bytes(key, value) as i64);
+            range.staged.insert(stored_key, Some(value.to_vec()));
+        }
+        Ok(Ok(Vec::new()))
+    }
+
+    /// Appends the reply to a query at `time`, which is 0 if unknown. Returns whether it depends on a time that no entry has reached.
+    pub(crate) fn query(
+        &self,
+        range: &RangeHandle,
+        time: u64,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        let mut is_early = false;
+        let result = match Query::decode(request) {
+            None => Err(malformed()),
+            Some((key, _)) if range.moved(key).is_some() => Err(misrouted()),
+            Some((_, Query::OfMachine { version, .. })) if version > M::VERSION => Err(too_new()),
+            Some((key, Query::OfMachine { body, .. })) => {
+                let (view, now) = ((range.view(self.store), &range.header.keys), time.max(range.header.time));
+                let rows = Rows::new(view, self.partitions, key, now, Default::default());
+                let result = self.machine.query(key, body, &rows);
+                is_early = rows.has_read_time.get() && now > range.header.time;
+                rows.finish()?;
+                checked_reply(result, wire::QUERY_REPLY_BYTES_MAX)
+            }
+            Some((from, Query::Scan { end, rows_max, bytes_max })) => {
+                Ok(self.page(range, from, end, (rows_max, bytes_max.min(wire::PAGE_BYTES_MAX)))?)
+            }
+            Some((_, Query::Time)) if time == 0 => Err(Error::new(
+                ErrorKind::Unavailable,
+                "the node knows too few clocks to tell the time; try again",
+            )),
+            Some((_, Query::Time)) => Ok(time.max(range.header.time).to_le_bytes().to_vec()),
+        };
+        self.store.check(range.id)?;
+        put_reply(reply, &if range.absorbed_by().is_some() { Err(misrouted()) } else { result });
+        Ok(is_early)
+    }
+
+    fn page(
+        &self,
+        range: &RangeHandle,
+        from: &[u8],
+        end: Option<&[u8]>,
+        (rows_max, bytes_max): (u32, u32),
+    ) -> DiskResult<Vec<u8>> {
+        let (mut page, mut next) = (Vec::new(), range.header.keys.end().map(<[u8]>::to_vec));
+        let rows = range.view(self.store).scan(Lane::Rows, from.to_vec(), end.map(<[u8]>::to_vec), None);
+        for (row, count) in rows.zip(1..) {
+            let (mut key, value) = row?;
+            wire::put_row(&mut page, &key, &value);
+            if count >= rows_max || page.len() >= bytes_max as usize {
+                key.push(0);
+                next = Some(key);
+                break;
+            }
+        }
+        wire::put_prefixed(
+            &mut page,
+            &next.filter(|next| end.is_none_or(|end| **next < *end)).unwrap_or_default(),
+        );
+        Ok(page)
+    }
+}
+
+fn push(replies: &mut Replies, result: &Result<Vec<u8>, Error>, has_effect: bool) {
+    replies.push_with(|out| put_reply(out, result));
+    if !has_effect {
+        replies.mark_without_effect();
+    }
+}
+
+/// Fails unless the range can be sure that an id which it does not have has never run, and can be remembered.
+fn check_new_id(range: &RangeHandle, id: RequestId) -> Result<(), Error> {
+    let (header, time) = (&range.header, id.time_ms());
+    let why = if time < header.expired_below {
+        "is too old to tell whether it has run; read the data to find out"
+    } else if time < header.lost_below || header.is_refounded {
+        "may have run before a recovery or restore; read the data to find out"
+    } else if time >= header.time.saturating_add(RequestId::AHEAD_MS_MAX) {
+        "is ahead of the cluster's time; make ids from that time, or set the clock"
+    } else {
+        return Ok(());
+    };
+    Err(Error::new(ErrorKind::Unknown, format_args!("request {id} {why}")))
+}
+
+fn checked_rows(bytes: &[u8]) -> Result<Vec<RowRef<'_>>, Error> {
+    let rows = wire::decode_rows(bytes).ok_or_else(malformed)?;
+    for (key, value) in &rows {
+        Error::check_size("a key", key.len(), wire::KEY_BYTES_MAX)?;
+        Error::check_size("a value", value.len(), wire::VALUE_BYTES_MAX)?;
+    }
+    match rows.array_windows().find(|[lower, upper]| lower.0 >= upper.0) {
+        Some([_, (key, _)]) => Err(Error::invalid(format_args!(
+            "cannot load \"{}\" out of order; sort the rows, each key once",
+            key.escape_ascii()
+        ))),
+        None => Ok(rows),
+    }
+}
+
+/// Any error of the machine has undone the request, so none may say that it can be repeated or may have run.
+fn checked_reply(result: Result<Vec<u8>, Error>, bytes_max: usize) -> Result<Vec<u8>, Error> {
+    match result {
+        Ok(reply) => Error::check_size("a reply", reply.len(), bytes_max).map(|()| reply),
+        Err(error) if matches!(error.kind(), ErrorKind::Rejected | ErrorKind::Invalid) => Err(error),
+        Err(error) => Err(Error::rejected(error)),
+    }
+}
+
+fn malformed() -> Error {
+    Error::invalid("the request is malformed; send it with the client for a machine over rows")
+}
+
+fn misrouted() -> Error {
+    Error::new(ErrorKind::Unavailable, "the key is in another range; try again")
+}
+
+fn too_new() -> Error {
+    Error::new(
+        ErrorKind::Unavailable,
+        "the request has a later version than the node's machine; upgrade the nodes first",
+    )
+}

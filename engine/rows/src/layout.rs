@@ -1,0 +1,230 @@
+//! Which rows of a store belong to a range.
+//!
+//! A row is stored under a *space* and its own key, not under its range. A range owns *extents*: spans of keys, each in one space. So a
+//! split or merge only hands extents over. Each snapshot is loaded into a new space, because an outdated parent on the same node may still
+//! hold those keys.
+//!
+//! Invariant: each stored row is in the extents of exactly one group. A span that was given up is never used again.
+
+use std::ops::Range;
+
+use logdrive_api::{DiskFault, DiskResult, KeyRange, RecordWrite};
+use logdrive_shard::GroupId;
+use logdrive_shard::bytes::Reader;
+
+use crate::RequestId;
+use crate::store::{Commit, RowIter, Store};
+use crate::wire::put_row;
+
+// The first byte of each kind of row.
+pub const SUMMARIES: u8 = 1;
+pub const EXTENTS: u8 = 2;
+pub const SPACES: u8 = 5;
+/// The tag, the space and the lane in front of a key.
+pub(crate) const PREFIX_BYTES: usize = 10;
+/// The most rows that one commit deletes in the background.
+pub(crate) const DELETED_AT_ONCE: usize = 1024;
+
+/// Some keys of the store.
+pub type Span = Range<Vec<u8>>;
+
+/// The two kinds of rows in a space. They are apart, so that a scan passes no ids.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    Rows = 0,
+    Ids = 1,
+}
+
+impl Lane {
+    pub(crate) const ALL: [Lane; 2] = [Lane::Rows, Lane::Ids];
+
+    /// The lowest key in this lane that belongs to `key` or a higher one.
+    pub(crate) fn bound(self, key: &[u8]) -> Vec<u8> {
+        if self == Lane::Rows {
+            return key.to_vec();
+        }
+        let mut escaped = Vec::with_capacity(key.len() + 24);
+        for &byte in key {
+            escaped.push(byte);
+            escaped.extend((byte == 0).then_some(u8::MAX));
+        }
+        escaped
+    }
+
+    pub(crate) fn stored_key(self, space: u64, key: &[u8]) -> Vec<u8> {
+        [&[SPACES][..], &space.to_be_bytes(), &[self as u8], key].concat()
+    }
+}
+
+/// An id's key in its lane. It sorts by `key` first.
+pub(crate) fn id_key(key: &[u8], id: RequestId) -> Vec<u8> {
+    let mut bytes = Lane::Ids.bound(key);
+    bytes.extend_from_slice(&[0, 0]);
+    bytes.extend_from_slice(&id.to_bytes());
+    bytes
+}
+
+/// The time of the id at the end of a key.
+pub(crate) fn id_time(key: &[u8]) -> u64 {
+    key.last_chunk().map_or(0, |id| RequestId::from_bytes(*id).time_ms())
+}
+
+pub(crate) fn key_of(tag: u8, group: GroupId) -> Vec<u8> {
+    [&[tag][..], &group.0.to_be_bytes()].concat()
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Extent {
+    space: u64,
+    start: Vec<u8>,
+    /// `None` for no end.
+    end: Option<Vec<u8>>,
+}
+
+impl Extent {
+    pub(crate) fn span(&self, lane: Lane) -> Span {
+        let key = |key: &[u8]| lane.stored_key(self.space, &lane.bound(key));
+        let end_of_lane = || [&[SPACES][..], &self.space.to_be_bytes(), &[lane as u8 + 1]].concat();
+        key(&self.start)..self.end.as_deref().map_or_else(end_of_lane, key)
+    }
+
+    /// The part of its span from a key of the lane up to another, unless that is empty.
+    pub(crate) fn part(&self, lane: Lane, from: &[u8], end: Option<&[u8]>) -> Option<Span> {
+        let (mut span, key) = (self.span(lane), |key| lane.stored_key(self.space, key));
+        span.start = span.start.max(key(from));
+        if let Some(end) = end {
+            span.end = span.end.min(key(end));
+        }
+        (span.start < span.end).then_some(span)
+    }
+}
+
+/// The extents of a range.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Extents {
+    /// Ascending. They cover the range's keys exactly.
+    pub(crate) live: Vec<Extent>,
+    /// Those whose rows await deletion.
+    pub(crate) dead: Vec<Extent>,
+}
+
+impl Extents {
+    /// One empty extent for all keys of a range.
+    pub(crate) fn fresh(store: &dyn Store, keys: &KeyRange) -> DiskResult<Extents> {
+        let (start, end) = (keys.start().to_vec(), keys.end().map(<[u8]>::to_vec));
+        Ok(Extents { live: vec![Extent { space: store.new_space()?, start, end }], dead: Vec::new() })
+    }
+
+    pub(crate) fn read(store: &dyn Store, group: GroupId) -> DiskResult<Option<Extents>> {
+        store.get(&key_of(EXTENTS, group))?.map(|row| Extents::decode(&row)).transpose()
+    }
+
+    /// The live ones that have `key` or higher keys.
+    pub(crate) fn starting_at(&self, key: &[u8]) -> &[Extent] {
+        &self.live[self.live.partition_point(|extent| *extent.start <= *key).saturating_sub(1)..]
+    }
+
+    /// The space of a key of the range.
+    pub(crate) fn space_of(&self, key: &[u8]) -> u64 {
+        self.starting_at(key)[0].space
+    }
+
+    /// The live ones from `key` on.
+    pub(crate) fn above(&self, key: &[u8]) -> Vec<Extent> {
+        let mut upper = self.starting_at(key).to_vec();
+        upper[0].start = key.to_vec();
+        upper
+    }
+
+    /// Gives up the keys from `key` on, which is inside the range.
+    pub(crate) fn truncate(&mut self, key: &[u8]) {
+        self.live.retain(|extent| *extent.start < *key);
+        self.live.last_mut().into_iter().for_each(|last| last.end = Some(key.to_vec()));
+    }
+
+    /// Takes over those of the upper neighbour.
+    pub(crate) fn append(&mut self, upper: Extents) {
+        for extent in upper.live {
+            match self.live.last_mut() {
+                Some(last) if last.space == extent.space => last.end = extent.end,
+                _ => self.live.push(extent),
+            }
+        }
+        self.dead.extend(upper.dead);
+    }
+
+    pub(crate) fn row(&self, group: GroupId) -> RecordWrite {
+        let mut out = Vec::new();
+        for (is_dead, extents) in [(0, &self.live), (1, &self.dead)] {
+            for extent in extents {
+                out.push(is_dead);
+                out.extend_from_slice(&extent.space.to_le_bytes());
+                put_row(&mut out, &extent.start, extent.end.as_deref().unwrap_or_default());
+            }
+        }
+        (key_of(EXTENTS, group), Some(out))
+    }
+
+    fn decode(row: &[u8]) -> DiskResult<Extents> {
+        let (mut reader, mut extents) = (Reader::new(row), Extents::default());
+        while let Some(is_dead) = reader.u8() {
+            let mut fields = || Some((reader.u64()?, reader.prefixed()?, reader.prefixed()?));
+            let (space, start, end) = fields().ok_or_else(|| damaged("extents"))?;
+            let extent =
+                Extent { space, start: start.to_vec(), end: (!end.is_empty()).then(|| end.to_vec()) };
+            if is_dead == 0 { &mut extents.live } else { &mut extents.dead }.push(extent);
+        }
+        if extents.live.is_empty() { Err(damaged("extents")) } else { Ok(extents) }
+    }
+
+    pub(crate) fn spans(&self) -> impl Iterator<Item = Span> {
+        self.live.iter().chain(&self.dead).flat_map(|extent| Lane::ALL.map(|lane| extent.span(lane)))
+    }
+}
+
+pub(crate) fn damaged(what: &str) -> Box<dyn std::error::Error + Send + Sync> {
+    DiskFault::Damaged.because(format_args!("cannot read a range's {what} in the store"))
+}
+
+/// The keys that a row of extents claims.
+pub fn claimed_by(row: &[u8]) -> DiskResult<Vec<Span>> {
+    Ok(Extents::decode(row)?.spans().collect())
+}
+
+/// The parts of `span` that no group other than `group` claims in these rows of extents.
+pub fn unclaimed(span: &Span, group: GroupId, extents: &[(Vec<u8>, Vec<u8>)]) -> DiskResult<Vec<Span>> {
+    let (mut claims, own) = (Vec::new(), key_of(EXTENTS, group));
+    for (_, row) in extents.iter().filter(|(key, _)| *key != own) {
+        claims.extend(claimed_by(row)?.into_iter().filter(|it| it.start < span.end && span.start < it.end));
+    }
+    claims.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+    let (mut gaps, mut from) = (Vec::new(), span.start.clone());
+    for claim in claims {
+        gaps.push(from.clone()..claim.start);
+        from = from.max(claim.end);
+    }
+    gaps.push(from..span.end.clone());
+    gaps.retain(|gap| gap.start < gap.end);
+    Ok(gaps)
+}
+
+/// The writes that delete the next few rows. There are none at the end.
+pub fn next_deletions(rows: &mut RowIter) -> DiskResult<Vec<RecordWrite>> {
+    rows.take(DELETED_AT_ONCE).map(|row| Ok((row?.0, None))).collect()
+}
+
+/// Deletes a group's rows, and then its extents.
+pub(crate) fn free(store: &dyn Store, group: GroupId) -> DiskResult<()> {
+    let Some(extents) = Extents::read(store, group)? else { return Ok(()) };
+    // Dropping a damaged block can bring back outdated extents. The rows of other groups must survive those.
+    let all: Vec<_> = store.range(vec![EXTENTS]..vec![EXTENTS + 1])?.map_while(Result::ok).collect();
+    for span in extents.spans() {
+        for gap in unclaimed(&span, group, &all)? {
+            let mut rows = store.range(gap)?;
+            while let deletions @ [_, ..] = &next_deletions(&mut rows)?[..] {
+                store.write(Commit { rows: deletions, ..Commit::default() })?;
+            }
+        }
+    }
+    store.write(Commit { rows: &[(key_of(EXTENTS, group), None)], ..Commit::default() })
+}

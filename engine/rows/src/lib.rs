@@ -1,0 +1,53 @@
+//! A state machine over ordered rows. You implement [`Machine`], and test it with a [`Harness`]. `docs/build/rows.md` is the manual.
+//!
+//! [`RowMachine`] makes a [`DiskMachine`](logdrive_api::DiskMachine) of it, on any [`Store`]. `logdrive-store` has the store on disk, and
+//! documents the formats.
+//!
+//! | module | job |
+//! |---|---|
+//! | `machine`, `rows`, `error`, `request_id` | what a user's code sees |
+//! | `wire` | entries, queries and replies, for both sides |
+//! | `store`, `memory` | the ordered map below all ranges of a node |
+//! | `layout` | which rows of that map belong to a range |
+//! | `view` | reading a range, with its staged changes |
+//! | `summary`, `sizes` | what a range knows without reading its rows |
+//! | `range` | one range's handle: splits, and background work |
+//! | `execute`, `snapshot` | its entries and queries, and its state as bytes |
+//! | `row_machine` | the engine's contract, and all that concerns two ranges |
+//!
+//! Deliberately absent: I/O, clocks and randomness. Nothing is atomic across partitions.
+
+mod error;
+mod execute;
+mod harness;
+#[doc(hidden)]
+pub mod layout;
+mod machine;
+mod memory;
+mod range;
+mod request_id;
+mod row_machine;
+mod rows;
+mod sizes;
+mod snapshot;
+mod store;
+mod summary;
+mod view;
+#[doc(hidden)]
+pub mod wire;
+
+pub use error::{Error, ErrorKind};
+pub use harness::Harness;
+pub use machine::Machine;
+#[doc(hidden)]
+pub use memory::MemoryStore;
+#[doc(hidden)]
+pub use range::RangeHandle;
+pub use request_id::RequestId;
+#[doc(hidden)]
+pub use row_machine::RowMachine;
+pub use rows::{Rows, RowsMut};
+#[doc(hidden)]
+pub use store::{Commit, RowIter, Store};
+#[doc(hidden)]
+pub use summary::stored_bytes;

@@ -1,0 +1,36 @@
+//! The trait that a user implements.
+
+use crate::{Error, Rows, RowsMut};
+
+/// The logic of a database whose data is ordered rows.
+///
+/// Each request names a key, and reaches the rows of that key's [partition](Machine::partition). One value serves all ranges of a node, on
+/// several threads, so it keeps no state of its own.
+pub trait Machine: Send + Sync + 'static {
+    /// The highest version of commands and queries that this build understands. Raise it when you add one, and have clients send it
+    /// with that version. A replica with a lower version then stops the range, instead of diverging.
+    const VERSION: u32 = 0;
+
+    /// Executes a command, and returns its reply. An error undoes the command's writes.
+    ///
+    /// It runs on every replica, and again after a restart. So its writes, reply and error must depend only on its arguments. A panic
+    /// stops the range.
+    fn apply(&self, key: &[u8], command: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error>;
+
+    /// Answers a read, on one replica.
+    fn query(&self, key: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error>;
+
+    /// The prefix of `key` that names its partition. No split separates the rows of a partition. By default, each key is alone in its own.
+    ///
+    /// All keys that start with a shorter prefix must have that same prefix, so include any delimiter: `b"user7/"` for `b"user7/cart"`.
+    /// It must accept any bytes, and never change once there is data.
+    fn partition<'k>(&self, key: &'k [u8]) -> &'k [u8] {
+        key
+    }
+
+    /// Whether a command may add data. Those that may are refused while disks are nearly full, so return false for deletes. It runs on
+    /// the node's event loop, and must be quick and never panic.
+    fn may_grow(&self, _command: &[u8]) -> bool {
+        true
+    }
+}

@@ -1,0 +1,412 @@
+//! The engine's contract, and all that concerns two ranges.
+//!
+//! A merge is decided in its commit. If this node's replica of the right range is at the very state in the entry, its extents change
+//! their owner, and it only points to the left range from then on. Otherwise it lags or is gone, and the rows come from the entry.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+
+use logdrive_api::{
+    ApplyEntry, BadSnapshot, DigestScheme, DiskFault, DiskMachine, DiskResult, DiskSettings, KeyRange,
+    RecordWrite, Replies, Shortage, SnapshotStream,
+};
+use logdrive_shard::GroupId;
+
+use crate::Machine;
+use crate::execute::{Executor, check_version};
+use crate::layout::{self, EXTENTS, Extents, SUMMARIES, key_of};
+use crate::range::RangeHandle;
+use crate::rows::Partitions;
+use crate::sizes::Sizes;
+use crate::snapshot::{self, Loader, read_header};
+use crate::store::{Commit, Store};
+use crate::summary::{Header, Summary};
+use crate::wire::{self, Entry, Query};
+
+/// The most memory for the states of absorbed ranges. A merge beyond that copies its rows.
+const ABSORBED_BYTES_MAX: usize = 128 << 20;
+
+/// Runs a [`Machine`] on a [`Store`], as the engine's [`DiskMachine`].
+pub struct RowMachine<M, S> {
+    machine: M,
+    store: S,
+    /// A merge's commit holds it alone, because it writes the rows that describe another range. Other commits share it.
+    committing: RwLock<()>,
+    ranges: Mutex<BTreeMap<GroupId, Shared>>,
+}
+
+/// What a merge may change of a range while another thread has its handle.
+#[derive(Default)]
+struct Shared {
+    absorbed_by: Arc<AtomicU64>,
+    /// Its last snapshot, if it was absorbed since the start. A member that lags, or a backup, may still need it.
+    last_state: Option<Arc<[u8]>>,
+}
+
+impl<M: Machine, S: Store> RowMachine<M, S> {
+    /// Touches no file yet.
+    pub fn new(store: impl Into<S>, machine: M) -> RowMachine<M, S> {
+        RowMachine { machine, store: store.into(), committing: RwLock::default(), ranges: Mutex::default() }
+    }
+
+    /// The store. Clone it to keep a handle while the engine has the machine.
+    pub fn store(&self) -> &S {
+        &self.store
+    }
+
+    fn with<T>(&self, work: impl FnOnce(Executor<'_, M>) -> T) -> T {
+        let partitions = Partitions(&|key| self.machine.partition(key).len());
+        work(Executor { machine: &self.machine, partitions, store: &self.store })
+    }
+
+    fn ranges(&self) -> MutexGuard<'_, BTreeMap<GroupId, Shared>> {
+        self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The header and sizes in a whole snapshot. Its rows are appended to `out`, for new extents.
+    fn unpack(&self, state: &[u8], out: &mut Vec<RecordWrite>) -> DiskResult<(Header, Sizes, Extents)> {
+        let (header, used) = whole_header(state)?;
+        let extents = Extents::fresh(&self.store, &header.keys)?;
+        let mut loader = Loader::new(&extents, used);
+        self.with(|it| loader.push(it.partitions, &state[used..], out))?;
+        Ok((header, loader.finish()?, extents))
+    }
+
+    /// The sizes and extents of `right`, if it is intact and has this header.
+    fn adoptable(&self, right: GroupId, header: &Header, state_bytes: usize) -> Option<(Sizes, Extents)> {
+        let kept: usize = self.ranges().values().flat_map(|range| &range.last_state).map(|it| it.len()).sum();
+        if kept + state_bytes > ABSORBED_BYTES_MAX || self.store.is_damaged(right) {
+            return None;
+        }
+        let summary = Summary::read(&self.store, right)
+            .ok()?
+            .filter(|it| it.header == *header && it.absorbed_by == 0)?;
+        Some((summary.sizes, Extents::read(&self.store, right).ok()??))
+    }
+
+    /// Stages a merge. Returns whether `left` has taken the extents of `right`.
+    fn absorb(&self, left: &mut RangeHandle, right: GroupId, state: &[u8]) -> DiskResult<bool> {
+        let (upper, _) = whole_header(state)?;
+        let adopted = self.adoptable(right, &upper, state.len());
+        left.unsaved.handover = adopted.is_some();
+        let (upper_sizes, upper_extents) = match adopted {
+            Some(adopted) => {
+                left.unread.push(Summary::row(right, &upper, &Sizes::default(), left.id.0));
+                left.unread.push((key_of(EXTENTS, right), None));
+                adopted
+            }
+            None => self.unpack(state, &mut left.unread).map(|(_, sizes, extents)| (sizes, extents))?,
+        };
+        let (mut header, mut sizes, mut extents) =
+            (left.header.clone(), left.sizes.clone(), left.extents.clone());
+        header.merge(&upper);
+        sizes.merge(&upper_sizes);
+        extents.append(upper_extents);
+        left.reshape(header, sizes, extents);
+        Ok(left.unsaved.handover)
+    }
+
+    /// The caller holds `committing`. The ranges in `absorbed` give up their extents in this commit.
+    fn write(
+        &self,
+        groups: &mut [&mut RangeHandle],
+        records: &[RecordWrite],
+        absorbed: &[GroupId],
+    ) -> DiskResult<()> {
+        let (mut rows, mut handover) = (Vec::with_capacity(2 * groups.len()), absorbed.to_vec());
+        let is_loading = matches!(groups, [range] if range.loader.is_some());
+        for range in groups {
+            if range.is_forked.get() {
+                return Err("a fork in place was not followed by its split".into());
+            }
+            if range.absorbed_by().is_none() && !absorbed.contains(&range.id) {
+                handover.extend(range.unsaved.handover.then_some(range.id));
+                range.take_staged(&mut rows);
+            } else if range.unsaved.header {
+                return Err(absorbed_error());
+            } else {
+                // Its background work is the left range's now.
+                range.unread.clear();
+            }
+        }
+        self.store.write(Commit { rows: &rows, records, is_loading, handover: &handover })
+    }
+
+    fn check_room(&self) -> DiskResult<()> {
+        if self.store.headroom_bytes() == 0 { Err(DiskFault::Full.into()) } else { Ok(()) }
+    }
+}
+
+impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
+    type Group = RangeHandle;
+
+    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
+        self.store.records(prefix)
+    }
+
+    fn open(&self, group: GroupId) -> DiskResult<RangeHandle> {
+        self.store.set_present(group, true);
+        let _no_merge = self.committing.read();
+        let absorbed_by = Arc::clone(&self.ranges().entry(group).or_default().absorbed_by);
+        let range = RangeHandle::open(&self.store, group, absorbed_by)?;
+        if range.absorbed_by().is_none() {
+            self.ranges().entry(group).or_default().last_state = None;
+        }
+        check_version::<M>(range.header.version).map(|()| range)
+    }
+
+    fn apply(
+        &self,
+        range: &mut RangeHandle,
+        entries: &[ApplyEntry<'_>],
+        replies: &mut Replies,
+    ) -> DiskResult<()> {
+        let before = range.sizes.row_bytes;
+        self.with(|executor| entries.iter().try_for_each(|entry| executor.apply(range, entry, replies)))?;
+        self.store.check(range.id)?;
+        // The entries are applied later, with the same result.
+        if range.sizes.row_bytes > before { self.check_room() } else { Ok(()) }
+    }
+
+    fn commit(&self, groups: &mut [&mut RangeHandle], records: &[RecordWrite]) -> DiskResult<()> {
+        if groups.iter().all(|range| range.merging.is_none()) {
+            let _no_merge = self.committing.read();
+            return self.write(groups, records, &[]);
+        }
+        let (_alone, mut adoptions) = (self.committing.write(), Vec::new());
+        for left in groups.iter_mut() {
+            if let Some((right, state)) = left.merging.take()
+                && self.absorb(left, right, &state)?
+            {
+                adoptions.push((right, left.id, state));
+            }
+        }
+        self.write(groups, records, &Vec::from_iter(adoptions.iter().map(|adoption| adoption.0)))?;
+        // The left range writes these rows only after this call.
+        for (right, left, state) in adoptions {
+            let mut ranges = self.ranges();
+            let shared = ranges.entry(right).or_default();
+            shared.last_state = Some(state);
+            shared.absorbed_by.store(left.0, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    fn is_commit_due(&self, range: &RangeHandle) -> bool {
+        // A merge that fails should fail no other range.
+        range.merging.is_some()
+    }
+
+    fn sync(&self) -> DiskResult<()> {
+        self.store.sync()
+    }
+
+    fn query(&self, range: &RangeHandle, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {
+        self.query_at(0, range, request, reply).map(drop)
+    }
+
+    fn query_at(
+        &self,
+        time: u64,
+        range: &RangeHandle,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        self.with(|executor| executor.query(range, time, request, reply))
+    }
+
+    fn snapshot(&self, range: &RangeHandle) -> DiskResult<SnapshotStream> {
+        let stream = snapshot::stream(&self.store, &range.header, &range.extents)?;
+        self.store.check(range.id)?;
+        if range.absorbed_by().is_none() {
+            return Ok(stream);
+        }
+        let state = self.ranges().get(&range.id).and_then(|shared| shared.last_state.clone());
+        Ok(Box::new(std::iter::once(Ok(state.ok_or_else(absorbed_error)?.to_vec()))))
+    }
+
+    fn load(&self, range: &mut RangeHandle, bytes: &[u8]) -> DiskResult<usize> {
+        if let Some(loader) = &mut range.loader {
+            return Ok(self.with(|it| loader.push(it.partitions, bytes, &mut range.unread))?);
+        }
+        let Some((header, used)) = read_header(bytes)? else { return Ok(0) };
+        check_version::<M>(header.version)?;
+        (range.extents, range.header) = (Extents::fresh(&self.store, &header.keys)?, header);
+        (range.loader, range.unsaved.extents) = (Some(Box::new(Loader::new(&range.extents, used))), true);
+        Ok(used)
+    }
+
+    fn finish_load(&self, range: &mut RangeHandle) -> DiskResult<()> {
+        range.sizes = range.loader.take().ok_or(BadSnapshot::Truncated { bytes: 0 })?.finish()?;
+        range.unsaved.header = true;
+        Ok(())
+    }
+
+    fn destroy(&self, group: GroupId) -> DiskResult<()> {
+        // Without its summary, no merge takes its extents.
+        let no_merge = self.committing.read();
+        self.store.write(Commit { rows: &[(key_of(SUMMARIES, group), None)], ..Commit::default() })?;
+        self.ranges().remove(&group);
+        drop(no_merge);
+        layout::free(&self.store, group).inspect(|()| self.store.set_present(group, false))
+    }
+
+    fn verify(&self, has_run: bool) -> DiskResult<()> {
+        self.store.verify(has_run)
+    }
+
+    fn recover(&self) -> DiskResult<()> {
+        self.store.recover()
+    }
+
+    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
+        self.store.scrub()
+    }
+
+    fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
+        self.store.discard_damage(group, is_replaced)
+    }
+
+    fn headroom_bytes(&self) -> u64 {
+        self.store.headroom_bytes()
+    }
+
+    fn shortage(&self) -> Option<Shortage> {
+        self.store.shortage()
+    }
+
+    fn settings(&self) -> DiskSettings {
+        self.store.settings()
+    }
+
+    fn digest_scheme(&self, _range: &RangeHandle) -> DigestScheme {
+        DigestScheme::SnapshotBytes { version: 1 }
+    }
+
+    fn state_bytes(&self, range: &RangeHandle) -> u64 {
+        range.sizes.total()
+    }
+
+    fn key_range(&self, range: &RangeHandle) -> Option<KeyRange> {
+        Some(range.header.keys.clone())
+    }
+
+    fn split_key(&self, range: &RangeHandle) -> DiskResult<Option<Vec<u8>>> {
+        self.with(|it| range.split_key(it.store, it.partitions))
+    }
+
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        match Entry::decode(payload) {
+            Some((_, Entry::Command(command))) => {
+                command.version > M::VERSION || self.machine.may_grow(command.body)
+            }
+            Some((_, Entry::Load(_))) => true,
+            _ => false,
+        }
+    }
+
+    fn needs_tidying(&self, range: &RangeHandle) -> bool {
+        range.needs_tidying()
+    }
+
+    fn tidy(&self, range: &mut RangeHandle) -> DiskResult<()> {
+        if range.needs_tidying() {
+            self.with(|it| range.tidy(it.store, it.partitions))?;
+        }
+        self.store.check(range.id)
+    }
+
+    /// Only the leader asks. It spoils a command that it could not run itself, so that no client can stop all replicas of a range.
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        match Entry::decode(payload)?.1 {
+            Entry::Command(command) if command.version > M::VERSION => Some(wire::REFUSAL_AT),
+            _ => Some(wire::TIME_AT),
+        }
+    }
+
+    fn time_entry(&self) -> &[u8] {
+        &wire::TIME_ENTRY
+    }
+
+    fn correction_entry(&self) -> &[u8] {
+        &wire::CORRECTION_ENTRY
+    }
+
+    fn applied_time(&self, range: &RangeHandle) -> u64 {
+        range.header.time
+    }
+
+    fn next_expiry(&self, range: &RangeHandle) -> Option<u64> {
+        range.next_expiry()
+    }
+
+    fn refound(&self, range: &mut RangeHandle) -> DiskResult<()> {
+        (range.header.is_refounded, range.unsaved.header) = (true, true);
+        Ok(())
+    }
+
+    fn supports_splits(&self) -> bool {
+        true
+    }
+
+    fn forks_in_place(&self) -> bool {
+        true
+    }
+
+    fn accepts_split(&self, range: &RangeHandle, argument: &[u8]) -> bool {
+        self.with(|it| range.accepts_split(it.partitions, argument))
+    }
+
+    fn fork(&self, parent: &RangeHandle, child: &mut RangeHandle, argument: &[u8]) -> DiskResult<()> {
+        parent.fork(&self.store, child, argument)
+    }
+
+    fn split(&self, parent: &mut RangeHandle, child: GroupId, argument: &[u8]) -> DiskResult<()> {
+        parent.split(child, argument)
+    }
+
+    fn entry_moved(&self, range: &RangeHandle, payload: &[u8]) -> Option<GroupId> {
+        range.moved(Entry::decode(payload)?.1.key()?)
+    }
+
+    fn query_moved(&self, range: &RangeHandle, request: &[u8]) -> Option<GroupId> {
+        range.moved(Query::decode(request)?.0)
+    }
+
+    fn supports_merges(&self) -> bool {
+        true
+    }
+
+    fn accepts_merge(&self, range: &RangeHandle, right: GroupId, state: &[u8]) -> bool {
+        let fits =
+            |upper: &Header| range.header.keys.accepts_merge(&upper.keys) && upper.version <= M::VERSION;
+        range.header.keys.next() == Some(right)
+            && self.unpack(state, &mut Vec::new()).is_ok_and(|it| fits(&it.0))
+    }
+
+    fn merge(&self, range: &mut RangeHandle, right: GroupId, state: &[u8]) -> DiskResult<()> {
+        let (upper, _) = whole_header(state)?;
+        check_version::<M>(upper.version)?;
+        if !range.header.keys.accepts_merge(&upper.keys) {
+            return Err(format!("group {right} does not begin where this range ends").into());
+        }
+        range.merging = Some((right, state.into()));
+        Ok(())
+    }
+}
+
+impl<M, S> fmt::Debug for RowMachine<M, S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RowMachine").finish_non_exhaustive()
+    }
+}
+
+fn whole_header(state: &[u8]) -> Result<(Header, usize), BadSnapshot> {
+    read_header(state)?.ok_or(BadSnapshot::Truncated { bytes: state.len() as u64 })
+}
+
+fn absorbed_error() -> Box<dyn std::error::Error + Send + Sync> {
+    "the range was merged into its neighbour, which has its rows now".into()
+}

@@ -1,0 +1,177 @@
+//! A range's state as bytes. Equal states give equal bytes: there are no spaces, sizes or expired ids in them.
+//!
+//! ```text
+//! "LDRW"  version (1)  length (4) and header  { lane (1)  key  value }  255
+//! ```
+
+use logdrive_api::{BadSnapshot, DiskResult, RecordWrite, SnapshotStream};
+use logdrive_shard::bytes::Reader;
+
+use crate::layout::{Extents, Lane, PREFIX_BYTES, Span, id_time};
+use crate::rows::Partitions;
+use crate::sizes::{Count, Sizes, row_bytes};
+use crate::store::Store;
+use crate::summary::Header;
+use crate::wire::{KEY_BYTES_MAX, VALUE_BYTES_MAX, put_prefixed, put_row};
+
+const MAGIC: [u8; 4] = *b"LDRW";
+const VERSION: u8 = 1;
+const END: u8 = u8::MAX;
+/// A piece covers about this many stored bytes.
+const PIECE_BYTES: u64 = 128 << 10;
+/// The longest key of an id.
+const LANE_KEY_BYTES_MAX: usize = 2 * KEY_BYTES_MAX + 18;
+const ITEM_BYTES_MAX: usize = 9 + LANE_KEY_BYTES_MAX + VALUE_BYTES_MAX;
+
+/// The committed state of a range.
+pub(crate) fn stream(store: &dyn Store, header: &Header, extents: &Extents) -> DiskResult<SnapshotStream> {
+    let (mut first, mut encoded) = ([&MAGIC[..], &[VERSION]].concat(), Vec::new());
+    header.encode(&mut encoded);
+    put_prefixed(&mut first, &encoded);
+    let mut parts = Vec::new();
+    for lane in Lane::ALL {
+        for extent in &extents.live {
+            parts.push(store.range(extent.span(lane))?.map(move |row| (lane, row)));
+        }
+    }
+    let (mut rows, expired_below) = (Some(parts.into_iter().flatten()), header.expired_below);
+    let pieces = std::iter::from_fn(move || {
+        let (mut left, mut piece, mut read_bytes) = (rows.take()?, Vec::new(), 0);
+        while read_bytes < PIECE_BYTES {
+            let (lane, key, value) = match left.next() {
+                Some((lane, Ok((key, value)))) => (lane, key, value),
+                Some((_, Err(error))) => return Some(Err(error)),
+                None => return Some(Ok([piece, vec![END]].concat())),
+            };
+            read_bytes += row_bytes(&key, &value);
+            if lane == Lane::Rows || id_time(&key) >= expired_below {
+                piece.push(lane as u8);
+                put_row(&mut piece, &key[PREFIX_BYTES..], &value);
+            }
+        }
+        rows = Some(left);
+        Some(Ok(piece))
+    });
+    Ok(Box::new(std::iter::once(Ok(first)).chain(pieces)))
+}
+
+/// The header at the start of a snapshot, and the bytes that it takes. `None` if more bytes are needed.
+pub(crate) fn read_header(bytes: &[u8]) -> Result<Option<(Header, usize)>, BadSnapshot> {
+    let mut reader = Reader::new(bytes);
+    let (Some(magic), Some(version)) = (reader.array(), reader.u8()) else { return Ok(None) };
+    if magic != MAGIC {
+        return Err(malformed(0, "the mark of another state machine,", u32::from_be_bytes(magic).into()));
+    }
+    if version != VERSION {
+        return Err(BadSnapshot::Version { found: version.into(), known: VERSION.into() });
+    }
+    let Some(encoded) = reader.prefixed() else { return await_more(0, bytes).map(|()| None) };
+    match Header::decode(encoded) {
+        Some((header, [])) => Ok(Some((header, bytes.len() - reader.left()))),
+        _ => Err(malformed(0, "an invalid header of length", encoded.len() as u64)),
+    }
+}
+
+/// Turns the bytes after a header into the rows of a new space.
+#[derive(Debug)]
+pub(crate) struct Loader {
+    space: u64,
+    /// By lane.
+    spans: [Span; 2],
+    /// The key in the store of the last row.
+    last: Vec<u8>,
+    at: u64,
+    count: Count,
+    id_bytes: u64,
+    has_ended: bool,
+}
+
+impl Loader {
+    /// `extents` are [fresh](Extents::fresh), and the header has taken `at` bytes.
+    pub(crate) fn new(extents: &Extents, at: usize) -> Loader {
+        Loader {
+            space: extents.space_of(&[]),
+            spans: Lane::ALL.map(|lane| extents.live[0].span(lane)),
+            last: Vec::new(),
+            at: at as u64,
+            count: Count::default(),
+            id_bytes: 0,
+            has_ended: false,
+        }
+    }
+
+    /// Appends the whole rows in `bytes` to `out`, and returns how many bytes they take.
+    pub(crate) fn push(
+        &mut self,
+        partitions: Partitions<'_>,
+        bytes: &[u8],
+        out: &mut Vec<RecordWrite>,
+    ) -> Result<usize, BadSnapshot> {
+        let mut rest = bytes;
+        while let Some((&kind, item)) = rest.split_first() {
+            if self.has_ended {
+                return Err(BadSnapshot::Trailing { at: self.at });
+            }
+            let mut reader = Reader::new(item);
+            self.has_ended = kind == END;
+            if !self.has_ended {
+                let lane =
+                    Lane::ALL.get(usize::from(kind)).ok_or(malformed(self.at, "the lane", kind.into()))?;
+                let Some((key, value)) = reader.prefixed().and_then(|key| Some((key, reader.prefixed()?)))
+                else {
+                    await_more(self.at, rest)?;
+                    break;
+                };
+                out.push((self.admit(partitions, *lane, key, value)?, Some(value.to_vec())));
+            }
+            self.at += (rest.len() - reader.left()) as u64;
+            rest = reader.rest();
+        }
+        Ok(bytes.len() - rest.len())
+    }
+
+    /// Checks and counts a row, and returns its key in the store.
+    fn admit(
+        &mut self,
+        partitions: Partitions<'_>,
+        lane: Lane,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<Vec<u8>, BadSnapshot> {
+        let stored_key = lane.stored_key(self.space, key);
+        if key.len() > LANE_KEY_BYTES_MAX
+            || stored_key <= self.last
+            || !self.spans[lane as usize].contains(&stored_key)
+        {
+            return Err(malformed(self.at, "a key out of place, of length", key.len() as u64));
+        }
+        self.last.clone_from(&stored_key);
+        match lane {
+            Lane::Rows => self.count.add(partitions, key, value),
+            Lane::Ids => self.id_bytes += row_bytes(key, value),
+        }
+        Ok(stored_key)
+    }
+
+    pub(crate) fn finish(self) -> Result<Sizes, BadSnapshot> {
+        if !self.has_ended {
+            return Err(BadSnapshot::Truncated { bytes: self.at });
+        }
+        let sweep_at = if self.id_bytes > 0 { 0 } else { u64::MAX };
+        let mut sizes = Sizes { id_bytes: self.id_bytes, sweep_at, ..Sizes::default() };
+        sizes.set_counted(&self.count);
+        Ok(sizes)
+    }
+}
+
+/// Fails if the incomplete item in `bytes` is too long already.
+fn await_more(at: u64, bytes: &[u8]) -> Result<(), BadSnapshot> {
+    if bytes.len() <= ITEM_BYTES_MAX {
+        return Ok(());
+    }
+    Err(BadSnapshot::TooLarge { at, bytes: bytes.len() as u64, bytes_max: ITEM_BYTES_MAX as u64 })
+}
+
+fn malformed(at: u64, what: &'static str, found: u64) -> BadSnapshot {
+    BadSnapshot::Malformed { at, what, found }
+}

@@ -1,0 +1,71 @@
+//! The ordered map below all ranges of a node.
+
+use std::ops::Range;
+
+use logdrive_api::{DiskResult, DiskSettings, RecordWrite, Shortage};
+use logdrive_shard::GroupId;
+
+/// Keys and values, in ascending order of the keys.
+pub type RowIter = Box<dyn Iterator<Item = DiskResult<(Vec<u8>, Vec<u8>)>> + Send>;
+
+/// Writes that take effect together. Of two with the same key, the later one counts.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Commit<'a> {
+    pub rows: &'a [RecordWrite],
+    /// The engine's records, which are apart from the rows.
+    pub records: &'a [RecordWrite],
+    /// The rows come from a snapshot, whose file is deleted afterwards.
+    pub is_loading: bool,
+    /// Rows change their owner among these groups. The commit must fail if one of them has lost any.
+    pub handover: &'a [GroupId],
+}
+
+/// An ordered map of byte strings. Its keys start with 1, 2 or 5, and are shorter than 9 KiB.
+///
+/// Methods without a description stand for those of [`DiskMachine`](logdrive_api::DiskMachine), whose guarantees about crashes apply.
+#[doc(hidden)]
+pub trait Store: Send + Sync + 'static {
+    /// The value of a row.
+    fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>>;
+    /// The rows in a range as they are now. Later writes must not affect the iterator.
+    fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter>;
+    /// Writes atomically, without a sync. After an error, nothing was written.
+    fn write(&self, commit: Commit<'_>) -> DiskResult<()>;
+    /// A number that no row's key has had as its space.
+    fn new_space(&self) -> DiskResult<u64>;
+    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>>;
+    fn sync(&self) -> DiskResult<()>;
+
+    /// Fails if damage has cost the group rows. Earlier reads of its rows are valid only if this succeeds.
+    fn check(&self, _group: GroupId) -> DiskResult<()> {
+        Ok(())
+    }
+    /// Whether some rows of the group are known to be unreadable.
+    fn is_damaged(&self, _group: GroupId) -> bool {
+        false
+    }
+    /// Reports that the group was opened, or that it was destroyed.
+    fn set_present(&self, _group: GroupId, _is_present: bool) {}
+    fn verify(&self, _has_run: bool) -> DiskResult<()> {
+        Ok(())
+    }
+    fn recover(&self) -> DiskResult<()> {
+        Ok(())
+    }
+    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
+        Ok(Vec::new())
+    }
+    fn discard_damage(&self, _group: GroupId, _is_replaced: bool) -> DiskResult<()> {
+        Ok(())
+    }
+    fn headroom_bytes(&self) -> u64 {
+        u64::MAX
+    }
+    fn shortage(&self) -> Option<Shortage> {
+        None
+    }
+    fn settings(&self) -> DiskSettings {
+        DiskSettings::default()
+    }
+}

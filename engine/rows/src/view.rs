@@ -1,0 +1,77 @@
+//! Reading a range, with its staged changes.
+
+use std::collections::BTreeMap;
+
+use logdrive_api::DiskResult;
+
+use crate::layout::{Extent, Extents, Lane, PREFIX_BYTES, Span};
+use crate::store::Store;
+
+/// Changes by their key in the store. `None` deletes.
+pub(crate) type Staged = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+pub(crate) type Row = (Vec<u8>, Vec<u8>);
+type Iter<'a> = Box<dyn Iterator<Item = DiskResult<Row>> + 'a>;
+
+#[derive(Clone, Copy)]
+pub(crate) struct View<'a> {
+    pub(crate) store: &'a dyn Store,
+    pub(crate) extents: &'a Extents,
+    pub(crate) staged: &'a Staged,
+}
+
+impl<'a> View<'a> {
+    /// Where the store has a row of the range.
+    pub(crate) fn stored_key(self, key: &[u8]) -> Vec<u8> {
+        Lane::Rows.stored_key(self.extents.space_of(key), key)
+    }
+
+    pub(crate) fn get(self, stored_key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
+        self.staged.get(stored_key).map_or_else(|| self.store.get(stored_key), |value| Ok(value.clone()))
+    }
+
+    /// The rows of a lane between two of its keys, as far as the range has them, with `newer` changes on top. Their keys lack the prefix.
+    pub(crate) fn scan(
+        self,
+        lane: Lane,
+        from: Vec<u8>,
+        end: Option<Vec<u8>>,
+        newer: Option<&'a Staged>,
+    ) -> impl Iterator<Item = DiskResult<Row>> + use<'a> {
+        let extents: &[Extent] =
+            if lane == Lane::Rows { self.extents.starting_at(&from) } else { &self.extents.live };
+        let read = move |span: Span| -> Iter<'a> {
+            let stored: Iter<'a> = match self.store.range(span.clone()) {
+                Ok(rows) => rows,
+                Err(error) => Box::new(std::iter::once(Err(error))),
+            };
+            [self.staged].into_iter().chain(newer).fold(stored, |rows, changes| overlay(rows, changes, &span))
+        };
+        let spans = extents.iter().filter_map(move |extent| extent.part(lane, &from, end.as_deref()));
+        spans.flat_map(read).map(|row| {
+            let (mut key, value) = row?;
+            key.drain(..PREFIX_BYTES);
+            Ok((key, value))
+        })
+    }
+}
+
+fn overlay<'a>(rows: Iter<'a>, changes: &'a Staged, span: &Span) -> Iter<'a> {
+    let mut changes = changes.range::<Vec<u8>, _>(&span.start..&span.end).peekable();
+    if changes.peek().is_none() {
+        return rows;
+    }
+    let mut rows = rows.peekable();
+    Box::new(std::iter::from_fn(move || {
+        loop {
+            let is_due = |(changed, _): &(&Vec<u8>, _)| match rows.peek() {
+                Some(row) => row.as_ref().is_ok_and(|(key, _)| *changed <= key),
+                None => true,
+            };
+            let Some((key, value)) = changes.next_if(is_due) else { return rows.next() };
+            rows.next_if(|row| row.as_ref().is_ok_and(|row| row.0 == *key));
+            if let Some(value) = value {
+                return Some(Ok((key.clone(), value.clone())));
+            }
+        }
+    }))
+}

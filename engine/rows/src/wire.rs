@@ -1,0 +1,304 @@
+//! Entries, queries and replies. A client encodes a request, sends it to the range of its (first) key, and decodes the reply.
+//!
+//! ```text
+//! entry   1, time (8), kind (1), then   command: version (4), key, [id (16)], body     load: key, value, key, value ...
+//! query   2, kind (1), then             machine: version (4), key, body                time: key
+//!                                       scan: rows (4), bytes (4), from, [end]
+//! reply   0 and the result, or an error's kind (1) and its text
+//! ```
+//!
+//! Numbers are little-endian. A key or value follows its length (4).
+
+use logdrive_shard::bytes::Reader;
+
+use crate::{Error, ErrorKind, RequestId};
+
+/// The longest key.
+pub const KEY_BYTES_MAX: usize = 4 << 10;
+/// The longest value.
+pub const VALUE_BYTES_MAX: usize = 8 << 20;
+/// The most bytes of keys and values that one command writes.
+pub const WRITTEN_BYTES_MAX: usize = 16 << 20;
+/// The longest reply to a command. Sessions and request ids store it.
+pub const COMMAND_REPLY_BYTES_MAX: usize = 256 << 10;
+/// The longest reply to a query.
+pub const QUERY_REPLY_BYTES_MAX: usize = 32 << 20;
+/// A page of a scan ends with the row that reaches this size, whatever was asked for.
+pub const PAGE_BYTES_MAX: u32 = 4 << 20;
+/// What a row adds to a load or a page, beside its key and value.
+pub const ROW_HEADER_BYTES: usize = 8;
+/// The text of an error is cut at this length.
+const MESSAGE_BYTES_MAX: usize = 4 << 10;
+
+const ENTRY: u8 = 1;
+const QUERY: u8 = 2;
+/// Where the leader writes the time.
+pub(crate) const TIME_AT: usize = 1;
+/// Where it writes the time to refuse a command. The time's highest byte is 0, and turns the kind into [`REFUSED`].
+pub(crate) const REFUSAL_AT: usize = TIME_AT + 1;
+
+// The kinds of entries.
+const REFUSED: u8 = 0;
+const COMMAND: u8 = 1;
+const COMMAND_WITH_ID: u8 = 2;
+const LOAD: u8 = 3;
+const TIME: u8 = 4;
+const CORRECTION: u8 = 5;
+pub(crate) const TIME_ENTRY: [u8; 10] = entry_head(TIME);
+pub(crate) const CORRECTION_ENTRY: [u8; 10] = entry_head(CORRECTION);
+
+// The kinds of queries.
+const OF_MACHINE: u8 = 1;
+const SCAN: u8 = 2;
+const OF_TIME: u8 = 3;
+
+pub(crate) const OK: u8 = 0;
+/// The kinds of errors in replies, which are numbered from 1.
+const ERROR_KINDS: [ErrorKind; 4] =
+    [ErrorKind::Rejected, ErrorKind::Invalid, ErrorKind::Unknown, ErrorKind::Unavailable];
+
+/// A command for [`Machine::apply`](crate::Machine::apply). [`decode_reply`] reads its reply.
+pub fn encode_command(key: &[u8], version: u32, id: Option<RequestId>, body: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(34 + key.len() + body.len());
+    out.extend_from_slice(&entry_head(if id.is_some() { COMMAND_WITH_ID } else { COMMAND }));
+    out.extend_from_slice(&version.to_le_bytes());
+    put_prefixed(&mut out, key);
+    out.extend(id.into_iter().flat_map(RequestId::to_bytes));
+    out.extend_from_slice(body);
+    out
+}
+
+/// An entry that adds rows, whose keys must ascend. It has 10 bytes beside its rows. [`decode_loaded`] reads its reply.
+pub fn encode_load<K: AsRef<[u8]>, V: AsRef<[u8]>>(rows: &[(K, V)]) -> Vec<u8> {
+    let mut out = entry_head(LOAD).to_vec();
+    rows.iter().for_each(|(key, value)| put_row(&mut out, key.as_ref(), value.as_ref()));
+    out
+}
+
+/// A query for [`Machine::query`](crate::Machine::query). [`decode_reply`] reads its reply.
+pub fn encode_query(key: &[u8], version: u32, body: &[u8]) -> Vec<u8> {
+    [&[QUERY, OF_MACHINE][..], &version.to_le_bytes(), &(key.len() as u32).to_le_bytes(), key, body].concat()
+}
+
+/// A query for the rows from `from` up to but not including `end`, as far as one range has them. The page ends with the row that
+/// reaches a limit. [`decode_page`] reads its reply.
+pub fn encode_scan(from: &[u8], end: Option<&[u8]>, rows_max: u32, bytes_max: u32) -> Vec<u8> {
+    let mut out = [&[QUERY, SCAN][..], &rows_max.to_le_bytes(), &bytes_max.to_le_bytes()].concat();
+    [from].into_iter().chain(end).for_each(|key| put_prefixed(&mut out, key));
+    out
+}
+
+/// A query for the time of the range that has `key`. [`decode_time`] reads its reply.
+pub fn encode_time_query(key: &[u8]) -> Vec<u8> {
+    [&[QUERY, OF_TIME][..], &(key.len() as u32).to_le_bytes(), key].concat()
+}
+
+/// The machine's reply to a command or query.
+pub fn decode_reply(mut reply: Vec<u8>) -> Result<Vec<u8>, Error> {
+    result_of(&reply)?;
+    reply.remove(0);
+    Ok(reply)
+}
+
+/// The reply to a load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loaded {
+    /// All rows are stored.
+    All,
+    /// Nothing was stored, because the range ends after this many rows. That is at least one. Send those and the rest separately.
+    Cut(usize),
+}
+
+/// A load is `Rejected` as a whole if one of its keys has another value already.
+pub fn decode_loaded(reply: &[u8]) -> Result<Loaded, Error> {
+    match result_of(reply)? {
+        [] => Ok(Loaded::All),
+        rows => Ok(Loaded::Cut(u32::from_le_bytes(rows.try_into().map_err(|_| unreadable())?) as usize)),
+    }
+}
+
+/// The reply to a scan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Page {
+    /// Keys and values. There may be none even if the scan goes on.
+    pub rows: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The `from` of the next page; `None` at the end of the scan.
+    pub next: Option<Vec<u8>>,
+}
+
+/// The reply has the rows, and then the next key or an empty one.
+pub fn decode_page(reply: &[u8]) -> Result<Page, Error> {
+    let (mut reader, mut rows) = (Reader::new(result_of(reply)?), Vec::new());
+    loop {
+        let key = reader.prefixed().ok_or_else(unreadable)?.to_vec();
+        if reader.left() == 0 {
+            return Ok(Page { rows, next: Some(key).filter(|key| !key.is_empty()) });
+        }
+        rows.push((key, reader.prefixed().ok_or_else(unreadable)?.to_vec()));
+    }
+}
+
+/// Milliseconds since 1970.
+pub fn decode_time(reply: &[u8]) -> Result<u64, Error> {
+    Ok(u64::from_le_bytes(result_of(reply)?.try_into().map_err(|_| unreadable())?))
+}
+
+/// Whether only an administrator may propose a payload.
+pub fn needs_admin(payload: &[u8]) -> bool {
+    matches!(Entry::decode(payload), Some((_, Entry::Load(_) | Entry::Correction)))
+}
+
+/// What an entry has done to one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change<'a> {
+    /// The machine has applied this command.
+    Command(Command<'a>),
+    /// A load has stored this row.
+    Loaded { key: &'a [u8], value: &'a [u8] },
+}
+
+/// The time and the changes of a payload from a change feed. Feeds leave out the entries that had no effect.
+pub fn decode_changes(payload: &[u8]) -> Result<(u64, Vec<Change<'_>>), Error> {
+    let (time, entry) = Entry::decode(payload).ok_or_else(unreadable)?;
+    let changes = match entry {
+        Entry::Command(command) => vec![Change::Command(command)],
+        Entry::Load(rows) => {
+            let rows = decode_rows(rows).ok_or_else(unreadable)?;
+            rows.into_iter().map(|(key, value)| Change::Loaded { key, value }).collect()
+        }
+        Entry::Time | Entry::Correction | Entry::Refused => Vec::new(),
+    };
+    Ok((time, changes))
+}
+
+/// The arguments of [`encode_command`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Command<'a> {
+    pub key: &'a [u8],
+    pub version: u32,
+    pub id: Option<RequestId>,
+    pub body: &'a [u8],
+}
+
+pub(crate) enum Entry<'a> {
+    Command(Command<'a>),
+    /// For [`decode_rows`].
+    Load(&'a [u8]),
+    Time,
+    Correction,
+    /// A command whose version the leader did not know.
+    Refused,
+}
+
+impl<'a> Entry<'a> {
+    /// With its time.
+    pub(crate) fn decode(payload: &'a [u8]) -> Option<(u64, Entry<'a>)> {
+        let mut reader = Reader::new(payload.strip_prefix(&[ENTRY])?);
+        let (time, kind) = (reader.u64()?, reader.u8()?);
+        let entry = match kind {
+            COMMAND | COMMAND_WITH_ID => {
+                let (version, key) = (reader.u32()?, reader.prefixed()?);
+                let id = if kind == COMMAND { None } else { Some(RequestId::from_bytes(reader.array()?)) };
+                Entry::Command(Command { key, version, id, body: reader.rest() })
+            }
+            LOAD => Entry::Load(reader.rest()),
+            TIME => Entry::Time,
+            CORRECTION => Entry::Correction,
+            REFUSED => return Some((0, Entry::Refused)),
+            _ => return None,
+        };
+        Some((time, entry))
+    }
+
+    /// The key by which it is routed.
+    pub(crate) fn key(&self) -> Option<&'a [u8]> {
+        match self {
+            Entry::Command(command) => Some(command.key),
+            Entry::Load(rows) => Reader::new(rows).prefixed(),
+            Entry::Time | Entry::Correction | Entry::Refused => None,
+        }
+    }
+}
+
+/// A key and its value.
+pub(crate) type RowRef<'a> = (&'a [u8], &'a [u8]);
+
+pub(crate) fn decode_rows(bytes: &[u8]) -> Option<Vec<RowRef<'_>>> {
+    let (mut reader, mut rows) = (Reader::new(bytes), Vec::new());
+    while reader.left() > 0 {
+        rows.push((reader.prefixed()?, reader.prefixed()?));
+    }
+    Some(rows)
+}
+
+pub(crate) enum Query<'a> {
+    OfMachine { version: u32, body: &'a [u8] },
+    Scan { end: Option<&'a [u8]>, rows_max: u32, bytes_max: u32 },
+    Time,
+}
+
+impl<'a> Query<'a> {
+    /// With the key by which it is routed.
+    pub(crate) fn decode(request: &'a [u8]) -> Option<(&'a [u8], Query<'a>)> {
+        let mut reader = Reader::new(request.strip_prefix(&[QUERY])?);
+        match reader.u8()? {
+            OF_MACHINE => {
+                let (version, key) = (reader.u32()?, reader.prefixed()?);
+                Some((key, Query::OfMachine { version, body: reader.rest() }))
+            }
+            SCAN => {
+                let (rows_max, bytes_max, from) = (reader.u32()?, reader.u32()?, reader.prefixed()?);
+                let end = if reader.left() == 0 { None } else { Some(reader.prefixed()?) };
+                Some((from, Query::Scan { end, rows_max, bytes_max }))
+            }
+            OF_TIME => Some((reader.prefixed()?, Query::Time)),
+            _ => None,
+        }
+    }
+}
+
+/// Appends a reply. An error of a kind that replies do not have counts as a rejection.
+pub(crate) fn put_reply(out: &mut Vec<u8>, result: &Result<Vec<u8>, Error>) {
+    match result {
+        Ok(body) => {
+            out.push(OK);
+            out.extend_from_slice(body);
+        }
+        Err(error) => {
+            let text = error.to_string();
+            out.push(1 + ERROR_KINDS.iter().position(|kind| *kind == error.kind()).unwrap_or(0) as u8);
+            out.extend_from_slice(&text.as_bytes()[..text.floor_char_boundary(MESSAGE_BYTES_MAX)]);
+        }
+    }
+}
+
+pub(crate) fn put_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
+    out.extend_from_slice(bytes);
+}
+
+pub(crate) fn put_row(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+    put_prefixed(out, key);
+    put_prefixed(out, value);
+}
+
+const fn entry_head(kind: u8) -> [u8; 10] {
+    [ENTRY, 0, 0, 0, 0, 0, 0, 0, 0, kind]
+}
+
+fn result_of(reply: &[u8]) -> Result<&[u8], Error> {
+    match reply.split_first().ok_or_else(unreadable)? {
+        (&OK, result) => Ok(result),
+        (kind, text) => {
+            let kind = ERROR_KINDS.get(usize::from(kind - 1)).ok_or_else(unreadable)?;
+            Err(Error::new(*kind, String::from_utf8_lossy(text)))
+        }
+    }
+}
+
+fn unreadable() -> Error {
+    Error::new(
+        ErrorKind::Failed,
+        "cannot read the node's answer; check that the cluster runs a machine over rows",
+    )
+}

@@ -1,0 +1,128 @@
+//! The tree as the store of `logdrive-rows`.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use logdrive::api::{DiskResult, DiskSettings, Shortage};
+use logdrive::kv::stored::Rows;
+use logdrive_rows::{RowIter, RowMachine, Store, stored_bytes};
+use logdrive_shard::GroupId;
+use ring::rand::{SecureRandom, SystemRandom};
+
+use crate::Options;
+use crate::backend::Backend;
+use crate::buffer::Commit;
+use crate::options::ORDERED_FORMAT;
+
+/// The ranges of a node on disk, run by a [`Machine`](logdrive_rows::Machine). `docs/build/rows.md` is the manual.
+///
+/// Make it with `OrderedStore::new(options, machine)`, and pass it to `Engine::start_on_disk` inside a `WithCatalog`. Its files are opened
+/// at the first call. Its method `store` returns the [`RowStore`].
+pub type OrderedStore<M> = RowMachine<M, RowStore>;
+
+/// The files of an [`OrderedStore`]. Clones share them, and the last one closes them.
+#[derive(Clone)]
+pub struct RowStore(Arc<Backend>);
+
+impl From<Options> for RowStore {
+    fn from(options: Options) -> RowStore {
+        RowStore(Arc::new(Backend::new(Options { format: ORDERED_FORMAT, ..options })))
+    }
+}
+
+impl RowStore {
+    /// See [`KvStore::reclaim`](crate::KvStore::reclaim).
+    pub fn reclaim(&self, free_bytes: u64) -> DiskResult<bool> {
+        self.0.reclaim(free_bytes, |_| stored_bytes(self).map(Some))
+    }
+
+    /// See [`KvStore::room_bytes`](crate::KvStore::room_bytes).
+    pub fn room_bytes(&self) -> u64 {
+        self.0.room_bytes()
+    }
+
+    /// See [`KvStore::damage_count`](crate::KvStore::damage_count).
+    pub fn damage_count(&self) -> u64 {
+        self.0.damage_count()
+    }
+
+    /// See [`KvStore::written_bytes`](crate::KvStore::written_bytes).
+    pub fn written_bytes(&self) -> u64 {
+        self.0.written_bytes()
+    }
+}
+
+// A method left out would silently ignore damage or a full disk.
+#[deny(clippy::missing_trait_methods)]
+impl Store for RowStore {
+    fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
+        self.0.rows()?.get(key)
+    }
+
+    fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
+        self.0.rows()?.range(keys)
+    }
+
+    fn write(&self, commit: logdrive_rows::Commit<'_>) -> DiskResult<()> {
+        let logdrive_rows::Commit { rows, records, is_loading, handover } = commit;
+        Ok(self.0.rows()?.admit(Commit { rows, records, handover }, is_loading)?)
+    }
+
+    /// A counter could go back with a damaged block.
+    fn new_space(&self) -> DiskResult<u64> {
+        let mut bytes = [0; 8];
+        SystemRandom::new().fill(&mut bytes).map_err(|_| "the system gives no random bytes")?;
+        Ok(u64::from_le_bytes(bytes))
+    }
+
+    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
+        self.0.records(prefix)
+    }
+
+    fn sync(&self) -> DiskResult<()> {
+        Ok(self.0.rows()?.sync()?)
+    }
+
+    fn check(&self, group: GroupId) -> DiskResult<()> {
+        let rows = self.0.rows()?;
+        if rows.groups.has_lost(group) { Err(rows.tree().lost().into()) } else { Ok(()) }
+    }
+
+    fn is_damaged(&self, group: GroupId) -> bool {
+        self.0.opened().is_some_and(|rows| rows.has_hole(group))
+    }
+
+    fn set_present(&self, group: GroupId, is_present: bool) {
+        if let Ok(rows) = self.0.rows() {
+            if is_present { rows.groups.note_opened(group) } else { rows.groups.note_destroyed(group) }
+        }
+    }
+
+    fn verify(&self, has_run: bool) -> DiskResult<()> {
+        self.0.verify(has_run)
+    }
+
+    fn recover(&self) -> DiskResult<()> {
+        Ok(self.0.rows()?.recover()?)
+    }
+
+    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
+        self.0.scrub()
+    }
+
+    fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
+        self.0.rows()?.discard_damage(group, is_replaced)
+    }
+
+    fn headroom_bytes(&self) -> u64 {
+        self.0.headroom_bytes()
+    }
+
+    fn shortage(&self) -> Option<Shortage> {
+        self.0.shortage()
+    }
+
+    fn settings(&self) -> DiskSettings {
+        self.0.options.engine.clone()
+    }
+}

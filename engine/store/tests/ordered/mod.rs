@@ -1,0 +1,8 @@
+//! Ordered rows: several ranges on one store, in memory and on disk.
+
+mod cluster;
+mod damage;
+mod ids;
+mod model;
+mod node;
+mod ranges;
