@@ -1,4 +1,4 @@
-//! A bank on three nodes, whose ranges of accounts split, merge and move by themselves. `docs/build/tutorial.md` explains it.
+//! A bank on three nodes, whose ranges of accounts split, merge and move by themselves. `docs/build/bank.md` explains it.
 //!
 //!     cargo run --release -p logdrive-catalog --example range_bank
 

@@ -18,7 +18,7 @@ fn bank_keeps_its_money_while_ranges_split_and_merge() {
 
 #[test]
 fn tutorial_adds_up_to_the_bank_in_under_300_lines() {
-    let blocks = include_str!("../../../docs/build/tutorial.md").split("```rust\n").skip(1);
+    let blocks = include_str!("../../../docs/build/bank.md").split("```rust\n").skip(1);
     let code = Vec::from_iter(blocks.map(|block| block.split_once("```").unwrap().0)).join("\n");
     assert_eq!(code, BANK.split_once("\n\n").unwrap().1);
     assert!(BANK.lines().count() < 300);

@@ -1,12 +1,139 @@
-//! The connections of clients that speak logdrive's own frames.
+//! The connections of clients that speak logdrive's own frames: their logins, and which request needs which right.
 
+use std::cell::RefCell;
+use std::io;
+use std::pin::Pin;
 use std::rc::Rc;
+use std::time::Duration;
 
-use logdrive::runtime::CoreClient;
+use logdrive::api::{Action, GroupOperation, SYSTEM_GROUPS, Special};
+use logdrive::runtime::{Duplex, Gatekeeper, IoFuture};
+use logdrive_catalog::CatalogService;
+use logdrive_shard::GroupId;
 
-use crate::connection::Connection;
+use crate::base::product::Keyspace;
+use crate::connection::{Charge, Connection, Denied};
+use crate::security::Right;
 
-/// Serves a connection whose first bytes, `received`, begin with the magic of a handshake. It closes once the last reference is dropped.
-///
-/// No frame is served yet.
-pub(crate) async fn serve(_client: CoreClient, _connection: Rc<Connection>, _received: Vec<u8>) {}
+/// A connection may always hold this much. The rest comes from the memory that all clients share.
+const OWN_BYTES: usize = 64 << 10;
+
+struct Remote {
+    connection: Rc<Connection>,
+    charge: RefCell<Charge>,
+}
+
+/// Serves a connection whose first bytes, `received`, begin with the magic of a handshake.
+pub(crate) async fn serve(connection: Rc<Connection>, received: Vec<u8>) {
+    let remote =
+        Remote { connection: connection.clone(), charge: connection.shared().memory.charge().into() };
+    let error = connection.client().serve_client(&*connection, received, Rc::new(remote)).await;
+    if error.kind() == io::ErrorKind::InvalidData {
+        connection.note_refusal(&error.to_string());
+    }
+}
+
+/// What an account needs for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Need {
+    Login,
+    Right(Right),
+    /// Only nodes may send it.
+    Peer,
+}
+
+fn need(
+    group: GroupId,
+    action: &Action,
+    payload: &[u8],
+    has_keys: bool,
+    needs_admin: fn(&[u8]) -> bool,
+) -> Need {
+    let right = match action {
+        Action::Read { .. } if CatalogService::is_look_up(group, payload) => return Need::Login,
+        Action::Read { .. } if SYSTEM_GROUPS.contains(&group.0) => Right::Admin,
+        Action::Propose if SYSTEM_GROUPS.contains(&group.0) && CatalogService::is_operators(payload) => {
+            Right::Admin
+        }
+        _ if SYSTEM_GROUPS.contains(&group.0) => return Need::Peer,
+        Action::Read { .. } | Action::Changes { .. } => Right::Read,
+        Action::Command { call } if matches!(Special::of(*call), Some(Special::Hold { .. })) => Right::Read,
+        Action::Propose | Action::ProposeInTerm { .. } | Action::Command { .. } if needs_admin(payload) => {
+            Right::Admin
+        }
+        Action::Propose | Action::ProposeInTerm { .. } | Action::Command { .. } => Right::Write,
+        Action::OpenSession | Action::KeepSession { .. } | Action::CloseSession { .. } => Right::Write,
+        Action::Transfer { .. } | Action::Operate { operation: GroupOperation::PreferLeader { .. } } => {
+            Right::Admin
+        }
+        // The catalog orders all changes of ranges.
+        Action::Operate { .. } | Action::Change { .. } if !has_keys => Right::Admin,
+        Action::Operate { .. } | Action::Change { .. } | Action::Maintain { .. } => return Need::Peer,
+    };
+    Need::Right(right)
+}
+
+impl Gatekeeper for Remote {
+    fn log_in<'a>(
+        &'a self,
+        user: &'a [u8],
+        password: &'a [u8],
+    ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>> {
+        Box::pin(async move {
+            let user = String::from_utf8_lossy(user);
+            let reason =
+                match self.connection.log_in(Some((&*user, password)).filter(|_| !user.is_empty())).await {
+                    // Clients can get their accounts before the nodes do.
+                    Ok(_) | Err(Denied::NoAccounts) => return Ok(()),
+                    Err(Denied::NoTls) => "this node requires TLS: give the client the cluster's CA",
+                    Err(Denied::NoLogin) => "this node requires a login: give the client an account",
+                    Err(Denied::WrongPassword) => "wrong user or password",
+                    Err(Denied::Throttled) => "too many logins have failed or are waiting: try again later",
+                };
+            Err(reason.to_owned())
+        })
+    }
+
+    fn login_timeout(&self) -> Duration {
+        self.connection.shared().security.policy().login_timeout
+    }
+
+    fn is_admitted(&self) -> bool {
+        self.connection.rights().is_some()
+    }
+
+    fn permits(&self, group: GroupId, action: &Action, payload: &[u8]) -> bool {
+        let need = need(group, action, payload, self.has_keys(), self.connection.shared().needs_admin);
+        let is_permitted = self.connection.rights().is_some_and(|rights| match need {
+            Need::Login => true,
+            Need::Right(right) => rights.has(right),
+            Need::Peer => false,
+        });
+        if !is_permitted {
+            self.connection.count_denied();
+        }
+        is_permitted
+    }
+
+    fn hold(&self, bytes: usize) -> bool {
+        self.charge.borrow_mut().set(bytes.saturating_sub(OWN_BYTES) as u64)
+    }
+
+    fn catalog(&self) -> Option<GroupId> {
+        self.connection.shared().catalog.directory().catalog.map(GroupId)
+    }
+
+    fn has_keys(&self) -> bool {
+        self.connection.shared().product.keyspace == Keyspace::Ranges
+    }
+}
+
+impl Duplex for Connection {
+    fn read<'a>(&'a self, buffer: &'a mut [u8]) -> IoFuture<'a, usize> {
+        Box::pin(Connection::read(self, buffer))
+    }
+
+    fn write_all(&self, bytes: Vec<u8>) -> IoFuture<'_, ()> {
+        Box::pin(async move { Connection::write_all(self, &bytes).await })
+    }
+}

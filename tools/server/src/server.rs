@@ -39,6 +39,7 @@ pub struct Server {
     start_engine: StartEngine,
     services: Vec<MakeService>,
     on_start: Vec<OnStart>,
+    needs_admin: fn(&[u8]) -> bool,
 }
 
 /// Runs one node. The `logdrive` command operates the cluster.
@@ -91,6 +92,12 @@ impl Server {
     /// Uses numbered groups instead of key ranges: 1 to `count`, unless the file sets `groups`. They move, but never split.
     pub fn plain_groups(self, count: u64) -> Server {
         Server { keyspace: Keyspace::Plain, groups: count, ..self }
+    }
+
+    /// Names the payloads that a remote client may propose only with the admin right, such as the machine's
+    /// [`correction_entry`](StateMachine::correction_entry). All others need the right to write. It runs on a core, and must not panic.
+    pub fn needs_admin(self, needs_admin: fn(&[u8]) -> bool) -> Server {
+        Server { needs_admin, ..self }
     }
 
     /// Runs a [service](Service) on every core. It should return once the node is [stopping](CoreClient::stopping).
@@ -152,7 +159,15 @@ impl Server {
 
     fn new(store: StoreEngine, start_engine: StartEngine) -> Server {
         let (services, on_start) = (Vec::new(), Vec::new());
-        Server { keyspace: Keyspace::Ranges, groups: 1, store, start_engine, services, on_start }
+        Server {
+            keyspace: Keyspace::Ranges,
+            groups: 1,
+            store,
+            start_engine,
+            services,
+            on_start,
+            needs_admin: |_| false,
+        }
     }
 
     fn on_disk<M: DiskMachine>(
@@ -192,10 +207,10 @@ impl Server {
         self,
     ) -> (impl FnOnce(Launch<'_>) -> Result<Launched, Failure>, impl FnOnce(&Node) -> Result<(), Failure>)
     {
-        let Server { start_engine, services, on_start, .. } = self;
+        let Server { start_engine, services, on_start, needs_admin, .. } = self;
         let launch = move |Launch { config, security, observer, catalog, mut options }: Launch<'_>| {
             // The address comes first: a second process for this node then never opens its store.
-            let port = port::service(config, security, observer, catalog.clone());
+            let port = port::service(config, security, observer, catalog.clone(), needs_admin);
             options.services.push(node::opted_out(port.map_err(|error| frontend_failure(&error))?));
             options.services.extend(services.into_iter().map(|make| make(catalog.clone())));
             start_engine(config, options)

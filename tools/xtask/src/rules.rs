@@ -30,6 +30,7 @@ pub const RULES: Rules<'static> = Rules {
         < logdrive
         < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-testkit
         < logdrive-server
+        < logdrive-db
         < logdrive-bench logdrive-redis logdrive-sim
         < logdrive-tools",
     layers: LAYERS,

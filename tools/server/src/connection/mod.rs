@@ -53,6 +53,8 @@ pub(crate) struct Shared {
     pub(crate) security: Arc<Security>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) catalog: CatalogService,
+    /// Whether only an administrator may propose a payload.
+    pub(crate) needs_admin: fn(&[u8]) -> bool,
 }
 
 /// Why a client is not admitted. It displays as the error reply in RESP.
@@ -295,7 +297,7 @@ impl Connection {
     }
 
     /// Counts and logs that it is refused, once.
-    fn note_refusal(&self, reason: &str) {
+    pub(crate) fn note_refusal(&self, reason: &str) {
         if !self.is_refused.replace(true) {
             self.shared().security.on_refused(self.table.now(), &self.from, reason);
         }

@@ -6,7 +6,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use logdrive::api::DiskResult;
-use logdrive_store::KvStore;
+use logdrive_store::{KvStore, RowStore};
 
 use crate::base::failure::{Exit, Failure};
 use crate::base::units::Bytes;
@@ -59,6 +59,24 @@ impl StoreHooks for KvStore {
 
     fn damage_count(&self) -> u64 {
         KvStore::damage_count(self)
+    }
+}
+
+impl StoreHooks for RowStore {
+    fn room_bytes(&self) -> u64 {
+        RowStore::room_bytes(self)
+    }
+
+    fn reclaim(&self, free_bytes: u64) -> DiskResult<bool> {
+        RowStore::reclaim(self, free_bytes)
+    }
+
+    fn written_bytes(&self) -> u64 {
+        RowStore::written_bytes(self)
+    }
+
+    fn damage_count(&self) -> u64 {
+        RowStore::damage_count(self)
     }
 }
 

@@ -41,6 +41,7 @@ pub(crate) fn service(
     security: Arc<Security>,
     observer: Arc<dyn Observer>,
     catalog: CatalogService,
+    needs_admin: fn(&[u8]) -> bool,
 ) -> Result<Box<Service>, FrontDoorError> {
     let cores = config.engine.cores;
     let listeners = Mutex::new(listen::share(listen::listen_with_retry(config.frontend.listen)?, cores)?);
@@ -53,6 +54,7 @@ pub(crate) fn service(
         security,
         observer,
         catalog,
+        needs_admin,
     });
     shared.observer.attach(ClientMeter::new(&shared.counters, &shared.security, None));
     Ok(Box::new(move |client| {
@@ -111,7 +113,7 @@ async fn serve(connection: Rc<Connection>) -> io::Result<()> {
         return commands::serve(&connection, received).await;
     }
     if connection.check_place(None).is_ok() {
-        requests::serve(connection.client().clone(), connection, received).await;
+        requests::serve(connection, received).await;
     }
     Ok(())
 }

@@ -1,0 +1,32 @@
+//! Turns the errors of the lower level into the one error type.
+
+use logdrive::api::{CallError, CallOutcome, Error as Reason, Retry};
+use logdrive::runtime::DialFailures;
+use logdrive_rows::{Error, ErrorKind};
+
+/// `dials` may explain why no node has answered.
+pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
+    let kind = match failure.error {
+        _ if failure.outcome != CallOutcome::NeverRan => ErrorKind::Unknown,
+        Reason::Denied => ErrorKind::Denied,
+        Reason::Unavailable if dials.has_refusal() => ErrorKind::Denied,
+        Reason::NoRoom { .. } | Reason::OutOfSpace { .. } => ErrorKind::Full,
+        Reason::PayloadTooLarge { .. } | Reason::BadConsumer => ErrorKind::Invalid,
+        Reason::NoSuchGroup | Reason::UnknownSession { .. } | Reason::NeedsLevel { .. } => {
+            ErrorKind::Unavailable
+        }
+        reason if reason.retry() == Retry::Never => ErrorKind::Failed,
+        _ => ErrorKind::Unavailable,
+    };
+    match failure.error {
+        Reason::Unavailable | Reason::Indeterminate if !dials.is_empty() => {
+            Error::new(kind, format_args!("{failure} ({dials})"))
+        }
+        _ => Error::new(kind, failure),
+    }
+}
+
+pub(crate) fn of_dials(dials: &DialFailures) -> Error {
+    let kind = if dials.has_refusal() { ErrorKind::Denied } else { ErrorKind::Unavailable };
+    Error::new(kind, format_args!("cannot connect to {dials}"))
+}

@@ -1,0 +1,10 @@
+//! The tests of `logdrive-db`, in one program.
+
+mod cluster;
+mod remote;
+mod requests;
+mod tutorial;
+
+#[allow(dead_code, reason = "its `main` is the example's")]
+#[path = "../examples/shelf.rs"]
+mod shelf;

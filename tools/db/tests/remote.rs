@@ -1,0 +1,173 @@
+//! What a node allows a client that is no node.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use logdrive::api::{Action, Caller, Error as Reason, GroupOperation, ReadPolicy, Request, SYSTEM_GROUPS};
+use logdrive::shard::Moment;
+use logdrive::wire::requests::{Message, VERSION_WITH_CLIENTS};
+use logdrive::{GroupId, NodeId};
+use logdrive_catalog::{Command, Update};
+use logdrive_db::{Client, ErrorKind, Login};
+use logdrive_rows::wire;
+use logdrive_server::security::PasswordHash;
+use logdrive_testkit_base::seccomp::without_io_uring;
+use logdrive_testkit_base::wait::{patience, until};
+use logdrive_tls::{Authority, node_name};
+
+use crate::cluster::{CLUSTER, Cluster};
+
+const SECURITY: &str = "[security]\ntls = \"require\"\nca = \"ca.pem\"\ncertificate = \"node.pem\"\nkey = \"node.key\"\naccounts = \"accounts.toml\"\n";
+
+/// The password of each account is its rights.
+fn write_accounts(cluster: &Cluster, rights: &[&str]) {
+    let account = |right: &&str| {
+        let hash = String::from(PasswordHash::new(right.as_bytes()));
+        format!("[accounts.{right}]\nrights = [\"{right}\"]\npasswords = [\"{hash}\"]\n")
+    };
+    write_secret(cluster, "accounts.toml", &String::from_iter(rights.iter().map(account)));
+}
+
+fn write_secret(cluster: &Cluster, name: &str, text: &str) {
+    let mut file = tempfile::NamedTempFile::new_in(&cluster.dir).unwrap();
+    file.write_all(text.as_bytes()).unwrap();
+    file.persist(cluster.dir.path().join(name)).unwrap();
+}
+
+#[tokio::test]
+async fn client_has_the_rights_of_its_account_and_none_of_a_peer() {
+    let cluster = Cluster::describe(1, SECURITY);
+    let ca = Authority::generate(CLUSTER).unwrap();
+    let (name, hosts, day) =
+        (node_name(CLUSTER, NodeId(1)), ["127.0.0.1".to_owned()], Duration::from_secs(86_400));
+    let node = Authority::open(CLUSTER, &ca.key).unwrap().issue(&name, &hosts, day).unwrap();
+    for (name, text) in
+        [("ca.pem", &ca.certificate), ("node.pem", &node.certificate), ("node.key", &node.key)]
+    {
+        write_secret(&cluster, name, text);
+    }
+    write_accounts(&cluster, &["read", "write", "admin"]);
+    let cluster = cluster.found();
+    let tls = Login::default().tls(ca.certificate);
+    let stranger = Login::default().tls(Authority::generate(CLUSTER).unwrap().certificate);
+    for (login, reason) in [
+        (Login::default().account("read", "read"), "requires TLS"),
+        (tls.clone(), "requires a login"),
+        (tls.clone().account("read", "guess"), "wrong user or password"),
+        (stranger.account("read", "read"), "trusted authority"),
+    ] {
+        let error = Client::connect_as(&cluster.addresses, login).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Denied && error.to_string().contains(reason), "{error}");
+    }
+
+    let log_in = async |name| cluster.client(tls.clone().account(name, name)).await;
+    let (reader, writer, admin) = (log_in("read").await, log_in("write").await, log_in("admin").await);
+    admin.split_at(["m"]).await.unwrap();
+    admin.load([("a", "loaded")]).await.unwrap();
+    writer.write("z", "put written").await.unwrap();
+    assert_eq!(reader.read("z", "").await.unwrap(), b"written");
+    for denied in [
+        reader.write("z", "delete").await.unwrap_err(),
+        writer.read("z", "").await.unwrap_err(),
+        writer.load([("b", "loaded")]).await.unwrap_err(),
+        writer.split_at(["c"]).await.unwrap_err(),
+        writer.feed("feed", "", None, None).await.unwrap_err(),
+    ] {
+        assert_eq!(denied.kind(), ErrorKind::Denied, "{denied}");
+    }
+    for (group, request) in [
+        (1, Request::from(Action::Maintain { node: NodeId(1) })),
+        (1, Request::operate(GroupOperation::Remove)),
+        (SYSTEM_GROUPS.start, Request::write(Command::Update(Update::default()).encode())),
+    ] {
+        assert_eq!(admin.group(group).call(request, patience()).await.unwrap_err().error, Reason::Denied);
+    }
+
+    write_accounts(&cluster, &["admin"]);
+    let (brief, deadline) =
+        (reader.with_timeout(Duration::from_secs(1)), logdrive_testkit_base::wait::now() + patience());
+    while brief.read("z", "").await.map_err(|error| error.kind()) != Err(ErrorKind::Denied) {
+        assert!(logdrive_testkit_base::wait::now() < deadline, "the removed account still reads");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[test]
+fn client_needs_no_io_uring() {
+    let cluster = Cluster::describe(1, "").found();
+    let reply = without_io_uring(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async { cluster.client(Login::default()).await.write("key", "add 2").await })
+    });
+    assert_eq!(reply.unwrap(), b"2");
+}
+
+fn encoded(message: Message, data: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    message.encode(data, &mut bytes);
+    bytes
+}
+
+/// Logs in, and waits for the welcome.
+fn raw_client(address: &str, version: u16) -> TcpStream {
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(patience())).unwrap();
+    stream.write_all(&encoded(Message::Login { version, user: Vec::new() }, &[])).unwrap();
+    stream.peek(&mut [0]).unwrap();
+    stream
+}
+
+/// Pulses fail to arrive only once the node has closed the connection.
+fn until_closed(mut stream: TcpStream) {
+    until("the node closes the connection", || !matches!(stream.read(&mut vec![0; 1 << 20]), Ok(1..)));
+}
+
+#[tokio::test]
+async fn node_disconnects_a_client_that_breaks_the_protocol_and_serves_the_others() {
+    let cluster = Cluster::describe(1, "").found();
+    let (address, client) = (&cluster.addresses[0], cluster.client(Login::default()).await);
+    client.write("key", "put value").await.unwrap();
+
+    let mut refusal = Vec::new();
+    raw_client(address, VERSION_WITH_CLIENTS - 1).read_to_end(&mut refusal).unwrap();
+    assert!(
+        matches!(Message::decode(&refusal).unwrap(), (Message::Refused, reason) if reason.ends_with(b"upgrade it"))
+    );
+
+    let read = Action::Read { policy: ReadPolicy::Linearizable };
+    let request = Message::Request { id: 1, expires: Moment::NEVER, group: GroupId(1), action: read };
+    let mut damaged = encoded(request.clone(), &wire::encode_query(b"key", 0, b""));
+    damaged[20] ^= 1;
+    for bytes in
+        [encoded(Message::Service { topic: 1 }, b"news"), damaged, encoded(request, &vec![0; 8 << 20])]
+    {
+        // A later version is welcome too.
+        let mut stream = raw_client(address, u16::MAX);
+        // The node may close it before the end.
+        let _ = stream.write_all(&bytes);
+        until_closed(stream);
+    }
+    assert_eq!(client.read("key", "").await.unwrap(), b"value");
+
+    let wrong = Client::connect(["no port"]).await.unwrap_err();
+    assert_eq!(wrong.kind(), ErrorKind::Invalid, "{wrong}");
+}
+
+#[tokio::test]
+async fn client_that_reads_no_replies_is_dropped_once_the_memory_for_clients_is_used_up() {
+    let cluster = Cluster::describe(1, "[clients]\nmemory_bytes_max = \"1 GiB\"\n").found();
+    let client = cluster.client(Login::default()).await;
+    client.write("key", [&b"put "[..], &vec![7; 512 << 10]].concat()).await.unwrap();
+    let read = Action::Read { policy: ReadPolicy::Linearizable };
+    let request = Message::Request { id: 1, expires: Moment::NEVER, group: GroupId(1), action: read };
+    let requests = encoded(request, &wire::encode_query(b"key", 0, b"")).repeat(100);
+    // Each would hold at least 32 MiB, of a tenth of the limit.
+    let mut streams = Vec::from_iter((0..5).map(|_| raw_client(&cluster.addresses[0], VERSION_WITH_CLIENTS)));
+    streams.iter_mut().for_each(|stream| stream.write_all(&requests).unwrap());
+    until("one of them is dropped", || {
+        streams.iter_mut().any(|stream| stream.write_all(&requests[..requests.len() / 100]).is_err())
+    });
+    drop(streams);
+    assert_eq!(client.read("key", "").await.unwrap().len(), 512 << 10);
+}
