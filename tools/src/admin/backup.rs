@@ -22,6 +22,9 @@ pub(crate) struct Args {
     /// The backup directory. Only what it lacks is copied, so repeat the command after an interruption.
     #[arg(required = true)]
     dir: Option<PathBuf>,
+    /// What follows a misspelled subcommand. clap would blame that.
+    #[arg(hide = true, trailing_var_arg = true)]
+    surplus: Vec<PathBuf>,
     /// Copy at most this much per second, from all nodes together. 0 means no limit.
     #[arg(long, value_name = "SIZE", default_value = "128MiB", value_parser = Bytes::parse)]
     rate: Bytes,
@@ -51,6 +54,11 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
             format!("`{name}` is neither a subcommand nor a directory"),
             help,
         ));
+    }
+    if let Some(surplus) = args.surplus.first() {
+        let what = format!("`{}` is no subcommand, so `{}` is unexpected", dir.display(), surplus.display());
+        let help = "write `logdrive backup DIR`, or `logdrive backup list|verify|prune DIR`";
+        return Err(Failure::with_help(Exit::Refused, what, help));
     }
     if let Some(data) = data_directory_around(dir) {
         let what = format!(

@@ -245,3 +245,13 @@ fn each_shortcoming_fails_only_its_own_check() {
         assert_eq!(open.map(|point| (point.code, point.outcome)).collect::<Vec<_>>(), [(*code, *outcome)]);
     }
 }
+
+#[test]
+fn slow_restore_is_waited_for_and_not_recovered() {
+    let advice =
+        |fault: Fault| diagnose(&cluster(fault)).into_iter().find(|it| it.code == "no_leader").unwrap().next;
+    let stuck = advice(|it| (it.groups.leading, it.groups.leaderless) = (2, 1));
+    assert!(stuck.contains("logdrive recover"), "{stuck}");
+    let slow = advice(|it| (it.groups.leading, it.groups.leaderless, it.groups.refounding) = (2, 1, 1));
+    assert!(slow.starts_with("Wait: ") && !slow.contains("logdrive recover"), "{slow}");
+}

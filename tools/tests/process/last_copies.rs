@@ -4,6 +4,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use logdrive_testkit::temp_dir;
+use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::wait::{retry, wait_for};
 use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, text};
 use redis::Commands;
@@ -11,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::admin::{DONE, REFUSED, UNWELL};
 use super::log::find;
+use super::metrics::{prepare, scrape};
 use super::on_disk::ON_DISK;
 use super::placement::{done, expect, key_in, restart, words};
 use super::recovery::{
@@ -239,4 +241,49 @@ fn backup_needs_neither_empty_nodes_nor_a_quiet_policy() {
     assert_eq!(done(&cluster, "rebalance --unpause")["paused"], false);
     wait_for("splits", || (done(&cluster, &backup)["groups"].as_u64() > Some(4)).then_some(()));
     assert_eq!(read(&restore_on_one(backups.path(), 1, "")), "a".repeat(PARTS));
+}
+
+#[test]
+fn misspelled_subcommand_is_blamed_and_takes_no_backup() {
+    for line in ["backup verfy", "backup verfy backups", "backup verfy backups --backup 1"] {
+        let (code, said) = offline(&format!("{line} --addr 127.0.0.1:{}", free_port()));
+        assert!(
+            code == REFUSED && said.contains("`verfy` is neither") && said.contains("verify DIR"),
+            "{said}"
+        );
+    }
+    let (code, said) = offline(&format!("backup --addr 127.0.0.1:{} check backups", free_port()));
+    assert!(code == REFUSED && said.contains("`check` is no subcommand"), "{said}");
+    assert!(!Path::new("verfy").exists() && !Path::new("check").exists());
+}
+
+#[test]
+fn full_backup_drops_deleted_values_and_the_metric_has_its_time() {
+    let (mut cluster, http) = prepare(Shape { nodes: 1, groups: 1, ..Shape::default() });
+    cluster.nodes[0].spawn(true);
+    cluster.nodes[0].wait_ready();
+    let backups = temp_dir();
+    let dir = backups.path().display();
+    let metric = || scrape(&http[0], "")["last_backup_timestamp_seconds"] as u64;
+    let keeps_secret = |option: &str| {
+        let taken_s = done(&cluster, &format!("backup {dir}{option}"))["unix_ms"].as_u64().unwrap() / 1000;
+        wait_for("the time of the backup", || (metric() == taken_s).then_some(()));
+        assert_eq!(offline(&format!("backup prune {dir} --keep 1")).0, DONE);
+        has_bytes(backups.path(), b"secret")
+    };
+    assert_eq!(metric(), 0);
+    write(&cluster, "secret");
+    assert!(keeps_secret(""));
+    write(&cluster, "b");
+    done(&cluster, "group snapshot all");
+    assert!(keeps_secret("") && !keeps_secret(" --full"));
+    assert_eq!(read(&restore_on_one(backups.path(), 1, "")), "b".repeat(PARTS));
+}
+
+/// Whether this file, or any below this directory, contains the bytes.
+fn has_bytes(path: &Path, bytes: &[u8]) -> bool {
+    match std::fs::read_dir(path) {
+        Ok(mut entries) => entries.any(|entry| has_bytes(&entry.unwrap().path(), bytes)),
+        Err(_) => std::fs::read(path).unwrap().windows(bytes.len()).any(|window| window == bytes),
+    }
 }

@@ -454,4 +454,18 @@ mod tests {
         let text = Plan { groups, from_quarantined: vec![7], ..Plan::default() }.text(false, false);
         assert!(text.contains("node 3 is quarantined") && text.contains("may be wrong: 7\n"), "{text}");
     }
+
+    #[test]
+    fn copy_that_only_waits_for_room_is_not_offered_to_give_up() {
+        let text = |only_waits| {
+            let hindered = vec![Hindered { group: 7, node: 1, why: "no room".into(), only_waits }];
+            Plan { hindered, ..Plan::default() }.text(false, false)
+        };
+        assert!(text(true).contains("are intact: 1.") && !text(true).contains("--give-up"), "{}", text(true));
+        assert!(
+            text(false).contains("--give-up GROUP") && !text(false).contains("intact"),
+            "{}",
+            text(false)
+        );
+    }
 }
