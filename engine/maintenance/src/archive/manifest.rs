@@ -85,6 +85,8 @@ pub(crate) struct Proof {
     pub(crate) is_left_out: bool,
     /// Before a gap that was made on purpose, `next` is 0.
     pub(crate) spans: Spans,
+    /// The roots of the families whose first keys were removed on purpose.
+    pub(crate) without_first_keys: Vec<u64>,
 }
 
 /// One group of a backup.
@@ -133,6 +135,8 @@ struct Json {
     recoveries: Vec<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     left_out: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    without_first_keys: Vec<u64>,
     groups: Vec<GroupJson>,
 }
 
@@ -162,7 +166,7 @@ impl Manifest {
     pub(super) fn encode(&self) -> Vec<u8> {
         let has_proof =
             self.level >= LEVEL_WITH_HISTORIES || self.proof.completeness == Completeness::Partial;
-        let Proof { completeness, lacks, recoveries, is_left_out, spans } =
+        let Proof { completeness, lacks, recoveries, is_left_out, spans, without_first_keys } =
             if has_proof { self.proof.clone() } else { Proof::default() };
         let group = |GroupBackup { key, pieces }: &GroupBackup| GroupJson {
             group: key.group.0,
@@ -186,6 +190,7 @@ impl Manifest {
             lacks,
             recoveries,
             left_out: is_left_out,
+            without_first_keys,
             groups,
         };
         let body = serde_json::to_string(&json).expect("numbers and strings can be encoded") + "\n";
@@ -210,6 +215,7 @@ impl Manifest {
             is_left_out: json.left_out,
             recoveries: json.recoveries.iter().map(number_in).collect::<Result<_, _>>()?,
             spans: json.groups.iter().filter_map(span_of).collect(),
+            without_first_keys: json.without_first_keys,
         };
         let groups = json.groups.into_iter().map(decode_group).collect::<Result<_, _>>()?;
         let manifest =
@@ -239,7 +245,7 @@ impl Manifest {
     /// Checks that no group is there twice, and that each can be rebuilt. Unless the backup is partial, every configured group must be
     /// there, and every key in one group.
     pub(super) fn check(&self) -> Result<(), (GroupId, &'static str)> {
-        let (mut previous, Proof { completeness, spans, .. }) = (0, &self.proof);
+        let (mut previous, Proof { completeness, spans, without_first_keys, .. }) = (0, &self.proof);
         let required = if *completeness == Completeness::Partial { 0 } else { self.configured_groups };
         for GroupBackup { key, pieces } in &self.groups {
             if key.group.0 <= previous {
@@ -266,7 +272,8 @@ impl Manifest {
         misfits(self.groups.iter().map(|group| &group.key), spans).into_iter().try_for_each(|misfit| {
             match misfit {
                 _ if *completeness == Completeness::Partial => Ok(()),
-                Misfit::Gap { below: None, .. } | Misfit::Gap { missing: GroupId(0), .. } => Ok(()),
+                Misfit::Gap { below: None, missing } if without_first_keys.contains(&missing.0) => Ok(()),
+                Misfit::Gap { missing: GroupId(0), .. } => Ok(()),
                 Misfit::Gap { missing, .. } => Err((missing, "no group has its keys")),
                 Misfit::Overlap { upper, .. } => Err((upper, "another group has its keys too")),
             }

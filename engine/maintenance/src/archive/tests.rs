@@ -220,6 +220,28 @@ fn manifest_with_a_gap_cannot_claim_to_be_complete() {
 }
 
 #[test]
+fn gap_before_the_first_key_must_be_on_purpose() {
+    let dir = tempfile::tempdir().unwrap();
+    let span = crate::wire::maintenance::common::Span { start: b"m".into(), ..Default::default() };
+    let mut writer = open(dir.path(), 1).unwrap();
+    writer.add_group(KEY, Vec::new()).unwrap();
+    let (completeness, spans) = (Completeness::Keys, [(KEY.group, span)].into());
+    writer.describe_cut(7, Proof { completeness, spans, without_first_keys: vec![1], ..Proof::default() });
+    writer.finish(0).unwrap();
+    assert_eq!(intact(dir.path()), [1]);
+    let path = dir.path().join("backup-000001.manifest");
+    let text = std::fs::read_to_string(&path).unwrap();
+    let body = text.split_once('\n').unwrap().1.replace(r#""without_first_keys":[1],"#, "");
+    std::fs::write(&path, format!("logdrive-backup 2 {:08x}\n{body}", crc32c::crc32c(body.as_bytes())))
+        .unwrap();
+    let verified = verify(dir.path(), None, &mut |_, _| ()).unwrap();
+    assert!(
+        verified.bad_files[0].flaw.to_string().contains("group 1: no group has its keys"),
+        "{verified:?}"
+    );
+}
+
+#[test]
 fn leftovers_go_on_request_even_without_any_backup() {
     let dir = tempfile::tempdir().unwrap();
     take(dir.path(), 1, 2);

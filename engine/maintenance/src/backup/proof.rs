@@ -62,12 +62,14 @@ pub(super) fn prove(
             && (roll.ended.contains(&missing) || !nodes.recoveries.is_empty() || missing == GroupId(0))
     };
     let found = misfits(roll.present.iter().map(|group| &group.key), &spans);
+    let mut without_first_keys = Vec::new();
     for misfit in
         found.into_iter().filter(|_| roll.missing.values().all(Obstacle::is_lack)).collect::<Vec<_>>()
     {
         let (group, obstacle) = match misfit {
             Misfit::Gap { below, missing } if is_intended(missing) || mutant::BACKUP_IGNORES_KEYS.on() => {
                 below.and_then(|below| spans.get_mut(&below)).into_iter().for_each(|span| span.next = 0);
+                without_first_keys.extend(below.is_none().then_some(missing.0));
                 continue;
             }
             Misfit::Gap { missing, .. } => (missing, Obstacle::Gap),
@@ -93,6 +95,7 @@ pub(super) fn prove(
         recoveries: nodes.recoveries.clone(),
         is_left_out: nodes.is_left_out,
         spans,
+        without_first_keys,
     })
 }
 
