@@ -1,16 +1,17 @@
 //! Recoveries of the test cluster, in cases that the simulator does not draw: unusable survivors, and a second loss.
 
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use logdrive::api::DiskSettings;
+use logdrive::api::{DiskSettings, Error};
 use logdrive::maintenance::{
     RecoverError, RecoverOptions, RecoveryPlan, Transport, TransportError, plan_recovery, recover,
 };
-use logdrive::node::LEVEL_WITH_LIMITS;
-use logdrive::wire::maintenance::Question;
-use logdrive::wire::maintenance::recovery::SurveyDetails;
+use logdrive::node::{LEVEL_MAX, LEVEL_WITH_LIMITS};
+use logdrive::wire::maintenance::recovery::{Aside, Detailed, Forgive, SetAside, SurveyDetails};
+use logdrive::wire::maintenance::{Question, decode, encode};
 use logdrive_shard::{GroupId, Moment, NodeId};
-use logdrive_testkit::simulated::groups::{create, dynamic};
+use logdrive_testkit::simulated::groups::{create, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
 const BAD: &[u8] = b"the command that nobody has tried";
@@ -67,6 +68,8 @@ fn damaged_store_holds_up_only_its_groups_until_they_are_given_up() {
     let mut options = options(&[2, 3]);
     options.discard_lost_groups = true;
     assert_eq!(outcome(&run(&mut cluster, &options)), (vec![2], vec![1, CREATED]));
+    let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
+    assert!(plan.hindered.iter().map(|group| group.only_waits).eq([false; 2]), "{plan:?}");
     assert_eq!(cluster.count(2, 1), Ok(1));
     assert!(cluster.has_stored(1, 1) && cluster.has_stored(1, CREATED));
 
@@ -142,7 +145,10 @@ fn full_snapshot_disk_is_reported_for_every_group_and_is_no_damage() {
     cluster.node(1).snapshots.set_capacity(0);
     let done = run(&mut cluster, &options(&[2, 3]));
     assert_eq!(outcome(&done), (vec![], (1..=12).collect()));
-    assert!(done.hindered.iter().all(|group| group.why.contains("free some space")), "{done:?}");
+    assert!(
+        done.hindered.iter().all(|group| group.why.contains("free some space") && group.only_waits),
+        "{done:?}"
+    );
     assert_eq!(cluster.core(1).status().damaged, 0);
     cluster.node(1).snapshots.set_capacity(1 << 30);
     assert_eq!(run(&mut cluster, &options(&[2, 3])).healthy.len(), 12);
@@ -162,24 +168,24 @@ fn second_recovery_starts_beyond_a_first_that_only_left_its_fence() {
     assert!(second.0 > first.0 + (1 << 39), "{second} after {first}");
 }
 
-/// Reaches nodes of a build without quarantines, and passes on only the text of their errors.
-struct OlderNodes<T>(T);
+/// Replaces the replies to some kinds of questions, and passes on only the text of errors.
+struct Altered<T, F>(T, F);
 
-impl<T: Transport> Transport for OlderNodes<T> {
+impl<T: Transport, F: FnMut(u8, Vec<u8>) -> Result<Vec<u8>, Error>> Transport for Altered<T, F> {
     fn nodes(&mut self) -> Result<Vec<NodeId>, TransportError> {
         self.0.nodes()
     }
 
     fn exchange(
         &mut self,
-        mut requests: Vec<(NodeId, Vec<u8>)>,
+        requests: Vec<(NodeId, Vec<u8>)>,
         patience: Duration,
     ) -> Vec<Result<Vec<u8>, TransportError>> {
-        for (_, request) in requests.iter_mut().filter(|(_, request)| request[1] == SurveyDetails::KIND) {
-            request[1] = u8::MAX;
-        }
-        let replies = self.0.exchange(requests, patience).into_iter();
-        replies.map(|reply| reply.map_err(|error| error.to_string().into())).collect()
+        let kinds: Vec<u8> = requests.iter().map(|(_, request)| request[1]).collect();
+        let replies = kinds.into_iter().zip(self.0.exchange(requests, patience));
+        replies
+            .map(|(kind, reply)| (self.1)(kind, reply?).map_err(|error| error.to_string().into()))
+            .collect()
     }
 
     fn sleep(&mut self, time: Duration) {
@@ -203,7 +209,102 @@ impl<T: Transport> Transport for OlderNodes<T> {
 fn nodes_that_know_no_quarantines_are_recovered() {
     let mut cluster = on_disk(3);
     lose(&mut cluster, &[2, 3]);
-    let (mut transport, options) = (OlderNodes(cluster.transport()), options(&[2, 3]));
+    let older = |kind, reply| if kind == SurveyDetails::KIND { Err(Error::QueryFailed) } else { Ok(reply) };
+    let (mut transport, options) = (Altered(cluster.transport(), older), options(&[2, 3]));
     let plan = plan_recovery(&mut transport, &options).unwrap();
     assert_eq!(outcome(&recover(&mut transport, &options, &plan).unwrap()), (vec![1, 2, CREATED], vec![]));
+}
+
+/// Group 10 has made these moves without node 3, and the nodes 4 and 5 are down. Only tombstones have told node 3 of its removal.
+fn left_behind(moves: &[&[u32]]) -> Cluster {
+    let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(5) });
+    cluster.kill(3);
+    for to in moves {
+        cluster.insist_on(10, move_to(to));
+        cluster.run_for(ms(20_000));
+    }
+    lose(&mut cluster, &[4, 5]);
+    cluster.start(3);
+    cluster.run_for(ms(30_000));
+    assert_eq!(cluster.hosts(10), [3]);
+    cluster
+}
+
+#[test]
+fn removed_replica_keeps_the_last_copy_while_no_successor_is_heard() {
+    let mut cluster = left_behind(&[&[4, 5]]);
+    assert_eq!(outcome(&run(&mut cluster, &options(&[4, 5]))), (vec![10], vec![]));
+    cluster.run_for(ms(30_000));
+    cluster.power_cycle_node(3);
+    cluster.run_for(ms(30_000));
+    assert_eq!(cluster.count(10, 9), Ok(1));
+}
+
+#[test]
+fn removed_replica_retires_once_it_finds_its_group_beyond_a_lost_successor() {
+    let mut cluster = left_behind(&[&[4], &[5]]);
+    cluster.start(5);
+    cluster.run_for(ms(10_000));
+    assert_eq!(cluster.hosts(10), [5]);
+}
+
+#[test]
+fn removed_replica_stays_for_a_plan_until_its_group_is_found_alive() {
+    let mut cluster = left_behind(&[&[4, 5]]);
+    assert_eq!(plan_recovery(&mut cluster.transport(), &options(&[4, 5])).unwrap().groups[0].node, NodeId(3));
+    cluster.start(4);
+    cluster.run_for(ms(30_000));
+    assert_eq!(cluster.hosts(10), [3, 4]);
+    cluster.start(5);
+    cluster.run_for(ms(5_000));
+    assert_eq!(plan_recovery(&mut cluster.transport(), &options(&[])).unwrap().groups, []);
+    cluster.run_for(ms(1_000));
+    assert_eq!(cluster.hosts(10), [4, 5]);
+}
+
+#[test]
+fn recovery_stops_if_a_file_that_is_set_aside_does_not_grow() {
+    let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(5) });
+    cluster.put(10, 9);
+    cluster.kill(1);
+    cluster.insist_on(10, split(11, 5));
+    cluster.insist_on(11, move_to(&[2, 3, 4]));
+    lose(&mut cluster, &[2, 3]);
+    cluster.start(1);
+    cluster.run_for(ms(1_000));
+    let mut options = options(&[2, 3]);
+    options.split_argument = Box::new(|_, _, _| Some(vec![5]));
+    options.patience = ms(100);
+    let stalled =
+        |kind, reply| Ok(if kind == SetAside::KIND { encode(&vec![Aside::Writing(7)]) } else { reply });
+    let mut transport = Altered(cluster.transport(), stalled);
+    let plan = plan_recovery(&mut transport, &options).unwrap();
+    let error = recover(&mut transport, &options, &plan).unwrap_err().to_string();
+    assert!(
+        error.contains("node 1 cannot set its state of group 10 aside: its file does not grow"),
+        "{error}"
+    );
+}
+
+#[test]
+fn recovery_names_a_node_that_still_takes_no_new_groups() {
+    let mut cluster = on_disk(3);
+    lose(&mut cluster, &[2, 3]);
+    let refusing = |kind, reply: Vec<u8>| {
+        Ok(match kind {
+            SurveyDetails::KIND => encode(&Detailed { has_unknown_losses: true, ..decode(&reply).unwrap() }),
+            Forgive::KIND => encode(&Err::<(), _>("make room".to_owned())),
+            _ => reply,
+        })
+    };
+    let (mut transport, mut options) = (Altered(cluster.transport(), refusing), options(&[2, 3]));
+    let (sender, steps) = channel();
+    options.on_step = Box::new(move |step| sender.send(step.to_owned()).unwrap());
+    let plan = plan_recovery(&mut transport, &options).unwrap();
+    recover(&mut transport, &options, &plan).unwrap();
+    assert!(
+        steps
+            .try_iter()
+            .any(|step| step.starts_with("node 1 takes no new groups") && step.contains("make room"))
+    );
 }

@@ -12,7 +12,7 @@ use crate::state::Core;
 use crate::wire::maintenance::common::{Describe, Description};
 use crate::wire::maintenance::copies::EndCopy;
 use crate::wire::maintenance::recovery::{
-    Abandon, Discard, Dissolve, Fence, Forgive, Probe, Refound, SetAside, Survey, SurveyDetails,
+    Abandon, Discard, Dismiss, Dissolve, Fence, Forgive, Probe, Refound, SetAside, Survey, SurveyDetails,
 };
 use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
 
@@ -83,6 +83,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 groups.into_iter().map(|group| self.inner.lifecycle_handler().set_aside(group)).collect()
             }),
             Forgive::KIND => at_once(request, |Forgive| self.inner.lifecycle_handler().forgive()),
+            Dismiss::KIND => at_once(request, |question| self.inner.lifecycle_handler().dismiss(question)),
             Probe::KIND => at_once(request, |question| self.inner.lifecycle_handler().probe(question)),
             Fence::KIND => at_once(request, |question| self.inner.lifecycle_handler().fence(question)),
             Refound::KIND => at_once(request, |question| self.inner.lifecycle_handler().refound(question)),

@@ -13,6 +13,8 @@ use crate::wire::maintenance::common::Held;
 use crate::wire::maintenance::recovery::{self, Aside};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A state that does not get on may wait for the large file of another group, or for its own sync. It has this many times the patience.
+const WRITING_PATIENCES: u32 = 20;
 const OLDER_BUILD: &str = "its node runs an older build";
 
 /// The survivors of a group that may hold keys which it lacks once it continues from `chosen`.
@@ -79,13 +81,13 @@ pub(super) fn write<'a>(
     if !open.is_empty() {
         (options.on_step)(&format!("setting {} states aside", open.values().map(Vec::len).sum::<usize>()));
     }
-    let mut moved_at = transport.now();
+    let (mut moved_at, mut progress) = (transport.now(), BTreeMap::new());
     while !open.is_empty() {
         let question = |states: &[(&SetAside, LogIndex)]| recovery::SetAside {
             groups: states.iter().map(|(state, limit)| (state.group.0, limit.0)).collect(),
         };
         let questions: Vec<_> = open.iter().map(|(place, states)| (*place, question(states))).collect();
-        let mut waiting = None;
+        let (mut waiting, mut writing) = (None, None);
         for (states, answers) in open.values_mut().zip(ask_all(transport, &questions)?) {
             for ((state, limit), answer) in std::mem::take(states).into_iter().zip(answers) {
                 match answer {
@@ -93,7 +95,14 @@ pub(super) fn write<'a>(
                         done.push(SetAside { obstacle: None, file: Some(file), ..state.clone() })
                     }
                     Aside::Empty => {}
-                    Aside::Writing => states.push((state, limit)),
+                    Aside::Writing(reached) => {
+                        states.push((state, limit));
+                        writing =
+                            Some((state, Some("its file does not grow; check the node's disk".to_owned())));
+                        if progress.insert((state.group, state.node), reached) == Some(reached) {
+                            continue;
+                        }
+                    }
                     Aside::Waiting(why) => {
                         states.push((state, limit));
                         waiting = waiting.filter(|_| why.is_none()).or(Some((state, why)));
@@ -104,7 +113,10 @@ pub(super) fn write<'a>(
             }
         }
         open.retain(|_, states| !states.is_empty());
-        if let Some((state, why)) = waiting.filter(|_| transport.now().since(moved_at) >= options.patience) {
+        let patience = options.patience.saturating_mul(if writing.is_some() { WRITING_PATIENCES } else { 1 });
+        if let Some((state, why)) =
+            writing.or(waiting).filter(|_| transport.now().since(moved_at) >= patience)
+        {
             let error =
                 failure(state, why.unwrap_or_else(|| "it does not begin to write; see its log".to_owned()));
             (options.on_step)(&error.to_string());

@@ -28,6 +28,8 @@ pub(super) struct Choice<'a> {
     pub(super) survivors: &'a [Survivor],
     /// The number of the chosen replica, which a group that starts again as empty may not have yet.
     pub(super) number: ReplicaNumber,
+    /// The highest index that any history is known to have used for the group's keys. The new log starts far beyond it.
+    pub(super) highest_index: LogIndex,
     /// The children and arguments of the splits that its log lacks, oldest first.
     cuts: Vec<(GroupId, Vec<u8>)>,
     membership: Membership,
@@ -167,7 +169,9 @@ pub(super) fn decide<'a>(
                 let taken: Vec<_> =
                     rivals(census, key).flat_map(|rival| rival.1).map(Survivor::node).collect();
                 let free: Vec<_> = nodes.iter().copied().filter(|node| !taken.contains(node)).collect();
-                decision.choices.push(continue_from(key, chosen, survivors, cuts, &free));
+                let choice = continue_from(key, chosen, survivors, cuts, &free);
+                let highest_index = choice.highest_index.max(merges.listed_at(key.0));
+                decision.choices.push(Choice { highest_index, ..choice });
             }
             None if !is_configured => stateless.push((key, &survivors[..])),
             None => {}
@@ -304,7 +308,8 @@ fn continue_from<'a>(
     voters.sort_unstable();
     let membership = Membership::of_replicas(me, &learners, ReplicaNumber(next))
         .expect("the nodes are distinct, few enough, and numbered below the next number");
-    Choice { key, chosen, survivors, number: me.1, cuts, membership, voters }
+    let highest_index = survivors.iter().map(Survivor::highest_index).max().unwrap_or_default();
+    Choice { key, chosen, survivors, number: me.1, highest_index, cuts, membership, voters }
 }
 
 /// Decides about a dynamic group of which the survivors have only empty replicas and tombstones.

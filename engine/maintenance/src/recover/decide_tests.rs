@@ -30,14 +30,19 @@ fn child_key(child: GroupId, parent: GroupId, index: LogIndex) -> GroupKey {
     (child, origin)
 }
 
-fn plan(
-    groups: Vec<(GroupKey, Vec<Survivor>)>,
-    options: &RecoverOptions,
-) -> Result<RecoveryPlan, RecoverError> {
+fn census_of(groups: Vec<(GroupKey, Vec<Survivor>)>) -> Census {
     let mut census = Census { groups: groups.into_iter().collect(), ..Census::default() };
     for (key, survivors) in &mut census.groups {
         survivors.iter_mut().for_each(|survivor| survivor.report.group = key.0.0);
     }
+    census
+}
+
+fn plan(
+    groups: Vec<(GroupKey, Vec<Survivor>)>,
+    options: &RecoverOptions,
+) -> Result<RecoveryPlan, RecoverError> {
+    let mut census = census_of(groups);
     census.give_up(|key| options.give_up.contains(&key.0));
     decide(&census, &BTreeSet::new(), &NODES, options).map(|decision| decision.plan)
 }
@@ -256,4 +261,40 @@ fn plan_names_what_damage_has_cut_off() {
     let planned = plan_one(vec![damaged.clone()]);
     assert_eq!((planned.is_damaged, planned.end_before_damage), (true, Some(LogIndex(2_005))));
     assert!(!plan_one(vec![damaged, survivor(2, &[(2, 2_005)], None)]).is_damaged);
+}
+
+/// An index that only a recovery, or a merge with a recovered range, reaches.
+const FAR: u64 = 1 << 45;
+
+/// Whether a child at index 30 is ended and set aside, if its parent commits far ahead, has all keys, and lists these merges.
+fn ends_beside_a_distant_parent(absorbed: Vec<(u64, u64)>) -> bool {
+    let (mut parent, key) = (holding(2, FAR + 9, "", None), (PARENT, Vec::new()));
+    (parent.report.committed_membership, parent.report.absorbed) = (FAR, absorbed);
+    let child = (child_key(CHILD, PARENT, RESERVED_AT), vec![holding(1, 30, "m", None)]);
+    let census = census_of(vec![(key.clone(), vec![parent]), child]);
+    let decision = decide(&census, &[key].into(), &NODES, &RecoverOptions::new(&[])).unwrap();
+    assert_eq!(decision.choices.len() + decision.absorbed.len(), 1);
+    decision.choices.is_empty() && set_aside(&decision.plan) == [(CHILD.0, 1)]
+}
+
+#[test]
+fn group_that_is_stale_by_more_merges_than_a_state_lists_ends_across_a_jump() {
+    let later = (1..32).map(|n| (CHILD.0 + n, 40 + n)).chain([(200, FAR + 5)]);
+    assert!(ends_beside_a_distant_parent(later.collect()));
+    assert!(!ends_beside_a_distant_parent(Vec::new()), "a refounding alone makes no state later");
+}
+
+#[test]
+fn group_that_is_kept_starts_beyond_its_merge_at_a_distant_index() {
+    let (mut parent, mut heir) = (holding(1, 25, "", Some("m")), holding(2, FAR + 20, "x", None));
+    (parent.report.committed_membership, heir.report.absorbed) = (22, vec![(CHILD.0, FAR)]);
+    let census = census_of(vec![
+        ((PARENT, Vec::new()), vec![parent]),
+        (child_key(CHILD, PARENT, RESERVED_AT), vec![holding(1, 30, "m", None)]),
+        (child_key(GroupId(101), PARENT, LogIndex(FAR + 10)), vec![heir]),
+    ]);
+    let mut options = RecoverOptions::new(&[]);
+    options.split_argument = Box::new(|_, _, _| Some(b"x".to_vec()));
+    let decision = decide(&census, &BTreeSet::new(), &NODES, &options).unwrap();
+    assert_eq!((decision.choices[1].key.0, decision.choices[1].highest_index), (CHILD, LogIndex(FAR)));
 }

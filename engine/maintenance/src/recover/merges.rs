@@ -8,7 +8,8 @@ use super::spans::Spans;
 use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of};
 use crate::mutant;
 
-/// A log that is this far beyond a merge was refounded since, so an earlier recovery has kept the group.
+/// A log that is this far beyond its own merge was refounded since, so an earlier recovery has kept the group. A log that is this far
+/// beyond another group's was refounded, or has jumped for a merge.
 const REFOUNDED_DISTANCE: u64 = 1 << 39;
 
 /// The merges that the surviving states include.
@@ -16,6 +17,8 @@ const REFOUNDED_DISTANCE: u64 = 1 << 39;
 pub(crate) struct Merges {
     /// By absorbed group: the group that has its state, and the index from which it does.
     absorbed: BTreeMap<GroupId, (GroupId, LogIndex)>,
+    /// By group: the latest merge at which any state lists it as absorbed, even if the group is kept.
+    listed: BTreeMap<GroupId, LogIndex>,
     /// The absorbed groups that only later children of the absorbing one know of.
     inherited: BTreeSet<GroupId>,
     /// The groups that one with a majority is about to absorb, or to let go.
@@ -47,6 +50,8 @@ impl Merges {
         for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERS_ABSORBED.on()) {
             for &(right, index) in eligible(survivors).flat_map(|survivor| &survivor.report.absorbed) {
                 let (right, index) = (GroupId(right), LogIndex(index));
+                let listed = merges.listed.entry(right).or_default();
+                *listed = index.max(*listed);
                 let is_later = |survivor: &Survivor| {
                     survivor.last().index.max(survivor.refounds_at().unwrap_or_default())
                         > index.plus(REFOUNDED_DISTANCE)
@@ -67,9 +72,9 @@ impl Merges {
             census.groups.iter().filter(|(key, _)| !healthy.contains(*key) && !key.1.is_empty())
         {
             match spans.covered.get(key) {
-                // A state lists only its latest merges. The index of a refounded one says nothing about its age.
+                // A state lists only its latest merges.
                 Some(&(left, index))
-                    if survivors.iter().any(|it| index < it.last().index.plus(REFOUNDED_DISTANCE)) =>
+                    if survivors.iter().any(|it| has_overtaken(census, (left, index), it)) =>
                 {
                     merges.note(key.0, left, index)
                 }
@@ -89,6 +94,11 @@ impl Merges {
 
     pub(super) fn is_absorbed(&self, group: GroupId) -> bool {
         self.absorbed.contains_key(&group)
+    }
+
+    /// A group that is kept although a state lists it as absorbed must start far beyond this, or it would count as absorbed again.
+    pub(super) fn listed_at(&self, group: GroupId) -> LogIndex {
+        self.listed.get(&group).copied().unwrap_or_default()
     }
 
     /// Whether a group waits for the word of one that still works.
@@ -141,6 +151,14 @@ impl Merges {
                 .any(|end| matches!(*end, Intent::Merged { left, absorbed_at, .. } if is_behind(left, absorbed_at))),
         }
     }
+}
+
+/// Whether the state of `left`, at a higher `index`, is also later than a survivor whose first key it has. The index of a refounded state
+/// says nothing about its age. But a merge drops out of a state's list only for later ones, however far those have jumped.
+fn has_overtaken(census: &Census, (left, index): (GroupId, LogIndex), survivor: &Survivor) -> bool {
+    let states = census.with_id(left).flat_map(|(_, survivors)| eligible(survivors));
+    let (mut merges, last) = (states.flat_map(|state| &state.report.absorbed), survivor.last().index);
+    index < last.plus(REFOUNDED_DISTANCE) || merges.any(|&(_, merged_at)| merged_at > last.0)
 }
 
 /// The ancestor whose log a group had at `index`, if it was split off later. A child inherits the list of absorbed groups, but does not

@@ -38,7 +38,7 @@ use crate::mutant;
 use crate::wire::maintenance::common::Held;
 use crate::wire::maintenance::copies::EndCopy;
 use crate::wire::maintenance::recovery::{
-    Abandon, Discard, Dissolve, Fence, Forgive, Position, Probe, Refound,
+    Abandon, Discard, Dismiss, Dissolve, Fence, Forgive, Position, Probe, Refound,
 };
 
 /// The longest election timeouts that may pass without any group's first commit, before the rest count as stuck.
@@ -71,6 +71,7 @@ pub fn plan_recovery(
     let mut run = Run::begin(transport, options)?;
     let census = run.await_commits()?;
     let mut plan = decide(&census, &run.healthy, &run.nodes, options)?.plan;
+    run.dismiss(&census)?;
     run.memories.describe(&options.lost, &mut plan);
     Ok(plan)
 }
@@ -97,7 +98,7 @@ pub fn recover(
     for round in 0.. {
         let census = run.await_commits()?;
         let decision = decide(&census, &run.healthy, &run.nodes, options)?;
-        // A replica that was removed from its group just before the loss may have deleted itself since.
+        // An older build deletes a removed replica even if that is the last copy.
         let was_kept = |group: &&GroupId| {
             plan.groups.iter().any(|planned| planned.group == **group && planned.from_parent.is_none())
                 && !plan.without_survivor.contains(group)
@@ -114,6 +115,7 @@ pub fn recover(
             run.set_aside(&decision, &mut done.0.set_aside)?;
             run.dissolve(&census, &decision)?;
             run.discard(&census, &decision)?;
+            run.dismiss(&census)?;
             run.forgive(&census)?;
             done.0.hindered = decision.plan.hindered;
             break;
@@ -262,7 +264,30 @@ impl<'a> Run<'a> {
         };
         let questions: Vec<_> =
             census.with_unknown_losses.iter().filter(is_whole).map(|place| (*place, Forgive)).collect();
-        if questions.is_empty() { Ok(()) } else { ask_all(self.transport, &questions).map(drop) }
+        if questions.is_empty() {
+            return Ok(());
+        }
+        for (((node, _), _), answer) in questions.iter().zip(ask_all(self.transport, &questions)?) {
+            if let Err(remedy) = answer {
+                (self.options.on_step)(&format!(
+                    "node {node} takes no new groups, because its log is damaged: {remedy}, and repeat the recovery"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the removed replicas go that the census has kept, and that no recovery needs.
+    fn dismiss(&mut self, census: &Census) -> Result<(), RecoverError> {
+        let mut orders = BTreeMap::<Place, Dismiss>::new();
+        for (key, survivors) in &census.groups {
+            let is_over =
+                is_removed(survivors) || census.with_id(key.0).any(|it| self.healthy.contains(it.0));
+            for survivor in survivors.iter().filter(|survivor| is_over && survivor.details.is_kept) {
+                orders.entry(survivor.place).or_default().groups.push(key.0.0);
+            }
+        }
+        if orders.is_empty() { Ok(()) } else { ask_all(self.transport, &Vec::from_iter(orders)).map(drop) }
     }
 
     fn exclude_lost(&mut self) -> Result<(), RecoverError> {
@@ -392,11 +417,9 @@ impl<'a> Run<'a> {
         let spread = Random::new(unix_ms).next_u64() % SPREAD_INDEXES;
         let (mut floors, mut fences) = (BTreeMap::new(), BTreeMap::<Place, Fence>::new());
         for choice in choices {
-            let survivors = choice.survivors.iter();
-            let index = survivors.clone().map(Survivor::highest_index).max();
-            let term = survivors.map(Survivor::highest_term).max().unwrap_or_default();
+            let term = choice.survivors.iter().map(Survivor::highest_term).max().unwrap_or_default();
             let term = Term(term.0.saturating_add(MISSED_TERMS_MAX));
-            let floor = jump(index.unwrap_or_default(), term, unix_ms);
+            let floor = jump(choice.highest_index, term, unix_ms);
             let floor = LogEnd { index: floor.index.plus(spread), ..floor };
             for survivor in to_fence(choice) {
                 let fence = fences.entry(survivor.place).or_default();

@@ -1,6 +1,7 @@
 //! The owners that this activity borrows, and the activities that it lends them to.
 
 use crate::activities::compare::handler::CompareHandler;
+use crate::activities::install::handler::InstallHandler;
 use crate::activities::lend::lend;
 use crate::activities::lifecycle::handler::LifecycleHandler;
 use crate::activities::merges::handler::MergeHandler;
@@ -30,6 +31,7 @@ impl DynamicHandler<'_> {
     lend! {
         compare_handler: CompareHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         proposal_handler: ProposalHandler { parts, rafts, machine, backend, sessions, snapshots, scratch }
+        install_handler: InstallHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         lifecycle_handler: LifecycleHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         merge_handler: MergeHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         split_handler: SplitHandler { parts, rafts, machine, backend, sessions, guard, snapshots }

@@ -46,7 +46,7 @@ impl DynamicHandler<'_> {
                 continue;
             }
             if raft.jumps_to().is_some() {
-                self.lifecycle_handler().advance_jump(slot);
+                self.install_handler().restart_from_snapshot(slot);
                 continue;
             }
             if raft.has_reshaped_in_term() {

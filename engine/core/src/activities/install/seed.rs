@@ -63,6 +63,7 @@ impl InstallHandler<'_> {
                     uncounted_bytes: 0,
                     rest: Vec::new(),
                     from: 0,
+                    taken_bytes: 0,
                     is_stuck: false,
                     is_finished: false,
                 });

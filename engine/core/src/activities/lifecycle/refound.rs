@@ -70,6 +70,7 @@ impl LifecycleHandler<'_> {
             };
             let last = self.rafts[slot as usize].last_index();
             if self.rafts.step(self.parts, slot, |group, env| group.force(env, floor, entries)) {
+                self.parts.retirements.forget(slot);
                 tracing::warn!(
                     group = position.group,
                     %last,
@@ -110,11 +111,6 @@ impl LifecycleHandler<'_> {
                 tracing::warn!(group, why, "a recovery gives up this node's copy of the group");
             }
         }
-    }
-
-    /// Takes the next step for a group that has committed `Intent::Jump`.
-    pub(crate) fn advance_jump(&mut self, slot: u32) {
-        self.install_handler().restart_from_snapshot(slot);
     }
 
     /// Takes the next step for a group whose log ends with `Intent::Refound`.

@@ -52,6 +52,9 @@ impl LifecycleHandler<'_> {
             || (committed.0 < own.0 && own.1.number_of(me) == number && !committed.1.is_removal());
         if committed.1.retires(me, number) && !is_revived {
             on_removal_reported(self.parts, self.rafts, slot, committed);
+            if wanted > number {
+                self.stop_keeping(slot);
+            }
         } else if committed.0 > self.rafts[slot as usize].membership_index() {
             for node in committed.1.members().filter(|&node| node != me) {
                 share_with(&self.parts.groups, &mut self.parts.peers, slot, node);

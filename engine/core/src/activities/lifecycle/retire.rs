@@ -8,6 +8,12 @@
 //! is durable are the log and the snapshots deleted. They are named by life (`base/generation.rs`), so a late deletion never hits the next
 //! replica. From then on this node neither votes nor acknowledges for the group. A later replica inherits the term and starts empty.
 //!
+//! # The last copy
+//!
+//! If the nodes that a group has moved to are lost, a removed replica is all that a recovery can continue from. So it stays while none of
+//! its successors is heard. One that is heard may have passed the group on, so it also stays for a while once a recovery has counted on it.
+//! Both end when a recovery finds the group alive, or a member invites the next replica.
+//!
 //! # Members without numbers
 //!
 //! While some nodes do not support replica numbers, a removed member keeps its log for a while: it may be added again, or may not have heard
@@ -17,6 +23,8 @@
 //! **The end of the log** is kept too. A member that missed the removal still counts this node's vote, and with an empty log this node would vote for
 //! a candidate that lacks committed entries. With the old end as a floor ([`Lost::log`](logdrive_shard::Lost::log)), it refuses the same
 //! candidates as it would have with its log.
+
+use std::time::Duration;
 
 use logdrive_shard::{
     Group, HardState, LogEnd, LogIndex, LogState, Lost, Membership, NodeId, ReplicaNumber, Setup,
@@ -34,9 +42,13 @@ use crate::consensus::schedule::{last_stored_index, on_log_discarded, on_replica
 use crate::consensus::step::update_routes;
 use crate::mutant;
 use crate::owners::groups::Groups;
+use crate::owners::lifecycle::retirements::Need;
 
 /// The most retirements in one turn. Each writes a record and sends a message on every link.
 const RETIRED_PER_TURN: usize = 64;
+
+/// How long an operator has between the plan of a recovery and its execution.
+const KEPT_FOR_RECOVERY: Duration = Duration::from_secs(3600);
 
 /// Work in progress that delays a group's retirement.
 const BUSY: [SlotFlags; 4] =
@@ -53,7 +65,7 @@ impl LifecycleHandler<'_> {
                 // The leader may have given them an index that it will never replicate to this member.
                 self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
             }
-            let is_done = self.is_retirable(slot) && self.retire(slot);
+            let is_done = self.is_retirable(slot) && !self.may_be_last_copy(slot) && self.retire(slot);
             if !is_done && self.parts.retirements.reported_removal(slot).is_some() {
                 postponed.push(slot);
             } else if !is_done {
@@ -64,6 +76,47 @@ impl LifecycleHandler<'_> {
         for slot in postponed {
             let at = self.parts.now.after(self.parts.config.heartbeat_interval);
             self.parts.retirements.postpone(&mut self.parts.groups, at, slot);
+        }
+    }
+
+    /// The latest known configuration that has removed this replica from a group that goes on.
+    fn successors(&self, slot: u32) -> Option<&Membership> {
+        let reported =
+            self.parts.retirements.reported_removal(slot).map(|(index, members)| (*index, members));
+        let known =
+            retired_by(self.rafts, &self.parts.groups, self.parts.me, slot).into_iter().chain(reported);
+        let (_, latest) = known.max_by_key(|(index, members)| (members.is_removal(), *index))?;
+        Some(latest).filter(|latest| !latest.is_removal())
+    }
+
+    fn may_be_last_copy(&self, slot: u32) -> bool {
+        let raft = &self.rafts[slot as usize];
+        let Some(successors) = self.successors(slot).filter(|_| raft.last_index() > LogIndex(0)) else {
+            return false;
+        };
+        let mut heard = self.parts.peers.iter().filter(|link| link.in_contact());
+        match self.parts.retirements.need(slot) {
+            _ if raft.is_being_refounded() => true,
+            Some(Need::Ended) => false,
+            Some(Need::Until(end)) if self.parts.now < end => true,
+            _ => !heard.any(|link| successors.is_voter(link.node()) || link.leads(slot)),
+        }
+    }
+
+    /// Keeps a removed replica that a recovery has seen. Returns whether it is one.
+    pub(super) fn keep_for_recovery(&mut self, slot: u32) -> bool {
+        let is_removed = self.successors(slot).is_some() && !self.rafts[slot as usize].is_being_refounded();
+        if is_removed {
+            self.parts.retirements.set_need(slot, Need::Until(self.parts.now.after(KEPT_FOR_RECOVERY)));
+        }
+        is_removed
+    }
+
+    /// Lets a removed replica retire, because its group has a later copy.
+    pub(super) fn stop_keeping(&mut self, slot: u32) {
+        if self.successors(slot).is_some() && !self.rafts[slot as usize].is_being_refounded() {
+            self.parts.retirements.set_need(slot, Need::Ended);
+            self.parts.retirements.expedite(&mut self.parts.groups, slot);
         }
     }
 
@@ -128,7 +181,7 @@ impl LifecycleHandler<'_> {
         if !self.reset_group(slot, state, replica) {
             return false;
         }
-        self.parts.retirements.on_retired(slot);
+        self.parts.retirements.forget(slot);
         self.parts.counters.retired += 1;
         let group = self.parts.groups.id(slot);
         tracing::info!(%group, "this node is no longer a member of the group; discarding its log and state");

@@ -11,7 +11,7 @@ use crate::consensus::hosting::hosted_slot;
 use crate::consensus::step::end_step;
 use crate::levels;
 use crate::wire::maintenance::common::Held;
-use crate::wire::maintenance::recovery::{Aside, Detailed, Details, Survey};
+use crate::wire::maintenance::recovery::{Aside, Detailed, Details, Dismiss, Survey};
 
 impl LifecycleHandler<'_> {
     pub(crate) fn survey_details(&mut self, question: Survey) -> Detailed {
@@ -33,6 +33,7 @@ impl LifecycleHandler<'_> {
         let has_keys =
             may_split && is_data && applied > LogIndex(0) && !self.parts.problems.is_restoring(slot);
         let held = if has_keys { self.store_handler().held(slot) } else { Held::Unknown };
+        let is_kept = self.keep_for_recovery(slot);
         let (parts, raft) = (&self.parts, &self.rafts[slot as usize]);
         let members = self.sessions.difference(slot).map_or(&[][..], |difference| &difference.members);
         let is_lasting = match parts.stops.failure(slot) {
@@ -51,6 +52,15 @@ impl LifecycleHandler<'_> {
             }),
             only_waits: !is_lasting,
             is_unwritten: parts.groups[slot].flags.has(SlotFlags::UNWRITTEN),
+            is_kept,
+        }
+    }
+
+    pub(crate) fn dismiss(&mut self, Dismiss { groups }: Dismiss) {
+        for group in groups {
+            if let Some(slot) = hosted_slot(&self.parts.groups, GroupId(group)) {
+                self.stop_keeping(slot);
+            }
         }
     }
 
@@ -67,7 +77,7 @@ impl LifecycleHandler<'_> {
         }
         let (why, goal) = (problem(self.parts, self.rafts, slot), self.rafts[slot as usize].applicable());
         if applied < goal {
-            return if why.is_none() { Aside::Writing } else { Aside::Waiting(why) };
+            return if why.is_none() { Aside::Writing(applied.0) } else { Aside::Waiting(why) };
         }
         // An interrupted recovery may have left an earlier one.
         if let Some((_, path)) = snapshots.set_aside.remove(&slot).filter(|(index, _)| *index == applied) {
@@ -79,21 +89,27 @@ impl LifecycleHandler<'_> {
         begin_refill(self.parts, snapshots, slot)
             .into_iter()
             .for_each(|refill| refill.is_for_recovery = true);
+        let own = snapshots.writings.iter().find(|writing| writing.slot == slot);
+        let progress = applied.0 + own.map_or(0, |writing| writing.taken_bytes);
         match why.or_else(|| self.parts.problems.snapshot_failure(slot).map(Into::into)) {
-            None if !snapshots.writings.is_empty() => Aside::Writing,
+            None if !snapshots.writings.is_empty() => Aside::Writing(progress),
             why => Aside::Waiting(why),
         }
     }
 
-    pub(crate) fn forgive(&mut self) {
-        if self.parts.dynamic.has_unknown_losses
-            && self.parts.level >= levels::HISTORIES
-            && self.parts.log.wal_mut().forgive_unknown_streams()
-        {
-            self.parts.dynamic.has_unknown_losses = false;
-            tracing::info!(
-                "a recovery has accounted for what the log lost, so this core takes new groups again"
-            );
+    /// The error says why the core still takes no new groups, and what to do.
+    pub(crate) fn forgive(&mut self) -> Result<(), String> {
+        if !self.parts.dynamic.has_unknown_losses {
+            return Ok(());
         }
+        if self.parts.level < levels::HISTORIES {
+            return Err(format!("raise the feature level to {}", levels::HISTORIES));
+        }
+        if !self.parts.log.wal_mut().forgive_unknown_streams() {
+            return Err("make room in its log".to_owned());
+        }
+        self.parts.dynamic.has_unknown_losses = false;
+        tracing::info!("a recovery has accounted for what the log lost, so this core takes new groups again");
+        Ok(())
     }
 }

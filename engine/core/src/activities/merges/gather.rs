@@ -12,7 +12,6 @@ use crate::activities::proposals::append::{admit_entry, append_if};
 use crate::api::MergeRefusal;
 use crate::base::board::{Packed, Sighting};
 use crate::base::buggify::EARLY_JUMP;
-use crate::consensus::declare::declare;
 use crate::consensus::schedule::{after_elections, poll_again};
 use crate::consensus::terms::maybe_renew_term;
 use crate::ids::Slot;
@@ -45,19 +44,19 @@ pub(super) struct Sides {
 }
 
 impl MergeHandler<'_> {
-    /// Returns whether the log has the whole parcel. An error calls the merge off.
+    /// Returns the intent to declare next: a jump, or the commit once the log has the whole parcel. An error calls the merge off.
     pub(super) fn gather(
         &mut self,
         slot: u32,
         step: &mut MergeStep,
         sides: Sides,
-    ) -> Result<bool, MergeRefusal> {
+    ) -> Result<Option<Intent>, MergeRefusal> {
         if self.parts.now >= after_elections(&self.parts.config, step.since, STALL_ELECTIONS)
             && !mutant::MERGE_WAITS_FOR_EVER.on()
         {
             return Err(MergeRefusal::Stalled);
         }
-        let Sides { left, right, seen: Some(seen), packed } = sides else { return Ok(false) };
+        let Sides { left, right, seen: Some(seen), packed } = sides else { return Ok(None) };
         let is_in_earlier_term = self.rafts[slot as usize].term() < seen.term;
         if let (None, Some(packed), false) = (&step.delivery, packed, is_in_earlier_term) {
             step.delivery = self.accept(slot, (right, &seen), packed?)?;
@@ -70,7 +69,7 @@ impl MergeHandler<'_> {
             }
             if is_in_earlier_term {
                 maybe_renew_term(self.parts, self.rafts, slot, seen.term);
-                return Ok(false);
+                return Ok(None);
             }
             let entries = seen.last.0.saturating_sub(left.last.0);
             if step.jump.is_none() && self.is_worth_a_jump(slot, entries, left.state_bytes) {
@@ -81,11 +80,8 @@ impl MergeHandler<'_> {
                 Some(_)
                     if matches!(seen.committed.1.intent(), Some(Intent::Freeze { .. }))
                         && entries <= FREEZE_LEAD_MAX => {}
-                Some(JumpPlan::OnTrial) => return Ok(false),
-                Some(JumpPlan::Ready) => {
-                    self.maybe_jump(slot, right, (&left, &seen));
-                    return Ok(false);
-                }
+                Some(JumpPlan::OnTrial) => return Ok(None),
+                Some(JumpPlan::Ready) => return Ok(self.jump(slot, right, (&left, &seen))),
                 _ if entries > OTHER_HISTORY_LEAD_MIN => return Err(MergeRefusal::OtherHistory),
                 _ => {}
             }
@@ -96,7 +92,7 @@ impl MergeHandler<'_> {
             if self.fill(slot, seen.last) && is_far {
                 step.since = self.parts.now;
             }
-            return Ok(false);
+            return Ok(None);
         };
         let is_filled = left.last >= delivery.from || mutant::MERGE_LOWERS_INDEX.on();
         let has_appended =
@@ -104,7 +100,8 @@ impl MergeHandler<'_> {
         if has_appended {
             step.since = self.parts.now;
         }
-        Ok(delivery.appended_bytes == delivery.parcel.len())
+        let is_whole = delivery.appended_bytes == delivery.parcel.len();
+        Ok(is_whole.then_some(Intent::CommitMerge { right, prepared_at: step.id.1 }))
     }
 
     fn is_worth_a_jump(&mut self, slot: u32, entries: u64, state_bytes: u64) -> bool {
@@ -117,20 +114,17 @@ impl MergeHandler<'_> {
             && (entries > JUMP_LEAD_MIN + state_bytes / ENTRY_BYTES || self.parts.log.strikes(EARLY_JUMP))
     }
 
-    /// Appends the entry of a jump if this node could finish that. Otherwise a later poll tries again, until the merge has stalled.
-    fn maybe_jump(&mut self, slot: u32, right: GroupId, (left, seen): (&Sighting, &Sighting)) {
+    /// The intent of a jump, if this node could finish that. Otherwise a later poll tries again, until the merge has stalled.
+    fn jump(&mut self, slot: u32, right: GroupId, (left, seen): (&Sighting, &Sighting)) -> Option<Intent> {
         let file_bytes = self.snapshots.groups[slot as usize].next_file_bytes(left.state_bytes);
         // Two groups that want to absorb each other would take turns for ever.
-        if seen.committed.1.intent().is_none()
+        let can_finish = seen.committed.1.intent().is_none()
             && self.snapshots.store.available_bytes() > file_bytes
             && !self.parts.problems.has_snapshot_failed(slot)
             && self.parts.stops.failure(slot).is_none()
-            && !self.parts.peers.has_full_member(&self.rafts[slot as usize])
-        {
-            let is_recovered = seen.last > left.last.plus(OTHER_HISTORY_LEAD_MIN);
-            let jump = self.rafts[slot as usize].jump_beyond(seen.last, right, is_recovered);
-            _ = declare(self.parts, self.rafts, slot, Some(jump));
-        }
+            && !self.parts.peers.has_full_member(&self.rafts[slot as usize]);
+        let is_recovered = seen.last > left.last.plus(OTHER_HISTORY_LEAD_MIN);
+        can_finish.then(|| self.rafts[slot as usize].jump_beyond(seen.last, right, is_recovered))
     }
 
     /// Asks the state machine about a parcel. `None` until it has answered.

@@ -105,11 +105,8 @@ impl MergeHandler<'_> {
         let gathered = self.gather(slot, &mut step, Sides { left, right, seen, packed });
         self.parts.dynamic.merges.steps.insert(slot, step);
         match gathered {
-            Ok(false) => Ok(()),
-            Ok(true) => {
-                declare(self.parts, self.rafts, slot, Some(Intent::CommitMerge { right, prepared_at }))
-                    .map(drop)
-            }
+            Ok(None) => Ok(()),
+            Ok(next) => declare(self.parts, self.rafts, slot, next).map(drop),
             Err(why) => {
                 declare(self.parts, self.rafts, slot, None)?;
                 tracing::warn!(%group, %right, %why, "calling off a merge");

@@ -3,6 +3,8 @@
 use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
 
 use crate::api::CoreSettings;
+use crate::base::erased_machine::ErasedMachine;
+use crate::consensus::identity::is_child_at_risk;
 use crate::ids::Slot;
 use crate::mutant;
 use crate::owners::groups::Groups;
@@ -38,6 +40,19 @@ pub(crate) fn unreadable(groups: &Groups, log: &Log, slot: Slot) -> Option<(LogI
 pub(crate) fn is_getting_snapshot(parts: &Parts, snapshots: &Snapshots, slot: u32) -> bool {
     is_receiving(parts, snapshots, slot)
         || snapshots.installs.iter().any(|install| install.origin.slot == slot)
+}
+
+/// Whether a group's next snapshot has to wait, because it would free entries that the child of a split may need.
+pub(crate) fn must_await_child(
+    parts: &Parts,
+    rafts: &[Group],
+    machine: &ErasedMachine,
+    snapshots: &Snapshots,
+    slot: u32,
+) -> bool {
+    let state = &snapshots.groups[slot as usize];
+    !snapshots.sets_aside(slot)
+        && is_child_at_risk(parts, rafts, machine, slot, state.membership_index, &state.membership)
 }
 
 /// A group's snapshots.

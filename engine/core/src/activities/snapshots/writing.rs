@@ -6,12 +6,11 @@ use logdrive_shard::{Group, LogIndex, Moment};
 
 use super::handler::SnapshotHandler;
 use super::lost_files::awaits_probe;
-use super::queries::{due_jump, is_getting_snapshot, renumbered};
+use super::queries::{due_jump, is_getting_snapshot, must_await_child, renumbered};
 use super::queue::{answer_waiters, on_snapshot_failed, sync_store_by, want_snapshot};
 use crate::api::{Error, StateMachine};
 use crate::base::buggify::CROWDED;
 use crate::base::slot::SlotFlags;
-use crate::consensus::identity::is_child_at_risk;
 use crate::levels;
 use crate::mutant;
 use crate::owners::snapshots::Snapshots;
@@ -38,16 +37,7 @@ impl SnapshotHandler<'_> {
         let at = slot as usize;
         let applied = self.parts.groups[slot].applied;
         let state = &self.snapshots.groups[at];
-        if !self.snapshots.sets_aside(slot)
-            && is_child_at_risk(
-                self.parts,
-                self.rafts,
-                self.machine,
-                slot,
-                state.membership_index,
-                &state.membership,
-            )
-        {
+        if must_await_child(self.parts, self.rafts, self.machine, self.snapshots, slot) {
             self.snapshots.groups[at].awaits_split = true;
             return;
         }
@@ -122,6 +112,7 @@ impl SnapshotHandler<'_> {
             log_bytes,
             uncounted_bytes: u64::from(self.parts.groups[slot].uncounted_bytes),
             rest: Vec::new(),
+            taken_bytes: 0,
             from: 0,
             is_stuck: false,
             is_finished: false,
@@ -185,6 +176,7 @@ impl SnapshotHandler<'_> {
             return SliceProgress::Over;
         };
         writing.from += taken;
+        writing.taken_bytes += taken as u64;
         writing.is_stuck = writing.from < writing.rest.len();
         if !writing.is_stuck && writing.view.is_none() && !writing.is_streaming {
             writing.is_finished = true;

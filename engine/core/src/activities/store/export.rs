@@ -4,10 +4,9 @@
 use super::damage::note_damage;
 use super::handler::StoreHandler;
 use crate::activities::snapshots::cancel::{abandon_writing, discard_stream, end_export};
-use crate::activities::snapshots::queries::renumbered;
+use crate::activities::snapshots::queries::{must_await_child, renumbered};
 use crate::activities::snapshots::queue::on_snapshot_failed;
 use crate::api::{SnapshotStream, StateMachine};
-use crate::consensus::identity::is_child_at_risk;
 use crate::owners::apply::disk::worker::job::{Pull, Work};
 use crate::owners::snapshots::jobs::Writing;
 use crate::owners::snapshots::stored::Export;
@@ -16,17 +15,7 @@ use crate::snapshot::SnapshotMeta;
 impl StoreHandler<'_> {
     /// Begins an export if there is capacity. The caller asks again otherwise.
     pub(crate) fn want_export(&mut self, slot: u32) {
-        let state = &self.snapshots.groups[slot as usize];
-        if !self.snapshots.sets_aside(slot)
-            && is_child_at_risk(
-                self.parts,
-                self.rafts,
-                self.machine,
-                slot,
-                state.membership_index,
-                &state.membership,
-            )
-        {
+        if must_await_child(self.parts, self.rafts, self.machine, self.snapshots, slot) {
             // It could not freeze, and the child may need the capacity.
             return;
         }
@@ -74,15 +63,7 @@ impl StoreHandler<'_> {
         let (state, index) = (&self.snapshots.groups[slot as usize], self.parts.groups[slot].applied);
         let is_possible = !state.is_busy
             && !state.membership.is_empty()
-            && (self.snapshots.sets_aside(slot)
-                || !is_child_at_risk(
-                    self.parts,
-                    self.rafts,
-                    self.machine,
-                    slot,
-                    state.membership_index,
-                    &state.membership,
-                ));
+            && !must_await_child(self.parts, self.rafts, self.machine, self.snapshots, slot);
         let Some(term) = self.rafts[slot as usize].term_at(index).filter(|_| is_possible) else {
             end_export(self.machine, self.backend, self.snapshots, slot);
             return false;
@@ -133,6 +114,7 @@ impl StoreHandler<'_> {
             log_bytes: 0,
             uncounted_bytes: 0,
             rest: Vec::new(),
+            taken_bytes: 0,
             from: 0,
             is_stuck: false,
             is_finished: false,

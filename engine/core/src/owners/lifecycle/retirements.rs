@@ -8,6 +8,15 @@ use crate::base::replica::CommittedMembership;
 use crate::base::slot::SlotFlags;
 use crate::owners::groups::Groups;
 
+/// What is known of the need for a removed replica's copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// A recovery has counted on it.
+    Until(Moment),
+    /// The group has a later copy.
+    Ended,
+}
+
 /// Groups to check for retirement.
 #[derive(Debug, Default)]
 pub(crate) struct Retirements {
@@ -15,6 +24,8 @@ pub(crate) struct Retirements {
     queue: VecDeque<(Moment, u32)>,
     /// Removals that a peer reported: the committed configuration that removes this node's replica.
     reported: BTreeMap<u32, CommittedMembership>,
+    /// Only for replicas whose removal is final.
+    needs: BTreeMap<u32, Need>,
 }
 
 impl Retirements {
@@ -54,14 +65,30 @@ impl Retirements {
 
     /// Records a removal that a peer reported. Returns whether it is the first report.
     pub(crate) fn report_removal(&mut self, slot: u32, committed: CommittedMembership) -> bool {
-        self.reported.insert(slot, committed).is_none()
+        // The latest successors decide whether the copy is kept, and the group's own removal ends that.
+        let is_outdated = |known: &CommittedMembership| known.1.is_removal() || known.0 > committed.0;
+        (committed.1.is_removal() || !self.reported.get(&slot).is_some_and(is_outdated))
+            && self.reported.insert(slot, committed).is_none()
     }
 
     pub(crate) fn reported_removal(&self, slot: u32) -> Option<&CommittedMembership> {
         self.reported.get(&slot)
     }
 
-    pub(crate) fn on_retired(&mut self, slot: u32) {
+    pub(crate) fn need(&self, slot: u32) -> Option<Need> {
+        self.needs.get(&slot).copied()
+    }
+
+    /// [`Need::Ended`] is final.
+    pub(crate) fn set_need(&mut self, slot: u32, need: Need) {
+        if self.need(slot) != Some(Need::Ended) {
+            self.needs.insert(slot, need);
+        }
+    }
+
+    /// The replica has retired, or a recovery has made it a member again.
+    pub(crate) fn forget(&mut self, slot: u32) {
         self.reported.remove(&slot);
+        self.needs.remove(&slot);
     }
 }

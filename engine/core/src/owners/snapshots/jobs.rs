@@ -31,6 +31,8 @@ pub(crate) struct Writing {
     /// Bytes from the state machine. The store has taken those before `from`.
     pub(crate) rest: Vec<u8>,
     pub(crate) from: usize,
+    /// All that the store has taken so far.
+    pub(crate) taken_bytes: u64,
     /// The store has no room at present.
     pub(crate) is_stuck: bool,
     /// The store has all its bytes.

@@ -15,7 +15,8 @@ questions! {
     54 Dissolve -> (),
     55 SurveyDetails -> Detailed,
     56 SetAside -> Vec<Aside>,
-    57 Forgive -> (),
+    57 Forgive -> Result<(), String>,
+    58 Dismiss -> (),
 }
 
 /// The most replicas in one answer to a [`Survey`].
@@ -67,6 +68,8 @@ pub struct Details {
     pub only_waits: bool,
     /// The log has no room for its last write.
     pub is_unwritten: bool,
+    /// Its group has removed it. The core keeps it for an hour from now, or until a [`Dismiss`].
+    pub is_kept: bool,
 }
 
 /// A term and an index in a group's log.
@@ -166,8 +169,8 @@ pub enum Aside {
     Done(String),
     /// The replica is gone, or has applied nothing.
     Empty,
-    /// The core is writing this file or another.
-    Writing,
+    /// The core is applying the log, or writing this file or another. The number changes as this state gets on.
+    Writing(u64),
     /// With the reason, if there is one.
     Waiting(Option<String>),
 }
@@ -175,3 +178,9 @@ pub enum Aside {
 /// The node has a replica of every group that counts on it, so new groups are new to it, whatever its log has lost.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug)]
 pub struct Forgive;
+
+/// These groups live on in other replicas, or have ended. So the core need not keep the replicas that they have removed.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
+pub struct Dismiss {
+    pub groups: Vec<u64>,
+}
