@@ -87,6 +87,11 @@ impl GroupRecord {
         self.owned_at(u64::MAX)
     }
 
+    /// The ranges of keys that it has had.
+    pub(crate) fn ever_owned(&self) -> impl Iterator<Item = Range<u32>> {
+        self.reshaped.iter().map(|(_, keys)| keys).chain([&self.keys]).cloned()
+    }
+
     /// Whether a request for a key may be sent on to `group`.
     pub(crate) fn forwards(&self, key: u32, group: GroupId) -> bool {
         self.successor.is_some_and(|(left, _)| left == group)

@@ -1,30 +1,41 @@
 //! Checks what a recovery has left: the owners of the keys, and what happens when the lost nodes return.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
-use logdrive::api::ReadPolicy;
+use logdrive::api::{Error, ReadPolicy};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
-use logdrive::maintenance::RecoveryPlan;
+use logdrive::maintenance::{RecoveryPlan, SetAside};
 use logdrive::mesh::Kind;
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::event_loop::run_for;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
-use crate::cluster::directory::CATALOG;
+use crate::cluster::directory::{CATALOG, GroupRecord};
+use crate::cluster::stores::replica_counter;
 use crate::machine::effects::Cut;
 use crate::machine::range::{KEYS, OWNED_KEYS_QUERY};
 use crate::workload::slots::first_slot;
 use crate::world::start::start_node;
 use crate::world::state::World;
 
-/// What the survivors had at the first plan. Until then, replicas that were removed earlier still retire.
+/// How long a lost node that returns may take to reach a survivor.
+const RETURN_SECONDS_MAX: u32 = 10;
+/// How many of its groups are then asked to serve.
+const ASKED_GROUPS_MAX: usize = 8;
+
+/// What the survivors had at the first plan.
 #[derive(Default)]
 pub(super) struct Survived {
     pub(super) groups: Vec<GroupId>,
     /// The keys of each intact replica whose group commits nothing, by group and node.
     keys: BTreeMap<(GroupId, usize), u16>,
+    /// The keys of each group that the operator had asked to drop by then.
+    dropped: BTreeMap<GroupId, u16>,
+    /// The states that a plan has promised to set aside, and that were written in the attempt which carried it out.
+    named: BTreeSet<(GroupId, usize)>,
 }
 
 impl Survived {
@@ -44,28 +55,48 @@ impl Survived {
                 keys.extend(keys_of(world, node, group).ok().flatten().map(|keys| ((group, node), keys)));
             }
         }
-        Survived { groups, keys }
+        let records = world.cluster.directory.ids().map(|group| (group, &world.cluster.directory[group]));
+        let dropped = records.filter(|(_, it)| is_dropped(it)).map(|(group, it)| (group, mask([it.owned()])));
+        Survived { groups, keys, dropped: dropped.collect(), named: BTreeSet::new() }
+    }
+
+    /// Takes the files that an attempt has written. If it has ended, its result must list each of them.
+    pub(super) fn note_files(
+        &mut self,
+        written: &BTreeSet<(GroupId, usize)>,
+        plan: &RecoveryPlan,
+        done: Option<&RecoveryPlan>,
+    ) -> CheckResult {
+        let copy = |state: &SetAside| (state.group, state.node.0 as usize - 1);
+        self.named.extend(plan.set_aside.iter().map(copy).filter(|copy| written.contains(copy)));
+        let Some(done) = done else { return Ok(()) };
+        let listed = done.set_aside.iter().filter(|state| state.file.is_some()).map(copy).collect();
+        ensure(*written == listed, "a recovery lists the files that it wrote", || {
+            format!("{listed:?} of {written:?}")
+        })
+    }
+
+    /// The keys of a family that the operator may have removed, or merged into another family, which drops them.
+    fn dropped_keys(&self, world: &World, root: GroupId) -> u16 {
+        let records = world.cluster.directory.ids().map(|group| (group, &world.cluster.directory[group]));
+        // A recovery may have given a group earlier keys back.
+        let keys = |(group, it): (GroupId, &GroupRecord)| {
+            self.dropped.get(&group).copied().unwrap_or_else(|| mask(it.ever_owned()))
+        };
+        records.filter(|(_, it)| it.root == root && is_dropped(it)).map(keys).fold(0, |all, keys| all | keys)
     }
 
     /// `served` has the keys of each family that have an owner.
     fn check_kept(&self, world: &mut World, served: &BTreeMap<GroupId, u16>) -> CheckResult {
         let (directory, mut kept) = (&world.cluster.directory, served.clone());
-        for (copy, keys) in
-            self.keys.iter().filter(|(copy, _)| world.cluster.disaster.set_aside.contains(copy))
-        {
+        for (copy, keys) in self.keys.iter().filter(|(copy, _)| self.named.contains(copy)) {
             *kept.entry(directory[copy.0].root).or_default() |= keys;
         }
         for (&(group, node), keys) in &self.keys {
             let root = directory[group].root;
-            // The operator has removed such keys, or merged them into another family, which drops them.
-            let is_dropped = |other: GroupId| {
-                directory[other].root == root
-                    && (directory[other].is_removal_requested || directory[other].is_guest)
-            };
-            let lost = keys & !kept.get(&root).copied().unwrap_or(0);
-            let is_excused =
-                world.disk_lied(node) || world.has_lost_data(node) || directory.ids().any(is_dropped);
-            ensure(lost == 0 || is_excused, "a survivor's keys are served or set aside", || {
+            let lost = keys & !kept.get(&root).copied().unwrap_or(0) & !self.dropped_keys(world, root);
+            let is_excused = world.disk_lied(node) || world.has_lost_data(node);
+            ensure(lost == 0 || is_excused, "a survivor's keys are served, or set aside as planned", || {
                 format!("{lost:#018b}")
             })
             .map_err(|broken| broken.in_group(group).on_node(world.cluster.nodes[node].id))?;
@@ -74,6 +105,14 @@ impl Survived {
         world.mark("last copies set aside by a recovery", has_last_copies);
         Ok(())
     }
+}
+
+fn is_dropped(record: &GroupRecord) -> bool {
+    record.is_removal_requested || record.is_guest
+}
+
+fn mask(ranges: impl IntoIterator<Item = Range<u32>>) -> u16 {
+    ranges.into_iter().flatten().filter(|key| *key < KEYS as u32).fold(0, |mask, key| mask | 1 << key)
 }
 
 /// Whether a running node has any state of a group.
@@ -85,17 +124,28 @@ pub(super) fn is_held(world: &World, group: GroupId) -> bool {
 /// Starts the lost nodes whose disks are intact. They must stop serving, and neither side may take the other's data.
 pub(super) fn return_lost_nodes(world: &mut World) -> CheckResult {
     let returning = Vec::from_iter(world.cluster.disaster.intact.clone());
-    world.keep_observers(|_| false);
+    // The directory also follows the merges and removals that the lost nodes finish.
+    let living = world.cluster.directory.live().to_vec();
+    let before = survivors_states(world, &living);
     world.cluster.disaster.have_returned = true;
     for &node in &returning {
         world.cluster.nodes[node].stays_down = false;
         start_node(world, node)?;
     }
-    run_for(world, SECOND / 2)?;
+    let is_unaware =
+        |world: &World, node: usize| world.is_up(node) && !world.cluster.disaster.standing(node).is_left_out;
+    for _ in 0..2 * RETURN_SECONDS_MAX {
+        run_for(world, SECOND / 2)?;
+        if !returning.iter().any(|node| is_unaware(world, *node)) {
+            break;
+        }
+    }
     for node in returning.into_iter().filter(|node| world.is_up(*node)).collect::<Vec<_>>() {
-        let (id, is_left_out) =
-            (world.cluster.nodes[node].id, world.cluster.disaster.standing(node).is_left_out);
-        world.mark("lost nodes that learn of the recovery", is_left_out);
+        let id = world.cluster.nodes[node].id;
+        ensure(!is_unaware(world, node), "a lost node learns of the recovery", String::new)
+            .map_err(|broken| broken.on_node(id))?;
+        world.mark("lost nodes that learn of the recovery", true);
+        check_refusals(world, node).map_err(|broken| broken.on_node(id))?;
         for (&group, refounding) in &world.cluster.disaster.refoundings {
             let last = world.replica(node, group).map(|(core, slot)| core.group_status(slot).raft.last);
             ensure(last < Some(refounding.restart), "no node takes data from another history", || {
@@ -104,10 +154,46 @@ pub(super) fn return_lost_nodes(world: &mut World) -> CheckResult {
             .map_err(|broken| broken.in_group(group).on_node(id))?;
         }
     }
+    let after = survivors_states(world, &living);
+    before.iter().try_for_each(|(copy @ &(group, node), state)| {
+        ensure(after.get(copy) == Some(state), "lost nodes change nothing on a survivor", || {
+            format!("{state:x?}, and now {:x?}", after.get(copy))
+        })
+        .map_err(|broken| broken.in_group(group).on_node(world.cluster.nodes[node].id))
+    })
+}
+
+/// The number and the digest of the commands in each member of these groups.
+fn survivors_states(world: &World, groups: &[GroupId]) -> BTreeMap<(GroupId, usize), (u64, u64)> {
+    let survivors = || (0..world.nodes()).filter(|node| !world.has_lost_data(*node));
+    let state = |(group, node)| {
+        let (core, slot) = world.replica(node, group)?;
+        let members = core.membership(slot).0;
+        let stays = members.contains(world.cluster.nodes[node].id) && members.intent().is_none();
+        let counter = replica_counter(&world.cluster, world.home(node, group).0, slot);
+        stays.then_some(((group, node), (counter.count, counter.digest)))
+    };
+    let copies = groups.iter().flat_map(|group| survivors().map(|node| (*group, node)));
+    copies.filter_map(state).collect()
+}
+
+/// A node that was left out takes no write, even where it leads. It serves current reads only of a system group.
+fn check_refusals(world: &mut World, node: usize) -> CheckResult {
+    let groups = world.cluster.directory.ids().filter(|group| world.replica(node, *group).is_some());
+    for group in groups.take(ASKED_GROUPS_MAX).collect::<Vec<_>>() {
+        let read = (group != CATALOG).then_some(Kind::Read(ReadPolicy::Linearizable));
+        for kind in [Kind::Propose].into_iter().chain(read) {
+            let answer = ask(world, node, group, kind, &OWNED_KEYS_QUERY)?;
+            let is_refused =
+                answer.as_ref().is_none_or(|it| it.as_ref().is_err_and(|it| *it != Error::Indeterminate));
+            ensure(is_refused, "a node that was left out serves nothing", || format!("{answer:?}"))
+                .map_err(|broken| broken.in_group(group))?;
+        }
+    }
     Ok(())
 }
 
-/// Checks that no key has two owners, and that each has one unless groups were given up or removed. Returns whether a key of
+/// Checks that no key has two owners, and that each has one unless its group was lost or removed, or any was given up. Returns whether a key of
 /// a configured group's family has none.
 pub(super) fn check_owners(
     world: &mut World,
@@ -116,7 +202,7 @@ pub(super) fn check_owners(
 ) -> Result<bool, Box<Violation>> {
     let held = &survived.groups;
     let mut owners = BTreeMap::<GroupId, u16>::new();
-    let mut incomplete = BTreeSet::new();
+    let mut excused = BTreeMap::<GroupId, u16>::new();
     let ids = world.cluster.directory.ids().filter(|group| world.setup.shape.is_dynamic && *group != CATALOG);
     for group in ids.collect::<Vec<_>>() {
         let record = &world.cluster.directory[group];
@@ -129,11 +215,8 @@ pub(super) fn check_owners(
             "lost groups with a surviving child",
             is_unknown && !record.is_removal_requested && record.children.iter().any(has_survived),
         );
-        if record.is_removal_requested
-            || is_unknown
-            || (record.cut.is_some() && !is_held(world, group) && !has_merged)
-        {
-            incomplete.insert(root);
+        if is_unknown || (record.cut.is_some() && !is_held(world, group) && !has_merged) {
+            *excused.entry(root).or_default() |= mask(record.ever_owned());
         }
         let replicas = (0..world.nodes()).filter_map(|node| world.replica(node, group));
         let leaders = replicas.filter(|(core, slot)| core.is_leader(*slot)).count();
@@ -153,9 +236,9 @@ pub(super) fn check_owners(
     }
     survived.check_kept(world, &owners)?;
     let has_gaps = owners.iter().any(|(root, keys)| *keys != u16::MAX && !world.cluster.is_dynamic(*root));
-    owners.retain(|root, _| !has_losses && !incomplete.contains(root));
-    owners.into_iter().try_for_each(|(root, keys)| {
-        ensure(keys == u16::MAX, "every key has an owner", || format!("{keys:#018b}"))
+    owners.into_iter().filter(|_| !has_losses).try_for_each(|(root, keys)| {
+        let excused = excused.get(&root).copied().unwrap_or(0) | survived.dropped_keys(world, root);
+        ensure(keys | excused == u16::MAX, "every key has an owner", || format!("{keys:#018b}"))
             .map_err(|broken| broken.in_group(root))
     })?;
     Ok(has_gaps)
@@ -163,8 +246,6 @@ pub(super) fn check_owners(
 
 /// Asks a node's replica.
 fn keys_of(world: &mut World, node: usize, group: GroupId) -> Result<Option<u16>, Box<Violation>> {
-    let ((at, slot), token) = (world.cluster.request_target(node, group), world.maintenance.next_token());
-    let Some(port) = world.cluster.cores[at.0].live.as_ref().map(|live| live.port) else { return Ok(None) };
     let read = Kind::Read(ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO });
     let has_slots = world.setup.shape.has_slots;
     let query = if has_slots { [&[u8::MAX; 8], OWNERSHIP_QUERY].concat() } else { OWNED_KEYS_QUERY.into() };
@@ -176,12 +257,25 @@ fn keys_of(world: &mut World, node: usize, group: GroupId) -> Result<Option<u16>
         }
         None => Some(u16::MAX),
     };
-    world.cluster.input(world.timeline.now(), at, read.event(port, token, slot, &query));
+    Ok(ask(world, node, group, read, &query)?.and_then(Result::ok).and_then(keys_in))
+}
+
+/// `None` if the replica's core is down.
+fn ask(
+    world: &mut World,
+    node: usize,
+    group: GroupId,
+    kind: Kind,
+    bytes: &[u8],
+) -> Result<Option<Result<Vec<u8>, Error>>, Box<Violation>> {
+    let ((at, slot), token) = (world.cluster.request_target(node, group), world.maintenance.next_token());
+    let Some(port) = world.cluster.cores[at.0].live.as_ref().map(|live| live.port) else { return Ok(None) };
+    world.cluster.input(world.timeline.now(), at, kind.event(port, token, slot, bytes));
     for _ in 0..SECOND / MILLISECOND {
         run_for(world, MILLISECOND)?;
         if let Some(reply) = world.maintenance.take(token) {
-            return Ok(reply.ok().and_then(keys_in));
+            return Ok(Some(reply));
         }
     }
-    Err(Violation::new("a local read is answered", String::new()).in_group(group))
+    Err(Violation::new("a request that needs no peer is answered", String::new()).in_group(group))
 }

@@ -170,7 +170,9 @@ fn recover_until_done(
 
 fn count(world: &mut World, done: &RecoveryPlan) {
     let cuts = done.groups.iter().map(|group| group.cuts.len()).sum();
+    let removed = done.groups.iter().filter(|it| it.last.0 > 0 && !it.old_voters.contains(&it.node));
     for (path, count) in [
+        ("groups recovered from a replica without a vote", removed.count()),
         ("groups recovered", done.groups.len()),
         ("groups left alone by a recovery", done.healthy.len()),
         ("groups without a survivor", done.without_survivor.len()),
@@ -209,8 +211,13 @@ fn attempt_recovery(
     }
     let mut disturbed = Disturbed { transport, faults, hot: Rc::clone(&hot), random, verdict: Ok(()) };
     options.on_step = Box::new(move |_| hot.set(EXCHANGES_PER_STEP));
-    let result = plan.and_then(|plan| recover(&mut disturbed, &options, &plan).map(|done| (plan, done)));
-    disturbed.verdict.and(disturbed.transport.finish()).map(|()| result)
+    let result = plan.map(|plan| (recover(&mut disturbed, &options, &plan), plan));
+    let written = std::mem::take(&mut disturbed.transport.set_aside);
+    disturbed.verdict.and(disturbed.transport.finish())?;
+    if let (Ok((done, plan)), Some(survived)) = (&result, survived) {
+        survived.note_files(&written, plan, done.as_ref().ok())?;
+    }
+    Ok(result.and_then(|(done, plan)| Ok((plan, done?))))
 }
 
 /// For each two groups of a family, the argument that ends the first where the second begins.

@@ -1,5 +1,6 @@
 //! The [`Transport`] through which a backup or a recovery questions a world. The world runs while the coordinator waits.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logdrive::core::maintenance_core;
@@ -27,6 +28,8 @@ pub(crate) struct WorldTransport<'w> {
     pub(crate) world: &'w mut World,
     /// Until this time, requests are sometimes lost or held up for long.
     pub(crate) faulty_until: Nanos,
+    /// The states that cores have written to files at its request, by group and node.
+    pub(crate) set_aside: BTreeSet<(GroupId, usize)>,
     random: Random,
     /// After a violation the world stands still, every request fails, and only the coordinator's clock goes on.
     verdict: CheckResult,
@@ -41,7 +44,14 @@ enum Call {
 
 impl<'w> WorldTransport<'w> {
     pub(crate) fn new(world: &'w mut World, random: Random) -> WorldTransport<'w> {
-        WorldTransport { now: world.now(), world, faulty_until: 0, random, verdict: Ok(()) }
+        WorldTransport {
+            now: world.now(),
+            world,
+            faulty_until: 0,
+            set_aside: BTreeSet::new(),
+            random,
+            verdict: Ok(()),
+        }
     }
 
     /// The first violation while the coordinator ran. Check it before the coordinator's result.
@@ -91,11 +101,8 @@ impl<'w> WorldTransport<'w> {
             Call::Taken { token, boot, request } => match world.maintenance.take(*token) {
                 Some(reply) => {
                     let written = reply.as_ref().ok().and_then(|reply| groups_set_aside(request, reply));
-                    world
-                        .cluster
-                        .disaster
-                        .set_aside
-                        .extend(written.into_iter().flatten().map(|group| (group, node)));
+                    self.set_aside.extend(written.into_iter().flatten().map(|group| (group, node)));
+                    world.cluster.disaster.set_aside.extend(&self.set_aside);
                     *call = Call::Ended(reply.map_err(Into::into));
                 }
                 None if world.is_up(node) && world.boot(node) == *boot => {}
