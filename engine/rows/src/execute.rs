@@ -188,7 +188,18 @@ impl<M: Machine> Executor<'_, M> {
                 ErrorKind::Unavailable,
                 "the node knows too few clocks to tell the time; try again",
             )),
-            Some((_, Query::Time)) => Ok(time.max(range.header.time).to_le_bytes().to_vec()),
+            // An id of this time must be above those that a recovery may have lost, and not too far ahead.
+            Some((_, Query::Time)) => {
+                let (now, header) = (time.max(range.header.time), &range.header);
+                is_early = header.is_refounded;
+                match is_early || header.lost_below >= now.saturating_add(RequestId::AHEAD_MS_MAX) {
+                    true => Err(Error::new(
+                        ErrorKind::Unavailable,
+                        "the range has just been recovered; try again",
+                    )),
+                    false => Ok(now.max(header.lost_below).to_le_bytes().to_vec()),
+                }
+            }
         };
         self.store.check(range.id)?;
         put_reply(reply, &if range.absorbed_by().is_some() { Err(misrouted()) } else { result });
