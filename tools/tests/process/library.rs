@@ -7,8 +7,9 @@ mod shelf;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::process::{Command, ExitCode};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
+use logdrive_server::security::{Account, Accounts, PasswordHash, Right};
 use logdrive_server::{Server, StoreHooks};
 use logdrive_store::KvStore;
 use logdrive_testkit_base::child::test_command;
@@ -16,7 +17,7 @@ use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::wait::{retry, wait_for};
 use logdrive_testkit_processes::{Node, edit, program, text};
 
-use super::secured::{AS_ROOT, Secured};
+use super::secured::{AS_ROOT, PASSWORD, Secured};
 
 const COMMAND_LINE: &str = "LOGDRIVE_TEST_SERVER";
 
@@ -36,6 +37,7 @@ impl Program {
             std::process::exit((0..8).find(|code| ExitCode::from(*code) == exit).unwrap().into());
         }
         let (secured, metrics_port) = (Secured::prepare(4, 1, "require"), free_port());
+        write_accounts(&secured, &[("root", Right::Admin), ("reader", Right::Read)]);
         let nodes = &secured.cluster.nodes;
         nodes.iter().for_each(|node| edit(&node.config, "groups = 6\n", ""));
         nodes[..3].iter().for_each(|node| edit(&node.config, &entry(&nodes[3]), ""));
@@ -149,6 +151,19 @@ impl Program {
     }
 }
 
+/// With hashes that are quick to check, and the same each time: many nodes start in these tests, and each checks them again.
+fn write_accounts(secured: &Secured, accounts: &[(&str, Right)]) {
+    static HASH: LazyLock<PasswordHash> =
+        LazyLock::new(|| PasswordHash::with_iterations(PASSWORD.as_bytes(), 1_000.try_into().unwrap()));
+    let account = |&(name, right): &(&str, Right)| {
+        (
+            name.to_owned(),
+            Account { rights: vec![right].into(), passwords: vec![HASH.clone()], no_password: false },
+        )
+    };
+    secured.write("accounts.toml", Accounts { by_name: accounts.iter().map(account).collect() }.to_toml());
+}
+
 fn entry(Node { id, clients, peers, .. }: &Node) -> String {
     format!("[[nodes]]\nid = {id}\nclients = \"{clients}\"\npeers = \"{peers}\"\n")
 }
@@ -191,12 +206,13 @@ fn key_ranges_are_operated_with_the_stock_commands() {
         );
     }
     assert_has(&shelf.until_done("group merge 4"), &["merge group 4 into group 3: done"]);
+    wait_for("its replicas to end", || shelf.until_done("group list").contains("3 groups").then_some(()));
     assert_has(&shelf.until_done("group list"), &[r#""medlar".."t\x00\x1b""#, "3 groups, 0 without"]);
     assert_has(&shelf.until_done("status"), &["3 groups, 0 without a leader", "medlar"]);
     shelf.until_done("group transfer 3 --to 2");
     shelf.until_done("group digest all");
     shelf.stock(2, "group show 4");
-    shelf.secured.wait_for_doctor(&shelf.at_first(&format!("doctor {AS_ROOT}")), None);
+    shelf.secured.wait_for_doctor(&shelf.at_first(&format!("doctor {AS_ROOT}")), Some("placement_paused"));
     assert_has(&shelf.stock(5, "check"), &["3 of 3 groups have a leader"]);
 
     // Keys are data: they need a login and a right.
@@ -209,13 +225,11 @@ fn key_ranges_are_operated_with_the_stock_commands() {
     );
     shelf.secured.expect(5, &shelf.at_first("status"), "requires TLS");
     shelf.secured.expect(5, &shelf.at_first("status --ca certs/ca.pem"), "requires a login");
-    shelf.secured.run(0, "account add reader --rights read --password-file password");
-    wait_for("the new account", || shelf.secured.log_in(0, "reader", super::secured::PASSWORD).ok());
-    let mut reader = shelf.secured.log_in(0, "reader", super::secured::PASSWORD).unwrap();
+    let mut reader = shelf.secured.log_in(0, "reader", PASSWORD).unwrap();
     let refusal = redis::cmd("LOGDRIVE").arg(&["NODE", "DRAIN"]).exec(&mut reader).unwrap_err();
     assert_eq!(refusal.code(), Some("NOPERM"));
     assert!(shelf.secured.log_in(0, "reader", "guess").is_err());
-    shelf.secured.run(0, "account remove reader");
+    write_accounts(&shelf.secured, &[("root", Right::Admin)]);
     wait_for("the end of its connection", || redis::cmd("PING").exec(&mut reader).err());
 
     shelf.add_fourth_node();
@@ -272,7 +286,7 @@ fn plain_groups_on_disk_are_operated_with_the_stock_commands() {
     program.secured.wait_for_doctor(&program.at_first(&format!("doctor {AS_ROOT}")), None);
 
     program.add_fourth_node();
-    program.until_done("node drain 3 --replicas");
+    program.until_done("node drain 3 --replicas --wait");
     program.until_done("node remove 3");
     program.node(3).stop();
     assert_has(&program.stock(0, "backup backups"), &["backup 1 is complete"]);

@@ -78,12 +78,12 @@ impl NodeStatus {
 
     pub fn json(&self, around: Surroundings<'_>) -> Vec<u8> {
         let Surroundings { directory, counters, .. } = around;
-        let local = self.cores.iter().map(|(core, _)| u64::from(core.groups)).sum();
+        let cores = self.cores.iter().map(|(core, _)| core);
         json(&Status::<_, _, true> {
             node: around.node.0,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             client: around.client,
-            groups: around.product.keyspace.count_groups(around.configured_groups, local, directory),
+            groups: around.product.keyspace.count_groups(around.configured_groups, cores, directory),
             product: around.product,
             dynamic_groups: directory.dynamic_groups.clone(),
             has_catalog: directory.catalog.is_some(),

@@ -1,5 +1,6 @@
 //! What kind of node a process is. Nodes report it, so that commands and advice fit them.
 
+use logdrive::core::CoreStatus;
 use logdrive_catalog::{Change, Directory, Operation, Overview};
 use serde::{Deserialize, Serialize};
 
@@ -17,11 +18,18 @@ pub enum Keyspace {
 }
 
 impl Keyspace {
-    /// The number of groups in the cluster. Only the catalog counts key ranges: without its leader, a node knows just its `local` ones.
-    pub fn count_groups(self, configured: u64, local: u64, directory: &Directory) -> u64 {
+    /// The number of groups in the cluster. Only the catalog counts key ranges: without its leader, a node knows just those on its `cores`.
+    pub fn count_groups<'a>(
+        self,
+        configured: u64,
+        cores: impl Iterator<Item = &'a CoreStatus>,
+        directory: &Directory,
+    ) -> u64 {
         if self != Keyspace::Ranges {
             return configured + directory.dynamic_groups.len() as u64;
         }
+        // `CoreStatus::groups` still counts those that were merged or moved away.
+        let local = cores.map(|core| u64::from(core.leaders + core.followers + core.candidates)).sum();
         let ranges = directory.overview.as_ref().and_then(|overview| overview.ranges.as_ref());
         ranges.map_or(0, |ranges| ranges.count).max(local).max(configured)
     }

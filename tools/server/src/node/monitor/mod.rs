@@ -263,9 +263,9 @@ impl Monitor {
         report.stopping = state.phase == Phase::Stopping;
         drop(state);
         let directory = self.catalog.directory();
-        let (keyspace, cores) = (report.product.keyspace, reading.cores.iter());
-        let local = cores.map(|core| u64::from(core.survey.status.groups)).sum();
-        report.groups.total = keyspace.count_groups(report.groups.total, local, &directory);
+        let (keyspace, cores) =
+            (report.product.keyspace, reading.cores.iter().map(|core| &core.survey.status));
+        report.groups.total = keyspace.count_groups(report.groups.total, cores, &directory);
         (report.has_catalog, report.placement) = (directory.catalog.is_some(), directory.overview.clone());
         report.uptime_s = (now - self.started).as_secs();
         report.cores_silent = self.cores - reading.cores.len() as u16;
