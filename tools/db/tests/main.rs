@@ -1,4 +1,5 @@
 //! The tests of `logdrive-db`, in one program.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
 mod cluster;
 mod remote;
