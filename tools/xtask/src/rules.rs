@@ -89,7 +89,6 @@ const CYCLES: &[(&str, &str)] = &[
         "connection connection/access connection/all_keys connection/barrier connection/deferred
          connection/request_order",
     ),
-    ("tools/redis/src", "net net/tls"),
     ("tools/server/src/config", "mod node"),
     ("tools/server/src/diagnosis", "collections consensus mod network placement resources settings timing"),
     ("tools/server/src/node/monitor", "metrics mod page routes"),
