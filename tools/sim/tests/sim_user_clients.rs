@@ -152,7 +152,8 @@ fn a_read_of_changes_has_an_acknowledged_write() {
         let Ok(answer) = client.for_group(written.group).call(read, patience).await else { return Ok(()) };
         let reply = ChangesReply::decode(written.index, &answer).ok_or("a malformed reply")?;
         match reply.changes.first() {
-            Some(Change::Write { payload: fed, .. }) if *fed == payload => Ok(()),
+            // The simulator puts the number of its attempt before each payload.
+            Some(Change::Write { payload: fed, .. }) if fed[8..] == payload => Ok(()),
             None if reply.next == written.index => Ok(()),
             other => Err(format!("{other:?} instead of {written:?}").into()),
         }
