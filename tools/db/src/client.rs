@@ -132,6 +132,8 @@ impl Client {
     ///
     /// A repetition returns the first outcome, for an hour from the id's time. After that, and for an id that a recovery or restore may
     /// have lost, it fails with [`ErrorKind::Unknown`] and does not run.
+    ///
+    /// `Unavailable`, `Full` and `Denied` say nothing about earlier calls with this id. Keep the id, and try again with it.
     pub async fn write_with_id(
         &self,
         id: RequestId,

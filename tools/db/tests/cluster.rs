@@ -57,7 +57,7 @@ impl Cluster {
         Client::connect_as(&self.addresses[..1], login).await.unwrap().with_timeout(patience())
     }
 
-    fn config(&self, at: usize) -> PathBuf {
+    pub(crate) fn config(&self, at: usize) -> PathBuf {
         self.dir.path().join(format!("node-{}.toml", at + 1))
     }
 }

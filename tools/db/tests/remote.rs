@@ -69,10 +69,10 @@ async fn client_has_the_rights_of_its_account_and_none_of_a_peer() {
     assert_eq!(reader.read("z", "").await.unwrap(), b"written");
     for denied in [
         reader.write("z", "delete").await.unwrap_err(),
-        writer.read("z", "").await.unwrap_err(),
+        admin.read("z", "").await.unwrap_err(),
         writer.load([("b", "loaded")]).await.unwrap_err(),
         writer.split_at(["c"]).await.unwrap_err(),
-        writer.feed("feed", "", None, None).await.unwrap_err(),
+        reader.feed("feed", "", None, None).await.unwrap_err(),
     ] {
         assert_eq!(denied.kind(), ErrorKind::Denied, "{denied}");
     }
@@ -132,7 +132,7 @@ async fn node_disconnects_a_client_that_breaks_the_protocol_and_serves_the_other
     let mut refusal = Vec::new();
     raw_client(address, VERSION_WITH_CLIENTS - 1).read_to_end(&mut refusal).unwrap();
     assert!(
-        matches!(Message::decode(&refusal).unwrap(), (Message::Refused, reason) if reason.ends_with(b"upgrade it"))
+        matches!(Message::decode(&refusal).unwrap(), (Message::Refused { is_final: true }, reason) if reason.ends_with(b"upgrade it"))
     );
 
     let read = Action::Read { policy: ReadPolicy::Linearizable };

@@ -1,9 +1,11 @@
 //! The client's calls, from outside a cluster whose ranges and nodes change.
 
 use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 
 use logdrive_db::{Change, Client, ErrorKind, Login, RequestId};
-use logdrive_testkit_base::wait::patience;
+use logdrive_testkit_base::wait::{patience, until};
 
 use crate::cluster::Cluster;
 
@@ -107,4 +109,44 @@ async fn load_fills_ranges_that_were_split_beforehand() {
     assert_eq!(client.split_at([vec![b'k'; 241]]).await.unwrap_err().kind(), ErrorKind::Invalid);
     let large = client.write("large", vec![0; 2 << 20]).await.unwrap_err();
     assert_eq!(large.kind(), ErrorKind::Invalid, "{large}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_run_on_other_threads_and_are_counted() {
+    let port = logdrive_testkit_base::ports::free_port();
+    let cluster = Cluster::describe(1, "");
+    let text = std::fs::read_to_string(cluster.config(0)).unwrap();
+    let listen = format!("[listen]\nmetrics = \"127.0.0.1:{port}\"\n");
+    std::fs::write(cluster.config(0), text.replace("[listen]\n", &listen)).unwrap();
+    let cluster = cluster.found();
+    let addresses = cluster.addresses.clone();
+    let calls = tokio::spawn(async move {
+        let client = Client::connect(addresses).await?.with_timeout(patience());
+        let (mut feed, rows) = (client.feed("test", "b", None, None).await?, [("a", "1"), ("b", "2")]);
+        client.split_at(["b"]).await?;
+        client.load(rows).await?;
+        client.write_with_id(client.request_id("a").await?, "a", "add 1").await?;
+        let loaded = feed.next().await?;
+        feed.ack(&feed.token()).await?;
+        Ok::<_, logdrive_db::Error>((loaded, client.scan("", None).next().await?))
+    });
+    let (loaded, first) = calls.await.unwrap().unwrap();
+    assert!(matches!(&loaded[..], [Change::Loaded { key, value, .. }] if key == b"b" && value == b"2"));
+    assert_eq!(first, Some((b"a".to_vec(), b"2".to_vec())));
+    until("the metrics count reads and writes", || {
+        let (mut stream, mut metrics) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), String::new());
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+        stream.read_to_string(&mut metrics).unwrap();
+        let is_counted = |name| metrics.lines().any(|line| line.starts_with(name) && !line.ends_with(" 0"));
+        ["logdrive_reads_total", "logdrive_writes_total"].into_iter().all(is_counted)
+    });
+}
+
+#[tokio::test]
+async fn reads_whose_replies_exceed_the_limit_of_a_job_are_all_answered() {
+    let cluster = Cluster::describe(1, "").found();
+    let client = cluster.client(Login::default()).await;
+    client.write("key", [&b"put "[..], &vec![7; 512 << 10]].concat()).await.unwrap();
+    let read = async |_| client.read("key", "").await.unwrap().len();
+    assert_eq!(futures_util::future::join_all((0..200).map(read)).await, [512 << 10; 200]);
 }

@@ -2,11 +2,10 @@
 
 use std::cell::RefCell;
 use std::io;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use logdrive::api::{Action, GroupOperation, SYSTEM_GROUPS, Special};
+use logdrive::api::{Action, Error, GroupOperation, SYSTEM_GROUPS, Shortage};
 use logdrive::runtime::{Duplex, Gatekeeper, IoFuture};
 use logdrive_catalog::CatalogService;
 use logdrive_shard::GroupId;
@@ -36,7 +35,8 @@ pub(crate) async fn serve(connection: Rc<Connection>, received: Vec<u8>) {
 /// What an account needs for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Need {
-    Login,
+    /// The right to read, or to administer.
+    Either,
     Right(Right),
     /// Only nodes may send it.
     Peer,
@@ -50,14 +50,13 @@ fn need(
     needs_admin: fn(&[u8]) -> bool,
 ) -> Need {
     let right = match action {
-        Action::Read { .. } if CatalogService::is_look_up(group, payload) => return Need::Login,
+        Action::Read { .. } if CatalogService::is_look_up(group, payload) => return Need::Either,
         Action::Read { .. } if SYSTEM_GROUPS.contains(&group.0) => Right::Admin,
         Action::Propose if SYSTEM_GROUPS.contains(&group.0) && CatalogService::is_operators(payload) => {
             Right::Admin
         }
         _ if SYSTEM_GROUPS.contains(&group.0) => return Need::Peer,
         Action::Read { .. } | Action::Changes { .. } => Right::Read,
-        Action::Command { call } if matches!(Special::of(*call), Some(Special::Hold { .. })) => Right::Read,
         Action::Propose | Action::ProposeInTerm { .. } | Action::Command { .. } if needs_admin(payload) => {
             Right::Admin
         }
@@ -74,11 +73,7 @@ fn need(
 }
 
 impl Gatekeeper for Remote {
-    fn log_in<'a>(
-        &'a self,
-        user: &'a [u8],
-        password: &'a [u8],
-    ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>> {
+    fn log_in<'a>(&'a self, user: &'a [u8], password: &'a [u8]) -> IoFuture<'a, ()> {
         Box::pin(async move {
             let user = String::from_utf8_lossy(user);
             let reason =
@@ -88,9 +83,13 @@ impl Gatekeeper for Remote {
                     Err(Denied::NoTls) => "this node requires TLS: give the client the cluster's CA",
                     Err(Denied::NoLogin) => "this node requires a login: give the client an account",
                     Err(Denied::WrongPassword) => "wrong user or password",
-                    Err(Denied::Throttled) => "too many logins have failed or are waiting: try again later",
+                    Err(Denied::Throttled) => {
+                        return Err(io::Error::other(
+                            "too many logins have failed or are waiting: try again later",
+                        ));
+                    }
                 };
-            Err(reason.to_owned())
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, reason))
         })
     }
 
@@ -105,7 +104,7 @@ impl Gatekeeper for Remote {
     fn permits(&self, group: GroupId, action: &Action, payload: &[u8]) -> bool {
         let need = need(group, action, payload, self.has_keys(), self.connection.shared().needs_admin);
         let is_permitted = self.connection.rights().is_some_and(|rights| match need {
-            Need::Login => true,
+            Need::Either => rights.has(Right::Read) || rights.has(Right::Admin),
             Need::Right(right) => rights.has(right),
             Need::Peer => false,
         });
@@ -113,6 +112,20 @@ impl Gatekeeper for Remote {
             self.connection.count_denied();
         }
         is_permitted
+    }
+
+    fn on_answer(&self, is_read: bool, result: Result<Duration, Error>) {
+        let counters = self.connection.counters();
+        counters.commands.add(1);
+        match result {
+            Ok(took) if is_read => counters.read_latencies.record(took),
+            Ok(took) => counters.write_latencies.record(took),
+            Err(Error::Busy { .. }) => counters.busy.add(1),
+            Err(Error::NoRoom { shortage: Shortage::Memory, .. }) => counters.out_of_memory.add(1),
+            Err(Error::NoRoom { .. } | Error::OutOfSpace { .. }) => counters.out_of_space.add(1),
+            Err(Error::Indeterminate) => counters.indeterminate.add(1),
+            Err(_) => {}
+        }
     }
 
     fn hold(&self, bytes: usize) -> bool {

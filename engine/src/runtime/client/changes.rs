@@ -1,6 +1,7 @@
 //! A group's committed changes as a stream, for any thread.
 
-use std::collections::VecDeque;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,7 +15,7 @@ use futures_lite::{FutureExt, Stream};
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
 use super::group_client::{GroupCall, GroupClient};
-use crate::api::{Caller, Change, ChangesError, Error, LEVEL_WITH_REMOTE_FEEDS, Request};
+use crate::api::{Busy, Caller, Change, ChangesError, Error, LEVEL_WITH_REMOTE_FEEDS, Request};
 use crate::core::{ChangeBatch, FeedRequest};
 use crate::runtime::executor::reply::{ReplyReceiver, ReplySender, reply};
 use crate::runtime::executor::{clock, sleep};
@@ -29,6 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MARK_INTERVAL: Duration = Duration::from_millis(1);
 /// The longest that a replica lets a call wait for an entry.
 const WAIT_MAX: Duration = Duration::from_secs(30);
+/// The most such requests for one group. Each gets its own copy of the next batch.
+const REQUESTS_MAX: u32 = 64;
 /// How long a feed without a replica waits for entries on another node, and how long it tries to reach one.
 const REMOTE_WAIT: Duration = Duration::from_secs(2);
 const REMOTE_PATIENCE: Duration = Duration::from_secs(10);
@@ -190,6 +193,33 @@ pub(crate) async fn fetch(
     }
 }
 
+thread_local! {
+    /// This core's attempts of [`Request::read_changes`], by group.
+    static ATTEMPTS: RefCell<BTreeMap<GroupId, u32>> = const { RefCell::new(BTreeMap::new()) };
+}
+
+/// One of a group's [`REQUESTS_MAX`] places.
+struct Place(GroupId);
+
+impl Place {
+    fn take(group: GroupId) -> Option<Place> {
+        ATTEMPTS.with_borrow_mut(|attempts| {
+            let count = Some(attempts.entry(group).or_default()).filter(|count| **count < REQUESTS_MAX)?;
+            *count += 1;
+            Some(Place(group))
+        })
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        ATTEMPTS.with_borrow_mut(|attempts| match attempts.get_mut(&self.0) {
+            Some(count @ 2..) => *count -= 1,
+            _ => _ = attempts.remove(&self.0),
+        });
+    }
+}
+
 /// Makes an attempt of [`Request::read_changes`], on the group's core.
 pub(crate) async fn answer(
     task: Rc<CoreTask>,
@@ -197,6 +227,9 @@ pub(crate) async fn answer(
     wait: Duration,
     caller: ReplySender<Result<(LogIndex, Vec<u8>), Error>>,
 ) {
+    let Some(_place) = Place::take(group) else {
+        return caller.send(Err(Error::Busy { why: Busy::GroupReads, retry_after: CHECK_INTERVAL }));
+    };
     let (from, end) = (from.max(LogIndex(1)), clock::now().after(wait.min(WAIT_MAX)));
     while caller.is_awaited() {
         let batch = await_batch(&task, group, from, end.since(clock::now()).min(CHECK_INTERVAL)).await;

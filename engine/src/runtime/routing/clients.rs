@@ -1,18 +1,19 @@
 //! Serves a client that is no node: its login, its rights and its share of the memory.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, Moment};
 
-use super::channel::{Duplex, Ended, PULSE_INTERVAL};
+use super::channel::{Duplex, Ended, IoFuture, PULSE_INTERVAL};
 use super::incoming::{Incoming, Origin};
-use crate::api::Action;
-use crate::runtime::executor::sleep;
+use crate::api::{Action, Error, ReadPolicy};
+use crate::runtime::executor::{clock, sleep};
 use crate::runtime::identity::handshake_io::{HandshakeFailed, within};
 use crate::runtime::shared::node::Node;
 use crate::runtime::task::core_task::LocalCore;
@@ -21,21 +22,22 @@ use crate::wire::requests::{ListedNode, Message, VERSION_WITH_CLIENTS, Welcome};
 
 /// The largest login, and the room beside the payload of a request.
 const SMALL_BYTES_MAX: usize = 4 << 10;
+/// The longest that a local read waits for its index. Meanwhile it takes room from other clients.
+const READ_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// What the program that listens for clients knows about one of them.
 pub trait Gatekeeper {
-    /// Checks a login. The user is empty if the client has none. An error is sent to the client.
-    fn log_in<'a>(
-        &'a self,
-        user: &'a [u8],
-        password: &'a [u8],
-    ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>>;
+    /// Checks a login. The user is empty if the client has none. An error is sent to the client, which tries again unless that is
+    /// `PermissionDenied`.
+    fn log_in<'a>(&'a self, user: &'a [u8], password: &'a [u8]) -> IoFuture<'a, ()>;
     /// How long the login may take.
     fn login_timeout(&self) -> Duration;
     /// Whether the login still holds. Asked ten times a second.
     fn is_admitted(&self) -> bool;
     /// Whether the client may send this request.
     fn permits(&self, group: GroupId, action: &Action, payload: &[u8]) -> bool;
+    /// Counts a read or a write, with the time that it took.
+    fn on_answer(&self, is_read: bool, result: Result<Duration, Error>);
     /// Notes the memory that the connection holds now. False disconnects it.
     fn hold(&self, bytes: usize) -> bool;
     /// The catalog's group, once there is one.
@@ -47,6 +49,8 @@ pub trait Gatekeeper {
 struct Client {
     gatekeeper: Rc<dyn Gatekeeper>,
     message_bytes_max: usize,
+    /// The reads and writes in progress: when they arrived, and whether they are reads.
+    timed: RefCell<BTreeMap<u64, (Moment, bool)>>,
 }
 
 /// Serves a connection that began with `received`, until it ends.
@@ -60,7 +64,7 @@ pub(crate) async fn serve(
         within(gatekeeper.login_timeout(), log_in(stream, received, &*gatekeeper)).await?;
         let node = &core.base().node;
         let message_bytes_max = node.settings.core.payload_bytes_max as usize + SMALL_BYTES_MAX;
-        let client = Client { gatekeeper: gatekeeper.clone(), message_bytes_max };
+        let client = Client { gatekeeper: gatekeeper.clone(), message_bytes_max, timed: RefCell::default() };
         let incoming = Incoming::new(core.clone(), Box::new(client));
         inform(&incoming, node, &*gatekeeper).or(incoming.run(stream)).await
     };
@@ -90,15 +94,17 @@ async fn log_in(
             gatekeeper.log_in(&user, password).await
         }
         (Message::Login { version, .. }, _) => {
-            Err(format!("the client speaks frame version {version}, which is too old: upgrade it"))
+            let reason = format!("the client speaks frame version {version}, which is too old: upgrade it");
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, reason))
         }
         _ => return Err(HandshakeFailed::Unexpected),
     };
     let Err(reason) = verdict else { return Ok(()) };
     let mut refusal = Vec::new();
-    Message::Refused.encode(reason.as_bytes(), &mut refusal);
+    let is_final = reason.kind() == io::ErrorKind::PermissionDenied;
+    Message::Refused { is_final }.encode(reason.to_string().as_bytes(), &mut refusal);
     stream.write_all(refusal).await?;
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, reason).into())
+    Err(reason.into())
 }
 
 /// Sends a welcome at first and after each change, and pulses for as long as the login holds.
@@ -134,8 +140,25 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
 }
 
 impl Origin for Client {
-    fn permits(&self, group: GroupId, action: &Action, payload: &[u8]) -> bool {
-        !matches!(action, Action::Maintain { .. }) && self.gatekeeper.permits(group, action, payload)
+    fn admit(&self, id: u64, group: GroupId, action: &mut Action, payload: &[u8]) -> bool {
+        if let Action::Read { policy: ReadPolicy::Local { max_wait, .. } } = action {
+            *max_wait = READ_WAIT_MAX.min(*max_wait);
+        }
+        let is_permitted =
+            !matches!(action, Action::Maintain { .. }) && self.gatekeeper.permits(group, action, payload);
+        let is_read = matches!(action, Action::Read { .. });
+        let is_write =
+            matches!(action, Action::Propose | Action::ProposeInTerm { .. } | Action::Command { .. });
+        if is_permitted && (is_read || is_write) {
+            self.timed.borrow_mut().insert(id, (clock::now(), is_read));
+        }
+        is_permitted
+    }
+
+    fn on_answer(&self, id: u64, result: Result<(), Error>) {
+        if let Some((arrival, is_read)) = self.timed.borrow_mut().remove(&id) {
+            self.gatekeeper.on_answer(is_read, result.map(|()| clock::now().since(arrival)));
+        }
     }
 
     fn on_held(&self, unread_bytes: usize, other_bytes: usize) -> Result<(), HandshakeFailed> {

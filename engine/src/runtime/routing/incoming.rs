@@ -1,6 +1,7 @@
 //! Serves the requests that another node forwards or a client sends, and delivers the messages of services.
 
 use std::cell::Cell;
+use std::io::ErrorKind;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -30,14 +31,19 @@ use crate::wire::requests::Message;
 const EXECUTING_MAX: u32 = 16_384;
 /// Roughly the memory of one of them, beside its payload.
 const REQUEST_BYTES: usize = 512;
+/// How long requests outlast the end of their connection's input.
+const LINGER_MAX: Duration = Duration::from_secs(1);
 /// How long reading pauses while the connection is over a limit.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 
 /// What differs between the requests of a peer and those of a client.
 pub(super) trait Origin {
-    fn permits(&self, _group: GroupId, _action: &Action, _payload: &[u8]) -> bool {
+    /// Whether the request may run. It may be limited first.
+    fn admit(&self, _id: u64, _group: GroupId, _action: &mut Action, _payload: &[u8]) -> bool {
         true
     }
+
+    fn on_answer(&self, _id: u64, _result: Result<(), Error>) {}
 
     /// Learns how much memory the connection holds. An error ends it.
     fn on_held(&self, _unread_bytes: usize, _other_bytes: usize) -> Result<(), HandshakeFailed> {
@@ -72,6 +78,16 @@ pub(super) struct Incoming {
     pub(super) outbox: Outbox,
     executing: Cell<u32>,
     unread_bytes: Cell<usize>,
+    is_running: Cell<bool>,
+}
+
+/// Clears its flag when the connection's task ends, or is cancelled.
+struct Running<'a>(&'a Cell<bool>);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.set(false);
+    }
 }
 
 /// The ports of one connection. A token is the peer's id for the request, so nothing is kept here for each.
@@ -123,7 +139,7 @@ pub(super) async fn serve(task: Rc<CoreTask>, socket: Detached, greeting: Box<Gr
 impl Incoming {
     pub(super) fn new(core: Rc<dyn LocalCore>, origin: Box<dyn Origin>) -> Rc<Incoming> {
         let (outbox, executing, unread_bytes) = Default::default();
-        Rc::new(Incoming { core, origin, outbox, executing, unread_bytes })
+        Rc::new(Incoming { core, origin, outbox, executing, unread_bytes, is_running: Cell::new(true) })
     }
 
     /// Takes requests, and sends their answers.
@@ -133,8 +149,20 @@ impl Incoming {
             self.unread_bytes.set(bytes);
             self.report_memory()
         };
-        read_from(stream, on_unread, async |message, payload| self.take(&ports, message, payload).await)
-            .or(self.pass_answers(&ports.others, false))
+        let read = async {
+            let take = async |message, payload: &[u8]| self.take(&ports, message, payload).await;
+            let Err(error) = read_from(stream, on_unread, take).await;
+            // A node that stops ends the input first, and still answers what it has taken.
+            let is_end =
+                matches!(&error, HandshakeFailed::Io(error) if error.kind() == ErrorKind::UnexpectedEof);
+            let end = clock::now().after(LINGER_MAX);
+            while is_end && (self.executing.get() > 0 || self.outbox.held_bytes() > 0) && clock::now() < end {
+                sleep(10 * FULL_PAUSE).await;
+            }
+            Err(error)
+        };
+        let _running = Running(&self.is_running);
+        read.or(self.pass_answers(&ports.others, false))
             .or(self.pass_answers(&ports.reads, true))
             .or(self.outbox.write_to(stream))
             .await
@@ -170,20 +198,23 @@ impl Incoming {
         if let Message::Service { topic } = message {
             return self.origin.on_service_message(topic, payload);
         }
-        let Message::Request { id, expires, group, action } = message else {
+        let Message::Request { id, expires, group, mut action } = message else {
             return Err(HandshakeFailed::Unexpected);
         };
         while self.outbox.is_full() || self.executing.get() >= EXECUTING_MAX {
             sleep(FULL_PAUSE).await;
         }
         self.executing.update(|count| count + 1);
+        let is_admitted = self.origin.admit(id, group, &mut action, payload);
         match Kind::of(&action) {
-            _ if !self.origin.permits(group, &action, payload) => self.answer(id, Err(Error::Denied), false),
+            _ if !is_admitted => self.answer(id, Err(Error::Denied), false),
             _ if clock::now() >= expires => self.answer(id, Err(Error::Unavailable), false),
             Some(kind @ Kind::Read(_)) => ports.reads.ask(id, group, kind, payload),
             Some(kind) => ports.others.ask(id, group, kind, payload),
             None => {
-                self.core.base().executor.spawn(self.clone().execute(id, group, action, payload.to_vec()))
+                let payload =
+                    if matches!(action, Action::Maintain { .. }) { payload.to_vec() } else { Vec::new() };
+                self.core.base().executor.spawn(self.clone().execute(id, group, action, payload));
             }
         }
         Ok(())
@@ -191,7 +222,14 @@ impl Incoming {
 
     async fn execute(self: Rc<Incoming>, id: u64, group: GroupId, action: Action, payload: Vec<u8>) {
         let is_read = action.is_read();
-        match local::execute(&self.core.base().node, group, action, payload).await {
+        // A read that waits for changes ends with its connection.
+        let abandoned = async {
+            while !is_read || self.is_running.get() {
+                sleep(LINGER_MAX).await;
+            }
+            Err(Error::Stopped)
+        };
+        match local::execute(&self.core.base().node, group, action, payload).or(abandoned).await {
             Ok((index, reply)) => self.answer(id, Ok((index, &reply)), is_read),
             Err(error) => self.answer(id, Err(error), false),
         }
@@ -210,6 +248,7 @@ impl Incoming {
 
     fn answer(&self, id: u64, outcome: Outcome<'_>, is_read: bool) {
         self.executing.update(|count| count - 1);
+        self.origin.on_answer(id, outcome.map(drop));
         self.outbox.push_answer(id, outcome.map_err(|error| self.known_to_peers(error)), is_read);
     }
 }

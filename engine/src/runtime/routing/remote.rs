@@ -89,6 +89,8 @@ impl Cluster {
     pub(crate) async fn discover(&self) -> bool {
         for seed in &self.options.seeds {
             if self.log_in(seed, &Arc::default(), None, 0).await.is_ok() {
+                let Known { nodes, failures, .. } = &mut *self.known();
+                failures.0.retain(|failed, _| nodes.values().any(|(address, _)| address == failed));
                 return true;
             }
         }
@@ -102,7 +104,10 @@ impl Cluster {
     }
 
     pub(crate) fn failures(&self) -> DialFailures {
-        self.known().failures.clone()
+        // One node's refusal explains nothing while another takes the client.
+        let (is_out_of_reach, mut failures) = (self.is_out_of_reach(), self.known().failures.clone());
+        failures.0.values_mut().for_each(|(is_refusal, _)| *is_refusal &= is_out_of_reach);
+        failures
     }
 
     pub(crate) fn payload_bytes_max(&self) -> u32 {
@@ -252,19 +257,24 @@ async fn receive_welcome(connection: &Connection) -> Result<Welcome, HandshakeFa
     })?;
     match Message::announced_len(&bytes) {
         Ok(Some(len @ ..=WELCOME_BYTES_MAX)) => bytes.resize(len, 0),
-        // The listener's own refusals are lines of text.
+        // The listener's own refusals are lines of text. They say that it is full.
         _ if bytes[0] == b'-' => {
             let mut rest = [0; 512];
             let count = connection.read(&mut rest).await.unwrap_or(0);
             let text = String::from_utf8_lossy(&[&bytes[1..], &rest[..count]].concat()).into_owned();
-            return Err(refusal(text.lines().next().unwrap_or_default().escape_debug().to_string()).into());
+            return Err(
+                io::Error::other(text.lines().next().unwrap_or_default().escape_debug().to_string()).into()
+            );
         }
         _ => return Err(refusal("it is not the client address of a logdrive node".to_owned()).into()),
     }
     connection.read_exact(&mut bytes[HANDSHAKE_HEADER_LEN..]).await?;
     match Message::decode(&bytes)? {
         (Message::Welcome { welcome }, _) => Ok(*welcome),
-        (Message::Refused, reason) => Err(refusal(String::from_utf8_lossy(reason).into_owned()).into()),
+        (Message::Refused { is_final }, reason) => {
+            let reason = String::from_utf8_lossy(reason).into_owned();
+            Err(if is_final { refusal(reason) } else { io::Error::other(reason) }.into())
+        }
         _ => Err(HandshakeFailed::Unexpected),
     }
 }

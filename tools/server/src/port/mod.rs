@@ -112,8 +112,9 @@ async fn serve(connection: Rc<Connection>) -> io::Result<()> {
     if matches!(handshake_len(&received[..MAGIC_BYTES]), Err(HandshakeError::Magic { .. })) {
         return commands::serve(&connection, received).await;
     }
-    if connection.check_place(None).is_ok() {
-        requests::serve(connection, received).await;
+    if let Err(full) = connection.check_place(None) {
+        return connection.write_all(format!("-{full}\r\n").as_bytes()).await;
     }
+    requests::serve(connection, received).await;
     Ok(())
 }

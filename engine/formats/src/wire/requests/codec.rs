@@ -102,7 +102,7 @@ variants!(Message {
     5 Service { topic },
     6 Login { version, user },
     7 Welcome { welcome },
-    8 Refused,
+    8 Refused { is_final },
 });
 
 variants!(Action {

@@ -19,7 +19,7 @@ pub enum Message {
     Service { topic: u32 },
     Login { version: u16, user: Vec<u8> },
     Welcome { welcome: Box<Welcome> },
-    Refused,
+    Refused { is_final: bool },
 }
 
 /// What a node tells a client about the cluster: after the login, and whenever it changes.

@@ -11,8 +11,9 @@ use super::failure::Failure;
 use super::record::Identity;
 use super::replica::{Replica, confirm_fork, wipe};
 use super::store::{DiskStore, attempt};
-use crate::api::{DiskResult, Error, RecordWrite, SnapshotStream};
+use crate::api::{Busy, DiskResult, Error, RecordWrite, SnapshotStream};
 use crate::base::digest::{BLOCKING_BYTES_MAX, Digester};
+use crate::base::errors::busy;
 use crate::ids::PortId;
 use crate::mutant;
 use crate::owners::machine::crash_marker::{Care, Entries};
@@ -63,6 +64,8 @@ pub(crate) struct DigestPull {
 
 /// One job digests about this much of a stream.
 const DIGEST_PULL_BYTES: usize = 1 << 20;
+/// Once a job's replies have this size, its other reads are refused. Thousands of small requests could otherwise ask for gigabytes.
+const REPLY_BYTES_MAX: usize = 32 << 20;
 
 /// A group's state, on loan from the core.
 pub(crate) struct Loan {
@@ -356,8 +359,14 @@ impl GroupJob {
             (Some(open), _) => open,
             (None, _) => Replica::open(store, *id, self.applied)?,
         });
+        let mut reply_bytes = 0;
         for read in &mut self.reads {
+            if reply_bytes >= REPLY_BYTES_MAX {
+                read.result = Err(busy(Busy::GroupReads));
+                continue;
+            }
             let failure = read.run(store, id.group, replica).filter(|failure| failure.fault.is_some());
+            reply_bytes += read.reply.len();
             self.read_failure = failure.or(self.read_failure.take());
         }
         match &mut self.task {
