@@ -6,9 +6,10 @@ use logdrive::api::{Answer, CallError, Caller, Change, Error, ReadPolicy, Reques
 use logdrive::runtime::GroupClient;
 use logdrive::{GroupId, LogIndex, NodeId};
 
+use super::Feed;
 use super::parts::{decode, is_outside};
-use super::token::{POSITION_MAX, Part};
-use super::{Feed, FeedError, FeedOptions, FeedToken, check};
+use super::token::{FeedToken, POSITION_MAX, Part};
+use super::types::{FeedError, FeedOptions, check};
 use crate::client::RangeClient;
 use crate::keys::{Key, Keys};
 use crate::probe::{Probe, Probed};

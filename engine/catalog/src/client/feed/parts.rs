@@ -16,7 +16,7 @@ use logdrive::wire::requests::ChangesReply;
 use logdrive::{GroupId, LogIndex, NodeId};
 
 use super::token::Part;
-use super::{FeedChange, FeedError, Filter};
+use super::types::{FeedChange, FeedError, Filter};
 use crate::client::RangeClient;
 use crate::client::routes::Route;
 use crate::keys::{Key, Keys};

@@ -9,7 +9,7 @@ use logdrive::api::KeyRange;
 use logdrive::{GroupId, LogIndex};
 use logdrive_shard::bytes::Reader;
 
-use super::FeedError;
+use super::types::{FeedError, check};
 use crate::keys::{Key, Keys};
 
 const MAGIC: &[u8] = b"LDFT\x01";
@@ -109,7 +109,7 @@ impl FeedToken {
         self.parts.first().is_some_and(|(start, part)| start.is_empty() && !part.is_waiting)
             && self.parts.is_sorted_by(|a, b| a.0 < b.0)
             && self.parts.iter().all(|(start, _)| start.len() <= KeyRange::BOUND_BYTES_MAX)
-            && super::check(&self.name, &self.span).is_ok()
+            && check(&self.name, &self.span).is_ok()
     }
 }
 
