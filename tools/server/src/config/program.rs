@@ -8,15 +8,8 @@ use toml::de::{DeTable, DeValue};
 use crate::base::product::Product;
 
 /// The keys of `[clients]` that any node has.
-const COMMON_CLIENT_KEYS: [&str; 7] = [
-    "connections_max",
-    "memory_bytes_max",
-    "files_reserved",
-    "pipeline_requests_max",
-    "pipeline_bytes_max",
-    "request_bytes_max",
-    "large_write_percent",
-];
+const COMMON_CLIENT_KEYS: [&str; 5] =
+    ["connections_max", "memory_bytes_max", "files_reserved", "request_bytes_max", "large_write_percent"];
 
 /// Where a node keeps its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
