@@ -105,7 +105,8 @@ pub(super) fn try_queue(stream: Stream, level: Level, text: &str) -> bool {
 }
 
 fn subscribe(format: Format, writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
+    let filter =
+        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,fjall=warn,lsm_tree=warn"));
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(false);
     // This fails only if a subscriber is already installed, which then does the printing.
     let _ = match format {
