@@ -38,7 +38,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to a cluster through the client addresses of some of its nodes, as `host:port`. It tries them for ten seconds.
+    /// Connects to a cluster through the client addresses of some of its nodes, as `host:port`. It tries them for ten seconds,
+    /// and waits up to 30 for a node that has taken the connection.
     ///
     /// The client has one thread, and needs no directory, node id or io_uring.
     pub async fn connect(addresses: impl IntoIterator<Item = impl Into<String>>) -> Result<Client, Error> {

@@ -156,18 +156,24 @@ async fn node_disconnects_a_client_that_breaks_the_protocol_and_serves_the_other
 
 #[tokio::test]
 async fn client_that_reads_no_replies_is_dropped_once_the_memory_for_clients_is_used_up() {
-    let cluster = Cluster::describe(1, "[clients]\nmemory_bytes_max = \"1 GiB\"\n").found();
+    let cluster = Cluster::describe(1, "[clients]\nmemory_bytes_max = \"320 MiB\"\n").found();
     let client = cluster.client(Login::default()).await;
     client.write("key", [&b"put "[..], &vec![7; 512 << 10]].concat()).await.unwrap();
     let read = Action::Read { policy: ReadPolicy::Linearizable };
     let request = Message::Request { id: 1, expires: Moment::NEVER, group: GroupId(1), action: read };
-    let requests = encoded(request, &wire::encode_query(b"key", 0, b"")).repeat(100);
-    // Each would hold at least 32 MiB, of a tenth of the limit.
-    let mut streams = Vec::from_iter((0..5).map(|_| raw_client(&cluster.addresses[0], VERSION_WITH_CLIENTS)));
-    streams.iter_mut().for_each(|stream| stream.write_all(&requests).unwrap());
-    until("one of them is dropped", || {
-        streams.iter_mut().any(|stream| stream.write_all(&requests[..requests.len() / 100]).is_err())
-    });
+    let requests = encoded(request, &wire::encode_query(b"key", 0, b"")).repeat(40);
+    // Each holds up to 20 MiB, of a tenth of the limit. Writing to a closed connection fails.
+    let (mut streams, deadline) = (Vec::<TcpStream>::new(), logdrive_testkit_base::wait::now() + patience());
+    while streams.iter_mut().all(|stream| stream.write_all(&requests[..requests.len() / 40]).is_ok()) {
+        assert!(logdrive_testkit_base::wait::now() < deadline, "no client was dropped");
+        if streams.len() < 8 {
+            let mut stream = raw_client(&cluster.addresses[0], VERSION_WITH_CLIENTS);
+            stream.write_all(&requests).unwrap();
+            streams.push(stream);
+        }
+        assert_eq!(client.read("missing", "").await.unwrap_err().kind(), ErrorKind::Rejected);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
     drop(streams);
     assert_eq!(client.read("key", "").await.unwrap().len(), 512 << 10);
 }

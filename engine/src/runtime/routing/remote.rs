@@ -1,7 +1,9 @@
 //! The cluster as a client outside it knows it, and that client's logins.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -9,7 +11,7 @@ use logdrive_shard::NodeId;
 
 use super::dial::{DIAL_PATIENCE, Dial, Dialler};
 use crate::runtime::base::settings::RuntimeSettings;
-use crate::runtime::executor;
+use crate::runtime::executor::{self, sleep};
 use crate::runtime::identity::handshake_io::{HandshakeFailed, within};
 use crate::runtime::net::connection::Connection;
 use crate::runtime::net::resolve::{AddressCache, look_up};
@@ -19,6 +21,10 @@ use crate::wire::requests::{Message, VERSION_WITH_CLIENTS, Welcome};
 
 /// The largest answer to a login.
 const WELCOME_BYTES_MAX: usize = 1 << 20;
+/// A node hashes passwords at a low priority, and delays its answer after wrong ones.
+const LOGIN_MAX: Duration = Duration::from_secs(30);
+/// Each seed is asked this much after the one before, so that a silent one delays little, and most logins cost one hash.
+const SEED_STAGGER: Duration = Duration::from_millis(250);
 
 /// How a client finds a cluster, and logs in.
 #[derive(Default)]
@@ -82,19 +88,26 @@ struct Known {
 
 impl Cluster {
     pub(crate) fn new(options: RemoteOptions) -> Cluster {
-        Cluster { options, settings: RuntimeSettings::default(), known: Mutex::default() }
+        let settings = RuntimeSettings { handshake_timeout: LOGIN_MAX, ..RuntimeSettings::default() };
+        Cluster { options, settings, known: Mutex::default() }
     }
 
     /// Asks the seeds for the nodes, until one answers.
     pub(crate) async fn discover(&self) -> bool {
-        for seed in &self.options.seeds {
-            if self.log_in(seed, &Arc::default(), None, 0).await.is_ok() {
-                let Known { nodes, failures, .. } = &mut *self.known();
-                failures.0.retain(|failed, _| nodes.values().any(|(address, _)| address == failed));
-                return true;
-            }
-        }
-        false
+        let ask = async |(seed, turn): (&String, u32)| {
+            sleep(SEED_STAGGER * turn).await;
+            self.log_in(seed, &Arc::default(), None, 0).await.is_ok()
+        };
+        let mut dials = Vec::from_iter(self.options.seeds.iter().zip(0..).map(|seed| Box::pin(ask(seed))));
+        let mut is_found = false;
+        poll_fn(|context| {
+            dials.retain_mut(|dial| dial.as_mut().poll(context).map(|is_ok| is_found |= is_ok).is_pending());
+            if is_found || dials.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+        let Known { nodes, failures, .. } = &mut *self.known();
+        failures.0.retain(|failed, _| !is_found || nodes.values().any(|(address, _)| address == failed));
+        is_found
     }
 
     /// Whether the latest dial of every known node has failed. They may all have new addresses.
