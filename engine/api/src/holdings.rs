@@ -24,6 +24,11 @@ pub enum Holdings {
         /// The groups that no other group's range leads to.
         keyless: Vec<GroupId>,
     },
+    /// A merge has handed its data to the absorbing group on this node. It is no copy of any key.
+    Absorbed {
+        /// Its snapshot is still its last state. Otherwise that only records the merge.
+        has_snapshot: bool,
+    },
 }
 
 impl From<Option<KeyRange>> for Holdings {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 use futures_lite::future::block_on;
 use futures_timer::Delay;
-use logdrive::api::Change as GroupChange;
-use logdrive::{GroupId, LogIndex};
+use logdrive::api::{Caller, Change as GroupChange};
+use logdrive::{GroupId, LogIndex, NodeId};
 use logdrive_catalog::*;
 use logdrive_testkit_base::wait::{eventually, patience};
 
@@ -235,4 +235,46 @@ fn recovery_is_an_error_for_a_token_from_before_it() {
     mirror.write(&nodes.client(4), '+', ["a"]);
     let next = in_time(mirror.open(&nodes.client(4)).next());
     assert!(matches!(next, Err(FeedError::Lost { group: GroupId(1), .. })), "{next:?}");
+}
+
+#[test]
+fn only_the_leader_answers_that_there_are_no_changes() {
+    let nodes = Nodes::start(false, None);
+    let group = GroupId(nodes.split(1, "m"));
+    let request = logdrive::api::Request::read_changes(LogIndex(1 << 20), u32::MAX, Duration::ZERO);
+    // Node 4 has no replica, so it returns to the node that has answered last.
+    let client = nodes.cluster.engine(4).client(group);
+    for leader in [1, 2] {
+        eventually("an answer from the leader", || {
+            let transfer =
+                nodes.cluster.engine(1).client(group).transfer_leadership_by(NodeId(leader), deadline());
+            block_on(transfer).ok()?;
+            block_on(client.call(request.clone(), patience())).ok().filter(|it| it.node == NodeId(leader))
+        });
+    }
+}
+
+#[test]
+fn release_ends_a_merged_group_whose_heir_has_moved_away() {
+    let mut nodes = Nodes::start(false, None);
+    nodes.perform(Change::Move { group: 1, voters: vec![1] });
+    let (client, middle) = (nodes.client(4), nodes.split(1, "m"));
+    let (kept, released) = (nodes.split(1, "g"), nodes.split(middle, "t"));
+    let mut mirror = Mirror::begin(&nodes, FeedOptions::new(NAME, b"", Some(b"m")));
+    Mirror::begin(&nodes, FeedOptions::new("other", b"m", None));
+    mirror.write(&client, '+', ["h", "x"]);
+    for (group, upper) in [(1, kept), (middle, released)] {
+        nodes.perform(Change::Merge { group, upper });
+        nodes.perform(Change::Move { group, voters: vec![4] });
+    }
+    in_time(client.release_feed_by("other", deadline())).unwrap();
+    // The wait lasts hundreds of election timeouts, and a sole voter needs none of them.
+    nodes.cluster.shutdown(1);
+    let timing = &mut nodes.cluster.settings(1).core.shard;
+    [timing.election_base, timing.election_spread, timing.heartbeat_interval] =
+        [15, 1, 3].map(Duration::from_millis);
+    nodes.start_node(1);
+    eventually("the end of the released group", || (!held(&nodes).contains(&released)).then_some(()));
+    assert!(held(&nodes).contains(&kept));
+    mirror.catch_up(&nodes, 1);
 }

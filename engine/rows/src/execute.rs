@@ -5,7 +5,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::layout::{Lane, id_key};
 use crate::range::RangeHandle;
-use crate::rows::{Partitions, Rows, RowsMut};
+use crate::rows::{Partitions, Rows, RowsMut, check_bound};
 use crate::sizes::row_bytes;
 use crate::store::Store;
 use crate::wire::{self, Command, Entry, Query, RowRef, put_reply};
@@ -169,11 +169,11 @@ impl<M: Machine> Executor<'_, M> {
         reply: &mut Vec<u8>,
     ) -> DiskResult<bool> {
         let mut is_early = false;
-        let result = match Query::decode(request) {
-            None => Err(malformed()),
-            Some((key, _)) if range.moved(key).is_some() => Err(misrouted()),
-            Some((_, Query::OfMachine { version, .. })) if version > M::VERSION => Err(too_new()),
-            Some((key, Query::OfMachine { body, .. })) => {
+        let result = match checked_query(request) {
+            Err(error) => Err(error),
+            Ok((key, _)) if range.moved(key).is_some() => Err(misrouted()),
+            Ok((_, Query::OfMachine { version, .. })) if version > M::VERSION => Err(too_new()),
+            Ok((key, Query::OfMachine { body, .. })) => {
                 let (view, now) = ((range.view(self.store), &range.header.keys), time.max(range.header.time));
                 let rows = Rows::new(view, self.partitions, key, now, Default::default());
                 let result = self.machine.query(key, body, &rows);
@@ -181,15 +181,15 @@ impl<M: Machine> Executor<'_, M> {
                 rows.finish()?;
                 checked_reply(result, wire::QUERY_REPLY_BYTES_MAX)
             }
-            Some((from, Query::Scan { end, rows_max, bytes_max })) => {
+            Ok((from, Query::Scan { end, rows_max, bytes_max })) => {
                 Ok(self.page(range, from, end, (rows_max, bytes_max.min(wire::PAGE_BYTES_MAX)))?)
             }
-            Some((_, Query::Time)) if time == 0 => Err(Error::new(
+            Ok((_, Query::Time)) if time == 0 => Err(Error::new(
                 ErrorKind::Unavailable,
                 "the node knows too few clocks to tell the time; try again",
             )),
             // An id of this time must be above those that a recovery may have lost, and not too far ahead.
-            Some((_, Query::Time)) => {
+            Ok((_, Query::Time)) => {
                 let (now, header) = (time.max(range.header.time), &range.header);
                 is_early = header.is_refounded;
                 match is_early || header.lost_below >= now.saturating_add(RequestId::AHEAD_MS_MAX) {
@@ -252,6 +252,15 @@ fn check_new_id(range: &RangeHandle, id: RequestId) -> Result<(), Error> {
         return Ok(());
     };
     Err(Error::new(ErrorKind::Unknown, format_args!("request {id} {why}")))
+}
+
+fn checked_query(request: &[u8]) -> Result<(&[u8], Query<'_>), Error> {
+    let (key, query) = Query::decode(request).ok_or_else(malformed)?;
+    match query {
+        Query::Scan { end, .. } => [key].into_iter().chain(end).try_for_each(check_bound)?,
+        _ => Error::check_size("a key", key.len(), wire::KEY_BYTES_MAX)?,
+    }
+    Ok((key, query))
 }
 
 fn checked_rows(bytes: &[u8]) -> Result<Vec<RowRef<'_>>, Error> {

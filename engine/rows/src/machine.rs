@@ -33,4 +33,10 @@ pub trait Machine: Send + Sync + 'static {
     fn may_grow(&self, _command: &[u8]) -> bool {
         true
     }
+
+    /// Whether a command may read or write far more than its own length. A range keeps the writes of thousands of short commands in
+    /// memory until it commits them, but those of only four costly ones. Like `may_grow`, it must be quick and never panic.
+    fn is_costly(&self, _command: &[u8]) -> bool {
+        false
+    }
 }

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use logdrive_api::{
-    ApplyEntry, BadSnapshot, DigestScheme, DiskFault, DiskMachine, DiskResult, DiskSettings, KeyRange,
-    RecordWrite, Replies, Shortage, SnapshotStream,
+    ApplyEntry, BadSnapshot, DigestScheme, DiskFault, DiskMachine, DiskResult, DiskSettings, Holdings,
+    KeyRange, RecordWrite, Replies, Shortage, SnapshotStream,
 };
 use logdrive_shard::GroupId;
 
@@ -63,6 +63,10 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
 
     fn ranges(&self) -> MutexGuard<'_, BTreeMap<GroupId, Shared>> {
         self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn last_state(&self, range: &RangeHandle) -> Option<Arc<[u8]>> {
+        self.ranges().get(&range.id)?.last_state.clone()
     }
 
     /// The header and sizes in a whole snapshot. Its rows are appended to `out`, for new extents.
@@ -125,7 +129,7 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
                 handover.extend(range.unsaved.handover.then_some(range.id));
                 range.take_staged(&mut rows);
             } else if range.unsaved.header {
-                return Err(absorbed_error());
+                return Err("the range was merged into its neighbour, which has its rows now".into());
             } else {
                 // Its background work is the left range's now.
                 range.unread.clear();
@@ -220,11 +224,9 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     fn snapshot(&self, range: &RangeHandle) -> DiskResult<SnapshotStream> {
         let stream = snapshot::stream(&self.store, &range.header, &range.extents)?;
         self.store.check(range.id)?;
-        if range.absorbed_by().is_none() {
-            return Ok(stream);
-        }
-        let state = self.ranges().get(&range.id).and_then(|shared| shared.last_state.clone());
-        Ok(Box::new(std::iter::once(Ok(state.ok_or_else(absorbed_error)?.to_vec()))))
+        let Some(left) = range.absorbed_by() else { return Ok(stream) };
+        let state = self.last_state(range).map(|state| state.to_vec());
+        Ok(Box::new(std::iter::once(Ok(state.unwrap_or_else(|| snapshot::of_absorbed(&range.header, left))))))
     }
 
     fn load(&self, range: &mut RangeHandle, bytes: &[u8]) -> DiskResult<usize> {
@@ -239,8 +241,15 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     }
 
     fn finish_load(&self, range: &mut RangeHandle) -> DiskResult<()> {
-        range.sizes = range.loader.take().ok_or(BadSnapshot::Truncated { bytes: 0 })?.finish()?;
-        range.unsaved.header = true;
+        let loader = range.loader.take().ok_or(BadSnapshot::Truncated { bytes: 0 })?;
+        if let Some(left) = loader.absorbed_by {
+            let summary = Summary::row(range.id, &range.header, &Sizes::default(), left);
+            self.store
+                .write(Commit { rows: &[summary, (key_of(EXTENTS, range.id), None)], ..Commit::default() })?;
+            range.absorbed_by.store(left, Ordering::SeqCst);
+        } else {
+            (range.sizes, range.unsaved.header) = (loader.finish()?, true);
+        }
         Ok(())
     }
 
@@ -293,6 +302,13 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
         Some(range.header.keys.clone())
     }
 
+    fn holdings(&self, range: &RangeHandle) -> Holdings {
+        match range.absorbed_by() {
+            Some(_) => Holdings::Absorbed { has_snapshot: self.last_state(range).is_some() },
+            None => self.key_range(range).into(),
+        }
+    }
+
     fn split_key(&self, range: &RangeHandle) -> DiskResult<Option<Vec<u8>>> {
         self.with(|it| range.split_key(it.store, it.partitions))
     }
@@ -305,6 +321,11 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
             Some((_, Entry::Load(_))) => true,
             _ => false,
         }
+    }
+
+    fn is_costly(&self, payload: &[u8]) -> bool {
+        matches!(Entry::decode(payload), Some((_, Entry::Command(command)))
+            if command.version <= M::VERSION && self.machine.is_costly(command.body))
     }
 
     fn needs_tidying(&self, range: &RangeHandle) -> bool {
@@ -405,8 +426,4 @@ impl<M, S> fmt::Debug for RowMachine<M, S> {
 
 fn whole_header(state: &[u8]) -> Result<(Header, usize), BadSnapshot> {
     read_header(state)?.ok_or(BadSnapshot::Truncated { bytes: state.len() as u64 })
-}
-
-fn absorbed_error() -> Box<dyn std::error::Error + Send + Sync> {
-    "the range was merged into its neighbour, which has its rows now".into()
 }

@@ -120,6 +120,11 @@ impl<'a> Rows<'a> {
     }
 
     fn span(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Result<(Vec<u8>, Option<Vec<u8>>), Error> {
+        for bound in [from, to] {
+            if let Bound::Included(key) | Bound::Excluded(key) = bound {
+                check_bound(key)?;
+            }
+        }
         let prefix = self.prefix().ok_or_else(|| self.outside("a range"))?;
         let (after, last) = (|key: &[u8]| [key, &[0]].concat(), end_of(prefix));
         let from = match from {
@@ -184,6 +189,11 @@ impl fmt::Debug for Rows<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Rows").field("key", &self.key).finish_non_exhaustive()
     }
+}
+
+/// A bound may be one byte longer than a key, to name the place right after it.
+pub(crate) fn check_bound(bound: &[u8]) -> Result<(), Error> {
+    Error::check_size("a bound", bound.len(), KEY_BYTES_MAX + 1)
 }
 
 /// The lowest key above all that start with `prefix`.

@@ -2,9 +2,11 @@
 //!
 //! ```text
 //! "LDRW"  version (1)  length (4) and header  { lane (1)  key  value }  255
+//!                                         or  254  the group that has taken over its rows (8)
 //! ```
 
 use logdrive_api::{BadSnapshot, DiskResult, RecordWrite, SnapshotStream};
+use logdrive_shard::GroupId;
 use logdrive_shard::bytes::Reader;
 
 use crate::layout::{Extents, Lane, PREFIX_BYTES, Span, id_time};
@@ -17,6 +19,7 @@ use crate::wire::{KEY_BYTES_MAX, VALUE_BYTES_MAX, put_prefixed, put_row};
 const MAGIC: [u8; 4] = *b"LDRW";
 const VERSION: u8 = 1;
 const END: u8 = u8::MAX;
+const ABSORBED: u8 = END - 1;
 /// A piece covers about this many stored bytes.
 const PIECE_BYTES: u64 = 128 << 10;
 /// The longest key of an id.
@@ -25,9 +28,6 @@ const ITEM_BYTES_MAX: usize = 9 + LANE_KEY_BYTES_MAX + VALUE_BYTES_MAX;
 
 /// The committed state of a range.
 pub(crate) fn stream(store: &dyn Store, header: &Header, extents: &Extents) -> DiskResult<SnapshotStream> {
-    let (mut first, mut encoded) = ([&MAGIC[..], &[VERSION]].concat(), Vec::new());
-    header.encode(&mut encoded);
-    put_prefixed(&mut first, &encoded);
     let mut parts = Vec::new();
     for lane in Lane::ALL {
         for extent in &extents.live {
@@ -52,7 +52,19 @@ pub(crate) fn stream(store: &dyn Store, header: &Header, extents: &Extents) -> D
         rows = Some(left);
         Some(Ok(piece))
     });
-    Ok(Box::new(std::iter::once(Ok(first)).chain(pieces)))
+    Ok(Box::new(std::iter::once(Ok(start(header))).chain(pieces)))
+}
+
+/// All that is left of a range whose rows `left` has taken over.
+pub(crate) fn of_absorbed(header: &Header, left: GroupId) -> Vec<u8> {
+    [&start(header)[..], &[ABSORBED], &left.0.to_le_bytes()].concat()
+}
+
+fn start(header: &Header) -> Vec<u8> {
+    let (mut start, mut encoded) = ([&MAGIC[..], &[VERSION]].concat(), Vec::new());
+    header.encode(&mut encoded);
+    put_prefixed(&mut start, &encoded);
+    start
 }
 
 /// The header at the start of a snapshot, and the bytes that it takes. `None` if more bytes are needed.
@@ -84,6 +96,8 @@ pub(crate) struct Loader {
     count: Count,
     id_bytes: u64,
     has_ended: bool,
+    /// The snapshot has no rows, but names the group that has them.
+    pub(crate) absorbed_by: Option<u64>,
 }
 
 impl Loader {
@@ -97,6 +111,7 @@ impl Loader {
             count: Count::default(),
             id_bytes: 0,
             has_ended: false,
+            absorbed_by: None,
         }
     }
 
@@ -113,7 +128,12 @@ impl Loader {
                 return Err(BadSnapshot::Trailing { at: self.at });
             }
             let mut reader = Reader::new(item);
-            self.has_ended = kind == END;
+            if kind == ABSORBED && self.last.is_empty() {
+                let Some(left) = reader.u64() else { break };
+                self.absorbed_by = Some(left).filter(|left| *left > 0);
+                self.absorbed_by.ok_or(malformed(self.at, "the absorbing group", left))?;
+            }
+            self.has_ended = kind == END || self.absorbed_by.is_some();
             if !self.has_ended {
                 let lane =
                     Lane::ALL.get(usize::from(kind)).ok_or(malformed(self.at, "the lane", kind.into()))?;
@@ -154,7 +174,7 @@ impl Loader {
     }
 
     pub(crate) fn finish(self) -> Result<Sizes, BadSnapshot> {
-        if !self.has_ended {
+        if !self.has_ended || self.absorbed_by.is_some() {
             return Err(BadSnapshot::Truncated { bytes: self.at });
         }
         let sweep_at = if self.id_bytes > 0 { 0 } else { u64::MAX };

@@ -73,6 +73,7 @@ fn reaching_beyond_the_partition_or_a_limit_is_invalid() {
         |rows| text(rows.range(&b"t"[..]..)),
         |rows| text(rows.range(&b"v"[..]..)),
         |rows| text(rows.range(..=&b"u0"[..])),
+        |rows| text(rows.range(&b"u/".repeat(40_000)[..]..)),
         |rows| rows.put(&b"u/".repeat(wire::KEY_BYTES_MAX), b"").map(|()| Vec::new()),
         |rows| rows.put(b"u/", &vec![0; wire::VALUE_BYTES_MAX + 1]).map(|()| Vec::new()),
         |rows| (0..2).try_for_each(|_| rows.put(b"u/", &vec![0; wire::VALUE_BYTES_MAX])).map(|()| Vec::new()),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{Consumer, GroupId, LogIndex, Moment, NodeId};
+use logdrive_shard::{Consumer, GroupId, Intent, LogIndex, Moment, NodeId};
 use logdrive_wal::Disk;
 
 use crate::activities::compare::rounds::set_interval;
@@ -10,7 +10,7 @@ use crate::activities::proposals::clock_steps::{clock_status, correct_time};
 use crate::activities::store::loans::take_disk_jobs;
 use crate::api::{ApplyFailure, ChangesError, ClockStatus, CorrectTimeError, Error, StateMachine};
 use crate::base::digest::{Comparison, GroupDigest};
-use crate::consensus::pulses::hears;
+use crate::consensus::refusals::not_leader;
 use crate::ids::Slot;
 use crate::owners::apply::disk::worker::job::DiskJob;
 use crate::owners::feeds::{ChangeBatch, FeedRequest};
@@ -88,8 +88,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.inner.feeds.unpark(group, id).is_some()
     }
 
-    /// The result of an attempt of `Request::read_changes`. `batch` is `None` if no entry has come. A replica without a leader cannot
-    /// tell whether there is one, and fails with `TooStale`.
+    /// The result of an attempt of `Request::read_changes`. `batch` is `None` if no entry has come. Only the leader can tell that
+    /// there is none: a follower may be stuck far behind, and refers to it.
     #[doc(hidden)]
     pub fn changes_answer(
         &self,
@@ -97,14 +97,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         batch: Option<ChangeBatch>,
     ) -> Result<(LogIndex, Vec<u8>), Error> {
         let (parts, slot) = (&self.inner.parts, self.inner.parts.groups.slot_of(group));
-        let is_led = |slot: u32| {
-            let raft = &self.inner.rafts[slot as usize];
-            raft.is_leader() || hears(&parts.peers, parts.now, raft.leader())
-        };
         let mut reply = ChangesReply { next: from, ..ChangesReply::default() };
         match batch {
-            None if slot.is_some_and(is_led) => {}
-            None => return Err(Error::TooStale),
+            None if slot.is_some_and(|slot| self.inner.rafts[slot as usize].is_leader()) => {}
+            None => {
+                return Err(slot.map_or(Error::TooStale, |slot| not_leader(parts, &self.inner.rafts, slot)));
+            }
             Some(Ok(batch)) => (reply.changes, reply.next) = batch,
             Some(Err(ChangesError::Merged { group, position })) => reply.merged = Some((group, position)),
             Some(Err(ChangesError::Compacted { .. } | ChangesError::Removed)) => {
@@ -118,6 +116,29 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             reply.is_held = self.inner.sessions.consumers(slot).iter().any(|it| it.position <= from);
         }
         Ok(reply.encode(bytes_max))
+    }
+
+    /// The merged groups that are led here and have long waited for a consumer, each with the group and position at which its feeds go on.
+    #[doc(hidden)]
+    pub fn held_merges(&self) -> Vec<(GroupId, (GroupId, LogIndex))> {
+        let parts = &self.inner.parts;
+        let waiting = parts.dynamic.merges.steps.iter().filter(|(_, step)| step.awaits_consumer);
+        let successor = |slot: u32| match *self.inner.rafts[slot as usize].membership().intent()? {
+            Intent::Merged { left, absorbed_at, .. } => Some((left, absorbed_at.next())),
+            _ => None,
+        };
+        waiting.filter_map(|(&slot, _)| Some((parts.groups.id(slot), successor(slot)?))).collect()
+    }
+
+    /// Lets one of [`Core::held_merges`] end, because no feed can go on from it.
+    #[doc(hidden)]
+    pub fn release_merged(&mut self, group: GroupId) {
+        let parts = &mut self.inner.parts;
+        if let Some(step) =
+            parts.groups.slot_of(group).and_then(|slot| parts.dynamic.merges.steps.get_mut(&slot))
+        {
+            step.is_released = true;
+        }
     }
 
     /// Whether `position` follows all that this replica has applied, and is past every write that was acknowledged before `since`. It may

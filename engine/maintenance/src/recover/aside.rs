@@ -26,6 +26,8 @@ pub(super) fn at_risk<'a>(
     let is_changing = matches!(chosen.details.held, Held::Changing(_));
     let shrinks = is_cut || (is_changing && chosen.membership.intent().and_then(Intent::split).is_some());
     survivors.iter().filter(move |other| match (chosen.span(), other.span()) {
+        _ if other.is_hollow() => false,
+        _ if chosen.is_hollow() => true,
         _ if other.place == chosen.place => shrinks,
         (Some(kept), Some(own)) => {
             own.start < kept.start

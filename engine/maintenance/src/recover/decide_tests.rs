@@ -255,6 +255,30 @@ fn absorbed_group_whose_first_key_a_later_one_holds_is_set_aside_and_ended() {
 }
 
 #[test]
+fn hollow_survivor_is_no_copy_of_its_keys() {
+    let merged = Intent::Merged {
+        left: PARENT,
+        absorbed_at: LogIndex(40),
+        frozen_at: LogIndex(30),
+        is_removal: false,
+    };
+    for intent in [None, Some(merged)] {
+        let details = Details { applied: 31, held: Held::Absorbed, ..Details::default() };
+        let hollow = Survivor { details, ..survivor(2, &[(2, 31)], intent) };
+        let plan_with = |copies| {
+            let mut parent = holding(1, 25, "", Some("m"));
+            parent.report.committed_membership = 22;
+            let child = (child_key(CHILD, PARENT, RESERVED_AT), copies);
+            plan(vec![((PARENT, Vec::new()), vec![parent]), child], &RecoverOptions::new(&[])).unwrap()
+        };
+        let alone = plan_with(vec![hollow.clone()]);
+        assert_eq!((alone.groups.len(), set_aside(&alone), alone.without_survivor), (1, vec![], vec![CHILD]));
+        let beside = plan_with(vec![holding(1, 28, "m", None), hollow]);
+        assert_eq!((beside.groups[1].node, set_aside(&beside)), (NodeId(1), vec![]));
+    }
+}
+
+#[test]
 fn plan_names_what_damage_has_cut_off() {
     let mut damaged = survivor(1, &[(2, 5)], None);
     (damaged.details.is_damaged, damaged.report.floor) = (true, Some((2, 2_005)));

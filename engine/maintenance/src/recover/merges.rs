@@ -19,8 +19,10 @@ pub(crate) struct Merges {
     absorbed: BTreeMap<GroupId, (GroupId, LogIndex)>,
     /// By group: the latest merge at which any state lists it as absorbed, even if the group is kept.
     listed: BTreeMap<GroupId, LogIndex>,
-    /// The absorbed groups that only later children of the absorbing one know of.
+    /// The absorbed groups that only later children of the absorbing one know of, or only their own hollow survivors.
     inherited: BTreeSet<GroupId>,
+    /// The hollow groups of whose merge no survivor knows anything more.
+    untraced: BTreeSet<GroupId>,
     /// The groups that one with a majority is about to absorb, or to let go.
     undecided: BTreeSet<GroupId>,
 }
@@ -84,8 +86,25 @@ impl Merges {
                 }
                 _ => {}
             }
+            if let Some(hollow) = choose(key.0, survivors).filter(|best| best.is_hollow()) {
+                merges.note_hollow(key.0, hollow);
+            }
         }
         merges
+    }
+
+    /// A group without its data cannot go on, even if no state lists it as absorbed.
+    fn note_hollow(&mut self, group: GroupId, best: &Survivor) {
+        if self.is_absorbed(group) {
+            return;
+        }
+        if let Some(&Intent::Merged { left, absorbed_at, .. }) = best.membership.intent() {
+            self.inherited.insert(group);
+            self.note(group, left, absorbed_at);
+        } else {
+            self.untraced.insert(group);
+            self.note(group, group, best.last().index);
+        }
     }
 
     fn note(&mut self, right: GroupId, left: GroupId, index: LogIndex) {
@@ -146,6 +165,7 @@ impl Merges {
                     .all(|survivor| survivor.report.committed_membership < absorbed_at.0)
         };
         match self.absorbed.get(&group) {
+            _ if self.untraced.contains(&group) => !is_removed(survivors),
             Some(&(left, absorbed_at)) => self.inherited.contains(&group) && is_behind(left, absorbed_at),
             None => endings
                 .any(|end| matches!(*end, Intent::Merged { left, absorbed_at, .. } if is_behind(left, absorbed_at))),

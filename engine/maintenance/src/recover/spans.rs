@@ -48,7 +48,7 @@ impl<'a> Spans<'a> {
             .filter(|(_, survivors)| !is_removed(survivors) && !mutant::RECOVERY_IGNORES_KEYS.on());
         for (key, best) in living.filter_map(|(key, survivors)| Some((key, best(key, survivors)?))) {
             let family = spans.families.entry(root_of(key)).or_default();
-            family.is_unsure |= !matches!(best.details.held, Held::Keys(_));
+            family.is_unsure |= !matches!(best.details.held, Held::Keys(_) | Held::Absorbed);
             family.states.extend(best.span().map(|span| State {
                 key,
                 index: LogIndex(best.details.applied),

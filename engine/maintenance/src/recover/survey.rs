@@ -52,6 +52,11 @@ impl Survivor {
         self.number().is_some() && self.last().index > LogIndex(0)
     }
 
+    /// Whether only its log is left, because the group that has absorbed it took over its data.
+    pub(super) fn is_hollow(&self) -> bool {
+        self.details.held == Held::Absorbed
+    }
+
     pub(super) fn commit(&self) -> LogEnd {
         end(self.report.terms.first())
     }
@@ -115,9 +120,11 @@ pub(super) fn quarantined(survivors: &[Survivor]) -> impl Iterator<Item = NodeId
     nodes.filter(move |node| newest.is_some_and(|known| known.quarantined.contains(&node.0)))
 }
 
-/// The survivors that a group may continue from. Beside a sound state, a quarantined one counts as lost, however long its log is.
+/// The survivors that a group may continue from. Beside a sound state, a quarantined or hollow one counts as lost, however long its log is.
 pub(super) fn eligible(survivors: &[Survivor]) -> impl Iterator<Item = &Survivor> + Clone {
-    let is_sound = |survivor: &Survivor| quarantined(survivors).all(|node| node != survivor.node());
+    let is_sound = |survivor: &Survivor| {
+        !survivor.is_hollow() && quarantined(survivors).all(|node| node != survivor.node())
+    };
     let has_sound = survivors.iter().any(|survivor| survivor.has_state() && is_sound(survivor));
     survivors.iter().filter(move |survivor| !has_sound || is_sound(survivor))
 }

@@ -35,6 +35,8 @@ const REQUESTS_MAX: u32 = 64;
 /// How long a feed without a replica waits for entries on another node, and how long it tries to reach one.
 const REMOTE_WAIT: Duration = Duration::from_secs(2);
 const REMOTE_PATIENCE: Duration = Duration::from_secs(10);
+/// How often a core asks about its overdue merged groups, in election timeouts.
+const MERGED_CHECK_ELECTIONS: u32 = 100;
 
 /// A change feed: see [`Group::changes`](crate::runtime::Group::changes). As a [`Stream`], it ends after its first error.
 pub struct Changes {
@@ -237,6 +239,34 @@ pub(crate) async fn answer(
         match task.with_core(|core| core.changes_answer((group, from, bytes_max), batch)) {
             Some(Ok(_)) if !is_last => {}
             answer => return caller.send(answer.unwrap_or(Err(Error::Stopped))),
+        }
+    }
+}
+
+/// Ends the merged groups of a core whose feeds were released, or have gone on. Only the absorbing group knows, wherever it is now.
+pub(crate) async fn release_merged_groups(task: Rc<CoreTask>) {
+    let interval = task.base.node.settings.core.shard.election_base.saturating_mul(MERGED_CHECK_ELECTIONS);
+    while let Some(held) = task.with_core(|core| core.held_merges()) {
+        for (merged, (left, position)) in held {
+            if is_unheld(GroupClient::new(task.base.node.clone(), left), position).await {
+                task.with_core(|core| core.release_merged(merged));
+            }
+        }
+        sleep(interval).await;
+    }
+}
+
+/// Whether it is certain that no consumer will read a group from `position` on.
+async fn is_unheld(group: GroupClient, position: LogIndex) -> bool {
+    let began = clock::now();
+    match group.call(Request::read_changes(position, 0, Duration::ZERO), REMOTE_PATIENCE).await {
+        // A replica that has yet to apply the merge lacks its consumers.
+        Ok(answer) => ChangesReply::decode(position, &answer)
+            .is_some_and(|reply| !reply.is_held && (reply.has_more || reply.next > position)),
+        // The call ends early only if all nodes say so. One that is down may still have the changes.
+        Err(failure) => {
+            matches!(failure.error, Error::Compacted | Error::NoSuchGroup)
+                && clock::now().since(began) < REMOTE_PATIENCE / 2
         }
     }
 }

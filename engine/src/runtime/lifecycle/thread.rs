@@ -257,6 +257,7 @@ impl Lifecycle {
         let executor = task.base.executor.clone();
         executor.spawn(turns(task.clone(), self.clone()));
         executor.spawn(deadlines(task.clone()));
+        executor.spawn(changes::release_merged_groups(task.clone()));
         for of_snapshots in [false, true] {
             executor.spawn(completions(task.clone(), self.clone(), of_snapshots));
         }

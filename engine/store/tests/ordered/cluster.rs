@@ -9,7 +9,7 @@ use logdrive::api::{Change, DiskMachine, ReadPolicy};
 use logdrive::maintenance::{BackupOptions, RecoverOptions, backup, plan_recovery, recover};
 use logdrive::runtime::{Engine, NodeSettings, RestoreOptions, restore};
 use logdrive::{GroupId, LogIndex, NodeId};
-use logdrive_catalog::{CatalogService, Command, Options, Policy, RangeClient, WithCatalog};
+use logdrive_catalog::{CatalogService, Command, FeedOptions, Options, Policy, RangeClient, WithCatalog};
 use logdrive_rows::{ErrorKind, RequestId, RowMachine, wire};
 use logdrive_store::OrderedStore;
 use logdrive_testkit::threads::Cluster;
@@ -96,10 +96,17 @@ impl Nodes {
 
     fn split_at(&self, key: &[u8]) {
         self.await_ranges(|count| count == 1);
-        let mut request = block_on(self.client().catalog_by(deadline())).unwrap().request(1);
-        request.changes.push(logdrive_catalog::Change::SplitAt { group: 1, key: key.into() });
-        block_on(self.client().submit_by(&Command::Request(request), deadline())).unwrap().unwrap();
+        self.request(logdrive_catalog::Change::SplitAt { group: 1, key: key.into() });
         self.await_ranges(|count| count == 2);
+    }
+
+    /// An earlier operation may not have ended yet.
+    fn request(&self, change: logdrive_catalog::Change) {
+        eventually("the request", || {
+            let mut request = block_on(self.client().catalog_by(deadline())).unwrap().request(1);
+            request.changes.push(change.clone());
+            block_on(self.client().submit_by(&Command::Request(request), deadline())).unwrap().ok()
+        });
     }
 
     fn await_equal(&self, group: u64) {
@@ -107,12 +114,14 @@ impl Nodes {
         until("equal replicas", || digest(1).is_some_and(|first| [2, 3].map(digest) == [Some(first); 2]));
     }
 
-    /// Checks that `id` is known to have run, and that another id of that time is in doubt.
+    /// Checks that `id` is known to have run, that another id of that time is in doubt, and that a new one is accepted.
     #[track_caller]
     fn assert_refounded(&self, key: &[u8], id: RequestId) {
         assert_eq!(self.write(key, Some(id), b"+").unwrap(), b"+");
         let other = Some(RequestId::from_parts(id.time_ms(), 8));
         assert_eq!(self.write(key, other, b"+").unwrap_err().kind(), ErrorKind::Unknown);
+        let time = || wire::decode_time(&self.read(key, wire::encode_time_query(key))).ok();
+        self.write(key, Some(RequestId::from_parts(eventually("the time", time), 9)), b"=+").unwrap();
     }
 }
 
@@ -161,6 +170,29 @@ fn policy_splits_and_merges_rows_that_survive_a_crash_a_restore_and_a_recovery()
     assert_eq!(nodes.client().mend_by(&options, &recovered, deadline()).unwrap(), []);
     nodes.assert_refounded(b"z", id);
     assert!(nodes.scan() == rows);
+}
+
+#[test]
+fn recovery_ends_a_held_merged_range_after_a_restart() {
+    let mut nodes = Nodes::on_disk(Cluster::new(3, 1, 1), None);
+    nodes.split_at(b"m");
+    let upper = nodes.await_ranges(|count| count == 2)[1];
+    let options = FeedOptions::new("mirror", b"", None);
+    block_on(nodes.client().feed_by(options, |_, _| true, None, deadline())).unwrap();
+    nodes.write(b"x", None, b"=row").unwrap();
+    nodes.await_equal(upper);
+    nodes.request(logdrive_catalog::Change::Merge { group: 1, upper });
+    nodes.await_ranges(|count| count == 1);
+    nodes.await_equal(1);
+    (1..=2).for_each(|id| nodes.cluster.crash(id));
+    nodes.cluster.shutdown(3);
+    nodes.start_on_disk(3);
+    let (mut transport, options) =
+        (nodes.cluster.engine(3).transport(), RecoverOptions::new(&[NodeId(1), NodeId(2)]));
+    let plan = eventually("a plan", || plan_recovery(&mut transport, &options).ok());
+    let recovered = recover(&mut transport, &options, &plan).unwrap();
+    assert_eq!((recovered.set_aside, recovered.without_survivor), (vec![], vec![]));
+    assert_eq!(nodes.scan(), [(b"x".to_vec(), b"row".to_vec())]);
 }
 
 #[test]

@@ -95,6 +95,25 @@ fn refounding_makes_absent_ids_unknown() {
 }
 
 #[test]
+fn id_from_the_time_query_is_accepted_right_after_a_refounding() {
+    let mut node = Node::new(MemoryStore::default());
+    let ask_time = |node: &mut Node<_>| {
+        let (time, mut reply) = (node.time, Vec::new());
+        let request = wire::encode_time_query(b"x");
+        let is_early = node.ask(1, |machine, range| machine.query_at(time, range, &request, &mut reply));
+        (wire::decode_time(&reply).map_err(|error| error.kind()), is_early.unwrap())
+    };
+    node.call(1, |machine, range| machine.refound(range)).unwrap();
+    // The engine then commits a time, and repeats the query.
+    assert_eq!(ask_time(&mut node), (Err(ErrorKind::Unavailable), true));
+    node.propose(1, node.machine.time_entry().to_vec());
+    assert_eq!(ask_time(&mut node), (Err(ErrorKind::Unavailable), false));
+    node.time += 1;
+    let new = RequestId::from_parts(ask_time(&mut node).0.unwrap(), 0);
+    assert_eq!([id(&node), new].map(|id| add(&mut node, b"x", id)), [UNKNOWN, Ok(1)]);
+}
+
+#[test]
 fn reclaimed_range_is_empty_and_knows_no_earlier_id() {
     let mut node = Node::new(MemoryStore::default());
     let old = id(&node);

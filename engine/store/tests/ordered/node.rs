@@ -34,6 +34,7 @@ impl<const VERSION: u32> Machine for Shop<VERSION> {
                     rows.delete(&key)?;
                 }
             }
+            [b'?', from @ ..] => _ = rows.range(from..).next().transpose()?,
             b"swallow" => _ = rows.get(key),
             _ => return rows.put(key, b"undone").and(Err(Error::rejected("no such command"))),
         }
@@ -50,6 +51,10 @@ impl<const VERSION: u32> Machine for Shop<VERSION> {
 
     fn may_grow(&self, command: &[u8]) -> bool {
         command != b"-"
+    }
+
+    fn is_costly(&self, command: &[u8]) -> bool {
+        command == b"clear"
     }
 }
 

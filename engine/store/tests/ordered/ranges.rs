@@ -1,6 +1,6 @@
 //! What splits, merges, loads and writes cost, and what they refuse.
 
-use logdrive::api::{DiskFault, DiskMachine};
+use logdrive::api::{DiskFault, DiskMachine, Holdings};
 use logdrive_rows::wire::{self, Loaded};
 use logdrive_rows::{ErrorKind, RequestId};
 use logdrive_shard::GroupId;
@@ -53,9 +53,59 @@ fn absorbed_range_points_left_and_keeps_its_last_snapshot() {
         let request = wire::encode_query(&key(7), 0, b"");
         assert_eq!(node.ask(2, |machine, range| machine.query_moved(range, &request)), Some(GroupId(1)));
         assert!(node.get(2, &key(7)).is_err());
-        assert!(node.snapshot(2).ok().is_none_or(|last| last == state));
+        let has_snapshot = node.snapshot(2).unwrap() == state;
+        assert_eq!(
+            node.ask(2, |machine, range| machine.holdings(range)),
+            Holdings::Absorbed { has_snapshot }
+        );
         assert!(node.split(2, 3, &key(8)).is_err());
     }
+}
+
+#[test]
+fn restarted_absorbed_range_has_a_snapshot_that_only_points_left() {
+    let [(mut node, store), (mut lagging, lagging_store)] = [10; 2].map(with_rows);
+    [&mut node, &mut lagging].into_iter().for_each(|node| node.split(1, 2, &key(5)).unwrap());
+    let state = node.snapshot(2).unwrap();
+    node.absorb(1, 2, &state);
+    let pointer = Node::new(store).snapshot(2).unwrap();
+    assert!(!lagging.ask(1, |machine, range| machine.accepts_merge(range, GroupId(2), &pointer)));
+    lagging.install(2, &pointer).unwrap();
+    assert_eq!(lagging.snapshot(2).unwrap(), pointer);
+    let mut lagging = Node::new(lagging_store);
+    assert_eq!(lagging.snapshot(2).unwrap(), pointer);
+    lagging.absorb(1, 2, &state);
+    lagging.destroy(2);
+    assert_eq!((lagging.scan(b"", None, 3), lagging.stored_rows()), (rows(0..10), 10));
+}
+
+#[test]
+fn long_bounds_are_invalid() {
+    let (mut node, _) = with_rows(0);
+    let (long, longest) = (b"a/".repeat(40_000), vec![b'a'; wire::KEY_BYTES_MAX]);
+    for request in [
+        wire::encode_scan(&long, None, 1, 1),
+        wire::encode_scan(b"", Some(&long), 1, 1),
+        wire::encode_query(&long, 0, b"time"),
+    ] {
+        assert_eq!(
+            wire::decode_reply(node.query(1, &request).unwrap()).unwrap_err().kind(),
+            ErrorKind::Invalid
+        );
+    }
+    assert_eq!(
+        node.write(1, b"a/", None, &[b"?", &long[..]].concat()).unwrap_err().kind(),
+        ErrorKind::Invalid
+    );
+    node.write(1, &longest, None, b"=").unwrap();
+    assert_eq!(node.scan(b"", None, 1), [(longest, Vec::new())]);
+}
+
+#[test]
+fn machine_says_which_commands_are_costly() {
+    let machine = Node::new(Watched::default()).machine;
+    let is_costly = |command| machine.is_costly(&wire::encode_command(b"a/", 0, None, command));
+    assert_eq!([&b"clear"[..], b"+"].map(is_costly), [true, false]);
 }
 
 #[test]

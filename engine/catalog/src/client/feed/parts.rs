@@ -136,7 +136,7 @@ impl Parts {
             match result {
                 Ok(None) => {}
                 Ok(Some(change)) => return Poll::Ready(Ok(change)),
-                Err(_) if self.is_outside(&start) => self.drop_outside(&start),
+                Err(FeedError::Lost { .. }) if self.is_outside(&start) => self.drop_outside(&start),
                 Err(error) => {
                     self.schedule(&start, false);
                     return Poll::Ready(Err(error));

@@ -57,7 +57,7 @@ impl ApplyHandler<'_> {
     }
 
     fn complete_group_job(&mut self, job: GroupJob) {
-        let GroupJob { loan, applied, mut reads, task, is_isolated, staged, outcome, read_failure } = job;
+        let GroupJob { loan, applied, mut reads, task, is_isolated, staged, outcome, read_failure, .. } = job;
         assert!(staged.is_none(), "a job is committed before it is completed");
         let (slot, group) = (loan.slot, loan.id.group);
         let is_current = take_back(self.backend, loan);

@@ -205,12 +205,17 @@ impl ApplyHandler<'_> {
         (group.has_applied, group.needs_summary) = (matches!(task, Task::Apply(_)), false);
         let reads = if has_state { std::mem::take(&mut group.reads) } else { Vec::new() };
         let is_isolated = applied < group.isolated_until;
+        let is_merged = matches!(task, Task::Freeze(_)) && {
+            let (index, membership) = self.rafts[slot as usize].committed_membership();
+            applied >= index && membership.merged_into().is_some()
+        };
         let job = GroupJob {
             loan,
             applied,
             reads,
             task,
             is_isolated,
+            is_merged,
             staged: None,
             outcome: Ok(None),
             read_failure: None,

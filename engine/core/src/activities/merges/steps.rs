@@ -99,6 +99,7 @@ impl MergeHandler<'_> {
     }
 
     /// Whether a merged group stays for a consumer. One that has gone past the merge in the left group, or was released there, is done.
+    /// If that group is not on this core, the runtime asks it (`Core::held_merges`).
     fn awaits_consumer(
         &self,
         slot: u32,
@@ -106,6 +107,9 @@ impl MergeHandler<'_> {
         (left, absorbed_at): (GroupId, LogIndex),
         frozen_at: LogIndex,
     ) -> bool {
+        if step.is_released {
+            return false;
+        }
         let groups = &self.parts.groups;
         let heir = hosted_slot(groups, left).filter(|heir| groups[*heir].applied >= absorbed_at);
         let is_in_use = |name: &str| {
@@ -118,7 +122,7 @@ impl MergeHandler<'_> {
         let Some(holder) = holders.find(|it| it.position < frozen_at && is_in_use(&it.name)) else {
             return false;
         };
-        if !std::mem::replace(&mut step.is_wait_logged, true) {
+        if !std::mem::replace(&mut step.awaits_consumer, true) {
             tracing::warn!(
                 group = %groups.id(slot), consumer = ?holder.name,
                 "a merged group stays on its nodes until a feed's consumer has read its changes: resume that feed, release it, or remove \
@@ -169,7 +173,8 @@ impl MergeHandler<'_> {
             since: self.parts.now,
             delivery: None,
             jump: None,
-            is_wait_logged: false,
+            awaits_consumer: false,
+            is_released: false,
         })
     }
 

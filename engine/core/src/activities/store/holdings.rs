@@ -39,6 +39,7 @@ impl StoreHandler<'_> {
             Some(Holdings::Directory { keyless }) => {
                 return Held::Directory(keyless.into_iter().map(|GroupId(id)| id).collect());
             }
+            Some(Holdings::Absorbed { .. }) => return Held::Absorbed,
             Some(_) => return Held::Unknown,
         };
         if is_settled { Held::Keys(span) } else { Held::Changing(span) }

@@ -347,8 +347,10 @@ pub(crate) struct MergeStep {
     /// Once the state machine has accepted the parcel.
     pub(crate) delivery: Option<Delivery>,
     pub(crate) jump: Option<JumpPlan>,
-    /// The log has said which consumer a merged group waits for.
-    pub(crate) is_wait_logged: bool,
+    /// A merged group is overdue, and the log has said which consumer it waits for.
+    pub(crate) awaits_consumer: bool,
+    /// The absorbing group has answered that no consumer holds the place of the merge.
+    pub(crate) is_released: bool,
 }
 
 /// A parcel on its way into the log.

@@ -11,6 +11,7 @@
 //!
 //! Carried changes begin at feature level 7.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use logdrive_shard::LogIndex;
@@ -23,8 +24,13 @@ use crate::api::{ApplyEntry, Replies};
 const GROUP_BYTES_MAX: u64 = 8 << 20;
 /// Above this many bytes on a core, a group keeps only its share.
 const CORE_BYTES_MAX: u64 = 128 << 20;
-/// An item's size in memory, in addition to its reply.
+/// The size in memory of a block, and of an item in addition to its reply.
 const ITEM_BYTES: u64 = 64;
+/// Skipped entries are bits, in blocks of this many.
+const BLOCK_ENTRIES: u64 = u128::BITS as u64;
+const BLOCKS_MAX: u64 = GROUP_BYTES_MAX / ITEM_BYTES;
+/// An item's encoded size, in addition to its reply.
+const ENCODED_BYTES: u64 = 16;
 const SKIPPED: u64 = 1 << 63;
 const CARRIED: u64 = 1 << 62;
 
@@ -39,8 +45,6 @@ pub(crate) enum Outcome<'a> {
 
 #[derive(Debug)]
 enum Item {
-    /// This many consecutive entries.
-    Skipped(u64),
     Reply(Box<[u8]>),
     Carried(Box<Carried>),
 }
@@ -49,25 +53,21 @@ impl Item {
     fn bytes(&self) -> u64 {
         ITEM_BYTES
             + match self {
-                Item::Skipped(_) => 0,
                 Item::Reply(bytes) => bytes.len() as u64,
                 Item::Carried(carried) => carried.bytes.len() as u64,
             }
-    }
-
-    /// Its last index, if it begins at `first`.
-    fn last(&self, first: u64) -> u64 {
-        if let Item::Skipped(count) = self { first.saturating_add(count - 1) } else { first }
     }
 }
 
 /// The outcomes of one group.
 #[derive(Debug, Default)]
 pub(crate) struct GroupOutcomes {
-    /// A later entry without an item has executed.
+    /// A later entry that is not skipped has executed.
     known_after: u64,
-    /// By first index.
+    /// By index.
     items: BTreeMap<u64, Item>,
+    /// By the index of the lowest bit, a multiple of [`BLOCK_ENTRIES`]. Invariant: no block is zero.
+    skipped: BTreeMap<u64, u128>,
     bytes: u64,
 }
 
@@ -86,16 +86,30 @@ impl GroupOutcomes {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.items.is_empty()
+        self.items.is_empty() && self.skipped.is_empty()
     }
 
     /// Notes an entry with its reply, or as skipped. Entries that are applied again have the same outcome.
     pub(crate) fn note(&mut self, index: u64, reply: Option<&[u8]>) {
-        match (self.items.range_mut(..=index).next_back(), reply) {
-            (Some((&first, item)), _) if item.last(first) >= index => {}
-            (Some((&first, Item::Skipped(count))), None) if first + *count == index => *count += 1,
-            _ => self.insert(index, reply.map_or(Item::Skipped(1), |reply| Item::Reply(reply.into()))),
+        match reply {
+            None => self.skip(index, index),
+            Some(reply) if !self.items.contains_key(&index) => self.insert(index, Item::Reply(reply.into())),
+            Some(_) => {}
         }
+    }
+
+    fn skip(&mut self, first: u64, last: u64) {
+        for base in (first - first % BLOCK_ENTRIES..=last).step_by(BLOCK_ENTRIES as usize) {
+            let (low, high) = (first.saturating_sub(base), (last - base).min(BLOCK_ENTRIES - 1));
+            let block = self.skipped.entry(base).or_default();
+            self.bytes += if *block == 0 { ITEM_BYTES } else { 0 };
+            *block |= (u128::MAX << low) & (u128::MAX >> (BLOCK_ENTRIES - 1 - high));
+        }
+    }
+
+    fn is_skipped(&self, index: u64) -> bool {
+        let bit = index % BLOCK_ENTRIES;
+        self.skipped.get(&(index - bit)).is_some_and(|block| (block >> bit) & 1 == 1)
     }
 
     fn insert(&mut self, index: u64, item: Item) {
@@ -103,27 +117,65 @@ impl GroupOutcomes {
         self.bytes -= self.items.insert(index, item).map_or(0, |replaced| replaced.bytes());
     }
 
-    fn drop_oldest(&mut self) {
-        if let Some((first, item)) = self.items.pop_first() {
-            (self.known_after, self.bytes) =
-                (self.known_after.max(item.last(first)), self.bytes - item.bytes());
-        }
+    /// The last index of the oldest item or block.
+    fn oldest(&self) -> Option<u64> {
+        let block = self.skipped.first_key_value().map(|(base, block)| base + u64::from(block.ilog2()));
+        self.items.keys().next().copied().into_iter().chain(block).min()
     }
 
-    /// Appends what is known of the entries after `index`, unless that is too much.
-    pub(crate) fn encode(&self, mut index: u64, out: &mut Vec<u8>) {
-        if let Some((&first, item)) = self.items.last_key_value().filter(|_| self.bytes > GROUP_BYTES_MAX) {
-            index = index.max(item.last(first));
+    fn drop_oldest(&mut self) {
+        let Some(last) = self.oldest() else { return };
+        self.known_after = self.known_after.max(last);
+        self.bytes -= match self.items.remove(&last) {
+            Some(item) => item.bytes(),
+            None => self.skipped.pop_first().map_or(0, |_| ITEM_BYTES),
+        };
+    }
+
+    /// The runs of skipped entries after `index`, as first and last index, newest first. It stops at more than can be encoded.
+    fn runs_after(&self, index: u64) -> Vec<(u64, u64)> {
+        let mut runs: Vec<(u64, u64)> = Vec::new();
+        for (&base, &block) in self.skipped.iter().rev() {
+            let mut rest = block;
+            while let Some(high) = rest.checked_ilog2() {
+                let low = high + 1 - (rest << rest.leading_zeros()).leading_ones();
+                rest &= (1 << low) - 1;
+                let last = base + u64::from(high);
+                if last <= index || runs.len() as u64 > GROUP_BYTES_MAX / ENCODED_BYTES {
+                    return runs;
+                }
+                let first = (base + u64::from(low)).max(index + 1);
+                match runs.last_mut() {
+                    Some(newer) if newer.0 == last + 1 => newer.0 = first,
+                    _ => runs.push((first, last)),
+                }
+            }
         }
-        out.extend_from_slice(&self.known_after.max(index).to_le_bytes());
-        for (&first, item) in self.items.iter().filter(|(first, item)| item.last(**first) > index) {
-            let (length, reply) = match item {
-                Item::Skipped(count) => (count | SKIPPED, &[][..]),
-                Item::Reply(reply) => (reply.len() as u64, &reply[..]),
-                Item::Carried(carried) => (carried.bytes.len() as u64 | CARRIED, &carried.bytes[..]),
-            };
+        runs
+    }
+
+    /// Appends what is known of the entries after `index`. If that is too much, it leaves out the oldest.
+    pub(crate) fn encode(&self, index: u64, out: &mut Vec<u8>) {
+        // Each is its first and last index, its second field, and its bytes.
+        let runs = self.runs_after(index).into_iter();
+        let runs = runs.map(|(first, last)| (first, last, (last - first + 1) | SKIPPED, &[][..]));
+        let items =
+            self.items.iter().rev().take_while(|(at, _)| **at > index).map(|(&at, item)| match item {
+                Item::Reply(reply) => (at, at, reply.len() as u64, &reply[..]),
+                Item::Carried(carried) => (at, at, carried.bytes.len() as u64 | CARRIED, &carried.bytes[..]),
+            });
+        let (mut all, mut bytes) = (Vec::from_iter(runs.chain(items)), size_of::<u64>() as u64);
+        all.sort_by_key(|(first, ..)| Reverse(*first));
+        let fitting = all.iter().take_while(|(.., content)| {
+            bytes += ENCODED_BYTES + content.len() as u64;
+            bytes <= GROUP_BYTES_MAX
+        });
+        let (kept, dropped) = all.split_at(fitting.count());
+        let after = dropped.first().map_or(index, |(_, last, ..)| *last);
+        out.extend_from_slice(&self.known_after.max(after).to_le_bytes());
+        for &(first, _, length, content) in kept.iter().rev() {
             out.extend_from_slice([first, length].map(u64::to_le_bytes).as_flattened());
-            out.extend_from_slice(reply);
+            out.extend_from_slice(content);
         }
     }
 
@@ -134,7 +186,10 @@ impl GroupOutcomes {
         while reader.left() > 0 {
             let first = reader.u64().filter(|first| *first < SKIPPED)?;
             let item = match reader.u64()? {
-                count if count > SKIPPED => Item::Skipped(count - SKIPPED),
+                count if count > SKIPPED => {
+                    self.extend_run(first, first + (count - SKIPPED - 1));
+                    continue;
+                }
                 length if length > CARRIED => {
                     let bytes = reader.bytes(usize::try_from(length - CARRIED).ok()?)?;
                     Item::Carried(Carried::new(LogIndex(first), bytes)?.into())
@@ -144,6 +199,18 @@ impl GroupOutcomes {
             self.insert(first, item);
         }
         Some(())
+    }
+
+    /// Adds as much of the end of a run as fits.
+    fn extend_run(&mut self, first: u64, last: u64) {
+        let excess = last.saturating_sub(BLOCKS_MAX * BLOCK_ENTRIES);
+        if excess > first {
+            self.known_after = self.known_after.max(excess);
+        }
+        self.skip(first.max(excess), last);
+        while self.skipped.len() as u64 > BLOCKS_MAX {
+            self.drop_oldest();
+        }
     }
 }
 
@@ -166,7 +233,7 @@ impl Outcomes {
             if self.bytes > CORE_BYTES_MAX { share.min(GROUP_BYTES_MAX) } else { GROUP_BYTES_MAX };
         self.change(slot, |group| {
             group.note(index, reply);
-            while group.bytes > bytes_max && group.items.len() > 1 {
+            while group.bytes > bytes_max && group.items.len() + group.skipped.len() > 1 {
                 group.drop_oldest();
             }
         });
@@ -181,12 +248,12 @@ impl Outcomes {
     }
 
     pub(crate) fn get(&self, slot: u32, index: u64) -> Outcome<'_> {
-        let item = self.groups.get(&slot).and_then(|group| group.items.range(..=index).next_back());
-        match item.filter(|(first, item)| item.last(**first) >= index) {
-            Some((_, Item::Skipped(_))) => Outcome::Skipped,
-            Some((_, Item::Reply(reply))) => Outcome::Executed(Some(reply)),
+        let group = self.groups.get(&slot);
+        match group.and_then(|group| group.items.get(&index)) {
+            Some(Item::Reply(reply)) => Outcome::Executed(Some(reply)),
+            None if group.is_some_and(|group| group.is_skipped(index)) => Outcome::Skipped,
             None if index > self.known_after(slot) => Outcome::Executed(None),
-            Some((_, Item::Carried(_))) | None => Outcome::Unknown,
+            Some(Item::Carried(_)) | None => Outcome::Unknown,
         }
     }
 
@@ -206,7 +273,7 @@ impl Outcomes {
     /// The entries up to `index` were compacted.
     pub(crate) fn forget_until(&mut self, slot: u32, index: u64) {
         self.change(slot, |group| {
-            while group.items.first_key_value().is_some_and(|(&first, item)| item.last(first) <= index) {
+            while group.oldest().is_some_and(|last| last <= index) {
                 group.drop_oldest();
             }
             group.known_after = group.known_after.max(index);
@@ -273,6 +340,27 @@ mod tests {
                 Executed(None)
             ]
         );
+    }
+
+    #[test]
+    fn scattered_skips_of_a_long_hold_are_kept() {
+        let (mut outcomes, end) = (Outcomes::default(), 1_200_000);
+        (2..=end).step_by(2).for_each(|index| outcomes.note(0, index, None));
+        assert_eq!([1, 2, 3].map(|index| outcomes.get(0, index)), [Executed(None), Skipped, Executed(None)]);
+        let loaded = reloaded(&outcomes, 0);
+        let after = loaded.known_after(0);
+        assert_eq!(after, end - 2 * (GROUP_BYTES_MAX / ENCODED_BYTES - 1));
+        assert_eq!([0, 1, 2].map(|n| loaded.get(0, after + n)), [Unknown, Executed(None), Skipped]);
+    }
+
+    #[test]
+    fn run_across_blocks_is_encoded_as_one() {
+        let (mut outcomes, mut bytes) = (Outcomes::default(), Vec::new());
+        (100..400).for_each(|index| outcomes.note(0, index, None));
+        outcomes.encode(0, 0, &mut bytes);
+        assert_eq!(bytes, [0, 100, 300 | SKIPPED].map(u64::to_le_bytes).as_flattened());
+        let loaded = reloaded(&outcomes, 0);
+        assert!((1..500).all(|index| (loaded.get(0, index) == Skipped) == (100..400).contains(&index)));
     }
 
     #[test]

@@ -103,4 +103,6 @@ pub enum Held {
     Keys(Span),
     /// An index of the cluster's groups, in which these have no keys.
     Directory(Vec<u64>),
+    /// A merge has handed its data to the absorbing group on that node.
+    Absorbed,
 }

@@ -11,7 +11,7 @@ use super::failure::Failure;
 use super::record::Identity;
 use super::replica::{Replica, confirm_fork, wipe};
 use super::store::{DiskStore, attempt};
-use crate::api::{Busy, DiskResult, Error, RecordWrite, SnapshotStream};
+use crate::api::{Busy, DiskResult, Error, Holdings, RecordWrite, SnapshotStream};
 use crate::base::digest::{BLOCKING_BYTES_MAX, Digester};
 use crate::base::errors::busy;
 use crate::ids::PortId;
@@ -85,6 +85,8 @@ pub(crate) struct GroupJob {
     pub(crate) task: Task,
     /// It repeats work that failed, so it shares no commit.
     pub(crate) is_isolated: bool,
+    /// It takes a snapshot of a group that has ended in a merge, so nobody needs the data.
+    pub(crate) is_merged: bool,
     /// The records to commit, if the task has staged anything.
     pub(crate) staged: Option<Vec<RecordWrite>>,
     pub(crate) outcome: Result<Option<Summary>, Failure>,
@@ -111,7 +113,7 @@ pub(crate) enum Task {
         argument: Vec<u8>,
         is_accepted: bool,
     },
-    Holdings(crate::api::Holdings),
+    Holdings(Holdings),
     /// For the merge whose configuration is at `index`.
     Errand {
         index: LogIndex,
@@ -408,6 +410,11 @@ impl GroupJob {
                 }
             }
             Task::Freeze(frozen) => {
+                let is_gone =
+                    || machine.holdings(&replica.handle) == Holdings::Absorbed { has_snapshot: false };
+                if !self.is_merged && is_gone() {
+                    return Err("its data has passed to its neighbour; wait for the end of the merge".into());
+                }
                 *frozen = Some((machine.snapshot(&replica.handle)?, replica.sessions.live.encoded(0)))
             }
             Task::Wipe | Task::BeginLoad | Task::ConfirmFork { .. } => return Ok(()),
