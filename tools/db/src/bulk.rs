@@ -39,15 +39,18 @@ impl Client {
         &self,
         rows: impl IntoIterator<Item = (impl Into<Vec<u8>>, impl Into<Vec<u8>>)>,
     ) -> Result<u64, Error> {
-        let mut rows = rows.into_iter().map(|(key, value)| (key.into(), value.into())).peekable();
+        // With an adapter such as `map`, the compiler could not prove this future `Send` for borrowed rows.
+        let mut rows = rows.into_iter();
+        let mut take = || rows.next().map(|(key, value)| (key.into(), value.into()));
         let size = |(key, value): &(Vec<u8>, Vec<u8>)| wire::ROW_HEADER_BYTES + key.len() + value.len();
         let mut loads = stream::FuturesUnordered::new();
-        let mut count = 0;
-        while let Some(first) = rows.next() {
-            let (mut bytes, mut batch) = (size(&first), vec![first]);
-            while let Some(row) = rows.next_if(|row| bytes + size(row) <= LOAD_BYTES) {
+        let (mut count, mut next) = (0, take());
+        while next.is_some() {
+            let (mut bytes, mut batch) = (0, Vec::new());
+            while let Some(row) = next.take_if(|row| batch.is_empty() || bytes + size(row) <= LOAD_BYTES) {
                 bytes += size(&row);
                 batch.push(row);
+                next = take();
             }
             count += batch.len() as u64;
             loads.push(self.load_batch(batch));
