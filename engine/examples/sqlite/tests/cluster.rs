@@ -1,11 +1,13 @@
 //! Takes a thousand databases through crashes, a move, damage and a restore, in real processes.
+//!
+//! The variable `LOGDRIVE` names the `logdrive` command, unless that is in the `PATH`.
 #![allow(clippy::disallowed_methods, reason = "deadlines are real time")]
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread;
@@ -14,6 +16,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 const DATABASES: u64 = 1000;
+const PROGRAM: &str = env!("CARGO_BIN_EXE_logdrive-sqlite");
 const CLIENTS: u64 = 16;
 const PATIENCE: Duration = Duration::from_secs(300);
 const ALL_ROWS: &str = "SELECT * FROM t ORDER BY id";
@@ -25,11 +28,13 @@ fn databases_survive_crashes_moves_and_a_restore() {
     let (dir, began) = (tempfile::tempdir().unwrap(), Instant::now());
     let step = |name: &str| println!("{:5.1} s: {name}", began.elapsed().as_secs_f32());
     let cluster = Cluster::new(dir.path().into(), 1);
-    (1..=3).for_each(|node| cluster.start(node, &["--bootstrap"]));
+    (1..=3).for_each(|node| cluster.create(node, "init"));
     for_all(|db| {
         drop(cluster.ask(1 + db % 3, &format!("{db}/execute"), &format!("{CREATE}; {}", insert(0))))
     });
     assert_eq!(cluster.post(1, "1/execute", "nonsense").unwrap().0, 400);
+    let catalog = format!("{}/execute", logdrive::api::SYSTEM_GROUPS.start);
+    assert_eq!(cluster.post(1, &catalog, "SELECT 1").unwrap().0, 404);
     step("created");
 
     let acknowledged = write_through_crashes(&cluster);
@@ -48,31 +53,32 @@ fn databases_survive_crashes_moves_and_a_restore() {
     for_all(|db| (1..=3).for_each(|node| cluster.await_rows(node, db, &rows[db as usize])));
     step(&format!("{} writes survived, and all replicas are equal", acknowledged.len()));
 
-    cluster.start(4, &["--join"]);
-    (1..=3).for_each(|node| drop(cluster.ask(node, "nodes", &cluster.peer(4))));
-    cluster.ask(1, "7/move", "2,3,4");
+    cluster.create(4, "init --join");
+    let [peers, clients, _] = cluster.addresses[3];
+    cluster.operate(&format!("node add 4 --peers {peers} --clients {clients}"));
+    cluster.operate("group move 7 --to 2,3,4");
     cluster.await_rows(4, 7, &rows[7]);
     wait("node 1 deletes its copy", || (!cluster.database(1, 7).exists()).then_some(()));
-    cluster.ask(1, "5000/create", "1,2,4");
-    let created = cluster.ask(3, "5000/execute", &format!("{CREATE}; {}", insert(0)));
+    cluster.operate("group create --on 1,2,4");
+    let created = cluster.ask(3, "1001/execute", &format!("{CREATE}; {}", insert(0)));
     step("moved");
 
     cluster.kill(3);
     fs::write(cluster.database(3, 9).join("db.sqlite"), [7; 4096]).unwrap();
     let _ = fs::remove_file(cluster.database(3, 9).join("db.sqlite-wal"));
-    cluster.start(3, &[]);
+    cluster.start(3);
     cluster.await_rows(3, 9, &rows[9]);
     step("repaired");
 
-    cluster.ask(2, "backup", "");
+    cluster.operate("backup backups");
     cluster.ask(2, "1/execute", "DELETE FROM t");
     drop(cluster);
     step("backed up");
 
     let cluster = Cluster::new(dir.path().into(), 2);
-    (1..=3).for_each(|node| cluster.start(node, &["--restore"]));
+    (1..=3).for_each(|node| cluster.create(node, "restore backups"));
     for_all(|db| assert_eq!(cluster.ask(1 + db % 3, &format!("{db}/query"), ALL_ROWS), rows[db as usize]));
-    assert_eq!(cluster.ask(1, "5000/query", ALL_ROWS), created);
+    assert_eq!(cluster.ask(1, "1001/query", ALL_ROWS), created);
     cluster.ask(1, "9/execute", &insert(u32::MAX.into()));
     let written = cluster.ask(1, "9/query", ALL_ROWS);
     (1..=3).for_each(|node| cluster.await_rows(node, 9, &written));
@@ -103,7 +109,7 @@ fn write_through_crashes(cluster: &Cluster) -> Vec<(u64, Value)> {
             cluster.kill(1);
             await_writes();
             (2..=3).for_each(|node| cluster.kill(node));
-            (1..=3).for_each(|node| cluster.start(node, &[]));
+            (1..=3).for_each(|node| cluster.start(node));
             await_writes();
         });
         let result = crashes.join();
@@ -143,8 +149,8 @@ fn wait<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
 struct Cluster {
     dir: PathBuf,
     id: u64,
-    /// The peer addresses of nodes 1 to 4, and then their HTTP addresses.
-    addresses: [SocketAddr; 8],
+    /// For each of the nodes 1 to 4: its addresses for peers, for the `logdrive` commands and for SQL.
+    addresses: [[SocketAddr; 3]; 4],
     processes: Mutex<[Option<Child>; 5]>,
 }
 
@@ -152,13 +158,9 @@ impl Cluster {
     fn new(dir: PathBuf, id: u64) -> Cluster {
         // On a loopback address of its own, no other test takes a port while its node is down.
         let ip = Ipv4Addr::from_bits(127 << 24 | (id as u32) << 22 | std::process::id());
-        let listeners = [(); 8].map(|()| TcpListener::bind((ip, 0)).unwrap());
-        let addresses = listeners.map(|listener| listener.local_addr().unwrap());
+        let listeners = [[(); 3]; 4].map(|node| node.map(|()| TcpListener::bind((ip, 0)).unwrap()));
+        let addresses = listeners.map(|node| node.map(|listener| listener.local_addr().unwrap()));
         Cluster { dir, id, addresses, processes: Mutex::default() }
-    }
-
-    fn peer(&self, node: u64) -> String {
-        format!("{node}={}", self.addresses[node as usize - 1])
     }
 
     fn home(&self, node: u64) -> PathBuf {
@@ -166,27 +168,54 @@ impl Cluster {
     }
 
     fn database(&self, node: u64, db: u64) -> PathBuf {
-        self.home(node).join(format!("databases/groups/{db}"))
+        self.home(node).join(format!("store/groups/{db}"))
     }
 
-    fn start(&self, node: u64, flags: &[&str]) {
-        let peers: Vec<_> = (1..=node.max(3)).map(|node| self.peer(node)).collect();
-        let log = File::options().create(true).append(true).open(self.home(node).with_extension("log"));
-        let mut child = Command::new(env!("CARGO_BIN_EXE_logdrive-sqlite"))
-            .args([format!("--node={node}"), format!("--cluster={}", self.id)])
-            .args([format!("--peers={}", peers.join(",")), format!("--databases={DATABASES}")])
-            .arg(format!("--http={}", self.addresses[node as usize + 3]))
-            .arg(format!("--dir={}", self.home(node).display()))
-            .args(flags)
-            .env("TZ", format!("ZONE{node}"))
-            .current_dir(&self.dir)
-            .stdout(Stdio::piped())
-            .stderr(log.unwrap())
-            .spawn()
-            .unwrap();
-        let stdout = child.stdout.take().unwrap();
-        self.processes.lock().unwrap()[node as usize] = Some(child);
-        assert!(BufReader::new(stdout).lines().next().is_some(), "node {node} did not start");
+    fn http(&self, node: u64) -> SocketAddr {
+        self.addresses[node as usize - 1][2]
+    }
+
+    /// The node's own program, with its configuration and its log.
+    fn program(&self, node: u64, line: &str) -> Command {
+        let log =
+            File::options().create(true).append(true).open(self.home(node).with_extension("log")).unwrap();
+        let mut command = Command::new(PROGRAM);
+        command.args(line.split(' ')).arg("--config").arg(self.home(node).with_extension("toml"));
+        command.env("SQL_HTTP", self.http(node).to_string()).env("TZ", format!("ZONE{node}"));
+        command.current_dir(&self.dir).stdout(log.try_clone().unwrap()).stderr(log);
+        command
+    }
+
+    /// Makes the node's directory with `init` or `restore`, and starts it.
+    fn create(&self, node: u64, line: &str) {
+        let mut config = format!("cluster = {0}\nnode = {node}\ndirectory = '{0}-{node}'\n", self.id);
+        config += "log = { segment_bytes = '16 MiB', budget_bytes = '1 GiB' }\n";
+        for (id, [peers, clients, _]) in (1..=node.max(3)).zip(self.addresses) {
+            config += &format!("[[nodes]]\nid = {id}\npeers = '{peers}'\nclients = '{clients}'\n");
+        }
+        fs::write(self.home(node).with_extension("toml"), config).unwrap();
+        assert!(self.program(node, line).status().unwrap().success(), "{line} on node {node}");
+        self.start(node);
+    }
+
+    fn start(&self, node: u64) {
+        let mut processes = self.processes.lock().unwrap();
+        let child = processes[node as usize].insert(self.program(node, "serve").spawn().unwrap());
+        let is_running = wait("the node listens", || match child.try_wait().unwrap() {
+            None => TcpStream::connect(self.http(node)).ok().map(|_| true),
+            Some(_) => Some(false),
+        });
+        drop(processes);
+        assert!(is_running, "node {node} did not start");
+    }
+
+    /// Repeats a stock command until it succeeds.
+    fn operate(&self, line: &str) {
+        let mut command = Command::new(std::env::var_os("LOGDRIVE").unwrap_or("logdrive".into()));
+        command.args(line.split(' ')).arg(format!("--addr={}", self.addresses[0][1])).current_dir(&self.dir);
+        wait(line, || {
+            command.status().expect("LOGDRIVE or the PATH leads to `logdrive`").success().then_some(())
+        });
     }
 
     /// Sends SIGKILL.
@@ -197,8 +226,7 @@ impl Cluster {
     }
 
     fn post(&self, node: u64, path: &str, body: &str) -> io::Result<(u16, Value)> {
-        let (mut stream, mut response) =
-            (TcpStream::connect(self.addresses[node as usize + 3])?, String::new());
+        let (mut stream, mut response) = (TcpStream::connect(self.http(node))?, String::new());
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.write_all(
             format!("POST /{path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
