@@ -1,4 +1,7 @@
-//! A multi-Raft storage engine: thousands of Raft groups per node, one thread per core, and one shared
+//! **To build a database, start with the crate `logdrive-db`**, which has one trait, one server and one client. This crate is the
+//! lower level, for other kinds of state, fences, leases and pipelines.
+//!
+//! It is a multi-Raft storage engine: thousands of Raft groups per node, one thread per core, and one shared
 //! group-commit log per core.
 //!
 //! # Embedding the engine
@@ -28,14 +31,15 @@
 //! # Modules
 //!
 //! - [`api`]: errors, the state machine trait and core settings.
-//! - [`core`]: the deterministic loop that drives all groups of one core. It has no async, clock or socket.
-//! - [`wire`]: the protocol between nodes: handshake and frames.
-//! - [`snapshot`]: snapshot files.
-//! - [`node`]: the data directory (identity, group placement, known peers) and the rules for admitting peers.
-//! - `mesh`: requests between the cores of one node; also deterministic.
+//! - [`core`]: the status and counters of the loop that drives all groups of one core.
+//! - [`snapshot`]: the settings of snapshot files.
+//! - [`node`]: the feature levels, and the errors of a data directory.
 //! - [`maintenance`]: backups, restores, and recovery from a lost majority.
 //! - [`runtime`]: executors, sockets, timers, startup and shutdown; the embedding API.
 //! - [`kv`]: the key-value state machine, which the engine itself does not use. It needs the default feature `kv`.
+//!
+//! The machinery behind these is hidden, as are `wire` (the protocol between nodes) and `mesh` (requests between cores). So are
+//! released calls that others have superseded; they keep working.
 //!
 //! `logdrive-shard` implements consensus for one group and `logdrive-wal` implements the log. Neither depends
 //! on the other. They are re-exported as [`shard`] and [`wal`].
@@ -53,8 +57,10 @@ pub mod runtime;
 pub use logdrive_api::levels;
 #[doc(inline)]
 pub use logdrive_core as core;
+#[doc(hidden)]
+pub use logdrive_formats::wire;
 #[doc(inline)]
-pub use logdrive_formats::{api, snapshot, wire};
+pub use logdrive_formats::{api, snapshot};
 use logdrive_formats::{bounded, ids, mutant, panics};
 #[cfg(feature = "kv")]
 #[doc(inline)]

@@ -1,4 +1,6 @@
-//! The catalog of a logdrive cluster: its nodes, where its groups are, and the operations that change this.
+//! **To build a database, start with the crate `logdrive-db`.** This crate is part of the lower level.
+//!
+//! It is the catalog of a logdrive cluster: its nodes, where its groups are, and the operations that change this.
 //!
 //! Each group is the truth about its own slots and members. The [`Catalog`] is an index of them in a replicated system group. It also
 //! allocates group ids, and orders the requests of operators. No read or write of data depends on it.
@@ -70,6 +72,7 @@ mod table;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+#[doc(hidden)]
 pub use agent::{Action, Agent, Peer, Task};
 pub use bulletin::{GroupReport, NodeOverview, Overview};
 pub use client::{
@@ -77,11 +80,14 @@ pub use client::{
 };
 pub use command::{Command, Refusal, Reply, Request, Update};
 pub use directory::Directory;
+#[doc(hidden)]
 pub use disk::HostedGroup;
 pub use keys::{Key, Keys};
 use logdrive::LogIndex;
 use logdrive::api::ReadPolicy;
-pub use machine::{Hosted, WithCatalog};
+#[doc(hidden)]
+pub use machine::Hosted;
+pub use machine::WithCatalog;
 pub use operation::{Change, Operation, Phase};
 pub use options::Options;
 pub use plan::{Goal, Move, Plan, PlanError, place, plan};

@@ -1,24 +1,26 @@
 //! The loop of one core over all its groups: a deterministic state machine. No async, no clock, no socket.
 //!
+//! This page lists what a core reports. Only the runtime and the simulator drive one, so `Core` and its inputs are hidden.
+//!
 //! # Order of calls
 //!
-//! Call [`Core::open`] once. Then repeat:
+//! Call `Core::open` once. Then repeat:
 //!
-//! 1. [`Core::handle`] for each event.
-//! 2. [`Core::turn`], with a `now` that was read after the events were collected.
-//! 3. Collect the frames ([`Core::links_with_frames`], [`Core::take_frames`]), the answers ([`Core::ports_with_answers`],
-//!    [`Core::take_answers`]) and the leader changes ([`Core::leadership_changes`]).
+//! 1. `Core::handle` for each event.
+//! 2. `Core::turn`, with a `now` that was read after the events were collected.
+//! 3. Collect the frames (`Core::links_with_frames`, `Core::take_frames`), the answers (`Core::ports_with_answers`,
+//!    `Core::take_answers`) and the leader changes (`Core::leadership_changes`).
 //!
-//! If no event arrives, the next turn is due at [`Core::next_deadline`]. Finish with [`Core::close`].
+//! If no event arrives, the next turn is due at `Core::next_deadline`. Finish with `Core::close`.
 //!
 //! # Layers
 //!
 //! Each layer imports only from those below it. An *owner* keeps one kind of state. An *activity* coordinates several owners,
-//! which its handler borrows. Nothing below the entry points knows [`Core`].
+//! which its handler borrows. Nothing below the entry points knows `Core`.
 //!
 //! | layer | modules | |
 //! |---|---|---|
-//! | entry points | `state`, `inner`, `open`, `handle`, `turn`, `calls`, `report` | [`Core`] and its methods; start reading at `turn` |
+//! | entry points | `state`, `inner`, `open`, `handle`, `turn`, `calls`, `report` | `Core` and its methods; start reading at `turn` |
 //! | `activities` | | one folder and one handler for each |
 //! | `consensus` | | what follows from a Raft step, for all activities |
 //! | assembly | `rafts`, `parts`, `sink`, `scratch` | the groups; the owners that a step can reach; where its output goes; buffers |
@@ -60,20 +62,27 @@ use logdrive_formats::{api, bounded, ids, mutant, panics, placement, snapshot, w
 
 #[doc(hidden)]
 pub use self::activities::install::load::Offered;
+#[doc(hidden)]
 pub use self::activities::leadership::pledges::PledgedLease;
 pub use self::base::counters::Counters;
 pub use self::base::digest::{Comparison, GroupDigest};
+#[doc(hidden)]
 pub use self::base::erased_machine::ErasedMachine;
 pub use self::base::errors::{Fatal, OpenError};
+#[doc(hidden)]
 pub use self::base::options::{CoreOptions, Disks, GroupSetup};
+#[doc(hidden)]
 pub use self::base::registry::GroupRegistry;
 #[doc(hidden)]
 pub use self::base::registry::Registration;
 pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 #[doc(hidden)]
 pub use self::calls::maintenance::maintenance_core;
+#[doc(hidden)]
 pub use self::owners::apply::disk::front::DiskFront;
+#[doc(hidden)]
 pub use self::owners::apply::disk::worker::job::DiskJob;
+#[doc(hidden)]
 pub use self::owners::apply::disk::worker::store::DiskStore;
 #[doc(hidden)]
 pub use self::owners::feeds::{ChangeBatch, FeedRequest};
@@ -86,11 +95,13 @@ pub use self::owners::log::contents::{CopyError, LogContents};
 #[doc(hidden)]
 pub use self::owners::log::restored::{RestoredLog, RestoredReplica};
 pub use self::owners::machine::clocks::LEVEL_WITH_TIME;
+#[doc(hidden)]
 pub use self::owners::machine::crash_marker::CrashMarker;
 #[doc(hidden)]
 pub use self::owners::machine::crash_marker::MarkerStore;
 #[doc(hidden)]
 pub use self::owners::peers::demand::is_standing;
+#[doc(hidden)]
 pub use self::owners::peers::link::LinkDemand;
 pub use self::owners::peers::round_trips::RoundTrip;
 #[doc(hidden)]
@@ -100,13 +111,18 @@ pub use self::owners::snapshots::status::{
 };
 pub use self::report::metrics::{CoreMetrics, LinkMetrics, Quorum, RefusedVotes, Survey};
 pub use self::report::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
+#[doc(hidden)]
 pub use self::state::{Core, ErasedCore};
 pub use crate::bounded::ResourceUsage;
+#[doc(hidden)]
 pub use crate::event::Event;
-pub use crate::ids::{CoreId, GROUP_ID_MAX, LinkId, PortId, Slot};
-#[doc(inline)]
+pub use crate::ids::{CoreId, GROUP_ID_MAX};
+#[doc(hidden)]
+pub use crate::ids::{LinkId, PortId, Slot};
+#[doc(hidden)]
 pub use logdrive_wal::ErasedDisk;
 
 /// See [`ResourceUsage`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `ResourceUsage`")]
 pub type Held = ResourceUsage;

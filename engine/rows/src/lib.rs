@@ -1,6 +1,9 @@
-//! A state machine over ordered rows. You implement [`Machine`], and test it with a [`Harness`]. `docs/build/rows.md` is the manual.
+//! **To build a database, start with the crate `logdrive-db`**, which re-exports all that this page lists. This crate is part of the
+//! lower level.
 //!
-//! [`RowMachine`] makes a [`DiskMachine`](logdrive_api::DiskMachine) of it, on any [`Store`]. `logdrive-store` has the store on disk, and
+//! It is a state machine over ordered rows. You implement [`Machine`], and test it with a [`Harness`]. `docs/build/rows.md` is the manual.
+//!
+//! `RowMachine` makes a [`DiskMachine`](logdrive_api::DiskMachine) of it, on any `Store`. `logdrive-store` has the store on disk, and
 //! documents the formats.
 //!
 //! | module | job |

@@ -1,4 +1,6 @@
-//! State machines on disk, on [fjall](https://docs.rs/fjall).
+//! **To build a database, start with the crate `logdrive-db`.** This crate is part of the lower level.
+//!
+//! It has state machines on disk, on [fjall](https://docs.rs/fjall).
 //!
 //! [`KvStore`] is a [`DiskMachine`](logdrive::api::DiskMachine) with the commands, replies, digests and snapshots of
 //! [`KvMachine`](logdrive::kv::KvMachine), so the two can replicate the same groups. Pass it to `Engine::start_on_disk`.
@@ -38,9 +40,11 @@ mod shards;
 mod space;
 mod tree;
 
+#[doc(hidden)]
 pub use cache::KvGroup;
 pub use error::StoreError;
 pub use machine::KvStore;
 pub use options::Options;
 pub use ordered::{OrderedStore, RowStore};
+#[doc(hidden)]
 pub use tree::Tree;

@@ -11,7 +11,9 @@
 //! let (ca, certificate, key) = (read("ca.pem")?, read("node-1.pem")?, read("node-1.key")?);
 //! let tls = Arc::new(NodeTls::new()?);
 //! tls.set(TlsMode::Require, Credentials::new(settings.cluster, settings.node, &ca, &certificate, &key)?);
-//! let engine = Engine::start_with_tls(settings, Some(tls.clone()), |_| M::default(), Vec::new())?;
+//! let mut options = logdrive::runtime::StartOptions::default();
+//! options.tls = Some(tls.clone());
+//! let engine = Engine::start_with_options(settings, |_| M::default(), options)?;
 //! # Ok(()) }
 //! ```
 //!

@@ -1,5 +1,7 @@
-//! A production node for any state machine: `node.toml`, `init`, `serve` and `restore`, TLS and accounts, metrics, probes and the
-//! status page. The stock `logdrive` commands operate its cluster.
+//! **To build a database, start with the crate `logdrive-db`.** This crate is part of the lower level, for machines that are not rows.
+//!
+//! It is a production node for any state machine: `node.toml`, `init`, `serve` and `restore`, TLS and accounts, metrics, probes and
+//! the status page. The stock `logdrive` commands operate its cluster.
 //!
 //! ```no_run
 //! # use logdrive::kv::KvMachine as MyMachine;

@@ -10,7 +10,7 @@ use logdrive_xtask::{api, rules, tidy};
 const USAGE: &str = "\
 usage: cargo xtask tidy           check layers, import cycles, manifests and files
        cargo xtask tidy DIR       show the cycles in a folder, and the imports between its parts
-       cargo xtask api            check that the released API is still there
+       cargo xtask api            count the documented items, and check that the released API is still there
        cargo xtask api CHECKOUT   list the API of a checkout, in the format of tools/xtask/api/";
 
 fn main() -> ExitCode {

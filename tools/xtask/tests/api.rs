@@ -73,6 +73,16 @@ fn moved_renamed_and_hidden_items_are_present() {
 }
 
 #[test]
+fn summary_counts_documented_items_and_the_front_page() {
+    let source = "pub mod m { pub struct A; impl A { pub fn f() {} #[doc(hidden)] pub fn g() {} } }
+        pub use m::A; mod private { pub struct B; } #[doc(hidden)] pub use private::B;";
+    let output = xtask(checkout(&[("a/src/lib.rs", source)]).path(), &["api", "."]);
+    let summary =
+        "a: 4 documented items, 2 hidden, 2 on its front page\nin all: 4 documented items, 2 hidden\n";
+    assert!(String::from_utf8_lossy(&output.stderr).ends_with(summary), "{output:?}");
+}
+
+#[test]
 fn each_kind_of_break_is_reported() {
     let breaks = [
         ("#[derive(Clone)]", "", "a::Point impl Clone"),

@@ -90,9 +90,9 @@ pub struct LinkMetrics {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Survey {
-    /// As [`Core::status`].
+    /// As `Core::status`.
     pub status: CoreStatus,
-    /// As [`Core::health`].
+    /// As `Core::health`.
     pub health: CoreHealth,
     /// The groups that this node is a member of.
     pub groups: Vec<GroupSummary>,

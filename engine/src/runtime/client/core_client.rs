@@ -26,7 +26,7 @@ use crate::runtime::executor::{AsyncSocket, GlommioUse, clock};
 use crate::runtime::routing::{Duplex, Gatekeeper, serve_client};
 use crate::runtime::shared::events::GroupEvents;
 use crate::runtime::shared::inbox::InboxItem;
-use crate::runtime::shared::requests::{index_reply, maintain, node_reply, operate, transfer};
+use crate::runtime::shared::requests::{maintain, operate, transfer};
 use crate::runtime::task::context::TaskContext;
 use crate::runtime::task::core_task::LocalCore;
 use crate::runtime::task::mail::MessageListener;
@@ -195,20 +195,20 @@ impl CoreClient {
         Reading::new(&self.base().node, self.ask_cores(|reply| InboxItem::Measure(scope, reply)).await)
     }
 
-    /// The state of one group on this node.
+    /// As [`Group::status`](crate::runtime::Group::status).
+    #[doc(hidden)]
     pub async fn group_status(&self, group: GroupId) -> Result<GroupStatus, Error> {
-        let location = self.base().node.hosted(group)?;
-        let (sender, waiting) = reply();
-        self.base().node.inbox(location.core).put(InboxItem::GroupStatus(location.slot, sender))?;
-        waiting.await.ok_or(Error::Stopped)?
+        self.group(group)?.status().await
     }
 
     /// As [`Group::apply_failure`](crate::runtime::Group::apply_failure).
+    #[doc(hidden)]
     pub async fn apply_failure(&self, group: GroupId) -> Result<Option<&'static ApplyFailure>, Error> {
         self.group(group)?.apply_failure().await
     }
 
     /// As [`Group::counters`](crate::runtime::Group::counters).
+    #[doc(hidden)]
     pub async fn group_counters(&self, group: GroupId) -> Result<GroupCounters, Error> {
         self.group(group)?.counters().await
     }
@@ -263,66 +263,50 @@ impl CoreClient {
         self.base().node.subscribers.subscribe()
     }
 
-    /// A handle to a group that has a replica on this node.
+    /// A handle to a group that has a replica on this node, for its status, leadership, members and snapshots.
     pub fn group(&self, group: GroupId) -> Result<Group, Error> {
         Group::new(self.base().node.clone(), group)
     }
 
     /// As [`Group::digest`](crate::runtime::Group::digest).
+    #[doc(hidden)]
     pub async fn group_digest(&self, group: GroupId) -> Result<GroupDigest, Error> {
         self.group(group)?.digest().await
     }
 
     /// Transfers leadership to another voter, or to the best candidate if `to` is `NONE`. Returns the new
     /// leader. See [`Group::transfer_leadership`](crate::runtime::Group::transfer_leadership).
+    #[doc(hidden)]
     pub async fn transfer_leadership(&self, group: GroupId, to: NodeId) -> Result<NodeId, Error> {
         transfer(&self.base().node, group, to).await
     }
 
     /// As [`Group::cancel_transfer`](crate::runtime::Group::cancel_transfer).
+    #[doc(hidden)]
     pub async fn cancel_transfer(&self, group: GroupId) -> Result<Option<NodeId>, Error> {
-        let location = self.base().node.hosted(group)?;
-        let (sender, waiting) = reply();
-        self.base()
-            .node
-            .inbox(location.core)
-            .put(InboxItem::CancelTransfer { slot: location.slot, reply: sender })?;
-        node_reply(waiting).await.map(|to| to.is_some().then_some(to))
+        self.group(group)?.cancel_transfer().await
     }
 
     /// As [`Group::change_membership`](crate::runtime::Group::change_membership).
+    #[doc(hidden)]
     pub async fn change_membership(
         &self,
         group: GroupId,
         change: MembershipChange,
     ) -> Result<LogIndex, Error> {
-        let location = self.base().node.hosted(group)?;
-        let (sender, waiting) = reply();
-        let item = InboxItem::Change { slot: location.slot, change, reply: sender };
-        self.base().node.inbox(location.core).put(item)?;
-        index_reply(waiting).await
+        self.group(group)?.change_membership(change).await
     }
 
     /// As [`Group::snapshot`](crate::runtime::Group::snapshot).
+    #[doc(hidden)]
     pub async fn snapshot(&self, group: GroupId) -> Result<LogIndex, Error> {
-        let location = self.base().node.hosted(group)?;
-        let (sender, waiting) = reply();
-        self.base()
-            .node
-            .inbox(location.core)
-            .put(InboxItem::Snapshot { slot: location.slot, reply: sender })?;
-        index_reply(waiting).await
+        self.group(group)?.snapshot().await
     }
 
     /// As [`Group::campaign`](crate::runtime::Group::campaign).
+    #[doc(hidden)]
     pub async fn campaign(&self, group: GroupId) -> Result<(), Error> {
-        let location = self.base().node.hosted(group)?;
-        let (sender, waiting) = reply();
-        self.base()
-            .node
-            .inbox(location.core)
-            .put(InboxItem::Campaign { slot: location.slot, reply: sender })?;
-        waiting.await.ok_or(Error::Stopped)?
+        self.group(group)?.campaign().await
     }
 
     /// All groups on this node, sorted by id. Omits cores that have stopped or do not answer within

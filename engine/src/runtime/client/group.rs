@@ -23,6 +23,8 @@ use crate::runtime::shared::requests::{change_members, index_reply, node_reply};
 
 /// A handle to one group, usable from any thread and any async runtime. It is cheap to clone.
 ///
+/// It acts on this node's replica, in single attempts. For retries, sessions and batches, use its [client](Group::client).
+///
 /// Its futures are `Send` and borrow nothing. Each sends its request when first polled. A future may be
 /// dropped at any time, but the request may still take effect. Every request fails with `Stopped` once the
 /// engine has stopped.
@@ -55,6 +57,7 @@ impl Group {
     }
 
     /// Proposes at the leader, waiting through elections until `deadline`. See [`GroupClient::propose_by`].
+    #[doc(hidden)]
     pub fn propose_by(
         &self,
         payload: Vec<u8>,
@@ -64,6 +67,7 @@ impl Group {
     }
 
     /// Reads on a node that can serve `policy`, waiting through elections until `deadline`. See [`GroupClient::read_by`].
+    #[doc(hidden)]
     pub fn read_by(
         &self,
         policy: ReadPolicy,
@@ -80,6 +84,7 @@ impl Group {
     }
 
     /// Like [`Group::propose`], but appends the payload only while this node leads in `term`. In a later term it fails with `TermEnded`.
+    #[doc(hidden)]
     pub fn propose_in_term(
         &self,
         term: Term,
@@ -107,6 +112,7 @@ impl Group {
 
     /// Proposes several payloads and returns one result for each. They are appended in order but succeed
     /// independently: a later one can succeed after an earlier one fails.
+    #[doc(hidden)]
     pub fn propose_batch(
         &self,
         payloads: Vec<Vec<u8>>,
@@ -130,6 +136,7 @@ impl Group {
 
     /// Opens a session, whose commands execute exactly once however often they are retried. If the answer is
     /// lost, the session eventually expires.
+    #[doc(hidden)]
     pub fn open_session(&self) -> impl Future<Output = Result<Session, Error>> + Send + use<> {
         let opened = self.session(SessionKind::Open.into());
         async move {
@@ -144,6 +151,7 @@ impl Group {
     ///
     /// Fails with `UnknownSession` if the session has ended, or `SessionSequence` if the sequence number is
     /// outside its window.
+    #[doc(hidden)]
     pub fn propose_in_session(
         &self,
         call: SessionCall,
@@ -153,12 +161,14 @@ impl Group {
     }
 
     /// Keeps a session from expiring.
+    #[doc(hidden)]
     pub fn keep_session(&self, session: u64) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let kept = self.session(SessionKind::KeepAlive(session).into());
         async move { kept.await.map(drop) }
     }
 
     /// Closes a session and discards its stored replies.
+    #[doc(hidden)]
     pub fn close_session(&self, session: u64) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let closed = self.session(SessionKind::Close(session).into());
         async move { closed.await.map(drop) }

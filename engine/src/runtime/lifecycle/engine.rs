@@ -113,10 +113,11 @@ impl Engine {
         machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
         services: Vec<Box<Service>>,
     ) -> Result<Engine, StartError> {
-        Engine::start_with_tls(settings, None, machine, services)
+        Engine::start_with_options(settings, machine, StartOptions { services, ..StartOptions::default() })
     }
 
-    /// As [`Engine::start`], with TLS between the nodes. The crate `logdrive-tls` provides it.
+    /// [`Engine::start_with_options`] with [`StartOptions::tls`].
+    #[doc(hidden)]
     pub fn start_with_tls<M: StateMachine>(
         settings: NodeSettings,
         tls: Option<Arc<dyn PeerTls>>,
@@ -130,7 +131,7 @@ impl Engine {
         )
     }
 
-    /// As [`Engine::start`], with options. A program that does not use glommio should turn it off there.
+    /// As [`Engine::start`], with options such as TLS. A program that does not use glommio should turn it off there.
     pub fn start_with_options<M: StateMachine>(
         settings: NodeSettings,
         machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
@@ -140,7 +141,7 @@ impl Engine {
         Engine::start_erased(settings, NodeMachine::InMemory(make), options)
     }
 
-    /// As [`Engine::start_with_tls`], with the state of all groups in one machine on disk. It returns without applying anything: each
+    /// As [`Engine::start`], with the state of all groups in one machine on disk. It returns without applying anything: each
     /// group catches up from the index that the store holds. The machine is dropped with the engine.
     pub fn start_on_disk(
         settings: NodeSettings,

@@ -44,7 +44,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream for S {}
 /// A handshake in progress. A core polls it, so it must compute elsewhere. The engine drops it when it takes too long.
 pub type TlsHandshake<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn TlsSession>>> + 'a>>;
 
-/// TLS between nodes, for [`Engine::start_with_tls`](crate::runtime::Engine::start_with_tls).
+/// TLS between nodes, for [`StartOptions::tls`](crate::runtime::StartOptions::tls).
 ///
 /// An error of kind [`io::ErrorKind::InvalidData`], here or from a session, means that one side refused the other.
 /// Its text appears in [`PeerStatus::refused`](crate::runtime::PeerStatus::refused).

@@ -53,7 +53,7 @@ impl Port {
     }
 
     /// Queues a session command. A retry returns the reply of the first execution; see
-    /// [`Group::propose_in_session`](crate::runtime::Group::propose_in_session).
+    /// [`GroupClient::propose_in_session_by`](crate::runtime::GroupClient::propose_in_session_by).
     pub fn propose_in_session(&self, token: u64, group: GroupId, call: SessionCall, payload: &[u8]) {
         self.ask(token, group, Kind::Session(SessionKind::Command(call)), payload);
     }

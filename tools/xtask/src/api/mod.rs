@@ -89,9 +89,10 @@ impl Api {
         Ok(problems)
     }
 
-    /// How many items each crate defines, counting methods and associated items but not fields and variants.
+    /// How many items each crate defines, counting methods and associated items but not fields and variants, and how many
+    /// its front page lists. An item is documented if any of its paths is.
     pub fn summary(&self) -> String {
-        let mut counts: BTreeMap<&str, [usize; 2]> = BTreeMap::new();
+        let mut counts: BTreeMap<&str, [usize; 3]> = BTreeMap::new();
         for (&item, paths) in &self.paths {
             let hidden = paths.iter().all(|path| path.hidden);
             let count = counts.entry(self.docs.crate_name(item)).or_default();
@@ -99,11 +100,18 @@ impl Api {
             for (owner, member) in self.docs.associated_items(item) {
                 count[usize::from(hidden || self.docs.is_hidden(owner) || self.docs.is_hidden(member))] += 1;
             }
+            let documented =
+                paths.iter().filter(|path| !path.hidden).filter_map(|path| path.text.split_once("::"));
+            for (name, _) in documented.filter(|(_, rest)| !rest.contains("::")) {
+                counts.entry(name).or_default()[2] += 1;
+            }
         }
-        let line = |(name, [documented, hidden]): (_, [usize; 2])| {
-            format!("{name}: {documented} documented items, {hidden} hidden\n")
+        let [documented, hidden] = [0, 1].map(|kind| counts.values().map(|count| count[kind]).sum::<usize>());
+        let line = |(name, [documented, hidden, front]): (_, [usize; 3])| {
+            format!("{name}: {documented} documented items, {hidden} hidden, {front} on its front page\n")
         };
-        counts.into_iter().map(line).collect()
+        String::from_iter(counts.into_iter().map(line))
+            + &format!("in all: {documented} documented items, {hidden} hidden\n")
     }
 }
 
