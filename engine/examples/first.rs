@@ -1,4 +1,4 @@
-//! The program from the README: a counter on one node, which keeps its log in `./data`.
+//! The program from `docs/build/README.md`: a counter on one node, which keeps its log in `./data`.
 #![allow(clippy::disallowed_methods, reason = "a deadline is real time")]
 
 use logdrive::kv::{Command, KvMachine, Reply};

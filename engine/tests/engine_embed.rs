@@ -33,7 +33,7 @@ fn the_range_store_runs_and_has_fewer_than_150_lines() {
 }
 
 #[test]
-fn the_program_in_the_readme_is_an_example_that_compiles() {
+fn the_program_in_the_manual_is_an_example_that_compiles() {
     let (_, program) = include_str!("../examples/first.rs").split_once("\n\n").unwrap();
-    assert!(include_str!("../../README.md").contains(program));
+    assert!(include_str!("../../docs/build/README.md").contains(program));
 }

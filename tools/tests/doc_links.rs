@@ -1,4 +1,4 @@
-//! Every relative link and source path in the repository's Markdown files exists.
+//! Every relative link and source path in the repository's Markdown files exists, and the README's program compiles.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -74,6 +74,18 @@ fn links_and_source_paths_in_markdown_files_exist() {
         missing.extend(targets.iter().map(|target| format!("{}: {target}", page.display())));
     }
     assert!(missing.is_empty(), "not found:\n{}", missing.join("\n"));
+}
+
+#[test]
+fn program_in_the_readme_is_a_doc_test() {
+    let [readme, front_page] =
+        ["README.md", "tools/db/src/lib.rs"].map(|file| fs::read_to_string(root().join(file)).unwrap());
+    let program = readme.split("```").find_map(|block| block.strip_prefix("rust\n")).unwrap();
+    let front_page = front_page.replace("//! ", "").replace("//!", "");
+    assert!(
+        front_page.contains(&format!("```no_run\n{program}```")),
+        "README.md differs from the front page of logdrive-db"
+    );
 }
 
 #[test]
