@@ -1,6 +1,6 @@
 //! The stock commands against programs that use `logdrive-server`. Each test runs itself again as such a program.
 
-#[path = "../../server/examples/ordered_map.rs"]
+#[path = "../../server/examples/shelf.rs"]
 #[allow(dead_code, reason = "the tests call the builder instead of `main`")]
 mod shelf;
 
