@@ -113,7 +113,7 @@ impl CatalogService {
         round_time(groups)
     }
 
-    /// See [`Agent::excuse`](crate::Agent::excuse).
+    /// See `Agent::excuse`.
     pub fn excuse(&self, nodes: Vec<u32>) {
         *lock(&self.0.excused) = nodes;
     }

@@ -1,6 +1,6 @@
 //! Reads and validates a node's `node.toml` before anything starts.
 //!
-//! [`load`] reads the file, and [`node`] converts it into engine settings. All problems are collected with their locations, so
+//! [`load`] reads the file, and `node` converts it into engine settings. All problems are collected with their locations, so
 //! that the user can fix them in one pass. The engine's own tables are in the crate `logdrive-config`, which the benchmark shares.
 
 mod check;
