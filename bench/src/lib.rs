@@ -14,6 +14,7 @@ mod directory;
 mod disk;
 mod disk_probe;
 mod environment;
+mod etcd;
 mod failover;
 mod format;
 mod hosts;
@@ -39,6 +40,7 @@ mod tune;
 mod usage;
 mod versus;
 mod wal;
+mod ycsb;
 
 use std::process::ExitCode;
 
@@ -57,6 +59,9 @@ const WORSE: u8 = 3;
 pub fn main() -> ExitCode {
     // The allocator of the `logdrive` binary, so that the figures apply to real nodes.
     logdrive_support::allocator::tune();
+    if std::env::args_os().nth(1).is_some_and(|command| command == ycsb::NODE_COMMAND) {
+        return ycsb::run_node();
+    }
     logdrive::runtime::abort_on_panics();
     // Nodes in processes of their own are killed and cut off on purpose, and would warn about that.
     let level =
@@ -90,6 +95,7 @@ fn execute() -> Result<u8> {
         Command::Failover(arguments) => failover::run(arguments).map(|()| true),
         Command::Versus(arguments) => versus::run(arguments).map(|()| true),
         Command::Study(arguments) => study::run(arguments).map(|()| true),
+        Command::Ycsb(arguments) => ycsb::run(arguments),
         Command::Wal(arguments) => wal::run(arguments),
         Command::WalSweep(arguments) => wal::run_sweep(arguments),
         Command::WalSoak(arguments) => wal::run_soak(arguments),

@@ -97,11 +97,16 @@ pub(crate) fn thread_seconds(prefix: &str) -> Vec<f64> {
     let seconds = |task: std::fs::DirEntry| {
         let name = std::fs::read_to_string(task.path().join("comm")).ok()?;
         name.trim_end().strip_prefix(prefix)?.parse::<u16>().ok()?;
-        let stat = std::fs::read_to_string(task.path().join("stat")).ok()?;
-        let ticks = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).flat_map(str::parse::<f64>);
-        Some(ticks.sum::<f64>() / ticks_per_second())
+        cpu_seconds(&task.path())
     };
     std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(seconds).collect()
+}
+
+/// The CPU seconds of the process or thread that has this directory in /proc.
+pub(crate) fn cpu_seconds(directory: &std::path::Path) -> Option<f64> {
+    let stat = std::fs::read_to_string(directory.join("stat")).ok()?;
+    let ticks = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).flat_map(str::parse::<f64>);
+    Some(ticks.sum::<f64>() / ticks_per_second())
 }
 
 /// The bytes that were written to the block device under a directory, by anyone.

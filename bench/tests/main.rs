@@ -11,3 +11,4 @@ mod run;
 mod studies;
 mod versus;
 mod workloads;
+mod ycsb;

@@ -61,6 +61,11 @@ pub(crate) enum Command {
     Versus(crate::versus::VersusArgs),
     /// Measure `logdrive` processes: idle, with many cores, restarting, on a busy disk, beside large values.
     Study(crate::study::StudyArgs),
+    /// Run YCSB A to F against the tutorial's database through its remote client, and against etcd.
+    ///
+    /// Each system runs as three processes on this machine, with durable writes and linearizable reads. etcd takes part if it
+    /// is installed. Every record that is read is checked, and the records are counted at the end.
+    Ycsb(crate::ycsb::YcsbArgs),
     /// Compare the log with the raw disk (the same writes without a log) and with raft-engine.
     ///
     /// The three take turns for several rounds under each load shape, and the report shows medians. An append has one entry and

@@ -50,7 +50,8 @@ pub(crate) fn run() -> Result<()> {
 
 fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + Send + 'static) -> Result<()> {
     claim_cpu(job)?;
-    let (mut client, mut mix) = (ClusterClient::connect(job)?, RequestMix::new(job));
+    let (mut client, mut mix) =
+        (ClusterClient::connect(job)?, RequestMix::new(&job.workload, job.number, job.generators));
     if job.preload {
         let mut writes = (0..job.workload.key_count)
             .map(|key| (Operation::Write { bytes: mix.sampler.value_bytes() }, key));
@@ -231,7 +232,7 @@ impl Generator<'_> {
         let (is_open, is_inside) = (self.workload.rate.is_some(), now < self.recorder.window.end);
         let slice = self.recorder.at(now);
         for request in done.drain(..) {
-            self.mix.on_done(&request);
+            self.mix.on_done(request.kind, request.key);
             slice.completed += u64::from(is_inside);
             slice.record(now - request.due, request.kind == Operation::Read);
             if is_open {

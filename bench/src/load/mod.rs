@@ -8,8 +8,8 @@ pub(crate) mod endpoint;
 pub(crate) mod generator;
 pub(crate) mod job;
 pub(crate) mod recorder;
-mod request;
-mod requests;
+pub(crate) mod request;
+pub(crate) mod requests;
 pub(crate) mod resp;
 pub(crate) mod routes;
 mod tls;
@@ -68,7 +68,7 @@ pub(crate) enum WriteKind {
     ReadModifyWrite,
 }
 
-/// The core workloads of Cooper and others, "Benchmarking Cloud Serving Systems with YCSB". E is left out: it needs range scans.
+/// The core workloads of Cooper and others, "Benchmarking Cloud Serving Systems with YCSB".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Ycsb {
     /// Half reads, half updates.
@@ -79,6 +79,9 @@ pub(crate) enum Ycsb {
     C,
     /// 95 % reads of the latest keys, 5 % inserts.
     D,
+    /// 95 % scans, 5 % inserts. `run` cannot take it, because its keys are hashed.
+    #[value(skip)]
+    E,
     /// Half reads, half read-modify-writes.
     F,
 }
@@ -87,7 +90,7 @@ impl Ycsb {
     pub(crate) fn reads(self) -> f64 {
         match self {
             Ycsb::A | Ycsb::F => 0.5,
-            Ycsb::B | Ycsb::D => 0.95,
+            Ycsb::B | Ycsb::D | Ycsb::E => 0.95,
             Ycsb::C => 1.0,
         }
     }
@@ -95,7 +98,7 @@ impl Ycsb {
     pub(crate) fn writes(self) -> WriteKind {
         match self {
             Ycsb::A | Ycsb::B | Ycsb::C => WriteKind::Update,
-            Ycsb::D => WriteKind::Insert,
+            Ycsb::D | Ycsb::E => WriteKind::Insert,
             Ycsb::F => WriteKind::ReadModifyWrite,
         }
     }

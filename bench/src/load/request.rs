@@ -1,7 +1,7 @@
 //! One request of a generator.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Operation {
+pub(crate) enum Operation {
     Write {
         bytes: u32,
     },

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::job::GeneratorJob;
-use super::request::{LoadRequest, Operation};
-use super::{KeyDistribution, Sampler, WriteKind};
+use super::request::Operation;
+use super::{KeyDistribution, Sampler, Workload, WriteKind};
 
-pub(super) struct RequestMix {
-    pub(super) sampler: Sampler,
+pub(crate) struct RequestMix {
+    pub(crate) sampler: Sampler,
     writes: WriteKind,
     reads_latest: bool,
     loaded: u64,
@@ -20,20 +19,21 @@ pub(super) struct RequestMix {
 }
 
 impl RequestMix {
-    pub(super) fn new(job: &GeneratorJob) -> RequestMix {
+    /// `workload` is the share of generator `number`.
+    pub(crate) fn new(workload: &Workload, number: u32, generators: u32) -> RequestMix {
         RequestMix {
-            sampler: Sampler::new(&job.workload),
-            writes: job.workload.writes,
-            reads_latest: job.workload.keys == KeyDistribution::Latest,
-            loaded: job.workload.key_count,
-            offset: job.number.into(),
-            stride: job.generators.into(),
+            sampler: Sampler::new(workload),
+            writes: workload.writes,
+            reads_latest: workload.keys == KeyDistribution::Latest,
+            loaded: workload.key_count,
+            offset: number.into(),
+            stride: generators.into(),
             inserts: 0,
             pending: BTreeSet::new(),
         }
     }
 
-    pub(super) fn next(&mut self) -> (Operation, u64) {
+    pub(crate) fn next(&mut self) -> (Operation, u64) {
         if self.sampler.is_read() {
             return (Operation::Read, self.existing_key());
         }
@@ -49,14 +49,14 @@ impl RequestMix {
         }
     }
 
-    pub(super) fn on_done(&mut self, request: &LoadRequest) {
-        if self.writes == WriteKind::Insert && matches!(request.kind, Operation::Write { .. }) {
-            self.pending.remove(&((request.key - self.loaded) / self.stride));
+    pub(crate) fn on_done(&mut self, kind: Operation, key: u64) {
+        if self.writes == WriteKind::Insert && matches!(kind, Operation::Write { .. }) {
+            self.pending.remove(&((key - self.loaded) / self.stride));
         }
     }
 
     /// No key that was written has this number or a higher one.
-    pub(super) fn keys_end(&self) -> u64 {
+    pub(crate) fn keys_end(&self) -> u64 {
         self.loaded + self.inserts * self.stride
     }
 
@@ -81,25 +81,21 @@ impl RequestMix {
 mod tests {
     use super::*;
     use crate::cli::{RunArgs, words};
-    use crate::load::endpoint::Endpoint;
 
     #[test]
     fn latest_reads_only_keys_whose_insert_was_acknowledged() {
         let arguments = RunArgs::from_options(&words("--ycsb d --key-count 100")).unwrap();
-        let job = GeneratorJob::new(&arguments, Endpoint::plain(String::new()));
-        let mut mix = RequestMix::new(&GeneratorJob { number: 1, generators: 2, ..job });
+        let mut mix = RequestMix::new(&arguments.workload(), 1, 2);
         let (mut stored, mut in_flight, mut of_newest) = (Vec::from_iter(0..100), None, 0);
         for _ in 0..10_000 {
             let (kind, key) = mix.next();
             if kind == Operation::Read {
                 assert!(stored.contains(&key), "{key}");
                 of_newest += u32::from(stored.last() == Some(&key));
-            } else if let Some(done) =
-                in_flight.replace(LoadRequest { kind, key, due: 0, sent: 0, slot: 0, redirects: 0 })
-            {
+            } else if let Some(done) = in_flight.replace(key) {
                 assert!(!stored.contains(&key) && key % 2 == 1 && key < mix.keys_end());
-                mix.on_done(&done);
-                stored.push(done.key);
+                mix.on_done(kind, done);
+                stored.push(done);
             }
         }
         assert!((500..700).contains(&stored.len()) && of_newest > 1_500, "{} {of_newest}", stored.len());

@@ -8,6 +8,7 @@ use rustix::process::Signal;
 
 use super::results::{Conditions, Figures, Load};
 use super::system::{Settings, System};
+use crate::etcd;
 use crate::machine::KEYS_PER_GROUP;
 use crate::process::{Process, connect, free_ports, run_load, wait_for};
 
@@ -37,7 +38,12 @@ impl Contender {
         let groups = real.map_or(groups, |real| real.groups);
         let target = match (self.system, &self.server) {
             (System::LogdriveServer, _) => "--on dev".to_owned(),
-            (System::Etcd, Some(etcd)) => start_etcd(etcd, settings, directory, &mut servers)?,
+            (System::Etcd, Some(etcd)) => {
+                format!(
+                    "--endpoints {}",
+                    etcd::start(etcd, &settings.server, directory, &mut servers)?.join(",")
+                )
+            }
             (_, Some(redis)) => start_redis(redis, settings, directory, &mut servers)?,
             (_, None) => String::new(),
         };
@@ -91,30 +97,4 @@ fn start_redis(
     servers.push(Process::serve("the server", command.args(settings.server.split_whitespace()), directory)?);
     wait_for("the server to start", servers, || Ok(connect(port)?.text(&["PING"])? == "PONG"))?;
     Ok(format!("--on redis://127.0.0.1:{port}"))
-}
-
-/// Returns the options that point the load at it. The load waits for a leader.
-fn start_etcd(
-    program: &Path,
-    settings: &Settings,
-    directory: &Path,
-    servers: &mut Vec<Process>,
-) -> Result<String> {
-    let addresses: Vec<String> = free_ports(6)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    let (clients, peers) = addresses.split_at(3);
-    let members: Vec<String> = (1..).zip(peers).map(|(id, peer)| format!("{id}=http://{peer}")).collect();
-    for (id, (client, peer)) in (1..).zip(clients.iter().zip(peers)) {
-        let options = format!(
-            "--name {id} --data-dir etcd-{id} --logger zap --log-level error --initial-cluster {} \
-             --listen-client-urls http://{client} --advertise-client-urls http://{client} \
-             --listen-peer-urls http://{peer} --initial-advertise-peer-urls http://{peer} {}",
-            members.join(","),
-            settings.server
-        );
-        let mut command = Command::new(program);
-        // Collects garbage less often, for more memory.
-        command.args(options.split_whitespace()).env("GOGC", "400");
-        servers.push(Process::serve(&format!("etcd member {id}"), &mut command, directory)?);
-    }
-    Ok(format!("--endpoints {}", clients.join(",")))
 }

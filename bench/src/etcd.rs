@@ -1,0 +1,185 @@
+//! etcd: its members, and a client for the calls of its rpc.proto that YCSB needs.
+//!
+//! The client uses HTTP/2 directly. That takes less of the CPU time that it shares with etcd than a gRPC library, and needs no `protoc`.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use h2::client::SendRequest;
+use tokio::net::TcpStream;
+
+use crate::process::{Process, free_ports};
+
+/// gRPC's compression flag and length.
+const PREFIX_BYTES: usize = 5;
+/// Large enough that flow control never holds up a reply.
+const WINDOW_BYTES: u32 = 64 << 20;
+/// etcd refuses writes while it has many entries to apply. They are repeated this often, a millisecond apart.
+const REFUSALS_MAX: u32 = 10_000;
+
+/// Starts three members with additional `settings`, and returns their client addresses. They have no leader yet.
+pub(crate) fn start(
+    program: &Path,
+    settings: &str,
+    directory: &Path,
+    servers: &mut Vec<Process>,
+) -> Result<Vec<String>> {
+    let addresses: Vec<String> = free_ports(6)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let (clients, peers) = addresses.split_at(3);
+    let members: Vec<String> = (1..).zip(peers).map(|(id, peer)| format!("{id}=http://{peer}")).collect();
+    for (id, (client, peer)) in (1..).zip(clients.iter().zip(peers)) {
+        let options = format!(
+            "--name {id} --data-dir etcd-{id} --logger zap --log-level error --initial-cluster {} \
+             --listen-client-urls http://{client} --advertise-client-urls http://{client} \
+             --listen-peer-urls http://{peer} --initial-advertise-peer-urls http://{peer} {settings}",
+            members.join(","),
+        );
+        let mut command = Command::new(program);
+        // Collects garbage less often, for more memory.
+        command.args(options.split_whitespace()).env("GOGC", "400");
+        servers.push(Process::serve(&format!("etcd member {id}"), &mut command, directory)?);
+    }
+    Ok(clients.to_vec())
+}
+
+/// One connection to a member, which its clones share.
+#[derive(Clone)]
+pub(crate) struct Connection(SendRequest<Bytes>);
+
+impl Connection {
+    pub(crate) async fn open(address: &str) -> Result<Connection> {
+        let stream = TcpStream::connect(address)
+            .await
+            .with_context(|| format!("cannot connect to etcd at {address}"))?;
+        stream.set_nodelay(true)?;
+        let mut builder = h2::client::Builder::new();
+        builder.initial_connection_window_size(WINDOW_BYTES).initial_window_size(WINDOW_BYTES);
+        let (sender, driver) = builder.handshake(stream).await?;
+        tokio::spawn(driver);
+        Ok(Connection(sender))
+    }
+
+    /// etcd's version, if this member leads.
+    pub(crate) async fn version_of_leader(&self) -> Result<Option<String>> {
+        let status = self.call("Maintenance/Status", Vec::new()).await?;
+        let leads = field(field(&status, 1)?, 2)? == field(&status, 4)?;
+        Ok(leads.then_some(String::from_utf8_lossy(field(&status, 2)?).into_owned()))
+    }
+
+    pub(crate) async fn put(&self, key: &[u8], value: &[u8]) -> Result<()> {
+        self.call("KV/Put", message(&[(1, key), (2, value)])).await.map(drop)
+    }
+
+    /// One transaction, of at most 128 rows.
+    pub(crate) async fn put_all(&self, rows: &[(Vec<u8>, Vec<u8>)]) -> Result<()> {
+        let put = |(key, value): &(Vec<u8>, Vec<u8>)| {
+            message(&[(2, &message(&[(2, &message(&[(1, key), (2, value)]))]))])
+        };
+        self.call("KV/Txn", rows.iter().flat_map(put).collect()).await.map(drop)
+    }
+
+    /// A linearizable read of up to `limit` rows. An empty `end` selects only the key `from`.
+    pub(crate) async fn range(
+        &self,
+        from: &[u8],
+        end: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        let mut request = message(&[(1, from), (2, end)]);
+        request.push(3 << 3);
+        put_varint(&mut request, limit);
+        let reply = self.call("KV/Range", request).await?;
+        let (mut rest, mut rows) = (&reply[..], Vec::new());
+        while !rest.is_empty() {
+            if let (2, row) = next_field(&mut rest)? {
+                rows.push((field(row, 1)?.to_vec(), field(row, 5)?.to_vec()));
+            }
+        }
+        Ok(rows)
+    }
+
+    async fn call(&self, method: &str, message: Vec<u8>) -> Result<Bytes> {
+        let body = Bytes::from([&[0], &(message.len() as u32).to_be_bytes()[..], &message].concat());
+        for _ in 0..REFUSALS_MAX {
+            let request = http::Request::post(format!("http://etcd/etcdserverpb.{method}"))
+                .header("content-type", "application/grpc")
+                .header("te", "trailers")
+                .body(())?;
+            let (response, mut output) = self.0.clone().ready().await?.send_request(request, false)?;
+            output.send_data(body.clone(), true)?;
+            let ((head, mut input), mut reply) = (response.await?.into_parts(), Vec::new());
+            while let Some(data) = input.data().await.transpose()? {
+                input.flow_control().release_capacity(data.len())?;
+                reply.extend_from_slice(&data);
+            }
+            let trailers = input.trailers().await?.unwrap_or(head.headers);
+            let text = |name| trailers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+            if text("grpc-status") == "0" {
+                ensure!(reply.len() >= PREFIX_BYTES, "etcd's reply to {method} is too short");
+                return Ok(Bytes::from(reply).slice(PREFIX_BYTES..));
+            }
+            ensure!(text("grpc-message").contains("too many requests"), "{method}: {}", text("grpc-message"));
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        bail!("etcd has refused {method} {REFUSALS_MAX} times")
+    }
+}
+
+/// Encodes fields of bytes, whose numbers are below 16, as a protocol buffer.
+fn message(fields: &[(u8, &[u8])]) -> Vec<u8> {
+    let mut output = Vec::with_capacity(fields.iter().map(|(_, bytes)| bytes.len() + 8).sum());
+    for (number, bytes) in fields {
+        output.push(number << 3 | 2);
+        put_varint(&mut output, bytes.len());
+        output.extend_from_slice(bytes);
+    }
+    output
+}
+
+fn put_varint(output: &mut Vec<u8>, mut value: usize) {
+    while value >= 0x80 {
+        output.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    output.push(value as u8);
+}
+
+/// The first field with this number.
+fn field(mut message: &[u8], number: usize) -> Result<&[u8]> {
+    loop {
+        let (found, bytes) = next_field(&mut message)?;
+        if found == number {
+            return Ok(bytes);
+        }
+    }
+}
+
+/// Takes a field, and returns its number and bytes. An integer stays encoded.
+fn next_field<'a>(input: &mut &'a [u8]) -> Result<(usize, &'a [u8])> {
+    let varint = |input: &mut &'a [u8]| input.split_off(..=input.iter().position(|byte| *byte < 0x80)?);
+    let value =
+        |bytes: &[u8]| bytes.iter().rev().fold(0, |value, byte| value << 7 | usize::from(byte & 0x7f));
+    let field = varint(input).map(value).and_then(|tag| match (tag & 7, varint(input)?) {
+        (0, integer) => Some((tag >> 3, integer)),
+        (2, length) => Some((tag >> 3, input.split_off(..value(length))?)),
+        _ => None,
+    });
+    field.context("etcd's reply is malformed or lacks a field")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fields_are_found_behind_integers_and_cut_ones_are_errors() {
+        let encoded = [&[0x10, 0x96, 0x01][..], &message(&[(1, b"key"), (5, &[7; 300])])].concat();
+        assert_eq!(encoded[3..11], *b"\x0a\x03key\x2a\xac\x02");
+        assert_eq!(field(&encoded, 2).unwrap(), [0x96, 0x01]);
+        assert_eq!(field(&encoded, 5).unwrap(), [7; 300]);
+        assert!((0..encoded.len()).all(|length| field(&encoded[..length], 5).is_err()));
+    }
+}
