@@ -113,7 +113,7 @@ impl CatalogService {
         round_time(groups)
     }
 
-    /// See `Agent::excuse`.
+    /// Lets the first catalog be created without these nodes. The caller knows that they cannot have one.
     pub fn excuse(&self, nodes: Vec<u32>) {
         *lock(&self.0.excused) = nodes;
     }
