@@ -13,6 +13,8 @@ use crate::keys::Key;
 use crate::policy::Policy;
 use crate::record::{Stage, Usage};
 
+/// A range that cannot split is logged at this sample. A machine may need some time to find its middle.
+const STUCK_SAMPLES: u8 = 6;
 /// The most groups in one report.
 const RECORDS_MAX: usize = 128;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -99,8 +101,8 @@ struct Led {
     gauge: Option<Gauge>,
     /// Its entry in `Reporter::due`.
     due: Moment,
-    /// It is over the policy's limit, and has no key to split at.
-    is_unsplittable: bool,
+    /// How many samples in a row have found it too large, and without a key to split at.
+    stuck_samples: u8,
 }
 
 #[derive(Debug)]
@@ -167,7 +169,7 @@ impl Reporter {
         self.due.extend((self.policy.is_some() && report.is_settled).then_some((due, group)));
         self.led.insert(
             group,
-            Led { report, gauge: self.policy.is_some().then_some(gauge), due, is_unsplittable: false },
+            Led { report, gauge: self.policy.is_some().then_some(gauge), due, stuck_samples: 0 },
         );
         self.changed.insert(group);
     }
@@ -202,7 +204,7 @@ impl Reporter {
     ) {
         // A group that has changed meanwhile is due at another time.
         let led = self.led.get_mut(&group).filter(|led| led.due == Moment::NEVER);
-        let (Some(Led { report, gauge: Some(gauge), due, is_unsplittable }), Some(policy)) =
+        let (Some(Led { report, gauge: Some(gauge), due, stuck_samples }), Some(policy)) =
             (led, &self.policy)
         else {
             return;
@@ -213,7 +215,8 @@ impl Reporter {
         let split_key = split_key.filter(|key| keys.as_ref().is_some_and(|keys| keys.splits_at(key)));
         let bytes = sample.map_or(0, |sample| sample.bytes);
         let is_stuck = bytes > policy.range_bytes_max && has_answered && split_key.is_none();
-        if !std::mem::replace(is_unsplittable, is_stuck) && is_stuck {
+        *stuck_samples = if is_stuck { stuck_samples.saturating_add(1) } else { 0 };
+        if *stuck_samples == STUCK_SAMPLES {
             tracing::warn!(
                 group,
                 bytes,

@@ -38,7 +38,7 @@ async fn ask(words: &[&str]) -> Result<(), Error> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let words = Vec::from_iter(std::env::args().skip(1));
+    let words = Vec::from_iter(std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()));
     let Err(error) = ask(&Vec::from_iter(words.iter().map(String::as_str))).await else {
         return ExitCode::SUCCESS;
     };

@@ -17,6 +17,8 @@ const WRITES_MAX: usize = 256;
 /// The most entries of one load that are in flight, and their size.
 const LOADS_MAX: usize = 8;
 const LOAD_BYTES: usize = 512 << 10;
+/// Such an entry waits behind the others, so it gets this many timeouts.
+const LOAD_TIMEOUTS: u32 = 6;
 /// The most splits in one request to the catalog.
 const SPLITS_MAX: usize = 16;
 
@@ -43,6 +45,7 @@ impl Client {
         let mut rows = rows.into_iter();
         let mut take = || rows.next().map(|(key, value)| (key.into(), value.into()));
         let size = |(key, value): &(Vec<u8>, Vec<u8>)| wire::ROW_HEADER_BYTES + key.len() + value.len();
+        let patient = self.with_timeout(self.timeout.saturating_mul(LOAD_TIMEOUTS));
         let mut loads = stream::FuturesUnordered::new();
         let (mut count, mut next) = (0, take());
         while next.is_some() {
@@ -53,7 +56,7 @@ impl Client {
                 next = take();
             }
             count += batch.len() as u64;
-            loads.push(self.load_batch(batch));
+            loads.push(patient.load_batch(batch));
             if loads.len() == LOADS_MAX {
                 loads.try_next().await?;
             }
@@ -71,6 +74,11 @@ impl Client {
             {
                 // The cluster takes only smaller entries.
                 Err(error) if error.kind() == ErrorKind::Invalid && part.len() > 1 => part.len() / 2,
+                Err(error) if matches!(error.kind(), ErrorKind::Unknown | ErrorKind::Unavailable) => {
+                    let key = part[0].0.escape_ascii();
+                    let text = format_args!("the load stopped near \"{key}\", and can be repeated: {error}");
+                    return Err(Error::new(ErrorKind::Unknown, text));
+                }
                 answer => match wire::decode_loaded(&answer?.reply)? {
                     Loaded::Cut(rows) if (1..part.len()).contains(&rows) => rows,
                     Loaded::Cut(_) => {

@@ -32,7 +32,7 @@ pub struct Client {
     ranges: Option<RangeClient>,
     any: GroupClient,
     remote: Option<Arc<Remote>>,
-    timeout: Duration,
+    pub(crate) timeout: Duration,
     pub(crate) reads: ReadPolicy,
     version: u32,
 }

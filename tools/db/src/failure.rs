@@ -19,6 +19,10 @@ pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
         _ => ErrorKind::Unavailable,
     };
     match failure.error {
+        Reason::Denied => Error::new(
+            kind,
+            "the account lacks a right: reads need `read`, writes and feeds need `write`, and loads and splits need `admin`",
+        ),
         Reason::Unavailable | Reason::Indeterminate if !dials.is_empty() => {
             Error::new(kind, format_args!("{failure} ({dials})"))
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use logdrive::runtime::RemoteOptions;
 use logdrive_rows::{Error, ErrorKind};
 use logdrive_server::base::secrets::read_password;
-use logdrive_tls::TrustedNodes;
+use logdrive_tls::{TrustedNodes, check_authorities};
 
 /// TLS and an account, for [`Client::connect_as`](crate::Client::connect_as). The default has neither.
 #[derive(Clone, Default)]
@@ -26,7 +26,10 @@ impl Login {
         let mut login = Login::default();
         if let Some(path) = variable("LOGDRIVE_CA") {
             let unreadable = |error| invalid(format!("LOGDRIVE_CA: cannot read {}: {error}", path.display()));
-            login = login.tls(std::fs::read(&path).map_err(unreadable)?);
+            let ca = std::fs::read(&path).map_err(unreadable)?;
+            check_authorities(&ca)
+                .map_err(|error| invalid(format!("LOGDRIVE_CA: {}: {error}", path.display())))?;
+            login = login.tls(ca);
         }
         match (variable("LOGDRIVE_USER"), variable("LOGDRIVE_PASSWORD_FILE")) {
             (Some(user), Some(path)) => {
