@@ -131,7 +131,8 @@ impl Connection {
 /// Encodes fields of bytes, whose numbers are below 16, as a protocol buffer.
 fn message(fields: &[(u8, &[u8])]) -> Vec<u8> {
     let mut output = Vec::with_capacity(fields.iter().map(|(_, bytes)| bytes.len() + 8).sum());
-    for (number, bytes) in fields {
+    // etcd would take an empty end for no end, and visit all later keys.
+    for (number, bytes) in fields.iter().filter(|(_, bytes)| !bytes.is_empty()) {
         output.push(number << 3 | 2);
         put_varint(&mut output, bytes.len());
         output.extend_from_slice(bytes);
@@ -176,7 +177,7 @@ mod tests {
 
     #[test]
     fn fields_are_found_behind_integers_and_cut_ones_are_errors() {
-        let encoded = [&[0x10, 0x96, 0x01][..], &message(&[(1, b"key"), (5, &[7; 300])])].concat();
+        let encoded = [&[0x10, 0x96, 0x01][..], &message(&[(1, b"key"), (2, b""), (5, &[7; 300])])].concat();
         assert_eq!(encoded[3..11], *b"\x0a\x03key\x2a\xac\x02");
         assert_eq!(field(&encoded, 2).unwrap(), [0x96, 0x01]);
         assert_eq!(field(&encoded, 5).unwrap(), [7; 300]);

@@ -15,9 +15,8 @@ use super::{NODE_COMMAND, YcsbArgs};
 use crate::process::{Process, free_ports, wait_for};
 use crate::{child, etcd, signals};
 
-/// The tuning that `versus` tries, and room for the revisions of a long run. None of it weakens durability.
-pub(super) const ETCD_SETTINGS: &str =
-    "--backend-batch-interval 1s --backend-batch-limit 100000 --quota-backend-bytes 8589934592";
+/// Room for the revisions of a long run.
+pub(super) const ETCD_SETTINGS: &str = "--quota-backend-bytes 8589934592";
 /// For each generator.
 const ETCD_CONNECTIONS: usize = 4;
 /// The limits of one of etcd's transactions.
