@@ -3,6 +3,7 @@
 
 mod common;
 mod sim_backups;
+mod sim_by_key;
 mod sim_catalog;
 mod sim_disk;
 mod sim_extremes;

@@ -39,6 +39,8 @@ pub(crate) enum Call {
 #[derive(Default)]
 pub(crate) struct Journal {
     pub(crate) calls: Vec<Call>,
+    /// The calls of `refound`, each with the position of the next call. It only stages a change, so a crash needs no point after it.
+    refounded: Vec<(usize, GroupId)>,
     /// Each group's committed counter, and the machine's digest unless the group is being loaded.
     pub(crate) groups: BTreeMap<GroupId, (CommandCounter, Option<u64>)>,
     /// Makes `apply` fail.
@@ -68,13 +70,23 @@ struct Handle<G> {
 }
 
 impl<D: DiskMachine> Journaled<D> {
-    /// Repeats the journal's calls to an empty machine.
-    fn recover(machine: D, journal: &Arc<Mutex<Journal>>) -> DiskResult<Journaled<D>> {
+    /// Repeats the journal's calls to an empty machine. A `restarted` one on the same store then takes its place.
+    fn recover(
+        (machine, restarted): (D, Option<D>),
+        journal: &Arc<Mutex<Journal>>,
+    ) -> DiskResult<Journaled<D>> {
         let (store, mut handles) = (Journaled { machine, journal: Arc::default() }, BTreeMap::new());
         let mut known = lock(journal);
-        known.calls.iter().try_for_each(|call| store.repeat(call, &mut handles))?;
+        let kept = known.calls.len();
+        known.refounded.retain(|(next, _)| *next < kept);
+        for (position, call) in known.calls.iter().enumerate() {
+            for (_, group) in known.refounded.iter().filter(|(next, _)| *next == position) {
+                handles.get_mut(group).map(|handle| store.refound(handle)).transpose()?;
+            }
+            store.repeat(call, &mut handles)?;
+        }
         known.groups = std::mem::take(&mut lock(&store.journal).groups);
-        Ok(Journaled { machine: store.machine, journal: Arc::clone(journal) })
+        Ok(Journaled { machine: restarted.unwrap_or(store.machine), journal: Arc::clone(journal) })
     }
 
     fn repeat(&self, call: &Call, handles: &mut BTreeMap<GroupId, Handle<D::Group>>) -> DiskResult<()> {
@@ -191,9 +203,13 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
             self.machine.apply(&mut group.inner, commands, replies)
         });
         result.transpose()?;
-        for (place, reply) in places.into_iter().zip((0..inner_replies.len()).map(|n| inner_replies.get(n))) {
+        for (n, place) in (0..inner_replies.len()).zip(places) {
+            let reply = inner_replies.get(n);
             journal.steps.extend(place.map(|place| (group.id, place, Step::Reply(reply.to_vec()))));
             replies.push(&place.map_or_else(Vec::new, |place| [&(place + 1).to_le_bytes(), reply].concat()));
+            if !inner_replies.has_effect(n) {
+                replies.mark_without_effect();
+            }
         }
         Ok(())
     }
@@ -204,7 +220,11 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
             .commit(&mut groups.iter_mut().map(|group| &mut group.inner).collect::<Vec<_>>(), records)?;
         let mut journal = lock(&self.journal);
         for group in groups {
-            let digest = (!group.is_loading).then(|| self.machine.digest(&group.inner)).transpose()?;
+            let digest = match (!group.is_loading).then(|| self.machine.digest(&group.inner)).transpose() {
+                // A merge in place has taken its rows, so it stays as it was.
+                Err(_) if self.machine.forks_in_place() && journal.groups.contains_key(&group.id) => continue,
+                digest => digest?,
+            };
             journal.groups.insert(group.id, (group.counter, digest));
             // A child is empty until it is forked.
             if let Some(digest) = digest.filter(|_| group.counter.count > 0) {
@@ -212,6 +232,16 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
             }
         }
         Ok(())
+    }
+
+    fn is_commit_due(&self, group: &Self::Group) -> bool {
+        self.machine.is_commit_due(&group.inner)
+    }
+
+    fn refound(&self, group: &mut Self::Group) -> DiskResult<()> {
+        let journal = &mut *lock(&self.journal);
+        journal.refounded.push((journal.calls.len(), group.id));
+        self.machine.refound(&mut group.inner)
     }
 
     /// The journal decides what survives, so the machine need not wait for a real disk.
@@ -333,6 +363,10 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         self.machine.supports_splits()
     }
 
+    fn forks_in_place(&self) -> bool {
+        self.machine.forks_in_place()
+    }
+
     fn accepts_split(&self, group: &Self::Group, argument: &[u8]) -> bool {
         self.machine.accepts_split(&group.inner, argument)
     }
@@ -388,8 +422,15 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
 pub(crate) type StoreFactory = Rc<dyn Fn(&Arc<Mutex<Journal>>) -> Result<DiskStore, String>>;
 
 pub(crate) fn store_factory<D: DiskMachine>(machine: impl Fn() -> D + 'static) -> StoreFactory {
+    restarting_store_factory(move || (machine(), None))
+}
+
+/// `machines` may return a second machine on the store of the first. The node gets that one, which has nothing in memory.
+pub(crate) fn restarting_store_factory<D: DiskMachine>(
+    machines: impl Fn() -> (D, Option<D>) + 'static,
+) -> StoreFactory {
     Rc::new(move |journal| {
-        Journaled::recover(machine(), journal).map(DiskStore::new).map_err(|error| error.to_string())
+        Journaled::recover(machines(), journal).map(DiskStore::new).map_err(|error| error.to_string())
     })
 }
 

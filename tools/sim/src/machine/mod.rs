@@ -8,6 +8,7 @@ pub(crate) mod journal;
 pub(crate) mod range;
 pub(crate) mod range_store;
 pub(crate) mod replayed;
+pub(crate) mod rows;
 pub(crate) mod simulated;
 pub(crate) mod stored;
 pub(crate) mod tasks;

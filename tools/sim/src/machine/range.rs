@@ -45,6 +45,28 @@ pub(crate) fn encode(key: u32, action: KeyAction, out: &mut Vec<u8>) {
     out.extend_from_slice(&operand.to_le_bytes());
 }
 
+/// Runs a command on its key's value, and returns the new one.
+pub(super) fn execute(before: Option<i64>, command: &[u8], reply: &mut Vec<u8>) -> Option<i64> {
+    let [_, kind, operand @ ..] = *command.first_chunk::<10>().expect("`encode` wrote it");
+    let operand = i64::from_le_bytes(operand);
+    let sum = before.unwrap_or(0) + operand;
+    let (after, answer) = match kind {
+        SET => (Some(operand), Reply::Ok),
+        INCREMENT => (Some(sum), Reply::Integer(sum)),
+        _ => (None, Reply::Integer(before.is_some().into())),
+    };
+    answer.encode(reply);
+    after
+}
+
+/// Answers the query for a key that has this value.
+pub(super) fn reply_with(value: Option<i64>, reply: &mut Vec<u8>) {
+    match value {
+        Some(value) => Reply::Value(value.to_string().as_bytes()).encode(reply),
+        None => Reply::Nil.encode(reply),
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Key {
     #[default]
@@ -56,6 +78,10 @@ enum Key {
 }
 
 impl Key {
+    fn value(self) -> Option<i64> {
+        if let Key::Value(value) = self { Some(value) } else { None }
+    }
+
     fn is_owned(self) -> bool {
         matches!(self, Key::Unset | Key::Value(_))
     }
@@ -90,24 +116,14 @@ impl GroupState for KeyRange {
     const MERGES: bool = true;
 
     fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>) {
-        let [key, kind, operand @ ..] = *entry.payload.first_chunk::<10>().expect("`encode` wrote it");
-        let (key, operand) = (&mut self.0[usize::from(key)], i64::from_le_bytes(operand));
-        let before = if let Key::Value(value) = *key { Some(value) } else { None };
-        let sum = before.unwrap_or(0) + operand;
-        let (after, answer) = match kind {
-            SET => (Key::Value(operand), Reply::Ok),
-            INCREMENT => (Key::Value(sum), Reply::Integer(sum)),
-            _ => (Key::Unset, Reply::Integer(before.is_some().into())),
-        };
-        *key = after;
-        answer.encode(reply);
+        let key = &mut self.0[usize::from(entry.payload[0])];
+        *key = execute(key.value(), entry.payload, reply).map_or(Key::Unset, Key::Value);
     }
 
     fn query(&self, request: &[u8], reply: &mut Vec<u8>) {
         let owned = || self.0.iter().rev().fold(0_u16, |bits, key| bits << 1 | u16::from(key.is_owned()));
         match self.0.get(usize::from(request[0])) {
-            Some(Key::Value(value)) => Reply::Value(value.to_string().as_bytes()).encode(reply),
-            Some(_) => Reply::Nil.encode(reply),
+            Some(key) => reply_with(key.value(), reply),
             None => reply.extend_from_slice(&owned().to_le_bytes()),
         }
     }

@@ -111,10 +111,16 @@ pub(super) fn apply_inner<T>(
         passed.push(*command);
     }
     let result = (!passed.is_empty()).then(|| apply(&passed, &mut inner));
-    let mut replies = (0..inner.len()).map(|n| inner.get(n));
-    let reply_to =
-        |command: &ApplyEntry<'_>| if command.payload == PROBE { Some(&[][..]) } else { replies.next() };
-    commands.iter().map_while(reply_to).for_each(|reply| all.push(reply));
+    let mut replies = (0..inner.len()).map(|n| (inner.get(n), inner.has_effect(n)));
+    let reply_to = |command: &ApplyEntry<'_>| {
+        if command.payload == PROBE { Some((&[][..], true)) } else { replies.next() }
+    };
+    for (reply, has_effect) in commands.iter().map_while(reply_to) {
+        all.push(reply);
+        if !has_effect {
+            all.mark_without_effect();
+        }
+    }
     (result, all)
 }
 

@@ -134,6 +134,8 @@ impl Observer for GroupLifecycle {
         let is_owner = key.is_some_and(|(key, _)| record.owned_at(applied.place).contains(&key));
         // The replay checks the keys of a user's machine, and the catalog has none.
         let is_owner = is_owner || world.clients.user().is_some() || applied.group == CATALOG;
+        // The programs of a run with rows encode their own commands, which `by_key` follows.
+        let is_owner = is_owner || (world.setup.shape.has_rows && key.is_none());
         let is_late = record.removed_at.is_some_and(|removal| applied.index > removal)
             || record.joined.is_some_and(|join| applied.place >= join.taken.0);
         let describe = || format!("{key:?} at {}; {record:?}", applied.index);

@@ -6,6 +6,7 @@
 mod availability;
 mod backup_cuts;
 mod bounds;
+mod by_key;
 mod calls;
 pub(crate) mod catalog;
 mod commands;
@@ -95,6 +96,10 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
     }
     if plan.has_catalog() {
         all.push(Box::new(catalog::KeyedCalls));
+    }
+    if plan.has_rows() {
+        all.extend(for_programs());
+        all.push(Box::<by_key::ByKey>::default());
     }
     if plan.has_recovery() {
         all.push(Box::<recovery::Recovery>::default());

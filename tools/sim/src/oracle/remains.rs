@@ -47,7 +47,7 @@ fn must_forget(
     let is_gone = match record.stage {
         Stage::Requested => record.parent.is_some(),
         // A program's hold may keep its log for minutes.
-        Stage::Merged => !setup.shape.has_programs,
+        Stage::Merged => !setup.shape.has_programs && !setup.shape.has_rows,
         Stage::Removed => true,
         _ => leader().is_some_and(|(core, slot)| !core.membership(slot).0.contains(cluster.nodes[node].id)),
     };

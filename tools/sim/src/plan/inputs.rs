@@ -95,6 +95,27 @@ impl MachineKind {
     }
 }
 
+/// A deliberate bug in the programs of `--rows`. Each acts like a broken guarantee, so a check must fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[non_exhaustive]
+pub enum RowsBug {
+    /// Fenced writes are sent without their term.
+    NoFences,
+    /// Leases never end.
+    EndlessLeases,
+    /// Writes are sent without their request id.
+    NoIds,
+    /// A feed's token passes a write that was not delivered.
+    EarlyTokens,
+}
+
+impl RowsBug {
+    fn option(self) -> String {
+        let value = clap::ValueEnum::to_possible_value(&self).expect("no variant is skipped");
+        format!("--rows-bug {}", value.get_name())
+    }
+}
+
 /// A dimension of a run's size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -167,6 +188,7 @@ const LONG_TASKS: &str = "--long-tasks";
 const BURSTS: &str = "--bursts";
 const COMPARISONS: &str = "--comparisons";
 const CATALOG: &str = "--catalog";
+const ROWS: &str = "--rows";
 const LEVELS: &str = "--levels ";
 
 /// The highest feature level of each release.
@@ -337,6 +359,23 @@ impl Plan {
 
     pub(crate) fn has_catalog(&self) -> bool {
         self.has(CATALOG)
+    }
+
+    /// The same run, if it has a catalog and is on disk, with the machine over rows and the programs that use it by key.
+    pub(crate) fn with_rows(self) -> Plan {
+        self.with(ROWS)
+    }
+
+    pub(crate) fn has_rows(&self) -> bool {
+        self.has(ROWS)
+    }
+
+    pub(crate) fn with_rows_bug(self, bug: RowsBug) -> Plan {
+        self.with(&bug.option())
+    }
+
+    pub(crate) fn rows_bug(&self) -> Option<RowsBug> {
+        <RowsBug as clap::ValueEnum>::value_variants().iter().copied().find(|bug| self.has(&bug.option()))
     }
 
     /// The same run with this state machine.

@@ -9,7 +9,7 @@ use logdrive::snapshot::SnapshotFileSettings;
 use logdrive_shard::Random;
 
 use super::fault_classes;
-use super::inputs::{Plan, Profile};
+use super::inputs::{Plan, Profile, RowsBug};
 use super::snapshot_settings;
 use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
 use crate::random::{RandomPurpose, chance, stream};
@@ -101,6 +101,9 @@ pub struct Shape {
     pub(crate) has_slots: bool,
     /// The catalog places the groups.
     pub(crate) has_catalog: bool,
+    /// The machine is the one over rows.
+    pub(crate) has_rows: bool,
+    pub(crate) rows_bug: Option<RowsBug>,
     /// Links open, go quiet and close as groups need them.
     pub(crate) has_links_on_demand: bool,
     /// The log is set up for long batches.
@@ -185,6 +188,8 @@ impl Shape {
             is_dynamic: plan.has_dynamic_groups(),
             has_slots: plan.has_slots(),
             has_catalog: plan.has_catalog(),
+            has_rows: plan.has_rows(),
+            rows_bug: plan.rows_bug(),
             has_links_on_demand: plan.has_links_on_demand(),
             has_bursts,
             sheds_bursts: has_bursts && chance(&mut more, 2),

@@ -14,8 +14,8 @@ use crate::plan::fault_file::{BadFaultList, FaultList};
 use crate::plan::fault_schedule::faults;
 use crate::plan::fault_set::FaultSet;
 use crate::plan::inputs::{
-    CLIENTS_MAX, CORES_MAX, GROUPS_MAX, MachineKind, NODES_MAX, Plan, Profile, Seeds, Size, TICKS_DEFAULT,
-    draw_levels,
+    CLIENTS_MAX, CORES_MAX, GROUPS_MAX, MachineKind, NODES_MAX, Plan, Profile, RowsBug, Seeds, Size,
+    TICKS_DEFAULT, draw_levels,
 };
 use crate::plan::shape::Shape;
 use crate::random::{RandomPurpose, level_stream, stream};
@@ -132,6 +132,12 @@ pub struct Options {
     /// Let the catalog place the groups, on request and by a policy, and route requests by key. Implies `--merges`.
     #[arg(long, conflicts_with = "groups")]
     pub catalog: bool,
+    /// Use the machine over rows, and check fences, leases, feeds and request ids by key. Implies `--catalog` and `--on-disk`.
+    #[arg(long, conflicts_with_all = ["groups", "machine", "programs", "recover", "levels", "all_features", "all_profiles"])]
+    pub rows: bool,
+    /// Break one of those guarantees on purpose.
+    #[arg(long, value_enum, requires = "rows", hide = true)]
+    pub rows_bug: Option<RowsBug>,
     /// Begin at the first of these feature levels, and upgrade to the others during the faults, for example `5,6,7`.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=i64::from(LEVEL_MAX)))]
     pub levels: Vec<u16>,
@@ -151,9 +157,10 @@ impl Options {
 
     /// The plan with exactly the features that are named.
     fn given_plan(&self, seed: u64) -> Plan {
-        let merges = self.merges || self.catalog;
+        let catalog = self.catalog || self.rows;
+        let merges = self.merges || catalog;
         let new = match self.dynamic_groups || merges {
-            _ if self.on_disk => Plan::on_disk,
+            _ if self.on_disk || self.rows => Plan::on_disk,
             true => Plan::with_dynamic_groups,
             false => Plan::new,
         };
@@ -168,10 +175,12 @@ impl Options {
             (self.long_tasks, Plan::with_long_tasks),
             (self.bursts, Plan::with_bursts),
             (self.comparisons, Plan::with_comparisons),
-            (self.catalog, Plan::with_catalog),
+            (catalog, Plan::with_catalog),
+            (self.rows, Plan::with_rows),
         ] {
             plan = if is_on { add(plan) } else { plan };
         }
+        plan = self.rows_bug.into_iter().fold(plan, Plan::with_rows_bug);
         if self.levels.is_empty() { plan } else { plan.with_levels(&self.levels) }
     }
 

@@ -238,6 +238,7 @@ fn check_times(world: &mut World, limit: Nanos) -> CheckResult {
             .map_err(|broken| broken.on_node(world.cluster.node_id(at)))?;
     }
     let has_time = world.setup.shape.has_slots
+        || world.setup.shape.has_rows
         || (world.setup.plan.machine == MachineKind::Kv && !world.setup.shape.is_dynamic);
     for group in world.cluster.groups().filter(|&group| {
         has_time && written.contains(&group) && !is_orphaned(world.timeline.now(), &world.cluster, group)

@@ -122,6 +122,7 @@ pub fn outcome(mut world: World, verdict: CheckResult) -> Outcome {
         count_disk_faults(&mut world.cluster, &mut world.injected, at);
     }
     world.buggify.count(&mut world.reached);
+    world.reached.append(&mut world.services.shared.borrow_mut().reached);
     let broken = verdict.err();
     let (mut story, mut states) = (Vec::new(), Vec::new());
     if let Some(broken) = &broken {

@@ -17,8 +17,8 @@ use crate::clock::{MILLISECOND, Nanos};
 use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::state::Cluster;
 use crate::cluster::timeline::{Timeline, WorldEvent};
-use crate::machine::range;
 use crate::machine::range::KeyAction;
+use crate::machine::{range, rows};
 use crate::plan::inputs::{MachineKind, Plan};
 use crate::plan::setup::Setup;
 use crate::random::{RandomPurpose, chance, stream, within};
@@ -225,6 +225,10 @@ impl Clients {
             }
             return out;
         };
+        if setup.shape.has_rows {
+            rows::encode(op, key, action, &mut out);
+            return out;
+        }
         if setup.shape.is_dynamic && !setup.shape.has_slots {
             range::encode(key, action, &mut out);
             out.resize(out.len() + self.padding(setup), token as u8);

@@ -66,7 +66,8 @@ fn catalog_op(
     if !world.setup.shape.has_catalog || kind == ClientOpKind::OpenSession {
         return None;
     }
-    if is_local || group == CATALOG || payload.len() > size_of::<Piped>() {
+    let is_for_rows = world.setup.shape.has_rows && Keyed::decode(payload).is_none();
+    if is_local || group == CATALOG || is_for_rows || payload.len() > size_of::<Piped>() {
         return Some(world.requests().begin_verbatim(kind, group, ANONYMOUS_CLIENT, payload));
     }
     let keyed = Keyed::decode(payload)?;

@@ -22,8 +22,8 @@ pub(super) fn call_locally(world: &mut World, group: GroupId) -> CheckResult {
     let any = world.programs.random.below(world.nodes() as u64) as usize;
     match world.programs.random.below(40) {
         0 => world.group_operations().prefer_leader(group),
-        1..3 => take_lease(world, any, group),
-        3..10 => take_lease(world, world.leader_of(group).unwrap_or(any), group),
+        1..3 => _ = take_lease(world, any, group),
+        3..10 => _ = take_lease(world, world.leader_of(group).unwrap_or(any), group),
         _ => read_feed(world, any, group),
     }
     show_batches(world)
@@ -34,22 +34,21 @@ fn runs(world: &World, at: CoreAt) -> bool {
     world.cluster.stalled_until(at) <= world.now() && !world.has_lost_data(world.node_of(at))
 }
 
-fn take_lease(world: &mut World, node: usize, group: GroupId) {
-    let Some((at, slot)) = world.cluster.live_home(node, group).filter(|home| runs(world, home.0)) else {
-        return;
-    };
+pub(super) fn take_lease(world: &mut World, node: usize, group: GroupId) -> Option<HeldLease> {
+    let (at, slot) = world.cluster.live_home(node, group).filter(|home| runs(world, home.0))?;
     let shown = Moment(world.node_time(node));
     let state = &mut world.cluster.cores[at.0];
-    let Some(live) = &mut state.live else { return };
+    let live = state.live.as_mut()?;
     state.read_clock = shown;
     let taken = live.core.take_lease(shown, slot);
     world.cluster.wake(world.timeline.now(), at);
-    let Ok(lease) = taken else { return };
+    let lease = taken.ok()?;
     world.reached.tally("leases taken");
     let nodes = &world.cluster.nodes;
     let leases = &mut world.programs.local.leases;
     leases.retain(|held| held.runs(world.timeline.now(), &nodes[held.node]));
     leases.push(HeldLease { group, node, term: lease.term, index: lease.index, end: lease.end });
+    leases.last().copied()
 }
 
 /// Asks for a batch from any position, mostly a recent one.

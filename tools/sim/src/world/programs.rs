@@ -88,7 +88,10 @@ pub(crate) fn poll_programs(world: &mut World) -> CheckResult {
         };
         let Poll::Ready(result) = task.poll() else { continue };
         let assertion = if is_final { "the final check passes" } else { "client logic succeeds" };
-        result.map_err(|error| Violation::new(assertion, error.to_string()))?;
+        // A built-in program may name its own assertion.
+        result.map_err(|error| {
+            error.downcast().unwrap_or_else(|error| Violation::new(assertion, error.to_string()))
+        })?;
         world.reached.tally(if is_final { "final checks passed" } else { "programs finished" });
         world.programs.restart_later(&mut world.timeline, runner);
     }

@@ -4,6 +4,7 @@ use logdrive::api::{Error, GroupOperation};
 use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, Moment};
 
+use super::local_calls::take_lease;
 use super::state::World;
 use crate::check::CheckResult;
 use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
@@ -47,8 +48,11 @@ pub(super) fn serve_errands(world: &mut World, node: usize, boot: u64) -> CheckR
     let errands = std::mem::take(&mut host.desk.borrow_mut().errands);
     for errand in errands {
         let group = match errand {
-            Errand::List(_) => GroupId(1),
-            Errand::Status(group, _) | Errand::Counters(group, _) | Errand::Operate(group, ..) => group,
+            Errand::List(_) | Errand::Clock(_) => GroupId(1),
+            Errand::Status(group, _)
+            | Errand::Counters(group, _)
+            | Errand::Operate(group, ..)
+            | Errand::Lease(group, _) => group,
         };
         let is_known = world.cluster.directory.contains(group);
         if is_known && !runs(world, world.home(node, group).0) {
@@ -65,6 +69,8 @@ pub(super) fn serve_errands(world: &mut World, node: usize, boot: u64) -> CheckR
         match errand {
             Errand::Status(_, reply) => reply.send(replica.map(|(core, slot)| core.group_status(slot))),
             Errand::Counters(_, reply) => reply.send(replica.map(|(core, slot)| core.group_counters(slot))),
+            Errand::Lease(_, reply) => reply.send(take_lease(world, node, group)),
+            Errand::Clock(reply) => reply.send(Moment(world.node_time(node))),
             Errand::List(reply) => {
                 let mut list = Vec::new();
                 world

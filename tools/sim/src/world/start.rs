@@ -236,7 +236,7 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box
     let now = Moment(node.clock.shows(world.timeline.now()));
     let opened = match node.store.clone() {
         Some(store) => {
-            let wrap = match world.setup.shape.has_slots {
+            let wrap = match world.setup.shape.has_slots || world.setup.shape.has_rows {
                 true => |front| Machine::in_front_of_store(front).with_time(),
                 false => Machine::in_front_of_store,
             };

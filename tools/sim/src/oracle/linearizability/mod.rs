@@ -42,8 +42,10 @@ impl Observer for Linearizability {
 
     fn finished(&mut self, world: &World) -> CheckResult {
         let mut keys: BTreeMap<(GroupId, u32), Vec<Positioned>> = BTreeMap::new();
+        // The counter, and the status that the machine over rows adds.
+        let header_bytes = 8 + usize::from(world.setup.shape.has_rows);
         for (number, op) in (0..).zip(&world.client_history().ops) {
-            let (Some((key, _)), Some(key_op)) = (op.key, key_op(op)) else { continue };
+            let (Some((key, _)), Some(key_op)) = (op.key, key_op(op, header_bytes)) else { continue };
             if world.clients.request_of(number).is_some() {
                 continue;
             }
@@ -60,13 +62,13 @@ impl Observer for Linearizability {
 }
 
 /// Converts a history entry; `None` if it constrains nothing or certainly had no effect.
-fn key_op(op: &ClientOp) -> Option<KeyOp> {
+fn key_op(op: &ClientOp, header_bytes: usize) -> Option<KeyOp> {
     let (_, action) = op.key?;
     let unanswered = KeyOp { action, begun: op.begun.1, ended: u64::MAX, answer: None };
     match (op.kind, op.answer) {
         (ClientOpKind::ReadLocal | ClientOpKind::OpenSession, _) => None,
         (_, Some(Ok(_))) => {
-            let answer = op.reply.get(8..).map_or(Answer::Invalid, Answer::decode);
+            let answer = op.reply.get(header_bytes..).map_or(Answer::Invalid, Answer::decode);
             Some(KeyOp { ended: op.ended?.1, answer: Some(answer), ..unanswered })
         }
         (ClientOpKind::Propose, Some(Err(error))) if error != Error::Indeterminate => None,

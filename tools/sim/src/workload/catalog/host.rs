@@ -16,6 +16,7 @@ use crate::clock::Nanos;
 use crate::cluster::state::Cluster;
 use crate::random::chance;
 use crate::workload::programs::client::{SimClient, promise};
+use crate::workload::programs::local::HeldLease;
 
 /// How late a coarse timer is, at most.
 const COARSE_DELAY_MICROS: u64 = 100_000;
@@ -29,6 +30,9 @@ pub(crate) enum Errand {
     Status(GroupId, ReplySender<Result<GroupStatus, Error>>),
     Counters(GroupId, ReplySender<Result<GroupCounters, Error>>),
     Operate(GroupId, GroupOperation, ReplySender<Result<(), Error>>),
+    /// Only programs ask these two.
+    Lease(GroupId, ReplySender<Option<HeldLease>>),
+    Clock(ReplySender<Moment>),
 }
 
 /// What the world has told the service, and what the service has left for the world.
@@ -98,7 +102,10 @@ impl SimHost {
         std::mem::take(&mut self.desk.borrow_mut().spawned)
     }
 
-    fn errand<T: 'static>(&self, errand: impl FnOnce(ReplySender<T>) -> Errand) -> HostFuture<'static, T> {
+    pub(super) fn errand<T: 'static>(
+        &self,
+        errand: impl FnOnce(ReplySender<T>) -> Errand,
+    ) -> HostFuture<'static, T> {
         let (sender, future) = promise();
         self.desk.borrow_mut().errands.push(errand(sender));
         Box::pin(future)

@@ -1,5 +1,6 @@
 //! The catalog's real service on each node, and the programs that use it. `world::services` polls the services.
 
+mod by_key;
 mod clients;
 pub(crate) mod host;
 mod operator;
@@ -39,16 +40,20 @@ impl Services {
             return UserPrograms::default();
         }
         let [operators, users, auditor] = [(); 3].map(|()| Rc::clone(&self.shared));
-        let has_small_groups = shape.has_small_groups;
-        UserPrograms {
+        let Shape { has_small_groups, has_rows, .. } = *shape;
+        let mut programs = UserPrograms {
             clients: vec![
                 logic(move |client| {
-                    operator::operate(handles_of(&operators, &client), client, has_small_groups)
+                    operator::operate(handles_of(&operators, &client), client, has_small_groups, has_rows)
                 }),
-                logic(move |client| clients::use_keys(Rc::clone(&users), client)),
+                logic(move |client| clients::use_keys(Rc::clone(&users), client, has_rows)),
             ],
-            finally: vec![logic(move |client| clients::read_all(Rc::clone(&auditor), client))],
+            finally: vec![logic(move |client| clients::read_all(Rc::clone(&auditor), client, has_rows))],
+        };
+        if has_rows {
+            by_key::add_programs(&mut programs, &self.shared, shape);
         }
+        programs
     }
 
     pub(crate) fn start(&mut self, plan: &Plan, node: usize, host: SimHost) {
@@ -71,7 +76,7 @@ impl Services {
     }
 }
 
-/// Two runs in three have a policy. Its limits are so low, and its times so short, that the clients' load splits and merges ranges.
+/// Two runs in three have a policy, and all with rows. Its limits are so low, and its times so short, that the clients' load splits and merges ranges.
 pub(crate) fn options(plan: &Plan, node: NodeId) -> Options {
     let settings = NodeSettings::new(0, node, "", ([0; 4], 0).into(), Vec::new(), plan.groups.into());
     let mut options =
@@ -83,7 +88,7 @@ pub(crate) fn options(plan: &Plan, node: NodeId) -> Options {
     policy.range_load_max = pick(&[30, 100, u64::MAX]);
     policy.interval = Duration::from_millis(pick(&[100, 300]));
     policy.merge_after = Duration::from_millis(pick(&[0, 500, 3_000]));
-    options.policy = (pick(&[0, 1, 1]) == 1).then_some(policy);
+    options.policy = (pick(&[0, 1, 1]) == 1 || plan.has_rows()).then_some(policy);
     options.replace_after =
         Some(Duration::from_millis(pick(&[0, 100, 1_000]))).filter(|time| !time.is_zero());
     options.zone = (pick(&[0, 0, 1]) == 1).then(|| (node.0 % 3).to_string());

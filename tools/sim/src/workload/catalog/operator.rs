@@ -20,6 +20,7 @@ pub(super) async fn operate(
     handles: Option<Handles>,
     client: SimClient,
     has_small_groups: bool,
+    has_rows: bool,
 ) -> ClientResult {
     let (Some(Handles { host, service, .. }), mut random) = (handles, client.random()) else { return Ok(()) };
     for _ in 0..4 {
@@ -32,6 +33,13 @@ pub(super) async fn operate(
         let catalog = Catalog::decode(&answer.reply)?;
         let can_merge = host.level() >= levels::KEY_RANGES;
         let Some(command) = draw(&catalog, &mut random, has_small_groups, can_merge) else { continue };
+        // The checks of rows know one group for each key, and a new group would have all keys again.
+        let is_creation = |change: &Change| matches!(change, Change::Create { .. });
+        if has_rows
+            && matches!(&command, Command::Request(request) if request.changes.iter().any(is_creation))
+        {
+            continue;
+        }
         // A repetition must be recognised, and start nothing.
         let mut started = None;
         for _ in 0..=random.below(2) {

@@ -3,11 +3,14 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 
 use logdrive::api::CallOutcome;
 use logdrive_catalog::{CatalogService, RangeClient};
 
 use super::host::SimHost;
+use crate::counts::Counts;
+use crate::machine::rows::Executed;
 use crate::workload::programs::client::SimClient;
 use crate::workload::programs::state::Keyed;
 
@@ -28,6 +31,10 @@ pub(crate) struct Shared {
     /// What the clients were told of their writes.
     pub(crate) outcomes: BTreeMap<Keyed, CallOutcome>,
     pub(super) calls: u32,
+    /// Empty unless the machine is the one over rows.
+    pub(crate) executed: Arc<Mutex<Executed>>,
+    /// The paths that only programs see.
+    pub(crate) reached: Counts,
 }
 
 pub(super) type SharedRef = Rc<RefCell<Shared>>;

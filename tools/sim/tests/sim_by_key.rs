@@ -1,0 +1,52 @@
+//! Fences, leases, feeds and request ids by key, on the machine over rows and under the catalog's policy.
+
+use logdrive_sim::plan::Plan;
+use logdrive_sim::run::run;
+
+use crate::common::{cover, plan_of};
+
+fn plan(seed: u64, options: &str) -> Plan {
+    let profile = ["default", "network", "disk", "membership", "swarm"][seed as usize % 5];
+    plan_of(&format!("logdrive sim --seed {seed} --profile {profile} --ticks 3000 --rows{options}"))
+}
+
+#[test]
+fn guarantees_hold_by_key_while_ranges_change() {
+    let wanted = [
+        "catalog: splits by policy",
+        "catalog: merges by policy",
+        "catalog: moves by policy",
+        "store: unsynced calls lost",
+        "by key: fenced writes",
+        "by key: fences refused in another range",
+        "by key: fences refused after the key returned",
+        "by key: reads under a lease",
+        "by key: ids repeated after a lost answer",
+        "by key: ids repeated in another range",
+        "by key: ids refused",
+        "by key: changes delivered",
+        "by key: feeds read to their end",
+    ];
+    cover(0..100, |seed| plan(seed, ""), &wanted);
+}
+
+#[test]
+fn each_check_by_key_catches_its_bug() {
+    for (bug, assertion) in [
+        ("no-fences", "no fenced write follows a newer one"),
+        ("endless-leases", "no read under a valid lease is stale"),
+        ("no-ids", "a repeated write runs once"),
+        ("early-tokens", "a span feed delivers each write once and in order"),
+    ] {
+        let broken = (0..10).find_map(|seed| run(&plan(seed, &format!(" --rows-bug {bug}"))).broken);
+        assert_eq!(broken.as_ref().map(|broken| broken.assertion), Some(assertion), "{bug}: {broken:?}");
+    }
+}
+
+#[test]
+fn run_with_rows_repeats() {
+    let plan = plan_of("logdrive sim --seed 1 --ticks 1000 --rows");
+    let [one, other] = [plan_of(&plan.command()), plan].map(|plan| run(&plan));
+    assert!(one.broken.is_none() && one.reached.contains_key("by key: changes delivered"), "{one:?}");
+    assert_eq!(one.hash, other.hash);
+}
