@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow};
 use serde::Serialize;
 use tokio::task::{LocalSet, spawn_local};
 
-use super::YcsbArgs;
+use super::options::YcsbArgs;
 use super::records::Records;
 use super::target::{Connection, PATIENCE, Target, runtime};
 use crate::latency::{Latencies, LatencySummary};

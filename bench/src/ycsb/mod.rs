@@ -19,6 +19,7 @@ use serde::Serialize;
 use self::clients::Figures;
 pub(crate) use self::options::YcsbArgs;
 use self::records::Records;
+pub(crate) use self::target::NODE_COMMAND;
 use self::target::Target;
 use crate::benchmark::{Benchmark, Report};
 use crate::format::{count, micros, plural};
@@ -27,8 +28,6 @@ use crate::process::Process;
 use crate::report::table_rows;
 use crate::{clock, programs, signals, space, terminal};
 
-/// `logdrive-bench shelf` is the tutorial's program, with its commands `init` and `serve`.
-pub(crate) const NODE_COMMAND: &str = "shelf";
 /// Three replicas, each with the records in its log and twice in its store.
 const COPIES: u64 = 9;
 

@@ -10,11 +10,13 @@ use rustix::process::Signal;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
+use super::options::YcsbArgs;
 use super::records::{Records, Row};
-use super::{NODE_COMMAND, YcsbArgs};
 use crate::process::{Process, free_ports, wait_for};
 use crate::{child, etcd, signals};
 
+/// `logdrive-bench shelf` is the tutorial's program, with its commands `init` and `serve`.
+pub(crate) const NODE_COMMAND: &str = "shelf";
 /// Room for the revisions of a long run.
 pub(super) const ETCD_SETTINGS: &str = "--quota-backend-bytes 8589934592";
 /// For each generator.

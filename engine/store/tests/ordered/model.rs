@@ -158,12 +158,12 @@ impl<S: Store> World<S> {
 
     fn check(&mut self, group: u64) {
         let Some(&position) = self.positions.get(&group) else { return };
-        match self.follower.snapshot(group) {
-            Ok(state) => assert!(state == self.logs[&group].states[position], "group {group} at {position}"),
-            Err(error) => {
-                assert!(error.to_string().contains("merged") && !self.leader.ranges.contains_key(&group))
-            }
+        let holdings = self.follower.ask(group, |machine, range| machine.holdings(range));
+        if holdings == (logdrive::api::Holdings::Absorbed { has_snapshot: false }) {
+            return assert!(!self.leader.ranges.contains_key(&group), "group {group} has lost its rows");
         }
+        let state = self.follower.snapshot(group).unwrap();
+        assert!(state == self.logs[&group].states[position], "group {group} at {position}");
     }
 }
 

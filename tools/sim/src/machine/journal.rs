@@ -220,11 +220,13 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
             .commit(&mut groups.iter_mut().map(|group| &mut group.inner).collect::<Vec<_>>(), records)?;
         let mut journal = lock(&self.journal);
         for group in groups {
-            let digest = match (!group.is_loading).then(|| self.machine.digest(&group.inner)).transpose() {
-                // A merge in place has taken its rows, so it stays as it was.
-                Err(_) if self.machine.forks_in_place() && journal.groups.contains_key(&group.id) => continue,
-                digest => digest?,
+            // After a restart, a range that was merged in place no longer knows its rows.
+            let is_hollow = || {
+                self.machine.holdings(&group.inner)
+                    == (logdrive::api::Holdings::Absorbed { has_snapshot: false })
             };
+            let has_digest = !(group.is_loading || self.machine.forks_in_place() && is_hollow());
+            let digest = has_digest.then(|| self.machine.digest(&group.inner)).transpose()?;
             journal.groups.insert(group.id, (group.counter, digest));
             // A child is empty until it is forked.
             if let Some(digest) = digest.filter(|_| group.counter.count > 0) {

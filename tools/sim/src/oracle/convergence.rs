@@ -84,8 +84,12 @@ fn why_group_unsettled(now: Nanos, cluster: &Cluster, group: GroupId) -> Option<
         if state.0 != state.1 {
             return Some(format!("node {id} applied {} of {}", state.0, state.1));
         }
+        // A replica that has passed its rows to its neighbour may have no digest.
+        let is_merged = cluster.directory[group].stage == Stage::Merged;
         match first {
             None => first = Some((id, state)),
+            Some((_, (applied, _, digest, count)))
+                if is_merged && digest.and(state.2).is_none() && (applied, count) == (state.0, state.3) => {}
             Some((other, expected)) if expected != state => {
                 return Some(format!("node {other} has {expected:?}, node {id} has {state:?}"));
             }

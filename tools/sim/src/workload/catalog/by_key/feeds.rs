@@ -1,14 +1,14 @@
 //! Consumers of span feeds. Each saves its token now and then, is dropped, and resumes on any node.
 
 use std::cell::RefCell;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use logdrive_catalog::{Feed, FeedChange, FeedError, FeedOptions, FeedToken, Keys};
 use logdrive_rows::wire::{self, Change, Command};
 
-use super::Program;
+use super::program::{Consumer, Program, Progress};
 use crate::check::{CheckResult, Violation, ensure};
 use crate::machine::range::{KEYS, ordered_name};
 use crate::machine::rows::Write;
@@ -20,18 +20,6 @@ const EXACT: &str = "a span feed delivers each write once and in order";
 
 /// A feed that is silent for this long has caught up, or is cut off.
 const SILENCE: Duration = Duration::from_millis(200);
-
-/// What a consumer has saved. One program at a time holds it.
-pub(super) type Consumer = Option<(Vec<u8>, Progress)>;
-
-/// What a consumer has seen.
-#[derive(Clone, Debug)]
-pub(super) struct Progress {
-    name: String,
-    span: Range<u32>,
-    /// For each key, how many of its writes may precede the next change. A new feed may begin with earlier ones.
-    passed: [RangeInclusive<usize>; KEYS],
-}
 
 pub(super) async fn consume(mut program: Program) -> CheckResult {
     let is_free = |(_, consumer): &(usize, &Rc<_>)| Rc::strong_count(consumer) == 1;

@@ -4,24 +4,14 @@ use std::time::Duration;
 
 use logdrive::api::ReadPolicy;
 use logdrive_rows::{ErrorKind, RequestId, wire};
-use logdrive_shard::GroupId;
 
-use super::Program;
+use super::program::{Program, SavedRequest};
 use crate::check::{CheckResult, ensure};
 use crate::machine::range::ordered_name;
-use crate::machine::rows::{Write, decode_version};
+use crate::machine::rows::decode_version;
 use crate::plan::inputs::RowsBug;
 use crate::random::chance;
 use crate::workload::programs::builtin::{LONG, patience, pause};
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SavedRequest {
-    key: u32,
-    id: RequestId,
-    write: Write,
-    /// The range that answered it first.
-    answered_by: Option<GroupId>,
-}
 
 pub(super) async fn write_with_ids(mut program: Program) -> CheckResult {
     for _ in 0..12 {

@@ -7,7 +7,7 @@ use logdrive::api::{Caller, Error, ReadPolicy, Request};
 use logdrive_catalog::Host;
 use logdrive_shard::{GroupId, Moment};
 
-use super::Program;
+use super::program::Program;
 use crate::check::{CheckResult, ensure};
 use crate::machine::range::ordered_name;
 use crate::machine::rows::{Fence, decode_version, version_query};

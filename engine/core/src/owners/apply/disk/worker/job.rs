@@ -379,6 +379,9 @@ impl GroupJob {
                 let digest = machine.digest(&replica.handle)? ^ replica.sessions.live.digest(0);
                 replies.drain(..).for_each(|reply| reply(Ok((self.applied, digest))));
             }
+            // It abstains, because other replicas may still know the data that it has passed on.
+            Task::Compare { .. }
+                if machine.holdings(&replica.handle) == (Holdings::Absorbed { has_snapshot: false }) => {}
             Task::Compare { is_requested, begun, .. } => {
                 let handle = &replica.handle;
                 let mut digester =
