@@ -81,19 +81,19 @@ pub(super) fn remove(path: &Path) -> Result<(), ArchiveError> {
 
 /// A lock on the directory, held until it is dropped or the process ends.
 pub(super) struct Lock {
-    _files: Vec<File>,
+    files: Vec<File>,
 }
 
 impl Lock {
     /// Keeps other backups and pruning out.
     pub(super) fn for_writing(dir: &Path) -> Result<Lock, ArchiveError> {
-        Ok(Lock { _files: vec![exclusive(dir, "write.lock", "a backup or a prune")?] })
+        Ok(Lock { files: vec![exclusive(dir, "write.lock", "a backup or a prune")?] })
     }
 
     /// Keeps everything else out.
     pub(super) fn for_pruning(dir: &Path) -> Result<Lock, ArchiveError> {
         let mut lock = Lock::for_writing(dir)?;
-        lock._files.push(exclusive(dir, "read.lock", "a restore or a verification")?);
+        lock.files.push(exclusive(dir, "read.lock", "a restore or a verification")?);
         Ok(lock)
     }
 
@@ -101,14 +101,21 @@ impl Lock {
     pub(super) fn for_reading(dir: &Path) -> Result<Lock, ArchiveError> {
         let path = dir.join("read.lock");
         let file = match File::open(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Lock { _files: Vec::new() }),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Lock { files: Vec::new() }),
             opened => opened.map_err(failed("open", &path))?,
         };
         match flock(&file, FlockOperation::NonBlockingLockShared) {
             Err(Errno::WOULDBLOCK) => Err(ArchiveError::Locked { dir: dir.to_owned(), by: "a prune" }),
             // Without locks nothing can prune here either.
-            _ => Ok(Lock { _files: vec![file] }),
+            _ => Ok(Lock { files: vec![file] }),
         }
+    }
+}
+
+impl Drop for Lock {
+    /// Closing is not enough: a child that another thread is starting shares the files until its `exec`.
+    fn drop(&mut self) {
+        self.files.iter().for_each(|file| _ = flock(file, FlockOperation::Unlock));
     }
 }
 
