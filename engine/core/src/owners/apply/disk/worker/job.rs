@@ -65,6 +65,7 @@ pub(crate) struct DigestPull {
 /// One job digests about this much of a stream.
 const DIGEST_PULL_BYTES: usize = 1 << 20;
 /// Once a job's replies have this size, its other reads are refused. Thousands of small requests could otherwise ask for gigabytes.
+/// Hash slots are exempt: their frontend reserves the memory for each reply.
 const REPLY_BYTES_MAX: usize = 32 << 20;
 
 /// A group's state, on loan from the core.
@@ -363,7 +364,9 @@ impl GroupJob {
         });
         let mut reply_bytes = 0;
         for read in &mut self.reads {
-            if reply_bytes >= REPLY_BYTES_MAX {
+            if reply_bytes >= REPLY_BYTES_MAX
+                && !matches!(machine.holdings(&replica.handle), Holdings::Slots { .. })
+            {
                 read.result = Err(busy(Busy::GroupReads));
                 continue;
             }
