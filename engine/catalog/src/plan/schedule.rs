@@ -72,6 +72,9 @@ impl Schedule {
         while self.failed_merges.len() > AVOIDED_MAX {
             self.failed_merges.pop_first();
         }
+        // Without a policy only moves are planned, and an operator's failed split must not delay a repair.
+        let only_moves = self.situation.only_replaces;
+        let new = new.filter(|operation| !only_moves || matches!(operation.change, Change::Move { .. }));
         self.avoided_until.extend(new.flat_map(Operation::groups).map(|group| (group, until)));
         while self.avoided_until.len() > AVOIDED_MAX {
             self.avoided_until.pop_first();
