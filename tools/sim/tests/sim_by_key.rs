@@ -3,7 +3,7 @@
 use logdrive_sim::plan::Plan;
 use logdrive_sim::run::run;
 
-use crate::common::{cover, plan_of};
+use crate::common::{cover_from, plan_of};
 
 fn plan(seed: u64, options: &str) -> Plan {
     let profile = ["default", "network", "disk", "membership", "swarm"][seed as usize % 5];
@@ -27,7 +27,12 @@ fn guarantees_hold_by_key_while_ranges_change() {
         "by key: changes delivered",
         "by key: feeds read to their end",
     ];
-    cover(0..100, |seed| plan(seed, ""), &wanted);
+    // Keys return and ids are refused more often without faults. In seed 9, a parent syncs a split before its child is confirmed.
+    let plan = |seed| match seed {
+        5 | 13 => plan_of(&format!("logdrive sim --seed {seed} --ticks 3000 --rows --only-faults none")),
+        _ => plan(seed, ""),
+    };
+    cover_from(&[5, 13, 9], 0..100, plan, &wanted);
 }
 
 #[test]
