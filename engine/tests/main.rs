@@ -69,6 +69,7 @@ mod engine_calls;
 mod engine_changes;
 mod engine_client;
 mod engine_cluster;
+mod engine_core_moves;
 mod engine_cores;
 mod engine_crashes;
 mod engine_embed;

@@ -48,3 +48,5 @@ pub const COMPARISONS: u16 = 7;
 pub const HISTORIES: u16 = 7;
 /// A merge lets the absorbing group's index jump.
 pub const JUMPS: u16 = 7;
+/// Replicas move between the cores of their node.
+pub const CORE_MOVES: u16 = 7;

@@ -21,6 +21,10 @@ pub struct Policy {
     pub interval: Duration,
     /// How long a range must have been small and cold before it is merged. Default: 5 minutes.
     pub merge_after: Duration,
+    /// Whether each node also [moves its replicas](logdrive::runtime::Engine::move_to_core) so that its cores are as even. The program
+    /// must not assume that a group stays on one core. It needs feature level 7. Default: false.
+    #[serde(default)]
+    pub evens_cores: bool,
 }
 
 impl Default for Policy {
@@ -31,6 +35,7 @@ impl Default for Policy {
             tolerance_percent: 10,
             interval: Duration::from_secs(10),
             merge_after: Duration::from_secs(300),
+            evens_cores: false,
         }
     }
 }

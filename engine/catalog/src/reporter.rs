@@ -49,6 +49,11 @@ impl Gauge {
         Gauge { last: sample, load: (0.0, 0.0), quiet_since: None, usage }
     }
 
+    /// Leaves out the time since the last sample.
+    pub(crate) fn resume(&mut self, sample: Sample) {
+        self.last = sample;
+    }
+
     /// Whether the next sample should come with a key to split at.
     pub(crate) fn wants_key(&self, policy: &Policy, sample: Sample) -> bool {
         policy.wants_split(sample.bytes, self.load_after(sample).0.round() as u64)

@@ -1,11 +1,13 @@
 //! Key ranges on real engines: routing, scans and the policy, in memory and on disk.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
 use logdrive::api::GroupOperation;
 use logdrive::{GroupId, NodeId};
 use logdrive_catalog::*;
+use logdrive_testkit::threads::Cluster;
 use logdrive_testkit_base::wait::eventually;
 
 use crate::nodes::{Nodes, deadline, next_part};
@@ -138,6 +140,33 @@ fn policy_splits_spreads_and_merges_ranges_under_writes() {
     let operations = block_on(client.catalog_by(deadline())).unwrap().operations;
     let reason = operations.iter().rev().find_map(|operation| operation.reason.clone()).unwrap();
     assert!(reason.starts_with("together they have only"), "{reason}");
+}
+
+#[test]
+fn policy_spreads_the_children_of_splits_over_the_cores_only_if_asked() {
+    for (is_on_disk, evens_cores) in [(false, false), (false, true), (true, true)] {
+        let mut policy = Policy::default();
+        (policy.range_bytes_max, policy.range_load_max) = (1_000, u64::MAX);
+        (policy.interval, policy.evens_cores) = (Duration::from_millis(50), evens_cores);
+        let mut nodes = Nodes::run(Cluster::new(3, 3, 1), is_on_disk, Some(policy));
+        nodes.await_ranges("the first range", |ranges| ranges.len() == 1);
+        let (client, keys) =
+            (nodes.client(1), Vec::from_iter((0..60).map(|n| format!("{:02}", n * 37 % 60))));
+        keys.iter().for_each(|key| _ = nodes.write(&client, '+', key));
+        let mut written = keys.iter().cycle();
+        eventually("ranges on the expected cores", || {
+            nodes.write(&client, '+', written.next()?);
+            let ranges = nodes.list().filter(|ranges| ranges.len() >= 6)?;
+            let cores_used = |id| {
+                BTreeSet::from_iter(
+                    ranges.iter().filter_map(|it| nodes.cluster.engine(id).core_of(GroupId(it.group))),
+                )
+                .len()
+            };
+            ([1, 2, 3].map(cores_used) == [if evens_cores { 3 } else { 1 }; 3]).then_some(())
+        });
+        nodes.assert_scan(&nodes.client(2));
+    }
 }
 
 #[test]

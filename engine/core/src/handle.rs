@@ -127,8 +127,10 @@ fn handle_proposals(inner: &mut Inner, now: Moment, waiting: &mut ProposalBatch)
     *waiting = batch;
 }
 
-/// The slot that a request is for. An unknown id stays out of range, so the request is refused.
+/// The slot that a request is for. An unknown id stays out of range, so the request is refused. So does that of a paused replica.
 #[inline(always)]
 fn target(groups: &Groups, slot: Slot) -> Slot {
-    resolve(groups, slot).unwrap_or(slot)
+    resolve(groups, slot)
+        .filter(|real| groups.paused != Some(real.0) || crate::mutant::CORE_MOVE_UNCHECKED.on())
+        .unwrap_or(slot)
 }

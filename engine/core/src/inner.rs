@@ -14,6 +14,7 @@ use crate::activities::log::handler::LogHandler;
 use crate::activities::peers::handler::PeerHandler;
 use crate::activities::proposals::handler::ProposalHandler;
 use crate::activities::reads::handler::ReadHandler;
+use crate::activities::rehome::handler::RehomeHandler;
 use crate::activities::snapshots::handler::SnapshotHandler;
 use crate::activities::store::handler::StoreHandler;
 use crate::base::erased_machine::ErasedMachine;
@@ -60,6 +61,7 @@ impl Inner {
         leadership_handler: LeadershipHandler { parts, rafts, machine, backend, sessions, snapshots, scratch }
         log_handler: LogHandler { parts, rafts, machine, backend, sessions, guard, snapshots, feeds, backups }
         file_handler: FileHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
+        rehome_handler: RehomeHandler { parts, rafts, machine, backend, sessions, guard, snapshots, feeds, scratch }
         peer_handler: PeerHandler { parts, rafts, machine, backend, sessions, guard, snapshots, feeds, scratch }
     }
 }

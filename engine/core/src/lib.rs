@@ -25,6 +25,7 @@
 //! | `consensus` | | what follows from a Raft step, for all activities |
 //! | assembly | `rafts`, `parts`, `sink`, `scratch` | the groups; the owners that a step can reach; where its output goes; buffers |
 //! | `owners` | `apply`, `snapshots`, `recovery`, `feeds` | memory or disk; snapshots in progress; replaying the log; change feeds |
+//! | | `rehoming` | a replica that moves to or from this core |
 //! | | `backup` | the cut of a backup, and its reads of the log |
 //! | | `comparisons` | a leader's comparisons of replicas |
 //! | | `leadership`, `lifecycle`, `dynamic` | leader placement; invitations and retirements; work on whole groups |
@@ -71,6 +72,7 @@ pub use self::base::erased_machine::ErasedMachine;
 pub use self::base::errors::{Fatal, OpenError};
 #[doc(hidden)]
 pub use self::base::options::{CoreOptions, Disks, GroupSetup};
+pub use self::base::passage::CoreMoveError;
 #[doc(hidden)]
 pub use self::base::registry::GroupRegistry;
 #[doc(hidden)]

@@ -148,6 +148,7 @@ fn open(
         loaded,
         peaks,
         cancelled,
+        departures,
         has_unknown_losses,
     } = recover(now, &options, &mut settings, disks, (machine, records), &mut guard, progress)?;
     let config = settings.shard.clone();
@@ -159,7 +160,7 @@ fn open(
     let triggers =
         Triggers::new(&options.settings.snapshots, &settings.snapshots, log.wal().entry_bytes_max());
     let snapshots = Snapshots::new(store, replayed.len(), options.seed, &settings, triggers);
-    let dynamic = Dynamic::new(groups.table().configured(), has_unknown_losses);
+    let dynamic = Dynamic::new(options.node, groups.table().configured(), has_unknown_losses);
     let mut inner = Inner {
         parts: Parts::new(now, &options, settings, groups, log, promises, dynamic),
         rafts: Rafts::new(replayed.len(), config, options.seed),
@@ -182,7 +183,8 @@ fn open(
             inner.lifecycle_handler().start_group(slot, group, &earlier)?;
         }
     }
-    register_alone(&mut inner.parts);
+    inner.parts.rehoming.departures = departures;
+    register_alone(&mut inner.parts, &inner.rafts, &inner.machine);
     inner.snapshot_handler().note_sizes(&loaded, &peaks);
     seeds.into_iter().for_each(|(parent, seed)| add_seed(&mut inner.parts, parent, seed));
     cancelled

@@ -27,6 +27,7 @@ use crate::owners::log::repair::Repairs;
 use crate::owners::machine::clocks::Clocks;
 use crate::owners::machine::stops::Stops;
 use crate::owners::peers::{Peers, unpack_route};
+use crate::owners::rehoming::Rehoming;
 use crate::owners::requests::Requests;
 use crate::wire::Address;
 use crate::wire::replicas::word;
@@ -68,6 +69,7 @@ pub(crate) struct Parts {
     pub(crate) promises: Promises,
     pub(crate) retirements: Retirements,
     pub(crate) dynamic: Dynamic,
+    pub(crate) rehoming: Rehoming,
     pub(crate) clocks: Clocks,
     pub(crate) comparisons: Comparisons,
 
@@ -142,6 +144,7 @@ impl Parts {
             promises,
             retirements: Retirements::default(),
             dynamic,
+            rehoming: Rehoming::default(),
             clocks: Clocks::default(),
             comparisons: Comparisons::new(Random::new(options.seed ^ options.boot).next_u64()),
             config: settings.shard.clone(),

@@ -32,6 +32,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Runs a turn: handles durable writes and due deadlines, flushes the touched groups, submits the log, applies entries, and
     /// produces answers and one frame per link. Read `now` after the turn's events were collected.
     pub fn turn(&mut self, now: Moment) -> Result<(), Fatal> {
+        if !self.inner.parts.rehoming.questions.is_empty() {
+            self.answer_waiting_questions(now);
+        }
         turn(&mut self.inner, now)
     }
 
@@ -191,7 +194,9 @@ fn expire_deadlines(inner: &mut Inner) {
             .filter_map(|at| slots.get(at))
             .for_each(|&next| prefetch_slot(&inner.rafts, &inner.parts.groups, next));
         let deadline = inner.rafts[slot as usize].next_deadline();
-        if deadline <= inner.parts.now {
+        if inner.parts.groups.paused == Some(slot) {
+            // It is armed again if the replica stays.
+        } else if deadline <= inner.parts.now {
             inner.rafts.step(&mut inner.parts, slot, |group, env| group.on_deadline(env));
             end_step(&mut inner.parts, &mut inner.rafts, slot);
         } else {
@@ -211,6 +216,7 @@ fn expire_deadlines(inner: &mut Inner) {
     if inner.parts.dynamic.next_poll() <= inner.parts.now {
         inner.dynamic_handler().poll_dynamic();
         inner.feed_handler().poll_carries();
+        inner.rehome_handler().poll_rehoming();
     }
     inner.lifecycle_handler().retire_when_due();
     invite_when_due(&mut inner.parts, &inner.rafts);

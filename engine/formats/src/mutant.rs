@@ -238,3 +238,25 @@ pub const SNAPSHOT_COST_IGNORED: Mutant = Mutant("snapshot_cost_ignored");
 pub const COLD_GROUPS_REWRITTEN: Mutant = Mutant("cold_groups_rewritten");
 /// When the log wants space, a leader discards the recent entries that a member still lacks.
 pub const LAGGARDS_CUT_OFF: Mutant = Mutant("laggards_cut_off");
+/// A replica starts on its new core before the old one's mark is durable.
+pub const CORE_MOVE_STARTS_EARLY: Mutant = Mutant("core_move_starts_early");
+/// The old core gives a replica up before its copy is durable.
+pub const CORE_MOVE_UNSYNCED: Mutant = Mutant("core_move_unsynced");
+/// A replica takes requests while it is copied, and moves without them.
+pub const CORE_MOVE_UNCHECKED: Mutant = Mutant("core_move_unchecked");
+/// A start takes the copy of a move that was never decided.
+pub const UNCONFIRMED_COPY_RUNS: Mutant = Mutant("unconfirmed_copy_runs");
+/// A start ignores the marks of moves, so that a replica's old records count again.
+pub const OLD_CORE_RETURNS: Mutant = Mutant("old_core_returns");
+/// A core binds a group anew although its replica has moved to another.
+pub const OLD_CORE_BINDS: Mutant = Mutant("old_core_binds");
+/// A replica votes at once on its new core, in spite of the old one's lease promise.
+pub const CORE_MOVE_BREAKS_PROMISE: Mutant = Mutant("core_move_breaks_promise");
+/// The store's records for a replica's new core are not synced.
+pub const CORE_MOVE_RECORDS_UNSYNCED: Mutant = Mutant("core_move_records_unsynced");
+/// A sole voter moves while a program holds its lease.
+pub const CORE_MOVE_BREAKS_PLEDGE: Mutant = Mutant("core_move_breaks_pledge");
+/// A replica moves between cores during a split or a merge.
+pub const CORE_MOVE_DURING_SPLIT: Mutant = Mutant("core_move_during_split");
+/// Replicas move between cores while a backup or a recovery questions those.
+pub const CORE_MOVE_DURING_BACKUP: Mutant = Mutant("core_move_during_backup");

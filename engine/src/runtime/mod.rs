@@ -37,6 +37,7 @@ mod routing;
 mod shared;
 mod task;
 
+pub use crate::core::CoreMoveError;
 pub use crate::ids::PeerAddress;
 pub use crate::panics::abort_on_panics;
 pub use base::admin_error::{AddNodeError, BlockingNode, RemoveNodeError, UpgradeError};

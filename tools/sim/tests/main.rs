@@ -5,6 +5,7 @@ mod common;
 mod sim_backups;
 mod sim_by_key;
 mod sim_catalog;
+mod sim_core_moves;
 mod sim_disk;
 mod sim_extremes;
 mod sim_fatal_entries;

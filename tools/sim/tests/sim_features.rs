@@ -5,7 +5,7 @@ use logdrive_sim::run::run;
 
 use crate::common::{options, plan_of};
 
-const FEATURES: [&str; 13] = [
+const FEATURES: [&str; 14] = [
     "--dynamic-groups",
     "--on-disk",
     "--merges",
@@ -19,6 +19,7 @@ const FEATURES: [&str; 13] = [
     "--bursts",
     "--comparisons",
     "--catalog",
+    "--core-moves",
 ];
 
 /// The replay commands of the seeds that CI runs.

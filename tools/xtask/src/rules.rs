@@ -49,11 +49,11 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "engine/core/src/activities",
         "lend < feeds < snapshots < store < sending < proposals < backup < compare < reads < merges < log < install < lifecycle
-        < leadership < splits < receiving < dynamic < apply < files < peers < mod",
+        < leadership < splits < receiving < dynamic < apply < files < peers < rehome < mod",
     ),
     (
         "engine/core/src/owners",
-        "backup comparisons feeds groups peers < leadership lifecycle log machine < apply dynamic requests snapshots < recovery < mod",
+        "backup comparisons feeds groups peers < leadership lifecycle log machine < apply dynamic requests snapshots < recovery < rehoming < mod",
     ),
     ("engine/src", "mesh node < runtime < lib"),
     (

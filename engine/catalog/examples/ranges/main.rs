@@ -2,8 +2,10 @@
 //!
 //!     cargo run --release -p logdrive-catalog --example ranges -- wander
 //!     cargo run --release -p logdrive-catalog --example ranges -- many --ranges 100000
+//!     cargo run --release -p logdrive-catalog --example ranges -- cores
 #![allow(clippy::disallowed_methods, reason = "it measures real time")]
 
+mod cores;
 mod node;
 mod rows;
 
@@ -27,6 +29,9 @@ enum Args {
     Wander {
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(3..=9))]
         nodes: u32,
+        /// The cores of each node.
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
+        cores: u16,
         /// The keys at the peak, each with 1 KiB. They fill a few hundred ranges.
         #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1_000..))]
         keys: u64,
@@ -52,6 +57,13 @@ enum Args {
         #[arg(long)]
         merge: bool,
     },
+    /// Compares one node's throughput on several cores with that on one.
+    Cores {
+        #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(2..=64))]
+        cores: u16,
+        #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..))]
+        seconds: u16,
+    },
     #[command(hide = true)]
     Node,
 }
@@ -64,7 +76,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn start(count: u32, policy: Policy, moves: u16) -> Result<Cluster> {
+    fn start(count: u32, cores: u16, policy: Policy, moves: u16) -> Result<Cluster> {
         let dir = tempfile::Builder::new().prefix("ranges-").tempdir_in(".")?;
         let path = dir.path().to_owned();
         let mut cluster =
@@ -82,6 +94,7 @@ impl Cluster {
             dir: path.join(format!("node-{node}")),
             policy: policy.clone(),
             moves,
+            cores,
         })?;
         cluster.ask(1, |_| Order::Prepare { moves })?;
         Ok(cluster)
@@ -143,18 +156,27 @@ impl Cluster {
     fn check_even(&mut self, latest: u64) -> Result<()> {
         let measured = self.order(Order::Measure { seconds: (self.interval * 15).as_secs() })?;
         let mut is_even = true;
-        for figure in ["bytes", "load"] {
-            let all =
-                Vec::from_iter(measured.iter().filter_map(|node| node[figure].as_f64().map(f64::round)));
+        let by_node = |figure| measured.iter().map(|node| &node[figure]).collect::<Vec<_>>();
+        let by_core = by_node("by_core").into_iter().flat_map(Value::as_array).flatten().collect();
+        for (figure, all) in [
+            ("bytes by node", by_node("bytes")),
+            ("load by node", by_node("load")),
+            ("load by core", by_core),
+        ] {
+            let all = Vec::from_iter(all.iter().filter_map(|it| it.as_f64().map(f64::round)));
             let ratio =
                 all.iter().copied().fold(0.0, f64::max) / all.iter().copied().fold(f64::MAX, f64::min);
-            println!("{figure} by node: {all:?}, the largest is {ratio:.2} times the smallest");
+            println!("{figure}: {all:?}, the largest is {ratio:.2} times the smallest");
             is_even &= ratio <= 1.2;
         }
         let (ranges, last) = self.after(0, "steady")?;
-        println!("\n{ranges}\n{} operations under a steady load", last - latest);
-        check(last == latest, "something has moved under a steady load")?;
-        check(is_even, "the nodes differ by more than 20 %")?;
+        let moved: u64 = by_node("moved").into_iter().filter_map(Value::as_u64).sum();
+        println!(
+            "\n{ranges}\n{} operations and {moved} moves between cores under a steady load",
+            last - latest
+        );
+        check(last == latest && moved == 0, "something has moved under a steady load")?;
+        check(is_even, "the nodes or the cores differ by more than 20 %")?;
         check(measured.iter().all(|node| node["failed_reads"] == 0), "reads have failed")
     }
 
@@ -194,12 +216,13 @@ fn policy(interval_ms: u64, range_bytes_max: u64, range_load_max: u64) -> Policy
     let (mut policy, interval) = (Policy::default(), Duration::from_millis(interval_ms));
     (policy.interval, policy.merge_after) = (interval, interval * 3);
     (policy.range_bytes_max, policy.range_load_max) = (range_bytes_max, range_load_max);
+    policy.evens_cores = true;
     policy
 }
 
-fn wander(nodes: u32, keys: u64, rate: u64, interval_ms: u64) -> Result<()> {
-    let mut cluster =
-        Cluster::start(nodes, policy(interval_ms, keys * 1024 / 200, rate / u64::from(nodes) / 6), 8)?;
+fn wander(nodes: u32, cores: u16, keys: u64, rate: u64, interval_ms: u64) -> Result<()> {
+    let load_max = rate / u64::from(nodes) / u64::from(cores) / 6;
+    let mut cluster = Cluster::start(nodes, cores, policy(interval_ms, keys * 1024 / 200, load_max), 8)?;
     let tenth = |number, value_bytes| Order::Write { keys: number..keys, step: 10, value_bytes };
     let load =
         |at: u64, per_s| Order::Load { hot: keys * at / 10..keys * at / 10 + keys / 20, all: 0..keys, per_s };
@@ -225,7 +248,7 @@ fn wander(nodes: u32, keys: u64, rate: u64, interval_ms: u64) -> Result<()> {
 }
 
 fn many(nodes: u32, ranges: u64, moves: u16, interval_ms: u64, merge: bool) -> Result<()> {
-    let mut cluster = Cluster::start(nodes, policy(interval_ms, 150, u64::MAX), moves)?;
+    let mut cluster = Cluster::start(nodes, 1, policy(interval_ms, 150, u64::MAX), moves)?;
     cluster.order(Order::Write { keys: 0..ranges, step: 1, value_bytes: 100 })?;
     let reach = |cluster: &mut Cluster, count, what| {
         let (mut latest, mut idle) = (0, 0);
@@ -257,9 +280,17 @@ fn many(nodes: u32, ranges: u64, moves: u16, interval_ms: u64, merge: bool) -> R
 
 fn main() -> Result<()> {
     match Args::parse() {
-        Args::Wander { nodes, keys, rate, interval_ms } => wander(nodes, keys, rate, interval_ms),
+        Args::Wander { nodes, cores, keys, rate, interval_ms } => {
+            wander(nodes, cores, keys, rate, interval_ms)
+        }
         Args::Many { nodes, ranges, moves, interval_ms, merge } => {
             many(nodes, ranges, moves, interval_ms, merge)
+        }
+        Args::Cores { cores, seconds } => {
+            let rate = |cores| cores::throughput(cores, seconds.into(), policy(300, u64::MAX, u64::MAX));
+            let (one, several) = (rate(1)?, rate(cores)?);
+            println!("{cores} cores serve {:.2} times the requests of one", several as f64 / one as f64);
+            Ok(())
         }
         Args::Node => {
             tracing_subscriber::fmt()

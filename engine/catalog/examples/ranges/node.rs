@@ -30,6 +30,7 @@ pub(crate) struct Setup {
     pub(crate) dir: PathBuf,
     pub(crate) policy: Policy,
     pub(crate) moves: u16,
+    pub(crate) cores: u16,
 }
 
 #[derive(Clone, Deserialize, Serialize)]
@@ -44,7 +45,7 @@ pub(crate) enum Order {
     Overview,
     /// The size of the largest message of the catalog's service.
     LargestMessage,
-    /// The bytes on this node, and the requests per second of the ranges that it leads, from the engine's counters.
+    /// The bytes on this node, and the requests per second of the ranges that it leads and of each core, from the engine's counters.
     Measure { seconds: u64 },
     /// Counts the keys and the ranges with a new client.
     Scan,
@@ -56,6 +57,7 @@ struct Node {
     client: RangeClient,
     id: u32,
     nodes: u64,
+    cores: u16,
     load: JoinSet<()>,
     failed_reads: Arc<AtomicU64>,
 }
@@ -69,7 +71,7 @@ pub(crate) async fn run() -> Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     println!("{}", json!(listener.local_addr()?));
     let mut lines = std::io::stdin().lines();
-    let Setup { node: id, peers, dir, policy, moves } =
+    let Setup { node: id, peers, dir, policy, moves, cores } =
         serde_json::from_str(&lines.next().ok_or("no setup")??)?;
     let address = |(peer, node): (&String, u32)| PeerAddress {
         node: NodeId(node),
@@ -78,7 +80,7 @@ pub(crate) async fn run() -> Result<()> {
     };
     let nodes = peers.iter().zip(1..).map(address).collect();
     let mut settings = NodeSettings::new(0x7a26, NodeId(id), dir, listener.local_addr()?, nodes, 1);
-    (settings.listener, settings.bootstrap) = (Some(Arc::new(listener)), true);
+    (settings.listener, settings.bootstrap, settings.cores) = (Some(Arc::new(listener)), true, cores);
     // Each split writes a snapshot of its child, and one of its parent.
     let snapshots = &mut settings.core.snapshots;
     (snapshots.at_once, snapshots.files.writes_max) = (moves.into(), 4 * u32::from(moves));
@@ -94,7 +96,7 @@ pub(crate) async fn run() -> Result<()> {
         Engine::start(settings, |_| WithCatalog::new(PerGroup::<Rows>::default()), vec![without_glommio])?;
     let client = catalog.client(engine.client(GroupId(1)))?;
     let (load, failed_reads) = Default::default();
-    let mut node = Node { engine, catalog, client, id, nodes: peers.len() as u64, load, failed_reads };
+    let mut node = Node { engine, catalog, client, id, nodes: peers.len() as u64, cores, load, failed_reads };
     println!("null");
     for line in lines {
         println!("{}", node.obey(serde_json::from_str(&line?)?).await?);
@@ -176,6 +178,7 @@ impl Node {
 
     async fn measure(&self, seconds: u64) -> Result<Value> {
         let (before, began) = (self.counters().await, Instant::now());
+        let cores = BTreeMap::from_iter(before.keys().map(|group| (*group, self.engine.core_of(*group))));
         tokio::time::sleep(Duration::from_secs(seconds)).await;
         let after = self.counters().await;
         let led = after.iter().filter(|(group, _)| self.engine.leader_of(**group) == NodeId(self.id));
@@ -184,7 +187,19 @@ impl Node {
             led.filter_map(|(group, counters)| requests(counters).checked_sub(requests(before.get(group)?)));
         let load = served.sum::<u64>() as f64 / began.elapsed().as_secs_f64();
         let bytes: u64 = after.values().map(|counters| counters.state_bytes).sum();
-        Ok(json!({ "bytes": bytes, "load": load, "failed_reads": self.failed_reads.load(Ordering::Relaxed) }))
+        let (mut by_core, mut moved) = (vec![0.0; self.cores.into()], 0);
+        for (group, counters) in &after {
+            let (Some(core), Some(earlier)) = (self.engine.core_of(*group), before.get(group)) else {
+                continue;
+            };
+            by_core[usize::from(core.0)] +=
+                requests(counters).saturating_sub(requests(earlier)) as f64 / seconds as f64;
+            moved += u64::from(cores.get(group) != Some(&Some(core)));
+        }
+        let failed_reads = self.failed_reads.load(Ordering::Relaxed);
+        Ok(
+            json!({ "bytes": bytes, "load": load, "by_core": by_core, "moved": moved, "failed_reads": failed_reads }),
+        )
     }
 
     async fn counters(&self) -> BTreeMap<GroupId, GroupCounters> {

@@ -7,10 +7,11 @@
 use super::draft::{Draft, Figure, Host, size};
 use crate::index::Ranking;
 use crate::operation::Operation;
+use crate::policy::Policy;
 use crate::record::{GroupRecord, Stage};
 
 /// A step shifts at most this part of the difference between two nodes, so that noise does not make it worth undoing.
-const SHIFTED_MAX: f64 = 0.75;
+pub(super) const SHIFTED_MAX: f64 = 0.75;
 /// How many of a node's groups are tried for their size, and how many more at random.
 const BEST_MAX: usize = 8;
 const RANDOM_MAX: usize = 32;
@@ -35,10 +36,13 @@ pub(super) fn balance(draft: &mut Draft<'_>) -> [bool; 2] {
 
 /// The difference between two shares that is left alone. `None` without nodes.
 fn tolerated(draft: &Draft<'_>, figure: Figure, is_at_work: bool) -> Option<f64> {
-    let policy = &draft.situation.policy;
     let sum =
         |of: &dyn Fn(&Host) -> f64| draft.sharing(figure).map(|(_, host)| of(host)).reduce(|a, b| a + b);
     let mean = (sum(&|host| host.total(figure))? / sum(&Host::weight)?).max(0.0);
+    Some(tolerated_for(&draft.situation.policy, figure, mean, is_at_work))
+}
+
+pub(super) fn tolerated_for(policy: &Policy, figure: Figure, mean: f64, is_at_work: bool) -> f64 {
     // In a nearly empty or idle cluster, any difference is a large part of the mean. And a load that was counted from few requests
     // is uncertain by about the root of their number.
     let (least, noise) = match figure {
@@ -46,7 +50,7 @@ fn tolerated(draft: &Draft<'_>, figure: Figure, is_at_work: bool) -> Option<f64>
         Figure::Load => (policy.range_load_max / 8, (mean / policy.interval.as_secs_f64().max(0.001)).sqrt()),
     };
     let tolerated = (mean * f64::from(policy.tolerance_percent) / 100.0).max(least as f64);
-    Some(if is_at_work { tolerated / 2.0 } else { tolerated + noise / 2.0 })
+    if is_at_work { tolerated / 2.0 } else { tolerated + noise / 2.0 }
 }
 
 struct Balancer<'a, 'b> {

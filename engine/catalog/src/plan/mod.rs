@@ -1,10 +1,12 @@
-//! The planner. Both of its parts are pure functions of the catalog, and place replicas by the rules in `sites`.
+//! The planner. Its parts are free of I/O, and place replicas by the rules in `sites`.
 //!
 //! - On request, [`plan`] gives all the moves that spread replicas and leaders evenly by their number (`layout`).
 //! - Under a policy, `round` gives the next few splits, merges and moves by size and load (`draft`, `balance`). `schedule` decides when.
 //!   Without one, a round just restores the replicas of lost nodes, and takes key ranges off draining ones.
+//! - Each node evens out its own cores by the same rules (`cores`).
 
 mod balance;
+mod cores;
 mod draft;
 mod layout;
 #[cfg(test)]
@@ -19,6 +21,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+pub(crate) use self::cores::{CorePlanner, Replica};
 pub(crate) use self::draft::Situation;
 pub(crate) use self::draft::size;
 use self::layout::{Host, Layout};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive::api::{Completions, Error, GroupCounters, GroupEvent, GroupOperation, ReadPolicy};
-use logdrive::core::GroupStatus;
+use logdrive::core::{CoreId, CoreMoveError, GroupStatus};
 use logdrive::runtime::{CoreClient, GroupClient, PeerAddress, Port};
 use logdrive_shard::{GroupId, Moment, NodeId};
 
@@ -24,7 +24,11 @@ pub trait Host {
     fn is_stopping(&self) -> bool;
     /// Whether a node is this one, or is heard.
     fn is_up(&self, node: NodeId) -> bool;
-    fn has_replica(&self, group: GroupId) -> bool;
+    fn cores(&self) -> u16;
+    fn core_of(&self, group: GroupId) -> Option<CoreId>;
+    fn has_replica(&self, group: GroupId) -> bool {
+        self.core_of(group).is_some()
+    }
     fn leader_of(&self, group: GroupId) -> NodeId;
     fn is_disk_hung(&self) -> bool;
     fn refuses_leaders(&self) -> bool;
@@ -41,6 +45,7 @@ pub trait Host {
     fn group_status(&self, group: GroupId) -> HostFuture<'_, Result<GroupStatus, Error>>;
     fn group_counters(&self, group: GroupId) -> HostFuture<'_, Result<GroupCounters, Error>>;
     fn operate(&self, group: GroupId, operation: GroupOperation) -> HostFuture<'_, Result<(), Error>>;
+    fn move_to_core(&self, group: GroupId, core: CoreId) -> HostFuture<'_, Result<(), CoreMoveError>>;
     /// Reads this node's replica.
     fn read(&self, group: GroupId, policy: ReadPolicy, request: &[u8]) -> HostReply;
     /// Proposes to this node's replica.
@@ -79,8 +84,12 @@ impl Host for CoreClient {
         node == self.node() || self.hears(node)
     }
 
-    fn has_replica(&self, group: GroupId) -> bool {
-        self.core_of(group).is_some()
+    fn cores(&self) -> u16 {
+        self.cores()
+    }
+
+    fn core_of(&self, group: GroupId) -> Option<CoreId> {
+        self.core_of(group)
     }
 
     fn leader_of(&self, group: GroupId) -> NodeId {
@@ -142,6 +151,10 @@ impl Host for CoreClient {
 
     fn operate(&self, group: GroupId, operation: GroupOperation) -> HostFuture<'_, Result<(), Error>> {
         Box::pin(self.operate(group, operation))
+    }
+
+    fn move_to_core(&self, group: GroupId, core: CoreId) -> HostFuture<'_, Result<(), CoreMoveError>> {
+        Box::pin(self.move_to_core(group, core))
     }
 
     fn read(&self, group: GroupId, policy: ReadPolicy, request: &[u8]) -> HostReply {

@@ -1,6 +1,7 @@
 //! Connects a node's part in the catalog to a running engine, on its first core.
 
 mod calls;
+mod cores;
 mod host;
 mod ranges;
 mod runner;

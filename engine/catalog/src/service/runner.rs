@@ -11,6 +11,7 @@ use logdrive::levels;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
 use super::calls::{Results, inspect, read};
+use super::cores::even_cores;
 use super::host::Host;
 use super::ranges::Ranges;
 use super::shared::Shared;
@@ -70,6 +71,11 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
     let level = if shared.options.has_keys { levels::KEY_RANGES } else { LEVEL_WITH_CATALOG };
     while host.level() < level && !host.is_stopping() {
         host.sleep_coarse(PAUSE).await;
+    }
+    if let Some(policy) = shared.options.policy.clone().filter(|it| it.evens_cores && host.cores() > 1) {
+        let shared = shared.clone();
+        let is_paused = move || lock(&shared.directory).overview.as_ref().is_none_or(|it| it.is_paused);
+        host.spawn(Box::pin(even_cores(host.clone(), policy, is_paused)));
     }
     let mut runner = Runner {
         agent: Agent::new(shared.options.clone()),

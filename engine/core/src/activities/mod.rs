@@ -21,6 +21,7 @@ pub(crate) mod peers;
 pub(crate) mod proposals;
 pub(crate) mod reads;
 pub(crate) mod receiving;
+pub(crate) mod rehome;
 pub(crate) mod sending;
 pub(crate) mod snapshots;
 pub(crate) mod splits;

@@ -80,6 +80,14 @@ impl Board {
         }
     }
 
+    /// Has the watches on a group follow it to another core.
+    pub(crate) fn on_moved(&self, group: GroupId, to: CoreId) {
+        for (_, watch) in self.lock().range_mut((group, GroupId(0))..=(group, GroupId(u64::MAX))) {
+            watch.owner = Some(to);
+            self.ring(to);
+        }
+    }
+
     /// Sets the function that makes a core take a turn. Without one, it hears its bell in its next turn.
     pub(crate) fn set_waker(&self, wake: impl Fn(CoreId) + Send + Sync + 'static) {
         self.waker.get_or_init(|| Box::new(wake));

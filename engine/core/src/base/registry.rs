@@ -1,21 +1,24 @@
 //! Which core of a node has each dynamic group.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError, RwLock};
 
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::board::Board;
+use super::passage::SharedCrossing;
 use super::room::NodeRoom;
+use super::whereabouts::{Finding, Stay, decide};
 use crate::api::{Error, StateRoom};
 use crate::ids::{CoreId, GROUP_ID_MAX};
 use crate::placement::Placement;
+use crate::wire::groups::{GroupOrigin, IdStatus, Stage};
 
 /// The dynamic groups of a node, shared by its cores. It is rebuilt from their logs at each start.
 ///
-/// A group's origin determines its core, so no two cores can create the same replica. The registry routes requests, and keeps two
-/// cores from using one id for different groups.
+/// A group begins on the core of its parent, or on the *home* that its id determines, and stays there until it is moved. The registry
+/// routes requests, and gives each id to one core.
 #[derive(Debug)]
 pub struct GroupRegistry {
     pub(crate) cores: u16,
@@ -23,6 +26,11 @@ pub struct GroupRegistry {
     stripes: Vec<Stripe>,
     pub(crate) room: NodeRoom,
     pub(crate) board: Board,
+    pub(crate) crossing: SharedCrossing,
+    /// A replica of this node has moved between cores, or is about to. Until then, every group is on its root's home.
+    has_moves: AtomicBool,
+    /// What the cores have found at the start, and how many have yet to act on it.
+    findings: Mutex<(Findings, u16)>,
     /// The nodes that have left the cluster for good, as of the latest request to remove a group.
     removed_nodes: RwLock<Vec<NodeId>>,
     /// The node was started from a copy of its directory, and the cluster is not recovered yet.
@@ -31,12 +39,38 @@ pub struct GroupRegistry {
     is_left_out: AtomicBool,
 }
 
-/// Every request looks its group up, so the cores must not all meet at one lock.
+/// By group: each core's finding, and the registration if that counts.
+type Findings = BTreeMap<GroupId, Vec<(Finding, Registration)>>;
+
+/// A change outdates the cores' copies of one stripe only.
 const STRIPES: u64 = 256;
 
 #[derive(Debug, Default)]
+struct Stripe {
+    groups: CacheLine<RwLock<BTreeMap<GroupId, Entry>>>,
+    /// Counts the changes to registrations. Requests only read it, so all cores can keep its line.
+    version: CacheLine<AtomicU64>,
+}
+
+#[derive(Debug, Default)]
 #[repr(align(64))]
-struct Stripe(RwLock<BTreeMap<GroupId, Registration>>);
+struct CacheLine<T>(T);
+
+#[derive(Debug)]
+struct Entry {
+    known: Registration,
+    /// The life that the logs named at the start, if they had any record of the group.
+    life: Option<u16>,
+    /// Once the binding is durable. The stage may be outdated.
+    origin: Option<(GroupOrigin, Stage)>,
+}
+
+impl Entry {
+    fn new(core: CoreId) -> Entry {
+        let known = Registration { core, is_hosted: false, leader: NodeId::NONE, merged_into: None };
+        Entry { known, life: None, origin: None }
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 #[doc(hidden)]
@@ -57,6 +91,9 @@ impl GroupRegistry {
             stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
             room: NodeRoom::default(),
             board: Board::new(cores),
+            crossing: SharedCrossing::default(),
+            has_moves: AtomicBool::new(false),
+            findings: Mutex::new((BTreeMap::new(), cores.max(1))),
             removed_nodes: RwLock::default(),
             awaits_recovery: AtomicBool::new(false),
             is_left_out: AtomicBool::new(false),
@@ -129,12 +166,12 @@ impl GroupRegistry {
         self.get(group).map_or(self.home(group), |known| known.core)
     }
 
-    /// The core of a created group and of all that is split from it. Stored data depends on this rule.
+    /// The home of a created group and of all that is split from it. Stored data depends on this rule.
     pub(crate) fn home(&self, root: GroupId) -> CoreId {
         GroupRegistry::home_among(root, self.cores)
     }
 
-    /// The core of a configured or created group, and of all that is split from it.
+    /// The home of a configured or created group, and of all that is split from it.
     #[doc(hidden)]
     pub fn home_in(placement: &Placement, root: GroupId) -> CoreId {
         placement.core_of(root).unwrap_or_else(|| GroupRegistry::home_among(root, placement.cores()))
@@ -154,37 +191,133 @@ impl GroupRegistry {
         self.configured < group.0 && group.0 <= GROUP_ID_MAX
     }
 
-    fn stripe(&self, group: GroupId) -> &RwLock<BTreeMap<GroupId, Registration>> {
-        &self.stripes[(group.0 % STRIPES) as usize].0
+    fn stripe(&self, group: GroupId) -> &Stripe {
+        &self.stripes[(group.0 % STRIPES) as usize]
+    }
+
+    fn read<R>(&self, group: GroupId, read: impl FnOnce(&Entry) -> R) -> Option<R> {
+        self.stripe(group).groups.0.read().unwrap_or_else(PoisonError::into_inner).get(&group).map(read)
+    }
+
+    fn write<R>(&self, group: GroupId, write: impl FnOnce(&mut BTreeMap<GroupId, Entry>) -> R) -> R {
+        let stripe = self.stripe(group);
+        let mut groups = stripe.groups.0.write().unwrap_or_else(PoisonError::into_inner);
+        stripe.version.0.fetch_add(1, Ordering::Release);
+        write(&mut groups)
     }
 
     #[doc(hidden)]
     pub fn get(&self, group: GroupId) -> Option<Registration> {
-        self.stripe(group).read().unwrap_or_else(PoisonError::into_inner).get(&group).copied()
+        self.read(group, |entry| entry.known)
     }
 
-    /// Gives an id to `core` for good. Returns false if another core has it.
+    /// A result of [`GroupRegistry::get`] holds for as long as this returns what it did before that call.
+    #[doc(hidden)]
+    #[inline]
+    pub fn version(&self, group: GroupId) -> u64 {
+        self.stripe(group).version.0.load(Ordering::Acquire)
+    }
+
+    /// Gives an id to `core`. Returns false if another core has it.
     pub(crate) fn claim(&self, group: GroupId, core: CoreId) -> bool {
-        let mut groups = self.stripe(group).write().unwrap_or_else(PoisonError::into_inner);
-        let new = Registration { core, is_hosted: false, leader: NodeId::NONE, merged_into: None };
-        groups.entry(group).or_insert(new).core == core
+        self.write(group, |groups| groups.entry(group).or_insert(Entry::new(core)).known.core == core)
     }
 
     #[doc(hidden)]
     pub fn update(&self, group: GroupId, change: impl FnOnce(&mut Registration)) {
-        if let Some(known) =
-            self.stripe(group).write().unwrap_or_else(PoisonError::into_inner).get_mut(&group)
-        {
-            change(known);
+        self.write(group, |groups| groups.get_mut(&group).map(|entry| change(&mut entry.known)));
+    }
+
+    /// Takes what a core has found of a group at the start, and decides again where that is.
+    pub(crate) fn register(
+        &self,
+        group: GroupId,
+        finding: Finding,
+        is_hosted: bool,
+        merged_into: Option<GroupId>,
+    ) {
+        let mut all = self.findings.lock().unwrap_or_else(PoisonError::into_inner);
+        let findings = all.0.entry(group).or_default();
+        findings.retain(|(earlier, _)| earlier.stay.core != finding.stay.core);
+        let own = Registration { is_hosted, merged_into, ..Entry::new(finding.stay.core).known };
+        findings.push((finding, own));
+        if finding.mark.is_some() || findings.len() > 1 {
+            self.note_moves();
         }
+        let Some(stay) = decide(&Vec::from_iter(findings.iter().map(|(finding, _)| *finding))) else {
+            return;
+        };
+        let found = findings.iter().find(|(finding, _)| finding.stay == stay).map(|(_, known)| *known);
+        let unfound = Entry::new(CoreId(stay.core.0 % self.cores));
+        self.write(group, |groups| {
+            let known = found.unwrap_or(unfound.known);
+            let entry = groups.entry(group).or_insert(unfound);
+            (entry.known, entry.life) = (known, Some(stay.life));
+        });
+    }
+
+    /// A core has acted on the findings.
+    pub(crate) fn on_settled(&self) {
+        let mut findings = self.findings.lock().unwrap_or_else(PoisonError::into_inner);
+        findings.1 = findings.1.saturating_sub(1);
+        if findings.1 == 0 {
+            findings.0.clear();
+        }
+    }
+
+    /// A group's core and its life at the start, with its origin if any log has that. `None` unless replicas have moved.
+    pub(crate) fn whereabouts(&self, group: GroupId) -> Option<(Stay, Option<GroupOrigin>)> {
+        let of = |entry: &Entry| {
+            Some((Stay { core: entry.known.core, life: entry.life? }, entry.origin.clone().map(|it| it.0)))
+        };
+        self.read(group, of).flatten().filter(|_| self.has_moves())
+    }
+
+    /// Records a durable binding, and how far its group has come.
+    pub(crate) fn note_origin(&self, group: GroupId, origin: &GroupOrigin, stage: Stage) {
+        let mut groups = self.stripe(group).groups.0.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(entry) = groups.get_mut(&group) {
+            let known = entry.origin.take().filter(|known| known.0 == *origin);
+            entry.origin = Some((origin.clone(), known.map_or(stage, |known| known.1.max(stage))));
+        }
+    }
+
+    /// What `core` says about an id that it has no record of, if replicas move and the node knows the id.
+    pub(crate) fn foreign_status(&self, group: GroupId, core: CoreId) -> Option<Option<IdStatus>> {
+        let status = |entry: &Entry| match &entry.origin {
+            Some((origin, stage)) => Some(Some(IdStatus::Used(origin.clone(), *stage))),
+            None => (entry.known.core != core).then_some(None),
+        };
+        self.has_moves().then(|| self.read(group, status))??
+    }
+
+    /// Keeps all replicas on their cores `until` then. Returns false while one is between two.
+    #[doc(hidden)]
+    pub fn hold_still(&self, until: Moment) -> bool {
+        self.crossing.lock().hold_still(until)
+    }
+
+    pub(crate) fn note_moves(&self) {
+        self.has_moves.store(true, Ordering::Release);
+    }
+
+    #[doc(hidden)]
+    pub fn has_moves(&self) -> bool {
+        self.has_moves.load(Ordering::Acquire)
+    }
+
+    /// The core that has a group, or else its dynamic parent. `None` if its root's home is the place for it.
+    pub(crate) fn moved_place(&self, group: GroupId, origin: &GroupOrigin) -> Option<CoreId> {
+        let known = || self.get(group).or_else(|| self.get(origin.parent?.group));
+        self.has_moves().then(known)?.map(|known| known.core)
     }
 
     /// The groups with a replica on this node, ascending.
     pub fn hosted(&self) -> Vec<GroupId> {
         let mut hosted = Vec::new();
-        for Stripe(groups) in &self.stripes {
-            let groups = groups.read().unwrap_or_else(PoisonError::into_inner);
-            hosted.extend(groups.iter().filter(|(_, known)| known.is_hosted).map(|(group, _)| *group));
+        for stripe in &self.stripes {
+            let groups = stripe.groups.0.read().unwrap_or_else(PoisonError::into_inner);
+            hosted.extend(groups.iter().filter(|(_, entry)| entry.known.is_hosted).map(|(group, _)| *group));
         }
         hosted.sort_unstable();
         hosted

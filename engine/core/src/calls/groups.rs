@@ -13,11 +13,12 @@ use crate::activities::lifecycle::copies::begin_copy;
 use crate::activities::lifecycle::damage::has_unknown_losses;
 use crate::activities::lifecycle::slots::set_registry;
 use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation, StateMachine, StateRoom};
+use crate::base::passage::CoreMoveError;
 use crate::base::registry::GroupRegistry;
 use crate::consensus::hosting::resolve;
 use crate::consensus::numbers::set_level;
 use crate::consensus::refusals::check_leader;
-use crate::ids::{PortId, Slot};
+use crate::ids::{CoreId, PortId, Slot};
 use crate::sink::StepSink;
 use crate::state::Core;
 
@@ -78,12 +79,40 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Enters this core's dynamic groups in its node's registry. On a node with several cores, call it on all of them before any
     /// handles an event.
     pub fn set_registry(&mut self, registry: Arc<GroupRegistry>) {
-        set_registry(
-            &mut self.inner.parts.dynamic,
-            &self.inner.parts.groups,
-            self.inner.parts.core_id,
-            registry,
-        );
+        set_registry(&mut self.inner.parts, &self.inner.rafts, &self.inner.machine, registry);
+    }
+
+    /// Drops the replicas that the node's logs together give to other cores. If replicas may have moved, call it on each core once all
+    /// have the registry, and before any event.
+    pub fn settle_moves(&mut self) {
+        self.inner.rehome_handler().settle_moves();
+    }
+
+    /// See `Engine::move_to_core`. As after an event, a turn must follow.
+    pub fn move_to_core(
+        &mut self,
+        now: Moment,
+        group: GroupId,
+        to: CoreId,
+        reply: impl FnOnce(Result<(), CoreMoveError>) + Send + 'static,
+    ) {
+        self.inner.parts.advance_clock(now);
+        self.inner.rehome_handler().move_to_core(group, to, Box::new(reply));
+    }
+
+    /// Whether a group's replica is leaving this core, or arriving on it.
+    #[doc(hidden)]
+    pub fn is_moving(&self, group: GroupId) -> bool {
+        let rehoming = &self.inner.parts.rehoming;
+        rehoming.is_leaving(group)
+            || rehoming.arriving.as_ref().is_some_and(|arriving| arriving.group == group)
+    }
+
+    /// The error for a call whose slot does not [resolve](Core::resolve).
+    pub fn absence(&self, slot: Slot) -> Error {
+        Some(self.inner.parts.dynamic.absence(slot))
+            .filter(|error| !matches!(error, Error::Moved { .. }))
+            .unwrap_or(Error::NoSuchGroup)
     }
 
     /// The real slot for a [`Slot::by_id`], or `None` if this core has no replica of that dynamic group. It is valid until the next

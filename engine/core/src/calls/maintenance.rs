@@ -5,9 +5,12 @@ use logdrive_wal::Disk;
 
 use crate::activities::lifecycle::copies::end_copy;
 use crate::activities::lifecycle::refound::survey;
-use crate::api::{Error, StateMachine};
+use crate::api::{Busy, Error, StateMachine};
+use crate::base::errors::busy;
+use crate::consensus::schedule::{after_elections, poll_dynamic_soon};
 use crate::ids::{CoreId, PortId};
 use crate::inner::Inner;
+use crate::mutant;
 use crate::state::Core;
 use crate::wire::maintenance::common::{Describe, Description};
 use crate::wire::maintenance::copies::EndCopy;
@@ -16,6 +19,10 @@ use crate::wire::maintenance::recovery::{
 };
 use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
 
+/// For this many election timeouts after a request, no replica of the node moves between cores.
+const CALM_ELECTIONS: u32 = 4;
+/// The most requests that wait for such a move to end.
+const QUESTIONS_MAX: usize = 64;
 /// The answer to a request that cannot be read. A recovery recognises an older build by it.
 const UNREADABLE: Error = Error::QueryFailed;
 
@@ -32,6 +39,41 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     #[inline(never)]
     pub fn maintain(&mut self, now: Moment, port: PortId, token: u64, request: &[u8]) {
         self.inner.parts.advance_clock(now);
+        let parts = &mut self.inner.parts;
+        let until = after_elections(&parts.config, parts.now, CALM_ELECTIONS);
+        // A coordinator asks the cores one by one, so it could miss a replica that moves between them.
+        if mutant::CORE_MOVE_DURING_BACKUP.on() || parts.dynamic.registry.hold_still(until) {
+            self.answer_question((port, token), request);
+        } else if parts.rehoming.questions.len() < QUESTIONS_MAX {
+            parts.requests.ports().expect(port);
+            parts.rehoming.questions.push_back(((port, token), request.to_vec(), until));
+            poll_dynamic_soon(&mut parts.dynamic, parts.now);
+        } else {
+            parts.requests.refuse(port, token, busy(Busy::CoreRequests));
+        }
+    }
+
+    /// Answers the requests that have waited for a replica to arrive on its new core.
+    #[cold]
+    pub(crate) fn answer_waiting_questions(&mut self, now: Moment) {
+        self.inner.parts.advance_clock(now);
+        let is_still = self.inner.parts.dynamic.registry.hold_still(Moment(0));
+        while let Some((from, request, _)) =
+            self.inner.parts.rehoming.questions.pop_front_if(|(.., until)| is_still || *until <= now)
+        {
+            match is_still {
+                true => self.answer_question(from, &request),
+                false => self.inner.parts.requests.refuse(from.0, from.1, busy(Busy::Transferring)),
+            }
+            self.inner.parts.requests.end_waiting(from.0);
+        }
+    }
+
+    fn answer_question(&mut self, (port, token): (PortId, u64), request: &[u8]) {
+        if self.inner.parts.groups.paused.is_some() {
+            // Its move has just been called off.
+            self.inner.rehome_handler().poll_rehoming();
+        }
         let outcome = match Request::read(request) {
             _ if self.inner.parts.level < LEVEL_WITH_MAINTENANCE => {
                 Err(Error::NeedsLevel { level: LEVEL_WITH_MAINTENANCE })

@@ -1,7 +1,8 @@
 //! Asking for the links that dynamic groups need.
 //!
 //! The runtime keeps a *standing* link from each core to every node, and the links of the configured groups. A group's root determines its
-//! core on every node, so whatever is meant for a core without a link is noticed at the standing one, and asks for that link.
+//! *home* on every node, so whatever is meant for a core without a link is noticed at the standing one, and asks for that link. If the
+//! replica has moved, its home redirects the offer.
 //!
 //! A request is lost only with a connection that was in use. That one is then opened again, and every new connection is offered all
 //! groups, which repeats the requests.
@@ -16,11 +17,14 @@ use crate::owners::peers::demand::is_standing;
 use crate::owners::peers::link::Link;
 use crate::wire::groups::GroupMessage;
 
-/// The core of `node` that has `root` and all that is split from it, unless the runtime keeps the link to it anyway.
+/// The home on `node` of `root` and all that is split from it, unless the runtime keeps the link to it anyway.
 pub(crate) fn home_on(groups: &Groups, peers: &Peers, node: NodeId, root: GroupId) -> Option<CoreId> {
     let cores = peers.demand.cores_of(node)?;
-    let is_configured = groups.slot_of(root).is_some_and(|slot| !groups.table().is_dynamic(slot));
-    (!is_configured).then(|| GroupRegistry::home_among(root, cores))
+    match groups.slot_of(root) {
+        Some(slot) if !groups.table().is_dynamic(slot) => None,
+        _ if root.0 <= peers.demand.configured_groups => Some(configured_core(root, cores)),
+        _ => Some(GroupRegistry::home_among(root, cores)),
+    }
 }
 
 /// The core of a configured group on a node with this many cores.

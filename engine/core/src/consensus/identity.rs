@@ -63,6 +63,9 @@ pub(crate) fn id_status(
     if let Some((origin, state)) = tombstone.and_then(|tombstone| decode_origin(&tombstone.state)) {
         return Some(IdStatus::Used(origin, stage_of(&decode_state(state)?.2)));
     }
+    if let Some(known) = parts.dynamic.registry.foreign_status(group, parts.core_id) {
+        return known;
+    }
     let is_able =
         machine.supports_dynamic_groups() && !parts.log.is_full() && !parts.dynamic.has_unknown_losses;
     Some(if is_able { IdStatus::Free } else { IdStatus::Unable })
@@ -117,6 +120,22 @@ pub(crate) fn is_child_at_risk(
     // Waiting for the closing entry could deadlock: a full log has room for it only after a snapshot.
     split.is_some_and(|(child, origin)| !matches!(id_status(parts, rafts, machine, child), Some(IdStatus::Used(known, stage)) if known == origin && stage >= Stage::Established))
 && !mutant::SNAPSHOT_DURING_SPLIT.on()
+}
+
+/// Whether this core is the one to bind an id that it has no record of.
+pub(crate) fn may_bind_here(parts: &Parts, group: GroupId, origin: &GroupOrigin) -> bool {
+    match parts.dynamic.registry.moved_place(group, origin).filter(|_| !mutant::OLD_CORE_BINDS.on()) {
+        // The registry names the old core until the replica runs on the new one.
+        Some(core) => core == parts.core_id && !parts.rehoming.is_leaving(group),
+        None => is_home(&parts.dynamic, &parts.groups, parts.core_id, origin.root(group)),
+    }
+}
+
+/// Whether a child that is bound here would get its seed. Once groups move, that takes a parent on this core.
+pub(crate) fn is_beside_parent(parts: &Parts, origin: &GroupOrigin) -> bool {
+    let table = parts.groups.table();
+    let is_here = |group| table.slot_of(group).is_some() || table.tombstones().contains_key(&group);
+    !parts.dynamic.registry.has_moves() || origin.parent.is_none_or(|parent| is_here(parent.group))
 }
 
 /// Whether a group without a parent belongs on this core.

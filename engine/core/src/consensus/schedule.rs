@@ -7,6 +7,7 @@ use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment};
 use crate::api::GroupEvent;
 use crate::owners::dynamic::{Dynamic, UntouchedLog};
 use crate::parts::Parts;
+use crate::wire::groups::Stage;
 
 /// A request ends after this many election timeouts without a leader or a node that it needs.
 pub(crate) const STALL_ELECTIONS: u32 = 5;
@@ -81,6 +82,9 @@ pub(crate) fn on_replica_changed(parts: &mut Parts, slot: u32) {
         .dynamic
         .registry
         .update(group, |known| (known.is_hosted, known.merged_into) = (is_hosted, merged_into));
+    if let Some(origin) = parts.groups.table().origin(slot).filter(|_| is_removed) {
+        parts.dynamic.registry.note_origin(group, origin, Stage::Removed);
+    }
     parts.dynamic.emit(|| {
         if is_hosted { GroupEvent::Added { group } } else { GroupEvent::Dropped { group, is_removed } }
     });

@@ -4,21 +4,26 @@
 //! slot and its newest committed configuration, and from then on the group works like a configured one. That is how a node that was
 //! down learns of a new group, and how a stale replica follows the tombstones to the current members or to the group's removal.
 
-use logdrive_shard::{Group, NodeId};
+use logdrive_shard::{Group, NodeId, Route};
 
 use super::demand::{home_on, link_or_ask};
-use super::hosting::announced_number;
+use super::hosting::{announced_number, note_numbers};
+use super::step::end_step;
 use crate::owners::groups::Groups;
 use crate::owners::peers::Peers;
 use crate::owners::peers::demand::Offers;
 use crate::parts::Parts;
+use crate::rafts::Rafts;
 use crate::wire::groups::{GroupMessage, GroupOrigin, Share};
 
 /// Offers a group on a link. If it belongs on another core of that node, only makes sure that the link to that core gets an offer.
 pub(crate) fn send_share(groups: &Groups, peers: &mut Peers, at: usize, slot: u32, is_member: bool) {
-    let Some(origin) = groups.table().origin(slot).cloned() else { return };
+    let Some(origin) = groups.table().origin(slot).filter(|_| groups.paused != Some(slot)).cloned() else {
+        return;
+    };
     let (group, node) = (groups.id(slot), peers[at].node());
-    if let Some(home) = home_on(groups, peers, node, origin.root(group))
+    let located = peers.demand.located(group, node, peers[at].boot());
+    if let Some(home) = located.or_else(|| home_on(groups, peers, node, origin.root(group)))
         && home != peers[at].core()
         && !peers[at].shares(slot)
     {
@@ -32,7 +37,7 @@ pub(crate) fn send_share(groups: &Groups, peers: &mut Peers, at: usize, slot: u3
     peers[at].send_group_message(group, &message);
 }
 
-pub(super) fn links_sharing(peers: &Peers, slot: u32) -> Vec<usize> {
+pub(crate) fn links_sharing(peers: &Peers, slot: u32) -> Vec<usize> {
     (0..peers.len()).filter(|&at| peers[at].shares(slot)).collect()
 }
 
@@ -91,6 +96,22 @@ pub(crate) fn share_with(groups: &Groups, peers: &mut Peers, slot: u32, node: No
             send_share(groups, peers, at, slot, true);
         }
     }
+}
+
+/// Forgets the pairing of a slot on one link.
+pub(crate) fn unshare(parts: &mut Parts, rafts: &mut Rafts, at: usize, slot: u32) {
+    let node = parts.peers[at].node();
+    rafts.step(parts, slot, |group, env| {
+        if group.transferring() == Some(node) {
+            // The group takes no proposals meanwhile, and the transfer could only time out.
+            group.cancel_transfer(env);
+        }
+        group.on_route(env, node, Route::NONE);
+        group.on_contact(env, node, false);
+    });
+    parts.peers[at].unshare(slot);
+    end_step(parts, rafts, slot);
+    note_numbers(parts, rafts, slot);
 }
 
 pub(crate) fn unshare_everywhere(groups: &Groups, peers: &mut Peers, slot: u32) {

@@ -12,5 +12,6 @@ pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod peers;
 pub(crate) mod recovery;
+pub(crate) mod rehoming;
 pub(crate) mod requests;
 pub(crate) mod snapshots;

@@ -41,7 +41,7 @@ pub enum Busy {
     Mesh,
     /// Requests or bytes queued for the core by the embedding API.
     Queue,
-    /// A leader transfer is in progress, or the leader is about to leave the voters.
+    /// A leader transfer is in progress, the leader is about to leave the voters, or the replica is moving to another core.
     Transferring,
     /// The entry needs a timestamp, and a majority has not reported its clocks yet.
     Clocks,

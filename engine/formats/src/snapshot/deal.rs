@@ -85,6 +85,14 @@ impl Verified {
         }
     }
 
+    /// Leaves out the snapshots of the other groups. `None` if there is no snapshot left.
+    pub fn only(mut self, is_wanted: &dyn Fn(GroupId) -> bool) -> Option<Verified> {
+        if let Contents::Bundle(index) = &mut self.contents {
+            index.members.retain(|member| is_wanted(member.key.group));
+        }
+        self.positions().iter().any(|(group, _)| is_wanted(*group)).then_some(self)
+    }
+
     /// The space that dealing it out takes.
     pub fn copied_bytes(&self) -> u64 {
         match &self.contents {

@@ -23,9 +23,10 @@
 //! | 25, 26 | `Compare`: `Working`, `Abstain` | round (8) |
 //! | 27 | `Compare`: `Digest` | round (8), version (4), digest (8) |
 //! | 28 | `Compare`: `Refill` | index (8) |
+//! | 29, 30 | `Redirect`, and the same for a member | core (2) |
 //!
 //! Kinds 12 to 17 (since f22f8d2) and 20 to 22 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
-//! Kinds 23 to 28 are sent from level 7 on, and for configured groups too.
+//! Kinds 23 to 28 are sent from level 7 on, and for configured groups too. Kinds 29 and 30 are sent from level 7 on.
 //!
 //! An origin is the number of founders (2), their ids (4 each) and the parent (8; 0 for none). A parent is followed by the root (8),
 //! the index (8) and the argument's CRC32C (4).
@@ -52,7 +53,7 @@ pub struct GroupOrigin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parent {
     pub group: GroupId,
-    /// The ancestor that has no parent. All its descendants live on its core.
+    /// The ancestor that has no parent. Its id determines where peers look for all its descendants first.
     pub root: GroupId,
     /// The index of the parent's entry that reserved the id.
     pub index: LogIndex,
@@ -280,6 +281,11 @@ pub enum GroupMessage {
     Dial(CoreId),
     Merge(MergeOutcome),
     Compare(CompareMessage),
+    /// Answers a `Share`, whose `is_member` it repeats: offer the group to this core of the sender's node.
+    Redirect {
+        core: CoreId,
+        is_member: bool,
+    },
 }
 
 impl GroupMessage {
@@ -303,6 +309,7 @@ impl GroupMessage {
             GroupMessage::Elsewhere(_) => (18, None),
             GroupMessage::Dial(_) => (19, None),
             GroupMessage::Merge(_) => (20, None),
+            GroupMessage::Redirect { is_member, .. } => (29 + u16::from(*is_member), None),
             GroupMessage::Compare(message) => (message.kind(), None),
         };
         let mut out = Vec::new();
@@ -328,7 +335,9 @@ impl GroupMessage {
                 out.put_u64(*needed);
                 out.put_u64(*free);
             }
-            GroupMessage::Elsewhere(core) | GroupMessage::Dial(core) => out.put_u16(core.0),
+            GroupMessage::Elsewhere(core)
+            | GroupMessage::Dial(core)
+            | GroupMessage::Redirect { core, .. } => out.put_u16(core.0),
             GroupMessage::Merge(outcome) => {
                 out.put_u64(outcome.partner.0);
                 out.put_u64(outcome.prepared_at.0);
@@ -400,6 +409,7 @@ impl GroupMessage {
                     .filter(|index| index.0 > 0),
             }),
             22 => GroupMessage::Room(RoomAnswer::CannotMerge),
+            29 | 30 => GroupMessage::Redirect { core: CoreId(from.u16()?), is_member: kind == 30 },
             _ => GroupMessage::Compare(CompareMessage::decode(kind, from)?),
         };
         (from.left() == 0).then_some((group, message))

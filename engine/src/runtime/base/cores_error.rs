@@ -46,6 +46,14 @@ pub enum CoresError {
         /// The group.
         group: GroupId,
     },
+    /// The node stopped while a replica was moving between two cores.
+    #[error(
+        "group {group} was moving between two cores: start the node once with its old number of cores first"
+    )]
+    Moving {
+        /// The group.
+        group: GroupId,
+    },
     /// A core's directory is not part of the data directory's file system.
     #[error("{} is a link or a mount point: move its files into the data directory first", path.display())]
     Elsewhere {

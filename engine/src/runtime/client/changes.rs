@@ -189,10 +189,19 @@ pub(crate) async fn fetch(
             return consumer.send(Ok((vec![Change::caught_up(LogIndex(from.0 - 1))], from)));
         }
         match await_batch(&task, group, from, interval).await {
+            Some(Err(ChangesError::NoReplica)) if task.has_left(group) => {
+                return repeat(&task, InboxItem::Changes { group, from, mark_since, reply: consumer });
+            }
             Some(batch) => return consumer.send(batch),
             None => interval = CHECK_INTERVAL.min(2 * interval),
         }
     }
+}
+
+/// Puts a request back into the inbox, from where it follows its replica to another core.
+fn repeat(task: &CoreTask, item: InboxItem) {
+    // A stopped core drops the item, which ends the wait.
+    let _ = task.base.node.inbox(task.base.id).put(item);
 }
 
 thread_local! {
@@ -235,6 +244,10 @@ pub(crate) async fn answer(
     let (from, end) = (from.max(LogIndex(1)), clock::now().after(wait.min(WAIT_MAX)));
     while caller.is_awaited() {
         let batch = await_batch(&task, group, from, end.since(clock::now()).min(CHECK_INTERVAL)).await;
+        if matches!(batch, Some(Err(ChangesError::NoReplica))) && task.has_left(group) {
+            let wait = end.since(clock::now());
+            return repeat(&task, InboxItem::ReadChanges { group, from, bytes_max, wait, reply: caller });
+        }
         let is_last = batch.is_some() || clock::now() >= end;
         match task.with_core(|core| core.changes_answer((group, from, bytes_max), batch)) {
             Some(Ok(_)) if !is_last => {}

@@ -16,7 +16,7 @@ use super::group::Group;
 use super::group_client::GroupClient;
 use super::meter::Reading;
 use crate::api::{ApplyFailure, CorrectTimeError, Error, GroupCounters, GroupOperation};
-use crate::core::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+use crate::core::{CoreHealth, CoreMoveError, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
 use crate::ids::{CoreId, PeerAddress};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use crate::runtime::base::settings::ANSWER_MAX;
@@ -26,7 +26,7 @@ use crate::runtime::executor::{AsyncSocket, GlommioUse, clock};
 use crate::runtime::routing::{Duplex, Gatekeeper, serve_client};
 use crate::runtime::shared::events::GroupEvents;
 use crate::runtime::shared::inbox::InboxItem;
-use crate::runtime::shared::requests::{maintain, operate, transfer};
+use crate::runtime::shared::requests::{maintain, move_to_core, operate, transfer};
 use crate::runtime::task::context::TaskContext;
 use crate::runtime::task::core_task::LocalCore;
 use crate::runtime::task::mail::MessageListener;
@@ -245,6 +245,11 @@ impl CoreClient {
     /// Creates, removes, moves or splits a group.
     pub async fn operate(&self, group: GroupId, operation: GroupOperation) -> Result<(), Error> {
         operate(self.base().node.clone(), group, operation).await
+    }
+
+    /// As [`Engine::move_to_core`](crate::runtime::Engine::move_to_core).
+    pub async fn move_to_core(&self, group: GroupId, core: CoreId) -> Result<(), CoreMoveError> {
+        move_to_core(self.base().node.clone(), group, core).await
     }
 
     /// Whether the node was started [from a copy](crate::runtime::StartOptions::from_copies), and the cluster is not recovered yet.

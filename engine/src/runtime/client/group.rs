@@ -400,7 +400,9 @@ impl Group {
     }
 
     fn put(&self, item: InboxItem) -> Result<(), Error> {
-        self.node.inbox(self.location.core).put(item)
+        let core =
+            if self.node.registry.has_moves() { self.node.core_for(self.id) } else { self.location.core };
+        self.node.inbox(core).put(item)
     }
 }
 

@@ -12,7 +12,9 @@ use crate::api::Error;
 use crate::ids::PeerAddress;
 use crate::node::{LEVEL_WITH_REMOVALS, is_address};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
+use crate::runtime::base::settings::ANSWER_MAX;
 use crate::runtime::base::status::LedGroups;
+use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::{ReplySender, reply};
 use crate::runtime::executor::sleep;
 use crate::runtime::identity::authenticator::Authenticator;
@@ -173,6 +175,10 @@ async fn check_groups(node: &Node, member: NodeId) -> Result<(), RemoveNodeError
 async fn groups_with(node: &Node, member: NodeId) -> Result<LedGroups, RemoveNodeError> {
     let mut all = LedGroups::default();
     for inbox in &node.inboxes {
+        // A replica that moves between cores could be missed.
+        while !node.registry.hold_still(clock::now().after(ANSWER_MAX)) {
+            sleep(CHECK_INTERVAL).await;
+        }
         let (sender, waiting) = reply();
         inbox.put(InboxItem::LedGroups(member, sender)).map_err(|_| RemoveNodeError::Stopped)?;
         all.add(waiting.await.ok_or(RemoveNodeError::Stopped)?);

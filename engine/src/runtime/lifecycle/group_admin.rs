@@ -4,8 +4,10 @@ use logdrive_shard::{GroupId, NodeId};
 
 use super::engine::Engine;
 use crate::api::{Error, GroupOperation, StateRoom};
+use crate::core::CoreMoveError;
+use crate::ids::CoreId;
 use crate::runtime::shared::events::GroupEvents;
-use crate::runtime::shared::requests::operate;
+use crate::runtime::shared::requests::{move_to_core, operate};
 
 /// Operations on whole groups; see `docs/build/groups.md`. They need feature level 4.
 ///
@@ -63,6 +65,28 @@ impl Engine {
         voters: &[NodeId],
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         operate(self.node.clone(), group, GroupOperation::Move { voters: voters.to_vec() })
+    }
+
+    /// Moves this node's replica of a dynamic group to another of its cores, for good. It needs feature level 7.
+    ///
+    /// The replica hands off leadership and pauses while it is copied, so the group keeps serving unless this is its only voter.
+    /// A node moves one replica at a time. After a crash, the replica is on one of the two cores.
+    ///
+    /// # Errors
+    ///
+    /// The replica then goes on where it was. [`CoreMoveError::Blocked`] names what it waited for in vain, such as a split, a
+    /// backup, or another voter without which the group has no majority.
+    pub fn move_to_core(
+        &self,
+        group: GroupId,
+        core: CoreId,
+    ) -> impl Future<Output = Result<(), CoreMoveError>> + Send + use<> {
+        move_to_core(self.node.clone(), group, core)
+    }
+
+    /// The core that has this node's replica of a group.
+    pub fn core_of(&self, group: GroupId) -> Option<CoreId> {
+        self.node.location(group).map(|location| location.core)
     }
 
     /// Splits the new group `child` off any group, and waits until the child has had a leader. Call it on the group's leader. The

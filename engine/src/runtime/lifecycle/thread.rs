@@ -13,6 +13,8 @@ use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
 use logdrive_wal::{DiskBackend, RingError};
 use rustix::process::{Resource, getrlimit};
 
+use logdrive_shard::{GroupId, Moment};
+
 use super::disks::{Ledgers, open_disks};
 use super::{pinning, watchdog};
 use crate::api::CorrectTimeError;
@@ -194,6 +196,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     if sent.is_err() || go.recv().is_err() {
         return;
     }
+    core.settle_moves();
     if node.registry.awaits_recovery() {
         core.await_recovery();
     }
@@ -396,9 +399,33 @@ async fn inbox(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, lifecycle:
             task.note_work();
         }
         for item in items.drain(..) {
-            take_item(&task, &authenticator, &lifecycle, &router, item);
+            let Some(group) = item.followed_group().filter(|group| task.has_left(*group)) else {
+                take_item(&task, &authenticator, &lifecycle, &router, item);
+                continue;
+            };
+            let (task, authenticator, lifecycle, router) =
+                (task.clone(), authenticator.clone(), lifecycle.clone(), router.clone());
+            task.base.executor.clone().spawn(async move {
+                match await_arrival(&task, group).await {
+                    // A stopped core drops the item, which ends the wait.
+                    Some(core) => drop(task.base.node.inbox(core).put(item)),
+                    None => take_item(&task, &authenticator, &lifecycle, &router, item),
+                }
+            });
         }
     }
+}
+
+/// The other core on which a replica that has left this one runs, unless that takes too long.
+async fn await_arrival(task: &CoreTask, group: GroupId) -> Option<CoreId> {
+    let give_up = give_up_at(task);
+    while task.has_left(group) && clock::now() < give_up {
+        match task.base.node.core_for(group) {
+            core if core == task.base.id => sleep(POLL_INTERVAL).await,
+            core => return Some(core),
+        }
+    }
+    None
 }
 
 fn take_item(
@@ -518,6 +545,10 @@ fn take_item(
         InboxItem::DiskJobs(jobs) => task.complete_disk_jobs(jobs),
         InboxItem::GroupCounters(slot, reply) => reply.send(task.with_group(slot, Core::group_counters)),
         InboxItem::Operate { group, operation, reply } => task.operate(group, operation, reply),
+        InboxItem::MoveToCore(group, to, reply) => {
+            task.with_core(|core| core.move_to_core(task.now(), group, to, |moved| reply.send(moved)));
+            task.base.turn.notify();
+        }
         InboxItem::Maintain(request, reply) => node_admin::maintain(task, authenticator, &request, reply),
         InboxItem::Accepted { socket, greeting, permit } if greeting.forwards_requests() => {
             router.adopt(socket, greeting, permit)
@@ -545,21 +576,21 @@ fn correct_time(task: &CoreTask, may_advance: bool) -> Result<(), CorrectTimeErr
     corrected.unwrap_or(Err(CorrectTimeError::Stopped))
 }
 
-/// The deadline for a requested campaign.
-fn give_up_at(task: &CoreTask) -> logdrive_shard::Moment {
+/// The deadline for a requested campaign, and for a request that follows a replica.
+fn give_up_at(task: &CoreTask) -> Moment {
     let shard = &task.base.node.settings.core.shard;
     task.now().after(shard.election_base * 2 + shard.election_spread)
 }
 
-/// How often a stopping core checks its progress.
-const STOP_POLL: Duration = Duration::from_millis(2);
+/// How often a core checks on its stop, or on a replica that has left it.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Hands over leadership. Finishes when no leaders remain, no peer is alive, or the timeout expires.
 async fn hand_over(task: Rc<CoreTask>, reply: ReplySender<()>) {
     let _ = task.input(Event::HandOver);
     let give_up = clock::now().after(task.base.node.settings.runtime.hand_over_max);
     while clock::now() < give_up {
-        sleep(STOP_POLL).await;
+        sleep(POLL_INTERVAL).await;
         let status = task.with_core(|core| core.status());
         if status.is_none_or(|status| status.leaders == 0 || status.links_alive == 0) {
             break;
@@ -592,7 +623,7 @@ async fn drain(task: &Rc<CoreTask>) {
         if waiting == 0 && task.mesh_unanswered() == 0 {
             return;
         }
-        sleep(STOP_POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     tracing::warn!(
         core = task.base.id.0,

@@ -135,10 +135,14 @@ impl<V: Volume> Resize<'_, V> {
         let (homes, bytes) = (configured.collect(), vec![(0, 0); usize::from(*cores)]);
         let mut plan = Plan { logs: Vec::new(), snapshots: Vec::new(), homes, bytes };
         let (mut logged, mut compacted) = (BTreeSet::new(), BTreeMap::new());
+        let mut moved = Vec::new();
         for dirs in (0..found).map(|core| dirs_of_core(dir, core)) {
             let log = self.read_log(dirs.log.clone())?;
+            let departed: BTreeMap<GroupId, bool> = log.moves().collect();
             if log.has_losses {
                 return Err(CoresError::Damaged { path: dirs.log });
+            } else if let Some((&group, _)) = departed.iter().find(|(_, is_undecided)| **is_undecided) {
+                return Err(CoresError::Moving { group });
             }
             for (group, contents) in log.groups() {
                 let root = contents.root.filter(|_| logged.insert(group));
@@ -150,10 +154,17 @@ impl<V: Volume> Resize<'_, V> {
                 (*bytes, *bytes_max) = (*bytes + contents.bytes, *bytes_max + contents.bytes_max);
             }
             plan.logs.push(log);
-            plan.snapshots.extend(self.volume.snapshots(&dirs.snapshots)?);
+            let snapshots = self.volume.snapshots(&dirs.snapshots)?.into_iter();
+            plan.snapshots
+                .extend(snapshots.filter_map(|file| file.only(&|group| !departed.contains_key(&group))));
+            moved.extend(departed.into_keys());
         }
         let recorded = self.store.map(|store| store.recorded_groups(*cluster, *node)).transpose();
         let recorded = recorded.map_err(|why| CoresError::Store { why })?.unwrap_or_default();
+        let mut seen = BTreeSet::new();
+        if let Some(&group) = recorded.iter().find(|group| !seen.insert(**group)) {
+            return Err(CoresError::Moving { group });
+        }
         for (group, index) in plan.snapshots.iter().flat_map(Verified::positions) {
             if compacted.get(&group).is_some_and(|needed| index.0 >= *needed) {
                 compacted.remove(&group);
@@ -163,8 +174,13 @@ impl<V: Volume> Resize<'_, V> {
         if let Some((group, _)) = compacted.pop_first() {
             return Err(CoresError::MissingState { group });
         }
-        let mut with_data =
-            plan.snapshots.iter().flat_map(Verified::positions).map(|(group, _)| group).chain(recorded);
+        let mut with_data = plan
+            .snapshots
+            .iter()
+            .flat_map(Verified::positions)
+            .map(|(group, _)| group)
+            .chain(recorded)
+            .chain(moved);
         match with_data.find(|group| !plan.homes.contains_key(group)) {
             Some(group) => Err(CoresError::UnknownOrigin { group }),
             None => Ok(plan),
@@ -260,14 +276,19 @@ impl<V: Volume> Resize<'_, V> {
         let Some(store) = self.store else { return Ok(()) };
         let NodeSettings { dir, groups, cluster, node, .. } = self.settings;
         let recorded = store.recorded_groups(*cluster, *node).map_err(|why| CoresError::Store { why })?;
-        let (placement, mut homes) = (Placement::round_robin(*groups, cores), BTreeMap::new());
+        let (placement, mut homes) = (Placement::round_robin(*groups, cores), BTreeMap::<_, Vec<_>>::new());
         if recorded.iter().any(|group| placement.core_of(*group).is_none()) {
             for core in 0..cores {
                 let groups = self.read_log(dirs_of_core(dir, core).log)?.groups();
-                homes.extend(groups.into_keys().map(|group| (group, CoreId(core))));
+                groups.into_keys().for_each(|group| homes.entry(group).or_default().push(CoreId(core)));
             }
         }
-        let home = |group| placement.core_of(group).or_else(|| homes.get(&group).copied());
+        // Two logs have a group if a move between their cores was interrupted.
+        let home = |group, old| {
+            placement
+                .core_of(group)
+                .or_else(|| homes.get(&group).filter(|cores| !cores.contains(&old))?.last().copied())
+        };
         store.rehome(&home).map_err(|why| CoresError::Store { why })
     }
 }

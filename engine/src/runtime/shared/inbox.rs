@@ -15,8 +15,8 @@ use crate::api::{
     GroupOperation, ReadPolicy,
 };
 use crate::core::{
-    ChangeBatch, Comparison, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary,
-    PledgedLease,
+    ChangeBatch, Comparison, CoreHealth, CoreMoveError, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus,
+    GroupSummary, PledgedLease,
 };
 use crate::ids::{CoreId, PeerAddress, Slot};
 use crate::mesh::{Lanes, SessionKind};
@@ -153,6 +153,8 @@ pub(crate) enum InboxItem {
     GroupCounters(Slot, ReplySender<Result<GroupCounters, Error>>),
     /// An operation on a whole group.
     Operate { group: GroupId, operation: GroupOperation, reply: ReplySender<Vec<Outcome>> },
+    /// Move a replica of this core to another.
+    MoveToCore(GroupId, CoreId, ReplySender<Result<(), CoreMoveError>>),
     /// A request of a backup or a recovery.
     Maintain(Vec<u8>, ReplySender<Vec<Outcome>>),
     /// A peer connection for this core, accepted by core 0, with its greeting.
@@ -168,6 +170,25 @@ pub(crate) enum InboxItem {
 }
 
 impl InboxItem {
+    /// The group whose replica the item follows to another core. Requests that count against a limit are refused instead.
+    pub(crate) fn followed_group(&self) -> Option<GroupId> {
+        match self {
+            InboxItem::Changes { group, .. }
+            | InboxItem::ReadChanges { group, .. }
+            | InboxItem::MoveToCore(group, ..) => Some(*group),
+            InboxItem::GroupStatus(slot, _)
+            | InboxItem::ApplyFailure(slot, _)
+            | InboxItem::GroupDigest(slot, _)
+            | InboxItem::GroupCounters(slot, _)
+            | InboxItem::Compare(slot, ..)
+            | InboxItem::Refill(slot, _)
+            | InboxItem::Consumers(slot, _)
+            | InboxItem::Lease(slot, _)
+            | InboxItem::Campaign { slot, .. } => slot.id(),
+            _ => None,
+        }
+    }
+
     fn payload_bytes(&self) -> u64 {
         match self {
             InboxItem::Propose { payloads, .. } => payloads.iter().map(|p| p.len() as u64).sum(),

@@ -7,7 +7,8 @@ use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
 use super::inbox::{InboxItem, Outcome};
 use super::node::Node;
 use crate::api::{Error, GroupOperation};
-use crate::core::maintenance_core;
+use crate::core::{CoreMoveError, maintenance_core};
+use crate::ids::CoreId;
 use crate::runtime::executor::reply::{ReplyReceiver, reply};
 
 /// Refuses members that are no nodes of the cluster.
@@ -31,6 +32,14 @@ pub(crate) async fn operate(node: Arc<Node>, group: GroupId, operation: GroupOpe
     let (sender, waiting) = reply();
     node.inbox(core).put(InboxItem::Operate { group, operation, reply: sender })?;
     waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped)).map(drop)
+}
+
+/// Moves a replica to another core.
+pub(crate) async fn move_to_core(node: Arc<Node>, group: GroupId, to: CoreId) -> Result<(), CoreMoveError> {
+    let (sender, waiting) = reply();
+    // A stopped core drops the item, which ends the wait.
+    let _ = node.inbox(node.core_for(group)).put(InboxItem::MoveToCore(group, to, sender));
+    waiting.await.unwrap_or(Err(CoreMoveError::Stopped))
 }
 
 /// Takes a request of a backup or a recovery to the core that it names.

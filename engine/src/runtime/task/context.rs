@@ -7,8 +7,8 @@ use std::sync::Arc;
 use logdrive_shard::{GroupId, NodeId};
 
 use super::buffer_use::BufferUse;
+use super::known_groups::KnownGroups;
 use super::mail::Mail;
-use super::own_groups::OwnGroups;
 use super::port_state::PortState;
 use crate::ids::{CoreId, GroupLocation, Slot};
 use crate::mesh::Mesh;
@@ -31,18 +31,17 @@ pub(crate) struct TaskContext {
     pub(crate) coarse_timers: Timers,
     pub(crate) mail: Mail,
     pub(super) buffer_use: BufferUse,
-    pub(super) own_groups: OwnGroups,
+    pub(super) known_groups: KnownGroups,
 }
 
 impl TaskContext {
-    /// As [`Node::location`], but takes no lock for a group of this core.
+    /// As [`Node::location`], but takes no lock.
     #[inline]
     pub(crate) fn location(&self, group: GroupId) -> Option<GroupLocation> {
         if group.0 <= self.node.settings.groups {
             return self.node.location(group);
         }
-        let known =
-            self.own_groups.get(&self.node.registry, self.id, group).filter(|known| known.is_hosted)?;
+        let known = self.known_groups.get(&self.node.registry, group).filter(|known| known.is_hosted)?;
         Some(GroupLocation { core: known.core, slot: Slot::by_id(group) })
     }
 
@@ -52,18 +51,18 @@ impl TaskContext {
         if group.0 <= self.node.settings.groups {
             return (self.node.location(group), self.node.leader_of(group));
         }
-        self.own_groups.get(&self.node.registry, self.id, group).map_or((None, NodeId::NONE), |known| {
+        self.known_groups.get(&self.node.registry, group).map_or((None, NodeId::NONE), |known| {
             let location = GroupLocation { core: known.core, slot: Slot::by_id(group) };
             (known.is_hosted.then_some(location), known.leader)
         })
     }
 
-    /// As [`Node::leader_of`], but takes no lock for a group of this core.
+    /// As [`Node::leader_of`], but takes no lock.
     #[inline]
     pub(crate) fn leader_of(&self, group: GroupId) -> NodeId {
         if group.0 <= self.node.settings.groups {
             return self.node.leader_of(group);
         }
-        self.own_groups.get(&self.node.registry, self.id, group).map_or(NodeId::NONE, |known| known.leader)
+        self.known_groups.get(&self.node.registry, group).map_or(NodeId::NONE, |known| known.leader)
     }
 }

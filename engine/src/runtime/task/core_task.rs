@@ -15,8 +15,8 @@ use super::buffer_use::BufferUse;
 use super::campaign::Campaigns;
 use super::context::TaskContext;
 use super::embedded::Batches;
+use super::known_groups::KnownGroups;
 use super::mail::Mail;
-use super::own_groups::OwnGroups;
 use crate::api::{Completions, Error, GroupEvent, GroupOperation, ReadPolicy};
 use crate::core::{Core, DiskJob, ErasedCore, Event, ProposalBatch};
 use crate::ids::{CoreId, LinkId, PortId, Slot};
@@ -132,7 +132,7 @@ impl CoreTask {
                 coarse_timers: Timers::default(),
                 mail: Mail::default(),
                 buffer_use: BufferUse::default(),
-                own_groups: OwnGroups::default(),
+                known_groups: KnownGroups::default(),
             },
             core: RefCell::new(Some(core)),
             proposals: RefCell::default(),
@@ -185,9 +185,16 @@ impl CoreTask {
         slot: Slot,
         f: impl FnOnce(&mut ErasedCore, Slot) -> R,
     ) -> Result<R, Error> {
-        self.with_core(|core| core.resolve(slot).map(|slot| f(core, slot)))
+        self.with_core(|core| core.resolve(slot).map(|slot| f(core, slot)).ok_or_else(|| core.absence(slot)))
             .ok_or(Error::Stopped)?
-            .ok_or(Error::NoSuchGroup)
+    }
+
+    /// Whether the node has a replica of a dynamic group, but it has left this core.
+    pub(crate) fn has_left(&self, group: GroupId) -> bool {
+        let registry = &self.base.node.registry;
+        registry.has_moves()
+            && self.with_core(|core| core.resolve(Slot::by_id(group)).is_none()) == Some(true)
+            && registry.get(group).is_some_and(|known| known.is_hosted)
     }
 
     /// Takes the core out, to close or to drop it.
@@ -309,14 +316,8 @@ impl CoreTask {
             let group = core.group_of(slot);
             if node.leader_of(group) != leader {
                 node.set_leader(now, group, leader);
-                self.base.own_groups.forget(group);
                 // Nothing follows `Dropped` for a dynamic group.
                 events.extend(node.location(group).map(|_| GroupEvent::Leader { group, leader }));
-            }
-        }
-        for event in &events {
-            if let GroupEvent::Dropped { group, .. } = event {
-                self.base.own_groups.forget(*group);
             }
         }
         if !leaders.is_empty() {

@@ -3,7 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `core_task` | the core's inputs and turns |
-//! | `context`, `own_groups` | what services reach without borrowing the core |
+//! | `context`, `known_groups` | what services reach without borrowing the core |
 //! | `buffer_use` | when to free the buffers of the mesh and the ports |
 //! | `port`, `port_state` | requests and answers of a service on the same executor |
 //! | `embedded` | answers to requests from other threads |
@@ -15,7 +15,7 @@ pub(super) mod campaign;
 pub(super) mod context;
 pub(super) mod core_task;
 pub(super) mod embedded;
+mod known_groups;
 pub(super) mod mail;
-mod own_groups;
 pub(super) mod port;
 pub(super) mod port_state;

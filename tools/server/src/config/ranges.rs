@@ -18,6 +18,8 @@ const DAY_S: u64 = 86_400;
 pub(crate) struct RangesTable {
     /// Only key ranges have the policy by default.
     automatic: Option<bool>,
+    /// Only key ranges can have it.
+    even_cores: Option<Spanned<bool>>,
     bytes_max: Option<Spanned<Bytes>>,
     load_max: Option<Spanned<u64>>,
     tolerance_percent: Option<Spanned<u64>>,
@@ -28,11 +30,25 @@ pub(crate) struct RangesTable {
 impl Check<'_> {
     /// `None` unless the policy is switched on.
     pub(super) fn ranges(&mut self, table: &RangesTable) -> Option<Policy> {
-        let RangesTable { automatic, bytes_max, load_max, tolerance_percent, interval_ms, merge_after_s } =
-            table;
-        let automatic = automatic.unwrap_or(self.program.product.keyspace == Keyspace::Ranges);
+        let RangesTable {
+            automatic,
+            even_cores,
+            bytes_max,
+            load_max,
+            tolerance_percent,
+            interval_ms,
+            merge_after_s,
+        } = table;
+        let has_keys = self.program.product.keyspace == Keyspace::Ranges;
+        let automatic = automatic.unwrap_or(has_keys);
         let is_unused = !automatic && !self.program.is_guessed;
         let mut policy = Policy::default();
+        policy.evens_cores = has_keys && even_cores.as_ref().is_none_or(|given| *given.get_ref());
+        if let Some(given) =
+            even_cores.as_ref().filter(|_| !(has_keys && automatic || self.program.is_guessed))
+        {
+            self.warn(given.span(), "this key has an effect only on key ranges, with `ranges.automatic`");
+        }
         self.size("ranges.bytes_max", bytes_max, 64 << 10, 1 << 40, &mut policy.range_bytes_max);
         self.number("ranges.load_max", load_max, 0, 1_000_000_000, &mut policy.range_load_max);
         if policy.range_load_max == 0 {

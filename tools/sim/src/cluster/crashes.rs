@@ -2,6 +2,7 @@
 
 use logdrive_wal::{Fault, OpKind};
 
+use super::node::CoreAt;
 use super::state::Cluster;
 use crate::clock::Nanos;
 use crate::plan::disk_fault::is_corruption;
@@ -12,13 +13,21 @@ const REFUSED_STARTS_MAX: u32 = 3;
 
 /// Makes the node crash when it next reaches `point`.
 pub(crate) fn schedule_crash(cluster: &mut Cluster, node: usize, point: TurnPoint, how: Stop, span: Nanos) {
-    cluster.nodes[node].pending_crash = Some((point, how, span));
-    let (TurnPoint::InDisk(operations) | TurnPoint::InSnapshotDisk(operations)) = point else { return };
-    let cores = cluster.nodes[node].cores.clone();
-    let at = cores.start + operations as usize % cores.len();
+    let core = match point {
+        TurnPoint::InDisk(operations) | TurnPoint::InSnapshotDisk(operations) => operations.into(),
+        _ => 0,
+    };
+    schedule_crash_on(cluster, cluster.core_at(node, core), point, how, span);
+}
+
+/// The same, where a point in a disk is one of this core's.
+pub(crate) fn schedule_crash_on(cluster: &mut Cluster, at: CoreAt, point: TurnPoint, how: Stop, span: Nanos) {
+    let state = &cluster.cores[at.0];
+    cluster.nodes[state.node].pending_crash = Some((point, how, span));
     match point {
-        TurnPoint::InSnapshotDisk(_) => cluster.cores[at].snapshots.halt_after(operations.into()),
-        _ => cluster.cores[at].device.halt_after(operations.into()),
+        TurnPoint::InSnapshotDisk(operations) => state.snapshots.halt_after(operations.into()),
+        TurnPoint::InDisk(operations) => state.device.halt_after(operations.into()),
+        _ => {}
     }
 }
 

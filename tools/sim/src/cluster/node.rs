@@ -106,6 +106,8 @@ pub(crate) struct SimNode {
     pub(crate) journal: Arc<Mutex<Journal>>,
     /// Rebuilt at each start.
     pub(crate) registry: Arc<GroupRegistry>,
+    /// The cores that the registry has asked for a turn.
+    pub(crate) called: Arc<Mutex<Vec<CoreId>>>,
     pub(crate) memory: PeersMemory,
     /// The cluster's feature level as this node knows it. Persisted before the cores learn of it.
     pub(crate) level: u16,

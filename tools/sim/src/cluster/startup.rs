@@ -56,6 +56,7 @@ pub(crate) fn place_nodes(setup: &Setup, timeline: &mut Timeline, cluster: &mut 
             incarnation: random.next_u64() | 1,
             memory: PeersMemory::default(),
             registry: empty_registry(setup, node),
+            called: Arc::default(),
             store: None,
             journal: Arc::default(),
             wall_step_ms: 0,

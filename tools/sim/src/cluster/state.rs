@@ -1,7 +1,7 @@
 //! The nodes and their cores, and where groups live. A configured group has a slot on every node; the slots of dynamic groups come
 //! and go.
 
-use logdrive::core::{Event as CoreEvent, GroupSetup, GroupSummary, Slot};
+use logdrive::core::{CoreId, CoreMoveError, Event as CoreEvent, GroupSetup, GroupSummary, Slot};
 use logdrive::wire::Address;
 use logdrive_shard::{GroupId, LogIndex, NodeId, Random, Role, Term};
 
@@ -12,7 +12,7 @@ use super::timeline::{Timeline, WorldEvent};
 use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::clock::{MICROSECOND, Nanos};
 use crate::machine::effects::StepLog;
-use crate::machine::journal::StoreFactory;
+use crate::machine::journal::{StoreFactory, lock};
 use crate::plan::inputs::Plan;
 use crate::plan::setup::Setup;
 use crate::random::{RandomPurpose, stream};
@@ -226,12 +226,12 @@ impl Cluster {
         if !self.is_dynamic(group) {
             return self.homes[node * self.configured_groups as usize + group.0 as usize - 1];
         }
-        let root = self.directory[group].root;
-        let at = match self.is_dynamic(root) {
-            true => {
-                CoreAt(self.nodes[node].cores.start + usize::from(self.nodes[node].registry.core_of(root).0))
+        let registry = &self.nodes[node].registry;
+        let at = match self.directory[group].parent {
+            Some(parent) if !registry.has_moves() || registry.get(group).is_none() => {
+                self.home(node, parent).0
             }
-            false => self.home(node, root).0,
+            _ => self.core_at(node, registry.core_of(group).0.into()),
         };
         (at, self.core(at).and_then(|core| core.slot_of(group)).unwrap_or(Slot::by_id(group)))
     }
@@ -240,6 +240,12 @@ impl Cluster {
     pub(crate) fn replica(&self, node: usize, group: GroupId) -> Option<(&SimCore, Slot)> {
         let (at, slot) = self.home(node, group);
         self.core(at).filter(|_| slot != Slot::by_id(group)).map(|core| (core, slot))
+    }
+
+    /// Whether a node's replica of a group has left one core, and does not run on the next yet.
+    pub(crate) fn is_between_cores(&self, node: usize, group: GroupId) -> bool {
+        let is_hosted = self.nodes[node].registry.get(group).is_some_and(|known| known.is_hosted);
+        is_hosted && self.nodes[node].is_up && self.replica(node, group).is_none()
     }
 
     /// Like [`Cluster::replica`], without borrowing the core.
@@ -322,12 +328,33 @@ impl Cluster {
         taken.is_ok()
     }
 
+    /// Asks a core, if it runs, to move its replica of a group.
+    pub(crate) fn move_to_core(
+        &mut self,
+        now: Nanos,
+        at: CoreAt,
+        group: GroupId,
+        to: CoreId,
+        reply: impl FnOnce(Result<(), CoreMoveError>) + Send + 'static,
+    ) {
+        let state = &mut self.cores[at.0];
+        let Some(live) = &mut state.live else { return };
+        live.core.move_to_core(state.read_clock, group, to, reply);
+        self.wake(now, at);
+    }
+
     /// Schedules a turn shortly.
     pub(crate) fn wake(&mut self, now: Nanos, at: CoreAt) {
         let delay = self.random.schedule.below(40 * MICROSECOND);
         let state = &mut self.cores[at.0];
         state.turns_without_input = 0;
         state.turn_at = state.turn_at.min(now + delay + state.turn_takes);
+    }
+
+    /// Wakes the cores of a node that another has called.
+    pub(crate) fn wake_called(&mut self, now: Nanos, node: usize) {
+        let called = std::mem::take(&mut *lock(&self.nodes[node].called));
+        called.into_iter().for_each(|core| self.wake(now, self.core_at(node, core.0.into())));
     }
 
     /// Wakes the node's cores so that they recompute their deadlines.

@@ -38,6 +38,10 @@ pub(crate) enum WorldEvent {
     Program { id: u64 },
     /// A leader gets many large writes at once.
     Burst,
+    /// A node is asked to move a replica to another core.
+    MoveCore,
+    /// A fault strikes a node that was asked so.
+    StrikeMove { node: u32 },
 }
 
 /// The time, and the events ordered by time, with random tie-breaking.

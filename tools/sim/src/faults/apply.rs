@@ -57,7 +57,7 @@ pub(crate) fn is_transient(fault: &FaultKind) -> bool {
 }
 
 /// Applies one of the run's transient faults once more, to `node` if it stops or stalls a process.
-pub(crate) fn repeat_fault(world: &mut World, node: u32) -> CheckResult {
+pub(crate) fn repeat_fault(world: &mut World, node: u32, path: &'static str) -> CheckResult {
     let (now, end) = (world.timeline.now(), world.plan().faults_end());
     let faults: Vec<_> = world.faults.listed().iter().filter(|fault| is_transient(&fault.what)).collect();
     if faults.is_empty() || now >= end {
@@ -71,7 +71,7 @@ pub(crate) fn repeat_fault(world: &mut World, node: u32) -> CheckResult {
     {
         *whom = FaultTarget::Node(node);
     }
-    world.reached.tally("faults at a step of a merge");
+    world.reached.tally(path);
     apply_fault(world, Fault { at: now, span: fault.span.min(end - now), ..fault })
 }
 

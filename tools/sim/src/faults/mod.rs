@@ -2,6 +2,7 @@
 
 pub(crate) mod apply;
 mod backups;
+pub(crate) mod core_moves;
 pub(crate) mod disk;
 pub(crate) mod network;
 pub(crate) mod pauses;

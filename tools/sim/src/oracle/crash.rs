@@ -63,7 +63,7 @@ pub(super) fn check(core: &DurableCore, world: &World, at: CoreAt) -> CheckResul
     let log = Wal::open(WatchedDisk::new(disk, None), options, world.now(), &mut recovered);
     drop(log.map_err(|error| unreadable(error.to_string()))?);
     for (group, member) in &core.members {
-        let replica = world.replica(world.node_of(at), *group);
+        let replica = world.core(at).and_then(|core| Some((core, core.slot_of(*group)?)));
         if replica.is_none() {
             let left = recovered.entries.keys().find(|(stream, _)| life_of(*stream).0 == *group);
             ensure(left.is_none(), "the log keeps no entry of a group that left", || format!("{left:x?}"))

@@ -288,8 +288,10 @@ impl Durability {
                 continue;
             };
             let node = world.node_of(from);
-            let (_, slot) = world.home(node, group);
-            let Some(own) = world.summaries(from).get(slot.0 as usize) else { continue };
+            let (home, slot) = world.home(node, group);
+            let Some(own) = world.summaries(from).get(slot.0 as usize).filter(|_| home == from) else {
+                continue;
+            };
             if own.term != reply.term {
                 // The reply was queued, and a newer leader may have replaced the entry since.
                 continue;
@@ -301,7 +303,7 @@ impl Durability {
                 continue;
             }
             let own = world.core(from).and_then(|core| core.term_at(slot, index));
-            let leaders = leaders_term(world, to, world.home(world.node_of(to), group).1, reply.term, index);
+            let leaders = leaders_term(world, world.home(world.node_of(to), group), reply.term, index);
             promises::matched(self.member(from, group), reply.term, index, own, leaders)
                 .map_err(|broken| broken.in_group(group).on_node(world.node_id(from)))?;
         }
@@ -331,7 +333,12 @@ fn own_bytes(world: &World, group: GroupId, record: &Record<'_>) -> CheckResult 
 
 /// An entry's term at the leader of `term`, if that leader is on this core; `Some(None)` if its log is too
 /// short.
-fn leaders_term(world: &World, at: CoreAt, slot: Slot, term: Term, index: LogIndex) -> Option<Option<Term>> {
+fn leaders_term(
+    world: &World,
+    (at, slot): (CoreAt, Slot),
+    term: Term,
+    index: LogIndex,
+) -> Option<Option<Term>> {
     let core = world.core(at)?;
     let leader = world.summaries(at).get(slot.0 as usize)?;
     if !core.is_leader(slot)
@@ -429,6 +436,7 @@ impl Observer for Durability {
         }
         let node = world.node_id(at);
         durable_groups::check_slots(&self.cores, world, at)?;
+        durable_groups::check_moves(&self.cores, world, at)?;
         for changed in changed {
             self.check(world, at, changed).map_err(|broken| broken.in_group(changed.now.id).on_node(node))?;
         }

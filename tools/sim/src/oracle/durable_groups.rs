@@ -3,6 +3,7 @@
 use logdrive_shard::{Intent, NodeId, Role};
 
 use super::durable_core::{DurableCore, sees};
+use super::durable_member::{DurableMember, Mark};
 use super::promises::is_quorum;
 use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::cluster::node::CoreAt;
@@ -14,11 +15,43 @@ pub(super) fn check_slots(cores: &[DurableCore], world: &World, at: CoreAt) -> C
     let Some(core) = world.core(at).filter(|_| world.setup.shape.is_dynamic) else { return Ok(()) };
     cores[at.0].members.iter().filter(|(_, member)| member.has_replica).try_for_each(|(group, member)| {
         ensure(
-            core.slot_of(*group).is_some(),
+            core.slot_of(*group).is_some() || core.is_moving(*group),
             "a replica keeps its slot until its tombstone is durable",
             || format!("{member:?}"),
         )
         .map_err(|broken| broken.in_group(*group).on_node(world.node_id(at)))
+    })
+}
+
+/// Checks that a power loss would leave each replica that has moved in exactly one of its node's logs.
+pub(super) fn check_moves(cores: &[DurableCore], world: &World, at: CoreAt) -> CheckResult {
+    if !world.setup.plan.has_core_moves() {
+        return Ok(());
+    }
+    let node = world.node_of(at);
+    let member_on = |at: CoreAt, group| cores.get(at.0)?.members.get(group);
+    cores[at.0].members.iter().try_for_each(|(group, member)| {
+        let verdict = match member.mark {
+            Some(Mark::Away(core, life)) => {
+                let (there, life) =
+                    (member_on(world.cluster.core_at(node, core.into()), group), u32::from(life));
+                let is_whole =
+                    |it: &DurableMember| (it.life() >> 16, it.mark != Some(Mark::Copying)) > (life, false);
+                ensure(
+                    there.is_some_and(is_whole),
+                    "a core gives a replica up only to a durable copy",
+                    || format!("{member:?} names {there:?}"),
+                )
+            }
+            _ => {
+                let mut others = world.cores_of(node).filter(|other| *other != at);
+                let rival = others.find_map(|other| member_on(other, group).filter(|it| it.has_replica));
+                ensure(!member.has_replica || rival.is_none(), "one log of a node has a replica", || {
+                    format!("{member:?} and {rival:?}")
+                })
+            }
+        };
+        verdict.map_err(|broken| broken.in_group(*group).on_node(world.node_id(at)))
     })
 }
 

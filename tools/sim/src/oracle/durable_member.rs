@@ -34,6 +34,27 @@ fn without_origin(blob: &[u8]) -> Option<&[u8]> {
     rest.get(if *parent == [0; 8] { 0 } else { 20 }..)
 }
 
+/// What a move between cores has put before a state record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mark {
+    /// The replica is on this core, in this life.
+    Away(u16, u16),
+    Copying,
+    Copied,
+}
+
+fn split_mark(blob: &[u8]) -> (Option<Mark>, &[u8]) {
+    match *blob {
+        [5, 0, a, b, c, d, ref rest @ ..] => {
+            (Some(Mark::Away(u16::from_le_bytes([a, b]), u16::from_le_bytes([c, d]))), rest)
+        }
+        [5, kind, _, _, _, _, ref rest @ ..] => {
+            (Some(if kind == 1 { Mark::Copying } else { Mark::Copied }), rest)
+        }
+        _ => (None, blob),
+    }
+}
+
 /// The durable part of a member.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DurableMember {
@@ -64,6 +85,8 @@ pub(super) struct DurableMember {
     pub(super) in_doubt: bool,
     /// The last state record is that of a replica, not a tombstone.
     pub(super) has_replica: bool,
+    /// The mark of the last state record.
+    pub(super) mark: Option<Mark>,
     /// The entries of this replica's previous log, kept until the new log's start is known.
     left: Vec<(LogIndex, EntryDigest)>,
     /// The last index of the previous, removed replica.
@@ -291,13 +314,19 @@ impl DurableMember {
     /// Parses the prefix common to all versions: creation id (4 bytes) at offset 4, term (8), commit (8),
     /// vote (4).
     fn put_state(&mut self, blob: &[u8], at: u64) -> CheckResult {
+        let (mark, blob) = split_mark(blob);
         let blob = without_origin(blob).unwrap_or(blob);
+        if mark == Some(Mark::Copying) {
+            // What the core had of the group before does not count.
+            *self = DurableMember { life: self.life, ..DurableMember::default() };
+        }
+        self.mark = mark;
         let term = blob.get(8..16).and_then(|bytes| Some(u64::from_le_bytes(bytes.try_into().ok()?)));
         let vote = blob.get(24..28).and_then(|bytes| Some(u32::from_le_bytes(bytes.try_into().ok()?)));
         let (Some(term), Some(vote)) = (term.map(Term), vote.map(NodeId)) else {
             return ensure(false, "a hard state can be decoded", || format!("{blob:?}"));
         };
-        self.has_replica = blob[0] < 3 || blob.get(28..32) != Some(&[0; 4]);
+        self.has_replica = mark.is_none() && (blob[0] < 3 || blob.get(28..32) != Some(&[0; 4]));
         self.in_doubt |= blob[0] > 1 && blob[1] != 0;
         let before = (self.term, self.vote);
         (self.term, self.vote, self.state_at) = (term, vote, Some(at));

@@ -29,7 +29,7 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
     let record = &world.cluster.directory[now.id];
     let (membership, index) = core.membership(slot);
     let (home, _) = world.home(world.node_of(at), now.id);
-    ensure(home == at, "a group's origin determines its core", || format!("it is on core {}", core.id().0))?;
+    ensure(home == at, "a group is on one core of a node", || format!("it is on core {}", core.id().0))?;
     let is_empty = now.last == LogIndex(0) && core.machine().count(slot.0) == 0;
     ensure(core.replica(slot).0.is_some() || is_empty, "a slot without a replica holds no data", || {
         format!("{now:?}")

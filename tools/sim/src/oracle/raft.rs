@@ -225,8 +225,8 @@ fn gives_no_vote_in_doubt(world: &World, from: CoreAt, group: GroupId) -> CheckR
 /// Whether a group's log is empty on a node. Any acknowledgement it still sends was queued by a removed
 /// replica and is not binding.
 fn has_nothing(world: &World, from: CoreAt, group: GroupId) -> bool {
-    let (_, slot) = world.home(world.node_of(from), group);
-    world.summaries(from).get(slot.0 as usize).is_none_or(|own| own.last == LogIndex(0))
+    let (at, slot) = world.home(world.node_of(from), group);
+    world.summaries(at).get(slot.0 as usize).is_none_or(|own| own.last == LogIndex(0))
 }
 
 impl Observer for Raft {

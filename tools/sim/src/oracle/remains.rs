@@ -7,6 +7,7 @@ use crate::check::Violation;
 use crate::clock::Nanos;
 use crate::cluster::damage_tracker::DamageTracker;
 use crate::cluster::directory::Stage;
+use crate::cluster::node::CoreAt;
 use crate::cluster::state::Cluster;
 use crate::machine::journal::lock;
 use crate::plan::setup::Setup;
@@ -22,13 +23,22 @@ pub(crate) fn find_remains(
         .ids()
         .filter(|&group| cluster.is_dynamic(group) && !cluster.directory[group].is_contested);
     groups.find_map(|group| {
-        (0..cluster.nodes.len())
-            .filter(|&node| must_forget(setup, now, cluster, damage, node, group))
-            .find_map(|node| {
-                let what = remains_on(cluster, node, group, damage.disk_lied(node))?;
-                let broken = Violation::new("nothing remains of a group that left a node", what);
-                Some(broken.in_group(group).on_node(cluster.nodes[node].id))
-            })
+        cluster.cores().find_map(|at| {
+            let (node, is_damaged) = (cluster.node_of(at), damage.disk_lied(cluster.node_of(at)));
+            let broken = if cluster.home(node, group).0 != at {
+                let file =
+                    file_on(cluster, at, group, is_damaged).filter(|_| cluster.is_participating(now, node));
+                Violation::new("nothing remains of a group that left a core", file?)
+            } else if must_forget(setup, now, cluster, damage, node, group) {
+                Violation::new(
+                    "nothing remains of a group that left a node",
+                    remains_on(cluster, node, group, is_damaged)?,
+                )
+            } else {
+                return None;
+            };
+            Some(broken.in_group(group).on_node(cluster.nodes[node].id))
+        })
     })
 }
 
@@ -64,8 +74,12 @@ fn remains_on(cluster: &Cluster, node: usize, group: GroupId, is_damaged: bool) 
     if lock(&cluster.nodes[node].journal).groups.contains_key(&group) {
         return Some("its data in the store".to_owned());
     }
+    file_on(cluster, cluster.home(node, group).0, group, is_damaged)
+}
+
+fn file_on(cluster: &Cluster, at: CoreAt, group: GroupId, is_damaged: bool) -> Option<String> {
     let prefix = format!("{:016x}-", group.0);
-    let device = &cluster.cores[cluster.home(node, group).0.0].snapshots;
+    let device = &cluster.cores[at.0].snapshots;
     // Damage to another group's snapshot may keep a bundle from being rewritten.
     let is_bundled = |name: &str| {
         !is_damaged

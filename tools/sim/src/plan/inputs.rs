@@ -187,6 +187,7 @@ const LINKS_ON_DEMAND: &str = "--links-on-demand";
 const LONG_TASKS: &str = "--long-tasks";
 const BURSTS: &str = "--bursts";
 const COMPARISONS: &str = "--comparisons";
+const CORE_MOVES: &str = "--core-moves";
 const CATALOG: &str = "--catalog";
 const ROWS: &str = "--rows";
 const LEVELS: &str = "--levels ";
@@ -351,6 +352,16 @@ impl Plan {
         self.has(COMPARISONS)
     }
 
+    /// The same run, if it has dynamic groups, in which replicas move between the cores of their nodes.
+    #[must_use]
+    pub fn with_core_moves(self) -> Plan {
+        self.with(CORE_MOVES)
+    }
+
+    pub(crate) fn has_core_moves(&self) -> bool {
+        self.has(CORE_MOVES)
+    }
+
     /// The same run, if it has merges, in which the catalog places the groups. It begins with one, which has all keys or slots.
     #[must_use]
     pub fn with_catalog(self) -> Plan {
@@ -434,6 +445,7 @@ impl Plan {
     pub(crate) fn cores_of(&self, node: usize) -> u32 {
         match self.has_links_on_demand() && self.has_dynamic_groups() {
             true => self.cores.max(2) + node as u32 % 2,
+            false if self.has_core_moves() => self.cores.max([3, 2, 1, 2][node % 4]),
             false => self.cores,
         }
     }

@@ -6,11 +6,14 @@ use super::event_loop::{run_for, run_until, start_world};
 use super::heal::{heal, heal_a_quorum, heal_the_rest};
 use super::liveness::{every_group_takes_a_write, settle};
 use crate::check::{CheckResult, Violation};
-use crate::clock::Nanos;
+use crate::clock::{MILLISECOND, Nanos};
+use crate::cluster::crashes::schedule_crash_on;
+use crate::cluster::node::CoreAt;
 use crate::faults::apply::apply_fault;
+use crate::faults::core_moves::{MoveResult, move_to_core};
 use crate::faults::disk::lose_disk;
 use crate::oracle::convergence::why_unsettled;
-use crate::plan::fault::{Fault, Stop};
+use crate::plan::fault::{Fault, Stop, TurnPoint};
 use crate::workload::ops::ClientOpKind;
 use crate::world::requests::{ask, ask_somewhere};
 use crate::world::start::start_node;
@@ -58,6 +61,18 @@ impl World {
     /// Applies a fault now.
     pub fn apply_fault(&mut self, fault: Fault) -> CheckResult {
         apply_fault(self, fault)
+    }
+
+    /// Asks a node to move its replica of a group to another of its cores. The plan must have such moves.
+    #[doc(hidden)]
+    pub fn move_to_core(&mut self, group: GroupId, to: CoreAt) -> MoveResult {
+        move_to_core(self, self.node_of(to), group, to)
+    }
+
+    /// Makes a node crash at a [`TurnPoint::InDisk`] or [`TurnPoint::InSnapshotDisk`] of this core, and start again at once.
+    #[doc(hidden)]
+    pub fn crash_in_disk(&mut self, at: CoreAt, point: TurnPoint, how: Stop) {
+        schedule_crash_on(&mut self.cluster, at, point, how, MILLISECOND);
     }
 
     /// Fails every operation on a node's disks until the process has stopped and one restart has failed.

@@ -6,6 +6,7 @@ use crate::cluster::node::CoreAt;
 use crate::cluster::startup::place_nodes;
 use crate::cluster::timeline::WorldEvent;
 use crate::faults::apply::{apply_listed_fault, continue_fault, end_fault, repeat_fault};
+use crate::faults::core_moves::{move_any_replica, schedule_core_moves, strike_move};
 use crate::random::within;
 use crate::world::frames::{arrive, upgrade};
 use crate::world::programs::on_program_event;
@@ -31,6 +32,9 @@ pub(super) fn start_world(world: &mut World) -> CheckResult {
     world.programs.resume(&world.setup.plan, &mut world.timeline);
     if world.setup.shape.is_dynamic {
         world.group_operator.start(&world.setup, &mut world.timeline, &world.faults);
+    }
+    if world.setup.plan.has_core_moves() {
+        schedule_core_moves(world);
     }
     for _ in (0..BURSTS).filter(|_| world.setup.plan.has_bursts()) {
         let at = within(world.group_operator.random(), world.timeline.now()..world.setup.plan.faults_end());
@@ -106,7 +110,12 @@ fn dispatch(world: &mut World, event: WorldEvent) -> CheckResult {
         }
         WorldEvent::Program { id } => on_program_event(world, id),
         WorldEvent::BeginFault { fault } => apply_listed_fault(world, fault as usize),
-        WorldEvent::RepeatFault { node } => repeat_fault(world, node),
+        WorldEvent::RepeatFault { node } => repeat_fault(world, node, "faults at a step of a merge"),
+        WorldEvent::MoveCore => {
+            move_any_replica(world);
+            Ok(())
+        }
+        WorldEvent::StrikeMove { node } => strike_move(world, node),
         WorldEvent::EndFault { active } => end_fault(world, active as usize),
         WorldEvent::ContinueFault { active } => continue_fault(world, active as usize),
     }

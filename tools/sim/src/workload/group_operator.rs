@@ -261,7 +261,15 @@ impl GroupOperations<'_> {
         let (group, _) = self.group_operator.requests[request];
         let leader = self.cluster.leader_of(group).filter(|_| !chance(&mut self.group_operator.random, 10));
         let node = leader.unwrap_or(self.group_operator.below(self.cluster.nodes.len()));
-        self.send_request_to(node, request);
+        // Only the parent's voters check a child's id, so it must not be used again once the parent has moved to others.
+        let is_reused = |child: &GroupId| {
+            let knows = |node: usize| self.cluster.nodes[node].registry.get(*child).is_some();
+            self.setup.shape.has_small_groups && self.cluster.directory[*child].cut.is_some() && !knows(node)
+        };
+        if !matches!(&self.group_operator.requests[request].1, GroupOperation::Split { child, .. } if is_reused(child))
+        {
+            self.send_request_to(node, request);
+        }
     }
 
     fn send_request_to(&mut self, node: usize, request: usize) {

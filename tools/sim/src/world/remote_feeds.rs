@@ -50,7 +50,15 @@ pub(super) fn check_changes(world: &mut World, poll: Box<ChangesPoll>) {
     };
     let batch = lock(&poll.batch).take();
     if batch.is_some() || (now >= poll.end && live.core.withdraw_changes(group, id)) {
-        let result = live.core.changes_answer((group, poll.from, poll.bytes_max), batch);
+        let mut result = live.core.changes_answer((group, poll.from, poll.bytes_max), batch);
+        let registry = &world.cluster.nodes[node].registry;
+        if result == Err(Error::NoSuchGroup)
+            && registry.has_moves()
+            && registry.get(group).is_some_and(|known| known.is_hosted)
+        {
+            // The runtime would follow the replica to its new core.
+            result = Err(Error::Unavailable);
+        }
         world.reached.tally(if result.is_ok() { "calls: reads of changes" } else { "calls: other errors" });
         answer(world, poll.call, node, result);
     } else {

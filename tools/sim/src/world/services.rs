@@ -1,5 +1,7 @@
 //! Runs the catalog's service on each node: it polls the tasks, carries their bulletins, and answers their errands.
 
+use std::sync::Arc;
+
 use logdrive::api::{Error, GroupOperation};
 use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, Moment};
@@ -10,6 +12,7 @@ use crate::check::CheckResult;
 use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
 use crate::cluster::node::CoreAt;
 use crate::counts::Tally;
+use crate::machine::journal::lock;
 use crate::machine::range::SLOTS_PER_KEY;
 use crate::workload::catalog::host::{Errand, SimHost};
 use crate::workload::programs::client::SimClient;
@@ -52,10 +55,13 @@ pub(super) fn serve_errands(world: &mut World, node: usize, boot: u64) -> CheckR
             Errand::Status(group, _)
             | Errand::Counters(group, _)
             | Errand::Operate(group, ..)
+            | Errand::MoveToCore(group, ..)
             | Errand::Lease(group, _) => group,
         };
         let is_known = world.cluster.directory.contains(group);
-        if is_known && !runs(world, world.home(node, group).0) {
+        if is_known
+            && (!runs(world, world.home(node, group).0) || world.cluster.is_between_cores(node, group))
+        {
             host.desk.borrow_mut().errands.push(errand);
             schedule(world, node, &host, STALL_POLL);
             continue;
@@ -69,6 +75,13 @@ pub(super) fn serve_errands(world: &mut World, node: usize, boot: u64) -> CheckR
         match errand {
             Errand::Status(_, reply) => reply.send(replica.map(|(core, slot)| core.group_status(slot))),
             Errand::Counters(_, reply) => reply.send(replica.map(|(core, slot)| core.group_counters(slot))),
+            Errand::MoveToCore(_, to, reply) => {
+                let (at, marks) = (world.home(node, group).0, Arc::clone(&world.buggify.marks));
+                world.cluster.move_to_core(world.timeline.now(), at, group, to, move |moved| {
+                    lock(&marks).tally_by("catalog: moves between cores", moved.is_ok().into());
+                    reply.send(moved);
+                });
+            }
             Errand::Lease(_, reply) => reply.send(take_lease(world, node, group)),
             Errand::Clock(reply) => reply.send(Moment(world.node_time(node))),
             Errand::List(reply) => {

@@ -93,17 +93,30 @@ pub(crate) fn start_node(world: &mut World, node: usize) -> CheckResult {
         }
         state.manifest.reopen();
     }
+    let (has_core_moves, mut unsettled) = (world.setup.plan.has_core_moves(), Vec::new());
+    if has_core_moves {
+        let called = Arc::clone(&world.cluster.nodes[node].called);
+        world.cluster.nodes[node].registry.set_waker(move |core| lock(&called).push(core));
+    }
     for at in world.cluster.nodes[node].cores.clone() {
         world.cluster.cores[at].device.revive();
         world.cluster.cores[at].snapshots.revive();
         if let Some((_, operations, _)) = startup_crash.filter(|(core, ..)| *core == at) {
             world.cluster.cores[at].device.halt_after(operations);
         }
-        let opened = open_core(world, CoreAt(at))?;
-        if world.fatal.has_died(world.timeline.now(), &world.cluster, &mut world.reached, node)? {
-            return crash_during_startup(world, node, Stop::Kill);
+        let opened = open_core(world, CoreAt(at))?.map(|opened| unsettled.push(opened));
+        // Which core has a replica is known only once all have read their logs.
+        if !has_core_moves || unsettled.len() == world.cluster.nodes[node].cores.len() {
+            unsettled.iter_mut().for_each(|opened| opened.core.settle_moves());
+            unsettled.drain(..).try_for_each(|opened| run_core(world, opened))?;
+        }
+        let has_died =
+            world.fatal.has_died(world.timeline.now(), &world.cluster, &mut world.reached, node)?;
+        if has_died || opened.is_err() {
+            unsettled.clear();
         }
         match (opened, startup_crash) {
+            _ if has_died => return crash_during_startup(world, node, Stop::Kill),
             (Ok(()), _) => {}
             (Err(_), Some((.., how))) if world.cluster.cores[at].device.halted() => {
                 return crash_during_startup(world, node, how);
@@ -208,7 +221,15 @@ fn helper_schedule(seed: u64) -> impl FnMut(usize) -> Option<usize> {
     move |waiting| chance(&mut random, one_in).then(|| random.below(waiting as u64) as usize)
 }
 
-fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box<Violation>> {
+/// A core that has recovered, and is not connected to the world yet.
+struct OpenedCore {
+    at: CoreAt,
+    core: SimCore,
+    applied: AppliedLog,
+    disk_events: Option<DiskEvents>,
+}
+
+fn open_core(world: &mut World, at: CoreAt) -> Result<Result<OpenedCore, OpenError>, Box<Violation>> {
     let seed = world.cluster.random.lifecycle.next_u64();
     let applied = Rc::default();
     let make = machine_factory(world, at, &applied);
@@ -276,17 +297,12 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<(), OpenError>, Box
             world.cluster.cores[at.0].node,
         ),
     );
-    run_core(world, at, core, applied, disk_events).map(Ok)
+    Ok(Ok(OpenedCore { at, core, applied, disk_events }))
 }
 
 /// Connects a core that has opened to the world, and shows its recovery to the checks.
-fn run_core(
-    world: &mut World,
-    at: CoreAt,
-    mut core: SimCore,
-    applied: AppliedLog,
-    disk_events: Option<DiskEvents>,
-) -> CheckResult {
+fn run_core(world: &mut World, opened: OpenedCore) -> CheckResult {
+    let OpenedCore { at, mut core, applied, disk_events } = opened;
     core.wal().disk().inner.set_latency(world.setup.shape.disk_takes.clone());
     core.wal().disk().inner.advance(world.timeline.now());
     core.snapshot_disk().inner.set_latency(world.setup.shape.disk_takes.clone());

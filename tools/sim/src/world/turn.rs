@@ -63,6 +63,7 @@ pub(crate) fn run_turn(world: &mut World, at: CoreAt) -> CheckResult {
     state.turn_at = next.max(world.timeline.now() + MICROSECOND + state.turn_takes);
     if turned.is_ok() {
         take_jobs(world.timeline.now(), &mut world.cluster, at);
+        world.cluster.wake_called(world.timeline.now(), node);
         show_turn(world, at)?;
     }
     if let Err(fatal) = turned {

@@ -19,6 +19,8 @@ use crate::owners::apply::Backend;
 use crate::owners::apply::disk::ErrandState;
 use crate::owners::apply::disk::worker::batch::{Batch, Summary};
 use crate::owners::apply::disk::worker::job::{DiskJob, GroupJob, Loan, Task, Work};
+use crate::owners::apply::disk::worker::rehome::RecordTask;
+use crate::owners::rehoming::Job;
 use crate::prefetch::{prefetch, prefetch_allocation};
 use crate::scratch::ApplyRange;
 use crate::wire::EntryKind;
@@ -34,6 +36,11 @@ impl ApplyHandler<'_> {
             Work::Scrub(damaged) => on_scrubbed(self.parts, self.rafts, self.backend, &damaged),
             Work::Pull(pull) => self.store_handler().on_pulled(*pull),
             Work::Digest(pull) => self.compare_handler().on_digest_pulled(*pull),
+            Work::Records(task) => {
+                let is_copy = matches!(*task, RecordTask::Copy { .. });
+                self.parts.rehoming.job = if is_copy { Job::Done(task) } else { Job::Idle };
+                poll_dynamic_soon(&mut self.parts.dynamic, self.parts.now);
+            }
             Work::Discard(_) => {}
         }
     }

@@ -112,6 +112,8 @@ impl ApplyHandler<'_> {
             return Some(Task::Errand { index: *index, errand, result: None });
         }
         match group.digests.is_empty() {
+            // A replica that moves to another core must come to rest.
+            true if self.parts.groups.paused == Some(slot) => None,
             true => std::mem::take(&mut group.needs_tidying).then_some(Task::Tidy),
             false if takes_heavy_job => Some(Task::Digest(std::mem::take(&mut group.digests))),
             false => postpone(self.backend, self.parts.now, slot),

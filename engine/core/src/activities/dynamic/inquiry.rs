@@ -4,14 +4,15 @@
 //! reports do no harm, and all operations on one id can share them.
 //!
 //! A node's answer comes from the core on which the group belongs, and from any other that already has the id. If one of them stays
-//! out of contact, the node is unreachable. Even a core with a stalled disk can say that an id is used, or which core has it.
+//! out of contact, the node is unreachable. On a node that moves replicas between its cores, any of them answers for a bound id.
+//! Even a core with a stalled disk can say that an id is used, or which core has it.
 
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::handler::DynamicHandler;
 use crate::api::{Error, StateMachine};
 use crate::consensus::demand::{configured_core, home_on, link_or_ask};
-use crate::consensus::identity::id_status;
+use crate::consensus::identity::{id_status, is_beside_parent};
 use crate::consensus::schedule::{after_elections, poll_dynamic_soon, poll_interval};
 use crate::ids::CoreId;
 use crate::owners::dynamic::{Dynamic, Inquiry, Question};
@@ -100,7 +101,9 @@ impl DynamicHandler<'_> {
                     .dynamic
                     .registry
                     .get(group)
-                    .filter(|known| known.core != self.parts.core_id)
+                    .filter(|known| {
+                        known.core != self.parts.core_id && !self.parts.dynamic.registry.has_moves()
+                    })
                     .map(|_| node)
                     .or(findings.other_core);
                 vec![self.answer_inquiry(group, bind)]
@@ -111,7 +114,10 @@ impl DynamicHandler<'_> {
                 };
                 ask_node(self.parts, (group, root), node, question)
             };
-            let used = reports.iter().flatten().find(|status| matches!(status, IdStatus::Used(..)));
+            let used = reports.iter().rev().flatten().max_by_key(|status| match status {
+                IdStatus::Used(_, stage) => Some(*stage),
+                _ => None,
+            });
             match used {
                 Some(IdStatus::Used(origin, stage)) => findings.used.push((node, origin.clone(), *stage)),
                 _ if reports.is_empty() => {
@@ -134,6 +140,7 @@ impl DynamicHandler<'_> {
         let Some(status) = status.filter(|_| peers[at].has_room()) else { return };
         if let Some(known) = self.parts.dynamic.registry.get(group)
             && known.core != self.parts.core_id
+            && !self.parts.dynamic.registry.has_moves()
             && peers.demand.cores_of(peers[at].node()).is_some()
         {
             peers[at].send_group_message(group, &GroupMessage::Elsewhere(known.core));
@@ -155,7 +162,7 @@ impl DynamicHandler<'_> {
             (IdStatus::Free, Some(origin)) if origin.parent.is_some() && !self.machine.supports_splits() => {
                 Some(IdStatus::Unable)
             }
-            (IdStatus::Free, Some(origin)) => {
+            (IdStatus::Free, Some(origin)) if is_beside_parent(self.parts, origin) => {
                 self.lifecycle_handler().slot_for(group, origin, true);
                 id_status(self.parts, self.rafts, self.machine, group)
             }

@@ -1,17 +1,18 @@
 //! Handling a peer's messages about whole groups.
 
-use logdrive_shard::{GroupId, Route};
+use logdrive_shard::GroupId;
 
 use super::handler::DynamicHandler;
 use super::inquiry::{on_report, on_room_answer};
 use crate::activities::merges::steps::conclude;
 use crate::base::replica::LEVEL_WITH_GROUPS;
 use crate::consensus::announce::inform;
+use crate::consensus::demand::{home_on, link_or_ask};
 use crate::consensus::discard::discard_unborn;
-use crate::consensus::hosting::note_numbers;
 use crate::consensus::numbers::on_peer_replica_changed;
-use crate::consensus::sharing::{maybe_share, send_share};
-use crate::consensus::step::end_step;
+use crate::consensus::sharing::{links_sharing, maybe_share, send_share, unshare};
+use crate::ids::CoreId;
+use crate::mutant;
 use crate::owners::peers::demand::WantedLink;
 use crate::wire::groups::{GroupMessage, Share};
 
@@ -36,7 +37,7 @@ impl DynamicHandler<'_> {
         match (message, shared) {
             (GroupMessage::Share(share), _) => self.on_share(at, group, &share),
             (GroupMessage::Unshare, Some(slot)) => {
-                self.unshare(at, slot);
+                unshare(self.parts, self.rafts, at, slot);
                 maybe_share(self.parts, self.rafts, at, slot);
             }
             (GroupMessage::Members { wanted, index, term, membership }, Some(slot)) => {
@@ -60,6 +61,7 @@ impl DynamicHandler<'_> {
             (GroupMessage::Report(status), _) => {
                 on_report(&mut self.parts.dynamic, self.parts.now, at, group, status)
             }
+            (GroupMessage::Redirect { core, is_member }, _) => self.on_redirect(at, group, core, is_member),
             (GroupMessage::Elsewhere(core), _) => self.on_elsewhere(at, group, core),
             (GroupMessage::Dial(ours), _) if ours.0 < self.parts.dynamic.registry.cores => {
                 let (node, theirs) = (self.parts.peers[at].node(), self.parts.peers[at].core());
@@ -74,9 +76,13 @@ impl DynamicHandler<'_> {
     }
 
     fn on_share(&mut self, at: usize, group: GroupId, share: &Share) {
+        if self.redirect_offer(at, group, share) {
+            return;
+        }
         let Some(slot) = self.lifecycle_handler().slot_for(group, &share.origin, share.is_member) else {
             return;
         };
+        self.follow_replica(at, slot, share.origin.root(group));
         let link = &mut self.parts.peers[at];
         let is_new = link.remote(slot) != Some(share.slot);
         link.share(slot, share.slot);
@@ -91,14 +97,63 @@ impl DynamicHandler<'_> {
         }
     }
 
-    fn unshare(&mut self, at: usize, slot: u32) {
-        let node = self.parts.peers[at].node();
-        self.rafts.step(self.parts, slot, |group, env| {
-            group.on_route(env, node, Route::NONE);
-            group.on_contact(env, node, false);
-        });
-        self.parts.peers[at].unshare(slot);
-        end_step(self.parts, self.rafts, slot);
-        note_numbers(self.parts, self.rafts, slot);
+    /// Answers an offer of a group that is moving, or is on another core. Returns whether it was one.
+    fn redirect_offer(&mut self, at: usize, group: GroupId, share: &Share) -> bool {
+        let is_member = share.is_member;
+        let message = if let Some(offers) = self.parts.rehoming.deferred_offers(group) {
+            *offers.entry(at).or_default() |= is_member;
+            if share.wants_reply {
+                return true;
+            }
+            // The peer takes an earlier offer for a pairing.
+            GroupMessage::Unshare
+        } else {
+            let place = self.parts.dynamic.registry.moved_place(group, &share.origin);
+            let Some(core) = place.filter(|core| *core != self.parts.core_id && !mutant::OLD_CORE_BINDS.on())
+            else {
+                return false;
+            };
+            GroupMessage::Redirect { core, is_member }
+        };
+        self.parts.peers[at].send_group_message(group, &message);
+        true
+    }
+
+    /// Repeats an offer on the core that a peer has named.
+    fn on_redirect(&mut self, at: usize, group: GroupId, core: CoreId, is_member: bool) {
+        let (node, boot) = (self.parts.peers[at].node(), self.parts.peers[at].boot());
+        let exists = self.parts.peers.demand.cores_of(node).is_none_or(|cores| core.0 < cores);
+        let Some(slot) = self.parts.groups.slot_of(group).filter(|_| exists) else { return };
+        if self.parts.peers[at].shares(slot) {
+            unshare(self.parts, self.rafts, at, slot);
+        }
+        // The replica may have moved on, and have offered itself from there.
+        if self.links_pairing(slot, at).is_empty() {
+            self.parts.peers.demand.locate(group, node, core, boot);
+            let to = link_or_ask(&mut self.parts.peers, at, core).unwrap_or(at);
+            send_share(&self.parts.groups, &mut self.parts.peers, to, slot, is_member);
+        }
+    }
+
+    /// The other links to the process behind `at` on which a slot is paired.
+    fn links_pairing(&self, slot: u32, at: usize) -> Vec<usize> {
+        let process = |at: usize| (self.parts.peers[at].node(), self.parts.peers[at].boot());
+        let mut links = links_sharing(&self.parts.peers, slot);
+        links.retain(|other| *other != at && process(*other) == process(at));
+        links
+    }
+
+    /// A peer's replica has offered itself on this link. If it has moved, the news from its old core may be late.
+    fn follow_replica(&mut self, at: usize, slot: u32, root: GroupId) {
+        for old in self.links_pairing(slot, at) {
+            unshare(self.parts, self.rafts, old, slot);
+        }
+        let (groups, peers) = (&self.parts.groups, &mut self.parts.peers);
+        let (group, node, core, boot) =
+            (groups.id(slot), peers[at].node(), peers[at].core(), peers[at].boot());
+        let expected = peers.demand.located(group, node, boot).or_else(|| home_on(groups, peers, node, root));
+        if expected.is_some_and(|expected| expected != core) {
+            peers.demand.locate(group, node, core, boot);
+        }
     }
 }

@@ -77,6 +77,14 @@ impl DynamicHandler<'_> {
             return Err(Error::NeedsLevel { level: LEVEL_WITH_GROUPS });
         }
         self.parts.requests.check_limits(0)?;
+        let is_here =
+            hosted_slot(&self.parts.groups, group).is_some_and(|slot| self.parts.groups.paused != Some(slot));
+        if !is_here
+            && self.parts.dynamic.registry.get(group).is_some_and(|known| known.is_hosted)
+            && self.parts.dynamic.registry.has_moves()
+        {
+            return Err(busy(Busy::Transferring));
+        }
         if self.parts.dynamic.operations.len() >= OPERATIONS_MAX {
             return Err(busy(Busy::CoreRequests));
         }

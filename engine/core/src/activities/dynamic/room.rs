@@ -83,9 +83,14 @@ impl DynamicHandler<'_> {
         if request.purpose == RoomPurpose::Merge && !self.machine.supports_merges() {
             return RoomAnswer::CannotMerge;
         }
-        if request.bytes == 0
-            || !is_home(&self.parts.dynamic, &self.parts.groups, self.parts.core_id, request.root)
-        {
+        let (dynamic, core) = (&self.parts.dynamic, self.parts.core_id);
+        let is_ours =
+            match dynamic.registry.get(group).filter(|known| known.is_hosted && dynamic.registry.has_moves())
+            {
+                Some(known) => known.core == core,
+                None => is_home(dynamic, &self.parts.groups, core, request.root),
+            };
+        if request.bytes == 0 || !is_ours {
             // It needs no room, or the core that the group belongs on was asked too.
             return RoomAnswer::Granted;
         }

@@ -59,6 +59,11 @@ impl FileHandler<'_> {
 
     fn on_store_event(&mut self, event: StoreEvent) {
         match event {
+            StoreEvent::Chunk { read, .. } | StoreEvent::ReadFailed { read, .. }
+                if self.parts.rehoming.file_read == Some(read) =>
+            {
+                self.parts.rehoming.file_events.push(event)
+            }
             StoreEvent::Durable { write, snapshot } => match self.snapshots.writing(write) {
                 Some(at) if is_seed(self.rafts, &self.snapshots.writings[at]) => {
                     self.on_seed_written(at, snapshot)

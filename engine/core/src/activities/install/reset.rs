@@ -9,6 +9,7 @@ use crate::activities::backup::bases::close_bases;
 use crate::activities::sending::outgoing::abort_transfers;
 use crate::activities::snapshots::cancel::{abandon_installs, abandon_write};
 use crate::activities::snapshots::queue::want_snapshot;
+use crate::api::StateMachine;
 use crate::base::erased_machine::Opaque;
 use crate::owners::snapshots::Snapshots;
 use crate::parts::Parts;
@@ -56,6 +57,14 @@ impl InstallHandler<'_> {
         }
     }
 
+    /// Notes the size of a replica that has come from another core with its state at `index`.
+    pub(crate) fn note_arrival(&mut self, slot: u32, index: LogIndex) {
+        if self.backend.restarts_from_snapshots() {
+            let (state, bytes) = (&mut self.snapshots.groups[slot as usize], self.machine.state_bytes(slot));
+            (state.measured, state.peak_bytes) = (Some((index, bytes)), bytes);
+        }
+    }
+
     /// Cancels all writes and installations because the state machine is being replaced. Returns its frozen views.
     pub(super) fn abandon_all_states(&mut self) -> Vec<Opaque> {
         let mut views = Vec::from_iter(self.snapshots.digests.take_views());
@@ -64,6 +73,11 @@ impl InstallHandler<'_> {
         }
         // The rebuild needs the store's read capacity. The transfers restart soon.
         abort_transfers(self.parts, self.rafts, self.snapshots, |_| true);
+        self.parts
+            .rehoming
+            .on_machine_replaced()
+            .into_iter()
+            .for_each(|read| self.snapshots.store.end_read(read));
         close_bases(&mut self.parts.requests, self.snapshots, |_, _| true);
         for slot in 0..self.rafts.len() as u32 {
             abandon_installs(self.snapshots, slot);

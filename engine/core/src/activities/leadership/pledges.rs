@@ -46,7 +46,7 @@ pub(crate) fn take_lease(parts: &mut Parts, rafts: &mut Rafts, slot: u32) -> Res
     if !raft.serves() || is_unfit || parts.eligibility.is_handing_over() {
         return Err(not_leader(parts, rafts, slot));
     }
-    if raft.transferring().is_some() {
+    if raft.transferring().is_some() || parts.groups.paused == Some(slot) {
         return Err(busy(Busy::Transferring));
     }
     // A split can finish before a slow machine has applied its cut. Until then, the state has keys that the child may change.
@@ -55,7 +55,10 @@ pub(crate) fn take_lease(parts: &mut Parts, rafts: &mut Rafts, slot: u32) -> Res
     begin_using_leases(parts);
     // This step has no output.
     match is_ready.then(|| rafts.step(parts, slot, |group, env| group.pledge_lease(env))) {
-        Some(Ok(end)) => Ok(PledgedLease { term, index, end }),
+        Some(Ok(end)) => {
+            parts.rehoming.pledges.entry(slot).and_modify(|latest| *latest = end.max(*latest)).or_insert(end);
+            Ok(PledgedLease { term, index, end })
+        }
         _ => ask_for_round(parts, rafts, slot, false).and(Err(busy(Busy::Lease))),
     }
 }

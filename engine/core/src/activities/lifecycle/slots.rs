@@ -14,23 +14,23 @@ use logdrive_shard::{Group, GroupId, HardState, LogIndex, LogState, NodeId, Repl
 use super::copies::maybe_hold_back;
 use super::handler::LifecycleHandler;
 use crate::api::{GroupCounters, StateMachine};
+use crate::base::erased_machine::ErasedMachine;
 use crate::base::generation::Generation;
 use crate::base::registry::GroupRegistry;
 use crate::base::replica::LocalReplica;
 use crate::base::slot::{SlotFlags, SlotState};
-use crate::consensus::identity::{is_home, retired_by};
+use crate::base::whereabouts::{Finding, Mark, Stay};
+use crate::consensus::identity::{id_status, is_home, may_bind_here, retired_by};
 use crate::consensus::numbers::enable_replica_numbers;
 use crate::consensus::schedule::{on_replica_changed, poll_dynamic_soon};
 use crate::consensus::sharing::{share_with_founders, share_with_members, unshare_everywhere};
-use crate::ids::CoreId;
 use crate::mutant;
-use crate::owners::dynamic::Dynamic;
-use crate::owners::groups::Groups;
 use crate::owners::groups::table::Tombstone;
-use crate::owners::log::record::{decode_origin, decode_state, state_of};
+use crate::owners::log::record::{decode_mark, decode_origin, decode_state, state_of};
 use crate::owners::recovery::group::RecoveredGroup;
+use crate::owners::recovery::leftovers::Departure;
 use crate::parts::Parts;
-use crate::wire::groups::GroupOrigin;
+use crate::wire::groups::{GroupOrigin, IdStatus, Stage};
 
 /// The most slots released in one turn.
 const RELEASES_PER_TURN: usize = 64;
@@ -57,14 +57,15 @@ impl LifecycleHandler<'_> {
             self.start_slot(slot, found);
             return Some(slot);
         }
-        let generation = tombstone.map_or(Some(Generation::FIRST_DYNAMIC), |lost| lost.generation.next())?;
         let registry = &self.parts.dynamic.registry;
+        let named = registry.whereabouts(group).map(|(stay, _)| Generation { life: stay.life, log: 0 });
+        let lost = tombstone.map(|lost| lost.generation).or(table.departed(group)).max(named);
+        let generation = lost.map_or(Some(Generation::FIRST_DYNAMIC), Generation::next)?;
         let binds = may_bind
             && registry.is_dynamic(group)
-            && (is_home(&self.parts.dynamic, &self.parts.groups, self.parts.core_id, origin.root(group))
-                || mutant::ANY_CORE_BINDS.on())
+            && (may_bind_here(self.parts, group, origin) || mutant::ANY_CORE_BINDS.on())
             && self.machine.supports_dynamic_groups()
-            && registry.claim(group, self.parts.core_id);
+            && (registry.claim(group, self.parts.core_id) || mutant::OLD_CORE_BINDS.on());
         binds.then(|| self.bind(group, origin, generation))
     }
 
@@ -104,6 +105,18 @@ impl LifecycleHandler<'_> {
     fn add_slot(&mut self, group: GroupId, origin: &GroupOrigin, generation: Generation) -> u32 {
         let (slot, _) = self.parts.groups.table_mut().assign(group);
         self.parts.groups.table_mut().set_origin(slot, origin.clone());
+        self.fill_slot(slot, group, origin, generation);
+        slot
+    }
+
+    /// Starts all parts of a slot that the table has just given out.
+    pub(crate) fn fill_slot(
+        &mut self,
+        slot: u32,
+        group: GroupId,
+        origin: &GroupOrigin,
+        generation: Generation,
+    ) {
         let stream = self.parts.log.add_slot(slot, group, generation);
         self.parts.groups.add_slot(slot, SlotState::new(stream, origin.creation_id(group), LogIndex(0)));
         self.sessions.add_slot(slot, group);
@@ -112,7 +125,6 @@ impl LifecycleHandler<'_> {
         self.machine.add_group(slot, group);
         self.backend.add_slot(slot);
         self.init_dynamic_slot(slot);
-        slot
     }
 
     /// Starts the parts of a slot that recovery knows nothing about. The slot is left without a replica.
@@ -127,7 +139,7 @@ impl LifecycleHandler<'_> {
         self.clear_replica(slot);
     }
 
-    fn clear_replica(&mut self, slot: u32) {
+    pub(crate) fn clear_replica(&mut self, slot: u32) {
         let log = &LogState { first: LogIndex(1), ..LogState::default() };
         let setup = Setup { me: self.parts.me, log, ..Setup::default() };
         let group = Group::of_replica(
@@ -141,7 +153,7 @@ impl LifecycleHandler<'_> {
         self.parts.groups.set_replica(slot, LocalReplica::NONE);
     }
 
-    fn start_slot(&mut self, slot: u32, found: RecoveredGroup) {
+    pub(crate) fn start_slot(&mut self, slot: u32, found: RecoveredGroup) {
         self.start_group(slot, found, &self.parts.config.clone()).expect("an empty log need not be moved");
         enable_replica_numbers(self.parts, self.rafts, slot);
         maybe_hold_back(self.parts, self.rafts, slot);
@@ -167,20 +179,23 @@ impl LifecycleHandler<'_> {
     }
 
     fn release_slot(&mut self, slot: u32) {
-        unshare_everywhere(&self.parts.groups, &mut self.parts.peers, slot);
-        let state = state_of(
-            &self.parts.groups,
-            slot,
-            self.rafts[slot as usize].hard_state(),
-            self.parts.groups.replica(slot),
-        );
-        let tombstone = Tombstone { generation: self.parts.log.generation(slot), state: state[..].into() };
-        self.parts.groups.table_mut().release(slot, tombstone);
+        if self.parts.groups.table().is_free(slot) {
+            // Its group is on another core, and a machine that was replaced since does not know the slot.
+            self.parts.groups.table_mut().free(slot);
+        } else {
+            unshare_everywhere(&self.parts.groups, &mut self.parts.peers, slot);
+            let (groups, state) = (&self.parts.groups, self.rafts[slot as usize].hard_state());
+            let state = state_of(groups, slot, state, groups.replica(slot))[..].into();
+            self.parts.peers.demand.forget_group(groups.id(slot));
+            let tombstone = Tombstone { generation: self.parts.log.generation(slot), state };
+            self.parts.groups.table_mut().release(slot, tombstone);
+            self.machine.forget(slot);
+        }
+        self.parts.rehoming.pledges.remove(&slot);
         self.clear_replica(slot);
         self.parts.log.release_slot(slot);
         self.parts.requests.release_slot(slot);
         self.parts.clocks.release_slot(slot);
-        self.machine.forget(slot);
         self.parts.dynamic.vacant.remove(&slot);
         if let Some(counters) = self.parts.dynamic.counters.get_mut(slot as usize) {
             *counters = GroupCounters::default();
@@ -190,34 +205,69 @@ impl LifecycleHandler<'_> {
 
 /// Enters this core's dynamic groups in its node's registry.
 pub(crate) fn set_registry(
-    dynamic: &mut Dynamic,
-    groups: &Groups,
-    core_id: CoreId,
+    parts: &mut Parts,
+    rafts: &[Group],
+    machine: &ErasedMachine,
     registry: Arc<GroupRegistry>,
 ) {
-    let buried = groups.table().tombstones().keys().map(|group| (*group, false));
-    for (group, is_hosted) in
-        groups.table().dynamic().map(|(slot, group)| (group, !groups.is_vacant(slot))).chain(buried)
-    {
-        if registry.claim(group, core_id) {
-            let merged_into = retired_by(groups, group).and_then(|by| by.1.merged_into());
-            registry.update(group, |known| (known.is_hosted, known.merged_into) = (is_hosted, merged_into));
+    parts.peers.demand.configured_groups = registry.configured;
+    parts.dynamic.bell = Arc::clone(registry.board.bell(parts.core_id));
+    parts.dynamic.registry = registry;
+    let (registry, groups, core) = (&parts.dynamic.registry, &parts.groups, parts.core_id);
+    let table = groups.table();
+    for group in table.dynamic().map(|(_, group)| group).chain(table.tombstones().keys().copied()) {
+        let finding = match (table.slot_of(group), table.tombstones().get(&group)) {
+            (Some(slot), _) => Finding {
+                stay: Stay { core, life: parts.log.generation(slot).life },
+                mark: table.unconfirmed(slot).map(Mark::Copied),
+                is_in_doubt: rafts[slot as usize].lost().state,
+                has_state: groups[slot].applied > LogIndex(0),
+            },
+            (None, tombstone) => Finding {
+                stay: Stay { core, life: tombstone.map_or(0, |it| it.generation.life) },
+                mark: None,
+                is_in_doubt: tombstone
+                    .and_then(|it| decode_state(&it.state))
+                    .is_none_or(|it| it.0.lost.state),
+                has_state: false,
+            },
+        };
+        let is_hosted = table.slot_of(group).is_some_and(|slot| !groups.is_vacant(slot));
+        registry.register(
+            group,
+            finding,
+            is_hosted,
+            retired_by(groups, group).and_then(|by| by.1.merged_into()),
+        );
+        if let Some(IdStatus::Used(origin, stage)) = id_status(parts, rafts, machine, group) {
+            registry.note_origin(group, &origin, stage);
+            if !is_home(&parts.dynamic, groups, core, origin.root(group)) {
+                registry.note_moves();
+            }
         }
     }
-    dynamic.bell = Arc::clone(registry.board.bell(core_id));
-    dynamic.registry = registry;
+    for Departure { group, generation, state } in &parts.rehoming.departures {
+        let stay = Stay { core, life: generation.life };
+        let finding = Finding { stay, mark: decode_mark(state), is_in_doubt: false, has_state: false };
+        registry.register(*group, finding, false, None);
+        decode_origin(state).inspect(|(origin, _)| registry.note_origin(*group, origin, Stage::Established));
+    }
 }
 
 /// The same for the registry that a core has until it gets its node's.
-pub(crate) fn register_alone(parts: &mut Parts) {
+pub(crate) fn register_alone(parts: &mut Parts, rafts: &[Group], machine: &ErasedMachine) {
     let registry = Arc::clone(&parts.dynamic.registry);
-    set_registry(&mut parts.dynamic, &parts.groups, parts.core_id, registry);
+    set_registry(parts, rafts, machine, registry);
 }
 
 pub(crate) fn poll_bindings(parts: &mut Parts) {
-    let (groups, wal) = (&parts.groups, parts.log.wal());
+    let (groups, wal, registry) = (&parts.groups, parts.log.wal(), &parts.dynamic.registry);
     parts.dynamic.binding.retain(|&slot, ticket| {
-        groups[slot].flags.has(SlotFlags::UNWRITTEN)
-            || *ticket.get_or_insert(wal.last_ticket()) > wal.durable()
+        let waits = groups[slot].flags.has(SlotFlags::UNWRITTEN)
+            || *ticket.get_or_insert(wal.last_ticket()) > wal.durable();
+        if let Some(origin) = groups.table().origin(slot).filter(|_| !waits) {
+            registry.note_origin(groups.id(slot), origin, Stage::Bound);
+        }
+        waits
     });
 }

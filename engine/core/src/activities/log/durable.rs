@@ -72,6 +72,10 @@ impl LogHandler<'_> {
         while let Some(read) = self.parts.log.poll_read() {
             let (want, entries, result) = match read {
                 FinishedRead::Cold { want, entries, result } => (want, entries, result),
+                FinishedRead::ForFeed(done) if self.parts.rehoming.log_read == Some(done.token) => {
+                    self.parts.rehoming.log_result = Some(done);
+                    continue;
+                }
                 FinishedRead::ForFeed(done) => {
                     if let Some(done) = self.backup_handler().on_log_read(done) {
                         self.feed_handler().on_feed_read(done);

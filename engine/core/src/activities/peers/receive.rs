@@ -195,6 +195,7 @@ impl PeerHandler<'_> {
             // A leader must be able to apply entries and compact its log.
             let declines = self.parts.groups[slot].flags.has(SlotFlags::STOPPED)
                 || is_stuck(self.parts, slot)
+                || self.parts.rehoming.is_leaving(self.parts.groups.id(slot))
                 || is_backlogged(self.parts, self.rafts, self.backend, slot);
             self.rafts.step(self.parts, slot, |group, env| match declines {
                 true => group.decline_leadership(env, from, &message),

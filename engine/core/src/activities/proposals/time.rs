@@ -75,7 +75,7 @@ impl ProposalHandler<'_> {
                 return;
             };
             cursor = Some((end, slot));
-            let time = if self.rafts[slot as usize].is_leader() {
+            let time = if self.rafts[slot as usize].is_leader() && self.parts.groups.paused != Some(slot) {
                 time_of(self.rafts, &self.parts.clocks, self.parts.me, self.parts.now, slot)
             } else {
                 0

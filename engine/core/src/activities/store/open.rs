@@ -66,15 +66,29 @@ impl StoreHandler<'_> {
         self.parts.groups.queue_apply(slot);
     }
 
+    /// Starts a replica whose records have come from another core.
+    pub(crate) fn start_arrived(&mut self, slot: u32) {
+        self.backend.group(slot).needs_summary = true;
+        self.start_from_store(slot, self.parts.groups[slot].applied);
+    }
+
     /// Deletes the data of groups that the previous run had left, and that have no slot any more.
     fn wipe_buried(&mut self, records: &BTreeMap<GroupId, Record>) {
         for (&group, &Record { life, .. }) in records {
             let tombstone = self.parts.groups.table().tombstones().get(&group);
-            if tombstone.is_some_and(|tombstone| life < tombstone.generation.life) {
-                let OnDisk { store, owner, .. } = self.backend.on_disk();
-                if let Err(why) = attempt(|| wipe(store, Identity { owner: *owner, group, life })) {
-                    tracing::warn!(%group, %why, "cannot delete the data of a group that left this node; will retry at the next start");
-                }
+            let is_buried = tombstone.is_some_and(|tombstone| life < tombstone.generation.life);
+            let is_nameless = tombstone.is_some_and(|tombstone| tombstone.state.is_empty());
+            let has_departed = self.parts.groups.table().departed(group).is_some();
+            let OnDisk { store, owner, .. } = self.backend.on_disk();
+            let id = Identity { owner: *owner, group, life };
+            let deleted = attempt(|| match is_buried {
+                // The lost record may have been the mark of a move, and the data another core's.
+                true if !is_nameless || !store.has_records_elsewhere(id)? => wipe(store, id),
+                false if has_departed => store.delete_records(id),
+                _ => Ok(()),
+            });
+            if let Err(why) = deleted {
+                tracing::warn!(%group, %why, "cannot delete the data of a group that left this node; will retry at the next start");
             }
         }
     }

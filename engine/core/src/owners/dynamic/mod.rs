@@ -9,7 +9,8 @@ use std::sync::{Arc, OnceLock};
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId, Term};
 use logdrive_wal::Ticket;
 
-use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation};
+use crate::api::{Busy, Error, GroupCounters, GroupEvent, GroupOperation};
+use crate::base::errors::busy;
 use crate::base::registry::GroupRegistry;
 use crate::base::room::{Claimed, Need};
 use crate::ids::{CoreId, PortId, Slot};
@@ -22,6 +23,7 @@ pub(crate) const FIRST_ELECTIONS: u32 = 2;
 
 /// The work on whole groups that a core has in progress. While there is any, it is checked a few times per heartbeat interval.
 pub(crate) struct Dynamic {
+    me: NodeId,
     pub(crate) registry: Arc<GroupRegistry>,
     /// The log may have lost every record of some group, so no id is known to be new to this core.
     pub(crate) has_unknown_losses: bool,
@@ -59,10 +61,11 @@ pub(crate) struct Dynamic {
 }
 
 impl Dynamic {
-    pub(crate) fn new(configured: &[GroupId], has_unknown_losses: bool) -> Dynamic {
+    pub(crate) fn new(me: NodeId, configured: &[GroupId], has_unknown_losses: bool) -> Dynamic {
         let registry = Arc::new(GroupRegistry::new(1, configured.iter().max().map_or(0, |last| last.0)));
         Dynamic {
             bell: Arc::clone(registry.board.bell(CoreId(0))),
+            me,
             registry,
             merges: Merges::default(),
             moves: BTreeMap::new(),
@@ -105,7 +108,15 @@ impl Dynamic {
     /// The error for a read or write whose slot is out of range.
     #[cold]
     pub(crate) fn absence(&self, slot: Slot) -> Error {
-        slot.id().map_or(Error::NoSuchGroup, |group| self.registry.absence(group))
+        let Some(group) = slot.id() else { return Error::NoSuchGroup };
+        match self.registry.get(group).filter(|known| known.is_hosted && self.registry.has_moves()) {
+            // The replica is between two cores, or has left this one since the request set out.
+            Some(known) if known.leader.is_some() && known.leader != self.me => {
+                Error::NotLeader { leader: known.leader }
+            }
+            Some(_) => busy(Busy::Transferring),
+            None => self.registry.absence(group),
+        }
     }
 
     #[inline]

@@ -23,6 +23,8 @@ pub(crate) struct Groups {
     /// By slot: the replica on this node.
     replicas: Vec<LocalReplica>,
     timers: TimerWheel,
+    /// The replica that stands still while it moves to another core.
+    pub(crate) paused: Option<u32>,
     // Invariant: a slot is in each of these queues at most once. A bit in `Flags` records it.
     flush: Vec<u32>,
     apply: VecDeque<u32>,
@@ -38,6 +40,7 @@ impl Groups {
             timers: TimerWheel::new(now, states.len() as u32),
             table,
             states,
+            paused: None,
             flush: Vec::new(),
             apply: VecDeque::new(),
             reads: VecDeque::new(),

@@ -6,9 +6,10 @@ use logdrive_shard::GroupId;
 
 use crate::base::generation::Generation;
 use crate::base::slot::put;
+use crate::base::whereabouts::Stay;
 use crate::wire::groups::GroupOrigin;
 
-/// The id in a free slot.
+/// The id in a slot that is free, or reserved.
 const FREE: GroupId = GroupId(0);
 
 /// All that a core keeps of a dynamic group without a slot.
@@ -31,6 +32,10 @@ pub(crate) struct SlotTable {
     origins: Vec<Option<Box<GroupOrigin>>>,
     free: Vec<u32>,
     tombstones: BTreeMap<GroupId, Tombstone>,
+    /// The groups that are on another core, each with its last generation here. They have neither a slot nor a tombstone.
+    departed: BTreeMap<GroupId, Generation>,
+    /// By slot, until the node has decided about them at its start: the copies of moves, each with its original.
+    unconfirmed: BTreeMap<u32, Stay>,
 }
 
 impl SlotTable {
@@ -39,7 +44,16 @@ impl SlotTable {
         sorted.sort_unstable();
         assert!(sorted.windows(2).all(|pair| pair[0].0 != pair[1].0), "a group is named twice");
         let (configured, origins) = (ids.len() as u32, vec![None; ids.len()]);
-        SlotTable { ids, sorted, configured, origins, free: Vec::new(), tombstones: BTreeMap::new() }
+        SlotTable {
+            ids,
+            sorted,
+            configured,
+            origins,
+            free: Vec::new(),
+            tombstones: BTreeMap::new(),
+            departed: BTreeMap::new(),
+            unconfirmed: BTreeMap::new(),
+        }
     }
 
     /// All ids, by slot.
@@ -92,21 +106,76 @@ impl SlotTable {
 
     /// Gives a slot to a group that has none, in exchange for its tombstone.
     pub(crate) fn assign(&mut self, group: GroupId) -> (u32, Option<Tombstone>) {
-        let slot = self.free.pop().unwrap_or(self.ids.len() as u32);
-        put(&mut self.ids, slot, group);
-        put(&mut self.origins, slot, None);
-        self.sorted.insert(self.sorted.partition_point(|known| known.0 < group), (group, slot));
+        let slot = self.reserve();
+        self.set_id(slot, group);
         (slot, self.tombstones.remove(&group))
     }
 
-    pub(crate) fn release(&mut self, slot: u32, tombstone: Tombstone) {
+    /// Takes a slot that counts as free until it gets a name, but is not given out again.
+    pub(crate) fn reserve(&mut self) -> u32 {
+        let slot = self.free.pop().unwrap_or(self.ids.len() as u32);
+        put(&mut self.ids, slot, FREE);
+        put(&mut self.origins, slot, None);
+        slot
+    }
+
+    /// Gives a reserved slot to a group that has come from another core.
+    pub(crate) fn name(&mut self, slot: u32, group: GroupId, origin: GroupOrigin) {
+        self.set_id(slot, group);
+        self.set_origin(slot, origin);
+    }
+
+    fn set_id(&mut self, slot: u32, group: GroupId) {
+        self.ids[slot as usize] = group;
+        self.sorted.insert(self.sorted.partition_point(|known| known.0 < group), (group, slot));
+        self.departed.remove(&group);
+    }
+
+    /// Takes a slot from its group, and keeps it reserved.
+    pub(crate) fn unname(&mut self, slot: u32) -> GroupId {
         let group = std::mem::replace(&mut self.ids[slot as usize], FREE);
         self.origins[slot as usize] = None;
         self.sorted.remove(self.sorted.partition_point(|known| known.0 < group));
+        group
+    }
+
+    /// Ends a reservation.
+    pub(crate) fn free(&mut self, slot: u32) {
         self.free.push(slot);
+    }
+
+    pub(crate) fn release(&mut self, slot: u32, tombstone: Tombstone) {
+        let group = self.unname(slot);
+        self.free(slot);
         if !crate::mutant::GROUP_FORGOTTEN.on() {
             self.tombstones.insert(group, tombstone);
         }
+    }
+
+    /// Notes that a group without a slot is on another core.
+    pub(crate) fn depart(&mut self, group: GroupId, generation: Generation) {
+        self.tombstones.remove(&group);
+        self.departed.insert(group, generation);
+    }
+
+    /// The last generation on this core of a group that is on another.
+    pub(crate) fn departed(&self, group: GroupId) -> Option<Generation> {
+        self.departed.get(&group).copied()
+    }
+
+    pub(crate) fn set_unconfirmed(&mut self, slot: u32, original: Stay) {
+        self.unconfirmed.insert(slot, original);
+    }
+
+    /// The original of a copy that may not count.
+    #[inline]
+    pub(crate) fn unconfirmed(&self, slot: u32) -> Option<Stay> {
+        self.unconfirmed.get(&slot).copied()
+    }
+
+    /// The node has decided about a slot. Returns whether it was a copy.
+    pub(crate) fn confirm(&mut self, slot: u32) -> bool {
+        self.unconfirmed.remove(&slot).is_some()
     }
 }
 

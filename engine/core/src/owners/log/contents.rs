@@ -9,9 +9,10 @@ use logdrive_shard::GroupId;
 use logdrive_wal::{AppendError, Disk, EntryHeader, OpenError, Recovery, StreamId, StreamSlot};
 
 use super::promise::{self, RecordedPromise};
-use super::record::{RECORD_BYTES, decode_origin};
+use super::record::{RECORD_BYTES, decode_mark, decode_origin};
 use super::restored::RestoredLog;
 use crate::base::generation::{Generation, generation_of};
+use crate::base::whereabouts::Mark;
 
 /// The result of reading a log once.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -102,8 +103,30 @@ impl LogContents {
         LogContents { end, has_losses: self.has_losses || !is_whole, ..self }
     }
 
-    /// The streams of groups, with each group's generations in order.
+    /// The streams of the groups that are on this core, with each group's generations in order.
     fn of_groups(&self) -> Vec<(GroupId, Generation, StreamId, &Stream)> {
+        let mut streams = self.of_all_groups();
+        let marks = self.marks();
+        streams.retain(|(group, ..)| !matches!(marks.get(group), Some(Mark::Away(_) | Mark::Copying(_))));
+        streams
+    }
+
+    /// The marks of moves that no later generation has replaced.
+    fn marks(&self) -> BTreeMap<GroupId, Mark> {
+        let latest: BTreeMap<_, _> =
+            self.of_all_groups().into_iter().map(|(group, .., stream)| (group, stream)).collect();
+        latest
+            .into_iter()
+            .filter_map(|(group, stream)| Some((group, decode_mark(stream.state.as_deref()?)?)))
+            .collect()
+    }
+
+    /// The groups that have a mark of a move here, each with whether the next start must decide which core has it.
+    pub fn moves(&self) -> impl Iterator<Item = (GroupId, bool)> + use<> {
+        self.marks().into_iter().map(|(group, mark)| (group, matches!(mark, Mark::Copied(_))))
+    }
+
+    fn of_all_groups(&self) -> Vec<(GroupId, Generation, StreamId, &Stream)> {
         let streams = self.streams.iter().filter(|(id, _)| !RecordedPromise::is_in(**id));
         let mut streams: Vec<_> =
             streams.map(|(id, stream)| (generation_of(*id).0, generation_of(*id).1, *id, stream)).collect();
@@ -173,14 +196,13 @@ impl LogContents {
     /// Whether this log has all that the `old` ones hold of the groups that belong `here`, and a promise if they have.
     pub fn is_copy_of(&self, old: &[LogContents], here: &dyn Fn(GroupId) -> bool) -> bool {
         let empty = Stream::default();
-        let has = |(id, stream): (&StreamId, &Stream)| match RecordedPromise::is_in(*id) {
-            true => self.streams.contains_key(id),
-            false => {
-                !here(generation_of(*id).0)
-                    || self.streams.get(id).unwrap_or(&empty).outline() == stream.outline()
-            }
+        let has = |(group, _, id, stream): (GroupId, Generation, StreamId, &Stream)| {
+            !here(group) || self.streams.get(&id).unwrap_or(&empty).outline() == stream.outline()
         };
-        !self.has_losses && old.iter().flat_map(|log| &log.streams).all(has)
+        let has_promise = |log: &LogContents| log.streams.contains_key(&promise::STREAM);
+        !self.has_losses
+            && (has_promise(self) || !old.iter().any(has_promise))
+            && old.iter().flat_map(LogContents::of_groups).all(has)
     }
 }
 

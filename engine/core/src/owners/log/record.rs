@@ -13,6 +13,9 @@
 //!
 //! Version 4 is for dynamic groups: the byte 4, the group's origin (`wire/groups.rs`), and then a state of version 1, 2 or 3.
 //!
+//! Version 5 is for both ends of a move between cores, from feature level 7: the byte 5, the kind of mark (1 byte: 0 away, 1 copying,
+//! 2 copied), the other core (2), the replica's life there (2), and then a state of version 4.
+//!
 //! Versions 1 and 2 were first written by commit 251487c, the first release; version 3 by 1a3a87b; version 4 by 8cc5c81.
 
 use logdrive_shard::{
@@ -21,6 +24,8 @@ use logdrive_shard::{
 };
 
 use crate::base::replica::LocalReplica;
+use crate::base::whereabouts::{Mark, Stay};
+use crate::ids::CoreId;
 use crate::owners::groups::Groups;
 use crate::wire::EntryKind;
 use crate::wire::bytes::Reader;
@@ -29,7 +34,9 @@ use crate::wire::groups::{GroupOrigin, ORIGIN_BYTES_MAX};
 /// The overhead of a log record, for admission.
 pub(crate) const RECORD_BYTES: u64 = 64;
 /// Highest version of the state blob.
-pub(crate) const STATE_VERSION: u8 = 4;
+pub(crate) const STATE_VERSION: u8 = 5;
+/// The length of a mark.
+const MARK_BYTES: usize = 6;
 /// The most that version 4 adds to a state blob.
 pub(super) const ORIGIN_PREFIX_BYTES: usize = 1 + ORIGIN_BYTES_MAX;
 const WHOLE_BYTES: usize = 32;
@@ -39,7 +46,7 @@ const NUMBERED_BYTES: usize = 56;
 pub(super) const STATE_BYTES: usize = NUMBERED_BYTES;
 /// The largest state blob that includes the configuration that retired a replica.
 const TOMBSTONE_BYTES: usize =
-    ORIGIN_PREFIX_BYTES + NUMBERED_BYTES + 8 + MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX;
+    MARK_BYTES + ORIGIN_PREFIX_BYTES + NUMBERED_BYTES + 8 + MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX;
 const LOST_STATE: u8 = 1;
 const LOST_LOG: u8 = 2;
 
@@ -105,24 +112,61 @@ pub(crate) fn encode_state(state: HardState, creation_id: u32, replica: &LocalRe
 
 /// The state blob of the group in `slot`, with its origin if it is dynamic.
 pub(crate) fn state_of(groups: &Groups, slot: u32, state: HardState, replica: &LocalReplica) -> StateBlob {
-    with_origin(encode_state(state, groups[slot].creation_id, replica), groups.table().origin(slot))
+    let blob =
+        with_origin(encode_state(state, groups[slot].creation_id, replica), groups.table().origin(slot));
+    match groups.table().unconfirmed(slot) {
+        Some(original) => with_prefix(blob, &marked(Mark::Copied(original), &[])),
+        None => blob,
+    }
+}
+
+/// The state blob of a dynamic group that has no slot.
+pub(crate) fn dynamic_state(
+    group: GroupId,
+    origin: &GroupOrigin,
+    state: HardState,
+    replica: &LocalReplica,
+) -> StateBlob {
+    with_origin(encode_state(state, origin.creation_id(group), replica), Some(origin))
+}
+
+/// Puts the mark of a move before a state blob.
+pub(crate) fn marked(mark: Mark, blob: &[u8]) -> Vec<u8> {
+    let kind = match mark {
+        Mark::Away(_) => 0,
+        Mark::Copying(_) => 1,
+        Mark::Copied(_) => 2,
+    };
+    let Stay { core, life } = mark.names();
+    [&[5, kind][..], &core.0.to_le_bytes(), &life.to_le_bytes(), blob].concat()
+}
+
+/// The mark before a state blob, if it has one.
+pub(crate) fn decode_mark(blob: &[u8]) -> Option<Mark> {
+    let &[5, kind @ 0..=2, a, b, c, d] = blob.first_chunk::<MARK_BYTES>()? else { return None };
+    let stay = Stay { core: CoreId(u16::from_le_bytes([a, b])), life: u16::from_le_bytes([c, d]) };
+    Some([Mark::Away, Mark::Copying, Mark::Copied][usize::from(kind)](stay))
 }
 
 /// Puts the origin of a dynamic group before its state blob.
 #[inline]
-pub(super) fn with_origin(mut blob: StateBlob, origin: Option<&GroupOrigin>) -> StateBlob {
-    if let Some(origin) = origin {
-        let mut prefix = vec![4];
-        origin.encode(&mut prefix);
-        blob.bytes.copy_within(..blob.len, prefix.len());
-        blob.bytes[..prefix.len()].copy_from_slice(&prefix);
-        blob.len += prefix.len();
-    }
+pub(super) fn with_origin(blob: StateBlob, origin: Option<&GroupOrigin>) -> StateBlob {
+    let Some(origin) = origin else { return blob };
+    let mut prefix = vec![4];
+    origin.encode(&mut prefix);
+    with_prefix(blob, &prefix)
+}
+
+fn with_prefix(mut blob: StateBlob, prefix: &[u8]) -> StateBlob {
+    blob.bytes.copy_within(..blob.len, prefix.len());
+    blob.bytes[..prefix.len()].copy_from_slice(prefix);
+    blob.len += prefix.len();
     blob
 }
 
 /// Splits the state blob of a dynamic group into its origin and the rest.
 pub(crate) fn decode_origin(blob: &[u8]) -> Option<(GroupOrigin, &[u8])> {
+    let blob = if decode_mark(blob).is_some() { &blob[MARK_BYTES..] } else { blob };
     let mut from = Reader::new(blob.strip_prefix(&[4])?);
     Some((GroupOrigin::decode(&mut from)?, from.bytes(from.left())?))
 }

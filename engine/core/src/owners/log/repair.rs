@@ -122,6 +122,14 @@ impl Repairs {
         }
     }
 
+    /// Begins to repair what was found damaged before the stream had its group. Returns whether anything was.
+    pub(crate) fn adopt_damage(&mut self, log: &Log, slot: u32, now: Moment) -> bool {
+        let is_damaged = !log.wal.damaged_ranges(log.streams[slot as usize]).is_empty();
+        self.damaged
+            .extend(is_damaged.then_some((slot, Repair { fetch_at: now, asked: 0, durable_with: None })));
+        is_damaged
+    }
+
     /// The groups whose entries are all durable again. Call [`Repairs::finish`] for each.
     pub(crate) fn repaired(&mut self, log: &Log) -> Vec<u32> {
         for (&slot, repair) in self.damaged.iter_mut().filter(|(_, repair)| repair.durable_with.is_none()) {

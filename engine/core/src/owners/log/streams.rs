@@ -1,11 +1,11 @@
 //! The stream that holds each group's log: compacting it, and replacing it with a new generation.
 
 use logdrive_shard::{GroupId, HardState, LogIndex};
-use logdrive_wal::{AppendError, StreamId, StreamSlot};
+use logdrive_wal::{AppendError, EntryHeader, StreamId, StreamSlot, Ticket};
 
 use super::Log;
 use super::cold_reads::ReadPurpose;
-use super::record::state_of;
+use super::record::{RECORD_BYTES, state_of};
 use crate::base::generation::{Generation, generation_of, stream_of};
 use crate::base::replica::LocalReplica;
 use crate::base::slot::{SlotFlags, put};
@@ -193,6 +193,42 @@ impl Log {
         Ok(stream)
     }
 
+    /// Writes a state record of a move between cores. It says all that there is to know about its stream, which is then not in doubt.
+    pub(crate) fn write_mark(
+        &mut self,
+        group: GroupId,
+        generation: Generation,
+        state: &[u8],
+    ) -> Result<Ticket, AppendError> {
+        let stream = self.wal.stream(stream_of(group, generation));
+        let ticket = self.wal.put_state(stream, state)?;
+        // If this fails, the next start finds the stream in doubt, which is safe.
+        Ok(self.wal.heal(stream).unwrap_or(ticket))
+    }
+
+    /// Appends an entry from another core's log. It leaves the headroom free.
+    pub(crate) fn append_copy(
+        &mut self,
+        slot: u32,
+        header: EntryHeader,
+        payload: &[u8],
+    ) -> Result<(), AppendError> {
+        self.wal.admit(payload.len() as u64 + RECORD_BYTES + self.headroom)?;
+        self.wal.append(self.streams[slot as usize], header, payload).map(drop)
+    }
+
+    /// Drops what is in memory of a group that leaves this core.
+    pub(crate) fn forget_slot(&mut self, groups: &mut Groups, slot: u32) {
+        self.truncate_cache(groups, slot, LogIndex(1));
+        self.unwritten.retain(|unwritten| unwritten.slot() != slot);
+        groups[slot].flags.clear(SlotFlags::UNWRITTEN);
+    }
+
+    /// Discards the entries of a group that is on another core.
+    pub(crate) fn discard_departed(&mut self, groups: &Groups, group: GroupId, generation: Generation) {
+        self.discard_superseded(groups, [stream_of(group, generation)]);
+    }
+
     /// Discards earlier generations at a start. A crash may have come between a tombstone and the compaction that follows it.
     pub(crate) fn discard_superseded(
         &mut self,
@@ -212,7 +248,8 @@ impl Log {
         let (group, generation) = generation_of(stream_id);
         let tombstone = groups.table().tombstones().get(&group);
         let current = groups.slot_of(group).map(|slot| self.generation(slot));
-        let Some(current) = current.or(tombstone.map(|tombstone| tombstone.generation)) else {
+        let departed = groups.table().departed(group).and_then(Generation::next);
+        let Some(current) = current.or(tombstone.map(|tombstone| tombstone.generation)).or(departed) else {
             // The group was placed on another core, so this one must not discard its data.
             return;
         };

@@ -41,11 +41,23 @@ pub(crate) struct Demand {
     awaited: BTreeMap<(NodeId, CoreId), Awaited>,
     /// Until the runtime collects them.
     to_dial: BTreeSet<WantedLink>,
+    /// The peers' replicas of this core's groups that are not on their homes, each with its core and the boot that has said so.
+    located: BTreeMap<(GroupId, NodeId), (CoreId, u64)>,
+    /// The number of configured groups, which is the same on all nodes.
+    pub(crate) configured_groups: u64,
 }
 
 impl Demand {
     pub(super) fn new(me: NodeId, core: CoreId) -> Demand {
-        Demand { me, core, cores: BTreeMap::new(), awaited: BTreeMap::new(), to_dial: BTreeSet::new() }
+        Demand {
+            me,
+            core,
+            cores: BTreeMap::new(),
+            awaited: BTreeMap::new(),
+            to_dial: BTreeSet::new(),
+            located: BTreeMap::new(),
+            configured_groups: 0,
+        }
     }
 
     pub(crate) fn set_cores(&mut self, node: NodeId, cores: Option<u16>) {
@@ -101,6 +113,20 @@ impl Demand {
     /// A link is up. Returns the offers that waited for it.
     pub(crate) fn on_link_up(&mut self, node: NodeId, theirs: CoreId) -> Offers {
         self.awaited.remove(&(node, theirs)).unwrap_or_default().offers
+    }
+
+    pub(crate) fn locate(&mut self, group: GroupId, node: NodeId, core: CoreId, boot: u64) {
+        self.located.insert((group, node), (core, boot));
+    }
+
+    /// Where a peer's replica was last heard of. A restart may have changed the node's number of cores.
+    pub(crate) fn located(&self, group: GroupId, node: NodeId, boot: u64) -> Option<CoreId> {
+        self.located.get(&(group, node)).filter(|known| known.1 == boot).map(|known| known.0)
+    }
+
+    /// The group has lost its slot.
+    pub(crate) fn forget_group(&mut self, group: GroupId) {
+        self.located.extract_if((group, NodeId(0))..=(group, NodeId(u32::MAX)), |_, _| true).for_each(drop);
     }
 
     /// Forgets what a node was asked for, because the request may have been lost.

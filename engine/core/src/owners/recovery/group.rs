@@ -13,6 +13,7 @@ use logdrive_wal::EntryHeader;
 use super::gap::Gap;
 use crate::base::generation::Generation;
 use crate::base::replica::LocalReplica;
+use crate::base::whereabouts::Mark;
 use crate::mutant;
 use crate::owners::log::record::{RECORD_BYTES, note_commit, note_kind};
 use crate::wire::EntryKind;
@@ -53,13 +54,15 @@ pub(crate) struct RecoveredGroup {
     /// refer to their replacements.
     unsure: Option<(u64, u64)>,
     /// The newest term and vote may be lost.
-    in_doubt: bool,
+    pub(super) in_doubt: bool,
     /// The founding configuration, if this node knows it, and those in the log.
     memberships: Vec<(LogIndex, Membership)>,
     /// The generation being replayed.
     pub(crate) generation: Generation,
     /// Bytes of the entries after the snapshot.
     pub(crate) log_bytes: u64,
+    /// The mark of the newest state record, with that record.
+    pub(super) mark: Option<(Mark, Box<[u8]>)>,
 }
 
 fn empty_log() -> LogState {
@@ -90,6 +93,7 @@ impl RecoveredGroup {
             memberships: founding.into_iter().map(|founding| (LogIndex(0), founding)).collect(),
             generation: Generation::default(),
             log_bytes: 0,
+            mark: None,
         }
     }
 
@@ -128,7 +132,7 @@ impl RecoveredGroup {
         if !same_life {
             self.replica = None;
         }
-        self.generation = generation;
+        (self.generation, self.mark) = (generation, None);
         self.state.commit = LogIndex(0);
         self.commit = 0;
         self.log = empty_log();
@@ -231,7 +235,7 @@ impl RecoveredGroup {
     }
 
     /// Takes the next entry; one at or below an earlier index replaces the log from there on.
-    pub(super) fn entry(
+    pub(crate) fn entry(
         &mut self,
         group: GroupId,
         header: EntryHeader,
@@ -429,7 +433,7 @@ impl RecoveredGroup {
     }
 
     /// Entries up to `index` are gone.
-    pub(super) fn compacted(&mut self, index: u64) {
+    pub(crate) fn compacted(&mut self, index: u64) {
         let has_applied_entries = self.has_applied_entries();
         let log = &mut self.log;
         if index < log.first.0 {

@@ -5,12 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
 use logdrive_wal::StreamId;
 
+use crate::base::generation::Generation;
+
 /// The entry that reserved the id of a child.
 pub(crate) struct Reservation {
     pub(crate) parent: GroupId,
     pub(crate) index: LogIndex,
     pub(crate) child: GroupId,
     pub(crate) membership: Membership,
+}
+
+/// The last state record here of a group that is on another core.
+pub(crate) struct Departure {
+    pub(crate) group: GroupId,
+    pub(crate) generation: Generation,
+    pub(crate) state: Box<[u8]>,
 }
 
 #[derive(Default)]
@@ -21,6 +30,7 @@ pub(crate) struct Leftovers {
     pub(crate) cancelled: Vec<Reservation>,
     /// Logs of dynamic groups that a later life has replaced.
     pub(super) superseded: BTreeSet<StreamId>,
+    pub(super) departures: Vec<Departure>,
 }
 
 impl Leftovers {

@@ -18,7 +18,7 @@ use logdrive_wal::{ErasedDisk, Wal};
 use self::applier::Applier;
 use self::by_group::{ByGroup, window_bytes};
 use self::group::RecoveredGroup;
-use self::leftovers::Reservation;
+use self::leftovers::{Departure, Reservation};
 use self::replay::Replay;
 use crate::api::{CoreSettings, StateMachine};
 use crate::base::erased_machine::ErasedMachine;
@@ -61,6 +61,7 @@ pub(crate) struct Recovered {
     pub(crate) peaks: Vec<u64>,
     /// Splits that were called off, and whose children may still have replicas.
     pub(crate) cancelled: Vec<Reservation>,
+    pub(crate) departures: Vec<Departure>,
     /// The log may have lost every record of some group.
     pub(crate) has_unknown_losses: bool,
 }
@@ -139,6 +140,15 @@ pub(crate) fn recover(
     let mut log = Log::new(wal, &groups, replayed.iter().map(|group| group.generation).collect(), settings);
     let Applier { machine, sessions, applied, seeds, peaks, leftovers, .. } = applier;
     log.discard_superseded(&groups, leftovers.superseded);
+    for &Departure { group, generation, ref state } in &leftovers.departures {
+        let stream = log.wal.stream(stream_of(group, generation));
+        if log.wal.is_state_in_doubt(stream) || log.wal.is_tainted(stream).is_some() {
+            // Without room, the next start tries again.
+            let _ = log.write_mark(group, generation, state);
+        }
+        log.discard_departed(&groups, group, generation);
+        store.forget(group, generation.number());
+    }
     Ok(Recovered {
         groups,
         log,
@@ -153,6 +163,7 @@ pub(crate) fn recover(
         loaded,
         peaks,
         cancelled: leftovers.cancelled,
+        departures: leftovers.departures,
         has_unknown_losses,
     })
 }

@@ -5,13 +5,15 @@ use logdrive_wal::{EntryHeader, OpenError, Recovery, StreamId};
 
 use super::applier::Applier;
 use super::group::RecoveredGroup;
+use super::leftovers::Departure;
 use crate::api::StateMachine;
 use crate::base::generation::{Generation, generation_of, stream_of};
 use crate::base::slot::put;
+use crate::base::whereabouts::Mark;
 use crate::ids::GROUP_ID_MAX;
 use crate::owners::groups::table::{SlotTable, Tombstone};
 use crate::owners::log::promise::RecordedPromise;
-use crate::owners::log::record::{STATE_VERSION, decode_origin, decode_state};
+use crate::owners::log::record::{STATE_VERSION, decode_mark, decode_origin, decode_state};
 
 /// Receives the log's records.
 pub(super) struct Replay<'a> {
@@ -85,6 +87,9 @@ impl Replay<'_> {
         let (state, creation_id, replica) = decode_state(blob)?;
         let (group, number) = (&mut self.groups[slot as usize], replica.number);
         group.on_state(state, creation_id, replica);
+        group.mark = decode_mark(blob)
+            .filter(|_| !crate::mutant::OLD_CORE_RETURNS.on())
+            .map(|mark| (mark, blob.into()));
         if let Some((origin, _)) = decode_origin(blob) {
             group.on_origin(&origin);
             self.table.set_origin(slot, origin);
@@ -109,6 +114,7 @@ impl Replay<'_> {
     /// Applies the entries that were held back. The whole log has been read and replaced entries are truncated, so the rest is
     /// certain.
     pub(super) fn finish(&mut self) {
+        self.follow_marks();
         let nameless: Vec<_> =
             self.table.dynamic().filter(|(slot, _)| self.table.origin(*slot).is_none()).collect();
         for (slot, group) in nameless {
@@ -118,6 +124,27 @@ impl Replay<'_> {
         for slot in 0..self.groups.len() {
             if self.groups[slot].end_uncertainty() {
                 self.advance(slot);
+            }
+        }
+    }
+
+    /// Releases the slots of the groups that are on another core, and notes the copies that may or may not count.
+    fn follow_marks(&mut self) {
+        for (slot, group) in self.table.dynamic().collect::<Vec<_>>() {
+            let found = &mut self.groups[slot as usize];
+            let Some((mark, state)) = found.mark.take() else { continue };
+            match mark {
+                // A lost record may have confirmed the copy or given it up, so the original may have gone on.
+                Mark::Copying(_) | Mark::Copied(_) if found.in_doubt => {
+                    found.damaged(found.log_last().0 + 1, u64::MAX)
+                }
+                Mark::Copied(original) => self.table.set_unconfirmed(slot, original),
+                Mark::Away(_) | Mark::Copying(_) => {
+                    let generation = found.generation;
+                    self.release(slot, &[]);
+                    self.table.depart(group, generation);
+                    self.applier.leftovers.departures.push(Departure { group, generation, state });
+                }
             }
         }
     }

@@ -49,7 +49,7 @@ impl Ports {
     }
 
     /// Expects an answer for `port`.
-    pub(super) fn expect(&mut self, port: PortId) {
+    pub(crate) fn expect(&mut self, port: PortId) {
         self.ports[port.0 as usize].outstanding += 1;
     }
 

@@ -97,6 +97,11 @@ fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
             ("ranges.interval_ms", policy.interval.as_millis().to_string()),
             ("ranges.merge_after_s", policy.merge_after.as_secs().to_string()),
         ]
+        .into_iter()
+        .chain(
+            (!config.program.product.is_redis())
+                .then(|| ("ranges.even_cores", policy.evens_cores.to_string())),
+        )
     });
     let mut settings = BTreeMap::from_iter(fixed.chain(ranges).map(|(key, value)| (key.to_owned(), value)));
     for node in engine.nodes.iter().map(|node| node.node) {

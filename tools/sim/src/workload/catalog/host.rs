@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive::api::{Error, GroupCounters, GroupEvent, GroupOperation, ReadPolicy, Request};
-use logdrive::core::{GroupRegistry, GroupStatus};
+use logdrive::core::{CoreId, CoreMoveError, GroupRegistry, GroupStatus};
 use logdrive::runtime::{GroupClient, PeerAddress, ReplySender};
 use logdrive_catalog::{Host, HostFuture, HostReply};
 use logdrive_shard::{GroupId, Moment, NodeId};
@@ -30,6 +30,7 @@ pub(crate) enum Errand {
     Status(GroupId, ReplySender<Result<GroupStatus, Error>>),
     Counters(GroupId, ReplySender<Result<GroupCounters, Error>>),
     Operate(GroupId, GroupOperation, ReplySender<Result<(), Error>>),
+    MoveToCore(GroupId, CoreId, ReplySender<Result<(), CoreMoveError>>),
     /// Only programs ask these two.
     Lease(GroupId, ReplySender<Option<HeldLease>>),
     Clock(ReplySender<Moment>),
@@ -59,6 +60,9 @@ pub(crate) struct SimHost {
     client: SimClient,
     nodes: Arc<[PeerAddress]>,
     registry: Arc<GroupRegistry>,
+    cores: u16,
+    /// The core of group 1.
+    first_core: CoreId,
     /// `None` until the service subscribes.
     events: Rc<RefCell<Option<VecDeque<GroupEvent>>>>,
 }
@@ -71,6 +75,8 @@ impl SimHost {
             desk: RefCell::default(),
             nodes: cluster.nodes.iter().map(|node| address(node.id)).collect(),
             registry: Arc::clone(&cluster.nodes[client.node].registry),
+            cores: cluster.nodes[client.node].cores.len() as u16,
+            first_core: cluster.cores[cluster.home(client.node, GroupId(1)).0.0].id,
             events: Rc::default(),
             client,
         }
@@ -147,8 +153,15 @@ impl Host for SimHost {
         node == self.node() || self.desk.borrow().heard.contains(&node)
     }
 
-    fn has_replica(&self, group: GroupId) -> bool {
-        group == GroupId(1) || self.registry.get(group).is_some_and(|known| known.is_hosted)
+    fn cores(&self) -> u16 {
+        self.cores
+    }
+
+    fn core_of(&self, group: GroupId) -> Option<CoreId> {
+        match group {
+            GroupId(1) => Some(self.first_core),
+            _ => self.registry.get(group).filter(|known| known.is_hosted).map(|known| known.core),
+        }
     }
 
     fn leader_of(&self, group: GroupId) -> NodeId {
@@ -215,6 +228,10 @@ impl Host for SimHost {
 
     fn operate(&self, group: GroupId, operation: GroupOperation) -> HostFuture<'_, Result<(), Error>> {
         self.errand(|reply| Errand::Operate(group, operation, reply))
+    }
+
+    fn move_to_core(&self, group: GroupId, core: CoreId) -> HostFuture<'_, Result<(), CoreMoveError>> {
+        self.errand(|reply| Errand::MoveToCore(group, core, reply))
     }
 
     fn read(&self, group: GroupId, policy: ReadPolicy, request: &[u8]) -> HostReply {

@@ -88,6 +88,7 @@ pub(crate) fn options(plan: &Plan, node: NodeId) -> Options {
     policy.range_load_max = pick(&[30, 100, u64::MAX]);
     policy.interval = Duration::from_millis(pick(&[100, 300]));
     policy.merge_after = Duration::from_millis(pick(&[0, 500, 3_000]));
+    policy.evens_cores = plan.has_core_moves();
     options.policy = (pick(&[0, 1, 1]) == 1 || plan.has_rows()).then_some(policy);
     options.replace_after =
         Some(Duration::from_millis(pick(&[0, 100, 1_000]))).filter(|time| !time.is_zero());

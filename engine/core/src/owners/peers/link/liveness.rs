@@ -248,6 +248,11 @@ impl Link {
         self.contact && !self.peer_drained && !self.peer_full
     }
 
+    /// Whether the peer's log is nearly full.
+    pub(crate) fn is_peer_full(&self) -> bool {
+        self.peer_full
+    }
+
     /// When this core's promise to the peer expires.
     pub(crate) fn promised(&self) -> Moment {
         self.promised_until

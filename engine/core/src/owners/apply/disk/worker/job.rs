@@ -9,6 +9,7 @@ use logdrive_shard::{GroupId, LogIndex, SnapshotMeta};
 use super::batch::{Batch, Summary};
 use super::failure::Failure;
 use super::record::Identity;
+use super::rehome::RecordTask;
 use super::replica::{Replica, confirm_fork, wipe};
 use super::store::{DiskStore, attempt};
 use crate::api::{Busy, DiskResult, Error, Holdings, RecordWrite, SnapshotStream};
@@ -38,6 +39,7 @@ pub(crate) enum Work {
     Scrub(Vec<GroupId>),
     Pull(Box<Pull>),
     Digest(Box<DigestPull>),
+    Records(Box<RecordTask>),
     /// Drops a stream, which may delete files.
     Discard(Option<SnapshotStream>),
 }
@@ -238,6 +240,7 @@ impl DiskJob {
             }
             Work::Pull(pull) => pull.bytes = attempt(|| pull.run(store)),
             Work::Digest(pull) => pull.result = attempt(|| pull.run()),
+            Work::Records(task) => task.run(store),
             Work::Discard(stream) => discard(stream.take()),
         }
     }
@@ -287,7 +290,7 @@ fn commit_staged(store: &DiskStore, jobs: &mut [&mut GroupJob]) {
     }
 }
 
-fn discard<T>(value: T) {
+pub(super) fn discard<T>(value: T) {
     if let Err(message) = contained(|| drop(value)) {
         tracing::warn!(message, "the state machine panicked while a handle or a stream was dropped");
     }

@@ -5,7 +5,7 @@ pub(crate) mod failure;
 pub(crate) mod job;
 mod outcome_journal;
 pub(crate) mod record;
-mod rehome;
+pub(crate) mod rehome;
 pub(crate) mod replica;
 mod session_journal;
 pub(crate) mod store;

@@ -115,6 +115,24 @@ impl Identity {
         [&self.key(OUTCOMES)[..], &index.to_be_bytes()].concat()
     }
 
+    /// The writes that put another life's record under this one.
+    pub(super) fn copy_of(self, record: &Record) -> Vec<RecordWrite> {
+        let term = record.base.as_ref().map_or(Term(0), |base| base.term);
+        let parts = record
+            .parts
+            .iter()
+            .filter(|(part, _)| **part != HEAD)
+            .map(|(part, value)| (self.key(*part), value));
+        let outcomes = record.outcomes.iter().map(|(last, value)| (self.outcomes_key(*last), value));
+        let rows = parts.chain(outcomes).map(|(key, value)| (key, Some(value.clone())));
+        rows.chain([self.head(record.index, term, record.session_changes)]).collect()
+    }
+
+    /// The start of all keys of the group on its core.
+    pub(super) fn prefix(self) -> Vec<u8> {
+        [&self.owner.core.0.to_be_bytes()[..], &self.group.0.to_be_bytes()].concat()
+    }
+
     pub(super) fn head(self, index: LogIndex, term: Term, session_changes: u8) -> RecordWrite {
         let numbers = [VERSION, self.life.into(), index.0, term.0, session_changes.into()];
         (self.key(HEAD), Some(numbers.map(u64::to_le_bytes).concat()))

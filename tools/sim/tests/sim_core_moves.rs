@@ -1,0 +1,185 @@
+//! Replicas that move between the cores of their node: under random faults, and in stories. Node 1 has three cores.
+
+use logdrive::api::Error;
+use logdrive::core::CoreMoveError;
+use logdrive_shard::{GroupId, NodeId};
+use logdrive_sim::clock::{MILLISECOND, Nanos, SECOND};
+use logdrive_sim::faults::{Fault, FaultId, FaultKind, FaultSet, Stop, TurnPoint};
+use logdrive_sim::node::CoreAt;
+use logdrive_sim::observer::{CheckResult, Violation};
+use logdrive_sim::ops::ClientOpKind;
+use logdrive_sim::plan::{Plan, Profile};
+use logdrive_sim::world::World;
+use logdrive_testkit_base::sweep::sweep;
+
+use crate::common::{brisk_world, cover, plan_of, play_clean};
+
+const PATIENCE: Nanos = 10 * SECOND;
+
+/// Plays a story on an idle cluster, with a dynamic group in which all nodes vote.
+fn play(plan: Plan, nodes: u32, story: impl FnOnce(&mut World, GroupId) -> CheckResult) {
+    let plan = Plan { nodes, cores: 1, groups: 1, ticks: 1_000, only: Some(FaultSet::default()), ..plan };
+    play_clean(brisk_world(plan.with_core_moves(), |shape| shape.leases_hold = true), |world| {
+        world.run_until(world.plan().faults_end())?;
+        world.stop_clients();
+        world.run_for(2 * SECOND)?;
+        world.settle(PATIENCE)?;
+        let has_all = |group: &GroupId| {
+            let replica = world.replica(0, *group).filter(|_| group.0 > 1);
+            replica.is_some_and(|(core, slot)| core.membership(slot).0.voters().len() == nodes as usize)
+        };
+        let group = world.groups().find(has_all).expect("the seed should make such a group");
+        story(world, group)
+    });
+}
+
+fn strike(world: &mut World, span: Nanos, what: FaultKind) -> CheckResult {
+    world.apply_fault(Fault { id: FaultId(u32::MAX), at: world.now(), span, what })
+}
+
+/// The core of a group on node 1, and the one that is `step` further.
+fn cores(world: &World, group: GroupId, step: usize) -> [CoreAt; 2] {
+    let from = world.home(0, group).0;
+    [from, CoreAt((from.0 + step) % 3)]
+}
+
+/// Runs until a move has ended and is cleaned up. `None` if node 1 has crashed meanwhile.
+fn try_move(
+    world: &mut World,
+    group: GroupId,
+    to: CoreAt,
+) -> Result<Option<Result<(), CoreMoveError>>, Box<Violation>> {
+    let (boot, end, result) = (world.boot(0), world.now() + PATIENCE, world.move_to_core(group, to));
+    while world.boot(0) == boot && result.lock().unwrap().is_none() {
+        assert!(world.now() < end, "the move does not end");
+        world.run_for(MILLISECOND)?;
+    }
+    world.run_for(100 * MILLISECOND)?;
+    Ok(result.lock().unwrap().take().filter(|_| world.boot(0) == boot))
+}
+
+/// Ends the faults, and checks that the replicas agree and take a write. Node 1 may then move a replica again.
+fn recover(world: &mut World) -> CheckResult {
+    world.heal()?;
+    world.every_group_takes_a_write(PATIENCE)?;
+    world.run_for(400 * MILLISECOND)?;
+    world.settle(PATIENCE)
+}
+
+/// Each move goes forth or back, so it also meets the leftovers of those before.
+fn crash_at_every_write(world: &mut World, group: GroupId) -> CheckResult {
+    let mut ends = [0; 2];
+    for (side, point) in [0, 1]
+        .into_iter()
+        .flat_map(|side| [TurnPoint::InDisk, TurnPoint::InSnapshotDisk].map(|it| (side, it)))
+    {
+        for operations in 0.. {
+            let cores = cores(world, group, 1 + usize::from(operations % 2));
+            world.crash_in_disk(cores[side], point(operations), Stop::PowerLoss);
+            let result = try_move(world, group, cores[1])?;
+            recover(world)?;
+            ends[usize::from(world.home(0, group).0 == cores[1])] += 1;
+            // A disk that halts in a read only fails the move.
+            assert!(operations < 100, "{result:?}");
+            if result == Some(Ok(())) {
+                assert_eq!(world.home(0, group).0, cores[1]);
+                break;
+            }
+        }
+    }
+    assert!(ends[0] >= 3 && ends[1] >= 6, "the crashes left it on the old and the new core {ends:?} times");
+    Ok(())
+}
+
+#[test]
+fn replica_in_memory_survives_a_power_loss_at_every_write_of_its_move() {
+    for (seed, nodes) in (0..sweep(3)).flat_map(|seed| [(seed, 1), (seed, 3)]) {
+        play(Plan::with_dynamic_groups(Profile::Default, seed), nodes, crash_at_every_write);
+    }
+}
+
+#[test]
+fn replica_on_disk_survives_a_power_loss_at_every_write_of_its_move() {
+    for (seed, nodes) in (0..sweep(3)).flat_map(|seed| [(seed, 1), (seed, 3)]) {
+        play(Plan::on_disk(Profile::Default, seed), nodes, crash_at_every_write);
+    }
+}
+
+#[test]
+fn sole_voter_on_slow_disks_keeps_the_writes_that_meet_its_move() {
+    for new in [Plan::with_dynamic_groups, Plan::on_disk] {
+        play(new(Profile::Default, 0), 1, |world, group| {
+            for round in 0..12 {
+                strike(world, SECOND, FaultKind::DiskSlow { node: 0, up_to: 10 * MILLISECOND })?;
+                let to = cores(world, group, 1 + round % 2)[1];
+                let (end, result) = (world.now() + PATIENCE, world.move_to_core(group, to));
+                let mut attempts = Vec::new();
+                while result.lock().unwrap().is_none() && world.now() < end {
+                    attempts.push(world.ask(ClientOpKind::Propose, group, NodeId(1))?);
+                    world.run_for(5 * MILLISECOND)?;
+                }
+                assert_eq!(*result.lock().unwrap(), Some(Ok(())));
+                world.run_for(MILLISECOND)?;
+                for answer in attempts.into_iter().rev().skip(1).map(|attempt| world.answer(attempt)) {
+                    assert!(
+                        matches!(answer, Some(Ok(_) | Err(Error::Busy { .. } | Error::Moved { .. }))),
+                        "{answer:?}"
+                    );
+                }
+                world.stop_node(0, Stop::PowerLoss)?;
+                recover(world)?;
+                assert_eq!(world.home(0, group).0, to);
+            }
+            Ok(())
+        });
+    }
+}
+
+/// Node 1 is all that supports the leader's lease, and the third node keeps asking for its vote.
+#[test]
+fn replica_keeps_its_lease_promise_on_the_new_core() {
+    play(Plan::with_dynamic_groups(Profile::Default, 0), 3, |world, group| {
+        let mut moves = 0;
+        for round in 0..16 {
+            while world.leader_of(group) == Some(0) {
+                world.move_to_core(group, cores(world, group, 1)[1]);
+                world.run_for(20 * MILLISECOND)?;
+            }
+            let Some(leader) = world.leader_of(group).map(|node| node as u32) else { continue };
+            strike(world, PATIENCE, FaultKind::Apart { one: leader, other: 3 - leader, breaks: false })?;
+            world.ask(ClientOpKind::ReadLease, group, NodeId(leader + 1))?;
+            world.run_for((400 + 13 * round) * MILLISECOND)?;
+            strike(world, PATIENCE, FaultKind::Apart { one: leader, other: 0, breaks: false })?;
+            moves += u32::from(try_move(world, group, cores(world, group, 1)[1])? == Some(Ok(())));
+            recover(world)?;
+        }
+        assert!(moves >= 4, "only {moves} moves were made");
+        Ok(())
+    });
+}
+
+#[test]
+fn replicas_move_between_cores_beside_all_features_under_faults() {
+    let features = [
+        "--merges --programs",
+        "--on-disk --merges --backups",
+        "--catalog --links-on-demand",
+        "--on-disk --recover",
+    ];
+    let plan = |seed: u64| {
+        let (profile, features) = (Profile::ALL[seed as usize / 4 % 4], features[seed as usize % 4]);
+        plan_of(&format!(
+            "logdrive sim --seed {seed} --profile {profile} --ticks 3000 --core-moves {features}"
+        ))
+    };
+    cover(
+        0..12,
+        plan,
+        &[
+            "core moves: done",
+            "core moves: of a sole voter",
+            "core moves: faults",
+            "catalog: moves between cores",
+        ],
+    );
+}
