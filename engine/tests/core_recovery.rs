@@ -249,7 +249,7 @@ fn removed_replica_retires_once_it_finds_its_group_beyond_a_lost_successor() {
 }
 
 #[test]
-fn removed_replica_stays_for_a_plan_until_its_group_is_found_alive() {
+fn removed_replica_outlasts_plans_until_a_recovery_finds_its_group_alive() {
     let mut cluster = left_behind(&[&[4, 5]]);
     assert_eq!(plan_recovery(&mut cluster.transport(), &options(&[4, 5])).unwrap().groups[0].node, NodeId(3));
     cluster.start(4);
@@ -258,6 +258,9 @@ fn removed_replica_stays_for_a_plan_until_its_group_is_found_alive() {
     cluster.start(5);
     cluster.run_for(ms(5_000));
     assert_eq!(plan_recovery(&mut cluster.transport(), &options(&[])).unwrap().groups, []);
+    cluster.run_for(ms(5_000));
+    assert_eq!(cluster.hosts(10), [3, 4, 5]);
+    assert_eq!(outcome(&run(&mut cluster, &options(&[]))), (vec![], vec![]));
     cluster.run_for(ms(1_000));
     assert_eq!(cluster.hosts(10), [4, 5]);
 }

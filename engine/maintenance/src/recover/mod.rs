@@ -59,8 +59,8 @@ const RECOUNT_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a long wait is reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Finds out what [`recover`] would do. It changes no data, but appends an empty entry to each group that has a leader. It takes four
-/// election timeouts if any group is stuck.
+/// Finds out what [`recover`] would do. It changes and deletes no data, but appends an empty entry to each group that has a leader. The removed
+/// replicas that it finds stay for an hour, or until a recovery ends. It takes four election timeouts if any group is stuck.
 ///
 /// # Errors
 /// [`RecoverError`], if a lost node answers, or another one does not.
@@ -71,7 +71,6 @@ pub fn plan_recovery(
     let mut run = Run::begin(transport, options)?;
     let census = run.await_commits()?;
     let mut plan = decide(&census, &run.healthy, &run.nodes, options)?.plan;
-    run.dismiss(&census)?;
     run.memories.describe(&options.lost, &mut plan);
     Ok(plan)
 }

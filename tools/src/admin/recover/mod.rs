@@ -51,7 +51,10 @@ pub(crate) struct Args {
     /// Go on if a state cannot be set aside in a file. Keys that only it has are lost.
     #[arg(long)]
     delete_unsaved: bool,
-    /// Print the plan, and change nothing.
+    /// Print the plan, and change no data.
+    ///
+    /// Each group that has a leader commits an empty entry. Old copies that a group has left on a node are kept for an hour, or until a
+    /// recovery ends.
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
     /// Do not ask for confirmation.
