@@ -163,7 +163,10 @@ impl Agent {
         lower: u64,
         upper: u64,
     ) -> Option<(Job, u64, GroupOperation)> {
-        let voters = &operation.before.voters;
+        // A program may have moved the lower group since the merge began.
+        let mut reports = self.nodes.keys().filter_map(|node| self.bulletin(*node)?.leads.get(&lower));
+        let present = self.own.leads.get(&lower).or_else(|| reports.next()).filter(|it| it.is_settled);
+        let voters = &present.map_or(&operation.before, |report| &report.record).voters;
         let merge = (Job::Run(operation.id), lower, GroupOperation::Merge { right: GroupId(upper) });
         if upper <= self.options.groups
             || self.own.leads.get(&upper).or(self.own.leads.get(&lower)).is_some_and(|led| !led.merges)
