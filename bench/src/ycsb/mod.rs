@@ -188,8 +188,10 @@ impl System {
         }
         let found = runtime.block_on(async { target.connect().await?[0].count(records, is_foreign).await });
         let left = if is_foreign { " and delete" } else { "" };
-        let found = found
-            .with_context(|| format!("cannot count{left} the keys that begin with {}", records.prefix))?;
+        let found = found.with_context(|| {
+            let before = outcome.as_ref().err().map(|error| format!("{error:#}; then ")).unwrap_or_default();
+            format!("{before}cannot count{left} the keys that begin with {}", records.prefix)
+        })?;
         outcome.map(|()| self.check = Some(self.judge(records.count, found)))
     }
 

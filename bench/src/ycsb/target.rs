@@ -150,6 +150,9 @@ impl Connection {
         match self {
             Connection::Shelf(client) => {
                 let (client, width) = (client.with_timeout(PATIENCE), u64::MAX / arguments.ranges);
+                check_machine(&client, &records.key(0))
+                    .await
+                    .context("this is not the tutorial's database, or it takes no writes")?;
                 client.split_at((1..arguments.ranges).map(|range| records.key(range * width))).await?;
                 client.load(rows).await?;
             }
@@ -177,4 +180,14 @@ impl Connection {
             }
         }
     }
+}
+
+/// A load bypasses the machine, so its rows could not be deleted from a database with other commands.
+async fn check_machine(client: &Client, key: &[u8]) -> Result<()> {
+    client.write(key, "put trial").await?;
+    let value = client.read(key, "").await;
+    client.write(key, "delete").await?;
+    ensure!(value? == b"trial", "a read does not return the value of `put`");
+    ensure!(client.read(key, "").await.is_err(), "`delete` leaves the key");
+    Ok(())
 }
