@@ -14,9 +14,9 @@ use logdrive_testkit_base::wait::{eventually, patience};
 use crate::maintenance::{await_survivor, recover_without};
 use crate::nodes::{Nodes, deadline};
 
-const NAME: &str = "mirror";
+pub(crate) const NAME: &str = "mirror";
 
-fn in_time<T>(future: impl Future<Output = T> + Send) -> T {
+pub(crate) fn in_time<T>(future: impl Future<Output = T> + Send) -> T {
     block_on(future.or(async {
         Delay::new(patience()).await;
         panic!("the feed is stuck")
@@ -24,7 +24,7 @@ fn in_time<T>(future: impl Future<Output = T> + Send) -> T {
 }
 
 /// Writes, and compares a feed with what was acknowledged. Between its runs, only the text of a token is left of the feed.
-struct Mirror {
+pub(crate) struct Mirror {
     options: FeedOptions,
     saved: Option<String>,
     /// The sign and index of each write, by key.
@@ -33,20 +33,25 @@ struct Mirror {
 }
 
 impl Mirror {
-    fn begin(nodes: &Nodes, options: FeedOptions) -> Mirror {
+    pub(crate) fn begin(nodes: &Nodes, options: FeedOptions) -> Mirror {
         let mut mirror =
             Mirror { options, saved: None, acknowledged: BTreeMap::new(), delivered: BTreeMap::new() };
         mirror.saved = Some(mirror.open(&nodes.any_client()).token().to_string());
         mirror
     }
 
-    fn open(&self, client: &RangeClient) -> Feed {
+    pub(crate) fn open(&self, client: &RangeClient) -> Feed {
         let token = self.saved.as_ref().map(|text| text.parse().unwrap());
         let has_key = |payload: &[u8], span: &Keys| span.contains(&payload[1..]);
         in_time(client.feed_by(self.options.clone(), has_key, token.as_ref(), deadline())).unwrap()
     }
 
-    fn write(&mut self, client: &RangeClient, sign: char, keys: impl IntoIterator<Item = impl ToString>) {
+    pub(crate) fn write(
+        &mut self,
+        client: &RangeClient,
+        sign: char,
+        keys: impl IntoIterator<Item = impl ToString>,
+    ) {
         for key in keys.into_iter().map(|key| key.to_string()) {
             let payload = format!("{sign}{key}").into();
             let answer =
@@ -62,7 +67,7 @@ impl Mirror {
     }
 
     /// Takes up to `count` changes, and then saves and acknowledges the token.
-    fn read(&mut self, feed: &mut Feed, count: usize) {
+    pub(crate) fn read(&mut self, feed: &mut Feed, count: usize) {
         for _ in 0..count.min(self.missing()) {
             let FeedChange { payload, index, .. } = in_time(feed.next()).unwrap();
             let key = String::from_utf8(payload[1..].to_vec()).unwrap();

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod feeds;
+mod feeds_trouble;
 mod interruptions;
 mod ledger;
 mod maintenance;

@@ -68,7 +68,9 @@ pub use self::base::counters::Counters;
 pub use self::base::digest::{Comparison, GroupDigest};
 #[doc(hidden)]
 pub use self::base::erased_machine::ErasedMachine;
-pub use self::base::errors::{Fatal, OpenError};
+pub use self::base::errors::Fatal;
+#[doc(hidden)]
+pub use self::base::errors::OpenError;
 #[doc(hidden)]
 pub use self::base::options::{CoreOptions, Disks, GroupSetup};
 #[doc(hidden)]
@@ -85,7 +87,7 @@ pub use self::owners::apply::disk::worker::job::DiskJob;
 #[doc(hidden)]
 pub use self::owners::apply::disk::worker::store::DiskStore;
 #[doc(hidden)]
-pub use self::owners::feeds::{ChangeBatch, FeedRequest};
+pub use self::owners::feeds::{ChangeBatch, FeedRequest, HOLD_FROM_NOW};
 #[doc(hidden)]
 pub use self::owners::groups::timers::TimerWheel;
 pub use self::owners::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};

@@ -39,8 +39,8 @@ const LOOK_UP_PAUSE: Duration = Duration::from_secs(5);
 /// How many ranges one look-up brings.
 const LOOKED_UP: usize = 16;
 
-/// A client that finds the range of a key, remembers it, and follows splits, merges and moves. Get one from
-/// [`CatalogService::client`]. It works from any thread and any async runtime, and its clones share one cache.
+/// The lower level of `logdrive_db::Client`, for any machine. It finds the range of a key, remembers it, and follows splits, merges and
+/// moves. Get one from [`CatalogService::client`]. It works from any thread and any async runtime, and its clones share one cache.
 ///
 /// The catalog only shortens the way: without it, a request passes from range to range.
 #[derive(Clone, Debug)]
@@ -168,6 +168,13 @@ impl RangeClient {
         self.0.any.now()
     }
 
+    async fn sleep(&self, time: Duration) {
+        match self.0.any.simulated_timer(time) {
+            Some(timer) => _ = timer.await,
+            None => Delay::new(time).await,
+        }
+    }
+
     fn patience(&self, usual: Duration) -> Duration {
         self.0.service.options().client_patience.unwrap_or(usual)
     }
@@ -191,7 +198,7 @@ impl RangeClient {
     }
 }
 
-/// The requests for one key. Their errors are those of a [`GroupClient`].
+/// The lower level's requests for one key. Their errors are those of a [`GroupClient`].
 #[derive(Clone, Copy, Debug)]
 pub struct KeyClient<'a> {
     client: &'a RangeClient,
@@ -252,7 +259,7 @@ impl KeyClient<'_> {
     ) -> Result<SessionCall, CallError> {
         // The timer is made only if the call has to wait.
         let time_out = async {
-            Delay::new(deadline.saturating_duration_since(self.client.now())).await;
+            self.client.sleep(deadline.saturating_duration_since(self.client.now())).await;
             Err(CallError::new(group, Error::Unavailable))
         };
         if let Some(call) = async { Ok(turn.wait().await) }.or(time_out).await? {

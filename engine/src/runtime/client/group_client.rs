@@ -22,7 +22,7 @@ use crate::runtime::shared::node::Node;
 const BATCH_CALLS_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// A client that finds a group's leader, forwards requests to it, and retries until a deadline. It works on any node, with or
+/// A lower-level client of one group. It finds the leader, forwards requests to it, and retries until a deadline. It works on any node, with or
 /// without a replica, from any thread and any async runtime. It is cheap to create and to clone.
 ///
 /// Its futures are `Send` and borrow nothing. Each starts when first polled; concurrent calls may execute in any order. Dropping one
@@ -50,6 +50,11 @@ pub struct GroupClient {
 pub trait Dispatch: Send + Sync {
     /// The time that deadlines refer to.
     fn now(&self) -> Instant;
+
+    /// A timer, if that time is not the real one.
+    fn simulated_timer(&self, _time: Duration) -> Option<ReplyReceiver<()>> {
+        None
+    }
 
     /// Begins a call. Unless that fails, `reply` gets its result.
     fn dispatch(
@@ -103,6 +108,12 @@ impl GroupClient {
     #[doc(hidden)]
     pub fn now(&self) -> Instant {
         self.node.now()
+    }
+
+    /// See [`Dispatch::simulated_timer`].
+    #[doc(hidden)]
+    pub fn simulated_timer(&self, time: Duration) -> Option<ReplyReceiver<()>> {
+        self.node.simulated_timer(time)
     }
 
     /// The group.

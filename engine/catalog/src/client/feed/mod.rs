@@ -4,12 +4,14 @@
 //! each other, and go on as one. The parts at the edges may lie outside the span: their ranges have inherited the hold, and are followed
 //! until it is released there.
 //!
-//! `parts` reads, `holds` keeps the logs, and `token` saves the position.
+//! `walk` takes and releases the holds, `holds` advances them, `parts` reads, and `token` saves the position. `calls` talks to one range.
 
+mod calls;
 mod holds;
 mod parts;
 mod token;
 mod types;
+mod walk;
 
 use std::fmt;
 use std::future::poll_fn;
@@ -31,11 +33,16 @@ pub struct Feed {
     options: FeedOptions,
     filter: Filter,
     parts: Parts,
+    /// How many acknowledgements in a row could not release a range outside the span.
+    pruning_failures: u32,
 }
 
 impl RangeClient {
     /// Resumes a feed from its `token`. Without one, it begins now: it holds the logs of its ranges, and has every write that begins after
-    /// this call has returned. This needs feature level 7.
+    /// this call has returned. This needs feature level 7, and fails with `NeedsLevel` below it.
+    ///
+    /// If it cannot begin, it spends the last quarter of its time, or five seconds, on releasing the holds that it has taken. Dropping the
+    /// future leaves them to [`RangeClient::release_feed_by`].
     ///
     /// A range may reach beyond the span, so `filter` gets each payload and the span, and says whether to deliver it.
     pub async fn feed_by(
@@ -50,15 +57,18 @@ impl RangeClient {
             Some(token) if (&token.name, &token.span) != (&options.name, &options.span) => {
                 return Err(FeedError::OtherFeed);
             }
-            Some(token) => Parts::new(options.span.clone(), &token.parts, &token.ended),
+            Some(token) => {
+                let parts = token.parts.iter().map(|(start, part)| (start.clone(), *part, None)).collect();
+                Parts::new(options.span.clone(), parts, &token.ended)
+            }
             None => {
                 let mut parts =
-                    Parts::new(options.span.clone(), &self.hold_span(&options, deadline).await?, &[]);
+                    Parts::new(options.span.clone(), self.hold_span(&options, deadline).await?, &[]);
                 parts.readers.values_mut().for_each(|reader| reader.held_at = reader.part.position);
                 parts
             }
         };
-        Ok(Feed { client: self.clone(), options, filter: Box::new(filter), parts })
+        Ok(Feed { client: self.clone(), options, filter: Box::new(filter), parts, pruning_failures: 0 })
     }
 }
 
@@ -70,7 +80,8 @@ impl Feed {
         poll_fn(|context| self.parts.poll_change(context, &self.client, &self.filter)).await
     }
 
-    /// The position after the last write that [`Feed::next`] has returned. Making it visits all ranges of the span.
+    /// The position after the last write that [`Feed::next`] has returned. It makes no call, but it has an entry for each range, so take
+    /// one when you save it rather than after every write.
     pub fn token(&self) -> FeedToken {
         FeedToken {
             name: self.options.name.clone(),

@@ -1,24 +1,23 @@
 //! Reading the parts of a feed.
 //!
 //! A part that has caught up waits in a *poll*, whose answer is small. One that is behind takes turns for a few *reads* of whole batches.
-//! Nothing here has a timer or a task: the calls bring their own deadlines.
+//! Nothing here has a task: the calls bring their own deadlines.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use futures_lite::FutureExt;
-use logdrive::api::{Answer, CallError, Caller, Change, Error, KeyRange, Request};
-use logdrive::runtime::GroupCall;
+use logdrive::api::{Change, KeyRange};
 use logdrive::wire::requests::ChangesReply;
 use logdrive::{GroupId, LogIndex, NodeId};
 
+use super::calls::lost;
 use super::token::Part;
 use super::types::{FeedChange, FeedError, Filter};
 use crate::client::RangeClient;
-use crate::client::routes::Route;
 use crate::keys::{Key, Keys};
 use crate::lock;
 
@@ -30,8 +29,6 @@ const READS_MAX: usize = 16;
 /// How long a poll waits for an entry, and how long if there are more parts than polls.
 const WAIT: Duration = Duration::from_secs(10);
 const CROWDED_WAIT: Duration = Duration::from_secs(4);
-/// How long a call tries to reach a replica, beside its waits.
-const PATIENCE: Duration = Duration::from_secs(10);
 /// The most merged groups that are remembered for the next acknowledgement. Others end by themselves, later.
 const ENDED_MAX: usize = 1024;
 
@@ -60,12 +57,14 @@ pub(super) struct Reader {
 enum State {
     /// It is in a lane's queue.
     Due,
-    Asking(GroupCall, Ticket),
+    Asking(Call, Ticket),
     /// The changes that are not delivered yet, and the rest of their answer.
     Delivering(VecDeque<Change>, ChangesReply, #[allow(dead_code, reason = "it is only counted")] Ticket),
     /// It waits for its neighbour at a merge.
     Blocked,
 }
+
+type Call = Pin<Box<dyn Future<Output = Result<(NodeId, ChangesReply), FeedError>> + Send + Sync>>;
 
 /// A place in a lane, which is free again when this is dropped.
 type Ticket = Arc<()>;
@@ -104,11 +103,15 @@ impl Wake for PartWaker {
 }
 
 impl Parts {
-    pub(super) fn new(span: Keys, parts: &[(Key, Part)], ended: &[(GroupId, LogIndex)]) -> Parts {
+    pub(super) fn new(
+        span: Keys,
+        parts: Vec<(Key, Part, Option<NodeId>)>,
+        ended: &[(GroupId, LogIndex)],
+    ) -> Parts {
         let (readers, polls, reads, ready, woken) = Default::default();
         let mut new =
             Parts { span, readers, ended: ended.iter().copied().collect(), polls, reads, ready, woken };
-        parts.iter().for_each(|(start, part)| new.put(start.clone(), *part, None));
+        parts.into_iter().for_each(|(start, part, node)| new.put(start, part, node));
         new
     }
 
@@ -214,10 +217,8 @@ impl Parts {
         let Some(reader) = self.readers.get_mut(&start).filter(|it| matches!(it.state, State::Due)) else {
             return;
         };
-        let request = Request::read_changes(reader.part.position, bytes_max, wait);
-        // The waits of its attempts add up to less than twice the first.
-        let call = client.range(reader.part.group, reader.node).call(request, 2 * wait + PATIENCE);
-        reader.state = State::Asking(call, ticket);
+        let call = client.clone().read_changes((reader.part, reader.node), bytes_max, wait);
+        reader.state = State::Asking(Box::pin(call), ticket);
         lock(&self.woken).starts.push_back(start);
     }
 
@@ -225,9 +226,9 @@ impl Parts {
         let Some(reader) = self.readers.get_mut(start) else { return Ok(()) };
         let State::Asking(call, ticket) = &mut reader.state else { return Ok(()) };
         let waker = Waker::from(Arc::new(PartWaker(start.clone(), self.woken.clone())));
-        let Poll::Ready(answer) = call.poll(&mut Context::from_waker(&waker)) else { return Ok(()) };
-        reader.node = answer.as_ref().ok().map(|answer| answer.node);
-        let mut reply = decode(reader.part, answer)?;
+        let Poll::Ready(answer) = call.as_mut().poll(&mut Context::from_waker(&waker)) else { return Ok(()) };
+        reader.node = answer.as_ref().ok().map(|(node, _)| *node);
+        let (_, mut reply) = answer?;
         reader.state = State::Delivering(std::mem::take(&mut reply.changes).into(), reply, ticket.clone());
         self.ready.push_back(start.clone());
         Ok(())
@@ -308,28 +309,7 @@ impl Parts {
     }
 }
 
-impl RangeClient {
-    /// A client of a range whose keys are not known.
-    pub(super) fn range(&self, group: GroupId, member: Option<NodeId>) -> logdrive::runtime::GroupClient {
-        self.group(&Route { group: group.0, keys: Keys::default(), members: member.into_iter().collect() })
-    }
-}
-
 /// Whether the keys from `start` up to `end` have none of `span`.
 pub(super) fn is_outside(span: &Keys, start: &Key, end: Option<&Key>) -> bool {
     span.end.as_ref().is_some_and(|limit| start >= limit) || end.is_some_and(|end| *end <= span.start)
-}
-
-/// The result of a call that has read changes from `at`.
-pub(super) fn decode(at: Part, answer: Result<Answer, CallError>) -> Result<ChangesReply, FeedError> {
-    match answer {
-        Ok(answer) => ChangesReply::decode(at.position, &answer)
-            .ok_or(FeedError::Call(CallError::new(at.group, Error::QueryFailed))),
-        Err(CallError { error: Error::Compacted | Error::NoSuchGroup, .. }) => Err(lost(at)),
-        Err(failure) => Err(failure.into()),
-    }
-}
-
-fn lost(Part { group, position, .. }: Part) -> FeedError {
-    FeedError::Lost { group, position }
 }

@@ -48,8 +48,8 @@ pub struct FeedChange {
 pub enum FeedError {
     /// No replica that answers has the next changes of a range.
     #[error(
-        "no replica has the changes of group {group} from index {position} on: the feed's hold was exceeded or released, or the cluster \
-         was recovered or restored. Begin a new feed, and read the keys again"
+        "no replica has the changes of group {group} from index {position} on: the feed's hold was exceeded or released, the group \
+         was removed, or the cluster was recovered or restored. Begin a new feed, and read the keys again"
     )]
     #[non_exhaustive]
     Lost {

@@ -10,6 +10,7 @@ use crate::consensus::refusals::{not_leader, refuse};
 use crate::ids::{PortId, Slot};
 use crate::levels;
 use crate::mutant;
+use crate::owners::feeds::HOLD_FROM_NOW;
 use crate::owners::requests::waiting::WaitingProposal;
 use crate::wire::EntryKind;
 
@@ -150,6 +151,7 @@ impl ProposalHandler<'_> {
                 return Err(Error::NeedsLevel { level: levels::HOLDS });
             }
             Special::Hold { position, bytes_max } => {
+                let position = if position == HOLD_FROM_NOW { raft.last_index().next() } else { position };
                 let mut entry = Vec::new();
                 Consumer::new(command, position, bytes_max).ok_or(Error::BadConsumer)?.encode(&mut entry);
                 self.propose_or_refuse(port, token, slot, (EntryKind::Session, &entry));

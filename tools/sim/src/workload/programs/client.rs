@@ -95,6 +95,10 @@ impl Dispatch for SimClient {
         *ORIGIN + self.now()
     }
 
+    fn simulated_timer(&self, time: Duration) -> Option<ReplyReceiver<()>> {
+        Some(self.sleep(time).0)
+    }
+
     fn dispatch(
         &self,
         group: GroupId,
