@@ -1,9 +1,9 @@
 //! Moves and merges of groups whose logs a feed's consumer holds.
 
 use logdrive::api::{Error, GroupOperation};
-use logdrive::core::Event;
-use logdrive_shard::{Intent, LogIndex};
-use logdrive_testkit::simulated::groups::{by_id, merge, move_to};
+use logdrive::core::{Event, HOLD_FROM_NOW};
+use logdrive_shard::{Intent, LogIndex, NodeId};
+use logdrive_testkit::simulated::groups::{by_id, create, merge, move_to};
 use logdrive_testkit::simulated::{Cluster, Setup, ms};
 
 use crate::core_merges::{halves, settle, try_hold};
@@ -104,6 +104,34 @@ fn move_waits_for_a_consumer_that_holds_more_than_it_carries() {
     let caught_up = last(&cluster, leader, 10).next();
     try_hold(&mut cluster, 10, "index", caught_up, 1 << 30).unwrap();
     cluster.wait(leader, moving).result.unwrap();
+}
+
+#[test]
+fn moves_of_one_core_share_the_room_for_held_changes() {
+    let [mut setup, _] = both_stores();
+    setup.settings.cache_bytes_max = 4 << 20;
+    let (mut cluster, payload) = (Cluster::with_group(setup), &[&b"#\x02"[..], &[0; 3_500]].concat());
+    cluster.operate(1, 13, create(&[1, 2, 3])).unwrap();
+    let from = last(&cluster, 1, 10).next();
+    for group in [10, 13] {
+        cluster.settle_group(group);
+        try_hold(&mut cluster, group, "index", HOLD_FROM_NOW, 1 << 30).unwrap();
+        for _ in 0..700 {
+            let write = |port, token| Event::Propose { port, token, slot: by_id(group), payload };
+            cluster.call_leader(group, write).result.unwrap();
+        }
+        settle(&mut cluster, group);
+        (1..=3).for_each(|node| _ = cluster.snapshot(node, by_id(group)));
+        cluster.must_operate(group, GroupOperation::PreferLeader { node: NodeId(1) });
+        cluster.run_until(ms(60_000), |cluster| cluster.leading(group) == Some(1));
+    }
+    let moves = [10, 13].map(|group| cluster.begin(1, group, move_to(&[4, 5])));
+    cluster.run_for(elections(&cluster, 125));
+    let results = moves.map(|moving| cluster.wait(1, moving).result.map(drop));
+    assert!(results.contains(&Ok(())) && results.contains(&Err(Error::MoveHeld)), "{results:?}");
+    cluster.must_operate(if results[0].is_ok() { 13 } else { 10 }, move_to(&[4, 5]));
+    settle(&mut cluster, 10);
+    assert_eq!(fed_keys(&mut cluster, 4, from), Ok(vec![2; 700]));
 }
 
 #[test]

@@ -80,6 +80,25 @@ fn the_entries_of_many_groups_share_one_unsynced_write() {
 }
 
 #[test]
+fn job_refuses_and_counts_the_reads_beyond_its_limit_on_replies() {
+    let mut cluster = started(on_disk(1));
+    cluster.put(1, 1);
+    cluster.workers(1).stalled.insert(1);
+    let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: ms(0) };
+    cluster.begin_count(1, 1, 1, policy);
+    cluster.run_for(ms(10));
+    // These wait for the next job.
+    let (slot, request) = (logdrive_testkit::simulated::groups::by_id(1), b"#\x01padded");
+    let read = |port, token| logdrive::core::Event::Read { port, token, slot, policy, request };
+    let tokens = [(); 6].map(|()| cluster.ask(1, read));
+    cluster.workers(1).stalled.clear();
+    let results = tokens.map(|token| cluster.wait(1, token).result);
+    let is_busy = |result: &Result<_, _>| matches!(result, Err(Error::Busy { why: Busy::GroupReads, .. }));
+    assert!(results[..4].iter().all(Result::is_ok) && results[4..].iter().all(is_busy), "{results:?}");
+    assert_eq!(cluster.core(1).status().busy, 2);
+}
+
+#[test]
 fn a_stalled_group_fills_its_own_queue_and_delays_no_other() {
     for (entries_max, bytes_max) in [(10, u64::MAX), (u64::MAX, 10_000)] {
         let mut setup = Setup { groups: 2, ..on_disk(1) };

@@ -1,13 +1,13 @@
 //! What a node allows a client that is no node.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use logdrive::api::{Action, Caller, Error as Reason, GroupOperation, ReadPolicy, Request, SYSTEM_GROUPS};
 use logdrive::shard::Moment;
 use logdrive::wire::requests::{Message, VERSION_WITH_CLIENTS};
-use logdrive::{GroupId, NodeId};
+use logdrive::{GroupId, LogIndex, NodeId};
 use logdrive_catalog::{Command, Update};
 use logdrive_db::{Client, ErrorKind, Login};
 use logdrive_rows::wire;
@@ -176,4 +176,26 @@ async fn client_that_reads_no_replies_is_dropped_once_the_memory_for_clients_is_
     }
     drop(streams);
     assert_eq!(client.read("key", "").await.unwrap().len(), 512 << 10);
+}
+
+#[tokio::test]
+async fn silent_seeds_do_not_hold_up_the_next() {
+    let cluster = Cluster::describe(1, "").found();
+    // One after another, they would take minutes.
+    let silent = [(); 8].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let seeds = silent.iter().map(|listener| listener.local_addr().unwrap().to_string());
+    let connecting = Client::connect(seeds.chain(cluster.addresses.clone()));
+    let client = tokio::time::timeout(patience(), connecting).await.unwrap().unwrap();
+    assert_eq!(client.with_timeout(patience()).write("key", "add 2").await.unwrap(), b"2");
+}
+
+#[tokio::test]
+async fn node_ends_a_local_read_that_would_wait_for_an_hour() {
+    let cluster = Cluster::describe(1, "").found();
+    let (client, hour) = (cluster.client(Login::default()).await, Duration::from_secs(3_600));
+    client.write("key", "put value").await.unwrap();
+    let policy = ReadPolicy::Local { min_index: LogIndex(1 << 30), max_wait: hour };
+    let read = client.group(1).call(Request::read(policy, wire::encode_query(b"key", 0, b"")), hour);
+    let failure = tokio::time::timeout(patience(), read).await.unwrap().unwrap_err();
+    assert!(matches!(failure.error, Reason::CommitLagging { .. }), "{failure}");
 }

@@ -133,3 +133,18 @@ fn exclusive(dir: &Path, name: &str, by: &'static str) -> Result<File, ArchiveEr
         Err(errno) => Err(failed("lock", &path)(errno.into())),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_ends_although_a_child_process_shares_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = Lock::for_writing(dir.path()).unwrap();
+        let _shared = lock.files[0].try_clone().unwrap();
+        assert!(matches!(Lock::for_pruning(dir.path()), Err(ArchiveError::Locked { .. })));
+        drop(lock);
+        assert!(Lock::for_pruning(dir.path()).is_ok());
+    }
+}

@@ -172,6 +172,9 @@ impl<B: Backend> DiskMachine for Counters<B> {
     fn query(&self, group: &Rows, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {
         self.0.read(&group.prefix)?;
         reply.extend(group.get([request[0], request[1]]).to_le_bytes());
+        if request.ends_with(b"padded") {
+            reply.resize(8 << 20, 0);
+        }
         self.0.check(request)
     }
 

@@ -1,7 +1,8 @@
 //! Taking held changes along when a group moves. A new replica starts from a snapshot, so its log lacks them.
 //!
 //! The leader reads them as a feed would, and then follows its log. Its snapshots carry what it has read, and the new members wait for such
-//! a snapshot. If the holds keep too much for that, the move waits for their consumers instead (`dynamic/held_moves.rs`).
+//! a snapshot. If the holds keep too much for that, or the core has too much for other moves, the move waits for their consumers instead
+//! (`dynamic/held_moves.rs`).
 
 use logdrive_shard::{Group, Intent, LogIndex, NodeId, SnapshotWanted};
 
@@ -100,17 +101,26 @@ impl FeedHandler<'_> {
         }
     }
 
+    /// The most bytes for one more move. Those of a core together keep at most as much as its entry cache, or as one move may.
+    fn room_for_move(&self) -> u64 {
+        let others = self.parts.dynamic.moves.values().filter_map(|held| held.carry.as_ref());
+        let bytes_max = self.parts.settings.cache_bytes_max.max(HELD_BYTES_MAX);
+        bytes_max.saturating_sub(others.map(|carry| carry.bytes).sum()).min(HELD_BYTES_MAX)
+    }
+
     /// Takes the batches for a move that have come, and asks for the next.
     pub(super) fn follow_move(&mut self, slot: u32) {
         let Some(mut held) = self.parts.dynamic.moves.remove(&slot) else { return };
         while let Some(carry) = &mut held.carry {
+            let bytes_before = carry.bytes;
             let is_readable = self.take_batch(carry);
+            let is_too_large = carry.bytes > bytes_before && carry.bytes > self.room_for_move();
             if carry.dropped_because.is_some() && carry.from < carry.end {
                 held.readable_from = carry.from;
             }
             let is_late = held.carries_from.is_none()
                 && self.parts.now >= after_elections(&self.parts.config, carry.since, STALL_ELECTIONS);
-            if carry.bytes > HELD_BYTES_MAX || carry.from == carry.end || is_late {
+            if is_too_large || carry.from == carry.end || is_late {
                 self.feeds.unpark(self.parts.groups.id(slot), carry.request);
                 held.carry = None;
             } else if is_readable && carry.batch.is_none() {

@@ -143,6 +143,7 @@ impl ReadHandler<'_> {
                     Err(error) => (read.result, read.reply) = (Err(error), Vec::new()),
                 }
             }
+            self.parts.counters.busy += u64::from(matches!(read.result, Err(Error::Busy { .. })));
             self.parts.requests.finish(
                 read.from,
                 read.request.len(),
