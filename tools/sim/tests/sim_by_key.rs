@@ -28,11 +28,24 @@ fn guarantees_hold_by_key_while_ranges_change() {
         "by key: feeds read to their end",
     ];
     // Keys return and ids are refused more often without faults. In seed 9, a parent syncs a split before its child is confirmed.
+    // In seed 0, the lower group of a merge is moved past the catalog.
     let plan = |seed| match seed {
-        5 | 13 => plan_of(&format!("logdrive sim --seed {seed} --ticks 3000 --rows --only-faults none")),
+        5 | 13 => faultless(seed, ""),
         _ => plan(seed, ""),
     };
-    cover_from(&[5, 13, 9], 0..100, plan, &wanted);
+    cover_from(&[0, 5, 13, 9], 0..100, plan, &wanted);
+}
+
+fn faultless(seed: u64, options: &str) -> Plan {
+    plan_of(&format!("logdrive sim --seed {seed} --ticks 3000 --rows --only-faults none{options}"))
+}
+
+#[test]
+fn without_faults_only_a_small_log_loses_feeds() {
+    let wanted = ["by key: feeds read to their end", "by key: feeds lost in a small log"];
+    cover_from(&[4, 1], 0..50, |seed| faultless(seed, ""), &wanted);
+    let broken = (4..14).find_map(|seed| run(&faultless(seed, " --rows-bug no-holds")).broken);
+    assert_eq!(broken.map(|broken| broken.assertion), Some("a span feed is lost only for a reason"));
 }
 
 #[test]

@@ -107,6 +107,8 @@ pub enum RowsBug {
     NoIds,
     /// A feed's token passes a write that was not delivered.
     EarlyTokens,
+    /// Feeds do not hold the logs.
+    NoHolds,
 }
 
 impl RowsBug {

@@ -104,6 +104,8 @@ pub struct Shape {
     /// The machine is the one over rows.
     pub(crate) has_rows: bool,
     pub(crate) rows_bug: Option<RowsBug>,
+    /// The plan names no fault at all.
+    pub(crate) is_faultless: bool,
     /// Links open, go quiet and close as groups need them.
     pub(crate) has_links_on_demand: bool,
     /// The log is set up for long batches.
@@ -190,6 +192,7 @@ impl Shape {
             has_catalog: plan.has_catalog(),
             has_rows: plan.has_rows(),
             rows_bug: plan.rows_bug(),
+            is_faultless: plan.only.as_ref().is_some_and(|only| only.0.is_empty()),
             has_links_on_demand: plan.has_links_on_demand(),
             has_bursts,
             sheds_bursts: has_bursts && chance(&mut more, 2),
@@ -270,6 +273,11 @@ impl Shape {
 }
 
 impl Shape {
+    /// Whether the log is too large to limit what a feed holds.
+    pub(crate) fn has_roomy_log(&self) -> bool {
+        self.log_bytes == LOG_BYTES
+    }
+
     /// The base election timeout, which is the unit for fault durations.
     pub(crate) fn election_base(&self) -> Nanos {
         match self.preset {

@@ -17,6 +17,7 @@ use crate::random::chance;
 use crate::workload::programs::builtin::{LONG, patience, pause};
 
 const EXACT: &str = "a span feed delivers each write once and in order";
+const KEPT: &str = "a span feed is lost only for a reason";
 
 /// A feed that is silent for this long has caught up, or is cut off.
 const SILENCE: Duration = Duration::from_millis(200);
@@ -34,7 +35,7 @@ pub(super) async fn consume(mut program: Program) -> CheckResult {
         for _ in 0..program.random.below(64) {
             match program.within(SILENCE, feed.next()).await {
                 Some(Ok(change)) => progress.on_change(&program, &change)?,
-                Some(Err(error)) => return on_error(&program, &consumer, error),
+                Some(Err(error)) => return on_error(&program, &consumer, error, false),
                 None => break,
             }
         }
@@ -69,7 +70,9 @@ pub(super) async fn drain_all(program: &Program) -> CheckResult {
                 .find(|key| program.executed(*key, <[Write]>::len) > *progress.passed[*key as usize].end());
             match program.within(if behind.is_some() { LONG } else { SILENCE }, feed.next()).await {
                 Some(Ok(change)) => progress.on_change(program, &change)?,
-                Some(Err(error @ FeedError::Lost { .. })) => break on_error(program, &consumer, error)?,
+                Some(Err(error @ FeedError::Lost { .. })) => {
+                    break on_error(program, &consumer, error, true)?;
+                }
                 end => {
                     ensure(behind.is_none(), "a span feed delivers every write", || {
                         format!("it ends with {end:?} before the last write to key {behind:?}: {progress:?}")
@@ -86,7 +89,7 @@ pub(super) async fn drain_all(program: &Program) -> CheckResult {
 async fn begin(program: &mut Program, name: String) -> Consumer {
     let (start, patience) = (program.any_key() / 2, patience(&mut program.random));
     let span = start..(KEYS as u32).min(start + 1 + program.any_key());
-    let options = options(&name, &span);
+    let options = options(program, &name, &span);
     let feed = program.ranges.feed_by(options, is_in_span, None, program.deadline(patience)).await.ok()?;
     let passed = std::array::from_fn(|key| 0..=program.executed(key as u32, <[Write]>::len));
     program.mark("by key: feeds begun", true);
@@ -100,24 +103,45 @@ async fn resume(
     let Some((token, progress)) = consumer.borrow().clone() else { return Ok(None) };
     let refused = |error: FeedError| Violation::new("a saved token resumes", error.to_string());
     let (token, options) =
-        (FeedToken::from_bytes(&token).map_err(refused)?, options(&progress.name, &progress.span));
+        (FeedToken::from_bytes(&token).map_err(refused)?, options(program, &progress.name, &progress.span));
     let feed = program.ranges.feed_by(options, is_in_span, Some(&token), program.deadline(LONG)).await;
     program.mark("by key: feeds resumed", true);
     Ok(Some((feed.map_err(refused)?, progress)))
 }
 
-/// Faults may cost a feed its hold. The consumer then begins a new one.
-fn on_error(program: &Program, consumer: &RefCell<Consumer>, error: FeedError) -> CheckResult {
-    if matches!(error, FeedError::Lost { .. }) {
-        program.mark("by key: feeds lost", true);
-        consumer.replace(None);
-    }
+/// A feed may be lost only for the reasons in the manual. The consumer then begins a new one.
+fn on_error(
+    program: &Program,
+    consumer: &RefCell<Consumer>,
+    error: FeedError,
+    is_healed: bool,
+) -> CheckResult {
+    let FeedError::Lost { group, .. } = error else { return Ok(()) };
+    let reason = match (program.has_roomy_log, program.is_faultless) {
+        // A hold keeps at most a quarter of the log, and nothing while that is nearly full.
+        (false, _) => "by key: feeds lost in a small log",
+        (true, true) => return Err(Violation::new(KEPT, error.to_string()).in_group(group)),
+        // The replicas that have the changes may be down.
+        (true, false) if !is_healed => {
+            program.mark("by key: feeds lost for now", true);
+            return Ok(());
+        }
+        // A replica may have lost its data, or caught up by a snapshot and then led a move. A move may have replaced a voter that was down.
+        (true, false) => "by key: feeds lost to faults",
+    };
+    program.mark(reason, true);
+    consumer.replace(None);
     Ok(())
 }
 
-fn options(name: &str, span: &Range<u32>) -> FeedOptions {
+fn options(program: &Program, name: &str, span: &Range<u32>) -> FeedOptions {
     let end = ordered_name(span.end);
-    FeedOptions::new(name, &ordered_name(span.start), (span.end < KEYS as u32).then_some(&end[..]))
+    let mut options =
+        FeedOptions::new(name, &ordered_name(span.start), (span.end < KEYS as u32).then_some(&end[..]));
+    if program.bug == Some(RowsBug::NoHolds) {
+        options.held_bytes_max = 0;
+    }
+    options
 }
 
 /// The command in a payload, which begins with its attempt's number.

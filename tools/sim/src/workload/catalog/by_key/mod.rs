@@ -38,12 +38,24 @@ fn program<F: Future<Output = CheckResult> + 'static>(
 ) -> Logic {
     let (shared, saved) = (Rc::clone(shared), Rc::clone(saved));
     let (leases_hold, bug) = (shape.leases_hold, shape.rows_bug);
+    let (has_roomy_log, is_faultless) = (shape.has_roomy_log(), shape.is_faultless);
     logic(move |client| {
         let handles = handles_of(&shared, &client).or_else(|| shared.borrow().nodes.values().next().cloned());
         let running = handles.and_then(|handles| {
             let (ranges, random) = (handles.ranges.clone()?, client.random());
             let (shared, saved) = (Rc::clone(&shared), Rc::clone(&saved));
-            Some(run(Program { client, handles, ranges, random, shared, saved, leases_hold, bug }))
+            Some(run(Program {
+                client,
+                handles,
+                ranges,
+                random,
+                shared,
+                saved,
+                leases_hold,
+                has_roomy_log,
+                is_faultless,
+                bug,
+            }))
         });
         async {
             let Some(running) = running else { return Ok(()) };

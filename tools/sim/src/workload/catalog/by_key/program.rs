@@ -42,6 +42,8 @@ pub(super) struct Program {
     pub(super) shared: SharedRef,
     pub(super) saved: Rc<RefCell<Saved>>,
     pub(super) leases_hold: bool,
+    pub(super) has_roomy_log: bool,
+    pub(super) is_faultless: bool,
     pub(super) bug: Option<RowsBug>,
 }
 
