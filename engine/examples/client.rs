@@ -66,7 +66,7 @@ fn start_cluster(dir: &Path) -> Result<Vec<Engine>, Box<dyn Error>> {
         settings.bootstrap = true;
         (settings.core.wal.segment_bytes, settings.core.wal.budget_bytes) = (4 << 20, 64 << 20);
         TimingPreset::Lan.apply_to(&mut settings.core.shard);
-        nodes.push(Engine::start(settings, |_| KvMachine::new(), Vec::new())?);
+        nodes.push(Engine::start_with_options(settings, |_| KvMachine::new(), Default::default())?);
     }
     Ok(nodes)
 }

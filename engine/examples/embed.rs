@@ -74,7 +74,11 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
         // The nodes share one machine. If it is busy, that should not cause an election.
         settings.core.disk_stall = Duration::from_secs(60);
         TimingPreset::Wan.apply_to(&mut settings.core.shard);
-        engines.push(Engine::start(settings, |_core| PerGroup::<Ledger>::default(), Vec::new())?);
+        engines.push(Engine::start_with_options(
+            settings,
+            |_core| PerGroup::<Ledger>::default(),
+            Default::default(),
+        )?);
     }
     for group in (1..=4).map(GroupId) {
         add(&engines, group, 100)?;

@@ -12,7 +12,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let nodes = vec![PeerAddress { node, peer: address.into(), client: String::new() }];
     let mut settings = NodeSettings::new(cluster, node, "data", address.parse()?, nodes, groups);
     settings.bootstrap = !std::fs::exists("data")?; // With several nodes, make this an explicit flag.
-    let engine = Engine::start(settings, |_core| KvMachine::new(), Vec::new())?;
+    let engine = Engine::start_with_options(settings, |_core| KvMachine::new(), Default::default())?;
 
     let mut command = Vec::new();
     Command::Increment { key: b"starts", by: 1 }.encode(&mut command);

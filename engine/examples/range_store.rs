@@ -112,7 +112,7 @@ pub(crate) async fn main() -> DiskResult<()> {
         let db = Database::builder(dir.path().join(format!("store-{id}"))).open()?;
         let keyspace = |name| db.keyspace(name, KeyspaceCreateOptions::default);
         let store = RangeStore { rows: keyspace("rows")?, records: keyspace("records")?, db };
-        engines.push(Engine::start_on_disk(settings, None, store, Vec::new())?);
+        engines.push(Engine::start_on_disk_with_options(settings, store, Default::default())?);
     }
     // Any node will do: its client finds the leader.
     let range_of = |key: &str| engines[0].client(GroupId(if key < "m" { 1 } else { 2 }));

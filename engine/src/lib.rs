@@ -7,22 +7,21 @@
 //! # Embedding the engine
 //!
 //! Implement [`api::GroupState`] or [`api::StateMachine`] (or use [`kv::KvMachine`]), fill in [`runtime::NodeSettings`], and call
-//! [`runtime::Engine::start`]. Then, from any thread and under any async runtime:
+//! [`runtime::Engine::start_with_options`]. Then, from any thread and under any async runtime:
 //!
 //! 1. [`runtime::Engine::client`] returns a client of a group. [`runtime::GroupClient::propose_by`] takes a
 //!    payload to the leader and returns its index and the state machine's reply.
 //!    [`runtime::GroupClient::read_by`] queries the state machine under an [`api::ReadPolicy`], and an [`api::Pipeline`] keeps
 //!    many writes in order.
 //! 2. [`runtime::Engine::group`] returns a handle to this node's replica. [`runtime::Group::changes`] follows
-//!    its writes. [`runtime::Group::propose`] makes a single attempt, and [`api::Error::retry`] says whether
-//!    and where to retry.
+//!    its writes, and [`runtime::Group::status`] describes it.
 //! 3. [`runtime::Engine::shutdown`] hands over leadership, answers pending requests and closes the logs.
 //!
 //! Code that keeps thousands of requests in flight should run on the cores themselves, as a
 //! [`runtime::Service`]. Its [`runtime::CoreClient`] opens a [`runtime::Port`], which accepts requests tagged
 //! with tokens and returns answers in batches, with no allocation or future per request.
 //!
-//! For state that is larger than memory, implement [`api::DiskMachine`] and call [`runtime::Engine::start_on_disk`].
+//! For state that is larger than memory, implement [`api::DiskMachine`] and call [`runtime::Engine::start_on_disk_with_options`].
 //!
 //! Groups can be created, moved, split and removed at run time: see [`runtime::Engine::create_group`].
 //!
@@ -33,13 +32,13 @@
 //! - [`api`]: errors, the state machine trait and core settings.
 //! - [`core`]: the status and counters of the loop that drives all groups of one core.
 //! - [`snapshot`]: the settings of snapshot files.
-//! - [`node`]: the feature levels, and the errors of a data directory.
+//! - [`node`]: the feature levels.
 //! - [`maintenance`]: backups, restores, and recovery from a lost majority.
 //! - [`runtime`]: executors, sockets, timers, startup and shutdown; the embedding API.
 //! - [`kv`]: the key-value state machine, which the engine itself does not use. It needs the default feature `kv`.
 //!
 //! The machinery behind these is hidden, as are `wire` (the protocol between nodes) and `mesh` (requests between cores). So are
-//! released calls that others have superseded; they keep working.
+//! released calls that others have superseded, and the types of the causes inside a [`runtime::StartError`]. They all keep working.
 //!
 //! `logdrive-shard` implements consensus for one group and `logdrive-wal` implements the log. Neither depends
 //! on the other. They are re-exported as [`shard`] and [`wal`].

@@ -48,7 +48,7 @@ struct ExplainedFault {
 
 /// A deterministic state machine whose state lives in a store on disk: **one for all groups of a node**.
 ///
-/// Pass it to `Engine::start_on_disk`. `docs/build/state-machines.md` is the manual, and `examples/range_store.rs` is a complete program.
+/// Pass it to `Engine::start_on_disk_with_options`. `docs/build/state-machines.md` is the manual, and `examples/range_store.rs` is a complete program.
 ///
 /// # Writing
 ///

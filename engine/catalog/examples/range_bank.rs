@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logdrive::api::{ApplyEntry, BadSnapshot, GroupState, KeyRange, PerGroup, ReadPolicy};
-use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
+use logdrive::runtime::{Engine, NodeSettings, PeerAddress, StartOptions};
 use logdrive::{GroupId, NodeId};
 use logdrive_catalog::{CatalogService, Options, Policy, RangeClient, WithCatalog};
 use serde::{Deserialize, Serialize};
@@ -157,7 +157,9 @@ fn start(dir: &Path) -> Result<(Vec<Engine>, RangeClient)> {
         options.policy = Some(policy.clone());
         let catalog = CatalogService::new(options);
         let machine = |_| WithCatalog::new(PerGroup::<Accounts>::default());
-        engines.push(Engine::start(settings, machine, vec![catalog.service()])?);
+        let mut start = StartOptions::default();
+        start.services.push(catalog.service());
+        engines.push(Engine::start_with_options(settings, machine, start)?);
         catalogs.push(catalog);
     }
     let client = catalogs[0].client(engines[0].client(GroupId(1)))?;

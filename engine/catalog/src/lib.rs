@@ -9,12 +9,14 @@
 //!
 //! ```no_run
 //! use logdrive::kv::KvMachine;
-//! use logdrive::runtime::{Engine, NodeSettings, StartError};
+//! use logdrive::runtime::{Engine, NodeSettings, StartError, StartOptions};
 //! use logdrive_catalog::{CatalogService, Options, WithCatalog};
 //!
 //! fn start(settings: NodeSettings) -> Result<(Engine, CatalogService), StartError> {
 //!     let catalog = CatalogService::new(Options::new(&settings));
-//!     let engine = Engine::start(settings, |_| WithCatalog::new(KvMachine::new()), vec![catalog.service()])?;
+//!     let mut options = StartOptions::default();
+//!     options.services.push(catalog.service());
+//!     let engine = Engine::start_with_options(settings, |_| WithCatalog::new(KvMachine::new()), options)?;
 //!     Ok((engine, catalog))
 //! }
 //! ```

@@ -69,8 +69,8 @@ pub(crate) fn run(id: u32, arguments: &[String]) {
     (settings.bootstrap, settings.join) = (is_new && id <= FOUNDERS, is_new && id > FOUNDERS);
     settings.listener = Some(Arc::new(listener));
     (settings.core.wal.segment_bytes, settings.core.wal.budget_bytes) = (8 << 20, 256 << 20);
-    let engine =
-        Engine::start(settings, |_| PerGroup::<Range>::default(), Vec::new()).expect("the node starts");
+    let engine = Engine::start_with_options(settings, |_| PerGroup::<Range>::default(), Default::default())
+        .expect("the node starts");
     let requests = UnixListener::bind(dir.join(format!("socket-{id}"))).expect("the socket is new");
     std::thread::scope(|scope| {
         for stream in requests.incoming().flatten() {

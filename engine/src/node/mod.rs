@@ -1,6 +1,6 @@
 //! A node's data directory: its identity, the placement of groups on cores, and its records of peers.
 //!
-//! An embedding program needs only [`NodeError`] and the feature levels, up to [`LEVEL_MAX`]. The other items are internal, and hidden
+//! An embedding program needs only the feature levels, up to [`LEVEL_MAX`]. The other items are internal, and hidden
 //! from this page.
 //!
 //! ```text
@@ -72,6 +72,7 @@ mod saved_nodes;
 mod times;
 
 pub use crate::wire::gossip::LEVEL_WITH_REMOVALS;
+#[doc(hidden)]
 pub use error::NodeError;
 pub use level::{
     LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_COMPARISONS, LEVEL_WITH_FORWARDING, LEVEL_WITH_LIMITS, LEVEL_WITH_TYPES,

@@ -40,9 +40,12 @@ mod task;
 pub use crate::ids::PeerAddress;
 pub use crate::panics::abort_on_panics;
 pub use base::admin_error::{AddNodeError, BlockingNode, RemoveNodeError, UpgradeError};
+#[doc(hidden)]
 pub use base::cores_error::CoresError;
 pub use base::settings::{ANSWER_MAX, EXIT_FATAL, Hooks, NodeSettings, RuntimeSettings};
-pub use base::start_error::{SettingsError, StartError};
+#[doc(hidden)]
+pub use base::start_error::SettingsError;
+pub use base::start_error::StartError;
 pub use base::status::{CoreReading, LedGroups, PeerStatus, RuntimeCounters, Scope};
 pub use client::changes::Changes;
 pub use client::core_client::{CoreClient, Service};

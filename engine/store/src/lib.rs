@@ -3,7 +3,7 @@
 //! It has state machines on disk, on [fjall](https://docs.rs/fjall).
 //!
 //! [`KvStore`] is a [`DiskMachine`](logdrive::api::DiskMachine) with the commands, replies, digests and snapshots of
-//! [`KvMachine`](logdrive::kv::KvMachine), so the two can replicate the same groups. Pass it to `Engine::start_on_disk`.
+//! [`KvMachine`](logdrive::kv::KvMachine), so the two can replicate the same groups. Pass it to `Engine::start_on_disk_with_options`.
 //!
 //! [`OrderedStore`] runs your own [`Machine`](logdrive_rows::Machine) on the same tree.
 //!

@@ -16,8 +16,8 @@ use crate::options::ORDERED_FORMAT;
 
 /// The ranges of a node on disk, run by a [`Machine`](logdrive_rows::Machine). `docs/build/rows.md` is the manual.
 ///
-/// Make it with `OrderedStore::new(options, machine)`, and pass it to `Engine::start_on_disk` inside a `WithCatalog`. Its files are opened
-/// at the first call. Its method `store` returns the [`RowStore`].
+/// Make it with `OrderedStore::new(options, machine)`, and pass it to `Engine::start_on_disk_with_options` inside a `WithCatalog`. Its
+/// files are opened at the first call. Its method `store` returns the [`RowStore`].
 pub type OrderedStore<M> = RowMachine<M, RowStore>;
 
 /// The files of an [`OrderedStore`]. Clones share them, and the last one closes them.

@@ -140,7 +140,7 @@ pub struct ServiceOptions {
     pub commit: Option<&'static str>,
 }
 
-/// Binds the client address and returns the service that [`Engine::start`](logdrive::runtime::Engine::start) runs on each core.
+/// Binds the client address and returns the service that the [engine](logdrive::runtime::StartOptions::services) runs on each core.
 /// An address in use fails here, before anything has started. The service needs no glommio; see [`CoreClient::opt_out_of_glommio`].
 pub fn service(config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> {
     service_with_options(config, ServiceOptions::default())

@@ -57,7 +57,7 @@ enum Command {
 }
 
 impl Server {
-    /// A node whose state is in memory. `machine` is called on each core, as in [`Engine::start`].
+    /// A node whose state is in memory. `machine` is called on each core, as in [`Engine::start_with_options`].
     pub fn with_machine<M: StateMachine>(machine: impl Fn(CoreId) -> M + Send + Sync + 'static) -> Server {
         let start = move |config: &NodeConfig, options| {
             let machine = move |core| WithCatalog::new(machine(core));

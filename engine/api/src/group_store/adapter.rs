@@ -25,7 +25,7 @@ const CLOSED: &str = "the group's store is closed";
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 type Opener<S> = dyn Fn(&Path) -> DiskResult<S> + Send + Sync;
 
-/// One [`GroupStore`] per group, each of which commits by itself. Pass it to `Engine::start_on_disk`.
+/// One [`GroupStore`] per group, each of which commits by itself. Pass it to `Engine::start_on_disk_with_options`.
 pub struct PerGroupStore<S> {
     directories: Directories,
     opener: Box<Opener<S>>,

@@ -1,6 +1,6 @@
 //! Snapshot files. Each core keeps them in a directory next to its log, with a separate ring.
 //!
-//! An embedding program needs only [`SnapshotFileSettings`] and [`SnapshotOpenError`]. The store is internal, and hidden from this page.
+//! An embedding program needs only [`SnapshotFileSettings`]. The store is internal, and hidden from this page.
 //!
 //! A `SnapshotStore` writes local snapshots, receives remote ones chunk by chunk, and reads both. Like the
 //! log, it is driven by completions and has no clock, thread or async. FORMAT.md, in this directory,
@@ -93,6 +93,7 @@ mod types;
 mod version;
 mod write;
 
+#[doc(hidden)]
 pub use self::error::SnapshotOpenError;
 
 #[doc(hidden)]

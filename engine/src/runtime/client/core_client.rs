@@ -33,7 +33,7 @@ use crate::runtime::task::mail::MessageListener;
 use crate::runtime::task::port::Port;
 use crate::wire::gossip::BULLETIN_BYTES_MAX;
 
-/// The batched API for services that run on a core's executor. It is cheap to clone and is not `Send`.
+/// The lower level's batched API, for services that run on a core's executor. It is cheap to clone and is not `Send`.
 ///
 /// Requests for a group on another core go through the mesh. Answers return to the same port in completion
 /// order.

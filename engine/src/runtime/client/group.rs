@@ -21,9 +21,9 @@ use crate::runtime::shared::inbox::{InboxItem, Outcome, SessionRequest};
 use crate::runtime::shared::node::Node;
 use crate::runtime::shared::requests::{change_members, index_reply, node_reply};
 
-/// A handle to one group, usable from any thread and any async runtime. It is cheap to clone.
+/// A lower-level handle to one replica, usable from any thread and any async runtime. It is cheap to clone.
 ///
-/// It acts on this node's replica, in single attempts. For retries, sessions and batches, use its [client](Group::client).
+/// It acts on this node's replica, in single attempts. For writes, retries, sessions and batches, use its [client](Group::client).
 ///
 /// Its futures are `Send` and borrow nothing. Each sends its request when first polled. A future may be
 /// dropped at any time, but the request may still take effect. Every request fails with `Stopped` once the
@@ -78,6 +78,7 @@ impl Group {
     }
 
     /// Proposes and waits for the reply of the state machine. Fails with `NotLeader` unless this node leads the group.
+    #[doc(hidden)]
     pub fn propose(&self, payload: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, Error>> + Send + use<> {
         let batch = self.propose_batch(vec![payload]);
         async move { batch.await.pop().unwrap_or(Err(Error::Stopped)) }

@@ -47,8 +47,9 @@ const CLOSE_MAX: Duration = Duration::from_secs(60);
 /// How often shutdown checks whether the threads of closed cores have ended.
 const EXIT_POLL: Duration = Duration::from_millis(1);
 
-/// A running node. If dropped without [`Engine::shutdown`], it stops immediately, as if the process had
-/// crashed; it waits only for the calls of a machine on disk that are in progress.
+/// A running node of the lower level, without the files, ports and commands that a `Server` adds. If dropped without
+/// [`Engine::shutdown`], it stops immediately, as if the process had crashed; it waits only for the calls of a machine on disk that are
+/// in progress.
 pub struct Engine {
     pub(super) node: Arc<Node>,
     address: SocketAddr,
@@ -101,13 +102,8 @@ impl fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// Starts the node and returns once every core has opened its log and is running. `machine` creates each
-    /// core's state machine on that core's thread, and is called again if the machine panics. Every service
-    /// is called once on every core.
-    ///
-    /// A panic in [`StateMachine::apply`] stops the entry's group; see that trait for details. Other panics
-    /// on a core's thread end the process. A core that is a quarter of a second late is interrupted with
-    /// SIGURG, so the state machine's system calls may fail with EINTR.
+    /// [`Engine::start_with_options`] with [`StartOptions::services`].
+    #[doc(hidden)]
     pub fn start<M: StateMachine>(
         settings: NodeSettings,
         machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
@@ -131,7 +127,13 @@ impl Engine {
         )
     }
 
-    /// As [`Engine::start`], with options such as TLS. A program that does not use glommio should turn it off there.
+    /// Starts a node whose state is in memory, and returns once every core has opened its log and is running. `machine` creates each
+    /// core's state machine on that core's thread, and is called again if the machine panics. A program that does not use glommio
+    /// should turn it off in the `options`.
+    ///
+    /// A panic in [`StateMachine::apply`] stops the entry's group; see that trait for details. Other panics
+    /// on a core's thread end the process. A core that is a quarter of a second late is interrupted with
+    /// SIGURG, so the state machine's system calls may fail with EINTR.
     pub fn start_with_options<M: StateMachine>(
         settings: NodeSettings,
         machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
@@ -141,8 +143,8 @@ impl Engine {
         Engine::start_erased(settings, NodeMachine::InMemory(make), options)
     }
 
-    /// As [`Engine::start`], with the state of all groups in one machine on disk. It returns without applying anything: each
-    /// group catches up from the index that the store holds. The machine is dropped with the engine.
+    /// [`Engine::start_on_disk_with_options`] with [`StartOptions::tls`] and [`StartOptions::services`].
+    #[doc(hidden)]
     pub fn start_on_disk(
         settings: NodeSettings,
         tls: Option<Arc<dyn PeerTls>>,
@@ -156,7 +158,8 @@ impl Engine {
         )
     }
 
-    /// As [`Engine::start_on_disk`], with options.
+    /// As [`Engine::start_with_options`], with the state of all groups in one machine on disk. It returns without applying anything: each
+    /// group catches up from the index that the store holds. The machine is dropped with the engine.
     pub fn start_on_disk_with_options(
         settings: NodeSettings,
         machine: impl DiskMachine,

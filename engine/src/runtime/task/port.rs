@@ -16,7 +16,7 @@ use crate::mesh::{Kind, SessionKind};
 /// Buffers that held less are not worth freeing.
 const LARGE_ANSWERS_BYTES: usize = 64 << 10;
 
-/// A consumer of answers on a core. Dropping it closes the port: answers that come later are dropped.
+/// The lowest level of requests: a consumer of answers on a core. Dropping it closes the port: answers that come later are dropped.
 pub struct Port {
     core: Rc<dyn LocalCore>,
     state: Rc<PortState>,

@@ -23,7 +23,7 @@ thread_local! {
     static RUNNER: Runner = Runner::off_core();
 }
 
-/// The counterpart of [`Machine`](super::Machine) for [`Engine::start_on_disk`](logdrive::runtime::Engine::start_on_disk). It also hosts
+/// The counterpart of [`Machine`](super::Machine) for [an engine on disk](logdrive::runtime::Engine::start_on_disk_with_options). It also hosts
 /// the catalog.
 pub struct StoreMachine {
     store: Arc<KvStore>,
