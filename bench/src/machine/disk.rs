@@ -81,6 +81,7 @@ impl DiskMachine for CountingStore {
         supports_merges() -> bool;
         accepts_merge(group: &KvGroup, right: GroupId, state: &[u8]) -> bool;
         merge(group: &mut KvGroup, right: GroupId, state: &[u8]) -> DiskResult<()>;
+        state_in_place(group: &KvGroup) -> DiskResult<Option<Vec<u8>>>;
         set_level(level: u16);
         settings() -> DiskSettings;
     }

@@ -254,7 +254,7 @@ pub trait DiskMachine: Send + Sync + 'static {
         Err("this state machine cannot split".into())
     }
     /// Whether `fork` hands the parent's data over instead of copying it. It must then only stage. `split` follows at once, and one
-    /// `commit` takes both groups. Runs on a core.
+    /// `commit` takes both groups. Only such a machine is asked for [`DiskMachine::state_in_place`]. Runs on a core.
     #[doc(hidden)]
     fn forks_in_place(&self) -> bool {
         false
@@ -285,6 +285,14 @@ pub trait DiskMachine: Send + Sync + 'static {
     /// own copy of `right` may be behind or gone.
     fn merge(&self, _group: &mut Self::Group, _right: GroupId, _state: &[u8]) -> DiskResult<()> {
         Err("this state machine cannot merge".into())
+    }
+    /// A few bytes that name a frozen group's state, if a merge can take its data over where it is. Equal states give equal bytes.
+    ///
+    /// If all members have that state, `accepts_merge` and `merge` get these bytes as `state`, and the engine keeps the group until the
+    /// merge is synced. Should its data be gone even so, fail with [`DiskFault::Damaged`].
+    #[doc(hidden)]
+    fn state_in_place(&self, _group: &Self::Group) -> DiskResult<Option<Vec<u8>>> {
+        Ok(None)
     }
 
     /// Reports the feature level after the start and whenever it rises, once per core. A store that has gained a

@@ -48,3 +48,5 @@ pub const COMPARISONS: u16 = 7;
 pub const HISTORIES: u16 = 7;
 /// A merge lets the absorbing group's index jump.
 pub const JUMPS: u16 = 7;
+/// A merge may leave the absorbed group's data where it is.
+pub const MERGES_IN_PLACE: u16 = 7;

@@ -77,8 +77,12 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         let Some(probe) = Probe::decode(request) else {
             return self.inner.query_at(time, &group.inner, request, reply);
         };
-        Probed { range: self.inner.key_range(&group.inner), merges: self.inner.supports_merges() }
-            .write(reply);
+        Probed {
+            range: self.inner.key_range(&group.inner),
+            merges: self.inner.supports_merges(),
+            is_in_place: self.inner.forks_in_place(),
+        }
+        .write(reply);
         match probe {
             Probe::Range | Probe::Locate { .. } => {}
             Probe::SplitKey => reply.extend(self.inner.split_key(&group.inner)?.unwrap_or_default()),
@@ -270,6 +274,10 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
 
     fn merge(&self, group: &mut Self::Group, right: GroupId, state: &[u8]) -> DiskResult<()> {
         self.inner.merge(&mut group.inner, right, state)
+    }
+
+    fn state_in_place(&self, group: &Self::Group) -> DiskResult<Option<Vec<u8>>> {
+        if group.catalog.is_some() { Ok(None) } else { self.inner.state_in_place(&group.inner) }
     }
 
     fn set_level(&self, level: u16) {

@@ -66,7 +66,12 @@ impl<M: StateMachine> WithCatalog<M> {
         reply: &mut Vec<u8>,
         query: impl FnOnce(&[u8], &mut Vec<u8>),
     ) {
-        Probed { range: self.inner.key_range(slot), merges: self.inner.supports_merges() }.write(reply);
+        Probed {
+            range: self.inner.key_range(slot),
+            merges: self.inner.supports_merges(),
+            is_in_place: false,
+        }
+        .write(reply);
         match probe {
             Probe::Range | Probe::Locate { .. } => {}
             Probe::SplitKey => reply.extend(self.inner.split_key(slot).unwrap_or_default()),

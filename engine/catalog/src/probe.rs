@@ -6,6 +6,7 @@ use logdrive_shard::bytes::Reader;
 const PREFIX: &[u8] = b"\xf5logdrive: range\x01";
 const HAS_RANGE: u8 = 1;
 const MERGES: u8 = 2;
+const IN_PLACE: u8 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Probe<'a> {
@@ -54,11 +55,14 @@ impl<'a> Probe<'a> {
 pub(crate) struct Probed {
     pub(crate) range: Option<KeyRange>,
     pub(crate) merges: bool,
+    /// Its splits and merges leave the data in place.
+    pub(crate) is_in_place: bool,
 }
 
 impl Probed {
     pub(crate) fn write(&self, reply: &mut Vec<u8>) {
-        reply.push((u8::from(self.range.is_some()) * HAS_RANGE) | (u8::from(self.merges) * MERGES));
+        let flags = [(self.range.is_some(), HAS_RANGE), (self.merges, MERGES), (self.is_in_place, IN_PLACE)];
+        reply.push(flags.into_iter().map(|(is_set, flag)| u8::from(is_set) * flag).sum());
         self.range.iter().for_each(|range| range.save(reply));
     }
 
@@ -66,13 +70,17 @@ impl Probed {
     /// or are a replica that still waits for its state.
     pub(crate) fn read(group: u64, reply: &[u8]) -> Option<(Probed, &[u8])> {
         let (flags, rest) = reply.split_first()?;
-        let merges = flags & MERGES != 0;
+        let (merges, is_in_place) = (flags & MERGES != 0, flags & IN_PLACE != 0);
         if flags & HAS_RANGE == 0 {
-            return Some((Probed { range: None, merges }, rest));
+            return Some((Probed { range: None, merges, is_in_place }, rest));
         }
         let (range, rest) = KeyRange::load(rest).ok()?;
         Some((
-            Probed { range: Some(range).filter(|range| range.start().is_empty() == (group == 1)), merges },
+            Probed {
+                range: Some(range).filter(|range| range.start().is_empty() == (group == 1)),
+                merges,
+                is_in_place,
+            },
             rest,
         ))
     }

@@ -43,6 +43,10 @@ pub struct GroupRecord {
     /// The leader that its configuration names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) preferred_leader: Option<u32>,
+    /// A merge can leave its data in place, so its size is no obstacle.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub merges_in_place: bool,
     /// Only under a policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) usage: Option<Usage>,
@@ -90,6 +94,11 @@ impl GroupRecord {
 
     pub(crate) fn bytes(&self) -> u64 {
         self.usage.as_ref().map_or(0, |usage| usage.bytes)
+    }
+
+    /// How much a merge copies at least, if it ends this group.
+    pub(crate) fn copied_bytes(&self) -> u64 {
+        if self.merges_in_place { 0 } else { self.bytes() }
     }
 
     pub(crate) fn load(&self) -> u64 {

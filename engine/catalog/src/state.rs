@@ -440,7 +440,7 @@ impl Catalog {
             {
                 return Err(Refusal::BadKey { group });
             }
-            Change::Merge { upper, .. } if self.record(upper)?.bytes() > MERGED_BYTES_MAX => {
+            Change::Merge { upper, .. } if self.record(upper)?.copied_bytes() > MERGED_BYTES_MAX => {
                 return Err(Refusal::TooLarge { group: upper, bytes: self.record(upper)?.bytes() });
             }
             Change::Merge { group, upper } if !before.adjoins(self.record(upper)?) => {

@@ -186,3 +186,20 @@ fn released_catalog_keeps_its_bytes_until_level_6_and_then_merges() {
     assert_eq!(split[0].new_group, Some(12));
     assert_eq!(Catalog::decode(&catalog.encode()), Ok(catalog));
 }
+
+#[test]
+fn large_group_is_merged_away_only_in_place() {
+    for is_in_place in [false, true] {
+        let mut catalog = Catalog::decode(include_bytes!("fixtures/catalog-5fc7dd0")).unwrap();
+        catalog.apply(br#"LDCATOP1{"update":{"queues_splits":true}}"#);
+        let upper = catalog.groups[&9].clone();
+        let record = format!(
+            r#"{{"slots":{{"start":{},"end":{}}},"voters":[1,2,3],"version":[99,99],"merges_in_place":{is_in_place},
+            "usage":{{"leader":1,"bytes":99000000,"load":0,"stage":"measured"}}}}"#,
+            upper.slots.start, upper.slots.end
+        );
+        catalog.apply(format!(r#"LDCATOP1{{"update":{{"groups":{{"9":{record}}}}}}}"#).as_bytes());
+        let refusal = catalog.execute(request(&catalog, 1, &[Change::Merge { group: 2, upper: 9 }])).err();
+        assert_eq!(refusal, (!is_in_place).then_some(Refusal::TooLarge { group: 9, bytes: 99_000_000 }));
+    }
+}

@@ -1,7 +1,8 @@
 //! The engine's contract, and all that concerns two ranges.
 //!
 //! A merge is decided in its commit. If this node's replica of the right range is at the very state in the entry, its extents change
-//! their owner, and it only points to the left range from then on. Otherwise it lags or is gone, and the rows come from the entry.
+//! their owner, and it only points to the left range from then on. Otherwise it lags or is gone, and the rows come from the entry. The entry has
+//! no rows if all members had that state. A node that lacks them even so needs a snapshot of the left range.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,7 +42,7 @@ pub struct RowMachine<M, S> {
 #[derive(Default)]
 struct Shared {
     absorbed_by: Arc<AtomicU64>,
-    /// Its last snapshot, if it was absorbed since the start. A member that lags, or a backup, may still need it.
+    /// Its last snapshot, if a merge has brought that since the start. A member that lags, or a backup, may still need it.
     last_state: Option<Arc<[u8]>>,
 }
 
@@ -78,22 +79,34 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
         Ok((header, loader.finish()?, extents))
     }
 
-    /// The sizes and extents of `right`, if it is intact and has this header.
+    /// The sizes and extents of `right`, if the store has it at this header.
+    fn stored(&self, right: GroupId, header: &Header) -> DiskResult<Option<(Sizes, Extents)>> {
+        let summary =
+            Summary::read(&self.store, right)?.filter(|it| it.header == *header && it.absorbed_by == 0);
+        Ok(summary.map(|it| it.sizes).zip(Extents::read(&self.store, right)?))
+    }
+
+    /// The same, unless it is damaged, or its state would take too much memory.
     fn adoptable(&self, right: GroupId, header: &Header, state_bytes: usize) -> Option<(Sizes, Extents)> {
         let kept: usize = self.ranges().values().flat_map(|range| &range.last_state).map(|it| it.len()).sum();
         if kept + state_bytes > ABSORBED_BYTES_MAX || self.store.is_damaged(right) {
             return None;
         }
-        let summary = Summary::read(&self.store, right)
-            .ok()?
-            .filter(|it| it.header == *header && it.absorbed_by == 0)?;
-        Some((summary.sizes, Extents::read(&self.store, right).ok()??))
+        self.stored(right, header).ok()?
     }
 
     /// Stages a merge. Returns whether `left` has taken the extents of `right`.
     fn absorb(&self, left: &mut RangeHandle, right: GroupId, state: &[u8]) -> DiskResult<bool> {
-        let (upper, _) = whole_header(state)?;
-        let adopted = self.adoptable(right, &upper, state.len());
+        let (upper, used) = whole_header(state)?;
+        let missing = || {
+            DiskFault::Damaged.because(format_args!(
+                "this node lacks the rows of range {right}, which a merge has left in place"
+            ))
+        };
+        let adopted = match snapshot::is_in_place(&state[used..]) {
+            true => Some(self.stored(right, &upper)?.ok_or_else(missing)?),
+            false => self.adoptable(right, &upper, state.len()),
+        };
         left.unsaved.handover = adopted.is_some();
         let (upper_sizes, upper_extents) = match adopted {
             Some(adopted) => {
@@ -123,7 +136,8 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
         let is_loading = matches!(groups, [range] if range.loader.is_some());
         for range in groups {
             if range.is_forked.get() {
-                return Err("a fork in place was not followed by its split".into());
+                return Err("a fork in place was not followed by its split: a machine that wraps this one must forward every method \
+                            of `DiskMachine`, also the hidden `forks_in_place`".into());
             }
             if range.absorbed_by().is_none() && !absorbed.contains(&range.id) {
                 handover.extend(range.unsaved.handover.then_some(range.id));
@@ -192,7 +206,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
         for (right, left, state) in adoptions {
             let mut ranges = self.ranges();
             let shared = ranges.entry(right).or_default();
-            shared.last_state = Some(state);
+            shared.last_state = Some(state).filter(|state| header_in_place(state).is_none());
             shared.absorbed_by.store(left.0, Ordering::SeqCst);
         }
         Ok(())
@@ -403,8 +417,15 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     fn accepts_merge(&self, range: &RangeHandle, right: GroupId, state: &[u8]) -> bool {
         let fits =
             |upper: &Header| range.header.keys.accepts_merge(&upper.keys) && upper.version <= M::VERSION;
+        let unpack = || self.unpack(state, &mut Vec::new()).ok().map(|(upper, ..)| upper);
         range.header.keys.next() == Some(right)
-            && self.unpack(state, &mut Vec::new()).is_ok_and(|it| fits(&it.0))
+            && header_in_place(state).or_else(unpack).is_some_and(|it| fits(&it))
+    }
+
+    fn state_in_place(&self, range: &RangeHandle) -> DiskResult<Option<Vec<u8>>> {
+        self.store.check(range.id)?;
+        let is_intact = !self.store.is_damaged(range.id) && self.stored(range.id, &range.header)?.is_some();
+        Ok(is_intact.then(|| snapshot::in_place(&range.header)))
     }
 
     fn merge(&self, range: &mut RangeHandle, right: GroupId, state: &[u8]) -> DiskResult<()> {
@@ -426,4 +447,10 @@ impl<M, S> fmt::Debug for RowMachine<M, S> {
 
 fn whole_header(state: &[u8]) -> Result<(Header, usize), BadSnapshot> {
     read_header(state)?.ok_or(BadSnapshot::Truncated { bytes: state.len() as u64 })
+}
+
+/// The header of a state whose rows stay in place.
+fn header_in_place(state: &[u8]) -> Option<Header> {
+    let (header, used) = whole_header(state).ok()?;
+    snapshot::is_in_place(&state[used..]).then_some(header)
 }

@@ -3,6 +3,7 @@
 //! ```text
 //! "LDRW"  version (1)  length (4) and header  { lane (1)  key  value }  255
 //!                                         or  254  the group that has taken over its rows (8)
+//!                                         or  253, only in a merge: the rows are those that each node has at this header
 //! ```
 
 use logdrive_api::{BadSnapshot, DiskResult, RecordWrite, SnapshotStream};
@@ -20,6 +21,7 @@ const MAGIC: [u8; 4] = *b"LDRW";
 const VERSION: u8 = 1;
 const END: u8 = u8::MAX;
 const ABSORBED: u8 = END - 1;
+const IN_PLACE: u8 = END - 2;
 /// A piece covers about this many stored bytes.
 const PIECE_BYTES: u64 = 128 << 10;
 /// The longest key of an id.
@@ -58,6 +60,16 @@ pub(crate) fn stream(store: &dyn Store, header: &Header, extents: &Extents) -> D
 /// All that is left of a range whose rows `left` has taken over.
 pub(crate) fn of_absorbed(header: &Header, left: GroupId) -> Vec<u8> {
     [&start(header)[..], &[ABSORBED], &left.0.to_le_bytes()].concat()
+}
+
+/// Names the state of a range for a merge. It is no snapshot.
+pub(crate) fn in_place(header: &Header) -> Vec<u8> {
+    [start(header), vec![IN_PLACE]].concat()
+}
+
+/// Whether the bytes after a header are those of [`in_place`].
+pub(crate) fn is_in_place(rest: &[u8]) -> bool {
+    rest == [IN_PLACE]
 }
 
 fn start(header: &Header) -> Vec<u8> {

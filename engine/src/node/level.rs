@@ -14,7 +14,7 @@
 //! - Level 7 ensures that every start keeps the data directory's manifest, so that a missing one is damage. It adds comparisons of
 //!   replicas, and the entry that records their result. It also adds key-value entries whose cost is measured, that carry the size
 //!   limit of a collection, that are compressed, or that drop the marks of watched keys. A recovery begins a new history, and a merge
-//!   may let an index jump. Nodes read each other's changes for feeds, and a move takes held changes along.
+//!   may let an index jump, or leave the data in place. Nodes read each other's changes for feeds, and a move takes held changes along.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

@@ -18,6 +18,9 @@ use crate::options::ORDERED_FORMAT;
 ///
 /// Make it with `OrderedStore::new(options, machine)`, and pass it to `Engine::start_on_disk` inside a `WithCatalog`. Its files are opened
 /// at the first call. Its method `store` returns the [`RowStore`].
+///
+/// A machine of your own that wraps it must forward **every** method of `DiskMachine`, including those that the documentation hides.
+/// Put `#[deny(clippy::missing_trait_methods)]` on its `impl`, which names them.
 pub type OrderedStore<M> = RowMachine<M, RowStore>;
 
 /// The files of an [`OrderedStore`]. Clones share them, and the last one closes them.

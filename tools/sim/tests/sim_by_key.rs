@@ -15,6 +15,7 @@ fn guarantees_hold_by_key_while_ranges_change() {
     let wanted = [
         "catalog: splits by policy",
         "catalog: merges by policy",
+        "groups merged in place",
         "catalog: moves by policy",
         "store: unsynced calls lost",
         "by key: fenced writes",

@@ -196,7 +196,7 @@ fn merge(draft: &mut Draft<'_>, group: u64, record: &GroupRecord) -> Option<()> 
         || !draft.is_free(upper)
         || draft.situation.unmerged.contains(&upper)
         || !policy.allows_merged(bytes, load)
-        || other.bytes() > UPPER_BYTES_MAX
+        || other.copied_bytes() > UPPER_BYTES_MAX
         || !record.voters.iter().all(takes)
     {
         return None;

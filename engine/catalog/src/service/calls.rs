@@ -51,8 +51,9 @@ pub(super) async fn inspect(
     let Some(mut report) = GroupReport::new(&status, ownership, options) else { return Ok(None) };
     if options.has_keys && has_data {
         let reply = read(host, group, &Probe::Range.encode()).await?;
-        let (Probed { range, merges }, _) = Probed::read(group.0, &reply).ok_or(Error::QueryFailed)?;
-        report.record.keys = range.as_ref().map(Keys::of);
+        let (Probed { range, merges, is_in_place }, _) =
+            Probed::read(group.0, &reply).ok_or(Error::QueryFailed)?;
+        (report.record.keys, report.record.merges_in_place) = (range.as_ref().map(Keys::of), is_in_place);
         (report.next, report.merges) = (range.and_then(|range| range.next()).map(|next| next.0), merges);
     }
     // A core counts only once it has been asked.

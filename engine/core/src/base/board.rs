@@ -25,7 +25,11 @@ pub(crate) struct Sighting {
     /// The term of its last committed entry.
     pub(crate) term: Term,
     pub(crate) last: LogIndex,
+    /// This node's state is durable up to here.
+    pub(crate) saved: LogIndex,
     pub(crate) state_bytes: u64,
+    /// A merge may leave its data in place.
+    pub(crate) may_stay: bool,
     /// One of its quarantined members.
     pub(crate) quarantined: Option<logdrive_shard::NodeId>,
 }
@@ -47,8 +51,17 @@ pub(crate) struct FreezeRequest {
     pub(crate) left: Sighting,
     /// The watched group has frozen for it once. A watcher that has missed the end of the merge must not freeze it again and again.
     pub(crate) is_granted: bool,
-    pub(crate) wants_parcel: bool,
+    pub(crate) wanted: Wanted,
     pub(crate) packed: Option<Packed>,
+}
+
+/// Which parcel a watcher asks for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    Nothing,
+    /// It gets a whole one if the machine cannot leave the data in place.
+    InPlace,
+    Whole,
 }
 
 /// Shared by the cores of a node.

@@ -23,9 +23,10 @@
 //! | 25, 26 | `Compare`: `Working`, `Abstain` | round (8) |
 //! | 27 | `Compare`: `Digest` | round (8), version (4), digest (8) |
 //! | 28 | `Compare`: `Refill` | index (8) |
+//! | 40 | `Frozen` | index of the preparation (8), checksum (4) |
 //!
 //! Kinds 12 to 17 (since f22f8d2) and 20 to 22 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
-//! Kinds 23 to 28 are sent from level 7 on, and for configured groups too.
+//! Kinds 23 to 28 and 40 are sent from level 7 on, and for configured groups too.
 //!
 //! An origin is the number of founders (2), their ids (4 each) and the parent (8; 0 for none). A parent is followed by the root (8),
 //! the index (8) and the argument's CRC32C (4).
@@ -280,6 +281,11 @@ pub enum GroupMessage {
     Dial(CoreId),
     Merge(MergeOutcome),
     Compare(CompareMessage),
+    /// The sender's store durably holds the frozen state that the group prepares to absorb. The checksum is of the bytes that name it.
+    Frozen {
+        prepared_at: LogIndex,
+        checksum: u32,
+    },
 }
 
 impl GroupMessage {
@@ -303,6 +309,7 @@ impl GroupMessage {
             GroupMessage::Elsewhere(_) => (18, None),
             GroupMessage::Dial(_) => (19, None),
             GroupMessage::Merge(_) => (20, None),
+            GroupMessage::Frozen { .. } => (40, None),
             GroupMessage::Compare(message) => (message.kind(), None),
         };
         let mut out = Vec::new();
@@ -333,6 +340,10 @@ impl GroupMessage {
                 out.put_u64(outcome.partner.0);
                 out.put_u64(outcome.prepared_at.0);
                 out.put_u64(outcome.absorbed_at.unwrap_or_default().0);
+            }
+            GroupMessage::Frozen { prepared_at, checksum } => {
+                out.put_u64(prepared_at.0);
+                out.put_u32(*checksum);
             }
             GroupMessage::Compare(message) => message.encode(&mut out),
             _ => {}
@@ -400,6 +411,7 @@ impl GroupMessage {
                     .filter(|index| index.0 > 0),
             }),
             22 => GroupMessage::Room(RoomAnswer::CannotMerge),
+            40 => GroupMessage::Frozen { prepared_at: LogIndex(from.u64()?), checksum: from.u32()? },
             _ => GroupMessage::Compare(CompareMessage::decode(kind, from)?),
         };
         (from.left() == 0).then_some((group, message))
@@ -458,6 +470,7 @@ mod tests {
             GroupMessage::Compare(CompareMessage::Abstain { round: 3 }),
             GroupMessage::Compare(CompareMessage::Digest { round: 3, version: 5, digest: u64::MAX }),
             GroupMessage::Compare(CompareMessage::Refill { after: LogIndex(9) }),
+            GroupMessage::Frozen { prepared_at: LogIndex(7), checksum: 5 },
             GroupMessage::Merge(MergeOutcome {
                 partner: GroupId(4),
                 prepared_at: LogIndex(7),

@@ -74,9 +74,11 @@ impl Merges {
             census.groups.iter().filter(|(key, _)| !healthy.contains(*key) && !key.1.is_empty())
         {
             match spans.covered.get(key) {
-                // A state lists only its latest merges.
+                // A state lists only its latest merges, and none once it is refounded.
                 Some(&(left, index))
-                    if survivors.iter().any(|it| has_overtaken(census, (left, index), it)) =>
+                    if survivors
+                        .iter()
+                        .any(|it| it.is_hollow() || has_overtaken(census, (left, index), it)) =>
                 {
                     merges.note(key.0, left, index)
                 }

@@ -113,7 +113,7 @@ pub fn recover(
         let open = open.chain(decision.postponed.iter().copied());
         let Some(group) = open.clone().next() else {
             run.set_aside(&decision, &mut done.0.set_aside)?;
-            run.dissolve(&census, &decision)?;
+            run.dissolve(&census, &decision, true)?;
             run.discard(&census, &decision)?;
             run.dismiss(&census)?;
             run.forgive(&census)?;
@@ -136,9 +136,12 @@ pub fn recover(
         check_planned(&decision, &mut allowed)?;
         run.set_aside(&decision, &mut done.0.set_aside)?;
         // Once a group has its new log, nothing says that it made these merges, or never made these splits.
-        run.dissolve(&census, &decision)?;
+        let is_unfinished = run.dissolve(&census, &decision, false)?;
         run.discard(&census, &decision)?;
         run.refound(&decision.choices, &floors)?;
+        if is_unfinished {
+            run.dissolve(&census, &decision, true)?;
+        }
         run.refounded.extend(decision.choices.iter().map(|choice| choice.key.clone()));
         done.add_groups(decision);
     }
@@ -486,7 +489,15 @@ impl<'a> Run<'a> {
     }
 
     /// Ends the groups that others have absorbed, and waits until a survivor of each has a durable tombstone.
-    fn dissolve(&mut self, census: &Census, decision: &Decision<'_>) -> Result<(), RecoverError> {
+    ///
+    /// A replica keeps its data until its node has applied the merge, which may need the absorbing group's refounding. It ends by
+    /// itself then, and only a patient call waits for that. Returns whether any is left.
+    fn dissolve(
+        &mut self,
+        census: &Census,
+        decision: &Decision<'_>,
+        is_patient: bool,
+    ) -> Result<bool, RecoverError> {
         let mut orders = BTreeMap::<Place, Dissolve>::new();
         for (key, (index, last)) in &decision.absorbed {
             for survivor in &census.groups[*key] {
@@ -505,11 +516,14 @@ impl<'a> Run<'a> {
             let is_buried = |survivor: &Survivor| {
                 survivor.report.is_durable && is_removed(std::slice::from_ref(survivor))
             };
-            open.retain(|key| {
-                !census.groups.get(*key).is_some_and(|survivors| survivors.iter().any(is_buried))
-            });
+            let survivors = |key: &GroupKey| census.groups.get(key).into_iter().flatten();
+            open.retain(|key| !survivors(key).any(is_buried));
+            let is_awaited = |key: &&GroupKey| survivors(key).any(|survivor| survivor.details.is_awaited);
+            if open.iter().all(is_awaited) && (!is_patient || self.transport.now() >= give_up) {
+                break;
+            }
         }
-        Ok(())
+        Ok(!open.is_empty())
     }
 
     fn discard(&mut self, census: &Census, decision: &Decision<'_>) -> Result<(), RecoverError> {

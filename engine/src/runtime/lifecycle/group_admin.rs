@@ -88,8 +88,8 @@ impl Engine {
 
     /// Has `left` absorb the dynamic group `right`, with its sessions. Call it on the leader of `left`. It needs feature level 6.
     ///
-    /// The groups must have the same voters, and `right` at most [`MERGE_BYTES_MAX`](crate::api::MERGE_BYTES_MAX) of state. `left` keeps
-    /// serving. `right` answers `Busy` while its state is copied, and `Moved` from then on.
+    /// The groups must have the same voters, and `right` at most [`MERGE_BYTES_MAX`](crate::api::MERGE_BYTES_MAX) of state, unless
+    /// it has ordered rows. `left` keeps serving. `right` answers `Busy` while its state is copied, and `Moved` from then on.
     ///
     /// # Errors
     ///

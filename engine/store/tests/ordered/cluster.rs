@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::{block_on, poll_once};
@@ -9,7 +10,9 @@ use logdrive::api::{Change, DiskMachine, ReadPolicy};
 use logdrive::maintenance::{BackupOptions, RecoverOptions, backup, plan_recovery, recover};
 use logdrive::runtime::{Engine, NodeSettings, RestoreOptions, restore};
 use logdrive::{GroupId, LogIndex, NodeId};
-use logdrive_catalog::{CatalogService, Command, FeedOptions, Options, Policy, RangeClient, WithCatalog};
+use logdrive_catalog::{
+    CATALOG_GROUPS, Catalog, CatalogService, Command, FeedOptions, Options, Policy, RangeClient, WithCatalog,
+};
 use logdrive_rows::{ErrorKind, RequestId, RowMachine, wire};
 use logdrive_store::OrderedStore;
 use logdrive_testkit::threads::Cluster;
@@ -33,6 +36,16 @@ impl Nodes {
         let mut nodes = Nodes { cluster, policy, clients: BTreeMap::new() };
         nodes.cluster.ids().for_each(|id| nodes.start_on_disk(id));
         nodes
+    }
+
+    /// A single node with the latest backup in `dir`.
+    fn restored(dir: &Path) -> Nodes {
+        let (mut cluster, mut options) = (Cluster::new(1, 1, 1), RestoreOptions::default());
+        options.system_entry = Some(Command::Restored.encode());
+        let settings = cluster.settings(1);
+        (settings.cluster, settings.bootstrap) = (settings.cluster + 1, false);
+        restore(settings, dir, &options, &mut |_, _| {}).unwrap();
+        Nodes::on_disk(cluster, None)
     }
 
     fn start_on_disk(&mut self, id: u32) {
@@ -147,12 +160,7 @@ fn policy_splits_and_merges_rows_that_survive_a_crash_a_restore_and_a_recovery()
     let mut transport = nodes.cluster.engine(1).transport();
     backup(&mut transport, dir.path(), &BackupOptions::default(), &mut |_| ControlFlow::Continue(()))
         .unwrap();
-    let (mut cluster, mut options) = (Cluster::new(1, 1, 1), RestoreOptions::default());
-    options.system_entry = Some(Command::Restored.encode());
-    let settings = cluster.settings(1);
-    (settings.cluster, settings.bootstrap) = (settings.cluster + 1, false);
-    restore(settings, dir.path(), &options, &mut |_, _| {}).unwrap();
-    let restored = Nodes::on_disk(cluster, None);
+    let restored = Nodes::restored(dir.path());
     restored.assert_refounded(b"z", id);
     assert!(restored.scan() == rows);
     drop(restored);
@@ -170,6 +178,34 @@ fn policy_splits_and_merges_rows_that_survive_a_crash_a_restore_and_a_recovery()
     assert_eq!(nodes.client().mend_by(&options, &recovered, deadline()).unwrap(), []);
     nodes.assert_refounded(b"z", id);
     assert!(nodes.scan() == rows);
+}
+
+#[test]
+fn backup_chain_across_a_merge_in_place_restores() {
+    let mut nodes = Nodes::on_disk(Cluster::new(1, 1, 1), None);
+    let (dir, id) = (tempfile::tempdir().unwrap(), nodes.new_id());
+    let take_backup = |nodes: &Nodes| {
+        let mut transport = nodes.cluster.engine(1).transport();
+        backup(&mut transport, dir.path(), &BackupOptions::default(), &mut |_| ControlFlow::Continue(()))
+            .unwrap();
+    };
+    nodes.split_at(b"m");
+    nodes.write(b"z", Some(id), b"+").unwrap();
+    take_backup(&nodes);
+    nodes.write(b"x", None, b"=row").unwrap();
+    nodes.request(logdrive_catalog::Change::Merge {
+        group: 1,
+        upper: nodes.await_ranges(|count| count == 2)[1],
+    });
+    nodes.await_ranges(|count| count == 1);
+    let catalog = nodes.cluster.engine(1).client(GroupId(CATALOG_GROUPS.start));
+    let catalog = block_on(catalog.read_by(ReadPolicy::Linearizable, Vec::new(), deadline())).unwrap();
+    assert!(Catalog::decode(&catalog.reply).unwrap().groups[&1].merges_in_place);
+    take_backup(&nodes);
+    nodes.cluster.shutdown(1);
+    let restored = Nodes::restored(dir.path());
+    assert_eq!(restored.scan(), [(b"x".to_vec(), b"row".to_vec()), (b"z".to_vec(), b"+".to_vec())]);
+    restored.assert_refounded(b"z", id);
 }
 
 #[test]

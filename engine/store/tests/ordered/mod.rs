@@ -3,6 +3,7 @@
 mod cluster;
 mod damage;
 mod ids;
+mod merges;
 mod model;
 mod node;
 mod ranges;

@@ -70,6 +70,8 @@ pub(super) struct Watch {
     pub(super) written: usize,
     pub(super) read: usize,
     pub(super) is_full: bool,
+    /// The written rows and ids, and all other writes.
+    pub(super) written_bytes: usize,
     /// Strikes at the next handover.
     pub(super) fault: Option<Fault>,
     struck: Option<Fault>,
@@ -108,6 +110,8 @@ impl Store for Watched {
             fault => watch.struck = watch.struck.or(fault),
         }
         watch.written += commit.rows.iter().filter(|(key, _)| key[0] == SPACES).count();
+        let bytes = |(key, value): &RecordWrite| key.len() + value.as_ref().map_or(0, Vec::len);
+        watch.written_bytes += commit.rows.iter().chain(commit.records).map(bytes).sum::<usize>();
         self.inner.write(commit)
     }
 

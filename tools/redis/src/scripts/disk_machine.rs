@@ -324,6 +324,10 @@ impl DiskMachine for StoreMachine {
         self.store.merge(&mut group.keys, right, state)
     }
 
+    fn state_in_place(&self, group: &StoreGroup) -> DiskResult<Option<Vec<u8>>> {
+        self.store.state_in_place(&group.keys)
+    }
+
     fn set_level(&self, level: u16) {
         self.store.set_level(level);
     }

@@ -53,6 +53,7 @@ fn note_join(cluster: &mut Cluster, reached: &mut Counts, join: Join) -> CheckRe
     if known.is_none() {
         cluster.directory.on_join(join);
         reached.tally("groups merged");
+        reached.tally_by("groups merged in place", join.is_in_place.into());
         let has_slots =
             cluster.directory[join.right].cut.is_some_and(|cut| cut.forwarding == Forwarding::Upwards);
         reached.tally_by(slots_path(cluster, MERGE_PATHS), has_slots.into());

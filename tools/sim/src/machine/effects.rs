@@ -58,6 +58,8 @@ pub(crate) struct Join {
     pub(crate) place: u64,
     /// The number of the right group's commands, and their digest.
     pub(crate) taken: (u64, u64),
+    /// The log did not have the data.
+    pub(crate) is_in_place: bool,
 }
 
 impl Join {

@@ -13,10 +13,13 @@ use logdrive::core::DiskStore;
 use logdrive_shard::{GroupId, LogIndex, Term};
 
 use super::bug::Bug;
-use super::effects::{Cut, Reshape, Step, Steps};
+use super::effects::{Cut, Join, Reshape, Step, Steps};
 use super::simulated::{
     Applied, CommandCounter, HEADER, apply_inner, inner_command, inner_entries, inner_part, is_from_engine,
 };
+
+/// The last byte of a range's state in a merge that leaves its rows in place.
+const ROWS_IN_PLACE: u8 = 253;
 
 /// A call that may change a store. A group has one handle at a time, so the group names it.
 #[derive(Clone)]
@@ -215,12 +218,12 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
     }
 
     fn commit(&self, groups: &mut [&mut Self::Group], records: &[RecordWrite]) -> DiskResult<()> {
-        self.record(Call::Commit(groups.iter().map(|group| group.id).collect(), records.to_vec()));
         self.machine
             .commit(&mut groups.iter_mut().map(|group| &mut group.inner).collect::<Vec<_>>(), records)?;
+        self.record(Call::Commit(groups.iter().map(|group| group.id).collect(), records.to_vec()));
         let mut journal = lock(&self.journal);
         for group in groups {
-            // After a restart, a range that was merged in place no longer knows its rows.
+            // A range that was merged in place may no longer know its rows.
             let is_hollow = || {
                 self.machine.holdings(&group.inner)
                     == (logdrive::api::Holdings::Absorbed { has_snapshot: false })
@@ -398,9 +401,15 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         self.record(Call::Merge { left: group.id, right, state: state.to_vec() });
         let (counter, rest) = state.split_first_chunk().ok_or("the state has no counter")?;
         let join = group.counter.join((group.id, right), CommandCounter::from_bytes(*counter));
-        lock(&self.journal).cuts.push(Reshape::Join(join));
+        let is_in_place = self.machine.forks_in_place() && rest.last() == Some(&ROWS_IN_PLACE);
+        lock(&self.journal).cuts.push(Reshape::Join(Join { is_in_place, ..join }));
         lock(&self.journal).steps.push((group.id, join.place, Step::Merge(right, rest.to_vec())));
         self.machine.merge(&mut group.inner, right, rest)
+    }
+
+    fn state_in_place(&self, group: &Self::Group) -> DiskResult<Option<Vec<u8>>> {
+        let state = self.machine.state_in_place(&group.inner)?;
+        Ok(state.map(|state| [&group.counter.to_bytes()[..], &state].concat()))
     }
 
     fn entry_moved(&self, group: &Self::Group, payload: &[u8]) -> Option<GroupId> {

@@ -63,7 +63,8 @@ impl CommandCounter {
 
     /// Takes in the counter of an absorbed group.
     pub(crate) fn join(&mut self, (left, right): (GroupId, GroupId), other: CommandCounter) -> Join {
-        let join = Join { left, right, place: self.count, taken: (other.count, other.digest) };
+        let join =
+            Join { left, right, place: self.count, taken: (other.count, other.digest), is_in_place: false };
         self.count = join.places().end;
         self.digest = join.places().map(|_| join.crc()).fold(self.digest, next_digest);
         join

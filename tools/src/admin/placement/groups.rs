@@ -59,7 +59,7 @@ pub(crate) enum Command {
     },
     /// Merge groups into their lower neighbours, which undoes splits. Each first moves to its neighbour's nodes.
     ///
-    /// A group that is merged away may have at most 16 MiB. Configured groups always stay.
+    /// A group that is merged away may have at most 16 MiB, unless it has ordered rows. Configured groups always stay.
     Merge {
         /// The groups that end: `70`, `65-80,90` or `all`.
         #[arg(value_name = "GROUPS")]
@@ -286,10 +286,12 @@ impl CatalogClient {
             )
         })?;
         // The engine would refuse only after the move.
-        if let Some((group, bytes)) = self
-            .sizes()
+        let sizes = self.sizes();
+        let is_copied =
+            |group: &u64| self.catalog.groups.get(group).is_none_or(|record| !record.merges_in_place);
+        if let Some((group, bytes)) = sizes
             .into_iter()
-            .find(|(group, bytes)| *bytes > MERGE_BYTES_MAX && waiting.contains(group))
+            .find(|(group, bytes)| *bytes > MERGE_BYTES_MAX && waiting.contains(group) && is_copied(group))
         {
             return Err(refused(&Refusal::TooLarge { group, bytes }));
         }

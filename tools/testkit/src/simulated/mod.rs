@@ -22,7 +22,8 @@ use std::time::Duration;
 
 use logdrive::api::{Error, ReadPolicy};
 use logdrive::core::{
-    Core, CoreId, CoreOptions, Disks, ErasedDisk, ErasedMachine, Event, Fatal, GroupSetup, PortId, Slot,
+    Core, CoreId, CoreOptions, DiskStore, Disks, ErasedDisk, ErasedMachine, Event, Fatal, GroupSetup, PortId,
+    Slot,
 };
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId, SessionOp};
 use logdrive_wal::{SimDevice, SimDisk, SimOptions};
@@ -46,6 +47,8 @@ pub struct Node {
     /// The disk of its snapshots.
     pub snapshots: SimDevice,
     pub store: SimStore,
+    /// Makes the machine on disk for each start, instead of the counters in `store`.
+    pub machine: Option<Box<dyn Fn() -> DiskStore>>,
     pub workers: Option<SimWorkers>,
     pub boot: u64,
     pub port: PortId,
@@ -160,6 +163,7 @@ impl Cluster {
             device: device(node),
             snapshots: device(500 + node),
             store: SimStore::default(),
+            machine: None,
             workers: None,
             boot: 0,
             port: PortId(0),
@@ -267,6 +271,9 @@ impl Cluster {
             })
         });
         this.workers = on_disk.map(|settings| SimWorkers::new(this.store.clone(), settings, options.seed));
+        if let Some((workers, machine)) = this.workers.as_mut().zip(this.machine.as_ref()) {
+            workers.store = machine();
+        }
         let core = match this.workers.as_ref().map(|workers| workers.store.clone()) {
             Some(store) => Core::open_on_disk(Moment(now), options, disks, store, Journal::around, &mut tell),
             None => Core::open_with(Moment(now), options, disks, make, &mut tell),

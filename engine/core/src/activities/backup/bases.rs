@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::handler::BackupHandler;
+use crate::activities::snapshots::queries::oldest_export;
 use crate::activities::snapshots::queue::{forget_unusable_snapshot, want_snapshot};
 use crate::base::slot::SlotFlags;
 use crate::ids::PortId;
@@ -34,7 +35,8 @@ impl BackupHandler<'_> {
             self.snapshots.store.newest(group, self.parts.log.generation(slot).number()).ok().flatten();
         let newest =
             newest.filter(|file| file.index <= raft.commit() && raft.term_at(file.index) == Some(file.term));
-        let newest = newest.cloned();
+        let oldest = oldest_export(self.parts, raft, self.backend, self.sessions, slot);
+        let newest = newest.filter(|file| file.index >= oldest).cloned();
         let is_child = self.parts.groups.table().origin(slot).is_some_and(|origin| origin.parent.is_some());
         if newest.is_none() && raft.first_index() == LogIndex(1) {
             return if is_child { Err(Refusal::Wait) } else { Ok(None) };

@@ -1,6 +1,6 @@
 //! Reading committed entries for a backup, from the cache or as a change feed does from the disk.
 
-use logdrive_shard::{Group, LogIndex, Term};
+use logdrive_shard::{Group, Intent, LogIndex, Membership, Term};
 use logdrive_wal::ReadDone;
 
 use super::bases::close_bases;
@@ -40,7 +40,7 @@ impl BackupHandler<'_> {
         }
         let cached = |index| self.parts.log.cached(&self.parts.groups[slot], index);
         if cached(first).is_some() {
-            let entries = batch(raft, first, (first..=last).map_while(cached));
+            let entries = self.restorable(batch(raft, first, (first..=last).map_while(cached)))?;
             self.advance_pin(read.backup, slot, LogIndex(read.after + entries.len() as u64));
             return Ok(Some(entries));
         }
@@ -64,12 +64,26 @@ impl BackupHandler<'_> {
             let raft = &self.rafts[slot as usize];
             let found = found.iter().take_while(|(header, _)| header.index <= raft.commit().0);
             let found = found.map(|(header, payload)| (note_kind(header.note), &payload[..]));
-            let entries = batch(raft, read.after + 1, found);
+            let entries = self.restorable(batch(raft, read.after + 1, found))?;
             self.advance_pin(read.backup, slot, LogIndex(read.after + entries.len() as u64));
             Ok(entries)
         });
         self.parts.requests.finish(from, 0, Ok(LogIndex(0)), &encode(&answer));
         None
+    }
+
+    /// A restore could not apply a merge that has left the data in place, so the backup must begin again with a later snapshot.
+    fn restorable(&self, entries: Vec<LogEntry>) -> Result<Vec<LogEntry>, Refusal> {
+        let absorbs = |entry: &LogEntry| {
+            entry.kind == EntryKind::Config as u8
+                && Membership::decode(&entry.payload)
+                    .is_ok_and(|it| matches!(it.intent(), Some(Intent::Absorb { .. })))
+        };
+        if self.backend.hands_data_over() && entries.iter().any(absorbs) {
+            Err(Refusal::Gone)
+        } else {
+            Ok(entries)
+        }
     }
 
     /// The slot whose log has the entry that the coordinator has last. An index alone would not tell two histories apart.

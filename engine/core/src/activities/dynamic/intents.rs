@@ -20,6 +20,7 @@ use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, Membership, Membersh
 
 use super::handler::DynamicHandler;
 use crate::activities::install::applied::on_move_called_off;
+use crate::activities::merges::in_place::watch_heir;
 use crate::activities::snapshots::queue::resume_snapshot_after_split;
 use crate::activities::splits::fork::accepts_split;
 use crate::api::Error;
@@ -40,6 +41,7 @@ impl DynamicHandler<'_> {
         self.parts.dynamic.intents.retain(|&slot| self.rafts[slot as usize].membership().intent().is_some());
         for slot in self.parts.dynamic.intents.clone() {
             resume_snapshot_after_split(self.snapshots, slot);
+            watch_heir(self.parts, &self.rafts[slot as usize], self.backend, slot);
             let raft = &self.rafts[slot as usize];
             if raft.is_being_refounded() {
                 self.lifecycle_handler().advance_refounding(slot);

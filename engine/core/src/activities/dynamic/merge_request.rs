@@ -3,8 +3,8 @@
 use logdrive_shard::{GroupId, Intent, Membership};
 
 use super::handler::DynamicHandler;
-use crate::activities::merges::watches::{obstacle, sight, watch};
-use crate::api::{Busy, Error, MergeRefusal};
+use crate::activities::merges::watches::{obstacle, watch};
+use crate::api::{Busy, Error, MERGE_BYTES_MAX, MergeRefusal};
 use crate::base::errors::busy;
 use crate::consensus::declare::{check_may_start, declare};
 use crate::consensus::hosting::hosted_slot;
@@ -60,7 +60,7 @@ impl DynamicHandler<'_> {
             return Err(error);
         }
         let group = self.parts.groups.id(slot);
-        let left = sight(self.parts, self.rafts, self.machine, group).ok_or(Error::NoSuchGroup)?;
+        let left = self.merge_handler().sight(group).ok_or(Error::NoSuchGroup)?;
         // This node's replica of the other group may not know yet that it has arrived.
         let is_patient =
             after_elections(&self.parts.config, self.parts.now, STALL_ELECTIONS - 1) < progress.stalls_at;
@@ -78,8 +78,9 @@ impl DynamicHandler<'_> {
             Some(why) => return Err(Error::MergeRefused { why }),
             None => {}
         }
-        // The parcel and the data in it, beside the right group's own copy.
-        let bytes = left.state_bytes.saturating_add(2 * seen.state_bytes);
+        // The parcel and the data in it, beside the right group's own copy. A larger state stays in place.
+        let copied = if seen.state_bytes > MERGE_BYTES_MAX { 0 } else { seen.state_bytes };
+        let bytes = left.state_bytes.saturating_add(2 * copied);
         if self.secure_room_for(slot, left.committed.1.voters(), (bytes, RoomPurpose::Merge))? {
             progress.started =
                 Some(declare(self.parts, self.rafts, slot, Some(Intent::PrepareMerge { right }))?);

@@ -4,6 +4,7 @@ use logdrive_shard::{GroupId, Route};
 
 use super::handler::DynamicHandler;
 use super::inquiry::{on_report, on_room_answer};
+use crate::activities::merges::in_place::on_frozen;
 use crate::activities::merges::steps::conclude;
 use crate::base::replica::LEVEL_WITH_GROUPS;
 use crate::consensus::announce::inform;
@@ -25,6 +26,7 @@ impl DynamicHandler<'_> {
                     | GroupMessage::Room(_)
                     | GroupMessage::Dial(_)
                     | GroupMessage::Merge(_)
+                    | GroupMessage::Frozen { .. }
                     | GroupMessage::Compare(_)
             ) || (self.parts.level >= LEVEL_WITH_GROUPS && self.parts.dynamic.registry.is_dynamic(*group))
         };
@@ -44,6 +46,9 @@ impl DynamicHandler<'_> {
             }
             // The follower repeats it until it has had its effect.
             (GroupMessage::Merge(outcome), Some(slot)) => _ = conclude(self.parts, self.rafts, slot, outcome),
+            (GroupMessage::Frozen { prepared_at, checksum }, Some(slot)) => {
+                on_frozen(self.parts, self.rafts, (at, slot), prepared_at, checksum)
+            }
             (GroupMessage::Compare(message), Some(slot)) => {
                 self.compare_handler().on_compare_message(at, slot, message)
             }
@@ -51,6 +56,7 @@ impl DynamicHandler<'_> {
                 GroupMessage::Unshare
                 | GroupMessage::Members { .. }
                 | GroupMessage::Merge(_)
+                | GroupMessage::Frozen { .. }
                 | GroupMessage::Compare(_),
                 None,
             ) => self.parts.counters.ignored += 1,

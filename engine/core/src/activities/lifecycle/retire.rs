@@ -31,6 +31,7 @@ use logdrive_shard::{
 };
 
 use super::handler::LifecycleHandler;
+use crate::activities::merges::in_place::is_awaited;
 use crate::activities::snapshots::cancel::{abandon_digest, forget_snapshots};
 use crate::api::StateMachine;
 use crate::base::replica::{LEVEL_WITH_REPLICAS, LocalReplica};
@@ -65,7 +66,10 @@ impl LifecycleHandler<'_> {
                 // The leader may have given them an index that it will never replicate to this member.
                 self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
             }
-            let is_done = self.is_retirable(slot) && !self.may_be_last_copy(slot) && self.retire(slot);
+            let is_done = self.is_retirable(slot)
+                && !self.may_be_last_copy(slot)
+                && !self.is_awaited(slot)
+                && self.retire(slot);
             if !is_done && self.parts.retirements.reported_removal(slot).is_some() {
                 postponed.push(slot);
             } else if !is_done {
@@ -101,6 +105,15 @@ impl LifecycleHandler<'_> {
             Some(Need::Until(end)) if self.parts.now < end => true,
             _ => !heard.any(|link| successors.is_voter(link.node()) || link.leads(slot)),
         }
+    }
+
+    /// Whether the replica has ended in a merge that has yet to take its data over on this node.
+    pub(super) fn is_awaited(&mut self, slot: u32) -> bool {
+        let raft = &self.rafts[slot as usize];
+        let reported = self.parts.retirements.reported_removal(slot).map(|(_, members)| members);
+        let ends = [reported.and_then(Membership::intent), raft.committed_membership().1.intent()]
+            .map(|end| end.cloned());
+        ends.iter().any(|end| is_awaited(self.parts, raft, self.backend, slot, end.as_ref()))
     }
 
     /// Keeps a removed replica that a recovery has seen. Returns whether it is one.

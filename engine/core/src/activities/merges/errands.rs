@@ -31,7 +31,7 @@ impl MergeHandler<'_> {
 
     fn run_in_memory(&mut self, slot: u32, errand: Errand) -> ErrandResult {
         let result = match errand {
-            Errand::Pack => {
+            Errand::Pack { .. } => {
                 let mut view = self.machine.freeze(slot);
                 let write = |out: &mut Vec<u8>| {
                     Ok::<_, Infallible>(self.machine.write_view(&mut view, PART_BYTES, out))

@@ -59,7 +59,10 @@ impl MergeHandler<'_> {
         let Sides { left, right, seen: Some(seen), packed } = sides else { return Ok(None) };
         let is_in_earlier_term = self.rafts[slot as usize].term() < seen.term;
         if let (None, Some(packed), false) = (&step.delivery, packed, is_in_earlier_term) {
-            step.delivery = self.accept(slot, (right, &seen), packed?)?;
+            let parcel = packed?;
+            if self.suits_all_members(slot, step, &parcel, seen.state_bytes)? {
+                step.delivery = self.accept(slot, (right, &seen), parcel)?;
+            }
         }
         let Some(delivery) = &mut step.delivery else {
             // A replica that lags may still show earlier voters.
@@ -150,7 +153,7 @@ impl MergeHandler<'_> {
         let from = seen.committed.0.max(raft.last_index().plus(contents.sessions.len() as u64));
         // A recovery forgets all sessions, and leaves no note of them.
         let is_recovered = raft.last_index() > seen.committed.0.plus(OTHER_HISTORY_LEAD_MIN);
-        let parcel = if is_recovered { Arc::new(contents.without_shared_sessions()?) } else { parcel };
+        let parcel = if is_recovered { Arc::new(contents.without_shared_sessions()) } else { parcel };
         Ok(Some(Delivery { parcel, from, appended_bytes: 0 }))
     }
 

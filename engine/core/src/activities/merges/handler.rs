@@ -1,5 +1,7 @@
-//! The owners that this activity borrows.
+//! The owners that this activity borrows, and the activity that it lends them to.
 
+use crate::activities::lend::lend;
+use crate::activities::snapshots::handler::SnapshotHandler;
 use crate::base::erased_machine::ErasedMachine;
 use crate::owners::apply::Backend;
 use crate::owners::machine::panic_guard::PanicGuard;
@@ -16,4 +18,10 @@ pub(crate) struct MergeHandler<'a> {
     pub(crate) sessions: &'a mut Sessions,
     pub(crate) guard: &'a PanicGuard,
     pub(crate) snapshots: &'a mut Snapshots,
+}
+
+impl MergeHandler<'_> {
+    lend! {
+        snapshot_handler: SnapshotHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
+    }
 }

@@ -3,5 +3,6 @@
 mod errands;
 mod gather;
 pub(crate) mod handler;
+pub(crate) mod in_place;
 pub(crate) mod steps;
 pub(crate) mod watches;

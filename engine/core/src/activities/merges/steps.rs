@@ -5,7 +5,7 @@
 //! | `PrepareMerge` | | |
 //! | `Jump`, then `PrepareMerge` again | | Only if the right group's log is far ahead (`gather.rs`). |
 //! | | `Freeze` | It serves nothing from here on. |
-//! | the parcel | | The right group's state and sessions at its freeze (`gather.rs`). |
+//! | the parcel | | The right group's state and sessions at its freeze (`gather.rs`), or only the state's name (`in_place.rs`). |
 //! | `CommitMerge` | | Until here, the left leader may clear its intent instead. The right group then does the same. |
 //! | `Absorb` | | Each replica merges the parcel into its state. |
 //! | | `Merged` | It answers `Moved`. |
@@ -21,15 +21,15 @@ use logdrive_shard::{GroupId, Intent, LogIndex};
 
 use super::gather::Sides;
 use super::handler::MergeHandler;
-use super::watches::{ask_to_freeze, sight, watch};
+use super::watches::{ask_to_freeze, watch};
 use crate::activities::feeds::reach::holders;
 use crate::api::{Error, GroupOperation};
-use crate::base::board::Sighting;
+use crate::base::board::{Sighting, Wanted};
 use crate::consensus::declare::declare;
 use crate::consensus::hosting::hosted_slot;
 use crate::consensus::schedule::after_elections;
 use crate::mutant;
-use crate::owners::dynamic::{MergeStep, Pending};
+use crate::owners::dynamic::{Confirmations, MergeStep, Pending};
 use crate::parts::Parts;
 use crate::rafts::Rafts;
 use crate::wire::groups::{GroupMessage, MergeOutcome};
@@ -134,16 +134,25 @@ impl MergeHandler<'_> {
 
     fn prepare(&mut self, slot: u32, prepared_at: LogIndex, right: GroupId) -> Result<(), Error> {
         let (group, leads) = (self.parts.groups.id(slot), self.rafts[slot as usize].is_leader());
-        let Some(left) = sight(self.parts, self.rafts, self.machine, group) else { return Ok(()) };
+        let Some(left) = self.sight(group) else { return Ok(()) };
         watch(self.parts, slot, right);
-        let packed =
-            ask_to_freeze(self.parts, (right, group), left.clone(), self.rafts[slot as usize].serves());
+        let step = leads.then(|| self.take_step(slot, prepared_at));
+        let wanted = if left.may_stay && !step.as_ref().is_some_and(|step| step.confirmations.is_given_up) {
+            self.cut_first_entry(slot);
+            Wanted::InPlace
+        } else if self.rafts[slot as usize].serves() {
+            Wanted::Whole
+        } else {
+            Wanted::Nothing
+        };
+        let packed = ask_to_freeze(self.parts, (right, group), left.clone(), wanted);
         // The sighting must be no older than the parcel, which another core may just have delivered.
         let seen = watch(self.parts, slot, right);
-        if !leads {
+        let Some(mut step) = step else {
+            packed.into_iter().flatten().for_each(|parcel| self.confirm(slot, prepared_at, &parcel));
             return Ok(());
-        }
-        let mut step = self.take_step(slot, prepared_at);
+        };
+        let packed = packed.filter(|_| self.rafts[slot as usize].serves());
         let gathered = self.gather(slot, &mut step, Sides { left, right, seen, packed });
         self.parts.dynamic.merges.steps.insert(slot, step);
         match gathered {
@@ -173,6 +182,7 @@ impl MergeHandler<'_> {
             since: self.parts.now,
             delivery: None,
             jump: None,
+            confirmations: Confirmations::default(),
             awaits_consumer: false,
             is_released: false,
         })

@@ -7,17 +7,15 @@ use logdrive_shard::{GroupId, Intent, LogIndex, Term};
 use super::handler::MergeHandler;
 use crate::activities::compare::quarantine::quarantined_members;
 use crate::api::{MERGE_BYTES_MAX, MergeRefusal, StateMachine};
-use crate::base::board::{FreezeRequest, Packed, Sighting, Watch};
-use crate::base::erased_machine::ErasedMachine;
+use crate::base::board::{FreezeRequest, Packed, Sighting, Wanted, Watch};
 use crate::consensus::declare::declare;
 use crate::consensus::identity::root_of;
 use crate::ids::CoreId;
 use crate::levels;
 use crate::mutant;
 use crate::owners::log::record::{decode_origin, decode_state};
-use crate::owners::machine::merge::Errand;
+use crate::owners::machine::merge::{Errand, Parcel};
 use crate::parts::Parts;
-use crate::rafts::Rafts;
 
 /// A group freezes only when the other's log is this close to its own, so that it is not frozen for long.
 pub(super) const FREEZE_LEAD_MAX: u64 = 4096;
@@ -46,7 +44,7 @@ impl MergeHandler<'_> {
                 continue;
             }
             self.parts.dynamic.merges.is_watched = true;
-            let seen = sight(self.parts, self.rafts, self.machine, key.0);
+            let seen = self.sight(key.0);
             if seen.as_ref().map(|seen| (&seen.committed, seen.is_applied))
                 != watch.seen.as_ref().map(|seen| (&seen.committed, seen.is_applied))
             {
@@ -54,21 +52,22 @@ impl MergeHandler<'_> {
             }
             watch.seen = seen;
             let Some(request) = &watch.request else { continue };
-            let wants_parcel = request.wants_parcel && request.packed.is_none();
-            requests.push((key, request.left.clone(), request.is_granted, wants_parcel));
+            let wanted = if request.packed.is_none() { request.wanted } else { Wanted::Nothing };
+            requests.push((key, request.left.clone(), request.is_granted, wanted));
         }
         // Packing takes a while, so the board is not locked meanwhile, and a poll packs one parcel at most.
         drop(watches);
         let mut has_packed = false;
-        for (key, left, was_granted, wants_parcel) in requests {
+        for (key, left, was_granted, wanted) in requests {
             let is_granted = self.freeze(key, &left, was_granted);
-            let packed = if wants_parcel && !has_packed { self.pack(key, &left) } else { None };
+            let packed =
+                if wanted == Wanted::Nothing || has_packed { None } else { self.pack(key, &left, wanted) };
             has_packed |= packed.is_some();
             let mut watches = registry.board.lock();
             let Some(Watch { watcher, request: Some(request), .. }) = watches.get_mut(&key) else { continue };
             if request.left.committed.0 == left.committed.0 {
                 request.is_granted = is_granted;
-                if packed.is_some() {
+                if packed.is_some() && request.wanted == wanted {
                     request.packed = packed;
                     registry.board.ring(*watcher);
                 }
@@ -78,9 +77,7 @@ impl MergeHandler<'_> {
 
     /// Freezes a group that this node leads, if it is free to merge. Returns whether it has ever frozen for this request.
     fn freeze(&mut self, (right, group): (GroupId, GroupId), left: &Sighting, was_granted: bool) -> bool {
-        let Some((slot, own)) =
-            self.parts.groups.slot_of(right).zip(sight(self.parts, self.rafts, self.machine, right))
-        else {
+        let Some((slot, own)) = self.parts.groups.slot_of(right).zip(self.sight(right)) else {
             return was_granted;
         };
         let (raft, intent) = (&self.rafts[slot as usize], freeze_intent(group, left));
@@ -97,52 +94,65 @@ impl MergeHandler<'_> {
     }
 
     /// The parcel of a group that has applied its freeze for this request.
-    fn pack(&mut self, (right, group): (GroupId, GroupId), left: &Sighting) -> Option<Packed> {
+    fn pack(
+        &mut self,
+        (right, group): (GroupId, GroupId),
+        left: &Sighting,
+        wanted: Wanted,
+    ) -> Option<Packed> {
         let slot = self.parts.groups.slot_of(right)?;
         let (frozen_at, membership) = self.rafts[slot as usize].committed_membership();
         if membership.intent() != Some(&freeze_intent(group, left)) {
             return None;
         }
         let index = if mutant::PACKED_EARLY.on() { LogIndex(0) } else { frozen_at };
-        Some(self.run_errand(slot, index, Errand::Pack)?.map(Arc::new))
+        let may_stay = wanted == Wanted::InPlace;
+        let packed = self.run_errand(slot, index, Errand::Pack { may_stay })?;
+        // It may be the result of an earlier request.
+        let is_unwanted = |parcel: &Vec<u8>| !may_stay && Parcel::checksum_in_place(parcel).is_some();
+        (!packed.as_ref().is_ok_and(is_unwanted)).then(|| packed.map(Arc::new))
     }
-}
 
-/// The group with this id, if it is on this core.
-pub(crate) fn sight(
-    parts: &Parts,
-    rafts: &Rafts,
-    machine: &ErasedMachine,
-    group: GroupId,
-) -> Option<Sighting> {
-    let groups = &parts.groups;
-    let Some(slot) = groups.slot_of(group) else {
-        let (origin, state) = decode_origin(&groups.table().tombstones().get(&group)?.state)?;
-        let (_, creation_id, replica) = decode_state(state)?;
-        let (root, committed) = (origin.root(group), *replica.retired_by?);
-        return Some(Sighting {
-            creation_id,
-            root,
-            committed,
-            is_applied: true,
-            term: Term(0),
-            last: LogIndex(0),
-            state_bytes: 0,
-            quarantined: None,
-        });
-    };
-    let raft = &rafts[slot as usize];
-    let (index, membership) = raft.committed_membership();
-    Some(Sighting {
-        creation_id: groups[slot].creation_id,
-        root: root_of(groups, slot),
-        committed: groups.replica(slot).retired_by.as_deref().cloned().unwrap_or((index, membership.clone())),
-        is_applied: groups[slot].applied >= index,
-        quarantined: quarantined_members(&parts.problems, raft, slot).next(),
-        term: raft.term_at(raft.commit()).unwrap_or(raft.term()),
-        last: raft.last_index(),
-        state_bytes: machine.state_bytes(slot),
-    })
+    /// The group with this id, if it is on this core.
+    pub(crate) fn sight(&self, group: GroupId) -> Option<Sighting> {
+        let (parts, groups) = (&*self.parts, &self.parts.groups);
+        let Some(slot) = groups.slot_of(group) else {
+            let (origin, state) = decode_origin(&groups.table().tombstones().get(&group)?.state)?;
+            let (_, creation_id, replica) = decode_state(state)?;
+            let (root, committed) = (origin.root(group), *replica.retired_by?);
+            return Some(Sighting {
+                creation_id,
+                root,
+                committed,
+                is_applied: true,
+                term: Term(0),
+                last: LogIndex(0),
+                saved: LogIndex(0),
+                state_bytes: 0,
+                may_stay: false,
+                quarantined: None,
+            });
+        };
+        let raft = &self.rafts[slot as usize];
+        let (index, membership) = raft.committed_membership();
+        Some(Sighting {
+            creation_id: groups[slot].creation_id,
+            root: root_of(groups, slot),
+            committed: groups
+                .replica(slot)
+                .retired_by
+                .as_deref()
+                .cloned()
+                .unwrap_or((index, membership.clone())),
+            is_applied: groups[slot].applied >= index,
+            quarantined: quarantined_members(&parts.problems, raft, slot).next(),
+            term: raft.term_at(raft.commit()).unwrap_or(raft.term()),
+            last: raft.last_index(),
+            saved: self.snapshots.groups[slot as usize].index,
+            state_bytes: self.machine.state_bytes(slot),
+            may_stay: parts.level >= levels::MERGES_IN_PLACE && self.backend.hands_data_over(),
+        })
+    }
 }
 
 /// Why `left` cannot absorb `right`, apart from what their intents and the state machine say.
@@ -154,7 +164,7 @@ pub(crate) fn obstacle(parts: &Parts, left: &Sighting, right: &Sighting) -> Opti
         Some(MergeRefusal::OtherVoters)
     } else if let Some(node) = left.quarantined.or(right.quarantined) {
         Some(MergeRefusal::Quarantined { node })
-    } else if right.state_bytes > MERGE_BYTES_MAX {
+    } else if right.state_bytes > MERGE_BYTES_MAX && !right.may_stay {
         Some(MergeRefusal::TooLarge { bytes: right.state_bytes, limit: MERGE_BYTES_MAX })
     } else {
         (entries > OTHER_HISTORY_LEAD_MIN && parts.level < levels::JUMPS)
@@ -169,13 +179,15 @@ pub(crate) fn watch(parts: &mut Parts, slot: u32, group: GroupId) -> Option<Sigh
     parts.dynamic.merges.watches.insert(key, true);
     let mut watches = registry.board.lock();
     let watch = watches.entry(key).or_insert(Watch { watcher, owner: None, seen: None, request: None });
-    if watch.owner.is_none() {
-        match registry.get(group) {
-            Some(known) => registry.board.ring(*watch.owner.insert(known.core)),
-            None if registry.is_dynamic(group) => {}
-            // A program that drives the cores itself may have put a configured group on any of them.
-            None => (0..registry.cores).for_each(|core| registry.board.ring(CoreId(core))),
+    match registry.get(group) {
+        Some(known) if watch.owner != Some(known.core) => {
+            registry.board.ring(*watch.owner.insert(known.core))
         }
+        // A program that drives the cores itself may have put a configured group on any of them.
+        None if watch.owner.is_none() && !registry.is_dynamic(group) => {
+            (0..registry.cores).for_each(|core| registry.board.ring(CoreId(core)))
+        }
+        _ => {}
     }
     watch.seen.clone()
 }
@@ -185,18 +197,19 @@ pub(super) fn ask_to_freeze(
     parts: &Parts,
     (right, group): (GroupId, GroupId),
     left: Sighting,
-    wants_parcel: bool,
+    wanted: Wanted,
 ) -> Option<Packed> {
     let board = &parts.dynamic.registry.board;
     let mut watches = board.lock();
     let watch = watches.get_mut(&(right, group))?;
     let before = watch.request.take().filter(|before| before.left.committed.0 == left.committed.0);
-    if before.as_ref().is_none_or(|before| before.wants_parcel != wants_parcel) {
+    let is_new = before.as_ref().is_none_or(|before| before.wanted != wanted);
+    if is_new {
         watch.owner.inspect(|owner| board.ring(*owner));
     }
     let (is_granted, packed) = before.map(|before| (before.is_granted, before.packed)).unwrap_or_default();
-    let packed = packed.filter(|_| wants_parcel);
-    watch.request.insert(FreezeRequest { left, is_granted, wants_parcel, packed }).packed.clone()
+    let packed = packed.filter(|_| !is_new);
+    watch.request.insert(FreezeRequest { left, is_granted, wanted, packed }).packed.clone()
 }
 
 fn freeze_intent(group: GroupId, left: &Sighting) -> Intent {

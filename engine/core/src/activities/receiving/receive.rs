@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 
-use logdrive_shard::{Config as ShardConfig, Group, Moment};
+use logdrive_shard::{Config as ShardConfig, Group, Membership, Moment};
 
 use super::handler::ReceiveHandler;
 use crate::activities::compare::quarantine::{begin_refill, lacks_evidence};
 use crate::activities::install::answers::answer_stray;
 use crate::activities::install::load::Offered;
+use crate::activities::merges::in_place::is_awaited;
 use crate::activities::snapshots::queries::{IDLE_AFTER, heartbeats};
 use crate::activities::splits::seeds::is_seeding;
 use crate::activities::store::restore::is_store_busy;
@@ -45,6 +46,11 @@ impl ReceiveHandler<'_> {
             || is_store_busy(self.rafts, &self.parts.problems, self.backend, self.snapshots, slot)
         {
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Busy);
+        }
+        let members = Membership::decode(&header.membership).unwrap_or_default();
+        if is_awaited(self.parts, &self.rafts[slot as usize], self.backend, slot, members.intent()) {
+            // It may have no data. A transfer that waited could keep the absorbing group's own from beginning.
+            return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Unneeded);
         }
         if lacks_evidence(self.parts, self.snapshots, slot)
             && self.install_handler().is_useful(slot, offer.term, &header)

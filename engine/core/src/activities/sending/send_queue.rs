@@ -5,7 +5,7 @@ use logdrive_shard::{NodeId, SnapshotStatus};
 use super::handler::SendHandler;
 use super::outgoing::report_transfer;
 use crate::activities::feeds::moves::{SnapshotFor, snapshot_for};
-use crate::activities::snapshots::queries::{ASK_AFTER, REPORT_AFTER, heartbeats};
+use crate::activities::snapshots::queries::{ASK_AFTER, REPORT_AFTER, heartbeats, oldest_export};
 use crate::owners::snapshots::transfers::Outgoing;
 
 impl SendHandler<'_> {
@@ -25,6 +25,8 @@ impl SendHandler<'_> {
                 // The group has ended the attempt, and asks again if it must.
                 return false;
             }
+            let oldest = oldest_export(self.parts, &self.rafts[of], self.backend, self.sessions, slot);
+            waiting.wanted.at_least = waiting.wanted.at_least.max(oldest);
             let has_capacity = self.snapshots.transfers.outgoing.len() < capacity;
             // A receiver that stands still would hold a place for a long silence, once for each of its groups.
             let in_contact = self.parts.peers[waiting.link].in_contact();

@@ -8,10 +8,12 @@ use crate::base::erased_machine::ErasedMachine;
 use crate::consensus::identity::is_child_at_risk;
 use crate::ids::Slot;
 use crate::mutant;
+use crate::owners::apply::Backend;
 use crate::owners::groups::Groups;
 use crate::owners::leadership::problems::StateProblems;
 use crate::owners::log::Log;
 use crate::owners::machine::outcomes::GroupOutcomes;
+use crate::owners::machine::sessions::Sessions;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::jobs::Writing;
 use crate::owners::snapshots::status::{SnapshotCounters, SnapshotStatus, TransferStatus, TransferStep};
@@ -54,6 +56,25 @@ pub(crate) fn must_await_child(
     let state = &snapshots.groups[slot as usize];
     !snapshots.sets_aside(slot)
         && is_child_at_risk(parts, rafts, machine, slot, state.membership_index, &state.membership)
+}
+
+/// The lowest index of a snapshot for a peer or a backup. An earlier one would lead to a merge whose data is not in the log.
+pub(crate) fn oldest_export(
+    parts: &Parts,
+    raft: &Group,
+    backend: &Backend,
+    sessions: &Sessions,
+    slot: u32,
+) -> LogIndex {
+    let (configured_at, _) = raft.committed_membership();
+    if !backend.hands_data_over() {
+        LogIndex(0)
+    } else if parts.groups[slot].applied < configured_at {
+        // The entries that are not applied may have one.
+        configured_at
+    } else {
+        sessions.table(slot).and_then(|table| table.absorbed().last()).map_or(LogIndex(0), |merge| merge.0)
+    }
 }
 
 /// A group's snapshots.

@@ -51,6 +51,11 @@ impl Backend {
         self.disk.is_some()
     }
 
+    /// Whether splits and merges hand data from one group to the other. A log with a merge may then lack the absorbed state.
+    pub(crate) fn hands_data_over(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.store.machine().forks_in_place())
+    }
+
     /// Whether a snapshot of this size fits although there is no free room.
     pub(crate) fn has_reserve_for(&self, bytes: u64) -> bool {
         self.disk.is_some() && bytes <= SMALL_BYTES

@@ -347,10 +347,22 @@ pub(crate) struct MergeStep {
     /// Once the state machine has accepted the parcel.
     pub(crate) delivery: Option<Delivery>,
     pub(crate) jump: Option<JumpPlan>,
+    pub(crate) confirmations: Confirmations,
     /// A merged group is overdue, and the log has said which consumer it waits for.
     pub(crate) awaits_consumer: bool,
     /// The absorbing group has answered that no consumer holds the place of the merge.
     pub(crate) is_released: bool,
+}
+
+/// The members that could merge in place. See `merges/in_place.rs`.
+#[derive(Default)]
+pub(crate) struct Confirmations {
+    /// Of the frozen state that each has.
+    pub(crate) checksums: BTreeMap<NodeId, u32>,
+    /// When the leader had its own.
+    pub(crate) since: Option<Moment>,
+    /// Some are missing, so the whole state goes through the log.
+    pub(crate) is_given_up: bool,
 }
 
 /// A parcel on its way into the log.

@@ -3,6 +3,8 @@
 //! ```text
 //! length of the sessions (8)  length of the state (8)  the session table as in a snapshot  the state as in a snapshot
 //! ```
+//!
+//! In a parcel *in place*, the state's length has its top bit set, and the state is only a name for data that each member has already.
 
 use std::sync::Arc;
 
@@ -14,10 +16,12 @@ use crate::base::erased_machine::ErasedMachine;
 use crate::mutant;
 use crate::wire::bytes::{Put, Reader};
 
+const IN_PLACE: u64 = 1 << 63;
+
 /// What a merge needs of a state machine before anything is decided.
 pub(crate) enum Errand {
-    /// Yields the group's parcel.
-    Pack,
+    /// Yields the group's parcel, in place if that is allowed and the machine can.
+    Pack { may_stay: bool },
     /// Yields nothing, unless the machine refuses to absorb this parcel.
     Judge { right: GroupId, parcel: Arc<Vec<u8>> },
 }
@@ -28,6 +32,7 @@ pub(crate) type ErrandResult = Result<Vec<u8>, MergeRefusal>;
 pub(crate) struct Parcel<'a> {
     pub(crate) sessions: SessionTable,
     pub(crate) state: &'a [u8],
+    pub(crate) is_in_place: bool,
 }
 
 impl Parcel<'_> {
@@ -41,37 +46,46 @@ impl Parcel<'_> {
         if state.len() as u64 > MERGE_BYTES_MAX {
             return Ok(Err(MergeRefusal::TooLarge { bytes: state.len() as u64, limit: MERGE_BYTES_MAX }));
         }
+        Ok(Ok(Parcel::encode(sessions, &state, false)))
+    }
+
+    pub(crate) fn encode(sessions: &[u8], state: &[u8], is_in_place: bool) -> Vec<u8> {
         let mut lengths = Vec::new();
         lengths.put_u64(sessions.len() as u64);
-        lengths.put_u64(state.len() as u64);
-        Ok(Ok([&lengths, sessions, &state].concat()))
+        lengths.put_u64(state.len() as u64 | if is_in_place { IN_PLACE } else { 0 });
+        [&lengths, sessions, state].concat()
+    }
+
+    /// The checksum of the state's name, if the parcel is in place. The sessions are left out, because a frozen group's consumers advance.
+    pub(crate) fn checksum_in_place(bytes: &[u8]) -> Option<u32> {
+        let (_, state, is_in_place) = Parcel::parts(bytes)?;
+        is_in_place.then(|| crc32c::crc32c(state))
     }
 
     /// Packs it again, with only the sessions that no other group has had.
-    pub(crate) fn without_shared_sessions(mut self) -> ErrandResult {
+    pub(crate) fn without_shared_sessions(mut self) -> Vec<u8> {
         let mut table = Vec::new();
         self.sessions.end_shared_sessions();
         self.sessions.encode(&mut table);
-        Parcel::pack(&table, |state| {
-            state.extend_from_slice(self.state);
-            Ok(true)
-        })?
+        Parcel::encode(&table, self.state, self.is_in_place)
+    }
+
+    fn parts(bytes: &[u8]) -> Option<(&[u8], &[u8], bool)> {
+        let mut from = Reader::new(bytes);
+        let (sessions, length) = (usize::try_from(from.u64()?).ok()?, from.u64()?);
+        let (sessions, state) = bytes[bytes.len() - from.left()..].split_at_checked(sessions)?;
+        (state.len() as u64 == length & !IN_PLACE).then_some((sessions, state, length & IN_PLACE != 0))
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Parcel<'_>, String> {
-        let parts = |mut from: Reader<'_>| {
-            let (sessions, state) = (usize::try_from(from.u64()?).ok()?, usize::try_from(from.u64()?).ok()?);
-            let rest = &bytes[bytes.len() - from.left()..];
-            rest.split_at_checked(sessions).filter(|parts| parts.1.len() == state)
-        };
-        let (sessions, state) = parts(Reader::new(bytes))
+        let (sessions, state, is_in_place) = Parcel::parts(bytes)
             .ok_or_else(|| format!("the state to absorb is incomplete after {} bytes", bytes.len()))?;
         let sessions = match sessions {
             [] => SessionTable::default(),
             table => SessionTable::decode(table)
                 .map_err(|why| format!("the sessions to absorb are invalid: {why}"))?,
         };
-        Ok(Parcel { sessions, state })
+        Ok(Parcel { sessions, state, is_in_place })
     }
 }
 

@@ -187,7 +187,10 @@ impl GroupOutcomes {
             let first = reader.u64().filter(|first| *first < SKIPPED)?;
             let item = match reader.u64()? {
                 count if count > SKIPPED => {
-                    self.extend_run(first, first + (count - SKIPPED - 1));
+                    self.extend_run(
+                        first,
+                        first.checked_add(count - SKIPPED - 1).filter(|last| *last < SKIPPED)?,
+                    );
                     continue;
                 }
                 length if length > CARRIED => {
@@ -361,6 +364,12 @@ mod tests {
         assert_eq!(bytes, [0, 100, 300 | SKIPPED].map(u64::to_le_bytes).as_flattened());
         let loaded = reloaded(&outcomes, 0);
         assert!((1..500).all(|index| (loaded.get(0, index) == Skipped) == (100..400).contains(&index)));
+    }
+
+    #[test]
+    fn run_beyond_the_last_index_is_malformed() {
+        let bytes = [0, SKIPPED - 1, u64::MAX].map(u64::to_le_bytes);
+        assert_eq!(GroupOutcomes::default().extend(bytes.as_flattened()), None);
     }
 
     #[test]

@@ -70,6 +70,8 @@ pub struct Details {
     pub is_unwritten: bool,
     /// Its group has removed it. The core keeps it for an hour from now, or until a [`Dismiss`].
     pub is_kept: bool,
+    /// It has ended in a merge, but stays until the absorbing group on its node has taken its data over.
+    pub is_awaited: bool,
 }
 
 /// A term and an index in a group's log.

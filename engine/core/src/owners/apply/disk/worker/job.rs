@@ -382,9 +382,6 @@ impl GroupJob {
                 let digest = machine.digest(&replica.handle)? ^ replica.sessions.live.digest(0);
                 replies.drain(..).for_each(|reply| reply(Ok((self.applied, digest))));
             }
-            // It abstains, because other replicas may still know the data that it has passed on.
-            Task::Compare { .. }
-                if machine.holdings(&replica.handle) == (Holdings::Absorbed { has_snapshot: false }) => {}
             Task::Compare { is_requested, begun, .. } => {
                 let handle = &replica.handle;
                 let mut digester =
@@ -395,6 +392,8 @@ impl GroupJob {
                     digester.add(&machine.digest(handle)?.to_le_bytes());
                     *begun = Some((digester, None));
                 }
+                // It abstains, because other replicas may still know the data that it has passed on.
+                begun.take_if(|_| replica.is_hollow(store));
             }
             Task::Holdings(holdings) => *holdings = machine.holdings(&replica.handle),
             Task::JudgeSplit { argument, is_accepted } => {
@@ -416,12 +415,11 @@ impl GroupJob {
                 }
             }
             Task::Freeze(frozen) => {
-                let is_gone =
-                    || machine.holdings(&replica.handle) == Holdings::Absorbed { has_snapshot: false };
-                if !self.is_merged && is_gone() {
+                let stream = machine.snapshot(&replica.handle)?;
+                if !self.is_merged && replica.is_hollow(store) {
                     return Err("its data has passed to its neighbour; wait for the end of the merge".into());
                 }
-                *frozen = Some((machine.snapshot(&replica.handle)?, replica.sessions.live.encoded(0)))
+                *frozen = Some((stream, replica.sessions.live.encoded(0)))
             }
             Task::Wipe | Task::BeginLoad | Task::ConfirmFork { .. } => return Ok(()),
             Task::Load(bytes) => return replica.load(store, &std::mem::take(bytes)),

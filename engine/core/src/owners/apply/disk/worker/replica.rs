@@ -8,7 +8,7 @@ use super::outcome_journal::OutcomeJournal;
 use super::record::{Identity, Record, SESSIONS};
 use super::session_journal::SessionJournal;
 use super::store::{DiskStore, Handle};
-use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, MergeRefusal, RecordWrite, Replies};
+use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, Holdings, MergeRefusal, RecordWrite, Replies};
 use crate::mutant;
 use crate::owners::machine::merge::{Errand, ErrandResult, Parcel, settle_parcel};
 use crate::owners::machine::sessions::{SavedSessions, command_of};
@@ -269,7 +269,12 @@ impl Replica {
 
     pub(super) fn run_errand(&self, store: &DiskStore, errand: &Errand) -> DiskResult<ErrandResult> {
         match errand {
-            Errand::Pack => {
+            Errand::Pack { may_stay } => {
+                if *may_stay && let Some(state) = store.machine().state_in_place(&self.handle)? {
+                    // After a crash, the other group may reach the merge before this one has applied anything again.
+                    store.sync()?;
+                    return Ok(Ok(Parcel::encode(&self.sessions.live.encoded(0), &state, true)));
+                }
                 let mut stream = store.machine().snapshot(&self.handle)?;
                 let write = |out: &mut Vec<u8>| {
                     Ok(stream.next().transpose()?.map(|piece| out.extend(piece)).is_none())
@@ -302,6 +307,11 @@ impl Replica {
             }
         }
         sessions.end_batch();
+    }
+
+    /// Whether a merge has taken its data. Ask after reading that: the other group's job may take it at any moment.
+    pub(super) fn is_hollow(&self, store: &DiskStore) -> bool {
+        store.machine().holdings(&self.handle) == Holdings::Absorbed { has_snapshot: false }
     }
 
     pub(crate) fn session_table(&self) -> Option<&SessionTable> {

@@ -277,6 +277,9 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn merge(&self, group: &mut Handle, right: GroupId, state: &[u8]) -> DiskResult<()> {
         self.0.merge(exclusive(group), right, state)
     }
+    fn state_in_place(&self, group: &Handle) -> DiskResult<Option<Vec<u8>>> {
+        self.0.state_in_place(shared(group))
+    }
     fn settings(&self) -> DiskSettings {
         self.0.settings()
     }

@@ -1,0 +1,314 @@
+//! Merges that leave the rows in place, in a simulated cluster. Group 1 has the keys below `m` on nodes 1 to 3, and absorbs group 2.
+//! Node 4 is spare.
+
+use std::cell::Cell;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+
+use logdrive::api::{
+    DiskSettings, Error, GroupOperation, MERGE_BYTES_MAX, MergeRefusal, ReadPolicy, Request,
+};
+use logdrive::core::{DiskStore, Event};
+use logdrive::maintenance::archive::Reader;
+use logdrive::maintenance::{BackupOptions, RecoverOptions, RecoveryPlan, backup, plan_recovery, recover};
+use logdrive::runtime::Route;
+use logdrive::wire::{FrameView, VERSION_MAX};
+use logdrive_rows::layout::{SPACES, SUMMARIES};
+use logdrive_rows::{Commit, RowMachine, Store, wire};
+use logdrive_shard::{GroupId, LogIndex, NodeId};
+use logdrive_testkit::simulated::groups::{by_id, dynamic, merge, move_to, split};
+use logdrive_testkit::simulated::{Cluster, Setup, ms};
+
+use super::node::{Row, Shop, Watched};
+
+const VALUE_BYTES: usize = 100_000;
+
+struct Halves {
+    cluster: Cluster,
+    /// By node, from 1.
+    stores: [Watched; 4],
+    rows: Vec<Row>,
+}
+
+impl Halves {
+    /// Node 1 leads group 1, which has one row. Group 2 has `count`. The stores count from here on.
+    fn new(count: u8) -> Halves {
+        let mut setup =
+            Setup { on_disk: Some(DiskSettings::default()), level: 7, preferred: false, ..dynamic(4) };
+        setup.settings.balance_leaders = false;
+        let (mut cluster, stores) = (Cluster::stopped(setup), <[Watched; 4]>::default());
+        for (node, store) in (1..).zip(stores.clone()) {
+            let machine = move || DiskStore::new(RowMachine::<Shop, Watched>::new(store.clone(), Shop));
+            cluster.node(node).machine = Some(Box::new(machine));
+            cluster.clocks.insert(node, 0);
+            cluster.start(node);
+        }
+        let mut halves = Halves { cluster, stores, rows: Vec::new() };
+        halves.put(1, b"a".to_vec());
+        halves.cluster.must_operate(1, split(2, b'm'));
+        (0..count).for_each(|n| halves.put(2, vec![b'x', n]));
+        for group in [1, 2] {
+            let leader = halves.cluster.leading(group).unwrap();
+            if leader != 1 {
+                let (slot, to) = (by_id(group), NodeId(1));
+                halves
+                    .cluster
+                    .call(leader, |port, token| Event::Transfer { port, token, slot, to })
+                    .result
+                    .unwrap();
+            }
+        }
+        halves.cluster.run_for(ms(2_000));
+        halves.stores.iter().for_each(|store| *store.watch() = Default::default());
+        halves
+    }
+
+    fn put(&mut self, group: u64, key: Vec<u8>) {
+        let value = Vec::from_iter(key.iter().copied().cycle().take(VALUE_BYTES));
+        let payload = &wire::encode_command(&key, 0, None, &[b"=", &value[..]].concat());
+        let slot = by_id(group);
+        let write = |cluster: &mut Cluster, node| {
+            cluster.ask(node, |port, token| Event::Propose { port, token, slot, payload })
+        };
+        wire::decode_reply(self.cluster.insist(group, write).reply).unwrap();
+        self.rows.push((key, value));
+    }
+
+    /// The rows that each node has written or deleted.
+    fn written(&self) -> [usize; 4] {
+        self.stores.each_ref().map(|store| store.watch().written)
+    }
+
+    fn power_loss(&mut self, node: u32) {
+        self.cluster.power_loss(node);
+        self.stores[node as usize - 1].inner.crash();
+    }
+
+    /// Runs until a node's last configuration of a group has an intent whose name is `step`.
+    #[track_caller]
+    fn reach(&mut self, node: u32, group: u64, step: &str) {
+        let is_there = |cluster: &mut Cluster| {
+            cluster.intent(node, group).is_some_and(|it| format!("{it:?}").starts_with(step))
+        };
+        self.cluster.run_until(ms(10_000), is_there);
+    }
+
+    /// Begins the merge. Node 3 confirms it, and gets no entries of group 1 from `step` on.
+    fn leave_3_at(&mut self, step: &str) {
+        self.cluster.begin(1, 1, merge(2));
+        self.reach(3, 1, step);
+        let slot = self.cluster.core(3).slot_of(GroupId(1)).unwrap().0;
+        self.cluster.tamper = Some(Box::new(move |_, (_, to), frame| {
+            let view = FrameView::parse(&frame, VERSION_MAX).unwrap();
+            let is_hidden = to == 3 && view.appends().any(|(address, ..)| address.slot == slot);
+            if is_hidden { Vec::new() } else { vec![frame] }
+        }));
+    }
+
+    /// Destroys nodes 1 and 2, and recovers from node 3.
+    fn recover_from_3(&mut self) -> RecoveryPlan {
+        self.cluster.kill_each([1, 2]);
+        self.cluster.tamper = None;
+        self.cluster.run_for(ms(3_000));
+        let options = RecoverOptions::new(&[NodeId(1), NodeId(2)]);
+        let plan = plan_recovery(&mut self.cluster.transport(), &options).unwrap();
+        recover(&mut self.cluster.transport(), &options, &plan).unwrap()
+    }
+
+    /// Checks that each replica has all rows, in whichever group, and that its store has no others.
+    #[track_caller]
+    fn assert_whole(&mut self, groups: &[u64]) {
+        self.cluster.run_until(ms(60_000), |cluster| groups.contains(&2) || cluster.hosts(2).is_empty());
+        groups.iter().for_each(|group| self.cluster.converge(*group));
+        let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: ms(0) };
+        for node in self.cluster.hosts(1) {
+            for (key, value) in &self.rows {
+                let slot = by_id(if key[0] < b'm' { 1 } else { groups[groups.len() - 1] });
+                let request = &wire::encode_query(key, 0, b"");
+                let answer =
+                    self.cluster.call(node, |port, token| Event::Read { port, token, slot, policy, request });
+                assert!(
+                    answer.result.is_ok() && wire::decode_reply(answer.reply).unwrap() == *value,
+                    "node {node}, {key:?}"
+                );
+            }
+            let stored = self.stores[node as usize - 1].inner.range(vec![SPACES]..vec![SPACES + 1]).unwrap();
+            assert_eq!(stored.count(), self.rows.len(), "node {node}");
+        }
+    }
+}
+
+#[test]
+fn merge_of_any_size_sends_and_writes_no_rows() {
+    let mut halves = Halves::new((MERGE_BYTES_MAX as usize / VALUE_BYTES + 1) as u8);
+    let logged =
+        |cluster: &mut Cluster| (1..=3).map(|node| cluster.core(node).status().log_write_bytes).sum::<u64>();
+    let (before, sent) = (logged(&mut halves.cluster), Rc::new(Cell::new(0)));
+    let counter = Rc::clone(&sent);
+    halves.cluster.tamper = Some(Box::new(move |_, _, frame| {
+        counter.set(counter.get() + frame.len());
+        vec![frame]
+    }));
+    assert_eq!(halves.cluster.operate(1, 1, merge(2)), Ok(()));
+    halves.cluster.run_until(ms(10_000), |cluster| cluster.hosts(2).is_empty());
+    let (logged, sent) = (logged(&mut halves.cluster) - before, sent.get());
+    let stored: usize = halves.stores.iter().map(|store| store.watch().written_bytes).sum();
+    // The rows have 16 MiB on each node. Each write to a log fills whole blocks, and the links carry pulses.
+    assert!(logged.max(sent as u64) < 256 << 10 && stored < 32 << 10, "{logged}, {sent}, {stored}");
+    assert_eq!(halves.written(), [0; 4]);
+    halves.assert_whole(&[1]);
+}
+
+#[test]
+fn member_that_misses_the_freeze_gets_the_rows_from_the_log() {
+    for is_down in [true, false] {
+        let mut halves = Halves::new(2);
+        match is_down {
+            true => halves.cluster.kill(3),
+            false => _ = halves.cluster.workers(3).stalled.insert(2),
+        }
+        (5..7).for_each(|n| halves.put(2, vec![b'x', n]));
+        assert_eq!(halves.cluster.operate(1, 1, merge(2)), Ok(()));
+        halves.cluster.run_for(ms(3_000));
+        match is_down {
+            true => halves.cluster.start(3),
+            false => halves.cluster.workers(3).stalled.clear(),
+        }
+        halves.assert_whole(&[1]);
+        let [first, second, lagging, _] = halves.written();
+        assert!([first, second] == [2; 2] && lagging >= 4, "{:?}", halves.written());
+        assert_eq!(halves.cluster.core(3).status().snapshots_installed, 0);
+    }
+}
+
+#[test]
+fn large_merge_waits_for_all_members() {
+    let mut halves = Halves::new((MERGE_BYTES_MAX as usize / VALUE_BYTES + 1) as u8);
+    halves.cluster.kill(3);
+    halves.cluster.run_for(ms(1_000));
+    assert_eq!(
+        halves.cluster.operate(1, 1, merge(2)),
+        Err(Error::MergeRefused { why: MergeRefusal::Stalled })
+    );
+    halves.put(2, b"y".to_vec());
+    halves.cluster.start(3);
+    halves.cluster.run_for(ms(1_000));
+    halves.cluster.must_operate(1, merge(2));
+    halves.assert_whole(&[1]);
+}
+
+#[test]
+fn member_keeps_the_removed_range_until_its_merge_is_durable() {
+    let mut halves = Halves::new(2);
+    halves.leave_3_at("CommitMerge");
+    halves.cluster.run_for(ms(5_000));
+    assert_eq!(halves.cluster.hosts(2), [3]);
+    halves.cluster.tamper = None;
+    // The log has the tombstone as early as it may, and the store loses all that it can.
+    halves.cluster.run_until(ms(10_000), |cluster| cluster.hosts(2).is_empty());
+    halves.cluster.workers(3).stalled.insert(2);
+    halves.cluster.run_for(ms(1));
+    halves.power_loss(3);
+    halves.cluster.start(3);
+    halves.assert_whole(&[1]);
+    assert_eq!(halves.written(), [0; 4]);
+}
+
+#[test]
+fn power_loss_at_any_step_writes_no_rows() {
+    for (group, step) in [(2, "Freeze"), (1, "CommitMerge"), (1, "Absorb"), (2, "Merged")] {
+        for (nodes, later) in [(&[1, 2, 3][..], 0), (&[1, 2, 3], 3), (&[1], 1), (&[3], 1)] {
+            let mut halves = Halves::new(2);
+            halves.cluster.begin(1, 1, merge(2));
+            halves.reach(3, group, step);
+            halves.cluster.run_for(ms(later));
+            nodes.iter().for_each(|node| halves.power_loss(*node));
+            nodes.iter().for_each(|node| halves.cluster.start(*node));
+            halves.cluster.run_for(ms(3_000));
+            halves.cluster.insist_on(1, merge(2));
+            halves.assert_whole(&[1]);
+            assert_eq!(halves.written(), [0; 4], "{step}, {nodes:?}, {later}");
+        }
+    }
+}
+
+#[test]
+fn member_that_has_lost_the_rows_gets_a_snapshot() {
+    let mut halves = Halves::new(2);
+    halves.leave_3_at("CommitMerge");
+    halves.cluster.run_for(ms(3_000));
+    let summary = [&[SUMMARIES][..], &2u64.to_be_bytes()].concat();
+    halves.stores[2].write(Commit { rows: &[(summary, None)], ..Commit::default() }).unwrap();
+    halves.cluster.tamper = None;
+    halves.cluster.run_until(ms(10_000), |cluster| cluster.hosts(2).is_empty());
+    halves.assert_whole(&[1]);
+    assert!(halves.written()[2] >= 3);
+}
+
+/// It could not apply the merge, and would count for a majority without the rows.
+#[test]
+fn new_member_begins_after_the_merge() {
+    let mut halves = Halves::new(2);
+    assert_eq!(halves.cluster.operate(1, 1, merge(2)), Ok(()));
+    halves.cluster.must_operate(1, move_to(&[1, 2, 4]));
+    assert_eq!(halves.cluster.core(4).status().snapshots_installed, 1);
+    halves.assert_whole(&[1]);
+    assert_eq!(halves.written()[3], 3);
+}
+
+#[test]
+fn backup_begins_again_after_the_merge() {
+    let (mut halves, dir) = (Halves::new(2), tempfile::tempdir().unwrap());
+    let take = |cluster: &mut Cluster| {
+        let mut options = BackupOptions::default();
+        options.skips_syncs = true;
+        backup(&mut cluster.transport(), dir.path(), &options, &mut |_| ControlFlow::Continue(())).unwrap();
+        Reader::open(dir.path(), None).unwrap().groups().to_vec()
+    };
+    assert_eq!(take(&mut halves.cluster).len(), 2);
+    assert_eq!(halves.cluster.operate(1, 1, merge(2)), Ok(()));
+    let merged_by = halves.cluster.replica_status(1, 1).unwrap().applied;
+    halves.cluster.run_for(ms(100));
+    let [left] = &take(&mut halves.cluster)[..] else { panic!("one group is left") };
+    assert!(left.pieces[0].after.is_none() && left.pieces[0].end.index >= merged_by, "{left:?}");
+}
+
+#[test]
+fn recovery_applies_a_merge_whose_entry_was_not_committed() {
+    let mut halves = Halves::new(2);
+    halves.cluster.begin(1, 1, merge(2));
+    halves.reach(3, 1, "Absorb");
+    assert_eq!(halves.recover_from_3().without_survivor, []);
+    halves.assert_whole(&[1]);
+}
+
+#[test]
+fn recovery_keeps_a_removed_range_that_the_survivor_has_not_absorbed() {
+    let mut halves = Halves::new(2);
+    halves.leave_3_at("CommitMerge");
+    halves.cluster.run_for(ms(5_000));
+    assert_eq!(halves.recover_from_3().without_survivor, []);
+    halves.assert_whole(&[1, 2]);
+}
+
+#[test]
+fn hollow_range_abstains_in_comparisons() {
+    let mut halves = Halves::new(2);
+    let first = halves.cluster.replica_status(1, 2).unwrap().snapshot.log_first;
+    let request = Request::hold_changes("feed", first, 1 << 20);
+    let kind = Route::of(GroupId(2), &request).kind().unwrap();
+    halves.cluster.call(1, |port, token| kind.event(port, token, by_id(2), b"feed")).result.unwrap();
+    halves.leave_3_at("CommitMerge");
+    halves.cluster.run_for(ms(3_000));
+    let (sender, result) = std::sync::mpsc::channel();
+    let leader = halves.cluster.leading(2).unwrap();
+    halves.cluster.core(leader).request_comparison(by_id(2), NodeId::NONE, move |it| _ = sender.send(it));
+    halves.cluster.wake(leader);
+    halves.cluster.run_for(ms(3_000));
+    let compared = result.try_recv().unwrap().unwrap();
+    let answered = Vec::from_iter(compared.digests.iter().map(|(node, _)| node.0));
+    assert_eq!((answered, compared.differing), (vec![3], vec![]));
+    halves.cluster.tamper = None;
+    halves.cluster.must_operate(2, GroupOperation::Remove);
+    halves.assert_whole(&[1]);
+}
