@@ -50,3 +50,5 @@ pub const HISTORIES: u16 = 7;
 pub const JUMPS: u16 = 7;
 /// Replicas move between the cores of their node.
 pub const CORE_MOVES: u16 = 7;
+/// A merge may leave the absorbed group's data where it is.
+pub const MERGES_IN_PLACE: u16 = 7;

@@ -24,9 +24,10 @@
 //! | 27 | `Compare`: `Digest` | round (8), version (4), digest (8) |
 //! | 28 | `Compare`: `Refill` | index (8) |
 //! | 29, 30 | `Redirect`, and the same for a member | core (2) |
+//! | 40 | `Frozen` | index of the preparation (8), checksum (4) |
 //!
 //! Kinds 12 to 17 (since f22f8d2) and 20 to 22 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
-//! Kinds 23 to 28 are sent from level 7 on, and for configured groups too. Kinds 29 and 30 are sent from level 7 on.
+//! Kinds 23 to 28 and 40 are sent from level 7 on, and for configured groups too. Kinds 29 and 30 are sent from level 7 on.
 //!
 //! An origin is the number of founders (2), their ids (4 each) and the parent (8; 0 for none). A parent is followed by the root (8),
 //! the index (8) and the argument's CRC32C (4).
@@ -286,6 +287,11 @@ pub enum GroupMessage {
         core: CoreId,
         is_member: bool,
     },
+    /// The sender's store durably holds the frozen state that the group prepares to absorb. The checksum is of the bytes that name it.
+    Frozen {
+        prepared_at: LogIndex,
+        checksum: u32,
+    },
 }
 
 impl GroupMessage {
@@ -310,6 +316,7 @@ impl GroupMessage {
             GroupMessage::Dial(_) => (19, None),
             GroupMessage::Merge(_) => (20, None),
             GroupMessage::Redirect { is_member, .. } => (29 + u16::from(*is_member), None),
+            GroupMessage::Frozen { .. } => (40, None),
             GroupMessage::Compare(message) => (message.kind(), None),
         };
         let mut out = Vec::new();
@@ -342,6 +349,10 @@ impl GroupMessage {
                 out.put_u64(outcome.partner.0);
                 out.put_u64(outcome.prepared_at.0);
                 out.put_u64(outcome.absorbed_at.unwrap_or_default().0);
+            }
+            GroupMessage::Frozen { prepared_at, checksum } => {
+                out.put_u64(prepared_at.0);
+                out.put_u32(*checksum);
             }
             GroupMessage::Compare(message) => message.encode(&mut out),
             _ => {}
@@ -410,6 +421,7 @@ impl GroupMessage {
             }),
             22 => GroupMessage::Room(RoomAnswer::CannotMerge),
             29 | 30 => GroupMessage::Redirect { core: CoreId(from.u16()?), is_member: kind == 30 },
+            40 => GroupMessage::Frozen { prepared_at: LogIndex(from.u64()?), checksum: from.u32()? },
             _ => GroupMessage::Compare(CompareMessage::decode(kind, from)?),
         };
         (from.left() == 0).then_some((group, message))
@@ -468,6 +480,7 @@ mod tests {
             GroupMessage::Compare(CompareMessage::Abstain { round: 3 }),
             GroupMessage::Compare(CompareMessage::Digest { round: 3, version: 5, digest: u64::MAX }),
             GroupMessage::Compare(CompareMessage::Refill { after: LogIndex(9) }),
+            GroupMessage::Frozen { prepared_at: LogIndex(7), checksum: 5 },
             GroupMessage::Merge(MergeOutcome {
                 partner: GroupId(4),
                 prepared_at: LogIndex(7),
