@@ -9,6 +9,7 @@ mod pacing;
 mod reader;
 mod reclaim;
 pub(crate) mod recovery;
+mod sharing;
 mod space;
 mod state_copies;
 mod types;
@@ -26,6 +27,7 @@ use self::reader::Reader;
 use self::reclaim::{LastRewrite, Reclaim};
 pub use self::recovery::replay;
 pub(crate) use self::recovery::verify_log;
+use self::sharing::Sharing;
 use self::space::Segments;
 pub use self::types::{
     AppendError, Damage, DamageKind, EntryHeader, Health, LostEntries, OpenError, Options, ReadDone,
@@ -102,6 +104,7 @@ pub struct Wal<D: Disk> {
     /// Their total size.
     bytes_in_flight: u64,
     pace: Pacing,
+    sharing: Sharing,
     /// Set while a write waits to be retried.
     retry_at: Option<u64>,
     /// The checksum of the last batch or segment header, which the next one links to.
@@ -536,6 +539,7 @@ impl<D: Disk> Wal<D> {
     /// Shuts down cleanly: writes the open batch, blocks until everything is durable and marks the log
     /// closed.
     pub fn close(mut self, now_nanos: u64) -> Result<(), DiskError> {
+        self.share_drive(1);
         while self.durable < self.last_ticket() {
             let before = self.durable;
             self.submit(now_nanos);

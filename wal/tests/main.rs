@@ -35,6 +35,7 @@ mod reclaim_crash;
 mod reclaim_damage;
 mod repairs;
 mod scrub;
+mod shared_drive;
 mod space;
 mod spares;
 mod stalls;

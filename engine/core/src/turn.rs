@@ -133,6 +133,7 @@ fn pending_work(inner: &Inner) -> [(&'static str, bool); 8] {
 #[inline]
 fn deadlines(inner: &Inner) -> [(&'static str, Moment); 29] {
     let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
+    let wal = inner.parts.log.wal();
     [
         ("a group's timer", inner.parts.groups.next_timer()),
         ("pulses", inner.parts.peers.next_pulse()),
@@ -144,7 +145,7 @@ fn deadlines(inner: &Inner) -> [(&'static str, Moment); 29] {
         ("proposals in doubt", inner.parts.requests.next_doubt_deadline()),
         ("a full log", inner.parts.log.next_write_retry().min(inner.parts.eligibility.next_room_decision())),
         ("requests that a log blocks", next_blocked_check(&inner.parts)),
-        ("the log's mark", at(inner.parts.log.wal().mark_due_nanos())),
+        ("the log's mark or batch", at(wal.mark_due_nanos()).min(at(wal.linger_due_nanos()))),
         ("local reads", inner.parts.requests.next_local_read_deadline()),
         ("stalled reads", next_read_timeout(&inner.parts.config, &inner.parts.requests)),
         ("loads", inner.parts.log.next_read_retry()),

@@ -23,6 +23,8 @@ pub(crate) struct Batch {
     /// The number of entries and copies, and how many of them are dead.
     pub(crate) entries: u32,
     pub(crate) dead: u32,
+    /// How many of them are copies.
+    copies: u32,
     /// Bytes of the live ones.
     pub(crate) live_bytes: u64,
     /// The digest of the record checksums so far.
@@ -51,6 +53,7 @@ impl Batch {
             replaced: 0,
             entries: 0,
             dead: 0,
+            copies: 0,
             live_bytes: 0,
         }
     }
@@ -76,9 +79,15 @@ impl Batch {
         self.records += 1;
         if matches!(header.kind, Kind::Entry | Kind::Copy | Kind::Moved) {
             self.entries += 1;
+            self.copies += u32::from(header.kind != Kind::Entry);
             self.live_bytes += bytes as u64;
         }
         lsn
+    }
+
+    /// The number of entries that the owner has appended.
+    pub(crate) fn appended(&self) -> u32 {
+        self.entries - self.copies
     }
 
     /// Bytes on disk.

@@ -234,7 +234,8 @@ impl<D: Disk> Wal<D> {
         let probe = self.marks.probed_nanos.saturating_add(PROBE_NANOS);
         let at_rest = self.writes.is_empty() && self.marks.marked < self.durable_end;
         let last = self.last_write_nanos.unwrap_or(self.marks.probed_nanos);
-        let rest = last.saturating_add(REST_NANOS);
+        // A mark in each gap would double the writes on a drive that has too few.
+        let rest = last.saturating_add(REST_NANOS + 2 * self.sharing.gap_nanos());
         Some(if at_rest { probe.min(rest) } else { probe }.max(self.marks.not_before))
     }
 
@@ -270,7 +271,7 @@ impl<D: Disk> Wal<D> {
     }
 
     pub(super) fn on_marked(&mut self, completion: Completion, now_nanos: u64) {
-        let Some((_, marked, len)) = self.marks.in_flight.take() else {
+        let Some((since, marked, len)) = self.marks.in_flight.take() else {
             unreachable!("no mark is in flight")
         };
         let written = completion.written((self.marks.sequence & 1) * MARK_SLOT_BYTES, len);
@@ -286,6 +287,8 @@ impl<D: Disk> Wal<D> {
                 self.marks.marked = marked;
                 self.last_write_nanos = Some(now_nanos);
                 self.stats.marks += 1;
+                let idle_nanos = since.saturating_sub(self.last_submit_nanos);
+                self.sharing.measure(now_nanos.saturating_sub(since), len, idle_nanos);
             }
             // The disk is full. The other slot is still valid, so retry later.
             Err(error) if error.is_out_of_space() => {

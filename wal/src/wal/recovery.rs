@@ -28,6 +28,7 @@ use super::marks::{FoundMarks, Marks, create_marks, find_marks};
 use super::pacing::Pacing;
 use super::reader::Reader;
 use super::reclaim::Reclaim;
+use super::sharing::Sharing;
 use super::space::{SEGMENTS_MIN, Segments, Spare, capacity, directory_bytes_max};
 use super::{Health, OpenError, Options, Recovered, Recovery, Stats, StreamSlot, Ticket, Wal};
 use crate::disk::{Disk, DiskError, Done, FileId, Op, OpenMode};
@@ -111,6 +112,7 @@ pub(super) fn open(
         batches_in_flight: 0,
         bytes_in_flight: 0,
         pace: Pacing::new(now_nanos),
+        sharing: Sharing::default(),
         retry_at: None,
         chain: replay.chain.crc.unwrap_or(LINK_UNKNOWN),
         directory,

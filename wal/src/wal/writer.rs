@@ -32,6 +32,7 @@ enum WriteKind {
     Batch {
         ticket: Ticket,
         end: Lsn,
+        appended: u32,
     },
 }
 
@@ -171,6 +172,7 @@ impl<D: Disk> Wal<D> {
         self.batches_in_flight < self.options.writes_in_flight
             && self.pace.is_worth_a_write(open.len as u64, open.records, self.batches_in_flight)
             && !self.is_filling(open)
+            && self.sharing.due_nanos.is_none()
     }
 
     /// Collects disk completions and submits full batches. Returns whether [`Wal::durable`] advanced, a read
@@ -214,6 +216,7 @@ impl<D: Disk> Wal<D> {
     }
 
     pub(super) fn submit_batches(&mut self, now_nanos: u64) {
+        self.sharing.due_nanos = None;
         self.submit_batches_while(now_nanos, |_| true);
     }
 
@@ -223,8 +226,11 @@ impl<D: Disk> Wal<D> {
             && self.batches_in_flight < self.options.writes_in_flight
         {
             let Some(batch) = self.closed.front().or(self.open.as_ref()) else { return };
-            if self.closed.is_empty() && self.worth_waiting(batch, now_nanos) {
-                return;
+            if self.closed.is_empty() {
+                self.sharing.due_nanos = self.gap_end(batch, now_nanos);
+                if self.sharing.due_nanos.is_some() || self.worth_waiting(batch, now_nanos) {
+                    return;
+                }
             }
             let padded = batch.padded();
             if self.segments.active_room() < padded && !self.rotate(now_nanos) {
@@ -341,7 +347,8 @@ impl<D: Disk> Wal<D> {
         bytes[len..padded as usize].fill(0);
         self.chain = header.seal(bytes);
         self.next_lsn = batch.end();
-        let what = WriteKind::Batch { ticket: batch.ticket, end: batch.end() };
+        let what = WriteKind::Batch { ticket: batch.ticket, end: batch.end(), appended: batch.appended() };
+        self.sharing.on_submitted(batch.appended());
         self.batches_in_flight += 1;
         self.bytes_in_flight += padded;
         self.pace.on_submitted(padded, self.bytes_in_flight + self.closed_bytes);
@@ -444,7 +451,9 @@ impl<D: Disk> Wal<D> {
                 // A moving average over about sixteen writes.
                 self.mean_write_nanos = self.mean_write_nanos - self.mean_write_nanos / 16 + nanos / 16;
                 self.last_write_nanos = Some(now_nanos);
-                if matches!(what, WriteKind::Batch { .. }) {
+                if let WriteKind::Batch { appended, .. } = what {
+                    self.sharing.on_written(appended, self.open.as_ref().map_or(0, Batch::appended));
+                    self.sharing.measure(nanos, len, 0);
                     self.batches_in_flight -= 1;
                     self.bytes_in_flight -= u64::from(len);
                     let (in_flight, may_be) = (self.batches_in_flight, self.options.writes_in_flight);
@@ -474,7 +483,7 @@ impl<D: Disk> Wal<D> {
             let Some(write) = self.writes.pop_front() else { break };
             self.first_write_number += 1;
             match write.what {
-                WriteKind::Batch { ticket, end } => {
+                WriteKind::Batch { ticket, end, .. } => {
                     assert_eq!(write.lsn, self.durable_end, "batches become durable in order, without gaps");
                     self.durable = ticket;
                     self.durable_end = end;
