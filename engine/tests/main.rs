@@ -71,6 +71,7 @@ mod engine_client;
 mod engine_cluster;
 mod engine_cores;
 mod engine_crashes;
+mod engine_drives;
 mod engine_embed;
 mod engine_fatal;
 mod engine_files;

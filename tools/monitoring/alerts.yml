@@ -122,11 +122,13 @@ groups:
           description: "`logdrive doctor` shows which group fills the log."
 
       - alert: LogdriveDiskFilling
-        expr: logdrive_disk_free_bytes / logdrive_disk_size_bytes < 0.1
+        expr: >-
+          logdrive_drive_free_bytes / logdrive_drive_size_bytes < 0.1
+          or ignoring (directory) logdrive_disk_free_bytes / logdrive_disk_size_bytes < 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk free"
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of a disk free"
           description: "Free some space."
 
       - alert: LogdriveDiskSlow

@@ -84,11 +84,12 @@ pub(super) fn links(port: u16) -> Result<Vec<u64>> {
     numbers(port, &["LOGDRIVE", "STATUS"], "cores", "links_alive")
 }
 
-/// What the node's logs have written since it started.
-pub(super) fn log_written_bytes(port: u16) -> Result<f64> {
+/// A counter in the reply to INFO.
+pub(super) fn info(port: u16, name: &str) -> Result<f64> {
     let info = connect(port)?.text(&["INFO"])?;
-    let number = info.lines().find_map(|line| line.strip_prefix("log_written_bytes:")?.trim().parse().ok());
-    number.context("the reply to INFO has no log_written_bytes")
+    let number =
+        info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.trim().parse().ok());
+    number.with_context(|| format!("the reply to INFO has no {name}"))
 }
 
 fn numbers(port: u16, command: &[&str], list: &str, name: &str) -> Result<Vec<u64>> {

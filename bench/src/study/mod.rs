@@ -3,6 +3,7 @@
 mod cluster;
 mod options;
 mod studies;
+mod throttled;
 
 use anyhow::{Context, Result, ensure};
 use serde::Serialize;

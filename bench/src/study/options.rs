@@ -21,7 +21,7 @@ pub(crate) struct StudyArgs {
     /// Number of rounds; the report shows medians.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=99))]
     pub(super) rounds: u32,
-    /// Cores per node, as a list (default: 1,8,32,64 for `cores`, and 1,2 for `restart`).
+    /// Cores per node, as a list (default: 1,8,32,64 for `cores`, 1,2 for `restart`, and 8 for `drives`).
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..=256))]
     pub(super) cores: Vec<u16>,
     /// Groups, as a list, for `instructions`.
@@ -33,6 +33,9 @@ pub(crate) struct StudyArgs {
     /// Keys with 184-byte values, for `restart`; ten million take 2 GB.
     #[arg(long, default_value_t = 10_000_000, value_parser = count::<u64>(1..=1_000_000_000))]
     pub(super) keys: u64,
+    /// Writes per second that each drive allows, for `drives`.
+    #[arg(long, default_value_t = 500, value_parser = count::<u64>(50..=1_000_000))]
+    pub(super) iops: u64,
     /// The `logdrive` binary (default: next to this program, then on PATH).
     #[arg(long, value_name = "FILE")]
     pub(super) logdrive: Option<PathBuf>,
@@ -52,6 +55,8 @@ pub(super) enum Study {
     BusyDisk,
     /// Latency of 200 SET/s beside 256 clients that write 1 MB values, with and without pauses for those, and alone.
     BesideLarge,
+    /// Throughput and batches of logs on one and two throttled drives. Needs root, loop devices and the io controller of cgroups.
+    Drives,
     /// Instructions per entry. Needs valgrind.
     Instructions,
 }
@@ -61,6 +66,7 @@ impl Study {
     pub(super) fn tool(self) -> Option<(&'static str, &'static str)> {
         match self {
             Study::Restart => Some(("redis-benchmark", "redis-tools")),
+            Study::Drives => Some(("mkfs.ext4", "e2fsprogs")),
             Study::Instructions => Some(("valgrind", "valgrind")),
             _ => None,
         }

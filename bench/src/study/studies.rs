@@ -9,8 +9,9 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, leaders, links, log_written_bytes};
+use super::cluster::{Cluster, info, leaders, links};
 use super::options::{Study, StudyArgs};
+use super::throttled::{Drives, Limit};
 use crate::format::{bytes, count, micros, plural};
 use crate::load::resp::RespValue;
 use crate::process::{Process, connect, run_load, sleep, wait_for};
@@ -22,6 +23,8 @@ const SMALL_SEGMENTS: &str = "[log]\nsegment_bytes = '4 MiB'";
 /// Between the writes of a light load.
 const WRITE_INTERVAL_NANOS: u64 = 5_000_000;
 const DISK_WRITERS: usize = 8;
+/// What a drive allows whose bandwidth is the limit.
+const DRIVE_BYTES_PER_S: u64 = 8 << 20;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
@@ -54,6 +57,7 @@ impl Lab<'_> {
             Study::BesideLarge => {
                 [Some(100), Some(10), None].into_iter().try_for_each(|it| self.beside_large(it))
             }
+            Study::Drives => cores(&[8]).into_iter().try_for_each(|cores| self.drives(cores)),
             Study::Instructions => {
                 self.arguments.groups.iter().try_for_each(|&groups| self.instructions(groups))
             }
@@ -193,11 +197,11 @@ impl Lab<'_> {
         let small = "--clients 32 --rate 200";
         // The first round is a warm-up.
         self.small_writes(&mut cluster, small)?;
-        let (before, start) = (log_written_bytes(cluster.port)?, clock::now_nanos());
+        let (before, start) = (info(cluster.port, "log_written_bytes")?, clock::now_nanos());
         let (p50, p99) = (0..self.arguments.rounds)
             .map(|_| self.small_writes(&mut cluster, small))
             .collect::<Result<(Vec<f64>, Vec<f64>)>>()?;
-        let rate = (log_written_bytes(cluster.port)? - before) / clock::since(start).as_secs_f64();
+        let rate = (info(cluster.port, "log_written_bytes")? - before) / clock::since(start).as_secs_f64();
         let (p50, p99) = (median(p50), median(p99));
         self.found(
             match percent {
@@ -208,6 +212,66 @@ impl Lab<'_> {
             json!({ "p50_us": p50, "p99_us": p99, "log_bytes_per_s": rate }),
         );
         Ok(())
+    }
+
+    fn drives(&mut self, cores: u16) -> Result<()> {
+        let (writes, bytes) = (Limit::Writes(self.arguments.iops), Limit::Bytes(DRIVE_BYTES_PER_S));
+        let (one_core, _) = self.on_drives(1, 1, writes)?;
+        for limit in [writes, bytes] {
+            let ((batch, one), (_, two)) =
+                (self.on_drives(cores, 1, limit)?, self.on_drives(cores, 2, limit)?);
+            let mut ratio = |what: String, ratio: f64| {
+                self.found(what, format!("{ratio:.2} x"), json!({ "ratio": ratio }))
+            };
+            ratio("two such drives against one".to_owned(), two / one);
+            if let Limit::Writes(_) = limit {
+                ratio(
+                    format!("entries per write, {} against 1", plural(cores.into(), "core")),
+                    batch / one_core,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// One node with 256 clients, whose logs alone are throttled. Returns the entries per write of a log, and per second.
+    fn on_drives(&mut self, cores: u16, drive_count: usize, limit: Limit) -> Result<(f64, f64)> {
+        let mut drives = Drives::mount(self.directory, drive_count)?;
+        let (roots, seconds) = (json!(drives.roots), self.arguments.seconds);
+        let settings = format!(
+            "cores = {cores}\ngroups = 64\n{SMALL_SEGMENTS}\nbudget_bytes = '768 MiB'\ndirectories = {roots}"
+        );
+        let mut cluster = self.cluster(&settings, &[None])?;
+        drives.throttle(cluster.nodes[0].id(), limit)?;
+        let (port, (value, allowed)) = (
+            cluster.port,
+            match limit {
+                Limit::Writes(rate) => (128, format!("{rate} writes/s")),
+                Limit::Bytes(rate) => (4096, format!("{}/s", bytes(rate as f64))),
+            },
+        );
+        // A connection answers in order, so each client has its own.
+        let load =
+            format!("--on 127.0.0.1:{port} --clients 256 --connections 256 --value {value} --key-count 1024");
+        let mut rounds = Vec::new();
+        for _ in 0..self.arguments.rounds {
+            let (entries, writes) = (info(port, "proposals")?, info(port, "log_writes")?);
+            let options = format!("{load} --warmup 1 --seconds {seconds}");
+            let result = run_load(&options, None, cluster.directory.path(), seconds, &mut cluster.nodes)?;
+            let batch = (info(port, "proposals")? - entries) / (info(port, "log_writes")? - writes);
+            rounds.push([batch, number(&result, "/committed_per_s")?, number(&result, "/latency_us/p50")?]);
+        }
+        let [batch, rate, p50] = [0, 1, 2].map(|at| median(rounds.iter().map(|round| round[at]).collect()));
+        self.found(
+            format!(
+                "{} on {} with {allowed}",
+                plural(cores.into(), "core"),
+                plural(drive_count as u64, "drive")
+            ),
+            format!("{} SET/s; p50 {}; {batch:.1} entries per write", count(rate), micros(p50)),
+            json!({ "per_s": rate, "p50_us": p50, "entries_per_write": batch }),
+        );
+        Ok((batch, rate))
     }
 
     /// The difference between a short and a long run leaves out the start. Their seconds are simulated.

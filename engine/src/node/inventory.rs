@@ -23,6 +23,9 @@ pub(crate) struct Inventory {
     /// The logs have been opened before.
     pub(crate) has_logs: bool,
     pub(crate) has_store: bool,
+    pub(crate) boot: u64,
+    /// The start takes the directory as a copy, whose files may be from different moments.
+    pub(crate) is_adopted: bool,
 }
 
 impl Inventory {
@@ -79,6 +82,8 @@ impl Inventory {
         Ok(Inventory {
             has_logs: !manifest.cores.is_empty() || has(ENDS.name) || has(RESTORED.name) || !peers.is_empty(),
             has_store: manifest.has_store,
+            boot: identity.boot,
+            is_adopted,
             cores: (0..cores).map(|core| manifest.cores.get(core).copied().unwrap_or_default()).collect(),
         })
     }

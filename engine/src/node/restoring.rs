@@ -20,12 +20,13 @@ pub(crate) struct Restoring<D: Disk> {
 
 impl<D: Disk> Restoring<D> {
     /// Marks an empty directory, or empties one whose restore was interrupted. `None` if this very restore has finished there, and the node
-    /// has not started since.
+    /// has not started since. `remove_dir` also follows a link to another drive.
     pub(crate) fn begin(
         dir: &Path,
         disk: D,
         start: &Start<'_>,
         fingerprint: u64,
+        remove_dir: impl Fn(&Path) -> io::Result<()>,
     ) -> Result<Option<Restoring<D>>, NodeError> {
         let mut files = Files::new(disk);
         let mut names = names_in(dir)?;
@@ -45,23 +46,25 @@ impl<D: Disk> Restoring<D> {
             return Err(NodeError::NotEmpty { dir: files.root(), found: found.to_owned() });
         }
         for path in names.iter().map(|name| dir.join(name)) {
-            let removed =
-                if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
+            let removed = if path.is_file() { std::fs::remove_file(&path) } else { remove_dir(&path) };
             removed.map_err(failed("cannot remove", &path))?;
         }
         files.write(&RESTORING, &fingerprint.to_le_bytes())?;
         Ok(Some(Restoring { dir: dir.to_owned(), files }))
     }
 
-    /// Makes all files on the directory's file system durable, and lets the node start. Its logs must be closed.
+    /// Makes all files on the directory's file systems durable, and lets the node start. Its logs must be closed.
     pub(crate) fn finish(mut self, start: &Start<'_>, cores: Vec<CoreFiles>) -> Result<(), NodeError> {
         let dir = &self.dir;
         write_first_files(&mut self.files, start, LEVEL_MAX)?;
         Copies::default()
             .save(&mut self.files, &Manifest { is_restored: true, cores, ..Manifest::default() })?;
         // One call is much cheaper than a sync of each group's snapshot.
-        let synced = File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
-        synced.map_err(failed("cannot sync", dir))?;
+        let links = names_in(dir)?.into_iter().map(|name| dir.join(name)).filter(|path| path.is_symlink());
+        for dir in links.chain([dir.clone()]) {
+            let synced = File::open(&dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
+            synced.map_err(failed("cannot sync", &dir))?;
+        }
         let renamed = std::fs::rename(dir.join(RESTORING.name), dir.join(RESTORED.name));
         renamed.map_err(failed("cannot rename a file in", dir))?;
         sync(dir)

@@ -17,7 +17,7 @@
 //! | `shared` | the state that all threads share, and each core's inbox |
 //! | `identity` | the data directory, the known nodes, and who may connect |
 //! | `net` | one connection: TCP, TLS and buffers |
-//! | `resize` | changing the number of cores of a data directory |
+//! | `resize` | changing the number of cores of a data directory, or its drives |
 //! | `base` | settings, errors and status reports |
 //! | `executor` | one thread's tasks, timers and sockets |
 //!
@@ -41,6 +41,8 @@ pub use crate::ids::PeerAddress;
 pub use crate::panics::abort_on_panics;
 pub use base::admin_error::{AddNodeError, BlockingNode, RemoveNodeError, UpgradeError};
 pub use base::cores_error::CoresError;
+pub use base::drive_error::DriveError;
+pub use base::drives::Directories;
 pub use base::settings::{ANSWER_MAX, EXIT_FATAL, Hooks, NodeSettings, RuntimeSettings};
 pub use base::start_error::{SettingsError, StartError};
 pub use base::status::{CoreReading, LedGroups, PeerStatus, RuntimeCounters, Scope};
@@ -57,7 +59,11 @@ pub use client::remote::Remote;
 pub use executor::AsyncSocket;
 #[doc(hidden)]
 pub use executor::reply::{ReplyReceiver, ReplySender, reply};
+#[doc(hidden)]
+pub use identity::drives::check_drives;
 pub use lifecycle::checks::GROUPS_MAX;
+#[doc(hidden)]
+pub use lifecycle::directory::DriveUse;
 pub use lifecycle::engine::Engine;
 pub use lifecycle::pinning::pinned_cpus;
 pub use lifecycle::start_options::StartOptions;

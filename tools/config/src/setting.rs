@@ -42,7 +42,7 @@ impl FromStr for Setting {
         {
             return Err(expected.to_owned());
         }
-        if IDENTITY.contains(&table.unwrap_or(key)) {
+        if IDENTITY.contains(&table.unwrap_or(key)) || ["directory", "directories"].contains(&key) {
             return Err(format!("`{name}` cannot be set: it is chosen for each node"));
         }
         Ok(Setting { table: table.map(str::to_owned), key: key.to_owned(), value: value.to_owned() })

@@ -1,5 +1,6 @@
 //! The schema and validation of `[snapshots]`.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use logdrive::api::{CoreSettings, SnapshotSettings};
@@ -19,6 +20,8 @@ const ENTRIES_MAX: u64 = 1 << 40;
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Snapshots {
+    /// Their drive.
+    pub directory: Option<Spanned<PathBuf>>,
     pub(crate) every_entries: Option<Spanned<u64>>,
     pub(crate) every_bytes: Option<Spanned<Bytes>>,
     pub(crate) keep_trailing_entries: Option<Spanned<u64>>,

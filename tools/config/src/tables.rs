@@ -1,5 +1,7 @@
 //! The schema of `[timing]`, `[log]` and `[limits]`.
 
+use std::path::PathBuf;
+
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -31,6 +33,8 @@ impl Timing {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Log {
+    /// The drives that the logs are spread over.
+    pub directories: Option<Spanned<Vec<Spanned<PathBuf>>>>,
     pub(crate) budget_bytes: Option<Spanned<Bytes>>,
     /// The size of a segment file.
     pub segment_bytes: Option<Spanned<Bytes>>,

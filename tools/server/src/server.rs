@@ -176,6 +176,11 @@ impl Server {
         + 'static,
     ) -> Server {
         let start = move |config: &NodeConfig, options| {
+            if config.has_data() {
+                // The machine may open its files at once.
+                Engine::move_files(&config.engine, &options)
+                    .map_err(|error| start_failure(&config.program, &error))?;
+            }
             let dir = &config.store.options.dir;
             let (machine, store) = open(dir, store::options(config)).map_err(|error| {
                 Failure::with_help(Exit::Directory, format!("{}: {error}", dir.display()), "")

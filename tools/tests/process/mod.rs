@@ -18,6 +18,7 @@ mod crash;
 mod damage_sweep;
 mod dev;
 mod doctor;
+mod drives;
 mod faults;
 mod files;
 mod full_disks;

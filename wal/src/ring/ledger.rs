@@ -36,8 +36,10 @@ pub enum Loss {
 pub struct Ledger {
     root: PathBuf,
     directory: Arc<File>,
-    /// Device and inode of the directory above it.
-    parent: Option<(u64, u64)>,
+    /// Where the directory is, if `root` is a link.
+    target: PathBuf,
+    /// Device and inode of the directories above those two.
+    parents: [Option<(u64, u64)>; 2],
     /// Never held during a system call.
     files: Mutex<Files>,
 }
@@ -96,12 +98,12 @@ impl Ledger {
         // Link counts of deleted directories differ between file systems.
         let path = fs::read_link(format!("/proc/self/fd/{}", self.directory.as_raw_fd()))?;
         // In another parent, the path belongs to somebody else's data.
-        if parent_of(&self.root) == self.parent
+        if [parent_of(&self.root), parent_of(&self.target)] == self.parents
             && self.check_directory().is_some()
             && path.to_string_lossy().ends_with(" (deleted)")
         {
             if !self.root.is_dir() {
-                fs::create_dir(&self.root)?;
+                fs::create_dir(&self.target)?;
             }
             // Without it, the directory would look like a drive that is not mounted.
             File::options().append(true).create(true).open(self.root.join(LOCK_FILE))?;
@@ -155,7 +157,9 @@ impl Ledger {
 impl Ledger {
     pub(super) fn new(root: &Path, directory: Arc<File>) -> io::Result<Ledger> {
         let root = std::path::absolute(root)?;
-        Ok(Ledger { parent: parent_of(&root), root, directory, files: Mutex::default() })
+        let target = root.canonicalize()?;
+        let parents = [parent_of(&root), parent_of(&target)];
+        Ok(Ledger { root, target, parents, directory, files: Mutex::default() })
     }
 
     pub(super) fn on_opened(&self, id: FileId, name: &str, file: &Arc<File>, found: &Metadata) {

@@ -1,4 +1,4 @@
-//! What can keep a start from changing the number of cores.
+//! What can keep a start from changing the number of cores, or from moving files to other drives.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use logdrive_wal::{AppendError, OpenError, RingError};
 
 use crate::node::NodeError;
 
-/// Why the groups could not be dealt out to another number of cores.
+/// Why the groups could not be dealt out to another number of cores, or files could not be moved to another drive.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CoresError {
@@ -22,6 +22,25 @@ pub enum CoresError {
         needed_bytes: u64,
         /// On the data directory's file system.
         free_bytes: u64,
+    },
+    /// A drive has no room for what should go there.
+    #[error(
+        "{} needs {} MiB, but only {} MiB are free: free space there, or name other directories",
+        drive.display(), needed_bytes.div_ceil(1 << 20), free_bytes >> 20
+    )]
+    DriveFull {
+        /// The directory.
+        drive: PathBuf,
+        /// An estimate.
+        needed_bytes: u64,
+        /// On its file system.
+        free_bytes: u64,
+    },
+    /// The program has opened files that should move.
+    #[error("{} is open in this process: call `Engine::move_files` before the state machine opens it", path.display())]
+    Open {
+        /// One of them.
+        path: PathBuf,
     },
     /// A log or a snapshot is damaged.
     #[error(
@@ -47,7 +66,10 @@ pub enum CoresError {
         group: GroupId,
     },
     /// A core's directory is not part of the data directory's file system.
-    #[error("{} is a link or a mount point: move its files into the data directory first", path.display())]
+    #[error(
+        "{} is a link or a mount point: move its files into the data directory first. A core's link can stay if the settings name \
+         directories for the logs and snapshots", path.display()
+    )]
     Elsewhere {
         /// The core's directory.
         path: PathBuf,

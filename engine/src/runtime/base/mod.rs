@@ -3,6 +3,8 @@
 pub(super) mod admin_error;
 pub(super) mod cores_error;
 pub(super) mod dirs;
+pub(super) mod drive_error;
+pub(super) mod drives;
 pub(super) mod settings;
 pub(super) mod start_error;
 pub(super) mod status;

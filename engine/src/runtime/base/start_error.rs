@@ -8,6 +8,7 @@ use logdrive_shard::NodeId;
 use logdrive_wal::RingError;
 
 use super::cores_error::CoresError;
+use super::drive_error::DriveError;
 use crate::api::LimitError;
 use crate::core::OpenError;
 use crate::node::NodeError;
@@ -100,10 +101,24 @@ pub enum StartError {
         /// The cause.
         error: Box<CoresError>,
     },
-    /// A change of the number of cores failed in its last steps. The next start continues it.
+    /// Another drive than the data directory's was refused.
+    #[error(transparent)]
+    Drive(#[from] DriveError),
+    /// Files could not be moved to their drives. The node still starts with the old directories.
     #[error(
-        "the change of {} to {cores} cores is not finished: {error}. Nothing is lost: remove the cause, and start the node \
-         again", dir.display()
+        "cannot move parts of {} to other drives: {error}. The data is unchanged, and the node still starts with the old \
+         directories", dir.display()
+    )]
+    Move {
+        /// The data directory.
+        dir: PathBuf,
+        /// The cause.
+        error: Box<CoresError>,
+    },
+    /// A change of the number of cores, or of the drives, failed in its last steps. The next start continues it.
+    #[error(
+        "the change of {} to {cores} cores, or to other drives, is not finished: {error}. Nothing is lost: remove the cause, and \
+         start the node again", dir.display()
     )]
     CoresUnfinished {
         /// The data directory.

@@ -14,19 +14,21 @@ use std::time::Duration;
 use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::{DiskBackend, RingDisk, RingOptions};
 
+use super::drives::note_boot;
 use super::verify::{Checker, verify};
 use crate::core::DiskStore;
 use crate::ids::PeerAddress;
 use crate::node::{
-    CoreFiles, DirectoryLock, Identity, NodeDirectory, NodeError, PeersMemory, Placement, SavedNodes, Start,
-    Times, added_max, has_subdirectories,
+    CoreFiles, DirectoryLock, Identity, Inventory, NodeDirectory, NodeError, PeersMemory, Placement,
+    SavedNodes, Start, Times, added_max, has_subdirectories,
 };
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
+use crate::runtime::base::drives::Wanted;
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::{ReplySender, reply};
-use crate::runtime::resize::resize;
+use crate::runtime::resize::{arrange, resize};
 use crate::wire::gossip::{Gossip, REMOVED_MAX};
 use crate::wire::history::Standing;
 use crate::wire::{BootName, BootNames, CoresChange};
@@ -186,13 +188,13 @@ type OpenedDirectory = Result<(Identity, Placement, SavedNodes, bool), StartErro
 
 pub(super) fn run_writer(
     settings: &NodeSettings,
-    (from_copies, store): (Option<&str>, Option<DiskStore>),
+    (from_copies, store, wanted): (Option<&str>, Option<DiskStore>, &Wanted),
     (peers, known): (&SharedPeers, &ClusterState),
     opened: &Sender<OpenedDirectory>,
     requests: &Receiver<WriterRequest>,
 ) {
     let (has_store, mut is_failing) = (store.is_some(), false);
-    let (_lock, mut directory, is_copy) = match open_directory(settings, from_copies, store) {
+    let (_lock, mut directory, is_copy) = match open_directory(settings, wanted, from_copies, store) {
         Ok(open) => open,
         Err(error) => {
             let _ = opened.send(Err(error));
@@ -327,13 +329,18 @@ pub(super) fn merge_gossip(saved_nodes: &mut SavedNodes, by: NodeId, gossip: &Go
 
 fn open_directory(
     settings: &NodeSettings,
+    wanted: &Wanted,
     from_copies: Option<&str>,
     store: Option<DiskStore>,
 ) -> Result<(DirectoryLock, NodeDirectory<RingDisk>, bool), StartError> {
     let (lock, occupied, disk) =
-        lock_directory(settings, Checker::Start { from_copies, store: store.as_ref() })?;
+        lock_directory(settings, wanted, Checker::Start { from_copies, store: store.as_ref() })?;
     let mut directory = with_start(settings, occupied, |start| NodeDirectory::open(disk, start))?;
-    resize(settings, &mut directory, store.as_ref())?;
+    let boot = directory.identity().boot;
+    // A drive that gets its first part must not have an older boot from earlier use.
+    note_boot(settings, wanted, directory.placement().cores(), boot)?;
+    resize(settings, wanted, &mut directory, store.as_ref())?;
+    note_boot(settings, wanted, settings.cores, boot)?;
     let is_copy = directory.adopt_copy(from_copies)?;
     if is_copy {
         tracing::warn!(
@@ -346,18 +353,31 @@ fn open_directory(
 
 /// Writes the files of a first start.
 pub(crate) fn create_directory(settings: &NodeSettings) -> Result<(), StartError> {
-    let (_lock, occupied, disk) = lock_directory(settings, Checker::Bystander)?;
+    let (_lock, occupied, disk) = lock_directory(settings, &Wanted::default(), Checker::Bystander)?;
     Ok(with_start(settings, occupied, |start| NodeDirectory::create(disk, start))?)
+}
+
+/// Moves the parts of a directory that has an identity to their drives, and counts no boot.
+pub(crate) fn move_parts(
+    settings: &NodeSettings,
+    wanted: &Wanted,
+    from_copies: Option<&str>,
+) -> Result<(), StartError> {
+    let _locks = lock_directory(settings, wanted, Checker::Start { from_copies, store: None })?;
+    let Inventory { cores, boot, .. } = Inventory::read(&settings.dir, from_copies)?;
+    note_boot(settings, wanted, cores.len() as u16, boot)?;
+    arrange(settings, wanted, cores.len() as u16)
 }
 
 /// Locks and verifies the directory. The flag is [`Start::occupied`].
 fn lock_directory(
     settings: &NodeSettings,
+    wanted: &Wanted,
     checker: Checker<'_>,
 ) -> Result<(DirectoryLock, bool, RingDisk), StartError> {
     let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let occupied = has_subdirectories(&settings.dir)?;
-    with_start(settings, occupied, |start| verify(&settings.dir, start, checker))?;
+    with_start(settings, occupied, |start| verify(settings, wanted, start, checker))?;
     // Occasional small writes justify neither a ring nor probing the disk.
     let durable_writes = logdrive_wal::DurableWrites::Dsync;
     let options = RingOptions { buffers: 0, queue_entries: 8, durable_writes, ..RingOptions::default() };

@@ -13,6 +13,7 @@
 
 pub(super) mod authenticator;
 pub(super) mod directory_writer;
+pub(super) mod drives;
 pub(super) mod handshake_io;
 pub(super) mod known_nodes;
 pub(super) mod locations;

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use logdrive_shard::NodeId;
 
 use super::directory_writer::{ClusterState, DirectoryWriter, SharedPeers, run_writer};
+use super::drives::check_wanted;
 use super::known_nodes::KnownNodes;
 use super::locations::Locations;
 use super::node_identity::NodeIdentity;
@@ -17,6 +18,7 @@ use crate::core::{DiskStore, Disks, GroupSetup};
 use crate::ids::CoreId;
 use crate::node::{Identity, Placement};
 use crate::runtime::base::dirs::dirs_of_core;
+use crate::runtime::base::drives::{Directories, Wanted};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 
@@ -37,12 +39,19 @@ pub(crate) struct OpenedNode {
 }
 
 /// Locks and opens the data directory, creating it on a first start, increments the boot counter, and gives it the configured
-/// number of cores. Blocks.
+/// drives and number of cores. Blocks.
 pub(crate) fn open(
     settings: &NodeSettings,
+    directories: &Directories,
     from_copies: Option<String>,
     store: Option<DiskStore>,
 ) -> Result<OpenedNode, StartError> {
+    let mut wanted = Wanted::new(&settings.dir, directories)?;
+    wanted.store.take_if(|_| store.is_none());
+    if !settings.dir.exists() {
+        // The lock would create it.
+        check_wanted(settings, &wanted)?;
+    }
     let (peers, known) = (Arc::new(SharedPeers::default()), Arc::new(ClusterState::default()));
     let (requests, inbox) = channel();
     let (sender, opened) = channel();
@@ -52,7 +61,7 @@ pub(crate) fn open(
         .spawn(move || {
             run_writer(
                 &thread_settings,
-                (from_copies.as_deref(), store),
+                (from_copies.as_deref(), store, &wanted),
                 (&thread_peers, &thread_known),
                 &sender,
                 &inbox,

@@ -9,7 +9,9 @@ use logdrive_wal::offline::{check_extent, in_use};
 
 use crate::core::{DiskStore, Disks, OpenError};
 use crate::node::{CoreFiles, Inventory, NodeDirectory, Start};
-use crate::runtime::base::dirs::{dirs_of_core, staging_dir};
+use crate::runtime::base::dirs::{STORE, current_path, dirs_of_core};
+use crate::runtime::base::drives::Wanted;
+use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 
 /// The pause between two looks at a log's lock.
@@ -30,19 +32,27 @@ pub(crate) enum Checker<'a> {
 }
 
 /// Refuses a directory that does not fit `start`, or that has lost something which a running node could not tell. Blocks.
-pub(crate) fn verify(dir: &Path, start: &Start<'_>, checker: Checker<'_>) -> Result<(), StartError> {
+pub(crate) fn verify(
+    settings: &NodeSettings,
+    wanted: &Wanted,
+    start: &Start<'_>,
+    checker: Checker<'_>,
+) -> Result<(), StartError> {
+    let dir = &settings.dir;
     NodeDirectory::rehearse(dir, start)?;
     let (from_copies, store, lock_wait_ms) = match checker {
         Checker::Start { from_copies, store } => (from_copies, store, RingOptions::default().lock_wait_ms),
         Checker::Bystander => (None, None, 0),
     };
-    let Inventory { cores, has_logs, has_store } = Inventory::read(dir, from_copies)?;
-    let staging = staging_dir(dir, cores.len() as u16);
+    let inventory = Inventory::read(dir, from_copies)?;
+    super::drives::verify(settings, wanted, &inventory)?;
+    let Inventory { cores, has_logs, has_store, .. } = inventory;
+    let count = cores.len() as u16;
+    let current = |name: &Path| current_path(dir, count, name);
     std::thread::scope(|scope| {
         let spawn = |(core, files): (u16, CoreFiles)| {
-            // An interrupted change of cores may not have put the new logs in their place yet.
-            let staged = dirs_of_core(&staging, core);
-            let dirs = if staged.log.exists() { staged } else { dirs_of_core(dir, core) };
+            let names = dirs_of_core(Path::new(""), core);
+            let dirs = Disks { log: current(&names.log), snapshots: current(&names.snapshots) };
             let check = move || verify_core(core, dirs, files, Duration::from_millis(lock_wait_ms.into()));
             std::thread::Builder::new()
                 .spawn_scoped(scope, check)
@@ -53,6 +63,8 @@ pub(crate) fn verify(dir: &Path, start: &Start<'_>, checker: Checker<'_>) -> Res
             .into_iter()
             .try_for_each(|thread| thread?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })?;
+    // What is left of a store that has moved is about to be removed. Its copy is checked when it opens.
+    let store = store.filter(|_| current(Path::new(STORE)) == dir.join(STORE));
     store.map_or(Ok(()), |store| store.verify(has_store)).map_err(|why| StartError::Log {
         core: 0,
         dir: dir.to_owned(),

@@ -1,18 +1,37 @@
 //! What a program can do with a data directory before it starts the node.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use super::engine::Engine;
 use super::start_options::StartOptions;
-use crate::node::{NodeError, has_subdirectories};
-use crate::runtime::base::dirs::dirs_of_core;
+use crate::node::{Inventory, NodeError, has_subdirectories};
+use crate::runtime::base::dirs::{STORE, dirs_of_core};
+use crate::runtime::base::drives::{Directories, Site, Wanted, device, resolved};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
-use crate::runtime::identity::directory_writer::{create_directory, with_start};
+use crate::runtime::identity::directory_writer::{create_directory, move_parts, with_start};
+use crate::runtime::identity::drives::sites;
 use crate::runtime::identity::verify::{Checker, verify};
 use crate::runtime::resize::check_evidence;
+
+/// A file system, and what a node has on it once it has started.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct DriveUse {
+    /// A directory on it.
+    pub path: PathBuf,
+    pub total_bytes: u64,
+    /// The cores whose logs it has.
+    pub logs: Vec<u16>,
+    pub has_snapshots: bool,
+    /// It has the store, if the node has one.
+    pub has_store: bool,
+    /// The names of the parts that the start moves here.
+    pub incoming: Vec<String>,
+}
 
 impl Engine {
     /// Creates the data directory as a first start would: for a founder of a new cluster, or with `settings.join` for a new node of
@@ -36,27 +55,74 @@ impl Engine {
     /// nothing, so the node may be running. It finds missing parts of a stopped node's logs, but no other damage in logs, snapshots or
     /// the store, and does not tell whether a change of cores has room.
     pub fn check_directory(settings: &NodeSettings) -> Result<(), StartError> {
+        Engine::check_directories(settings, &Directories::default())
+    }
+
+    /// [`Engine::check_directory`] for a start with [`StartOptions::directories`]. It does not tell whether a move has room.
+    pub fn check_directories(settings: &NodeSettings, directories: &Directories) -> Result<(), StartError> {
         let dir = &settings.dir;
-        let file_system_bytes = check_access(dir)?;
+        check_access(dir)?;
         let wal = settings.core.clone().checked().map_err(|error| StartError::Settings(error.into()))?.wal;
-        let occupied = dir.exists() && has_subdirectories(dir)?;
-        with_start(settings, occupied, |start| verify(dir, start, Checker::Bystander))?;
+        let (occupied, wanted) = (dir.exists() && has_subdirectories(dir)?, Wanted::new(dir, directories)?);
+        with_start(settings, occupied, |start| verify(settings, &wanted, start, Checker::Bystander))?;
         check_evidence(settings)?;
-        wal.check(file_system_bytes).map(drop).map_err(|error| StartError::Log {
-            core: 0,
-            dir: dirs_of_core(dir, 0).log,
-            error: error.into(),
+        Engine::drives(settings, directories).iter().try_for_each(|drive| {
+            let Some(&core) = drive.logs.first() else { return Ok(()) };
+            let checked = wal.check(drive.total_bytes).map(drop);
+            checked.map_err(|error| StartError::Log {
+                core,
+                dir: dirs_of_core(dir, core).log,
+                error: error.into(),
+            })
         })
+    }
+
+    /// Moves a stopped node's files to [`StartOptions::directories`], as its start would. Call this before a state machine opens files in
+    /// `store`. The data directory must have been [created](Engine::init). This blocks.
+    pub fn move_files(settings: &NodeSettings, options: &StartOptions) -> Result<(), StartError> {
+        let settings = NodeSettings { bootstrap: false, join: false, ..settings.clone() };
+        super::checks::check(&settings)?;
+        let wanted = Wanted::new(&settings.dir, &options.directories)?;
+        move_parts(&settings, &wanted, options.from_copies.as_deref())
+    }
+
+    /// The file systems that a start would use, the data directory's first. It is a guess where the start would be refused.
+    #[doc(hidden)]
+    pub fn drives(settings: &NodeSettings, directories: &Directories) -> Vec<DriveUse> {
+        let dir = &settings.dir;
+        let found = Inventory::read(dir, None).map_or(0, |inventory| inventory.cores.len() as u16);
+        let present = sites(dir, if found == 0 { settings.cores } else { found });
+        let arranged = present.arranged(&Wanted::new(dir, directories).unwrap_or_default(), settings.cores);
+        let new = |path: &Path| {
+            let path = resolved(path);
+            let space = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
+            let total_bytes = space.map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize));
+            DriveUse { path, total_bytes, ..DriveUse::default() }
+        };
+        let mut drives = vec![(device(dir), new(dir))];
+        for (name, site) in arranged.parts() {
+            let path = dir.join(&name);
+            let (place, text) = (site.place(dir, &path), name.to_string_lossy());
+            let device = device(place);
+            let at = drives.iter().position(|(known, _)| *known == device).unwrap_or(drives.len());
+            drives.extend((at == drives.len()).then(|| (device, new(place))));
+            let (drive, core) = (&mut drives[at].1, text.strip_prefix("core-"));
+            drive.logs.extend(core.and_then(|core| core.parse::<u16>().ok()));
+            drive.has_snapshots |= text.starts_with("snapshots-");
+            drive.has_store |= text == STORE;
+            if ![site, &Site::Missing].contains(&&Site::of(&path)) {
+                drive.incoming.push(text.into_owned());
+            }
+        }
+        drives.into_iter().map(|(_, drive)| drive).collect()
     }
 }
 
-/// Checks that this process may create the directory, or write in it. Returns the size of its file system.
-fn check_access(dir: &Path) -> Result<u64, NodeError> {
+/// Checks that this process may create the directory, or write in it.
+fn check_access(dir: &Path) -> Result<(), NodeError> {
     let existing = dir.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
     let doing = if existing == dir && dir.is_dir() { "cannot write to" } else { "cannot create" };
     // With the dot, a file in the directory's place is an error.
-    let space = accessat(CWD, existing.join("."), Access::WRITE_OK | Access::EXEC_OK, AtFlags::empty())
-        .and_then(|()| rustix::fs::statvfs(existing))
-        .map_err(|errno| NodeError::Io { doing, dir: dir.to_owned(), error: errno.into() })?;
-    Ok(space.f_blocks.saturating_mul(space.f_frsize))
+    accessat(CWD, existing.join("."), Access::WRITE_OK | Access::EXEC_OK, AtFlags::empty())
+        .map_err(|errno| NodeError::Io { doing, dir: dir.to_owned(), error: errno.into() })
 }

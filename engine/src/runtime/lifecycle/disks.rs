@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering;
 
 use logdrive_wal::{DiskBackend, DurableWrites, Ledger, RingDisk, RingError, RingOptions};
 
+use crate::api::CoreSettings;
 use crate::core::Disks;
+use crate::runtime::base::drives::device;
 use crate::runtime::shared::node::Node;
 
 /// The files that they should have.
@@ -32,4 +34,17 @@ pub(super) fn open_disks(
     }
     let ledgers = Disks { log: log.keep_ledger()?, snapshots: snapshots.keep_ledger()? };
     Ok((Disks { log, snapshots }, ledgers))
+}
+
+/// By core, how many logs are on its log's file system.
+pub(super) fn logs_on_drive(dirs: &[Disks<PathBuf>]) -> Vec<u32> {
+    let devices: Vec<_> = dirs.iter().map(|dirs| device(&dirs.log)).collect();
+    devices.iter().map(|own| devices.iter().filter(|other| *other == own).count() as u32).collect()
+}
+
+/// The settings of a core whose log may have a budget of its own.
+pub(super) fn with_budget(settings: &CoreSettings, budget_bytes: Option<&u64>) -> CoreSettings {
+    let mut settings = settings.clone();
+    settings.wal.budget_bytes = *budget_bytes.unwrap_or(&settings.wal.budget_bytes);
+    settings
 }

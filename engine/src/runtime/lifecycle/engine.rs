@@ -12,6 +12,7 @@ use logdrive_shard::{GroupId, NodeId};
 use logdrive_wal::DiskBackend;
 
 use super::checks::{check_machine, listen};
+use super::disks::{logs_on_drive, with_budget};
 use super::file_watch::{FileWatch, core_files};
 use super::pinning::pinned_cpus;
 use super::start_options::StartOptions;
@@ -175,6 +176,8 @@ impl Engine {
             tls,
             mut services,
             glommio,
+            directories,
+            log_budgets,
             from_copies,
             large_write_percent,
             auto_timing,
@@ -187,7 +190,8 @@ impl Engine {
         let glommio = glommio && backend != DiskBackend::Threads;
         let cpus = settings.pin_from.map(|first| pinned_cpus(first, settings.cores)).transpose()?;
         let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level, is_copy } =
-            open(&settings, from_copies, machine.store())?;
+            open(&settings, &directories, from_copies, machine.store())?;
+        let sharing = logs_on_drive(&dirs);
         let listener = listen(&settings)?;
         let address =
             listener.local_addr().map_err(|error| StartError::Listen { address: settings.listen, error })?;
@@ -213,7 +217,7 @@ impl Engine {
                 boot: identity.boot,
                 seed: random(u64::from(core)),
                 groups: std::mem::take(&mut groups[usize::from(core)]),
-                settings: node.settings.core.clone(),
+                settings: with_budget(&node.settings.core, log_budgets.get(usize::from(core))),
             };
             let (go_sender, go) = channel();
             let start = CoreStart {
@@ -222,6 +226,7 @@ impl Engine {
                 id: CoreId(core),
                 options,
                 dirs,
+                logs_on_drive: sharing[usize::from(core)],
                 services: services.clone(),
                 glommio,
                 backend,

@@ -12,7 +12,7 @@
 //! | `watchdog` | waking glommio executors that parked with work to do |
 
 pub(super) mod checks;
-mod directory;
+pub(super) mod directory;
 mod disks;
 pub(super) mod engine;
 mod file_watch;

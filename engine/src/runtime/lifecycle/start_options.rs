@@ -7,6 +7,7 @@ use std::time::Duration;
 use logdrive_wal::{DiskBackend, RingDisk};
 
 use crate::core::ErasedDisk;
+use crate::runtime::base::drives::Directories;
 use crate::runtime::client::core_client::Service;
 use crate::runtime::net::tls::PeerTls;
 
@@ -29,6 +30,10 @@ pub struct StartOptions {
     /// What does the disk I/O. By default that is io_uring, or threads where it is refused. A program that needs glommio should set
     /// [`DiskBackend::IoUring`], so that it does not start without.
     pub disk_backend: DiskBackend,
+    /// Other drives for the logs, the snapshots and the store.
+    pub directories: Directories,
+    /// By core, the budgets of logs on drives of different sizes. They replace `budget_bytes` in the settings of the log.
+    pub log_budgets: Vec<u64>,
     /// Set this to start a cluster from copies of its nodes' directories that were taken at different times, such as volume snapshots.
     /// Give every node the same name, and one that this cluster has not had before. A later start with that name is an ordinary one.
     ///
@@ -59,6 +64,8 @@ impl Default for StartOptions {
             services: Vec::new(),
             glommio: true,
             disk_backend: DiskBackend::Auto,
+            directories: Directories::default(),
+            log_budgets: Vec::new(),
             from_copies: None,
             large_write_percent: 100,
             auto_timing: false,

@@ -54,6 +54,7 @@ pub(crate) struct CoreStart {
     pub(crate) id: CoreId,
     pub(crate) options: CoreOptions,
     pub(crate) dirs: Disks<std::path::PathBuf>,
+    pub(crate) logs_on_drive: u32,
     pub(crate) services: Arc<Vec<Box<Service>>>,
     /// Whether the loop runs inside a glommio executor.
     pub(crate) glommio: bool,
@@ -101,6 +102,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         id,
         options,
         dirs,
+        logs_on_drive,
         services,
         glommio,
         backend,
@@ -187,6 +189,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         .set_waker(move |core| _ = waking.upgrade().map(|node| node.inbox(core).put(InboxItem::Turn)));
     core.set_incarnation(authenticator.identity.incarnation());
     core.share_disk_claims(node.disk_claims.clone());
+    core.wal().share_drive(logs_on_drive);
     core.set_log_base(authenticator.identity.log_base());
     *node.log_extent(id) = core.log().extent();
     let sent = opened.send(Ok(OpenedCore { core: id, end: core.reported_end(), ledgers }));

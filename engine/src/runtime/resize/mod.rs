@@ -3,10 +3,12 @@
 //! 1. Read the old logs, snapshots and records, and refuse if anything stands in the way.
 //! 2. Write the logs and snapshots of all N new cores into `resize-N/`, and read the logs back. The old ones stay as they are.
 //! 3. Replace the file `placement`. **This decides the change.**
-//! 4. Put the new directories in place of the old, give the store's records to their new cores, and remove `resize-N/`.
+//! 4. Put the new directories in place of the old, remove `resize-N/`, and give the store's records to their new cores.
 //!
-//! So a start that finds `resize-N/` repeats step 4 if the placement has N cores, and otherwise removes it.
+//! So a start that finds `resize-N/` repeats step 4 if the placement has N cores, and otherwise removes it. `moves` takes the same
+//! steps to put parts on other drives.
 
+mod moves;
 #[cfg(test)]
 mod simulated;
 #[cfg(test)]
@@ -14,14 +16,15 @@ mod tests;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use logdrive_shard::GroupId;
 use logdrive_wal::{Disk, Options, RingDisk};
 
 use self::volume::{FileSystem, Volume, not_dealt};
 use super::base::cores_error::CoresError;
-use super::base::dirs::{core_of_dir, cores_of_staging, dirs_of_core, staging_dir};
+use super::base::dirs::{core_of_dir, dirs_of_core, staging_dir};
+use super::base::drives::{Site, Sites, Wanted};
 use super::base::settings::NodeSettings;
 use super::base::start_error::{SettingsError, StartError};
 use super::executor::clock;
@@ -33,13 +36,29 @@ use crate::snapshot::deal::{Verified, check_no_evidence};
 /// The segments that a new log's budget has beyond its records.
 const SEGMENTS_SPARE: u64 = 16;
 
-/// Finishes or undoes an interrupted change, and then gives the directory the number of cores in `settings`. Blocks.
+/// Finishes or undoes an interrupted change, and then gives the directory its drives and the number of cores in `settings`. Blocks.
 pub(crate) fn resize(
     settings: &NodeSettings,
+    wanted: &Wanted,
     directory: &mut NodeDirectory<RingDisk>,
     store: Option<&DiskStore>,
 ) -> Result<(), StartError> {
-    Resize { settings, store, volume: &FileSystem }.run(directory)
+    Resize { settings, wanted, store, volume: &FileSystem }.run(directory)
+}
+
+/// The part of [`resize`] that needs no open directory, for one of `cores`.
+pub(crate) fn arrange(settings: &NodeSettings, wanted: &Wanted, cores: u16) -> Result<(), StartError> {
+    Resize { settings, wanted, store: None, volume: &FileSystem }.arrange(cores)
+}
+
+/// Creates the empty directory `path` of a core, at `site`.
+pub(crate) fn create_part(settings: &NodeSettings, path: &Path, site: &Site) -> Result<(), CoresError> {
+    Resize { settings, wanted: &Wanted::default(), store: None, volume: &FileSystem }.create_part(path, site)
+}
+
+/// Removes what [`create_part`] has created.
+pub(crate) fn remove_part(settings: &NodeSettings, path: &Path) -> Result<(), CoresError> {
+    Resize { settings, wanted: &Wanted::default(), store: None, volume: &FileSystem }.remove_part(path)
 }
 
 /// Returns the error with which [`resize`] would refuse to delete the evidence of a refill. It changes nothing.
@@ -54,6 +73,7 @@ pub(crate) fn check_evidence(settings: &NodeSettings) -> Result<(), StartError> 
 
 struct Resize<'a, V> {
     settings: &'a NodeSettings,
+    wanted: &'a Wanted,
     store: Option<&'a DiskStore>,
     volume: &'a V,
 }
@@ -73,17 +93,10 @@ impl<V: Volume> Resize<'_, V> {
     fn run<D: Disk>(&self, directory: &mut NodeDirectory<D>) -> Result<(), StartError> {
         let (dir, found, wanted) = (&self.settings.dir, directory.placement().cores(), self.settings.cores);
         let refused = |error| StartError::Cores { dir: dir.clone(), found, wanted, error: Box::new(error) };
-        let unfinished = |cores| {
-            move |error| StartError::CoresUnfinished { dir: dir.clone(), cores, error: Box::new(error) }
-        };
-        let names = self.volume.list(dir).map_err(refused)?;
-        for cores in names.iter().filter_map(|name| cores_of_staging(name)) {
-            match cores == found {
-                true => self.finish(cores).map_err(unfinished(cores))?,
-                false => self.remove_staging(cores).map_err(refused)?,
-            }
-        }
-        // The store may have been away during a change, or have been put back from before it.
+        let unfinished =
+            |error| StartError::CoresUnfinished { dir: dir.clone(), cores: wanted, error: Box::new(error) };
+        self.arrange(found)?;
+        // A change may have been interrupted, and the store may have been away during one, or have been put back from before it.
         if !directory.cores_changes().is_empty() {
             self.rehome_records(found).map_err(|error| match error {
                 CoresError::Store { why } => {
@@ -102,11 +115,14 @@ impl<V: Volume> Resize<'_, V> {
         let ends = directory.begin_old_logs(plan.logs.iter().map(|log| log.end))?;
         if let Err(error) = self.stage(&plan, &options) {
             // The next start removes whatever stays.
-            let _ = self.remove_staging(wanted);
+            let _ = self.remove_staging(&self.staging(wanted));
             return Err(refused(error));
         }
         let decided = directory.set_cores(wanted, &ends).map_err(CoresError::Node);
-        decided.and_then(|()| self.finish(wanted)).map_err(unfinished(wanted))?;
+        decided
+            .and_then(|()| self.finish(wanted))
+            .and_then(|()| self.rehome_records(wanted))
+            .map_err(unfinished)?;
         tracing::info!(cores = wanted, groups = plan.homes.len(), "changed the number of cores");
         Ok(())
     }
@@ -115,9 +131,20 @@ impl<V: Volume> Resize<'_, V> {
         staging_dir(&self.settings.dir, cores)
     }
 
-    fn remove_staging(&self, cores: u16) -> Result<(), CoresError> {
-        self.volume.remove(&self.staging(cores))?;
+    fn remove_staging(&self, staging: &Path) -> Result<(), CoresError> {
+        self.volume.list(staging)?.iter().try_for_each(|name| self.remove_part(&staging.join(name)))?;
+        self.volume.remove(staging)?;
         self.volume.sync(&self.settings.dir)
+    }
+
+    /// Fails if the operator has put a core's directory somewhere, and the settings do not say where the new ones go.
+    fn check_replaceable(&self, path: PathBuf) -> Result<(), CoresError> {
+        let is_log = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("core-"));
+        match self.volume.site(&path) {
+            Site::Linked if is_log && !self.wanted.logs.is_empty() => Ok(()),
+            Site::Linked | Site::Mounted => Err(CoresError::Elsewhere { path }),
+            _ => Ok(()),
+        }
     }
 
     fn read_log(&self, dir: PathBuf) -> Result<LogContents, CoresError> {
@@ -127,7 +154,7 @@ impl<V: Volume> Resize<'_, V> {
     fn plan(&self, found: u16) -> Result<Plan, CoresError> {
         let NodeSettings { dir, cores, groups, cluster, node, .. } = self.settings;
         for name in self.volume.list(dir)?.iter().filter(|name| core_of_dir(name).is_some()) {
-            self.volume.check_replaceable(&dir.join(name))?;
+            self.check_replaceable(dir.join(name))?;
         }
         let placement = Placement::round_robin(*groups, *cores);
         let configured =
@@ -171,21 +198,23 @@ impl<V: Volume> Resize<'_, V> {
         }
     }
 
-    /// Returns the options of each new log, if they all fit on the disk.
-    fn check_space(&self, plan: &Plan, options: &Options) -> Result<Vec<Options>, CoresError> {
-        let dir = dirs_of_core(&self.settings.dir, 0).log;
-        let mut disk = self.volume.open(&dir)?;
-        // What the new cores would refuse must fail now.
-        options.check(disk.total_bytes()).map_err(|error| CoresError::Log { dir, error })?;
+    /// Returns the options of each new log, if they all fit on their drives.
+    fn check_space(&self, plan: &Plan, sites: &Sites, options: &Options) -> Result<Vec<Options>, CoresError> {
+        let dir = &self.settings.dir;
+        for drive in sites.logs.iter().map(|site| site.place(dir, dir)) {
+            // What the new cores would refuse must fail now.
+            let (_, total) = self.volume.space(drive)?;
+            options.check(total).map_err(|error| CoresError::Log { dir: drive.to_owned(), error })?;
+        }
         let segment = options.segment_bytes;
         let of_log =
             |(bytes, _): &(u64, u64)| (bytes / segment + 1 + u64::from(options.segments_ahead)) * segment;
-        let of_snapshots: u64 = plan.snapshots.iter().map(Verified::copied_bytes).sum();
-        let (needed_bytes, free_bytes) =
-            (plan.bytes.iter().map(of_log).sum::<u64>() + of_snapshots, disk.free_bytes());
-        if needed_bytes > free_bytes {
-            return Err(CoresError::NoSpace { needed_bytes, free_bytes });
-        }
+        let of_snapshots = (&sites.snapshots[0], plan.snapshots.iter().map(Verified::copied_bytes).sum());
+        let needs = sites.logs.iter().zip(plan.bytes.iter().map(of_log)).chain([of_snapshots]);
+        self.check_room(needs.collect(), |drive, needed_bytes, free_bytes| match drive == dir {
+            true => CoresError::NoSpace { needed_bytes, free_bytes },
+            false => CoresError::DriveFull { drive: drive.to_owned(), needed_bytes, free_bytes },
+        })?;
         // A core may get more than its budget, and then shrinks its log once it runs.
         let raised = |(_, bytes_max): &(u64, u64)| 4 * bytes_max + SEGMENTS_SPARE * segment;
         Ok(plan
@@ -198,15 +227,18 @@ impl<V: Volume> Resize<'_, V> {
     /// Durably writes the directories of the new cores.
     fn stage(&self, plan: &Plan, options: &Options) -> Result<(), CoresError> {
         let (volume, staging) = (self.volume, self.staging(self.settings.cores));
-        let options = self.check_space(plan, options)?;
+        let sites = self.sites(plan.logs.len() as u16).arranged(self.wanted, self.settings.cores);
+        let options = self.check_space(plan, &sites, options)?;
         let new = |core: usize| dirs_of_core(&staging, core as u16);
         // A group that appears only now is noticed by comparing the two readings of its log.
         let home = |group| plan.homes.get(&group).map_or(0, |core| usize::from(core.0));
         volume.create(&staging)?;
+        volume.sync(&self.settings.dir)?;
         let mut logs = Vec::new();
-        for (dirs, options) in (0..).map(new).zip(options) {
-            volume.create(&dirs.log)?;
-            volume.create(&dirs.snapshots)?;
+        for (core, options) in options.into_iter().enumerate() {
+            let dirs = new(core);
+            self.create_part(&dirs.log, &sites.logs[core])?;
+            self.create_part(&dirs.snapshots, &sites.snapshots[core])?;
             let log = RestoredLog::create(volume.open(&dirs.log)?, options, self.settings.cluster, || {
                 clock::now().0
             });
@@ -233,26 +265,26 @@ impl<V: Volume> Resize<'_, V> {
             }
             volume.sync(&dirs.snapshots)?;
         }
-        volume.sync(&staging)?;
-        volume.sync(&self.settings.dir)
+        volume.sync(&staging)
     }
 
     /// Carries out a change that is decided. It can be repeated from any point.
     fn finish(&self, cores: u16) -> Result<(), CoresError> {
         let (volume, dir, staging) = (self.volume, &self.settings.dir, self.staging(cores));
+        // A move is decided by the name of the staging directory.
+        volume.sync(dir)?;
         // A name that has left the staging directory is in its place.
         let staged = volume.list(&staging)?;
         for name in volume.list(dir)? {
             if staged.contains(&name) || core_of_dir(&name).is_some_and(|core| core >= cores) {
-                volume.remove(&dir.join(name))?;
+                self.remove_part(&dir.join(name))?;
             }
         }
         volume.sync(dir)?;
         staged.iter().try_for_each(|name| volume.rename(&staging.join(name), &dir.join(name)))?;
         volume.sync(dir)?;
         volume.sync(&staging)?;
-        self.rehome_records(cores)?;
-        self.remove_staging(cores)
+        self.remove_staging(&staging)
     }
 
     /// Gives each record of the store to the core that has its group.

@@ -13,6 +13,7 @@ use logdrive_wal::{Buffer, Buggify, Completion, Disk, DiskError, Op, SimDevice, 
 use super::volume::Volume;
 use crate::api::{ApplyEntry, DiskMachine, DiskResult, RecordWrite, Replies, SnapshotStream};
 use crate::runtime::base::cores_error::CoresError;
+use crate::runtime::base::drives::{Site, drive_of};
 use crate::snapshot::deal::Verified;
 
 struct Crash;
@@ -35,10 +36,22 @@ impl Steps {
     }
 }
 
-type Tree = BTreeMap<PathBuf, SimDevice>;
+#[derive(Clone)]
+enum Entry {
+    Directory(SimDevice),
+    Link(PathBuf),
+}
+
+impl Entry {
+    fn device(&self) -> Option<&SimDevice> {
+        if let Entry::Directory(device) = self { Some(device) } else { None }
+    }
+}
+
+type Tree = BTreeMap<PathBuf, Entry>;
 
 enum Change {
-    Create(PathBuf, SimDevice),
+    Create(PathBuf, Entry),
     Remove(PathBuf),
     Rename(PathBuf, PathBuf),
 }
@@ -46,11 +59,12 @@ enum Change {
 impl Change {
     fn apply(&self, tree: &mut Tree) {
         match self {
-            Change::Create(dir, device) => _ = tree.insert(dir.clone(), device.clone()),
+            Change::Create(dir, entry) => _ = tree.insert(dir.clone(), entry.clone()),
             Change::Remove(dir) => tree.retain(|path, _| !path.starts_with(dir)),
             Change::Rename(from, to) => {
-                let moved = tree.remove(from);
-                tree.extend(moved.map(|device| (to.clone(), device)));
+                let moved: Vec<_> = tree.extract_if(.., |path, _| path.starts_with(from)).collect();
+                let renamed = |path: PathBuf| to.iter().chain(path.strip_prefix(from).unwrap()).collect();
+                tree.extend(moved.into_iter().map(|(path, entry)| (renamed(path), entry)));
             }
         }
     }
@@ -68,20 +82,22 @@ pub(super) struct SimVolume {
     durable: RefCell<Tree>,
     unsynced: RefCell<Vec<Change>>,
     random: RefCell<Random>,
+    capacity: Cell<u64>,
     capacity_of_new: Cell<u64>,
 }
 
 impl SimVolume {
-    pub(super) fn new(root: &Path, seed: u64) -> SimVolume {
+    pub(super) fn new(roots: &[&str], seed: u64) -> SimVolume {
         let volume = SimVolume {
             steps: Arc::new(Steps { taken: 0.into(), limit: u64::MAX.into() }),
             tree: RefCell::default(),
             durable: RefCell::default(),
             unsynced: RefCell::default(),
             random: RefCell::new(Random::new(seed)),
+            capacity: Cell::new(1 << 30),
             capacity_of_new: Cell::new(1 << 30),
         };
-        volume.create(root).unwrap();
+        roots.iter().for_each(|root| volume.create(Path::new(root)).unwrap());
         volume.sync(Path::new("/")).unwrap();
         volume
     }
@@ -99,11 +115,17 @@ impl SimVolume {
     }
 
     pub(super) fn device(&self, dir: &Path) -> SimDevice {
-        self.tree.borrow().get(dir).unwrap_or_else(|| panic!("{} is missing", dir.display())).clone()
+        let found = self.tree.borrow().get(&self.followed(dir)).and_then(Entry::device).cloned();
+        found.unwrap_or_else(|| panic!("{} is missing", dir.display()))
     }
 
+    fn followed(&self, path: &Path) -> PathBuf {
+        self.read_link(path).unwrap_or_else(|| path.to_owned())
+    }
+
+    /// What each drive reports as free.
     pub(super) fn set_capacity(&self, bytes: u64) {
-        self.tree.borrow().values().for_each(|device| device.set_capacity(bytes));
+        self.capacity.set(bytes);
     }
 
     pub(super) fn set_capacity_of_new(&self, bytes: u64) {
@@ -117,7 +139,7 @@ impl SimVolume {
         let parents = durable.clone();
         durable
             .retain(|dir, _| dir.parent().is_some_and(|it| it == Path::new("/") || parents.contains_key(it)));
-        durable.values().for_each(SimDevice::power_loss);
+        durable.values().filter_map(Entry::device).for_each(SimDevice::power_loss);
         self.tree.replace(durable.clone());
     }
 
@@ -142,7 +164,54 @@ impl Volume for SimVolume {
         Ok(children.map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect())
     }
 
-    fn check_replaceable(&self, _: &Path) -> Result<(), CoresError> {
+    fn site(&self, path: &Path) -> Site {
+        match self.tree.borrow().get(path) {
+            None => Site::Missing,
+            Some(Entry::Directory(_)) => Site::Here,
+            Some(Entry::Link(target)) => {
+                drive_of(target).map_or(Site::Linked, |it| Site::Drive(it.to_owned()))
+            }
+        }
+    }
+
+    fn space(&self, _: &Path) -> Result<(u64, u64), CoresError> {
+        Ok((self.capacity.get(), self.capacity.get()))
+    }
+
+    fn token(&self) -> u64 {
+        self.random.borrow_mut().next_u64()
+    }
+
+    fn link(&self, target: &Path, path: &Path) -> Result<(), CoresError> {
+        assert_eq!(self.site(path), Site::Missing);
+        self.change(Change::Create(path.to_owned(), Entry::Link(target.to_owned())))
+    }
+
+    fn read_link(&self, path: &Path) -> Option<PathBuf> {
+        if let Entry::Link(target) = self.tree.borrow().get(path)? { Some(target.clone()) } else { None }
+    }
+
+    fn movable_bytes(&self, dir: &Path) -> Result<u64, CoresError> {
+        Ok(self.device(dir).list().iter().map(|(_, bytes)| bytes).sum())
+    }
+
+    /// A crash in between leaves some files missing.
+    fn copy(&self, from: &Path, to: &Path) -> Result<(), CoresError> {
+        let (whole, to) = (self.device(from), self.followed(to));
+        let files = whole.list();
+        for copied in 0..=files.len() {
+            self.steps.take();
+            let copy = whole.copy(self.token());
+            files[copied..].iter().for_each(|(name, _)| _ = copy.remove(name));
+            for tree in [&self.tree, &self.durable] {
+                tree.borrow_mut().entry(to.clone()).and_modify(|it| *it = Entry::Directory(copy.clone()));
+            }
+            for change in self.unsynced.borrow_mut().iter_mut() {
+                if matches!(change, Change::Create(dir, _) if *dir == to) {
+                    *change = Change::Create(to.clone(), Entry::Directory(copy.clone()));
+                }
+            }
+        }
         Ok(())
     }
 
@@ -152,12 +221,12 @@ impl Volume for SimVolume {
             seed: self.random.borrow_mut().next_u64(),
             capacity_bytes: self.capacity_of_new.get(),
         };
-        self.change(Change::Create(dir.to_owned(), SimDisk::new(options).device()))
+        self.change(Change::Create(dir.to_owned(), Entry::Directory(SimDisk::new(options).device())))
     }
 
     fn remove(&self, dir: &Path) -> Result<(), CoresError> {
         self.list(dir)?.iter().try_for_each(|name| self.remove(&dir.join(name)))?;
-        let device = self.tree.borrow().get(dir).cloned();
+        let device = self.tree.borrow().get(dir).and_then(Entry::device).cloned();
         for (device, (name, _)) in
             device.iter().flat_map(|it| it.list().into_iter().map(move |file| (it, file)))
         {

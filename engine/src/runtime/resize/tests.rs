@@ -1,6 +1,7 @@
-//! Changes of cores on simulated disks, with a crash at every step.
+//! Changes of cores and drives on simulated disks, with a crash at every step.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
@@ -16,12 +17,15 @@ use crate::core::{DiskStore, GroupRegistry};
 use crate::node::{NodeDirectory, NodeError, Placement, Start};
 use crate::runtime::base::cores_error::CoresError;
 use crate::runtime::base::dirs::dirs_of_core;
+use crate::runtime::base::drives::{Site, Wanted};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 use crate::wire::BootName;
 use crate::wire::groups::{GroupOrigin, Parent};
 
 const CONFIGURED: u64 = 4;
+/// The first has the data directory.
+const DRIVES: [&str; 4] = ["/node", "/a", "/b", "/c"];
 /// Each group and its root: two created groups, a child of one, and a child of a configured group.
 const ROOTS: [(u64, u64); 8] = [(1, 1), (2, 2), (3, 3), (4, 4), (100, 100), (101, 101), (102, 100), (103, 2)];
 const CATALOG_KEY: [u8; 10] = [0xff; 10];
@@ -114,6 +118,8 @@ fn flush(wal: &mut Wal<SimDisk>) {
 struct Node {
     volume: SimVolume,
     store: Records,
+    /// The drives of the next start.
+    wanted: RefCell<Wanted>,
     /// All streams of groups.
     model: Model,
     /// The highest end that a log of its first cores had.
@@ -123,8 +129,14 @@ struct Node {
 impl Node {
     /// Its groups have two generations each, whose entries are replaced and compacted at random.
     fn new(cores: u16, seed: u64) -> Node {
-        let volume = SimVolume::new(Path::new("/node"), seed);
-        let mut node = Node { store: Records::new(&volume), volume, model: Model::default(), end: 0 };
+        let volume = SimVolume::new(&DRIVES, seed);
+        let mut node = Node {
+            store: Records::new(&volume),
+            volume,
+            wanted: RefCell::default(),
+            model: Model::default(),
+            end: 0,
+        };
         node.open(cores, &[NodeId(1)]).unwrap();
         let mut random = Random::new(seed);
         for core in 0..cores {
@@ -200,7 +212,8 @@ impl Node {
     /// Returns the base of the logs' ends.
     fn start_with(&self, settings: &NodeSettings) -> Result<u64, StartError> {
         let (mut directory, store) = (self.open(settings.cores, &[])?, DiskStore::new(self.store.clone()));
-        Resize { settings, store: Some(&store), volume: &self.volume }.run(&mut directory)?;
+        Resize { settings, wanted: &self.wanted.borrow(), store: Some(&store), volume: &self.volume }
+            .run(&mut directory)?;
         assert_eq!(directory.placement(), &Placement::round_robin(CONFIGURED, settings.cores));
         Ok(directory.log_base())
     }
@@ -221,6 +234,36 @@ impl Node {
         }
     }
 
+    /// Asks for the logs on these of [`DRIVES`], and for the snapshots on the last of them.
+    fn want(&self, drives: &[usize]) {
+        let site = |at: &usize| if *at == 0 { Site::Here } else { Site::Drive(DRIVES[*at].into()) };
+        let (logs, snapshots) = (drives.iter().map(site).collect(), drives.last().map(site));
+        self.wanted.replace(Wanted { logs, snapshots, store: None });
+    }
+
+    /// The logs are spread evenly, and the other drives have nothing that no link names.
+    #[track_caller]
+    fn check_drives(&self, cores: u16) {
+        let (volume, wanted) = (&self.volume, self.wanted.borrow());
+        let dirs = Vec::from_iter((0..cores).map(|core| dirs_of_core(Path::new("/node"), core)));
+        for site in &wanted.logs {
+            let count = dirs.iter().filter(|dirs| volume.site(&dirs.log) == *site).count();
+            assert!(
+                (dirs.len() / wanted.logs.len()..=dirs.len().div_ceil(wanted.logs.len())).contains(&count)
+            );
+        }
+        assert!(
+            wanted.snapshots.iter().all(|site| dirs.iter().all(|it| volume.site(&it.snapshots) == *site))
+        );
+        let parts = dirs.iter().flat_map(|dirs| [&dirs.log, &dirs.snapshots]);
+        let below = |dir: &Path| Vec::from_iter(volume.list(dir).unwrap().iter().map(|name| dir.join(name)));
+        let homes = DRIVES[1..].iter().flat_map(|drive| below(Path::new(drive)));
+        assert_eq!(
+            BTreeSet::from_iter(homes.flat_map(|home| below(&home))),
+            BTreeSet::from_iter(parts.filter_map(|part| volume.read_link(part)))
+        );
+    }
+
     fn lose_power(&self) {
         self.volume.lose_power();
         self.store.lose_power();
@@ -235,6 +278,7 @@ impl Node {
             Vec::from_iter((0..cores).flat_map(|core| [format!("core-{core}"), format!("snapshots-{core}")]));
         names.sort();
         assert_eq!(self.volume.list(Path::new("/node")).unwrap(), names);
+        self.check_drives(cores);
         for core in 0..cores {
             let (mut found, log) = (Model::default(), dirs_of_core(Path::new("/node"), core).log);
             logdrive_wal::replay(&mut self.volume.open(&log).unwrap(), &mut found).unwrap();
@@ -276,6 +320,46 @@ fn crash_at_any_step_loses_nothing() {
         });
         assert!(steps.last() > Some(100));
     }
+}
+
+/// The next starts may want other drives again, or none, and another number of cores.
+#[test]
+fn crash_at_any_step_of_a_move_loses_nothing() {
+    for (from, to, cores) in [(&[0][..], &[1, 2][..], 3), (&[1], &[1, 2, 0], 3), (&[1, 2], &[2, 3], 2)] {
+        let mut random = Random::new(cores.into());
+        let steps = (0..).step_by(stride()).take_while(|&steps| {
+            let mut crashed = false;
+            for loses_power in [false, true] {
+                let node = Node::new(3, steps);
+                node.want(from);
+                node.start_with(&settings(3)).unwrap();
+                node.want(to);
+                crashed = node.crashes(cores, steps, loses_power);
+                let mut pick = || {
+                    node.want([from, to, &[3], &[]][random.next_u64() as usize % 4]);
+                    ([3, cores][random.next_u64() as usize % 2], random.next_u64() % 100)
+                };
+                let (second, steps) = pick();
+                node.crashes(second, steps, true);
+                node.check(pick().0);
+            }
+            crashed
+        });
+        assert!(steps.last() > Some(60));
+    }
+}
+
+#[test]
+fn move_without_room_is_refused_and_leaves_nothing() {
+    let node = Node::new(2, 1);
+    node.volume.set_capacity(64 << 10);
+    node.want(&[1, 2]);
+    let refusal = node.start_with(&settings(2)).unwrap_err();
+    assert!(
+        matches!(refusal, StartError::Move { error, .. } if matches!(*error, CoresError::DriveFull { .. }))
+    );
+    node.want(&[0]);
+    node.check(2);
 }
 
 #[test]

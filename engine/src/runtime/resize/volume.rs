@@ -1,6 +1,7 @@
-//! All that a change of cores does to the file system, so that a test can cut the power between any two steps.
+//! All that a change of cores or drives does to the file system, so that a test can cut the power between any two steps.
 
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,6 +10,7 @@ use logdrive_shard::GroupId;
 use logdrive_wal::{Disk, DiskBackend, DurableWrites, RingDisk, RingOptions};
 
 use crate::runtime::base::cores_error::CoresError;
+use crate::runtime::base::drives::Site;
 use crate::snapshot::deal::{DealError, Verified, deal_out};
 
 /// The directories within a data directory. A change is durable only after [`Volume::sync`] of the directory that lists it.
@@ -18,10 +20,20 @@ pub(super) trait Volume {
     fn open(&self, dir: &Path) -> Result<Self::Disk, CoresError>;
     /// The names in a directory.
     fn list(&self, dir: &Path) -> Result<Vec<String>, CoresError>;
-    /// Fails unless `dir` can be replaced by a sibling.
-    fn check_replaceable(&self, dir: &Path) -> Result<(), CoresError>;
+    fn site(&self, path: &Path) -> Site;
+    /// The free and the total bytes of a directory's file system.
+    fn space(&self, dir: &Path) -> Result<(u64, u64), CoresError>;
+    /// A number that it has never returned before.
+    fn token(&self) -> u64;
+    /// Creates a symbolic link at `path`.
+    fn link(&self, target: &Path, path: &Path) -> Result<(), CoresError>;
+    fn read_link(&self, path: &Path) -> Option<PathBuf>;
+    /// The size of all that is in a directory. Fails if a copy could not stand in for it.
+    fn movable_bytes(&self, dir: &Path) -> Result<u64, CoresError>;
+    /// Durably copies all that is in a directory into an empty one.
+    fn copy(&self, from: &Path, to: &Path) -> Result<(), CoresError>;
     fn create(&self, dir: &Path) -> Result<(), CoresError>;
-    /// Removes a directory with all that is in it, piece by piece.
+    /// Removes a directory with all that is in it, piece by piece. Of a link, it removes only that.
     fn remove(&self, dir: &Path) -> Result<(), CoresError>;
     fn rename(&self, from: &Path, to: &Path) -> Result<(), CoresError>;
     fn sync(&self, dir: &Path) -> Result<(), CoresError>;
@@ -45,6 +57,21 @@ pub(super) fn not_dealt(error: DealError) -> CoresError {
     }
 }
 
+/// The names in a directory that are the node's.
+fn contents(dir: &Path) -> Result<impl Iterator<Item = String>, CoresError> {
+    Ok(FileSystem.list(dir)?.into_iter().filter(|name| name != "lost+found"))
+}
+
+fn bytes_below(dir: &Path) -> Result<u64, CoresError> {
+    let device = dir.metadata().map_err(failed(dir))?.dev();
+    let bytes = |path: PathBuf| match path.symlink_metadata().map_err(failed(&path))? {
+        found if found.is_file() => Ok(found.len()),
+        found if found.is_dir() && found.dev() == device => bytes_below(&path),
+        _ => Err(CoresError::Elsewhere { path }),
+    };
+    contents(dir)?.map(|name| bytes(dir.join(name))).sum()
+}
+
 impl Volume for FileSystem {
     type Disk = RingDisk;
 
@@ -63,13 +90,48 @@ impl Volume for FileSystem {
         std::fs::read_dir(dir).and_then(|entries| entries.map(name).collect()).map_err(failed(dir))
     }
 
-    fn check_replaceable(&self, dir: &Path) -> Result<(), CoresError> {
-        let parent = dir.with_file_name(".");
-        let own = dir.symlink_metadata().map_err(failed(dir))?;
-        match own.is_dir() && own.dev() == parent.metadata().map_err(failed(&parent))?.dev() {
-            true => Ok(()),
-            false => Err(CoresError::Elsewhere { path: dir.to_owned() }),
+    fn site(&self, path: &Path) -> Site {
+        Site::of(path)
+    }
+
+    fn space(&self, dir: &Path) -> Result<(u64, u64), CoresError> {
+        let space = rustix::fs::statvfs(dir).map_err(io::Error::from).map_err(failed(dir))?;
+        Ok((space.f_bavail.saturating_mul(space.f_frsize), space.f_blocks.saturating_mul(space.f_frsize)))
+    }
+
+    fn token(&self) -> u64 {
+        RandomState::new().hash_one(0)
+    }
+
+    fn link(&self, target: &Path, path: &Path) -> Result<(), CoresError> {
+        std::os::unix::fs::symlink(target, path).map_err(failed(path))
+    }
+
+    fn read_link(&self, path: &Path) -> Option<PathBuf> {
+        path.read_link().ok()
+    }
+
+    fn movable_bytes(&self, dir: &Path) -> Result<u64, CoresError> {
+        // Writes to a file that is open would miss its copy.
+        let real = dir.canonicalize().map_err(failed(dir))?;
+        let open = Path::new("/proc/self/fd").read_dir().into_iter().flatten().flatten();
+        match open.filter_map(|it| it.path().read_link().ok()).find(|path| path.starts_with(&real)) {
+            Some(path) => Err(CoresError::Open { path }),
+            None => bytes_below(dir),
         }
+    }
+
+    fn copy(&self, from: &Path, to: &Path) -> Result<(), CoresError> {
+        for name in contents(from)? {
+            let (from, to) = (from.join(&name), to.join(&name));
+            if from.is_dir() {
+                self.create(&to).and_then(|()| self.copy(&from, &to))?;
+            } else {
+                std::fs::copy(&from, &to).map_err(failed(&from))?;
+                self.sync(&to)?;
+            }
+        }
+        self.sync(to)
     }
 
     fn create(&self, dir: &Path) -> Result<(), CoresError> {

@@ -19,11 +19,14 @@ use self::error::cannot_write;
 use self::group::{CoreWriter, NewGroup};
 use self::layout::Layout;
 use super::base::dirs::dirs_of_core;
+use super::base::drives::{Directories, Sites, Wanted};
 use super::base::settings::NodeSettings;
 use super::base::start_error::{SettingsError, StartError};
 use super::executor::clock;
 use super::identity::directory_writer::random;
+use super::identity::drives::{check_wanted, sites};
 use super::lifecycle::checks::check;
+use super::resize::{create_part, remove_part};
 use crate::api::is_system_group;
 use crate::core::{Disks, RestoredLog, RestoredReplica};
 use crate::ids::CoreId;
@@ -37,7 +40,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A log's record of an entry is at most this many times as long as the entry is in a backup.
 const RECORD_GROWTH_MAX: u64 = 6;
 
-/// What to restore. All nodes of the new cluster need the same options.
+/// What to restore. All nodes of the new cluster need the same options, except for `directories`.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RestoreOptions {
@@ -47,6 +50,8 @@ pub struct RestoreOptions {
     pub replicas: Option<usize>,
     /// A payload that each [system group](crate::api::SYSTEM_GROUPS) applies last. With the catalog, pass its encoded `Command::Restored`.
     pub system_entry: Option<Vec<u8>>,
+    /// This node's other drives, as in [`StartOptions::directories`](crate::runtime::StartOptions::directories).
+    pub directories: Directories,
 }
 
 /// A finished restore.
@@ -82,6 +87,8 @@ pub fn restore(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Restored, RestoreError> {
     check(settings).map_err(StartError::from)?;
+    let wanted = Wanted::new(&settings.dir, &options.directories).map_err(StartError::from)?;
+    check_wanted(settings, &wanted).map_err(StartError::from)?;
     let reader = Reader::open(backups, options.backup)?;
     let layout = Layout::new(settings, reader.info(), options.replicas)?;
     let groups = reader.groups().iter().map(|group| new_group(&layout, options, group));
@@ -96,7 +103,9 @@ pub fn restore(
     let _lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let (start, entry) = (first_start(settings), options.system_entry.as_deref().unwrap_or_default());
     let disk = open_disk(&settings.dir, 0)?;
-    let Some(directory) = Restoring::begin(&settings.dir, disk, &start, layout.fingerprint(entry))? else {
+    let remove = |path: &Path| remove_part(settings, path).map_err(std::io::Error::other);
+    let Some(directory) = Restoring::begin(&settings.dir, disk, &start, layout.fingerprint(entry), remove)?
+    else {
         restored.was_done = true;
         return Ok(restored);
     };
@@ -108,12 +117,13 @@ pub fn restore(
     for GroupBackup { key, pieces } in others.iter().map(|group| group.backup) {
         pieces.iter().try_for_each(|piece| reader.check(key, piece).map(|()| copied(piece.bytes)))?;
     }
-    let mut cores = Vec::new();
+    let (mut cores, sites) =
+        (Vec::new(), sites(&settings.dir, settings.cores).arranged(&wanted, settings.cores));
     for core in (0..settings.cores).map(CoreId) {
         let is_here =
             |group: &&NewGroup<'_>| layout.core(group.replica.group, group.replica.origin.as_ref()) == core;
         let groups: Vec<_> = own.iter().filter(is_here).collect();
-        cores.push(write_core(settings, &reader, core, &groups, &mut copied)?);
+        cores.push(write_core(settings, &sites, &reader, core, &groups, &mut copied)?);
     }
     directory.finish(&start, cores)?;
     Ok(restored)
@@ -156,14 +166,15 @@ fn open_disk(dir: &Path, core: u16) -> Result<RingDisk, StartError> {
 
 fn write_core(
     settings: &NodeSettings,
+    sites: &Sites,
     reader: &Reader,
     core: CoreId,
     groups: &[&NewGroup<'_>],
     copied: &mut dyn FnMut(u64),
 ) -> Result<CoreFiles, RestoreError> {
     let dirs = dirs_of_core(&settings.dir, core.0);
-    for dir in [&dirs.log, &dirs.snapshots] {
-        std::fs::create_dir(dir).map_err(|error| cannot_write(dir, error))?;
+    for (dir, sites) in [(&dirs.log, &sites.logs), (&dirs.snapshots, &sites.snapshots)] {
+        create_part(settings, dir, &sites[usize::from(core.0)]).map_err(|error| cannot_write(dir, error))?;
     }
     let checked = settings.core.clone().checked();
     let mut options = checked.map_err(|error| StartError::from(SettingsError::from(error)))?.wal;

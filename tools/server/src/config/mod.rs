@@ -5,6 +5,7 @@
 
 mod check;
 mod clients;
+mod directories;
 mod environment;
 mod file;
 mod listen;
@@ -22,13 +23,13 @@ use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
 
-use logdrive::runtime::NodeSettings;
+use logdrive::runtime::{Directories, DriveUse, NodeSettings};
 use logdrive_shard::NodeId;
 use miette::Report;
 
 use crate::base::failure::{Exit, Failure};
 use crate::base::logging::Format;
-use crate::base::output::note;
+use crate::base::output::{count, note};
 use crate::base::units::Bytes;
 use crate::limits::{FrontDoorConfig, ReplicaConfig, ResourceLimits};
 
@@ -70,6 +71,11 @@ pub struct NodeConfig {
     pub monitoring: Monitoring,
     /// The configured log budget for the whole node. 0 selects the default, which depends on the file system.
     pub log_budget_bytes: u64,
+    /// The directories on other drives.
+    pub directories: Directories,
+    /// The node's file systems, and each core's log budget. They are empty until the settings are completed for a machine.
+    pub drives: Vec<DriveUse>,
+    pub log_budgets: Vec<u64>,
     /// Whether the file sets the segment size. If not, a small file system gets smaller segments.
     pub has_segment_bytes: bool,
     /// The location of each node's entry in the file.
@@ -90,6 +96,23 @@ impl NodeConfig {
     /// Whether the data directory holds a node.
     pub fn has_data(&self) -> bool {
         check::has_data(&self.engine.dir)
+    }
+
+    /// The budgets of the logs on a file system together.
+    pub fn log_budget_on(&self, drive: &DriveUse) -> u64 {
+        drive.logs.iter().filter_map(|core| self.log_budgets.get(usize::from(*core))).sum()
+    }
+
+    /// What the node has on a file system, in words.
+    pub fn contents_of(&self, drive: &DriveUse) -> String {
+        let logs = count(drive.logs.len() as u64, "log");
+        let parts = [
+            (self.drives.first().is_some_and(|first| first.path == drive.path), "the data directory"),
+            (!drive.logs.is_empty(), &logs),
+            (drive.has_snapshots, "the snapshots"),
+            (drive.has_store && self.store.engine == StoreEngine::Disk, "the store"),
+        ];
+        Vec::from_iter(parts.into_iter().filter_map(|(has, part)| has.then_some(part))).join(", ")
     }
 }
 

@@ -72,6 +72,7 @@ pub(super) fn check(
     let security = check.security(&file.security, base);
     let dir = base.join(file.directory.get_ref());
     let store = check.store(&file.store, &dir);
+    let directories = check.directories(file, cores, store.engine, base);
     let policy = check.ranges(&file.ranges);
     let replace_after = check.placement(&file.placement, policy.is_some());
     let mut large_write_percent = 100;
@@ -126,6 +127,9 @@ pub(super) fn check(
             replicas,
             monitoring,
             log_budget_bytes,
+            directories,
+            drives: Vec::new(),
+            log_budgets: Vec::new(),
             has_segment_bytes,
             listed,
             store,

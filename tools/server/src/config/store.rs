@@ -1,6 +1,6 @@
 //! The schema and validation of `[store]`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use logdrive_store::Options;
 use serde::Deserialize;
@@ -19,6 +19,7 @@ const BYTES_MAX: u64 = 1 << 44;
 pub(crate) struct StoreTable {
     #[serde(default)]
     engine: StoreEngine,
+    pub(super) directory: Option<Spanned<PathBuf>>,
     memory_bytes: Option<Spanned<Bytes>>,
     reserve_bytes: Option<Spanned<Bytes>>,
     scrub_bytes_per_s: Option<Spanned<Bytes>>,
@@ -62,6 +63,9 @@ impl Check<'_> {
             for value in
                 [&table.memory_bytes, &table.reserve_bytes, &table.scrub_bytes_per_s].into_iter().flatten()
             {
+                self.warn(value.span(), &reason);
+            }
+            if let Some(value) = &table.directory {
                 self.warn(value.span(), &reason);
             }
         }

@@ -227,13 +227,19 @@ fn snapshots(cluster: &Cluster) -> Point {
 }
 
 fn disks(cluster: &Cluster) -> Point {
-    let lines = each_node(cluster, |Report { storage, host, .. }| {
-        let (kind, remark) = match host.file_system.as_str() {
-            "tmpfs" | "ramfs" => (Fail, ", which does not survive a power failure"),
-            "overlayfs" => (Fail, ", which is lost with the container"),
-            "ext4" | "xfs" | "btrfs" => (Pass, ""),
-            _ => (Warn, ", which is not one of the recommended file systems"),
-        };
+    let lines = each_node(cluster, |report @ Report { storage, .. }| {
+        let (drives, mut worst, mut kinds) = (report.drives(), Pass, Vec::new());
+        for drive in &drives {
+            let (kind, remark) = match drive.file_system.as_str() {
+                "tmpfs" | "ramfs" => (Fail, ", which does not survive a power failure"),
+                "overlayfs" => (Fail, ", which is lost with the container"),
+                "ext4" | "xfs" | "btrfs" => (Pass, ""),
+                _ => (Warn, ", which is not one of the recommended file systems"),
+            };
+            let place = if drives.len() > 1 { format!(" in {}", drive.directory) } else { String::new() };
+            kinds.push(format!("{}{place}{remark}", drive.file_system));
+            worst = worst.min(kind);
+        }
         let (speed, writes) = match storage.write_p99_ms {
             Some(p99) => (
                 Fail.unless(p99 <= resources::SLOW_WRITE_MS),
@@ -241,7 +247,7 @@ fn disks(cluster: &Cluster) -> Point {
             ),
             None => (Warn, "nothing has been written yet".to_owned()),
         };
-        (kind.min(speed), format!("{}{remark}; {writes}", host.file_system))
+        (worst.min(speed), format!("{}; {writes}", kinds.join("; ")))
     });
     Point::new(
         "disks",

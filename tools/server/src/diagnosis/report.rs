@@ -62,6 +62,22 @@ pub struct Report {
 pub const CLIENT_ADDRESS_OF: &str = "client address of node ";
 
 impl Report {
+    /// The node's file systems, also for a release that reports only the data directory's.
+    pub fn drives(&self) -> Vec<Drive> {
+        let Report { storage, host, .. } = self;
+        if host.drives.len() > 1 {
+            return host.drives.clone();
+        }
+        vec![Drive {
+            file_system: host.file_system.clone(),
+            bytes: host.disk_bytes,
+            free_bytes: host.disk_free_bytes,
+            log_used_bytes: storage.log_used_bytes,
+            log_budget_bytes: storage.log_budget_bytes,
+            ..host.drives.first().cloned().unwrap_or_default()
+        }]
+    }
+
     /// The nodes in its own list and in the catalog, with their client addresses.
     pub fn known_nodes(&self) -> impl Iterator<Item = (u32, &str)> {
         let listed = self.settings.iter().filter_map(|(key, address)| {
@@ -223,6 +239,8 @@ pub struct Host {
     pub file_system: String,
     pub disk_bytes: u64,
     pub disk_free_bytes: u64,
+    /// All of the node's file systems, that one first. Earlier releases list none.
+    pub drives: Vec<Drive>,
     pub open_files: u64,
     pub open_files_limit: u64,
     /// Enough for a full log and the maximum number of clients.
@@ -232,6 +250,23 @@ pub struct Host {
     pub resident_bytes: u64,
     /// How long standard error has taken no message.
     pub output_stalled_s: u64,
+}
+
+/// One file system of a node.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Drive {
+    /// A directory on it.
+    pub directory: String,
+    /// What it holds, in words.
+    pub contents: String,
+    /// The cores whose logs it has.
+    pub logs: Vec<u16>,
+    pub file_system: String,
+    pub bytes: u64,
+    pub free_bytes: u64,
+    pub log_used_bytes: u64,
+    pub log_budget_bytes: u64,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]

@@ -4,7 +4,7 @@ use super::Severity::{Critical, Note, Warning};
 use super::{Cluster, Finding, Rule, time};
 use crate::base::output::count;
 use crate::base::units::Bytes;
-use crate::diagnosis::report::Report;
+use crate::diagnosis::report::{Drive, Report};
 
 pub(super) const RULES: &[Rule] = &[
     silent_cores,
@@ -51,9 +51,13 @@ fn silent_cores(cluster: &Cluster) -> Option<Finding> {
     )
 }
 
-pub(super) fn space(Report { storage, host, .. }: &Report) -> String {
-    let disk =
-        format!(", and {} of {} are free on the disk", Bytes(host.disk_free_bytes), Bytes(host.disk_bytes));
+pub(super) fn space(report @ Report { storage, host, .. }: &Report) -> String {
+    let free = |drive: &Drive| format!("{} of {} are free", Bytes(drive.free_bytes), Bytes(drive.bytes));
+    let named = |drive: &Drive| format!("; {} in {} ({})", free(drive), drive.directory, drive.contents);
+    let disk: String = match &report.drives()[..] {
+        [only] => format!(", and {} on the disk", free(only)),
+        all => all.iter().map(named).collect(),
+    };
     format!(
         "the log uses {} of {}{}{}",
         Bytes(storage.log_used_bytes),
@@ -63,20 +67,28 @@ pub(super) fn space(Report { storage, host, .. }: &Report) -> String {
     )
 }
 
-/// Whether the file system would be full before the log reaches its budget.
-pub(super) fn lacks_room_for_log(Report { storage, host, .. }: &Report) -> bool {
-    host.disk_bytes > 0
-        && host.disk_free_bytes < storage.log_budget_bytes.saturating_sub(storage.log_used_bytes)
+/// Whether a file system would be full before its logs reach their budgets.
+pub(super) fn lacks_room_for_log(report: &Report) -> bool {
+    any_drive(report, |drive| drive.free_bytes < drive.log_budget_bytes.saturating_sub(drive.log_used_bytes))
+}
+
+fn has_full_drive(report: &Report) -> bool {
+    report.drives().iter().any(|drive| drive.free_bytes == 0)
+}
+
+/// Leaves out file systems that report no size.
+fn any_drive(report: &Report, holds: impl Fn(&Drive) -> bool) -> bool {
+    report.drives().iter().any(|drive| drive.bytes > 0 && holds(drive))
 }
 
 fn full(cluster: &Cluster) -> Option<Finding> {
     let evidence =
         cluster.by_node(|report| match (report.storage.below_reserve, report.storage.keys_on_disk) {
-            (true, _) if report.host.disk_free_bytes == 0 => {
+            (true, _) if has_full_drive(report) => {
                 Some(format!("its file system is full: {}", space(report)))
             }
             (true, true) => Some(format!(
-                "free space is below `store.reserve_bytes` where `store/` is; in the data directory, {}",
+                "free space is below `store.reserve_bytes` where `store/` is; {}",
                 space(report)
             )),
             (true, false) => Some(format!("the free space is needed for snapshots: {}", space(report))),
@@ -85,19 +97,18 @@ fn full(cluster: &Cluster) -> Option<Finding> {
             }),
         });
     // The node's own data always leaves a reserve, so something else has taken that.
-    let is_full = |Report { storage, host, .. }: &Report| {
-        storage.out_of_space || storage.below_reserve && host.disk_free_bytes == 0
+    let is_full = |report: &Report| {
+        report.storage.out_of_space || report.storage.below_reserve && has_full_drive(report)
     };
     let next = if cluster.reports().any(is_full) { SPACE_REMEDY } else { DATA_REMEDY };
     Critical.finding("disk_full", "A node is out of space and refuses writes", evidence, next)
 }
 
 fn filling(cluster: &Cluster) -> Option<Finding> {
-    let evidence = cluster.by_node(|report @ Report { storage, host, .. }| {
+    let evidence = cluster.by_node(|report @ Report { storage, .. }| {
+        let reserve = SNAPSHOT_RESERVE_BYTES.min(storage.log_budget_bytes);
         let is_short = storage.log_held_by.is_some()
-            || host.disk_bytes > 0
-                && host.disk_free_bytes
-                    < (host.disk_bytes / 20).max(SNAPSHOT_RESERVE_BYTES.min(storage.log_budget_bytes));
+            || any_drive(report, |drive| drive.free_bytes < (drive.bytes / 20).max(reserve));
         (is_short && !storage.out_of_space && !storage.below_reserve).then(|| space(report))
     });
     Warning.finding("disk_filling", "A node is running out of space", evidence, SPACE_REMEDY)

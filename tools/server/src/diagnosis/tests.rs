@@ -59,6 +59,16 @@ fn report(node: u32) -> Report {
     report
 }
 
+/// Gives the node a second drive, with a log that may take 10 GiB.
+fn add_drive(report: &mut Report, file_system: &str, free_bytes: u64) {
+    let first = report.drives().remove(0);
+    let mut second = first.clone();
+    (second.directory, second.contents) = ("/mnt/b".to_owned(), "1 log".to_owned());
+    (second.file_system, second.free_bytes) = (file_system.to_owned(), free_bytes);
+    (second.log_used_bytes, second.log_budget_bytes) = (0, 10 << 30);
+    report.host.drives = vec![first, second];
+}
+
 /// Three nodes, the first of which has a fault.
 fn cluster(fault: Fault) -> Cluster {
     let mut reports = [1, 2, 3].map(report);
@@ -86,6 +96,7 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("core_silent", |it| it.cores_silent = 1, "1 core"),
     ("disk_full", |it| it.storage.out_of_space = true, "80 GiB of 100 GiB are free"),
     ("disk_filling", |it| it.host.disk_free_bytes = 1 << 30, "1 GiB of 100 GiB"),
+    ("disk_filling", |it| add_drive(it, "xfs", 1 << 30), "1 GiB of 100 GiB are free in /mnt/b (1 log)"),
     ("disk_slow", |it| it.storage.recent_write_p99_ms = Some(250.0), "node drain 1 --addr db:7001"),
     ("node_slow", |it| it.slow = Some("a write takes long".to_owned()), "node 1: a write takes long"),
     ("disk_stalled", |it| it.storage.oldest_write_ms = 12_000.0, "12 s"),
@@ -224,6 +235,8 @@ const POINTS: &[(&str, Fault, Outcome)] = &[
     ("snapshots", |it| it.storage.snapshots_automatic = false, Outcome::Fail),
     ("disks", |it| it.host.file_system = "tmpfs".to_owned(), Outcome::Fail),
     ("disks", |it| it.storage.write_p99_ms = Some(400.0), Outcome::Fail),
+    ("disks", |it| add_drive(it, "tmpfs", 80 << 30), Outcome::Fail),
+    ("space", |it| add_drive(it, "xfs", 9 << 30), Outcome::Fail),
     ("space", |it| it.host.disk_free_bytes = 9 << 30, Outcome::Fail),
     ("open_files", |it| it.host.open_files_limit = 1_024, Outcome::Fail),
     ("failover", |it| it.elections.failovers = 0, Outcome::Warn),

@@ -14,7 +14,8 @@ use rustix::net::{AddressFamily, SocketType, bind, socket, sockopt};
 use super::failures::{frontend_failure, start_failure};
 use super::monitor;
 use crate::base::failure::{Exit, Failure};
-use crate::base::output::say;
+use crate::base::output::{listed, say};
+use crate::base::units::Bytes;
 use crate::config::NodeConfig;
 use crate::limits::FrontDoorError;
 
@@ -27,8 +28,10 @@ pub(super) fn run(path: &Path, mut config: NodeConfig, options: &StartOptions) -
     let is_running = is_locked(&dir);
     check_addresses(&config, is_running)?;
     Engine::check(&config.engine, options).map_err(|error| start_failure(&config.program, &error))?;
-    Engine::check_directory(&config.engine).map_err(|error| start_failure(&config.program, &error))?;
+    Engine::check_directories(&config.engine, &config.directories)
+        .map_err(|error| start_failure(&config.program, &error))?;
     say(format_args!("{}: ok", path.display()));
+    describe_drives(&config);
     if assumes_first_start {
         say(format_args!(
             "{} is empty: the node starts only after `{} init`, or with --bootstrap or --join",
@@ -47,11 +50,28 @@ pub(super) fn run(path: &Path, mut config: NodeConfig, options: &StartOptions) -
         say(
             "not checked: the contents of the logs, snapshots and store; see `logdrive wal verify` and `snapshot verify`",
         );
-        say("not checked: whether a store on a drive of its own is mounted");
-        say("not checked: if `cores` has changed, whether there is room to convert the logs");
+        say("not checked: whether a store that was mounted or linked by hand is there");
+        say(
+            "not checked: if `cores` or the directories have changed, whether there is room to copy the files",
+        );
     }
     say("not checked: whether the disk takes writes, and whether the other nodes accept this one");
     Ok(Exit::Done)
+}
+
+/// Says what each file system gets, if there are several or files will move.
+fn describe_drives(config: &NodeConfig) {
+    for drive in &config.drives {
+        let path = drive.path.display();
+        if config.drives.len() > 1 {
+            let budget = Some(config.log_budget_on(drive)).filter(|bytes| *bytes > 0);
+            let budget = budget.map_or(String::new(), |bytes| format!("; log budget {}", Bytes(bytes)));
+            say(format_args!("{path} ({}): {}{budget}", Bytes(drive.total_bytes), config.contents_of(drive)));
+        }
+        if !drive.incoming.is_empty() {
+            say(format_args!("a start moves {} to the file system of {path}", listed(&drive.incoming)));
+        }
+    }
 }
 
 /// Whether a process holds the data directory. One that starts meanwhile waits for this probe.

@@ -48,6 +48,9 @@ pub fn start_failure(program: &Program, error: &StartError) -> Failure {
             return Failure::with_help(Exit::Directory, error.to_string(), help);
         }
         StartError::Cores { .. } => (Exit::Directory, "docs/operate/operations.md describes the change"),
+        StartError::Drive(_) | StartError::Move { .. } => {
+            (Exit::Directory, "the data is unchanged; see \"Several drives\" in docs/operate/deployment.md")
+        }
         StartError::CoresUnfinished { .. } => {
             (Exit::Failed, "docs/operate/operations.md describes the change")
         }

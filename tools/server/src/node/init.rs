@@ -44,7 +44,9 @@ pub(super) fn run(config: &NodeConfig) -> Result<Exit, Failure> {
         ));
     }
     ask_other_nodes(config)?;
-    Engine::init(settings).map_err(|error| start_failure(&config.program, &error))?;
+    let created =
+        Engine::check_directories(settings, &config.directories).and_then(|()| Engine::init(settings));
+    created.map_err(|error| start_failure(&config.program, &error))?;
     if settings.join {
         say(format_args!(
             "{dir}: node {node} will join cluster {cluster}, once `logdrive node add` or `node replace` names it"

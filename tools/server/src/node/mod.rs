@@ -1,5 +1,6 @@
 //! `serve`, `init` and `restore`, for the Redis server and for any other program. Each brings its own [`Launch`] of the engine.
 
+mod budget;
 mod check;
 pub mod failures;
 pub mod init;
@@ -19,6 +20,7 @@ use logdrive::runtime::{Engine, Hooks, Service, StartOptions};
 use logdrive_catalog::CatalogService;
 use sd_notify::NotifyState;
 
+use self::budget::set_budget;
 use self::failures::{frontend_failure, start_failure};
 use self::monitor::Monitor;
 use self::running::{Helpers, Node, notify};
@@ -33,16 +35,6 @@ use crate::config::{self, Machine, NodeConfig, Program, StoreEngine};
 use crate::memory;
 use crate::observer::Observer;
 use crate::security::Security;
-
-/// The default log budget is a fraction of the file system, with a cap per node.
-const BUDGET_PART: u64 = 10;
-const BUDGET_BYTES_MAX: u64 = 64 << 30;
-
-/// With this many segments the reserved ones are a small share, and space is reclaimed in small steps. With eight, clients that
-/// overwrite at full speed are occasionally refused. The minimum is five.
-const SEGMENTS_WANTED: u64 = 32;
-/// On a small file system, the segment size is a multiple of this.
-const SEGMENT_STEP: u64 = 1 << 20;
 
 /// File descriptors needed per process and per core, not counting segments and peer connections: listeners, rings and snapshot
 /// files.
@@ -201,6 +193,7 @@ fn start_options(config: &NodeConfig) -> StartOptions {
     options.large_write_percent = config.large_write_percent;
     options.compare_interval = config.compare_interval;
     options.auto_timing = config.auto_timing;
+    (options.directories, options.log_budgets) = (config.directories.clone(), config.log_budgets.clone());
     options
 }
 
@@ -214,7 +207,8 @@ fn start_node(
     let reloader = prepare(&mut config)?;
     if !config.has_data() {
         // A first start that is refused leaves no directory behind.
-        Engine::check_directory(&config.engine).map_err(|error| start_failure(&config.program, &error))?;
+        Engine::check_directories(&config.engine, &config.directories)
+            .map_err(|error| start_failure(&config.program, &error))?;
     }
     let open_files_wanted = reserve_open_files(&mut config);
     config.engine.hooks = hooks();
@@ -307,64 +301,6 @@ fn hooks() -> Hooks {
     Hooks { on_fatal: Arc::new(on_fatal), on_progress: Arc::new(on_progress) }
 }
 
-/// The default budget depends on the file system and is divided between the node's cores.
-fn set_budget(config: &mut NodeConfig) {
-    let existing = config.engine.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
-    // If this fails, keep the log's own default. The log will hit the same error and report it.
-    let Ok(space) = rustix::fs::statvfs(existing) else { return };
-    let total = space.f_blocks.saturating_mul(space.f_frsize);
-    let Some(budget) =
-        adjusted_budget(config.log_budget_bytes, total, config.engine.cores, &config.engine.core.wal)
-    else {
-        return;
-    };
-    if config.log_budget_bytes != 0 {
-        tracing::warn!(
-            file_system_bytes = total,
-            budget_bytes = budget,
-            "log.budget_bytes leaves no room for snapshots on this file system; using a smaller budget"
-        );
-        config.engine.core.wal.budget_bytes = budget / u64::from(config.engine.cores);
-        return;
-    }
-    let wal = &mut config.engine.core.wal;
-    wal.budget_bytes = budget / u64::from(config.engine.cores);
-    if !config.has_segment_bytes {
-        // The live data of an existing segment must fit into a new one. Another number of cores begins new logs.
-        let (cores, has) = (config.engine.cores, |name: String| config.engine.dir.join(name).exists());
-        let keeps_logs = has(format!("core-{}", cores - 1))
-            && !has(format!("core-{cores}"))
-            && !has(format!("resize-{cores}"));
-        let known = if keeps_logs { largest_segment(&config.engine.dir).min(wal.segment_bytes) } else { 0 };
-        wal.segment_bytes = fitting_segment(wal).max(known);
-    }
-}
-
-/// The node's budget on a file system of `total` bytes, if it differs from the configured one. With too large a budget, the log
-/// would fill the file system before it triggers snapshots, leaving no room for them.
-fn adjusted_budget(written: u64, total: u64, cores: u16, wal: &logdrive_wal::Options) -> Option<u64> {
-    if written == 0 {
-        return Some((total / BUDGET_PART).min(BUDGET_BYTES_MAX));
-    }
-    let least = crate::config::SEGMENTS_MIN * wal.segment_bytes * u64::from(cores);
-    (total > 0 && written > total / 10 * 9).then(|| (total / 2).max(least))
-}
-
-/// The size of the largest segment in a data directory; 0 if there is none.
-fn largest_segment(dir: &Path) -> u64 {
-    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let segments = entries(dir).flat_map(|core| entries(&core.path()).collect::<Vec<_>>());
-    let segments = segments.filter(|file| file.path().extension().is_some_and(|end| end == "seg"));
-    segments.filter_map(|file| file.metadata().ok()).map(|file| file.len()).max().unwrap_or(0)
-}
-
-/// The default segment size, or a smaller one if a small file system or many cores leave each core a small budget.
-fn fitting_segment(wal: &logdrive_wal::Options) -> u64 {
-    let least = 2 * u64::from(wal.payload_bytes_max.max(wal.batch_bytes_max));
-    let fitting = (wal.budget_bytes / SEGMENTS_WANTED).max(least);
-    wal.segment_bytes.min(fitting.next_multiple_of(SEGMENT_STEP))
-}
-
 /// Sets the default memory limit. All replicas hold the same data, so if one were killed for running out of memory, all would be.
 fn set_memory(config: &mut NodeConfig) {
     let limit = &mut config.resources.memory_bytes_max;
@@ -380,7 +316,8 @@ fn reserve_open_files(config: &mut NodeConfig) -> u64 {
     let limit = os::raise_open_files();
     let (engine, clients) = (&config.engine, &config.frontend.limits);
     let (cores, wal) = (u64::from(engine.cores), &engine.core.wal);
-    let segments = wal.budget_bytes.div_ceil(wal.segment_bytes) + u64::from(wal.segments_ahead);
+    let budget = config.log_budgets.iter().copied().fold(wal.budget_bytes, u64::max);
+    let segments = budget.div_ceil(wal.segment_bytes) + u64::from(wal.segments_ahead);
     // Enough for peers with an older build, which link every pair of cores.
     let links = engine.nodes.len() as u64 * cores;
     let http = config.monitoring.listen.map_or(0, |_| (monitor::CONNECTIONS_MAX + engine.nodes.len()) as u64);
@@ -401,39 +338,4 @@ fn reserve_open_files(config: &mut NodeConfig) -> u64 {
         );
     }
     wanted
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_budget_that_the_file_system_cannot_hold_is_lowered() {
-        let budget = |written: u64, total: u64| {
-            adjusted_budget(written << 20, total << 20, 1, &logdrive_wal::Options::default())
-        };
-        assert_eq!(budget(65_536, 20_000), Some(10_000 << 20));
-        assert_eq!(budget(65_536, 500), Some(320 << 20), "not below what a log needs");
-        assert_eq!([budget(15_000, 20_000), budget(15_000, 0)], [None, None]);
-    }
-
-    #[test]
-    fn a_small_file_system_and_many_cores_get_segments_that_fit() {
-        let segment = |budget_bytes| {
-            fitting_segment(&logdrive_wal::Options { budget_bytes, ..logdrive_wal::Options::default() }) >> 20
-        };
-        assert_eq!([64 << 30, 512 << 20, 204 << 20, 1 << 20].map(segment), [64, 16, 7, 2]);
-    }
-
-    #[test]
-    fn existing_segments_are_measured() {
-        let dir = tempfile::tempdir().unwrap();
-        assert_eq!(largest_segment(&dir.path().join("new")), 0);
-        std::fs::create_dir(dir.path().join("core-0")).unwrap();
-        for (name, bytes) in [("wal-01.seg", 4096), ("wal-02.seg", 8192), ("other", 20_000)] {
-            std::fs::write(dir.path().join("core-0").join(name), vec![0; bytes]).unwrap();
-        }
-        std::fs::write(dir.path().join("identity"), "").unwrap();
-        assert_eq!(largest_segment(dir.path()), 8192);
-    }
 }

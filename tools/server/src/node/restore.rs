@@ -35,6 +35,7 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
     let mut options = RestoreOptions::default();
     (options.backup, options.replicas) = (args.backup, args.replicas);
     options.system_entry = Some(logdrive_catalog::Command::Restored.encode());
+    options.directories = config.directories.clone();
     let (settings, mut progress) = (&config.engine, Progress::start());
     let restored =
         restore(settings, &args.dir, &options, &mut |done, total| progress.show("read", done, total));

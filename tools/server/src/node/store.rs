@@ -1,6 +1,5 @@
 //! Chooses between memory and disk, and looks after the space of a store on disk.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Weak;
 use std::time::Duration;
@@ -141,16 +140,11 @@ pub(super) fn keep_reclaiming(config: &NodeConfig, weak: Weak<dyn StoreHooks>) -
 
 /// What the log and the snapshot files need to stay writable, if they are on the store's file system.
 fn shared_bytes(config: &NodeConfig) -> u64 {
-    let (dir, core) = (&config.store.options.dir, &config.engine.core);
-    // Neither directory need exist yet.
-    let device = |path: &Path| path.ancestors().find_map(|path| path.metadata().ok()).map(|file| file.dev());
-    if device(dir) != dir.parent().and_then(device) {
-        return 0;
-    }
-    let total = dir.ancestors().find_map(space).map_or(0, |(_, total)| total);
-    let log = core.wal.budget_bytes.saturating_mul(config.engine.cores.into());
+    let Some(drive) = config.drives.iter().find(|drive| drive.has_store) else { return 0 };
+    let core = &config.engine.core;
     let for_snapshots = core.snapshots.files.space_reserve_bytes.min(core.wal.budget_bytes);
-    (log.min(LOG_BYTES_MAX) + for_snapshots).min(total / SHARED_DIVISOR)
+    let for_snapshots = if drive.has_snapshots { for_snapshots } else { 0 };
+    (config.log_budget_on(drive).min(LOG_BYTES_MAX) + for_snapshots).min(drive.total_bytes / SHARED_DIVISOR)
 }
 
 /// The free and the total bytes of a directory's file system.

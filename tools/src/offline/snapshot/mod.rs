@@ -6,6 +6,7 @@ mod verify;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use logdrive::runtime::check_drives;
 use logdrive::snapshot::offline::{Depth, Examined, Found, examine_all, find};
 use logdrive_server::base::failure::{Exit, Failure};
 use serde_json::{Value, json};
@@ -39,6 +40,7 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
 
 /// The files below a path.
 fn files(path: &Path) -> Result<Found, Failure> {
+    check_drives(path).map_err(|error| Failure::with_help(Exit::Directory, error.to_string(), ""))?;
     let found = find(path).map_err(|error| Failure::io(path.display(), &error))?;
     if found.files.is_empty() && found.half_written.is_empty() {
         let what = format!("{} holds no snapshots, and neither do its subdirectories", path.display());

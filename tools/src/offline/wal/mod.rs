@@ -6,6 +6,7 @@ mod verify;
 
 use std::path::{Path, PathBuf};
 
+use logdrive::runtime::check_drives;
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_wal::offline::{Log, OfflineError, SegmentUse};
 
@@ -56,6 +57,7 @@ fn describe_use(state: SegmentUse) -> String {
 
 /// The log of a directory, or those of its subdirectories (a node has one per core), in order of their names.
 fn open(dir: &Path) -> Result<Vec<NamedLog>, Failure> {
+    check_drives(dir).map_err(|error| Failure::with_help(Exit::Directory, error.to_string(), ""))?;
     let listed = std::fs::read_dir(dir).map_err(|error| Failure::io(dir.display(), &error))?;
     let mut paths: Vec<PathBuf> =
         listed.filter_map(|entry| Some(entry.ok()?.path())).filter(|path| path.is_dir()).collect();

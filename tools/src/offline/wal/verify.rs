@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use logdrive::node::log_extents;
+use logdrive::runtime::check_drives;
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::output;
 use logdrive_server::base::units::Bytes;
@@ -28,6 +29,7 @@ pub(crate) struct VerifyArgs {
 }
 
 pub(super) fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
+    check_drives(&args.dir).map_err(|error| Failure::with_help(Exit::Directory, error.to_string(), ""))?;
     let mut lacking = held_against_manifest(&args.dir);
     let opened =
         open(&args.dir).or_else(|failure| if lacking.is_empty() { Err(failure) } else { Ok(Vec::new()) })?;

@@ -14,8 +14,8 @@ use super::window::Counts;
 use crate::base::units::Bytes;
 use crate::config::{NodeConfig, StoreEngine};
 use crate::diagnosis::report::{
-    CLIENT_ADDRESS_OF, Clients, Elections, Groups, Host, Peer, Quorum, RefusedVotes, Report, Storage, Timing,
-    VoterSet,
+    CLIENT_ADDRESS_OF, Clients, Drive, Elections, Groups, Host, Peer, Quorum, RefusedVotes, Report, Storage,
+    Timing, VoterSet,
 };
 use crate::diagnosis::{SLOW_WRITE_MS, is_link_calm};
 
@@ -43,6 +43,7 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
             ..Storage::default()
         },
         host: Host {
+            drives: drives(config),
             open_files_wanted,
             memory_limit_bytes: config.resources.memory_bytes_max,
             ..Host::default()
@@ -50,6 +51,17 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
         clients: Clients { connections_limit: connections_limit(config), ..Clients::default() },
         ..Report::default()
     }
+}
+
+fn drives(config: &NodeConfig) -> Vec<Drive> {
+    let drives = config.drives.iter().map(|drive| Drive {
+        directory: drive.path.display().to_string(),
+        contents: config.contents_of(drive),
+        logs: drive.logs.clone(),
+        log_budget_bytes: config.log_budget_on(drive),
+        ..Drive::default()
+    });
+    drives.collect()
 }
 
 fn connections_limit(config: &NodeConfig) -> u64 {

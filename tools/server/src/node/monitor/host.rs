@@ -1,23 +1,27 @@
 //! Measurements from the operating system. These calls may block: never make them on a core.
 
-use std::path::Path;
-
 use rustix::process::{Resource, getrlimit};
 
 use crate::diagnosis::report::Host;
 use crate::memory;
 
 /// Updates the measured fields. A field that cannot be measured keeps its value.
-pub(super) fn refresh(host: &mut Host, directory: &Path) {
+pub(super) fn refresh(host: &mut Host) {
     if host.machine.is_empty()
         && let Ok(boot) = std::fs::read("/proc/sys/kernel/random/boot_id")
     {
         host.machine = format!("{:08x}", crc32c::crc32c(&boot));
     }
-    if let Ok(space) = rustix::fs::statfs(directory) {
-        host.file_system = file_system_name(space.f_type as u64);
-        host.disk_bytes = space.f_blocks.saturating_mul(space.f_frsize as u64);
-        host.disk_free_bytes = space.f_bavail.saturating_mul(space.f_frsize as u64);
+    for drive in &mut host.drives {
+        if let Ok(space) = rustix::fs::statfs(drive.directory.as_str()) {
+            drive.file_system = file_system_name(space.f_type as u64);
+            drive.bytes = space.f_blocks.saturating_mul(space.f_frsize as u64);
+            drive.free_bytes = space.f_bavail.saturating_mul(space.f_frsize as u64);
+        }
+    }
+    if let Some(own) = host.drives.first() {
+        (host.file_system, host.disk_bytes, host.disk_free_bytes) =
+            (own.file_system.clone(), own.bytes, own.free_bytes);
     }
     host.open_files = open_files().unwrap_or(host.open_files);
     host.open_files_limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);

@@ -87,6 +87,10 @@ fn process(out: &mut Exposition, report: &Report, commit: &str) {
     out.gauge("disk_size_bytes", "Size of the data directory's file system.").value(host.disk_bytes);
     out.gauge("disk_free_bytes", "Free space on the data directory's file system.")
         .value(host.disk_free_bytes);
+    out.gauge("drive_size_bytes", "Size of each file system that the node uses.")
+        .by("directory", host.drives.iter().map(|drive| (&drive.directory, drive.bytes)));
+    out.gauge("drive_free_bytes", "Free space on each file system that the node uses.")
+        .by("directory", host.drives.iter().map(|drive| (&drive.directory, drive.free_bytes)));
 }
 
 fn clients(out: &mut Exposition, stats: &ClientStats) {

@@ -26,7 +26,6 @@ mod window;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -66,7 +65,6 @@ pub(crate) struct Monitor {
     commit: &'static str,
     node: u32,
     cores: u16,
-    directory: PathBuf,
     /// The HTTP addresses of the nodes.
     addresses: BTreeMap<u32, String>,
     catalog: CatalogService,
@@ -133,7 +131,6 @@ impl Monitor {
             commit: config.program.commit,
             node: config.engine.node.0,
             cores: config.engine.cores,
-            directory: config.engine.dir.clone(),
             addresses: config.monitoring.addresses.clone(),
             catalog,
             engine: OnceLock::new(),
@@ -212,7 +209,7 @@ impl Monitor {
 
     fn refresh_host(&self) {
         let mut host = lock(&self.state).base.host.clone();
-        host::refresh(&mut host, &self.directory);
+        host::refresh(&mut host);
         lock(&self.state).base.host = host;
     }
 
@@ -267,6 +264,11 @@ impl Monitor {
             (report.product.keyspace, reading.cores.iter().map(|core| &core.survey.status));
         report.groups.total = keyspace.count_groups(report.groups.total, cores, &directory);
         (report.has_catalog, report.placement) = (directory.catalog.is_some(), directory.overview.clone());
+        for drive in &mut report.host.drives {
+            let statuses = reading.cores.iter().map(|core| &core.survey.status);
+            let own = statuses.filter(|status| drive.logs.contains(&status.core));
+            drive.log_used_bytes = own.map(|status| status.log_used_bytes).sum();
+        }
         report.uptime_s = (now - self.started).as_secs();
         report.cores_silent = self.cores - reading.cores.len() as u16;
         report.security = clients.security.clone();

@@ -1,0 +1,84 @@
+//! Why the directories on other drives are refused.
+
+use std::io;
+use std::path::PathBuf;
+
+/// A drive that a node cannot start with. Nothing was written.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DriveError {
+    /// A drive does not have what the node left there.
+    #[error(
+        "the drive at {} is missing, or is another one: {} leads to {}, which does not exist. Mount the right drive there. If it is \
+         lost for good, {}", drive.display(), link.display(), target.display(), match is_log {
+            true => "replace the node",
+            false => "remove the links to it, and the other members send the data",
+        }
+    )]
+    Missing {
+        /// The directory that the settings have named.
+        drive: PathBuf,
+        /// The link in the data directory.
+        link: PathBuf,
+        /// Where it leads.
+        target: PathBuf,
+        /// A log is missing, and not only snapshots or the store.
+        is_log: bool,
+    },
+    /// A directory does not exist, or may not be written.
+    #[error(
+        "cannot write to {}: {error}. Mount its drive, create the directory there, and give it to the node's user. Under systemd, add \
+         it to ReadWritePaths=", drive.display()
+    )]
+    Unusable {
+        /// The directory.
+        drive: PathBuf,
+        /// The cause.
+        error: io::Error,
+    },
+    /// A directory is below the data directory.
+    #[error("{} is inside the data directory: mount the drive somewhere else", drive.display())]
+    Inside {
+        /// The directory.
+        drive: PathBuf,
+    },
+    /// A drive has the data of another node.
+    #[error(
+        "the drive at {} belongs to node {node} of cluster {cluster}: mount this node's drive there, or name another directory. Empty \
+         it only if that node is gone for good", drive.display()
+    )]
+    OtherNode {
+        /// The directory.
+        drive: PathBuf,
+        /// The cluster of its data.
+        cluster: u64,
+        /// Their node.
+        node: u32,
+    },
+    /// A drive is an older copy.
+    #[error(
+        "the drive at {} is an older copy, from start {found} of this node instead of start {expected}: mount the current one, or \
+         replace the node", drive.display()
+    )]
+    Older {
+        /// The directory.
+        drive: PathBuf,
+        /// The last boot that it has seen.
+        found: u64,
+        /// The last boot that all drives have seen.
+        expected: u64,
+    },
+    /// The data directory is an older copy, or was emptied.
+    #[error(
+        "the drive at {} has seen start {found} of this node, but the data directory only {expected}, so that was emptied or is an \
+         older copy: mount the current data directory, or replace the node", drive.display()
+    )]
+    Newer {
+        /// The directory.
+        drive: PathBuf,
+        /// The last boot that it has seen.
+        found: u64,
+        /// The data directory's.
+        expected: u64,
+    },
+}
