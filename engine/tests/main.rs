@@ -72,6 +72,7 @@ mod engine_cluster;
 mod engine_core_moves;
 mod engine_cores;
 mod engine_crashes;
+mod engine_drives;
 mod engine_embed;
 mod engine_fatal;
 mod engine_files;
