@@ -63,9 +63,9 @@ async function logBaseline() {
 
 async function studies() {
   const small = "--rounds 1 --seconds 0.5 --idle-seconds 0.3 --cores 2 --groups 16 --keys 20k --connections 50";
-  await bench(`study cores light-load restart busy-disk beside-large instructions ${small} --json study.json`);
+  await bench(`study cores light-load restart busy-disk beside-large instructions scaling ${small} --json study.json`);
   const figures = result("study.json").findings.map(finding => finding.figures);
-  assert.equal(figures.length, 9);
+  assert.equal(figures.length, 10);
   assert(figures.flatMap(Object.values).every(value => value > 0), JSON.stringify(figures));
   assert.equal(figures[0].links, 4);
   assert(figures[3].keys > 19_000);

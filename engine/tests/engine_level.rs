@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 
+use futures_lite::future::block_on;
 use logdrive::core::CoreId;
 use logdrive::node::LEVEL_MAX;
-use logdrive::runtime::{BlockingNode, UpgradeError};
+use logdrive::runtime::{BlockingNode, PeerAddress, UpgradeError};
 use logdrive::wire::{
     BootName, BootNames, HANDSHAKE_HEADER_LEN, Handshake, Hello, PeerHello, Reject, Remembered, VERSION_MAX,
     Versions, handshake_len,
@@ -128,4 +129,53 @@ fn level_propagates_to_connected_and_later_nodes() {
     cluster.start_node(3);
     until("node 3 follows", || cluster.engine(3).level() == LEVEL_MAX);
     cluster.await_links();
+}
+
+#[test]
+fn upgrade_spreads_leaders_over_cores_and_moves_each_once() {
+    let mut cluster = Cluster::steady(3, 3, 18);
+    (cluster.settings(2).cores, cluster.settings(3).cores) = (2, 6);
+    // Founders that have met another node do not raise the level by themselves.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    for id in 1..=3 {
+        cluster.start_node(id);
+        let other = PeerAddress {
+            node: NodeId(4),
+            peer: silent.local_addr().unwrap().to_string(),
+            client: String::new(),
+        };
+        cluster.engine(id).add_node(other).unwrap();
+        let Handshake::Hello(hello) = released(1) else { unreachable!() };
+        let mut socket = TcpStream::connect(cluster.engine(id).peer_address()).unwrap();
+        send(&mut socket, &Handshake::Hello(Hello { node: NodeId(4), to_node: NodeId(id), ..hello }));
+        assert!(matches!(receive(&mut socket), Some(Handshake::Hello(_))));
+        cluster.shutdown(id);
+    }
+    cluster.start_each(1..=3);
+    let leaders_and_terms = |cluster: &Cluster| -> (Vec<u32>, Vec<u64>) {
+        cluster.await_preferred_leaders();
+        let of_group = |group| {
+            let status = |id| block_on(cluster.group(id, group).status()).unwrap();
+            let leader = cluster.leader(group);
+            assert!(cluster.ids().all(|id| status(id).preferred_leader == NodeId(leader)));
+            (leader, status(leader).raft.term.0)
+        };
+        (1..=18).map(of_group).unzip()
+    };
+    let (before, old_terms) = leaders_and_terms(&cluster);
+    assert_eq!((cluster.engine(1).level(), &before), (1, &[1, 2, 3].repeat(6)));
+
+    assert_eq!(cluster.engine(1).upgrade(&[NodeId(4)]), Ok(LEVEL_MAX));
+    let spread = [[1, 2, 3], [2, 3, 1], [3, 1, 2]].map(|round| round.repeat(2)).concat();
+    until("the leaders have moved", || {
+        (1..=18).map(|group| cluster.leader(group)).eq(spread.iter().copied())
+    });
+    let moves = old_terms
+        .iter()
+        .zip(before.iter().zip(&spread))
+        .map(|(term, (from, to))| term + u64::from(from != to));
+    assert_eq!(leaders_and_terms(&cluster), (spread.clone(), moves.collect()));
+    for (id, led) in [(1, 2), (2, 3), (3, 1)] {
+        assert!(cluster.engine(id).status().iter().all(|core| core.leaders == led), "node {id}");
+    }
 }

@@ -2,9 +2,12 @@
 
 use futures_lite::future::{block_on, or};
 use logdrive::api::{Error, GroupOperation, MergeRefusal};
+use logdrive::kv::KvMachine;
+use logdrive::runtime::{Engine, NodeSettings, StartOptions, available_cores};
 use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::simulated::groups::{merge, split};
-use logdrive_testkit::threads::Cluster;
+use logdrive_testkit::temp_dir;
+use logdrive_testkit::threads::{Cluster, single_node};
 use logdrive_testkit_base::wait::eventually;
 
 use crate::engine_client::{later, operate};
@@ -68,4 +71,24 @@ fn operations_in_memory_continue_on_other_cores() {
 #[test]
 fn operations_on_disk_continue_on_other_cores() {
     operations_continue_on_other_cores(true);
+}
+
+#[test]
+fn auto_cores_keep_the_recorded_number_while_the_change_is_refused() {
+    let dir = temp_dir();
+    let available = available_cores(None);
+    let start = |auto_cores, cores, pin_from| {
+        let mut options = StartOptions::default();
+        (options.auto_cores, options.glommio) = (auto_cores, false);
+        let settings = NodeSettings { cores, pin_from, ..single_node(dir.path(), 4) };
+        let engine = Engine::start_with_options(settings, |_| KvMachine::new(), options)?;
+        Ok::<_, logdrive::runtime::StartError>((engine.cores(), engine.shutdown().unwrap()).0)
+    };
+    start(false, available + 1, None).unwrap();
+    let (inside, outside) = (dir.path().join("node/core-0"), dir.path().join("elsewhere"));
+    std::fs::rename(&inside, &outside).and_then(|()| std::os::unix::fs::symlink(&outside, &inside)).unwrap();
+    assert_eq!(start(false, available, None).unwrap_err().recorded_cores(), Some(available + 1));
+    assert_eq!(start(true, 1, Some(0)).unwrap(), available + 1);
+    std::fs::remove_file(&inside).and_then(|()| std::fs::rename(&outside, &inside)).unwrap();
+    assert_eq!(start(true, 0, Some(0)).unwrap(), available);
 }

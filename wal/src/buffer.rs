@@ -61,6 +61,19 @@ impl Buffer {
         self.registered = index;
     }
 
+    /// Zeroes the buffer, and has it use small pages from now on. A ring is charged for the whole of each huge page that its buffers
+    /// touch. It does nothing where pages are larger than [`ALIGNMENT`].
+    pub(crate) fn leave_huge_pages(&mut self) {
+        // SAFETY: `sysconf` accepts any name. The range is whole pages of this buffer, which `&mut self` makes exclusive.
+        unsafe {
+            if libc::sysconf(libc::_SC_PAGESIZE) as usize == ALIGNMENT {
+                for advice in [libc::MADV_NOHUGEPAGE, libc::MADV_DONTNEED] {
+                    libc::madvise(self.memory.as_ptr().cast(), self.capacity, advice);
+                }
+            }
+        }
+    }
+
     pub(crate) fn as_mut_ptr(&mut self) -> *mut u8 {
         self.memory.as_ptr()
     }

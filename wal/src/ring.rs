@@ -103,6 +103,8 @@ pub struct RingDisk {
     /// Files below this id are registered with the ring. The others cost one file reference per operation.
     registered_files: u32,
     pool: Vec<Buffer>,
+    /// How much of each buffer in the pool is registered.
+    fixed_bytes: u32,
     spares: Spares,
     root: PathBuf,
     directory: Arc<File>,
@@ -124,6 +126,19 @@ impl RingDisk {
 
     /// As [`RingDisk::open`], with this back end. Worker threads may run on the CPUs that the calling thread has now.
     pub fn open_with(root: &Path, options: RingOptions, backend: DiskBackend) -> Result<RingDisk, RingError> {
+        RingDisk::open_within(root, options, backend, u64::MAX)
+    }
+
+    /// As [`RingDisk::open_with`], and its buffers lock at most `locked_bytes`. If that is less than their size, only the start of each
+    /// is registered, which serves the short writes.
+    #[doc(hidden)]
+    pub fn open_within(
+        root: &Path,
+        options: RingOptions,
+        backend: DiskBackend,
+        locked_bytes: u64,
+    ) -> Result<RingDisk, RingError> {
+        let fixed_bytes = setup::fixed_bytes(&options, locked_bytes);
         let io = |op: &'static str| move |source| RingError::Io { op, path: root.to_owned(), source };
         let directory = Arc::new(File::open(root).map_err(io("open"))?);
         let lock = lock::lock(root, options.lock_wait_ms)?;
@@ -142,7 +157,7 @@ impl RingDisk {
         };
         let (driver, pool, registered_files, deferred) = match built {
             Some(setup::Built { ring, deferred }) => {
-                let pool = setup::register_buffers(&ring, &options);
+                let pool = setup::register_buffers(&ring, &options, fixed_bytes);
                 let files = setup::register_files(&ring, &lock).map_err(io("register the lock of"))?;
                 ring.submitter()
                     .register_eventfd(event.as_raw_fd())
@@ -173,6 +188,7 @@ impl RingDisk {
             files: Vec::new(),
             registered_files,
             pool,
+            fixed_bytes,
             spares: Spares::default(),
             root: root.to_owned(),
             directory,
@@ -457,7 +473,7 @@ impl Disk for RingDisk {
                 "io_uring{} with {} registered buffers of {} KiB",
                 if facts.deferred { " (DEFER_TASKRUN)" } else { "" },
                 facts.registered_buffers,
-                facts.buffer_bytes >> 10,
+                self.fixed_bytes >> 10,
             ),
             Driver::Threads(_) => "threads".to_owned(),
         };

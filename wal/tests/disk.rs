@@ -505,3 +505,20 @@ fn ring_holds_lock_under_low_open_file_limit() {
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && text.contains("1 passed"), "{text}");
 }
+
+#[test]
+fn partly_registered_buffers_take_short_and_long_writes() {
+    let dir = temp_dir();
+    let mut disk =
+        RingDisk::open_within(dir.path(), RingOptions::default(), DiskBackend::IoUring, 76 << 10).unwrap();
+    assert!(disk.describe().contains("6 registered buffers of 12 KiB"), "{}", disk.describe());
+    let (file, _) = open(&mut disk, "file", OpenMode::CreateNew);
+    for (fill, len) in [(1, 12 << 10), (2, 16 << 10), (3, 256 << 10)] {
+        let mut buffer = disk.buffer(256 << 10);
+        assert!(buffer.registered().is_some());
+        buffer.as_mut_slice().fill(fill);
+        let completion = perform(&mut disk, Op::Write { file, offset: 0, buffer, len, durable: true });
+        disk.recycle(completion.buffer.unwrap());
+        assert_eq!(read(&mut disk, file, 0, len), vec![fill; len as usize]);
+    }
+}

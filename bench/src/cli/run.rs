@@ -176,8 +176,8 @@ pub(crate) struct ClusterArgs {
     /// Replicas of each group (default: one on every node).
     #[arg(long, value_parser = value_parser!(u32).range(1..=9))]
     pub(crate) replicas: Option<u32>,
-    /// Executor threads per node.
-    #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=256))]
+    /// Executor threads per node. `auto` divides this machine's CPUs among the nodes.
+    #[arg(long, default_value_t = 1, value_parser = logdrive_config::parse_cores::<256>)]
     pub(crate) cores_per_node: u16,
     /// Raft groups.
     #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use logdrive_config::{Bytes, EngineKeys, Setting};
+use logdrive_config::{AUTO_CORES, Bytes, EngineKeys, Setting, cores_per_node, parse_cores};
 
 use super::run::{RunArgs, Switch};
 use crate::machine::COMMAND_BYTES;
@@ -43,6 +43,11 @@ impl RunArgs {
                 self.cluster.set.push(setting);
             }
         }
+        ensure!(
+            hosts == 0 || self.cluster.cores_per_node != AUTO_CORES,
+            "`auto` counts this machine's CPUs: with --hosts, give a number of cores"
+        );
+        self.cluster.cores_per_node = cores_per_node(self.cluster.cores_per_node, self.cluster.nodes);
         if self.has_own_nodes() && !self.cluster.set.is_empty() {
             let (core, cluster) = (self.engine_keys()?.core, &mut self.cluster);
             (cluster.log.writes_in_flight, cluster.snapshot_every) =
@@ -62,7 +67,10 @@ impl RunArgs {
         };
         match setting.name().as_str() {
             "groups" => cluster.groups = number(1, 1_000_000)?,
-            "cores" => cluster.cores_per_node = number(1, 256)? as u16,
+            "cores" => {
+                cluster.cores_per_node =
+                    parse_cores::<256>(&setting.value).map_err(|reason| anyhow!(reason))?
+            }
             "timing.preset" => {
                 cluster.timing = setting.value.parse().map_err(|reason: &str| anyhow!(reason))?
             }

@@ -1,5 +1,6 @@
 //! `run --on core`: drives every node's core from one thread, with real logs but no executors or sockets. This isolates the
-//! cost of consensus, logging, framing and applying from that of the runtime and TCP.
+//! cost of consensus, logging, framing and applying from that of the runtime and TCP. A client writes to any group that its node
+//! leads, so with several cores most requests cross the mesh.
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -7,13 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use logdrive::api::{Completions, CoreSettings};
+use logdrive::api::{Completions, CoreSettings, Error};
 use logdrive::core::{
     Core, CoreId, CoreOptions, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, GroupSetup, LinkId,
     PortId, Slot,
 };
 use logdrive::kv::DigestMachine;
-use logdrive_shard::{GroupId, Moment, NodeId, Random};
+use logdrive::mesh::{Batch, Kind, Lanes, Limits, Mesh, Owner, PortKey};
+use logdrive::node::Placement;
+use logdrive::runtime::RuntimeSettings;
+use logdrive_shard::{Moment, NodeId, Random};
 use logdrive_wal::{RingDisk, RingOptions};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use serde_json::json;
@@ -45,9 +49,9 @@ const SLEEP_MAX_NANOS: u64 = 5_000_000;
 pub(super) fn validate(arguments: &RunArgs) -> Result<()> {
     let (defaults, sizes) = (RunArgs::from_options(&[])?, arguments.value());
     let LoadArgs { on, clients, value, payload, .. } = arguments.load.clone();
-    let ClusterArgs { nodes, groups, log, .. } = arguments.cluster.clone();
+    let ClusterArgs { nodes, cores_per_node, groups, log, .. } = arguments.cluster.clone();
     let is_supported = arguments.load == LoadArgs { on, clients, value, payload, ..defaults.load }
-        && arguments.cluster == ClusterArgs { nodes, groups, log, ..defaults.cluster }
+        && arguments.cluster == ClusterArgs { nodes, cores_per_node, groups, log, ..defaults.cluster }
         && sizes.min == sizes.max
         && !arguments.soak
         && arguments.requests.is_none()
@@ -56,7 +60,7 @@ pub(super) fn validate(arguments: &RunArgs) -> Result<()> {
     ensure!(
         is_supported,
         "--on core runs a closed loop of writes: it supports --clients, one --value size, --nodes, \
-         --groups and the log options"
+         --cores-per-node, --groups and the log options"
     );
     ensure!(groups >= nodes.into(), "every node must lead a group: use --groups {nodes} or more");
     Ok(())
@@ -64,11 +68,14 @@ pub(super) fn validate(arguments: &RunArgs) -> Result<()> {
 
 struct DrivenCore {
     core: ErasedCore,
-    port: PortId,
+    /// The port of its clients.
+    key: PortKey,
+    mesh: Mesh<()>,
+    /// The links to this core's counterparts: their positions among the members, the link here, and the link there.
+    links: Vec<(usize, LinkId, LinkId)>,
     /// Incoming frames with their links. The buffers return to `spare`.
     inbox: Vec<(LinkId, Vec<u8>)>,
-    led: Vec<Slot>,
-    /// When each of this node's clients submitted its proposal.
+    /// When each of this core's clients submitted its proposal.
     started: Vec<u64>,
     idle: Vec<u32>,
 }
@@ -92,12 +99,16 @@ pub(super) struct Cores<'a> {
     /// The logs' settings and preparation time.
     log: LogReport,
     clock: CoreClock,
+    /// By node, and then by core. So are the lanes that lead to them.
     members: Vec<DrivenCore>,
-    /// `links[a][b]` is the link from node a to node b.
-    links: Vec<Vec<LinkId>>,
+    lanes: Vec<Lanes>,
+    /// By node: the groups that it leads.
+    led: Vec<Vec<(CoreId, Slot)>>,
+    placement: Placement,
+    batch: Batch,
+    ports: Vec<PortId>,
     spare: Vec<Vec<u8>>,
     answers: Completions,
-    groups: u64,
     random: Random,
     payloads: Payloads,
     acknowledged: u64,
@@ -113,13 +124,17 @@ impl<'a> Cores<'a> {
     ) -> Result<Cores<'a>> {
         let (cluster, load) = (&arguments.cluster, arguments.workload());
         let segment_bytes = cluster.log.segment_mib << 20;
-        let estimate = space::log_bytes(load.clients, 1, load.value.max, load.seconds + load.warmup);
+        let estimate = space::log_bytes(
+            load.clients,
+            cluster.cores_per_node,
+            load.value.max,
+            load.seconds + load.warmup,
+        );
         let segments =
             cluster.log.segments.unwrap_or(space::segments(estimate, segment_bytes)).max(space::SEGMENTS_MIN);
-        let needed = u64::from(segments) * segment_bytes * u64::from(cluster.nodes);
+        let needed = u64::from(segments) * segment_bytes * u64::from(cluster.cores());
         space::check(directory, needed, "--seconds, --segments or --clients")?;
-        progress
-            .status(&format!("preparing {segments} segments of {} per node", bytes(segment_bytes as f64)));
+        progress.status(&format!("preparing {segments} segments of {} per log", bytes(segment_bytes as f64)));
         let start = clock::now_nanos();
         let clock =
             if arguments.lockstep { CoreClock::Lockstep { nanos: ROUND_NANOS } } else { CoreClock::Real };
@@ -135,11 +150,14 @@ impl<'a> Cores<'a> {
             arguments,
             log,
             clock,
+            lanes: members.iter().map(|_| Lanes::new(cluster.cores_per_node)).collect(),
             members,
-            links: Vec::new(),
+            led: vec![Vec::new(); cluster.nodes as usize],
+            placement: Placement::round_robin(cluster.groups, cluster.cores_per_node),
+            batch: Batch::default(),
+            ports: Vec::new(),
             spare: Vec::new(),
             answers: Completions::default(),
-            groups: cluster.groups,
             random: Random::new(load.seed),
             payloads: Payloads::new(load.seed, 0, load.value.max as usize),
             acknowledged: 0,
@@ -168,21 +186,23 @@ impl<'a> Cores<'a> {
         settings.wal.segments_ahead = segments;
         settings.wal.budget_bytes = u64::from(segments) * segment_bytes;
         let voters: Vec<NodeId> = (1..=cluster.nodes).map(NodeId).collect();
-        let groups: Vec<GroupSetup> = (1..=cluster.groups)
-            .map(|id| GroupSetup {
-                id: GroupId(id),
-                founders: voters.clone(),
-                preferred_leader: voters[(id % u64::from(cluster.nodes)) as usize],
-            })
-            .collect();
+        let placement = Placement::round_robin(cluster.groups, cluster.cores_per_node);
+        let setup = |id| {
+            let turn = Placement::leader_turn(id, voters.len(), cluster.groups).expect("there is a node");
+            GroupSetup { id, founders: voters.clone(), preferred_leader: voters[turn] }
+        };
+        let runtime = RuntimeSettings::default();
+        let limits = Limits { requests_max: runtime.mesh_requests_max, bytes_max: runtime.mesh_bytes_max };
         let erase = |ring: RingDisk| match clock {
             CoreClock::Real => ErasedDisk::new(ring),
             CoreClock::Lockstep { .. } => ErasedDisk::new(LockstepDisk::new(ring)),
         };
         let mut members = Vec::new();
-        for node in 0..cluster.nodes {
+        for member in 0..cluster.cores() {
+            let cores = u32::from(cluster.cores_per_node);
+            let (node, id) = (NodeId(member / cores + 1), CoreId((member % cores) as u16));
             signals::check()?;
-            let path = directory.join(format!("node-{}", node + 1));
+            let path = directory.join(format!("node-{node}-{}", id.0));
             std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
             let ring = RingOptions {
                 buffers: cluster.log.writes_in_flight + 2,
@@ -191,18 +211,18 @@ impl<'a> Cores<'a> {
             };
             let log =
                 RingDisk::open_with(&path, ring, cluster.disk_backend).context("cannot open a log's disk")?;
-            let path = directory.join(format!("snapshots-{}", node + 1));
+            let path = directory.join(format!("snapshots-{node}-{}", id.0));
             std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
             let ring = RingOptions { buffers: 0, background: true, ..RingOptions::default() };
             let snapshots = RingDisk::open_with(&path, ring, cluster.disk_backend)
                 .context("cannot open the snapshot directory")?;
             let options = CoreOptions {
-                node: NodeId(node + 1),
-                core: CoreId(0),
+                node,
+                core: id,
                 cluster: 1,
                 boot: 1,
-                seed: arguments.seed + u64::from(node),
-                groups: groups.clone(),
+                seed: arguments.seed + u64::from(member),
+                groups: placement.groups_of(id).map(setup).collect(),
                 settings: settings.clone(),
             };
             let machine = CountingMachine::new(DigestMachine::new(), Arc::default());
@@ -210,13 +230,16 @@ impl<'a> Cores<'a> {
             let disks = Disks { log: erase(log), snapshots: erase(snapshots) };
             let mut core = Core::open(now, options, disks, ErasedMachine::new(machine), &mut |_, _| ())
                 .context("cannot open a core")?;
-            let port = core.add_port();
-            let clients = load.clients / cluster.nodes + u32::from(node < load.clients % cluster.nodes);
+            let mut mesh = Mesh::new(cluster.cores_per_node, limits, core.add_port(), || core.add_port());
+            let key = mesh.key(Some(core.add_port()));
+            mesh.open(key, ());
+            let clients = load.clients / cluster.cores() + u32::from(member < load.clients % cluster.cores());
             members.push(DrivenCore {
                 core,
-                port,
+                key,
+                mesh,
+                links: Vec::new(),
                 inbox: Vec::new(),
-                led: Vec::new(),
                 started: vec![0; clients as usize],
                 idle: (0..clients).collect(),
             });
@@ -224,21 +247,43 @@ impl<'a> Cores<'a> {
         Ok(members)
     }
 
+    fn cores_per_node(&self) -> usize {
+        self.placement.cores().into()
+    }
+
+    fn node_and_core(&self, member: usize) -> (usize, CoreId) {
+        (member / self.cores_per_node(), CoreId((member % self.cores_per_node()) as u16))
+    }
+
+    /// Every group's core and slot.
+    fn places(&self) -> Vec<(CoreId, Slot)> {
+        let of_core = |core| self.placement.groups_of(core).zip(0..).map(move |(_, slot)| (core, Slot(slot)));
+        (0..self.placement.cores()).map(CoreId).flat_map(of_core).collect()
+    }
+
+    /// The members with this number, one on each node.
+    fn counterparts(&self, core: CoreId) -> impl Iterator<Item = usize> + use<> {
+        (usize::from(core.0)..self.members.len()).step_by(self.cores_per_node())
+    }
+
     fn connect(&mut self) -> Result<()> {
-        let nodes = self.members.len();
-        for from in 0..nodes {
-            for to in (0..nodes).filter(|&to| to != from) {
-                let hello = self.members[from].core.hello();
-                let now = Moment(self.clock.nanos());
-                self.members[to].core.handle(now, Event::LinkUp { hello: &hello })?;
-            }
+        let others = |from| self.counterparts(self.node_and_core(from).1).map(move |to| (from, to));
+        let pairs: Vec<_> =
+            (0..self.members.len()).flat_map(others).filter(|(from, to)| from != to).collect();
+        for &(from, to) in &pairs {
+            let hello = self.members[from].core.hello();
+            self.members[to].core.handle(Moment(self.clock.nanos()), Event::LinkUp { hello: &hello })?;
         }
-        self.links = vec![vec![LinkId(u16::MAX); nodes]; nodes];
-        for from in 0..nodes {
-            for to in (0..nodes).filter(|&to| to != from) {
-                let link = self.members[from].core.link_of(NodeId(to as u32 + 1), CoreId(0));
-                self.links[from][to] = link.context("two cores have no link")?;
-            }
+        for (from, to) in pairs {
+            let link = |from: usize, to| {
+                let (node, core) = self.node_and_core(to);
+                self.members[from]
+                    .core
+                    .link_of(NodeId(node as u32 + 1), core)
+                    .context("two cores have no link")
+            };
+            let link = (to, link(from, to)?, link(to, from)?);
+            self.members[from].links.push(link);
         }
         Ok(())
     }
@@ -247,23 +292,25 @@ impl<'a> Cores<'a> {
     /// acknowledgement.
     fn round(&mut self, load: bool, mut done: impl FnMut(u64, u64)) -> Result<()> {
         let mut busy = false;
-        for node in 0..self.members.len() {
+        for at in 0..self.members.len() {
             let now = self.clock.nanos();
-            let inbox = std::mem::take(&mut self.members[node].inbox);
+            let inbox = std::mem::take(&mut self.members[at].inbox);
             busy |= !inbox.is_empty();
             for (link, mut frame) in inbox {
-                self.members[node].core.handle(Moment(now), Event::Frame { link, bytes: &frame })?;
+                self.members[at].core.handle(Moment(now), Event::Frame { link, bytes: &frame })?;
                 frame.clear();
                 self.spare.push(frame);
             }
+            busy |= self.take_lanes(at, &mut done)?;
             if load {
-                self.propose(node, now)?;
+                self.propose(at, now)?;
             }
-            self.members[node].core.handle(Moment(now), Event::Disk)?;
-            self.members[node].core.turn(Moment(self.clock.nanos()))?;
-            busy |= self.deliver(node);
-            busy |= self.take_answers(node, &mut done)?;
-            busy |= self.members[node].core.next_deadline().0 <= now;
+            self.members[at].core.handle(Moment(now), Event::Disk)?;
+            self.members[at].core.turn(Moment(self.clock.nanos()))?;
+            busy |= self.deliver(at);
+            busy |= self.take_answers(at, &mut done)?;
+            busy |= self.flush_mesh(at);
+            busy |= self.members[at].core.next_deadline().0 <= now;
         }
         if let CoreClock::Lockstep { nanos } = &mut self.clock {
             *nanos += ROUND_NANOS;
@@ -273,33 +320,32 @@ impl<'a> Cores<'a> {
         Ok(())
     }
 
-    fn propose(&mut self, node: usize, now: u64) -> Result<()> {
-        let member = &mut self.members[node];
+    fn propose(&mut self, at: usize, now: u64) -> Result<()> {
+        let (node, own) = self.node_and_core(at);
+        let (member, led) = (&mut self.members[at], &self.led[node]);
         for client in member.idle.drain(..) {
-            let slot = member.led[self.random.below(member.led.len() as u64) as usize];
+            let (core, slot) = led[self.random.below(led.len() as u64) as usize];
             member.started[client as usize] = now;
-            let event = Event::Propose {
-                port: member.port,
-                token: client.into(),
-                slot,
-                payload: self.payloads.next(),
-            };
-            member.core.handle(Moment(now), event)?;
+            let (token, payload) = (client.into(), self.payloads.next());
+            if core == own {
+                member
+                    .core
+                    .handle(Moment(now), Event::Propose { port: member.key.port(), token, slot, payload })?;
+            } else {
+                member.mesh.ask(core, slot, member.key, token, Kind::Propose, payload)?;
+            }
             self.outstanding += 1;
         }
         Ok(())
     }
 
-    fn deliver(&mut self, node: usize) -> bool {
+    fn deliver(&mut self, at: usize) -> bool {
         let mut any = false;
-        for to in 0..self.members.len() {
-            if to == node {
-                continue;
-            }
+        for link in 0..self.members[at].links.len() {
+            let (to, here, there) = self.members[at].links[link];
             let mut frame = self.spare.pop().unwrap_or_default();
-            if self.members[node].core.take_frames(self.links[node][to], &mut frame) {
-                let link = self.links[to][node];
-                self.members[to].inbox.push((link, frame));
+            if self.members[at].core.take_frames(here, &mut frame) {
+                self.members[to].inbox.push((there, frame));
                 any = true;
             } else {
                 self.spare.push(frame);
@@ -308,24 +354,55 @@ impl<'a> Cores<'a> {
         any
     }
 
-    fn take_answers(&mut self, node: usize, done: &mut impl FnMut(u64, u64)) -> Result<bool> {
-        let member = &mut self.members[node];
-        member.core.take_answers(member.port, &mut self.answers);
-        if self.answers.is_empty() {
-            return Ok(false);
-        }
-        let now = self.clock.nanos();
-        for (answer, _) in self.answers.iter() {
-            if let Err(error) = answer.result {
-                bail!("a proposal failed: {error}");
+    /// Takes the requests and answers from the node's other cores.
+    fn take_lanes(&mut self, at: usize, done: &mut impl FnMut(u64, u64)) -> Result<bool> {
+        let DrivenCore { core, mesh, started, idle, .. } = &mut self.members[at];
+        let (now, before, mut any, mut failure) = (self.clock.nanos(), idle.len(), false, None);
+        self.lanes[at].take_each(&mut self.batch, mesh.keep_bytes(), |other, batch| {
+            let submit = |event: Event<'_>| core.handle(Moment(now), event).map_err(|_| Error::Stopped);
+            mesh.take(other, batch, submit, |_, answer, _| {
+                failure = failure.or(answer.result.err());
+                done(now, now - started[answer.token as usize]);
+                idle.push(answer.token as u32);
+            });
+            any = true;
+        });
+        let answered = (idle.len() - before) as u64;
+        (self.outstanding, self.acknowledged) = (self.outstanding - answered, self.acknowledged + answered);
+        failure.map_or(Ok(any), |error| bail!("a proposal failed: {error}"))
+    }
+
+    fn flush_mesh(&mut self, at: usize) -> bool {
+        let ((_, own), mut any) = (self.node_and_core(at), false);
+        self.members[at].mesh.leave(|to, batch| {
+            self.lanes[at - usize::from(own.0) + usize::from(to.0)].put(own, batch);
+            any = true;
+        });
+        any
+    }
+
+    fn take_answers(&mut self, at: usize, done: &mut impl FnMut(u64, u64)) -> Result<bool> {
+        let (member, now) = (&mut self.members[at], self.clock.nanos());
+        member.core.ports_with_answers(&mut self.ports);
+        let any = !self.ports.is_empty();
+        for port in self.ports.drain(..) {
+            member.core.take_answers(port, &mut self.answers);
+            if let &Owner::Core(other) = member.mesh.owner(port) {
+                member.mesh.answered(other, &self.answers);
+            } else {
+                for (answer, _) in self.answers.iter() {
+                    if let Err(error) = answer.result {
+                        bail!("a proposal failed: {error}");
+                    }
+                    done(now, now - member.started[answer.token as usize]);
+                    member.idle.push(answer.token as u32);
+                }
+                self.outstanding -= self.answers.len() as u64;
+                self.acknowledged += self.answers.len() as u64;
             }
-            done(now, now - member.started[answer.token as usize]);
-            member.idle.push(answer.token as u32);
+            self.answers.clear();
         }
-        self.outstanding -= self.answers.len() as u64;
-        self.acknowledged += self.answers.len() as u64;
-        self.answers.clear();
-        Ok(true)
+        Ok(any)
     }
 
     /// Sleeps until a log I/O completes or a core's deadline arrives.
@@ -353,13 +430,15 @@ impl<'a> Cores<'a> {
     }
 
     fn elect(&mut self) -> Result<()> {
-        let start = self.clock.nanos();
-        let nodes = self.members.len() as u64;
+        let (start, places) = (self.clock.nanos(), self.places());
+        for &(core, slot) in &places {
+            let preferred = self.members[usize::from(core.0)].core.group_status(slot).preferred_leader;
+            self.led[preferred.0 as usize - 1].push((core, slot));
+        }
         loop {
             self.round(false, |_, _| ())?;
-            let placed = (0..self.groups).all(|group| {
-                let wanted = ((group + 1) % nodes) as usize;
-                self.members[wanted].core.is_leader(Slot(group as u32))
+            let placed = self.members.chunks(self.cores_per_node()).zip(&self.led).all(|(cores, led)| {
+                led.iter().all(|(core, slot)| cores[usize::from(core.0)].core.is_leader(*slot))
             });
             if placed {
                 break;
@@ -368,9 +447,6 @@ impl<'a> Cores<'a> {
             if self.clock.since(start) > ELECTIONS_MAX {
                 bail!("some groups still lack their preferred leader after {} s", ELECTIONS_MAX.as_secs());
             }
-        }
-        for member in &mut self.members {
-            member.led = (0..self.groups as u32).map(Slot).filter(|&s| member.core.is_leader(s)).collect();
         }
         Ok(())
     }
@@ -425,8 +501,9 @@ impl<'a> Cores<'a> {
         };
         let per_million = cpu.seconds() / run.completed.max(1) as f64 * 1e6;
         let fields = json!({
-            "nodes": self.members.len(),
-            "groups": self.groups,
+            "nodes": self.led.len(),
+            "cores_per_node": self.cores_per_node(),
+            "groups": self.placement.groups(),
             "clients": workload.clients,
             "payload_bytes": workload.value.max,
             "seconds": run.totals.seconds,
@@ -450,25 +527,27 @@ impl<'a> Cores<'a> {
     /// Waits for the outstanding proposals, then compares the nodes.
     pub(super) fn check(&mut self) -> Result<CheckReport> {
         let start = self.clock.nanos();
-        let slots = 0..self.groups as u32;
+        let places = self.places();
         loop {
             self.round(false, |_, _| ())?;
-            let same = |slot: Slot| {
-                let first = self.members[0].core.applied(slot);
-                self.members.iter().all(|m| m.core.applied(slot) == first)
+            let same = |&(core, slot): &(CoreId, Slot)| {
+                let applied = |member: usize| self.members[member].core.applied(slot);
+                self.counterparts(core).all(|member| applied(member) == applied(core.0.into()))
             };
-            if self.outstanding == 0 && slots.clone().map(Slot).all(same) {
+            if self.outstanding == 0 && places.iter().all(same) {
                 break;
             }
             if self.clock.since(start) > DRAIN_MAX {
                 bail!("the nodes did not converge; {} unanswered", plural(self.outstanding, "proposal"));
             }
         }
-        let found: Vec<u64> = self.members.iter().map(DrivenCore::applied).collect();
-        let digest = |member: &DrivenCore, slot| member.core.group_digest(Slot(slot)).digest;
-        let differ = slots
-            .filter(|&slot| self.members.iter().any(|m| digest(m, slot) != digest(&self.members[0], slot)))
-            .count();
+        let of_node = |cores: &[DrivenCore]| cores.iter().map(DrivenCore::applied).sum();
+        let found: Vec<u64> = self.members.chunks(self.cores_per_node()).map(of_node).collect();
+        let differs = |&&(core, slot): &&(CoreId, Slot)| {
+            let digest = |member: usize| self.members[member].core.group_digest(slot).digest;
+            self.counterparts(core).any(|member| digest(member) != digest(core.0.into()))
+        };
+        let differ = places.iter().filter(differs).count();
         let ok = differ == 0 && found.iter().all(|&f| f == self.acknowledged);
         let message = if ok {
             format!("every node applied the same {} entries", count(self.acknowledged as f64))

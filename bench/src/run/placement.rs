@@ -30,11 +30,12 @@ impl Placement {
         (u64::from(node.0 - 1 + self.nodes) - first) % u64::from(self.nodes) < self.replicas.into()
     }
 
-    /// The node that leads a group once no leader is left to move. The engine takes a group's voters in turn.
+    /// The node that leads a group once no leader is left to move.
     pub(super) fn leader(self, group: GroupId) -> NodeId {
         let voters: Vec<NodeId> =
             (1..=self.leading).map(NodeId).filter(|&node| self.holds(node, group)).collect();
-        voters[(group.0 - 1) as usize % voters.len()]
+        let turn = logdrive::node::Placement::leader_turn(group, voters.len(), self.groups);
+        voters[turn.expect("every group has a voter that leads")]
     }
 
     /// How many groups each node then leads.

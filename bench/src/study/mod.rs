@@ -29,7 +29,8 @@ pub(crate) fn run(arguments: &StudyArgs) -> Result<()> {
     }
     signals::keep_results();
     let benchmark = Benchmark::start("study", &arguments.output, |_| Ok(()))?;
-    let needs_nodes = arguments.studies.iter().any(|study| *study != Study::Instructions);
+    let needs_nodes =
+        arguments.studies.iter().any(|study| !matches!(study, Study::Instructions | Study::Scaling));
     let logdrive = if needs_nodes { programs::logdrive(arguments.logdrive.as_deref())? } else { None };
     terminal::note("running; Ctrl-C stops early and reports the results so far");
     let mut lab = Lab { arguments, logdrive, directory: benchmark.directory.path(), findings: Vec::new() };

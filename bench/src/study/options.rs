@@ -21,12 +21,15 @@ pub(crate) struct StudyArgs {
     /// Number of rounds; the report shows medians.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=99))]
     pub(super) rounds: u32,
-    /// Cores per node, as a list (default: 1,8,32,64 for `cores`, and 1,2 for `restart`).
+    /// Cores per node, as a list (default: 1,8,32,64 for `cores`, 1,2 for `restart`, and 1,16 for `scaling`).
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..=256))]
     pub(super) cores: Vec<u16>,
     /// Groups, as a list, for `instructions`.
     #[arg(long, value_delimiter = ',', default_value = "64,1024", value_parser = count::<u32>(1..=16_384))]
     pub(super) groups: Vec<u32>,
+    /// Clients on each core, for `scaling`.
+    #[arg(long, default_value_t = 128, value_parser = count::<u32>(1..=512))]
+    pub(super) clients_per_core: u32,
     /// Idle connections, for `light-load`.
     #[arg(long, default_value_t = 9_900, value_parser = count::<u32>(1..=9_990))]
     pub(super) connections: u32,
@@ -54,6 +57,8 @@ pub(super) enum Study {
     BesideLarge,
     /// Instructions per entry. Needs valgrind.
     Instructions,
+    /// Instructions and log bytes per entry by the number of cores, with the same load on each. Needs valgrind.
+    Scaling,
 }
 
 impl Study {
@@ -61,7 +66,7 @@ impl Study {
     pub(super) fn tool(self) -> Option<(&'static str, &'static str)> {
         match self {
             Study::Restart => Some(("redis-benchmark", "redis-tools")),
-            Study::Instructions => Some(("valgrind", "valgrind")),
+            Study::Instructions | Study::Scaling => Some(("valgrind", "valgrind")),
             _ => None,
         }
     }

@@ -54,6 +54,7 @@ impl Lab<'_> {
             Study::BesideLarge => {
                 [Some(100), Some(10), None].into_iter().try_for_each(|it| self.beside_large(it))
             }
+            Study::Scaling => self.scaling(&cores(&[1, 16])),
             Study::Instructions => {
                 self.arguments.groups.iter().try_for_each(|&groups| self.instructions(groups))
             }
@@ -210,33 +211,71 @@ impl Lab<'_> {
         Ok(())
     }
 
-    /// The difference between a short and a long run leaves out the start. Their seconds are simulated.
     fn instructions(&mut self, groups: u32) -> Result<()> {
-        let measure = |seconds: f64| -> Result<(f64, f64)> {
-            let directory = tempfile::tempdir_in(self.directory)?;
-            let (directory, mut command) = (directory.path(), Command::new("valgrind"));
-            command
-                .args(["--tool=callgrind", "--vgdb=no", "--callgrind-out-file=counts"])
-                .arg(child::this_program());
-            let options = "--lockstep --clients 512 --segments 4 --warmup 0 --dir data --json result.json";
-            command.args(format!("core --groups {groups} --seconds {seconds} {options}").split(' '));
-            let process = Process::start("valgrind", &mut command, directory, Signal::KILL)?;
-            let result = process.result(Some(&directory.join("result.json")), seconds, &mut []);
-            let result = result.context("no result under callgrind, which needs a release build")?;
-            let counts =
-                std::fs::read_to_string(directory.join("counts")).context("callgrind wrote no counts")?;
-            let total = counts.lines().find_map(|line| line.strip_prefix("summary: ")?.trim().parse().ok());
-            Ok((total.context("callgrind wrote no summary")?, number(&result, "/check/acknowledged")?))
-        };
-        let ((short, few), (long, many)) = (measure(0.1)?, measure(0.6)?);
-        ensure!(many > few, "the longer run committed no more than the shorter");
-        let instructions = (long - short) / (many - few);
+        let (instructions, _) =
+            self.per_entry(&format!("--groups {groups} --clients 512 --segments 4"), [0.1, 0.6])?;
         self.found(
             format!("{} under callgrind", plural(groups.into(), "group")),
             format!("{} instructions per entry", count(instructions)),
             json!({ "instructions_per_entry": instructions }),
         );
         Ok(())
+    }
+
+    /// Every core has the same number of groups and clients. The ratios compare with the first size.
+    fn scaling(&mut self, sizes: &[u16]) -> Result<()> {
+        let mut first = None;
+        for &cores in sizes {
+            let (groups, clients) =
+                (u32::from(cores) * 63, u32::from(cores) * 3 * self.arguments.clients_per_core);
+            let options = format!(
+                "--cores-per-node {cores} --groups {groups} --clients {clients} --segment-mib 2 --segments 8"
+            );
+            let (instructions, log_bytes) = self.per_entry(&options, [0.02, 0.08])?;
+            let (first_instructions, first_bytes) = *first.get_or_insert((instructions, log_bytes));
+            let ratios = (instructions / first_instructions, log_bytes / first_bytes);
+            self.found(
+                format!("three nodes of {} under callgrind", plural(cores.into(), "core")),
+                format!(
+                    "{} instructions per entry ({:.2} x); {log_bytes:.0} bytes in each log ({:.2} x)",
+                    count(instructions),
+                    ratios.0,
+                    ratios.1
+                ),
+                json!({ "instructions_per_entry": instructions, "log_bytes_per_entry": log_bytes }),
+            );
+        }
+        Ok(())
+    }
+
+    /// The instructions of three nodes and the bytes of one log, for an entry. The difference between a short and a long run leaves out
+    /// the start. Their seconds are simulated.
+    fn per_entry(&self, options: &str, [short, long]: [f64; 2]) -> Result<(f64, f64)> {
+        let measure = |seconds: f64| -> Result<[f64; 3]> {
+            let directory = tempfile::tempdir_in(self.directory)?;
+            let (directory, mut command) = (directory.path(), Command::new("valgrind"));
+            command
+                .args(["--tool=callgrind", "--vgdb=no", "--callgrind-out-file=counts"])
+                .arg(child::this_program());
+            let fixed = "--lockstep --warmup 0 --dir data --json result.json";
+            command.args(format!("core {options} --seconds {seconds} {fixed}").split(' '));
+            let process = Process::start("valgrind", &mut command, directory, Signal::KILL)?;
+            let result = process.result(Some(&directory.join("result.json")), seconds, &mut []);
+            let result = result.context("no result under callgrind, which needs a release build")?;
+            let counts =
+                std::fs::read_to_string(directory.join("counts")).context("callgrind wrote no counts")?;
+            let total = counts.lines().find_map(|line| line.strip_prefix("summary: ")?.trim().parse().ok());
+            let log_bytes = number(&result, "/log/bytes_per_s")? * number(&result, "/seconds")? / 3.0;
+            Ok([
+                total.context("callgrind wrote no summary")?,
+                log_bytes,
+                number(&result, "/check/acknowledged")?,
+            ])
+        };
+        let (short, long) = (measure(short)?, measure(long)?);
+        let [instructions, log_bytes, entries] = std::array::from_fn(|at| long[at] - short[at]);
+        ensure!(entries > 0.0, "the longer run committed no more than the shorter");
+        Ok((instructions / entries, log_bytes / entries))
     }
 
     fn logdrive(&self) -> Result<&Path> {

@@ -303,7 +303,8 @@ pub trait DiskMachine: Send + Sync + 'static {
 pub struct DiskSettings {
     /// How many calls run at once, not counting those that have taken more than 2 ms. Default: 2.
     pub concurrency: u32,
-    /// The number of worker threads. Groups wait for each other only if that many calls are slow. Default: 16.
+    /// The number of worker threads of each core. Its groups wait for each other only if that many calls are slow. Default: 16.
+    /// More than 16 cores share the workers of 16, but each keeps `concurrency` + 2.
     pub threads: u32,
     /// How long commits may stay unsynced, which bounds the replay after a power failure. Default: 1 s.
     pub sync_interval: Duration,

@@ -44,6 +44,8 @@ pub const CORE_CHANGES: u16 = 6;
 pub const RECOVERY: u16 = 6;
 /// Leaders compare the replicas of their groups, and record those that differ.
 pub const COMPARISONS: u16 = 7;
+/// The preferred leaders of configured groups are even over cores too.
+pub const LEADER_SPREAD: u16 = 7;
 /// A recovery begins a new history, and an operator can pause placement.
 pub const HISTORIES: u16 = 7;
 /// A merge lets the absorbing group's index jump.

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use logdrive::node::Placement;
 use logdrive_catalog::{Catalog, Command, Goal, Plan, PlanError, place, plan};
+use logdrive_shard::GroupId;
 
 use crate::state::catalog;
 
@@ -24,6 +26,20 @@ fn down(nodes: &[u32]) -> Goal {
     let mut goal = Goal::default();
     goal.down.extend(nodes);
     goal
+}
+
+#[test]
+fn plan_counts_the_leaders_that_the_engine_prefers() {
+    for configured in [0, 100] {
+        let (mut catalog, mut goal) = (catalog(5, 0, 100), Goal::default());
+        goal.configured_groups = configured;
+        let (made, mut leaders) = (apply(&mut catalog, &goal), BTreeMap::new());
+        for (id, group) in catalog.data_groups() {
+            let turn = Placement::leader_turn(GroupId(id), group.voters.len(), configured).unwrap();
+            *leaders.entry(group.voters[turn]).or_default() += 1;
+        }
+        assert!(made.leaders == leaders && spread(&leaders) <= 2, "{leaders:?}");
+    }
 }
 
 #[test]

@@ -47,6 +47,21 @@ impl Placement {
         all.filter(move |(on, _)| **on == core.0).map(|(_, group)| GroupId(group))
     }
 
+    /// Which of a group's `voters`, counted in the order of their ids, should lead it. `None` if there are none.
+    ///
+    /// Groups take the voters in turn, as they take the cores. Alone, that would give a core the same voter again and again if the two
+    /// numbers have a common factor. So the groups `1 ..= spread` form one stretch for each voter, and each stretch begins one voter
+    /// later. No node's number of cores enters, so all nodes agree. `spread` is the number of configured groups from feature level 7
+    /// on, and 0 before.
+    #[doc(hidden)]
+    pub fn leader_turn(group: GroupId, voters: usize, spread: u64) -> Option<usize> {
+        let (index, voters) = (group.0.wrapping_sub(1), voters as u64);
+        // A stretch consists of whole rounds, which keeps the nodes even.
+        let (round, turn) = (index.checked_div(voters)?, index % voters);
+        let stretch = if index < spread { round * voters / spread.div_ceil(voters) } else { 0 };
+        Some(((turn + stretch) % voters) as usize)
+    }
+
     #[doc(hidden)]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(10 + 2 * self.table.len());
@@ -86,6 +101,42 @@ mod tests {
         assert_eq!(placement.core_of(GroupId(8)), None);
         let groups: Vec<u64> = placement.groups_of(CoreId(0)).map(|group| group.0).collect();
         assert_eq!(groups, [1, 4, 7]);
+    }
+
+    /// The largest difference between two voters in the number of groups that they lead on one core.
+    fn unevenness(groups: u64, voters: usize, cores: u16, spread: u64) -> u64 {
+        let placement = Placement::round_robin(groups, cores);
+        let of_core = |core| {
+            let mut led = vec![0; voters];
+            for group in placement.groups_of(CoreId(core)) {
+                led[Placement::leader_turn(group, voters, spread).unwrap()] += 1;
+            }
+            led.iter().max().unwrap() - led.iter().min().unwrap()
+        };
+        (0..cores).map(of_core).max().unwrap()
+    }
+
+    #[test]
+    fn leaders_are_even_over_nodes_and_cores() {
+        for voters in 1..=9 {
+            assert!((1..300).all(|groups| unevenness(groups, voters, 1, groups) <= 1), "{voters} voters");
+        }
+        for (groups, cores) in
+            [18, 100, 1_024, 16_384].into_iter().flat_map(|it| [it; 128].into_iter().zip(1..))
+        {
+            assert!(unevenness(groups, 3, cores, groups) <= 3, "{groups} groups, {cores} cores");
+            assert!(unevenness(groups, 5, cores, groups) <= 5, "{groups} groups, {cores} cores");
+        }
+        assert!([3, 6, 24, 48].into_iter().all(|cores| unevenness(1_024, 3, cores, 1_024) <= 1));
+    }
+
+    #[test]
+    fn dynamic_groups_and_lower_levels_take_the_voters_in_turn() {
+        let turns =
+            |spread| Vec::from_iter((1..=12).flat_map(|id| Placement::leader_turn(GroupId(id), 3, spread)));
+        assert_eq!(turns(0), [0, 1, 2, 0, 1, 2, 0, 1, 2, 0, 1, 2]);
+        assert_eq!(turns(9), [0, 1, 2, 1, 2, 0, 2, 0, 1, 0, 1, 2]);
+        assert_eq!(Placement::leader_turn(GroupId(1), 0, 9), None);
     }
 
     proptest! {

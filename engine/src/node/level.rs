@@ -15,6 +15,7 @@
 //!   replicas, and the entry that records their result. It also adds key-value entries whose cost is measured, that carry the size
 //!   limit of a collection, that are compressed, or that drop the marks of watched keys. A recovery begins a new history, and a merge
 //!   may let an index jump. Nodes read each other's changes for feeds, and a move takes held changes along.
+//!   Preferred leaders are spread over the cores.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

@@ -59,7 +59,7 @@ pub use executor::AsyncSocket;
 pub use executor::reply::{ReplyReceiver, ReplySender, reply};
 pub use lifecycle::checks::GROUPS_MAX;
 pub use lifecycle::engine::Engine;
-pub use lifecycle::pinning::pinned_cpus;
+pub use lifecycle::pinning::{available_cores, pinned_cpus};
 pub use lifecycle::start_options::StartOptions;
 #[doc(hidden)]
 pub use net::throttle::LogThrottle;

@@ -35,6 +35,8 @@ use crate::{Options, StoreError, Tree};
 const SMALL_COMMIT_BYTES: usize = 64 << 10;
 /// A range read searches an open batch of up to this many rows. A larger one becomes a run, which is sorted.
 const SEARCHED_ROWS_MAX: usize = 128;
+/// A commit lets the readers of a shard in after this many rows.
+const LOCKED_ROWS_MAX: usize = 64;
 
 /// A tree with a write buffer in front.
 pub(crate) struct BufferedTree {
@@ -70,13 +72,20 @@ struct Shared {
     state: Mutex<State>,
     /// Signals that a batch became full, was sealed, was written or failed, or that the tree is closed.
     changed: Condvar,
-    /// Commits share it. A batch is sealed without any of them, so it has all of a commit or nothing.
-    committing: RwLock<()>,
+    commits: Commits,
     shards: Shards<Shard>,
-    /// What commits have added since the last batch was sealed. It is 0 only if there were none.
-    open_bytes: AtomicUsize,
     /// Whether the state has a failure.
     has_failed: AtomicBool,
+}
+
+/// What every commit writes. It is aligned, so that this does not disturb the fields that every read uses.
+#[derive(Default)]
+#[repr(align(128))]
+struct Commits {
+    /// Commits share it. A batch is sealed without any of them, so it has all of a commit or nothing.
+    running: RwLock<()>,
+    /// What commits have added since the last batch was sealed. It is 0 only if there were none.
+    open_bytes: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -109,9 +118,8 @@ impl BufferedTree {
             tree,
             state: Mutex::default(),
             changed: Condvar::new(),
-            committing: RwLock::default(),
+            commits: Commits::default(),
             shards: Shards::default(),
-            open_bytes: AtomicUsize::new(0),
             has_failed: AtomicBool::new(false),
         });
         let for_thread = Arc::clone(&shared);
@@ -166,7 +174,7 @@ impl BufferedTree {
 
     /// Runs `work` while no commit does. It may read, but not write or flush.
     pub(crate) fn between_commits<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _alone = self.shared.committing.write();
+        let _alone = self.shared.commits.running.write();
         work()
     }
 
@@ -181,23 +189,27 @@ impl BufferedTree {
     fn commit_without(&self, commit: Commit<'_>, is_lost: impl Fn(&[u8]) -> bool) -> Result<(), StoreError> {
         let shared = &*self.shared;
         // Wait for room first, so that a commit that fails has had no effect.
-        let is_full = || shared.open_bytes.load(Relaxed) >= 2 * shared.batch_bytes;
+        let is_full = || shared.commits.open_bytes.load(Relaxed) >= 2 * shared.batch_bytes;
         if is_full() || shared.has_failed.load(Relaxed) {
             drop(shared.wait_while(|_| is_full())?);
         }
-        let committing = shared.committing.read();
+        let committing = shared.commits.running.read();
         if commit.handover.iter().any(|group| self.groups.has_lost(*group)) {
             return Err(self.tree().lost());
         }
         let (mut added, mut record_key) =
             (usize::from(!commit.rows.is_empty() || !commit.records.is_empty()), Vec::new());
+        // Many ranges may have their rows in one shard, so neighbouring rows take its lock once.
+        let mut held = None;
         let mut put = |key: &[u8], value: Option<&[u8]>| {
             if !is_lost(key) {
                 self.outlines.update(key, value);
-                let open = &mut shared.shards.lock(shards::of_key(key)).open;
-                let before = open.memory_bytes();
-                open.put(key, value);
-                added += open.memory_bytes() - before;
+                let number = shards::of_key(key);
+                held.take_if(|(locked, rows, _)| *locked != number || *rows == LOCKED_ROWS_MAX);
+                let (_, rows, shard) = held.get_or_insert_with(|| (number, 0, shared.shards.lock(number)));
+                let before = shard.open.memory_bytes();
+                shard.open.put(key, value);
+                (*rows, added) = (*rows + 1, added + shard.open.memory_bytes() - before);
             }
         };
         commit.rows.iter().for_each(|(key, value)| put(key, value.as_deref()));
@@ -207,7 +219,8 @@ impl BufferedTree {
             record_key.extend_from_slice(key);
             put(&record_key, value.as_deref());
         }
-        let before = shared.open_bytes.fetch_add(added, Relaxed);
+        drop(held);
+        let before = shared.commits.open_bytes.fetch_add(added, Relaxed);
         drop(committing);
         if before < shared.batch_bytes && before + added >= shared.batch_bytes {
             // The thread may have looked already, and not be waiting yet.
@@ -264,7 +277,9 @@ impl Shared {
     /// Runs until the tree is closed.
     fn write_full_batches(&self) {
         let is_due = |state: &State| {
-            self.open_bytes.load(Relaxed) >= self.batch_bytes && !state.is_sealed && state.failure.is_none()
+            self.commits.open_bytes.load(Relaxed) >= self.batch_bytes
+                && !state.is_sealed
+                && state.failure.is_none()
         };
         loop {
             let state =
@@ -282,7 +297,9 @@ impl Shared {
     fn flush(&self) -> Result<(), StoreError> {
         let wanted = {
             let state = lock(&self.state);
-            state.batches_written + u64::from(state.is_sealed) + u64::from(self.open_bytes.load(Relaxed) > 0)
+            state.batches_written
+                + u64::from(state.is_sealed)
+                + u64::from(self.commits.open_bytes.load(Relaxed) > 0)
         };
         let state = self.wait_while(|state| state.batches_written < wanted && state.is_sealed)?;
         if state.batches_written < wanted { self.write_open_batch(state) } else { Ok(()) }
@@ -290,9 +307,9 @@ impl Shared {
 
     /// No batch may be sealed.
     fn write_open_batch(&self, mut state: MutexGuard<'_, State>) -> Result<(), StoreError> {
-        let alone = self.committing.write();
+        let alone = self.commits.running.write();
         shards::all().for_each(|shard| self.shards.lock(shard).seal(self.batch_bytes));
-        self.open_bytes.store(0, Relaxed);
+        self.commits.open_bytes.store(0, Relaxed);
         (state.is_sealed, state.is_writing) = (true, true);
         drop((alone, state));
         self.changed.notify_all();

@@ -6,6 +6,7 @@
 //! This crate is internal to logdrive's programs, and may change in any release, so its items are hidden.
 
 mod check;
+mod cores;
 mod executor;
 mod internal;
 mod numbers;
@@ -20,6 +21,8 @@ mod units;
 
 #[doc(hidden)]
 pub use check::Check;
+#[doc(hidden)]
+pub use cores::{AUTO_CORES, cores_per_node, is_auto, parse_cores};
 #[doc(hidden)]
 pub use executor::Executor;
 #[doc(hidden)]

@@ -58,7 +58,8 @@ pub fn deserialize_with<T: DeserializeOwned>(
                     .to_string()
             }
             "u8" | "u16" | "u32" | "u64" | "usize" => {
-                return Err(unexplained().with_help(format!("`{key}` must be a non-negative integer")));
+                let other = if key == "cores" { ", or \"auto\"" } else { "" };
+                return Err(unexplained().with_help(format!("`{key}` must be a non-negative integer{other}")));
             }
             "a boolean" => {
                 boolean(written).ok_or_else(|| unexplained().with_help("write true or false"))?.to_string()

@@ -31,7 +31,8 @@ impl Timing {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Log {
-    pub(crate) budget_bytes: Option<Spanned<Bytes>>,
+    /// The node takes no more cores by itself than this holds.
+    pub budget_bytes: Option<Spanned<Bytes>>,
     /// The size of a segment file.
     pub segment_bytes: Option<Spanned<Bytes>>,
     pub(crate) segments_ahead: Option<Spanned<u32>>,

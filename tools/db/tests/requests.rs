@@ -150,3 +150,24 @@ async fn reads_whose_replies_exceed_the_limit_of_a_job_are_all_answered() {
     let read = async |_| client.read("key", "").await.unwrap().len();
     assert_eq!(futures_util::future::join_all((0..200).map(read)).await, [512 << 10; 200]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn store_serves_after_a_refused_change_of_cores() {
+    let mut cluster = Cluster::describe(1, "");
+    let (config, log) = (cluster.config(0), cluster.dir.path().join("data-1/core-0"));
+    let text = std::fs::read_to_string(&config).unwrap();
+    // The budget holds two logs.
+    let text = text.replace("128 MiB", "40 MiB");
+    let recorded = if logdrive::runtime::available_cores(None) == 1 { 2 } else { 1 };
+    std::fs::write(&config, text.replace("cores = 1", &format!("cores = {recorded}"))).unwrap();
+    cluster = cluster.found();
+    assert_eq!(cluster.client(Login::default()).await.write("key", "add 5").await.unwrap(), b"5");
+    cluster.nodes[0] = None;
+
+    let outside = cluster.dir.path().join("elsewhere");
+    std::fs::rename(&log, &outside).and_then(|()| std::os::unix::fs::symlink(&outside, &log)).unwrap();
+    std::fs::write(&config, text.replace("cores = 1", "cores = \"auto\"")).unwrap();
+    cluster.start(0);
+    assert_eq!(cluster.client(Login::default()).await.write("key", "add 1").await.unwrap(), b"6");
+    assert_eq!(log.with_file_name("core-1").exists(), recorded == 2);
+}

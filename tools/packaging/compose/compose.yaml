@@ -13,6 +13,8 @@ x-node: &node
   tmpfs: [/tmp]
   cap_drop: [ALL]
   mem_limit: 2g
+  # A node takes a core for each, and the three share this machine.
+  cpus: 2
   healthcheck:
     test: [CMD, logdrive, status]
     interval: 10s

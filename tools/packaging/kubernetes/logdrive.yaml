@@ -98,10 +98,11 @@ spec:
             preStop:
               exec:
                 command: [logdrive, node, can-stop, --wait, 60s]
-          # The node takes its memory limit from this one. A limit on CPU would pause its core.
+          # The node takes its memory limit from this one, and a core for each whole CPU. The fraction is for its other
+          # threads: a pod that reaches its limit on CPU is paused.
           resources:
             requests: { cpu: "1", memory: 2Gi }
-            limits: { memory: 2Gi }
+            limits: { cpu: 1900m, memory: 2Gi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

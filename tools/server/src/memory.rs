@@ -85,9 +85,15 @@ impl Sample {
 
     #[inline]
     fn get(&self, now_us: u64, gauge: impl FnOnce() -> u64) -> u64 {
-        if now_us >= self.expires_us.load(Ordering::Acquire) {
+        // Only the first core to notice measures again.
+        let (expires_us, next_us) = (self.expires_us.load(Ordering::Relaxed), now_us + SAMPLE_LIFE_US);
+        if now_us >= expires_us
+            && self
+                .expires_us
+                .compare_exchange(expires_us, next_us, Ordering::Relaxed, Ordering::Relaxed)
+                .is_ok()
+        {
             self.bytes.store(gauge(), Ordering::Relaxed);
-            self.expires_us.store(now_us + SAMPLE_LIFE_US, Ordering::Release);
         }
         self.bytes.load(Ordering::Relaxed)
     }

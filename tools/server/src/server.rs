@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
 use logdrive::api::{DiskMachine, StateMachine};
-use logdrive::core::CoreId;
+use logdrive::core::{CoreId, DiskStore};
 use logdrive::runtime::{CoreClient, Engine, Service, StartOptions};
 use logdrive_catalog::{CatalogService, WithCatalog};
 
@@ -15,7 +15,7 @@ use crate::base::failure::{self, EXIT_CODES, Error, Exit, Failure};
 use crate::base::output;
 use crate::base::product::{Keyspace, Product};
 use crate::config::{NodeConfig, Program, StoreEngine};
-use crate::node::failures::{frontend_failure, start_failure};
+use crate::node::failures::frontend_failure;
 use crate::node::running::Node;
 use crate::node::store::{self, StoreHooks};
 use crate::node::{self, Launch, Launched};
@@ -23,8 +23,8 @@ use crate::port;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 /// It is made where the machine's type is known, so the engine's generic code is compiled and optimised in the program's own crate.
-type StartEngine = Box<dyn FnOnce(&NodeConfig, StartOptions) -> Result<Launched, Failure> + Send>;
-type MakeService = Box<dyn FnOnce(CatalogService) -> Box<Service> + Send>;
+type StartEngine = Box<dyn FnMut(&NodeConfig, StartOptions) -> Result<Launched, Failure> + Send>;
+type MakeService = Box<dyn Fn(CatalogService) -> Box<Service> + Send>;
 type OnStart = Box<dyn FnOnce(&Node) -> Result<(), AnyError> + Send>;
 
 /// A program's node, before it runs.
@@ -59,11 +59,12 @@ enum Command {
 impl Server {
     /// A node whose state is in memory. `machine` is called on each core, as in [`Engine::start`].
     pub fn with_machine<M: StateMachine>(machine: impl Fn(CoreId) -> M + Send + Sync + 'static) -> Server {
+        let machine = Arc::new(machine);
         let start = move |config: &NodeConfig, options| {
+            let machine = machine.clone();
             let machine = move |core| WithCatalog::new(machine(core));
-            let engine = Engine::start_with_options(config.engine.clone(), machine, options);
             Ok(Launched {
-                engine: engine.map_err(|error| start_failure(&config.program, &error))?,
+                engine: Engine::start_with_options(config.engine.clone(), machine, options),
                 store: None,
             })
         };
@@ -105,8 +106,11 @@ impl Server {
         mut self,
         service: impl Fn(CoreClient, CatalogService) -> F + Send + Sync + 'static,
     ) -> Server {
-        self.services
-            .push(Box::new(|catalog| Box::new(move |client| Box::pin(service(client, catalog.clone())))));
+        let service = Arc::new(service);
+        self.services.push(Box::new(move |catalog| {
+            let service = service.clone();
+            Box::new(move |client| Box::pin(service(client, catalog.clone())))
+        }));
         self
     }
 
@@ -175,14 +179,21 @@ impl Server {
         + Send
         + 'static,
     ) -> Server {
+        // A second attempt gets the machine of the first.
+        let (mut open, mut opened) = (Some(open), None);
         let start = move |config: &NodeConfig, options| {
-            let dir = &config.store.options.dir;
-            let (machine, store) = open(dir, store::options(config)).map_err(|error| {
-                Failure::with_help(Exit::Directory, format!("{}: {error}", dir.display()), "")
-            })?;
-            let engine =
-                Engine::start_on_disk_with_options(config.engine.clone(), WithCatalog::new(machine), options);
-            Ok(Launched { engine: engine.map_err(|error| start_failure(&config.program, &error))?, store })
+            if let Some(open) = open.take() {
+                let dir = &config.store.options.dir;
+                let (machine, hooks) = open(dir, store::options(config)).map_err(|error| {
+                    Failure::with_help(Exit::Directory, format!("{}: {error}", dir.display()), "")
+                })?;
+                opened = Some((DiskStore::new(WithCatalog::new(machine)), hooks));
+            }
+            let (machine, store) =
+                opened.take().expect("only an attempt that the engine refused is repeated");
+            let engine = Engine::start_on_store(config.engine.clone(), machine.clone(), options);
+            opened = engine.is_err().then(|| (machine, store.clone()));
+            Ok(Launched { engine, store })
         };
         Server::new(StoreEngine::Disk, Box::new(start))
     }
@@ -205,14 +216,14 @@ impl Server {
     #[allow(clippy::type_complexity, reason = "the two closures that a start takes")]
     fn into_parts(
         self,
-    ) -> (impl FnOnce(Launch<'_>) -> Result<Launched, Failure>, impl FnOnce(&Node) -> Result<(), Failure>)
+    ) -> (impl FnMut(Launch<'_>) -> Result<Launched, Failure>, impl FnOnce(&Node) -> Result<(), Failure>)
     {
-        let Server { start_engine, services, on_start, needs_admin, .. } = self;
+        let Server { mut start_engine, services, on_start, needs_admin, .. } = self;
         let launch = move |Launch { config, security, observer, catalog, mut options }: Launch<'_>| {
             // The address comes first: a second process for this node then never opens its store.
             let port = port::service(config, security, observer, catalog.clone(), needs_admin);
             options.services.push(node::opted_out(port.map_err(|error| frontend_failure(&error))?));
-            options.services.extend(services.into_iter().map(|make| make(catalog.clone())));
+            options.services.extend(services.iter().map(|make| make(catalog.clone())));
             start_engine(config, options)
         };
         let on_start = move |node: &Node| {

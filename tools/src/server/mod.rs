@@ -8,7 +8,7 @@ use std::sync::Arc;
 use logdrive_redis::ServiceOptions;
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::config::{NodeConfig, Program, StoreEngine};
-use logdrive_server::node::failures::{frontend_failure, start_failure};
+use logdrive_server::node::failures::frontend_failure;
 use logdrive_server::node::{self, Launch, Launched};
 use logdrive_store::KvStore;
 
@@ -30,7 +30,10 @@ fn launch(
     let memory_bytes_max = config.resources.memory_bytes_max;
     logdrive_redis::shortage::limit_memory(memory_bytes_max);
     warn_of_little_memory(config);
-    resident::watch(memory_bytes_max).map_err(|error| Failure::io("the memory thread", &error))?;
+    if config.cores_kept.is_none() {
+        // It still runs after a first attempt.
+        resident::watch(memory_bytes_max).map_err(|error| Failure::io("the memory thread", &error))?;
+    }
     let is_on_disk = config.store.engine == StoreEngine::Disk;
     let store = is_on_disk.then(|| Arc::new(KvStore::new(node::store::options(config))));
 
@@ -48,7 +51,6 @@ fn launch(
     let prefaulter = prefault::Prefaulter::start(config.engine.cores, memory_bytes_max);
     let engine = logdrive_redis::start_engine_on_any_executor(config.engine.clone(), store.clone(), options);
     drop(prefaulter);
-    let engine = engine.map_err(|error| start_failure(&config.program, &error))?;
     Ok(Launched { engine, store: store.map(|store| store as _) })
 }
 

@@ -3,14 +3,20 @@
 //! `LOGDRIVE_CORES="1 8 32 64"` chooses the sizes of the idle clusters, and `--nocapture` shows their figures.
 
 use std::fs::{read_dir, read_link, read_to_string};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use logdrive_testkit_base::wait::{now, retry, wait_for};
-use logdrive_testkit_processes::{Cluster, Node, Shape};
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, program, text};
 use redis::Commands;
 
+use super::doctor::{has_findings, wait_for_findings};
+
 const SMALL_LOG: &str = "[log]\nsegment_bytes = \"2 MiB\"\n";
+const ON_DISK: &str = "[store]\nengine = \"disk\"\n[log]\nsegment_bytes = \"2 MiB\"\nsegments_ahead = 0\n";
+const CAP_IPC_LOCK: libc::c_ulong = 14;
 
 fn entries(node: &Node, folder: &str) -> impl Iterator<Item = PathBuf> {
     read_dir(node.proc_path(folder)).unwrap().flatten().map(|entry| entry.path())
@@ -75,6 +81,80 @@ fn links_rings_and_threads_grow_linearly_with_cores() {
         assert!(links <= 2 * cores && rings <= 3 * cores && threads <= cores + 16);
         assert!(!node.stderr().contains("too many handshakes"), "{}", node.stderr());
     }
+}
+
+/// The sizes of the buffers that each of a node's rings has registered, if the kernel shows them.
+fn registered_buffers(node: &Node) -> Vec<Vec<u64>> {
+    let of_ring = |file: PathBuf| {
+        let text = read_to_string(file).ok()?;
+        let lines = text.split_once("UserBufs:")?.1.lines().skip(1);
+        Some(lines.map_while(|line| line.split_once(": 0x")?.1.split_once('/')?.1.parse().ok()).collect())
+    };
+    entries(node, "fdinfo").filter_map(of_ring).collect()
+}
+
+#[test]
+fn workers_and_locked_memory_do_not_grow_linearly_on_disk() {
+    let mut cluster = Cluster::prepare(Shape { nodes: 1, cores: 64, more: ON_DISK, ..Shape::steady(64) });
+    let (node, mut shell) = (&mut cluster.nodes[0], Command::new("sh"));
+    shell
+        .args(["-c", "ulimit -l 8192; exec \"$0\" serve --bootstrap --config \"$1\""])
+        .arg(program())
+        .arg(&node.config);
+    // SAFETY: the call takes only integers, and is safe after a fork. It fails unless this is root, whom the limit would not bind.
+    unsafe { shell.pre_exec(|| Ok(_ = libc::prctl(libc::PR_CAPBSET_DROP, CAP_IPC_LOCK))) };
+    node.spawn_command(shell);
+    node.wait_ready();
+    let mut client = node.connect().unwrap();
+    (0..200).for_each(|key| retry("a write", || client.set::<_, _, ()>(key, key)));
+    let is_worker =
+        |task: &PathBuf| read_to_string(task.join("comm")).is_ok_and(|name| name.starts_with("store-1-"));
+    let (workers, threads) = (threads(node).filter(is_worker).count(), threads(node).count());
+    let (files, resident) =
+        (entries(node, "fd").count(), number_in(&node.proc_path("status"), "RssAnon:") >> 10);
+    let logs: Vec<u64> =
+        registered_buffers(node).iter().map(|ring| ring.iter().sum()).filter(|bytes| *bytes > 0).collect();
+    println!(
+        "64 cores on disk: {workers} workers, {threads} threads, {files} descriptors, {resident} MiB resident, {} logs with buffers",
+        logs.len()
+    );
+    assert!(workers == 256 && threads <= workers + 64 + 32 && files <= 64 * 20 && resident <= 64 * 16);
+    // The limit holds for all of a user's processes, so other tests may leave some logs without.
+    assert!(logs.iter().all(|bytes| *bytes <= (8 << 20) / 64), "{logs:?}");
+    assert!(node.stderr().contains("bytes_per_log=77824"), "{}", node.stderr());
+}
+
+#[test]
+fn auto_keeps_the_recorded_cores_while_the_change_is_refused() {
+    // Every log needs five segments, so this budget allows at most three cores.
+    let more = "[store]\nengine = \"disk\"\n[log]\nsegment_bytes = \"2 MiB\"\nbudget_bytes = \"30 MiB\"\n";
+    let mut cluster = Cluster::start(Shape { nodes: 1, cores: 3, more, ..Shape::steady(4) });
+    let node = &mut cluster.nodes[0];
+    retry("a write", || node.connect().unwrap().set::<_, _, ()>("key", 7));
+    node.stop();
+    edit(&node.config, "cores = 3", "cores = \"auto\"\npin_from = 0");
+    let cpu =
+        number(&read_to_string("/proc/self/status").unwrap().replace(['-', ','], " "), "Cpus_allowed_list:")
+            .unwrap();
+    let start_on_one_cpu = |node: &mut Node| {
+        let mut command = Command::new("taskset");
+        command.args(["-c", &cpu.to_string()]).arg(program()).args(["serve", "--config"]).arg(&node.config);
+        node.spawn_command(command);
+        node.wait_ready();
+        assert_eq!(retry("a read", || node.connect().unwrap().get::<_, u8>("key")), 7);
+        info(node, "cores")
+    };
+    let (inside, outside) = (node.dir.join("core-0"), node.dir.with_extension("elsewhere"));
+    std::fs::rename(&inside, &outside).and_then(|()| std::os::unix::fs::symlink(&outside, &inside)).unwrap();
+    assert_eq!(start_on_one_cpu(node), 3);
+    wait_for_findings(node, &[("cores_kept", "keeps 3 core(s) instead of 1")]);
+    node.stop();
+
+    std::fs::remove_file(&inside).and_then(|()| std::fs::rename(&outside, &inside)).unwrap();
+    assert_eq!(start_on_one_cpu(node), 1);
+    assert!(has_findings(node, &[("cores_kept", "")]).is_err());
+    let check = logdrive(&["serve", "--check", "--config", node.config.to_str().unwrap()]);
+    assert!(text(&check.stdout).contains("the node takes "), "{check:?}");
 }
 
 #[test]

@@ -50,7 +50,7 @@ impl RingDisk {
                 let flags = if slot.durable && !linked { libc::RWF_DSYNC } else { 0 };
                 let buffer = slot.buffer.as_mut()?;
                 let memory = buffer.as_mut_ptr();
-                match (target?, buffer.registered()) {
+                match (target?, buffer.registered().filter(|_| slot.len <= self.fixed_bytes)) {
                     (Target::Fixed(f), Some(b)) => opcode::WriteFixed::new(f, memory, slot.len, b)
                         .offset(slot.offset)
                         .ioprio(priority)

@@ -284,15 +284,25 @@ pub(super) fn memlock_limit() -> u64 {
     rustix::process::getrlimit(rustix::process::Resource::Memlock).current.unwrap_or(u64::MAX)
 }
 
+/// How much of each buffer can be registered with `locked_bytes` for all.
+pub(super) fn fixed_bytes(options: &RingOptions, locked_bytes: u64) -> u32 {
+    let (share, page) = (locked_bytes / u64::from(options.buffers.max(1)), crate::ALIGNMENT as u64);
+    (share / page * page).min(options.buffer_bytes.into()) as u32
+}
+
 /// Registers the buffer pool. If the limits forbid that, logs a warning with the remedy and returns an empty
 /// pool.
-pub(super) fn register_buffers(ring: &IoUring, options: &RingOptions) -> Vec<Buffer> {
+pub(super) fn register_buffers(ring: &IoUring, options: &RingOptions, fixed_bytes: u32) -> Vec<Buffer> {
+    if fixed_bytes == 0 {
+        return Vec::new();
+    }
     let mut count = options.buffers.min(1024);
     while count > 0 {
         let mut pool: Vec<Buffer> = (0..count).map(|_| Buffer::heap(options.buffer_bytes as usize)).collect();
+        pool.iter_mut().for_each(Buffer::leave_huge_pages);
         let iovecs: Vec<libc::iovec> = pool
             .iter_mut()
-            .map(|b| libc::iovec { iov_base: b.as_mut_ptr().cast(), iov_len: b.capacity() })
+            .map(|b| libc::iovec { iov_base: b.as_mut_ptr().cast(), iov_len: fixed_bytes as usize })
             .collect();
         // SAFETY: every iovec names memory that a `Buffer` owns. The kernel takes references to the pages,
         // and an operation names them only through a `Buffer` that carries the index and that the ring owns

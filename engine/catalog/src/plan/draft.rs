@@ -93,7 +93,7 @@ impl<'a> Draft<'a> {
         let replicas = catalog.indexed_replicas().into();
         // Where the zones never suffice, the groups do without already.
         let allows_zone_majority = Sites::of(catalog, &Goal::default(), replicas).is_err();
-        let goal = Goal { down: situation.down.clone(), allows_zone_majority };
+        let goal = Goal { down: situation.down.clone(), allows_zone_majority, ..Goal::default() };
         let Sites { sites, per_zone } =
             Sites::of(catalog, &goal, replicas).unwrap_or(Sites { sites: Vec::new(), per_zone: 0 });
         let host = |site: Site| {

@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use logdrive::node::Placement;
+use logdrive_shard::GroupId;
+
 /// Makes the inverse weights integers.
 const SCALE: i64 = 1 << 32;
 /// How many groups are tried as the other side of an exchange.
@@ -48,12 +51,14 @@ pub(super) struct Layout {
     groups: Vec<Group>,
     replicas: usize,
     per_zone: usize,
+    /// See [`Placement::leader_turn`].
+    spread: u64,
     leader_cost: i64,
 }
 
 impl Layout {
-    pub(super) fn new(hosts: Vec<Host>, replicas: usize, per_zone: usize) -> Layout {
-        Layout { hosts, groups: Vec::new(), replicas, per_zone, leader_cost: 0 }
+    pub(super) fn new(hosts: Vec<Host>, replicas: usize, per_zone: usize, spread: u64) -> Layout {
+        Layout { hosts, groups: Vec::new(), replicas, per_zone, spread, leader_cost: 0 }
     }
 
     /// Adds a group with those of its voters that may stay.
@@ -198,8 +203,8 @@ impl Layout {
     /// Adds 1 or -1 to the count of a group's preferred leader.
     fn count_leader(&mut self, group: usize, change: i64) {
         let Group { id, voters } = &self.groups[group];
-        let Some(turn) = id.wrapping_sub(1).checked_rem(voters.len() as u64) else { return };
-        let leader = &mut self.hosts[voters[turn as usize]];
+        let Some(turn) = Placement::leader_turn(GroupId(*id), voters.len(), self.spread) else { return };
+        let leader = &mut self.hosts[voters[turn]];
         self.leader_cost += (2 * leader.leaders * change + 1) * leader.price;
         leader.leaders += change;
     }

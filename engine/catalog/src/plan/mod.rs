@@ -114,5 +114,5 @@ pub fn place(catalog: &Catalog, goal: &Goal) -> Result<Vec<u32>, PlanError> {
 fn empty_layout(catalog: &Catalog, goal: &Goal, replicas: usize) -> Result<Layout, PlanError> {
     let Sites { sites, per_zone } = Sites::of(catalog, goal, replicas)?;
     let hosts = sites.iter().map(|site| Host::new(site.node, site.zone, site.weight));
-    Ok(Layout::new(hosts.collect(), replicas, per_zone))
+    Ok(Layout::new(hosts.collect(), replicas, per_zone, goal.configured_groups))
 }

@@ -82,8 +82,10 @@ fn has_replicas(catalog: &Catalog, node: u32) -> bool {
 }
 
 fn drain_obstacle(catalog: &Catalog, situation: &Situation) -> Option<String> {
-    let (node, goal) =
-        (draining(catalog).next()?, Goal { down: situation.down.clone(), allows_zone_majority: true });
+    let (node, goal) = (
+        draining(catalog).next()?,
+        Goal { down: situation.down.clone(), allows_zone_majority: true, ..Goal::default() },
+    );
     let why = Sites::of(catalog, &goal, catalog.indexed_replicas().into()).err()?;
     Some(format!("node {node} cannot be drained: {why}"))
 }

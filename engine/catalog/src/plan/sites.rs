@@ -12,6 +12,8 @@ pub struct Goal {
     pub down: BTreeSet<u32>,
     /// Accept that the loss of one zone can cost a group its quorum, if there is no other way.
     pub allows_zone_majority: bool,
+    /// From feature level 7 on, set it to the number of configured groups: the engine derives their leaders from that.
+    pub configured_groups: u64,
 }
 
 /// Why there is no plan.

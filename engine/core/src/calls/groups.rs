@@ -14,6 +14,7 @@ use crate::activities::lifecycle::damage::has_unknown_losses;
 use crate::activities::lifecycle::slots::set_registry;
 use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation, StateMachine, StateRoom};
 use crate::base::registry::GroupRegistry;
+use crate::consensus::fitness::spread_leaders;
 use crate::consensus::hosting::resolve;
 use crate::consensus::numbers::set_level;
 use crate::consensus::refusals::check_leader;
@@ -124,6 +125,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             sink: &mut sink,
         };
         group.lease_read(&mut env).is_ok()
+    }
+
+    /// Prefers the leaders that `Placement::leader_turn` gives the `configured` groups, whatever their setups say. All nodes must do
+    /// so, and a peer must learn of it before any later frame: it would otherwise hand its new leaders back.
+    #[doc(hidden)]
+    pub fn spread_leaders(&mut self, configured: u64) {
+        spread_leaders(&mut self.inner.parts, &mut self.inner.rafts, configured);
     }
 
     /// Sets the feature level, which says what all nodes support. Call it after opening, and whenever the level rises. The default

@@ -1,5 +1,6 @@
 //! Finding the groups that are led here and should not be, and queuing them for a transfer.
 
+use logdrive_formats::placement::Placement;
 use logdrive_shard::{Group, LogIndex, NodeId};
 
 use super::pulses::pulse_all;
@@ -35,18 +36,23 @@ pub(crate) fn update_preferred_leader(parts: &mut Parts, rafts: &mut [Group], sl
     let at = slot as usize;
     let group = &mut rafts[at];
     let membership = group.membership();
-    // For the founding configuration, the setup names the preferred leader.
-    let is_founding = group.membership_index() == LogIndex(0);
-    if is_founding || membership.is_joint() || membership.voters().is_empty() {
+    // For the founding configuration, the setup names the preferred leader, unless that is spread.
+    let (id, spread) = (parts.groups.id(slot), parts.balancer.spread);
+    if (group.membership_index() == LogIndex(0) && id.0 > spread) || membership.is_joint() {
         return;
     }
     let voters = parts.settings.most_wanted(membership.voters());
-    let turn = parts.groups.id(slot).0.wrapping_sub(1) % voters.len() as u64;
-    let Some(preferred) = parts.balancer.prefer(slot, chosen_leader(group), voters[turn as usize]) else {
-        return;
-    };
+    let Some(turn) = Placement::leader_turn(id, voters.len(), spread) else { return };
+    let Some(preferred) = parts.balancer.prefer(slot, chosen_leader(group), voters[turn]) else { return };
     group.prefer(preferred);
     maybe_misplaced(parts, rafts, slot);
+}
+
+/// Spreads the preferred leaders of the groups `1 ..= configured` over the cores.
+pub(crate) fn spread_leaders(parts: &mut Parts, rafts: &mut [Group], configured: u64) {
+    if std::mem::replace(&mut parts.balancer.spread, configured) != configured {
+        (0..rafts.len() as u32).for_each(|slot| update_preferred_leader(parts, rafts, slot));
+    }
 }
 
 /// Queues a group that is led here and should not be.

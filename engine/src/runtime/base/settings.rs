@@ -32,7 +32,7 @@ pub struct NodeSettings {
     /// The number of configured groups. Their ids are `1 ..= groups`; higher ids are for dynamic groups.
     pub groups: u64,
     /// The number of cores, each with its own executor. From feature level 6 on, a start with another number deals the groups out
-    /// anew, which takes a copy of the logs.
+    /// anew, which takes a copy of the logs. [`StartOptions::auto_cores`](crate::runtime::StartOptions::auto_cores) follows the machine instead.
     pub cores: u16,
     /// Pins executors to the allowed CPUs from this one on: see [`pinned_cpus`](crate::runtime::pinned_cpus). `None` leaves them
     /// unpinned, for nodes that share CPUs.
@@ -82,6 +82,11 @@ impl NodeSettings {
             runtime: RuntimeSettings::default(),
             hooks: Hooks::default(),
         }
+    }
+
+    /// The number of groups whose leaders are spread over the cores at a feature level.
+    pub(crate) fn spread_groups(&self, level: u16) -> u64 {
+        if level >= crate::levels::LEADER_SPREAD { self.groups } else { 0 }
     }
 }
 

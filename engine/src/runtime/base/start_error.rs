@@ -124,6 +124,18 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// If a change of the number of cores was refused: the number with which the node still starts.
+    pub fn recorded_cores(&self) -> Option<u16> {
+        match self {
+            StartError::Cores { found, wanted, .. } if found != wanted => Some(*found),
+            StartError::Node(error) => match **error {
+                NodeError::CoresChanged { found, .. } => Some(found),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
     /// Classifies a ring setup failure as a problem with the machine or with the directory.
     pub(crate) fn ring(core: u16, error: RingError) -> StartError {
         match error {

@@ -57,6 +57,7 @@ pub(crate) fn send_to_all(task: &CoreTask, authenticator: &Authenticator) {
     let level = authenticator.identity.level();
     task.level.set(level);
     task.with_core(|core| core.set_level(level));
+    task.with_core(|core| core.spread_leaders(task.base.node.settings.spread_groups(level)));
     task.with_core(|core| core.set_node_count(task.base.node.known_nodes.nodes().len()));
     task.base.turn.notify();
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU16;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
 
@@ -68,7 +68,8 @@ pub(crate) fn open(
     let (identity, placement, saved_nodes, is_copy) = opened?;
     let dirs = core_dirs(settings)?;
     let locations = Locations::new(&placement);
-    let groups = groups(&placement, &saved_nodes.roster.founders, &settings.core);
+    let spread = settings.spread_groups(known.level.load(Ordering::Acquire));
+    let groups = groups(&placement, &saved_nodes.roster.founders, &settings.core, spread);
     let known_nodes = Arc::new(KnownNodes::new(&settings.nodes, &saved_nodes));
     let level = known.level.clone();
     let (cores, names) = (settings.cores, OnceLock::new());
@@ -88,12 +89,17 @@ pub(crate) fn open(
 /// Computes each core's groups. Every group has a slot on every node, so any node
 /// can become a member at any time. The founders are every group's initial voters, and preferred leaders
 /// rotate among those with the highest priority.
-fn groups(placement: &Placement, founders: &[NodeId], settings: &CoreSettings) -> Vec<Vec<GroupSetup>> {
+fn groups(
+    placement: &Placement,
+    founders: &[NodeId],
+    settings: &CoreSettings,
+    spread: u64,
+) -> Vec<Vec<GroupSetup>> {
     let leaders = settings.most_wanted(founders);
     let of_core = |core: u16| {
         let setups = placement.groups_of(CoreId(core)).map(|id| {
-            let turn = (id.0 - 1).checked_rem(leaders.len() as u64);
-            let preferred_leader = turn.map_or(NodeId::NONE, |turn| leaders[turn as usize]);
+            let turn = Placement::leader_turn(id, leaders.len(), spread);
+            let preferred_leader = turn.map_or(NodeId::NONE, |turn| leaders[turn]);
             GroupSetup { id, founders: founders.to_vec(), preferred_leader }
         });
         setups.collect()

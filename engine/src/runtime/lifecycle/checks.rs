@@ -6,6 +6,7 @@ use std::time::Duration;
 use logdrive_shard::{NodeId, VOTERS_MAX};
 use logdrive_wal::{DiskBackend, RingDisk};
 
+use super::locked_memory;
 use super::pinning::pinned_cpus;
 use super::start_options::StartOptions;
 use crate::runtime::base::settings::NodeSettings;
@@ -25,7 +26,7 @@ pub(super) fn check_machine(
         return Ok(DiskBackend::Threads);
     }
     let available = RingDisk::check_available().map_err(|error| StartError::ring(0, error));
-    match available.and_then(|()| check_memlock(settings, options.glommio)) {
+    match available.and_then(|()| locked_memory::check(settings, options.glommio)) {
         Ok(()) => Ok(options.disk_backend),
         Err(refusal) => options.disk_backend.fall_back(refusal),
     }
@@ -58,31 +59,6 @@ pub(crate) fn check(settings: &NodeSettings) -> Result<(), SettingsError> {
     settings.core.clone().checked()?;
     if let Some(first) = settings.pin_from {
         pinned_cpus(first, settings.cores)?;
-    }
-    Ok(())
-}
-
-/// Rings cannot be created below this limit.
-const MEMLOCK_MIN: u64 = 512 << 10;
-
-fn check_memlock(settings: &NodeSettings, glommio: bool) -> Result<(), StartError> {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
-    let Some(limit) = limit else { return Ok(()) };
-    // A glommio executor registers its memory with three rings; the log's ring registers buffers of its own.
-    let ring = logdrive_wal::RingOptions::default();
-    let log = u64::from(ring.buffers) * u64::from(ring.buffer_bytes);
-    let executor = if glommio { 3 * settings.runtime.io_memory_bytes as u64 } else { 0 };
-    let needed = u64::from(settings.cores) * (executor + log);
-    if limit < MEMLOCK_MIN {
-        return Err(StartError::Memlock { limit, needed: needed.max(MEMLOCK_MIN) });
-    }
-    if limit < needed && !rustix::process::geteuid().is_root() {
-        tracing::warn!(
-            limit,
-            needed,
-            "the limit on locked memory is too low to register buffers, so I/O costs more CPU; raise it \
-             with `ulimit -l`"
-        );
     }
     Ok(())
 }

@@ -29,7 +29,8 @@ impl Engine {
     /// Returns the error with which a start would refuse these settings and options on this machine: its CPUs, io_uring and locked
     /// memory. It touches neither the directory nor the address.
     pub fn check(settings: &NodeSettings, options: &StartOptions) -> Result<(), StartError> {
-        super::checks::check_machine(settings, options).map(drop)
+        let settings = super::auto_cores::follow_machine(settings.clone(), options);
+        super::checks::check_machine(&settings, options).map(drop)
     }
 
     /// Returns the error with which a start would refuse the data directory, or the settings of the logs in it. It changes and locks

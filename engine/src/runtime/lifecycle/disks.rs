@@ -17,10 +17,15 @@ pub(super) fn open_disks(
     node: &Node,
     dirs: &Disks<PathBuf>,
     backend: DiskBackend,
+    locked_bytes: u64,
 ) -> Result<(Disks<RingDisk>, Ledgers), RingError> {
     let durable_writes = node.settings.runtime.durable_writes;
-    let mut log =
-        RingDisk::open_with(&dirs.log, RingOptions { durable_writes, ..RingOptions::default() }, backend)?;
+    let mut log = RingDisk::open_within(
+        &dirs.log,
+        RingOptions { durable_writes, ..RingOptions::default() },
+        backend,
+        locked_bytes,
+    )?;
     // Occasional large files need no registered buffers. Probing the disk is pointless too: files are
     // synced as a whole, and nothing waits for a single chunk.
     let (durable_writes, background) = (DurableWrites::Dsync, true);

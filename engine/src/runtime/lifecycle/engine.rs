@@ -11,9 +11,10 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, NodeId};
 use logdrive_wal::DiskBackend;
 
-use super::checks::{check_machine, listen};
+use super::auto_cores::{check_and_open, follow_machine};
+use super::checks::listen;
 use super::file_watch::{FileWatch, core_files};
-use super::pinning::pinned_cpus;
+use super::pinning::{cpus_by_topology, pinned_cpus};
 use super::start_options::StartOptions;
 use super::thread::{self, CoreStart, OpenedCore};
 use super::watchdog::Watchdog;
@@ -36,7 +37,7 @@ use crate::runtime::executor::reply::{ReplyReceiver, ReplySender, reply};
 use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::identity::directory_writer::{DirectoryWriter, random};
 use crate::runtime::identity::marker_file::MarkerFile;
-use crate::runtime::identity::open::{OpenedNode, open};
+use crate::runtime::identity::open::OpenedNode;
 use crate::runtime::net::tls::PeerTls;
 use crate::runtime::shared::inbox::{Inbox, InboxItem};
 use crate::runtime::shared::node::Node;
@@ -162,7 +163,17 @@ impl Engine {
         machine: impl DiskMachine,
         options: StartOptions,
     ) -> Result<Engine, StartError> {
-        Engine::start_erased(settings, NodeMachine::OnDisk(DiskStore::new(machine)), options)
+        Engine::start_on_store(settings, DiskStore::new(machine), options)
+    }
+
+    /// As [`Engine::start_on_disk_with_options`], for a program that keeps its machine for another attempt.
+    #[doc(hidden)]
+    pub fn start_on_store(
+        settings: NodeSettings,
+        store: DiskStore,
+        options: StartOptions,
+    ) -> Result<Engine, StartError> {
+        Engine::start_erased(settings, NodeMachine::OnDisk(store), options)
     }
 
     fn start_erased(
@@ -170,24 +181,25 @@ impl Engine {
         machine: NodeMachine,
         options: StartOptions,
     ) -> Result<Engine, StartError> {
-        let backend = check_machine(&settings, &options)?;
+        let mut settings = follow_machine(settings, &options);
+        let (backend, opened) = check_and_open(&mut settings, &options, machine.store())?;
+        let pin = if options.auto_cores || options.pin_by_topology { cpus_by_topology } else { pinned_cpus };
         let StartOptions {
             tls,
             mut services,
             glommio,
-            from_copies,
             large_write_percent,
             auto_timing,
             compare_interval,
             wrap_log_disk,
-            disk_backend: _,
+            ..
         } = options;
         // With `Auto`, a core may yet find no locked memory for glommio.
         let guard = (glommio && backend != DiskBackend::IoUring).then(|| GlommioGuard::around(&mut services));
         let glommio = glommio && backend != DiskBackend::Threads;
-        let cpus = settings.pin_from.map(|first| pinned_cpus(first, settings.cores)).transpose()?;
+        let cpus = settings.pin_from.map(|first| pin(first, settings.cores)).transpose()?;
         let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level, is_copy } =
-            open(&settings, from_copies, machine.store())?;
+            opened;
         let listener = listen(&settings)?;
         let address =
             listener.local_addr().map_err(|error| StartError::Listen { address: settings.listen, error })?;
@@ -311,6 +323,11 @@ impl Engine {
     /// What does this node's disk I/O; never [`DiskBackend::Auto`]. It is `Threads` if any core has fallen back to them.
     pub fn disk_backend(&self) -> DiskBackend {
         self.node.disk_backend()
+    }
+
+    /// The number of cores that it runs.
+    pub fn cores(&self) -> u16 {
+        self.node.settings.cores
     }
 
     /// Where peers reach this node.

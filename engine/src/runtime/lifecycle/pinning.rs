@@ -1,6 +1,9 @@
-//! Which CPUs the cores run on.
+//! How many cores the machine has room for, and which CPUs they run on.
 
+use std::collections::BTreeMap;
 use std::io;
+
+use glommio::{CpuLocation, CpuSet};
 
 use crate::runtime::base::start_error::SettingsError;
 
@@ -9,6 +12,39 @@ const WORD_BITS: usize = libc::c_ulong::BITS as usize;
 const CPUS_MAX: usize = 8192;
 
 type Mask = [libc::c_ulong; CPUS_MAX / WORD_BITS];
+
+/// The most cores that a node takes by itself.
+const AUTO_CORES_MAX: usize = 256;
+
+/// The number of cores that [`StartOptions::auto_cores`](crate::runtime::StartOptions::auto_cores) starts: one for each CPU in the calling
+/// thread's affinity mask, but no more than the whole CPUs in the quota of its cgroups (v1 or v2). It is from 1 to 256. With
+/// `pin_from`, the CPUs below that number do not count.
+pub fn available_cores(pin_from: Option<usize>) -> u16 {
+    let usable = std::thread::available_parallelism().map_or(1, usize::from);
+    let pinnable = pin_from.map(|first| allowed_cpus().into_iter().filter(|cpu| *cpu >= first).count());
+    usable.min(pinnable.unwrap_or(usable)).clamp(1, AUTO_CORES_MAX) as u16
+}
+
+/// As [`pinned_cpus`], in the order of the machine's topology, if that is known.
+pub(super) fn cpus_by_topology(first: usize, cores: u16) -> Result<Vec<usize>, SettingsError> {
+    let (allowed, online) = (allowed_cpus(), CpuSet::online().into_iter().flatten());
+    let cpus = in_topology_order(online.filter(|it| it.cpu >= first && allowed.contains(&it.cpu)).collect());
+    cpus.get(..cores.into()).map_or_else(|| pinned_cpus(first, cores), |cpus| Ok(cpus.to_vec()))
+}
+
+/// Every physical core comes before any second thread of one. Within those, a NUMA node is filled before the next, because the cores
+/// pass requests to each other.
+fn in_topology_order(mut cpus: Vec<CpuLocation>) -> Vec<usize> {
+    cpus.sort_unstable_by_key(|it| it.cpu);
+    let mut siblings = BTreeMap::new();
+    let rank = |it: CpuLocation| {
+        let taken = siblings.entry((it.numa_node, it.package, it.core)).and_modify(|n| *n += 1).or_insert(0);
+        (*taken, it.numa_node, it.package, it.cpu)
+    };
+    let mut ranked: Vec<_> = cpus.into_iter().map(rank).collect();
+    ranked.sort_unstable();
+    ranked.into_iter().map(|(.., cpu)| cpu).collect()
+}
 
 /// The CPU of each core, for [`NodeSettings::pin_from`](crate::runtime::NodeSettings::pin_from): the lowest that the calling thread may
 /// use, from CPU `first` on. So 0 suits any container. With the CPU set 4, 5, 8 and 9, two cores from 0 get 4 and 5, and from 5 they get 5 and 8.
@@ -84,6 +120,33 @@ fn parse_list(list: &str) -> Vec<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn physical_cores_come_first_and_fill_a_numa_node() {
+        let order = |cpus, place: fn(usize) -> (usize, usize)| {
+            let locate = |cpu| {
+                let (numa_node, core) = place(cpu);
+                CpuLocation { cpu, core, package: numa_node, numa_node }
+            };
+            in_topology_order(parse_list(cpus).into_iter().rev().map(locate).collect())
+        };
+        assert_eq!(order("0-7", |cpu| (cpu / 4, cpu / 2)), [0, 2, 4, 6, 1, 3, 5, 7]);
+        assert_eq!(order("0-7", |cpu| (cpu % 2, cpu % 4)), [0, 2, 1, 3, 4, 6, 5, 7]);
+        // A thread whose sibling is not allowed has its core to itself.
+        assert_eq!(order("1-4", |cpu| (0, cpu / 2)), [1, 2, 4, 3]);
+    }
+
+    #[test]
+    fn available_cores_follow_the_affinity_mask() {
+        let confined = std::thread::spawn(|| {
+            let last = *allowed_cpus().last().unwrap();
+            assert_eq!(available_cores(Some(last)), 1);
+            pin_to(last).unwrap();
+            assert_eq!((available_cores(None), cpus_by_topology(0, 1)), (1, Ok(vec![last])));
+            assert!(cpus_by_topology(last, 8_000).is_err());
+        });
+        confined.join().unwrap();
+    }
 
     #[test]
     fn cores_get_allowed_cpus_from_the_first_on() {

@@ -44,6 +44,15 @@ pub struct StartOptions {
     /// Each core [compares](crate::runtime::Group::compare) the replicas of every group that it leads once in this time, or as often as 4 MiB
     /// of state per second allow. The default is six hours. Zero leaves comparisons to the program.
     pub compare_interval: Duration,
+    /// Starts [`available_cores`](crate::runtime::available_cores) cores, whatever the settings say. With `pin_from`, they take physical
+    /// cores before second threads, and fill one NUMA node before the next.
+    ///
+    /// If the data directory has another number and the change is refused, the node keeps that number and logs a warning. It is then not
+    /// pinned if it has too few CPUs. Limits in the settings are per core, so the node's totals follow the machine.
+    pub auto_cores: bool,
+    /// Pins as `auto_cores` does, for a program that counts the cores itself.
+    #[doc(hidden)]
+    pub pin_by_topology: bool,
     /// Puts a disk of the program's around each log's, as the benchmark does to slow it down. That disk must signal its completions
     /// through the ring's eventfd.
     #[doc(hidden)]
@@ -63,6 +72,8 @@ impl Default for StartOptions {
             large_write_percent: 100,
             auto_timing: false,
             compare_interval: Duration::from_secs(6 * 3600),
+            auto_cores: false,
+            pin_by_topology: false,
             wrap_log_disk: None,
         }
     }

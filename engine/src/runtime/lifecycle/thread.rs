@@ -14,6 +14,7 @@ use logdrive_wal::{DiskBackend, RingError};
 use rustix::process::{Resource, getrlimit};
 
 use super::disks::{Ledgers, open_disks};
+use super::locked_memory::Share;
 use super::{pinning, watchdog};
 use crate::api::CorrectTimeError;
 use crate::core::{
@@ -118,7 +119,8 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     let open = || -> Result<(Option<LocalExecutor>, Rc<Executor>, ErasedCore, Ledgers), StartError> {
         let failed = |error| StartError::Executor { core: id.0, error };
         let pin = || cpu.map_or(Ok(()), pinning::pin_to).map_err(failed);
-        let (host, backend) = match glommio.then(|| glommio_executor(&node, id, cpu)).transpose() {
+        let share = Share::of(&node.settings, glommio);
+        let (host, backend) = match glommio.then(|| glommio_executor(&node, id, cpu, &share)).transpose() {
             // The user's other processes count against the limit too.
             Err(source) if source.kind() == io::ErrorKind::OutOfMemory => {
                 let limit = getrlimit(Resource::Memlock).current.unwrap_or(u64::MAX);
@@ -129,8 +131,8 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         // A ring's buffers should be near the core's CPU, but worker threads must not inherit it.
         let pins_first = backend != DiskBackend::Threads;
         pins_first.then(pin).transpose()?;
-        let (Disks { log, snapshots }, ledgers) =
-            open_disks(&node, &dirs, backend).map_err(|error| StartError::ring(id.0, error))?;
+        let (Disks { log, snapshots }, ledgers) = open_disks(&node, &dirs, backend, share.log_bytes)
+            .map_err(|error| StartError::ring(id.0, error))?;
         (!pins_first).then(pin).transpose()?;
         let executor = executor(&node, id)?;
         let log = match &wrap_log_disk {
@@ -219,11 +221,11 @@ fn executor(node: &Node, id: CoreId) -> Result<Rc<Executor>, StartError> {
 }
 
 /// Creates this thread's glommio executor, which pins it.
-fn glommio_executor(node: &Node, id: CoreId, cpu: Option<usize>) -> io::Result<LocalExecutor> {
+fn glommio_executor(node: &Node, id: CoreId, cpu: Option<usize>, share: &Share) -> io::Result<LocalExecutor> {
     let settings = &node.settings;
     let made = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
         .name(&format!("logdrive-{}-{}", settings.node, id.0))
-        .io_memory(settings.runtime.io_memory_bytes)
+        .io_memory(share.glommio_bytes as usize)
         .preempt_timer(settings.runtime.preempt_timer)
         .spin_before_park(Duration::from_micros(settings.spin_us))
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1))

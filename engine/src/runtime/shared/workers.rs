@@ -13,6 +13,7 @@ use logdrive_wal::thread_pool::{ThreadOptions, ThreadPool};
 
 use super::inbox::InboxItem;
 use super::node::Node;
+use crate::api::DiskSettings;
 use crate::core::{DiskJob, DiskStore};
 use crate::ids::CoreId;
 use crate::runtime::base::start_error::StartError;
@@ -22,6 +23,14 @@ use crate::runtime::executor::clock;
 const STUCK_AFTER: Duration = Duration::from_millis(2);
 /// How long a job that has run waits for others to share its commit, and how often the worker on standby looks.
 const GATHER: Duration = Duration::from_millis(1);
+/// A node has no more workers than this many cores would.
+const FULL_POOLS_MAX: u32 = 16;
+
+/// The number of workers of each core. Beyond those that run at once, it keeps one to stand by, and one for a sync.
+fn workers_per_core(settings: &DiskSettings, cores: u16) -> usize {
+    let share = settings.threads.saturating_mul(FULL_POOLS_MAX) / u32::from(cores);
+    share.max(settings.concurrency.saturating_add(2)).min(settings.threads).max(1) as usize
+}
 
 /// The workers of all cores. Dropping it waits for the calls in progress.
 #[derive(Default)]
@@ -68,7 +77,7 @@ impl Workers {
             // A store may open at its first call. A failure is permanent, and the core reports it.
             let _ = store.sync();
         }
-        let count = store.settings().threads.max(1) as usize;
+        let count = workers_per_core(store.settings(), node.settings.cores);
         let state = Mutex::new(State { busy_until: vec![Moment(0); count], ..State::default() });
         let pool = Arc::new(Pool { store, state, work: Condvar::new() });
         self.pools.push(pool.clone());

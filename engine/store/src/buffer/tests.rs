@@ -28,7 +28,7 @@ fn commits_wait_for_a_slow_tree_only_when_two_batches_are_full() {
         rows.shared.changed.notify_all();
     });
     // No sync or scan asks for this.
-    drop(rows.shared.wait_while(|_| rows.shared.open_bytes.load(Relaxed) > 0).unwrap());
+    drop(rows.shared.wait_while(|_| rows.shared.commits.open_bytes.load(Relaxed) > 0).unwrap());
     drop(rows);
     let rows = open(&dir);
     assert!((1..=3).all(|key| rows.get(&[1, key]).unwrap().unwrap()[0] == key));

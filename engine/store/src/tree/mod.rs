@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `open`, `journal` | starting, and surviving a crash |
 //! | `memtables`, `reading` | the rows in memory, and reading them together with the tables |
+//! | `views` | what the reads of each thread hold of the tables |
 //! | `verify`, `replay` | the read-only checks before a start |
 //! | `files`, `inventory` | fjall's metadata, and what it lacks to recognise a table |
 //! | `watch` | files that are deleted or replaced while the store is open |
@@ -33,6 +34,7 @@ mod reclaim;
 mod replay;
 mod rewrite;
 mod verify;
+mod views;
 mod watch;
 mod written;
 
@@ -55,6 +57,7 @@ use self::pacing::Pacer;
 use self::reading::Tables;
 use self::reclaim::Cycle;
 use self::verify::Verified;
+use self::views::Views;
 use self::watch::Watched;
 use self::written::Written;
 use crate::error::{OPEN, READ, failed};
@@ -104,8 +107,6 @@ struct Shared {
     is_repairing: AtomicBool,
     /// How many attempts in a row could not write lost files again.
     failed_mends: AtomicU64,
-    /// Each iterator holds a clone.
-    iterators: Arc<()>,
     scrub: Mutex<Scrub>,
     /// Held while tables are examined or rewritten.
     rewriting: Mutex<Cycle>,
@@ -121,7 +122,7 @@ struct Shared {
     findings: Mutex<Findings>,
     background: Background,
     /// What reads use.
-    tables: RwLock<Arc<Tables>>,
+    views: Views,
     /// The database's directory.
     home: Mutex<File>,
 }
@@ -153,7 +154,7 @@ impl Tree {
             batch_bytes,
             memtables,
             pacer: Pacer::default(),
-            tables: RwLock::new(Arc::new(Tables::of(&lsm))),
+            views: Views::new(Tables::of(&lsm)),
             space,
             written: Written::new(&lsm),
             visible: AtomicU64::new(seqno.get()),
@@ -161,7 +162,6 @@ impl Tree {
             active_journal: AtomicU64::new(journal.number()),
             is_repairing: AtomicBool::new(false),
             failed_mends: AtomicU64::new(0),
-            iterators: Arc::default(),
             scrub: Mutex::default(),
             rewriting: Mutex::default(),
             compacting: RwLock::default(),

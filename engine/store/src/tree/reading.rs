@@ -4,8 +4,7 @@
 
 use std::iter::Peekable;
 use std::ops::Range;
-use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::Arc;
 
 use logdrive::api::DiskResult;
 use logdrive::kv::stored::RowIter;
@@ -14,6 +13,7 @@ use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
 use lsm_tree::{AbstractTree, BoxedIterator, InternalValue, SeqNo, Slice, Table};
 
+use super::views::{HeldTables, Origin};
 use super::{Shared, Tree};
 use crate::StoreError;
 use crate::batch::HashedKey;
@@ -61,22 +61,24 @@ impl Tables {
         }
         Ok(None)
     }
+}
 
+impl HeldTables {
     /// Reads the newest row of each key. Deletions are included, or finding the next row might mean passing many of them although
     /// memory has an earlier one.
-    fn freeze(self: Arc<Tables>) -> impl Fn(&Range<Vec<u8>>) -> BoxedIterator<'static> + Send {
-        let replayed = self.replayed.as_ref().map(|lsm| lsm.get_version_history_lock().latest_version());
+    fn freeze(self: Arc<HeldTables>) -> impl Fn(&Range<Vec<u8>>) -> BoxedIterator<'static> + Send {
+        let replayed = self.0.replayed.as_ref().map(|lsm| lsm.get_version_history_lock().latest_version());
         move |keys| {
             if let Some(version) = replayed.clone() {
                 return Box::new(lsm_tree::Tree::create_internal_range(version, keys, SeqNo::MAX, None));
             }
             let (keys, mut readers) = (Slice::from(&keys.start[..])..Slice::from(&keys.end[..]), Vec::new());
-            for (number, run) in self.runs.iter().enumerate() {
+            for (number, run) in self.0.runs.iter().enumerate() {
                 let first = run.len() - tables_from(run, &keys.start).len();
                 let end = run.partition_point(|table| *table.metadata.key_range.min() < keys.end);
                 if first < end && keys.start < keys.end {
                     let (tables, keys) = (Arc::clone(&self), keys.clone());
-                    let rows = (first..end).flat_map(move |at| tables.runs[number][at].range(keys.clone()));
+                    let rows = (first..end).flat_map(move |at| tables.0.runs[number][at].range(keys.clone()));
                     readers.push(Box::new(rows) as BoxedIterator<'static>);
                 }
             }
@@ -100,10 +102,7 @@ impl Tree {
         if let Some(value) = self.shared.memtables.get(key) {
             return Ok(value);
         }
-        // The first lock keeps the files from being swapped. A flush needs the second, and must not wait for a slow read.
-        let (swapping, tables) = (self.shared.lsm(), Arc::clone(&self.shared.tables()));
-        let value = tables.get(key.bytes);
-        drop((tables, swapping));
+        let value = self.shared.views.own().with_files(|tables| tables.get(key.bytes));
         let value = value.map_err(|error| self.shared.read_failed(error, key.bytes, key.bytes))?;
         Ok(value.map(|value| value.to_vec()))
     }
@@ -123,14 +122,7 @@ impl Tree {
         let mut runs = Vec::new();
         shards::of_range(keys).for_each(|shard| self.shared.memtables.collect(shard, &mut runs));
         runs.extend(newer);
-        let current = self.shared.tables();
-        let (token, tables) = (Arc::clone(&self.shared.iterators), Arc::clone(&current));
-        drop(current);
-        let origin = Arc::new(Origin {
-            shared: Arc::downgrade(&self.shared),
-            dir: self.shared.dir.clone(),
-            _token: token,
-        });
+        let (tables, origin) = self.shared.views.own().for_iterator(&self.shared);
         let stored = tables.freeze();
         move |keys| {
             let (memory, stored) = (Merged::new(&runs, &keys.start), stored(&keys).peekable());
@@ -140,30 +132,18 @@ impl Tree {
 }
 
 impl Shared {
-    pub(super) fn tables(&self) -> RwLockReadGuard<'_, Arc<Tables>> {
-        self.tables.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn tables_mut(&self) -> RwLockWriteGuard<'_, Arc<Tables>> {
-        self.tables.write().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn tables(&self) -> Arc<Tables> {
+        Arc::clone(&self.views.own().tables().0)
     }
 
     /// Call it after a flush or a compaction, with `flushing` or `compacting` still locked.
     pub(super) fn publish_tables(&self, lsm: &lsm_tree::Tree) {
-        let (mut tables, mut published) = (Arc::new(Tables::of(lsm)), self.tables_mut());
-        if tables.number >= published.number {
-            std::mem::swap(&mut *published, &mut tables);
+        let tables = Arc::new(Tables::of(lsm));
+        let published = self.views.lock();
+        if tables.number >= published.tables().number {
+            published.publish(&tables);
         }
-        // Dropping the older ones may delete files.
-        drop(published);
     }
-}
-
-/// What an iterator needs of its tree.
-struct Origin {
-    shared: Weak<Shared>,
-    dir: PathBuf,
-    _token: Arc<()>,
 }
 
 struct RangeRows {

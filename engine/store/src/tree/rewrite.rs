@@ -96,15 +96,15 @@ impl Shared {
         let mut watched = lock(&self.watched);
         for _ in 0..IDLE_ATTEMPTS_MAX {
             let mut lsm = self.lsm.write().unwrap_or_else(PoisonError::into_inner);
-            let mut published = self.tables_mut();
-            if Arc::strong_count(&self.iterators) == 1 {
+            let (no_reads, published) = (self.views.exclude_reads(), self.views.lock());
+            if !published.has_iterators() {
                 // The new tree has no descriptors yet.
                 watched.stamps.clear();
                 self.swap_files(&mut lsm, tables).map_err(failed("compact", &self.dir))?;
-                *published = Arc::new(Tables::of(&lsm));
+                published.publish(&Arc::new(Tables::of(&lsm)));
                 return Ok(true);
             }
-            drop((published, lsm));
+            drop((published, no_reads, lsm));
             std::thread::sleep(IDLE_POLL);
         }
         Ok(false)

@@ -12,6 +12,8 @@ use super::program::Program;
 pub enum Machine {
     /// The node runs here, so its CPUs are checked, and the names under `[listen]` are looked up.
     This,
+    /// As `This`, but `cores = "auto"` stands for the number that the data directory has.
+    Keeping { cores: u16 },
     /// The node may run elsewhere, and nothing will bind its addresses.
     Any,
 }

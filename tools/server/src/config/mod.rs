@@ -5,6 +5,7 @@
 
 mod check;
 mod clients;
+mod cores;
 mod environment;
 mod file;
 mod listen;
@@ -33,6 +34,7 @@ use crate::base::units::Bytes;
 use crate::limits::{FrontDoorConfig, ReplicaConfig, ResourceLimits};
 
 pub use check::Machine;
+pub(crate) use cores::{BUDGET_BYTES_MAX, BUDGET_PART};
 pub use logdrive_config::{DISK_STALL_MS, Invalid, Problem, SEGMENTS_MIN, Source};
 pub use monitoring::Monitoring;
 pub use node::GROUPS_MAX;
@@ -50,6 +52,10 @@ pub struct NodeConfig {
     pub program: Program,
     /// For the engine.
     pub engine: NodeSettings,
+    /// The number of cores follows the machine.
+    pub auto_cores: bool,
+    /// Why it does not now, if the data directory has kept another.
+    pub cores_kept: Option<String>,
     /// The address and the limits for clients.
     pub frontend: FrontDoorConfig,
     /// The frontend's limits on memory and files.
@@ -168,12 +174,13 @@ pub fn parse(
     machine: Machine,
 ) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
     let source = Source::new(name, text);
-    let mut foreign_keys = Vec::new();
+    let (mut foreign_keys, mut auto_cores) = (Vec::new(), false);
     let file: file::File = logdrive_config::deserialize_with(&source, |file| {
         foreign_keys = program.foreign_keys(file);
         environment::apply(&source, file, &|name| std::env::var(name))
+            .map(|()| auto_cores = cores::take_auto(file))
     })?;
-    node::check(program, &source, (&file, foreign_keys), base, machine)
+    node::check(program, &source, (&file, foreign_keys, auto_cores), base, machine)
 }
 
 /// Reads and validates a file. Also returns the warnings, for the caller to print.

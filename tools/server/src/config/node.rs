@@ -6,7 +6,7 @@ use std::path::Path;
 use std::thread::available_parallelism;
 
 use logdrive::api::CoreSettings;
-use logdrive::runtime::{NodeSettings, PeerAddress};
+use logdrive::runtime::{NodeSettings, PeerAddress, pinned_cpus};
 use logdrive_shard::{NodeId, VOTERS_MAX};
 use toml::Spanned;
 
@@ -28,7 +28,7 @@ const SPIN_US_MAX: u64 = 10_000;
 pub(super) fn check(
     program: &Program,
     source: &Source,
-    (file, foreign_keys): (&File, Vec<(String, Range<usize>)>),
+    (file, foreign_keys, auto_cores): (&File, Vec<(String, Range<usize>)>, bool),
     base: &Path,
     machine: Machine,
 ) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
@@ -53,8 +53,11 @@ pub(super) fn check(
             .set_help("delete it; ranges split as they grow, or with `logdrive group split --at-key KEY`");
     }
     check.number("cores", &file.cores, 1, CORES_MAX, &mut cores);
+    if auto_cores {
+        cores = super::cores::count(file, &base.join(file.directory.get_ref()), machine);
+    }
     check.number("spin_us", &file.spin_us, 0, SPIN_US_MAX, &mut spin_us);
-    check.pinning(file, cores);
+    let pin_from = check.pinning(file, cores);
     check.directory(&file.directory);
     let nodes = check.nodes(file);
     core.priorities = check.priorities(file);
@@ -94,7 +97,7 @@ pub(super) fn check(
     };
     let mut engine = NodeSettings::new(cluster, NodeId(node), dir, listen, nodes, groups);
     engine.cores = cores;
-    engine.pin_from = file.pin_from.as_ref().map(|cpu| usize::from(*cpu.get_ref()));
+    engine.pin_from = pin_from;
     engine.spin_us = spin_us;
     if let Some(written) = file.log.durable_writes {
         engine.runtime.durable_writes = written.into();
@@ -115,6 +118,8 @@ pub(super) fn check(
         NodeConfig {
             program: program.clone(),
             engine,
+            auto_cores,
+            cores_kept: None,
             frontend,
             resources,
             lease_reads: file.clients.lease_reads,
@@ -159,7 +164,9 @@ impl Check<'_> {
         }
     }
 
-    fn pinning(&mut self, file: &File, cores: u16) {
+    /// Returns the first CPU to pin to.
+    fn pinning(&mut self, file: &File, cores: u16) -> Option<usize> {
+        let first = file.pin_from.as_ref().map(|cpu| usize::from(*cpu.get_ref()));
         if let Some(spin) =
             file.spin_us.as_ref().filter(|spin| *spin.get_ref() > 0 && file.pin_from.is_none())
         {
@@ -169,12 +176,14 @@ impl Check<'_> {
             )
             .set_help("set `pin_from`, or delete `spin_us`");
         }
-        if self.machine == Machine::Any {
-            return;
+        match self.machine {
+            Machine::Any => return first,
+            Machine::Keeping { .. } => return first.filter(|first| pinned_cpus(*first, cores).is_ok()),
+            Machine::This => {}
         }
         let cpus = available_parallelism().map_or(1, |cpus| cpus.get());
         if let Some(pin_from) = &file.pin_from {
-            if let Err(error) = logdrive::runtime::pinned_cpus(usize::from(*pin_from.get_ref()), cores) {
+            if let Err(error) = pinned_cpus(usize::from(*pin_from.get_ref()), cores) {
                 self.refuse(pin_from.span(), error.to_string()).set_help(
                     "0 means the first allowed CPU; omit `pin_from` if nodes share CPUs, or lower `cores`",
                 );
@@ -184,6 +193,7 @@ impl Check<'_> {
         {
             self.warn(configured.span(), format!("{cores} cores will compete for {cpus} CPUs"));
         }
+        first
     }
 
     fn nodes(&mut self, file: &File) -> Vec<PeerAddress> {

@@ -232,6 +232,8 @@ pub struct Host {
     pub resident_bytes: u64,
     /// How long standard error has taken no message.
     pub output_stalled_s: u64,
+    /// Why the node does not have the number of cores that `cores = "auto"` asks for.
+    pub cores_kept: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]

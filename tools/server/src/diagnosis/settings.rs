@@ -8,7 +8,7 @@ use crate::base::output::count;
 use crate::diagnosis::report::{CLIENT_ADDRESS_OF, Report};
 
 pub(super) const RULES: &[Rule] =
-    &[configuration, accounts, certificates, reload, exposed, addresses, ports, upgrade];
+    &[configuration, accounts, certificates, reload, exposed, addresses, ports, cores, upgrade];
 
 const DAY_S: u64 = 86_400;
 const CERTIFICATE_NOTICE_S: u64 = 14 * DAY_S;
@@ -70,6 +70,13 @@ fn ports(cluster: &Cluster) -> Option<Finding> {
         evidence,
         next,
     )
+}
+
+fn cores(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|report| report.host.cores_kept.clone());
+    let next = "Remove the cause and restart the node, or set `cores` to the number that it has. Until then it leaves CPUs idle, or its \
+                cores compete for them.";
+    Warning.finding("cores_kept", "A node could not fit its number of cores to its CPUs", evidence, next)
 }
 
 fn accounts(cluster: &Cluster) -> Option<Finding> {

@@ -74,6 +74,7 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("timing_tight", |it| it.peers[0].round_trip_min_ms = Some(60.0), "preset = \"cross-zone\""),
     ("heartbeat", |it| it.timing.heartbeat_ms = 90, "Delete `heartbeat_ms`"),
     ("disk_filling", |it| (it.host.disk_bytes, it.host.disk_free_bytes) = (24 << 20, 15 << 20), "15 MiB"),
+    ("cores_kept", |it| it.host.cores_kept = Some("keeps 4 core(s)".to_owned()), "keeps 4"),
     ("port_differs", |it| it.clients_listen = "0.0.0.0:7009".parse().ok(), "sent to db:7001"),
     ("link_down", |it| it.peers[1].connected = false, "node 1 to node 3: no connection"),
     ("no_contact", |it| it.peers[1].in_contact = false, "node 1 to node 3"),

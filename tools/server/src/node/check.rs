@@ -12,7 +12,7 @@ use logdrive::runtime::{Engine, StartError, StartOptions};
 use rustix::net::{AddressFamily, SocketType, bind, socket, sockopt};
 
 use super::failures::{frontend_failure, start_failure};
-use super::monitor;
+use super::{kept_cores, monitor};
 use crate::base::failure::{Exit, Failure};
 use crate::base::output::say;
 use crate::config::NodeConfig;
@@ -27,8 +27,15 @@ pub(super) fn run(path: &Path, mut config: NodeConfig, options: &StartOptions) -
     let is_running = is_locked(&dir);
     check_addresses(&config, is_running)?;
     Engine::check(&config.engine, options).map_err(|error| start_failure(&config.program, &error))?;
-    Engine::check_directory(&config.engine).map_err(|error| start_failure(&config.program, &error))?;
+    while let Err(error) = Engine::check_directory(&config.engine) {
+        config = kept_cores::fall_back(path, &config, &error)?;
+        super::set_budget(&mut config);
+    }
     say(format_args!("{}: ok", path.display()));
+    if config.auto_cores {
+        let chosen = format!("takes {} core(s)", config.engine.cores);
+        say(format_args!("the node {}", config.cores_kept.as_ref().unwrap_or(&chosen)));
+    }
     if assumes_first_start {
         say(format_args!(
             "{} is empty: the node starts only after `{} init`, or with --bootstrap or --join",

@@ -3,6 +3,7 @@
 mod check;
 pub mod failures;
 pub mod init;
+mod kept_cores;
 mod monitor;
 pub mod restore;
 mod room;
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use logdrive::core::{CoreId, Fatal};
-use logdrive::runtime::{Engine, Hooks, Service, StartOptions};
+use logdrive::runtime::{Engine, Hooks, Service, StartError, StartOptions};
 use logdrive_catalog::CatalogService;
 use sd_notify::NotifyState;
 
@@ -29,14 +30,10 @@ use crate::base::output::{self, note, say};
 use crate::base::product::Keyspace;
 use crate::base::units::Bytes;
 use crate::base::{logging, os};
-use crate::config::{self, Machine, NodeConfig, Program, StoreEngine};
+use crate::config::{self, BUDGET_BYTES_MAX, BUDGET_PART, Machine, NodeConfig, Program, StoreEngine};
 use crate::memory;
 use crate::observer::Observer;
 use crate::security::Security;
-
-/// The default log budget is a fraction of the file system, with a cap per node.
-const BUDGET_PART: u64 = 10;
-const BUDGET_BYTES_MAX: u64 = 64 << 30;
 
 /// With this many segments the reserved ones are a small share, and space is reclaimed in small steps. With eight, clients that
 /// overwrite at full speed are occasionally refused. The minimum is five.
@@ -89,7 +86,8 @@ pub struct Args {
     file_only: bool,
 }
 
-/// What a program gets to start the engine with its machine and its service for clients.
+/// What a program gets to start the engine with its machine and its service for clients. It gets a second one if the first attempt
+/// could not change the number of cores.
 pub struct Launch<'a> {
     pub config: &'a NodeConfig,
     pub security: Arc<Security>,
@@ -101,7 +99,7 @@ pub struct Launch<'a> {
 
 /// What it has started.
 pub struct Launched {
-    pub engine: Engine,
+    pub engine: Result<Engine, StartError>,
     pub store: Option<Arc<dyn StoreHooks>>,
 }
 
@@ -109,7 +107,7 @@ pub struct Launched {
 pub fn serve(
     program: &Program,
     args: &Args,
-    launch: impl FnOnce(Launch<'_>) -> Result<Launched, Failure>,
+    launch: impl FnMut(Launch<'_>) -> Result<Launched, Failure>,
     on_start: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<Exit, Failure> {
     let (mut config, warnings) =
@@ -145,10 +143,10 @@ pub fn serve(
     }
     let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
     os::block_stop_signals().map_err(|error| Failure::io("blocking signals", &error))?;
-    let (id, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
+    let (id, groups) = (config.engine.node, config.engine.groups);
     let clients = config.frontend.listen;
     let node = start_node(&args.config, config, args.from_copies.clone(), launch, on_start)?;
-    let (peers, pid) = (node.engine.peer_address(), std::process::id());
+    let (peers, cores, pid) = (node.engine.peer_address(), node.engine.cores(), std::process::id());
     // A script that waits for the next line finds the warnings of the start before it.
     logging::flush();
     say(format_args!(
@@ -167,7 +165,7 @@ pub fn serve(
 pub(crate) fn start(
     program: &Program,
     path: &Path,
-    launch: impl FnOnce(Launch<'_>) -> Result<Launched, Failure>,
+    launch: impl FnMut(Launch<'_>) -> Result<Launched, Failure>,
     on_start: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<Node, Failure> {
     let config = config::load_for_command(program, path, Machine::This)?;
@@ -201,6 +199,7 @@ fn start_options(config: &NodeConfig) -> StartOptions {
     options.large_write_percent = config.large_write_percent;
     options.compare_interval = config.compare_interval;
     options.auto_timing = config.auto_timing;
+    options.pin_by_topology = config.auto_cores;
     options
 }
 
@@ -208,7 +207,7 @@ fn start_node(
     path: &Path,
     mut config: NodeConfig,
     from_copies: Option<String>,
-    launch: impl FnOnce(Launch<'_>) -> Result<Launched, Failure>,
+    mut launch: impl FnMut(Launch<'_>) -> Result<Launched, Failure>,
     on_start: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<Node, Failure> {
     let reloader = prepare(&mut config)?;
@@ -226,7 +225,7 @@ fn start_node(
 
     let mut options = start_options(&config);
     options.tls = Some(tls);
-    (options.services, options.from_copies) = (vec![opted_out(catalog.service())], from_copies);
+    (options.services, options.from_copies) = (vec![opted_out(catalog.service())], from_copies.clone());
     let Launched { engine, store } = launch(Launch {
         config: &config,
         security,
@@ -234,6 +233,15 @@ fn start_node(
         catalog: catalog.clone(),
         options,
     })?;
+    let engine = match engine {
+        Ok(engine) => engine,
+        Err(error) => {
+            let config = kept_cores::fall_back(path, &config, &error)?;
+            tracing::warn!(%error, cores = config.engine.cores, "keeping the data directory's number of cores");
+            drop((store, catalog, monitor, helpers));
+            return start_node(path, config, from_copies, launch, on_start);
+        }
+    };
     let node = Node { store, engine, catalog, helpers };
     let store = node.store.as_ref().map(Arc::downgrade);
     node.engine.set_state_room(room::gauge(&config, store.clone()));

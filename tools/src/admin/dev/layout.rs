@@ -124,7 +124,7 @@ impl Layout {
                 node: node.id,
                 directory: self.dir.join(format!("node-{}", node.id)),
                 groups: self.manifest.groups,
-                cores: args.cores,
+                cores: logdrive_config::cores_per_node(args.cores, entries.len() as u32),
                 nodes: &entries,
                 timing: Timing { preset: args.timing, disk_stall_ms: args.disk_stall_ms },
                 store: (args.store == StoreEngine::Disk)

@@ -47,8 +47,8 @@ pub(crate) struct Args {
     /// The first client port; each further node uses the next one. 0 picks free ports.
     #[arg(long, default_value_t = 7001)]
     port: u16,
-    /// The number of cores per node. Each is an executor with its own log.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
+    /// The number of cores per node. Each is an executor with its own log. `auto` divides the CPUs among the nodes.
+    #[arg(long, default_value_t = 1, value_parser = logdrive_config::parse_cores::<64>)]
     cores: u16,
     /// Where the nodes keep their keys. On disk, the data may be larger than memory.
     #[arg(long, value_enum, ignore_case = true, default_value_t)]

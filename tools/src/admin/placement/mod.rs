@@ -52,6 +52,7 @@ pub(crate) struct CatalogClient {
     keyspace: Keyspace,
     /// The number of configured groups, unless they are key ranges.
     configured: u64,
+    level: u16,
     pub(crate) catalog: Catalog,
     overview: Overview,
 }
@@ -76,6 +77,7 @@ impl CatalogClient {
             patience,
             keyspace,
             configured,
+            level: status.level,
             catalog: Catalog::default(),
             overview: Overview::default(),
         })
@@ -199,6 +201,10 @@ impl CatalogClient {
 
     fn goal(&self) -> Goal {
         let mut goal = Goal::default();
+        // Key ranges begin as one group, which leads as it would without this.
+        if self.level >= logdrive::levels::LEADER_SPREAD && self.keyspace != Keyspace::Ranges {
+            goal.configured_groups = self.configured;
+        }
         goal.down.extend(
             self.catalog
                 .nodes

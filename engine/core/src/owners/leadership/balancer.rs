@@ -50,6 +50,8 @@ pub(crate) struct Balancer {
     preferred: Vec<NodeId>,
     /// By slot: whether the group has a preferred leader, or will once its members are known.
     prefers: Vec<bool>,
+    /// The groups up to this id have their leaders spread over the cores.
+    pub(crate) spread: u64,
     /// Groups that are led here and should not be; see [`SlotFlags::MISPLACED`].
     misplaced: VecDeque<u32>,
     next: Moment,
@@ -70,6 +72,7 @@ impl Balancer {
         Balancer {
             preferred: groups.iter().map(|group| group.preferred_leader).collect(),
             prefers: groups.iter().map(prefers).collect(),
+            spread: 0,
             misplaced: VecDeque::new(),
             next: Moment(0),
             transfers: Vec::new(),

@@ -44,6 +44,7 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
         },
         host: Host {
             open_files_wanted,
+            cores_kept: config.cores_kept.clone(),
             memory_limit_bytes: config.resources.memory_bytes_max,
             ..Host::default()
         },

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use logdrive_shard::GroupId;
@@ -22,17 +23,31 @@ const SAME_MACHINE: &str = "handles return to the machine that made them";
 /// How often a recovery looks for a moment without jobs, before it leaves that to the next one.
 const RECOVERY_ATTEMPTS_MAX: u32 = 1_000;
 
+/// Cores beyond this many share the copies of the run's number.
+const RUN_COPIES: usize = 64;
+
 /// A node's [`DiskMachine`], shared by its cores and their workers.
 #[derive(Clone)]
-pub struct DiskStore(Arc<Shared>, CrashMarker);
+pub struct DiskStore {
+    shared: Arc<Shared>,
+    marker: CrashMarker,
+    /// Which of [`Shared::runs`] its jobs hold.
+    copy: usize,
+}
+
+#[derive(Default)]
+#[repr(align(128))]
+struct Run(RwLock<u64>);
 
 struct Shared {
     machine: Box<dyn DiskMachine<Group = Handle>>,
     settings: DiskSettings,
     /// Held during a sync, so that none can succeed over data that a failed one has dropped.
     sync_failure: Mutex<Option<Failure>>,
-    /// Counts the recoveries, each of which may have lost commits. Jobs hold it, so that none spans a recovery.
-    run: RwLock<u64>,
+    /// Counts the recoveries, each of which may have lost commits. Jobs hold it, so that none spans a recovery. Each core has
+    /// a copy, because taking a lock writes to it.
+    runs: [Run; RUN_COPIES],
+    next_copy: AtomicUsize,
 }
 
 impl fmt::Debug for DiskStore {
@@ -45,30 +60,30 @@ impl DiskStore {
     /// Wraps a machine.
     pub fn new(machine: impl DiskMachine) -> DiskStore {
         let settings = machine.settings();
-        DiskStore(
-            Arc::new(Shared {
-                machine: Box::new(Boxing(machine)),
-                settings,
-                sync_failure: Mutex::new(None),
-                run: RwLock::new(0),
-            }),
-            CrashMarker::default(),
-        )
+        let shared = Arc::new(Shared {
+            machine: Box::new(Boxing(machine)),
+            settings,
+            sync_failure: Mutex::new(None),
+            runs: std::array::from_fn(|_| Run::default()),
+            next_copy: AtomicUsize::new(0),
+        });
+        DiskStore { shared, marker: CrashMarker::default(), copy: 0 }
     }
 
     /// Has the cores and jobs that get the result note in `marker` what they apply. An entry that keeps killing the process then stops
-    /// only its group.
+    /// only its group. Call it once for each core.
     #[must_use]
     pub fn with_marker(self, marker: CrashMarker) -> DiskStore {
-        DiskStore(self.0, marker)
+        let copy = self.shared.next_copy.fetch_add(1, Ordering::Relaxed) % RUN_COPIES;
+        DiskStore { shared: self.shared, marker, copy }
     }
 
     pub(crate) fn marker(&self) -> &CrashMarker {
-        &self.1
+        &self.marker
     }
 
     pub(crate) fn machine(&self) -> &dyn DiskMachine<Group = Handle> {
-        &*self.0.machine
+        &*self.shared.machine
     }
 
     /// See [`DiskMachine::verify`].
@@ -79,13 +94,13 @@ impl DiskStore {
 
     #[doc(hidden)]
     pub fn settings(&self) -> &DiskSettings {
-        &self.0.settings
+        &self.shared.settings
     }
 
     /// Syncs the store, unless that has failed since it last recovered.
     #[doc(hidden)]
     pub fn sync(&self) -> Result<(), Failure> {
-        let mut failure = self.0.sync_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failure = self.shared.sync_failure.lock().unwrap_or_else(PoisonError::into_inner);
         if failure.is_none() || mutant::STORE_SYNC_RETRIED.on() {
             *failure = attempt(|| self.machine().sync()).err().map(|failure| {
                 let fault = failure.fault.filter(|fault| *fault == DiskFault::Full);
@@ -100,22 +115,22 @@ impl DiskStore {
 
     /// The number of the present run. There is no recovery while it is held.
     pub(super) fn enter(&self) -> RwLockReadGuard<'_, u64> {
-        self.0.run.read().unwrap_or_else(PoisonError::into_inner)
+        self.shared.runs[self.copy].0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Recovers from a failure in the run `failed_in`, unless another core has. Returns the number of the new run.
     pub(super) fn recover(&self, failed_in: u64) -> Option<u64> {
         // Waiting for a slow call would hold up the jobs of all groups.
-        let mut run = (0..RECOVERY_ATTEMPTS_MAX).find_map(|_| {
+        let mut runs: Vec<_> = (0..RECOVERY_ATTEMPTS_MAX).find_map(|_| {
             std::thread::yield_now();
-            self.0.run.try_write().ok()
+            self.shared.runs.iter().map(|run| run.0.try_write().ok()).collect::<Option<_>>()
         })?;
-        if *run == failed_in {
+        if *runs[0] == failed_in {
             attempt(|| self.machine().recover()).ok()?;
-            *self.0.sync_failure.lock().unwrap_or_else(PoisonError::into_inner) = None;
-            *run += 1;
+            *self.shared.sync_failure.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            runs.iter_mut().for_each(|run| **run += 1);
         }
-        Some(*run)
+        Some(*runs[0])
     }
 }
 
