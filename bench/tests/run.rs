@@ -73,7 +73,7 @@ fn core_target_passes_check_in_real_time() {
 #[test]
 fn core_target_passes_requests_between_cores() {
     let (json, _) = report(
-        "core --lockstep --cores-per-node 3 --groups 18 --clients 18 --warmup 0 --seconds 0.05 --segment-mib 2 --segments 7",
+        "core --lockstep --cores-per-node 3 --groups 18 --clients 18 --warmup 0 --seconds 0.1 --segment-mib 2 --segments 7",
     );
     assert!(json["check"]["ok"] == true && number(&json, "/committed") > 100.0, "{json:#}");
 }

@@ -28,7 +28,7 @@ pub(crate) struct StudyArgs {
     #[arg(long, value_delimiter = ',', default_value = "64,1024", value_parser = count::<u32>(1..=16_384))]
     pub(super) groups: Vec<u32>,
     /// Clients on each core, for `scaling`.
-    #[arg(long, default_value_t = 128, value_parser = count::<u32>(1..=512))]
+    #[arg(long, default_value_t = 64, value_parser = count::<u32>(1..=512))]
     pub(super) clients_per_core: u32,
     /// Idle connections, for `light-load`.
     #[arg(long, default_value_t = 9_900, value_parser = count::<u32>(1..=9_990))]

@@ -224,14 +224,14 @@ impl Lab<'_> {
 
     /// Every core has the same number of groups and clients. The ratios compare with the first size.
     fn scaling(&mut self, sizes: &[u16]) -> Result<()> {
-        let mut first = None;
+        let (mut first, segments) = (None, 6 + self.arguments.clients_per_core.div_ceil(32));
         for &cores in sizes {
             let (groups, clients) =
                 (u32::from(cores) * 63, u32::from(cores) * 3 * self.arguments.clients_per_core);
             let options = format!(
-                "--cores-per-node {cores} --groups {groups} --clients {clients} --segment-mib 2 --segments 8"
+                "--cores-per-node {cores} --groups {groups} --clients {clients} --segment-mib 2 --segments {segments}"
             );
-            let (instructions, log_bytes) = self.per_entry(&options, [0.02, 0.08])?;
+            let (instructions, log_bytes) = self.per_entry(&options, [0.1, 0.2])?;
             let (first_instructions, first_bytes) = *first.get_or_insert((instructions, log_bytes));
             let ratios = (instructions / first_instructions, log_bytes / first_bytes);
             self.found(
