@@ -137,7 +137,8 @@ fn upgrade_spreads_leaders_over_cores_and_moves_each_once() {
     (cluster.settings(2).cores, cluster.settings(3).cores) = (2, 6);
     // Founders that have met another node do not raise the level by themselves.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    for id in 1..=3 {
+    // The lower id dials, and its greeting would wait at the port of a node that has met nobody yet.
+    for id in (1..=3).rev() {
         cluster.start_node(id);
         let other = PeerAddress {
             node: NodeId(4),

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::Engine;
-use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::threads::{self, CLUSTER, STEADY_ELECTION, small};
 use logdrive_testkit_base::ports::free_listener;
 use logdrive_testkit_base::wait::{eventually, patience, retry};
@@ -81,14 +80,7 @@ impl Cluster {
         }
         let cluster = cluster.run();
         // Balancing moves any other leader.
-        for (group, preferred) in (1..=groups).zip(cluster.ids().cycle()) {
-            eventually("the preferred node leads", || {
-                cluster
-                    .running()
-                    .all(|(_, engine)| engine.leader_of(GroupId(group)) == NodeId(preferred))
-                    .then_some(())
-            });
-        }
+        cluster.await_preferred_leaders();
         cluster
     }
 
