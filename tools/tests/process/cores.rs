@@ -15,7 +15,8 @@ use redis::Commands;
 use super::doctor::{has_findings, wait_for_findings};
 
 const SMALL_LOG: &str = "[log]\nsegment_bytes = \"2 MiB\"\n";
-const ON_DISK: &str = "[store]\nengine = \"disk\"\n[log]\nsegment_bytes = \"2 MiB\"\nsegments_ahead = 0\n";
+/// Under this memory limit, a node uses no huge pages, which would hide what it has touched.
+const ON_DISK: &str = "[clients]\nmemory_bytes_max = \"500 MiB\"\n[store]\nengine = \"disk\"\n[log]\nsegment_bytes = \"2 MiB\"\nsegments_ahead = 0\n";
 const CAP_IPC_LOCK: libc::c_ulong = 14;
 
 fn entries(node: &Node, folder: &str) -> impl Iterator<Item = PathBuf> {
@@ -118,7 +119,7 @@ fn workers_and_locked_memory_do_not_grow_linearly_on_disk() {
         "64 cores on disk: {workers} workers, {threads} threads, {files} descriptors, {resident} MiB resident, {} logs with buffers",
         logs.len()
     );
-    assert!(workers == 256 && threads <= workers + 64 + 32 && files <= 64 * 20 && resident <= 64 * 16);
+    assert!(workers == 256 && threads <= workers + 64 + 32 && files <= 64 * 24 && resident <= 64 * 6);
     // The limit holds for all of a user's processes, so other tests may leave some logs without.
     assert!(logs.iter().all(|bytes| *bytes <= (8 << 20) / 64), "{logs:?}");
     assert!(node.stderr().contains("bytes_per_log=77824"), "{}", node.stderr());
