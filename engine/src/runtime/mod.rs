@@ -69,7 +69,7 @@ pub use lifecycle::checks::GROUPS_MAX;
 #[doc(hidden)]
 pub use lifecycle::directory::DriveUse;
 pub use lifecycle::engine::Engine;
-pub use lifecycle::pinning::pinned_cpus;
+pub use lifecycle::pinning::{available_cores, pinned_cpus};
 pub use lifecycle::start_options::StartOptions;
 #[doc(hidden)]
 pub use net::throttle::LogThrottle;

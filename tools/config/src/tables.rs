@@ -35,7 +35,8 @@ impl Timing {
 pub struct Log {
     /// The drives that the logs are spread over.
     pub directories: Option<Spanned<Vec<Spanned<PathBuf>>>>,
-    pub(crate) budget_bytes: Option<Spanned<Bytes>>,
+    /// The node takes no more cores by itself than this holds.
+    pub budget_bytes: Option<Spanned<Bytes>>,
     /// The size of a segment file.
     pub segment_bytes: Option<Spanned<Bytes>>,
     pub(crate) segments_ahead: Option<Spanned<u32>>,

@@ -5,11 +5,7 @@ use std::path::Path;
 use logdrive::runtime::{DriveUse, Engine};
 use logdrive_wal::Options;
 
-use crate::config::{NodeConfig, SEGMENTS_MIN};
-
-/// The default budget of the logs on a file system is a fraction of it, with a cap.
-const BUDGET_PART: u64 = 10;
-const BUDGET_BYTES_MAX: u64 = 64 << 30;
+use crate::config::{BUDGET_BYTES_MAX, BUDGET_PART, NodeConfig, SEGMENTS_MIN};
 
 /// With this many segments the reserved ones are a small share, and space is reclaimed in small steps. With eight, clients that
 /// overwrite at full speed are occasionally refused. The minimum is five.

@@ -4,6 +4,7 @@ mod budget;
 mod check;
 pub mod failures;
 pub mod init;
+mod kept_cores;
 mod monitor;
 pub mod restore;
 mod room;
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use logdrive::core::{CoreId, Fatal};
-use logdrive::runtime::{Engine, Hooks, Service, StartOptions};
+use logdrive::runtime::{Engine, Hooks, Service, StartError, StartOptions};
 use logdrive_catalog::CatalogService;
 use sd_notify::NotifyState;
 
@@ -81,7 +82,8 @@ pub struct Args {
     file_only: bool,
 }
 
-/// What a program gets to start the engine with its machine and its service for clients.
+/// What a program gets to start the engine with its machine and its service for clients. It gets a second one if the first attempt
+/// could not change the number of cores.
 pub struct Launch<'a> {
     pub config: &'a NodeConfig,
     pub security: Arc<Security>,
@@ -93,7 +95,7 @@ pub struct Launch<'a> {
 
 /// What it has started.
 pub struct Launched {
-    pub engine: Engine,
+    pub engine: Result<Engine, StartError>,
     pub store: Option<Arc<dyn StoreHooks>>,
 }
 
@@ -101,7 +103,7 @@ pub struct Launched {
 pub fn serve(
     program: &Program,
     args: &Args,
-    launch: impl FnOnce(Launch<'_>) -> Result<Launched, Failure>,
+    launch: impl FnMut(Launch<'_>) -> Result<Launched, Failure>,
     on_start: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<Exit, Failure> {
     let (mut config, warnings) =
@@ -137,10 +139,10 @@ pub fn serve(
     }
     let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
     os::block_stop_signals().map_err(|error| Failure::io("blocking signals", &error))?;
-    let (id, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
+    let (id, groups) = (config.engine.node, config.engine.groups);
     let clients = config.frontend.listen;
     let node = start_node(&args.config, config, args.from_copies.clone(), launch, on_start)?;
-    let (peers, pid) = (node.engine.peer_address(), std::process::id());
+    let (peers, cores, pid) = (node.engine.peer_address(), node.engine.cores(), std::process::id());
     // A script that waits for the next line finds the warnings of the start before it.
     logging::flush();
     say(format_args!(
@@ -159,7 +161,7 @@ pub fn serve(
 pub(crate) fn start(
     program: &Program,
     path: &Path,
-    launch: impl FnOnce(Launch<'_>) -> Result<Launched, Failure>,
+    launch: impl FnMut(Launch<'_>) -> Result<Launched, Failure>,
     on_start: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<Node, Failure> {
     let config = config::load_for_command(program, path, Machine::This)?;
@@ -194,6 +196,7 @@ fn start_options(config: &NodeConfig) -> StartOptions {
     options.compare_interval = config.compare_interval;
     options.auto_timing = config.auto_timing;
     (options.directories, options.log_budgets) = (config.directories.clone(), config.log_budgets.clone());
+    options.pin_by_topology = config.auto_cores;
     options
 }
 
@@ -201,7 +204,7 @@ fn start_node(
     path: &Path,
     mut config: NodeConfig,
     from_copies: Option<String>,
-    launch: impl FnOnce(Launch<'_>) -> Result<Launched, Failure>,
+    mut launch: impl FnMut(Launch<'_>) -> Result<Launched, Failure>,
     on_start: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<Node, Failure> {
     let reloader = prepare(&mut config)?;
@@ -220,7 +223,7 @@ fn start_node(
 
     let mut options = start_options(&config);
     options.tls = Some(tls);
-    (options.services, options.from_copies) = (vec![opted_out(catalog.service())], from_copies);
+    (options.services, options.from_copies) = (vec![opted_out(catalog.service())], from_copies.clone());
     let Launched { engine, store } = launch(Launch {
         config: &config,
         security,
@@ -228,6 +231,15 @@ fn start_node(
         catalog: catalog.clone(),
         options,
     })?;
+    let engine = match engine {
+        Ok(engine) => engine,
+        Err(error) => {
+            let config = kept_cores::fall_back(path, &config, &error)?;
+            tracing::warn!(%error, cores = config.engine.cores, "keeping the data directory's number of cores");
+            drop((store, catalog, monitor, helpers));
+            return start_node(path, config, from_copies, launch, on_start);
+        }
+    };
     let node = Node { store, engine, catalog, helpers };
     let store = node.store.as_ref().map(Arc::downgrade);
     node.engine.set_state_room(room::gauge(&config, store.clone()));
