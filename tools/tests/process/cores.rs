@@ -16,7 +16,7 @@ use super::doctor::{has_findings, wait_for_findings};
 
 const SMALL_LOG: &str = "[log]\nsegment_bytes = \"2 MiB\"\n";
 /// Under this memory limit, a node uses no huge pages, which would hide what it has touched.
-const ON_DISK: &str = "[clients]\nmemory_bytes_max = \"500 MiB\"\n[store]\nengine = \"disk\"\n[log]\nsegment_bytes = \"2 MiB\"\nsegments_ahead = 0\n";
+const ON_DISK: &str = "[clients]\nmemory_bytes_max = \"500 MiB\"\n[store]\nengine = \"disk\"\nmemory_bytes = \"64 MiB\"\n[log]\nsegment_bytes = \"2 MiB\"\nsegments_ahead = 0\n";
 const CAP_IPC_LOCK: libc::c_ulong = 14;
 
 fn entries(node: &Node, folder: &str) -> impl Iterator<Item = PathBuf> {
