@@ -18,8 +18,14 @@ use crate::base::output::say;
 use crate::config::NodeConfig;
 use crate::limits::FrontDoorError;
 
-/// Checks the machine and the directory, and says what remains unknown. `path` is the configuration's.
-pub(super) fn run(path: &Path, mut config: NodeConfig, options: &StartOptions) -> Result<Exit, Failure> {
+/// Checks the machine and the directory, and says what remains unknown. `path` is the configuration's. `set_budget` completes it
+/// if the node would keep another number of cores.
+pub(super) fn run(
+    path: &Path,
+    mut config: NodeConfig,
+    options: &StartOptions,
+    set_budget: fn(&mut NodeConfig),
+) -> Result<Exit, Failure> {
     let (dir, is_new) = (config.engine.dir.clone(), !config.has_data());
     // The released `--check` precedes the first start, and takes none of its flags.
     let assumes_first_start = is_new && !config.engine.bootstrap && !config.engine.join;
@@ -29,7 +35,7 @@ pub(super) fn run(path: &Path, mut config: NodeConfig, options: &StartOptions) -
     Engine::check(&config.engine, options).map_err(|error| start_failure(&config.program, &error))?;
     while let Err(error) = Engine::check_directory(&config.engine) {
         config = kept_cores::fall_back(path, &config, &error)?;
-        super::set_budget(&mut config);
+        set_budget(&mut config);
     }
     say(format_args!("{}: ok", path.display()));
     if config.auto_cores {

@@ -139,7 +139,7 @@ pub fn serve(
             ));
         }
         let options = start_options(&config);
-        return check::run(&args.config, config, &options);
+        return check::run(&args.config, config, &options, set_budget);
     }
     let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
     os::block_stop_signals().map_err(|error| Failure::io("blocking signals", &error))?;
