@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use logdrive::api::Error;
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
+use logdrive::levels;
 use logdrive_shard::{GroupId, Moment};
 
 use super::host::Host;
@@ -53,6 +54,7 @@ pub(super) async fn inspect(
         let reply = read(host, group, &Probe::Range.encode()).await?;
         let (Probed { range, merges, is_in_place }, _) =
             Probed::read(group.0, &reply).ok_or(Error::QueryFailed)?;
+        let is_in_place = is_in_place && host.level() >= levels::MERGES_IN_PLACE;
         (report.record.keys, report.record.merges_in_place) = (range.as_ref().map(Keys::of), is_in_place);
         (report.next, report.merges) = (range.and_then(|range| range.next()).map(|next| next.0), merges);
     }

@@ -258,7 +258,19 @@ fn new_member_begins_after_the_merge() {
 
 #[test]
 fn backup_begins_again_after_the_merge() {
-    let (mut halves, dir) = (Halves::new(2), tempfile::tempdir().unwrap());
+    back_up_around_a_merge(Halves::new(2));
+}
+
+#[test]
+fn backup_begins_after_a_merge_although_the_log_has_its_first_entry() {
+    let (mut halves, request) = (Halves::new(2), Request::hold_changes("feed", LogIndex(1), u64::MAX));
+    let kind = Route::of(GroupId(1), &request).kind().unwrap();
+    halves.cluster.call(1, |port, token| kind.event(port, token, by_id(1), b"feed")).result.unwrap();
+    back_up_around_a_merge(halves);
+}
+
+fn back_up_around_a_merge(mut halves: Halves) {
+    let dir = tempfile::tempdir().unwrap();
     let take = |cluster: &mut Cluster| {
         let mut options = BackupOptions::default();
         options.skips_syncs = true;

@@ -38,7 +38,7 @@ impl BackupHandler<'_> {
         let oldest = oldest_export(self.parts, raft, self.backend, self.sessions, slot);
         let newest = newest.filter(|file| file.index >= oldest).cloned();
         let is_child = self.parts.groups.table().origin(slot).is_some_and(|origin| origin.parent.is_some());
-        if newest.is_none() && raft.first_index() == LogIndex(1) {
+        if newest.is_none() && raft.first_index() == LogIndex(1) && oldest == LogIndex(0) {
             return if is_child { Err(Refusal::Wait) } else { Ok(None) };
         }
         let reads_max = self.parts.settings.snapshots.files.reads_max as usize;

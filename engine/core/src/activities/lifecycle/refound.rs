@@ -97,6 +97,7 @@ impl LifecycleHandler<'_> {
             if let Some(slot) = slot.filter(|slot| self.parts.groups.table().is_dynamic(*slot))
                 && let Some(last) = Membership::decode(&last).ok().filter(Membership::is_removal)
             {
+                self.stop_keeping(slot);
                 on_removal_reported(self.parts, self.rafts, slot, (LogIndex(index), last));
             }
         }

@@ -96,7 +96,7 @@ impl LifecycleHandler<'_> {
     fn may_be_last_copy(&self, slot: u32) -> bool {
         let raft = &self.rafts[slot as usize];
         let Some(successors) = self.successors(slot).filter(|_| raft.last_index() > LogIndex(0)) else {
-            return false;
+            return matches!(self.parts.retirements.need(slot), Some(Need::Until(end)) if self.parts.now < end);
         };
         let mut heard = self.parts.peers.iter().filter(|link| link.in_contact());
         match self.parts.retirements.need(slot) {
@@ -108,12 +108,21 @@ impl LifecycleHandler<'_> {
     }
 
     /// Whether the replica has ended in a merge that has yet to take its data over on this node.
-    pub(super) fn is_awaited(&mut self, slot: u32) -> bool {
+    fn is_awaited(&mut self, slot: u32) -> bool {
         let raft = &self.rafts[slot as usize];
         let reported = self.parts.retirements.reported_removal(slot).map(|(_, members)| members);
         let ends = [reported.and_then(Membership::intent), raft.committed_membership().1.intent()]
             .map(|end| end.cloned());
         ends.iter().any(|end| is_awaited(self.parts, raft, self.backend, slot, end.as_ref()))
+    }
+
+    /// Keeps such a replica for a recovery that has seen it, which may end the wait without the merge. Returns whether it is one.
+    pub(super) fn keep_if_awaited(&mut self, slot: u32) -> bool {
+        let is_awaited = self.is_awaited(slot);
+        if is_awaited {
+            self.parts.retirements.set_need(slot, Need::Until(self.parts.now.after(KEPT_FOR_RECOVERY)));
+        }
+        is_awaited
     }
 
     /// Keeps a removed replica that a recovery has seen. Returns whether it is one.
@@ -127,7 +136,8 @@ impl LifecycleHandler<'_> {
 
     /// Lets a removed replica retire, because its group has a later copy.
     pub(super) fn stop_keeping(&mut self, slot: u32) {
-        if self.successors(slot).is_some() && !self.rafts[slot as usize].is_being_refounded() {
+        let is_kept = self.successors(slot).is_some() || self.parts.retirements.need(slot).is_some();
+        if is_kept && !self.rafts[slot as usize].is_being_refounded() {
             self.parts.retirements.set_need(slot, Need::Ended);
             self.parts.retirements.expedite(&mut self.parts.groups, slot);
         }

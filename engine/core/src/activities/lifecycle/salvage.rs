@@ -33,7 +33,7 @@ impl LifecycleHandler<'_> {
         let has_keys =
             may_split && is_data && applied > LogIndex(0) && !self.parts.problems.is_restoring(slot);
         let held = if has_keys { self.store_handler().held(slot) } else { Held::Unknown };
-        let (is_kept, is_awaited) = (self.keep_for_recovery(slot), self.is_awaited(slot));
+        let (is_kept, is_awaited) = (self.keep_for_recovery(slot), self.keep_if_awaited(slot));
         let (parts, raft) = (&self.parts, &self.rafts[slot as usize]);
         let members = self.sessions.difference(slot).map_or(&[][..], |difference| &difference.members);
         let is_lasting = match parts.stops.failure(slot) {

@@ -158,13 +158,15 @@ impl MergeHandler<'_> {
 /// Why `left` cannot absorb `right`, apart from what their intents and the state machine say.
 pub(crate) fn obstacle(parts: &Parts, left: &Sighting, right: &Sighting) -> Option<MergeRefusal> {
     let entries = right.last.0.saturating_sub(left.last.0);
+    // A learner of the left group alone could get the data only through the log.
+    let is_with_all_members = left.committed.1.members().all(|node| right.committed.1.contains(node));
     if right.root != left.root && !parts.dynamic.registry.is_dynamic(right.root) {
         Some(MergeRefusal::OtherRoot)
     } else if right.committed.1.voters() != left.committed.1.voters() || right.committed.1.is_joint() {
         Some(MergeRefusal::OtherVoters)
     } else if let Some(node) = left.quarantined.or(right.quarantined) {
         Some(MergeRefusal::Quarantined { node })
-    } else if right.state_bytes > MERGE_BYTES_MAX && !right.may_stay {
+    } else if right.state_bytes > MERGE_BYTES_MAX && !(right.may_stay && is_with_all_members) {
         Some(MergeRefusal::TooLarge { bytes: right.state_bytes, limit: MERGE_BYTES_MAX })
     } else {
         (entries > OTHER_HISTORY_LEAD_MIN && parts.level < levels::JUMPS)
