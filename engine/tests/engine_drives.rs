@@ -209,9 +209,34 @@ fn link_made_by_hand_stays_until_directories_are_named() {
     assert_eq!(places(&cluster, "core"), ["node-1", "own"]);
     cluster.settings(1).cores = 3;
     assert!(start(&mut cluster, &none).unwrap_err().to_string().contains("is a link"));
+    let behind = directories(&cluster, &["own"], None);
+    assert!(matches!(refusal(&mut cluster, &behind), StartError::Drive(DriveError::BehindLink { .. })));
     let (listed, before) = (directories(&cluster, &["a"], None), contents(&own));
     assert_starts_whole(&mut cluster, &listed);
     assert!(places(&cluster, "core") == ["a"; 3] && contents(&own) == before);
+}
+
+#[test]
+fn start_from_copies_takes_nothing_off_the_drives() {
+    let (mut cluster, _) = node(&["a"], None);
+    cluster.shutdown(1);
+    let (mut options, before) =
+        (start_options(&directories(&cluster, &["b"], None)), contents(&drive(&cluster, "a")));
+    options.from_copies = Some("drill".to_owned());
+    let refusal =
+        Engine::start_with_options(cluster.settings(1).clone(), |_| KvMachine::new(), options).unwrap_err();
+    assert!(matches!(refusal, StartError::Drive(DriveError::CopyMoves { .. })), "{refusal}");
+    assert!(contents(&drive(&cluster, "a")) == before);
+}
+
+#[test]
+fn lost_snapshots_get_new_directories_before_the_start() {
+    let (mut cluster, _) = node(&[], Some("a"));
+    cluster.shutdown(1);
+    (0..2).for_each(|core| fs::remove_file(drive(&cluster, &format!("node-1/snapshots-{core}"))).unwrap());
+    let listed = directories(&cluster, &[], Some("b"));
+    Engine::move_files(cluster.settings(1), &start_options(&listed)).unwrap();
+    Engine::check_directories(cluster.settings(1), &listed).unwrap();
 }
 
 #[test]
@@ -245,6 +270,8 @@ fn restore_writes_to_the_drives_and_can_be_repeated() {
     options.directories.logs.remove(0);
     restore_all(&cluster, &backups, &options);
     assert!(places(&cluster, "core") == ["b"; 2] && contents(&drive(&cluster, "a")).is_empty());
+    // Its logs must be converted, although it has never started.
+    cluster.settings(1).cores = 1;
     Machines::InMemory.restart(&mut cluster);
     assert_eq!(count(&cluster, 2, b'a'), (2, 1));
 }

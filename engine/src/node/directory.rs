@@ -168,7 +168,7 @@ impl<D: Disk> NodeDirectory<D> {
         let (identity, level) = read_identity(&mut files)?;
         check_identity(&files, start, &identity)?;
         let (mut placement, history) = read_placement(&mut files, Some(start.groups))?;
-        if placement.cores() != start.cores && identity.boot == 0 && !start.occupied {
+        if placement.cores() != start.cores && identity.boot == 0 && !start.occupied && restore.is_none() {
             // It was created and never started, so there are no logs to convert.
             placement = Placement::round_robin(start.groups, start.cores);
             files.write(&PLACEMENT.of_version(1), &placement.encode())?;

@@ -12,7 +12,7 @@ pub enum DriveError {
         "the drive at {} is missing, or is another one: {} leads to {}, which does not exist. Mount the right drive there. If it is \
          lost for good, {}", drive.display(), link.display(), target.display(), match is_log {
             true => "replace the node",
-            false => "remove the links to it, and the other members send the data",
+            false => "check that each of the node's groups is healthy on other nodes, which will send the data. Only then remove the links to it",
         }
     )]
     Missing {
@@ -40,6 +40,23 @@ pub enum DriveError {
     #[error("{} is inside the data directory: mount the drive somewhere else", drive.display())]
     Inside {
         /// The directory.
+        drive: PathBuf,
+    },
+    /// A directory is, or is below, one that the operator has linked into the data directory.
+    #[error("{} is among the files that {} leads to: name an empty directory beside them", drive.display(), link.display())]
+    BehindLink {
+        /// The directory.
+        drive: PathBuf,
+        /// The link.
+        link: PathBuf,
+    },
+    /// A start from copies would take files off a drive.
+    #[error(
+        "this copy of a data directory has its files on {}, where the original may have them too: mount the copies of the drives at \
+         their old paths, and change the directories only after the recovery", drive.display()
+    )]
+    CopyMoves {
+        /// The directory that its links lead to.
         drive: PathBuf,
     },
     /// A drive has the data of another node.

@@ -40,8 +40,22 @@ pub(super) fn verify(
     })?;
     used.iter().try_for_each(|home| check_access(home))?;
     check_wanted(settings, wanted)?;
+    let now = sites(&settings.dir, inventory.cores.len() as u16);
+    for link in
+        now.parts().filter(|(_, site)| **site == Site::Linked).map(|(name, _)| settings.dir.join(name))
+    {
+        let target = link.canonicalize().unwrap_or_else(|_| link.clone());
+        if let Some(drive) = wanted.drives().find(|drive| drive.starts_with(&target)) {
+            return Err(DriveError::BehindLink { drive: drive.clone(), link });
+        }
+    }
     if inventory.is_adopted {
-        return Ok(());
+        // The links of a copy may still lead to the original, which a move would delete.
+        let then = now.arranged(wanted, inventory.cores.len() as u16);
+        return now.parts().zip(then.parts()).try_for_each(|((_, from), (_, to))| match from {
+            Site::Drive(drive) if from != to => Err(DriveError::CopyMoves { drive: drive.clone() }),
+            _ => Ok(()),
+        });
     }
     let all_have_seen = read_boot(&settings.dir).unwrap_or(0);
     for home in used.iter().cloned().chain(wanted.drives().map(|drive| home_on(drive, settings))) {

@@ -10,7 +10,7 @@ use logdrive_wal::offline::{check_extent, in_use};
 use crate::core::{DiskStore, Disks, OpenError};
 use crate::node::{CoreFiles, Inventory, NodeDirectory, Start};
 use crate::runtime::base::dirs::{STORE, current_path, dirs_of_core};
-use crate::runtime::base::drives::Wanted;
+use crate::runtime::base::drives::{Site, Wanted};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 
@@ -65,11 +65,9 @@ pub(crate) fn verify(
     })?;
     // What is left of a store that has moved is about to be removed. Its copy is checked when it opens.
     let store = store.filter(|_| current(Path::new(STORE)) == dir.join(STORE));
-    store.map_or(Ok(()), |store| store.verify(has_store)).map_err(|why| StartError::Log {
-        core: 0,
-        dir: dir.to_owned(),
-        error: OpenError::Store { why },
-    })
+    store
+        .map_or(Ok(()), |store| store.verify(has_store && !is_new(&dir.join(STORE))))
+        .map_err(|why| StartError::Log { core: 0, dir: dir.to_owned(), error: OpenError::Store { why } })
 }
 
 fn verify_core(
@@ -81,7 +79,10 @@ fn verify_core(
     let Disks { log, snapshots } = dirs;
     refuse_empty(&log, LOG_MISSING)?;
     // Without the directory, each group finds out from its log whether it lacks a snapshot.
-    if snapshots.symlink_metadata().is_ok() && (files.has_snapshots || !snapshots.is_dir()) {
+    if snapshots.symlink_metadata().is_ok()
+        && !is_new(&snapshots)
+        && (files.has_snapshots || !snapshots.is_dir())
+    {
         refuse_empty(&snapshots, SNAPSHOTS_MISSING)?;
     }
     // A killed process holds the lock until the kernel has finished its operations.
@@ -91,11 +92,25 @@ fn verify_core(
     if lock_wait.is_zero() && in_use(&log) {
         return Ok(());
     }
+    if matches!(Site::of(&log), Site::Drive(_)) && in_use(&log) {
+        let why =
+            "another process uses this log, perhaps through a copy of the data directory: stop it first";
+        return Err(StartError::Directory {
+            dir: log,
+            error: io::Error::new(io::ErrorKind::ResourceBusy, why),
+        });
+    }
     check_extent(&log, files.log).map(drop).map_err(|error| StartError::Log {
         core,
         dir: log,
         error: error.into(),
     })
+}
+
+/// Whether a move has made a part in place of a lost one. Its link leads somewhere, so its drive is mounted.
+fn is_new(part: &Path) -> bool {
+    matches!(Site::of(part), Site::Drive(_))
+        && part.read_dir().is_ok_and(|mut entries| entries.next().is_none())
 }
 
 /// A directory that was ever used has at least its lock file.

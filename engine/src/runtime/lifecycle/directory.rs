@@ -84,7 +84,11 @@ impl Engine {
         let settings = NodeSettings { bootstrap: false, join: false, ..settings.clone() };
         super::checks::check(&settings)?;
         let wanted = Wanted::new(&settings.dir, &options.directories)?;
-        move_parts(&settings, &wanted, options.from_copies.as_deref())
+        let attempt = |cores| {
+            move_parts(&NodeSettings { cores, ..settings.clone() }, &wanted, options.from_copies.as_deref())
+        };
+        // Whether the number of cores can change is for the start to say.
+        attempt(settings.cores).or_else(|error| error.recorded_cores().map_or(Err(error), attempt))
     }
 
     /// The file systems that a start would use, the data directory's first. It is a guess where the start would be refused.
