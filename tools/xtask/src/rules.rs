@@ -106,7 +106,7 @@ const CYCLES: &[(&str, &str)] = &[
          wal/marks wal/reader wal/reclaim wal/reclaim/pressure wal/reclaim/relocate wal/reclaim/rewrite
          wal/reclaim/trim wal/recovery wal/recovery/chain wal/recovery/flush_recovered wal/recovery/hole
          wal/recovery/lost_header wal/recovery/move_tail wal/recovery/replay_index wal/recovery/resume
-         wal/recovery/rewrite_recovery wal/recovery/scan wal/space wal/space/budget wal/space/prepare
+         wal/recovery/rewrite_recovery wal/recovery/scan wal/sharing wal/space wal/space/budget wal/space/prepare
          wal/writer",
     ),
 ];

@@ -1,8 +1,8 @@
 //! Which core of a node has each dynamic group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use logdrive_shard::{GroupId, Moment, NodeId};
 
@@ -13,7 +13,7 @@ use super::whereabouts::{Finding, Stay, decide};
 use crate::api::{Error, StateRoom};
 use crate::ids::{CoreId, GROUP_ID_MAX};
 use crate::placement::Placement;
-use crate::wire::groups::{GroupOrigin, IdStatus, Stage};
+use crate::wire::groups::{GroupOrigin, IdStatus, Parent, Stage};
 
 /// The dynamic groups of a node, shared by its cores. It is rebuilt from their logs at each start.
 ///
@@ -31,6 +31,8 @@ pub struct GroupRegistry {
     has_moves: AtomicBool,
     /// What the cores have found at the start, and how many have yet to act on it.
     findings: Mutex<(Findings, u16)>,
+    /// Most groups share their list of founders with many others.
+    founders: Mutex<BTreeSet<Arc<[NodeId]>>>,
     /// The nodes that have left the cluster for good, as of the latest request to remove a group.
     removed_nodes: RwLock<Vec<NodeId>>,
     /// The node was started from a copy of its directory, and the cluster is not recovered yet.
@@ -61,8 +63,22 @@ struct Entry {
     known: Registration,
     /// The life that the logs named at the start, if they had any record of the group.
     life: Option<u16>,
-    /// Once the binding is durable. The stage may be outdated.
-    origin: Option<(GroupOrigin, Stage)>,
+    /// Once the binding is durable.
+    origin: Option<KnownOrigin>,
+}
+
+#[derive(Debug)]
+struct KnownOrigin {
+    founders: Arc<[NodeId]>,
+    parent: Option<Parent>,
+    /// It may be outdated.
+    stage: Stage,
+}
+
+impl KnownOrigin {
+    fn get(&self) -> GroupOrigin {
+        GroupOrigin { founders: self.founders.to_vec(), parent: self.parent }
+    }
 }
 
 impl Entry {
@@ -94,6 +110,7 @@ impl GroupRegistry {
             crossing: SharedCrossing::default(),
             has_moves: AtomicBool::new(false),
             findings: Mutex::new((BTreeMap::new(), cores.max(1))),
+            founders: Mutex::default(),
             removed_nodes: RwLock::default(),
             awaits_recovery: AtomicBool::new(false),
             is_left_out: AtomicBool::new(false),
@@ -268,24 +285,32 @@ impl GroupRegistry {
     /// A group's core and its life at the start, with its origin if any log has that. `None` unless replicas have moved.
     pub(crate) fn whereabouts(&self, group: GroupId) -> Option<(Stay, Option<GroupOrigin>)> {
         let of = |entry: &Entry| {
-            Some((Stay { core: entry.known.core, life: entry.life? }, entry.origin.clone().map(|it| it.0)))
+            Some((
+                Stay { core: entry.known.core, life: entry.life? },
+                entry.origin.as_ref().map(KnownOrigin::get),
+            ))
         };
         self.read(group, of).flatten().filter(|_| self.has_moves())
     }
 
     /// Records a durable binding, and how far its group has come.
     pub(crate) fn note_origin(&self, group: GroupId, origin: &GroupOrigin, stage: Stage) {
+        let mut lists = self.founders.lock().unwrap_or_else(PoisonError::into_inner);
+        let founders = lists.get(&origin.founders[..]).cloned().unwrap_or_else(|| origin.founders[..].into());
+        lists.insert(Arc::clone(&founders));
+        drop(lists);
         let mut groups = self.stripe(group).groups.0.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = groups.get_mut(&group) {
-            let known = entry.origin.take().filter(|known| known.0 == *origin);
-            entry.origin = Some((origin.clone(), known.map_or(stage, |known| known.1.max(stage))));
+            let known = entry.origin.take().filter(|known| known.get() == *origin);
+            let stage = known.map_or(stage, |known| known.stage.max(stage));
+            entry.origin = Some(KnownOrigin { founders, parent: origin.parent, stage });
         }
     }
 
     /// What `core` says about an id that it has no record of, if replicas move and the node knows the id.
     pub(crate) fn foreign_status(&self, group: GroupId, core: CoreId) -> Option<Option<IdStatus>> {
         let status = |entry: &Entry| match &entry.origin {
-            Some((origin, stage)) => Some(Some(IdStatus::Used(origin.clone(), *stage))),
+            Some(origin) => Some(Some(IdStatus::Used(origin.get(), origin.stage))),
             None => (entry.known.core != core).then_some(None),
         };
         self.has_moves().then(|| self.read(group, status))??

@@ -1,4 +1,4 @@
-//! Replica numbers, and what follows when a peer reports a new replica or the removal of this one.
+//! Replica numbers, and what follows when a peer reports a new replica, the loss of its own, or the removal of this one.
 
 use logdrive_shard::{LogIndex, ReplicaNumber, Route};
 
@@ -80,4 +80,20 @@ pub(crate) fn on_removal_reported(
         end_step(parts, rafts, slot);
     }
     parts.retirements.expedite(&mut parts.groups, slot);
+}
+
+/// Forgets the pairing of a slot on one link.
+pub(crate) fn unshare(parts: &mut Parts, rafts: &mut Rafts, at: usize, slot: u32) {
+    let node = parts.peers[at].node();
+    rafts.step(parts, slot, |group, env| {
+        if group.transferring() == Some(node) {
+            // The group takes no proposals meanwhile, and the transfer could only time out.
+            group.cancel_transfer(env);
+        }
+        group.on_route(env, node, Route::NONE);
+        group.on_contact(env, node, false);
+    });
+    parts.peers[at].unshare(slot);
+    end_step(parts, rafts, slot);
+    note_numbers(parts, rafts, slot);
 }

@@ -4,16 +4,14 @@
 //! slot and its newest committed configuration, and from then on the group works like a configured one. That is how a node that was
 //! down learns of a new group, and how a stale replica follows the tombstones to the current members or to the group's removal.
 
-use logdrive_shard::{Group, NodeId, Route};
+use logdrive_shard::{Group, NodeId};
 
 use super::demand::{home_on, link_or_ask};
-use super::hosting::{announced_number, note_numbers};
-use super::step::end_step;
+use super::hosting::announced_number;
 use crate::owners::groups::Groups;
 use crate::owners::peers::Peers;
 use crate::owners::peers::demand::Offers;
 use crate::parts::Parts;
-use crate::rafts::Rafts;
 use crate::wire::groups::{GroupMessage, GroupOrigin, Share};
 
 /// Offers a group on a link. If it belongs on another core of that node, only makes sure that the link to that core gets an offer.
@@ -96,22 +94,6 @@ pub(crate) fn share_with(groups: &Groups, peers: &mut Peers, slot: u32, node: No
             send_share(groups, peers, at, slot, true);
         }
     }
-}
-
-/// Forgets the pairing of a slot on one link.
-pub(crate) fn unshare(parts: &mut Parts, rafts: &mut Rafts, at: usize, slot: u32) {
-    let node = parts.peers[at].node();
-    rafts.step(parts, slot, |group, env| {
-        if group.transferring() == Some(node) {
-            // The group takes no proposals meanwhile, and the transfer could only time out.
-            group.cancel_transfer(env);
-        }
-        group.on_route(env, node, Route::NONE);
-        group.on_contact(env, node, false);
-    });
-    parts.peers[at].unshare(slot);
-    end_step(parts, rafts, slot);
-    note_numbers(parts, rafts, slot);
 }
 
 pub(crate) fn unshare_everywhere(groups: &Groups, peers: &mut Peers, slot: u32) {

@@ -136,8 +136,8 @@ fn documented_policy_is_the_default_and_is_off_without_its_switch() {
         .0
         .policy
     };
-    let keys =
-        documented().into_iter().filter(|(key, ..)| key.starts_with("ranges.") && key != "ranges.automatic");
+    let is_switch = |key: &str| ["ranges.automatic", "ranges.even_cores"].contains(&key);
+    let keys = documented().into_iter().filter(|(key, ..)| key.starts_with("ranges.") && !is_switch(key));
     let lines: String =
         keys.map(|(key, default, _)| format!("{key} = {:?}\n", default.replace(',', ""))).collect();
     assert_eq!(policy(&format!("{lines}ranges.automatic = true")), Some(Default::default()));

@@ -11,7 +11,7 @@ use super::failure::Failure;
 use super::record::Identity;
 use super::rehome::RecordTask;
 use super::replica::{Replica, confirm_fork, wipe};
-use super::store::{DiskStore, attempt};
+use super::store::{DiskStore, attempt, discard};
 use crate::api::{Busy, DiskResult, Error, Holdings, RecordWrite, SnapshotStream};
 use crate::base::digest::{BLOCKING_BYTES_MAX, Digester};
 use crate::base::errors::busy;
@@ -287,12 +287,6 @@ fn commit_staged(store: &DiskStore, jobs: &mut [&mut GroupJob]) {
         {
             job.fail(why);
         }
-    }
-}
-
-pub(super) fn discard<T>(value: T) {
-    if let Err(message) = contained(|| drop(value)) {
-        tracing::warn!(message, "the state machine panicked while a handle or a stream was dropped");
     }
 }
 

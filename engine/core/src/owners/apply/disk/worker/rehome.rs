@@ -6,10 +6,9 @@ use std::collections::BTreeMap;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::failure::Failure;
-use super::job::discard;
 use super::record::{DAMAGED, Identity, Owner};
 use super::replica::{Replica, saved_for_feeds};
-use super::store::{DiskStore, attempt};
+use super::store::{DiskStore, attempt, discard};
 use crate::api::DiskResult;
 use crate::base::whereabouts::Stay;
 use crate::ids::CoreId;

@@ -139,6 +139,12 @@ pub(crate) fn attempt<T>(call: impl FnOnce() -> DiskResult<T>) -> Result<T, Fail
     contained(|| call().map_err(Failure::of)).unwrap_or_else(|message| Err(message.into()))
 }
 
+pub(super) fn discard<T>(value: T) {
+    if let Err(message) = contained(|| drop(value)) {
+        tracing::warn!(message, "the state machine panicked while a handle or a stream was dropped");
+    }
+}
+
 struct Boxing<M>(M);
 
 fn shared<G: 'static>(handle: &Handle) -> &G {
