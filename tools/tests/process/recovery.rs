@@ -307,13 +307,14 @@ fn interrupt(cluster: &Cluster, step: &str) {
     });
 }
 
-/// Group 1 and the catalog are on the survivor alone. Group 2 has a split pending, and group 3 is in a joint change.
+/// Group 1 and the catalog are on the survivor alone. Group 2 has a split pending, and group 4 is in a joint change.
 #[test]
 fn interrupted_recovery_during_split_and_joint_change_is_repeated() {
     rerun_if_disturbed(|| {
-        let mut cluster = start(3, 3, "");
+        let mut cluster = start(3, 4, "");
         write(&cluster, "a");
-        for line in ["move 1 --to 1", "move 3 --to 1,2", "add-learner 3 3 --wait", "transfer 3 --to 1 --wait"]
+        // Of these two voters, group 4 prefers node 1.
+        for line in ["move 1 --to 1", "move 4 --to 1,2", "add-learner 4 3 --wait", "transfer 4 --to 1 --wait"]
         {
             done(&cluster, &format!("group {line}"));
         }
@@ -322,11 +323,11 @@ fn interrupted_recovery_during_split_and_joint_change_is_repeated() {
         let mut connection = cluster.nodes[0].connect().unwrap();
         // The leader takes the change only until it misses the frozen node.
         cluster.nodes[1].signal(Signal::STOP);
-        let replace = redis::cmd("LOGDRIVE").arg(words("GROUP REPLACE 3 2 3 FORCE")).get_packed_command();
+        let replace = redis::cmd("LOGDRIVE").arg(words("GROUP REPLACE 4 2 3 FORCE")).get_packed_command();
         connection.send_packed_command(&replace).unwrap();
         let configuration = wait_for("the change, or the end of the term", || {
             let show =
-                redis::cmd("LOGDRIVE").arg(words("GROUP SHOW 3")).query(&mut cluster.nodes[0].connect()?);
+                redis::cmd("LOGDRIVE").arg(words("GROUP SHOW 4")).query(&mut cluster.nodes[0].connect()?);
             let shown: Value = serde_json::from_str(&show.unwrap_or_else(|_| String::new())).ok()?;
             let is_changed = shown["configuration"]["voters"] == json!([1, 3]);
             (is_changed || shown["role"] != "leader").then(|| shown["configuration"].clone())
