@@ -152,6 +152,17 @@ impl Cluster {
         Err("the ranges do not come to rest".into())
     }
 
+    /// Waits until no replica has changed cores for 15 intervals. The catalog knows nothing of those moves.
+    fn settle_cores(&mut self) -> Result<()> {
+        for _ in 0..40 {
+            let measured = self.order(Order::Measure { seconds: (self.interval * 15).as_secs() })?;
+            if measured.iter().all(|node| node["moved"] == 0) {
+                return Ok(());
+            }
+        }
+        Err("the cores do not come to rest".into())
+    }
+
     /// Checks with the nodes' own counters that they are even, and that they stay at rest meanwhile.
     fn check_even(&mut self, latest: u64) -> Result<()> {
         let measured = self.order(Order::Measure { seconds: (self.interval * 15).as_secs() })?;
@@ -235,6 +246,8 @@ fn wander(nodes: u32, cores: u16, keys: u64, rate: u64, interval_ms: u64) -> Res
     }
     // The end of the writes changes each range's load by less than its noise, so only the long average shows it.
     cluster.after(64, "grown")?;
+    cluster.settle("grown")?;
+    cluster.settle_cores()?;
     let (large, latest) = cluster.settle("grown")?;
     // The remaining figures are of interest even if this fails.
     let evenness = cluster.check_even(latest);
