@@ -104,7 +104,15 @@ fn waiting_requests(now: Nanos, cluster: &Cluster) -> Option<String> {
     cluster.cores().find_map(|at| {
         let node = cluster.cores[at.0].node;
         let waiting = cluster.core(at).filter(|_| cluster.is_participating(now, node))?.requests_waiting();
-        (waiting > 0).then(|| format!("node {}: {waiting} requests are unanswered", cluster.nodes[node].id))
+        // The catalog keeps repeating a move to an absent node, so two such requests may never be answered at the same time.
+        let is_blocked = |group: &GroupId| {
+            let replica = cluster.replica(node, *group).filter(|_| cluster.home(node, *group).0 == at);
+            let intent = replica.and_then(|(core, slot)| core.membership(slot).0.intent());
+            let is_absent = |voter: &NodeId| !cluster.is_participating(now, voter.0 as usize - 1);
+            matches!(intent, Some(Intent::Move { voters }) if voters.iter().any(is_absent))
+        };
+        (waiting > 0 && waiting as usize > cluster.groups().filter(is_blocked).count())
+            .then(|| format!("node {}: {waiting} requests are unanswered", cluster.nodes[node].id))
     })
 }
 
