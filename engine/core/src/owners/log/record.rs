@@ -16,7 +16,7 @@
 //! Version 5 is for both ends of a move between cores, from feature level 7: the byte 5, the kind of mark (1 byte: 0 away, 1 copying,
 //! 2 copied), the other core (2), the replica's life there (2), and then a state of version 4.
 //!
-//! Versions 1 and 2 were first written by commit 251487c, the first release; version 3 by 1a3a87b; version 4 by 8cc5c81.
+//! Versions 1 and 2 were first written by commit 251487c, the first release; version 3 by 1a3a87b; version 4 by 8cc5c81; version 5 by 6e3a92b7.
 
 use logdrive_shard::{
     GroupId, HardState, INTENT_BYTES_MAX, LogEnd, LogIndex, Lost, MEMBERSHIP_BYTES_MAX, Membership, NodeId,
