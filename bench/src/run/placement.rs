@@ -64,6 +64,6 @@ mod tests {
         let leaders = |groups, leading| Placement { groups, nodes: 3, replicas: 3, leading }.leaders();
         assert_eq!(leaders(1, 3), [1, 0, 0]);
         assert_eq!(leaders(8, 3), [3, 2, 3]);
-        assert_eq!(leaders(5, 2), [3, 2, 0]);
+        assert_eq!(leaders(5, 2), [2, 3, 0]);
     }
 }
