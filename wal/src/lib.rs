@@ -144,7 +144,7 @@ pub use wal::{
     ReadError, Recovered, Recovery, Space, Stats, StreamId, StreamSlot, Ticket, Wal,
 };
 #[doc(hidden)]
-pub use wal::{recovery::extent::Extent, replay};
+pub use wal::{SharedDrive, recovery::extent::Extent, replay};
 
 /// See [`SimDevice`].
 #[deprecated(note = "renamed to `SimDevice`")]

@@ -27,6 +27,7 @@ use self::reader::Reader;
 use self::reclaim::{LastRewrite, Reclaim};
 pub use self::recovery::replay;
 pub(crate) use self::recovery::verify_log;
+pub use self::sharing::SharedDrive;
 use self::sharing::Sharing;
 use self::space::Segments;
 pub use self::types::{
@@ -539,7 +540,7 @@ impl<D: Disk> Wal<D> {
     /// Shuts down cleanly: writes the open batch, blocks until everything is durable and marks the log
     /// closed.
     pub fn close(mut self, now_nanos: u64) -> Result<(), DiskError> {
-        self.share_drive(1);
+        self.share_drive(SharedDrive::default());
         while self.durable < self.last_ticket() {
             let before = self.durable;
             self.submit(now_nanos);

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use logdrive_wal::{EntryHeader, Options, StreamId, StreamSlot, Ticket};
+use logdrive_wal::{EntryHeader, Options, SharedDrive, StreamId, StreamSlot, Ticket};
 
 use crate::common::logs::{Log, seeded_log};
 
@@ -14,7 +14,7 @@ const ROUND_TRIP_NANOS: u64 = 300_000;
 enum Drive {
     /// Begins a write each millisecond, and takes a fifth of one for it.
     Throttled,
-    /// Begins 20 writes in every 20 ms, as the throttle of a control group does.
+    /// Begins 100 writes in every 100 ms, as the throttle of a control group does.
     Sliced,
     /// Takes 2 ms for a write, however many there are.
     Slow,
@@ -27,7 +27,7 @@ impl Drive {
     fn completes(self, next: &mut u64, now: u64) -> u64 {
         let slice = match self {
             Drive::Throttled => 1,
-            Drive::Sliced => 20,
+            Drive::Sliced => 100,
             Drive::Slow => return now + 2 * MILLI,
             Drive::Fast => return now + MILLI / 5,
         };
@@ -90,10 +90,11 @@ impl Figures {
 impl Node {
     /// It has been idle for a few seconds.
     fn new(drive: Drive, logs: u32, shares: bool) -> Node {
+        let shared = SharedDrive::new(if shares { logs } else { 1 });
         let core = |seed| {
             let options = Options { segment_bytes: 16 << 20, segments_ahead: 0, ..Options::default() };
             let (mut wal, _) = seeded_log(seed, Options { budget_bytes: 256 << 20, ..options });
-            wal.share_drive(if shares { logs } else { 1 });
+            wal.share_drive(shared.clone());
             wal.disk().hold();
             let stream = wal.stream(StreamId(1));
             Core { wal, stream, index: 0, operations: VecDeque::new(), waiting: VecDeque::new() }
@@ -171,7 +172,7 @@ fn logs_on_throttled_drive_fill_their_batches_and_share_evenly() {
             [(1, true), (8, false), (8, true)].map(|(logs, shares)| Node::new(drive, logs, shares).load(256));
         let all = format!("{drive:?}: {one:?}\n{apart:?}\n{shared:?}");
         assert_eq!(one.lingering, 0, "a log has all of a drive of its own");
-        assert!(shared.per_write() >= 25.0, "of 32 clients per log: {all}");
+        assert!(shared.per_write() > 32.0, "logs that write in step hold 32 at most: {all}");
         assert!(shared.total() >= 3 * apart.total(), "{all}");
         assert!(3 * shared.mean_wait_nanos() <= apart.mean_wait_nanos(), "{all}");
         assert!(shared.writes >= apart.writes / 10 * 8, "the drive stays busy: {all}");
@@ -214,7 +215,7 @@ fn lone_client_never_lingers_behind_other_logs() {
 }
 
 #[test]
-fn state_and_close_do_not_wait_for_the_gap() {
+fn state_and_close_do_not_wait_for_a_turn() {
     let mut node = Node::new(Drive::Throttled, 8, true);
     node.load(256);
     node.until_lingering();

@@ -232,7 +232,9 @@ impl<D: Disk> Wal<D> {
             return Some(self.marks.not_before);
         }
         let probe = self.marks.probed_nanos.saturating_add(PROBE_NANOS);
-        let at_rest = self.writes.is_empty() && self.marks.marked < self.durable_end;
+        // A batch that lingers will say as much as the mark.
+        let is_idle = self.writes.is_empty() && self.sharing.due_nanos.is_none();
+        let at_rest = is_idle && self.marks.marked < self.durable_end;
         let last = self.last_write_nanos.unwrap_or(self.marks.probed_nanos);
         // A mark in each gap would double the writes on a drive that has too few.
         let rest = last.saturating_add(REST_NANOS + 2 * self.sharing.gap_nanos());

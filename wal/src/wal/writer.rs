@@ -225,12 +225,12 @@ impl<D: Disk> Wal<D> {
             && self.retry_at.is_none()
             && self.batches_in_flight < self.options.writes_in_flight
         {
+            if self.closed.is_empty() && self.awaits_turn(now_nanos) {
+                return;
+            }
             let Some(batch) = self.closed.front().or(self.open.as_ref()) else { return };
-            if self.closed.is_empty() {
-                self.sharing.due_nanos = self.gap_end(batch, now_nanos);
-                if self.sharing.due_nanos.is_some() || self.worth_waiting(batch, now_nanos) {
-                    return;
-                }
+            if self.closed.is_empty() && self.worth_waiting(batch, now_nanos) {
+                return;
             }
             let padded = batch.padded();
             if self.segments.active_room() < padded && !self.rotate(now_nanos) {
@@ -348,7 +348,7 @@ impl<D: Disk> Wal<D> {
         self.chain = header.seal(bytes);
         self.next_lsn = batch.end();
         let what = WriteKind::Batch { ticket: batch.ticket, end: batch.end(), appended: batch.appended() };
-        self.sharing.on_submitted(batch.appended());
+        self.sharing.on_submitted(batch.appended(), self.last_submit_nanos, now_nanos);
         self.batches_in_flight += 1;
         self.bytes_in_flight += padded;
         self.pace.on_submitted(padded, self.bytes_in_flight + self.closed_bytes);

@@ -1,10 +1,11 @@
 //! The disks of one core.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use logdrive_wal::{DiskBackend, DurableWrites, Ledger, RingDisk, RingError, RingOptions};
+use logdrive_wal::{DiskBackend, DurableWrites, Ledger, RingDisk, RingError, RingOptions, SharedDrive};
 
 use crate::api::CoreSettings;
 use crate::core::Disks;
@@ -41,10 +42,12 @@ pub(super) fn open_disks(
     Ok((Disks { log, snapshots }, ledgers))
 }
 
-/// By core, how many logs are on its log's file system.
-pub(super) fn logs_on_drive(dirs: &[Disks<PathBuf>]) -> Vec<u32> {
+/// By core, what its log shares with the others on its file system.
+pub(super) fn shared_drives(dirs: &[Disks<PathBuf>]) -> Vec<SharedDrive> {
     let devices: Vec<_> = dirs.iter().map(|dirs| device(&dirs.log)).collect();
-    devices.iter().map(|own| devices.iter().filter(|other| *other == own).count() as u32).collect()
+    let logs_on = |own| devices.iter().filter(|other| *other == own).count() as u32;
+    let drives = BTreeMap::from_iter(devices.iter().map(|own| (own, SharedDrive::new(logs_on(own)))));
+    devices.iter().map(|own| drives[own].clone()).collect()
 }
 
 /// The settings of a core whose log may have a budget of its own.

@@ -13,7 +13,7 @@ use logdrive_wal::DiskBackend;
 
 use super::auto_cores::{check_and_open, follow_machine};
 use super::checks::listen;
-use super::disks::{logs_on_drive, with_budget};
+use super::disks::{shared_drives, with_budget};
 use super::file_watch::{FileWatch, core_files};
 use super::pinning::{cpus_by_topology, pinned_cpus};
 use super::start_options::StartOptions;
@@ -205,7 +205,7 @@ impl Engine {
         let cpus = settings.pin_from.map(|first| pin(first, settings.cores)).transpose()?;
         let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level, is_copy } =
             opened;
-        let sharing = logs_on_drive(&dirs);
+        let drives = shared_drives(&dirs);
         let listener = listen(&settings)?;
         let address =
             listener.local_addr().map_err(|error| StartError::Listen { address: settings.listen, error })?;
@@ -240,7 +240,7 @@ impl Engine {
                 id: CoreId(core),
                 options,
                 dirs,
-                logs_on_drive: sharing[usize::from(core)],
+                drive: drives[usize::from(core)].clone(),
                 services: services.clone(),
                 glommio,
                 backend,
