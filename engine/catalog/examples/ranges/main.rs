@@ -57,12 +57,12 @@ enum Args {
         #[arg(long)]
         merge: bool,
     },
-    /// Compares one node's throughput on several cores with that on one.
+    /// Compares one node's throughput on several cores with that on one, and with that of independent nodes.
     Cores {
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(2..=64))]
         cores: u16,
         #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..))]
-        seconds: u16,
+        rounds: u16,
     },
     #[command(hide = true)]
     Node,
@@ -299,11 +299,8 @@ fn main() -> Result<()> {
         Args::Many { nodes, ranges, moves, interval_ms, merge } => {
             many(nodes, ranges, moves, interval_ms, merge)
         }
-        Args::Cores { cores, seconds } => {
-            let rate = |cores| cores::throughput(cores, seconds.into(), policy(300, u64::MAX, u64::MAX));
-            let (one, several) = (rate(1)?, rate(cores)?);
-            println!("{cores} cores serve {:.2} times the requests of one", several as f64 / one as f64);
-            Ok(())
+        Args::Cores { cores, rounds } => {
+            cores::compare(cores, rounds.into(), &policy(300, u64::MAX, u64::MAX))
         }
         Args::Node => {
             tracing_subscriber::fmt()

@@ -314,7 +314,9 @@ impl KeyClient<'_> {
             let route = self.client.route(self.key, below.as_ref(), deadline).await;
             let began = self.client.now();
             let patience = deadline.saturating_duration_since(began).min(self.client.patience(ATTEMPT_MAX));
-            let mut failure = match self.client.group(&route).call(request.clone(), patience).await {
+            let call =
+                self.client.0.any.call_group(GroupId(route.group), &route.members, request.clone(), patience);
+            let mut failure = match call.await {
                 Ok(answer) => return Ok((route, answer)),
                 Err(failure) => failure,
             };

@@ -14,7 +14,9 @@ use crate::keys::{Key, Keys};
 /// The most ranges in the cache.
 const ROUTES_MAX: usize = 1 << 17;
 
+/// Aligned, so that the count of its `Arc`, which each request writes, has a cache line apart from what look-ups read.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[repr(align(64))]
 pub(super) struct Route {
     pub(super) group: u64,
     pub(super) keys: Keys,

@@ -52,6 +52,14 @@ struct Stripe {
     groups: CacheLine<RwLock<BTreeMap<GroupId, Entry>>>,
     /// Counts the changes to registrations. Requests only read it, so all cores can keep its line.
     version: CacheLine<AtomicU64>,
+    /// The cores of some groups, each as `id << 16 | core`, which requests read without the lock. They are written only under it.
+    cores: CacheLine<[AtomicU64; 32]>,
+}
+
+impl Stripe {
+    fn known_core(&self, group: GroupId) -> &AtomicU64 {
+        &self.cores.0[(group.0 / STRIPES) as usize % self.cores.0.len()]
+    }
 }
 
 #[derive(Debug, Default)]
@@ -180,7 +188,16 @@ impl GroupRegistry {
 
     /// The core that handles the operations on a dynamic group, whether or not the group exists yet.
     pub fn core_of(&self, group: GroupId) -> CoreId {
-        self.get(group).map_or(self.home(group), |known| known.core)
+        let place = self.stripe(group).known_core(group);
+        let known = place.load(Ordering::Acquire);
+        if known != 0 && known >> 16 == group.0 {
+            return CoreId(known as u16);
+        }
+        let remember = |entry: &Entry| {
+            place.store(group.0 << 16 | u64::from(entry.known.core.0), Ordering::Release);
+            entry.known.core
+        };
+        self.read(group, remember).unwrap_or_else(|| self.home(group))
     }
 
     /// The home of a created group and of all that is split from it. Stored data depends on this rule.
@@ -220,6 +237,7 @@ impl GroupRegistry {
         let stripe = self.stripe(group);
         let mut groups = stripe.groups.0.write().unwrap_or_else(PoisonError::into_inner);
         stripe.version.0.fetch_add(1, Ordering::Release);
+        stripe.known_core(group).store(0, Ordering::Release);
         write(&mut groups)
     }
 

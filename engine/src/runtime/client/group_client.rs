@@ -13,6 +13,7 @@ use crate::api::{
     Action, Answer, CallError, Caller, Error, GroupOperation, PAYLOAD_BYTES_MAX, Pipeline, ReadPolicy,
     Request, Session, SessionCall,
 };
+use crate::mesh::Kind;
 use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::{ReplyReceiver, ReplySender, reply};
 use crate::runtime::shared::inbox::{Call, InboxItem, NodeList};
@@ -81,7 +82,10 @@ impl Dispatch for Node {
         reply: ReplySender<Result<Answer, CallError>>,
     ) -> Result<(), Error> {
         let call = checked_call(group, members, request, patience, PAYLOAD_BYTES_MAX)?;
-        self.inbox(self.core_for(group)).put(InboxItem::Call(call, reply))
+        // A core keeps its own reads and writes, which then cross the mesh in batches. Handing each to its group's core would take a
+        // lock there, and move the cache lines of the call, its reply and its waker back and forth.
+        let own = self.own_core().filter(|_| Kind::of(&call.action).is_some());
+        self.inbox(own.unwrap_or_else(|| self.core_for(group))).put(InboxItem::Call(call, reply))
     }
 }
 
@@ -124,6 +128,20 @@ impl GroupClient {
     /// A client of another group, on the same node.
     pub fn for_group(&self, group: GroupId) -> GroupClient {
         GroupClient::new(self.node.clone(), group)
+    }
+
+    /// A call of any group. Unlike [`GroupClient::for_group`], it changes no count that all threads share.
+    #[doc(hidden)]
+    pub fn call_group(
+        &self,
+        group: GroupId,
+        via: &[NodeId],
+        request: Request,
+        patience: Duration,
+    ) -> GroupCall {
+        let (sender, waiting) = reply();
+        let sent = self.node.dispatch(group, via, request, patience, sender);
+        GroupCall { waiting, unanswered: CallError::new(group, sent.err().unwrap_or(Error::Stopped)) }
     }
 
     /// Names the group's members, which saves asking every node. A stale list only costs time.
@@ -339,9 +357,7 @@ impl Caller for GroupClient {
     type Call = GroupCall;
 
     fn call(&self, request: Request, patience: Duration) -> GroupCall {
-        let (sender, waiting) = reply();
-        let sent = self.node.dispatch(self.group, &self.members, request, patience, sender);
-        GroupCall { waiting, unanswered: CallError::new(self.group, sent.err().unwrap_or(Error::Stopped)) }
+        self.call_group(self.group, &self.members, request, patience)
     }
 
     fn for_group(&self, group: GroupId) -> GroupClient {

@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::time::Duration;
 
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
-use logdrive_wal::{DiskBackend, RingError};
+use logdrive_wal::{DiskBackend, RingError, SharedDrive};
 use rustix::process::{Resource, getrlimit};
 
 use logdrive_shard::{GroupId, Moment};
@@ -57,7 +57,7 @@ pub(crate) struct CoreStart {
     pub(crate) id: CoreId,
     pub(crate) options: CoreOptions,
     pub(crate) dirs: Disks<std::path::PathBuf>,
-    pub(crate) logs_on_drive: u32,
+    pub(crate) drive: SharedDrive,
     pub(crate) services: Arc<Vec<Box<Service>>>,
     /// Whether the loop runs inside a glommio executor.
     pub(crate) glommio: bool,
@@ -105,7 +105,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         id,
         options,
         dirs,
-        logs_on_drive,
+        drive,
         services,
         glommio,
         backend,
@@ -193,7 +193,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         .set_waker(move |core| _ = waking.upgrade().map(|node| node.inbox(core).put(InboxItem::Turn)));
     core.set_incarnation(authenticator.identity.incarnation());
     core.share_disk_claims(node.disk_claims.clone());
-    core.wal().share_drive(logs_on_drive);
+    core.wal().share_drive(drive);
     core.set_log_base(authenticator.identity.log_base());
     *node.log_extent(id) = core.log().extent();
     let sent = opened.send(Ok(OpenedCore { core: id, end: core.reported_end(), ledgers }));
@@ -384,6 +384,7 @@ async fn inbox(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, lifecycle:
     let mut items = Vec::new();
     let router = Router::new(task.clone(), authenticator.clone());
     let node = task.base.node.clone();
+    node.adopt_thread(task.base.id);
     loop {
         let inbox = node.inbox(task.base.id);
         std::future::poll_fn(|context| inbox.poll_signal(context)).await;

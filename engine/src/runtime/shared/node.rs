@@ -1,5 +1,6 @@
 //! State shared by all cores of a node and by the embedding program's handles.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
@@ -100,6 +101,11 @@ impl Condition {
 #[derive(Default)]
 #[repr(align(128))]
 struct LogExtent(Mutex<Extent>);
+
+thread_local! {
+    /// The core that this thread runs, and the address of its node.
+    static OWN_CORE: Cell<Option<(CoreId, usize)>> = const { Cell::new(None) };
+}
 
 pub(crate) struct Node {
     pub(crate) settings: NodeSettings,
@@ -341,6 +347,16 @@ impl Node {
             return CoreId(0);
         }
         self.locations.get(group).map_or_else(|| self.registry.core_of(group), |location| location.core)
+    }
+
+    /// Notes that the calling thread runs `core`.
+    pub(crate) fn adopt_thread(&self, core: CoreId) {
+        OWN_CORE.set(Some((core, std::ptr::from_ref(self).addr())));
+    }
+
+    /// The core of this node that the calling thread runs, if any.
+    pub(crate) fn own_core(&self) -> Option<CoreId> {
+        OWN_CORE.get().filter(|(_, node)| *node == std::ptr::from_ref(self).addr()).map(|(core, _)| core)
     }
 
     /// A group's location, or `NoSuchGroup`.
