@@ -60,7 +60,10 @@ impl CorePlanner {
             Cores { is_open, loads: vec![0.0; cores], replicas: vec![Vec::new(); cores], steps: Vec::new() };
         let (load, count) = (replicas.iter().map(|it| it.load as f64).sum::<f64>(), replicas.len());
         replicas.into_iter().for_each(|replica| draft.add(replica));
-        let tolerated = |is_at_work| tolerated_for(policy, Figure::Load, load / cores as f64, is_at_work);
+        // The differences between nodes come on top of those within one.
+        let mut strict = policy.clone();
+        strict.tolerance_percent = policy.tolerance_percent.div_ceil(2);
+        let tolerated = |is_at_work| tolerated_for(&strict, Figure::Load, load / cores as f64, is_at_work);
         while draft.steps.len() < STEPS_MAX
             && draft.shift_load(tolerated(self.is_at_work || !draft.steps.is_empty())).is_some()
         {}
@@ -179,7 +182,7 @@ mod tests {
             let loads = Vec::from_iter((0..20 * cores).map(|_| 10_000 / (1 + random.below(10))));
             let totals = settle(cores, &loads).1.into_iter().map(|(load, _)| load);
             let (least, most) = (totals.clone().min().unwrap(), totals.max().unwrap());
-            assert!(most * 100 <= least * 115, "{cores} cores, seed {seed}: {least} to {most}");
+            assert!(most * 100 <= least * 110, "{cores} cores, seed {seed}: {least} to {most}");
         }
     }
 
