@@ -180,3 +180,16 @@ fn upgrade_spreads_leaders_over_cores_and_moves_each_once() {
         assert!(cluster.engine(id).status().iter().all(|core| core.leaders == led), "node {id}");
     }
 }
+
+#[test]
+fn new_founder_prefers_spread_leaders_unless_its_peer_is_older() {
+    let mut cluster = Cluster::steady(3, 3, 18);
+    cluster.start_node(1);
+    let preferred = |group| block_on(cluster.group(1, group).status()).unwrap().preferred_leader.0;
+    let spread = [[1, 2, 3], [2, 3, 1], [3, 1, 2]].map(|round| round.repeat(2)).concat();
+    assert_eq!((cluster.engine(1).level(), Vec::from_iter((1..=18).map(preferred))), (1, spread));
+
+    // Its first peer is of the first release, which knows only plain turns.
+    assert!(matches!(greet(&cluster, &released(1)).0, Handshake::Hello(_)));
+    until("it prefers the same leaders", || (1..=18).map(preferred).eq([1, 2, 3].repeat(6)));
+}

@@ -20,8 +20,7 @@ fn import(from: &redis_common::Cluster, to: &Cluster, more: &[&str]) -> (i32, St
 
 #[test]
 fn import_copies_all_keys_with_values_and_ttls() {
-    // With more groups than nodes, leaders move once after the first start, and SCAN then returns keys twice.
-    let from = redis_common::Cluster::start_steady(2, 1, 2);
+    let from = redis_common::Cluster::start_steady(2, 1, 4);
     let to = Cluster::start(Shape { nodes: 2, ..Shape::steady(4) });
     let mut there = ClusterClient::new(from.urls()).unwrap().get_connection().unwrap();
     let mut here = to.client();

@@ -33,12 +33,15 @@ pub(crate) fn chosen_leader(group: &Group) -> Option<NodeId> {
 
 /// Prefers the chosen leader. Without one, it goes round-robin among the voters with the highest priority, as when the groups were founded.
 pub(crate) fn update_preferred_leader(parts: &mut Parts, rafts: &mut [Group], slot: u32) {
-    let at = slot as usize;
-    let group = &mut rafts[at];
+    prefer_leader(parts, rafts, slot, parts.balancer.spread);
+}
+
+/// For the founding configuration of a group beyond `configured`, the setup names the preferred leader.
+fn prefer_leader(parts: &mut Parts, rafts: &mut [Group], slot: u32, configured: u64) {
+    let group = &mut rafts[slot as usize];
     let membership = group.membership();
-    // For the founding configuration, the setup names the preferred leader, unless that is spread.
     let (id, spread) = (parts.groups.id(slot), parts.balancer.spread);
-    if (group.membership_index() == LogIndex(0) && id.0 > spread) || membership.is_joint() {
+    if (group.membership_index() == LogIndex(0) && id.0 > configured) || membership.is_joint() {
         return;
     }
     let voters = parts.settings.most_wanted(membership.voters());
@@ -48,10 +51,11 @@ pub(crate) fn update_preferred_leader(parts: &mut Parts, rafts: &mut [Group], sl
     maybe_misplaced(parts, rafts, slot);
 }
 
-/// Spreads the preferred leaders of the groups `1 ..= configured` over the cores.
+/// Spreads the preferred leaders of the groups `1 ..= configured` over the cores. Those that were spread before take plain turns again.
 pub(crate) fn spread_leaders(parts: &mut Parts, rafts: &mut [Group], configured: u64) {
-    if std::mem::replace(&mut parts.balancer.spread, configured) != configured {
-        (0..rafts.len() as u32).for_each(|slot| update_preferred_leader(parts, rafts, slot));
+    let before = std::mem::replace(&mut parts.balancer.spread, configured);
+    if before != configured {
+        (0..rafts.len() as u32).for_each(|slot| prefer_leader(parts, rafts, slot, configured.max(before)));
     }
 }
 

@@ -83,11 +83,6 @@ impl NodeSettings {
             hooks: Hooks::default(),
         }
     }
-
-    /// The number of groups whose leaders are spread over the cores at a feature level.
-    pub(crate) fn spread_groups(&self, level: u16) -> u64 {
-        if level >= crate::levels::LEADER_SPREAD { self.groups } else { 0 }
-    }
 }
 
 /// Limits and timeouts for connections, the mesh, the embedding API's queues and the executors.

@@ -57,7 +57,8 @@ pub(crate) fn send_to_all(task: &CoreTask, authenticator: &Authenticator) {
     let level = authenticator.identity.level();
     task.level.set(level);
     task.with_core(|core| core.set_level(level));
-    task.with_core(|core| core.spread_leaders(task.base.node.settings.spread_groups(level)));
+    let spread = authenticator.identity.spread_groups(task.base.node.settings.groups);
+    task.with_core(|core| core.spread_leaders(spread));
     task.with_core(|core| core.set_node_count(task.base.node.known_nodes.nodes().len()));
     task.base.turn.notify();
 }

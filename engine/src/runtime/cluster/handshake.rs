@@ -65,6 +65,10 @@ pub(crate) async fn admit_peer(
         let introduced = Gossip { level: *level, nodes, ..Gossip::default() };
         gossip::learn(task, authenticator, hello.node, introduced).await?;
     }
+    if is_new {
+        // The level may stay below the one that the cores have expected.
+        gossip::spread(&task.base.node);
+    }
     Ok(version)
 }
 

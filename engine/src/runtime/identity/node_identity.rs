@@ -155,6 +155,12 @@ impl NodeIdentity {
         !self.known.saved_nodes().roster.founders.is_empty() && self.peers.lock().is_empty()
     }
 
+    /// How many of the `configured` groups have their leaders spread over the cores. A new founder expects the highest level, so that
+    /// the first elections already choose the leaders that stay.
+    pub(crate) fn spread_groups(&self, configured: u64) -> u64 {
+        if self.level() >= crate::levels::LEADER_SPREAD || self.is_new() { configured } else { 0 }
+    }
+
     /// The feature level stored in the directory.
     pub(crate) fn level(&self) -> u16 {
         self.known.level.load(Ordering::Acquire)

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::AtomicU16;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
 
@@ -77,8 +77,6 @@ pub(crate) fn open(
     let (identity, placement, saved_nodes, is_copy) = opened?;
     let dirs = core_dirs(settings)?;
     let locations = Locations::new(&placement);
-    let spread = settings.spread_groups(known.level.load(Ordering::Acquire));
-    let groups = groups(&placement, &saved_nodes.roster.founders, &settings.core, spread);
     let known_nodes = Arc::new(KnownNodes::new(&settings.nodes, &saved_nodes));
     let level = known.level.clone();
     let (cores, names) = (settings.cores, OnceLock::new());
@@ -92,6 +90,8 @@ pub(crate) fn open(
         known,
         requests,
     };
+    let spread = memory.spread_groups(settings.groups);
+    let groups = groups(&placement, &saved_nodes.roster.founders, &settings.core, spread);
     Ok(OpenedNode { identity, memory, writer, locations, groups, dirs, known_nodes, level, is_copy })
 }
 
