@@ -212,6 +212,8 @@ pub const JUMP_TAKES_WRITES: Mutant = Mutant("jump_takes_writes");
 pub const JUMP_DROPS_HOLDS: Mutant = Mutant("jump_drops_holds");
 /// An absorbed group is removed although a feed holds its log.
 pub const MERGE_IGNORES_HOLDS: Mutant = Mutant("merge_ignores_holds");
+/// A group that was merged in place is removed once the other's index has passed the merge, even by a recovery's leap.
+pub const BYPASSED_RANGE_REMOVED: Mutant = Mutant("bypassed_range_removed");
 /// Recovery revives a group that a survivor has absorbed (tikv#12627).
 pub const RECOVERS_ABSORBED: Mutant = Mutant("recovers_absorbed");
 /// Nodes of two histories accept each other.

@@ -8,10 +8,12 @@ use std::rc::Rc;
 use logdrive::api::{
     DiskSettings, Error, GroupOperation, MERGE_BYTES_MAX, MergeRefusal, ReadPolicy, Request,
 };
-use logdrive::core::{DiskStore, Event};
+use logdrive::core::{CoreId, DiskStore, Event};
 use logdrive::maintenance::archive::Reader;
 use logdrive::maintenance::{BackupOptions, RecoverOptions, RecoveryPlan, backup, plan_recovery, recover};
 use logdrive::runtime::Route;
+use logdrive::wire::maintenance::recovery::Refound;
+use logdrive::wire::maintenance::{self, Question};
 use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_rows::layout::{SPACES, SUMMARIES};
 use logdrive_rows::{Commit, RowMachine, Store, wire};
@@ -299,6 +301,41 @@ fn recovery_keeps_a_removed_range_that_the_survivor_has_not_absorbed() {
     let mut halves = Halves::new(2);
     halves.leave_3_at("CommitMerge");
     halves.cluster.run_for(ms(5_000));
+    assert_eq!(halves.recover_from_3().without_survivor, []);
+    halves.assert_whole(&[1, 2]);
+}
+
+/// With the halves on two cores, the coordinator may stop between its orders to them.
+#[test]
+fn removed_range_survives_restart_during_interrupted_recovery() {
+    let mut halves = Halves::new(2);
+    halves.leave_3_at("CommitMerge");
+    halves.cluster.run_for(ms(5_000));
+    halves.cluster.kill_each([1, 2]);
+    halves.cluster.tamper = None;
+    halves.cluster.run_for(ms(3_000));
+    let (mut transport, options) = (halves.cluster.transport(), RecoverOptions::new(&[NodeId(1), NodeId(2)]));
+    let plan = plan_recovery(&mut transport, &options).unwrap();
+    let mut is_stopped = false;
+    transport.intercept = Box::new(move |_, _, kind| {
+        let has_stopped = is_stopped;
+        is_stopped |= kind == Refound::KIND;
+        !has_stopped
+    });
+    transport.alter = |request| match maintenance::Request::read(request).unwrap().question::<Refound>() {
+        Some(mut order) => {
+            order.groups.retain(|(position, _)| position.group == 1);
+            order.for_core(CoreId(0))
+        }
+        None => request.to_vec(),
+    };
+    recover(&mut transport, &options, &plan).unwrap_err();
+    drop(transport);
+    halves.cluster.run_for(ms(3_000));
+    halves.power_loss(3);
+    halves.cluster.start(3);
+    halves.cluster.run_for(ms(60_000));
+    assert_eq!(halves.cluster.hosts(2), [3]);
     assert_eq!(halves.recover_from_3().without_survivor, []);
     halves.assert_whole(&[1, 2]);
 }

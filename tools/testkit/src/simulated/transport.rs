@@ -20,6 +20,8 @@ pub struct ClusterTransport<'c> {
     /// The time that each exchange takes besides the nodes' work.
     pub round_trip: Duration,
     pub intercept: Interceptor<'c>,
+    /// Changes a request before it arrives.
+    pub alter: fn(&[u8]) -> Vec<u8>,
     /// Stands for a catalog.
     pub listed: Box<dyn Fn() -> Vec<GroupId> + 'c>,
 }
@@ -32,6 +34,7 @@ impl Cluster {
             unreachable: BTreeSet::new(),
             removed: BTreeSet::new(),
             intercept: Box::new(|_, _, _| true),
+            alter: <[u8]>::to_vec,
             listed: Box::new(Vec::new),
         }
     }
@@ -48,7 +51,7 @@ impl ClusterTransport<'_> {
             return Err("connection refused".into());
         }
         let (now, port, token) = (Moment(cluster.now), cluster.node(node).port, cluster.token());
-        cluster.core(node).maintain(now, port, token, request);
+        cluster.core(node).maintain(now, port, token, &(self.alter)(request));
         cluster.wake(node);
         Ok((cluster.node(node).boot, token))
     }

@@ -27,11 +27,11 @@
 use std::time::Duration;
 
 use logdrive_shard::{
-    Group, HardState, LogEnd, LogIndex, LogState, Lost, Membership, NodeId, ReplicaNumber, Setup,
+    Group, HardState, Intent, LogEnd, LogIndex, LogState, Lost, Membership, NodeId, ReplicaNumber, Setup,
 };
 
 use super::handler::LifecycleHandler;
-use crate::activities::merges::in_place::is_awaited;
+use crate::activities::merges::in_place::{is_awaited, is_bypassed};
 use crate::activities::snapshots::cancel::{abandon_digest, forget_snapshots};
 use crate::api::StateMachine;
 use crate::base::replica::{LEVEL_WITH_REPLICAS, LocalReplica};
@@ -69,6 +69,7 @@ impl LifecycleHandler<'_> {
             let is_done = self.is_retirable(slot)
                 && !self.may_be_last_copy(slot)
                 && !self.is_awaited(slot)
+                && !self.is_bypassed(slot)
                 && self.retire(slot);
             if !is_done && self.parts.retirements.reported_removal(slot).is_some() {
                 postponed.push(slot);
@@ -107,13 +108,24 @@ impl LifecycleHandler<'_> {
         }
     }
 
+    /// The intents that may say how the group has ended.
+    fn ends(&self, slot: u32) -> [Option<Intent>; 2] {
+        let reported = self.parts.retirements.reported_removal(slot).map(|(_, members)| members);
+        [reported, Some(self.rafts[slot as usize].committed_membership().1)].map(|end| end?.intent().cloned())
+    }
+
     /// Whether the replica has ended in a merge that has yet to take its data over on this node.
     fn is_awaited(&mut self, slot: u32) -> bool {
-        let raft = &self.rafts[slot as usize];
-        let reported = self.parts.retirements.reported_removal(slot).map(|(_, members)| members);
-        let ends = [reported.and_then(Membership::intent), raft.committed_membership().1.intent()]
-            .map(|end| end.cloned());
+        let (ends, raft) = (self.ends(slot), &self.rafts[slot as usize]);
         ends.iter().any(|end| is_awaited(self.parts, raft, self.backend, slot, end.as_ref()))
+    }
+
+    /// Whether a recovery has ended that wait, and has yet to say if the data is needed.
+    fn is_bypassed(&mut self, slot: u32) -> bool {
+        let (ends, raft) = (self.ends(slot), &self.rafts[slot as usize]);
+        self.parts.retirements.need(slot) != Some(Need::Ended)
+            && !mutant::BYPASSED_RANGE_REMOVED.on()
+            && ends.iter().any(|end| is_bypassed(self.parts, raft, self.backend, slot, end.as_ref()))
     }
 
     /// Keeps such a replica for a recovery that has seen it, which may end the wait without the merge. Returns whether it is one.
@@ -127,7 +139,8 @@ impl LifecycleHandler<'_> {
 
     /// Keeps a removed replica that a recovery has seen. Returns whether it is one.
     pub(super) fn keep_for_recovery(&mut self, slot: u32) -> bool {
-        let is_removed = self.successors(slot).is_some() && !self.rafts[slot as usize].is_being_refounded();
+        let is_removed = (self.successors(slot).is_some() || self.is_bypassed(slot))
+            && !self.rafts[slot as usize].is_being_refounded();
         if is_removed {
             self.parts.retirements.set_need(slot, Need::Until(self.parts.now.after(KEPT_FOR_RECOVERY)));
         }

@@ -5,6 +5,7 @@
 //! 1. **Every member confirms** that its store durably holds that state. Otherwise the leader sends the whole state instead.
 //! 2. **The right replica stays** until the left one on its node is durable beyond `Absorb`. It neither retires, nor takes a snapshot
 //!    of the merged group, which may have no data. So a member that has confirmed can apply the merge whenever it gets there.
+//!    If a recovery has taken the left replica past that index instead, the right one stays until a recovery has decided about it.
 //! 3. **No new member replays the merge.** A member confirms only once its log lacks the first entry, so a new one needs a snapshot.
 //!    That is never older than the merge (`oldest_export`).
 //! 4. **No backup replays it.** Its entries end before `Absorb`, and it goes on from a later snapshot (`backup/entries.rs`).
@@ -14,7 +15,7 @@
 use logdrive_shard::{Group, GroupId, Intent, LogIndex};
 
 use super::handler::MergeHandler;
-use super::watches::watch;
+use super::watches::{OTHER_HISTORY_LEAD_MIN, watch};
 use crate::activities::snapshots::queue::sync_store_by;
 use crate::api::{MERGE_BYTES_MAX, MergeRefusal};
 use crate::consensus::pulses::hears;
@@ -136,4 +137,23 @@ pub(crate) fn is_awaited(
     // A replica without a log begins with a snapshot.
     heir(parts, raft, backend) == Some(left)
         && watch(parts, slot, left).is_none_or(|seen| seen.last > LogIndex(0) && seen.saved < absorbed_at)
+}
+
+/// Whether the left replica's index leaps past the merge, and nothing shows that it has the data. Unlike what a recovery has asked
+/// of this node, that is still known after a restart.
+pub(crate) fn is_bypassed(
+    parts: &mut Parts,
+    raft: &Group,
+    backend: &Backend,
+    slot: u32,
+    end: Option<&Intent>,
+) -> bool {
+    let Some(&Intent::Merged { left, absorbed_at, .. }) = end else { return false };
+    let right = parts.groups.id(slot);
+    heir(parts, raft, backend) == Some(left)
+        && watch(parts, slot, left).is_some_and(|seen| {
+            let is_refounding = matches!(seen.committed.1.intent(), Some(Intent::Refound { .. }));
+            (is_refounding || seen.last > absorbed_at.plus(OTHER_HISTORY_LEAD_MIN))
+                && !seen.absorbed.contains(&right)
+        })
 }

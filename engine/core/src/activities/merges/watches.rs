@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use logdrive_shard::{GroupId, Intent, LogIndex, Term};
+use logdrive_shard::{GroupId, Intent, LogIndex, SessionTable, Term};
 
 use super::handler::MergeHandler;
 use crate::activities::compare::quarantine::quarantined_members;
@@ -128,6 +128,7 @@ impl MergeHandler<'_> {
                 term: Term(0),
                 last: LogIndex(0),
                 saved: LogIndex(0),
+                absorbed: Vec::new(),
                 state_bytes: 0,
                 may_stay: false,
                 quarantined: None,
@@ -135,6 +136,7 @@ impl MergeHandler<'_> {
         };
         let raft = &self.rafts[slot as usize];
         let (index, membership) = raft.committed_membership();
+        let absorbed = self.sessions.table(slot).map_or(&[][..], SessionTable::absorbed);
         Some(Sighting {
             creation_id: groups[slot].creation_id,
             root: root_of(groups, slot),
@@ -149,6 +151,7 @@ impl MergeHandler<'_> {
             term: raft.term_at(raft.commit()).unwrap_or(raft.term()),
             last: raft.last_index(),
             saved: self.snapshots.groups[slot as usize].index,
+            absorbed: absorbed.iter().map(|(_, group)| *group).collect(),
             state_bytes: self.machine.state_bytes(slot),
             may_stay: parts.level >= levels::MERGES_IN_PLACE && self.backend.hands_data_over(),
         })
