@@ -85,11 +85,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Drops the replicas that the node's logs together give to other cores. If replicas may have moved, call it on each core once all
     /// have the registry, and before any event.
+    #[doc(hidden)]
     pub fn settle_moves(&mut self) {
         self.inner.rehome_handler().settle_moves();
     }
 
     /// See `Engine::move_to_core`. As after an event, a turn must follow.
+    #[doc(hidden)]
     pub fn move_to_core(
         &mut self,
         now: Moment,
@@ -110,6 +112,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// The error for a call whose slot does not [resolve](Core::resolve).
+    #[doc(hidden)]
     pub fn absence(&self, slot: Slot) -> Error {
         Some(self.inner.parts.dynamic.absence(slot))
             .filter(|error| !matches!(error, Error::Moved { .. }))

@@ -94,6 +94,9 @@ pub enum RemoveNodeError {
     /// The engine is stopping.
     #[error("the engine is stopping")]
     Stopped,
+    /// A move of a replica between this node's cores has not finished in time.
+    #[error("a replica is stuck between two cores of this node: check its log's disk, or ask another node")]
+    CoreMove,
 }
 
 /// The maximum number of groups listed in an error.

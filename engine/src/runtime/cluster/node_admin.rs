@@ -176,7 +176,11 @@ async fn groups_with(node: &Node, member: NodeId) -> Result<LedGroups, RemoveNod
     let mut all = LedGroups::default();
     for inbox in &node.inboxes {
         // A replica that moves between cores could be missed.
+        let give_up = clock::now().after(ANSWER_MAX);
         while !node.registry.hold_still(clock::now().after(ANSWER_MAX)) {
+            if clock::now() >= give_up {
+                return Err(RemoveNodeError::CoreMove);
+            }
             sleep(CHECK_INTERVAL).await;
         }
         let (sender, waiting) = reply();
