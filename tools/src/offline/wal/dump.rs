@@ -49,7 +49,8 @@ impl DumpArgs {
         let indexed = matches!(record.kind, RecordKind::Entry | RecordKind::Repair | RecordKind::Moved);
         let in_range =
             self.from.is_none_or(|from| record.index >= from) && self.to.is_none_or(|to| record.index <= to);
-        self.group.is_none_or(|group| group == record.stream)
+        // The upper half of a stream's id counts the generations of its group.
+        self.group.is_none_or(|group| [record.stream, record.stream & u64::from(u32::MAX)].contains(&group))
             && (in_range && indexed || self.from.is_none() && self.to.is_none())
             && self.kind.as_ref().is_none_or(|kind| kind.eq_ignore_ascii_case(&name_of(record.kind)))
     }
