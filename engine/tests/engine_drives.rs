@@ -220,13 +220,16 @@ fn link_made_by_hand_stays_until_directories_are_named() {
 fn start_from_copies_takes_nothing_off_the_drives() {
     let (mut cluster, _) = node(&["a"], None);
     cluster.shutdown(1);
-    let (mut options, before) =
-        (start_options(&directories(&cluster, &["b"], None)), contents(&drive(&cluster, "a")));
-    options.from_copies = Some("drill".to_owned());
-    let refusal =
-        Engine::start_with_options(cluster.settings(1).clone(), |_| KvMachine::new(), options).unwrap_err();
-    assert!(matches!(refusal, StartError::Drive(DriveError::CopyMoves { .. })), "{refusal}");
-    assert!(contents(&drive(&cluster, "a")) == before);
+    let before = contents(&drive(&cluster, "a"));
+    for (to, cores, recorded) in [("b", 2, None), ("a", 3, Some(2))] {
+        let mut options = start_options(&directories(&cluster, &[to], None));
+        (options.from_copies, cluster.settings(1).cores) = (Some("drill".to_owned()), cores);
+        let refusal = Engine::start_with_options(cluster.settings(1).clone(), |_| KvMachine::new(), options)
+            .unwrap_err();
+        assert!(matches!(refusal, StartError::Drive(DriveError::CopyMoves { .. })), "{refusal}");
+        assert_eq!(refusal.recorded_cores(), recorded);
+        assert!(contents(&drive(&cluster, "a")) == before);
+    }
 }
 
 #[test]

@@ -53,11 +53,13 @@ pub enum DriveError {
     /// A start from copies would take files off a drive.
     #[error(
         "this copy of a data directory has its files on {}, where the original may have them too: mount the copies of the drives at \
-         their old paths, and change the directories only after the recovery", drive.display()
+         their old paths, and change the directories or the cores only after the recovery", drive.display()
     )]
     CopyMoves {
         /// The directory that its links lead to.
         drive: PathBuf,
+        /// The copy's number of cores, if the start has another.
+        cores: Option<u16>,
     },
     /// A drive has the data of another node.
     #[error(

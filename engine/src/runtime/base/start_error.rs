@@ -143,6 +143,7 @@ impl StartError {
     pub fn recorded_cores(&self) -> Option<u16> {
         match self {
             StartError::Cores { found, wanted, .. } if found != wanted => Some(*found),
+            StartError::Drive(DriveError::CopyMoves { cores, .. }) => *cores,
             StartError::Node(error) => match **error {
                 NodeError::CoresChanged { found, .. } => Some(found),
                 _ => None,

@@ -50,10 +50,13 @@ pub(super) fn verify(
         }
     }
     if inventory.is_adopted {
-        // The links of a copy may still lead to the original, which a move would delete.
-        let then = now.arranged(wanted, inventory.cores.len() as u16);
+        // The links of a copy may still lead to the original, which a move or a change of cores would delete.
+        let found = inventory.cores.len() as u16;
+        let (then, cores) = (now.arranged(wanted, found), (found != settings.cores).then_some(found));
         return now.parts().zip(then.parts()).try_for_each(|((_, from), (_, to))| match from {
-            Site::Drive(drive) if from != to => Err(DriveError::CopyMoves { drive: drive.clone() }),
+            Site::Drive(drive) if from != to || cores.is_some() => {
+                Err(DriveError::CopyMoves { drive: drive.clone(), cores })
+            }
             _ => Ok(()),
         });
     }
