@@ -27,6 +27,8 @@ pub(crate) struct Sighting {
     pub(crate) last: LogIndex,
     /// This node's state is durable up to here.
     pub(crate) saved: LogIndex,
+    /// This node has a replica, which may be empty.
+    pub(crate) is_replica: bool,
     /// The latest groups that its state has absorbed. A recovery empties this list.
     pub(crate) absorbed: Vec<GroupId>,
     pub(crate) state_bytes: u64,

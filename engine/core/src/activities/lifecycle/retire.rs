@@ -123,9 +123,18 @@ impl LifecycleHandler<'_> {
     /// Whether a recovery has ended that wait, and has yet to say if the data is needed.
     fn is_bypassed(&mut self, slot: u32) -> bool {
         let (ends, raft) = (self.ends(slot), &self.rafts[slot as usize]);
-        self.parts.retirements.need(slot) != Some(Need::Ended)
+        let need = self.parts.retirements.need(slot);
+        let is_kept = need != Some(Need::Ended)
             && !mutant::BYPASSED_RANGE_REMOVED.on()
-            && ends.iter().any(|end| is_bypassed(self.parts, raft, self.backend, slot, end.as_ref()))
+            && ends.iter().any(|end| is_bypassed(self.parts, raft, self.backend, slot, end.as_ref()));
+        if is_kept && need.is_none() {
+            self.parts.retirements.set_need(slot, Need::Until(self.parts.now));
+            tracing::warn!(
+                group = %self.parts.groups.id(slot),
+                "keeping a merged group, whose neighbour may lack its rows here; if it stays after a recovery, repeat `logdrive recover`"
+            );
+        }
+        is_kept
     }
 
     /// Keeps such a replica for a recovery that has seen it, which may end the wait without the merge. Returns whether it is one.

@@ -139,8 +139,8 @@ pub(crate) fn is_awaited(
         && watch(parts, slot, left).is_none_or(|seen| seen.last > LogIndex(0) && seen.saved < absorbed_at)
 }
 
-/// Whether the left replica's index leaps past the merge, and nothing shows that it has the data. Unlike what a recovery has asked
-/// of this node, that is still known after a restart.
+/// Whether the left replica is empty or leaps past the merge, and nothing shows that it has the data. Unlike what a recovery has
+/// asked of this node, that is still known after a restart.
 pub(crate) fn is_bypassed(
     parts: &mut Parts,
     raft: &Group,
@@ -153,7 +153,8 @@ pub(crate) fn is_bypassed(
     heir(parts, raft, backend) == Some(left)
         && watch(parts, slot, left).is_some_and(|seen| {
             let is_refounding = matches!(seen.committed.1.intent(), Some(Intent::Refound { .. }));
-            (is_refounding || seen.last > absorbed_at.plus(OTHER_HISTORY_LEAD_MIN))
+            let is_emptied = seen.is_replica && seen.last == LogIndex(0);
+            (is_refounding || is_emptied || seen.last > absorbed_at.plus(OTHER_HISTORY_LEAD_MIN))
                 && !seen.absorbed.contains(&right)
         })
 }
