@@ -183,7 +183,7 @@ fn upgrade_spreads_leaders_over_cores_and_moves_each_once() {
 
 #[test]
 fn new_founder_prefers_spread_leaders_unless_its_peer_is_older() {
-    let mut cluster = Cluster::steady(3, 3, 18);
+    let mut cluster = Cluster::steady(3, 1, 18);
     cluster.start_node(1);
     let preferred = |group| block_on(cluster.group(1, group).status()).unwrap().preferred_leader.0;
     let spread = [[1, 2, 3], [2, 3, 1], [3, 1, 2]].map(|round| round.repeat(2)).concat();

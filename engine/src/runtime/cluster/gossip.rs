@@ -57,10 +57,15 @@ pub(crate) fn send_to_all(task: &CoreTask, authenticator: &Authenticator) {
     let level = authenticator.identity.level();
     task.level.set(level);
     task.with_core(|core| core.set_level(level));
-    let spread = authenticator.identity.spread_groups(task.base.node.settings.groups);
-    task.with_core(|core| core.spread_leaders(spread));
+    follow_leader_rule(task, authenticator);
     task.with_core(|core| core.set_node_count(task.base.node.known_nodes.nodes().len()));
     task.base.turn.notify();
+}
+
+/// Makes the core prefer the leaders that its peers do.
+pub(crate) fn follow_leader_rule(task: &CoreTask, authenticator: &Authenticator) {
+    let spread = authenticator.identity.spread_groups(task.base.node.settings.groups);
+    task.with_core(|core| core.spread_leaders(spread));
 }
 
 /// Sends gossip on one link. If the peer was removed or its frame version is too old for the level, closes

@@ -65,10 +65,8 @@ pub(crate) async fn admit_peer(
         let introduced = Gossip { level: *level, nodes, ..Gossip::default() };
         gossip::learn(task, authenticator, hello.node, introduced).await?;
     }
-    if is_new {
-        // The level may stay below the one that the cores have expected.
-        gossip::spread(&task.base.node);
-    }
+    // The level may stay below the one that a new founder has expected.
+    gossip::follow_leader_rule(task, authenticator);
     Ok(version)
 }
 

@@ -194,6 +194,8 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     core.set_incarnation(authenticator.identity.incarnation());
     core.share_disk_claims(node.disk_claims.clone());
     core.wal().share_drive(drive);
+    // As in the groups' setups. No peer is admitted before all cores are open.
+    core.spread_leaders(authenticator.identity.spread_groups(node.settings.groups));
     core.set_log_base(authenticator.identity.log_base());
     *node.log_extent(id) = core.log().extent();
     let sent = opened.send(Ok(OpenedCore { core: id, end: core.reported_end(), ledgers }));
