@@ -104,3 +104,31 @@ fn unanswered_calls_hold_their_place_until_their_deadline_or_the_end_of_the_core
     cluster.crash(1);
     assert_eq!([first, second].map(block_on), [Err(Error::Stopped), Err(Error::Stopped)]);
 }
+
+#[test]
+fn calls_that_wait_for_another_core_leave_room_on_their_own() {
+    let mut cluster = Cluster::steady(1, 2, 2);
+    cluster.settings(1).runtime.queue_requests_max = 4;
+    let (sender, results) = std::sync::mpsc::channel();
+    let service: Box<Service> = Box::new(move |core| {
+        let sender = sender.clone();
+        core.opt_out_of_glommio();
+        Box::pin(async move {
+            if core.core().0 > 0 {
+                return;
+            }
+            let [own, other] = [1, 2].map(|group| core.client(GroupId(group)));
+            other.propose_by(set("n", "v"), later()).await.unwrap();
+            let never =
+                ReadPolicy::Local { min_index: LogIndex(1 << 40), max_wait: Duration::from_secs(600) };
+            let mut waiting = Vec::new();
+            for _ in 0..6 {
+                waiting.push(other.call(Request::read(never, get("n")), patience()));
+                // This follows the other call through this core's inbox.
+                sender.send(own.propose_by(set("n", "v"), later()).await.map(drop)).unwrap();
+            }
+        })
+    });
+    cluster.try_start(1, vec![service]).unwrap();
+    (0..6).for_each(|_| assert_eq!(results.recv_timeout(patience()), Ok(Ok(()))));
+}

@@ -85,7 +85,11 @@ impl Dispatch for Node {
         // A core keeps its own reads and writes, which then cross the mesh in batches. Handing each to its group's core would take a
         // lock there, and move the cache lines of the call, its reply and its waker back and forth.
         let own = self.own_core().filter(|_| Kind::of(&call.action).is_some());
-        self.inbox(own.unwrap_or_else(|| self.core_for(group))).put(InboxItem::Call(call, reply))
+        let mut item = Some(InboxItem::Call(call, reply));
+        match own.map(|core| self.inbox(core).offer(&mut item)) {
+            Some(Ok(())) => Ok(()),
+            _ => self.inbox(self.core_for(group)).offer(&mut item),
+        }
     }
 }
 

@@ -113,6 +113,10 @@ impl Budget {
         self.calls.get()
     }
 
+    pub(super) fn is_half_used(&self) -> bool {
+        self.calls.get() >= self.calls_max / 2 || self.bytes.get() >= self.bytes_max / 2
+    }
+
     /// A call of any size is admitted when it is the only one.
     pub(super) fn take(self: &Rc<Budget>, bytes: u64) -> Option<Share> {
         let (calls, total) = (self.calls.get() + 1, self.bytes.get() + bytes);

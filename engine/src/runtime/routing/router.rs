@@ -24,7 +24,7 @@ use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{self, clock, sleep};
 use crate::runtime::identity::authenticator::{Authenticator, Permit};
 use crate::runtime::net::connection::Detached;
-use crate::runtime::shared::inbox::{Call, CallResult};
+use crate::runtime::shared::inbox::{Call, CallResult, InboxItem};
 use crate::runtime::task::core_task::CoreTask;
 use crate::runtime::task::port::Port;
 use crate::wire::gossip::Greeting;
@@ -33,6 +33,8 @@ use crate::wire::gossip::Greeting;
 const REMEMBERED_MAX: usize = 1 << 16;
 /// Each paused call lengthens the next pause by this much, so that retries leave the core time for the election that they await.
 const PAUSE_PER_CALL: Duration = Duration::from_micros(50);
+/// How long another core of this node may take to refuse a request.
+const REFUSAL_MAX: Duration = Duration::from_millis(250);
 
 /// Where the calls come from.
 enum Home {
@@ -78,10 +80,37 @@ impl Router {
 
     /// Starts a call, and usually sends its first attempt.
     pub(crate) fn start(self: &Rc<Router>, call: Call, reply: ReplySender<CallResult>) {
+        let Some((call, reply)) = self.keep_or_pass_on(call, reply) else { return };
         match self.running.take(call.bytes()) {
             Some(share) => self.advance(Running::new(call, share, reply)),
             None => reply.send(Err(CallError::new(call.group, QUEUE_FULL))),
         }
+    }
+
+    /// Leaves a call to its group's core if it may have to wait, or if this one has many. So the limits on calls add up over the cores, and
+    /// a core that stalls cannot use up those of the others.
+    fn keep_or_pass_on(
+        &self,
+        call: Call,
+        reply: ReplySender<CallResult>,
+    ) -> Option<(Call, ReplySender<CallResult>)> {
+        let Home::Core(task, _) = &self.home else { return Some((call, reply)) };
+        let base = &task.base;
+        if base.node.settings.cores == 1 {
+            return Some((call, reply));
+        }
+        let (location, leader) = base.location_and_leader(call.group);
+        let core = location.map_or_else(|| base.node.core_for(call.group), |location| location.core);
+        if core == base.id || (leader.is_some() && !self.running.is_half_used()) {
+            return Some((call, reply));
+        }
+        let mut item = Some(InboxItem::Call(call, reply));
+        if let (Err(error), Some(InboxItem::Call(call, reply))) =
+            (base.node.inbox(core).offer(&mut item), item)
+        {
+            reply.send(Err(CallError::new(call.group, error)));
+        }
+        None
     }
 
     /// Serves a connection on which another node forwards requests.
@@ -170,8 +199,13 @@ impl Router {
             let absence = route.kind().map(|_| base.node.registry.absence(route.group));
             return Err(absence.unwrap_or(Error::NoSuchGroup));
         };
+        if location.core != base.id {
+            // That core gives the better reason, but its refusal takes time.
+            let may_ask = leader == call.node || clock::now().after(REFUSAL_MAX) < call.deadline;
+            return may_ask.then_some(()).ok_or(Error::NotLeader { leader });
+        }
         // Asking the core would end its batch of proposals, so a first attempt relies on the last turn.
-        if location.core != base.id || (leader == call.node && route.is_first_attempt()) {
+        if leader == call.node && route.is_first_attempt() {
             return Ok(());
         }
         self.task().with_group(location.slot, |core, slot| core.check_leader(slot))?

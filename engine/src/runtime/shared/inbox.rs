@@ -251,6 +251,12 @@ impl Inbox {
 
     /// Adds an item. Refuses requests over the limit, and everything once the core has stopped.
     pub(crate) fn put(&self, item: InboxItem) -> Result<(), Error> {
+        self.offer(&mut Some(item))
+    }
+
+    /// As [`Inbox::put`], but leaves a refused item where it is.
+    pub(crate) fn offer(&self, offered: &mut Option<InboxItem>) -> Result<(), Error> {
+        let Some(item) = offered else { return Ok(()) };
         {
             let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
             if queue.closed {
@@ -267,7 +273,7 @@ impl Inbox {
             }
             queue.requests += requests;
             queue.bytes += bytes;
-            queue.items.push(item);
+            queue.items.extend(offered.take());
         }
         self.signal();
         Ok(())
