@@ -310,6 +310,10 @@ fn recovery_keeps_a_removed_range_that_the_survivor_has_not_absorbed() {
 fn removed_range_survives_restart_during_interrupted_recovery() {
     let mut halves = Halves::new(2);
     halves.leave_3_at("CommitMerge");
+    // As its leader, node 3 commits the removal itself, and so remembers it.
+    halves.reach(3, 2, "Freeze");
+    let (slot, to) = (by_id(2), NodeId(3));
+    halves.cluster.call(1, |port, token| Event::Transfer { port, token, slot, to }).result.unwrap();
     halves.cluster.run_for(ms(5_000));
     halves.cluster.kill_each([1, 2]);
     halves.cluster.tamper = None;
