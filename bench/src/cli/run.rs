@@ -155,7 +155,7 @@ pub(crate) struct LoadArgs {
     /// First CPU to pin the generators to (default: the one after the pinned nodes, if there are enough).
     #[arg(long, value_name = "CPU", value_parser = value_parser!(u16).range(0..=959))]
     pub(crate) generator_cpu: Option<u16>,
-    /// Pipelined connections from each generator to each node.
+    /// Pipelined connections from each generator to each node. With as many as clients, each request gets an idle one.
     #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=1024))]
     pub(crate) connections: u32,
 }

@@ -127,7 +127,16 @@ impl<'a> ClusterClient<'a> {
         }
         self.turn += 1;
         let width = self.job.connections;
-        let place = importer.unwrap_or(node) * width + self.turn / BATCH_REQUESTS % width;
+        let (first, turn) = (importer.unwrap_or(node) * width, self.turn / BATCH_REQUESTS);
+        // A connection answers in order. With one for each client, no request need wait behind another.
+        let choices = if width >= self.job.workload.clients as usize { width } else { 0 };
+        let is_idle = |place: &usize| {
+            self.connections.get(*place).is_none_or(|it| it.as_ref().is_none_or(|it| it.waiting.is_empty()))
+        };
+        let place = (0..choices)
+            .map(|step| first + (turn + step) % width)
+            .find(is_idle)
+            .unwrap_or(first + turn % width);
         self.open(place, now)?;
         let connection = self.connections[place].as_mut().expect("it was just opened");
         if importer.is_some() {
