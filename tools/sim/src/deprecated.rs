@@ -51,6 +51,13 @@ impl World {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `why_unsettled`")]
     pub fn unrest(&self) -> Option<(Option<GroupId>, String)> {
-        why_unsettled(&self.setup, self.timeline.now(), &self.cluster, &self.mesh, &self.history)
+        why_unsettled(
+            &self.setup,
+            self.timeline.now(),
+            &self.cluster,
+            &self.mesh,
+            &self.history,
+            &Default::default(),
+        )
     }
 }

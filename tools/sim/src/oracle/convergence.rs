@@ -1,5 +1,7 @@
 //! Whether the cluster has come to rest: members agree, requests are answered and operations have finished.
 
+use std::collections::BTreeMap;
+
 use logdrive_shard::{GroupId, Intent, LogIndex, NodeId};
 
 use crate::clock::Nanos;
@@ -18,6 +20,7 @@ pub(crate) fn why_unsettled(
     cluster: &Cluster,
     mesh: &SimMesh,
     history: &RequestHistory,
+    late_moves: &BTreeMap<u64, usize>,
 ) -> Option<(Option<GroupId>, String)> {
     let down = cluster.nodes.iter().find(|node| !node.is_up && !node.stays_down);
     if let Some(node) = down {
@@ -31,7 +34,8 @@ pub(crate) fn why_unsettled(
         .chain(lingering)
         .find_map(|group| why_group_unsettled(now, cluster, group).map(|why| (Some(group), why)));
     let why_unsettled = why_unsettled.or_else(|| unfinished_operation(setup, now, cluster));
-    let why_unsettled = why_unsettled.or_else(|| waiting_requests(now, cluster).map(|why| (None, why)));
+    let why_unsettled =
+        why_unsettled.or_else(|| waiting_requests(now, cluster, late_moves).map(|why| (None, why)));
     let mut well = (0..cluster.nodes.len()).filter(|&node| cluster.is_participating(now, node));
     why_unsettled.or_else(|| well.find_map(|node| mesh.why_unsettled(cluster, history, node)))
 }
@@ -100,18 +104,20 @@ fn why_group_unsettled(now: Nanos, cluster: &Cluster, group: GroupId) -> Option<
 }
 
 /// Describes a core with unanswered requests. Requests must complete on removed members too.
-fn waiting_requests(now: Nanos, cluster: &Cluster) -> Option<String> {
+fn waiting_requests(now: Nanos, cluster: &Cluster, late_moves: &BTreeMap<u64, usize>) -> Option<String> {
     cluster.cores().find_map(|at| {
         let node = cluster.cores[at.0].node;
         let waiting = cluster.core(at).filter(|_| cluster.is_participating(now, node))?.requests_waiting();
         // The catalog keeps repeating a move to an absent node, so two such requests may never be answered at the same time.
+        // But every request that was waiting when the faults ended must be answered.
+        let late = late_moves.values().filter(|core| **core == at.0).count();
         let is_blocked = |group: &GroupId| {
             let replica = cluster.replica(node, *group).filter(|_| cluster.home(node, *group).0 == at);
             let intent = replica.and_then(|(core, slot)| core.membership(slot).0.intent());
             let is_absent = |voter: &NodeId| !cluster.is_participating(now, voter.0 as usize - 1);
             matches!(intent, Some(Intent::Move { voters }) if voters.iter().any(is_absent))
         };
-        (waiting > 0 && waiting as usize > cluster.groups().filter(is_blocked).count())
+        (waiting > 0 && waiting > cluster.groups().filter(is_blocked).count().min(late))
             .then(|| format!("node {}: {waiting} requests are unanswered", cluster.nodes[node].id))
     })
 }

@@ -82,7 +82,14 @@ impl World {
 
     /// Why the cluster has not converged, and in which group; `None` if it has.
     pub fn why_unsettled(&self) -> Option<(Option<GroupId>, String)> {
-        why_unsettled(&self.setup, self.timeline.now(), &self.cluster, &self.mesh, &self.history)
+        why_unsettled(
+            &self.setup,
+            self.timeline.now(),
+            &self.cluster,
+            &self.mesh,
+            &self.history,
+            &Default::default(),
+        )
     }
 
     /// Starts all nodes, the clients and the list of faults.

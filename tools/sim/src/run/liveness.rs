@@ -34,9 +34,15 @@ const LINKS_REST: Nanos = 7 * SECOND;
 /// Runs until all groups are idle and their members agree.
 pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
     let end = world.timeline.now() + limit;
-    while let Some((group, why)) =
-        why_unsettled(&world.setup, world.timeline.now(), &world.cluster, &world.mesh, &world.history)
-    {
+    world.services.late_moves.clear();
+    while let Some((group, why)) = why_unsettled(
+        &world.setup,
+        world.timeline.now(),
+        &world.cluster,
+        &world.mesh,
+        &world.history,
+        &world.services.late_moves,
+    ) {
         if world.timeline.now() >= end {
             let limit = limit / MILLISECOND;
             let mut broken = Violation::new(

@@ -52,6 +52,7 @@ fn deliver_to_embedder(world: &mut World, at: CoreAt, answers: &Completions) -> 
         }
         if is_operation(completion.token) {
             world.group_operations().operation_answered(at, completion.token, completion.result.map(drop))?;
+            world.services.late_moves.remove(&completion.token);
             if let Some(reply) = world.services.operations.remove(&completion.token) {
                 reply.send(completion.result.map(drop));
             }

@@ -31,6 +31,8 @@ pub(crate) struct Services {
     pub(crate) tasks: BTreeMap<usize, Vec<Task>>,
     /// The operations that the cores have yet to answer, by token.
     pub(crate) operations: BTreeMap<u64, ReplySender<Result<(), Error>>>,
+    /// Those of them that are moves and began while the cluster was settling, each with the index of its core.
+    pub(crate) late_moves: BTreeMap<u64, usize>,
 }
 
 impl Services {
