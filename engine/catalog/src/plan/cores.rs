@@ -60,10 +60,17 @@ impl CorePlanner {
             Cores { is_open, loads: vec![0.0; cores], replicas: vec![Vec::new(); cores], steps: Vec::new() };
         let (load, count) = (replicas.iter().map(|it| it.load as f64).sum::<f64>(), replicas.len());
         replicas.into_iter().for_each(|replica| draft.add(replica));
-        // The differences between nodes come on top of those within one.
+        // The differences between nodes come on top of those within one, so this begins earlier. Ending later too would chase noise.
         let mut strict = policy.clone();
-        strict.tolerance_percent = policy.tolerance_percent.div_ceil(2);
-        let tolerated = |is_at_work| tolerated_for(&strict, Figure::Load, load / cores as f64, is_at_work);
+        strict.tolerance_percent -= policy.tolerance_percent / 3;
+        let tolerated = |is_at_work| {
+            tolerated_for(
+                if is_at_work { policy } else { &strict },
+                Figure::Load,
+                load / cores as f64,
+                is_at_work,
+            )
+        };
         while draft.steps.len() < STEPS_MAX
             && draft.shift_load(tolerated(self.is_at_work || !draft.steps.is_empty())).is_some()
         {}
