@@ -9,6 +9,7 @@ use logdrive_testkit_base::wait::wait_for;
 use logdrive_testkit_processes::{Cluster, RetryingClient, Shape, edit, logdrive, text};
 
 use super::doctor::{wait_for_findings, wait_for_no_findings};
+use super::placement::done;
 
 const DIRECTORY: i32 = 3;
 const UNWELL: i32 = 5;
@@ -170,6 +171,15 @@ fn looks_into_a_log(dir: &str, segment: &str) {
         .map(|record| record["index"].as_u64().unwrap())
         .collect();
     assert_eq!(indexes, [5, 6, 7, 8, 9], "{lines}");
+}
+
+#[test]
+fn dump_finds_a_group_that_was_split_off() {
+    let mut cluster = Cluster::start(one_node(""));
+    done(&cluster, "group split 1");
+    cluster.nodes[0].stop();
+    let dump = logdrive(&["wal", "dump", cluster.nodes[0].dir.to_str().unwrap(), "--group", "5"]);
+    assert!(text(&dump.stdout).contains("group 5 (stream "), "{}", text(&dump.stdout));
 }
 
 #[test]

@@ -49,11 +49,15 @@ impl DumpArgs {
         let indexed = matches!(record.kind, RecordKind::Entry | RecordKind::Repair | RecordKind::Moved);
         let in_range =
             self.from.is_none_or(|from| record.index >= from) && self.to.is_none_or(|to| record.index <= to);
-        // The upper half of a stream's id counts the generations of its group.
-        self.group.is_none_or(|group| [record.stream, record.stream & u64::from(u32::MAX)].contains(&group))
+        self.group.is_none_or(|group| group == record.stream || group == group_of(record.stream))
             && (in_range && indexed || self.from.is_none() && self.to.is_none())
             && self.kind.as_ref().is_none_or(|kind| kind.eq_ignore_ascii_case(&name_of(record.kind)))
     }
+}
+
+/// The upper half of a stream's id counts the generations of its group.
+fn group_of(stream: u64) -> u64 {
+    stream & u64::from(u32::MAX)
 }
 
 pub(super) fn dump(args: &DumpArgs) -> Result<Exit, Failure> {
@@ -163,6 +167,10 @@ fn dump_json(text: &mut String, segment: &str, offset: u64, record: &Record<'_>)
 fn dump_record(text: &mut String, record: &Record<'_>) {
     let Record { lsn, stream, index, tag, note, payload, .. } = record;
     let bytes = payload.len();
+    let stream = match group_of(*stream) {
+        group if group == *stream => group.to_string(),
+        group => format!("{group} (stream {stream})"),
+    };
     // The engine keeps the term of an entry in the tag.
     let _ = match record.kind {
         RecordKind::Entry => {
