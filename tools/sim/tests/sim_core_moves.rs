@@ -18,6 +18,12 @@ const PATIENCE: Nanos = 10 * SECOND;
 
 /// Plays a story on an idle cluster, with a dynamic group in which all nodes vote.
 fn play(plan: Plan, nodes: u32, story: impl FnOnce(&mut World, GroupId) -> CheckResult) {
+    assert!(try_play(plan, nodes, story), "the seed should make such a group");
+}
+
+/// Returns false if the seed makes no such group.
+fn try_play(plan: Plan, nodes: u32, story: impl FnOnce(&mut World, GroupId) -> CheckResult) -> bool {
+    let mut has_played = false;
     let plan = Plan { nodes, cores: 1, groups: 1, ticks: 1_000, only: Some(FaultSet::default()), ..plan };
     play_clean(brisk_world(plan.with_core_moves(), |shape| shape.leases_hold = true), |world| {
         world.run_until(world.plan().faults_end())?;
@@ -28,9 +34,11 @@ fn play(plan: Plan, nodes: u32, story: impl FnOnce(&mut World, GroupId) -> Check
             let replica = world.replica(0, *group).filter(|_| group.0 > 1);
             replica.is_some_and(|(core, slot)| core.membership(slot).0.voters().len() == nodes as usize)
         };
-        let group = world.groups().find(has_all).expect("the seed should make such a group");
+        let Some(group) = world.groups().find(has_all) else { return Ok(()) };
+        has_played = true;
         story(world, group)
     });
+    has_played
 }
 
 fn strike(world: &mut World, span: Nanos, what: FaultKind) -> CheckResult {
@@ -91,18 +99,22 @@ fn crash_at_every_write(world: &mut World, group: GroupId) -> CheckResult {
     Ok(())
 }
 
-#[test]
-fn replica_in_memory_survives_a_power_loss_at_every_write_of_its_move() {
-    for (seed, nodes) in (0..sweep(3)).flat_map(|seed| [(seed, 1), (seed, 3)]) {
-        play(Plan::with_dynamic_groups(Profile::Default, seed), nodes, crash_at_every_write);
+fn crash_with_several_seeds(new: fn(Profile, u64) -> Plan) {
+    for nodes in [1, 3] {
+        let played =
+            (0..20).filter(|seed| try_play(new(Profile::Default, *seed), nodes, crash_at_every_write));
+        assert_eq!(played.take(sweep(3) as usize).count() as u64, sweep(3));
     }
 }
 
 #[test]
+fn replica_in_memory_survives_a_power_loss_at_every_write_of_its_move() {
+    crash_with_several_seeds(Plan::with_dynamic_groups);
+}
+
+#[test]
 fn replica_on_disk_survives_a_power_loss_at_every_write_of_its_move() {
-    for (seed, nodes) in (0..sweep(3)).flat_map(|seed| [(seed, 1), (seed, 3)]) {
-        play(Plan::on_disk(Profile::Default, seed), nodes, crash_at_every_write);
-    }
+    crash_with_several_seeds(Plan::on_disk);
 }
 
 #[test]
