@@ -141,10 +141,10 @@ pub use sim::{
 };
 pub use wal::{
     AppendError, Damage, DamageKind, EntryHeader, Health, LostEntries, OpenError, Options, ReadDone,
-    ReadError, Recovered, Recovery, Space, Stats, StreamId, StreamSlot, Ticket, Wal,
+    ReadError, Recovered, Recovery, SharedDrive, Space, Stats, StreamId, StreamSlot, Ticket, Wal,
 };
 #[doc(hidden)]
-pub use wal::{SharedDrive, recovery::extent::Extent, replay};
+pub use wal::{recovery::extent::Extent, replay};
 
 /// See [`SimDevice`].
 #[deprecated(note = "renamed to `SimDevice`")]
