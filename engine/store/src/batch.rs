@@ -25,7 +25,7 @@ pub(crate) type Row<'a> = (&'a [u8], Option<&'a [u8]>);
 #[derive(Clone, Copy)]
 pub(crate) struct HashedKey<'a> {
     pub(crate) bytes: &'a [u8],
-    hash: u64,
+    pub(crate) hash: u64,
 }
 
 impl HashedKey<'_> {

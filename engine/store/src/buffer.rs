@@ -29,6 +29,7 @@ use crate::options::ORDERED_FORMAT;
 use crate::outlines::Outlines;
 use crate::runs::{self, Run, Runs};
 use crate::shards::{self, Shards};
+use crate::stamps::Stamps;
 use crate::{Options, StoreError, Tree};
 
 /// Below the floor of free space, a commit with more bytes of values is refused. Deletes write only a few small rows.
@@ -74,6 +75,8 @@ struct Shared {
     changed: Condvar,
     commits: Commits,
     shards: Shards<Shard>,
+    /// Only for ordered rows.
+    stamps: Option<Stamps>,
     /// Whether the state has a failure.
     has_failed: AtomicBool,
 }
@@ -113,6 +116,7 @@ impl BufferedTree {
         let tree = Tree::open(options)?;
         let groups = Groups::read(&tree);
         let outlines = Outlines::new(options.outline_bytes()).map_err(failed("open", &options.dir))?;
+        let has_extents = options.format == ORDERED_FORMAT;
         let shared = Arc::new(Shared {
             batch_bytes: tree.batch_bytes(),
             tree,
@@ -120,6 +124,7 @@ impl BufferedTree {
             changed: Condvar::new(),
             commits: Commits::default(),
             shards: Shards::default(),
+            stamps: has_extents.then(Stamps::new),
             has_failed: AtomicBool::new(false),
         });
         let for_thread = Arc::clone(&shared);
@@ -127,7 +132,6 @@ impl BufferedTree {
             .name("store-writer".to_owned())
             .spawn(move || for_thread.write_full_batches())
             .map_err(failed("open", &options.dir))?;
-        let has_extents = options.format == ORDERED_FORMAT;
         Ok(BufferedTree {
             groups,
             outlines,
@@ -182,7 +186,9 @@ impl BufferedTree {
     #[inline]
     pub(crate) fn get_unchecked(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let hashed = HashedKey::new(key);
-        let buffered = self.shared.shards.read(shards::of_key(key)).get(hashed);
+        let may_be_buffered = self.shared.stamps.as_ref().is_none_or(|stamps| stamps.may_be_buffered(hashed));
+        let buffered =
+            may_be_buffered.then(|| self.shared.shards.read(shards::of_key(key)).get(hashed)).flatten();
         buffered.map_or_else(|| self.tree().get_hashed(hashed), Ok)
     }
 
@@ -204,6 +210,7 @@ impl BufferedTree {
         let mut put = |key: &[u8], value: Option<&[u8]>| {
             if !is_lost(key) {
                 self.outlines.update(key, value);
+                shared.stamps.iter().for_each(|stamps| stamps.on_put(HashedKey::new(key)));
                 let number = shards::of_key(key);
                 held.take_if(|(locked, rows, _)| *locked != number || *rows == LOCKED_ROWS_MAX);
                 let (_, rows, shard) = held.get_or_insert_with(|| (number, 0, shared.shards.lock(number)));
@@ -310,6 +317,7 @@ impl Shared {
         let alone = self.commits.running.write();
         shards::all().for_each(|shard| self.shards.lock(shard).seal(self.batch_bytes));
         self.commits.open_bytes.store(0, Relaxed);
+        self.stamps.iter().for_each(Stamps::on_sealed);
         (state.is_sealed, state.is_writing) = (true, true);
         drop((alone, state));
         self.changed.notify_all();
@@ -333,6 +341,7 @@ impl Shared {
         };
         catch_unwind(AssertUnwindSafe(|| self.tree.write_parts(shards::all().filter_map(part).collect())))
             .unwrap_or_else(|_| Err(self.tree.poisoned()))?;
+        self.stamps.iter().for_each(Stamps::on_written);
         shards::all().for_each(|shard| self.shards.lock(shard).sealed.clear());
         Ok(())
     }

@@ -38,6 +38,7 @@ mod repair;
 mod runs;
 mod shards;
 mod space;
+mod stamps;
 mod tree;
 
 #[doc(hidden)]

@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use crossbeam_utils::CachePadded;
 use logdrive::api::{PerGroup, ReadPolicy};
-use logdrive::runtime::{CoreClient, Engine, NodeSettings, PeerAddress, Service};
+use logdrive::runtime::{CoreClient, Engine, NodeSettings, PeerAddress, Service, StartOptions};
 use logdrive::{GroupId, NodeId};
 use logdrive_catalog::{CatalogService, Options, Policy, RangeClient, WithCatalog};
+use logdrive_rows::{Error, Machine, RowsMut, wire};
+use logdrive_store::OrderedStore;
 
 use super::node::Result;
 use super::rows::Rows;
@@ -22,6 +24,24 @@ const CLIENTS_PER_CORE: u64 = 1_024;
 /// How often a client looks whether its load is on again.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// The same requests over ordered rows.
+struct OnDisk;
+
+impl Machine for OnDisk {
+    fn apply(&self, key: &[u8], value: &[u8], rows: &mut RowsMut<'_>) -> std::result::Result<Vec<u8>, Error> {
+        rows.put(key, value).map(|()| Vec::new())
+    }
+
+    fn query(
+        &self,
+        key: &[u8],
+        _: &[u8],
+        rows: &logdrive_rows::Rows<'_>,
+    ) -> std::result::Result<Vec<u8>, Error> {
+        Ok(rows.get(key)?.map_or(0, |value| value.len()).to_le_bytes().into())
+    }
+}
+
 /// Half of the requests are linearizable reads, and half are writes, of any key.
 async fn drive(core: CoreClient, client: RangeClient, number: u64, load: Arc<Load>) {
     let (mut random, served) = (number, &load.served[usize::from(core.core().0)]);
@@ -33,9 +53,16 @@ async fn drive(core: CoreClient, client: RangeClient, number: u64, load: Arc<Loa
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let (key, deadline) =
             (((random >> 24) % KEYS).to_be_bytes(), Instant::now() + Duration::from_secs(10));
-        let result = match turn % 2 {
-            0 => client.for_key(&key).read_by(ReadPolicy::Linearizable, key.into(), deadline).await,
-            _ => client.for_key(&key).propose_by([&key[..], &[7; VALUE_BYTES]].concat(), deadline).await,
+        let (is_read, value) = (turn % 2 == 0, [7; VALUE_BYTES]);
+        let request = match (is_read, load.is_on_disk) {
+            (true, false) => key.into(),
+            (true, true) => wire::encode_query(&key, 0, &[]),
+            (false, false) => [&key[..], &value].concat(),
+            (false, true) => wire::encode_command(&key, 0, None, &value),
+        };
+        let result = match is_read {
+            true => client.for_key(&key).read_by(ReadPolicy::Linearizable, request, deadline).await,
+            false => client.for_key(&key).propose_by(request, deadline).await,
         };
         served.fetch_add(result.is_ok().into(), Relaxed);
     }
@@ -43,9 +70,10 @@ async fn drive(core: CoreClient, client: RangeClient, number: u64, load: Arc<Loa
 
 /// Compares one node of one core, one of `cores`, and as many independent nodes of one core. Those show what the machine allows.
 /// All of them run from the start, and take turns under load, so that a machine whose speed drifts favours none.
-pub(crate) fn compare(cores: u16, rounds: usize, policy: &Policy) -> Result<()> {
-    let several = Loaded::start(cores, policy.clone())?;
-    let single = (0..cores).map(|_| Loaded::start(1, policy.clone())).collect::<Result<Vec<_>>>()?;
+pub(crate) fn compare(cores: u16, rounds: usize, is_on_disk: bool, policy: &Policy) -> Result<()> {
+    let several = Loaded::start(cores, is_on_disk, policy.clone())?;
+    let single =
+        (0..cores).map(|_| Loaded::start(1, is_on_disk, policy.clone())).collect::<Result<Vec<_>>>()?;
     let mut ratios = [Vec::new(), Vec::new()];
     for _ in 0..rounds {
         let [one, shared, apart] = [&single[..1], std::slice::from_ref(&several), &single[..]].map(rate);
@@ -79,6 +107,7 @@ fn rate(nodes: &[Loaded]) -> f64 {
 
 struct Load {
     is_on: AtomicBool,
+    is_on_disk: bool,
     /// By core.
     served: Vec<CachePadded<AtomicU64>>,
 }
@@ -92,7 +121,7 @@ struct Loaded {
 
 impl Loaded {
     /// Returns once the ranges have split and spread, with the load off.
-    fn start(cores: u16, mut policy: Policy) -> Result<Loaded> {
+    fn start(cores: u16, is_on_disk: bool, mut policy: Policy) -> Result<Loaded> {
         let (dir, listener) =
             (tempfile::Builder::new().prefix("ranges-").tempdir_in(".")?, TcpListener::bind("127.0.0.1:0")?);
         let address = listener.local_addr()?;
@@ -103,8 +132,11 @@ impl Loaded {
         policy.range_bytes_max = KEYS * VALUE_BYTES as u64 / RANGES_MIN;
         options.policy = Some(policy);
         let catalog = CatalogService::new(options);
-        let load =
-            Arc::new(Load { is_on: true.into(), served: (0..cores).map(|_| Default::default()).collect() });
+        let load = Arc::new(Load {
+            is_on: true.into(),
+            is_on_disk,
+            served: (0..cores).map(|_| Default::default()).collect(),
+        });
         let shared = load.clone();
         let service: Box<Service> = Box::new(move |core| {
             core.opt_out_of_glommio();
@@ -121,8 +153,14 @@ impl Loaded {
                 }
             })
         });
-        let engine =
-            Engine::start(settings, |_| WithCatalog::new(PerGroup::<Rows>::default()), vec![service])?;
+        let mut start = StartOptions::default();
+        start.services.push(service);
+        let engine = if is_on_disk {
+            let store = OrderedStore::new(logdrive_store::Options::new(dir.path().join("store")), OnDisk);
+            Engine::start_on_disk_with_options(settings, WithCatalog::new(store), start)?
+        } else {
+            Engine::start_with_options(settings, |_| WithCatalog::new(PerGroup::<Rows>::default()), start)?
+        };
         let layout =
             || Vec::from_iter(engine.dynamic_groups().into_iter().map(|it| (it, engine.core_of(it))));
         let mut before = Vec::new();

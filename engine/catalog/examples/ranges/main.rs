@@ -63,6 +63,9 @@ enum Args {
         cores: u16,
         #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..))]
         rounds: u16,
+        /// Keep the keys as ordered rows on disk, whose workers need CPU time beside the cores.
+        #[arg(long)]
+        on_disk: bool,
     },
     #[command(hide = true)]
     Node,
@@ -299,8 +302,8 @@ fn main() -> Result<()> {
         Args::Many { nodes, ranges, moves, interval_ms, merge } => {
             many(nodes, ranges, moves, interval_ms, merge)
         }
-        Args::Cores { cores, rounds } => {
-            cores::compare(cores, rounds.into(), &policy(300, u64::MAX, u64::MAX))
+        Args::Cores { cores, rounds, on_disk } => {
+            cores::compare(cores, rounds.into(), on_disk, &policy(300, u64::MAX, u64::MAX))
         }
         Args::Node => {
             tracing_subscriber::fmt()
