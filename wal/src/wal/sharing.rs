@@ -15,10 +15,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use super::Wal;
 use crate::disk::Disk;
 
-/// The logs of a drive together aim at this many writes in its queue, so that it never runs dry.
-const QUEUED_WRITES: u64 = 2;
-/// The gap is at most this many times the wait in the queue. More would turn a drive's jitter into long gaps.
-const GAIN_MAX: u64 = 4;
+/// The gap is this many times the wait in the queue. Less leaves more of a round to the queue, where a batch cannot grow. More would turn
+/// a drive's jitter into long gaps.
+const GAIN: u64 = 8;
 const GAP_NANOS_MAX: u64 = 50_000_000;
 /// A write may take this much longer without a queue, because its owner sees the completion only in the next turn.
 const SLACK_NANOS: u64 = 250_000;
@@ -116,9 +115,8 @@ impl Sharing {
         let floor = (floor + rise).min(sample.max(last));
         self.times = Some(WriteTimes { last: sample, mean, floor });
         let queued = mean.saturating_sub(2 * floor + SLACK_NANOS);
-        let gap = queued * u64::from(self.drive.logs).min(GAIN_MAX * QUEUED_WRITES) / QUEUED_WRITES;
         // The drive has kept up with the recent rounds. Slightly longer ones drain its queue, and much longer ones would leave it idle.
-        self.gap_nanos = gap.min(self.round_nanos + self.round_nanos / 8).min(GAP_NANOS_MAX);
+        self.gap_nanos = (GAIN * queued).min(self.round_nanos + self.round_nanos / 8).min(GAP_NANOS_MAX);
     }
 }
 
