@@ -9,6 +9,7 @@ mod core_bounded_reads;
 mod core_bundles;
 mod core_clock_steps;
 mod core_comparisons;
+mod core_copies;
 mod core_costly;
 mod core_damage;
 mod core_demand;

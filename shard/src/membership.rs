@@ -12,6 +12,10 @@
 //!
 //! In a configuration stored without numbers, every member has number 1 and no replica is retired, because
 //! the versions that wrote it let removed members vote. New numbers start at 2.
+//!
+//! # Copies
+//!
+//! A member can be marked as a **copy**. It then stays as a learner when a move replaces the voters, and the child of a split has it too.
 
 use crate::GroupId;
 use crate::intent::Intent;
@@ -39,6 +43,8 @@ const VERSION: u8 = 3;
 const AUTO_LEAVE: u8 = 1;
 /// From feature level 6 on.
 const PREFERS_LEADER: u8 = 2;
+/// From feature level 7 on.
+const HAS_COPIES: u8 = 4;
 /// Replica numbers stay below this, so that incrementing cannot overflow.
 const NUMBER_LIMIT: u32 = 1 << 31;
 
@@ -59,6 +65,8 @@ pub struct Membership {
     intent: Option<Box<Intent>>,
     /// A member or `NONE`. Only a numbered configuration has one.
     preferred: NodeId,
+    /// A bit for each of [`Membership::members`]. Only a numbered configuration has any set.
+    copies: u16,
 }
 
 /// The unvalidated lists from which a [`Membership`] is built, in any order.
@@ -237,6 +245,45 @@ impl Membership {
         Membership { preferred, ..self.with_numbers() }
     }
 
+    /// The members that are marked as copies, in the order of [`Membership::members`]. A copy may be a voter for now.
+    pub fn copies(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let marked = self.members().take(if self.copies == 0 { 0 } else { MEMBERS_MAX }).enumerate();
+        marked.filter(|(at, _)| self.copies >> at & 1 != 0).map(|(_, node)| node)
+    }
+
+    /// The copies that do not vote, ascending.
+    pub fn learning_copies(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.copies().filter(|node| !self.is_voter(*node))
+    }
+
+    /// The same members with numbers, of which these are the copies.
+    #[doc(hidden)]
+    pub fn with_copies(&self, is_copy: impl Fn(NodeId) -> bool) -> Membership {
+        Membership { copies: self.mask_of(is_copy), ..self.with_numbers() }
+    }
+
+    fn mask_of(&self, is_marked: impl Fn(NodeId) -> bool) -> u16 {
+        self.members().enumerate().map(|(at, node)| u16::from(is_marked(node)) << at).sum()
+    }
+
+    /// The first configuration of a child that is split off under this one.
+    ///
+    /// # Panics
+    /// If this one is empty.
+    #[doc(hidden)]
+    pub fn of_child(&self) -> Membership {
+        let (voters, learners) = (self.voters.clone(), self.learning_copies().collect());
+        let child = Membership::new(Members { voters, learners, ..Members::default() })
+            .expect("some members of a valid configuration");
+        if child.learners.is_empty() { child } else { child.with_copies(|node| !child.is_voter(node)) }
+    }
+
+    /// Whether `node` gets a replica of a child that is split off under this configuration.
+    #[doc(hidden)]
+    pub fn shares_child_with(&self, node: NodeId) -> bool {
+        self.is_voter(node) || self.copies().any(|copy| copy == node)
+    }
+
     /// Whether this configuration ends the group.
     pub fn is_removal(&self) -> bool {
         matches!(self.intent(), Some(Intent::Remove | Intent::Merged { is_removal: true, .. }))
@@ -361,6 +408,7 @@ impl Membership {
         }
         (self.numbers, self.next_number) = (numbers.into(), next);
         self.preferred = if self.contains(before.preferred) { before.preferred } else { NodeId::NONE };
+        self.copies = self.mask_of(|node| before.copies().any(|copy| copy == node));
         self
     }
 
@@ -395,7 +443,7 @@ impl Membership {
     /// The version, the flags and the counts of voters, outgoing voters, learners and future learners take
     /// one byte each. The ids follow in that order. Version 2 adds the next replica number, then the number
     /// of each of [`Membership::members`]. Ids and numbers are 32 bits, little-endian. Flag 1 is `auto_leave`. With flag 2, the
-    /// id of the preferred leader comes last.
+    /// id of the preferred leader follows. With flag 4, which begins at feature level 7, 16 bits come last: one for each member that is a copy.
     ///
     /// An intent adds a prefix to version 2: the byte 3, the length of the intent (16 bits), and the intent (`intent.rs`).
     /// Commit 8cc5c81 first wrote it.
@@ -411,7 +459,9 @@ impl Membership {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         bytes.extend([
             version,
-            flag(self.auto_leave, AUTO_LEAVE) | flag(self.preferred.is_some(), PREFERS_LEADER),
+            flag(self.auto_leave, AUTO_LEAVE)
+                | flag(self.preferred.is_some(), PREFERS_LEADER)
+                | flag(self.copies != 0, HAS_COPIES),
         ]);
         bytes.extend(lists.map(|list| list.len() as u8));
         bytes.extend(lists.into_iter().flatten().flat_map(|node| node.0.to_le_bytes()));
@@ -421,6 +471,9 @@ impl Membership {
         }
         if self.preferred.is_some() {
             bytes.extend(self.preferred.0.to_le_bytes());
+        }
+        if self.copies != 0 {
+            bytes.extend(self.copies.to_le_bytes());
         }
         bytes
     }
@@ -441,13 +494,18 @@ impl Membership {
         let (head, mut ids) = bytes.split_at_checked(HEAD_BYTES).ok_or(garbage)?;
         let counts = [head[2], head[3], head[4], head[5]].map(usize::from);
         let listed = 4 * counts.iter().sum::<usize>();
+        let mut copies = 0;
+        if is_numbered && head[1] & HAS_COPIES != 0 {
+            let (rest, mask) = ids.split_last_chunk().ok_or(garbage)?;
+            (ids, copies) = (rest, u16::from_le_bytes(*mask));
+        }
         let prefers = is_numbered && head[1] & PREFERS_LEADER != 0;
         let mut preferred = NodeId::NONE;
         if prefers {
             let (rest, id) = ids.split_last_chunk().ok_or(garbage)?;
             (ids, preferred) = (rest, NodeId(u32::from_le_bytes(*id)));
         }
-        let flags = if prefers { AUTO_LEAVE | PREFERS_LEADER } else { AUTO_LEAVE };
+        let flags = AUTO_LEAVE | (u8::from(prefers) * PREFERS_LEADER) | (u8::from(copies != 0) * HAS_COPIES);
         if head[1] & !flags != 0 || ids.len() < listed || (ids.len() > listed && !is_numbered) {
             return Err(garbage);
         }
@@ -467,10 +525,11 @@ impl Membership {
             learners_next,
             auto_leave,
             preferred,
+            copies,
             ..Membership::default()
         };
         membership.check()?;
-        if prefers && !membership.contains(preferred) {
+        if (prefers && !membership.contains(preferred)) || copies >> membership.members().count() != 0 {
             return Err(garbage);
         }
         if is_numbered {
@@ -529,6 +588,7 @@ impl std::fmt::Display for Membership {
             ("outgoing", &self.outgoing),
             ("learners", &self.learners),
             ("learners to be", &self.learners_next),
+            ("copies", &Lazy::from(Vec::from_iter(self.copies()))),
         ] {
             if !nodes.is_empty() {
                 write!(f, ", {name} {}", list(nodes))?;

@@ -58,6 +58,9 @@ enum Command {
     ///
     /// Prints the plan with its cost, and applies it. The cluster finishes the moves even if this command is interrupted.
     Rebalance(placement::rebalance::Args),
+    /// Give spans of keys or slots a home region and copies in others, and list those rules.
+    #[command(subcommand)]
+    Rule(placement::rules::Command),
     /// Upgrade the cluster once all nodes run this version, rebuild its catalog, or correct its time.
     #[command(subcommand)]
     Cluster(upgrade::Command),
@@ -149,6 +152,7 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Group(command) => group::run(command),
         Command::Node(command) => node::run(command),
         Command::Rebalance(args) => placement::rebalance::run(args),
+        Command::Rule(command) => placement::rules::run(command),
         Command::Recover(args) => recover::run(args),
         Command::Cluster(command) => upgrade::run(command),
         Command::Backup(Backup { command: Some(command), .. }) => offline::backup::run(command),

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::operation::{Operation, Outcome};
 use crate::options::Options;
 use crate::record::{GroupRecord, NodeRecord};
+use crate::rule::RuleOverview;
 use crate::summary::RangesOverview;
 
 const PREFIX: &[u8] = b"LDCATBU1";
@@ -19,6 +20,9 @@ const PREFIX: &[u8] = b"LDCATBU1";
 #[serde(default)]
 pub(crate) struct Bulletin {
     pub(crate) zone: Option<String>,
+    /// From feature level 7 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) region: Option<String>,
     pub(crate) transfer_bytes_per_s: u64,
     /// Roughly how much more the node can hold. Only if the catalog plans by itself, and that is limited.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -101,10 +105,13 @@ impl GroupReport {
             }
             _ => intent.split().map(|(child, _)| Underway::Split { child: child.0 }),
         });
+        let mut copies = Vec::from_iter(members.copies().map(|node| node.0));
+        copies.sort_unstable();
         (raft.role == Role::Leader).then(|| GroupReport {
             record: GroupRecord {
                 slots: ownership.map_or(initial, Ownership::slots),
                 voters: members.voters().iter().map(|node| node.0).collect(),
+                copies,
                 version: (raft.term.0, raft.membership_index.0),
                 preferred_leader: Some(members.preferred_leader())
                     .filter(|node| node.is_some())
@@ -154,6 +161,9 @@ pub struct Overview {
     /// The ranges by size and load. Only with key ranges or a policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ranges: Option<RangesOverview>,
+    /// The rules, in the order of their spans.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<RuleOverview>,
     /// When this changes, leaders report all their ranges again.
     #[serde(skip_serializing_if = "crate::is_zero")]
     pub(crate) recalls: u64,
@@ -168,7 +178,7 @@ pub struct NodeOverview {
     pub record: NodeRecord,
     /// Whether the catalog's leader hears it, and its disk does not hang.
     pub is_up: bool,
-    /// The number of groups that it votes in.
+    /// The number of groups that it votes in, or has a copy of.
     pub replicas: u64,
     /// The number of groups that it leads.
     pub leaders: u64,

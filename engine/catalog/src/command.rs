@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::operation::{Change, Operation, Outcome};
 use crate::record::{GroupRecord, NodeRecord};
+use crate::rule::Rule;
 
 /// The start of every entry, ending with the format's version.
 pub(crate) const PREFIX: &[u8; 8] = b"LDCATOP1";
@@ -37,6 +38,7 @@ impl Command {
     /// Fails if a build of a cluster at this level could apply it differently.
     pub(crate) fn check_level(&self, present: u16) -> Result<(), Error> {
         let level = match self {
+            Command::Request(request) if !request.rules.is_empty() => levels::REGIONS,
             Command::Request(request) if request.is_paused.is_some() => levels::HISTORIES,
             Command::Request(request) if request.needs_level_6() => levels::KEY_RANGES,
             _ => 0,
@@ -70,6 +72,9 @@ pub struct Request {
     /// way go on, and so do those that are requested. From feature level 7 on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_paused: Option<bool>,
+    /// Each replaces the earlier rules within its span. The catalog then splits and moves the ranges by itself. From feature level 7 on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<Rule>,
     /// Groups that have no replica left after a recovery. Nodes stop routing to them. From feature level 6 on.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -102,7 +107,7 @@ impl Request {
 pub struct Update {
     /// Ids up to this one are taken.
     pub(crate) last_group: u64,
-    /// `None` for a node that was removed. Only the address and the zone count.
+    /// `None` for a node that was removed. Only the address, the zone and the region count.
     pub(crate) nodes: BTreeMap<u32, Option<NodeRecord>>,
     pub(crate) groups: BTreeMap<u64, GroupRecord>,
     pub(crate) outcomes: BTreeMap<u64, Outcome>,
@@ -132,6 +137,9 @@ pub(crate) struct Step {
     pub(crate) version: (u64, u64),
     /// See [`Operation::leader`].
     pub(crate) leader: Option<u32>,
+    /// See [`Operation::copies`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) copies: Option<Vec<u32>>,
     pub(crate) reason: String,
 }
 
@@ -182,4 +190,10 @@ pub enum Refusal {
         "group {group} has {bytes} bytes, and a merge can take over at most 16 MiB: delete data, or split it first"
     )]
     TooLarge { group: u64, bytes: u64 },
+    #[error("the rule is invalid: {why}")]
+    BadRule { why: String },
+    #[error("no node has reported the region {region:?}: set `region` in the nodes' files, and start them")]
+    NoSuchRegion { region: String },
+    #[error("a rule begins or ends between groups {group} and {upper}: give both one rule first")]
+    AcrossRules { group: u64, upper: u64 },
 }

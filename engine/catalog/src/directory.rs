@@ -39,6 +39,14 @@ pub struct Directory {
     pub catalog: Option<u64>,
     /// `None` while the catalog has no reachable leader.
     pub overview: Option<Overview>,
+    /// The regions that this node has heard of, by node.
+    pub regions: BTreeMap<u32, String>,
+    /// This node, and then the others of its region. Empty without a region.
+    #[doc(hidden)]
+    pub near: Vec<u32>,
+    /// The other nodes that it does not hear. Empty without a region.
+    #[doc(hidden)]
+    pub cut_off: Vec<u32>,
 }
 
 impl Directory {

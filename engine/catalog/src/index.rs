@@ -97,8 +97,8 @@ impl Index {
             *count = adjust(*count, 1);
         }
         self.bytes = adjust(self.bytes, record.bytes());
-        for node in &record.voters {
-            self.nodes.entry(*node).or_default().bytes.count(record.bytes(), group, is_added);
+        for node in record.members() {
+            self.nodes.entry(node).or_default().bytes.count(record.bytes(), group, is_added);
         }
         if let Some(node) = record.leader() {
             self.nodes.entry(node).or_default().load.count(record.load(), group, is_added);

@@ -32,16 +32,16 @@
 //!
 //! # Modules
 //!
-//! - `state`, `operation`, `command`, `record`, `keys`: the replicated state and its entries. `index`, `journal`, `query` and `summary`
+//! - `state`, `operation`, `command`, `record`, `keys`, `rule`: the replicated state and its entries. `index`, `journal`, `query` and `summary`
 //!   read it without visiting all groups, and `table` prints that. `snapshot`, `live` and `stored` save it.
 //! - `machine`, `disk`: host it beside another state machine, and answer each `probe` of that machine's ranges.
 //! - `bulletin`: what each node tells the others, and `exchange`: how. `directory`: what a node concludes from that. `reporter`: what it
 //!   tells the catalog.
 //! - `agent`: a node's part in all this, free of I/O. `service` connects it to a running engine, or to the simulator.
-//! - `plan`: the planner, on request or under a `policy`.
+//! - `plan`: the planner, on request, under a `policy`, or by the rules of regions.
 //! - `client`: requests and feeds by key, and the ranges' part in a forced recovery.
 //!
-//! Deliberately absent: transactions across ranges, and moves, splits or merges without a request or a policy. Node and group ids are
+//! Deliberately absent: transactions across ranges, and moves, splits or merges without a request, a policy or a rule. Node and group ids are
 //! plain numbers here, as in the JSON that `FORMAT.md` describes.
 
 mod agent;
@@ -64,6 +64,7 @@ mod probe;
 mod query;
 mod record;
 mod reporter;
+mod rule;
 mod service;
 mod snapshot;
 mod state;
@@ -78,7 +79,8 @@ use std::time::Duration;
 pub use agent::{Action, Agent, Peer, Task};
 pub use bulletin::{GroupReport, NodeOverview, Overview};
 pub use client::{
-    Feed, FeedChange, FeedError, FeedOptions, FeedToken, KeyClient, MendError, RangeClient, Scan, ScanPart,
+    BadPosition, Feed, FeedChange, FeedError, FeedOptions, FeedToken, KeyClient, MendError, Position,
+    RangeClient, Scan, ScanPart,
 };
 pub use command::{Command, Refusal, Reply, Request, Update};
 pub use directory::Directory;
@@ -95,6 +97,7 @@ pub use options::Options;
 pub use plan::{Goal, Move, Plan, PlanError, place, plan};
 pub use policy::Policy;
 pub use record::{GroupRecord, NodeRecord};
+pub use rule::{Rule, RuleOverview};
 pub use service::CatalogService;
 #[doc(hidden)]
 pub use service::{Host, HostFuture, HostReply};

@@ -100,7 +100,10 @@ pub struct Operation {
     /// The voter that is to lead the group after a move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<u32>,
-    /// Why the policy began it; `None` if it was requested.
+    /// The copies after a move; `None` if they stay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies: Option<Vec<u32>>,
+    /// Why the planner began it; `None` if it was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
@@ -130,7 +133,9 @@ impl Operation {
             }
             Change::Merge { upper, .. } => !groups.contains_key(upper),
             Change::Move { group, voters } => groups.get(group).is_some_and(|group| {
-                group.voters == *voters && self.leader.is_none_or(|node| group.preferred_leader == Some(node))
+                group.voters == *voters
+                    && self.copies.as_ref().is_none_or(|copies| group.copies == *copies)
+                    && self.leader.is_none_or(|node| group.preferred_leader == Some(node))
             }),
             Change::Remove { group } => !groups.contains_key(group),
         }
@@ -174,6 +179,9 @@ impl fmt::Display for Operation {
             Change::Split { group, at } => write!(f, "split group {new} off group {group} at slot {at}"),
             Change::SplitAt { group, key } => write!(f, "split group {new} off group {group} at key {key}"),
             Change::Merge { group, upper } => write!(f, "merge group {upper} into group {group}"),
+            Change::Move { group, voters } if self.copies.is_some() && *voters == self.before.voters => {
+                write!(f, "keep group {group} on nodes {voters:?}")
+            }
             Change::Move { group, voters } if self.leader.is_some() && *voters == self.before.voters => {
                 write!(f, "let node {} lead group {group}", self.leader.unwrap_or(0))
             }
@@ -194,6 +202,7 @@ impl fmt::Display for Operation {
                 )
             }
         }?;
+        self.copies.iter().try_for_each(|copies| write!(f, ", with copies on {copies:?}"))?;
         match &self.phase {
             Phase::Queued => write!(f, ": queued"),
             Phase::Running => write!(f, ": running"),

@@ -19,6 +19,8 @@ pub struct Options {
     pub groups: u64,
     /// This node's failure domain.
     pub zone: Option<String>,
+    /// This node's region, for [rules](crate::Rule). Zones of different regions differ, whatever their names. It needs feature level 7.
+    pub region: Option<String>,
     /// Whether the state machine uses [`logdrive::kv::slots`]. Without slots or keys, groups can be created, moved and removed,
     /// but not split.
     pub has_slots: bool,
@@ -46,6 +48,7 @@ impl Options {
             node: settings.node.0,
             groups: settings.groups,
             zone: None,
+            region: None,
             has_slots: true,
             transfer_bytes_per_s: settings.core.snapshots.transfer_bytes_per_s,
             policy: None,

@@ -15,6 +15,9 @@ pub struct NodeRecord {
     pub address: String,
     /// Its failure domain, as the node last reported it.
     pub zone: Option<String>,
+    /// Its region, likewise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
     /// Its share of the replicas, relative to the other nodes. Default: 100.
     pub weight: u16,
     /// It should hold no replicas.
@@ -23,7 +26,7 @@ pub struct NodeRecord {
 
 impl Default for NodeRecord {
     fn default() -> NodeRecord {
-        NodeRecord { address: String::new(), zone: None, weight: 100, draining: false }
+        NodeRecord { address: String::new(), zone: None, region: None, weight: 100, draining: false }
     }
 }
 
@@ -35,6 +38,9 @@ pub struct GroupRecord {
     pub slots: Range<u16>,
     /// Ascending.
     pub voters: Vec<u32>,
+    /// The members that its configuration marks as copies, ascending. During a move, some may be voters.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<u32>,
     /// The leader's term and the index of the configuration. A later report has a higher pair.
     pub version: (u64, u64),
     /// Its keys, in a cluster of key ranges.
@@ -81,6 +87,11 @@ impl GroupRecord {
     /// Its keys, or its slots as keys.
     pub(crate) fn range(&self) -> Option<Cow<'_, Keys>> {
         self.keys.as_ref().map(Cow::Borrowed).or_else(|| Keys::of_slots(&self.slots).map(Cow::Owned))
+    }
+
+    /// The nodes with a replica.
+    pub(crate) fn members(&self) -> impl Iterator<Item = u32> + Clone {
+        self.voters.iter().chain(self.copies.iter().filter(|node| !self.voters.contains(node))).copied()
     }
 
     pub(crate) fn has_range_of(&self, other: &GroupRecord) -> bool {

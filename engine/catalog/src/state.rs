@@ -12,6 +12,7 @@ use crate::command::{Command, Refusal, Reply, Request, Step, Update};
 use crate::index::{Derived, Index};
 use crate::operation::{Change, Operation, Outcome, Phase};
 use crate::record::{GroupRecord, NodeRecord, Stage, Usage};
+use crate::rule::{RULES_MAX, Rule, Rules};
 use crate::{CATALOG_GROUPS, to_json};
 
 /// How many operations are remembered after they are done, and how many after they have failed.
@@ -59,6 +60,9 @@ pub struct Catalog {
     /// Rises when the index may have lost reports. The leaders then send theirs again.
     #[serde(default, skip_serializing_if = "crate::is_zero")]
     pub(crate) recalls: u64,
+    /// `None` until the first is set. From then on, the planner decides about all copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rules: Option<Rules>,
     #[serde(skip)]
     pub(crate) derived: Derived,
 }
@@ -67,6 +71,26 @@ impl Catalog {
     /// An empty request that is refused if any other is accepted first. A random `token` tells its repetitions from those others.
     pub fn request(&self, token: u64) -> Request {
         Request { token, revision: self.revision, ..Request::default() }
+    }
+
+    /// The rules, in the order of their spans.
+    pub fn rules(&self) -> &[Rule] {
+        self.rules.as_ref().map_or(&[], Rules::all)
+    }
+
+    /// The rule that has a group's first key.
+    pub fn rule_of(&self, record: &GroupRecord) -> Option<&Rule> {
+        Some(&self.rules()[self.rules.as_ref()?.position_of(&record.range()?.start)?])
+    }
+
+    /// Whether a rule begins or ends at the end of a group.
+    pub(crate) fn ends_at_rule(&self, record: &GroupRecord) -> bool {
+        let end = record.range().and_then(|keys| keys.end.clone());
+        self.rules.as_ref().zip(end).is_some_and(|(rules, end)| rules.has_bound(&end))
+    }
+
+    pub(crate) fn region_of(&self, node: u32) -> Option<&String> {
+        self.nodes.get(&node)?.region.as_ref()
     }
 
     /// All groups except the catalog's own.
@@ -181,6 +205,7 @@ impl Catalog {
             requests: self.requests.clone(),
             removed: self.removed.clone(),
             lost: self.lost.clone(),
+            rules: self.rules.clone(),
             derived: Derived::default(),
             ..*self
         }
@@ -219,6 +244,7 @@ impl Catalog {
         };
         let differs = !known.has_range_of(report)
             || known.voters != report.voters
+            || known.copies != report.copies
             || known.preferred_leader != report.preferred_leader;
         known.version <= report.version && (differs || report.usage.is_some())
     }
@@ -319,6 +345,7 @@ impl Catalog {
         for (node, draining) in request.draining {
             self.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode { node })?.draining = draining;
         }
+        request.rules.into_iter().try_for_each(|rule| self.set_rule(rule))?;
         self.forget(&request.lost_groups, &request.lost_nodes);
         let mut busy = self.busy_groups();
         for change in request.changes {
@@ -332,6 +359,19 @@ impl Catalog {
         Ok(())
     }
 
+    fn set_rule(&mut self, rule: Rule) -> Result<(), Refusal> {
+        rule.check(self.has_keys).map_err(|why| Refusal::BadRule { why })?;
+        let exists = |region: &&String| self.nodes.values().any(|node| node.region.as_ref() == Some(region));
+        if let Some(region) = rule.regions().find(|region| !exists(region)) {
+            return Err(Refusal::NoSuchRegion { region: region.clone() });
+        }
+        self.rules.get_or_insert_default().set(rule);
+        match self.rules().len() {
+            ..=RULES_MAX => Ok(()),
+            _ => Err(Refusal::BadRule { why: format!("a cluster may have at most {RULES_MAX} rules") }),
+        }
+    }
+
     /// The operation that each group is part of.
     pub(crate) fn busy_groups(&self) -> BTreeMap<u64, u64> {
         self.under_way().flat_map(|operation| operation.groups().map(|group| (group, operation.id))).collect()
@@ -340,7 +380,7 @@ impl Catalog {
     /// The policy's steps leave the revision alone, or no operator would get a request through.
     fn take_steps(&mut self, steps: Vec<Step>) {
         let mut busy = self.busy_groups();
-        for Step { change, version, leader, reason } in steps {
+        for Step { change, version, leader, copies, reason } in steps {
             let known = change.group().and_then(|group| self.groups.get(&group));
             if known.is_some_and(|known| known.version == version)
                 && !self.is_paused
@@ -348,7 +388,7 @@ impl Catalog {
                 && self.begin(change).is_ok()
                 && let Some(operation) = self.operations.last_mut()
             {
-                (operation.leader, operation.reason) = (leader, Some(reason));
+                (operation.leader, operation.copies, operation.reason) = (leader, copies, Some(reason));
                 busy.extend(operation.groups().map(|group| (group, operation.id)));
             }
         }
@@ -386,7 +426,7 @@ impl Catalog {
         Vec::from_iter(self.groups.keys().copied()).into_iter().for_each(|group| self.set_group(group, None));
         self.recalls += 1;
         self.requests.clear();
-        (self.is_pinned, self.is_paused, self.replicas) = (false, false, None);
+        (self.is_pinned, self.is_paused, self.replicas, self.rules) = (false, false, None, None);
         // The slots or keys of a lost group need an owner in the new cluster too.
         self.operations.retain(|operation| {
             !operation.has_ended()
@@ -446,6 +486,9 @@ impl Catalog {
             Change::Merge { group, upper } if !before.adjoins(self.record(upper)?) => {
                 return Err(Refusal::NotNeighbours { group, upper });
             }
+            Change::Merge { group, upper } if self.ends_at_rule(&before) => {
+                return Err(Refusal::AcrossRules { group, upper });
+            }
             _ => {}
         }
         let new_group =
@@ -461,7 +504,16 @@ impl Catalog {
             || (self.queues_splits && matches!(change, Change::Split { .. }));
         let phase = if is_queued { Phase::Queued } else { Phase::Running };
         let id = self.last_operation;
-        self.operations.push(Operation { id, change, new_group, before, phase, leader: None, reason: None });
+        self.operations.push(Operation {
+            id,
+            change,
+            new_group,
+            before,
+            phase,
+            leader: None,
+            copies: None,
+            reason: None,
+        });
         Ok(())
     }
 
@@ -494,9 +546,9 @@ impl Catalog {
         self.keep_replicas(&update);
         self.has_keys |= update.has_keys;
         for (node, record) in update.nodes {
-            if let Some(NodeRecord { address, zone, .. }) = record {
+            if let Some(NodeRecord { address, zone, region, .. }) = record {
                 let known = self.nodes.entry(node).or_default();
-                (known.address, known.zone) = (address, zone);
+                (known.address, known.zone, known.region) = (address, zone, region);
             } else {
                 self.nodes.remove(&node);
             }

@@ -63,6 +63,9 @@ pub struct RangeOverview {
     pub slots: Range<u16>,
     /// Ascending.
     pub voters: Vec<u32>,
+    /// The nodes with a read-only copy, ascending.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<u32>,
     /// The node that its load is counted at.
     pub leader: Option<u32>,
     /// The size of one replica.
@@ -78,6 +81,7 @@ impl Catalog {
             keys: record.keys.clone(),
             slots: record.slots.clone(),
             voters: record.voters.clone(),
+            copies: record.members().skip(record.voters.len()).collect(),
             leader: record.leader(),
             bytes: record.bytes(),
             load: record.load(),

@@ -13,12 +13,33 @@ pub(crate) struct Rafts {
     pub(crate) groups: Vec<Group>,
     /// It has the timeouts in use.
     pub(crate) step_config: ShardConfig,
+    /// The system groups that span a remote link, and their longer timeouts.
+    remote_slots: Vec<u32>,
+    remote_config: ShardConfig,
     pub(crate) random: Random,
 }
 
 impl Rafts {
     pub(crate) fn new(slots: usize, step_config: ShardConfig, seed: u64) -> Rafts {
-        Rafts { groups: Vec::with_capacity(slots), step_config, random: Random::new(seed) }
+        let (remote_slots, remote_config) = (Vec::new(), step_config.clone());
+        Rafts {
+            groups: Vec::with_capacity(slots),
+            step_config,
+            remote_slots,
+            remote_config,
+            random: Random::new(seed),
+        }
+    }
+
+    /// Call it when the links' timeouts may have changed.
+    pub(crate) fn follow_remote_links(&mut self, parts: &Parts) {
+        self.remote_slots.clear();
+        self.remote_config.election_base = parts.config.election_base;
+        for link in parts.peers.iter().filter(|link| !link.remote_system_slots().is_empty()) {
+            self.remote_config.election_base = self.remote_config.election_base.max(link.timeout());
+            self.remote_slots.extend(link.remote_system_slots());
+        }
+        self.remote_slots.dedup();
     }
 
     /// Puts a new Raft state into a slot. Its predecessor's leader must not count on it.
@@ -43,7 +64,9 @@ impl Rafts {
         parts.effects = StepEffects { commit: group.commit(), ..StepEffects::default() };
         let now = parts.now;
         let mut sink = StepSink { parts, slot };
-        input(group, &mut Env { now, config: &self.step_config, random: &mut self.random, sink: &mut sink })
+        let is_remote = !self.remote_slots.is_empty() && self.remote_slots.contains(&slot);
+        let config = if is_remote { &self.remote_config } else { &self.step_config };
+        input(group, &mut Env { now, config, random: &mut self.random, sink: &mut sink })
     }
 }
 

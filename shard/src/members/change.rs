@@ -42,7 +42,7 @@ impl Group {
     }
 
     /// Appends a configuration with the same voters that sets or clears the intent. In the same entry, the nodes of a new
-    /// [`Intent::Move`] become learners, and the other learners that an earlier move named are removed. Otherwise it works like
+    /// [`Intent::Move`] become learners, and the other learners that an earlier move named are removed, unless they are copies. Otherwise it works like
     /// [`Group::change_membership`]. Every node in the cluster must understand intents.
     ///
     /// # Errors
@@ -65,7 +65,9 @@ impl Group {
         }
         let (old, new) = (targets(before.intent()), targets(intent.as_ref()));
         let mut members = before.to_members();
-        members.learners.retain(|node| new.contains(node) || !old.contains(node));
+        members
+            .learners
+            .retain(|node| new.contains(node) || !old.contains(node) || before.shares_child_with(*node));
         members.learners.extend(new.iter().filter(|node| !before.contains(**node)));
         let next = Membership::new(members).map(|next| next.numbered_after(&before).with_intent(intent));
         // Followers would drop an entry with an invalid intent.
@@ -87,18 +89,40 @@ impl Group {
         env: &mut Env<'_, S>,
         node: NodeId,
     ) -> Result<Proposed, Refused> {
-        self.check_may_change(None)?;
-        let (before, kind) = (self.membership(), self.membership().kind(node));
-        if before.intent().is_some() {
-            return Err(Refused::ChangePending { index: self.membership_index() });
-        }
-        if before.is_joint() {
-            return Err(Refused::BadChange(BadChange::Joint));
-        }
+        let (before, kind) = (self.at_rest()?, self.membership().kind(node));
         if node.is_some() && kind != MemberKind::Voter {
             return Err(Refused::BadChange(BadChange::WrongKind { node, kind }));
         }
         Ok(self.append_membership(env, before.preferring(node)))
+    }
+
+    /// Appends a configuration whose [copies](Membership::copies) are `nodes`. Those that are not members become learners, and the other
+    /// copies are removed unless they vote. Every node in the cluster must understand that.
+    ///
+    /// # Errors
+    /// [`Refused`]: nothing was appended.
+    pub fn declare_copies<S: Sink>(
+        &mut self,
+        env: &mut Env<'_, S>,
+        nodes: &[NodeId],
+    ) -> Result<Proposed, Refused> {
+        let before = self.at_rest()?.with_numbers().numbered_above(self.cold.members.highest_number);
+        let mut members = before.to_members();
+        members.learners.retain(|node| nodes.contains(node) || !before.shares_child_with(*node));
+        members.learners.extend(nodes.iter().filter(|node| !before.contains(**node)));
+        let next = Membership::new(members).map_err(|invalid| Refused::BadChange(invalid.into()))?;
+        Ok(self
+            .append_membership(env, next.numbered_after(&before).with_copies(|node| nodes.contains(&node))))
+    }
+
+    /// The configuration, if this member may append another and no operation is in progress.
+    fn at_rest(&self) -> Result<&Membership, Refused> {
+        self.check_may_change(None)?;
+        match self.membership() {
+            now if now.intent().is_some() => Err(Refused::ChangePending { index: self.membership_index() }),
+            now if now.is_joint() => Err(Refused::BadChange(BadChange::Joint)),
+            now => Ok(now),
+        }
     }
 
     /// Checks that this member may append a configuration now.

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_timer::Delay;
-use logdrive::GroupId;
 use logdrive::api::{Answer, CallError, CallOutcome, Error as Reason, ReadPolicy};
 use logdrive::runtime::{GroupClient, Remote};
-use logdrive_catalog::{CatalogService, RangeClient};
+use logdrive::{GroupId, LogIndex};
+use logdrive_catalog::{CatalogService, Position, RangeClient};
 use logdrive_rows::{Error, ErrorKind, RequestId, wire};
 use rustix::rand::{GetRandomFlags, getrandom};
 
@@ -66,6 +66,7 @@ impl Client {
         let learner = (catalog.clone(), has_keys.clone());
         options.on_welcome = Some(Box::new(move |welcome| {
             learner.0.on_welcome(welcome.level, welcome.catalog);
+            learner.0.on_reach(welcome);
             learner.1.store(welcome.has_keys, Ordering::Relaxed);
         }));
         let remote =
@@ -89,6 +90,20 @@ impl Client {
     #[must_use]
     pub fn with_reads(&self, reads: ReadPolicy) -> Client {
         Client { reads, ..self.clone() }
+    }
+
+    /// A clone that reads from the nearest replica, which may be a copy in the client's region. Its reads and scans see all that was
+    /// written or read at `position`, and advance it. With `max_age`, they also see every write that was acknowledged longer ago than
+    /// that, and so fail while the home is out of reach. `docs/operate/regions.md` has more.
+    #[must_use]
+    pub fn nearest(&self, position: &Position, max_age: Option<Duration>) -> Client {
+        let any_age = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
+        let reads = max_age.map_or(any_age, |max_age| ReadPolicy::Bounded { max_age });
+        Client {
+            reads,
+            ranges: self.ranges.as_ref().map(|ranges| ranges.at(position.clone())),
+            ..self.clone()
+        }
     }
 
     /// A clone whose commands and queries need at least this [`Machine::VERSION`](crate::Machine::VERSION). The default is 0.

@@ -9,6 +9,7 @@ pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
     let kind = match failure.error {
         _ if failure.outcome != CallOutcome::NeverRan => ErrorKind::Unknown,
         Reason::Denied => ErrorKind::Denied,
+        Reason::PositionLost => ErrorKind::Lost,
         Reason::Unavailable if dials.has_refusal() => ErrorKind::Denied,
         Reason::NoRoom { .. } | Reason::OutOfSpace { .. } => ErrorKind::Full,
         Reason::PayloadTooLarge { .. } | Reason::BadConsumer => ErrorKind::Invalid,

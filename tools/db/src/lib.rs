@@ -49,6 +49,8 @@ pub use feed::{Change, Feed};
 #[doc(inline)]
 pub use logdrive::api::ReadPolicy;
 #[doc(inline)]
+pub use logdrive_catalog::{BadPosition, Position};
+#[doc(inline)]
 pub use logdrive_rows::{Error, ErrorKind, Harness, Machine, RequestId, Rows, RowsMut};
 pub use login::Login;
 pub use scan::Scan;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use logdrive::api::{Action, Error, GroupOperation, SYSTEM_GROUPS, Shortage};
 use logdrive::runtime::{Duplex, Gatekeeper, IoFuture};
 use logdrive_catalog::CatalogService;
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, NodeId};
 
 use crate::base::product::Keyspace;
 use crate::connection::{Charge, Connection, Denied};
@@ -134,6 +134,11 @@ impl Gatekeeper for Remote {
 
     fn catalog(&self) -> Option<GroupId> {
         self.connection.shared().catalog.directory().catalog.map(GroupId)
+    }
+
+    fn reach(&self) -> [Vec<NodeId>; 2] {
+        let directory = self.connection.shared().catalog.directory();
+        [&directory.near, &directory.cut_off].map(|nodes| nodes.iter().copied().map(NodeId).collect())
     }
 
     fn has_keys(&self) -> bool {

@@ -30,3 +30,8 @@ fn run_with_catalog_repeats() {
     assert!(one.broken.is_none() && one.reached.contains_key("catalog: matches hash slots"), "{one:?}");
     assert_eq!(one.hash, other.hash);
 }
+
+#[test]
+fn catalog_meets_the_rules_of_regions_under_faults() {
+    cover_with(" --regions", &["catalog: rules met"]);
+}

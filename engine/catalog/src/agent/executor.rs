@@ -3,6 +3,8 @@
 //! A node may act on an outdated overview, though never on one from an earlier term than it has seen. That is safe: the engine refuses
 //! to repeat a split or to reuse an id, and a late move is an ordinary membership change, which the catalog then indexes.
 
+use std::collections::BTreeSet;
+
 use logdrive::api::{Busy, Error, GroupOperation, MergeRefusal, Retry};
 use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, NodeId};
@@ -10,8 +12,9 @@ use logdrive_shard::{GroupId, NodeId};
 use super::stalls::CATCHING_UP;
 use super::{Agent, Job};
 use crate::CATALOG_GROUPS;
-use crate::bulletin::Underway;
+use crate::bulletin::{GroupReport, Underway};
 use crate::operation::{Change, Operation, Outcome, Phase};
+use crate::record::GroupRecord;
 
 impl Agent {
     /// The leader of group 1 creates the catalog once every node has said that it knows of none. A silent node might hold one.
@@ -125,8 +128,10 @@ impl Agent {
                 let job = if present == voters { Job::Confirm(id) } else { Job::Cancel(id) };
                 (job, GroupOperation::Move { voters: node_ids(present) })
             }
-            Change::Move { voters, .. } if led?.record.voters != *voters => {
-                (Job::Run(id), GroupOperation::Move { voters: node_ids(voters) })
+            Change::Move { voters, .. }
+                if let Some(step) = step_towards(&led?.record, voters, operation.copies.as_deref()) =>
+            {
+                (if matches!(step, GroupOperation::Move { .. }) { Job::Run(id) } else { Job::Copy(id) }, step)
             }
             Change::Move { .. }
                 if operation.leader.is_some() && led?.record.preferred_leader != operation.leader =>
@@ -166,7 +171,7 @@ impl Agent {
         // A program may have moved the lower group since the merge began.
         let mut reports = self.nodes.keys().filter_map(|node| self.bulletin(*node)?.leads.get(&lower));
         let present = self.own.leads.get(&lower).or_else(|| reports.next()).filter(|it| it.is_settled);
-        let voters = &present.map_or(&operation.before, |report| &report.record).voters;
+        let GroupRecord { voters, copies, .. } = present.map_or(&operation.before, |report| &report.record);
         let merge = (Job::Run(operation.id), lower, GroupOperation::Merge { right: GroupId(upper) });
         if upper <= self.options.groups
             || self.own.leads.get(&upper).or(self.own.leads.get(&lower)).is_some_and(|led| !led.merges)
@@ -174,16 +179,14 @@ impl Agent {
             // The engine refuses this, so nothing should move first.
             return self.own.leads.contains_key(&lower).then_some(merge);
         }
-        if self.own.leads.get(&upper).is_some_and(|report| report.record.voters != *voters) {
-            return Some((
-                Job::Gather(operation.id),
-                upper,
-                GroupOperation::Move { voters: node_ids(voters) },
-            ));
+        // A copy merges its own replicas, as a voter does.
+        let next = |report: &GroupReport| step_towards(&report.record, voters, Some(copies));
+        if let Some(step) = self.own.leads.get(&upper).and_then(next) {
+            return Some((Job::Gather(operation.id), upper, step));
         }
         self.own.leads.get(&lower).filter(|report| report.next == Some(upper))?;
         let mut reports = self.nodes.keys().filter_map(|node| self.bulletin(*node)?.leads.get(&upper));
-        let has_arrived = reports.any(|report| report.is_settled && report.record.voters == *voters);
+        let has_arrived = reports.any(|report| report.is_settled && next(report).is_none());
         has_arrived.then_some(merge)
     }
 }
@@ -194,6 +197,7 @@ impl Job {
         match self {
             Job::Run(id)
             | Job::Gather(id)
+            | Job::Copy(id)
             | Job::Prefer(id)
             | Job::Remove(id)
             | Job::Cancel(id)
@@ -201,6 +205,19 @@ impl Job {
             Job::Found | Job::Update | Job::Follow | Job::Retire | Job::Stay(_) => None,
         }
     }
+}
+
+/// The next step that brings a group to these voters and copies. New copies come first, so that a voter can stay as one.
+fn step_towards(now: &GroupRecord, voters: &[u32], copies: Option<&[u32]>) -> Option<GroupOperation> {
+    let copies = copies.unwrap_or(&now.copies);
+    if now.voters == voters {
+        return (now.copies != copies).then(|| GroupOperation::SetCopies { nodes: node_ids(copies) });
+    }
+    let both = Vec::from_iter(BTreeSet::from_iter(now.copies.iter().chain(copies).copied()));
+    Some(match both == now.copies {
+        true => GroupOperation::Move { voters: node_ids(voters) },
+        false => GroupOperation::SetCopies { nodes: node_ids(&both) },
+    })
 }
 
 fn has_begun(operation: &Operation, underway: Option<&Underway>) -> bool {

@@ -10,6 +10,7 @@ use crate::bulletin::{GroupReport, NodeOverview, Overview};
 use crate::command::{Command, Update};
 use crate::operation::Phase;
 use crate::record::NodeRecord;
+use crate::rule::{Rule, RuleOverview};
 use crate::state::Catalog;
 
 /// The most groups in one entry, about 10 KiB.
@@ -68,6 +69,8 @@ impl Agent {
                 NodeRecord { address: peer.address.clone(), ..known.cloned().unwrap_or_default() };
             if let Some(bulletin) = self.bulletin(node) {
                 record.zone.clone_from(&bulletin.zone);
+                // A node that has not heard of the new level yet says nothing about it.
+                record.region = bulletin.region.clone().or(record.region);
                 let is_awaited = |id| {
                     bulletin.catalog == self.own.catalog
                         && catalog.under_way().any(|operation| operation.id == id)
@@ -126,7 +129,10 @@ impl Agent {
                 node.leaders += u64::from(leader == Some(voter));
                 up += usize::from(node.is_up);
             }
-            if up < overview.replicas.into() {
+            for copy in group.members().skip(group.voters.len()) {
+                overview.nodes.entry(copy).and_modify(|node| node.replicas += 1);
+            }
+            if up < catalog.rule_of(group).map_or(overview.replicas, |rule| rule.replicas).into() {
                 overview.under_replicated.push(id);
             }
             if id > self.options.groups {
@@ -144,6 +150,9 @@ impl Agent {
         overview.queued = (catalog.under_way().count() - overview.running.len()) as u64;
         overview.lost.clone_from(&catalog.lost);
         overview.is_paused = catalog.is_paused;
+        let found = |rule: &Rule| self.findings.iter().find(|found| found.rule == *rule).cloned();
+        let shown = |rule| found(rule).unwrap_or_else(|| RuleOverview::new(rule, catalog.has_keys));
+        overview.rules = catalog.rules().iter().map(shown).collect();
         overview
     }
 }

@@ -29,10 +29,13 @@ use crate::options::Options;
 use crate::plan::Conditions;
 use crate::query::Excerpt;
 use crate::record::GroupRecord;
+use crate::rule::RuleOverview;
 use crate::state::Catalog;
 use crate::summary::RangesOverview;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// For this long after its start, a node may still be dialling those that it does not hear.
+const DIALLING: Duration = Duration::from_secs(3);
 
 /// A node that the engine knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +67,8 @@ enum Job {
     Run(u64),
     /// Brings the upper group of a merge to the nodes of the lower one.
     Gather(u64),
+    /// Changes the copies before or after a move.
+    Copy(u64),
     /// Names the leader after a move.
     Prefer(u64),
     Remove(u64),
@@ -101,6 +106,9 @@ pub struct Agent {
     catalog: Option<Catalog>,
     /// The ranges of `catalog`, if it has keys or a policy.
     ranges: Option<RangesOverview>,
+    /// What the planner has found about the rules of `catalog`.
+    findings: Vec<RuleOverview>,
+    started: Option<Moment>,
     /// The newest catalog group that had a leader, and its highest term.
     newest_term: (u64, u64),
     /// Nodes that need not confirm that there is no catalog yet.
@@ -139,6 +147,8 @@ impl Agent {
             exchange: Exchange::new(options.node),
             catalog: None,
             ranges: None,
+            findings: Vec::new(),
+            started: None,
             newest_term: (0, 0),
             excused: BTreeSet::new(),
             tasks: BTreeMap::new(),
@@ -157,6 +167,9 @@ impl Agent {
     pub fn set_level(&mut self, level: u16) {
         if !self.has_limits && level >= levels::KEY_RANGES {
             (self.has_limits, self.published, self.due) = (true, None, Moment(0));
+        }
+        if level >= levels::REGIONS && self.own.region != self.options.region {
+            (self.own.region, self.due) = (self.options.region.clone(), Moment(0));
         }
     }
 
@@ -241,6 +254,12 @@ impl Agent {
         catalog.derived.replaced.clear();
         self.ranges = (catalog.queues_splits && self.options.policy.is_some()).then_some(ranges);
         (self.catalog, self.due) = (Some(catalog), Moment(0));
+    }
+
+    pub(crate) fn set_findings(&mut self, findings: &[RuleOverview]) {
+        if self.findings != findings {
+            (self.findings, self.due) = (findings.to_vec(), Moment(0));
+        }
     }
 
     pub(crate) fn has_catalog(&self) -> bool {
@@ -332,6 +351,7 @@ impl Agent {
         self.maybe_found();
         self.lead_catalog(now);
         self.update_directory(now);
+        self.update_regions(now);
         self.run_operations();
         self.end_unowned_moves(now);
         if self.published.as_ref() != Some(&self.own) {
@@ -407,6 +427,26 @@ impl Agent {
         let (leader, report) = reports.get(&group)?;
         let term = (group, report.record.version.0);
         Some((term, self.bulletin(*leader)?.overview.as_ref().filter(|_| term >= self.newest_term)?))
+    }
+
+    /// A bulletin outlasts the contact, and the overview names nodes that were never heard.
+    fn update_regions(&mut self, now: Moment) {
+        let (Directory { regions, near, cut_off, overview, .. }, me) =
+            (&mut self.directory, self.options.node);
+        let listed = overview.iter().flat_map(|it| &it.nodes).map(|(node, it)| (node, &it.record.region));
+        let told = self.bulletins.iter().chain([(&me, &self.own)]).map(|(node, it)| (node, &it.region));
+        regions.extend(listed.chain(told).filter_map(|(node, region)| Some((*node, region.clone()?))));
+        regions.retain(|node, _| self.nodes.contains_key(node));
+        let Some(own) = &self.own.region else { return };
+        let neighbours = regions.iter().filter(|(node, region)| *region == own && **node != me);
+        *near = [me].into_iter().chain(neighbours.map(|(node, _)| *node)).collect();
+        let dialled_at = self.started.get_or_insert(now).after(DIALLING);
+        if now < dialled_at {
+            self.due = self.due.min(dialled_at);
+        } else {
+            let unheard = self.nodes.iter().filter(|(node, peer)| !peer.is_up && !near.contains(node));
+            *cut_off = unheard.map(|(node, _)| *node).collect();
+        }
     }
 
     fn update_directory(&mut self, now: Moment) {

@@ -88,13 +88,15 @@ impl Agent {
             (Change::Move { group, voters }, Phase::Queued | Phase::Running) => {
                 // A replacement may have taken a dead voter out since the operation began.
                 let present = reports.get(group).map_or(&operation.before, |(_, report)| &report.record);
-                self.absent_node(&present.voters, voters)
+                let copies = operation.copies.as_deref().unwrap_or(&present.copies);
+                self.absent_node(&present.voters, voters).or(self.absent_copy(&present.copies, copies))
             }
             (Change::Create { voters }, _) => self.absent_node(voters, voters),
             (Change::Merge { upper, .. }, _) => {
                 // The upper group has to move to all voters of the lower one.
                 let present = reports.get(upper).map_or(&operation.before, |(_, report)| &report.record);
-                self.absent_node(&present.voters, &operation.before.voters)
+                let absent = self.absent_node(&present.voters, &operation.before.voters);
+                absent.or(self.absent_copy(&present.copies, &operation.before.copies))
             }
             _ => None,
         };
@@ -143,6 +145,12 @@ impl Agent {
     fn absent_node(&self, from: &[u32], to: &[u32]) -> Option<u32> {
         let down: Vec<u32> = to.iter().copied().filter(|node| self.is_down(*node)).collect();
         down.iter().copied().find(|node| !from.contains(node) || 2 * down.len() >= to.len())
+    }
+
+    /// The same for its copies. None goes before all others have caught up.
+    fn absent_copy(&self, from: &[u32], to: &[u32]) -> Option<u32> {
+        let drops = from.iter().any(|node| !to.contains(node));
+        to.iter().copied().find(|node| self.is_down(*node) && (drops || !from.contains(node)))
     }
 
     /// Calls off the moves of this node's groups that lack a node and belong to no operation.

@@ -1,6 +1,7 @@
 //! Requests by key, in a cluster of key ranges.
 
 mod feed;
+mod position;
 mod recovery;
 mod routes;
 mod sessions;
@@ -12,14 +13,17 @@ use std::time::{Duration, Instant};
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
 use futures_lite::FutureExt;
 use futures_timer::Delay;
-use logdrive::api::{Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, SessionCall};
+use logdrive::api::{
+    Action, Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, SessionCall,
+};
 use logdrive::runtime::GroupClient;
 use logdrive::{GroupId, NodeId};
 use serde::de::DeserializeOwned;
 
 pub use self::feed::{Feed, FeedChange, FeedError, FeedOptions, FeedToken};
+pub use self::position::{BadPosition, Position};
 pub use self::recovery::MendError;
-use self::routes::{Route, Routes};
+use self::routes::{Route, Routes, near_first};
 use self::sessions::{Sessions, Turn};
 use crate::command::{Command, Reply};
 use crate::keys::{Key, Keys};
@@ -38,13 +42,17 @@ const LOOK_UP_MAX: Duration = Duration::from_millis(500);
 const LOOK_UP_PAUSE: Duration = Duration::from_secs(5);
 /// How many ranges one look-up brings.
 const LOOKED_UP: usize = 16;
+/// How long a read waits for a replica that is behind its position, before the leader is asked. A copy hears of a commit a few
+/// milliseconds after the writer does.
+const CATCH_UP_PAUSES: [Duration; 3] =
+    [Duration::from_millis(5), Duration::from_millis(10), Duration::from_millis(20)];
 
 /// The lower level of `logdrive_db::Client`, for any machine. It finds the range of a key, remembers it, and follows splits, merges and
 /// moves. Get one from [`CatalogService::client`]. It works from any thread and any async runtime, and its clones share one cache.
 ///
 /// The catalog only shortens the way: without it, a request passes from range to range.
 #[derive(Clone, Debug)]
-pub struct RangeClient(Arc<Shared>);
+pub struct RangeClient(Arc<Shared>, Option<Position>);
 
 #[derive(Debug)]
 struct Shared {
@@ -65,7 +73,10 @@ impl CatalogService {
         }
         let (routes, sessions, looks_up_from) =
             (ShardedLock::default(), Sessions::default(), Mutex::new(any.now()));
-        Ok(RangeClient(Arc::new(Shared { any, service: self.clone(), routes, sessions, looks_up_from })))
+        Ok(RangeClient(
+            Arc::new(Shared { any, service: self.clone(), routes, sessions, looks_up_from }),
+            None,
+        ))
     }
 }
 
@@ -73,6 +84,14 @@ impl RangeClient {
     /// A client of whichever range has `key`. The machine's `entry_moved` and `query_moved` must find the same key in each request.
     pub fn for_key<'a>(&'a self, key: &'a [u8]) -> KeyClient<'a> {
         KeyClient { client: self, key }
+    }
+
+    /// A clone whose writes, reads and scans advance `position`, and whose reads never return anything older than that. A replica that is
+    /// behind gets a moment to catch up, and then asks its leader. After a recovery or a restore of a range, the first read there fails
+    /// with [`Error::PositionLost`].
+    #[must_use]
+    pub fn at(&self, position: Position) -> RangeClient {
+        RangeClient(self.0.clone(), Some(position))
     }
 
     /// Walks the ranges in order, from the one that has `from`.
@@ -115,25 +134,52 @@ impl RangeClient {
         let directory = self.0.service.directory();
         let group = GroupId(directory.catalog.unwrap_or(CATALOG_GROUPS.start));
         let voters = directory.overview.iter().flat_map(|overview| &overview.voters);
-        let catalog = self.0.any.for_group(group).via(&Vec::from_iter(voters.copied().map(NodeId)));
+        let catalog = self.0.any.for_group(group).via(&near_first(&directory.near, voters.copied()));
         let answer = catalog.call(request, deadline.saturating_duration_since(self.now())).await?;
         serde_json::from_slice(&answer.reply).map_err(|_| CallError::new(group, Error::QueryFailed))
     }
 
     /// A group that is safe to ask for `key`. With `below`, it begins before that key.
     async fn route(&self, key: &[u8], below: Option<&Key>, deadline: Instant) -> Arc<Route> {
-        if below.is_none()
-            && let Some(route) = self.routes().owner(key)
-        {
-            return route.clone();
+        if let Some(route) = self.cached(key).filter(|_| below.is_none()) {
+            return route;
         }
         // Boxed, to keep the future of every request small.
         Box::pin(self.look_up(key, below, deadline)).await
     }
 
+    fn cached(&self, key: &[u8]) -> Option<Arc<Route>> {
+        let routes = self.routes();
+        routes.owner(key).filter(|_| routes.near_changes == self.0.service.near_changes()).cloned()
+    }
+
+    /// Fails if the region hears no majority of the voters that have `key`. They may have moved, so it asks the catalog first.
+    async fn check_reach(
+        &self,
+        key: &[u8],
+        route: &mut Arc<Route>,
+        deadline: Instant,
+    ) -> Result<(), CallError> {
+        let directory = self.0.service.directory();
+        let unheard = |route: &Route| {
+            let mut unheard = route.voters.iter().filter(|node| directory.cut_off.contains(node));
+            let is_cut_off = 2 * unheard.clone().count() >= route.voters.len() && route.keys.contains(key);
+            unheard.next().copied().filter(|_| is_cut_off)
+        };
+        if route.voters.is_empty() || unheard(route).is_some() {
+            *route = self.look_up(key, None, deadline).await;
+        }
+        unheard(route).map_or(Ok(()), |node| {
+            Err(CallError::new(GroupId(route.group), Error::CutOff { node: NodeId(node) }))
+        })
+    }
+
     async fn look_up(&self, key: &[u8], below: Option<&Key>, deadline: Instant) -> Arc<Route> {
-        let may_look_up =
-            self.0.service.directory().catalog.is_some() && self.now() >= *lock(&self.0.looks_up_from);
+        let (near_changes, directory) = (self.0.service.near_changes(), self.0.service.directory());
+        if self.routes().near_changes < near_changes {
+            self.routes_mut().clear_for(near_changes);
+        }
+        let may_look_up = directory.catalog.is_some() && self.now() >= *lock(&self.0.looks_up_from);
         if may_look_up {
             let query = Query::Ranges {
                 key: below.cloned().unwrap_or(key.into()),
@@ -145,9 +191,10 @@ impl RangeClient {
             {
                 Ok(ranges) => {
                     let mut routes = self.routes_mut();
-                    for RangeOverview { group, keys, voters, .. } in ranges {
-                        let members = voters.into_iter().map(NodeId).collect();
-                        keys.map(|keys| routes.learn(Route { group, keys, members })).unwrap_or_default();
+                    for RangeOverview { group, keys, voters, copies, .. } in ranges {
+                        let members = near_first(&directory.near, voters.iter().chain(&copies).copied());
+                        keys.map(|keys| routes.learn(Route { group, keys, members, voters }))
+                            .unwrap_or_default();
                     }
                 }
                 Err(_) => *lock(&self.0.looks_up_from) = self.now() + self.patience(LOOK_UP_PAUSE),
@@ -192,7 +239,16 @@ impl RangeClient {
     /// Notes the range in the reply to a probe, and returns it with the rest of the reply.
     fn learn<'a>(&self, answer: &'a Answer) -> Option<(Route, &'a [u8])> {
         let (Probed { range, .. }, rest) = Probed::read(answer.group.0, &answer.reply)?;
-        let route = Route { group: answer.group.0, keys: Keys::of(&range?), members: vec![answer.node] };
+        let (group, keys) = (answer.group.0, Keys::of(&range?));
+        // A listed route is worth more, because it names all replicas.
+        let is_same = |known: &Arc<Route>| {
+            (known.group, &known.keys) == (group, &keys) && known.members.contains(&answer.node)
+        };
+        if let Some(known) = self.cached(&keys.start).filter(is_same) {
+            return Some((Route::clone(&known), rest));
+        }
+        let members = near_first(&self.0.service.directory().near, [answer.node.0].into_iter());
+        let route = Route { group, keys, members, voters: Vec::new() };
         self.routes_mut().learn(route.clone());
         Some((route, rest))
     }
@@ -235,14 +291,54 @@ impl KeyClient<'_> {
         }
     }
 
-    /// Queries the state machine. Indexes of different groups cannot be compared, so a `Local` read should have no `min_index`.
+    /// Queries the state machine. A read that any replica may serve goes to one in the client's region. Indexes of different
+    /// groups cannot be compared, so give a `Local` read a [position](RangeClient::at) instead of a `min_index`.
     pub async fn read_by(
         self,
         policy: ReadPolicy,
         request: Vec<u8>,
         deadline: Instant,
     ) -> Result<Answer, CallError> {
-        self.call(&Request::read(policy, request), deadline, true).await
+        match &self.client.1 {
+            None => self.call(&Request::read(policy, request), deadline, true).await,
+            Some(position) => Ok(Box::pin(self.read_at(position, policy, &request, deadline)).await?.1),
+        }
+    }
+
+    /// Returns the keys of the range that has answered, too.
+    async fn read_at(
+        self,
+        position: &Position,
+        policy: ReadPolicy,
+        request: &[u8],
+        deadline: Instant,
+    ) -> Result<(Keys, Answer), CallError> {
+        let probe = Probe::Scan { key: self.key, request }.encode();
+        let is_confirmed = |policy| !matches!(policy, ReadPolicy::Local { .. } | ReadPolicy::Bounded { .. });
+        let (mut policy, mut pauses, mut group) = (policy, CATCH_UP_PAUSES.into_iter(), GroupId(1));
+        for _ in 0..CATCH_UP_PAUSES.len() + 2 {
+            let (began, read) = (position.begin(), Request::read(policy, probe.clone()));
+            let (asked, mut answer) = self.send(&read, deadline, true).await?;
+            group = answer.group;
+            if asked.group != group.0 {
+                self.client.routes_mut().forget(&asked);
+            }
+            // A replica that waits for its state knows no range.
+            if let Some((route, reply)) = self.client.learn(&answer) {
+                let admitted =
+                    position.on_read(&route.keys, answer.index, is_confirmed(policy).then_some(began));
+                if admitted.map_err(|error| CallError::new(group, error))? {
+                    answer.reply.drain(..answer.reply.len() - reply.len());
+                    return Ok((route.keys, answer));
+                }
+            }
+            match pauses.next() {
+                _ if is_confirmed(policy) => return Err(no_range(&answer)),
+                Some(pause) => self.client.sleep(pause).await,
+                None => policy = ReadPolicy::Follower,
+            }
+        }
+        Err(CallError::new(group, Error::Unavailable))
     }
 
     /// A client of the group that has the key now, for what the calls above do not cover.
@@ -290,14 +386,20 @@ impl KeyClient<'_> {
         let (asked, answer) = self.send(request, deadline, is_repeatable).await?;
         if asked.group != answer.group.0 || !asked.keys.contains(self.key) {
             self.client.routes_mut().forget(&asked);
-            let served =
-                Route { group: answer.group.0, members: vec![answer.node], keys: asked.keys.clone() };
-            let probe = Request::read(ReadPolicy::Linearizable, Probe::Locate { key: self.key }.encode());
+            let served = self.client.0.any.for_group(answer.group).via(&[answer.node, NodeId::NONE]);
+            let policy = if may_be_stale(request) { LOCAL } else { ReadPolicy::Linearizable };
+            let probe = Request::read(policy, Probe::Locate { key: self.key }.encode());
             let patience =
                 self.client.share_of(deadline, LOOK_UP_MAX).saturating_duration_since(self.client.now());
-            if let Ok(located) = self.client.group(&served).call(probe, patience).await {
+            if let Ok(located) = served.call(probe, patience).await {
                 self.client.learn(&located);
             }
+        }
+        if let Some(position) = &self.client.1 {
+            // Any range that has ever had the key has had its whole partition.
+            let route =
+                Some(asked).filter(|it| it.keys.contains(self.key)).or_else(|| self.client.cached(self.key));
+            position.on_write(route.as_ref().map_or(&Keys::default(), |route| &route.keys), answer.index);
         }
         Ok(answer)
     }
@@ -311,7 +413,12 @@ impl KeyClient<'_> {
     ) -> Result<(Arc<Route>, Answer), CallError> {
         let (mut below, mut is_in_doubt) = (None, false);
         loop {
-            let route = self.client.route(self.key, below.as_ref(), deadline).await;
+            let mut route = self.client.route(self.key, below.as_ref(), deadline).await;
+            if self.client.0.service.is_cut_off() && !may_be_stale(request) && below.is_none() {
+                let outcome = if is_in_doubt { CallOutcome::Unknown } else { CallOutcome::NeverRan };
+                let checked = Box::pin(self.client.check_reach(self.key, &mut route, deadline)).await;
+                checked.map_err(|failure| CallError::with_outcome(failure.group, failure.error, outcome))?;
+            }
             let began = self.client.now();
             let patience = deadline.saturating_duration_since(began).min(self.client.patience(ATTEMPT_MAX));
             let call =
@@ -368,6 +475,12 @@ impl Scan {
         deadline: Instant,
     ) -> Result<Option<ScanPart>, CallError> {
         let Some(key) = self.next.clone() else { return Ok(None) };
+        if let Some(position) = &self.client.1 {
+            let (keys, answer) =
+                self.client.for_key(&key).read_at(position, policy, &request(&key), deadline).await?;
+            self.next.clone_from(&keys.end);
+            return Ok(Some(ScanPart { keys: Keys { start: key, end: keys.end }, answer }));
+        }
         let probe = Probe::Scan { key: &key, request: &request(&key) }.encode();
         let mut failure = CallError::new(GroupId(1), Error::Unavailable);
         // A replica that waits for its state knows no range. Its leader does.
@@ -391,6 +504,11 @@ impl Scan {
     pub fn seek(&mut self, key: &[u8]) {
         self.next = Some(key.into());
     }
+}
+
+/// Whether a replica can serve it without its leader.
+fn may_be_stale(request: &Request) -> bool {
+    matches!(request.action, Action::Read { policy: ReadPolicy::Local { .. } | ReadPolicy::Bounded { .. } })
 }
 
 fn no_range(answer: &Answer) -> CallError {

@@ -14,6 +14,9 @@ use crate::keys::{Key, Keys};
 /// The most ranges in the cache.
 const ROUTES_MAX: usize = 1 << 17;
 
+/// How many near nodes are asked for a replica that they are not known to have.
+const GUESSES_MAX: usize = 3;
+
 /// Aligned, so that the count of its `Arc`, which each request writes, has a cache line apart from what look-ups read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[repr(align(64))]
@@ -22,6 +25,16 @@ pub(super) struct Route {
     pub(super) keys: Keys,
     /// Nodes that probably have a replica.
     pub(super) members: Vec<NodeId>,
+    /// As the catalog has listed them; empty if a replica has told of the range.
+    pub(super) voters: Vec<u32>,
+}
+
+/// The nodes to ask for a group. Those of the client's region come first and end with `NONE`, the known `members` before a few others.
+pub(super) fn near_first(near: &[u32], members: impl Iterator<Item = u32> + Clone) -> Vec<NodeId> {
+    let is_member = |node: &&u32| members.clone().any(|member| member == **node);
+    let others = near.iter().filter(|node| !is_member(node)).take(GUESSES_MAX);
+    let first = near.iter().filter(is_member).chain(others).copied().chain((!near.is_empty()).then_some(0));
+    first.chain(members.clone().filter(|node| !near.contains(node))).map(NodeId).collect()
 }
 
 #[derive(Debug, Default)]
@@ -29,6 +42,8 @@ pub(super) struct Routes {
     by_start: BTreeMap<Key, Arc<Route>>,
     /// Where the last eviction was. They go round, so that no part of the keys suffers more than another.
     hand: Key,
+    /// The routes are for the near nodes after this many changes.
+    pub(super) near_changes: u64,
 }
 
 impl Routes {
@@ -42,7 +57,7 @@ impl Routes {
         let keys = Keys { start: Key::default(), end: Some(Key::default()) };
         self.last_within(bound)
             .cloned()
-            .unwrap_or_else(|| Route { group: 1, keys, members: Vec::new() }.into())
+            .unwrap_or_else(|| Route { group: 1, keys, members: Vec::new(), voters: Vec::new() }.into())
     }
 
     /// Replaces what is known about these keys.
@@ -56,6 +71,10 @@ impl Routes {
             self.by_start.remove(&self.hand);
         }
         self.by_start.insert(route.keys.start.clone(), route.into());
+    }
+
+    pub(super) fn clear_for(&mut self, near_changes: u64) {
+        *self = Routes { near_changes, ..Routes::default() };
     }
 
     pub(super) fn forget(&mut self, route: &Route) {
@@ -74,7 +93,12 @@ mod tests {
     use super::*;
 
     fn route(group: u64, start: &[u8], end: Option<&[u8]>) -> Route {
-        Route { group, keys: Keys { start: start.into(), end: end.map(Key::from) }, members: Vec::new() }
+        Route {
+            group,
+            keys: Keys { start: start.into(), end: end.map(Key::from) },
+            members: Vec::new(),
+            voters: Vec::new(),
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! Balancing begins beyond the tolerance and goes on to half of it, so noise does not start it again.
 
 use super::draft::{Draft, Figure, Host, size};
+use super::regions::{keeps_rule, may_lead};
 use crate::index::Ranking;
 use crate::operation::Operation;
 use crate::policy::Policy;
@@ -15,7 +16,7 @@ pub(super) const SHIFTED_MAX: f64 = 0.75;
 /// How many of a node's groups are tried for their size, and how many more at random.
 const BEST_MAX: usize = 8;
 const RANDOM_MAX: usize = 32;
-/// How many nodes are tried as the target: the emptiest of all, and as many in the same zone.
+/// How many nodes are tried as the target: the emptiest of all, and as many in the same zone and region.
 const TARGETS_MAX: usize = 4;
 /// How many nodes are tried as the source in one round, besides those that give something away.
 const SOURCES_MAX: usize = 16;
@@ -93,7 +94,9 @@ impl Balancer<'_, '_> {
         // A new leader costs less than a new replica.
         let handed_over =
             records.clone().filter(|_| self.figure == Figure::Load).find_map(|(group, record)| {
-                let able = record.voters.iter().copied().filter(|to| self.helps(from, *to, record.load()));
+                let able = record.voters.iter().copied().filter(|to| {
+                    self.helps(from, *to, record.load()) && may_lead(self.draft.catalog, record, *to)
+                });
                 let to = able.min_by(|a, b| self.share(*a).total_cmp(&self.share(*b)))?;
                 Some((group, to, (record.voters.clone(), Some(to))))
             });
@@ -115,7 +118,7 @@ impl Balancer<'_, '_> {
     /// The voters and the leader of a group once `to` has joined it, if that helps.
     fn moved(&self, record: &GroupRecord, from: u32, to: u32) -> Option<(Vec<u32>, Option<u32>)> {
         let amount = if self.figure == Figure::Bytes { record.bytes() } else { record.load() };
-        if record.voters.contains(&to)
+        if record.members().any(|node| node == to)
             || !self.helps(from, to, amount)
             || !self.draft.has_room(to, record.bytes())
         {
@@ -126,7 +129,9 @@ impl Balancer<'_, '_> {
             |node: &u32| self.draft.hosts.get(node).map_or(f64::MAX, |host| host.share(Figure::Bytes));
         let gone = (record.voters.iter().copied())
             .filter(|gone| {
-                (self.figure == Figure::Load || *gone == from) && self.draft.fits(without(*gone), to)
+                let fits = keeps_rule(self.draft.catalog, record, *gone, to)
+                    .unwrap_or_else(|| self.draft.fits(without(*gone), to));
+                (self.figure == Figure::Load || *gone == from) && fits
             })
             .max_by(|a, b| fullness(a).total_cmp(&fullness(b)))?;
         let leader = match self.figure {
@@ -142,7 +147,8 @@ impl Balancer<'_, '_> {
             }
             Figure::Bytes => return None,
         };
-        Some((without(gone).chain([to]).collect(), leader))
+        let may_lead = leader.is_none_or(|leader| may_lead(self.draft.catalog, record, leader));
+        may_lead.then(|| (without(gone).chain([to]).collect(), leader))
     }
 
     /// Whether shifting this load narrows the difference between two nodes, or leaves all within the tolerance.
@@ -175,7 +181,9 @@ impl Balancer<'_, '_> {
         let zone = |node: &u32| self.draft.hosts[node].site.zone;
         let open = self.order.iter().copied().filter(|node| self.draft.has_room(*node, 0));
         let near = open.clone().filter(|node| zone(node) == zone(&from));
-        open.take(TARGETS_MAX).chain(near.take(TARGETS_MAX)).collect()
+        let region = |node: &u32| self.draft.catalog.region_of(*node);
+        let regional = open.clone().filter(|node| region(node).is_some() && region(node) == region(&from));
+        open.take(TARGETS_MAX).chain(near.take(TARGETS_MAX)).chain(regional.take(TARGETS_MAX)).collect()
     }
 
     /// Some groups of a node: those that would about halve its lead over the emptiest node, and others in case those cannot move.

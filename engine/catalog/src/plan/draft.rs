@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::sites::{Goal, Site, Sites};
 use crate::command::Step;
 use crate::keys::Key;
-use crate::operation::{Change, Operation};
+use crate::operation::{Change, Operation, Phase};
 use crate::policy::Policy;
 use crate::record::GroupRecord;
 use crate::state::Catalog;
@@ -35,6 +35,8 @@ pub(crate) struct Situation {
     pub(crate) unmerged: BTreeSet<u64>,
     /// Groups whose last operation has just failed.
     pub(crate) avoided: BTreeSet<u64>,
+    /// The round only reports on the rules.
+    pub(crate) is_paused: bool,
     /// The first group to examine.
     pub(crate) cursor: u64,
     /// By [`Figure`]: the last round was still evening it out.
@@ -77,7 +79,7 @@ impl Host {
 pub(super) struct Draft<'a> {
     pub(super) catalog: &'a Catalog,
     pub(super) situation: &'a Situation,
-    /// The nodes that may get replicas. Empty if they are too few.
+    /// The nodes that may get replicas. Empty if they are too few, and there are no rules.
     pub(super) hosts: BTreeMap<u32, Host>,
     per_zone: usize,
     busy: BTreeSet<u64>,
@@ -94,8 +96,11 @@ impl<'a> Draft<'a> {
         // Where the zones never suffice, the groups do without already.
         let allows_zone_majority = Sites::of(catalog, &Goal::default(), replicas).is_err();
         let goal = Goal { down: situation.down.clone(), allows_zone_majority, ..Goal::default() };
-        let Sites { sites, per_zone } =
-            Sites::of(catalog, &goal, replicas).unwrap_or(Sites { sites: Vec::new(), per_zone: 0 });
+        let Sites { sites, per_zone } = Sites::of(catalog, &goal, replicas).unwrap_or_else(|_| {
+            // Rules have their own numbers of replicas.
+            let any = Sites::of(catalog, &goal, 1).ok().filter(|_| catalog.rules.is_some());
+            Sites { sites: any.map(|any| any.sites).unwrap_or_default(), per_zone: 0 }
+        });
         let host = |site: Site| {
             let share = catalog.index().nodes.get(&site.node);
             let totals = share.map_or([0; 2], |share| [share.load.total, share.bytes.total]);
@@ -105,7 +110,11 @@ impl<'a> Draft<'a> {
         };
         let left = |is_of_kind: fn(&Operation) -> bool| {
             let begun = catalog.under_way().filter(|operation| is_of_kind(operation)).count();
-            usize::from(catalog.moves_max()).saturating_sub(begun).min(STEPS_MAX)
+            usize::from(catalog.moves_max()).saturating_sub(begun).min(if situation.is_paused {
+                0
+            } else {
+                STEPS_MAX
+            })
         };
         let mut draft = Draft {
             catalog,
@@ -118,7 +127,9 @@ impl<'a> Draft<'a> {
             merges_left: left(Operation::is_merge),
             steps: Vec::new(),
         };
-        catalog.under_way().for_each(|operation| draft.anticipate(&operation.change, operation.leader));
+        catalog.under_way().for_each(|operation| {
+            draft.anticipate(&operation.change, operation.leader, operation.copies.as_deref())
+        });
         draft
     }
 
@@ -147,13 +158,29 @@ impl<'a> Draft<'a> {
         self.hosts.get(&node).is_some_and(|host| needed <= host.room)
     }
 
+    /// Orders the nodes that could take a replica of `group`, the best first.
+    pub(super) fn rank(&self, group: u64, node: u32) -> impl Ord + use<> {
+        // A node that has refused the group, perhaps for lack of room, comes last.
+        let has_refused = |it: &&Operation| {
+            let names = |nodes: &Vec<u32>| nodes.contains(&node);
+            matches!((&it.phase, &it.change), (Phase::Failed(_), Change::Move { group: of, voters })
+                if *of == group && (names(voters) || it.copies.iter().any(names)))
+        };
+        // Sizes are measured only under a policy. Floats that are not negative have the order of their bits.
+        let shares = self.hosts.get(&node).map(|host| {
+            [host.share(Figure::Bytes), host.replicas as f64 / host.weight()]
+                .map(|share| share.max(0.0).to_bits())
+        });
+        (self.catalog.operations.iter().filter(has_refused).count(), shares)
+    }
+
     pub(super) fn split(&mut self, group: u64, record: &GroupRecord, key: &Key, reason: String) {
         let change = match key.slot().filter(|_| record.keys.is_none()) {
             Some(at) => Change::Split { group, at },
             None => Change::SplitAt { group, key: key.clone() },
         };
         self.splits_left -= 1;
-        self.add(Step { change, version: record.version, leader: None, reason });
+        self.add(Step { change, version: record.version, leader: None, copies: None, reason });
     }
 
     pub(super) fn merge(&mut self, group: u64, record: &GroupRecord, upper: u64, reason: String) {
@@ -162,25 +189,37 @@ impl<'a> Draft<'a> {
             change: Change::Merge { group, upper },
             version: record.version,
             leader: None,
+            copies: None,
             reason,
         });
     }
 
-    pub(super) fn place(&mut self, group: u64, mut voters: Vec<u32>, leader: Option<u32>, reason: String) {
+    pub(super) fn place(&mut self, group: u64, voters: Vec<u32>, leader: Option<u32>, reason: String) {
+        self.place_with(group, (voters, None), leader, reason);
+    }
+
+    /// The same with new copies, which must be ascending.
+    pub(super) fn place_with(
+        &mut self,
+        group: u64,
+        (mut voters, copies): (Vec<u32>, Option<Vec<u32>>),
+        leader: Option<u32>,
+        reason: String,
+    ) {
         voters.sort_unstable();
         self.moves_left -= 1;
         let version = self.catalog.groups[&group].version;
-        self.add(Step { change: Change::Move { group, voters }, version, leader, reason });
+        self.add(Step { change: Change::Move { group, voters }, version, leader, copies, reason });
     }
 
     fn add(&mut self, step: Step) {
         self.busy.extend(step.change.groups());
-        self.anticipate(&step.change, step.leader);
+        self.anticipate(&step.change, step.leader, step.copies.as_deref());
         self.steps.push(step);
     }
 
     /// Counts a change as done, as far as the index does not show it yet.
-    fn anticipate(&mut self, change: &Change, leader: Option<u32>) {
+    fn anticipate(&mut self, change: &Change, leader: Option<u32>, copies: Option<&[u32]>) {
         let groups = &self.catalog.groups;
         let (record, voters, leader) = match change {
             Change::Move { group, voters } => (groups.get(group), voters, leader),
@@ -191,11 +230,13 @@ impl<'a> Draft<'a> {
             _ => return,
         };
         let Some(record) = record else { return };
-        for node in record.voters.iter().filter(|node| !voters.contains(node)) {
+        let before = BTreeSet::from_iter(record.members());
+        let after = BTreeSet::from_iter(voters.iter().chain(copies.unwrap_or(&record.copies)).copied());
+        for node in before.difference(&after) {
             self.shift(Some(*node), Figure::Bytes, -(record.bytes() as f64));
             self.hosts.entry(*node).and_modify(|host| host.replicas -= 1);
         }
-        for node in voters.iter().filter(|node| !record.voters.contains(node)) {
+        for node in after.difference(&before) {
             self.shift(Some(*node), Figure::Bytes, record.bytes() as f64);
             if let Some(host) = self.hosts.get_mut(node) {
                 (host.replicas, host.room) = (host.replicas + 1, host.room.saturating_sub(record.bytes()));

@@ -3,6 +3,7 @@
 //! - On request, [`plan`] gives all the moves that spread replicas and leaders evenly by their number (`layout`).
 //! - Under a policy, `round` gives the next few splits, merges and moves by size and load (`draft`, `balance`). `schedule` decides when.
 //!   Without one, a round just restores the replicas of lost nodes, and takes key ranges off draining ones.
+//! - A range that has a rule is placed by `regions`, in the same rounds. The balance moves its voters only within their regions.
 //! - Each node evens out its own cores by the same rules (`cores`).
 
 mod balance;
@@ -11,6 +12,7 @@ mod draft;
 mod layout;
 #[cfg(test)]
 mod outages;
+mod regions;
 mod round;
 mod schedule;
 #[cfg(test)]
@@ -62,12 +64,15 @@ pub struct Move {
 }
 
 /// Plans the moves after which every group has [`Catalog::replicas`] voters, all on nodes that are up and not draining, with a minority
-/// in any zone. Nodes get replicas and leaders in proportion to their weights, as far as the zones allow.
+/// in any zone. Nodes get replicas and leaders in proportion to their weights, as far as the zones allow. It leaves out the groups that
+/// have a [`Rule`](crate::Rule), which the catalog places by itself.
 pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
     let replicas = usize::from(catalog.replicas());
     let (mut layout, mut plan) = (empty_layout(catalog, goal, replicas)?, Plan::default());
     let up = |voters: &[u32]| voters.iter().filter(|node| !goal.down.contains(node)).count();
-    for (id, GroupRecord { voters, .. }) in catalog.data_groups() {
+    for (id, GroupRecord { voters, .. }) in
+        catalog.data_groups().filter(|(_, it)| catalog.rule_of(it).is_none())
+    {
         if 2 * up(voters) > voters.len() {
             layout.add_group(id, voters)
         } else {
@@ -78,7 +83,12 @@ pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
     layout.balance();
     (plan.replicas, plan.leaders) = layout.counts();
     let mut targets = layout.voters();
-    if let Some((&id, own)) = catalog.groups.range(CATALOG_GROUPS).next_back().filter(|_| catalog.is_pinned) {
+    if let Some((&id, own)) = catalog
+        .groups
+        .range(CATALOG_GROUPS)
+        .next_back()
+        .filter(|_| catalog.is_pinned && catalog.rules().is_empty())
+    {
         // It keeps the voters that it has beyond those of other groups, as far as the nodes and zones allow.
         let larger = (replicas + 1..=own.voters.len())
             .rev()

@@ -5,12 +5,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::balance::balance;
-use super::draft::{Draft, Figure, Host, Situation, size};
+use super::draft::{Draft, Figure, Situation, size};
+use super::regions;
 use super::sites::{Goal, Sites};
 use crate::CATALOG_GROUPS;
 use crate::command::Step;
-use crate::operation::{Change, Phase};
 use crate::record::{GroupRecord, Stage};
+use crate::rule::RuleOverview;
 use crate::state::Catalog;
 
 /// The most groups that one round examines.
@@ -29,6 +30,8 @@ pub(crate) struct Round {
     pub(crate) is_outage: bool,
     /// Why the replicas of a draining node have nowhere to go.
     pub(crate) drain_obstacle: Option<String>,
+    /// For each rule, what the examined groups have shown.
+    pub(crate) rules: Vec<RuleOverview>,
 }
 
 pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
@@ -37,21 +40,30 @@ pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
     lost.extend(draining(catalog).filter(|node| situation.down.contains(node)));
     let situation = &Situation { lost: if is_outage { [].into() } else { lost }, ..situation.clone() };
     let mut draft = Draft::new(catalog, situation);
-    // Unless an operator has placed it, the catalog's own group follows group 1.
-    if let Some((&group, record)) = catalog.groups.range(CATALOG_GROUPS).next_back()
-        && catalog.is_pinned
-        && draft.is_free(group)
-    {
-        restore(&mut draft, group, record, None);
+    // Without rules, the catalog's own group follows group 1, unless an operator has placed it.
+    if let Some((&group, record)) = catalog.groups.range(CATALOG_GROUPS).next_back() {
+        if !catalog.rules().is_empty() {
+            regions::spread_catalog(&mut draft, group, record);
+        } else if !regions::drop_copies(&mut draft, group, record)
+            && catalog.is_pinned
+            && draft.is_free(group)
+        {
+            restore(&mut draft, group, record, None);
+        }
     }
-    if situation.only_replaces && situation.lost.is_empty() && draining(catalog).next().is_none() {
+    let has_work =
+        !situation.lost.is_empty() || draining(catalog).next().is_some() || catalog.rules.is_some();
+    if situation.only_replaces && !has_work {
         return Round { is_outage, ..Round::default() };
     }
     let replicas = (!situation.only_replaces).then(|| catalog.indexed_replicas().into());
     let mut groups = catalog.groups.range(situation.cursor.min(CATALOG_GROUPS.start)..CATALOG_GROUPS.start);
+    let mut rules =
+        Vec::from_iter(catalog.rules().iter().map(|rule| RuleOverview::new(rule, catalog.has_keys)));
     for (&group, record) in groups.by_ref().take(EXAMINED_MAX) {
+        let has_rule = regions::examine(&mut draft, group, record, &mut rules);
         if draft.is_free(group)
-            && restore(&mut draft, group, record, replicas).is_none()
+            && (has_rule || restore(&mut draft, group, record, replicas).is_none())
             && !situation.only_replaces
         {
             split(&mut draft, group, record)
@@ -64,6 +76,7 @@ pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
     let is_balancing = if balances { balance(&mut draft) } else { [false; 2] };
     Round {
         steps: draft.steps,
+        rules,
         is_balancing,
         is_outage,
         drain_obstacle: drain_obstacle(catalog, situation),
@@ -139,20 +152,7 @@ fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: Op
                 && draft.fits(voters.iter().copied(), **node)
                 && draft.has_room(**node, record.bytes())
         });
-        // Sizes are measured only under a policy.
-        let by_bytes = |a: &Host, b: &Host| a.share(Figure::Bytes).total_cmp(&b.share(Figure::Bytes));
-        let by_count = |a: &Host, b: &Host| {
-            (a.replicas as f64 / a.weight()).total_cmp(&(b.replicas as f64 / b.weight()))
-        };
-        // A node that has refused the group, perhaps for lack of room, comes last.
-        let failures = |node: &u32| {
-            let failed = draft.catalog.operations.iter().filter(|it| matches!(it.phase, Phase::Failed(_)));
-            failed.filter(|it| matches!(&it.change, Change::Move { group: of, voters } if *of == group && voters.contains(node))).count()
-        };
-        let best = able.min_by(|a, b| {
-            failures(a.0).cmp(&failures(b.0)).then(by_bytes(a.1, b.1)).then(by_count(a.1, b.1))
-        });
-        voters.push(*best?.0);
+        voters.push(*able.min_by_key(|(node, _)| draft.rank(group, **node))?.0);
     }
     draft.place(group, voters, None, reason);
     Some(())
@@ -162,7 +162,9 @@ fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: Op
 fn accept_leader(draft: &mut Draft<'_>, group: u64, record: &GroupRecord) -> Option<()> {
     let preferred = record.preferred_leader.filter(|node| !draft.shares(Figure::Load, *node))?;
     let leader = record.usage.as_ref().filter(|usage| usage.load > 0)?.leader;
-    let is_fit = draft.hosts.contains_key(&leader) && draft.shares(Figure::Load, leader);
+    let is_fit = draft.hosts.contains_key(&leader)
+        && regions::may_lead(draft.catalog, record, leader)
+        && draft.shares(Figure::Load, leader);
     (is_fit && record.voters.contains(&leader) && draft.moves_left > 0).then(|| {
         draft.place(group, record.voters.clone(), Some(leader), format!("node {preferred} takes no leaders"));
     })
@@ -192,14 +194,16 @@ fn merge(draft: &mut Draft<'_>, group: u64, record: &GroupRecord) -> Option<()> 
     let (bytes, load) =
         (record.bytes().saturating_add(other.bytes()), record.load().saturating_add(other.load()));
     let takes = |node: &u32| {
-        !down.contains(node) && (other.voters.contains(node) || draft.has_room(*node, other.bytes()))
+        !down.contains(node)
+            && (other.members().any(|it| it == *node) || draft.has_room(*node, other.bytes()))
     };
     if upper <= *configured
         || !draft.is_free(upper)
         || draft.situation.unmerged.contains(&upper)
         || !policy.allows_merged(bytes, load)
         || other.copied_bytes() > UPPER_BYTES_MAX
-        || !record.voters.iter().all(takes)
+        || !record.members().all(|node| takes(&node))
+        || catalog.ends_at_rule(record)
     {
         return None;
     }

@@ -9,6 +9,7 @@ use super::draft::Situation;
 use super::round::Round;
 use crate::operation::{Change, Operation, Phase};
 use crate::policy::Policy;
+use crate::rule::{Rule, RuleOverview};
 use crate::state::Catalog;
 
 /// After a failed operation, its groups are left alone for this many intervals.
@@ -38,6 +39,12 @@ pub(crate) struct Schedule {
     failed: BTreeSet<u64>,
     /// Something has changed since the present pass over the groups began.
     has_news: bool,
+    /// The nodes of each region.
+    regions: BTreeMap<String, Vec<u32>>,
+    rules: Vec<Rule>,
+    /// What the present pass has found about the rules so far, and what the last one has.
+    tally: Vec<RuleOverview>,
+    pub(crate) findings: Vec<RuleOverview>,
 }
 
 impl Schedule {
@@ -53,6 +60,10 @@ impl Schedule {
             failed_merges: BTreeMap::new(),
             failed: BTreeSet::new(),
             has_news: true,
+            regions: BTreeMap::new(),
+            rules: Vec::new(),
+            tally: Vec::new(),
+            findings: Vec::new(),
         }
     }
 
@@ -72,15 +83,34 @@ impl Schedule {
         while self.failed_merges.len() > AVOIDED_MAX {
             self.failed_merges.pop_first();
         }
-        // Without a policy only moves are planned, and an operator's failed split must not delay a repair.
+        // Without a policy, an operator's failed split must not delay a repair.
         let only_moves = self.situation.only_replaces;
-        let new = new.filter(|operation| !only_moves || matches!(operation.change, Change::Move { .. }));
+        let new = new.filter(|operation| {
+            !only_moves || operation.reason.is_some() || matches!(operation.change, Change::Move { .. })
+        });
         self.avoided_until.extend(new.flat_map(Operation::groups).map(|group| (group, until)));
         while self.avoided_until.len() > AVOIDED_MAX {
             self.avoided_until.pop_first();
         }
         self.failed = failed.map(|operation| operation.id).collect();
         self.has_news = true;
+        self.regions.clear();
+        for (node, region) in catalog.nodes.iter().filter_map(|(node, it)| Some((*node, it.region.clone()?)))
+        {
+            self.regions.entry(region).or_default().push(node);
+        }
+        if self.rules != catalog.rules() {
+            self.rules = catalog.rules().to_vec();
+            self.avoided_until.clear();
+        }
+    }
+
+    pub(crate) fn has_rules(&self) -> bool {
+        !self.rules.is_empty()
+    }
+
+    pub(crate) fn set_paused(&mut self, is_paused: bool) {
+        self.has_news |= std::mem::replace(&mut self.situation.is_paused, is_paused) != is_paused;
     }
 
     /// The situation for a round, if one is due. In a steady cluster, none is.
@@ -93,7 +123,16 @@ impl Schedule {
             self.down_since.clear();
         }
         let since = |node: &u32| (*node, self.down_since.get(node).copied().unwrap_or(now));
-        self.down_since = down.iter().map(since).collect();
+        // A silent region is more likely cut off than dead, and goes on with its own ranges. Its nodes' time begins when one returns.
+        let silent = |down: &BTreeSet<u32>| {
+            let regions = self.regions.values().filter(|nodes| nodes.iter().all(|node| down.contains(node)));
+            BTreeSet::from_iter(regions.flatten().copied())
+        };
+        let cut_off = silent(&down);
+        if !silent(&self.situation.down).is_subset(&cut_off) {
+            self.avoided_until.clear();
+        }
+        self.down_since = down.difference(&cut_off).map(since).collect();
         let patience = self.replace_after;
         let lost =
             self.down_since.iter().filter(|(_, since)| now.since(**since) >= patience).map(|(node, _)| *node);
@@ -130,6 +169,16 @@ impl Schedule {
             tracing::warn!("{why}. Add a node, lower `replicas`, or end the drain");
         }
         (self.is_outage, self.drain_obstacle) = (round.is_outage, round.drain_obstacle.clone());
+        if self.situation.cursor == 0 {
+            self.tally.clone_from(&round.rules);
+        } else {
+            // A rule that has changed meanwhile waits for the next pass.
+            let more = |found: &RuleOverview| round.rules.iter().find(|more| more.rule == found.rule);
+            self.tally.retain_mut(|found| more(found).map(|more| found.add(more)).is_some());
+        }
+        if round.cursor == 0 {
+            self.findings = std::mem::take(&mut self.tally);
+        }
         (self.situation.cursor, self.situation.is_balancing) = (round.cursor, round.is_balancing);
     }
 }

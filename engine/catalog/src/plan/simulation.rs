@@ -17,6 +17,8 @@ use crate::record::{GroupRecord, NodeRecord, Stage, Usage};
 use crate::reporter::{Gauge, Sample};
 use crate::state::Catalog;
 
+mod rules;
+
 /// The data is this many equal parts that cannot be split.
 const CELLS: usize = 8192;
 const MIB: u64 = 1 << 20;
@@ -193,6 +195,7 @@ impl World {
                 let kept = range.record.preferred_leader.filter(|node| voters.contains(node));
                 (range.record.voters, range.record.preferred_leader) =
                     (voters.clone(), operation.leader.or(kept));
+                operation.copies.iter().for_each(|copies| range.record.copies.clone_from(copies));
             }
             other => panic!("the policy has planned {other:?}"),
         }

@@ -49,11 +49,15 @@ impl Sites {
     pub(super) fn of(catalog: &Catalog, goal: &Goal, replicas: usize) -> Result<Sites, PlanError> {
         // A node that was never heard has not told its zone.
         let told = catalog.nodes.iter().filter(|(id, node)| node.zone.is_some() || !goal.down.contains(id));
-        let has_zones = told.map(|(_, node)| &node.zone).collect::<BTreeSet<_>>().len() > 1;
+        let has_zones = told
+            .map(|(_, node)| node.zone.as_ref().map(|zone| (&node.region, zone)))
+            .collect::<BTreeSet<_>>()
+            .len()
+            > 1;
         let (mut sites, mut firsts, mut sizes) = (Vec::new(), BTreeMap::new(), BTreeMap::<u32, usize>::new());
         for (&id, node) in &catalog.nodes {
             let named = node.zone.as_ref().filter(|_| has_zones);
-            let zone = named.map_or(id, |name| *firsts.entry(name).or_insert(id));
+            let zone = named.map_or(id, |name| *firsts.entry((&node.region, name)).or_insert(id));
             if !node.draining && !goal.down.contains(&id) {
                 *sizes.entry(zone).or_default() += 1;
                 sites.push(Site { node: id, zone, weight: node.weight });

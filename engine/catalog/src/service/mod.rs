@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use logdrive::api::{Error, GroupOperation, ReadPolicy};
 use logdrive::runtime::{CoreClient, Service};
+use logdrive::wire::requests::Welcome;
 use logdrive_shard::{GroupId, NodeId};
 
 pub use self::host::{Host, HostFuture, HostReply};
@@ -50,6 +51,37 @@ impl CatalogService {
         self.0.level.fetch_max(level, Ordering::Relaxed);
         let directory = &mut *lock(&self.0.directory);
         Arc::make_mut(directory).catalog = directory.catalog.max(catalog.map(|group| group.0));
+    }
+
+    /// Takes a node's word for which nodes are near, and which are cut off. The client is in the region of the first node that names one.
+    #[doc(hidden)]
+    pub fn on_reach(&self, welcome: &Welcome) {
+        let mut directory = lock(&self.0.directory);
+        let directory = Arc::make_mut(&mut directory);
+        let before = directory.near.clone();
+        if before.is_empty() || welcome.near.iter().any(|node| before.contains(&node.0)) {
+            // A node that has just started knows fewer.
+            directory
+                .near
+                .extend(welcome.near.iter().map(|node| node.0).filter(|node| !before.contains(node)));
+            directory.near.retain(|node| !welcome.removed.contains(&NodeId(*node)));
+            directory.cut_off = welcome
+                .cut_off
+                .iter()
+                .map(|node| node.0)
+                .filter(|node| !directory.near.contains(node))
+                .collect();
+            self.0.note_reach(&before, directory);
+        }
+    }
+
+    pub(crate) fn near_changes(&self) -> u64 {
+        self.0.near_changes.load(Ordering::Acquire)
+    }
+
+    /// Whether a node of another region is not heard.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.0.is_cut_off.load(Ordering::Relaxed)
     }
 
     /// Whether a read only asks where keys are, which any client must do.

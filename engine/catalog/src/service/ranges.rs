@@ -1,5 +1,5 @@
 //! Runs the [`Reporter`], and on the catalog's leader the rounds of the planner. It is idle with hash slots, unless there is a
-//! policy or lost nodes are replaced.
+//! policy or a rule, or lost nodes are replaced.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use super::shared::Shared;
 use crate::agent::Agent;
 use crate::command::{Command, Update};
 use crate::keys::Key;
+use crate::operation::Change;
 use crate::plan::{Round, Schedule};
 use crate::probe::{Probe, Probed};
 use crate::query::Query;
@@ -59,12 +60,18 @@ impl Ranges {
     /// Takes a new state of the catalog that this node leads.
     pub(super) fn on_catalog(&mut self, catalog: &Catalog) {
         let options = &self.shared.options;
-        if let Some(patience) =
-            options.patience().or(options.has_keys.then_some(Duration::MAX)).filter(|_| catalog.queues_splits)
+        if let Some(patience) = options
+            .patience()
+            .or((options.has_keys || catalog.rules.is_some()).then_some(Duration::MAX))
+            .filter(|_| catalog.queues_splits)
         {
             let new = || Schedule::new(options.policy.clone(), patience, options.groups);
             self.schedule.get_or_insert_with(new).on_catalog(self.host.now(), catalog);
         }
+    }
+
+    pub(super) fn has_schedule(&self) -> bool {
+        self.schedule.is_some()
     }
 
     /// Starts the work that is due. Returns whether the next round should follow soon.
@@ -138,12 +145,16 @@ impl Ranges {
         self.reporter.is_behind()
     }
 
-    fn plan(&mut self, agent: &Agent) {
+    fn plan(&mut self, agent: &mut Agent) {
+        agent.set_findings(self.schedule.as_ref().map_or(&[], |schedule| &schedule.findings));
         let Some(group) = agent.led_catalog() else { return self.schedule = None };
         let is_paused = agent.directory().overview.as_ref().is_some_and(|overview| overview.is_paused);
-        let Some(schedule) = self.schedule.as_mut().filter(|_| !self.is_planning && !is_paused) else {
+        let Some(schedule) =
+            self.schedule.as_mut().filter(|it| !self.is_planning && (!is_paused || it.has_rules()))
+        else {
             return;
         };
+        schedule.set_paused(is_paused);
         if let Some(situation) = schedule.poll(self.host.now(), agent.node_conditions()) {
             let query = Query::Plan(Box::new(situation.clone())).encode();
             self.is_planning = true;
@@ -180,6 +191,9 @@ async fn plan(host: &dyn Host, shared: &Shared, catalog: GroupId, query: &[u8]) 
     for step in &round.steps {
         match shared.options.policy {
             Some(_) => tracing::debug!(change = ?step.change, step.reason, "the policy has planned a step"),
+            None if step.copies.is_some() || !matches!(step.change, Change::Move { .. }) => {
+                tracing::info!(group = step.change.group(), step.reason, "following a rule")
+            }
             None => tracing::info!(change = ?step.change, step.reason, "restoring a replica elsewhere"),
         }
     }

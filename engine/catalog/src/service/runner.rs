@@ -111,7 +111,8 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
         runner.watch_nodes();
         runner.watch_catalog().await;
         let plans = runner.shared.options.patience().is_some() && runner.host.level() >= levels::KEY_RANGES;
-        has_work = (runner.reports() || plans) && runner.ranges.poll(&mut runner.agent);
+        has_work = (runner.reports() || plans || runner.ranges.has_schedule())
+            && runner.ranges.poll(&mut runner.agent);
         runner.act();
     }
 }
@@ -339,6 +340,7 @@ impl Runner {
         let before = lock(&self.shared.directory).clone();
         if *before != *self.agent.directory() {
             *lock(&self.shared.directory) = Arc::new(self.agent.directory().clone());
+            self.shared.note_reach(&before.near, self.agent.directory());
             self.shared.directory_changes.fetch_add(1, Ordering::Release);
         }
         for action in actions {

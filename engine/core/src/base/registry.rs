@@ -78,6 +78,7 @@ struct Entry {
 #[derive(Debug)]
 struct KnownOrigin {
     founders: Arc<[NodeId]>,
+    copies: Box<[NodeId]>,
     parent: Option<Parent>,
     /// It may be outdated.
     stage: Stage,
@@ -85,7 +86,7 @@ struct KnownOrigin {
 
 impl KnownOrigin {
     fn get(&self) -> GroupOrigin {
-        GroupOrigin { founders: self.founders.to_vec(), parent: self.parent }
+        GroupOrigin { founders: self.founders.to_vec(), copies: self.copies.to_vec(), parent: self.parent }
     }
 }
 
@@ -321,7 +322,12 @@ impl GroupRegistry {
         if let Some(entry) = groups.get_mut(&group) {
             let known = entry.origin.take().filter(|known| known.get() == *origin);
             let stage = known.map_or(stage, |known| known.stage.max(stage));
-            entry.origin = Some(KnownOrigin { founders, parent: origin.parent, stage });
+            entry.origin = Some(KnownOrigin {
+                founders,
+                copies: origin.copies[..].into(),
+                parent: origin.parent,
+                stage,
+            });
         }
     }
 

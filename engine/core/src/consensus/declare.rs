@@ -1,4 +1,4 @@
-//! Appending the configurations that declare an intent or a preferred leader.
+//! Appending the configurations that declare an intent, a preferred leader or copies.
 
 use logdrive_shard::{Group, INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, NodeId};
 
@@ -38,6 +38,20 @@ pub(crate) fn declare_preferred(
 ) -> Result<LogIndex, Error> {
     admit_intent(&parts.groups, &parts.log, slot)?;
     let appended = rafts.step(parts, slot, |group, env| group.declare_preferred(env, node));
+    end_step(parts, rafts, slot);
+    parts.groups.queue_flush(slot);
+    appended.map(|appended| appended.first).map_err(refused_change)
+}
+
+/// Appends a configuration with these copies, and returns its index.
+pub(crate) fn declare_copies(
+    parts: &mut Parts,
+    rafts: &mut Rafts,
+    slot: u32,
+    nodes: &[NodeId],
+) -> Result<LogIndex, Error> {
+    admit_intent(&parts.groups, &parts.log, slot)?;
+    let appended = rafts.step(parts, slot, |group, env| group.declare_copies(env, nodes));
     end_step(parts, rafts, slot);
     parts.groups.queue_flush(slot);
     appended.map(|appended| appended.first).map_err(refused_change)

@@ -87,6 +87,7 @@ pub(crate) fn update_route(parts: &mut Parts, rafts: &mut Rafts, at: usize, slot
     let node = parts.peers[at].node();
     let named = rafts[slot as usize].membership().number_of(node);
     parts.peers[at].set_named(slot, named);
+    parts.peers[at].on_members_changed();
     let via = parts.peers.route_to(at, slot);
     rafts.step(parts, slot, |group, env| group.on_route(env, node, via));
     end_step(parts, rafts, slot);

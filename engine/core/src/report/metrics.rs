@@ -1,6 +1,7 @@
 //! What a core reports to monitoring: [`Core::metrics`] costs nothing per group, and a [`Survey`] visits the groups a slice at a time.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use logdrive_shard::{Group, GroupId, Moment, NodeId};
@@ -17,6 +18,7 @@ use crate::consensus::pulses::heard_nodes;
 use crate::ids::LinkId;
 use crate::owners::leadership::elections::ElectionCounts;
 use crate::owners::peers::round_trips::RoundTrip;
+use crate::parts::Parts;
 use crate::state::Core;
 
 /// Groups that one call of [`Core::continue_survey`] visits.
@@ -106,6 +108,8 @@ pub struct Survey {
     pub peers_catching_up: BTreeMap<NodeId, u32>,
     /// By peer: committed entries of the groups led here that it has not confirmed.
     pub peer_lags: BTreeMap<NodeId, u64>,
+    /// By peer: for how long, at least, one of its copies of the groups led here has lacked a committed entry. Surveys take the samples.
+    pub copy_lags: BTreeMap<NodeId, Duration>,
     /// The groups led here, system groups included, by what they depend on: their number, and one of them.
     pub quorums: BTreeMap<Quorum, (u32, GroupId)>,
     /// The system groups with unrepaired damage, which `status` leaves out.
@@ -217,6 +221,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             slots.clone(),
             &mut survey.health.clock,
         );
+        time_copies(&self.inner.parts, &self.inner.rafts, slots.clone(), &mut survey.copy_lags);
         let heard = heard_nodes(&self.inner.parts);
         for at in slots.filter(|&at| self.inner.rafts[at].is_member()) {
             let (raft, is_system) = (&self.inner.rafts[at], is_system(&self.inner.parts.groups, at));
@@ -244,6 +249,24 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
         }
         survey.next_slot < self.inner.rafts.len()
+    }
+}
+
+/// A copy keeps its mark until it has that entry, so one that follows closely never has an old one.
+fn time_copies(parts: &Parts, rafts: &[Group], slots: Range<usize>, lags: &mut BTreeMap<NodeId, Duration>) {
+    let mut marks = parts.dynamic.copy_marks.borrow_mut();
+    let keys = (slots.start as u32, NodeId::NONE)..(slots.end as u32, NodeId::NONE);
+    let before = BTreeMap::from_iter(marks.extract_if(keys, |_, _| true));
+    for at in slots.filter(|at| rafts[*at].is_leader() && rafts[*at].other_voters().is_none()) {
+        let (raft, commit) = (&rafts[at], rafts[at].commit());
+        let is_copy = |peer: &NodeId| raft.membership().learning_copies().any(|copy| copy == *peer);
+        for (peer, lag) in raft.peer_lags().filter(|(peer, _)| is_copy(peer)) {
+            let kept = before.get(&(at as u32, peer)).filter(|(index, _)| commit.0 - lag < index.0);
+            let mark = kept.copied().unwrap_or((commit, parts.now));
+            marks.extend((lag > 0).then_some(((at as u32, peer), mark)));
+            let longest = lags.entry(peer).or_default();
+            *longest = parts.now.since(mark.1).max(*longest);
+        }
     }
 }
 

@@ -484,6 +484,19 @@ pub enum Error {
         "the account lacks the right for this request, or no client may send it: see docs/operate/security.md"
     )]
     Denied,
+    /// The client's region hears no majority of the group's voters, so the request was not sent.
+    #[error(
+        "its home is cut off: this region hears no majority of its voters, such as node {node}. Retry when the regions are connected again"
+    )]
+    CutOff {
+        /// A voter that is not heard.
+        node: NodeId,
+    },
+    /// A recovery or a restore has come between a client's position and this read. It is reported once.
+    #[error(
+        "the range was recovered or restored, and may have lost writes that this client has made or seen: check them, and read again"
+    )]
+    PositionLost,
 }
 
 impl Error {
@@ -497,6 +510,7 @@ impl Error {
             | Error::LearnerUnknown { .. }
             | Error::NoQuorum
             | Error::Unavailable
+            | Error::CutOff { .. }
             | Error::TooStale
             | Error::NobodyToTakeOver
             | Error::NodeUnreachable { .. }
@@ -544,6 +558,7 @@ impl Error {
             | Error::NotQuarantined
             | Error::LeftOut
             | Error::Denied
+            | Error::PositionLost
             | Error::NotMember { .. }
             | Error::Stopped => Retry::Never,
         }

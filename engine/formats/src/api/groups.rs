@@ -45,6 +45,11 @@ pub enum GroupOperation {
         /// The group to absorb.
         right: GroupId,
     },
+    /// See `GroupClient::set_copies_by`.
+    SetCopies {
+        /// The future copies.
+        nodes: Vec<NodeId>,
+    },
 }
 
 /// Why two groups were not merged. Both keep their data, and go on serving it.

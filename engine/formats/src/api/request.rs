@@ -145,6 +145,7 @@ impl Action {
     pub fn level(&self) -> u16 {
         match self {
             Action::Changes { .. } => LEVEL_WITH_REMOTE_FEEDS,
+            Action::Operate { operation: GroupOperation::SetCopies { .. } } => crate::levels::REGIONS,
             _ if self.is_new() => crate::levels::FORWARDED_ACTIONS,
             _ => 0,
         }
@@ -153,6 +154,12 @@ impl Action {
     /// Whether it changes nothing, so that any attempt may be repeated.
     pub fn is_read(&self) -> bool {
         matches!(self, Action::Read { .. } | Action::Changes { .. })
+    }
+
+    /// Whether it is a read that any replica may serve.
+    pub fn is_replica_read(&self) -> bool {
+        use ReadPolicy::{Bounded, Follower, Local};
+        matches!(self, Action::Read { policy: Follower | Local { .. } | Bounded { .. } })
     }
 
     /// Whether a build of feature level 5 would not understand it.
@@ -167,7 +174,9 @@ impl Action {
                 | Action::Changes { .. }
                 | Action::Read { policy: ReadPolicy::Bounded { .. } }
                 | Action::Operate {
-                    operation: GroupOperation::PreferLeader { .. } | GroupOperation::Merge { .. }
+                    operation: GroupOperation::PreferLeader { .. }
+                        | GroupOperation::Merge { .. }
+                        | GroupOperation::SetCopies { .. }
                 }
         )
     }

@@ -29,10 +29,12 @@
 //! Kinds 12 to 17 (since f22f8d2) and 20 to 22 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
 //! Kinds 23 to 28 and 40 are sent from level 7 on, and for configured groups too. Kinds 29 and 30 are sent from level 7 on.
 //!
-//! An origin is the number of founders (2), their ids (4 each) and the parent (8; 0 for none). A parent is followed by the root (8),
-//! the index (8) and the argument's CRC32C (4).
+//! An origin is the number of founders (1) and of copies (1), the ids of both (4 each) and the parent (8; 0 for none). A parent is followed
+//! by the root (8), the index (8) and the argument's CRC32C (4). Only a child has copies, and only from level 7 on.
 
-use logdrive_shard::{GroupId, LogIndex, Membership, NodeId, Random, ReplicaNumber, Term, VOTERS_MAX};
+use logdrive_shard::{
+    GroupId, LogIndex, MEMBERS_MAX, Members, Membership, NodeId, Random, ReplicaNumber, Term,
+};
 
 use super::bytes::{Put, Reader};
 use super::records::NUMBER_LIMIT;
@@ -40,13 +42,15 @@ use crate::api::Shortage;
 use crate::ids::CoreId;
 
 /// The maximum length of an encoded origin.
-pub const ORIGIN_BYTES_MAX: usize = 2 + 4 * VOTERS_MAX + 28;
+pub const ORIGIN_BYTES_MAX: usize = 2 + 4 * MEMBERS_MAX + 28;
 
 /// How a dynamic group began. Replicas with the same group id and different origins never talk to each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupOrigin {
     /// The first voters. Invariant: they are ascending and form a valid configuration.
     pub founders: Vec<NodeId>,
+    /// The first learners of a child, ascending: its parent's copies.
+    pub copies: Vec<NodeId>,
     pub parent: Option<Parent>,
 }
 
@@ -67,6 +71,11 @@ impl GroupOrigin {
         Membership::founding(&self.founders).expect("an origin has valid founders")
     }
 
+    /// Whether `node` has one of the first replicas.
+    pub fn includes(&self, node: NodeId) -> bool {
+        self.founders.contains(&node) || self.copies.contains(&node)
+    }
+
     /// The group that determines the core of `group`.
     pub fn root(&self, group: GroupId) -> GroupId {
         self.parent.map_or(group, |parent| parent.root)
@@ -80,8 +89,8 @@ impl GroupOrigin {
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u16(self.founders.len() as u16);
-        self.founders.iter().for_each(|node| out.put_u32(node.0));
+        out.extend([self.founders.len() as u8, self.copies.len() as u8]);
+        self.founders.iter().chain(&self.copies).for_each(|node| out.put_u32(node.0));
         let Some(parent) = self.parent else { return out.put_u64(0) };
         out.put_u64(parent.group.0);
         out.put_u64(parent.root.0);
@@ -90,8 +99,9 @@ impl GroupOrigin {
     }
 
     pub fn decode(from: &mut Reader<'_>) -> Option<GroupOrigin> {
-        let count = from.u16().filter(|count| usize::from(*count) <= VOTERS_MAX)?;
-        let founders: Vec<NodeId> = (0..count).map(|_| from.u32().map(NodeId)).collect::<Option<_>>()?;
+        let counts = from.u16()?.to_le_bytes();
+        let mut nodes = |count| (0..count).map(|_| from.u32().map(NodeId)).collect::<Option<Vec<_>>>();
+        let (founders, copies) = (nodes(counts[0])?, nodes(counts[1])?);
         let parent = match from.u64()? {
             0 => None,
             group => Some(Parent {
@@ -101,8 +111,10 @@ impl GroupOrigin {
                 argument_crc: from.u32()?,
             }),
         };
-        (Membership::founding(&founders).ok()?.voters() == founders)
-            .then_some(GroupOrigin { founders, parent })
+        let first = Members { voters: founders.clone(), learners: copies.clone(), ..Members::default() };
+        let first = Membership::new(first).ok()?;
+        (first.voters() == founders && first.learners() == copies && (parent.is_some() || copies.is_empty()))
+            .then_some(GroupOrigin { founders, copies, parent })
     }
 }
 
@@ -436,7 +448,7 @@ mod tests {
     fn decode_accepts_only_canonical_encoding() {
         let parent =
             Some(Parent { group: GroupId(5), root: GroupId(2), index: LogIndex(77), argument_crc: 3 });
-        let origin = GroupOrigin { founders: vec![NodeId(1), NodeId(4)], parent };
+        let origin = GroupOrigin { founders: vec![NodeId(1), NodeId(4)], copies: vec![NodeId(2)], parent };
         let (group, number) = (GroupId(9), ReplicaNumber(3));
         for message in [
             GroupMessage::Share(Share {
@@ -454,7 +466,7 @@ mod tests {
                 membership: origin.founding(),
             },
             GroupMessage::Query,
-            GroupMessage::Create(GroupOrigin { parent: None, ..origin.clone() }),
+            GroupMessage::Create(GroupOrigin { parent: None, copies: Vec::new(), ..origin.clone() }),
             GroupMessage::Discard(origin.clone()),
             GroupMessage::Report(IdStatus::Free),
             GroupMessage::Report(IdStatus::Unable),

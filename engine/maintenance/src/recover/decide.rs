@@ -307,7 +307,8 @@ fn continue_from<'a>(
     }
     voters.sort_unstable();
     let membership = Membership::of_replicas(me, &learners, ReplicaNumber(next))
-        .expect("the nodes are distinct, few enough, and numbered below the next number");
+        .expect("the nodes are distinct, few enough, and numbered below the next number")
+        .with_copies(|node| !voters.contains(&node) && chosen.membership.copies().any(|copy| copy == node));
     let highest_index = survivors.iter().map(Survivor::highest_index).max().unwrap_or_default();
     Choice { key, chosen, survivors, number: me.1, highest_index, cuts, membership, voters }
 }
@@ -353,7 +354,7 @@ fn decide_stateless<'a>(
             return decision.discards.push(key);
         }
         Some((parent, choice))
-            if splits(choice.chosen) && choice.chosen.membership.is_voter(choice.chosen.node()) =>
+            if splits(choice.chosen) && choice.chosen.membership.shares_child_with(choice.chosen.node()) =>
         {
             let planned =
                 GroupRecovery { group: key.0, from_parent: Some(parent.group), ..choice.describe() };

@@ -134,7 +134,8 @@ impl GroupClient {
         GroupClient::new(self.node.clone(), group)
     }
 
-    /// A call of any group. Unlike [`GroupClient::for_group`], it changes no count that all threads share.
+    /// A call of any group. Unlike [`GroupClient::for_group`], it changes no count that all threads share. If `via` has a `NONE`,
+    /// the nodes before it are near, and get a read that any replica may serve before the leader does.
     #[doc(hidden)]
     pub fn call_group(
         &self,
@@ -304,6 +305,19 @@ impl GroupClient {
         deadline: Instant,
     ) -> impl Future<Output = Result<(), CallError>> + Send + use<> {
         let done = self.clone().call_by(Request::operate(GroupOperation::PreferLeader { node }), deadline);
+        async move { done.await.map(drop) }
+    }
+
+    /// Makes `nodes` the group's copies: learners that stay through moves, follow its splits, and never hold up its writes. The copies that
+    /// are not named go once all that are have caught up. A voter that is named becomes a learner when a move replaces it. This needs
+    /// feature level 7, and can be repeated after any error.
+    pub fn set_copies_by(
+        &self,
+        nodes: &[NodeId],
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(), CallError>> + Send + use<> {
+        let operation = GroupOperation::SetCopies { nodes: nodes.to_vec() };
+        let done = self.clone().call_by(Request::operate(operation), deadline);
         async move { done.await.map(drop) }
     }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use logdrive_shard::{GroupId, Moment};
+use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::channel::{Duplex, Ended, IoFuture, PULSE_INTERVAL};
 use super::incoming::{Incoming, Origin};
@@ -44,6 +44,8 @@ pub trait Gatekeeper {
     fn catalog(&self) -> Option<GroupId>;
     /// Whether the groups are key ranges.
     fn has_keys(&self) -> bool;
+    /// The nodes of this one's region, and the others that it does not hear.
+    fn reach(&self) -> [Vec<NodeId>; 2];
 }
 
 struct Client {
@@ -112,8 +114,9 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
     let mut told = None;
     while gatekeeper.is_admitted() {
         let (level, catalog) = (node.level.load(Ordering::Acquire), gatekeeper.catalog());
-        let state = Some((node.known_nodes.epoch(), level, catalog));
-        if std::mem::replace(&mut told, state) != state {
+        let state = (node.known_nodes.epoch(), level, catalog, gatekeeper.reach());
+        if told.as_ref() != Some(&state) {
+            let [near, cut_off] = told.insert(state).3.clone();
             let (settings, nodes) = (&node.settings, node.known_nodes.nodes());
             let listed =
                 nodes.iter().filter(|it| !it.client.is_empty() && !node.known_nodes.is_removed(it.node));
@@ -130,6 +133,8 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
                     .map(|it| ListedNode { node: it.node, address: it.client.clone().into() })
                     .collect(),
                 removed: node.known_nodes.removed(),
+                near,
+                cut_off,
             };
             incoming.outbox.push(&Message::Welcome { welcome: Box::new(welcome) }, &[]);
         }

@@ -53,7 +53,7 @@ pub struct Route {
     /// The group to ask.
     pub group: GroupId,
     pub(super) action: Action,
-    /// Nodes that probably have a replica.
+    /// Nodes that probably have a replica. Those before a `NONE` are near.
     members: NodeList,
     /// The leader that the last answer named.
     hint: NodeId,
@@ -159,16 +159,23 @@ impl Route {
                 return [view.me].iter().chain(voters).copied().find(|node| node.is_some()).filter(is_new);
             }
             Action::Maintain { node } => return Some(node).filter(is_new),
-            Action::Read {
-                policy: ReadPolicy::Follower | ReadPolicy::Local { .. } | ReadPolicy::Bounded { .. },
-            } => replica,
+            ref action if action.is_replica_read() => replica,
             _ => NodeId::NONE,
         };
+        if let Some(near) = self.near().and_then(|near| [first].iter().chain(near).copied().find(is_new)) {
+            return Some(near);
+        }
         let likely = [self.hint, first, view.leader, replica, view.last_served];
         likely.iter().chain(&self.members).copied().find(is_new).or_else(|| {
             let searches = !self.round.has_met_member || self.rounds % SEARCH_EVERY == SEARCH_EVERY - 1;
             searches.then(nodes)?.into_iter().find(is_new)
         })
+    }
+
+    /// The nodes to ask first, if the call may be served nearby.
+    pub(super) fn near(&self) -> Option<&[NodeId]> {
+        let members = self.action.is_replica_read().then_some(&self.members)?;
+        members.iter().position(|node| !node.is_some()).map(|end| &members[..end])
     }
 
     /// Whether the chosen node is the call's first.

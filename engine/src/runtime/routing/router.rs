@@ -166,7 +166,7 @@ impl Router {
     fn on_outcome(self: &Rc<Router>, mut call: Running, outcome: Outcome<'_>) {
         match outcome {
             Ok((index, reply)) => {
-                if call.is_node_new {
+                if call.is_node_new && call.route.near().is_none() {
                     self.remember(call.route.group, call.node);
                 }
                 call.succeed(index, reply);

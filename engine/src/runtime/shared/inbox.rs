@@ -50,7 +50,9 @@ impl Call {
     pub(crate) fn bytes(&self) -> u64 {
         let bytes = match &self.action {
             Action::Operate { operation: GroupOperation::Split { argument, .. } } => argument.len(),
-            Action::Operate { operation: GroupOperation::Move { voters } } => size_of_val(&voters[..]),
+            Action::Operate {
+                operation: GroupOperation::Move { voters: nodes } | GroupOperation::SetCopies { nodes },
+            } => size_of_val(&nodes[..]),
             _ => self.payload.len(),
         };
         bytes as u64

@@ -22,8 +22,11 @@ pub(crate) fn check_known<'a>(
 
 /// Creates, removes, moves or splits a group.
 pub(crate) async fn operate(node: Arc<Node>, group: GroupId, operation: GroupOperation) -> Result<(), Error> {
-    if let GroupOperation::Create { voters } | GroupOperation::Move { voters } = &operation {
-        check_known(&node, voters.iter())?;
+    if let GroupOperation::Create { voters: nodes }
+    | GroupOperation::Move { voters: nodes }
+    | GroupOperation::SetCopies { nodes } = &operation
+    {
+        check_known(&node, nodes.iter())?;
     }
     if operation == GroupOperation::Remove {
         node.registry.set_removed_nodes(node.known_nodes.removed());

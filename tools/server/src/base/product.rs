@@ -64,6 +64,9 @@ impl Product {
 /// The bounds of key ranges are taken from the data. This removes them for a reader who may not see that.
 pub fn hide_keys(overview: &mut Overview) {
     overview.running.iter_mut().for_each(hide_keys_of);
+    for (number, found) in (1..).zip(&mut overview.rules).filter(|(_, it)| it.span.starts_with("keys")) {
+        (found.rule.keys, found.span) = (Default::default(), format!("span {number}"));
+    }
     if let Some(ranges) = &mut overview.ranges {
         ranges.largest.iter_mut().chain(&mut ranges.busiest).for_each(|range| range.keys = None);
         ranges.decisions.iter_mut().for_each(hide_keys_of);

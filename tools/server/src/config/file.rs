@@ -130,6 +130,8 @@ pub(crate) struct Node {
     pub(crate) metrics: Option<Spanned<String>>,
     /// Its failure domain: a rack or an availability zone.
     pub(crate) zone: Option<Spanned<String>>,
+    /// The region that its zone is in.
+    pub(crate) region: Option<Spanned<String>>,
     /// Its leader priority.
     pub(crate) priority: Option<Spanned<u64>>,
 }

@@ -1,4 +1,4 @@
-//! The keys that monitoring reads: `metrics` under `[listen]` and `[[nodes]]`, and `zone`.
+//! The keys that monitoring reads: `metrics` under `[listen]` and `[[nodes]]`, `zone` and `region`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,13 +19,16 @@ pub struct Monitoring {
     pub addresses: BTreeMap<u32, String>,
     /// The zones of the nodes that have one.
     pub zones: BTreeMap<u32, String>,
+    /// Their regions, likewise.
+    pub regions: BTreeMap<u32, String>,
 }
 
 impl Check<'_> {
     /// `taken` are the node's other listening addresses.
     pub(super) fn monitoring(&mut self, file: &File, taken: &[Option<SocketAddr>]) -> Monitoring {
         let nodes = file.nodes.get_ref();
-        for zone in nodes.iter().filter_map(|node| node.zone.as_ref()) {
+        let places = nodes.iter().flat_map(|node| [("zone", &node.zone), ("region", &node.region)]);
+        for (key, zone) in places.filter_map(|(key, place)| Some((key, place.as_ref()?))) {
             let name = zone.get_ref();
             if name.trim().is_empty()
                 || name.chars().count() > ZONE_CHARS_MAX
@@ -33,10 +36,15 @@ impl Check<'_> {
             {
                 self.refuse(
                     zone.span(),
-                    format!("`zone` must have 1 to {ZONE_CHARS_MAX} printable characters"),
+                    format!("`{key}` must have 1 to {ZONE_CHARS_MAX} printable characters"),
+                );
+            } else if key == "region" && name.contains(',') {
+                self.refuse(
+                    zone.span(),
+                    "`region` must have no comma, which separates the regions of a rule",
                 );
             } else {
-                self.literal("zone", zone.span(), name.trim());
+                self.literal(key, zone.span(), name.trim());
             }
         }
         let by_node = |key: fn(&Node) -> &Option<Spanned<String>>| -> BTreeMap<u32, String> {
@@ -57,6 +65,6 @@ impl Check<'_> {
                 format!("metrics need a port of their own, but this node already uses {}", listen.port());
             self.refuse(written.map_or(file.node.span(), Spanned::span), reason);
         }
-        Monitoring { listen, addresses, zones }
+        Monitoring { listen, addresses, zones, regions: by_node(|node| &node.region) }
     }
 }

@@ -1,6 +1,6 @@
 //! Rules about the catalog and the number of replicas.
 
-use logdrive_catalog::Overview;
+use logdrive_catalog::{Overview, RuleOverview};
 
 use super::Severity::Warning;
 use super::{Cluster, Finding, Node, Rule, named};
@@ -12,7 +12,8 @@ pub const NAMED_MAX: usize = 10;
 /// The fewest voters that survive the loss of one.
 const VOTERS_MIN: usize = 3;
 
-pub(super) const RULES: &[Rule] = &[no_catalog, too_few_replicas, stalled_operations];
+pub(super) const RULES: &[Rule] =
+    &[no_catalog, too_few_replicas, stalled_operations, unmet_rules, rules_in_one_zone];
 
 /// With fewer than two nodes missing, an election is about to settle it. With no group served, `no_leader` says it all.
 fn no_catalog(cluster: &Cluster) -> Option<Finding> {
@@ -47,7 +48,7 @@ fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
     let mut evidence = Vec::from_iter(below_goal.map(under_replicated));
     // The overview does not list the key ranges that lack replicas.
     let goal = overview
-        .filter(|_| cluster.product().keyspace == Keyspace::Ranges)
+        .filter(|it| cluster.product().keyspace == Keyspace::Ranges && it.rules.is_empty())
         .map_or(0, |it| it.replicas.into());
     for (voters, groups) in cluster.voter_sets() {
         if (2..goal).contains(&voters.len()) && usable >= goal {
@@ -84,6 +85,47 @@ fn stalled_operations(cluster: &Cluster) -> Option<Finding> {
         cluster.command("rebalance --stop")
     );
     Warning.finding("operation_stalled", "Some operations make no progress", evidence, next)
+}
+
+fn unmet_rules(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.overview()?.rules.iter().flat_map(rule_problems).collect();
+    let next = format!(
+        "If operations are under way, wait. Otherwise bring the nodes back, add one to the region, or change the rule with {}.",
+        cluster.command("rule set")
+    );
+    Warning.finding("rule_unmet", "Some ranges are not where their rules want them", evidence, next)
+}
+
+fn rules_in_one_zone(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.overview()?.rules.iter().filter_map(zone_majority).collect();
+    let next = "The loss of that zone would stop them. Give the rule's regions nodes in three zones; the voters then spread by themselves.";
+    Warning.finding("rule_in_one_zone", "Some ranges have a majority in one zone", evidence, next.to_owned())
+}
+
+/// Why a rule is not met; nothing if it is.
+pub fn rule_problems(found: &RuleOverview) -> Vec<String> {
+    let more = found.unmet.saturating_sub(found.problems.len() as u64);
+    let rest = match (found.ranges, more) {
+        (0, _) => Some("none of its ranges has been examined yet".to_owned()),
+        (_, 0) => None,
+        _ => Some(format!("and {}", count(more, "other range"))),
+    };
+    found
+        .problems
+        .iter()
+        .chain(&rest)
+        .map(|problem| output::printable(&format!("{}: {problem}", found.span)))
+        .collect()
+}
+
+pub fn zone_majority(found: &RuleOverview) -> Option<String> {
+    (found.in_one_zone > 0).then(|| {
+        output::printable(&format!(
+            "{}: {} with a majority in one zone",
+            found.span,
+            count(found.in_one_zone, "range")
+        ))
+    })
 }
 
 pub fn stall(group: u64, reason: &str) -> String {

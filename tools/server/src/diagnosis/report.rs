@@ -156,6 +156,12 @@ pub struct Peer {
     pub leading: u64,
     /// Committed entries of the groups led here that it has not confirmed.
     pub lag: u64,
+    /// Its region, if this node has heard of one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    /// For how long one of its copies of the groups led here has lacked a committed entry; `None` if it has no such copy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_lag_ms: Option<f64>,
     /// The groups led here in which it votes, and waits for a snapshot.
     pub catching_up: u64,
     /// The median on the slowest link, which includes load.

@@ -262,6 +262,7 @@ fn placement(config: &NodeConfig) -> logdrive_catalog::Options {
     };
     options.has_slots = keyspace == Keyspace::Slots;
     options.zone = config.monitoring.zones.get(&options.node).cloned();
+    options.region = config.monitoring.regions.get(&options.node).cloned();
     options.policy = config.policy.clone();
     options.replace_after = config.replace_after;
     options

@@ -1,5 +1,6 @@
 //! The catalog and the nodes' directories come to match the groups, the planner clears the nodes that it should, and what a client by key is told of its writes is true.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use logdrive::api::CallOutcome;
@@ -71,7 +72,14 @@ pub(crate) fn why_outdated(world: &World, catalog: &Catalog) -> Option<String> {
         if !has_keys(listed, &keys, world.setup.shape.has_slots) || voters.as_ref() != Some(&listed.voters) {
             return Some(format!("group {group} has keys {keys:?} and voters {voters:?}, not {listed:?}"));
         }
-        misplaced(world, catalog, group).or_else(|| misrouted(world, group, keys))
+        let copies = leader
+            .map(|(core, slot)| BTreeSet::from_iter(core.membership(slot).0.copies().map(|node| node.0)));
+        if !copies.iter().flatten().eq(&listed.copies) {
+            return Some(format!("group {group} has copies {copies:?}, not {listed:?}"));
+        }
+        misplaced(world, catalog, group)
+            .or_else(|| against_rule(world, catalog, group))
+            .or_else(|| misrouted(world, group, keys))
     })
 }
 
@@ -105,9 +113,66 @@ fn misplaced(world: &World, catalog: &Catalog, group: GroupId) -> Option<String>
         true => is_lost(**node) && options.replace_after.is_some(),
         false => is_draining(**node) && options.policy.is_some(),
     };
-    let can_move =
-        group != CATALOG && options.zone.is_none() && usable >= voters.len().max(catalog.replicas().into());
+    let can_move = group != CATALOG
+        && options.zone.is_none()
+        && catalog.rule_of(&catalog.groups[&group.0]).is_none()
+        && usable >= voters.len().max(catalog.replicas().into());
     voters.iter().find(must_go).filter(|_| can_move).map(|node| format!("group {group} stays on node {node}"))
+}
+
+/// How a group breaks a rule that the nodes could meet. The regions come from the nodes' options, not from the catalog.
+fn against_rule(world: &World, catalog: &Catalog, group: GroupId) -> Option<String> {
+    let (record, nodes) = (&catalog.groups[&group.0], 1..=world.nodes() as u32);
+    let is_fit =
+        |node: u32| !world.has_lost_data(node as usize - 1) && !world.holds_damage(node as usize - 1);
+    // The planner leaves a group alone for a while after a failure.
+    let has_failed = |it: &Operation| matches!(it.phase, Phase::Failed(_)) && involves(it, group.0);
+    if catalog.rules().is_empty() || !nodes.clone().all(is_fit) || catalog.operations.iter().any(has_failed) {
+        return None;
+    }
+    let own = &world.cluster.directory[group];
+    let rule_at = |key: u32| {
+        let name = if record.keys.is_some() {
+            ordered_name(key).to_vec()
+        } else {
+            first_slot(key).to_be_bytes().to_vec()
+        };
+        catalog.rules().iter().position(|rule| rule.keys.contains(&name))
+    };
+    let rules = BTreeSet::from_iter(own.owned().filter(|_| own.root == GroupId(1)).map(rule_at));
+    if rules.len() > 1 {
+        return Some(format!("group {group} reaches across the rules {rules:?}"));
+    }
+    let rule = &catalog.rules()[(*rules.first()?)?];
+    let region = |node: &u32| options(world.plan(), NodeId(*node)).region.unwrap_or_default();
+    let usable = nodes.filter(|node| catalog.nodes.get(node).is_some_and(|it| !it.draining));
+    let in_regions =
+        |regions: &[String]| Vec::from_iter(usable.clone().filter(|node| regions.contains(&region(node))));
+    let (home, single) = (in_regions(&rule.voters), |name: &String| in_regions(std::slice::from_ref(name)));
+    if home.len() < usize::from(rule.replicas) || rule.voters.iter().any(|name| single(name).is_empty()) {
+        return None;
+    }
+    let has_voters = record.voters.len() == usize::from(rule.replicas)
+        && record.voters.iter().all(|node| home.contains(node))
+        && rule.voters.iter().all(|name| record.voters.iter().any(|node| region(node) == *name));
+    let has_copy = |name: &String| {
+        let spare = Vec::from_iter(single(name).into_iter().filter(|node| !record.voters.contains(node)));
+        spare.is_empty() || record.copies.iter().filter(|node| spare.contains(node)).count() == 1
+    };
+    let has_copies = rule.copies.iter().all(has_copy)
+        && record.copies.iter().all(|node| rule.copies.contains(&region(node)));
+    let preferred = world.leader_of(group).and_then(|leader| world.replica(leader, group));
+    let preferred = preferred.map(|(core, slot)| core.membership(slot).0.preferred_leader().0);
+    let leads = rule.leader.as_ref().is_none_or(|name| {
+        rule.voters.len() == 1 || preferred.is_some_and(|node| node > 0 && region(&node) == *name)
+    });
+    world.mark("catalog: rules met", has_voters && has_copies && leads);
+    (!(has_voters && has_copies && leads)).then(|| format!("group {group} is {record:?}, against {rule:?}"))
+}
+
+fn involves(operation: &Operation, group: u64) -> bool {
+    [operation.change.group(), operation.new_group].contains(&Some(group))
+        || matches!(operation.change, Change::Merge { upper, .. } if upper == group)
 }
 
 fn has_keys(listed: &GroupRecord, keys: &Range<u32>, has_slots: bool) -> bool {

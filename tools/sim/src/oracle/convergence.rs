@@ -20,7 +20,7 @@ pub(crate) fn why_unsettled(
     cluster: &Cluster,
     mesh: &SimMesh,
     history: &RequestHistory,
-    late_moves: &BTreeMap<u64, usize>,
+    late_moves: &BTreeMap<u64, (usize, Vec<NodeId>)>,
 ) -> Option<(Option<GroupId>, String)> {
     let down = cluster.nodes.iter().find(|node| !node.is_up && !node.stays_down);
     if let Some(node) = down {
@@ -104,20 +104,20 @@ fn why_group_unsettled(now: Nanos, cluster: &Cluster, group: GroupId) -> Option<
 }
 
 /// Describes a core with unanswered requests. Requests must complete on removed members too.
-fn waiting_requests(now: Nanos, cluster: &Cluster, late_moves: &BTreeMap<u64, usize>) -> Option<String> {
+fn waiting_requests(
+    now: Nanos,
+    cluster: &Cluster,
+    late_moves: &BTreeMap<u64, (usize, Vec<NodeId>)>,
+) -> Option<String> {
     cluster.cores().find_map(|at| {
         let node = cluster.cores[at.0].node;
         let waiting = cluster.core(at).filter(|_| cluster.is_participating(now, node))?.requests_waiting();
         // The catalog keeps repeating a move to an absent node, so two such requests may never be answered at the same time.
         // But every request that was waiting when the faults ended must be answered.
-        let late = late_moves.values().filter(|core| **core == at.0).count();
-        let is_blocked = |group: &GroupId| {
-            let replica = cluster.replica(node, *group).filter(|_| cluster.home(node, *group).0 == at);
-            let intent = replica.and_then(|(core, slot)| core.membership(slot).0.intent());
-            let is_absent = |voter: &NodeId| !cluster.is_participating(now, voter.0 as usize - 1);
-            matches!(intent, Some(Intent::Move { voters }) if voters.iter().any(is_absent))
-        };
-        (waiting > 0 && waiting > cluster.groups().filter(is_blocked).count().min(late))
+        let is_absent = |node: &NodeId| !cluster.is_participating(now, node.0 as usize - 1);
+        let blocked =
+            late_moves.values().filter(|(core, nodes)| *core == at.0 && nodes.iter().any(is_absent));
+        (waiting > blocked.count())
             .then(|| format!("node {}: {waiting} requests are unanswered", cluster.nodes[node].id))
     })
 }

@@ -28,9 +28,9 @@ pub(super) fn kind_of(record: &Record<'_>) -> EntryKind {
 
 /// The rest of a dynamic group's state record, after the version, the founders and the parent.
 fn without_origin(blob: &[u8]) -> Option<&[u8]> {
-    let (founders, rest) = blob.strip_prefix(&[4])?.split_first_chunk()?;
+    let ([founders, copies], rest) = blob.strip_prefix(&[4])?.split_first_chunk()?;
     let (parent, rest) =
-        rest.get(4 * usize::from(u16::from_le_bytes(*founders))..)?.split_first_chunk::<8>()?;
+        rest.get(4 * (usize::from(*founders) + usize::from(*copies))..)?.split_first_chunk::<8>()?;
     rest.get(if *parent == [0; 8] { 0 } else { 20 }..)
 }
 

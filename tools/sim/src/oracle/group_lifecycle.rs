@@ -44,6 +44,9 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
         ensure(record.is_removal_requested, "a group is removed only on request", || format!("at {index}"))?;
     }
     if record.parent.is_some() && now.last > LogIndex(0) {
+        let is_own_cut = record.cut_at == Some(now.last)
+            && membership.learning_copies().any(|copy| copy == world.node_id(at));
+        world.mark("children cut by copies", is_own_cut);
         ensure(
             record.cut_at.is_some_and(|cut| now.last >= cut),
             "a child's log begins at its split",
@@ -59,10 +62,10 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
             format!("{cut} is followed by {index}")
         })?;
         let snapshot = core.snapshot_status(slot).index;
-        // A machine on disk makes its own copy of the child durable first. A learner has no share in the child, and its store is
-        // sent to nobody.
+        // A machine on disk makes its own copy of the child durable first. A learner that is no copy has no share in the
+        // child, and its store is sent to nobody.
         let is_stored_learner =
-            world.cluster.store_factory().is_some() && !membership.is_voter(world.node_id(at));
+            world.cluster.store_factory().is_some() && !membership.shares_child_with(world.node_id(at));
         let copy = child
             .cut
             .and_then(|cut| core.slot_of(cut.child))

@@ -190,6 +190,7 @@ const LONG_TASKS: &str = "--long-tasks";
 const BURSTS: &str = "--bursts";
 const COMPARISONS: &str = "--comparisons";
 const CORE_MOVES: &str = "--core-moves";
+const REGIONS: &str = "--regions";
 const CATALOG: &str = "--catalog";
 const ROWS: &str = "--rows";
 const LEVELS: &str = "--levels ";
@@ -362,6 +363,16 @@ impl Plan {
 
     pub(crate) fn has_core_moves(&self) -> bool {
         self.has(CORE_MOVES)
+    }
+
+    /// The same run, if it has dynamic groups, in which they have copies. With the catalog, nodes have regions, and operators set rules.
+    #[must_use]
+    pub fn with_regions(self) -> Plan {
+        self.with(REGIONS)
+    }
+
+    pub(crate) fn has_regions(&self) -> bool {
+        self.has(REGIONS)
     }
 
     /// The same run, if it has merges, in which the catalog places the groups. It begins with one, which has all keys or slots.

@@ -132,6 +132,9 @@ pub struct Options {
     /// Also move replicas between the cores of their nodes. Implies `--dynamic-groups`.
     #[arg(long)]
     pub core_moves: bool,
+    /// Also give groups copies; with `--catalog`, by the rules of regions. Implies `--dynamic-groups`.
+    #[arg(long)]
+    pub regions: bool,
     /// Let the catalog place the groups, on request and by a policy, and route requests by key. Implies `--merges`.
     #[arg(long, conflicts_with = "groups")]
     pub catalog: bool,
@@ -162,7 +165,7 @@ impl Options {
     fn given_plan(&self, seed: u64) -> Plan {
         let catalog = self.catalog || self.rows;
         let merges = self.merges || catalog;
-        let new = match self.dynamic_groups || merges || self.core_moves {
+        let new = match self.dynamic_groups || merges || self.core_moves || self.regions {
             _ if self.on_disk || self.rows => Plan::on_disk,
             true => Plan::with_dynamic_groups,
             false => Plan::new,
@@ -179,6 +182,7 @@ impl Options {
             (self.bursts, Plan::with_bursts),
             (self.comparisons, Plan::with_comparisons),
             (self.core_moves, Plan::with_core_moves),
+            (self.regions, Plan::with_regions),
             (catalog, Plan::with_catalog),
             (self.rows, Plan::with_rows),
         ] {
@@ -196,7 +200,8 @@ impl Options {
         let is_wide = configured.nodes as usize > VOTERS_MAX;
         // Dynamic groups would replace the sizes that make these runs extreme.
         all.dynamic_groups |= draw(66) && !configured.is_heavy() && !is_wide;
-        let is_dynamic = all.dynamic_groups || all.merges || all.on_disk || all.catalog || all.core_moves;
+        let is_dynamic =
+            all.dynamic_groups || all.merges || all.on_disk || all.catalog || all.core_moves || all.regions;
         all.on_disk |= draw(40) && is_dynamic;
         all.merges |= draw(60) && is_dynamic;
         if draw(50) && is_dynamic {
@@ -214,6 +219,7 @@ impl Options {
         all.comparisons |= draw(30) && has_few_groups;
         all.catalog |= draw(35) && is_dynamic && all.args.groups.is_none();
         all.core_moves |= draw(25) && is_dynamic;
+        all.regions |= draw(30) && is_dynamic;
         if all.levels.is_empty() {
             all.levels = draw_levels(&mut level_stream(seed));
         }

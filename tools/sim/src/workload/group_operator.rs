@@ -95,6 +95,12 @@ impl GroupOperations<'_> {
             }
             return;
         }
+        if self.setup.plan.has_regions() && chance(&mut self.group_operator.random, 4) {
+            let random = &mut self.group_operator.random;
+            let nodes =
+                self.cluster.nodes.iter().map(|node| node.id).filter(|_| chance(random, 2)).take(4).collect();
+            return self.request(group, GroupOperation::SetCopies { nodes });
+        }
         if self.setup.plan.has_merges() && chance(&mut self.group_operator.random, 2) {
             return self.work_towards_merge(group);
         }
@@ -328,6 +334,7 @@ impl GroupOperations<'_> {
                 ("operations: refused", self.cluster.directory[group].is_contested)
             }
             (GroupOperation::PreferLeader { .. }, Ok(())) => ("operations: leaders preferred", true),
+            (GroupOperation::SetCopies { .. }, Ok(())) => ("operations: copies set", true),
             (_, Err(Error::Indeterminate)) => ("operations: indeterminate", true),
             _ => ("operations: refused", true),
         };

@@ -97,10 +97,15 @@ pub(super) fn serve_errands(world: &mut World, node: usize, boot: u64) -> CheckR
                 reply.send(Err(Error::BadSplit));
             }
             Errand::Operate(_, operation, reply) => {
-                let is_move = matches!(operation, GroupOperation::Move { .. });
+                let needed = match &operation {
+                    GroupOperation::Move { voters: nodes } | GroupOperation::SetCopies { nodes } => {
+                        Some(nodes.clone())
+                    }
+                    _ => None,
+                };
                 let token = world.group_operations().relay(node, group, operation)?;
                 let (at, _) = world.home(node, group);
-                world.services.late_moves.extend(is_move.then_some((token, at.0)));
+                world.services.late_moves.extend(needed.map(|nodes| (token, (at.0, nodes))));
                 world.services.operations.insert(token, reply);
             }
         }

@@ -376,7 +376,7 @@ fn slot_range(text: &str) -> Result<Range<u16>, String> {
 }
 
 /// Reads a key as it is printed between its quotes.
-fn key(text: &str) -> Result<Key, String> {
+pub(super) fn key(text: &str) -> Result<Key, String> {
     let (mut key, mut bytes) = (Vec::new(), text.bytes());
     let digit = |byte: Option<u8>| char::from(byte?).to_digit(16);
     while let Some(byte) = bytes.next() {

@@ -1,10 +1,11 @@
-//! The commands that work through the catalog: `rebalance`, and those of `group`, `node` and `cluster` that place groups.
+//! The commands that work through the catalog: `rebalance`, `rule`, and those of `group`, `node` and `cluster` that place groups.
 
 mod coverage;
 pub(crate) mod groups;
 pub(crate) mod losses;
 pub(crate) mod nodes;
 pub(crate) mod rebalance;
+pub(crate) mod rules;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -178,10 +179,7 @@ impl CatalogClient {
             if deadline.is_over() {
                 return Ok(operations);
             }
-            // Each read copies the whole catalog on a core that serves data.
-            std::thread::sleep(POLL_INTERVAL * (1 + self.catalog.groups.len() as u32 / 512));
-            self.try_refresh()
-                .map_err(|failed| interrupted(&failed, "the operations go on without this command"))?;
+            self.pause_and_refresh()?;
             for operation in operations.iter_mut().filter(|operation| !operation.has_ended()) {
                 operation.phase = self.catalog.phase_of(operation);
                 if operation.has_ended() {
@@ -197,6 +195,12 @@ impl CatalogClient {
         // The operations have ended, even if the catalog is lost now.
         let _ = self.settle();
         Ok(operations)
+    }
+
+    fn pause_and_refresh(&mut self) -> Result<(), Failure> {
+        // Each read copies the whole catalog on a core that serves data.
+        std::thread::sleep(POLL_INTERVAL * (1 + self.catalog.groups.len() as u32 / 512));
+        self.try_refresh().map_err(|failed| interrupted(&failed, "the operations go on without this command"))
     }
 
     fn goal(&self) -> Goal {

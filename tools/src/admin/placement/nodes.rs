@@ -2,14 +2,14 @@
 
 use std::fmt::Write as _;
 
-use logdrive_catalog::Overview;
+use logdrive_catalog::{NodeRecord, Overview};
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::output;
 use logdrive_server::base::output::{count, listed, to_json};
 use logdrive_server::diagnosis::placement::{NAMED_MAX, stall, under_replicated};
 use serde_json::json;
 
-use super::CatalogClient;
+use super::{CatalogClient, rules};
 use crate::admin::args::CommonArgs;
 
 pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
@@ -23,7 +23,7 @@ pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
         vec![
             id.to_string(),
             output::printable(&node.record.address),
-            output::printable(node.record.zone.as_deref().unwrap_or("-")),
+            place(&node.record),
             node.record.weight.to_string(),
             node.replicas.to_string(),
             node.leaders.to_string(),
@@ -36,6 +36,12 @@ pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
         format!("{}\n{}", output::align(&rows), summary(&overview))
     })?;
     Ok(if overview.nodes.values().all(|node| node.is_up) { Exit::Done } else { Exit::Unhealthy })
+}
+
+/// A node's zone, after its region if it has one.
+pub(super) fn place(node: &NodeRecord) -> String {
+    let region = node.region.as_ref().map(|region| format!("{region}/")).unwrap_or_default();
+    output::printable(&(region + node.zone.as_deref().unwrap_or("-")))
 }
 
 pub(crate) fn set_weight(node: u32, weight: u16, common: &CommonArgs) -> Result<Exit, Failure> {
@@ -80,6 +86,9 @@ pub(crate) fn summary(overview: &Overview) -> String {
     if !overview.under_replicated.is_empty() {
         let _ =
             writeln!(text, "{}; start their nodes, or run `logdrive rebalance`", under_replicated(overview));
+    }
+    if !overview.rules.is_empty() {
+        let _ = write!(text, "\n{}", rules::text(&overview.rules));
     }
     let Some(mut ranges) = overview.ranges.clone() else { return text };
     // Plain groups have no bounds, and an account that cannot read is not told them.

@@ -2,8 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::time::Duration;
 
-use logdrive_catalog::{CatalogService, Change, Command, Move, Operation, Phase, Plan, Reply, Request, plan};
+use logdrive_catalog::{
+    CATALOG_GROUPS, CatalogService, Change, Command, GroupRecord, Move, Operation, Phase, Plan, Reply,
+    Request, plan,
+};
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::output;
 use logdrive_server::base::output::{count, listed, to_json};
@@ -11,6 +15,7 @@ use logdrive_server::base::units::Bytes;
 use serde::Serialize;
 
 use super::coverage::Unindexed;
+use super::nodes::place;
 use super::{CatalogClient, OperationArgs, admin_failure, exit_of, no_plan, print_operations, refused};
 use crate::admin::args::{CommonArgs, node_number};
 use crate::admin::cluster::Deadline;
@@ -164,6 +169,7 @@ fn rebalance(
     (request.replicas, request.moves_max) = (options.replicas, options.moves);
     request.draining.extend(options.drain.iter().map(|node| (*node, true)));
     let (mut report, sizes) = prepare(&mut client, &request, options)?;
+    let deadline = Deadline::after(Duration::from_secs(wait_s.into()));
     if !common.json {
         output::print(&report.text(&client, &sizes))?;
     }
@@ -179,6 +185,9 @@ fn rebalance(
         report.operations = client.follow(started, wait_s, progress(common))?;
     }
     output::print(&if common.json { to_json(&report)? } else { report.conclusion() })?;
+    if !options.dry_run && wait_s > 0 && !client.catalog.rules().is_empty() && !options.drain.is_empty() {
+        await_ruled(&mut client, &options.drain, deadline)?;
+    }
     Ok(match exit_of(&report.operations, wait_s) {
         Exit::Done
             if !report.plan.without_quorum.is_empty()
@@ -189,6 +198,33 @@ fn rebalance(
         }
         exit => exit,
     })
+}
+
+/// Waits while the catalog takes the groups that have rules off draining nodes. It fails if no operation is at work on those that stay.
+fn await_ruled(client: &mut CatalogClient, nodes: &[u32], deadline: Deadline) -> Result<(), Failure> {
+    let mut idle = Deadline::after(client.patience);
+    loop {
+        client.pause_and_refresh()?;
+        let is_left = |it: &GroupRecord| it.voters.iter().chain(&it.copies).any(|node| nodes.contains(node));
+        let is_ruled = |(id, it): &(&u64, &GroupRecord)| {
+            CATALOG_GROUPS.contains(id) || client.catalog.rule_of(it).is_some()
+        };
+        let left = client.catalog.groups.iter().filter(is_ruled).filter(|(_, it)| is_left(it)).count();
+        if left == 0 {
+            return Ok(());
+        } else if client.catalog.under_way().next().is_some() {
+            idle = Deadline::after(client.patience);
+        }
+        if idle.is_over() || deadline.is_over() {
+            let exit = if deadline.is_over() { Exit::TimedOut } else { Exit::Unhealthy };
+            let what = format!("rules still keep {} on the draining nodes", count(left as u64, "group"));
+            return Err(Failure::with_help(
+                exit,
+                what,
+                "`logdrive rule list` says why; the drain goes on without this command",
+            ));
+        }
+    }
 }
 
 /// Plans for the catalog as `request` would leave it. Also returns the size of each group.
@@ -272,12 +308,7 @@ impl Report {
             let change =
                 |before, after: &BTreeMap<u32, u64>| format!("{before} -> {}", after.get(id).unwrap_or(&0));
             let name = if node.is_up { id.to_string() } else { format!("{id} (down)") };
-            vec![
-                name,
-                output::printable(node.record.zone.as_deref().unwrap_or("-")),
-                change(node.replicas, replicas),
-                change(node.leaders, leaders),
-            ]
+            vec![name, place(&node.record), change(node.replicas, replicas), change(node.leaders, leaders)]
         }));
         let time = match self.bytes_per_s {
             0 => "at an unlimited rate".to_owned(),

@@ -232,6 +232,15 @@ impl Plan {
         if !self.groups.is_empty() || !self.without_survivor.is_empty() {
             let _ = write!(text, "\n{}", self.ages_text());
         }
+        let from_copies = self.groups.iter().filter(|group| !group.old_voters.contains(&group.node)).count();
+        if from_copies > 0 {
+            let _ = writeln!(
+                text,
+                "\nGroups that continue from a COPY: {from_copies}. A copy lacks the writes since its node last heard the lost ones, and any \
+                 lag that it had then (`logdrive_region_lag_seconds`). Each has stopped at its own point, so together they are no consistent \
+                 cut. Each will have one voter, until you give it a new home with `logdrive rule set`."
+            );
+        }
         if !self.set_aside.is_empty() {
             let _ = write!(text, "\n{}", self.aside_text(deletes_unsaved));
         }

@@ -24,7 +24,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 impl RangeClient {
     /// A client of a range whose keys are not known.
     pub(super) fn range(&self, group: GroupId, member: Option<NodeId>) -> GroupClient {
-        self.group(&Route { group: group.0, keys: Keys::default(), members: member.into_iter().collect() })
+        self.group(&Route {
+            group: group.0,
+            keys: Keys::default(),
+            members: member.into_iter().collect(),
+            voters: Vec::new(),
+        })
     }
 
     /// Reads the changes from `at` on, and returns them with the node that has answered.

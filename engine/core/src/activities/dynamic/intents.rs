@@ -1,14 +1,14 @@
 //! Carrying out the intent in a group's configuration. Whichever node leads takes the next step.
 //!
-//! A **move** has added its new nodes as learners. Once they have caught up, one membership change makes them the voters. It is
-//! called off if one of them runs out of room. It may wait for a feed (`held_moves.rs`).
+//! A **move** has added its new nodes as learners. Once they have caught up, one membership change makes them the voters, and
+//! removes the old ones that are no copies. It is called off if one of them runs out of room. It may wait for a feed (`held_moves.rs`).
 //!
 //! A **removal** retires every replica once it is committed, so it spreads like the removal of a member.
 //!
 //! A **split** takes three entries:
 //!
 //! 1. `Reserve`: the voters bind the child's id. If it turns out to be taken, the split is called off, and no data has moved.
-//! 2. `Split`: each replica cuts its state, and writes the child's part, the *seed*, as the child's first snapshot (`splits/seeds.rs`).
+//! 2. `Split`: each replica cuts its state. A voter or copy writes the child's part, the *seed*, as the child's first snapshot (`splits/seeds.rs`).
 //! 3. No intent: the child has committed an entry, so a majority holds its state. Until then, the parent takes no snapshot and
 //!    keeps its members. So a majority can always derive the seed again from the parent's log.
 //!
@@ -102,7 +102,9 @@ impl DynamicHandler<'_> {
 
     fn replace_voters(&mut self, slot: u32, from: &[NodeId], to: &[NodeId]) -> Result<(), Error> {
         let promoted = to.iter().filter(|node| !from.contains(node)).map(|node| MemberStep::Promote(*node));
-        let removed = from.iter().filter(|node| !to.contains(node)).map(|node| MemberStep::Remove(*node));
+        let is_copy = |node| self.rafts[slot as usize].membership().copies().any(|copy| copy == node);
+        let leave = |&node| if is_copy(node) { MemberStep::Demote(node) } else { MemberStep::Remove(node) };
+        let removed = from.iter().filter(|node| !to.contains(node)).map(leave);
         let change = MembershipChange::of(&promoted.chain(removed).collect::<Vec<_>>());
         let appended = self.rafts.step(self.parts, slot, |group, env| group.change_membership(env, &change));
         end_step(self.parts, self.rafts, slot);

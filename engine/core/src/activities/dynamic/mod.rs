@@ -4,6 +4,7 @@
 //! node leads. `poll` advances both.
 
 mod additions;
+mod copies;
 pub(crate) mod handler;
 mod held_moves;
 pub(crate) mod inquiry;

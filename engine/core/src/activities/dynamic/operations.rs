@@ -1,4 +1,4 @@
-//! A client's request to create, remove, move, split or merge a group, or to prefer a leader for it.
+//! A client's request to create, remove, move, split or merge a group, or to choose its leader or its copies.
 //!
 //! A request checks that the operation is possible, starts it, and then only watches. The operation finishes without it: founders
 //! tell each other of a new group (`consensus/sharing.rs`), and leaders carry out intents (`intents.rs`). A repeated request finds the
@@ -43,8 +43,11 @@ impl DynamicHandler<'_> {
         if !self.parts.requests.is_open(port) {
             return;
         }
-        if let GroupOperation::Create { voters } | GroupOperation::Move { voters } = &mut operation {
-            voters.sort_unstable();
+        if let GroupOperation::Create { voters: nodes }
+        | GroupOperation::Move { voters: nodes }
+        | GroupOperation::SetCopies { nodes } = &mut operation
+        {
+            nodes.sort_unstable();
         }
         if let Err(error) = self.admit_operation(group, &operation) {
             return refuse(&mut self.parts.requests, &mut self.parts.counters, port, token, error);
@@ -111,6 +114,12 @@ impl DynamicHandler<'_> {
                 Err(Error::NeedsLevel { level: levels::MERGES })
             }
             GroupOperation::PreferLeader { .. } => Ok(()),
+            GroupOperation::SetCopies { .. } if self.parts.level < levels::REGIONS => {
+                Err(Error::NeedsLevel { level: levels::REGIONS })
+            }
+            GroupOperation::SetCopies { nodes } if nodes.is_empty() => Ok(()),
+            // The same limits hold for them.
+            GroupOperation::SetCopies { nodes } => check_voters(nodes),
             GroupOperation::Merge { .. } if !self.machine.supports_merges() => {
                 Err(Error::Unsupported { method: "supports_merges" })
             }
@@ -145,6 +154,7 @@ impl DynamicHandler<'_> {
                 }
                 GroupOperation::PreferLeader { node } => self.poll_preference(*group, *node, progress),
                 GroupOperation::Merge { right } => self.poll_merge((*group, *right), progress),
+                GroupOperation::SetCopies { nodes } => self.poll_copies(*group, nodes, progress),
                 other => unreachable!("{other:?} has passed the check"),
             };
             let waits = self.parts.now < progress.stalls_at.min(*ends_at)
@@ -178,7 +188,7 @@ impl DynamicHandler<'_> {
         voters: &[NodeId],
         progress: &mut Progress,
     ) -> Result<bool, Error> {
-        let origin = GroupOrigin { founders: voters.to_vec(), parent: None };
+        let origin = GroupOrigin { founders: voters.to_vec(), copies: Vec::new(), parent: None };
         let is_ours = |other: &GroupOrigin| *other == origin;
         if progress.started.is_none() && !voters.contains(&self.parts.me) {
             self.inquire((group, group), &[self.parts.me], None).check(group, is_ours)?;
@@ -323,7 +333,7 @@ impl DynamicHandler<'_> {
     }
 
     /// Whether `nodes` can take replicas of a group. False while answers are missing.
-    fn may_host(&mut self, slot: u32, nodes: &[NodeId]) -> Result<bool, Error> {
+    pub(super) fn may_host(&mut self, slot: u32, nodes: &[NodeId]) -> Result<bool, Error> {
         if let Some(origin) = self.parts.groups.table().origin(slot).cloned() {
             let group = self.parts.groups.id(slot);
             let findings = self.inquire((group, origin.root(group)), nodes, None);

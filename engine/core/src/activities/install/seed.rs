@@ -1,6 +1,6 @@
 //! The first snapshot of a split's child. It is written like any other, and the child's log then begins after it.
 
-use logdrive_shard::{Group, LogIndex, Membership};
+use logdrive_shard::{Group, LogIndex};
 
 use super::handler::InstallHandler;
 use crate::activities::snapshots::queries::is_seed;
@@ -114,8 +114,7 @@ fn base_of(seed: &Seed) -> logdrive_shard::SnapshotMeta {
     logdrive_shard::SnapshotMeta {
         index: if crate::mutant::CHILD_LOG_FROM_START.on() { LogIndex(1) } else { seed.index },
         term: SEED_TERM,
-        membership: Membership::founding(seed.membership.voters())
-            .expect("the voters of a valid configuration"),
+        membership: seed.membership.of_child(),
         membership_index: LogIndex(0),
     }
 }

@@ -71,7 +71,7 @@ impl LifecycleHandler<'_> {
 
     fn bind(&mut self, group: GroupId, origin: &GroupOrigin, generation: Generation) -> u32 {
         let slot = self.add_slot(group, origin, generation);
-        let is_founder = origin.founders.contains(&self.parts.me);
+        let is_founder = origin.includes(self.parts.me);
         let mut found = RecoveredGroup::dynamic(generation);
         found.on_state(
             HardState::default(),

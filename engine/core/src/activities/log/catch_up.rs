@@ -1,4 +1,4 @@
-//! Limiting the bandwidth with which the new members of a moving group receive its old entries.
+//! Limiting the bandwidth with which copies, and the new members of a moving group, receive old entries.
 //!
 //! After each batch from the disk, the group pauses for as long as the batch takes at `transfer_bytes_per_s`. Entries written since the
 //! move began are exempt, so a move always catches up. So are entries that a voter needs, because commits may wait for it.
@@ -15,9 +15,13 @@ use crate::rafts::Rafts;
 
 pub(super) fn is_paced(rafts: &[Group], settings: &CoreSettings, read: &ColdRange) -> bool {
     let group = &rafts[read.slot as usize];
-    let (membership, began) = (group.membership(), group.membership_index());
+    let membership = group.membership();
+    let began = match membership.intent() {
+        Some(Intent::Move { .. }) => group.membership_index(),
+        _ if membership.learning_copies().next().is_some() => LogIndex(read.first).next(),
+        _ => return false,
+    };
     settings.snapshots.transfer_bytes_per_s > 0
-        && matches!(membership.intent(), Some(Intent::Move { .. }))
         && LogIndex(read.first) < began
         && !group
             .report()

@@ -4,6 +4,7 @@ use logdrive_shard::{Env, Group, NodeId, Route};
 
 use crate::activities::dynamic::search::schedule_search;
 use crate::activities::proposals::clock_steps::on_peer_clock;
+use crate::api::is_system_group;
 use crate::base::erased_machine::ErasedMachine;
 use crate::consensus::announce::announce_replicas;
 use crate::consensus::demand::on_link_lost;
@@ -171,8 +172,16 @@ pub(crate) fn pulse_when_due(parts: &mut Parts, rafts: &mut Rafts) -> bool {
         return false;
     }
     let write_time = parts.slowness.delays().disk;
-    parts.peers.begin_round(parts.now, (parts.me, &rafts.groups), write_time, &mut rafts.step_config);
+    let is_system = |slot| is_system_group(parts.groups.id(slot));
+    parts.peers.begin_round(
+        parts.now,
+        (parts.me, &rafts.groups),
+        is_system,
+        write_time,
+        &mut rafts.step_config,
+    );
     parts.config.election_base = rafts.step_config.election_base.max(parts.settings.shard.election_base);
+    rafts.follow_remote_links(parts);
     parts.promises.persist(&mut parts.log, parts.now);
     let is_stalled = !is_healthy(parts);
     parts.eligibility.watch_disk(parts.now, parts.core_id, is_stalled, parts.settings.disk_stall);

@@ -40,7 +40,9 @@ impl SplitHandler<'_> {
         index: LogIndex,
         membership: &Membership,
     ) -> ChildState {
-        if !matches!(membership.intent(), Some(Intent::Split { .. })) || !membership.is_voter(self.parts.me) {
+        if !matches!(membership.intent(), Some(Intent::Split { .. }))
+            || !membership.shares_child_with(self.parts.me)
+        {
             return ChildState::Settled;
         }
         let child = self.empty_child(self.parts.groups.id(parent), index, membership);
@@ -108,7 +110,7 @@ pub(crate) fn fork_task(
     entry: Batch,
 ) -> Option<Task> {
     let (_, argument) = split.intent()?.split()?;
-    let membership = Membership::founding(split.voters()).expect("the voters of a valid configuration");
+    let membership = split.of_child();
     let base = Box::new(SnapshotMeta { index, term: SEED_TERM, membership, membership_index: LogIndex(0) });
     let split = backend.on_disk().store.machine().forks_in_place().then_some(entry);
     Some(Task::Fork { child: lend(parts, backend, child), argument: argument.to_vec(), base, split })

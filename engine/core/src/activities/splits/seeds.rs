@@ -195,7 +195,7 @@ impl SplitHandler<'_> {
 
 pub(crate) fn add_seed(parts: &mut Parts, parent: u32, mut seed: Seed) {
     owe_snapshot(parts, parts.core_id, parent, seed.index, seed.parent_bytes);
-    if seed.membership.is_voter(parts.me) && !matches!(seed.state, SeedState::Unneeded) {
+    if seed.membership.shares_child_with(parts.me) && !matches!(seed.state, SeedState::Unneeded) {
         seed.yields_until = after_elections(&parts.config, parts.now, PARENT_FIRST_ELECTIONS);
         seed.awaits_end_until = after_elections(&parts.config, parts.now, 1);
         parts.dynamic.seeds.entry((parts.groups.id(parent), seed.index)).or_insert(seed);

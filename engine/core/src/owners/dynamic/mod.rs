@@ -2,6 +2,7 @@
 //!
 //! [`Dynamic`] owns the state. The activities `dynamic`, `splits`, `merges` and `lifecycle` drive it.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -58,6 +59,8 @@ pub(crate) struct Dynamic {
     pub(crate) events: Option<Vec<GroupEvent>>,
     /// By slot; empty until somebody asks.
     pub(crate) counters: Vec<GroupCounters>,
+    /// By slot and node, for the copies that a survey has found behind: the commit index then, and that time.
+    pub(crate) copy_marks: RefCell<BTreeMap<(u32, NodeId), (LogIndex, Moment)>>,
 }
 
 impl Dynamic {
@@ -87,6 +90,7 @@ impl Dynamic {
             vacant: BTreeMap::new(),
             events: None,
             counters: Vec::new(),
+            copy_marks: RefCell::default(),
         }
     }
 

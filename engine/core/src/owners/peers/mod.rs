@@ -165,6 +165,7 @@ impl Peers {
         &mut self,
         now: Moment,
         (me, rafts): (NodeId, &[Group]),
+        is_system: impl Fn(u32) -> bool,
         write_time: Option<Duration>,
         config: &mut ShardConfig,
     ) {
@@ -177,7 +178,16 @@ impl Peers {
                 continue;
             }
             let Measured { round_trip, delay } = self.links[at].take_measured();
-            let delay = unless_outage(delay);
+            let (delay, link) = (unless_outage(delay), &mut self.links[at]);
+            if link.is_remote() || self.timing.would_rise(Measured { round_trip, delay }) {
+                let not_before = now.after(delay_max);
+                if link.review_remoteness((now, not_before), (me, rafts), &is_system) {
+                    self.timing.forget();
+                }
+                if link.is_remote() {
+                    continue;
+                }
+            }
             worst.round_trip = worst.round_trip.max(round_trip);
             if !self.links[at].is_peer_drained()
                 || (self.timing.would_rise(Measured { round_trip, delay })
@@ -192,7 +202,11 @@ impl Peers {
         self.timing.adapt(now, worst, asked, config);
         for link in &mut self.links {
             let interval = link.peer_vitals().map(|vitals| vitals.interval);
-            link.set_timing(self.timing.timeout_for(interval), self.timing.promise_max());
+            let own = link.remote_round_trip().map(|round_trip| self.timing.timeout_apart(round_trip));
+            link.set_timing(
+                self.timing.timeout_for(interval).max(own.unwrap_or_default()),
+                self.timing.promise_max(),
+            );
         }
         self.next_pulse = now.after(self.timing.interval());
     }
@@ -391,9 +405,10 @@ impl Peers {
         !self.any_full || self.has_quorum_without(me, group, |link| link.peer_full)
     }
 
-    /// Whether the log of any other member is nearly full.
+    /// Whether the log of any other member is nearly full. Copies do not count.
     pub(crate) fn has_full_member(&self, group: &Group) -> bool {
-        let mut links = group.membership().members().filter_map(|member| self.link_of_member(group, member));
+        let mut links =
+            without_copies(group.membership()).filter_map(|member| self.link_of_member(group, member));
         self.any_full && links.any(|at| self.links[at].peer_full)
     }
 
@@ -428,6 +443,7 @@ impl Peers {
     }
 
     /// A member whose shortage keeps a group from growing. Only members in contact count, since the others apply nothing meanwhile.
+    /// A copy falls behind instead.
     pub(crate) fn blocking_shortage(
         &self,
         (me, own): (NodeId, Option<Shortage>),
@@ -442,7 +458,7 @@ impl Peers {
             }
         };
         let lacks = |node: &NodeId, shortage| reported(*node) == Some(Some(shortage));
-        if let Some(node) = members.members().find(|node| lacks(node, Shortage::Memory)) {
+        if let Some(node) = without_copies(members).find(|node| lacks(node, Shortage::Memory)) {
             return Some((node, Shortage::Memory));
         }
         [members.voters(), members.outgoing()].into_iter().find_map(|voters| {
@@ -467,6 +483,10 @@ impl IndexMut<usize> for Peers {
     fn index_mut(&mut self, at: usize) -> &mut Link {
         &mut self.links[at]
     }
+}
+
+fn without_copies(membership: &Membership) -> impl Iterator<Item = NodeId> {
+    membership.members().filter(|node| membership.learning_copies().all(|copy| copy != *node))
 }
 
 /// Packs a link and a remote slot into a route.

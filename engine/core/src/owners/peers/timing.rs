@@ -104,6 +104,16 @@ impl Timing {
         auto.in_use.max(interval.map_or(self.base, |interval| (interval * PULSES_IN_TIMEOUT).min(self.base)))
     }
 
+    /// The timeout of a remote link, which the core's own does not cover.
+    pub(crate) fn timeout_apart(&self, round_trip: Duration) -> Duration {
+        (round_trip * MARGIN + self.base / 2).clamp(self.base, self.base * LONGEST_FACTOR)
+    }
+
+    /// Drops what was measured, because it may have come from a link that no longer counts.
+    pub(crate) fn forget(&mut self) {
+        self.auto.iter_mut().for_each(|auto| auto.needed = Duration::ZERO);
+    }
+
     /// The longest delay that is worth waiting for.
     pub(crate) fn delay_max(&self) -> Duration {
         self.base

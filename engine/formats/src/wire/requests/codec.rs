@@ -135,6 +135,7 @@ variants!(GroupOperation {
     4 Split { child, argument },
     5 PreferLeader { node },
     6 Merge { right },
+    7 SetCopies { nodes },
 });
 
 variants!(MergeRefusal {
@@ -304,7 +305,7 @@ fields!(Moment: 0);
 fields!(Term: 0);
 fields!(MembershipChange: expected, steps, transition, even_if_behind);
 fields!(SessionCall: session, sequence, answered_below);
-fields!(Welcome: version, cluster, node, level, payload_bytes_max, election_timeout, catalog, has_keys, nodes, removed);
+fields!(Welcome: version, cluster, node, level, payload_bytes_max, election_timeout, catalog, has_keys, nodes, removed, near, cut_off);
 fields!(ListedNode: node, address);
 
 impl<T: Field> Field for Box<T> {

@@ -38,6 +38,10 @@ pub struct Welcome {
     pub has_keys: bool,
     pub nodes: Vec<ListedNode>,
     pub removed: Vec<NodeId>,
+    /// The nodes of the sender's region, if it has one.
+    pub near: Vec<NodeId>,
+    /// The others that it does not hear.
+    pub cut_off: Vec<NodeId>,
 }
 
 /// A node and its address for clients.

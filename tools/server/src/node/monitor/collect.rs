@@ -124,6 +124,13 @@ fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
     settings.extend(
         config.monitoring.zones.iter().map(|(node, zone)| (format!("zone of node {node}"), zone.clone())),
     );
+    settings.extend(
+        config
+            .monitoring
+            .regions
+            .iter()
+            .map(|(node, region)| (format!("region of node {node}"), region.clone())),
+    );
     settings
 }
 
@@ -283,6 +290,13 @@ impl Measured<'_> {
                 .filter(|group| group.leader == node)
                 .count() as u64,
             lag: cores.iter().filter_map(|core| core.survey.peer_lags.get(&node)).sum(),
+            region: None,
+            copy_lag_ms: cores
+                .iter()
+                .filter_map(|core| core.survey.copy_lags.get(&node))
+                .max()
+                .copied()
+                .map(millis),
             catching_up: catching_up.map(|groups| u64::from(*groups)).sum(),
             round_trip_ms,
             round_trip_min_ms: recent.round_trip.filter(|_| connected).map(millis),

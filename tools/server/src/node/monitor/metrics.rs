@@ -1,9 +1,11 @@
 //! The series of `/metrics`. Their number grows with the peers only: not with groups, cores or clients.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logdrive::core::{CoreHealth, CoreStatus, ElectionCause, ElectionCounts, GroupSummary, VOTE_REFUSALS};
 use logdrive::runtime::Reading;
+use logdrive_catalog::RuleOverview;
 
 use super::Monitor;
 use super::exposition::Exposition;
@@ -34,6 +36,7 @@ pub(super) fn scrape(monitor: &Arc<Monitor>, wanted: &[Groups]) -> String {
         clock(&mut out, &report);
         elections(&mut out, &reading);
         peers(&mut out, &report, &reading);
+        regions(&mut out, &report);
         storage(&mut out, &report, &reading);
         let writes = Counts::new(&reading, &stats).durable_writes;
         out.histogram(
@@ -272,6 +275,26 @@ fn peers(out: &mut Exposition, report: &Report, reading: &Reading) {
     out.counter("peer_contact_losses_total", "Times that contact with the peer was lost.").by("peer", losses);
     out.counter("peer_handshakes_failed_total", "Incoming peer connections that failed their handshake.")
         .value(reading.counters.handshakes_failed);
+}
+
+fn regions(out: &mut Exposition, report: &Report) {
+    let mut lags = BTreeMap::<&str, f64>::new();
+    for (region, lag) in report.peers.iter().filter_map(|peer| peer.region.as_deref().zip(peer.copy_lag_ms)) {
+        let longest = lags.entry(region).or_default();
+        *longest = longest.max(seconds(lag));
+    }
+    out.gauge(
+        "region_lag_seconds",
+        "For how long a copy in the region has lacked a committed entry of a group led here.",
+    )
+    .by("region", lags);
+    let rules = report.placement.as_ref().map(|overview| &overview.rules);
+    let count =
+        |of: fn(&RuleOverview) -> bool| rules.map(|rules| rules.iter().filter(|rule| of(rule)).count());
+    out.gauge("rules_unmet", "Rules whose ranges are not all in place and up.")
+        .optional(count(|rule| !rule.is_met()));
+    out.gauge("rules_in_one_zone", "Rules with a range that has a majority in one zone.")
+        .optional(count(|rule| rule.in_one_zone > 0));
 }
 
 fn storage(out: &mut Exposition, report: &Report, reading: &Reading) {

@@ -275,6 +275,7 @@ impl Monitor {
         Measured { reading, total, recent, latest, period, connections: clients.connections }
             .fill(&mut report);
         for peer in &mut report.peers {
+            peer.region = directory.regions.get(&peer.node).cloned();
             peer.leading += directory
                 .remote_leaders
                 .range(..CATALOG_GROUPS.start)

@@ -31,8 +31,8 @@ pub(crate) struct Services {
     pub(crate) tasks: BTreeMap<usize, Vec<Task>>,
     /// The operations that the cores have yet to answer, by token.
     pub(crate) operations: BTreeMap<u64, ReplySender<Result<(), Error>>>,
-    /// Those of them that are moves and began while the cluster was settling, each with the index of its core.
-    pub(crate) late_moves: BTreeMap<u64, usize>,
+    /// Those of them that are moves and began while the cluster was settling, each with the index of its core and the nodes that it names.
+    pub(crate) late_moves: BTreeMap<u64, (usize, Vec<NodeId>)>,
 }
 
 impl Services {
@@ -95,6 +95,7 @@ pub(crate) fn options(plan: &Plan, node: NodeId) -> Options {
     options.replace_after =
         Some(Duration::from_millis(pick(&[0, 100, 1_000]))).filter(|time| !time.is_zero());
     options.zone = (pick(&[0, 0, 1]) == 1).then(|| (node.0 % 3).to_string());
+    options.region = plan.has_regions().then(|| format!("r{}", node.0 % 2));
     options.client_patience = Some(Duration::from_millis(pick(&[40, 300, 5_000])));
     options
 }

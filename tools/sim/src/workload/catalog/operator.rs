@@ -2,7 +2,7 @@
 
 use logdrive::api::{Caller, ReadPolicy, Request};
 use logdrive::levels;
-use logdrive_catalog::{Catalog, Change, Command, Goal, Host, Refusal, Reply, place, plan};
+use logdrive_catalog::{Catalog, Change, Command, Goal, Host, Refusal, Reply, Rule, place, plan};
 use logdrive_shard::{GroupId, Random};
 
 use super::shared::Handles;
@@ -78,7 +78,9 @@ fn draw(catalog: &Catalog, random: &mut Random, has_small_groups: bool, can_merg
     let ((&group, record), node) = (pick(random, &groups)?, pick(random, &nodes)?);
     let count = pick(random, if has_small_groups { &[1, 2, 3] } else { &[3, 3, 4] })?;
     let (mut request, has_room) = (catalog.request(random.next_u64()), groups.len() < GROUPS_MAX);
+    let has_regions = catalog.nodes.values().any(|node| node.region.is_some());
     match random.below(24) {
+        _ if has_regions && chance(random, 2) => request.rules.push(draw_rule(catalog, random)?),
         0..8 if has_room => {
             let key = 1 + random.below(KEYS as u64 - 1) as u32;
             let (at, name) = (first_slot(key), ordered_name(key));
@@ -120,4 +122,33 @@ fn draw(catalog: &Catalog, random: &mut Random, has_small_groups: bool, can_merg
         }
     }
     Some(Command::Request(request))
+}
+
+/// A rule between two keys, for one or both regions. Some cannot be met, and some clear their span.
+fn draw_rule(catalog: &Catalog, random: &mut Random) -> Option<Rule> {
+    let quarters = [random.below(4), random.below(4)].map(|quarter| quarter as u32);
+    let (first, end) = (
+        quarters[0].min(quarters[1]) * KEYS as u32 / 4,
+        (quarters[0].max(quarters[1]) + 1) * KEYS as u32 / 4,
+    );
+    let voters: &[&str] = pick(random, &[&[][..], &["r0"], &["r1"], &["r1"], &["r0", "r1"], &["r0", "r1"]])?;
+    let mut rule = match catalog.groups.get(&1)?.keys {
+        Some(_) => {
+            let (start, end) =
+                ((first > 0).then(|| ordered_name(first)), (end < KEYS as u32).then(|| ordered_name(end)));
+            Rule::for_keys(
+                start.as_ref().map_or(&[], |key| &key[..]),
+                end.as_ref().map(|key| &key[..]),
+                voters,
+            )
+        }
+        None => Rule::for_slots(first_slot(first)..first_slot(end), voters),
+    };
+    rule.replicas = pick(random, if voters.len() > 1 { &[3] } else { &[2, 2, 3] })?;
+    rule.leader = pick(random, voters).filter(|_| chance(random, 2)).map(str::to_owned);
+    let others = ["r0", "r1"]
+        .into_iter()
+        .filter(|region| !voters.is_empty() && (!voters.contains(region) || chance(random, 4)));
+    rule.copies = others.map(str::to_owned).collect();
+    Some(rule)
 }

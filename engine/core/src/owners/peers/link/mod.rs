@@ -10,6 +10,7 @@ mod flow;
 mod groups;
 pub(crate) mod liveness;
 pub(crate) mod quiet;
+mod remoteness;
 mod replicas;
 mod timeouts;
 mod window;
@@ -21,6 +22,7 @@ use logdrive_shard::{Moment, NodeId, ReplicaNumber};
 
 use self::backlog::Backlog;
 use self::delays::Delays;
+use self::remoteness::Remoteness;
 use self::window::Window;
 use super::round_trips::RoundTrips;
 use super::slot_set::SlotSet;
@@ -186,6 +188,7 @@ pub(crate) struct Link {
     peer_drained: bool,
     /// Until then, no quorum is taken to need this drained peer.
     pub(super) spare_until: Moment,
+    remoteness: Remoteness,
     /// It is catching up or has just started, so balancing gives it no leaders.
     pub(super) peer_behind: bool,
     /// When the latest of our pulses that the peer has echoed was sent.
@@ -262,6 +265,7 @@ impl Link {
             peer_shortage: None,
             peer_drained: false,
             spare_until: Moment(0),
+            remoteness: Remoteness::default(),
             peer_behind: false,
             echoed_sent_at: Moment(0),
             timely_at: Moment(0),

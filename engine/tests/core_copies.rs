@@ -1,0 +1,141 @@
+//! Copies: learners that follow their group. Group 10 has its voters on nodes 1 to 3, and the keys 1 and 9.
+
+use logdrive::api::{Error, GroupOperation, TimingPreset};
+use logdrive::core::Event;
+use logdrive::levels::REGIONS;
+use logdrive_shard::NodeId;
+use logdrive_testkit::simulated::groups::{by_id, create, merge, move_to, split};
+use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
+use logdrive_testkit_base::sweep::is_full;
+
+use crate::core_merges::{in_memory, settle, setups};
+
+fn copies(nodes: &[u32]) -> GroupOperation {
+    GroupOperation::SetCopies { nodes: nodes.iter().copied().map(NodeId).collect() }
+}
+
+/// Node 4 has a copy.
+fn with_copy(setup: Setup) -> Cluster {
+    let mut cluster = Cluster::with_group(Setup { level: REGIONS, ..setup });
+    cluster.must_operate(10, copies(&[4]));
+    settle(&mut cluster, 10);
+    cluster
+}
+
+/// Exactly these nodes have a copy, and read the one write of `key` from it.
+#[track_caller]
+fn assert_copies(cluster: &mut Cluster, group: u64, nodes: &[u32], key: u8) {
+    cluster.run_until(ms(30_000), |cluster| nodes.iter().all(|node| cluster.hosts(group).contains(node)));
+    settle(cluster, group);
+    let members = cluster.replica_status(cluster.leading(group).unwrap(), group).unwrap().raft.membership;
+    assert_eq!(Vec::from_iter(members.learning_copies().map(|node| node.0)), nodes);
+    assert!(nodes.iter().all(|node| cluster.local_count(*node, group, key) == Ok(1)));
+}
+
+fn bytes_sent(cluster: &mut Cluster) -> u64 {
+    (1..=3).map(|node| cluster.core(node).transfer_counters().bytes_sent).sum()
+}
+
+#[test]
+fn copies_need_level_7() {
+    assert_eq!(
+        Cluster::with_group(Setup { level: 6, ..in_memory(4) }).operate(1, 10, copies(&[4])),
+        Err(Error::NeedsLevel { level: 7 })
+    );
+}
+
+#[test]
+fn far_copy_splits_and_merges_without_a_transfer() {
+    for setup in setups(4) {
+        let mut cluster = with_copy(setup);
+        cluster.set_delays_between(4, &[1, 2, 3], ms(20));
+        let before = bytes_sent(&mut cluster);
+        cluster.must_operate(10, split(11, 5));
+        assert_copies(&mut cluster, 10, &[4], 1);
+        assert_copies(&mut cluster, 11, &[4], 9);
+        cluster.must_operate(10, merge(11));
+        cluster.run_until(ms(60_000), |cluster| cluster.hosts(11).is_empty());
+        assert_copies(&mut cluster, 10, &[4], 9);
+        assert_eq!(bytes_sent(&mut cluster), before);
+    }
+}
+
+#[test]
+fn copy_that_was_down_gets_the_children_of_two_splits() {
+    for setup in setups(4) {
+        let mut cluster = with_copy(setup);
+        cluster.kill(4);
+        cluster.must_operate(10, split(11, 5));
+        cluster.must_operate(11, split(12, 7));
+        cluster.put(11, 6);
+        cluster.start(4);
+        [(10, 1), (11, 6), (12, 9)]
+            .into_iter()
+            .for_each(|(group, key)| assert_copies(&mut cluster, group, &[4], key));
+    }
+}
+
+#[test]
+fn split_with_a_copy_survives_a_power_loss_at_any_moment() {
+    for events in (0..200).step_by(if is_full() { 1 } else { 13 }) {
+        let mut cluster = with_copy(Setup { seed: events, ..in_memory(4) });
+        cluster.begin(1, 10, split(11, 5));
+        (0..events).for_each(|_| _ = cluster.advance(u64::MAX));
+        cluster.power_cycle();
+        cluster.must_operate(10, split(11, 5));
+        assert_copies(&mut cluster, 11, &[4], 9);
+    }
+}
+
+#[test]
+fn move_keeps_copies_and_leaves_a_voter_that_is_named_as_one() {
+    let mut cluster = with_copy(in_memory(5));
+    cluster.must_operate(10, copies(&[1, 4]));
+    cluster.must_operate(10, move_to(&[2, 3, 5]));
+    assert_copies(&mut cluster, 10, &[1, 4], 9);
+    cluster.must_operate(10, copies(&[]));
+    assert_eq!(cluster.settle_group(10), [2, 3, 5]);
+}
+
+#[test]
+fn old_copy_stays_until_its_successor_has_caught_up() {
+    let mut cluster = with_copy(in_memory(5));
+    cluster.core(5).log_disk().set_latency(100 * MS..101 * MS);
+    let token = cluster.begin(1, 10, copies(&[5]));
+    cluster.run_until(ms(20_000), |cluster| !cluster.hosts(10).contains(&4));
+    assert_eq!(cluster.local_count(5, 10, 9), Ok(1));
+    cluster.wait(1, token).result.unwrap();
+    assert_copies(&mut cluster, 10, &[5], 9);
+}
+
+#[test]
+fn unreachable_copy_neither_slows_writes_nor_keeps_the_log() {
+    let mut cluster = with_copy(in_memory(4));
+    cluster.vanish(4);
+    let payload = &[&b"#\x02"[..], &[0; 3_000]].concat();
+    let budget = cluster.setup.settings.wal.budget_bytes;
+    for _ in 0..2 * budget / 3_000 {
+        let began = cluster.now;
+        let slot = by_id(10);
+        cluster.call(1, |port, token| Event::Propose { port, token, slot, payload }).result.unwrap();
+        assert!(cluster.now - began < 50 * MS);
+    }
+    cluster.start(4);
+    assert_copies(&mut cluster, 10, &[4], 9);
+}
+
+#[test]
+fn far_copy_does_not_lengthen_a_failover() {
+    let mut setup = Setup { measures_round_trips: true, auto_timing: true, ..in_memory(4) };
+    TimingPreset::Default.apply_to(&mut setup.settings.shard);
+    let mut cluster = Cluster::new(Setup { level: REGIONS, ..setup });
+    cluster.set_delays_between(4, &[1, 2, 3], ms(100));
+    cluster.run_for(ms(4_000));
+    cluster.operate(1, 10, create(&[1, 2, 3])).unwrap();
+    cluster.must_operate(10, copies(&[4]));
+    cluster.run_for(ms(5_000));
+    assert_eq!([1, 2, 3].map(|node| cluster.core(node).health().election_base_ms), [200; 3]);
+    let leader = cluster.leading(10).unwrap();
+    cluster.vanish(leader);
+    cluster.run_until(ms(400), |cluster| cluster.leading(10).is_some());
+}
