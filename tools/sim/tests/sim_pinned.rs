@@ -143,6 +143,11 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
 #[test]
 fn seeds_with_merges_reach_their_cases() {
     reach(&[
+        // A node that was never invited is asked for a digest.
+        (
+            "--seed 7300030 --profile scale --ticks 3000 --dynamic-groups --merges --comparisons --levels 7",
+            &["operations: created"],
+        ),
         // A group has given up all the keys that it began with, and outlasts a recovery.
         (
             "--seed 68100414 --profile scale --ticks 1000 --on-disk --cores 1 --merges --recover --levels 7",

@@ -45,7 +45,9 @@ impl CompareHandler<'_> {
         }
         abandon_digest(self.machine, self.backend, self.snapshots, slot);
         let digests = &mut self.snapshots.digests;
-        if applied > index || is_stopped || digests.owed.len() >= OWED_MAX {
+        // A digest would keep the slot of a node that was never invited.
+        let is_vacant = self.parts.groups.is_vacant(slot);
+        if applied > index || is_stopped || is_vacant || digests.owed.len() >= OWED_MAX {
             return self.answer(slot, leader, CompareMessage::Abstain { round });
         }
         let (asked, stage) = ((now, applied), DigestStage::Waiting);
