@@ -1,6 +1,6 @@
 //! Copies: learners that follow their group. Group 10 has its voters on nodes 1 to 3, and the keys 1 and 9.
 
-use logdrive::api::{Error, GroupOperation, TimingPreset};
+use logdrive::api::{Error, GroupOperation, Shortage, StateRoom, TimingPreset};
 use logdrive::core::Event;
 use logdrive::levels::REGIONS;
 use logdrive_shard::NodeId;
@@ -110,7 +110,10 @@ fn old_copy_stays_until_its_successor_has_caught_up() {
 
 #[test]
 fn unreachable_copy_neither_slows_writes_nor_keeps_the_log() {
-    let mut cluster = with_copy(in_memory(4));
+    let mut setup = Setup { keeps: 8, ..in_memory(4) };
+    (setup.settings.snapshots, setup.settings.wal.budget_bytes) = (Default::default(), 16 << 20);
+    setup.settings.snapshots.files.space_reserve_bytes = 0;
+    let mut cluster = with_copy(setup);
     cluster.vanish(4);
     let payload = &[&b"#\x02"[..], &[0; 3_000]].concat();
     let budget = cluster.setup.settings.wal.budget_bytes;
@@ -121,7 +124,8 @@ fn unreachable_copy_neither_slows_writes_nor_keeps_the_log() {
         assert!(cluster.now - began < 50 * MS);
     }
     cluster.start(4);
-    assert_copies(&mut cluster, 10, &[4], 9);
+    cluster.put(10, 3);
+    assert_copies(&mut cluster, 10, &[4], 3);
 }
 
 #[test]
@@ -138,4 +142,23 @@ fn far_copy_does_not_lengthen_a_failover() {
     let leader = cluster.leading(10).unwrap();
     cluster.vanish(leader);
     cluster.run_until(ms(400), |cluster| cluster.leading(10).is_some());
+}
+
+#[test]
+fn copy_without_memory_falls_behind_and_catches_up_later() {
+    let mut cluster = with_copy(in_memory(4));
+    cluster.core(4).set_state_room(|| StateRoom::new(0, 0));
+    cluster.core(4).journal().shortage.set(Some(Shortage::Memory));
+    cluster.run_for(ms(500));
+    let applied = |cluster: &Cluster| cluster.replica_status(4, 10).unwrap().applied;
+    let before = applied(&cluster);
+    for _ in 0..10 {
+        let grow = |port, token| Event::Propose { port, token, slot: by_id(10), payload: &[b'+'; 1_000] };
+        cluster.call(1, grow).result.unwrap();
+        cluster.run_for(ms(100));
+    }
+    assert_eq!(applied(&cluster), before);
+    cluster.core(4).set_state_room(|| StateRoom::new(1 << 30, 1 << 30));
+    cluster.core(4).journal().shortage.set(None);
+    assert_copies(&mut cluster, 10, &[4], 9);
 }

@@ -114,7 +114,7 @@ impl GroupReport {
                 copies,
                 version: (raft.term.0, raft.membership_index.0),
                 preferred_leader: Some(members.preferred_leader())
-                    .filter(|node| node.is_some())
+                    .filter(|node| node.is_some() && members.learning_copies().all(|copy| copy != *node))
                     .map(|node| node.0),
                 ..GroupRecord::default()
             },

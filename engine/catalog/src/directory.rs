@@ -44,9 +44,9 @@ pub struct Directory {
     /// This node, and then the others of its region. Empty without a region.
     #[doc(hidden)]
     pub near: Vec<u32>,
-    /// The other nodes that it does not hear. Empty without a region.
+    /// The nodes that it does not hear. Empty without a region.
     #[doc(hidden)]
-    pub cut_off: Vec<u32>,
+    pub unheard: Vec<u32>,
 }
 
 impl Directory {

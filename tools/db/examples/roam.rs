@@ -3,7 +3,7 @@
 //! A value is the time at which it was sent, so each key's values only rise. It runs until its standard input ends.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use futures_timer::Delay;
 use logdrive_db::{Client, Error, ErrorKind, Login, Position};
@@ -21,6 +21,10 @@ struct Tally {
 
 fn micros() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
+}
+
+fn age(value: u64) -> Duration {
+    Duration::from_micros(micros().saturating_sub(value))
 }
 
 /// Reads a key, and fails with `Rejected` if it has less than `least`.
@@ -46,18 +50,17 @@ async fn write(
 ) -> Result<(), Error> {
     read(home, key, *last).await?;
     let id = home.request_id(key).await?;
-    let (value, began) = (micros().max(*last + 1), Instant::now());
+    let value = micros().max(*last + 1);
     // A write that is left in doubt could still overtake the next.
     while let Err(error) = near.write_with_id(id, key, format!("put {value}")).await {
-        if ![ErrorKind::Unknown, ErrorKind::Unavailable].contains(&error.kind())
-            || began.elapsed().as_secs() > 120
+        if ![ErrorKind::Unknown, ErrorKind::Unavailable].contains(&error.kind()) || age(value).as_secs() > 120
         {
             return Err(error);
         }
         tally.failures += 1;
         Delay::new(PAUSE).await;
     }
-    tally.times.push(began.elapsed());
+    tally.times.push(age(value));
     *last = value;
     read(near, key, value).await.map(drop)
 }
@@ -65,9 +68,7 @@ async fn write(
 /// The nearest replica never shows less than another has.
 async fn watch(near: &Client, key: &str, last: &mut u64, tally: &mut Tally) -> Result<(), Error> {
     let value = read(near, key, *last).await?;
-    tally
-        .times
-        .extend((*last > 0 && value > *last).then(|| Duration::from_micros(micros().saturating_sub(value))));
+    tally.times.extend((*last > 0 && value > *last).then(|| age(value)));
     *last = value;
     Ok(())
 }

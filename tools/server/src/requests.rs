@@ -138,7 +138,7 @@ impl Gatekeeper for Remote {
 
     fn reach(&self) -> [Vec<NodeId>; 2] {
         let directory = self.connection.shared().catalog.directory();
-        [&directory.near, &directory.cut_off].map(|nodes| nodes.iter().copied().map(NodeId).collect())
+        [&directory.near, &directory.unheard].map(|nodes| nodes.iter().copied().map(NodeId).collect())
     }
 
     fn has_keys(&self) -> bool {

@@ -431,7 +431,7 @@ impl Agent {
 
     /// A bulletin outlasts the contact, and the overview names nodes that were never heard.
     fn update_regions(&mut self, now: Moment) {
-        let (Directory { regions, near, cut_off, overview, .. }, me) =
+        let (Directory { regions, near, unheard, overview, .. }, me) =
             (&mut self.directory, self.options.node);
         let listed = overview.iter().flat_map(|it| &it.nodes).map(|(node, it)| (node, &it.record.region));
         let told = self.bulletins.iter().chain([(&me, &self.own)]).map(|(node, it)| (node, &it.region));
@@ -444,8 +444,8 @@ impl Agent {
         if now < dialled_at {
             self.due = self.due.min(dialled_at);
         } else {
-            let unheard = self.nodes.iter().filter(|(node, peer)| !peer.is_up && !near.contains(node));
-            *cut_off = unheard.map(|(node, _)| *node).collect();
+            let down = self.nodes.iter().filter(|(_, peer)| !peer.is_up);
+            *unheard = down.map(|(node, _)| *node).collect();
         }
     }
 

@@ -38,6 +38,8 @@ use crate::{CATALOG_GROUPS, LOCAL, lock};
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 /// How long a look-up may delay a request, which can do without it.
 const LOOK_UP_MAX: Duration = Duration::from_millis(500);
+/// The same in a region, whose cut would leave no other way. It covers the start of the region's nodes.
+const REGION_LOOK_UP_MAX: Duration = Duration::from_secs(3);
 /// How long the catalog is left alone after it has not answered.
 const LOOK_UP_PAUSE: Duration = Duration::from_secs(5);
 /// How many ranges one look-up brings.
@@ -134,7 +136,11 @@ impl RangeClient {
         let directory = self.0.service.directory();
         let group = GroupId(directory.catalog.unwrap_or(CATALOG_GROUPS.start));
         let voters = directory.overview.iter().flat_map(|overview| &overview.voters);
-        let catalog = self.0.any.for_group(group).via(&near_first(&directory.near, voters.copied()));
+        let catalog = self
+            .0
+            .any
+            .for_group(group)
+            .via(&near_first(&directory.near, voters.chain(&directory.near).copied()));
         let answer = catalog.call(request, deadline.saturating_duration_since(self.now())).await?;
         serde_json::from_slice(&answer.reply).map_err(|_| CallError::new(group, Error::QueryFailed))
     }
@@ -162,7 +168,10 @@ impl RangeClient {
     ) -> Result<(), CallError> {
         let directory = self.0.service.directory();
         let unheard = |route: &Route| {
-            let mut unheard = route.voters.iter().filter(|node| directory.cut_off.contains(node));
+            let mut unheard = route
+                .voters
+                .iter()
+                .filter(|node| directory.unheard.contains(node) && !directory.near.contains(node));
             let is_cut_off = 2 * unheard.clone().count() >= route.voters.len() && route.keys.contains(key);
             unheard.next().copied().filter(|_| is_cut_off)
         };
@@ -178,17 +187,19 @@ impl RangeClient {
         let (near_changes, directory) = (self.0.service.near_changes(), self.0.service.directory());
         if self.routes().near_changes < near_changes {
             self.routes_mut().clear_for(near_changes);
+            *lock(&self.0.looks_up_from) = self.now();
         }
-        let may_look_up = directory.catalog.is_some() && self.now() >= *lock(&self.0.looks_up_from);
-        if may_look_up {
+        let has_region = !directory.near.is_empty();
+        if (directory.catalog.is_some() || has_region) && self.now() >= *lock(&self.0.looks_up_from) {
+            let end = self
+                .share_of(deadline, if has_region { self.patience(REGION_LOOK_UP_MAX) } else { LOOK_UP_MAX });
             let query = Query::Ranges {
                 key: below.cloned().unwrap_or(key.into()),
                 is_before: below.is_some(),
                 count: LOOKED_UP,
             };
             let request = Request::read(LOCAL, query.encode());
-            match self.ask_catalog::<Vec<RangeOverview>>(request, self.share_of(deadline, LOOK_UP_MAX)).await
-            {
+            match self.ask_catalog::<Vec<RangeOverview>>(request, end).await {
                 Ok(ranges) => {
                     let mut routes = self.routes_mut();
                     for RangeOverview { group, keys, voters, copies, .. } in ranges {
@@ -441,8 +452,9 @@ impl KeyClient<'_> {
                 return Err(failure);
             }
             // While a node is down, a group that was merged cannot be told from one without a leader. So its lower neighbour takes turns
-            // with it.
-            below = (is_gone || below.is_none()).then(|| route.keys.start.clone());
+            // with it, unless that may be beyond a cut.
+            below = (is_gone || (below.is_none() && !self.client.0.service.is_cut_off()))
+                .then(|| route.keys.start.clone());
         }
     }
 }

@@ -65,6 +65,11 @@ impl Routes {
         while let Some((start, _)) = self.by_start.range::<[u8], _>(route.keys.bounds()).next() {
             self.by_start.remove(&start.clone());
         }
+        // A write counts for all keys of its route, so one from before a split must end here.
+        let below = self.by_start.range_mut::<Key, _>(..&route.keys.start).next_back();
+        if let Some((_, below)) = below.filter(|(_, below)| below.keys.contains(&route.keys.start)) {
+            Arc::make_mut(below).keys.end = Some(route.keys.start.clone());
+        }
         if self.by_start.len() >= ROUTES_MAX {
             let next = self.by_start.range::<Key, _>(&self.hand..).chain(&self.by_start).nth(1);
             self.hand = next.map(|(start, _)| start.clone()).unwrap_or_default();

@@ -27,6 +27,8 @@ pub(crate) struct Situation {
     pub(crate) down: BTreeSet<u32>,
     /// Those of them that have been down for `replace_after`.
     pub(crate) lost: BTreeSet<u32>,
+    /// Those of them whose whole region is silent. They are never lost.
+    pub(crate) cut_off: BTreeSet<u32>,
     /// The bytes that each node has room for, if it is limited.
     pub(crate) room: BTreeMap<u32, u64>,
     /// The nodes that refuse leaders, or whose leader priority is below the highest. They get no load.

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::draft::Draft;
+use super::round::restore;
 use crate::operation::{Change, Phase};
 use crate::record::GroupRecord;
 use crate::rule::{Rule, RuleOverview};
@@ -26,12 +27,15 @@ pub(super) fn examine(
     let (overlapping, rule) = (rules.overlapping(&keys), catalog.rule_of(record));
     let problem = if let Some(bound) = rules.bound_inside(&keys) {
         let reason = "it reaches across the bound of a rule".to_owned();
+        // A split that keeps failing must not keep it from its repair.
+        let needs_repair = record.members().any(|node| is_leaving(draft, node));
+        match rule.filter(|_| needs_repair) {
+            Some(rule) => _ = follow(draft, group, record, rule),
+            None if needs_repair && draft.is_free(group) => _ = restore(draft, group, record, None),
+            None => {}
+        }
         if draft.is_free(group) && draft.splits_left > 0 && has_quorum(draft, &record.voters) {
             draft.split(group, record, bound, reason.clone());
-        } else if let Some(rule) = rule.filter(|_| record.voters.iter().any(|node| is_leaving(draft, *node)))
-        {
-            // A split that keeps failing must not keep it from its repair.
-            follow(draft, group, record, rule);
         }
         Some(reason)
     } else if let Some(rule) = rule {
@@ -105,6 +109,7 @@ fn follow(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, rule: &Rule) 
     }
     let copies = Some(Vec::from_iter(copies)).filter(|copies| *copies != record.copies);
     let leader = choose_leader(draft, record, rule, &voters);
+    let (lack_of_leader, leader) = (leader.clone().err(), leader.unwrap_or_default());
     let gone = record.voters.iter().copied().find(|node| !voters.contains(node));
     let reason = match gone {
         Some(node) if draft.situation.lost.contains(&node) => Some(format!("node {node} is down")),
@@ -125,7 +130,8 @@ fn follow(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, rule: &Rule) 
     {
         draft.place_with(group, (voters, copies), leader, reason);
     }
-    let problems = Vec::from_iter([lack.or(lack_of_copy), reason, absent].into_iter().flatten());
+    let problems =
+        Vec::from_iter([lack.or(lack_of_copy).or(lack_of_leader), reason, absent].into_iter().flatten());
     (!problems.is_empty()).then(|| problems.join("; "))
 }
 
@@ -203,17 +209,25 @@ fn choose_copies(
 }
 
 /// The voter to prefer as leader, if the present choice could lead elsewhere.
-fn choose_leader(draft: &Draft<'_>, record: &GroupRecord, rule: &Rule, voters: &[u32]) -> Option<u32> {
-    let region = rule.leader.as_ref()?;
+fn choose_leader(
+    draft: &Draft<'_>,
+    record: &GroupRecord,
+    rule: &Rule,
+    voters: &[u32],
+) -> Result<Option<u32>, String> {
+    let Some(region) = &rule.leader else { return Ok(None) };
     let (fit, unfit): (Vec<u32>, Vec<u32>) =
         voters.iter().partition(|node| draft.catalog.region_of(**node) == Some(region));
-    if unfit.is_empty() || record.preferred_leader.is_some_and(|node| fit.contains(&node)) {
-        return None;
+    let takes_leaders = |node: &u32| !draft.situation.followers.contains(node);
+    if unfit.is_empty()
+        || record.preferred_leader.is_some_and(|node| fit.contains(&node) && takes_leaders(&node))
+    {
+        return Ok(None);
     }
     let led = |node: &u32| draft.catalog.index().nodes.get(node).map_or(0, |share| share.load.groups.len());
-    fit.into_iter()
-        .filter(|node| draft.hosts.contains_key(node) && !draft.situation.followers.contains(node))
-        .min_by_key(led)
+    let best =
+        fit.into_iter().filter(|node| draft.hosts.contains_key(node) && takes_leaders(node)).min_by_key(led);
+    best.map(Some).ok_or_else(|| format!("no voter in region {region} is up and takes leaders"))
 }
 
 /// A node that has the data, or else the emptiest.

@@ -104,16 +104,21 @@ fn drain_obstacle(catalog: &Catalog, situation: &Situation) -> Option<String> {
 }
 
 /// Whether several nodes are missing, and at least a third of all. That is more likely a failed switch or zone than so many dead machines,
-/// and their data would overload the rest. A node that is down without replicas is not missed.
-fn is_outage(catalog: &Catalog, Situation { down, .. }: &Situation) -> bool {
-    let missing = down.iter().filter(|node| has_replicas(catalog, **node)).count();
+/// and their data would overload the rest. A node that is down without replicas is not missed, nor is a region that is cut off.
+fn is_outage(catalog: &Catalog, Situation { down, cut_off, .. }: &Situation) -> bool {
+    let missing = down.difference(cut_off).filter(|node| has_replicas(catalog, **node)).count();
     let up = catalog.nodes.keys().filter(|node| !down.contains(node)).count();
     missing > 1 && 2 * missing >= up
 }
 
 /// Replaces the voters that are lost, or draining key ranges. Given the wanted number of `replicas`, it also replaces those that are draining
 /// or too many in their zone, and adds those that are missing. A key range loses those beyond a number that was set. The group must have its quorum, and every voter is up afterwards.
-fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: Option<usize>) -> Option<()> {
+pub(super) fn restore(
+    draft: &mut Draft<'_>,
+    group: u64,
+    record: &GroupRecord,
+    replicas: Option<usize>,
+) -> Option<()> {
     let (Situation { down, lost, .. }, before) = (draft.situation, &record.voters);
     let stays = |at: usize| match replicas {
         Some(_) => draft.fits(before[..at].iter().copied(), before[at]),

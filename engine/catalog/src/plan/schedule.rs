@@ -124,12 +124,9 @@ impl Schedule {
         }
         let since = |node: &u32| (*node, self.down_since.get(node).copied().unwrap_or(now));
         // A silent region is more likely cut off than dead, and goes on with its own ranges. Its nodes' time begins when one returns.
-        let silent = |down: &BTreeSet<u32>| {
-            let regions = self.regions.values().filter(|nodes| nodes.iter().all(|node| down.contains(node)));
-            BTreeSet::from_iter(regions.flatten().copied())
-        };
-        let cut_off = silent(&down);
-        if !silent(&self.situation.down).is_subset(&cut_off) {
+        let silent = self.regions.values().filter(|nodes| nodes.iter().all(|node| down.contains(node)));
+        let cut_off = BTreeSet::from_iter(silent.flatten().copied());
+        if !self.situation.cut_off.is_subset(&cut_off) {
             self.avoided_until.clear();
         }
         self.down_since = down.difference(&cut_off).map(since).collect();
@@ -144,6 +141,7 @@ impl Schedule {
             unmerged: unmerged.collect(),
             followers,
             down,
+            cut_off,
             lost: lost.collect(),
             room,
             avoided,

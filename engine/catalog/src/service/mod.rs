@@ -65,12 +65,12 @@ impl CatalogService {
                 .near
                 .extend(welcome.near.iter().map(|node| node.0).filter(|node| !before.contains(node)));
             directory.near.retain(|node| !welcome.removed.contains(&NodeId(*node)));
-            directory.cut_off = welcome
-                .cut_off
-                .iter()
-                .map(|node| node.0)
-                .filter(|node| !directory.near.contains(node))
-                .collect();
+            // One node may have lost its links by itself, and one that has died takes nothing back.
+            let mut views = lock(&self.0.unheard_by);
+            views.retain(|node, _| !welcome.unheard.contains(node) && directory.near.contains(&node.0));
+            views.insert(welcome.node, welcome.unheard.clone());
+            let by_all = welcome.unheard.iter().filter(|node| views.values().all(|view| view.contains(node)));
+            directory.unheard = by_all.map(|node| node.0).collect();
             self.0.note_reach(&before, directory);
         }
     }
@@ -210,5 +210,37 @@ impl CatalogService {
         let leader = NodeId(directory.overview.as_ref().map_or(0, |overview| overview.leader));
         let is_led_here = |group: &GroupId| leader == client.node() && client.leader_of(*group) == leader;
         directory.catalog.map(GroupId).filter(is_led_here).ok_or(Error::NotLeader { leader })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_is_cut_off_only_while_all_near_nodes_that_live_say_so() {
+        let service = CatalogService::outside();
+        let is_cut_off_after = |node: u32, unheard: &[u32]| {
+            service.on_reach(&Welcome {
+                version: 0,
+                cluster: 1,
+                node: NodeId(node),
+                level: 7,
+                payload_bytes_max: 0,
+                election_timeout: Duration::ZERO,
+                catalog: None,
+                has_keys: true,
+                nodes: Vec::new(),
+                removed: Vec::new(),
+                near: [7, 8, 9].map(NodeId).into(),
+                unheard: unheard.iter().copied().map(NodeId).collect(),
+            });
+            service.is_cut_off()
+        };
+        assert!(is_cut_off_after(7, &[1, 2]));
+        assert!(!is_cut_off_after(8, &[]) && !is_cut_off_after(7, &[1, 2, 3]));
+        assert!(is_cut_off_after(8, &[1, 2, 3]));
+        assert!(!is_cut_off_after(8, &[7]));
+        assert!(is_cut_off_after(8, &[4, 7]));
     }
 }

@@ -1,7 +1,10 @@
 //! What the service on the first core shares with the other threads.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+
+use logdrive_shard::NodeId;
 
 use crate::agent::Agent;
 use crate::directory::Directory;
@@ -15,9 +18,11 @@ pub(super) struct Shared {
     pub(super) message_bytes_max: AtomicU64,
     pub(super) level: AtomicU16,
     pub(super) excused: Mutex<Vec<u32>>,
-    /// What each request by key needs of the directory: how often its `near` has changed, and whether `cut_off` has any.
+    /// What each request by key needs of the directory: how often its `near` has changed, and whether any other node is unheard.
     pub(super) near_changes: AtomicU64,
     pub(super) is_cut_off: AtomicBool,
+    /// For a client that is no node: what each near node has last said.
+    pub(super) unheard_by: Mutex<BTreeMap<NodeId, Vec<NodeId>>>,
 }
 
 impl Shared {
@@ -35,6 +40,7 @@ impl Shared {
             excused,
             near_changes,
             is_cut_off,
+            unheard_by: Mutex::default(),
         }
     }
 
@@ -42,8 +48,9 @@ impl Shared {
         if near_before != now.near {
             self.near_changes.fetch_add(1, Ordering::Release);
         }
-        if self.is_cut_off.load(Ordering::Relaxed) == now.cut_off.is_empty() {
-            self.is_cut_off.store(!now.cut_off.is_empty(), Ordering::Relaxed);
+        let is_cut_off = now.unheard.iter().any(|node| !now.near.contains(node));
+        if self.is_cut_off.load(Ordering::Relaxed) != is_cut_off {
+            self.is_cut_off.store(is_cut_off, Ordering::Relaxed);
         }
     }
 

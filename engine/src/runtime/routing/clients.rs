@@ -44,7 +44,7 @@ pub trait Gatekeeper {
     fn catalog(&self) -> Option<GroupId>;
     /// Whether the groups are key ranges.
     fn has_keys(&self) -> bool;
-    /// The nodes of this one's region, and the others that it does not hear.
+    /// The nodes of this one's region, and the nodes that it does not hear.
     fn reach(&self) -> [Vec<NodeId>; 2];
 }
 
@@ -116,7 +116,7 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
         let (level, catalog) = (node.level.load(Ordering::Acquire), gatekeeper.catalog());
         let state = (node.known_nodes.epoch(), level, catalog, gatekeeper.reach());
         if told.as_ref() != Some(&state) {
-            let [near, cut_off] = told.insert(state).3.clone();
+            let [near, unheard] = told.insert(state).3.clone();
             let (settings, nodes) = (&node.settings, node.known_nodes.nodes());
             let listed =
                 nodes.iter().filter(|it| !it.client.is_empty() && !node.known_nodes.is_removed(it.node));
@@ -134,7 +134,7 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
                     .collect(),
                 removed: node.known_nodes.removed(),
                 near,
-                cut_off,
+                unheard,
             };
             incoming.outbox.push(&Message::Welcome { welcome: Box::new(welcome) }, &[]);
         }

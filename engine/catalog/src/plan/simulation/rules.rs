@@ -71,6 +71,25 @@ fn region_that_is_cut_off_keeps_its_replicas_and_is_named() {
     assert_eq!(world.run(3 * REPLACE_AFTER.as_secs()), 0);
     let [with_copies, without] = &world.schedule.findings[..] else { panic!("two rules") };
     assert!(without.is_met() && with_copies.problems[0].contains("in region c is down or cut off"));
+    world.down.insert(1);
+    assert_placed(&mut world, AT_HOME);
+    assert!(world.ranges.values().all(|range| !range.record.voters.contains(&1)));
+}
+
+#[test]
+fn range_that_waits_for_its_split_is_repaired_first() {
+    for start in [0, 1] {
+        let mut world = ruled(4);
+        let record =
+            GroupRecord { keys: Some(Keys::default()), voters: vec![1, 2, 3], ..GroupRecord::default() };
+        let nodes = world.catalog.nodes.iter().map(|(id, node)| (*id, Some(node.clone()))).collect();
+        world.catalog = catalog(0, 0, 4);
+        update(&mut world.catalog, Update { nodes, groups: [(1, record)].into(), ..Update::default() });
+        world.request(|request| request.rules = vec![rule(start, Some(BOUND), &["a"], &[])]);
+        let situation = Situation { down: [1].into(), lost: [1].into(), ..Situation::default() };
+        let steps = round(&world.catalog, &situation).steps;
+        assert!(matches!(&steps[..], [step] if matches!(step.change, Change::Move { .. })), "{steps:?}");
+    }
 }
 
 #[test]

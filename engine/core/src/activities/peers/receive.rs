@@ -10,6 +10,7 @@ use crate::activities::lifecycle::damage::give_up_logs_for;
 use crate::activities::log::repair::{on_fetch, on_fetched};
 use crate::activities::receiving::receive::on_snapshot_part;
 use crate::activities::snapshots::backlog::{backlog_bytes, is_backlogged};
+use crate::api::Shortage;
 use crate::base::flow::SMALL_BYTES;
 use crate::base::slot::SlotFlags;
 use crate::consensus::addressing::{addressed_slot, slot_if_sender_counts};
@@ -170,8 +171,9 @@ impl PeerHandler<'_> {
             if message.commit > LogIndex(end) && !self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
                 self.parts.eligibility.note_behind(self.parts.now);
             }
-            if message.commit > message.prev_index && message.count > 0 {
-                self.on_committed_append(link, slot, &message, entries);
+            let unneeded = if self.is_full_copy(slot) { LogIndex(end) } else { message.commit };
+            if unneeded > message.prev_index && message.count > 0 {
+                self.on_committed_append(link, slot, &message, entries, unneeded);
             } else {
                 self.on_append(link, slot, &message, entries);
             }
@@ -256,11 +258,29 @@ impl PeerHandler<'_> {
             || backlog_bytes(self.parts, self.rafts, self.backend, slot) > bytes_max
     }
 
-    /// Takes as much of an append as there is memory for, if the other members have committed it without this one.
+    /// Whether this member is short of memory, and its leader does not stop for that.
+    #[inline]
+    fn is_full_copy(&self, slot: u32) -> bool {
+        self.parts.shortage == Some(Shortage::Memory)
+            && self.rafts[slot as usize].membership().learning_copies().any(|node| node == self.parts.me)
+    }
+
+    /// Takes as much of an append as there is memory for. Up to `unneeded`, the other members commit it without this one.
     #[cold]
-    fn on_committed_append(&mut self, link: usize, slot: u32, message: &Append, entries: Entries<'_>) {
-        let Admitted { count, growth_bytes } =
-            self.apply_handler().admit_committed(link, slot, message, &entries);
+    fn on_committed_append(
+        &mut self,
+        link: usize,
+        slot: u32,
+        message: &Append,
+        entries: Entries<'_>,
+        unneeded: LogIndex,
+    ) {
+        let Admitted { count, growth_bytes } = self.apply_handler().admit_committed(
+            link,
+            slot,
+            &Append { commit: unneeded, ..*message },
+            &entries,
+        );
         let taken = Append { count, ..*message };
         let end = |rafts: &Rafts| {
             let group = &rafts[slot as usize];

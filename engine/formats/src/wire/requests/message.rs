@@ -40,8 +40,8 @@ pub struct Welcome {
     pub removed: Vec<NodeId>,
     /// The nodes of the sender's region, if it has one.
     pub near: Vec<NodeId>,
-    /// The others that it does not hear.
-    pub cut_off: Vec<NodeId>,
+    /// The nodes that it does not hear, if it has a region.
+    pub unheard: Vec<NodeId>,
 }
 
 /// A node and its address for clients.

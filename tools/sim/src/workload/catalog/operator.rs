@@ -80,7 +80,9 @@ fn draw(catalog: &Catalog, random: &mut Random, has_small_groups: bool, can_merg
     let (mut request, has_room) = (catalog.request(random.next_u64()), groups.len() < GROUPS_MAX);
     let has_regions = catalog.nodes.values().any(|node| node.region.is_some());
     match random.below(24) {
-        _ if has_regions && chance(random, 2) => request.rules.push(draw_rule(catalog, random)?),
+        _ if has_regions && chance(random, 2) => {
+            request.rules.push(draw_rule(catalog, random, has_small_groups)?)
+        }
         0..8 if has_room => {
             let key = 1 + random.below(KEYS as u64 - 1) as u32;
             let (at, name) = (first_slot(key), ordered_name(key));
@@ -125,7 +127,7 @@ fn draw(catalog: &Catalog, random: &mut Random, has_small_groups: bool, can_merg
 }
 
 /// A rule between two keys, for one or both regions. Some cannot be met, and some clear their span.
-fn draw_rule(catalog: &Catalog, random: &mut Random) -> Option<Rule> {
+fn draw_rule(catalog: &Catalog, random: &mut Random, has_small_groups: bool) -> Option<Rule> {
     let quarters = [random.below(4), random.below(4)].map(|quarter| quarter as u32);
     let (first, end) = (
         quarters[0].min(quarters[1]) * KEYS as u32 / 4,
@@ -144,7 +146,7 @@ fn draw_rule(catalog: &Catalog, random: &mut Random) -> Option<Rule> {
         }
         None => Rule::for_slots(first_slot(first)..first_slot(end), voters),
     };
-    rule.replicas = pick(random, if voters.len() > 1 { &[3] } else { &[2, 2, 3] })?;
+    rule.replicas = pick(random, if voters.len() > 1 || !has_small_groups { &[3] } else { &[2, 2, 3] })?;
     rule.leader = pick(random, voters).filter(|_| chance(random, 2)).map(str::to_owned);
     let others = ["r0", "r1"]
         .into_iter()
