@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use super::Wal;
 use crate::disk::Disk;
 
-/// The gap is this many times the wait in the queue. Less leaves more of a round to the queue, where a batch cannot grow. More would turn
-/// a drive's jitter into long gaps.
-const GAIN: u64 = 8;
+/// The gap is this many times the wait in the queue. Less leaves more of a round to the queue, where a batch cannot grow. More would leave
+/// the drive idle, and turn its jitter into long gaps.
+const GAIN: u64 = 4;
 const GAP_NANOS_MAX: u64 = 50_000_000;
 /// A write may take this much longer without a queue, because its owner sees the completion only in the next turn.
 const SLACK_NANOS: u64 = 250_000;
