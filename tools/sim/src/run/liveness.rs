@@ -31,6 +31,9 @@ const POLL_INTERVAL: Nanos = 20 * MILLISECOND;
 /// A core checks every three seconds whether it needs a link, and closes one at the second check.
 const LINKS_REST: Nanos = 7 * SECOND;
 
+/// By then, the old core has durably discarded a replica that has moved.
+const CORE_MOVE_ENDS: Nanos = 100 * MILLISECOND;
+
 /// Runs until all groups are idle and their members agree.
 pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
     let end = world.timeline.now() + limit;
@@ -42,7 +45,11 @@ pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
         &world.mesh,
         &world.history,
         &world.services.late_moves,
-    ) {
+    )
+    .or_else(|| {
+        let is_recent = world.timeline.now() < world.services.core_move_began + CORE_MOVE_ENDS;
+        is_recent.then(|| (None, "replicas still move between cores".to_owned()))
+    }) {
         if world.timeline.now() >= end {
             let limit = limit / MILLISECOND;
             let mut broken = Violation::new(

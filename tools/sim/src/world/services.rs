@@ -77,7 +77,10 @@ pub(super) fn serve_errands(world: &mut World, node: usize, boot: u64) -> CheckR
             Errand::Counters(_, reply) => reply.send(replica.map(|(core, slot)| core.group_counters(slot))),
             Errand::MoveToCore(_, to, reply) => {
                 let (at, marks) = (world.home(node, group).0, Arc::clone(&world.buggify.marks));
-                world.cluster.move_to_core(world.timeline.now(), at, group, to, move |moved| {
+                let (now, id) = (world.timeline.now(), world.cluster.nodes[node].id);
+                world.trace.note(now, id, format!("moves group {group} to core {}", to.0));
+                world.services.core_move_began = now;
+                world.cluster.move_to_core(now, at, group, to, move |moved| {
                     lock(&marks).tally_by("catalog: moves between cores", moved.is_ok().into());
                     reply.send(moved);
                 });
