@@ -162,3 +162,21 @@ fn copy_without_memory_falls_behind_and_catches_up_later() {
     cluster.core(4).journal().shortage.set(None);
     assert_copies(&mut cluster, 10, &[4], 9);
 }
+
+#[test]
+fn lag_of_a_copy_counts_from_the_loss_of_contact() {
+    let mut cluster = with_copy(in_memory(4));
+    let lag = |cluster: &mut Cluster| {
+        let mut survey = cluster.core(1).begin_survey();
+        while cluster.core(1).continue_survey(&mut survey) {}
+        survey.copy_lags[&NodeId(4)]
+    };
+    assert_eq!(lag(&mut cluster), ms(0));
+    cluster.kill(4);
+    cluster.put(10, 2);
+    cluster.run_for(ms(20_000));
+    assert!((ms(19_000)..ms(21_000)).contains(&lag(&mut cluster)));
+    cluster.start(4);
+    assert_copies(&mut cluster, 10, &[4], 2);
+    assert_eq!(lag(&mut cluster), ms(0));
+}

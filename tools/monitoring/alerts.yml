@@ -105,6 +105,14 @@ groups:
           summary: "{{ $labels.instance }} or one of its followers is {{ $value | humanize }} entries behind"
           description: "Run `logdrive doctor`."
 
+      - alert: LogdriveRegions
+        expr: logdrive_region_lag_seconds > 60 or logdrive_rules_unmet > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has copies that lag, or knows of rules that are not met"
+          description: "Run `logdrive rule list`."
+
       - alert: LogdriveRequestsRefused
         expr: rate(logdrive_requests_refused_total{reason!~"protocol|denied"}[2m]) > 0
         for: 5m

@@ -134,6 +134,21 @@ impl ClusterClient {
         addresses
     }
 
+    /// Connects to all nodes at once, so that those beyond a cut take one timeout together. Returns the failures by address.
+    pub(crate) fn connect_all(&mut self) -> BTreeMap<String, RequestError> {
+        let (timeout, mut failures) = (self.timeout, BTreeMap::new());
+        std::thread::scope(|scope| {
+            let dial = |address: String| scope.spawn(move || (Connection::open(&address, timeout), address));
+            for thread in Vec::from_iter(self.addresses().into_iter().map(dial)) {
+                match thread.join().expect("a panic ends the process") {
+                    (Ok(connection), address) => _ = self.connections.insert(address, connection),
+                    (Err(error), address) => _ = failures.insert(address, error),
+                }
+            }
+        });
+        failures
+    }
+
     fn connection(&mut self, address: &str) -> Result<&mut Connection, RequestError> {
         if !self.connections.contains_key(address) {
             let connection = Connection::open(address, self.timeout)?;

@@ -79,6 +79,10 @@ impl Transport for ClientPorts {
     fn listed_groups(&mut self) -> Vec<GroupId> {
         let mut ports: Vec<&Port> = self.ports.values().collect();
         ports.sort_by_key(|port| (port.connection.is_none(), port.address != self.first));
+        if ports.first().is_some_and(|port| port.connection.is_some()) {
+            // Each node that is cut off would take the whole timeout.
+            ports.retain(|port| port.connection.is_some());
+        }
         let ask = |port: &&Port| Connection::open(&port.address, self.timeout).ok()?.status().ok()?.placement;
         let Some(overview) = ports.iter().find_map(ask) else { return Vec::new() };
         let groups = overview.dynamic_groups.iter();

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use super::draft::Draft;
-use super::round::restore;
 use crate::operation::{Change, Phase};
 use crate::record::GroupRecord;
 use crate::rule::{Rule, RuleOverview};
@@ -16,11 +15,13 @@ use crate::state::Catalog;
 const CATALOG_COPIES_MAX: usize = 4;
 
 /// Plans a group's next step towards its rule, and adds it to the `findings`. Returns whether a rule decides about its replicas.
+/// `repair` replaces the lost voters of a group without a rule.
 pub(super) fn examine(
     draft: &mut Draft<'_>,
     group: u64,
     record: &GroupRecord,
     findings: &mut [RuleOverview],
+    repair: impl FnOnce(&mut Draft<'_>),
 ) -> bool {
     let catalog = draft.catalog;
     let (Some(rules), Some(keys)) = (&catalog.rules, record.range()) else { return false };
@@ -31,7 +32,7 @@ pub(super) fn examine(
         let needs_repair = record.members().any(|node| is_leaving(draft, node));
         match rule.filter(|_| needs_repair) {
             Some(rule) => _ = follow(draft, group, record, rule),
-            None if needs_repair && draft.is_free(group) => _ = restore(draft, group, record, None),
+            None if needs_repair && draft.is_free(group) => repair(draft),
             None => {}
         }
         if draft.is_free(group) && draft.splits_left > 0 && has_quorum(draft, &record.voters) {

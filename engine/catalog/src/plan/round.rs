@@ -61,7 +61,8 @@ pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
     let mut rules =
         Vec::from_iter(catalog.rules().iter().map(|rule| RuleOverview::new(rule, catalog.has_keys)));
     for (&group, record) in groups.by_ref().take(EXAMINED_MAX) {
-        let has_rule = regions::examine(&mut draft, group, record, &mut rules);
+        let repair = |draft: &mut Draft<'_>| _ = restore(draft, group, record, None);
+        let has_rule = regions::examine(&mut draft, group, record, &mut rules, repair);
         if draft.is_free(group)
             && (has_rule || restore(&mut draft, group, record, replicas).is_none())
             && !situation.only_replaces
@@ -113,12 +114,7 @@ fn is_outage(catalog: &Catalog, Situation { down, cut_off, .. }: &Situation) -> 
 
 /// Replaces the voters that are lost, or draining key ranges. Given the wanted number of `replicas`, it also replaces those that are draining
 /// or too many in their zone, and adds those that are missing. A key range loses those beyond a number that was set. The group must have its quorum, and every voter is up afterwards.
-pub(super) fn restore(
-    draft: &mut Draft<'_>,
-    group: u64,
-    record: &GroupRecord,
-    replicas: Option<usize>,
-) -> Option<()> {
+fn restore(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, replicas: Option<usize>) -> Option<()> {
     let (Situation { down, lost, .. }, before) = (draft.situation, &record.voters);
     let stays = |at: usize| match replicas {
         Some(_) => draft.fits(before[..at].iter().copied(), before[at]),

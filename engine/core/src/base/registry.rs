@@ -77,8 +77,9 @@ struct Entry {
 
 #[derive(Debug)]
 struct KnownOrigin {
-    founders: Arc<[NodeId]>,
-    copies: Box<[NodeId]>,
+    /// The founders, and then the copies.
+    nodes: Arc<[NodeId]>,
+    founders: u8,
     parent: Option<Parent>,
     /// It may be outdated.
     stage: Stage,
@@ -86,7 +87,8 @@ struct KnownOrigin {
 
 impl KnownOrigin {
     fn get(&self) -> GroupOrigin {
-        GroupOrigin { founders: self.founders.to_vec(), copies: self.copies.to_vec(), parent: self.parent }
+        let (founders, copies) = self.nodes.split_at(self.founders.into());
+        GroupOrigin::new(founders, copies, self.parent)
     }
 }
 
@@ -315,16 +317,17 @@ impl GroupRegistry {
     /// Records a durable binding, and how far its group has come.
     pub(crate) fn note_origin(&self, group: GroupId, origin: &GroupOrigin, stage: Stage) {
         let mut lists = self.founders.lock().unwrap_or_else(PoisonError::into_inner);
-        let founders = lists.get(&origin.founders[..]).cloned().unwrap_or_else(|| origin.founders[..].into());
-        lists.insert(Arc::clone(&founders));
+        let nodes = [origin.founders(), origin.copies()].concat();
+        let nodes = lists.get(&nodes[..]).cloned().unwrap_or_else(|| nodes.into());
+        lists.insert(Arc::clone(&nodes));
         drop(lists);
         let mut groups = self.stripe(group).groups.0.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = groups.get_mut(&group) {
             let known = entry.origin.take().filter(|known| known.get() == *origin);
             let stage = known.map_or(stage, |known| known.stage.max(stage));
             entry.origin = Some(KnownOrigin {
-                founders,
-                copies: origin.copies[..].into(),
+                nodes,
+                founders: origin.founders().len() as u8,
                 parent: origin.parent,
                 stage,
             });

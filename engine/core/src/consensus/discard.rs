@@ -24,7 +24,7 @@ pub(crate) fn discard_unborn_everywhere(
     discard_unborn(parts, rafts, group, origin);
     for at in 0..parts.peers.len() {
         let link = &mut parts.peers[at];
-        if origin.founders.contains(&link.node()) {
+        if origin.founders().contains(&link.node()) {
             link.send_group_message(group, &GroupMessage::Discard(origin.clone()));
         }
     }

@@ -99,8 +99,10 @@ pub(crate) fn child_of(
     let group = groups.id(slot);
     let root = root_of(groups, slot);
     let parent = Some(Parent { group, root, index, argument_crc: crc32c::crc32c(argument) });
-    let (founders, copies) = (membership.voters().to_vec(), membership.learning_copies().collect());
-    Some((child, GroupOrigin { founders, copies, parent }))
+    Some((
+        child,
+        GroupOrigin::new(membership.voters(), &Vec::from_iter(membership.learning_copies()), parent),
+    ))
 }
 
 /// Whether the log before this applied configuration may be needed to derive a child's state.

@@ -78,7 +78,7 @@ pub(crate) fn share_with_members(parts: &mut Parts, rafts: &[Group], slot: u32) 
 /// node may never see that entry, because a snapshot of the parent can replace it.
 pub(crate) fn share_with_founders(parts: &mut Parts, rafts: &[Group], slot: u32, origin: &GroupOrigin) {
     for at in 0..parts.peers.len() {
-        if origin.founders.contains(&parts.peers[at].node()) {
+        if origin.founders().contains(&parts.peers[at].node()) {
             maybe_share(parts, rafts, at, slot);
         }
     }

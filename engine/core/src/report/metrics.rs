@@ -108,7 +108,8 @@ pub struct Survey {
     pub peers_catching_up: BTreeMap<NodeId, u32>,
     /// By peer: committed entries of the groups led here that it has not confirmed.
     pub peer_lags: BTreeMap<NodeId, u64>,
-    /// By peer: for how long, at least, one of its copies of the groups led here has lacked a committed entry. Surveys take the samples.
+    /// By peer: for how long one of its copies of the groups led here has not confirmed a committed entry. That counts from the loss of
+    /// contact, or else from the first survey that has found it behind.
     pub copy_lags: BTreeMap<NodeId, Duration>,
     /// The groups led here, system groups included, by what they depend on: their number, and one of them.
     pub quorums: BTreeMap<Quorum, (u32, GroupId)>,
@@ -262,7 +263,11 @@ fn time_copies(parts: &Parts, rafts: &[Group], slots: Range<usize>, lags: &mut B
         let is_copy = |peer: &NodeId| raft.membership().learning_copies().any(|copy| copy == *peer);
         for (peer, lag) in raft.peer_lags().filter(|(peer, _)| is_copy(peer)) {
             let kept = before.get(&(at as u32, peer)).filter(|(index, _)| commit.0 - lag < index.0);
-            let mark = kept.copied().unwrap_or((commit, parts.now));
+            let lost_at = || {
+                parts.peers.iter().filter(|link| link.node() == peer).filter_map(|link| link.lost_at()).max()
+            };
+            let mark =
+                kept.copied().unwrap_or_else(|| (commit, lost_at().filter(|_| lag > 0).unwrap_or(parts.now)));
             marks.extend((lag > 0).then_some(((at as u32, peer), mark)));
             let longest = lags.entry(peer).or_default();
             *longest = parts.now.since(mark.1).max(*longest);

@@ -47,10 +47,9 @@ pub const ORIGIN_BYTES_MAX: usize = 2 + 4 * MEMBERS_MAX + 28;
 /// How a dynamic group began. Replicas with the same group id and different origins never talk to each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupOrigin {
-    /// The first voters. Invariant: they are ascending and form a valid configuration.
-    pub founders: Vec<NodeId>,
-    /// The first learners of a child, ascending: its parent's copies.
-    pub copies: Vec<NodeId>,
+    /// The founders, and then the copies.
+    nodes: Box<[NodeId]>,
+    founders: u8,
     pub parent: Option<Parent>,
 }
 
@@ -67,13 +66,28 @@ pub struct Parent {
 }
 
 impl GroupOrigin {
+    /// Both lists must be ascending, and together form a valid configuration.
+    pub fn new(founders: &[NodeId], copies: &[NodeId], parent: Option<Parent>) -> GroupOrigin {
+        GroupOrigin { nodes: [founders, copies].concat().into(), founders: founders.len() as u8, parent }
+    }
+
+    /// The first voters.
+    pub fn founders(&self) -> &[NodeId] {
+        &self.nodes[..self.founders.into()]
+    }
+
+    /// The first learners of a child: its parent's copies.
+    pub fn copies(&self) -> &[NodeId] {
+        &self.nodes[self.founders.into()..]
+    }
+
     pub fn founding(&self) -> Membership {
-        Membership::founding(&self.founders).expect("an origin has valid founders")
+        Membership::founding(self.founders()).expect("an origin has valid founders")
     }
 
     /// Whether `node` has one of the first replicas.
     pub fn includes(&self, node: NodeId) -> bool {
-        self.founders.contains(&node) || self.copies.contains(&node)
+        self.nodes.contains(&node)
     }
 
     /// The group that determines the core of `group`.
@@ -89,8 +103,8 @@ impl GroupOrigin {
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend([self.founders.len() as u8, self.copies.len() as u8]);
-        self.founders.iter().chain(&self.copies).for_each(|node| out.put_u32(node.0));
+        out.extend([self.founders, self.copies().len() as u8]);
+        self.nodes.iter().for_each(|node| out.put_u32(node.0));
         let Some(parent) = self.parent else { return out.put_u64(0) };
         out.put_u64(parent.group.0);
         out.put_u64(parent.root.0);
@@ -114,7 +128,7 @@ impl GroupOrigin {
         let first = Members { voters: founders.clone(), learners: copies.clone(), ..Members::default() };
         let first = Membership::new(first).ok()?;
         (first.voters() == founders && first.learners() == copies && (parent.is_some() || copies.is_empty()))
-            .then_some(GroupOrigin { founders, copies, parent })
+            .then(|| GroupOrigin::new(&founders, &copies, parent))
     }
 }
 
@@ -448,7 +462,7 @@ mod tests {
     fn decode_accepts_only_canonical_encoding() {
         let parent =
             Some(Parent { group: GroupId(5), root: GroupId(2), index: LogIndex(77), argument_crc: 3 });
-        let origin = GroupOrigin { founders: vec![NodeId(1), NodeId(4)], copies: vec![NodeId(2)], parent };
+        let origin = GroupOrigin::new(&[NodeId(1), NodeId(4)], &[NodeId(2)], parent);
         let (group, number) = (GroupId(9), ReplicaNumber(3));
         for message in [
             GroupMessage::Share(Share {
@@ -466,7 +480,7 @@ mod tests {
                 membership: origin.founding(),
             },
             GroupMessage::Query,
-            GroupMessage::Create(GroupOrigin { parent: None, copies: Vec::new(), ..origin.clone() }),
+            GroupMessage::Create(GroupOrigin::new(origin.founders(), &[], None)),
             GroupMessage::Discard(origin.clone()),
             GroupMessage::Report(IdStatus::Free),
             GroupMessage::Report(IdStatus::Unable),

@@ -186,10 +186,10 @@ impl Traces<'_> {
     /// Whether a majority of the founders has never had an entry.
     fn is_unborn(&self, key: &GroupKey, silent_nodes: &[NodeId]) -> bool {
         let Some(origin) = key.decode_origin() else { return false };
-        let answering = origin.founders.iter().filter(|node| !silent_nodes.contains(node)).count();
+        let answering = origin.founders().iter().filter(|node| !silent_nodes.contains(node)).count();
         !self.has_lived
             && self.departures.is_empty()
             && self.replicas.iter().all(|(_, replica)| replica.is_blank)
-            && 2 * answering > origin.founders.len()
+            && 2 * answering > origin.founders().len()
     }
 }

@@ -26,7 +26,7 @@ fn survivor(node: u32, terms: &[(u64, u64)], intent: Option<Intent>) -> Survivor
 fn child_key(child: GroupId, parent: GroupId, index: LogIndex) -> GroupKey {
     let parent = Some(Parent { group: parent, root: PARENT, index, argument_crc: crc32c::crc32c(b"m") });
     let mut origin = Vec::new();
-    GroupOrigin { founders: five_voters().voters().to_vec(), copies: Vec::new(), parent }.encode(&mut origin);
+    GroupOrigin::new(five_voters().voters(), &[], parent).encode(&mut origin);
     (child, origin)
 }
 

@@ -90,12 +90,7 @@ fn state(group: u64, root: u64, version: u64) -> Vec<u8> {
         let parent =
             Parent { group: GroupId(root), root: GroupId(root), index: LogIndex(1), argument_crc: 0 };
         state.push(4);
-        GroupOrigin {
-            founders: vec![NodeId(1)],
-            copies: Vec::new(),
-            parent: (group != root).then_some(parent),
-        }
-        .encode(&mut state);
+        GroupOrigin::new(&[NodeId(1)], &[], (group != root).then_some(parent)).encode(&mut state);
     }
     [state, version.to_le_bytes().to_vec()].concat()
 }

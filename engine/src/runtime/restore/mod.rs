@@ -132,11 +132,7 @@ pub fn restore(
 fn new_group<'b>(layout: &Layout, options: &'b RestoreOptions, backup: &'b GroupBackup) -> NewGroup<'b> {
     let group: GroupId = backup.key.group;
     let members = layout.members(group);
-    let origin = backup.key.decode_origin().map(|old| GroupOrigin {
-        founders: members.voters().to_vec(),
-        copies: Vec::new(),
-        ..old
-    });
+    let origin = backup.key.decode_origin().map(|old| GroupOrigin::new(members.voters(), &[], old.parent));
     NewGroup {
         backup,
         replica: RestoredReplica { group, origin },

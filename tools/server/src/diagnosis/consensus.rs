@@ -73,8 +73,14 @@ fn recovery_advice(cluster: &Cluster) -> String {
         String::new()
     } else if !silent.is_empty() {
         let command = cluster.command(format_args!("recover --lost {}", listed(&silent)));
+        let has_regions = cluster.links().any(|(_, peer)| peer.region.is_some());
+        let warning = if has_regions {
+            " A region that is only cut off goes on taking writes, so first make sure that it is not."
+        } else {
+            ""
+        };
         format!(
-            " If {} will never return, {command} continues without them, and may lose writes.",
+            " If {} will never return, {command} continues without them, and may lose writes.{warning}",
             named(&silent)
         )
     } else if cluster.reports().count() == cluster.nodes.len() {

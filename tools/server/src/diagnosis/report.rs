@@ -159,7 +159,7 @@ pub struct Peer {
     /// Its region, if this node has heard of one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// For how long one of its copies of the groups led here has lacked a committed entry; `None` if it has no such copy.
+    /// For how long one of its copies of the groups led here has been behind or out of contact; `None` if it has no such copy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy_lag_ms: Option<f64>,
     /// The groups led here in which it votes, and waits for a snapshot.

@@ -36,6 +36,8 @@ struct Row {
     last: u64,
     /// From the catalog; empty without one.
     voters: Vec<u32>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    copies: Vec<u32>,
     /// The first and the last hash slot, from the catalog.
     slots: Option<[u16; 2]>,
     /// Its key range, from the catalog.
@@ -57,8 +59,12 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let mut best: BTreeMap<u64, Row> = BTreeMap::new();
     let mut catalog = None;
     let mut nodes_unreachable = Vec::new();
+    let mut failures = cluster.connect_all();
     for address in cluster.addresses() {
-        match cluster.ask::<GroupList>(&address, &words(&["GROUP", "LIST"], &[])) {
+        match failures
+            .remove(&address)
+            .map_or_else(|| cluster.ask::<GroupList>(&address, &words(&["GROUP", "LIST"], &[])), Err)
+        {
             Ok(list) => {
                 if catalog.is_none() {
                     catalog = cluster
@@ -82,6 +88,7 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     for (group, record) in catalog.iter().flat_map(|(catalog, _)| catalog.data_groups()) {
         let row = best.entry(group).or_insert(Row { group, ..Row::default() });
         row.voters.clone_from(&record.voters);
+        row.copies.clone_from(&record.copies);
         row.keys.clone_from(&record.keys);
         row.slots = record.slots.clone().next_back().map(|last| [record.slots.start, last]);
     }
@@ -102,7 +109,12 @@ impl List {
             let numbers = [row.group, row.leader.into(), row.term, row.commit, row.applied, row.last];
             let slots = row.slots.map_or("-".to_owned(), |[first, last]| format!("{first}-{last}"));
             let data = row.keys.as_ref().map_or(slots, Keys::to_string);
-            numbers.iter().map(u64::to_string).chain([listed(&row.voters), data]).collect()
+            let copies = if row.copies.is_empty() {
+                String::new()
+            } else {
+                format!(" (copies {})", listed(&row.copies))
+            };
+            numbers.iter().map(u64::to_string).chain([listed(&row.voters) + &copies, data]).collect()
         }));
         if keyspace == Keyspace::Plain {
             rows.iter_mut().for_each(|row| _ = row.pop());

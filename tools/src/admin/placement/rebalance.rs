@@ -221,7 +221,7 @@ fn await_ruled(client: &mut CatalogClient, nodes: &[u32], deadline: Deadline) ->
             return Err(Failure::with_help(
                 exit,
                 what,
-                "`logdrive rule list` says why; the drain goes on without this command",
+                "add a node to their region, or change the rule: `logdrive rule list` says what it lacks. The drain goes on without this command",
             ));
         }
     }

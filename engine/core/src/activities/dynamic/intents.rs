@@ -119,12 +119,12 @@ impl DynamicHandler<'_> {
             return Ok(());
         };
         let is_ours = |other: &GroupOrigin| *other == origin;
-        let findings = self.inquire((child, origin.root(child)), &origin.founders, Some(&origin));
+        let findings = self.inquire((child, origin.root(child)), origin.founders(), Some(&origin));
         let next = if let Some(Intent::Reserve { argument, .. }) = membership.intent() {
             let is_possible = findings.check(child, is_ours).and(findings.check_able()).is_ok()
                 && stopped_error(&self.parts.stops, slot).is_none();
             let is_ready =
-                2 * findings.used.len() > origin.founders.len() && self.parts.groups[slot].applied >= index;
+                2 * findings.used.len() > origin.founders().len() && self.parts.groups[slot].applied >= index;
             if is_possible && !is_ready && !mutant::SPLIT_UNRESERVED.on() {
                 return Ok(());
             }

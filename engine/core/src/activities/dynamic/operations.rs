@@ -188,7 +188,7 @@ impl DynamicHandler<'_> {
         voters: &[NodeId],
         progress: &mut Progress,
     ) -> Result<bool, Error> {
-        let origin = GroupOrigin { founders: voters.to_vec(), copies: Vec::new(), parent: None };
+        let origin = GroupOrigin::new(voters, &[], None);
         let is_ours = |other: &GroupOrigin| *other == origin;
         if progress.started.is_none() && !voters.contains(&self.parts.me) {
             self.inquire((group, group), &[self.parts.me], None).check(group, is_ours)?;
@@ -424,7 +424,7 @@ impl DynamicHandler<'_> {
         let membership = self.rafts[slot as usize].membership();
         let mut nodes = membership.voters().to_vec();
         let origin = self.parts.groups.table().origin(slot);
-        if membership.has_later_replicas() || origin.is_some_and(|origin| origin.founders != nodes) {
+        if membership.has_later_replicas() || origin.is_some_and(|origin| origin.founders() != nodes) {
             nodes.extend(self.parts.peers.iter().map(|link| link.node()));
             nodes.sort_unstable();
             nodes.dedup();

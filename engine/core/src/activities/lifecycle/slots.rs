@@ -43,7 +43,7 @@ impl LifecycleHandler<'_> {
             if table.origin(slot) == Some(origin) || mutant::ORIGIN_IGNORED.on() {
                 return Some(slot);
             }
-            tracing::warn!(%group, founders = ?origin.founders, "a different group has the same id as this node's; remove one of them");
+            tracing::warn!(%group, founders = ?origin.founders(), "a different group has the same id as this node's; remove one of them");
             return None;
         }
         let tombstone = table.tombstones().get(&group);
@@ -130,7 +130,7 @@ impl LifecycleHandler<'_> {
     /// Starts the parts of a slot that recovery knows nothing about. The slot is left without a replica.
     pub(crate) fn init_dynamic_slot(&mut self, slot: u32) {
         let preferred = self.parts.groups.table().origin(slot).map_or(NodeId::NONE, |origin| {
-            let voters = self.parts.settings.most_wanted(&origin.founders);
+            let voters = self.parts.settings.most_wanted(origin.founders());
             voters[((self.parts.groups.id(slot).0 - 1) % voters.len() as u64) as usize]
         });
         self.parts.balancer.add_slot(slot, preferred);

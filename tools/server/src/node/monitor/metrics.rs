@@ -285,10 +285,10 @@ fn regions(out: &mut Exposition, report: &Report) {
     }
     out.gauge(
         "region_lag_seconds",
-        "For how long a copy in the region has lacked a committed entry of a group led here.",
+        "For how long a copy in the region, of a group led here, has been behind or out of contact.",
     )
     .by("region", lags);
-    let rules = report.placement.as_ref().map(|overview| &overview.rules);
+    let rules = report.placement.as_ref().map(|overview| &overview.rules).filter(|rules| !rules.is_empty());
     let count =
         |of: fn(&RuleOverview) -> bool| rules.map(|rules| rules.iter().filter(|rule| of(rule)).count());
     out.gauge("rules_unmet", "Rules whose ranges are not all in place and up.")

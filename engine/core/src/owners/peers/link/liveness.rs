@@ -84,8 +84,19 @@ impl Link {
             return None;
         }
         self.contact = alive;
-        self.contact_losses += u64::from(!alive);
+        if !alive {
+            self.count_loss();
+        }
         Some(alive)
+    }
+
+    pub(super) fn count_loss(&mut self) {
+        (self.contact_losses, self.lost_at) = (self.contact_losses + 1, self.heard_at());
+    }
+
+    /// Since when the peer is out of contact, if it is and has ever been in contact.
+    pub(crate) fn lost_at(&self) -> Option<Moment> {
+        self.lost_at.filter(|_| !self.contact && !self.is_parked)
     }
 
     /// Says in the log why contact was lost. This core had just been `late` for its pulses by that much.

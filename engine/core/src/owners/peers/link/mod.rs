@@ -22,7 +22,6 @@ use logdrive_shard::{Moment, NodeId, ReplicaNumber};
 
 use self::backlog::Backlog;
 use self::delays::Delays;
-use self::remoteness::Remoteness;
 use self::window::Window;
 use super::round_trips::RoundTrips;
 use super::slot_set::SlotSet;
@@ -93,6 +92,19 @@ pub(super) struct LinkLimits {
     pub(super) outbox_bytes_max: u64,
     /// The largest window.
     pub(super) inflight_bytes_max: u64,
+}
+
+/// See `remoteness.rs`.
+#[derive(Debug, Default)]
+struct Remoteness {
+    /// `None` until the link has called for a longer timeout.
+    is_remote: Option<bool>,
+    /// No group on the link has changed its members since.
+    is_current: bool,
+    /// A review may visit every group, so there is none before this.
+    next_review: Moment,
+    /// The system groups in which both ends vote, if the link is remote.
+    system_slots: Vec<u32>,
 }
 
 /// The link to a core of another node. It is reused for each new connection to that core.
@@ -198,6 +210,8 @@ pub(crate) struct Link {
     round_trips: RoundTrips,
     delays: Delays,
     contact_losses: u64,
+    /// When the peer was heard before the latest of them.
+    lost_at: Option<Moment>,
     sends_echo_delay: bool,
 
     window: Window,
@@ -272,6 +286,7 @@ impl Link {
             round_trips: RoundTrips::default(),
             delays: Delays::default(),
             contact_losses: 0,
+            lost_at: None,
             sends_echo_delay: false,
             window: Window::new(limits.inflight_bytes_max, limits.timeout),
             short_grant: None,
@@ -302,7 +317,9 @@ impl Link {
 
     fn reset(&mut self) {
         self.up = false;
-        self.contact_losses += u64::from(self.contact);
+        if self.contact {
+            self.count_loss();
+        }
         self.sends_echo_delay = false;
         self.delays = Delays::default();
         self.contact = false;

@@ -7,19 +7,7 @@ use std::time::Duration;
 
 use logdrive_shard::{Group, Moment, NodeId};
 
-use super::Link;
-
-#[derive(Debug, Default)]
-pub(super) struct Remoteness {
-    /// `None` until the link has called for a longer timeout.
-    is_remote: Option<bool>,
-    /// No group on the link has changed its members since.
-    is_current: bool,
-    /// A review may visit every group, so there is none before this.
-    next_review: Moment,
-    /// The system groups in which both ends vote, if the link is remote.
-    system_slots: Vec<u32>,
-}
+use super::{Link, Remoteness};
 
 impl Link {
     pub(crate) fn is_remote(&self) -> bool {
