@@ -7,7 +7,7 @@ use logdrive_testkit_base::wait::{patience, retry, wait_for};
 use logdrive_testkit_processes::{Cluster, Shape, edit, final_reply};
 use redis::Commands;
 
-use super::doctor::{wait_for_findings, wait_for_no_findings};
+use super::doctor::{has_findings, wait_for_no_findings};
 use super::placement::restart;
 
 #[test]
@@ -19,12 +19,17 @@ fn node_out_of_memory_serves_reads_and_recovers_after_deletes() {
     let set = |client: &mut redis::Connection, n: u32| {
         final_reply(|| redis::cmd("SET").arg(n).arg(&value).exec(client))
     };
-    let (taken, refused) = (0..1_000)
-        .find_map(|n| set(&mut client, n).err().map(|error| (n, error)))
-        .expect("memory has an end");
-    assert_eq!(refused.code(), Some("OOM"), "{refused}");
-    assert!(taken > 50, "{taken}");
-    wait_for_findings(&cluster.nodes[0], &[("memory", "in use")]);
+    let mut taken = 0;
+    // Memory that was needed only for a moment may have caused the refusal, and be free again.
+    retry("the finding", || {
+        let refused;
+        (taken, refused) = (taken..1_000)
+            .find_map(|n| set(&mut client, n).err().map(|error| (n, error)))
+            .expect("memory has an end");
+        assert_eq!(refused.code(), Some("OOM"), "{refused}");
+        assert!(taken > 50, "{taken}");
+        has_findings(&cluster.nodes[0], &[("memory", "in use")])
+    });
     let read: String = redis::cmd("GET").arg(0).query(&mut client).unwrap();
     assert!(read == value);
     for n in 0..taken {
