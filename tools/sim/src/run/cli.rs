@@ -147,7 +147,7 @@ pub struct Options {
     /// Begin at the first of these feature levels, and upgrade to the others during the faults, for example `5,6,7`.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=i64::from(LEVEL_MAX)))]
     pub levels: Vec<u16>,
-    /// Also fail if no seed reaches one of the marked cases. That takes about 300 seeds of `--all-profiles`.
+    /// Also fail if no seed reaches one of the marked cases. That takes about 420 seeds of `--all-profiles`.
     #[arg(long, requires = "seeds")]
     pub require_coverage: bool,
 }
