@@ -287,7 +287,10 @@ impl Observer for Commands {
         sequence.applied.truncate(count);
         (sequence.kept, sequence.floor) = (kept, sequence.floor.min(count as u64));
         let ops = self.ops.iter_mut().zip(&world.client_history().ops);
-        for (known, _) in ops.filter(|(_, op)| world.group_of_attempt(op.attempt) == now.id) {
+        // An operation that has followed its key to a child returns if the recovery discards that.
+        for (known, _) in
+            ops.filter(|(_, op)| [op.group, world.group_of_attempt(op.attempt)].contains(&now.id))
+        {
             known.floor = known.floor.min(count as u64);
         }
         tail.iter().try_for_each(|applied| self.fits(world, at, applied))
