@@ -106,6 +106,30 @@ fn long_lived_small_entries_do_not_fill_first_release_log() {
     }
 }
 
+/// A stream's size is estimated from the mean of its entries, including those that were compacted.
+#[test]
+fn stream_that_is_larger_than_its_estimate_does_not_fill_the_log_with_copies() {
+    for large in [2, 30] {
+        let options = Options { budget_bytes: 16 * SEGMENT, rewrite_bytes_max: 4 << 10, ..smallest() };
+        let (mut wal, device) = new_log(options.clone());
+        let (mut model, mut now) = (Streams::default(), 0);
+        for index in 1..=4_000 + large {
+            append(&mut wal, &mut model, LARGE, index, if index > 4_000 { 5_000 } else { 1 }).unwrap();
+            if index > 4_000 || index % 50 == 0 {
+                fast_turn(&mut wal, &mut now);
+            }
+        }
+        let stream = wal.stream(StreamId(LARGE));
+        wal.compact(stream, 4_000).unwrap();
+        model.compact(LARGE, 4_000);
+        assert!(wal.entry_bytes(stream) < options.rewrite_bytes_max);
+        overwrite(&mut wal, &mut model, 3 * options.budget_bytes, &mut now);
+        assert!(wal.stats().rewrites_abandoned <= 1, "{:?}", wal.stats());
+        settle(&mut wal, &mut now);
+        cycle_and_compare(wal, &device, &options, &model);
+    }
+}
+
 /// A stream that is larger than what may be rewritten at once, and that fills most of what entries may use.
 #[test]
 fn a_large_stream_is_moved_in_parts_and_read_back_in_order() {

@@ -313,11 +313,14 @@ impl<D: Disk> Wal<D> {
     }
 
     fn step_rewrite(&mut self, job: &mut RewriteJob) -> CopyProgress {
-        if !self.is_same(job) || job.bytes > self.options.rewrite_bytes_max.saturating_mul(2) {
+        if !self.is_same(job) {
             return self.abandon(job);
         }
         if job.next() > job.last {
             return self.finish(job);
+        }
+        if job.bytes > self.options.rewrite_bytes_max.saturating_mul(2) {
+            return self.abandon_as_too_large(job);
         }
         if job.piece.is_empty() {
             match (self.reader.take_own(), self.reclaim.rewriter.reading) {
@@ -366,7 +369,7 @@ impl<D: Disk> Wal<D> {
         match self.may_put_piece(&job.piece) {
             Some(true) => {}
             Some(false) => return CopyProgress::Wait,
-            None => return self.abandon(job),
+            None => return self.abandon_as_too_large(job),
         }
         job.bytes += piece_bytes(&job.piece);
         let stream = self.index.stream(job.stream).id.0;
@@ -422,6 +425,14 @@ impl<D: Disk> Wal<D> {
         self.note_moved_one();
         self.stats.rewrites += 1;
         CopyProgress::Done
+    }
+
+    /// A stream's size is an estimate, which is too low once its small entries are compacted. Unless that is corrected, each round
+    /// copies as much again in vain, until the copies have filled the reserve.
+    fn abandon_as_too_large(&mut self, job: &mut RewriteJob) -> CopyProgress {
+        let bytes = &mut self.index.stream_mut(job.stream).bytes;
+        *bytes = (job.bytes + piece_bytes(&job.piece)).max(*bytes);
+        self.abandon(job)
     }
 
     /// Abandons the job and counts its copies as dead.
