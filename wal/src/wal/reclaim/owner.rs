@@ -1,6 +1,7 @@
 //! For an owner that plans how its streams leave the old segments, instead of waiting for the log's requests.
 
 use super::CRITICAL_PAUSE_NANOS;
+use super::pressure::Pressure;
 use crate::disk::Disk;
 use crate::wal::{StreamSlot, Wal};
 
@@ -34,6 +35,13 @@ impl<D: Disk> Wal<D> {
     #[doc(hidden)]
     pub fn is_moving(&self) -> bool {
         self.reclaim.rewriter.is_busy() || self.reclaim.rewriter.has_orders()
+    }
+
+    /// Whether the log would move a stream out of the old segments now. It leaves a large one until space is short.
+    #[doc(hidden)]
+    pub fn would_move(&self, stream: StreamSlot) -> bool {
+        self.index.stream(stream).bytes <= self.options.rewrite_bytes_max
+            || self.pressure() >= Pressure::Urgent
     }
 
     /// Lets the log grow beyond half, up to `used_bytes` or three quarters, before anything is moved.
