@@ -20,11 +20,12 @@ mod streams;
 mod throttle;
 mod write;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logdrive_shard::{HardState, LogIndex, Moment, Term};
 use logdrive_wal::Buggify;
-use logdrive_wal::{DiskError, ErasedDisk, Health, Point, StreamSlot, Wal};
+use logdrive_wal::{DiskError, ErasedDisk, Health, Point, StreamId, StreamSlot, Wal};
 
 use self::awaiting_durable::AwaitingDurable;
 use self::cache::EntryCache;
@@ -55,6 +56,8 @@ pub(crate) struct Log {
     intake: Intake,
     throttle: Throttle,
     unwritten: Vec<Unwritten>,
+    /// Streams of earlier generations that stay until there is room to discard them.
+    undiscarded: BTreeSet<StreamId>,
     /// Bytes reserved for entries from other leaders; see `space`.
     headroom: u64,
     /// The most that a live replica's hard state takes in the log.
@@ -114,6 +117,7 @@ impl Log {
             cold_reads: ColdReads::default(),
             awaiting: AwaitingDurable::default(),
             unwritten: Vec::new(),
+            undiscarded: BTreeSet::new(),
             retry_at: Moment::NEVER,
             blocked_check_at: Moment::NEVER,
             blocked: Vec::new(),

@@ -67,6 +67,7 @@ impl Log {
             && let Err(error) = self.wal.compact(old, last.0)
         {
             tracing::warn!(group = %id, %error, "could not yet discard the log of a group that left this node");
+            self.undiscarded.insert(self.wal.stream_id(old));
         }
         self.truncate_cache(groups, slot, LogIndex(1));
         self.switch_stream(groups, slot, generation, new);
@@ -153,6 +154,10 @@ impl Log {
 
     /// The next group that the log asks to compact, with about how many bytes it holds in old segments. Discards obsolete streams on the way.
     pub(crate) fn poll_pressure(&mut self, groups: &Groups) -> Option<(u32, u64)> {
+        if !self.undiscarded.is_empty() && !self.is_full() {
+            let streams = std::mem::take(&mut self.undiscarded);
+            self.discard_superseded(groups, streams);
+        }
         loop {
             let (stream, bytes) = self.wal.poll_pressure()?;
             match self.slot_of_stream(groups, stream) {
@@ -269,6 +274,7 @@ impl Log {
         let index = if mutant::DISCARD_COMMITS.on() { last } else { last.saturating_add(u32::MAX.into()) };
         if let Err(error) = self.wal.compact(stream, index) {
             tracing::debug!(%group, ?generation, %error, "could not yet discard an earlier generation of the group's log");
+            self.undiscarded.insert(stream_id);
         }
     }
 }
