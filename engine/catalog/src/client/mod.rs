@@ -21,6 +21,7 @@ use logdrive::{GroupId, NodeId};
 use serde::de::DeserializeOwned;
 
 pub use self::feed::{Feed, FeedChange, FeedError, FeedOptions, FeedToken};
+use self::position::Source;
 pub use self::position::{BadPosition, Position};
 pub use self::recovery::MendError;
 use self::routes::{Route, Routes, near_first};
@@ -336,8 +337,13 @@ impl KeyClient<'_> {
             }
             // A replica that waits for its state knows no range.
             if let Some((route, reply)) = self.client.learn(&answer) {
-                let admitted =
-                    position.on_read(&route.keys, answer.index, is_confirmed(policy).then_some(began));
+                let source = Source(self.client.0.any.history(), group.0);
+                let admitted = position.on_read(
+                    &route.keys,
+                    source,
+                    answer.index,
+                    is_confirmed(policy).then_some(began),
+                );
                 if admitted.map_err(|error| CallError::new(group, error))? {
                     answer.reply.drain(..answer.reply.len() - reply.len());
                     return Ok((route.keys, answer));
@@ -394,6 +400,8 @@ impl KeyClient<'_> {
         deadline: Instant,
         is_repeatable: bool,
     ) -> Result<Answer, CallError> {
+        // A recovery may begin before the answer arrives.
+        let position = self.client.1.as_ref().map(|position| (position, self.client.0.any.history()));
         let (asked, answer) = self.send(request, deadline, is_repeatable).await?;
         if asked.group != answer.group.0 || !asked.keys.contains(self.key) {
             self.client.routes_mut().forget(&asked);
@@ -406,11 +414,16 @@ impl KeyClient<'_> {
                 self.client.learn(&located);
             }
         }
-        if let Some(position) = &self.client.1 {
+        if let Some((position, history)) = position {
             // Any range that has ever had the key has had its whole partition.
             let route =
                 Some(asked).filter(|it| it.keys.contains(self.key)).or_else(|| self.client.cached(self.key));
-            position.on_write(route.as_ref().map_or(&Keys::default(), |route| &route.keys), answer.index);
+            let source = Source(history, answer.group.0);
+            position.on_write(
+                route.as_ref().map_or(&Keys::default(), |route| &route.keys),
+                source,
+                answer.index,
+            );
         }
         Ok(answer)
     }

@@ -3,6 +3,9 @@
 //! A key's index only rises, through splits, merges and recoveries. So a position is an index for each span of keys, its *floor*, and
 //! a replica may answer once it has applied that far. A floor that is too high costs only a read that the leader confirms, whose
 //! index then replaces it. That lets a position stay small, and lets a write count for all keys that its range may have had.
+//!
+//! A recovery or a restore may lose what a floor stands for. It begins a new history, and the logs that it touches leap. So each floor
+//! names its [`Source`], and outlives that history only if the same group still has about the same index.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,6 +16,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use logdrive::LogIndex;
 use logdrive::api::Error;
+use serde::{Deserialize, Serialize};
 
 use crate::keys::{Key, Keys};
 use crate::{lock, to_json};
@@ -21,9 +25,12 @@ use crate::{lock, to_json};
 const SPANS_MAX: usize = 1024;
 /// A recovery or a restore leaps further than this, and no log does by its entries.
 const LEAP_MIN: u64 = 1 << 38;
+/// Two recoveries from one log start at a random distance from each other, so a much smaller one counts if the history has changed.
+const STEP_MAX: u64 = 1 << 30;
 const PREFIX: &str = "p1.";
 
-/// What a client has written and seen. Reads [at a position](crate::RangeClient::at) never return anything older, from whichever replica.
+/// What a client has written and seen. Reads [at a position](crate::RangeClient::at) return nothing older, from whichever replica. After
+/// a recovery or a restore that may have lost some of it, they fail once for each affected range, and then go on from what was kept.
 ///
 /// Clones share it. Its text passes it to another process, and stays valid when ranges split, merge or move.
 #[derive(Clone, Debug, Default)]
@@ -48,8 +55,38 @@ struct Floor {
     index: u64,
     /// The latest answer that it covers.
     answer: u64,
+    source: Source,
     /// It has been carried into another history, and no read has said so yet.
     has_leapt: bool,
+}
+
+/// The log that an index belongs to: the cluster and its history, and the group, which is 0 if there were several.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Source(pub(super) (u64, u64), pub(super) u64);
+
+impl Floor {
+    /// Whether an answer shows that what this floor stands for may be lost.
+    fn is_broken_by(&self, Source(history, group): Source, index: u64) -> bool {
+        let Source(own_history, own_group) = self.source;
+        let is_same_log =
+            (own_history.0, own_group) == (history.0, group) && index.abs_diff(self.index) < STEP_MAX;
+        // The leap shows even if the client has yet to hear of the new history.
+        self.index > 0
+            && (index > self.index.saturating_add(LEAP_MIN) || (own_history != history && !is_same_log))
+    }
+
+    /// One floor for the keys of both.
+    fn join(self, other: Floor) -> Floor {
+        let (low, high) = if self.index <= other.index { (self, other) } else { (other, self) };
+        let is_one_group = low.index == 0 || low.source.1 == high.source.1;
+        Floor {
+            index: high.index,
+            answer: low.answer.max(high.answer),
+            source: Source(high.source.0, if is_one_group { high.source.1 } else { 0 }),
+            // The lower one may be from before a recovery, which the higher would hide.
+            has_leapt: low.has_leapt || high.has_leapt || low.is_broken_by(high.source, high.index),
+        }
+    }
 }
 
 /// The moment at which a read began.
@@ -61,14 +98,15 @@ impl Position {
         Began(lock(&self.0).answers)
     }
 
-    pub(super) fn on_write(&self, keys: &Keys, index: LogIndex) {
-        lock(&self.0).note(keys, index.0, None);
+    pub(super) fn on_write(&self, keys: &Keys, source: Source, index: LogIndex) {
+        lock(&self.0).note(keys, source, index.0, None);
     }
 
     /// Takes a read of the state of `keys` at `index`, and returns whether it is recent enough. One that its leader has `confirmed` is.
     pub(super) fn on_read(
         &self,
         keys: &Keys,
+        source: Source,
         index: LogIndex,
         confirmed: Option<Began>,
     ) -> Result<bool, Error> {
@@ -76,7 +114,7 @@ impl Position {
         if confirmed.is_none() && floors.within(keys).any(|floor| floor.index > index.0) {
             return Ok(false);
         }
-        if floors.note(keys, index.0, confirmed) {
+        if floors.note(keys, source, index.0, confirmed) {
             floors.within(keys).for_each(|floor| floor.has_leapt = false);
             return Err(Error::PositionLost);
         }
@@ -99,15 +137,14 @@ impl Floors {
     }
 
     /// Returns whether any of the floors has leapt.
-    fn note(&mut self, keys: &Keys, index: u64, confirmed: Option<Began>) -> bool {
+    fn note(&mut self, keys: &Keys, source: Source, index: u64, confirmed: Option<Began>) -> bool {
         self.answers += 1;
         let (answer, mut any) = (self.answers, false);
         for floor in self.within(keys) {
-            let has_leapt =
-                floor.has_leapt || (floor.index > 0 && index > floor.index.saturating_add(LEAP_MIN));
+            let has_leapt = floor.has_leapt || floor.is_broken_by(source, index);
             let is_covered = confirmed.is_some_and(|began| floor.answer <= began.0);
             let index = if is_covered { index } else { index.max(floor.index) };
-            (*floor, any) = (Floor { index, answer, has_leapt }, any || has_leapt);
+            (*floor, any) = (Floor { index, answer, source, has_leapt }, any || has_leapt);
         }
         any
     }
@@ -116,11 +153,7 @@ impl Floors {
         while self.by_start.len() > SPANS_MAX {
             let mut spans = std::mem::take(&mut self.by_start).into_iter();
             while let Some((start, own)) = spans.next() {
-                let other = spans.next().map_or(own, |(_, other)| other);
-                let (low, index) = (own.index.min(other.index), own.index.max(other.index));
-                // The lower one may be from before a recovery, which the higher would hide.
-                let has_leapt = own.has_leapt || other.has_leapt || (low > 0 && index - low > LEAP_MIN);
-                self.by_start.insert(start, Floor { index, answer: own.answer.max(other.answer), has_leapt });
+                self.by_start.insert(start, spans.next().map_or(own, |(_, other)| own.join(other)));
             }
         }
     }
@@ -129,9 +162,10 @@ impl Floors {
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let floors = lock(&self.0);
-        let mut spans =
-            Vec::from_iter(floors.by_start.iter().map(|(start, it)| (start, it.index, it.has_leapt)));
-        spans.dedup_by_key(|span| (span.1, span.2));
+        let mut spans = Vec::from_iter(
+            floors.by_start.iter().map(|(start, it)| (start, it.index, it.source, it.has_leapt)),
+        );
+        spans.dedup_by_key(|span| (span.1, span.2, span.3));
         let json = to_json(&spans);
         write!(
             f,
@@ -153,9 +187,10 @@ impl FromStr for Position {
             .split_first_chunk()
             .filter(|(crc, json)| u32::from_le_bytes(**crc) == crc32c::crc32c(json))
             .ok_or(BadPosition)?;
-        let spans: Vec<(Key, u64, bool)> = serde_json::from_slice(json).map_err(|_| BadPosition)?;
-        let by_start =
-            spans.into_iter().map(|(start, index, has_leapt)| (start, Floor { index, answer: 0, has_leapt }));
+        let spans: Vec<(Key, u64, Source, bool)> = serde_json::from_slice(json).map_err(|_| BadPosition)?;
+        let by_start = spans
+            .into_iter()
+            .map(|(start, index, source, has_leapt)| (start, Floor { index, answer: 0, source, has_leapt }));
         Ok(Position(Arc::new(Mutex::new(Floors { by_start: by_start.collect(), answers: 0 }))))
     }
 }
@@ -164,6 +199,8 @@ impl FromStr for Position {
 mod tests {
     use super::*;
 
+    const FIRST: Source = Source((1, 0), 10);
+
     fn keys(start: &[u8], end: &[u8]) -> Keys {
         Keys { start: start.into(), end: Some(end.into()) }
     }
@@ -171,44 +208,64 @@ mod tests {
     #[test]
     fn parent_that_has_not_split_is_behind_its_child() {
         let position = Position::default();
-        position.on_write(&keys(b"m", b"z"), LogIndex(12));
+        position.on_write(&keys(b"m", b"z"), FIRST, LogIndex(12));
         let position: Position = position.to_string().parse().unwrap();
-        assert_eq!(position.on_read(&keys(b"a", b"z"), LogIndex(9), None), Ok(false));
-        assert_eq!(position.on_read(&keys(b"a", b"m"), LogIndex(10), None), Ok(true));
-        assert_eq!(position.on_read(&keys(b"a", b"m"), LogIndex(9), None), Ok(false));
+        assert_eq!(position.on_read(&keys(b"a", b"z"), FIRST, LogIndex(9), None), Ok(false));
+        assert_eq!(position.on_read(&keys(b"a", b"m"), FIRST, LogIndex(10), None), Ok(true));
+        assert_eq!(position.on_read(&keys(b"a", b"m"), FIRST, LogIndex(9), None), Ok(false));
         assert_eq!(position.to_string().replace("p1.", "p1.A").parse::<Position>().err(), Some(BadPosition));
     }
 
     #[test]
     fn confirmed_read_lowers_only_floors_from_before_it() {
         let (position, range) = (Position::default(), keys(b"a", b"m"));
-        position.on_write(&Keys::default(), LogIndex(900));
+        position.on_write(&Keys::default(), FIRST, LogIndex(900));
         let began = position.begin();
-        assert_eq!(position.on_read(&range, LogIndex(5), Some(began)), Ok(true));
-        assert_eq!(position.on_read(&range, LogIndex(5), None), Ok(true));
+        assert_eq!(position.on_read(&range, FIRST, LogIndex(5), Some(began)), Ok(true));
+        assert_eq!(position.on_read(&range, FIRST, LogIndex(5), None), Ok(true));
         let began = position.begin();
-        position.on_write(&range, LogIndex(7));
-        assert_eq!(position.on_read(&range, LogIndex(6), Some(began)), Ok(true));
-        assert_eq!(position.on_read(&range, LogIndex(6), None), Ok(false));
+        position.on_write(&range, FIRST, LogIndex(7));
+        assert_eq!(position.on_read(&range, FIRST, LogIndex(6), Some(began)), Ok(true));
+        assert_eq!(position.on_read(&range, FIRST, LogIndex(6), None), Ok(false));
     }
 
     #[test]
     fn recovery_is_reported_once_even_after_a_write() {
         let (position, range) = (Position::default(), keys(b"a", b"m"));
-        position.on_write(&range, LogIndex(7));
-        position.on_write(&range, LogIndex(1 << 40));
-        assert_eq!(position.on_read(&range, LogIndex(1 << 40), None), Err(Error::PositionLost));
-        assert_eq!(position.on_read(&range, LogIndex(1 << 40), None), Ok(true));
+        position.on_write(&range, FIRST, LogIndex(7));
+        position.on_write(&range, FIRST, LogIndex(1 << 40));
+        assert_eq!(position.on_read(&range, FIRST, LogIndex(1 << 40), None), Err(Error::PositionLost));
+        assert_eq!(position.on_read(&range, FIRST, LogIndex(1 << 40), None), Ok(true));
+    }
+
+    #[test]
+    fn other_history_keeps_only_floors_of_an_untouched_group() {
+        let read_after = |source, index| {
+            let position = Position::default();
+            position.on_write(&Keys::default(), FIRST, LogIndex(1 << 41));
+            let position: Position = position.to_string().parse().unwrap();
+            let read = || position.on_read(&Keys::default(), source, LogIndex(index), Some(position.begin()));
+            let first = read();
+            assert_eq!(read(), Ok(true));
+            first
+        };
+        assert_eq!(read_after(Source((1, 5), 10), (1 << 41) + 900), Ok(true));
+        assert_eq!(read_after(Source((1, 0), 11), (1 << 41) + 900), Ok(true));
+        let (emptied, recovered, restored) = (Source((1, 5), 11), Source((1, 5), 10), Source((2, 0), 10));
+        for (source, index) in [(emptied, 4), (emptied, 1 << 41), (recovered, 1 << 40), (restored, 1 << 41)] {
+            assert_eq!(read_after(source, index), Err(Error::PositionLost), "{source:?} at {index}");
+        }
     }
 
     #[test]
     fn many_spans_stay_bounded_and_never_fall() {
         let (position, span) = (Position::default(), |n: u32| keys(&n.to_be_bytes(), &(n + 1).to_be_bytes()));
-        (0..5_000).for_each(|n| position.on_write(&span(n), LogIndex(u64::from(n % 97) + 2)));
+        (0..5_000).for_each(|n| position.on_write(&span(n), FIRST, LogIndex(u64::from(n % 97) + 2)));
         assert!(lock(&position.0).by_start.len() <= SPANS_MAX + 2);
         assert!(
-            (0..5_000)
-                .all(|n| position.on_read(&span(n), LogIndex(u64::from(n % 97) + 1), None) == Ok(false))
+            (0..5_000).all(
+                |n| position.on_read(&span(n), FIRST, LogIndex(u64::from(n % 97) + 1), None) == Ok(false)
+            )
         );
     }
 }

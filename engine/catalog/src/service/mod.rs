@@ -234,6 +234,7 @@ mod tests {
                 removed: Vec::new(),
                 near: [7, 8, 9].map(NodeId).into(),
                 unheard: unheard.iter().copied().map(NodeId).collect(),
+                history: 0,
             });
             service.is_cut_off()
         };

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -57,6 +58,11 @@ pub trait Dispatch: Send + Sync {
         None
     }
 
+    /// The ids of the cluster and of its history. A restore changes the first, and a recovery the second.
+    fn history(&self) -> (u64, u64) {
+        (0, 0)
+    }
+
     /// Begins a call. Unless that fails, `reply` gets its result.
     fn dispatch(
         &self,
@@ -71,6 +77,10 @@ pub trait Dispatch: Send + Sync {
 impl Dispatch for Node {
     fn now(&self) -> Instant {
         clock::instant()
+    }
+
+    fn history(&self) -> (u64, u64) {
+        (self.settings.cluster, self.history.load(Ordering::Acquire))
     }
 
     fn dispatch(
@@ -122,6 +132,12 @@ impl GroupClient {
     #[doc(hidden)]
     pub fn simulated_timer(&self, time: Duration) -> Option<ReplyReceiver<()>> {
         self.node.simulated_timer(time)
+    }
+
+    /// See [`Dispatch::history`].
+    #[doc(hidden)]
+    pub fn history(&self) -> (u64, u64) {
+        self.node.history()
     }
 
     /// The group.

@@ -62,6 +62,10 @@ impl Dispatch for Remote {
         clock::instant()
     }
 
+    fn history(&self) -> (u64, u64) {
+        self.cluster.history()
+    }
+
     fn dispatch(
         &self,
         group: GroupId,

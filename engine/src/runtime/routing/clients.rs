@@ -114,7 +114,8 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
     let mut told = None;
     while gatekeeper.is_admitted() {
         let (level, catalog) = (node.level.load(Ordering::Acquire), gatekeeper.catalog());
-        let state = (node.known_nodes.epoch(), level, catalog, gatekeeper.reach());
+        let history = node.history.load(Ordering::Acquire);
+        let state = (node.known_nodes.epoch(), level, catalog, gatekeeper.reach(), history);
         if told.as_ref() != Some(&state) {
             let [near, unheard] = told.insert(state).3.clone();
             let (settings, nodes) = (&node.settings, node.known_nodes.nodes());
@@ -135,6 +136,7 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
                 removed: node.known_nodes.removed(),
                 near,
                 unheard,
+                history,
             };
             incoming.outbox.push(&Message::Welcome { welcome: Box::new(welcome) }, &[]);
         }

@@ -79,7 +79,7 @@ pub(crate) struct Cluster {
 
 #[derive(Default)]
 struct Known {
-    /// The first welcome, with the highest level since.
+    /// The first welcome, with the highest level since, and the latest history.
     first: Option<Welcome>,
     /// A node that is behind may not list them all, so each stays until it is removed.
     nodes: BTreeMap<NodeId, (String, Arc<AddressCache>)>,
@@ -125,6 +125,10 @@ impl Cluster {
 
     pub(crate) fn payload_bytes_max(&self) -> u32 {
         self.known().first.as_ref().map_or(0, |first| first.payload_bytes_max)
+    }
+
+    pub(crate) fn history(&self) -> (u64, u64) {
+        self.known().first.as_ref().map_or((0, 0), |first| (first.cluster, first.history))
     }
 
     pub(super) fn level(&self) -> u16 {
@@ -185,6 +189,7 @@ impl Cluster {
             return Err(refusal(format!("it belongs to cluster {found} instead of {wanted}: connect anew")));
         }
         first.level = first.level.max(welcome.level);
+        first.history = welcome.history;
         for listed in &welcome.nodes {
             let address = String::from_utf8_lossy(&listed.address).into_owned();
             if nodes.get(&listed.node).is_none_or(|(known, _)| *known != address) {

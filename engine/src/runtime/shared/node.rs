@@ -135,6 +135,8 @@ pub(crate) struct Node {
     pub(crate) peer_records: Arc<SharedPeers>,
     /// The feature level stored in the directory.
     pub(crate) level: Arc<AtomicU16>,
+    /// The id of its history.
+    pub(crate) history: AtomicU64,
     pub(crate) counters: Counters,
     /// A core does its disk I/O without io_uring.
     pub(crate) uses_disk_threads: AtomicBool,
@@ -181,6 +183,7 @@ impl Node {
             known_nodes,
             peers,
             level,
+            history: AtomicU64::new(0),
             counters: Counters::default(),
             stopping: AtomicBool::new(false),
             fatal: Mutex::new(None),

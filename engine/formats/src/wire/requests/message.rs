@@ -42,6 +42,8 @@ pub struct Welcome {
     pub near: Vec<NodeId>,
     /// The nodes that it does not hear, if it has a region.
     pub unheard: Vec<NodeId>,
+    /// The id of the sender's history.
+    pub history: u64,
 }
 
 /// A node and its address for clients.
