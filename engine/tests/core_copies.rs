@@ -3,6 +3,7 @@
 use logdrive::api::{Error, GroupOperation, Shortage, StateRoom, TimingPreset};
 use logdrive::core::Event;
 use logdrive::levels::REGIONS;
+use logdrive::maintenance::{RecoverOptions, plan_recovery};
 use logdrive_shard::NodeId;
 use logdrive_testkit::simulated::groups::{by_id, create, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
@@ -73,6 +74,66 @@ fn copy_that_was_down_gets_the_children_of_two_splits() {
             .into_iter()
             .for_each(|(group, key)| assert_copies(&mut cluster, group, &[4], key));
     }
+}
+
+/// Writes about `kib` KiB to a key.
+fn fill(cluster: &mut Cluster, group: u64, key: u8, kib: u32) {
+    for _ in 0..kib {
+        let payload = &[&[b'#', key][..], &[0; 1_000]].concat();
+        let write = |port, token| Event::Propose { port, token, slot: by_id(group), payload };
+        cluster.call_leader(group, write).result.unwrap();
+    }
+}
+
+/// Leaves the home with no entries for a copy that has been away.
+fn compact(cluster: &mut Cluster, group: u64) {
+    cluster.put(group, if group == 10 { 0 } else { group as u8 * 2 - 16 });
+    cluster.run_for(ms(500));
+    (1..=3).for_each(|node| _ = cluster.snapshot(node, by_id(group)));
+}
+
+#[test]
+fn copy_that_missed_splits_keeps_their_keys_until_it_has_the_children() {
+    for mut setup in setups(4) {
+        setup.settings.snapshots.transfer_bytes_per_s = 50_000;
+        let mut cluster = with_copy(setup);
+        cluster.kill(4);
+        cluster.must_operate(10, split(11, 5));
+        cluster.must_operate(11, split(12, 7));
+        fill(&mut cluster, 12, 30, 200);
+        [10, 11, 12].into_iter().for_each(|group| compact(&mut cluster, group));
+        let (before, began) = (bytes_sent(&mut cluster), cluster.now);
+        cluster.start(4);
+        let stale = cluster.replica_status(4, 10).unwrap().raft.last;
+        cluster.run_until(ms(60_000), |cluster| {
+            let last = |group| cluster.replica_status(4, group).map(|status| status.raft.last);
+            let has_left = last(10) > Some(stale.plus(1));
+            assert!(!has_left || [11, 12].map(last).iter().all(|last| *last > Some(stale)), "keys are gone");
+            has_left
+        });
+        assert!(bytes_sent(&mut cluster) > before + 200_000 && cluster.now - began > 2_000 * MS);
+        assert_copies(&mut cluster, 10, &[4], 1);
+        assert_copies(&mut cluster, 12, &[4], 9);
+    }
+}
+
+#[test]
+fn recovery_plan_names_the_entries_that_a_copy_lacks() {
+    let mut setup = in_memory(4);
+    setup.settings.snapshots.transfer_bytes_per_s = 20_000;
+    let mut cluster = with_copy(setup);
+    cluster.kill(4);
+    fill(&mut cluster, 10, 30, 200);
+    compact(&mut cluster, 10);
+    let committed = cluster.replica_status(1, 10).unwrap().applied;
+    cluster.start(4);
+    cluster.run_for(ms(2_000));
+    cluster.kill_each(1..=3);
+    cluster.run_for(ms(2_000));
+    let options = RecoverOptions::new(&[1, 2, 3].map(NodeId));
+    let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
+    let copy = plan.groups.iter().find(|planned| planned.group.0 == 10).unwrap();
+    assert!(copy.commit == committed && copy.last.plus(200) < committed, "{copy:?}");
 }
 
 #[test]

@@ -262,3 +262,5 @@ pub const CORE_MOVE_BREAKS_PLEDGE: Mutant = Mutant("core_move_breaks_pledge");
 pub const CORE_MOVE_DURING_SPLIT: Mutant = Mutant("core_move_during_split");
 /// Replicas move between cores while a backup or a recovery questions those.
 pub const CORE_MOVE_DURING_BACKUP: Mutant = Mutant("core_move_during_backup");
+/// A copy that has missed a split takes the parent's snapshot before it has the child.
+pub const COPY_DROPS_CHILD: Mutant = Mutant("copy_drops_child");

@@ -1,6 +1,8 @@
 //! Appending the configurations that declare an intent, a preferred leader or copies.
 
-use logdrive_shard::{Group, INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, NodeId};
+use logdrive_shard::{
+    Env, Group, INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, NodeId, Proposed, Refused,
+};
 
 use super::refusals::{not_leader, refused_change};
 use super::step::end_step;
@@ -11,6 +13,7 @@ use crate::owners::groups::Groups;
 use crate::owners::log::Log;
 use crate::parts::Parts;
 use crate::rafts::Rafts;
+use crate::sink::StepSink;
 
 /// Appends a configuration that sets or clears the intent, and returns its index.
 pub(crate) fn declare(
@@ -22,11 +25,7 @@ pub(crate) fn declare(
     if rafts[slot as usize].has_reshaped_in_term() {
         return Err(busy(Busy::ChangePending));
     }
-    admit_intent(&parts.groups, &parts.log, slot)?;
-    let appended = rafts.step(parts, slot, |group, env| group.declare(env, intent));
-    end_step(parts, rafts, slot);
-    parts.groups.queue_flush(slot);
-    appended.map(|appended| appended.first).map_err(refused_change)
+    append(parts, rafts, slot, |group, env| group.declare(env, intent))
 }
 
 /// Appends a configuration that prefers another leader, and returns its index.
@@ -36,11 +35,7 @@ pub(crate) fn declare_preferred(
     slot: u32,
     node: NodeId,
 ) -> Result<LogIndex, Error> {
-    admit_intent(&parts.groups, &parts.log, slot)?;
-    let appended = rafts.step(parts, slot, |group, env| group.declare_preferred(env, node));
-    end_step(parts, rafts, slot);
-    parts.groups.queue_flush(slot);
-    appended.map(|appended| appended.first).map_err(refused_change)
+    append(parts, rafts, slot, |group, env| group.declare_preferred(env, node))
 }
 
 /// Appends a configuration with these copies, and returns its index.
@@ -50,8 +45,17 @@ pub(crate) fn declare_copies(
     slot: u32,
     nodes: &[NodeId],
 ) -> Result<LogIndex, Error> {
+    append(parts, rafts, slot, |group, env| group.declare_copies(env, nodes))
+}
+
+fn append(
+    parts: &mut Parts,
+    rafts: &mut Rafts,
+    slot: u32,
+    change: impl FnOnce(&mut Group, &mut Env<'_, StepSink<'_>>) -> Result<Proposed, Refused>,
+) -> Result<LogIndex, Error> {
     admit_intent(&parts.groups, &parts.log, slot)?;
-    let appended = rafts.step(parts, slot, |group, env| group.declare_copies(env, nodes));
+    let appended = rafts.step(parts, slot, change);
     end_step(parts, rafts, slot);
     parts.groups.queue_flush(slot);
     appended.map(|appended| appended.first).map_err(refused_change)

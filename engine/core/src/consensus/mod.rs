@@ -4,6 +4,7 @@
 
 pub(crate) mod addressing;
 pub(crate) mod announce;
+pub(crate) mod copies;
 pub(crate) mod declare;
 pub(crate) mod demand;
 pub(crate) mod discard;

@@ -28,6 +28,9 @@ pub(crate) fn send_pulse(parts: &mut Parts, link: usize) {
     let promise = parts.promises.reported().min(parts.peers.timing.promise_max());
     let (grant, is_grant_short) =
         (parts.log.grant(parts.peers[link].peer_round_trip()), parts.log.is_behind());
+    if is_grant_short {
+        parts.eligibility.stay_behind(parts.now);
+    }
     let drained = parts.sheds_leaders();
     let news = PulseStatus { healthy, full, drained, durable_end, promise, grant, is_grant_short };
     // While promises from before its start may last, this core could not campaign.

@@ -68,7 +68,7 @@ impl Choice<'_> {
             commit: self
                 .survivors
                 .iter()
-                .filter_map(|survivor| survivor.given_up)
+                .map(|it| it.given_up.unwrap_or_default().max(LogIndex(it.details.heard_commit)))
                 .fold(known_commit(self.survivors).index, Ord::max),
             old_voters: self.chosen.membership.voters().to_vec(),
             voters: self.voters.clone(),

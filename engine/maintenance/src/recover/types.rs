@@ -129,7 +129,7 @@ pub struct GroupRecovery {
     /// The end of that log; 0 for a group that starts again as empty. Any later write is lost, even if it was acknowledged.
     pub last: LogIndex,
     /// The highest index that a survivor knows to be committed. Entries after it are kept, although they may never have been
-    /// acknowledged. It is beyond `last` only if a longer copy is given up or quarantined.
+    /// acknowledged. It is beyond `last` if a longer replica is given up or quarantined, or if a region's copy was still catching up.
     pub commit: LogIndex,
     /// Damage has cut a survivor's log short, which went beyond `last`. Those writes are certainly lost.
     pub is_damaged: bool,

@@ -143,6 +143,27 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
 ];
 
 #[test]
+fn rule_gives_a_finding_if_it_is_unmet_or_in_one_zone() {
+    let faults: [(&str, Fault, &str); 2] = [
+        ("rule_unmet", |it| set_rule(it, 2, 0), "keys a..: node 7 is down"),
+        ("rule_in_one_zone", |it| set_rule(it, 0, 3), "3 ranges with a majority in one zone"),
+    ];
+    fn set_rule(report: &mut Report, unmet: usize, in_one_zone: u64) {
+        let rule = serde_json::json!({
+            "rule": logdrive_catalog::Rule::for_keys(b"a", None, &["asia"]), "span": "keys a..", "ranges": 5, "unmet": unmet,
+            "problems": vec!["node 7 is down"; unmet], "in_one_zone": in_one_zone,
+        });
+        report.placement.get_or_insert_default().rules = vec![serde_json::from_value(rule).unwrap()];
+    }
+    assert!(diagnose(&cluster(|it| set_rule(it, 0, 0))).is_empty());
+    for (code, fault, words) in faults {
+        let findings = diagnose(&cluster(fault));
+        assert_eq!(findings.iter().map(|finding| finding.code).collect::<Vec<_>>(), [code]);
+        assert!(findings[0].evidence.concat().contains(words), "{findings:?}");
+    }
+}
+
+#[test]
 fn each_fault_gives_its_finding_and_no_other() {
     assert!(diagnose(&cluster(|_| {})).is_empty());
     for (code, fault, words) in FINDINGS {

@@ -232,15 +232,7 @@ impl Plan {
         if !self.groups.is_empty() || !self.without_survivor.is_empty() {
             let _ = write!(text, "\n{}", self.ages_text());
         }
-        let from_copies = self.groups.iter().filter(|group| !group.old_voters.contains(&group.node)).count();
-        if from_copies > 0 {
-            let _ = writeln!(
-                text,
-                "\nGroups that continue from a COPY: {from_copies}. A copy lacks the writes since its node last heard the lost ones, and any \
-                 lag that it had then (`logdrive_region_lag_seconds`). Each has stopped at its own point, so together they are no consistent \
-                 cut. Each will have one voter, until you give it a new home with `logdrive rule set`."
-            );
-        }
+        text += &self.copies_text();
         if !self.set_aside.is_empty() {
             let _ = write!(text, "\n{}", self.aside_text(deletes_unsaved));
         }
@@ -340,6 +332,25 @@ impl Plan {
             }
             None => "no survivor knows of a backup\n".to_owned(),
         }
+    }
+
+    fn copies_text(&self) -> String {
+        let copies = Vec::from_iter(self.groups.iter().filter(|it| !it.old_voters.contains(&it.node)));
+        if copies.is_empty() {
+            return String::new();
+        }
+        let lag = match copies.iter().filter(|it| it.commit > it.last).count() {
+            0 => "None is known to have lagged then.".to_owned(),
+            behind => {
+                format!("Of these, {behind} lagged then already: the table has the entries that they lack.")
+            }
+        };
+        format!(
+            "\nGroups that continue from a COPY: {}. A copy lacks the writes since its node last heard the lost ones. {lag}\nEach has stopped \
+             at its own point, so together they are no consistent cut. Each will have one voter, until you give it a new home with \
+             `logdrive rule set`.\n",
+            copies.len()
+        )
     }
 
     fn aside_text(&self, deletes_unsaved: bool) -> String {
@@ -483,6 +494,18 @@ mod tests {
         assert!(
             text.contains("missed the split of group 10001") && text.contains("5000    node 2"),
             "{text}"
+        );
+    }
+
+    #[test]
+    fn plan_says_how_far_copies_lag() {
+        let text = |commit| {
+            let group = Recovered { node: 4, last: 70, commit, old_voters: vec![1], ..Recovered::default() };
+            Plan { groups: vec![group], ..Plan::default() }.text(false, false)
+        };
+        assert!(text(70).contains("None is known to have lagged") && text(70).contains("no consistent cut"));
+        assert!(
+            text(95).contains("1 lagged then") && text(95).contains("70; certainly those up to entry 95")
         );
     }
 

@@ -191,9 +191,10 @@ pub(super) fn problem(parts: &Parts, rafts: &Rafts, slot: u32) -> Option<String>
         None if parts.repairs.is_damaged(slot) && is_unapplied => {
             Some("it cannot read entries of its log; restart the node, which cuts the log there".into())
         }
-        None if needs_room && parts.log.admit_into_headroom(RECORD_BYTES).is_err() => {
-            Some("the node's log is full; free disk space, or see to the group that holds the log".into())
-        }
+        None if needs_room && parts.log.admit_into_headroom(RECORD_BYTES).is_err() => Some(
+            "the node's log is full; free disk space, or restart it with a larger `[log] budget_bytes`"
+                .into(),
+        ),
         None => parts.problems.snapshot_failure(slot).filter(|_| raft.is_being_refounded()).map(Into::into),
     }
 }

@@ -7,6 +7,7 @@ use super::refound::{problem, survey};
 use crate::activities::compare::quarantine::begin_refill;
 use crate::api::{DiskFault, StateMachine};
 use crate::base::slot::SlotFlags;
+use crate::consensus::copies::heard_commit;
 use crate::consensus::hosting::hosted_slot;
 use crate::consensus::step::end_step;
 use crate::levels;
@@ -54,6 +55,7 @@ impl LifecycleHandler<'_> {
             is_unwritten: parts.groups[slot].flags.has(SlotFlags::UNWRITTEN),
             is_kept,
             is_awaited,
+            heard_commit: heard_commit(parts, slot).0,
         }
     }
 

@@ -15,6 +15,7 @@ use crate::base::flow::SMALL_BYTES;
 use crate::base::slot::SlotFlags;
 use crate::consensus::addressing::{addressed_slot, slot_if_sender_counts};
 use crate::consensus::announce::send_members_if_behind;
+use crate::consensus::copies::{is_copy, note_lag};
 use crate::consensus::fitness::is_stuck;
 use crate::consensus::hosting::recheck_leader;
 use crate::consensus::numbers::on_peer_replica_changed;
@@ -170,6 +171,7 @@ impl PeerHandler<'_> {
             // More is committed than this append carries. A stopped group does not count: it never catches up.
             if message.commit > LogIndex(end) && !self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
                 self.parts.eligibility.note_behind(self.parts.now);
+                note_lag(self.parts, self.rafts, slot, message.commit);
             }
             let unneeded = if self.is_full_copy(slot) { LogIndex(end) } else { message.commit };
             if unneeded > message.prev_index && message.count > 0 {
@@ -262,7 +264,7 @@ impl PeerHandler<'_> {
     #[inline]
     fn is_full_copy(&self, slot: u32) -> bool {
         self.parts.shortage == Some(Shortage::Memory)
-            && self.rafts[slot as usize].membership().learning_copies().any(|node| node == self.parts.me)
+            && is_copy(self.parts, self.rafts[slot as usize].membership())
     }
 
     /// Takes as much of an append as there is memory for. Up to `unneeded`, the other members commit it without this one.
@@ -295,6 +297,7 @@ impl PeerHandler<'_> {
         if count < message.count {
             self.parts.counters.appends_refused += 1;
             self.parts.eligibility.note_behind(self.parts.now);
+            note_lag(self.parts, self.rafts, slot, message.commit);
         }
         if count < message.count && has_grown {
             // Reject the empty append that the leader would send after a while. It then resends the rest once this part is durable.

@@ -13,6 +13,7 @@ use crate::activities::snapshots::queries::{IDLE_AFTER, heartbeats};
 use crate::activities::splits::seeds::is_seeding;
 use crate::activities::store::restore::is_store_busy;
 use crate::api::CoreSettings;
+use crate::consensus::copies::{awaits_child, note_lag};
 use crate::ids::Slot;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::status::{TransferStatus, TransferStep};
@@ -42,14 +43,17 @@ impl ReceiveHandler<'_> {
                 return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::NoRoom);
             }
         };
+        note_lag(self.parts, self.rafts, slot, header.index);
         if is_seeding(self.parts, self.rafts, self.snapshots, slot)
             || is_store_busy(self.rafts, &self.parts.problems, self.backend, self.snapshots, slot)
         {
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Busy);
         }
         let members = Membership::decode(&header.membership).unwrap_or_default();
-        if is_awaited(self.parts, &self.rafts[slot as usize], self.backend, slot, members.intent()) {
-            // It may have no data. A transfer that waited could keep the absorbing group's own from beginning.
+        if is_awaited(self.parts, &self.rafts[slot as usize], self.backend, slot, members.intent())
+            || awaits_child(self.parts, self.rafts, slot, &members)
+        {
+            // It lacks keys that another group has yet to get here. A transfer that waited could keep that group's from beginning.
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Unneeded);
         }
         if lacks_evidence(self.parts, self.snapshots, slot)
@@ -122,7 +126,11 @@ impl ReceiveHandler<'_> {
                 });
                 return;
             }
-            Ok(Offered::Here) => SnapshotVerdict::Here,
+            Ok(Offered::Here) => {
+                // The file may wait long to be installed.
+                self.parts.eligibility.note_behind(now);
+                SnapshotVerdict::Here
+            }
             Ok(Offered::Unneeded) => SnapshotVerdict::Unneeded,
             Ok(Offered::Refused) => SnapshotVerdict::Refused,
             Err(BeginError::LogFull) => SnapshotVerdict::NoRoom,

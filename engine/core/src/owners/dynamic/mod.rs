@@ -61,6 +61,8 @@ pub(crate) struct Dynamic {
     pub(crate) counters: Vec<GroupCounters>,
     /// By slot and node, for the copies that a survey has found behind: the commit index then, and that time.
     pub(crate) copy_marks: RefCell<BTreeMap<(u32, NodeId), (LogIndex, Moment)>>,
+    /// By slot, for the copies here that have lagged: the group, and the highest commit index that its leaders have named.
+    pub(crate) heard_commits: BTreeMap<u32, (GroupId, LogIndex)>,
 }
 
 impl Dynamic {
@@ -91,6 +93,7 @@ impl Dynamic {
             events: None,
             counters: Vec::new(),
             copy_marks: RefCell::default(),
+            heard_commits: BTreeMap::new(),
         }
     }
 

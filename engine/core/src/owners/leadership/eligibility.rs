@@ -8,7 +8,7 @@
 //! its leaders. Some disks stall every few seconds, so here too leaders return only after a quiet period.
 //!
 //! **A node that returns** gets its leaders back once it has caught up. Until then its disk and core are busy, and any group that it led would
-//! wait. The node itself knows best: it is behind while any of its groups receives a snapshot, or an append that ends before the commit index,
+//! wait. The node itself knows best: it is behind while any of its groups receives or installs a snapshot, or gets an append that ends before the commit index,
 //! or committed entries faster than its log drains. Its pulses say so. A leader that has to give its group away ignores this.
 
 use std::time::Duration;
@@ -91,6 +91,13 @@ impl Eligibility {
     #[inline]
     pub(crate) fn note_behind(&mut self, now: Moment) {
         self.behind_until = now.after(CAUGHT_UP_AFTER);
+    }
+
+    /// This core holds its leaders back, so their silence does not show that it has caught up.
+    pub(crate) fn stay_behind(&mut self, now: Moment) {
+        if now < self.behind_until {
+            self.note_behind(now);
+        }
     }
 
     /// Whether this core should get no further leaders for now.

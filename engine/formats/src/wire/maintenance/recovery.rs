@@ -72,6 +72,8 @@ pub struct Details {
     pub is_kept: bool,
     /// It has ended in a merge, but stays until the absorbing group on its node has taken its data over.
     pub is_awaited: bool,
+    /// For a copy that has lagged since its node's start: the highest commit index that it has heard of.
+    pub heard_commit: u64,
 }
 
 /// A term and an index in a group's log.
