@@ -37,6 +37,12 @@ fn guarantees_hold_by_key_while_ranges_change() {
     cover_from(&[0, 5, 13, 9], 0..100, plan, &wanted);
 }
 
+#[test]
+fn positions_hold_on_any_replica_while_ranges_change() {
+    let wanted = ["by key: reads at a position", "by key: stale reads at a position", "groups merged"];
+    cover_from(&[0, 1, 2], 0..100, |seed| plan(seed, " --regions"), &wanted);
+}
+
 fn faultless(seed: u64, options: &str) -> Plan {
     plan_of(&format!("logdrive sim --seed {seed} --ticks 3000 --rows --only-faults none{options}"))
 }
@@ -55,6 +61,7 @@ fn each_check_by_key_catches_its_bug() {
         ("no-fences", "no fenced write follows a newer one"),
         ("endless-leases", "no read under a valid lease is stale"),
         ("no-ids", "a repeated write runs once"),
+        ("no-positions --regions", "a read at a position never goes back"),
         ("early-tokens", "a span feed delivers each write once and in order"),
     ] {
         let broken = (0..10).find_map(|seed| run(&plan(seed, &format!(" --rows-bug {bug}"))).broken);

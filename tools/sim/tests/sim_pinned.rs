@@ -168,10 +168,43 @@ fn seeds_with_merges_reach_their_cases() {
             "--seed 67100494 --profile scale --ticks 1500 --on-disk --merges --recover --levels 7",
             &["lost groups with a surviving child"],
         ),
+        // A session repeats a command that ran in a group that was then absorbed.
+        (
+            "--seed 8200535 --profile swarm --ticks 3000 --dynamic-groups --merges --programs --links-on-demand --long-tasks --core-moves --levels 7",
+            &["answers from an absorbed group's log"],
+        ),
+        // A recovery commits a merge that the lost nodes had overwritten.
+        (
+            "--seed 8101966 --profile scale --ticks 3000 --dynamic-groups --machine kv --merges --recover --long-tasks --comparisons --levels 7",
+            &["merges that a survivor has at another index"],
+        ),
         // A group absorbs one of another core.
         (
             "--seed 66201192 --profile default --ticks 1000 --on-disk --merges --links-on-demand --levels 7",
             &["groups merged across cores"],
+        ),
+    ]);
+}
+
+#[test]
+fn seeds_with_crowded_logs_reach_their_cases() {
+    reach(&[
+        // A follower throttles its leaders, and so hears nothing of its lag.
+        ("--seed 8100799 --profile disk --ticks 3000 --levels 7", &["starts from a snapshot"]),
+        // Uncommitted entries of three groups pin a log, and are too large to move yet.
+        (
+            "--seed 8200513 --profile disk --ticks 3000 --programs --long-tasks --comparisons --levels 6,7",
+            &["groups orphaned with entries"],
+        ),
+        // A disk is too full to discard what a move between cores has left.
+        (
+            "--seed 8200242 --profile default --ticks 3000 --dynamic-groups --on-disk --merges --core-moves --levels 1,7",
+            &["groups removed"],
+        ),
+        // Damage keeps the log of the best survivor full.
+        (
+            "--seed 8200203 --profile membership --ticks 3000 --recover --levels 7",
+            &["recoveries hindered by a full log", "logs enlarged for a recovery"],
         ),
     ]);
 }
@@ -185,11 +218,6 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
             "--seed 388 --profile scale --ticks 3000 --dynamic-groups",
             &["groups retired", "starts from a snapshot"],
         ),
-        // "recoveries hindered by a full log"
-        (
-            "--seed 3270 --profile default --ticks 2000 --on-disk --recover",
-            &["block: unreadable", "groups recovered"],
-        ),
         // "replicas retired with unreadable entries to apply"
         ("--seed 58 --profile disk --ticks 3000 --dynamic-groups", &["groups removed", "block: write lost"]),
         // "replicas retired with damage in a full log"
@@ -201,11 +229,6 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
         (
             "--seed 66201945 --profile membership --ticks 1000 --machine kv --merges --programs --recover --bursts --comparisons --levels 1,7",
             &["groups recovered", "logs refused for deleted files"],
-        ),
-        // "merges that a survivor has at another index"
-        (
-            "--seed 8111027 --profile swarm --ticks 1200 --merges --recover",
-            &["groups merged", "groups recovered"],
         ),
     ]);
 }

@@ -21,6 +21,8 @@ pub(crate) struct Disaster {
     pub(crate) have_returned: bool,
     /// The states that cores have written to files for a recovery.
     pub(crate) set_aside: BTreeSet<(GroupId, usize)>,
+    /// The nodes whose logs the operator has given four times the budget.
+    pub(crate) enlarged: BTreeSet<usize>,
     /// The latest refounding of each group.
     pub(crate) refoundings: BTreeMap<GroupId, Refounding>,
 }

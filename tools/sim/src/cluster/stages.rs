@@ -46,9 +46,13 @@ fn note_cut(cluster: &mut Cluster, reached: &mut Counts, cut: Cut) -> CheckResul
 
 fn note_join(cluster: &mut Cluster, reached: &mut Counts, join: Join) -> CheckResult {
     let known = cluster.directory[join.right].joined;
-    ensure(known.is_none_or(|known| known == join), "a group is absorbed once, at one position", || {
-        format!("{known:?}, and now {join:?}")
-    })
+    // A recovery may commit a merge that a later leader had overwritten, and then repeated elsewhere in its log.
+    let is_forced = cluster.disaster.has_struck;
+    ensure(
+        is_forced || known.is_none_or(|known| known == join),
+        "a group is absorbed once, at one position",
+        || format!("{known:?}, and now {join:?}"),
+    )
     .map_err(|broken| broken.in_group(join.left))?;
     if known.is_none() {
         cluster.directory.on_join(join);
@@ -59,6 +63,8 @@ fn note_join(cluster: &mut Cluster, reached: &mut Counts, join: Join) -> CheckRe
         reached.tally_by(slots_path(cluster, MERGE_PATHS), has_slots.into());
         let is_apart = |node| cluster.home(node, join.left).0 != cluster.home(node, join.right).0;
         reached.tally_by("groups merged across cores", (0..cluster.nodes.len()).any(is_apart).into());
+    } else if !cluster.directory[join.left].joins.contains(&join) {
+        cluster.directory[join.left].joins.push(join);
     }
     Ok(())
 }

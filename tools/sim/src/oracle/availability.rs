@@ -63,12 +63,6 @@ fn keep(since: &mut Option<Nanos>, holds: bool, now: Nanos) {
     *since = if holds { since.or(Some(now)) } else { None };
 }
 
-/// The maximum election timeout.
-fn timeout(world: &World) -> Nanos {
-    let shard = &world.settings().shard;
-    (shard.election_base + shard.election_spread).as_nanos() as Nanos
-}
-
 impl Observer for Availability {
     fn name(&self) -> &'static str {
         "availability"
@@ -96,7 +90,7 @@ impl Availability {
         if world.now() < self.next_poll_at {
             return Ok(());
         }
-        let timeout = timeout(world);
+        let timeout = world.setup.election_max();
         let was_idle = self.next_poll_at > 0 && world.now() - self.next_poll_at > ELECTIONS * timeout;
         world.mark("lone nodes idle for ten timeouts", was_idle && world.nodes() == 1);
         self.next_poll_at = world.now() + timeout / POLLS_PER_TIMEOUT;

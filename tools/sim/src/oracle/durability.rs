@@ -25,6 +25,7 @@ use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::node::CoreAt;
 use crate::cluster::state::NO_GROUP;
 use crate::machine::simulated::Applied;
+use crate::workload::ops::ClientOpKind;
 use crate::world::state::{Observer, TakenBackup, World};
 
 /// Checks what nodes claim against what their disks hold.
@@ -311,6 +312,21 @@ impl Durability {
     }
 }
 
+/// The groups in whose logs a write that `group` has answered may be at `index`. A repeated command may have taken effect in an
+/// ancestor, and one in a session also in a group that any of them has absorbed.
+fn logs_with(world: &World, group: GroupId, index: LogIndex, is_in_session: bool) -> Vec<GroupId> {
+    let (directory, mut relatives, mut next) = (&world.cluster.directory, vec![group], 0);
+    while let Some(record) = relatives.get(next).map(|group| &directory[*group]) {
+        let parent = record.parent.filter(|_| record.cut_at >= Some(index));
+        for other in record.joins.iter().map(|join| join.right).filter(|_| is_in_session).chain(parent) {
+            relatives.extend(Some(other).filter(|other| !relatives.contains(other)));
+        }
+        next += 1;
+    }
+    relatives.retain(|group| directory[*group].cut_at < Some(index));
+    relatives
+}
+
 /// The streams that a trim record lists as scattered. A start before that record keeps them so, even past a complete rewrite.
 fn scattered_streams(record: &Record<'_>) -> impl Iterator<Item = u64> {
     let list = if record.kind == RecordKind::Trim { record.payload } else { &[] };
@@ -472,10 +488,15 @@ impl Observer for Durability {
             return Ok(());
         }
         let last = self.member(at, group).last();
-        // A repeated command may have taken effect in an ancestor.
-        let mut lineage = std::iter::successors(Some(group), |group| world.cluster.directory[*group].parent);
-        let owner = lineage.find(|group| world.cluster.directory[*group].cut_at < Some(index));
-        let committed = owner.and_then(|owner| self.groups.get(&owner)?.committed(index));
+        let owners = logs_with(world, group, index, op.kind == ClientOpKind::InSession);
+        let committed = owners.iter().find_map(|owner| self.groups.get(owner)?.committed(index));
+        let is_absorbed =
+            |owner: &GroupId| *owner != group && world.cluster.directory[*owner].joined.is_some();
+        let is_only_there = self.groups.get(&group).is_some_and(|own| own.committed(index).is_none());
+        world.mark(
+            "answers from an absorbed group's log",
+            index <= last && is_only_there && owners.iter().any(is_absorbed),
+        );
         let is_on_quorum = self.groups.get(&group).is_some_and(|agreed| index <= agreed.on_quorum);
         let is_durable = if index <= last { committed.is_some() } else { is_on_quorum };
         ensure(is_durable, "a write is durable before it is answered", || {

@@ -109,6 +109,8 @@ pub enum RowsBug {
     EarlyTokens,
     /// Feeds do not hold the logs.
     NoHolds,
+    /// With `--regions`, each read begins at a new position.
+    NoPositions,
 }
 
 impl RowsBug {

@@ -16,9 +16,12 @@ pub(crate) struct Setup {
 impl Setup {
     /// The time allowed for convergence after faults end.
     pub(crate) fn longest_heal(&self) -> Nanos {
-        let shard = &self.settings.shard;
-        let election = (shard.election_base + shard.election_spread).as_nanos() as Nanos;
-        20 * election + 10 * SECOND
+        20 * self.election_max() + 10 * SECOND
+    }
+
+    /// The longest election timeout.
+    pub(crate) fn election_max(&self) -> Nanos {
+        (self.settings.shard.election_base + self.settings.shard.election_spread).as_nanos() as Nanos
     }
 
     /// The base election timeout.

@@ -103,6 +103,7 @@ pub struct Shape {
     pub(crate) has_catalog: bool,
     /// The machine is the one over rows.
     pub(crate) has_rows: bool,
+    pub(crate) has_regions: bool,
     pub(crate) rows_bug: Option<RowsBug>,
     /// The plan names no fault at all.
     pub(crate) is_faultless: bool,
@@ -191,6 +192,7 @@ impl Shape {
             has_slots: plan.has_slots(),
             has_catalog: plan.has_catalog(),
             has_rows: plan.has_rows(),
+            has_regions: plan.has_regions(),
             rows_bug: plan.rows_bug(),
             is_faultless: plan.only.as_ref().is_some_and(|only| only.0.is_empty()),
             has_links_on_demand: plan.has_links_on_demand(),

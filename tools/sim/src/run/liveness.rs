@@ -1,7 +1,7 @@
 //! What a healed cluster must achieve in bounded time.
 
 use logdrive::api::{CLOCK_TOLERANCE_MS, StateMachine};
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::{GroupId, Intent, NodeId};
 
 use super::event_loop::run_for;
 use super::heal::{flood_orphans, heal_the_rest};
@@ -34,9 +34,13 @@ const LINKS_REST: Nanos = 7 * SECOND;
 /// By then, the old core has durably discarded a replica that has moved.
 const CORE_MOVE_ENDS: Nanos = 100 * MILLISECOND;
 
+/// For how many election timeouts a move may wait for a feed's consumer, before it is called off.
+const HELD_MOVE_ELECTIONS: Nanos = 120;
+
 /// Runs until all groups are idle and their members agree.
 pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
     let end = world.timeline.now() + limit;
+    let mut held_for = 0;
     world.services.late_moves.clear();
     while let Some((group, why)) = why_unsettled(
         &world.setup,
@@ -50,8 +54,13 @@ pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
         let is_recent = world.timeline.now() < world.services.core_move_began + CORE_MOVE_ENDS;
         is_recent.then(|| (None, "replicas still move between cores".to_owned()))
     }) {
-        if world.timeline.now() >= end {
-            let limit = limit / MILLISECOND;
+        let is_held = |group| has_held_move(world, group);
+        let waits =
+            if group.is_some_and(is_held) { HELD_MOVE_ELECTIONS * world.setup.election_max() } else { 0 };
+        world.mark("waits for a move that a consumer holds", waits > 0 && world.timeline.now() >= end);
+        held_for = held_for.max(waits);
+        if world.timeline.now() >= end + held_for {
+            let limit = (limit + held_for) / MILLISECOND;
             let mut broken = Violation::new(
                 "the cluster converges",
                 format!("still unsettled {limit} ms after the faults ended: {why}"),
@@ -70,6 +79,14 @@ pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
         }
     }
     Ok(())
+}
+
+fn has_held_move(world: &World, group: GroupId) -> bool {
+    let leader = world.leader_of(group).and_then(|leader| world.replica(leader, group));
+    leader.is_some_and(|(core, slot)| {
+        matches!(core.membership(slot).0.intent(), Some(Intent::Move { .. }))
+            && !core.consumers(slot).is_empty()
+    })
 }
 
 /// Restarts the nodes whose store could not load a snapshot because their disk had damaged the file, as an operator would.

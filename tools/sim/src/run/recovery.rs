@@ -154,7 +154,13 @@ fn recover_until_done(
                 // The advice for the problems that outlast faults is a restart.
                 for hindered in &done.hindered {
                     world.reached.tally("groups with a hindered survivor");
-                    stop_node(world, hindered.node.0 as usize - 1, Stop::Clean)?;
+                    let node = hindered.node.0 as usize - 1;
+                    // A damaged entry keeps a log full until its group is recovered, which takes room in that log.
+                    if hindered.why.contains("budget_bytes") && has_damaged_entries(world, node) {
+                        world.reached.tally("logs enlarged for a recovery");
+                        world.cluster.disaster.enlarged.insert(node);
+                    }
+                    stop_node(world, node, Stop::Clean)?;
                 }
             }
             Err(_) => {
@@ -166,6 +172,11 @@ fn recover_until_done(
         heal(world)?;
     }
     Err(Violation::new("a recovery succeeds once faults have ended", format!("{last:?}")))
+}
+
+fn has_damaged_entries(world: &World, node: usize) -> bool {
+    let mut replicas = world.cluster.directory.ids().filter_map(|group| world.replica(node, group));
+    replicas.any(|(core, slot)| core.group_status(slot).unreadable.is_some())
 }
 
 fn count(world: &mut World, done: &RecoveryPlan) {

@@ -241,7 +241,7 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<OpenedCore, OpenErr
         Ok(disks) => disks,
         Err(error) => return Err(Violation::new("the directories are not locked", error.to_string())),
     };
-    let options = CoreOptions {
+    let mut options = CoreOptions {
         node: node.id,
         core: state.id,
         cluster: CLUSTER,
@@ -250,6 +250,9 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<OpenedCore, OpenErr
         groups: state.groups[..state.configured].to_vec(),
         settings: with_scaled_timeouts(&world.setup.settings, node.timeouts_permille),
     };
+    if world.cluster.disaster.enlarged.contains(&state.node) {
+        options.settings.wal.budget_bytes *= 4;
+    }
 
     let buggify = RunBuggify::of_core(&world.buggify, at.0, node.boot);
     let log = WatchedDisk::new(disk, disk_events.clone()).with_buggify(buggify);

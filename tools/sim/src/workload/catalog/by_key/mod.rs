@@ -1,9 +1,10 @@
-//! The programs of `--rows`. They use leases, fences, request ids and feeds by key, and compare what they are told with what the machine
+//! The programs of `--rows`. They use leases, fences, request ids, feeds and positions by key, and compare what they are told with what the machine
 //! has executed. `oracle::by_key` checks that record itself.
 
 mod feeds;
 mod ids;
 mod leadership;
+mod positions;
 mod program;
 
 use std::cell::RefCell;
@@ -24,6 +25,9 @@ pub(super) fn add_programs(programs: &mut UserPrograms, shared: &SharedRef, shap
         program(shared, &saved, shape, ids::write_with_ids),
         program(shared, &saved, shape, feeds::consume),
     ]);
+    programs
+        .clients
+        .extend(shape.has_regions.then(|| program(shared, &saved, shape, positions::read_nearby)));
     programs.finally.push(program(shared, &saved, shape, async |mut program: Program| {
         ids::repeat_all(&mut program).await?;
         feeds::drain_all(&program).await

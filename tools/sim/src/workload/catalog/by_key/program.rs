@@ -1,6 +1,6 @@
 //! What each of the programs has, and what they save.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::ops::{Range, RangeInclusive};
 use std::pin::pin;
@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use logdrive_catalog::{Host, RangeClient};
+use logdrive_catalog::{Host, Position, RangeClient};
 use logdrive_rows::RequestId;
 use logdrive_shard::{GroupId, Random};
 
@@ -31,6 +31,14 @@ pub(super) struct Saved {
     pub(super) fences: Vec<(u32, Fence)>,
     pub(super) requests: Vec<SavedRequest>,
     pub(super) consumers: [Rc<RefCell<Consumer>>; 2],
+    pub(super) seen: Rc<Seen>,
+}
+
+/// A position, and the highest version of each key that was written or read at it.
+#[derive(Default)]
+pub(super) struct Seen {
+    pub(super) position: Position,
+    pub(super) versions: [Cell<usize>; KEYS],
 }
 
 /// One run of a program, on a node that was up when it began.
