@@ -1,10 +1,11 @@
 //! The replicated state.
 
+mod requests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
 use logdrive::api::Holdings;
-use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, VOTERS_MAX};
 use serde::{Deserialize, Serialize};
 
@@ -12,15 +13,11 @@ use crate::command::{Command, Refusal, Reply, Request, Step, Update};
 use crate::index::{Derived, Index};
 use crate::operation::{Change, Operation, Outcome, Phase};
 use crate::record::{GroupRecord, NodeRecord, Stage, Usage};
-use crate::rule::{RULES_MAX, Rule, Rules};
+use crate::rule::{Rule, Rules};
 use crate::{CATALOG_GROUPS, to_json};
 
 /// How many operations are remembered after they are done, and how many after they have failed.
 const HISTORY_MAX: usize = 64;
-/// How many accepted requests are recognised when they are repeated.
-const REQUESTS_MAX: usize = 64;
-/// The engine's limit on the upper group of a merge. It is repeated here because it decides what an entry does.
-const MERGED_BYTES_MAX: u64 = 16 << 20;
 const MOVES_DEFAULT: u16 = 4;
 
 /// The nodes, groups and operations of a cluster.
@@ -303,75 +300,6 @@ impl Catalog {
         self.set_group(group, Some(record));
     }
 
-    fn accept(&mut self, request: Request) -> Reply {
-        let (token, revision) = (request.token, request.revision);
-        if revision == self.revision {
-            let first = self.last_operation + 1;
-            let (before, lost) = (self.without_groups(), request.lost_groups.clone());
-            if let Err(refusal) = self.take_request(request) {
-                let (groups, derived) = (std::mem::take(&mut self.groups), std::mem::take(&mut self.derived));
-                *self = Catalog { groups, derived, ..before };
-                return Err(refusal);
-            }
-            lost.range(..CATALOG_GROUPS.start).for_each(|group| self.set_group(*group, None));
-            self.requests.insert(revision, (token, first..self.last_operation + 1));
-            if self.requests.len() > REQUESTS_MAX {
-                self.requests.pop_first();
-            }
-        }
-        let (_, started) = self
-            .requests
-            .get(&revision)
-            .filter(|(known, _)| *known == token)
-            .ok_or(Refusal::Outdated { expected: revision, actual: self.revision })?;
-        Ok(self.operations.iter().filter(|operation| started.contains(&operation.id)).cloned().collect())
-    }
-
-    /// Changes no group, so a refusal is cheap to undo.
-    fn take_request(&mut self, request: Request) -> Result<(), Refusal> {
-        if request.moves_max == Some(0) || request.weights.values().any(|weight| *weight == 0) {
-            return Err(Refusal::Zero);
-        }
-        if request.replicas.is_some_and(|replicas| !(1..=VOTERS_MAX).contains(&replicas.into())) {
-            return Err(Refusal::BadVoters);
-        }
-        self.revision += 1;
-        self.replicas = request.replicas.or(self.replicas);
-        self.moves_max = request.moves_max.or(self.moves_max);
-        self.is_paused = request.is_paused.unwrap_or(self.is_paused);
-        for (node, weight) in request.weights {
-            self.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode { node })?.weight = weight;
-        }
-        for (node, draining) in request.draining {
-            self.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode { node })?.draining = draining;
-        }
-        request.rules.into_iter().try_for_each(|rule| self.set_rule(rule))?;
-        self.forget(&request.lost_groups, &request.lost_nodes);
-        let mut busy = self.busy_groups();
-        for change in request.changes {
-            for group in change.groups() {
-                if let Some(operation) = busy.insert(group, self.last_operation + 1) {
-                    return Err(Refusal::InProgress { group, operation });
-                }
-            }
-            self.begin(change)?;
-        }
-        Ok(())
-    }
-
-    fn set_rule(&mut self, rule: Rule) -> Result<(), Refusal> {
-        rule.check(self.has_keys).map_err(|why| Refusal::BadRule { why })?;
-        let exists = |region: &&String| self.nodes.values().any(|node| node.region.as_ref() == Some(region));
-        if let Some(region) = rule.regions().find(|region| !exists(region)) {
-            return Err(Refusal::NoSuchRegion { region: region.clone() });
-        }
-        self.rules.get_or_insert_default().set(rule);
-        match self.rules().len() {
-            ..=RULES_MAX => Ok(()),
-            _ => Err(Refusal::BadRule { why: format!("a cluster may have at most {RULES_MAX} rules") }),
-        }
-    }
-
     /// The operation that each group is part of.
     pub(crate) fn busy_groups(&self) -> BTreeMap<u64, u64> {
         self.under_way().flat_map(|operation| operation.groups().map(|group| (group, operation.id))).collect()
@@ -432,101 +360,6 @@ impl Catalog {
             !operation.has_ended()
                 && matches!(operation.change, Change::Reclaim { .. } | Change::ReclaimKeys { .. })
         });
-    }
-
-    fn record(&self, group: u64) -> Result<&GroupRecord, Refusal> {
-        self.groups
-            .get(&group)
-            .filter(|_| !self.removed.contains(&group))
-            .ok_or(Refusal::NoSuchGroup { group })
-    }
-
-    fn begin(&mut self, mut change: Change) -> Result<(), Refusal> {
-        let before = match change.group() {
-            Some(group) => self.record(group)?.clone(),
-            None => GroupRecord::default(),
-        };
-        let (slots, is_catalog) = (before.slots.clone(), change.group() >= Some(CATALOG_GROUPS.start));
-        match change {
-            Change::Create { ref mut voters } | Change::Move { ref mut voters, .. } => {
-                voters.sort_unstable();
-                self.check_voters(voters, &before.voters)?;
-            }
-            Change::Split { group, .. } if slots.len() < 2 => {
-                return Err(Refusal::TooSmall { group, slots: slots.len() as u16 });
-            }
-            Change::Split { group, at } if Split::new(slots.clone(), at).is_none() => {
-                return Err(Refusal::BadSlot { group, at, lowest: slots.start + 1, highest: slots.end - 1 });
-            }
-            Change::Remove { group } if is_catalog || before.range().is_some() => {
-                return Err(Refusal::Needed { group });
-            }
-            Change::Reclaim { lost, .. } | Change::ReclaimKeys { lost, .. } if !self.lost.contains(&lost) => {
-                return Err(Refusal::Needed { group: lost });
-            }
-            Change::Reclaim { end, .. } if Split::new(slots.start..end, slots.end).is_none() => {
-                return Err(Refusal::Malformed);
-            }
-            Change::ReclaimKeys { group, lost, ref from, .. }
-                if before.keys.as_ref().and_then(|keys| keys.end.as_ref()) != Some(from) =>
-            {
-                return Err(Refusal::NotNeighbours { group, upper: lost });
-            }
-            Change::ReclaimKeys { .. } if change.reclaim_argument().is_none() => {
-                return Err(Refusal::Malformed);
-            }
-            Change::SplitAt { group, ref key }
-                if !before.keys.as_ref().is_some_and(|it| it.splits_at(key)) =>
-            {
-                return Err(Refusal::BadKey { group });
-            }
-            Change::Merge { upper, .. } if self.record(upper)?.copied_bytes() > MERGED_BYTES_MAX => {
-                return Err(Refusal::TooLarge { group: upper, bytes: self.record(upper)?.bytes() });
-            }
-            Change::Merge { group, upper } if !before.adjoins(self.record(upper)?) => {
-                return Err(Refusal::NotNeighbours { group, upper });
-            }
-            Change::Merge { group, upper } if self.ends_at_rule(&before) => {
-                return Err(Refusal::AcrossRules { group, upper });
-            }
-            _ => {}
-        }
-        let new_group =
-            (!matches!(change, Change::Move { .. } | Change::Remove { .. } | Change::Merge { .. }))
-                .then_some(self.last_group.saturating_add(1));
-        if new_group >= Some(CATALOG_GROUPS.start) {
-            return Err(Refusal::OutOfIds);
-        }
-        self.last_group = new_group.unwrap_or(self.last_group);
-        self.last_operation += 1;
-        self.is_pinned |= is_catalog;
-        let is_queued = matches!(change, Change::Move { .. } | Change::SplitAt { .. } | Change::Merge { .. })
-            || (self.queues_splits && matches!(change, Change::Split { .. }));
-        let phase = if is_queued { Phase::Queued } else { Phase::Running };
-        let id = self.last_operation;
-        self.operations.push(Operation {
-            id,
-            change,
-            new_group,
-            before,
-            phase,
-            leader: None,
-            copies: None,
-            reason: None,
-        });
-        Ok(())
-    }
-
-    fn check_voters(&self, voters: &[u32], before: &[u32]) -> Result<(), Refusal> {
-        if !(1..=VOTERS_MAX).contains(&voters.len()) || !voters.is_sorted_by(|a, b| a < b) {
-            return Err(Refusal::BadVoters);
-        }
-        for &node in voters.iter().filter(|node| !before.contains(node)) {
-            if self.nodes.get(&node).ok_or(Refusal::NoSuchNode { node })?.draining {
-                return Err(Refusal::Draining { node });
-            }
-        }
-        Ok(())
     }
 
     /// Remembers the number of replicas before a recovery shrinks the groups, so that the next plan restores it. Only a recovery
