@@ -27,7 +27,7 @@ pub enum ErrorKind {
     Full,
     /// The request is malformed, or exceeds a limit. It changed nothing, and would fail again.
     Invalid,
-    /// The changes that a feed needs are gone.
+    /// The changes that a feed needs are gone, or a recovery may have lost what a position has seen.
     Lost,
     /// Something else has failed, such as a disk.
     Failed,

@@ -94,7 +94,8 @@ impl Client {
 
     /// A clone that reads from the nearest replica, which may be a copy in the client's region. Its reads and scans see all that was
     /// written or read at `position`, and advance it. With `max_age`, they also see every write that was acknowledged longer ago than
-    /// that, and so fail while the home is out of reach. `docs/operate/regions.md` has more.
+    /// that, and so fail while the home is out of reach. After a recovery, the first read of a range may fail with [`ErrorKind::Lost`].
+    /// `docs/operate/regions.md` has more.
     #[must_use]
     pub fn nearest(&self, position: &Position, max_age: Option<Duration>) -> Client {
         let any_age = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };

@@ -400,7 +400,6 @@ impl KeyClient<'_> {
         deadline: Instant,
         is_repeatable: bool,
     ) -> Result<Answer, CallError> {
-        // A recovery may begin before the answer arrives.
         let position = self.client.1.as_ref().map(|position| (position, self.client.0.any.history()));
         let (asked, answer) = self.send(request, deadline, is_repeatable).await?;
         if asked.group != answer.group.0 || !asked.keys.contains(self.key) {
@@ -418,12 +417,12 @@ impl KeyClient<'_> {
             // Any range that has ever had the key has had its whole partition.
             let route =
                 Some(asked).filter(|it| it.keys.contains(self.key)).or_else(|| self.client.cached(self.key));
-            let source = Source(history, answer.group.0);
-            position.on_write(
-                route.as_ref().map_or(&Keys::default(), |route| &route.keys),
-                source,
-                answer.index,
-            );
+            let (all, latest) = (Keys::default(), self.client.0.any.history());
+            let keys = route.as_ref().map_or(&all, |route| &route.keys);
+            // It may have run in either history.
+            for history in Some(latest).filter(|latest| *latest != history).into_iter().chain([history]) {
+                position.on_write(keys, Source(history, answer.group.0), answer.index);
+            }
         }
         Ok(answer)
     }

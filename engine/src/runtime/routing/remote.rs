@@ -79,8 +79,10 @@ pub(crate) struct Cluster {
 
 #[derive(Default)]
 struct Known {
-    /// The first welcome, with the highest level since, and the latest history.
+    /// The first welcome, with the highest level since.
     first: Option<Welcome>,
+    /// The recoveries that nodes have named, oldest first. A node that is behind names an earlier one, or none.
+    recoveries: Vec<u64>,
     /// A node that is behind may not list them all, so each stays until it is removed.
     nodes: BTreeMap<NodeId, (String, Arc<AddressCache>)>,
     failures: DialFailures,
@@ -128,7 +130,8 @@ impl Cluster {
     }
 
     pub(crate) fn history(&self) -> (u64, u64) {
-        self.known().first.as_ref().map_or((0, 0), |first| (first.cluster, first.history))
+        let known = self.known();
+        (known.first.as_ref().map_or(0, |first| first.cluster), known.recoveries.last().copied().unwrap_or(0))
     }
 
     pub(super) fn level(&self) -> u16 {
@@ -181,7 +184,7 @@ impl Cluster {
     }
 
     fn learn(&self, welcome: &Welcome, dialled: Option<NodeId>) -> io::Result<()> {
-        let Known { first, nodes, failures } = &mut *self.known();
+        let Known { first, recoveries, nodes, failures } = &mut *self.known();
         let first = first.get_or_insert_with(|| welcome.clone());
         // Sessions and group ids mean nothing in another cluster.
         if welcome.cluster != first.cluster {
@@ -189,7 +192,7 @@ impl Cluster {
             return Err(refusal(format!("it belongs to cluster {found} instead of {wanted}: connect anew")));
         }
         first.level = first.level.max(welcome.level);
-        first.history = welcome.history;
+        recoveries.extend(Some(welcome.history).filter(|id| *id != 0 && !recoveries.contains(id)));
         for listed in &welcome.nodes {
             let address = String::from_utf8_lossy(&listed.address).into_owned();
             if nodes.get(&listed.node).is_none_or(|(known, _)| *known != address) {
