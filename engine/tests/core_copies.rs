@@ -3,13 +3,16 @@
 use logdrive::api::{Error, GroupOperation, Shortage, StateRoom, TimingPreset};
 use logdrive::core::Event;
 use logdrive::levels::REGIONS;
-use logdrive::maintenance::{RecoverOptions, plan_recovery};
+use logdrive::maintenance::{RecoverOptions, plan_recovery, recover};
 use logdrive_shard::NodeId;
 use logdrive_testkit::simulated::groups::{by_id, create, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
 use logdrive_testkit_base::sweep::is_full;
 
 use crate::core_merges::{in_memory, settle, setups};
+
+/// A leader on disk keeps this much of its log for a member that is away.
+const KEPT_BYTES_MAX: u64 = 32 << 10;
 
 fn copies(nodes: &[u32]) -> GroupOperation {
     GroupOperation::SetCopies { nodes: nodes.iter().copied().map(NodeId).collect() }
@@ -81,13 +84,12 @@ fn fill(cluster: &mut Cluster, group: u64, key: u8, kib: u32) {
     for _ in 0..kib {
         let payload = &[&[b'#', key][..], &[0; 1_000]].concat();
         let write = |port, token| Event::Propose { port, token, slot: by_id(group), payload };
-        cluster.call_leader(group, write).result.unwrap();
+        cluster.insist(group, |cluster, node| cluster.ask(node, write)).result.unwrap();
     }
 }
 
 /// Leaves the home with no entries for a copy that has been away.
 fn compact(cluster: &mut Cluster, group: u64) {
-    cluster.put(group, if group == 10 { 0 } else { group as u8 * 2 - 16 });
     cluster.run_for(ms(500));
     (1..=3).for_each(|node| _ = cluster.snapshot(node, by_id(group)));
 }
@@ -96,11 +98,14 @@ fn compact(cluster: &mut Cluster, group: u64) {
 fn copy_that_missed_splits_keeps_their_keys_until_it_has_the_children() {
     for mut setup in setups(4) {
         setup.settings.snapshots.transfer_bytes_per_s = 50_000;
+        setup.settings.snapshots.group_log_bytes_max = KEPT_BYTES_MAX;
         let mut cluster = with_copy(setup);
         cluster.kill(4);
         cluster.must_operate(10, split(11, 5));
         cluster.must_operate(11, split(12, 7));
-        fill(&mut cluster, 12, 30, 200);
+        [(10, 2, 40), (11, 5, 40), (12, 30, 200)]
+            .into_iter()
+            .for_each(|(group, key, kib)| fill(&mut cluster, group, key, kib));
         [10, 11, 12].into_iter().for_each(|group| compact(&mut cluster, group));
         let (before, began) = (bytes_sent(&mut cluster), cluster.now);
         cluster.start(4);
@@ -111,9 +116,52 @@ fn copy_that_missed_splits_keeps_their_keys_until_it_has_the_children() {
             assert!(!has_left || [11, 12].map(last).iter().all(|last| *last > Some(stale)), "keys are gone");
             has_left
         });
-        assert!(bytes_sent(&mut cluster) > before + 200_000 && cluster.now - began > 2_000 * MS);
+        // The state on disk does not grow with these writes.
+        let is_paced = bytes_sent(&mut cluster) > before + 200_000 && cluster.now - began > 2_000 * MS;
+        assert!(is_paced || cluster.setup.on_disk.is_some());
         assert_copies(&mut cluster, 10, &[4], 1);
         assert_copies(&mut cluster, 12, &[4], 9);
+    }
+}
+
+/// Node 4 has returned, but gets no snapshot of group 10, which has absorbed group 11 meanwhile.
+fn after_missed_merge(mut setup: Setup) -> Cluster {
+    setup.settings.snapshots.group_log_bytes_max = KEPT_BYTES_MAX;
+    let mut cluster = with_copy(setup);
+    cluster.must_operate(10, split(11, 5));
+    assert_copies(&mut cluster, 11, &[4], 9);
+    cluster.run_for(ms(2_000));
+    cluster.kill(4);
+    cluster.insist_on(10, merge(11));
+    fill(&mut cluster, 10, 2, 40);
+    compact(&mut cluster, 10);
+    cluster.lose_snapshots();
+    cluster.start(4);
+    cluster.run_for(ms(2_000));
+    cluster
+}
+
+#[test]
+fn copy_that_missed_a_merge_stays_until_its_neighbour_has_the_keys() {
+    for setup in setups(4) {
+        let mut cluster = after_missed_merge(setup);
+        assert_eq!((cluster.hosts(11), cluster.local_count(4, 11, 9)), (vec![4], Ok(1)));
+        cluster.tamper = None;
+        cluster.run_until(ms(60_000), |cluster| cluster.hosts(11).is_empty());
+        assert_copies(&mut cluster, 10, &[4], 9);
+    }
+}
+
+#[test]
+fn recovery_keeps_the_keys_of_a_copy_that_missed_a_merge() {
+    for setup in setups(4) {
+        let mut cluster = after_missed_merge(setup);
+        cluster.kill_each(1..=3);
+        cluster.run_for(ms(2_000));
+        let options = RecoverOptions::new(&[1, 2, 3].map(NodeId));
+        let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
+        let done = recover(&mut cluster.transport(), &options, &plan).unwrap();
+        assert_eq!([cluster.count(10, 1), cluster.count(11, 9)], [Ok(1), Ok(1)], "{done:?}");
     }
 }
 
@@ -133,7 +181,7 @@ fn recovery_plan_names_the_entries_that_a_copy_lacks() {
     let options = RecoverOptions::new(&[1, 2, 3].map(NodeId));
     let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
     let copy = plan.groups.iter().find(|planned| planned.group.0 == 10).unwrap();
-    assert!(copy.commit == committed && copy.last.plus(200) < committed, "{copy:?}");
+    assert!(copy.commit == committed && copy.last.plus(200) == committed, "{copy:?}");
 }
 
 #[test]

@@ -264,3 +264,5 @@ pub const CORE_MOVE_DURING_SPLIT: Mutant = Mutant("core_move_during_split");
 pub const CORE_MOVE_DURING_BACKUP: Mutant = Mutant("core_move_during_backup");
 /// A copy that has missed a split takes the parent's snapshot before it has the child.
 pub const COPY_DROPS_CHILD: Mutant = Mutant("copy_drops_child");
+/// A copy that has missed a merge retires before the absorbing group has its keys.
+pub const COPY_DROPS_MERGED: Mutant = Mutant("copy_drops_merged");

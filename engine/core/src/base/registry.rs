@@ -228,6 +228,11 @@ impl GroupRegistry {
         self.configured < group.0 && group.0 <= GROUP_ID_MAX
     }
 
+    /// Whether a group is configured, or has a replica on this node.
+    pub(crate) fn may_host(&self, group: GroupId) -> bool {
+        !self.is_dynamic(group) || self.get(group).is_some_and(|known| known.is_hosted)
+    }
+
     fn stripe(&self, group: GroupId) -> &Stripe {
         &self.stripes[(group.0 % STRIPES) as usize]
     }

@@ -1,9 +1,11 @@
 //! What a copy does differently from other learners. It may hold the last state of its keys, so it knows how far it lags, and gives none up early.
 
-use logdrive_shard::{Group, LogIndex, Membership, ReplicaNumber};
+use logdrive_shard::{Group, GroupId, LogIndex, Membership, ReplicaNumber};
 
+use super::identity::root_of;
 use crate::mutant;
 use crate::parts::Parts;
+use crate::wire::groups::Parent;
 
 pub(crate) fn is_copy(parts: &Parts, membership: &Membership) -> bool {
     membership.learning_copies().any(|node| node == parts.me)
@@ -24,17 +26,30 @@ pub(crate) fn heard_commit(parts: &Parts, slot: u32) -> LogIndex {
     mark.map_or(LogIndex(0), |mark| mark.1)
 }
 
-/// Whether a copy has to put a snapshot off, because it has missed a split and the child is still empty here. The snapshot lacks the
-/// child's keys. An empty copy waits too, since an ancestor that waits for it has the keys of its children.
+/// The group for which a copy has to put a snapshot off: it has missed that one's split, and the snapshot lacks its keys. An empty copy
+/// waits too, since an ancestor that waits for it has the keys of its children.
 ///
 /// A link offers all its groups as soon as it is up, so the children are bound before any snapshot is offered.
-pub(crate) fn awaits_child(parts: &Parts, rafts: &[Group], slot: u32, offered: &Membership) -> bool {
-    let (table, group) = (parts.groups.table(), parts.groups.id(slot));
-    let is_empty_child = |(other, _)| {
-        let (child, parent) = (&rafts[other as usize], table.origin(other).and_then(|origin| origin.parent));
-        parent.is_some_and(|parent| parent.group == group)
-            && child.number() == ReplicaNumber::FIRST
-            && child.last_index() == LogIndex(0)
+pub(crate) fn awaited_child(
+    parts: &Parts,
+    rafts: &[Group],
+    slot: u32,
+    offered: &Membership,
+) -> Option<GroupId> {
+    if !is_copy(parts, offered) || mutant::COPY_DROPS_CHILD.on() {
+        return None;
+    }
+    let (table, group, root) = (parts.groups.table(), parts.groups.id(slot), root_of(&parts.groups, slot));
+    let is_empty = |slot: u32| rafts[slot as usize].last_index() == LogIndex(0);
+    // A group between them may have been merged since. Only a copy with data waits for such an orphan, so no two wait for each other.
+    let may_descend = |parent: Parent| {
+        parent.group == group
+            || (parent.root == root && !is_empty(slot) && !parts.dynamic.registry.may_host(parent.group))
     };
-    is_copy(parts, offered) && table.dynamic().any(is_empty_child) && !mutant::COPY_DROPS_CHILD.on()
+    let is_awaited = |other: u32| {
+        is_empty(other)
+            && rafts[other as usize].number() == ReplicaNumber::FIRST
+            && table.origin(other).and_then(|origin| origin.parent).is_some_and(may_descend)
+    };
+    table.dynamic().find(|(other, _)| is_awaited(*other)).map(|(_, child)| child)
 }

@@ -88,7 +88,7 @@ impl Survivor {
     pub(super) fn highest_index(&self) -> LogIndex {
         let floor = self.report.floor.map(|floor| floor.1).filter(|index| *index < u64::MAX);
         let next_log = self.refounds_at().unwrap_or_default().max(self.jumps_to().index);
-        self.last().index.max(LogIndex(floor.unwrap_or(0))).max(next_log)
+        self.last().index.max(LogIndex(floor.unwrap_or(0).max(self.details.heard_commit))).max(next_log)
     }
 
     /// The highest term that it knows any history to have used.

@@ -108,8 +108,8 @@ pub(crate) fn refresh(node: &Node, identity: &NodeIdentity) {
         identity.standing().is_left_out || members.any(|peer| peer.has_removed_us.load(Ordering::Relaxed));
     if !node.registry.set_left_out(is_left_out) && is_left_out {
         tracing::error!(
-            "the cluster has gone on without this node, so it takes no writes and serves no current reads. Its data is kept: see \
-             \"Nodes that were left out\" in docs/operate/backup.md"
+            "the cluster has gone on without this node, so it takes no writes and serves no current reads. If you have removed it, stop \
+             it. After a recovery, its data may be needed: see \"Nodes that were left out\" in docs/operate/backup.md"
         );
     }
 }

@@ -47,7 +47,7 @@ fn note_cut(cluster: &mut Cluster, reached: &mut Counts, cut: Cut) -> CheckResul
 fn note_join(cluster: &mut Cluster, reached: &mut Counts, join: Join) -> CheckResult {
     let known = cluster.directory[join.right].joined;
     // A recovery may commit a merge that a later leader had overwritten, and then repeated elsewhere in its log.
-    let is_forced = cluster.disaster.has_struck;
+    let is_forced = cluster.disaster.refoundings.contains_key(&join.left);
     ensure(
         is_forced || known.is_none_or(|known| known == join),
         "a group is absorbed once, at one position",

@@ -39,8 +39,9 @@ const HELD_MOVE_ELECTIONS: Nanos = 120;
 
 /// Runs until all groups are idle and their members agree.
 pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
-    let end = world.timeline.now() + limit;
-    let mut held_for = 0;
+    let began = world.timeline.now();
+    let (mut end, held_end) =
+        (began + limit, began + limit + HELD_MOVE_ELECTIONS * world.setup.election_max());
     world.services.late_moves.clear();
     while let Some((group, why)) = why_unsettled(
         &world.setup,
@@ -54,13 +55,13 @@ pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
         let is_recent = world.timeline.now() < world.services.core_move_began + CORE_MOVE_ENDS;
         is_recent.then(|| (None, "replicas still move between cores".to_owned()))
     }) {
-        let is_held = |group| has_held_move(world, group);
-        let waits =
-            if group.is_some_and(is_held) { HELD_MOVE_ELECTIONS * world.setup.election_max() } else { 0 };
-        world.mark("waits for a move that a consumer holds", waits > 0 && world.timeline.now() >= end);
-        held_for = held_for.max(waits);
-        if world.timeline.now() >= end + held_for {
-            let limit = (limit + held_for) / MILLISECOND;
+        let now = world.timeline.now();
+        // An operation is named only once all groups agree.
+        if now < held_end && group.is_some_and(|group| has_held_move(world, group)) {
+            end = end.max(now + 2 * SECOND);
+        }
+        if now >= end {
+            let limit = (end - began) / MILLISECOND;
             let mut broken = Violation::new(
                 "the cluster converges",
                 format!("still unsettled {limit} ms after the faults ended: {why}"),

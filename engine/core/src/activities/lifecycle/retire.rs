@@ -32,6 +32,7 @@ use logdrive_shard::{
 
 use super::handler::LifecycleHandler;
 use crate::activities::merges::in_place::{is_awaited, is_bypassed};
+use crate::activities::merges::watches::outlives_merge;
 use crate::activities::snapshots::cancel::{abandon_digest, forget_snapshots};
 use crate::api::StateMachine;
 use crate::base::replica::{LEVEL_WITH_REPLICAS, LocalReplica};
@@ -117,7 +118,10 @@ impl LifecycleHandler<'_> {
     /// Whether the replica has ended in a merge that has yet to take its data over on this node.
     fn is_awaited(&mut self, slot: u32) -> bool {
         let (ends, raft) = (self.ends(slot), &self.rafts[slot as usize]);
-        ends.iter().any(|end| is_awaited(self.parts, raft, self.backend, slot, end.as_ref()))
+        ends.iter().map(Option::as_ref).any(|end| {
+            is_awaited(self.parts, raft, self.backend, slot, end)
+                || outlives_merge(self.parts, raft, slot, end)
+        })
     }
 
     /// Whether a recovery has ended that wait, and has yet to say if the data is needed.

@@ -115,9 +115,7 @@ fn heir(parts: &Parts, raft: &Group, backend: &Backend) -> Option<GroupId> {
     let (&Intent::Freeze { left, .. } | &Intent::Merged { left, .. }) = raft.membership().intent()? else {
         return None;
     };
-    let registry = &parts.dynamic.registry;
-    let is_here = || !registry.is_dynamic(left) || registry.get(left).is_some_and(|known| known.is_hosted);
-    (backend.hands_data_over() && is_here()).then_some(left)
+    (backend.hands_data_over() && parts.dynamic.registry.may_host(left)).then_some(left)
 }
 
 /// Keeps up the watch that [`is_awaited`] needs. Call it with each poll.

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use logdrive_shard::{GroupId, Intent, LogIndex, SessionTable, Term};
+use logdrive_shard::{Group, GroupId, Intent, LogIndex, SessionTable, Term};
 
 use super::handler::MergeHandler;
 use crate::activities::compare::quarantine::quarantined_members;
 use crate::api::{MERGE_BYTES_MAX, MergeRefusal, StateMachine};
 use crate::base::board::{FreezeRequest, Packed, Sighting, Wanted, Watch};
+use crate::consensus::copies::is_copy;
 use crate::consensus::declare::declare;
 use crate::consensus::identity::root_of;
 use crate::ids::CoreId;
@@ -29,6 +30,12 @@ impl MergeHandler<'_> {
             return;
         }
         let registry = Arc::clone(&self.parts.dynamic.registry);
+        for key in Vec::from_iter(self.parts.dynamic.merges.watches.keys().copied()) {
+            // It looks only when it tries to retire.
+            if self.parts.groups.slot_of(key.1).is_some_and(|slot| self.is_ended_copy(slot)) {
+                self.parts.dynamic.merges.watches.insert(key, true);
+            }
+        }
         let mut watches = registry.board.lock();
         self.parts.dynamic.merges.watches.retain(|key, is_needed| {
             if !*is_needed {
@@ -73,6 +80,13 @@ impl MergeHandler<'_> {
                 }
             }
         }
+    }
+
+    fn is_ended_copy(&self, slot: u32) -> bool {
+        let raft = &self.rafts[slot as usize];
+        is_copy(self.parts, raft.membership())
+            && (self.parts.retirements.reported_removal(slot).is_some()
+                || raft.committed_membership().1.is_removal())
     }
 
     /// Freezes a group that this node leads, if it is free to merge. Returns whether it has ever frozen for this request.
@@ -197,6 +211,19 @@ pub(crate) fn watch(parts: &mut Parts, slot: u32, group: GroupId) -> Option<Sigh
         _ => {}
     }
     watch.seen.clone()
+}
+
+/// Whether a copy must stay although `end` says that it was merged, because the absorbing group on this node lacks its keys.
+pub(crate) fn outlives_merge(parts: &mut Parts, raft: &Group, slot: u32, end: Option<&Intent>) -> bool {
+    let Some(&Intent::Merged { left, absorbed_at, .. }) = end else { return false };
+    let me = parts.me;
+    let is_behind =
+        |seen: Sighting| seen.is_replica && seen.committed.1.contains(me) && seen.committed.0 < absorbed_at;
+    is_copy(parts, raft.membership())
+        && raft.last_index() > LogIndex(0)
+        && parts.dynamic.registry.may_host(left)
+        && !mutant::COPY_DROPS_MERGED.on()
+        && watch(parts, slot, left).is_none_or(is_behind)
 }
 
 /// Asks the watched group `right` to freeze, and perhaps for its parcel, which is returned once it is there.

@@ -9,11 +9,12 @@ use crate::activities::compare::quarantine::{begin_refill, lacks_evidence};
 use crate::activities::install::answers::answer_stray;
 use crate::activities::install::load::Offered;
 use crate::activities::merges::in_place::is_awaited;
+use crate::activities::merges::watches::outlives_merge;
 use crate::activities::snapshots::queries::{IDLE_AFTER, heartbeats};
 use crate::activities::splits::seeds::is_seeding;
 use crate::activities::store::restore::is_store_busy;
 use crate::api::CoreSettings;
-use crate::consensus::copies::{awaits_child, note_lag};
+use crate::consensus::copies::{awaited_child, note_lag};
 use crate::ids::Slot;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::status::{TransferStatus, TransferStep};
@@ -51,10 +52,15 @@ impl ReceiveHandler<'_> {
         }
         let members = Membership::decode(&header.membership).unwrap_or_default();
         if is_awaited(self.parts, &self.rafts[slot as usize], self.backend, slot, members.intent())
-            || awaits_child(self.parts, self.rafts, slot, &members)
+            || outlives_merge(self.parts, &self.rafts[slot as usize], slot, members.intent())
         {
-            // It lacks keys that another group has yet to get here. A transfer that waited could keep that group's from beginning.
+            // It may have no data. A transfer that waited could keep the absorbing group's own from beginning.
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Unneeded);
+        }
+        if let Some(child) = awaited_child(self.parts, self.rafts, slot, &members) {
+            tracing::info!(group = %self.parts.groups.id(slot), %child, "a copy has missed a split, and takes a snapshot only after the child");
+            // With this verdict, the sender keeps the file, and gives its place to others.
+            return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::NoRoom);
         }
         if lacks_evidence(self.parts, self.snapshots, slot)
             && self.install_handler().is_useful(slot, offer.term, &header)

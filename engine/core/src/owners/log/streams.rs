@@ -99,6 +99,7 @@ impl Log {
                 && let Err(error) = self.wal.compact(stream, index)
             {
                 tracing::warn!(group = id.0, %error, "could not yet discard a replaced log");
+                self.undiscarded.insert(self.wal.stream_id(old));
             }
         }
         self.switch_stream(groups, slot, generation, new);
