@@ -153,7 +153,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has a disk that lost data"
-          description: "Replace the node with `logdrive group replace`."
+          description: "Replace the node with `logdrive node replace`."
 
       - alert: LogdriveReplicasDiffer
         expr: logdrive_groups_differing > 0

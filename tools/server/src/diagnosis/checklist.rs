@@ -128,17 +128,18 @@ fn zones(cluster: &Cluster) -> Point {
             .map_or((Warn, "no zone is set".to_owned()), |zone| (Pass, format!("in zone {zone}")))
     });
     for voters in cluster.voter_sets().into_keys() {
-        // By kind and name.
-        let mut domains: BTreeMap<(&str, &str), Vec<u32>> = BTreeMap::new();
+        // By kind, name and region. Regions may use the same names for their zones.
+        let mut domains: BTreeMap<(&str, &str, Option<&str>), Vec<u32>> = BTreeMap::new();
         for report in voters.iter().filter_map(|voter| cluster.report_of(*voter)) {
-            for domain in
-                [("zone", report.zone.as_deref().unwrap_or_default()), ("machine", &report.host.machine)]
-            {
+            let mut seen = cluster.links().filter(|(_, peer)| peer.node == report.node);
+            let region = seen.find_map(|(_, peer)| peer.region.as_deref());
+            let zone = ("zone", report.zone.as_deref().unwrap_or_default(), region);
+            for domain in [zone, ("machine", &report.host.machine, None)] {
                 domains.entry(domain).or_default().push(report.node);
             }
         }
-        domains.retain(|(_, name), nodes| !name.is_empty() && nodes.len() * 2 >= voters.len());
-        lines.extend(domains.iter().map(|((kind, _), nodes)| {
+        domains.retain(|(_, name, _), nodes| !name.is_empty() && nodes.len() * 2 >= voters.len());
+        lines.extend(domains.iter().map(|((kind, ..), nodes)| {
             (
                 Fail,
                 format!(

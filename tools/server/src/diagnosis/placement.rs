@@ -67,6 +67,10 @@ fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
         }
     }
     let next = match overview {
+        Some(overview) if !overview.rules.is_empty() => format!(
+            "Start the nodes that are down, or add one to their region. A range with a rule then follows it; for the others, run {}.",
+            cluster.command("rebalance")
+        ),
         Some(overview) if overview.replicas > 1 => format!(
             "Start the nodes that are down, or restore the replicas on a spare node with {}.",
             cluster.command("rebalance")

@@ -164,6 +164,15 @@ fn rule_gives_a_finding_if_it_is_unmet_or_in_one_zone() {
 }
 
 #[test]
+fn zones_of_one_name_in_two_regions_are_different() {
+    let cluster = cluster(|it| {
+        it.zone = Some("zone-2".to_owned());
+        it.peers.iter_mut().for_each(|peer| peer.region = Some(format!("region-{}", peer.node)));
+    });
+    assert!(points(&cluster).iter().all(|point| point.outcome == Outcome::Pass));
+}
+
+#[test]
 fn each_fault_gives_its_finding_and_no_other() {
     assert!(diagnose(&cluster(|_| {})).is_empty());
     for (code, fault, words) in FINDINGS {

@@ -62,7 +62,7 @@ pub(crate) enum Command {
     },
     /// Register a new node durably with all nodes, so that it can connect and be added to groups.
     ///
-    /// Start the node with `logdrive serve --join` and a configuration that lists all nodes, including itself. Unreachable nodes
+    /// Start the node with `logdrive serve --join` and a configuration that lists itself and some other nodes. Unreachable nodes
     /// learn about it from the others later. Adding a node again changes its addresses. Exits with 2 if an address belongs to
     /// another node that is connected, or if the id cannot be used. The node's leader priority is
     /// 0 until every node has restarted with a configuration that sets it: priorities are read at startup and are not replicated.
