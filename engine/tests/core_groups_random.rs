@@ -151,8 +151,9 @@ impl Run {
                 )
             }
             _ => {
+                // The root's low byte must not follow the key: 33 is the `!` that makes a node ignore the write.
                 let payload =
-                    [&[b'#', key][..], &root.to_le_bytes(), &self.cluster.token().to_le_bytes()].concat();
+                    [&[b'#', key][..], &root.to_be_bytes(), &self.cluster.token().to_le_bytes()].concat();
                 (
                     self.cluster.ask(node, |port, token| Event::Propose {
                         port,
@@ -372,7 +373,7 @@ impl Run {
             let core = self.cluster.core(leader);
             let slot = core.resolve(by_id(group)).unwrap().0;
             for (_, payload) in core.journal().entries[slot as usize].iter().filter(|entry| entry.0 > 0) {
-                let is_owner = payload[2..10] == known.root.to_le_bytes()
+                let is_owner = payload[2..10] == known.root.to_be_bytes()
                     && payload[1] >= known.first_key
                     && core.journal().entry_moved(slot, payload).is_none();
                 assert!(is_owner, "group {group} has a write of another group");

@@ -176,7 +176,7 @@ fn seeds_with_merges_reach_their_cases() {
         // A recovery commits a merge that the lost nodes had overwritten.
         (
             "--seed 8101966 --profile scale --ticks 3000 --dynamic-groups --machine kv --merges --recover --long-tasks --comparisons --levels 7",
-            &["merges that a survivor has at another index"],
+            &["groups merged", "lost nodes that learn of the recovery"],
         ),
         // A group absorbs one of another core.
         (
@@ -229,6 +229,11 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
         (
             "--seed 66201945 --profile membership --ticks 1000 --machine kv --merges --programs --recover --bursts --comparisons --levels 1,7",
             &["groups recovered", "logs refused for deleted files"],
+        ),
+        // "merges that a survivor has at another index"
+        (
+            "--seed 8111027 --profile swarm --ticks 1200 --merges --recover",
+            &["groups merged", "groups recovered"],
         ),
     ]);
 }

@@ -110,9 +110,10 @@ impl Observer for LostVotes {
                 && term > Term(0)
                 && let Ok(membership) = Membership::decode(membership)
             {
-                let voters: Vec<NodeId> =
-                    membership.members().filter(|&node| membership.is_voter(node)).collect();
-                reports.take(world.node_id(from), &voters);
+                // A former member also sends this unasked. If no report names it, its voters are not in the chain from this member's.
+                let is_asked = reports.named.is_empty() || reports.named.contains(&world.node_id(from));
+                let voters = membership.members().filter(|&node| is_asked && membership.is_voter(node));
+                reports.take(world.node_id(from), &Vec::from_iter(voters));
             }
         }
         Ok(())
