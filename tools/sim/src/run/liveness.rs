@@ -258,6 +258,14 @@ fn check_times(world: &mut World, limit: Nanos) -> CheckResult {
     // A group that a policy splits off meanwhile gets no write.
     let written = Vec::from_iter(world.cluster.groups().filter(|group| *group != CATALOG));
     every_group_takes_a_write(world, limit)?;
+    // The replica that applied the write may have left its group since.
+    let is_applying = |group: &GroupId| {
+        let leader = world.leader_of(*group).and_then(|leader| world.replica(leader, *group));
+        leader.is_some_and(|(core, slot)| core.applied(slot) < core.group_status(slot).raft.commit)
+    };
+    if written.iter().any(is_applying) {
+        settle(world, limit)?;
+    }
     let true_times = earliest..=true_time(world.timeline.now()) + slack;
     for at in world
         .cluster
