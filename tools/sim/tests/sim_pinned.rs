@@ -196,6 +196,11 @@ fn seeds_with_crowded_logs_reach_their_cases() {
             "--seed 8200513 --profile disk --ticks 3000 --programs --long-tasks --comparisons --levels 6,7",
             &["groups orphaned with entries"],
         ),
+        // Such entries fill most of the oldest segment, so moving them would free nothing.
+        (
+            "--seed 9300451 --profile disk --ticks 3000 --comparisons --levels 7",
+            &["groups orphaned with entries"],
+        ),
         // A disk is too full to discard what a move between cores has left.
         (
             "--seed 8200242 --profile default --ticks 3000 --dynamic-groups --on-disk --merges --core-moves --levels 1,7",

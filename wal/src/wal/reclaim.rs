@@ -23,7 +23,7 @@ mod trim;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use self::pressure::Pressure;
+use self::pressure::{Outlook, Pressure};
 pub(super) use self::rewrite::LastRewrite;
 use self::rewrite::Rewriter;
 use self::trim::TrimStage;
@@ -96,6 +96,8 @@ pub(super) struct Reclaim {
     /// The number of rounds postponed for that reason, and the count at which one runs anyway.
     postponed: u32,
     trial_after: u32,
+    /// The last round moved nothing, and ended with this outlook.
+    fruitless: Option<Outlook>,
     /// The owner may take streams out of a round, so none begins before it has heard the requests.
     owner_plans: bool,
     /// The owner frees nothing until this many bytes are used, so there is no point in asking it.
@@ -127,6 +129,7 @@ impl Reclaim {
             asks_all: false,
             postponed: 0,
             trial_after: TRIAL_AFTER,
+            fruitless: None,
             owner_plans: false,
             owner_start_bytes: 0,
             round: None,
@@ -265,6 +268,7 @@ impl<D: Disk> Wal<D> {
     fn end_round(&mut self) {
         let Some(round) = self.reclaim.round.take() else { return };
         self.reclaim.wanted = true;
+        self.reclaim.fruitless = (!round.moved_one).then(|| self.outlook());
         if !round.moved_one {
             self.reclaim.next_round_at = round.since_nanos.saturating_add(self.pause_nanos());
         }
@@ -274,6 +278,7 @@ impl<D: Disk> Wal<D> {
     /// later.
     fn postpone_round(&mut self, now_nanos: u64) {
         self.reclaim.round = None;
+        self.reclaim.fruitless = Some(self.outlook());
         self.reclaim.next_round_at = now_nanos.saturating_add(self.pause_nanos());
         self.reclaim.asks_all = true;
         self.reclaim.postponed = self.reclaim.postponed.saturating_add(1);

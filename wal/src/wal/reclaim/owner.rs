@@ -37,11 +37,14 @@ impl<D: Disk> Wal<D> {
         self.reclaim.rewriter.is_busy() || self.reclaim.rewriter.has_orders()
     }
 
-    /// Whether the log would move a stream out of the old segments now. It leaves a large one until space is short.
+    /// Whether the log would move a stream out of the old segments now. Until space is short, it leaves a large one, and any while
+    /// little is dead. A round that has moved nothing is expected to do no better until the outlook changes.
     #[doc(hidden)]
     pub fn would_move(&self, stream: StreamSlot) -> bool {
-        self.index.stream(stream).bytes <= self.options.rewrite_bytes_max
-            || self.pressure() >= Pressure::Urgent
+        let outlook = self.outlook();
+        let is_small = self.index.stream(stream).bytes <= self.options.rewrite_bytes_max;
+        let is_due = outlook.pressure >= Pressure::Urgent || (is_small && outlook.is_worth_rewriting);
+        is_due && (self.is_moving() || self.reclaim.fruitless != Some(outlook))
     }
 
     /// Lets the log grow beyond half, up to `used_bytes` or three quarters, before anything is moved.

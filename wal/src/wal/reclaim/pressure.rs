@@ -1,6 +1,7 @@
 //! Space pressure, which sets how aggressively reclaim works.
 
 use crate::disk::Disk;
+use crate::format::SegmentId;
 use crate::mutant;
 use crate::wal::Wal;
 
@@ -19,7 +20,20 @@ pub(super) enum Pressure {
     Critical,
 }
 
+/// What decides whether a round moves anything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Outlook {
+    oldest: Option<SegmentId>,
+    pub(super) pressure: Pressure,
+    pub(super) is_worth_rewriting: bool,
+}
+
 impl<D: Disk> Wal<D> {
+    pub(super) fn outlook(&self) -> Outlook {
+        let (oldest, pressure) = (self.segments.first_id(), self.pressure());
+        Outlook { oldest, pressure, is_worth_rewriting: self.is_worth_rewriting() }
+    }
+
     pub(super) fn pressure(&self) -> Pressure {
         if self.segments.blocked_until.is_some() {
             // The disk is full before the budget is used.
