@@ -26,6 +26,11 @@ fn with_copy(setup: Setup) -> Cluster {
     cluster
 }
 
+fn with_short_logs(mut setup: Setup) -> Cluster {
+    setup.settings.snapshots.group_log_bytes_max = KEPT_BYTES_MAX;
+    with_copy(setup)
+}
+
 /// Exactly these nodes have a copy, and read the one write of `key` from it.
 #[track_caller]
 fn assert_copies(cluster: &mut Cluster, group: u64, nodes: &[u32], key: u8) {
@@ -98,8 +103,7 @@ fn compact(cluster: &mut Cluster, group: u64) {
 fn copy_that_missed_splits_keeps_their_keys_until_it_has_the_children() {
     for mut setup in setups(4) {
         setup.settings.snapshots.transfer_bytes_per_s = 50_000;
-        setup.settings.snapshots.group_log_bytes_max = KEPT_BYTES_MAX;
-        let mut cluster = with_copy(setup);
+        let mut cluster = with_short_logs(setup);
         cluster.kill(4);
         cluster.must_operate(10, split(11, 5));
         cluster.must_operate(11, split(12, 7));
@@ -124,21 +128,25 @@ fn copy_that_missed_splits_keeps_their_keys_until_it_has_the_children() {
     }
 }
 
-/// Node 4 has returned, but gets no snapshot of group 10, which has absorbed group 11 meanwhile.
-fn after_missed_merge(mut setup: Setup) -> Cluster {
-    setup.settings.snapshots.group_log_bytes_max = KEPT_BYTES_MAX;
-    let mut cluster = with_copy(setup);
-    cluster.must_operate(10, split(11, 5));
-    assert_copies(&mut cluster, 11, &[4], 9);
+/// Node 4 has returned, but gets no snapshots. Meanwhile, `change` has run, and the home has freed the logs of `groups`.
+fn after_missed(mut cluster: Cluster, change: impl Fn(&mut Cluster), groups: &[(u64, u8)]) -> Cluster {
     cluster.run_for(ms(2_000));
     cluster.kill(4);
-    cluster.insist_on(10, merge(11));
-    fill(&mut cluster, 10, 2, 40);
-    compact(&mut cluster, 10);
+    change(&mut cluster);
+    groups.iter().for_each(|&(group, key)| fill(&mut cluster, group, key, 40));
+    groups.iter().for_each(|&(group, _)| compact(&mut cluster, group));
     cluster.lose_snapshots();
     cluster.start(4);
     cluster.run_for(ms(2_000));
     cluster
+}
+
+/// Group 10 has absorbed group 11.
+fn after_missed_merge(setup: Setup) -> Cluster {
+    let mut cluster = with_short_logs(setup);
+    cluster.must_operate(10, split(11, 5));
+    assert_copies(&mut cluster, 11, &[4], 9);
+    after_missed(cluster, |cluster| cluster.insist_on(10, merge(11)), &[(10, 2)])
 }
 
 #[test]
@@ -150,6 +158,62 @@ fn copy_that_missed_a_merge_stays_until_its_neighbour_has_the_keys() {
         cluster.run_until(ms(60_000), |cluster| cluster.hosts(11).is_empty());
         assert_copies(&mut cluster, 10, &[4], 9);
     }
+}
+
+#[test]
+fn merged_copy_stays_until_a_child_that_has_absorbed_it_has_arrived() {
+    for setup in setups(4) {
+        let mut cluster = with_short_logs(setup);
+        cluster.must_operate(10, split(12, 7));
+        assert_copies(&mut cluster, 12, &[4], 9);
+        let change = |cluster: &mut Cluster| {
+            cluster.insist_on(10, split(11, 4));
+            cluster.insist_on(11, merge(12));
+        };
+        let mut cluster = after_missed(cluster, change, &[(10, 2), (11, 5)]);
+        assert_eq!((cluster.hosts(12), cluster.local_count(4, 12, 9)), (vec![4], Ok(1)));
+        cluster.tamper = None;
+        cluster.run_until(ms(60_000), |cluster| cluster.hosts(12).is_empty());
+        assert_copies(&mut cluster, 11, &[4], 9);
+        assert_copies(&mut cluster, 10, &[4], 1);
+    }
+}
+
+/// Splits two groups off, and takes the first back. So the parent of the second is gone.
+fn orphan(cluster: &mut Cluster, group: u64) {
+    cluster.insist_on(group, split(21, 7));
+    cluster.insist_on(21, split(22, 8));
+    cluster.insist_on(group, merge(21));
+    cluster.run_until(ms(60_000), |cluster| cluster.hosts(21).is_empty());
+}
+
+#[test]
+fn copy_waits_for_a_child_whose_parent_was_merged_away() {
+    let mut setup = in_memory(4);
+    setup.settings.snapshots.transfer_bytes_per_s = 50_000;
+    let change = |cluster: &mut Cluster| {
+        orphan(cluster, 10);
+        fill(cluster, 22, 30, 200);
+    };
+    let mut cluster = after_missed(with_short_logs(setup), change, &[(10, 2), (22, 31)]);
+    let last = |cluster: &Cluster, group| cluster.replica_status(4, group).unwrap().raft.last;
+    let stale = last(&cluster, 10);
+    cluster.tamper = None;
+    cluster.run_until(ms(60_000), |cluster| last(cluster, 10) > stale.plus(1));
+    assert!(last(&cluster, 22) > stale, "keys are gone");
+}
+
+#[test]
+fn copy_does_not_wait_for_an_orphan_of_another_home() {
+    let mut cluster = with_short_logs(in_memory(7));
+    cluster.must_operate(10, split(11, 5));
+    cluster.must_operate(11, move_to(&[5, 6, 7]));
+    let mut cluster = after_missed(cluster, |cluster| orphan(cluster, 11), &[(10, 2)]);
+    assert!(cluster.hosts(22).contains(&4));
+    cluster.kill_each(5..=7);
+    cluster.tamper = None;
+    cluster.put(10, 3);
+    assert_copies(&mut cluster, 10, &[4], 3);
 }
 
 #[test]

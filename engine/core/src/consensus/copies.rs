@@ -1,11 +1,11 @@
 //! What a copy does differently from other learners. It may hold the last state of its keys, so it knows how far it lags, and gives none up early.
 
-use logdrive_shard::{Group, GroupId, LogIndex, Membership, ReplicaNumber};
+use logdrive_shard::{Group, GroupId, LogIndex, Membership, NodeId, ReplicaNumber};
 
 use super::identity::root_of;
 use crate::mutant;
 use crate::parts::Parts;
-use crate::wire::groups::Parent;
+use crate::wire::groups::GroupOrigin;
 
 pub(crate) fn is_copy(parts: &Parts, membership: &Membership) -> bool {
     membership.learning_copies().any(|node| node == parts.me)
@@ -41,15 +41,20 @@ pub(crate) fn awaited_child(
     }
     let (table, group, root) = (parts.groups.table(), parts.groups.id(slot), root_of(&parts.groups, slot));
     let is_empty = |slot: u32| rafts[slot as usize].last_index() == LogIndex(0);
+    let was_voter =
+        |node: &NodeId| offered.is_voter(*node) || rafts[slot as usize].membership().is_voter(*node);
     // A group between them may have been merged since. Only a copy with data waits for such an orphan, so no two wait for each other.
-    let may_descend = |parent: Parent| {
-        parent.group == group
-            || (parent.root == root && !is_empty(slot) && !parts.dynamic.registry.may_host(parent.group))
+    // One that was founded in another home is no descendant, and may be cut off for long.
+    let may_descend = |origin: &GroupOrigin| {
+        origin.parent.is_some_and(|parent| {
+            let is_orphan = parent.root == root && !parts.dynamic.registry.may_host(parent.group);
+            parent.group == group || (is_orphan && !is_empty(slot) && origin.founders().iter().any(was_voter))
+        })
     };
     let is_awaited = |other: u32| {
         is_empty(other)
             && rafts[other as usize].number() == ReplicaNumber::FIRST
-            && table.origin(other).and_then(|origin| origin.parent).is_some_and(may_descend)
+            && table.origin(other).is_some_and(may_descend)
     };
     table.dynamic().find(|(other, _)| is_awaited(*other)).map(|(_, child)| child)
 }

@@ -217,8 +217,12 @@ pub(crate) fn watch(parts: &mut Parts, slot: u32, group: GroupId) -> Option<Sigh
 pub(crate) fn outlives_merge(parts: &mut Parts, raft: &Group, slot: u32, end: Option<&Intent>) -> bool {
     let Some(&Intent::Merged { left, absorbed_at, .. }) = end else { return false };
     let me = parts.me;
-    let is_behind =
-        |seen: Sighting| seen.is_replica && seen.committed.1.contains(me) && seen.committed.0 < absorbed_at;
+    // The child of a missed split has no configuration until its first snapshot.
+    let is_behind = |seen: Sighting| {
+        seen.is_replica
+            && (seen.last == LogIndex(0) || seen.committed.1.contains(me))
+            && seen.committed.0 < absorbed_at
+    };
     is_copy(parts, raft.membership())
         && raft.last_index() > LogIndex(0)
         && parts.dynamic.registry.may_host(left)
