@@ -5,6 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use logdrive::api::{Action, Caller, Error as Reason, GroupOperation, ReadPolicy, Request, SYSTEM_GROUPS};
+use logdrive::maintenance::{RecoverOptions, plan_recovery, recover};
 use logdrive::shard::Moment;
 use logdrive::wire::requests::{Message, VERSION_WITH_CLIENTS};
 use logdrive::{GroupId, LogIndex, NodeId};
@@ -13,7 +14,7 @@ use logdrive_db::{Client, ErrorKind, Login};
 use logdrive_rows::wire;
 use logdrive_server::security::PasswordHash;
 use logdrive_testkit_base::seccomp::without_io_uring;
-use logdrive_testkit_base::wait::{patience, until};
+use logdrive_testkit_base::wait::{patience, retry, until};
 use logdrive_tls::{Authority, node_name};
 
 use crate::cluster::{CLUSTER, Cluster};
@@ -198,4 +199,19 @@ async fn node_ends_a_local_read_that_would_wait_for_an_hour() {
     let read = client.group(1).call(Request::read(policy, wire::encode_query(b"key", 0, b"")), hour);
     let failure = tokio::time::timeout(patience(), read).await.unwrap().unwrap_err();
     assert!(matches!(failure.error, Reason::CommitLagging { .. }), "{failure}");
+}
+
+/// Its positions need that to notice a range that the recovery has emptied.
+#[tokio::test]
+async fn client_hears_of_a_recovery() {
+    let mut cluster = Cluster::describe(3, "").found();
+    let client = cluster.client(Login::default()).await;
+    client.write("key", "put value").await.unwrap();
+    assert_eq!(client.group(1).history(), (CLUSTER, 0));
+    cluster.nodes.truncate(1);
+    let mut transport = cluster.nodes[0].as_ref().unwrap().lower().engine().transport();
+    let options = RecoverOptions::new(&[NodeId(2), NodeId(3)]);
+    let plan = retry("the plan", || plan_recovery(&mut transport, &options));
+    recover(&mut transport, &options, &plan).unwrap();
+    until("the client hears of it", || client.group(1).history().1 != 0);
 }

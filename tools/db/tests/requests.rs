@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
-use logdrive_db::{Change, Client, ErrorKind, Login, RequestId};
+use logdrive_db::{Change, Client, ErrorKind, Login, Position, RequestId};
 use logdrive_testkit_base::wait::{patience, until};
 
 use crate::cluster::Cluster;
@@ -170,4 +171,24 @@ async fn store_serves_after_a_refused_change_of_cores() {
     cluster.start(0);
     assert_eq!(cluster.client(Login::default()).await.write("key", "add 1").await.unwrap(), b"6");
     assert_eq!(log.with_file_name("core-1").exists(), recorded == 2);
+}
+
+#[tokio::test]
+async fn nearest_replica_answers_without_a_majority_unless_its_age_is_bounded() {
+    let mut cluster = Cluster::describe(3, "").found();
+    let client = cluster.client(Login::default()).await;
+    client.write("key", "put old").await.unwrap();
+    // Now each commit needs the first node, and the second write tells it of the first.
+    cluster.nodes[1] = None;
+    for key in ["key", "other"] {
+        client.write(key, "put new").await.unwrap();
+    }
+    cluster.nodes[2] = None;
+    let age = Duration::from_millis(500);
+    tokio::time::sleep(age).await;
+    assert_eq!(client.nearest(&Position::default(), None).read("key", "").await.unwrap(), b"new");
+    let bounded = client.nearest(&Position::default(), Some(age)).with_timeout(2 * age);
+    assert_eq!(bounded.read("key", "").await.unwrap_err().kind(), ErrorKind::Unavailable);
+    cluster.start(2);
+    assert_eq!(bounded.with_timeout(patience()).read("key", "").await.unwrap(), b"new");
 }

@@ -222,19 +222,10 @@ mod tests {
         let service = CatalogService::outside();
         let is_cut_off_after = |node: u32, unheard: &[u32]| {
             service.on_reach(&Welcome {
-                version: 0,
-                cluster: 1,
                 node: NodeId(node),
-                level: 7,
-                payload_bytes_max: 0,
-                election_timeout: Duration::ZERO,
-                catalog: None,
-                has_keys: true,
-                nodes: Vec::new(),
-                removed: Vec::new(),
                 near: [7, 8, 9].map(NodeId).into(),
                 unheard: unheard.iter().copied().map(NodeId).collect(),
-                history: 0,
+                ..Welcome::default()
             });
             service.is_cut_off()
         };

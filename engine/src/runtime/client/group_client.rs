@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -80,7 +79,7 @@ impl Dispatch for Node {
     }
 
     fn history(&self) -> (u64, u64) {
-        (self.settings.cluster, self.history.load(Ordering::Acquire))
+        (self.settings.cluster, self.recoveries().last().copied().unwrap_or(0))
     }
 
     fn dispatch(

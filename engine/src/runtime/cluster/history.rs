@@ -100,7 +100,7 @@ async fn stand_aside(node: &Node, identity: &NodeIdentity, (peer, incarnation): 
 
 /// Tells the clients the history, and the cores whether to serve. Below feature level 7, a node learns of a recovery only by its removal.
 pub(crate) fn refresh(node: &Node, identity: &NodeIdentity) {
-    node.history.store(identity.standing().history.id(), Ordering::Release);
+    node.recoveries().clone_from(&identity.standing().history.recoveries);
     let (peers, met) = (node.peers(), identity.peers.met());
     let mut members =
         peers.iter().filter(|peer| met.contains(&peer.node) && !node.known_nodes.is_removed(peer.node));

@@ -114,8 +114,8 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
     let mut told = None;
     while gatekeeper.is_admitted() {
         let (level, catalog) = (node.level.load(Ordering::Acquire), gatekeeper.catalog());
-        let history = node.history.load(Ordering::Acquire);
-        let state = (node.known_nodes.epoch(), level, catalog, gatekeeper.reach(), history);
+        let recoveries = node.recoveries().clone();
+        let state = (node.known_nodes.epoch(), level, catalog, gatekeeper.reach(), recoveries.clone());
         if told.as_ref() != Some(&state) {
             let [near, unheard] = told.insert(state).3.clone();
             let (settings, nodes) = (&node.settings, node.known_nodes.nodes());
@@ -136,7 +136,7 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
                 removed: node.known_nodes.removed(),
                 near,
                 unheard,
-                history,
+                recoveries,
             };
             incoming.outbox.push(&Message::Welcome { welcome: Box::new(welcome) }, &[]);
         }

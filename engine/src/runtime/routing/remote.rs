@@ -79,10 +79,8 @@ pub(crate) struct Cluster {
 
 #[derive(Default)]
 struct Known {
-    /// The first welcome, with the highest level since.
+    /// The first welcome, with the highest level and the latest history since.
     first: Option<Welcome>,
-    /// The recoveries that nodes have named, oldest first. A node that is behind names an earlier one, or none.
-    recoveries: Vec<u64>,
     /// A node that is behind may not list them all, so each stays until it is removed.
     nodes: BTreeMap<NodeId, (String, Arc<AddressCache>)>,
     failures: DialFailures,
@@ -130,8 +128,8 @@ impl Cluster {
     }
 
     pub(crate) fn history(&self) -> (u64, u64) {
-        let known = self.known();
-        (known.first.as_ref().map_or(0, |first| first.cluster), known.recoveries.last().copied().unwrap_or(0))
+        let ids = |first: &Welcome| (first.cluster, first.recoveries.last().copied().unwrap_or(0));
+        self.known().first.as_ref().map_or((0, 0), ids)
     }
 
     pub(super) fn level(&self) -> u16 {
@@ -184,7 +182,7 @@ impl Cluster {
     }
 
     fn learn(&self, welcome: &Welcome, dialled: Option<NodeId>) -> io::Result<()> {
-        let Known { first, recoveries, nodes, failures } = &mut *self.known();
+        let Known { first, nodes, failures } = &mut *self.known();
         let first = first.get_or_insert_with(|| welcome.clone());
         // Sessions and group ids mean nothing in another cluster.
         if welcome.cluster != first.cluster {
@@ -192,7 +190,10 @@ impl Cluster {
             return Err(refusal(format!("it belongs to cluster {found} instead of {wanted}: connect anew")));
         }
         first.level = first.level.max(welcome.level);
-        recoveries.extend(Some(welcome.history).filter(|id| *id != 0 && !recoveries.contains(id)));
+        // A node that is behind names an earlier recovery, or none.
+        if welcome.recoveries.last().is_some_and(|id| !first.recoveries.contains(id)) {
+            first.recoveries.clone_from(&welcome.recoveries);
+        }
         for listed in &welcome.nodes {
             let address = String::from_utf8_lossy(&listed.address).into_owned();
             if nodes.get(&listed.node).is_none_or(|(known, _)| *known != address) {
@@ -302,4 +303,19 @@ async fn receive_welcome(connection: &Connection) -> Result<Welcome, HandshakeFa
 
 fn refusal(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_keeps_the_latest_history_in_any_order_of_welcomes() {
+        let cluster = Cluster::new(RemoteOptions::default());
+        for (recoveries, latest) in [(&[5, 3][..], 3), (&[5], 3), (&[], 3), (&[5, 3, 4], 4), (&[5, 3], 4)] {
+            let welcome = Welcome { cluster: 1, recoveries: recoveries.into(), ..Welcome::default() };
+            cluster.learn(&welcome, None).unwrap();
+            assert_eq!(cluster.history(), (1, latest));
+        }
+    }
 }

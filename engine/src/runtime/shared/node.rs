@@ -135,8 +135,8 @@ pub(crate) struct Node {
     pub(crate) peer_records: Arc<SharedPeers>,
     /// The feature level stored in the directory.
     pub(crate) level: Arc<AtomicU16>,
-    /// The id of its history.
-    pub(crate) history: AtomicU64,
+    /// The latest recoveries of its history, oldest first.
+    recoveries: Mutex<Vec<u64>>,
     pub(crate) counters: Counters,
     /// A core does its disk I/O without io_uring.
     pub(crate) uses_disk_threads: AtomicBool,
@@ -183,7 +183,7 @@ impl Node {
             known_nodes,
             peers,
             level,
-            history: AtomicU64::new(0),
+            recoveries: Mutex::default(),
             counters: Counters::default(),
             stopping: AtomicBool::new(false),
             fatal: Mutex::new(None),
@@ -342,6 +342,10 @@ impl Node {
 
     pub(crate) fn fatal(&self) -> Option<Fatal> {
         self.fatal.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn recoveries(&self) -> MutexGuard<'_, Vec<u64>> {
+        self.recoveries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The core that handles requests for a group, whether or not this node has a replica.

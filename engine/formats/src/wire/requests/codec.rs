@@ -305,7 +305,7 @@ fields!(Moment: 0);
 fields!(Term: 0);
 fields!(MembershipChange: expected, steps, transition, even_if_behind);
 fields!(SessionCall: session, sequence, answered_below);
-fields!(Welcome: version, cluster, node, level, payload_bytes_max, election_timeout, catalog, has_keys, nodes, removed, near, unheard, history);
+fields!(Welcome: version, cluster, node, level, payload_bytes_max, election_timeout, catalog, has_keys, nodes, removed, near, unheard, recoveries);
 fields!(ListedNode: node, address);
 
 impl<T: Field> Field for Box<T> {

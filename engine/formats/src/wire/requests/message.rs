@@ -23,7 +23,7 @@ pub enum Message {
 }
 
 /// What a node tells a client about the cluster: after the login, and whenever it changes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Welcome {
     /// The highest frame version that both speak.
     pub version: u16,
@@ -42,8 +42,8 @@ pub struct Welcome {
     pub near: Vec<NodeId>,
     /// The nodes that it does not hear, if it has a region.
     pub unheard: Vec<NodeId>,
-    /// The id of the sender's history.
-    pub history: u64,
+    /// The [recoveries](crate::wire::history::History::recoveries) that led to the sender's history.
+    pub recoveries: Vec<u64>,
 }
 
 /// A node and its address for clients.
