@@ -2,7 +2,7 @@
 
 use crate::common::logs::new_log;
 use crate::common::{Streams, header, payload, settle, small};
-use logdrive_wal::{Options, SimDevice, SimDisk, StreamId, Wal};
+use logdrive_wal::{Health, Options, SimDevice, SimDisk, StreamId, Wal};
 
 const SECOND: u64 = 1_000_000_000;
 /// The active segment, and the eight that are always kept.
@@ -58,6 +58,17 @@ fn log_that_grows_again_reuses_its_segments() {
         log.cycle(130);
     }
     assert_eq!(log.wal.stats().segments_created, created);
+}
+
+#[test]
+fn owner_gets_time_to_notice_deleted_spares_before_the_log_is_poisoned() {
+    let mut log = Log::after_cycle(small());
+    log.device.list().iter().for_each(|(name, _)| _ = log.device.remove(name));
+    log.cycle(7);
+    log.rest(5);
+    assert!(log.wal.is_disk_full() && !matches!(log.wal.health(), Health::Poisoned(_)));
+    (0..10).for_each(|_| log.rest(3));
+    assert!(matches!(log.wal.health(), Health::Poisoned(error) if error.errno == libc::ENOENT));
 }
 
 #[test]

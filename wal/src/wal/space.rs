@@ -59,6 +59,8 @@ pub(super) struct Segments {
     over_bytes: u64,
     /// While the disk has no room for another segment, the time of the next attempt.
     pub(super) blocked_until: Option<u64>,
+    /// The attempts in a row that missed a file or the directory.
+    missed_tries: u32,
     zeros: Option<Buffer>,
     /// False once the disk has declined to allocate.
     can_allocate: bool,
@@ -86,6 +88,7 @@ impl Segments {
             budget_bytes,
             over_bytes: 0,
             blocked_until: None,
+            missed_tries: 0,
             zeros: None,
             can_allocate: true,
             allocated: 0,

@@ -15,6 +15,9 @@ use crate::wal::{CLASS_SPACE, Health, Wal, token};
 
 /// The size of each zeroing write: small enough not to delay the log's own writes.
 const ZERO_PIECE: u64 = 1 << 20;
+/// For this many attempts, about ten seconds, a deleted file does not poison the log. An owner that watches the
+/// [`Ledger`](crate::Ledger) needs that time to notice the loss, and to put the files in use back.
+const MISSED_TRIES_MAX: u32 = 100;
 
 /// The phase of preparing a segment. Only one is prepared at a time.
 #[derive(Debug)]
@@ -247,10 +250,10 @@ impl<D: Disk> Wal<D> {
             (Ok(_), PreparePhase::SyncingDir { file, bytes, segment_id }) => {
                 self.segments.prepared.push_back(Prepared { segment_id, file, bytes });
                 self.segments.next_id = segment_id.next();
-                self.segments.blocked_until = None;
+                (self.segments.blocked_until, self.segments.missed_tries) = (None, 0);
             }
             (_, PreparePhase::Removing) => {}
-            (Err(error), phase) if error.is_out_of_space() || error.is_postponed() => {
+            (Err(error), phase) if self.may_prepare_again(&error) => {
                 if self.segments.blocked_until.is_none() {
                     tracing::warn!(%error, "cannot prepare a segment; will retry");
                 }
@@ -261,7 +264,16 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Handles a lack of space, descriptors or memory during preparation. No record depends on the file yet.
+    /// Whether the error may pass: a lack of space, descriptors or memory, or for a while a missing file.
+    fn may_prepare_again(&mut self, error: &DiskError) -> bool {
+        if error.errno != libc::ENOENT {
+            return error.is_out_of_space() || error.is_postponed();
+        }
+        self.segments.missed_tries += 1;
+        self.segments.missed_tries <= MISSED_TRIES_MAX
+    }
+
+    /// No record depends on the file yet.
     fn retry_prepare_later(&mut self, phase: PreparePhase, now_nanos: u64) {
         match phase {
             PreparePhase::Opening { name } => self.discard_unfinished(name, None, now_nanos),
