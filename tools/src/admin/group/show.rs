@@ -21,6 +21,8 @@ use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 
 /// How long to search for a group's leader before falling back to another member's view.
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a list waits for the catalog, whose leader may just be changing.
+const CATALOG_WAIT: Duration = Duration::from_secs(1);
 
 /// One group in the printed list.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -55,10 +57,9 @@ struct List {
 /// Lists each group as its leader sees it. A group without a leader is reported by the member with the highest term.
 pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
-    let keyspace = cluster.first_status()?.product.keyspace;
+    let status = cluster.first_status()?;
     let mut best: BTreeMap<u64, Row> = BTreeMap::new();
-    let mut catalog = None;
-    let mut nodes_unreachable = Vec::new();
+    let (mut reached, mut nodes_unreachable) = (Vec::new(), Vec::new());
     let mut failures = cluster.connect_all();
     for address in cluster.addresses() {
         match failures
@@ -66,11 +67,7 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
             .map_or_else(|| cluster.ask::<GroupList>(&address, &words(&["GROUP", "LIST"], &[])), Err)
         {
             Ok(list) => {
-                if catalog.is_none() {
-                    catalog = cluster
-                        .ask::<(Catalog, IgnoredAny)>(&address, &words(&["CATALOG", "SHOW"], &[]))
-                        .ok();
-                }
+                reached.push(address);
                 let node = list.node;
                 for GroupRow { group, role, term, leader, commit, applied, last } in list.groups {
                     let row =
@@ -85,6 +82,14 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
             Err(error) => nodes_unreachable.push(format!("{address}: {error}")),
         }
     }
+    let deadline = Deadline::after(if status.has_catalog { CATALOG_WAIT } else { Duration::ZERO });
+    let catalog = loop {
+        let ask = |address: &String| cluster.ask(address, &words(&["CATALOG", "SHOW"], &[])).ok();
+        let catalog: Option<(Catalog, IgnoredAny)> = reached.iter().find_map(ask);
+        if catalog.is_some() || !deadline.pause() {
+            break catalog;
+        }
+    };
     for (group, record) in catalog.iter().flat_map(|(catalog, _)| catalog.data_groups()) {
         let row = best.entry(group).or_insert(Row { group, ..Row::default() });
         row.voters.clone_from(&record.voters);
@@ -95,7 +100,7 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let groups: Vec<Row> = best.into_values().collect();
     let without_leader = groups.iter().filter(|row| row.leader == 0).count();
     let list = List { groups, without_leader, nodes_unreachable };
-    output::print(&if common.json { to_json(&list)? } else { list.table(keyspace) })?;
+    output::print(&if common.json { to_json(&list)? } else { list.table(status.product.keyspace) })?;
     let is_healthy = list.without_leader == 0 && list.nodes_unreachable.is_empty();
     Ok(if is_healthy { Exit::Done } else { Exit::Unhealthy })
 }
