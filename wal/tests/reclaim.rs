@@ -160,7 +160,7 @@ fn log_full_of_live_entries_refuses_writes_without_rewrite_loop() {
     (0..2_000).for_each(|_| fast_turn(&mut wal, &mut now));
     assert!(wal.stats().write_bytes <= written + (64 << 10), "{:?}", wal.stats());
     let slot = wal.stream(StreamId(1));
-    assert!(!wal.would_move(slot), "an owner would wait for a move that frees nothing");
+    assert!(!wal.would_move(&[slot]), "an owner would wait for a move that frees nothing");
     // Votes still succeed.
     let ticket = wal.put_state(slot, b"vote").unwrap();
     fast_turn(&mut wal, &mut now);

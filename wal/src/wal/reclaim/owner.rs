@@ -37,14 +37,16 @@ impl<D: Disk> Wal<D> {
         self.reclaim.rewriter.is_busy() || self.reclaim.rewriter.has_orders()
     }
 
-    /// Whether the log would move a stream out of the old segments now. Until space is short, it leaves a large one, and any while
-    /// little is dead. A round that has moved nothing is expected to do no better until the outlook changes.
+    /// Whether the log would move all these streams out of the old segments now. Until space is short, it leaves a large one, and any
+    /// while little is dead. A round that has moved nothing is expected to do no better until the outlook changes.
     #[doc(hidden)]
-    pub fn would_move(&self, stream: StreamSlot) -> bool {
+    pub fn would_move(&self, streams: &[StreamSlot]) -> bool {
         let outlook = self.outlook();
-        let is_small = self.index.stream(stream).bytes <= self.options.rewrite_bytes_max;
-        let is_due = outlook.pressure >= Pressure::Urgent || (is_small && outlook.is_worth_rewriting);
-        is_due && (self.is_moving() || self.reclaim.fruitless != Some(outlook))
+        let is_hopeful = self.is_moving() || self.reclaim.fruitless != Some(outlook);
+        streams.iter().all(|&stream| {
+            let is_small = self.index.stream(stream).bytes <= self.options.rewrite_bytes_max;
+            is_hopeful && (outlook.pressure >= Pressure::Urgent || (is_small && outlook.is_worth_rewriting))
+        })
     }
 
     /// Lets the log grow beyond half, up to `used_bytes` or three quarters, before anything is moved.

@@ -80,15 +80,17 @@ impl SnapshotHandler<'_> {
             let (snapshots_get_on, log_gets_on) = self.note_progress(had_excess);
             let mut check = Check { end, sizes, snapshots_get_on, log_gets_on, can_order_moves: true };
             self.snapshots.reclaim.pins.resize(self.rafts.len(), Pin::default());
-            let mut are_moved = true;
+            let mut staying = Vec::new();
             slots.retain(|&slot| {
                 let is_leaving = self.leave_old_segments(slot, &mut check);
-                are_moved &= is_leaving || self.parts.log.wal().would_move(self.parts.groups[slot].stream);
+                if !is_leaving {
+                    staying.push(self.parts.groups[slot].stream);
+                }
                 is_leaving
             });
             // Moves alone free only what is dead. When that is no longer enough, clients must learn that the log is full.
             let moves_help = log_gets_on
-                && are_moved
+                && self.parts.log.wal().would_move(&staying)
                 && self.parts.log.has_ample_room()
                 && !self.snapshots.failures.is_failing();
             self.snapshots.reclaim.is_active = (!slots.is_empty() || moves_help)
