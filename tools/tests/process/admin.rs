@@ -150,8 +150,11 @@ fn impossible_commands_fail_with_exit_code() {
         let (code, outcome) = ask(&cluster, &["group", "campaign", "1", "--node", "2"]);
         (code == TIMED_OUT && outcome["groups"][0]["error"]["code"] == "TIMEOUT").then_some(()).ok_or(outcome)
     });
+    wait_for_json(&cluster, &["group", "list"], |list| list["groups"][0]["voters"][0].is_u64());
+    wait_for_status(&cluster, |status| status["placement"].is_object());
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
+    wait_for_output(&cluster.nodes[0], &["group", "list"], UNWELL, &["the catalog did not answer"]);
     let (code, said) = say(&cluster, &["node", "drain", "2"]);
     assert!(code == UNWELL && said.contains("node 2 is not among the reachable nodes"), "{said}");
     let output = logdrive(&["group", "list", "--addr", &cluster.nodes[1].clients]);

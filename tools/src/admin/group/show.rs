@@ -90,6 +90,11 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
             break catalog;
         }
     };
+    if status.has_catalog && catalog.is_none() {
+        output::note(
+            "the catalog did not answer, so the list lacks voters, slots and keys: `logdrive status` shows whether it has a leader",
+        );
+    }
     for (group, record) in catalog.iter().flat_map(|(catalog, _)| catalog.data_groups()) {
         let row = best.entry(group).or_insert(Row { group, ..Row::default() });
         row.voters.clone_from(&record.voters);
