@@ -8,6 +8,7 @@ use logdrive::api::{ApplyEntry, DiskFault, DiskMachine, Replies};
 use logdrive::kv::{AnyCommand, Expiry, Query};
 use logdrive_shard::{GroupId, LogIndex};
 use logdrive_store::{KvStore, Options, Tree};
+use logdrive_testkit_base::wait::wait_for;
 
 use crate::files::{apply, get, options};
 use crate::requests::{Random, encode, request, set};
@@ -109,8 +110,16 @@ pub(crate) fn with_tables(options: &Options, value_bytes: usize) -> PathBuf {
         apply(&store, &mut filler, (9, 1), &set(b"filler", &[n; 200_000], Expiry::Never));
         store.sync().unwrap();
     }
+    let tables = wait_for_table_with(&options.dir, &noise(4 << 8 | 99, value_bytes));
     (0..2).for_each(|_| _ = store.reclaim(u64::MAX).unwrap());
-    options.dir.join("tree/keyspaces/1/tables")
+    tables
+}
+
+/// Returns the directory of the tables. A store that closes earlier may leave the flush to its next start.
+pub(crate) fn wait_for_table_with(store: &Path, value: &[u8]) -> PathBuf {
+    let tables = store.join("tree/keyspaces/1/tables");
+    wait_for("a flush", || find(&tables, &value[2..18]).pop());
+    tables
 }
 
 pub(crate) fn damage_value(tables: &Path, value: &[u8]) {

@@ -8,7 +8,7 @@ use logdrive_shard::GroupId;
 use logdrive_store::{KvStore, RowStore};
 
 use super::node::{Node, Row};
-use crate::damage::{damage_value, is_damage, noise};
+use crate::damage::{damage_value, is_damage, noise, wait_for_table_with};
 use crate::files::options;
 
 fn open(dir: &Path) -> Node<RowStore> {
@@ -44,8 +44,9 @@ fn damaged(dir: &Path, value: &[u8]) -> (Node<RowStore>, [Vec<u8>; 5]) {
     flush(&mut node);
     node.machine.sync().unwrap();
     let states = [1, 1, 2, 3, 4].map(|group| node.snapshot(group).unwrap());
+    let tables = wait_for_table_with(&dir.join("store"), value);
     drop(node);
-    damage_value(&dir.join("store/tree/keyspaces/1/tables"), value);
+    damage_value(&tables, value);
     (open(dir), states)
 }
 
