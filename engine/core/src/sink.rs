@@ -302,7 +302,8 @@ fn fit_reserve(
     })
 }
 
-/// Entries that have left the cache are read only when the link has room for them. `None` if the group must wait for the link.
+/// Entries that have left the cache are read only when the link has room for them, or if they are few and the peer grants only the
+/// reserve. `None` if the group must wait for the link.
 fn fit_uncached(
     log: &mut Log,
     hot: &mut SlotState,
@@ -312,9 +313,16 @@ fn fit_uncached(
     bytes_max: u32,
 ) -> Option<Fit> {
     if let Some(fit @ Fit::Ready { bytes, .. }) = log.fit_loaded(slot, first, last, bytes_max) {
-        return link.on_read(bytes.into()).then_some(fit);
+        if link.on_read(bytes.into()) {
+            return Some(fit);
+        }
+        return (bytes <= SMALL_BYTES && link.has_only_reserve()).then(|| {
+            link.use_reserve(u64::from(bytes) + RECORD_BYTES);
+            fit
+        });
     }
-    link.has_spare_room().then(|| {
+    let is_small = || log.estimate_bytes(hot, last.0 + 1 - first.0) <= u64::from(SMALL_BYTES);
+    (link.has_spare_room() || (link.has_only_reserve() && is_small())).then(|| {
         if log.read_to_send(hot, slot, first, last, bytes_max) {
             link.on_read_begun();
         }

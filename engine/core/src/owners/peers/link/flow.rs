@@ -56,6 +56,11 @@ impl Link {
         if self.is_outbox_full() { 0 } else { self.window.reserve_left() }
     }
 
+    /// Whether the peer grants nothing but the reserve, and some of that is left. A throttled log can do so for seconds.
+    pub(crate) fn has_only_reserve(&self) -> bool {
+        self.window.is_shut() && self.reserve_left() > 0
+    }
+
     pub(crate) fn use_reserve(&mut self, bytes: u64) {
         self.window.on_small_append(bytes);
     }
@@ -112,7 +117,7 @@ impl Link {
         !self.is_full() && self.window.has_spare_room(self.queued_bytes())
     }
 
-    /// Call once the link has drained. Returns the number of slots that wait.
+    /// Call before slots are resumed. Returns the number of those that wait.
     pub(crate) fn begin_resuming(&mut self) -> usize {
         self.waits_for_frame = false;
         self.waiting.len()
@@ -120,7 +125,7 @@ impl Link {
 
     /// The slot that has waited longest, while there is room. One that fills the link again goes to the back, so all take turns.
     pub(crate) fn pop_waiting(&mut self) -> Option<u32> {
-        let slot = self.has_spare_room().then(|| self.waiting.pop_front())??;
+        let slot = (self.has_spare_room() || self.has_only_reserve()).then(|| self.waiting.pop_front())??;
         self.is_waiting.set(slot, false);
         Some(slot)
     }
