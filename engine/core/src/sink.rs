@@ -313,19 +313,22 @@ fn fit_uncached(
     bytes_max: u32,
 ) -> Option<Fit> {
     if let Some(fit @ Fit::Ready { bytes, .. }) = log.fit_loaded(slot, first, last, bytes_max) {
-        if link.on_read(bytes.into()) {
-            return Some(fit);
-        }
-        return (bytes <= SMALL_BYTES && link.has_only_reserve()).then(|| {
-            link.use_reserve(u64::from(bytes) + RECORD_BYTES);
-            fit
-        });
+        return link.on_read(slot, bytes).then_some(fit);
     }
-    let is_small = || log.estimate_bytes(hot, last.0 + 1 - first.0) <= u64::from(SMALL_BYTES);
-    (link.has_spare_room() || (link.has_only_reserve() && is_small())).then(|| {
+    (link.has_spare_room() || claim_reserve(log, hot, link, slot, last.0 + 1 - first.0)).then(|| {
         if log.read_to_send(hot, slot, first, last, bytes_max) {
             link.on_read_begun();
         }
         Fit::Loading
     })
+}
+
+/// Takes the reserve for a read of `entries` before it begins, or cached groups would use it up meanwhile.
+fn claim_reserve(log: &Log, hot: &SlotState, link: &mut Link, slot: u32, entries: u64) -> bool {
+    let (bytes, small) = (log.estimate_bytes(hot, entries), u64::from(SMALL_BYTES));
+    let may_read = link.may_read_for_reserve(slot) && (bytes <= small || entries == 1);
+    if may_read {
+        link.use_reserve(bytes.min(small));
+    }
+    may_read
 }

@@ -18,11 +18,11 @@ use crate::owners::peers::Peers;
 use crate::owners::peers::link::{Link, LinkDemand};
 use crate::parts::Parts;
 use crate::rafts::Rafts;
+use crate::sink::StepSink;
+use crate::wire::{HelloGroup, PeerHello, Splice, VERSION_MAX, VERSION_MIN};
 
 /// With each pulse, this many of the groups that wait for a shut window try its reserve. Those with much to send go to the back again.
 const RESERVE_OFFERS_MAX: usize = 64;
-use crate::sink::StepSink;
-use crate::wire::{HelloGroup, PeerHello, Splice, VERSION_MAX, VERSION_MIN};
 
 /// The handshake for a peer.
 pub(crate) fn hello(parts: &Parts) -> PeerHello {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{BULK_BYTES_MAX, Link};
+use crate::base::flow::SMALL_BYTES;
 use crate::wire::{APPEND_BYTES_MAX, FRAME_MESSAGES_BYTES, Grant};
 
 impl Link {
@@ -78,10 +79,24 @@ impl Link {
         self.window.on_read_begun();
     }
 
-    /// A read of `bytes` has ended. Returns whether they may be sent, which they may even if the frame has its part of the window.
-    pub(crate) fn on_read(&mut self, bytes: u64) -> bool {
-        self.window.on_read(bytes);
-        !self.is_outbox_full() && !self.is_window_full()
+    /// Sizes are known only after a read, so a group whose entries proved too large does not read again until the window opens.
+    pub(crate) fn may_read_for_reserve(&self, slot: u32) -> bool {
+        self.has_only_reserve() && !self.exceeds_reserve.has(slot)
+    }
+
+    /// A read of `bytes` has ended. Returns whether they may be sent. They may even if the frame has its part of the window, and
+    /// a few pass a shut window.
+    pub(crate) fn on_read(&mut self, slot: u32, bytes: u32) -> bool {
+        self.window.on_read(bytes.into());
+        if self.is_outbox_full() || !self.window.is_shut() {
+            return !self.is_outbox_full() && !self.is_window_full();
+        }
+        let is_small = bytes <= SMALL_BYTES;
+        self.exceeds_reserve.set(slot, !is_small);
+        if is_small {
+            self.use_reserve(bytes.into());
+        }
+        is_small
     }
 
     pub(crate) fn forget_reads(&mut self) {
@@ -123,10 +138,14 @@ impl Link {
         self.waiting.len()
     }
 
-    /// The slot that has waited longest, while there is room. One that fills the link again goes to the back, so all take turns.
+    /// The slot that has waited longest, while there is room or a shut window has its reserve. One that fills the link again goes to
+    /// the back, so all take turns.
     pub(crate) fn pop_waiting(&mut self) -> Option<u32> {
         let slot = (self.has_spare_room() || self.has_only_reserve()).then(|| self.waiting.pop_front())??;
         self.is_waiting.set(slot, false);
+        if !self.window.is_shut() {
+            self.exceeds_reserve.set(slot, false);
+        }
         Some(slot)
     }
 
