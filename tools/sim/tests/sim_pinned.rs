@@ -89,7 +89,7 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A replica that has lost its state records is retired.
         (
-            "--seed 9504004 --profile default --ticks 3000 --on-disk --clients 8",
+            "--seed 9504004 --profile default --ticks 3000 --on-disk --clients 8 --bursts",
             &["replicas retired without their state records"],
         ),
         // A node starts with a full log.
