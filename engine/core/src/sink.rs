@@ -302,7 +302,8 @@ fn fit_reserve(
     })
 }
 
-/// Entries that have left the cache are read only when the link has room for them. `None` if the group must wait for the link.
+/// Entries that have left the cache are read only when the link has room for them, or if they are few and the peer grants only the
+/// reserve. `None` if the group must wait for the link.
 fn fit_uncached(
     log: &mut Log,
     hot: &mut SlotState,
@@ -312,12 +313,22 @@ fn fit_uncached(
     bytes_max: u32,
 ) -> Option<Fit> {
     if let Some(fit @ Fit::Ready { bytes, .. }) = log.fit_loaded(slot, first, last, bytes_max) {
-        return link.on_read(bytes.into()).then_some(fit);
+        return link.on_read(slot, bytes).then_some(fit);
     }
-    link.has_spare_room().then(|| {
+    (link.has_spare_room() || claim_reserve(log, hot, link, slot, last.0 + 1 - first.0)).then(|| {
         if log.read_to_send(hot, slot, first, last, bytes_max) {
             link.on_read_begun();
         }
         Fit::Loading
     })
+}
+
+/// Takes the reserve for a read of `entries` before it begins, or cached groups would use it up meanwhile.
+fn claim_reserve(log: &Log, hot: &SlotState, link: &mut Link, slot: u32, entries: u64) -> bool {
+    let (bytes, small) = (log.estimate_bytes(hot, entries), u64::from(SMALL_BYTES));
+    let may_read = link.may_read_for_reserve(slot) && (bytes <= small || entries == 1);
+    if may_read {
+        link.use_reserve(bytes.min(small));
+    }
+    may_read
 }

@@ -31,6 +31,11 @@ fn seeds_with_configured_groups_reach_their_cases() {
             "--seed 67330381 --profile disk --ticks 1500 --nodes 3 --cores 1 --links-on-demand --comparisons --levels 6,7",
             &["streams scattered past a complete rewrite"],
         ),
+        // A throttled voter grants only the reserve, and lacks small entries that have left the cache. This case has no mark of its own.
+        (
+            "--seed 9600566 --profile network --ticks 3000 --auto-timing --long-tasks --comparisons --levels 7",
+            &[],
+        ),
         // A returning node installs hundreds of snapshots, which must leave reclaim room to work in. This case has no mark of its own.
         (
             "--seed 67300480 --profile scale --ticks 1000 --nodes 3 --cores 1 --levels 7",
@@ -84,7 +89,7 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A replica that has lost its state records is retired.
         (
-            "--seed 9504004 --profile default --ticks 3000 --on-disk --clients 8",
+            "--seed 9504004 --profile default --ticks 3000 --on-disk --clients 8 --bursts",
             &["replicas retired without their state records"],
         ),
         // A node starts with a full log.

@@ -44,9 +44,6 @@ pub(crate) fn holders<'a>(
 
 /// The approximate size of a group's entries after `index`.
 pub(crate) fn bytes_after(groups: &Groups, log: &Log, slot: u32, index: LogIndex) -> u64 {
-    let stream = groups[slot].stream;
-    let Some((first, last)) = log.wal().entries(stream) else { return 0 };
-    let behind = u128::from(last.saturating_sub(index.0.max(first - 1)));
-    let bytes = behind * u128::from(log.wal().entry_bytes(stream)) / u128::from(last - first + 1);
-    u64::try_from(bytes).unwrap_or(u64::MAX)
+    let Some((first, last)) = log.wal().entries(groups[slot].stream) else { return 0 };
+    log.estimate_bytes(&groups[slot], last.saturating_sub(index.0.max(first - 1)))
 }

@@ -21,6 +21,9 @@ use crate::rafts::Rafts;
 use crate::sink::StepSink;
 use crate::wire::{HelloGroup, PeerHello, Splice, VERSION_MAX, VERSION_MIN};
 
+/// With each pulse, this many of the groups that wait for a shut window try its reserve. Those with much to send go to the back again.
+const RESERVE_OFFERS_MAX: usize = 64;
+
 /// The handshake for a peer.
 pub(crate) fn hello(parts: &Parts) -> PeerHello {
     let groups = (0..).zip(parts.groups.table().configured()).map(|(slot, &id)| HelloGroup {
@@ -195,6 +198,9 @@ pub(crate) fn pulse_when_due(parts: &mut Parts, rafts: &mut Rafts) -> bool {
                 send_vitals(parts, at);
             }
             update_contact(parts, rafts, at);
+            if parts.peers[at].has_only_reserve() {
+                resume_waiting(parts, rafts, at, RESERVE_OFFERS_MAX);
+            }
         }
     }
     true
@@ -203,14 +209,17 @@ pub(crate) fn pulse_when_due(parts: &mut Parts, rafts: &mut Rafts) -> bool {
 /// Resumes the groups that waited for a full link, for as long as it has room.
 pub(crate) fn resume_drained(parts: &mut Parts, rafts: &mut Rafts) {
     for at in 0..parts.peers.len() {
-        if !parts.peers[at].has_drained() {
-            continue;
+        if parts.peers[at].has_drained() {
+            resume_waiting(parts, rafts, at, usize::MAX);
         }
-        for _ in 0..parts.peers[at].begin_resuming() {
-            let Some(slot) = parts.peers[at].pop_waiting() else { break };
-            rafts.step(parts, slot, |group, env| group.on_entries_loaded(env));
-            end_step(parts, rafts, slot);
-        }
+    }
+}
+
+fn resume_waiting(parts: &mut Parts, rafts: &mut Rafts, at: usize, groups_max: usize) {
+    for _ in 0..parts.peers[at].begin_resuming().min(groups_max) {
+        let Some(slot) = parts.peers[at].pop_waiting() else { break };
+        rafts.step(parts, slot, |group, env| group.on_entries_loaded(env));
+        end_step(parts, rafts, slot);
     }
 }
 

@@ -10,6 +10,7 @@ use super::cold_reads::{ColdRange, ReadPurpose};
 use super::record::note_kind;
 use super::repair::Repairs;
 use crate::base::buggify::CACHE_EMPTIED;
+use crate::base::flow::scale;
 use crate::base::slot::{SlotFlags, SlotState};
 use crate::owners::groups::Groups;
 use crate::wire::{EntryKind, SharedPayload};
@@ -92,6 +93,12 @@ impl Log {
         measure(first, last, bytes_max, |index| {
             Some(self.cold_reads.get(slot, ReadPurpose::Send, index)?.1.len() as u32)
         })
+    }
+
+    /// The size of this many of a group's entries, judged by their mean.
+    pub(crate) fn estimate_bytes(&self, hot: &SlotState, entries: u64) -> u64 {
+        let Some((first, last)) = self.wal.entries(hot.stream) else { return 0 };
+        scale(self.wal.entry_bytes(hot.stream), entries, last + 1 - first)
     }
 
     /// Asks for uncached entries from `first` on, to send them. Returns false if the group must wait for another read or a pause first.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{BULK_BYTES_MAX, Link};
+use crate::base::flow::SMALL_BYTES;
 use crate::wire::{APPEND_BYTES_MAX, FRAME_MESSAGES_BYTES, Grant};
 
 impl Link {
@@ -56,6 +57,11 @@ impl Link {
         if self.is_outbox_full() { 0 } else { self.window.reserve_left() }
     }
 
+    /// Whether the peer grants nothing but the reserve, and some of that is left. A throttled log can do so for seconds.
+    pub(crate) fn has_only_reserve(&self) -> bool {
+        self.window.is_shut() && self.reserve_left() > 0
+    }
+
     pub(crate) fn use_reserve(&mut self, bytes: u64) {
         self.window.on_small_append(bytes);
     }
@@ -73,10 +79,24 @@ impl Link {
         self.window.on_read_begun();
     }
 
-    /// A read of `bytes` has ended. Returns whether they may be sent, which they may even if the frame has its part of the window.
-    pub(crate) fn on_read(&mut self, bytes: u64) -> bool {
-        self.window.on_read(bytes);
-        !self.is_outbox_full() && !self.is_window_full()
+    /// Sizes are known only after a read, so a group whose entries proved too large does not read again until the window opens.
+    pub(crate) fn may_read_for_reserve(&self, slot: u32) -> bool {
+        self.has_only_reserve() && !self.exceeds_reserve.has(slot)
+    }
+
+    /// A read of `bytes` has ended. Returns whether they may be sent. They may even if the frame has its part of the window, and
+    /// a few pass a shut window.
+    pub(crate) fn on_read(&mut self, slot: u32, bytes: u32) -> bool {
+        self.window.on_read(bytes.into());
+        if self.is_outbox_full() || !self.window.is_shut() {
+            return !self.is_outbox_full() && !self.is_window_full();
+        }
+        let is_small = bytes <= SMALL_BYTES;
+        self.exceeds_reserve.set(slot, !is_small);
+        if is_small {
+            self.use_reserve(bytes.into());
+        }
+        is_small
     }
 
     pub(crate) fn forget_reads(&mut self) {
@@ -112,16 +132,20 @@ impl Link {
         !self.is_full() && self.window.has_spare_room(self.queued_bytes())
     }
 
-    /// Call once the link has drained. Returns the number of slots that wait.
+    /// Call before slots are resumed. Returns the number of those that wait.
     pub(crate) fn begin_resuming(&mut self) -> usize {
         self.waits_for_frame = false;
         self.waiting.len()
     }
 
-    /// The slot that has waited longest, while there is room. One that fills the link again goes to the back, so all take turns.
+    /// The slot that has waited longest, while there is room or a shut window has its reserve. One that fills the link again goes to
+    /// the back, so all take turns.
     pub(crate) fn pop_waiting(&mut self) -> Option<u32> {
-        let slot = self.has_spare_room().then(|| self.waiting.pop_front())??;
+        let slot = (self.has_spare_room() || self.has_only_reserve()).then(|| self.waiting.pop_front())??;
         self.is_waiting.set(slot, false);
+        if !self.window.is_shut() {
+            self.exceeds_reserve.set(slot, false);
+        }
         Some(slot)
     }
 

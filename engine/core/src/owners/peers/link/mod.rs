@@ -154,6 +154,8 @@ pub(crate) struct Link {
     /// Slots that wait for the link to drain, in turn.
     waiting: VecDeque<u32>,
     is_waiting: SlotSet,
+    /// Those of them that have read more than the reserve takes.
+    exceeds_reserve: SlotSet,
     /// One of them needs an emptier frame, regardless of the link's limits.
     waits_for_frame: bool,
 
@@ -253,6 +255,7 @@ impl Link {
             peer_durable_end: 0,
             waiting: VecDeque::new(),
             is_waiting: SlotSet::new(slots),
+            exceeds_reserve: SlotSet::new(slots),
             waits_for_frame: false,
             pulse_seq: 0,
             pulses: [SentPulse::default(); PULSES],
@@ -338,6 +341,7 @@ impl Link {
         self.quiet = Quiet::default();
         self.waiting.clear();
         self.is_waiting.clear();
+        self.exceeds_reserve.clear();
         self.waits_for_frame = false;
         self.pulse_seq = 0;
         self.pulses = [SentPulse::default(); PULSES];

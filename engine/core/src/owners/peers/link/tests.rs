@@ -1,6 +1,6 @@
 use super::liveness::PulseStatus;
 use super::*;
-use crate::wire::{FrameView, Pulse, VERSION_MAX};
+use crate::wire::{Credit, FrameView, Grant, Pulse, VERSION_MAX};
 
 const MS: u64 = 1_000_000;
 
@@ -117,6 +117,30 @@ fn many_pulses_in_flight_keep_contact() {
             assert!(pair.is_alive(0), "an echo of 900 ms ago is recent: pulse {n}");
         }
     }
+}
+
+#[test]
+fn shut_window_takes_small_reads_and_remembers_large_ones() {
+    let link = &mut Pair::new().ends[0];
+    let grant = |link: &mut Link, bytes| {
+        let grant = Grant { bytes, reserve: 4096 };
+        link.window.on_credit(Moment(0), 0, Credit { grant, ..Credit::UNLIMITED });
+    };
+    link.window.set_paced(true);
+    grant(link, 0);
+    assert!(link.may_read_for_reserve(7) && !link.on_read(7, 1 << 20));
+    link.wait(7);
+    assert!(!link.has_drained());
+    assert_eq!(link.pop_waiting(), Some(7));
+    assert!(!link.may_read_for_reserve(7) && link.may_read_for_reserve(9));
+    link.wait(7);
+    grant(link, 1 << 20);
+    assert_eq!(link.pop_waiting(), Some(7));
+    grant(link, 0);
+    assert!(link.may_read_for_reserve(7));
+    link.use_reserve(4096);
+    assert!(!link.may_read_for_reserve(9));
+    assert!(link.on_read(7, 100), "it has claimed the reserve before its read");
 }
 
 #[test]

@@ -149,6 +149,10 @@ impl Window {
         self.used(queued) >= self.bytes
     }
 
+    pub(super) fn is_shut(&self) -> bool {
+        self.bytes == 0
+    }
+
     /// Whether there is room beside the entries that are being read. Those would be dropped and read again if they did not fit.
     pub(super) fn has_spare_room(&self, queued: u64) -> bool {
         self.used(queued) + self.reads * self.read_bytes < self.bytes
