@@ -68,6 +68,18 @@ fn minimum_size_log_accepts_writes_indefinitely() {
     overwrite(&mut cluster, 16, budget, "after a restart");
 }
 
+#[test]
+fn minimum_size_log_accepts_values_of_nearly_half_a_segment() {
+    let mut setup = smallest(3, 1);
+    let settings = &mut setup.settings;
+    (settings.payload_bytes_max, settings.wal.payload_bytes_max) = (480 << 10, 480 << 10);
+    settings.wal.batch_bytes_max = 480 << 10;
+    let mut cluster = Cluster::elected(setup);
+    for n in 0..12 {
+        write(&mut cluster, 1, 450 << 10, &format!("write {n}"));
+    }
+}
+
 /// Three nodes. The last group has voters 1 and 2 only, node 2 leads it, and node 1 freezes.
 fn orphaned(groups: u64) -> Cluster {
     let mut cluster = Cluster::elected(smallest(3, groups));

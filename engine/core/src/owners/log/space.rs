@@ -47,12 +47,12 @@ impl Log {
 
     /// Whether the log refuses proposals of this size.
     pub(crate) fn refuses_proposals_of(&self, bytes: u32) -> bool {
-        self.wal.admit(u64::from(bytes) + self.headroom).is_err()
+        self.admit_beside_headroom(bytes.into()).is_err()
     }
 
-    /// Whether twice the headroom is free.
+    /// Whether twice the headroom is free, or nothing more can be freed.
     pub(crate) fn has_ample_room(&self) -> bool {
-        self.wal.admit(2 * self.headroom).is_ok()
+        self.admit_beside_headroom(self.headroom).is_ok()
     }
 
     /// Whether less than an eighth of the space for entries is free.
@@ -63,7 +63,17 @@ impl Log {
     /// Checks that an entry of `bytes` fits and leaves the headroom free.
     #[inline]
     pub(crate) fn admit_proposal(&self, bytes: u64) -> Result<(), Error> {
-        self.admit_into_headroom(bytes + self.headroom)
+        self.admit_beside_headroom(bytes + RECORD_BYTES).map_err(|error| self.log_error(&error))
+    }
+
+    /// A log frees nothing while it has only one segment, so a write that it refused then would never fit. In the smallest logs, one large
+    /// write may therefore reach into the headroom. It begins the next segment.
+    #[inline]
+    pub(super) fn admit_beside_headroom(&self, bytes: u64) -> Result<(), AppendError> {
+        self.wal.admit(bytes + self.headroom).or_else(|error| {
+            let has_nothing_to_free = self.wal.excess_end(u64::MAX).is_none() && !self.wal.is_disk_full();
+            if has_nothing_to_free && !self.is_full() { self.wal.admit(bytes) } else { Err(error) }
+        })
     }
 
     /// Checks that an entry of `bytes` fits, if need be into the headroom.

@@ -219,7 +219,7 @@ impl Log {
         header: EntryHeader,
         payload: &[u8],
     ) -> Result<(), AppendError> {
-        self.wal.admit(payload.len() as u64 + RECORD_BYTES + self.headroom)?;
+        self.admit_beside_headroom(payload.len() as u64 + RECORD_BYTES)?;
         self.wal.append(self.streams[slot as usize], header, payload).map(drop)
     }
 
