@@ -323,12 +323,8 @@ fn fit_uncached(
     })
 }
 
-/// Takes the reserve for a read of `entries` before it begins, or cached groups would use it up meanwhile.
+/// A single entry may be small whatever the mean size is.
 fn claim_reserve(log: &Log, hot: &SlotState, link: &mut Link, slot: u32, entries: u64) -> bool {
-    let (bytes, small) = (log.estimate_bytes(hot, entries), u64::from(SMALL_BYTES));
-    let may_read = link.may_read_for_reserve(slot) && (bytes <= small || entries == 1);
-    if may_read {
-        link.use_reserve(bytes.min(small));
-    }
-    may_read
+    let bytes = log.estimate_bytes(hot, entries);
+    (bytes <= u64::from(SMALL_BYTES) || entries == 1) && link.claim_reserve(slot, bytes)
 }

@@ -220,6 +220,7 @@ fn resume_waiting(parts: &mut Parts, rafts: &mut Rafts, at: usize, groups_max: u
         let Some(slot) = parts.peers[at].pop_waiting() else { break };
         rafts.step(parts, slot, |group, env| group.on_entries_loaded(env));
         end_step(parts, rafts, slot);
+        parts.peers[at].on_resumed(slot);
     }
 }
 

@@ -79,24 +79,32 @@ impl Link {
         self.window.on_read_begun();
     }
 
-    /// Sizes are known only after a read, so a group whose entries proved too large does not read again until the window opens.
-    pub(crate) fn may_read_for_reserve(&self, slot: u32) -> bool {
-        self.has_only_reserve() && !self.exceeds_reserve.has(slot)
+    /// Takes the reserve for a read of about `bytes` before it begins, or cached groups would use it up meanwhile. Sizes are known only
+    /// after a read, so a group whose entries proved too large does not read again until the window opens.
+    pub(crate) fn claim_reserve(&mut self, slot: u32, bytes: u64) -> bool {
+        let may_read = self.has_only_reserve() && !self.exceeds_reserve.has(slot);
+        if may_read {
+            self.use_reserve(bytes.min(SMALL_BYTES.into()));
+            self.has_claim.set(slot, true);
+        }
+        may_read
     }
 
     /// A read of `bytes` has ended. Returns whether they may be sent. They may even if the frame has its part of the window, and
-    /// a few pass a shut window.
+    /// a few pass a shut window through its reserve. The read may have been for another peer, and so have no claim here.
     pub(crate) fn on_read(&mut self, slot: u32, bytes: u32) -> bool {
         self.window.on_read(bytes.into());
+        let has_reserve = self.has_claim.has(slot) || self.reserve_left() > 0;
+        self.has_claim.set(slot, false);
         if self.is_outbox_full() || !self.window.is_shut() {
             return !self.is_outbox_full() && !self.is_window_full();
         }
         let is_small = bytes <= SMALL_BYTES;
         self.exceeds_reserve.set(slot, !is_small);
-        if is_small {
+        if is_small && has_reserve {
             self.use_reserve(bytes.into());
         }
-        is_small
+        is_small && has_reserve
     }
 
     pub(crate) fn forget_reads(&mut self) {
@@ -147,6 +155,13 @@ impl Link {
             self.exceeds_reserve.set(slot, false);
         }
         Some(slot)
+    }
+
+    /// Call after a slot from [`Link::pop_waiting`] has had its step.
+    pub(crate) fn on_resumed(&mut self, slot: u32) {
+        if !self.is_waiting.has(slot) {
+            self.exceeds_reserve.set(slot, false);
+        }
     }
 
     // -- new proposals ------------------------------------------------------------------------------------------------------

@@ -156,6 +156,8 @@ pub(crate) struct Link {
     is_waiting: SlotSet,
     /// Those of them that have read more than the reserve takes.
     exceeds_reserve: SlotSet,
+    /// Slots with a read under way that has taken from the reserve.
+    has_claim: SlotSet,
     /// One of them needs an emptier frame, regardless of the link's limits.
     waits_for_frame: bool,
 
@@ -256,6 +258,7 @@ impl Link {
             waiting: VecDeque::new(),
             is_waiting: SlotSet::new(slots),
             exceeds_reserve: SlotSet::new(slots),
+            has_claim: SlotSet::new(slots),
             waits_for_frame: false,
             pulse_seq: 0,
             pulses: [SentPulse::default(); PULSES],
@@ -342,6 +345,7 @@ impl Link {
         self.waiting.clear();
         self.is_waiting.clear();
         self.exceeds_reserve.clear();
+        self.has_claim.clear();
         self.waits_for_frame = false;
         self.pulse_seq = 0;
         self.pulses = [SentPulse::default(); PULSES];

@@ -128,19 +128,20 @@ fn shut_window_takes_small_reads_and_remembers_large_ones() {
     };
     link.window.set_paced(true);
     grant(link, 0);
-    assert!(link.may_read_for_reserve(7) && !link.on_read(7, 1 << 20));
+    assert!(link.claim_reserve(7, 100) && !link.on_read(7, 1 << 20));
     link.wait(7);
     assert!(!link.has_drained());
     assert_eq!(link.pop_waiting(), Some(7));
-    assert!(!link.may_read_for_reserve(7) && link.may_read_for_reserve(9));
+    assert!(!link.claim_reserve(7, 100) && link.claim_reserve(9, 100));
     link.wait(7);
+    link.on_resumed(7);
+    assert!(!link.claim_reserve(7, 100));
     grant(link, 1 << 20);
     assert_eq!(link.pop_waiting(), Some(7));
     grant(link, 0);
-    assert!(link.may_read_for_reserve(7));
-    link.use_reserve(4096);
-    assert!(!link.may_read_for_reserve(9));
+    assert!(link.claim_reserve(7, 4096) && !link.claim_reserve(8, 100));
     assert!(link.on_read(7, 100), "it has claimed the reserve before its read");
+    assert!(!link.on_read(7, 100), "this read was for another peer");
 }
 
 #[test]
