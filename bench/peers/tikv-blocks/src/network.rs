@@ -22,10 +22,6 @@ const ANSWER: u32 = 2;
 /// Items with their groups.
 pub(crate) type Messages = Vec<(usize, Item)>;
 
-#[expect(
-    clippy::large_enum_variant,
-    reason = "most items are Raft's, and a box would cost each an allocation"
-)]
 pub(crate) enum Item {
     Raft(Message),
     /// A write that `node` forwards to the leader. raft-rs can forward proposals itself, but returns no answer.
