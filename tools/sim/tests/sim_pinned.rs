@@ -87,6 +87,11 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
             "--seed 9630548 --profile network --ticks 3000 --dynamic-groups",
             &["term reports that name a new voter"],
         ),
+        // A copy needs a snapshot of an absorbed group, which a feed keeps from being removed. This case has no mark of its own.
+        (
+            "--seed 9800350 --profile scale --ticks 3000 --dynamic-groups --on-disk --machine kv --merges --programs --backups --core-moves --regions --levels 7",
+            &[],
+        ),
         // A replica that has lost its state records is retired.
         (
             "--seed 9504004 --profile default --ticks 3000 --on-disk --clients 8 --bursts",

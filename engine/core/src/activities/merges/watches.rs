@@ -8,7 +8,7 @@ use super::handler::MergeHandler;
 use crate::activities::compare::quarantine::quarantined_members;
 use crate::api::{MERGE_BYTES_MAX, MergeRefusal, StateMachine};
 use crate::base::board::{FreezeRequest, Packed, Sighting, Wanted, Watch};
-use crate::consensus::copies::is_copy;
+use crate::consensus::copies::{heard_commit, is_copy};
 use crate::consensus::declare::declare;
 use crate::consensus::identity::root_of;
 use crate::ids::CoreId;
@@ -30,13 +30,13 @@ impl MergeHandler<'_> {
             return;
         }
         let registry = Arc::clone(&self.parts.dynamic.registry);
+        let mut watches = registry.board.lock();
         for key in Vec::from_iter(self.parts.dynamic.merges.watches.keys().copied()) {
-            // It looks only when it tries to retire.
-            if self.parts.groups.slot_of(key.1).is_some_and(|slot| self.is_ended_copy(slot)) {
+            let only_looks = watches.get(&key).is_none_or(|watch| watch.request.is_none());
+            if only_looks && self.parts.groups.slot_of(key.1).is_some_and(|slot| self.looks_rarely(slot)) {
                 self.parts.dynamic.merges.watches.insert(key, true);
             }
         }
-        let mut watches = registry.board.lock();
         self.parts.dynamic.merges.watches.retain(|key, is_needed| {
             if !*is_needed {
                 watches.remove(key);
@@ -82,11 +82,13 @@ impl MergeHandler<'_> {
         }
     }
 
-    fn is_ended_copy(&self, slot: u32) -> bool {
+    /// Whether a copy looks only when it tries to retire or is offered a snapshot. Its watch must last until then.
+    fn looks_rarely(&self, slot: u32) -> bool {
         let raft = &self.rafts[slot as usize];
         is_copy(self.parts, raft.membership())
             && (self.parts.retirements.reported_removal(slot).is_some()
-                || raft.committed_membership().1.is_removal())
+                || raft.committed_membership().1.is_removal()
+                || heard_commit(self.parts, slot) > raft.commit())
     }
 
     /// Freezes a group that this node leads, if it is free to merge. Returns whether it has ever frozen for this request.
