@@ -212,6 +212,24 @@ fn many_missing_nodes_keep_their_replicas_and_may_return_one_by_one() {
 }
 
 #[test]
+fn failed_move_pauses_its_group_only_under_the_same_leader() {
+    let mut world = World::new(6, 0, 0);
+    world.kill(1);
+    world.run(PATIENCE + 1);
+    let first = world.catalog.under_way().next().unwrap().id;
+    world.update(Update {
+        outcomes: [(first, Outcome::Refused("no room".to_owned()))].into(),
+        ..Update::default()
+    });
+    world.run(2 * PATIENCE);
+    assert_eq!(world.replicas(1), 1);
+    world.schedule = Schedule::new(None, Duration::from_secs(PATIENCE), GROUPS);
+    world.update(Update::default());
+    world.run(2 * PATIENCE);
+    assert_eq!(world.replicas(1), 0);
+}
+
+#[test]
 fn without_a_spare_node_nothing_moves() {
     let mut world = World::new(3, 0, 0);
     world.kill(3);

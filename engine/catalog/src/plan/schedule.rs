@@ -35,8 +35,8 @@ pub(crate) struct Schedule {
     avoided_until: BTreeMap<u64, Moment>,
     /// By upper group: how many merges have failed, and when to try again. Some can never succeed, so each failure doubles the pause.
     failed_merges: BTreeMap<u64, (u32, Moment)>,
-    /// The failed operations in the catalog's history.
-    failed: BTreeSet<u64>,
+    /// The failed operations in the catalog's history; `None` before its first state.
+    failed: Option<BTreeSet<u64>>,
     /// Something has changed since the present pass over the groups began.
     has_news: bool,
     /// The nodes of each region.
@@ -58,7 +58,7 @@ impl Schedule {
             down_since: BTreeMap::new(),
             avoided_until: BTreeMap::new(),
             failed_merges: BTreeMap::new(),
-            failed: BTreeSet::new(),
+            failed: None,
             has_news: true,
             regions: BTreeMap::new(),
             rules: Vec::new(),
@@ -72,7 +72,8 @@ impl Schedule {
         let until = now.after(self.situation.policy.interval.saturating_mul(AVOIDED_INTERVALS));
         let failed =
             catalog.operations.iter().filter(|operation| matches!(operation.phase, Phase::Failed(_)));
-        let new = failed.clone().filter(|operation| !self.failed.contains(&operation.id));
+        let known = self.failed.take();
+        let new = failed.clone().filter(|it| known.as_ref().is_none_or(|known| !known.contains(&it.id)));
         for operation in new.clone() {
             if let Change::Merge { upper, .. } = operation.change {
                 let (count, retry_at) = self.failed_merges.entry(upper).or_insert((0, now));
@@ -88,11 +89,14 @@ impl Schedule {
         let new = new.filter(|operation| {
             !only_moves || operation.reason.is_some() || matches!(operation.change, Change::Move { .. })
         });
-        self.avoided_until.extend(new.flat_map(Operation::groups).map(|group| (group, until)));
+        // The failures that a new leader finds may be of any age, and must not delay a repair or a drain either.
+        if known.is_some() {
+            self.avoided_until.extend(new.flat_map(Operation::groups).map(|group| (group, until)));
+        }
         while self.avoided_until.len() > AVOIDED_MAX {
             self.avoided_until.pop_first();
         }
-        self.failed = failed.map(|operation| operation.id).collect();
+        self.failed = Some(failed.map(|operation| operation.id).collect());
         self.has_news = true;
         self.regions.clear();
         for (node, region) in catalog.nodes.iter().filter_map(|(node, it)| Some((*node, it.region.clone()?)))
