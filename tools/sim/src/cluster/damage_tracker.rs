@@ -35,6 +35,8 @@ pub(crate) struct DamageTracker {
     blocks: BTreeMap<(usize, String, u64), DamagedBlock>,
     /// Nodes that had damage at any time.
     lied: Vec<bool>,
+    /// Repaired nodes that stayed in doubt about a group of which they were no member.
+    doubting: Vec<usize>,
 }
 
 impl DamageTracker {
@@ -73,8 +75,17 @@ impl DamageTracker {
                 let cores = cluster.nodes[node].cores.clone();
                 self.blocks.retain(|(core, ..), _| !cores.contains(core));
                 reached.tally("damage settled");
+                let mut replicas = cluster.directory.ids().filter_map(|group| cluster.replica(node, group));
+                if replicas.any(|(core, slot)| core.group_status(slot).raft.lost.state) {
+                    self.doubting.push(node);
+                }
             }
         }
+    }
+
+    /// Whether another node may need this one's term. One that joins a group in doubt waits for every voter.
+    pub(crate) fn may_be_awaited(&self, node: usize) -> bool {
+        self.doubting.iter().any(|other| *other != node)
     }
 
     fn has_repaired_damage(&self, setup: &Setup, cluster: &Cluster, node: usize) -> bool {

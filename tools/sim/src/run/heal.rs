@@ -55,7 +55,7 @@ pub(super) fn heal(world: &mut World) -> CheckResult {
 }
 
 /// Picks the node that stays unavailable. There is none in a third of the runs, with fewer than three
-/// nodes, or if a node has lost its data.
+/// nodes, or if a node has lost its data or may need it to resolve a doubt.
 fn choose_broken(
     setup: &Setup,
     cluster: &Cluster,
@@ -74,7 +74,7 @@ fn choose_broken(
         // A group tolerates one failure, and the damaged node already counts as one.
         node = damaged;
     }
-    cluster.nodes.iter().all(|node| !node.has_lost_data).then_some(node)
+    (cluster.nodes.iter().all(|node| !node.has_lost_data) && !damage.may_be_awaited(node)).then_some(node)
 }
 
 fn keep_unavailable(world: &mut World, node: usize) -> CheckResult {
