@@ -92,12 +92,32 @@ impl Group {
         while self.send_append(env, peer) {}
     }
 
+    /// Whether members without a vote get only committed entries: this leader has not committed in its term yet.
+    ///
+    /// Until then, a voter may hold an earlier leader's entry that promotes a learner, and need that learner's vote. With a newer
+    /// log, the learner would refuse, and could not lead either. The group would depend on this leader and its disk.
+    #[inline]
+    fn holds_back_learners(&self) -> bool {
+        self.flags.has(Flags::SLOW_PATH) && self.commit < self.tail.run_first
+    }
+
+    #[cold]
+    fn release_learners<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        for peer in 0..self.peers() {
+            if !self.is_voter(peer) {
+                self.send_appends(env, peer);
+            }
+        }
+    }
+
     /// Sends one append if allowed. Returns whether another may follow.
     fn send_append<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) -> bool {
         let route = self.route(peer);
+        let end =
+            if self.holds_back_learners() && !self.is_voter(peer) { self.commit } else { self.tail.last };
         let RoleState::Leader(leader) = &mut self.role else { return false };
         let (progress, ring) = leader.progress(&mut self.cold.leader, peer);
-        let has_entries = progress.next <= self.tail.last;
+        let has_entries = progress.next <= end;
         let is_probe = match progress.state {
             State::Snapshot => return false,
             State::Probe if progress.probe_is_sent() => return false,
@@ -121,7 +141,7 @@ impl Group {
         let (mut count, mut bytes, mut entry_term) = (0, 0, self.term);
         if has_entries && !progress.is_loading() {
             let run_end = self.tail.run_end(older, progress.next);
-            let last = run_end.min(prev_index.plus(APPEND_ENTRIES_MAX));
+            let last = run_end.min(end).min(prev_index.plus(APPEND_ENTRIES_MAX));
             let bytes_max =
                 if env.sink.strikes(places::APPEND_OF_ONE) { 1 } else { env.config.append_bytes_max };
             match env.sink.fit(route, progress.next, last, bytes_max) {
@@ -385,10 +405,14 @@ impl Group {
             reached_by_quorum(&mut reached[..=peers])
         };
         if index > self.commit && (index >= self.tail.run_first || mutant::COMMITS_OLDER_TERM.on()) {
+            let learners_wait = self.holds_back_learners();
             self.commit_to(env, index);
             self.commit_sent = PeerSet::EMPTY;
             self.flags.clear(Flags::COMMIT_FLUSHED);
             self.release_uncommitted();
+            if learners_wait {
+                self.release_learners(env);
+            }
             self.maybe_start_round(env);
         }
     }

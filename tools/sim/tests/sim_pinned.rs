@@ -102,11 +102,6 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
             "--seed 67100537 --profile swarm --ticks 1500 --merges --recover --long-tasks --levels 7",
             &["full logs opened"],
         ),
-        // A learner has the longest log, and a voter needs its vote.
-        (
-            "--seed 67322461 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
-            &["learners with the longest log in an election"],
-        ),
         // A leader's pulse is late once, and its group does not step when it comes.
         (
             "--seed 67321153 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",

@@ -5,7 +5,7 @@ use logdrive_shard::{GroupId, NodeId};
 use super::state::Cluster;
 use crate::clock::Nanos;
 
-/// Whether a group need not be available: it has lost one of its two voters, or any voter while a learner blocks its election.
+/// Whether a group need not be available: it has lost one of its two voters.
 pub(crate) fn is_orphaned(now: Nanos, cluster: &Cluster, group: GroupId) -> bool {
     let is_lost = |voter: &NodeId| !cluster.is_participating(now, voter.0 as usize - 1);
     let homes = (0..cluster.nodes.len())
@@ -15,27 +15,7 @@ pub(crate) fn is_orphaned(now: Nanos, cluster: &Cluster, group: GroupId) -> bool
     let voters = known
         .max_by_key(|(membership, index)| (*index, !membership.is_empty()))
         .map_or(&[][..], |newest| newest.0.voters());
-    let present: Vec<usize> =
-        (0..cluster.nodes.len()).filter(|&node| cluster.is_participating(now, node)).collect();
-    let is_blocked = || {
-        cluster.leader_of(group).is_none_or(|leader| !present.contains(&leader))
-            && is_blocked_by_learner(cluster, group, &present)
-    };
-    voters.iter().any(is_lost) && (voters.len() == 2 || is_blocked())
-}
-
-/// Whether the longest log among `nodes` is a learner's, which another counts as a voter by a configuration that was never
-/// committed. The learner refuses its vote and cannot lead, so the group may have to wait for an absent voter.
-pub(crate) fn is_blocked_by_learner(cluster: &Cluster, group: GroupId, nodes: &[usize]) -> bool {
-    let replicas =
-        || nodes.iter().filter_map(|&node| Some((cluster.nodes[node].id, cluster.replica(node, group)?)));
-    let ends = replicas().map(|(id, (core, slot))| {
-        let last = core.group_status(slot).raft.last;
-        (core.term_at(slot, last), last, core.membership(slot).0.is_voter(id), id)
-    });
-    ends.max().is_some_and(|(_, _, is_voter, id)| {
-        !is_voter && replicas().any(|(_, (core, slot))| core.membership(slot).0.is_voter(id))
-    })
+    voters.len() == 2 && voters.iter().any(is_lost)
 }
 
 pub(crate) fn groups_with_quorum(now: Nanos, cluster: &Cluster) -> impl Iterator<Item = GroupId> {

@@ -15,7 +15,6 @@ use super::promises::is_quorum;
 use crate::check::{ChangedSlot, CheckResult, Violation};
 use crate::clock::Nanos;
 use crate::cluster::node::{CoreAt, SimCore};
-use crate::cluster::quorums::is_blocked_by_learner;
 use crate::world::state::{Observer, World};
 
 /// A group must recover within this many maximum election timeouts.
@@ -183,10 +182,7 @@ impl Availability {
             let chosen: Vec<usize> =
                 (0..healthy.len()).filter(|at| choice >> at & 1 == 1).map(|at| healthy[at]).collect();
             let in_contact = chosen.iter().all(|&from| chosen.iter().all(|&to| hears(from, to)));
-            (in_contact
-                && are_quorum(world, group, &chosen)
-                && !is_blocked_by_learner(&world.cluster, group, &chosen))
-            .then_some(chosen)
+            (in_contact && are_quorum(world, group, &chosen)).then_some(chosen)
         })
     }
 }

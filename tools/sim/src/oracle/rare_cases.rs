@@ -9,7 +9,6 @@ use logdrive_shard::{GroupId, Intent, LogIndex, NodeId, Role, VOTERS_MAX};
 use crate::check::{ChangedSlot, CheckResult};
 use crate::clock::{MILLISECOND, Nanos};
 use crate::cluster::node::{CoreAt, SimCore};
-use crate::cluster::quorums::is_blocked_by_learner;
 use crate::cluster::state::NO_GROUP;
 use crate::world::state::{Observer, World};
 
@@ -134,10 +133,6 @@ fn look_at_leaders(world: &World, turned: CoreAt) {
         (0..world.nodes()).filter(|&node| world.cluster.is_participating(world.now(), node)).collect();
     for group in world.groups() {
         let Some(leader) = world.leader_of(group).filter(|leader| present.contains(leader)) else {
-            world.mark(
-                "learners with the longest log in an election",
-                is_blocked_by_learner(&world.cluster, group, &present),
-            );
             continue;
         };
         let leader = NodeId(leader as u32 + 1);
