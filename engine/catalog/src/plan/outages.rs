@@ -230,6 +230,22 @@ fn failed_move_pauses_its_group_only_under_the_same_leader() {
 }
 
 #[test]
+fn operators_failed_move_does_not_delay_a_repair() {
+    for seed in 0..4 {
+        let mut world = World::new(6, 0, seed);
+        let changes = vec![Change::Move { group: 6, voters: vec![1, 2, 3] }];
+        let request = Request { changes, ..world.catalog.request(1) };
+        world.catalog.execute(Command::Request(request)).unwrap();
+        let id = world.catalog.under_way().next().unwrap().id;
+        let outcomes = [(id, Outcome::Refused("no room".to_owned()))].into();
+        world.update(Update { outcomes, ..Update::default() });
+        world.kill(1);
+        world.run(3 * PATIENCE);
+        assert_eq!(world.replicas(1), 0, "seed {seed}");
+    }
+}
+
+#[test]
 fn without_a_spare_node_nothing_moves() {
     let mut world = World::new(3, 0, 0);
     world.kill(3);

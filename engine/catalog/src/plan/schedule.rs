@@ -12,7 +12,7 @@ use crate::policy::Policy;
 use crate::rule::{Rule, RuleOverview};
 use crate::state::Catalog;
 
-/// After a failed operation, its groups are left alone for this many intervals.
+/// After an operation of the planner has failed, its groups are left alone for this many intervals.
 const AVOIDED_INTERVALS: u32 = 30;
 const AVOIDED_MAX: usize = 4096;
 
@@ -84,15 +84,9 @@ impl Schedule {
         while self.failed_merges.len() > AVOIDED_MAX {
             self.failed_merges.pop_first();
         }
-        // Without a policy, an operator's failed split must not delay a repair.
-        let only_moves = self.situation.only_replaces;
-        let new = new.filter(|operation| {
-            !only_moves || operation.reason.is_some() || matches!(operation.change, Change::Move { .. })
-        });
-        // The failures that a new leader finds may be of any age, and must not delay a repair or a drain either.
-        if known.is_some() {
-            self.avoided_until.extend(new.flat_map(Operation::groups).map(|group| (group, until)));
-        }
+        // A repair or a drain must not wait because of an operator's failure, or of those that a new leader finds, which may be of any age.
+        let own = new.filter(|operation| known.is_some() && operation.reason.is_some());
+        self.avoided_until.extend(own.flat_map(Operation::groups).map(|group| (group, until)));
         while self.avoided_until.len() > AVOIDED_MAX {
             self.avoided_until.pop_first();
         }

@@ -117,7 +117,9 @@ fn misplaced(world: &World, catalog: &Catalog, group: GroupId) -> Option<String>
         && options.zone.is_none()
         && catalog.rule_of(&catalog.groups[&group.0]).is_none()
         && usable >= voters.len().max(catalog.replicas().into());
-    voters.iter().find(must_go).filter(|_| can_move).map(|node| format!("group {group} stays on node {node}"))
+    let node = voters.iter().find(must_go).filter(|_| can_move)?;
+    let history = catalog.operations.iter().filter(|it| involves(it, group.0)).map(Operation::to_string);
+    Some(format!("group {group} stays on node {node}, after {:?}", Vec::from_iter(history)))
 }
 
 /// How a group breaks a rule that the nodes could meet. The regions come from the nodes' options, not from the catalog.
@@ -125,8 +127,9 @@ fn against_rule(world: &World, catalog: &Catalog, group: GroupId) -> Option<Stri
     let (record, nodes) = (&catalog.groups[&group.0], 1..=world.nodes() as u32);
     let is_fit =
         |node: u32| !world.has_lost_data(node as usize - 1) && !world.holds_damage(node as usize - 1);
-    // The planner leaves a group alone for a while after a failure.
-    let has_failed = |it: &Operation| matches!(it.phase, Phase::Failed(_)) && involves(it, group.0);
+    // The planner leaves a group alone for a while after a failure of its own.
+    let has_failed =
+        |it: &Operation| matches!(it.phase, Phase::Failed(_)) && it.reason.is_some() && involves(it, group.0);
     if catalog.rules().is_empty() || !nodes.clone().all(is_fit) || catalog.operations.iter().any(has_failed) {
         return None;
     }
