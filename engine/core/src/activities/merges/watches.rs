@@ -88,6 +88,7 @@ impl MergeHandler<'_> {
         is_copy(self.parts, raft.membership())
             && (self.parts.retirements.reported_removal(slot).is_some()
                 || raft.committed_membership().1.is_removal()
+                || raft.committed_membership().1.merged_into().is_some()
                 || heard_commit(self.parts, slot) > raft.commit())
     }
 
