@@ -112,7 +112,9 @@ impl Process {
     fn log_tail(&self) -> String {
         let log = std::fs::read(&self.log).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
-        let lines: Vec<&str> = log.lines().collect();
+        // A backtrace would push out the message before it.
+        let lines =
+            Vec::from_iter(log.lines().take_while(|line| !line.eq_ignore_ascii_case("stack backtrace:")));
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].iter().map(|line| format!("\n  {line}")).collect()
     }
 }
