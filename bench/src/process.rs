@@ -112,9 +112,12 @@ impl Process {
     fn log_tail(&self) -> String {
         let log = std::fs::read(&self.log).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
-        // A backtrace would push out the message before it.
-        let lines =
-            Vec::from_iter(log.lines().take_while(|line| !line.eq_ignore_ascii_case("stack backtrace:")));
+        // The frames of a backtrace would push out the message before them.
+        let mut is_frame = false;
+        let lines = Vec::from_iter(log.lines().filter(|line| {
+            is_frame = line.eq_ignore_ascii_case("stack backtrace:") || (is_frame && line.starts_with(' '));
+            !is_frame
+        }));
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].iter().map(|line| format!("\n  {line}")).collect()
     }
 }
