@@ -128,7 +128,6 @@ const MORE_PATHS: &[&str] = &[
     "proposals delayed",
     "proposals shed",
     "recoveries interrupted",
-    "splits repeated by a recovery",
     "starts with a stepped clock",
     "store: crashes inside a job",
     "store: unsynced calls lost",
