@@ -10,7 +10,7 @@ use logdrive::maintenance::{BackupOptions, RecoverOptions, backup, plan_recovery
 use logdrive::wire::maintenance::Question;
 use logdrive::wire::maintenance::backup::OpenBase;
 use logdrive_shard::{GroupId, NodeId};
-use logdrive_testkit::simulated::groups::{by_id, dynamic, merge, move_to, split};
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
 const SLICED: DigestScheme = DigestScheme::SnapshotBytes { version: 1 };
@@ -124,6 +124,34 @@ fn busy_group_is_compared_at_one_index_while_it_serves() {
                 "the leader did not wait for node 3"
             );
         }
+    }
+}
+
+#[test]
+fn many_digests_leave_a_snapshot_half_of_the_slices() {
+    let mut setup = Setup { digest_scheme: SLICED, level: 7, ..dynamic(3) };
+    (setup.settings.snapshots.slice_bytes, setup.settings.snapshots.slice_interval) = (1, ms(1));
+    let (mut cluster, others) = (Cluster::with_group(setup), 11..19);
+    for group in others.clone() {
+        assert_eq!(cluster.operate(1, group, create(&[1, 2, 3])), Ok(()));
+        cluster.put(group, 1);
+    }
+    cluster.run_for(ms(2_000));
+    let time_snapshot = |cluster: &mut Cluster| {
+        cluster.put(GROUP, 1);
+        let began = cluster.now;
+        cluster.snapshot(1, by_id(GROUP));
+        cluster.now - began
+    };
+    let alone = time_snapshot(&mut cluster);
+    let results = Vec::from_iter(others.map(|group| {
+        let leader = cluster.leading(group).unwrap();
+        begin_comparison(&mut cluster, leader, group, 0)
+    }));
+    let shared = time_snapshot(&mut cluster);
+    assert!((alone * 3 / 2..alone * 5 / 2).contains(&shared), "{alone} ns alone, {shared} ns with digests");
+    for result in results {
+        assert_eq!(wait(&mut cluster, result, None).unwrap().digests.len(), 3);
     }
 }
 

@@ -115,11 +115,13 @@ impl FileHandler<'_> {
         let snapshots = &*self.snapshots;
         let (writings, files) =
             (snapshots.writings.len(), snapshots.writings.len() + snapshots.installs.len());
-        let (first, all) = (snapshots.slices.turn, files + snapshots.digests.owed.len());
-        let ready = (1..=all).map(|n| (first + n) % all).find(|&at| match at {
+        let owed = &snapshots.digests.owed;
+        let digest = rotation(snapshots.slices.digest_turn, owed.len()).find(|&at| owed[at].wants_slice());
+        // All digests together count as one file, because writes may be waiting for a snapshot.
+        let ready = rotation(snapshots.slices.turn, files + 1).find(|&at| match at {
             _ if at < writings => snapshots.writings[at].wants_slice(),
             _ if at < files => snapshots.installs[at - writings].wants_slice(self.parts.now),
-            _ => snapshots.digests.owed[at - files].wants_slice(),
+            _ => digest.is_some(),
         });
         // The child of a split serves nothing until its seed is written.
         let seed = snapshots
@@ -127,7 +129,8 @@ impl FileHandler<'_> {
             .iter()
             .position(|writing| writing.wants_slice() && is_seed(self.rafts, writing));
         let Some(at) = seed.or(ready) else { return SliceProgress::Over };
-        self.snapshots.slices.turn = at;
+        let digest = digest.filter(|_| at == files).unwrap_or(snapshots.slices.digest_turn);
+        (self.snapshots.slices.turn, self.snapshots.slices.digest_turn) = (at, digest);
         let mut left = u64::from(self.parts.settings.snapshots.slice_bytes.max(1));
         if self.parts.log.strikes(TINY_SLICE) {
             left = 1;
@@ -137,7 +140,7 @@ impl FileHandler<'_> {
             let step = match at {
                 _ if at < writings => self.snapshot_handler().write_step(at, bytes_max),
                 _ if at < files => self.install_handler().load_step(at - writings, bytes_max),
-                _ => self.compare_handler().digest_step(at - files, bytes_max),
+                _ => self.compare_handler().digest_step(digest, bytes_max),
             };
             let SliceProgress::Done(bytes) = step else { return step };
             left = left.saturating_sub(bytes.max(1));
@@ -146,6 +149,11 @@ impl FileHandler<'_> {
             }
         }
     }
+}
+
+/// The positions below `count`, beginning after `last`.
+fn rotation(last: usize, count: usize) -> impl Iterator<Item = usize> {
+    (1..=count).map(move |n| (last + n) % count)
 }
 
 /// Whether a timed slice is due.

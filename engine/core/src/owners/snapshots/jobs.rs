@@ -122,8 +122,10 @@ pub(super) type Stopwatch = Box<dyn FnMut() -> Moment>;
 /// The schedule of a core's slices.
 #[derive(Default)]
 pub(crate) struct Slices {
-    /// The file that had the last slice.
+    /// The file that had the last slice. The position after all files stands for the digests.
     pub(crate) turn: usize,
+    /// The digest that had the last of theirs.
+    pub(crate) digest_turn: usize,
     /// Without a stopwatch: the earliest time for the next slice.
     pub(crate) next: Moment,
     pub(crate) timed: Option<SliceTimer>,
