@@ -9,7 +9,7 @@ use logdrive_testkit::simulated::groups::{by_id, create, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
 use logdrive_testkit_base::sweep::is_full;
 
-use crate::core_merges::{in_memory, settle, setups};
+use crate::core_merges::{in_memory, settle, setups, try_hold};
 
 /// A leader on disk keeps this much of its log for a member that is away.
 const KEPT_BYTES_MAX: u64 = 32 << 10;
@@ -156,6 +156,25 @@ fn copy_that_missed_a_merge_stays_until_its_neighbour_has_the_keys() {
         assert_eq!((cluster.hosts(11), cluster.local_count(4, 11, 9)), (vec![4], Ok(1)));
         cluster.tamper = None;
         cluster.run_until(ms(60_000), |cluster| cluster.hosts(11).is_empty());
+        assert_copies(&mut cluster, 10, &[4], 9);
+    }
+}
+
+#[test]
+fn lagging_copy_takes_the_snapshot_of_a_merged_group_that_a_feed_holds() {
+    for setup in setups(4) {
+        let mut cluster = with_short_logs(setup);
+        cluster.must_operate(10, split(11, 5));
+        assert_copies(&mut cluster, 11, &[4], 9);
+        let last = |cluster: &Cluster, node| cluster.replica_status(node, 11).unwrap().raft.last;
+        cluster.kill(4);
+        fill(&mut cluster, 11, 6, 40);
+        let end = last(&cluster, 1);
+        try_hold(&mut cluster, 11, "index", end.next(), 1 << 20).unwrap();
+        cluster.insist_on(10, merge(11));
+        compact(&mut cluster, 11);
+        cluster.start(4);
+        cluster.run_until(ms(10_000), |cluster| last(cluster, 4) > end);
         assert_copies(&mut cluster, 10, &[4], 9);
     }
 }
