@@ -74,7 +74,7 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A learner syncs its store during a split.
         (
-            "--seed 67320032 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
+            "--seed 67320207 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
             &["stores of learners synced past a split"],
         ),
         // A removed replica's acknowledgements wait for the disk until the next replica exists.
@@ -86,11 +86,6 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         (
             "--seed 9630548 --profile network --ticks 3000 --dynamic-groups",
             &["term reports that name a new voter"],
-        ),
-        // A copy needs a snapshot of an absorbed group, which a feed keeps from being removed. This case has no mark of its own.
-        (
-            "--seed 9800350 --profile scale --ticks 3000 --dynamic-groups --on-disk --machine kv --merges --programs --backups --core-moves --regions --levels 7",
-            &[],
         ),
         // A replica that has lost its state records is retired.
         (
@@ -172,6 +167,16 @@ fn seeds_with_merges_reach_their_cases() {
         (
             "--seed 67100494 --profile scale --ticks 1500 --on-disk --merges --recover --levels 7",
             &["lost groups with a surviving child"],
+        ),
+        // The catalog begins a slow move between cores just before the last check.
+        (
+            "--seed 17988363192084 --profile default --ticks 3000 --dynamic-groups --machine kv --merges --programs --core-moves --regions --catalog --levels 7",
+            &["waits for a copy between cores"],
+        ),
+        // A state cannot be set aside until its node has cut a damaged log.
+        (
+            "--seed 17988363190411 --profile disk --ticks 3000 --dynamic-groups --merges --programs --recover --long-tasks --comparisons --levels 1,5,6,7",
+            &["restarts to set a state aside"],
         ),
         // A session repeats a command that ran in a group that was then absorbed.
         (

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Nanos = 20 * MILLISECOND;
 /// A core checks every three seconds whether it needs a link, and closes one at the second check.
 const LINKS_REST: Nanos = 7 * SECOND;
 
-/// By then, the old core has durably discarded a replica that has moved.
+/// This long after a move was last seen, the old core has durably discarded the replica.
 const CORE_MOVE_ENDS: Nanos = 100 * MILLISECOND;
 
 /// For how many election timeouts a move may wait for a feed's consumer, before it is called off.
@@ -52,7 +52,11 @@ pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
         &world.services.late_moves,
     )
     .or_else(|| {
-        let is_recent = world.timeline.now() < world.services.core_move_began + CORE_MOVE_ENDS;
+        if world.plan().has_core_moves() && is_copying_between_cores(world) {
+            world.reached.tally("waits for a copy between cores");
+            world.services.core_move_seen = world.timeline.now();
+        }
+        let is_recent = world.timeline.now() < world.services.core_move_seen + CORE_MOVE_ENDS;
         is_recent.then(|| (None, "replicas still move between cores".to_owned()))
     }) {
         let now = world.timeline.now();
@@ -80,6 +84,15 @@ pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
         }
     }
     Ok(())
+}
+
+/// Whether a core's log has a replica that does not run there yet, or any more.
+fn is_copying_between_cores(world: &World) -> bool {
+    let cores = world.cores().filter(|at| world.cluster.is_participating(world.now(), world.node_of(*at)));
+    let mut cores = cores.filter_map(|at| world.core(at));
+    cores.any(|core| {
+        world.cluster.groups().any(|group| core.is_moving(group) && core.slot_of(group).is_none())
+    })
 }
 
 fn has_held_move(world: &World, group: GroupId) -> bool {

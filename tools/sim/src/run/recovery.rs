@@ -151,27 +151,37 @@ fn recover_until_done(
                 world.mark("recoveries hindered by a full log", lacks_room);
                 has_losses |= !plan.without_survivor.is_empty() || !done.without_survivor.is_empty();
                 count(world, done);
-                // The advice for the problems that outlast faults is a restart.
                 for hindered in &done.hindered {
                     world.reached.tally("groups with a hindered survivor");
-                    let node = hindered.node.0 as usize - 1;
-                    // A damaged entry keeps a log full until its group is recovered, which takes room in that log.
-                    if hindered.why.contains("budget_bytes") && has_damaged_entries(world, node) {
-                        world.reached.tally("logs enlarged for a recovery");
-                        world.cluster.disaster.enlarged.insert(node);
-                    }
-                    stop_node(world, node, Stop::Clean)?;
+                    follow_advice(world, hindered.node, &hindered.why)?;
                 }
             }
-            Err(_) => {
+            Err(error) => {
                 has_losses = true;
                 world.reached.tally("recoveries interrupted");
+                if let RecoverError::CannotSetAside { node, why, .. } = error
+                    && why.contains("restart")
+                {
+                    world.reached.tally("restarts to set a state aside");
+                    follow_advice(world, *node, why)?;
+                }
             }
         }
         last = Some(result);
         heal(world)?;
     }
     Err(Violation::new("a recovery succeeds once faults have ended", format!("{last:?}")))
+}
+
+/// The advice for the problems that outlast faults is a restart.
+fn follow_advice(world: &mut World, node: NodeId, why: &str) -> CheckResult {
+    let node = node.0 as usize - 1;
+    // A damaged entry keeps a log full until its group is recovered, which takes room in that log.
+    if why.contains("budget_bytes") && has_damaged_entries(world, node) {
+        world.reached.tally("logs enlarged for a recovery");
+        world.cluster.disaster.enlarged.insert(node);
+    }
+    stop_node(world, node, Stop::Clean)
 }
 
 fn has_damaged_entries(world: &World, node: usize) -> bool {

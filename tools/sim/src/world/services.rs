@@ -79,7 +79,7 @@ pub(super) fn serve_errands(world: &mut World, node: usize, boot: u64) -> CheckR
                 let (at, marks) = (world.home(node, group).0, Arc::clone(&world.buggify.marks));
                 let (now, id) = (world.timeline.now(), world.cluster.nodes[node].id);
                 world.trace.note(now, id, format!("moves group {group} to core {}", to.0));
-                world.services.core_move_began = now;
+                world.services.core_move_seen = now;
                 world.cluster.move_to_core(now, at, group, to, move |moved| {
                     lock(&marks).tally_by("catalog: moves between cores", moved.is_ok().into());
                     reply.send(moved);

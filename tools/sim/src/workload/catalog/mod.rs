@@ -33,8 +33,8 @@ pub(crate) struct Services {
     pub(crate) operations: BTreeMap<u64, ReplySender<Result<(), Error>>>,
     /// Those of them that are moves and began while the cluster was settling, each with the index of its core and the nodes that it names.
     pub(crate) late_moves: BTreeMap<u64, (usize, Vec<NodeId>)>,
-    /// When a node's planner has last moved a replica between its cores.
-    pub(crate) core_move_began: crate::clock::Nanos,
+    /// When a move between cores was last seen to begin, or to be under way.
+    pub(crate) core_move_seen: crate::clock::Nanos,
 }
 
 impl Services {
