@@ -43,6 +43,7 @@ pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
     let (mut end, held_end) =
         (began + limit, began + limit + HELD_MOVE_ELECTIONS * world.setup.election_max());
     world.services.late_moves.clear();
+    let mut is_moving = look_for_core_moves(world);
     while let Some((group, why)) = why_unsettled(
         &world.setup,
         world.timeline.now(),
@@ -51,14 +52,8 @@ pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
         &world.history,
         &world.services.late_moves,
     )
-    .or_else(|| {
-        if world.plan().has_core_moves() && is_copying_between_cores(world) {
-            world.reached.tally("waits for a copy between cores");
-            world.services.core_move_seen = world.timeline.now();
-        }
-        let is_recent = world.timeline.now() < world.services.core_move_seen + CORE_MOVE_ENDS;
-        is_recent.then(|| (None, "replicas still move between cores".to_owned()))
-    }) {
+    .or_else(|| is_moving.then(|| (None, "replicas still move between cores".to_owned())))
+    {
         let now = world.timeline.now();
         // An operation is named only once all groups agree.
         if now < held_end && group.is_some_and(|group| has_held_move(world, group)) {
@@ -82,8 +77,18 @@ pub(super) fn settle(world: &mut World, limit: Nanos) -> CheckResult {
         if let Some(group) = group {
             restart_after_failed_loads(world, group)?;
         }
+        is_moving = look_for_core_moves(world);
     }
     Ok(())
+}
+
+/// Returns whether a move between cores is under way, or has only just ended.
+fn look_for_core_moves(world: &mut World) -> bool {
+    if world.plan().has_core_moves() && is_copying_between_cores(world) {
+        world.reached.tally("waits for a copy between cores");
+        world.services.core_move_seen = world.now();
+    }
+    world.now() < world.services.core_move_seen + CORE_MOVE_ENDS
 }
 
 /// Whether a core's log has a replica that does not run there yet, or any more.

@@ -161,6 +161,7 @@ fn recover_until_done(
                 world.reached.tally("recoveries interrupted");
                 if let RecoverError::CannotSetAside { node, why, .. } = error
                     && why.contains("restart")
+                    && world.disk_lied(node.0 as usize - 1)
                 {
                     world.reached.tally("restarts to set a state aside");
                     follow_advice(world, *node, why)?;
