@@ -233,7 +233,7 @@ fn failed_move_pauses_its_group_only_under_the_same_leader() {
 fn operators_failed_move_does_not_delay_a_repair() {
     for seed in 0..4 {
         let mut world = World::new(6, 0, seed);
-        let changes = vec![Change::Move { group: 6, voters: vec![1, 2, 3] }];
+        let changes = vec![Change::Move { group: 5, voters: vec![1, 2, 3] }];
         let request = Request { changes, ..world.catalog.request(1) };
         world.catalog.execute(Command::Request(request)).unwrap();
         let id = world.catalog.under_way().next().unwrap().id;
