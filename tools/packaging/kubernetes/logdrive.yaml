@@ -67,7 +67,7 @@ spec:
       containers:
         - name: logdrive
           # Push the image of the Containerfile to your registry, and name it here.
-          image: logdrive:0.1.3
+          image: logdrive:0.1.4
           # Never add --bootstrap: two pods that came back empty would found a second cluster.
           args: [serve, --config, /etc/logdrive/node.toml, --wait-for-init]
           env:

@@ -20,7 +20,8 @@ pub const VERSION_MIN: u16 = 2;
 /// - Version 7 (commit bd2c471) identifies builds that support feature level 6. Pulses report a shortage of memory or disk, come
 ///   with the state of the sender's clock and a grant of bytes, and may waive lease promises. Cores are linked only where they need to be.
 /// - Version 8 identifies builds that support feature level 7, and adds short records and messages that compare replicas.
-pub const VERSION_MAX: u16 = 8;
+/// - Version 9 identifies builds that support feature level 8.
+pub const VERSION_MAX: u16 = 9;
 
 /// The first version with replica updates.
 #[doc(hidden)]
