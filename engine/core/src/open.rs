@@ -134,6 +134,8 @@ fn open(
 ) -> Result<Inner, OpenError> {
     let mut settings = options.settings.clone().checked()?;
     let (disk, records) = on_disk.unzip();
+    let backend = Backend::new(disk);
+    let machine = (machine, records, backend.hands_data_over());
     let Recovered {
         groups,
         log,
@@ -150,7 +152,7 @@ fn open(
         cancelled,
         departures,
         has_unknown_losses,
-    } = recover(now, &options, &mut settings, disks, (machine, records), &mut guard, progress)?;
+    } = recover(now, &options, &mut settings, disks, machine, &mut guard, progress)?;
     let config = settings.shard.clone();
     let promises = Promises::new(now, &config, promised);
     // Groups do not vote while a promise from an earlier run may last, whatever the current settings are.
@@ -167,7 +169,7 @@ fn open(
         scratch: Scratch::default(),
         machine,
         machine_has_work: false,
-        backend: Backend::new(disk),
+        backend,
         sessions,
         guard,
         snapshots,

@@ -1,5 +1,7 @@
 //! The parts of a core that a step of a group and its effects can reach. They know nothing of the state machine.
 
+use std::collections::BTreeMap;
+
 use logdrive_shard::{Config as ShardConfig, LogIndex, Moment, NodeId, Random, Route, SnapshotWanted};
 use logdrive_wal::Ticket;
 
@@ -27,6 +29,7 @@ use crate::owners::log::repair::Repairs;
 use crate::owners::machine::clocks::Clocks;
 use crate::owners::machine::stops::Stops;
 use crate::owners::peers::{Peers, unpack_route};
+use crate::owners::recovery::group::RecoveredGroup;
 use crate::owners::rehoming::Rehoming;
 use crate::owners::requests::Requests;
 use crate::wire::Address;
@@ -68,6 +71,8 @@ pub(crate) struct Parts {
     pub(crate) problems: StateProblems,
     pub(crate) promises: Promises,
     pub(crate) retirements: Retirements,
+    /// By slot: the untouched logs whose state the store lacked at the start, each with the settings of its earlier promises.
+    pub(crate) stateless_logs: BTreeMap<u32, (RecoveredGroup, logdrive_shard::Config)>,
     pub(crate) dynamic: Dynamic,
     pub(crate) rehoming: Rehoming,
     pub(crate) clocks: Clocks,
@@ -143,6 +148,7 @@ impl Parts {
             problems: StateProblems::default(),
             promises,
             retirements: Retirements::default(),
+            stateless_logs: BTreeMap::new(),
             dynamic,
             rehoming: Rehoming::default(),
             clocks: Clocks::default(),

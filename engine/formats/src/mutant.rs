@@ -240,6 +240,18 @@ pub const SNAPSHOT_COST_IGNORED: Mutant = Mutant("snapshot_cost_ignored");
 pub const COLD_GROUPS_REWRITTEN: Mutant = Mutant("cold_groups_rewritten");
 /// When the log wants space, a leader discards the recent entries that a member still lacks.
 pub const LAGGARDS_CUT_OFF: Mutant = Mutant("laggards_cut_off");
+/// A removed replica goes although some of its keys have no living owner.
+pub const RETIRES_UNPROVEN: Mutant = Mutant("retires_unproven");
+/// A snapshot replaces a stale state whose other keys have no living owner.
+pub const SNAPSHOT_DROPS_UNPROVEN: Mutant = Mutant("snapshot_drops_unproven");
+/// A recovery lets a removed replica go without setting its last copy of some keys aside.
+pub const RECOVERY_DISMISSES_UNPROVEN: Mutant = Mutant("recovery_dismisses_unproven");
+/// A parent that replays its split trusts the child's log, and deletes the rows that the child lacks.
+pub const SPLIT_REPLAY_DROPS_CHILD: Mutant = Mutant("split_replay_drops_child");
+/// A start trusts a tombstone, and deletes rows that the store has yet to hand over.
+pub const MERGE_REPLAY_LACKS_ROWS: Mutant = Mutant("merge_replay_lacks_rows");
+/// A group replays its merge before the other one has replayed its last writes.
+pub const MERGE_REPLAYED_EARLY: Mutant = Mutant("merge_replayed_early");
 /// A replica starts on its new core before the old one's mark is durable.
 pub const CORE_MOVE_STARTS_EARLY: Mutant = Mutant("core_move_starts_early");
 /// The old core gives a replica up before its copy is durable.

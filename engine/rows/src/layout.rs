@@ -124,6 +124,15 @@ impl Extents {
         &self.live[self.live.partition_point(|extent| *extent.start <= *key).saturating_sub(1)..]
     }
 
+    /// Whether any rows of `extent` are in a live one.
+    pub(crate) fn is_live(&self, extent: &Extent) -> bool {
+        let span = extent.span(Lane::Rows);
+        self.live
+            .iter()
+            .map(|live| live.span(Lane::Rows))
+            .any(|it| it.start < span.end && span.start < it.end)
+    }
+
     /// The space of a key of the range.
     pub(crate) fn space_of(&self, key: &[u8]) -> u64 {
         self.starting_at(key)[0].space
@@ -216,6 +225,8 @@ pub fn next_deletions(rows: &mut RowIter) -> DiskResult<Vec<RecordWrite>> {
 /// Deletes a group's rows, and then its extents.
 pub(crate) fn free(store: &dyn Store, group: GroupId) -> DiskResult<()> {
     let Some(extents) = Extents::read(store, group)? else { return Ok(()) };
+    let has_summary = matches!(store.get(&key_of(SUMMARIES, group)), Ok(Some(row)) if !row.is_empty());
+    assert!(!has_summary, "range {group}: its rows go only once no merge can take them");
     // Dropping a damaged block can bring back outdated extents. The rows of other groups must survive those.
     let all: Vec<_> = store.range(vec![EXTENTS]..vec![EXTENTS + 1])?.map_while(Result::ok).collect();
     for span in extents.spans() {

@@ -338,6 +338,11 @@ impl RangeHandle {
 
     fn delete_dead(&mut self, store: &dyn Store) -> DiskResult<()> {
         let Some(extent) = self.extents.dead.last() else { return Ok(()) };
+        assert!(
+            !self.extents.is_live(extent),
+            "range {}: {extent:?} has rows that no split has taken",
+            self.id
+        );
         let (mut deleted, mut read_bytes) = (0, 0);
         for mut span in Lane::ALL.map(|lane| extent.span(lane)) {
             span.start = span.start.max(self.background.deleting.clone()).min(span.end.clone());

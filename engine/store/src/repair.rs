@@ -61,6 +61,7 @@ impl BufferedTree {
     }
 
     fn delete_lost(&self, group: GroupId) -> DiskResult<()> {
+        assert!(self.groups.has_lost(group), "group {group}: a repair deletes only what is marked as lost");
         self.flush()?;
         let data = key_of(DATA, group)..[&key_of(DATA, group)[..], &[u8::MAX; 9]].concat();
         let mut keys = self.tree().range(data).chain(self.tree().range(vec![RECORDS]..vec![LOST])).peekable();

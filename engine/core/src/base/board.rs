@@ -2,17 +2,20 @@
 //!
 //! A core puts up a [`Watch`], and the core that has the watched group keeps it up to date. Each rings the other's bell when there is
 //! news. What a watch shows was committed, so it may be late but is never wrong.
+//!
+//! A core that needs only one look at a group asks for a [`Glimpse`] instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use logdrive_shard::{GroupId, LogIndex, Term};
+use logdrive_shard::{GroupId, LogIndex, Moment, Term};
 
 use super::replica::CommittedMembership;
 use crate::api::MergeRefusal;
 use crate::ids::CoreId;
+use crate::wire::owners::Custody;
 
 /// A group as its replica or tombstone on this node shows it.
 #[derive(Clone, Debug)]
@@ -68,10 +71,27 @@ pub(crate) enum Wanted {
     Whole,
 }
 
+/// What this node has of a group's data.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Glimpse {
+    pub(crate) custody: Option<Custody>,
+    /// Its store has yet to catch up with the entries that were committed before the start.
+    pub(crate) is_replaying: bool,
+}
+
+/// Only groups that the node knows appear here.
+#[derive(Default)]
+pub(crate) struct Glimpses {
+    pub(crate) wanted: BTreeSet<GroupId>,
+    /// Each with the time until which it counts.
+    pub(crate) shown: BTreeMap<GroupId, (Glimpse, Moment)>,
+}
+
 /// Shared by the cores of a node.
 pub(crate) struct Board {
     /// By the watched group and the watching one.
     watches: Mutex<BTreeMap<(GroupId, GroupId), Watch>>,
+    glimpses: Mutex<Glimpses>,
     /// By core. Each turn reads its own.
     bells: Vec<Arc<AtomicBool>>,
     waker: OnceLock<Box<dyn Fn(CoreId) + Send + Sync>>,
@@ -80,11 +100,15 @@ pub(crate) struct Board {
 impl Board {
     pub(crate) fn new(cores: u16) -> Board {
         let bells = (0..cores.max(1)).map(|_| Arc::default()).collect();
-        Board { watches: Mutex::default(), bells, waker: OnceLock::new() }
+        Board { watches: Mutex::default(), glimpses: Mutex::default(), bells, waker: OnceLock::new() }
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<(GroupId, GroupId), Watch>> {
         self.watches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn glimpses(&self) -> MutexGuard<'_, Glimpses> {
+        self.glimpses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn bell(&self, core: CoreId) -> &Arc<AtomicBool> {

@@ -8,6 +8,7 @@ use logdrive_wal::{Disk, Health};
 use super::diagnosis::{log_held_by, snapshots_failing};
 use super::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
 use crate::activities::compare::quarantine::differing_members;
+use crate::activities::lifecycle::proof::kept_states;
 use crate::activities::proposals::clock_steps::{clock_status, count_groups_ahead};
 use crate::activities::reads::on_disk::group_digest;
 use crate::activities::receiving::transfer::{transfer_counters, transfer_status};
@@ -327,6 +328,7 @@ pub(super) fn health_without_groups(parts: &Parts, rafts: &[Group], snapshots: &
         comparisons_incomplete: parts.comparisons.incomplete,
         store_damaged,
         store_damaged_groups: groups.iter().map(|group| group.0).collect(),
+        kept_states: kept_states(parts),
         held_back: counters.held_back,
         appends_refused: counters.appends_refused,
         reads_given_up: counters.reads_given_up,

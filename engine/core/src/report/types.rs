@@ -93,6 +93,8 @@ pub struct CoreHealth {
     pub store_damaged: u32,
     /// The first eight of them.
     pub store_damaged_groups: Vec<u64>,
+    /// The first few old states that stay or were set aside, because they may be the last copy of some keys.
+    pub kept_states: Vec<String>,
     /// Groups whose replicas are known to differ.
     pub differing: u32,
     /// The first eight of them.

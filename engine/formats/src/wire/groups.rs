@@ -25,9 +25,13 @@
 //! | 28 | `Compare`: `Refill` | index (8) |
 //! | 29, 30 | `Redirect`, and the same for a member | core (2) |
 //! | 40 | `Frozen` | index of the preparation (8), checksum (4) |
+//! | 41 | `AskCustody` | |
+//! | 42 | `Custody`: holds | index (8), index of the configuration (8), next group (8), 1 for hash slots (2), first key and end, each after its length (2) |
+//! | 43, 44 | `Custody`: merged, removed | for 43, the absorbing group (8) |
 //!
 //! Kinds 12 to 17 (since f22f8d2) and 20 to 22 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
 //! Kinds 23 to 28 and 40 are sent from level 7 on, and for configured groups too. Kinds 29 and 30 are sent from level 7 on.
+//! Kinds 41 to 44 (0.1.4, not released yet) are for configured groups too. Earlier builds ignore them.
 //!
 //! An origin is the number of founders (1) and of copies (1), the ids of both (4 each) and the parent (8; 0 for none). A parent is followed
 //! by the root (8), the index (8) and the argument's CRC32C (4). Only a child has copies, and only from level 7 on.
@@ -37,6 +41,7 @@ use logdrive_shard::{
 };
 
 use super::bytes::{Put, Reader};
+use super::owners::Custody;
 use super::records::NUMBER_LIMIT;
 use crate::api::Shortage;
 use crate::ids::CoreId;
@@ -318,6 +323,9 @@ pub enum GroupMessage {
         prepared_at: LogIndex,
         checksum: u32,
     },
+    /// Asks which keys the receiver's node holds for the group. Any of its cores answers, unless the node cannot vouch for any.
+    AskCustody,
+    Custody(Custody),
 }
 
 impl GroupMessage {
@@ -343,6 +351,8 @@ impl GroupMessage {
             GroupMessage::Merge(_) => (20, None),
             GroupMessage::Redirect { is_member, .. } => (29 + u16::from(*is_member), None),
             GroupMessage::Frozen { .. } => (40, None),
+            GroupMessage::AskCustody => (41, None),
+            GroupMessage::Custody(custody) => (custody.kind(), None),
             GroupMessage::Compare(message) => (message.kind(), None),
         };
         let mut out = Vec::new();
@@ -381,6 +391,7 @@ impl GroupMessage {
                 out.put_u32(*checksum);
             }
             GroupMessage::Compare(message) => message.encode(&mut out),
+            GroupMessage::Custody(custody) => custody.encode(&mut out),
             _ => {}
         }
         if let Some(origin) = origin {
@@ -448,6 +459,8 @@ impl GroupMessage {
             22 => GroupMessage::Room(RoomAnswer::CannotMerge),
             29 | 30 => GroupMessage::Redirect { core: CoreId(from.u16()?), is_member: kind == 30 },
             40 => GroupMessage::Frozen { prepared_at: LogIndex(from.u64()?), checksum: from.u32()? },
+            41 => GroupMessage::AskCustody,
+            42..=44 => GroupMessage::Custody(Custody::decode(kind, from)?),
             _ => GroupMessage::Compare(CompareMessage::decode(kind, from)?),
         };
         (from.left() == 0).then_some((group, message))
@@ -457,6 +470,8 @@ impl GroupMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::maintenance::common::Span;
+    use crate::wire::owners::Rank;
 
     #[test]
     fn decode_accepts_only_canonical_encoding() {
@@ -507,6 +522,12 @@ mod tests {
             GroupMessage::Compare(CompareMessage::Digest { round: 3, version: 5, digest: u64::MAX }),
             GroupMessage::Compare(CompareMessage::Refill { after: LogIndex(9) }),
             GroupMessage::Frozen { prepared_at: LogIndex(7), checksum: 5 },
+            GroupMessage::AskCustody,
+            GroupMessage::Custody(Custody::MergedInto(GroupId(4))),
+            GroupMessage::Custody(Custody::Holds(
+                Span { start: vec![1], end: Some(vec![2, 3]), next: 4, are_slots: false },
+                Rank::new(LogIndex(9), LogIndex(7), None),
+            )),
             GroupMessage::Merge(MergeOutcome {
                 partner: GroupId(4),
                 prepared_at: LogIndex(7),

@@ -32,6 +32,8 @@ pub mod handshake;
 pub mod history;
 #[doc(hidden)]
 pub mod maintenance;
+#[doc(hidden)]
+pub mod owners;
 mod payloads;
 mod records;
 mod reject;

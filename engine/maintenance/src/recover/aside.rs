@@ -1,13 +1,15 @@
 //! Setting aside the states that may have the last copy of some keys, before a recovery cuts, replaces or ends them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, Intent, LogIndex, NodeId};
 
-use super::survey::{Census, Survivor, ask_all};
+use super::spans::Spans;
+use super::survey::{Census, GroupKey, Survivor, ask_all, is_removed};
 use super::types::{RecoverError, RecoverOptions, SetAside};
 use crate::ask::Place;
+use crate::mutant;
 use crate::transport::Transport;
 use crate::wire::maintenance::common::Held;
 use crate::wire::maintenance::recovery::{self, Aside};
@@ -39,6 +41,25 @@ pub(super) fn at_risk<'a>(
     })
 }
 
+/// The survivors that will go without being fenced, and have the newest copy of some keys.
+pub(super) fn left_behind<'a>(
+    census: &'a Census,
+    healthy: &BTreeSet<GroupKey>,
+    spans: &Spans<'_>,
+) -> Vec<&'a Survivor> {
+    let mut found = Vec::new();
+    for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERY_DISMISSES_UNPROVEN.on()) {
+        let is_over = healthy.contains(key) || is_removed(survivors);
+        // A scan of the family for each replica would take too long.
+        let is_odd = |it: &Survivor| {
+            it.details.is_kept || survivors.iter().any(|other| other.has_state() && other.span() != it.span())
+        };
+        let unfenced = survivors.iter().filter(|it| is_over || !it.number().is_some());
+        found.extend(unfenced.filter(|it| is_odd(it) && spans.lacks_owners(key, it)));
+    }
+    found
+}
+
 pub(super) fn list<'a>(
     census: &Census,
     states: impl Iterator<Item = &'a Survivor>,
@@ -58,8 +79,14 @@ pub(super) fn list<'a>(
             SetAside { group: GroupId(survivor.report.group), node, bytes, obstacle, file: None },
         )
     };
-    let mut all: Vec<_> = states.filter(|survivor| survivor.has_state()).map(describe).collect();
+    let mut all: Vec<_> = states
+        .filter(|it| {
+            it.has_state() || (it.details.is_kept && it.given_up.is_none() && it.details.applied > 0)
+        })
+        .map(describe)
+        .collect();
     all.sort_by_key(|(_, state)| (state.group, state.node));
+    all.dedup_by_key(|(_, state)| (state.group, state.node));
     all
 }
 

@@ -181,6 +181,7 @@ pub(super) fn decide<'a>(
     let replaced =
         decision.choices.iter().flat_map(|it| aside::at_risk(it.chosen, it.survivors, !it.cuts.is_empty()));
     let ended = decision.ending.iter().flat_map(|it| aside::at_risk(it.chosen, it.survivors, true));
+    let ended = ended.chain(aside::left_behind(census, healthy, &spans));
     decision.set_aside =
         aside::list(census, replaced.chain(ended).filter(|_| !mutant::RECOVERY_KEEPS_NOTHING.on()));
     decision.plan.set_aside = decision.set_aside.iter().map(|(_, state)| state.clone()).collect();

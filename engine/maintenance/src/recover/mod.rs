@@ -465,10 +465,9 @@ impl<'a> Run<'a> {
             decision.choices.iter().chain(&decision.ending).map(|it| (it.key.0, it.chosen)).collect();
         // Another copy must not come to know of a later commit than the best one, or a repetition would choose it.
         let limit = |best: &Survivor, place: &Place| if best.place == *place { best.last() } else { best.commit() }.index;
-        let states = decision
-            .set_aside
-            .iter()
-            .filter_map(|(place, state)| Some((*place, state, limit(best.get(&state.group)?, place))));
+        let states = decision.set_aside.iter().map(|(place, state)| {
+            (*place, state, best.get(&state.group).map_or(LogIndex(0), |best| limit(best, place)))
+        });
         aside::write(self.transport, self.options, states, done)
     }
 
@@ -529,6 +528,11 @@ impl<'a> Run<'a> {
         let mut orders = BTreeMap::<Place, Discard>::new();
         for key in &decision.discards {
             for survivor in &census.groups[*key] {
+                assert!(
+                    !survivor.has_state(),
+                    "group {}: only empty replicas are discarded: {survivor:?}",
+                    key.0
+                );
                 orders.entry(survivor.place).or_default().groups.push(key.0.0);
             }
         }

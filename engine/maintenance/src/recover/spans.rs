@@ -5,17 +5,19 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::{GroupId, Intent, LogIndex};
 
 use super::survey::{Census, GroupKey, Survivor, is_removed, root_of};
 use crate::mutant;
 use crate::wire::maintenance::common::{Held, Span};
+use crate::wire::owners::{Rank, Unproven};
 
 /// The best state of one group.
 #[derive(Clone, Copy)]
 struct State<'a> {
     key: &'a GroupKey,
     index: LogIndex,
+    rank: Rank,
     span: &'a Span,
 }
 
@@ -52,6 +54,7 @@ impl<'a> Spans<'a> {
             family.states.extend(best.span().map(|span| State {
                 key,
                 index: LogIndex(best.details.applied),
+                rank: rank_of(best),
                 span,
             }));
         }
@@ -76,6 +79,23 @@ impl<'a> Spans<'a> {
         !self.covered.contains_key(key) && self.families.get(&root_of(key)).is_some_and(is_known)
     }
 
+    /// Whether a removed or outdated replica has keys that no newer state holds.
+    pub(super) fn lacks_owners(&self, key: &GroupKey, stale: &Survivor) -> bool {
+        let (Held::Keys(keys) | Held::Changing(keys)) = &stale.details.held else { return false };
+        let Some(family) = self.families.get(&root_of(key)) else { return stale.details.is_kept };
+        let is_outdated = || family.states.iter().any(|best| best.key == key && best.span != keys);
+        if !stale.details.is_kept && (family.is_unsure || !is_outdated()) {
+            return false;
+        }
+        // The best states stay, so an equal one is proof enough.
+        let mut unproven =
+            Unproven::new(key.0, keys.clone(), Rank { configured_at: LogIndex(0), ..rank_of(stale) });
+        for state in &family.states {
+            unproven.cover(state.key.0, state.span, Rank { configured_at: LogIndex(1), ..state.rank });
+        }
+        unproven.keys().is_some()
+    }
+
     /// The lowest group that begins inside `span`, and stays.
     pub(super) fn lowest_inside(
         &self,
@@ -91,6 +111,16 @@ impl<'a> Spans<'a> {
             .map(|state| state.key)
             .find(|key| stays(key))
     }
+}
+
+fn rank_of(survivor: &Survivor) -> Rank {
+    let configured_at = LogIndex(survivor.report.committed_membership);
+    // The last configuration may not be the committed one.
+    let intent = survivor
+        .membership
+        .intent()
+        .filter(|it| matches!(it, Intent::Merged { .. }) || survivor.commit() == survivor.last());
+    Rank::new(LogIndex(survivor.details.applied), configured_at, intent)
 }
 
 /// The groups that a surviving state names as its upper neighbour, and that have left no state and no record of their end.

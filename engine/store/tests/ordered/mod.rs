@@ -2,6 +2,7 @@
 
 mod cluster;
 mod damage;
+mod discards;
 mod ids;
 mod merges;
 mod model;

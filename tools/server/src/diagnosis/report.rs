@@ -225,6 +225,8 @@ pub struct Storage {
     pub store_damaged_groups: Vec<u64>,
     /// Found since the start.
     pub store_damaged_files: u64,
+    /// The first few old states that may be the last copy of some keys.
+    pub kept_states: Vec<String>,
     /// Damaged places found in the log and the snapshots since the start, repaired or not.
     pub damage_found: u64,
     /// Damaged places that the log had at the start, and that no group needed.

@@ -14,6 +14,7 @@ pub(super) const RULES: &[Rule] = &[
     damage_found,
     old_damage,
     store_damaged,
+    data_kept,
     differing,
     filling,
     slow,
@@ -219,6 +220,16 @@ fn store_damaged(cluster: &Cluster) -> Option<Finding> {
     let next = "A damaged group is refilled from its leader: check again in a minute. That needs a healthy replica, and room for \
                 a snapshot. The node's log names the file. Check the disk, and replace the node if damage returns. A restart clears the count.";
     severity.finding("store_damaged", "A store on disk has found damage", evidence, next)
+}
+
+fn data_kept(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { storage, .. }| {
+        (!storage.kept_states.is_empty()).then(|| storage.kept_states.join("; "))
+    });
+    let next = "Start the nodes that are down, and an old replica goes by itself. Otherwise run `logdrive recover`, with `--lost NODE,...` \
+                for nodes that are gone: it uses the replica, or saves it in a file. Read such a file with `logdrive restore`, or delete it \
+                if no keys were lost. A restart clears the list of files.";
+    Warning.finding("data_kept", "A node keeps what may be the last copy of some keys", evidence, next)
 }
 
 fn differing(cluster: &Cluster) -> Option<Finding> {

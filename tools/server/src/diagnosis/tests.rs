@@ -101,6 +101,7 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("disk_slow", |it| it.storage.recent_write_p99_ms = Some(250.0), "node drain 1 --addr db:7001"),
     ("node_slow", |it| it.slow = Some("a write takes long".to_owned()), "node 1: a write takes long"),
     ("disk_stalled", |it| it.storage.oldest_write_ms = 12_000.0, "12 s"),
+    ("data_kept", |it| it.storage.kept_states = vec!["group 7 stays".into()], "group 7 stays"),
     ("store_damaged", |it| it.storage.store_damaged = 2, "2 damaged groups"),
     (
         "divergence",

@@ -147,6 +147,7 @@ impl ApplyHandler<'_> {
             (Task::Apply(batch), Err(_)) => {
                 self.backend.group(slot).isolated_until = applied.plus(batch.kinds.len() as u64)
             }
+            (Task::Holdings(_), Err(why)) if why.is_of_store() => {}
             (Task::Holdings(holdings), _) => {
                 self.backend.group(slot).holdings = is_current.then(|| Box::new((applied, holdings)));
             }

@@ -4,6 +4,7 @@ use crate::activities::compare::handler::CompareHandler;
 use crate::activities::feeds::handler::FeedHandler;
 use crate::activities::install::handler::InstallHandler;
 use crate::activities::lend::lend;
+use crate::activities::lifecycle::handler::LifecycleHandler;
 use crate::activities::reads::handler::ReadHandler;
 use crate::activities::snapshots::handler::SnapshotHandler;
 use crate::activities::splits::handler::SplitHandler;
@@ -36,6 +37,7 @@ impl ApplyHandler<'_> {
         snapshot_handler: SnapshotHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         store_handler: StoreHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         read_handler: ReadHandler { parts, rafts, machine, backend, sessions, guard, scratch }
+        lifecycle_handler: LifecycleHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         install_handler: InstallHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         split_handler: SplitHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         feed_handler: FeedHandler { parts, rafts, machine, sessions, feeds }

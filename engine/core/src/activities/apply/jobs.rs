@@ -1,6 +1,6 @@
 //! Choosing the next job of each group that has none in flight.
 
-use logdrive_shard::{LogIndex, Membership, Moment};
+use logdrive_shard::{Intent, LogIndex, Membership, Moment};
 
 use super::handler::ApplyHandler;
 use super::progress::ENTRY_COST_BYTES;
@@ -161,6 +161,9 @@ impl ApplyHandler<'_> {
         if batch.kinds[0] == EntryKind::Config
             && let Ok(membership) = Membership::decode(batch.payloads.get(0))
         {
+            if self.awaits_absorbed(slot, first, &membership) {
+                return postpone(self.backend, self.parts.now, slot);
+            }
             match self.split_handler().child_state(slot, first, &membership) {
                 ChildState::Settled => {}
                 ChildState::Unready => return postpone(self.backend, self.parts.now, slot),
@@ -170,6 +173,15 @@ impl ApplyHandler<'_> {
             }
         }
         Some(Task::Apply(batch))
+    }
+
+    /// Whether a merge that is replayed must wait, because the store has lost the other group's last writes too.
+    fn awaits_absorbed(&mut self, slot: u32, index: LogIndex, membership: &Membership) -> bool {
+        let Some(&Intent::Absorb { right, .. }) = membership.intent() else { return false };
+        index <= self.backend.group(slot).replays_until
+            && self.backend.hands_data_over()
+            && !mutant::MERGE_REPLAYED_EARLY.on()
+            && self.lifecycle_handler().may_be_replaying(right)
     }
 
     fn copy_entries(&self, slot: u32, first: LogIndex, last: LogIndex, batch: &mut Batch) {

@@ -4,6 +4,7 @@ use logdrive_shard::GroupId;
 
 use super::handler::DynamicHandler;
 use super::inquiry::{on_report, on_room_answer};
+use crate::activities::lifecycle::proof::on_custody;
 use crate::activities::merges::in_place::on_frozen;
 use crate::activities::merges::steps::conclude;
 use crate::base::replica::LEVEL_WITH_GROUPS;
@@ -29,6 +30,8 @@ impl DynamicHandler<'_> {
                     | GroupMessage::Merge(_)
                     | GroupMessage::Frozen { .. }
                     | GroupMessage::Compare(_)
+                    | GroupMessage::AskCustody
+                    | GroupMessage::Custody(_)
             ) || (self.parts.level >= LEVEL_WITH_GROUPS && self.parts.dynamic.registry.is_dynamic(*group))
         };
         let Some((group, message)) = GroupMessage::decode(bytes).filter(is_allowed) else {
@@ -61,6 +64,8 @@ impl DynamicHandler<'_> {
                 | GroupMessage::Compare(_),
                 None,
             ) => self.parts.counters.ignored += 1,
+            (GroupMessage::AskCustody, _) => self.lifecycle_handler().send_custody(at, group),
+            (GroupMessage::Custody(custody), _) => on_custody(self.parts, group, &custody),
             (GroupMessage::Query, _) => self.send_report(at, group, None),
             (GroupMessage::Create(origin), _) => self.send_report(at, group, Some(&origin)),
             (GroupMessage::Discard(origin), _) => discard_unborn(self.parts, self.rafts, group, &origin),

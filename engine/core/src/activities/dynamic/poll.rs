@@ -13,7 +13,7 @@ use crate::activities::snapshots::claims::poll_claims;
 use crate::consensus::schedule::poll_interval;
 use crate::owners::dynamic::Dynamic;
 
-/// The pause between two polls, for each request, intent and seed that a poll visits.
+/// The pause between two polls, for each request, intent, seed and search that a poll visits.
 const REST_PER_ITEM: Duration = Duration::from_micros(10);
 
 impl DynamicHandler<'_> {
@@ -21,7 +21,11 @@ impl DynamicHandler<'_> {
     #[cold]
     pub(crate) fn poll_dynamic(&mut self) {
         let Dynamic { operations, additions, intents, seeds, .. } = &self.parts.dynamic;
-        let items = operations.len() + additions.len() + intents.len() + seeds.len();
+        let items = operations.len()
+            + additions.len()
+            + intents.len()
+            + seeds.len()
+            + self.parts.retirements.searches.len();
         self.parts.dynamic.rests_until = self.parts.now.after(REST_PER_ITEM * items as u32);
         self.parts.dynamic.next_poll = self.parts.now.after(poll_interval(&self.parts.config));
         let has_rung = self.parts.dynamic.bell.swap(false, Ordering::AcqRel);
@@ -35,11 +39,15 @@ impl DynamicHandler<'_> {
         self.poll_operations();
         self.poll_additions();
         self.merge_handler().poll_watches(has_rung);
+        if has_rung {
+            self.lifecycle_handler().show_glimpses();
+        }
+        self.lifecycle_handler().poll_searches();
         end_merge_steps(self.parts, self.rafts);
         end_inquiries(&mut self.parts.dynamic);
         self.lifecycle_handler().release_vacant_slots();
         search_when_due(self.parts, self.rafts);
-        if self.parts.dynamic.is_idle() {
+        if self.parts.dynamic.is_idle() && self.parts.retirements.searches.is_empty() {
             self.parts.dynamic.next_poll = self.parts.dynamic.search.due;
         }
     }

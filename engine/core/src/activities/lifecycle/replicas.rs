@@ -15,6 +15,7 @@
 use logdrive_shard::{HardState, LogEnd, LogIndex, Lost, Membership, ReplicaNumber, Term, TermReport};
 
 use super::handler::LifecycleHandler;
+use super::proof::is_remnant;
 use crate::base::replica::LocalReplica;
 use crate::base::slot::SlotFlags;
 use crate::consensus::announce::{announce, send_members};
@@ -22,6 +23,7 @@ use crate::consensus::identity::is_outdated_removal;
 use crate::consensus::numbers::on_removal_reported;
 use crate::consensus::sharing::share_with;
 use crate::consensus::step::end_step;
+use crate::owners::lifecycle::proofs::Proof;
 use crate::owners::log::awaiting_durable::LocalNotice;
 
 impl LifecycleHandler<'_> {
@@ -50,11 +52,9 @@ impl LifecycleHandler<'_> {
             (self.parts.groups.replica(slot).number, self.rafts[slot as usize].committed_membership());
         let is_revived = self.rafts[slot as usize].is_being_refounded()
             || (committed.0 < own.0 && own.1.number_of(me) == number && !committed.1.is_removal());
-        if committed.1.retires(me, number) && !is_revived {
-            on_removal_reported(self.parts, self.rafts, slot, committed);
-            if wanted > number {
-                self.stop_keeping(slot);
-            }
+        let is_retired = committed.1.retires(me, number) && !is_revived;
+        if is_retired {
+            on_removal_reported(self.parts, self.rafts, slot, committed.clone());
         } else if committed.0 > self.rafts[slot as usize].membership_index() {
             for node in committed.1.members().filter(|&node| node != me) {
                 share_with(&self.parts.groups, &mut self.parts.peers, slot, node);
@@ -62,8 +62,12 @@ impl LifecycleHandler<'_> {
                 end_step(self.parts, self.rafts, slot);
             }
         }
-        let replica = self.parts.groups.replica(slot);
-        if wanted.is_some() && !replica.number.is_some() && wanted >= replica.lowest {
+        let is_invited = wanted > number && wanted >= self.parts.groups.replica(slot).lowest;
+        if is_invited && (is_retired || is_remnant(self.parts, slot)) {
+            if self.prove_or_set_aside(slot, (committed.0, &committed.1)).is_some() {
+                self.stop_keeping(slot);
+            }
+        } else if is_invited && !number.is_some() {
             self.create_replica(slot, wanted);
         }
     }
@@ -99,7 +103,10 @@ impl LifecycleHandler<'_> {
         };
         let state = HardState { commit: LogIndex(0), lost, ..state };
         let replica = LocalReplica { number, lowest: number, retired_by: None };
-        if self.reset_group(slot, state, replica) {
+        // Only a recovery creates one in the place of a remnant.
+        let proof = if is_remnant(self.parts, slot) { Proof::Ordered } else { Proof::Empty };
+        if self.reset_group(slot, state, replica, proof) {
+            self.parts.retirements.forget(slot);
             self.parts.groups[slot].flags.set(SlotFlags::CREATING);
             self.parts.log.notify_when_durable(slot, LocalNotice::ReplicaCreated);
             tracing::debug!(group = %self.parts.groups.id(slot), number = number.0, "creating a replica of the group on this node");

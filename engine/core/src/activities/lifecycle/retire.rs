@@ -13,6 +13,7 @@
 //! If the nodes that a group has moved to are lost, a removed replica is all that a recovery can continue from. So it stays while none of
 //! its successors is heard. One that is heard may have passed the group on, so it also stays for a while once a recovery has counted on it.
 //! Both end when a recovery finds the group alive, or a member invites the next replica.
+//! Keys that have left the group need a proof of their own (`proof.rs`).
 //!
 //! # Members without numbers
 //!
@@ -44,6 +45,7 @@ use crate::consensus::schedule::{last_stored_index, on_log_discarded, on_replica
 use crate::consensus::step::update_routes;
 use crate::mutant;
 use crate::owners::groups::Groups;
+use crate::owners::lifecycle::proofs::Proof;
 use crate::owners::lifecycle::retirements::Need;
 
 /// The most retirements in one turn. Each writes a record and sends a message on every link.
@@ -68,10 +70,7 @@ impl LifecycleHandler<'_> {
                 self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
             }
             let is_done = self.is_retirable(slot)
-                && !self.may_be_last_copy(slot)
-                && !self.is_awaited(slot)
-                && !self.is_bypassed(slot)
-                && self.retire(slot);
+                && self.prove_retirement(slot).is_some_and(|proof| self.retire(slot, proof));
             if !is_done && self.parts.retirements.reported_removal(slot).is_some() {
                 postponed.push(slot);
             } else if !is_done {
@@ -85,14 +84,42 @@ impl LifecycleHandler<'_> {
         }
     }
 
-    /// The latest known configuration that has removed this replica from a group that goes on.
-    fn successors(&self, slot: u32) -> Option<&Membership> {
+    /// Why a removed replica may go now.
+    fn prove_retirement(&mut self, slot: u32) -> Option<Proof> {
+        if self.may_be_last_copy(slot) {
+            self.parts.retirements.searches.remove(&slot);
+            // One that waits only for a recovery's plan to lapse is no finding.
+            if self.parts.retirements.need(slot).is_none() {
+                self.parts.retirements.kept.entry(slot).or_insert(self.parts.now);
+            }
+            return None;
+        }
+        if self.is_awaited(slot) || self.is_bypassed(slot) {
+            return None;
+        }
+        let removal = self.removal(slot).filter(|_| !mutant::RETIRES_UNPROVEN.on());
+        let Some((index, members)) = removal.map(|(index, members)| (index, members.clone())) else {
+            return Some(Proof::Group);
+        };
+        let proof = self.prove(slot, (index, &members));
+        if proof.is_none() {
+            self.parts.retirements.kept.entry(slot).or_insert(self.parts.now);
+        }
+        proof
+    }
+
+    /// The latest known configuration that has removed this replica.
+    fn removal(&self, slot: u32) -> Option<(LogIndex, &Membership)> {
         let reported =
             self.parts.retirements.reported_removal(slot).map(|(index, members)| (*index, members));
         let known =
             retired_by(self.rafts, &self.parts.groups, self.parts.me, slot).into_iter().chain(reported);
-        let (_, latest) = known.max_by_key(|(index, members)| (members.is_removal(), *index))?;
-        Some(latest).filter(|latest| !latest.is_removal())
+        known.max_by_key(|(index, members)| (members.is_removal(), *index))
+    }
+
+    /// The same, if the group goes on.
+    fn successors(&self, slot: u32) -> Option<&Membership> {
+        self.removal(slot).map(|(_, latest)| latest).filter(|latest| !latest.is_removal())
     }
 
     fn may_be_last_copy(&self, slot: u32) -> bool {
@@ -157,11 +184,14 @@ impl LifecycleHandler<'_> {
         if is_removed {
             self.parts.retirements.set_need(slot, Need::Until(self.parts.now.after(KEPT_FOR_RECOVERY)));
         }
-        is_removed
+        is_removed || self.parts.retirements.kept.contains_key(&slot)
     }
 
     /// Lets a removed replica retire, because its group has a later copy.
     pub(super) fn stop_keeping(&mut self, slot: u32) {
+        if self.parts.groups[slot].applied > LogIndex(0) && !self.rafts[slot as usize].is_being_refounded() {
+            self.parts.retirements.released.insert(slot);
+        }
         let is_kept = self.successors(slot).is_some() || self.parts.retirements.need(slot).is_some();
         if is_kept && !self.rafts[slot as usize].is_being_refounded() {
             self.parts.retirements.set_need(slot, Need::Ended);
@@ -170,7 +200,7 @@ impl LifecycleHandler<'_> {
     }
 
     /// Whether the removal is final.
-    fn is_removal_final(&self, slot: u32) -> bool {
+    pub(super) fn is_removal_final(&self, slot: u32) -> bool {
         let group = &self.rafts[slot as usize];
         if group.is_leader() {
             return false;
@@ -207,7 +237,7 @@ impl LifecycleHandler<'_> {
     }
 
     /// Discards the group. Returns false if the log has no room for that now.
-    fn retire(&mut self, slot: u32) -> bool {
+    fn retire(&mut self, slot: u32, proof: Proof) -> bool {
         let at = slot as usize;
         let retired_by = retired_by(self.rafts, &self.parts.groups, self.parts.me, slot)
             .map(|(index, membership)| (index, membership.clone()));
@@ -227,13 +257,13 @@ impl LifecycleHandler<'_> {
                 (state, LocalReplica { number, lowest, retired_by: Some(Box::new(committed)) })
             }
         };
-        if !self.reset_group(slot, state, replica) {
+        if !self.reset_group(slot, state, replica, proof) {
             return false;
         }
         self.parts.retirements.forget(slot);
         self.parts.counters.retired += 1;
         let group = self.parts.groups.id(slot);
-        tracing::info!(%group, "this node is no longer a member of the group; discarding its log and state");
+        tracing::info!(%group, ?proof, "this node is no longer a member of the group; discarding its log and state");
         announce(self.parts, self.rafts, slot);
         true
     }
@@ -249,7 +279,7 @@ impl LifecycleHandler<'_> {
                 .all(|flag| !flags.has(*flag));
         let (state, replica) =
             (state_without_log(self.rafts, slot as usize), self.parts.groups.replica(slot).clone());
-        let is_emptied = is_idle && self.reset_group(slot, state, replica);
+        let is_emptied = is_idle && self.reset_group(slot, state, replica, Proof::Ordered);
         if is_emptied {
             announce(self.parts, self.rafts, slot);
         }
@@ -257,7 +287,14 @@ impl LifecycleHandler<'_> {
     }
 
     /// Resets the group to an empty `replica`. Returns false if the log has no room for that now.
-    pub(super) fn reset_group(&mut self, slot: u32, state: HardState, replica: LocalReplica) -> bool {
+    pub(super) fn reset_group(
+        &mut self,
+        slot: u32,
+        state: HardState,
+        replica: LocalReplica,
+        proof: Proof,
+    ) -> bool {
+        self.assert_proven(slot, proof);
         let at = slot as usize;
         let last = last_stored_index(self.rafts, &self.parts.dynamic, slot);
         if !self.parts.log.begin_generation(&mut self.parts.groups, slot, last, state, &replica) {

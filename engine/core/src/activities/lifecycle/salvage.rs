@@ -8,7 +8,6 @@ use crate::activities::compare::quarantine::begin_refill;
 use crate::api::{DiskFault, StateMachine};
 use crate::base::slot::SlotFlags;
 use crate::consensus::copies::heard_commit;
-use crate::consensus::hosting::hosted_slot;
 use crate::consensus::step::end_step;
 use crate::levels;
 use crate::wire::maintenance::common::Held;
@@ -61,7 +60,7 @@ impl LifecycleHandler<'_> {
 
     pub(crate) fn dismiss(&mut self, Dismiss { groups }: Dismiss) {
         for group in groups {
-            if let Some(slot) = hosted_slot(&self.parts.groups, GroupId(group)) {
+            if let Some(slot) = self.parts.groups.slot_of(GroupId(group)) {
                 self.stop_keeping(slot);
             }
         }
@@ -69,7 +68,7 @@ impl LifecycleHandler<'_> {
 
     /// The file is the evidence of a refill that goes no further.
     pub(crate) fn set_aside(&mut self, (group, limit): (u64, u64)) -> Aside {
-        let Some(slot) = hosted_slot(&self.parts.groups, GroupId(group)) else { return Aside::Empty };
+        let Some(slot) = self.parts.groups.slot_of(GroupId(group)) else { return Aside::Empty };
         self.rafts.step(self.parts, slot, |group, env| group.commit_fenced(env, LogIndex(limit)));
         end_step(self.parts, self.rafts, slot);
         let (snapshots, applied) = (&mut *self.snapshots, self.parts.groups[slot].applied);

@@ -13,6 +13,7 @@ use logdrive_shard::{Group, GroupId, HardState, LogIndex, LogState, NodeId, Repl
 
 use super::copies::maybe_hold_back;
 use super::handler::LifecycleHandler;
+use super::proof::is_remnant;
 use crate::api::{GroupCounters, StateMachine};
 use crate::base::erased_machine::ErasedMachine;
 use crate::base::generation::Generation;
@@ -173,6 +174,7 @@ impl LifecycleHandler<'_> {
     fn is_slot_in_use(&self, slot: u32) -> bool {
         !self.parts.groups[slot].flags.is_idle()
             || self.parts.dynamic.binding.contains_key(&slot)
+            || is_remnant(self.parts, slot)
             || self.parts.repairs.uses_slot(slot)
             || self.snapshots.uses_slot(slot)
             || self.backend.uses_slot(slot)

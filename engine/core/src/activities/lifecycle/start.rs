@@ -1,7 +1,8 @@
 //! Starting a group from what recovery has found.
 
-use logdrive_shard::{Group, LogEnd, LogIndex, Setup, Start, StartError, Term};
+use logdrive_shard::{Group, LogEnd, LogIndex, Setup, SnapshotMeta, Start, StartError, Term};
 
+use super::copies::maybe_hold_back;
 use super::damage::write_losses;
 use super::handler::LifecycleHandler;
 use crate::api::StateMachine;
@@ -9,7 +10,11 @@ use crate::base::errors::OpenError;
 use crate::base::replica::LocalReplica;
 use crate::consensus::fitness::update_preferred_leader;
 use crate::consensus::hosting::{maybe_retire, note_numbers};
-use crate::consensus::schedule::{keep_log_untouched, note_intent, note_vacancy};
+use crate::consensus::numbers::enable_replica_numbers;
+use crate::consensus::schedule::{has_outgrown_seed, keep_log_untouched, note_intent, note_vacancy};
+use crate::consensus::sharing::share_with_members;
+use crate::consensus::step::update_routes;
+use crate::owners::machine::sessions::SavedSessions;
 use crate::owners::recovery::group::RecoveredGroup;
 
 impl LifecycleHandler<'_> {
@@ -91,7 +96,15 @@ impl LifecycleHandler<'_> {
         maybe_retire(self.parts, self.rafts, slot);
         note_intent(self.parts, self.rafts, slot);
         note_vacancy(self.parts, slot);
-        if !start.log_is_void {
+        if let Some(removal) =
+            self.parts.groups.replica(slot).retired_by.clone().filter(|_| replayed.is_remnant)
+        {
+            self.parts.retirements.report_removal(slot, *removal);
+            self.parts.retirements.expedite(&mut self.parts.groups, slot);
+        }
+        if is_damaged && is_dynamic && applied == LogIndex(0) && self.backend.loads_by_jobs() {
+            self.parts.stateless_logs.insert(slot, (replayed, earlier.clone()));
+        } else if !start.log_is_void {
             // Cache the entries that are not known to be committed: they will be needed first.
             for (n, entry) in replayed.tail.into_iter().enumerate() {
                 let index = applied.plus(1 + n as u64);
@@ -99,6 +112,31 @@ impl LifecycleHandler<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Starts a child again with its untouched log, now that its parent has repeated the fork. Returns false if it has no such log.
+    pub(crate) fn rejoin_log(&mut self, slot: u32, base: &SnapshotMeta) -> bool {
+        let found = self.parts.stateless_logs.remove(&slot);
+        let Some((mut found, earlier)) =
+            found.filter(|_| has_outgrown_seed(&self.parts.dynamic, slot, base.index))
+        else {
+            return false;
+        };
+        let (state, epoch) = (self.rafts[slot as usize].hard_state(), self.rafts[slot as usize].epoch());
+        found.on_fork(base.clone(), state, self.parts.groups.replica(slot).clone());
+        self.parts.dynamic.untouched.remove(&slot);
+        self.sessions.install(slot, base.index, SavedSessions::default());
+        self.start_group(slot, found, &earlier).expect("a log that goes beyond its state need not be moved");
+        self.rafts[slot as usize].begin_epoch_after(epoch);
+        enable_replica_numbers(self.parts, self.rafts, slot);
+        maybe_hold_back(self.parts, self.rafts, slot);
+        update_routes(self.parts, self.rafts, slot);
+        share_with_members(self.parts, self.rafts, slot);
+        self.store_handler().start_arrived(slot);
+        self.parts.groups.queue_apply(slot);
+        self.parts.groups.queue_leader_change(slot);
+        tracing::info!(group = %self.parts.groups.id(slot), "the group has its data again, because its parent has repeated the split");
+        true
     }
 
     /// Starts a group whose snapshot and log do not match. It serves nothing from them. They may be the only copy, so they

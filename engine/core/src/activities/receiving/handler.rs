@@ -2,6 +2,7 @@
 
 use crate::activities::install::handler::InstallHandler;
 use crate::activities::lend::lend;
+use crate::activities::lifecycle::handler::LifecycleHandler;
 use crate::activities::sending::handler::SendHandler;
 use crate::base::erased_machine::ErasedMachine;
 use crate::owners::apply::Backend;
@@ -24,6 +25,7 @@ pub(crate) struct ReceiveHandler<'a> {
 impl ReceiveHandler<'_> {
     lend! {
         send_handler: SendHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
+        lifecycle_handler: LifecycleHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         install_handler: InstallHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
     }
 }

@@ -68,6 +68,11 @@ impl ReceiveHandler<'_> {
             begin_refill(self.parts, self.snapshots, slot);
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Busy);
         }
+        if self.install_handler().is_useful(slot, offer.term, &header)
+            && !self.lifecycle_handler().may_replace(slot, (header.membership_index, &members))
+        {
+            return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Busy);
+        }
         if self.install_handler().refuses_for_room(slot, &header) {
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::NoRoom);
         }

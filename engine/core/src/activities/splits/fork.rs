@@ -6,6 +6,9 @@
 //!
 //! A machine that forks *in place* hands its data over, so the parent applies the entry in the same commit. The child then has the only
 //! copy, and is not deleted after a failure. A job of its own syncs the store and looks whether the commit is there.
+//!
+//! A store that was repaired may be from before a split that the logs have finished. The parent then forks again, and the child goes on
+//! with its own log.
 
 use logdrive_shard::{Intent, LogIndex, Membership, SnapshotMeta};
 
@@ -14,6 +17,7 @@ use crate::activities::store::loans::{lend, postpone, takes_heavy_job};
 use crate::api::StateMachine;
 use crate::base::erased_machine::ErasedMachine;
 use crate::consensus::schedule::has_outgrown_seed;
+use crate::mutant;
 use crate::owners::apply::Backend;
 use crate::owners::apply::disk::worker::batch::Batch;
 use crate::owners::apply::disk::worker::job::Task;
@@ -46,12 +50,16 @@ impl SplitHandler<'_> {
             return ChildState::Settled;
         }
         let child = self.empty_child(self.parts.groups.id(parent), index, membership);
-        let Some(child) = child.filter(|child| !has_outgrown_seed(&self.parts.dynamic, *child, index)) else {
+        let has_log = child.is_some_and(|child| has_outgrown_seed(&self.parts.dynamic, child, index));
+        let Some(child) = child.filter(|_| !(has_log && mutant::SPLIT_REPLAY_DROPS_CHILD.on())) else {
             return ChildState::Settled;
         };
         let group = self.backend.group(child);
         let is_idle = !group.is_lent && group.wipe_after.is_none() && group.forked.is_none();
-        if is_idle && takes_heavy_job(self.backend) && self.prepare_for_seed(child, Some(parent), index) {
+        if is_idle
+            && takes_heavy_job(self.backend)
+            && (has_log || self.prepare_for_seed(child, Some(parent), index))
+        {
             ChildState::Empty(child)
         } else {
             ChildState::Unready
@@ -69,7 +77,8 @@ impl SplitHandler<'_> {
     /// Starts a child's log after its forked state, if it has one. Returns false if the log has no room yet.
     pub(crate) fn adopt_fork(&mut self, slot: u32) -> bool {
         let Some(base) = self.backend.group(slot).forked.take() else { return true };
-        let is_adopted = self.install_handler().seed_log(slot, &base);
+        let is_adopted =
+            self.lifecycle_handler().rejoin_log(slot, &base) || self.install_handler().seed_log(slot, &base);
         let group = self.backend.group(slot);
         (group.needs_summary, group.forked) = (true, (!is_adopted).then_some(base));
         is_adopted

@@ -9,6 +9,7 @@ use logdrive_shard::{Group, GroupId, LogIndex, Membership, ReplicaNumber};
 use super::handler::SplitHandler;
 use crate::activities::install::seed::{discard_seed_file, may_begin_seeding};
 use crate::activities::lifecycle::damage::give_up_untouched_log;
+use crate::activities::lifecycle::proof::is_remnant;
 use crate::activities::snapshots::claims::{is_overdrawn_by, lower_debt, owe_snapshot};
 use crate::activities::snapshots::queries::is_writing_seed;
 use crate::api::{BadSnapshot, StateMachine};
@@ -188,7 +189,9 @@ impl SplitHandler<'_> {
         let (child, origin) = child_of(&self.parts.groups, self.parts.groups.slot_of(parent)?, index, split)?;
         let slot = self.lifecycle_handler().slot_for(child, &origin, true)?;
         let raft = &self.rafts[slot as usize];
-        let is_first = raft.number() == ReplicaNumber::FIRST || mutant::SPLIT_OVERWRITES_CHILD.on();
+        let is_first = raft.number() == ReplicaNumber::FIRST
+            || is_remnant(self.parts, slot)
+            || mutant::SPLIT_OVERWRITES_CHILD.on();
         (is_first && raft.last_index() == LogIndex(0)).then_some(slot)
     }
 }

@@ -22,7 +22,15 @@ impl StoreHandler<'_> {
         if has_failed || raft.last_index() == LogIndex(0) {
             return Held::Unknown;
         }
-        let span = match self.holdings(slot).filter(|_| applied > LogIndex(0)) {
+        match self.applied_keys(slot) {
+            Held::Keys(span) if !is_settled => Held::Changing(span),
+            held => held,
+        }
+    }
+
+    /// What the state holds, whatever its log has yet to change.
+    pub(crate) fn applied_keys(&mut self, slot: u32) -> Held {
+        let span = match self.holdings(slot).filter(|_| self.parts.groups[slot].applied > LogIndex(0)) {
             None => return Held::Pending,
             Some(Holdings::Keys(range)) => Span {
                 start: range.start().to_vec(),
@@ -42,7 +50,7 @@ impl StoreHandler<'_> {
             Some(Holdings::Absorbed { .. }) => return Held::Absorbed,
             Some(_) => return Held::Unknown,
         };
-        if is_settled { Held::Keys(span) } else { Held::Changing(span) }
+        Held::Keys(span)
     }
 
     /// `None` means: call again.
@@ -53,7 +61,8 @@ impl StoreHandler<'_> {
             return (!self.guard.is_behind(slot)).then(ask);
         };
         let (group, changed_at) = (disk.group(slot), applied_membership_index(self.snapshots, slot));
-        let Some(known) = group.holdings.take().filter(|known| known.0 >= changed_at.max(LogIndex(1))) else {
+        let current = changed_at.max(LogIndex(1))..=self.parts.groups[slot].applied;
+        let Some(known) = group.holdings.take().filter(|known| current.contains(&known.0)) else {
             group.wants_holdings = self.parts.groups[slot].applied > LogIndex(0);
             disk.wake(slot);
             return None;

@@ -18,6 +18,7 @@ const EXPIRED_PER_SYNC: u64 = 1_024;
 impl StoreHandler<'_> {
     /// Starts a group that the store holds up to `stored`. If recovery got further, it has found a newer file.
     pub(super) fn start_from_store(&mut self, slot: u32, stored: LogIndex) {
+        self.backend.group(slot).replays_until = self.rafts[slot as usize].last_index();
         let applied = self.parts.groups[slot].applied;
         let state = &mut self.snapshots.groups[slot as usize];
         if state.index > LogIndex(0) {
@@ -89,6 +90,7 @@ impl StoreHandler<'_> {
         if end < self.snapshots.stored.next_expiry_bytes.max(limit) {
             return;
         }
+        self.parts.log.expire_ended_logs(&self.parts.groups, limit);
         let cuts_before = self.snapshots.counters.logs_cut;
         for slot in 0..self.rafts.len() as u32 {
             let is_stopped = self.parts.groups[slot].flags.has(SlotFlags::STOPPED);

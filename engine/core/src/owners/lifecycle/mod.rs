@@ -2,4 +2,5 @@
 //! create on other nodes, and replicas to remove from this one.
 
 pub(crate) mod invitations;
+pub(crate) mod proofs;
 pub(crate) mod retirements;

@@ -1,9 +1,10 @@
 //! The groups that this node was removed from, until their data can be discarded.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use logdrive_shard::Moment;
 
+use super::proofs::OwnerSearch;
 use crate::base::replica::CommittedMembership;
 use crate::base::slot::SlotFlags;
 use crate::owners::groups::Groups;
@@ -26,6 +27,13 @@ pub(crate) struct Retirements {
     reported: BTreeMap<u32, CommittedMembership>,
     /// Only for replicas whose removal is final.
     needs: BTreeMap<u32, Need>,
+    pub(crate) searches: BTreeMap<u32, OwnerSearch>,
+    /// The replicas that a recovery has let go, or that have made way for the next. They need no further proof.
+    pub(crate) released: BTreeSet<u32>,
+    /// Since when each removed replica has stayed because it may be a last copy.
+    pub(crate) kept: BTreeMap<u32, Moment>,
+    /// The latest files in which this core has set a state aside by itself.
+    pub(crate) files: VecDeque<String>,
 }
 
 impl Retirements {
@@ -90,5 +98,8 @@ impl Retirements {
     pub(crate) fn forget(&mut self, slot: u32) {
         self.reported.remove(&slot);
         self.needs.remove(&slot);
+        self.searches.remove(&slot);
+        self.released.remove(&slot);
+        self.kept.remove(&slot);
     }
 }

@@ -58,6 +58,8 @@ pub(crate) struct Log {
     unwritten: Vec<Unwritten>,
     /// Streams of earlier generations that stay until there is room to discard them.
     undiscarded: BTreeSet<StreamId>,
+    /// The logs of retired replicas that trail like other entries, if the machine hands data over. See `recovery/remnants.rs`.
+    ended: Option<BTreeSet<StreamId>>,
     /// Bytes reserved for entries from other leaders; see `space`.
     headroom: u64,
     /// The most that a live replica's hard state takes in the log.
@@ -118,6 +120,7 @@ impl Log {
             awaiting: AwaitingDurable::default(),
             unwritten: Vec::new(),
             undiscarded: BTreeSet::new(),
+            ended: None,
             retry_at: Moment::NEVER,
             blocked_check_at: Moment::NEVER,
             blocked: Vec::new(),

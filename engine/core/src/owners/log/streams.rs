@@ -1,5 +1,7 @@
 //! The stream that holds each group's log: compacting it, and replacing it with a new generation.
 
+use std::collections::BTreeSet;
+
 use logdrive_shard::{GroupId, HardState, LogIndex};
 use logdrive_wal::{AppendError, EntryHeader, StreamId, StreamSlot, Ticket};
 
@@ -64,6 +66,7 @@ impl Log {
         let Ok(new) = self.begin_stream(old, stream_of(id, generation), &state) else { return false };
         // The new life's record precedes this compaction in the log, so recovery never sees the compaction alone.
         if last > LogIndex(0)
+            && !(replica.retired_by.is_some() && self.maybe_keep_ended(old))
             && let Err(error) = self.wal.compact(old, last.0)
         {
             tracing::warn!(group = %id, %error, "could not yet discard the log of a group that left this node");
@@ -72,6 +75,37 @@ impl Log {
         self.truncate_cache(groups, slot, LogIndex(1));
         self.switch_stream(groups, slot, generation, new);
         true
+    }
+
+    /// From now on, the log of a retired replica stays until it is old or its space is wanted. Takes those that stay out of `found`.
+    pub(crate) fn keep_ended_logs(&mut self, found: &mut BTreeSet<StreamId>) {
+        self.ended = Some(BTreeSet::new());
+        found.retain(|id| {
+            let stream = self.wal.stream(*id);
+            !self.maybe_keep_ended(stream)
+        });
+    }
+
+    fn maybe_keep_ended(&mut self, stream: StreamSlot) -> bool {
+        let is_cheap = self.has_ample_room() && self.wal.damaged_ranges(stream).is_empty();
+        self.ended
+            .as_mut()
+            .filter(|_| is_cheap)
+            .map(|ended| ended.insert(self.wal.stream_id(stream)))
+            .is_some()
+    }
+
+    /// Discards those that have an entry after which the log has written more than `age_bytes`.
+    pub(crate) fn expire_ended_logs(&mut self, groups: &Groups, age_bytes: u64) {
+        let Some(mut ended) = self.ended.take() else { return };
+        ended.retain(|id| {
+            let stream = self.wal.stream(*id);
+            if self.wal.last_entry_older_than(stream, age_bytes).is_some() {
+                self.discard_stream(groups, stream);
+            }
+            self.wal.entries(stream).is_some()
+        });
+        self.ended = Some(ended);
     }
 
     /// Restarts a group's log, which ends at `last`, after `index`. Recovery brings back none of the old entries.

@@ -11,7 +11,7 @@ const HELD_BYTES_MAX: usize = 16 << 20;
 const HELD_ENTRY_BYTES: usize = 64;
 
 /// Damage that starts at the current end of a group's log.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Gap {
     /// The last index that was acknowledged; `u64::MAX` if unknown.
     pub(super) last: u64,

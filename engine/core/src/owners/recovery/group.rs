@@ -20,6 +20,7 @@ use crate::wire::EntryKind;
 use crate::wire::groups::GroupOrigin;
 
 /// An entry that is not known to be committed yet.
+#[derive(Clone)]
 pub(crate) struct TailEntry {
     pub(crate) kind: EntryKind,
     pub(crate) payload: Box<[u8]>,
@@ -27,6 +28,7 @@ pub(crate) struct TailEntry {
 }
 
 /// What recovery knows about a group so far.
+#[derive(Clone)]
 pub(crate) struct RecoveredGroup {
     state: HardState,
     pub(crate) creation_id: u32,
@@ -63,6 +65,8 @@ pub(crate) struct RecoveredGroup {
     pub(crate) log_bytes: u64,
     /// The mark of the newest state record, with that record.
     pub(super) mark: Option<(Mark, Box<[u8]>)>,
+    /// See `remnants.rs`.
+    pub(crate) is_remnant: bool,
 }
 
 fn empty_log() -> LogState {
@@ -94,6 +98,7 @@ impl RecoveredGroup {
             generation: Generation::default(),
             log_bytes: 0,
             mark: None,
+            is_remnant: false,
         }
     }
 
@@ -117,6 +122,30 @@ impl RecoveredGroup {
         self.generation = Generation { life, log: 0 };
         (self.applied, self.applied_term) = (snapshot.index.0, snapshot.term);
         self.base = Some(snapshot);
+    }
+
+    /// The store has the state that this log continues. The empty replica that has run meanwhile had `state`.
+    pub(crate) fn on_fork(&mut self, base: SnapshotMeta, state: HardState, replica: LocalReplica) {
+        self.on_snapshot(self.generation.life, base);
+        (self.state.term, self.state.vote, self.replica) = (state.term, state.vote, Some(replica));
+    }
+
+    /// Makes an ended life the remnant behind its tombstone. The log still has its `entries`.
+    pub(super) fn outlive(&mut self, tombstone: &RecoveredGroup, entries: Option<(u64, u64)>) {
+        let last = self.log.last.0;
+        self.compacted(entries.filter(|entries| entries.1 == last).map_or(last, |(first, _)| first - 1));
+        (self.state, self.creation_id, self.replica) =
+            (tombstone.hard_state(), tombstone.creation_id, tombstone.replica.clone());
+        (self.gap, self.in_doubt, self.is_remnant) = (None, false, true);
+    }
+
+    pub(super) fn retired_by(&self) -> Option<Membership> {
+        Some(self.replica.as_ref()?.retired_by.as_ref()?.1.clone())
+    }
+
+    /// Whether its log begins beyond its state.
+    pub(super) fn lacks_state(&self) -> bool {
+        self.log.first.0 > self.applied + 1
     }
 
     /// Switches to a later generation, which voids the previous log. A new life also voids everything else except term and vote.

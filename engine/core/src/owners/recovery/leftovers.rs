@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
 use logdrive_wal::StreamId;
 
+use super::group::RecoveredGroup;
 use crate::base::generation::Generation;
 
 /// The entry that reserved the id of a child.
@@ -30,6 +31,8 @@ pub(crate) struct Leftovers {
     pub(crate) cancelled: Vec<Reservation>,
     /// Logs of dynamic groups that a later life has replaced.
     pub(super) superseded: BTreeSet<StreamId>,
+    /// For a machine on disk: the last life of each group that had a state or a log, and has ended.
+    pub(super) ended: BTreeMap<GroupId, RecoveredGroup>,
     pub(super) departures: Vec<Departure>,
 }
 

@@ -8,6 +8,7 @@ mod by_group;
 mod gap;
 pub(crate) mod group;
 pub(crate) mod leftovers;
+mod remnants;
 mod replay;
 
 use std::collections::BTreeMap;
@@ -73,7 +74,7 @@ pub(crate) fn recover(
     options: &CoreOptions,
     settings: &mut CoreSettings,
     disks: Disks<ErasedDisk>,
-    (mut machine, records): (ErasedMachine, Option<&BTreeMap<GroupId, Record>>),
+    (mut machine, records, hands_data_over): (ErasedMachine, Option<&BTreeMap<GroupId, Record>>, bool),
     guard: &mut PanicGuard,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Recovered, OpenError> {
@@ -117,6 +118,7 @@ pub(crate) fn recover(
         return Err(OpenError::DynamicGroup { group });
     }
     replay.finish();
+    records.inspect(|records| replay.revive_remnants(&mut wal, records, hands_data_over));
     replay.applier.flush(replay.table.ids());
     if replay.foreign_records > 0 {
         tracing::warn!(
@@ -138,7 +140,10 @@ pub(crate) fn recover(
     let states = states.collect();
     let groups = Groups::new(now, table, states);
     let mut log = Log::new(wal, &groups, replayed.iter().map(|group| group.generation).collect(), settings);
-    let Applier { machine, sessions, applied, seeds, peaks, leftovers, .. } = applier;
+    let Applier { machine, sessions, applied, seeds, peaks, mut leftovers, .. } = applier;
+    if hands_data_over {
+        log.keep_ended_logs(&mut leftovers.superseded);
+    }
     log.discard_superseded(&groups, leftovers.superseded);
     for &Departure { group, generation, ref state } in &leftovers.departures {
         let stream = log.wal.stream(stream_of(group, generation));

@@ -45,6 +45,7 @@ impl Replay<'_> {
         if generation > self.groups[at].generation {
             if generation.life > self.groups[at].generation.life {
                 // The node had left the group, so its earlier state is void.
+                self.note_ended(slot);
                 self.applier.forget(self.table.ids(), slot);
                 if self.table.is_dynamic(slot) && self.groups[at].log_last().0 > 0 {
                     self.applier.leftovers.superseded.insert(stream_of(group, self.groups[at].generation));
@@ -95,6 +96,13 @@ impl Replay<'_> {
             self.table.set_origin(slot, origin);
         }
         Some(number)
+    }
+
+    fn note_ended(&mut self, slot: u32) {
+        let life = &self.groups[slot as usize];
+        if self.applier.is_deferred && (life.applied > 0 || life.log_last().0 > 0) {
+            self.applier.leftovers.ended.insert(self.table.ids()[slot as usize], life.clone());
+        }
     }
 
     /// Takes a slot back at once, so that the groups that this node has left do not add up.
@@ -199,6 +207,7 @@ impl Recovery for Replay<'_> {
         match self.take_state(slot as u32, state) {
             None => self.refuse(stream, state),
             Some(ReplicaNumber::NONE) if self.table.is_dynamic(slot as u32) => {
+                self.note_ended(slot as u32);
                 self.release(slot as u32, state)
             }
             Some(_) => self.advance(slot),

@@ -362,6 +362,7 @@ impl Measured<'_> {
                     .any(|core| core.metrics.shortage == Some(logdrive::api::Shortage::Disk)),
             store_damaged: self.health().map(|core| u64::from(core.store_damaged)).sum(),
             store_damaged_groups: self.health().flat_map(|core| core.store_damaged_groups.clone()).collect(),
+            kept_states: self.health().flat_map(|core| core.kept_states.clone()).collect(),
             store_damaged_files: crate::disk_space::damaged_files(),
             damage_found: self.reading.cores.iter().map(|core| core.metrics.damage_found).sum(),
             harmless_damage: self.reading.cores.iter().map(|core| core.metrics.harmless_damage).sum(),

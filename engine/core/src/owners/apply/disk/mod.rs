@@ -75,6 +75,8 @@ pub(crate) struct DiskGroup {
     pub(crate) is_ready: bool,
     /// The data of an ended life is deleted once this write, which records the end, is durable.
     pub(crate) wipe_after: Option<Ticket>,
+    /// The end of its log when the replica started.
+    pub(crate) replays_until: LogIndex,
     pub(crate) needs_summary: bool,
     pub(crate) needs_tidying: bool,
     /// The last task applied entries, so other work may go first.

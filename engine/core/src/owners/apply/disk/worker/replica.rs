@@ -52,6 +52,13 @@ pub(crate) fn saved_for_feeds(id: Identity, record: &Record) -> SavedSessions {
 pub(crate) fn wipe(store: &DiskStore, id: Identity) -> DiskResult<()> {
     store.machine().discard_damage(id.group, false)?;
     let Some(record) = read_record(store, id)? else { return Ok(()) };
+    assert!(
+        record.base.is_none() || record.life <= id.life,
+        "group {}: life {} must not delete the data of life {}",
+        id.group,
+        id.life,
+        record.life
+    );
     store.machine().commit(&mut [], &Identity { life: record.life, ..id }.marker())?;
     store.sync()?;
     store.machine().destroy(id.group)?;

@@ -1,0 +1,186 @@
+//! Finding the proof that a replica's state may go. `docs/internals/discarding.md` lists all that is discarded, and on which proof.
+//!
+//! A stale state may have keys that its group has passed on since. So the node asks all others who holds them now (`custody.rs`).
+//! A removed replica stays until each key has an owner. A state that is in the way of a newer one is set aside in a file instead.
+
+use std::collections::BTreeMap;
+
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
+
+use super::handler::LifecycleHandler;
+use crate::activities::compare::quarantine::begin_refill;
+use crate::activities::snapshots::queries::{applied_membership_index, is_getting_snapshot};
+use crate::api::{StateMachine, is_system_group};
+use crate::consensus::schedule::{after_elections, poll_dynamic_soon, poll_interval};
+use crate::mutant;
+use crate::owners::lifecycle::proofs::{OwnerSearch, Proof};
+use crate::parts::Parts;
+use crate::wire::groups::GroupMessage;
+use crate::wire::maintenance::common::Held;
+use crate::wire::owners::{Custody, LEVEL_WITH_PROOFS, Unproven};
+
+/// After this many election timeouts without an owner, a state is reported, or set aside if it is in the way.
+const PATIENCE_ELECTIONS: u32 = 4;
+/// A search ends when its result has not been wanted for this many. A removed replica asks more often.
+const UNWANTED_ELECTIONS: u32 = 16;
+/// The most replicas, and the most files, that a core reports.
+const LISTED_MAX: usize = 8;
+
+impl LifecycleHandler<'_> {
+    /// Why a state may go, now that its group has committed this configuration. `None` means: keep it, and call again.
+    pub(super) fn prove(&mut self, slot: u32, (index, members): (LogIndex, &Membership)) -> Option<Proof> {
+        let (group, now, heir) = (self.parts.groups.id(slot), self.parts.now, members.merged_into());
+        let is_remnant = is_remnant(self.parts, slot);
+        if is_remnant && (self.has_replays() || heir.is_some_and(|heir| self.may_be_replaying(heir))) {
+            return None;
+        }
+        let can_ask = (self.parts.level >= LEVEL_WITH_PROOFS || is_remnant) && self.machine.supports_splits();
+        match members.intent() {
+            _ if self.parts.groups[slot].applied == LogIndex(0) => return Some(Proof::Empty),
+            _ if self.parts.retirements.released.contains(&slot) => return Some(Proof::Ordered),
+            Some(Intent::Remove) if !is_remnant => return Some(Proof::Removed),
+            _ if !can_ask || is_system_group(group) => return Some(Proof::Group),
+            _ => {}
+        }
+        let state = (group, self.rank(slot));
+        let known = self.parts.retirements.searches.remove(&slot);
+        let known = known.filter(|it| it.state == state && (it.proof.is_none() || it.configured_at >= index));
+        let mut search = known.unwrap_or_else(|| OwnerSearch::new(state, index, heir.unwrap_or(group), now));
+        search.wanted_at = now;
+        self.advance_search(slot, &mut search);
+        let proof = search.proof;
+        self.parts.retirements.searches.insert(slot, search);
+        poll_dynamic_soon(&mut self.parts.dynamic, now.after(poll_interval(&self.parts.config)));
+        proof
+    }
+
+    /// The same for a state that is in the way of a snapshot or a new replica, which cannot wait for ever.
+    pub(super) fn prove_or_set_aside(&mut self, slot: u32, later: (LogIndex, &Membership)) -> Option<Proof> {
+        if self.rafts[slot as usize].is_fenced() {
+            return Some(Proof::Ordered);
+        }
+        if let Some(proof) = self.prove(slot, later) {
+            return Some(proof);
+        }
+        let applied = self.parts.groups[slot].applied;
+        if let Some((_, file)) = self.snapshots.set_aside.get(&slot).filter(|(index, _)| *index == applied) {
+            let files = &mut self.parts.retirements.files;
+            if !files.contains(file) {
+                files.truncate(LISTED_MAX - 1);
+                files.push_front(file.clone());
+            }
+            return Some(Proof::SetAside);
+        }
+        let since = self.parts.retirements.searches.get(&slot)?.since;
+        if after_elections(&self.parts.config, since, PATIENCE_ELECTIONS) <= self.parts.now {
+            begin_refill(self.parts, self.snapshots, slot)?.is_for_recovery = true;
+        }
+        None
+    }
+
+    /// Whether a snapshot with this configuration may replace the state. Ask before receiving it, because a start installs any newer file.
+    pub(crate) fn may_replace(&mut self, slot: u32, offered: (LogIndex, &Membership)) -> bool {
+        // Keys leave only with a configuration, and a quarantined state is set aside anyway.
+        offered.0 <= applied_membership_index(self.snapshots, slot)
+            || self.parts.is_quarantined(slot)
+            || mutant::SNAPSHOT_DROPS_UNPROVEN.on()
+            || self.prove_or_set_aside(slot, offered).is_some()
+    }
+
+    /// Checks a proof where the state is deleted.
+    pub(super) fn assert_proven(&self, slot: u32, proof: Proof) {
+        let (group, applied) = (self.parts.groups.id(slot), self.parts.groups[slot].applied);
+        let search =
+            self.parts.retirements.searches.get(&slot).filter(|it| it.state == (group, self.rank(slot)));
+        let is_found = search.is_some_and(|it| it.proof == Some(proof));
+        let holds = match proof {
+            Proof::Empty => applied == LogIndex(0) || is_found,
+            Proof::Owners => is_found,
+            Proof::SetAside => self.snapshots.set_aside.get(&slot).is_some_and(|file| file.0 == applied),
+            Proof::Removed | Proof::Group => self.is_removal_final(slot),
+            Proof::Ordered => true,
+        };
+        assert!(
+            holds,
+            "group {group}: {proof:?} is no proof for discarding its state at {applied}: {search:?}"
+        );
+    }
+
+    pub(crate) fn poll_searches(&mut self) {
+        for (slot, mut search) in std::mem::take(&mut self.parts.retirements.searches) {
+            let is_wanted = self.parts.now
+                < after_elections(&self.parts.config, search.wanted_at, UNWANTED_ELECTIONS)
+                || is_getting_snapshot(self.parts, self.snapshots, slot);
+            if is_wanted && search.state == (self.parts.groups.id(slot), self.rank(slot)) {
+                self.advance_search(slot, &mut search);
+                if search.proof.is_some() && self.parts.retirements.kept.remove(&slot).is_some() {
+                    self.parts.retirements.expedite(&mut self.parts.groups, slot);
+                }
+                self.parts.retirements.searches.insert(slot, search);
+            } else if self.parts.retirements.kept.contains_key(&slot) {
+                self.parts.retirements.expedite(&mut self.parts.groups, slot);
+            }
+        }
+    }
+
+    fn advance_search(&mut self, slot: u32, search: &mut OwnerSearch) {
+        let (now, (group, rank)) = (self.parts.now, search.state);
+        if search.proof.is_none() && search.unproven.is_none() {
+            match self.store_handler().applied_keys(slot) {
+                Held::Pending => return,
+                Held::Keys(keys) => search.unproven = Some(Unproven::new(group, keys, rank)),
+                Held::Absorbed => search.proof = Some(Proof::Empty),
+                _ => search.proof = Some(Proof::Group),
+            }
+        }
+        if search.proof.is_some() || now < search.ask_at {
+            return;
+        }
+        let pause = poll_interval(&self.parts.config).max(now.since(search.since) / 4);
+        search.ask_at = now.after(pause).min(after_elections(&self.parts.config, now, 1));
+        let links =
+            self.parts.peers.iter().enumerate().filter(|(_, link)| link.in_contact() && link.has_room());
+        let links = BTreeMap::from_iter(links.map(|(at, link)| (link.node(), at)));
+        for candidate in search.candidates.clone() {
+            let own = self.glimpse(candidate).and_then(|seen| seen.custody);
+            if !own.is_some_and(|own| search.hear(now, candidate, &own)) {
+                for &at in links.values() {
+                    self.parts.peers[at].send_group_message(candidate, &GroupMessage::AskCustody);
+                }
+            }
+        }
+    }
+}
+
+/// Takes a peer's answer.
+pub(crate) fn on_custody(parts: &mut Parts, group: GroupId, custody: &Custody) {
+    for search in parts.retirements.searches.values_mut() {
+        if search.hear(parts.now, group, custody) {
+            poll_dynamic_soon(&mut parts.dynamic, parts.now);
+        }
+    }
+}
+
+/// Whether a slot has what is left of a replica that has retired already. See `owners/recovery/remnants.rs`.
+pub(crate) fn is_remnant(parts: &Parts, slot: u32) -> bool {
+    !parts.groups.replica(slot).number.is_some() && parts.retirements.reported_removal(slot).is_some()
+}
+
+/// Describes the first few states that have long lacked a proof, and the files in which others were set aside.
+pub(crate) fn kept_states(parts: &Parts) -> Vec<String> {
+    let known = &parts.retirements;
+    let open = known.searches.iter().filter(|(_, search)| search.proof.is_none());
+    let kept = BTreeMap::from_iter(open.map(|(slot, search)| (slot, &search.since)).chain(&known.kept));
+    let overdue = kept
+        .into_iter()
+        .filter(|(_, since)| after_elections(&parts.config, **since, PATIENCE_ELECTIONS) <= parts.now);
+    let describe = |(slot, _): (&u32, _)| {
+        let group = parts.groups.id(*slot);
+        let owner = known.searches.get(slot).map_or(group, |search| search.expected);
+        format!(
+            "an old replica of group {group} stays, because no node in reach has the data of group {owner}"
+        )
+    };
+    let files = known.files.iter().map(|file| format!("an old state was set aside in {file}"));
+    overdue.take(LISTED_MAX).map(describe).chain(files).collect()
+}

@@ -1,0 +1,262 @@
+//! No last copy of a row is deleted, in a simulated cluster. Group 1 begins with the rows `a`, `p` and `x`.
+
+use logdrive::api::{DiskSettings, ReadPolicy};
+use logdrive::core::{DiskStore, Event};
+use logdrive::maintenance::{RecoverOptions, RecoveryPlan, plan_recovery, recover};
+use logdrive_rows::layout::SPACES;
+use logdrive_rows::{Commit, MemoryStore, RowMachine, Store, wire};
+use logdrive_shard::NodeId;
+use logdrive_testkit::simulated::groups::{by_id, dynamic, merge, move_to, split};
+use logdrive_testkit::simulated::{Cluster, Setup, ms};
+
+use super::node::{Row, Shop};
+
+/// All tests watch node 1.
+struct Scene {
+    cluster: Cluster,
+    store: MemoryStore,
+}
+
+impl Scene {
+    fn new(nodes: u32, founders: u32, trailing_entries: u64) -> Scene {
+        let mut setup =
+            Setup { on_disk: Some(DiskSettings::default()), level: 8, founders, ..dynamic(nodes) };
+        setup.settings.snapshots.keep_trailing_entries = trailing_entries;
+        let mut scene = Scene { cluster: Cluster::stopped(setup), store: MemoryStore::default() };
+        (1..=nodes).for_each(|node| scene.start_on(node, MemoryStore::default()));
+        [b"a", b"p", b"x"].into_iter().for_each(|key| scene.put(1, key, "old"));
+        scene.cluster.run_for(ms(3_000));
+        scene
+    }
+
+    /// While node 1 is down, group 2 gets `p` and group 3 gets `x`. Group 3 then has its data only on nodes 2 and 3, which stop.
+    fn after_missed_splits(parent_voters: &[u32]) -> Scene {
+        let mut scene = Scene::new(5, 3, 0);
+        let cluster = &mut scene.cluster;
+        cluster.kill(1);
+        cluster.insist_on(1, split(2, b'm'));
+        cluster.insist_on(2, split(3, b't'));
+        cluster.insist_on(1, move_to(parent_voters));
+        cluster.insist_on(2, move_to(&[3, 4, 5]));
+        cluster.run_for(ms(3_000));
+        cluster.kill_each([2, 3]);
+        cluster.start(1);
+        scene
+    }
+
+    fn start_on(&mut self, node: u32, store: MemoryStore) {
+        if node == 1 {
+            self.store = store.clone();
+        }
+        let machine = move || DiskStore::new(RowMachine::<Shop, MemoryStore>::new(store.clone(), Shop));
+        self.cluster.node(node).machine = Some(Box::new(machine));
+        self.cluster.clocks.insert(node, 0);
+        self.cluster.start(node);
+    }
+
+    fn put(&mut self, group: u64, key: &[u8], value: &str) {
+        let (slot, payload) =
+            (by_id(group), &wire::encode_command(key, 0, None, format!("={value}").as_bytes()));
+        let write = |cluster: &mut Cluster, node| {
+            cluster.ask(node, |port, token| Event::Propose { port, token, slot, payload })
+        };
+        wire::decode_reply(self.cluster.insist(group, write).reply).unwrap();
+    }
+
+    fn get(&mut self, group: u64, key: &[u8]) -> String {
+        let (slot, policy, request) =
+            (by_id(group), ReadPolicy::Linearizable, &wire::encode_query(key, 0, b""));
+        let read = |cluster: &mut Cluster, node| {
+            cluster.ask(node, |port, token| Event::Read { port, token, slot, policy, request })
+        };
+        let answer = self.cluster.insist(group, read);
+        answer.result.unwrap();
+        String::from_utf8(wire::decode_reply(answer.reply).unwrap()).unwrap()
+    }
+
+    fn stored_rows(&self) -> usize {
+        self.store.range(vec![SPACES]..vec![SPACES + 1]).unwrap().count()
+    }
+
+    fn finding(&mut self) -> String {
+        self.cluster.core(1).health().kept_states.concat()
+    }
+
+    fn files_set_aside(&mut self) -> usize {
+        self.cluster.node(1).snapshots.list().iter().filter(|(name, _)| name.ends_with(".evidence")).count()
+    }
+
+    fn recover(&mut self, lost: &[NodeId]) -> RecoveryPlan {
+        let options = RecoverOptions::new(lost);
+        let plan = plan_recovery(&mut self.cluster.transport(), &options).unwrap();
+        recover(&mut self.cluster.transport(), &options, &plan).unwrap()
+    }
+
+    /// Runs `steps`, and restarts with the store from before them, as after the repair of a damaged journal.
+    fn lose_commits(&mut self, steps: impl FnOnce(&mut Scene)) {
+        self.cluster.run_for(ms(3_000));
+        let write = |(key, value): Row| (key, Some(value));
+        let rows = Vec::from_iter(self.store.range(vec![0]..vec![u8::MAX]).unwrap().flatten().map(write));
+        let records = Vec::from_iter(self.store.records(&[]).unwrap().into_iter().map(write));
+        steps(self);
+        self.cluster.run_for(ms(15_000));
+        self.cluster.kill(1);
+        let older = MemoryStore::default();
+        older.write(Commit { rows: &rows, records: &records, ..Commit::default() }).unwrap();
+        (0..self.store.new_space().unwrap()).for_each(|_| _ = older.new_space());
+        older.sync().unwrap();
+        self.start_on(1, older);
+    }
+
+    /// Checks that `x` has its new value in `group`, and that nothing is left over, also after a restart.
+    #[track_caller]
+    fn assert_replayed(&mut self, group: u64, rows: usize) {
+        for _ in 0..2 {
+            self.cluster.run_for(ms(10_000));
+            assert_eq!([self.get(group, b"p"), self.get(group, b"x")], ["old", "new"]);
+            assert_eq!((self.stored_rows(), self.finding()), (rows, String::new()));
+            self.put(group, b"x", "new");
+            self.power_cycle();
+        }
+    }
+
+    fn power_cycle(&mut self) {
+        self.cluster.power_loss(1);
+        self.store.crash();
+        self.cluster.start(1);
+    }
+}
+
+#[test]
+fn removed_replica_stays_until_each_key_has_an_owner() {
+    let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
+    for _ in 0..2 {
+        scene.power_cycle();
+        scene.cluster.run_for(ms(10_000));
+        assert_eq!(scene.stored_rows(), 3);
+        assert!(scene.finding().contains("the data of group 3"), "{}", scene.finding());
+    }
+    scene.cluster.start(2);
+    scene.cluster.run_for(ms(5_000));
+    assert_eq!(scene.cluster.hosts(1), [4, 5]);
+    assert_eq!((scene.stored_rows(), scene.finding(), scene.files_set_aside()), (1, String::new(), 0));
+}
+
+#[test]
+fn recovery_sets_a_removed_last_copy_aside() {
+    let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
+    scene.cluster.run_for(ms(10_000));
+    let done = scene.recover(&[NodeId(2), NodeId(3)]);
+    assert_eq!(Vec::from_iter(done.set_aside.iter().map(|it| (it.group.0, it.node.0))), [(1, 1)]);
+    scene.cluster.run_for(ms(3_000));
+    assert_eq!((scene.stored_rows(), scene.finding(), scene.files_set_aside()), (0, String::new(), 1));
+}
+
+#[test]
+fn narrower_snapshot_sets_a_last_copy_aside() {
+    for has_owner in [false, true] {
+        let mut scene = Scene::after_missed_splits(&[1, 4, 5]);
+        if has_owner {
+            scene.cluster.start(2);
+        }
+        scene.cluster.converge(1);
+        assert_eq!(scene.files_set_aside(), usize::from(!has_owner));
+        assert_eq!(scene.finding().contains(".evidence"), !has_owner);
+    }
+}
+
+#[test]
+fn next_replica_sets_a_last_copy_aside() {
+    let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
+    scene.cluster.run_for(ms(3_000));
+    scene.cluster.insist_on(1, move_to(&[1, 4, 5]));
+    scene.cluster.converge(1);
+    assert_eq!((scene.stored_rows(), scene.files_set_aside()), (1, 1));
+}
+
+#[test]
+fn replica_that_missed_a_merge_finds_the_owners() {
+    let mut scene = Scene::new(4, 3, 0);
+    scene.cluster.insist_on(1, split(2, b't'));
+    scene.cluster.run_for(ms(3_000));
+    scene.cluster.kill(1);
+    for operation in [merge(2), move_to(&[2, 3, 4]), split(3, b'c'), split(4, b'b')] {
+        scene.cluster.insist_on(1, operation);
+    }
+    scene.cluster.run_for(ms(5_000));
+    scene.cluster.start(1);
+    scene.cluster.run_for(ms(10_000));
+    assert_eq!((scene.stored_rows(), scene.finding(), scene.files_set_aside()), (0, String::new(), 0));
+}
+
+#[test]
+fn replayed_split_hands_the_rows_over_again() {
+    for nodes in [1, 3] {
+        let mut scene = Scene::new(nodes, nodes, 100);
+        scene.lose_commits(|scene| {
+            scene.cluster.insist_on(1, split(2, b'c'));
+            scene.cluster.insist_on(2, split(3, b'm'));
+            scene.put(3, b"x", "new");
+        });
+        scene.assert_replayed(3, 3);
+        scene.cluster.converge(3);
+    }
+}
+
+#[test]
+fn parent_that_has_left_replays_its_split() {
+    let mut scene = Scene::new(2, 1, 100);
+    scene.lose_commits(|scene| {
+        scene.cluster.insist_on(1, split(2, b'm'));
+        scene.put(2, b"x", "new");
+        scene.cluster.insist_on(1, move_to(&[2]));
+    });
+    scene.assert_replayed(2, 2);
+}
+
+#[test]
+fn replayed_merge_takes_the_rows_over_again() {
+    let mut scene = Scene::new(1, 1, 100);
+    scene.cluster.insist_on(1, split(2, b'm'));
+    scene.lose_commits(|scene| {
+        scene.put(2, b"x", "new");
+        scene.cluster.insist_on(1, merge(2));
+        scene.cluster.run_for(ms(10_000));
+        scene.power_cycle();
+    });
+    scene.cluster.workers(1).stalled.insert(2);
+    scene.cluster.run_for(ms(1_000));
+    assert_eq!(scene.cluster.hosts(2), [0; 0]);
+    scene.cluster.workers(1).stalled.clear();
+    scene.assert_replayed(1, 3);
+}
+
+#[test]
+fn replay_of_splits_and_their_merges_survives_power_loss() {
+    for after_ms in [0, 1, 2, 3, 5, 8, 13, 21, 34, 200, 5_000] {
+        let mut scene = Scene::new(1, 1, 100);
+        scene.lose_commits(|scene| {
+            scene.cluster.insist_on(1, split(2, b'm'));
+            scene.cluster.insist_on(2, split(3, b't'));
+            scene.put(3, b"x", "new");
+            scene.cluster.insist_on(2, merge(3));
+            scene.cluster.insist_on(1, merge(2));
+        });
+        scene.cluster.run_for(ms(after_ms));
+        scene.power_cycle();
+        scene.assert_replayed(1, 3);
+    }
+}
+
+#[test]
+fn merged_rows_stay_if_the_logs_do_not_reach_them() {
+    let mut scene = Scene::new(1, 1, 0);
+    scene.cluster.insist_on(1, split(2, b'm'));
+    scene.lose_commits(|scene| scene.cluster.insist_on(1, merge(2)));
+    scene.cluster.run_for(ms(30_000));
+    assert_eq!(scene.stored_rows(), 3);
+    assert!(scene.finding().contains("replica of group 2"), "{}", scene.finding());
+    scene.recover(&[]);
+    scene.cluster.run_for(ms(3_000));
+    assert_eq!((scene.get(1, b"a").as_str(), scene.stored_rows(), scene.files_set_aside()), ("old", 1, 1));
+}
