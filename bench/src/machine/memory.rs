@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use logdrive::api::{ApplyEntry, BadSnapshot, DigestScheme, KeyRange, Plan, Replies, Shortage, StateMachine};
+use logdrive::api::{ApplyEntry, BadSnapshot, KeyRange, Replies, StateMachine};
 use logdrive::kv::{CommandView, KvMachine, QueryView};
 use logdrive_shard::GroupId;
 
@@ -59,11 +59,16 @@ fn header(range: &KeyRange) -> Vec<u8> {
     header
 }
 
-// A method left out would silently use the default, and the benchmark would not measure the machine that users run.
-#[deny(clippy::missing_trait_methods)]
 impl<M: StateMachine> StateMachine for CountingMachine<M> {
     type View = Headed<M::View>;
     type Loading = Headed<M::Loading>;
+
+    logdrive::api::forward_state_machine! {
+        to inner,
+        except [apply open add_group forget freeze write_view release begin_load load_part finish_load
+            holdings key_range entry_moved query_moved supports_splits has_split accepts_split split
+            split_in_memory supports_merges]
+    }
 
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
         self.inner.apply(entries, replies);
@@ -164,39 +169,6 @@ impl<M: StateMachine> StateMachine for CountingMachine<M> {
 
     fn supports_merges(&self) -> bool {
         false
-    }
-
-    forward! { &mut self:
-        tidy() -> bool;
-        set_level(level: u16);
-        merge(slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot>;
-    }
-
-    forward! { &self:
-        costly() -> Option<fn(&[u8]) -> bool>;
-        query_cost(request: &[u8]) -> u64;
-        plan_entry(entry: &ApplyEntry<'_>, can_wait: bool) -> Plan;
-        plan_query(time: u64, slot: u32, request: &[u8], can_wait: bool) -> Plan;
-        prefetch_queries(reads: &mut [(u32, &[u8])]);
-        query(slot: u32, request: &[u8], reply: &mut Vec<u8>);
-        query_at(time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool;
-        digest(slot: u32) -> u64;
-        digest_scheme(slot: u32) -> DigestScheme;
-        time_at(payload: &[u8]) -> Option<usize>;
-        time_entry() -> &[u8];
-        correction_entry() -> &[u8];
-        applied_time(slot: u32) -> u64;
-        reads_time() -> bool;
-        next_end(behind: Option<(u64, u32)>) -> Option<(u64, u32)>;
-        feeds_replies() -> bool;
-        state_bytes(slot: u32) -> u64;
-        split_key(slot: u32) -> Option<Vec<u8>>;
-        may_grow(payload: &[u8]) -> bool;
-        built_bytes_max(payload: &[u8], state_bytes: u64) -> u64;
-        shortage() -> Option<Shortage>;
-        memory_overdraft_permille() -> u32;
-        supports_dynamic_groups() -> bool;
-        accepts_merge(slot: u32, right: GroupId, state: &[u8]) -> bool;
     }
 }
 

@@ -1,15 +1,5 @@
 //! The benchmarks' state machines and their requests. [`memory`] and [`disk`] wrap the engine's machines to count what they apply.
 
-/// Implements methods of a trait by calling those of the field `inner`.
-macro_rules! forward {
-    (&self: $($name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {
-        $(fn $name(&self, $($argument: $type),*) $(-> $result)? { self.inner.$name($($argument),*) })*
-    };
-    (&mut self: $($name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {
-        $(fn $name(&mut self, $($argument: $type),*) $(-> $result)? { self.inner.$name($($argument),*) })*
-    };
-}
-
 mod applied;
 mod disk;
 mod memory;

@@ -15,6 +15,8 @@ mod checkpoint;
 mod clock;
 mod digest;
 mod disk;
+#[doc(hidden)]
+pub mod forward;
 mod group_store;
 mod holdings;
 mod key_range;

@@ -2,8 +2,7 @@
 
 use logdrive::GroupId;
 use logdrive::api::{
-    ApplyEntry, DiskMachine, DiskResult, DiskSettings, KeyRange, RecordWrite, Replies, Shortage,
-    SnapshotStream, is_system_group,
+    ApplyEntry, DiskMachine, DiskResult, KeyRange, RecordWrite, Replies, SnapshotStream, is_system_group,
 };
 
 use crate::machine::{WithCatalog, outside_catalog_entry};
@@ -19,9 +18,15 @@ pub struct HostedGroup<G> {
 }
 
 /// The inner machine gets the catalog's group too, as one that stays empty.
-#[deny(clippy::missing_trait_methods)]
 impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
     type Group = HostedGroup<M::Group>;
+
+    logdrive::api::forward_disk_machine! {
+        to inner, handles (group => &group.inner, &mut group.inner),
+        except [open apply commit query query_at query_moved entry_moved snapshot load finish_load destroy
+            digest digest_scheme accepts_split key_range time_at holdings applied_time refound accepts_merge
+            state_in_place]
+    }
 
     fn open(&self, id: GroupId) -> DiskResult<Self::Group> {
         let mut group = HostedGroup { inner: self.inner.open(id)?, catalog: None };
@@ -166,104 +171,8 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         if group.catalog.is_some() { 0 } else { self.inner.applied_time(&group.inner) }
     }
 
-    fn split_key(&self, group: &Self::Group) -> DiskResult<Option<Vec<u8>>> {
-        self.inner.split_key(&group.inner)
-    }
-
-    fn fork(&self, parent: &Self::Group, child: &mut Self::Group, argument: &[u8]) -> DiskResult<()> {
-        self.inner.fork(&parent.inner, &mut child.inner, argument)
-    }
-
-    fn split(&self, parent: &mut Self::Group, child: GroupId, argument: &[u8]) -> DiskResult<()> {
-        self.inner.split(&mut parent.inner, child, argument)
-    }
-
-    fn forks_in_place(&self) -> bool {
-        self.inner.forks_in_place()
-    }
-
     fn refound(&self, group: &mut Self::Group) -> DiskResult<()> {
         if group.catalog.is_some() { Ok(()) } else { self.inner.refound(&mut group.inner) }
-    }
-
-    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.inner.records(prefix)
-    }
-
-    fn sync(&self) -> DiskResult<()> {
-        self.inner.sync()
-    }
-
-    fn verify(&self, has_run: bool) -> DiskResult<()> {
-        self.inner.verify(has_run)
-    }
-
-    fn recover(&self) -> DiskResult<()> {
-        self.inner.recover()
-    }
-
-    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
-        self.inner.scrub()
-    }
-
-    fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
-        self.inner.discard_damage(group, is_replaced)
-    }
-
-    fn headroom_bytes(&self) -> u64 {
-        self.inner.headroom_bytes()
-    }
-
-    fn state_bytes(&self, group: &Self::Group) -> u64 {
-        self.inner.state_bytes(&group.inner)
-    }
-
-    fn may_grow(&self, payload: &[u8]) -> bool {
-        self.inner.may_grow(payload)
-    }
-
-    fn shortage(&self) -> Option<Shortage> {
-        self.inner.shortage()
-    }
-
-    fn is_commit_due(&self, group: &Self::Group) -> bool {
-        self.inner.is_commit_due(&group.inner)
-    }
-
-    fn feeds_replies(&self) -> bool {
-        self.inner.feeds_replies()
-    }
-
-    fn is_costly(&self, payload: &[u8]) -> bool {
-        self.inner.is_costly(payload)
-    }
-
-    fn needs_tidying(&self, group: &Self::Group) -> bool {
-        self.inner.needs_tidying(&group.inner)
-    }
-
-    fn tidy(&self, group: &mut Self::Group) -> DiskResult<()> {
-        self.inner.tidy(&mut group.inner)
-    }
-
-    fn time_entry(&self) -> &[u8] {
-        self.inner.time_entry()
-    }
-
-    fn correction_entry(&self) -> &[u8] {
-        self.inner.correction_entry()
-    }
-
-    fn next_expiry(&self, group: &Self::Group) -> Option<u64> {
-        self.inner.next_expiry(&group.inner)
-    }
-
-    fn supports_splits(&self) -> bool {
-        self.inner.supports_splits()
-    }
-
-    fn supports_merges(&self) -> bool {
-        self.inner.supports_merges()
     }
 
     fn accepts_merge(&self, group: &Self::Group, right: GroupId, state: &[u8]) -> bool {
@@ -272,19 +181,7 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
             && self.inner.accepts_merge(&group.inner, right, state)
     }
 
-    fn merge(&self, group: &mut Self::Group, right: GroupId, state: &[u8]) -> DiskResult<()> {
-        self.inner.merge(&mut group.inner, right, state)
-    }
-
     fn state_in_place(&self, group: &Self::Group) -> DiskResult<Option<Vec<u8>>> {
         if group.catalog.is_some() { Ok(None) } else { self.inner.state_in_place(&group.inner) }
-    }
-
-    fn set_level(&self, level: u16) {
-        self.inner.set_level(level);
-    }
-
-    fn settings(&self) -> DiskSettings {
-        self.inner.settings()
     }
 }

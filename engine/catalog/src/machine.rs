@@ -85,10 +85,16 @@ impl<M: StateMachine> WithCatalog<M> {
 }
 
 /// The inner machine gets the catalog's slot too, as a group that stays empty.
-#[deny(clippy::missing_trait_methods)]
 impl<M: StateMachine> StateMachine for WithCatalog<M> {
     type View = Hosted<BytesView, M::View>;
     type Loading = Hosted<BytesLoading, M::Loading>;
+
+    logdrive::api::forward_state_machine! {
+        to inner,
+        except [open add_group forget apply query query_at digest digest_scheme freeze write_view release
+            begin_load load_part finish_load time_at accepts_split entry_moved query_moved split_in_memory
+            query_cost plan_entry plan_query holdings applied_time key_range accepts_merge]
+    }
 
     fn open(&mut self, groups: &[GroupId]) {
         self.configured = groups.len() as u32;
@@ -118,10 +124,6 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
             entries = &entries[at + 1..];
         }
         self.inner.apply(entries, replies);
-    }
-
-    fn feeds_replies(&self) -> bool {
-        self.inner.feeds_replies()
     }
 
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
@@ -224,36 +226,8 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         }
     }
 
-    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
-        self.inner.split(slot, child, argument)
-    }
-
-    fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {
-        self.inner.built_bytes_max(payload, state_bytes)
-    }
-
-    fn may_grow(&self, payload: &[u8]) -> bool {
-        self.inner.may_grow(payload)
-    }
-
-    fn set_level(&mut self, level: u16) {
-        self.inner.set_level(level);
-    }
-
-    fn memory_overdraft_permille(&self) -> u32 {
-        self.inner.memory_overdraft_permille()
-    }
-
-    fn shortage(&self) -> Option<logdrive::api::Shortage> {
-        self.inner.shortage()
-    }
-
     fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Self::Loading> {
         self.inner.split_in_memory(slot, child, argument).map(Hosted::Inner)
-    }
-
-    fn costly(&self) -> Option<fn(&[u8]) -> bool> {
-        self.inner.costly()
     }
 
     fn query_cost(&self, request: &[u8]) -> u64 {
@@ -275,18 +249,6 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         }
     }
 
-    fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {
-        self.inner.prefetch_queries(reads);
-    }
-
-    fn time_entry(&self) -> &[u8] {
-        self.inner.time_entry()
-    }
-
-    fn correction_entry(&self) -> &[u8] {
-        self.inner.correction_entry()
-    }
-
     fn holdings(&self, slot: u32) -> logdrive::api::Holdings {
         self.catalog(slot).map_or_else(|| self.inner.holdings(slot), |catalog| catalog.get().holdings())
     }
@@ -295,53 +257,13 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         if self.catalog(slot).is_some() { 0 } else { self.inner.applied_time(slot) }
     }
 
-    fn reads_time(&self) -> bool {
-        self.inner.reads_time()
-    }
-
-    fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
-        self.inner.next_end(behind)
-    }
-
-    fn tidy(&mut self) -> bool {
-        self.inner.tidy()
-    }
-
-    fn state_bytes(&self, slot: u32) -> u64 {
-        self.inner.state_bytes(slot)
-    }
-
     fn key_range(&self, slot: u32) -> Option<logdrive::api::KeyRange> {
         self.inner.key_range(slot).filter(|_| self.catalog(slot).is_none())
-    }
-
-    fn split_key(&self, slot: u32) -> Option<Vec<u8>> {
-        self.inner.split_key(slot)
-    }
-
-    fn supports_dynamic_groups(&self) -> bool {
-        self.inner.supports_dynamic_groups()
-    }
-
-    fn supports_splits(&self) -> bool {
-        self.inner.supports_splits()
-    }
-
-    fn supports_merges(&self) -> bool {
-        self.inner.supports_merges()
     }
 
     fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
         self.catalog(slot).is_none()
             && !is_system_group(right)
             && self.inner.accepts_merge(slot, right, state)
-    }
-
-    fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
-        self.inner.merge(slot, right, state)
-    }
-
-    fn has_split(&self) -> bool {
-        self.inner.has_split()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use logdrive::api::{ApplyEntry, Completions, DiskMachine, DiskResult, RecordWrite, Replies, SnapshotStream};
+use logdrive::api::{ApplyEntry, Completions, DiskMachine, DiskResult, Replies};
 use logdrive::runtime::CoreClient;
 use logdrive_shard::GroupId;
 use logdrive_store::{KvGroup, KvStore};
@@ -56,6 +56,8 @@ pub(crate) async fn drive(client: &CoreClient, workload: &Workload) -> DiskResul
 impl DiskMachine for Sleepy {
     type Group = KvGroup;
 
+    logdrive::api::forward_disk_machine! { to 0, except [apply] }
+
     fn apply(
         &self,
         group: &mut KvGroup,
@@ -66,29 +68,5 @@ impl DiskMachine for Sleepy {
             std::thread::sleep(self.1);
         }
         self.0.apply(group, entries, replies)
-    }
-    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.0.records(prefix)
-    }
-    fn open(&self, group: GroupId) -> DiskResult<KvGroup> {
-        self.0.open(group)
-    }
-    fn commit(&self, groups: &mut [&mut KvGroup], records: &[RecordWrite]) -> DiskResult<()> {
-        self.0.commit(groups, records)
-    }
-    fn sync(&self) -> DiskResult<()> {
-        self.0.sync()
-    }
-    fn query(&self, group: &KvGroup, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {
-        self.0.query(group, request, reply)
-    }
-    fn snapshot(&self, group: &KvGroup) -> DiskResult<SnapshotStream> {
-        self.0.snapshot(group)
-    }
-    fn load(&self, group: &mut KvGroup, bytes: &[u8]) -> DiskResult<usize> {
-        self.0.load(group, bytes)
-    }
-    fn destroy(&self, group: GroupId) -> DiskResult<()> {
-        self.0.destroy(group)
     }
 }

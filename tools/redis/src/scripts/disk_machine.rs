@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use logdrive::api::{
-    ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream, is_system_group,
+    ApplyEntry, DiskMachine, DiskResult, RecordWrite, Replies, SnapshotStream, is_system_group,
 };
 use logdrive::kv::{Command, Condition, Query, Reply};
 use logdrive_catalog::{Catalog, StoredCatalog};
@@ -68,10 +68,15 @@ impl StoreMachine {
     }
 }
 
-// A method left out would silently use the default instead of the store's own.
-#[deny(clippy::missing_trait_methods)]
 impl DiskMachine for StoreMachine {
     type Group = StoreGroup;
+
+    logdrive::api::forward_disk_machine! {
+        to store, handles (group => &group.keys, &mut group.keys),
+        except [open apply commit is_commit_due query query_at query_moved snapshot load finish_load digest
+            digest_scheme accepts_split sync destroy may_grow shortage headroom_bytes scrub accepts_merge
+            merge]
+    }
 
     fn open(&self, id: GroupId) -> DiskResult<StoreGroup> {
         let keys = self.store.open(id)?;
@@ -189,10 +194,6 @@ impl DiskMachine for StoreMachine {
         group.catalog.is_none() && self.store.accepts_split(&group.keys, argument)
     }
 
-    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.store.records(prefix)
-    }
-
     fn sync(&self) -> DiskResult<()> {
         self.store.sync().inspect(|()| logdrive_server::written::set_store_bytes(self.store.written_bytes()))
     }
@@ -200,18 +201,6 @@ impl DiskMachine for StoreMachine {
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
         self.store.destroy(group)?;
         if is_system_group(group) { StoredCatalog::destroy(&*self.store, group) } else { Ok(()) }
-    }
-
-    fn state_bytes(&self, group: &StoreGroup) -> u64 {
-        self.store.state_bytes(&group.keys)
-    }
-
-    fn key_range(&self, group: &StoreGroup) -> Option<logdrive::api::KeyRange> {
-        self.store.key_range(&group.keys)
-    }
-
-    fn split_key(&self, group: &StoreGroup) -> DiskResult<Option<Vec<u8>>> {
-        self.store.split_key(&group.keys)
     }
 
     fn may_grow(&self, payload: &[u8]) -> bool {
@@ -229,90 +218,10 @@ impl DiskMachine for StoreMachine {
         bytes
     }
 
-    fn verify(&self, has_run: bool) -> DiskResult<()> {
-        self.store.verify(has_run)
-    }
-
-    fn recover(&self) -> DiskResult<()> {
-        self.store.recover()
-    }
-
     fn scrub(&self) -> DiskResult<Vec<GroupId>> {
         self.store
             .scrub()
             .inspect(|_| logdrive_server::disk_space::set_damaged_files(self.store.damage_count()))
-    }
-
-    fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
-        self.store.discard_damage(group, is_replaced)
-    }
-
-    fn feeds_replies(&self) -> bool {
-        self.store.feeds_replies()
-    }
-
-    fn is_costly(&self, payload: &[u8]) -> bool {
-        self.store.is_costly(payload)
-    }
-
-    fn needs_tidying(&self, group: &StoreGroup) -> bool {
-        self.store.needs_tidying(&group.keys)
-    }
-
-    fn tidy(&self, group: &mut StoreGroup) -> DiskResult<()> {
-        self.store.tidy(&mut group.keys)
-    }
-
-    fn time_at(&self, payload: &[u8]) -> Option<usize> {
-        self.store.time_at(payload)
-    }
-
-    fn time_entry(&self) -> &[u8] {
-        self.store.time_entry()
-    }
-
-    fn correction_entry(&self) -> &[u8] {
-        self.store.correction_entry()
-    }
-
-    fn holdings(&self, group: &StoreGroup) -> logdrive::api::Holdings {
-        self.store.holdings(&group.keys)
-    }
-
-    fn applied_time(&self, group: &StoreGroup) -> u64 {
-        self.store.applied_time(&group.keys)
-    }
-
-    fn next_expiry(&self, group: &StoreGroup) -> Option<u64> {
-        self.store.next_expiry(&group.keys)
-    }
-
-    fn supports_splits(&self) -> bool {
-        self.store.supports_splits()
-    }
-
-    fn fork(&self, parent: &StoreGroup, child: &mut StoreGroup, argument: &[u8]) -> DiskResult<()> {
-        self.store.fork(&parent.keys, &mut child.keys, argument)
-    }
-
-    fn split(&self, parent: &mut StoreGroup, child: GroupId, argument: &[u8]) -> DiskResult<()> {
-        self.store.split(&mut parent.keys, child, argument)
-    }
-
-    fn forks_in_place(&self) -> bool {
-        self.store.forks_in_place()
-    }
-
-    fn refound(&self, group: &mut StoreGroup) -> DiskResult<()> {
-        self.store.refound(&mut group.keys)
-    }
-
-    fn entry_moved(&self, group: &StoreGroup, payload: &[u8]) -> Option<GroupId> {
-        self.store.entry_moved(&group.keys, payload)
-    }
-
-    fn supports_merges(&self) -> bool {
-        self.store.supports_merges()
     }
 
     fn accepts_merge(&self, group: &StoreGroup, right: GroupId, state: &[u8]) -> bool {
@@ -322,18 +231,6 @@ impl DiskMachine for StoreMachine {
     fn merge(&self, group: &mut StoreGroup, right: GroupId, state: &[u8]) -> DiskResult<()> {
         self.reporter.on_replaced(group.id);
         self.store.merge(&mut group.keys, right, state)
-    }
-
-    fn state_in_place(&self, group: &StoreGroup) -> DiskResult<Option<Vec<u8>>> {
-        self.store.state_in_place(&group.keys)
-    }
-
-    fn set_level(&self, level: u16) {
-        self.store.set_level(level);
-    }
-
-    fn settings(&self) -> DiskSettings {
-        self.store.settings()
     }
 }
 

@@ -44,6 +44,13 @@ impl StateMachine for Machine {
     type View = KvView;
     type Loading = KvLoading;
 
+    logdrive::api::forward_state_machine! {
+        to kv,
+        except [open supports_dynamic_groups add_group supports_splits merge query_moved apply may_grow
+            memory_overdraft_permille shortage query_cost plan_query prefetch_queries query finish_load
+            query_at reads_time tidy]
+    }
+
     fn open(&mut self, groups: &[GroupId]) {
         self.groups = groups.to_vec();
         self.kv.open(groups);
@@ -63,37 +70,9 @@ impl StateMachine for Machine {
         true
     }
 
-    fn has_split(&self) -> bool {
-        self.kv.has_split()
-    }
-
-    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
-        self.kv.accepts_split(slot, argument)
-    }
-
-    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
-        self.kv.split(slot, child, argument)
-    }
-
-    fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<KvLoading> {
-        self.kv.split_in_memory(slot, child, argument)
-    }
-
-    fn supports_merges(&self) -> bool {
-        self.kv.supports_merges()
-    }
-
-    fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
-        self.kv.accepts_merge(slot, right, state)
-    }
-
     fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
         self.on_replaced(slot);
         self.kv.merge(slot, right, state)
-    }
-
-    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
-        self.kv.entry_moved(slot, payload)
     }
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
@@ -103,26 +82,14 @@ impl StateMachine for Machine {
         )
     }
 
-    fn forget(&mut self, slot: u32) {
-        self.kv.forget(slot);
-    }
-
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
         self.kv.apply(entries, replies);
         self.reporter.on_applied(entries);
         logdrive_server::written::count_payloads(entries);
     }
 
-    fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {
-        self.kv.built_bytes_max(payload, state_bytes)
-    }
-
     fn may_grow(&self, payload: &[u8]) -> bool {
         self.kv.may_grow(payload) || crate::shortage::overdraws(payload)
-    }
-
-    fn set_level(&mut self, level: u16) {
-        self.kv.set_level(level);
     }
 
     fn memory_overdraft_permille(&self) -> u32 {
@@ -131,10 +98,6 @@ impl StateMachine for Machine {
 
     fn shortage(&self) -> Option<logdrive::api::Shortage> {
         crate::shortage::current()
-    }
-
-    fn costly(&self) -> Option<fn(&[u8]) -> bool> {
-        self.kv.costly()
     }
 
     fn query_cost(&self, request: &[u8]) -> u64 {
@@ -147,10 +110,6 @@ impl StateMachine for Machine {
             true => self.runner.take_work().saturating_mul(WORK_COST_BYTES).saturating_add(SCRIPT_COST_BYTES),
             false => self.kv.query_cost(request),
         }
-    }
-
-    fn plan_entry(&self, entry: &ApplyEntry<'_>, can_wait: bool) -> Plan {
-        self.kv.plan_entry(entry, can_wait)
     }
 
     fn plan_query(&self, time: u64, slot: u32, request: &[u8], can_wait: bool) -> Plan {
@@ -173,57 +132,9 @@ impl StateMachine for Machine {
         self.query_at(0, slot, request, reply);
     }
 
-    fn digest(&self, slot: u32) -> u64 {
-        self.kv.digest(slot)
-    }
-
-    fn digest_scheme(&self, slot: u32) -> logdrive::api::DigestScheme {
-        self.kv.digest_scheme(slot)
-    }
-
-    fn freeze(&mut self, slot: u32) -> KvView {
-        self.kv.freeze(slot)
-    }
-
-    fn write_view(&self, view: &mut KvView, bytes_max: usize, out: &mut Vec<u8>) -> bool {
-        self.kv.write_view(view, bytes_max, out)
-    }
-
-    fn release(&mut self, view: KvView) {
-        self.kv.release(view);
-    }
-
-    fn begin_load(&mut self, slot: u32) -> KvLoading {
-        self.kv.begin_load(slot)
-    }
-
-    fn load_part(&mut self, loading: &mut KvLoading, bytes: &[u8]) -> Result<(), BadSnapshot> {
-        self.kv.load_part(loading, bytes)
-    }
-
     fn finish_load(&mut self, slot: u32, loading: KvLoading) -> Result<(), BadSnapshot> {
         self.on_replaced(slot);
         self.kv.finish_load(slot, loading)
-    }
-
-    fn time_at(&self, payload: &[u8]) -> Option<usize> {
-        self.kv.time_at(payload)
-    }
-
-    fn time_entry(&self) -> &[u8] {
-        self.kv.time_entry()
-    }
-
-    fn correction_entry(&self) -> &[u8] {
-        self.kv.correction_entry()
-    }
-
-    fn holdings(&self, slot: u32) -> logdrive::api::Holdings {
-        self.kv.holdings(slot)
-    }
-
-    fn applied_time(&self, slot: u32) -> u64 {
-        self.kv.applied_time(slot)
     }
 
     fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
@@ -247,19 +158,11 @@ impl StateMachine for Machine {
         true
     }
 
-    fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
-        self.kv.next_end(behind)
-    }
-
     fn tidy(&mut self) -> bool {
         let wanted = logdrive_server::memory::compactions_wanted();
         if wanted != self.compactions && self.kv.compact() {
             self.compactions = wanted;
         }
         self.kv.tidy()
-    }
-
-    fn state_bytes(&self, slot: u32) -> u64 {
-        self.kv.state_bytes(slot)
     }
 }

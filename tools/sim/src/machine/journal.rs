@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use logdrive::api::{
-    ApplyEntry, DigestScheme, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
+    ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
 };
 use logdrive::core::DiskStore;
 use logdrive_shard::{GroupId, LogIndex, Term};
@@ -156,12 +156,11 @@ impl<D: DiskMachine> Journaled<D> {
 impl<D: DiskMachine> DiskMachine for Journaled<D> {
     type Group = Handle<D::Group>;
 
-    fn verify(&self, has_run: bool) -> DiskResult<()> {
-        self.machine.verify(has_run)
-    }
-
-    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.machine.records(prefix)
+    logdrive::api::forward_disk_machine! {
+        to machine, handles (group => &group.inner, &mut group.inner),
+        except [open apply commit refound sync query query_at snapshot load finish_load destroy digest tidy
+            set_level feeds_replies fork split accepts_merge merge state_in_place entry_moved query_moved
+            settings]
     }
 
     fn open(&self, id: GroupId) -> DiskResult<Self::Group> {
@@ -239,10 +238,6 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         Ok(())
     }
 
-    fn is_commit_due(&self, group: &Self::Group) -> bool {
-        self.machine.is_commit_due(&group.inner)
-    }
-
     fn refound(&self, group: &mut Self::Group) -> DiskResult<()> {
         let journal = &mut *lock(&self.journal);
         journal.refounded.push((journal.calls.len(), group.id));
@@ -311,46 +306,9 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         Ok(group.counter.digest ^ self.machine.digest(&group.inner)?)
     }
 
-    fn digest_scheme(&self, group: &Self::Group) -> DigestScheme {
-        self.machine.digest_scheme(&group.inner)
-    }
-
-    fn state_bytes(&self, group: &Self::Group) -> u64 {
-        self.machine.state_bytes(&group.inner)
-    }
-
-    fn needs_tidying(&self, group: &Self::Group) -> bool {
-        self.machine.needs_tidying(&group.inner)
-    }
-
     fn tidy(&self, group: &mut Self::Group) -> DiskResult<()> {
         self.record(Call::Tidy(group.id));
         self.machine.tidy(&mut group.inner)
-    }
-
-    /// This call comes through the core's [`Machine`](super::simulated::Machine), which has skipped the attempt number.
-    fn time_at(&self, payload: &[u8]) -> Option<usize> {
-        self.machine.time_at(payload)
-    }
-
-    fn time_entry(&self) -> &[u8] {
-        self.machine.time_entry()
-    }
-
-    fn correction_entry(&self) -> &[u8] {
-        self.machine.correction_entry()
-    }
-
-    fn holdings(&self, group: &Self::Group) -> logdrive::api::Holdings {
-        self.machine.holdings(&group.inner)
-    }
-
-    fn applied_time(&self, group: &Self::Group) -> u64 {
-        self.machine.applied_time(&group.inner)
-    }
-
-    fn next_expiry(&self, group: &Self::Group) -> Option<u64> {
-        self.machine.next_expiry(&group.inner)
     }
 
     fn set_level(&self, level: u16) {
@@ -364,18 +322,6 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         lock(&self.journal).feeds_replies || self.machine.feeds_replies()
     }
 
-    fn supports_splits(&self) -> bool {
-        self.machine.supports_splits()
-    }
-
-    fn forks_in_place(&self) -> bool {
-        self.machine.forks_in_place()
-    }
-
-    fn accepts_split(&self, group: &Self::Group, argument: &[u8]) -> bool {
-        self.machine.accepts_split(&group.inner, argument)
-    }
-
     fn fork(&self, parent: &Self::Group, child: &mut Self::Group, argument: &[u8]) -> DiskResult<()> {
         self.record(Call::Fork { parent: parent.id, child: child.id, argument: argument.to_vec() });
         self.record_cut(parent, child.id, argument);
@@ -387,10 +333,6 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         self.record(Call::Split { parent: parent.id, child, argument: argument.to_vec() });
         self.record_cut(parent, child, argument);
         self.machine.split(&mut parent.inner, child, argument)
-    }
-
-    fn supports_merges(&self) -> bool {
-        self.machine.supports_merges()
     }
 
     fn accepts_merge(&self, group: &Self::Group, right: GroupId, state: &[u8]) -> bool {

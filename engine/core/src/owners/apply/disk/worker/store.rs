@@ -8,9 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use logdrive_shard::GroupId;
 
 use super::failure::Failure;
-use crate::api::{
-    ApplyEntry, DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
-};
+use crate::api::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite};
 use crate::mutant;
 use crate::owners::machine::crash_marker::CrashMarker;
 use crate::panics::contained;
@@ -155,153 +153,19 @@ fn exclusive<G: 'static>(handle: &mut Handle) -> &mut G {
     handle.downcast_mut().expect(SAME_MACHINE)
 }
 
-// A method left out would silently use the trait's default instead of the machine's own.
 #[deny(clippy::missing_trait_methods)]
 impl<M: DiskMachine> DiskMachine for Boxing<M> {
     type Group = Handle;
+
+    crate::api::forward_disk_machine! {
+        to 0, handles (group => shared(group), exclusive(group)),
+        except [open commit]
+    }
 
     fn open(&self, group: GroupId) -> DiskResult<Handle> {
         Ok(Box::new(self.0.open(group)?))
     }
     fn commit(&self, groups: &mut [&mut Handle], records: &[RecordWrite]) -> DiskResult<()> {
         self.0.commit(&mut groups.iter_mut().map(|group| exclusive(group)).collect::<Vec<_>>(), records)
-    }
-    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.0.records(prefix)
-    }
-    fn apply(&self, group: &mut Handle, entries: &[ApplyEntry<'_>], replies: &mut Replies) -> DiskResult<()> {
-        self.0.apply(exclusive(group), entries, replies)
-    }
-    fn sync(&self) -> DiskResult<()> {
-        self.0.sync()
-    }
-    fn query(&self, group: &Handle, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {
-        self.0.query(shared(group), request, reply)
-    }
-    fn snapshot(&self, group: &Handle) -> DiskResult<SnapshotStream> {
-        self.0.snapshot(shared(group))
-    }
-    fn load(&self, group: &mut Handle, bytes: &[u8]) -> DiskResult<usize> {
-        self.0.load(exclusive(group), bytes)
-    }
-    fn finish_load(&self, group: &mut Handle) -> DiskResult<()> {
-        self.0.finish_load(exclusive(group))
-    }
-    fn destroy(&self, group: GroupId) -> DiskResult<()> {
-        self.0.destroy(group)
-    }
-    fn verify(&self, has_run: bool) -> DiskResult<()> {
-        self.0.verify(has_run)
-    }
-    fn recover(&self) -> DiskResult<()> {
-        self.0.recover()
-    }
-    fn scrub(&self) -> DiskResult<Vec<GroupId>> {
-        self.0.scrub()
-    }
-    fn discard_damage(&self, group: GroupId, is_replaced: bool) -> DiskResult<()> {
-        self.0.discard_damage(group, is_replaced)
-    }
-    fn headroom_bytes(&self) -> u64 {
-        self.0.headroom_bytes()
-    }
-    fn digest(&self, group: &Handle) -> DiskResult<u64> {
-        self.0.digest(shared(group))
-    }
-    fn digest_scheme(&self, group: &Handle) -> crate::api::DigestScheme {
-        self.0.digest_scheme(shared(group))
-    }
-    fn key_range(&self, group: &Handle) -> Option<crate::api::KeyRange> {
-        self.0.key_range(shared(group))
-    }
-    fn holdings(&self, group: &Handle) -> crate::api::Holdings {
-        self.0.holdings(shared(group))
-    }
-    fn split_key(&self, group: &Handle) -> DiskResult<Option<Vec<u8>>> {
-        self.0.split_key(shared(group))
-    }
-    fn state_bytes(&self, group: &Handle) -> u64 {
-        self.0.state_bytes(shared(group))
-    }
-    fn may_grow(&self, payload: &[u8]) -> bool {
-        self.0.may_grow(payload)
-    }
-    fn is_commit_due(&self, group: &Handle) -> bool {
-        self.0.is_commit_due(shared(group))
-    }
-    fn shortage(&self) -> Option<crate::api::Shortage> {
-        self.0.shortage()
-    }
-    fn feeds_replies(&self) -> bool {
-        self.0.feeds_replies()
-    }
-    fn is_costly(&self, payload: &[u8]) -> bool {
-        self.0.is_costly(payload)
-    }
-    fn needs_tidying(&self, group: &Handle) -> bool {
-        self.0.needs_tidying(shared(group))
-    }
-    fn tidy(&self, group: &mut Handle) -> DiskResult<()> {
-        self.0.tidy(exclusive(group))
-    }
-    fn time_at(&self, payload: &[u8]) -> Option<usize> {
-        self.0.time_at(payload)
-    }
-    fn set_level(&self, level: u16) {
-        self.0.set_level(level);
-    }
-    fn time_entry(&self) -> &[u8] {
-        self.0.time_entry()
-    }
-    fn correction_entry(&self) -> &[u8] {
-        self.0.correction_entry()
-    }
-    fn applied_time(&self, group: &Handle) -> u64 {
-        self.0.applied_time(shared(group))
-    }
-    fn query_at(&self, time: u64, group: &Handle, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<bool> {
-        self.0.query_at(time, shared(group), request, reply)
-    }
-    fn next_expiry(&self, group: &Handle) -> Option<u64> {
-        self.0.next_expiry(shared(group))
-    }
-    fn supports_splits(&self) -> bool {
-        self.0.supports_splits()
-    }
-    fn accepts_split(&self, group: &Handle, argument: &[u8]) -> bool {
-        self.0.accepts_split(shared(group), argument)
-    }
-    fn fork(&self, parent: &Handle, child: &mut Handle, argument: &[u8]) -> DiskResult<()> {
-        self.0.fork(shared(parent), exclusive(child), argument)
-    }
-    fn split(&self, parent: &mut Handle, child: GroupId, argument: &[u8]) -> DiskResult<()> {
-        self.0.split(exclusive(parent), child, argument)
-    }
-    fn forks_in_place(&self) -> bool {
-        self.0.forks_in_place()
-    }
-    fn refound(&self, group: &mut Handle) -> DiskResult<()> {
-        self.0.refound(exclusive(group))
-    }
-    fn entry_moved(&self, group: &Handle, payload: &[u8]) -> Option<GroupId> {
-        self.0.entry_moved(shared(group), payload)
-    }
-    fn query_moved(&self, group: &Handle, request: &[u8]) -> Option<GroupId> {
-        self.0.query_moved(shared(group), request)
-    }
-    fn supports_merges(&self) -> bool {
-        self.0.supports_merges()
-    }
-    fn accepts_merge(&self, group: &Handle, right: GroupId, state: &[u8]) -> bool {
-        self.0.accepts_merge(shared(group), right, state)
-    }
-    fn merge(&self, group: &mut Handle, right: GroupId, state: &[u8]) -> DiskResult<()> {
-        self.0.merge(exclusive(group), right, state)
-    }
-    fn state_in_place(&self, group: &Handle) -> DiskResult<Option<Vec<u8>>> {
-        self.0.state_in_place(shared(group))
-    }
-    fn settings(&self) -> DiskSettings {
-        self.0.settings()
     }
 }
