@@ -10,7 +10,7 @@ use logdrive::shard::Moment;
 use logdrive::wire::requests::{Message, VERSION_WITH_CLIENTS};
 use logdrive::{GroupId, LogIndex, NodeId};
 use logdrive_catalog::{Command, Update};
-use logdrive_db::{Client, ErrorKind, Login};
+use logdrive_db::{Client, ErrorKind, Login, Server};
 use logdrive_rows::wire;
 use logdrive_server::security::PasswordHash;
 use logdrive_testkit_base::seccomp::without_io_uring;
@@ -18,6 +18,7 @@ use logdrive_testkit_base::wait::{patience, retry, until};
 use logdrive_tls::{Authority, node_name};
 
 use crate::cluster::{CLUSTER, Cluster};
+use crate::shelf::Shelf;
 
 const SECURITY: &str = "[security]\ntls = \"require\"\nca = \"ca.pem\"\ncertificate = \"node.pem\"\nkey = \"node.key\"\naccounts = \"accounts.toml\"\n";
 
@@ -49,7 +50,9 @@ async fn client_has_the_rights_of_its_account_and_none_of_a_peer() {
         write_secret(&cluster, name, text);
     }
     write_accounts(&cluster, &["read", "write", "admin"]);
-    let cluster = cluster.found();
+    let server = Server::new(Shelf).into_lower().needs_admin(|payload| payload.ends_with(b"put reserved"));
+    server.init(cluster.config(0)).unwrap();
+    let _node = server.start(cluster.config(0)).unwrap();
     let tls = Login::default().tls(ca.certificate);
     let stranger = Login::default().tls(Authority::generate(CLUSTER).unwrap().certificate);
     for (login, reason) in [
@@ -72,6 +75,7 @@ async fn client_has_the_rights_of_its_account_and_none_of_a_peer() {
         reader.write("z", "delete").await.unwrap_err(),
         admin.read("z", "").await.unwrap_err(),
         writer.load([("b", "loaded")]).await.unwrap_err(),
+        writer.write("z", "put reserved").await.unwrap_err(),
         writer.split_at(["c"]).await.unwrap_err(),
         reader.feed("feed", "", None, None).await.unwrap_err(),
     ] {

@@ -11,7 +11,7 @@ use logdrive_catalog::CatalogService;
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::base::product::Keyspace;
-use crate::connection::{Charge, Connection, Denied};
+use crate::connection::{Charge, Connection, Denied, NeedsAdmin};
 use crate::security::Right;
 
 /// A connection may always hold this much. The rest comes from the memory that all clients share.
@@ -42,13 +42,8 @@ enum Need {
     Peer,
 }
 
-fn need(
-    group: GroupId,
-    action: &Action,
-    payload: &[u8],
-    has_keys: bool,
-    needs_admin: fn(&[u8]) -> bool,
-) -> Need {
+fn need(group: GroupId, action: &Action, payload: &[u8], has_keys: bool, needs_admin: &[NeedsAdmin]) -> Need {
+    let needs_admin = |payload| needs_admin.iter().any(|names| names(payload));
     let right = match action {
         Action::Read { .. } if CatalogService::is_look_up(group, payload) => return Need::Either,
         Action::Read { .. } if SYSTEM_GROUPS.contains(&group.0) => Right::Admin,
@@ -102,7 +97,7 @@ impl Gatekeeper for Remote {
     }
 
     fn permits(&self, group: GroupId, action: &Action, payload: &[u8]) -> bool {
-        let need = need(group, action, payload, self.has_keys(), self.connection.shared().needs_admin);
+        let need = need(group, action, payload, self.has_keys(), &self.connection.shared().needs_admin);
         let is_permitted = self.connection.rights().is_some_and(|rights| match need {
             Need::Either => rights.has(Right::Read) || rights.has(Right::Admin),
             Need::Right(right) => rights.has(right),

@@ -15,6 +15,7 @@ use crate::base::failure::{self, EXIT_CODES, Error, Exit, Failure};
 use crate::base::output;
 use crate::base::product::{Keyspace, Product};
 use crate::config::{NodeConfig, Program, StoreEngine};
+use crate::connection::NeedsAdmin;
 use crate::node::failures::{frontend_failure, start_failure};
 use crate::node::running::Node;
 use crate::node::store::{self, StoreHooks};
@@ -39,7 +40,7 @@ pub struct Server {
     start_engine: StartEngine,
     services: Vec<MakeService>,
     on_start: Vec<OnStart>,
-    needs_admin: fn(&[u8]) -> bool,
+    needs_admin: Vec<NeedsAdmin>,
 }
 
 /// Runs one node. The `logdrive` command operates the cluster.
@@ -97,8 +98,11 @@ impl Server {
 
     /// Names the payloads that a remote client may propose only with the admin right, such as the machine's
     /// [`correction_entry`](StateMachine::correction_entry). All others need the right to write. It runs on a core, and must not panic.
-    pub fn needs_admin(self, needs_admin: fn(&[u8]) -> bool) -> Server {
-        Server { needs_admin, ..self }
+    ///
+    /// Each call adds to the payloads that earlier calls have named.
+    pub fn needs_admin(mut self, needs_admin: fn(&[u8]) -> bool) -> Server {
+        self.needs_admin.push(needs_admin);
+        self
     }
 
     /// Runs a [service](Service) on every core. It should return once the node is [stopping](CoreClient::stopping).
@@ -170,7 +174,7 @@ impl Server {
             start_engine,
             services,
             on_start,
-            needs_admin: |_| false,
+            needs_admin: Vec::new(),
         }
     }
 
@@ -226,7 +230,7 @@ impl Server {
         let Server { mut start_engine, services, on_start, needs_admin, .. } = self;
         let launch = move |Launch { config, security, observer, catalog, mut options }: Launch<'_>| {
             // The address comes first: a second process for this node then never opens its store.
-            let port = port::service(config, security, observer, catalog.clone(), needs_admin);
+            let port = port::service(config, security, observer, catalog.clone(), needs_admin.clone());
             options.services.push(node::opted_out(port.map_err(|error| frontend_failure(&error))?));
             options.services.extend(services.iter().map(|make| make(catalog.clone())));
             start_engine(config, options)

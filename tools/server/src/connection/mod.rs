@@ -42,6 +42,9 @@ const LOGIN_WATCH: Duration = Duration::from_secs(1);
 /// A client that takes nothing of a reply for this long is disconnected, which frees the reply.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
+/// Whether only an administrator may propose a payload.
+pub(crate) type NeedsAdmin = fn(&[u8]) -> bool;
+
 /// What all cores' connections share.
 pub(crate) struct Shared {
     pub(crate) product: Product,
@@ -53,8 +56,7 @@ pub(crate) struct Shared {
     pub(crate) security: Arc<Security>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) catalog: CatalogService,
-    /// Whether only an administrator may propose a payload.
-    pub(crate) needs_admin: fn(&[u8]) -> bool,
+    pub(crate) needs_admin: Vec<NeedsAdmin>,
 }
 
 /// Why a client is not admitted. It displays as the error reply in RESP.

@@ -20,7 +20,7 @@ use logdrive_catalog::CatalogService;
 use logdrive_shard::Moment;
 
 use crate::config::NodeConfig;
-use crate::connection::{Connection, Memory, Shared, Table};
+use crate::connection::{Connection, Memory, NeedsAdmin, Shared, Table};
 use crate::counters::Counters;
 use crate::limits::{FrontDoorError, TICK};
 use crate::net::listen::{self, ACCEPT_PAUSE, ACCEPTS_PER_POLL};
@@ -41,7 +41,7 @@ pub(crate) fn service(
     security: Arc<Security>,
     observer: Arc<dyn Observer>,
     catalog: CatalogService,
-    needs_admin: fn(&[u8]) -> bool,
+    needs_admin: Vec<NeedsAdmin>,
 ) -> Result<Box<Service>, FrontDoorError> {
     let cores = config.engine.cores;
     let listeners = Mutex::new(listen::share(listen::listen_with_retry(config.frontend.listen)?, cores)?);
