@@ -255,7 +255,12 @@ impl RangeHandle {
     }
 
     /// When an idle range needs a timestamp, so that its ids expire.
+    ///
+    /// A refounded range needs one at once. It refuses the ids from before its next timestamp, and so does a range that merges with it.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
+        if self.header.is_refounded && self.absorbed_by().is_none() {
+            return Some(1);
+        }
         self.sizes.sweep_at.checked_add(RequestId::LIFETIME_MS).filter(|_| !self.is_sweep_due())
     }
 

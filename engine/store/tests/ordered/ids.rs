@@ -123,3 +123,20 @@ fn reclaimed_range_is_empty_and_knows_no_earlier_id() {
     assert_eq!([b"a", b"x"].map(|key| add(&mut node, key, old)), [Ok(1), UNKNOWN]);
     assert_eq!((node.get(3, b"x").unwrap(), node.get(2, b"x").unwrap()), (vec![], b"+".to_vec()));
 }
+
+#[test]
+fn merge_with_idle_refounded_range_keeps_new_ids_usable() {
+    let mut node = Node::new(MemoryStore::default());
+    node.split(1, 2, b"m").unwrap();
+    let old = id(&node);
+    node.call(2, |machine, range| machine.refound(range)).unwrap();
+    // The leader appends the time to a range whose expiry is due.
+    assert!(node.ask(2, |machine, range| machine.next_expiry(range)).is_some_and(|due| due <= node.time));
+    node.propose(2, node.machine.time_entry().to_vec());
+    assert_eq!(node.ask(2, |machine, range| machine.next_expiry(range)), None);
+
+    node.time += RequestId::AHEAD_MS_MAX;
+    let new = id(&node);
+    node.merge(1, 2);
+    assert_eq!([add(&mut node, b"a", new), add(&mut node, b"x", old)], [Ok(1), UNKNOWN]);
+}
