@@ -60,6 +60,12 @@ impl<M: Machine> Executor<'_, M> {
                 Ok(Vec::new())
             }
             Some(Entry::Refused) => Err(too_new()),
+            // The leader knew this kind, so other replicas apply the entry.
+            Some(Entry::Later) => {
+                return Err(
+                    "the entry is of a kind that only a later logdrive knows; upgrade this node".into()
+                );
+            }
             None => Err(malformed()),
         };
         push(replies, &result, has_effect);

@@ -8,6 +8,11 @@
 //! ```
 //!
 //! Numbers are little-endian. A key or value follows its length (4).
+//!
+//! A client can put any bytes into the log, so an entry that does not decode is skipped as malformed, by every build and for ever. New
+//! kinds of entries therefore begin with `LATER`, which is a refusal whose time is all ones. A leader that does not know the kind writes the
+//! time there, and all replicas refuse the entry. One that knows it leaves the mark, and a replica that cannot follow stops. Release
+//! 0.1.3 would not stop, so such kinds need feature level 8 or later.
 
 use logdrive_shard::bytes::Reader;
 
@@ -37,7 +42,10 @@ pub(crate) const TIME_AT: usize = 1;
 /// Where it writes the time to refuse a command. The time's highest byte is 0, and turns the kind into [`REFUSED`].
 pub(crate) const REFUSAL_AT: usize = TIME_AT + 1;
 
-// The kinds of entries.
+/// Begins the entries of later kinds.
+const LATER: [u8; 10] = [ENTRY, !0, !0, !0, !0, !0, !0, !0, !0, REFUSED];
+
+// The kinds of entries. Add none here: see `LATER`.
 const REFUSED: u8 = 0;
 const COMMAND: u8 = 1;
 const COMMAND_WITH_ID: u8 = 2;
@@ -145,7 +153,7 @@ pub fn decode_time(reply: &[u8]) -> Result<u64, Error> {
 
 /// Whether only an administrator may propose a payload.
 pub fn needs_admin(payload: &[u8]) -> bool {
-    matches!(Entry::decode(payload), Some((_, Entry::Load(_) | Entry::Correction)))
+    matches!(Entry::decode(payload), Some((_, Entry::Load(_) | Entry::Correction | Entry::Later)))
 }
 
 /// What an entry has done to one key.
@@ -167,6 +175,12 @@ pub fn decode_changes(payload: &[u8]) -> Result<(u64, Vec<Change<'_>>), Error> {
             rows.into_iter().map(|(key, value)| Change::Loaded { key, value }).collect()
         }
         Entry::Time | Entry::Correction | Entry::Refused => Vec::new(),
+        Entry::Later => {
+            return Err(Error::new(
+                ErrorKind::Failed,
+                "the feed has a later kind of change; upgrade this client",
+            ));
+        }
     };
     Ok((time, changes))
 }
@@ -186,8 +200,10 @@ pub(crate) enum Entry<'a> {
     Load(&'a [u8]),
     Time,
     Correction,
-    /// A command whose version the leader did not know.
+    /// Its leader did not know its version or its kind.
     Refused,
+    /// Of a kind that only later builds know.
+    Later,
 }
 
 impl<'a> Entry<'a> {
@@ -204,6 +220,7 @@ impl<'a> Entry<'a> {
             LOAD => Entry::Load(reader.rest()),
             TIME => Entry::Time,
             CORRECTION => Entry::Correction,
+            REFUSED if payload.starts_with(&LATER) => return Some((0, Entry::Later)),
             REFUSED => return Some((0, Entry::Refused)),
             _ => return None,
         };
@@ -215,7 +232,7 @@ impl<'a> Entry<'a> {
         match self {
             Entry::Command(command) => Some(command.key),
             Entry::Load(rows) => Reader::new(rows).prefixed(),
-            Entry::Time | Entry::Correction | Entry::Refused => None,
+            Entry::Time | Entry::Correction | Entry::Refused | Entry::Later => None,
         }
     }
 }
