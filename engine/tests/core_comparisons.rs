@@ -501,3 +501,16 @@ fn recovery_reports_that_its_only_survivor_is_quarantined() {
         assert_eq!([1, KEY].map(|key| cluster.count(GROUP, key)), [Ok(1), Ok(0)]);
     }
 }
+
+#[test]
+fn member_that_has_not_heard_of_level_8_is_missing_and_does_not_differ() {
+    for mut cluster in clusters(SLICED) {
+        for (raised, missing) in [(2, &[2][..]), (1, &[3]), (3, &[])] {
+            cluster.core(raised).set_level(8);
+            let comparison = compare(&mut cluster, GROUP, 0);
+            assert_eq!((&ids(&comparison.missing)[..], comparison.differing), (missing, vec![]));
+        }
+        lose_write(&mut cluster, GROUP, &[2]);
+        assert_eq!(ids(&compare(&mut cluster, GROUP, 0).quarantined), [2]);
+    }
+}

@@ -152,7 +152,11 @@ pub trait DiskMachine: Send + Sync + 'static {
     /// See [`StateMachine::digest`](super::StateMachine::digest). The default is a checksum of the snapshot, which is right if equal states
     /// give equal bytes.
     fn digest(&self, group: &Self::Group) -> DiskResult<u64> {
-        self.snapshot(group)?.try_fold(0, |crc, piece| Ok(crc32c::crc32c_append(crc, &piece?))).map(u64::from)
+        let mut sum = crate::DigestHash::wanted().begin();
+        for piece in self.snapshot(group)? {
+            sum.add(&piece?);
+        }
+        Ok(sum.finish())
     }
     /// See [`StateMachine::digest_scheme`](super::StateMachine::digest_scheme). A group of unknown size counts as large.
     fn digest_scheme(&self, _group: &Self::Group) -> crate::DigestScheme {

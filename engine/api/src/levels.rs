@@ -44,6 +44,8 @@ pub const CORE_CHANGES: u16 = 6;
 pub const RECOVERY: u16 = 6;
 /// Leaders compare the replicas of their groups, and record those that differ.
 pub const COMPARISONS: u16 = 7;
+/// Comparisons use XXH3 instead of CRC-32C.
+pub const HASHED_DIGESTS: u16 = 8;
 /// The preferred leaders of configured groups are even over cores too.
 pub const LEADER_SPREAD: u16 = 7;
 /// A recovery begins a new history, and an operator can pause placement.

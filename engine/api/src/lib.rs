@@ -31,6 +31,8 @@ mod stamp;
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use clock::GroupClock;
 pub use digest::DigestScheme;
+#[doc(hidden)]
+pub use digest::{DigestHash, DigestSum};
 pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use group_store::{GroupStore, PerGroupStore};
 #[doc(hidden)]

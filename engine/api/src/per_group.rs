@@ -5,6 +5,7 @@ use std::ops::Bound;
 
 use logdrive_shard::GroupId;
 
+use super::digest::DigestHash;
 use super::snapshot::cannot_merge;
 use super::stamp::{CORRECTION_ENTRY, TIME_ENTRY, advance_clock, command_of, load_clock, save_clock};
 use super::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, GroupClock, Replies, Stamp, StateMachine};
@@ -204,6 +205,9 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
 
     fn digest(&self, slot: u32) -> u64 {
         let bytes = self.saved(slot);
+        if DigestHash::wanted() == DigestHash::Xxh3 {
+            return DigestHash::Xxh3.of(&bytes);
+        }
         // Two checksums with different seeds make 64 bits.
         u64::from(crc32c::crc32c(&bytes)) | u64::from(crc32c::crc32c_append(!0x9E37_79B9, &bytes[..])) << 32
     }

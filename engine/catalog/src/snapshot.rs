@@ -43,7 +43,7 @@ impl Catalog {
 
     /// Equal for equal states.
     pub fn digest(&self) -> u64 {
-        crc32c::crc32c(&to_json(self)).into()
+        logdrive::core::DigestHash::wanted().of(&to_json(self))
     }
 
     /// The start of a series of frames, with all but the groups.

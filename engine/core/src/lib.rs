@@ -124,6 +124,8 @@ pub use crate::ids::{CoreId, GROUP_ID_MAX};
 #[doc(hidden)]
 pub use crate::ids::{LinkId, PortId, Slot};
 #[doc(hidden)]
+pub use logdrive_api::DigestHash;
+#[doc(hidden)]
 pub use logdrive_wal::ErasedDisk;
 
 /// See [`ResourceUsage`].

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use logdrive_api::DigestHash;
 use logdrive_api::prefetch::prefetch_bytes;
 use logdrive_wal::crc32c_append;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
@@ -265,7 +266,7 @@ impl Record {
         self.epoch = epoch;
     }
 
-    pub(super) fn digest(&self) -> u64 {
+    pub(super) fn digest(&self, hash: DigestHash) -> u64 {
         let bytes = match &self.body {
             Body::String(bytes) => bytes,
             Body::Object(object) => {
@@ -274,8 +275,12 @@ impl Record {
                 return digest.end();
             }
         };
-        // Two checksums with different seeds make 64 bits. The lengths mark where the key ends.
+        // The lengths mark where the key ends.
         let lengths = u64::from(self.key_len) << 32 | u64::from(self.len);
+        if hash == DigestHash::Xxh3 {
+            return xxh3_64_with_seed(&bytes[..self.len as usize], mix(lengths));
+        }
+        // Two checksums with different seeds make 64 bits.
         let low = u64::from(crc32c_append(0, &bytes[..self.len as usize]));
         let high = u64::from(crc32c_append(0x9E37_79B9, &bytes[self.value_at()..self.len as usize]));
         mix(mix(lengths) ^ (high << 32 | low))

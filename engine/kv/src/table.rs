@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use hashbrown::HashTable;
-use logdrive_api::{GroupClock, VIEWS_PER_GROUP_MAX};
+use logdrive_api::{DigestHash, GroupClock, VIEWS_PER_GROUP_MAX};
 
 use super::digest::clock_digest;
 use super::expiry::NEVER;
@@ -406,7 +406,7 @@ impl Table {
     /// Adds a key that the table does not have; returns its part of the digest.
     pub(super) fn insert_new(&mut self, hash: u64, key: &[u8], value: &[u8], end: u64) -> u64 {
         let record = Record::new(key, value, end, self.epoch, order(hash));
-        let digest = record.digest();
+        let digest = record.digest(DigestHash::Crc32c);
         let place = place(address(hash), self.mask, self.chunks());
         // Keys arrive chunk by chunk, and chunks are of similar size. Growing from nothing would move each key twice more.
         let before = self.chunk(self.loaded_into as usize).len();
@@ -520,8 +520,9 @@ impl Table {
 
     /// A sum over all keys, so that their order in the table does not matter. Costs a pass over the group.
     pub(super) fn digest(&self) -> u64 {
+        let hash = DigestHash::wanted();
         self.iter()
-            .map(Record::digest)
+            .map(|record| record.digest(hash))
             .chain(self.ownership.map(Ownership::digest))
             .chain([self.watches.digest()])
             .fold(clock_digest(self.group_clock()), u64::wrapping_add)

@@ -63,7 +63,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
-use logdrive_api::GroupClock;
+use logdrive_api::{DigestHash, GroupClock};
 
 use super::digest::clock_digest;
 use super::expiry::NEVER;
@@ -108,6 +108,7 @@ pub struct KvView {
     pub(super) overlay: Rc<RefCell<Overlay>>,
     begun: bool,
     keys: u64,
+    hash: DigestHash,
     digest: u64,
     /// Keys with the same order, one of them large. They are finished before any others.
     unfinished: VecDeque<Unfinished>,
@@ -122,7 +123,8 @@ struct Unfinished {
 
 impl KvView {
     pub(super) fn new(slot: u32, overlay: Rc<RefCell<Overlay>>) -> KvView {
-        KvView { slot, overlay, begun: false, keys: 0, digest: 0, unfinished: VecDeque::new() }
+        let hash = DigestHash::wanted();
+        KvView { slot, overlay, begun: false, keys: 0, hash, digest: 0, unfinished: VecDeque::new() }
     }
 
     /// Appends the next part and returns true if it was the last. `table` is the group's current table.
@@ -221,7 +223,7 @@ impl KvView {
                     object.value.pack().pieces().for_each(|piece| out.extend_from_slice(piece));
                 }
                 self.keys += 1;
-                self.digest = self.digest.wrapping_add(record.digest());
+                self.digest = self.digest.wrapping_add(record.digest(self.hash));
             }
         }
         None
@@ -233,7 +235,7 @@ impl KvView {
             let digest = match record.object() {
                 None => {
                     put_head(record, out);
-                    record.digest()
+                    record.digest(self.hash)
                 }
                 Some(object) => {
                     let (next, digest) = pieces.get_or_insert_with(|| {

@@ -1,6 +1,7 @@
 //! Renaming, copying and the bit commands on large values. A [`Pair`] checks that both stores agree.
 
 use logdrive::api::{ApplyEntry, Replies, StateMachine};
+use logdrive::core::DigestHash;
 use logdrive::kv::{
     AnyCommand, AnyQuery, ExpireIf, Expiry, Failure, Growth, Operation, Query, Reply, limit_entry,
 };
@@ -149,4 +150,26 @@ fn copies_and_bits_count_against_the_limits_of_an_entry() {
     check(command(&format!("bitop or d{}", " 0".repeat(129))), Failure::KeysTooLarge);
     check(command("setbit a 67108864 1"), Failure::TooLarge);
     check(command("bitfield a set u8 #8388608 1"), Failure::TooLarge);
+}
+
+#[test]
+fn hashed_digest_tells_apart_values_that_end_with_their_crc() {
+    let digests = |hash: DigestHash| {
+        [b"one", b"two"].map(|text| {
+            let crc = DigestHash::Crc32c.of(text) as u32;
+            let mut pair = Pair::new();
+            pair.apply(vec![set(b"key", &[&text[..], &crc.to_le_bytes()].concat(), Expiry::Never)]);
+            let digest = hash.during(|| pair.memory.digest(0));
+            let (mut view, mut frozen) = (hash.during(|| pair.memory.freeze(0)), Vec::new());
+            while !pair.memory.write_view(&mut view, 1 << 10, &mut frozen) {}
+            for snapshot in [frozen, hash.during(|| pair.snapshot())] {
+                assert!(snapshot.ends_with(&digest.to_le_bytes()));
+            }
+            digest
+        })
+    };
+    assert_eq!(
+        [DigestHash::Crc32c, DigestHash::Xxh3].map(digests).map(|[one, two]| one == two),
+        [true, false]
+    );
 }

@@ -16,7 +16,7 @@ mod time;
 mod upgrade;
 
 use logdrive::api::ApplyFailure;
-use logdrive::core::{GroupStatus, GroupSummary, TransferStatus};
+use logdrive::core::{DigestHash, GroupStatus, GroupSummary, TransferStatus};
 use logdrive::runtime::{CoreClient, Scope};
 use logdrive_catalog::CatalogService;
 use logdrive_shard::{
@@ -57,8 +57,8 @@ pub enum AdminRequest {
     Transfer(GroupId, NodeId),
     /// `GROUP TRANSFER group CANCEL`: cancels the transfer in progress.
     CancelTransfer(GroupId),
-    /// `GROUP DIGEST group`: blocks the group's core for a time proportional to the group's size.
-    Digest(GroupId),
+    /// `GROUP DIGEST group`: blocks the group's core for a time proportional to the group's size. `GROUP HASH group` uses XXH3.
+    Digest(GroupId, DigestHash),
     /// `GROUP COMPARE group [node]`: compares all members at one index, with a node to trust.
     Compare(GroupId, Option<NodeId>),
     /// `GROUP REFILL group`
@@ -104,7 +104,8 @@ pub fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, String>> {
         (b"group", b"transfer", 4) => group().map(|group| AdminRequest::Transfer(group, NodeId::NONE)),
         (b"group", b"transfer", 5) if word(4) == b"cancel" => group().map(AdminRequest::CancelTransfer),
         (b"group", b"transfer", 5) => group().and_then(|group| Ok(AdminRequest::Transfer(group, node(4)?))),
-        (b"group", b"digest", 4) => group().map(AdminRequest::Digest),
+        (b"group", b"digest", 4) => group().map(|group| AdminRequest::Digest(group, DigestHash::Crc32c)),
+        (b"group", b"hash", 4) => group().map(|group| AdminRequest::Digest(group, DigestHash::Xxh3)),
         (b"group", b"compare", 4) => group().map(|group| AdminRequest::Compare(group, None)),
         (b"group", b"compare", 5) => {
             group().and_then(|group| Ok(AdminRequest::Compare(group, Some(node(4)?))))
@@ -125,7 +126,7 @@ pub fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, String>> {
             if let Some(request) = nodes::parse(sub, arguments, node).filter(|_| area == b"node") {
                 return Some(request.map(AdminRequest::Node));
             }
-            let usage = "GROUP LIST | GROUP SHOW group | GROUP DIGEST group | GROUP TRANSFER group [node|CANCEL] | GROUP CAMPAIGN group | GROUP SNAPSHOT group | \
+            let usage = "GROUP LIST | GROUP SHOW group | GROUP DIGEST|HASH group | GROUP TRANSFER group [node|CANCEL] | GROUP CAMPAIGN group | GROUP SNAPSHOT group | \
                          GROUP ADD-LEARNER|ADD-VOTER|PROMOTE|DEMOTE|REMOVE group node | GROUP REPLACE group old new | \
                          GROUP LEAVE group, these with [EXPECT index] [FORCE] | GROUP COMPARE group [node] | GROUP REFILL group";
             Err(format!("ERR invalid LOGDRIVE request: use {usage} | {}", nodes::USAGE))
@@ -199,8 +200,9 @@ pub async fn perform(
             let stopped = client.apply_failure(group).await.map_err(|error| refusal(client, error))?;
             Ok(json(&group_details(client, &status, stopped)))
         }
-        AdminRequest::Digest(group) => {
-            let state = client.group_digest(group).await.map_err(|error| refusal(client, error))?;
+        AdminRequest::Digest(group, hash) => {
+            let replica = client.group(group).map_err(|error| refusal(client, error))?;
+            let state = replica.digest_by(hash).await.map_err(|error| refusal(client, error))?;
             let digest = format!("{:016x}", state.digest);
             Ok(json(&Digest { node: client.node().0, group: group.0, applied: state.applied.0, digest }))
         }

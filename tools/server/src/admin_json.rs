@@ -318,6 +318,16 @@ pub struct Digest {
     pub digest: String,
 }
 
+impl Digest {
+    /// The word after `GROUP` that asks for the best digest that all nodes of a cluster at this feature level have.
+    pub fn verb(level: u16) -> &'static str {
+        match logdrive::core::DigestHash::at_level(level) {
+            logdrive::core::DigestHash::Crc32c => "DIGEST",
+            logdrive::core::DigestHash::Xxh3 => "HASH",
+        }
+    }
+}
+
 /// The reply to `GROUP COMPARE`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Compared {

@@ -1,11 +1,14 @@
 //! The digests of states, and the result of comparing replicas.
 
+use logdrive_api::{DigestHash, DigestSum};
 use logdrive_shard::{LogIndex, NodeId};
 
 use crate::api::DigestScheme;
 
 /// The largest state whose digest may block its group without an operator's request.
 pub(crate) const BLOCKING_BYTES_MAX: u64 = 4 << 20;
+/// The bit of a digest's version that stands for [`DigestHash::Xxh3`].
+const HASHED: u32 = 1 << 31;
 
 /// A digest of a group's state. It is equal on nodes that applied the same entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,16 +36,20 @@ pub struct Comparison {
 }
 
 /// Computes a digest by a machine's scheme.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Digester {
     scheme: DigestScheme,
     of_sessions: u64,
-    sum: u64,
+    hash: DigestHash,
+    sum: DigestSum,
+    bytes: u64,
+    /// The last eight bytes.
+    trailer: u64,
 }
 
 impl Digester {
-    pub(crate) fn new(scheme: DigestScheme, of_sessions: u64) -> Digester {
-        Digester { scheme, of_sessions, sum: 0 }
+    pub(crate) fn new(scheme: DigestScheme, hash: DigestHash, of_sessions: u64) -> Digester {
+        Digester { scheme, of_sessions, hash, sum: hash.begin(), bytes: 0, trailer: 0 }
     }
 
     /// Whether it takes the bytes of a snapshot. Otherwise it takes the machine's digest, little-endian.
@@ -51,16 +58,13 @@ impl Digester {
     }
 
     pub(crate) fn add(&mut self, bytes: &[u8]) {
-        self.sum = match self.scheme {
-            // The length, and the CRC below it.
-            DigestScheme::SnapshotBytes { .. } => {
-                let len = (self.sum >> 32).wrapping_add(bytes.len() as u64);
-                len << 32 | u64::from(logdrive_wal::crc32c_append(self.sum as u32, bytes))
-            }
-            _ => bytes[bytes.len().saturating_sub(8)..]
-                .iter()
-                .fold(self.sum, |last, byte| last >> 8 | u64::from(*byte) << 56),
-        };
+        if let DigestScheme::SnapshotBytes { .. } = self.scheme {
+            self.bytes += bytes.len() as u64;
+            self.sum.add(bytes);
+        } else {
+            let last = &bytes[bytes.len().saturating_sub(8)..];
+            self.trailer = last.iter().fold(self.trailer, |last, byte| last >> 8 | u64::from(*byte) << 56);
+        }
     }
 
     /// The version that is sent to the leader, and the digest. Schemes that give the same digest share their versions.
@@ -72,8 +76,21 @@ impl Digester {
             DigestScheme::SnapshotBytes { version } => 2 << 16 | u32::from(version),
             _ => 0,
         };
-        (version, self.sum ^ self.of_sessions)
+        let digest = match self.scheme {
+            DigestScheme::SnapshotBytes { .. } => (self.bytes << 32) ^ self.sum.finish(),
+            _ => self.trailer,
+        };
+        (version | hash_bit(self.hash), digest ^ self.of_sessions)
     }
+}
+
+/// The machine's part of a version from [`Digester::finish`], unless that has used another hash.
+pub(crate) fn version_with(hash: DigestHash, version: u32) -> Option<u32> {
+    (version & HASHED == hash_bit(hash)).then_some(version & !HASHED)
+}
+
+fn hash_bit(hash: DigestHash) -> u32 {
+    if hash == DigestHash::Xxh3 { HASHED } else { 0 }
 }
 
 #[cfg(test)]
@@ -81,10 +98,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn digest_at_level_7_is_the_released_one() {
+        let mut digester =
+            Digester::new(DigestScheme::SnapshotBytes { version: 1 }, DigestHash::at_level(7), 0);
+        b"123456789".chunks(2).for_each(|slice| digester.add(slice));
+        assert_eq!(digester.finish(), (0x2_0001, 0x9_E306_9283));
+    }
+
+    #[test]
     fn digest_does_not_depend_on_slices() {
         let snapshot = [&b"some state"[..], &77_u64.to_le_bytes()].concat();
         let digest = |scheme, bytes: &[u8], slice| {
-            let mut digester = Digester::new(scheme, 2);
+            let mut digester = Digester::new(scheme, DigestHash::Xxh3, 2);
             bytes.chunks(slice).for_each(|slice| digester.add(slice));
             digester.finish().1
         };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use logdrive_api::DigestHash;
 use logdrive_shard::{Consumer, GroupId, Intent, LogIndex, Moment, NodeId};
 use logdrive_wal::Disk;
 
@@ -49,7 +50,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         slot: Slot,
         reply: impl FnOnce(Result<GroupDigest, Error>) + Send + 'static,
     ) {
-        self.inner.read_handler().request_digest(slot, reply);
+        self.request_digest_by(slot, DigestHash::Crc32c, reply);
+    }
+
+    /// [`Core::request_digest`] by any hash.
+    #[doc(hidden)]
+    pub fn request_digest_by(
+        &mut self,
+        slot: Slot,
+        hash: DigestHash,
+        reply: impl FnOnce(Result<GroupDigest, Error>) + Send + 'static,
+    ) {
+        self.inner.read_handler().request_digest(slot, hash, reply);
     }
 
     /// Compares the replicas of a group that is led here, as `Group::compare` does. `trusted` may be `NONE`. A turn must follow.

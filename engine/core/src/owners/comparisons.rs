@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use logdrive_api::DigestHash;
 use logdrive_shard::{GroupId, LogIndex, MemberDigest, Moment, NodeId, Term};
 
 use crate::api::Error;
@@ -37,6 +38,8 @@ pub(crate) struct Round {
     pub(crate) index: LogIndex,
     /// The member that an operator declares right.
     pub(crate) trusted: NodeId,
+    /// Only digests by this hash count.
+    pub(crate) hash: DigestHash,
     /// The members that have yet to answer, each with the time of its last sign of progress.
     pub(crate) awaited: Vec<(NodeId, Moment)>,
     pub(crate) next_ask: Moment,

@@ -21,7 +21,7 @@
 //! | 22 | `Room`: cannot merge | |
 //! | 23, 24 | `Compare`: `Ask`, and the same on request | round (8), index (8) |
 //! | 25, 26 | `Compare`: `Working`, `Abstain` | round (8) |
-//! | 27 | `Compare`: `Digest` | round (8), version (4), digest (8) |
+//! | 27 | `Compare`: `Digest` | round (8), version (4), digest (8). From feature level 8 (0.1.4, not released yet), bit 31 of the version says that XXH3 has replaced CRC-32C |
 //! | 28 | `Compare`: `Refill` | index (8) |
 //! | 29, 30 | `Redirect`, and the same for a member | core (2) |
 //! | 40 | `Frozen` | index of the preparation (8), checksum (4) |

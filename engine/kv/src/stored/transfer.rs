@@ -1,6 +1,6 @@
 //! Passes over a whole group: digests, snapshots, splits and merges.
 
-use logdrive_api::{BadSnapshot, DiskResult, RecordWrite, SnapshotStream};
+use logdrive_api::{BadSnapshot, DigestHash, DiskResult, RecordWrite, SnapshotStream};
 use logdrive_shard::GroupId;
 
 use super::layout::{Summary, name_of, suffix};
@@ -34,7 +34,8 @@ impl StoredGroup {
 
     fn body(&self, rows: &dyn Rows, is_timed: bool) -> DiskResult<SnapshotBody> {
         let digest = self.summary.empty_table().digest().wrapping_add(self.watches.digest());
-        Ok(SnapshotBody { records: Some(Records::new(rows, self.summary)?), large: None, is_timed, digest })
+        let records = Some(Records::new(rows, self.summary)?);
+        Ok(SnapshotBody { records, large: None, is_timed, hash: DigestHash::wanted(), digest })
     }
 
     /// The group as it is now, in the snapshot format of a [`KvMachine`](crate::KvMachine).
@@ -235,6 +236,7 @@ struct SnapshotBody {
     /// The collection that is written page by page.
     large: Option<(Walk, ObjectDigest)>,
     is_timed: bool,
+    hash: DigestHash,
     digest: u64,
 }
 
@@ -274,6 +276,6 @@ impl SnapshotBody {
             }
             object.value.pack().pieces().for_each(|piece| out.extend_from_slice(piece));
         }
-        self.digest = self.digest.wrapping_add(record.digest());
+        self.digest = self.digest.wrapping_add(record.digest(self.hash));
     }
 }

@@ -13,7 +13,7 @@ use super::lease::Lease;
 use crate::api::{
     Action, Answer, ApplyFailure, Consumer, Error, GroupCounters, ReadPolicy, Session, SessionCall, Special,
 };
-use crate::core::{Comparison, GroupDigest, GroupStatus};
+use crate::core::{Comparison, DigestHash, GroupDigest, GroupStatus};
 use crate::ids::GroupLocation;
 use crate::mesh::SessionKind;
 use crate::runtime::executor::reply::{ReplyReceiver, reply};
@@ -255,12 +255,21 @@ impl Group {
 
     /// The digest of the group's state on this node, for comparing nodes at the same applied index: see
     /// [`StateMachine::digest`](crate::api::StateMachine::digest). It may cost a pass over the state, during which the core of
-    /// the group does nothing else. [`Group::compare`] avoids that, and works under load.
+    /// the group does nothing else. [`Group::compare`] avoids that, works under load, and uses a stronger hash.
     pub fn digest(&self) -> impl Future<Output = Result<GroupDigest, Error>> + Send + use<> {
+        self.digest_by(DigestHash::Crc32c)
+    }
+
+    /// [`Group::digest`] by any hash.
+    #[doc(hidden)]
+    pub fn digest_by(
+        &self,
+        hash: DigestHash,
+    ) -> impl Future<Output = Result<GroupDigest, Error>> + Send + use<> {
         let group = self.clone();
         async move {
             let (sender, waiting) = reply();
-            group.put(InboxItem::GroupDigest(group.location.slot, sender))?;
+            group.put(InboxItem::GroupDigest(group.location.slot, hash, sender))?;
             waiting.await.ok_or(Error::Stopped)?
         }
     }

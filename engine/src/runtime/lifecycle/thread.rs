@@ -536,8 +536,8 @@ fn take_item(
         InboxItem::ApplyFailure(slot, reply) => {
             reply.send(task.with_group(slot, |core, slot| core.apply_failure(slot)))
         }
-        InboxItem::GroupDigest(slot, reply) => {
-            task.with_core(|core| core.request_digest(slot, |digest| reply.send(digest)));
+        InboxItem::GroupDigest(slot, hash, reply) => {
+            task.with_core(|core| core.request_digest_by(slot, hash, |digest| reply.send(digest)));
             task.base.turn.notify();
         }
         InboxItem::Compare(slot, trusted, reply) => {

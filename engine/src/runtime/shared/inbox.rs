@@ -15,8 +15,8 @@ use crate::api::{
     GroupOperation, ReadPolicy,
 };
 use crate::core::{
-    ChangeBatch, Comparison, CoreHealth, CoreMoveError, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus,
-    GroupSummary, PledgedLease,
+    ChangeBatch, Comparison, CoreHealth, CoreMoveError, CoreStatus, DigestHash, DiskJob, Fatal, GroupDigest,
+    GroupStatus, GroupSummary, PledgedLease,
 };
 use crate::ids::{CoreId, PeerAddress, Slot};
 use crate::mesh::{Lanes, SessionKind};
@@ -132,7 +132,7 @@ pub(crate) enum InboxItem {
     /// Why a group has stopped.
     ApplyFailure(Slot, ReplySender<Result<Option<&'static ApplyFailure>, Error>>),
     /// Digest of a group's state.
-    GroupDigest(Slot, ReplySender<Result<GroupDigest, Error>>),
+    GroupDigest(Slot, DigestHash, ReplySender<Result<GroupDigest, Error>>),
     /// A comparison of a group's replicas, with the member to trust.
     Compare(Slot, NodeId, ReplySender<Result<Comparison, Error>>),
     /// A refill of a quarantined replica. The reply holds the path of the evidence.
@@ -180,7 +180,7 @@ impl InboxItem {
             | InboxItem::MoveToCore(group, ..) => Some(*group),
             InboxItem::GroupStatus(slot, _)
             | InboxItem::ApplyFailure(slot, _)
-            | InboxItem::GroupDigest(slot, _)
+            | InboxItem::GroupDigest(slot, ..)
             | InboxItem::GroupCounters(slot, _)
             | InboxItem::Compare(slot, ..)
             | InboxItem::Refill(slot, _)

@@ -139,8 +139,9 @@ pub(super) fn compare(
     // Start at a random group, so that runs that time out do not all skip the same groups.
     let mut all = Vec::from_iter(&groups);
     all.rotate_left(RandomState::new().hash_one(0) as usize % groups.len().max(1));
+    let level = cluster.reports().map(|report| report.level).min().unwrap_or(0);
     let (mut digests, differences) =
-        compare_digests(&mut nodes, all, &large, (timeout, Deadline::after(digest_time)));
+        compare_digests(&mut nodes, all, &large, level, (timeout, Deadline::after(digest_time)));
     digests.is_partial = cluster.nodes.iter().any(|node| node.report().is_none());
     let divergence = differences
         .first_key_value()
@@ -186,6 +187,7 @@ fn compare_digests(
     nodes: &mut Nodes,
     groups: Vec<Replicas<'_>>,
     large: &BTreeSet<u64>,
+    level: u16,
     (timeout, deadline): (Duration, Deadline),
 ) -> (Digests, BTreeMap<u64, String>) {
     let (mut digests, mut differences, mut left) = (Digests::default(), BTreeMap::new(), Vec::new());
@@ -205,7 +207,7 @@ fn compare_digests(
                 left.extend(batch);
                 continue;
             }
-            for (&group, states) in batch.iter().zip(nodes.ask_groups("DIGEST", batch)) {
+            for (&group, states) in batch.iter().zip(nodes.ask_groups(Digest::verb(level), batch)) {
                 match verdict(group, &states) {
                     Verdict::Equal => digests.equal += 1,
                     Verdict::Different(evidence) => _ = differences.insert(*group.0, evidence),

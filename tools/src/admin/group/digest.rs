@@ -68,6 +68,8 @@ struct DigestReport {
 /// The digests collected so far for one group.
 #[derive(Default)]
 struct DigestSamples {
+    /// The cluster's feature level when the command began.
+    level: u16,
     configuration: Configuration,
     /// By applied index and node.
     digests: BTreeMap<u64, BTreeMap<u32, String>>,
@@ -97,7 +99,8 @@ impl DigestSamples {
         }
         for (node, (applied, address)) in at {
             let known = self.digests.get(&applied).is_some_and(|digests| digests.contains_key(&node));
-            let digest = || cluster.ask::<Digest>(&address, &words(&["GROUP", "DIGEST"], &[group]));
+            let digest =
+                || cluster.ask::<Digest>(&address, &words(&["GROUP", Digest::verb(self.level)], &[group]));
             if let Some(Ok(Digest { applied, digest, .. })) = (!known).then(digest) {
                 self.add(node, applied, digest);
             }
@@ -162,9 +165,10 @@ pub(super) fn digest(
     let mut cluster = common.cluster()?;
     trusted.map(|node| cluster.check_known(node)).transpose()?;
     let groups = selected_groups(groups, &mut cluster, common)?;
-    let mut seen = Vec::from_iter(groups.iter().map(|_| DigestSamples::default()));
+    let level = cluster.status(&common.addr).map_or(0, |status| status.level);
+    let mut seen = Vec::from_iter(groups.iter().map(|_| DigestSamples { level, ..DigestSamples::default() }));
     let mut compared = Vec::from_iter(groups.iter().map(|group| DigestSamples::default().compare(*group)));
-    let has_leaders = cluster.status(&common.addr).is_ok_and(|status| status.level >= LEVEL_WITH_COMPARISONS);
+    let has_leaders = level >= LEVEL_WITH_COMPARISONS;
     let mut answering = BTreeSet::new();
     'passes: while compared.iter().any(GroupComparison::is_unsettled) {
         let is_last = deadline.is_over();

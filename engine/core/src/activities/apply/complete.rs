@@ -93,7 +93,7 @@ impl ApplyHandler<'_> {
         }
         match (task, outcome) {
             (Task::Digest(unanswered), _) => {
-                unanswered.into_iter().for_each(|reply| reply(Err(Error::QueryFailed)))
+                unanswered.into_iter().for_each(|(_, reply)| reply(Err(Error::QueryFailed)))
             }
             (Task::Compare { round, begun, .. }, outcome) => {
                 let (digester, stream) = begun.unzip();

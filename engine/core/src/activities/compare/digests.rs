@@ -1,5 +1,6 @@
 //! A member's part: stopping at the index that its leader has named, and computing the digest of that state.
 
+use logdrive_api::DigestHash;
 use logdrive_shard::{LogIndex, NodeId};
 
 use super::handler::CompareHandler;
@@ -90,11 +91,13 @@ impl CompareHandler<'_> {
             if !matches!(stage, DigestStage::Waiting) || applied < index {
                 continue;
             }
-            let mut digester = Digester::new(self.machine.digest_scheme(slot), self.sessions.digest(slot));
+            let hash = DigestHash::at_level(self.parts.level);
+            let mut digester =
+                Digester::new(self.machine.digest_scheme(slot), hash, self.sessions.digest(slot));
             if applied == index && digester.reads_snapshot() {
                 let overdraft = self.machine.memory_overdraft_permille();
                 self.snapshots.digests.owed[at].stage =
-                    DigestStage::View(digester, self.machine.freeze(slot), overdraft);
+                    DigestStage::View(digester, hash.during(|| self.machine.freeze(slot)), overdraft);
                 continue;
             }
             // A machine need not know its size.
@@ -103,7 +106,7 @@ impl CompareHandler<'_> {
             let may_block =
                 is_requested || self.machine.state_bytes(slot).max(saved_bytes) <= BLOCKING_BYTES_MAX;
             let digest = (applied == index && may_block)
-                .then(|| self.guard.call_read_only(|| self.machine.digest(slot)));
+                .then(|| self.guard.call_read_only(|| hash.during(|| self.machine.digest(slot))));
             let digest = digest.and_then(Result::ok).inspect(|digest| digester.add(&digest.to_le_bytes()));
             self.end_digest(at, digest.map(|_| digester));
         }
@@ -123,7 +126,7 @@ impl CompareHandler<'_> {
         if is_done == Ok(false) {
             return SliceProgress::Done(bytes.len() as u64);
         }
-        let digester = is_done.is_ok().then_some(*digester);
+        let digester = is_done.is_ok().then(|| digester.clone());
         digests.scratch = Vec::new();
         self.end_digest(at, digester);
         SliceProgress::Over
@@ -142,7 +145,8 @@ impl CompareHandler<'_> {
             return None;
         }
         owed.stage = DigestStage::Lent;
-        Some(Task::Compare { round: owed.round, is_requested: owed.is_requested, begun: None })
+        let hash = DigestHash::at_level(self.parts.level);
+        Some(Task::Compare { round: owed.round, hash, is_requested: owed.is_requested, begun: None })
     }
 
     /// Takes back what a job has done for a digest. It is complete without a stream.

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use logdrive_api::DigestHash;
 use logdrive_shard::{Difference, LogIndex, MemberDigest, Moment, NodeId};
 
 use super::handler::CompareHandler;
 use crate::activities::proposals::append::{admit_for_reads, append_if};
 use crate::api::{Busy, Error, StateMachine};
-use crate::base::digest::Comparison;
+use crate::base::digest::{Comparison, version_with};
 use crate::base::errors::busy;
 use crate::consensus::hosting::resolve;
 use crate::consensus::refusals::{check_leader, not_leader};
@@ -107,6 +108,7 @@ impl CompareHandler<'_> {
             term: raft.term(),
             index: raft.last_index(),
             trusted,
+            hash: DigestHash::at_level(self.parts.level),
             awaited: raft.membership().members().map(|node| (node, now)).collect(),
             next_ask: now,
             digests: Vec::new(),
@@ -227,7 +229,9 @@ pub(super) fn on_answer(parts: &mut Parts, slot: u32, node: NodeId, answer: Comp
         CompareMessage::Working { round: id } if id == round.id => return round.awaited[at].1 = parts.now,
         CompareMessage::Abstain { round: id } if id == round.id => {}
         CompareMessage::Digest { round: id, version, digest } if id == round.id => {
-            round.digests.push(MemberDigest::new(node, version, digest));
+            // Members hear of a new feature level one by one. Until then they count as missing.
+            let version = version_with(round.hash, version);
+            round.digests.extend(version.map(|version| MemberDigest::new(node, version, digest)));
         }
         _ => return,
     }

@@ -1,5 +1,6 @@
 //! Reads and digests of a machine on disk.
 
+use logdrive_api::DigestHash;
 use logdrive_shard::LogIndex;
 
 use super::handler::ReadHandler;
@@ -23,6 +24,7 @@ impl ReadHandler<'_> {
     pub(crate) fn request_digest(
         &mut self,
         slot: Slot,
+        hash: DigestHash,
         reply: impl FnOnce(Result<GroupDigest, Error>) + Send + 'static,
     ) {
         let Some(slot) =
@@ -31,14 +33,17 @@ impl ReadHandler<'_> {
             return reply(Err(Error::NoSuchGroup));
         };
         let Some(disk) = &mut self.backend.disk else {
-            return reply(Ok(group_digest(&self.parts.groups, self.machine, self.sessions, slot)));
+            let digest = || group_digest(&self.parts.groups, self.machine, self.sessions, slot);
+            return reply(Ok(hash.during(digest)));
         };
         let digests = &mut disk.groups[slot.0 as usize].digests;
         if digests.len() >= DIGESTS_MAX {
             return reply(Err(busy(Busy::GroupReads)));
         }
-        digests
-            .push(Box::new(|result| reply(result.map(|(applied, digest)| GroupDigest { applied, digest }))));
+        digests.push((
+            hash,
+            Box::new(|result| reply(result.map(|(applied, digest)| GroupDigest { applied, digest }))),
+        ));
         disk.wake(slot.0);
     }
 

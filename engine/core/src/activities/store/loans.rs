@@ -24,7 +24,7 @@ impl StoreHandler<'_> {
         let Some(disk) = &mut self.backend.disk else { return };
         disk.discard_after(&mut self.parts.problems, slot, self.parts.log.wal().last_ticket());
         let group = &mut disk.groups[slot as usize];
-        group.digests.drain(..).for_each(|reply| reply(Err(Error::NoSuchGroup)));
+        group.digests.drain(..).for_each(|(_, reply)| reply(Err(Error::NoSuchGroup)));
         let error = not_leader(self.parts, self.rafts, slot);
         fail_disk_reads(&mut self.parts.requests, self.backend, slot, error);
         self.snapshot_handler().cancel_store_work(slot);

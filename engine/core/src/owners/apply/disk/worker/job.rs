@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
+use logdrive_api::DigestHash;
 use logdrive_shard::{GroupId, LogIndex, SnapshotMeta};
 
 use super::batch::{Batch, Summary};
@@ -97,8 +98,8 @@ pub(crate) struct GroupJob {
     pub(crate) read_failure: Option<Failure>,
 }
 
-/// Receives the index and the digest of a group's state.
-pub(crate) type DigestReply = Box<dyn FnOnce(Result<(LogIndex, u64), Error>) + Send>;
+/// Receives the index and the digest of a group's state by this hash.
+pub(crate) type DigestReply = (DigestHash, Box<dyn FnOnce(Result<(LogIndex, u64), Error>) + Send>);
 
 pub(crate) enum Task {
     /// Only opens the group, if it is not open.
@@ -109,6 +110,7 @@ pub(crate) enum Task {
     /// Yields the digest for a comparison, with the stream that it still needs. It yields nothing if that would block a large group.
     Compare {
         round: u64,
+        hash: DigestHash,
         is_requested: bool,
         begun: Option<(Digester, Option<SnapshotStream>)>,
     },
@@ -376,17 +378,21 @@ impl GroupJob {
             Task::Apply(batch) => self.staged = Some(replica.apply(store, *slot, self.applied, batch)?),
             Task::Tidy => self.staged = Some(machine.tidy(&mut replica.handle).map(|()| Vec::new())?),
             Task::Digest(replies) => {
-                let digest = machine.digest(&replica.handle)? ^ replica.sessions.live.digest(0);
-                replies.drain(..).for_each(|reply| reply(Ok((self.applied, digest))));
+                while let Some(&(hash, _)) = replies.first() {
+                    let digest =
+                        hash.during(|| machine.digest(&replica.handle))? ^ replica.sessions.live.digest(0);
+                    let answered = replies.extract_if(.., |reply| reply.0 == hash);
+                    answered.for_each(|(_, reply)| reply(Ok((self.applied, digest))));
+                }
             }
-            Task::Compare { is_requested, begun, .. } => {
+            Task::Compare { hash, is_requested, begun, .. } => {
                 let handle = &replica.handle;
                 let mut digester =
-                    Digester::new(machine.digest_scheme(handle), replica.sessions.live.digest(0));
+                    Digester::new(machine.digest_scheme(handle), *hash, replica.sessions.live.digest(0));
                 if digester.reads_snapshot() {
-                    *begun = Some((digester, Some(machine.snapshot(handle)?)));
+                    *begun = Some((digester, Some(hash.during(|| machine.snapshot(handle))?)));
                 } else if *is_requested || (1..=BLOCKING_BYTES_MAX).contains(&machine.state_bytes(handle)) {
-                    digester.add(&machine.digest(handle)?.to_le_bytes());
+                    digester.add(&hash.during(|| machine.digest(handle))?.to_le_bytes());
                     *begun = Some((digester, None));
                 }
                 // It abstains, because other replicas may still know the data that it has passed on.
