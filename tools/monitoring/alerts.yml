@@ -27,11 +27,11 @@ groups:
           description: "Run `logdrive doctor`."
 
       - alert: LogdriveGroupsStopped
-        expr: logdrive_groups_stopped > 0
+        expr: logdrive_groups_stopped > 0 or logdrive_groups_stuck > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has groups that cannot apply an entry"
-          description: "`logdrive status` names the entry."
+          description: "`logdrive status` names the entry, or the call that blocks them."
 
       - alert: LogdriveTimingCannotWork
         expr: logdrive_peer_timing_margin_seconds <= 0

@@ -155,6 +155,9 @@ pub struct Overview {
     /// The groups that a recovery has found without a replica.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub lost: BTreeSet<u64>,
+    /// Up to eight spans of keys or slots that no group has, in words.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unowned: Vec<String>,
     /// An operator has paused the catalog's own planning.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,

@@ -8,8 +8,11 @@ use logdrive_shard::VOTERS_MAX;
 
 use crate::CATALOG_GROUPS;
 use crate::journal::Journal;
-use crate::keys::Key;
+use crate::keys::{Key, Keys};
 use crate::record::GroupRecord;
+
+/// The most gaps that are listed.
+const GAPS_MAX: usize = 8;
 
 /// What a catalog keeps beside its state. It plays no part in comparisons.
 #[derive(Clone, Default)]
@@ -40,6 +43,8 @@ impl std::fmt::Debug for Derived {
 pub(crate) struct Index {
     /// The group that begins at each key.
     pub(crate) starts: BTreeMap<Key, u64>,
+    /// How many more groups begin than end at a key, unless that is 0. So neighbours that meet leave nothing here.
+    edges: BTreeMap<Key, i64>,
     pub(crate) nodes: BTreeMap<u32, Share>,
     /// How many groups have each number of voters.
     pub(crate) voter_counts: [u64; VOTERS_MAX + 1],
@@ -87,6 +92,9 @@ impl Index {
         }
         let adjust = |sum: u64, part| if is_added { sum.wrapping_add(part) } else { sum.wrapping_sub(part) };
         if let Some(keys) = record.range() {
+            let step = if is_added { 1 } else { -1 };
+            self.add_edge(&keys.start, step);
+            keys.end.iter().for_each(|end| self.add_edge(end, -step));
             if is_added {
                 self.starts.insert(keys.start.clone(), group);
             } else if self.starts.get(&keys.start) == Some(&group) {
@@ -103,6 +111,27 @@ impl Index {
         if let Some(node) = record.leader() {
             self.nodes.entry(node).or_default().load.count(record.load(), group, is_added);
         }
+    }
+
+    fn add_edge(&mut self, key: &Key, step: i64) {
+        let sum = self.edges.remove(key).unwrap_or(0) + step;
+        self.edges.extend((sum != 0).then(|| (key.clone(), sum)));
+    }
+
+    /// The first few spans of keys that no group has.
+    pub(crate) fn gaps(&self) -> Vec<Keys> {
+        let (mut gaps, mut owners, mut start) = (Vec::new(), 0, &Key::default());
+        for (key, step) in &self.edges {
+            gaps.extend(
+                (owners == 0 && start < key).then(|| Keys { start: start.clone(), end: Some(key.clone()) }),
+            );
+            if gaps.len() == GAPS_MAX {
+                return gaps;
+            }
+            (owners, start) = (owners + step, key);
+        }
+        gaps.extend((owners == 0).then(|| Keys { start: start.clone(), end: None }));
+        gaps
     }
 
     /// The last group that begins within `bound`.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::{Deserialize, Serialize};
 
 use crate::journal::{Journal, Piece, Position};
-use crate::keys::Key;
+use crate::keys::{Key, Keys};
 use crate::plan::Situation;
 use crate::record::GroupRecord;
 use crate::state::Catalog;
@@ -35,6 +35,8 @@ pub(crate) enum Query {
 pub(crate) struct Excerpt {
     pub(crate) catalog: Catalog,
     pub(crate) ranges: RangesOverview,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) gaps: Vec<Keys>,
 }
 
 /// The next groups for a copy of the catalog.
@@ -95,6 +97,6 @@ impl Catalog {
         let mut catalog = self.without_groups();
         catalog.groups.extend(self.groups.range(CATALOG_GROUPS).map(|(id, record)| (*id, record.clone())));
         catalog.replicas = Some(self.indexed_replicas());
-        Excerpt { catalog, ranges: self.ranges_overview() }
+        Excerpt { catalog, ranges: self.ranges_overview(), gaps: self.index().gaps() }
     }
 }

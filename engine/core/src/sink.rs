@@ -237,6 +237,7 @@ impl Sink for StepSink<'_> {
         let away = parts.sheds_leaders()
             || parts.repairs.is_damaged(self.slot)
             || parts.problems.is_store_damaged(self.slot)
+            || parts.problems.has_stuck_call(self.slot)
             || parts.is_quarantined(self.slot);
         parts.groups.queue_leader_change(self.slot);
         parts.terms.touch(self.slot);

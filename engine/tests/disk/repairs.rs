@@ -275,3 +275,48 @@ fn hung_store_ends_requests_and_gives_up_its_leaders() {
         assert_eq!(cluster.count(1, 99), Ok(1));
     }
 }
+
+#[test]
+fn stuck_query_is_reported_and_its_replica_steps_aside() {
+    let mut cluster = started(on_disk(3));
+    cluster.run_for(ms(1_000));
+    let leader = cluster.leader(1);
+    cluster.workers(leader).stalled.insert(1);
+    cluster.begin_count(leader, 1, 0, ReadPolicy::Linearizable);
+    cluster.run_for(ms(29_000));
+    assert_eq!((cluster.core(leader).health().stuck, cluster.leader(1)), (0, leader));
+    cluster.run_for(ms(11_000));
+    assert!(cluster.core(leader).health().stuck_calls[0].starts_with("group 1: a query after index"));
+    for _ in 0..10 {
+        cluster.put(1, 99);
+        assert!(matches!(cluster.local_count(leader, 1, 99), Err(Error::NotLeader { .. })));
+        cluster.run_for(ms(3_000));
+    }
+    cluster.workers(leader).stalled.clear();
+    cluster.converge(1);
+    assert_eq!((cluster.core(leader).health().stuck, cluster.local_count(leader, 1, 99)), (0, Ok(10)));
+}
+
+#[test]
+fn stuck_command_ends_the_requests_of_its_group_and_of_no_other() {
+    let mut cluster = started(Setup { groups: 2, ..on_disk(3) });
+    cluster.run_for(ms(1_000));
+    let leader = cluster.leader(1);
+    (1..=3).for_each(|node| _ = cluster.workers(node).stalled.insert(1));
+    let write = cluster.begin_put(leader, 1, 99);
+    for _ in 0..40 {
+        cluster.put(2, 1);
+        cluster.run_for(ms(1_000));
+    }
+    assert_eq!(cluster.answer(leader, write).unwrap().result, Err(Error::Indeterminate));
+    let leader = cluster.leader(1);
+    let refused = cluster.begin_put(leader, 1, 99);
+    assert!(matches!(cluster.wait(leader, refused).result, Err(Error::Busy { .. })));
+    for node in 1..=3 {
+        let calls = cluster.core(node).health().stuck_calls;
+        assert!(matches!(&calls[..], [call] if call.starts_with("group 1: a command")), "{calls:?}");
+        cluster.workers(node).stalled.clear();
+    }
+    cluster.converge(1);
+    assert_eq!(cluster.count(1, 99), Ok(1));
+}

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod cluster;
+mod comparisons;
 mod remote;
 mod requests;
 mod tutorial;

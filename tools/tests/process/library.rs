@@ -105,6 +105,12 @@ impl Program {
     /// Repeats it until it succeeds.
     #[track_caller]
     fn until_done(&self, line: &str) -> String {
+        self.until_exit(0, line, "")
+    }
+
+    /// Repeats it until it prints `words` and exits with `code`.
+    #[track_caller]
+    fn until_exit(&self, code: i32, line: &str, words: &str) -> String {
         without_redis(retry(line, || {
             let line = self.at_first(&format!("{line} {AS_ROOT}"));
             let output = Command::new(program())
@@ -113,7 +119,11 @@ impl Program {
                 .output()
                 .unwrap();
             let printed = text(&output.stdout) + &text(&output.stderr);
-            if output.status.success() { Ok(printed) } else { Err(printed) }
+            if output.status.code() == Some(code) && printed.contains(words) {
+                Ok(printed)
+            } else {
+                Err(printed)
+            }
         }))
     }
 
@@ -255,7 +265,12 @@ fn key_ranges_are_operated_with_the_stock_commands() {
         &[r#"the keys "medlar".."t\x00\x1b" stay down"#],
     );
     assert_eq!(shelf.ask("get apple"), "ripe");
+    for command in ["status", "doctor"] {
+        let printed = shelf.until_exit(5, command, r#"no group for the keys "medlar".."t\x00\x1b""#);
+        assert_has(&printed, &["recover --empty-lost"]);
+    }
     assert_has(&shelf.stock(0, "recover --empty-lost --yes"), &["are empty now"]);
+    shelf.until_done("status");
     assert_eq!(values(&shelf), ["ripe", "", "ripe"]);
 
     shelf.restore_alone();

@@ -23,8 +23,10 @@ impl Agent {
     pub(super) fn lead_catalog(&mut self, now: Moment) {
         let (Some(group), Some(catalog)) = (self.led_catalog(), &self.catalog) else {
             self.own.overview = None;
+            self.gaps.set(Vec::new());
             return self.stalls.clear();
         };
+        let (unowned, gaps_due) = self.gaps.unowned(now, catalog, &self.options);
         let reports = self.reports();
         let mut update = self.missing_from(catalog, &reports);
         let ids = if self.options.has_keys { IDS_PER_CATALOG_OF_KEYS } else { IDS_PER_CATALOG };
@@ -47,10 +49,11 @@ impl Agent {
             voters: own.record.voters.clone(),
             is_current: is_indexed && own.is_settled && target.is_none(),
             stalls: stalls::shown(now, &stalls),
+            unowned,
             ..self.summarise(catalog, &reports)
         };
         self.own.overview = Some(overview);
-        self.due = self.due.min(stalls::next_change(now, &stalls));
+        self.due = self.due.min(stalls::next_change(now, &stalls)).min(gaps_due);
         self.stalls = stalls;
         if !is_indexed {
             self.start(Job::Update, |task| Action::Propose(task, group, Command::Update(update).encode()));

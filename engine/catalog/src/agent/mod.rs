@@ -9,6 +9,7 @@
 //! the leaders report to the index themselves (`reporter.rs`).
 
 mod executor;
+mod gaps;
 mod indexer;
 mod stalls;
 
@@ -106,6 +107,7 @@ pub struct Agent {
     catalog: Option<Catalog>,
     /// The ranges of `catalog`, if it has keys or a policy.
     ranges: Option<RangesOverview>,
+    gaps: gaps::Gaps,
     /// What the planner has found about the rules of `catalog`.
     findings: Vec<RuleOverview>,
     started: Option<Moment>,
@@ -147,6 +149,7 @@ impl Agent {
             exchange: Exchange::new(options.node),
             catalog: None,
             ranges: None,
+            gaps: gaps::Gaps::default(),
             findings: Vec::new(),
             started: None,
             newest_term: (0, 0),
@@ -231,11 +234,13 @@ impl Agent {
         self.wake_if(self.catalog.as_ref() != Some(&catalog));
         self.ranges =
             (catalog.queues_splits && self.options.policy.is_some()).then(|| catalog.ranges_overview());
+        self.gaps.set(if catalog.has_level_6() { catalog.index().gaps() } else { Vec::new() });
         self.catalog = Some(catalog);
     }
 
     /// Takes the place of [`Agent::set_catalog`] with key ranges.
-    pub(crate) fn set_excerpt(&mut self, Excerpt { catalog, ranges }: Excerpt) {
+    pub(crate) fn set_excerpt(&mut self, Excerpt { catalog, ranges, gaps }: Excerpt) {
+        self.gaps.set(gaps);
         self.ranges = catalog.has_keys.then_some(ranges);
         (self.catalog, self.due) = (Some(catalog), Moment(0));
     }
@@ -244,10 +249,11 @@ impl Agent {
     /// state that the agent has, or all of them if it `is_whole`.
     pub(crate) fn patch_catalog(
         &mut self,
-        Excerpt { mut catalog, ranges }: Excerpt,
+        Excerpt { mut catalog, ranges, gaps }: Excerpt,
         changed: BTreeMap<u64, Option<GroupRecord>>,
         is_whole: bool,
     ) {
+        self.gaps.set(gaps);
         let before = self.catalog.take().filter(|_| !is_whole).unwrap_or_default();
         (catalog.groups, catalog.derived) = (before.groups, before.derived);
         changed.into_iter().for_each(|(group, record)| catalog.set_group(group, record));

@@ -66,14 +66,15 @@ pub(crate) fn maybe_misplaced(parts: &mut Parts, rafts: &[Group], slot: u32) {
     }
 }
 
-/// Whether a group takes no proposals here because its snapshots fail or its store is loading one, or is damaged in the store or
-/// quarantined.
+/// Whether a group takes no proposals here because its snapshots fail or its store is loading one, or is damaged in the store,
+/// quarantined or blocked by a call.
 #[inline]
 pub(crate) fn is_stuck(parts: &Parts, slot: u32) -> bool {
     let (is_full, problems) = (parts.groups[slot].flags.has(SlotFlags::LOG_FULL), &parts.problems);
     (is_full && (problems.has_snapshot_failed(slot) || problems.is_restoring(slot)))
         || (problems.has_snapshot_failed(slot) && parts.dynamic.merges.carries.contains_key(&slot))
         || problems.is_store_damaged(slot)
+        || problems.has_stuck_call(slot)
         || parts.is_quarantined(slot)
 }
 

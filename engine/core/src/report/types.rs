@@ -93,6 +93,10 @@ pub struct CoreHealth {
     pub store_damaged: u32,
     /// The first eight of them.
     pub store_damaged_groups: Vec<u64>,
+    /// Groups that a call of their machine on disk has blocked for 30 s or more.
+    pub stuck: u32,
+    /// The first eight of those calls, in words.
+    pub stuck_calls: Vec<String>,
     /// Groups whose replicas are known to differ.
     pub differing: u32,
     /// The first eight of them.

@@ -286,7 +286,7 @@ pub enum Error {
     Timeout,
     /// No leader served the request before its deadline; nothing was appended.
     #[error(
-        "no leader served the request in time; nothing was appended. Check that a majority of the group is reachable"
+        "no leader served the request in time; nothing was appended. Check that a majority of the group is reachable, and that no call blocks its state machine: `logdrive status` shows both"
     )]
     Unavailable,
     /// The group is stopped or damaged on another node, and no leader served the request; nothing was appended.

@@ -11,6 +11,7 @@ pub(super) const RULES: &[Rule] = &[
     awaits_recovery,
     no_leader,
     stopped,
+    stuck,
     leader_unheard,
     catching_up,
     elections,
@@ -207,6 +208,21 @@ fn stopped(cluster: &Cluster) -> Option<Finding> {
     Critical.finding(
         "group_stopped",
         "Groups have stopped at an entry that they cannot apply",
+        evidence,
+        next,
+    )
+}
+
+fn stuck(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { groups, .. }| {
+        (groups.stuck > 0)
+            .then(|| format!("{}: {}", count(groups.stuck, "group"), groups.stuck_calls.join("; ")))
+    });
+    let next = "Wait if the call is only slow, and check the store's disk. For a query that never returns, stop the client that sends it, \
+                and restart these nodes one at a time. A command runs again after a restart, so first install a version in which it returns.";
+    Critical.finding(
+        "call_stuck",
+        "Calls of the state machine do not return, and block their groups",
         evidence,
         next,
     )

@@ -2,7 +2,7 @@
 
 use logdrive_catalog::{Overview, RuleOverview};
 
-use super::Severity::Warning;
+use super::Severity::{Critical, Warning};
 use super::{Cluster, Finding, Node, Rule, named};
 use crate::base::output::{self, count, listed};
 use crate::base::product::Keyspace;
@@ -13,7 +13,18 @@ pub const NAMED_MAX: usize = 10;
 const VOTERS_MIN: usize = 3;
 
 pub(super) const RULES: &[Rule] =
-    &[no_catalog, too_few_replicas, stalled_operations, unmet_rules, rules_in_one_zone];
+    &[unowned_keys, no_catalog, too_few_replicas, stalled_operations, unmet_rules, rules_in_one_zone];
+
+fn unowned_keys(cluster: &Cluster) -> Option<Finding> {
+    let evidence =
+        cluster.overview()?.unowned.iter().map(|span| format!("the catalog knows no group for the {span}"));
+    let next = format!(
+        "Start the nodes that are down: their groups report once they have a leader. If the data is lost, restore a backup, or serve \
+         these keys again as empty with {}.",
+        cluster.command(format_args!("recover {}", cluster.product().keyspace.empty_lost_flag()))
+    );
+    Critical.finding("keys_unowned", "Some keys belong to no group", evidence.collect(), next)
+}
 
 /// With fewer than two nodes missing, an election is about to settle it. With no group served, `no_leader` says it all.
 fn no_catalog(cluster: &Cluster) -> Option<Finding> {

@@ -105,6 +105,9 @@ pub struct Groups {
     pub damaged: u64,
     pub stopped: u64,
     pub stopped_at: Vec<String>,
+    /// The groups that a call of the state machine blocks, and the first few such calls of each core.
+    pub stuck: u64,
+    pub stuck_calls: Vec<String>,
     pub commit_lag: u64,
     pub apply_lag: u64,
     pub voter_sets: Vec<VoterSet>,

@@ -63,6 +63,7 @@ fn unfitness(cluster: &Cluster, node: &Node, limit: u64) -> Option<String> {
             let groups = Some(report.groups.quarantined).filter(|groups| *groups > 0)?;
             Some(format!("quarantined: it cannot serve {}", count(groups, "group")))
         })
+        .or_else(|| report.groups.stuck_calls.first().map(|call| format!("stuck in {call}")))
         .or_else(|| fitness::backlog(report, limit))
         .or_else(|| {
             let leader = older

@@ -121,6 +121,16 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("certificate", |it| it.security.certificate_expires_at = Some(300_000), "in 3 days"),
     ("reload_failed", |it| it.security.reload_error = Some("no key".to_owned()), "no key"),
     ("group_stopped", |it| it.groups.stopped = 1, "1 group"),
+    (
+        "call_stuck",
+        |it| (it.groups.stuck, it.groups.stuck_calls) = (1, vec!["a query".to_owned()]),
+        "a query",
+    ),
+    (
+        "keys_unowned",
+        |it| it.placement.get_or_insert_default().unowned = vec!["slots 0-9".to_owned()],
+        "recover --empty-lost-slots",
+    ),
     ("elections", |it| it.elections.recent_unplanned = 90, "90 unplanned campaigns"),
     ("lag", |it| it.peers[0].lag = 5_000_000, "5000000 committed entries"),
     ("apply_backlog", |it| it.groups.apply_lag = 5_000, "5000 committed entries"),

@@ -21,6 +21,7 @@ use crate::owners::apply::disk::worker::batch::{Batch, Summary};
 use crate::owners::apply::disk::worker::job::{DiskJob, GroupJob, Loan, Task, Work};
 use crate::owners::apply::disk::worker::rehome::RecordTask;
 use crate::owners::rehoming::Job;
+use crate::parts::Parts;
 use crate::prefetch::{prefetch, prefetch_allocation};
 use crate::scratch::ApplyRange;
 use crate::wire::EntryKind;
@@ -67,7 +68,7 @@ impl ApplyHandler<'_> {
         let GroupJob { loan, applied, mut reads, task, is_isolated, staged, outcome, read_failure, .. } = job;
         assert!(staged.is_none(), "a job is committed before it is completed");
         let (slot, group) = (loan.slot, loan.id.group);
-        let is_current = take_back(self.backend, loan);
+        let is_current = take_back(self.parts, self.backend, loan);
         self.backend.on_disk().heavy_jobs -= u32::from(task.is_heavy());
         let failure = outcome.as_ref().err().or(read_failure.as_ref()).filter(|_| is_current);
         let is_rewound =
@@ -173,7 +174,7 @@ impl ApplyHandler<'_> {
 
     fn on_forked(&mut self, child: Loan, base: Option<Box<SnapshotMeta>>, is_in_place: bool) {
         let (slot, durable) = (child.slot, self.parts.log.wal().durable());
-        if take_back(self.backend, child) {
+        if take_back(self.parts, self.backend, child) {
             let group = self.backend.group(slot);
             // Half a copy would keep the room that other groups need.
             (group.wipe_after, group.forked) = (base.is_none().then_some(durable), base);
@@ -237,7 +238,14 @@ impl ApplyHandler<'_> {
 
 /// Returns whether the state is still the group's.
 #[inline]
-fn take_back(backend: &mut Backend, loan: Loan) -> bool {
+fn take_back(parts: &mut Parts, backend: &mut Backend, loan: Loan) -> bool {
+    let disk = backend.on_disk();
+    if disk.group(loan.slot).lent_at_probe < disk.probes {
+        disk.old_loans -= 1;
+        if parts.problems.stuck_calls.remove(&loan.slot).is_some() {
+            tracing::info!(group = %loan.id.group, "the call that blocked this replica has returned");
+        }
+    }
     let group = backend.group(loan.slot);
     group.run = if loan.replica.is_some() { loan.run } else { group.run };
     (group.is_lent, group.replica) = (false, loan.replica);

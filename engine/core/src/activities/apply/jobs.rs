@@ -57,6 +57,7 @@ impl ApplyHandler<'_> {
         let disk = self.backend.on_disk();
         if disk.wants_probe(now) {
             probe_store_by(self.snapshots, now.after(disk.sync_interval()));
+            self.store_handler().find_stuck_calls();
         }
     }
 
@@ -206,6 +207,7 @@ impl ApplyHandler<'_> {
         let group = &mut disk.groups[slot as usize];
         (group.has_applied, group.needs_summary) = (matches!(task, Task::Apply(_)), false);
         let reads = if has_state { std::mem::take(&mut group.reads) } else { Vec::new() };
+        group.call = task.name(!reads.is_empty());
         let is_isolated = applied < group.isolated_until;
         let is_merged = matches!(task, Task::Freeze(_)) && {
             let (index, membership) = self.rafts[slot as usize].committed_membership();

@@ -39,7 +39,9 @@ impl CompareHandler<'_> {
             let has_advanced = std::mem::replace(&mut owed.asked, (now, applied)).1 < applied;
             let is_working =
                 !matches!(owed.stage, DigestStage::Waiting) || self.parts.problems.is_restoring(slot);
-            if has_advanced || (is_working && !self.parts.is_disk_hung()) {
+            // An automatic round holds up those of the other groups.
+            let is_stuck = !is_requested && self.parts.problems.has_stuck_call(slot);
+            if has_advanced || (is_working && !is_stuck && !self.parts.is_disk_hung()) {
                 self.answer(slot, leader, CompareMessage::Working { round });
             }
             return;
@@ -164,7 +166,9 @@ impl CompareHandler<'_> {
             }
             (at, digester, stream) => {
                 discard_stream(self.backend, stream);
-                at.into_iter().for_each(|at| self.end_digest(at, digester));
+                if let Some(at) = at {
+                    self.end_digest(at, digester);
+                }
             }
         }
         self.pull_streams();

@@ -140,6 +140,9 @@ pub(crate) fn admit_entry(
     if parts.is_quarantined(slot.0) {
         return Err(not_leader(parts, rafts, slot.0));
     }
+    if parts.problems.has_stuck_call(slot.0) {
+        return Err(busy(Busy::ApplyQueue));
+    }
     parts.log.admit_proposal(bytes)?;
     admit_to_store(&parts.requests, backend)?;
     let flags = parts.groups[slot.0].flags;

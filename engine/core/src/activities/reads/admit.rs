@@ -52,6 +52,10 @@ impl ReadHandler<'_> {
         if self.parts.is_quarantined(at) {
             return Err(not_leader(self.parts, self.rafts, at));
         }
+        if self.parts.problems.has_stuck_call(at) {
+            let leads = self.rafts[at as usize].serves();
+            return Err(if leads { busy(Busy::ApplyQueue) } else { not_leader(self.parts, self.rafts, at) });
+        }
         if let Some(counters) = self.parts.dynamic.counters(at) {
             counters.reads += 1;
         }

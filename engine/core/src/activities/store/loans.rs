@@ -45,11 +45,12 @@ pub(crate) fn takes_heavy_job(backend: &mut Backend) -> bool {
 
 pub(crate) fn lend(parts: &Parts, backend: &mut Backend, slot: u32) -> Loan {
     backend.on_disk().loans += 1;
-    let owner = backend.on_disk().owner;
+    let (owner, probes) = (backend.on_disk().owner, backend.on_disk().probes);
     let id = Identity { owner, group: parts.groups.id(slot), life: parts.log.generation(slot).life };
     let group = backend.group(slot);
     assert!(!group.is_lent, "slot {slot}: a group has at most one job in flight");
-    group.is_lent = true;
+    // Only the child of a split is lent without a job of its own.
+    (group.is_lent, group.lent_at_probe, group.call) = (true, probes, "a split");
     Loan { slot, epoch: group.epoch, id, replica: group.replica.take(), run: group.run }
 }
 

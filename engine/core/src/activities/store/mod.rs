@@ -9,4 +9,5 @@ mod holdings;
 pub(crate) mod loans;
 mod open;
 pub(crate) mod restore;
+mod stuck;
 pub(crate) mod sync;

@@ -45,6 +45,8 @@ impl OnDisk {
             spare_batches: Vec::new(),
             lent_bytes: 0,
             loans: 0,
+            probes: 0,
+            old_loans: 0,
             heavy_jobs: 0,
         };
         Ok((disk, records))

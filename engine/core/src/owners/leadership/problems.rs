@@ -18,6 +18,8 @@ pub(crate) struct StateProblems {
     damaged: BTreeMap<u32, Moment>,
     /// If a sync of the store hangs, when it began.
     pub(crate) hung_sync: Option<Moment>,
+    /// The call of a machine on disk that has not returned, in words.
+    pub(crate) stuck_calls: BTreeMap<u32, String>,
     /// As in the groups' session tables.
     pub(crate) differences: BTreeMap<u32, Difference>,
 }
@@ -34,6 +36,11 @@ impl StateProblems {
     pub(crate) fn is_quarantined(&self, slot: u32, node: NodeId) -> bool {
         !self.differences.is_empty()
             && self.differences.get(&slot).is_some_and(|known| known.quarantines(node))
+    }
+
+    #[inline]
+    pub(crate) fn has_stuck_call(&self, slot: u32) -> bool {
+        !self.stuck_calls.is_empty() && self.stuck_calls.contains_key(&slot)
     }
 
     /// Why the group's last snapshot failed, if it did.

@@ -224,6 +224,8 @@ impl Measured<'_> {
             differing_groups: self.health().flat_map(|core| core.differing_groups.clone()).collect(),
             quarantined: self.health().map(|core| u64::from(core.quarantined)).sum(),
             stopped: self.health().map(|core| u64::from(core.stopped)).sum(),
+            stuck: self.health().map(|core| u64::from(core.stuck)).sum(),
+            stuck_calls: self.health().flat_map(|core| core.stuck_calls.clone()).collect(),
             stopped_at: self.health().flat_map(|core| core.stopped_at.clone()).collect(),
             commit_lag: self.sum(|core| core.commit_lag),
             apply_lag: self.sum(|core| core.apply_lag),

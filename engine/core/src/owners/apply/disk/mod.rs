@@ -36,7 +36,7 @@ const RETRY: Duration = Duration::from_millis(5);
 /// A store hangs if a sync takes this long. A busy one may wait several seconds for a flush.
 const SYNC_HUNG_AFTER: Duration = Duration::from_secs(30);
 /// Jobs that are back within this time cause no extra sync.
-const PROBE_AFTER: Duration = Duration::from_secs(5);
+pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(5);
 /// The most bytes of entries in a core's jobs.
 pub(crate) const LENT_BYTES_MAX: u64 = 64 << 20;
 /// The most batches that are kept for reuse, and the largest.
@@ -60,6 +60,9 @@ pub(crate) struct OnDisk {
     pub(crate) spare_batches: Vec<Batch>,
     pub(crate) lent_bytes: u64,
     pub(crate) loans: u32,
+    /// The number of probes so far, and of the loans from before the latest.
+    pub(crate) probes: u32,
+    pub(crate) old_loans: u32,
     pub(crate) heavy_jobs: u32,
     pub(crate) faults: Faults,
 }
@@ -72,6 +75,9 @@ pub(crate) struct DiskGroup {
     /// The run of the store in which the group was last found at its applied index.
     pub(crate) run: u64,
     pub(crate) is_lent: bool,
+    /// While it is lent: the number of probes before that, and what for.
+    pub(crate) lent_at_probe: u32,
+    pub(crate) call: &'static str,
     pub(crate) is_ready: bool,
     /// The data of an ended life is deleted once this write, which records the end, is durable.
     pub(crate) wipe_after: Option<Ticket>,

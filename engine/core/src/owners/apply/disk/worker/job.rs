@@ -323,6 +323,20 @@ impl DigestPull {
 }
 
 impl Task {
+    /// What its job asks of the machine, for an operator.
+    pub(crate) fn name(&self, has_reads: bool) -> &'static str {
+        match (self, has_reads) {
+            (Task::Open, true) => "a query",
+            (Task::Apply(_), false) => "a command",
+            (Task::Apply(_), true) => "a query or a command",
+            (_, true) => "a query or the call behind it",
+            (Task::Digest(_) | Task::Compare { .. }, _) => "a digest",
+            (Task::JudgeSplit { .. } | Task::Fork { .. } | Task::ConfirmFork { .. }, _) => "a split",
+            (Task::BeginLoad | Task::Load(_) | Task::FinishLoad { .. }, _) => "loading a snapshot",
+            _ => "a call",
+        }
+    }
+
     /// Whether it syncs, or passes over a whole group. Only a few such tasks run at once.
     pub(crate) fn is_heavy(&self) -> bool {
         matches!(self, Task::Digest(_) | Task::Fork { .. } | Task::ConfirmFork { .. } | Task::Wipe)
