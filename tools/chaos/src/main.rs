@@ -7,9 +7,9 @@
 //! | `faults`, `operator` | what happens to the cluster: failures, and planned operations |
 //! | `cluster` | the nodes with their networks, disks and memory caps, and whether they are healthy |
 //! | `workloads` | what the clients send, and the checks of the answers |
-//! | `client` | a Redis client that knows whether a request was executed, refused, or has an unknown outcome |
+//! | `client` | a Redis client that knows whether a request was executed, refused, or has an unknown outcome; and calls of the client of `logdrive-db` |
 //!
-//! It uses no crate of the engine, so it tests any build through its command line and its Redis protocol alone.
+//! It tests any build through its command line and its clients' port alone. The nodes are Redis servers, or run `../depot.rs` on rows.
 //! A seed fixes the random choices, but not how they interleave. `docs/internals/development.md` has the commands.
 
 mod client;

@@ -1,12 +1,13 @@
-//! An operator who splits, merges and moves groups, and takes backups.
+//! An operator who splits, merges and moves groups, sets rules, and takes backups.
 
 use std::ops::Range;
 
 use anyhow::{Context, Result, bail};
 
-use crate::cluster::{Admin, Group};
-use crate::options::{Operation, name};
-use crate::report::{count, now};
+use crate::cluster::{Admin, Group, listed};
+use crate::options::{Operation, Options, name};
+use crate::report::{count, counted, now};
+use crate::workloads::{cuts, first_ruled_key};
 
 /// Where the backups go, relative to where admin commands run.
 pub(crate) const BACKUPS: &str = "backups";
@@ -32,10 +33,10 @@ impl Operator {
 
     /// Gives one command, and watches it for as long as `wait` says. Returns its line if it has succeeded.
     pub(crate) fn perform(&mut self, operation: Operation, wait: &str) -> Result<String> {
-        let (mut groups, configured) = (self.admin.groups()?, self.admin.options.groups);
+        let (mut groups, options) = (self.admin.groups()?, self.admin.options);
         let operation = match operation {
-            Operation::Split if groups.len() as u64 >= configured * GROWTH_MAX => Operation::Merge,
-            Operation::Merge if groups.iter().all(|group| group.id <= configured) => {
+            Operation::Split if groups.len() as u64 >= options.groups * GROWTH_MAX => Operation::Merge,
+            Operation::Merge if !groups.iter().any(|group| can_merge(options, group)) => {
                 self.perform(Operation::Split, wait)?;
                 groups = self.admin.groups()?;
                 Operation::Merge
@@ -56,9 +57,13 @@ impl Operator {
 
     fn choose(&mut self, operation: Operation, mut groups: Vec<Group>, wait: &str) -> Result<String> {
         let options = self.admin.options;
+        let cuts = cuts(options);
+        let cuts_in =
+            |group: &Group| Vec::from_iter(cuts.iter().filter(|key| group.has(key) && !group.starts_at(key)));
         groups.retain(|group| match operation {
+            Operation::Split if options.has_rows() => !cuts_in(group).is_empty(),
             Operation::Split => group.slots.1 - group.slots.0 >= 64,
-            Operation::Merge => group.id > options.groups,
+            Operation::Merge => can_merge(options, group),
             _ => true,
         });
         let rng = &mut self.admin.rng;
@@ -66,6 +71,23 @@ impl Operator {
             rng.choice(groups).with_context(|| format!("no group is fit for a {}", name(operation)))?;
         let id = group.id;
         Ok(match operation {
+            Operation::Split if options.has_rows() => {
+                let key = rng.choice(cuts_in(&group)).expect("the others were left out");
+                format!("group split --at-key {key} {wait}")
+            }
+            Operation::Rule if counted("rule", "done") > 0 && rng.u32(..4) == 0 => "rule clear".to_owned(),
+            Operation::Rule => {
+                let mut regions = Vec::from_iter((1..=options.nodes).map(|region| format!("r{region}")));
+                rng.shuffle(&mut regions);
+                let (home, others) = regions.split_at(options.replicas as usize);
+                let copies =
+                    if others.is_empty() { String::new() } else { format!(" --copies {}", others.join(",")) };
+                let (from, replicas) = (first_ruled_key(options), options.replicas);
+                format!(
+                    "rule set --from {from} --replicas {replicas} --voters {}{copies} {wait}",
+                    home.join(",")
+                )
+            }
             Operation::Split => {
                 let (first, last) = group.slots;
                 let margin = (last - first) / 4;
@@ -78,9 +100,8 @@ impl Operator {
                 if rng.u32(..4) > 0 {
                     nodes.sort_by_key(|node| *node == group.leader);
                 }
-                let voters: Vec<String> =
-                    nodes.iter().take(options.replicas as usize).map(u32::to_string).collect();
-                format!("group move {id} --to {} {wait}", voters.join(","))
+                nodes.truncate(options.replicas as usize);
+                format!("group move {id} --to {} {wait}", listed(&nodes))
             }
             Operation::Transfer => {
                 let followers: Vec<&u32> =
@@ -96,4 +117,8 @@ impl Operator {
             Operation::Restart => bail!("a restart is no admin command"),
         })
     }
+}
+
+fn can_merge(options: &Options, group: &Group) -> bool {
+    group.id > options.configured_groups() && !group.starts_at(&first_ruled_key(options))
 }

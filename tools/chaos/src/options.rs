@@ -1,6 +1,6 @@
 //! The command line.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::error::ErrorKind;
@@ -19,15 +19,24 @@ pub(crate) struct Options {
     /// The binary to upgrade from: release da519fc or later.
     #[arg(long, value_name = "PATH", value_parser = existing_file, required_if_eq("mode", "upgrade"))]
     pub(crate) old: Option<PathBuf>,
+    /// Test rows: the nodes run this build of `depot`, and --binary only gives the admin commands.
+    #[arg(long, value_name = "PATH", value_parser = existing_file, conflicts_with = "store")]
+    pub(crate) rows: Option<PathBuf>,
+    /// The build of `depot` that belongs to --old.
+    #[arg(long, value_name = "PATH", value_parser = existing_file, requires = "rows")]
+    pub(crate) old_rows: Option<PathBuf>,
     /// Fixes the random choices, but not how they interleave.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     /// How long to go on. Each chosen fault, or planned operation, happens at least once even if that takes longer.
     #[arg(long, default_value_t = 240)]
     pub(crate) seconds: u64,
-    /// The faults of the mode `faults`. By default all but those that fill the memory.
+    /// The faults of the mode `faults`. By default all that suit the nodes, except those that fill the memory.
     #[arg(long, value_delimiter = ',')]
     pub(crate) faults: Vec<Fault>,
+    /// Go on beyond --seconds until the faults have led to this many recoveries.
+    #[arg(long, default_value_t = 0)]
+    pub(crate) recoveries: u64,
     /// What the operator does. By default everything.
     #[arg(long, value_delimiter = ',')]
     pub(crate) operations: Vec<Operation>,
@@ -43,7 +52,7 @@ pub(crate) struct Options {
     /// The voters of each group.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=9))]
     pub(crate) replicas: u32,
-    /// The number of configured groups.
+    /// The number of configured groups, or of ranges at the start.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=64))]
     pub(crate) groups: u64,
     /// The cores of each node.
@@ -129,9 +138,37 @@ pub(crate) enum Fault {
     FullMemory,
     /// The same with copies of a collection.
     Copies,
+    /// Rows: a node restarts with another number of cores, and may be killed meanwhile.
+    Cores,
+    /// Rows: the same with other drives for its logs, snapshots and store.
+    Drives,
+    /// Rows: a copy of a node's folder is started and deleted. The original may then be renamed.
+    Folder,
+    /// Rows: a bit flips in a store's journal before a split or merge, mostly of a range's only replica.
+    Journal,
+    /// Rows: most voters of a range are lost for good, and `recover` continues without them.
+    Majority,
+    /// Rows: the same, and the survivor has missed a split and a move.
+    StaleSurvivor,
+    /// Rows: the same while merges are pending.
+    PendingMerges,
+    /// Rows: a command stops a range on all replicas, and `recover` gives it up.
+    GiveUp,
 }
 
 impl Fault {
+    fn needs_recovery(self) -> bool {
+        matches!(self, Fault::Majority | Fault::StaleSurvivor | Fault::PendingMerges | Fault::GiveUp)
+    }
+
+    fn suits(self, has_rows: bool) -> bool {
+        match self {
+            Fault::Rejoin | Fault::FullMemory | Fault::Copies => !has_rows,
+            Fault::Cores | Fault::Drives | Fault::Folder | Fault::Journal => has_rows,
+            _ => has_rows || !self.needs_recovery(),
+        }
+    }
+
     pub(crate) fn fills_memory(self) -> bool {
         matches!(self, Fault::FullMemory | Fault::Copies)
     }
@@ -153,7 +190,9 @@ pub(crate) enum Operation {
     Rebalance,
     /// Take a backup. Two of them are restored at the end.
     Backup,
-    /// Drain a node and restart it. Only the mode `planned` does this.
+    /// Rows: give the upper keys a home and copies, or clear their rule. Each node is then a region.
+    Rule,
+    /// Drain a node and restart it, on rows with other cores and drives. Only the mode `planned` does this.
     Restart,
 }
 
@@ -168,16 +207,58 @@ impl Options {
         if options.replicas > options.nodes {
             refuse("--replicas must not exceed --nodes");
         }
+        let has_rows = options.has_rows();
+        if has_rows && options.old.is_some() != options.old_rows.is_some() {
+            refuse("with --rows, pass both --old and --old-rows, or neither");
+        }
+        if let Some(fault) = options.faults.iter().find(|fault| !fault.suits(has_rows)) {
+            let needed = if has_rows { "without" } else { "with" };
+            refuse(&format!("the fault `{}` runs only {needed} --rows", name(*fault)));
+        }
+        if !has_rows && options.operations.contains(&Operation::Rule) {
+            refuse("the operation `rule` runs only with --rows");
+        }
         if options.mode == Mode::Faults && options.faults.is_empty() {
-            options.faults.extend(Fault::value_variants().iter().filter(|fault| !fault.fills_memory()));
+            let all =
+                Fault::value_variants().iter().filter(|fault| fault.suits(has_rows) && !fault.fills_memory());
+            // Recoveries have the most variants, so they get two turns.
+            options.faults.extend(all.clone().chain(all.filter(|fault| fault.needs_recovery())));
+        }
+        if options.recoveries > 0 && !options.faults.iter().any(|fault| fault.needs_recovery()) {
+            refuse("--recoveries needs --rows and a fault that ends in a recovery");
         }
         if options.operations.is_empty() {
             options.operations = Operation::value_variants().to_vec();
+            options.operations.retain(|operation| has_rows || *operation != Operation::Rule);
         }
         if options.mode != Mode::Planned {
             options.operations.retain(|operation| *operation != Operation::Restart);
         }
         options
+    }
+
+    pub(crate) fn has_rows(&self) -> bool {
+        self.rows.is_some()
+    }
+
+    pub(crate) fn has_rules(&self) -> bool {
+        self.operations.contains(&Operation::Rule)
+    }
+
+    /// What the nodes run in the release of this `logdrive` binary.
+    pub(crate) fn program<'a>(&'a self, binary: &'a Path) -> &'a Path {
+        let rows = if binary == self.binary { &self.rows } else { &self.old_rows };
+        rows.as_deref().unwrap_or(binary)
+    }
+
+    /// The groups up to this id never end.
+    pub(crate) fn configured_groups(&self) -> u64 {
+        if self.has_rows() { 1 } else { self.groups }
+    }
+
+    /// The most cores that a node gets during the run.
+    pub(crate) fn cores_max(&self) -> u64 {
+        self.cores + u64::from(self.has_rows())
     }
 
     /// How soon the cluster must serve again after a fault has ended.
@@ -192,7 +273,8 @@ impl Options {
 
     /// The budget of a node's log. A full log refuses writes, which only a run with faults is there to see.
     pub(crate) fn log_bytes(&self) -> u64 {
-        self.cores * if self.mode == Mode::Faults && !self.fills_memory() { 16 << 20 } else { 128 << 20 }
+        self.cores_max()
+            * if self.mode == Mode::Faults && !self.fills_memory() { 16 << 20 } else { 128 << 20 }
     }
 
     pub(crate) fn fills_memory(&self) -> bool {

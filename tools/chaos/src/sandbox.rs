@@ -150,7 +150,7 @@ pub(crate) fn run(line: &str, input: &str) -> Result<String> {
 }
 
 /// Runs a system tool, and returns its output.
-fn run_command(command: &mut Command, input: &str) -> Result<String> {
+pub(crate) fn run_command(command: &mut Command, input: &str) -> Result<String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command
         .spawn()

@@ -34,3 +34,22 @@ fn planned_mode_refuses_faults() {
 fn more_replicas_than_nodes_are_refused() {
     assert_refused(&["faults", "--binary", PROGRAM, "--nodes", "3", "--replicas", "5"], "--replicas");
 }
+
+#[test]
+fn upgrade_of_rows_needs_old_program() {
+    assert_refused(&["upgrade", "--binary", PROGRAM, "--old", PROGRAM, "--rows", PROGRAM], "--old-rows");
+}
+
+#[test]
+fn fault_for_other_nodes_is_refused() {
+    assert_refused(&["faults", "--binary", PROGRAM, "--faults", "majority"], "only with --rows");
+    assert_refused(
+        &["faults", "--binary", PROGRAM, "--rows", PROGRAM, "--faults", "rejoin"],
+        "only without --rows",
+    );
+}
+
+#[test]
+fn recoveries_need_their_faults() {
+    assert_refused(&["faults", "--binary", PROGRAM, "--recoveries", "1"], "--recoveries");
+}

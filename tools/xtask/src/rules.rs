@@ -25,13 +25,13 @@ pub struct Rules<'a> {
 pub const RULES: Rules<'static> = Rules {
     crates: "logdrive-shard logdrive-wal logdrive-support logdrive-testkit-base logdrive-xtask
         < logdrive-api logdrive-testkit-processes
-        < logdrive-formats logdrive-kv logdrive-rows logdrive-chaos
+        < logdrive-formats logdrive-kv logdrive-rows
         < logdrive-core logdrive-maintenance
         < logdrive
         < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-testkit
         < logdrive-server
         < logdrive-db
-        < logdrive-bench logdrive-redis logdrive-sim
+        < logdrive-bench logdrive-chaos logdrive-redis logdrive-sim
         < logdrive-tools",
     layers: LAYERS,
     cycles: CYCLES,
@@ -68,7 +68,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "tools/chaos/src",
-        "options report < client sandbox < cluster workloads < faults operator < modes < main",
+        "options report < client sandbox < cluster workloads < operator < faults < modes < main",
     ),
     (
         "tools/sim/src",

@@ -57,7 +57,7 @@ pub(crate) struct Client {
     pub(crate) node: Option<SocketAddr>,
     pub(crate) directory: Directory,
     pub(crate) options: &'static Options,
-    name: &'static str,
+    pub(super) name: &'static str,
     connections: BTreeMap<SocketAddr, Connection>,
     leaders: BTreeMap<String, SocketAddr>,
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use fastrand::Rng;
+use logdrive_db::lower::catalog::Keys;
 use logdrive_testkit_base::child::Running;
 use serde_json::Value;
 
@@ -17,7 +18,7 @@ use crate::report::{after, now, sleep_ms, violation};
 use crate::sandbox::Sandbox;
 
 /// A row of `group list`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Group {
     pub(crate) id: u64,
     /// 0 if it has none.
@@ -25,6 +26,25 @@ pub(crate) struct Group {
     pub(crate) voters: Vec<u32>,
     /// The first and the last.
     pub(crate) slots: (u16, u16),
+    /// With rows, it has these instead.
+    pub(crate) keys: Keys,
+    pub(crate) copies: Vec<u32>,
+    /// The index of its last entry.
+    pub(crate) last: u64,
+}
+
+impl Group {
+    pub(crate) fn has(&self, key: &str) -> bool {
+        self.keys.contains(key.as_bytes())
+    }
+
+    pub(crate) fn starts_at(&self, key: &str) -> bool {
+        *self.keys.start == *key.as_bytes()
+    }
+
+    pub(crate) fn is_on(&self, node: u32) -> bool {
+        self.voters.contains(&node) || self.copies.contains(&node)
+    }
 }
 
 /// How a command ended.
@@ -89,11 +109,12 @@ impl Admin {
     /// Runs a command in the run's directory for data, so that no path in it has a space.
     pub(crate) fn run_offline(&self, line: &str) -> Result<Answer> {
         let (mut stdout, mut stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
-        let mut command = Command::new(&self.binary);
+        let is_restore = line.starts_with("restore ");
+        let binary = if is_restore { self.options.program(&self.binary) } else { &self.binary };
+        let mut command = Command::new(binary);
         command.args(line.split(' ')).arg("--json").env("NO_COLOR", "1").current_dir(self.sandbox.data());
         command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
-        let mut child =
-            Running(command.spawn().with_context(|| format!("cannot run {}", self.binary.display()))?);
+        let mut child = Running(command.spawn().with_context(|| format!("cannot run {}", binary.display()))?);
         let limit = self.options.long_patience() * 2 + Duration::from_secs(60);
         let deadline = after(limit);
         let status = loop {
@@ -126,11 +147,18 @@ impl Admin {
         let answer = self.run(if is_hasty { "group list --timeout-ms 1000" } else { "group list" })?;
         let Some(rows) = answer.json["groups"].as_array() else { bail!("{answer}") };
         let group = |row: &Value| {
+            let (slots, keys) = match row.get("keys") {
+                Some(keys) => ((0, 0), serde_json::from_value(keys.clone()).ok()?),
+                None => (serde_json::from_value(row["slots"].clone()).ok()?, Keys::default()),
+            };
             Some(Group {
                 id: row["group"].as_u64()?,
                 leader: row["leader"].as_u64()? as u32,
                 voters: serde_json::from_value(row["voters"].clone()).ok()?,
-                slots: serde_json::from_value(row["slots"].clone()).ok()?,
+                slots,
+                keys,
+                copies: serde_json::from_value(row["copies"].clone()).unwrap_or_default(),
+                last: row["last"].as_u64()?,
             })
         };
         Ok(rows.iter().filter_map(group).collect())

@@ -22,21 +22,24 @@ pub(super) fn text(
         "cluster = {cluster}\nnode = {}\ndirectory = {:?}\ngroups = {}\ncores = {}\n[listen]\n{}",
         host.node.id,
         host.node.dir,
-        options.groups,
-        options.cores,
+        options.configured_groups(),
+        host.cores,
         addresses(host)
     );
     // A file lists at most nine nodes, and a node that joins is the last.
     for node in &nodes[nodes.len().saturating_sub(9)..] {
         text += &format!("[[nodes]]\nid = {}\n{}", node.node.id, addresses(node));
+        if options.has_rules() {
+            text += &format!("region = \"r{}\"\n", node.region);
+        }
     }
     text += "[security]\ninsecure = true\n[limits]\npayload_bytes = \"256 KiB\"\n";
-    text += &(timing(options) + &clients(options, sandbox) + &storage(options, rng));
-    if host.is_on_disk {
-        text += &format!("[store]\nengine = \"disk\"\nmemory_bytes = {STORE_BYTES}\n");
-    }
+    text += &(timing(options) + &clients(options, sandbox) + &storage(options, host, rng));
+
     if options.automatic {
         text += "[ranges]\nautomatic = true\nbytes_max = \"192 KiB\"\nload_max = 400\ninterval_ms = 500\nmerge_after_s = 3\n";
+    } else if options.has_rows() {
+        text += "[ranges]\nautomatic = false\n";
     }
     text
 }
@@ -53,29 +56,46 @@ fn timing(options: &Options) -> String {
 }
 
 fn clients(options: &Options, sandbox: &Sandbox) -> String {
-    // This also raises a script's limit on CPU time, which an unoptimised Lua would reach.
-    let mut text = "[clients]\nscript_work_max = 200000000\n".to_owned();
+    let mut text = "[clients]\n".to_owned();
     if sandbox.cgroup.is_none() {
         text += &format!("memory_bytes_max = {}\n", limit_bytes(options));
     }
+    if options.has_rows() {
+        return text;
+    }
+    // This also raises a script's limit on CPU time, which an unoptimised Lua would reach.
+    text += "script_work_max = 200000000\n";
     if options.mode == Mode::Planned && options.slow {
         text += "park_ms = 120000\nbusy_ms = 120000\n";
     }
     text
 }
 
-fn storage(options: &Options, rng: &mut Rng) -> String {
+fn storage(options: &Options, host: &Host, rng: &mut Rng) -> String {
     let (budget_bytes, group_bytes) = (options.log_bytes(), options.log_bytes() / 8);
     // Large groups would do nothing but write snapshots.
     let every_entries = if options.fills_memory() { 20_000 } else { 400 };
     let durable_writes = if rng.bool() { "dsync" } else { "fsync" };
     let compression = if rng.bool() { "lz4" } else { "off" };
-    format!(
-        "[log]\nbudget_bytes = {budget_bytes}\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"128 KiB\"\n\
+    let path = |drive: &&str| host.node.dir.with_file_name(drive);
+    let [logs, snapshots, store] = host.drives.as_ref().map_or_else(Default::default, |drives| {
+        [
+            format!("directories = {:?}\n", Vec::from_iter(drives.logs.iter().map(path))),
+            format!("directory = {:?}\n", path(&drives.snapshots)),
+            format!("directory = {:?}\n", path(&drives.store)),
+        ]
+    });
+    let mut text = format!(
+        "[log]\n{logs}budget_bytes = {budget_bytes}\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"128 KiB\"\n\
          durable_writes = \"{durable_writes}\"\n\
-         [snapshots]\nevery_entries = {every_entries}\nevery_bytes = {}\n\
+         [snapshots]\n{snapshots}every_entries = {every_entries}\nevery_bytes = {}\n\
          keep_trailing_entries = 60\nkeep_trailing_bytes = \"256 KiB\"\ngroup_log_bytes = {group_bytes}\n\
          compression = \"{compression}\"\n",
         group_bytes / 4
-    )
+    );
+    if host.is_on_disk {
+        let engine = if options.has_rows() { "" } else { "engine = \"disk\"\n" };
+        text += &format!("[store]\n{engine}{store}memory_bytes = {STORE_BYTES}\n");
+    }
+    text
 }

@@ -1,5 +1,6 @@
 //! Waits until a cluster works. A wait that runs out is a violation.
 
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -7,7 +8,7 @@ use serde_json::Value;
 
 use super::host::Host;
 use super::nodes::Cluster;
-use crate::client::{Connection, Reply, command};
+use crate::client::{Command, Connection, Reply, command};
 use crate::report::{after, require, retry, say, should_stop, violation};
 
 impl Cluster {
@@ -34,7 +35,7 @@ impl Cluster {
     pub(crate) fn form(&mut self) -> Result<()> {
         let (time, replicas) = (self.options.long_patience(), self.options.replicas);
         self.wait_for(time, |cluster| {
-            cluster.hosts.iter().try_for_each(check_cores)?;
+            cluster.hosts.iter().try_for_each(|host| check_cores(host, false))?;
             let line = format!("rebalance --replicas {replicas} {}", cluster.admin.wait());
             cluster.admin.run(&line)?.success()
         })
@@ -44,9 +45,13 @@ impl Cluster {
 
     /// Every core of every node answers, hears its peers, and knows a leader of each group. Leaders alone would not show that.
     pub(crate) fn wait_for_cores(&mut self, time: Duration) {
+        let is_alone = self.hosts.len() == 1;
         for at in self.all() {
-            if require("healthy nodes", self.wait_for(time, |cluster| check_cores(&cluster.hosts[at])))
-                .is_none()
+            if require(
+                "healthy nodes",
+                self.wait_for(time, |cluster| check_cores(&cluster.hosts[at], is_alone)),
+            )
+            .is_none()
             {
                 self.hosts[at].save_stacks();
             }
@@ -71,9 +76,26 @@ impl Cluster {
     /// Lets a drained node lead again.
     pub(crate) fn end_drain(&mut self, at: usize) {
         let line = format!("node drain {} --undo", self.hosts[at].node.id);
-        let undone =
-            self.wait_for(self.options.long_patience(), |cluster| cluster.admin.run(&line)?.success());
-        require("admin commands", undone);
+        require("admin commands", self.insist(&line));
+    }
+
+    /// Repeats an admin command until it succeeds.
+    pub(crate) fn insist(&mut self, line: &str) -> Result<Value> {
+        self.wait_for(self.options.long_patience(), |cluster| cluster.admin.run(line)?.success())
+    }
+
+    /// Whether a group has stopped on this node.
+    pub(crate) fn has_stopped_group(&self, at: usize) -> Result<bool> {
+        Ok(cores(&status(&self.hosts[at])?).iter().any(|core| core["stopped"] != 0))
+    }
+
+    /// Waits until a node that was started answers or has ended. Returns its status in the latter case.
+    pub(crate) fn wait_for_start(&mut self, at: usize) -> Result<Option<ExitStatus>> {
+        let host = &mut self.hosts[at];
+        retry(self.options.long_patience(), || match host.node.poll_end() {
+            None => status(host).map(|_| None),
+            ended => Ok(ended),
+        })
     }
 
     /// The catalog has finished what it accepted.
@@ -103,7 +125,7 @@ impl Cluster {
                 return Ok(());
             }
             let equal = answer.success()?["equal"].as_u64().unwrap_or(0);
-            ensure!(equal >= cluster.options.groups, "only {equal} groups were compared");
+            ensure!(equal >= cluster.options.configured_groups(), "only {equal} groups were compared");
             say(format_args!("{when}: the replicas of {equal} groups are equal"));
             Ok(())
         });
@@ -123,9 +145,9 @@ impl Cluster {
     }
 }
 
-fn check_cores(host: &Host) -> Result<()> {
+fn check_cores(host: &Host, is_alone: bool) -> Result<()> {
     let status = status(host)?;
-    let is_well = |core: &Value| core["leaderless"] == 0 && core["links_alive"] != 0;
+    let is_well = |core: &Value| core["leaderless"] == 0 && (is_alone || core["links_alive"] != 0);
     let cores = cores(&status);
     ensure!(!cores.is_empty() && cores.iter().all(is_well), "node {}: {}", host.node.id, status["cores"]);
     Ok(())
@@ -136,10 +158,13 @@ fn cores(status: &Value) -> &[Value] {
 }
 
 fn status(host: &Host) -> Result<Value> {
+    ask(host, command!["LOGDRIVE", "STATUS"])
+}
+
+pub(super) fn ask(host: &Host, question: Command) -> Result<Value> {
     let id = host.node.id;
     let mut connection = Connection::open(host.address()).with_context(|| format!("node {id}"))?;
-    let (replies, error) =
-        connection.exchange(&[command!["LOGDRIVE", "STATUS"]], after(Duration::from_secs(5)));
+    let (replies, error) = connection.exchange(&[question], after(Duration::from_secs(5)));
     let [Reply::Text(json)] = &replies[..] else {
         bail!("node {id} gives no status: {replies:?}, {error:?}")
     };

@@ -21,13 +21,28 @@ use crate::sandbox::Sandbox;
 const CLIENT_PORT: u16 = 7001;
 const PEER_PORT: u16 = 17001;
 
+/// The directories in a node's folder that can hold logs, snapshots and the store. The first is the data directory.
+pub(crate) const DRIVES: [&str; 3] = ["node", "drive-a", "drive-b"];
+
+/// Where a node keeps what, out of [`DRIVES`].
+#[derive(Debug)]
+pub(crate) struct Drives {
+    pub(super) logs: &'static [&'static str],
+    pub(super) snapshots: &'static str,
+    pub(super) store: &'static str,
+}
+
 pub(crate) struct Host {
     /// It comes first, so that the process ends before its disk goes.
     pub(crate) node: Node,
     pub(crate) network: Network,
-    /// What the next start runs.
+    /// The `logdrive` of the release that the next start runs.
     pub(crate) binary: PathBuf,
     pub(crate) is_on_disk: bool,
+    pub(crate) cores: u64,
+    pub(crate) drives: Option<Drives>,
+    /// Only a run with rules configures it. They are numbered from 1.
+    pub(crate) region: u32,
     /// The most memory that any of its processes has had.
     pub(crate) peak_bytes: u64,
     disk: Option<Mounted>,
@@ -42,30 +57,59 @@ impl Host {
         options: &'static Options,
         sandbox: &Sandbox,
         directory: &Path,
-        id: u32,
+        (id, region): (u32, u32),
         rng: Rng,
     ) -> Result<Host> {
         let network = Network::create()?;
         let (ip, name) = (network.ip, format!("host-{}", network.ip));
         let mut node = Node::at(id, directory, format!("{ip}:{CLIENT_PORT}"), format!("{ip}:{PEER_PORT}"));
         let root = sandbox.data().join(&name);
-        node.dir = root.join("node");
-        let is_on_disk =
-            options.store == Store::Disk || options.store == Store::Mixed && id.is_multiple_of(2);
+        node.dir = root.join("folder").join(DRIVES[0]);
+        let is_on_disk = options.has_rows()
+            || options.store == Store::Disk
+            || options.store == Store::Mixed && id.is_multiple_of(2);
         // Files in memory would count against the node's cgroup, unless they are behind a loop device.
         let disk = match options.ram || options.faults.iter().any(|fault| fault.needs_own_disk()) {
             true => Some(create_disk(options, sandbox, &root, is_on_disk)?),
             false => fs::create_dir(&root).map(|()| None)?,
         };
+        DRIVES[1..].iter().try_for_each(|drive| fs::create_dir_all(node.dir.with_file_name(drive)))?;
         let cgroup = sandbox.cgroup.as_ref();
         let cgroup =
             cgroup.map(|parent| Cgroup::create(parent.join(name), cap_bytes(options))).transpose()?;
-        let binary = options.binary.clone();
-        Ok(Host { node, network, binary, is_on_disk, peak_bytes: 0, disk, cgroup, options, rng })
+        let (binary, cores, drives) = (options.binary.clone(), options.cores, None);
+        Ok(Host {
+            node,
+            network,
+            binary,
+            is_on_disk,
+            cores,
+            drives,
+            region,
+            peak_bytes: 0,
+            disk,
+            cgroup,
+            options,
+            rng,
+        })
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
         (self.network.ip, CLIENT_PORT).into()
+    }
+
+    /// It takes effect when the node is configured and started again.
+    pub(crate) fn change_cores(&mut self) {
+        let most = self.options.cores_max();
+        self.cores = (self.cores + self.rng.u64(..most - 1)) % most + 1;
+    }
+
+    /// Likewise. The first change takes the logs out of the data directory.
+    pub(crate) fn change_drives(&mut self) {
+        let choices: [&[&str]; 4] = [&DRIVES[1..2], &DRIVES[2..], &DRIVES[1..], &DRIVES[..1]];
+        let logs = choices[self.rng.usize(..3 + usize::from(self.drives.is_some()))];
+        let [snapshots, store] = [(); 2].map(|()| DRIVES[self.rng.usize(..DRIVES.len())]);
+        self.drives = Some(Drives { logs, snapshots, store });
     }
 
     pub(crate) fn disk(&self) -> &Mounted {
@@ -93,7 +137,7 @@ impl Host {
         let mut command = Command::new(&words[0]);
         command
             .args(&words[1..])
-            .arg(&self.binary)
+            .arg(self.options.program(&self.binary))
             .args(["serve", "--config"])
             .arg(&self.node.config)
             .args(flags);
@@ -163,7 +207,8 @@ impl Host {
     pub(crate) fn retire(&mut self) {
         self.stop(Signal::KILL);
         let log = self.node.stderr();
-        if let Some(line) = log.lines().find(|line| line.contains("panicked")) {
+        let is_bug = |line: &&str| line.contains("panicked") && !line.contains("stopped on purpose");
+        if let Some(line) = log.lines().find(is_bug) {
             violation("staying up", format_args!("node {}: {line}", self.node.id));
         }
         if self.cgroup.as_ref().is_some_and(Cgroup::has_killed) {

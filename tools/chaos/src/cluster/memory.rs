@@ -13,7 +13,7 @@ pub(super) const STORE_BYTES: u64 = 32 << 20;
 
 /// The lowest `memory_bytes_max` that the manual allows.
 pub(super) fn limit_bytes(options: &Options) -> u64 {
-    (1 + options.cores) * (128 << 20) + STORE_BYTES
+    (1 + options.cores_max()) * (128 << 20) + STORE_BYTES
 }
 
 /// A node's default limit is three quarters of this.

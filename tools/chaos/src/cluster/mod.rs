@@ -7,9 +7,11 @@ mod host;
 mod memory;
 mod network;
 mod nodes;
+mod ranges;
 
 pub(crate) use admin::{Admin, Group};
-pub(crate) use host::Host;
+pub(crate) use host::{DRIVES, Host};
 pub(crate) use memory::{cap_bytes, describe_cap};
 pub(crate) use network::create_switch;
 pub(crate) use nodes::Cluster;
+pub(crate) use ranges::listed;

@@ -3,18 +3,21 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Result, ensure};
 
 use crate::sandbox::run;
 
-/// Where the clients and the admin commands are. The range is reserved for documentation.
-const CLIENTS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 250);
+/// Where the clients and the admin commands are. The nodes follow, in a range that is reserved for tests.
+const CLIENTS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+
+/// A bridge has few more ports.
+const HOSTS_MAX: u32 = 1000;
 
 pub(crate) fn create_switch() -> Result<()> {
     let commands =
-        format!("link set lo up\nlink add switch up type bridge\naddress add {CLIENTS}/24 dev switch\n");
+        format!("link set lo up\nlink add switch up type bridge\naddress add {CLIENTS}/16 dev switch\n");
     run("ip -batch -", &commands).map(drop)
 }
 
@@ -38,13 +41,13 @@ pub(crate) struct Network {
 
 impl Network {
     pub(super) fn create() -> Result<Network> {
-        static NEXT: AtomicU8 = AtomicU8::new(1);
+        static NEXT: AtomicU32 = AtomicU32::new(1);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let (ip, name) = (Ipv4Addr::new(192, 0, 2, number), format!("host{number}"));
-        ensure!(ip < CLIENTS, "the run has used up its addresses; make it shorter");
+        let (ip, name) = (Ipv4Addr::from_bits(CLIENTS.to_bits() + number), format!("host{number}"));
+        ensure!(number <= HOSTS_MAX, "the run has used up its addresses; make it shorter");
         run(&format!("ip netns add {name}"), "")?;
         run(&format!("ip link add {name} master switch up type veth peer eth0 netns {name}"), "")?;
-        let commands = format!("link set lo up\naddress add {ip}/24 dev eth0\nlink set eth0 up\n");
+        let commands = format!("link set lo up\naddress add {ip}/16 dev eth0\nlink set eth0 up\n");
         run(&format!("ip -netns {name} -batch -"), &commands)?;
         Ok(Network { ip, filter: Filter::default(), applied: Filter::default(), name })
     }

@@ -48,7 +48,7 @@ impl Cluster {
         };
         let mut cluster =
             Cluster { hosts: Vec::new(), admin, directory, rng, options, sandbox, last_id: 0, id, files };
-        (0..nodes).try_for_each(|_| cluster.create_host())?;
+        (1..=nodes).try_for_each(|region| cluster.create_host(region))?;
         cluster.all().into_iter().try_for_each(|at| cluster.configure(at))?;
         Ok(cluster)
     }
@@ -62,8 +62,8 @@ impl Cluster {
     }
 
     /// Starts a new node that the others do not know yet, and returns its index.
-    pub(crate) fn join(&mut self) -> Result<usize> {
-        self.create_host()?;
+    pub(crate) fn join(&mut self, region: u32) -> Result<usize> {
+        self.create_host(region)?;
         let at = self.hosts.len() - 1;
         self.configure(at)?;
         self.hosts[at].start_with(&["--join"]);
@@ -77,17 +77,20 @@ impl Cluster {
         host.retire();
     }
 
-    fn create_host(&mut self) -> Result<()> {
+    fn create_host(&mut self, region: u32) -> Result<()> {
         self.last_id += 1;
-        let host = Host::create(self.options, self.sandbox, &self.files, self.last_id, self.rng.fork())?;
+        let host =
+            Host::create(self.options, self.sandbox, &self.files, (self.last_id, region), self.rng.fork())?;
+        self.directory.add(host.node.id, host.address());
         self.hosts.push(host);
         Ok(())
     }
 
-    fn configure(&mut self, at: usize) -> Result<()> {
+    /// Writes a node's configuration for its next start.
+    pub(crate) fn configure(&mut self, at: usize) -> Result<()> {
         let host = &self.hosts[at];
         let text = config::text(self.options, self.sandbox, self.id, host, &self.hosts, &mut self.rng);
-        self.directory.add(host.node.id, host.address());
+
         fs::write(&host.node.config, text)
             .with_context(|| format!("cannot write {}", host.node.config.display()))
     }
@@ -144,6 +147,10 @@ impl Cluster {
 
     pub(crate) fn ids(&self, nodes: &[usize]) -> Vec<u32> {
         nodes.iter().map(|at| self.hosts[*at].node.id).collect()
+    }
+
+    pub(crate) fn indexes(&self, ids: &[u32]) -> Vec<usize> {
+        self.all().into_iter().filter(|at| ids.contains(&self.hosts[*at].node.id)).collect()
     }
 
     pub(crate) fn each(&mut self, nodes: &[usize], mut act: impl FnMut(&mut Host)) {

@@ -9,6 +9,7 @@ use rustix::process::Signal;
 
 use super::members::replace_node;
 use crate::cluster::{Cluster, Host};
+use crate::operator::Operator;
 use crate::report::{lock, require, retry};
 
 const CHECK: &str = "lost files";
@@ -21,7 +22,7 @@ const STORE_FILES: [&str; 3] =
 /// A stopped node does not start without one of these.
 const VITAL_PATHS: [&str; 4] = ["identity", "placement", "nodes", "core-0"];
 
-pub(super) fn delete(cluster: &mut Cluster, operator_lock: &Mutex<()>) -> Result<String> {
+pub(super) fn delete(cluster: &mut Cluster, operator: &Mutex<Operator>) -> Result<String> {
     // A group survives the loss of one copy only, so the repairs before and after are part of this fault.
     cluster.wait_for_repairs();
     let at = cluster.any();
@@ -32,7 +33,7 @@ pub(super) fn delete(cluster: &mut Cluster, operator_lock: &Mutex<()>) -> Result
         2 => snapshots_while_running(&mut cluster.hosts[at])?,
         3 => state_while_stopped(&mut cluster.hosts[at])?,
         4 => vital_path(cluster, at)?,
-        _ => log_while_running(cluster, at, operator_lock)?,
+        _ => log_while_running(cluster, at, operator)?,
     };
     cluster.wait_for_repairs();
     Ok(format!("{what} of node {id}"))
@@ -66,8 +67,12 @@ fn snapshots_while_running(host: &mut Host) -> Result<String> {
 /// The other members refill its groups.
 fn state_while_stopped(host: &mut Host) -> Result<String> {
     host.stop(Signal::KILL);
-    let what = if host.is_on_disk {
-        fs::remove_dir_all(host.node.dir.join("store")).map(|()| "the store".to_owned())?
+    let store = host.node.dir.join("store");
+    let what = if store.is_symlink() {
+        fs::remove_dir_all(store.join("tree"))?;
+        fs::create_dir(store.join("tree.new")).map(|()| "the store on its drive".to_owned())?
+    } else if host.is_on_disk {
+        fs::remove_dir_all(store).map(|()| "the store".to_owned())?
     } else {
         format!("{} snapshot files", delete_all(&host.node.dir.join("snapshots-0"), &["snapshot", "bundle"])?)
     };
@@ -91,7 +96,7 @@ fn vital_path(cluster: &mut Cluster, at: usize) -> Result<String> {
 }
 
 /// The node stops, and says whether a restart is enough.
-fn log_while_running(cluster: &mut Cluster, at: usize, operator_lock: &Mutex<()>) -> Result<String> {
+fn log_while_running(cluster: &mut Cluster, at: usize, operator: &Mutex<Operator>) -> Result<String> {
     let host = &mut cluster.hosts[at];
     let logged = host.node.stderr().len();
     let count = host.node.while_frozen(|| delete_all(&host.node.dir.join("core-0"), &["seg"]))?;
@@ -107,8 +112,8 @@ fn log_while_running(cluster: &mut Cluster, at: usize, operator_lock: &Mutex<()>
         return Ok(format!("{count} segments, which it put back,"));
     }
     host.stop(Signal::KILL);
-    let _operator = lock(operator_lock);
-    let new = cluster.join()?;
+    let _operator = lock(operator);
+    let new = cluster.join(cluster.hosts[at].region)?;
     replace_node(cluster, at, new);
     Ok(format!("{count} segments, for good,"))
 }
@@ -125,7 +130,7 @@ fn expect_exit(host: &mut Host, code: i32) -> Result<()> {
 }
 
 /// Returns how many files with these extensions it has deleted. Freeze a running node, or this could delete what it has put back.
-fn delete_all(directory: &Path, extensions: &[&str]) -> Result<usize> {
+pub(super) fn delete_all(directory: &Path, extensions: &[&str]) -> Result<usize> {
     let entries = directory.read_dir().with_context(|| format!("cannot list {}", directory.display()))?;
     let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     paths.retain(|path| {

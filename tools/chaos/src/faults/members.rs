@@ -6,6 +6,7 @@ use anyhow::{Result, anyhow};
 use rustix::process::Signal;
 
 use crate::cluster::{Admin, Cluster};
+use crate::operator::Operator;
 use crate::report::{lock, require, say, sleep_ms};
 
 pub(super) fn drain(cluster: &mut Cluster) -> Result<String> {
@@ -23,13 +24,13 @@ pub(super) fn drain(cluster: &mut Cluster) -> Result<String> {
 }
 
 /// Half of the time, the old node still runs when a member that was cut off comes back.
-pub(super) fn replace(cluster: &mut Cluster, operator_lock: &Mutex<()>) -> Result<String> {
-    let _operator = lock(operator_lock);
+pub(super) fn replace(cluster: &mut Cluster, operator: &Mutex<Operator>) -> Result<String> {
+    let _operator = lock(operator);
     cluster.wait_for_repairs();
     let old = cluster.any();
     let mut others = cluster.shuffled();
     others.retain(|at| *at != old);
-    let (asked, new) = (cluster.hosts[others[0]].address(), cluster.join()?);
+    let (asked, new) = (cluster.hosts[others[0]].address(), cluster.join(cluster.hosts[old].region)?);
     let how = cluster.one_of(&["old cut off", "other cut off", "old dead", "new lossy", "transfers"]);
     match how {
         "old cut off" => cluster.isolate(&[old])?,

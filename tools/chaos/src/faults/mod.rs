@@ -2,22 +2,36 @@
 
 mod disks;
 mod files;
+mod journal;
+mod layout;
 mod members;
 mod memory;
 mod network;
 mod processes;
+mod recovery;
 
-use anyhow::Result;
+use std::sync::Mutex;
 
-use crate::cluster::Cluster;
+use anyhow::{Context, Result};
+
+use crate::cluster::{Cluster, Host};
+use crate::operator::Operator;
 use crate::options::Fault;
+use crate::report::{lock, require};
+use crate::workloads::Load;
 
-/// `operator_lock` keeps the operator from giving commands.
+/// A fault locks the `operator` to keep it from giving commands.
 pub(crate) fn inject(
     fault: Fault,
     cluster: &mut Cluster,
-    operator_lock: &std::sync::Mutex<()>,
+    operator: &Mutex<Operator>,
+    load: &Load,
 ) -> Result<String> {
+    let recover = |cluster: &mut Cluster, cause: recovery::Cause| {
+        by_hand("recoveries", cluster, operator, |cluster, operator| {
+            recovery::run(cluster, operator, load, cause)
+        })
+    };
     match fault {
         Fault::Kill => Ok(processes::kill(cluster)),
         Fault::KillAll => Ok(processes::kill_all(cluster)),
@@ -33,10 +47,42 @@ pub(crate) fn inject(
         Fault::DeadDisk => Ok(disks::die(cluster)),
         Fault::Limbo => disks::limbo(cluster),
         Fault::Lag => disks::lag(cluster),
-        Fault::Files => files::delete(cluster, operator_lock),
+        Fault::Files => files::delete(cluster, operator),
         Fault::Drain => members::drain(cluster),
-        Fault::Replace => members::replace(cluster, operator_lock),
+        Fault::Replace => members::replace(cluster, operator),
         Fault::FullMemory => memory::fill(cluster, memory::Filler::Strings),
         Fault::Copies => memory::fill(cluster, memory::Filler::Copies),
+        Fault::Cores => layout::change(cluster, Host::change_cores),
+        Fault::Drives => layout::change(cluster, Host::change_drives),
+        Fault::Folder => {
+            by_hand("copied folders", cluster, operator, |cluster, _| layout::copy_folder(cluster))
+        }
+        Fault::Journal => {
+            by_hand("damaged journals", cluster, operator, |cluster, _| journal::damage(cluster, load))
+        }
+        Fault::Majority => recover(cluster, recovery::lose_majority),
+        Fault::StaleSurvivor => recover(cluster, recovery::leave_stale_survivor),
+        Fault::PendingMerges => recover(cluster, recovery::interrupt_merges),
+        Fault::GiveUp => recover(cluster, recovery::stop_range),
     }
+}
+
+/// Runs a fault that must know where the ranges are: on a repaired cluster, where nothing else moves them. Afterwards each gets
+/// its replicas back. An error is a violation of `check`, and ends the run.
+fn by_hand(
+    check: &'static str,
+    cluster: &mut Cluster,
+    operator: &Mutex<Operator>,
+    fault: impl FnOnce(&mut Cluster, &mut Operator) -> Result<String>,
+) -> Result<String> {
+    let mut operator = lock(operator);
+    cluster.wait_for_repairs();
+    let result = cluster.insist("rebalance --pause").and_then(|_| {
+        cluster.wait_for_operations();
+        let what = fault(cluster, &mut operator)?;
+        cluster.insist("rebalance --unpause")?;
+        cluster.restore_replicas()?;
+        Ok(what)
+    });
+    require(check, result).context("the fault could not be ended")
 }

@@ -5,34 +5,39 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
 use anyhow::Result;
+use fastrand::Rng;
 
 use super::run::{Run, schedule};
 use crate::faults::inject;
 use crate::operator::Operator;
 use crate::options::{Operation, Options, name};
-use crate::report::{count, lock, now, say, seconds, sleep_ms};
+use crate::report::{count, counted, lock, now, say, seconds, should_stop, sleep_ms};
 use crate::sandbox::Sandbox;
 
 pub(super) fn run(options: &'static Options, sandbox: &'static Sandbox) -> Result<()> {
     let mut run = Run::start(options, sandbox, &options.binary)?;
     run.start_remaining_workloads()?;
-    let (mut operator, operator_lock) = (Operator::new(run.cluster.admin.fork()), Mutex::new(()));
+    let (operator, rng) = (Mutex::new(Operator::new(run.cluster.admin.fork())), run.cluster.rng.fork());
     std::thread::scope(|threads| {
         let (_lasts, ended) = channel();
-        threads.spawn(|| operate(&mut operator, &operator_lock, ended));
-        inject_all(&mut run, &operator_lock)
+        threads.spawn(|| operate(&operator, rng, ended));
+        inject_all(&mut run, &operator)
     })?;
-    run.operator = operator;
+    run.operator.backups.append(&mut lock(&operator).backups);
     run.finish()
 }
 
-fn inject_all(run: &mut Run, operator_lock: &Mutex<()>) -> Result<()> {
+fn inject_all(run: &mut Run, operator: &Mutex<Operator>) -> Result<()> {
     let options = run.cluster.options;
-    for fault in schedule(&options.faults, Duration::from_secs(options.seconds), run.cluster.rng.fork()) {
+    let mut rng = run.cluster.rng.fork();
+    let timed = schedule(&options.faults, Duration::from_secs(options.seconds), rng.fork());
+    let lacks_recoveries = |_: &_| counted("recoveries", "done") < options.recoveries && !should_stop();
+    let further = std::iter::from_fn(|| rng.choice(&options.faults).copied()).take_while(lacks_recoveries);
+    for fault in timed.chain(further) {
         sleep_ms(run.cluster.rng.u64(100..2500));
         run.cluster.check_alive();
         let begun = now();
-        let what = inject(fault, &mut run.cluster, operator_lock)?;
+        let what = inject(fault, &mut run.cluster, operator, &run.load)?;
         let healed = now();
         count("faults", &name(fault));
         let line = format!("{} for {:.1} s: {what}", name(fault), seconds(healed - begun));
@@ -47,15 +52,12 @@ fn inject_all(run: &mut Run, operator_lock: &Mutex<()>) -> Result<()> {
     Ok(())
 }
 
-fn operate(operator: &mut Operator, operator_lock: &Mutex<()>, ended: Receiver<()>) {
-    let operations = &operator.admin.options.operations;
-    while ended.recv_timeout(Duration::from_millis(operator.admin.rng.u64(200..1500)))
-        == Err(RecvTimeoutError::Timeout)
-    {
-        let Some(&operation) = operator.admin.rng.choice(operations) else { return };
-        let wait = if operation == Operation::Backup { 4 } else { 2 * operator.admin.rng.u32(..3) };
-        let _turn = lock(operator_lock);
+fn operate(operator: &Mutex<Operator>, mut rng: Rng, ended: Receiver<()>) {
+    let options = lock(operator).admin.options;
+    while ended.recv_timeout(Duration::from_millis(rng.u64(200..1500))) == Err(RecvTimeoutError::Timeout) {
+        let Some(&operation) = rng.choice(&options.operations) else { return };
+        let wait = if operation == Operation::Backup { 4 } else { 2 * rng.u32(..3) };
         // Its outcome is counted.
-        _ = operator.perform(operation, &format!("--wait {wait}"));
+        _ = lock(operator).perform(operation, &format!("--wait {wait}"));
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn run(options: &'static Options, sandbox: &'static Sandbox) -> Resul
         Mode::Control => control::run(options, sandbox),
     };
     print_summary();
-    let expected: &[&str] = if options.mode == Mode::Control { &control::CHECKS } else { &[] };
+    let expected: &[&str] = if options.mode == Mode::Control { control::checks(options) } else { &[] };
     match result {
         // A violation can leave the cluster unfit for the rest of the run.
         Err(error) if expected.is_empty() && !violated().is_empty() => {

@@ -36,6 +36,11 @@ fn restart(cluster: &mut Cluster) -> Result<()> {
     cluster.admin.run_at(address, &format!("node can-stop {wait}"))?.success()?;
     cluster.directory.withdraw(id);
     let status = cluster.hosts[at].stop(Signal::TERM);
+    if cluster.options.has_rows() {
+        cluster.hosts[at].change_cores();
+        cluster.hosts[at].change_drives();
+        cluster.configure(at)?;
+    }
     cluster.hosts[at].start();
     cluster.directory.add(id, address);
     ensure!(status.is_some_and(|status| status.success()), "node {id} stopped with {status:?}");

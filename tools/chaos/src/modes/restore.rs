@@ -6,10 +6,10 @@ use crate::cluster::{Cluster, Host};
 use crate::operator::{BACKUPS, Backup};
 use crate::options::{Mode, Options};
 use crate::report::require;
-use crate::workloads::{Ledgers, wait_for_service};
+use crate::workloads::{Load, wait_for_service};
 
 /// Restores the last backup, and an earlier one if there is any. `original` has been shut down.
-pub(super) fn check_backups(mut original: Cluster, backups: &[Backup], ledgers: &Ledgers) -> Result<()> {
+pub(super) fn check_backups(mut original: Cluster, backups: &[Backup], load: &Load) -> Result<()> {
     let Some((last, earlier)) = backups.split_last() else { return Ok(()) };
     require("backups", original.admin.run_offline(&format!("backup verify {BACKUPS}"))?.success());
     original.hosts.clear();
@@ -18,14 +18,14 @@ pub(super) fn check_backups(mut original: Cluster, backups: &[Backup], ledgers: 
     let options: &'static Options = Box::leak(Box::new(options));
     for (id, backup) in (2..).zip(original.rng.choice(earlier).into_iter().chain([last])) {
         let mut cluster = Cluster::prepare(options, original.sandbox, id, id as u32)?;
-        let restored = restore(&mut cluster, backup, ledgers);
+        let restored = restore(&mut cluster, backup, load);
         require("backups", restored.map_err(|error| error.context(format!("backup {}", backup.number))));
         cluster.shut_down();
     }
     Ok(())
 }
 
-fn restore(cluster: &mut Cluster, backup: &Backup, ledgers: &Ledgers) -> Result<()> {
+fn restore(cluster: &mut Cluster, backup: &Backup, load: &Load) -> Result<()> {
     for host in &cluster.hosts {
         let config = host.node.config.strip_prefix(&cluster.sandbox.directory)?.display();
         cluster
@@ -36,8 +36,12 @@ fn restore(cluster: &mut Cluster, backup: &Backup, ledgers: &Ledgers) -> Result<
     cluster.hosts.iter_mut().for_each(Host::start);
     let (time, mut client) = (cluster.options.long_patience(), cluster.client("restored"));
     cluster.wait_for_cores(time);
-    let appends = ledgers.check_restored(&mut client, &backup.during)?;
+    let writes: usize =
+        load.each(|workload| workload.check_restored(&mut client, &backup.during))?.iter().sum();
     wait_for_service(&mut client, time)?;
-    cluster.compare_digests(&format!("backup {} is a consistent cut with {appends} appends", backup.number));
+    cluster.compare_digests(&format!(
+        "backup {} is a consistent cut with {writes} checked writes",
+        backup.number
+    ));
     Ok(())
 }

@@ -14,17 +14,16 @@ use crate::options::{Operation, Options};
 use crate::report::{after, count, now, require, say, should_stop};
 use crate::sandbox::Sandbox;
 use crate::workloads::{
-    Ballast, Expiry, Ledgers, Load, Pipelines, Queues, RandomCommands, Registers, wait_for_service,
+    Ballast, Expiry, Ledgers, Load, Pipelines, Queues, RandomCommands, Registers, rows, tags,
+    wait_for_service,
 };
 
 pub(super) struct Run {
     pub(super) cluster: Cluster,
     pub(super) operator: Operator,
     pub(super) load: Load,
-    pub(super) registers: Arc<Registers>,
-    pub(super) ledgers: Arc<Ledgers>,
-    pub(super) queues: Arc<Queues>,
-    pub(super) expiry: Arc<Expiry>,
+    /// Only Redis nodes have them.
+    pub(super) registers: Option<Arc<Registers>>,
 }
 
 impl Run {
@@ -36,16 +35,22 @@ impl Run {
         let mut run = Run {
             operator: Operator::new(cluster.admin.fork()),
             load: Load::new(options, &cluster.directory, cluster.rng.fork()),
-            registers: Arc::new(Registers::new(options, sandbox.directory.clone())),
-            ledgers: Arc::new(Ledgers::new(options)),
-            queues: Arc::new(Queues::new(options)),
-            expiry: Arc::new(Expiry::new(options)),
+            registers: None,
             cluster,
         };
-        run.load.start(run.queues.clone())?;
-        run.load.start(run.registers.clone())?;
-        run.load.start(run.ledgers.clone())?;
-        run.load.start(Arc::new(RandomCommands::new(options)))?;
+        if options.has_rows() {
+            let tags = tags(options);
+            for tag in tags.iter().step_by(tags.len() / options.groups as usize).skip(1) {
+                run.cluster.split(tag)?;
+            }
+            rows::start(&mut run.load, options)?;
+        } else {
+            let registers = Arc::new(Registers::new(options, sandbox.directory.clone()));
+            run.load.start(Arc::new(Queues::new(options)))?;
+            run.load.start(run.registers.insert(registers).clone())?;
+            run.load.start(Arc::new(Ledgers::new(options)))?;
+            run.load.start(Arc::new(RandomCommands::new(options)))?;
+        }
         run.load.start(Arc::new(Ballast::new(options)))?;
         say(format_args!("{} nodes serve {} groups", options.nodes, options.groups));
         Ok(run)
@@ -53,15 +58,19 @@ impl Run {
 
     /// Starts the workloads that release da519fc fails.
     pub(super) fn start_remaining_workloads(&mut self) -> Result<()> {
+        if self.cluster.options.has_rows() {
+            return Ok(());
+        }
         self.load.start(Arc::new(Pipelines::new(self.cluster.options)))?;
-        self.load.start(self.expiry.clone())
+        self.load.start(Arc::new(Expiry::new(self.cluster.options)))
     }
 
     /// Gives a command on a healthy cluster, where it must succeed.
     pub(super) fn operate(&mut self, operation: Operation) {
         let (options, wait) = (self.cluster.options, self.operator.admin.wait());
-        // The policy may get to a group first.
-        let time = if options.automatic { options.long_patience() } else { Duration::ZERO };
+        // The policy or a rule may get to a group first.
+        let time =
+            if options.automatic || options.has_rules() { options.long_patience() } else { Duration::ZERO };
         let line = self.cluster.wait_for(time, |_| self.operator.perform(operation, &wait));
         require("planned operations", line).inspect(|line| say(line));
     }
@@ -94,11 +103,7 @@ impl Run {
         self.cluster.shut_down();
         let peak = self.cluster.hosts.iter().map(|host| host.peak_bytes).max().unwrap_or(0);
         say(format_args!("no node has used more than {} MiB", peak >> 20));
-        if should_stop() {
-            Ok(())
-        } else {
-            check_backups(self.cluster, &self.operator.backups, &self.ledgers)
-        }
+        if should_stop() { Ok(()) } else { check_backups(self.cluster, &self.operator.backups, &self.load) }
     }
 
     /// On a slow machine, a short run can be over before each workload has had an answer.

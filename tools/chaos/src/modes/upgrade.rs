@@ -57,8 +57,10 @@ pub(super) fn run(options: &'static Options, sandbox: &'static Sandbox) -> Resul
         for operation in schedule(&options.operations, Duration::ZERO, run.cluster.rng.fork()) {
             run.operate(operation);
         }
-        let mut client = run.cluster.client("cheap requests");
-        require("cheap requests", run.load.paused(|| check_cheap_requests(&mut client)));
+        if !options.has_rows() {
+            let mut client = run.cluster.client("cheap requests");
+            require("cheap requests", run.load.paused(|| check_cheap_requests(&mut client)));
+        }
     }
     run.finish()
 }
@@ -85,7 +87,7 @@ fn restart(run: &mut Run, at: usize, binary: &Path) {
     }
     host.binary = binary.to_owned();
     host.start();
-    say(format_args!("node {} runs {}", host.node.id, binary.display()));
+    say(format_args!("node {} runs {}", host.node.id, run.cluster.options.program(binary).display()));
     wait_until_healthy(run);
 }
 

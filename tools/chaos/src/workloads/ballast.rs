@@ -1,6 +1,6 @@
 //! Writes that nobody reads: they wear out the logs, make the groups grow and shrink, and show whether the cluster serves.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use fastrand::Rng;
 
 use super::load::Workload;
@@ -17,11 +17,14 @@ const PHASE_S: f64 = 15.0;
 pub(crate) struct Ballast {
     tags: Vec<String>,
     value: String,
+    pace: (usize, u64),
 }
 
 impl Ballast {
     pub(crate) fn new(options: &Options) -> Ballast {
-        Ballast { tags: tags(options), value: noise(&mut Rng::with_seed(options.seed), 8000) }
+        // On rows, a feed receives all of it.
+        let pace = if options.has_rows() { (1, 8) } else { (2, 3) };
+        Ballast { pace, tags: tags(options), value: noise(&mut Rng::with_seed(options.seed), 8000) }
     }
 }
 
@@ -31,14 +34,14 @@ impl Workload for Ballast {
     }
 
     fn pace(&self) -> (usize, u64) {
-        (2, 3)
+        self.pace
     }
 
     fn step(&self, client: &mut Client, _: usize) -> Result<()> {
         let tag = &self.tags[client.rng.usize(..self.tags.len())];
         let key = format!("{tag}ballast{}", client.rng.u32(..KEYS_PER_TAG));
         let is_small = seconds(now()) % (3.0 * PHASE_S) > 2.0 * PHASE_S;
-        client.call(tag, command!["SET", key, if is_small { "" } else { &self.value }]);
+        _ = put(client, tag, &key, if is_small { "" } else { &self.value });
         Ok(())
     }
 }
@@ -53,10 +56,20 @@ pub(crate) fn wait_for_service(client: &mut Client, time: std::time::Duration) -
     let mut waiting = tags(client.options);
     retry(time, || {
         while let Some(tag) = waiting.last() {
-            let outcome = client.call(tag, command!["SET", format!("{tag}probe"), now()]);
-            ensure!(outcome.reply().is_some(), "{tag} takes no write: {outcome:?}");
+            put(client, tag, &format!("{tag}probe"), &now().to_string())
+                .with_context(|| format!("{tag} takes no write"))?;
             waiting.pop();
         }
         Ok(())
     })
+}
+
+fn put(client: &mut Client, tag: &str, key: &str, value: &str) -> Result<()> {
+    if client.options.has_rows() {
+        client.write(key, &format!("put {value}"))?;
+    } else {
+        let outcome = client.call(tag, command!["SET", key, value]);
+        ensure!(outcome.reply().is_some(), "{outcome:?}");
+    }
+    Ok(())
 }

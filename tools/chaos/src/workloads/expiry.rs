@@ -43,13 +43,6 @@ impl Expiry {
         Expiry { tags: tags(options), next_key: AtomicU64::new(0), tracked: Mutex::default() }
     }
 
-    /// Makes a key outlive its deadline, which the check must notice.
-    pub(crate) fn sabotage(&self, client: &mut Client) -> Result<()> {
-        let tracked = lock(&self.tracked);
-        let quota = tracked.last().context("no key has a deadline yet")?;
-        client.insist(&quota.tag, &[command!["SET", quota.key, 99]]).map(drop)
-    }
-
     fn create(&self, client: &mut Client) -> Result<()> {
         let tag = self.tags[client.rng.usize(..self.tags.len())].clone();
         let key = format!("{tag}quota{}", self.next_key.fetch_add(1, Ordering::Relaxed));
@@ -107,6 +100,13 @@ impl Workload for Expiry {
             })??;
         }
         Ok(())
+    }
+
+    /// Makes a key outlive its deadline, which the check must notice.
+    fn sabotage(&self, client: &mut Client) -> Result<()> {
+        let tracked = lock(&self.tracked);
+        let quota = tracked.last().context("no key has a deadline yet")?;
+        client.insist(&quota.tag, &[command!["SET", quota.key, 99]]).map(drop)
     }
 }
 

@@ -59,27 +59,6 @@ impl Ledgers {
         }
     }
 
-    /// Undoes an acknowledged append in all three keys, which the check must notice.
-    pub(crate) fn sabotage(&self, client: &mut Client) -> Result<()> {
-        let appends = lock(&self.appends);
-        let acknowledged = appends.iter().find(|(_, append)| matches!(append.fate, Fate::At(_)));
-        let (id, append) = acknowledged.context("nothing was appended yet")?;
-        let (tag, [list, ranks, count]) = (&self.tags[append.ledger], self.keys(append.ledger));
-        client
-            .insist(
-                tag,
-                &[command!["LREM", list, 0, id], command!["ZREM", ranks, id], command!["DECR", count]],
-            )
-            .map(drop)
-    }
-
-    /// Checks a cluster that was restored from a backup, which was taken `during` that time. The final check comes first.
-    pub(crate) fn check_restored(&self, client: &mut Client, during: &Range<u64>) -> Result<usize> {
-        let restored = self.read_all(client)?;
-        check_cut(&lock(&self.appends), &lock(&self.finals), &restored, during)?;
-        Ok(restored.iter().map(Vec::len).sum())
-    }
-
     fn keys(&self, ledger: usize) -> [String; 3] {
         ["ledger", "ranks", "length"].map(|name| format!("{}{name}", self.tags[ledger]))
     }
@@ -177,6 +156,27 @@ impl Workload for Ledgers {
         let mut finals = lock(&self.finals);
         *finals = self.read_all(client)?;
         check_ledgers(&lock(&self.appends), &finals)
+    }
+
+    /// Undoes an acknowledged append in all three keys, which the check must notice.
+    fn sabotage(&self, client: &mut Client) -> Result<()> {
+        let appends = lock(&self.appends);
+        let acknowledged = appends.iter().find(|(_, append)| matches!(append.fate, Fate::At(_)));
+        let (id, append) = acknowledged.context("nothing was appended yet")?;
+        let (tag, [list, ranks, count]) = (&self.tags[append.ledger], self.keys(append.ledger));
+        client
+            .insist(
+                tag,
+                &[command!["LREM", list, 0, id], command!["ZREM", ranks, id], command!["DECR", count]],
+            )
+            .map(drop)
+    }
+
+    /// The final check comes first.
+    fn check_restored(&self, client: &mut Client, during: &Range<u64>) -> Result<usize> {
+        let restored = self.read_all(client)?;
+        check_cut(&lock(&self.appends), &lock(&self.finals), &restored, during)?;
+        Ok(restored.iter().map(Vec::len).sum())
     }
 }
 

@@ -1,16 +1,20 @@
 //! Runs the clients of the workloads, each on its own thread.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use fastrand::Rng;
 
 use crate::client::{Client, Directory};
 use crate::options::Options;
 use crate::report::{counted, require, violation};
+
+/// By key: a recovery must keep the writes that were acknowledged before this time.
+pub(crate) type Kept<'a> = &'a dyn Fn(&str) -> u64;
 
 pub(crate) trait Workload: Send + Sync {
     /// Names its counts and its violations.
@@ -28,6 +32,21 @@ pub(crate) trait Workload: Send + Sync {
 
     /// Checks the history against the final state, once all clients have stopped. An error is a violation.
     fn check(&self, _client: &mut Client) -> Result<()> {
+        Ok(())
+    }
+
+    /// Checks what a recovery has left, and goes on from there. No client has made a step since before the recovery.
+    fn resume(&self, _client: &mut Client, _kept: Kept<'_>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Checks a cluster that was restored from a backup, which was taken `during` that time. Returns how many writes it has found.
+    fn check_restored(&self, _client: &mut Client, _during: &Range<u64>) -> Result<usize> {
+        Ok(0)
+    }
+
+    /// Causes a violation. It fails until the workload has achieved something to undo.
+    fn sabotage(&self, _client: &mut Client) -> Result<()> {
         Ok(())
     }
 }
@@ -100,6 +119,11 @@ impl Load {
         for workload in &self.workloads {
             require(workload.name(), workload.check(&mut client));
         }
+    }
+
+    /// Calls `visit` for each workload, up to the first error.
+    pub(crate) fn each<T>(&self, mut visit: impl FnMut(&dyn Workload) -> Result<T>) -> Result<Vec<T>> {
+        self.workloads.iter().map(|workload| visit(&**workload).context(workload.name())).collect()
     }
 
     fn client(&mut self, name: &'static str) -> Client {

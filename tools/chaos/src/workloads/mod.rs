@@ -1,4 +1,4 @@
-//! What the clients send, and what they may see. Each workload has its own keys in every range of hash slots.
+//! What the clients send, and what they may see. Each workload has its own keys in every range of hash slots, or under every prefix of rows.
 
 mod ballast;
 mod cheap_requests;
@@ -10,6 +10,7 @@ mod pipelines;
 mod queues;
 mod random_commands;
 mod registers;
+pub(crate) mod rows;
 mod tags;
 
 pub(crate) use ballast::{Ballast, noise, wait_for_service};
@@ -21,4 +22,4 @@ pub(crate) use pipelines::Pipelines;
 pub(crate) use queues::Queues;
 pub(crate) use random_commands::RandomCommands;
 pub(crate) use registers::Registers;
-pub(crate) use tags::tags;
+pub(crate) use tags::{cuts, first_ruled_key, tags};

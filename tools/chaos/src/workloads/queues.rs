@@ -56,15 +56,6 @@ impl Queues {
         }
     }
 
-    /// Queues a finished job again, which the check must notice.
-    pub(crate) fn sabotage(&self, client: &mut Client) -> Result<()> {
-        let jobs = lock(&self.jobs);
-        let (id, job) =
-            jobs.iter().find(|(_, job)| job.removal == Some(true)).context("no job is finished yet")?;
-        let queue = &self.queues[job.queue];
-        client.insist(&queue.tag, &[queue.push(*id)]).map(drop)
-    }
-
     fn produce(&self, client: &mut Client) -> Result<()> {
         let (id, at) = (self.next_id.fetch_add(1, Ordering::Relaxed), client.rng.usize(..QUEUES));
         let (queue, begun) = (&self.queues[at], now());
@@ -196,6 +187,15 @@ impl Workload for Queues {
     fn check(&self, client: &mut Client) -> Result<()> {
         let remaining: Result<Vec<_>> = self.queues.iter().map(|queue| queue.remaining(client)).collect();
         check_jobs(&lock(&self.jobs), &remaining?.concat())
+    }
+
+    /// Queues a finished job again, which the check must notice.
+    fn sabotage(&self, client: &mut Client) -> Result<()> {
+        let jobs = lock(&self.jobs);
+        let (id, job) =
+            jobs.iter().find(|(_, job)| job.removal == Some(true)).context("no job is finished yet")?;
+        let queue = &self.queues[job.queue];
+        client.insist(&queue.tag, &[queue.push(*id)]).map(drop)
     }
 }
 

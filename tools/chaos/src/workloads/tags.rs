@@ -1,4 +1,4 @@
-//! Hash tags that cover the slots evenly.
+//! Hash tags that cover the slots evenly, and the prefixes that take their place on rows.
 
 use crate::options::Options;
 
@@ -10,10 +10,27 @@ const TAGS_PER_GROUP: u64 = 4;
 /// One tag in each range of slots, in ascending order, with its braces.
 pub(crate) fn tags(options: &Options) -> Vec<String> {
     let ranges = options.groups * TAGS_PER_GROUP;
+    if options.has_rows() {
+        return (0..ranges).map(|range| format!("{range:03}-")).collect();
+    }
     let is_in = |number: &u32, range| u64::from(crc16(&number.to_string())) % SLOTS * ranges / SLOTS == range;
     let first_in =
         |range| (0..u32::MAX).find(|number| is_in(number, range)).expect("every slot has a number");
     (0..ranges).map(|range| format!("{{{}}}", first_in(range))).collect()
+}
+
+/// Where ranges of rows are split: between the keys of the workloads, and among the loaded rows.
+pub(crate) fn cuts(options: &Options) -> Vec<String> {
+    let under = |tag: String| {
+        ["counter", "ledger", "load-4", "load-8", "load-c", "queue"].map(|it| format!("{tag}{it}"))
+    };
+    tags(options).into_iter().flat_map(under).collect()
+}
+
+/// The operator's rules cover the keys from here on. It is not among the [`cuts`], because no merge crosses it.
+pub(crate) fn first_ruled_key(options: &Options) -> String {
+    let mut tags = tags(options);
+    tags.swap_remove(tags.len() * 2 / 3)
 }
 
 fn crc16(text: &str) -> u16 {

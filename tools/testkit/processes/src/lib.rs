@@ -1,7 +1,6 @@
 //! The test kit's cluster of `logdrive` processes. However a test ends, its processes are killed by pid.
 //!
-//! It is a crate of its own so that the Redis client is neither optimised nor compiled for the engine's tests. It depends on no
-//! crate of the engine, so `logdrive-chaos` compiles without them.
+//! It is a crate of its own so that the Redis client is neither optimised nor compiled for the engine's tests.
 #![allow(missing_docs, clippy::unwrap_used, reason = "test helpers, in which a panic fails the test")]
 
 mod client;

@@ -1,0 +1,23 @@
+//! The workloads on rows, with the commands of `depot.rs`. Their final checks can also run whenever the load pauses.
+
+mod counters;
+mod feeds;
+mod ledgers;
+mod loads;
+mod queues;
+
+use std::sync::Arc;
+
+use anyhow::Result;
+
+use super::load::Load;
+use crate::options::Options;
+
+pub(crate) fn start(load: &mut Load, options: &Options) -> Result<()> {
+    let (ledgers, loads) = (Arc::new(ledgers::Ledgers::new(options)), Arc::new(loads::Loads::new(options)));
+    load.start(Arc::new(feeds::Feeds::new(ledgers.clone(), loads.clone())))?;
+    load.start(loads)?;
+    load.start(ledgers)?;
+    load.start(Arc::new(counters::Counters::new(options)))?;
+    load.start(Arc::new(queues::Queues::new(options)))
+}
