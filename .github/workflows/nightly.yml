@@ -29,7 +29,7 @@ jobs:
     name: ${{ matrix.part }}
     needs: list
     runs-on: ubuntu-24.04
-    # A part has 30 minutes, and so has each of its one or two builds.
+    # A part has 30 minutes, and so has each of its builds. That of the process test takes only a few.
     timeout-minutes: 100
     strategy:
       fail-fast: false

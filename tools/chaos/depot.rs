@@ -1,4 +1,4 @@
-//! The `logdrive-db` program that the process test runs. The nightly upgrade also builds this file against the last release, so it
+//! The `logdrive-db` program that the process test runs. The nightly upgrade also builds this file against release 43ebe9e, so it
 //! uses nothing newer.
 //!
 //! | command | effect | reply |

@@ -61,6 +61,16 @@ impl Cluster {
         }
     }
 
+    /// Starts all nodes for the first time, from the backup that these arguments of `restore` name.
+    pub(crate) fn restore(&mut self, backup: &str) -> Result<()> {
+        for host in &self.hosts {
+            let config = host.node.config.strip_prefix(&self.sandbox.directory)?.display();
+            self.admin.run_offline(&format!("restore {backup} --config ../{config}"))?.success()?;
+        }
+        self.hosts.iter_mut().for_each(Host::start);
+        Ok(())
+    }
+
     /// Starts a new node that the others do not know yet, and returns its index.
     pub(crate) fn join(&mut self, region: u32) -> Result<usize> {
         self.create_host(region)?;

@@ -130,11 +130,15 @@ fn expect_exit(host: &mut Host, code: i32) -> Result<()> {
 }
 
 /// Returns how many files with these extensions it has deleted. Freeze a running node, or this could delete what it has put back.
-pub(super) fn delete_all(directory: &Path, extensions: &[&str]) -> Result<usize> {
+fn delete_all(directory: &Path, extensions: &[&str]) -> Result<usize> {
+    Ok(files_in(directory, extensions)?.iter().filter(|path| fs::remove_file(path).is_ok()).count())
+}
+
+pub(super) fn files_in(directory: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>> {
     let entries = directory.read_dir().with_context(|| format!("cannot list {}", directory.display()))?;
     let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     paths.retain(|path| {
         path.extension().is_some_and(|found| extensions.iter().any(|wanted| found == *wanted))
     });
-    Ok(paths.iter().filter(|path| fs::remove_file(path).is_ok()).count())
+    Ok(paths)
 }

@@ -7,6 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 
+use super::aside::delete_files;
 use crate::cluster::{Cluster, DRIVES, Host};
 use crate::report::sleep_ms;
 use crate::sandbox::run_command;
@@ -15,6 +16,7 @@ use crate::sandbox::run_command;
 pub(super) fn change(cluster: &mut Cluster, choose: fn(&mut Host)) -> Result<String> {
     // A node with damage keeps its cores.
     cluster.wait_for_repairs();
+    delete_files(cluster)?;
     let (at, kills) = (cluster.any(), cluster.rng.u32(..3));
     for start in 0..=kills {
         let signal = if start == 0 && cluster.chance(50) { Signal::TERM } else { Signal::KILL };

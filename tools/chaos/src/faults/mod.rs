@@ -1,5 +1,6 @@
 //! The faults. Each one ends before it returns, and describes what it has done.
 
+mod aside;
 mod disks;
 mod files;
 mod journal;

@@ -1,7 +1,8 @@
 //! Losses that only `logdrive recover` ends.
 //!
 //! A recovery may lose acknowledged writes, so each cause first waits until all members have those up to some time. What a survivor
-//! had then must be served afterwards. A range that keeps its majority must lose nothing at all.
+//! had then must be served afterwards, or be set aside if it has left its group.
+//! A range that keeps its majority must lose nothing at all.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 
-use super::files::delete_all;
+use super::aside::{self, LastRows};
 use super::processes::end_together;
 use crate::cluster::{Cluster, Group, listed};
 use crate::operator::Operator;
@@ -23,12 +24,14 @@ pub(super) type Cause = fn(&mut Cluster, &str) -> Result<Loss>;
 #[derive(Default)]
 pub(super) struct Loss {
     nodes: Vec<u32>,
+    /// The range that is emptied although a survivor has it.
     given_up: Option<u64>,
     /// The members of the ranges in `held` had all writes that were acknowledged before this time.
     held_at: u64,
     held: Vec<Group>,
     /// The ranges when the loss came.
     ranges: Vec<Group>,
+    last_rows: Option<LastRows>,
 }
 
 impl Loss {
@@ -71,22 +74,29 @@ pub(super) fn run(
 ) -> Result<String> {
     let (options, mut client) = (cluster.options, cluster.client("audits"));
     let cut = cluster.rng.choice(cuts(options)).context("there are no keys")?;
-    let loss = cause(cluster, &cut)?;
+    aside::delete_files(cluster)?;
+    let mut loss = cause(cluster, &cut)?;
     let flags = match loss.given_up {
         Some(group) => format!("--give-up {group}"),
         None => format!("--lost {}", listed(&loss.nodes)),
     };
-    let context = || format!("{flags}, with the ranges {:?}", loss.ranges);
+    let story = format!("{flags}, with the ranges {:?}", loss.ranges);
+    let context = || story.clone();
     load.paused(|| {
         recover(cluster, &flags)?;
         wait_for_service(&mut client, options.long_patience())?;
+        if let Some(rows) = loss.last_rows.take()
+            && let Some(key) = rows.find(cluster)?
+        {
+            loss.given_up = loss.ranges.iter().find(|range| range.has(&key)).map(|range| range.id);
+        }
         load.each(|workload| workload.resume(&mut client, &|key| loss.kept(key)))
     })
     .with_context(context)?;
     cluster.wait_for_operations();
     cluster.wait_for_repairs();
     cluster.ranges()?;
-    ensure!(!should_stop(), "the cluster is not well after {}", context());
+    ensure!(!should_stop(), "the cluster is not well after {story}");
     operator.perform(Operation::Backup, &cluster.admin.wait()).with_context(context)?;
     count("recoveries", "done");
     regrow(cluster)?;
@@ -107,6 +117,8 @@ pub(super) fn lose_majority(cluster: &mut Cluster, cut: &str) -> Result<Loss> {
 pub(super) fn leave_stale_survivor(cluster: &mut Cluster, cut: &str) -> Result<Loss> {
     let range = cluster.merge(cut)?;
     let (survivor, lost) = spare_one(cluster, &range)?;
+    let moves_lower = cluster.chance(75);
+    let last_rows = LastRows::read(&cluster.client("audits"), &range, cut)?;
     let (at, mut loss) = (cluster.indexes(&[survivor])[0], Loss::prepare(cluster)?);
     // After SIGKILL, it could lack entries that it has applied.
     cluster.hosts[at].stop(Signal::TERM);
@@ -116,13 +128,14 @@ pub(super) fn leave_stale_survivor(cluster: &mut Cluster, cut: &str) -> Result<L
     voters.retain(|node| !lost.contains(node));
     if !voters.is_empty() {
         let first = String::from_utf8_lossy(&range.keys.start);
-        let half = if cluster.chance(75) { &first } else { cut };
+        let half = if moves_lower { &first } else { cut };
         cluster.move_range(half, &voters)?;
+        // If it is still a voter of the parent, the rows must be served.
+        loss.last_rows = moves_lower.then_some(last_rows);
         say(format_args!(
             "node {survivor} has missed a split at {cut}, and a move of the half from {half:?} on"
         ));
     }
-    cluster.wait_for_operations();
     loss.ranges = cluster.ranges()?;
     let loss = loss.strike(cluster, lost);
     let at = cluster.indexes(&[survivor])[0];
@@ -208,13 +221,8 @@ fn recover(cluster: &mut Cluster, flags: &str) -> Result<()> {
     Ok(std::fs::write(cluster.sandbox.directory.join("last-recovery.json"), report.to_string())?)
 }
 
-/// Deletes the states that were set aside, which block a change of cores, and adds a node for each lost one.
+/// Adds a node for each lost one.
 fn regrow(cluster: &mut Cluster) -> Result<()> {
-    for host in &cluster.hosts {
-        for core in 0..host.cores {
-            delete_all(&host.node.dir.join(format!("snapshots-{core}")), &["evidence"])?;
-        }
-    }
     let survivor = cluster.hosts[0].address();
     for region in 1..=cluster.options.nodes {
         if cluster.hosts.iter().all(|host| host.region != region) {
@@ -236,8 +244,15 @@ mod tests {
     fn kept(held: &[u32], voters: &[u32], copies: &[u32]) -> u64 {
         let range =
             |voters: &[u32]| vec![Group { voters: voters.into(), copies: copies.into(), ..Group::default() }];
-        Loss { nodes: vec![1, 2, 3], given_up: None, held_at: 7, held: range(held), ranges: range(voters) }
-            .kept("key")
+        Loss {
+            nodes: vec![1, 2, 3],
+            given_up: None,
+            last_rows: None,
+            held_at: 7,
+            held: range(held),
+            ranges: range(voters),
+        }
+        .kept("key")
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::cluster::{Cluster, Host};
+use crate::cluster::Cluster;
 use crate::operator::{BACKUPS, Backup};
 use crate::options::{Mode, Options};
 use crate::report::require;
@@ -26,14 +26,7 @@ pub(super) fn check_backups(mut original: Cluster, backups: &[Backup], load: &Lo
 }
 
 fn restore(cluster: &mut Cluster, backup: &Backup, load: &Load) -> Result<()> {
-    for host in &cluster.hosts {
-        let config = host.node.config.strip_prefix(&cluster.sandbox.directory)?.display();
-        cluster
-            .admin
-            .run_offline(&format!("restore {BACKUPS} --backup {} --config ../{config}", backup.number))?
-            .success()?;
-    }
-    cluster.hosts.iter_mut().for_each(Host::start);
+    cluster.restore(&format!("{BACKUPS} --backup {}", backup.number))?;
     let (time, mut client) = (cluster.options.long_patience(), cluster.client("restored"));
     cluster.wait_for_cores(time);
     let writes: usize =

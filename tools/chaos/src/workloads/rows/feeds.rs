@@ -60,13 +60,10 @@ impl Feeds {
 
     fn end(&self, consumer: &mut Consumer) -> Result<()> {
         consumer.feed = None;
-        self.verify(&std::mem::take(&mut consumer.appended), consumer.begun)
-    }
-
-    fn verify(&self, appended: &BTreeMap<String, Vec<usize>>, begun: u64) -> Result<()> {
+        let appended = std::mem::take(&mut consumer.appended);
         self.ledgers.all.iter().try_for_each(|ledger| {
             let values = appended.get(&ledger.key).map_or(&[][..], Vec::as_slice);
-            verify(&lock(&ledger.appends), values, begun).context(ledger.key.clone())
+            verify(&lock(&ledger.appends), values, consumer.begun).context(ledger.key.clone())
         })
     }
 
@@ -111,7 +108,7 @@ impl Workload for Feeds {
             Ok(()) => self.has_caught_up(&consumer).map(Ok),
             violation => Ok(violation),
         })??;
-        self.verify(&consumer.appended, consumer.begun)
+        self.end(&mut consumer)
     }
 
     fn resume(&self, client: &mut Client, _: Kept<'_>) -> Result<()> {

@@ -19,7 +19,7 @@ use crate::workloads::tags::tags;
 const ROWS_AT_START: usize = 240;
 const ROWS_PER_LOAD: usize = 12;
 /// The keys of this workload end with it.
-const SUFFIX: &str = ".row";
+pub(crate) const LOADED_SUFFIX: &str = ".row";
 
 pub(super) struct Loads {
     /// The bounds of scans: the lowest key, one in each tag, and one above all keys.
@@ -46,7 +46,9 @@ impl Loads {
 
     fn load(&self, client: &mut Client, count: usize) -> Result<()> {
         let rng = &mut client.rng;
-        let key = |_| format!("{}load-{:016x}{SUFFIX}", self.tags[rng.usize(..self.tags.len())], rng.u64(..));
+        let key = |_| {
+            format!("{}load-{:016x}{LOADED_SUFFIX}", self.tags[rng.usize(..self.tags.len())], rng.u64(..))
+        };
         let keys: BTreeSet<String> = (0..count).map(key).collect();
         let record = |row| lock(&self.rows).extend(keys.iter().map(|key| (key.clone(), row)));
         let row = Row { begun: now(), acknowledged: NEVER, gone: NEVER };
@@ -84,7 +86,7 @@ impl Loads {
         let is_ordered =
             keys.is_sorted_by(|one, next| one < next) && keys.iter().all(|key| span.contains(key));
         ensure!(is_ordered, "a scan of {span:?} returns {keys:?}");
-        scanned.retain(|(key, _)| key.ends_with(SUFFIX));
+        scanned.retain(|(key, _)| key.ends_with(LOADED_SUFFIX));
         let rows = lock(&self.rows);
         for (key, value) in &scanned {
             let row = rows.get(key);

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 
+pub(crate) use self::loads::LOADED_SUFFIX;
 use super::load::Load;
 use crate::options::Options;
 

@@ -1,0 +1,81 @@
+//! Rows that only a stale replica has. A recovery serves them, or sets them aside in a file from which they can be restored.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+
+use super::files::files_in;
+use crate::client::Client;
+use crate::cluster::{Cluster, Group};
+use crate::options::Options;
+use crate::report::{count, now};
+use crate::workloads::rows::LOADED_SUFFIX;
+
+/// The rows that never change in the part of a range above a cut.
+pub(super) struct LastRows {
+    from: String,
+    end: String,
+    rows: BTreeSet<(String, String)>,
+}
+
+impl LastRows {
+    pub(super) fn read(client: &Client, range: &Group, cut: &str) -> Result<LastRows> {
+        let end = String::from_utf8_lossy(range.keys.end.as_deref().unwrap_or(b"~")).into_owned();
+        // There may be no loaded row, so a mark is added.
+        let (from, mark) = (cut.to_owned(), format!("{cut}!"));
+        let command = format!("put {}", now());
+        client.persist(&mark, || client.write(&mark, &command))?;
+        let mut rows = BTreeSet::from_iter(client.persist(&from, || client.scan(&from, &end))?);
+        rows.retain(|(key, _)| *key == mark || key.ends_with(LOADED_SUFFIX));
+        Ok(LastRows { from, end, rows })
+    }
+
+    /// Finds all rows after a recovery. Returns their first key if they are only in files.
+    pub(super) fn find(mut self, cluster: &mut Cluster) -> Result<Option<String>> {
+        if self.tick_off(cluster)? {
+            return Ok(None);
+        }
+        let options = Options { automatic: false, operations: Vec::new(), ..cluster.options.clone() };
+        let (options, files) = (&*Box::leak(Box::new(options)), files(cluster)?);
+        for file in &files {
+            let file = file.strip_prefix(cluster.sandbox.data())?.display().to_string();
+            let mut reader = Cluster::prepare(options, cluster.sandbox, now(), 1)?;
+            reader.restore(&file)?;
+            self.tick_off(&mut reader).context(file)?;
+            reader.shut_down();
+        }
+        let (missing, first) = (self.rows.len(), self.rows.first());
+        ensure!(
+            missing == 0,
+            "{missing} rows of a survivor, such as {first:?}, are neither served nor in the files {files:?}"
+        );
+        count("recoveries", "with rows set aside");
+        Ok(Some(self.from))
+    }
+
+    /// Forgets the rows that `cluster` serves. Returns whether those were all.
+    fn tick_off(&mut self, cluster: &mut Cluster) -> Result<bool> {
+        let client = cluster.client("audits");
+        for row in client.persist(&self.from, || client.scan(&self.from, &self.end))? {
+            self.rows.remove(&row);
+        }
+        Ok(self.rows.is_empty())
+    }
+}
+
+/// They would block a change of cores.
+pub(super) fn delete_files(cluster: &Cluster) -> Result<()> {
+    Ok(files(cluster)?.iter().try_for_each(std::fs::remove_file)?)
+}
+
+/// The states that the nodes have set aside.
+fn files(cluster: &Cluster) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for host in &cluster.hosts {
+        for core in 0..host.cores {
+            files.extend(files_in(&host.node.dir.join(format!("snapshots-{core}")), &["evidence"])?);
+        }
+    }
+    Ok(files)
+}
