@@ -8,6 +8,8 @@ pub const MEASURED_ENTRIES: u16 = 7;
 pub const AGING_MARKS: u16 = 7;
 /// Key-value entries carry the limit on the size of a collection, and may be compressed.
 pub const LARGE_COLLECTIONS: u16 = 7;
+/// A transaction reads the length or a part of a string without copying all of it.
+pub const STRING_PARTS: u16 = 8;
 /// Streams, and the other key-value operations that came with them.
 pub const STREAMS: u16 = 6;
 /// The store keeps collections as trees.

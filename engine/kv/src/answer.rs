@@ -23,7 +23,14 @@ pub(super) fn answer(context: &ReadContext<'_>, request: &[u8], reply: &mut Vec<
 
 pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, reply: &mut Vec<u8>) {
     let end = |key| context.find(key).map_or(-2, |present| i64::try_from(present.end).unwrap_or(-1));
+    let string = |key| context.find(key).map_or(Ok(&[][..]), |present| present.value.string());
     let answer = match query {
+        AnyQueryView::Length { key } => {
+            string(key).map_or_else(Reply::Failed, |value| Reply::Integer(value.len() as i64))
+        }
+        AnyQueryView::Substring { key, from, to } => {
+            string(key).map_or_else(Reply::Failed, |value| Reply::Value(substring(value, from, to)))
+        }
         AnyQueryView::Basic(QueryView::Get { key }) => {
             match context.find(key).map(|present| present.value.string()) {
                 None => Reply::Nil,
@@ -95,5 +102,43 @@ pub(super) fn type_name(kind: Option<Kind>) -> &'static [u8] {
         Some(Kind::List) => b"list",
         Some(Kind::Sorted) => b"zset",
         Some(Kind::Stream) => b"stream",
+    }
+}
+
+/// Out-of-range positions are clamped.
+pub fn substring(value: &[u8], from: i64, to: i64) -> &[u8] {
+    let len = value.len() as i64;
+    let at = |position: i64| if position < 0 { (len + position.max(-len)).max(0) } else { position };
+    // Two negative positions in the wrong order give an empty range, even if both lie before the start.
+    if from < 0 && to < 0 && from > to {
+        return &[];
+    }
+    let (from, to) = (at(from), at(to).min(len - 1));
+    if from > to { &[] } else { &value[from as usize..=to as usize] }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::substring;
+
+    #[test]
+    fn substring_ranges_match_redis() {
+        let value = b"This is a string";
+        for (from, to, expected) in [
+            (0, 3, "This"),
+            (-3, -1, "ing"),
+            (0, -1, "This is a string"),
+            (10, 100, "string"),
+            (5, 2, ""),
+            (16, 20, ""),
+            (-100, 3, "This"),
+            (-100, -99, "T"),
+            (-99, -100, ""),
+            (i64::MIN, i64::MAX, "This is a string"),
+            (i64::MAX, i64::MIN, ""),
+        ] {
+            assert_eq!(substring(value, from, to), expected.as_bytes(), "{from} {to}");
+        }
+        assert_eq!(substring(b"", 0, -1), b"");
     }
 }

@@ -52,7 +52,10 @@ pub(super) fn of_command<'a, E>(command: AnyCommandView<'a>, visit: Visit<'_, 'a
 
 pub(super) fn of_query<'a, E>(query: AnyQueryView<'a>, visit: Visit<'_, 'a, E>) -> Result<(), E> {
     match query {
-        AnyQueryView::Basic(QueryView::Get { key }) | AnyQueryView::Type { key } => visit(key, Need::String),
+        AnyQueryView::Basic(QueryView::Get { key })
+        | AnyQueryView::Length { key }
+        | AnyQueryView::Substring { key, .. }
+        | AnyQueryView::Type { key } => visit(key, Need::String),
         AnyQueryView::Memory { key } => visit(key, Need::Value),
         AnyQueryView::End { key } | AnyQueryView::TimeLeft { key } => visit(key, Need::Presence),
         AnyQueryView::Basic(QueryView::Exists { mut keys }) => {

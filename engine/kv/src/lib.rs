@@ -66,6 +66,8 @@ mod view;
 mod watches;
 mod written;
 
+#[doc(hidden)]
+pub use answer::substring;
 pub use basic::{Command, Condition, Query};
 #[doc(hidden)]
 pub use basic::{CommandView, QueryView};

@@ -54,6 +54,8 @@ fn query_key(request: &[u8]) -> Option<&[u8]> {
         AnyQueryView::Basic(QueryView::Get { key })
         | AnyQueryView::End { key }
         | AnyQueryView::TimeLeft { key }
+        | AnyQueryView::Length { key }
+        | AnyQueryView::Substring { key, .. }
         | AnyQueryView::Type { key }
         | AnyQueryView::Memory { key } => Some(key),
         AnyQueryView::Basic(QueryView::GetMany { mut keys } | QueryView::Exists { mut keys })

@@ -20,6 +20,8 @@ const VERSIONS: u8 = 41;
 const MEMORY: u8 = 42;
 const CALL: u8 = 43;
 // 44 is `slots::OWNERSHIP_QUERY`.
+const LENGTH: u8 = 45;
+const SUBSTRING: u8 = 46;
 
 /// A read of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +75,12 @@ pub enum AnyQuery<'a> {
         /// Its arguments, starting with the key.
         arguments: &'a [&'a [u8]],
     },
+    /// STRLEN key. Needs feature level 8.
+    #[doc(hidden)]
+    Length { key: &'a [u8] },
+    /// GETRANGE key from to. Needs feature level 8.
+    #[doc(hidden)]
+    Substring { key: &'a [u8], from: i64, to: i64 },
 }
 
 impl AnyQuery<'_> {
@@ -89,6 +97,8 @@ impl AnyQuery<'_> {
             AnyQuery::Versions { .. } => VERSIONS,
             AnyQuery::Memory { .. } => MEMORY,
             AnyQuery::Call { .. } => CALL,
+            AnyQuery::Length { .. } => LENGTH,
+            AnyQuery::Substring { .. } => SUBSTRING,
             AnyQuery::Basic(Query::Count) => COUNT,
             AnyQuery::Basic(Query::Digest) => DIGEST,
         };
@@ -98,7 +108,11 @@ impl AnyQuery<'_> {
             | AnyQuery::End { key }
             | AnyQuery::TimeLeft { key }
             | AnyQuery::Type { key }
+            | AnyQuery::Length { key }
             | AnyQuery::Memory { key } => put_string(out, key),
+            AnyQuery::Substring { key, from, to } => {
+                [key, &from.to_le_bytes(), &to.to_le_bytes()].iter().for_each(|text| put_string(out, text));
+            }
             AnyQuery::Basic(Query::GetMany { keys } | Query::Exists { keys })
             | AnyQuery::Versions { keys } => {
                 keys.iter().for_each(|key| put_string(out, key));
@@ -172,6 +186,14 @@ pub enum AnyQueryView<'a> {
         operation: Operation,
         arguments: Strings<'a>,
     },
+    Length {
+        key: &'a [u8],
+    },
+    Substring {
+        key: &'a [u8],
+        from: i64,
+        to: i64,
+    },
 }
 
 impl<'a> AnyQueryView<'a> {
@@ -182,15 +204,21 @@ impl<'a> AnyQueryView<'a> {
         };
         let mut strings = Strings::new(rest);
         Ok(match *operation {
-            GET | END | TIME_LEFT | TYPE | MEMORY => {
+            GET | END | TIME_LEFT | TYPE | MEMORY | LENGTH => {
                 let [key] = strings.exactly()?;
                 match *operation {
                     GET => AnyQueryView::Basic(QueryView::Get { key }),
                     END => AnyQueryView::End { key },
                     TYPE => AnyQueryView::Type { key },
                     MEMORY => AnyQueryView::Memory { key },
+                    LENGTH => AnyQueryView::Length { key },
                     _ => AnyQueryView::TimeLeft { key },
                 }
+            }
+            SUBSTRING => {
+                let [key, from, to] = strings.exactly()?;
+                let [from, to] = [number(from)?, number(to)?].map(i64::from_le_bytes);
+                AnyQueryView::Substring { key, from, to }
             }
             VERSIONS => AnyQueryView::Versions { keys: strings.checked()?.0 },
             CALL => {

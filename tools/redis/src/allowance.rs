@@ -138,7 +138,9 @@ pub(crate) fn write_reply_bytes_max(payload: &[u8], element_bytes_max: u64) -> u
         }
         Ok(AnyCommandView::Transaction { steps, .. }) => {
             let of_step = |step| match AnyQueryView::decode(step) {
-                Ok(AnyQueryView::Basic(QueryView::Get { .. })) => KEY_BYTES_MAX as u64,
+                Ok(AnyQueryView::Basic(QueryView::Get { .. }) | AnyQueryView::Substring { .. }) => {
+                    KEY_BYTES_MAX as u64
+                }
                 Ok(AnyQueryView::Basic(QueryView::GetMany { keys })) => (keys.count() * KEY_BYTES_MAX) as u64,
                 Ok(AnyQueryView::Call { operation, arguments }) => {
                     call_bytes_max(operation, arguments, element_bytes_max)

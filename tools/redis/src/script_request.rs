@@ -16,7 +16,7 @@ pub(crate) type Digest = [u8; 20];
 const TAG: u8 = 0xe5;
 
 /// Where keys and arguments begin.
-pub(crate) const TEXTS_AT: usize = 2 + 20 + 4 + 8 + 8 + 2 + 2 + 2 + 4;
+pub(crate) const TEXTS_AT: usize = 2 + 20 + 4 + 4 + 8 + 8 + 2 + 2 + 2 + 4;
 
 const READ_ONLY: u8 = 1;
 const RESP3: u8 = 2;
@@ -32,6 +32,7 @@ pub(crate) struct ScriptRequest<'a> {
     pub(crate) may_write: bool,
     pub(crate) refuses_growth: bool,
     pub(crate) memory_bytes_max: u32,
+    pub(crate) entry_bytes_max: u32,
     /// See [`ResourceLimits::script_work_max`](crate::ResourceLimits::script_work_max).
     pub(crate) work_max: u64,
     pub(crate) collection_bytes_max: u64,
@@ -57,6 +58,7 @@ impl<'a> ScriptRequest<'a> {
         out.extend_from_slice(&self.memory_bytes_max.to_le_bytes());
         out.extend_from_slice(&self.work_max.to_le_bytes());
         out.extend_from_slice(&self.collection_bytes_max.to_le_bytes());
+        out.extend_from_slice(&self.entry_bytes_max.to_le_bytes());
         out.extend_from_slice(&self.level.to_le_bytes());
         out.extend_from_slice(&self.slots.0.to_le_bytes());
         out.extend_from_slice(&self.slots.1.to_le_bytes());
@@ -72,7 +74,7 @@ impl<'a> ScriptRequest<'a> {
         let mut reader = Reader::new(bytes);
         let [TAG, flags] = reader.array()? else { return None };
         let (digest, memory_bytes_max, work_max) = (reader.array()?, reader.u32()?, reader.u64()?);
-        let collection_bytes_max = reader.u64()?;
+        let (collection_bytes_max, entry_bytes_max) = (reader.u64()?, reader.u32()?);
         let (level, slots, keys) = (reader.u16()?, (reader.u16()?, reader.u16()?), reader.u32()?);
         let mut texts = Vec::new();
         while reader.left() >= size_of::<u32>() {
@@ -85,6 +87,7 @@ impl<'a> ScriptRequest<'a> {
             may_write: flags & MAY_WRITE != 0,
             refuses_growth: flags & OUT_OF_MEMORY != 0,
             memory_bytes_max,
+            entry_bytes_max,
             work_max,
             collection_bytes_max,
             level,

@@ -39,7 +39,11 @@ impl<'a, K: Keyspace> Cost<'_, 'a, K> {
             }
             Step::Command(C::Append { .. } | C::SetRange { .. } | C::SetManyIfAbsent { .. })
             | Step::Query(
-                Q::Basic(QueryView::Exists { .. }) | Q::Type { .. } | Q::End { .. } | Q::TimeLeft { .. },
+                Q::Basic(QueryView::Exists { .. })
+                | Q::Length { .. }
+                | Q::Type { .. }
+                | Q::End { .. }
+                | Q::TimeLeft { .. },
             ) => true,
             _ => false,
         }

@@ -10,48 +10,82 @@
 //! | the draft's time is unknown | Lifetimes stay too, because the group's clock may be hours old. |
 //! | a key is renamed or copied | The last steps go by the keys that have the deadlines in the end. |
 //! | the group's clock is corrected in between | The deadline is then too late, and the lifetime holds. |
+//! | the further steps make the entry too large | A step sets the deadline itself if no later one uses its key, or if the deadline is far off. |
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 
 use super::Draft;
 use crate::codec::{AnyCommand, AnyCommandView};
 use crate::expiry::{ExpireIf, Expiry, NEVER};
+use crate::keys;
 
 /// A lifetime outlasts its deadline by this much, because the leader's estimate of the time can go back a little.
 const MARGIN_MS: i64 = 1_000;
+/// No entry waits this long between its draft and its append.
+const FAR_MS: i64 = 3_600_000;
 
 impl Draft<'_> {
-    /// Rewrites all commands that have run here, so that they leave the same keys and deadlines whenever they are applied. `steps` must
-    /// omit each [`AnyCommand::Expire`] that had no effect.
+    /// The transaction of all commands that have run here. It leaves the same keys and deadlines whenever it is applied, and stays within
+    /// `bytes_max` if it can. `steps` must omit each [`AnyCommand::Expire`] that had no effect.
     #[doc(hidden)]
-    pub fn pin_deadlines(&self, steps: &mut Vec<Vec<u8>>) {
-        let mut ends = BTreeSet::new();
-        for step in steps.iter_mut() {
-            if let Some(rewritten) = self.with_lifetime(step, &mut ends) {
-                *step = rewritten;
+    pub fn entry(&self, also_watched: &[(&[u8], u64)], steps: &[Vec<u8>], bytes_max: usize) -> Vec<u8> {
+        let watched = Vec::from_iter(also_watched.iter().copied().chain(self.watched()));
+        let entry = |is_short| {
+            let steps = self.pin_deadlines(steps, is_short);
+            encoded(AnyCommand::Transaction {
+                watched: &watched,
+                steps: &Vec::from_iter(steps.iter().map(|step| &**step)),
+            })
+        };
+        Some(entry(false)).filter(|entry| entry.len() <= bytes_max).unwrap_or_else(|| entry(true))
+    }
+
+    fn pin_deadlines<'s>(&self, original: &'s [Vec<u8>], is_short: bool) -> Vec<Cow<'s, [u8]>> {
+        let (mut steps, mut ends, mut used_later) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        for step in original.iter().rev() {
+            let mut is_last = true;
+            if is_short && let Ok(command) = AnyCommandView::decode(step) {
+                let Ok(()) = keys::of_command::<Infallible>(command, &mut |key, _| {
+                    is_last &= used_later.insert(key);
+                    Ok(())
+                });
             }
+            let stays = |left_ms| is_short && (is_last || (self.saw_time.is_some() && left_ms >= FAR_MS));
+            steps.push(self.with_lifetime(step, &mut ends, stays).map_or(Cow::from(step), Cow::from));
         }
+        steps.reverse();
         if ends.is_empty() {
-            return;
+            return steps;
         }
         let condition = ExpireIf { earlier: true, ..ExpireIf::default() };
         for (key, _) in self.watched() {
             if let Some(value) = self.copy.find(key).filter(|value| ends.contains(&value.end)) {
                 let expiry = Expiry::At(self.copy.group_clock().time_of_day_at(value.end).cast_signed());
-                steps.push(encoded(AnyCommand::Expire { key, expiry, condition }));
+                steps.push(encoded(AnyCommand::Expire { key, expiry, condition }).into());
             }
         }
+        steps
     }
 
-    /// A step with a lifetime in place of its deadline, which joins `ends`. `None` if it needs no change.
-    fn with_lifetime(&self, step: &[u8], ends: &mut BTreeSet<u64>) -> Option<Vec<u8>> {
+    /// A step with a lifetime in place of its deadline, which joins `ends`, unless one that is so far off `stays`. `None` if it needs no change.
+    fn with_lifetime(
+        &self,
+        step: &[u8],
+        ends: &mut BTreeSet<u64>,
+        stays: impl Fn(i64) -> bool,
+    ) -> Option<Vec<u8>> {
         let saw_time = self.saw_time.as_ref().is_some_and(|saw_time| saw_time.get());
         let clock = self.copy.group_clock();
         let mut lifetime = |expiry: Expiry| {
             let is_pinned = matches!((expiry, saw_time), (Expiry::At(_), _) | (Expiry::After(_), true));
             let end = is_pinned.then(|| expiry.on(clock).end(clock.now(), NEVER))?;
-            ends.insert(end);
             let left = end.saturating_sub(clock.now()).cast_signed();
+            if left > 0 && stays(left) {
+                return Some(Expiry::At(clock.time_of_day_at(end).cast_signed()));
+            }
+            ends.insert(end);
             Some(Expiry::After(if left == 0 { 0 } else { left.saturating_add(MARGIN_MS) }))
         };
         Some(encoded(match AnyCommandView::decode(step).ok()? {
@@ -90,12 +124,12 @@ mod tests {
     fn stored_end(time: u64, shows_time: bool, clock: GroupClock) -> Option<u64> {
         let (key, expiry, mut group) = (b"k", Expiry::After(100), Table::default());
         let set = AnyCommand::SetFor { key, value: b"v", condition: Condition::Always, get: false, expiry };
-        let (mut draft, mut steps) = (Draft::new(&group, time, 0), vec![encoded(set)]);
+        let (mut draft, steps) = (Draft::new(&group, time, 0), [encoded(set)]);
         draft.command(&[key], &steps[0], &mut Vec::new());
         if shows_time {
             assert_eq!(draft.nested(|nested| nested.time()), time);
         }
-        draft.pin_deadlines(&mut steps);
+        let steps = draft.pin_deadlines(&steps, false);
         group.set_clock(clock);
         steps.iter().for_each(|step| group.execute(AnyCommandView::decode(step).unwrap(), &mut Vec::new()));
         group.find(key).map(|value| value.end)
@@ -106,6 +140,27 @@ mod tests {
         for (now, end) in [(8_990, Some(9_100)), (9_050, Some(9_100)), (9_100, None)] {
             assert_eq!(stored_end(9_000, true, GroupClock::new(now, 0)), end);
             assert_eq!(stored_end(9_000, false, GroupClock::new(now, 0)), Some(now + 100));
+        }
+    }
+
+    #[test]
+    fn short_entry_keeps_deadlines_and_revives_no_key() {
+        for (end, appends, grows) in
+            [(9_100, false, false), (9_100, true, true), (9_000 + FAR_MS, true, false)]
+        {
+            let (key, expiry, empty) = (b"k", Expiry::At(end), Table::default());
+            let set =
+                AnyCommand::SetFor { key, value: b"v", condition: Condition::Always, get: false, expiry };
+            let (mut draft, mut steps) = (Draft::new(&empty, 9_000, 0), vec![encoded(set)]);
+            steps.extend(appends.then(|| encoded(AnyCommand::Append { key, value: b"w" })));
+            steps.iter().for_each(|step| draft.command(&[key], step, &mut Vec::new()));
+            assert_eq!(draft.pin_deadlines(&steps, true) != steps, grows);
+            for now in [9_050, 9_200] {
+                let mut group = Table::default();
+                group.set_clock(GroupClock::new(now, 0));
+                group.execute(AnyCommandView::decode(&draft.entry(&[], &steps, 0)).unwrap(), &mut Vec::new());
+                assert_eq!(group.find(key).map(|value| value.end), Some(end as u64).filter(|end| *end > now));
+            }
         }
     }
 

@@ -8,7 +8,7 @@
 
 mod execution;
 
-use logdrive::kv::{AnyCommand, AnyQuery, Failure, Growth, Reply};
+use logdrive::kv::{AnyCommand, AnyQuery, Failure, Growth, Query, Reply};
 use logdrive::levels;
 use logdrive_server::resp::request::Arguments;
 use logdrive_server::security::Right;
@@ -129,12 +129,29 @@ impl Connection {
     }
 
     /// Takes the request of the command that is being prepared.
-    pub(crate) fn add_to_transaction(&mut self, operation: EngineRequest<'_>, shape: ReplyShape) {
+    pub(crate) fn add_to_transaction(
+        &mut self,
+        level: u16,
+        operation: EngineRequest<'_>,
+        mut shape: ReplyShape,
+    ) {
         let Some(transaction) = &mut self.transaction else { return };
         let mut step = Vec::new();
         match operation {
             EngineRequest::Write(command) => command.encode_timed(&mut step),
-            EngineRequest::Read(query) => query.encode(&mut step),
+            EngineRequest::Read(mut query) => {
+                // The whole string would count against the limit of the transaction's replies.
+                if let (AnyQuery::Basic(Query::Get { key }), levels::STRING_PARTS..) = (query, level) {
+                    (query, shape) = match shape {
+                        ReplyShape::Length => (AnyQuery::Length { key }, ReplyShape::Plain),
+                        ReplyShape::Range(from, to) => {
+                            (AnyQuery::Substring { key, from, to }, ReplyShape::Plain)
+                        }
+                        _ => (query, shape),
+                    };
+                }
+                query.encode(&mut step);
+            }
             EngineRequest::Script { request, .. } => step.extend_from_slice(request),
         }
         transaction.prepared = Some(Queued::Step(step, shape));

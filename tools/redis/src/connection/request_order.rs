@@ -146,7 +146,7 @@ impl Connection {
             return;
         }
         if self.transaction.is_some() {
-            return self.add_to_transaction(operation, shape);
+            return self.add_to_transaction(context.backend.level(), operation, shape);
         }
         self.submit_with(context, now, slot, operation, shape, Vec::new());
     }

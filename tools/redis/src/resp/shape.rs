@@ -1,6 +1,6 @@
 //! Converts state machine replies to RESP. Many commands differ only in this conversion.
 
-use logdrive::kv::{Failure, Reply, Token, Tokens, Values};
+use logdrive::kv::{Failure, Reply, Token, Tokens, Values, substring};
 use logdrive_server::resp::request::decimal;
 
 use crate::budget::SMALL_BYTES;
@@ -94,7 +94,7 @@ impl ReplyShape {
             (ReplyShape::WasSet, Reply::Nil) | (ReplyShape::Length, Reply::Nil) => writer.integer(0),
             (ReplyShape::Length, Reply::Value(value)) => writer.integer(value.len() as i64),
             (ReplyShape::Range(..), Reply::Nil) => writer.bulk(b""),
-            (ReplyShape::Range(from, to), Reply::Value(value)) => writer.bulk(part(value, from, to)),
+            (ReplyShape::Range(from, to), Reply::Value(value)) => writer.bulk(substring(value, from, to)),
             (ReplyShape::Type, Reply::Value(name)) => writer.simple(&String::from_utf8_lossy(name)),
             (ReplyShape::Type, Reply::Nil) => writer.simple("none"),
             (ReplyShape::Seconds, Reply::Integer(millis @ 0..)) => {
@@ -234,43 +234,5 @@ fn write_plain(writer: &mut Writer<'_>, reply: Reply<'_>) {
             }
         }
         Reply::Failed(failure) => writer.error(failure.to_string()),
-    }
-}
-
-/// Out-of-range positions are clamped.
-pub(crate) fn part(value: &[u8], from: i64, to: i64) -> &[u8] {
-    let len = value.len() as i64;
-    let at = |position: i64| if position < 0 { (len + position.max(-len)).max(0) } else { position };
-    // Two negative positions in the wrong order give an empty range, even if both lie before the start.
-    if from < 0 && to < 0 && from > to {
-        return &[];
-    }
-    let (from, to) = (at(from), at(to).min(len - 1));
-    if from > to { &[] } else { &value[from as usize..=to as usize] }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::part;
-
-    #[test]
-    fn substring_ranges_match_redis() {
-        let value = b"This is a string";
-        for (from, to, expected) in [
-            (0, 3, "This"),
-            (-3, -1, "ing"),
-            (0, -1, "This is a string"),
-            (10, 100, "string"),
-            (5, 2, ""),
-            (16, 20, ""),
-            (-100, 3, "This"),
-            (-100, -99, "T"),
-            (-99, -100, ""),
-            (i64::MIN, i64::MAX, "This is a string"),
-            (i64::MAX, i64::MIN, ""),
-        ] {
-            assert_eq!(part(value, from, to), expected.as_bytes(), "{from} {to}");
-        }
-        assert_eq!(part(b"", 0, -1), b"");
     }
 }

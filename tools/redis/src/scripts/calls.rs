@@ -1,6 +1,6 @@
 //! `redis.call`: runs the frontend's own commands against a draft of the group.
 
-use logdrive::kv::{AnyCommand, AnyQuery, Draft, Growth, Query, Reply, with_reply_limit};
+use logdrive::kv::{AnyCommand, AnyQuery, Draft, Growth, Query, Reply, substring, with_reply_limit};
 use logdrive_server::resp::request::Arguments;
 
 use super::all_keys::AllKeys;
@@ -12,7 +12,7 @@ use crate::backend::Captured;
 use crate::info::{REDIS_VERSION, write_time};
 use crate::pubsub::{Kind, Publication};
 use crate::resp::reply::{Protocol, Writer};
-use crate::resp::shape::{ReplyShape, part};
+use crate::resp::shape::ReplyShape;
 use crate::script_request::{Outcome, ScriptRequest};
 use crate::slots::slot_of;
 use crate::table::{self, Command, Id};
@@ -40,6 +40,7 @@ pub(super) struct Calls<'a, 'm> {
     slot: Option<u16>,
     slots: (u16, u16),
     level: u16,
+    entry_bytes_max: u32,
     is_read_only: bool,
     /// The number of keys in the draft.
     accessed: usize,
@@ -66,6 +67,7 @@ impl<'a, 'm> Calls<'a, 'm> {
             slot: request.keys.first().map(|key| slot_of(key)),
             slots: request.slots,
             level: request.level,
+            entry_bytes_max: request.entry_bytes_max,
             is_read_only,
             accessed: 0,
             steps: Vec::new(),
@@ -79,13 +81,10 @@ impl<'a, 'm> Calls<'a, 'm> {
     }
 
     /// The outcome of a script that has succeeded.
-    pub(super) fn finish(mut self, reply: Vec<u8>) -> Outcome {
+    pub(super) fn finish(self, reply: Vec<u8>) -> Outcome {
         let mut payload = Vec::new();
         if !self.steps.is_empty() {
-            self.draft.pin_deadlines(&mut self.steps);
-            let watched: Vec<(&[u8], u64)> = self.draft.watched().collect();
-            let steps: Vec<&[u8]> = self.steps.iter().map(Vec::as_slice).collect();
-            AnyCommand::Transaction { watched: &watched, steps: &steps }.encode_timed(&mut payload);
+            payload = self.draft.entry(&[], &self.steps, self.entry_bytes_max as usize);
         }
         Outcome { payload, publications: self.publications, reply, work: 0 }
     }
@@ -209,7 +208,7 @@ impl<'a, 'm> Calls<'a, 'm> {
         let (ReplyShape::Length | ReplyShape::Range(..), [key]) = (shape, keys) else { return Ok(false) };
         let Some(string) = self.draft.string(key) else { return Ok(false) };
         if let ReplyShape::Range(from, to) = shape {
-            let part = part(string, from, to);
+            let part = substring(string, from, to);
             Held::new(self.meter).add(REPLY_COPIES * part.len())?;
             writer.bulk(part);
         } else {

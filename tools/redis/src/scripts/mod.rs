@@ -98,6 +98,7 @@ impl Connection {
             refuses_growth,
             work_max: context.resources.script_work_max,
             collection_bytes_max: context.resources.collection_bytes_max,
+            entry_bytes_max: context.request_limits.argument_bytes_max,
             level: context.backend.level(),
             memory_bytes_max: context
                 .budget

@@ -6,7 +6,7 @@
 //! It travels as a [`ScriptRequest`] with the digest [`TRANSACTION`]. The arguments are the watched keys, and then the steps: commands,
 //! queries and script requests. Its reply is that of a transaction's entry, with each script's result in RESP, or else an error in RESP.
 
-use logdrive::kv::{AnyCommand, AnyCommandView, Draft, Failure, Reply, with_reply_limit};
+use logdrive::kv::{AnyCommandView, Draft, Failure, Reply, with_reply_limit};
 use logdrive_shard::Moment;
 
 use super::log_form::log_form;
@@ -120,7 +120,8 @@ impl Run<'_, '_> {
                     .or(self.draft.watched().next().map(|(key, _)| key))
                     .map(slot_of);
                 let slots = slot.map_or(self.request.slots, |slot| (slot, slot));
-                let script = ScriptRequest { work_max, slots, ..script };
+                // Its deadlines are pinned again with those of the whole transaction.
+                let script = ScriptRequest { work_max, slots, entry_bytes_max: 0, ..script };
                 let outcome = self.draft.nested(|draft| run_script(&script, draft))?;
                 replies.push(self.adopt(outcome)?);
             } else {
@@ -129,11 +130,8 @@ impl Run<'_, '_> {
         }
         if !self.writes.is_empty() {
             // If one of the draft's keys changes first, the transaction runs again, and finds out whether the client had watched it.
-            watched.extend(self.draft.watched());
-            self.draft.pin_deadlines(&mut self.writes);
-            let steps: Vec<&[u8]> = self.writes.iter().map(Vec::as_slice).collect();
-            AnyCommand::Transaction { watched: &watched, steps: &steps }
-                .encode_timed(&mut self.outcome.payload);
+            self.outcome.payload =
+                self.draft.entry(&watched, &self.writes, self.request.entry_bytes_max as usize);
         }
         Draft::put_replies(&replies, &mut self.outcome.reply);
         Ok(())

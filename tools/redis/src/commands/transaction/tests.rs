@@ -270,3 +270,16 @@ fn queued_transactions_are_bounded_per_client_and_globally() {
     fixture.frontend.close(other);
     assert_eq!(fixture.frontend.context.collected.bytes(), 0);
 }
+
+#[test]
+fn parts_of_a_long_string_count_only_their_own_size_from_level_8() {
+    for level in [7, 8] {
+        let (mut fixture, key) = fixture();
+        fixture.set_level(level);
+        exec(&mut fixture, key, &["SETRANGE {a}long 999996 tail", "SADD {a}set x"]);
+        let replies = exec(&mut fixture, key, &["STRLEN {a}none", "GETRANGE {a}none 0 1", "STRLEN {a}set"]);
+        assert!(replies.starts_with("*3~:0~$0~~-WRONGTYPE"), "{replies}");
+        let replies = exec(&mut fixture, key, &["STRLEN {a}long", "GETRANGE {a}long -4 -1"].repeat(40));
+        assert_eq!(replies == format!("*80~{}", ":1000000~$4~tail~".repeat(40)), level == 8, "{replies}");
+    }
+}

@@ -23,6 +23,7 @@ fn request(script: &str) -> ScriptRequest<'static> {
         may_write: true,
         refuses_growth: false,
         collection_bytes_max: 1 << 30,
+        entry_bytes_max: 1 << 20,
         work_max,
         level: logdrive::node::LEVEL_WITH_LIMITS,
         memory_bytes_max: SCRIPT_BYTES_MAX as u32,
