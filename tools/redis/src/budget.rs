@@ -4,7 +4,8 @@
 //! allocated, and *reserved* for a reply that the engine may be building. Large reservations wait in line. While the budget is used
 //! up, a connection gets one small request at a time.
 //!
-//! A write that builds data also reserves disk space, if the node keeps its keys on disk. It waits in the same line.
+//! A write that builds data also reserves room for that: on the disk if the node keeps its keys there, and for padding below
+//! the memory limit, since the budget reaches beyond that. It waits in the same line.
 //!
 //! Each core leases its part in steps, so that few requests touch memory that cores share.
 
@@ -43,8 +44,8 @@ const HEAD_START: Duration = Duration::from_millis(100);
 pub(crate) struct NodeBudget {
     /// The sum of their leases.
     leased: AtomicU64,
-    /// The disk space that writes in flight may take.
-    disk_reserved: AtomicU64,
+    /// The data that writes in flight may add.
+    growth_reserved: AtomicU64,
     cores: Vec<CoreShare>,
 }
 
@@ -62,7 +63,7 @@ impl NodeBudget {
         let share = |_| CoreShare { held: AtomicU64::new(0), waiting_since: AtomicU64::new(Moment::NEVER.0) };
         NodeBudget {
             leased: AtomicU64::new(0),
-            disk_reserved: AtomicU64::new(0),
+            growth_reserved: AtomicU64::new(0),
             cores: (0..cores).map(share).collect(),
         }
     }
@@ -75,8 +76,10 @@ pub(crate) struct Need {
     pub(crate) bytes_min: u64,
     /// It gets this much, or else the largest reservation.
     pub(crate) bytes_wanted: u64,
-    /// It waits until the other writes have reserved no more disk space than this.
-    pub(crate) disk_reserved_max: Option<u64>,
+    /// It waits until the other writes have reserved no more growth than this.
+    pub(crate) growth_reserved_max: Option<u64>,
+    /// It waits until this fits below the memory limit together with their growth, or until it is alone.
+    pub(crate) padding_bytes: u64,
 }
 
 /// A connection in the line.
@@ -104,6 +107,8 @@ pub(crate) struct Budget {
     core: usize,
     /// The budget of the whole node.
     size: u64,
+    /// What the rest of the node leaves of the memory limit.
+    free: u64,
     step: u64,
     held: u64,
     reserved: u64,
@@ -122,6 +127,7 @@ impl Budget {
             node,
             core,
             size: UNLIMITED,
+            free: UNLIMITED,
             step: STEP_MAX,
             held: 0,
             reserved: 0,
@@ -143,7 +149,8 @@ impl Budget {
         let held = all - published.load(Ordering::Relaxed) + self.held;
         let free = bytes_max.saturating_sub(used_bytes.saturating_sub(held));
         let size = (bytes_max / 10).max(SIZE_MIN) + free / 2;
-        self.size = if bytes_max == 0 { UNLIMITED } else { size.min(UNLIMITED) };
+        (self.size, self.free) =
+            if bytes_max == 0 { (UNLIMITED, UNLIMITED) } else { (size.min(UNLIMITED), free) };
         self.step = (self.per_core() / 64).min(STEP_MAX);
         self.others_wait = self.first_elsewhere() != Moment::NEVER;
         if self.lease.abs_diff(self.held + self.reserved + self.step) > self.step / 2 {
@@ -223,18 +230,23 @@ impl Budget {
         !self.has_waiters() && self.first_elsewhere() == Moment::NEVER && self.reserve_if_spare(bytes)
     }
 
-    pub(crate) fn has_disk_for(&self, need: Need) -> bool {
-        need.disk_reserved_max.is_none_or(|most| self.node.disk_reserved.load(Ordering::Relaxed) <= most)
+    pub(crate) fn has_room_for(&self, need: Need) -> bool {
+        // A string has spare capacity, and other leaders add data too.
+        let in_memory = (need.padding_bytes > 0).then(|| (self.free / 2).saturating_sub(need.padding_bytes));
+        need.growth_reserved_max
+            .into_iter()
+            .chain(in_memory)
+            .all(|most| self.node.growth_reserved.load(Ordering::Relaxed) <= most)
     }
 
-    pub(crate) fn reserve_disk(&self, bytes: u64) {
-        self.node.disk_reserved.fetch_add(bytes, Ordering::Relaxed);
+    pub(crate) fn reserve_growth(&self, bytes: u64) {
+        self.node.growth_reserved.fetch_add(bytes, Ordering::Relaxed);
     }
 
     #[inline]
-    pub(crate) fn release_disk(&self, bytes: u64) {
+    pub(crate) fn release_growth(&self, bytes: u64) {
         if bytes > 0 {
-            self.node.disk_reserved.fetch_sub(bytes, Ordering::Relaxed);
+            self.node.growth_reserved.fetch_sub(bytes, Ordering::Relaxed);
         }
     }
 
@@ -258,7 +270,7 @@ impl Budget {
             bytes = bytes.min(self.spare().max(self.size / 8)).max(need.bytes_min);
         }
         let is_next = first == Moment::NEVER || since <= first.after(HEAD_START);
-        let turn = if is_next && self.has_disk_for(need) && self.reserve_if_spare(bytes) {
+        let turn = if is_next && self.has_room_for(need) && self.reserve_if_spare(bytes) {
             Turn::Granted(bytes)
         } else if need.bytes_min > largest_reservation(self.size + (self.others + self.reserved) / 2) {
             // Replies that are being built shrink the budget for a moment, hence the sum.

@@ -108,7 +108,7 @@ pub(crate) struct Connection {
     pub(crate) deferred: u32,
     /// The part of the budget that its outstanding requests have, even if the client is gone.
     pub(crate) reserved: u64,
-    pub(crate) disk_reserved: u64,
+    pub(crate) growth_reserved: u64,
     /// It is in line for the budget.
     is_in_line: bool,
     /// What it was given at the end of that wait, and has not used yet.
@@ -160,7 +160,7 @@ impl Connection {
             outstanding: 0,
             deferred: 0,
             reserved: 0,
-            disk_reserved: 0,
+            growth_reserved: 0,
             is_in_line: false,
             granted: 0,
             answered_bytes: 0,

@@ -452,7 +452,7 @@ impl<B: Backend> Frontend<B> {
         if let Some(mut entry) = place.take_if(|entry| entry.connection.outstanding == 0) {
             self.context.budget.hold(&mut entry.counted, 0);
             self.context.budget.release(entry.connection.reserved);
-            self.context.budget.release_disk(entry.connection.disk_reserved);
+            self.context.budget.release_growth(entry.connection.growth_reserved);
             self.free.push(key);
         }
     }

@@ -101,7 +101,7 @@ pub(crate) struct Pending {
     pub(crate) size: ReplySize,
     /// Its part of the budget while it is in flight.
     pub(crate) reserved: u32,
-    pub(crate) disk_reserved: u32,
+    pub(crate) growth_reserved: u32,
     pub(crate) attempt: Attempt,
     /// The shape of the reply.
     pub(crate) shape: ReplyShape,
@@ -131,7 +131,7 @@ impl Pending {
             values: 0,
             size: ReplySize::default(),
             reserved: 0,
-            disk_reserved: 0,
+            growth_reserved: 0,
             attempt: Attempt::Small,
             shape: ReplyShape::Plain,
             shapes: Vec::new(),

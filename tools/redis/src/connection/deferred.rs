@@ -141,10 +141,10 @@ impl Connection {
             self.granted -= granted;
             return Some(granted);
         }
-        let has_disk = context.budget.has_disk_for(need);
-        if has_disk && is_small && (seq == self.pipeline.first() || !context.budget.is_short()) {
+        let has_room = context.budget.has_room_for(need);
+        if has_room && is_small && (seq == self.pipeline.first() || !context.budget.is_short()) {
             context.budget.overdraw(bytes);
-        } else if !(has_disk && context.budget.try_reserve(bytes)) {
+        } else if !(has_room && context.budget.try_reserve(bytes)) {
             if !std::mem::replace(&mut self.is_in_line, true) {
                 context.counters().memory_waits.add(1);
                 context.budget.wait(now, self.key, need);
@@ -159,10 +159,10 @@ impl Connection {
     pub(super) fn release_reply<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
         let pending = self.pipeline.expect(seq);
         let [bytes, disk] =
-            [&mut pending.reserved, &mut pending.disk_reserved].map(std::mem::take).map(u64::from);
-        (self.reserved, self.disk_reserved) = (self.reserved - bytes, self.disk_reserved - disk);
+            [&mut pending.reserved, &mut pending.growth_reserved].map(std::mem::take).map(u64::from);
+        (self.reserved, self.growth_reserved) = (self.reserved - bytes, self.growth_reserved - disk);
         context.budget.release(bytes);
-        context.budget.release_disk(disk);
+        context.budget.release_growth(disk);
     }
 
     /// Defers a read that the engine has answered, if that answer cannot be used. Returns whether it did.
@@ -309,7 +309,7 @@ impl ReplySize {
         Need {
             bytes_min: REPLY_COPIES * u64::from(self.bytes_min),
             bytes_wanted: REPLY_COPIES * self.bytes_wanted(),
-            disk_reserved_max: None,
+            ..Need::default()
         }
     }
 }

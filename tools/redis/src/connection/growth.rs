@@ -61,7 +61,8 @@ impl Connection {
         let need = Need {
             bytes_min: if is_limited { 0 } else { weight * growth.padding_bytes.min(ENTRY_MEMORY_BYTES_MAX) },
             bytes_wanted: weight * bytes + reply_bytes,
-            disk_reserved_max: disk.map(|disk| disk - bytes),
+            growth_reserved_max: disk.map(|disk| disk - bytes),
+            padding_bytes: if growth.padding_bytes > SMALL_BYTES as u64 { growth.padding_bytes } else { 0 },
         };
         let reserved = if need.bytes_wanted == 0 { 0 } else { self.reserve(context, now, seq, need)? };
         if is_limited {
@@ -70,10 +71,10 @@ impl Connection {
             let allowed = if growth.stores > 0 { reserved } else { context.budget.amount(all) };
             limit_entry_at(self.pipeline.body_mut(seq), most.min(allowed / weight), context.backend.level());
         }
-        if disk.is_some() {
-            self.pipeline.expect(seq).disk_reserved = bytes as u32;
-            self.disk_reserved += bytes;
-            context.budget.reserve_disk(bytes);
+        if disk.is_some() || need.padding_bytes > 0 {
+            self.pipeline.expect(seq).growth_reserved = bytes as u32;
+            self.growth_reserved += bytes;
+            context.budget.reserve_growth(bytes);
         }
         Some(reserved)
     }

@@ -57,6 +57,17 @@ fn writes_that_each_fit_do_not_exceed_the_limit_together() {
 }
 
 #[test]
+fn only_one_padded_write_crosses_the_limit() {
+    for line in ["SETBIT {a}# 32000000 1", "BITFIELD {a}# SET u8 32000000 1", "SETRANGE {a}# 4000000 x"] {
+        let (mut fixture, _) = fixture();
+        fixture.limit_memory(MIB);
+        let keys: Vec<u32> = (0..10).map(|_| fixture.connect()).collect();
+        keys.iter().for_each(|key| fixture.send(*key, line.replace('#', &key.to_string()) + "\r\n"));
+        assert_eq!(replies(&mut fixture, &keys).matches("-OOM").count(), 9, "{line}");
+    }
+}
+
+#[test]
 fn second_attempt_keeps_its_place_among_writes() {
     let (mut fixture, key) = node();
     fixture.send(key, "SUNIONSTORE {a}copy {a}set\r\nSADD {a}copy more\r\nSCARD {a}copy\r\n");
@@ -161,4 +172,20 @@ fn write_waits_for_the_snapshot_of_its_group_from_level_7() {
         fixture.answer_all();
         assert!(fixture.received(key).starts_with(reply), "{millis} ms at level {level}");
     }
+}
+
+#[test]
+fn deadlines_take_no_script_over_a_payload() {
+    let script =
+        "EVAL \"for n = 1, 12 do redis.call('SET', KEYS[1] .. n, 1, 'PXAT', '4102444800000') end return 1\"";
+    let (mut fixture, key) = fixture();
+    fixture.set_level(6);
+    fixture.send(key, format!("{script} 1 {{a}}{:k<100}\r\n", ""));
+    while fixture.asked()[0].policy.is_some() {
+        fixture.answer(0);
+        fixture.resume();
+    }
+    assert!((3_000..=4_096).contains(&fixture.asked()[0].bytes.len()));
+    assert_eq!(replies(&mut fixture, &[key]), ":1\r\n");
+    assert_eq!(fixture.ask(key, &format!("PEXPIRETIME {{a}}{:k<100}12", "")), ":4102444800000\r\n");
 }
