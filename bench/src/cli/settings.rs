@@ -138,11 +138,13 @@ impl RunArgs {
             format!("log.batch_bytes={}", log.batch_bytes),
             format!("log.batch_bytes_min={}", log.batch_bytes_min),
             format!("log.segment_bytes={}", log.segment_mib << 20),
-            format!("snapshots.every_entries={}", cluster.snapshot_every),
         ];
+        // Written out, the default would no longer grow with a large group.
+        let every = (cluster.snapshot_every != logdrive::api::SnapshotSettings::default().every_entries)
+            .then(|| format!("snapshots.every_entries={}", cluster.snapshot_every));
         let no_bytes = (cluster.snapshot_every == 0 && self.setting("snapshots.every_entries").is_none())
             .then_some("snapshots.every_bytes=0");
-        let options = options.iter().map(String::as_str).chain(no_bytes).map(str::parse);
+        let options = options.iter().chain(&every).map(String::as_str).chain(no_bytes).map(str::parse);
         let of_engine =
             |setting: &&Setting| setting.table.as_deref().is_some_and(|table| ENGINE_TABLES.contains(&table));
         let settings = options

@@ -163,7 +163,8 @@ impl NodeLauncher<'_> {
         let (cluster, mut options) = (&self.arguments.cluster, StartOptions::default());
         options.glommio = cluster.executor == Executor::Glommio;
         options.disk_backend = cluster.disk_backend;
-        options.auto_timing = self.arguments.engine_keys()?.auto_timing;
+        let keys = self.arguments.engine_keys()?;
+        (options.auto_timing, options.exact_triggers) = (keys.auto_timing, keys.exact_triggers);
         let is_slow_follower = node.0 > Placement::of(cluster).leading;
         let delay = Duration::from_secs_f64(
             cluster.slow_disk + if is_slow_follower { cluster.slow_follower } else { 0.0 },

@@ -110,6 +110,7 @@ pub use self::owners::peers::link::LinkDemand;
 pub use self::owners::peers::round_trips::RoundTrip;
 #[doc(hidden)]
 pub use self::owners::requests::proposal_batch::ProposalBatch;
+pub use self::owners::snapshots::schedule::ExactTriggers;
 pub use self::owners::snapshots::status::{
     SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus, TransferStep,
 };

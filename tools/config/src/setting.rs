@@ -98,6 +98,8 @@ pub struct EngineKeys {
     pub has_budget: bool,
     /// Whether the timeouts are derived from measurements.
     pub auto_timing: bool,
+    /// The snapshot triggers that were set.
+    pub exact_triggers: logdrive::core::ExactTriggers,
     /// How writes are made durable.
     pub durable_writes: logdrive_wal::DurableWrites,
     /// About values that work but are probably mistakes.
@@ -135,6 +137,7 @@ impl EngineKeys {
             core,
             has_budget,
             auto_timing: tables.timing.is_auto(),
+            exact_triggers: tables.snapshots.exact_triggers(),
             durable_writes,
             warnings: check.problems.iter().map(describe).collect(),
         })

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use logdrive::api::{CoreSettings, SnapshotSettings};
+use logdrive::core::ExactTriggers;
 use logdrive::snapshot::Compression;
 use serde::Deserialize;
 use toml::Spanned;
@@ -38,6 +39,18 @@ pub struct Snapshots {
     pub(crate) transfers: Option<Spanned<u32>>,
     pub(crate) transfer_bytes_per_s: Option<Spanned<Bytes>>,
     pub(crate) transfer_window: Option<Spanned<Bytes>>,
+}
+
+impl Snapshots {
+    /// A key that is written is followed exactly, whatever its value.
+    #[doc(hidden)]
+    pub fn exact_triggers(&self) -> ExactTriggers {
+        let mut exact = ExactTriggers::default();
+        exact.every_entries = self.every_entries.is_some();
+        exact.every_bytes = self.every_bytes.is_some();
+        exact.group_log_bytes_max = self.group_log_bytes.is_some();
+        exact
+    }
 }
 
 impl Check<'_> {

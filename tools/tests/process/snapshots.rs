@@ -144,3 +144,20 @@ fn killed_node_restores_all_keys_from_snapshots_and_bounded_log() {
     check(&cluster.nodes[0], &written);
     cluster.nodes[0].stop();
 }
+
+/// Left at its default, the trigger would wait for a log of four times the state.
+#[test]
+fn trigger_written_with_its_default_value_is_followed() {
+    let more = "[log]\nsegment_bytes = \"4 MiB\"\nbudget_bytes = \"256 MiB\"\n\
+        [snapshots]\nevery_entries = 10000\ncompression = \"off\"\n";
+    let cluster = Cluster::start(Shape { nodes: 1, groups: 1, more, ..Shape::default() });
+    let node = &cluster.nodes[0];
+    cluster.client().setrange::<_, _, ()>("large", 4_000_000, "x").unwrap();
+    let mut writes = redis::pipe();
+    (0..500).for_each(|n| _ = writes.set("small", n));
+    let mut connection = node.connect().unwrap();
+    for count in 1..=2 {
+        (0..21).for_each(|_| final_reply(|| writes.exec(&mut connection)).unwrap());
+        wait_for("a snapshot", || node.count("snapshots_written").filter(|written| *written >= count));
+    }
+}

@@ -14,6 +14,7 @@ use crate::consensus::refusals::not_leader;
 use crate::ids::Slot;
 use crate::owners::apply::disk::worker::job::DiskJob;
 use crate::owners::feeds::{ChangeBatch, FeedRequest};
+use crate::owners::snapshots::schedule::ExactTriggers;
 use crate::state::Core;
 use crate::wire::requests::ChangesReply;
 
@@ -160,6 +161,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// of members of the first group, or of nodes heard if that is higher.
     pub fn set_node_count(&mut self, nodes: usize) {
         self.inner.parts.clocks.node_count = Some(nodes);
+    }
+
+    /// See `StartOptions::exact_triggers`.
+    #[doc(hidden)]
+    pub fn set_exact_triggers(&mut self, exact: ExactTriggers) {
+        self.inner.snapshots.triggers.follow(exact);
     }
 
     /// See `StartOptions::large_write_percent`.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use logdrive_wal::{DiskBackend, RingDisk};
 
 use crate::core::ErasedDisk;
+use crate::core::ExactTriggers;
 use crate::runtime::base::drives::Directories;
 use crate::runtime::client::core_client::Service;
 use crate::runtime::net::tls::PeerTls;
@@ -43,6 +44,8 @@ pub struct StartOptions {
     /// While small writes meet entries above 16 KiB that keep a log at its limit, those get at most this percentage of the log's time. In
     /// the rest, small writes wait for nothing. The default, 100, never pauses large writes; 0 counts as 1. Give all nodes the same value.
     pub large_write_percent: u8,
+    /// Snapshot settings that the program has chosen, although they equal their defaults. None by default.
+    pub exact_triggers: ExactTriggers,
     /// Derives each core's election timeout from the round trips, loss and pauses that it measures. It starts at the configured
     /// `election_base`, and stays between a fifth of that and ten times it. Nodes with and without this option can share a cluster.
     pub auto_timing: bool,
@@ -77,6 +80,7 @@ impl Default for StartOptions {
             log_budgets: Vec::new(),
             from_copies: None,
             large_write_percent: 100,
+            exact_triggers: ExactTriggers::default(),
             auto_timing: false,
             compare_interval: Duration::from_secs(6 * 3600),
             auto_cores: false,

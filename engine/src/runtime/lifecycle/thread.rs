@@ -20,7 +20,8 @@ use super::locked_memory::Share;
 use super::{pinning, watchdog};
 use crate::api::CorrectTimeError;
 use crate::core::{
-    Core, CoreOptions, CrashMarker, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, Fatal, OpenError,
+    Core, CoreOptions, CrashMarker, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, ExactTriggers,
+    Fatal, OpenError,
 };
 use crate::ids::CoreId;
 use crate::panics::message_of;
@@ -65,6 +66,7 @@ pub(crate) struct CoreStart {
     /// The CPU to pin the thread to.
     pub(crate) cpu: Option<usize>,
     pub(crate) large_write_percent: u8,
+    pub(crate) exact_triggers: ExactTriggers,
     pub(crate) auto_timing: bool,
     pub(crate) compare_interval: std::time::Duration,
     pub(crate) wrap_log_disk: Option<super::start_options::WrapDisk>,
@@ -111,6 +113,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         backend,
         cpu,
         large_write_percent,
+        exact_triggers,
         compare_interval,
         auto_timing,
         wrap_log_disk,
@@ -172,6 +175,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
             StartError::Log { core: id.0, dir, error }
         })?;
         core.set_large_write_percent(large_write_percent);
+        core.set_exact_triggers(exact_triggers);
         core.set_compare_interval(compare_interval);
         if auto_timing {
             core.set_auto_timing(None);

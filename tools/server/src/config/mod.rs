@@ -65,6 +65,7 @@ pub struct NodeConfig {
     pub lease_reads: bool,
     /// The part of a log's time that large writes get beside small ones.
     pub large_write_percent: u8,
+    pub exact_triggers: logdrive::core::ExactTriggers,
     pub compare_interval: std::time::Duration,
     pub auto_timing: bool,
     /// What does the disk I/O.

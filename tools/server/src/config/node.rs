@@ -126,6 +126,7 @@ pub(super) fn check(
             lease_reads: file.clients.lease_reads,
             large_write_percent,
             compare_interval: std::time::Duration::from_secs(compare_interval_s),
+            exact_triggers: file.snapshots.exact_triggers(),
             auto_timing: file.timing.is_auto(),
             disk_backend: file.disk_backend.into(),
             executor: file.executor,

@@ -193,6 +193,7 @@ fn start_options(config: &NodeConfig) -> StartOptions {
     options.glommio = config.executor == logdrive_config::Executor::Glommio;
     options.disk_backend = config.disk_backend;
     options.large_write_percent = config.large_write_percent;
+    options.exact_triggers = config.exact_triggers;
     options.compare_interval = config.compare_interval;
     options.auto_timing = config.auto_timing;
     (options.directories, options.log_budgets) = (config.directories.clone(), config.log_budgets.clone());

@@ -27,6 +27,18 @@ const EXPANSION: u64 = 4;
 /// The share of a busy core that snapshots get when they are most urgent.
 const SHARE_PERMILLE_MAX: u64 = 900;
 
+/// The [snapshot settings](SnapshotSettings) that are followed exactly even at their default values, which otherwise grow with a large group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ExactTriggers {
+    /// For [`SnapshotSettings::every_entries`].
+    pub every_entries: bool,
+    /// For [`SnapshotSettings::every_bytes`].
+    pub every_bytes: bool,
+    /// For [`SnapshotSettings::group_log_bytes_max`].
+    pub group_log_bytes_max: bool,
+}
+
 /// When a group's log is long enough for a snapshot, and when it is too long. Defaults follow the size of the group's last snapshot, and
 /// values that an operator has set are followed exactly.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +46,8 @@ pub(crate) struct Triggers {
     /// Entries and bytes of log after which a snapshot is taken if it is worth its cost, and after which it is taken anyway. 0 is never.
     if_worth_it: (u64, u64),
     anyway: (u64, u64),
+    /// The same as they were set.
+    set: (u64, u64),
     /// The limit of a group's log, and how far that grows for a large group.
     log_bytes: (u64, u64),
 }
@@ -42,15 +56,31 @@ impl Triggers {
     /// `bounded` is `set` after [`CoreSettings::bound_groups`](crate::api::CoreSettings::bound_groups), for that `space`.
     pub(crate) fn new(set: &SnapshotSettings, bounded: &SnapshotSettings, space: u64) -> Triggers {
         let default = SnapshotSettings::default();
-        let unless_default = |value, default| if value == default { 0 } else { value };
-        let grows = set.group_log_bytes_max == default.group_log_bytes_max && !set.are_on_order_only();
-        Triggers {
+        let mut triggers = Triggers {
             if_worth_it: (bounded.every_entries, bounded.every_bytes),
-            anyway: (
-                unless_default(set.every_entries, default.every_entries),
-                unless_default(set.every_bytes, default.every_bytes),
-            ),
-            log_bytes: (bounded.group_log_bytes_max, if grows { space / 2 } else { 0 }),
+            anyway: (0, 0),
+            set: (set.every_entries, set.every_bytes),
+            log_bytes: (bounded.group_log_bytes_max, space / 2),
+        };
+        triggers.follow(ExactTriggers {
+            every_entries: set.every_entries != default.every_entries,
+            every_bytes: set.every_bytes != default.every_bytes,
+            group_log_bytes_max: set.group_log_bytes_max != default.group_log_bytes_max
+                || set.are_on_order_only(),
+        });
+        triggers
+    }
+
+    /// Follows these settings exactly, too.
+    pub(crate) fn follow(&mut self, exact: ExactTriggers) {
+        if exact.every_entries {
+            self.anyway.0 = self.set.0;
+        }
+        if exact.every_bytes {
+            self.anyway.1 = self.set.1;
+        }
+        if exact.group_log_bytes_max {
+            self.log_bytes.1 = 0;
         }
     }
 
