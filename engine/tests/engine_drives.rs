@@ -112,6 +112,88 @@ fn swap(cluster: &Cluster, one: &str, other: &str) {
     }
 }
 
+fn copy(cluster: &Cluster, from: &str, to: &str) {
+    let paths = [from, to].map(|name| drive(cluster, name));
+    assert!(Command::new("cp").arg("-a").args(paths).status().unwrap().success());
+}
+
+/// Moves the node's settings to a folder with the data directory and three drives.
+fn enter(cluster: &mut Cluster, folder: &str) -> Directories {
+    let [data, a, b, s] = ["data", "a", "b", "s"].map(|name| format!("{folder}/{name}"));
+    cluster.settings(1).dir = drive(cluster, &data);
+    directories(cluster, &[&a, &b], Some(&s))
+}
+
+/// A stopped node in the folder `original`. The drives of release 0.1.3 do not name their data directory.
+fn node_in_folder(is_released: bool) -> Cluster {
+    let (mut cluster, _) = node(&[], None);
+    cluster.shutdown(1);
+    let listed = enter(&mut cluster, "original");
+    fs::rename(drive(&cluster, "node-1"), drive(&cluster, "original/data")).unwrap();
+    assert_starts_whole(&mut cluster, &listed);
+    cluster.shutdown(1);
+    for path in contents(cluster.path()).keys().filter(|path| is_released && path.ends_with("last-boot")) {
+        fs::write(path, &fs::read(path).unwrap()[..12]).unwrap();
+    }
+    cluster
+}
+
+#[test]
+fn copied_or_renamed_folder_uses_only_its_own_drives() {
+    for (is_released, cores) in [(false, 2), (true, 3)] {
+        let mut cluster = node_in_folder(is_released);
+        let before = contents(&drive(&cluster, "original"));
+        copy(&cluster, "original", "copy");
+        let listed = enter(&mut cluster, "copy");
+        cluster.settings(1).cores = cores;
+        assert_starts_whole(&mut cluster, &listed);
+        cluster.set_in_each(1..=GROUPS, "b", "of the copy");
+        cluster.shutdown(1);
+        assert!(contents(&drive(&cluster, "original")) == before);
+
+        fs::rename(drive(&cluster, "original"), drive(&cluster, "renamed")).unwrap();
+        let listed = enter(&mut cluster, "renamed");
+        Engine::check_directories(cluster.settings(1), &listed).unwrap();
+        assert_starts_whole(&mut cluster, &listed);
+    }
+}
+
+#[test]
+fn copy_without_its_drives_leaves_those_to_the_original() {
+    for is_released in [false, true] {
+        let mut cluster = node_in_folder(is_released);
+        let before = contents(&drive(&cluster, "original"));
+        let [same, empty] = ["original", "copy"].map(|folder| enter(&mut cluster, folder));
+        copy(&cluster, "original/data", "copy/data");
+        if is_released {
+            // It looks like a change of drives.
+            assert_starts_whole(&mut cluster, &empty);
+            assert!(contents(&drive(&cluster, "original")) == before);
+            continue;
+        }
+        for listed in [&same, &empty, &Directories::default()] {
+            assert!(matches!(refusal(&mut cluster, listed), StartError::Drive(DriveError::Shared { .. })));
+        }
+        fs::rename(drive(&cluster, "original/data"), drive(&cluster, "retired")).unwrap();
+        assert_starts_whole(&mut cluster, &same);
+    }
+}
+
+#[test]
+fn older_copy_of_a_drive_does_not_take_its_place() {
+    let (mut cluster, listed) = node(&["a"], None);
+    cluster.shutdown(1);
+    copy(&cluster, "a", "old");
+    assert_starts_whole(&mut cluster, &listed);
+    cluster.shutdown(1);
+    directories(&cluster, &["unmounted"], None);
+    let old = directories(&cluster, &["old"], None);
+    swap(&cluster, "a", "unmounted");
+    assert!(matches!(refusal(&mut cluster, &old), StartError::Drive(DriveError::Older { .. })));
+    swap(&cluster, "a", "unmounted");
+    assert_starts_whole(&mut cluster, &old);
+}
+
 #[test]
 fn parts_follow_the_directories_through_changes_of_drives_and_cores() {
     let (mut cluster, none) = node(&[], None);
@@ -137,8 +219,7 @@ fn wrong_drives_are_named_and_refused_until_the_right_ones_are_back() {
     let (mut cluster, listed) = node(&["a", "b"], Some("s"));
     cluster.shutdown(1);
     for name in ["b", "s", "node-1"] {
-        let paths = [name, &format!("old-{name}")].map(|name| drive(&cluster, name));
-        assert!(Command::new("cp").arg("-a").args(paths).status().unwrap().success());
+        copy(&cluster, name, &format!("old-{name}"));
     }
     assert_starts_whole(&mut cluster, &listed);
     cluster.shutdown(1);

@@ -20,6 +20,11 @@ pub(super) fn incarnation(name: &str, node: NodeId) -> u64 {
     u64::from(crc32c::crc32c(name.as_bytes())) << 32 | u64::from(node.0)
 }
 
+/// Whether an incarnation has that form.
+pub(super) fn is_adopted(node: NodeId, incarnation: u64) -> bool {
+    incarnation as u32 == node.0
+}
+
 /// Whether the cluster has never had copies with this name. A node that joined after them has an incarnation of its own, but knows theirs.
 pub(super) fn is_new(name: &str, own: (NodeId, u64), peers: &PeersMemory) -> bool {
     !peers.incarnations().chain([own]).any(|(node, known)| known == incarnation(name, node))

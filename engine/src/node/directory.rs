@@ -193,7 +193,10 @@ impl<D: Disk> NodeDirectory<D> {
         let copies = Copies::read(&mut files);
         let found = copies.valid_for(identity.boot, level);
         let lacks_manifest = found.is_none() && level >= LEVEL_WITH_MANIFEST;
-        let manifest = found.unwrap_or_default();
+        let mut manifest = found.unwrap_or_default();
+        if !copy::is_adopted(identity.node, identity.incarnation) {
+            manifest.store_id = identity.incarnation;
+        }
         let mut directory = NodeDirectory {
             files,
             identity,
@@ -220,6 +223,11 @@ impl<D: Disk> NodeDirectory<D> {
         [&NODES, &PEERS, &ENDS].into_iter().for_each(|format| self.files.keep_spare(format));
         self.manifest.reopen();
         self.advance_manifest()
+    }
+
+    /// What ties a store to this directory: its first incarnation, or 0 if an older release has adopted it as a copy and forgotten that.
+    pub(crate) fn store_id(&self) -> u64 {
+        self.manifest.store_id
     }
 
     /// Records in the manifest what the cores have now.

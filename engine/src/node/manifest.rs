@@ -12,6 +12,7 @@
 //!     1  flags: 1 the node has a store, 2 the file `restored`, 4 the file `copy`, 8 the file `history`
 //!     2  number of logs; 0 before they are first opened, and while the number of cores changes
 //!    33  per log: its id, durable end, newest segment and that one's successor (8 each), and 1 if its core has snapshots
+//!     8  the id in the records of its store, or 0. Releases before 0.1.4 ignore it, and write none
 //! ```
 //!
 //! The two copies are overwritten in place, one after the other, so a crash tears at most one.
@@ -46,6 +47,7 @@ pub(super) struct Manifest {
     pub(super) is_copy: bool,
     pub(super) has_history: bool,
     pub(super) cores: Vec<CoreFiles>,
+    pub(super) store_id: u64,
 }
 
 impl Manifest {
@@ -69,6 +71,7 @@ impl Manifest {
                 .for_each(|field| out.put_u64(field));
             out.push(u8::from(*has_snapshots));
         }
+        out.put_u64(self.store_id);
         out
     }
 
@@ -84,9 +87,20 @@ impl Manifest {
                 (body.u64()?, body.u64()?, body.u64()?, body.u64()?);
             cores.push(CoreFiles { log, has_snapshots: body.bytes(1)?[0] != 0 });
         }
+        let store_id = body.u64().unwrap_or(0);
         Some((
             sequence,
-            Manifest { boot, level, nodes_version, has_store, is_restored, is_copy, has_history, cores },
+            Manifest {
+                boot,
+                level,
+                nodes_version,
+                has_store,
+                is_restored,
+                is_copy,
+                has_history,
+                cores,
+                store_id,
+            },
         ))
     }
 }

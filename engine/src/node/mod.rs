@@ -15,7 +15,7 @@
 //! times       when each peer was last heard, and the cluster last backed up
 //! applying    the entries being applied, and those that killed the process (`CrashMarker`; not managed here)
 //! restored    the fingerprint of the restore that created the directory; named `restoring` until that has finished
-//! last-boot   only with other drives: the last boot that all of them have seen (`runtime/identity/drives.rs`)
+//! last-boot   only with other drives: the last boot that all of them have seen (`runtime/base/last_boot.rs`)
 //! core-N/     the log of core N, or a link to it on another drive (`runtime/base/drives.rs`)
 //! moving/     copies of logs, snapshots or the store, while they move between drives
 //! resize-N/   the logs and snapshots of N new cores, while their number changes (`runtime/resize/`)

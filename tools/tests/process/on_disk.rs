@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use logdrive_testkit_base::wait::{retry, wait_for};
 use logdrive_testkit_processes::{Addresses, Cluster, Node, Shape, edit, logdrive, text};
 use redis::Commands;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::Signal;
 
 use super::admin::{REFUSED, UNWELL, wait_for_json, wait_for_output};
@@ -240,4 +241,25 @@ fn below_the_reserve_writes_are_refused_while_reads_and_deletes_continue() {
     edit(&cluster.nodes[0].config, "reserve_bytes = \"16384 GiB\"", "reserve_bytes = 0");
     crash_and_restart(&mut cluster.nodes);
     wait_for_no_findings(&cluster.nodes[0]);
+}
+
+#[test]
+fn store_of_another_cluster_with_the_same_id_is_refused() {
+    let own = Cluster::prepare(shape(1));
+    let mut clusters = [own.prepare_sibling(), own];
+    for (value, cluster) in clusters.iter_mut().enumerate() {
+        start(&mut cluster.nodes, true);
+        cluster.client().set::<_, _, ()>("key", value).unwrap();
+        cluster.nodes[0].stop();
+    }
+    let [a, b] = clusters.each_ref().map(|cluster| cluster.nodes[0].dir.join("store"));
+    let swap = || renameat_with(CWD, &a, CWD, &b, RenameFlags::EXCHANGE).unwrap();
+    swap();
+    let (code, message) = refusal(&clusters[0].nodes[0]);
+    assert!(code == BAD_DIRECTORY && message.contains("belongs to another data directory"), "{message}");
+    swap();
+    for (value, cluster) in clusters.iter_mut().enumerate() {
+        start(&mut cluster.nodes, false);
+        assert_eq!(cluster.client().get::<_, usize>("key").unwrap(), value);
+    }
 }

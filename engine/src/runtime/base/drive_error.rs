@@ -9,8 +9,8 @@ use std::path::PathBuf;
 pub enum DriveError {
     /// A drive does not have what the node left there.
     #[error(
-        "the drive at {} is missing, or is another one: {} leads to {}, which does not exist. Mount the right drive there. If it is \
-         lost for good, {}", drive.display(), link.display(), target.display(), match is_log {
+        "the drive at {} is missing, or is another one: {} leads to {}, which does not exist. Mount the right drive there, or name \
+         its new place in the settings. If it is lost for good, {}", drive.display(), link.display(), target.display(), match is_log {
             true => "replace the node",
             false => "check that each of the node's groups is healthy on other nodes, which will send the data. Only then remove the links to it",
         }
@@ -99,5 +99,16 @@ pub enum DriveError {
         found: u64,
         /// The data directory's.
         expected: u64,
+    },
+    /// The data directory is a copy, and its links lead to files that the original still uses.
+    #[error(
+        "the drive at {} has the files of {}, and this data directory is a copy of that: copy the drive too, and name the copy in the \
+         settings. If this directory replaces the other, rename or delete that first", drive.display(), original.display()
+    )]
+    Shared {
+        /// The directory.
+        drive: PathBuf,
+        /// The data directory that has last used it.
+        original: PathBuf,
     },
 }

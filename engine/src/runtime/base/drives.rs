@@ -7,17 +7,16 @@
 //! ```
 //!
 //! The links are the only record of where the parts are. Each move draws a new token, so a link leads nowhere on a drive that is not
-//! mounted, is another one, or is from before the move.
+//! mounted, is another one, or is from before the move. The links of a folder that was copied or renamed lead to its old place, so the
+//! settings can overrule them: see [`Wanted::new_target`].
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::dirs::{STORE, dirs_of_core};
 use super::drive_error::DriveError;
+use super::last_boot::owns;
 use super::settings::NodeSettings;
-
-/// The file with the last boot, in a node's directory on a drive and in its data directory.
-pub(crate) const LAST_BOOT: &str = "last-boot";
 
 /// Directories on other drives than the data directory's. Start from the default and set fields.
 ///
@@ -99,6 +98,20 @@ impl Wanted {
     pub(crate) fn drives(&self) -> impl Iterator<Item = &PathBuf> {
         let sites = self.logs.iter().chain(&self.snapshots).chain(&self.store);
         sites.filter_map(|site| if let Site::Drive(drive) = site { Some(drive) } else { None })
+    }
+
+    /// Whether the settings name the drive of this directory of the node.
+    pub(crate) fn names(&self, home: &Path) -> bool {
+        home.parent().map(resolved).is_some_and(|drive| self.drives().any(|named| *named == drive))
+    }
+
+    /// Where a link of the data directory `dir` must lead instead, because its drive was copied, renamed or mounted elsewhere: the
+    /// same part on a drive that the settings name. A part that is known to be `dir`'s own is moved instead, as its copy may be older.
+    pub(crate) fn new_target(&self, dir: &Path, link: &Path) -> Option<PathBuf> {
+        let target = link.read_link().ok()?;
+        let (home, part) = (target.parent()?, target.strip_prefix(drive_of(&target)?).ok()?);
+        let stays = self.names(home) || (owns(dir, home) && target.exists());
+        self.drives().map(|drive| drive.join(part)).find(|found| !stays && found.is_dir())
     }
 }
 

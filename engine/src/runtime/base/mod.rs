@@ -5,6 +5,7 @@ pub(super) mod cores_error;
 pub(super) mod dirs;
 pub(super) mod drive_error;
 pub(super) mod drives;
+pub(super) mod last_boot;
 pub(super) mod settings;
 pub(super) mod start_error;
 pub(super) mod status;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::{DiskBackend, RingDisk, RingOptions};
 
-use super::drives::note_boot;
+use super::drives::{Stage, note_boot, relink};
 use super::verify::{Checker, verify};
 use crate::core::DiskStore;
 use crate::ids::PeerAddress;
@@ -337,10 +337,11 @@ fn open_directory(
         lock_directory(settings, wanted, Checker::Start { from_copies, store: store.as_ref() })?;
     let mut directory = with_start(settings, occupied, |start| NodeDirectory::open(disk, start))?;
     let boot = directory.identity().boot;
+    store.iter().for_each(|store| store.set_id(directory.store_id()));
     // A drive that gets its first part must not have an older boot from earlier use.
-    note_boot(settings, wanted, directory.placement().cores(), boot)?;
+    note_boot(settings, wanted, directory.placement().cores(), boot, Stage::BeforeMoves)?;
     resize(settings, wanted, &mut directory, store.as_ref())?;
-    note_boot(settings, wanted, settings.cores, boot)?;
+    note_boot(settings, wanted, settings.cores, boot, Stage::AfterMoves)?;
     let is_copy = directory.adopt_copy(from_copies)?;
     if is_copy {
         tracing::warn!(
@@ -365,7 +366,7 @@ pub(crate) fn move_parts(
 ) -> Result<(), StartError> {
     let _locks = lock_directory(settings, wanted, Checker::Start { from_copies, store: None })?;
     let Inventory { cores, boot, .. } = Inventory::read(&settings.dir, from_copies)?;
-    note_boot(settings, wanted, cores.len() as u16, boot)?;
+    note_boot(settings, wanted, cores.len() as u16, boot, Stage::BeforeMoves)?;
     arrange(settings, wanted, cores.len() as u16)
 }
 
@@ -377,7 +378,10 @@ fn lock_directory(
 ) -> Result<(DirectoryLock, bool, RingDisk), StartError> {
     let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let occupied = has_subdirectories(&settings.dir)?;
-    with_start(settings, occupied, |start| verify(settings, wanted, start, checker))?;
+    let check = || with_start(settings, occupied, |start| verify(settings, wanted, start, checker));
+    check()?;
+    // Only then can the store find its files.
+    relink(&settings.dir, wanted)?.then(check).transpose()?;
     // Occasional small writes justify neither a ring nor probing the disk.
     let durable_writes = logdrive_wal::DurableWrites::Dsync;
     let options = RingOptions { buffers: 0, queue_entries: 8, durable_writes, ..RingOptions::default() };

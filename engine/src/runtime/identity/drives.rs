@@ -1,31 +1,43 @@
 //! Checks that a node's other drives are there, are its own, and are as it left them.
 //!
 //! The manifest exposes an older copy of a log, but not of snapshots or a store. So each start writes its boot to every drive, and then
-//! to the data directory. The file has the boot (8 bytes, little-endian) and its CRC32C (4). One that is missing or damaged says nothing.
+//! to the data directory.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use crate::node::Inventory;
-use crate::runtime::base::dirs::current_path;
+use crate::runtime::base::dirs::{MOVING, cores_of_staging, current_path};
 use crate::runtime::base::drive_error::DriveError;
-use crate::runtime::base::drives::{LAST_BOOT, Site, Sites, Wanted, drive_of, home_on, owner_of};
+use crate::runtime::base::drives::{Site, Sites, Wanted, drive_of, home_on, owner_of, resolved};
+use crate::runtime::base::last_boot::{LAST_BOOT, LastBoot, owns};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 
-/// The sites of a data directory's parts.
-pub(crate) fn sites(dir: &Path, cores: u16) -> Sites {
-    Sites::read(cores, |name| Site::of(&current_path(dir, cores, name)))
+/// The name of a link in the data directory until it replaces another.
+const NEW_LINK: &str = "link.new";
+
+/// The sites of a data directory's parts, as a start with these settings finds them.
+pub(crate) fn sites(dir: &Path, cores: u16, wanted: &Wanted) -> Sites {
+    Sites::read(cores, |name| {
+        let link = current_path(dir, cores, name);
+        let target = wanted.new_target(dir, &link);
+        target
+            .as_deref()
+            .and_then(drive_of)
+            .map_or_else(|| Site::of(&link), |drive| Site::Drive(drive.into()))
+    })
 }
 
 /// Fails if `dir` is a data directory and one of its drives is missing.
 pub fn check_drives(dir: &Path) -> Result<(), DriveError> {
     // The callers report a damaged data directory themselves.
-    homes_in_use(dir, Inventory::read(dir, None).map_or(0, |inventory| inventory.cores.len() as u16))
-        .map(drop)
+    let cores = Inventory::read(dir, None).map_or(0, |inventory| inventory.cores.len() as u16);
+    homes_in_use(dir, cores, &Wanted::default()).map(drop)
 }
 
 /// Refuses drives that the node cannot start with. It changes nothing.
@@ -34,13 +46,14 @@ pub(super) fn verify(
     wanted: &Wanted,
     inventory: &Inventory,
 ) -> Result<(), DriveError> {
-    let used = homes_in_use(&settings.dir, inventory.cores.len() as u16).map_err(|error| match error {
-        DriveError::Missing { ref drive, .. } => check_owner(drive, settings).err().unwrap_or(error),
-        error => error,
-    })?;
-    used.iter().try_for_each(|home| check_access(home))?;
+    let used =
+        homes_in_use(&settings.dir, inventory.cores.len() as u16, wanted).map_err(|error| match error {
+            DriveError::Missing { ref drive, .. } => check_owner(drive, settings).err().unwrap_or(error),
+            error => error,
+        })?;
+    used.iter().try_for_each(|home| check_unshared(&settings.dir, home).and_then(|()| check_access(home)))?;
     check_wanted(settings, wanted)?;
-    let now = sites(&settings.dir, inventory.cores.len() as u16);
+    let now = sites(&settings.dir, inventory.cores.len() as u16, wanted);
     for link in
         now.parts().filter(|(_, site)| **site == Site::Linked).map(|(name, _)| settings.dir.join(name))
     {
@@ -78,37 +91,71 @@ pub(super) fn verify(
 
 /// Refuses directories in the settings that cannot take parts of this node.
 pub(crate) fn check_wanted(settings: &NodeSettings, wanted: &Wanted) -> Result<(), DriveError> {
-    wanted.drives().try_for_each(|drive| check_access(drive).and_then(|()| check_owner(drive, settings)))
+    wanted.drives().try_for_each(|drive| {
+        check_access(drive)?;
+        check_owner(drive, settings)?;
+        check_unshared(&settings.dir, &home_on(drive, settings))
+    })
 }
 
-/// Durably notes `boot` on the drives that have or may get parts, and then in the data directory.
+/// Durably points the links, also those of an interrupted change, at [their new targets](Wanted::new_target). Returns whether any had one.
+pub(super) fn relink(dir: &Path, wanted: &Wanted) -> Result<bool, StartError> {
+    let (new, mut has_changed) = (dir.join(NEW_LINK), false);
+    for link in links_in(dir) {
+        let Some(target) = wanted.new_target(dir, &link) else { continue };
+        tracing::info!(link = %link.display(), to = %target.display(), "following a drive to its new place");
+        // A crash may have left one.
+        let _ = fs::remove_file(&new);
+        symlink(&target, &new)
+            .and_then(|()| fs::rename(&new, &link))
+            .and_then(|()| File::open(link.parent().unwrap_or(dir))?.sync_all())
+            .map_err(|error| StartError::Directory { dir: link, error })?;
+        has_changed = true;
+    }
+    Ok(has_changed)
+}
+
+/// The point in a start at which it notes its boot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// A drive that the node may be about to leave stays untouched, unless it is known to be the node's own.
+    BeforeMoves,
+    AfterMoves,
+}
+
+/// Durably notes `boot` on the drives that have or may get parts, and once all have it, in the data directory.
 pub(super) fn note_boot(
     settings: &NodeSettings,
     wanted: &Wanted,
     cores: u16,
     boot: u64,
+    stage: Stage,
 ) -> Result<(), StartError> {
-    let mut dirs = homes_in_use(&settings.dir, cores)?;
+    let is_ours =
+        |home: &PathBuf| stage == Stage::AfterMoves || wanted.names(home) || owns(&settings.dir, home);
+    let (mut dirs, others): (Vec<_>, _) =
+        homes_in_use(&settings.dir, cores, wanted)?.into_iter().partition(is_ours);
     dirs.extend(wanted.drives().map(|drive| home_on(drive, settings)).filter(|home| home.is_dir()));
-    dirs.extend((!dirs.is_empty()).then(|| settings.dir.clone()));
-    for dir in dirs.into_iter().filter(|dir| read_boot(dir) != Some(boot)) {
+    dirs.extend((!dirs.is_empty() && others.is_empty()).then(|| settings.dir.clone()));
+    let last = LastBoot::new(&settings.dir, boot);
+    for dir in dirs.into_iter().filter(|dir| LastBoot::read(dir).as_ref() != Some(&last)) {
         // A node must start on a full disk, where it is enough that the old number is gone.
         let forget = |error: io::Error| match fs::remove_file(dir.join(LAST_BOOT)) {
             Err(other) if other.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         };
-        let noted = write_boot(&dir, boot).or_else(forget).and_then(|()| File::open(&dir)?.sync_all());
+        let noted = last.write(&dir).or_else(forget).and_then(|()| File::open(&dir)?.sync_all());
         noted.map_err(|error| StartError::Directory { dir, error })?;
     }
     Ok(())
 }
 
 /// The node's directories on other drives. Fails if one lacks a part.
-fn homes_in_use(dir: &Path, cores: u16) -> Result<Vec<PathBuf>, DriveError> {
+fn homes_in_use(dir: &Path, cores: u16, wanted: &Wanted) -> Result<Vec<PathBuf>, DriveError> {
     let (mut homes, mut missing) = (Vec::new(), Vec::new());
-    for (name, _) in sites(dir, cores).parts() {
+    for (name, _) in sites(dir, cores, wanted).parts() {
         let link = current_path(dir, cores, &name);
-        let Ok(target) = link.read_link() else { continue };
+        let Some(target) = wanted.new_target(dir, &link).or_else(|| link.read_link().ok()) else { continue };
         let Some(drive) = drive_of(&target).map(Path::to_owned) else { continue };
         let is_log = name.to_string_lossy().starts_with("core-");
         match target.try_exists() {
@@ -141,16 +188,28 @@ fn check_owner(drive: &Path, settings: &NodeSettings) -> Result<(), DriveError> 
     }
 }
 
-fn read_boot(dir: &Path) -> Option<u64> {
-    let (mut file, mut boot, mut crc) = (File::open(dir.join(LAST_BOOT)).ok()?, [0; 8], [0; 4]);
-    file.read_exact(&mut boot).and_then(|()| file.read_exact(&mut crc)).ok()?;
-    (crc32c::crc32c(&boot) == u32::from_le_bytes(crc)).then(|| u64::from_le_bytes(boot))
+/// Fails if another data directory was the last to use `home`, and still has a link into it.
+fn check_unshared(dir: &Path, home: &Path) -> Result<(), DriveError> {
+    let Some(owner) = LastBoot::read(home).and_then(|last| last.owner) else { return Ok(()) };
+    let id = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    let leads_here = |link: &PathBuf| resolved(link).parent().and_then(id) == id(home);
+    if id(&owner.path) != id(dir) && links_in(&owner.path).iter().any(leads_here) {
+        return Err(DriveError::Shared { drive: home.parent().unwrap_or(home).into(), original: owner.path });
+    }
+    Ok(())
 }
 
-/// Writes in place, which needs no space.
-fn write_boot(dir: &Path, boot: u64) -> io::Result<()> {
-    let mut file = File::options().write(true).create(true).truncate(false).open(dir.join(LAST_BOOT))?;
-    let boot = boot.to_le_bytes();
-    file.write_all(&[&boot[..], &crc32c::crc32c(&boot).to_le_bytes()].concat())?;
-    file.sync_all()
+/// The links in a data directory and in its staging directories.
+fn links_in(dir: &Path) -> Vec<PathBuf> {
+    let links = |entry: fs::DirEntry| match &*entry.file_name().to_string_lossy() {
+        NEW_LINK => Vec::new(),
+        _ if entry.path().is_symlink() => vec![entry.path()],
+        name if name == MOVING || cores_of_staging(name).is_some() => links_in(&entry.path()),
+        _ => Vec::new(),
+    };
+    dir.read_dir().into_iter().flatten().flatten().flat_map(links).collect()
+}
+
+fn read_boot(dir: &Path) -> Option<u64> {
+    LastBoot::read(dir).map(|last| last.boot)
 }

@@ -10,7 +10,7 @@ use logdrive_wal::offline::{check_extent, in_use};
 use crate::core::{DiskStore, Disks, OpenError};
 use crate::node::{CoreFiles, Inventory, NodeDirectory, Start};
 use crate::runtime::base::dirs::{STORE, current_path, dirs_of_core};
-use crate::runtime::base::drives::{Site, Wanted};
+use crate::runtime::base::drives::{Wanted, drive_of};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 
@@ -48,7 +48,10 @@ pub(crate) fn verify(
     super::drives::verify(settings, wanted, &inventory)?;
     let Inventory { cores, has_logs, has_store, .. } = inventory;
     let count = cores.len() as u16;
-    let current = |name: &Path| current_path(dir, count, name);
+    let current = |name: &Path| {
+        let path = current_path(dir, count, name);
+        wanted.new_target(dir, &path).unwrap_or(path)
+    };
     std::thread::scope(|scope| {
         let spawn = |(core, files): (u16, CoreFiles)| {
             let names = dirs_of_core(Path::new(""), core);
@@ -92,7 +95,7 @@ fn verify_core(
     if lock_wait.is_zero() && in_use(&log) {
         return Ok(());
     }
-    if matches!(Site::of(&log), Site::Drive(_)) && in_use(&log) {
+    if is_on_drive(&log) && in_use(&log) {
         let why =
             "another process uses this log, perhaps through a copy of the data directory: stop it first";
         return Err(StartError::Directory {
@@ -107,10 +110,14 @@ fn verify_core(
     })
 }
 
+/// `part` is a link or its new target.
+fn is_on_drive(part: &Path) -> bool {
+    drive_of(part.read_link().as_deref().unwrap_or(part)).is_some()
+}
+
 /// Whether a move has made a part in place of a lost one. Its link leads somewhere, so its drive is mounted.
 fn is_new(part: &Path) -> bool {
-    matches!(Site::of(part), Site::Drive(_))
-        && part.read_dir().is_ok_and(|mut entries| entries.next().is_none())
+    is_on_drive(part) && part.read_dir().is_ok_and(|mut entries| entries.next().is_none())
 }
 
 /// A directory that was ever used has at least its lock file.

@@ -96,8 +96,9 @@ impl Engine {
     pub fn drives(settings: &NodeSettings, directories: &Directories) -> Vec<DriveUse> {
         let dir = &settings.dir;
         let found = Inventory::read(dir, None).map_or(0, |inventory| inventory.cores.len() as u16);
-        let present = sites(dir, if found == 0 { settings.cores } else { found });
-        let arranged = present.arranged(&Wanted::new(dir, directories).unwrap_or_default(), settings.cores);
+        let wanted = Wanted::new(dir, directories).unwrap_or_default();
+        let present = sites(dir, if found == 0 { settings.cores } else { found }, &wanted);
+        let arranged = present.arranged(&wanted, settings.cores);
         let new = |path: &Path| {
             let path = resolved(path);
             let space = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
@@ -115,7 +116,8 @@ impl Engine {
             drive.logs.extend(core.and_then(|core| core.parse::<u16>().ok()));
             drive.has_snapshots |= text.starts_with("snapshots-");
             drive.has_store |= text == STORE;
-            if ![site, &Site::Missing].contains(&&Site::of(&path)) {
+            if ![site, &Site::Missing].contains(&&Site::of(&path)) && wanted.new_target(dir, &path).is_none()
+            {
                 drive.incoming.push(text.into_owned());
             }
         }

@@ -57,8 +57,8 @@ pub(crate) fn create_part(settings: &NodeSettings, path: &Path, site: &Site) -> 
 }
 
 /// Removes what [`create_part`] has created.
-pub(crate) fn remove_part(settings: &NodeSettings, path: &Path) -> Result<(), CoresError> {
-    Resize { settings, wanted: &Wanted::default(), store: None, volume: &FileSystem }.remove_part(path)
+pub(crate) fn remove_part(settings: &NodeSettings, wanted: &Wanted, path: &Path) -> Result<(), CoresError> {
+    Resize { settings, wanted, store: None, volume: &FileSystem }.remove_part(path)
 }
 
 /// Returns the error with which [`resize`] would refuse to delete the evidence of a refill. It changes nothing.

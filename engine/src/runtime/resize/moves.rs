@@ -13,7 +13,8 @@ use super::Resize;
 use super::volume::Volume;
 use crate::runtime::base::cores_error::CoresError;
 use crate::runtime::base::dirs::{MOVING, cores_of_staging};
-use crate::runtime::base::drives::{LAST_BOOT, Site, Sites, drive_of, home_on, target_in};
+use crate::runtime::base::drives::{Site, Sites, drive_of, home_on, target_in};
+use crate::runtime::base::last_boot::LAST_BOOT;
 use crate::runtime::base::start_error::StartError;
 
 struct Move {
@@ -122,18 +123,21 @@ impl<V: Volume> Resize<'_, V> {
         volume.sync(path.parent().unwrap_or(path))?;
         if volume.site(&home) == Site::Missing {
             volume.create(&home)?;
+            volume.claim(&self.settings.dir, &home)?;
         }
         volume.sync(drive)?;
         volume.create(&target)?;
         volume.sync(&home)
     }
 
-    /// Removes a directory, also from another drive. Of a link that the operator has made, only the link goes.
+    /// Removes a directory, also from another drive. Only the link goes if the operator has made it, or if a copy of the data
+    /// directory may use its target.
     pub(super) fn remove_part(&self, path: &Path) -> Result<(), CoresError> {
         let volume = self.volume;
+        let is_ours = |home: &Path| self.wanted.names(home) || volume.owns(&self.settings.dir, home);
         match volume.read_link(path) {
-            Some(target) if drive_of(&target).is_none() => {
-                tracing::warn!(dir = %target.display(), "the node no longer uses this directory, and it can be deleted");
+            Some(target) if drive_of(&target).is_none() || !target.parent().is_some_and(is_ours) => {
+                tracing::warn!(dir = %target.display(), "the node no longer uses this directory: delete it, unless another copy of the node does");
             }
             Some(target) => {
                 let exists = |path: &&Path| volume.site(path) != Site::Missing;

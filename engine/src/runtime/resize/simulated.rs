@@ -191,6 +191,15 @@ impl Volume for SimVolume {
         if let Entry::Link(target) = self.tree.borrow().get(path)? { Some(target.clone()) } else { None }
     }
 
+    fn claim(&self, _: &Path, _: &Path) -> Result<(), CoresError> {
+        Ok(())
+    }
+
+    /// The volume has only one data directory.
+    fn owns(&self, _: &Path, _: &Path) -> bool {
+        true
+    }
+
     fn movable_bytes(&self, dir: &Path) -> Result<u64, CoresError> {
         Ok(self.device(dir).list().iter().map(|(_, bytes)| bytes).sum())
     }

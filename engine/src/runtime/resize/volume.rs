@@ -11,6 +11,7 @@ use logdrive_wal::{Disk, DiskBackend, DurableWrites, RingDisk, RingOptions};
 
 use crate::runtime::base::cores_error::CoresError;
 use crate::runtime::base::drives::Site;
+use crate::runtime::base::last_boot::{LastBoot, owns};
 use crate::snapshot::deal::{DealError, Verified, deal_out};
 
 /// The directories within a data directory. A change is durable only after [`Volume::sync`] of the directory that lists it.
@@ -28,6 +29,10 @@ pub(super) trait Volume {
     /// Creates a symbolic link at `path`.
     fn link(&self, target: &Path, path: &Path) -> Result<(), CoresError>;
     fn read_link(&self, path: &Path) -> Option<PathBuf>;
+    /// Notes in the node's new directory on a drive that it belongs to the data directory `dir`.
+    fn claim(&self, dir: &Path, home: &Path) -> Result<(), CoresError>;
+    /// See [`owns`].
+    fn owns(&self, dir: &Path, home: &Path) -> bool;
     /// The size of all that is in a directory. Fails if a copy could not stand in for it.
     fn movable_bytes(&self, dir: &Path) -> Result<u64, CoresError>;
     /// Durably copies all that is in a directory into an empty one.
@@ -109,6 +114,14 @@ impl Volume for FileSystem {
 
     fn read_link(&self, path: &Path) -> Option<PathBuf> {
         path.read_link().ok()
+    }
+
+    fn claim(&self, dir: &Path, home: &Path) -> Result<(), CoresError> {
+        LastBoot::new(dir, LastBoot::read(dir).map_or(0, |last| last.boot)).write(home).map_err(failed(home))
+    }
+
+    fn owns(&self, dir: &Path, home: &Path) -> bool {
+        owns(dir, home)
     }
 
     fn movable_bytes(&self, dir: &Path) -> Result<u64, CoresError> {

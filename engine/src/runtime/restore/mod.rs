@@ -103,7 +103,7 @@ pub fn restore(
     let _lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let (start, entry) = (first_start(settings), options.system_entry.as_deref().unwrap_or_default());
     let disk = open_disk(&settings.dir, 0)?;
-    let remove = |path: &Path| remove_part(settings, path).map_err(std::io::Error::other);
+    let remove = |path: &Path| remove_part(settings, &wanted, path).map_err(std::io::Error::other);
     let Some(directory) = Restoring::begin(&settings.dir, disk, &start, layout.fingerprint(entry), remove)?
     else {
         restored.was_done = true;
@@ -118,7 +118,7 @@ pub fn restore(
         pieces.iter().try_for_each(|piece| reader.check(key, piece).map(|()| copied(piece.bytes)))?;
     }
     let (mut cores, sites) =
-        (Vec::new(), sites(&settings.dir, settings.cores).arranged(&wanted, settings.cores));
+        (Vec::new(), sites(&settings.dir, settings.cores, &wanted).arranged(&wanted, settings.cores));
     for core in (0..settings.cores).map(CoreId) {
         let is_here =
             |group: &&NewGroup<'_>| layout.core(group.replica.group, group.replica.origin.as_ref()) == core;

@@ -24,7 +24,8 @@ impl OnDisk {
         options: &CoreOptions,
         store: DiskStore,
     ) -> Result<(OnDisk, BTreeMap<GroupId, Record>), OpenError> {
-        let owner = Owner { cluster: options.cluster, node: options.node, core: options.core };
+        let owner =
+            Owner { cluster: options.cluster, node: options.node, core: options.core, store_id: store.id() };
         // What a killed process left in the page cache is about to count as durable.
         let synced = if mutant::STORE_TRUSTED_AT_START.on() { Ok(()) } else { store.sync() };
         let records = synced

@@ -27,6 +27,8 @@ pub(crate) struct Owner {
     pub(crate) cluster: u64,
     pub(crate) node: NodeId,
     pub(crate) core: CoreId,
+    /// Tells apart nodes whose clusters have the same id: see [`DiskStore::set_id`].
+    pub(crate) store_id: u64,
 }
 
 /// One life of a group on this node.
@@ -93,6 +95,9 @@ impl Owner {
         if (cluster, node) != (self.cluster, u64::from(self.node.0)) {
             return Err(format!("the store belongs to node {node} of cluster {cluster}: give this node its own store, or an empty one").into());
         }
+        if head.u64().is_some_and(|id| ![0, id].contains(&self.store_id)) {
+            return Err(format!("the store belongs to another data directory, which is also called node {node} of cluster {cluster}: give this node its own store, or an empty one").into());
+        }
         let (index, term, membership_index) = (LogIndex(index), Term(term), LogIndex(membership_index));
         let base = match configuration.rest() {
             [] => None,
@@ -134,8 +139,10 @@ impl Identity {
     }
 
     pub(super) fn head(self, index: LogIndex, term: Term, session_changes: u8) -> RecordWrite {
-        let numbers = [VERSION, self.life.into(), index.0, term.0, session_changes.into()];
-        (self.key(HEAD), Some(numbers.map(u64::to_le_bytes).concat()))
+        let numbers =
+            [VERSION, self.life.into(), index.0, term.0, session_changes.into(), self.owner.store_id];
+        let len = numbers.len() - usize::from(self.owner.store_id == 0);
+        (self.key(HEAD), Some(numbers.map(u64::to_le_bytes)[..len].concat()))
     }
 
     pub(super) fn configuration(self, index: LogIndex, membership: &[u8]) -> RecordWrite {

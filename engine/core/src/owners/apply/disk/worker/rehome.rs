@@ -77,7 +77,9 @@ impl DiskStore {
     /// The groups that have records, once for each core that has them. Fails unless these are valid and this node's.
     #[doc(hidden)]
     pub fn recorded_groups(&self, cluster: u64, node: NodeId) -> Result<Vec<GroupId>, String> {
-        let check = |((core, group), rows)| Owner { cluster, node, core }.decode_all(rows).map(|_| group);
+        let check = |((core, group), rows)| {
+            Owner { cluster, node, core, store_id: self.id() }.decode_all(rows).map(|_| group)
+        };
         attempt(|| self.all_records()?.into_iter().map(check).collect()).map_err(|failure| failure.why)
     }
 

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::fmt;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use logdrive_shard::GroupId;
@@ -48,6 +48,7 @@ struct Shared {
     /// a copy, because taking a lock writes to it.
     runs: [Run; RUN_COPIES],
     next_copy: AtomicUsize,
+    id: AtomicU64,
 }
 
 impl fmt::Debug for DiskStore {
@@ -66,6 +67,7 @@ impl DiskStore {
             sync_failure: Mutex::new(None),
             runs: std::array::from_fn(|_| Run::default()),
             next_copy: AtomicUsize::new(0),
+            id: AtomicU64::new(0),
         });
         DiskStore { shared, marker: CrashMarker::default(), copy: 0 }
     }
@@ -76,6 +78,16 @@ impl DiskStore {
     pub fn with_marker(self, marker: CrashMarker) -> DiskStore {
         let copy = self.shared.next_copy.fetch_add(1, Ordering::Relaxed) % RUN_COPIES;
         DiskStore { shared: self.shared, marker, copy }
+    }
+
+    /// Puts `id` into the records that are written, and refuses those with another. 0 is no id. Call it before the cores open.
+    #[doc(hidden)]
+    pub fn set_id(&self, id: u64) {
+        self.shared.id.store(id, Ordering::Relaxed);
+    }
+
+    pub(crate) fn id(&self) -> u64 {
+        self.shared.id.load(Ordering::Relaxed)
     }
 
     pub(crate) fn marker(&self) -> &CrashMarker {
