@@ -18,15 +18,16 @@
 //!   [`Operation`].
 //! - Version 4 (since 3f80705) needs level 6. It is version 3 with [limits](super::limit_entry). In place of the flags, it has the
 //!   memory that the entry may take: `(8 + n % 8) << (n / 8)` bytes. The steps of a transaction never have this version.
-//! - Version 5 (not released yet) needs level 7. It is version 4 with a second, measured estimate of the cost.
-//! - Version 6 (not released yet) needs level 7. It is a [compressed](super::compression) entry.
-//! - Versions 84 to 96 (not released yet) need level 7. They [limit collections](super::limit_collections) to `1 << (version - 64)` bytes.
+//! - Version 5 (since 67823264) needs level 7. It is version 4 with a second, measured estimate of the cost.
+//! - Version 6 (since 4ad38180) needs level 7. It is a [compressed](super::compression) entry.
+//! - Versions 84 to 96 (since 4ad38180) need level 7. They [limit collections](super::limit_collections) to `1 << (version - 64)` bytes.
 //!   Otherwise they are version 3 if byte 2 is 0, and version 5 if it is not. The steps of a transaction never have them either.
 //!
-//! From level 7 (not released yet), a time entry with the flag 2 or 4 also drops the marks of watched keys: see [`Aging`](super::watches::Aging).
+//! From level 7 (since e0435759), a time entry with the flag 2 or 4 also drops the marks of watched keys: see [`Aging`](super::watches::Aging).
 //!
 //! A transaction is operation 0 of version 3. Its first string holds pairs of strings: each watched key and
 //! its version (u64). Its steps follow as encoded commands and queries, so query numbers are permanent too.
+//! The queries 45 and 46, for the length and a part of a string (not released yet), need level 8.
 
 mod header;
 mod numbers;

@@ -1,4 +1,4 @@
-//! Compressed entries, from feature level 7 (not released yet).
+//! Compressed entries, from feature level 7.
 //!
 //! ```text
 //! header   6, 0, 0, time (u64)

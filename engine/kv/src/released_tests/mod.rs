@@ -33,6 +33,11 @@ fn entries_of_level_6_keep_their_meaning() {
 }
 
 #[test]
+fn entries_of_level_7_keep_their_meaning() {
+    check(7, include_str!("43ebe9e.txt"));
+}
+
+#[test]
 fn every_operation_has_a_template() {
     for name in kv::Operation::ALL.iter().map(|operation| operation.name()) {
         assert!(COMMANDS.lines().any(|line| line.split(' ').next() == Some(name)), "{name}");
