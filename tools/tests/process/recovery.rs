@@ -198,7 +198,6 @@ fn three_of_five_are_lost(more: &'static str) {
     assert_eq!(each(&report["done"]["without_survivor"], "group"), json!([4, 5]));
     assert_eq!((&report["done"]["catalog"], &report["slots_down"]), (&json!("rebuilt"), &json!(6144)));
     assert_eq!(cluster.client().get(key_in(8, PARTS)).ok(), Some("a".to_owned()));
-    expect(&cluster, "status", UNWELL, "no group for the slots 2048-4095");
 
     recover(&cluster, "--empty-lost-slots", DONE);
     let firsts: Vec<_> = catalog_map(&cluster).iter().map(|range| (range.0 / 1024, range.1 / 1024)).collect();

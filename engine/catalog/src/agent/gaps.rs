@@ -59,6 +59,19 @@ mod tests {
     use crate::record::GroupRecord;
 
     #[test]
+    fn gap_in_the_slots_counts_once_a_group_is_given_up() {
+        let (mut catalog, mut gaps) = (Catalog::default(), Gaps::default());
+        for (group, slots) in [(1, 0..10), (3, 20..SLOTS)] {
+            catalog.set_group(group, Some(GroupRecord { slots, ..GroupRecord::default() }));
+        }
+        gaps.set(catalog.index().gaps());
+        let options = Options { has_slots: true, ..Options::default() };
+        assert_eq!(gaps.unowned(Moment(0), &catalog, &options), (vec![], Moment::NEVER));
+        catalog.lost.insert(2);
+        assert_eq!(gaps.unowned(Moment(0), &catalog, &options).0, ["slots 10-19"]);
+    }
+
+    #[test]
     fn gap_counts_once_it_lasts_and_until_a_range_covers_it() {
         let (mut catalog, mut gaps) = (Catalog::default(), Gaps::default());
         let options = Options { has_keys: true, ..Options::default() };
