@@ -77,6 +77,8 @@ pub(crate) struct Glimpse {
     pub(crate) custody: Option<Custody>,
     /// Its store has yet to catch up with the entries that were committed before the start.
     pub(crate) is_replaying: bool,
+    /// Its log continues a state that the node lacks.
+    pub(crate) lacks_state: bool,
 }
 
 /// Only groups that the node knows appear here.

@@ -215,6 +215,16 @@ fn parent_that_has_left_replays_its_split() {
 }
 
 #[test]
+fn replayed_split_sets_aside_what_the_child_cannot_take() {
+    let mut scene = Scene::new(2, 1, 100);
+    scene.lose_commits(|scene| {
+        scene.cluster.insist_on(1, split(2, b'm'));
+        [2, 1].into_iter().for_each(|node| scene.cluster.insist_on(2, move_to(&[node])));
+    });
+    assert_eq!((scene.get(1, b"a").as_str(), scene.files_set_aside()), ("old", 1));
+}
+
+#[test]
 fn replayed_merge_takes_the_rows_over_again() {
     let mut scene = Scene::new(1, 1, 100);
     scene.cluster.insist_on(1, split(2, b'm'));

@@ -46,7 +46,10 @@ impl LifecycleHandler<'_> {
         glimpses.wanted.insert(group);
         let shown = glimpses.shown.get(&group).filter(|shown| self.parts.now < shown.1).cloned();
         drop(glimpses);
-        cores.for_each(|core| registry.board.ring(CoreId(core)));
+        cores
+            .map(CoreId)
+            .filter(|core| *core != self.parts.core_id)
+            .for_each(|core| registry.board.ring(core));
         shown.map(|(seen, _)| seen)
     }
 
@@ -77,7 +80,8 @@ impl LifecycleHandler<'_> {
             Some(Intent::Remove) => Some(Custody::Removed),
             _ => slot.and_then(|slot| self.vouch(slot)),
         };
-        Glimpse { custody, is_replaying: slot.is_some_and(|slot| self.is_replaying(slot)) }
+        let lacks_state = slot.is_some_and(|slot| self.parts.dynamic.is_log_untouched(slot));
+        Glimpse { custody, lacks_state, is_replaying: slot.is_some_and(|slot| self.is_replaying(slot)) }
     }
 
     /// Only the machine says which keys a state has: the log may be ahead of it.

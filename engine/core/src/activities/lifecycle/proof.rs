@@ -31,9 +31,6 @@ impl LifecycleHandler<'_> {
     pub(super) fn prove(&mut self, slot: u32, (index, members): (LogIndex, &Membership)) -> Option<Proof> {
         let (group, now, heir) = (self.parts.groups.id(slot), self.parts.now, members.merged_into());
         let is_remnant = is_remnant(self.parts, slot);
-        if is_remnant && (self.has_replays() || heir.is_some_and(|heir| self.may_be_replaying(heir))) {
-            return None;
-        }
         let can_ask = (self.parts.level >= LEVEL_WITH_PROOFS || is_remnant) && self.machine.supports_splits();
         match members.intent() {
             _ if self.parts.groups[slot].applied == LogIndex(0) => return Some(Proof::Empty),
@@ -85,6 +82,16 @@ impl LifecycleHandler<'_> {
             || self.parts.is_quarantined(slot)
             || mutant::SNAPSHOT_DROPS_UNPROVEN.on()
             || self.prove_or_set_aside(slot, offered).is_some()
+    }
+
+    /// Whether a parent may apply a split, and so delete the upper rows, although it has not forked `child`.
+    pub(crate) fn may_cut(&mut self, slot: u32, child: GroupId, split: (LogIndex, &Membership)) -> bool {
+        if split.0 > self.backend.group(slot).replays_until || mutant::SPLIT_REPLAY_DROPS_CHILD.on() {
+            return true;
+        }
+        // The child may be on another core by now, or be a later replica.
+        self.glimpse(child)
+            .is_some_and(|seen| !seen.lacks_state || self.prove_or_set_aside(slot, split).is_some())
     }
 
     /// Checks a proof where the state is deleted.

@@ -32,6 +32,7 @@ use logdrive_shard::{
 };
 
 use super::handler::LifecycleHandler;
+use super::proof::is_remnant;
 use crate::activities::merges::in_place::{is_awaited, is_bypassed};
 use crate::activities::merges::watches::outlives_merge;
 use crate::activities::snapshots::cancel::{abandon_digest, forget_snapshots};
@@ -101,6 +102,11 @@ impl LifecycleHandler<'_> {
         let Some((index, members)) = removal.map(|(index, members)| (index, members.clone())) else {
             return Some(Proof::Group);
         };
+        if is_remnant(self.parts, slot)
+            && (self.has_replays() || members.merged_into().is_some_and(|heir| self.may_be_replaying(heir)))
+        {
+            return None;
+        }
         let proof = self.prove(slot, (index, &members));
         if proof.is_none() {
             self.parts.retirements.kept.entry(slot).or_insert(self.parts.now);

@@ -44,15 +44,15 @@ impl SplitHandler<'_> {
         index: LogIndex,
         membership: &Membership,
     ) -> ChildState {
-        if !matches!(membership.intent(), Some(Intent::Split { .. }))
-            || !membership.shares_child_with(self.parts.me)
-        {
+        let Some(&Intent::Split { child: id, .. }) = membership.intent() else { return ChildState::Settled };
+        if !membership.shares_child_with(self.parts.me) {
             return ChildState::Settled;
         }
         let child = self.empty_child(self.parts.groups.id(parent), index, membership);
         let has_log = child.is_some_and(|child| has_outgrown_seed(&self.parts.dynamic, child, index));
         let Some(child) = child.filter(|_| !(has_log && mutant::SPLIT_REPLAY_DROPS_CHILD.on())) else {
-            return ChildState::Settled;
+            let may_cut = self.lifecycle_handler().may_cut(parent, id, (index, membership));
+            return if may_cut { ChildState::Settled } else { ChildState::Unready };
         };
         let group = self.backend.group(child);
         let is_idle = !group.is_lent && group.wipe_after.is_none() && group.forked.is_none();
