@@ -38,6 +38,8 @@ pub(crate) struct Cluster {
     answers: BTreeMap<u64, Result<Vec<u8>, Error>>,
     /// The key of each write, by token.
     writes: BTreeMap<u64, Vec<u8>>,
+    /// If set, the agents' operations wait here with their nodes.
+    pub(crate) delayed: Option<Vec<(u32, Action)>>,
 }
 
 fn query(core: &TestCore, slot: Slot, request: &[u8]) -> Vec<u8> {
@@ -85,21 +87,38 @@ impl Node {
 impl Cluster {
     /// Group 1 and the catalog are on nodes 1 to 3, and group 2 is on nodes 3 to 5.
     pub(crate) fn new() -> Cluster {
+        let mut cluster = Cluster::unfounded(LEVEL_WITH_LIMITS);
+        cluster
+            .until("a catalog", |cluster| cluster.catalog().is_some_and(|catalog| catalog.groups.len() == 3));
+        assert_eq!(cluster.perform(Change::Move { group: 2, voters: vec![3, 4, 5] }).phase, Phase::Done);
+        cluster
+    }
+
+    pub(crate) fn unfounded(level: u16) -> Cluster {
         let mut settings = CoreSettings::default();
         TimingPreset::Lan.apply_to(&mut settings.shard);
         (settings.snapshots.every_entries, settings.snapshots.keep_trailing_entries) = (40, 5);
         (settings.wal.segment_bytes, settings.wal.budget_bytes) = (256 << 10, 8 << 20);
         (settings.wal.payload_bytes_max, settings.wal.batch_bytes_max) = (32 << 10, 32 << 10);
-        let setup =
-            Setup { nodes: 5, founders: 3, groups: GROUPS, preferred: false, settings, ..Setup::default() };
+        let setup = Setup {
+            nodes: 5,
+            founders: 3,
+            groups: GROUPS,
+            preferred: false,
+            level,
+            settings,
+            ..Setup::default()
+        };
         let mut cores = simulated::Cluster::stopped(setup);
         (cores.now, cores.last_token) = (0, 0);
-        let mut cluster =
-            Cluster { cores, nodes: BTreeMap::new(), answers: BTreeMap::new(), writes: BTreeMap::new() };
+        let mut cluster = Cluster {
+            cores,
+            nodes: BTreeMap::new(),
+            answers: BTreeMap::new(),
+            writes: BTreeMap::new(),
+            delayed: None,
+        };
         cluster.start_all();
-        cluster
-            .until("a catalog", |cluster| cluster.catalog().is_some_and(|catalog| catalog.groups.len() == 3));
-        assert_eq!(cluster.perform(Change::Move { group: 2, voters: vec![3, 4, 5] }).phase, Phase::Done);
         cluster
     }
 
@@ -115,7 +134,7 @@ impl Cluster {
         let mut options = Options::default();
         (options.node, options.groups, options.has_slots) = (id, GROUPS, true);
         let mut agent = Agent::new(options.clone());
-        agent.set_level(LEVEL_WITH_LIMITS);
+        agent.set_level(self.cores.setup.level);
         agent.set_nodes(self.peers());
         for (other_id, other) in &self.nodes {
             other.bulletin.iter().for_each(|bulletin| agent.on_bulletin(*other_id, bulletin));
@@ -126,7 +145,7 @@ impl Cluster {
 
     /// Its disks have no latency, so that an operation takes few steps.
     fn start_core(&mut self, id: u32) {
-        let (now, boot) = (Moment(self.cores.now), self.cores.token());
+        let (now, boot, level) = (Moment(self.cores.now), self.cores.token(), self.cores.setup.level);
         let options = CoreOptions { boot, seed: boot, ..self.cores.core_options(id) };
         let node = self.cores.node(id);
         if node.boot == 0 {
@@ -135,7 +154,7 @@ impl Cluster {
         }
         let machine = Box::new(|| ErasedMachine::new(WithCatalog::new(KvMachine::new())));
         let mut core = Core::open_with(now, options, node.open_disks(), machine, &mut |_, _| {}).unwrap();
-        core.set_level(LEVEL_WITH_LIMITS);
+        core.set_level(level);
         node.run(core);
         self.cores.connect_to_all(id);
     }
@@ -168,7 +187,10 @@ impl Cluster {
         actions.into_iter().for_each(|(id, action)| self.act(id, action));
     }
 
-    fn act(&mut self, id: u32, action: Action) {
+    pub(crate) fn act(&mut self, id: u32, action: Action) {
+        if let (Some(delayed), Action::Operate(..)) = (&mut self.delayed, &action) {
+            return delayed.push((id, action));
+        }
         let (task, token) = match action {
             Action::Propose(task, group, payload) => (task, self.propose(id, group.0, &payload)),
             Action::Operate(task, group, operation) => (task, self.operate(id, group.0, operation)),

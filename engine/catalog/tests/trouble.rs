@@ -2,6 +2,7 @@
 
 use logdrive::api::GroupOperation;
 use logdrive::kv::slots::Split;
+use logdrive::node::LEVEL_MAX;
 use logdrive::{GroupId, NodeId};
 use logdrive_catalog::{CATALOG_GROUPS, Change, Command, Phase};
 
@@ -253,4 +254,31 @@ fn merge_fails_once_another_split_has_come_between_its_groups() {
         Phase::Failed("another split has changed group 2 meanwhile".to_owned())
     );
     cluster.check();
+}
+
+#[test]
+fn early_move_of_group_1_founds_one_catalog() {
+    for founder_crashes in [false, true] {
+        let mut cluster = Cluster::unfounded(LEVEL_MAX);
+        cluster.delayed = Some(Vec::new());
+        cluster.until("a founder", |cluster| cluster.delayed.as_ref().is_some_and(|it| !it.is_empty()));
+        cluster.operate(
+            cluster.leader(1).unwrap(),
+            1,
+            GroupOperation::Move { voters: [4, 5].map(NodeId).into() },
+        );
+        cluster.until("the move", |cluster| cluster.leader(1) >= Some(4));
+        (0..100).for_each(|_| cluster.step());
+        let [(founder, creation)] =
+            cluster.delayed.take().unwrap().try_into().expect("only one node founds it");
+        if founder_crashes {
+            cluster.cut_power(founder);
+            cluster.start(founder);
+        } else {
+            cluster.act(founder, creation);
+        }
+        cluster
+            .until("the catalog on the new voters", |cluster| cluster.hosts(CATALOG_GROUPS.start) == [4, 5]);
+        cluster.check();
+    }
 }

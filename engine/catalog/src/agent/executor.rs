@@ -1,4 +1,4 @@
-//! Carrying out the operations on this node's groups, and creating the catalog.
+//! Carrying out the operations on this node's groups.
 //!
 //! A node may act on an outdated overview, though never on one from an earlier term than it has seen. That is safe: the engine refuses
 //! to repeat a split or to reuse an id, and a late move is an ordinary membership change, which the catalog then indexes.
@@ -17,19 +17,6 @@ use crate::operation::{Change, Operation, Outcome, Phase};
 use crate::record::GroupRecord;
 
 impl Agent {
-    /// The leader of group 1 creates the catalog once every node has said that it knows of none. A silent node might hold one.
-    pub(super) fn maybe_found(&mut self) {
-        let Some(first) =
-            self.own.leads.get(&1).filter(|first| first.is_settled && self.own.catalog.is_none())
-        else {
-            return;
-        };
-        if self.nodes.keys().all(|node| self.bulletin(*node).is_some() || self.excused.contains(node)) {
-            let voters = node_ids(&first.record.voters);
-            self.operate(Job::Found, CATALOG_GROUPS.start, GroupOperation::Create { voters });
-        }
-    }
-
     pub(super) fn run_operations(&mut self) {
         let Some(running) = self.directory.overview.as_ref().map(|overview| overview.running.clone()) else {
             return;

@@ -9,6 +9,7 @@
 //! the leaders report to the index themselves (`reporter.rs`).
 
 mod executor;
+mod founding;
 mod indexer;
 mod stalls;
 
@@ -121,6 +122,8 @@ pub struct Agent {
     unowned_moves: BTreeMap<u64, Moment>,
     /// The cluster has level 6.
     has_limits: bool,
+    /// All nodes answer claims to found the catalog.
+    has_claims: bool,
     /// The most groups in one entry. It shrinks if the engine's limit on payloads is low.
     records_max: usize,
     directory: Directory,
@@ -155,6 +158,7 @@ impl Agent {
             stalls: BTreeMap::new(),
             unowned_moves: BTreeMap::new(),
             has_limits: false,
+            has_claims: false,
             records_max: indexer::RECORDS_MAX,
             directory: Directory { first_slots, ..Directory::default() },
             actions: Vec::new(),
@@ -168,6 +172,7 @@ impl Agent {
         if !self.has_limits && level >= levels::KEY_RANGES {
             (self.has_limits, self.published, self.due) = (true, None, Moment(0));
         }
+        self.has_claims |= level >= founding::LEVEL_WITH_CLAIMS;
         if level >= levels::REGIONS && self.own.region != self.options.region {
             (self.own.region, self.due) = (self.options.region.clone(), Moment(0));
         }
