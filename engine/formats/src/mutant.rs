@@ -220,6 +220,10 @@ pub const RECOVERS_ABSORBED: Mutant = Mutant("recovers_absorbed");
 pub const HISTORIES_MEET: Mutant = Mutant("histories_meet");
 /// Recovery replaces a state without setting it aside.
 pub const RECOVERY_KEEPS_NOTHING: Mutant = Mutant("recovery_keeps_nothing");
+/// Recovery deletes the copies that are given up while their group runs, so the leader keeps its own and refills the others.
+pub const GIVES_UP_FOLLOWERS_ONLY: Mutant = Mutant("gives_up_followers_only");
+/// A merged group that a recovery or its plan has seen stays on its nodes, although the absorbing group has its data.
+pub const RECOVERY_KEEPS_MERGED: Mutant = Mutant("recovery_keeps_merged");
 /// Recovery judges only by lineage, and not by the keys that the survivors hold.
 pub const RECOVERY_IGNORES_KEYS: Mutant = Mutant("recovery_ignores_keys");
 /// A backup does not check that its groups cover all keys.

@@ -354,6 +354,7 @@ fn group_with_all_copies_damaged_continues_before_the_damage() {
     let mut cluster = start(3, 2, "");
     write(&cluster, "a");
     let () = cluster.client().set(key_in(15, PARTS), "damaged-everywhere").unwrap();
+    let () = cluster.client().set(key_in(14, PARTS), "intact").unwrap();
     // Damage at the very end of a log would look like a torn write.
     (0..4).for_each(|n| cluster.client().set(key_in(n, PARTS), "b").unwrap());
     settle(&cluster);
@@ -365,7 +366,11 @@ fn group_with_all_copies_damaged_continues_before_the_damage() {
     restart(&mut cluster, &[0, 1, 2]);
     expect(&cluster, "doctor", UNWELL, "recover --dry-run");
     expect(&cluster, "recover --dry-run", DONE, "after DAMAGE, certainly those up to entry");
-    let report = recover(&cluster, "", DONE);
+    let dir = tempfile::tempdir().unwrap();
+    let report = recover(&cluster, &format!("--entries-dir {}", dir.path().display()), DONE);
+    let saved =
+        std::fs::read_to_string(report["done"]["saved_entries"][0]["file"].as_str().unwrap()).unwrap();
+    assert!(saved.contains(&b"intact".map(|byte| format!("{byte:02x}")).concat()), "{saved}");
     assert_eq!(each(&report["done"]["groups"], "group"), json!([2]));
     assert_eq!(read(&cluster), "bbbbaaaaaaaaaaaa");
     expect(&cluster, "status", UNWELL, "A disk has returned damaged data");

@@ -15,7 +15,8 @@ use crate::state::Core;
 use crate::wire::maintenance::common::{Describe, Description};
 use crate::wire::maintenance::copies::EndCopy;
 use crate::wire::maintenance::recovery::{
-    Abandon, Discard, Dismiss, Dissolve, Fence, Forgive, Probe, Refound, SetAside, Survey, SurveyDetails,
+    Abandon, Discard, Dismiss, Dissolve, Fence, Forgive, Probe, ReadRemains, Refound, SetAside, Survey,
+    SurveyDetails,
 };
 use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
 
@@ -114,7 +115,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ) -> Result<Option<Vec<u8>>, Error> {
         match request.kind {
             Describe::KIND => at_once(request, |Describe| describe(&self.inner)),
-            16..48 => self.inner.backup_handler().on_backup_question(from, request).ok_or(UNREADABLE),
+            16..48 | ReadRemains::KIND => {
+                self.inner.backup_handler().on_backup_question(from, request).ok_or(UNREADABLE)
+            }
             Survey::KIND => at_once(request, |question| {
                 survey(&self.inner.parts, &self.inner.rafts, &self.inner.sessions, question)
             }),

@@ -15,7 +15,7 @@ use crate::parts::Parts;
 use crate::wire::groups::{GroupOrigin, IdStatus, Parent, Stage};
 
 /// The index of the removal of a group that never had a leader. A real one follows at least a leader's no-op.
-pub(super) const UNBORN: LogIndex = LogIndex(1);
+pub(crate) const UNBORN: LogIndex = LogIndex(1);
 
 /// Whether this core's replica ended with the group's removal. A discarded creation does not count: its rival may be alive.
 pub(crate) fn has_committed_removal(groups: &Groups, group: GroupId) -> bool {

@@ -9,7 +9,7 @@ use logdrive_shard::{
 
 use super::aside;
 use super::families::{Families, has_cut};
-use super::merges::Merges;
+use super::merges::{Merges, REFOUNDED_DISTANCE};
 use super::spans::Spans;
 use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of, quarantined};
 use super::types::{GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SetAside};
@@ -52,6 +52,9 @@ impl Choice<'_> {
     fn describe(&self) -> GroupRecovery {
         let damaged = self.survivors.iter().filter(|survivor| survivor.details.is_damaged);
         let ends = damaged.filter_map(|survivor| Some(LogIndex(survivor.report.floor?.1)));
+        // A copy that was given up has only its fence left.
+        let fences = self.chosen.last().index.plus(REFOUNDED_DISTANCE)..LogIndex(u64::MAX);
+        let ends = ends.filter(|end| !fences.contains(end));
         // Beside an intact copy, a log of unknown length proves nothing.
         let is_known = |end: &LogIndex| end.0 < u64::MAX;
         let end = ends
@@ -89,11 +92,19 @@ pub(super) struct Decision<'a> {
     pub(super) absorbed: Vec<(&'a GroupKey, (LogIndex, Membership))>,
     /// Those of them that commit nothing, each with its best survivor. They are only fenced.
     pub(super) ending: Vec<Choice<'a>>,
+    /// The replicas that their nodes keep for a recovery, and that none needs.
+    pub(super) dismissed: Vec<(Place, GroupId)>,
     /// Groups that must wait for the end of a merge.
     pub(super) postponed: Vec<GroupId>,
     /// Those of the plan, each with its core.
     pub(super) set_aside: Vec<(Place, SetAside)>,
     pub(super) plan: RecoveryPlan,
+}
+
+impl Decision<'_> {
+    pub(super) fn continues(&self, key: &GroupKey) -> bool {
+        self.choices.binary_search_by_key(&key, |choice| choice.key).is_ok()
+    }
 }
 
 /// `healthy` has the groups that have committed an entry, and `nodes` the survivors.
@@ -119,24 +130,19 @@ pub(super) fn decide<'a>(
         if merges.is_lost(census, key.0, survivors) {
             decision.plan.without_survivor.push(key.0);
         }
-        if is_removed(survivors) || has_lost_its_id(census, healthy, key) {
+        decision.dismissed.extend(dismissed(census, healthy, &merges, key));
+        if has_lost_its_id(census, healthy, key)
+            || decide_ended(&mut decision, census, &merges, (key, healthy.contains(key)), nodes)
+        {
             continue;
         }
-        if let Some(ending) = merges.ending(census, key.0, survivors) {
-            // A group that has its majority and knows of the merge ends by itself.
-            let knows = survivors.iter().any(|survivor| {
-                let committed = LogIndex(survivor.report.committed_membership);
-                matches!(survivor.membership.intent(), Some(Intent::Merged { frozen_at, .. }) if committed > *frozen_at)
-            });
-            let has_replica = survivors.iter().any(|survivor| survivor.number().is_some());
-            let best = choose(key.0, survivors).filter(|_| !healthy.contains(key));
-            decision.ending.extend(best.map(|best| continue_from(key, best, survivors, Vec::new(), nodes)));
-            decision
-                .absorbed
-                .extend((has_replica && !(knows && healthy.contains(key))).then_some((key, ending)));
+        // Since it committed, it may have ended in a merge that no surviving state includes.
+        let has_ended = |best: &Survivor| best.details.is_kept && best.membership.is_removal();
+        if healthy.contains(key) && !choose(key.0, survivors).is_some_and(has_ended) {
             continue;
         }
-        if healthy.contains(key) {
+        if let Some(stall) = merges.stall(key.0) {
+            decision.plan.hindered.push(stall.clone());
             continue;
         }
         if merges.is_undecided(key.0) {
@@ -192,6 +198,60 @@ pub(super) fn decide<'a>(
     decision.plan.survivors = nodes.to_vec();
     decision.plan.healthy = healthy.iter().map(|key| key.0).collect();
     Ok(decision)
+}
+
+/// Decides about a group that is removed or absorbed. Returns false for any other.
+fn decide_ended<'a>(
+    decision: &mut Decision<'a>,
+    census: &'a Census,
+    merges: &Merges,
+    (key, is_healthy): (&'a GroupKey, bool),
+    nodes: &[NodeId],
+) -> bool {
+    let survivors = &census.groups[key];
+    let best = choose(key.0, survivors).filter(|_| !is_healthy);
+    let (ending, best) = if is_removed(survivors) {
+        // A fenced replica never asks its peers, so it would not hear of their tombstones.
+        let ending = final_removal(survivors).filter(|_| !is_healthy && !mutant::RECOVERY_KEEPS_MERGED.on());
+        let is_merged = ending.is_some_and(|(_, last)| last.merged_into().is_some());
+        let may_be_last = |best: &&Survivor| {
+            (best.details.is_kept && !merges.is_absorbed(key.0))
+                || (best.details.is_awaited && merges.is_lost(census, key.0, survivors))
+        };
+        (ending.cloned(), best.filter(may_be_last).filter(|_| is_merged))
+    } else if let Some(ending) = merges.ending(census, key.0, survivors) {
+        (Some(ending).filter(|_| !(is_healthy && merges.is_known_to(key.0, survivors))), best)
+    } else {
+        return false;
+    };
+    let has_replica = survivors.iter().any(|survivor| survivor.number().is_some());
+    decision.ending.extend(best.map(|best| continue_from(key, best, survivors, Vec::new(), nodes)));
+    decision.absorbed.extend(ending.filter(|_| has_replica).map(|ending| (key, ending)));
+    true
+}
+
+/// The removal in a group's tombstones, unless some replica has gone on since.
+fn final_removal(survivors: &[Survivor]) -> Option<&(LogIndex, Membership)> {
+    let is_final = |index: LogIndex| {
+        survivors.iter().all(|it| it.report.committed_membership <= index.0 && it.refounds_at().is_none())
+    };
+    let removals = survivors.iter().filter_map(|it| it.retired_by.as_ref()).filter(|by| by.1.is_removal());
+    removals.max_by_key(|by| by.0).filter(|by| is_final(by.0))
+}
+
+/// The kept replicas of a group that has ended, or lives on in others. If it was revived after a merge, its leader replaces them.
+fn dismissed<'a>(
+    census: &'a Census,
+    healthy: &BTreeSet<GroupKey>,
+    merges: &Merges,
+    key: &'a GroupKey,
+) -> impl Iterator<Item = (Place, GroupId)> + use<'a> {
+    let survivors = &census.groups[key];
+    let has_ended = is_removed(survivors) || merges.is_absorbed(key.0);
+    let lives = census.with_id(key.0).any(|it| healthy.contains(it.0));
+    let is_spare =
+        move |it: &&Survivor| has_ended || (lives && it.merges_into().is_none() && !it.details.is_awaited);
+    survivors.iter().filter(|it| it.details.is_kept).filter(is_spare).map(|it| (it.place, key.0))
 }
 
 /// Adds a cut where `upper` begins inside the chosen state, unless one is planned or in its log. After a merge, `upper` need not be a
@@ -295,7 +355,7 @@ fn continue_from<'a>(
         let is_retired = |own: &Survivor| {
             let retired_by = survivors.iter().filter_map(|survivor| Some(&survivor.retired_by.as_ref()?.1));
             let mut known = survivors.iter().map(|survivor| &survivor.membership).chain(retired_by);
-            known.any(|membership| membership.retires(node, own.number()))
+            own.details.is_kept || known.any(|membership| membership.retires(node, own.number()))
         };
         let own = own.filter(|own| !is_retired(own));
         let is_voter =

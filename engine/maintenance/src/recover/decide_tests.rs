@@ -322,3 +322,42 @@ fn group_that_is_kept_starts_beyond_its_merge_at_a_distant_index() {
     let decision = decide(&census, &BTreeSet::new(), &NODES, &options).unwrap();
     assert_eq!((decision.choices[1].key.0, decision.choices[1].highest_index), (CHILD, LogIndex(FAR)));
 }
+
+const MERGED: Intent =
+    Intent::Merged { left: PARENT, absorbed_at: LogIndex(40), frozen_at: LogIndex(30), is_removal: true };
+
+/// A parent that has not reached the merge, and its child, which has ended in it and is kept.
+fn missed_merge() -> Vec<(GroupKey, Vec<Survivor>)> {
+    let (mut parent, mut child) = (holding(1, 25, "", Some("m")), holding(1, 32, "m", None));
+    parent.report.committed_membership = 22;
+    (child.membership, child.details.is_kept) = (five_voters().with_intent(Some(MERGED)), true);
+    vec![((PARENT, Vec::new()), vec![parent]), (child_key(CHILD, PARENT, RESERVED_AT), vec![child])]
+}
+
+#[test]
+fn merged_group_waits_for_a_hindered_neighbour() {
+    let (mut groups, mut options) = (missed_merge(), RecoverOptions::new(&[]));
+    groups[0].1[0].report.problem = Some("its store is damaged".into());
+    let planned = plan(groups.clone(), &options).unwrap();
+    assert_eq!((planned.hindered[1].group, planned.groups), (CHILD, Vec::new()));
+    options.give_up = vec![PARENT];
+    assert_eq!(plan(groups, &options).unwrap().groups[0].group, CHILD);
+}
+
+#[test]
+fn last_copy_of_a_merged_group_is_set_aside_beside_its_tombstone() {
+    let (mut groups, mut buried) = (missed_merge(), survivor(2, &[], None));
+    (buried.report.number, buried.retired_by) =
+        (0, Some((LogIndex(32), five_voters().with_intent(Some(MERGED)))));
+    groups[1].1.push(buried);
+    let planned = plan(groups, &RecoverOptions::new(&[])).unwrap();
+    assert_eq!((set_aside(&planned), planned.without_survivor), (vec![(100, 1)], vec![CHILD]));
+}
+
+#[test]
+fn group_that_commits_and_then_ends_in_a_lost_merge_is_revived() {
+    let census = census_of(missed_merge());
+    let healthy = census.groups.keys().cloned().collect();
+    let decision = decide(&census, &healthy, &NODES, &RecoverOptions::new(&[])).unwrap();
+    assert_eq!((decision.plan.groups[0].group, decision.dismissed), (CHILD, Vec::new()));
+}

@@ -6,11 +6,12 @@ use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
 
 use super::spans::Spans;
 use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of};
+use super::types::HinderedGroup;
 use crate::mutant;
 
 /// A log that is this far beyond its own merge was refounded since, so an earlier recovery has kept the group. A log that is this far
 /// beyond another group's was refounded, or has jumped for a merge.
-const REFOUNDED_DISTANCE: u64 = 1 << 39;
+pub(super) const REFOUNDED_DISTANCE: u64 = 1 << 39;
 
 /// The merges that the surviving states include.
 #[derive(Debug, Default)]
@@ -25,6 +26,10 @@ pub(crate) struct Merges {
     untraced: BTreeSet<GroupId>,
     /// The groups that one with a majority is about to absorb, or to let go.
     undecided: BTreeSet<GroupId>,
+    /// The groups that one with a majority is absorbing.
+    underway: BTreeSet<GroupId>,
+    /// The groups whose merge depends on a hindered one. That may yet absorb them, or be given up.
+    stalled: BTreeMap<GroupId, HinderedGroup>,
 }
 
 impl Merges {
@@ -37,16 +42,13 @@ impl Merges {
     ) -> Merges {
         let mut merges = Merges::default();
         for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERS_ABSORBED.on()) {
-            // The end of that log is about to be committed, and no merge is called off after its `Absorb` was appended anywhere.
-            match choose(key.0, survivors).map(|chosen| (chosen.membership.intent(), chosen.last().index)) {
-                Some((Some(&Intent::Absorb { right, .. }), last)) => merges.note(right, key.0, last),
-                Some((Some(&(Intent::PrepareMerge { right } | Intent::CommitMerge { right, .. })), _))
-                    if healthy.contains(key) =>
-                {
-                    merges.undecided.insert(right);
-                }
-                _ => {}
-            }
+            let Some(best) = choose(key.0, survivors) else { continue };
+            merges.note_intent(key.0, best, healthy.contains(key));
+            let lefts = best.merges_into().into_iter().flat_map(|left| census.with_id(left));
+            let stuck = lefts.filter(|(left, _)| !healthy.contains(*left));
+            stuck
+                .filter_map(|(left, all)| choose(left.0, all))
+                .for_each(|left| merges.note_stall(key.0, left));
         }
         let mut heard = Vec::new();
         for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERS_ABSORBED.on()) {
@@ -95,6 +97,31 @@ impl Merges {
         merges
     }
 
+    /// Notes the merge that the best log of a group ends in.
+    fn note_intent(&mut self, left: GroupId, best: &Survivor, is_healthy: bool) {
+        match best.membership.intent() {
+            Some(&Intent::Absorb { right, .. }) if !is_healthy && best.report.problem.is_some() => {
+                self.note_stall(right, best)
+            }
+            // The end of that log is about to be committed, and no merge is called off after its `Absorb` was appended anywhere.
+            Some(&Intent::Absorb { right, .. }) => {
+                self.note(right, left, best.last().index);
+                self.underway.extend(is_healthy.then_some(right));
+            }
+            Some(&(Intent::PrepareMerge { right } | Intent::CommitMerge { right, .. })) if is_healthy => {
+                self.undecided.insert(right);
+            }
+            _ => {}
+        }
+    }
+
+    fn note_stall(&mut self, group: GroupId, left: &Survivor) {
+        let Some(why) = &left.report.problem else { return };
+        let why = format!("it is being merged into group {}, and waits for that: {why}", left.report.group);
+        let (node, only_waits) = (left.node(), left.details.only_waits);
+        self.stalled.insert(group, HinderedGroup { group, node, why, only_waits });
+    }
+
     /// A group without its data cannot go on, even if no state lists it as absorbed.
     fn note_hollow(&mut self, group: GroupId, best: &Survivor) {
         if self.is_absorbed(group) {
@@ -125,6 +152,18 @@ impl Merges {
     /// Whether a group waits for the word of one that still works.
     pub(super) fn is_undecided(&self, group: GroupId) -> bool {
         self.undecided.contains(&group)
+    }
+
+    pub(super) fn stall(&self, group: GroupId) -> Option<&HinderedGroup> {
+        self.stalled.get(&group)
+    }
+
+    /// Whether an absorbed group that has its majority knows of the merge, or is about to. It then ends by itself.
+    pub(super) fn is_known_to(&self, group: GroupId, survivors: &[Survivor]) -> bool {
+        self.underway.contains(&group) || survivors.iter().any(|survivor| {
+            let committed = LogIndex(survivor.report.committed_membership);
+            matches!(survivor.membership.intent(), Some(Intent::Merged { frozen_at, .. }) if committed > *frozen_at)
+        })
     }
 
     /// The index and the configuration that end a group, if a survivor has absorbed it.

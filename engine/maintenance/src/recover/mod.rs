@@ -3,17 +3,19 @@
 //! 1. Every survivor moves to a new history (`history.rs`) and removes the lost nodes, durably.
 //! 2. Each group gets a few election timeouts to commit an entry. That also outlasts any lease of a lost leader.
 //! 3. All survivors of the other groups are fenced, so that their logs stand still (`shard/src/refound.rs`). States that will be cut,
-//!    replaced or ended are then written to files (`aside.rs`).
-//! 4. One survivor of each is refounded (`decide.rs`).
+//!    replaced or ended are then written to files (`aside.rs`). Entries that follow damage are saved before the fence (`remains.rs`).
+//! 4. Replicas that have no future are deleted (`delete.rs`), and one survivor of each other group is refounded (`decide.rs`).
 //!
 //! Steps 2 to 4 repeat until all groups commit, because applying a parent's log may give a child its state. The coordinator keeps
 //! nothing: after an interruption, the next run finds each group in one of these steps.
 
 mod aside;
 mod decide;
+mod delete;
 mod families;
 mod history;
 mod merges;
+mod remains;
 mod spans;
 mod survey;
 mod types;
@@ -21,7 +23,7 @@ mod types;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use logdrive_shard::{GroupId, LogEnd, LogIndex, NodeId, Random, Term};
+use logdrive_shard::{GroupId, LogEnd, LogIndex, NodeId, Random, ReplicaNumber, Term};
 
 use self::decide::{Choice, Decision, decide};
 use self::history::{Memories, tell};
@@ -37,9 +39,7 @@ use crate::ids::CoreId;
 use crate::mutant;
 use crate::wire::maintenance::common::Held;
 use crate::wire::maintenance::copies::EndCopy;
-use crate::wire::maintenance::recovery::{
-    Abandon, Discard, Dismiss, Dissolve, Fence, Forgive, Position, Probe, Refound,
-};
+use crate::wire::maintenance::recovery::{Fence, Forgive, Position, Probe, Refound};
 
 /// The longest election timeouts that may pass without any group's first commit, before the rest count as stuck.
 const ELECTIONS_AWAITED: u32 = 4;
@@ -106,15 +106,15 @@ pub fn recover(
             return Err(RecoverError::PlanOutdated { group });
         }
         done.add_losses(&decision.plan);
-        let given_up: Vec<_> = census.given_up().collect();
-        let open =
-            given_up.iter().map(|copy| copy.1).chain(decision.choices.iter().map(|choice| choice.key.0));
+        let given_up: Vec<_> = census.given_up().map(|(key, _)| key.0).collect();
+        remains::save(run.transport, options, &census, &decision, &mut done.0.saved_entries)?;
+        let open = given_up.iter().copied().chain(decision.choices.iter().map(|choice| choice.key.0));
         let open = open.chain(decision.postponed.iter().copied());
         let Some(group) = open.clone().next() else {
             run.set_aside(&decision, &mut done.0.set_aside)?;
             run.dissolve(&census, &decision, true)?;
             run.discard(&census, &decision)?;
-            run.dismiss(&census)?;
+            run.dismiss(&decision)?;
             run.forgive(&census)?;
             done.0.hindered = decision.plan.hindered;
             break;
@@ -124,10 +124,13 @@ pub fn recover(
         }
         check_planned(&decision, &mut allowed)?;
         if !given_up.is_empty() {
-            run.abandon(given_up)?;
+            run.abandon(&census)?;
             continue;
         }
-        let (floors, census) = run.fence(&decision.choices)?;
+        let (floors, census) = run.fence(decision.choices.iter().map(Fencing::of))?;
+        if census.given_up().next().is_some() {
+            continue;
+        }
         let mut decision = decide(&census, &run.healthy, &run.nodes, options)?;
         decision
             .choices
@@ -166,18 +169,25 @@ fn check_planned(
 
 /// Whether no survivor can change its log any more.
 fn is_fenced(choice: &Choice<'_>, floor: LogEnd) -> bool {
-    to_fence(choice).all(|survivor| {
-        let report = &survivor.report;
-        report.term == floor.term.0
-            && report.floor == Some((floor.term.0, floor.index.0))
-            && report.is_durable
-    })
+    Fencing::of(choice).members.iter().all(|survivor| survivor.is_fenced_at(floor))
 }
 
-fn to_fence<'a>(choice: &Choice<'a>) -> impl Iterator<Item = &'a Survivor> {
-    let chosen = choice.chosen.place;
-    let is_member = |survivor: &Survivor| survivor.number().is_some() && !mutant::FENCES_ONE.on();
-    choice.survivors.iter().filter(move |survivor| survivor.place == chosen || is_member(survivor))
+/// The replicas of one group that are to be fenced.
+struct Fencing<'a> {
+    key: &'a GroupKey,
+    survivors: &'a [Survivor],
+    members: Vec<&'a Survivor>,
+    highest_index: LogIndex,
+    /// For a member that has no replica yet.
+    number: ReplicaNumber,
+}
+
+impl<'a> Fencing<'a> {
+    fn of(&Choice { key, chosen, survivors, highest_index, number, .. }: &Choice<'a>) -> Fencing<'a> {
+        let is_member = |survivor: &Survivor| survivor.number().is_some() && !mutant::FENCES_ONE.on();
+        let members = survivors.iter().filter(|it| it.place == chosen.place || is_member(it)).collect();
+        Fencing { key, survivors, members, highest_index, number }
+    }
 }
 
 /// One run of a plan or a recovery.
@@ -279,19 +289,6 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Lets the removed replicas go that the census has kept, and that no recovery needs.
-    fn dismiss(&mut self, census: &Census) -> Result<(), RecoverError> {
-        let mut orders = BTreeMap::<Place, Dismiss>::new();
-        for (key, survivors) in &census.groups {
-            let is_over =
-                is_removed(survivors) || census.with_id(key.0).any(|it| self.healthy.contains(it.0));
-            for survivor in survivors.iter().filter(|survivor| is_over && survivor.details.is_kept) {
-                orders.entry(survivor.place).or_default().groups.push(key.0.0);
-            }
-        }
-        if orders.is_empty() { Ok(()) } else { ask_all(self.transport, &Vec::from_iter(orders)).map(drop) }
-    }
-
     fn exclude_lost(&mut self) -> Result<(), RecoverError> {
         if !self.options.lost.is_empty() {
             (self.options.on_step)("removing the lost nodes");
@@ -330,7 +327,7 @@ impl<'a> Run<'a> {
         let mut probes = BTreeMap::<(Place, u64), Position>::new();
         let began = self.transport.now();
         let (mut progress_at, mut unhindered_at, mut reported_at) = (began, began, began);
-        let mut busy_before = 0;
+        let (mut busy_before, mut backlog_before) = (0, 0);
         loop {
             let (mut census, now) = (self.census()?, self.transport.now());
             let mut open = BTreeMap::<Place, Vec<u64>>::new();
@@ -342,7 +339,10 @@ impl<'a> Run<'a> {
                 let has_committed = |survivor| {
                     probe_of(survivor).is_some_and(|probe| probe.index <= Survivor::commit(survivor).index.0)
                 };
-                if survivors.iter().any(has_committed) && self.healthy.insert(key.clone()) {
+                // A group commits even if no member can apply that.
+                if survivors.iter().filter(|it| !it.is_broken()).any(has_committed)
+                    && self.healthy.insert(key.clone())
+                {
                     progress_at = now;
                 }
                 if self.healthy.contains(key) || is_removed(survivors) {
@@ -357,6 +357,14 @@ impl<'a> Run<'a> {
                         open.entry(survivor.place).or_default().push(key.0.0);
                     }
                 }
+            }
+            if census.given_up().any(|(key, _)| self.healthy.contains(key)) {
+                // Such a group gives up nothing, so count again.
+                continue;
+            }
+            let backlog = self.backlog(&census);
+            if backlog < std::mem::replace(&mut backlog_before, backlog) {
+                progress_at = now;
             }
             // A failed snapshot pauses the others on its core, so those may wait without a problem of their own.
             let why = busy.iter().find_map(|(_, survivor)| survivor.report.problem.clone());
@@ -376,13 +384,7 @@ impl<'a> Run<'a> {
                     reported_at = now;
                 }
             }
-            // These need no lost node, so a slow election is no reason to force them again.
-            let expects_leader = self.refounded.iter().any(|key| {
-                let is_sound = |survivor: &Survivor| survivor.report.problem.is_none();
-                let may_lead = |all: &Vec<Survivor>| !is_removed(all) && all.iter().all(is_sound);
-                !self.healthy.contains(key) && census.groups.get(key).is_some_and(may_lead)
-            });
-            let elections = ELECTIONS_AWAITED * if expects_leader { 4 } else { 1 };
+            let elections = ELECTIONS_AWAITED * if self.expects_leader(&census) { 4 } else { 1 };
             if !is_waiting || now.since(progress_at) >= self.election * elections {
                 let unfinished = census.groups.values_mut().flatten().filter(|survivor| survivor.is_busy());
                 for survivor in unfinished.filter(|survivor| survivor.report.problem.is_none()) {
@@ -400,37 +402,40 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn abandon(&mut self, copies: Vec<(Place, GroupId)>) -> Result<(), RecoverError> {
-        (self.options.on_step)("deleting the copies that are given up");
-        let mut orders = BTreeMap::<Place, Abandon>::new();
-        for (place, group) in copies {
-            orders.entry(place).or_default().groups.push(group.0);
-        }
-        ask_all(self.transport, &orders.into_iter().collect::<Vec<_>>()).map(drop)
+    /// Refounded groups need no lost node, so a slow election is no reason to force them again.
+    fn expects_leader(&self, census: &Census) -> bool {
+        let may_lead =
+            |all: &Vec<Survivor>| !is_removed(all) && all.iter().all(|it| it.report.problem.is_none());
+        self.refounded.difference(&self.healthy).any(|key| census.groups.get(key).is_some_and(may_lead))
+    }
+
+    /// The entries that stuck groups must apply until their states show every committed merge.
+    fn backlog(&self, census: &Census) -> u64 {
+        let stuck = census.groups.iter().filter(|(key, _)| !self.healthy.contains(*key));
+        let behind = |it: &Survivor| it.report.committed_membership.saturating_sub(it.details.applied);
+        stuck.flat_map(|(_, survivors)| survivors).map(behind).fold(0, u64::saturating_add)
     }
 
     /// Fences groups. Returns their floors, and a census in which every fence is durable.
-    fn fence(
+    fn fence<'c>(
         &mut self,
-        choices: &[Choice<'_>],
+        groups: impl ExactSizeIterator<Item = Fencing<'c>>,
     ) -> Result<(BTreeMap<GroupKey, LogEnd>, Census), RecoverError> {
-        (self.options.on_step)(&format!("stopping the survivors of {} groups", choices.len()));
+        (self.options.on_step)(&format!("stopping the survivors of {} groups", groups.len()));
         let unix_ms = self.transport.unix_ms();
         let spread = Random::new(unix_ms).next_u64() % SPREAD_INDEXES;
         let (mut floors, mut fences) = (BTreeMap::new(), BTreeMap::<Place, Fence>::new());
-        for choice in choices {
-            let term = choice.survivors.iter().map(Survivor::highest_term).max().unwrap_or_default();
+        for Fencing { key, survivors, members, highest_index, number } in groups {
+            let term = survivors.iter().map(Survivor::highest_term).max().unwrap_or_default();
             let term = Term(term.0.saturating_add(MISSED_TERMS_MAX));
-            let floor = jump(choice.highest_index, term, unix_ms);
+            let floor = jump(highest_index, term, unix_ms);
             let floor = LogEnd { index: floor.index.plus(spread), ..floor };
-            for survivor in to_fence(choice) {
+            for survivor in members {
                 let fence = fences.entry(survivor.place).or_default();
-                fence.floors.push(position(choice, floor));
-                fence
-                    .create
-                    .extend((!survivor.number().is_some()).then_some((choice.key.0.0, choice.number.0)));
+                fence.floors.push(position(key, floor));
+                fence.create.extend((!survivor.number().is_some()).then_some((key.0.0, number.0)));
             }
-            floors.insert(choice.key.clone(), floor);
+            floors.insert(key.clone(), floor);
         }
         let questions: Vec<_> = fences.into_iter().collect();
         let written = ask_all(self.transport, &questions)?;
@@ -459,7 +464,7 @@ impl<'a> Run<'a> {
     /// Call it once the groups that continue are fenced. Only then may a replica apply the end of its log.
     fn set_aside(&mut self, decision: &Decision<'_>, done: &mut Vec<SetAside>) -> Result<(), RecoverError> {
         if !decision.ending.is_empty() {
-            self.fence(&decision.ending)?;
+            self.fence(decision.ending.iter().map(Fencing::of))?;
         }
         let best: BTreeMap<_, _> =
             decision.choices.iter().chain(&decision.ending).map(|it| (it.key.0, it.chosen)).collect();
@@ -481,63 +486,20 @@ impl<'a> Run<'a> {
         let mut orders = BTreeMap::<Place, Refound>::new();
         for choice in choices {
             let floor = floors[choice.key];
+            assert!(
+                is_fenced(choice, floor),
+                "group {}: a log is replaced while it may still change",
+                choice.key.0
+            );
             let order = orders.entry(choice.chosen.place).or_default();
-            order.groups.push((position(choice, floor), choice.entries(floor.index)));
-        }
-        ask_all(self.transport, &orders.into_iter().collect::<Vec<_>>()).map(drop)
-    }
-
-    /// Ends the groups that others have absorbed, and waits until a survivor of each has a durable tombstone.
-    ///
-    /// A replica keeps its data until its node has applied the merge, which may need the absorbing group's refounding. It ends by
-    /// itself then, and only a patient call waits for that. Returns whether any is left.
-    fn dissolve(
-        &mut self,
-        census: &Census,
-        decision: &Decision<'_>,
-        is_patient: bool,
-    ) -> Result<bool, RecoverError> {
-        let mut orders = BTreeMap::<Place, Dissolve>::new();
-        for (key, (index, last)) in &decision.absorbed {
-            for survivor in &census.groups[*key] {
-                orders.entry(survivor.place).or_default().groups.push((key.0.0, index.0, last.encode()));
-            }
-        }
-        let (orders, give_up) = (Vec::from_iter(orders), self.transport.now().after(PATIENCE));
-        let mut open: Vec<_> = decision.absorbed.iter().map(|absorbed| absorbed.0).collect();
-        while let Some(key) = open.first() {
-            if self.transport.now() >= give_up {
-                return Err(RecoverError::Stuck { group: key.0, count: open.len() });
-            }
-            ask_all(self.transport, &orders)?;
-            self.transport.sleep(self.election / POLLS_PER_ELECTION);
-            let census = self.census()?;
-            let is_buried = |survivor: &Survivor| {
-                survivor.report.is_durable && is_removed(std::slice::from_ref(survivor))
-            };
-            let survivors = |key: &GroupKey| census.groups.get(key).into_iter().flatten();
-            open.retain(|key| !survivors(key).any(is_buried));
-            let is_awaited = |key: &&GroupKey| survivors(key).any(|survivor| survivor.details.is_awaited);
-            if open.iter().all(is_awaited) && (!is_patient || self.transport.now() >= give_up) {
-                break;
-            }
-        }
-        Ok(!open.is_empty())
-    }
-
-    fn discard(&mut self, census: &Census, decision: &Decision<'_>) -> Result<(), RecoverError> {
-        let mut orders = BTreeMap::<Place, Discard>::new();
-        for key in &decision.discards {
-            for survivor in &census.groups[*key] {
-                orders.entry(survivor.place).or_default().groups.push(key.0.0);
-            }
+            order.groups.push((position(choice.key, floor), choice.entries(floor.index)));
         }
         ask_all(self.transport, &orders.into_iter().collect::<Vec<_>>()).map(drop)
     }
 }
 
-fn position(choice: &Choice<'_>, floor: LogEnd) -> Position {
-    Position { group: choice.key.0.0, term: floor.term.0, index: floor.index.0 }
+fn position(key: &GroupKey, floor: LogEnd) -> Position {
+    Position { group: key.0.0, term: floor.term.0, index: floor.index.0 }
 }
 
 /// What the rounds of a recovery have done.
@@ -563,7 +525,14 @@ impl Done {
             BTreeSet::from_iter(items).into_iter().collect()
         }
         let RecoveryPlan {
-            mut groups, hindered, without_survivor, unborn, may_overlap, mut set_aside, ..
+            mut groups,
+            hindered,
+            without_survivor,
+            unborn,
+            may_overlap,
+            mut set_aside,
+            saved_entries,
+            ..
         } = self.0;
         set_aside.sort_by_key(|state| (state.group, state.node));
         groups.retain(|done| hindered.iter().all(|hindered| hindered.group != done.group));
@@ -579,6 +548,7 @@ impl Done {
             unborn: once(unborn),
             may_overlap: once(may_overlap),
             set_aside,
+            saved_entries,
             ..RecoveryPlan::default()
         };
         run.memories.describe(&run.options.lost, &mut plan);

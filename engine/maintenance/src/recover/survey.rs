@@ -52,6 +52,27 @@ impl Survivor {
         self.number().is_some() && self.last().index > LogIndex(0)
     }
 
+    /// Whether it has a problem that room does not end.
+    pub(super) fn is_broken(&self) -> bool {
+        self.report.problem.is_some() && !self.details.only_waits
+    }
+
+    /// Whether its log has ended at this fence, and can change no more.
+    pub(super) fn is_fenced_at(&self, floor: LogEnd) -> bool {
+        let report = &self.report;
+        report.term == floor.term.0
+            && report.floor == Some((floor.term.0, floor.index.0))
+            && report.is_durable
+    }
+
+    /// The group for which it has frozen, or that has absorbed it.
+    pub(super) fn merges_into(&self) -> Option<GroupId> {
+        match self.membership.intent()? {
+            Intent::Freeze { left, .. } | Intent::Merged { left, .. } => Some(*left),
+            _ => None,
+        }
+    }
+
     /// Whether only its log is left, because the group that has absorbed it took over its data.
     pub(super) fn is_hollow(&self) -> bool {
         self.details.held == Held::Absorbed
@@ -88,7 +109,8 @@ impl Survivor {
     pub(super) fn highest_index(&self) -> LogIndex {
         let floor = self.report.floor.map(|floor| floor.1).filter(|index| *index < u64::MAX);
         let next_log = self.refounds_at().unwrap_or_default().max(self.jumps_to().index);
-        self.last().index.max(LogIndex(floor.unwrap_or(0).max(self.details.heard_commit))).max(next_log)
+        let last = self.given_up.unwrap_or(self.last().index);
+        last.max(LogIndex(floor.unwrap_or(0).max(self.details.heard_commit))).max(next_log)
     }
 
     /// The highest term that it knows any history to have used.
@@ -168,14 +190,9 @@ impl Census {
         self.with_id(group).flat_map(|(_, survivors)| survivors)
     }
 
-    pub(super) fn given_up(&self) -> impl Iterator<Item = (Place, GroupId)> {
-        let copies = self
-            .groups
-            .iter()
-            .flat_map(|(key, survivors)| survivors.iter().map(|survivor| (key.0, survivor)));
-        copies
-            .filter(|(_, survivor)| survivor.given_up.is_some())
-            .map(|(group, survivor)| (survivor.place, group))
+    /// The groups with a copy that is to be given up.
+    pub(super) fn given_up(&self) -> impl Iterator<Item = (&GroupKey, &Vec<Survivor>)> {
+        self.groups.iter().filter(|(_, survivors)| survivors.iter().any(|it| it.given_up.is_some()))
     }
 
     /// Shows the hindered copies of these groups as empty.
@@ -186,6 +203,8 @@ impl Census {
                 survivor.given_up = Some(survivor.commit().index);
                 (survivor.report.terms, survivor.report.committed_membership) = (Vec::new(), 0);
                 survivor.membership = Membership::default();
+                survivor.report.absorbed.clear();
+                survivor.details.held = Held::Unknown;
             }
         }
     }

@@ -1,6 +1,7 @@
 //! What a recovery is told, what it plans, and why it may fail.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, NodeId};
@@ -26,6 +27,8 @@ pub struct RecoverOptions {
     pub split_argument: SplitArgument,
     /// Goes on if a state of [`RecoveryPlan::set_aside`] has an obstacle, or cannot be written. Keys that only it has are then lost.
     pub deletes_unsaved: bool,
+    /// An existing directory on this machine for [`RecoveryPlan::saved_entries`]. Without one, those entries are lost.
+    pub entries_dir: Option<PathBuf>,
     /// How long the chosen survivor may fail to apply its log or to write its snapshot before it counts as hindered; 30 s by default.
     pub patience: Duration,
     /// Is told each step as it begins, in words.
@@ -41,6 +44,7 @@ impl RecoverOptions {
             give_up: Vec::new(),
             split_argument: Box::new(|_, _, _| None),
             deletes_unsaved: false,
+            entries_dir: None,
             patience: Duration::from_secs(30),
             on_step: Box::new(|_| ()),
         }
@@ -54,6 +58,7 @@ impl fmt::Debug for RecoverOptions {
             .field("discard_lost_groups", &self.discard_lost_groups)
             .field("give_up", &self.give_up)
             .field("deletes_unsaved", &self.deletes_unsaved)
+            .field("entries_dir", &self.entries_dir)
             .finish_non_exhaustive()
     }
 }
@@ -80,6 +85,9 @@ pub struct RecoveryPlan {
     pub may_overlap: Vec<(GroupId, GroupId)>,
     /// The states that are cut, replaced or ended, and may have the last copy of some keys.
     pub set_aside: Vec<SetAside>,
+    /// The files in [`RecoverOptions::entries_dir`] with the intact entries that followed damage in a log. Each line is a JSON object with
+    /// an entry's `index`, `term`, `kind` and `payload`, in hex. Empty in a plan.
+    pub saved_entries: Vec<SetAside>,
     /// The last time at which each survivor is known to have heard a lost node, in milliseconds since 1970. A survivor that was in step
     /// with its groups lacks only the writes since about then.
     pub last_contacts_ms: Vec<(NodeId, u64)>,
@@ -202,6 +210,28 @@ pub enum RecoverError {
         node: NodeId,
         /// What the node reports.
         why: String,
+    },
+    /// Entries that follow damage cannot be read or written. They are still in their log. See [`RecoverOptions::deletes_unsaved`].
+    #[error("cannot save the entries of group {group} that follow the damage on node {node} in {}: {why}", dir.display())]
+    CannotSaveEntries {
+        /// The group.
+        group: GroupId,
+        /// The survivor.
+        node: NodeId,
+        /// [`RecoverOptions::entries_dir`].
+        dir: PathBuf,
+        /// The cause.
+        why: String,
+    },
+    /// A member of a group in [`RecoverOptions::give_up`] has not recorded that it stops.
+    #[error(
+        "node {node} has not stopped its replica of group {group}, so no copy is deleted: make sure that its log has room, and try again"
+    )]
+    CannotGiveUp {
+        /// The group.
+        group: GroupId,
+        /// That member.
+        node: NodeId,
     },
     /// [`RecoverOptions::split_argument`] gave no argument.
     #[error(

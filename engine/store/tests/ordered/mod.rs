@@ -7,3 +7,4 @@ mod merges;
 mod model;
 mod node;
 mod ranges;
+mod recoveries;

@@ -35,6 +35,7 @@ impl<const VERSION: u32> Machine for Shop<VERSION> {
                 }
             }
             [b'?', from @ ..] => _ = rows.range(from..).next().transpose()?,
+            b"panic" => panic!("a bug in the machine"),
             b"swallow" => _ = rows.get(key),
             _ => return rows.put(key, b"undone").and(Err(Error::rejected("no such command"))),
         }

@@ -12,6 +12,7 @@ mod slots;
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -48,7 +49,10 @@ pub(crate) struct Args {
     /// Delete the copies of these groups that the plan lists as unusable. Each continues from an older copy, or has no survivor.
     #[arg(long, value_name = "GROUP,...", value_delimiter = ',')]
     give_up: Vec<u64>,
-    /// Go on if a state cannot be set aside in a file. Keys that only it has are lost.
+    /// Where on this machine to save the intact entries that follow damage in a log.
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    entries_dir: PathBuf,
+    /// Go on if a state, or such entries, cannot be set aside in a file. Data that only they have is lost.
     #[arg(long)]
     delete_unsaved: bool,
     /// Print the plan, and change no data.
@@ -83,6 +87,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut options = RecoverOptions::new(&lost.iter().copied().map(NodeId).collect::<Vec<_>>());
     options.discard_lost_groups = args.empty_lost_slots;
     options.deletes_unsaved = args.delete_unsaved;
+    options.entries_dir = Some(args.entries_dir.clone());
     options.give_up = args.give_up.iter().copied().map(GroupId).collect();
     let slots = before.clone();
     options.split_argument = match product.keyspace {
@@ -244,6 +249,9 @@ fn failure(error: &RecoverError, help: &str) -> Failure {
     let help = match error {
         RecoverError::CannotSetAside { .. } => {
             "fix that and repeat this command. To go on and lose that state, add --delete-unsaved"
+        }
+        RecoverError::CannotSaveEntries { .. } => {
+            "fix that or choose another --entries-dir, and repeat this command. To go on and lose those entries, add --delete-unsaved"
         }
         _ => help,
     };

@@ -36,6 +36,7 @@ pub(super) struct Plan {
     from_quarantined: Vec<u64>,
     pub(super) catalog: CatalogFate,
     pub(super) set_aside: Vec<Aside>,
+    saved_entries: Vec<Aside>,
     /// By survivor: when it last heard a lost node.
     last_contact_ms: BTreeMap<u32, u64>,
     last_backup_ms: Option<u64>,
@@ -195,6 +196,7 @@ impl Plan {
             from_quarantined: doubtful.map(|planned| planned.group.0).collect(),
             catalog,
             set_aside: plan.set_aside.iter().cloned().map(aside).collect(),
+            saved_entries: plan.saved_entries.iter().cloned().map(aside).collect(),
             last_contact_ms: plan.last_contacts_ms.iter().map(|(node, time)| (node.0, *time)).collect(),
             last_backup_ms: plan.last_backup_ms,
         }
@@ -226,8 +228,8 @@ impl Plan {
             let _ = write!(text, "\n{}", self.groups_text());
         }
         if self.groups.iter().any(|group| group.damaged) {
-            text += "\nDAMAGE has cut logs short. The entries after it are certainly lost, even those that are intact on the disk. Copy that \
-                     node's directory first if you may need them. A backup may be the better choice.\n";
+            text += "\nDAMAGE has cut logs short. The groups certainly lose the entries after it. Those that are intact are saved in \
+                     --entries-dir, unless their node runs 0.1.3 or older: copy its directory first. A backup may be the better choice.\n";
         }
         if !self.groups.is_empty() || !self.without_survivor.is_empty() {
             let _ = write!(text, "\n{}", self.ages_text());

@@ -1,7 +1,7 @@
-//! Reading committed entries for a backup, from the cache or as a change feed does from the disk.
+//! Reading committed entries for a backup, from the cache or as a change feed does from the disk. A recovery reads those that follow damage.
 
-use logdrive_shard::{Group, Intent, LogIndex, Membership, Term};
-use logdrive_wal::ReadDone;
+use logdrive_shard::{Group, GroupId, Intent, LogIndex, Membership, Term};
+use logdrive_wal::{ReadDone, ReadError};
 
 use super::bases::close_bases;
 use super::handler::BackupHandler;
@@ -11,6 +11,7 @@ use crate::owners::log::record::note_kind;
 use crate::wire::EntryKind;
 use crate::wire::maintenance::backup::{LOG_BATCH_BYTES, LogEntry, ReadLog, Refusal};
 use crate::wire::maintenance::encode;
+use crate::wire::maintenance::recovery::{ReadRemains, Remains};
 
 /// The most reads of the disk in flight.
 const READS_MAX: usize = 16;
@@ -44,19 +45,56 @@ impl BackupHandler<'_> {
             self.advance_pin(read.backup, slot, LogIndex(read.after + entries.len() as u64));
             return Ok(Some(entries));
         }
+        self.begin_read(from, slot, (first, last), Some(read)).then_some(None).ok_or(Refusal::Wait)
+    }
+
+    /// `None` if the entries are being read, and the answer follows.
+    pub(super) fn on_read_remains(
+        &mut self,
+        from: (PortId, u64),
+        read: &ReadRemains,
+    ) -> Option<Result<Remains, String>> {
+        let (groups, wal) = (&self.parts.groups, self.parts.log.wal());
+        let intact = groups.slot_of(GroupId(read.group)).and_then(|slot| {
+            let (oldest, mut last) = wal.entries(groups[slot].stream)?;
+            let mut first = oldest.max(read.from);
+            for &(start, end) in wal.damaged_ranges(groups[slot].stream) {
+                match start <= first {
+                    true => first = first.max(end.checked_add(1)?),
+                    false => last = last.min(start - 1),
+                }
+            }
+            (first <= last).then(|| (slot, (first, last.min(first.saturating_add(BATCH_ENTRIES_MAX)))))
+        });
+        let Some((slot, indexes)) = intact else { return Some(Ok(Remains::End)) };
+        (!self.begin_read(from, slot, indexes, None)).then(|| Err("backups are reading its log".to_owned()))
+    }
+
+    /// Returns false if too many reads are in flight.
+    fn begin_read(
+        &mut self,
+        from: (PortId, u64),
+        slot: u32,
+        (first, last): (u64, u64),
+        read: Option<ReadLog>,
+    ) -> bool {
         if self.backups.reads.len() >= READS_MAX {
-            return Err(Refusal::Wait);
+            return false;
         }
         let token = self.feeds.new_id();
         self.parts.log.read_for_feed(token, slot, first, last, LOG_BATCH_BYTES);
         self.parts.requests.begin(from.0, 0);
         self.backups.reads.insert(token, (from, read));
-        Ok(None)
+        true
     }
 
     /// Answers the request that a read of the disk was for. Gives the read back if it is a change feed's.
     pub(crate) fn on_log_read(&mut self, done: ReadDone) -> Option<ReadDone> {
         let Some((from, read)) = self.backups.reads.remove(&done.token) else { return Some(done) };
+        let Some(read) = read else {
+            self.parts.requests.finish(from, 0, Ok(LogIndex(0)), &encode(&remains(done)));
+            return None;
+        };
         // The group may have been compacted, replaced or removed during the read.
         let answer = self.continuing_slot(&read).and_then(|slot| {
             let found =
@@ -96,6 +134,18 @@ impl BackupHandler<'_> {
             _ => Err(Refusal::Gone),
         }
     }
+}
+
+fn remains(done: ReadDone) -> Result<Remains, String> {
+    let found = match done.result {
+        Ok(found) => found.into_iter(),
+        Err(ReadError::Damaged { .. } | ReadError::Corrupt { .. }) => return Ok(Remains::Damaged),
+        Err(error) => return Err(error.to_string()),
+    };
+    let entries = found.map(|(header, payload)| {
+        (header.index, LogEntry { term: header.tag, kind: note_kind(header.note) as u8, payload })
+    });
+    Ok(Remains::Entries(entries.collect()))
 }
 
 fn batch<'e>(raft: &Group, first: u64, found: impl Iterator<Item = (EntryKind, &'e [u8])>) -> Vec<LogEntry> {

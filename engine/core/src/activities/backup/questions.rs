@@ -10,6 +10,7 @@ use crate::ids::PortId;
 use crate::wire::maintenance::backup::{
     CALM_MAX, Calm, Finish, Hold, Inspect, OpenBase, ReadBase, ReadLog, Refusal, Release, Renew, Survey,
 };
+use crate::wire::maintenance::recovery::ReadRemains;
 use crate::wire::maintenance::{Question, Request, encode};
 
 impl BackupHandler<'_> {
@@ -34,6 +35,7 @@ impl BackupHandler<'_> {
                 leased.and_then(|()| read_base(requests, self.snapshots, from, &read)).err().map(Err)
             }),
             ReadLog::KIND => answer(request, |read: ReadLog| self.on_read_log(from, read).transpose()),
+            ReadRemains::KIND => answer(request, |read: ReadRemains| self.on_read_remains(from, &read)),
             Renew::KIND => answer(request, |renew: Renew| Some(self.on_renew(&renew))),
             Finish::KIND => answer(request, |Finish { backup }| {
                 self.end_lease(backup);

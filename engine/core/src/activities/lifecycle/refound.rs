@@ -12,6 +12,7 @@ use crate::consensus::hosting::hosted_slot;
 use crate::consensus::numbers::on_removal_reported;
 use crate::consensus::step::end_step;
 use crate::ids::Slot;
+use crate::owners::lifecycle::retirements::Need;
 use crate::owners::log::record::{RECORD_BYTES, decode_origin, decode_state};
 use crate::owners::machine::sessions::Sessions;
 use crate::parts::Parts;
@@ -97,7 +98,7 @@ impl LifecycleHandler<'_> {
             if let Some(slot) = slot.filter(|slot| self.parts.groups.table().is_dynamic(*slot))
                 && let Some(last) = Membership::decode(&last).ok().filter(Membership::is_removal)
             {
-                self.stop_keeping(slot);
+                self.parts.retirements.set_need(slot, Need::Ended);
                 on_removal_reported(self.parts, self.rafts, slot, (LogIndex(index), last));
             }
         }
@@ -107,9 +108,12 @@ impl LifecycleHandler<'_> {
         for group in groups {
             if let Some(slot) = hosted_slot(&self.parts.groups, GroupId(group))
                 && let Some(why) = problem(self.parts, self.rafts, slot)
-                && self.empty_replica(slot)
             {
-                tracing::warn!(group, why, "a recovery gives up this node's copy of the group");
+                // They wait for entries that it never applies, and would hold it up.
+                self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
+                if self.empty_replica(slot) {
+                    tracing::warn!(group, why, "a recovery gives up this node's copy of the group");
+                }
             }
         }
     }

@@ -63,6 +63,7 @@ impl LifecycleHandler<'_> {
             let Some(slot) = self.parts.retirements.pop_due(&mut self.parts.groups, self.parts.now) else {
                 break;
             };
+            self.release_if_taken_over(slot);
             if self.is_removal_final(slot) {
                 // The leader may have given them an index that it will never replicate to this member.
                 self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
@@ -110,13 +111,13 @@ impl LifecycleHandler<'_> {
     }
 
     /// The intents that may say how the group has ended.
-    fn ends(&self, slot: u32) -> [Option<Intent>; 2] {
+    pub(super) fn ends(&self, slot: u32) -> [Option<Intent>; 2] {
         let reported = self.parts.retirements.reported_removal(slot).map(|(_, members)| members);
         [reported, Some(self.rafts[slot as usize].committed_membership().1)].map(|end| end?.intent().cloned())
     }
 
     /// Whether the replica has ended in a merge that has yet to take its data over on this node.
-    fn is_awaited(&mut self, slot: u32) -> bool {
+    pub(super) fn is_awaited(&mut self, slot: u32) -> bool {
         let (ends, raft) = (self.ends(slot), &self.rafts[slot as usize]);
         ends.iter().map(Option::as_ref).any(|end| {
             is_awaited(self.parts, raft, self.backend, slot, end)
@@ -172,7 +173,10 @@ impl LifecycleHandler<'_> {
     /// Whether the removal is final.
     fn is_removal_final(&self, slot: u32) -> bool {
         let group = &self.rafts[slot as usize];
-        if group.is_leader() {
+        // Until a refounding is committed, the removal that it overrules still counts as the latest.
+        if group.is_leader()
+            || (group.is_being_refounded() && self.parts.retirements.reported_removal(slot).is_none())
+        {
             return false;
         }
         if self.parts.retirements.reported_removal(slot).is_some()

@@ -1,16 +1,19 @@
 //! Telling a recovery what a replica's state is worth, and setting it aside before it is replaced.
 
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::{GroupId, Intent, LogIndex};
 
 use super::handler::LifecycleHandler;
 use super::refound::{problem, survey};
 use crate::activities::compare::quarantine::begin_refill;
+use crate::activities::merges::watches::watch;
 use crate::api::{DiskFault, StateMachine};
 use crate::base::slot::SlotFlags;
 use crate::consensus::copies::heard_commit;
 use crate::consensus::hosting::hosted_slot;
 use crate::consensus::step::end_step;
 use crate::levels;
+use crate::mutant;
+use crate::owners::lifecycle::retirements::Need;
 use crate::wire::maintenance::common::Held;
 use crate::wire::maintenance::recovery::{Aside, Detailed, Details, Dismiss, Survey};
 
@@ -35,6 +38,7 @@ impl LifecycleHandler<'_> {
             may_split && is_data && applied > LogIndex(0) && !self.parts.problems.is_restoring(slot);
         let held = if has_keys { self.store_handler().held(slot) } else { Held::Unknown };
         let (is_kept, is_awaited) = (self.keep_for_recovery(slot), self.keep_if_awaited(slot));
+        let is_kept = is_kept || self.kept_merged_into(slot).is_some();
         let (parts, raft) = (&self.parts, &self.rafts[slot as usize]);
         let members = self.sessions.difference(slot).map_or(&[][..], |difference| &difference.members);
         let is_lasting = match parts.stops.failure(slot) {
@@ -56,6 +60,41 @@ impl LifecycleHandler<'_> {
             is_kept,
             is_awaited,
             heard_commit: heard_commit(parts, slot).0,
+        }
+    }
+
+    /// The absorbing group, if the replica has ended in a merge and is kept for a recovery.
+    fn kept_merged_into(&self, slot: u32) -> Option<GroupId> {
+        if !matches!(self.parts.retirements.need(slot), Some(Need::Until(_)))
+            || mutant::RECOVERY_KEEPS_MERGED.on()
+        {
+            return None;
+        }
+        self.ends(slot).into_iter().find_map(|end| match end? {
+            Intent::Merged { left, .. } => Some(left),
+            _ => None,
+        })
+    }
+
+    /// Stops keeping a merged replica once the absorbing one on this node durably has its data. A recovery need not say so: it may
+    /// have been only a plan, or have ended before this node restarted.
+    pub(super) fn release_if_taken_over(&mut self, slot: u32) {
+        let Some(left) = self.kept_merged_into(slot).filter(|_| !self.is_awaited(slot)) else { return };
+        let (group, heir) = (self.parts.groups.id(slot), hosted_slot(&self.parts.groups, left));
+        if heir.is_some_and(|heir| {
+            self.rafts[heir as usize].is_being_refounded() || self.parts.problems.is_restoring(heir)
+        }) {
+            return;
+        }
+        let is_taken_over =
+            match (self.store_handler().held(slot), heir.map(|heir| self.store_handler().held(heir))) {
+                (Held::Absorbed, _) => true,
+                (Held::Pending, _) | (_, Some(Held::Pending)) => false,
+                (Held::Keys(own), Some(Held::Keys(heir))) => heir.contains(&own.start),
+                _ => watch(self.parts, slot, left).is_some_and(|seen| seen.absorbed.contains(&group)),
+            };
+        if is_taken_over {
+            self.parts.retirements.set_need(slot, Need::Ended);
         }
     }
 

@@ -27,6 +27,7 @@ use crate::api::{Error, GroupOperation};
 use crate::base::board::{Sighting, Wanted};
 use crate::consensus::declare::declare;
 use crate::consensus::hosting::hosted_slot;
+use crate::consensus::identity::UNBORN;
 use crate::consensus::schedule::after_elections;
 use crate::mutant;
 use crate::owners::dynamic::{Confirmations, MergeStep, Pending};
@@ -213,6 +214,8 @@ fn decision(left: &Sighting, prepared: LogIndex) -> Option<Option<LogIndex>> {
         Some(Intent::CommitMerge { prepared_at, .. }) if *prepared_at == prepared => {
             mutant::THAWS_UNDECIDED.on().then_some(None)
         }
+        // A recovery has given the left group up.
+        Some(Intent::Remove) if *index == UNBORN => Some(None),
         _ => (*index > prepared).then_some(None),
     }
 }

@@ -18,8 +18,8 @@ pub(crate) struct Backups {
     pub(crate) run: u64,
     pub(crate) hold: Option<ActiveHold>,
     pub(crate) confirmation: Option<Confirmation>,
-    /// The reads of the log in flight, by token.
-    pub(crate) reads: BTreeMap<u64, ((PortId, u64), ReadLog)>,
+    /// The reads of the log in flight, by token. Those of a recovery have no question.
+    pub(crate) reads: BTreeMap<u64, ((PortId, u64), Option<ReadLog>)>,
 }
 
 impl Backups {

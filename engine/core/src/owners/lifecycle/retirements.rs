@@ -66,9 +66,14 @@ impl Retirements {
     /// Records a removal that a peer reported. Returns whether it is the first report.
     pub(crate) fn report_removal(&mut self, slot: u32, committed: CommittedMembership) -> bool {
         // The latest successors decide whether the copy is kept, and the group's own removal ends that.
-        let is_outdated = |known: &CommittedMembership| known.1.is_removal() || known.0 > committed.0;
-        (committed.1.is_removal() || !self.reported.get(&slot).is_some_and(is_outdated))
-            && self.reported.insert(slot, committed).is_none()
+        let replaces = |known: &CommittedMembership| match (known.1.is_removal(), committed.1.is_removal()) {
+            (false, false) => known.0 <= committed.0,
+            (true, true) => true,
+            // Only a recovery continues a group after its merge. A tombstone with that removal would keep it off this node for ever.
+            (true, false) => known.1.merged_into().is_some() && known.0 < committed.0,
+            (false, true) => committed.1.merged_into().is_none() || known.0 <= committed.0,
+        };
+        self.reported.get(&slot).is_none_or(replaces) && self.reported.insert(slot, committed).is_none()
     }
 
     pub(crate) fn reported_removal(&self, slot: u32) -> Option<&CommittedMembership> {

@@ -2,6 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::backup::LogEntry;
 use super::codec::questions;
 use super::common::Held;
 
@@ -17,6 +18,7 @@ questions! {
     56 SetAside -> Vec<Aside>,
     57 Forgive -> Result<(), String>,
     58 Dismiss -> (),
+    59 ReadRemains -> Result<Remains, String>,
 }
 
 /// The most replicas in one answer to a [`Survey`].
@@ -68,7 +70,7 @@ pub struct Details {
     pub only_waits: bool,
     /// The log has no room for its last write.
     pub is_unwritten: bool,
-    /// Its group has removed it. The core keeps it for an hour from now, or until a [`Dismiss`].
+    /// Its group has removed it, or has been merged. The core keeps it for an hour, or until a [`Dismiss`].
     pub is_kept: bool,
     /// It has ended in a merge, but stays until the absorbing group on its node has taken its data over.
     pub is_awaited: bool,
@@ -187,4 +189,21 @@ pub struct Forgive;
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default)]
 pub struct Dismiss {
     pub groups: Vec<u64>,
+}
+
+/// Reads the first intact entries from an index on, also where damage has cut them off from the replica's log. It changes nothing.
+/// Builds without feature level 8 cannot read it.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct ReadRemains {
+    pub group: u64,
+    pub from: u64,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub enum Remains {
+    /// Each with its index, ascending.
+    Entries(Vec<(u64, LogEntry)>),
+    /// The read has found more damage, which the next one skips.
+    Damaged,
+    End,
 }
