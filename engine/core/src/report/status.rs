@@ -8,6 +8,7 @@ use logdrive_wal::{Disk, Health};
 use super::diagnosis::{log_held_by, snapshots_failing};
 use super::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
 use crate::activities::compare::quarantine::differing_members;
+use crate::activities::lifecycle::proof::kept_states;
 use crate::activities::proposals::clock_steps::{clock_status, count_groups_ahead};
 use crate::activities::reads::on_disk::group_digest;
 use crate::activities::receiving::transfer::{transfer_counters, transfer_status};
@@ -319,7 +320,10 @@ pub(super) fn health_without_groups(parts: &Parts, rafts: &[Group], snapshots: &
     let differs =
         |slot: &u32| differing_members(&parts.problems, &rafts[*slot as usize], *slot).next().is_some();
     let differing = || parts.problems.differences.keys().copied().filter(differs);
+    let stuck = parts.problems.stuck_calls.iter().take(STOPPED_LISTED_MAX);
     CoreHealth {
+        stuck: parts.problems.stuck_calls.len() as u32,
+        stuck_calls: stuck.map(|(slot, why)| format!("group {}: {why}", parts.groups.id(*slot))).collect(),
         differing: differing().count() as u32,
         differing_groups: differing().take(STOPPED_LISTED_MAX).map(|slot| parts.groups.id(slot).0).collect(),
         quarantined: differing().filter(|slot| parts.is_quarantined(*slot)).count() as u32,
@@ -327,6 +331,7 @@ pub(super) fn health_without_groups(parts: &Parts, rafts: &[Group], snapshots: &
         comparisons_incomplete: parts.comparisons.incomplete,
         store_damaged,
         store_damaged_groups: groups.iter().map(|group| group.0).collect(),
+        kept_states: kept_states(parts),
         held_back: counters.held_back,
         appends_refused: counters.appends_refused,
         reads_given_up: counters.reads_given_up,

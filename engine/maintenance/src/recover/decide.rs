@@ -187,6 +187,7 @@ pub(super) fn decide<'a>(
     let replaced =
         decision.choices.iter().flat_map(|it| aside::at_risk(it.chosen, it.survivors, !it.cuts.is_empty()));
     let ended = decision.ending.iter().flat_map(|it| aside::at_risk(it.chosen, it.survivors, true));
+    let ended = ended.chain(aside::left_behind(census, healthy, &spans));
     decision.set_aside =
         aside::list(census, replaced.chain(ended).filter(|_| !mutant::RECOVERY_KEEPS_NOTHING.on()));
     decision.plan.set_aside = decision.set_aside.iter().map(|(_, state)| state.clone()).collect();
@@ -213,12 +214,7 @@ fn decide_ended<'a>(
     let (ending, best) = if is_removed(survivors) {
         // A fenced replica never asks its peers, so it would not hear of their tombstones.
         let ending = final_removal(survivors).filter(|_| !is_healthy && !mutant::RECOVERY_KEEPS_MERGED.on());
-        let is_merged = ending.is_some_and(|(_, last)| last.merged_into().is_some());
-        let may_be_last = |best: &&Survivor| {
-            (best.details.is_kept && !merges.is_absorbed(key.0))
-                || (best.details.is_awaited && merges.is_lost(census, key.0, survivors))
-        };
-        (ending.cloned(), best.filter(may_be_last).filter(|_| is_merged))
+        (ending.cloned(), None)
     } else if let Some(ending) = merges.ending(census, key.0, survivors) {
         (Some(ending).filter(|_| !(is_healthy && merges.is_known_to(key.0, survivors))), best)
     } else {

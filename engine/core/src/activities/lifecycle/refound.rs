@@ -98,6 +98,8 @@ impl LifecycleHandler<'_> {
             if let Some(slot) = slot.filter(|slot| self.parts.groups.table().is_dynamic(*slot))
                 && let Some(last) = Membership::decode(&last).ok().filter(Membership::is_removal)
             {
+                self.stop_keeping(slot);
+                // It may learn only now that it has ended, and a later census must not keep it.
                 self.parts.retirements.set_need(slot, Need::Ended);
                 on_removal_reported(self.parts, self.rafts, slot, (LogIndex(index), last));
             }

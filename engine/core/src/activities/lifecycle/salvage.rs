@@ -9,13 +9,16 @@ use crate::activities::merges::watches::watch;
 use crate::api::{DiskFault, StateMachine};
 use crate::base::slot::SlotFlags;
 use crate::consensus::copies::heard_commit;
-use crate::consensus::hosting::hosted_slot;
 use crate::consensus::step::end_step;
 use crate::levels;
 use crate::mutant;
 use crate::owners::lifecycle::retirements::Need;
-use crate::wire::maintenance::common::Held;
+use crate::wire::maintenance::common::{Held, Span};
 use crate::wire::maintenance::recovery::{Aside, Detailed, Details, Dismiss, Survey};
+use crate::wire::owners::{Custody, Rank};
+
+/// The longest chain of merges that is followed.
+const MERGES_MAX: usize = 64;
 
 impl LifecycleHandler<'_> {
     pub(crate) fn survey_details(&mut self, question: Survey) -> Detailed {
@@ -63,15 +66,15 @@ impl LifecycleHandler<'_> {
         }
     }
 
-    /// The absorbing group, if the replica has ended in a merge and is kept for a recovery.
-    fn kept_merged_into(&self, slot: u32) -> Option<GroupId> {
+    /// The absorbing group and entry, if the replica has ended in a merge and is kept for a recovery.
+    fn kept_merged_into(&self, slot: u32) -> Option<(GroupId, LogIndex)> {
         if !matches!(self.parts.retirements.need(slot), Some(Need::Until(_)))
             || mutant::RECOVERY_KEEPS_MERGED.on()
         {
             return None;
         }
         self.ends(slot).into_iter().find_map(|end| match end? {
-            Intent::Merged { left, .. } => Some(left),
+            Intent::Merged { left, absorbed_at, .. } => Some((left, absorbed_at)),
             _ => None,
         })
     }
@@ -79,28 +82,38 @@ impl LifecycleHandler<'_> {
     /// Stops keeping a merged replica once the absorbing one on this node durably has its data. A recovery need not say so: it may
     /// have been only a plan, or have ended before this node restarted.
     pub(super) fn release_if_taken_over(&mut self, slot: u32) {
-        let Some(left) = self.kept_merged_into(slot).filter(|_| !self.is_awaited(slot)) else { return };
-        let (group, heir) = (self.parts.groups.id(slot), hosted_slot(&self.parts.groups, left));
-        if heir.is_some_and(|heir| {
-            self.rafts[heir as usize].is_being_refounded() || self.parts.problems.is_restoring(heir)
-        }) {
+        let Some((left, absorbed_at)) = self.kept_merged_into(slot).filter(|_| !self.is_awaited(slot)) else {
             return;
-        }
-        let is_taken_over =
-            match (self.store_handler().held(slot), heir.map(|heir| self.store_handler().held(heir))) {
-                (Held::Absorbed, _) => true,
-                (Held::Pending, _) | (_, Some(Held::Pending)) => false,
-                (Held::Keys(own), Some(Held::Keys(heir))) => heir.contains(&own.start),
-                _ => watch(self.parts, slot, left).is_some_and(|seen| seen.absorbed.contains(&group)),
-            };
+        };
+        let group = self.parts.groups.id(slot);
+        let is_taken_over = match self.store_handler().applied_keys(slot) {
+            Held::Absorbed => true,
+            Held::Pending => false,
+            Held::Keys(own) => self
+                .heir_state(left)
+                .is_some_and(|(keys, rank)| rank.index >= absorbed_at && keys.contains(&own.start)),
+            _ => watch(self.parts, slot, left).is_some_and(|seen| seen.absorbed.contains(&group)),
+        };
         if is_taken_over {
             self.parts.retirements.set_need(slot, Need::Ended);
         }
     }
 
+    /// This node's state of a group, or of the one that has absorbed it since.
+    fn heir_state(&mut self, mut group: GroupId) -> Option<(Span, Rank)> {
+        for _ in 0..MERGES_MAX {
+            match self.glimpse(group)?.custody? {
+                Custody::Holds(keys, rank) => return Some((keys, rank)),
+                Custody::MergedInto(left) => group = left,
+                Custody::Removed => break,
+            }
+        }
+        None
+    }
+
     pub(crate) fn dismiss(&mut self, Dismiss { groups }: Dismiss) {
         for group in groups {
-            if let Some(slot) = hosted_slot(&self.parts.groups, GroupId(group)) {
+            if let Some(slot) = self.parts.groups.slot_of(GroupId(group)) {
                 self.stop_keeping(slot);
             }
         }
@@ -108,7 +121,7 @@ impl LifecycleHandler<'_> {
 
     /// The file is the evidence of a refill that goes no further.
     pub(crate) fn set_aside(&mut self, (group, limit): (u64, u64)) -> Aside {
-        let Some(slot) = hosted_slot(&self.parts.groups, GroupId(group)) else { return Aside::Empty };
+        let Some(slot) = self.parts.groups.slot_of(GroupId(group)) else { return Aside::Empty };
         self.rafts.step(self.parts, slot, |group, env| group.commit_fenced(env, LogIndex(limit)));
         end_step(self.parts, self.rafts, slot);
         let (snapshots, applied) = (&mut *self.snapshots, self.parts.groups[slot].applied);
