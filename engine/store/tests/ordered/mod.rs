@@ -8,3 +8,4 @@ mod merges;
 mod model;
 mod node;
 mod ranges;
+mod recoveries;
