@@ -209,6 +209,9 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn time_at(&self, _payload: &[u8]) -> Option<usize> {
         None
     }
+    /// Completes a client's payload that has a place for the time, before the leader writes that and appends it. Runs on a core.
+    #[doc(hidden)]
+    fn stamp(&self, _payload: &mut [u8]) {}
     /// A payload whose only effect is to advance the time. Reads get the time unless it is empty. Runs on a core.
     fn time_entry(&self) -> &[u8] {
         &[]
@@ -328,6 +331,9 @@ pub struct DiskSettings {
     pub close_max: Duration,
     /// The pause between two calls of [`DiskMachine::scrub`]. Default: 0, for no calls.
     pub scrub_interval: Duration,
+    /// Only a machine over rows has one.
+    #[doc(hidden)]
+    pub declaration: Option<crate::Declaration>,
 }
 
 impl Default for DiskSettings {
@@ -341,6 +347,7 @@ impl Default for DiskSettings {
             trailing_log_bytes: 1 << 30,
             close_max: Duration::from_secs(60),
             scrub_interval: Duration::ZERO,
+            declaration: None,
         }
     }
 }

@@ -13,6 +13,7 @@
 
 mod checkpoint;
 mod clock;
+mod declaration;
 mod digest;
 mod disk;
 mod group_store;
@@ -30,6 +31,8 @@ mod stamp;
 
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use clock::GroupClock;
+#[doc(hidden)]
+pub use declaration::{Declaration, NAME_BYTES_MAX, VersionGate};
 pub use digest::DigestScheme;
 pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use group_store::{GroupStore, PerGroupStore};

@@ -11,6 +11,7 @@ mod backup;
 mod jump;
 mod recover;
 mod transport;
+mod version;
 
 use logdrive_formats::{api, ids, mutant, snapshot, wire};
 
@@ -24,3 +25,4 @@ pub use self::recover::{
     plan_recovery, recover,
 };
 pub use self::transport::{Transport, TransportError};
+pub use self::version::hold_version;

@@ -7,6 +7,7 @@ use logdrive_shard::{GroupId, Moment, NodeId};
 use crate::ids::CoreId;
 use crate::wire::maintenance::common::Exclude;
 use crate::wire::maintenance::{Question, decode};
+use crate::wire::program::Agreement;
 
 /// Why a request got no reply. It may still have been carried out.
 pub type TransportError = Box<dyn std::error::Error + Send + Sync>;
@@ -24,6 +25,12 @@ pub trait Transport {
     /// The node that the operator has addressed. A backup is of its history.
     #[doc(hidden)]
     fn home(&mut self) -> Option<NodeId> {
+        None
+    }
+
+    /// The cluster's program, which a backup records.
+    #[doc(hidden)]
+    fn program(&mut self) -> Option<Agreement> {
         None
     }
 

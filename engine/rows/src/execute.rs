@@ -302,8 +302,5 @@ fn misrouted() -> Error {
 }
 
 fn too_new() -> Error {
-    Error::new(
-        ErrorKind::Unavailable,
-        "the request has a later version than the node's machine; upgrade the nodes first",
-    )
+    Error::new(ErrorKind::Unavailable, wire::TOO_NEW)
 }

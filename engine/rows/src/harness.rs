@@ -57,7 +57,8 @@ impl<M: Machine> Harness<M> {
     pub fn write(&mut self, key: &[u8], command: impl AsRef<[u8]>) -> Result<Vec<u8>, Error> {
         let (mut payload, mut replies) =
             (wire::encode_command(key, M::VERSION, None, command.as_ref()), Replies::default());
-        write_time(&mut payload, wire::TIME_AT, self.time_ms);
+        let place = self.machine.time_at(&payload).unwrap_or(wire::TIME_AT);
+        write_time(&mut payload, place, self.time_ms);
         let entry = ApplyEntry {
             slot: 0,
             group: self.range.id,

@@ -43,6 +43,8 @@ pub use error::{Error, ErrorKind};
 pub use harness::Harness;
 pub use machine::Machine;
 #[doc(hidden)]
+pub use machine::declaration;
+#[doc(hidden)]
 pub use memory::MemoryStore;
 #[doc(hidden)]
 pub use range::RangeHandle;

@@ -1,5 +1,7 @@
 //! The trait that a user implements.
 
+use logdrive_api::{Declaration, NAME_BYTES_MAX, VersionGate};
+
 use crate::{Error, Rows, RowsMut};
 
 /// The logic of a database whose data is ordered rows.
@@ -7,8 +9,15 @@ use crate::{Error, Rows, RowsMut};
 /// Each request names a key, and reaches the rows of that key's [partition](Machine::partition). One value serves all ranges of a node, on
 /// several threads, so it keeps no state of its own.
 pub trait Machine: Send + Sync + 'static {
-    /// The highest version of commands and queries that this build understands. Raise it when you add one, and have clients send it
-    /// with that version. A replica with a lower version then stops the range, instead of diverging.
+    /// The program's name, of at most 32 bytes. A cluster that has it refuses other programs as nodes, on its directories and on its
+    /// backups. Without a name, another program over rows only causes a warning.
+    const NAME: &'static str = "";
+
+    /// The name that [`NAME`](Machine::NAME) replaces. Keep it as long as a node or a backup has it.
+    const FORMER_NAME: &'static str = "";
+
+    /// The highest version of commands and queries that this build understands. Raise it when you add a command, and return it from
+    /// [`version_of`](Machine::version_of). The cluster refuses that command until all nodes have the version.
     const VERSION: u32 = 0;
 
     /// Executes a command, and returns its reply. An error undoes the command's writes.
@@ -28,6 +37,14 @@ pub trait Machine: Send + Sync + 'static {
         key
     }
 
+    /// The [version](Machine::VERSION) that has added a command, or `None` if this build does not know it. The leader refuses an unknown
+    /// command as `Unavailable`, because a later build on another replica might run it.
+    ///
+    /// By default, each client must state the version. Like `may_grow`, this must be quick and never panic.
+    fn version_of(&self, _command: &[u8]) -> Option<u32> {
+        Some(0)
+    }
+
     /// Whether a command may add data. Those that may are refused while disks are nearly full, so return false for deletes. It runs on
     /// the node's event loop, and must be quick and never panic.
     fn may_grow(&self, _command: &[u8]) -> bool {
@@ -39,4 +56,16 @@ pub trait Machine: Send + Sync + 'static {
     fn is_costly(&self, _command: &[u8]) -> bool {
         false
     }
+}
+
+/// What the engine learns of a machine.
+pub fn declaration<M: Machine>() -> Declaration {
+    const {
+        assert!(
+            M::NAME.len() <= NAME_BYTES_MAX && M::FORMER_NAME.len() <= NAME_BYTES_MAX,
+            "a machine's name has at most 32 bytes"
+        )
+    };
+    let (type_name, gate) = (std::any::type_name::<M>(), VersionGate::default());
+    Declaration { name: M::NAME, former_name: M::FORMER_NAME, type_name, version: M::VERSION, gate }
 }

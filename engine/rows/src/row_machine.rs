@@ -10,21 +10,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use logdrive_api::{
-    ApplyEntry, BadSnapshot, DigestScheme, DiskFault, DiskMachine, DiskResult, DiskSettings, Holdings,
-    KeyRange, RecordWrite, Replies, Shortage, SnapshotStream,
+    ApplyEntry, BadSnapshot, Declaration, DigestScheme, DiskFault, DiskMachine, DiskResult, DiskSettings,
+    Holdings, KeyRange, RecordWrite, Replies, Shortage, SnapshotStream,
 };
 use logdrive_shard::GroupId;
 
 use crate::Machine;
 use crate::execute::{Executor, check_version};
 use crate::layout::{self, EXTENTS, Extents, SUMMARIES, key_of};
+use crate::machine::declaration;
 use crate::range::RangeHandle;
 use crate::rows::Partitions;
 use crate::sizes::Sizes;
 use crate::snapshot::{self, Loader, read_header};
 use crate::store::{Commit, Store};
 use crate::summary::{Header, Summary};
-use crate::wire::{self, Entry, Query};
+use crate::wire::{self, Command, Entry, Query};
 
 /// The most memory for the states of absorbed ranges. A merge beyond that copies its rows.
 const ABSORBED_BYTES_MAX: usize = 128 << 20;
@@ -33,6 +34,7 @@ const ABSORBED_BYTES_MAX: usize = 128 << 20;
 pub struct RowMachine<M, S> {
     machine: M,
     store: S,
+    declaration: Declaration,
     /// A merge's commit holds it alone, because it writes the rows that describe another range. Other commits share it.
     committing: RwLock<()>,
     ranges: Mutex<BTreeMap<GroupId, Shared>>,
@@ -49,7 +51,13 @@ struct Shared {
 impl<M: Machine, S: Store> RowMachine<M, S> {
     /// Touches no file yet.
     pub fn new(store: impl Into<S>, machine: M) -> RowMachine<M, S> {
-        RowMachine { machine, store: store.into(), committing: RwLock::default(), ranges: Mutex::default() }
+        RowMachine {
+            machine,
+            store: store.into(),
+            declaration: declaration::<M>(),
+            committing: RwLock::default(),
+            ranges: Mutex::default(),
+        }
     }
 
     /// The store. Clone it to keep a handle while the engine has the machine.
@@ -152,6 +160,17 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
         self.store.write(Commit { rows: &rows, records, is_loading, handover: &handover })
     }
 
+    /// The version of a client's command, if this build can run it.
+    fn version_of(&self, command: Command<'_>) -> Option<u32> {
+        let needed = (command.version <= M::VERSION).then(|| self.machine.version_of(command.body))??;
+        (needed <= M::VERSION).then_some(needed.max(command.version))
+    }
+
+    /// Fails if data needs a later version of the machine, and otherwise tells the node that it needs this one.
+    fn use_version(&self, version: u32) -> DiskResult<()> {
+        check_version::<M>(version).inspect(|()| self.declaration.gate.note_used(version))
+    }
+
     fn check_room(&self) -> DiskResult<()> {
         if self.store.headroom_bytes() == 0 { Err(DiskFault::Full.into()) } else { Ok(()) }
     }
@@ -172,7 +191,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
         if range.absorbed_by().is_none() {
             self.ranges().entry(group).or_default().last_state = None;
         }
-        check_version::<M>(range.header.version).map(|()| range)
+        self.use_version(range.header.version).map(|()| range)
     }
 
     fn apply(
@@ -183,6 +202,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     ) -> DiskResult<()> {
         let before = range.sizes.row_bytes;
         self.with(|executor| entries.iter().try_for_each(|entry| executor.apply(range, entry, replies)))?;
+        self.use_version(range.header.version)?;
         self.store.check(range.id)?;
         // The entries are applied later, with the same result.
         if range.sizes.row_bytes > before { self.check_room() } else { Ok(()) }
@@ -248,7 +268,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
             return Ok(self.with(|it| loader.push(it.partitions, bytes, &mut range.unread))?);
         }
         let Some((header, used)) = read_header(bytes)? else { return Ok(0) };
-        check_version::<M>(header.version)?;
+        self.use_version(header.version)?;
         (range.extents, range.header) = (Extents::fresh(&self.store, &header.keys)?, header);
         (range.loader, range.unsaved.extents) = (Some(Box::new(Loader::new(&range.extents, used))), true);
         Ok(used)
@@ -301,7 +321,9 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     }
 
     fn settings(&self) -> DiskSettings {
-        self.store.settings()
+        let mut settings = self.store.settings();
+        settings.declaration = Some(self.declaration.clone());
+        settings
     }
 
     fn digest_scheme(&self, _range: &RangeHandle) -> DigestScheme {
@@ -353,11 +375,23 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
         self.store.check(range.id)
     }
 
-    /// Only the leader asks. It spoils a command that it could not run itself, so that no client can stop all replicas of a range.
+    /// Only the leader asks. It spoils a command that it or another node could not run, so that no client can stop a replica.
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        let is_agreed = |version| self.declaration.gate.admits(version);
         match Entry::decode(payload)?.1 {
-            Entry::Command(command) if command.version > M::VERSION => Some(wire::REFUSAL_AT),
+            Entry::Command(command) if !self.version_of(command).is_some_and(is_agreed) => {
+                Some(wire::REFUSAL_AT)
+            }
             _ => Some(wire::TIME_AT),
+        }
+    }
+
+    fn stamp(&self, payload: &mut [u8]) {
+        if M::VERSION > 0
+            && let Some((_, Entry::Command(command))) = Entry::decode(payload)
+            && let Some(version) = self.version_of(command)
+        {
+            payload[wire::VERSION_AT..][..4].copy_from_slice(&version.to_le_bytes());
         }
     }
 
@@ -430,7 +464,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
 
     fn merge(&self, range: &mut RangeHandle, right: GroupId, state: &[u8]) -> DiskResult<()> {
         let (upper, _) = whole_header(state)?;
-        check_version::<M>(upper.version)?;
+        self.use_version(upper.version)?;
         if !range.header.keys.accepts_merge(&upper.keys) {
             return Err(format!("group {right} does not begin where this range ends").into());
         }

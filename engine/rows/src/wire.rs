@@ -41,6 +41,10 @@ const QUERY: u8 = 2;
 pub(crate) const TIME_AT: usize = 1;
 /// Where it writes the time to refuse a command. The time's highest byte is 0, and turns the kind into [`REFUSED`].
 pub(crate) const REFUSAL_AT: usize = TIME_AT + 1;
+/// Where a command has its version.
+pub(crate) const VERSION_AT: usize = TIME_AT + 9;
+/// The error for a refused command. Sessions store it, so all builds need the same text.
+pub const TOO_NEW: &str = "the request has a later version than the node's machine; upgrade the nodes first";
 
 /// Begins the entries of later kinds.
 const LATER: [u8; 10] = [ENTRY, !0, !0, !0, !0, !0, !0, !0, !0, REFUSED];

@@ -116,7 +116,7 @@ pub(super) struct CoresHistory {
 
 /// An open data directory. Its methods block on the disk, so do not call them on a core's executor.
 pub struct NodeDirectory<D: Disk> {
-    files: Files<D>,
+    pub(super) files: Files<D>,
     identity: Identity,
     level: u16,
     placement: Placement,

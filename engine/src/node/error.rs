@@ -82,6 +82,14 @@ pub enum NodeError {
         /// The configured one.
         expected: NodeId,
     },
+    /// The directory belongs to another program, or needs a later version of this one.
+    #[error("{dir} {mismatch}")]
+    OtherProgram {
+        /// The directory.
+        dir: String,
+        /// What differs.
+        mismatch: crate::wire::program::Mismatch,
+    },
     /// The number of cores changed, below feature level 6.
     #[error(
         "{dir} was created for {found} cores and cannot be opened with {expected}: changing that needs feature \

@@ -12,6 +12,7 @@
 //! manifest-a  what the directory must have at least (`manifest.rs`); `manifest-b` is its copy
 //! copy        only from a start from copies until their recovery: the new incarnation
 //! history     only after a recovery: the node's history, and whether it was left out (`wire/history.rs`)
+//! program     from level 8: the kind, name and version of the cluster's program (`wire/program.rs`)
 //! times       when each peer was last heard, and the cluster last backed up
 //! applying    the entries being applied, and those that killed the process (`CrashMarker`; not managed here)
 //! restored    the fingerprint of the restore that created the directory; named `restoring` until that has finished
@@ -39,6 +40,7 @@
 //! | `manifest-a`, `manifest-b` | 1 | d448729c, at any level; older builds ignore them, and level 7 requires one | |
 //! | `history` | 1 | 1eb8feaa, once the node has met a recovery at level 7; older builds ignore it | |
 //! | `times` | 1 | 1eb8feaa, at any level; older builds ignore it, and it may be deleted | |
+//! | `program` | 1 | 0.1.4, not released yet, at level 8; a lost one is learned again | |
 //!
 //! The feature level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.
@@ -68,6 +70,7 @@ mod lock;
 mod log_ends;
 mod manifest;
 mod peers;
+mod program;
 mod restore_mark;
 mod restoring;
 mod saved_nodes;
@@ -96,6 +99,9 @@ pub use logdrive_formats::placement::Placement;
 pub(crate) use manifest::CoreFiles;
 #[doc(hidden)]
 pub use peers::{PeerMemory, PeersMemory, Remember};
+pub(crate) use program::check_program;
+#[doc(hidden)]
+pub use program::stored_agreement;
 pub(crate) use restoring::Restoring;
 #[doc(hidden)]
 pub use saved_nodes::{ADDED_MAX, Roster, SavedNodes, added_max};

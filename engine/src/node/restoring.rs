@@ -9,8 +9,10 @@ use logdrive_wal::Disk;
 use super::directory::{FIRST_FILES, is_unused, write_first_files};
 use super::files::Files;
 use super::manifest::{COPIES, Copies, CoreFiles, Manifest};
+use super::program::PROGRAM;
 use super::restore_mark::{RESTORED, RESTORING, read_fingerprint};
 use super::{LEVEL_MAX, NodeError, Start};
+use crate::wire::program::Agreement;
 
 /// A locked directory that a restore is filling. No node starts from it before [`Restoring::finish`].
 pub(crate) struct Restoring<D: Disk> {
@@ -54,8 +56,17 @@ impl<D: Disk> Restoring<D> {
     }
 
     /// Makes all files on the directory's file systems durable, and lets the node start. Its logs must be closed.
-    pub(crate) fn finish(mut self, start: &Start<'_>, cores: Vec<CoreFiles>) -> Result<(), NodeError> {
+    pub(crate) fn finish(
+        mut self,
+        start: &Start<'_>,
+        cores: Vec<CoreFiles>,
+        program: Option<Agreement>,
+    ) -> Result<(), NodeError> {
         let dir = &self.dir;
+        if let Some(program) = program {
+            // A hold concerned the old cluster's nodes.
+            self.files.write(&PROGRAM, &Agreement { holds: 0, ..program }.encode())?;
+        }
         write_first_files(&mut self.files, start, LEVEL_MAX)?;
         Copies::default()
             .save(&mut self.files, &Manifest { is_restored: true, cores, ..Manifest::default() })?;
@@ -77,6 +88,7 @@ fn is_written_by_restore(name: &str) -> bool {
         || FIRST_FILES
             .into_iter()
             .chain(&COPIES)
+            .chain([&PROGRAM])
             .any(|format| name == format.name || name == format.temporary)
 }
 

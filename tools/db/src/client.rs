@@ -21,6 +21,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
 /// The pause before a call is repeated.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// How long, and at what interval, a command is repeated while the nodes may be about to agree on its version.
+const AGREEMENT_WAIT: Duration = Duration::from_secs(2);
+const AGREEMENT_PAUSE: Duration = Duration::from_millis(250);
 
 /// Sends requests to the range of their key, through failovers, splits, merges and moves. It works from any thread and any async runtime.
 ///
@@ -108,6 +111,7 @@ impl Client {
     }
 
     /// A clone whose commands and queries need at least this [`Machine::VERSION`](crate::Machine::VERSION). The default is 0.
+    /// Commands do not need it if the machine has [`version_of`](crate::Machine::version_of).
     #[must_use]
     pub fn with_version(&self, version: u32) -> Client {
         Client { version, ..self.clone() }
@@ -123,7 +127,7 @@ impl Client {
         let send = |deadline| {
             range.propose_once_by(wire::encode_command(key, self.version, None, command), deadline)
         };
-        wire::decode_reply(self.call(false, send).await?.reply)
+        self.command(false, send).await
     }
 
     /// A new id for one write to `key`. It carries the time of that key's range, so this process's clock does not matter.
@@ -161,7 +165,7 @@ impl Client {
         let range = self.ranges()?.for_key(key);
         let send =
             |deadline| range.propose_by(wire::encode_command(key, self.version, Some(id), command), deadline);
-        wire::decode_reply(self.call(true, send).await?.reply)
+        self.command(true, send).await
     }
 
     /// Has the machine answer a [query](crate::Machine::query).
@@ -192,7 +196,39 @@ impl Client {
         is_repeatable: bool,
         send: impl Fn(Instant) -> F,
     ) -> Result<Answer, Error> {
-        let (deadline, mut is_in_doubt) = (self.deadline(), false);
+        self.call_by(self.deadline(), is_repeatable, send).await
+    }
+
+    /// [`Client::call`] for a command, which the leader may refuse for its version.
+    async fn command<F: Future<Output = Result<Answer, CallError>>>(
+        &self,
+        is_repeatable: bool,
+        send: impl Fn(Instant) -> F,
+    ) -> Result<Vec<u8>, Error> {
+        let (deadline, mut give_up) = (self.deadline(), None);
+        loop {
+            match wire::decode_reply(self.call_by(deadline, is_repeatable, &send).await?.reply) {
+                Err(error)
+                    if error.kind() == ErrorKind::Unavailable && error.to_string() == wire::TOO_NEW => {}
+                outcome => return outcome,
+            }
+            // An attempt close to the deadline could turn the refusal into an unknown outcome.
+            let now = self.now();
+            let wait = AGREEMENT_WAIT.min(deadline.saturating_duration_since(now) / 2);
+            if now + AGREEMENT_PAUSE > *give_up.get_or_insert(now + wait) {
+                return Err(failure::of_version());
+            }
+            Delay::new(AGREEMENT_PAUSE).await;
+        }
+    }
+
+    async fn call_by<F: Future<Output = Result<Answer, CallError>>>(
+        &self,
+        deadline: Instant,
+        is_repeatable: bool,
+        send: impl Fn(Instant) -> F,
+    ) -> Result<Answer, Error> {
+        let mut is_in_doubt = false;
         loop {
             let mut failure = match send(deadline).await {
                 Ok(answer) => return Ok(answer),

@@ -35,3 +35,11 @@ pub(crate) fn of_dials(dials: &DialFailures) -> Error {
     let kind = if dials.has_refusal() { ErrorKind::Denied } else { ErrorKind::Unavailable };
     Error::new(kind, format_args!("cannot connect to {dials}"))
 }
+
+pub(crate) fn of_version() -> Error {
+    Error::new(
+        ErrorKind::Unavailable,
+        "the command is unknown, or has a later version than the cluster's machine; upgrade the nodes first. `logdrive status` shows \
+         their versions, and any hold",
+    )
+}

@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use logdrive::GroupId;
-use logdrive_rows::{Error, ErrorKind, Machine, wire};
+use logdrive::wire::program::Build;
+use logdrive_rows::{Error, ErrorKind, Machine, declaration, wire};
 use logdrive_store::OrderedStore;
 
 use crate::Client;
@@ -18,12 +19,13 @@ pub struct Server(logdrive_server::Server);
 impl Server {
     /// A node that runs `machine` over rows on disk.
     pub fn new(machine: impl Machine) -> Server {
+        let build = build_of(&machine);
         let server = logdrive_server::Server::with_store(|_, options| {
             let machine = OrderedStore::new(options, machine);
             let hooks = Arc::new(machine.store().clone());
             Ok((machine, hooks))
         });
-        Server(server.needs_admin(wire::needs_admin))
+        Server(server.with_build(build).needs_admin(wire::needs_admin))
     }
 
     /// Calls `hook` once the node runs, to start the program's own threads. An error stops the node again.
@@ -76,6 +78,10 @@ impl Node {
     pub fn lower(&self) -> &logdrive_server::Node {
         &self.0
     }
+}
+
+fn build_of<M: Machine>(_: &M) -> Build {
+    Build::of_rows(&declaration::<M>())
 }
 
 fn client_of(node: &logdrive_server::Node) -> Client {

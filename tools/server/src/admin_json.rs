@@ -58,6 +58,9 @@ pub struct Status<Core, Peer, const IS_SERVER: bool> {
     /// The highest level that the node's version supports.
     #[serde(default)]
     pub level_max: u16,
+    /// The programs of the node and its cluster. Older versions do not say.
+    #[serde(default)]
+    pub machine: Option<logdrive::wire::program::ProgramStatus>,
     /// `io_uring` or `threads`. Older versions do not say, and use io_uring.
     #[serde(default)]
     pub disk_backend: Option<String>,

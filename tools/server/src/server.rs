@@ -9,6 +9,7 @@ use clap::{CommandFactory, FromArgMatches, Parser};
 use logdrive::api::{DiskMachine, StateMachine};
 use logdrive::core::{CoreId, DiskStore};
 use logdrive::runtime::{CoreClient, Engine, Service, StartOptions};
+use logdrive::wire::program::{Build, Kind, NAME_BYTES_MAX, Name};
 use logdrive_catalog::{CatalogService, WithCatalog};
 
 use crate::base::failure::{self, EXIT_CODES, Error, Exit, Failure};
@@ -34,6 +35,7 @@ type OnStart = Box<dyn FnOnce(&Node) -> Result<(), AnyError> + Send>;
 /// and ranges split, merge and move by themselves, as `[ranges]` in the file says.
 #[must_use = "call `run` or `start`"]
 pub struct Server {
+    build: Build,
     keyspace: Keyspace,
     groups: u64,
     store: StoreEngine,
@@ -69,7 +71,7 @@ impl Server {
                 store: None,
             })
         };
-        Server::new(StoreEngine::Memory, Box::new(start))
+        Server::new::<M>(StoreEngine::Memory, Box::new(start))
     }
 
     /// A node whose state is on disk. `open` gets the store's directory and the settings of `[store]`.
@@ -89,6 +91,30 @@ impl Server {
         Server::on_disk(move |dir, options| {
             open(dir, options).map(|(machine, hooks)| (machine, Some(hooks as _)))
         })
+    }
+
+    /// Names the program. A cluster that has this name refuses other programs as nodes, on its directories and on its backups. After a
+    /// change of name, pass the `former_name` as long as a node or a backup has it.
+    ///
+    /// # Panics
+    /// If a name is empty, or longer than 32 bytes.
+    pub fn named(mut self, name: &'static str, former_name: Option<&'static str>) -> Server {
+        let declare = |name: &str| {
+            assert!(
+                (1..=NAME_BYTES_MAX).contains(&name.len()),
+                "the name {name:?} must have 1 to {NAME_BYTES_MAX} bytes"
+            );
+            Name::declared(name)
+        };
+        (self.build.name, self.build.former_name) =
+            (declare(name), former_name.map(declare).unwrap_or_default());
+        self
+    }
+
+    /// For a machine over rows, which describes its program itself.
+    #[doc(hidden)]
+    pub fn with_build(self, build: Build) -> Server {
+        Server { build, ..self }
     }
 
     /// Uses numbered groups instead of key ranges: 1 to `count`, unless the file sets `groups`. They move, but never split.
@@ -165,9 +191,14 @@ impl Server {
         Ok(node::start(&program, config.as_ref(), launch, on_start)?)
     }
 
-    fn new(store: StoreEngine, start_engine: StartEngine) -> Server {
+    fn new<M>(store: StoreEngine, start_engine: StartEngine) -> Server {
         let (services, on_start) = (Vec::new(), Vec::new());
         Server {
+            build: Build {
+                kind: Kind::Lower,
+                name: Name::guessed(std::any::type_name::<M>()),
+                ..Build::default()
+            },
             keyspace: Keyspace::Ranges,
             groups: 1,
             store,
@@ -204,7 +235,7 @@ impl Server {
             opened = engine.is_err().then(|| (machine, store.clone()));
             Ok(Launched { engine, store })
         };
-        Server::new(StoreEngine::Disk, Box::new(start))
+        Server::new::<M>(StoreEngine::Disk, Box::new(start))
     }
 
     /// `path` is the first word of the command line.
@@ -215,6 +246,7 @@ impl Server {
                 program: name.unwrap_or("PROGRAM".into()).into_owned(),
                 keyspace: self.keyspace,
             },
+            build: self.build.clone(),
             commit: "unknown",
             groups: self.groups,
             store: Some(self.store),

@@ -13,6 +13,7 @@ pub(crate) mod group;
 pub(crate) mod import;
 pub(crate) mod node;
 pub(crate) mod placement;
+mod program;
 pub(crate) mod recover;
 pub(crate) mod status;
 mod survey;

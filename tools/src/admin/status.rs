@@ -136,6 +136,7 @@ impl ClusterStatus {
             false => writeln!(text, "the cluster is at level {}", self.level),
         };
         let reports = self.nodes.iter().flat_map(|node| &node.report);
+        text += &crate::admin::program::summary(reports.clone());
         text += &clocks::summary(reports.map(NodeReport::clock)).unwrap_or_default();
         text += &self.without_io_uring();
         if let Some(overview) = &self.placement {

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use logdrive::maintenance::{Transport, TransportError};
+use logdrive::wire::program::Agreement;
 use logdrive_server::base::failure::Failure;
 use logdrive_server::base::os;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::admin::args::CommonArgs;
-use crate::admin::client::{Connection, RequestError};
+use crate::admin::client::{Connection, NodeReport, RequestError};
 use crate::admin::cluster::Deadline;
 
 /// The limits of one command. A node runs several requests of a command at a time, and its commands one after the other.
@@ -50,6 +51,17 @@ impl ClientPorts {
             ports: cluster.nodes().iter().map(|known| (NodeId(known.node), port(&known.address))).collect(),
         })
     }
+
+    /// Asks one node after the other for its status, until `pick` finds something.
+    fn find_in_status<T>(&self, pick: impl Fn(NodeReport) -> Option<T>) -> Option<T> {
+        let mut ports: Vec<&Port> = self.ports.values().collect();
+        ports.sort_by_key(|port| (port.connection.is_none(), port.address != self.first));
+        if ports.first().is_some_and(|port| port.connection.is_some()) {
+            // Each node that is cut off would take the whole timeout.
+            ports.retain(|port| port.connection.is_some());
+        }
+        ports.iter().find_map(|port| pick(Connection::open(&port.address, self.timeout).ok()?.status().ok()?))
+    }
 }
 
 impl Transport for ClientPorts {
@@ -75,16 +87,13 @@ impl Transport for ClientPorts {
         Some(NodeId(Connection::open(&self.first, self.timeout).ok()?.own_id_and_nodes().ok()?.0))
     }
 
+    fn program(&mut self) -> Option<Agreement> {
+        self.find_in_status(|status| status.machine?.agreement)
+    }
+
     /// The catalog's groups, except lost ones that had no slots.
     fn listed_groups(&mut self) -> Vec<GroupId> {
-        let mut ports: Vec<&Port> = self.ports.values().collect();
-        ports.sort_by_key(|port| (port.connection.is_none(), port.address != self.first));
-        if ports.first().is_some_and(|port| port.connection.is_some()) {
-            // Each node that is cut off would take the whole timeout.
-            ports.retain(|port| port.connection.is_some());
-        }
-        let ask = |port: &&Port| Connection::open(&port.address, self.timeout).ok()?.status().ok()?.placement;
-        let Some(overview) = ports.iter().find_map(ask) else { return Vec::new() };
+        let Some(overview) = self.find_in_status(|status| status.placement) else { return Vec::new() };
         let groups = overview.dynamic_groups.iter();
         let needed = groups.filter(|(group, slots)| !(slots.is_empty() && overview.lost.contains(group)));
         needed.map(|(group, _)| GroupId(*group)).collect()

@@ -33,6 +33,17 @@ pub(crate) enum Command {
         #[command(flatten)]
         common: CommonArgs,
     },
+    /// Keep the version of a database's machine from rising, so that all its nodes can roll back.
+    ///
+    /// Without a hold, the version rises once all nodes run a build that has it. During one, commands of a later version are refused.
+    /// A hold outlasts restarts. `logdrive status` shows the versions.
+    HoldVersion {
+        /// End the hold.
+        #[arg(long)]
+        undo: bool,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
     /// Set the cluster's time to the system clocks, and correct the groups that have run ahead.
     ///
     /// Set the system clocks right first. Expired keys stay expired, and the others keep the time that they have left. Repeating the
@@ -79,6 +90,7 @@ struct NodeLevel {
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Upgrade { without, common } => upgrade(without, common),
+        Command::HoldVersion { undo, common } => crate::admin::program::hold(!undo, common),
         Command::CorrectTime(args) => crate::admin::time::correct(args),
         Command::RebuildCatalog { force, common } => placement::rebuild(*force, common),
     }

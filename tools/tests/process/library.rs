@@ -142,10 +142,13 @@ impl Program {
         );
         std::fs::remove_dir_all(self.secured.dir.join("certs")).unwrap();
         self.secured.run(0, "cert --config node-1.toml");
+        let refusal = "belongs to an unnamed lower-level program";
+        self.secured.expect(2, "restore --config node-1.toml backups", refusal);
         assert!(
             self.own(0, "restore --config node-1.toml backups")
                 .contains("`shelf serve --config node-1.toml`")
         );
+        self.secured.expect(3, "serve --check --config node-1.toml", refusal);
         self.serve(1);
         self.until_done("status");
     }

@@ -11,6 +11,7 @@
 //! Gossip        level (u16), count (u16), and per node: id (u32), version (u32), peer address, client address
 //!               at level 3 and above: count (u16), and per removed node: id (u32)
 //!               at level 5 and above: length (u32) and bytes of the sender's bulletin; 0 for none
+//!               at level 8 and above: 0 (u8), or 1 and the agreement on the program
 //! ```
 //!
 //! An address is a length (u16) followed by text.
@@ -26,6 +27,7 @@ use super::handshake::{
     open_message, read_hello, seal_message, start_message,
 };
 use super::history::Claim;
+use super::program::{Agreement, Build};
 
 /// The maximum number of nodes in one message, below [`LEVEL_WITH_MANY_NODES`].
 pub(crate) const GOSSIP_NODES_MAX: usize = 256;
@@ -52,6 +54,7 @@ const FLAG_FOUNDED: u16 = 0x200;
 const FLAG_RESTORED: u16 = 0x400;
 const FLAG_CORES_CHANGED: u16 = 2048;
 const FLAG_HISTORY: u16 = 0x1000;
+const FLAG_BUILD: u16 = 0x2000;
 
 /// How the sender's data directory was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -97,6 +100,8 @@ pub struct Introduction {
     pub cores_changes: Vec<CoresChange>,
     /// `None` from builds that know only the cluster's first history.
     pub history: Option<Claim>,
+    /// `None` from builds without feature level 8.
+    pub build: Option<Build>,
 }
 
 /// A node in a list that nodes exchange.
@@ -120,6 +125,8 @@ pub struct Gossip {
     pub removed: Vec<NodeId>,
     /// What the sender's services have published.
     pub bulletin: Option<std::sync::Arc<[u8]>>,
+    /// The cluster's program, if the sender knows it.
+    pub agreement: Option<Agreement>,
 }
 
 impl Introduction {
@@ -134,10 +141,12 @@ impl Introduction {
             CoresChange::encode_all(&self.cores_changes, &mut tail);
         }
         self.history.iter().for_each(|claim| claim.encode(&mut tail));
+        self.build.iter().for_each(|build| build.encode(&mut tail));
         message.put_u16(self.level);
         message.put_u16(
             lineage
                 | (u16::from(self.history.is_some()) * FLAG_HISTORY)
+                | (u16::from(self.build.is_some()) * FLAG_BUILD)
                 | (u16::from(!self.cores_changes.is_empty()) * FLAG_CORES_CHANGED)
                 | (u16::from(self.is_announcement) * FLAG_ANNOUNCEMENT)
                 | (u16::from(self.forwards_requests) * FLAG_REQUESTS)
@@ -186,6 +195,10 @@ impl Introduction {
                 0 => None,
                 _ => Some(Claim::decode(&mut body)?),
             },
+            build: match flags & FLAG_BUILD {
+                0 => None,
+                _ => Some(Build::decode(&mut body)?),
+            },
         })
     }
 }
@@ -211,6 +224,10 @@ impl Gossip {
             let bulletin = self.bulletin.as_deref().unwrap_or_default();
             out.put_u32(bulletin.len() as u32);
             out.extend_from_slice(bulletin);
+        }
+        if self.level >= crate::levels::PROGRAMS {
+            out.push(self.agreement.is_some().into());
+            out.extend(self.agreement.iter().flat_map(Agreement::encode));
         }
         seal_message(out, start);
     }
@@ -268,7 +285,9 @@ fn gossip(body: &mut Reader<'_>) -> Option<Gossip> {
     }
     let len = if level >= LEVEL_WITH_BULLETINS { body.u32()? as usize } else { 0 };
     let bulletin = if len > 0 { Some(body.bytes(len)?.into()) } else { None };
-    Some(Gossip { level, nodes, removed, bulletin })
+    let has_agreement = level >= crate::levels::PROGRAMS && body.u8()? != 0;
+    let agreement = if has_agreement { Some(Agreement::decode(body)?) } else { None };
+    Some(Gossip { level, nodes, removed, bulletin, agreement })
 }
 
 fn put_text(out: &mut Vec<u8>, text: &str) {
@@ -292,6 +311,10 @@ impl Greeting {
     /// `None` from builds that know only the cluster's first history.
     pub fn claim(&self) -> Option<&Claim> {
         self.introduction.as_ref()?.history.as_ref()
+    }
+
+    pub fn build(&self) -> Option<&Build> {
+        self.introduction.as_ref()?.build.as_ref()
     }
 
     pub fn forwards_requests(&self) -> bool {

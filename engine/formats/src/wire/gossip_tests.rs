@@ -50,7 +50,9 @@ proptest! {
         let cores_changes = vec![crate::wire::CoresChange { boot: 3, cores: 2, ends: 9 }; usize::from(level % 5)];
         let claim = crate::wire::history::Claim { recoveries: vec![7; usize::from(level % 3)], invited: 9, is_left_out: is_new, is_blank: is_announcement };
         let history = Some(claim).filter(|_| level % 2 == 0);
-        let introduction = Introduction { history, cores_changes, level, is_announcement, forwards_requests: is_announcement && is_new, is_new, wants_echo_delay, list_version, peer, client, lineage };
+        let name = crate::wire::program::Name::declared("shop");
+        let build = Some(Build { name, version: level.into(), ..Build::default() }).filter(|_| level % 7 > 0);
+        let introduction = Introduction { build, history, cores_changes, level, is_announcement, forwards_requests: is_announcement && is_new, is_new, wants_echo_delay, list_version, peer, client, lineage };
         let bytes = introduced(&introduction);
         prop_assert!(bytes.len() <= HELLO_BYTES_MAX);
         prop_assert_eq!(Handshake::decode(&bytes), Ok(Handshake::Hello(a_hello())));
@@ -59,11 +61,12 @@ proptest! {
 
     #[test]
     fn gossip_is_decoded_from_within_byte_stream(
-        level in 1..6_u16, nodes in vec(node(), 0..20), removed in vec(any::<u32>(), 0..20),
+        level in 1..9_u16, nodes in vec(node(), 0..20), removed in vec(any::<u32>(), 0..20),
     ) {
         let removed = if level >= 3 { removed.into_iter().map(NodeId).collect() } else { Vec::new() };
         let bulletin = (level >= LEVEL_WITH_BULLETINS).then(|| b"news"[..].into());
-        let gossip = Gossip { level, nodes, removed, bulletin };
+        let agreement = (level >= crate::levels::PROGRAMS && nodes.len() > 9).then(Agreement::default);
+        let gossip = Gossip { level, nodes, removed, bulletin, agreement };
         let mut bytes = Vec::new();
         gossip.encode(&mut bytes);
         let len = bytes.len();

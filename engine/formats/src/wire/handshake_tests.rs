@@ -46,7 +46,7 @@ fn groups_strategy() -> impl Strategy<Value = PeerHello> {
 
 fn reject_strategy() -> impl Strategy<Value = Reject> {
     let numbers = (any::<u64>(), any::<u64>(), any::<u32>(), any::<u16>(), any::<[u16; 4]>());
-    (0..14_u8, numbers).prop_map(|(which, (a, b, node, core, versions))| {
+    (0..16_u8, numbers).prop_map(|(which, (a, b, node, core, versions))| {
         let [ours_min, ours_max, theirs_min, theirs_max] = versions;
         let node = NodeId(node);
         match which {
@@ -66,6 +66,8 @@ fn reject_strategy() -> impl Strategy<Value = Reject> {
                 Reject::OtherBoot { node, boot: a ^ b, remembered, found }
             }
             12 => Reject::Removed { node },
+            13 => Reject::OtherProgram { node },
+            14 => Reject::OlderProgram { node, found: a as u32, used: b as u32 },
             _ => Reject::Unknown { code: core.max(100) },
         }
     })

@@ -11,6 +11,7 @@
 //! - `groups`: the replica updates of dynamic groups.
 //! - `handshake`: the exchange before the first frame. `boots`: detecting restored backups.
 //! - `gossip`: the feature level and node list, sent after a `Hello` and between frames.
+//! - `program`: which program a cluster runs, and its version.
 //! - `requests`: client requests that one node forwards to another.
 //! - `maintenance`: the questions of a backup or a recovery.
 
@@ -33,6 +34,8 @@ pub mod history;
 #[doc(hidden)]
 pub mod maintenance;
 mod payloads;
+#[doc(hidden)]
+pub mod program;
 mod records;
 mod reject;
 #[doc(hidden)]

@@ -42,7 +42,7 @@ pub enum Reject {
     #[error(
         "node {node} was removed from this cluster and can no longer connect: stop it. To reuse its \
          machine, start a new node there with an unused id and an empty data directory \
-         (`logdrive node add`, then `logdrive serve --join`)"
+         (`logdrive node add`, then the program's `serve --join`)"
     )]
     Removed {
         /// The removed node.
@@ -201,6 +201,27 @@ pub enum Reject {
         /// The refused node.
         node: NodeId,
     },
+    /// The two programs have different kinds or names.
+    #[error(
+        "node {node} and its peer run different programs: stop the wrong one, and start the cluster's own program in its place. \
+         `logdrive status` shows what each node runs"
+    )]
+    OtherProgram {
+        /// The refused node.
+        node: NodeId,
+    },
+    /// The cluster has run commands that the node's machine does not know.
+    #[error(
+        "node {node} has version {found} of the machine, but the cluster has run commands of version {used}: restart it with a later build"
+    )]
+    OlderProgram {
+        /// The refused node.
+        node: NodeId,
+        /// Its machine's version.
+        found: u32,
+        /// The version that it needs.
+        used: u32,
+    },
     /// A reason added by a later version.
     #[error("refused with reason code {code}, which this version does not know: see the other node's log")]
     Unknown {
@@ -235,6 +256,8 @@ pub(super) fn put_reject(out: &mut Vec<u8>, reject: Reject) {
         Reject::OtherRestore { node } => (18, node.0, 0, 0, 0),
         Reject::LeftOut { node, history, incarnation } => (19, node.0, 0, history, incarnation),
         Reject::OtherHistory { node } => (20, node.0, 0, 0, 0),
+        Reject::OtherProgram { node } => (21, node.0, 0, 0, 0),
+        Reject::OlderProgram { node, found, used } => (22, node.0, 0, found.into(), used.into()),
         Reject::Unknown { code } => (code, 0, 0, 0, 0),
     };
     out.put_u16(code);
@@ -278,6 +301,8 @@ pub(super) fn reject(body: &mut Reader<'_>) -> Option<Reject> {
         18 => Reject::OtherRestore { node },
         19 => Reject::LeftOut { node, history: a, incarnation: b },
         20 => Reject::OtherHistory { node },
+        21 => Reject::OtherProgram { node },
+        22 => Reject::OlderProgram { node, found: a as u32, used: b as u32 },
         code => Reject::Unknown { code },
     })
 }

@@ -11,6 +11,7 @@ use super::piece::{GroupKey, Piece, check_chain};
 use crate::api::is_system_group;
 use crate::wire::maintenance::LEVEL_WITH_HISTORIES;
 use crate::wire::maintenance::common::Span;
+use crate::wire::program::Agreement;
 
 const MAGIC: &str = "logdrive-backup";
 /// The first version has no [`Proof`].
@@ -46,6 +47,9 @@ pub struct BackupInfo {
     pub recoveries: Vec<u64>,
     /// It is of nodes that had learned that a recovery left them out.
     pub is_left_out: bool,
+    /// The cluster's program, from feature level 8 on.
+    #[doc(hidden)]
+    pub program: Option<Agreement>,
 }
 
 impl BackupInfo {
@@ -76,7 +80,7 @@ pub enum Completeness {
     Partial,
 }
 
-/// What a manifest says about its completeness, and about the cluster's recoveries.
+/// What a manifest says about its completeness, and about the cluster's recoveries and program.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Proof {
     pub(crate) completeness: Completeness,
@@ -87,6 +91,7 @@ pub(crate) struct Proof {
     pub(crate) spans: Spans,
     /// The roots of the families whose first keys were removed on purpose.
     pub(crate) without_first_keys: Vec<u64>,
+    pub(crate) program: Option<Agreement>,
 }
 
 /// One group of a backup.
@@ -137,6 +142,8 @@ struct Json {
     left_out: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     without_first_keys: Vec<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    program: Option<Agreement>,
     groups: Vec<GroupJson>,
 }
 
@@ -166,7 +173,7 @@ impl Manifest {
     pub(super) fn encode(&self) -> Vec<u8> {
         let has_proof =
             self.level >= LEVEL_WITH_HISTORIES || self.proof.completeness == Completeness::Partial;
-        let Proof { completeness, lacks, recoveries, is_left_out, spans, without_first_keys } =
+        let Proof { completeness, lacks, recoveries, is_left_out, spans, without_first_keys, program } =
             if has_proof { self.proof.clone() } else { Proof::default() };
         let group = |GroupBackup { key, pieces }: &GroupBackup| GroupJson {
             group: key.group.0,
@@ -191,6 +198,7 @@ impl Manifest {
             recoveries,
             left_out: is_left_out,
             without_first_keys,
+            program,
             groups,
         };
         let body = serde_json::to_string(&json).expect("numbers and strings can be encoded") + "\n";
@@ -216,6 +224,7 @@ impl Manifest {
             recoveries: json.recoveries.iter().map(number_in).collect::<Result<_, _>>()?,
             spans: json.groups.iter().filter_map(span_of).collect(),
             without_first_keys: json.without_first_keys,
+            program: json.program,
         };
         let groups = json.groups.into_iter().map(decode_group).collect::<Result<_, _>>()?;
         let manifest =
@@ -238,6 +247,7 @@ impl Manifest {
             lacks: manifest.proof.lacks.clone(),
             recoveries: manifest.proof.recoveries.clone(),
             is_left_out: manifest.proof.is_left_out,
+            program: manifest.proof.program.clone(),
         };
         Ok((manifest, info))
     }

@@ -96,6 +96,7 @@ pub(super) fn prove(
         is_left_out: nodes.is_left_out,
         spans,
         without_first_keys,
+        program: transport.program(),
     })
 }
 

@@ -47,6 +47,9 @@ pub struct Reading {
     pub is_left_out: bool,
     /// The time of the newest complete backup that this node took part in, in milliseconds since 1970.
     pub last_backup_ms: Option<u64>,
+    /// The programs of the node and its cluster.
+    #[doc(hidden)]
+    pub program: crate::wire::program::ProgramStatus,
 }
 
 impl Reading {
@@ -75,6 +78,7 @@ impl Reading {
                 .filter(|(_, named)| named.is_some())
                 .collect(),
             met_nodes: node.peer_records.met(),
+            program: crate::runtime::cluster::program::status(node),
             counters: node.counters(),
             level: node.level.load(Ordering::Acquire),
         }

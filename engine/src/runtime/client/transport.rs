@@ -13,6 +13,7 @@ use crate::runtime::executor::reply::reply;
 use crate::runtime::shared::inbox::{Call, InboxItem, NodeList};
 use crate::runtime::shared::node::Node;
 use crate::wire::maintenance::LEVEL_WITH_MAINTENANCE;
+use crate::wire::program::Agreement;
 
 /// Reaches the other nodes over the connections for forwarded requests.
 pub(crate) struct Forwarding(pub(crate) Arc<Node>);
@@ -30,6 +31,10 @@ impl Transport for Forwarding {
 
     fn home(&mut self) -> Option<NodeId> {
         Some(self.0.settings.node)
+    }
+
+    fn program(&mut self) -> Option<Agreement> {
+        self.0.peer_records.program.agreement()
     }
 
     fn exchange(

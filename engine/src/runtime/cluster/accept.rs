@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::dial::dial;
 use super::handshake::{admit_peer, our_groups, report_failure, send_greeting};
 use super::link_task::{link_up, serve_link};
+use super::program::keep_settling;
 use crate::runtime::executor::notify::yield_once;
 use crate::runtime::executor::{AsyncSocket, clock, sleep};
 use crate::runtime::identity::authenticator::{Authenticator, Permit};
@@ -35,6 +36,7 @@ pub(crate) fn start(
     if let Some(listener) = listener {
         let listener = AsyncSocket::new(task.base.executor.clone(), listener.into());
         task.base.executor.spawn(accept(task.clone(), authenticator.clone(), listener));
+        task.base.executor.spawn(keep_settling(task.clone(), authenticator.clone()));
     }
     for peer in task.base.node.peers() {
         dial(task, authenticator, peer);

@@ -1,12 +1,13 @@
-//! Spreads the feature level and the node list between peers.
+//! Spreads the feature level, the node list and the agreement on the program between peers.
 //!
-//! A change is saved first, then passed to all cores, and each core sends it to its peers. On every
+//! A change of the first two is saved first, then passed to all cores, and each core sends it to its peers. On every
 //! connection, a higher level is announced before the first frame that needs it.
 
 use std::rc::Rc;
 
 use logdrive_shard::NodeId;
 
+use super::program;
 use crate::ids::CoreId;
 use crate::node::versions_at;
 use crate::runtime::identity::authenticator::Authenticator;
@@ -27,6 +28,10 @@ pub(crate) async fn learn(
     if let Some(bulletin) = gossip.bulletin.take() {
         task.base.node.bulletins.set(by, bulletin);
     }
+    gossip
+        .agreement
+        .take()
+        .inspect(|theirs| program::learn(&task.base.node, &authenticator.identity, theirs));
     if authenticator.identity.learn(by, gossip).await? {
         spread(&task.base.node);
     }
@@ -51,6 +56,10 @@ pub(crate) fn spread(node: &Node) {
 
 /// Sends gossip on all of this core's links, then applies the current level to the core.
 pub(crate) fn send_to_all(task: &CoreTask, authenticator: &Authenticator) {
+    // Later changes wait for their time, so that nodes whose views differ do not answer each other without pause.
+    if authenticator.identity.peers.program.agreement().is_none() {
+        program::settle(&task.base.node, &authenticator.identity);
+    }
     for link in task.links.all() {
         send_to(task, authenticator, &link);
     }
@@ -79,11 +88,16 @@ pub(crate) fn send_to(task: &CoreTask, authenticator: &Authenticator, link: &Lin
     if !link.accepts_gossip {
         return;
     }
-    // One connection per pair of nodes is enough to carry the list.
-    let with_nodes = (task.base.id, link.peer.1) == (CoreId(0), CoreId(0));
+    let with_nodes = carries_nodes(task, link);
     let gossip = if with_nodes { authenticator.identity.to_gossip() } else { Gossip::default() };
     let mut bytes = Vec::new();
     let bulletin = task.base.node.bulletins.get(task.base.node.settings.node).filter(|_| with_nodes);
-    Gossip { level, bulletin, ..gossip }.encode(&mut bytes);
+    let agreement = authenticator.identity.peers.program.agreement();
+    Gossip { level, bulletin, agreement, ..gossip }.encode(&mut bytes);
     link.send_gossip(Rc::from(bytes));
+}
+
+/// One connection per pair of nodes is enough to carry the list.
+pub(super) fn carries_nodes(task: &CoreTask, link: &Link) -> bool {
+    (task.base.id, link.peer.1) == (CoreId(0), CoreId(0))
 }

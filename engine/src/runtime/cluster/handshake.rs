@@ -56,6 +56,7 @@ pub(crate) async fn admit_peer(
     history::follow(&task.base.node, &authenticator.identity, greeting).await?;
     let is_new = authenticator.identity.is_new();
     authenticator.identity.remember(hello).await?;
+    greeting.build().inspect(|theirs| authenticator.identity.peers.program.meet(hello.node, theirs));
     if let Some(Introduction { level, peer, client, is_new: is_also_new, is_announcement, .. }) = introduction
     {
         let level = if is_new && *is_also_new { &highest_common_level(hello.versions) } else { level };

@@ -14,7 +14,7 @@ use crate::runtime::task::core_task::CoreTask;
 use crate::wire::Reject;
 use crate::wire::gossip::Greeting;
 use crate::wire::history::{Meeting, RECOVERIES_MAX, Standing};
-use crate::wire::maintenance::common::{Adopt, Invite, Memory, NoteBackup, Recall};
+use crate::wire::maintenance::common::{Adopt, HoldVersion, Invite, Memory, NoteBackup, Recall};
 use crate::wire::maintenance::{Request, encode};
 
 /// Refuses a peer of another history. It comes before the other rules, whose advice would be to add that node.
@@ -114,7 +114,7 @@ pub(crate) fn refresh(node: &Node, identity: &NodeIdentity) {
     }
 }
 
-/// The reply to a question about the node's history or times; `None` for any other.
+/// The reply to a question about the node's history, times or program; `None` for any other.
 pub(super) async fn answer(node: &Node, identity: &NodeIdentity, request: Request<'_>) -> Option<Vec<u8>> {
     if let Some(Invite(invitation)) = request.question() {
         let ids = &invitation.recoveries;
@@ -132,6 +132,9 @@ pub(super) async fn answer(node: &Node, identity: &NodeIdentity, request: Reques
         return Some(encode(
             &saved.and(is_adopted.then_some(()).ok_or("another recovery has begun".to_owned())),
         ));
+    }
+    if let Some(HoldVersion(is_held)) = request.question() {
+        return Some(encode(&super::program::hold(node, identity, is_held).await));
     }
     if let Some(NoteBackup { unix_ms }) = request.question() {
         identity.peers.note_backup(unix_ms);

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::link_end::LinkEnd;
-use super::{demand, gossip, history};
+use super::{demand, gossip, history, program};
 use crate::core::{Event, LinkDemand, is_standing};
 use crate::runtime::executor::clock;
 use crate::runtime::executor::notify::yield_once;
@@ -211,6 +211,7 @@ async fn write_link(task: &CoreTask, link: &Link) -> LinkEnd {
 async fn read_link(task: &CoreTask, authenticator: &Authenticator, link: &Link) -> LinkEnd {
     let mut buffer = ReadBuffer::new();
     let mut without_pause = 0;
+    let mut awaits_nodes = gossip::carries_nodes(task, link);
     loop {
         task.admitted(link.id).await;
         link.is_listening.set(true);
@@ -240,6 +241,9 @@ async fn read_link(task: &CoreTask, authenticator: &Authenticator, link: &Link) 
             // Finish this first: later frames may need the announced level.
             if let Err(error) = gossip::learn(task, authenticator, link.peer.0, gossip).await {
                 return LinkEnd::NotLearned(error);
+            }
+            if std::mem::take(&mut awaits_nodes) {
+                program::on_first_gossip(&task.base.node, &authenticator.identity, link.peer.0);
             }
         }
         // A sender faster than this core must not keep the turn from running.

@@ -8,6 +8,7 @@
 //! | `link_task`, `link_end` | a link from its handshake to its end |
 //! | `demand` | which links are open |
 //! | `gossip` | spreading the level and the node list |
+//! | `program` | agreeing on the program and its version |
 //! | `node_admin`, `upgrade` | adding and removing nodes, and raising the level |
 
 pub(super) mod accept;
@@ -19,4 +20,5 @@ pub(super) mod history;
 pub(super) mod link_end;
 pub(super) mod link_task;
 pub(super) mod node_admin;
+pub(super) mod program;
 pub(super) mod upgrade;

@@ -21,7 +21,7 @@ use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::shared::inbox::{InboxItem, Outcome};
 use crate::runtime::shared::node::Node;
 use crate::runtime::task::core_task::CoreTask;
-use crate::wire::maintenance::common::{Exclude, NoteBackup, Recall};
+use crate::wire::maintenance::common::{Exclude, HoldVersion, Recall};
 use crate::wire::maintenance::copies::EndCopy;
 use crate::wire::maintenance::{LEVEL_WITH_MAINTENANCE, Question, Request, encode};
 
@@ -113,7 +113,8 @@ pub(crate) fn maintain(
             reply.send(vec![Ok(encode(&ended))]);
         });
     }
-    if Request::read(request).is_some_and(|request| (Recall::KIND..=NoteBackup::KIND).contains(&request.kind))
+    if Request::read(request)
+        .is_some_and(|request| (Recall::KIND..=HoldVersion::KIND).contains(&request.kind))
     {
         let (node, authenticator, request) =
             (task.base.node.clone(), authenticator.clone(), request.to_vec());

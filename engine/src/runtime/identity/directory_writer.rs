@@ -15,12 +15,13 @@ use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::{DiskBackend, RingDisk, RingOptions};
 
 use super::drives::note_boot;
+use super::program::KnownProgram;
 use super::verify::{Checker, verify};
 use crate::core::DiskStore;
 use crate::ids::PeerAddress;
 use crate::node::{
     CoreFiles, DirectoryLock, Identity, Inventory, NodeDirectory, NodeError, PeersMemory, Placement,
-    SavedNodes, Start, Times, added_max, has_subdirectories,
+    SavedNodes, Start, Times, added_max, check_program, has_subdirectories,
 };
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
 use crate::runtime::base::drives::Wanted;
@@ -31,6 +32,7 @@ use crate::runtime::executor::reply::{ReplySender, reply};
 use crate::runtime::resize::{arrange, resize};
 use crate::wire::gossip::{Gossip, REMOVED_MAX};
 use crate::wire::history::Standing;
+use crate::wire::program::Build;
 use crate::wire::{BootName, BootNames, CoresChange};
 
 /// The peer records, shared by the cores and the directory writer.
@@ -46,9 +48,14 @@ pub(crate) struct SharedPeers {
     times: Mutex<Times>,
     /// The times are worth saving. On an idle node they only advance in memory.
     pub(super) has_new_times: AtomicBool,
+    pub(crate) program: KnownProgram,
 }
 
 impl SharedPeers {
+    pub(super) fn new(program: KnownProgram) -> SharedPeers {
+        SharedPeers { program, ..SharedPeers::default() }
+    }
+
     /// The nodes with which this one has ever completed a handshake.
     pub(crate) fn met(&self) -> Vec<NodeId> {
         self.lock().incarnations().map(|(node, _)| node).collect()
@@ -109,6 +116,7 @@ pub(super) enum WriterRequest {
     /// See [`Recorder::keep`].
     Keep(Vec<CoreFiles>, bool, ReplySender<()>),
     Save(ReplySender<bool>),
+    SaveAgreement(ReplySender<Result<(), NodeError>>),
     AddNode(PeerAddress, ReplySender<Result<(), AddNodeError>>),
     RemoveNode(NodeId, ReplySender<Result<(), RemoveNodeError>>),
     /// Saves a peer's gossip, and replies whether that succeeded.
@@ -194,15 +202,17 @@ pub(super) fn run_writer(
     requests: &Receiver<WriterRequest>,
 ) {
     let (has_store, mut is_failing) = (store.is_some(), false);
-    let (_lock, mut directory, is_copy) = match open_directory(settings, wanted, from_copies, store) {
-        Ok(open) => open,
-        Err(error) => {
-            let _ = opened.send(Err(error));
-            return;
-        }
-    };
+    let (_lock, mut directory, is_copy) =
+        match open_directory(settings, wanted, from_copies, store, &peers.program.build) {
+            Ok(open) => open,
+            Err(error) => {
+                let _ = opened.send(Err(error));
+                return;
+            }
+        };
     *peers.lock() = directory.peers().clone();
     *peers.times() = directory.read_times();
+    directory.read_agreement().inspect(|stored| peers.program.load(stored));
     known.was_copy.store(is_copy, Ordering::Release);
     known.refresh(&directory);
     directory.restore().inspect(|fingerprint| _ = known.restore.set(*fingerprint));
@@ -242,13 +252,15 @@ pub(super) fn run_writer(
                 }
             }
         }
+        let agreed = peers.program.agreement().map_or(Ok(()), |known| directory.save_agreement(&known));
         match request {
             Ok(WriterRequest::Save(reply)) => reply.send(saved),
+            Ok(WriterRequest::SaveAgreement(reply)) => reply.send(agreed),
             Ok(WriterRequest::BeginLogs(ends, cores, reply)) => {
                 reply.send(directory.record(cores, has_store).and_then(|()| directory.begin_logs(&ends)));
             }
             Ok(WriterRequest::Keep(cores, reads_files, _done)) => {
-                let kept = directory.mend(reads_files).and(directory.record(cores, has_store));
+                let kept = directory.mend(reads_files).and(directory.record(cores, has_store)).and(agreed);
                 if let (false, Err(error)) = (std::mem::replace(&mut is_failing, kept.is_err()), kept) {
                     tracing::error!(%error, "cannot write the node's files; will keep trying");
                 }
@@ -332,9 +344,11 @@ fn open_directory(
     wanted: &Wanted,
     from_copies: Option<&str>,
     store: Option<DiskStore>,
+    build: &Build,
 ) -> Result<(DirectoryLock, NodeDirectory<RingDisk>, bool), StartError> {
     let (lock, occupied, disk) =
         lock_directory(settings, wanted, Checker::Start { from_copies, store: store.as_ref() })?;
+    check_program(&settings.dir, build)?;
     let mut directory = with_start(settings, occupied, |start| NodeDirectory::open(disk, start))?;
     let boot = directory.identity().boot;
     // A drive that gets its first part must not have an older boot from earlier use.

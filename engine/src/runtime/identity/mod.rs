@@ -6,6 +6,7 @@
 //! | `directory_writer` | the thread that locks and writes it |
 //! | `node_identity` | this node's greeting, and its records of peers |
 //! | `known_nodes` | the node list in memory |
+//! | `program` | the programs of this node, its peers and its cluster |
 //! | `locations` | the core and slot of each configured group |
 //! | `marker_file` | the note of what is being applied, which outlives the process |
 //! | `handshake_io` | sending and receiving handshake messages |
@@ -20,4 +21,5 @@ pub(super) mod locations;
 pub(super) mod marker_file;
 pub(super) mod node_identity;
 pub(super) mod open;
+pub(super) mod program;
 pub(super) mod verify;

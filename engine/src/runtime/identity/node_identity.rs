@@ -9,9 +9,9 @@ use logdrive_shard::NodeId;
 use super::directory_writer::{ClusterState, SharedPeers, WriterRequest, merge_gossip};
 use super::known_nodes::KnownNodes;
 use crate::ids::{CoreId, PeerAddress};
-use crate::node::{Identity, LEVEL_MAX, Own, Remember, judge, may_replace, versions_at};
+use crate::node::{Identity, LEVEL_MAX, NodeError, Own, Remember, judge, may_replace, versions_at};
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError};
-use crate::runtime::executor::reply::reply;
+use crate::runtime::executor::reply::{ReplyReceiver, reply};
 use crate::wire::gossip::{Gossip, GossipNode, Greeting, Introduction, Lineage};
 use crate::wire::history::Standing;
 use crate::wire::{BootNames, Hello, Reject};
@@ -105,6 +105,7 @@ impl NodeIdentity {
             lineage: self.lineage(),
             cores_changes: self.known.cores_changes.get().cloned().unwrap_or_default(),
             history: Some(self.standing().claim(self.is_unconnected())),
+            build: Some(self.peers.program.build.clone()),
         }
     }
 
@@ -135,6 +136,14 @@ impl NodeIdentity {
         // If the writer has stopped, there is no reply.
         let _ = self.requests.send(WriterRequest::Stand(Box::new(change), sender));
         saved.await.ok_or("the node is stopping")?.map_err(|error| error.to_string())
+    }
+
+    /// Has the agreement on the program saved, whether or not the caller waits.
+    pub(crate) fn save_agreement(&self) -> ReplyReceiver<Result<(), NodeError>> {
+        let (sender, saved) = reply();
+        // If the writer has stopped, there is no reply.
+        let _ = self.requests.send(WriterRequest::SaveAgreement(sender));
+        saved
     }
 
     /// Whether this node has met another data directory under that id.
@@ -172,6 +181,7 @@ impl NodeIdentity {
         let saved_nodes = self.known.saved_nodes();
         Gossip {
             bulletin: None,
+            agreement: None,
             level: self.level(),
             nodes: saved_nodes.to_gossip(&configured),
             removed: saved_nodes.removed().iter().copied().collect(),
@@ -291,6 +301,10 @@ impl NodeIdentity {
             return Err(Reject::UnknownNode { node: hello.node });
         }
         drop(peers);
+        if let Some(theirs) = greeting.build() {
+            let program = &self.peers.program;
+            program.build.judge(program.agreement().as_ref(), hello.node, theirs)?;
+        }
         let ours = versions_at(self.level());
         ours.highest_common(hello.versions).ok_or(Reject::VersionMismatch {
             ours_min: ours.min,

@@ -13,6 +13,7 @@ use super::drives::check_wanted;
 use super::known_nodes::KnownNodes;
 use super::locations::Locations;
 use super::node_identity::NodeIdentity;
+use super::program::KnownProgram;
 use crate::api::CoreSettings;
 use crate::core::{DiskStore, Disks, GroupSetup};
 use crate::ids::CoreId;
@@ -21,6 +22,7 @@ use crate::runtime::base::dirs::dirs_of_core;
 use crate::runtime::base::drives::{Directories, Wanted};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
+use crate::wire::program::Build;
 
 /// The result of opening the data directory.
 pub(crate) struct OpenedNode {
@@ -45,6 +47,7 @@ pub(crate) fn open(
     directories: &Directories,
     from_copies: Option<String>,
     store: Option<DiskStore>,
+    build: &Build,
 ) -> Result<OpenedNode, StartError> {
     let mut wanted = Wanted::new(&settings.dir, directories)?;
     wanted.store.take_if(|_| store.is_none());
@@ -52,7 +55,8 @@ pub(crate) fn open(
         // The lock would create it.
         check_wanted(settings, &wanted)?;
     }
-    let (peers, known) = (Arc::new(SharedPeers::default()), Arc::new(ClusterState::default()));
+    let program = KnownProgram::new(build, store.as_ref().and_then(|it| it.settings().declaration.as_ref()));
+    let (peers, known) = (Arc::new(SharedPeers::new(program)), Arc::new(ClusterState::default()));
     let (requests, inbox) = channel();
     let (sender, opened) = channel();
     let (thread_settings, thread_peers, thread_known) = (settings.clone(), peers.clone(), known.clone());

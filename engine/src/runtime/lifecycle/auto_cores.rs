@@ -25,7 +25,7 @@ pub(super) fn check_and_open(
     let attempt = |settings: &NodeSettings| {
         Ok((
             check_machine(settings, options)?,
-            open(settings, &options.directories, options.from_copies.clone(), store.clone())?,
+            open(settings, &options.directories, options.from_copies.clone(), store.clone(), &options.build)?,
         ))
     };
     attempt(settings).or_else(|error: StartError| {

@@ -10,6 +10,7 @@ use crate::core::ErasedDisk;
 use crate::runtime::base::drives::Directories;
 use crate::runtime::client::core_client::Service;
 use crate::runtime::net::tls::PeerTls;
+use crate::wire::program::Build;
 
 /// Options for [`Engine::start_with_options`](crate::runtime::Engine::start_with_options). Start from the default and set fields.
 #[non_exhaustive]
@@ -62,6 +63,9 @@ pub struct StartOptions {
     /// through the ring's eventfd.
     #[doc(hidden)]
     pub wrap_log_disk: Option<WrapDisk>,
+    /// What a server says of its program.
+    #[doc(hidden)]
+    pub build: Build,
 }
 
 pub(crate) type WrapDisk = Arc<dyn Fn(RingDisk) -> ErasedDisk + Send + Sync>;
@@ -82,6 +86,7 @@ impl Default for StartOptions {
             auto_cores: false,
             pin_by_topology: false,
             wrap_log_disk: None,
+            build: Build::default(),
         }
     }
 }

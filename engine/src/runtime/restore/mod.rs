@@ -125,7 +125,7 @@ pub fn restore(
         let groups: Vec<_> = own.iter().filter(is_here).collect();
         cores.push(write_core(settings, &sites, &reader, core, &groups, &mut copied)?);
     }
-    directory.finish(&start, cores)?;
+    directory.finish(&start, cores, restored.backup.program.clone())?;
     Ok(restored)
 }
 

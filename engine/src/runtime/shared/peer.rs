@@ -25,6 +25,8 @@ pub(crate) struct Peer {
     pub(crate) is_refusal_unlogged: AtomicBool,
     /// It has refused this node as removed, and has not accepted it since.
     pub(crate) has_removed_us: AtomicBool,
+    /// Its node list and its agreement on the program have arrived since this node started.
+    pub(crate) has_gossiped: AtomicBool,
     /// The node that the last refusal found fault with; 0 if that could be either side.
     pub(crate) at_fault: AtomicU32,
     /// How many connections for requests or messages it has opened.
@@ -65,6 +67,7 @@ impl Peer {
             dial_error: Mutex::new(None),
             is_refusal_unlogged: AtomicBool::new(false),
             has_removed_us: AtomicBool::new(false),
+            has_gossiped: AtomicBool::new(false),
             at_fault: AtomicU32::new(0),
             connections: AtomicU64::new(0),
             newest_with_messages: Mutex::default(),

@@ -360,6 +360,7 @@ fn status() -> NodeStatus {
     NodeStatus {
         awaits_recovery: false,
         level: 2,
+        program: Default::default(),
         disk_backend: logdrive::wal::DiskBackend::IoUring,
         cores,
         peers: vec![peer],

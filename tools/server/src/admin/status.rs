@@ -30,6 +30,7 @@ pub struct NodeStatus {
     pub runtime: RuntimeCounters,
     /// The feature level, as this node knows it.
     pub level: u16,
+    pub program: logdrive::wire::program::ProgramStatus,
     pub disk_backend: logdrive::wal::DiskBackend,
     pub written: WrittenBytes,
     /// Summed over the cores.
@@ -71,6 +72,7 @@ impl NodeStatus {
             resident_bytes: memory::resident_bytes(),
             runtime: client.counters(),
             level: client.level(),
+            program: reading.program,
             disk_backend: client.disk_backend(),
             awaits_recovery: client.awaits_recovery(),
         }
@@ -99,6 +101,7 @@ impl NodeStatus {
             runtime: self.runtime,
             level: self.level,
             level_max: LEVEL_MAX,
+            machine: Some(self.program.clone()),
             disk_backend: Some(self.disk_backend.to_string()),
             awaits_recovery: self.awaits_recovery,
             warnings: around.observer.map(Observer::warnings).unwrap_or_default(),

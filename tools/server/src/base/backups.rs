@@ -41,6 +41,7 @@ pub fn to_json(backup: &BackupInfo) -> Value {
         "cluster": backup.cluster,
         "history": format!("{:x}", backup.history),
         "level": backup.level,
+        "program": backup.program,
         "configured_groups": backup.configured_groups,
         "groups": backup.groups,
         "bytes": backup.bytes,

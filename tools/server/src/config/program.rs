@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use logdrive::wire::program::{Agreement, Build, Kind, Mismatch};
 use serde::{Deserialize, Serialize};
 use toml::de::{DeTable, DeValue};
 
@@ -24,6 +25,7 @@ pub enum StoreEngine {
 #[derive(Clone, Debug)]
 pub struct Program {
     pub product: Product,
+    pub build: Build,
     /// Its source commit, or "unknown".
     pub commit: &'static str,
     /// The default of `groups`.
@@ -37,7 +39,8 @@ pub struct Program {
 impl Program {
     /// The Redis server.
     pub fn redis(commit: &'static str) -> Program {
-        Program { product: Product::default(), commit, groups: 1024, store: None, is_guessed: false }
+        let build = Build { kind: Kind::Redis, ..Build::default() };
+        Program { product: Product::default(), build, commit, groups: 1024, store: None, is_guessed: false }
     }
 
     /// For a command that reads the file of any node. The Redis server accepts all keys.
@@ -48,6 +51,15 @@ impl Program {
     /// The command that creates and runs its nodes.
     pub fn name(&self) -> &str {
         &self.product.program
+    }
+
+    /// Fails if data with this agreement is another program's.
+    pub(crate) fn check(&self, agreement: Option<&Agreement>) -> Result<(), Mismatch> {
+        // A machine of the lower level may wrap rows. The engine finds that out when it starts.
+        let may_have_rows = self.build.kind == Kind::Lower && self.store == Some(StoreEngine::Disk);
+        agreement
+            .filter(|it| !may_have_rows || it.kind != Kind::Rows)
+            .map_or(Ok(()), |it| it.check(&self.build))
     }
 
     /// The keys in a file that this program does not have, with their places.

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use logdrive::core::{CoreId, Fatal};
+use logdrive::node::{NodeError, stored_agreement};
 use logdrive::runtime::{Engine, Hooks, Service, StartError, StartOptions};
 use logdrive_catalog::CatalogService;
 use sd_notify::NotifyState;
@@ -173,10 +174,19 @@ pub(crate) fn start(
 fn prepare(config: &mut NodeConfig) -> Result<Reloader, Failure> {
     set_memory(config);
     store::check(config)?;
+    check_program(config)?;
     set_budget(config);
     let reloader = Reloader::new(config)?;
     reloader.check_exposure(config)?;
     Ok(reloader)
+}
+
+/// Refuses another program's directory before the machine can open files in it.
+fn check_program(config: &NodeConfig) -> Result<(), Failure> {
+    let (program, dir) = (&config.program, &config.engine.dir);
+    program.check(stored_agreement(dir).as_ref()).map_err(|mismatch| {
+        start_failure(program, &NodeError::OtherProgram { dir: dir.display().to_string(), mismatch }.into())
+    })
 }
 
 /// With `executor = "glommio"`, a core would otherwise wait in glommio, which the server's services do not use.
@@ -197,6 +207,7 @@ fn start_options(config: &NodeConfig) -> StartOptions {
     options.auto_timing = config.auto_timing;
     (options.directories, options.log_budgets) = (config.directories.clone(), config.log_budgets.clone());
     options.pin_by_topology = config.auto_cores;
+    options.build = config.program.build.clone();
     options
 }
 

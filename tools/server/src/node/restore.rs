@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use logdrive::maintenance::archive::Reader;
 use logdrive::runtime::{RestoreError, RestoreOptions, restore};
 use serde_json::json;
 
@@ -32,6 +33,7 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
+    check_program(args, config)?;
     let mut options = RestoreOptions::default();
     (options.backup, options.replicas) = (args.backup, args.replicas);
     options.system_entry = Some(logdrive_catalog::Command::Restored.encode());
@@ -88,4 +90,14 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
         args.config.display(),
     ));
     Ok(Exit::Done)
+}
+
+/// Refuses another program's backup. The restore reports one that cannot be read.
+fn check_program(args: &Args, config: &NodeConfig) -> Result<(), Failure> {
+    let reader = args.dir.is_dir().then(|| Reader::open(&args.dir, args.backup));
+    let Some(Ok(reader)) = reader else { return Ok(()) };
+    config.program.check(reader.info().program.as_ref()).map_err(|mismatch| {
+        let what = format!("backup {} in {} {mismatch}", reader.info().number, args.dir.display());
+        Failure::with_help(Exit::Refused, what, "")
+    })
 }

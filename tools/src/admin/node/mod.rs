@@ -62,7 +62,8 @@ pub(crate) enum Command {
     },
     /// Register a new node durably with all nodes, so that it can connect and be added to groups.
     ///
-    /// Start the node with `logdrive serve --join` and a configuration that lists itself and some other nodes. Unreachable nodes
+    /// Start the node with `serve --join` of the program that the cluster runs, which is `logdrive` only for the Redis server. Its
+    /// configuration lists itself and some other nodes. Unreachable nodes
     /// learn about it from the others later. Adding a node again changes its addresses. Exits with 2 if an address belongs to
     /// another node that is connected, or if the id cannot be used. The node's leader priority is
     /// 0 until every node has restarted with a configuration that sets it: priorities are read at startup and are not replicated.
@@ -81,7 +82,8 @@ pub(crate) enum Command {
     },
     /// Replace a node with a new one, which takes over its replicas and, by default, its addresses.
     ///
-    /// Start the new node with an empty directory and `logdrive serve --join`, before or after this command. The command registers it,
+    /// Start the new node with an empty directory and `serve --join` of the program that the cluster runs, which is `logdrive` only
+    /// for the Redis server. Do that before or after this command. The command registers the node,
     /// waits for it, swaps it for the old node in every group, and removes the old one. After an interruption, run it again.
     Replace(replace::Args),
     /// Remove a node permanently. It is no longer listed or allowed to connect, and its id cannot be reused.

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use logdrive::NodeId;
+use logdrive::wire::Reject;
 use logdrive_catalog::CATALOG_GROUPS;
 use logdrive_server::admin_json::{Addresses, LedGroups};
 use logdrive_server::base::failure::{Exit, Failure};
@@ -66,6 +68,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let clients = introduce(&mut cluster, args)?;
     let mut cluster = common.cluster()?;
     await_start(&mut cluster, args, &clients, deadline)?;
+    check_program(&mut cluster, *new, &clients)?;
     let groups = swap(&mut cluster, args, deadline)?;
     let replaced = Replaced { removed: try_remove(*old, common)?, replaced_by: *new, groups };
     let groups = count(replaced.groups.len() as u64, "group");
@@ -134,6 +137,26 @@ fn await_start(
             output::note(format_args!("waiting for node {} at {clients}: {start}", args.new));
         }
     }
+}
+
+/// Fails at once if the cluster would refuse the new node's program. Nodes of older releases refuse none, and report only their keyspace.
+fn check_program(cluster: &mut ClusterClient, new: u32, clients: &str) -> Result<(), Failure> {
+    let (Ok(ours), Ok(theirs)) = (cluster.first_status(), cluster.status(clients)) else { return Ok(()) };
+    let what = match ours.machine.zip(theirs.machine) {
+        Some((ours, theirs)) => match ours.build.judge(ours.agreement.as_ref(), NodeId(new), &theirs.build) {
+            Ok(()) => return Ok(()),
+            Err(Reject::OtherProgram { .. }) => {
+                format!("node {new} runs {}, but the cluster runs {}", theirs.build, ours.build)
+            }
+            Err(reject) => reject.to_string(),
+        },
+        None if ours.product.keyspace == theirs.product.keyspace => return Ok(()),
+        None => format!("node {new} runs another program than the cluster"),
+    };
+    let program = output::printable(&ours.product.program);
+    let help =
+        format!("stop it, start it with an empty directory and `{program} serve --join`, and {REPEAT}");
+    Err(Failure::with_help(Exit::Refused, what, help))
 }
 
 #[derive(Deserialize)]

@@ -39,7 +39,7 @@ impl ProposalHandler<'_> {
         let mut entry = std::mem::take(&mut self.scratch.entry);
         entry.clear();
         entry.extend_from_slice(payload);
-        self.propose_with_time(port, token, slot, (EntryKind::Payload, &mut entry), place);
+        self.propose_with_time(port, token, slot, (EntryKind::Payload, &mut entry), (0, place));
         if entry.capacity() <= ENTRY_BYTES_KEPT {
             self.scratch.entry = entry;
         }
@@ -102,7 +102,7 @@ impl ProposalHandler<'_> {
         } else if let Some(op) = op {
             self.propose_in_session(from, slot, replace_command(op, &payload).0);
         } else if let Some(place) = self.machine.time_at(&payload) {
-            self.propose_with_time(port, token, slot, (EntryKind::Payload, &mut payload), place);
+            self.propose_with_time(port, token, slot, (EntryKind::Payload, &mut payload), (0, place));
         } else {
             self.propose_or_refuse(port, token, slot, (EntryKind::Payload, &payload));
         }
@@ -172,7 +172,7 @@ impl ProposalHandler<'_> {
         let place = match op {
             // The command is the end of its entry.
             SessionOp::Command { command, .. } if !entry.is_empty() => {
-                self.machine.time_at(command).map(|place| entry.len() - command.len() + place)
+                self.machine.time_at(command).map(|place| (entry.len() - command.len(), place))
             }
             _ => None,
         };

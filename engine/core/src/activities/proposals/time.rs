@@ -33,20 +33,21 @@ use crate::wire::EntryKind;
 const GROUPS_PER_TURN: usize = 256;
 
 impl ProposalHandler<'_> {
-    /// Writes the time into an entry, and proposes it.
+    /// Stamps the payload that begins at `start` in an entry, writes the time at its `place` in that payload, and proposes the entry.
     pub(super) fn propose_with_time(
         &mut self,
         port: PortId,
         token: u64,
         slot: Slot,
         (kind, entry): (EntryKind, &mut Vec<u8>),
-        place: usize,
+        (start, place): (usize, usize),
     ) {
         // A non-leader refuses the proposal anyway.
         let leads = self.rafts.get(slot.0 as usize).is_some_and(|group| group.serves());
         match if leads { self.time_to_write(slot.0) } else { Ok(0) } {
             Ok(time) => {
-                write_time(entry, place, time);
+                self.backend.stamp(&mut entry[start..]);
+                write_time(entry, start + place, time);
                 self.propose_or_refuse(port, token, slot, (kind, entry));
             }
             Err(error) => refuse(&mut self.parts.requests, &mut self.parts.counters, port, token, error),

@@ -81,6 +81,13 @@ impl Backend {
         }
     }
 
+    /// See [`DiskMachine::stamp`](crate::api::DiskMachine::stamp).
+    pub(crate) fn stamp(&self, payload: &mut [u8]) {
+        if let Some(disk) = &self.disk {
+            disk.stamp(payload);
+        }
+    }
+
     pub(crate) fn set_level(&self, level: u16) {
         if let Some(disk) = &self.disk {
             disk.set_level(level);

@@ -12,6 +12,7 @@ questions! {
     4 Invite -> Result<(), String>,
     5 Adopt -> Result<(), String>,
     6 NoteBackup -> (),
+    7 HoldVersion -> Result<(), String>,
 }
 
 /// Any core answers this.
@@ -72,6 +73,10 @@ pub struct Adopt(pub u64);
 pub struct NoteBackup {
     pub unix_ms: u64,
 }
+
+/// Durably begins or ends a hold of the machine's version. It needs feature level 8.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct HoldVersion(pub bool);
 
 /// The keys of a group, from its state. A hash slot is a key of two bytes, big-endian.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]

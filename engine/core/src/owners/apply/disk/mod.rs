@@ -160,6 +160,10 @@ impl OnDisk {
         self.store.settings().trailing_log_bytes
     }
 
+    pub(super) fn stamp(&self, payload: &mut [u8]) {
+        self.store.machine().stamp(payload);
+    }
+
     pub(super) fn set_level(&self, level: u16) {
         self.store.machine().set_level(level);
     }

@@ -1,0 +1,65 @@
+//! What a machine over rows tells the engine about its program.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// The longest name of a program. Two of them must fit into a handshake.
+pub const NAME_BYTES_MAX: usize = 32;
+
+/// It travels in the [settings](crate::DiskSettings), which every wrapper of a machine forwards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Declaration {
+    /// Empty if it has none.
+    pub name: &'static str,
+    pub former_name: &'static str,
+    pub type_name: &'static str,
+    pub version: u32,
+    pub gate: VersionGate,
+}
+
+/// Shared by a machine and its node. The node says which versions a leader may append, and the machine which ones its data needs.
+#[derive(Clone, Debug)]
+pub struct VersionGate(Arc<Versions>);
+
+#[derive(Debug)]
+struct Versions {
+    agreed: AtomicU32,
+    used: AtomicU32,
+}
+
+impl VersionGate {
+    /// Whether a leader may append a command of this version. All pass until the cluster has agreed on one.
+    pub fn admits(&self, version: u32) -> bool {
+        version <= self.0.agreed.load(Ordering::Acquire).max(self.used())
+    }
+
+    pub fn set_agreed(&self, version: u32) {
+        self.0.agreed.store(version, Ordering::Release);
+    }
+
+    /// The highest version that a range on this node has needed since the start.
+    pub fn used(&self) -> u32 {
+        self.0.used.load(Ordering::Acquire)
+    }
+
+    pub fn note_used(&self, version: u32) {
+        // All workers share this cache line, so they write only news.
+        if version > self.used() {
+            self.0.used.fetch_max(version, Ordering::AcqRel);
+        }
+    }
+}
+
+impl Default for VersionGate {
+    fn default() -> VersionGate {
+        VersionGate(Arc::new(Versions { agreed: u32::MAX.into(), used: 0.into() }))
+    }
+}
+
+impl PartialEq for VersionGate {
+    fn eq(&self, other: &VersionGate) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for VersionGate {}

@@ -1,0 +1,201 @@
+//! A cluster knows the kind, name and version of its program.
+
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+
+use logdrive::maintenance::{BackupOptions, backup, hold_version};
+use logdrive::node::stored_agreement;
+use logdrive::runtime::Engine;
+use logdrive::wire::program::Agreement;
+use logdrive::{GroupId, NodeId};
+use logdrive_db::{Client, Error, ErrorKind, Harness, Login, Machine, Rows, RowsMut, Server};
+use logdrive_store::{KvStore, OrderedStore};
+use logdrive_testkit_base::wait::{retry, until};
+
+use crate::cluster::Cluster;
+use crate::shelf::Shelf;
+
+/// Knows the commands "0" to `VERSION`, each of which came with that version. With `NAMING`, it is named and then renamed.
+struct Notes<const VERSION: u32, const NAMING: usize = 0>;
+
+impl<const VERSION: u32, const NAMING: usize> Machine for Notes<VERSION, NAMING> {
+    const NAME: &str = ["", "notes", "memos"][NAMING];
+    const FORMER_NAME: &str = ["", "", "notes"][NAMING];
+    const VERSION: u32 = VERSION;
+
+    fn apply(&self, key: &[u8], command: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+        self.version_of(command).ok_or(Error::rejected("no such command"))?;
+        rows.put(key, command).map(|()| Vec::new())
+    }
+
+    fn query(&self, key: &[u8], _: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        Ok(rows.get(key)?.unwrap_or_default())
+    }
+
+    fn version_of(&self, command: &[u8]) -> Option<u32> {
+        str::from_utf8(command).ok()?.parse().ok().filter(|version| *version <= VERSION)
+    }
+}
+
+impl Cluster {
+    /// Creates the directories, and starts no node.
+    fn created(count: usize) -> Cluster {
+        let cluster = Cluster::describe(count, "[ranges]\nautomatic = false\n");
+        (0..count).for_each(|at| Server::new(Shelf).init(cluster.config(at)).unwrap());
+        cluster
+    }
+
+    fn restart(&mut self, at: usize, machine: impl Machine) {
+        self.nodes[at] = None;
+        self.nodes[at] = Some(Server::new(machine).start(self.config(at)).unwrap());
+    }
+
+    fn refusal(&mut self, at: usize, machine: impl Machine) -> String {
+        self.nodes[at] = None;
+        Server::new(machine).start(self.config(at)).unwrap_err().to_string()
+    }
+
+    fn engine(&self, at: usize) -> &Engine {
+        self.nodes[at].as_ref().unwrap().lower().engine()
+    }
+
+    fn data(&self, at: usize) -> PathBuf {
+        self.dir.path().join(format!("data-{}", at + 1))
+    }
+
+    /// Waits until all running nodes have saved such an agreement.
+    fn await_agreement(&self, is_wanted: impl Fn(Agreement) -> bool) {
+        for at in (0..self.nodes.len()).filter(|at| self.nodes[*at].is_some()) {
+            until("the agreement", || stored_agreement(&self.data(at)).is_some_and(&is_wanted));
+        }
+    }
+
+    /// Waits until the first node and the last have refused each other with these words.
+    fn await_refusal(&self, words: &str) {
+        until(words, || {
+            self.engine(0).peers().pop().and_then(|peer| peer.refused).is_some_and(|why| why.contains(words))
+        });
+    }
+
+    fn lead_from(&self, at: usize) {
+        (0..self.nodes.len()).for_each(|other| self.engine(other).drain(other != at));
+        until("the leader to move", || self.engine(at).leader_of(GroupId(1)) == NodeId(at as u32 + 1));
+    }
+}
+
+async fn assert_refused(client: &Client, command: &str) {
+    let error = client.write("key", command).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("later version"), "{error}");
+}
+
+#[tokio::test]
+async fn new_command_waits_for_all_nodes_and_canary_rolls_back() {
+    let mut cluster = Cluster::created(3);
+    (0..3).for_each(|at| cluster.restart(at, Notes::<1>));
+    let client = cluster.client(Login::default()).await;
+    client.write("key", "1").await.unwrap();
+
+    cluster.restart(0, Notes::<2>);
+    cluster.lead_from(1);
+    assert_refused(&client, "2").await;
+    cluster.lead_from(0);
+    tokio::join!(assert_refused(&client, "2"), async { assert_refused(&client.with_version(2), "1").await });
+    cluster.restart(0, Notes::<1>);
+    cluster.lead_from(0);
+    assert_eq!(client.read("key", "").await.unwrap(), b"1");
+
+    (0..3).for_each(|at| cluster.restart(at, Notes::<2>));
+    cluster.await_agreement(|it| (it.version, it.used) == (2, 1));
+    cluster.restart(2, Notes::<1>);
+    cluster.await_agreement(|it| it.version == 1);
+    cluster.restart(2, Notes::<2>);
+    cluster.await_agreement(|it| it.version == 2);
+    client.write("key", "2").await.unwrap();
+    cluster.await_agreement(|it| it.used == 2);
+    assert!(cluster.refusal(2, Notes::<1>).contains("has run commands of version 2"));
+
+    // As when the cluster reaches feature level 8, only the ranges know their version.
+    cluster.nodes.fill_with(|| None);
+    (0..3).for_each(|at| std::fs::remove_file(cluster.data(at).join("program")).unwrap());
+    (0..2).for_each(|at| cluster.restart(at, Notes::<2>));
+    cluster.await_agreement(|it| it.used == 2);
+    cluster.restart(2, Notes::<1>);
+    cluster.await_refusal("node 3 has version 1");
+}
+
+#[tokio::test]
+async fn hold_outlasts_the_upgrade_of_all_nodes() {
+    let mut cluster = Cluster::created(1);
+    cluster.restart(0, Notes::<1>);
+    assert!(hold_version(&mut cluster.engine(0).transport(), true).unwrap().is_empty());
+    cluster.restart(0, Notes::<2>);
+    let client = cluster.client(Login::default()).await;
+    assert_refused(&client, "2").await;
+    hold_version(&mut cluster.engine(0).transport(), false).unwrap();
+    client.write_with_id(client.request_id("key").await.unwrap(), "key", "2").await.unwrap();
+    cluster.await_agreement(|it| it.used == 2);
+}
+
+#[test]
+fn other_programs_are_refused_as_peers_and_on_directories() {
+    let mut cluster = Cluster::created(3);
+    (0..2).for_each(|at| cluster.restart(at, Shelf));
+    cluster.await_agreement(|it| it.name.text == "shelf");
+    cluster.restart(2, Notes::<0>);
+    cluster.await_refusal("run different programs");
+    cluster.restart(2, Shelf);
+    cluster.await_agreement(|it| it.name.text == "shelf");
+
+    let unnamed = cluster.refusal(2, Notes::<0>);
+    let named = cluster.refusal(2, Notes::<0, 1>);
+    // Only the engine sees which machine this is.
+    let lower = logdrive_server::Server::with_disk_machine(|_, options| {
+        Ok(OrderedStore::new(options, Notes::<0, 1>))
+    });
+    for error in [unnamed, named, lower.start(cluster.config(2)).unwrap_err().to_string()] {
+        assert!(error.contains("data-3 belongs to the rows program \"shelf\""), "{error}");
+    }
+}
+
+#[test]
+fn other_kind_is_refused_whatever_its_name() {
+    let mut cluster = Cluster::created(2);
+    cluster.restart(0, Shelf);
+    let lower = logdrive_server::Server::with_disk_machine(|_, options| Ok(KvStore::new(options)));
+    let _node = lower.named("shelf", None).start(cluster.config(1)).unwrap();
+    cluster.await_refusal("run different programs");
+}
+
+#[tokio::test]
+async fn name_comes_node_by_node_but_not_from_the_first_program_to_arrive() {
+    let mut cluster = Cluster::created(3);
+    (0..3).for_each(|at| cluster.restart(at, Notes::<0>));
+    cluster.await_agreement(|it| it.name.text.ends_with("::Notes"));
+    cluster.restart(0, Shelf);
+    cluster.lead_from(0);
+    let client = cluster.client(Login::default()).await;
+    for name in ["notes", "memos"] {
+        for at in 0..3 {
+            if name == "notes" {
+                cluster.restart(at, Notes::<0, 1>)
+            } else {
+                cluster.restart(at, Notes::<0, 2>)
+            }
+            until("both links", || cluster.engine(at).peers().iter().all(|peer| peer.links > 0));
+            client.write("key", "0").await.unwrap();
+        }
+        cluster.await_agreement(|it| it.name.text == name);
+    }
+    let (dir, options) = (cluster.dir.path().join("backups"), BackupOptions::default());
+    let report = retry("a backup", || {
+        backup(&mut cluster.engine(0).transport(), &dir, &options, &mut |_| ControlFlow::Continue(()))
+    });
+    assert_eq!(report.info.program.unwrap().name.text, "memos");
+}
+
+#[test]
+fn harness_refuses_a_command_without_a_version() {
+    let mut notes = Harness::new(Notes::<1>);
+    notes.write(b"key", "1").unwrap();
+    assert_eq!(notes.write(b"key", "2").unwrap_err().kind(), ErrorKind::Unavailable);
+}
