@@ -16,6 +16,8 @@ mod clock;
 mod declaration;
 mod digest;
 mod disk;
+#[doc(hidden)]
+pub mod forward;
 mod group_store;
 mod holdings;
 mod key_range;
@@ -34,6 +36,8 @@ pub use clock::GroupClock;
 #[doc(hidden)]
 pub use declaration::{Declaration, NAME_BYTES_MAX, VersionGate};
 pub use digest::DigestScheme;
+#[doc(hidden)]
+pub use digest::{DigestHash, DigestSum};
 pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use group_store::{GroupStore, PerGroupStore};
 #[doc(hidden)]

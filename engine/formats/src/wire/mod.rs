@@ -33,6 +33,8 @@ pub mod handshake;
 pub mod history;
 #[doc(hidden)]
 pub mod maintenance;
+#[doc(hidden)]
+pub mod owners;
 mod payloads;
 #[doc(hidden)]
 pub mod program;
