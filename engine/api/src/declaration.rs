@@ -11,9 +11,13 @@ pub const NAME_BYTES_MAX: usize = 32;
 pub struct Declaration {
     /// Empty if it has none.
     pub name: &'static str,
+    /// Empty unless it was renamed.
     pub former_name: &'static str,
+    /// Stands in for a missing name.
     pub type_name: &'static str,
+    /// The highest version of commands that it knows.
     pub version: u32,
+    /// Its link to the node.
     pub gate: VersionGate,
 }
 
@@ -33,6 +37,7 @@ impl VersionGate {
         version <= self.0.agreed.load(Ordering::Acquire).max(self.used())
     }
 
+    /// Sets the cluster's version.
     pub fn set_agreed(&self, version: u32) {
         self.0.agreed.store(version, Ordering::Release);
     }
@@ -42,6 +47,7 @@ impl VersionGate {
         self.0.used.load(Ordering::Acquire)
     }
 
+    /// Records that a range needs this version.
     pub fn note_used(&self, version: u32) {
         // All workers share this cache line, so they write only news.
         if version > self.used() {

@@ -63,8 +63,8 @@ pub(crate) enum Command {
     /// Register a new node durably with all nodes, so that it can connect and be added to groups.
     ///
     /// Start the node with `serve --join` of the program that the cluster runs, which is `logdrive` only for the Redis server. Its
-    /// configuration lists itself and some other nodes. Unreachable nodes
-    /// learn about it from the others later. Adding a node again changes its addresses. Exits with 2 if an address belongs to
+    /// configuration lists itself and some other nodes. Unreachable nodes learn about it from the others later.
+    /// Adding a node again changes its addresses. Exits with 2 if an address belongs to
     /// another node that is connected, or if the id cannot be used. The node's leader priority is
     /// 0 until every node has restarted with a configuration that sets it: priorities are read at startup and are not replicated.
     Add {

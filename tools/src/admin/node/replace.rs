@@ -154,8 +154,9 @@ fn check_program(cluster: &mut ClusterClient, new: u32, clients: &str) -> Result
         None => format!("node {new} runs another program than the cluster"),
     };
     let program = output::printable(&ours.product.program);
-    let help =
-        format!("stop it, start it with an empty directory and `{program} serve --join`, and {REPEAT}");
+    let help = format!(
+        "restart it with the cluster's build of `{program} serve --join`, and {REPEAT}. Empty its directory only if another program has created it"
+    );
     Err(Failure::with_help(Exit::Refused, what, help))
 }
 
