@@ -76,6 +76,8 @@ pub use net::throttle::LogThrottle;
 #[doc(hidden)]
 pub use net::tls::ClientTls;
 pub use net::tls::{ByteStream, PeerTls, TLS_FIRST_BYTE, TlsHandshake, TlsMode, TlsSession};
+#[doc(hidden)]
+pub use restore::restore_core;
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 #[doc(hidden)]
 pub use routing::{DialFailures, Duplex, Gatekeeper, IoFuture, RemoteOptions, Route, Step, View};

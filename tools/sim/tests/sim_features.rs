@@ -43,8 +43,8 @@ fn every_pair_of_features_is_drawn() {
 fn most_seeds_begin_at_newest_level_and_others_at_each_release() {
     let commands = drawn_commands();
     let count = |levels: &str| commands.iter().filter(|command| command.contains(levels)).count();
-    assert!(count(&format!("--levels {LEVEL_MAX}")) > 200);
-    for released in [1, 5, 6] {
+    assert!(count(&format!("--levels {LEVEL_MAX}")) > 180);
+    for released in [1, 5, 6, 7] {
         assert!(count(&format!("--levels {released},")) >= 10, "level {released}");
     }
 }

@@ -3,7 +3,7 @@
 //! A *gap* lies between a range whose upper neighbour is lost and the next range that has survived. That one is in the recovery's plan,
 //! because no split or merge can begin or end a range behind a gap. Each step depends only on the present state, so it can be repeated.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -63,13 +63,19 @@ impl RangeClient {
         let (client, known) = (self.clone(), RefCell::new(BTreeMap::new()));
         Box::new(move |_, child, _| {
             if !known.borrow().contains_key(&child) {
-                let (group, range) = client.probe(child, LOCAL).ok()?;
-                // The cut for the group that has absorbed it covers it too. No range accepts the empty key.
-                let key = if group == child { range?.start().to_vec() } else { Vec::new() };
+                let key = block_on(client.first_key(child))?;
                 known.borrow_mut().insert(child, key);
             }
             known.borrow().get(&child).cloned()
         })
+    }
+
+    /// One answer of [`RangeClient::split_argument`], without blocking.
+    #[doc(hidden)]
+    pub async fn first_key(&self, child: GroupId) -> Option<Vec<u8>> {
+        let (group, range) = self.probe(child, LOCAL).await.ok()?;
+        // The cut for the group that has absorbed it covers it too. No range accepts the empty key.
+        Some(if group == child { range?.start().to_vec() } else { Vec::new() })
     }
 
     /// Brings the catalog in line with a [recovery](logdrive::maintenance::recover), from its options and its result. It replaces a
@@ -83,20 +89,36 @@ impl RangeClient {
         recovered: &RecoveryPlan,
         deadline: Instant,
     ) -> Result<Vec<Keys>, MendError> {
+        let token = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ());
+        block_on(self.mend(options, recovered, deadline, token))
+    }
+
+    /// The same without blocking or entropy. Its requests to the catalog count up from `token`.
+    #[doc(hidden)]
+    pub async fn mend(
+        &self,
+        options: &RecoverOptions,
+        recovered: &RecoveryPlan,
+        deadline: Instant,
+        token: u64,
+    ) -> Result<Vec<Keys>, MendError> {
         if let Some(hindered) = recovered.hindered.first() {
             return Err(MendError::Hindered { group: hindered.group });
         }
-        let mender = Mender { client: self, recovered, deadline };
-        let replicas = mender.replace_lost_catalog()?;
-        mender.submit(|request| {
-            (request.lost_nodes, request.replicas) =
-                (options.lost.iter().map(|node| node.0).collect(), replicas)
-        })?;
+        let mender = Mender { client: self, recovered, deadline, token: Cell::new(token) };
+        let replicas = mender.replace_lost_catalog().await?;
+        mender
+            .submit(|request| {
+                (request.lost_nodes, request.replicas) =
+                    (options.lost.iter().map(|node| node.0).collect(), replicas)
+            })
+            .await?;
         let configured = self.0.service.options().groups;
         mender
-            .give_up(recovered.without_survivor.iter().map(|group| group.0).filter(|id| *id > configured))?;
+            .give_up(recovered.without_survivor.iter().map(|group| group.0).filter(|id| *id > configured))
+            .await?;
 
-        let survivors = mender.survivors()?;
+        let survivors = mender.survivors().await?;
         let (mut lost, mut first) = (Vec::new(), Some(GroupId(1)));
         if recovered.without_survivor.contains(&GroupId(1)) {
             // The engine has started it again as empty, or left it down.
@@ -105,7 +127,9 @@ impl RangeClient {
             first = if options.discard_lost_groups { first } else { above.map(|(_, group)| *group) };
         }
         let mut gaps = Vec::new();
-        while let Some(gap) = first.map(|first| mender.next_gap(first, &survivors)).transpose()?.flatten() {
+        while let Some(from) = first
+            && let Some(gap) = mender.next_gap(from, &survivors).await?
+        {
             first = gap.above;
             // A survivor may name an earlier neighbour where a living range begins. No keys are lost then.
             gaps.extend(Some(gap).filter(|gap| gap.keys.contains(&gap.keys.start)));
@@ -113,17 +137,22 @@ impl RangeClient {
         let highest = survivors.values().max().map_or(0, |group| group.0);
         lost.extend(gaps.iter().map(|gap| gap.keys.clone()));
         lost.iter().for_each(|keys| tracing::warn!(%keys, "the data of these keys is lost"));
-        let mut reclaimed = gaps.iter().filter(|_| options.discard_lost_groups);
-        match reclaimed.try_for_each(|gap| mender.reclaim(gap, highest)) {
-            Ok(()) => Ok(lost),
-            Err(cause) => Err(MendError::Unfinished { lost, cause: Box::new(cause) }),
+        for gap in gaps.iter().filter(|_| options.discard_lost_groups) {
+            if let Err(cause) = mender.reclaim(gap, highest).await {
+                return Err(MendError::Unfinished { lost, cause: Box::new(cause) });
+            }
         }
+        Ok(lost)
     }
 
     /// The group that has answered, which differs after a merge, and its range.
-    fn probe(&self, group: GroupId, policy: ReadPolicy) -> Result<(GroupId, Option<KeyRange>), CallError> {
+    async fn probe(
+        &self,
+        group: GroupId,
+        policy: ReadPolicy,
+    ) -> Result<(GroupId, Option<KeyRange>), CallError> {
         let request = Request::read(policy, Probe::Range.encode());
-        let answer = block_on(self.0.any.for_group(group).call(request, ATTEMPT_MAX))?;
+        let answer = self.0.any.for_group(group).call(request, ATTEMPT_MAX).await?;
         Ok((answer.group, Probed::read(answer.group.0, &answer.reply).and_then(|(probed, _)| probed.range)))
     }
 }
@@ -140,15 +169,20 @@ struct Mender<'a> {
     client: &'a RangeClient,
     recovered: &'a RecoveryPlan,
     deadline: Instant,
+    token: Cell<u64>,
 }
 
 impl Mender<'_> {
+    fn token(&self) -> u64 {
+        self.token.replace(self.token.get().wrapping_add(1))
+    }
+
     fn living(&self) -> impl Iterator<Item = GroupId> {
         self.recovered.healthy.iter().copied().chain(self.recovered.groups.iter().map(|group| group.group))
     }
 
     /// Returns the number of replicas that groups had, if the catalog is new and cannot know it.
-    fn replace_lost_catalog(&self) -> Result<Option<u8>, MendError> {
+    async fn replace_lost_catalog(&self) -> Result<Option<u8>, MendError> {
         if self.living().any(|group| CATALOG_GROUPS.contains(&group.0)) {
             return Ok(None);
         }
@@ -157,68 +191,72 @@ impl Mender<'_> {
         if let Some(mut group) = directory.catalog.filter(|_| directory.overview.is_none()) {
             let voters = self.recovered.survivors.iter().copied().take(3).collect();
             let create = Request::operate(GroupOperation::Create { voters });
-            self.retry("a new catalog", || {
-                match block_on(
-                    self.client.0.any.for_group(GroupId(group + 1)).call(create.clone(), ATTEMPT_MAX),
-                ) {
+            self.retry("a new catalog", async || {
+                match self.client.0.any.for_group(GroupId(group + 1)).call(create.clone(), ATTEMPT_MAX).await
+                {
                     Err(CallError { error: Error::GroupRemoved { .. }, .. }) => group += 1,
                     Ok(_) | Err(CallError { error: Error::GroupExists { .. }, .. }) => return Ok(Some(())),
                     Err(failure) => return Err(failure),
                 }
                 Ok(None)
-            })?;
+            })
+            .await?;
         }
         let replicas = self.recovered.groups.iter().map(|group| group.old_voters.len() as u8).max();
         Ok(replicas.filter(|replicas| *replicas > 0))
     }
 
     /// The ranges in the plan, by their first keys.
-    fn survivors(&self) -> Result<BTreeMap<Key, GroupId>, MendError> {
+    async fn survivors(&self) -> Result<BTreeMap<Key, GroupId>, MendError> {
         let mut survivors = BTreeMap::new();
         for group in self.living().filter(|group| !CATALOG_GROUPS.contains(&group.0)) {
-            survivors.extend(self.range_of(group)?.map(|range| (range.start().into(), group)));
+            survivors.extend(self.range_of(group).await?.map(|range| (range.start().into(), group)));
         }
         Ok(survivors)
     }
 
     /// Follows the neighbours from `first` to the next gap, and has the catalog drop the groups in it.
-    fn next_gap(&self, first: GroupId, survivors: &BTreeMap<Key, GroupId>) -> Result<Option<Gap>, MendError> {
+    async fn next_gap(
+        &self,
+        first: GroupId,
+        survivors: &BTreeMap<Key, GroupId>,
+    ) -> Result<Option<Gap>, MendError> {
         let mut path = vec![first];
         loop {
             let group = path.last().copied().unwrap_or(first);
-            let Some(range) = self.range_of(group)? else {
+            let Some(range) = self.range_of(group).await? else {
                 // It has just been merged into its lower neighbour.
                 path.pop();
-                self.pause(&format!("the range of group {group}"), None)?;
+                self.pause(&format!("the range of group {group}"), None).await?;
                 continue;
             };
             let Some((end, next)) = range.end().map(Key::from).zip(range.next()) else { return Ok(None) };
-            if !self.is_gone(next)? {
+            if !self.is_gone(next).await? {
                 path.push(next);
                 continue;
             }
             // The catalog lists a parent's new end only once the child exists. So a neighbour that is gone after that, and has not been
             // merged, is lost.
-            let listed = self.list(range.start())?;
+            let listed = self.list(range.start()).await?;
             if listed.first() == Some(&(group.0, Keys::of(&range))) {
                 let above = survivors.range(end.clone()..).next();
                 let keys = Keys { start: end, end: above.map(|(start, _)| start.clone()) };
-                let inside = self.listed_in(&keys)?;
-                if self.is_gone(next)? && self.range_of(group)?.as_ref() == Some(&range) {
-                    self.give_up(inside.into_iter().chain([next.0]))?;
+                let inside = self.listed_in(&keys).await?;
+                if self.is_gone(next).await? && self.range_of(group).await?.as_ref() == Some(&range) {
+                    self.give_up(inside.into_iter().chain([next.0])).await?;
                     return Ok(Some(Gap { keys, lost: next, above: above.map(|(_, group)| *group) }));
                 }
             }
-            self.pause(&format!("the catalog to list group {group}"), None)?;
+            self.pause(&format!("the catalog to list group {group}"), None).await?;
         }
     }
 
     /// Gives a gap to a new range. `highest` is the highest id among the survivors.
-    fn reclaim(&self, gap: &Gap, highest: u64) -> Result<(), MendError> {
+    async fn reclaim(&self, gap: &Gap, highest: u64) -> Result<(), MendError> {
         let Gap { keys, lost, above } = gap;
         loop {
             // The range below the gap may have been split or merged meanwhile.
-            let (catalog, listed) = (self.catalog()?, self.list(&keys.start)?);
+            let (catalog, listed) = (self.catalog().await?, self.list(&keys.start).await?);
             let nearest = listed.first().filter(|(_, listed)| listed.start <= keys.start);
             if nearest.is_some_and(|(_, listed)| listed.contains(&keys.start)) {
                 return Ok(());
@@ -229,51 +267,62 @@ impl Mender<'_> {
                 && !catalog.busy_groups().contains_key(&group)
             {
                 let next = keys.end.clone().zip(above.map(|group| group.0));
-                let mut request = catalog.request(token());
+                let mut request = catalog.request(self.token());
                 request.changes.push(Change::ReclaimKeys {
                     group,
                     lost: lost.0,
                     from: keys.start.clone(),
                     next,
                 });
-                self.send(request)?;
+                self.send(request).await?;
             }
-            self.pause(&format!("a new range for the keys {keys}"), None)?;
+            self.pause(&format!("a new range for the keys {keys}"), None).await?;
         }
     }
 
     /// `None` if the group has no keys, or no replica.
-    fn range_of(&self, group: GroupId) -> Result<Option<KeyRange>, MendError> {
-        self.retry(&format!("group {group}"), || match self.client.probe(group, ReadPolicy::Linearizable) {
-            Ok((served, range)) => Ok(Some(range.filter(|_| served == group))),
-            Err(CallError { error: Error::NoSuchGroup | Error::GroupRemoved { .. }, .. }) => Ok(Some(None)),
-            Err(failure) => Err(failure),
+    async fn range_of(&self, group: GroupId) -> Result<Option<KeyRange>, MendError> {
+        self.retry(&format!("group {group}"), async || {
+            match self.client.probe(group, ReadPolicy::Linearizable).await {
+                Ok((served, range)) => Ok(Some(range.filter(|_| served == group))),
+                Err(CallError { error: Error::NoSuchGroup | Error::GroupRemoved { .. }, .. }) => {
+                    Ok(Some(None))
+                }
+                Err(failure) => Err(failure),
+            }
         })
+        .await
     }
 
-    fn is_gone(&self, group: GroupId) -> Result<bool, MendError> {
-        Ok(self.recovered.without_survivor.binary_search(&group).is_ok() || self.range_of(group)?.is_none())
+    async fn is_gone(&self, group: GroupId) -> Result<bool, MendError> {
+        Ok(self.recovered.without_survivor.binary_search(&group).is_ok()
+            || self.range_of(group).await?.is_none())
     }
 
-    fn catalog(&self) -> Result<Catalog, MendError> {
-        self.retry("the catalog", || {
-            block_on(self.client.catalog_by(self.client.now() + ATTEMPT_MAX)).map(Some)
+    async fn catalog(&self) -> Result<Catalog, MendError> {
+        self.retry("the catalog", async || {
+            self.client.catalog_by(self.client.now() + ATTEMPT_MAX).await.map(Some)
         })
+        .await
     }
 
-    fn list(&self, from: &[u8]) -> Result<Vec<(u64, Keys)>, MendError> {
-        let ranges = self.retry("the catalog", || {
-            block_on(self.client.list_by(from, self.client.now() + ATTEMPT_MAX)).map(Some)
-        })?;
+    async fn list(&self, from: &[u8]) -> Result<Vec<(u64, Keys)>, MendError> {
+        let ranges = self
+            .retry("the catalog", async || {
+                self.client.list_by(from, self.client.now() + ATTEMPT_MAX).await.map(Some)
+            })
+            .await?;
         Ok(ranges.into_iter().filter_map(|range| Some((range.group, range.keys?))).collect())
     }
 
     /// The groups that begin among `keys`, according to the catalog.
-    fn listed_in(&self, keys: &Keys) -> Result<BTreeSet<u64>, MendError> {
+    async fn listed_in(&self, keys: &Keys) -> Result<BTreeSet<u64>, MendError> {
         let (mut groups, mut from) = (BTreeSet::new(), keys.start.clone());
         loop {
             let count = groups.len();
-            for (group, listed) in self.list(&from)?.into_iter().filter(|(_, it)| keys.contains(&it.start)) {
+            for (group, listed) in
+                self.list(&from).await?.into_iter().filter(|(_, it)| keys.contains(&it.start))
+            {
                 groups.insert(group);
                 from = listed.start;
             }
@@ -283,29 +332,33 @@ impl Mender<'_> {
         }
     }
 
-    fn give_up(&self, groups: impl Iterator<Item = u64>) -> Result<(), MendError> {
-        Vec::from_iter(groups)
-            .chunks(LOSSES_MAX)
-            .try_for_each(|groups| self.submit(|request| request.lost_groups.extend(groups)))
+    async fn give_up(&self, groups: impl Iterator<Item = u64>) -> Result<(), MendError> {
+        for groups in Vec::from_iter(groups).chunks(LOSSES_MAX) {
+            self.submit(|request| request.lost_groups.extend(groups)).await?;
+        }
+        Ok(())
     }
 
-    fn submit(&self, edit: impl Fn(&mut command::Request)) -> Result<(), MendError> {
+    async fn submit(&self, edit: impl Fn(&mut command::Request)) -> Result<(), MendError> {
         loop {
-            let mut request = self.catalog()?.request(token());
+            let mut request = self.catalog().await?.request(self.token());
             edit(&mut request);
-            if self.send(request)? {
+            if self.send(request).await? {
                 return Ok(());
             }
-            self.pause("the catalog to accept a request", None)?;
+            self.pause("the catalog to accept a request", None).await?;
         }
     }
 
     /// Returns false if another change came first.
-    fn send(&self, request: command::Request) -> Result<bool, MendError> {
+    async fn send(&self, request: command::Request) -> Result<bool, MendError> {
         let command = Command::Request(request);
-        match self.retry("the catalog", || {
-            block_on(self.client.submit_by(&command, self.client.now() + ATTEMPT_MAX)).map(Some)
-        })? {
+        match self
+            .retry("the catalog", async || {
+                self.client.submit_by(&command, self.client.now() + ATTEMPT_MAX).await.map(Some)
+            })
+            .await?
+        {
             Ok(_) => Ok(true),
             Err(
                 Refusal::Outdated { .. }
@@ -317,28 +370,24 @@ impl Mender<'_> {
         }
     }
 
-    fn retry<T>(
+    async fn retry<T>(
         &self,
         what: &str,
-        mut attempt: impl FnMut() -> Result<Option<T>, CallError>,
+        mut attempt: impl AsyncFnMut() -> Result<Option<T>, CallError>,
     ) -> Result<T, MendError> {
         loop {
-            match attempt() {
+            match attempt().await {
                 Ok(Some(result)) => return Ok(result),
-                other => self.pause(what, other.err())?,
+                other => self.pause(what, other.err()).await?,
             }
         }
     }
 
-    fn pause(&self, what: &str, cause: Option<CallError>) -> Result<(), MendError> {
+    async fn pause(&self, what: &str, cause: Option<CallError>) -> Result<(), MendError> {
         if self.client.now() >= self.deadline {
             return Err(MendError::TimedOut { what: what.to_owned(), cause });
         }
-        std::thread::sleep(RETRY_PAUSE);
+        self.client.sleep(RETRY_PAUSE).await;
         Ok(())
     }
-}
-
-fn token() -> u64 {
-    std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ())
 }

@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
 use logdrive_shard::{HardState, Intent, LogEnd, LogIndex, Lost, Membership, NodeId, RESTORED_SPLIT};
-use logdrive_wal::{AppendError, RingDisk};
+use logdrive_wal::{AppendError, Disk};
 
 use super::error::{RestoreError, cannot_write};
 use crate::core::{Disks, RestoredLog, RestoredReplica};
@@ -24,14 +24,14 @@ pub(super) struct NewGroup<'b> {
     pub(super) last_payload: Option<&'b [u8]>,
 }
 
-pub(super) struct CoreWriter<'r> {
+pub(super) struct CoreWriter<'r, D: Disk> {
     pub(super) me: NodeId,
     pub(super) reader: &'r Reader,
     pub(super) dirs: Disks<PathBuf>,
-    pub(super) log: RestoredLog<RingDisk>,
+    pub(super) log: RestoredLog<D>,
 }
 
-impl CoreWriter<'_> {
+impl<D: Disk> CoreWriter<'_, D> {
     /// Writes the snapshot, the entries, and a fenced end as `shard/src/refound.rs` describes it. `copied` gets the bytes of the backup that
     /// were read.
     pub(super) fn write(

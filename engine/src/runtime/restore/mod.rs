@@ -7,12 +7,12 @@ mod error;
 mod group;
 mod layout;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use logdrive_shard::GroupId;
 use logdrive_wal::offline::check_extent;
-use logdrive_wal::{DiskBackend, DurableWrites, Extent, RingDisk, RingOptions};
+use logdrive_wal::{Disk, DiskBackend, DurableWrites, Extent, RingDisk, RingOptions};
 
 pub use self::error::RestoreError;
 use self::error::cannot_write;
@@ -175,19 +175,50 @@ fn write_core(
     for (dir, sites) in [(&dirs.log, &sites.logs), (&dirs.snapshots, &sites.snapshots)] {
         create_part(settings, dir, &sites[usize::from(core.0)]).map_err(|error| cannot_write(dir, error))?;
     }
+    write_groups(settings, reader, core, groups, (open_disk(&dirs.log, core.0)?, || clock::now().0), copied)?;
+    let Disks { log: dir, snapshots } = &dirs;
+    let log = check_extent(dir, Extent::default()).map_err(|error| cannot_write(dir, error))?;
+    Ok(CoreFiles { log, has_snapshots: snapshots.read_dir().is_ok_and(|mut files| files.next().is_some()) })
+}
+
+fn write_groups(
+    settings: &NodeSettings,
+    reader: &Reader,
+    core: CoreId,
+    groups: &[&NewGroup<'_>],
+    (disk, now_nanos): (impl Disk, fn() -> u64),
+    copied: &mut dyn FnMut(u64),
+) -> Result<(), RestoreError> {
+    let dirs = dirs_of_core(&settings.dir, core.0);
     let checked = settings.core.clone().checked();
     let mut options = checked.map_err(|error| StartError::from(SettingsError::from(error)))?.wal;
     // The entries may exceed the node's budget. Its log then shrinks once the groups have taken their first snapshots.
     let runs = groups.iter().flat_map(|group| &group.backup.pieces).filter(|piece| piece.after.is_some());
     let needed = runs.map(|run| run.bytes).sum::<u64>().saturating_mul(2 * RECORD_GROWTH_MAX);
     options.budget_bytes = options.budget_bytes.max(needed.saturating_add(16 * options.segment_bytes));
-    let log =
-        RestoredLog::create(open_disk(&dirs.log, core.0)?, options, settings.cluster, || clock::now().0);
+    let log = RestoredLog::create(disk, options, settings.cluster, now_nanos);
     let log = log.map_err(|error| cannot_write(&dirs.log, error))?;
     let mut writer = CoreWriter { me: settings.node, reader, dirs, log };
     groups.iter().try_for_each(|group| writer.write(group, copied))?;
-    writer.log.close().map_err(|error| cannot_write(&writer.dirs.log, error))?;
-    let Disks { log: dir, snapshots } = &writer.dirs;
-    let log = check_extent(dir, Extent::default()).map_err(|error| cannot_write(dir, error))?;
-    Ok(CoreFiles { log, has_snapshots: snapshots.read_dir().is_ok_and(|mut files| files.next().is_some()) })
+    writer.log.close().map_err(|error| cannot_write(&writer.dirs.log, error))
+}
+
+/// One core's part of [`restore`], with its log on a simulated disk. Returns the directory of its snapshots.
+#[doc(hidden)]
+pub fn restore_core(
+    settings: &NodeSettings,
+    backups: &Path,
+    options: &RestoreOptions,
+    core: CoreId,
+    log: impl Disk,
+) -> Result<PathBuf, RestoreError> {
+    let reader = Reader::open(backups, options.backup)?;
+    let layout = Layout::new(settings, reader.info(), options.replicas)?;
+    let groups = Vec::from_iter(reader.groups().iter().map(|group| new_group(&layout, options, group)));
+    let own = Vec::from_iter(groups.iter().filter(|NewGroup { members, replica, .. }| {
+        members.contains(settings.node) && layout.core(replica.group, replica.origin.as_ref()) == core
+    }));
+    let snapshots = dirs_of_core(&settings.dir, core.0).snapshots;
+    std::fs::create_dir_all(&snapshots).map_err(|error| cannot_write(&snapshots, error))?;
+    write_groups(settings, &reader, core, &own, (log, || 0), &mut drop).map(|()| snapshots)
 }

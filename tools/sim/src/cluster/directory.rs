@@ -1,14 +1,15 @@
 //! What became of each group, as seen on all nodes together. No node knows this much.
 
+use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut, Range};
 
-use logdrive::api::SYSTEM_GROUPS;
+use logdrive::api::{SYSTEM_GROUPS, is_system_group};
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId, Random};
 
 use crate::machine::effects::{Cut, CutLog, Forwarding, Join};
 use crate::machine::range::KEYS;
 
-/// The catalog's group. No run replaces it.
+/// The catalog's first group. Only a recovery of rows replaces it.
 pub(crate) const CATALOG: GroupId = GroupId(SYSTEM_GROUPS.start);
 
 /// An operation that fails early leaves its id unused.
@@ -103,7 +104,7 @@ impl GroupRecord {
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     records: Vec<GroupRecord>,
-    catalog: Option<GroupRecord>,
+    catalogs: BTreeMap<GroupId, GroupRecord>,
     /// The groups that must be available.
     live: Vec<GroupId>,
     pub(crate) cuts: CutLog,
@@ -113,8 +114,8 @@ pub(crate) struct Directory {
 
 impl Directory {
     pub(crate) fn new(configured: u32, has_catalog: bool) -> Directory {
-        let catalog = has_catalog.then(|| GroupRecord { root: CATALOG, ..GroupRecord::default() });
-        let mut directory = Directory { catalog, ..Directory::default() };
+        let catalog = has_catalog.then(|| (CATALOG, GroupRecord { root: CATALOG, ..GroupRecord::default() }));
+        let mut directory = Directory { catalogs: catalog.into_iter().collect(), ..Directory::default() };
         for _ in 0..configured {
             let group = directory.add(None);
             directory.advance(group, Stage::Established);
@@ -135,16 +136,18 @@ impl Directory {
     }
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = GroupId> + use<> {
-        (1..=self.records.len() as u64).map(GroupId).chain(self.catalog.is_some().then_some(CATALOG))
+        (1..=self.records.len() as u64).map(GroupId).chain(Vec::from_iter(self.catalogs.keys().copied()))
     }
 
     pub(crate) fn contains(&self, group: GroupId) -> bool {
-        (1..=self.records.len() as u64).contains(&group.0) || (group == CATALOG && self.catalog.is_some())
+        (1..=self.records.len() as u64).contains(&group.0) || self.catalogs.contains_key(&group)
     }
 
     /// Enters an id that the catalog has allocated. Returns false if it belongs to a group of another origin, or is far from all others.
     pub(crate) fn claim(&mut self, group: GroupId, parent: Option<GroupId>) -> bool {
-        if group != CATALOG && group.0 > self.records.len() as u64 + SKIPPED_IDS_MAX {
+        if is_system_group(group) {
+            self.catalogs.entry(group).or_default();
+        } else if group.0 > self.records.len() as u64 + SKIPPED_IDS_MAX {
             return false;
         }
         while !self.contains(group) {
@@ -238,19 +241,13 @@ impl Index<GroupId> for Directory {
     type Output = GroupRecord;
 
     fn index(&self, group: GroupId) -> &GroupRecord {
-        self.catalog
-            .as_ref()
-            .filter(|_| group == CATALOG)
-            .unwrap_or_else(|| &self.records[group.0 as usize - 1])
+        self.catalogs.get(&group).unwrap_or_else(|| &self.records[group.0 as usize - 1])
     }
 }
 
 impl IndexMut<GroupId> for Directory {
     fn index_mut(&mut self, group: GroupId) -> &mut GroupRecord {
-        self.catalog
-            .as_mut()
-            .filter(|_| group == CATALOG)
-            .unwrap_or_else(|| &mut self.records[group.0 as usize - 1])
+        self.catalogs.get_mut(&group).unwrap_or_else(|| &mut self.records[group.0 as usize - 1])
     }
 }
 

@@ -5,12 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use logdrive::wire::history::Standing;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
-use super::node::CoreAt;
+use super::node::{CLUSTER, CoreAt};
+use crate::machine::rows::Versions;
 
 /// It is empty until nodes are destroyed.
 #[derive(Debug, Default)]
 pub(crate) struct Disaster {
     pub(crate) has_struck: bool,
+    /// The catalog goes on, as it does with rows. It may use an id again, or repeat a split or merge that was undone. So the directory
+    /// only lists the ids from then on, and the checks go by key.
+    pub(crate) keeps_catalog: bool,
+    /// The nodes are those of a new cluster, from a backup.
+    pub(crate) is_restored: bool,
+    /// The ranges that the operator gives up.
+    pub(crate) given_up: Vec<GroupId>,
+    /// The rows that were set aside.
+    pub(crate) saved_rows: Vec<Versions>,
     pub(crate) lost: Vec<NodeId>,
     /// The nodes that have removed the lost ones, from 0.
     pub(crate) informed: BTreeSet<usize>,
@@ -28,6 +38,15 @@ pub(crate) struct Disaster {
 }
 
 impl Disaster {
+    pub(crate) fn cluster_id(&self) -> u64 {
+        CLUSTER + u64::from(self.is_restored)
+    }
+
+    /// The nodes that a node's service and clients no longer know.
+    pub(crate) fn removed_on(&self, node: usize) -> &[NodeId] {
+        if self.keeps_catalog && self.informed.contains(&node) { &self.lost } else { &[] }
+    }
+
     pub(crate) fn standing(&self, node: usize) -> Standing {
         self.standings.get(&node).cloned().unwrap_or_default()
     }

@@ -15,6 +15,7 @@ use super::disk::{DiskEvents, WatchedDisk};
 use crate::clock::{Nanos, NodeClock};
 use crate::machine::bug::Program;
 use crate::machine::journal::{Call, Journal};
+use crate::machine::room::Room;
 use crate::machine::simulated::{AppliedLog, Machine};
 use crate::plan::fault::{Stop, TurnPoint};
 
@@ -111,6 +112,8 @@ pub(crate) struct SimNode {
     pub(crate) memory: PeersMemory,
     /// The cluster's feature level as this node knows it. Persisted before the cores learn of it.
     pub(crate) level: u16,
+    /// Set if the run has shortages.
+    pub(crate) room: Option<Room>,
     pub(crate) is_up: bool,
     /// The process gets no CPU until then.
     pub(crate) paused_until: Nanos,

@@ -22,6 +22,7 @@ fn slots_path(cluster: &Cluster, [in_memory, on_disk]: [&'static str; 2]) -> &'s
 /// Enters the splits and merges that state machines have applied.
 pub(crate) fn note_cuts(cluster: &mut Cluster, reached: &mut Counts) -> CheckResult {
     cluster.directory.cuts.take().into_iter().try_for_each(|reshape| match reshape {
+        _ if cluster.disaster.keeps_catalog => Ok(()),
         Reshape::Cut(cut) => note_cut(cluster, reached, cut),
         Reshape::Join(join) => note_join(cluster, reached, join),
     })

@@ -61,6 +61,7 @@ pub(crate) fn place_nodes(setup: &Setup, timeline: &mut Timeline, cluster: &mut 
             journal: Arc::default(),
             wall_step_ms: 0,
             level: 1,
+            room: setup.plan.has_shortages().then(Default::default),
             is_up: false,
             paused_until: 0,
             has_lost_data: false,

@@ -205,6 +205,16 @@ impl Cluster {
         }
     }
 
+    /// Puts the only configured group where a restore has it: on each node's first core, and without founders.
+    pub(crate) fn place_restored(&mut self) {
+        let first = GroupSetup { id: GroupId(1), founders: Vec::new(), preferred_leader: NodeId::NONE };
+        for core in &mut self.cores {
+            core.groups = Vec::from_iter((core.id == CoreId(0)).then(|| first.clone()));
+            core.configured = core.groups.len();
+        }
+        self.homes = self.nodes.iter().map(|node| (CoreAt(node.cores.start), Slot(0))).collect();
+    }
+
     /// Picks a group's initial voters: all nodes, or sometimes three or five (two in heavy runs).
     fn choose_founders(&self, setup: &Setup, random: &mut Random) -> Vec<NodeId> {
         let mut founders: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
@@ -227,10 +237,9 @@ impl Cluster {
             return self.homes[node * self.configured_groups as usize + group.0 as usize - 1];
         }
         let registry = &self.nodes[node].registry;
+        let follows_parent = !registry.has_moves() && !self.disaster.keeps_catalog;
         let at = match self.directory[group].parent {
-            Some(parent) if !registry.has_moves() || registry.get(group).is_none() => {
-                self.home(node, parent).0
-            }
+            Some(parent) if follows_parent || registry.get(group).is_none() => self.home(node, parent).0,
             _ => self.core_at(node, registry.core_of(group).0.into()),
         };
         (at, self.core(at).and_then(|core| core.slot_of(group)).unwrap_or(Slot::by_id(group)))

@@ -42,6 +42,8 @@ pub(crate) enum WorldEvent {
     MoveCore,
     /// A fault strikes a node that was asked so.
     StrikeMove { node: u32 },
+    /// Nodes run short of memory or disk, or have room again.
+    Shortage,
 }
 
 /// The time, and the events ordered by time, with random tie-breaking.

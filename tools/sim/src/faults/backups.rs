@@ -71,7 +71,7 @@ pub(super) fn restore_backup(world: &mut World, node: usize) -> CheckResult {
 }
 
 /// Restarts the node with empty directories.
-pub(super) fn wipe_node(world: &mut World, node: usize) -> CheckResult {
+pub(crate) fn wipe_node(world: &mut World, node: usize) -> CheckResult {
     stop_node(world, node, Stop::Kill)?;
     world.damage.forget(&world.cluster, node);
     for at in world.cluster.nodes[node].cores.clone() {

@@ -1,12 +1,13 @@
 //! The effects of faults. The faults themselves are data of the plan, and are re-exported here.
 
 pub(crate) mod apply;
-mod backups;
+pub(crate) mod backups;
 pub(crate) mod core_moves;
 pub(crate) mod disk;
 pub(crate) mod network;
 pub(crate) mod pauses;
 pub(crate) mod program;
+pub(crate) mod shortages;
 mod target;
 mod traps;
 mod wall_clocks;

@@ -50,6 +50,11 @@ impl Bug {
         Bug { after: Cell::new(Some(after)), lasts, ..Bug::default() }
     }
 
+    /// A bug that this attempt meets every time.
+    pub(crate) fn at_attempt(attempt: u64) -> Bug {
+        Bug { attempt: Cell::new(Some(attempt)), lasts: true, ..Bug::default() }
+    }
+
     pub(crate) fn ending_in(self, fatality: Fatality) -> Bug {
         Bug { fatality: Some(fatality), ..self }
     }

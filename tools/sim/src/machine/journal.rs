@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use logdrive::api::{
-    ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
+    ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, Shortage, SnapshotStream,
 };
 use logdrive::core::DiskStore;
 use logdrive_shard::{GroupId, LogIndex, Term};
 
 use super::bug::Bug;
 use super::effects::{Cut, Join, Reshape, Step, Steps};
+use super::room::Room;
 use super::simulated::{
     Applied, CommandCounter, HEADER, apply_inner, inner_command, inner_entries, inner_part, is_from_engine,
 };
@@ -52,8 +53,11 @@ pub(crate) struct Journal {
     pub(crate) trailing_log_bytes: u64,
     /// Change feeds get the replies, whatever the machine says.
     pub(crate) feeds_replies: bool,
-    /// The machine learns of the feature level.
+    /// What the machine stores depends on when it learns of a feature level, so that counts as a call.
     pub(crate) follows_level: bool,
+    /// Without it, no write is refused for lack of room.
+    pub(crate) room: Option<Room>,
+    pub(crate) forks_in_place: bool,
     /// These three wait for the checks.
     pub(crate) applied: Vec<Applied>,
     pub(crate) cuts: Vec<Reshape>,
@@ -74,7 +78,7 @@ struct Handle<G> {
 
 impl<D: DiskMachine> Journaled<D> {
     /// Repeats the journal's calls to an empty machine. A `restarted` one on the same store then takes its place.
-    fn recover(
+    fn replay(
         (machine, restarted): (D, Option<D>),
         journal: &Arc<Mutex<Journal>>,
     ) -> DiskResult<Journaled<D>> {
@@ -88,6 +92,7 @@ impl<D: DiskMachine> Journaled<D> {
             }
             store.repeat(call, &mut handles)?;
         }
+        known.forks_in_place = store.forks_in_place();
         known.groups = std::mem::take(&mut lock(&store.journal).groups);
         Ok(Journaled { machine: restarted.unwrap_or(store.machine), journal: Arc::clone(journal) })
     }
@@ -156,11 +161,12 @@ impl<D: DiskMachine> Journaled<D> {
 impl<D: DiskMachine> DiskMachine for Journaled<D> {
     type Group = Handle<D::Group>;
 
+    // `time_at` and `may_grow` come through the core's machine, which has skipped the attempt number.
     logdrive::api::forward_disk_machine! {
         to machine, handles (group => &group.inner, &mut group.inner),
         except [open apply commit refound sync query query_at snapshot load finish_load destroy digest tidy
             set_level feeds_replies fork split accepts_merge merge state_in_place entry_moved query_moved
-            settings]
+            settings may_grow shortage is_costly]
     }
 
     fn open(&self, id: GroupId) -> DiskResult<Self::Group> {
@@ -314,8 +320,20 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
     fn set_level(&self, level: u16) {
         if lock(&self.journal).follows_level {
             self.record(Call::SetLevel(level));
-            self.machine.set_level(level);
         }
+        self.machine.set_level(level);
+    }
+
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        lock(&self.journal).room.is_some() && self.machine.may_grow(payload)
+    }
+
+    fn shortage(&self) -> Option<Shortage> {
+        lock(&self.journal).room.as_ref()?.shortage().or_else(|| self.machine.shortage())
+    }
+
+    fn is_costly(&self, payload: &[u8]) -> bool {
+        inner_command(payload).is_some_and(|command| self.machine.is_costly(command))
     }
 
     fn feeds_replies(&self) -> bool {
@@ -371,6 +389,11 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
     }
 }
 
+/// Gives an empty machine what a journal says.
+pub(super) fn replayed<D: DiskMachine>(machine: D, journal: &Arc<Mutex<Journal>>) -> DiskResult<D> {
+    Journaled::replay((machine, None), journal).map(|store| store.machine)
+}
+
 /// Makes a store that holds what a journal says.
 pub(crate) type StoreFactory = Rc<dyn Fn(&Arc<Mutex<Journal>>) -> Result<DiskStore, String>>;
 
@@ -383,7 +406,7 @@ pub(crate) fn restarting_store_factory<D: DiskMachine>(
     machines: impl Fn() -> (D, Option<D>) + 'static,
 ) -> StoreFactory {
     Rc::new(move |journal| {
-        Journaled::recover(machines(), journal).map(DiskStore::new).map_err(|error| error.to_string())
+        Journaled::replay(machines(), journal).map(DiskStore::new).map_err(|error| error.to_string())
     })
 }
 

@@ -2,12 +2,12 @@
 
 pub(crate) mod bug;
 pub(crate) mod effects;
-pub(crate) mod erased;
 mod filler;
 pub(crate) mod journal;
 pub(crate) mod range;
 pub(crate) mod range_store;
 pub(crate) mod replayed;
+pub(crate) mod room;
 pub(crate) mod rows;
 pub(crate) mod simulated;
 pub(crate) mod stored;

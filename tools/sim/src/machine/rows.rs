@@ -1,14 +1,16 @@
 //! The machine of `--rows`: the integer keys as rows of the production `RowMachine`. Each row also counts the writes to its key, and
 //! that count is its *version*.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use logdrive::api::{DiskMachine, DiskResult};
 use logdrive_catalog::WithCatalog;
 use logdrive_rows::{Error, Machine, MemoryStore, RequestId, RowMachine, Rows, RowsMut, wire};
 use logdrive_shard::bytes::Reader;
 use logdrive_shard::{GroupId, Term};
 
-use super::journal::{StoreFactory, lock, restarting_store_factory};
+use super::journal::{Journal, StoreFactory, lock, replayed, restarting_store_factory};
 use super::range::{self, KEYS, KeyAction, ordered_name};
 
 /// The query for a row's version. The empty one is for its value.
@@ -66,21 +68,37 @@ pub(crate) fn decode_version(reply: Vec<u8>) -> Result<usize, Error> {
     version.map(|version| version as usize).ok_or_else(|| Error::rejected("the reply has no version"))
 }
 
+/// The version of each key; 0 if it has no row.
+pub(crate) type Versions = [usize; KEYS];
+
 /// What the machine has run, on any replica.
 #[derive(Default)]
 pub(crate) struct Executed {
     /// For each key, the write that first gave it each version, from 1.
     pub(crate) writes: [Vec<Write>; KEYS],
+    /// The versions that a recovery or restore has left. The writes up to them are no longer checked.
+    pub(crate) inherited: Versions,
     /// Set if a replica has given another write one of those versions, or has skipped a version.
     pub(crate) difference: Option<String>,
 }
 
 impl Executed {
+    pub(crate) fn versions(&self) -> Versions {
+        self.writes.each_ref().map(Vec::len)
+    }
+
+    pub(crate) fn continue_from(&mut self, versions: Versions) {
+        for (writes, version) in self.writes.iter_mut().zip(versions) {
+            writes.resize(version, Write { number: u64::MAX, fence: None });
+        }
+        (self.inherited, self.difference) = (versions, None);
+    }
+
     fn record(&mut self, key: u8, before: usize, write: Write) {
         let writes = &mut self.writes[usize::from(key)];
         if before == writes.len() {
             writes.push(write);
-        } else if writes.get(before) != Some(&write) {
+        } else if before >= self.inherited[usize::from(key)] && writes.get(before) != Some(&write) {
             let first = writes.get(before);
             self.difference
                 .get_or_insert(format!("after version {before} of key {key}: {first:?}, and {write:?}"));
@@ -125,12 +143,34 @@ pub(crate) fn store_factory(executed: &Arc<Mutex<Executed>>) -> StoreFactory {
     let executed = Arc::clone(executed);
     restarting_store_factory(move || {
         let store = MemoryStore::default();
-        let machine = || {
-            WithCatalog::new(RowMachine::<_, MemoryStore>::new(
-                store.clone(),
-                Registers(Arc::clone(&executed)),
-            ))
-        };
-        (machine(), Some(machine()))
+        // The journal's calls are recorded already, or belong to a history that was given up.
+        (machine(store.clone(), Arc::default()), Some(machine(store, Arc::clone(&executed))))
     })
+}
+
+fn machine(
+    store: MemoryStore,
+    executed: Arc<Mutex<Executed>>,
+) -> WithCatalog<RowMachine<Registers, MemoryStore>> {
+    WithCatalog::new(RowMachine::new(store, Registers(executed)))
+}
+
+/// The rows of each whole range in a node's store, whatever its cores know of them. The node may be down.
+pub(crate) fn stored_rows(journal: &Arc<Mutex<Journal>>) -> BTreeMap<GroupId, Versions> {
+    let read = || -> DiskResult<_> {
+        let (machine, mut all) =
+            (replayed(machine(MemoryStore::default(), Arc::default()), journal)?, BTreeMap::new());
+        for (&group, _) in lock(journal).groups.iter().filter(|(_, (_, digest))| digest.is_some()) {
+            let (range, mut reply, mut versions) = (machine.open(group)?, Vec::new(), Versions::default());
+            let Some(keys) = machine.key_range(&range) else { continue };
+            machine.query(&range, &wire::encode_scan(keys.start(), None, u32::MAX, u32::MAX), &mut reply)?;
+            // A range that was absorbed refuses the scan.
+            for (key, row) in wire::decode_page(&reply).unwrap_or_default().rows {
+                versions[usize::from(key[0])] = read_row(Some(row)).0 as usize;
+            }
+            all.insert(group, versions);
+        }
+        Ok(all)
+    };
+    read().expect("a store in memory takes the same calls again")
 }

@@ -4,19 +4,20 @@
 //! A payload is the attempt number (8 bytes, little-endian), then padding or a command of the inner machine. A reply is the group's
 //! counter after the command (8 bytes), then the inner machine's reply.
 
+use std::any::Any;
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use logdrive::api::{ApplyEntry, BadSnapshot, PerGroup, Plan, Replies, StateMachine};
-use logdrive::core::DiskFront;
+use logdrive::api::{ApplyEntry, BadSnapshot, PerGroup, Plan, Replies, Shortage, StateMachine};
+use logdrive::core::{DiskFront, ErasedMachine};
 use logdrive::kv::KvMachine;
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::bug::Program;
 use super::effects::{Cut, CutLog, Join, Reshape, Step, StepLog};
-use super::erased::{AnyMachine, Opaque, erase};
 use super::filler::fill;
 use super::range::KeyRange;
+use super::room::Room;
 use super::tasks::LongTasks;
 use crate::plan::inputs::MachineKind;
 
@@ -138,12 +139,14 @@ pub struct Machine {
     applied: AppliedLog,
     groups: Vec<CommandCounter>,
     ids: Vec<GroupId>,
-    inner: Option<AnyMachine>,
+    inner: Option<ErasedMachine>,
     /// Empty unless the inner machine is the key-value one.
     correction_entry: Vec<u8>,
     /// Empty unless its groups are also dynamic. Then the engine expires keys, and reads get the time.
     time_entry: Vec<u8>,
     tasks: Option<LongTasks>,
+    /// Without it, no write is refused for lack of room, and writes go on until the log is full.
+    room: Option<Room>,
     /// Set if groups are dynamic.
     cuts: Option<CutLog>,
     /// Set if the inner machine is checked against a replay.
@@ -159,7 +162,7 @@ pub struct Machine {
 impl Machine {
     /// A machine that records into `applied`.
     pub fn new(kind: MachineKind, filler_bytes: u32, applied: AppliedLog) -> Machine {
-        let inner = (kind == MachineKind::Kv).then(|| erase(KvMachine::new()));
+        let inner = (kind == MachineKind::Kv).then(|| ErasedMachine::new(KvMachine::new()));
         let correction_entry =
             inner.as_ref().map_or_else(Vec::new, |inner| [&FROM_ENGINE, inner.correction_entry()].concat());
         let (groups, program) = (Vec::new(), Rc::default());
@@ -171,6 +174,7 @@ impl Machine {
             correction_entry,
             time_entry: Vec::new(),
             tasks: None,
+            room: None,
             cuts: None,
             steps: None,
             filler_bytes,
@@ -189,7 +193,11 @@ impl Machine {
 
     /// Holds ranges of keys, and records their splits into `cuts`.
     pub(crate) fn with_ranges(self, cuts: &CutLog) -> Machine {
-        Machine { inner: Some(erase(PerGroup::<KeyRange>::default())), cuts: Some(Rc::clone(cuts)), ..self }
+        Machine {
+            inner: Some(ErasedMachine::new(PerGroup::<KeyRange>::default())),
+            cuts: Some(Rc::clone(cuts)),
+            ..self
+        }
     }
 
     /// Passes on all that concerns the time.
@@ -204,8 +212,12 @@ impl Machine {
         Machine { tasks, ..self }
     }
 
+    pub(crate) fn with_room(self, room: Option<Room>) -> Machine {
+        Machine { room, ..self }
+    }
+
     /// Holds any machine, and records what it does into `steps`.
-    pub(crate) fn with_inner(self, inner: AnyMachine, steps: &StepLog, cuts: Option<CutLog>) -> Machine {
+    pub(crate) fn with_inner(self, inner: ErasedMachine, steps: &StepLog, cuts: Option<CutLog>) -> Machine {
         Machine { inner: Some(inner), steps: Some(Rc::clone(steps)), cuts, ..self }
     }
 
@@ -217,8 +229,9 @@ impl Machine {
     /// The machine of a core whose state is in a store.
     pub(crate) fn in_front_of_store(front: DiskFront) -> Machine {
         Machine {
-            inner: Some(erase(front)),
+            inner: Some(ErasedMachine::new(front)),
             cuts: Some(Rc::default()),
+            room: Some(Room::default()),
             ..Machine::new(MachineKind::Register, 0, Rc::default())
         }
     }
@@ -249,7 +262,7 @@ impl Machine {
     }
 
     /// The inner machine, if it gets the time.
-    fn timed(&self) -> Option<&AnyMachine> {
+    fn timed(&self) -> Option<&ErasedMachine> {
         self.inner.as_ref().filter(|_| !self.time_entry.is_empty())
     }
 
@@ -272,7 +285,7 @@ pub struct View {
     digest: u64,
     /// Bytes of counter and filler that were written.
     written: u32,
-    inner: Option<Opaque>,
+    inner: Option<Box<dyn Any>>,
 }
 
 /// A state that is being loaded.
@@ -280,9 +293,11 @@ pub struct Loading {
     counter: Vec<u8>,
     /// Bytes of filler received.
     filler: u32,
-    inner: Option<Opaque>,
+    inner: Option<Box<dyn Any>>,
 }
 
+// It changes nearly every call, and may have no inner machine, so it forwards by hand.
+#[deny(clippy::missing_trait_methods)]
 impl StateMachine for Machine {
     type View = View;
     type Loading = Loading;
@@ -539,6 +554,37 @@ impl StateMachine for Machine {
         HEADER as u64
             + u64::from(self.filler_bytes)
             + self.inner.as_ref().map_or(0, |inner| inner.state_bytes(slot))
+    }
+
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        let grows = |command| self.inner.as_ref().is_none_or(|inner| inner.may_grow(command));
+        self.room.is_some() && inner_command(payload).is_some_and(grows)
+    }
+
+    fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {
+        let parts = self.inner.as_ref().zip(inner_command(payload));
+        parts.map_or(0, |(inner, command)| inner.built_bytes_max(command, state_bytes))
+    }
+
+    fn shortage(&self) -> Option<Shortage> {
+        self.room.as_ref()?.shortage().or_else(|| self.inner.as_ref()?.shortage())
+    }
+
+    fn memory_overdraft_permille(&self) -> u32 {
+        self.inner.as_ref().map_or(0, |inner| inner.memory_overdraft_permille())
+    }
+
+    fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {
+        reads.iter_mut().for_each(|(_, request)| *request = self.inner_query(request).unwrap_or_default());
+        self.inner.iter().for_each(|inner| inner.prefetch_queries(reads));
+    }
+
+    fn key_range(&self, slot: u32) -> Option<logdrive::api::KeyRange> {
+        self.inner.as_ref()?.key_range(slot)
+    }
+
+    fn split_key(&self, slot: u32) -> Option<Vec<u8>> {
+        self.inner.as_ref()?.split_key(slot)
     }
 
     fn supports_dynamic_groups(&self) -> bool {

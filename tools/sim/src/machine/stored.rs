@@ -154,6 +154,10 @@ impl DiskMachine for StoredKv {
         StoredGroup::time_at(payload)
     }
 
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        StoredGroup::may_grow(payload)
+    }
+
     fn time_entry(&self) -> &[u8] {
         StoredGroup::time_entry(self.level())
     }

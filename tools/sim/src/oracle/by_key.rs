@@ -11,7 +11,7 @@ use crate::machine::simulated::Applied;
 use crate::world::state::{Observer, World};
 
 #[derive(Default)]
-pub(super) struct ByKey([KeyState; KEYS]);
+pub(crate) struct ByKey([KeyState; KEYS]);
 
 #[derive(Default)]
 struct KeyState {
@@ -45,7 +45,9 @@ impl Observer for ByKey {
         let executed = lock(&shared.executed);
         let checked =
             self.0.iter_mut().zip(&executed.writes).enumerate().try_for_each(|(key, (state, writes))| {
-                writes[state.numbers.len()..].iter().try_for_each(|write| state.check(key, *write))
+                writes[executed.inherited[key] + state.numbers.len()..]
+                    .iter()
+                    .try_for_each(|write| state.check(key, *write))
             });
         let difference = &executed.difference;
         checked

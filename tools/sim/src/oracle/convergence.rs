@@ -61,7 +61,7 @@ fn participating_members(
     Ok((leader, members.collect()))
 }
 
-fn why_group_unsettled(now: Nanos, cluster: &Cluster, group: GroupId) -> Option<String> {
+pub(crate) fn why_group_unsettled(now: Nanos, cluster: &Cluster, group: GroupId) -> Option<String> {
     let (leader, members) = match participating_members(now, cluster, group) {
         Ok(found) => found,
         Err(why) => return Some(why),

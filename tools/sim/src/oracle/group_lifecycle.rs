@@ -12,6 +12,7 @@ use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::node::CoreAt;
 use crate::cluster::state::carries;
 use crate::cluster::stores::replica_counter;
+use crate::machine::journal::lock;
 use crate::machine::simulated::Applied;
 use crate::workload::ops::{ClientOpKind, counter_of};
 use crate::world::state::{Observer, World};
@@ -74,7 +75,7 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
         let may_have_lost_copy =
             world.cluster.store_factory().is_some() && world.disk_lied(world.node_of(at));
         // A fork in place puts the copy into the commit of the split, so the same sync covers both before the core hears of it.
-        let is_forked_in_place = world.setup.shape.has_rows
+        let is_forked_in_place = lock(&world.cluster.nodes[world.node_of(at)].journal).forks_in_place
             && copy.is_some_and(|copy| replica_counter(&world.cluster, at, copy).count > 0);
         world.mark("stores of learners synced past a split", is_stored_learner && snapshot >= cut);
         ensure(

@@ -6,7 +6,7 @@
 mod availability;
 mod backup_cuts;
 mod bounds;
-mod by_key;
+pub(crate) mod by_key;
 mod calls;
 pub(crate) mod catalog;
 mod commands;

@@ -16,7 +16,7 @@ use crate::world::state::{Observer, World};
 pub(super) struct Recovery {
     /// Each replica's end when it was last seen without a fence.
     ends: BTreeMap<(GroupId, CoreAt), (LogIndex, Option<Term>)>,
-    leaders: BTreeMap<(GroupId, Term), CoreAt>,
+    leaders: BTreeMap<(GroupId, Option<u32>, Term), CoreAt>,
     /// The term that each fenced replica was last seen in.
     fenced_in: BTreeMap<(GroupId, CoreAt), Term>,
 }
@@ -61,8 +61,11 @@ impl Observer for Recovery {
     }
 
     fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
-        for now in changed.iter().filter(|changed| took_over(changed)).map(|changed| changed.now) {
-            let first = *self.leaders.entry((now.id, now.term)).or_insert(at);
+        for &ChangedSlot { slot, now, .. } in changed.iter().filter(|changed| took_over(changed)) {
+            // A catalog that goes on may give the id of a lost group to a new one.
+            let creation =
+                world.core(at).filter(|_| world.plan().has_rows()).map(|core| core.creation_id(slot));
+            let first = *self.leaders.entry((now.id, creation, now.term)).or_insert(at);
             ensure(first == at, "one leader per term", || format!("term {}", now.term))
                 .map_err(|broken| broken.in_group(now.id))?;
         }

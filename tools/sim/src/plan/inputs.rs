@@ -5,7 +5,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use logdrive::core::LEVEL_WITH_REPLICAS;
-use logdrive::levels::SAVED_OUTCOMES;
+use logdrive::levels::{REGIONS as LEVEL_WITH_ALL_FEATURES, SAVED_OUTCOMES};
 use logdrive::node::{LEVEL_MAX, LEVEL_MIN};
 use logdrive_shard::Random;
 
@@ -13,7 +13,7 @@ use super::fault::Fault;
 use super::fault_file::FaultList;
 use super::fault_set::FaultSet;
 use crate::clock::{MILLISECOND, Nanos};
-use crate::random::{RandomPurpose, stream};
+use crate::random::{RandomPurpose, level_stream, stream};
 
 /// Maximum number of nodes.
 pub const NODES_MAX: u32 = 18;
@@ -195,17 +195,22 @@ const CORE_MOVES: &str = "--core-moves";
 const REGIONS: &str = "--regions";
 const CATALOG: &str = "--catalog";
 const ROWS: &str = "--rows";
+const RESTORE: &str = "--restore";
+const SHORTAGES: &str = "--shortages";
 const LEVELS: &str = "--levels ";
 
 /// The highest feature level of each release.
-const RELEASED_LEVELS: [u16; 3] = [1, 5, 6];
+const RELEASED_LEVELS: [u16; 4] = [1, 5, 6, 7];
 
-/// The feature levels that a run goes through. Most have only the newest. The others begin at that of a release, and half of those
-/// go through each later release.
+/// The feature levels that a run goes through. Most have only the newest. The others begin at that of a release. Half of those
+/// are upgraded to the newest, and half go through each later release.
 pub(crate) fn draw_levels(random: &mut Random) -> Vec<u16> {
-    let draw = random.below(8 * RELEASED_LEVELS.len() as u64) as usize;
-    let steps = if draw.is_multiple_of(2) { 1 } else { usize::MAX };
-    RELEASED_LEVELS.into_iter().skip(draw / 2).take(steps).chain([LEVEL_MAX]).collect()
+    let draw = random.below(24) as usize;
+    match RELEASED_LEVELS.get(draw / 2) {
+        Some(&first) if draw.is_multiple_of(2) => vec![first, LEVEL_MAX],
+        Some(_) => RELEASED_LEVELS[draw / 2..].to_vec(),
+        None => vec![LEVEL_MAX],
+    }
 }
 
 impl Plan {
@@ -396,6 +401,25 @@ impl Plan {
         self.has(ROWS)
     }
 
+    /// The same run, if it has rows and backups, which goes on in a new cluster from one of those.
+    pub(crate) fn with_restore(self) -> Plan {
+        self.with(RESTORE)
+    }
+
+    pub(crate) fn has_restore(&self) -> bool {
+        self.has(RESTORE)
+    }
+
+    /// The same run, in which nodes run short of memory and disk.
+    pub(crate) fn with_shortages(self) -> Plan {
+        self.with(SHORTAGES)
+    }
+
+    /// The disks of a heavy run are so small that a shortage would never end.
+    pub(crate) fn has_shortages(&self) -> bool {
+        self.has(SHORTAGES) && !self.is_heavy()
+    }
+
     pub(crate) fn with_rows_bug(self, bug: RowsBug) -> Plan {
         self.with(&bug.option())
     }
@@ -424,17 +448,18 @@ impl Plan {
 
     /// The feature levels that the run goes through. They are raised to what its other features need.
     pub(crate) fn levels(&self, random: &mut Random) -> Vec<u16> {
-        let needs_newest = self.has_dynamic_groups() || self.has_backups() || self.has_programs();
+        let needs_all = self.has_dynamic_groups() || self.has_backups() || self.has_programs();
         let drawn = draw_levels(random);
         let mut levels = match self.overrides.iter().find_map(|option| option.strip_prefix(LEVELS)) {
             Some(given) => given.split(',').filter_map(|level| level.parse().ok()).collect(),
-            None if needs_newest => Vec::new(),
+            None if needs_all => Vec::new(),
             None => drawn,
         };
-        if needs_newest || levels.is_empty() {
+        if levels.last().is_none_or(|last| needs_all && *last < LEVEL_WITH_ALL_FEATURES) {
             levels.push(LEVEL_MAX);
         }
         let least = match self.has_programs() {
+            _ if self.has_rows() => LEVEL_WITH_ALL_FEATURES,
             true => SAVED_OUTCOMES,
             // This level lets streams be moved in parts.
             false if self.is_heavy() => LEVEL_WITH_REPLICAS,
@@ -443,6 +468,11 @@ impl Plan {
         levels.iter_mut().for_each(|level| *level = least.max(*level));
         levels.dedup();
         levels
+    }
+
+    /// The level that survivors are raised to before a recovery.
+    pub(crate) fn recovery_level(&self) -> u16 {
+        self.levels(&mut level_stream(self.seed)).into_iter().fold(LEVEL_WITH_ALL_FEATURES, Ord::max)
     }
 
     /// Whether the state machine is on disk.

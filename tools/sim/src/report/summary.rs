@@ -135,6 +135,8 @@ const MORE_PATHS: &[&str] = &[
     "upgrades from level 1",
     "upgrades from level 5",
     "upgrades from level 6",
+    "upgrades from level 7",
+    "writes refused for lack of memory",
 ];
 
 /// Totals over runs.

@@ -17,6 +17,8 @@ use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, Nanos, SECOND};
 use crate::cluster::directory::Stage;
 use crate::counts::Tally;
+use crate::machine::journal::lock;
+use crate::machine::rows::Versions;
 use crate::plan::inputs::Plan;
 use crate::random::{RandomPurpose, chance, stream, within};
 use crate::world::state::{TakenBackup, World};
@@ -29,16 +31,18 @@ pub(super) struct Backups {
     /// `None` if the plan has no backups.
     dir: Option<TempDir>,
     random: Random,
+    /// The number of each whole backup, and the rows that any replica had when it began.
+    pub(super) taken: Vec<(u64, Versions)>,
 }
 
 impl Backups {
     pub(super) fn new(plan: &Plan) -> Result<Backups, Box<Violation>> {
         let dir = plan.has_backups().then(tempfile::tempdir).transpose();
         let dir = dir.map_err(|error| Violation::new("backups have a directory", error.to_string()))?;
-        Ok(Backups { dir, random: stream(plan.seed, RandomPurpose::Clients, u64::MAX) })
+        Ok(Backups { dir, taken: Vec::new(), random: stream(plan.seed, RandomPurpose::Clients, u64::MAX) })
     }
 
-    fn path(&self) -> Option<PathBuf> {
+    pub(super) fn path(&self) -> Option<PathBuf> {
         self.dir.as_ref().map(|dir| dir.path().to_owned())
     }
 
@@ -64,7 +68,7 @@ impl Backups {
 
     /// Takes a backup that must succeed, unless a node is gone without a recovery, or two groups have one id. With `has_gaps`, a recovery
     /// has left keys of the catalog without an owner, so only a partial one may.
-    pub(super) fn after_healing(mut self, world: &mut World, has_gaps: bool) -> CheckResult {
+    pub(super) fn after_healing(&mut self, world: &mut World, has_gaps: bool) -> CheckResult {
         let Some(dir) = self.path() else { return Ok(()) };
         let mut options = BackupOptions::default();
         options.patience = Duration::from_nanos(world.setup.longest_heal());
@@ -101,7 +105,8 @@ impl Backups {
         let (began, faults_end) = (world.now(), world.plan().faults_end());
         options.skips_syncs = true;
         // As an operator would, whose groups may have fewer voters than the configured ones.
-        options.expected_groups = world.cluster.directory.live().to_vec();
+        options.expected_groups = known_groups(world).to_vec();
+        let rows = lock(&world.services.shared.borrow().executed).versions();
         let mut inner = WorldTransport::new(world, Random::new(self.random.next_u64()));
         inner.faulty_until = faults_end;
         let mut transport = Coordinator {
@@ -136,6 +141,7 @@ impl Backups {
         world.reached.tally_by("backups without some nodes", has_silent_nodes.into());
         world.reached.tally_by("backups: cuts repeated", u64::from(report.pauses - 1));
         world.mark("backups proved by their keys", report.info.completeness == Completeness::Keys);
+        self.taken.extend(report.info.lacks.is_none().then_some((report.info.number, rows)));
         let reader = Reader::open(dir, Some(report.info.number)).map_err(|error| unreadable(&error))?;
         let has_base = |group: &&GroupBackup| group.pieces.iter().any(|piece| piece.after.is_none());
         world.reached.tally_by(
@@ -149,6 +155,10 @@ impl Backups {
             .notify(|observer, world| observer.backed_up(world, &taken))
             .map(|()| Ok(report.info.lacks.is_some()))
     }
+}
+
+fn known_groups(world: &World) -> &[GroupId] {
+    if world.cluster.disaster.keeps_catalog { &[] } else { world.cluster.directory.live() }
 }
 
 /// A coordinator whose process is sometimes frozen between two requests, and is killed in the end.
@@ -176,7 +186,7 @@ impl Transport for Coordinator<'_, '_> {
 
     /// As a catalog would. Otherwise nobody could miss a group that is created and falls silent between two surveys.
     fn listed_groups(&mut self) -> Vec<GroupId> {
-        let live = self.inner.world.cluster.directory.live().iter();
+        let live = known_groups(self.inner.world).iter();
         live.filter(|group| !self.expected.contains(group)).copied().collect()
     }
 

@@ -16,7 +16,7 @@ use crate::world::state::World;
 const POLL_INTERVAL: Nanos = 100 * MILLISECOND;
 
 /// The catalog ends an operation that has lacked a node for this long.
-const STALL_MAX: Nanos = 30 * SECOND;
+pub(super) const STALL_MAX: Nanos = 30 * SECOND;
 
 /// Runs until the catalog exists, has ended its operations and matches the groups.
 pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {

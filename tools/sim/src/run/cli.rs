@@ -139,9 +139,15 @@ pub struct Options {
     #[arg(long, conflicts_with = "groups")]
     pub catalog: bool,
     /// Use the machine over rows, and check fences, leases, feeds and request ids by key. Implies `--catalog` and `--on-disk`.
-    #[arg(long, conflicts_with_all = ["groups", "machine", "programs", "recover", "levels", "all_features", "all_profiles"])]
+    #[arg(long, conflicts_with_all = ["groups", "machine", "programs", "all_features", "all_profiles"])]
     pub rows: bool,
-    /// Break one of those guarantees on purpose.
+    /// At the end, restore a backup into a new cluster, and go on there. Implies `--backups`.
+    #[arg(long, requires = "rows")]
+    pub restore: bool,
+    /// Let nodes run short of memory and disk, so that leaders refuse the writes that may add data.
+    #[arg(long)]
+    pub shortages: bool,
+    /// Break a guarantee of `--rows` on purpose.
     #[arg(long, value_enum, requires = "rows", hide = true)]
     pub rows_bug: Option<RowsBug>,
     /// Begin at the first of these feature levels, and upgrade to the others during the faults, for example `5,6,7`.
@@ -175,7 +181,7 @@ impl Options {
             (merges, Plan::with_merges as fn(Plan) -> Plan),
             (self.auto_timing, Plan::with_auto_timing),
             (self.programs, Plan::with_programs),
-            (self.backups, Plan::with_backups),
+            (self.backups || self.restore, Plan::with_backups),
             (self.recover, Plan::with_recovery),
             (self.links_on_demand, Plan::with_links_on_demand),
             (self.long_tasks, Plan::with_long_tasks),
@@ -185,6 +191,8 @@ impl Options {
             (self.regions, Plan::with_regions),
             (catalog, Plan::with_catalog),
             (self.rows, Plan::with_rows),
+            (self.restore, Plan::with_restore),
+            (self.shortages, Plan::with_shortages),
         ] {
             plan = if is_on { add(plan) } else { plan };
         }
@@ -220,6 +228,7 @@ impl Options {
         all.catalog |= draw(35) && is_dynamic && all.args.groups.is_none();
         all.core_moves |= draw(25) && is_dynamic;
         all.regions |= draw(30) && is_dynamic;
+        all.shortages |= draw(5) && has_few_groups;
         if all.levels.is_empty() {
             all.levels = draw_levels(&mut level_stream(seed));
         }

@@ -7,6 +7,7 @@ use crate::cluster::startup::place_nodes;
 use crate::cluster::timeline::WorldEvent;
 use crate::faults::apply::{apply_listed_fault, continue_fault, end_fault, repeat_fault};
 use crate::faults::core_moves::{move_any_replica, schedule_core_moves, strike_move};
+use crate::faults::shortages::change_shortages;
 use crate::random::within;
 use crate::world::frames::{arrive, upgrade};
 use crate::world::programs::on_program_event;
@@ -35,6 +36,9 @@ pub(super) fn start_world(world: &mut World) -> CheckResult {
     }
     if world.setup.plan.has_core_moves() {
         schedule_core_moves(world);
+    }
+    if world.setup.plan.has_shortages() {
+        change_shortages(world);
     }
     for _ in (0..BURSTS).filter(|_| world.setup.plan.has_bursts()) {
         let at = within(world.group_operator.random(), world.timeline.now()..world.setup.plan.faults_end());
@@ -101,6 +105,10 @@ fn dispatch(world: &mut World, event: WorldEvent) -> CheckResult {
         WorldEvent::Start { node } => start_if_due(world, node as usize),
         WorldEvent::Level { node, level } => {
             upgrade(world, node as usize, level);
+            Ok(())
+        }
+        WorldEvent::Shortage => {
+            change_shortages(world);
             Ok(())
         }
         WorldEvent::Burst => burst(world),

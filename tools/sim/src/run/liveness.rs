@@ -19,6 +19,7 @@ use crate::random::chance;
 use crate::workload::commands::correct_time;
 use crate::workload::ops::ClientOpKind;
 use crate::workload::programs::state::Runner;
+use crate::workload::programs::task::Logic;
 use crate::world::programs::{poll_programs, start_program};
 use crate::world::requests::ask_somewhere;
 use crate::world::start::start_node;
@@ -321,24 +322,30 @@ pub(super) fn run_final_checks(world: &mut World) -> CheckResult {
             world.reached.tally("final checks skipped");
             continue;
         }
-        let (runner, end) = (world.programs.runners.len(), world.timeline.now() + 10 * limit);
-        world.programs.runners.push(Runner { logic, task: None, life: 0, is_final: true });
-        start_program(world, runner, GroupId(1));
-        poll_programs(world)?;
-        while world.programs.runners[runner].task.is_some() {
-            ensure(world.timeline.now() < end, "the final check ends", || {
-                format!("it still runs after {} s", 10 * limit / SECOND)
-            })?;
-            run_for(world, POLL_INTERVAL)?;
-        }
-        world.programs.stop();
+        run_final_check(world, logic)?;
         settle(world, limit)?;
     }
     check_no_difference(world)
 }
 
+pub(super) fn run_final_check(world: &mut World, logic: Logic) -> CheckResult {
+    let limit = world.setup.longest_heal();
+    let (runner, end) = (world.programs.runners.len(), world.timeline.now() + 10 * limit);
+    world.programs.runners.push(Runner { logic, task: None, life: 0, is_final: true });
+    start_program(world, runner, GroupId(1));
+    poll_programs(world)?;
+    while world.programs.runners[runner].task.is_some() {
+        ensure(world.timeline.now() < end, "the final check ends", || {
+            format!("it still runs after {} s", 10 * limit / SECOND)
+        })?;
+        run_for(world, POLL_INTERVAL)?;
+    }
+    world.programs.stop();
+    Ok(())
+}
+
 /// Other checks show that the replicas are equal, so a recorded difference is a false alarm. The record outlasts restarts.
-fn check_no_difference(world: &World) -> CheckResult {
+pub(super) fn check_no_difference(world: &World) -> CheckResult {
     let cores = world.cluster.cores.iter().filter_map(|core| core.live.as_ref());
     let groups: Vec<_> = cores.flat_map(|live| live.core.health().differing_groups).collect();
     ensure(groups.is_empty(), "equal replicas are never reported to differ", || {

@@ -11,6 +11,7 @@ mod liveness;
 pub(crate) mod minimise;
 pub mod multi_run;
 mod recovery;
+mod rows;
 pub(crate) mod single;
 mod transport;
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use logdrive::kv::slots::Split;
 use logdrive::maintenance::{
-    RecoverError, RecoverOptions, RecoveryPlan, Transport, TransportError, plan_recovery, recover,
+    RecoverError, RecoverOptions, RecoveryPlan, SplitArgument, Transport, TransportError, plan_recovery,
+    recover,
 };
-use logdrive::node::LEVEL_MAX;
 use logdrive_shard::{GroupId, Moment, NodeId, Random};
 
 use super::aftermath::{Survived, check_owners, is_held, return_lost_nodes};
@@ -34,15 +34,24 @@ use crate::world::state::World;
 use crate::world::stop::stop_node;
 
 /// The most attempts that faults may disturb, and the attempts without faults that may follow.
-const DISTURBED_MAX: u64 = 4;
-const CALM_MAX: u64 = 4;
+pub(super) const DISTURBED_MAX: u64 = 4;
+pub(super) const CALM_MAX: u64 = 4;
 
 /// The phases of a run with a recovery.
 pub(super) fn phases(world: &mut World) -> CheckResult {
     let mut random = stream(world.plan().seed, RandomPurpose::Heal, 1);
     start_world(world)?;
     let mut backups = Backups::new(world.plan())?;
-    destroy_nodes(world, &mut backups, &mut random)?;
+    let survivors = choose_survivors(world, &mut backups, &mut random)?;
+    world.cluster.disaster.has_struck = true;
+    (0..world.nodes()).for_each(|node| world.services.stop(node));
+    if world.setup.shape.has_catalog {
+        // The last check is that of the clients by key, who need the services.
+        world.programs.finally.pop();
+    }
+    world.keep_observers(|observer| observer.outlasts_recovery());
+    destroy_others(world, &survivors)?;
+    heal(world)?;
     let mut survived = None;
     let has_losses = recover_until_done(world, &mut random, &mut survived)?;
     let survived = survived.unwrap_or_default();
@@ -78,8 +87,12 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
     return_lost_nodes(world)
 }
 
-/// Runs the faults. Some survivors stop early, so that they miss what happens last. Then the other nodes are lost for good.
-fn destroy_nodes(world: &mut World, backups: &mut Backups, random: &mut Random) -> CheckResult {
+/// Runs the faults. Some survivors stop early, so that they miss what happens last.
+pub(super) fn choose_survivors(
+    world: &mut World,
+    backups: &mut Backups,
+    random: &mut Random,
+) -> Result<Vec<usize>, Box<Violation>> {
     let end = world.plan().faults_end();
     let mut nodes: Vec<usize> = (0..world.nodes()).collect();
     let kept = 1 + random.below(nodes.len().div_ceil(2) as u64) as usize;
@@ -101,20 +114,18 @@ fn destroy_nodes(world: &mut World, backups: &mut Backups, random: &mut Random) 
     let is_fit = |node: &usize| !world.has_lost_data(*node);
     nodes.retain(is_fit);
     nodes.extend((0..world.nodes()).find(is_fit).filter(|_| nodes.is_empty()));
-    world.cluster.disaster.has_struck = true;
-    (0..world.nodes()).for_each(|node| world.services.stop(node));
-    if world.setup.shape.has_catalog {
-        // The last check is that of the clients by key, who need the services.
-        world.programs.finally.pop();
-    }
-    world.keep_observers(|observer| observer.outlasts_recovery());
-    for node in (0..world.nodes()).filter(|node| !nodes.contains(node)) {
+    Ok(nodes)
+}
+
+pub(super) fn destroy_others(world: &mut World, survivors: &[usize]) -> CheckResult {
+    for node in (0..world.nodes()).filter(|node| !survivors.contains(node)) {
         give_up(world, node)?;
     }
-    for node in nodes {
-        set_level(world.timeline.now(), &mut world.cluster, &mut world.operators, node, LEVEL_MAX);
+    let level = world.plan().recovery_level();
+    for &node in survivors {
+        set_level(world.timeline.now(), &mut world.cluster, &mut world.operators, node, level);
     }
-    heal(world)
+    Ok(())
 }
 
 fn give_up(world: &mut World, node: usize) -> CheckResult {
@@ -139,39 +150,51 @@ fn recover_until_done(
     let (mut has_losses, mut last) = (false, None);
     for attempt in 0..=disturbed + CALM_MAX {
         run_for(world, 2 * world.setup.election_base())?;
-        let result = attempt_recovery(world, Random::new(random.next_u64()), attempt < disturbed, survived)?;
-        world.trace.note(world.timeline.now(), NodeId::NONE, format!("the recovery ends: {result:?}"));
+        let arguments = split_arguments(world);
+        let argument = Box::new(move |group, child, _| arguments.get(&(group, child)).cloned());
+        let result =
+            attempt_recovery(world, Random::new(random.next_u64()), attempt < disturbed, argument, survived)?;
         match &result {
             Ok((plan, _)) if attempt >= disturbed && plan.groups.is_empty() && plan.hindered.is_empty() => {
                 return Ok(has_losses || !plan.without_survivor.is_empty());
             }
             Ok((plan, done)) => {
-                let lacks_room =
-                    plan.hindered.iter().chain(&done.hindered).any(|it| it.why.contains("log is full"));
-                world.mark("recoveries hindered by a full log", lacks_room);
-                has_losses |= !plan.without_survivor.is_empty() || !done.without_survivor.is_empty();
-                count(world, done);
-                for hindered in &done.hindered {
-                    world.reached.tally("groups with a hindered survivor");
-                    follow_advice(world, hindered.node, &hindered.why)?;
-                }
+                has_losses |= !plan.without_survivor.is_empty() || !done.without_survivor.is_empty()
             }
-            Err(error) => {
-                has_losses = true;
-                world.reached.tally("recoveries interrupted");
-                if let RecoverError::CannotSetAside { node, why, .. } = error
-                    && why.contains("restart")
-                    && world.disk_lied(node.0 as usize - 1)
-                {
-                    world.reached.tally("restarts to set a state aside");
-                    follow_advice(world, *node, why)?;
-                }
-            }
+            Err(_) => has_losses = true,
         }
+        follow_up(world, &result)?;
         last = Some(result);
         heal(world)?;
     }
     Err(Violation::new("a recovery succeeds once faults have ended", format!("{last:?}")))
+}
+
+/// Counts what an attempt has done, and does what it asks of the operator.
+pub(super) fn follow_up(world: &mut World, result: &Attempt) -> CheckResult {
+    match result {
+        Ok((plan, done)) => {
+            let lacks_room =
+                plan.hindered.iter().chain(&done.hindered).any(|it| it.why.contains("log is full"));
+            world.mark("recoveries hindered by a full log", lacks_room);
+            count(world, done);
+            for hindered in &done.hindered {
+                world.reached.tally("groups with a hindered survivor");
+                follow_advice(world, hindered.node, &hindered.why)?;
+            }
+        }
+        Err(error) => {
+            world.reached.tally("recoveries interrupted");
+            if let RecoverError::CannotSetAside { node, why, .. } = error
+                && why.contains("restart")
+                && world.disk_lied(node.0 as usize - 1)
+            {
+                world.reached.tally("restarts to set a state aside");
+                follow_advice(world, *node, why)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The advice for the problems that outlast faults is a restart.
@@ -209,10 +232,11 @@ fn count(world: &mut World, done: &RecoveryPlan) {
 /// A plan, and what was done about it.
 type Attempt = Result<(RecoveryPlan, RecoveryPlan), RecoverError>;
 
-fn attempt_recovery(
+pub(super) fn attempt_recovery(
     world: &mut World,
     mut random: Random,
     is_disturbed: bool,
+    split_argument: SplitArgument,
     survived: &mut Option<Survived>,
 ) -> Result<Attempt, Box<Violation>> {
     // A survivor whose disks keep it from starting has been given up meanwhile.
@@ -220,10 +244,11 @@ fn attempt_recovery(
         world.cluster.nodes.iter().filter(|node| node.has_lost_data).map(|node| node.id).collect();
     world.cluster.disaster.lost.clone_from(&lost);
     let mut options = RecoverOptions::new(&lost);
-    let (arguments, hot) = (split_arguments(world), Rc::new(Cell::new(0)));
+    let hot = Rc::new(Cell::new(0));
+    options.give_up.clone_from(&world.cluster.disaster.given_up);
     options.discard_lost_groups = true;
     options.patience = Duration::from_secs(3);
-    options.split_argument = Box::new(move |group, child, _| arguments.get(&(group, child)).cloned());
+    options.split_argument = split_argument;
     let faults =
         world.faults().iter().filter(|fault| is_disturbed && is_transient(&fault.what)).cloned().collect();
     let mut transport = WorldTransport::new(world, Random::new(random.next_u64()));
@@ -239,7 +264,9 @@ fn attempt_recovery(
     if let (Ok((done, plan)), Some(survived)) = (&result, survived) {
         survived.note_files(&written, plan, done.as_ref().ok())?;
     }
-    Ok(result.and_then(|(done, plan)| Ok((plan, done?))))
+    let result = result.and_then(|(done, plan)| Ok((plan, done?)));
+    world.trace.note(world.timeline.now(), NodeId::NONE, format!("the recovery ends: {result:?}"));
+    Ok(result)
 }
 
 /// For each two groups of a family, the argument that ends the first where the second begins.

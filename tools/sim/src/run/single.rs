@@ -91,7 +91,11 @@ pub(crate) fn run_world(mut world: World, observers: Vec<Box<dyn Observer>>) -> 
     for observer in observers {
         world.observe(observer);
     }
-    let phases = if world.plan().has_recovery() { super::recovery::phases } else { phases };
+    let phases = match world.plan().has_recovery() {
+        true if world.plan().has_rows() => super::rows::recovery::phases,
+        true => super::recovery::phases,
+        false => phases,
+    };
     let verdict = guard(&mut world, phases);
     outcome(world, verdict)
 }
@@ -112,7 +116,8 @@ fn phases(world: &mut World) -> CheckResult {
     orphan_a_group(world)?;
     await_cleanup(world)?;
     run_final_checks(world)?;
-    world.notify(|observer, world| observer.finished(world))
+    world.notify(|observer, world| observer.finished(world))?;
+    super::rows::restore::maybe_restore(world, &backups)
 }
 
 /// Collects the outcome of a finished world.

@@ -132,9 +132,11 @@ impl<D: DiskMachine> StateMachine for Blocking<D> {
         let (parent, mut forked) =
             (&mut self.groups.get_mut(&slot).expect(KNOWN).1, must("open", self.machine.open(child)));
         must("fork", self.machine.fork(parent, &mut forked, argument));
-        must("commit", self.machine.commit(&mut [&mut forked], &[]));
+        if !self.machine.forks_in_place() {
+            must("commit", self.machine.commit(&mut [&mut forked], &[]));
+        }
         must("split", self.machine.split(parent, child, argument));
-        must("commit", self.machine.commit(&mut [parent], &[]));
+        must("commit", self.machine.commit(&mut [parent, &mut forked], &[]));
         let pieces = must("snapshot", self.machine.snapshot(&forked));
         let bytes = pieces.flat_map(|piece| must("snapshot", piece)).collect();
         drop(forked);

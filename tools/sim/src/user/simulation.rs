@@ -5,12 +5,13 @@ use std::marker::PhantomData;
 use std::rc::Rc;
 
 use logdrive::api::{DiskMachine, StateMachine, TimingPreset};
+use logdrive::core::ErasedMachine;
+use logdrive_rows::{Machine, MemoryStore, RowMachine, wire};
 use logdrive_shard::Random;
 
 use super::blocking::Blocking;
 use crate::check::Violation;
 use crate::clock::MILLISECOND;
-use crate::machine::erased::{AnyMachine, erase};
 use crate::machine::journal::{StoreFactory, store_factory};
 use crate::oracle;
 use crate::oracle::replay::{Invariant, Replay};
@@ -52,13 +53,14 @@ pub struct Simulation<M> {
 
 /// A simulation without its machine's type, so that it is compiled only once.
 struct Scenario {
-    machine: Rc<dyn Fn() -> AnyMachine>,
+    machine: Rc<dyn Fn() -> ErasedMachine>,
     store: Option<StoreFactory>,
     generators: Generators,
     programs: UserPrograms,
     invariants: Vec<Invariant>,
     groups: u32,
     ticks: u64,
+    has_shortages: bool,
 }
 
 impl<D: DiskMachine> Simulation<Blocking<D>> {
@@ -78,6 +80,47 @@ impl<D: DiskMachine> Simulation<Blocking<D>> {
     }
 }
 
+impl<M: Machine> Simulation<Blocking<RowMachine<M, MemoryStore>>> {
+    /// Like [`Simulation::new`], for a `logdrive_db::Machine`. `commands` draws a key and a command for it.
+    ///
+    /// The run begins with one range, which is split at the partitions of such keys, and moved. It fails if the writes, the reply or
+    /// the error of `apply` depend on anything but its arguments.
+    ///
+    /// ```no_run
+    /// # use logdrive_sim::Simulation;
+    /// # fn test<Carts: logdrive_rows::Machine + Default>() {
+    /// Simulation::on_rows(Carts::default, |random| (format!("user{}/cart", random.below(20)), "apple"))
+    ///     .run_seeds(0..20)
+    ///     .unwrap();
+    /// # }
+    /// ```
+    pub fn on_rows<K: AsRef<[u8]>, C: AsRef<[u8]>>(
+        machine: impl Fn() -> M + 'static,
+        commands: impl Fn(&mut Random) -> (K, C) + 'static,
+    ) -> Self {
+        let (sample, commands) = (machine(), Rc::new(commands));
+        let keys = Rc::clone(&commands);
+        let encoded = move |random: &mut Random| {
+            let (key, command) = commands(random);
+            wire::encode_command(key.as_ref(), 0, None, command.as_ref())
+        };
+        Simulation::on_disk(move || RowMachine::new(MemoryStore::default(), machine()), encoded)
+            .splits(move |random| sample.partition(keys(random).0.as_ref()).to_vec())
+            .groups(1)
+    }
+
+    /// Draws a key and a query for it. Without this, the machine gets no queries.
+    pub fn row_queries<K: AsRef<[u8]>, Q: AsRef<[u8]>>(
+        self,
+        queries: impl Fn(&mut Random) -> (K, Q) + 'static,
+    ) -> Self {
+        self.queries(move |random| {
+            let (key, query) = queries(random);
+            wire::encode_query(key.as_ref(), 0, query.as_ref())
+        })
+    }
+}
+
 impl<M: StateMachine> Simulation<M> {
     /// `machine` returns a new, empty machine. `commands` draws a payload of at most 8,000 bytes, and must use no other randomness.
     pub fn new(
@@ -85,13 +128,14 @@ impl<M: StateMachine> Simulation<M> {
         commands: impl Fn(&mut Random) -> Vec<u8> + 'static,
     ) -> Self {
         let scenario = Scenario {
-            machine: Rc::new(move || erase(machine())),
+            machine: Rc::new(move || ErasedMachine::new(machine())),
             store: None,
             generators: Generators { commands: Rc::new(commands), queries: None, splits: None },
             programs: UserPrograms::default(),
             invariants: Vec::new(),
             groups: 3,
             ticks: 3_000,
+            has_shortages: false,
         };
         Simulation { scenario, machine: PhantomData }
     }
@@ -170,6 +214,13 @@ impl<M: StateMachine> Simulation<M> {
         self
     }
 
+    /// Lets nodes run short of memory and disk during the faults, and asks the machine for its own `shortage`. Leaders then refuse the
+    /// commands for which `may_grow` is true, with `Error::NoRoom`.
+    pub fn shortages(mut self) -> Self {
+        self.scenario.has_shortages = true;
+        self
+    }
+
     /// Runs one seed.
     pub fn run(&self, seed: u64) -> Result<Outcome, Failure> {
         self.scenario.run(seed)
@@ -208,7 +259,8 @@ impl Scenario {
         let nodes = if profile == Membership { 5 } else { 3 + (seed % 2) as u32 };
         let (groups, ticks, machine) = (self.groups, self.ticks, MachineKind::Register);
         let new = if self.generators.splits.is_some() { Plan::with_dynamic_groups } else { Plan::new };
-        Plan { nodes, cores: 1, groups, clients: 6, ticks, machine, ..new(profile, seed) }
+        let plan = Plan { nodes, cores: 1, groups, clients: 6, ticks, machine, ..new(profile, seed) };
+        if self.has_shortages { plan.with_shortages() } else { plan }
     }
 
     fn run_plan(&self, plan: &Plan) -> Outcome {

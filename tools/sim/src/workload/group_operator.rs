@@ -255,8 +255,12 @@ impl GroupOperations<'_> {
             }
             _ => true,
         };
-        ensure(is_sound, "the catalog uses an id once, and removes no keys", || format!("{operation:?}"))
-            .map_err(|broken| broken.in_group(group).on_node(self.cluster.nodes[node].id))?;
+        ensure(
+            is_sound || self.cluster.disaster.keeps_catalog,
+            "the catalog uses an id once, and removes no keys",
+            || format!("{operation:?}"),
+        )
+        .map_err(|broken| broken.in_group(group).on_node(self.cluster.nodes[node].id))?;
         let request = self.group_operator.requests.len();
         self.group_operator.requests.push((group, operation));
         self.send_request_to(node, request);
@@ -339,7 +343,7 @@ impl GroupOperations<'_> {
             _ => ("operations: refused", true),
         };
         self.reached.tally(path);
-        ensure(is_true, "the answer to an operation is true", || text)
+        ensure(is_true || self.cluster.disaster.keeps_catalog, "the answer to an operation is true", || text)
             .map_err(|broken| broken.in_group(group).on_node(node))
     }
 }

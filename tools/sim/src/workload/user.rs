@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
+use logdrive::core::ErasedMachine;
 use logdrive_shard::Random;
 
 use super::ops::ClientOpKind;
 use super::programs::state::UserPrograms;
-use crate::machine::erased::AnyMachine;
 use crate::machine::simulated::PROBE;
 use crate::random::{RandomPurpose, stream};
 
@@ -22,7 +22,7 @@ pub(crate) struct Generators {
 
 /// The user's part of a world.
 pub(crate) struct UserRun {
-    pub(crate) machine: Rc<dyn Fn() -> AnyMachine>,
+    pub(crate) machine: Rc<dyn Fn() -> ErasedMachine>,
     pub(crate) generators: Generators,
     pub(crate) programs: UserPrograms,
     random: Random,
@@ -33,7 +33,7 @@ pub(crate) struct UserRun {
 impl UserRun {
     pub(crate) fn new(
         seed: u64,
-        machine: Rc<dyn Fn() -> AnyMachine>,
+        machine: Rc<dyn Fn() -> ErasedMachine>,
         generators: Generators,
         programs: UserPrograms,
     ) -> UserRun {

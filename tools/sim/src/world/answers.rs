@@ -1,6 +1,6 @@
 //! Takes the answers of a turn, shows them to the checks and passes them on.
 
-use logdrive::api::{Busy, Completions, Error};
+use logdrive::api::{Busy, Completions, Error, Shortage};
 use logdrive::core::CoreId;
 use logdrive::mesh::Owner;
 use logdrive_shard::LogIndex;
@@ -52,6 +52,8 @@ fn deliver_to_embedder(world: &mut World, at: CoreAt, answers: &Completions) -> 
         }
         if is_operation(completion.token) {
             world.group_operations().operation_answered(at, completion.token, completion.result.map(drop))?;
+            let result = completion.result.map(|index| (index, Vec::new()));
+            world.programs.on_result(&mut world.timeline, completion.token, result);
             world.services.late_moves.remove(&completion.token);
             if let Some(reply) = world.services.operations.remove(&completion.token) {
                 reply.send(completion.result.map(drop));
@@ -122,6 +124,8 @@ fn core_answers(world: &mut World, token: u64, result: Result<LogIndex, Error>, 
         Ok(_) => "reads and sessions answered",
         Err(Error::Indeterminate) => "answers indeterminate",
         Err(Error::Moved { .. }) => "requests for keys that moved",
+        Err(Error::NoRoom { shortage: Shortage::Memory, .. }) => "writes refused for lack of memory",
+        Err(Error::NoRoom { .. }) => "writes refused for lack of disk",
         Err(_) => "requests refused",
     });
     if kind == ClientOpKind::InSession && result == Err(Error::NoSuchGroup) && world.setup.shape.has_slots {

@@ -25,9 +25,14 @@ const BREAKS_ONE_IN: u64 = 100;
 pub(super) fn begin_call(world: &mut World, new: NewCall) -> CheckResult {
     let NewCall { group, node, members, request, patience, promise } = new;
     let route = Route::of(group, &request).via(members);
-    // No port takes a read of changes. It is kept like any other read.
-    let Some(kind) = route.kind().or(route.action().is_read().then_some(Kind::Read(ReadPolicy::Follower)))
-    else {
+    let keeps_catalog = world.cluster.disaster.keeps_catalog;
+    if keeps_catalog && !world.cluster.directory.contains(group) {
+        world.cluster.directory.claim(group, None);
+    }
+    // No port takes a read of changes, or an operation. They are kept like any other read.
+    let has_no_port =
+        route.action().is_read() || (keeps_catalog && matches!(route.action(), Action::Operate { .. }));
+    let Some(kind) = route.kind().or(has_no_port.then_some(Kind::Read(ReadPolicy::Follower))) else {
         return Err(Violation::new("client logic only writes and reads", format!("{request:?}")));
     };
     ensure(world.cluster.directory.contains(group), "client logic calls groups that exist", || {
@@ -126,7 +131,9 @@ pub(super) fn take_step(world: &mut World, number: usize) {
         leader: cluster.leader_seen_by(me, group),
         last_served: programs.last_served.get(&(call.node, group)).copied().unwrap_or(NodeId::NONE),
     };
-    let (delay, due) = match call.route.next(&view, || cluster.nodes.iter().map(|node| node.id).collect()) {
+    let removed = cluster.disaster.removed_on(call.node);
+    let nodes = || cluster.nodes.iter().map(|node| node.id).filter(|id| !removed.contains(id)).collect();
+    let (delay, due) = match call.route.next(&view, nodes) {
         Step::Ask(node) => {
             let state = &cluster.nodes[node.0 as usize - 1];
             // A paused process is suspected only after a while.
@@ -166,6 +173,12 @@ pub(super) fn on_request(
     let known = &world.programs.calls[call];
     if let Action::Changes { from, bytes_max, wait } = *known.route.action() {
         read_changes(world, call, at, (group, from, bytes_max), wait);
+        return Ok(());
+    }
+    if let Action::Operate { operation } = known.route.action().clone() {
+        let token = world.group_operations().relay(at, group, operation)?;
+        world.programs.attempts.insert(token, call);
+        world.programs.unanswered.insert(token, node);
         return Ok(());
     }
     let (kind, op, op_kind, is_local, payload) =

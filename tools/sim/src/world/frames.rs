@@ -95,6 +95,7 @@ pub(crate) fn upgrade(world: &mut World, node: usize, level: u16) {
         1 => "upgrades from level 1",
         5 => "upgrades from level 5",
         6 => "upgrades from level 6",
+        7 => "upgrades from level 7",
         _ => "upgrades from other levels",
     };
     let is_changing = world.cores_of(node).any(|at| world.operators.has_open_change(at));

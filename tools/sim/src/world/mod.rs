@@ -9,7 +9,7 @@ mod local_calls;
 pub(crate) mod programs;
 mod remote_feeds;
 pub(crate) mod requests;
-mod services;
+pub(crate) mod services;
 mod show;
 pub(crate) mod start;
 pub(crate) mod state;

@@ -50,6 +50,17 @@ pub(crate) fn ask_for_catalog(world: &mut World, node: NodeId) -> Result<u64, Bo
     send_attempt(world, op, CATALOG, node, None, None)
 }
 
+/// Submits a write to one key. Returns the attempt number.
+pub(crate) fn write_key(
+    world: &mut World,
+    key: u32,
+    group: GroupId,
+    node: NodeId,
+) -> Result<u64, Box<Violation>> {
+    let op = world.requests().begin_op_on(ClientOpKind::Propose, group, ANONYMOUS_CLIENT, Some(key..key + 1));
+    send_attempt(world, op, group, node, None, None)
+}
+
 fn ask_through(
     world: &mut World,
     kind: ClientOpKind,
@@ -157,7 +168,7 @@ pub(crate) fn burst(world: &mut World) -> CheckResult {
 
 /// Sends requests to leaders that have just appended or committed a cut, a removal or a step of a merge.
 pub(super) fn race_with_intents(world: &mut World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
-    if !world.setup.shape.is_dynamic {
+    if !world.setup.shape.is_dynamic || world.cluster.disaster.keeps_catalog {
         return Ok(());
     }
     for &ChangedSlot { slot, before, now } in changed.iter().filter(|it| it.now.role == Role::Leader) {

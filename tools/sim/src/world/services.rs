@@ -24,10 +24,20 @@ const STALL_POLL: Nanos = 10 * MILLISECOND;
 
 const REPEATS_ONE_IN: u64 = 200;
 
-/// Starts the service of a node that has started. One that its peers refuse could affect nobody, and none outlasts a disaster.
-pub(super) fn start_service(world: &mut World, node: usize) {
-    if world.setup.shape.has_catalog && !world.has_lost_data(node) && !world.cluster.disaster.has_struck {
+/// Starts the service of a node that has started. One that its peers refuse could affect nobody, and only with rows does any outlast a disaster.
+pub(crate) fn start_service(world: &mut World, node: usize) {
+    let has_ended = world.cluster.disaster.has_struck && !world.cluster.disaster.keeps_catalog;
+    if world.setup.shape.has_catalog && !world.has_lost_data(node) && !has_ended {
         let host = SimHost::new(&world.cluster, SimClient::new(GroupId(1), node, &world.programs.mailbox));
+        if world.cluster.disaster.keeps_catalog {
+            // A plot starts it on a node that has been running.
+            let id = world.cluster.nodes[node].id;
+            let held = world.cluster.directory.ids().filter(|group| world.replica(node, *group).is_some());
+            host.on_turn(
+                held.map(|group| (group, world.cluster.leader_seen_by(id, group))).collect(),
+                Vec::new(),
+            );
+        }
         schedule(world, node, &host, 0);
         world.services.start(&world.setup.plan, node, host);
     }
@@ -162,6 +172,7 @@ fn take_spawned(host: &SimHost, tasks: &mut Vec<Task>) -> bool {
 fn bring_news(world: &World, node: usize, host: &SimHost) {
     let (mut desk, cores) = (host.desk.borrow_mut(), || world.cores_of(node).filter_map(|at| world.core(at)));
     (desk.now, desk.level) = (Moment(world.node_time(node)), world.cluster.nodes[node].level);
+    desk.removed = world.cluster.disaster.removed_on(node).to_vec();
     desk.is_disk_hung = cores().any(|core| core.is_disk_hung());
     desk.refuses_leaders = cores().any(|core| core.refuses_leaders());
     let ids = world.cluster.nodes.iter().map(|other| other.id);

@@ -23,7 +23,7 @@ use crate::cluster::coverage::{
 };
 use crate::cluster::crashes::{clear_read_corruption, take_startup_crash};
 use crate::cluster::disk::{DiskEvents, WatchedDisk};
-use crate::cluster::node::{CLUSTER, CoreAt, Jobs, RunningCore, SimCore};
+use crate::cluster::node::{CoreAt, Jobs, RunningCore, SimCore};
 use crate::cluster::stages::{note_cuts, note_stages, take_events};
 use crate::cluster::startup::empty_registry;
 use crate::cluster::stores::open_store;
@@ -80,6 +80,7 @@ pub(crate) fn start_node(world: &mut World, node: usize) -> CheckResult {
     world.fatal.open_marker(&world.cluster, node);
     lock(&world.cluster.nodes[node].journal).feeds_replies = world.setup.shape.feeds_replies;
     lock(&world.cluster.nodes[node].journal).follows_level = world.setup.shape.has_slots;
+    lock(&world.cluster.nodes[node].journal).room.clone_from(&world.cluster.nodes[node].room);
     open_store(&mut world.cluster, &world.fatal, node)?;
     world.cluster.nodes[node].registry = empty_registry(&world.setup, node);
     for at in world.cluster.nodes[node].cores.clone() {
@@ -197,11 +198,12 @@ fn machine_factory(world: &World, at: CoreAt, applied: &AppliedLog) -> Box<dyn F
     let (cuts, steps) =
         (setup.shape.is_dynamic.then(|| Rc::clone(&cluster.directory.cuts)), Rc::clone(&cluster.steps));
     let user = world.clients.user().map(|user| Rc::clone(&user.machine));
-    let replayed = replayed_machine(&setup.plan);
+    let (replayed, room) = (replayed_machine(&setup.plan), cluster.nodes[cluster.node_of(at)].room.clone());
     let marks = setup.plan.has_long_tasks().then(|| Arc::clone(&world.buggify.marks));
     Box::new(move || {
         let machine = Machine::new(kind, filler_bytes, Rc::clone(&applied))
             .of(&program)
+            .with_room(room.clone())
             .feeding_replies(feeds_replies)
             .with_tasks(marks.clone().map(|marks| LongTasks::new(at.0 as u64, marks)));
         match (&user, replayed, &cuts) {
@@ -244,7 +246,7 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<OpenedCore, OpenErr
     let mut options = CoreOptions {
         node: node.id,
         core: state.id,
-        cluster: CLUSTER,
+        cluster: world.cluster.disaster.cluster_id(),
         boot: node.boot,
         seed,
         groups: state.groups[..state.configured].to_vec(),

@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
-use logdrive::api::{ApplyEntry, Replies};
+use logdrive::api::{ApplyEntry, Replies, StateMachine};
+use logdrive::core::ErasedMachine;
 use logdrive_shard::{GroupId, LogIndex, Term};
 
 use crate::check::{CheckResult, Violation, ensure};
-use crate::machine::erased::AnyMachine;
 use crate::machine::simulated::PROBE;
 
 pub(super) const REPLICAS: &str = "replicas match a sequential replay";
@@ -37,7 +37,7 @@ pub(super) struct Command {
 impl Command {
     pub(super) fn apply(
         &self,
-        machine: &mut AnyMachine,
+        machine: &mut ErasedMachine,
         slot: u32,
         group: GroupId,
     ) -> Result<Effect, Box<Violation>> {
@@ -76,7 +76,7 @@ impl Split {
     /// Returns the digests of both halves. `in_memory` prefers `split_in_memory`.
     pub(super) fn apply(
         &self,
-        machine: &mut AnyMachine,
+        machine: &mut ErasedMachine,
         slot: u32,
         in_memory: bool,
     ) -> Result<[u64; 2], Box<Violation>> {
@@ -120,7 +120,7 @@ impl Interlude {
     /// Returns the group's digest.
     pub(super) fn apply(
         &self,
-        machine: &mut AnyMachine,
+        machine: &mut ErasedMachine,
         slot: u32,
         group: GroupId,
     ) -> Result<u64, Box<Violation>> {

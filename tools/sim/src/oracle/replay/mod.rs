@@ -9,7 +9,8 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use logdrive::api::Error;
+use logdrive::api::{Error, StateMachine};
+use logdrive::core::ErasedMachine;
 use logdrive::kv::KvMachine;
 use logdrive_shard::{GroupId, LogIndex, Random, Term};
 
@@ -18,7 +19,6 @@ use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::directory::CATALOG;
 use crate::cluster::node::CoreAt;
 use crate::machine::effects::Step;
-use crate::machine::erased::{AnyMachine, Opaque};
 use crate::machine::replayed::replayed_machine;
 use crate::machine::simulated::{Applied, PROBE};
 use crate::plan::inputs::Plan;
@@ -43,7 +43,7 @@ const SNAPSHOT_ONE_IN: u64 = 4;
 const PARTS_MAX: usize = 1 << 20;
 
 pub(crate) struct Replay {
-    new_machine: Rc<dyn Fn() -> AnyMachine>,
+    new_machine: Rc<dyn Fn() -> ErasedMachine>,
     invariants: Vec<Invariant>,
     /// Queries whose answers no split or merge may change, each with its answer in an empty group.
     probes: Vec<(Vec<u8>, Vec<u8>)>,
@@ -51,15 +51,15 @@ pub(crate) struct Replay {
     read_times: BTreeMap<u64, u64>,
     random: Random,
     logs: BTreeMap<GroupId, GroupLog>,
-    reference: AnyMachine,
+    reference: ErasedMachine,
     /// Gets the same commands and splits as the reference, and nothing else.
-    twin: AnyMachine,
+    twin: ErasedMachine,
     /// Keeps loading snapshots of the reference.
-    restored: AnyMachine,
+    restored: ErasedMachine,
 }
 
 /// The answer to a read; `None` if its data has moved. A time of 0 is unknown.
-fn query(machine: &AnyMachine, slot: u32, time: u64, request: &[u8]) -> Option<Vec<u8>> {
+fn query(machine: &ErasedMachine, slot: u32, time: u64, request: &[u8]) -> Option<Vec<u8>> {
     let mut reply = Vec::new();
     match time {
         _ if machine.supports_splits() && machine.query_moved(slot, request).is_some() => return None,
@@ -74,14 +74,14 @@ fn is_replayed(world: &World, group: GroupId) -> bool {
     group == CATALOG || world.setup.shape.has_slots || !world.setup.shape.has_catalog
 }
 
-fn open(mut machine: AnyMachine, plan: &Plan) -> AnyMachine {
+fn open(mut machine: ErasedMachine, plan: &Plan) -> ErasedMachine {
     machine.open(&(1..=plan.groups.into()).map(GroupId).collect::<Vec<_>>());
     machine
 }
 
 impl Replay {
     pub(crate) fn new(
-        new_machine: Rc<dyn Fn() -> AnyMachine>,
+        new_machine: Rc<dyn Fn() -> ErasedMachine>,
         invariants: Vec<Invariant>,
         plan: &Plan,
     ) -> Replay {
@@ -132,12 +132,11 @@ impl Replay {
 
     /// The number of a group's keys and its size, if the machine is the key-value one.
     fn kv_size(&self, group: GroupId) -> Option<(usize, u64)> {
-        let (kv, slot) =
-            (self.reference.original().downcast_ref::<KvMachine>()?, self.logs.get(&group)?.slot);
+        let (kv, slot) = (self.reference.downcast_ref::<KvMachine>()?, self.logs.get(&group)?.slot);
         Some((kv.len(slot), self.reference.state_bytes(slot)))
     }
 
-    fn machines(&mut self) -> [&mut AnyMachine; 3] {
+    fn machines(&mut self) -> [&mut ErasedMachine; 3] {
         [&mut self.reference, &mut self.twin, &mut self.restored]
     }
 
@@ -195,7 +194,7 @@ impl Replay {
         }
         let frozen = self.maybe_freeze(slot);
         let effect = command.apply(&mut self.reference, slot, group)?;
-        let repeat = |machine: &mut AnyMachine, assertion| {
+        let repeat = |machine: &mut ErasedMachine, assertion| {
             let Effect { reply, digest } = command.apply(machine, slot, group)?;
             command.expect_reply(assertion, &reply, &effect.reply)?;
             ensure(digest == effect.digest, assertion, || {
@@ -223,7 +222,7 @@ impl Replay {
         let before = self.contents(&[slot]);
         let digests = split.apply(&mut self.reference, slot, false)?;
         self.expect_contents(&[slot, split.child_slot], before)?;
-        let repeat = |machine: &mut AnyMachine, in_memory, assertion| {
+        let repeat = |machine: &mut ErasedMachine, in_memory, assertion| {
             let again = split.apply(machine, slot, in_memory)?;
             ensure(again == digests, assertion, || {
                 format!("{split} gave the digests {again:x?} instead of {digests:x?}")
@@ -328,17 +327,17 @@ impl Replay {
     }
 
     fn check_invariants(&self, slot: u32, cause: &dyn std::fmt::Display) -> CheckResult {
-        let checked = self.invariants.iter().try_for_each(|check| check(self.reference.original(), slot));
+        let checked = self.invariants.iter().try_for_each(|check| check(&self.reference, slot));
         checked.map_err(|why| Violation::new("the invariant holds", format!("{why}, after {cause}")))
     }
 
-    fn maybe_freeze(&mut self, slot: u32) -> Option<(u64, Opaque)> {
+    fn maybe_freeze(&mut self, slot: u32) -> Option<(u64, Box<dyn Any>)> {
         chance(&mut self.random, SNAPSHOT_ONE_IN)
             .then(|| (self.reference.digest(slot), self.reference.freeze(slot)))
     }
 
     /// Writes a view of the reference and loads it, both in parts of random sizes.
-    fn restore(&mut self, slot: u32, mut view: Opaque, digest: u64) -> Result<(), String> {
+    fn restore(&mut self, slot: u32, mut view: Box<dyn Any>, digest: u64) -> Result<(), String> {
         let mut bytes = Vec::new();
         if !(0..PARTS_MAX)
             .any(|_| self.reference.write_view(&mut view, 1 << self.random.below(13), &mut bytes))
@@ -364,7 +363,7 @@ impl Replay {
 
     /// Replays a group's log once more, and repeats each read at the position that its answer names. Where interludes share
     /// that position, any of its states may explain the read.
-    fn check_reads(&self, world: &World, machine: &mut AnyMachine, group: GroupId) -> CheckResult {
+    fn check_reads(&self, world: &World, machine: &mut ErasedMachine, group: GroupId) -> CheckResult {
         let mut reads: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for (number, op) in (0..).zip(&world.client_history().ops) {
             let is_served = op.group == group && !op.kind.is_write() && matches!(op.answer, Some(Ok(_)));
@@ -375,7 +374,7 @@ impl Replay {
             }
         }
         let log = &self.logs[&group];
-        let differs = |machine: &AnyMachine, &(time, request, reply): &(u64, &[u8], &[u8])| {
+        let differs = |machine: &ErasedMachine, &(time, request, reply): &(u64, &[u8], &[u8])| {
             query(machine, log.slot, time, request).as_deref() != Some(reply)
         };
         for place in log.inherited..=log.commands.len() {
@@ -475,4 +474,4 @@ impl Observer for Replay {
     }
 }
 
-pub(crate) type Invariant = Rc<dyn Fn(&dyn Any, u32) -> Result<(), String>>;
+pub(crate) type Invariant = Rc<dyn Fn(&ErasedMachine, u32) -> Result<(), String>>;

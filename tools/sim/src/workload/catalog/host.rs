@@ -42,6 +42,7 @@ pub(crate) struct Desk {
     pub(crate) now: Moment,
     pub(crate) level: u16,
     pub(crate) heard: Vec<NodeId>,
+    pub(crate) removed: Vec<NodeId>,
     pub(crate) is_disk_hung: bool,
     pub(crate) refuses_leaders: bool,
     pub(crate) bulletins: BTreeMap<NodeId, Arc<[u8]>>,
@@ -129,7 +130,10 @@ impl Host for SimHost {
     }
 
     fn nodes(&self) -> Arc<[PeerAddress]> {
-        Arc::clone(&self.nodes)
+        match &self.desk.borrow().removed[..] {
+            [] => Arc::clone(&self.nodes),
+            removed => self.nodes.iter().filter(|it| !removed.contains(&it.node)).cloned().collect(),
+        }
     }
 
     fn groups(&self) -> u64 {

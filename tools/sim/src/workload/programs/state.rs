@@ -245,6 +245,15 @@ impl Programs {
         }
     }
 
+    /// Puts new programs in the place of equally many that were stopped.
+    pub(crate) fn replace(&mut self, user: UserPrograms) {
+        self.runners.retain(|runner| !runner.is_final);
+        for (runners, logic) in self.runners.chunks_mut(CLIENTS_PER_PROGRAM).zip(user.clients) {
+            runners.iter_mut().for_each(|runner| runner.logic = Rc::clone(&logic));
+        }
+        self.finally = user.finally;
+    }
+
     /// Starts the programs that do not run.
     pub(crate) fn resume(&mut self, plan: &Plan, timeline: &mut Timeline) {
         for runner in 0..self.runners.len() {

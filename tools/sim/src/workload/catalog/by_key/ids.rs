@@ -55,8 +55,11 @@ async fn send(program: &Program, chosen: usize, patience: Duration) -> CheckResu
     let request @ SavedRequest { key, id, write, answered_by } = program.saved.borrow().requests[chosen];
     let has_run = program.executed(key, |writes| writes.contains(&write));
     let command = write.command(key, Some(id).filter(|_| program.bug != Some(RowsBug::NoIds)));
-    let sent =
-        program.ranges.for_key(&ordered_name(key)).propose_by(command, program.deadline(patience)).await;
+    let sent = program
+        .ranges
+        .for_key(&ordered_name(key))
+        .propose_by(command.clone(), program.deadline(patience))
+        .await;
     let Ok(answer) = sent else { return Ok(()) };
     let outcome = decode_version(answer.reply);
     if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unknown) {
@@ -70,6 +73,7 @@ async fn send(program: &Program, chosen: usize, patience: Duration) -> CheckResu
         format!("{request:?} ran after version {first:?}, and got {outcome:?}")
     })
     .map_err(|broken| broken.in_group(answer.group))?;
+    program.shared.borrow_mut().acknowledged.insert((key, command));
     program.saved.borrow_mut().requests[chosen].answered_by.get_or_insert(answer.group);
     program.mark("by key: ids repeated after a lost answer", has_run && answered_by.is_none());
     program.mark("by key: ids repeated in another range", answered_by.is_some_and(|it| it != answer.group));

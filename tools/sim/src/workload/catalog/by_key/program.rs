@@ -20,13 +20,9 @@ use crate::plan::inputs::RowsBug;
 use crate::workload::catalog::shared::{Handles, SharedRef};
 use crate::workload::programs::client::SimClient;
 
-/// The writes of other clients have the numbers of their operations, which are lower.
-const FIRST_WRITE: u64 = 1 << 32;
-
 /// What the programs have saved. It outlives them and their nodes.
 #[derive(Default)]
 pub(super) struct Saved {
-    pub(super) writes: u64,
     /// Each with the key that it was built for, oldest first.
     pub(super) fences: Vec<(u32, Fence)>,
     pub(super) requests: Vec<SavedRequest>,
@@ -88,8 +84,7 @@ impl Program {
     }
 
     pub(super) fn new_write(&self, fence: Option<Fence>) -> Write {
-        self.saved.borrow_mut().writes += 1;
-        Write { number: FIRST_WRITE + self.saved.borrow().writes, fence }
+        self.shared.borrow_mut().new_write(fence)
     }
 
     pub(super) fn deadline(&self, patience: Duration) -> Instant {
