@@ -105,6 +105,9 @@ pub struct Groups {
     pub damaged: u64,
     pub stopped: u64,
     pub stopped_at: Vec<String>,
+    /// The groups that a call of the state machine blocks, and the first few such calls of each core.
+    pub stuck: u64,
+    pub stuck_calls: Vec<String>,
     pub commit_lag: u64,
     pub apply_lag: u64,
     pub voter_sets: Vec<VoterSet>,
@@ -225,6 +228,8 @@ pub struct Storage {
     pub store_damaged_groups: Vec<u64>,
     /// Found since the start.
     pub store_damaged_files: u64,
+    /// The first few old states that may be the last copy of some keys.
+    pub kept_states: Vec<String>,
     /// Damaged places found in the log and the snapshots since the start, repaired or not.
     pub damage_found: u64,
     /// Damaged places that the log had at the start, and that no group needed.
