@@ -3,7 +3,7 @@
 use logdrive::node::LEVEL_MAX;
 use logdrive_sim::run::run;
 
-use crate::common::{options, plan_of};
+use crate::common::{cover, options, plan_of, run_clean};
 
 const FEATURES: [&str; 14] = [
     "--dynamic-groups",
@@ -77,4 +77,20 @@ fn small_sweep_fails_only_if_it_requires_coverage() {
     let (has_passed, text) = sweep(" --require-coverage");
     let last = text.lines().last().unwrap();
     assert!(!has_passed && last.starts_with("FAILED") && last.contains("groups merged"), "{text}");
+}
+
+#[test]
+fn run_leaves_level_7_only_if_it_is_told_to() {
+    for (levels, rises) in [("7", false), ("7,8", true)] {
+        let plan = plan_of(&format!("logdrive sim --seed 1 --ticks 500 --merges --levels {levels}"));
+        assert_eq!(run_clean(&plan).reached.contains_key("upgrades from level 7"), rises);
+    }
+}
+
+#[test]
+fn each_kind_of_machine_refuses_writes_for_lack_of_room() {
+    for machine in ["--machine kv --catalog", "--machine kv --on-disk", "--rows"] {
+        let plan = |seed| plan_of(&format!("logdrive sim --seed {seed} --ticks 1500 --shortages {machine}"));
+        cover(0..20, plan, &["writes refused for lack of memory", "writes refused for lack of disk"]);
+    }
 }

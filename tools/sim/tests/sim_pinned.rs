@@ -84,12 +84,12 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A member that lost its vote gets a term report that names a new voter.
         (
-            "--seed 9630548 --profile network --ticks 3000 --dynamic-groups",
+            "--seed 9630548 --profile network --ticks 3000 --dynamic-groups --levels 7",
             &["term reports that name a new voter"],
         ),
         // A replica that has lost its state records is retired.
         (
-            "--seed 9504004 --profile default --ticks 3000 --on-disk --clients 8 --bursts",
+            "--seed 9504004 --profile default --ticks 3000 --on-disk --clients 8 --bursts --levels 7",
             &["replicas retired without their state records"],
         ),
         // A node starts with a full log.
@@ -109,7 +109,7 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A backup misses no group that is created and lost meanwhile.
         (
-            "--seed 9205702 --profile scale --ticks 1500 --dynamic-groups --backups",
+            "--seed 9205702 --profile scale --ticks 1500 --dynamic-groups --backups --levels 7",
             &["backups that miss a group created meanwhile"],
         ),
         // A killed backup releases the snapshot of a removed group.
@@ -230,11 +230,14 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
     reach(&[
         // "starts between a tombstone and the compaction"
         (
-            "--seed 388 --profile scale --ticks 3000 --dynamic-groups",
+            "--seed 388 --profile scale --ticks 3000 --dynamic-groups --levels 7",
             &["groups retired", "starts from a snapshot"],
         ),
         // "replicas retired with unreadable entries to apply"
-        ("--seed 58 --profile disk --ticks 3000 --dynamic-groups", &["groups removed", "block: write lost"]),
+        (
+            "--seed 58 --profile disk --ticks 3000 --dynamic-groups --levels 7",
+            &["groups removed", "block: write lost"],
+        ),
         // "replicas retired with damage in a full log"
         (
             "--seed 67322461 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
@@ -247,7 +250,7 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
         ),
         // "merges that a survivor has at another index"
         (
-            "--seed 8111027 --profile swarm --ticks 1200 --merges --recover",
+            "--seed 8111027 --profile swarm --ticks 1200 --merges --recover --levels 7",
             &["groups merged", "groups recovered"],
         ),
     ]);

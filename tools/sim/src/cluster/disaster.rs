@@ -6,7 +6,6 @@ use logdrive::wire::history::Standing;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::node::{CLUSTER, CoreAt};
-use crate::machine::rows::Versions;
 
 /// It is empty until nodes are destroyed.
 #[derive(Debug, Default)]
@@ -19,8 +18,6 @@ pub(crate) struct Disaster {
     pub(crate) is_restored: bool,
     /// The ranges that the operator gives up.
     pub(crate) given_up: Vec<GroupId>,
-    /// The rows that were set aside.
-    pub(crate) saved_rows: Vec<Versions>,
     pub(crate) lost: Vec<NodeId>,
     /// The nodes that have removed the lost ones, from 0.
     pub(crate) informed: BTreeSet<usize>,

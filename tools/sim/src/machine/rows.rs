@@ -6,12 +6,14 @@ use std::sync::{Arc, Mutex};
 
 use logdrive::api::{DiskMachine, DiskResult};
 use logdrive_catalog::WithCatalog;
+use logdrive_rows::layout::Lane;
 use logdrive_rows::{Error, Machine, MemoryStore, RequestId, RowMachine, Rows, RowsMut, wire};
 use logdrive_shard::bytes::Reader;
 use logdrive_shard::{GroupId, Term};
 
 use super::journal::{Journal, StoreFactory, lock, replayed, restarting_store_factory};
 use super::range::{self, KEYS, KeyAction, ordered_name};
+use super::simulated::HEADER;
 
 /// The query for a row's version. The empty one is for its value.
 const VERSION: &[u8] = b"version";
@@ -173,4 +175,20 @@ pub(crate) fn stored_rows(journal: &Arc<Mutex<Journal>>) -> BTreeMap<GroupId, Ve
         Ok(all)
     };
     read().expect("a store in memory takes the same calls again")
+}
+
+/// The rows in a snapshot file without compression. See `engine/formats/src/snapshot/FORMAT.md` and `engine/rows/src/snapshot.rs`.
+pub(crate) fn rows_in_file(file: &[u8]) -> Option<Versions> {
+    let (header, chunks) = file.split_at_checked(logdrive::snapshot::HEADER_BYTES)?;
+    let chunk_bytes = Reader::new(&header[92..]).u32().filter(|bytes| *bytes > 0)?;
+    let content =
+        Vec::from_iter(chunks.chunks(chunk_bytes as usize).flat_map(|it| it.iter().skip(32).copied()));
+    let sessions_bytes = Reader::new(&header[56..]).u64()? as usize;
+    let mut state = Reader::new(content.get(sessions_bytes..)?.get(HEADER..)?.strip_prefix(b"LDRW\x01")?);
+    let (_bounds, mut versions) = (state.prefixed()?, Versions::default());
+    while state.u8()? == Lane::Rows as u8 {
+        let (key, row) = (state.prefixed()?, state.prefixed()?);
+        *versions.get_mut(usize::from(*key.first()?))? = Reader::new(row).u64()? as usize;
+    }
+    Some(versions)
 }

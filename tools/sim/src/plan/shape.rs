@@ -153,6 +153,10 @@ impl Shape {
         let mut snapshots = snapshot_settings::settings(&mut stream(plan.seed, RandomPurpose::Shape, 2));
         let state_bytes = if plan.has_slots() { SLOTS_STATE_BYTES } else { filler_bytes };
         snapshot_settings::ensure_minimum_rates(&mut snapshots, plan, state_bytes);
+        if plan.has_rows() && plan.has_recovery() {
+            // A check looks for rows in the states that are set aside.
+            snapshots.files.compression = Default::default();
+        }
         let mut more = stream(plan.seed, RandomPurpose::Shape, 4);
         let socket_bytes = [4 << 10, 64 << 10, 256 << 10, 256 << 10][more.below(4) as usize];
         let scrubs = chance(&mut more, 2);

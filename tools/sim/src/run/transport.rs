@@ -14,7 +14,6 @@ use super::event_loop::run_until;
 use crate::check::CheckResult;
 use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
 use crate::cluster::node::CoreAt;
-use crate::machine::rows::stored_rows;
 use crate::random::chance;
 use crate::world::state::World;
 
@@ -102,10 +101,6 @@ impl<'w> WorldTransport<'w> {
             Call::Taken { token, boot, request } => match world.maintenance.take(*token) {
                 Some(reply) => {
                     let written = reply.as_ref().ok().and_then(|reply| groups_set_aside(request, reply));
-                    for group in written.iter().flatten().filter(|_| world.setup.shape.has_rows) {
-                        let rows = stored_rows(&world.cluster.nodes[node].journal).remove(group);
-                        world.cluster.disaster.saved_rows.extend(rows);
-                    }
                     self.set_aside.extend(written.into_iter().flatten().map(|group| (group, node)));
                     world.cluster.disaster.set_aside.extend(&self.set_aside);
                     *call = Call::Ended(reply.map_err(Into::into));

@@ -43,7 +43,7 @@ impl<'a> Plot<'a> {
     pub(super) fn play(world: &'a mut World, random: &'a mut Random) -> Checked<Option<Vec<usize>>> {
         let (steps, mark): (fn(&mut Self) -> CheckResult, _) = match world.plan().seed % 8 {
             1 => (Plot::miss_split_and_move, "plots: a missed split and move"),
-            3 => (Plot::leave_merge_pending, "plots: a pending merge"),
+            3 => (Plot::leave_merges_pending, "plots: pending merges"),
             5 => (Plot::stop_range, "plots: a stopped range"),
             7 => (Plot::take_store_back, "plots: a store that went back"),
             _ => return Ok(None),
@@ -56,9 +56,8 @@ impl<'a> Plot<'a> {
         heal(world)?;
         run_for(world, SECOND)?;
         let client = Client::new(world)?;
-        // The planner would undo the steps.
-        nodes.iter().for_each(|node| world.services.stop(*node));
         let mut plot = Plot { world, random, client, nodes, range: GroupId(1), key: 1, is_on_course: true };
+        plot.stop_services();
         plot.prepare_range()?;
         steps(&mut plot)?;
         plot.start_services();
@@ -94,25 +93,37 @@ impl<'a> Plot<'a> {
         Ok(())
     }
 
-    /// The catalog's only voter survives, with an order to merge two ranges that have lost their majority.
-    fn leave_merge_pending(&mut self) -> CheckResult {
-        let child = self.split()?;
-        self.move_to(CATALOG, &[0])?;
+    /// The catalog's only voter survives, with orders to merge ranges that have lost their majority.
+    fn leave_merges_pending(&mut self) -> CheckResult {
+        let mut child = self.range;
+        for (range, keys) in self.client.walk(self.world)? {
+            for key in [13, 10, 7, 4, 2] {
+                if keys.contains(&ordered_name(key - 1)) && keys.contains(&ordered_name(key)) {
+                    (self.range, self.key) = (range, key);
+                    child = self.split()?;
+                }
+            }
+        }
         self.start_services();
         let end = self.world.now() + 2 * SECOND;
         while self.world.now() < end && self.client.list(self.world)?.iter().all(|it| it.0 != child) {
             run_for(self.world, 5 * MILLISECOND)?;
         }
+        self.client = Client::new(self.world)?;
+        self.stop_services();
+        self.move_to(CATALOG, &[0])?;
         (1..self.nodes.len()).try_for_each(|place| self.stop(place))?;
         self.nodes.truncate(1);
-        let (client, token) = (Client::new(self.world)?, self.random.next_u64());
-        let merge = Change::Merge { group: self.range.0, upper: child.0 };
-        let order = async {
-            let mut request = client.ranges.catalog_by(client.deadline(PATIENCE)).await?.request(token);
-            request.changes.push(merge);
-            client.ranges.submit_by(&Command::Request(request), client.deadline(PATIENCE)).await
-        };
-        self.is_on_course &= matches!(wait(self.world, order)?, Ok(Ok(_)));
+        let client = &self.client;
+        for [lower, upper] in client.list(self.world)?.as_chunks().0 {
+            let token = self.random.next_u64();
+            // The catalog refuses those that its policy has ordered already.
+            _ = wait(self.world, async {
+                let mut request = client.ranges.catalog_by(client.deadline(PATIENCE)).await?.request(token);
+                request.changes.push(Change::Merge { group: lower.0.0, upper: upper.0.0 });
+                client.ranges.submit_by(&Command::Request(request), client.deadline(PATIENCE)).await
+            })?;
+        }
         Ok(())
     }
 
@@ -142,6 +153,8 @@ impl<'a> Plot<'a> {
             None => _ = self.split()?,
         }
         run_for(self.world, 3 * SECOND / 2)?;
+        self.world.mark("plots: a store from before a split", self.is_on_course && right.is_none());
+        self.world.mark("plots: a store from before a merge", self.is_on_course && right.is_some());
         self.stop(0)?;
         lock(&self.world.cluster.nodes[self.nodes[0]].journal).calls.truncate(kept);
         Ok(())
@@ -169,6 +182,11 @@ impl<'a> Plot<'a> {
     fn stop(&mut self, place: usize) -> CheckResult {
         self.world.cluster.nodes[self.nodes[place]].stays_down = true;
         stop_node(self.world, self.nodes[place], Stop::Kill)
+    }
+
+    /// The planner would undo the steps.
+    fn stop_services(&mut self) {
+        self.nodes.iter().for_each(|node| self.world.services.stop(*node));
     }
 
     fn start_services(&mut self) {

@@ -14,7 +14,7 @@ use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::SECOND;
 use crate::cluster::directory::CATALOG;
 use crate::machine::range::KEYS;
-use crate::machine::rows::{Versions, stored_rows};
+use crate::machine::rows::{Versions, rows_in_file, stored_rows};
 use crate::random::{RandomPurpose, chance, stream};
 use crate::run::aftermath::{Survived, is_held};
 use crate::run::backups::Backups;
@@ -101,10 +101,17 @@ fn mend(world: &mut World, done: &RecoveryPlan, token: u64) -> CheckResult {
 
 /// Each row that a survivor had is served or set aside, in that version or a later one, unless the operator has given its range up.
 fn check_kept(world: &World, copies: &Copies, served: Versions) -> CheckResult {
-    let disaster = &world.cluster.disaster;
+    let (disaster, mut saved) = (&world.cluster.disaster, Vec::new());
+    for core in world.cluster.cores.iter().filter(|core| !world.has_lost_data(core.node)) {
+        let files = core.snapshots.list().into_iter().filter(|(name, _)| name.ends_with(".evidence"));
+        saved.extend(files.filter_map(|(name, _)| rows_in_file(&core.snapshots.read_file(&name)?)));
+    }
+    world.mark(
+        "rows: last copies set aside",
+        saved.iter().any(|rows| (0..KEYS).any(|key| rows[key] > served[key])),
+    );
     for &(node, group, rows) in copies.iter().filter(|copy| !disaster.given_up.contains(&copy.1)) {
-        let is_lost =
-            |key: &usize| disaster.saved_rows.iter().chain([&served]).all(|it| it[*key] < rows[*key]);
+        let is_lost = |key: &usize| saved.iter().chain([&served]).all(|it| it[*key] < rows[*key]);
         let lost = Vec::from_iter((0..KEYS).filter(is_lost));
         ensure(lost.is_empty(), "no survivor discards the last copy of a row", || {
             format!("keys {lost:?}: it had the versions {rows:?}, and {served:?} are served")
