@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex};
 
 use logdrive::api::{DiskMachine, DiskResult};
 use logdrive_catalog::WithCatalog;
-use logdrive_rows::layout::Lane;
 use logdrive_rows::{Error, Machine, MemoryStore, RequestId, RowMachine, Rows, RowsMut, wire};
 use logdrive_shard::bytes::Reader;
 use logdrive_shard::{GroupId, Term};
@@ -186,7 +185,8 @@ pub(crate) fn rows_in_file(file: &[u8]) -> Option<Versions> {
     let sessions_bytes = Reader::new(&header[56..]).u64()? as usize;
     let mut state = Reader::new(content.get(sessions_bytes..)?.get(HEADER..)?.strip_prefix(b"LDRW\x01")?);
     let (_bounds, mut versions) = (state.prefixed()?, Versions::default());
-    while state.u8()? == Lane::Rows as u8 {
+    // The rows are in lane 0, which comes first.
+    while state.u8()? == 0 {
         let (key, row) = (state.prefixed()?, state.prefixed()?);
         *versions.get_mut(usize::from(*key.first()?))? = Reader::new(row).u64()? as usize;
     }
