@@ -100,6 +100,7 @@ macro_rules! forward_disk_machine {
             is_costly(&self, payload: &[u8]) -> bool;
             needs_tidying(&self, group: &Self::Group as shared) -> bool;
             tidy(&self, group: &mut Self::Group as exclusive) -> $crate::DiskResult<()>;
+            stamp(&self, payload: &mut [u8]);
             time_at(&self, payload: &[u8]) -> Option<usize>;
             time_entry(&self) -> &[u8];
             correction_entry(&self) -> &[u8];
@@ -171,7 +172,7 @@ define_unless_listed! { $
     forget fork forks_in_place freeze has_split headroom_bytes holdings is_commit_due is_costly key_range load
     load_part may_grow memory_overdraft_permille merge needs_tidying next_end next_expiry open plan_entry
     plan_query prefetch_queries query query_at query_cost query_moved reads_time records recover refound
-    release scrub set_level settings shortage snapshot split split_in_memory split_key state_bytes
+    release scrub set_level settings shortage snapshot split split_in_memory split_key stamp state_bytes
     state_in_place supports_dynamic_groups supports_merges supports_splits sync tidy time_at time_entry verify
     write_view
 }

@@ -166,7 +166,7 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         to machine, handles (group => &group.inner, &mut group.inner),
         except [open apply commit refound sync query query_at snapshot load finish_load destroy digest tidy
             set_level feeds_replies fork split accepts_merge merge state_in_place entry_moved query_moved
-            settings may_grow shortage is_costly]
+            settings may_grow shortage is_costly stamp]
     }
 
     fn open(&self, id: GroupId) -> DiskResult<Self::Group> {
@@ -330,6 +330,10 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
 
     fn shortage(&self) -> Option<Shortage> {
         lock(&self.journal).room.as_ref()?.shortage().or_else(|| self.machine.shortage())
+    }
+
+    fn stamp(&self, payload: &mut [u8]) {
+        self.machine.stamp(payload.get_mut(8..).unwrap_or_default());
     }
 
     fn is_costly(&self, payload: &[u8]) -> bool {
