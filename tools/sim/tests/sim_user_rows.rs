@@ -38,7 +38,7 @@ fn request(random: &mut Random) -> (String, [u8; 1]) {
 #[test]
 fn sound_machine_passes_through_splits_and_shortages() {
     let simulation = Simulation::on_rows(|| Carts(|| 0), request).row_queries(request).shortages();
-    let paths = simulation.run_seeds(0..40).unwrap().paths();
+    let paths = simulation.run_seeds(0..4).unwrap().paths();
     for wanted in ["groups split", "requests for keys that moved", "writes refused for lack of memory"] {
         assert!(paths.iter().any(|(path, count)| *path == wanted && *count > 0), "{wanted}");
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut, Range};
 
-use logdrive::api::{SYSTEM_GROUPS, is_system_group};
+use logdrive::api::SYSTEM_GROUPS;
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId, Random};
 
 use crate::machine::effects::{Cut, CutLog, Forwarding, Join};
@@ -100,11 +100,12 @@ impl GroupRecord {
     }
 }
 
-/// All groups. Except for the catalog's, their ids are consecutive, and start at 1.
+/// All groups. Most of their ids are consecutive, and start at 1.
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     records: Vec<GroupRecord>,
-    catalogs: BTreeMap<GroupId, GroupRecord>,
+    /// The catalogs, and the groups of one that was replaced, whose ids jump ahead.
+    distant: BTreeMap<GroupId, GroupRecord>,
     /// The groups that must be available.
     live: Vec<GroupId>,
     pub(crate) cuts: CutLog,
@@ -115,7 +116,7 @@ pub(crate) struct Directory {
 impl Directory {
     pub(crate) fn new(configured: u32, has_catalog: bool) -> Directory {
         let catalog = has_catalog.then(|| (CATALOG, GroupRecord { root: CATALOG, ..GroupRecord::default() }));
-        let mut directory = Directory { catalogs: catalog.into_iter().collect(), ..Directory::default() };
+        let mut directory = Directory { distant: catalog.into_iter().collect(), ..Directory::default() };
         for _ in 0..configured {
             let group = directory.add(None);
             directory.advance(group, Stage::Established);
@@ -136,19 +137,18 @@ impl Directory {
     }
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = GroupId> + use<> {
-        (1..=self.records.len() as u64).map(GroupId).chain(Vec::from_iter(self.catalogs.keys().copied()))
+        (1..=self.records.len() as u64).map(GroupId).chain(Vec::from_iter(self.distant.keys().copied()))
     }
 
     pub(crate) fn contains(&self, group: GroupId) -> bool {
-        (1..=self.records.len() as u64).contains(&group.0) || self.catalogs.contains_key(&group)
+        (1..=self.records.len() as u64).contains(&group.0) || self.distant.contains_key(&group)
     }
 
     /// Enters an id that the catalog has allocated. Returns false if it belongs to a group of another origin, or is far from all others.
     pub(crate) fn claim(&mut self, group: GroupId, parent: Option<GroupId>) -> bool {
-        if is_system_group(group) {
-            self.catalogs.entry(group).or_default();
-        } else if group.0 > self.records.len() as u64 + SKIPPED_IDS_MAX {
-            return false;
+        let is_distant = group.0 > self.records.len() as u64 + SKIPPED_IDS_MAX;
+        if is_distant {
+            self.distant.entry(group).or_default();
         }
         while !self.contains(group) {
             self.add(None);
@@ -157,7 +157,7 @@ impl Directory {
             (self[group].parent, self[group].root) =
                 (parent, parent.map_or(group, |parent| self[parent].root));
         }
-        self[group].parent == parent
+        self[group].parent == parent && (!is_distant || group == CATALOG)
     }
 
     /// Picks a group for a client from the first `count` live ones. The catalog's has no keys.
@@ -241,13 +241,13 @@ impl Index<GroupId> for Directory {
     type Output = GroupRecord;
 
     fn index(&self, group: GroupId) -> &GroupRecord {
-        self.catalogs.get(&group).unwrap_or_else(|| &self.records[group.0 as usize - 1])
+        self.distant.get(&group).unwrap_or_else(|| &self.records[group.0 as usize - 1])
     }
 }
 
 impl IndexMut<GroupId> for Directory {
     fn index_mut(&mut self, group: GroupId) -> &mut GroupRecord {
-        self.catalogs.get_mut(&group).unwrap_or_else(|| &mut self.records[group.0 as usize - 1])
+        self.distant.get_mut(&group).unwrap_or_else(|| &mut self.records[group.0 as usize - 1])
     }
 }
 

@@ -86,7 +86,13 @@ fn file_on(cluster: &Cluster, at: CoreAt, group: GroupId, is_damaged: bool) -> O
             && name.ends_with(".bundle")
             && device.read_file(name).is_some_and(|bundle| lists(&bundle, group))
     };
-    device.list().into_iter().map(|(name, _)| name).find(|name| name.starts_with(&prefix) || is_bundled(name))
+    // Only the operator removes a state that was set aside.
+    device
+        .list()
+        .into_iter()
+        .map(|(name, _)| name)
+        .filter(|name| !name.ends_with(".evidence"))
+        .find(|name| name.starts_with(&prefix) || is_bundled(name))
 }
 
 /// Whether the index of a bundle names a group. See `engine/formats/src/snapshot/FORMAT.md`.
