@@ -9,6 +9,8 @@ use super::maintenance::common::Span;
 
 /// The first feature level at which every node says which keys its replicas hold.
 pub const LEVEL_WITH_PROOFS: u16 = 8;
+/// The frame version of the first build that does.
+pub const VERSION_WITH_PROOFS: u16 = 9;
 
 /// How new a state is. Only a strictly newer one vouches for it, so no two states can go on each other's word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -45,17 +45,21 @@ pub(super) fn at_risk<'a>(
 pub(super) fn left_behind<'a>(
     census: &'a Census,
     healthy: &BTreeSet<GroupKey>,
+    dissolved: &BTreeSet<&GroupKey>,
     spans: &Spans<'_>,
 ) -> Vec<&'a Survivor> {
     let mut found = Vec::new();
     for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERY_DISMISSES_UNPROVEN.on()) {
         let is_over = healthy.contains(key) || is_removed(survivors);
-        // A scan of the family for each replica would take too long.
-        let is_odd = |it: &Survivor| {
-            it.details.is_kept || survivors.iter().any(|other| other.has_state() && other.span() != it.span())
+        let newest = survivors.iter().max_by_key(|it| it.details.applied);
+        let is_at_risk = |it: &&Survivor| {
+            let is_leaving = it.details.is_kept || dissolved.contains(key);
+            let is_outdated = newest.is_some_and(|newest| {
+                newest.span() != it.span() && newest.report.committed_membership > it.details.applied
+            });
+            it.details.applied > 0 && (is_leaving || is_outdated) && spans.lacks_owners(key, it, is_leaving)
         };
-        let unfenced = survivors.iter().filter(|it| is_over || !it.number().is_some());
-        found.extend(unfenced.filter(|it| is_odd(it) && spans.lacks_owners(key, it)));
+        found.extend(survivors.iter().filter(|it| is_over || !it.number().is_some()).filter(is_at_risk));
     }
     found
 }

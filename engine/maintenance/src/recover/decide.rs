@@ -92,7 +92,7 @@ pub(super) struct Decision<'a> {
     pub(super) absorbed: Vec<(&'a GroupKey, (LogIndex, Membership))>,
     /// Those of them that commit nothing, each with its best survivor. They are only fenced.
     pub(super) ending: Vec<Choice<'a>>,
-    /// The replicas that their nodes keep for a recovery, and that none needs.
+    /// The replicas that their nodes keep for a recovery, and that none needs; and outdated members whose state is set aside.
     pub(super) dismissed: Vec<(Place, GroupId)>,
     /// Groups that must wait for the end of a merge.
     pub(super) postponed: Vec<GroupId>,
@@ -187,7 +187,11 @@ pub(super) fn decide<'a>(
     let replaced =
         decision.choices.iter().flat_map(|it| aside::at_risk(it.chosen, it.survivors, !it.cuts.is_empty()));
     let ended = decision.ending.iter().flat_map(|it| aside::at_risk(it.chosen, it.survivors, true));
-    let ended = ended.chain(aside::left_behind(census, healthy, &spans));
+    let dissolved = decision.absorbed.iter().map(|(key, _)| *key).collect();
+    let stale = aside::left_behind(census, healthy, &dissolved, &spans);
+    let members = stale.iter().filter(|it| !it.details.is_kept);
+    decision.dismissed.extend(members.map(|it| (it.place, GroupId(it.report.group))));
+    let ended = ended.chain(stale);
     decision.set_aside =
         aside::list(census, replaced.chain(ended).filter(|_| !mutant::RECOVERY_KEEPS_NOTHING.on()));
     decision.plan.set_aside = decision.set_aside.iter().map(|(_, state)| state.clone()).collect();

@@ -222,6 +222,34 @@ fn stale_state_with_other_keys_is_set_aside() {
     }
 }
 
+#[test]
+fn stale_replica_of_a_healthy_group_is_set_aside_even_if_its_keys_are_unread() {
+    for (is_kept, is_unread) in [(true, false), (true, true), (false, false), (false, true)] {
+        let (mut newest, mut stale) = (holding(1, 30, "", Some("m")), holding(2, 10, "", None));
+        (newest.report.committed_membership, stale.details.is_kept) = (22, is_kept);
+        if is_unread {
+            (stale.details.held, stale.report.problem) = (Held::Unknown, Some("it has stopped".into()));
+        }
+        let census = census_of(vec![((PARENT, Vec::new()), vec![newest, stale])]);
+        let healthy = census.groups.keys().cloned().collect();
+        let decision = decide(&census, &healthy, &NODES, &RecoverOptions::new(&[])).unwrap();
+        assert_eq!(set_aside(&decision.plan), [(1, 2)]);
+        assert_eq!(decision.dismissed, [((NodeId(2), CoreId(0)), PARENT)]);
+    }
+}
+
+#[test]
+fn replica_that_missed_its_removal_is_set_aside_unless_its_keys_have_an_owner() {
+    for (end, expected) in [(Some("m"), vec![(CHILD.0, 1)]), (None, vec![])] {
+        let (mut left, mut tombstone) = (holding(2, 60, "", end), survivor(2, &[], None));
+        (left.report.committed_membership, tombstone.report.number) = (50, 0);
+        tombstone.retired_by = Some((LogIndex(40), five_voters().with_intent(Some(Intent::Remove))));
+        let right = (child_key(CHILD, PARENT, RESERVED_AT), vec![holding(1, 30, "m", None), tombstone]);
+        let planned = plan(vec![((PARENT, Vec::new()), vec![left]), right], &RecoverOptions::new(&[]));
+        assert_eq!(set_aside(&planned.unwrap()), expected);
+    }
+}
+
 /// Node 1 has group 1 and its child from "m" on. It has missed their merge, and the split of group 101 at `later`, which node 2 has.
 fn plan_after_merge(later: &'static str) -> RecoveryPlan {
     let (mut parent, mut heir) = (holding(1, 25, "", Some("m")), holding(2, 60, later, None));

@@ -29,6 +29,15 @@ struct Family<'a> {
     is_unsure: bool,
 }
 
+impl Family<'_> {
+    fn has_gap(&self) -> bool {
+        let next_start = |at: usize| self.states.get(at + 1).map(|next| &next.span.start);
+        let mut ends =
+            self.states.iter().enumerate().filter_map(|(at, state)| Some((at, state.span.end.as_ref()?)));
+        ends.any(|(at, end)| next_start(at).is_none_or(|start| start > end))
+    }
+}
+
 /// The spans of all groups, by family.
 #[derive(Default)]
 pub(super) struct Spans<'a> {
@@ -79,14 +88,16 @@ impl<'a> Spans<'a> {
         !self.covered.contains_key(key) && self.families.get(&root_of(key)).is_some_and(is_known)
     }
 
-    /// Whether a removed or outdated replica has keys that no newer state holds.
-    pub(super) fn lacks_owners(&self, key: &GroupKey, stale: &Survivor) -> bool {
-        let (Held::Keys(keys) | Held::Changing(keys)) = &stale.details.held else { return false };
-        let Some(family) = self.families.get(&root_of(key)) else { return stale.details.is_kept };
-        let is_outdated = || family.states.iter().any(|best| best.key == key && best.span != keys);
-        if !stale.details.is_kept && (family.is_unsure || !is_outdated()) {
-            return false;
-        }
+    /// Whether a replica that is leaving, or an outdated member, may have keys that no newer state holds.
+    pub(super) fn lacks_owners(&self, key: &GroupKey, stale: &Survivor, is_leaving: bool) -> bool {
+        let family = self.families.get(&root_of(key)).filter(|family| !family.states.is_empty());
+        let (Held::Keys(keys) | Held::Changing(keys)) = &stale.details.held else {
+            let is_unread = stale.details.held == Held::Pending || stale.report.problem.is_some();
+            return is_unread
+                && !stale.is_hollow()
+                && family.is_some_and(|family| is_leaving || family.has_gap());
+        };
+        let Some(family) = family.filter(|family| is_leaving || !family.is_unsure) else { return is_leaving };
         // The best states stay, so an equal one is proof enough.
         let mut unproven =
             Unproven::new(key.0, keys.clone(), Rank { configured_at: LogIndex(0), ..rank_of(stale) });

@@ -1,6 +1,6 @@
 //! No last copy of a row is deleted, in a simulated cluster. Group 1 begins with the rows `a`, `p` and `x`.
 
-use logdrive::api::{DiskSettings, ReadPolicy};
+use logdrive::api::{DiskSettings, GroupOperation, ReadPolicy};
 use logdrive::core::{DiskStore, Event};
 use logdrive::maintenance::{RecoverOptions, RecoveryPlan, plan_recovery, recover};
 use logdrive_rows::layout::SPACES;
@@ -20,7 +20,7 @@ struct Scene {
 impl Scene {
     fn new(nodes: u32, founders: u32, trailing_entries: u64) -> Scene {
         let mut setup =
-            Setup { on_disk: Some(DiskSettings::default()), level: 8, founders, ..dynamic(nodes) };
+            Setup { on_disk: Some(DiskSettings::default()), level: 7, founders, ..dynamic(nodes) };
         setup.settings.snapshots.keep_trailing_entries = trailing_entries;
         let mut scene = Scene { cluster: Cluster::stopped(setup), store: MemoryStore::default() };
         (1..=nodes).for_each(|node| scene.start_on(node, MemoryStore::default()));
@@ -150,6 +150,31 @@ fn recovery_sets_a_removed_last_copy_aside() {
     assert_eq!(Vec::from_iter(done.set_aside.iter().map(|it| (it.group.0, it.node.0))), [(1, 1)]);
     scene.cluster.run_for(ms(3_000));
     assert_eq!((scene.stored_rows(), scene.finding(), scene.files_set_aside()), (0, String::new(), 1));
+}
+
+#[test]
+fn removed_neighbour_proves_nothing_about_the_keys_above_it() {
+    let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
+    scene.cluster.insist_on(2, GroupOperation::Remove);
+    scene.power_cycle();
+    scene.cluster.run_for(ms(10_000));
+    assert_eq!(scene.stored_rows(), 3);
+}
+
+#[test]
+fn late_split_sets_aside_the_rows_of_a_child_that_has_left() {
+    let mut scene = Scene::new(4, 3, 100);
+    scene.cluster.kill(1);
+    scene.put(1, b"a", "new");
+    scene.cluster.start(1);
+    scene.cluster.workers(1).stalled.insert(1);
+    scene.cluster.insist_on(1, split(2, b'm'));
+    scene.cluster.insist_on(2, move_to(&[4]));
+    scene.cluster.run_until(ms(30_000), |cluster| cluster.hosts(2) == [4]);
+    scene.cluster.kill(4);
+    scene.cluster.workers(1).stalled.clear();
+    scene.cluster.converge(1);
+    assert_eq!(scene.files_set_aside(), 1);
 }
 
 #[test]

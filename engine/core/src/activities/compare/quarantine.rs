@@ -125,7 +125,7 @@ impl CompareHandler<'_> {
 
     /// The file at this position of the writings is durable, and is evidence.
     pub(crate) fn on_evidence_written(&mut self, at: usize) {
-        let Writing { slot, write, .. } = self.snapshots.writings.swap_remove(at);
+        let Writing { slot, write, index, .. } = self.snapshots.writings.swap_remove(at);
         self.snapshots.groups[slot as usize].is_busy = false;
         let refill = self.snapshots.refills.get_mut(&slot);
         let Some(refill) = refill.filter(|refill| refill.stage == RefillStage::WritesEvidence(write)) else {
@@ -136,7 +136,7 @@ impl CompareHandler<'_> {
         let (group, file) = (self.parts.groups.id(slot), refill.evidence.clone());
         if refill.is_for_recovery {
             tracing::warn!(%group, file, "set the group's state aside for a recovery; delete the file once it is not needed");
-            self.snapshots.set_aside.insert(slot, (self.parts.groups[slot].applied, file));
+            self.snapshots.set_aside.insert(slot, (index.min(self.parts.groups[slot].applied), file));
         } else {
             tracing::warn!(%group, file, "kept the quarantined state as evidence");
         }

@@ -5,24 +5,27 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment};
 
 use super::handler::LifecycleHandler;
 use crate::activities::compare::quarantine::begin_refill;
 use crate::activities::snapshots::queries::{applied_membership_index, is_getting_snapshot};
 use crate::api::{StateMachine, is_system_group};
 use crate::consensus::schedule::{after_elections, poll_dynamic_soon, poll_interval};
+use crate::levels;
 use crate::mutant;
 use crate::owners::lifecycle::proofs::{OwnerSearch, Proof};
 use crate::parts::Parts;
 use crate::wire::groups::GroupMessage;
 use crate::wire::maintenance::common::Held;
-use crate::wire::owners::{Custody, LEVEL_WITH_PROOFS, Unproven};
+use crate::wire::owners::{Custody, LEVEL_WITH_PROOFS, Unproven, VERSION_WITH_PROOFS};
 
 /// After this many election timeouts without an owner, a state is reported, or set aside if it is in the way.
 const PATIENCE_ELECTIONS: u32 = 4;
 /// A search ends when its result has not been wanted for this many. A removed replica asks more often.
 const UNWANTED_ELECTIONS: u32 = 16;
+/// The most removed replicas of a core that begin to search at once.
+const SEARCHES_MAX: usize = 128;
 /// The most replicas, and the most files, that a core reports.
 const LISTED_MAX: usize = 8;
 
@@ -31,7 +34,7 @@ impl LifecycleHandler<'_> {
     pub(super) fn prove(&mut self, slot: u32, (index, members): (LogIndex, &Membership)) -> Option<Proof> {
         let (group, now, heir) = (self.parts.groups.id(slot), self.parts.now, members.merged_into());
         let is_remnant = is_remnant(self.parts, slot);
-        let can_ask = (self.parts.level >= LEVEL_WITH_PROOFS || is_remnant) && self.machine.supports_splits();
+        let can_ask = (self.expects_answers() || is_remnant) && self.machine.supports_splits();
         match members.intent() {
             _ if self.parts.groups[slot].applied == LogIndex(0) => return Some(Proof::Empty),
             _ if self.parts.retirements.released.contains(&slot) => return Some(Proof::Ordered),
@@ -49,6 +52,22 @@ impl LifecycleHandler<'_> {
         self.parts.retirements.searches.insert(slot, search);
         poll_dynamic_soon(&mut self.parts.dynamic, now.after(poll_interval(&self.parts.config)));
         proof
+    }
+
+    /// Ordered rows do not wait for the feature level, but only for the peers in contact to run a build that answers.
+    fn expects_answers(&self) -> bool {
+        let is_mute =
+            || self.parts.peers.iter().any(|link| link.in_contact() && link.version() < VERSION_WITH_PROOFS);
+        self.parts.level >= LEVEL_WITH_PROOFS
+            || (self.parts.level >= levels::HISTORIES && self.backend.hands_data_over() && !is_mute())
+    }
+
+    /// Whether a removed replica has to wait its turn. Overdue searches do not count, because they may never end.
+    pub(super) fn has_too_many_searches(&self, slot: u32) -> bool {
+        let searches = &self.parts.retirements.searches;
+        let mut recent =
+            searches.values().filter(|it| it.proof.is_none() && !is_overdue(self.parts, it.since));
+        !searches.contains_key(&slot) && recent.nth(SEARCHES_MAX - 1).is_some()
     }
 
     /// The same for a state that is in the way of a snapshot or a new replica, which cannot wait for ever.
@@ -69,7 +88,7 @@ impl LifecycleHandler<'_> {
             return Some(Proof::SetAside);
         }
         let since = self.parts.retirements.searches.get(&slot)?.since;
-        if after_elections(&self.parts.config, since, PATIENCE_ELECTIONS) <= self.parts.now {
+        if is_overdue(self.parts, since) {
             begin_refill(self.parts, self.snapshots, slot)?.is_for_recovery = true;
         }
         None
@@ -86,12 +105,17 @@ impl LifecycleHandler<'_> {
 
     /// Whether a parent may apply a split, and so delete the upper rows, although it has not forked `child`.
     pub(crate) fn may_cut(&mut self, slot: u32, child: GroupId, split: (LogIndex, &Membership)) -> bool {
-        if split.0 > self.backend.group(slot).replays_until || mutant::SPLIT_REPLAY_DROPS_CHILD.on() {
+        if self.rafts[slot as usize].is_being_refounded() || mutant::SPLIT_REPLAY_DROPS_CHILD.on() {
             return true;
         }
+        if self.parts.dynamic.registry.get(child).is_some_and(|known| !known.is_hosted) {
+            return self.prove_or_set_aside(slot, split).is_some();
+        }
         // The child may be on another core by now, or be a later replica.
-        self.glimpse(child)
-            .is_some_and(|seen| !seen.lacks_state || self.prove_or_set_aside(slot, split).is_some())
+        split.0 > self.backend.group(slot).replays_until
+            || self
+                .glimpse(child)
+                .is_some_and(|seen| !seen.lacks_state || self.prove_or_set_aside(slot, split).is_some())
     }
 
     /// Checks a proof where the state is deleted.
@@ -134,7 +158,7 @@ impl LifecycleHandler<'_> {
         let (now, (group, rank)) = (self.parts.now, search.state);
         if search.proof.is_none() && search.unproven.is_none() {
             match self.store_handler().applied_keys(slot) {
-                Held::Pending => return,
+                Held::Pending => return search.since = now,
                 Held::Keys(keys) => search.unproven = Some(Unproven::new(group, keys, rank)),
                 Held::Absorbed => search.proof = Some(Proof::Empty),
                 _ => search.proof = Some(Proof::Group),
@@ -159,6 +183,10 @@ impl LifecycleHandler<'_> {
     }
 }
 
+fn is_overdue(parts: &Parts, since: Moment) -> bool {
+    after_elections(&parts.config, since, PATIENCE_ELECTIONS) <= parts.now
+}
+
 /// Takes a peer's answer.
 pub(crate) fn on_custody(parts: &mut Parts, group: GroupId, custody: &Custody) {
     for search in parts.retirements.searches.values_mut() {
@@ -178,9 +206,7 @@ pub(crate) fn kept_states(parts: &Parts) -> Vec<String> {
     let known = &parts.retirements;
     let open = known.searches.iter().filter(|(_, search)| search.proof.is_none());
     let kept = BTreeMap::from_iter(open.map(|(slot, search)| (slot, &search.since)).chain(&known.kept));
-    let overdue = kept
-        .into_iter()
-        .filter(|(_, since)| after_elections(&parts.config, **since, PATIENCE_ELECTIONS) <= parts.now);
+    let overdue = kept.into_iter().filter(|(_, since)| is_overdue(parts, **since));
     let describe = |(slot, _): (&u32, _)| {
         let group = parts.groups.id(*slot);
         let owner = known.searches.get(slot).map_or(group, |search| search.expected);

@@ -99,6 +99,7 @@ impl LifecycleHandler<'_> {
                 && let Some(last) = Membership::decode(&last).ok().filter(Membership::is_removal)
             {
                 self.stop_keeping(slot);
+                self.parts.retirements.released.insert(slot);
                 // It may learn only now that it has ended, and a later census must not keep it.
                 self.parts.retirements.set_need(slot, Need::Ended);
                 on_removal_reported(self.parts, self.rafts, slot, (LogIndex(index), last));

@@ -96,7 +96,7 @@ impl LifecycleHandler<'_> {
             }
             return None;
         }
-        if self.is_awaited(slot) || self.is_bypassed(slot) {
+        if self.is_awaited(slot) || self.is_bypassed(slot) || self.has_too_many_searches(slot) {
             return None;
         }
         let removal = self.removal(slot).filter(|_| !mutant::RETIRES_UNPROVEN.on());
@@ -196,8 +196,11 @@ impl LifecycleHandler<'_> {
 
     /// Lets a removed replica retire, because its group has a later copy.
     pub(super) fn stop_keeping(&mut self, slot: u32) {
-        if self.parts.groups[slot].applied > LogIndex(0) && !self.rafts[slot as usize].is_being_refounded() {
+        if self.removal(slot).is_some() && !self.rafts[slot as usize].is_being_refounded() {
             self.parts.retirements.released.insert(slot);
+        } else if let Some(search) = self.parts.retirements.searches.get_mut(&slot) {
+            // A member lives on, so the order is only for its present state.
+            search.proof.get_or_insert(Proof::Ordered);
         }
         let is_kept = self.successors(slot).is_some() || self.parts.retirements.need(slot).is_some();
         if is_kept && !self.rafts[slot as usize].is_being_refounded() {

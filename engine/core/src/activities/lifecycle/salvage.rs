@@ -131,11 +131,15 @@ impl LifecycleHandler<'_> {
             return Aside::Done(path);
         }
         let (why, goal) = (problem(self.parts, self.rafts, slot), self.rafts[slot as usize].applicable());
-        if applied < goal {
+        // A member of a living group may never come to rest.
+        let goes_on = limit == 0 && self.rafts[slot as usize].leader().is_some();
+        if applied < goal && !goes_on {
             return if why.is_none() { Aside::Writing(applied.0) } else { Aside::Waiting(why) };
         }
         // An interrupted recovery may have left an earlier one.
-        if let Some((_, path)) = snapshots.set_aside.remove(&slot).filter(|(index, _)| *index == applied) {
+        if let Some((_, path)) =
+            snapshots.set_aside.remove(&slot).filter(|(index, _)| *index == applied || goes_on)
+        {
             return Aside::Done(path);
         }
         if applied == LogIndex(0) {

@@ -91,7 +91,9 @@ impl OwnerSearch {
                 Some(*left)
             }
             Custody::Removed => {
-                self.proof = (group == self.expected).then_some(Proof::Removed);
+                // A tombstone does not say where its range ended, so other ranges may have some of the keys.
+                let has_all = group == self.state.0 || unproven.keys().is_some_and(|keys| keys.are_slots);
+                self.proof = (has_all && group == self.expected).then_some(Proof::Removed);
                 None
             }
         };

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 use logdrive_shard::{
-    GroupId, HardState, InvalidMembership, LogEnd, LogIndex, LogState, Lost, Membership, NodeId,
+    GroupId, HardState, Intent, InvalidMembership, LogEnd, LogIndex, LogState, Lost, Membership, NodeId,
     ReplicaNumber, SnapshotMeta, Start, StartError, Term,
 };
 use logdrive_wal::EntryHeader;
@@ -141,6 +141,12 @@ impl RecoveredGroup {
 
     pub(super) fn retired_by(&self) -> Option<Membership> {
         Some(self.replica.as_ref()?.retired_by.as_ref()?.1.clone())
+    }
+
+    /// Whether its state may have keys that a later entry has given to a child.
+    pub(super) fn may_have_split(&self) -> bool {
+        let mut later = self.memberships.iter().filter(|known| known.0.0 > self.applied);
+        self.lacks_state() || later.any(|known| matches!(known.1.intent(), Some(Intent::Split { .. })))
     }
 
     /// Whether its log begins beyond its state.

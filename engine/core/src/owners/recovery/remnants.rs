@@ -52,7 +52,7 @@ impl Replay<'_> {
                         heir.filter(|heir| has_data || (life.applied == 0 && heir.log_last() >= absorbed_at));
                     heir.map_or(has_data, |heir| heir.applied < absorbed_at.0)
                 }
-                _ => has_data && has_gap,
+                _ => has_data && (has_gap || (hands_data_over && life.may_have_split())),
             };
             if is_needed
                 && !mutant::MERGE_REPLAY_LACKS_ROWS.on()
