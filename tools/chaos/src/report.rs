@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 /// How many violations of one check are printed.
 const SHOWN_MAX: u64 = 3;
 
+/// A longer wait says once what it is waiting for.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+
 static BEGUN: LazyLock<Instant> = LazyLock::new(logdrive_testkit_base::wait::now);
 static KEEPS_GOING: AtomicBool = AtomicBool::new(false);
 static LONGEST_STALL_NS: AtomicU64 = AtomicU64::new(0);
@@ -51,8 +54,13 @@ pub(crate) fn sleep_ms(milliseconds: u64) {
 /// Repeats `attempt` until it succeeds, for at most `time`. Returns the last result.
 pub(crate) fn retry<T>(time: Duration, mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let (begun, deadline) = (now(), after(time));
+    let mut remark_at = after(SILENCE_MAX);
     loop {
         match attempt() {
+            Err(error) if (remark_at..deadline).contains(&now()) => {
+                say(format_args!("still waiting: {error:#}"));
+                remark_at = u64::MAX;
+            }
             Err(_) if now() < deadline => sleep_ms(((now() - begun) / 4_000_000).clamp(5, 250)),
             result => return result.map_err(|error| error.context(format!("waited {} s", time.as_secs()))),
         }
