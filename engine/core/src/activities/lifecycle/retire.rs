@@ -32,6 +32,7 @@ use logdrive_shard::{
 };
 
 use super::handler::LifecycleHandler;
+use super::proof::is_remnant;
 use crate::activities::merges::in_place::{is_awaited, is_bypassed};
 use crate::activities::merges::watches::outlives_merge;
 use crate::activities::snapshots::cancel::{abandon_digest, forget_snapshots};
@@ -65,6 +66,7 @@ impl LifecycleHandler<'_> {
             let Some(slot) = self.parts.retirements.pop_due(&mut self.parts.groups, self.parts.now) else {
                 break;
             };
+            self.release_if_taken_over(slot);
             if self.is_removal_final(slot) {
                 // The leader may have given them an index that it will never replicate to this member.
                 self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
@@ -101,6 +103,11 @@ impl LifecycleHandler<'_> {
         let Some((index, members)) = removal.map(|(index, members)| (index, members.clone())) else {
             return Some(Proof::Group);
         };
+        if is_remnant(self.parts, slot)
+            && (self.has_replays() || members.merged_into().is_some_and(|heir| self.may_be_replaying(heir)))
+        {
+            return None;
+        }
         let proof = self.prove(slot, (index, &members));
         if proof.is_none() {
             self.parts.retirements.kept.entry(slot).or_insert(self.parts.now);
@@ -137,13 +144,13 @@ impl LifecycleHandler<'_> {
     }
 
     /// The intents that may say how the group has ended.
-    fn ends(&self, slot: u32) -> [Option<Intent>; 2] {
+    pub(super) fn ends(&self, slot: u32) -> [Option<Intent>; 2] {
         let reported = self.parts.retirements.reported_removal(slot).map(|(_, members)| members);
         [reported, Some(self.rafts[slot as usize].committed_membership().1)].map(|end| end?.intent().cloned())
     }
 
     /// Whether the replica has ended in a merge that has yet to take its data over on this node.
-    fn is_awaited(&mut self, slot: u32) -> bool {
+    pub(super) fn is_awaited(&mut self, slot: u32) -> bool {
         let (ends, raft) = (self.ends(slot), &self.rafts[slot as usize]);
         ends.iter().map(Option::as_ref).any(|end| {
             is_awaited(self.parts, raft, self.backend, slot, end)
@@ -202,7 +209,10 @@ impl LifecycleHandler<'_> {
     /// Whether the removal is final.
     pub(super) fn is_removal_final(&self, slot: u32) -> bool {
         let group = &self.rafts[slot as usize];
-        if group.is_leader() {
+        // Until a refounding is committed, the removal that it overrules still counts as the latest.
+        if group.is_leader()
+            || (group.is_being_refounded() && self.parts.retirements.reported_removal(slot).is_none())
+        {
             return false;
         }
         if self.parts.retirements.reported_removal(slot).is_some()
