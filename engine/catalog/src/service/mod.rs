@@ -59,20 +59,22 @@ impl CatalogService {
         let mut directory = lock(&self.0.directory);
         let directory = Arc::make_mut(&mut directory);
         let before = directory.near.clone();
-        if before.is_empty() || welcome.near.iter().any(|node| before.contains(&node.0)) {
+        let is_member = |node: &u32| !welcome.removed.contains(&NodeId(*node));
+        directory.near.retain(is_member);
+        // One node may have lost its links by itself, and one that has died takes nothing back. If a whole region has died, only
+        // the others can tell.
+        let mut views = lock(&self.0.unheard_by);
+        views.retain(|node, _| !welcome.unheard.contains(node) && directory.near.contains(&node.0));
+        if directory.near.is_empty() || welcome.near.iter().any(|node| before.contains(&node.0)) {
             // A node that has just started knows fewer.
-            directory
-                .near
-                .extend(welcome.near.iter().map(|node| node.0).filter(|node| !before.contains(node)));
-            directory.near.retain(|node| !welcome.removed.contains(&NodeId(*node)));
-            // One node may have lost its links by itself, and one that has died takes nothing back.
-            let mut views = lock(&self.0.unheard_by);
-            views.retain(|node, _| !welcome.unheard.contains(node) && directory.near.contains(&node.0));
+            let named = welcome.near.iter().map(|node| node.0);
+            directory.near.extend(named.filter(|node| !before.contains(node) && is_member(node)));
             views.insert(welcome.node, welcome.unheard.clone());
-            let by_all = welcome.unheard.iter().filter(|node| views.values().all(|view| view.contains(node)));
-            directory.unheard = by_all.map(|node| node.0).collect();
-            self.0.note_reach(&before, directory);
         }
+        let by_one = views.values().take(1).flatten();
+        let by_all = by_one.filter(|node| views.values().all(|view| view.contains(node)));
+        directory.unheard = by_all.map(|node| node.0).collect();
+        self.0.note_reach(&before, directory);
     }
 
     pub(crate) fn near_changes(&self) -> u64 {
@@ -234,5 +236,23 @@ mod tests {
         assert!(is_cut_off_after(8, &[1, 2, 3]));
         assert!(!is_cut_off_after(8, &[7]));
         assert!(is_cut_off_after(8, &[4, 7]));
+    }
+
+    #[test]
+    fn client_outlives_its_region() {
+        let welcome = |node: u32, unheard: &[u32], removed: &[u32]| {
+            let [near, unheard, removed] =
+                [&[node], unheard, removed].map(|nodes| nodes.iter().copied().map(NodeId).collect());
+            Welcome { node: NodeId(node), near, unheard, removed, ..Welcome::default() }
+        };
+        for (news, near) in [(welcome(3, &[1], &[]), 1), (welcome(3, &[], &[1]), 3)] {
+            let service = CatalogService::outside();
+            service.on_reach(&welcome(1, &[2], &[]));
+            service.on_reach(&welcome(3, &[], &[]));
+            assert!(service.is_cut_off());
+            service.on_reach(&news);
+            assert!(!service.is_cut_off());
+            assert_eq!(service.directory().near, [near]);
+        }
     }
 }
