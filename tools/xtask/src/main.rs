@@ -11,7 +11,8 @@ const USAGE: &str = "\
 usage: cargo xtask tidy           check layers, import cycles, manifests and files
        cargo xtask tidy DIR       show the cycles in a folder, and the imports between its parts
        cargo xtask api            count the documented items, and check that the released API is still there
-       cargo xtask api CHECKOUT   list the API of a checkout, in the format of tools/xtask/api/";
+       cargo xtask api CHECKOUT [PATH...]
+                                  list the documented API of a checkout, and its hidden items whose paths begin so";
 
 fn main() -> ExitCode {
     match run() {
@@ -38,10 +39,10 @@ fn run() -> Result<Vec<String>> {
             print!("{}", today.summary());
             return today.check(&workspace.root.join("tools/xtask/api"));
         }
-        ["api", checkout] => {
+        ["api", checkout, ref kept @ ..] => {
             let api = api::Api::build(&Workspace::containing(Path::new(checkout))?, &xtask)?;
             eprint!("{}", api.summary());
-            print!("{}", api.listing());
+            print!("{}", api.listing(kept));
         }
         _ => bail!("unknown command\n{USAGE}"),
     }

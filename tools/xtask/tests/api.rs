@@ -83,6 +83,17 @@ fn summary_counts_documented_items_and_the_front_page() {
 }
 
 #[test]
+fn listing_has_only_the_hidden_items_that_are_named() {
+    let source = "pub struct A; impl A { pub fn open() {} #[doc(hidden)] pub fn told() {} #[doc(hidden)] pub fn ours() {} }
+        #[doc(hidden)] pub mod m { pub fn advised() {} pub fn shared() {} }";
+    let output =
+        xtask(checkout(&[("a/src/lib.rs", source)]).path(), &["api", ".", "a::A::told", "a::m::advised"]);
+    let listing = String::from_utf8_lossy(&output.stdout);
+    let found = ["open", "told", "advised", "ours", "shared"].map(|name| listing.contains(name));
+    assert_eq!(found, [true, true, true, false, false], "{output:?}");
+}
+
+#[test]
 fn each_kind_of_break_is_reported() {
     let breaks = [
         ("#[derive(Clone)]", "", "a::Point impl Clone"),

@@ -7,17 +7,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::docs::{Docs, ItemId, Paths};
+use super::docs::{Docs, ItemId, Paths, PublicPath};
 use super::listing::Listing;
 use super::signature::{Printer, enclose, flag, join};
 use crate::json::{list, text, variant};
 
-/// Lists each item under its shortest path. Its other paths refer to that one.
-pub(super) fn of_release(docs: &Docs, paths: &Paths) -> Listing {
-    let names = names(paths, |_| true);
+/// Lists each item under its shortest path. Its other paths refer to that one. A hidden path counts only if it begins with one of `kept`.
+pub(super) fn of_release(docs: &Docs, paths: &Paths, kept: &[&str]) -> Listing {
+    let is_kept = |path: &str| kept.iter().any(|start| path.starts_with(start));
+    let is_listed = |path: &PublicPath| !path.hidden || is_kept(&path.text);
+    let names = names(paths, is_listed);
     let mut listing = Listing::default();
     for (&item, all) in paths {
-        let facts = Facts::of(docs, &names, item);
+        let all = &Vec::from_iter(all.iter().filter(|path| is_listed(path)));
+        let facts = Facts::of(docs, &names, item, |member| {
+            all.iter().any(|path| is_kept(&format!("{}::{member}", path.text)))
+        });
         for path in all {
             let first = &all[0].text;
             let in_full = path.text == *first || docs.inner(item).0 == "module";
@@ -29,10 +34,10 @@ pub(super) fn of_release(docs: &Docs, paths: &Paths) -> Listing {
 
 /// Lists each item under every path, with the names of `released`, so that a renamed type changes no signature.
 pub(super) fn to_compare(docs: &Docs, paths: &Paths, released: &Listing) -> Listing {
-    let names = names(paths, |path| released.has(path));
+    let names = names(paths, |path| released.has(&path.text));
     let mut listing = Listing::default();
     for (&item, all) in paths {
-        let mut facts = Facts::of(docs, &names, item);
+        let mut facts = Facts::of(docs, &names, item, |_| true);
         facts.extend(all.iter().map(|path| format!(" = {}", path.text)));
         for path in all.iter().filter(|path| released.has(&path.text)) {
             listing.add(&path.text, facts.clone());
@@ -42,9 +47,9 @@ pub(super) fn to_compare(docs: &Docs, paths: &Paths, released: &Listing) -> List
 }
 
 /// Names each item after its first `preferred` path.
-fn names(paths: &Paths, preferred: impl Fn(&str) -> bool) -> BTreeMap<ItemId, &str> {
+fn names(paths: &Paths, preferred: impl Fn(&PublicPath) -> bool) -> BTreeMap<ItemId, &str> {
     let names = paths.iter().filter_map(|(&item, all)| {
-        let path = all.iter().find(|path| preferred(&path.text)).or(all.first())?;
+        let path = all.iter().find(|path| preferred(path)).or(all.first())?;
         Some((item, path.text.rsplit("::").next()?))
     });
     names.collect()
@@ -57,7 +62,12 @@ struct Facts<'a> {
 }
 
 impl<'a> Facts<'a> {
-    fn of(docs: &'a Docs, names: &'a BTreeMap<ItemId, &'a str>, item: ItemId) -> BTreeSet<String> {
+    fn of(
+        docs: &'a Docs,
+        names: &'a BTreeMap<ItemId, &'a str>,
+        item: ItemId,
+        keeps_hidden: impl Fn(&str) -> bool,
+    ) -> BTreeSet<String> {
         let printer = Printer { docs, names, context: item, self_type: None };
         let mut facts = Self { docs, printer, found: BTreeSet::new() };
         facts.declaration("", item, printer, "");
@@ -68,7 +78,11 @@ impl<'a> Facts<'a> {
             _ => {}
         }
         for (owner, member) in docs.associated_items(item) {
-            facts.associated_item(owner, member);
+            if !(docs.is_hidden(member) || owner != item && docs.is_hidden(owner))
+                || keeps_hidden(docs.name(member))
+            {
+                facts.associated_item(owner, member);
+            }
         }
         for &block in docs.impls(item) {
             facts.trait_impl(item, block);

@@ -51,9 +51,9 @@ impl Api {
         Ok(Self { paths: docs.public_paths(), docs })
     }
 
-    /// The listing to commit for a release.
-    pub fn listing(&self) -> String {
-        facts::of_release(&self.docs, &self.paths).to_string()
+    /// The listing to commit for a release. It has a hidden item only if its path begins with one of `kept`.
+    pub fn listing(&self, kept: &[&str]) -> String {
+        facts::of_release(&self.docs, &self.paths, kept).to_string()
     }
 
     /// Compares the API with each `RELEASE.api` in `folder`, and returns what broke.
