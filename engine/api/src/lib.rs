@@ -15,6 +15,8 @@ mod checkpoint;
 mod clock;
 mod digest;
 mod disk;
+#[doc(hidden)]
+pub mod forward;
 mod group_store;
 mod holdings;
 mod key_range;
@@ -31,6 +33,8 @@ mod stamp;
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use clock::GroupClock;
 pub use digest::DigestScheme;
+#[doc(hidden)]
+pub use digest::{DigestHash, DigestSum};
 pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use group_store::{GroupStore, PerGroupStore};
 #[doc(hidden)]

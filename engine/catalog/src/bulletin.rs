@@ -38,6 +38,9 @@ pub(crate) struct Bulletin {
     pub(crate) refuses_leaders: bool,
     /// The newest catalog group that the node has or has heard of.
     pub(crate) catalog: Option<u64>,
+    /// Until then: the highest claim to found one that it yields to. That is a version of group 1, and a round. From feature level 8 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) founder: Option<((u64, u64), u8)>,
     /// The groups that it leads. With key ranges, only group 1, the catalog and the groups that are changing.
     pub(crate) leads: BTreeMap<u64, GroupReport>,
     /// By operation of that catalog.
@@ -155,6 +158,9 @@ pub struct Overview {
     /// The groups that a recovery has found without a replica.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub lost: BTreeSet<u64>,
+    /// Up to eight spans of keys or slots that no group has, in words.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unowned: Vec<String>,
     /// An operator has paused the catalog's own planning.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,

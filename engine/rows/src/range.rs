@@ -255,7 +255,12 @@ impl RangeHandle {
     }
 
     /// When an idle range needs a timestamp, so that its ids expire.
+    ///
+    /// A refounded range needs one at once. It refuses the ids from before its next timestamp, and so does a range that merges with it.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
+        if self.header.is_refounded && self.absorbed_by().is_none() {
+            return Some(1);
+        }
         self.sizes.sweep_at.checked_add(RequestId::LIFETIME_MS).filter(|_| !self.is_sweep_due())
     }
 
@@ -338,6 +343,11 @@ impl RangeHandle {
 
     fn delete_dead(&mut self, store: &dyn Store) -> DiskResult<()> {
         let Some(extent) = self.extents.dead.last() else { return Ok(()) };
+        assert!(
+            !self.extents.is_live(extent),
+            "range {}: {extent:?} has rows that no split has taken",
+            self.id
+        );
         let (mut deleted, mut read_bytes) = (0, 0);
         for mut span in Lane::ALL.map(|lane| extent.span(lane)) {
             span.start = span.start.max(self.background.deleting.clone()).min(span.end.clone());

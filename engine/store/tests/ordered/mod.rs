@@ -2,8 +2,10 @@
 
 mod cluster;
 mod damage;
+mod discards;
 mod ids;
 mod merges;
 mod model;
 mod node;
 mod ranges;
+mod recoveries;

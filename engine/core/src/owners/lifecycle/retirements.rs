@@ -1,9 +1,10 @@
 //! The groups that this node was removed from, until their data can be discarded.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use logdrive_shard::Moment;
 
+use super::proofs::OwnerSearch;
 use crate::base::replica::CommittedMembership;
 use crate::base::slot::SlotFlags;
 use crate::owners::groups::Groups;
@@ -26,6 +27,13 @@ pub(crate) struct Retirements {
     reported: BTreeMap<u32, CommittedMembership>,
     /// Only for replicas whose removal is final.
     needs: BTreeMap<u32, Need>,
+    pub(crate) searches: BTreeMap<u32, OwnerSearch>,
+    /// The replicas that a recovery has let go, or that have made way for the next. They need no further proof.
+    pub(crate) released: BTreeSet<u32>,
+    /// Since when each removed replica has stayed because it may be a last copy.
+    pub(crate) kept: BTreeMap<u32, Moment>,
+    /// The latest files in which this core has set a state aside by itself.
+    pub(crate) files: VecDeque<String>,
 }
 
 impl Retirements {
@@ -66,9 +74,14 @@ impl Retirements {
     /// Records a removal that a peer reported. Returns whether it is the first report.
     pub(crate) fn report_removal(&mut self, slot: u32, committed: CommittedMembership) -> bool {
         // The latest successors decide whether the copy is kept, and the group's own removal ends that.
-        let is_outdated = |known: &CommittedMembership| known.1.is_removal() || known.0 > committed.0;
-        (committed.1.is_removal() || !self.reported.get(&slot).is_some_and(is_outdated))
-            && self.reported.insert(slot, committed).is_none()
+        let replaces = |known: &CommittedMembership| match (known.1.is_removal(), committed.1.is_removal()) {
+            (false, false) => known.0 <= committed.0,
+            (true, true) => true,
+            // Only a recovery continues a group after its merge. A tombstone with that removal would keep it off this node for ever.
+            (true, false) => known.1.merged_into().is_some() && known.0 < committed.0,
+            (false, true) => committed.1.merged_into().is_none() || known.0 <= committed.0,
+        };
+        self.reported.get(&slot).is_none_or(replaces) && self.reported.insert(slot, committed).is_none()
     }
 
     pub(crate) fn reported_removal(&self, slot: u32) -> Option<&CommittedMembership> {
@@ -90,5 +103,8 @@ impl Retirements {
     pub(crate) fn forget(&mut self, slot: u32) {
         self.reported.remove(&slot);
         self.needs.remove(&slot);
+        self.searches.remove(&slot);
+        self.released.remove(&slot);
+        self.kept.remove(&slot);
     }
 }
