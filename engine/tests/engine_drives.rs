@@ -153,6 +153,7 @@ fn copied_or_renamed_folder_uses_only_its_own_drives() {
 
         fs::rename(drive(&cluster, "original"), drive(&cluster, "renamed")).unwrap();
         let listed = enter(&mut cluster, "renamed");
+        Engine::init(cluster.settings(1)).unwrap();
         Engine::check_directories(cluster.settings(1), &listed).unwrap();
         assert_starts_whole(&mut cluster, &listed);
     }
@@ -336,6 +337,18 @@ fn store_moves_only_while_its_files_are_closed() {
     drop(open);
     Engine::move_files(cluster.settings(1), &options).unwrap();
     assert!(file.canonicalize().unwrap().starts_with(drive(&cluster, "a")));
+    assert_eq!(fs::read(&file).unwrap(), b"rows");
+
+    // The link follows the settings to a copy of the drive and back, but not beneath an open file.
+    copy(&cluster, "a", "b");
+    fs::rename(drive(&cluster, "a"), drive(&cluster, "unmounted")).unwrap();
+    listed.store = Some(drive(&cluster, "b"));
+    Engine::move_files(cluster.settings(1), &start_options(&listed)).unwrap();
+    let open = fs::File::create(&file).unwrap();
+    fs::rename(drive(&cluster, "unmounted"), drive(&cluster, "a")).unwrap();
+    assert!(matches!(Engine::move_files(cluster.settings(1), &options), Err(StartError::Move { .. })));
+    drop(open);
+    Engine::move_files(cluster.settings(1), &options).unwrap();
     assert_eq!(fs::read(file).unwrap(), b"rows");
 }
 

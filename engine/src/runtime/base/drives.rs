@@ -219,6 +219,13 @@ pub(crate) fn device(path: &Path) -> Option<u64> {
     resolved(path).ancestors().find_map(|path| path.metadata().ok()).map(|found| found.dev())
 }
 
+/// A file below `dir` that this process has open.
+pub(crate) fn open_file_in(dir: &Path) -> Option<PathBuf> {
+    let real = dir.canonicalize().ok()?;
+    let open = Path::new("/proc/self/fd").read_dir().into_iter().flatten().flatten();
+    open.filter_map(|it| it.path().read_link().ok()).find(|path| path.starts_with(&real))
+}
+
 /// The absolute path without links, as far as it exists.
 pub(crate) fn resolved(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());

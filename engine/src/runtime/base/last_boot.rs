@@ -4,8 +4,8 @@
 //! bytes  little-endian
 //!     8  the boot
 //!     4  its CRC32C
-//!     8  the inode of the data directory that has booted
-//!     4  the length of that directory's path, which follows
+//!    16  the inodes of the data directory that has booted, and of the directory with this file
+//!     4  the length of the data directory's path, which follows
 //!     4  the CRC32C of all of the above but the first checksum
 //! ```
 //!
@@ -29,17 +29,18 @@ pub(crate) struct LastBoot {
     pub(crate) owner: Option<Place>,
 }
 
-/// Where a data directory is. The number of its device may change with a reboot.
+/// Where a data directory and its directory on a drive are. The numbers of their devices may change with a reboot.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) path: PathBuf,
-    inode: u64,
+    inodes: [u64; 2],
 }
 
 impl LastBoot {
-    /// A boot of the data directory `dir`.
-    pub(crate) fn new(dir: &Path, boot: u64) -> LastBoot {
-        let place = || Some(Place { path: dir.canonicalize().ok()?, inode: dir.metadata().ok()?.ino() });
+    /// A boot in which the data directory `dir` owns `home`.
+    pub(crate) fn new(dir: &Path, home: &Path, boot: u64) -> LastBoot {
+        let inode = |path: &Path| path.metadata().ok().map(|found| found.ino());
+        let place = || Some(Place { path: dir.canonicalize().ok()?, inodes: [inode(dir)?, inode(home)?] });
         LastBoot { boot, owner: place() }
     }
 
@@ -47,9 +48,9 @@ impl LastBoot {
         let bytes = std::fs::read(home.join(LAST_BOOT)).ok()?;
         let mut reader = Reader::new(&bytes);
         let (boot, _crc) = (reader.u64()?, reader.u32()?);
-        let place = |(inode, path)| Place { inode, path: OsStr::from_bytes(path).into() };
-        let readings =
-            [reader.u64().zip(reader.prefixed()).map(place), None].map(|owner| LastBoot { boot, owner });
+        let place = |(inodes, path)| Place { inodes, path: OsStr::from_bytes(path).into() };
+        let readings = [reader.numbers(u64::from_le_bytes).zip(reader.prefixed()).map(place), None]
+            .map(|owner| LastBoot { boot, owner });
         readings.into_iter().find(|reading| bytes.starts_with(&reading.encode()))
     }
 
@@ -63,9 +64,11 @@ impl LastBoot {
     fn encode(&self) -> Vec<u8> {
         let crc = crc32c::crc32c(&self.boot.to_le_bytes());
         let mut bytes = [&self.boot.to_le_bytes()[..], &crc.to_le_bytes()].concat();
-        if let Some(Place { path, inode }) = &self.owner {
+        if let Some(Place { path, inodes }) = &self.owner {
             let path = path.as_os_str().as_bytes();
-            let place = [&inode.to_le_bytes()[..], &(path.len() as u32).to_le_bytes(), path].concat();
+            let place =
+                [inodes.map(u64::to_le_bytes).as_flattened(), &(path.len() as u32).to_le_bytes(), path]
+                    .concat();
             bytes.extend(&place);
             bytes.extend(crc32c::crc32c_append(crc, &place).to_le_bytes());
         }
@@ -73,7 +76,8 @@ impl LastBoot {
     }
 }
 
-/// Whether `dir` itself, and no copy or original of it, was the last to use a node's directory on a drive.
+/// Whether `dir` was the last to use a node's directory on a drive. That holds for no copy of either.
 pub(crate) fn owns(dir: &Path, home: &Path) -> bool {
-    LastBoot::read(home).is_some_and(|last| last.owner.is_some() && last == LastBoot::new(dir, last.boot))
+    LastBoot::read(home)
+        .is_some_and(|last| last.owner.is_some() && last == LastBoot::new(dir, home, last.boot))
 }

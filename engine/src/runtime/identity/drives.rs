@@ -11,9 +11,12 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use crate::node::Inventory;
-use crate::runtime::base::dirs::{MOVING, cores_of_staging, current_path};
+use crate::runtime::base::cores_error::CoresError;
+use crate::runtime::base::dirs::{MOVING, STORE, cores_of_staging, current_path};
 use crate::runtime::base::drive_error::DriveError;
-use crate::runtime::base::drives::{Site, Sites, Wanted, drive_of, home_on, owner_of, resolved};
+use crate::runtime::base::drives::{
+    Site, Sites, Wanted, drive_of, home_on, open_file_in, owner_of, resolved,
+};
 use crate::runtime::base::last_boot::{LAST_BOOT, LastBoot, owns};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
@@ -100,6 +103,11 @@ pub(crate) fn check_wanted(settings: &NodeSettings, wanted: &Wanted) -> Result<(
 
 /// Durably points the links, also those of an interrupted change, at [their new targets](Wanted::new_target). Returns whether any had one.
 pub(super) fn relink(dir: &Path, wanted: &Wanted) -> Result<bool, StartError> {
+    let store = dir.join(STORE);
+    if let Some(path) = wanted.new_target(dir, &store).and_then(|_| open_file_in(&store)) {
+        // The machine would go on writing to the original's files.
+        return Err(StartError::Move { dir: dir.to_owned(), error: Box::new(CoresError::Open { path }) });
+    }
     let (new, mut has_changed) = (dir.join(NEW_LINK), false);
     for link in links_in(dir) {
         let Some(target) = wanted.new_target(dir, &link) else { continue };
@@ -120,6 +128,7 @@ pub(super) fn relink(dir: &Path, wanted: &Wanted) -> Result<bool, StartError> {
 pub(super) enum Stage {
     /// A drive that the node may be about to leave stays untouched, unless it is known to be the node's own.
     BeforeMoves,
+    /// All parts have passed their checks, so the drives that the settings name become its own.
     AfterMoves,
 }
 
@@ -131,14 +140,19 @@ pub(super) fn note_boot(
     boot: u64,
     stage: Stage,
 ) -> Result<(), StartError> {
-    let is_ours =
+    let may_write =
         |home: &PathBuf| stage == Stage::AfterMoves || wanted.names(home) || owns(&settings.dir, home);
     let (mut dirs, others): (Vec<_>, _) =
-        homes_in_use(&settings.dir, cores, wanted)?.into_iter().partition(is_ours);
+        homes_in_use(&settings.dir, cores, wanted)?.into_iter().partition(may_write);
     dirs.extend(wanted.drives().map(|drive| home_on(drive, settings)).filter(|home| home.is_dir()));
     dirs.extend((!dirs.is_empty() && others.is_empty()).then(|| settings.dir.clone()));
-    let last = LastBoot::new(&settings.dir, boot);
-    for dir in dirs.into_iter().filter(|dir| LastBoot::read(dir).as_ref() != Some(&last)) {
+    for dir in dirs {
+        let mut last = LastBoot::new(&settings.dir, &dir, boot);
+        let is_owned = (stage == Stage::AfterMoves && wanted.names(&dir)) || owns(&settings.dir, &dir);
+        last.owner.take_if(|_| !is_owned);
+        if LastBoot::read(&dir).as_ref() == Some(&last) {
+            continue;
+        }
         // A node must start on a full disk, where it is enough that the old number is gone.
         let forget = |error: io::Error| match fs::remove_file(dir.join(LAST_BOOT)) {
             Err(other) if other.kind() != io::ErrorKind::NotFound => Err(error),

@@ -8,6 +8,7 @@ use super::engine::Engine;
 use super::start_options::StartOptions;
 use crate::node::{Inventory, NodeError, has_subdirectories};
 use crate::runtime::base::dirs::{STORE, dirs_of_core};
+use crate::runtime::base::drive_error::DriveError;
 use crate::runtime::base::drives::{Directories, Site, Wanted, device, resolved};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
@@ -41,8 +42,11 @@ impl Engine {
     pub fn init(settings: &NodeSettings) -> Result<(), StartError> {
         let settings = NodeSettings { bootstrap: true, ..settings.clone() };
         super::checks::check(&settings)?;
-        Engine::check_directory(&settings)?;
-        create_directory(&settings)
+        match Engine::check_directory(&settings) {
+            // It exists, and only a start knows where its drives are now.
+            Err(StartError::Drive(DriveError::Missing { .. } | DriveError::Shared { .. })) => Ok(()),
+            checked => checked.and_then(|()| create_directory(&settings)),
+        }
     }
 
     /// Returns the error with which a start would refuse these settings and options on this machine: its CPUs, io_uring and locked

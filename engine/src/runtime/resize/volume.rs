@@ -10,7 +10,7 @@ use logdrive_shard::GroupId;
 use logdrive_wal::{Disk, DiskBackend, DurableWrites, RingDisk, RingOptions};
 
 use crate::runtime::base::cores_error::CoresError;
-use crate::runtime::base::drives::Site;
+use crate::runtime::base::drives::{Site, open_file_in};
 use crate::runtime::base::last_boot::{LastBoot, owns};
 use crate::snapshot::deal::{DealError, Verified, deal_out};
 
@@ -117,7 +117,9 @@ impl Volume for FileSystem {
     }
 
     fn claim(&self, dir: &Path, home: &Path) -> Result<(), CoresError> {
-        LastBoot::new(dir, LastBoot::read(dir).map_or(0, |last| last.boot)).write(home).map_err(failed(home))
+        LastBoot::new(dir, home, LastBoot::read(dir).map_or(0, |last| last.boot))
+            .write(home)
+            .map_err(failed(home))
     }
 
     fn owns(&self, dir: &Path, home: &Path) -> bool {
@@ -126,9 +128,7 @@ impl Volume for FileSystem {
 
     fn movable_bytes(&self, dir: &Path) -> Result<u64, CoresError> {
         // Writes to a file that is open would miss its copy.
-        let real = dir.canonicalize().map_err(failed(dir))?;
-        let open = Path::new("/proc/self/fd").read_dir().into_iter().flatten().flatten();
-        match open.filter_map(|it| it.path().read_link().ok()).find(|path| path.starts_with(&real)) {
+        match open_file_in(dir) {
             Some(path) => Err(CoresError::Open { path }),
             None => bytes_below(dir),
         }
