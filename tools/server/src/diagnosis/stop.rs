@@ -29,7 +29,13 @@ impl Verdict {
 pub fn judge(cluster: &Cluster, node: u32) -> Verdict {
     let limit = fitness::backlog_max(cluster.reports());
     let others = cluster.nodes.iter().filter(|other| other.node != node);
-    let unfit = others.filter_map(|other| Some((other.node, unfitness(cluster, other, limit)?))).collect();
+    // Only a restart ends a stuck call, so stuck nodes must not wait for each other. They still vote.
+    let stuck =
+        |node| cluster.report_of(node)?.groups.stuck_calls.first().map(|call| format!("stuck in {call}"));
+    let why = |other: &Node| {
+        unfitness(cluster, other, limit).or_else(|| stuck(other.node).filter(|_| stuck(node).is_none()))
+    };
+    let unfit = others.filter_map(|other| Some((other.node, why(other)?))).collect();
     let stop = Stop { cluster, node, unfit };
     let mut reasons = stop.unknowns();
     for leader in stop.reports() {
@@ -63,7 +69,6 @@ fn unfitness(cluster: &Cluster, node: &Node, limit: u64) -> Option<String> {
             let groups = Some(report.groups.quarantined).filter(|groups| *groups > 0)?;
             Some(format!("quarantined: it cannot serve {}", count(groups, "group")))
         })
-        .or_else(|| report.groups.stuck_calls.first().map(|call| format!("stuck in {call}")))
         .or_else(|| fitness::backlog(report, limit))
         .or_else(|| {
             let leader = older
@@ -212,6 +217,14 @@ mod tests {
             |all, _| all[2].stopping = true,
         ];
         assert_eq!(faults.map(needed), [[1, 2]; 9]);
+    }
+
+    #[test]
+    fn stuck_nodes_may_stop_and_sound_ones_wait_for_them() {
+        assert_eq!(
+            needed(|all, _| all[1..3].iter_mut().for_each(|it| it.groups.stuck_calls.push("a query".into()))),
+            [1]
+        );
     }
 
     #[test]

@@ -49,8 +49,7 @@ pub(crate) fn lend(parts: &Parts, backend: &mut Backend, slot: u32) -> Loan {
     let id = Identity { owner, group: parts.groups.id(slot), life: parts.log.generation(slot).life };
     let group = backend.group(slot);
     assert!(!group.is_lent, "slot {slot}: a group has at most one job in flight");
-    // Only the child of a split is lent without a job of its own.
-    (group.is_lent, group.lent_at_probe, group.call) = (true, probes, "a split");
+    (group.is_lent, group.lent_at_probe, group.call_bytes) = (true, probes, None);
     Loan { slot, epoch: group.epoch, id, replica: group.replica.take(), run: group.run }
 }
 

@@ -10,7 +10,9 @@ use crate::consensus::fitness::maybe_misplaced;
 use crate::owners::apply::disk::PROBE_AFTER;
 
 /// A job is stuck once it has been out for this many whole intervals between probes.
-const STUCK_AFTER_PROBES: u32 = 6;
+const STUCK_AFTER_PROBES: u64 = 6;
+/// One that may go through its whole group gets a further interval for this much data.
+const BYTES_PER_PROBE: u64 = 5 << 20;
 
 impl StoreHandler<'_> {
     /// Call at each probe. It visits the groups only if a job has been out since the last one.
@@ -25,8 +27,11 @@ impl StoreHandler<'_> {
         for slot in 0..disk.groups.len() as u32 {
             let group = self.backend.group(slot);
             let age = probes - group.lent_at_probe;
+            let is_late = group
+                .call_bytes
+                .is_some_and(|bytes| u64::from(age) >= STUCK_AFTER_PROBES + bytes / BYTES_PER_PROBE);
             // Deleting a replica that has left may take long, and nothing waits for it.
-            if group.is_lent && age >= STUCK_AFTER_PROBES && self.rafts[slot as usize].is_member() {
+            if group.is_lent && is_late && self.rafts[slot as usize].is_member() {
                 let (call, applied) = (group.call, self.parts.groups[slot].applied);
                 let seconds = (PROBE_AFTER * age).as_secs();
                 self.on_stuck(slot, format!("{call} after index {applied} has not returned for {seconds} s"));

@@ -78,6 +78,8 @@ pub(crate) struct DiskGroup {
     /// While it is lent: the number of probes before that, and what for.
     pub(crate) lent_at_probe: u32,
     pub(crate) call: &'static str,
+    /// The data that the call may have to go through. `None` for the child of a split, whose parent answers for the call.
+    pub(crate) call_bytes: Option<u64>,
     pub(crate) is_ready: bool,
     /// The data of an ended life is deleted once this write, which records the end, is durable.
     pub(crate) wipe_after: Option<Ticket>,
