@@ -13,10 +13,11 @@
 //! | the further steps make the entry too large | A step sets the deadline itself if no later one uses its key, or if the deadline is far off. |
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
 use super::Draft;
+use crate::basic::Condition;
 use crate::codec::{AnyCommand, AnyCommandView};
 use crate::expiry::{ExpireIf, Expiry, NEVER};
 use crate::keys;
@@ -43,12 +44,24 @@ impl Draft<'_> {
     }
 
     fn pin_deadlines<'s>(&self, original: &'s [Vec<u8>], is_short: bool) -> Vec<Cow<'s, [u8]>> {
-        let (mut steps, mut ends, mut used_later) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let (mut steps, mut ends) = (Vec::new(), BTreeSet::new());
+        // For each key of a later step, whether its last one sets its deadline.
+        let mut used_later = BTreeMap::new();
         for step in original.iter().rev() {
             let mut is_last = true;
             if is_short && let Ok(command) = AnyCommandView::decode(step) {
+                let sets_deadline = matches!(
+                    command,
+                    AnyCommandView::SetFor {
+                        expiry: Expiry::At(_) | Expiry::After(_),
+                        condition: Condition::Always,
+                        get: false,
+                        ..
+                    } | AnyCommandView::Expire { expiry: Expiry::At(_) | Expiry::After(_), .. }
+                );
                 let Ok(()) = keys::of_command::<Infallible>(command, &mut |key, _| {
-                    is_last &= used_later.insert(key);
+                    is_last &= !used_later.contains_key(key);
+                    used_later.entry(key).or_insert(sets_deadline);
                     Ok(())
                 });
             }
@@ -60,7 +73,7 @@ impl Draft<'_> {
             return steps;
         }
         let condition = ExpireIf { earlier: true, ..ExpireIf::default() };
-        for (key, _) in self.watched() {
+        for (key, _) in self.watched().filter(|(key, _)| used_later.get(key) != Some(&true)) {
             if let Some(value) = self.copy.find(key).filter(|value| ends.contains(&value.end)) {
                 let expiry = Expiry::At(self.copy.group_clock().time_of_day_at(value.end).cast_signed());
                 steps.push(encoded(AnyCommand::Expire { key, expiry, condition }).into());
@@ -117,7 +130,6 @@ mod tests {
     use logdrive_api::GroupClock;
 
     use super::*;
-    use crate::Condition;
     use crate::table::Table;
 
     /// Sets a key for 100 ms on a draft at `time`. Returns its deadline after the steps are applied at `clock`.
