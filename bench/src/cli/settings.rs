@@ -140,7 +140,9 @@ impl RunArgs {
             format!("log.segment_bytes={}", log.segment_mib << 20),
         ];
         // Written out, the default would no longer grow with a large group.
-        let every = (cluster.snapshot_every != logdrive::api::SnapshotSettings::default().every_entries)
+        let is_given = self.words.iter().any(|word| word.starts_with("--snapshot-every"));
+        let every = (is_given
+            || cluster.snapshot_every != logdrive::api::SnapshotSettings::default().every_entries)
             .then(|| format!("snapshots.every_entries={}", cluster.snapshot_every));
         let no_bytes = (cluster.snapshot_every == 0 && self.setting("snapshots.every_entries").is_none())
             .then_some("snapshots.every_bytes=0");
