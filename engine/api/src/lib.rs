@@ -13,6 +13,7 @@
 
 mod checkpoint;
 mod clock;
+mod declaration;
 mod digest;
 mod disk;
 #[doc(hidden)]
@@ -32,6 +33,8 @@ mod stamp;
 
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use clock::GroupClock;
+#[doc(hidden)]
+pub use declaration::{Declaration, NAME_BYTES_MAX, VersionGate};
 pub use digest::DigestScheme;
 #[doc(hidden)]
 pub use digest::{DigestHash, DigestSum};
