@@ -340,6 +340,8 @@ fn store_moves_only_while_its_files_are_closed() {
     assert_eq!(fs::read(&file).unwrap(), b"rows");
 
     // The link follows the settings to a copy of the drive and back, but not beneath an open file.
+    assert_starts_whole(&mut cluster, &listed);
+    cluster.shutdown(1);
     copy(&cluster, "a", "b");
     fs::rename(drive(&cluster, "a"), drive(&cluster, "unmounted")).unwrap();
     listed.store = Some(drive(&cluster, "b"));
