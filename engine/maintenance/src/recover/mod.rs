@@ -336,8 +336,8 @@ impl<'a> Run<'a> {
                 let probe_of = |survivor: &Survivor| {
                     probes.get(&(survivor.place, key.0.0)).filter(|probe| probe.term == survivor.report.term)
                 };
-                let has_committed = |survivor| {
-                    probe_of(survivor).is_some_and(|probe| probe.index <= Survivor::commit(survivor).index.0)
+                let has_committed = |survivor: &Survivor| {
+                    probe_of(survivor).is_some_and(|probe| probe.index <= survivor.commit().index.0)
                 };
                 // A group commits even if no member can apply that.
                 if survivors.iter().filter(|it| !it.is_broken()).any(has_committed)
@@ -345,7 +345,9 @@ impl<'a> Run<'a> {
                 {
                     progress_at = now;
                 }
-                if self.healthy.contains(key) || is_removed(survivors) {
+                let has_stopped = survivors.iter().any(has_committed)
+                    && survivors.iter().all(|it| it.is_broken() || !it.number().is_some());
+                if self.healthy.contains(key) || is_removed(survivors) || has_stopped {
                     continue;
                 }
                 for survivor in survivors.iter().filter(|survivor| survivor.number().is_some()) {

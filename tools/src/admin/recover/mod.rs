@@ -118,9 +118,11 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let recovered = recover(&mut transport, &options, &planned).map_err(|error| failure(&error, REPEAT))?;
     let after = Survey::take(&mut cluster, &product, &lost).map_err(|error| failure(&error, REPEAT))?;
     let done = Plan::new(&lost, &recovered, &after);
-    output::note(
-        "the recovered groups serve again; waiting until the other survivors have them, and the catalog lists them",
-    );
+    if done.hindered.is_empty() || !done.groups.is_empty() {
+        output::note(
+            "the recovered groups serve again; waiting until the other survivors have them, and the catalog lists them",
+        );
+    }
     let (deadline, empties) = (Deadline::after(Duration::from_secs(args.wait.into())), args.empty_lost_slots);
     let losses = match product.keyspace {
         Keyspace::Slots => Losses::Slots(done.lost_slots()),
