@@ -9,9 +9,11 @@ use logdrive_shard::{
 
 use super::aside;
 use super::families::{Families, has_cut};
-use super::merges::{Merges, REFOUNDED_DISTANCE};
+use super::merges::Merges;
 use super::spans::Spans;
-use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of, quarantined};
+use super::survey::{
+    Census, GroupKey, REFOUNDED_DISTANCE, Survivor, eligible, is_removed, parent_of, quarantined,
+};
 use super::types::{GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SetAside};
 use crate::ask::Place;
 use crate::mutant;
@@ -417,6 +419,7 @@ fn decide_stateless<'a>(
             return decision.plan.groups.push(GroupRecovery { cuts: Vec::new(), ..planned });
         }
         Some(_) => true,
+        None if census.replaying_parent(key).is_some() => return decision.postponed.push(key.0),
         // A parent that commits will finish its split, or call it off.
         None => !parent.is_some_and(|parent| census.replicas_of(parent.group).any(splits)),
     };

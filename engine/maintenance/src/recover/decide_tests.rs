@@ -361,3 +361,25 @@ fn group_that_commits_and_then_ends_in_a_lost_merge_is_revived() {
     let decision = decide(&census, &healthy, &NODES, &RecoverOptions::new(&[])).unwrap();
     assert_eq!((decision.plan.groups[0].group, decision.dismissed), (CHILD, Vec::new()));
 }
+
+#[test]
+fn revived_group_is_recovered_again_in_spite_of_an_old_tombstone() {
+    let (mut groups, mut buried) = (missed_merge(), survivor(2, &[], None));
+    (buried.report.number, buried.retired_by) =
+        (0, Some((LogIndex(32), five_voters().with_intent(Some(MERGED)))));
+    groups[1].1 = vec![holding(1, 1 << 50, "m", None), buried];
+    let planned = plan(groups, &RecoverOptions::new(&[])).unwrap();
+    assert_eq!((planned.groups[1].group, planned.without_survivor), (CHILD, Vec::new()));
+}
+
+#[test]
+fn empty_child_is_not_lost_while_its_parent_replays() {
+    for (applied, lost) in [(10, vec![]), (25, vec![CHILD])] {
+        let mut groups = missed_merge();
+        (groups[0].1[0].details.applied, groups[0].1[0].details.may_split) = (applied, true);
+        groups[1].1 = vec![survivor(1, &[(0, 0)], None)];
+        let (healthy, census) = (BTreeSet::from([groups[0].0.clone()]), census_of(groups));
+        let decision = decide(&census, &healthy, &NODES, &RecoverOptions::new(&[])).unwrap();
+        assert_eq!((decision.postponed.len(), decision.plan.without_survivor), (1 - lost.len(), lost));
+    }
+}

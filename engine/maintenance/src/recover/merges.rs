@@ -5,13 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
 
 use super::spans::Spans;
-use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of};
+use super::survey::{Census, GroupKey, REFOUNDED_DISTANCE, Survivor, eligible, is_removed, parent_of};
 use super::types::HinderedGroup;
 use crate::mutant;
-
-/// A log that is this far beyond its own merge was refounded since, so an earlier recovery has kept the group. A log that is this far
-/// beyond another group's was refounded, or has jumped for a merge.
-pub(super) const REFOUNDED_DISTANCE: u64 = 1 << 39;
 
 /// The merges that the surviving states include.
 #[derive(Debug, Default)]
@@ -208,7 +204,7 @@ impl Merges {
         match self.absorbed.get(&group) {
             _ if self.untraced.contains(&group) => !is_removed(survivors),
             Some(&(left, absorbed_at)) => self.inherited.contains(&group) && is_behind(left, absorbed_at),
-            None => endings
+            None => is_removed(survivors) && endings
                 .any(|end| matches!(*end, Intent::Merged { left, absorbed_at, .. } if is_behind(left, absorbed_at))),
         }
     }

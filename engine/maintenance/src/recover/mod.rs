@@ -127,6 +127,7 @@ pub fn recover(
             run.abandon(&census)?;
             continue;
         }
+        run.healthy.retain(|key| !decision.continues(key));
         let (floors, census) = run.fence(decision.choices.iter().map(Fencing::of))?;
         if census.given_up().next().is_some() {
             continue;
@@ -340,12 +341,14 @@ impl<'a> Run<'a> {
                     probe_of(survivor).is_some_and(|probe| probe.index <= survivor.commit().index.0)
                 };
                 // A group commits even if no member can apply that.
-                if survivors.iter().filter(|it| !it.is_broken()).any(has_committed)
-                    && self.healthy.insert(key.clone())
-                {
+                let applies = |it: &&Survivor| {
+                    !it.is_broken() || probe_of(it).is_some_and(|probe| probe.index <= it.details.applied)
+                };
+                if survivors.iter().filter(applies).any(has_committed) && self.healthy.insert(key.clone()) {
                     progress_at = now;
                 }
-                let has_stopped = survivors.iter().any(has_committed)
+                let has_stopped = now.since(began) >= self.election
+                    && survivors.iter().any(has_committed)
                     && survivors.iter().all(|it| it.is_broken() || !it.number().is_some());
                 if self.healthy.contains(key) || is_removed(survivors) || has_stopped {
                     continue;
@@ -411,11 +414,14 @@ impl<'a> Run<'a> {
         self.refounded.difference(&self.healthy).any(|key| census.groups.get(key).is_some_and(may_lead))
     }
 
-    /// The entries that stuck groups must apply until their states show every committed merge.
+    /// The entries that stuck groups must apply until their states show every committed merge, and parents until their children have a state.
     fn backlog(&self, census: &Census) -> u64 {
         let stuck = census.groups.iter().filter(|(key, _)| !self.healthy.contains(*key));
         let behind = |it: &Survivor| it.report.committed_membership.saturating_sub(it.details.applied);
-        stuck.flat_map(|(_, survivors)| survivors).map(behind).fold(0, u64::saturating_add)
+        stuck
+            .flat_map(|(key, survivors)| survivors.iter().chain(census.replaying_parent(key)))
+            .map(behind)
+            .fold(0, u64::saturating_add)
     }
 
     /// Fences groups. Returns their floors, and a census in which every fence is durable.

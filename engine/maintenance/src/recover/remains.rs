@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use logdrive_shard::{GroupId, LogIndex};
 
+use super::aside::OLDER_BUILD;
 use super::decide::Decision;
 use super::survey::{Census, Survivor};
 use super::types::{RecoverError, RecoverOptions, SetAside};
@@ -29,7 +30,6 @@ pub(super) fn save(
     decision: &Decision<'_>,
     done: &mut Vec<SetAside>,
 ) -> Result<(), RecoverError> {
-    let Some(dir) = &options.entries_dir else { return Ok(()) };
     let continued =
         decision.choices.iter().chain(&decision.ending).map(|it| (it.key, it.chosen.last().index));
     let emptied = decision.discards.iter().copied().chain(census.given_up().map(|(key, _)| key));
@@ -37,33 +37,9 @@ pub(super) fn save(
     for (key, kept) in continued.chain(emptied) {
         let is_cut = |it: &&Survivor| it.details.is_damaged && it.given_up.is_none();
         for survivor in census.groups[key].iter().filter(is_cut) {
-            let (group, node) = (key.0, survivor.node());
-            if done.iter().any(|done| (done.group, done.node) == (group, node)) {
-                continue;
-            }
-            let name = format!("group-{group}-node-{node}-{}.entries.jsonl", transport.unix_ms());
-            let mut source = Source { transport, options, place: survivor.place, group, from: kept.next().0 };
-            match source.copy_to(dir, &name) {
-                Ok(None) => {}
-                Ok(Some((path, bytes))) => {
-                    let file = path.display().to_string();
-                    (options.on_step)(&format!(
-                        "saved the entries of group {group} that follow the damage on node {node} in {file}"
-                    ));
-                    done.push(SetAside { group, node, bytes, obstacle: None, file: Some(file) });
-                }
-                Err(cause) => {
-                    let error = RecoverError::CannotSaveEntries {
-                        group,
-                        node,
-                        dir: dir.clone(),
-                        why: cause.to_string(),
-                    };
-                    if !options.deletes_unsaved {
-                        return Err(error);
-                    }
-                    (options.on_step)(&error.to_string());
-                }
+            if done.iter().all(|done| (done.group, done.node) != (key.0, survivor.node())) {
+                let source = Source { transport, place: survivor.place, group: key.0, from: kept.next().0 };
+                done.extend(source.save(options)?);
             }
         }
     }
@@ -74,13 +50,34 @@ pub(super) fn save(
 /// The rest of one survivor's log.
 struct Source<'a> {
     transport: &'a mut dyn Transport,
-    options: &'a RecoverOptions,
     place: Place,
     group: GroupId,
     from: u64,
 }
 
 impl Source<'_> {
+    /// The file, or why there is none. `None` if no entry is left.
+    fn save(mut self, options: &RecoverOptions) -> Result<Option<SetAside>, RecoverError> {
+        let (group, node) = (self.group, self.place.0);
+        let what = format!("the entries of group {group} that follow the damage on node {node}");
+        let name = format!("group-{group}-node-{node}-{}.entries.jsonl", self.transport.unix_ms());
+        let why = match options.entries_dir.as_ref().map(|dir| (dir, self.copy_to(dir, &name))) {
+            Some((_, Ok(None))) => return Ok(None),
+            Some((_, Ok(Some((path, bytes))))) => {
+                let file = path.display().to_string();
+                (options.on_step)(&format!("saved {what} in {file}"));
+                return Ok(Some(SetAside { group, node, bytes, obstacle: None, file: Some(file) }));
+            }
+            Some((dir, Err(cause))) => match cause.to_string() {
+                why if options.deletes_unsaved || why == OLDER_BUILD => why,
+                why => return Err(RecoverError::CannotSaveEntries { group, node, dir: dir.clone(), why }),
+            },
+            None => "no `entries_dir` is set".to_owned(),
+        };
+        tracing::warn!(why, "{what} are not saved");
+        Ok(Some(SetAside { group, node, bytes: 0, obstacle: Some(why), file: None }))
+    }
+
     /// Returns the path and size of the durable file, unless no entry is left. Only a complete file has its name.
     fn copy_to(&mut self, dir: &Path, name: &str) -> io::Result<Option<(PathBuf, u64)>> {
         let mut entries = self.read()?;
@@ -115,13 +112,7 @@ impl Source<'_> {
                 }
                 Some(Remains::Damaged) => {}
                 Some(Remains::End) => return Ok(Vec::new()),
-                None => {
-                    let (group, node) = (self.group, self.place.0);
-                    (self.options.on_step)(&format!(
-                        "node {node} runs an older build, so its entries of group {group} that follow the damage are not saved"
-                    ));
-                    return Ok(Vec::new());
-                }
+                None => return Err(io::Error::other(OLDER_BUILD)),
             }
         }
         Err(io::Error::other("its disk keeps returning damaged data"))

@@ -15,6 +15,10 @@ use crate::wire::maintenance::recovery::{
     Detailed, Details, ReplicaReport, SURVEYED_MAX, Survey, SurveyDetails,
 };
 
+/// A log that is this far beyond its own merge was refounded since, so an earlier recovery has kept the group. A log that is this far
+/// beyond another group's was refounded, or has jumped for a merge.
+pub(super) const REFOUNDED_DISTANCE: u64 = 1 << 39;
+
 /// The id and the encoded origin. Two callers that race for an id may create two groups.
 pub(super) type GroupKey = (GroupId, Vec<u8>);
 
@@ -151,12 +155,17 @@ pub(super) fn eligible(survivors: &[Survivor]) -> impl Iterator<Item = &Survivor
     survivors.iter().filter(move |survivor| !has_sound || is_sound(survivor))
 }
 
-/// Whether the group's removal was committed. A creation or split that was called off leaves a removal at index 1.
+/// Whether the group's removal was committed, and no recovery has revived it. A creation or split that was called off leaves a removal at index 1.
 pub(super) fn is_removed(survivors: &[Survivor]) -> bool {
-    survivors
-        .iter()
-        .filter_map(|survivor| survivor.retired_by.as_ref())
-        .any(|by| by.1.is_removal() && by.0.0 > 1)
+    let is_revived = |(index, last): &(LogIndex, Membership)| {
+        let is_beyond = |it: &Survivor| {
+            let reached = it.refounds_at().or(it.given_up).unwrap_or(it.commit().index);
+            reached > index.plus(REFOUNDED_DISTANCE)
+        };
+        last.merged_into().is_some() && survivors.iter().any(is_beyond)
+    };
+    let mut tombstones = survivors.iter().filter_map(|survivor| survivor.retired_by.as_ref());
+    tombstones.any(|by| by.1.is_removal() && by.0.0 > 1 && !is_revived(by))
 }
 
 /// The split that a group came from.
@@ -188,6 +197,19 @@ impl Census {
 
     pub(super) fn replicas_of(&self, group: GroupId) -> impl Iterator<Item = &Survivor> {
         self.with_id(group).flat_map(|(_, survivors)| survivors)
+    }
+
+    /// A replica of the parent that may yet apply the split, and so give the group's empty replica on its node a state.
+    pub(super) fn replaying_parent(&self, key: &GroupKey) -> Option<&Survivor> {
+        let split = parent_of(key)?;
+        let is_empty = |it: &&Survivor| it.number().is_some() && !it.has_state() && it.given_up.is_none();
+        self.replicas_of(split.group).find(|parent| {
+            // A build without feature level 7 reports neither `may_split` nor `applied`.
+            parent.details.may_split
+                && parent.report.problem.is_none()
+                && parent.report.committed_membership > parent.details.applied.max(split.index.0)
+                && self.groups[key].iter().filter(is_empty).any(|it| it.node() == parent.node())
+        })
     }
 
     /// The groups with a copy that is to be given up.

@@ -86,7 +86,7 @@ pub struct RecoveryPlan {
     /// The states that are cut, replaced or ended, and may have the last copy of some keys.
     pub set_aside: Vec<SetAside>,
     /// The files in [`RecoverOptions::entries_dir`] with the intact entries that followed damage in a log. Each line is a JSON object with
-    /// an entry's `index`, `term`, `kind` and `payload`, in hex. Empty in a plan.
+    /// an entry's `index`, `term`, `kind` and `payload`, in hex. A log that was not saved has an obstacle instead. Empty in a plan.
     pub saved_entries: Vec<SetAside>,
     /// The last time at which each survivor is known to have heard a lost node, in milliseconds since 1970. A survivor that was in step
     /// with its groups lacks only the writes since about then.

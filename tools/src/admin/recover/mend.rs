@@ -50,9 +50,10 @@ pub(super) fn mend_catalog(
         let what = "the other groups are recovered, but the catalog's best copy is unusable";
         return Err(Failure::with_help(Exit::Unhealthy, what, done.hindered_text()));
     }
-    // The catalog of key ranges is replaced already, and knows its losses.
+    // The catalog of key ranges is replaced already, and knows its losses, unless a range is hindered. Then it only learns of the lost nodes.
     let has_ranges = done.product.keyspace == Keyspace::Ranges;
-    let mut catalog = RecoveredCatalog::open(common, is_rebuilt && !has_ranges)?;
+    let is_partial = has_ranges && !done.hindered.is_empty();
+    let mut catalog = RecoveredCatalog::open(common, is_rebuilt && (!has_ranges || is_partial))?;
     // A new catalog knows only the shrunken groups. Nodes that never heard of the old one may have founded it by now.
     let is_new = is_rebuilt || outcome.plan.catalog == CatalogFate::Rebuilt;
     let replicas = done.groups.iter().map(|group| group.old_voters.len() as u8).max();
@@ -69,7 +70,9 @@ pub(super) fn mend_catalog(
         losses.groups = if has_ranges { BTreeSet::new() } else { lost };
         let knows_all = catalog.tell(&mut losses, changes)?;
         let untold = || (!knows_all).then(|| "the catalog still lists lost groups or nodes".to_owned());
-        let Some(what) = obstacle.or_else(untold) else { return Ok(catalog.replicas()) };
+        let Some(what) = obstacle.filter(|_| !is_partial).or_else(untold) else {
+            return Ok(catalog.replicas());
+        };
         if deadline.is_over() {
             return Err(Failure::with_help(
                 Exit::TimedOut,

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use logdrive::levels;
-use logdrive::maintenance::{RecoverError, RecoverOptions, plan_recovery, recover};
+use logdrive::maintenance::{RecoverError, RecoverOptions, RecoveryPlan, plan_recovery, recover};
 use logdrive_catalog::Keys;
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::output::{self, count, listed, printable, to_json};
@@ -116,6 +116,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     }
 
     let recovered = recover(&mut transport, &options, &planned).map_err(|error| failure(&error, REPEAT))?;
+    note_unsaved(&recovered);
     let after = Survey::take(&mut cluster, &product, &lost).map_err(|error| failure(&error, REPEAT))?;
     let done = Plan::new(&lost, &recovered, &after);
     if done.hindered.is_empty() || !done.groups.is_empty() {
@@ -124,17 +125,17 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         );
     }
     let (deadline, empties) = (Deadline::after(Duration::from_secs(args.wait.into())), args.empty_lost_slots);
+    let outcome = Outcome { plan: &plan, recovered: &recovered, done: &done, empties_slots: empties };
     let losses = match product.keyspace {
         Keyspace::Slots => Losses::Slots(done.lost_slots()),
         Keyspace::Plain => Losses::Groups(done.without_survivor.iter().map(|gone| gone.group).collect()),
         Keyspace::Ranges if !done.hindered.is_empty() => {
-            let what =
-                "the other groups are recovered, but the catalog cannot be mended while one is hindered";
+            mend_catalog(&args.common, &mut cluster, &outcome, deadline)?;
+            let what = "the other groups are recovered, but lost keys cannot be found while one is hindered";
             return Err(Failure::with_help(Exit::Unhealthy, what, done.hindered_text()));
         }
         Keyspace::Ranges => Losses::Keys(ranges::mend(&args.common, (&lost, empties), &recovered, deadline)?),
     };
-    let outcome = Outcome { plan: &plan, recovered: &recovered, done: &done, empties_slots: empties };
     let replicas = mend_catalog(&args.common, &mut cluster, &outcome, deadline)?;
     let is_down = !empties && !losses.is_empty();
     let mut report = json!({ "plan": plan, "done": done });
@@ -145,6 +146,17 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     }
     output::print(&if json { to_json(&report)? } else { conclusion(&done, &losses, empties, replicas) })?;
     Ok(if !is_down && done.hindered.is_empty() { Exit::Done } else { Exit::Unhealthy })
+}
+
+fn note_unsaved(recovered: &RecoveryPlan) {
+    for unsaved in &recovered.saved_entries {
+        if let Some(why) = unsaved.obstacle.as_deref().map(printable) {
+            let (group, node) = (unsaved.group, unsaved.node);
+            output::note(format_args!(
+                "the entries of group {group} that follow the damage on node {node} are not saved: {why}"
+            ));
+        }
+    }
 }
 
 /// The data that no survivor has.
