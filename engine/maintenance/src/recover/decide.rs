@@ -138,9 +138,7 @@ pub(super) fn decide<'a>(
         {
             continue;
         }
-        // Since it committed, it may have ended in a merge that no surviving state includes.
-        let has_ended = |best: &Survivor| best.details.is_kept && best.membership.is_removal();
-        if healthy.contains(key) && !choose(key.0, survivors).is_some_and(has_ended) {
+        if healthy.contains(key) && !merges.is_stranded(key.0) {
             continue;
         }
         if let Some(stall) = merges.stall(key.0) {
@@ -199,7 +197,7 @@ pub(super) fn decide<'a>(
     decision.plan.groups.sort_by_key(|planned| planned.group);
     decision.plan.without_survivor.sort_unstable();
     decision.plan.survivors = nodes.to_vec();
-    decision.plan.healthy = healthy.iter().map(|key| key.0).collect();
+    decision.plan.healthy = healthy.iter().filter(|key| !decision.continues(key)).map(|key| key.0).collect();
     Ok(decision)
 }
 

@@ -383,3 +383,21 @@ fn empty_child_is_not_lost_while_its_parent_replays() {
         assert_eq!((decision.postponed.len(), decision.plan.without_survivor), (1 - lost.len(), lost));
     }
 }
+
+#[test]
+fn merged_group_that_a_feed_keeps_running_is_revived_if_its_neighbour_lacks_its_keys() {
+    for (applied, end, is_revived) in
+        [(25, Some("m"), true), (1 << 50, Some("m"), true), (1 << 50, None, false)]
+    {
+        let (mut groups, mut left) = (missed_merge(), holding(1, applied, "", end));
+        left.report.committed_membership = applied;
+        groups[0].1 = vec![left];
+        let (absorbed_at, frozen_at) = (LogIndex(40), LogIndex(30));
+        let held = Intent::Merged { left: PARENT, absorbed_at, frozen_at, is_removal: false };
+        groups[1].1[0].membership = five_voters().with_intent(Some(held));
+        let (healthy, census) = (BTreeSet::from([groups[1].0.clone()]), census_of(groups));
+        let planned = decide(&census, &healthy, &NODES, &RecoverOptions::new(&[])).unwrap().plan;
+        assert_eq!(planned.groups.iter().any(|it| it.group == CHILD), is_revived);
+        assert_eq!(planned.healthy.is_empty(), is_revived);
+    }
+}

@@ -24,6 +24,8 @@ pub(crate) struct Merges {
     undecided: BTreeSet<GroupId>,
     /// The groups that one with a majority is absorbing.
     underway: BTreeSet<GroupId>,
+    /// The groups that have ended in a merge and still have their data, while the absorbing group may lack it.
+    stranded: BTreeSet<GroupId>,
     /// The groups whose merge depends on a hindered one. That may yet absorb them, or be given up.
     stalled: BTreeMap<GroupId, HinderedGroup>,
 }
@@ -40,6 +42,7 @@ impl Merges {
         for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERS_ABSORBED.on()) {
             let Some(best) = choose(key.0, survivors) else { continue };
             merges.note_intent(key.0, best, healthy.contains(key));
+            merges.stranded.extend(is_stranded(census, healthy, spans, key, best).then_some(key.0));
             let lefts = best.merges_into().into_iter().flat_map(|left| census.with_id(left));
             let stuck = lefts.filter(|(left, _)| !healthy.contains(*left));
             stuck
@@ -150,6 +153,11 @@ impl Merges {
         self.undecided.contains(&group)
     }
 
+    /// Whether a group that is not absorbed must be revived although it commits. A feed may keep a merged group running for long.
+    pub(super) fn is_stranded(&self, group: GroupId) -> bool {
+        self.stranded.contains(&group) && !self.is_undecided(group)
+    }
+
     pub(super) fn stall(&self, group: GroupId) -> Option<&HinderedGroup> {
         self.stalled.get(&group)
     }
@@ -208,6 +216,25 @@ impl Merges {
                 .any(|end| matches!(*end, Intent::Merged { left, absorbed_at, .. } if is_behind(left, absorbed_at))),
         }
     }
+}
+
+fn is_stranded(
+    census: &Census,
+    healthy: &BTreeSet<GroupKey>,
+    spans: &Spans<'_>,
+    key: &GroupKey,
+    best: &Survivor,
+) -> bool {
+    let Some(&Intent::Merged { left, absorbed_at, is_removal, .. }) = best.membership.intent() else {
+        return false;
+    };
+    let goes_back = census.with_id(left).any(|(left, all)| {
+        let reached = eligible(all).filter(|it| it.has_state()).map(|it| it.last().index).max();
+        !healthy.contains(left) && !is_removed(all) && reached.is_some_and(|index| index < absorbed_at)
+    });
+    !best.is_hollow()
+        && !spans.covered.contains_key(key)
+        && (goes_back || spans.has_last_copy(key) || (is_removal && best.details.is_kept))
 }
 
 /// Whether the state of `left`, at a higher `index`, is also later than a survivor whose first key it has. The index of a refounded state
