@@ -9,9 +9,11 @@ use logdrive_shard::{
 
 use super::aside;
 use super::families::{Families, has_cut};
-use super::merges::{Merges, REFOUNDED_DISTANCE};
+use super::merges::Merges;
 use super::spans::Spans;
-use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of, quarantined};
+use super::survey::{
+    Census, GroupKey, REFOUNDED_DISTANCE, Survivor, eligible, is_removed, parent_of, quarantined,
+};
 use super::types::{GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SetAside};
 use crate::ask::Place;
 use crate::mutant;
@@ -136,9 +138,7 @@ pub(super) fn decide<'a>(
         {
             continue;
         }
-        // Since it committed, it may have ended in a merge that no surviving state includes.
-        let has_ended = |best: &Survivor| best.details.is_kept && best.membership.is_removal();
-        if healthy.contains(key) && !choose(key.0, survivors).is_some_and(has_ended) {
+        if healthy.contains(key) && !merges.is_stranded(key.0) {
             continue;
         }
         if let Some(stall) = merges.stall(key.0) {
@@ -201,7 +201,7 @@ pub(super) fn decide<'a>(
     decision.plan.groups.sort_by_key(|planned| planned.group);
     decision.plan.without_survivor.sort_unstable();
     decision.plan.survivors = nodes.to_vec();
-    decision.plan.healthy = healthy.iter().map(|key| key.0).collect();
+    decision.plan.healthy = healthy.iter().filter(|key| !decision.continues(key)).map(|key| key.0).collect();
     Ok(decision)
 }
 
@@ -421,6 +421,7 @@ fn decide_stateless<'a>(
             return decision.plan.groups.push(GroupRecovery { cuts: Vec::new(), ..planned });
         }
         Some(_) => true,
+        None if census.replaying_parent(key).is_some() => return decision.postponed.push(key.0),
         // A parent that commits will finish its split, or call it off.
         None => !parent.is_some_and(|parent| census.replicas_of(parent.group).any(splits)),
     };

@@ -389,3 +389,43 @@ fn group_that_commits_and_then_ends_in_a_lost_merge_is_revived() {
     let decision = decide(&census, &healthy, &NODES, &RecoverOptions::new(&[])).unwrap();
     assert_eq!((decision.plan.groups[0].group, decision.dismissed), (CHILD, Vec::new()));
 }
+
+#[test]
+fn revived_group_is_recovered_again_in_spite_of_an_old_tombstone() {
+    let (mut groups, mut buried) = (missed_merge(), survivor(2, &[], None));
+    (buried.report.number, buried.retired_by) =
+        (0, Some((LogIndex(32), five_voters().with_intent(Some(MERGED)))));
+    groups[1].1 = vec![holding(1, 1 << 50, "m", None), buried];
+    let planned = plan(groups, &RecoverOptions::new(&[])).unwrap();
+    assert_eq!((planned.groups[1].group, planned.without_survivor), (CHILD, Vec::new()));
+}
+
+#[test]
+fn empty_child_is_not_lost_while_its_parent_replays() {
+    for (applied, lost) in [(10, vec![]), (25, vec![CHILD])] {
+        let mut groups = missed_merge();
+        (groups[0].1[0].details.applied, groups[0].1[0].details.may_split) = (applied, true);
+        groups[1].1 = vec![survivor(1, &[(0, 0)], None)];
+        let (healthy, census) = (BTreeSet::from([groups[0].0.clone()]), census_of(groups));
+        let decision = decide(&census, &healthy, &NODES, &RecoverOptions::new(&[])).unwrap();
+        assert_eq!((decision.postponed.len(), decision.plan.without_survivor), (1 - lost.len(), lost));
+    }
+}
+
+#[test]
+fn merged_group_that_a_feed_keeps_running_is_revived_if_its_neighbour_lacks_its_keys() {
+    for (applied, end, is_revived) in
+        [(25, Some("m"), true), (1 << 50, Some("m"), true), (1 << 50, None, false)]
+    {
+        let (mut groups, mut left) = (missed_merge(), holding(1, applied, "", end));
+        left.report.committed_membership = applied;
+        groups[0].1 = vec![left];
+        let (absorbed_at, frozen_at) = (LogIndex(40), LogIndex(30));
+        let held = Intent::Merged { left: PARENT, absorbed_at, frozen_at, is_removal: false };
+        groups[1].1[0].membership = five_voters().with_intent(Some(held));
+        let (healthy, census) = (BTreeSet::from([groups[1].0.clone()]), census_of(groups));
+        let planned = decide(&census, &healthy, &NODES, &RecoverOptions::new(&[])).unwrap().plan;
+        assert_eq!(planned.groups.iter().any(|it| it.group == CHILD), is_revived);
+        assert_eq!(planned.healthy.is_empty(), is_revived);
+    }
+}

@@ -5,13 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
 
 use super::spans::Spans;
-use super::survey::{Census, GroupKey, Survivor, eligible, is_removed, parent_of};
+use super::survey::{Census, GroupKey, REFOUNDED_DISTANCE, Survivor, eligible, is_removed, parent_of};
 use super::types::HinderedGroup;
 use crate::mutant;
-
-/// A log that is this far beyond its own merge was refounded since, so an earlier recovery has kept the group. A log that is this far
-/// beyond another group's was refounded, or has jumped for a merge.
-pub(super) const REFOUNDED_DISTANCE: u64 = 1 << 39;
 
 /// The merges that the surviving states include.
 #[derive(Debug, Default)]
@@ -28,6 +24,8 @@ pub(crate) struct Merges {
     undecided: BTreeSet<GroupId>,
     /// The groups that one with a majority is absorbing.
     underway: BTreeSet<GroupId>,
+    /// The groups that have ended in a merge and still have their data, while the absorbing group may lack it.
+    stranded: BTreeSet<GroupId>,
     /// The groups whose merge depends on a hindered one. That may yet absorb them, or be given up.
     stalled: BTreeMap<GroupId, HinderedGroup>,
 }
@@ -44,6 +42,7 @@ impl Merges {
         for (key, survivors) in census.groups.iter().filter(|_| !mutant::RECOVERS_ABSORBED.on()) {
             let Some(best) = choose(key.0, survivors) else { continue };
             merges.note_intent(key.0, best, healthy.contains(key));
+            merges.stranded.extend(is_stranded(census, healthy, spans, key, best).then_some(key.0));
             let lefts = best.merges_into().into_iter().flat_map(|left| census.with_id(left));
             let stuck = lefts.filter(|(left, _)| !healthy.contains(*left));
             stuck
@@ -154,6 +153,11 @@ impl Merges {
         self.undecided.contains(&group)
     }
 
+    /// Whether a group that is not absorbed must be revived although it commits. A feed may keep a merged group running for long.
+    pub(super) fn is_stranded(&self, group: GroupId) -> bool {
+        self.stranded.contains(&group) && !self.is_undecided(group)
+    }
+
     pub(super) fn stall(&self, group: GroupId) -> Option<&HinderedGroup> {
         self.stalled.get(&group)
     }
@@ -208,10 +212,29 @@ impl Merges {
         match self.absorbed.get(&group) {
             _ if self.untraced.contains(&group) => !is_removed(survivors),
             Some(&(left, absorbed_at)) => self.inherited.contains(&group) && is_behind(left, absorbed_at),
-            None => endings
+            None => is_removed(survivors) && endings
                 .any(|end| matches!(*end, Intent::Merged { left, absorbed_at, .. } if is_behind(left, absorbed_at))),
         }
     }
+}
+
+fn is_stranded(
+    census: &Census,
+    healthy: &BTreeSet<GroupKey>,
+    spans: &Spans<'_>,
+    key: &GroupKey,
+    best: &Survivor,
+) -> bool {
+    let Some(&Intent::Merged { left, absorbed_at, is_removal, .. }) = best.membership.intent() else {
+        return false;
+    };
+    let goes_back = census.with_id(left).any(|(left, all)| {
+        let reached = eligible(all).filter(|it| it.has_state()).map(|it| it.last().index).max();
+        !healthy.contains(left) && !is_removed(all) && reached.is_some_and(|index| index < absorbed_at)
+    });
+    !best.is_hollow()
+        && !spans.covered.contains_key(key)
+        && (goes_back || spans.has_last_copy(key) || (is_removal && best.details.is_kept))
 }
 
 /// Whether the state of `left`, at a higher `index`, is also later than a survivor whose first key it has. The index of a refounded state
