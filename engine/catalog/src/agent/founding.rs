@@ -10,7 +10,6 @@ use logdrive_shard::NodeId;
 use super::{Agent, Job};
 use crate::CATALOG_GROUPS;
 
-pub(super) const LEVEL_WITH_CLAIMS: u16 = 8;
 /// After the first round, no other node creates a catalog. The second finds one whose founder has crashed and forgotten it.
 const ROUNDS: u8 = 2;
 
