@@ -64,7 +64,8 @@ pub(super) fn check(core: &DurableCore, world: &World, at: CoreAt) -> CheckResul
     drop(log.map_err(|error| unreadable(error.to_string()))?);
     for (group, member) in &core.members {
         let replica = world.core(at).and_then(|core| Some((core, core.slot_of(*group)?)));
-        if replica.is_none() {
+        // With rows, the entries stay until their space is wanted, so that a repaired store can replay them.
+        if replica.is_none() && !world.plan().has_rows() {
             let left = recovered.entries.keys().find(|(stream, _)| life_of(*stream).0 == *group);
             ensure(left.is_none(), "the log keeps no entry of a group that left", || format!("{left:x?}"))
                 .map_err(|broken| broken.in_group(*group))?;

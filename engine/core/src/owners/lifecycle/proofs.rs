@@ -37,6 +37,8 @@ pub(crate) struct OwnerSearch {
     /// The group that should have the lowest of them, and all that may.
     pub(crate) expected: GroupId,
     pub(crate) candidates: BTreeSet<GroupId>,
+    /// The candidate whose keys end just below them.
+    passed: Option<GroupId>,
     pub(crate) proof: Option<Proof>,
     /// When it began or last got further, when to ask again, and when its result was last wanted.
     pub(crate) since: Moment,
@@ -58,6 +60,7 @@ impl OwnerSearch {
             unproven: None,
             expected,
             candidates,
+            passed: None,
             proof: None,
             since: now,
             ask_at: now,
@@ -78,11 +81,14 @@ impl OwnerSearch {
                 // This group may yet absorb its neighbour, or get another.
                 (self.expected, self.candidates, self.since) =
                     (GroupId(held.next), BTreeSet::from([group]), now);
+                self.passed = Some(group);
                 Some(self.expected)
             }
             Custody::Holds(held, _) => {
                 let ends = held.end.as_ref().zip(unproven.keys());
-                ends.filter(|(end, keys)| **end <= keys.start).map(|_| GroupId(held.next))
+                let next = ends.filter(|(end, keys)| **end <= keys.start).map(|_| GroupId(held.next));
+                self.expected = next.filter(|_| group == self.expected).unwrap_or(self.expected);
+                next
             }
             Custody::MergedInto(left) => {
                 if group == self.expected {
@@ -93,7 +99,8 @@ impl OwnerSearch {
             Custody::Removed => {
                 // A tombstone does not say where its range ended, so other ranges may have some of the keys.
                 let has_all = group == self.state.0 || unproven.keys().is_some_and(|keys| keys.are_slots);
-                self.proof = (has_all && group == self.expected).then_some(Proof::Removed);
+                let is_ahead = group == self.expected || Some(group) != self.passed;
+                self.proof = (has_all && is_ahead).then_some(Proof::Removed);
                 None
             }
         };
@@ -103,5 +110,25 @@ impl OwnerSearch {
             self.ask_at = now;
         }
         is_new || self.proof.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::maintenance::common::Span;
+
+    #[test]
+    fn search_follows_merged_slots_into_a_removed_child() {
+        let rank = |index| Rank::new(LogIndex(index), LogIndex(index), None);
+        let slots =
+            |start, end, next| Span { start: vec![start], end: Some(vec![end]), next, are_slots: true };
+        let ([left, right, child], now) = ([1, 2, 3].map(GroupId), Moment(0));
+        let mut search = OwnerSearch::new((right, rank(10)), LogIndex(12), left, now);
+        search.unproven = Some(Unproven::new(right, slots(4, 8, 0), rank(10)));
+        search.hear(now, left, &Custody::Holds(slots(0, 4, child.0), rank(20)));
+        assert_eq!((search.expected, search.proof), (child, None));
+        search.hear(now, child, &Custody::Removed);
+        assert_eq!(search.proof, Some(Proof::Removed));
     }
 }
