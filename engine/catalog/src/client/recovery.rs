@@ -102,7 +102,7 @@ impl RangeClient {
         deadline: Instant,
         token: u64,
     ) -> Result<Vec<Keys>, MendError> {
-        if let Some(hindered) = recovered.hindered.first() {
+        if let Some(hindered) = recovered.hindered.iter().find(|it| CATALOG_GROUPS.contains(&it.group.0)) {
             return Err(MendError::Hindered { group: hindered.group });
         }
         let mender = Mender { client: self, recovered, deadline, token: Cell::new(token) };
@@ -113,6 +113,9 @@ impl RangeClient {
                     (options.lost.iter().map(|node| node.0).collect(), replicas)
             })
             .await?;
+        if let Some(hindered) = recovered.hindered.first() {
+            return Err(MendError::Hindered { group: hindered.group });
+        }
         let configured = self.0.service.options().groups;
         mender
             .give_up(recovered.without_survivor.iter().map(|group| group.0).filter(|id| *id > configured))
