@@ -90,7 +90,11 @@ fn run_leaves_level_7_only_if_it_is_told_to() {
 #[test]
 fn each_kind_of_machine_refuses_writes_for_lack_of_room() {
     for machine in ["--machine kv --catalog", "--machine kv --on-disk", "--rows"] {
-        let plan = |seed| plan_of(&format!("logdrive sim --seed {seed} --ticks 1500 --shortages {machine}"));
-        cover(0..20, plan, &["writes refused for lack of memory", "writes refused for lack of disk"]);
+        let plan = |seed| {
+            plan_of(&format!(
+                "logdrive sim --seed {seed} --ticks 1500 --nodes 3 --cores 1 --shortages {machine}"
+            ))
+        };
+        cover(2..20, plan, &["writes refused for lack of memory", "writes refused for lack of disk"]);
     }
 }

@@ -11,6 +11,7 @@ use super::durable_member::{DurableMember, life_of, stream_of};
 use crate::check::{CheckResult, Violation, ensure};
 use crate::cluster::disk::WatchedDisk;
 use crate::cluster::node::CoreAt;
+use crate::machine::journal::lock;
 use crate::world::state::World;
 
 /// The records that recovery reports.
@@ -65,7 +66,7 @@ pub(super) fn check(core: &DurableCore, world: &World, at: CoreAt) -> CheckResul
     for (group, member) in &core.members {
         let replica = world.core(at).and_then(|core| Some((core, core.slot_of(*group)?)));
         // With rows, the entries stay until their space is wanted, so that a repaired store can replay them.
-        if replica.is_none() && !world.plan().has_rows() {
+        if replica.is_none() && !lock(&world.cluster.nodes[world.node_of(at)].journal).forks_in_place {
             let left = recovered.entries.keys().find(|(stream, _)| life_of(*stream).0 == *group);
             ensure(left.is_none(), "the log keeps no entry of a group that left", || format!("{left:x?}"))
                 .map_err(|broken| broken.in_group(*group))?;

@@ -134,6 +134,9 @@ pub(super) fn take_step(world: &mut World, number: usize) {
     let removed = cluster.disaster.removed_on(call.node);
     let nodes = || cluster.nodes.iter().map(|node| node.id).filter(|id| !removed.contains(id)).collect();
     let (delay, due) = match call.route.next(&view, nodes) {
+        Step::Ask(node) if removed.contains(&node) => {
+            (0, Due::Result { call: number, node, result: Err(Error::NoSuchGroup) })
+        }
         Step::Ask(node) => {
             let state = &cluster.nodes[node.0 as usize - 1];
             // A paused process is suspected only after a while.
