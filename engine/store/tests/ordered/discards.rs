@@ -11,6 +11,8 @@ use logdrive_testkit::simulated::{Cluster, Setup, ms};
 
 use super::node::{Row, Shop};
 
+const LOG_BYTES: usize = 8 << 20;
+
 /// All tests watch node 1.
 struct Scene {
     cluster: Cluster,
@@ -21,6 +23,7 @@ impl Scene {
     fn new(nodes: u32, founders: u32, trailing_entries: u64) -> Scene {
         let mut setup =
             Setup { on_disk: Some(DiskSettings::default()), level: 7, founders, ..dynamic(nodes) };
+        setup.settings.wal.budget_bytes = LOG_BYTES as u64;
         setup.settings.snapshots.keep_trailing_entries = trailing_entries;
         let mut scene = Scene { cluster: Cluster::stopped(setup), store: MemoryStore::default() };
         (1..=nodes).for_each(|node| scene.start_on(node, MemoryStore::default()));
@@ -294,4 +297,17 @@ fn merged_rows_stay_if_the_logs_do_not_reach_them() {
     scene.recover(&[]);
     scene.cluster.run_for(ms(3_000));
     assert_eq!((scene.get(1, b"a").as_str(), scene.stored_rows(), scene.files_set_aside()), ("old", 1, 1));
+}
+
+#[test]
+fn log_of_a_retired_replica_yields_its_space() {
+    let (mut scene, value) = (Scene::new(1, 1, 100), "v".repeat(LOG_BYTES / 128));
+    for child in 2..22 {
+        scene.cluster.insist_on(1, split(child, b'm'));
+        (0..8).for_each(|_| scene.put(child, b"x", &value));
+        scene.cluster.insist_on(1, merge(child));
+        scene.cluster.run_until(ms(10_000), |cluster| cluster.hosts(child).is_empty());
+    }
+    let status = scene.cluster.core(1).status();
+    assert!(status.log_write_bytes > status.log_budget_bytes && !status.log_out_of_space, "{status:?}");
 }
