@@ -5,6 +5,8 @@ use logdrive_db::{Error, Machine, Rows, RowsMut};
 pub(crate) struct Shelf;
 
 impl Machine for Shelf {
+    const NAME: &str = "shelf";
+
     fn apply(&self, key: &[u8], command: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
         if let Some(value) = command.strip_prefix(b"put ") {
             rows.put(key, value)?;

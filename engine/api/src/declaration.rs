@@ -1,7 +1,7 @@
 //! What a machine over rows tells the engine about its program.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 /// The longest name of a program. Two of them must fit into a handshake.
 pub const NAME_BYTES_MAX: usize = 32;
@@ -29,6 +29,7 @@ pub struct VersionGate(Arc<Versions>);
 struct Versions {
     agreed: AtomicU32,
     used: AtomicU32,
+    has_warned: AtomicBool,
 }
 
 impl VersionGate {
@@ -47,6 +48,18 @@ impl VersionGate {
         self.0.used.load(Ordering::Acquire)
     }
 
+    /// Logs, once for each start, that an entry has a lower version than its command needs.
+    pub fn warn_of_missing_version(&self, entry: &crate::ApplyEntry<'_>) {
+        if !self.0.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                group = entry.group.0,
+                index = entry.index.0,
+                "a command was appended without its version, so an older build may have rejected it: compare the replicas with \
+                 `logdrive group digest all`, and send it through `with_version` until all nodes have `version_of`"
+            );
+        }
+    }
+
     /// Records that a range needs this version.
     pub fn note_used(&self, version: u32) {
         // All workers share this cache line, so they write only news.
@@ -58,7 +71,7 @@ impl VersionGate {
 
 impl Default for VersionGate {
     fn default() -> VersionGate {
-        VersionGate(Arc::new(Versions { agreed: u32::MAX.into(), used: 0.into() }))
+        VersionGate(Arc::new(Versions { agreed: u32::MAX.into(), used: 0.into(), has_warned: false.into() }))
     }
 }
 

@@ -213,7 +213,7 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn time_at(&self, _payload: &[u8]) -> Option<usize> {
         None
     }
-    /// Completes a client's payload that has a place for the time, before the leader writes that and appends it. Runs on a core.
+    /// Completes a client's payload that has a place for the time, before the append. `time_at` is then asked again. Runs on a core.
     #[doc(hidden)]
     fn stamp(&self, _payload: &mut [u8]) {}
     /// A payload whose only effect is to advance the time. Reads get the time unless it is empty. Runs on a core.

@@ -9,7 +9,7 @@ use crate::wire::maintenance::common::HoldVersion;
 /// Keeps the version of a machine over rows from rising even when all nodes know a higher one, or lets it rise again. It needs
 /// feature level 8, and can be repeated.
 ///
-/// Returns the nodes that have not confirmed, with the reasons. They follow when they hear from one that has.
+/// It fails without a majority of the nodes. Returns those that have not confirmed, with the reasons. They follow when they hear from one that has.
 pub fn hold_version(
     transport: &mut dyn Transport,
     is_held: bool,
@@ -19,7 +19,9 @@ pub fn hold_version(
     let errors = answers.into_iter().map(|answer| answer.and_then(|saved| Ok(saved?)).err());
     let failed = Vec::from_iter(nodes.iter().zip(errors).filter_map(|(node, error)| Some((*node, error?))));
     match failed.first() {
-        Some((node, error)) if failed.len() == nodes.len() => Err(format!("node {node}: {error}").into()),
+        Some((node, error)) if 2 * failed.len() >= nodes.len() => {
+            Err(format!("no majority has confirmed, so the change may not last; node {node}: {error}").into())
+        }
         _ => Ok(failed),
     }
 }

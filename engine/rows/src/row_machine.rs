@@ -171,6 +171,18 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
         check_version::<M>(version).inspect(|()| self.declaration.gate.note_used(version))
     }
 
+    /// An older build stops at a command of this version, even if that never reaches the machine.
+    fn note_version(&self, entry: &ApplyEntry<'_>) {
+        if let Some((_, Entry::Command(command))) = Entry::decode(entry.payload)
+            && let Some(needed) = self.version_of(command)
+        {
+            self.declaration.gate.note_used(command.version);
+            if needed > command.version {
+                self.declaration.gate.warn_of_missing_version(entry);
+            }
+        }
+    }
+
     fn check_room(&self) -> DiskResult<()> {
         if self.store.headroom_bytes() == 0 { Err(DiskFault::Full.into()) } else { Ok(()) }
     }
@@ -200,9 +212,11 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
         entries: &[ApplyEntry<'_>],
         replies: &mut Replies,
     ) -> DiskResult<()> {
+        if M::VERSION > 0 {
+            entries.iter().for_each(|entry| self.note_version(entry));
+        }
         let before = range.sizes.row_bytes;
         self.with(|executor| entries.iter().try_for_each(|entry| executor.apply(range, entry, replies)))?;
-        self.use_version(range.header.version)?;
         self.store.check(range.id)?;
         // The entries are applied later, with the same result.
         if range.sizes.row_bytes > before { self.check_room() } else { Ok(()) }
@@ -377,11 +391,12 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
 
     /// Only the leader asks. It spoils a command that it or another node could not run, so that no client can stop a replica.
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
-        let is_agreed = |version| self.declaration.gate.admits(version);
+        // A wrapper may have dropped the stamp.
+        let may_run = |it: Command<'_>| {
+            self.version_of(it) == Some(it.version) && self.declaration.gate.admits(it.version)
+        };
         match Entry::decode(payload)?.1 {
-            Entry::Command(command) if !self.version_of(command).is_some_and(is_agreed) => {
-                Some(wire::REFUSAL_AT)
-            }
+            Entry::Command(command) if !may_run(command) => Some(wire::REFUSAL_AT),
             _ => Some(wire::TIME_AT),
         }
     }

@@ -111,7 +111,7 @@ impl Client {
     }
 
     /// A clone whose commands and queries need at least this [`Machine::VERSION`](crate::Machine::VERSION). The default is 0.
-    /// Commands do not need it if the machine has [`version_of`](crate::Machine::version_of).
+    /// New commands need it unless the builds on **all** nodes have [`version_of`](crate::Machine::version_of).
     #[must_use]
     pub fn with_version(&self, version: u32) -> Client {
         Client { version, ..self.clone() }

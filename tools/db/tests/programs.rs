@@ -3,12 +3,14 @@
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
+use logdrive::api::DiskMachine;
 use logdrive::maintenance::{BackupOptions, backup, hold_version};
 use logdrive::node::stored_agreement;
 use logdrive::runtime::Engine;
 use logdrive::wire::program::Agreement;
 use logdrive::{GroupId, NodeId};
-use logdrive_db::{Client, Error, ErrorKind, Harness, Login, Machine, Rows, RowsMut, Server};
+use logdrive_db::{Client, Error, ErrorKind, Harness, Login, Machine, RequestId, Rows, RowsMut, Server};
+use logdrive_rows::{MemoryStore, RowMachine, wire};
 use logdrive_store::{KvStore, OrderedStore};
 use logdrive_testkit_base::wait::{retry, until};
 
@@ -121,6 +123,9 @@ async fn new_command_waits_for_all_nodes_and_canary_rolls_back() {
     cluster.await_agreement(|it| it.used == 2);
     cluster.restart(2, Notes::<1>);
     cluster.await_refusal("node 3 has version 1");
+    cluster.nodes[1] = None;
+    let error = hold_version(&mut cluster.engine(0).transport(), true).unwrap_err();
+    assert!(error.to_string().contains("no majority"), "{error}");
 }
 
 #[tokio::test]
@@ -132,15 +137,22 @@ async fn hold_outlasts_the_upgrade_of_all_nodes() {
     let client = cluster.client(Login::default()).await;
     assert_refused(&client, "2").await;
     hold_version(&mut cluster.engine(0).transport(), false).unwrap();
-    client.write_with_id(client.request_id("key").await.unwrap(), "key", "2").await.unwrap();
+    // It never reaches the machine, but would stop an older build.
+    let expired = client.write_with_id(RequestId::from_parts(1, 1), "key", "2").await;
+    assert_eq!(expired.unwrap_err().kind(), ErrorKind::Unknown);
     cluster.await_agreement(|it| it.used == 2);
 }
 
 #[test]
 fn other_programs_are_refused_as_peers_and_on_directories() {
     let mut cluster = Cluster::created(3);
-    (0..2).for_each(|at| cluster.restart(at, Shelf));
+    cluster.restart(2, Notes::<0>);
+    cluster.restart(0, Shelf);
+    cluster.await_refusal("run different programs");
+    cluster.nodes[2] = None;
+    cluster.restart(1, Shelf);
     cluster.await_agreement(|it| it.name.text == "shelf");
+    cluster.restart(0, Shelf);
     cluster.restart(2, Notes::<0>);
     cluster.await_refusal("run different programs");
     cluster.restart(2, Shelf);
@@ -198,4 +210,24 @@ fn harness_refuses_a_command_without_a_version() {
     let mut notes = Harness::new(Notes::<1>);
     notes.write(b"key", "1").unwrap();
     assert_eq!(notes.write(b"key", "2").unwrap_err().kind(), ErrorKind::Unavailable);
+}
+
+#[test]
+fn sole_node_takes_no_name_from_another_type() {
+    let mut cluster = Cluster::created(1);
+    cluster.restart(0, Notes::<0>);
+    cluster.restart(0, Shelf);
+    cluster.restart(0, Notes::<0, 1>);
+    cluster.await_agreement(|it| it.name.text == "notes");
+}
+
+#[test]
+fn command_is_refused_if_a_wrapper_drops_its_stamp() {
+    let machine = RowMachine::<_, MemoryStore>::new(MemoryStore::default(), Notes::<1>);
+    let [mut bare, stamped, too_new] =
+        [0, 1, 2].map(|version| wire::encode_command(b"key", version, None, b"1"));
+    assert_eq!(machine.time_at(&bare), machine.time_at(&too_new));
+    assert_ne!(machine.time_at(&bare), machine.time_at(&stamped));
+    machine.stamp(&mut bare);
+    assert_eq!(bare, stamped);
 }

@@ -106,8 +106,8 @@ impl Server {
             );
             Name::declared(name)
         };
-        (self.build.name, self.build.former_name) =
-            (declare(name), former_name.map(declare).unwrap_or_default());
+        let guess = std::mem::replace(&mut self.build.name, declare(name));
+        self.build.former_name = former_name.map_or(guess, declare);
         self
     }
 

@@ -42,7 +42,7 @@ pub struct Name {
 pub struct Build {
     pub kind: Kind,
     pub name: Name,
-    /// The declared name that it replaces, or the default.
+    /// The name that it replaces. Unless one is declared, that is the guess.
     pub former_name: Name,
     /// The highest version of commands that it knows.
     pub version: u32,
@@ -147,13 +147,14 @@ impl Name {
 impl Build {
     pub fn of_rows(declaration: &Declaration) -> Build {
         let Declaration { name, former_name, type_name, version, .. } = *declaration;
-        let name = if name.is_empty() { Name::guessed(type_name) } else { Name::declared(name) };
-        Build { kind: Kind::Rows, name, former_name: Name::declared(former_name), version }
+        let [name, former_name] = [name, former_name]
+            .map(|it| if it.is_empty() { Name::guessed(type_name) } else { Name::declared(it) });
+        Build { kind: Kind::Rows, name, former_name, version }
     }
 
     /// Accepts or refuses the build of the peer `node`.
     pub fn judge(&self, agreement: Option<&Agreement>, node: NodeId, theirs: &Build) -> Result<(), Reject> {
-        let are_related = self.answers_to(&theirs.name) || theirs.answers_to(&self.name);
+        let are_related = self.is_related_to(theirs);
         let are_both_declared = self.name.is_declared && theirs.name.is_declared;
         // This node may have missed the agreement on a new name.
         let has_name =
@@ -163,16 +164,25 @@ impl Build {
         if !has_kind || !has_name {
             Err(Reject::OtherProgram { node })
         } else if theirs.version < used && theirs.version < self.version {
-            // Nodes that were already behind when the cluster first agreed still serve their other ranges together.
+            // Nodes that were already behind when the cluster first agreed keep serving their other ranges while they run.
             Err(Reject::OlderProgram { node, found: theirs.version, used })
         } else {
             Ok(())
         }
     }
 
+    /// A cluster that is being founded is not gaining a name, so there a named program also refuses an unnamed one.
+    pub fn may_found_with(&self, theirs: &Build) -> bool {
+        self.is_related_to(theirs) || !(self.name.is_declared || theirs.name.is_declared)
+    }
+
     /// Whether nothing shows that this is the program called `name`. That only warns, since a type may be renamed.
     pub fn is_in_doubt(&self, name: &Name) -> bool {
         !name.text.is_empty() && !self.name.text.is_empty() && !self.answers_to(name)
+    }
+
+    fn is_related_to(&self, theirs: &Build) -> bool {
+        self.answers_to(&theirs.name) || theirs.answers_to(&self.name)
     }
 
     fn answers_to(&self, name: &Name) -> bool {
@@ -210,7 +220,12 @@ impl Agreement {
         let is_decisive = before.is_none() || unheard == 0;
         if is_decisive && own.kind != Kind::Embedded && peers.iter().all(|peer| peer.kind == own.kind) {
             next.kind = own.kind;
-            if next.name != own.name && peers.iter().all(|peer| peer.name == own.name) {
+            // No peer confirms the name of a sole node, so its build must be related to the one before.
+            let is_stranger = peers.is_empty()
+                && own.name.is_declared
+                && !next.name.is_declared
+                && !["", &own.former_name.text].contains(&next.name.text.as_str());
+            if !is_stranger && next.name != own.name && peers.iter().all(|peer| peer.name == own.name) {
                 next.previous_name = before.map_or(&own.name, |it| &it.name).clone();
                 next.name = own.name.clone();
             }

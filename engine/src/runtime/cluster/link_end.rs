@@ -19,6 +19,8 @@ pub(crate) enum LinkEnd {
     TlsRequired,
     #[error("one of the two nodes has had a part in a recovery, or was left out of one")]
     OtherHistory,
+    #[error("the peer runs another program than the cluster")]
+    OtherProgram,
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
     #[error("nothing received for {} ms", silence.as_millis())]

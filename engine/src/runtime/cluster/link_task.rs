@@ -74,6 +74,7 @@ pub(crate) async fn serve_link(
         // This fails only if the core has already stopped.
         task.base.node.inboxes.iter().for_each(|inbox| _ = inbox.put(InboxItem::Dial(peer.clone())));
     }
+    peer.is_member.fetch_or(greeting.claim().is_none_or(|claim| !claim.is_blank), Ordering::Relaxed);
     peer.links.fetch_add(1, Ordering::Relaxed);
     let (plain_links, plain) = (&task.base.node.counters.plain_links, u64::from(link.connection.is_plain()));
     plain_links.fetch_add(plain, Ordering::Relaxed);
@@ -115,7 +116,7 @@ pub(crate) async fn serve_link(
 /// How often a peer's durable end is recorded.
 const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Notes the peer's durable end, and ends a link that is unused, overrun, of another history, or plain although TLS is required.
+/// Notes the peer's durable end, and ends a link that is unused, overrun, of another history or program, or plain although TLS is required.
 async fn maintain(
     task: &CoreTask,
     authenticator: &Authenticator,
@@ -129,6 +130,12 @@ async fn maintain(
         remember_end(task, authenticator, link, &greeting.hello);
         if !authenticator.identity.keeps(peer.node, &claim) {
             return LinkEnd::OtherHistory;
+        }
+        let judged = greeting
+            .build()
+            .map(|theirs| authenticator.identity.peers.program.judge(peer.node, theirs, false));
+        if matches!(judged, Some(Err(Reject::OtherProgram { .. }))) {
+            return LinkEnd::OtherProgram;
         }
         if link.connection.is_plain() && authenticator.tls_from(TlsMode::Require).is_some() {
             return LinkEnd::TlsRequired;

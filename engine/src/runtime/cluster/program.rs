@@ -13,6 +13,7 @@ use crate::runtime::identity::node_identity::NodeIdentity;
 use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::node::Node;
 use crate::runtime::task::core_task::CoreTask;
+use crate::wire::gossip::Lineage;
 use crate::wire::program::{Agreement, ProgramStatus};
 
 /// How soon the agreement follows a removal, or the first use of a version.
@@ -41,8 +42,20 @@ pub(super) fn learn(node: &Node, identity: &NodeIdentity, theirs: &Agreement) {
 
 /// Changes the agreement if the connected nodes call for that.
 pub(super) fn settle(node: &Node, identity: &NodeIdentity) {
-    let (heard, unheard) = census(node);
-    if identity.level() >= levels::PROGRAMS && identity.peers.program.settle(&heard, unheard.len()) {
+    let (program, (heard, mut unheard)) = (&identity.peers.program, census(node));
+    if identity.lineage() != Lineage::Joined {
+        // Only a node that joined may know members merely from hints.
+        let listed = node.known_nodes.nodes();
+        unheard.retain(|other| listed.iter().any(|known| known.node == *other));
+    } else if program.agreement().is_none() {
+        // Joining nodes that have heard only each other do not speak for the cluster.
+        let is_member =
+            |other: &NodeId| node.peer(*other).is_some_and(|peer| peer.is_member.load(Ordering::Relaxed));
+        if !unheard.is_empty() && !heard.iter().any(is_member) {
+            return;
+        }
+    }
+    if identity.level() >= levels::PROGRAMS && program.settle(&heard, unheard.len()) {
         announce(node, identity);
     }
 }

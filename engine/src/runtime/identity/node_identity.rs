@@ -151,7 +151,7 @@ impl NodeIdentity {
         ![0, incarnation].contains(&self.peers.lock().remembered(node, CoreId(0)).incarnation)
     }
 
-    fn lineage(&self) -> Lineage {
+    pub(crate) fn lineage(&self) -> Lineage {
         match self.known.restore.get() {
             Some(fingerprint) => Lineage::Restored(*fingerprint),
             None if self.known.saved_nodes().roster.founders.is_empty() => Lineage::Joined,
@@ -302,8 +302,8 @@ impl NodeIdentity {
         }
         drop(peers);
         if let Some(theirs) = greeting.build() {
-            let program = &self.peers.program;
-            program.build.judge(program.agreement().as_ref(), hello.node, theirs)?;
+            let is_founding = self.is_new() || introduction.as_ref().is_some_and(|it| it.is_new);
+            self.peers.program.judge(hello.node, theirs, is_founding)?;
         }
         let ours = versions_at(self.level());
         ours.highest_common(hello.versions).ok_or(Reject::VersionMismatch {

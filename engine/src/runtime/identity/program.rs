@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use logdrive_api::{Declaration, VersionGate};
 use logdrive_shard::NodeId;
 
+use crate::wire::Reject;
 use crate::wire::program::{Agreement, Build};
 
 /// Shared by the cores and the directory writer. A change takes effect before it is saved, so a full disk keeps no node out.
@@ -39,6 +40,16 @@ impl KnownProgram {
 
     pub(crate) fn agreement(&self) -> Option<Agreement> {
         self.lock().agreement.clone().map(|known| self.with_use(known))
+    }
+
+    /// Accepts or refuses a peer's build. `is_founding`: one of the two is a founder that has never connected.
+    pub(crate) fn judge(&self, peer: NodeId, theirs: &Build, is_founding: bool) -> Result<(), Reject> {
+        match &self.lock().agreement {
+            None if is_founding && !self.build.may_found_with(theirs) => {
+                Err(Reject::OtherProgram { node: peer })
+            }
+            agreement => self.build.judge(agreement.as_ref(), peer, theirs),
+        }
     }
 
     /// Records the build of an accepted peer.

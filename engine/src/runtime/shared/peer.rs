@@ -27,6 +27,8 @@ pub(crate) struct Peer {
     pub(crate) has_removed_us: AtomicBool,
     /// Its node list and its agreement on the program have arrived since this node started.
     pub(crate) has_gossiped: AtomicBool,
+    /// It has opened a link as a node that founded the cluster or had met it.
+    pub(crate) is_member: AtomicBool,
     /// The node that the last refusal found fault with; 0 if that could be either side.
     pub(crate) at_fault: AtomicU32,
     /// How many connections for requests or messages it has opened.
@@ -68,6 +70,7 @@ impl Peer {
             is_refusal_unlogged: AtomicBool::new(false),
             has_removed_us: AtomicBool::new(false),
             has_gossiped: AtomicBool::new(false),
+            is_member: AtomicBool::new(false),
             at_fault: AtomicU32::new(0),
             connections: AtomicU64::new(0),
             newest_with_messages: Mutex::default(),

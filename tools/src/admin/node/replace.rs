@@ -151,7 +151,17 @@ fn check_program(cluster: &mut ClusterClient, new: u32, clients: &str) -> Result
             Err(reject) => reject.to_string(),
         },
         None if ours.product.keyspace == theirs.product.keyspace => return Ok(()),
-        None => format!("node {new} runs another program than the cluster"),
+        None => {
+            // Those nodes have accepted it, and remember its directory.
+            let help = format!(
+                "stop it, run `logdrive node remove {new}`, and start the cluster's program under an unused number"
+            );
+            return Err(Failure::with_help(
+                Exit::Refused,
+                format!("node {new} runs another program than the cluster"),
+                help,
+            ));
+        }
     };
     let program = output::printable(&ours.product.program);
     let help = format!(

@@ -81,11 +81,9 @@ impl Backend {
         }
     }
 
-    /// See [`DiskMachine::stamp`](crate::api::DiskMachine::stamp).
-    pub(crate) fn stamp(&self, payload: &mut [u8]) {
-        if let Some(disk) = &self.disk {
-            disk.stamp(payload);
-        }
+    /// See [`DiskMachine::stamp`](crate::api::DiskMachine::stamp). Returns the place for the time, which may depend on the stamp.
+    pub(crate) fn stamp(&self, payload: &mut [u8]) -> Option<usize> {
+        self.disk.as_ref()?.stamp(payload)
     }
 
     pub(crate) fn set_level(&self, level: u16) {
