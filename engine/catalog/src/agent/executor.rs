@@ -98,7 +98,7 @@ impl Agent {
     fn next_step(&self, operation: &Operation) -> Option<(Job, u64, GroupOperation)> {
         let (id, me) = (operation.id, self.options.node);
         let group = operation.change.group().or(operation.new_group)?;
-        let led = self.own.leads.get(&group);
+        let (led, exists) = (self.own.leads.get(&group), |node| self.nodes.contains_key(&node));
         let (job, step) = match &operation.change {
             Change::Create { voters } if voters.contains(&me) => {
                 (Job::Run(id), GroupOperation::Create { voters: node_ids(voters) })
@@ -116,7 +116,8 @@ impl Agent {
                 (job, GroupOperation::Move { voters: node_ids(present) })
             }
             Change::Move { voters, .. }
-                if let Some(step) = step_towards(&led?.record, voters, operation.copies.as_deref()) =>
+                if let Some(step) =
+                    step_towards(&led?.record, voters, operation.copies.as_deref(), exists) =>
             {
                 (if matches!(step, GroupOperation::Move { .. }) { Job::Run(id) } else { Job::Copy(id) }, step)
             }
@@ -167,7 +168,8 @@ impl Agent {
             return self.own.leads.contains_key(&lower).then_some(merge);
         }
         // A copy merges its own replicas, as a voter does.
-        let next = |report: &GroupReport| step_towards(&report.record, voters, Some(copies));
+        let exists = |node| self.nodes.contains_key(&node);
+        let next = |report: &GroupReport| step_towards(&report.record, voters, Some(copies), exists);
         if let Some(step) = self.own.leads.get(&upper).and_then(next) {
             return Some((Job::Gather(operation.id), upper, step));
         }
@@ -195,12 +197,19 @@ impl Job {
 }
 
 /// The next step that brings a group to these voters and copies. New copies come first, so that a voter can stay as one.
-fn step_towards(now: &GroupRecord, voters: &[u32], copies: Option<&[u32]>) -> Option<GroupOperation> {
+fn step_towards(
+    now: &GroupRecord,
+    voters: &[u32],
+    copies: Option<&[u32]>,
+    exists: impl Fn(u32) -> bool,
+) -> Option<GroupOperation> {
     let copies = copies.unwrap_or(&now.copies);
     if now.voters == voters {
         return (now.copies != copies).then(|| GroupOperation::SetCopies { nodes: node_ids(copies) });
     }
-    let both = Vec::from_iter(BTreeSet::from_iter(now.copies.iter().chain(copies).copied()));
+    // A group refuses any list of copies that names a removed node.
+    let present = now.copies.iter().filter(|node| exists(**node));
+    let both = Vec::from_iter(BTreeSet::from_iter(present.chain(copies).copied()));
     Some(match both == now.copies {
         true => GroupOperation::Move { voters: node_ids(voters) },
         false => GroupOperation::SetCopies { nodes: node_ids(&both) },
@@ -249,4 +258,16 @@ pub(super) fn outcome(job: Job, result: Result<(), Error>) -> Option<(u64, Outco
 
 pub(super) fn node_ids(nodes: &[u32]) -> Vec<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn move_does_not_ask_for_copy_on_removed_node() {
+        let now = GroupRecord { voters: vec![1, 4, 7], copies: vec![2, 5], ..GroupRecord::default() };
+        let step = step_towards(&now, &[4, 5, 7], Some(&[6]), |node| node > 3);
+        assert!(matches!(step, Some(GroupOperation::SetCopies { nodes }) if nodes == node_ids(&[5, 6])));
+    }
 }

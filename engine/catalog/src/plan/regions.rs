@@ -65,7 +65,8 @@ pub(super) fn spread_catalog(draft: &mut Draft<'_>, group: u64, record: &GroupRe
     let catalog = draft.catalog;
     let usable = || catalog.nodes.keys().filter(|node| !is_leaving(draft, **node));
     let regions = BTreeSet::from_iter(usable().filter_map(|node| catalog.region_of(*node)));
-    let replicas = if regions.len() > 3 || (catalog.is_pinned && record.voters.len() == 5) { 5 } else { 3 };
+    let wants_five = regions.len() > 3 || (catalog.is_pinned && record.voters.len() == 5);
+    let replicas = if wants_five && usable().count() >= 5 { 5 } else { 3 };
     let copies = regions.iter().take(CATALOG_COPIES_MAX).map(|region| (*region).clone()).collect();
     let voters = regions.into_iter().cloned().collect();
     follow(draft, group, record, &Rule { keys: Default::default(), voters, replicas, leader: None, copies });
@@ -106,7 +107,7 @@ fn follow(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, rule: &Rule) 
     let (mut copies, lack_of_copy) = choose_copies(draft, group, record, rule, &voters);
     if lack.is_some() || copies.iter().any(|node| down.contains(node)) {
         // No copy can go before all others have caught up.
-        copies.extend(&record.copies);
+        copies.extend(record.copies.iter().filter(|node| catalog.nodes.contains_key(node)));
     }
     let copies = Some(Vec::from_iter(copies)).filter(|copies| *copies != record.copies);
     let leader = choose_leader(draft, record, rule, &voters);

@@ -270,6 +270,7 @@ pub(crate) fn let_catalog_follow(cluster: &mut ClusterClient, voters: &[u32]) {
 }
 
 /// Swaps one voter of the catalog's own group, if an operator has placed it. Otherwise it follows group 1.
+/// With rules, it chooses its voters and copies itself, and leaves a node that is draining.
 pub(crate) fn replace_in_catalog(
     old: u32,
     new: u32,
@@ -277,6 +278,14 @@ pub(crate) fn replace_in_catalog(
     common: &CommonArgs,
 ) -> Result<(), Failure> {
     let mut client = CatalogClient::open(common)?;
+    if !client.catalog.rules().is_empty() && !client.overview.is_paused {
+        if client.catalog.nodes.get(&old).is_some_and(|node| !node.draining) {
+            let mut request = client.request()?;
+            request.draining.insert(old, true);
+            client.submit(&request)?;
+        }
+        return Ok(());
+    }
     let catalog = &client.catalog;
     let own = catalog.groups.range(CATALOG_GROUPS).next_back().filter(|_| catalog.is_pinned);
     let Some((&group, record)) = own.filter(|(_, own)| own.voters.contains(&old)) else { return Ok(()) };

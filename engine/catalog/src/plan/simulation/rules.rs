@@ -113,3 +113,28 @@ fn rule_that_cannot_be_met_says_why_and_moves_nothing_out() {
     let refusal = world.catalog.execute(Command::Request(request)).unwrap_err();
     assert_eq!(refusal, Refusal::NoSuchRegion { region: "d".to_owned() });
 }
+
+#[test]
+fn catalog_on_few_nodes_replaces_removed_members() {
+    for (nodes, voters_after) in [(4, 3), (2, 1)] {
+        let mut catalog = catalog(0, 0, 4);
+        let place = |node| {
+            (
+                node,
+                Some(NodeRecord { region: Some(format!("r{node}")), weight: 100, ..NodeRecord::default() }),
+            )
+        };
+        let own = GroupRecord { voters: vec![1], copies: vec![9], ..GroupRecord::default() };
+        let first = GroupRecord { keys: Some(Keys::default()), voters: vec![1], ..GroupRecord::default() };
+        let groups = [(1, first), (crate::CATALOG_GROUPS.start, own)].into();
+        update(&mut catalog, Update { nodes: (1..=nodes).map(place).collect(), groups, ..Update::default() });
+        let request = crate::Request { rules: vec![rule(0, None, &["r1"], &[])], ..catalog.request(2) };
+        catalog.execute(Command::Request(request)).unwrap();
+        let step = round(&catalog, &Situation::default()).steps.remove(0);
+        assert!(
+            matches!(&step.change, Change::Move { voters, .. } if voters.len() == voters_after),
+            "{step:?}"
+        );
+        assert!(step.copies.is_some_and(|copies| !copies.contains(&9)));
+    }
+}
