@@ -336,6 +336,8 @@ fn removed_range_survives_restart_during_interrupted_recovery() {
     recover(&mut transport, &options, &plan).unwrap_err();
     drop(transport);
     halves.cluster.run_for(ms(3_000));
+    // Beside an older build, no search for the owners keeps the range.
+    halves.cluster.setup.frame_version = 8;
     halves.power_loss(3);
     halves.cluster.start(3);
     halves.cluster.run_for(ms(60_000));
