@@ -114,6 +114,10 @@ impl Connection {
         verb: &str,
         groups: &[u64],
     ) -> Result<Vec<T>, RequestError> {
+        if groups.is_empty() {
+            // An empty pipeline is an error.
+            return Ok(Vec::new());
+        }
         let mut pipeline = redis::pipe();
         for group in groups {
             pipeline.cmd("LOGDRIVE").arg("GROUP").arg(verb).arg(group);
