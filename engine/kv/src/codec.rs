@@ -27,7 +27,7 @@
 //!
 //! A transaction is operation 0 of version 3. Its first string holds pairs of strings: each watched key and
 //! its version (u64). Its steps follow as encoded commands and queries, so query numbers are permanent too.
-//! The queries 45 and 46, for the length and a part of a string (not released yet), need level 8.
+//! The queries 45 and 46, for the length and a part of a string (since 8056f606, not released yet), need level 8.
 
 mod header;
 mod numbers;

@@ -40,7 +40,7 @@
 //! | `manifest-a`, `manifest-b` | 1 | d448729c, at any level; older builds ignore them, and level 7 requires one | |
 //! | `history` | 1 | 1eb8feaa, once the node has met a recovery at level 7; older builds ignore it | |
 //! | `times` | 1 | 1eb8feaa, at any level; older builds ignore it, and it may be deleted | |
-//! | `program` | 1 | 0.1.4, not released yet, at level 8; a lost one is learned again | |
+//! | `program` | 1 | dc90c6c0, at level 8; a lost one is learned again | |
 //!
 //! The feature level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.
