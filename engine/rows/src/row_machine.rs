@@ -174,10 +174,10 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
     /// An older build stops at a command of this version, even if that never reaches the machine.
     fn note_version(&self, entry: &ApplyEntry<'_>) {
         if let Some((_, Entry::Command(command))) = Entry::decode(entry.payload)
-            && let Some(needed) = self.version_of(command)
+            && command.version <= M::VERSION
         {
             self.declaration.gate.note_used(command.version);
-            if needed > command.version {
+            if self.version_of(command) > Some(command.version) {
                 self.declaration.gate.warn_of_missing_version(entry);
             }
         }
