@@ -1,6 +1,6 @@
 //! Choosing the next job of each group that has none in flight.
 
-use logdrive_shard::{Intent, LogIndex, Membership, Moment};
+use logdrive_shard::{EntryKind, Intent, LogIndex, Membership, Moment};
 
 use super::handler::ApplyHandler;
 use super::progress::ENTRY_COST_BYTES;
@@ -8,8 +8,7 @@ use crate::activities::snapshots::queries::applied_membership_bytes;
 use crate::activities::splits::fork::{ChildState, fork_task};
 use crate::activities::store::loans::{lend, postpone, takes_heavy_job};
 use crate::activities::store::sync::probe_store_by;
-use crate::api::COSTLY_PER_CALL_MAX;
-use crate::api::StateMachine;
+use crate::api::{COSTLY_PER_CALL_MAX, StateMachine};
 use crate::base::slot::SlotFlags;
 use crate::levels;
 use crate::mutant;
@@ -221,11 +220,12 @@ impl ApplyHandler<'_> {
         (group.has_applied, group.needs_summary) = (matches!(task, Task::Apply(_)), false);
         let reads = if has_state { std::mem::take(&mut group.reads) } else { Vec::new() };
         group.call = task.name(!reads.is_empty());
-        group.call_bytes = Some(if matches!(task, Task::Open | Task::Apply(_)) {
-            0
-        } else {
-            self.machine.state_bytes(slot)
-        });
+        let is_short = match &task {
+            // A configuration may split or merge.
+            Task::Apply(batch) => !batch.kinds.contains(&EntryKind::Config),
+            task => matches!(task, Task::Open),
+        };
+        group.call_bytes = Some(if is_short { 0 } else { self.machine.state_bytes(slot) });
         let is_isolated = applied < group.isolated_until;
         let is_merged = matches!(task, Task::Freeze(_)) && {
             let (index, membership) = self.rafts[slot as usize].committed_membership();
