@@ -18,6 +18,7 @@ use super::types::{GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, R
 use crate::ask::Place;
 use crate::mutant;
 use crate::wire::groups::Parent;
+use crate::wire::maintenance::common::Held;
 
 /// New replicas get numbers this far above those that the survivors report, and so above any in a tombstone that was not reported.
 const NUMBERS_SKIPPED: u32 = 1 << 10;
@@ -191,10 +192,21 @@ pub(super) fn decide<'a>(
     let stale = aside::left_behind(census, healthy, &dissolved, &spans);
     let members = stale.iter().filter(|it| !it.details.is_kept);
     decision.dismissed.extend(members.map(|it| (it.place, GroupId(it.report.group))));
+    // A state that cannot be read must not keep the others down. Nothing deletes it before the last round, which lists it again.
+    let stays = |it: &&&Survivor| {
+        let group = GroupId(it.report.group);
+        let mut changed = decision.choices.iter().map(|choice| choice.key).chain(dissolved.iter().copied());
+        !decision.choices.is_empty()
+            && it.details.is_kept
+            && it.details.held == Held::Unknown
+            && changed.all(|key| key.0 != group)
+    };
+    let later = BTreeSet::from_iter(stale.iter().filter(stays).map(|it| (it.place, it.report.group)));
     let ended = ended.chain(stale);
     decision.set_aside =
         aside::list(census, replaced.chain(ended).filter(|_| !mutant::RECOVERY_KEEPS_NOTHING.on()));
     decision.plan.set_aside = decision.set_aside.iter().map(|(_, state)| state.clone()).collect();
+    decision.set_aside.retain(|(place, state)| !later.contains(&(*place, state.group.0)));
     for (key, survivors) in stateless {
         decide_stateless(&mut decision, census, key, survivors, options);
     }

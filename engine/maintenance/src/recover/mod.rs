@@ -326,6 +326,8 @@ impl<'a> Run<'a> {
     fn await_commits(&mut self) -> Result<Census, RecoverError> {
         (self.options.on_step)("waiting for each group to commit an entry");
         let mut probes = BTreeMap::<(Place, u64), Position>::new();
+        // When each group that commits was first seen at each applied index.
+        let mut applied_at = BTreeMap::new();
         let began = self.transport.now();
         let (mut progress_at, mut unhindered_at, mut reported_at) = (began, began, began);
         let (mut busy_before, mut backlog_before) = (0, 0);
@@ -347,9 +349,10 @@ impl<'a> Run<'a> {
                 if survivors.iter().filter(applies).any(has_committed) && self.healthy.insert(key.clone()) {
                     progress_at = now;
                 }
-                let has_stopped = now.since(began) >= self.election
-                    && survivors.iter().any(has_committed)
-                    && survivors.iter().all(|it| it.is_broken() || !it.number().is_some());
+                let applied = survivors.iter().map(|it| it.details.applied).max();
+                let has_stopped = survivors.iter().any(has_committed)
+                    && survivors.iter().all(|it| it.is_broken() || !it.number().is_some())
+                    && now.since(*applied_at.entry((key.0, applied)).or_insert(now)) >= self.election;
                 if self.healthy.contains(key) || is_removed(survivors) || has_stopped {
                     continue;
                 }

@@ -95,7 +95,8 @@ impl<'a> Spans<'a> {
             let is_unread = stale.details.held == Held::Pending || stale.report.problem.is_some();
             return is_unread
                 && !stale.is_hollow()
-                && family.is_some_and(|family| is_leaving || family.has_gap());
+                && family
+                    .map_or(is_leaving && stale.details.may_split, |family| is_leaving || family.has_gap());
         };
         let Some(family) = family.filter(|family| is_leaving || !family.is_unsure) else { return is_leaving };
         // The best states stay, so an equal one is proof enough.

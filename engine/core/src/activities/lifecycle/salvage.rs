@@ -9,6 +9,7 @@ use crate::activities::merges::watches::watch;
 use crate::api::{DiskFault, StateMachine};
 use crate::base::slot::SlotFlags;
 use crate::consensus::copies::heard_commit;
+use crate::consensus::schedule::after_elections;
 use crate::consensus::step::end_step;
 use crate::levels;
 use crate::mutant;
@@ -19,6 +20,8 @@ use crate::wire::owners::{Custody, Rank};
 
 /// The longest chain of merges that is followed.
 const MERGES_MAX: usize = 64;
+/// A recovery repeats an open question within this many election timeouts.
+const REPEAT_ELECTIONS: u32 = 4;
 
 impl LifecycleHandler<'_> {
     pub(crate) fn survey_details(&mut self, question: Survey) -> Detailed {
@@ -136,15 +139,19 @@ impl LifecycleHandler<'_> {
         if applied < goal && !goes_on {
             return if why.is_none() { Aside::Writing(applied.0) } else { Aside::Waiting(why) };
         }
-        // An interrupted recovery may have left an earlier one.
+        let (now, asked) = (self.parts.now, &mut self.parts.retirements.asked);
+        let wanted =
+            asked.remove(&slot).filter(|asked| goes_on && now < asked.1).map_or(applied, |asked| asked.0);
+        // An interrupted recovery, or the node itself, may have left an earlier one.
         if let Some((_, path)) =
-            snapshots.set_aside.remove(&slot).filter(|(index, _)| *index == applied || goes_on)
+            snapshots.set_aside.remove(&slot).filter(|(index, _)| (wanted..=applied).contains(index))
         {
             return Aside::Done(path);
         }
         if applied == LogIndex(0) {
             return Aside::Empty;
         }
+        asked.insert(slot, (wanted, after_elections(&self.parts.config, now, REPEAT_ELECTIONS)));
         begin_refill(self.parts, snapshots, slot)
             .into_iter()
             .for_each(|refill| refill.is_for_recovery = true);

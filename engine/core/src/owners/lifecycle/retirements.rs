@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use logdrive_shard::Moment;
+use logdrive_shard::{LogIndex, Moment};
 
 use super::proofs::OwnerSearch;
 use crate::base::replica::CommittedMembership;
@@ -34,6 +34,8 @@ pub(crate) struct Retirements {
     pub(crate) kept: BTreeMap<u32, Moment>,
     /// The latest files in which this core has set a state aside by itself.
     pub(crate) files: VecDeque<String>,
+    /// For a state that a recovery wants set aside: its index at the first question, and when the next counts as another recovery's.
+    pub(crate) asked: BTreeMap<u32, (LogIndex, Moment)>,
 }
 
 impl Retirements {
@@ -105,6 +107,7 @@ impl Retirements {
         self.needs.remove(&slot);
         self.searches.remove(&slot);
         self.released.remove(&slot);
+        self.asked.remove(&slot);
         self.kept.remove(&slot);
     }
 }
