@@ -1,6 +1,6 @@
 //! Choosing the next job of each group that has none in flight.
 
-use logdrive_shard::{EntryKind, Intent, LogIndex, Membership, Moment};
+use logdrive_shard::{Intent, LogIndex, Membership, Moment};
 
 use super::handler::ApplyHandler;
 use super::progress::ENTRY_COST_BYTES;
@@ -17,6 +17,7 @@ use crate::owners::apply::disk::worker::job::{GroupJob, Task, Work};
 use crate::owners::apply::disk::{ErrandState, LENT_BYTES_MAX};
 use crate::owners::log::cold_reads::ReadPurpose;
 use crate::owners::machine::sessions::command_of;
+use crate::wire::EntryKind;
 use crate::wire::EntryKind;
 
 /// A job takes no more entries once it has this many bytes.
