@@ -18,7 +18,6 @@ use crate::owners::apply::disk::{ErrandState, LENT_BYTES_MAX};
 use crate::owners::log::cold_reads::ReadPurpose;
 use crate::owners::machine::sessions::command_of;
 use crate::wire::EntryKind;
-use crate::wire::EntryKind;
 
 /// A job takes no more entries once it has this many bytes.
 const JOB_BYTES: u64 = 1 << 20;
