@@ -46,7 +46,10 @@ impl ProposalHandler<'_> {
         let leads = self.rafts.get(slot.0 as usize).is_some_and(|group| group.serves());
         match if leads { self.time_to_write(slot.0) } else { Ok(0) } {
             Ok(time) => {
-                let place = self.backend.stamp(&mut entry[start..]).unwrap_or(place);
+                // The place may depend on the stamp.
+                let is_stamped = self.backend.stamp(&mut entry[start..]);
+                let place =
+                    is_stamped.then(|| self.machine.time_at(&entry[start..])).flatten().unwrap_or(place);
                 write_time(entry, start + place, time);
                 self.propose_or_refuse(port, token, slot, (kind, entry));
             }

@@ -81,9 +81,9 @@ impl Backend {
         }
     }
 
-    /// See [`DiskMachine::stamp`](crate::api::DiskMachine::stamp). Returns the place for the time, which may depend on the stamp.
-    pub(crate) fn stamp(&self, payload: &mut [u8]) -> Option<usize> {
-        self.disk.as_ref()?.stamp(payload)
+    /// See [`DiskMachine::stamp`](crate::api::DiskMachine::stamp). Returns false for a machine in memory, which has none.
+    pub(crate) fn stamp(&self, payload: &mut [u8]) -> bool {
+        self.disk.as_ref().inspect(|disk| disk.stamp(payload)).is_some()
     }
 
     pub(crate) fn set_level(&self, level: u16) {

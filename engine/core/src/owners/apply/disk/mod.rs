@@ -170,9 +170,8 @@ impl OnDisk {
         self.store.settings().trailing_log_bytes
     }
 
-    pub(super) fn stamp(&self, payload: &mut [u8]) -> Option<usize> {
+    pub(super) fn stamp(&self, payload: &mut [u8]) {
         self.store.machine().stamp(payload);
-        self.store.machine().time_at(payload)
     }
 
     pub(super) fn set_level(&self, level: u16) {
