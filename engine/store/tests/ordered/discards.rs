@@ -161,7 +161,7 @@ fn removed_neighbour_proves_nothing_about_the_keys_above_it() {
     scene.cluster.insist_on(2, GroupOperation::Remove);
     scene.power_cycle();
     scene.cluster.run_for(ms(10_000));
-    assert_eq!(scene.stored_rows(), 3);
+    assert_eq!((scene.stored_rows(), scene.files_set_aside()), (0, 1));
 }
 
 #[test]

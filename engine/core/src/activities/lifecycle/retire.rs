@@ -108,7 +108,11 @@ impl LifecycleHandler<'_> {
         {
             return None;
         }
-        let proof = self.prove(slot, (index, &members));
+        let proof = match self.parts.retirements.searches.get(&slot).is_some_and(|search| search.is_dead_end)
+        {
+            true => self.prove_or_set_aside(slot, (index, &members)),
+            false => self.prove(slot, (index, &members)),
+        };
         if proof.is_none() {
             self.parts.retirements.kept.entry(slot).or_insert(self.parts.now);
         }

@@ -39,6 +39,8 @@ pub(crate) struct OwnerSearch {
     pub(crate) candidates: BTreeSet<GroupId>,
     /// The candidate whose keys end just below them.
     passed: Option<GroupId>,
+    /// It has met a removed group, so some keys may never have an owner again.
+    pub(crate) is_dead_end: bool,
     pub(crate) proof: Option<Proof>,
     /// When it began or last got further, when to ask again, and when its result was last wanted.
     pub(crate) since: Moment,
@@ -61,6 +63,7 @@ impl OwnerSearch {
             expected,
             candidates,
             passed: None,
+            is_dead_end: false,
             proof: None,
             since: now,
             ask_at: now,
@@ -101,6 +104,7 @@ impl OwnerSearch {
                 let has_all = group == self.state.0 || unproven.keys().is_some_and(|keys| keys.are_slots);
                 let is_ahead = group == self.expected || Some(group) != self.passed;
                 self.proof = (has_all && is_ahead).then_some(Proof::Removed);
+                self.is_dead_end |= is_ahead;
                 None
             }
         };
