@@ -85,7 +85,8 @@ impl Workload for Queues {
                 queue.past.iter().rev().take_while(|(_, until)| *until >= kept).map(|(jobs, _)| jobs);
             let is_listed =
                 |jobs: &Range<u64>| jobs.clone().map(Ok).eq(list.split_whitespace().map(str::parse));
-            let found = [&queue.jobs].into_iter().chain(&next).chain(earlier).cloned().find(is_listed);
+            let found =
+                [&queue.jobs].into_iter().chain(&next).chain(earlier).find(|jobs| is_listed(jobs)).cloned();
             let Some(jobs) = found else { bail!("{key} has the jobs [{list}], and not {:?}", queue.jobs) };
             queue.advance(jobs);
         }
