@@ -65,8 +65,9 @@ pub(super) fn destroy(cluster: &mut Cluster, nodes: &[usize]) {
 #[track_caller]
 pub(super) fn recover(cluster: &Cluster, options: &str, code: i32) -> Value {
     let line = format!(
-        "recover --yes --json --wait 60 --timeout-ms 60000 --addr {} {options}",
-        cluster.nodes[0].clients
+        "recover --yes --json --wait 60 --timeout-ms 60000 --addr {} --entries-dir {} {options}",
+        cluster.nodes[0].clients,
+        cluster.nodes[0].dir.parent().unwrap().display()
     );
     let output = retry("the survivors to agree", || {
         let output = logdrive(&words(line.trim_end()));
@@ -366,8 +367,7 @@ fn group_with_all_copies_damaged_continues_before_the_damage() {
     restart(&mut cluster, &[0, 1, 2]);
     expect(&cluster, "doctor", UNWELL, "recover --dry-run");
     expect(&cluster, "recover --dry-run", DONE, "after DAMAGE, certainly those up to entry");
-    let dir = tempfile::tempdir().unwrap();
-    let report = recover(&cluster, &format!("--entries-dir {}", dir.path().display()), DONE);
+    let report = recover(&cluster, "", DONE);
     let saved =
         std::fs::read_to_string(report["done"]["saved_entries"][0]["file"].as_str().unwrap()).unwrap();
     assert!(saved.contains(&b"intact".map(|byte| format!("{byte:02x}")).concat()), "{saved}");
