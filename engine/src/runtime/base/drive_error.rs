@@ -102,8 +102,8 @@ pub enum DriveError {
     },
     /// The data directory is a copy, and its links lead to files that the original still uses.
     #[error(
-        "the drive at {} has the files of {}, and this data directory is a copy of that: copy the drive too, and name the copy in the \
-         settings. If this directory replaces the other, rename or delete that first", drive.display(), original.display()
+        "the drive at {} was last used by {}, another copy of this data directory: start that one, or copy it with its drives and name \
+         those in the settings. If this copy replaces it, rename the other, and keep it until this one has started", drive.display(), original.display()
     )]
     Shared {
         /// The directory.
