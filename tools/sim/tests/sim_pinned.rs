@@ -188,6 +188,11 @@ fn seeds_with_merges_reach_their_cases() {
             "--seed 8101966 --profile scale --ticks 3000 --dynamic-groups --machine kv --merges --recover --long-tasks --comparisons --levels 7",
             &["groups merged", "lost nodes that learn of the recovery"],
         ),
+        // A group absorbs one that was no neighbour, so some of that one's keys have no owner.
+        (
+            "--seed 8700094 --profile scale --ticks 3000 --on-disk --merges --auto-timing --backups --levels 8",
+            &["groups merged"],
+        ),
         // A group absorbs one of another core.
         (
             "--seed 66201192 --profile default --ticks 1000 --on-disk --merges --links-on-demand --levels 7",

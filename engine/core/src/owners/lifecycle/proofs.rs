@@ -39,7 +39,7 @@ pub(crate) struct OwnerSearch {
     pub(crate) candidates: BTreeSet<GroupId>,
     /// The candidate whose keys end just below them.
     passed: Option<GroupId>,
-    /// It has met a removed group, so some keys may never have an owner again.
+    /// It has met a removed group or a gap, so some keys may never have an owner again.
     pub(crate) is_dead_end: bool,
     pub(crate) proof: Option<Proof>,
     /// When it began or last got further, when to ask again, and when its result was last wanted.
@@ -87,7 +87,10 @@ impl OwnerSearch {
                 self.passed = Some(group);
                 Some(self.expected)
             }
-            Custody::Holds(held, _) => {
+            Custody::Holds(held, rank) => {
+                // A machine may absorb a group that was no neighbour, and no link leads to lower keys.
+                let is_above = unproven.keys().is_some_and(|keys| held.start > keys.start);
+                self.is_dead_end |= is_above && group == self.expected && *rank > self.state.1;
                 let ends = held.end.as_ref().zip(unproven.keys());
                 let next = ends.filter(|(end, keys)| **end <= keys.start).map(|_| GroupId(held.next));
                 self.expected = next.filter(|_| group == self.expected).unwrap_or(self.expected);
