@@ -3,7 +3,7 @@
 //! An activity's `handler.rs` lists the owners that it may touch. Its procedures are methods of that handler. Those that
 //! need only two or three owners may take them as parameters instead, so that a caller need not have the others.
 //!
-//! An activity calls only lower ones. `tools/xtask/src/rules.rs` has their order.
+//! An activity calls only lower ones. `tools/rigs/xtask/src/rules.rs` has their order.
 
 pub(crate) mod apply;
 pub(crate) mod backup;

@@ -52,7 +52,7 @@ impl Docs {
             ensure!(
                 json["format_version"] == FORMAT_VERSION,
                 "rustdoc writes version {} of its JSON, and xtask reads {FORMAT_VERSION}: use the rust-version of \
-                 Cargo.toml, or update tools/xtask/src/api/",
+                 Cargo.toml, or update tools/rigs/xtask/src/api/",
                 json["format_version"]
             );
             for (id, summary) in entries(&json["paths"]).filter(|(_, summary)| summary["crate_id"] == 0) {

@@ -44,14 +44,14 @@ fn successor(files: &[(&str, &str)]) -> TempDir {
     let listing = xtask(checkout(&[("a/src/lib.rs", RELEASE)]).path(), &["api", "."]);
     assert!(listing.status.success(), "{listing:?}");
     let folder = checkout(files);
-    fs::create_dir_all(folder.path().join("tools/xtask/api")).expect("a folder");
-    fs::write(folder.path().join("tools/xtask/api/one.api"), listing.stdout).expect("a file");
+    fs::create_dir_all(folder.path().join("tools/rigs/xtask/api")).expect("a folder");
+    fs::write(folder.path().join("tools/rigs/xtask/api/one.api"), listing.stdout).expect("a file");
     folder
 }
 
 /// What the check prints if it fails.
 fn complaints(folder: &TempDir, exceptions: &str) -> Option<String> {
-    fs::write(folder.path().join("tools/xtask/api/exceptions.txt"), exceptions).expect("a file");
+    fs::write(folder.path().join("tools/rigs/xtask/api/exceptions.txt"), exceptions).expect("a file");
     let output = xtask(folder.path(), &["api"]);
     (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
 }

@@ -37,7 +37,7 @@ fn run() -> Result<Vec<String>> {
             let workspace = here()?;
             let today = api::Api::build(&workspace, &xtask)?;
             print!("{}", today.summary());
-            return today.check(&workspace.root.join("tools/xtask/api"));
+            return today.check(&workspace.root.join("tools/rigs/xtask/api"));
         }
         ["api", checkout, ref kept @ ..] => {
             let api = api::Api::build(&Workspace::containing(Path::new(checkout))?, &xtask)?;

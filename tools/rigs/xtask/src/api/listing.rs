@@ -1,4 +1,4 @@
-//! The files of `tools/xtask/api/`: the listing of each release, and the exceptions.
+//! The files of `tools/rigs/xtask/api/`: the listing of each release, and the exceptions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -4,7 +4,7 @@
 //! name that is not listed. `cargo xtask tidy DIR` shows what holds in a folder today.
 
 /// This file, for messages.
-pub(crate) const RULES_FILE: &str = "tools/xtask/src/rules.rs";
+pub(crate) const RULES_FILE: &str = "tools/rigs/xtask/src/rules.rs";
 
 /// What a workspace must look like. Paths are relative to its root.
 pub struct Rules<'a> {
@@ -67,7 +67,7 @@ const LAYERS: &[(&str, &str)] = &[
         < requests < port < node < server < lib",
     ),
     (
-        "tools/chaos/src",
+        "tools/rigs/chaos/src",
         "options report < client sandbox < cluster workloads < operator < faults < modes < main",
     ),
     (
@@ -98,7 +98,7 @@ const CYCLES: &[(&str, &str)] = &[
     ("tools/src/admin/import", "mod target"),
     ("tools/src/offline/snapshot", "inspect mod verify"),
     ("tools/src/offline/wal", "dump mod survey verify"),
-    ("tools/testkit/src/simulated", "mod store"),
+    ("tools/rigs/testkit/src/simulated", "mod store"),
     ("wal/src", "sim sim/handle sim/perform"),
     (
         "wal/src",
