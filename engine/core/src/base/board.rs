@@ -10,9 +10,8 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use logdrive_shard::{GroupId, LogIndex, Moment, Term};
+use logdrive_shard::{GroupId, LogIndex, Membership, Moment, Term};
 
-use super::replica::CommittedMembership;
 use crate::api::MergeRefusal;
 use crate::ids::CoreId;
 use crate::wire::owners::Custody;
@@ -22,7 +21,9 @@ use crate::wire::owners::Custody;
 pub(crate) struct Sighting {
     pub(crate) creation_id: u32,
     pub(crate) root: GroupId,
-    pub(crate) committed: CommittedMembership,
+    /// Its last committed configuration, and the index of that.
+    pub(crate) members: Membership,
+    pub(crate) configured_at: LogIndex,
     /// This node has applied that configuration.
     pub(crate) is_applied: bool,
     /// The term of its last committed entry.
@@ -43,6 +44,13 @@ pub(crate) struct Sighting {
 
 /// The parcel of a frozen group, or why there is none.
 pub(crate) type Packed = Result<Arc<Vec<u8>>, MergeRefusal>;
+
+/// The groups of a [`Watch`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Pair {
+    pub(crate) watched: GroupId,
+    pub(crate) watching: GroupId,
+}
 
 /// One group's interest in another.
 pub(crate) struct Watch {
@@ -91,8 +99,7 @@ pub(crate) struct Glimpses {
 
 /// Shared by the cores of a node.
 pub(crate) struct Board {
-    /// By the watched group and the watching one.
-    watches: Mutex<BTreeMap<(GroupId, GroupId), Watch>>,
+    watches: Mutex<BTreeMap<Pair, Watch>>,
     glimpses: Mutex<Glimpses>,
     /// By core. Each turn reads its own.
     bells: Vec<Arc<AtomicBool>>,
@@ -105,7 +112,7 @@ impl Board {
         Board { watches: Mutex::default(), glimpses: Mutex::default(), bells, waker: OnceLock::new() }
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<(GroupId, GroupId), Watch>> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<Pair, Watch>> {
         self.watches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -125,7 +132,8 @@ impl Board {
 
     /// Has the watches on a group follow it to another core.
     pub(crate) fn on_moved(&self, group: GroupId, to: CoreId) {
-        for (_, watch) in self.lock().range_mut((group, GroupId(0))..=(group, GroupId(u64::MAX))) {
+        let [first, last] = [0, u64::MAX].map(|id| Pair { watched: group, watching: GroupId(id) });
+        for (_, watch) in self.lock().range_mut(first..=last) {
             watch.owner = Some(to);
             self.ring(to);
         }

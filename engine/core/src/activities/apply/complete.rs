@@ -16,10 +16,10 @@ use crate::consensus::announce::invite_learners;
 use crate::consensus::prefetch::prefetch_slot;
 use crate::consensus::schedule::poll_dynamic_soon;
 use crate::owners::apply::Backend;
-use crate::owners::apply::disk::ErrandState;
 use crate::owners::apply::disk::worker::batch::{Batch, Summary};
 use crate::owners::apply::disk::worker::job::{DiskJob, GroupJob, Loan, Task, Work};
 use crate::owners::apply::disk::worker::rehome::RecordTask;
+use crate::owners::apply::disk::{ErrandState, MergeErrand};
 use crate::owners::rehoming::Job;
 use crate::parts::Parts;
 use crate::prefetch::{prefetch, prefetch_allocation};
@@ -115,8 +115,8 @@ impl ApplyHandler<'_> {
                 self.store_handler().on_frozen(slot, stream, sessions)
             }
             (Task::Errand { index, result, .. }, _) => {
-                if let Some((_, state)) =
-                    self.backend.group(slot).errand.as_deref_mut().filter(|known| known.0 == index)
+                if let Some(MergeErrand { state, .. }) =
+                    self.backend.group(slot).errand.as_deref_mut().filter(|known| known.index == index)
                 {
                     // The store may have lost commits since the errand was asked for.
                     let result = result.filter(|_| is_current && applied >= index);

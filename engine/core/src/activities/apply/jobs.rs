@@ -14,7 +14,7 @@ use crate::levels;
 use crate::mutant;
 use crate::owners::apply::disk::worker::batch::Batch;
 use crate::owners::apply::disk::worker::job::{GroupJob, Task, Work};
-use crate::owners::apply::disk::{ErrandState, LENT_BYTES_MAX};
+use crate::owners::apply::disk::{ErrandState, LENT_BYTES_MAX, MergeErrand};
 use crate::owners::log::cold_reads::ReadPurpose;
 use crate::owners::machine::sessions::command_of;
 use crate::wire::EntryKind;
@@ -107,7 +107,8 @@ impl ApplyHandler<'_> {
         if let Some((argument, _)) = group.verdicts.iter().find(|(_, verdict)| verdict.is_none()) {
             return Some(Task::JudgeSplit { argument: argument.clone(), is_accepted: false });
         }
-        if let Some((index, state @ ErrandState::Wanted(_))) = group.errand.as_deref_mut()
+        if let Some(MergeErrand { index, state: state @ ErrandState::Wanted(_) }) =
+            group.errand.as_deref_mut()
             && let ErrandState::Wanted(errand) = std::mem::replace(state, ErrandState::Running)
         {
             return Some(Task::Errand { index: *index, errand, result: None });

@@ -67,13 +67,13 @@ impl DynamicHandler<'_> {
         let elsewhere =
             if is_patient { Ok(false) } else { Err(Error::MergeRefused { why: MergeRefusal::OtherVoters }) };
         let Some(seen) = watch(self.parts, slot, right) else { return elsewhere };
-        match seen.committed.1.merged_into() {
+        match seen.members.merged_into() {
             Some(successor) if successor == group => return Ok(true),
-            None if !seen.committed.1.is_removal() => {}
+            None if !seen.members.is_removal() => {}
             _ => return Err(Error::GroupRemoved { group: right }),
         }
         match obstacle(self.parts, &left, &seen) {
-            _ if seen.committed.1.intent().is_some() => return Err(busy(Busy::ChangePending)),
+            _ if seen.members.intent().is_some() => return Err(busy(Busy::ChangePending)),
             Some(MergeRefusal::OtherVoters) => return elsewhere,
             Some(why) => return Err(Error::MergeRefused { why }),
             None => {}
@@ -81,7 +81,7 @@ impl DynamicHandler<'_> {
         // The parcel and the data in it, beside the right group's own copy. A larger state stays in place.
         let copied = if seen.state_bytes > MERGE_BYTES_MAX { 0 } else { seen.state_bytes };
         let bytes = left.state_bytes.saturating_add(2 * copied);
-        if self.secure_room_for(slot, left.committed.1.voters(), (bytes, RoomPurpose::Merge))? {
+        if self.secure_room_for(slot, left.members.voters(), (bytes, RoomPurpose::Merge))? {
             progress.started =
                 Some(declare(self.parts, self.rafts, slot, Some(Intent::PrepareMerge { right }))?);
         }

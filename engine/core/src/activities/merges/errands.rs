@@ -7,7 +7,7 @@ use logdrive_shard::LogIndex;
 use super::handler::MergeHandler;
 use crate::api::{MergeRefusal, StateMachine};
 use crate::base::slot::SlotFlags;
-use crate::owners::apply::disk::ErrandState;
+use crate::owners::apply::disk::{ErrandState, MergeErrand};
 use crate::owners::machine::merge::{Errand, ErrandResult, Parcel};
 
 const PART_BYTES: usize = 1 << 20;
@@ -20,10 +20,13 @@ impl MergeHandler<'_> {
             return None;
         }
         let Some(disk) = &mut self.backend.disk else { return Some(self.run_in_memory(slot, errand)) };
-        let state = &mut disk.group(slot).errand;
-        match state.take().filter(|known| known.0 == index).map(|known| known.1) {
+        let place = &mut disk.group(slot).errand;
+        match place.take().filter(|known| known.index == index).map(|known| known.state) {
             Some(ErrandState::Done(result)) => return Some(result),
-            pending => *state = Some(Box::new((index, pending.unwrap_or(ErrandState::Wanted(errand))))),
+            pending => {
+                let state = pending.unwrap_or(ErrandState::Wanted(errand));
+                *place = Some(Box::new(MergeErrand { index, state }));
+            }
         }
         disk.wake(slot);
         None

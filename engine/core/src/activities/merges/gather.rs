@@ -81,7 +81,7 @@ impl MergeHandler<'_> {
             match step.jump {
                 // It has frozen, so it is close.
                 Some(_)
-                    if matches!(seen.committed.1.intent(), Some(Intent::Freeze { .. }))
+                    if matches!(seen.members.intent(), Some(Intent::Freeze { .. }))
                         && entries <= FREEZE_LEAD_MAX => {}
                 Some(JumpPlan::OnTrial) => return Ok(None),
                 Some(JumpPlan::Ready) => return Ok(self.jump(slot, right, (&left, &seen))),
@@ -104,7 +104,7 @@ impl MergeHandler<'_> {
             step.since = self.parts.now;
         }
         let is_whole = delivery.appended_bytes == delivery.parcel.len();
-        Ok(is_whole.then_some(Intent::CommitMerge { right, prepared_at: step.id.1 }))
+        Ok(is_whole.then_some(Intent::CommitMerge { right, prepared_at: step.declared_at }))
     }
 
     fn is_worth_a_jump(&mut self, slot: u32, entries: u64, state_bytes: u64) -> bool {
@@ -121,7 +121,7 @@ impl MergeHandler<'_> {
     fn jump(&mut self, slot: u32, right: GroupId, (left, seen): (&Sighting, &Sighting)) -> Option<Intent> {
         let file_bytes = self.snapshots.groups[slot as usize].next_file_bytes(left.state_bytes);
         // Two groups that want to absorb each other would take turns for ever.
-        let can_finish = seen.committed.1.intent().is_none()
+        let can_finish = seen.members.intent().is_none()
             && self.snapshots.store.available_bytes() > file_bytes
             && !self.parts.problems.has_snapshot_failed(slot)
             && self.parts.stops.failure(slot).is_none()
@@ -150,9 +150,9 @@ impl MergeHandler<'_> {
         }
         let raft = &self.rafts[slot as usize];
         // Each session needs an index of its own in the merged table.
-        let from = seen.committed.0.max(raft.last_index().plus(contents.sessions.len() as u64));
+        let from = seen.configured_at.max(raft.last_index().plus(contents.sessions.len() as u64));
         // A recovery forgets all sessions, and leaves no note of them.
-        let is_recovered = raft.last_index() > seen.committed.0.plus(OTHER_HISTORY_LEAD_MIN);
+        let is_recovered = raft.last_index() > seen.configured_at.plus(OTHER_HISTORY_LEAD_MIN);
         let parcel = if is_recovered { Arc::new(contents.without_shared_sessions()) } else { parcel };
         Ok(Some(Delivery { parcel, from, appended_bytes: 0 }))
     }

@@ -102,7 +102,7 @@ pub(crate) fn on_frozen(
     checksum: u32,
 ) {
     let node = parts.peers[at].node();
-    let step = parts.dynamic.merges.steps.get_mut(&slot).filter(|step| step.id.1 == prepared_at);
+    let step = parts.dynamic.merges.steps.get_mut(&slot).filter(|step| step.declared_at == prepared_at);
     if let Some(step) = step.filter(|_| rafts[slot as usize].membership().contains(node))
         && step.confirmations.checksums.insert(node, checksum) != Some(checksum)
     {
@@ -150,7 +150,7 @@ pub(crate) fn is_bypassed(
     let right = parts.groups.id(slot);
     heir(parts, raft, backend) == Some(left)
         && watch(parts, slot, left).is_some_and(|seen| {
-            let is_refounding = matches!(seen.committed.1.intent(), Some(Intent::Refound { .. }));
+            let is_refounding = matches!(seen.members.intent(), Some(Intent::Refound { .. }));
             let is_emptied = seen.is_replica && seen.last == LogIndex(0);
             (is_refounding || is_emptied || seen.last > absorbed_at.plus(OTHER_HISTORY_LEAD_MIN))
                 && !seen.absorbed.contains(&right)

@@ -24,7 +24,7 @@ use super::handler::MergeHandler;
 use super::watches::{ask_to_freeze, watch};
 use crate::activities::feeds::reach::holders;
 use crate::api::{Error, GroupOperation};
-use crate::base::board::{Sighting, Wanted};
+use crate::base::board::{Pair, Sighting, Wanted};
 use crate::consensus::declare::declare;
 use crate::consensus::hosting::hosted_slot;
 use crate::consensus::identity::UNBORN;
@@ -55,8 +55,8 @@ impl MergeHandler<'_> {
             }
             Intent::Absorb { right, prepared_at } => {
                 // A plain removal may be that of another group with the same id.
-                let has_ended = watch(self.parts, slot, right)
-                    .is_some_and(|seen| seen.committed.1.merged_into().is_some());
+                let has_ended =
+                    watch(self.parts, slot, right).is_some_and(|seen| seen.members.merged_into().is_some());
                 let outcome = MergeOutcome { partner: right, prepared_at, absorbed_at: Some(index) };
                 if has_ended || mutant::MERGE_ENDS_EARLY.on() { self.report(slot, outcome) } else { Ok(()) }
             }
@@ -146,7 +146,8 @@ impl MergeHandler<'_> {
         } else {
             Wanted::Nothing
         };
-        let packed = ask_to_freeze(self.parts, (right, group), left.clone(), wanted);
+        let packed =
+            ask_to_freeze(self.parts, Pair { watched: right, watching: group }, left.clone(), wanted);
         // The sighting must be no older than the parcel, which another core may just have delivered.
         let seen = watch(self.parts, slot, right);
         let Some(mut step) = step else {
@@ -175,10 +176,11 @@ impl MergeHandler<'_> {
 
     /// Takes out the leader's notes on the step at `index`, or begins them.
     fn take_step(&mut self, slot: u32, index: LogIndex) -> MergeStep {
-        let id = (self.rafts[slot as usize].term(), index);
-        let known = self.parts.dynamic.merges.steps.remove(&slot).filter(|step| step.id == id);
-        known.unwrap_or(MergeStep {
-            id,
+        let term = self.rafts[slot as usize].term();
+        let known = self.parts.dynamic.merges.steps.remove(&slot);
+        known.filter(|step| step.term == term && step.declared_at == index).unwrap_or(MergeStep {
+            term,
+            declared_at: index,
             began: self.parts.now,
             since: self.parts.now,
             delivery: None,
@@ -205,18 +207,17 @@ impl MergeHandler<'_> {
 
 /// What the left group has decided, if it has: the index at which it absorbs, or `None` for a merge that is off.
 fn decision(left: &Sighting, prepared: LogIndex) -> Option<Option<LogIndex>> {
-    let (index, membership) = &left.committed;
-    match membership.intent() {
+    match left.members.intent() {
         // If no replica can apply it, the right group's own copy stays.
         Some(Intent::Absorb { prepared_at, .. }) if *prepared_at == prepared => {
-            left.is_applied.then_some(Some(*index))
+            left.is_applied.then_some(Some(left.configured_at))
         }
         Some(Intent::CommitMerge { prepared_at, .. }) if *prepared_at == prepared => {
             mutant::THAWS_UNDECIDED.on().then_some(None)
         }
         // A recovery has given the left group up.
-        Some(Intent::Remove) if *index == UNBORN => Some(None),
-        _ => (*index > prepared).then_some(None),
+        Some(Intent::Remove) if left.configured_at == UNBORN => Some(None),
+        _ => (left.configured_at > prepared).then_some(None),
     }
 }
 
@@ -224,7 +225,7 @@ fn decision(left: &Sighting, prepared: LogIndex) -> Option<Option<LogIndex>> {
 pub(crate) fn end_merge_steps(parts: &mut Parts, rafts: &Rafts) {
     parts.dynamic.merges.steps.retain(|&slot, step| {
         let raft = &rafts[slot as usize];
-        raft.is_leader() && step.id == (raft.term(), raft.membership_index())
+        raft.is_leader() && step.term == raft.term() && step.declared_at == raft.membership_index()
     });
 }
 

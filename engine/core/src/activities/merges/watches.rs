@@ -7,7 +7,7 @@ use logdrive_shard::{Group, GroupId, Intent, LogIndex, SessionTable, Term};
 use super::handler::MergeHandler;
 use crate::activities::compare::quarantine::quarantined_members;
 use crate::api::{MERGE_BYTES_MAX, MergeRefusal, StateMachine};
-use crate::base::board::{FreezeRequest, Packed, Sighting, Wanted, Watch};
+use crate::base::board::{FreezeRequest, Packed, Pair, Sighting, Wanted, Watch};
 use crate::consensus::copies::{heard_commit, is_copy};
 use crate::consensus::declare::declare;
 use crate::consensus::identity::root_of;
@@ -33,7 +33,9 @@ impl MergeHandler<'_> {
         let mut watches = registry.board.lock();
         for key in Vec::from_iter(self.parts.dynamic.merges.watches.keys().copied()) {
             let only_looks = watches.get(&key).is_none_or(|watch| watch.request.is_none());
-            if only_looks && self.parts.groups.slot_of(key.1).is_some_and(|slot| self.looks_rarely(slot)) {
+            if only_looks
+                && self.parts.groups.slot_of(key.watching).is_some_and(|slot| self.looks_rarely(slot))
+            {
                 self.parts.dynamic.merges.watches.insert(key, true);
             }
         }
@@ -46,14 +48,14 @@ impl MergeHandler<'_> {
         let (mut requests, core) = (Vec::new(), self.parts.core_id);
         self.parts.dynamic.merges.is_watched = false;
         for (&key, watch) in watches.iter_mut() {
-            watch.owner = watch.owner.or(self.parts.groups.slot_of(key.0).map(|_| core));
+            watch.owner = watch.owner.or(self.parts.groups.slot_of(key.watched).map(|_| core));
             if watch.owner != Some(core) {
                 continue;
             }
             self.parts.dynamic.merges.is_watched = true;
-            let seen = self.sight(key.0);
-            if seen.as_ref().map(|seen| (&seen.committed, seen.is_applied))
-                != watch.seen.as_ref().map(|seen| (&seen.committed, seen.is_applied))
+            let seen = self.sight(key.watched);
+            if seen.as_ref().map(|seen| (seen.configured_at, &seen.members, seen.is_applied))
+                != watch.seen.as_ref().map(|seen| (seen.configured_at, &seen.members, seen.is_applied))
             {
                 registry.board.ring(watch.watcher);
             }
@@ -72,7 +74,7 @@ impl MergeHandler<'_> {
             has_packed |= packed.is_some();
             let mut watches = registry.board.lock();
             let Some(Watch { watcher, request: Some(request), .. }) = watches.get_mut(&key) else { continue };
-            if request.left.committed.0 == left.committed.0 {
+            if request.left.configured_at == left.configured_at {
                 request.is_granted = is_granted;
                 if packed.is_some() && request.wanted == wanted {
                     request.packed = packed;
@@ -85,15 +87,21 @@ impl MergeHandler<'_> {
     /// Whether a copy looks only when it tries to retire or is offered a snapshot. Its watch must last until then.
     fn looks_rarely(&self, slot: u32) -> bool {
         let raft = &self.rafts[slot as usize];
+        let (_, committed) = raft.committed_membership();
         is_copy(self.parts, raft.membership())
             && (self.parts.retirements.reported_removal(slot).is_some()
-                || raft.committed_membership().1.is_removal()
-                || raft.committed_membership().1.merged_into().is_some()
+                || committed.is_removal()
+                || committed.merged_into().is_some()
                 || heard_commit(self.parts, slot) > raft.commit())
     }
 
     /// Freezes a group that this node leads, if it is free to merge. Returns whether it has ever frozen for this request.
-    fn freeze(&mut self, (right, group): (GroupId, GroupId), left: &Sighting, was_granted: bool) -> bool {
+    fn freeze(
+        &mut self,
+        Pair { watched: right, watching: group }: Pair,
+        left: &Sighting,
+        was_granted: bool,
+    ) -> bool {
         let Some((slot, own)) = self.parts.groups.slot_of(right).zip(self.sight(right)) else {
             return was_granted;
         };
@@ -113,7 +121,7 @@ impl MergeHandler<'_> {
     /// The parcel of a group that has applied its freeze for this request.
     fn pack(
         &mut self,
-        (right, group): (GroupId, GroupId),
+        Pair { watched: right, watching: group }: Pair,
         left: &Sighting,
         wanted: Wanted,
     ) -> Option<Packed> {
@@ -136,11 +144,12 @@ impl MergeHandler<'_> {
         let Some(slot) = groups.slot_of(group) else {
             let (origin, state) = decode_origin(&groups.table().tombstones().get(&group)?.state)?;
             let (_, creation_id, replica) = decode_state(state)?;
-            let (root, committed) = (origin.root(group), *replica.retired_by?);
+            let (configured_at, members) = *replica.retired_by?;
             return Some(Sighting {
                 creation_id,
-                root,
-                committed,
+                root: origin.root(group),
+                members,
+                configured_at,
                 is_applied: true,
                 term: Term(0),
                 last: LogIndex(0),
@@ -154,16 +163,14 @@ impl MergeHandler<'_> {
         };
         let raft = &self.rafts[slot as usize];
         let (index, membership) = raft.committed_membership();
+        let (configured_at, members) =
+            groups.replica(slot).retired_by.as_deref().cloned().unwrap_or((index, membership.clone()));
         let absorbed = self.sessions.table(slot).map_or(&[][..], SessionTable::absorbed);
         Some(Sighting {
             creation_id: groups[slot].creation_id,
             root: root_of(groups, slot),
-            committed: groups
-                .replica(slot)
-                .retired_by
-                .as_deref()
-                .cloned()
-                .unwrap_or((index, membership.clone())),
+            members,
+            configured_at,
             is_applied: groups[slot].applied >= index,
             quarantined: quarantined_members(&parts.problems, raft, slot).next(),
             term: raft.term_at(raft.commit()).unwrap_or(raft.term()),
@@ -181,10 +188,10 @@ impl MergeHandler<'_> {
 pub(crate) fn obstacle(parts: &Parts, left: &Sighting, right: &Sighting) -> Option<MergeRefusal> {
     let entries = right.last.0.saturating_sub(left.last.0);
     // A learner of the left group alone could get the data only through the log.
-    let is_with_all_members = left.committed.1.members().all(|node| right.committed.1.contains(node));
+    let is_with_all_members = left.members.members().all(|node| right.members.contains(node));
     if right.root != left.root && !parts.dynamic.registry.is_dynamic(right.root) {
         Some(MergeRefusal::OtherRoot)
-    } else if right.committed.1.voters() != left.committed.1.voters() || right.committed.1.is_joint() {
+    } else if right.members.voters() != left.members.voters() || right.members.is_joint() {
         Some(MergeRefusal::OtherVoters)
     } else if let Some(node) = left.quarantined.or(right.quarantined) {
         Some(MergeRefusal::Quarantined { node })
@@ -199,7 +206,7 @@ pub(crate) fn obstacle(parts: &Parts, left: &Sighting, right: &Sighting) -> Opti
 /// How `group` looks on this node; `None` until its core has said. The watch lasts for as long as each poll calls this.
 pub(crate) fn watch(parts: &mut Parts, slot: u32, group: GroupId) -> Option<Sighting> {
     let (registry, watcher) = (&parts.dynamic.registry, parts.core_id);
-    let key = (group, parts.groups.id(slot));
+    let key = Pair { watched: group, watching: parts.groups.id(slot) };
     parts.dynamic.merges.watches.insert(key, true);
     let mut watches = registry.board.lock();
     let watch = watches.entry(key).or_insert(Watch { watcher, owner: None, seen: None, request: None });
@@ -223,8 +230,8 @@ pub(crate) fn outlives_merge(parts: &mut Parts, raft: &Group, slot: u32, end: Op
     // The child of a missed split has no configuration until its first snapshot.
     let is_behind = |seen: Sighting| {
         seen.is_replica
-            && (seen.last == LogIndex(0) || seen.committed.1.contains(me))
-            && seen.committed.0 < absorbed_at
+            && (seen.last == LogIndex(0) || seen.members.contains(me))
+            && seen.configured_at < absorbed_at
     };
     is_copy(parts, raft.membership())
         && raft.last_index() > LogIndex(0)
@@ -233,17 +240,12 @@ pub(crate) fn outlives_merge(parts: &mut Parts, raft: &Group, slot: u32, end: Op
         && watch(parts, slot, left).is_none_or(is_behind)
 }
 
-/// Asks the watched group `right` to freeze, and perhaps for its parcel, which is returned once it is there.
-pub(super) fn ask_to_freeze(
-    parts: &Parts,
-    (right, group): (GroupId, GroupId),
-    left: Sighting,
-    wanted: Wanted,
-) -> Option<Packed> {
+/// Asks the watched group to freeze, and perhaps for its parcel, which is returned once it is there.
+pub(super) fn ask_to_freeze(parts: &Parts, pair: Pair, left: Sighting, wanted: Wanted) -> Option<Packed> {
     let board = &parts.dynamic.registry.board;
     let mut watches = board.lock();
-    let watch = watches.get_mut(&(right, group))?;
-    let before = watch.request.take().filter(|before| before.left.committed.0 == left.committed.0);
+    let watch = watches.get_mut(&pair)?;
+    let before = watch.request.take().filter(|before| before.left.configured_at == left.configured_at);
     let is_new = before.as_ref().is_none_or(|before| before.wanted != wanted);
     if is_new {
         watch.owner.inspect(|owner| board.ring(*owner));
@@ -254,5 +256,5 @@ pub(super) fn ask_to_freeze(
 }
 
 fn freeze_intent(group: GroupId, left: &Sighting) -> Intent {
-    Intent::Freeze { left: group, left_creation: left.creation_id, prepared_at: left.committed.0 }
+    Intent::Freeze { left: group, left_creation: left.creation_id, prepared_at: left.configured_at }
 }

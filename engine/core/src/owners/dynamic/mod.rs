@@ -11,6 +11,7 @@ use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId, Term};
 use logdrive_wal::Ticket;
 
 use crate::api::{Busy, Error, GroupCounters, GroupEvent, GroupOperation};
+use crate::base::board::Pair;
 use crate::base::errors::busy;
 use crate::base::registry::GroupRegistry;
 use crate::base::room::{Claimed, Need};
@@ -243,7 +244,7 @@ pub(crate) struct Progress {
 #[derive(Default)]
 pub(crate) struct Merges {
     /// The keys of its watches on the board, each with whether this poll has needed it.
-    pub(crate) watches: BTreeMap<(GroupId, GroupId), bool>,
+    pub(crate) watches: BTreeMap<Pair, bool>,
     /// A group of this core is being watched.
     pub(crate) is_watched: bool,
     /// By slot.
@@ -358,7 +359,8 @@ pub(crate) enum JumpPlan {
 /// What a leader keeps about the step of a merge that it is in. The next leader starts that step again.
 pub(crate) struct MergeStep {
     /// The leader's term, and the index of the step's configuration.
-    pub(crate) id: (Term, LogIndex),
+    pub(crate) term: Term,
+    pub(crate) declared_at: LogIndex,
     pub(crate) began: Moment,
     /// When the step began, or last made progress.
     pub(crate) since: Moment,

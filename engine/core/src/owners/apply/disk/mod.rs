@@ -99,11 +99,16 @@ pub(crate) struct DiskGroup {
     pub(crate) forked: Option<Box<SnapshotMeta>>,
     /// `forked` was made in place, and may not be durable or even committed.
     pub(crate) is_fork_unconfirmed: bool,
-    /// For a merge, with the index of the configuration that it belongs to.
-    pub(crate) errand: Option<Box<(LogIndex, ErrandState)>>,
+    pub(crate) errand: Option<Box<MergeErrand>>,
     pub(crate) wants_holdings: bool,
     /// As of this applied index.
     pub(crate) holdings: Option<Box<(LogIndex, crate::api::Holdings)>>,
+}
+
+pub(crate) struct MergeErrand {
+    /// The configuration that it belongs to.
+    pub(crate) index: LogIndex,
+    pub(crate) state: ErrandState,
 }
 
 pub(crate) enum ErrandState {
