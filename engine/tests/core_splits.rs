@@ -3,6 +3,7 @@
 use logdrive::api::GroupOperation::Remove;
 use logdrive::api::{Busy, Error, ReadPolicy};
 use logdrive::core::Event;
+use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, Moment, NodeId, SessionOp};
 use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Answer, Cluster, MS, Setup, Simulated, ms};
@@ -215,6 +216,29 @@ fn replayed_split_leaves_advanced_moved_or_removed_child_alone() {
         assert_eq!(cluster.core(3).snapshot_counters().installed, installed);
         assert_eq!(cluster.settle_group(11), hosts);
     }
+}
+
+#[test]
+fn child_that_has_left_stays_for_the_keys_of_its_late_parent() {
+    let mut cluster = Cluster::with_group(Setup { level: 7, ..dynamic(4) });
+    let token = begin_split(&mut cluster);
+    cluster.tamper = Some(Box::new(|_, (_, to), frame| {
+        let view = FrameView::parse(&frame, VERSION_MAX).unwrap();
+        let has_data = view.appends().count() + view.snapshot_offers().count() > 0;
+        if to == 3 && has_data { Vec::new() } else { vec![frame] }
+    }));
+    cluster.lose(1, 3);
+    cluster.wait(1, token).result.unwrap();
+    cluster.must_operate(11, move_to(&[4]));
+    cluster.run_for(ms(30_000));
+    assert_eq!(cluster.hosts(11), [3, 4]);
+    cluster.tamper = None;
+    cluster.kill(4);
+    cluster.put(10, 1);
+    cluster.run_for(ms(10_000));
+    assert!(cluster.replica_status(3, 11).unwrap().applied > LogIndex(0));
+    cluster.start(4);
+    assert_eq!(cluster.settle_group(11), [4]);
 }
 
 #[test]

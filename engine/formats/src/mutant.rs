@@ -246,6 +246,12 @@ pub const COLD_GROUPS_REWRITTEN: Mutant = Mutant("cold_groups_rewritten");
 pub const LAGGARDS_CUT_OFF: Mutant = Mutant("laggards_cut_off");
 /// A removed replica goes although some of its keys have no living owner.
 pub const RETIRES_UNPROVEN: Mutant = Mutant("retires_unproven");
+/// The removal of a group counts for the keys that a stale replica has from before a split.
+pub const REMOVAL_PROVES_ALL: Mutant = Mutant("removal_proves_all");
+/// A state whose keys cannot be read goes as if it had none.
+pub const UNREAD_IS_KEYLESS: Mutant = Mutant("unread_is_keyless");
+/// An empty child retires before its parent in memory has applied the split.
+pub const CHILD_LEAVES_UNSEEDED: Mutant = Mutant("child_leaves_unseeded");
 /// A snapshot replaces a stale state whose other keys have no living owner.
 pub const SNAPSHOT_DROPS_UNPROVEN: Mutant = Mutant("snapshot_drops_unproven");
 /// A recovery lets a removed replica go without setting its last copy of some keys aside.

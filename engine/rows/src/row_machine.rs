@@ -302,6 +302,10 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     }
 
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
+        // An absorbed range has no extents, and never returns.
+        if matches!(self.store.get(&key_of(EXTENTS, group)), Ok(Some(_))) {
+            self.store.save_handovers();
+        }
         // Without its summary, no merge takes its extents.
         let no_merge = self.committing.read();
         self.store.write(Commit { rows: &[(key_of(SUMMARIES, group), None)], ..Commit::default() })?;

@@ -47,6 +47,8 @@ pub trait Store: Send + Sync + 'static {
     }
     /// Reports that the group was opened, or that it was destroyed.
     fn set_present(&self, _group: GroupId, _is_present: bool) {}
+    /// Puts earlier splits and merges beyond the reach of a repair, if it can.
+    fn save_handovers(&self) {}
     fn verify(&self, _has_run: bool) -> DiskResult<()> {
         Ok(())
     }

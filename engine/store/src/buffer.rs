@@ -45,6 +45,9 @@ pub(crate) struct BufferedTree {
     pub(crate) outlines: Outlines,
     /// Whether groups own their rows through extents.
     pub(crate) has_extents: bool,
+    /// Whether a journal may have a split or a merge.
+    has_handover: AtomicBool,
+    saving: Mutex<()>,
     recovering: Mutex<()>,
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -136,6 +139,8 @@ impl BufferedTree {
             groups,
             outlines,
             has_extents,
+            has_handover: AtomicBool::new(shared.tree.has_unflushed()),
+            saving: Mutex::default(),
             recovering: Mutex::default(),
             shared,
             thread: Some(thread),
@@ -154,6 +159,23 @@ impl BufferedTree {
     /// Returns once all earlier commits are in the tree.
     pub(crate) fn flush(&self) -> Result<(), StoreError> {
         self.shared.flush()
+    }
+
+    /// Call it once rows have gone from one group to another.
+    pub(crate) fn note_handover(&self) {
+        self.has_handover.store(true, Relaxed);
+    }
+
+    /// Call it before a group's state is deleted. Once the group has returned to this node, no log could replay
+    /// its earlier splits, so no repair of a journal may undo them. A failure must not hinder the deletion.
+    pub(crate) fn save_handovers(&self) {
+        let _alone = lock(&self.saving);
+        if self.tree().space().headroom() > 0
+            && self.has_handover.swap(false, Relaxed)
+            && self.sync().and_then(|()| self.tree().empty_journals()).is_err()
+        {
+            self.note_handover();
+        }
     }
 
     /// Adds a commit to the open batch if there is room on the disk, at the pace that compaction allows.
@@ -229,6 +251,9 @@ impl BufferedTree {
         drop(held);
         let before = shared.commits.open_bytes.fetch_add(added, Relaxed);
         drop(committing);
+        if !commit.handover.is_empty() {
+            self.note_handover();
+        }
         if before < shared.batch_bytes && before + added >= shared.batch_bytes {
             // The thread may have looked already, and not be waiting yet.
             drop(lock(&shared.state));

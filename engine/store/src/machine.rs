@@ -131,6 +131,7 @@ impl DiskMachine for KvStore {
 
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
         let rows = self.rows()?;
+        rows.save_handovers();
         StoredGroup::destroy(rows, group).inspect(|()| rows.groups.note_destroyed(group))
     }
 
@@ -225,6 +226,7 @@ impl DiskMachine for KvStore {
     }
 
     fn split(&self, parent: &mut KvGroup, child: GroupId, argument: &[u8]) -> DiskResult<()> {
+        self.rows()?.note_handover();
         parent.lock().group.split(self.rows()?, child, decode_split(argument)?)
     }
 

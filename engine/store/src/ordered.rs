@@ -101,6 +101,10 @@ impl Store for RowStore {
         }
     }
 
+    fn save_handovers(&self) {
+        self.0.opened().inspect(|rows| rows.save_handovers());
+    }
+
     fn verify(&self, has_run: bool) -> DiskResult<()> {
         self.0.verify(has_run)
     }

@@ -44,6 +44,7 @@ pub(crate) fn remove_if_left_behind(parts: &mut Parts, rafts: &mut Rafts, slot: 
     if is_left_behind {
         // If the group lives on elsewhere, it has a later configuration, and its replicas ignore this removal.
         let index = raft.committed_membership().0.max(UNBORN).next();
+        parts.retirements.released.insert(slot);
         on_removal_reported(parts, rafts, slot, (index, founding.with_intent(Some(Intent::Remove))));
     }
     is_left_behind

@@ -27,11 +27,11 @@
 //! | 40 | `Frozen` | index of the preparation (8), checksum (4) |
 //! | 41 | `AskCustody` | |
 //! | 42 | `Custody`: holds | index (8), index of the configuration (8), next group (8), 1 for hash slots (2), first key and end, each after its length (2) |
-//! | 43, 44 | `Custody`: merged, removed | for 43, the absorbing group (8) |
+//! | 43 to 45 | `Custody`: merged, removed, keyless | for 43, the absorbing group (8) |
 //!
 //! Kinds 12 to 17 (since f22f8d2) and 20 to 22 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
 //! Kinds 23 to 28 and 40 are sent from level 7 on, and for configured groups too. Kinds 29 and 30 are sent from level 7 on.
-//! Kinds 41 to 44 (0.1.4, not released yet) are for configured groups too. Earlier builds ignore them.
+//! Kinds 41 to 45 (0.1.4, not released yet) are for configured groups too. Earlier builds ignore them.
 //!
 //! An origin is the number of founders (1) and of copies (1), the ids of both (4 each) and the parent (8; 0 for none). A parent is followed
 //! by the root (8), the index (8) and the argument's CRC32C (4). Only a child has copies, and only from level 7 on.
@@ -460,7 +460,7 @@ impl GroupMessage {
             29 | 30 => GroupMessage::Redirect { core: CoreId(from.u16()?), is_member: kind == 30 },
             40 => GroupMessage::Frozen { prepared_at: LogIndex(from.u64()?), checksum: from.u32()? },
             41 => GroupMessage::AskCustody,
-            42..=44 => GroupMessage::Custody(Custody::decode(kind, from)?),
+            42..=45 => GroupMessage::Custody(Custody::decode(kind, from)?),
             _ => GroupMessage::Compare(CompareMessage::decode(kind, from)?),
         };
         (from.left() == 0).then_some((group, message))

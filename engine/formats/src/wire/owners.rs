@@ -35,11 +35,14 @@ impl Rank {
 /// What a node says about the keys of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Custody {
-    /// A member has these keys, and every entry of that state is durable on its node.
+    /// A member has these keys, and every entry of that state is durable on its node. Or the group had
+    /// them when it was removed.
     Holds(Span, Rank),
     MergedInto(GroupId),
-    /// The group was removed with its keys.
+    /// The group was removed, and the node does not know with which keys.
     Removed,
+    /// A sound member's machine names no keys.
+    Keyless,
 }
 
 impl Custody {
@@ -48,6 +51,7 @@ impl Custody {
             Custody::Holds(..) => 42,
             Custody::MergedInto(_) => 43,
             Custody::Removed => 44,
+            Custody::Keyless => 45,
         }
     }
 
@@ -62,7 +66,7 @@ impl Custody {
                 }
             }
             Custody::MergedInto(left) => out.put_u64(left.0),
-            Custody::Removed => {}
+            Custody::Removed | Custody::Keyless => {}
         }
     }
 
@@ -76,7 +80,8 @@ impl Custody {
                 Custody::Holds(Span { start, end, next, are_slots }, rank)
             }
             43 => Custody::MergedInto(GroupId(from.u64()?)),
-            _ => Custody::Removed,
+            44 => Custody::Removed,
+            _ => Custody::Keyless,
         })
     }
 }

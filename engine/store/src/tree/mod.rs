@@ -251,6 +251,21 @@ impl Tree {
         lock(&shared.journal).sync().map_err(failed("sync", &shared.dir))
     }
 
+    /// Whether some rows are only in a journal.
+    pub(crate) fn has_unflushed(&self) -> bool {
+        self.shared.sealed_count() > 0 || self.shared.memtables.active_bytes() > 0
+    }
+
+    /// Moves all earlier writes into tables, where no damage to a journal can take them back.
+    pub(crate) fn empty_journals(&self) -> Result<(), StoreError> {
+        let shared = &*self.shared;
+        let mut journal = lock(&shared.journal);
+        shared.wait_for_flushes()?;
+        shared.seal(&mut journal).map_err(failed("write to", &shared.dir))?;
+        drop(journal);
+        shared.flush()
+    }
+
     /// The bytes written to journals and tables since the tree was opened.
     pub fn written_bytes(&self) -> u64 {
         self.shared.written.bytes()

@@ -8,7 +8,7 @@ use logdrive_shard::GroupId;
 use logdrive_store::{KvStore, RowStore};
 
 use super::node::{Node, Row};
-use crate::damage::{damage_value, is_damage, noise, wait_for_table_with};
+use crate::damage::{damage_value, files, is_damage, noise, overwrite, wait_for_table_with};
 use crate::files::options;
 
 fn open(dir: &Path) -> Node<RowStore> {
@@ -139,4 +139,21 @@ fn each_kind_of_store_refuses_the_directory_of_the_other() {
     for refusal in [keys.verify(true), keys.sync()] {
         assert!(refusal.unwrap_err().to_string().contains("holds ordered rows"));
     }
+}
+
+#[test]
+fn damaged_journal_does_not_undo_the_split_of_a_parent_that_has_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = open(dir.path());
+    node.write(1, b"x", None, b"=kept").unwrap();
+    node.split(1, 2, b"m").unwrap();
+    node.destroy(1);
+    node.machine.sync().unwrap();
+    drop(node);
+    let mut journals = files(&dir.path().join("store/tree"));
+    journals.retain(|path| path.extension().is_some_and(|it| it == "jnl"));
+    overwrite(journals.iter().min().unwrap(), 0, &[0xAA; 16]);
+    let mut node = open(dir.path());
+    assert_eq!(node.get(2, b"x").unwrap(), b"kept");
+    assert_eq!(node.machine.store().damage_count(), 1);
 }

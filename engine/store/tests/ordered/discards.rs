@@ -1,9 +1,11 @@
 //! No last copy of a row is deleted, in a simulated cluster. Group 1 begins with the rows `a`, `p` and `x`.
 
+use std::ops::ControlFlow;
+
 use logdrive::api::{DiskSettings, GroupOperation, ReadPolicy};
 use logdrive::core::{DiskStore, Event};
-use logdrive::maintenance::{RecoverOptions, RecoveryPlan, plan_recovery, recover};
-use logdrive_rows::layout::SPACES;
+use logdrive::maintenance::{BackupOptions, RecoverOptions, RecoveryPlan, backup, plan_recovery, recover};
+use logdrive_rows::layout::{SPACES, SUMMARIES};
 use logdrive_rows::{Commit, MemoryStore, RowMachine, Store, wire};
 use logdrive_shard::NodeId;
 use logdrive_testkit::simulated::groups::{by_id, dynamic, merge, move_to, split};
@@ -44,6 +46,20 @@ impl Scene {
         cluster.run_for(ms(3_000));
         cluster.kill_each([2, 3]);
         cluster.start(1);
+        scene
+    }
+
+    /// Group 2 has `p` and `x`. While node 1 is down, it gives `x` to group 3 on node 4, and is removed.
+    fn after_missed_removal() -> Scene {
+        let mut scene = Scene::new(4, 3, 0);
+        let cluster = &mut scene.cluster;
+        cluster.insist_on(1, split(2, b'm'));
+        cluster.run_for(ms(3_000));
+        cluster.kill(1);
+        cluster.insist_on(2, split(3, b't'));
+        cluster.insist_on(3, move_to(&[4]));
+        cluster.insist_on(2, GroupOperation::Remove);
+        cluster.run_for(ms(5_000));
         scene
     }
 
@@ -159,9 +175,65 @@ fn recovery_sets_a_removed_last_copy_aside() {
 fn removed_neighbour_proves_nothing_about_the_keys_above_it() {
     let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
     scene.cluster.insist_on(2, GroupOperation::Remove);
-    scene.power_cycle();
+    scene.cluster.kill(1);
+    scene.cluster.run_for(ms(3_000));
+    // They forget where the group ended.
+    [4, 5].into_iter().for_each(|node| scene.cluster.restart(node));
+    scene.cluster.start(1);
     scene.cluster.run_for(ms(10_000));
     assert_eq!((scene.stored_rows(), scene.files_set_aside()), (0, 1));
+}
+
+#[test]
+fn removal_proves_nothing_about_the_keys_of_a_missed_split() {
+    for is_forgotten in [false, true] {
+        let mut scene = Scene::after_missed_removal();
+        scene.cluster.kill(4);
+        [2, 3].into_iter().filter(|_| is_forgotten).for_each(|node| scene.cluster.restart(node));
+        scene.cluster.start(1);
+        scene.cluster.run_for(ms(20_000));
+        assert_eq!(
+            (scene.stored_rows(), scene.files_set_aside()),
+            if is_forgotten { (1, 1) } else { (3, 0) }
+        );
+        scene.cluster.start(4);
+        scene.cluster.run_for(ms(10_000));
+        assert_eq!((scene.stored_rows(), scene.files_set_aside()), (1, usize::from(is_forgotten)));
+    }
+}
+
+#[test]
+fn replica_that_outlives_its_group_hinders_no_backup() {
+    let mut scene = Scene::new(1, 1, 0);
+    scene.cluster.insist_on(1, split(2, b'm'));
+    scene.cluster.run_for(ms(3_000));
+    scene.put(2, b"p", "new");
+    scene.cluster.begin(1, 2, GroupOperation::Remove);
+    scene.cluster.run_until(ms(1_000), |cluster| {
+        cluster
+            .replica_status(1, 2)
+            .is_some_and(|it| it.raft.membership.is_removal() && it.applied == it.raft.last)
+    });
+    scene.cluster.workers(1).stalled.insert(2);
+    let (dir, mut options) = (tempfile::tempdir().unwrap(), BackupOptions::default());
+    options.skips_syncs = true;
+    backup(&mut scene.cluster.transport(), dir.path(), &options, &mut |_| ControlFlow::Continue(())).unwrap();
+    assert_eq!(scene.cluster.hosts(2), [1]);
+}
+
+#[test]
+fn unreadable_replica_stays_until_each_key_has_an_owner() {
+    let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
+    scene.cluster.kill(1);
+    let rows = &[([&[SUMMARIES][..], &1u64.to_be_bytes()].concat(), Some(vec![u8::MAX]))];
+    scene.store.write(Commit { rows, ..Commit::default() }).unwrap();
+    scene.cluster.start(1);
+    scene.cluster.run_for(ms(10_000));
+    assert_eq!(scene.stored_rows(), 3);
+    assert!(scene.finding().contains("the data of group 3"), "{}", scene.finding());
+    scene.cluster.start(2);
+    scene.cluster.run_for(ms(5_000));
+    assert_eq!(scene.cluster.hosts(1), [4, 5]);
 }
 
 #[test]

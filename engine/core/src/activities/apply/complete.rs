@@ -149,8 +149,9 @@ impl ApplyHandler<'_> {
                 self.backend.group(slot).isolated_until = applied.plus(batch.kinds.len() as u64)
             }
             (Task::Holdings(_), Err(why)) if why.is_of_store() => {}
-            (Task::Holdings(holdings), _) => {
-                self.backend.group(slot).holdings = is_current.then(|| Box::new((applied, holdings)));
+            (Task::Holdings(holdings), outcome) => {
+                self.backend.group(slot).holdings =
+                    Some(Box::new((applied, outcome.is_ok().then_some(holdings))));
             }
             (Task::JudgeSplit { argument, is_accepted }, _) => {
                 let mut verdicts = self.backend.group(slot).verdicts.iter_mut();

@@ -133,7 +133,7 @@ fn marks(parts: &Parts, rafts: &Rafts) -> Vec<Mark> {
             last: raft.last_index(),
         }
     };
-    replica_slots(rafts, &parts.groups).map(mark).collect()
+    replica_slots(rafts, parts).map(mark).collect()
 }
 
 /// The groups whose marks differ. A leader may have appended entries of its own, such as the time; no client waits for those.

@@ -5,7 +5,7 @@ use logdrive_shard::{Group, GroupId, LogIndex, Lost};
 use super::handler::BackupHandler;
 use crate::activities::snapshots::queries::bytes_after;
 use crate::api::StateMachine;
-use crate::base::replica::LocalReplica;
+use crate::base::replica::CommittedMembership;
 use crate::base::slot::SlotFlags;
 use crate::consensus::hosting::is_hosted;
 use crate::owners::backup::Backups;
@@ -44,16 +44,22 @@ impl BackupHandler<'_> {
 pub(super) fn survey(parts: &Parts, rafts: &Rafts, backups: &Backups) -> Census {
     let (groups, table) = (&parts.groups, parts.groups.table());
     let vacant = table.dynamic().filter(|(slot, _)| groups.is_vacant(*slot));
-    let vacant = vacant.filter_map(|(slot, id)| departure(id, table.origin(slot)?, groups.replica(slot)));
+    let vacant = vacant.filter_map(|(slot, id)| {
+        Some(departure(id, table.origin(slot)?, groups.replica(slot).retired_by.as_deref()?))
+    });
     let buried = table.tombstones().iter().filter_map(|(id, tombstone)| {
-        departure(*id, &decode_origin(&tombstone.state)?.0, &decode_state(&tombstone.state)?.2)
+        let retired_by = decode_state(&tombstone.state)?.2.retired_by?;
+        Some(departure(*id, &decode_origin(&tombstone.state)?.0, &retired_by))
+    });
+    let kept = table.dynamic().filter_map(|(slot, id)| {
+        Some(departure(id, table.origin(slot)?, parts.retirements.outlived_removal(slot)?))
     });
     Census {
         incarnation: backups.incarnation,
         run: backups.run,
         level: parts.level,
         replicas: replicas(parts, rafts),
-        departures: vacant.chain(buried).collect(),
+        departures: vacant.chain(buried).chain(kept).collect(),
     }
 }
 
@@ -76,12 +82,14 @@ pub(super) fn replicas(parts: &Parts, rafts: &Rafts) -> Vec<Replica> {
             leads: raft.is_leader().then(|| raft.membership().encode()),
         }
     };
-    replica_slots(rafts, groups).map(describe).collect()
+    replica_slots(rafts, parts).map(describe).collect()
 }
 
-/// The slots that have a replica, ascending.
-pub(super) fn replica_slots<'a>(rafts: &'a [Group], groups: &'a Groups) -> impl Iterator<Item = u32> + 'a {
-    (0..rafts.len() as u32).filter(|slot| has_replica(rafts, groups, *slot))
+/// The slots that have a replica, ascending. One that outlives its group counts as a tombstone.
+pub(super) fn replica_slots<'a>(rafts: &'a [Group], parts: &'a Parts) -> impl Iterator<Item = u32> + 'a {
+    (0..rafts.len() as u32).filter(|slot| {
+        has_replica(rafts, &parts.groups, *slot) && parts.retirements.outlived_removal(*slot).is_none()
+    })
 }
 
 pub(super) fn is_blank(parts: &Parts, rafts: &Rafts, slot: u32) -> bool {
@@ -110,10 +118,8 @@ fn has_replica(rafts: &[Group], groups: &Groups, slot: u32) -> bool {
     }
 }
 
-fn departure(group: GroupId, origin: &GroupOrigin, replica: &LocalReplica) -> Option<Departure> {
-    let (index, membership) = replica.retired_by.as_deref()?;
-    let origin = encoded(Some(origin));
-    Some(Departure { group: group.0, origin, index: index.0, membership: membership.encode() })
+fn departure(group: GroupId, origin: &GroupOrigin, (index, members): &CommittedMembership) -> Departure {
+    Departure { group: group.0, origin: encoded(Some(origin)), index: index.0, membership: members.encode() }
 }
 
 fn encoded(origin: Option<&GroupOrigin>) -> Vec<u8> {

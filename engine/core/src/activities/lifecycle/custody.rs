@@ -77,7 +77,7 @@ impl LifecycleHandler<'_> {
         let last = tombstone.as_deref().map(|(index, members)| (*index, members)).or(committed);
         let custody = match last.and_then(|(index, members)| members.intent().filter(|_| index > UNBORN)) {
             Some(Intent::Merged { left, .. }) => Some(Custody::MergedInto(*left)),
-            Some(Intent::Remove) => Some(Custody::Removed),
+            Some(Intent::Remove) => Some(self.parts.retirements.last_keys(group)),
             _ => slot.and_then(|slot| self.vouch(slot)),
         };
         let lacks_state = slot.is_some_and(|slot| self.parts.dynamic.is_log_untouched(slot));
@@ -93,10 +93,11 @@ impl LifecycleHandler<'_> {
             && parts.retirements.reported_removal(slot).is_none()
             && !parts.is_quarantined(slot)
             && !parts.problems.is_store_damaged(slot);
-        let Held::Keys(keys) = is_sound.then(|| self.store_handler().applied_keys(slot))? else {
-            return None;
-        };
-        Some(Custody::Holds(keys, self.rank(slot)))
+        match is_sound.then(|| self.store_handler().read_keys(slot))?? {
+            Held::Keys(keys) => Some(Custody::Holds(keys, self.rank(slot))),
+            Held::Unknown => Some(Custody::Keyless),
+            _ => None,
+        }
     }
 
     pub(super) fn rank(&self, slot: u32) -> Rank {

@@ -11,10 +11,12 @@ use super::handler::LifecycleHandler;
 use crate::activities::compare::quarantine::begin_refill;
 use crate::activities::snapshots::queries::{applied_membership_index, is_getting_snapshot};
 use crate::api::{StateMachine, is_system_group};
+use crate::base::slot::SlotFlags;
 use crate::consensus::schedule::{after_elections, poll_dynamic_soon, poll_interval};
 use crate::levels;
 use crate::mutant;
 use crate::owners::lifecycle::proofs::{OwnerSearch, Proof};
+use crate::owners::machine::split::Seed;
 use crate::parts::Parts;
 use crate::wire::groups::GroupMessage;
 use crate::wire::maintenance::common::Held;
@@ -35,11 +37,14 @@ impl LifecycleHandler<'_> {
         let (group, now, heir) = (self.parts.groups.id(slot), self.parts.now, members.merged_into());
         let is_remnant = is_remnant(self.parts, slot);
         let can_ask = (self.expects_answers() || is_remnant) && self.machine.supports_splits();
+        // A split and its end are two entries.
+        let may_have_split =
+            self.parts.groups[slot].applied.plus(2) < index && !mutant::REMOVAL_PROVES_ALL.on();
         match members.intent() {
             _ if self.parts.groups[slot].applied == LogIndex(0) => return Some(Proof::Empty),
             _ if self.parts.retirements.released.contains(&slot) => return Some(Proof::Ordered),
-            Some(Intent::Remove) if !is_remnant => return Some(Proof::Removed),
             _ if !can_ask || is_system_group(group) => return Some(Proof::Group),
+            Some(Intent::Remove) if !is_remnant && !may_have_split => return self.prove_removal(slot, index),
             _ => {}
         }
         let state = (group, self.rank(slot));
@@ -54,12 +59,51 @@ impl LifecycleHandler<'_> {
         proof
     }
 
-    /// Ordered rows do not wait for the feature level, but only for the peers in contact to run a build that answers.
+    /// For a state that has no keys but those that its group was removed with. Stale replicas will ask which
+    /// they were, so this waits a while for the machine to name them.
+    fn prove_removal(&mut self, slot: u32, index: LogIndex) -> Option<Proof> {
+        let has_waited =
+            self.parts.retirements.kept.get(&slot).is_some_and(|since| is_overdue(self.parts, *since));
+        match self.store_handler().applied_keys(slot) {
+            Held::Pending if !has_waited => return None,
+            Held::Keys(keys) => {
+                self.parts.retirements.note_last_keys(self.parts.groups.id(slot), keys, index)
+            }
+            _ => {}
+        }
+        Some(Proof::Removed)
+    }
+
+    /// Whether an empty child has yet to get its state from a parent in memory, which would drop it otherwise.
+    pub(super) fn awaits_seed(&self, slot: u32) -> bool {
+        let (parts, groups) = (&*self.parts, &self.parts.groups);
+        let Some(from) = groups.table().origin(slot).and_then(|origin| origin.parent) else { return false };
+        let is_own = |seed: &Seed| {
+            seed.membership
+                .intent()
+                .and_then(Intent::split)
+                .is_some_and(|(child, _)| child == groups.id(slot))
+        };
+        let will_split = |parent: u32| {
+            applied_membership_index(self.snapshots, parent) <= from.index
+                && groups[parent].applied > LogIndex(0)
+                && !groups[parent].flags.has(SlotFlags::STOPPED)
+                && !self.is_removal_final(parent)
+        };
+        self.backend.disk.is_none()
+            && groups[slot].applied == LogIndex(0)
+            && !parts.retirements.released.contains(&slot)
+            && self.expects_answers()
+            && !mutant::CHILD_LEAVES_UNSEEDED.on()
+            && (groups.slot_of(from.group).is_some_and(will_split)
+                || parts.dynamic.seeds.values().any(is_own))
+    }
+
+    /// Before the feature level, it is enough that the peers in contact run a build that answers.
     fn expects_answers(&self) -> bool {
         let is_mute =
             || self.parts.peers.iter().any(|link| link.in_contact() && link.version() < VERSION_WITH_PROOFS);
-        self.parts.level >= LEVEL_WITH_PROOFS
-            || (self.parts.level >= levels::HISTORIES && self.backend.hands_data_over() && !is_mute())
+        self.parts.level >= LEVEL_WITH_PROOFS || (self.parts.level >= levels::HISTORIES && !is_mute())
     }
 
     /// Whether a removed replica has to wait its turn. Overdue searches do not count, because they may never end.
@@ -157,10 +201,15 @@ impl LifecycleHandler<'_> {
     fn advance_search(&mut self, slot: u32, search: &mut OwnerSearch) {
         let (now, (group, rank)) = (self.parts.now, search.state);
         if search.proof.is_none() && search.unproven.is_none() {
-            match self.store_handler().applied_keys(slot) {
-                Held::Pending => return search.since = now,
-                Held::Keys(keys) => search.unproven = Some(Unproven::new(group, keys, rank)),
-                Held::Absorbed => search.proof = Some(Proof::Empty),
+            match self.store_handler().read_keys(slot) {
+                Some(Held::Pending) => return search.since = now,
+                Some(Held::Keys(keys)) => search.unproven = Some(Unproven::new(group, keys, rank)),
+                Some(Held::Absorbed) => search.proof = Some(Proof::Empty),
+                None if !mutant::UNREAD_IS_KEYLESS.on() => {
+                    search.assume_any_keys();
+                    // A machine that panics may do so on all nodes, but its state can still be saved.
+                    search.is_dead_end = self.backend.disk.is_none();
+                }
                 _ => search.proof = Some(Proof::Group),
             }
         }

@@ -99,6 +99,9 @@ impl LifecycleHandler<'_> {
         if self.is_awaited(slot) || self.is_bypassed(slot) || self.has_too_many_searches(slot) {
             return None;
         }
+        if self.successors(slot).is_some() && self.awaits_seed(slot) {
+            return None;
+        }
         let removal = self.removal(slot).filter(|_| !mutant::RETIRES_UNPROVEN.on());
         let Some((index, members)) = removal.map(|(index, members)| (index, members.clone())) else {
             return Some(Proof::Group);

@@ -108,7 +108,7 @@ impl LifecycleHandler<'_> {
             match self.glimpse(group)?.custody? {
                 Custody::Holds(keys, rank) => return Some((keys, rank)),
                 Custody::MergedInto(left) => group = left,
-                Custody::Removed => break,
+                Custody::Removed | Custody::Keyless => break,
             }
         }
         None

@@ -30,46 +30,50 @@ impl StoreHandler<'_> {
 
     /// What the state holds, whatever its log has yet to change.
     pub(crate) fn applied_keys(&mut self, slot: u32) -> Held {
-        let span = match self.holdings(slot).filter(|_| self.parts.groups[slot].applied > LogIndex(0)) {
-            None => return Held::Pending,
-            Some(Holdings::Keys(range)) => Span {
-                start: range.start().to_vec(),
-                end: range.end().map(<[u8]>::to_vec),
-                next: range.next().map_or(0, |next| next.0),
-                are_slots: false,
-            },
-            Some(Holdings::Slots { first, next }) => Span {
-                start: first.to_be_bytes().to_vec(),
-                end: next.map(|(end, _)| end.to_be_bytes().to_vec()),
-                next: next.map_or(0, |(_, next)| next.0),
-                are_slots: true,
-            },
-            Some(Holdings::Directory { keyless }) => {
-                return Held::Directory(keyless.into_iter().map(|GroupId(id)| id).collect());
-            }
-            Some(Holdings::Absorbed { .. }) => return Held::Absorbed,
-            Some(_) => return Held::Unknown,
-        };
-        Held::Keys(span)
+        self.read_keys(slot).unwrap_or(Held::Unknown)
     }
 
-    /// `None` means: call again.
-    fn holdings(&mut self, slot: u32) -> Option<Holdings> {
+    /// The same, but `None` if the machine has failed to say.
+    pub(crate) fn read_keys(&mut self, slot: u32) -> Option<Held> {
+        let applied = self.parts.groups[slot].applied;
         let Some(disk) = &mut self.backend.disk else {
-            let ask =
-                || self.guard.call_read_only(|| self.machine.holdings(slot)).unwrap_or(Holdings::Unknown);
-            return (!self.guard.is_behind(slot)).then(ask);
+            if applied == LogIndex(0) || self.guard.is_behind(slot) {
+                return Some(Held::Pending);
+            }
+            return self.guard.call_read_only(|| self.machine.holdings(slot)).ok().map(held_of);
         };
         let (group, changed_at) = (disk.group(slot), applied_membership_index(self.snapshots, slot));
-        let current = changed_at.max(LogIndex(1))..=self.parts.groups[slot].applied;
+        let current = changed_at.max(LogIndex(1))..=applied;
         let Some(known) = group.holdings.take().filter(|known| current.contains(&known.0)) else {
-            group.wants_holdings = self.parts.groups[slot].applied > LogIndex(0);
+            group.wants_holdings = applied > LogIndex(0);
             disk.wake(slot);
-            return None;
+            return Some(Held::Pending);
         };
-        let holdings = known.1.clone();
+        let held = known.1.clone().map(held_of);
         // Keys change only with a configuration, but a directory with any entry.
-        group.holdings = Some(known).filter(|known| !matches!(known.1, Holdings::Directory { .. }));
-        Some(holdings)
+        group.holdings = Some(known).filter(|_| !matches!(held, Some(Held::Directory(_))));
+        held
+    }
+}
+
+fn held_of(holdings: Holdings) -> Held {
+    match holdings {
+        Holdings::Keys(range) => Held::Keys(Span {
+            start: range.start().to_vec(),
+            end: range.end().map(<[u8]>::to_vec),
+            next: range.next().map_or(0, |next| next.0),
+            are_slots: false,
+        }),
+        Holdings::Slots { first, next } => Held::Keys(Span {
+            start: first.to_be_bytes().to_vec(),
+            end: next.map(|(end, _)| end.to_be_bytes().to_vec()),
+            next: next.map_or(0, |(_, next)| next.0),
+            are_slots: true,
+        }),
+        Holdings::Directory { keyless } => {
+            Held::Directory(keyless.into_iter().map(|GroupId(id)| id).collect())
+        }
+        Holdings::Absorbed { .. } => Held::Absorbed,
+        _ => Held::Unknown,
     }
 }

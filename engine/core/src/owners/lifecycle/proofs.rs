@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
+use crate::wire::maintenance::common::Span;
 use crate::wire::owners::{Custody, Rank, Unproven};
 
 /// The most groups that a search asks about at once.
@@ -34,6 +35,8 @@ pub(crate) struct OwnerSearch {
     pub(crate) configured_at: LogIndex,
     /// `None` until the machine has named the keys.
     pub(crate) unproven: Option<Unproven>,
+    /// The machine has failed to, so any key from the group's first one on may be among them.
+    is_unread: bool,
     /// The group that should have the lowest of them, and all that may.
     pub(crate) expected: GroupId,
     pub(crate) candidates: BTreeSet<GroupId>,
@@ -60,6 +63,7 @@ impl OwnerSearch {
             state,
             configured_at,
             unproven: None,
+            is_unread: false,
             expected,
             candidates,
             passed: None,
@@ -71,11 +75,39 @@ impl OwnerSearch {
         }
     }
 
+    pub(crate) fn assume_any_keys(&mut self) {
+        self.assume_keys_from(Vec::new());
+    }
+
+    fn assume_keys_from(&mut self, start: Vec<u8>) {
+        let keys = Span { start, ..Span::default() };
+        (self.is_unread, self.unproven) = (true, Some(Unproven::new(self.state.0, keys, self.state.1)));
+    }
+
+    /// Finds the bounds of keys that could not be read, from a word about the expected group.
+    fn bound_keys(&mut self, custody: &Custody) {
+        match (custody, self.passed) {
+            (Custody::Keyless, None) => self.proof = Some(Proof::Group),
+            (Custody::Holds(held, _), None) => self.assume_keys_from(held.start.clone()),
+            // Any group that was split off these keys has begun at a higher index. So they end below this one.
+            (Custody::Holds(held, rank), Some(_)) if rank.index <= self.state.1.index => {
+                let keys = self.unproven.as_ref().and_then(Unproven::keys);
+                self.proof = keys.filter(|keys| keys.start == held.start).map(|_| Proof::Owners);
+            }
+            _ => {}
+        }
+    }
+
     /// Takes a node's word about a group. Returns whether the search has ended, or has a new group to ask about.
     pub(crate) fn hear(&mut self, now: Moment, group: GroupId, custody: &Custody) -> bool {
         let is_asked = self.proof.is_none() && self.candidates.contains(&group);
+        if is_asked && self.is_unread && group == self.expected {
+            self.bound_keys(custody);
+        }
         let Some(unproven) = self.unproven.as_mut().filter(|_| is_asked) else { return false };
         let next = match custody {
+            _ if self.proof.is_some() => None,
+            Custody::Keyless => None,
             Custody::Holds(_, rank) if group == self.state.0 && rank.configured_at < self.configured_at => {
                 None
             }
@@ -104,10 +136,7 @@ impl OwnerSearch {
             }
             Custody::Removed => {
                 // A tombstone does not say where its range ended, so other ranges may have some of the keys.
-                let has_all = group == self.state.0 || unproven.keys().is_some_and(|keys| keys.are_slots);
-                let is_ahead = group == self.expected || Some(group) != self.passed;
-                self.proof = (has_all && is_ahead).then_some(Proof::Removed);
-                self.is_dead_end |= is_ahead;
+                self.is_dead_end |= group == self.expected || Some(group) != self.passed;
                 None
             }
         };
@@ -123,7 +152,24 @@ impl OwnerSearch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::maintenance::common::Span;
+
+    #[test]
+    fn unread_keys_end_below_an_older_group() {
+        let rank = |index| Rank::new(LogIndex(index), LogIndex(index), None);
+        let mut search = OwnerSearch::new((GroupId(1), rank(10)), LogIndex(12), GroupId(1), Moment(0));
+        search.assume_any_keys();
+        for (group, index) in [(1, 20), (2, 15), (3, 10)] {
+            assert_eq!(search.proof, None);
+            let keys = Span {
+                start: vec![group as u8],
+                end: Some(vec![group as u8 + 1]),
+                next: group + 1,
+                are_slots: false,
+            };
+            search.hear(Moment(0), GroupId(group), &Custody::Holds(keys, rank(index)));
+        }
+        assert_eq!(search.proof, Some(Proof::Owners));
+    }
 
     #[test]
     fn search_follows_merged_slots_into_a_removed_child() {
@@ -136,6 +182,8 @@ mod tests {
         search.hear(now, left, &Custody::Holds(slots(0, 4, child.0), rank(20)));
         assert_eq!((search.expected, search.proof), (child, None));
         search.hear(now, child, &Custody::Removed);
-        assert_eq!(search.proof, Some(Proof::Removed));
+        assert_eq!((search.proof, search.is_dead_end), (None, true));
+        search.hear(now, child, &Custody::Holds(slots(4, 8, 0), rank(30)));
+        assert_eq!(search.proof, Some(Proof::Owners));
     }
 }

@@ -2,12 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use logdrive_shard::{LogIndex, Moment};
+use logdrive_shard::{GroupId, LogIndex, Moment};
 
 use super::proofs::OwnerSearch;
 use crate::base::replica::CommittedMembership;
 use crate::base::slot::SlotFlags;
 use crate::owners::groups::Groups;
+use crate::wire::maintenance::common::Span;
+use crate::wire::owners::{Custody, Rank};
+
+/// The most removed groups whose keys a core remembers.
+const REMEMBERED_MAX: usize = 16_384;
 
 /// What is known of the need for a removed replica's copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +32,8 @@ pub(crate) struct Retirements {
     reported: BTreeMap<u32, CommittedMembership>,
     /// Only for replicas whose removal is final.
     needs: BTreeMap<u32, Need>,
+    /// The keys with which groups were removed since the start, and the index of each removal.
+    last_keys: BTreeMap<GroupId, (Span, LogIndex)>,
     pub(crate) searches: BTreeMap<u32, OwnerSearch>,
     /// The replicas that a recovery has let go, or that have made way for the next. They need no further proof.
     pub(crate) released: BTreeSet<u32>,
@@ -88,6 +95,27 @@ impl Retirements {
 
     pub(crate) fn reported_removal(&self, slot: u32) -> Option<&CommittedMembership> {
         self.reported.get(&slot)
+    }
+
+    /// The removal of a whole group, if its replica stays only for lack of a proof.
+    pub(crate) fn outlived_removal(&self, slot: u32) -> Option<&CommittedMembership> {
+        self.reported_removal(slot)
+            .filter(|(_, members)| members.is_removal() && self.kept.contains_key(&slot))
+    }
+
+    pub(crate) fn note_last_keys(&mut self, group: GroupId, keys: Span, removed_at: LogIndex) {
+        if self.last_keys.len() == REMEMBERED_MAX {
+            self.last_keys.pop_first();
+        }
+        self.last_keys.insert(group, (keys, removed_at));
+    }
+
+    /// What this core can say about a group that was removed.
+    pub(crate) fn last_keys(&self, group: GroupId) -> Custody {
+        match self.last_keys.get(&group) {
+            Some((keys, index)) => Custody::Holds(keys.clone(), Rank::new(*index, *index, None)),
+            None => Custody::Removed,
+        }
     }
 
     pub(crate) fn need(&self, slot: u32) -> Option<Need> {

@@ -101,8 +101,8 @@ pub(crate) struct DiskGroup {
     pub(crate) is_fork_unconfirmed: bool,
     pub(crate) errand: Option<Box<MergeErrand>>,
     pub(crate) wants_holdings: bool,
-    /// As of this applied index.
-    pub(crate) holdings: Option<Box<(LogIndex, crate::api::Holdings)>>,
+    /// As of this applied index. The inner `None` is for a call that has failed.
+    pub(crate) holdings: Option<Box<(LogIndex, Option<crate::api::Holdings>)>>,
 }
 
 pub(crate) struct MergeErrand {
