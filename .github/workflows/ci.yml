@@ -27,7 +27,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # .ci/packages builds the examples of a released commit.
+          # .ci/released compiles the examples of the released commits.
           fetch-depth: 0
           persist-credentials: false
       - uses: taiki-e/install-action@v2

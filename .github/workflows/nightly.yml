@@ -51,7 +51,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends adduser chromium e2fsprogs etcd-server iproute2 jq librocksdb-dev man-db nftables nodejs \
+          apt-get install -y -qq --no-install-recommends adduser chromium curl e2fsprogs etcd-server iproute2 jq librocksdb-dev man-db nftables nodejs \
             npm openssh-server procps python3-venv python3-yaml redis-server redis-tools strace systemd valgrind
       - run: .ci/nightly "$PART"
         env:

@@ -113,10 +113,12 @@ fn files() -> Vec<PathBuf> {
 fn commands_are_answered_as_redis_answers_them() {
     let cluster = Cluster::start(1, 1, 3);
     check_answers(cluster.address(1));
-    // If Redis 7 is installed, check the files against it too.
-    if let Some(redis) = Redis::start() {
-        check_answers(redis.address);
-    }
+}
+
+#[test]
+#[ignore = "needs redis-server 7"]
+fn real_redis_gives_the_recorded_answers() {
+    check_answers(Redis::start().address);
 }
 
 #[test]

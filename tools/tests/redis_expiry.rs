@@ -118,10 +118,12 @@ fn expiry_replies_match_redis() {
     // All keys are in one group, so that its leader has them all.
     let cluster = Cluster::start_steady(3, 1, 1);
     check("logdrive", cluster.address(cluster.leader_of("{k}")));
-    // If Redis 7 is installed, check the table against it too.
-    if let Some(redis) = Redis::start() {
-        check("redis", redis.address);
-    }
+}
+
+#[test]
+#[ignore = "needs redis-server 7"]
+fn real_redis_gives_the_same_expiry_replies() {
+    check("redis", Redis::start().address);
 }
 
 #[test]

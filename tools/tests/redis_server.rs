@@ -18,34 +18,33 @@ pub(crate) struct Redis {
 }
 
 impl Redis {
-    /// `None` unless Redis 7 is installed.
-    pub(crate) fn start() -> Option<Redis> {
-        let redis = Redis::spawn("yes")?;
+    pub(crate) fn start() -> Redis {
+        let redis = Redis::spawn("yes");
         let mut client = Client::connect(redis.address);
         assert_eq!(client.ask(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]), Reply::ok());
         eventually("Redis serves its slots", || (client.ask(&["GET", "a"]) == Reply::Nil).then_some(()));
-        Some(redis)
+        redis
     }
 
     /// The same without a cluster, so that it has several databases.
-    pub(crate) fn start_alone() -> Option<Redis> {
+    pub(crate) fn start_alone() -> Redis {
         Redis::spawn("no")
     }
 
-    fn spawn(cluster_enabled: &str) -> Option<Redis> {
-        let version = Command::new("redis-server").arg("--version").output().ok()?.stdout;
-        if !version.starts_with(b"Redis server v=7.") {
-            return None;
-        }
+    fn spawn(cluster_enabled: &str) -> Redis {
         let (address, bus_port) = (SocketAddr::from(([127, 0, 0, 1], free_port())), free_port());
         let dir = temp_dir();
         let mut command = Command::new("redis-server");
         command.args(["--bind", "127.0.0.1", "--save", "", "--cluster-enabled", cluster_enabled]);
         command.args(["--port", &address.port().to_string(), "--cluster-port", &bus_port.to_string()]);
         command.arg("--dir").arg(dir.path()).stdout(Stdio::null()).stderr(Stdio::null());
-        let redis = Redis { _process: Running(command.spawn().ok()?), address, _dir: dir };
+        let redis = Redis {
+            _process: Running(command.spawn().expect("this test needs redis-server")),
+            address,
+            _dir: dir,
+        };
         eventually("Redis listens", || Client::try_connect(address));
-        Some(redis)
+        redis
     }
 
     /// Later versions differ in texts and details.

@@ -23,6 +23,7 @@ fn stdout(output: &Output) -> String {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn redis_cli_follows_leaders() {
     let cluster = Cluster::start_steady(3, 1, 12);
     let port = cluster.address(1).port().to_string();
@@ -44,6 +45,7 @@ fn redis_cli_follows_leaders() {
 }
 
 #[test]
+#[ignore = "needs redis-benchmark"]
 fn redis_benchmark_runs_in_cluster_mode() {
     let cluster = Cluster::start_steady(3, 1, 48);
     let port = cluster.address(1).port().to_string();

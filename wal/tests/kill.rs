@@ -82,6 +82,7 @@ impl Writer {
     fn start(directory: &Path, linked: bool) -> Writer {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args([
+            "--include-ignored",
             "--exact",
             "kill::repeated_kills_while_appending_lose_nothing_acknowledged",
             "--nocapture",

@@ -36,7 +36,7 @@ fn split_without_a_key_and_drain_without_a_target_are_logged() {
     if std::env::var_os(ALONE).is_none() {
         let name = "warnings::split_without_a_key_and_drain_without_a_target_are_logged";
         let mut test = Process::new(std::env::current_exe().unwrap());
-        let output = test.args(["--exact", name]).env(ALONE, "1").output().unwrap();
+        let output = test.args(["--include-ignored", "--exact", name]).env(ALONE, "1").output().unwrap();
         let said = String::from_utf8_lossy(&output.stdout);
         return assert!(said.contains("1 passed"), "{said}");
     }

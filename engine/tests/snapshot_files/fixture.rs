@@ -95,6 +95,7 @@ fn current_output_matches_fixture() {
 
 /// A program in another language reads the fixture, from FORMAT.md's description alone.
 #[test]
+#[ignore = "needs python3"]
 fn a_reader_in_python_reads_the_fixture() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/snapshot_files/reader.py");
     let mut said = Vec::new();

@@ -78,6 +78,7 @@ impl Trace {
 
 /// One node has its keys in memory, and knows its peers by name. The other has them on disk, and uses no io_uring.
 #[test]
+#[ignore = "needs strace"]
 fn cores_make_no_call_that_waits_for_a_disk_or_a_name_service() {
     let mut cluster =
         Cluster::start(Shape { groups: 4, cores: 2, timing: "default", more: SNAPSHOTS, nodes: 3 });

@@ -103,8 +103,9 @@ fn keys_are_read_from_their_new_leader() {
 
 /// Needs Redis 7 as the source, since logdrive has one database.
 #[test]
+#[ignore = "needs redis-server 7"]
 fn slow_import_keeps_expiry_times_and_names_other_databases() {
-    let Some(redis) = Redis::start_alone() else { return };
+    let redis = Redis::start_alone();
     let (to, mut there) = (redis_common::Cluster::start(1, 1, 2), Client::connect(redis.address));
     let fill = "for n = 1, 10000 do redis.call('RPUSH', 'list', n) redis.call('SADD', 'set', 'm' .. n) end";
     there.ask(&["EVAL", fill, "0"]);
@@ -135,8 +136,9 @@ fn slow_import_keeps_expiry_times_and_names_other_databases() {
 }
 
 #[test]
+#[ignore = "needs redis-server 7"]
 fn import_copies_streams_with_groups_and_pending_entries() {
-    let Some(redis) = Redis::start_alone() else { return };
+    let redis = Redis::start_alone();
     let (to, mut there) = (redis_common::Cluster::start(1, 1, 2), Client::connect(redis.address));
     let ask = |client: &mut Client, line: &str| client.ask(&line.split(' ').collect::<Vec<_>>());
     there.ask(&[

@@ -175,6 +175,7 @@ fn grow_and_shrink(cluster: &mut Cluster, all_keys_are_served: impl Fn()) {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn three_nodes_become_six_then_five_then_three_and_lose_nothing() {
     let mut cluster = start_in_zones(Shape { groups: GROUPS, timing: "cross-zone", ..Shape::default() });
     let (addresses, stop) = (cluster.addresses(), AtomicBool::new(false));

@@ -54,19 +54,20 @@ fn every_command_is_generated() {
 }
 
 #[test]
+#[ignore = "needs redis-server 7.0"]
 fn memory_store_answers_as_redis() {
     compare_store("engine = \"memory\"", 0);
 }
 
 #[test]
+#[ignore = "needs redis-server 7.0"]
 fn disk_store_answers_as_redis() {
     compare_store("engine = \"disk\"\nreserve_bytes = 0", 1_000);
 }
 
 fn compare_store(store: &str, first_seed: u64) {
-    let Some(redis) = Redis::start().filter(Redis::is_7_0) else {
-        return eprintln!("not compared: redis-server 7.0 is not installed");
-    };
+    let redis = Redis::start();
+    assert!(redis.is_7_0(), "this test needs redis-server 7.0");
     // Redis ends a wait at its next tick.
     assert_eq!(Client::connect(redis.address).ask(&["CONFIG", "SET", "hz", "500"]), Reply::ok());
     let more = format!("[store]\n{store}\n[clients]\npark_ms = 30000\nbusy_ms = 30000\n").leak();

@@ -19,7 +19,7 @@ impl Drop for Running {
 /// A command that runs one test of this program, without capturing its output.
 pub fn test_command(test: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("a running program has a path"));
-    command.args([test, "--exact", "--nocapture"]);
+    command.args([test, "--exact", "--include-ignored", "--nocapture"]);
     command
 }
 

@@ -18,22 +18,7 @@ static USES_LOOP_DEVICES: LazyLock<bool> = LazyLock::new(|| match std::env::var(
     Err(_) => has_loop_devices(),
 });
 
-/// Makes tests of these functions, which may call [`mount`].
-#[cfg(may_mount)]
-#[macro_export]
-macro_rules! mounting_tests {
-    ($($name:ident),+) => {
-        mod mounted {
-            $(#[test]
-            fn $name() {
-                $crate::mount::with_mounts(super::$name);
-            })+
-        }
-    };
-}
-
-/// Lists these functions as ignored tests, because this machine allows no mount.
-#[cfg(not(may_mount))]
+/// Makes tests of the long tier of these functions, which may call [`mount`].
 #[macro_export]
 macro_rules! mounting_tests {
     ($($name:ident),+) => {

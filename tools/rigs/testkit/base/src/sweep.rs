@@ -1,4 +1,5 @@
-//! How long sweeps are. `cargo test` runs about a tenth of each; with `LOGDRIVE_SWEEPS=full` it runs all, as `.ci/run` does.
+//! How long sweeps are. `cargo test` runs about a tenth of each; with `LOGDRIVE_SWEEPS=full` it runs all, as
+//! `.ci/nightly` does.
 
 /// Whether sweeps run at full length.
 pub fn is_full() -> bool {
