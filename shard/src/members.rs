@@ -109,7 +109,16 @@ impl Group {
         !self.flags.has(Flags::SLOW_PATH) || (self.cold.members.is_settled() && !self.membership().is_joint())
     }
 
+    /// False if the log has all its entries after `index`, and none of them splits the group.
+    #[doc(hidden)]
+    pub fn may_split_after(&self, index: LogIndex) -> bool {
+        self.cold.members.last_split > index || self.first_index() > index.next()
+    }
+
     pub(crate) fn membership_appended(&mut self, index: LogIndex, membership: Membership) {
+        if membership.is_split() {
+            self.cold.members.last_split = index;
+        }
         let kept = &mut self.cold.members.kept;
         assert!(kept.last().is_none_or(|newest| newest.0 < index), "configurations come in order");
         if kept.len() == KEPT_MAX {

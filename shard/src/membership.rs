@@ -289,6 +289,10 @@ impl Membership {
         matches!(self.intent(), Some(Intent::Remove | Intent::Merged { is_removal: true, .. }))
     }
 
+    pub(crate) fn is_split(&self) -> bool {
+        matches!(self.intent(), Some(Intent::Split { .. }))
+    }
+
     /// The group that has absorbed this one.
     pub fn merged_into(&self) -> Option<GroupId> {
         if let Some(Intent::Merged { left, .. }) = self.intent() { Some(*left) } else { None }

@@ -47,6 +47,8 @@ pub(crate) struct BufferedTree {
     pub(crate) has_extents: bool,
     /// Whether a journal may have a split or a merge.
     has_handover: AtomicBool,
+    /// A group was deleted even so, because the tables had no room.
+    owes_save: AtomicBool,
     saving: Mutex<()>,
     recovering: Mutex<()>,
     shared: Arc<Shared>,
@@ -140,6 +142,7 @@ impl BufferedTree {
             outlines,
             has_extents,
             has_handover: AtomicBool::new(shared.tree.has_unflushed()),
+            owes_save: AtomicBool::new(false),
             saving: Mutex::default(),
             recovering: Mutex::default(),
             shared,
@@ -170,12 +173,11 @@ impl BufferedTree {
     /// its earlier splits, so no repair of a journal may undo them. A failure must not hinder the deletion.
     pub(crate) fn save_handovers(&self) {
         let _alone = lock(&self.saving);
-        if self.tree().space().headroom() > 0
-            && self.has_handover.swap(false, Relaxed)
-            && self.sync().and_then(|()| self.tree().empty_journals()).is_err()
-        {
-            self.note_handover();
-        }
+        let save = || self.sync().and_then(|()| self.tree().empty_journals());
+        let has_failed = self.has_handover.swap(false, Relaxed)
+            && (self.tree().space().headroom() == 0 || save().is_err());
+        self.has_handover.fetch_or(has_failed, Relaxed);
+        self.owes_save.store(has_failed, Relaxed);
     }
 
     /// Adds a commit to the open batch if there is room on the disk, at the pace that compaction allows.
@@ -188,6 +190,9 @@ impl BufferedTree {
         };
         if !has_room {
             return Err(tree.out_of_space());
+        }
+        if is_loading && self.owes_save.load(Relaxed) {
+            self.save_handovers();
         }
         tree.pace(value_bytes + all().map(|(key, _)| key.len()).sum::<usize>());
         self.commit_without(commit, |key| self.groups.is_lost(key))

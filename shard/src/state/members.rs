@@ -13,6 +13,8 @@ pub(crate) const KEPT_MAX: usize = 4;
 pub(crate) struct MembersState {
     /// Ascending and never empty. Invariant: the first is committed and cannot be truncated.
     pub(crate) kept: Vec<(LogIndex, Membership)>,
+    /// See [`crate::Group::may_split_after`].
+    pub(crate) last_split: LogIndex,
     /// The voters of the current configuration, by position.
     pub(crate) voters: JointConfig,
     /// Removed members that this leader still sends to.
@@ -53,6 +55,7 @@ impl MembersState {
         kept.drain(..kept.len().saturating_sub(KEPT_MAX));
         let mut state = MembersState {
             kept,
+            last_split: found.iter().rfind(|(_, it)| it.is_split()).map_or(LogIndex(0), |(index, _)| *index),
             voters: JointConfig::default(),
             departing: PeerSet::EMPTY,
             guests: 0,

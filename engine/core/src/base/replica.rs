@@ -19,14 +19,24 @@ pub(crate) struct LocalReplica {
     pub(crate) lowest: ReplicaNumber,
     /// The configuration that retired the last replica. It is sent to peers that still address that replica.
     pub(crate) retired_by: Option<Box<CommittedMembership>>,
+    /// That configuration removed the group, and no other group had any of its family's keys.
+    pub(crate) had_all_keys: bool,
 }
 
 impl LocalReplica {
     /// No replica, on a node that has never had one.
-    pub(crate) const NONE: LocalReplica =
-        LocalReplica { number: ReplicaNumber::NONE, lowest: ReplicaNumber::FIRST, retired_by: None };
+    pub(crate) const NONE: LocalReplica = LocalReplica {
+        number: ReplicaNumber::NONE,
+        lowest: ReplicaNumber::FIRST,
+        retired_by: None,
+        had_all_keys: false,
+    };
 
     /// The replica of a founder, and of every member in a cluster without replica numbers.
-    pub(crate) const FIRST: LocalReplica =
-        LocalReplica { number: ReplicaNumber::FIRST, lowest: ReplicaNumber::FIRST, retired_by: None };
+    pub(crate) const FIRST: LocalReplica = LocalReplica {
+        number: ReplicaNumber::FIRST,
+        lowest: ReplicaNumber::FIRST,
+        retired_by: None,
+        had_all_keys: false,
+    };
 }

@@ -53,6 +53,7 @@ pub(crate) fn awaited_child(
     };
     let is_awaited = |other: u32| {
         is_empty(other)
+            && parts.retirements.reported_removal(other).is_none()
             && rafts[other as usize].number() == ReplicaNumber::FIRST
             && table.origin(other).is_some_and(may_descend)
     };

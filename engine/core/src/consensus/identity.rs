@@ -24,11 +24,12 @@ pub(crate) fn has_committed_removal(groups: &Groups, group: GroupId) -> bool {
 
 /// The configuration that has retired this core's replica.
 pub(crate) fn retired_by(groups: &Groups, group: GroupId) -> Option<Box<CommittedMembership>> {
-    let replica = groups
-        .slot_of(group)
-        .map(|slot| groups.replica(slot).clone())
-        .or_else(|| Some(decode_state(&groups.table().tombstones().get(&group)?.state)?.2));
-    replica?.retired_by
+    replica_or_tombstone(groups, group)?.retired_by
+}
+
+pub(crate) fn replica_or_tombstone(groups: &Groups, group: GroupId) -> Option<LocalReplica> {
+    let own = groups.slot_of(group).map(|slot| groups.replica(slot).clone());
+    own.or_else(|| Some(decode_state(&groups.table().tombstones().get(&group)?.state)?.2))
 }
 
 /// What this core knows about an id; `None` while its binding is not durable.

@@ -8,7 +8,7 @@ use logdrive::maintenance::{BackupOptions, RecoverOptions, RecoveryPlan, backup,
 use logdrive_rows::layout::{SPACES, SUMMARIES};
 use logdrive_rows::{Commit, MemoryStore, RowMachine, Store, wire};
 use logdrive_shard::NodeId;
-use logdrive_testkit::simulated::groups::{by_id, dynamic, merge, move_to, split};
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, ms};
 
 use super::node::{Row, Shop};
@@ -199,6 +199,33 @@ fn removal_proves_nothing_about_the_keys_of_a_missed_split() {
         scene.cluster.start(4);
         scene.cluster.run_for(ms(10_000));
         assert_eq!((scene.stored_rows(), scene.files_set_aside()), (1, usize::from(is_forgotten)));
+    }
+}
+
+#[test]
+fn group_that_never_split_is_removed_without_a_file() {
+    for has_stopped in [false, true] {
+        let mut scene = Scene::new(3, 3, 0);
+        scene.cluster.setup.level = 8;
+        scene.cluster.power_cycle();
+        scene.cluster.run_for(ms(3_000));
+        scene.cluster.operate(2, 10, create(&[1, 2, 3])).unwrap();
+        scene.put(10, b"a", "old");
+        scene.cluster.run_for(ms(3_000));
+        scene.cluster.kill(1);
+        scene.put(10, b"a", "new");
+        let (slot, leader) = (by_id(10), scene.cluster.leading(10).unwrap());
+        let payload = &wire::encode_command(b"a", 0, None, if has_stopped { b"panic" } else { b"+" });
+        (0..4).for_each(|_| {
+            _ = scene.cluster.ask(leader, |port, token| Event::Propose { port, token, slot, payload })
+        });
+        scene.cluster.run_for(ms(1_000));
+        scene.cluster.insist_on(10, GroupOperation::Remove);
+        scene.cluster.run_for(ms(5_000));
+        [2, 3].into_iter().for_each(|node| scene.cluster.restart(node));
+        scene.cluster.start(1);
+        scene.cluster.run_for(ms(20_000));
+        assert_eq!((scene.cluster.hosts(10), scene.files_set_aside()), (Vec::new(), 0), "{has_stopped}");
     }
 }
 

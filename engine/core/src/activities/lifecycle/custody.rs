@@ -7,11 +7,11 @@ use logdrive_shard::{GroupId, Intent, LogIndex};
 use super::handler::LifecycleHandler;
 use crate::base::board::Glimpse;
 use crate::base::slot::SlotFlags;
-use crate::consensus::identity::{UNBORN, retired_by};
+use crate::consensus::identity::{UNBORN, replica_or_tombstone, retired_by};
 use crate::consensus::schedule::after_elections;
 use crate::ids::CoreId;
 use crate::wire::groups::GroupMessage;
-use crate::wire::maintenance::common::Held;
+use crate::wire::maintenance::common::{Held, Span};
 use crate::wire::owners::{Custody, Rank};
 
 /// For how many election timeouts another core's glimpse counts. A search asks at least once in each.
@@ -77,11 +77,17 @@ impl LifecycleHandler<'_> {
         let last = tombstone.as_deref().map(|(index, members)| (*index, members)).or(committed);
         let custody = match last.and_then(|(index, members)| members.intent().filter(|_| index > UNBORN)) {
             Some(Intent::Merged { left, .. }) => Some(Custody::MergedInto(*left)),
-            Some(Intent::Remove) => Some(self.parts.retirements.last_keys(group)),
+            Some(Intent::Remove) => last.map(|(index, _)| self.vouch_for_removed(group, index)),
             _ => slot.and_then(|slot| self.vouch(slot)),
         };
         let lacks_state = slot.is_some_and(|slot| self.parts.dynamic.is_log_untouched(slot));
         Glimpse { custody, lacks_state, is_replaying: slot.is_some_and(|slot| self.is_replaying(slot)) }
+    }
+
+    fn vouch_for_removed(&self, group: GroupId, index: LogIndex) -> Custody {
+        let all = || replica_or_tombstone(&self.parts.groups, group)?.had_all_keys.then(Span::default);
+        let keys = self.parts.retirements.last_keys(group).cloned().or_else(all);
+        keys.map_or(Custody::Removed, |keys| Custody::Holds(keys, Rank::new(index, index, None)))
     }
 
     /// Only the machine says which keys a state has: the log may be ahead of it.

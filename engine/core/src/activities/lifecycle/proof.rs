@@ -37,14 +37,14 @@ impl LifecycleHandler<'_> {
         let (group, now, heir) = (self.parts.groups.id(slot), self.parts.now, members.merged_into());
         let is_remnant = is_remnant(self.parts, slot);
         let can_ask = (self.expects_answers() || is_remnant) && self.machine.supports_splits();
-        // A split and its end are two entries.
-        let may_have_split =
-            self.parts.groups[slot].applied.plus(2) < index && !mutant::REMOVAL_PROVES_ALL.on();
+        // A split and its end are two entries, so the last two up to a removal are no split.
+        let ends_unsplit = !self.may_miss_split(slot, LogIndex(index.0.saturating_sub(2)))
+            || mutant::REMOVAL_PROVES_ALL.on();
         match members.intent() {
             _ if self.parts.groups[slot].applied == LogIndex(0) => return Some(Proof::Empty),
             _ if self.parts.retirements.released.contains(&slot) => return Some(Proof::Ordered),
             _ if !can_ask || is_system_group(group) => return Some(Proof::Group),
-            Some(Intent::Remove) if !is_remnant && !may_have_split => return self.prove_removal(slot, index),
+            Some(Intent::Remove) if !is_remnant && ends_unsplit => return self.prove_removal(slot),
             _ => {}
         }
         let state = (group, self.rank(slot));
@@ -59,24 +59,38 @@ impl LifecycleHandler<'_> {
         proof
     }
 
+    /// Whether an entry up to `index` that the state lacks may be a split.
+    fn may_miss_split(&self, slot: u32, index: LogIndex) -> bool {
+        let (raft, applied) = (&self.rafts[slot as usize], self.parts.groups[slot].applied);
+        applied < index && (raft.commit() < index || raft.may_split_after(applied))
+    }
+
     /// For a state that has no keys but those that its group was removed with. Stale replicas will ask which
     /// they were, so this waits a while for the machine to name them.
-    fn prove_removal(&mut self, slot: u32, index: LogIndex) -> Option<Proof> {
+    fn prove_removal(&mut self, slot: u32) -> Option<Proof> {
         let has_waited =
             self.parts.retirements.kept.get(&slot).is_some_and(|since| is_overdue(self.parts, *since));
         match self.store_handler().applied_keys(slot) {
             Held::Pending if !has_waited => return None,
-            Held::Keys(keys) => {
-                self.parts.retirements.note_last_keys(self.parts.groups.id(slot), keys, index)
-            }
+            Held::Keys(keys) => self.parts.retirements.note_last_keys(self.parts.groups.id(slot), keys),
             _ => {}
         }
         Some(Proof::Removed)
     }
 
-    /// Whether an empty child has yet to get its state from a parent in memory, which would drop it otherwise.
+    /// Whether the replica is either end of a split in memory whose upper keys this node has yet to store.
     pub(super) fn awaits_seed(&self, slot: u32) -> bool {
         let (parts, groups) = (&*self.parts, &self.parts.groups);
+        if self.backend.disk.is_some()
+            || parts.retirements.released.contains(&slot)
+            || !self.expects_answers()
+            || mutant::CHILD_LEAVES_UNSEEDED.on()
+        {
+            return false;
+        }
+        if parts.dynamic.seeds.keys().any(|(parent, _)| *parent == groups.id(slot)) {
+            return true;
+        }
         let Some(from) = groups.table().origin(slot).and_then(|origin| origin.parent) else { return false };
         let is_own = |seed: &Seed| {
             seed.membership
@@ -90,11 +104,7 @@ impl LifecycleHandler<'_> {
                 && !groups[parent].flags.has(SlotFlags::STOPPED)
                 && !self.is_removal_final(parent)
         };
-        self.backend.disk.is_none()
-            && groups[slot].applied == LogIndex(0)
-            && !parts.retirements.released.contains(&slot)
-            && self.expects_answers()
-            && !mutant::CHILD_LEAVES_UNSEEDED.on()
+        groups[slot].applied == LogIndex(0)
             && (groups.slot_of(from.group).is_some_and(will_split)
                 || parts.dynamic.seeds.values().any(is_own))
     }
@@ -131,8 +141,9 @@ impl LifecycleHandler<'_> {
             }
             return Some(Proof::SetAside);
         }
-        let since = self.parts.retirements.searches.get(&slot)?.since;
-        if is_overdue(self.parts, since) {
+        let search = self.parts.retirements.searches.get(&slot)?;
+        // What the store cannot open, it cannot export, and each attempt would pause the core's snapshots.
+        if is_overdue(self.parts, search.since) && !(search.is_unread && self.backend.disk.is_some()) {
             begin_refill(self.parts, self.snapshots, slot)?.is_for_recovery = true;
         }
         None
@@ -205,7 +216,9 @@ impl LifecycleHandler<'_> {
                 Some(Held::Pending) => return search.since = now,
                 Some(Held::Keys(keys)) => search.unproven = Some(Unproven::new(group, keys, rank)),
                 Some(Held::Absorbed) => search.proof = Some(Proof::Empty),
-                None if !mutant::UNREAD_IS_KEYLESS.on() => {
+                None if (search.expected != group || self.may_miss_split(slot, search.configured_at))
+                    && !mutant::UNREAD_IS_KEYLESS.on() =>
+                {
                     search.assume_any_keys();
                     // A machine that panics may do so on all nodes, but its state can still be saved.
                     search.is_dead_end = self.backend.disk.is_none();

@@ -102,7 +102,7 @@ impl LifecycleHandler<'_> {
             false => Lost::NOTHING,
         };
         let state = HardState { commit: LogIndex(0), lost, ..state };
-        let replica = LocalReplica { number, lowest: number, retired_by: None };
+        let replica = LocalReplica { number, lowest: number, ..LocalReplica::FIRST };
         // Only a recovery creates one in the place of a remnant.
         let proof = if is_remnant(self.parts, slot) { Proof::Ordered } else { Proof::Empty };
         if self.reset_group(slot, state, replica, proof) {

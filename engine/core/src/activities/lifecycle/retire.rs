@@ -41,6 +41,7 @@ use crate::base::replica::{LEVEL_WITH_REPLICAS, LocalReplica};
 use crate::base::slot::SlotFlags;
 use crate::consensus::announce::announce;
 use crate::consensus::hosting::maybe_retire;
+use crate::consensus::identity::UNBORN;
 use crate::consensus::numbers::enable_replica_numbers;
 use crate::consensus::schedule::{last_stored_index, on_log_discarded, on_replica_changed};
 use crate::consensus::step::update_routes;
@@ -48,6 +49,7 @@ use crate::mutant;
 use crate::owners::groups::Groups;
 use crate::owners::lifecycle::proofs::Proof;
 use crate::owners::lifecycle::retirements::Need;
+use crate::wire::owners::LEVEL_WITH_PROOFS;
 
 /// The most retirements in one turn. Each writes a record and sends a message on every link.
 const RETIRED_PER_TURN: usize = 64;
@@ -99,7 +101,8 @@ impl LifecycleHandler<'_> {
         if self.is_awaited(slot) || self.is_bypassed(slot) || self.has_too_many_searches(slot) {
             return None;
         }
-        if self.successors(slot).is_some() && self.awaits_seed(slot) {
+        if self.removal(slot).is_some_and(|(index, _)| index > UNBORN) && self.awaits_seed(slot) {
+            self.parts.retirements.kept.entry(slot).or_insert(self.parts.now);
             return None;
         }
         let removal = self.removal(slot).filter(|_| !mutant::RETIRES_UNPROVEN.on());
@@ -274,7 +277,9 @@ impl LifecycleHandler<'_> {
                 let lost = Lost { log: None, state: state.lost.state };
                 let state = HardState { commit: LogIndex(0), lost, ..state };
                 let number = ReplicaNumber::NONE;
-                (state, LocalReplica { number, lowest, retired_by: Some(Box::new(committed)) })
+                let had_all_keys = self.parts.level >= LEVEL_WITH_PROOFS
+                    && self.parts.retirements.had_all_keys(self.parts.groups.id(slot));
+                (state, LocalReplica { number, lowest, retired_by: Some(Box::new(committed)), had_all_keys })
             }
         };
         if !self.reset_group(slot, state, replica, proof) {

@@ -36,7 +36,7 @@ pub(crate) struct OwnerSearch {
     /// `None` until the machine has named the keys.
     pub(crate) unproven: Option<Unproven>,
     /// The machine has failed to, so any key from the group's first one on may be among them.
-    is_unread: bool,
+    pub(crate) is_unread: bool,
     /// The group that should have the lowest of them, and all that may.
     pub(crate) expected: GroupId,
     pub(crate) candidates: BTreeSet<GroupId>,
@@ -90,7 +90,9 @@ impl OwnerSearch {
             (Custody::Keyless, None) => self.proof = Some(Proof::Group),
             (Custody::Holds(held, _), None) => self.assume_keys_from(held.start.clone()),
             // Any group that was split off these keys has begun at a higher index. So they end below this one.
-            (Custody::Holds(held, rank), Some(_)) if rank.index <= self.state.1.index => {
+            (Custody::Holds(held, rank), Some(_))
+                if rank.index <= self.state.1.index && self.expected != self.state.0 =>
+            {
                 let keys = self.unproven.as_ref().and_then(Unproven::keys);
                 self.proof = keys.filter(|keys| keys.start == held.start).map(|_| Proof::Owners);
             }

@@ -9,7 +9,6 @@ use crate::base::replica::CommittedMembership;
 use crate::base::slot::SlotFlags;
 use crate::owners::groups::Groups;
 use crate::wire::maintenance::common::Span;
-use crate::wire::owners::{Custody, Rank};
 
 /// The most removed groups whose keys a core remembers.
 const REMEMBERED_MAX: usize = 16_384;
@@ -32,8 +31,8 @@ pub(crate) struct Retirements {
     reported: BTreeMap<u32, CommittedMembership>,
     /// Only for replicas whose removal is final.
     needs: BTreeMap<u32, Need>,
-    /// The keys with which groups were removed since the start, and the index of each removal.
-    last_keys: BTreeMap<GroupId, (Span, LogIndex)>,
+    /// The keys with which groups were removed since the start.
+    last_keys: BTreeMap<GroupId, Span>,
     pub(crate) searches: BTreeMap<u32, OwnerSearch>,
     /// The replicas that a recovery has let go, or that have made way for the next. They need no further proof.
     pub(crate) released: BTreeSet<u32>,
@@ -103,19 +102,20 @@ impl Retirements {
             .filter(|(_, members)| members.is_removal() && self.kept.contains_key(&slot))
     }
 
-    pub(crate) fn note_last_keys(&mut self, group: GroupId, keys: Span, removed_at: LogIndex) {
+    pub(crate) fn note_last_keys(&mut self, group: GroupId, keys: Span) {
         if self.last_keys.len() == REMEMBERED_MAX {
             self.last_keys.pop_first();
         }
-        self.last_keys.insert(group, (keys, removed_at));
+        self.last_keys.insert(group, keys);
     }
 
-    /// What this core can say about a group that was removed.
-    pub(crate) fn last_keys(&self, group: GroupId) -> Custody {
-        match self.last_keys.get(&group) {
-            Some((keys, index)) => Custody::Holds(keys.clone(), Rank::new(*index, *index, None)),
-            None => Custody::Removed,
-        }
+    pub(crate) fn last_keys(&self, group: GroupId) -> Option<&Span> {
+        self.last_keys.get(&group)
+    }
+
+    pub(crate) fn had_all_keys(&self, group: GroupId) -> bool {
+        let is_lowest = |keys: &Span| keys.start.is_empty() || (keys.are_slots && keys.start == [0, 0]);
+        self.last_keys(group).is_some_and(|keys| is_lowest(keys) && keys.end.is_none())
     }
 
     pub(crate) fn need(&self, slot: u32) -> Option<Need> {

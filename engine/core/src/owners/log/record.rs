@@ -9,7 +9,8 @@
 //!
 //! Version 3 is for a replica that is not its node's first, and for a tombstone. It is like version 2, with the replica number (4) in
 //! place of the last zeros. Then come the lowest replica number still allowed here (4) and 4 bytes of zero. If the last replica was
-//! retired, the configuration that retired it follows: its index (8) and its bytes.
+//! retired, the configuration that retired it follows: its index (8) and its bytes. From feature level 8
+//! (0.1.4, not released yet), bit 2 says that the group was removed with all keys.
 //!
 //! Version 4 is for dynamic groups: the byte 4, the group's origin (`wire/groups.rs`), and then a state of version 1, 2 or 3.
 //!
@@ -49,6 +50,7 @@ const TOMBSTONE_BYTES: usize =
     MARK_BYTES + ORIGIN_PREFIX_BYTES + NUMBERED_BYTES + 8 + MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX;
 const LOST_STATE: u8 = 1;
 const LOST_LOG: u8 = 2;
+const HAD_ALL_KEYS: u8 = 4;
 
 /// A group's state blob.
 pub(crate) struct StateBlob {
@@ -98,6 +100,7 @@ pub(crate) fn encode_state(state: HardState, creation_id: u32, replica: &LocalRe
     let mut len = if lost.is_any() { LOST_BYTES } else { WHOLE_BYTES };
     if *replica != LocalReplica::FIRST {
         (blob[0], len) = (3, NUMBERED_BYTES);
+        blob[1] |= u8::from(replica.had_all_keys) * HAD_ALL_KEYS;
         blob[28..32].copy_from_slice(&replica.number.0.to_le_bytes());
         blob[48..52].copy_from_slice(&replica.lowest.0.to_le_bytes());
         if let Some((index, membership)) = replica.retired_by.as_deref() {
@@ -187,6 +190,7 @@ pub(crate) fn decode_state(blob: &[u8]) -> Option<(HardState, u32, LocalReplica)
     let (term, commit) = (Term(u64_at(8)), LogIndex(u64_at(16)));
     let mut replica = LocalReplica::FIRST;
     if blob[0] == 3 {
+        replica.had_all_keys = blob[1] & HAD_ALL_KEYS != 0;
         (replica.number, replica.lowest) = (ReplicaNumber(u32_at(28)), ReplicaNumber(u32_at(48)));
         if blob.len() > NUMBERED_BYTES {
             let membership = Membership::decode(blob.get(NUMBERED_BYTES + 8..)?).ok()?;
@@ -267,7 +271,12 @@ mod tests {
         let state = HardState { term: Term(2), vote: NodeId(3), commit: LogIndex(4), lost: Lost::NOTHING };
         let membership = Membership::founding(&[NodeId(9)]).unwrap();
         let (number, lowest) = (ReplicaNumber::NONE, ReplicaNumber(7));
-        let retired = LocalReplica { number, lowest, retired_by: Some(Box::new((LogIndex(8), membership))) };
+        let retired = LocalReplica {
+            number,
+            lowest,
+            retired_by: Some(Box::new((LogIndex(8), membership))),
+            had_all_keys: false,
+        };
         let mut expected = vec![
             3, 0, 0, 0, 5, 0, 0, 0, // version, what is lost, creation id
             2, 0, 0, 0, 0, 0, 0, 0, // term
@@ -284,7 +293,7 @@ mod tests {
         assert_eq!(decode_state(&expected[..60]), None);
         expected.truncate(56);
         expected[28] = 7;
-        let later = LocalReplica { number: ReplicaNumber(7), lowest, retired_by: None };
+        let later = LocalReplica { number: ReplicaNumber(7), lowest, ..LocalReplica::FIRST };
         assert_eq!(*encode_state(state, 5, &later), expected);
         assert_eq!(decode_state(&expected), Some((state, 5, later)));
     }

@@ -255,7 +255,7 @@ impl RecoveredGroup {
         self.replica.take().unwrap_or_else(|| {
             let named = memberships.iter().map(|known| known.1.number_of(me)).max().unwrap_or_default();
             let number = named.max(ReplicaNumber::FIRST);
-            LocalReplica { number, lowest: number, retired_by: None }
+            LocalReplica { number, lowest: number, ..LocalReplica::FIRST }
         })
     }
 
