@@ -57,10 +57,12 @@ pub use logdrive_api::levels;
 #[doc(inline)]
 pub use logdrive_core as core;
 #[doc(hidden)]
+pub use logdrive_formats::panics;
+#[doc(hidden)]
 pub use logdrive_formats::wire;
 #[doc(inline)]
 pub use logdrive_formats::{api, snapshot};
-use logdrive_formats::{bounded, ids, mutant, panics};
+use logdrive_formats::{bounded, ids, mutant};
 #[cfg(feature = "kv")]
 #[doc(inline)]
 pub use logdrive_kv as kv;

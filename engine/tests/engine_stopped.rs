@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_lite::future::block_on;
-use logdrive::api::{ApplyEntry, BadSnapshot, Error, GroupState, PerGroup, ReadPolicy, exactly};
+use logdrive::api::{
+    ApplyEntry, BadSnapshot, Error, GroupState, PerGroup, ReadPolicy, StateMachine, exactly,
+};
 use logdrive::runtime::Engine;
 use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::threads::{Cluster, small};
@@ -102,4 +104,29 @@ fn a_panic_of_the_state_machine_stops_one_group_of_a_running_cluster() {
     let sum = cluster
         .retry_at_leader(2, |group| block_on(group.propose_in_session(call, 1_u64.to_le_bytes().to_vec())));
     assert_eq!(sum.unwrap(), 5_012_u64.to_le_bytes(), "nothing of it was lost, and nothing counts twice");
+}
+
+/// Panics at a payload that is no number, before it is appended.
+#[derive(Default)]
+struct Picky(PerGroup<Sum>);
+
+impl StateMachine for Picky {
+    type View = <PerGroup<Sum> as StateMachine>::View;
+    type Loading = <PerGroup<Sum> as StateMachine>::Loading;
+
+    logdrive::api::forward_state_machine! { to 0, except [time_at] }
+
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        assert_eq!(payload.len(), 8);
+        None
+    }
+}
+
+#[test]
+fn panic_in_time_at_refuses_only_its_proposal() {
+    let mut cluster = Cluster::new(1, 1, 1);
+    cluster.engines[0] =
+        Some(Engine::start(cluster.settings(1).clone(), |_| Picky::default(), Vec::new()).unwrap());
+    assert_eq!(block_on(cluster.group(cluster.leader(1), 1).propose(vec![1])), Err(Error::QueryFailed));
+    assert_eq!(cluster.propose(1, &7u64.to_le_bytes()), 7u64.to_le_bytes());
 }

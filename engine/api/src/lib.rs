@@ -24,6 +24,8 @@ mod key_range;
 #[doc(hidden)]
 pub mod levels;
 mod machine;
+#[doc(hidden)]
+pub mod panics;
 mod per_group;
 #[doc(hidden)]
 pub mod prefetch;

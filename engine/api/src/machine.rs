@@ -194,7 +194,7 @@ pub const VIEWS_PER_GROUP_MAX: usize = 4;
 /// A panic in `apply` stops only the group of that entry. The engine discards the whole machine, creates a
 /// new one, and rebuilds the other groups from their snapshots and logs. Creating a machine must therefore
 /// work more than once. A panic in `query` fails that read, and a panic in `write_view` fails that snapshot.
-/// A panic in any other method ends the process.
+/// A panic in `time_at` refuses the proposal, and one in `may_grow` counts as true. A panic in any other method ends the process.
 ///
 /// An entry that kills the process, for example by exhausting its memory or stack, also stops only its group. That takes three
 /// deaths, so run the program under a supervisor that restarts it.

@@ -18,11 +18,12 @@ pub mod ids;
 #[doc(hidden)]
 pub mod mutant;
 #[doc(hidden)]
-pub mod panics;
-#[doc(hidden)]
 pub mod placement;
 pub mod snapshot;
 pub mod wire;
+
+#[doc(hidden)]
+pub use logdrive_api::panics;
 
 use logdrive_api::levels;
 #[cfg(test)]

@@ -40,19 +40,19 @@ pub trait Machine: Send + Sync + 'static {
     /// The [version](Machine::VERSION) that has added a command, or `None` if this build does not know it. The leader refuses an unknown
     /// command as `Unavailable`, because a later build on another replica might run it.
     ///
-    /// By default, each client must state the version. Like `may_grow`, this must be quick and never panic.
+    /// By default, each client must state the version. Like `may_grow`, this must be quick. A panic counts as `None`.
     fn version_of(&self, _command: &[u8]) -> Option<u32> {
         Some(0)
     }
 
     /// Whether a command may add data. Those that may are refused while disks are nearly full, so return false for deletes. It runs on
-    /// the node's event loop, and must be quick and never panic.
+    /// the node's event loop, and must be quick. A panic counts as true.
     fn may_grow(&self, _command: &[u8]) -> bool {
         true
     }
 
     /// Whether a command may read or write far more than its own length. A range keeps the writes of thousands of short commands in
-    /// memory until it commits them, but those of only four costly ones. Like `may_grow`, it must be quick and never panic.
+    /// memory until it commits them, but those of only four costly ones. Like `may_grow`, it must be quick, and a panic counts as true.
     fn is_costly(&self, _command: &[u8]) -> bool {
         false
     }

@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
+use logdrive_api::panics::contained;
 use logdrive_api::{
     ApplyEntry, BadSnapshot, Declaration, DigestScheme, DiskFault, DiskMachine, DiskResult, DiskSettings,
     Holdings, KeyRange, RecordWrite, Replies, Shortage, SnapshotStream,
@@ -162,7 +163,8 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
 
     /// The version of a client's command, if this build can run it.
     fn version_of(&self, command: Command<'_>) -> Option<u32> {
-        let needed = (command.version <= M::VERSION).then(|| self.machine.version_of(command.body))??;
+        let needed = (command.version <= M::VERSION)
+            .then(|| contained(|| self.machine.version_of(command.body)).ok()?)??;
         (needed <= M::VERSION).then_some(needed.max(command.version))
     }
 

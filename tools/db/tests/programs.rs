@@ -231,3 +231,45 @@ fn command_is_refused_if_a_wrapper_drops_its_stamp() {
     machine.stamp(&mut bare);
     assert_eq!(bare, stamped);
 }
+
+/// Each method panics at the command with its name.
+struct Touchy;
+
+fn is_other(command: &[u8], method: &str) -> bool {
+    assert!(!command.ends_with(method.as_bytes()), "a bug in {method}");
+    true
+}
+
+impl Machine for Touchy {
+    fn apply(&self, _: &[u8], command: &[u8], _: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+        Ok(vec![is_other(command, "apply").into()])
+    }
+
+    fn query(&self, _: &[u8], _: &[u8], _: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        Ok(Vec::new())
+    }
+
+    fn version_of(&self, command: &[u8]) -> Option<u32> {
+        is_other(command, "version_of").then_some(0)
+    }
+
+    fn may_grow(&self, command: &[u8]) -> bool {
+        is_other(command, "may_grow")
+    }
+
+    fn is_costly(&self, command: &[u8]) -> bool {
+        is_other(command, "is_costly")
+    }
+}
+
+#[tokio::test]
+async fn panic_before_the_append_ends_no_node() {
+    let cluster = Cluster::created(1);
+    let server = Server::new(Touchy).into_lower().needs_admin(|it| !is_other(it, "needs_admin"));
+    let _node = server.start(cluster.config(0)).unwrap();
+    let client = cluster.client(Login::default()).await;
+    assert_refused(&client, "version_of").await;
+    for command in ["may_grow", "is_costly", "needs_admin"] {
+        assert_eq!(client.write("key", command).await.unwrap(), [1]);
+    }
+}

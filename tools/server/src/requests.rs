@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use logdrive::api::{Action, Error, GroupOperation, SYSTEM_GROUPS, Shortage};
+use logdrive::panics::contained;
 use logdrive::runtime::{Duplex, Gatekeeper, IoFuture};
 use logdrive_catalog::CatalogService;
 use logdrive_shard::{GroupId, NodeId};
@@ -43,7 +44,7 @@ enum Need {
 }
 
 fn need(group: GroupId, action: &Action, payload: &[u8], has_keys: bool, needs_admin: &[NeedsAdmin]) -> Need {
-    let needs_admin = |payload| needs_admin.iter().any(|names| names(payload));
+    let needs_admin = |payload| needs_admin.iter().any(|names| contained(|| names(payload)).unwrap_or(true));
     let right = match action {
         Action::Read { .. } if CatalogService::is_look_up(group, payload) => return Need::Either,
         Action::Read { .. } if SYSTEM_GROUPS.contains(&group.0) => Right::Admin,

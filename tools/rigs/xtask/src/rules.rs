@@ -40,7 +40,7 @@ pub const RULES: Rules<'static> = Rules {
 };
 
 const LAYERS: &[(&str, &str)] = &[
-    ("engine/formats/src", "bounded ids mutant panics < api < snapshot < wire < placement < lib"),
+    ("engine/formats/src", "bounded ids mutant < api < snapshot < wire < placement < lib"),
     (
         "engine/core/src",
         "base event < owners < parts scratch < sink < rafts < consensus < activities < inner < state

@@ -15,6 +15,7 @@ use crate::levels;
 use crate::owners::dynamic::Dynamic;
 use crate::owners::machine::sessions::command_of;
 use crate::owners::snapshots::disk_plan::GROWTH_MAX;
+use crate::panics::contained;
 use crate::parts::Parts;
 use crate::wire::{Entries, NUMBER_LIMIT};
 
@@ -62,8 +63,8 @@ impl ApplyHandler<'_> {
         for (n, (kind, payload)) in (0..message.commit.0 - message.prev_index.0).zip(entries.clone()) {
             let index = message.prev_index.plus(n + 1);
             let is_new = index > group.commit() && group.term_at(index) != Some(message.entry_term);
-            let Some(command) =
-                command_of(kind, payload).filter(|command| is_new && machine.may_grow(command))
+            let Some(command) = command_of(kind, payload)
+                .filter(|command| is_new && contained(|| machine.may_grow(command)).unwrap_or(true))
             else {
                 continue;
             };

@@ -17,6 +17,7 @@ use crate::owners::apply::disk::worker::job::{GroupJob, Task, Work};
 use crate::owners::apply::disk::{ErrandState, LENT_BYTES_MAX, MergeErrand};
 use crate::owners::log::cold_reads::ReadPurpose;
 use crate::owners::machine::sessions::command_of;
+use crate::panics::contained;
 use crate::wire::EntryKind;
 
 /// A job takes no more entries once it has this many bytes.
@@ -188,8 +189,12 @@ impl ApplyHandler<'_> {
 
     fn copy_entries(&self, slot: u32, first: LogIndex, last: LogIndex, batch: &mut Batch) {
         let mut costly = 0;
-        let is_costly =
-            |command| self.backend.disk.as_ref().is_some_and(|disk| disk.store.machine().is_costly(command));
+        let is_costly = |command| {
+            self.backend
+                .disk
+                .as_ref()
+                .is_some_and(|disk| contained(|| disk.store.machine().is_costly(command)).unwrap_or(true))
+        };
         for index in first.0..=last.0 {
             let entry = self.parts.log.entry(&self.parts.groups[slot], slot, ReadPurpose::Apply, index);
             // A configuration goes alone, because a split decides where the later entries belong.

@@ -18,6 +18,7 @@ use crate::owners::log::EntryMeta;
 use crate::owners::log::intake::SMALL_BACKLOG_FACTOR;
 use crate::owners::machine::sessions::command_of;
 use crate::owners::snapshots::Snapshots;
+use crate::panics::contained;
 use crate::parts::Parts;
 use crate::rafts::Rafts;
 use crate::wire::EntryKind;
@@ -206,7 +207,7 @@ fn admit_growth_when_short(
 ) -> Result<(), Error> {
     let Some(command) = command_of(kind, payload) else { return Ok(()) };
     // The catalog must stay writable, because moving groups away is one remedy.
-    if is_system_group(parts.groups.id(slot)) || !machine.may_grow(command) {
+    if is_system_group(parts.groups.id(slot)) || !contained(|| machine.may_grow(command)).unwrap_or(true) {
         return Ok(());
     }
     let (me, members) = ((parts.me, parts.shortage), rafts[slot as usize].membership());

@@ -4,7 +4,7 @@ use logdrive_shard::{Consumer, ORDERED_FIRST, SessionOp};
 
 use super::handler::ProposalHandler;
 use super::overload::{expire_waiting, next_in_turn, next_small};
-use crate::api::{Busy, Error, SessionCall, Special, StateMachine};
+use crate::api::{Busy, Error, SessionCall, Special};
 use crate::base::errors::busy;
 use crate::consensus::refusals::{not_leader, refuse};
 use crate::ids::{PortId, Slot};
@@ -33,7 +33,7 @@ impl ProposalHandler<'_> {
 
     #[inline(always)]
     fn propose_payload(&mut self, (port, token): (PortId, u64), slot: Slot, payload: &[u8]) {
-        let Some(place) = self.machine.time_at(payload) else {
+        let Some(place) = self.time_place(payload) else {
             return self.propose_or_refuse(port, token, slot, (EntryKind::Payload, payload));
         };
         let mut entry = std::mem::take(&mut self.scratch.entry);
@@ -101,7 +101,7 @@ impl ProposalHandler<'_> {
             refuse(&mut self.parts.requests, &mut self.parts.counters, port, token, Error::NoSuchGroup);
         } else if let Some(op) = op {
             self.propose_in_session(from, slot, replace_command(op, &payload).0);
-        } else if let Some(place) = self.machine.time_at(&payload) {
+        } else if let Some(place) = self.time_place(&payload) {
             self.propose_with_time(port, token, slot, (EntryKind::Payload, &mut payload), (0, place));
         } else {
             self.propose_or_refuse(port, token, slot, (EntryKind::Payload, &payload));
@@ -172,7 +172,7 @@ impl ProposalHandler<'_> {
         let place = match op {
             // The command is the end of its entry.
             SessionOp::Command { command, .. } if !entry.is_empty() => {
-                self.machine.time_at(command).map(|place| (entry.len() - command.len(), place))
+                self.time_place(command).map(|place| (entry.len() - command.len(), place))
             }
             _ => None,
         };

@@ -25,6 +25,7 @@ use crate::base::errors::busy;
 use crate::consensus::refusals::{not_leader, refuse};
 use crate::ids::{PortId, Slot};
 use crate::owners::machine::clocks::{Clocks, LEVEL_WITH_TIME};
+use crate::panics::contained;
 use crate::parts::Parts;
 use crate::rafts::Rafts;
 use crate::wire::EntryKind;
@@ -33,6 +34,12 @@ use crate::wire::EntryKind;
 const GROUPS_PER_TURN: usize = 256;
 
 impl ProposalHandler<'_> {
+    /// Where a client's payload takes the time, if anywhere. An error is the machine's panic.
+    #[inline]
+    pub(super) fn time_place(&self, payload: &[u8]) -> Option<Result<usize, String>> {
+        contained(|| self.machine.time_at(payload)).transpose()
+    }
+
     /// Stamps the payload that begins at `start` in an entry, writes the time at its `place` in that payload, and proposes the entry.
     pub(super) fn propose_with_time(
         &mut self,
@@ -40,16 +47,18 @@ impl ProposalHandler<'_> {
         token: u64,
         slot: Slot,
         (kind, entry): (EntryKind, &mut Vec<u8>),
-        (start, place): (usize, usize),
+        (start, place): (usize, Result<usize, String>),
     ) {
         // A non-leader refuses the proposal anyway.
         let leads = self.rafts.get(slot.0 as usize).is_some_and(|group| group.serves());
-        match if leads { self.time_to_write(slot.0) } else { Ok(0) } {
-            Ok(time) => {
-                // The place may depend on the stamp.
-                let is_stamped = self.backend.stamp(&mut entry[start..]);
-                let place =
-                    is_stamped.then(|| self.machine.time_at(&entry[start..])).flatten().unwrap_or(place);
+        let time = if leads { self.time_to_write(slot.0) } else { Ok(0) };
+        // The place may depend on the stamp.
+        let place = place.and_then(|place| match contained(|| self.backend.stamp(&mut entry[start..]))? {
+            true => self.time_place(&entry[start..]).unwrap_or(Ok(place)),
+            false => Ok(place),
+        });
+        match place.map_err(|_| Error::QueryFailed).and_then(|place| Ok((place, time?))) {
+            Ok((place, time)) => {
                 write_time(entry, start + place, time);
                 self.propose_or_refuse(port, token, slot, (kind, entry));
             }

@@ -39,7 +39,7 @@ pub fn message_of(payload: &(dyn Any + Send)) -> &str {
 }
 
 /// Makes a panic on any thread abort the process, except for a state machine's panic, which stops one group
-/// (see [`StateMachine::apply`](crate::api::StateMachine::apply)).
+/// (see [`StateMachine::apply`](crate::StateMachine::apply)).
 ///
 /// This is meant for programs that only run a node. With `panic = "abort"`, state machine panics end the
 /// process too.
