@@ -6,8 +6,10 @@ use std::net::{TcpListener, TcpStream};
 
 use futures_lite::future::block_on;
 use logdrive::core::CoreId;
+use logdrive::kv::KvMachine;
 use logdrive::node::LEVEL_MAX;
-use logdrive::runtime::{BlockingNode, PeerAddress, UpgradeError};
+use logdrive::runtime::{BlockingNode, Engine, PeerAddress, StartOptions, UpgradeError};
+use logdrive::wire::program::Name;
 use logdrive::wire::{
     BootName, BootNames, HANDSHAKE_HEADER_LEN, Handshake, Hello, PeerHello, Reject, Remembered, VERSION_MAX,
     Versions, handshake_len,
@@ -192,4 +194,23 @@ fn new_founder_prefers_spread_leaders_unless_its_peer_is_older() {
     // Its first peer is of the first release, which knows only plain turns.
     assert!(matches!(greet(&cluster, &released(1)).0, Handshake::Hello(_)));
     until("it prefers the same leaders", || (1..=18).map(preferred).eq([1, 2, 3].repeat(6)));
+}
+
+#[test]
+fn level_stays_during_the_rollout_of_a_program() {
+    let mut cluster = Cluster::new(2, 1, 1);
+    let refused = Err(UpgradeError::Rollout { node: NodeId(1), other: NodeId(2) });
+    for (second, expected) in [((1, ""), &refused), ((0, "shop"), &refused), ((0, ""), &Ok(LEVEL_MAX))] {
+        cluster.engines.fill_with(|| None);
+        for (id, (version, name)) in [(1, (0, "")), (2, second)] {
+            let (mut settings, mut options) = (cluster.settings(id).clone(), StartOptions::default());
+            (settings.bootstrap, settings.join) = (false, true);
+            (options.build.version, options.build.name) = (version, Name::declared(name));
+            cluster.engines[id as usize - 1] =
+                Some(Engine::start_with_options(settings, |_| KvMachine::new(), options).unwrap());
+        }
+        cluster.await_links();
+        // `cluster upgrade` leaves out the nodes that it has asked itself.
+        assert_eq!(cluster.engine(1).upgrade(&[NodeId(2)]), *expected);
+    }
 }

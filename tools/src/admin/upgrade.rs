@@ -117,12 +117,9 @@ fn upgrade(without: &[u32], common: &CommonArgs) -> Result<Exit, Failure> {
         Err(RequestError::Refused(refusal)) if refusal.code == "HELDBACK" => {
             (first.level, refusal.held_back_by.unwrap_or_default())
         }
-        Err(RequestError::Refused(refusal)) if refusal.code == "NONODE" => {
-            return Err(Failure::with_help(
-                Exit::Refused,
-                refusal.message,
-                "`logdrive status` lists the nodes",
-            ));
+        Err(RequestError::Refused(refusal)) if ["NONODE", "ROLLOUT"].contains(&refusal.code.as_str()) => {
+            let exit = if refusal.code == "NONODE" { Exit::Refused } else { Exit::Unhealthy };
+            return Err(Failure::with_help(exit, refusal.message, "`logdrive status` lists the nodes"));
         }
         Err(error) => {
             return Err(Failure::with_help(Exit::Failed, format!("node {}: {error}", first.node), ""));

@@ -144,6 +144,16 @@ pub enum UpgradeError {
         /// The nodes that block the upgrade.
         nodes: Vec<BlockingNode>,
     },
+    /// The nodes' program is being upgraded or renamed. Their first agreement on it could lock one of its builds out.
+    #[error(
+        "nodes {node} and {other} run different versions or names of their program: finish or undo its rollout first"
+    )]
+    Rollout {
+        /// This node.
+        node: NodeId,
+        /// A connected node with another build, even if it was to be left out.
+        other: NodeId,
+    },
     /// A node to leave out does not exist.
     #[error("there is no node {node} to leave out")]
     NoSuchNode {

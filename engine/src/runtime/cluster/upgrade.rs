@@ -36,8 +36,14 @@ async fn raise(node: &Node, authenticator: &Authenticator, without: &[NodeId]) -
         if !nodes.is_empty() {
             return Err(UpgradeError::Blocked { nodes });
         }
-        let gossip = Gossip { level: LEVEL_MAX, ..Gossip::default() };
         let own = node.settings.node;
+        let connected = node.peers().into_iter().filter(|peer| peer.links.load(Ordering::Relaxed) > 0);
+        if let Some(other) =
+            connected.map(|peer| peer.node).find(|peer| node.peer_records.program.differs_from(*peer))
+        {
+            return Err(UpgradeError::Rollout { node: own, other });
+        }
+        let gossip = Gossip { level: LEVEL_MAX, ..Gossip::default() };
         authenticator.identity.learn(own, gossip).await.map_err(|_| UpgradeError::NotSaved)?;
         gossip::spread(node);
     }

@@ -64,6 +64,12 @@ impl KnownProgram {
         }
     }
 
+    /// Whether a peer has another version or declared name.
+    pub(crate) fn differs_from(&self, peer: NodeId) -> bool {
+        let declared = |build: &Build| (build.version, build.name.is_declared.then(|| build.name.clone()));
+        self.lock().builds.get(&peer).is_some_and(|theirs| declared(theirs) != declared(&self.build))
+    }
+
     /// Starts from the directory's agreement.
     pub(super) fn load(&self, stored: &Agreement) {
         if self.build.is_in_doubt(&stored.name) {

@@ -31,6 +31,7 @@ fn refusal(error: &UpgradeError) -> String {
     let (code, held_back_by) = match error {
         UpgradeError::Blocked { nodes } => ("HELDBACK", nodes.iter().map(holder).collect()),
         UpgradeError::NoSuchNode { .. } => ("NONODE", Vec::new()),
+        UpgradeError::Rollout { .. } => ("ROLLOUT", Vec::new()),
         _ => ("ERR", Vec::new()),
     };
     refused(
