@@ -17,6 +17,8 @@ pub struct Declaration {
     pub type_name: &'static str,
     /// The highest version of commands that it knows.
     pub version: u32,
+    /// It takes any bytes for a command that it knows, so only clients can mark a new one.
+    pub lacks_version_of: bool,
     /// Its link to the node.
     pub gate: VersionGate,
 }

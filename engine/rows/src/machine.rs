@@ -67,5 +67,12 @@ pub fn declaration<M: Machine>() -> Declaration {
         )
     };
     let (type_name, gate) = (std::any::type_name::<M>(), VersionGate::default());
-    Declaration { name: M::NAME, former_name: M::FORMER_NAME, type_name, version: M::VERSION, gate }
+    Declaration {
+        name: M::NAME,
+        former_name: M::FORMER_NAME,
+        type_name,
+        version: M::VERSION,
+        lacks_version_of: false,
+        gate,
+    }
 }

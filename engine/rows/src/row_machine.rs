@@ -31,6 +31,9 @@ use crate::wire::{self, Command, Entry, Query};
 /// The most memory for the states of absorbed ranges. A merge beyond that copies its rows.
 const ABSORBED_BYTES_MAX: usize = 128 << 20;
 
+/// No machine has this command.
+const UNKNOWN_COMMAND: &[u8] = b"\xfe is no command: logdrive checks that version_of returns None for it";
+
 /// Runs a [`Machine`] on a [`Store`], as the engine's [`DiskMachine`].
 pub struct RowMachine<M, S> {
     machine: M,
@@ -52,10 +55,11 @@ struct Shared {
 impl<M: Machine, S: Store> RowMachine<M, S> {
     /// Touches no file yet.
     pub fn new(store: impl Into<S>, machine: M) -> RowMachine<M, S> {
+        let lacks_version_of = contained(|| machine.version_of(UNKNOWN_COMMAND)) == Ok(Some(0));
         RowMachine {
             machine,
             store: store.into(),
-            declaration: declaration::<M>(),
+            declaration: Declaration { lacks_version_of, ..declaration::<M>() },
             committing: RwLock::default(),
             ranges: Mutex::default(),
         }

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use logdrive::api::DiskMachine;
 use logdrive::maintenance::{BackupOptions, backup, hold_version};
 use logdrive::node::stored_agreement;
-use logdrive::runtime::Engine;
+use logdrive::runtime::{Engine, Scope};
 use logdrive::wire::program::Agreement;
 use logdrive::{GroupId, NodeId};
 use logdrive_db::{Client, Error, ErrorKind, Harness, Login, Machine, RequestId, Rows, RowsMut, Server};
 use logdrive_rows::{MemoryStore, RowMachine, wire};
 use logdrive_store::{KvStore, OrderedStore};
-use logdrive_testkit_base::wait::{retry, until};
+use logdrive_testkit_base::wait::{patience, retry, until};
 
 use crate::cluster::Cluster;
 use crate::shelf::Shelf;
@@ -272,4 +272,13 @@ async fn panic_before_the_append_ends_no_node() {
     for command in ["may_grow", "is_costly", "needs_admin"] {
         assert_eq!(client.write("key", command).await.unwrap(), [1]);
     }
+}
+
+#[test]
+fn node_knows_whether_its_machine_refuses_unknown_commands() {
+    let mut cluster = Cluster::created(2);
+    cluster.restart(0, Notes::<1>);
+    cluster.restart(1, Touchy);
+    let status = |at| cluster.engine(at).meter().measure(Scope::Cores, patience()).program;
+    assert_eq!([0, 1].map(|at| status(at).lacks_version_of), [false, true]);
 }

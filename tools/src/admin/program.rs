@@ -96,6 +96,7 @@ mod tests {
                     build: build(node),
                     agreement: agreement.clone(),
                     unheard: vec![3],
+                    lacks_version_of: false,
                 });
                 NodeReport { node, machine, ..NodeReport::default() }
             });

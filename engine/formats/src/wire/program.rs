@@ -72,6 +72,8 @@ pub struct ProgramStatus {
     pub agreement: Option<Agreement>,
     /// The nodes that it has no connection to. They keep the version from rising.
     pub unheard: Vec<u32>,
+    /// See [`Declaration::lacks_version_of`].
+    pub lacks_version_of: bool,
 }
 
 /// Why a build cannot use a cluster's data. The message follows the name of that data.

@@ -74,7 +74,12 @@ pub(super) async fn hold(node: &Node, identity: &NodeIdentity, is_held: bool) ->
 
 pub(crate) fn status(node: &Node) -> ProgramStatus {
     let (program, unheard) = (&node.peer_records.program, census(node).1.iter().map(|peer| peer.0).collect());
-    ProgramStatus { build: program.build.clone(), agreement: program.agreement(), unheard }
+    ProgramStatus {
+        build: program.build.clone(),
+        agreement: program.agreement(),
+        unheard,
+        lacks_version_of: program.lacks_version_of,
+    }
 }
 
 /// The other nodes that are connected and have told what they know, and the rest.

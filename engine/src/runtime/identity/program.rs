@@ -13,6 +13,7 @@ use crate::wire::program::{Agreement, Build};
 #[derive(Default)]
 pub(crate) struct KnownProgram {
     pub(crate) build: Build,
+    pub(crate) lacks_version_of: bool,
     gate: VersionGate,
     state: Mutex<State>,
 }
@@ -33,6 +34,7 @@ impl KnownProgram {
         }
         KnownProgram {
             build,
+            lacks_version_of: machine.is_some_and(|it| it.lacks_version_of),
             gate: machine.map(|it| it.gate.clone()).unwrap_or_default(),
             state: Mutex::default(),
         }
@@ -55,6 +57,13 @@ impl KnownProgram {
     /// Records the build of an accepted peer.
     pub(crate) fn meet(&self, peer: NodeId, theirs: &Build) {
         let is_news = self.lock().builds.insert(peer, theirs.clone()).as_ref() != Some(theirs);
+        if is_news && self.lacks_version_of && theirs.version != self.build.version {
+            tracing::warn!(
+                peer = peer.0,
+                "the peer has another version of the machine, and this build lacks `version_of`: send new commands only through \
+                 `with_version`, or replicas will differ"
+            );
+        }
         if is_news && self.build.is_in_doubt(&theirs.name) && theirs.is_in_doubt(&self.build.name) {
             tracing::warn!(
                 peer = peer.0,

@@ -20,6 +20,7 @@ pub struct Report {
     pub product: Product,
     pub zone: Option<String>,
     pub version: String,
+    pub machine: Option<logdrive::wire::program::ProgramStatus>,
     pub level: u16,
     pub level_max: u16,
     pub uptime_s: u64,

@@ -8,7 +8,7 @@ use crate::base::output::count;
 use crate::diagnosis::report::{CLIENT_ADDRESS_OF, Report};
 
 pub(super) const RULES: &[Rule] =
-    &[configuration, accounts, certificates, reload, exposed, addresses, ports, cores, upgrade];
+    &[configuration, unversioned, accounts, certificates, reload, exposed, addresses, ports, cores, upgrade];
 
 const DAY_S: u64 = 86_400;
 const CERTIFICATE_NOTICE_S: u64 = 14 * DAY_S;
@@ -32,6 +32,25 @@ fn differing_settings(cluster: &Cluster, peer_addresses: bool) -> Vec<String> {
     let keys: BTreeSet<&String> = cluster.reports().flat_map(|report| report.settings.keys()).collect();
     let keys = keys.into_iter().filter(|key| key.starts_with("peer address") == peer_addresses);
     keys.filter_map(|key| difference(cluster, key, |report| report.settings.get(key).cloned())).collect()
+}
+
+fn unversioned(cluster: &Cluster) -> Option<Finding> {
+    let versions = difference(cluster, "the machine's version", |it| {
+        Some(it.machine.as_ref()?.build.version.to_string())
+    })?;
+    let evidence =
+        cluster.by_node(|it| it.machine.as_ref()?.lacks_version_of.then_some("lacks `version_of`"));
+    let next = format!(
+        "Until all nodes have one version, send new commands only through `with_version`. If one was sent without, {} finds the replicas \
+         that differ: trust the node that led then, even against the majority. Add `Machine::version_of` to the next build.",
+        cluster.command("group digest all")
+    );
+    Warning.finding(
+        "commands_unversioned",
+        format!("A new command can make replicas differ ({versions})"),
+        evidence,
+        next,
+    )
 }
 
 fn configuration(cluster: &Cluster) -> Option<Finding> {

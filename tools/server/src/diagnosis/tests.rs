@@ -310,3 +310,19 @@ fn slow_restore_is_waited_for_and_not_recovered() {
     let slow = advice(|it| (it.groups.leading, it.groups.leaderless, it.groups.refounding) = (2, 1, 1));
     assert!(slow.starts_with("Wait: ") && !slow.contains("logdrive recover"), "{slow}");
 }
+
+#[test]
+fn rollout_without_version_of_is_reported() {
+    for (versions, lacks, findings) in [([2, 0, 0], true, 1), ([2, 2, 2], true, 0), ([2, 0, 0], false, 0)] {
+        let mut cluster = cluster(|_| {});
+        for (node, version) in cluster.nodes.iter_mut().zip(versions) {
+            let Answer::Report(report) = &mut node.answer else { unreachable!() };
+            let machine = report.machine.insert(Default::default());
+            (machine.build.version, machine.lacks_version_of) = (version, lacks);
+        }
+        assert_eq!(
+            Vec::from_iter(diagnose(&cluster).iter().map(|it| it.code)),
+            ["commands_unversioned"][..findings]
+        );
+    }
+}

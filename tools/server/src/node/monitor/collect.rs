@@ -154,6 +154,7 @@ impl Measured<'_> {
             report.settings.insert(format!("peer address of node {}", node.node), node.peer.clone());
             report.settings.insert(format!("{CLIENT_ADDRESS_OF}{}", node.node), node.client.clone());
         }
+        report.machine = Some(self.reading.program.clone());
         report.level = self.reading.level;
         report.met_nodes = self.reading.met_nodes.iter().map(|node| node.0).collect();
         report.awaits_recovery = self.reading.awaits_recovery;
