@@ -24,6 +24,14 @@ pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
             kind,
             "the account lacks a right: reads need `read`, writes and feeds need `write`, and loads and splits need `admin`",
         ),
+        Reason::NoSuchGroup if kind == ErrorKind::Unavailable => Error::new(
+            kind,
+            format_args!(
+                "no node has range {}, which had this key. If `logdrive status` lists the key as without a group, its data is lost: \
+                 restore a backup, or go on without it by `logdrive recover --empty-lost`",
+                failure.group
+            ),
+        ),
         Reason::Unavailable | Reason::Indeterminate if !dials.is_empty() => {
             Error::new(kind, format_args!("{failure} ({dials})"))
         }

@@ -2,17 +2,19 @@
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use logdrive::api::DiskMachine;
-use logdrive::maintenance::{BackupOptions, backup, hold_version};
+use logdrive::maintenance::{BackupOptions, RecoverOptions, backup, hold_version, plan_recovery, recover};
 use logdrive::node::stored_agreement;
 use logdrive::runtime::{Engine, Scope};
 use logdrive::wire::program::Agreement;
 use logdrive::{GroupId, NodeId};
+use logdrive_catalog::{CATALOG_GROUPS, Change, Command, MendError};
 use logdrive_db::{Client, Error, ErrorKind, Harness, Login, Machine, RequestId, Rows, RowsMut, Server};
 use logdrive_rows::{MemoryStore, RowMachine, wire};
 use logdrive_store::{KvStore, OrderedStore};
-use logdrive_testkit_base::wait::{patience, retry, until};
+use logdrive_testkit_base::wait::{now, patience, retry, until};
 
 use crate::cluster::Cluster;
 use crate::shelf::Shelf;
@@ -176,6 +178,7 @@ fn other_kind_is_refused_whatever_its_name() {
     let lower = logdrive_server::Server::with_disk_machine(|_, options| Ok(KvStore::new(options)));
     let _node = lower.named("shelf", None).start(cluster.config(1)).unwrap();
     cluster.await_refusal("run different programs");
+    cluster.await_refusal("has created its data directory, empty that");
 }
 
 #[tokio::test]
@@ -281,4 +284,50 @@ fn node_knows_whether_its_machine_refuses_unknown_commands() {
     cluster.restart(1, Touchy);
     let status = |at| cluster.engine(at).meter().measure(Scope::Cores, patience()).program;
     assert_eq!([0, 1].map(|at| status(at).lacks_version_of), [false, true]);
+}
+
+#[tokio::test]
+async fn stopped_range_blocks_no_new_catalog_and_explains_its_loss() {
+    let mut cluster =
+        Cluster::describe(3, "[ranges]\nautomatic = false\n[timing]\npreset = \"cross-zone\"\n");
+    (0..3).for_each(|at| Server::new(Touchy).init(cluster.config(at)).unwrap());
+    (0..3).for_each(|at| cluster.restart(at, Touchy));
+    let client = cluster.nodes[0].as_ref().unwrap().client().with_timeout(patience());
+    client.split_at(["m"]).await.unwrap();
+    client.write("x", "").await.unwrap();
+    let (hasty, deadline) = (client.with_timeout(Duration::from_secs(1)), now() + patience());
+    let (ranges, group) = (client.ranges().unwrap(), CATALOG_GROUPS.start);
+    for token in 1.. {
+        let mut request = ranges.catalog_by(deadline).await.unwrap().request(token);
+        request.changes.push(Change::Move { group, voters: vec![3] });
+        if ranges.submit_by(&Command::Request(request), deadline).await.unwrap().is_ok() {
+            break;
+        }
+    }
+    until("the catalog to leave", || (0..2).all(|at| cluster.engine(at).group(GroupId(group)).is_err()));
+    while cluster.engine(0).meter().measure(Scope::Groups, patience()).cores[0].survey.health.stopped == 0 {
+        hasty.write("x", "apply").await.unwrap_err();
+        assert!(now() < deadline, "the range does not stop");
+    }
+    cluster.nodes[2] = None;
+    let (mut transport, mut options) = (cluster.engine(0).transport(), RecoverOptions::new(&[NodeId(3)]));
+    let mut run = |options: &RecoverOptions| {
+        retry("a recovery", || {
+            plan_recovery(&mut transport, options).and_then(|plan| recover(&mut transport, options, &plan))
+        })
+    };
+    let error = ranges.mend_by(&options, &run(&options), now() + patience()).unwrap_err();
+    assert!(matches!(error, MendError::Hindered { group: GroupId(2) }), "{error}");
+    ranges.catalog_by(now() + patience()).await.expect("the catalog is replaced");
+
+    (options.give_up, options.discard_lost_groups) = (vec![GroupId(2)], true);
+    run(&options);
+    let deadline = now() + patience();
+    loop {
+        let error = hasty.read("x", "").await.unwrap_err();
+        if error.to_string().contains("recover --empty-lost") {
+            break;
+        }
+        assert!(now() < deadline, "{error}");
+    }
 }

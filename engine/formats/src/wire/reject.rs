@@ -204,7 +204,7 @@ pub enum Reject {
     /// The two programs have different kinds or names.
     #[error(
         "node {node} and its peer run different programs: stop the wrong one, and start the cluster's own program in its place. \
-         `logdrive status` shows what each node runs"
+         If the wrong one has created its data directory, empty that first. `logdrive status` shows what each node runs"
     )]
     OtherProgram {
         /// The refused node.

@@ -116,9 +116,15 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
         ))
     }));
     evidence.extend(refusals(cluster));
-    let group =
-        cluster.reports().filter_map(|report| Some((report.groups.first_leaderless?, report.node))).max();
-    let (group, node) = group.unwrap_or((1, 1));
+    // A node that is cut off also misses the leaders that exist, so the one that misses the fewest knows best.
+    let missed = |it: &Report| Some((it.groups.leaderless, it.groups.first_leaderless?, it.node));
+    let details = match cluster.reports().filter_map(missed).min() {
+        Some((_, group, node)) => {
+            cluster.command(format_args!("group show {group} --node {node}"))
+                + " shows the history of one group"
+        }
+        None => cluster.command("group list") + " shows the groups",
+    };
     let advice = if cluster.reports().any(|report| report.awaits_recovery) {
         "Recover the copies first."
     } else if refounding(cluster) > 0 {
@@ -132,11 +138,7 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
     } else {
         "An election takes a few seconds: check again."
     };
-    let next = format!(
-        "{advice} {} shows the history of one group.{}",
-        cluster.command(format_args!("group show {group} --node {node}")),
-        recovery_advice(cluster)
-    );
+    let next = format!("{advice} {details}.{}", recovery_advice(cluster));
     Critical.finding(
         "no_leader",
         format!("No leader in {leaderless} of {}", count(cluster.groups(), "group")),

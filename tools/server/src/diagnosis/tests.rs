@@ -326,3 +326,15 @@ fn rollout_without_version_of_is_reported() {
         );
     }
 }
+
+#[test]
+fn advice_names_only_a_group_that_lacks_its_leader() {
+    let findings = diagnose(&cluster(|it| (it.groups.leading, it.groups.leaderless) = (2, 1)));
+    assert!(findings[0].next.contains("group list") && !findings[0].next.contains("--node"), "{findings:?}");
+
+    let mut cluster =
+        cluster(|it| (it.groups.leading, it.groups.leaderless, it.groups.first_leaderless) = (2, 1, Some(7)));
+    let Answer::Report(cut_off) = &mut cluster.nodes[2].answer else { unreachable!() };
+    (cut_off.groups.leaderless, cut_off.groups.first_leaderless) = (6, Some(8));
+    assert!(diagnose(&cluster)[0].next.contains("group show 7 --node 1"));
+}

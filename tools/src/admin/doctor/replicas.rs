@@ -157,8 +157,11 @@ fn term_drift(cluster: &Cluster, nodes: &mut Nodes, groups: &BTreeMap<u64, Terms
     suspects.sort_by_key(|(_, terms)| std::cmp::Reverse(spread(terms)));
     let next = format!(
         "A member with an old term has no contact with the leader: restore its connections. {} shows its view.",
-        cluster.command(format_args!("group show {} --node NODE", suspects.first()?.0))
+        cluster.command("group show GROUP --node NODE")
     );
+    if suspects.is_empty() {
+        return None;
+    }
     std::thread::sleep(RECHECK_DELAY);
     let shown = nodes.ask_groups::<GroupDetails>("SHOW", &suspects[..suspects.len().min(DRIFTING_MAX)]);
     let evidence = suspects.iter().zip(shown).filter_map(|((group, before), now)| {
