@@ -5,7 +5,7 @@ use logdrive::kv::Command;
 use logdrive_shard::{GroupId, LogIndex};
 use logdrive_store::{KvStore, Options};
 use logdrive_testkit_base::wait::wait_for;
-use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, text};
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive};
 use redis::Commands;
 use serde_json::json;
 
@@ -75,16 +75,29 @@ fn differing_replica_is_found_under_load_and_refilled_from_the_other_store() {
     wait_for_json(&cluster, &["group", "digest", "all"], |_| true);
     check_cluster(&cluster.addresses(), &written);
     assert_eq!(cluster.client().get(key), Ok(2));
+
+    // The files outlast a restart and a change of cores, and are reported until they are deleted.
+    cluster.nodes[2].stop();
+    set_cores(&cluster.nodes[2], 3);
+    start(&mut cluster.nodes[2..], false);
+    wait_for_findings(&cluster.nodes[0], &[("set_aside", "node 3: /")]);
+    wait_for("a plan", || {
+        say(&cluster, &["recover", "--dry-run"]).1.contains("restore FILE --config").then_some(())
+    });
+    assert!(say(&cluster, &["recover", "--dry-run", "--give-up=2"]).1.contains("group 2 is not given up"));
+    let report = wait_for_json(&cluster, &["recover", "--dry-run"], |_| true);
+    let files = report["plan"]["earlier_files"].as_array().unwrap();
+    assert_eq!(files.len(), 3, "{report}");
+    for file in files {
+        let path = file["path"].as_str().unwrap();
+        assert!(logdrive(&["snapshot", "verify", path]).status.success());
+        assert!(file["group"] == 1 && file["bytes"] == std::fs::metadata(path).unwrap().len(), "{file}");
+        std::fs::remove_file(path).unwrap();
+    }
     wait_for_no_findings(&cluster.nodes[0]);
 
     for words in [["group", "digest", "1", "--trust=9"], ["group", "refill", "1", "9"]] {
         let (code, said) = say(&cluster, &words);
         assert!(code == 2 && said.contains("there is no node 9"), "{said}");
     }
-    let config = &cluster.nodes[2].config;
-    let check = || logdrive(&["serve", "--check", "--config", config.to_str().unwrap()]);
-    assert!(check().status.success());
-    set_cores(&cluster.nodes[2], 3);
-    let refused = check();
-    assert!(refused.status.code() == Some(3) && text(&refused.stderr).contains("differed"), "{refused:?}");
 }

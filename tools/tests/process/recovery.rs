@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::admin::{DONE, REFUSED, UNWELL, wait_for_json, wait_for_status};
-use super::doctor::wait_for_no_findings;
+use super::doctor::{wait_for_findings, wait_for_no_findings};
 use super::log::find;
 use super::on_disk::ON_DISK;
 use super::placement::{done, expect, key_in, restart, wait_until_whole, words};
@@ -279,6 +279,10 @@ fn copies_of_different_ages(more: &'static str) {
     cluster.nodes.iter_mut().for_each(|node| node.spawn_with(&["--from-copies", "monday"]));
     cluster.nodes.iter_mut().for_each(Node::wait_ready);
     assert_eq!(read(&cluster), "d".repeat(PARTS));
+    wait_for_findings(&cluster.nodes[0], &[("set_aside", "restore FILE --config")]);
+    for state in report["done"]["set_aside"].as_array().unwrap() {
+        std::fs::remove_file(state["file"].as_str().unwrap()).unwrap();
+    }
     wait_for_no_findings(&cluster.nodes[0]);
     settle(&cluster);
 }

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::bundle_format::{BUNDLE_BYTES_MAX, INDEX_BYTES, Index, MEMBERS_MAX, Member, second_index_at};
-use super::names::{FileKey, bundle_name, is_evidence};
-use super::offline::{Depth, examine_all, find};
+use super::names::{FileKey, bundle_name};
+use super::offline::{Depth, evidence_in, examine_all, find};
 
 /// A file or a bundle whose snapshots are all intact.
 #[derive(Debug)]
@@ -24,6 +24,8 @@ pub struct Verified {
 enum Contents {
     File(FileKey),
     Bundle(Index),
+    /// A state that was set aside. It is kept unread.
+    Evidence,
 }
 
 /// Why snapshots were not dealt out.
@@ -37,22 +39,17 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> DealError {
     move |error| DealError::Io(path.to_owned(), error)
 }
 
-/// Fails if a core's directory has a file that is kept as evidence.
-pub fn check_no_evidence(dir: &Path) -> Result<(), DealError> {
-    let mut paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    if let Some(path) = paths.find(|path| is_evidence(&path.to_string_lossy())) {
-        let why = "it holds the data of a replica that differed, and would be lost: move it out of the data directory";
-        return Err(DealError::Io(path, io::Error::other(why)));
-    }
-    Ok(())
-}
-
 impl Verified {
     /// Checks every byte of a core's complete snapshots. A start makes up for a damaged one with compacted entries, which are not copied.
     pub fn all_in(dir: &Path) -> Result<Vec<Verified>, DealError> {
-        check_no_evidence(dir)?;
-        let files = if dir.exists() { find(dir).map_err(failed(dir))?.files } else { Vec::new() };
-        files.into_iter().filter(|file| file.parent() == Some(dir)).map(Verified::new).collect()
+        if !dir.exists() {
+            return Ok(Vec::new());
+        }
+        let files =
+            find(dir).map_err(failed(dir))?.files.into_iter().filter(|file| file.parent() == Some(dir));
+        let evidence = evidence_in(dir).map_err(failed(dir))?.into_iter();
+        let evidence = evidence.map(|(path, _)| Ok(Verified { path, contents: Contents::Evidence }));
+        files.map(Verified::new).chain(evidence).collect()
     }
 
     fn new(path: PathBuf) -> Result<Verified, DealError> {
@@ -78,6 +75,7 @@ impl Verified {
     /// The group and the index of each snapshot.
     pub fn positions(&self) -> Vec<(GroupId, LogIndex)> {
         match &self.contents {
+            Contents::Evidence => Vec::new(),
             Contents::File(key) => vec![(key.group, key.index)],
             Contents::Bundle(index) => {
                 index.members.iter().map(|member| (member.key.group, member.key.index)).collect()
@@ -90,13 +88,14 @@ impl Verified {
         if let Contents::Bundle(index) = &mut self.contents {
             index.members.retain(|member| is_wanted(member.key.group));
         }
-        self.positions().iter().any(|(group, _)| is_wanted(*group)).then_some(self)
+        let is_evidence = matches!(self.contents, Contents::Evidence);
+        (is_evidence || self.positions().iter().any(|(group, _)| is_wanted(*group))).then_some(self)
     }
 
     /// The space that dealing it out takes.
     pub fn copied_bytes(&self) -> u64 {
         match &self.contents {
-            Contents::File(_) => 0,
+            Contents::File(_) | Contents::Evidence => 0,
             Contents::Bundle(index) => index.file_bytes(),
         }
     }
@@ -107,11 +106,14 @@ pub fn deal_out(files: &[Verified], home: &dyn Fn(GroupId) -> PathBuf) -> Result
     let (mut bundlers, mut bundled) = (BTreeMap::new(), BTreeSet::new());
     for Verified { path, contents } in files {
         match contents {
-            Contents::File(key) => {
-                let new = home(key.group).join(key.name());
-                // Some file systems have no hard links.
-                let copy = |_| std::fs::copy(path, &new).and_then(|_| File::open(&new)?.sync_all());
-                std::fs::hard_link(path, &new).or_else(copy).map_err(failed(&new))?;
+            Contents::File(key) => link(path, &home(key.group).join(key.name()))?,
+            Contents::Evidence => {
+                let mut new = home(GroupId(1)).join(path.file_name().unwrap_or_default());
+                // Two cores may have one name.
+                while new.exists() {
+                    new.set_extension("other.evidence");
+                }
+                link(path, &new)?;
             }
             Contents::Bundle(index) => {
                 let bytes = std::fs::read(path).map_err(failed(path))?;
@@ -127,6 +129,12 @@ pub fn deal_out(files: &[Verified], home: &dyn Fn(GroupId) -> PathBuf) -> Result
         }
     }
     bundlers.values_mut().try_for_each(Bundler::finish)
+}
+
+fn link(path: &Path, new: &Path) -> Result<(), DealError> {
+    // Some file systems have no hard links.
+    let copy = |_| std::fs::copy(path, new).and_then(|_| File::open(new)?.sync_all());
+    std::fs::hard_link(path, new).or_else(copy).map_err(failed(new))
 }
 
 /// Fills one directory's bundles, one after the other.

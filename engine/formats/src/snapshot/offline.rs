@@ -12,7 +12,7 @@ use super::bundle_format::{INDEX_BYTES, Index, is_index, second_index_at};
 use super::content::Decoder;
 use super::error::{Damage, DamageKind};
 use super::format::{HEADER_BYTES, SnapshotHeader, open};
-use super::names::{FileKey, is_partial, is_temporary, parse_bundle};
+use super::names::{FileKey, is_evidence, is_partial, is_temporary, parse_bundle};
 
 /// How many directory levels to search: enough to get from a node's directory to its snapshots.
 const DEPTH_MAX: u32 = 4;
@@ -63,6 +63,23 @@ pub fn find(path: &Path) -> io::Result<Found> {
     } else {
         found.files.push(path.to_owned());
     }
+    Ok(found)
+}
+
+/// The files in a core's directory that have a state which was set aside, each with the group in its name.
+pub fn evidence_in(dir: &Path) -> io::Result<Vec<(PathBuf, Option<u64>)>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        let text = name.to_string_lossy();
+        if is_evidence(&text) {
+            found.push((
+                dir.join(&name),
+                text.get(..16).and_then(|group| u64::from_str_radix(group, 16).ok()),
+            ));
+        }
+    }
+    found.sort();
     Ok(found)
 }
 

@@ -15,7 +15,6 @@ use crate::runtime::base::start_error::StartError;
 use crate::runtime::identity::directory_writer::{create_directory, move_parts, with_start};
 use crate::runtime::identity::drives::sites;
 use crate::runtime::identity::verify::{Checker, verify};
-use crate::runtime::resize::check_evidence;
 
 /// A file system, and what a node has on it once it has started.
 #[doc(hidden)]
@@ -70,7 +69,6 @@ impl Engine {
         let wal = settings.core.clone().checked().map_err(|error| StartError::Settings(error.into()))?.wal;
         let (occupied, wanted) = (dir.exists() && has_subdirectories(dir)?, Wanted::new(dir, directories)?);
         with_start(settings, occupied, |start| verify(settings, &wanted, start, Checker::Bystander))?;
-        check_evidence(settings)?;
         Engine::drives(settings, directories).iter().try_for_each(|drive| {
             let Some(&core) = drive.logs.first() else { return Ok(()) };
             let checked = wal.check(drive.total_bytes).map(drop);

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use logdrive_shard::GroupId;
 use logdrive_wal::{Disk, Options, RingDisk};
 
-use self::volume::{FileSystem, Volume, not_dealt};
+use self::volume::{FileSystem, Volume};
 use super::base::cores_error::CoresError;
 use super::base::dirs::{core_of_dir, dirs_of_core, staging_dir};
 use super::base::drives::{Site, Sites, Wanted};
@@ -30,8 +30,8 @@ use super::base::start_error::{SettingsError, StartError};
 use super::executor::clock;
 use crate::core::{CopyError, DiskStore, GroupRegistry, LogContents, OpenError, RestoredLog};
 use crate::ids::CoreId;
-use crate::node::{Inventory, NodeDirectory, Placement};
-use crate::snapshot::deal::{Verified, check_no_evidence};
+use crate::node::{NodeDirectory, Placement};
+use crate::snapshot::deal::Verified;
 
 /// The segments that a new log's budget has beyond its records.
 const SEGMENTS_SPARE: u64 = 16;
@@ -59,16 +59,6 @@ pub(crate) fn create_part(settings: &NodeSettings, path: &Path, site: &Site) -> 
 /// Removes what [`create_part`] has created.
 pub(crate) fn remove_part(settings: &NodeSettings, wanted: &Wanted, path: &Path) -> Result<(), CoresError> {
     Resize { settings, wanted, store: None, volume: &FileSystem }.remove_part(path)
-}
-
-/// Returns the error with which [`resize`] would refuse to delete the evidence of a refill. It changes nothing.
-pub(crate) fn check_evidence(settings: &NodeSettings) -> Result<(), StartError> {
-    let (dir, wanted) = (&settings.dir, settings.cores);
-    let found = Inventory::read(dir, None)?.cores.len() as u16;
-    let refused =
-        |error| StartError::Cores { dir: dir.clone(), found, wanted, error: Box::new(not_dealt(error)) };
-    let mut replaced = (0..found).filter(|_| found != wanted);
-    replaced.try_for_each(|core| check_no_evidence(&dirs_of_core(dir, core).snapshots)).map_err(refused)
 }
 
 struct Resize<'a, V> {

@@ -55,7 +55,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> CoresError {
     move |error| CoresError::Io { path: path.to_owned(), error }
 }
 
-pub(super) fn not_dealt(error: DealError) -> CoresError {
+fn not_dealt(error: DealError) -> CoresError {
     match error {
         DealError::Damaged(path) => CoresError::Damaged { path },
         DealError::Io(path, error) => CoresError::Io { path, error },

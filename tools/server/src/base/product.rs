@@ -56,6 +56,15 @@ impl Default for Product {
 }
 
 impl Product {
+    /// What to do with a file in which a state was set aside.
+    pub fn aside_advice(&self) -> String {
+        format!(
+            "`{} restore FILE --config NEW.toml` makes such a file a cluster of its own: give that an unused id, an empty directory and \
+             `groups = 1`. Once it is not needed, run `rm FILE` on its node.",
+            self.program
+        )
+    }
+
     pub fn is_redis(&self) -> bool {
         self.keyspace == Keyspace::Slots
     }

@@ -54,6 +54,8 @@ pub struct Report {
     pub clock: logdrive::api::ClockStatus,
     pub elections: Elections,
     pub storage: Storage,
+    /// The first files with states that were set aside. The list is a few seconds old.
+    pub set_aside: Vec<AsideFile>,
     pub host: Host,
     pub clients: Clients,
     pub security: crate::security::Report,
@@ -239,6 +241,16 @@ pub struct Storage {
     pub snapshots: u64,
     pub snapshot_bytes: u64,
     pub snapshots_failing: Option<String>,
+}
+
+/// A state that a recovery, a refill or the node itself has set aside.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct AsideFile {
+    /// `None` if the file was renamed.
+    pub group: Option<u64>,
+    pub path: String,
+    pub bytes: u64,
 }
 
 /// Measurements from the operating system.

@@ -15,6 +15,7 @@ pub(super) const RULES: &[Rule] = &[
     old_damage,
     store_damaged,
     data_kept,
+    set_aside,
     differing,
     filling,
     slow,
@@ -218,8 +219,17 @@ fn store_damaged(cluster: &Cluster) -> Option<Finding> {
     let severity =
         if cluster.reports().any(|report| report.storage.store_damaged > 0) { Critical } else { Warning };
     let next = "A damaged group is refilled from its leader: check again in a minute. That needs a healthy replica, and room for \
-                a snapshot. The node's log names the file. Check the disk, and replace the node if damage returns. A restart clears the count.";
+                a snapshot. The node's log names the file. Check the disk, and replace the node if damage returns. A restart clears the count. \
+                Without a healthy replica, `logdrive recover --give-up GROUP --empty-lost` deletes the group's data, and serves it again.";
     severity.finding("store_damaged", "A store on disk has found damage", evidence, next)
+}
+
+fn set_aside(cluster: &Cluster) -> Option<Finding> {
+    let files = || cluster.reports().flat_map(|it| it.set_aside.iter().map(|file| (it.node, file)));
+    let evidence = files().map(|(node, file)| format!("node {node}: {} ({})", file.path, Bytes(file.bytes)));
+    let bytes = Bytes(files().map(|(_, file)| file.bytes).fold(0, u64::saturating_add));
+    let summary = format!("Old states take {bytes} in files, and may have keys that were lost");
+    Note.finding("set_aside", summary, evidence.collect(), cluster.product().aside_advice())
 }
 
 fn data_kept(cluster: &Cluster) -> Option<Finding> {
@@ -227,8 +237,7 @@ fn data_kept(cluster: &Cluster) -> Option<Finding> {
         (!storage.kept_states.is_empty()).then(|| storage.kept_states.join("; "))
     });
     let next = "Start the nodes that are down, and an old replica goes by itself. Otherwise run `logdrive recover`, with `--lost NODE,...` \
-                for nodes that are gone: it uses the replica, or saves it in a file. Read such a file with `logdrive restore`, or delete it \
-                if no keys were lost. A restart clears the list of files.";
+                for nodes that are gone: it uses the replica, or saves it in a file.";
     Warning.finding("data_kept", "A node keeps what may be the last copy of some keys", evidence, next)
 }
 

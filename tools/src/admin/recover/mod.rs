@@ -98,7 +98,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
 
     let mut transport = ClientPorts::open(&args.common)?;
     let planned = plan_recovery(&mut transport, &options).map_err(|error| failure(&error, UNCHANGED))?;
-    let plan = Plan::new(&lost, &planned, &before);
+    note_not_given_up(&options, &planned);
+    let mut plan = Plan::new(&lost, &planned, &before);
+    plan.find_earlier_files(&mut cluster);
     let (text, json) = (plan.text(args.empty_lost_slots, args.delete_unsaved), args.common.json);
     if !json {
         output::print(&text)?;
@@ -146,6 +148,14 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     }
     output::print(&if json { to_json(&report)? } else { conclusion(&done, &losses, empties, replicas) })?;
     Ok(if !is_down && done.hindered.is_empty() { Exit::Done } else { Exit::Unhealthy })
+}
+
+fn note_not_given_up(options: &RecoverOptions, planned: &RecoveryPlan) {
+    for group in options.give_up.iter().filter(|group| planned.healthy.contains(group)) {
+        output::note(format_args!(
+            "group {group} is not given up: it commits, and its leader knows of no damage. After a restart, read the damaged keys first"
+        ));
+    }
 }
 
 fn note_unsaved(recovered: &RecoveryPlan) {

@@ -10,10 +10,12 @@ use logdrive_server::base::backups::utc;
 use logdrive_server::base::output::{align, count, listed, printable};
 use logdrive_server::base::product::{Keyspace, Product};
 use logdrive_server::base::units::Bytes;
+use logdrive_server::diagnosis::report::{AsideFile, Report};
 use logdrive_shard::{GroupId, NodeId};
 use serde::Serialize;
 
 use super::slots::Survey;
+use crate::admin::cluster::{ClusterClient, words};
 
 /// The most rows of a table. The JSON has all.
 const SHOWN_MAX: usize = 20;
@@ -36,6 +38,7 @@ pub(super) struct Plan {
     from_quarantined: Vec<u64>,
     pub(super) catalog: CatalogFate,
     pub(super) set_aside: Vec<Aside>,
+    earlier_files: Vec<EarlierFile>,
     saved_entries: Vec<Aside>,
     /// By survivor: when it last heard a lost node.
     last_contact_ms: BTreeMap<u32, u64>,
@@ -50,6 +53,13 @@ pub(super) struct Aside {
     bytes: u64,
     obstacle: Option<String>,
     file: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct EarlierFile {
+    node: u32,
+    #[serde(flatten)]
+    file: AsideFile,
 }
 
 /// See [`GroupRecovery`].
@@ -196,6 +206,7 @@ impl Plan {
             from_quarantined: doubtful.map(|planned| planned.group.0).collect(),
             catalog,
             set_aside: plan.set_aside.iter().cloned().map(aside).collect(),
+            earlier_files: Vec::new(),
             saved_entries: plan.saved_entries.iter().cloned().map(aside).collect(),
             last_contact_ms: plan.last_contacts_ms.iter().map(|(node, time)| (node.0, *time)).collect(),
             last_backup_ms: plan.last_backup_ms,
@@ -259,6 +270,7 @@ impl Plan {
         if !self.without_survivor.is_empty() {
             let _ = write!(text, "\n{}", self.losses_text(empties_slots));
         }
+        text += &self.earlier_files_text();
         if self.product.keyspace == Keyspace::Ranges && !self.lost.is_empty() {
             text += "\nThis plan lacks ranges that only the lost nodes knew. The recovery lists the keys whose data is lost.\n";
         }
@@ -378,10 +390,32 @@ impl Plan {
             vec![it.group.to_string(), it.node.to_string(), printable(it.file.as_deref().unwrap_or("-"))]
         };
         table(&["group", "node", "state set aside in"], self.set_aside.iter().map(row))
-            + &format!(
-                "\n`{} restore FILE` serves such a file as a cluster of its own. Delete it once it is not needed.\n",
-                printable(&self.product.program)
-            )
+            + &format!("\n{}\n", printable(&self.product.aside_advice()))
+    }
+
+    /// Finds the files that the survivors had before. A node that gives no report adds none.
+    pub(super) fn find_earlier_files(&mut self, cluster: &mut ClusterClient) {
+        for node in cluster.nodes().to_vec().into_iter().filter(|it| self.survivors.contains(&it.node)) {
+            let report = cluster.ask::<Report>(&node.address, &words(&["REPORT"], &[])).unwrap_or_default();
+            self.earlier_files
+                .extend(report.set_aside.into_iter().map(|file| EarlierFile { node: node.node, file }));
+        }
+    }
+
+    /// A file has the keys that its group had then, so any of them may have those of a lost group.
+    fn earlier_files_text(&self) -> String {
+        if self.earlier_files.is_empty() {
+            return String::new();
+        }
+        let row = |EarlierFile { node, file }: &EarlierFile| {
+            let group = file.group.map_or("-".to_owned(), |group| group.to_string());
+            vec![group, node.to_string(), Bytes(file.bytes).to_string(), printable(&file.path)]
+        };
+        format!(
+            "\n{}\nThese files may have an older copy of lost keys, also of groups that were split off later.\n{}\n",
+            table(&["group", "node", "size", "set aside earlier in"], self.earlier_files.iter().map(row)),
+            printable(&self.product.aside_advice())
+        )
     }
 
     /// A table whose second column has the slots, and is left out in a cluster without any.

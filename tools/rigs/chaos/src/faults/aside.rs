@@ -64,7 +64,7 @@ impl LastRows {
     }
 }
 
-/// They would block a change of cores.
+/// Later checks must not find their rows in these.
 pub(super) fn delete_files(cluster: &Cluster) -> Result<()> {
     Ok(files(cluster)?.iter().try_for_each(std::fs::remove_file)?)
 }

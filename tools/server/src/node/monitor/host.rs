@@ -1,9 +1,14 @@
 //! Measurements from the operating system. These calls may block: never make them on a core.
 
+use std::path::{Path, PathBuf};
+
+use logdrive::snapshot::offline::evidence_in;
 use rustix::process::{Resource, getrlimit};
 
-use crate::diagnosis::report::Host;
+use crate::diagnosis::report::{AsideFile, Host};
 use crate::memory;
+
+const ASIDE_FILES_MAX: usize = 1_000;
 
 /// Updates the measured fields. A field that cannot be measured keeps its value.
 pub(super) fn refresh(host: &mut Host) {
@@ -28,6 +33,17 @@ pub(super) fn refresh(host: &mut Host) {
     host.output_stalled_s = crate::base::logging::stalled_for().as_secs();
     host.memory_bytes = memory::used_bytes();
     host.resident_bytes = memory::resident_bytes();
+}
+
+/// The states that are set aside in a data directory.
+pub(super) fn aside_files(dir: &Path, cores: u16) -> Vec<AsideFile> {
+    let found =
+        (0..cores).flat_map(|core| evidence_in(&dir.join(format!("snapshots-{core}"))).unwrap_or_default());
+    let describe = |(path, group): (PathBuf, _)| {
+        let (bytes, path) = (path.metadata().ok()?.len(), std::path::absolute(path).ok()?);
+        Some(AsideFile { group, path: path.display().to_string(), bytes })
+    };
+    found.filter_map(describe).take(ASIDE_FILES_MAX).collect()
 }
 
 fn open_files() -> std::io::Result<u64> {

@@ -26,6 +26,7 @@ mod window;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -49,6 +50,8 @@ use readiness::Readiness;
 use window::{CALM_AFTER, Counts, WINDOW, Window};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the snapshots are searched for states that were set aside. There may be thousands.
+const LISTING_INTERVAL: Duration = Duration::from_secs(3);
 /// Short enough that two surveys fit into the timeout of a scrape.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between surveys, however many HTTP clients ask.
@@ -65,6 +68,7 @@ pub(crate) struct Monitor {
     commit: &'static str,
     node: u32,
     cores: u16,
+    dir: PathBuf,
     /// The HTTP addresses of the nodes.
     addresses: BTreeMap<u32, String>,
     catalog: CatalogService,
@@ -131,6 +135,7 @@ impl Monitor {
             commit: config.program.commit,
             node: config.engine.node.0,
             cores: config.engine.cores,
+            dir: config.engine.dir.clone(),
             addresses: config.monitoring.addresses.clone(),
             catalog,
             engine: OnceLock::new(),
@@ -176,6 +181,16 @@ impl Monitor {
                 }
             }
         };
+        // A disk that hangs must not hold up the samples, which the probes rely on.
+        let weak = Arc::downgrade(self);
+        std::thread::Builder::new().name("set-aside".to_owned()).spawn(move || {
+            while let Some(monitor) = weak.upgrade().filter(|it| it.phase() != Phase::Stopping) {
+                let files = host::aside_files(&monitor.dir, monitor.cores);
+                lock(&monitor.state).base.set_aside = files;
+                drop(monitor);
+                std::thread::sleep(LISTING_INTERVAL);
+            }
+        })?;
         std::thread::Builder::new().name("monitor".to_owned()).spawn(sample).map(drop)
     }
 
