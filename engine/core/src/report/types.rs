@@ -93,7 +93,7 @@ pub struct CoreHealth {
     pub store_damaged: u32,
     /// The first eight of them.
     pub store_damaged_groups: Vec<u64>,
-    /// The first few old states that stay or were set aside, because they may be the last copy of some keys.
+    /// The first few old states that stay, because they may be the last copy of some keys.
     pub kept_states: Vec<String>,
     /// Groups that a call of their machine on disk has blocked for 30 s or more.
     pub stuck: u32,

@@ -288,7 +288,6 @@ fn narrower_snapshot_sets_a_last_copy_aside() {
         }
         scene.cluster.converge(1);
         assert_eq!(scene.files_set_aside(), usize::from(!has_owner));
-        assert_eq!(scene.finding().contains(".evidence"), !has_owner);
     }
 }
 

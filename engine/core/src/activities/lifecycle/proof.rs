@@ -28,7 +28,7 @@ const PATIENCE_ELECTIONS: u32 = 4;
 const UNWANTED_ELECTIONS: u32 = 16;
 /// The most removed replicas of a core that begin to search at once.
 const SEARCHES_MAX: usize = 128;
-/// The most replicas, and the most files, that a core reports.
+/// The most replicas that a core reports.
 const LISTED_MAX: usize = 8;
 
 impl LifecycleHandler<'_> {
@@ -133,12 +133,7 @@ impl LifecycleHandler<'_> {
             return Some(proof);
         }
         let applied = self.parts.groups[slot].applied;
-        if let Some((_, file)) = self.snapshots.set_aside.get(&slot).filter(|(index, _)| *index == applied) {
-            let files = &mut self.parts.retirements.files;
-            if !files.contains(file) {
-                files.truncate(LISTED_MAX - 1);
-                files.push_front(file.clone());
-            }
+        if self.snapshots.set_aside.get(&slot).is_some_and(|(index, _)| *index == applied) {
             return Some(Proof::SetAside);
         }
         let search = self.parts.retirements.searches.get(&slot)?;
@@ -263,7 +258,7 @@ pub(crate) fn is_remnant(parts: &Parts, slot: u32) -> bool {
     !parts.groups.replica(slot).number.is_some() && parts.retirements.reported_removal(slot).is_some()
 }
 
-/// Describes the first few states that have long lacked a proof, and the files in which others were set aside.
+/// Describes the first few states that have long lacked a proof.
 pub(crate) fn kept_states(parts: &Parts) -> Vec<String> {
     let known = &parts.retirements;
     let open = known.searches.iter().filter(|(_, search)| search.proof.is_none());
@@ -276,6 +271,5 @@ pub(crate) fn kept_states(parts: &Parts) -> Vec<String> {
             "an old replica of group {group} stays, because no node in reach has the data of group {owner}"
         )
     };
-    let files = known.files.iter().map(|file| format!("an old state was set aside in {file}"));
-    overdue.take(LISTED_MAX).map(describe).chain(files).collect()
+    overdue.take(LISTED_MAX).map(describe).collect()
 }

@@ -38,8 +38,6 @@ pub(crate) struct Retirements {
     pub(crate) released: BTreeSet<u32>,
     /// Since when each removed replica has stayed because it may be a last copy.
     pub(crate) kept: BTreeMap<u32, Moment>,
-    /// The latest files in which this core has set a state aside by itself.
-    pub(crate) files: VecDeque<String>,
     /// For a state that a recovery wants set aside: its index at the first question, and when the next counts as another recovery's.
     pub(crate) asked: BTreeMap<u32, (LogIndex, Moment)>,
 }
