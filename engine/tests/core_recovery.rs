@@ -86,6 +86,21 @@ fn damaged_store_holds_up_only_its_groups_until_they_are_given_up() {
 }
 
 #[test]
+fn damaged_sole_copy_that_applies_is_healthy_unless_it_is_given_up() {
+    let (mut cluster, mut options) = (on_disk(1), options(&[]));
+    cluster.store(1).damaged.extend([1, CREATED]);
+    cluster.run_for(ms(2_000));
+    assert_eq!(cluster.core(1).health().store_damaged, 2);
+    options.discard_lost_groups = true;
+    assert_eq!(run(&mut cluster, &options).healthy, [1, 2, CREATED].map(GroupId));
+
+    options.give_up = [1, 2, CREATED].map(GroupId).into();
+    assert_eq!(run(&mut cluster, &options).without_survivor, [1, CREATED].map(GroupId));
+    assert_eq!([1, 2].map(|group| cluster.count(group, 1)), [Ok(0), Ok(1)]);
+    assert!(cluster.hosts(CREATED).is_empty());
+}
+
+#[test]
 fn better_copy_is_not_dropped_when_it_fails_after_the_plan() {
     let mut cluster = on_disk(5);
     cluster.kill(2);

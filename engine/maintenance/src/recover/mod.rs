@@ -89,7 +89,9 @@ pub fn recover(
     plan: &RecoveryPlan,
 ) -> Result<RecoveryPlan, RecoverError> {
     let mut run = Run::begin(transport, options)?;
-    run.begin_history(plan)?;
+    let census = run.census()?;
+    remains::check_dir(run.transport, options, &census, plan)?;
+    run.begin_history(&census, plan)?;
     run.exclude_lost()?;
     let own_log = |planned: &GroupRecovery| planned.from_parent.map_or(planned.last, |_| LogIndex(0));
     let mut allowed = plan.groups.iter().map(|planned| (planned.group, own_log(planned))).collect();
@@ -254,12 +256,11 @@ impl<'a> Run<'a> {
         })
     }
 
-    fn begin_history(&mut self, plan: &RecoveryPlan) -> Result<(), RecoverError> {
+    fn begin_history(&mut self, census: &Census, plan: &RecoveryPlan) -> Result<(), RecoverError> {
         let stays_down =
             |group: &GroupId| !plan.unborn.contains(group) && plan.groups.iter().all(|it| it.group != *group);
-        let down = Vec::from_iter(
-            lost_neighbours(&self.census()?).filter(stays_down).chain(plan.without_survivor.clone()),
-        );
+        let down =
+            Vec::from_iter(lost_neighbours(census).filter(stays_down).chain(plan.without_survivor.clone()));
         let discards = self.options.discard_lost_groups;
         let has_work = self.has_lost_members || !plan.groups.is_empty() || (discards && !down.is_empty());
         self.memories.begin_history(self.transport, &self.nodes, has_work, Some(down).filter(|_| !discards))

@@ -12,7 +12,7 @@ use logdrive_shard::{GroupId, LogIndex};
 use super::aside::OLDER_BUILD;
 use super::decide::Decision;
 use super::survey::{Census, Survivor};
-use super::types::{RecoverError, RecoverOptions, SetAside};
+use super::types::{RecoverError, RecoverOptions, RecoveryPlan, SetAside};
 use crate::ask::{PATIENCE, Place, ask_if_known};
 use crate::transport::Transport;
 use crate::wire::EntryKind;
@@ -21,6 +21,32 @@ use crate::wire::maintenance::recovery::{ReadRemains, Remains};
 
 /// The most reads in a row that find only new damage.
 const DAMAGED_READS_MAX: u32 = 10_000;
+
+/// Fails if the plan has entries to save, and their directory takes no file. It changes nothing in the cluster.
+pub(super) fn check_dir(
+    transport: &mut dyn Transport,
+    options: &RecoverOptions,
+    census: &Census,
+    plan: &RecoveryPlan,
+) -> Result<(), RecoverError> {
+    let Some(dir) = options.entries_dir.as_ref().filter(|_| !options.deletes_unsaved) else { return Ok(()) };
+    let probe = dir.join(format!("probe-{}.partial", transport.unix_ms()));
+    let Err(cause) = File::create_new(&probe).and_then(|_| fs::remove_file(&probe)) else { return Ok(()) };
+    let emptied =
+        plan.without_survivor.iter().filter(|it| options.discard_lost_groups || options.give_up.contains(it));
+    for (group, kept) in
+        plan.groups.iter().map(|it| (it.group, it.last)).chain(emptied.map(|it| (*it, LogIndex(0))))
+    {
+        for survivor in census.replicas_of(group).filter(is_cut) {
+            let mut source = Source { transport, place: survivor.place, group, from: kept.next().0 };
+            if source.read().is_ok_and(|entries| !entries.is_empty()) {
+                let (node, dir, why) = (survivor.node(), dir.clone(), cause.to_string());
+                return Err(RecoverError::CannotSaveEntries { group, node, dir, why });
+            }
+        }
+    }
+    Ok(())
+}
 
 /// Writes the files that are not in `done` yet, and adds them to it. Call it before a fence, which hides the damage and may restart the log.
 pub(super) fn save(
@@ -35,7 +61,6 @@ pub(super) fn save(
     let emptied = decision.discards.iter().copied().chain(census.given_up().map(|(key, _)| key));
     let emptied = emptied.filter(|key| !decision.continues(key)).map(|key| (key, LogIndex(0)));
     for (key, kept) in continued.chain(emptied) {
-        let is_cut = |it: &&Survivor| it.details.is_damaged && it.given_up.is_none();
         for survivor in census.groups[key].iter().filter(is_cut) {
             if done.iter().all(|done| (done.group, done.node) != (key.0, survivor.node())) {
                 let source = Source { transport, place: survivor.place, group: key.0, from: kept.next().0 };
@@ -45,6 +70,10 @@ pub(super) fn save(
     }
     done.sort_by_key(|file| (file.group, file.node));
     Ok(())
+}
+
+fn is_cut(survivor: &&Survivor) -> bool {
+    survivor.details.is_damaged && survivor.given_up.is_none()
 }
 
 /// The rest of one survivor's log.

@@ -271,18 +271,20 @@ fn frozen_range_thaws_when_the_absorbing_one_is_given_up() {
     assert_eq!(read(&mut cluster, 3, b"x"), b"kept");
 }
 
-#[test]
-fn intact_entries_after_damage_are_saved_before_the_log_is_replaced() {
+const COMMANDS: [&str; 5] =
+    ["=damaged first", "=intact first", "=damaged second", "=intact second", "=intact third"];
+
+/// Only node 3 is left, with the [`COMMANDS`] in its log.
+fn damaged_log() -> (Cluster, RecoverOptions) {
     let mut cluster = halves(3);
     cluster.workers(3).stalled.insert(2);
     // The store applies nothing after this.
     write(&mut cluster, 2, b"x", b"=kept");
     cluster.run_for(ms(100));
-    let commands = ["=damaged first", "=intact first", "=damaged second", "=intact second", "=intact third"];
-    commands.iter().for_each(|command| write(&mut cluster, 2, b"x", command.as_bytes()));
+    COMMANDS.iter().for_each(|command| write(&mut cluster, 2, b"x", command.as_bytes()));
     cluster.run_for(ms(100));
     cluster.kill(3);
-    let (mut options, device) = (lose(&mut cluster, &[1, 2]), &cluster.node(3).device);
+    let (options, device) = (lose(&mut cluster, &[1, 2]), &cluster.node(3).device);
     for (name, _) in device.list() {
         let bytes = device.read_file(&name).unwrap();
         for (at, _) in (0..).zip(bytes.windows(8)).filter(|(_, found)| found == b"=damaged") {
@@ -291,11 +293,29 @@ fn intact_entries_after_damage_are_saved_before_the_log_is_replaced() {
     }
     cluster.start(3);
     cluster.workers(3).stalled.clear();
+    (cluster, options)
+}
+
+#[test]
+fn entries_without_a_directory_are_reported_as_unsaved() {
+    let (mut cluster, options) = damaged_log();
+    let done = attempt(&mut cluster, &options, None).unwrap();
+    assert!(
+        matches!(&done.saved_entries[..], [log] if log.obstacle.is_some() && log.file.is_none()),
+        "{done:?}"
+    );
+}
+
+#[test]
+fn intact_entries_after_damage_are_saved_before_the_log_is_replaced() {
+    let (mut cluster, mut options) = damaged_log();
     let dir = tempfile::tempdir().unwrap();
     options.entries_dir = Some(dir.path().join("missing"));
+    options.on_step = Box::new(|step| assert_ne!(step, "removing the lost nodes"));
     let refused = attempt(&mut cluster, &options, None);
     assert!(matches!(refused, Err(RecoverError::CannotSaveEntries { .. })), "{refused:?}");
 
+    options.on_step = Box::new(|_| ());
     options.entries_dir = Some(dir.path().to_owned());
     let done = attempt(&mut cluster, &options, None).unwrap();
     let [saved] = &done.saved_entries[..] else { panic!("{done:?}") };
@@ -303,7 +323,7 @@ fn intact_entries_after_damage_are_saved_before_the_log_is_replaced() {
     assert_eq!(text.lines().count(), 3, "{text}{done:?}");
     for (line, at) in text.lines().zip([1, 3, 4]) {
         let (index, hex) =
-            (done.groups[1].last.plus(at as u64 + 1), commands[at].bytes().map(|byte| format!("{byte:02x}")));
+            (done.groups[1].last.plus(at as u64 + 1), COMMANDS[at].bytes().map(|byte| format!("{byte:02x}")));
         assert!(
             line.starts_with(&format!(r#"{{"index":{index},"#)) && line.contains(&String::from_iter(hex)),
             "{line}"
