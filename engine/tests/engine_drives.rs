@@ -181,6 +181,25 @@ fn copy_without_its_drives_leaves_those_to_the_original() {
 }
 
 #[test]
+fn copy_of_a_released_directory_takes_the_same_drives_only_on_request() {
+    let mut cluster = node_in_folder(true);
+    let [same, _] = ["original", "copy"].map(|folder| enter(&mut cluster, folder));
+    // The clock of a file system is coarse.
+    let record = eventually("a copy that is younger than its original", || {
+        let _ = fs::remove_dir_all(drive(&cluster, "copy/data"));
+        copy(&cluster, "original/data", "copy/data");
+        let record = fs::File::open(drive(&cluster, "copy/data/last-boot")).unwrap();
+        let times = record.metadata().unwrap();
+        (times.created().unwrap() > times.modified().unwrap()).then_some(record)
+    });
+    for listed in [&same, &Directories::default()] {
+        assert!(matches!(refusal(&mut cluster, listed), StartError::Drive(DriveError::NotCopied { .. })));
+    }
+    record.set_modified(record.metadata().unwrap().created().unwrap()).unwrap();
+    assert_starts_whole(&mut cluster, &same);
+}
+
+#[test]
 fn older_copy_of_a_drive_does_not_take_its_place() {
     let (mut cluster, listed) = node(&["a"], None);
     cluster.shutdown(1);

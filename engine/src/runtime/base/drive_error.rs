@@ -111,4 +111,15 @@ pub enum DriveError {
         /// The data directory that has last used it.
         original: PathBuf,
     },
+    /// The data directory is a copy, but a drive is not, and does not record the original's place.
+    #[error(
+        "this data directory is a copy, but the drive at {} is not, so the original may still need it: copy the drive too, and name the \
+         copy in the settings. If this directory replaces the original for good, run `touch {}`", drive.display(), record.display()
+    )]
+    NotCopied {
+        /// The directory.
+        drive: PathBuf,
+        /// The file whose time shows that the data directory is a copy.
+        record: PathBuf,
+    },
 }

@@ -81,3 +81,10 @@ pub(crate) fn owns(dir: &Path, home: &Path) -> bool {
     LastBoot::read(home)
         .is_some_and(|last| last.owner.is_some() && last == LastBoot::new(dir, home, last.boot))
 }
+
+/// Whether a directory was copied with its times since its last boot: its record was last written before it was created. `None` if the
+/// file system does not tell.
+pub(crate) fn is_unstarted_copy(dir: &Path) -> Option<bool> {
+    let record = dir.join(LAST_BOOT).metadata().ok()?;
+    Some(record.modified().ok()? < record.created().ok()?)
+}

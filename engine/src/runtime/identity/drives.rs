@@ -17,7 +17,7 @@ use crate::runtime::base::drive_error::DriveError;
 use crate::runtime::base::drives::{
     Site, Sites, Wanted, drive_of, home_on, open_file_in, owner_of, resolved,
 };
-use crate::runtime::base::last_boot::{LAST_BOOT, LastBoot, owns};
+use crate::runtime::base::last_boot::{LAST_BOOT, LastBoot, is_unstarted_copy, owns};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 
@@ -88,6 +88,19 @@ pub(super) fn verify(
             }
             _ => {}
         }
+    }
+    now.arranged(wanted, settings.cores).parts().try_for_each(|(_, site)| match site {
+        Site::Drive(drive) => check_copied_together(settings, drive),
+        _ => Ok(()),
+    })
+}
+
+/// Fails if a copy of the data directory would write to an original drive that does not record whose it is.
+fn check_copied_together(settings: &NodeSettings, drive: &Path) -> Result<(), DriveError> {
+    let home = home_on(drive, settings);
+    let is_ownerless = LastBoot::read(&home).is_some_and(|last| last.owner.is_none());
+    if is_ownerless && [&settings.dir, &home].map(|dir| is_unstarted_copy(dir)) == [Some(true), Some(false)] {
+        return Err(DriveError::NotCopied { drive: drive.to_owned(), record: settings.dir.join(LAST_BOOT) });
     }
     Ok(())
 }

@@ -43,7 +43,9 @@ impl Engine {
         super::checks::check(&settings)?;
         match Engine::check_directory(&settings) {
             // It exists, and only a start knows where its drives are now.
-            Err(StartError::Drive(DriveError::Missing { .. } | DriveError::Shared { .. })) => Ok(()),
+            Err(StartError::Drive(
+                DriveError::Missing { .. } | DriveError::Shared { .. } | DriveError::NotCopied { .. },
+            )) => Ok(()),
             checked => checked.and_then(|()| create_directory(&settings)),
         }
     }
