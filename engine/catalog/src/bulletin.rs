@@ -38,7 +38,7 @@ pub(crate) struct Bulletin {
     pub(crate) refuses_leaders: bool,
     /// The newest catalog group that the node has or has heard of.
     pub(crate) catalog: Option<u64>,
-    /// Until then: the highest claim to found one that it yields to. That is a version of group 1, and a round. From feature level 8 on.
+    /// Until then: the highest claim to found one that it yields to. That is a version of group 1, and a round. Builds before 0.1.4 ignore it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) founder: Option<((u64, u64), u8)>,
     /// The groups that it leads. With key ranges, only group 1, the catalog and the groups that are changing.

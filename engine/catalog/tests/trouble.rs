@@ -258,8 +258,8 @@ fn merge_fails_once_another_split_has_come_between_its_groups() {
 
 #[test]
 fn early_move_of_group_1_founds_one_catalog() {
-    for founder_crashes in [false, true] {
-        let mut cluster = Cluster::unfounded(LEVEL_MAX);
+    for (founder_crashes, level) in [(false, LEVEL_MAX), (true, LEVEL_MAX), (false, 6)] {
+        let mut cluster = Cluster::unfounded(level);
         cluster.delayed = Some(Vec::new());
         cluster.until("a founder", |cluster| cluster.delayed.as_ref().is_some_and(|it| !it.is_empty()));
         cluster.operate(

@@ -27,7 +27,7 @@ impl Agent {
         let (version, voters) =
             (first.record.version, first.record.voters.iter().copied().map(NodeId).collect());
         let (_, changed_at) = version;
-        let claims = changed_at > 0 && self.has_claims;
+        let claims = changed_at > 0;
         for round in 1..=ROUNDS {
             let claim = claims.then_some((version, round));
             self.own.founder = self.own.founder.max(claim);

@@ -35,8 +35,6 @@ use crate::rule::RuleOverview;
 use crate::state::Catalog;
 use crate::summary::RangesOverview;
 
-/// The first feature level at which all nodes answer claims to found the catalog.
-const LEVEL_WITH_CLAIMS: u16 = 8;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// For this long after its start, a node may still be dialling those that it does not hear.
 const DIALLING: Duration = Duration::from_secs(3);
@@ -126,8 +124,6 @@ pub struct Agent {
     unowned_moves: BTreeMap<u64, Moment>,
     /// The cluster has level 6.
     has_limits: bool,
-    /// The cluster has [`LEVEL_WITH_CLAIMS`].
-    has_claims: bool,
     /// The most groups in one entry. It shrinks if the engine's limit on payloads is low.
     records_max: usize,
     directory: Directory,
@@ -163,7 +159,6 @@ impl Agent {
             stalls: BTreeMap::new(),
             unowned_moves: BTreeMap::new(),
             has_limits: false,
-            has_claims: false,
             records_max: indexer::RECORDS_MAX,
             directory: Directory { first_slots, ..Directory::default() },
             actions: Vec::new(),
@@ -177,7 +172,6 @@ impl Agent {
         if !self.has_limits && level >= levels::KEY_RANGES {
             (self.has_limits, self.published, self.due) = (true, None, Moment(0));
         }
-        self.has_claims |= level >= LEVEL_WITH_CLAIMS;
         if level >= levels::REGIONS && self.own.region != self.options.region {
             (self.own.region, self.due) = (self.options.region.clone(), Moment(0));
         }
