@@ -11,6 +11,7 @@
 //! | a key is renamed or copied | The last steps go by the keys that have the deadlines in the end. |
 //! | the group's clock is corrected in between | The deadline is then too late, and the lifetime holds. |
 //! | the further steps make the entry too large | A step sets the deadline itself if no later one uses its key, or if the deadline is far off. |
+//! | it is still too large | A deadline moves behind the later changes of its key, and a string is set to its last value at once. |
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,14 +34,66 @@ impl Draft<'_> {
     #[doc(hidden)]
     pub fn entry(&self, also_watched: &[(&[u8], u64)], steps: &[Vec<u8>], bytes_max: usize) -> Vec<u8> {
         let watched = Vec::from_iter(also_watched.iter().copied().chain(self.watched()));
-        let entry = |is_short| {
+        let entry = |steps: &[Vec<u8>], is_short| {
             let steps = self.pin_deadlines(steps, is_short);
             encoded(AnyCommand::Transaction {
                 watched: &watched,
                 steps: &Vec::from_iter(steps.iter().map(|step| &**step)),
             })
         };
-        Some(entry(false)).filter(|entry| entry.len() <= bytes_max).unwrap_or_else(|| entry(true))
+        let fitting =
+            [false, true].into_iter().map(|is_short| entry(steps, is_short)).find(|it| it.len() <= bytes_max);
+        fitting.unwrap_or_else(|| entry(&self.with_deadlines_last(steps), true))
+    }
+
+    /// Steps with the same effect and no more bytes, in which a key's last step sets its deadline wherever that is possible.
+    fn with_deadlines_last(&self, original: &[Vec<u8>]) -> Vec<Vec<u8>> {
+        let (mut steps, clock) = (original.to_vec(), self.copy.group_clock());
+        // The later steps of each key; `None` once one of them sets a deadline or uses another key too.
+        let mut changes = BTreeMap::<&[u8], Option<Vec<usize>>>::new();
+        for (at, step) in original.iter().enumerate().rev() {
+            let Ok(command) = AnyCommandView::decode(step) else { continue };
+            let (key, expiry, is_set) = match command {
+                AnyCommandView::SetFor { key, expiry, .. } if expiry != Expiry::Keep => (key, expiry, true),
+                AnyCommandView::Expire { key, expiry, .. } | AnyCommandView::GetExpire { key, expiry } => {
+                    (key, expiry, false)
+                }
+                _ => {
+                    let mut used = Vec::new();
+                    let Ok(()) = keys::of_command::<Infallible>(command, &mut |key, _| {
+                        used.push(key);
+                        Ok(())
+                    });
+                    for key in &used {
+                        let later = changes.entry(key).or_insert(Some(Vec::new()));
+                        later.take_if(|_| used.len() > 1);
+                        later.iter_mut().for_each(|later| later.push(at));
+                    }
+                    continue;
+                }
+            };
+            let end = expiry.on(clock).end(clock.now(), NEVER);
+            let holds = self.is_pinned(expiry) && self.copy.find(key).is_some_and(|value| value.end == end);
+            let Some(later) = changes.insert(key, None).flatten().filter(|_| holds) else { continue };
+            if !is_set {
+                let moved = std::mem::take(&mut steps[at]);
+                steps.push(moved);
+            } else if let Some(value) = self.copy.get(key) {
+                let set = encoded(AnyCommand::SetFor {
+                    key,
+                    value,
+                    condition: Condition::Always,
+                    get: false,
+                    expiry,
+                });
+                if set.len() <= step.len() + later.iter().map(|at| original[*at].len()).sum::<usize>() {
+                    later.into_iter().for_each(|at| steps[at].clear());
+                    steps[at] = set;
+                }
+            }
+        }
+        steps.retain(|step| !step.is_empty());
+        steps
     }
 
     fn pin_deadlines<'s>(&self, original: &'s [Vec<u8>], is_short: bool) -> Vec<Cow<'s, [u8]>> {
@@ -82,6 +135,12 @@ impl Draft<'_> {
         steps
     }
 
+    /// Whether the draft has named or could see when this expiry ends.
+    fn is_pinned(&self, expiry: Expiry) -> bool {
+        let saw_time = self.saw_time.as_ref().is_some_and(|saw_time| saw_time.get());
+        matches!((expiry, saw_time), (Expiry::At(_), _) | (Expiry::After(_), true))
+    }
+
     /// A step with a lifetime in place of its deadline, which joins `ends`, unless one that is so far off `stays`. `None` if it needs no change.
     fn with_lifetime(
         &self,
@@ -89,11 +148,9 @@ impl Draft<'_> {
         ends: &mut BTreeSet<u64>,
         stays: impl Fn(i64) -> bool,
     ) -> Option<Vec<u8>> {
-        let saw_time = self.saw_time.as_ref().is_some_and(|saw_time| saw_time.get());
         let clock = self.copy.group_clock();
         let mut lifetime = |expiry: Expiry| {
-            let is_pinned = matches!((expiry, saw_time), (Expiry::At(_), _) | (Expiry::After(_), true));
-            let end = is_pinned.then(|| expiry.on(clock).end(clock.now(), NEVER))?;
+            let end = self.is_pinned(expiry).then(|| expiry.on(clock).end(clock.now(), NEVER))?;
             let left = end.saturating_sub(clock.now()).cast_signed();
             if left > 0 && stays(left) {
                 return Some(Expiry::At(clock.time_of_day_at(end).cast_signed()));
@@ -172,6 +229,30 @@ mod tests {
                 group.set_clock(GroupClock::new(now, 0));
                 group.execute(AnyCommandView::decode(&draft.entry(&[], &steps, 0)).unwrap(), &mut Vec::new());
                 assert_eq!(group.find(key).map(|value| value.end), Some(end as u64).filter(|end| *end > now));
+            }
+        }
+    }
+
+    #[test]
+    fn change_after_a_near_deadline_needs_no_room() {
+        let (key, value, expiry, empty) = (b"k", b"v", Expiry::At(9_100), Table::default());
+        let set = AnyCommand::SetFor { key, value, condition: Condition::Always, get: false, expiry };
+        let expire = AnyCommand::Expire { key, expiry, condition: ExpireIf::default() };
+        let append = AnyCommand::Append { key, value };
+        for commands in [vec![set, append], vec![append, expire, append], vec![set, expire, append]] {
+            let (mut draft, steps) =
+                (Draft::new(&empty, 9_000, 0), Vec::from_iter(commands.into_iter().map(encoded)));
+            steps.iter().for_each(|step| draft.command(&[key], step, &mut Vec::new()));
+            let (watched, unpinned) =
+                (Vec::from_iter(draft.watched()), Vec::from_iter(steps.iter().map(Vec::as_slice)));
+            let bytes_max = encoded(AnyCommand::Transaction { watched: &watched, steps: &unpinned }).len();
+            let entry = draft.entry(&[], &steps, bytes_max);
+            assert!(entry.len() <= bytes_max);
+            for (now, expected) in [(9_050, Some((&b"vv"[..], 9_100))), (9_200, None)] {
+                let mut group = Table::default();
+                group.set_clock(GroupClock::new(now, 0));
+                group.execute(AnyCommandView::decode(&entry).unwrap(), &mut Vec::new());
+                assert_eq!(group.get(key).zip(group.find(key).map(|value| value.end)), expected);
             }
         }
     }
