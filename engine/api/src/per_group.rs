@@ -409,6 +409,16 @@ mod tests {
     }
 
     #[test]
+    fn digest_uses_xxh3_only_on_request() {
+        let mut machine = PerGroup::<Sum>::default();
+        machine.open(&[GroupId(1), GroupId(2)]);
+        add(&mut machine, b"abc");
+        let saved = 3u64.to_le_bytes();
+        assert_eq!(DigestHash::Xxh3.during(|| machine.digest(1)), xxhash_rust::xxh3::xxh3_64(&saved));
+        assert_eq!(machine.digest(1) as u32, crc32c::crc32c(&saved));
+    }
+
+    #[test]
     fn a_bad_snapshot_leaves_the_old_state() {
         let mut machine = PerGroup::<Sum>::default();
         machine.open(&[GroupId(1), GroupId(2)]);

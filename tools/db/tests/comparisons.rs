@@ -1,9 +1,12 @@
 //! Replicas of rows that differ.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
 use logdrive::core::DigestHash;
 use logdrive::{GroupId, NodeId};
 use logdrive_db::{Error, Login, Machine, Rows, RowsMut, Server};
-use logdrive_testkit_base::wait::{now, patience};
+use logdrive_testkit_base::wait::{now, patience, until};
 
 use crate::cluster::Cluster;
 
@@ -39,4 +42,20 @@ async fn comparison_finds_a_difference_in_values_that_end_with_their_crc() {
         assert!(now() < deadline, "{result:?}");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
+    // Rows have the default digest of a machine on disk.
+    until("only GROUP HASH to differ", || {
+        let are_equal = |verb| {
+            digest(&cluster.addresses[0], verb).zip(digest(&cluster.addresses[2], verb)).map(|(a, b)| a == b)
+        };
+        ["DIGEST", "HASH", "DIGEST"].map(are_equal) == [true, false, true].map(Some)
+    });
+}
+
+fn digest(address: &str, verb: &str) -> Option<String> {
+    let mut stream = TcpStream::connect(address).unwrap();
+    let words = ["LOGDRIVE", "GROUP", verb, "1"].map(|word| format!("${}\r\n{word}\r\n", word.len()));
+    stream.write_all(format!("*4\r\n{}", words.concat()).as_bytes()).unwrap();
+    let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
+    lines.next().filter(|head| head.starts_with('$'))?;
+    Some(lines.next()?.split_once("\"digest\":")?.1.to_owned())
 }
