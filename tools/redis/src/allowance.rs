@@ -9,7 +9,7 @@ use logdrive::kv::{
     AnyCommandView, AnyQueryView, CommandView, DELIVERY_BYTES_MAX, KEY_BYTES_MAX, OBJECT_BYTES_MAX,
     Operation, QueryView, Strings, with_load_limit, with_reply_limit,
 };
-use logdrive_server::resp::request::decimal;
+use logdrive_port::resp::request::decimal;
 
 /// Key-value queries and replies start with a far lower byte. A script's outcome that starts with it is longer than a [`ReplySize`].
 const TAG: u8 = 0xe6;

@@ -42,7 +42,7 @@ pub(crate) trait Backend {
     }
     /// How much more the store on disk can take before its groups stop; `None` if the keys are in memory.
     fn disk_headroom_bytes(&self) -> Option<u64> {
-        logdrive_server::disk_space::headroom_bytes()
+        logdrive_port::disk_space::headroom_bytes()
     }
     /// The level of the cluster.
     fn level(&self) -> u16;

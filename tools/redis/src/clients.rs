@@ -5,8 +5,8 @@ use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use logdrive_server::resp::request::is;
-use logdrive_server::security::DEFAULT_USER;
+use logdrive_port::resp::request::is;
+use logdrive_port::security::DEFAULT_USER;
 use logdrive_shard::Moment;
 
 use crate::table;

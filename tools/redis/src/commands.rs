@@ -17,9 +17,9 @@ pub(super) mod transaction;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use logdrive::kv::{AnyCommand, AnyQuery, Operation, Query};
-use logdrive_server::admin;
-use logdrive_server::resp::request::{Arguments, decimal, is};
-use logdrive_server::security::Rights;
+use logdrive_port::admin;
+use logdrive_port::resp::request::{Arguments, decimal, is};
+use logdrive_port::security::Rights;
 use logdrive_shard::{GroupId, Moment};
 
 use crate::backend::Backend;

@@ -18,8 +18,8 @@ pub(super) mod waiting;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logdrive_server::admin::AdminRequest;
-use logdrive_server::limits::Limits;
+use logdrive_port::admin::AdminRequest;
+use logdrive_port::limits::Limits;
 use logdrive_shard::Moment;
 
 use self::access::Access;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use logdrive::core::LEVEL_WITH_TIME;
 use logdrive::levels;
 use logdrive_catalog::CatalogService;
-use logdrive_server::admin::AdminRequest;
-use logdrive_server::counters::{self, Counter, Counters};
-use logdrive_server::limits::{Limits, ResourceLimits};
-use logdrive_server::observer::Observer;
-use logdrive_server::resp::request::RequestLimits;
-use logdrive_server::security::{Attempt, Policy, Security};
+use logdrive_port::admin::AdminRequest;
+use logdrive_port::counters::{self, Counter, Counters};
+use logdrive_port::limits::{Limits, ResourceLimits};
+use logdrive_port::observer::Observer;
+use logdrive_port::resp::request::RequestLimits;
+use logdrive_port::security::{Attempt, Policy, Security};
 use logdrive_shard::{GroupId, Moment};
 
 use crate::backend::{Backend, Topology};
@@ -303,7 +303,7 @@ impl<B: Backend> CoreContext<B> {
 
     /// From level 6, the engine knows whether a majority has room. Refusing here would only make the groups of this node unwritable.
     pub(crate) fn refuses_for_disk(&self) -> bool {
-        logdrive_server::disk_space::is_low()
+        logdrive_port::disk_space::is_low()
             && (self.topology.nodes().len() == 1 || self.backend.level() < levels::ROOM)
     }
 

@@ -13,9 +13,9 @@ use logdrive::kv::slots::Split;
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::PeerAddress;
 use logdrive_catalog::Directory;
-use logdrive_server::admin::status::NodeStatus;
-use logdrive_server::limits::Limits;
-use logdrive_server::net::socket::Presence;
+use logdrive_port::admin::status::NodeStatus;
+use logdrive_port::limits::Limits;
+use logdrive_port::net::socket::Presence;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
 use super::scripts::Machine;

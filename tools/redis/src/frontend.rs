@@ -9,11 +9,11 @@ mod reply_queue;
 pub(super) mod waiters;
 
 use logdrive::api::{Completions, Error};
-use logdrive_server::admin::status::NodeStatus;
-use logdrive_server::admin::{AdminRequest, AdminResult};
-use logdrive_server::net::socket::Presence;
-use logdrive_server::net::spare::Spare;
-use logdrive_server::resp::request::{Parsed, Parser, TooLarge};
+use logdrive_port::admin::status::NodeStatus;
+use logdrive_port::admin::{AdminRequest, AdminResult};
+use logdrive_port::net::socket::Presence;
+use logdrive_port::net::spare::Spare;
+use logdrive_port::resp::request::{Parsed, Parser, TooLarge};
 use logdrive_shard::{LogIndex, Moment};
 
 use self::reply_queue::{LongReplies, SHORT_BYTES_MAX};

@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::node::LEVEL_MAX;
-use logdrive_server::admin::status::{NodeStatus, Surroundings};
-use logdrive_server::base::product::Product;
+use logdrive_port::admin::status::{NodeStatus, Surroundings};
+use logdrive_port::product::Product;
 
 use crate::backend::Backend;
 use crate::context::CoreContext;
@@ -205,7 +205,7 @@ fn fields<B: Backend>(
             ("used_memory", status.memory_bytes.to_string()),
             ("used_memory_rss", status.resident_bytes.to_string()),
             ("mem_clients_normal", context.budget.taken().to_string()),
-            ("allocator_allocations", logdrive_server::memory::allocations().to_string()),
+            ("allocator_allocations", logdrive_port::memory::allocations().to_string()),
             ("maxmemory", context.resources.memory_bytes_max.to_string()),
             ("maxmemory_policy", "noeviction".to_owned()),
         ],

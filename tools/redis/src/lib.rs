@@ -73,13 +73,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use logdrive::runtime::{CoreClient, Service};
 use logdrive_catalog::CatalogService;
 #[doc(inline)]
-pub use logdrive_server::limits::{FrontDoorConfig, FrontDoorError, Limits, ReplicaConfig, ResourceLimits};
-use logdrive_server::net::listen;
+pub use logdrive_port::limits::{FrontDoorConfig, FrontDoorError, Limits, ReplicaConfig, ResourceLimits};
+use logdrive_port::net::listen;
 #[doc(inline)]
-pub use logdrive_server::observer::{ClientMeter, ClientStats, Observer};
-use logdrive_server::security::Security;
+pub use logdrive_port::observer::{ClientMeter, ClientStats, Observer};
+use logdrive_port::security::Security;
 #[doc(hidden)]
-pub use logdrive_server::{admin_json, written::WrittenBytes};
+pub use logdrive_port::{admin_json, written::WrittenBytes};
 use logdrive_shard::NodeId;
 pub use scripts::{Machine, StoreGroup, StoreMachine};
 #[doc(hidden)]
@@ -93,13 +93,13 @@ use net::{PortBackend, Server};
 /// Whether this process's store is short of disk space, and what damage it has found.
 pub mod disk_space {
     #[doc(inline)]
-    pub use logdrive_server::disk_space::{damaged_files, is_low, set_low};
+    pub use logdrive_port::disk_space::{damaged_files, is_low, set_low};
 }
 
 /// Measures the memory that this process uses, and the memory available to it.
 pub mod memory {
     #[doc(inline)]
-    pub use logdrive_server::memory::{
+    pub use logdrive_port::memory::{
         available_bytes, count_allocations_with, measure_with, private_bytes, resident_bytes, set_overhead,
         used_bytes,
     };
@@ -108,7 +108,7 @@ pub mod memory {
 /// A node's requirements for connections: TLS and a login. All cores share one [`Security`], which can change at run time.
 pub mod security {
     #[doc(inline)]
-    pub use logdrive_server::security::{
+    pub use logdrive_port::security::{
         Account, Accounts, AccountsError, DEFAULT_USER, PasswordHash, Policy, Report, Right, Rights,
         Security, generate_password,
     };

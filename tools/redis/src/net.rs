@@ -20,16 +20,16 @@ use std::time::{Duration, Instant};
 
 use logdrive::api::{Completions, ReadPolicy};
 use logdrive::runtime::{AsyncSocket, CoreClient, Port, TLS_FIRST_BYTE};
-use logdrive_server::admin;
-use logdrive_server::admin::status::NodeStatus;
-use logdrive_server::limits::TICK;
-use logdrive_server::net::listen::{ACCEPT_PAUSE, ACCEPTS_PER_POLL};
-use logdrive_server::net::socket;
-use logdrive_server::net::socket::Presence;
-use logdrive_server::net::spare::Full;
-use logdrive_server::net::tls::{Encryption, PENDING_READ_BYTES};
-use logdrive_server::security::admission::Transport;
-use logdrive_server::security::{Security, Verdict};
+use logdrive_port::admin;
+use logdrive_port::admin::status::NodeStatus;
+use logdrive_port::limits::TICK;
+use logdrive_port::net::listen::{ACCEPT_PAUSE, ACCEPTS_PER_POLL};
+use logdrive_port::net::socket;
+use logdrive_port::net::socket::Presence;
+use logdrive_port::net::spare::Full;
+use logdrive_port::net::tls::{Encryption, PENDING_READ_BYTES};
+use logdrive_port::security::admission::Transport;
+use logdrive_port::security::{Security, Verdict};
 use logdrive_shard::{Moment, NodeId};
 
 pub(crate) use self::port_backend::PortBackend;

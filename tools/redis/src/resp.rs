@@ -1,4 +1,4 @@
-//! The Redis wire protocol, RESP2 and RESP3: numbers and replies. `logdrive_server::resp` parses the requests.
+//! The Redis wire protocol, RESP2 and RESP3: numbers and replies. `logdrive_port::resp` parses the requests.
 
 pub(super) mod number;
 pub(super) mod reply;

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use logdrive::api::Shortage;
 use logdrive::kv::{Growth, limit_marks};
-use logdrive_server::memory::LIMIT;
+use logdrive_port::memory::LIMIT;
 
 /// The marks of watched keys are dropped early once they take more than the limit divided by this.
 const MARKS_DIVISOR: u64 = 32;
@@ -28,7 +28,7 @@ pub(crate) fn overdraft_permille() -> u32 {
     if limit == u64::MAX {
         return 0;
     }
-    u32::try_from(logdrive_server::memory::used_bytes().saturating_sub(limit).saturating_mul(1_000) / limit)
+    u32::try_from(logdrive_port::memory::used_bytes().saturating_sub(limit).saturating_mul(1_000) / limit)
         .unwrap_or(u32::MAX)
 }
 
@@ -39,8 +39,8 @@ pub(crate) fn overdraws(payload: &[u8]) -> bool {
 
 pub(crate) fn current() -> Option<Shortage> {
     let limit = memory_bytes_max();
-    if limit < u64::MAX && logdrive_server::memory::recent_bytes() > limit {
+    if limit < u64::MAX && logdrive_port::memory::recent_bytes() > limit {
         return Some(Shortage::Memory);
     }
-    logdrive_server::disk_space::is_low().then_some(Shortage::Disk)
+    logdrive_port::disk_space::is_low().then_some(Shortage::Disk)
 }

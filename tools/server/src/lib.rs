@@ -13,54 +13,33 @@
 //! [`Server`] describes the program. [`Server::run`] is its `main`, and [`Server::start`] returns a [`Node`] to a program that has
 //! its own. `docs/build/server.md` is the manual.
 //!
-//! Deliberately absent: an allocator, and any knowledge of the machine's commands. The hidden modules are shared with the Redis
-//! frontend and the `logdrive` binary, and may change in any release.
+//! Deliberately absent: an allocator, and any knowledge of the machine's commands. The hidden modules are
+//! shared with the `logdrive` binary, and may change in any release.
 
 // From the bottom up:
 //
-// - `base`: exit codes, output, logging and signals. `memory`, `disk_space`, `written`: facts about the whole process.
-// - `limits`, `counters`, `security`, `resp`, `net`, `observer`: what every listener for clients is made of.
+// - `base`: exit codes, output, logging and signals.
 // - `config` reads `node.toml`. `diagnosis` interprets the nodes' reports.
-// - `admin`: the LOGDRIVE commands, whose replies are in `admin_json`.
-// - `connection`, `port`: the `clients` address of a node that is not the Redis server. It hands logdrive's own frames to `requests`.
-// - `node`: creates, checks, starts, monitors and stops a node. `server` is the builder.
+// - `node`: creates, checks, starts, monitors and stops a node.
+// - `server` is the builder.
 //
-// Small functions that the Redis frontend calls for each request are `#[inline]`.
+// This crate is built without optimisation. What a core runs for each request or for each group belongs in
+// `logdrive-port`. Code that names the machine's type must stay generic, so that the program compiles it.
 
-#[doc(hidden)]
-pub mod admin;
-#[doc(hidden)]
-pub mod admin_json;
 #[doc(hidden)]
 pub mod base;
 #[doc(hidden)]
 pub mod config;
-mod connection;
-#[doc(hidden)]
-pub mod counters;
 #[doc(hidden)]
 pub mod diagnosis;
 #[doc(hidden)]
-pub mod disk_space;
-#[doc(hidden)]
-pub mod limits;
-#[doc(hidden)]
-pub mod memory;
-#[doc(hidden)]
-pub mod net;
-#[doc(hidden)]
 pub mod node;
-#[doc(hidden)]
-pub mod observer;
-mod port;
-mod requests;
-#[doc(hidden)]
-pub mod resp;
-#[doc(hidden)]
-pub mod security;
 mod server;
+
 #[doc(hidden)]
-pub mod written;
+pub use logdrive_port::{
+    admin, admin_json, counters, disk_space, limits, memory, net, observer, resp, security, written,
+};
 
 #[doc(inline)]
 pub use base::failure::Error;

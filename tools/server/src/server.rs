@@ -11,17 +11,16 @@ use logdrive::core::{CoreId, DiskStore};
 use logdrive::runtime::{CoreClient, Engine, Service, StartOptions};
 use logdrive::wire::program::{Build, Kind, NAME_BYTES_MAX, Name};
 use logdrive_catalog::{CatalogService, WithCatalog};
+use logdrive_port::service::{self, NeedsAdmin};
 
 use crate::base::failure::{self, EXIT_CODES, Error, Exit, Failure};
 use crate::base::output;
 use crate::base::product::{Keyspace, Product};
 use crate::config::{NodeConfig, Program, StoreEngine};
-use crate::connection::NeedsAdmin;
 use crate::node::failures::{frontend_failure, start_failure};
 use crate::node::running::Node;
 use crate::node::store::{self, StoreHooks};
 use crate::node::{self, Launch, Launched};
-use crate::port;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 /// It is made where the machine's type is known, so the engine's generic code is compiled and optimised in the program's own crate.
@@ -262,7 +261,15 @@ impl Server {
         let Server { mut start_engine, services, on_start, needs_admin, .. } = self;
         let launch = move |Launch { config, security, observer, catalog, mut options }: Launch<'_>| {
             // The address comes first: a second process for this node then never opens its store.
-            let port = port::service(config, security, observer, catalog.clone(), needs_admin.clone());
+            let port = service::bind(
+                config.program.product.clone(),
+                &config.frontend,
+                &config.resources,
+                security,
+                observer,
+                catalog.clone(),
+                needs_admin.clone(),
+            );
             options.services.push(node::opted_out(port.map_err(|error| frontend_failure(&error))?));
             options.services.extend(services.iter().map(|make| make(catalog.clone())));
             start_engine(config, options)

@@ -116,6 +116,18 @@ fn first_bytes_choose_the_protocol_and_bad_requests_are_refused() {
 }
 
 #[test]
+fn burst_of_reports_is_answered() {
+    let setup = Setup::new("");
+    let _node = setup.start();
+    let mut clients = [(); 64].map(|()| setup.connect());
+    clients.iter_mut().for_each(|client| client.0.get_mut().write_all(b"LOGDRIVE REPORT\r\n").unwrap());
+    for mut client in clients {
+        assert!(client.send("").starts_with('$'));
+        assert!(client.send("").contains(r#""groups":{"total":2,"#));
+    }
+}
+
+#[test]
 fn full_node_admits_only_admin_commands() {
     let setup = Setup::new("clients.connections_max = 1");
     let _node = setup.start();

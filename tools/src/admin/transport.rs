@@ -190,7 +190,7 @@ fn first_batch<'a>(requests: &'a [&'a [u8]]) -> &'a [&'a [u8]] {
     &requests[..fitting.count().max(1)]
 }
 
-/// `tools/server/src/admin/maintain.rs` describes the records.
+/// `tools/port/src/admin/maintain.rs` describes the records.
 fn read_records(mut records: &[u8]) -> Option<Vec<Outcome>> {
     let mut outcomes = Vec::new();
     while let Some((&is_reply, rest)) = records.split_first() {

@@ -37,7 +37,7 @@ impl Program {
             std::process::exit((0..8).find(|code| ExitCode::from(*code) == exit).unwrap().into());
         }
         let (secured, metrics_port) = (Secured::prepare(4, 1, "require"), free_port());
-        write_accounts(&secured, &[("root", Right::Admin), ("reader", Right::Read)]);
+        write_accounts(&secured, &[("root", &[Right::Admin]), ("reader", &[Right::Read]), ("watcher", &[])]);
         let nodes = &secured.cluster.nodes;
         nodes.iter().for_each(|node| edit(&node.config, "groups = 6\n", ""));
         nodes[..3].iter().for_each(|node| edit(&node.config, &entry(&nodes[3]), ""));
@@ -165,13 +165,13 @@ impl Program {
 }
 
 /// With hashes that are quick to check, and the same each time: many nodes start in these tests, and each checks them again.
-fn write_accounts(secured: &Secured, accounts: &[(&str, Right)]) {
+fn write_accounts(secured: &Secured, accounts: &[(&str, &[Right])]) {
     static HASH: LazyLock<PasswordHash> =
         LazyLock::new(|| PasswordHash::with_iterations(PASSWORD.as_bytes(), 1_000.try_into().unwrap()));
-    let account = |&(name, right): &(&str, Right)| {
+    let account = |&(name, rights): &(&str, &[Right])| {
         (
             name.to_owned(),
-            Account { rights: vec![right].into(), passwords: vec![HASH.clone()], no_password: false },
+            Account { rights: rights.to_vec().into(), passwords: vec![HASH.clone()], no_password: false },
         )
     };
     secured.write("accounts.toml", Accounts { by_name: accounts.iter().map(account).collect() }.to_toml());
@@ -238,11 +238,19 @@ fn key_ranges_are_operated_with_the_stock_commands() {
     );
     shelf.secured.expect(5, &shelf.at_first("status"), "requires TLS");
     shelf.secured.expect(5, &shelf.at_first("status --ca certs/ca.pem"), "requires a login");
+    for (user, sees_keys) in [("reader", true), ("watcher", false)] {
+        let mut connection = shelf.secured.log_in(0, user, PASSWORD).unwrap();
+        let report = wait_for("a report with ranges", || {
+            let report: String = redis::cmd("LOGDRIVE").arg("REPORT").query(&mut connection).unwrap();
+            report.contains("\"largest\":[{").then_some(report)
+        });
+        assert_eq!(report.contains(hex), sees_keys, "{report}");
+    }
     let mut reader = shelf.secured.log_in(0, "reader", PASSWORD).unwrap();
     let refusal = redis::cmd("LOGDRIVE").arg(&["NODE", "DRAIN"]).exec(&mut reader).unwrap_err();
     assert_eq!(refusal.code(), Some("NOPERM"));
     assert!(shelf.secured.log_in(0, "reader", "guess").is_err());
-    write_accounts(&shelf.secured, &[("root", Right::Admin)]);
+    write_accounts(&shelf.secured, &[("root", &[Right::Admin])]);
     wait_for("the end of its connection", || redis::cmd("PING").exec(&mut reader).err());
 
     shelf.add_fourth_node();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive::kv::{AnyQuery, Failure, Operation, Reply};
-use logdrive_server::resp::request::decimal;
+use logdrive_port::resp::request::decimal;
 
 use super::probe::Probe;
 use super::room::{Class, LineId, Room};

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use logdrive_server::resp::request::{Arguments, decimal, is};
-use logdrive_server::security::admission::{NO_ACCOUNTS, THROTTLED, WRONG_PASSWORD};
-use logdrive_server::security::{Account, Attempt, DEFAULT_USER, Right, Rights, User, Verdict};
+use logdrive_port::resp::request::{Arguments, decimal, is};
+use logdrive_port::security::admission::{NO_ACCOUNTS, THROTTLED, WRONG_PASSWORD};
+use logdrive_port::security::{Account, Attempt, DEFAULT_USER, Right, Rights, User, Verdict};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use logdrive::kv::{AnyCommand, Operation};
-use logdrive_server::resp::request::{Arguments, decimal, is};
+use logdrive_port::resp::request::{Arguments, decimal, is};
 use logdrive_shard::Moment;
 
 use super::{NOT_AN_INTEGER, SYNTAX};

@@ -4,7 +4,7 @@
 //! in which Redis checks, or rewrites an argument in a form that the operation accepts. It leaves everything else to the state machine.
 
 use logdrive::kv::{Failure, Operation};
-use logdrive_server::resp::request::{decimal, is};
+use logdrive_port::resp::request::{decimal, is};
 
 use crate::resp::number::{Float, cursor, is_plain};
 

@@ -1,6 +1,6 @@
 //! CLIENT LIST, INFO and KILL. Each connection belongs to one core, but these commands cover the whole node.
 
-use logdrive_server::resp::request::{Arguments, decimal, is};
+use logdrive_port::resp::request::{Arguments, decimal, is};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;

@@ -2,7 +2,7 @@
 //! chooses the shape of their replies.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Operation};
-use logdrive_server::resp::request::{Arguments, decimal, is};
+use logdrive_port::resp::request::{Arguments, decimal, is};
 use logdrive_shard::Moment;
 
 use super::checks::{Refusal, add_options, check};

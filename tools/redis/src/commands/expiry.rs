@@ -1,7 +1,7 @@
 //! Commands that set or query a key's expiry.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Condition, ExpireIf, Expiry, Query};
-use logdrive_server::resp::request::{Arguments, decimal, is};
+use logdrive_port::resp::request::{Arguments, decimal, is};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;

@@ -1,6 +1,6 @@
 //! The commands of publish and subscribe, and RESET.
 
-use logdrive_server::resp::request::{Arguments, is};
+use logdrive_port::resp::request::{Arguments, is};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;

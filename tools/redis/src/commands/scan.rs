@@ -15,7 +15,7 @@ use logdrive::api::{Error, ReadPolicy};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
 use logdrive::kv::{AnyQuery, PATTERN_BYTES_MAX, Scanned};
 use logdrive::node::LEVEL_WITH_FORWARDING;
-use logdrive_server::resp::request::{Arguments, decimal, is};
+use logdrive_port::resp::request::{Arguments, decimal, is};
 use logdrive_shard::{GroupId, LogIndex};
 
 use crate::allowance::ReplySize;

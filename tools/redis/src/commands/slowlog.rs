@@ -1,7 +1,7 @@
 //! SLOWLOG: commands that took long from arrival to reply. That includes waiting for a leader, the network and a majority's
 //! disks, since the client waits for those too.
 
-use logdrive_server::resp::request::{Arguments, decimal, is};
+use logdrive_port::resp::request::{Arguments, decimal, is};
 
 use crate::backend::Backend;
 use crate::connection::Connection;

@@ -1,6 +1,6 @@
 //! The subcommands of XGROUP and XINFO. As in Redis, their names and arities are checked before they run or are queued.
 
-use logdrive_server::resp::request::{Arguments, is};
+use logdrive_port::resp::request::{Arguments, is};
 
 use crate::backend::Backend;
 use crate::connection::Connection;

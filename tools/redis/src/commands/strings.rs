@@ -1,7 +1,7 @@
 //! Commands on string values, and commands that take several keys.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Expiry, Query};
-use logdrive_server::resp::request::{Arguments, decimal};
+use logdrive_port::resp::request::{Arguments, decimal};
 use logdrive_shard::Moment;
 
 use super::checks::{Increment, increment};

@@ -2,8 +2,8 @@
 
 use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::runtime::{PeerStatus, RuntimeCounters};
-use logdrive_server::admin::status::NodeStatus;
-use logdrive_server::limits::Limits;
+use logdrive_port::admin::status::NodeStatus;
+use logdrive_port::limits::Limits;
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::fake::{Fixture, GROUPS, check, fixture};

@@ -10,8 +10,8 @@ mod execution;
 
 use logdrive::kv::{AnyCommand, AnyQuery, Failure, Growth, Query, Reply};
 use logdrive::levels;
-use logdrive_server::resp::request::Arguments;
-use logdrive_server::security::Right;
+use logdrive_port::resp::request::Arguments;
+use logdrive_port::security::Right;
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;

@@ -5,12 +5,12 @@
 
 use std::sync::atomic::Ordering;
 
-use logdrive_server::net::spare::Full;
-use logdrive_server::resp::request::Arguments;
-use logdrive_server::security::admission::{
+use logdrive_port::net::spare::Full;
+use logdrive_port::resp::request::Arguments;
+use logdrive_port::security::admission::{
     NO_AUTH, PENDING_BYTES_MAX, REQUEST_BYTES_MIN, SENT_TOO_MUCH, Transport,
 };
-use logdrive_server::security::{DEFAULT_USER, Policy, Right, Rights, User};
+use logdrive_port::security::{DEFAULT_USER, Policy, Right, Rights, User};
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;

@@ -3,8 +3,8 @@
 
 use logdrive::api::{Error, ReadPolicy};
 use logdrive::kv::{AnyQuery, Query, Reply};
-use logdrive_server::admin::status::NodeStatus;
-use logdrive_server::admin::{AdminRequest, AdminResult, MAINTAIN_BYTES_MAX};
+use logdrive_port::admin::status::NodeStatus;
+use logdrive_port::admin::{AdminRequest, AdminResult, MAINTAIN_BYTES_MAX};
 use logdrive_shard::{GroupId, LogIndex};
 
 use crate::backend::Backend;

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use logdrive_server::resp::request::Arguments;
-use logdrive_server::security::User;
+use logdrive_port::resp::request::Arguments;
+use logdrive_port::security::User;
 
 use crate::allowance::ReplySize;
 use crate::memory_charge::Charge;

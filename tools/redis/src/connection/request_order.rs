@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use logdrive::api::{Busy, Error};
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Query};
-use logdrive_server::net::socket::Presence;
+use logdrive_port::net::socket::Presence;
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
 use crate::backend::{Backend, Captured};

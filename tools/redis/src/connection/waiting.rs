@@ -5,8 +5,8 @@
 //! other requests need. Timeouts and CLIENT UNBLOCK act only then, and therefore never hide the result of a take.
 
 use logdrive::kv::{AnyCommand, AnyQuery};
-use logdrive_server::net::socket::Presence;
-use logdrive_server::security::Right;
+use logdrive_port::net::socket::Presence;
+use logdrive_port::security::Right;
 use logdrive_shard::{GroupId, Moment};
 
 use super::barrier::LOCAL;

@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use logdrive::runtime::TlsMode;
-use logdrive_server::net::spare::{Full, SPARES_MAX, Spare};
-use logdrive_server::security::admission::{self, Transport};
-use logdrive_server::security::{Attempt, Verdict};
+use logdrive_port::net::spare::{Full, SPARES_MAX, Spare};
+use logdrive_port::security::admission::{self, Transport};
+use logdrive_port::security::{Attempt, Verdict};
 use logdrive_shard::Moment;
 
 use super::Frontend;
@@ -70,7 +70,8 @@ impl<B: Backend> Frontend<B> {
         true
     }
 
-    /// Registers a [spare](logdrive_server::net::spare) connection, if there is a place. Without a descriptor to spare, it can only displace another.
+    /// Registers a [spare](logdrive_port::net::spare) connection, if there is a place. Without a descriptor to
+    /// spare, it can only displace another.
     pub(crate) fn open_spare(&mut self, now: Moment, full: Full, has_file: bool) -> Option<u32> {
         let entries = self.spares.iter().filter_map(|key| self.connections[*key as usize].as_deref());
         let staying = entries.filter(|entry| !entry.connection.is_finished());

@@ -3,8 +3,8 @@
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-use logdrive_server::net::socket::Presence;
-use logdrive_server::security::Right;
+use logdrive_port::net::socket::Presence;
+use logdrive_port::security::Right;
 use logdrive_shard::Moment;
 
 use super::{ConnectionEntry, Frontend};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use logdrive_server::net::socket::Presence;
+use logdrive_port::net::socket::Presence;
 use logdrive_shard::Moment;
 
 use super::{ConnectionEntry, Frontend};

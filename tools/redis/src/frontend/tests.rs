@@ -15,8 +15,8 @@ mod streams;
 use std::time::Duration;
 
 use logdrive::api::{Busy, Error, ReadPolicy};
-use logdrive_server::limits::Limits;
-use logdrive_server::net::socket::Presence;
+use logdrive_port::limits::Limits;
+use logdrive_port::net::socket::Presence;
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::connection::request_order::QUEUES;

@@ -85,7 +85,7 @@ impl Backend for PortBackend {
     }
 
     fn used_bytes(&self) -> Option<u64> {
-        Some(logdrive_server::memory::measure())
+        Some(logdrive_port::memory::measure())
     }
 
     fn level(&self) -> u16 {

@@ -9,8 +9,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use logdrive_server::limits::TICK;
-use logdrive_server::net::socket;
+use logdrive_port::limits::TICK;
+use logdrive_port::net::socket;
 use logdrive_shard::Moment;
 
 use super::{Server, presence, set_waker};
@@ -71,7 +71,7 @@ impl Server {
         }
         state.follow_catalog();
         let context = &mut state.frontend.context;
-        context.measure_memory_with(|_| Some(logdrive_server::memory::recent_bytes()));
+        context.measure_memory_with(|_| Some(logdrive_port::memory::recent_bytes()));
         context.follow_time(now);
         context.shared.hub.set_dropped_between_nodes(self.client.messages_dropped());
         let (reported, plain_links) = (&self.security.counters.plain_peer_links, self.client.plain_links());

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 
 use futures_lite::{AsyncRead, AsyncWrite};
 use logdrive::runtime::AsyncSocket;
-use logdrive_server::net::tls::Encryption;
-use logdrive_server::security::admission::{self, Transport};
+use logdrive_port::net::tls::Encryption;
+use logdrive_port::security::admission::{self, Transport};
 use logdrive_shard::Moment;
 
 use super::{Server, ServerState, Stopping, set_waker};

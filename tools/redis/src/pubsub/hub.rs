@@ -39,7 +39,7 @@ pub(crate) struct Table {
     bytes: u64,
 }
 
-impl logdrive_server::observer::Messages for Hub {
+impl logdrive_port::observer::Messages for Hub {
     fn dropped(&self) -> u64 {
         Hub::dropped(self)
     }

@@ -1,7 +1,7 @@
 //! Converts state machine replies to RESP. Many commands differ only in this conversion.
 
 use logdrive::kv::{Failure, Reply, Token, Tokens, Values, substring};
-use logdrive_server::resp::request::decimal;
+use logdrive_port::resp::request::decimal;
 
 use crate::budget::SMALL_BYTES;
 use crate::resp::number::Float;

@@ -1,7 +1,7 @@
 //! KEYS, SCAN and DBSIZE in a script. They cover the script's group, with the script's own changes.
 
 use logdrive::kv::{AnyQuery, Draft, PATTERN_BYTES_MAX, Query, Scanned, with_reply_limit};
-use logdrive_server::resp::request::{Arguments, decimal, is};
+use logdrive_port::resp::request::{Arguments, decimal, is};
 
 use super::memory::Held;
 use super::meter::{Limit, Meter};

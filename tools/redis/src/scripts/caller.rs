@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use logdrive::api::ReadPolicy;
 use logdrive::runtime::PeerAddress;
-use logdrive_server::limits::Limits;
-use logdrive_server::resp::request::Arguments;
+use logdrive_port::limits::Limits;
+use logdrive_port::resp::request::Arguments;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::backend::{Backend, Captured, Topology};

@@ -1,7 +1,7 @@
 //! `redis.call`: runs the frontend's own commands against a draft of the group.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Draft, Growth, Query, Reply, substring, with_reply_limit};
-use logdrive_server::resp::request::Arguments;
+use logdrive_port::resp::request::Arguments;
 
 use super::all_keys::AllKeys;
 use super::caller::Caller;

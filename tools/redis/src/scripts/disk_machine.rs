@@ -94,7 +94,7 @@ impl DiskMachine for StoreMachine {
         let Some(catalog) = &mut group.catalog else {
             // A probe that this causes runs after the entries, since it needs the group.
             self.reporter.on_applied(entries);
-            logdrive_server::written::count_payloads(entries);
+            logdrive_port::written::count_payloads(entries);
             return Workspace::for_writes(&mut group.workspace, || {
                 self.store.apply(&mut group.keys, entries, replies)
             });
@@ -195,7 +195,7 @@ impl DiskMachine for StoreMachine {
     }
 
     fn sync(&self) -> DiskResult<()> {
-        self.store.sync().inspect(|()| logdrive_server::written::set_store_bytes(self.store.written_bytes()))
+        self.store.sync().inspect(|()| logdrive_port::written::set_store_bytes(self.store.written_bytes()))
     }
 
     fn destroy(&self, group: GroupId) -> DiskResult<()> {
@@ -208,20 +208,20 @@ impl DiskMachine for StoreMachine {
     }
 
     fn shortage(&self) -> Option<logdrive::api::Shortage> {
-        logdrive_server::disk_space::set_low(self.store.shortage().is_some());
+        logdrive_port::disk_space::set_low(self.store.shortage().is_some());
         crate::shortage::current()
     }
 
     fn headroom_bytes(&self) -> u64 {
         let bytes = self.store.headroom_bytes();
-        logdrive_server::disk_space::set_headroom_bytes(bytes);
+        logdrive_port::disk_space::set_headroom_bytes(bytes);
         bytes
     }
 
     fn scrub(&self) -> DiskResult<Vec<GroupId>> {
         self.store
             .scrub()
-            .inspect(|_| logdrive_server::disk_space::set_damaged_files(self.store.damage_count()))
+            .inspect(|_| logdrive_port::disk_space::set_damaged_files(self.store.damage_count()))
     }
 
     fn accepts_merge(&self, group: &StoreGroup, right: GroupId, state: &[u8]) -> bool {

@@ -85,7 +85,7 @@ impl StateMachine for Machine {
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
         self.kv.apply(entries, replies);
         self.reporter.on_applied(entries);
-        logdrive_server::written::count_payloads(entries);
+        logdrive_port::written::count_payloads(entries);
     }
 
     fn may_grow(&self, payload: &[u8]) -> bool {
@@ -159,7 +159,7 @@ impl StateMachine for Machine {
     }
 
     fn tidy(&mut self) -> bool {
-        let wanted = logdrive_server::memory::compactions_wanted();
+        let wanted = logdrive_port::memory::compactions_wanted();
         if wanted != self.compactions && self.kv.compact() {
             self.compactions = wanted;
         }

@@ -31,9 +31,9 @@ mod values;
 mod vm;
 
 use logdrive::kv::AnyCommandView;
-use logdrive_server::resp::request::is;
-use logdrive_server::resp::request::{Arguments, decimal};
-use logdrive_server::security::Right;
+use logdrive_port::resp::request::is;
+use logdrive_port::resp::request::{Arguments, decimal};
+use logdrive_port::security::Right;
 use logdrive_shard::Moment;
 
 pub use disk_machine::{StoreGroup, StoreMachine};

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use logdrive_server::resp::request::Arguments;
+use logdrive_port::resp::request::Arguments;
 
 use super::meter::Limit;
 use super::numbers::LUA_DIGITS;

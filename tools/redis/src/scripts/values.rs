@@ -1,6 +1,6 @@
 //! Conversions between Lua values and RESP.
 
-use logdrive_server::resp::request::decimal;
+use logdrive_port::resp::request::decimal;
 use logdrive_shard::bytes::Reader;
 
 use super::lua::{Error, Index, Kind, Result, Stack};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use logdrive::kv::Draft;
-use logdrive_server::resp::request::Arguments;
+use logdrive_port::resp::request::Arguments;
 
 use super::caller::Caller;
 use super::calls::Calls;

@@ -2,8 +2,8 @@
 
 use logdrive::kv::Operation;
 use logdrive::node::LEVEL_MIN;
-use logdrive_server::resp::request::{Arguments, decimal, is};
-use logdrive_server::security::Right;
+use logdrive_port::resp::request::{Arguments, decimal, is};
+use logdrive_port::security::Right;
 
 use super::terms::*;
 use crate::pubsub::Kind;

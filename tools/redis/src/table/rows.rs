@@ -7,7 +7,7 @@ use logdrive::core::LEVEL_WITH_TIME;
 use logdrive::kv::Operation::*;
 use logdrive::levels;
 use logdrive::node::LEVEL_WITH_TYPES;
-use logdrive_server::security::Right::{Admin, Read, Write};
+use logdrive_port::security::Right::{Admin, Read, Write};
 
 use super::command::{Command, Id, Role, Unit, call, row};
 use super::terms::*;

@@ -29,9 +29,10 @@ pub const RULES: Rules<'static> = Rules {
         < logdrive-core logdrive-maintenance
         < logdrive
         < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-testkit
-        < logdrive-server
+        < logdrive-port
+        < logdrive-redis logdrive-server
         < logdrive-db
-        < logdrive-bench logdrive-chaos logdrive-redis logdrive-sim
+        < logdrive-bench logdrive-chaos logdrive-sim
         < logdrive-tools",
     layers: LAYERS,
     cycles: CYCLES,
@@ -62,10 +63,11 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     ("tools/src", "left_out version < admin offline server < lib main"),
     (
-        "tools/server/src",
-        "base counters disk_space limits memory resp written < security < admin_json config diagnosis net observer < admin connection
-        < requests < port < node < server < lib",
+        "tools/port/src",
+        "counters disk_space limits memory product resp written < security < admin_json net observer
+        < admin connection < requests < service < lib",
     ),
+    ("tools/server/src", "base < config diagnosis < node < server < lib"),
     (
         "tools/rigs/chaos/src",
         "options report < client sandbox < cluster workloads < operator < faults < modes < main",

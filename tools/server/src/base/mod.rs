@@ -6,6 +6,7 @@ pub mod groups;
 pub mod logging;
 pub mod os;
 pub mod output;
-pub mod product;
 pub mod secrets;
 pub mod units;
+
+pub use logdrive_port::product;

@@ -77,15 +77,13 @@ impl Limits {
     }
 
     pub(super) fn resources(&self, check: &mut Check<'_>) -> ResourceLimits {
-        let mut resources = ResourceLimits {
-            memory_bytes_max: self.memory_bytes_max,
-            files_reserved: self.files_reserved,
-            unread_bytes_max: self.unread_bytes_max,
-            unread_bytes_sum_max: self.unread_bytes_sum_max,
-            script_work_max: self.script_work_max,
-            subscriber_bytes_max: self.subscriber_bytes_max,
-            ..ResourceLimits::default()
-        };
+        let mut resources = ResourceLimits::default();
+        resources.memory_bytes_max = self.memory_bytes_max;
+        resources.files_reserved = self.files_reserved;
+        resources.unread_bytes_max = self.unread_bytes_max;
+        resources.unread_bytes_sum_max = self.unread_bytes_sum_max;
+        resources.script_work_max = self.script_work_max;
+        resources.subscriber_bytes_max = self.subscriber_bytes_max;
         let (key, bytes) = ("clients.collection_bytes_max", &mut resources.collection_bytes_max);
         check.size(
             key,

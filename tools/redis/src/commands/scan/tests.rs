@@ -184,7 +184,7 @@ fn flush_of_a_client_that_has_left_does_not_run() {
     let (mut fixture, key) = fixture();
     fixture.lead(FOO, NodeId::NONE);
     fixture.send(key, "FLUSHALL\r\n");
-    fixture.presence.insert(key, logdrive_server::net::socket::Presence::Gone);
+    fixture.presence.insert(key, logdrive_port::net::socket::Presence::Gone);
     fixture.lead(FOO, NodeId(1));
     fixture.pass(20);
     assert!(fixture.asked().is_empty() && fixture.received(key).starts_with("-CLUSTERDOWN"));

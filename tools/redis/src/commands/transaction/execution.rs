@@ -4,7 +4,7 @@
 //! commands as usual, one at a time. It collects all replies in their order, and sends them as one.
 
 use logdrive::kv::{Failure, Reply};
-use logdrive_server::resp::request::is;
+use logdrive_port::resp::request::is;
 use logdrive_shard::Moment;
 
 use crate::backend::Backend;

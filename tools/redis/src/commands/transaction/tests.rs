@@ -1,6 +1,6 @@
 use logdrive::api::Error;
-use logdrive_server::admin::status::NodeStatus;
-use logdrive_server::limits::Limits;
+use logdrive_port::admin::status::NodeStatus;
+use logdrive_port::limits::Limits;
 use logdrive_shard::NodeId;
 
 use crate::fake::{Fixture, fixture};

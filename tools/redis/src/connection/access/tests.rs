@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
 
-use logdrive_server::limits::Limits;
-use logdrive_server::net::spare::SPARES_MAX;
-use logdrive_server::security::{Account, Accounts, PasswordHash, Verdict};
+use logdrive_port::limits::Limits;
+use logdrive_port::net::spare::SPARES_MAX;
+use logdrive_port::security::{Account, Accounts, PasswordHash, Verdict};
 
 use super::*;
 use crate::fake::Fixture;

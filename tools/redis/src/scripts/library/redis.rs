@@ -1,6 +1,6 @@
 //! The table `redis`.
 
-use logdrive_server::resp::request::Arguments;
+use logdrive_port::resp::request::Arguments;
 use logdrive_shard::bytes::Reader;
 
 use super::log;

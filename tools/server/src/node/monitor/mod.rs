@@ -27,9 +27,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use futures_channel::oneshot;
 use logdrive::runtime::{Meter, Reading, Scope};
 use logdrive_catalog::{CATALOG_GROUPS, CatalogService};
 
@@ -40,7 +42,7 @@ use crate::base::product::{Keyspace, hide_keys};
 use crate::config::NodeConfig;
 use crate::diagnosis::report::Report;
 use crate::diagnosis::{self, Cluster, Node};
-use crate::observer::{ClientMeter, ClientStats, Observer};
+use crate::observer::{ClientMeter, ClientStats, Observer, PendingReport};
 use crate::{disk_space, written};
 use alarms::Alarms;
 use collect::Measured;
@@ -60,6 +62,8 @@ const SURVEY_PAUSE: Duration = Duration::from_millis(100);
 const NOT_READY_AFTER: Duration = Duration::from_secs(5);
 /// After this long it is not live either, and should be restarted.
 const NOT_LIVE_AFTER: Duration = Duration::from_secs(60);
+/// The reports that may wait for their thread. A core prepares any further one itself.
+const REPORTS_WAITING_MAX: usize = 16;
 
 /// The monitoring of one node.
 #[derive(Debug)]
@@ -79,6 +83,14 @@ pub(crate) struct Monitor {
     survey: Coalesced<Reading>,
     cluster: Coalesced<Cluster>,
     readiness: Arc<Readiness>,
+    reports: SyncSender<ReportRequest>,
+}
+
+/// A `LOGDRIVE REPORT`. Its cost grows with the groups and the peers, so it has a thread.
+struct ReportRequest {
+    reading: Reading,
+    hides_keys: bool,
+    reply: oneshot::Sender<Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -130,6 +142,7 @@ impl Monitor {
         catalog: CatalogService,
     ) -> Result<(Arc<Monitor>, Option<Listening>), Failure> {
         let (started, base) = (os::now(), collect::configured(config, open_files_wanted));
+        let (reports, requests) = sync_channel(REPORTS_WAITING_MAX);
         let monitor = Arc::new(Monitor {
             started,
             commit: config.program.commit,
@@ -149,7 +162,9 @@ impl Monitor {
             survey: Coalesced::default(),
             cluster: Coalesced::default(),
             readiness: Arc::default(),
+            reports,
         });
+        monitor.keep_answering(requests).map_err(|error| Failure::io("the thread for reports", &error))?;
         monitor.refresh_host();
         let Some(address) = config.monitoring.listen else { return Ok((monitor, None)) };
         let routes = Arc::new(routes::Routes::new(monitor.clone()));
@@ -197,6 +212,24 @@ impl Monitor {
     /// Marks the node as not ready because it is about to stop.
     pub(crate) fn stopping(&self) {
         lock(&self.state).phase = Phase::Stopping;
+    }
+
+    /// Starts a thread that ends when the monitor is dropped.
+    fn keep_answering(self: &Arc<Monitor>, requests: Receiver<ReportRequest>) -> io::Result<()> {
+        let monitor = Arc::downgrade(self);
+        let answer = move || {
+            while let (Ok(request), Some(monitor)) = (requests.recv(), monitor.upgrade()) {
+                monitor.answer(request);
+            }
+        };
+        std::thread::Builder::new().name("reports".to_owned()).spawn(answer).map(drop)
+    }
+
+    fn answer(&self, request: ReportRequest) {
+        let mut report = self.report(&request.reading, &self.client_stats());
+        report.placement.iter_mut().filter(|_| request.hides_keys).for_each(hide_keys);
+        // The client may have gone.
+        let _ = request.reply.send(json(&report));
     }
 
     fn phase(&self) -> Phase {
@@ -340,6 +373,18 @@ impl Observer for Monitor {
 
     fn report_json(&self, reading: &Reading) -> Vec<u8> {
         json(&self.report(reading, &self.client_stats()))
+    }
+
+    fn request_report(&self, reading: Reading, hides_keys: bool) -> PendingReport {
+        let (reply, answer) = oneshot::channel();
+        if let Err(TrySendError::Full(request) | TrySendError::Disconnected(request)) =
+            self.reports.try_send(ReportRequest { reading, hides_keys, reply })
+        {
+            self.answer(request);
+        }
+        Box::pin(async {
+            answer.await.map_err(|_| "ERR the report has failed: see the node's log".to_owned())
+        })
     }
 
     fn warnings(&self) -> Vec<String> {

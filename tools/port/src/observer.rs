@@ -9,12 +9,21 @@ use logdrive_wal::Histogram;
 use crate::counters::{Counters, Latencies, sum};
 use crate::security::Security;
 
+/// A report's JSON, or the text of an error.
+pub type PendingReport = futures_lite::future::Boxed<Result<Vec<u8>, String>>;
+
 /// A node's monitoring, as the frontend sees it. The cores call it, so it must not block.
 pub trait Observer: Debug + Send + Sync {
     /// Called once, before the first client is served.
     fn attach(&self, clients: ClientMeter);
     /// The answer to `LOGDRIVE REPORT`.
     fn report_json(&self, reading: &Reading) -> Vec<u8>;
+    /// The same, prepared off the core if possible. `hides_keys` leaves out the bounds of ranges.
+    #[doc(hidden)]
+    fn request_report(&self, reading: Reading, hides_keys: bool) -> PendingReport {
+        let report = (!hides_keys).then(|| self.report_json(&reading));
+        Box::pin(async { report.ok_or_else(|| "NOPERM the report needs the read right".to_owned()) })
+    }
     /// The warnings in `LOGDRIVE STATUS`.
     fn warnings(&self) -> Vec<String>;
 }

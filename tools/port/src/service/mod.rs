@@ -19,12 +19,13 @@ use logdrive::wire::{HandshakeError, handshake_len};
 use logdrive_catalog::CatalogService;
 use logdrive_shard::Moment;
 
-use crate::config::NodeConfig;
-use crate::connection::{Connection, Memory, NeedsAdmin, Shared, Table};
+pub use crate::connection::NeedsAdmin;
+use crate::connection::{Connection, Memory, Shared, Table};
 use crate::counters::Counters;
-use crate::limits::{FrontDoorError, TICK};
+use crate::limits::{FrontDoorConfig, FrontDoorError, ResourceLimits, TICK};
 use crate::net::listen::{self, ACCEPT_PAUSE, ACCEPTS_PER_POLL};
 use crate::observer::{ClientMeter, Observer};
+use crate::product::Product;
 use crate::requests;
 use crate::security::Security;
 
@@ -36,20 +37,22 @@ const DRAIN: Duration = Duration::from_secs(1);
 const MAGIC_BYTES: usize = 4;
 
 /// Binds the address, and returns the service for each core.
-pub(crate) fn service(
-    config: &NodeConfig,
+pub fn bind(
+    product: Product,
+    config: &FrontDoorConfig,
+    resources: &ResourceLimits,
     security: Arc<Security>,
     observer: Arc<dyn Observer>,
     catalog: CatalogService,
     needs_admin: Vec<NeedsAdmin>,
 ) -> Result<Box<Service>, FrontDoorError> {
-    let cores = config.engine.cores;
-    let listeners = Mutex::new(listen::share(listen::listen_with_retry(config.frontend.listen)?, cores)?);
+    let cores = config.cores;
+    let listeners = Mutex::new(listen::share(listen::listen_with_retry(config.listen)?, cores)?);
     let shared = Arc::new(Shared {
-        product: config.program.product.clone(),
-        limits: config.frontend.limits.clone(),
-        files_reserved: config.resources.files_reserved,
-        memory: Memory::new(config.resources.memory_bytes_max),
+        product,
+        limits: config.limits.clone(),
+        files_reserved: resources.files_reserved,
+        memory: Memory::new(resources.memory_bytes_max),
         counters: (0..cores).map(|_| Counters::default()).collect(),
         security,
         observer,

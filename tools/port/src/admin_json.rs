@@ -10,7 +10,7 @@ use logdrive::runtime::RuntimeCounters;
 use logdrive_catalog::Keys;
 use serde::{Deserialize, Serialize};
 
-use crate::base::product::Product;
+use crate::product::Product;
 
 /// The part of a [`Status`] that the command line reads and prints. The fields that it skips stay empty.
 pub type NodeReport = Status<CoreReport, PeerReport, false>;

@@ -4,15 +4,15 @@ use std::fmt::Write as _;
 use std::io;
 
 use futures_lite::future::yield_now;
+use logdrive::runtime::Scope;
 use logdrive_shard::Moment;
 
 use crate::admin::status::{NodeStatus, Surroundings};
 use crate::admin::{self, AdminRequest, MAINTAIN_BYTES_MAX, ranges, slots};
-use crate::base::product::hide_keys;
 use crate::connection::{Charge, Connection};
 use crate::counters::sum;
-use crate::diagnosis::report::Report;
 use crate::memory;
+use crate::product::hide_keys;
 use crate::resp::request::{Arguments, Parsed, Parser, RequestLimits, is};
 use crate::security::admission::REQUEST_BYTES_MIN;
 use crate::security::{DEFAULT_USER, Right, Rights};
@@ -178,16 +178,12 @@ async fn perform(
             let share = (shared.memory.free_bytes() / 2).min(MAINTAIN_BYTES_MAX);
             request.reply_bytes_max = SMALL_BYTES as u64 + if charge.set(share) { share } else { 0 };
         }
+        AdminRequest::Report if !may_see_keys(rights) => {
+            return shared.observer.request_report(client.measure(Scope::Groups).await, true).await;
+        }
         _ => {}
     }
-    let hides_keys = request == AdminRequest::Report && !may_see_keys(rights);
-    let reply = admin::perform(client, Some(&*shared.observer), Some(&shared.catalog), request).await?;
-    if !hides_keys {
-        return Ok(reply);
-    }
-    let mut report: Report = serde_json::from_slice(&reply).map_err(|error| format!("ERR {error}"))?;
-    report.placement.iter_mut().for_each(hide_keys);
-    Ok(admin::json(&report))
+    admin::perform(client, Some(&*shared.observer), Some(&shared.catalog), request).await
 }
 
 fn may_see_keys(rights: Rights) -> bool {

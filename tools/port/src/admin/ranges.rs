@@ -1,7 +1,7 @@
 //! LOGDRIVE RANGE: the steps of `logdrive recover` that need a client of the key ranges.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use logdrive::maintenance::{RecoverOptions, RecoveryPlan};
 use logdrive::runtime::CoreClient;
@@ -10,7 +10,6 @@ use logdrive_shard::{GroupId, NodeId};
 
 use super::reply::{AdminResult, json, refusal, refuse};
 use crate::admin_json::{Mend, Mended};
-use crate::base::os;
 use crate::resp::request::{Arguments, decimal, is};
 
 const PATIENCE_MAX: Duration = Duration::from_secs(3_600);
@@ -76,7 +75,8 @@ fn mend(ranges: &RangeClient, request: &Mend) -> Mended {
     options.discard_lost_groups = request.empties_lost;
     plan.survivors = nodes(&request.survivors);
     (plan.healthy, plan.without_survivor) = (groups(&request.living), groups(&request.without_survivor));
-    let deadline = os::now() + Duration::from_millis(request.patience_ms).min(PATIENCE_MAX);
+    #[allow(clippy::disallowed_methods, reason = "this thread waits for other nodes, in real time")]
+    let deadline = Instant::now() + Duration::from_millis(request.patience_ms).min(PATIENCE_MAX);
     match ranges.mend_by(&options, &plan, deadline) {
         Ok(lost) => Mended { lost, unfinished: None },
         Err(MendError::Unfinished { lost, cause }) => Mended { lost, unfinished: Some(cause.to_string()) },

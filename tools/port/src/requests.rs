@@ -11,8 +11,8 @@ use logdrive::runtime::{Duplex, Gatekeeper, IoFuture};
 use logdrive_catalog::CatalogService;
 use logdrive_shard::{GroupId, NodeId};
 
-use crate::base::product::Keyspace;
 use crate::connection::{Charge, Connection, Denied, NeedsAdmin};
+use crate::product::Keyspace;
 use crate::security::Right;
 
 /// A connection may always hold this much. The rest comes from the memory that all clients share.

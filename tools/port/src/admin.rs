@@ -186,7 +186,7 @@ pub async fn perform(
     match request {
         AdminRequest::Report => {
             let observer = observer.ok_or("ERR this node runs without monitoring")?;
-            Ok(observer.report_json(&client.measure(Scope::Groups).await))
+            observer.request_report(client.measure(Scope::Groups).await, false).await
         }
         AdminRequest::List => {
             let groups = client.group_list().await;

@@ -9,10 +9,10 @@ use serde::Serialize;
 
 use super::reply::json;
 use crate::admin_json::Status;
-use crate::base::product::Product;
 use crate::counters::{Counters, sum};
 use crate::memory;
 use crate::observer::Observer;
+use crate::product::Product;
 use crate::security::Security;
 use crate::written::WrittenBytes;
 

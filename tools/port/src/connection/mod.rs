@@ -24,13 +24,13 @@ use rustix::net::Shutdown;
 
 pub(crate) use self::memory::{Charge, Memory};
 use self::stream::{Raw, Stream};
-use crate::base::product::Product;
 use crate::counters::{Counters, sum};
 use crate::limits::Limits;
 use crate::net::socket;
 use crate::net::spare::{Full, SPARES_MAX, Spare};
 use crate::net::tls::PENDING_READ_BYTES;
 use crate::observer::Observer;
+use crate::product::Product;
 use crate::resp::request::Arguments;
 use crate::security::admission::{self, PENDING_BYTES_MAX, Transport};
 use crate::security::{Attempt, DEFAULT_USER, Rights, Security, User, Verdict};
@@ -43,7 +43,7 @@ const LOGIN_WATCH: Duration = Duration::from_secs(1);
 const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Whether only an administrator may propose a payload.
-pub(crate) type NeedsAdmin = fn(&[u8]) -> bool;
+pub type NeedsAdmin = fn(&[u8]) -> bool;
 
 /// What all cores' connections share.
 pub(crate) struct Shared {

@@ -26,6 +26,9 @@ use login::Logins;
 pub use login::{Attempt, Outcome, Verdict};
 pub use password::{PasswordHash, generate_password};
 
+/// Operators name it in `RUST_LOG` and in their searches.
+const LOG_TARGET: &str = "logdrive_server::security";
+
 /// Threads for the handshakes of clients: one for every two cores, up to this many.
 const HANDSHAKE_THREADS_MAX: usize = 4;
 /// Handshake steps, and password checks, that may wait for a helper thread.
@@ -272,7 +275,7 @@ impl Security {
         if verdict != Verdict::Accepted {
             self.counters.logins_failed.fetch_add(1, Ordering::Relaxed);
             if let Some(suppressed) = self.login_log.admit(now) {
-                tracing::warn!(from, user, suppressed, "a login failed");
+                tracing::warn!(target: LOG_TARGET, from, user, suppressed, "a login failed");
             }
         }
         (verdict, at)
@@ -282,7 +285,7 @@ impl Security {
     #[doc(hidden)]
     pub fn on_accept_failed(&self, now: Moment, error: &io::Error) {
         if self.accept_log.admit(now).is_some() {
-            tracing::warn!(%error, "a client connection could not be accepted");
+            tracing::warn!(target: LOG_TARGET, %error, "a client connection could not be accepted");
         }
     }
 
@@ -291,7 +294,7 @@ impl Security {
     pub fn on_refused(&self, now: Moment, from: &str, reason: impl fmt::Display) {
         self.counters.connections_refused.fetch_add(1, Ordering::Relaxed);
         if let Some(suppressed) = self.refusal_log.admit(now) {
-            tracing::warn!(%from, %reason, suppressed, "a client was refused");
+            tracing::warn!(target: LOG_TARGET, %from, %reason, suppressed, "a client was refused");
         }
     }
 }
