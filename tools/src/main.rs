@@ -18,9 +18,10 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use logdrive_server::base::failure::{self, EXIT_CODES, Exit, Failure};
 use logdrive_server::base::output;
+use logdrive_server::dev;
 use logdrive_support::allocator;
 
-use admin::{client, dev, doctor, group, node, placement, recover, status, upgrade};
+use admin::{client, doctor, group, node, placement, recover, status, upgrade};
 use offline::{account, cert, manual, snapshot, wal};
 
 /// Thousands of Raft groups on one shared log per core, behind a Redis Cluster interface.
@@ -145,7 +146,7 @@ fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Serve(args) => server::run(args),
         Command::Init(args) => logdrive_server::node::init(&server::program(), args),
-        Command::Dev(args) => dev::run(args),
+        Command::Dev(args) => dev::run(&server::program(), args, &[]),
         Command::Status(args) => status::run(args),
         Command::Doctor(args) => doctor::doctor(args),
         Command::Check(args) => doctor::check(args),

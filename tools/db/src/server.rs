@@ -36,7 +36,8 @@ impl Server {
         Server(self.0.on_start(|node| hook(client_of(node))))
     }
 
-    /// The program's `main`: runs the command `init`, `serve` or `restore`, with the flags and exit codes that `logdrive` has.
+    /// The program's `main`: runs `dev`, `init`, `serve` or `restore`, with the flags and exit codes that
+    /// `logdrive` has.
     ///
     /// `serve` takes over the process's logging and stop signals, and any panic outside the machine aborts.
     pub fn run(self) -> ExitCode {

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod comparisons;
+mod dev;
 mod programs;
 mod remote;
 mod requests;

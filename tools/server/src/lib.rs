@@ -20,7 +20,7 @@
 //
 // - `base`: exit codes, output, logging and signals.
 // - `config` reads `node.toml`. `diagnosis` interprets the nodes' reports.
-// - `node`: creates, checks, starts, monitors and stops a node.
+// - `node`: creates, checks, starts, monitors and stops a node. `dev` runs several as child processes.
 // - `server` is the builder.
 //
 // This crate is built without optimisation. What a core runs for each request or for each group belongs in
@@ -30,6 +30,8 @@
 pub mod base;
 #[doc(hidden)]
 pub mod config;
+#[doc(hidden)]
+pub mod dev;
 #[doc(hidden)]
 pub mod diagnosis;
 #[doc(hidden)]

@@ -17,6 +17,7 @@ use crate::base::failure::{self, EXIT_CODES, Error, Exit, Failure};
 use crate::base::output;
 use crate::base::product::{Keyspace, Product};
 use crate::config::{NodeConfig, Program, StoreEngine};
+use crate::dev;
 use crate::node::failures::{frontend_failure, start_failure};
 use crate::node::running::Node;
 use crate::node::store::{self, StoreHooks};
@@ -54,6 +55,8 @@ enum Command {
     ///
     /// Never run it for a node that has lost its data, unless that node has a new number and you pass --join.
     Init(node::init::Args),
+    /// Run a cluster of processes on this machine.
+    Dev(dev::Args),
     /// Create a node of a new cluster from a backup. Run it on each node, and then `serve`.
     Restore(node::restore::Args),
 }
@@ -149,7 +152,8 @@ impl Server {
         self
     }
 
-    /// The program's `main`: runs `init`, `serve` or `restore`, with the flags and exit codes that `logdrive` has.
+    /// The program's `main`: runs `dev`, `init`, `serve` or `restore`, with the flags and exit codes that
+    /// `logdrive` has.
     ///
     /// `serve` takes over the process's logging and stop signals, and any panic outside the machine aborts.
     pub fn run(self) -> ExitCode {
@@ -161,7 +165,10 @@ impl Server {
     pub fn run_from(self, arguments: Vec<OsString>) -> ExitCode {
         failure::install_printer();
         let program = self.program(arguments.first());
-        let matches = Command::command().name(&*program.name().to_owned().leak()).get_matches_from(arguments);
+        let matches = Command::command()
+            .name(&*program.name().to_owned().leak())
+            .mut_subcommand("dev", |command| dev::fit_flags(command, &program))
+            .get_matches_from(&arguments);
         let command = Command::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         logdrive::runtime::abort_on_panics();
         let result = match command {
@@ -170,6 +177,7 @@ impl Server {
                 node::serve(&program, &args, launch, on_start)
             }
             Command::Init(args) => node::init(&program, &args),
+            Command::Dev(args) => dev::run(&program, &args, &words_before(&arguments[1..])),
             Command::Restore(args) => node::restore(&program, &args),
         };
         ExitCode::from(result.inspect_err(output::report).unwrap_or_else(|failure| failure.exit))
@@ -280,6 +288,11 @@ impl Server {
         };
         (launch, on_start)
     }
+}
+
+/// The process's arguments before `command`, in a program that has the server as one of its subcommands.
+fn words_before(command: &[OsString]) -> Vec<OsString> {
+    Vec::from_iter(std::env::args_os().skip(1)).strip_suffix(command).unwrap_or_default().to_vec()
 }
 
 impl std::fmt::Debug for Server {

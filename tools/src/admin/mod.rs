@@ -6,7 +6,6 @@ mod args;
 pub(crate) mod backup;
 pub(crate) mod client;
 mod cluster;
-pub(crate) mod dev;
 pub(crate) mod doctor;
 pub(crate) mod group;
 #[cfg(feature = "import")]

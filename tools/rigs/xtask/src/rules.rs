@@ -67,7 +67,7 @@ const LAYERS: &[(&str, &str)] = &[
         "counters disk_space limits memory product resp written < security < admin_json net observer
         < admin connection < requests < service < lib",
     ),
-    ("tools/server/src", "base < config diagnosis < node < server < lib"),
+    ("tools/server/src", "base < config diagnosis < dev node < server < lib"),
     (
         "tools/rigs/chaos/src",
         "options report < client sandbox < cluster workloads < operator < faults < modes < main",
@@ -95,7 +95,7 @@ const CYCLES: &[(&str, &str)] = &[
     ("tools/server/src/config", "mod node"),
     ("tools/server/src/diagnosis", "collections consensus mod network placement resources settings timing"),
     ("tools/server/src/node/monitor", "metrics mod page routes"),
-    ("tools/src/admin/dev", "layout mod node watch"),
+    ("tools/server/src/dev", "layout mod node watch"),
     ("tools/src/admin/doctor", "mod replicas"),
     ("tools/src/admin/import", "mod target"),
     ("tools/src/offline/snapshot", "inspect mod verify"),

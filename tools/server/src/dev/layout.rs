@@ -3,13 +3,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use logdrive_server::base::failure::{Exit, Failure};
-use logdrive_server::config::{Machine, Program, StoreEngine, load_for_command};
-use logdrive_server::memory;
 use serde::{Deserialize, Serialize};
 
 use super::Args;
 use super::ports::Ports;
+use crate::base::failure::{Exit, Failure};
+use crate::config::{Machine, Program, StoreEngine, load_for_command};
+use crate::memory;
 
 /// A peer port is the client port plus this offset, if that port is free.
 const PEER_PORT_OFFSET: u16 = 10_000;
@@ -39,7 +39,8 @@ pub(super) struct NodeLayout {
     pub(super) id: u32,
     pub(super) clients: u16,
     peers: u16,
-    replicas: u16,
+    /// Only the Redis server has it.
+    replicas: Option<u16>,
     pub(super) metrics: u16,
     pub(super) config: PathBuf,
 }
@@ -64,9 +65,9 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Chooses ports, creates or reuses the directory, and writes the configuration files.
-    pub(super) fn prepare(args: &Args) -> Result<Layout, Failure> {
+    pub(super) fn prepare(program: &Program, args: &Args) -> Result<Layout, Failure> {
         let mut ports = Ports::default();
-        let nodes = choose_ports(args, &mut ports)?;
+        let nodes = choose_ports(program, args, &mut ports)?;
         let (dir, temporary) = match &args.dir {
             Some(dir) => {
                 std::fs::create_dir_all(dir).map_err(|error| Failure::io(dir.display(), &error))?;
@@ -78,10 +79,10 @@ impl Layout {
                 (temporary.path().to_owned(), Some(temporary))
             }
         };
-        let manifest = load_manifest(&dir, args)?;
+        let manifest = load_manifest(program, &dir, args)?;
         let mut layout = Layout { dir, temporary, manifest, nodes, _ports: ports };
         layout.write_note()?;
-        layout.write_configs(args)?;
+        layout.write_configs(program, args)?;
         Ok(layout)
     }
 
@@ -107,12 +108,12 @@ impl Layout {
         write(&self.dir.join(MANIFEST), &text)
     }
 
-    fn write_configs(&mut self, args: &Args) -> Result<(), Failure> {
+    fn write_configs(&mut self, program: &Program, args: &Args) -> Result<(), Failure> {
         let entry = |node: &NodeLayout| Entry {
             id: node.id,
             peers: format!("127.0.0.1:{}", node.peers),
             clients: node.address(),
-            replicas: format!("127.0.0.1:{}", node.replicas),
+            replicas: node.replicas.map(|port| format!("127.0.0.1:{port}")),
             metrics: format!("127.0.0.1:{}", node.metrics),
         };
         let entries: Vec<Entry> = self.nodes.iter().map(entry).collect();
@@ -127,8 +128,10 @@ impl Layout {
                 cores: logdrive_config::cores_per_node(args.cores, entries.len() as u32),
                 nodes: &entries,
                 timing: Timing { preset: args.timing, disk_stall_ms: args.disk_stall_ms },
-                store: (args.store == StoreEngine::Disk)
-                    .then_some(Store { engine: args.store, memory_bytes: STORE_MEMORY_BYTES }),
+                store: (args.store == StoreEngine::Disk).then_some(Store {
+                    engine: program.store.is_none().then_some(args.store),
+                    memory_bytes: STORE_MEMORY_BYTES,
+                }),
                 clients: Clients { memory_bytes_max: memory },
             };
             let mut file = toml::Table::try_from(file)
@@ -141,9 +144,10 @@ impl Layout {
             return Err(Failure::with_help(Exit::Refused, "--set cannot change `groups`", "use --groups"));
         }
         // One report of a bad setting is enough.
-        self.nodes.iter().take(args.set.len().min(1)).try_for_each(|node| {
-            load_for_command(&Program::redis(crate::version::COMMIT), &node.config, Machine::This).map(drop)
-        })
+        self.nodes
+            .iter()
+            .take(args.set.len().min(1))
+            .try_for_each(|node| load_for_command(program, &node.config, Machine::This).map(drop))
     }
 }
 
@@ -163,7 +167,7 @@ struct NodeFile<'a> {
 
 #[derive(Serialize)]
 struct Store {
-    engine: StoreEngine,
+    engine: Option<StoreEngine>,
     memory_bytes: u64,
 }
 
@@ -172,7 +176,7 @@ struct Entry {
     id: u32,
     peers: String,
     clients: String,
-    replicas: String,
+    replicas: Option<String>,
     metrics: String,
 }
 
@@ -192,11 +196,11 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 /// Reads the manifest of an existing cluster, or creates one for an empty directory.
-fn load_manifest(dir: &Path, args: &Args) -> Result<Manifest, Failure> {
+fn load_manifest(program: &Program, dir: &Path, args: &Args) -> Result<Manifest, Failure> {
     let path = dir.join(MANIFEST);
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return new_note(dir, args),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return new_note(program, dir, args),
         Err(error) => return Err(Failure::io(path.display(), &error)),
     };
     let manifest: Manifest = toml::from_str(&text)
@@ -216,10 +220,14 @@ fn load_manifest(dir: &Path, args: &Args) -> Result<Manifest, Failure> {
     Ok(manifest)
 }
 
-fn new_note(dir: &Path, args: &Args) -> Result<Manifest, Failure> {
+fn new_note(program: &Program, dir: &Path, args: &Args) -> Result<Manifest, Failure> {
     let mut entries = std::fs::read_dir(dir).map_err(|error| Failure::io(dir.display(), &error))?;
     if entries.next().is_some() {
-        let what = format!("{} is not empty and holds no cluster created by `logdrive dev`", dir.display());
+        let what = format!(
+            "{} is not empty and holds no cluster created by `{} dev`",
+            dir.display(),
+            program.name()
+        );
         return Err(Failure::with_help(Exit::Directory, what, "pass an empty or new directory with --dir"));
     }
     let mut random = [0; 8];
@@ -258,7 +266,7 @@ fn is_in_memory(dir: &Path) -> bool {
 }
 
 /// Client ports start at `--port`, and the others are at fixed offsets if possible. With 0, any free ports are used.
-fn choose_ports(args: &Args, ports: &mut Ports) -> Result<Vec<NodeLayout>, Failure> {
+fn choose_ports(program: &Program, args: &Args, ports: &mut Ports) -> Result<Vec<NodeLayout>, Failure> {
     let mut nodes = Vec::new();
     for index in 0..args.nodes {
         let clients = match args.port {
@@ -282,7 +290,11 @@ fn choose_ports(args: &Args, ports: &mut Ports) -> Result<Vec<NodeLayout>, Failu
             port.map_err(|error| Failure::io(what, &error))
         };
         let peers = near(PEER_PORT_OFFSET, "a port for peers")?;
-        let replicas = near(REPLICA_PORT_OFFSET, "a port for reads from replicas")?;
+        let replicas = program
+            .product
+            .is_redis()
+            .then(|| near(REPLICA_PORT_OFFSET, "a port for reads from replicas"))
+            .transpose()?;
         let metrics = near(METRICS_PORT_OFFSET, "a port for metrics")?;
         nodes.push(NodeLayout { id: index + 1, clients, peers, replicas, metrics, config: PathBuf::new() });
     }

@@ -1,16 +1,21 @@
 //! Polls the leader distribution of a local cluster and decides when to report it.
 
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use super::Event;
-use crate::admin::client::{Connection, NodeReport};
+use crate::admin_json::NodeReport;
+use crate::base::product::Keyspace;
 
 /// How often the nodes are polled.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many identical polls the distribution counts as settled, even if it is uneven.
 const SETTLED_POLLS: u32 = 6;
+
+type Connection = BufReader<TcpStream>;
 
 /// Polls all nodes on a dedicated thread.
 pub(super) fn start(addresses: Vec<String>, events: Sender<Event>) -> std::io::Result<()> {
@@ -32,15 +37,23 @@ pub(super) fn start(addresses: Vec<String>, events: Sender<Event>) -> std::io::R
 }
 
 /// Polls one node. A failed connection is reopened on the next poll.
-fn ask(address: &str, connection: &mut Option<Connection>) -> Option<NodeReport> {
-    if connection.is_none() {
-        *connection = Connection::open(address, STATUS_TIMEOUT).ok();
-    }
-    let report = connection.as_mut()?.status().ok();
-    if report.is_none() {
-        *connection = None;
-    }
-    report
+fn ask(address: &str, kept: &mut Option<Connection>) -> Option<NodeReport> {
+    let mut connection = kept.take().or_else(|| connect(address))?;
+    connection.get_mut().write_all(b"LOGDRIVE STATUS\r\n").ok()?;
+    let (mut header, mut json) = (String::new(), Vec::new());
+    connection.read_line(&mut header).ok()?;
+    let bytes: u32 = header.strip_prefix('$')?.trim_end().parse().ok()?;
+    // The string ends with CR LF.
+    connection.by_ref().take(u64::from(bytes) + 2).read_to_end(&mut json).ok()?;
+    let report = serde_json::from_slice(&json).ok()?;
+    *kept = Some(connection);
+    Some(report)
+}
+
+fn connect(address: &str) -> Option<Connection> {
+    let stream = TcpStream::connect_timeout(&address.parse().ok()?, STATUS_TIMEOUT).ok()?;
+    stream.set_read_timeout(Some(STATUS_TIMEOUT)).ok()?;
+    Some(BufReader::new(stream))
 }
 
 /// How many groups each node leads; `None` for an unreachable node.
@@ -71,12 +84,18 @@ impl LeaderWatch {
             .collect();
         self.repeats = if spread == self.last { self.repeats + 1 } else { 0 };
         self.last = spread;
+        self.groups = reports.iter().flatten().map(|report| report.groups).max().unwrap_or(self.groups);
         let settled = self.is_even() || self.repeats >= SETTLED_POLLS;
-        if !settled || self.led() != self.groups || self.reported.as_ref() == Some(&self.last) {
+        if !settled || !self.is_serving(reports) || self.reported.as_ref() == Some(&self.last) {
             return None;
         }
         self.reported = Some(self.last.clone());
         self.reported.as_ref()
+    }
+
+    /// The number of groups in the cluster. Splits and merges change it.
+    pub(super) fn groups(&self) -> u64 {
+        self.groups
     }
 
     /// The number of groups led by reachable nodes.
@@ -95,6 +114,16 @@ impl LeaderWatch {
         self.repeats = 0;
     }
 
+    /// Whether all groups have a leader, and clients can find it.
+    fn is_serving(&self, reports: &[Option<NodeReport>]) -> bool {
+        let routes = |it: &NodeReport| it.product.keyspace != Keyspace::Ranges || it.placement.is_some();
+        // A node that was added by hand is not polled, and may lead some.
+        let follows_added =
+            |it: &NodeReport| it.peers.len() >= reports.len() && it.sum(|core| core.leaderless) == 0;
+        reports.iter().flatten().all(routes)
+            && (self.led() == self.groups || reports.iter().all(|it| it.as_ref().is_some_and(follows_added)))
+    }
+
     /// Whether all nodes respond and their leader counts differ by at most one.
     fn is_even(&self) -> bool {
         let all = self.reached() == self.last.len() && !self.last.is_empty();
@@ -107,10 +136,11 @@ impl LeaderWatch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::client::CoreReport;
+    use crate::admin_json::CoreReport;
 
     fn reports(leaders: [Option<u64>; 3]) -> Vec<Option<NodeReport>> {
         let report = |leaders: u64| NodeReport {
+            groups: 8,
             cores: vec![CoreReport { leaders, ..CoreReport::default() }],
             ..NodeReport::default()
         };
@@ -139,9 +169,20 @@ mod tests {
     }
 
     #[test]
+    fn added_node_may_lead_the_other_groups() {
+        let (mut watch, mut reports) = (LeaderWatch::new(8), reports([Some(2); 3]));
+        for (peers, leaderless, is_reported) in [(2, 0, false), (3, 1, false), (3, 0, true)] {
+            for report in reports.iter_mut().flatten() {
+                (report.peers, report.cores[0].leaderless) = (vec![Default::default(); peers], leaderless);
+            }
+            assert_eq!(watch.observe(&reports).is_some(), is_reported);
+        }
+    }
+
+    #[test]
     fn same_spread_is_reported_again_after_event() {
-        let mut watch = LeaderWatch::new(2);
-        let even = reports([Some(1), Some(1), Some(0)]);
+        let mut watch = LeaderWatch::new(8);
+        let even = reports([Some(3), Some(3), Some(2)]);
         assert!(watch.observe(&even).is_some());
         watch.report_next();
         assert!(watch.observe(&even).is_some());

@@ -1,18 +1,19 @@
 //! One node of a local cluster: a child process and its output.
 
+use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use logdrive_server::base::failure::Failure;
-use logdrive_server::base::os;
-use logdrive_server::base::output::note;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Event;
 use super::layout::NodeLayout;
+use crate::base::failure::Failure;
+use crate::base::os;
+use crate::base::output::note;
 
 /// Longer output lines are cut, since they are only for display.
 const LINE_BYTES_MAX: u64 = 16 << 10;
@@ -29,13 +30,14 @@ pub(super) struct NodeProcess {
 impl NodeProcess {
     /// Starts a node. Call this only from the main thread: the child terminates when the thread that spawned it exits.
     pub(super) fn start(
+        prefix: &[OsString],
         place: &NodeLayout,
         bootstrap: bool,
         events: &Sender<Event>,
     ) -> Result<NodeProcess, Failure> {
         let failed = |error| Failure::io(format_args!("starting node {}", place.id), &error);
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-        command.arg("serve").arg("--config").arg(&place.config);
+        command.args(prefix).arg("serve").arg("--config").arg(&place.config);
         if bootstrap {
             command.arg("--bootstrap");
         }

@@ -1,21 +1,22 @@
-//! `logdrive dev`: a local cluster of real processes, for experiments and tests.
+//! `dev`, of `logdrive` and of any other program: a local cluster of real processes, for experiments.
 
 mod layout;
 mod node;
 mod ports;
 mod watch;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use logdrive_server::base::failure::{Exit, Failure};
-use logdrive_server::base::os;
-use logdrive_server::base::output::{note, say};
-use logdrive_server::base::units;
-use logdrive_server::config::{DISK_STALL_MS, GROUPS_MAX, StoreEngine};
-
-use crate::admin::client::NodeReport;
+use crate::admin_json::NodeReport;
+use crate::base::failure::{Exit, Failure};
+use crate::base::os;
+use crate::base::output::{note, say};
+use crate::base::product::Keyspace;
+use crate::base::units;
+use crate::config::{DISK_STALL_MS, GROUPS_MAX, Program, StoreEngine};
 use layout::Layout;
 use node::NodeProcess;
 use watch::{LeaderCounts, LeaderWatch};
@@ -31,7 +32,7 @@ const RESTART_AFTER: Duration = Duration::from_secs(1);
 
 /// Arguments of `dev`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     /// The number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     nodes: u32,
@@ -76,18 +77,44 @@ enum Event {
     Polled(Vec<Option<NodeReport>>),
 }
 
-/// Runs a cluster until Ctrl-C or SIGTERM.
-pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
+/// Fits the flags to a program other than the Redis server. Its build may be unoptimised, and so stall.
+pub(crate) fn fit_flags(command: clap::Command, program: &Program) -> clap::Command {
+    let store = if program.store == Some(StoreEngine::Disk) { "disk" } else { "memory" };
+    command
+        .mut_arg("groups", |flag| {
+            flag.default_value(&*program.groups.to_string().leak())
+                .hide(program.product.keyspace == Keyspace::Ranges)
+        })
+        .mut_arg("store", |flag| flag.default_value(store).hide(true))
+        .mut_arg("disk_stall_ms", |flag| {
+            flag.default_value("10000").help("How long a log write may take before its node loses leadership")
+        })
+}
+
+/// Refuses a flag that contradicts the program.
+fn check_flags(program: &Program, args: &Args) -> Result<(), Failure> {
+    let (what, help) = if program.store.is_some_and(|store| store != args.store) {
+        ("decides itself where its state is", "leave out --store")
+    } else if program.product.keyspace == Keyspace::Ranges && args.groups > 1 {
+        ("has key ranges, which begin as one group", "leave out --groups")
+    } else {
+        return Ok(());
+    };
+    Err(Failure::with_help(Exit::Refused, format!("{} {what}", program.name()), help))
+}
+
+/// Runs a cluster until Ctrl-C or SIGTERM. Each node is this executable, with `prefix` before `serve`.
+pub fn run(program: &Program, args: &Args, prefix: &[OsString]) -> Result<Exit, Failure> {
+    check_flags(program, args)?;
     let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
-    let layout = Layout::prepare(args)?;
+    let layout = Layout::prepare(program, args)?;
     let fate = if layout.is_temporary() { "removed on exit; use --dir to keep the data" } else { "kept" };
-    say(format_args!(
-        "starting {} nodes with {} groups in {} ({fate})",
-        args.nodes,
-        args.groups,
-        layout.dir.display()
-    ));
-    let mut supervisor = Supervisor::start(args, layout)?;
+    let groups = match program.product.keyspace {
+        Keyspace::Ranges => String::new(),
+        Keyspace::Slots | Keyspace::Plain => format!(" with {} groups", args.groups),
+    };
+    say(format_args!("starting {} nodes{groups} in {} ({fate})", args.nodes, layout.dir.display()));
+    let mut supervisor = Supervisor::start(program, args, prefix, layout)?;
     let result = supervisor.supervise(&stop);
     say(format_args!(
         "stopping {} nodes",
@@ -104,7 +131,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
 }
 
 struct Supervisor<'a> {
+    program: &'a Program,
     args: &'a Args,
+    prefix: &'a [OsString],
     layout: Layout,
     nodes: Vec<NodeProcess>,
     watch: LeaderWatch,
@@ -118,10 +147,15 @@ struct Supervisor<'a> {
 }
 
 impl<'a> Supervisor<'a> {
-    fn start(args: &'a Args, layout: Layout) -> Result<Supervisor<'a>, Failure> {
+    fn start(
+        program: &'a Program,
+        args: &'a Args,
+        prefix: &'a [OsString],
+        layout: Layout,
+    ) -> Result<Supervisor<'a>, Failure> {
         let (sender, events) = channel();
         let bootstrap = layout.bootstraps();
-        let start = |place| NodeProcess::start(place, bootstrap, &sender);
+        let start = |place| NodeProcess::start(prefix, place, bootstrap, &sender);
         let nodes = layout.nodes.iter().map(start).collect::<Result<Vec<_>, _>>()?;
         let addresses = layout.nodes.iter().map(|place| place.address()).collect();
         watch::start(addresses, sender.clone())
@@ -129,7 +163,9 @@ impl<'a> Supervisor<'a> {
         let watch = LeaderWatch::new(args.groups);
         let waiting_at = os::now() + PROGRESS_INTERVAL;
         Ok(Supervisor {
+            program,
             args,
+            prefix,
             layout,
             nodes,
             watch,
@@ -163,7 +199,7 @@ impl<'a> Supervisor<'a> {
         if !self.is_ready && now >= self.waiting_at {
             self.waiting_at = now + PROGRESS_INTERVAL;
             let (led, reached) = (self.watch.led(), self.watch.reached());
-            let (nodes, groups) = (self.args.nodes, self.args.groups);
+            let (nodes, groups) = (self.args.nodes, self.watch.groups());
             say(format_args!(
                 "waiting: {reached} of {nodes} nodes answer, {led} of {groups} groups have a leader"
             ));
@@ -173,7 +209,7 @@ impl<'a> Supervisor<'a> {
         let due: Vec<(usize, Instant)> = due;
         for (at, _) in due {
             say(format_args!("node {}: restarting", self.nodes[at].place.id));
-            self.nodes[at] = NodeProcess::start(&self.layout.nodes[at], false, &self.sender)?;
+            self.nodes[at] = NodeProcess::start(self.prefix, &self.layout.nodes[at], false, &self.sender)?;
         }
         Ok(())
     }
@@ -186,7 +222,11 @@ impl<'a> Supervisor<'a> {
             self.watch.report_next();
         }
         let Some(spread) = reported else { return Ok(()) };
-        say(format_args!("all {} groups have a leader: {}", self.args.groups, show_spread(&spread)));
+        let all = match self.program.product.keyspace {
+            Keyspace::Ranges => "ranges".to_owned(),
+            Keyspace::Slots | Keyspace::Plain => format!("{} groups", self.watch.groups()),
+        };
+        say(format_args!("all {all} have a leader: {}", show_spread(&spread)));
         if !self.is_ready && self.watch.reached() == self.nodes.len() {
             self.layout.set_started()?;
             self.is_ready = true;
@@ -214,7 +254,8 @@ impl<'a> Supervisor<'a> {
             if self.args.restart {
                 self.restarts.push((at, os::now() + RESTART_AFTER));
             } else {
-                say(format_args!("  to restart it: logdrive serve --config {}", node.place.config.display()));
+                let (name, config) = (self.program.name(), node.place.config.display());
+                say(format_args!("  to restart it: {name} serve --config {config}"));
             }
         }
         if self.restarts.is_empty() && self.nodes.iter().all(|node| node.ended.is_some()) {
@@ -242,8 +283,12 @@ impl<'a> Supervisor<'a> {
         let port = self.layout.nodes[0].clients;
         let addresses: Vec<String> = self.layout.nodes.iter().map(|place| place.address()).collect();
         say("");
-        say(format_args!("  redis-cli -c -p {port}"));
-        say(format_args!("  redis-benchmark --cluster -p {port} -t set,get -P 16 -c 50 -n 500000 -d 128"));
+        if self.program.product.is_redis() {
+            say(format_args!("  redis-cli -c -p {port}"));
+            say(format_args!(
+                "  redis-benchmark --cluster -p {port} -t set,get -P 16 -c 50 -n 500000 -d 128"
+            ));
+        }
         say(format_args!("  logdrive status --addr {}", addresses[0]));
         say(format_args!("  status page: http://127.0.0.1:{}/", self.layout.nodes[0].metrics));
         say("");

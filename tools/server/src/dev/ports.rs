@@ -9,7 +9,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// Below Linux's default ephemeral range, where any outgoing connection could take a port.
 const CANDIDATES: Range<u16> = 10_000..12_000;
 
-/// The ports of one cluster. Until this is dropped, no other `logdrive dev` chooses them.
+/// The ports of one cluster. Until this is dropped, no other `dev` chooses them.
 #[derive(Debug, Default)]
 pub(super) struct Ports {
     /// An abstract socket named after each port. Unlike a listener, it leaves the port free for the node.
