@@ -46,7 +46,7 @@ pub(super) fn runtime() -> Result<Runtime> {
 }
 
 impl Target {
-    /// Starts three nodes with the tutorial's configuration.
+    /// Starts three nodes of the tutorial's database.
     pub(super) fn start_shelf(cores: u16, directory: &Path, servers: &mut Vec<Process>) -> Result<Target> {
         let addresses = Vec::from_iter(free_ports(6)?.iter().map(|port| format!("127.0.0.1:{port}")));
         let (clients, peers) = addresses.split_at(3);

@@ -29,6 +29,14 @@ impl Machine for Shelf {
         rows.get(key)?.ok_or_else(|| Error::rejected("no such key"))
     }
 
+    /// The version of this program that has added each command.
+    fn version_of(&self, command: &[u8]) -> Option<u32> {
+        match command.split(|byte| *byte == b' ').next()? {
+            b"put" | b"add" | b"delete" => Some(0),
+            _ => None,
+        }
+    }
+
     /// Deletes must still run when the disks are nearly full.
     fn may_grow(&self, command: &[u8]) -> bool {
         command != b"delete"

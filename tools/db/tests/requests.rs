@@ -47,7 +47,7 @@ async fn writes_run_once_and_feed_has_them_through_splits_and_crashes() {
             assert_eq!(reply.unwrap(), (round + 1).to_string().as_bytes());
         }
     }
-    assert_eq!(client.write(key(6), "no command").await.unwrap_err().kind(), ErrorKind::Rejected);
+    assert_eq!(client.write(key(6), "add no number").await.unwrap_err().kind(), ErrorKind::Rejected);
 
     let restarted = cluster.client(Login::default()).await;
     let saved: RequestId = id.to_string().parse().unwrap();

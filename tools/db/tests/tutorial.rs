@@ -20,3 +20,8 @@ fn shelf_rejects_a_sum_that_overflows() {
     assert_eq!(shelf.write(b"n", "add 1").unwrap_err().kind(), ErrorKind::Rejected);
     assert_eq!(shelf.write(b"n", "add -1").unwrap(), (i64::MAX - 1).to_string().as_bytes());
 }
+
+#[test]
+fn shelf_leaves_an_unknown_command_to_a_later_version() {
+    assert_eq!(Harness::new(Shelf).write(b"n", "append 1").unwrap_err().kind(), ErrorKind::Unavailable);
+}
