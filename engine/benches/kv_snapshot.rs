@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use logdrive::api::{ApplyEntry, Replies, StateMachine};
 use logdrive::kv::{Command, Condition, KvMachine};
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::{GroupId, LogIndex, Random};
 
 const WRITES: usize = 200_000;
 const PART_BYTES: usize = 64 << 10;
@@ -70,20 +70,14 @@ struct Writer {
     replies: Replies,
     payload: Vec<u8>,
     keys: u64,
-    random: u64,
+    random: Random,
 }
 
 impl Writer {
     fn new(keys: u64) -> Writer {
         let mut machine = KvMachine::new();
         machine.open(&[GroupId(1), GroupId(2)]);
-        Writer {
-            machine,
-            replies: Replies::default(),
-            payload: Vec::new(),
-            keys,
-            random: 0x2545_F491_4F6C_DD1D,
-        }
+        Writer { machine, replies: Replies::default(), payload: Vec::new(), keys, random: Random::new(1) }
     }
 
     fn set(&mut self, number: u64) -> Duration {
@@ -99,10 +93,8 @@ impl Writer {
     }
 
     fn set_any(&mut self) -> Duration {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        self.set(self.random % self.keys)
+        let key = self.random.below(self.keys);
+        self.set(key)
     }
 
     /// Writes a whole view. Returns its bytes and the time of each part.

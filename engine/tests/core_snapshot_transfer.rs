@@ -9,6 +9,7 @@ use logdrive::core::{Slot, TransferStep};
 use logdrive::wire::{FrameView, HEADER_LEN, VERSION_MAX};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
+use logdrive_testkit_base::random::Random;
 
 const SLOT: Slot = Slot(0);
 
@@ -138,13 +139,12 @@ fn empty_learner_catches_up_by_snapshot() {
 fn transfer_tolerates_lost_duplicated_and_reordered_parts() {
     for seed in 1..=6_u64 {
         let (mut cluster, _, away) = one_is_away(setup(), 150);
-        let (mut random, mut kept) = (seed, Vec::new());
+        let (mut random, mut kept) = (Random(seed), Vec::new());
         cluster.tamper = Some(Box::new(move |_, (_, to), frame| {
             if to != away || !is_bulk(&frame) {
                 return vec![frame];
             }
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            match random >> 60 {
+            match random.next_u64() >> 60 {
                 0..3 => vec![],
                 3..6 => vec![frame.clone(), frame],
                 // Deliver it after a later frame.

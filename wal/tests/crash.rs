@@ -4,7 +4,7 @@
 use crate::common::crashes::{End, Life, check, live_until};
 use crate::common::logs::{new_device, recover};
 use crate::common::ordered::same;
-use crate::common::{Op, Streams, header, payload, random, smaller_segments};
+use crate::common::{Op, Random, Streams, header, payload, smaller_segments};
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{Health, Options, SimDisk, StreamId, Wal};
 
@@ -19,25 +19,25 @@ fn options() -> Options {
 fn live(wal: &mut Wal<SimDisk>, base: &Streams, seed: u64) -> Life {
     let mut life = Life::new(base);
     let mut model = base.clone();
-    let mut rng = seed;
+    let mut random = Random(seed);
     wal.disk().hold();
     for turn in 1..=TURNS {
         let now = turn * 20_000_000;
-        for _ in 0..random(&mut rng, 6) {
-            let stream = random(&mut rng, STREAMS) + 1;
+        for _ in 0..random.below(6) {
+            let stream = random.below(STREAMS) + 1;
             let slot = wal.stream(StreamId(stream));
             let entries = wal.entries(slot);
             let compacted = model.compacted.get(&stream).copied().unwrap_or(0);
-            let op = match (random(&mut rng, 12), entries) {
-                (0, _) => Op::State(stream, payload(stream, turn, random(&mut rng, 60) as usize)),
-                (1, Some((first, last))) => Op::Compact(stream, first + random(&mut rng, last - first + 1)),
+            let op = match (random.below(12), entries) {
+                (0, _) => Op::State(stream, payload(stream, turn, random.below(60) as usize)),
+                (1, Some((first, last))) => Op::Compact(stream, first + random.below(last - first + 1)),
                 (2, Some((first, last))) => {
-                    let index = first + random(&mut rng, last - first + 1);
+                    let index = first + random.below(last - first + 1);
                     Op::Append(stream, header(index), payload(stream, turn, 700))
                 }
                 (_, entries) => {
                     let index = entries.map_or(compacted, |(_, last)| last) + 1;
-                    let len = random(&mut rng, 2000) as usize * (1 + random(&mut rng, 3) as usize);
+                    let len = random.below(2000) as usize * (1 + random.below(3) as usize);
                     Op::Append(stream, header(index), payload(stream, turn + index, len))
                 }
             };
@@ -46,7 +46,7 @@ fn live(wal: &mut Wal<SimDisk>, base: &Streams, seed: u64) -> Life {
             life.journal.push((ticket, op));
         }
         wal.submit(now);
-        let count = random(&mut rng, 5) as usize;
+        let count = random.below(5) as usize;
         wal.disk().run_some(count);
         wal.poll(now);
         life.observe(wal);

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::common::{Streams, header, payload, settle, small};
+use crate::common::{Random, Streams, header, payload, settle, small};
 use logdrive_wal::{SimDisk, SimOptions, StreamId, Wal, fuzzing};
 
 /// Mutations of each target unless a time is given.
@@ -23,47 +23,35 @@ fn inputs(target: &str) -> Vec<Vec<u8>> {
     paths.iter().map(|path| std::fs::read(path).unwrap()).collect()
 }
 
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        self.0 >> 31
-    }
-    fn below(&mut self, bound: usize) -> usize {
-        self.next() as usize % bound.max(1)
-    }
-}
-
 const NUMBERS: [u64; 8] = [0, 1, 63, 4095, 1 << 28, u32::MAX as u64, i64::MAX as u64, u64::MAX];
 
 fn mutate(random: &mut Random, input: &mut Vec<u8>, others: &[Vec<u8>]) {
-    for _ in 0..1 + random.below(6) {
+    for _ in 0..1 + random.index(6) {
         let len = input.len().max(1);
         input.resize(len, 0);
-        let at = random.below(len);
-        match random.below(8) {
-            0 => input[at] ^= 1 << random.below(8),
-            1 => input[at] = random.next() as u8,
+        let at = random.index(len);
+        match random.index(8) {
+            0 => input[at] ^= 1 << random.index(8),
+            1 => input[at] = random.below(256) as u8,
             2 => {
-                let number = NUMBERS[random.below(NUMBERS.len())].to_le_bytes();
-                let bytes = [1, 2, 4, 8][random.below(4)].min(len - at);
+                let number = NUMBERS[random.index(NUMBERS.len())].to_le_bytes();
+                let bytes = [1, 2, 4, 8][random.index(4)].min(len - at);
                 input[at..at + bytes].copy_from_slice(&number[..bytes]);
             }
             3 => input.truncate(at),
             4 => {
-                let from = random.below(len);
-                let part = input[from..(from + random.below(64)).min(len)].to_vec();
+                let from = random.index(len);
+                let part = input[from..(from + random.index(64)).min(len)].to_vec();
                 input.splice(at..at, part);
             }
             5 => {
-                let other = &others[random.below(others.len())];
-                let from = random.below(other.len());
-                let part = &other[from..(from + random.below(256)).min(other.len())];
+                let other = &others[random.index(others.len())];
+                let from = random.index(other.len());
+                let part = &other[from..(from + random.index(256)).min(other.len())];
                 let end = (at + part.len()).min(len);
                 input[at..end].copy_from_slice(&part[..end - at]);
             }
-            6 => drop(input.drain(at..(at + random.below(32)).min(len))),
+            6 => drop(input.drain(at..(at + random.index(32)).min(len))),
             _ => input[0] ^= 1,
         }
     }
@@ -84,7 +72,7 @@ fn fuzz(target: &str, run: fn(&[u8])) -> u64 {
     let mut executed = seeds.len() as u64;
     let go_on = |n: u64| time.map_or(n < ROUNDS, |time| !n.is_multiple_of(64) || begin.elapsed() < time);
     while go_on(executed) {
-        let mut input = seeds[random.below(seeds.len())].clone();
+        let mut input = seeds[random.index(seeds.len())].clone();
         mutate(&mut random, &mut input, &seeds);
         if let Err(panic) = std::panic::catch_unwind(|| run(&input)) {
             let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("fuzz-{target}"));

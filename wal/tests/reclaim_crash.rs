@@ -5,7 +5,7 @@
 use crate::common::crashes::{End, Life, check, live_until};
 use crate::common::logs::{Log, new_device, recover};
 use crate::common::ordered::{HOT, Ordered};
-use crate::common::{Op, Streams, header, payload, random};
+use crate::common::{Op, Random, Streams, header, payload};
 use logdrive_testkit_base::sweep::stride;
 use logdrive_wal::{Health, Options, SimDevice, StreamId};
 
@@ -24,25 +24,25 @@ fn crash_options() -> Options {
 }
 
 /// The next thing that a random owner does: cold streams 1 to 4 are never compacted and seldom written, hot ones often.
-fn next_op(wal: &mut Log, model: &Streams, rng: &mut u64, turn: u64) -> Op {
-    let cold = random(rng, 8) == 0;
-    let stream = if cold { 1 + random(rng, 4) } else { HOT + random(rng, 3) };
+fn next_op(wal: &mut Log, model: &Streams, random: &mut Random, turn: u64) -> Op {
+    let cold = random.below(8) == 0;
+    let stream = if cold { 1 + random.below(4) } else { HOT + random.below(3) };
     let slot = wal.stream(StreamId(stream));
     let compacted = model.compacted.get(&stream).copied().unwrap_or(0);
-    match (random(rng, 10), wal.entries(slot)) {
-        (0, _) => Op::State(stream, payload(stream, turn, random(rng, 60) as usize)),
+    match (random.below(10), wal.entries(slot)) {
+        (0, _) => Op::State(stream, payload(stream, turn, random.below(60) as usize)),
         (1..=4, Some((first, last))) if !cold && last > first + 2 => {
-            Op::Compact(stream, last - random(rng, 2))
+            Op::Compact(stream, last - random.below(2))
         }
         (5, Some((first, last))) => {
             // Seldom the whole stream.
-            let first = if random(rng, 4) == 0 { first } else { last.saturating_sub(2).max(first) };
-            let index = first + random(rng, last - first + 1);
+            let first = if random.below(4) == 0 { first } else { last.saturating_sub(2).max(first) };
+            let index = first + random.below(last - first + 1);
             Op::Append(stream, header(index), payload(stream, turn, 200))
         }
         (_, entries) => {
             let index = entries.map_or(compacted, |(_, last)| last) + 1;
-            let len = if cold { 200 } else { 500 + random(rng, 2000) as usize };
+            let len = if cold { 200 } else { 500 + random.below(2000) as usize };
             Op::Append(stream, header(index), payload(stream, turn + index, len))
         }
     }
@@ -51,19 +51,19 @@ fn next_op(wal: &mut Log, model: &Streams, rng: &mut u64, turn: u64) -> Op {
 fn live(wal: &mut Log, base: &Streams, seed: u64) -> Life {
     let mut model = base.clone();
     let mut life = Life::new(base);
-    let mut rng = seed;
+    let mut random = Random(seed);
     wal.disk().hold();
     for turn in 1..=TURNS {
         let now = turn * 20_000_000;
-        for _ in 0..random(&mut rng, 4) {
-            let op = next_op(wal, &model, &mut rng, turn);
+        for _ in 0..random.below(4) {
+            let op = next_op(wal, &model, &mut random, turn);
             // A full log refuses the write but keeps running.
             let Ok(ticket) = op.write(wal) else { continue };
             op.apply(&mut model);
             life.journal.push((ticket, op));
         }
         wal.submit(now);
-        let count = 2 + random(&mut rng, 6) as usize;
+        let count = 2 + random.below(6) as usize;
         wal.disk().run_some(count);
         wal.poll(now);
         life.observe(wal);

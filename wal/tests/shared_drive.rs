@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use logdrive_testkit_base::random::Random;
 use logdrive_wal::{EntryHeader, Options, SharedDrive, StreamId, StreamSlot, Ticket};
 
 use crate::common::logs::{Log, seeded_log};
@@ -37,11 +38,6 @@ impl Drive {
     }
 }
 
-fn draw(state: &mut u64) -> u64 {
-    *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-    *state >> 33
-}
-
 struct Core {
     wal: Log,
     stream: StreamSlot,
@@ -58,7 +54,7 @@ struct Node {
     drive: Drive,
     next_turn: u64,
     now: u64,
-    random: u64,
+    random: Random,
     /// When each client sends that has no entry in a log.
     sends: VecDeque<u64>,
 }
@@ -100,7 +96,7 @@ impl Node {
             Core { wal, stream, index: 0, operations: VecDeque::new(), waiting: VecDeque::new() }
         };
         let cores = (0..logs.into()).map(core).collect();
-        let mut node = Node { cores, drive, next_turn: 0, now: 0, random: 1, sends: VecDeque::new() };
+        let mut node = Node { cores, drive, next_turn: 0, now: 0, random: Random(1), sends: VecDeque::new() };
         node.run(5_000);
         node
     }
@@ -117,7 +113,7 @@ impl Node {
         let mut figures = Figures { entries: vec![0; self.cores.len()], ..Figures::default() };
         while self.now < end {
             while self.sends.pop_front_if(|at| *at <= self.now).is_some() {
-                let at = draw(&mut self.random) as usize % self.cores.len();
+                let at = self.random.index(self.cores.len());
                 let core = &mut self.cores[at];
                 core.index += 1;
                 let header = EntryHeader { index: core.index, tag: 0, note: 0 };
@@ -144,7 +140,7 @@ impl Node {
         while let Some((_, since)) = core.waiting.pop_front_if(|(ticket, _)| *ticket <= core.wal.durable()) {
             figures.entries[at] += 1;
             figures.wait_nanos += now - since;
-            let next = now + ROUND_TRIP_NANOS * (1 + draw(&mut self.random) % 3);
+            let next = now + ROUND_TRIP_NANOS * (1 + self.random.below(3));
             self.sends.insert(self.sends.partition_point(|at| *at <= next), next);
         }
         core.wal.submit(now);

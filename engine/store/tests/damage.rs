@@ -14,7 +14,7 @@ use crate::files::{apply, get, options};
 use crate::requests::{Random, encode, request, set};
 
 pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut random = Random(seed + 1);
+    let mut random = Random::new(seed + 1);
     (0..len).map(|_| random.below(256) as u8).collect()
 }
 

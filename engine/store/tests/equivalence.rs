@@ -15,7 +15,7 @@ proptest! {
     #[test]
     fn any_history_gives_the_same_replies_and_digests(seeds in prop::collection::vec(any::<u64>().no_shrink(), 1..400)) {
         let mut pair = Pair::at_level(LEVEL_WITH_LIMITS - (seeds[0] % 2) as u16);
-        seeds.into_iter().for_each(|seed| step(&mut pair, &mut Random(seed)));
+        seeds.into_iter().for_each(|seed| step(&mut pair, &mut Random::new(seed)));
         pair.query(0, &request(Query::Digest));
         let (all, _) = pair.ask(0, &request(AnyQuery::Scan { from: 0, looks: 1000, pattern: b"", type_name: b"" }));
         let keys: Vec<_> = Scanned::decode(&all).unwrap().keys.flatten().collect();

@@ -34,7 +34,7 @@ pub(crate) fn get(store: &KvStore, group: &KvGroup, key: &[u8]) -> Option<Vec<u8
 
 /// Writes 2 MiB that do not compress, which is several memtables.
 pub(crate) fn fill(store: &KvStore, group: &mut KvGroup, seed: u64) {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let value: Vec<u8> = (0..8192).map(|_| random.below(256) as u8).collect();
     (0..=255).for_each(|key| drop(apply(store, group, (1, 1), &set(&[key], &value, Expiry::Never))));
 }
@@ -90,7 +90,7 @@ fn a_snapshot_outlasts_writes_destruction_and_compaction() {
 
 #[test]
 fn a_read_finds_the_latest_row_in_any_memtable_or_table() {
-    let (dir, mut random, mut model) = (tempfile::tempdir().unwrap(), Random(1), BTreeMap::new());
+    let (dir, mut random, mut model) = (tempfile::tempdir().unwrap(), Random::new(1), BTreeMap::new());
     for start in 0..3u8 {
         let tree = Tree::open(&options(dir.path())).unwrap();
         // A start fills several memtables, and most keys are in none of them.
@@ -201,7 +201,7 @@ fn size_of_journals(store: &Path) -> u64 {
 
 #[test]
 fn table_rewrite_during_writes_does_not_change_reads() {
-    let (dir, mut random, mut model) = (tempfile::tempdir().unwrap(), Random(2), BTreeMap::new());
+    let (dir, mut random, mut model) = (tempfile::tempdir().unwrap(), Random::new(2), BTreeMap::new());
     for start in 0..2 {
         let mut options = options(dir.path());
         options.reserve_bytes = Some(1 << 60);

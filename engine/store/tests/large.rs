@@ -118,7 +118,7 @@ fn long_member(n: usize) -> String {
 
 #[test]
 fn deep_trees_match_model_for_any_history() {
-    let (mut pair, mut random) = (Pair::new(), Random(7));
+    let (mut pair, mut random) = (Pair::new(), Random::new(7));
     fill(&mut pair, 0..7000, long_member);
     let templates = "hget h M, hset h M N, hdel h M M, hscan h N000000, sadd s M M, srem s M, spop s 9, spop s F, \
         lindex l N, lset l N M, linsert l before M M, lpush l M M M, rpush l M, lpop l F, rpop l F, ltrim l F -F, \

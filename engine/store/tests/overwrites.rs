@@ -38,7 +38,7 @@ fn random_write(random: &mut Random) -> Vec<u8> {
 }
 
 fn compare_with_memory(store: &KvStore, id: GroupId) {
-    let (mut memory, mut group, mut random) = (KvMachine::new(), store.open(id).unwrap(), Random(id.0));
+    let (mut memory, mut group, mut random) = (KvMachine::new(), store.open(id).unwrap(), Random::new(id.0));
     memory.open(&[id]);
     for index in 1..=1500_u64 {
         let mut payload = random_write(&mut random);

@@ -1,6 +1,7 @@
 //! Random commands and queries on a few keys.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, ExpireIf, Expiry, Operation, Query};
+use logdrive_testkit_base::random;
 
 pub(crate) fn encode<'a>(command: impl Into<AnyCommand<'a>>) -> Vec<u8> {
     let mut payload = Vec::new();
@@ -76,16 +77,20 @@ fn template(operation: Operation) -> &'static str {
     }
 }
 
-pub(crate) struct Random(pub(crate) u64);
+/// Draws requests and their parts.
+pub(crate) struct Random(random::Random);
 
 impl Random {
+    pub(crate) fn new(seed: u64) -> Random {
+        Random(random::Random(seed))
+    }
+
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as usize % bound
+        self.0.index(bound)
     }
 
     pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len())]
+        self.0.pick(choices)
     }
 
     /// Usually one of the keys for the type with this initial.

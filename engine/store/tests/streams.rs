@@ -31,7 +31,7 @@ fn point_commands_on_a_large_stream_touch_few_bytes() {
 
 #[test]
 fn streams_match_memory_through_snapshots_splits_and_merges() {
-    let (mut pair, mut random, mut next) = (Pair::new(), Random(3), 1);
+    let (mut pair, mut random, mut next) = (Pair::new(), Random::new(3), 1);
     let templates = "xgroup create x G 0 mkstream, xreadgroup group G C count F streams x >, xreadgroup group G C count F streams x x > N, \
         xack x G N N N, xclaim x G C F N N N force, xautoclaim x G C F N count F, xdel x N N, xpending x G, xpending x G N + F C, \
         xrevrange x N - count F, xinfo stream x full, xgroup setid x G N, xgroup delconsumer x G C, xtrim x maxlen ~ 900, xgroup destroy x G";

@@ -2,29 +2,18 @@
 //! always returns what was written.
 
 use logdrive::snapshot::{Compression, SnapshotFileSettings};
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, Random};
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{Fault, FaultKind, OpKind, SimDisk};
 
-use super::common::{Bench, bytes, meta, settings, sim, state};
+use super::common::{Bench, meta, settings, sim, state};
 
-/// A seeded random number generator.
-struct Numbers(u64);
-
-impl Numbers {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(1);
-        let number = bytes(self.0, 8).try_into().unwrap();
-        u64::from_le_bytes(number) % bound
-    }
-}
-
-fn fault(numbers: &mut Numbers) -> Fault {
-    let (at, number) = (numbers.below(5000) as u32, numbers.below(8) as u32);
+fn fault(random: &mut Random) -> Fault {
+    let (at, number) = (random.below(5000) as u32, random.below(8) as u32);
     let kinds = [OpKind::Write, OpKind::Read];
-    let (on, what) = match numbers.below(10) {
+    let (on, what) = match random.below(10) {
         0 => (OpKind::Write, FaultKind::Lost),
-        1 => (OpKind::Write, FaultKind::Torn { sectors: numbers.below(u64::MAX), errno: 0 }),
+        1 => (OpKind::Write, FaultKind::Torn { sectors: random.below(u64::MAX), errno: 0 }),
         2 => (kinds[number as usize % 2], FaultKind::Flip { at, mask: 1 << number }),
         3 => (kinds[number as usize % 2], FaultKind::Garbage { sector: number, seed: at }),
         4 => (kinds[number as usize % 2], FaultKind::Misdirected { block: number }),
@@ -34,7 +23,7 @@ fn fault(numbers: &mut Numbers) -> Fault {
         8 => (OpKind::Rename, FaultKind::Errno(libc::EIO)),
         _ => (OpKind::Read, FaultKind::Errno(libc::EIO)),
     };
-    Fault::at(on, numbers.below(12) as u32, what)
+    Fault::at(on, random.below(12) as u32, what)
 }
 
 /// Loads and checks a group's newest loadable snapshot.
@@ -57,28 +46,28 @@ fn random_disk_faults_never_load_wrong_data() {
         std::env::var("LOGDRIVE_SNAPSHOT_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(sweep(150));
     let (mut loaded, mut refused) = (0, 0);
     for seed in 0..seeds {
-        let mut numbers = Numbers(seed << 20);
+        let mut random = Random::new(seed);
         let compression = [Compression::Off, Compression::Lz4][seed as usize % 2];
         let settings = SnapshotFileSettings { compression, id_seed: seed, ..settings() };
         let mut bench = Bench::open(sim(seed), settings.clone());
         for step in 1..=12 {
             let place = format!("seed {seed}, step {step}");
             let device = bench.store.disk().device();
-            if numbers.below(3) == 0 {
-                device.inject(fault(&mut numbers));
+            if random.below(3) == 0 {
+                device.inject(fault(&mut random));
             }
-            let (group, index) = (1 + numbers.below(2), step * 10);
+            let (group, index) = (1 + random.below(2), step * 10);
             let content = state(group, index, (index * 997 % 20_000) as usize);
             let written = bench.write(meta(group, index), &content);
-            if numbers.below(3) == 0
+            if random.below(3) == 0
                 && let Ok(id) = written
                 && bench.store.header(id).is_some()
             {
                 bench.read(id).ok();
             }
-            if numbers.below(4) == 0 {
+            if random.below(4) == 0 {
                 drop(bench);
-                if numbers.below(2) == 0 {
+                if random.below(2) == 0 {
                     device.power_loss();
                 }
                 device.clear_faults();

@@ -1,5 +1,6 @@
 //! Nodes are killed with `kill -9` under load: nothing that was acknowledged is lost.
 
+use logdrive_testkit_base::random::Random;
 use logdrive_testkit_base::wait::wait_for;
 use logdrive_testkit_processes::{Cluster, Node, Shape, final_reply};
 use redis::Commands;
@@ -11,12 +12,6 @@ use super::load::{Acknowledged, check_cluster, check_node, under_load, wait_for_
 const ROUNDS: u64 = 5;
 /// The seed fixes the order of the victims, but not the timing.
 const SEED: u64 = 0x5eed;
-
-/// A small generator for the choice of the victim.
-fn next_random(state: &mut u64) -> u64 {
-    *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-    *state >> 33
-}
 
 /// Writes under load while `events` happen, and then looks for every acknowledged write: through the leaders, and on each node
 /// once all have caught up.
@@ -33,10 +28,10 @@ fn check_under_load(shape: Shape, events: impl FnOnce(&mut Cluster, &Acknowledge
 fn nothing_acknowledged_is_lost_when_random_nodes_are_killed() {
     // With segments of the default size.
     check_under_load(Shape { more: "[log]\n", ..Shape::default() }, |cluster, acknowledged| {
-        let mut random = SEED;
+        let mut random = Random(SEED);
         for _ in 0..ROUNDS {
             wait_for_writes(acknowledged);
-            let victim = (next_random(&mut random) % u64::from(cluster.shape.nodes)) as usize;
+            let victim = random.below(cluster.shape.nodes.into()) as usize;
             cluster.nodes[victim].kill();
             wait_for_writes(acknowledged);
             cluster.nodes[victim].spawn(false);

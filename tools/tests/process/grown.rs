@@ -5,6 +5,7 @@
 //! down. `LOGDRIVE_GROWN_GROUPS` (32) sets the number of groups. Each step prints its duration and may take up to
 //! `LOGDRIVE_PATIENCE_S`.
 
+use logdrive_testkit_base::random::Random;
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_testkit_base::wait::{now, wait_for};
 use logdrive_testkit_processes::{Addresses, Cluster, Shape};
@@ -54,9 +55,9 @@ fn key(n: u64) -> String {
 /// A poorly compressible value that identifies its key and version.
 fn value(n: u64, version: u64) -> String {
     let mut text = format!("{n} {version} ");
-    let mut state = n ^ (version << 40);
+    let mut random = Random(n ^ (version << 40));
     while text.len() < VALUE_BYTES {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let state = random.next_u64();
         text.push_str(&format!("{:016x}", state ^ (state >> 29)));
     }
     text.truncate(VALUE_BYTES);

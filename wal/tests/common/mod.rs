@@ -8,6 +8,7 @@ pub(crate) mod ordered;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+pub(crate) use logdrive_testkit_base::random::Random;
 use logdrive_wal::{
     AppendError, Disk, EntryHeader, Options, Recovery, SimDevice, SimDisk, StreamId, Ticket, Wal,
 };
@@ -226,21 +227,6 @@ impl Op {
             }
             Op::Compact(stream, index) => model.compact(*stream, *index),
         }
-    }
-}
-
-/// A number below `bound`, and the next state of the generator.
-pub(crate) fn random(state: &mut u64, bound: u64) -> u64 {
-    *state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-    (*state >> 33) % bound
-}
-
-/// The state of [`random`].
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        random(&mut self.0, bound)
     }
 }
 

@@ -3,28 +3,12 @@
 use logdrive_wal::{Fault, FaultKind, OpKind, SimDevice};
 
 use super::model::STATE_PREFIX;
-use crate::common::random;
+use crate::common::Random;
 
 const BLOCK: usize = 4096;
 
-pub(super) struct Dice(pub(super) u64);
-
-impl Dice {
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
-        random(&mut self.0, bound)
-    }
-
-    pub(super) fn one_in(&mut self, count: u64) -> bool {
-        self.below(count) == 0
-    }
-
-    pub(super) fn pick<T: Clone>(&mut self, items: &[T]) -> T {
-        items[self.below(items.len() as u64) as usize].clone()
-    }
-}
-
 /// A few writes to the matching files find the disk full, possibly after writing some sectors.
-pub(super) fn full_disk(dice: &mut Dice, name_contains: &str) -> Fault {
+pub(super) fn full_disk(dice: &mut Random, name_contains: &str) -> Fault {
     let torn = FaultKind::Torn { sectors: dice.below(1 << 30), errno: libc::ENOSPC };
     let what = dice.pick(&[FaultKind::Short(0), FaultKind::Short(512), torn]);
     Fault {
@@ -35,7 +19,7 @@ pub(super) fn full_disk(dice: &mut Dice, name_contains: &str) -> Fault {
 }
 
 /// A few reads fail or return wrong bytes. The stored bytes stay intact.
-pub(super) fn bad_reads(dice: &mut Dice) -> Fault {
+pub(super) fn bad_reads(dice: &mut Random) -> Fault {
     let flip = FaultKind::Flip { at: dice.below(512) as u32, mask: 1 << dice.below(8) };
     let what = dice.pick(&[flip, FaultKind::Errno(libc::EIO)]);
     Fault { times: dice.pick(&[1, 2]), ..Fault::at(OpKind::Read, dice.below(30) as u32, what) }
@@ -86,7 +70,7 @@ impl Targets {
     }
 
     /// Metadata, recent states and the end of the log have recovery code of their own, so they get extra weight.
-    pub(super) fn pick(&self, dice: &mut Dice) -> Block {
+    pub(super) fn pick(&self, dice: &mut Random) -> Block {
         if self.batches.is_empty() || dice.one_in(4) {
             dice.pick(&self.metadata)
         } else {
@@ -94,7 +78,7 @@ impl Targets {
         }
     }
 
-    pub(super) fn pick_batch(&self, dice: &mut Dice) -> Block {
+    pub(super) fn pick_batch(&self, dice: &mut Random) -> Block {
         match dice.below(4) {
             0 => self.batches.last().unwrap().clone(),
             1 | 2 if !self.states.is_empty() => {
@@ -119,7 +103,7 @@ fn read(device: &SimDevice, (name, offset): &Block) -> Vec<u8> {
 }
 
 impl BadBlock {
-    pub(super) fn inject(dice: &mut Dice, device: &SimDevice, block: Block) -> BadBlock {
+    pub(super) fn inject(dice: &mut Random, device: &SimDevice, block: Block) -> BadBlock {
         let flip = FaultKind::Flip { at: 12 + dice.below(500) as u32, mask: 1 << dice.below(8) };
         let garbage = FaultKind::Garbage { sector: 0, seed: dice.below(1 << 30) as u32 };
         // Without a header or a batch, nothing shows that a file is a segment (FORMAT.md).

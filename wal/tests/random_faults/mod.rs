@@ -14,13 +14,14 @@
 mod faults;
 mod model;
 
+use logdrive_testkit_base::random::Random;
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{
     AppendError, Fault, FaultKind, Health, OpKind, OpenError, Options, SimDevice, SimDisk, SimOptions,
     StreamId, Ticket, Wal,
 };
 
-use self::faults::{BadBlock, Dice, Targets, bad_reads, full_disk};
+use self::faults::{BadBlock, Targets, bad_reads, full_disk};
 use self::model::{BULK, Model, STATE_PREFIX, Write, entry, last_index};
 use crate::common::{Told, small};
 
@@ -64,7 +65,7 @@ const WEIGHTS: [(Action, [usize; 3]); 12] = [
 const APPEND_ONLY: &[(Action, [usize; 3])] = WEIGHTS.split_at(9).0;
 
 struct Run {
-    dice: Dice,
+    dice: Random,
     device: SimDevice,
     options: Options,
     model: Model,
@@ -101,7 +102,7 @@ fn check_health(wal: &Log) {
 
 impl Run {
     fn new(seed: u64, weights: &[(Action, [usize; 3])]) -> Run {
-        let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut dice = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let options = Options {
             budget_bytes: dice.pick(&[7, 10]) * small().segment_bytes,
             writes_in_flight: dice.pick(&[1, 2, 4]),

@@ -175,7 +175,7 @@ fn record_key(group: u64) -> Vec<u8> {
 fn run<S: Store>(seed: u64, reopen: impl Fn() -> S) {
     println!("seed {seed}");
     let mut world = World {
-        random: Random(seed),
+        random: Random::new(seed),
         model: BTreeMap::new(),
         leader: Node::new(MemoryStore::default()),
         logs: BTreeMap::new(),
