@@ -7,8 +7,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use logdrive_shard::Random;
+use logdrive_testkit::launcher::Cluster;
 
-use crate::cluster::{Client, Cluster, TIMEOUT};
+use crate::cluster::{Client, TIMEOUT, add, start};
 use crate::node::Request;
 
 const NODES: u32 = 12;
@@ -33,17 +34,17 @@ struct Worker {
 }
 
 pub(crate) fn run(groups: u64) {
-    let mut cluster = Cluster::start(NODES, FIRST_NODES);
+    let mut cluster = start(NODES, FIRST_NODES);
     let (nodes, next_id, began) = (AtomicU32::new(FIRST_NODES), AtomicU64::new(2), Instant::now());
     let worker = |seed| Worker {
-        client: Client::new(cluster.dir()),
+        client: Client::new(&cluster),
         random: Random::new(seed),
         groups: Vec::new(),
         counts: BTreeMap::new(),
         longest_wait: Duration::ZERO,
     };
     let mut workers: Vec<Worker> = (0..CLIENTS).map(worker).collect();
-    let (mut admin, mut random, mut kills) = (Client::new(cluster.dir()), Random::new(CLIENTS), 0);
+    let (mut admin, mut random, mut kills) = (Client::new(&cluster), Random::new(CLIENTS), 0);
     std::thread::scope(|scope| {
         let threads: Vec<_> = workers
             .iter_mut()
@@ -65,9 +66,9 @@ pub(crate) fn run(groups: u64) {
             cluster.kill(killed);
             kills += 1;
             sleep(Duration::from_secs(5));
-            cluster.spawn(killed);
+            cluster.spawn(killed, &());
             if count < NODES {
-                cluster.add(count + 1);
+                add(&mut cluster, count + 1);
                 nodes.store(count + 1, Relaxed);
             }
         }
@@ -86,11 +87,11 @@ pub(crate) fn run(groups: u64) {
 
 fn check_after_restart(cluster: &mut Cluster, nodes: u32, workers: &mut [Worker]) {
     (1..=nodes).for_each(|id| cluster.kill(id));
-    (1..=nodes).for_each(|id| cluster.spawn(id));
+    (1..=nodes).for_each(|id| cluster.spawn(id, &()));
     for worker in workers.iter_mut() {
         (0..worker.groups.len()).for_each(|at| worker.check(at));
     }
-    let (mut client, began) = (Client::new(cluster.dir()), Instant::now());
+    let (mut client, began) = (Client::new(cluster), Instant::now());
     for node in 1..=nodes {
         let groups = workers.iter().flat_map(|worker| &worker.groups);
         let mut expected: Vec<u64> =

@@ -1,13 +1,9 @@
 //! The node processes, and a client for them.
 
-use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader, Write};
-use std::net::TcpListener;
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::io;
 use std::time::{Duration, Instant};
+
+use logdrive_testkit::launcher::{self, Cluster};
 
 use crate::node::{FOUNDERS, Request, Response};
 
@@ -17,87 +13,25 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// A failover should take less than this.
 const SLOW: Duration = Duration::from_secs(3);
 
-pub(crate) struct Cluster {
-    /// They stay open while a node is down, so that nobody else takes its port.
-    listeners: Vec<TcpListener>,
-    processes: BTreeMap<u32, Child>,
-    dir: tempfile::TempDir,
+/// Starts the first `running` of `nodes` nodes.
+pub(crate) fn start(nodes: u32, running: u32) -> Cluster {
+    let mut cluster = Cluster::new(&std::env::temp_dir(), nodes).expect("ports and a temporary directory");
+    (1..=running).for_each(|id| add(&mut cluster, id));
+    cluster
 }
 
-impl Cluster {
-    /// Starts the first `running` of `nodes` nodes.
-    pub(crate) fn start(nodes: u32, running: u32) -> Cluster {
-        let listeners = (0..nodes).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect();
-        let mut cluster = Cluster {
-            listeners,
-            processes: BTreeMap::new(),
-            dir: tempfile::tempdir().expect("a temporary directory"),
-        };
-        (1..=running).for_each(|id| cluster.add(id));
-        cluster
+pub(crate) fn add(cluster: &mut Cluster, id: u32) {
+    if id > FOUNDERS {
+        Client::new(cluster).call(&[1], &Request::AddNode(id));
     }
-
-    pub(crate) fn dir(&self) -> &Path {
-        self.dir.path()
-    }
-
-    pub(crate) fn add(&mut self, id: u32) {
-        if id > FOUNDERS {
-            Client::new(self.dir()).call(&[1], &Request::AddNode(id));
-        }
-        self.spawn(id);
-    }
-
-    pub(crate) fn spawn(&mut self, id: u32) {
-        let process = Command::new(std::env::current_exe().expect("this program has a path"))
-            .args(["node", &id.to_string()])
-            .arg(self.dir())
-            .args(
-                self.listeners.iter().map(|listener| listener.local_addr().expect("it is bound").to_string()),
-            )
-            .stdin(OwnedFd::from(self.listeners[id as usize - 1].try_clone().expect("a free descriptor")))
-            .spawn();
-        self.processes.insert(id, process.expect("the process starts"));
-        Client::new(self.dir()).call(&[id], &Request::List);
-    }
-
-    /// `kill -9`.
-    pub(crate) fn kill(&mut self, id: u32) {
-        let mut process = self.processes.remove(&id).expect("it was started");
-        assert!(matches!(process.try_wait(), Ok(None)), "node {id} ended by itself");
-        process.kill().and_then(|()| process.wait()).expect("it is our child");
-        std::fs::remove_file(self.dir().join(format!("socket-{id}"))).expect("it had a socket");
-    }
-
-    /// A node's resident bytes, and the CPU time of its threads.
-    pub(crate) fn usage(&self, id: u32) -> (u64, Duration) {
-        let dir = PathBuf::from(format!("/proc/{}", self.processes[&id].id()));
-        let number = |path: PathBuf, after: &str| -> Option<u64> {
-            std::fs::read_to_string(path).ok()?.split_once(after)?.1.split_whitespace().next()?.parse().ok()
-        };
-        let threads = std::fs::read_dir(dir.join("task")).expect("it runs").flatten();
-        let nanos = threads.filter_map(|thread| number(thread.path().join("schedstat"), "")).sum();
-        (number(dir.join("status"), "VmRSS:").expect("it runs") << 10, Duration::from_nanos(nanos))
-    }
+    cluster.spawn(id, &());
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for process in self.processes.values_mut() {
-            // It may have ended already.
-            let _ = process.kill().and_then(|()| process.wait());
-        }
-    }
-}
-
-pub(crate) struct Client {
-    dir: PathBuf,
-    connections: BTreeMap<u32, UnixStream>,
-}
+pub(crate) struct Client(launcher::Client);
 
 impl Client {
-    pub(crate) fn new(dir: &Path) -> Client {
-        Client { dir: dir.to_owned(), connections: BTreeMap::new() }
+    pub(crate) fn new(cluster: &Cluster) -> Client {
+        Client(cluster.client(Some(TIMEOUT)))
     }
 
     /// Tries the nodes in turn until the request succeeds.
@@ -137,14 +71,6 @@ impl Client {
     }
 
     fn send(&mut self, node: u32, request: &Request) -> io::Result<Response> {
-        let connect = || UnixStream::connect(self.dir.join(format!("socket-{node}")));
-        let mut stream = self.connections.remove(&node).map_or_else(connect, Ok)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all((serde_json::to_string(request)? + "\n").as_bytes())?;
-        let mut line = String::new();
-        BufReader::new(&stream).read_line(&mut line)?;
-        let response = serde_json::from_str(&line)?;
-        self.connections.insert(node, stream);
-        Ok(response)
+        self.0.send(node, request).and_then(|()| self.0.receive(node))
     }
 }

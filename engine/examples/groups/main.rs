@@ -16,7 +16,7 @@ mod wide;
 
 use std::time::{Duration, Instant};
 
-use cluster::{Client, Cluster};
+use cluster::{Client, start};
 use node::Request;
 
 fn main() {
@@ -25,7 +25,7 @@ fn main() {
         (Some("churn"), Some(groups)) => churn::run(groups),
         (Some("idle"), Some(groups @ 1..)) => idle(groups),
         (Some("wide"), Some(nodes @ 10..=1_000)) => wide::run(nodes as u32),
-        (Some("node"), Some(id)) => node::run(id as u32, &arguments[2..]),
+        (Some("node"), None) => node::run().expect("the node serves"),
         _ => {
             eprintln!("usage: groups churn GROUPS | idle GROUPS | wide NODES");
             std::process::exit(2);
@@ -36,7 +36,7 @@ fn main() {
 fn idle(groups: u64) {
     const BATCH: u64 = 500;
     const PERIOD: Duration = Duration::from_secs(10);
-    let cluster = Cluster::start(3, 3);
+    let cluster = start(3, 3);
     let measure = || {
         std::thread::sleep(PERIOD);
         let (_, before) = cluster.usage(2);
@@ -45,7 +45,7 @@ fn idle(groups: u64) {
         (bytes, 100.0 * (after - before).div_duration_f64(PERIOD))
     };
     let (empty_bytes, empty_cpu) = measure();
-    let (mut client, began) = (Client::new(cluster.dir()), Instant::now());
+    let (mut client, began) = (Client::new(&cluster), Instant::now());
     for first in (2..2 + groups).step_by(BATCH as usize) {
         client.call(&[1], &Request::Create(first..(first + BATCH).min(2 + groups), vec![1, 2, 3]));
     }

@@ -1,16 +1,10 @@
-//! A node: an engine that takes requests as lines of JSON on a Unix socket.
-
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
-use std::os::fd::AsFd;
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
-use std::sync::Arc;
+//! A node: an engine, and the requests that it takes.
 
 use futures_lite::future::{block_on, poll_once};
 use logdrive::api::{Error, PerGroup, ReadPolicy, Retry};
-use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
+use logdrive::runtime::{Engine, PeerAddress};
 use logdrive_shard::{GroupId, NodeId};
+use logdrive_testkit::launcher::this_node;
 use serde::{Deserialize, Serialize};
 
 use crate::range::Range;
@@ -51,47 +45,23 @@ pub(crate) enum Response {
     Failed(String),
 }
 
-/// `arguments` are the directory and the addresses of all nodes. Standard input is the socket that peers connect to.
-pub(crate) fn run(id: u32, arguments: &[String]) {
-    let dir = Path::new(&arguments[0]);
-    let address = |(id, peer): (u32, &String)| PeerAddress {
-        node: NodeId(id),
-        peer: peer.clone(),
-        client: String::new(),
-    };
-    let all: Vec<PeerAddress> = (1..).zip(&arguments[1..]).map(address).collect();
-    let listed = all.iter().filter(|other| other.node.0 <= FOUNDERS || other.node.0 == id).cloned().collect();
-    let listener =
-        TcpListener::from(std::io::stdin().as_fd().try_clone_to_owned().expect("standard input is open"));
-    let listen = listener.local_addr().expect("standard input is a socket");
-    let mut settings = NodeSettings::new(1, NodeId(id), dir.join(format!("node-{id}")), listen, listed, 1);
+pub(crate) fn run() -> std::io::Result<()> {
+    let (mut settings, (), requests) = this_node()?;
+    let (id, all) = (settings.node.0, settings.nodes.clone());
+    settings.nodes.retain(|other| other.node.0 <= FOUNDERS || other.node.0 == id);
     let is_new = !settings.dir.exists();
     (settings.bootstrap, settings.join) = (is_new && id <= FOUNDERS, is_new && id > FOUNDERS);
-    settings.listener = Some(Arc::new(listener));
     (settings.core.wal.segment_bytes, settings.core.wal.budget_bytes) = (8 << 20, 256 << 20);
     let engine = Engine::start_with_options(settings, |_| PerGroup::<Range>::default(), Default::default())
         .expect("the node starts");
-    let requests = UnixListener::bind(dir.join(format!("socket-{id}"))).expect("the socket is new");
-    std::thread::scope(|scope| {
-        for stream in requests.incoming().flatten() {
-            scope.spawn(|| serve(&engine, &all, stream));
+    requests.serve(|request| match execute(&engine, &all, request) {
+        Ok(reply) => Response::Done(reply),
+        Err(error @ (Error::NoSuchGroup | Error::NoSuchNode { .. } | Error::NeedsLevel { .. })) => {
+            Response::Retry(error.to_string())
         }
-    });
-}
-
-fn serve(engine: &Engine, all: &[PeerAddress], stream: UnixStream) -> std::io::Result<()> {
-    for line in BufReader::new(&stream).lines() {
-        let response = match execute(engine, all, serde_json::from_str(&line?)?) {
-            Ok(reply) => Response::Done(reply),
-            Err(error @ (Error::NoSuchGroup | Error::NoSuchNode { .. } | Error::NeedsLevel { .. })) => {
-                Response::Retry(error.to_string())
-            }
-            Err(error) if error.retry() == Retry::Never => Response::Failed(error.to_string()),
-            Err(error) => Response::Retry(error.to_string()),
-        };
-        (&stream).write_all((serde_json::to_string(&response)? + "\n").as_bytes())?;
-    }
-    Ok(())
+        Err(error) if error.retry() == Retry::Never => Response::Failed(error.to_string()),
+        Err(error) => Response::Retry(error.to_string()),
+    })
 }
 
 fn execute(engine: &Engine, all: &[PeerAddress], request: Request) -> Result<Vec<u64>, Error> {

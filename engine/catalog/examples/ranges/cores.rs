@@ -1,17 +1,18 @@
 //! One node's throughput by its number of cores. Its clients run on those cores, so they take no other CPU.
 
-use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use crossbeam_utils::CachePadded;
+use logdrive::GroupId;
 use logdrive::api::{PerGroup, ReadPolicy};
-use logdrive::runtime::{CoreClient, Engine, NodeSettings, PeerAddress, Service, StartOptions};
-use logdrive::{GroupId, NodeId};
+use logdrive::runtime::{CoreClient, Engine, Service, StartOptions};
 use logdrive_catalog::{CatalogService, Options, Policy, RangeClient, WithCatalog};
 use logdrive_rows::{Error, Machine, RowsMut, wire};
+use logdrive_shard::Random;
 use logdrive_store::OrderedStore;
+use logdrive_testkit::launcher::lone_node;
 
 use super::node::Result;
 use super::rows::Rows;
@@ -44,15 +45,13 @@ impl Machine for OnDisk {
 
 /// Half of the requests are linearizable reads, and half are writes, of any key.
 async fn drive(core: CoreClient, client: RangeClient, number: u64, load: Arc<Load>) {
-    let (mut random, served) = (number, &load.served[usize::from(core.core().0)]);
+    let (mut random, served) = (Random::new(number), &load.served[usize::from(core.core().0)]);
     for turn in (number..).take_while(|_| !core.is_stopping()) {
         if !load.is_on.load(Relaxed) {
             core.sleep(PAUSE).await;
             continue;
         }
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let (key, deadline) =
-            (((random >> 24) % KEYS).to_be_bytes(), Instant::now() + Duration::from_secs(10));
+        let (key, deadline) = (random.below(KEYS).to_be_bytes(), Instant::now() + Duration::from_secs(10));
         let (is_read, value) = (turn % 2 == 0, [7; VALUE_BYTES]);
         let request = match (is_read, load.is_on_disk) {
             (true, false) => key.into(),
@@ -122,12 +121,9 @@ struct Loaded {
 impl Loaded {
     /// Returns once the ranges have split and spread, with the load off.
     fn start(cores: u16, is_on_disk: bool, mut policy: Policy) -> Result<Loaded> {
-        let (dir, listener) =
-            (tempfile::Builder::new().prefix("ranges-").tempdir_in(".")?, TcpListener::bind("127.0.0.1:0")?);
-        let address = listener.local_addr()?;
-        let nodes = vec![PeerAddress { node: NodeId(1), peer: address.to_string(), client: String::new() }];
-        let mut settings = NodeSettings::new(0x7a26, NodeId(1), dir.path().join("node"), address, nodes, 1);
-        (settings.listener, settings.bootstrap, settings.cores) = (Some(Arc::new(listener)), true, cores);
+        let dir = tempfile::TempDir::with_prefix_in("ranges-", ".")?;
+        let mut settings = lone_node(dir.path(), 1)?;
+        settings.cores = cores;
         let mut options = Options::for_key_ranges(&settings);
         policy.range_bytes_max = KEYS * VALUE_BYTES as u64 / RANGES_MIN;
         options.policy = Some(policy);

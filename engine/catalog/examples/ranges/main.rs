@@ -9,14 +9,12 @@ mod cores;
 mod node;
 mod rows;
 
-use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use logdrive_catalog::{Overview, Policy, RangesOverview};
-use serde::Serialize;
-use serde_json::{Value, json};
+use logdrive_testkit::launcher;
+use serde_json::Value;
 
 use self::node::{Order, Result, Setup};
 
@@ -72,60 +70,37 @@ enum Args {
 }
 
 struct Cluster {
-    nodes: Vec<(Child, BufReader<ChildStdout>)>,
+    nodes: launcher::Cluster,
+    count: u32,
+    client: launcher::Client,
     interval: Duration,
     began: Instant,
-    _dir: tempfile::TempDir,
 }
 
 impl Cluster {
     fn start(count: u32, cores: u16, policy: Policy, moves: u16) -> Result<Cluster> {
-        let dir = tempfile::Builder::new().prefix("ranges-").tempdir_in(".")?;
-        let path = dir.path().to_owned();
-        let mut cluster =
-            Cluster { nodes: Vec::new(), interval: policy.interval, began: Instant::now(), _dir: dir };
-        for _ in 0..count {
-            let mut command = Command::new(std::env::current_exe()?);
-            let mut child = command.arg("node").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-            let output = BufReader::new(child.stdout.take().ok_or("no output")?);
-            cluster.nodes.push((child, output));
-        }
-        let peers: Vec<String> = serde_json::from_value(cluster.answers(count as usize)?.into())?;
-        cluster.ask(count as usize, |node| Setup {
-            node,
-            peers: peers.clone(),
-            dir: path.join(format!("node-{node}")),
-            policy: policy.clone(),
-            moves,
-            cores,
-        })?;
-        cluster.ask(1, |_| Order::Prepare { moves })?;
+        let (mut nodes, began) = (launcher::Cluster::new(".".as_ref(), count)?, Instant::now());
+        let (interval, setup) = (policy.interval, Setup { policy, moves, cores });
+        (1..=count).for_each(|id| nodes.spawn(id, &setup));
+        let mut cluster = Cluster { client: nodes.client(None), nodes, count, interval, began };
+        cluster.ask(1, Order::Prepare { moves })?;
         Ok(cluster)
     }
 
-    /// Sends a line to each of the first `count` nodes, and waits for their answers.
-    fn ask<T: Serialize>(&mut self, count: usize, line: impl Fn(u32) -> T) -> Result<Vec<Value>> {
-        for ((child, _), node) in self.nodes.iter_mut().zip(1..).take(count) {
-            writeln!(child.stdin.as_mut().ok_or("no input")?, "{}", json!(line(node)))?;
-        }
-        self.answers(count)
-    }
-
-    fn answers(&mut self, count: usize) -> Result<Vec<Value>> {
-        let answer = |(_, output): &mut (Child, BufReader<ChildStdout>)| {
-            Ok(serde_json::from_str(&output.lines().next().ok_or("a node has ended")??)?)
-        };
-        self.nodes.iter_mut().take(count).map(answer).collect()
+    /// Sends an order to the first `count` nodes, and waits for their answers.
+    fn ask(&mut self, count: u32, order: Order) -> Result<Vec<Value>> {
+        (1..=count).try_for_each(|node| self.client.send(node, &order))?;
+        (1..=count).map(|node| Ok(self.client.receive::<Result<Value, String>>(node)??)).collect()
     }
 
     fn order(&mut self, order: Order) -> Result<Vec<Value>> {
-        self.ask(self.nodes.len(), |_| order.clone())
+        self.ask(self.count, order)
     }
 
     /// Waits some intervals. Returns the ranges, and the id of the policy's latest operation.
     fn after(&mut self, intervals: u32, what: &str) -> Result<(RangesOverview, u64)> {
         std::thread::sleep(self.interval * intervals);
-        let overview: Option<Overview> = serde_json::from_value(self.ask(1, |_| Order::Overview)?.remove(0))?;
+        let overview: Option<Overview> = serde_json::from_value(self.ask(1, Order::Overview)?.remove(0))?;
         let Some(ranges) = overview.and_then(|overview| overview.ranges) else { return self.after(1, what) };
         let latest = ranges.decisions.first().map_or(0, |operation| operation.id);
         println!(
@@ -195,7 +170,7 @@ impl Cluster {
     }
 
     fn check_keys(&mut self, expected: u64) -> Result<()> {
-        let (began, found) = (Instant::now(), self.ask(1, |_| Order::Scan)?.remove(0));
+        let (began, found) = (Instant::now(), self.ask(1, Order::Scan)?.remove(0));
         println!(
             "a scan found {} keys in {} ranges in {:.1?}",
             found["keys"],
@@ -203,22 +178,6 @@ impl Cluster {
             began.elapsed()
         );
         check(found["keys"] == expected, "keys are missing, or there are too many")
-    }
-
-    /// By node: the seconds of CPU so far, and the resident MiB.
-    fn usage(&self) -> Result<Vec<(f64, u64)>> {
-        let of = |(child, _): &(Child, _)| {
-            let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id()))?;
-            let fields: Vec<u64> = stat.split(' ').map(|field| field.parse().unwrap_or(0)).collect();
-            Ok(((fields[13] + fields[14]) as f64 / 100.0, fields[23] >> 8))
-        };
-        self.nodes.iter().map(of).collect()
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.nodes.iter_mut().for_each(|(child, _)| _ = child.kill().and_then(|()| child.wait()));
     }
 }
 
@@ -279,11 +238,13 @@ fn many(nodes: u32, ranges: u64, moves: u16, interval_ms: u64, merge: bool) -> R
     reach(&mut cluster, ranges, "splitting")?;
     println!("{ranges} ranges after {:.0?}", cluster.began.elapsed());
     cluster.check_keys(ranges)?;
-    let (before, began) = (cluster.after(3, "idle").and_then(|_| cluster.usage())?, Instant::now());
     cluster.after(3, "idle")?;
-    for (node, (before, (seconds, resident))) in (1..).zip(before.iter().zip(cluster.usage()?)) {
-        let percent = 100.0 * (seconds - before.0) / began.elapsed().as_secs_f64();
-        println!("node {node} is idle with {percent:.1} % of a CPU and {resident} MiB");
+    let (before, began) = (Vec::from_iter((1..=nodes).map(|id| cluster.nodes.usage(id).1)), Instant::now());
+    cluster.after(3, "idle")?;
+    for (node, before) in (1..).zip(before) {
+        let (resident, after) = cluster.nodes.usage(node);
+        let percent = 100.0 * after.saturating_sub(before).div_duration_f64(began.elapsed());
+        println!("node {node} is idle with {percent:.1} % of a CPU and {} MiB", resident >> 20);
     }
     if merge {
         cluster.order(Order::Write { keys: 0..ranges, step: 1, value_bytes: 0 })?;

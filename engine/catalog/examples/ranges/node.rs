@@ -1,17 +1,17 @@
-//! One node's process. It takes orders on its standard input, answers each with a line of JSON, and ends with that input.
+//! One node's process, and the orders that it takes.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::ops::Range;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use logdrive::api::{CallOutcome, GroupCounters, PerGroup, ReadPolicy};
-use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
+use logdrive::runtime::Engine;
 use logdrive::{GroupId, NodeId};
 use logdrive_catalog::{CatalogService, Change, Command, Options, Policy, RangeClient, WithCatalog};
+use logdrive_shard::Random;
+use logdrive_testkit::launcher::this_node;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -25,9 +25,6 @@ const CLIENTS: u64 = 64;
 
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Setup {
-    pub(crate) node: u32,
-    pub(crate) peers: Vec<String>,
-    pub(crate) dir: PathBuf,
     pub(crate) policy: Policy,
     pub(crate) moves: u16,
     pub(crate) cores: u16,
@@ -66,21 +63,10 @@ fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(120)
 }
 
-#[tokio::main(worker_threads = 1)]
-pub(crate) async fn run() -> Result<()> {
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    println!("{}", json!(listener.local_addr()?));
-    let mut lines = std::io::stdin().lines();
-    let Setup { node: id, peers, dir, policy, moves, cores } =
-        serde_json::from_str(&lines.next().ok_or("no setup")??)?;
-    let address = |(peer, node): (&String, u32)| PeerAddress {
-        node: NodeId(node),
-        peer: peer.clone(),
-        client: String::new(),
-    };
-    let nodes = peers.iter().zip(1..).map(address).collect();
-    let mut settings = NodeSettings::new(0x7a26, NodeId(id), dir, listener.local_addr()?, nodes, 1);
-    (settings.listener, settings.bootstrap, settings.cores) = (Some(Arc::new(listener)), true, cores);
+pub(crate) fn run() -> Result<()> {
+    let (mut settings, Setup { policy, moves, cores }, requests) = this_node()?;
+    let (id, nodes) = (settings.node.0, settings.nodes.len() as u64);
+    settings.cores = cores;
     // Each split writes a snapshot of its child, and one of its parent.
     let snapshots = &mut settings.core.snapshots;
     (snapshots.at_once, snapshots.files.writes_max) = (moves.into(), 4 * u32::from(moves));
@@ -96,12 +82,12 @@ pub(crate) async fn run() -> Result<()> {
         Engine::start(settings, |_| WithCatalog::new(PerGroup::<Rows>::default()), vec![without_glommio])?;
     let client = catalog.client(engine.client(GroupId(1)))?;
     let (load, failed_reads) = Default::default();
-    let mut node = Node { engine, catalog, client, id, nodes: peers.len() as u64, cores, load, failed_reads };
-    println!("null");
-    for line in lines {
-        println!("{}", node.obey(serde_json::from_str(&line?)?).await?);
-    }
-    Ok(())
+    let node = Mutex::new(Node { engine, catalog, client, id, nodes, cores, load, failed_reads });
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build()?;
+    Ok(requests.serve(|order| {
+        let mut node = node.lock().expect("no order has panicked");
+        runtime.block_on(node.obey(order)).map_err(|error| error.to_string())
+    })?)
 }
 
 impl Node {
@@ -159,15 +145,14 @@ impl Node {
         for reader in (0..CLIENTS).filter(|_| per_s > 0) {
             let (client, failed, hot, all) =
                 (self.client.clone(), self.failed_reads.clone(), hot.clone(), all.clone());
-            let mut random = u64::from(self.id) * CLIENTS + reader;
+            let mut random = Random::new(u64::from(self.id) * CLIENTS + reader);
             let mut pace = tokio::time::interval(Duration::from_secs_f64(CLIENTS as f64 / per_s as f64));
             pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
             self.load.spawn(async move {
                 for turn in reader.. {
                     pace.tick().await;
-                    random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                     let keys = if turn % 5 == 0 { &all } else { &hot };
-                    let key = (keys.start + (random >> 24) % (keys.end - keys.start)).to_be_bytes();
+                    let key = (keys.start + random.below(keys.end - keys.start)).to_be_bytes();
                     let read =
                         client.for_key(&key).read_by(ReadPolicy::Linearizable, key.into(), deadline()).await;
                     failed.fetch_add(read.is_err().into(), Ordering::Relaxed);

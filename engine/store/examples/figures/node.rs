@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use logdrive::api::{Completions, DiskResult, ReadPolicy};
 use logdrive::kv::{Command, Condition, KvMachine, Query, Reply};
-use logdrive::runtime::{CoreClient, Engine, NodeSettings, PeerAddress, Port, Service};
-use logdrive_shard::{GroupId, NodeId};
+use logdrive::runtime::{CoreClient, Engine, Port, Service};
+use logdrive_shard::GroupId;
 use logdrive_store::KvStore;
+use logdrive_testkit::launcher::lone_node;
 
 use crate::sleep::{self, Sleepy};
 use crate::workload::Workload;
@@ -19,12 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(workload: Workload) -> DiskResult<()> {
     let (booted, phase, store) = (Instant::now(), workload.phase, KvStore::new(workload.options()));
-    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
-    let address = listener.local_addr()?;
-    let nodes = vec![PeerAddress { node: NodeId(1), peer: address.to_string(), client: address.to_string() }];
-    let mut settings =
-        NodeSettings::new(1, NodeId(1), std::path::absolute("node")?, address, nodes, workload.args.groups);
-    (settings.listener, settings.bootstrap) = (Some(listener.into()), true);
+    let settings = lone_node(&std::env::current_dir()?, workload.args.groups)?;
     let (sender, outcome) = std::sync::mpsc::channel();
     let load: Box<Service> = Box::new(move |client| {
         client.opt_out_of_glommio();

@@ -3,7 +3,6 @@
 use std::net::TcpListener;
 use std::ops::RangeInclusive;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
@@ -14,9 +13,10 @@ use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit_base::wait::{eventually, patience};
 use tempfile::TempDir;
 
+pub use crate::launcher::CLUSTER;
+use crate::launcher::{addresses, settings};
 use crate::temp_dir;
 
-pub const CLUSTER: u64 = 0x10_67;
 /// The election timeout of [`Cluster::steady`]. The first election takes up to an eighth of it.
 pub const STEADY_ELECTION: Duration = Duration::from_secs(10);
 
@@ -38,22 +38,10 @@ impl Cluster {
 
     /// Default settings for one node on each listener; none is started.
     pub fn on(listeners: Vec<TcpListener>, cores: u16, groups: u64) -> Cluster {
-        let (dir, nodes) = (temp_dir(), listeners.len() as u32);
-        let addresses: Vec<_> = listeners.iter().map(|l| l.local_addr().unwrap()).collect();
-        let peers: Vec<PeerAddress> = (1..=nodes)
-            .map(|id| PeerAddress {
-                node: NodeId(id),
-                peer: addresses[id as usize - 1].to_string(),
-                client: String::new(),
-            })
-            .collect();
-        let settings = (1..=nodes).zip(listeners).map(|(id, listener)| {
-            let address = addresses[id as usize - 1];
-            let dir = dir.path().join(format!("node-{id}"));
-            let mut settings = NodeSettings::new(CLUSTER, NodeId(id), dir, address, peers.clone(), groups);
-            settings.listener = Some(Arc::new(listener));
+        let (dir, peers) = (temp_dir(), addresses(&listeners));
+        let settings = (1..).zip(listeners).map(|(id, listener)| {
+            let mut settings = settings(dir.path(), id, listener, &peers, groups);
             settings.cores = cores;
-            settings.bootstrap = true;
             settings
         });
         let settings: Vec<NodeSettings> = settings.collect();
