@@ -10,15 +10,15 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use fastrand::Rng;
 
-use super::linearizability::{ABSENT, Action, NEVER, Operation, UNIQUE_STEP, Verdict, decide, reduce};
+use super::linearizability::{ABSENT, Action, INVALID, NEVER, Operation, evidence, is_violated};
 use super::load::Workload;
 use super::tags::tags;
 use crate::client::{Client, Command, Outcome, Reply, command};
 use crate::options::{Mode, Options};
-use crate::report::{count, lock, now, say, seconds, violation};
+use crate::report::{lock, now, seconds, violation};
 
-/// The states that the search may visit for one key.
-const STATES_MAX: usize = 1_000_000;
+/// Each value that is written is another multiple of this, so increments never make one out of another.
+const UNIQUE_STEP: i64 = 1 << 20;
 
 const WRITERS: usize = 8;
 /// Of one node. Each has its own connection.
@@ -80,8 +80,8 @@ impl Registers {
     pub(crate) fn read_stale(&self, writer: &mut Client, reader: &mut Client, node: SocketAddr) -> bool {
         self.keys.iter().filter(|key| key.kind == Kind::Counter).any(|key| {
             let begun = now();
-            let written = writer.call(&key.tag, key.command(Action::Increment));
-            key.record(Action::Increment, begun, writer.node, written.clone());
+            let written = writer.call(&key.tag, key.command(Action::Increment(1)));
+            key.record(Action::Increment(1), begun, writer.node, written.clone());
             let begun = now();
             let read = reader.ask_node(node, &[command!["READONLY"], key.command(Action::Get)]);
             let Some(Outcome::Done(read)) = read.and_then(|mut outcomes| outcomes.pop()) else {
@@ -132,7 +132,7 @@ impl Registers {
         let unique = || self.next_value.fetch_add(UNIQUE_STEP, Ordering::Relaxed);
         match (key.kind, rng.u32(..100)) {
             (_, ..40) => Action::Get,
-            (Kind::Counter, _) | (Kind::Mixed, ..68) => Action::Increment,
+            (Kind::Counter, _) | (Kind::Mixed, ..68) => Action::Increment(1),
             (_, ..80) => Action::Set(unique()),
             (_, ..86) => Action::SetIfAbsent(unique()),
             (_, ..93) => Action::Delete,
@@ -173,8 +173,7 @@ impl Registers {
             )?;
         }
         std::fs::write(&path, history).with_context(|| format!("cannot write {}", path.display()))?;
-        let core: String =
-            reduce(operations).iter().take(24).map(|operation| format!("\n    {operation}")).collect();
+        let core = evidence(operations);
         let all = path.display();
         violation(
             self.name(),
@@ -218,18 +217,11 @@ impl Workload for Registers {
             if key.kind == Kind::Counter {
                 check_counter(key, &operations, &last);
             }
-            let verdict = decide(&operations, STATES_MAX);
-            count("keys", &format!("{verdict:?}").to_lowercase());
-            match verdict {
-                Verdict::Linearizable => {}
-                Verdict::Undecided => {
-                    say(format_args!("the {} operations on {} are undecided", operations.len(), key.name))
-                }
+            if is_violated(&key.name, &operations) {
                 // Reducing a history takes long, and one is enough to look at.
-                Verdict::Violated if is_reported => violation(self.name(), format_args!("{} too", key.name)),
-                Verdict::Violated => {
-                    self.report(key, &operations)?;
-                    is_reported = true;
+                match std::mem::replace(&mut is_reported, true) {
+                    true => violation(self.name(), format_args!("{} too", key.name)),
+                    false => self.report(key, &operations)?,
                 }
             }
         }
@@ -239,7 +231,7 @@ impl Workload for Registers {
 
 /// This holds even if the search gives up.
 fn check_counter(key: &Key, operations: &[Operation], last: &Reply) {
-    let increments = || operations.iter().filter(|operation| operation.action == Action::Increment);
+    let increments = || operations.iter().filter(|operation| operation.action == Action::Increment(1));
     let (acknowledged, sent) = (increments().filter(|it| it.ended != NEVER).count(), increments().count());
     if !(acknowledged as i64..=sent as i64).contains(&last.number().unwrap_or(0)) {
         violation(
@@ -257,7 +249,7 @@ impl Key {
             Action::SetIfAbsent(value) => command!["SETNX", self.name, value],
             Action::Swap(value) => command!["SET", self.name, value, "GET"],
             Action::Delete => command!["DEL", self.name],
-            Action::Increment => command!["INCR", self.name],
+            Action::Increment(_) => command!["INCR", self.name],
         }
     }
 
@@ -267,8 +259,7 @@ impl Key {
             Outcome::Done(Reply::Text(text)) if text == "OK" && matches!(action, Action::Set(_)) => {
                 (0, now())
             }
-            // No operation can have this result.
-            Outcome::Done(reply) => (reply.number().unwrap_or(i64::MAX), now()),
+            Outcome::Done(reply) => (reply.number().unwrap_or(INVALID), now()),
             _ if action == Action::Get => return,
             _ => (0, NEVER),
         };

@@ -9,11 +9,10 @@ use logdrive_db::{ReadPolicy, RequestId};
 use crate::client::{Client, has_not_run, text};
 use crate::options::Options;
 use crate::report::{count, lock, now};
-use crate::workloads::linearizability::{ABSENT, Action, NEVER, Operation, Verdict, decide, reduce};
+use crate::workloads::linearizability::{ABSENT, Action, NEVER, Operation, evidence, is_violated};
 use crate::workloads::load::{Kept, Workload};
 use crate::workloads::tags::tags;
 
-const STATES_MAX: usize = 1_000_000;
 /// How many of a counter's latest ids are repeated.
 const IDS_MAX: usize = 32;
 
@@ -111,7 +110,7 @@ impl Counter {
         }
         let mut history = lock(&self.history);
         let at = history.operations.len();
-        history.operations.push(Operation { action: Action::Increment, result: 0, begun, ended: NEVER });
+        history.operations.push(Operation { action: Action::Increment(1), result: 0, begun, ended: NEVER });
         history.ids.push((id, at));
         outcome.map_or(Ok(()), |reply| history.record_reply(at, &reply))
     }
@@ -149,11 +148,8 @@ impl History {
             self.operations.iter().filter(|it| it.ended < kept).fold(0, |seen, it| it.result.max(seen));
         let allowed = if kept == 0 { 0 } else { self.base + seen }..=self.base + self.ids.len() as i64;
         ensure!(allowed.contains(&value), "{key} is {value}, and not in {allowed:?}");
-        let verdict = decide(&self.operations, STATES_MAX);
-        count("keys", &format!("{verdict:?}").to_lowercase());
-        if verdict == Verdict::Violated {
-            let core: String =
-                reduce(&self.operations).iter().take(24).map(|it| format!("\n    {it}")).collect();
+        if is_violated(key, &self.operations) {
+            let core = evidence(&self.operations);
             bail!("no order explains these operations on {key}, counted from {}:{core}", self.base);
         }
         Ok(())

@@ -1,18 +1,14 @@
 //! Shrinks a history that is not linearizable until a person can read it.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+use super::model::{ABSENT, NEVER, Operation};
+use super::search::{Verdict, decide, seen_values};
 
-use super::model::{Action, NEVER, Operation, origin};
-use super::search::{Verdict, decide};
-use crate::report::{after, now};
+const WORK_MAX: usize = 20_000_000;
 
-const STATES_MAX: usize = 300_000;
-const TIME_MAX: Duration = Duration::from_secs(10);
-
-/// Each step only weakens the history: it ends earlier, or no longer insists on an answer. So what is left is a violation of the whole.
-pub(crate) fn reduce(operations: &[Operation]) -> Vec<Operation> {
-    let is_violated = |operations: &[Operation]| decide(operations, STATES_MAX) == Verdict::Violated;
+/// Each step only weakens the history: it ends earlier, or no longer insists on an answer. So what is left is
+/// a violation of the whole.
+pub fn reduce(operations: &[Operation], has_time: impl Fn() -> bool) -> Vec<Operation> {
+    let is_violated = |ops: &[Operation]| matches!(decide(ops, WORK_MAX), Verdict::Violated { .. });
     let until = |time: u64| -> Vec<Operation> {
         let begun = operations.iter().filter(|operation| operation.begun <= time);
         begun.map(|it| if it.ended > time { Operation { ended: NEVER, ..*it } } else { *it }).collect()
@@ -21,10 +17,10 @@ pub(crate) fn reduce(operations: &[Operation]) -> Vec<Operation> {
     ends.sort_unstable();
     let first = ends.partition_point(|time| !is_violated(&until(*time)));
     let mut kept = until(ends.get(first).copied().unwrap_or(NEVER));
-    let (deadline, mut size) = (after(TIME_MAX), kept.len());
+    let mut size = kept.len();
     while size > 1 {
         size /= 2;
-        for start in (0..kept.len()).step_by(size).take_while(|_| now() < deadline) {
+        for start in (0..kept.len()).step_by(size).take_while(|_| has_time()) {
             let mut weaker = kept.clone();
             weaker.iter_mut().skip(start).take(size).for_each(|operation| operation.ended = NEVER);
             if weaker != kept && is_violated(&weaker) {
@@ -33,9 +29,8 @@ pub(crate) fn reduce(operations: &[Operation]) -> Vec<Operation> {
         }
     }
     // Of the writes that may have happened, only those are shown whose values were seen.
-    let seen: BTreeSet<i64> = kept.iter().filter_map(Operation::value_shown).map(origin).collect();
-    let is_seen = |action: Action| action.value_written().is_some_and(|value| seen.contains(&origin(value)));
-    kept.retain(|operation| operation.is_answered() || is_seen(operation.action));
+    let is_seen = seen_values(&kept);
+    kept.retain(|op| op.is_answered() || op.value_written().is_some_and(|it| it != ABSENT && is_seen(it)));
     kept.sort_by_key(|operation| operation.begun);
     kept
 }
