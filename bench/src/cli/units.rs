@@ -1,6 +1,10 @@
 //! Numbers with units on the command line: `256k`, `2m`, `5ms`, `90%`.
+//!
+//! The units are those of `node.toml`, except that every size is binary: `2m` and `2MB` are 2 MiB.
 
 use std::ops::RangeInclusive;
+
+use logdrive_config::{micros_in, split_prefix, split_unit};
 
 use crate::format;
 use crate::latency::{LatencyLimit, Percentile};
@@ -11,18 +15,15 @@ const SECONDS_MAX: f64 = 604_800.0;
 /// Allowed value sizes. Every value begins with an 8-byte number.
 pub(crate) const VALUE_BYTES: RangeInclusive<u64> = 8..=4 << 20;
 
-/// Splits `1.5k` into the number and the lower-case unit.
-fn split(text: &str) -> Option<(f64, String)> {
-    let number = text.trim().trim_end_matches(|c: char| c.is_alphabetic() || c == '%');
-    let unit = text.trim()[number.len()..].to_lowercase();
-    let number: f64 = number.trim().replace('_', "").parse().ok()?;
+fn split(text: &str) -> Option<(f64, &str)> {
+    let (number, unit) = split_unit(text);
+    let number: f64 = number.parse().ok()?;
     (number.is_finite() && number >= 0.0).then_some((number, unit))
 }
 
 fn scaled(text: &str, base: f64, suffixes: &[&str]) -> Option<f64> {
     let (number, unit) = split(text)?;
-    let prefix = suffixes.iter().find_map(|suffix| unit.strip_suffix(suffix)).unwrap_or(&unit);
-    let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == prefix)?;
+    let (power, _) = Some(split_prefix(unit)).filter(|(_, rest)| suffixes.contains(&rest.as_str()))?;
     let value = number * base.powi(power as i32);
     (power > 0 || value.fract() == 0.0).then_some(value.round())
 }
@@ -43,7 +44,7 @@ pub(crate) fn count<T: TryFrom<u64>>(
     range: RangeInclusive<u64>,
 ) -> impl Fn(&str) -> Result<T, String> + Clone {
     move |text| {
-        let value = scaled(text, 1000.0, &[]).ok_or("expected a whole number such as 500, 50k or 2m")?;
+        let value = scaled(text, 1000.0, &[""]).ok_or("expected a whole number such as 500, 50k or 2m")?;
         within(value, &range, format::count)
     }
 }
@@ -51,14 +52,15 @@ pub(crate) fn count<T: TryFrom<u64>>(
 /// A parser of sizes, where `k` is 1,024 bytes.
 pub(crate) fn size(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u32, String> + Clone {
     move |text| {
-        let value = scaled(text, 1024.0, &["ib", "b"]).ok_or("expected a size such as 128, 256k or 2m")?;
+        let value =
+            scaled(text, 1024.0, &["", "B", "IB"]).ok_or("expected a size such as 128, 256k or 2m")?;
         within(value, &range, format::bytes)
     }
 }
 
 /// A size of state or of a disk.
 pub(crate) fn large_size(text: &str) -> Result<u64, String> {
-    let value = scaled(text, 1024.0, &["ib", "b"]).ok_or("expected a size such as 500MiB or 50GiB")?;
+    let value = scaled(text, 1024.0, &["", "B", "IB"]).ok_or("expected a size such as 500MiB or 50GiB")?;
     within(value, &(1 << 16..=1 << 50), format::bytes)
 }
 
@@ -73,14 +75,9 @@ pub(crate) fn sizes(text: &str) -> Result<Sizes, String> {
 pub(crate) fn seconds(text: &str) -> Result<f64, String> {
     let expected = "expected a time such as 10, 500ms or 2m";
     let (number, unit) = split(text).ok_or(expected)?;
-    let value = match unit.as_str() {
-        "us" | "µs" => number / 1e6,
-        "ms" => number / 1e3,
-        "" | "s" => number,
-        "m" | "min" => number * 60.0,
-        "h" => number * 3600.0,
-        _ => return Err(expected.to_owned()),
-    };
+    let micros = micros_in(if unit.is_empty() { "s" } else { unit }).ok_or(expected)? as f64;
+    // Either way, it is rounded only once.
+    let value = if micros < 1e6 { number / (1e6 / micros) } else { number * (micros / 1e6) };
     if value <= SECONDS_MAX { Ok(value) } else { Err("must be at most a week".to_owned()) }
 }
 
@@ -92,9 +89,7 @@ pub(crate) fn positive_seconds(text: &str) -> Result<f64, String> {
 /// A latency in seconds. The unit is required: a bare `5` could mean anything.
 pub(crate) fn delay(text: &str) -> Result<f64, String> {
     match (seconds(text)?, split(text)) {
-        (value, Some((_, unit))) if unit.is_empty() && value > 0.0 => {
-            Err(format!("add a unit, as in {text}ms"))
-        }
+        (value, Some((_, ""))) if value > 0.0 => Err(format!("add a unit, as in {text}ms")),
         (value, _) if value > 60.0 => Err("must be at most 60 s".to_owned()),
         (value, _) => Ok(value),
     }
@@ -103,8 +98,8 @@ pub(crate) fn delay(text: &str) -> Result<f64, String> {
 /// `90%` or `0.9`.
 pub(crate) fn share(text: &str) -> Result<f64, String> {
     match split(text) {
-        Some((number, unit)) if unit == "%" && number <= 100.0 => Ok(number / 100.0),
-        Some((number, unit)) if unit.is_empty() && number <= 1.0 => Ok(number),
+        Some((number, "%")) if number <= 100.0 => Ok(number / 100.0),
+        Some((number, "")) if number <= 1.0 => Ok(number),
         _ => Err("expected a share from 0% to 100%".to_owned()),
     }
 }
@@ -134,6 +129,7 @@ mod tests {
             ["256k", "2m", "1 MiB", "9b"].map(|text| size(text).unwrap()),
             [256 << 10, 2 << 20, 1 << 20, 9]
         );
+        assert_eq!(["1kB", "+1_024", "1.024e3", "1e0k"].map(|text| size(text).unwrap()), [1024; 4]);
         for bad in ["", "k", "-1", "1.5", "nan", "inf", "1e99", "3x", "é", "17m"] {
             assert!(size(bad).is_err(), "{bad}");
         }

@@ -42,4 +42,4 @@ pub use tables::{DurableWrites, Limits, Log, Timing};
 #[doc(hidden)]
 pub use text::decode;
 #[doc(hidden)]
-pub use units::{Bytes, duration_in};
+pub use units::{Bytes, duration_in, micros_in, split_prefix, split_unit};

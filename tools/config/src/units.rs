@@ -21,6 +21,29 @@ const TIME_UNITS: [(&[&str], u64); 7] = [
     (&["w", "week", "weeks"], 604_800_000_000),
 ];
 
+/// Splits `1_500 ms` into its number, without the underscores, and the rest. The number may have a sign and
+/// an exponent, which only the benchmark accepts.
+pub fn split_unit(text: &str) -> (String, &str) {
+    let (text, is_numeric) = (text.trim(), |c: char| c.is_ascii_digit() || "._+-".contains(c));
+    let rest = text.trim_start_matches(is_numeric);
+    let exponent = rest.strip_prefix(['e', 'E']).filter(|it| it.starts_with(is_numeric));
+    let rest = exponent.unwrap_or(rest).trim_start_matches(is_numeric);
+    (text[..text.len() - rest.len()].replace('_', ""), rest.trim())
+}
+
+/// Splits `MiB` into the power of its prefix, which is 2, and the rest in upper case.
+pub fn split_prefix(unit: &str) -> (u32, String) {
+    let upper = unit.to_ascii_uppercase();
+    let power = (1..).zip(['K', 'M', 'G', 'T']).find(|(_, prefix)| upper.starts_with(*prefix));
+    power.map_or((0, upper.clone()), |(power, _)| (power, upper[1..].to_owned()))
+}
+
+/// The microseconds in a unit of time.
+pub fn micros_in(unit: &str) -> Option<u64> {
+    let unit = unit.to_ascii_lowercase();
+    TIME_UNITS.iter().find(|(names, _)| names.contains(&unit.as_str())).map(|(_, micros)| *micros)
+}
+
 /// A decimal number, `digits / scale`, and the unit that follows it.
 struct Quantity<'a> {
     digits: u128,
@@ -37,15 +60,13 @@ impl<'a> Quantity<'a> {
             ));
         }
         let text = text.trim();
-        let (number, unit) = text
-            .split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.' && c != '_').unwrap_or(text.len()));
-        let number = number.replace('_', "");
+        let (number, unit) = split_unit(text);
         let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
-        let digits = format!("{whole}{fraction}").parse::<u64>().ok();
+        let digits = format!("{whole}{fraction}").parse::<u64>().ok().filter(|_| !number.contains('+'));
         match digits.zip(10_u64.checked_pow(fraction.len() as u32)) {
             // Without a unit, "1.000" is more likely a thousand than one.
             Some((digits, scale)) if scale == 1 || !unit.is_empty() => {
-                Ok(Quantity { digits: digits.into(), scale: scale.into(), unit: unit.trim() })
+                Ok(Quantity { digits: digits.into(), scale: scale.into(), unit })
             }
             _ => Err(format!("`{text}` is not {expected}")),
         }
@@ -67,14 +88,12 @@ impl Bytes {
 
 /// A bare `G` is a power of 1000 to Kubernetes, and one of 1024 to systemd and Docker.
 fn bytes_in(unit: &str) -> Result<u128, String> {
-    let upper = unit.to_ascii_uppercase();
-    let prefixed =
-        (1..).zip(['K', 'M', 'G', 'T']).find_map(|(power, it)| Some((power, upper.strip_prefix(it)?)));
-    match prefixed {
-        None if matches!(upper.as_str(), "" | "B" | "BYTE" | "BYTES") => Ok(1),
-        Some((power, "I" | "IB")) => Ok(1024_u128.pow(power)),
-        Some((power, "B")) => Ok(1000_u128.pow(power)),
-        Some((_, "")) => Err(format!(
+    let ((power, rest), upper) = (split_prefix(unit), unit.to_ascii_uppercase());
+    match (power, rest.as_str()) {
+        (0, "" | "B" | "BYTE" | "BYTES") => Ok(1),
+        (1.., "I" | "IB") => Ok(1024_u128.pow(power)),
+        (_, "B") => Ok(1000_u128.pow(power)),
+        (_, "") => Err(format!(
             "`{unit}` is ambiguous: write {upper}iB for a power of 1024, or {upper}B for one of 1000"
         )),
         _ => Err(format!("`{unit}` is not a unit: use B, KiB, MiB, GiB or TiB, or kB, MB, GB or TB")),
@@ -83,11 +102,8 @@ fn bytes_in(unit: &str) -> Result<u128, String> {
 
 /// A time such as `1.5 s` or `1h30m`, as a whole number of the `wanted` unit.
 pub fn duration_in(wanted: &str, text: &str) -> Result<u64, String> {
-    let micros = |unit: &str| match TIME_UNITS
-        .iter()
-        .find(|(names, _)| names.contains(&unit.to_ascii_lowercase().as_str()))
-    {
-        Some((_, micros)) => Ok(u128::from(*micros)),
+    let micros = |unit: &str| match micros_in(unit) {
+        Some(micros) => Ok(u128::from(micros)),
         None if unit.is_empty() => Err(format!("`{text}` lacks a unit: use us, ms, s, min, h or d")),
         None => Err(format!("`{unit}` is not a unit of time: use us, ms, s, min, h or d")),
     };
