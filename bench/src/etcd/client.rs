@@ -1,9 +1,9 @@
-//! etcd: its members, and a client for the calls of its rpc.proto that YCSB needs.
+//! A client for a few calls of etcd's rpc.proto. `bench/peers/etcd` compiles this file too.
 //!
-//! The client uses HTTP/2 directly. That takes less of the CPU time that it shares with etcd than a gRPC library, and needs no `protoc`.
+//! It uses HTTP/2 directly. That takes less of the CPU time that it shares with etcd than a gRPC library, and
+//! needs no `protoc`.
+#![allow(dead_code, reason = "each of the two programs makes only some of the calls")]
 
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -11,39 +11,12 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use tokio::net::TcpStream;
 
-use crate::process::{Process, free_ports};
-
 /// gRPC's compression flag and length.
 const PREFIX_BYTES: usize = 5;
 /// Large enough that flow control never holds up a reply.
 const WINDOW_BYTES: u32 = 64 << 20;
 /// etcd refuses writes while it has many entries to apply. They are repeated this often, a millisecond apart.
 const REFUSALS_MAX: u32 = 10_000;
-
-/// Starts three members with additional `settings`, and returns their client addresses. They have no leader yet.
-pub(crate) fn start(
-    program: &Path,
-    settings: &str,
-    directory: &Path,
-    servers: &mut Vec<Process>,
-) -> Result<Vec<String>> {
-    let addresses: Vec<String> = free_ports(6)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    let (clients, peers) = addresses.split_at(3);
-    let members: Vec<String> = (1..).zip(peers).map(|(id, peer)| format!("{id}=http://{peer}")).collect();
-    for (id, (client, peer)) in (1..).zip(clients.iter().zip(peers)) {
-        let options = format!(
-            "--name {id} --data-dir etcd-{id} --logger zap --log-level error --initial-cluster {} \
-             --listen-client-urls http://{client} --advertise-client-urls http://{client} \
-             --listen-peer-urls http://{peer} --initial-advertise-peer-urls http://{peer} {settings}",
-            members.join(","),
-        );
-        let mut command = Command::new(program);
-        // Collects garbage less often, for more memory.
-        command.args(options.split_whitespace()).env("GOGC", "400");
-        servers.push(Process::serve(&format!("etcd member {id}"), &mut command, directory)?);
-    }
-    Ok(clients.to_vec())
-}
 
 /// One connection to a member, which its clones share.
 #[derive(Clone)]
@@ -67,6 +40,12 @@ impl Connection {
         let status = self.call("Maintenance/Status", Vec::new()).await?;
         let leads = field(field(&status, 1)?, 2)? == field(&status, 4)?;
         Ok(leads.then_some(String::from_utf8_lossy(field(&status, 2)?).into_owned()))
+    }
+
+    /// It rises by one with each write.
+    pub(crate) async fn revision(&self) -> Result<u64> {
+        let status = self.call("Maintenance/Status", Vec::new()).await?;
+        Ok(integer(field(field(&status, 1)?, 3)?) as u64)
     }
 
     pub(crate) async fn put(&self, key: &[u8], value: &[u8]) -> Result<()> {
@@ -148,6 +127,10 @@ fn put_varint(output: &mut Vec<u8>, mut value: usize) {
     output.push(value as u8);
 }
 
+fn integer(varint: &[u8]) -> usize {
+    varint.iter().rev().fold(0, |value, byte| value << 7 | usize::from(byte & 0x7f))
+}
+
 /// The first field with this number.
 fn field(mut message: &[u8], number: usize) -> Result<&[u8]> {
     loop {
@@ -161,11 +144,9 @@ fn field(mut message: &[u8], number: usize) -> Result<&[u8]> {
 /// Takes a field, and returns its number and bytes. An integer stays encoded.
 fn next_field<'a>(input: &mut &'a [u8]) -> Result<(usize, &'a [u8])> {
     let varint = |input: &mut &'a [u8]| input.split_off(..=input.iter().position(|byte| *byte < 0x80)?);
-    let value =
-        |bytes: &[u8]| bytes.iter().rev().fold(0, |value, byte| value << 7 | usize::from(byte & 0x7f));
-    let field = varint(input).map(value).and_then(|tag| match (tag & 7, varint(input)?) {
-        (0, integer) => Some((tag >> 3, integer)),
-        (2, length) => Some((tag >> 3, input.split_off(..value(length))?)),
+    let field = varint(input).map(integer).and_then(|tag| match (tag & 7, varint(input)?) {
+        (0, encoded) => Some((tag >> 3, encoded)),
+        (2, length) => Some((tag >> 3, input.split_off(..integer(length))?)),
         _ => None,
     });
     field.context("etcd's reply is malformed or lacks a field")
