@@ -2,6 +2,7 @@
 
 pub(crate) mod bug;
 pub(crate) mod effects;
+mod empty;
 mod filler;
 pub(crate) mod journal;
 pub(crate) mod range;

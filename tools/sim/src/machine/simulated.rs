@@ -1,5 +1,5 @@
-//! The simulated state machine: a counter and digest per group, optionally around an inner machine. It records every entry that it
-//! applies.
+//! The simulated state machine: a counter and digest per group, around an inner machine. It records every
+//! entry that it applies.
 //!
 //! A payload is the attempt number (8 bytes, little-endian), then padding or a command of the inner machine. A reply is the group's
 //! counter after the command (8 bytes), then the inner machine's reply.
@@ -15,6 +15,7 @@ use logdrive_shard::{GroupId, LogIndex};
 
 use super::bug::Program;
 use super::effects::{Cut, CutLog, Join, Reshape, Step, StepLog};
+use super::empty::Empty;
 use super::filler::fill;
 use super::range::KeyRange;
 use super::room::Room;
@@ -139,7 +140,7 @@ pub struct Machine {
     applied: AppliedLog,
     groups: Vec<CommandCounter>,
     ids: Vec<GroupId>,
-    inner: Option<ErasedMachine>,
+    inner: ErasedMachine,
     /// Empty unless the inner machine is the key-value one.
     correction_entry: Vec<u8>,
     /// Empty unless its groups are also dynamic. Then the engine expires keys, and reads get the time.
@@ -162,9 +163,11 @@ pub struct Machine {
 impl Machine {
     /// A machine that records into `applied`.
     pub fn new(kind: MachineKind, filler_bytes: u32, applied: AppliedLog) -> Machine {
-        let inner = (kind == MachineKind::Kv).then(|| ErasedMachine::new(KvMachine::new()));
-        let correction_entry =
-            inner.as_ref().map_or_else(Vec::new, |inner| [&FROM_ENGINE, inner.correction_entry()].concat());
+        let (mut inner, mut correction_entry) = (ErasedMachine::new(Empty), Vec::new());
+        if kind == MachineKind::Kv {
+            inner = ErasedMachine::new(KvMachine::new());
+            correction_entry = [&FROM_ENGINE, inner.correction_entry()].concat();
+        }
         let (groups, program) = (Vec::new(), Rc::default());
         Machine {
             applied,
@@ -194,7 +197,7 @@ impl Machine {
     /// Holds ranges of keys, and records their splits into `cuts`.
     pub(crate) fn with_ranges(self, cuts: &CutLog) -> Machine {
         Machine {
-            inner: Some(ErasedMachine::new(PerGroup::<KeyRange>::default())),
+            inner: ErasedMachine::new(PerGroup::<KeyRange>::default()),
             cuts: Some(Rc::clone(cuts)),
             ..self
         }
@@ -202,9 +205,8 @@ impl Machine {
 
     /// Passes on all that concerns the time.
     pub(crate) fn with_time(self) -> Machine {
-        let Some(inner) = &self.inner else { return self };
-        let [time_entry, correction_entry] =
-            [inner.time_entry(), inner.correction_entry()].map(|entry| [&FROM_ENGINE, entry].concat());
+        let [time_entry, correction_entry] = [self.inner.time_entry(), self.inner.correction_entry()]
+            .map(|entry| [&FROM_ENGINE, entry].concat());
         Machine { time_entry, correction_entry, ..self }
     }
 
@@ -218,7 +220,7 @@ impl Machine {
 
     /// Holds any machine, and records what it does into `steps`.
     pub(crate) fn with_inner(self, inner: ErasedMachine, steps: &StepLog, cuts: Option<CutLog>) -> Machine {
-        Machine { inner: Some(inner), steps: Some(Rc::clone(steps)), cuts, ..self }
+        Machine { inner, steps: Some(Rc::clone(steps)), cuts, ..self }
     }
 
     /// Whether change feeds get the replies, whatever the inner machine says.
@@ -229,7 +231,7 @@ impl Machine {
     /// The machine of a core whose state is in a store.
     pub(crate) fn in_front_of_store(front: DiskFront) -> Machine {
         Machine {
-            inner: Some(ErasedMachine::new(front)),
+            inner: ErasedMachine::new(front),
             cuts: Some(Rc::default()),
             room: Some(Room::default()),
             ..Machine::new(MachineKind::Register, 0, Rc::default())
@@ -263,7 +265,7 @@ impl Machine {
 
     /// The inner machine, if it gets the time.
     fn timed(&self) -> Option<&ErasedMachine> {
-        self.inner.as_ref().filter(|_| !self.time_entry.is_empty())
+        Some(&self.inner).filter(|_| !self.time_entry.is_empty())
     }
 
     /// The inner machine's part of a read. Except for the key-value machine's, it follows an attempt number, so that it can be empty.
@@ -285,7 +287,7 @@ pub struct View {
     digest: u64,
     /// Bytes of counter and filler that were written.
     written: u32,
-    inner: Option<Box<dyn Any>>,
+    inner: Box<dyn Any>,
 }
 
 /// A state that is being loaded.
@@ -293,28 +295,32 @@ pub struct Loading {
     counter: Vec<u8>,
     /// Bytes of filler received.
     filler: u32,
-    inner: Option<Box<dyn Any>>,
+    inner: Box<dyn Any>,
 }
 
-// It changes nearly every call, and may have no inner machine, so it forwards by hand.
-#[deny(clippy::missing_trait_methods)]
 impl StateMachine for Machine {
     type View = View;
     type Loading = Loading;
 
+    // The inner snapshot comes last, so its trailer and its `digest_scheme` are those of the whole.
+    logdrive::api::forward_state_machine! {
+        to inner,
+        except [open forget apply query query_at costly query_cost plan_entry plan_query reads_time next_end
+            time_entry time_at correction_entry applied_time set_level digest freeze write_view release
+            begin_load load_part finish_load feeds_replies state_bytes may_grow built_bytes_max shortage
+            prefetch_queries supports_dynamic_groups add_group supports_splits has_split split split_in_memory
+            supports_merges accepts_merge merge entry_moved query_moved]
+    }
+
     fn open(&mut self, groups: &[GroupId]) {
         self.groups = vec![CommandCounter::default(); groups.len()];
         self.ids = groups.to_vec();
-        if let Some(inner) = &mut self.inner {
-            inner.open(groups);
-        }
+        self.inner.open(groups);
     }
 
     fn forget(&mut self, slot: u32) {
         self.groups[slot as usize] = CommandCounter::default();
-        if let Some(inner) = &mut self.inner {
-            inner.forget(slot);
-        }
+        self.inner.forget(slot);
     }
 
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
@@ -323,9 +329,7 @@ impl StateMachine for Machine {
             self.apply(&entries[..at], replies);
             let entry = inner_entries(&entries[at..=at])[0];
             self.record(entry.slot, || Some(Step::Time(entry.index, entry.payload.to_vec())));
-            if let Some(inner) = &mut self.inner {
-                inner.apply(&[entry], &mut Replies::default());
-            }
+            self.inner.apply(&[entry], &mut Replies::default());
             replies.push(&[]);
             return self.apply(&entries[at + 1..], replies);
         }
@@ -339,9 +343,7 @@ impl StateMachine for Machine {
             self.applied.borrow_mut().push(self.groups[entry.slot as usize].count_up(entry));
             counts.push(self.count(entry.slot));
         }
-        let Some(inner) = &mut self.inner else {
-            return counts.iter().for_each(|count| replies.push(&count.to_le_bytes()));
-        };
+        let inner = &mut self.inner;
         let commands = inner_entries(entries);
         let record = |n: usize, place: u64, step: &dyn Fn() -> Step| {
             if let Some(steps) = &self.steps {
@@ -369,10 +371,8 @@ impl StateMachine for Machine {
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
         assert!(!self.is_broken, "a state machine that panicked is not used again");
         reply.extend_from_slice(&self.groups[slot as usize].count.to_le_bytes());
-        if let Some(inner) = &self.inner
-            && let Some(request) = self.inner_query(request)
-        {
-            inner.query(slot, request, reply);
+        if let Some(request) = self.inner_query(request) {
+            self.inner.query(slot, request, reply);
         }
     }
 
@@ -400,7 +400,7 @@ impl StateMachine for Machine {
     fn plan_entry(&self, entry: &ApplyEntry<'_>, can_wait: bool) -> Plan {
         let Some(tasks) = &self.tasks else { return Plan::Now(0) };
         let command = inner_entries(&[*entry])[0];
-        let inner = self.inner.as_ref().filter(|inner| inner.costly().is_some_and(|is| is(command.payload)));
+        let inner = Some(&self.inner).filter(|inner| inner.costly().is_some_and(|is| is(command.payload)));
         tasks.plan_entry(inner.map(|inner| inner.plan_entry(&command, can_wait)), entry, can_wait)
     }
 
@@ -427,43 +427,28 @@ impl StateMachine for Machine {
 
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
         // Skip the attempt number.
-        self.inner.as_ref()?.time_at(inner_command(payload)?).map(|at| at + 8)
+        self.inner.time_at(inner_command(payload)?).map(|at| at + 8)
     }
 
     fn correction_entry(&self) -> &[u8] {
         &self.correction_entry
     }
 
-    fn holdings(&self, slot: u32) -> logdrive::api::Holdings {
-        self.inner.as_ref().map_or(logdrive::api::Holdings::Unknown, |inner| inner.holdings(slot))
-    }
-
     fn applied_time(&self, slot: u32) -> u64 {
-        let inner = self.inner.as_ref().filter(|_| self.cuts.is_none() && self.steps.is_none());
-        inner.or(self.timed()).map_or(0, |inner| inner.applied_time(slot))
+        let has_time = self.timed().is_some() || (self.cuts.is_none() && self.steps.is_none());
+        if has_time { self.inner.applied_time(slot) } else { 0 }
     }
 
     fn set_level(&mut self, level: u16) {
-        let Some(inner) = &mut self.inner else { return };
-        inner.set_level(level);
+        self.inner.set_level(level);
         if !self.time_entry.is_empty() {
-            self.time_entry = [&FROM_ENGINE, inner.time_entry()].concat();
+            self.time_entry = [&FROM_ENGINE, self.inner.time_entry()].concat();
         }
-    }
-
-    fn tidy(&mut self) -> bool {
-        self.inner.as_mut().is_some_and(|inner| inner.tidy())
     }
 
     fn digest(&self, slot: u32) -> u64 {
         assert!(!self.is_broken, "a state machine that panicked is not used again");
-        self.groups[slot as usize].digest ^ self.inner.as_ref().map_or(0, |inner| inner.digest(slot))
-    }
-
-    /// The inner machine's snapshot comes last, so its trailer is the trailer of the whole.
-    fn digest_scheme(&self, slot: u32) -> logdrive::api::DigestScheme {
-        let own = logdrive::api::DigestScheme::SnapshotBytes { version: 1 };
-        self.inner.as_ref().map_or(own, |inner| inner.digest_scheme(slot))
+        self.groups[slot as usize].digest ^ self.inner.digest(slot)
     }
 
     fn freeze(&mut self, slot: u32) -> View {
@@ -473,7 +458,7 @@ impl StateMachine for Machine {
             counter: counter.to_bytes(),
             digest: counter.digest,
             written: 0,
-            inner: self.inner.as_mut().map(|inner| inner.freeze(slot)),
+            inner: self.inner.freeze(slot),
         }
     }
 
@@ -484,26 +469,17 @@ impl StateMachine for Machine {
             out.extend_from_slice(view.counter.get(view.written as usize..).unwrap_or_default());
             fill(view.digest, view.written.saturating_sub(HEADER as u32)..end - HEADER as u32, out);
             view.written = end;
-            return end == own && view.inner.is_none();
+            return end == own && self.inner.downcast_ref::<Empty>().is_some();
         }
-        match (&self.inner, &mut view.inner) {
-            (Some(inner), Some(view)) => inner.write_view(view, bytes_max, out),
-            _ => true,
-        }
+        self.inner.write_view(&mut view.inner, bytes_max, out)
     }
 
     fn release(&mut self, view: View) {
-        if let (Some(inner), Some(view)) = (&mut self.inner, view.inner) {
-            inner.release(view);
-        }
+        self.inner.release(view.inner);
     }
 
     fn begin_load(&mut self, slot: u32) -> Loading {
-        Loading {
-            counter: Vec::new(),
-            filler: 0,
-            inner: self.inner.as_mut().map(|inner| inner.begin_load(slot)),
-        }
+        Loading { counter: Vec::new(), filler: 0, inner: self.inner.begin_load(slot) }
     }
 
     fn load_part(&mut self, loading: &mut Loading, bytes: &[u8]) -> Result<(), BadSnapshot> {
@@ -524,11 +500,7 @@ impl StateMachine for Machine {
             });
         }
         loading.filler += own.len() as u32;
-        match (&mut self.inner, &mut loading.inner) {
-            (Some(inner), Some(loading)) if !rest.is_empty() => inner.load_part(loading, rest),
-            (None, None) if !rest.is_empty() => Err(BadSnapshot::Trailing { at: HEADER as u64 }),
-            _ => Ok(()),
-        }
+        if rest.is_empty() { Ok(()) } else { self.inner.load_part(&mut loading.inner, rest) }
     }
 
     fn finish_load(&mut self, slot: u32, loading: Loading) -> Result<(), BadSnapshot> {
@@ -539,52 +511,34 @@ impl StateMachine for Machine {
         let Ok(counter) = <[u8; HEADER]>::try_from(loading.counter) else {
             return Err(BadSnapshot::Truncated { bytes });
         };
-        if let (Some(inner), Some(loading)) = (&mut self.inner, loading.inner) {
-            inner.finish_load(slot, loading)?;
-        }
+        self.inner.finish_load(slot, loading.inner)?;
         self.groups[slot as usize] = CommandCounter::from_bytes(counter);
         Ok(())
     }
 
     fn feeds_replies(&self) -> bool {
-        self.feeds_replies || self.inner.as_ref().is_some_and(|inner| inner.feeds_replies())
+        self.feeds_replies || self.inner.feeds_replies()
     }
 
     fn state_bytes(&self, slot: u32) -> u64 {
-        HEADER as u64
-            + u64::from(self.filler_bytes)
-            + self.inner.as_ref().map_or(0, |inner| inner.state_bytes(slot))
+        HEADER as u64 + u64::from(self.filler_bytes) + self.inner.state_bytes(slot)
     }
 
     fn may_grow(&self, payload: &[u8]) -> bool {
-        let grows = |command| self.inner.as_ref().is_none_or(|inner| inner.may_grow(command));
-        self.room.is_some() && inner_command(payload).is_some_and(grows)
+        self.room.is_some() && inner_command(payload).is_some_and(|command| self.inner.may_grow(command))
     }
 
     fn built_bytes_max(&self, payload: &[u8], state_bytes: u64) -> u64 {
-        let parts = self.inner.as_ref().zip(inner_command(payload));
-        parts.map_or(0, |(inner, command)| inner.built_bytes_max(command, state_bytes))
+        inner_command(payload).map_or(0, |command| self.inner.built_bytes_max(command, state_bytes))
     }
 
     fn shortage(&self) -> Option<Shortage> {
-        self.room.as_ref()?.shortage().or_else(|| self.inner.as_ref()?.shortage())
-    }
-
-    fn memory_overdraft_permille(&self) -> u32 {
-        self.inner.as_ref().map_or(0, |inner| inner.memory_overdraft_permille())
+        self.room.as_ref()?.shortage().or_else(|| self.inner.shortage())
     }
 
     fn prefetch_queries(&self, reads: &mut [(u32, &[u8])]) {
         reads.iter_mut().for_each(|(_, request)| *request = self.inner_query(request).unwrap_or_default());
-        self.inner.iter().for_each(|inner| inner.prefetch_queries(reads));
-    }
-
-    fn key_range(&self, slot: u32) -> Option<logdrive::api::KeyRange> {
-        self.inner.as_ref()?.key_range(slot)
-    }
-
-    fn split_key(&self, slot: u32) -> Option<Vec<u8>> {
-        self.inner.as_ref()?.split_key(slot)
+        self.inner.prefetch_queries(reads);
     }
 
     fn supports_dynamic_groups(&self) -> bool {
@@ -596,9 +550,7 @@ impl StateMachine for Machine {
         self.groups.resize(self.groups.len().max(slot as usize + 1), CommandCounter::default());
         self.ids.resize(self.groups.len(), group);
         self.ids[slot as usize] = group;
-        if let Some(inner) = &mut self.inner {
-            inner.add_group(slot, group);
-        }
+        self.inner.add_group(slot, group);
     }
 
     fn supports_splits(&self) -> bool {
@@ -606,12 +558,7 @@ impl StateMachine for Machine {
     }
 
     fn has_split(&self) -> bool {
-        let replayed = self.inner.as_ref().filter(|_| self.steps.is_some());
-        self.supports_splits() && replayed.is_none_or(|inner| inner.has_split())
-    }
-
-    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
-        self.inner.as_ref().is_some_and(|inner| inner.accepts_split(slot, argument))
+        self.supports_splits() && (self.steps.is_none() || self.inner.has_split())
     }
 
     /// The child continues the counter and digest of its parent.
@@ -620,36 +567,34 @@ impl StateMachine for Machine {
         self.record_cut(slot, child, argument)?;
         let mut state = [count.to_le_bytes(), digest.to_le_bytes()].concat();
         fill(digest, 0..self.filler_bytes, &mut state);
-        state.extend(self.inner.as_mut()?.split(slot, child, argument)?);
+        state.extend(self.inner.split(slot, child, argument)?);
         Some(state)
     }
 
     fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Loading> {
-        let inner =
-            self.inner.as_mut().filter(|_| self.steps.is_some())?.split_in_memory(slot, child, argument)?;
+        self.steps.as_ref()?;
+        let inner = self.inner.split_in_memory(slot, child, argument)?;
         self.record_cut(slot, child, argument)?;
         let counter = self.groups[slot as usize].to_bytes().to_vec();
-        Some(Loading { counter, filler: self.filler_bytes, inner: Some(inner) })
+        Some(Loading { counter, filler: self.filler_bytes, inner })
     }
 
     fn supports_merges(&self) -> bool {
-        self.cuts.is_some() && self.inner.as_ref().is_some_and(|inner| inner.supports_merges())
+        self.cuts.is_some() && self.inner.supports_merges()
     }
 
     fn accepts_merge(&self, slot: u32, right: GroupId, state: &[u8]) -> bool {
-        let parts = self.inner.as_ref().zip(state.get(HEADER + self.filler_bytes as usize..));
-        parts.is_some_and(|(inner, state)| inner.accepts_merge(slot, right, state))
+        let state = state.get(HEADER + self.filler_bytes as usize..);
+        state.is_some_and(|state| self.inner.accepts_merge(slot, right, state))
     }
 
     fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
         let inner_state = state.get(HEADER + self.filler_bytes as usize..);
         self.record(slot, || Some(Step::Merge(right, inner_state?.to_vec())));
-        let (Some(inner), Some(cuts), Some(counter), Some(rest)) =
-            (&mut self.inner, &self.cuts, state.first_chunk(), inner_state)
-        else {
+        let (Some(cuts), Some(counter), Some(rest)) = (&self.cuts, state.first_chunk(), inner_state) else {
             return Err(BadSnapshot::Truncated { bytes: state.len() as u64 });
         };
-        inner.merge(slot, right, rest)?;
+        self.inner.merge(slot, right, rest)?;
         let groups = (self.ids[slot as usize], right);
         let join = self.groups[slot as usize].join(groups, CommandCounter::from_bytes(*counter));
         cuts.borrow_mut().push(Reshape::Join(join));
@@ -657,10 +602,10 @@ impl StateMachine for Machine {
     }
 
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
-        self.inner.as_ref()?.entry_moved(slot, inner_command(payload)?)
+        self.inner.entry_moved(slot, inner_command(payload)?)
     }
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
-        self.inner.as_ref()?.query_moved(slot, self.inner_query(request)?)
+        self.inner.query_moved(slot, self.inner_query(request)?)
     }
 }
