@@ -190,8 +190,12 @@ impl Mender<'_> {
             return Ok(None);
         }
         let directory = self.client.0.service.directory();
-        // Nodes that have never heard of a catalog found one by themselves.
-        if let Some(mut group) = directory.catalog.filter(|_| directory.overview.is_none()) {
+        if directory.overview.is_none() {
+            // A node that has left the catalog forgets it at a restart, but still refuses its id. So the
+            // nodes may be unable to found one by themselves.
+            let lost = self.recovered.without_survivor.iter().map(|group| group.0);
+            let known = lost.filter(|id| CATALOG_GROUPS.contains(id)).chain(directory.catalog);
+            let mut group = known.max().unwrap_or(CATALOG_GROUPS.start);
             let voters = self.recovered.survivors.iter().copied().take(3).collect();
             let create = Request::operate(GroupOperation::Create { voters });
             self.retry("a new catalog", async || {
