@@ -202,6 +202,27 @@ fn seeds_with_merges_reach_their_cases() {
 }
 
 #[test]
+fn catalog_goes_on_after_a_recovery() {
+    reach(&[
+        // The survivor has left the lost catalog, and has forgotten it at a restart.
+        (
+            "--seed 46 --ticks 1500 --cores 1 --recover --catalog",
+            &["catalog: replaced", "catalog: lost keys served again"],
+        ),
+        // The survivor knows the catalog's id as that of a removed group.
+        (
+            "--seed 19 --profile disk --ticks 1500 --on-disk --programs --recover --core-moves --catalog --levels 8",
+            &["catalog: replaced"],
+        ),
+        // The highest hash slots are lost.
+        (
+            "--seed 188 --profile network --ticks 3000 --on-disk --machine kv --recover --core-moves --catalog --levels 6,7",
+            &["catalog: lost keys served again"],
+        ),
+    ]);
+}
+
+#[test]
 fn seeds_with_crowded_logs_reach_their_cases() {
     reach(&[
         // A follower throttles its leaders, and so hears nothing of its lag.

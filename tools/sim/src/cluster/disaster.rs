@@ -11,8 +11,8 @@ use super::node::{CLUSTER, CoreAt};
 #[derive(Debug, Default)]
 pub(crate) struct Disaster {
     pub(crate) has_struck: bool,
-    /// The catalog goes on, as it does with rows. It may use an id again, or repeat a split or merge that was undone. So the directory
-    /// only lists the ids from then on, and the checks go by key.
+    /// The catalog goes on. It may use an id again, or repeat a split or merge that was undone. So the
+    /// directory only lists the ids from then on, and the checks go by key.
     pub(crate) keeps_catalog: bool,
     /// The nodes are those of a new cluster, from a backup.
     pub(crate) is_restored: bool,

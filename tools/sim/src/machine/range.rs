@@ -111,6 +111,11 @@ impl KeyRange {
     }
 }
 
+/// Whether a split gives the keys of a lost neighbour to an empty child.
+fn is_reclaim(argument: &[u8]) -> bool {
+    argument.len() > api::KeyRange::BOUND_BYTES_MAX
+}
+
 impl GroupState for KeyRange {
     const SPLITS: bool = true;
     const MERGES: bool = true;
@@ -163,11 +168,20 @@ impl GroupState for KeyRange {
 
     /// The argument is the child's first key, and in runs with merges the parent's id; or else an [`ordered_name`]. Each half must get a key.
     fn accepts_split(&self, argument: &[u8]) -> bool {
+        if is_reclaim(argument) {
+            return self.1.accepts_split(argument);
+        }
         let first = usize::from(argument[0]);
         first > 0 && self.0[first - 1].is_owned() && self.0[first].is_owned()
     }
 
     fn split(&mut self, child: GroupId, argument: &[u8]) -> Option<KeyRange> {
+        if is_reclaim(argument) {
+            let (bounds, end) = (self.1.split(child, argument), self.owned().end);
+            self.0[end..].fill(Key::MovedTo(child));
+            let key = |at| bounds.moved(&ordered_name(at as u32)).map_or(Key::Unset, Key::MovedTo);
+            return Some(KeyRange::of(std::array::from_fn(key)));
+        }
         let mut upper = KeyRange([Key::Foreign; KEYS], api::KeyRange::default());
         if let [first, _] = *argument {
             upper = self.clone();

@@ -63,8 +63,8 @@ impl Observer for Recovery {
     fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         for &ChangedSlot { slot, now, .. } in changed.iter().filter(|changed| took_over(changed)) {
             // A catalog that goes on may give the id of a lost group to a new one.
-            let creation =
-                world.core(at).filter(|_| world.plan().has_rows()).map(|core| core.creation_id(slot));
+            let reuses_ids = world.plan().has_rows() || world.cluster.disaster.keeps_catalog;
+            let creation = world.core(at).filter(|_| reuses_ids).map(|core| core.creation_id(slot));
             let first = *self.leaders.entry((now.id, creation, now.term)).or_insert(at);
             ensure(first == at, "one leader per term", || format!("term {}", now.term))
                 .map_err(|broken| broken.in_group(now.id))?;

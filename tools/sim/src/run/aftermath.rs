@@ -26,6 +26,9 @@ const RETURN_SECONDS_MAX: u32 = 10;
 /// How many of its groups are then asked to serve.
 const ASKED_GROUPS_MAX: usize = 8;
 
+pub(super) const LOCAL_READ: Kind =
+    Kind::Read(ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO });
+
 /// What the survivors had at the first plan.
 #[derive(Default)]
 pub(super) struct Survived {
@@ -245,8 +248,7 @@ pub(super) fn check_owners(
 }
 
 /// Asks a node's replica.
-fn keys_of(world: &mut World, node: usize, group: GroupId) -> Result<Option<u16>, Box<Violation>> {
-    let read = Kind::Read(ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO });
+pub(super) fn keys_of(world: &mut World, node: usize, group: GroupId) -> Result<Option<u16>, Box<Violation>> {
     let has_slots = world.setup.shape.has_slots;
     let query = if has_slots { [&[u8::MAX; 8], OWNERSHIP_QUERY].concat() } else { OWNED_KEYS_QUERY.into() };
     // The reply follows the counter. A group with hash slots that was never split has all of them.
@@ -257,11 +259,11 @@ fn keys_of(world: &mut World, node: usize, group: GroupId) -> Result<Option<u16>
         }
         None => Some(u16::MAX),
     };
-    Ok(ask(world, node, group, read, &query)?.and_then(Result::ok).and_then(keys_in))
+    Ok(ask(world, node, group, LOCAL_READ, &query)?.and_then(Result::ok).and_then(keys_in))
 }
 
 /// `None` if the replica's core is down.
-fn ask(
+pub(super) fn ask(
     world: &mut World,
     node: usize,
     group: GroupId,

@@ -8,6 +8,7 @@ mod control;
 mod event_loop;
 mod heal;
 mod liveness;
+mod mending;
 pub(crate) mod minimise;
 pub mod multi_run;
 mod recovery;

@@ -17,6 +17,7 @@ use super::backups::Backups;
 use super::event_loop::{run_for, start_world};
 use super::heal::heal;
 use super::liveness::{load_then_settle, run_final_checks};
+use super::mending::catalog_goes_on;
 use super::transport::WorldTransport;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
@@ -46,14 +47,14 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
     world.cluster.disaster.has_struck = true;
     (0..world.nodes()).for_each(|node| world.services.stop(node));
     if world.setup.shape.has_catalog {
-        // The last check is that of the clients by key, who need the services.
+        // The last check is that of the clients by key, who need the services. It runs once they are back.
         world.programs.finally.pop();
     }
     world.keep_observers(|observer| observer.outlasts_recovery());
     destroy_others(world, &survivors)?;
     heal(world)?;
     let mut survived = None;
-    let has_losses = recover_until_done(world, &mut random, &mut survived)?;
+    let (has_losses, done) = recover_until_done(world, &mut random, &mut survived)?;
     let survived = survived.unwrap_or_default();
     for group in world.cluster.directory.ids().collect::<Vec<_>>() {
         let record = &world.cluster.directory[group];
@@ -84,7 +85,8 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
         run_final_checks(world)?;
     }
     world.notify(|observer, world| observer.finished(world))?;
-    return_lost_nodes(world)
+    return_lost_nodes(world)?;
+    catalog_goes_on(world, &done, &mut random)
 }
 
 /// Runs the faults. Some survivors stop early, so that they miss what happens last.
@@ -140,12 +142,13 @@ fn give_up(world: &mut World, node: usize) -> CheckResult {
     Ok(())
 }
 
-/// Repeats the recovery as an operator would, until a plan finds nothing to do. Returns whether any group was given up.
+/// Repeats the recovery as an operator would, until a plan finds nothing to do. Returns whether any group was
+/// given up, and the last result.
 fn recover_until_done(
     world: &mut World,
     random: &mut Random,
     survived: &mut Option<Survived>,
-) -> Result<bool, Box<Violation>> {
+) -> Result<(bool, RecoveryPlan), Box<Violation>> {
     let disturbed = random.below(DISTURBED_MAX + 1);
     let (mut has_losses, mut last) = (false, None);
     for attempt in 0..=disturbed + CALM_MAX {
@@ -155,8 +158,10 @@ fn recover_until_done(
         let result =
             attempt_recovery(world, Random::new(random.next_u64()), attempt < disturbed, argument, survived)?;
         match &result {
-            Ok((plan, _)) if attempt >= disturbed && plan.groups.is_empty() && plan.hindered.is_empty() => {
-                return Ok(has_losses || !plan.without_survivor.is_empty());
+            Ok((plan, done))
+                if attempt >= disturbed && plan.groups.is_empty() && plan.hindered.is_empty() =>
+            {
+                return Ok((has_losses || !plan.without_survivor.is_empty(), done.clone()));
             }
             Ok((plan, done)) => {
                 has_losses |= !plan.without_survivor.is_empty() || !done.without_survivor.is_empty()

@@ -1,6 +1,6 @@
 //! Carries out the calls of programs. The production [`Route`] chooses the nodes and decides when a call ends.
 
-use logdrive::api::{Action, Error, ReadPolicy};
+use logdrive::api::{Action, Error, ReadPolicy, SYSTEM_GROUPS};
 use logdrive::mesh::{Kind, SessionKind};
 use logdrive::runtime::{Route, Step, View};
 use logdrive_shard::{GroupId, NodeId};
@@ -10,7 +10,6 @@ use super::requests::{begin_attempt, hand_over, payload_of};
 use super::state::World;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::Nanos;
-use crate::cluster::directory::CATALOG;
 use crate::counts::Tally;
 use crate::random::chance;
 use crate::workload::mesh::ANONYMOUS_CLIENT;
@@ -72,7 +71,7 @@ fn catalog_op(
         return None;
     }
     let is_for_rows = world.setup.shape.has_rows && Keyed::decode(payload).is_none();
-    if is_local || group == CATALOG || is_for_rows || payload.len() > size_of::<Piped>() {
+    if is_local || SYSTEM_GROUPS.contains(&group.0) || is_for_rows || payload.len() > size_of::<Piped>() {
         return Some(world.requests().begin_verbatim(kind, group, ANONYMOUS_CLIENT, payload));
     }
     let keyed = Keyed::decode(payload)?;

@@ -24,13 +24,14 @@ const STALL_POLL: Nanos = 10 * MILLISECOND;
 
 const REPEATS_ONE_IN: u64 = 200;
 
-/// Starts the service of a node that has started. One that its peers refuse could affect nobody, and only with rows does any outlast a disaster.
+/// Starts the service of a node that has started. One that its peers refuse could affect nobody. Without
+/// rows, the services pause from a disaster until its recovery has been checked.
 pub(crate) fn start_service(world: &mut World, node: usize) {
     let has_ended = world.cluster.disaster.has_struck && !world.cluster.disaster.keeps_catalog;
     if world.setup.shape.has_catalog && !world.has_lost_data(node) && !has_ended {
         let host = SimHost::new(&world.cluster, SimClient::new(GroupId(1), node, &world.programs.mailbox));
         if world.cluster.disaster.keeps_catalog {
-            // A plot starts it on a node that has been running.
+            // The node may have been running without it.
             let id = world.cluster.nodes[node].id;
             let held = world.cluster.directory.ids().filter(|group| world.replica(node, *group).is_some());
             host.on_turn(

@@ -19,16 +19,16 @@ use crate::workload::programs::builtin::LONG;
 use crate::world::programs::poll_programs;
 use crate::world::state::World;
 
-pub(super) type Checked<T> = Result<T, Box<Violation>>;
+pub(crate) type Checked<T> = Result<T, Box<Violation>>;
 
-pub(super) struct Client {
-    pub(super) ranges: RangeClient,
+pub(crate) struct Client {
+    pub(crate) ranges: RangeClient,
     pub(super) any: GroupClient,
 }
 
 impl Client {
     /// A client on the first node that runs.
-    pub(super) fn new(world: &World) -> Checked<Client> {
+    pub(crate) fn new(world: &World) -> Checked<Client> {
         let shared = world.services.shared.borrow();
         let client = shared.nodes.values().find_map(|handles| {
             Some(Client { ranges: handles.ranges.clone()?, any: handles.host.client(GroupId(1)) })
@@ -36,7 +36,7 @@ impl Client {
         client.ok_or_else(|| Violation::new("a survivor runs", String::new()))
     }
 
-    pub(super) fn deadline(&self, patience: Duration) -> Instant {
+    pub(crate) fn deadline(&self, patience: Duration) -> Instant {
         self.any.now() + patience
     }
 
@@ -79,7 +79,7 @@ fn unserved(error: impl Debug) -> Box<Violation> {
 }
 
 /// Runs the world until a future is ready. It must have a deadline of its own.
-pub(super) fn wait<T>(world: &mut World, future: impl Future<Output = T>) -> Checked<T> {
+pub(crate) fn wait<T>(world: &mut World, future: impl Future<Output = T>) -> Checked<T> {
     Ok(wait_for_all(world, [future], Duration::MAX)?.remove(0))
 }
 

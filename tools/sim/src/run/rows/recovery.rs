@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logdrive::maintenance::{RecoverOptions, RecoveryPlan, SplitArgument};
+use logdrive::maintenance::{RecoveryPlan, SplitArgument};
 use logdrive_shard::{GroupId, Random};
 
-use super::client::{Checked, Client, wait, wait_for_all};
+use super::client::{Checked, Client, wait_for_all};
 use super::plots::Plot;
 use super::restore::maybe_restore;
 use super::sequel::go_on;
@@ -20,10 +20,10 @@ use crate::run::aftermath::{Survived, is_held};
 use crate::run::backups::Backups;
 use crate::run::event_loop::{run_for, start_world};
 use crate::run::heal::heal;
+use crate::run::mending::mend_ranges;
 use crate::run::recovery::{
     CALM_MAX, DISTURBED_MAX, attempt_recovery, choose_survivors, destroy_others, follow_up,
 };
-use crate::workload::programs::builtin::LONG;
 use crate::world::state::World;
 
 /// The rows in the survivors' stores, by node and range.
@@ -51,7 +51,10 @@ pub(crate) fn phases(world: &mut World) -> CheckResult {
     // The nodes are left to themselves until the operator comes.
     run_for(world, SECOND + random.below(2 * SECOND))?;
     let done = recover_once(world, &mut random)?;
-    mend(world, &done, random.next_u64())?;
+    let has_lost_keys = mend_ranges(world, &done, random.next_u64())?;
+    world.mark("rows: recovered", true);
+    world.mark("rows: lost keys served again", has_lost_keys);
+    world.mark("rows: catalogs replaced", !is_held(world, CATALOG));
     let served = Client::new(world)?.versions(world)?;
     check_kept(world, &copies, served)?;
     go_on(world, served, &mut random)?;
@@ -86,17 +89,6 @@ fn split_argument(world: &mut World) -> Checked<SplitArgument> {
     let known =
         BTreeMap::from_iter(wait_for_all(world, calls, Duration::from_secs(1))?.into_iter().flatten());
     Ok(Box::new(move |_, child, _| known.get(&child).cloned()))
-}
-
-fn mend(world: &mut World, done: &RecoveryPlan, token: u64) -> CheckResult {
-    let (client, mut options) = (Client::new(world)?, RecoverOptions::new(&world.cluster.disaster.lost));
-    options.discard_lost_groups = true;
-    let lost = wait(world, client.ranges.mend(&options, done, client.deadline(2 * LONG), token))?
-        .map_err(|error| Violation::new("the catalog can be mended", format!("{error:?}, after {done:?}")))?;
-    world.mark("rows: recovered", true);
-    world.mark("rows: lost keys served again", !lost.is_empty());
-    world.mark("rows: catalogs replaced", !is_held(world, CATALOG));
-    Ok(())
 }
 
 /// Each row that a survivor had is served or set aside, in that version or a later one, unless the operator has given its range up.
