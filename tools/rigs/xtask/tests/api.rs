@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
+use std::sync::OnceLock;
 
 use tempfile::TempDir;
 
@@ -41,11 +42,12 @@ fn checkout(files: &[(&str, &str)]) -> TempDir {
 
 /// A workspace with the listing of [`RELEASE`] as release `one`.
 fn successor(files: &[(&str, &str)]) -> TempDir {
-    let listing = xtask(checkout(&[("a/src/lib.rs", RELEASE)]).path(), &["api", "."]);
+    static LISTING: OnceLock<Output> = OnceLock::new();
+    let listing = LISTING.get_or_init(|| xtask(checkout(&[("a/src/lib.rs", RELEASE)]).path(), &["api", "."]));
     assert!(listing.status.success(), "{listing:?}");
     let folder = checkout(files);
     fs::create_dir_all(folder.path().join("tools/rigs/xtask/api")).expect("a folder");
-    fs::write(folder.path().join("tools/rigs/xtask/api/one.api"), listing.stdout).expect("a file");
+    fs::write(folder.path().join("tools/rigs/xtask/api/one.api"), &listing.stdout).expect("a file");
     folder
 }
 

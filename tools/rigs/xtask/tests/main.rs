@@ -1,6 +1,7 @@
 //! The tidy test of this repository, and tests of the checks on made-up workspaces.
 
 mod api;
+mod architecture;
 mod common;
 mod tidy;
 

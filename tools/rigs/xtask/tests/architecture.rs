@@ -1,0 +1,30 @@
+//! `ARCHITECTURE.md` agrees with the rules.
+
+use std::collections::BTreeSet;
+
+use logdrive_xtask::rules::RULES;
+
+const PAGE: &str = include_str!("../../../../ARCHITECTURE.md");
+
+#[test]
+fn published_crates_are_listed_by_layer() {
+    let house = PAGE.split_once("## The house").unwrap().1.split("```").nth(1).unwrap();
+    let rows = house.lines().filter(|line| !line.starts_with(' '));
+    let names = rows.filter_map(|line| line.split_whitespace().nth(1));
+    let mut listed = names.filter(|name| name.starts_with("logdrive"));
+    let is_rig = |name: &str| ["chaos", "testkit", "xtask"].iter().any(|rig| name.contains(rig));
+    for layer in RULES.crates.split('<') {
+        let expected = BTreeSet::from_iter(layer.split_whitespace().filter(|name| !is_rig(name)));
+        assert_eq!(BTreeSet::from_iter(listed.by_ref().take(expected.len())), expected);
+    }
+    assert_eq!(listed.next(), None);
+}
+
+#[test]
+fn activities_are_listed_from_the_top() {
+    let row = PAGE.lines().find(|line| line.starts_with("| activities |")).unwrap();
+    let listed = row.split_once("from the top:").unwrap().1.split('`').skip(1).step_by(2);
+    let (_, layers) = RULES.layers.iter().find(|(folder, _)| folder.ends_with("/activities")).unwrap();
+    let expected = layers.split_whitespace().rev().filter(|name| !["<", "lend", "mod"].contains(name));
+    assert_eq!(Vec::from_iter(listed), Vec::from_iter(expected));
+}
