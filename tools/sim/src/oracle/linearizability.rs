@@ -8,10 +8,8 @@ use std::fmt::Write;
 
 use logdrive::api::Error;
 use logdrive::kv::Reply;
+use logdrive_linear::{ABSENT, Action, INVALID, NEVER, Operation, Verdict, decide, is_valid_order};
 use logdrive_shard::GroupId;
-use logdrive_support::linearizability::{
-    ABSENT, Action, INVALID, NEVER, Operation, Verdict, decide, is_valid_order,
-};
 
 use crate::check::{CheckResult, Violation};
 use crate::machine::range::KeyAction;

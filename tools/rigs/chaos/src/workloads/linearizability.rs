@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-pub(super) use logdrive_support::linearizability::{ABSENT, Action, INVALID, NEVER, Operation};
-use logdrive_support::linearizability::{Verdict, decide, reduce};
+pub(super) use logdrive_linear::{ABSENT, Action, INVALID, NEVER, Operation};
+use logdrive_linear::{Verdict, decide, reduce};
 
 use crate::report::{after, count, now, say, seconds};
 

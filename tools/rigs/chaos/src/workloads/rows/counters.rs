@@ -8,7 +8,7 @@ use logdrive_db::{ReadPolicy, RequestId};
 
 use crate::client::{Client, has_not_run, text};
 use crate::options::Options;
-use crate::report::{count, lock, now};
+use crate::report::{lock, now};
 use crate::workloads::linearizability::{ABSENT, Action, NEVER, Operation, evidence, is_violated};
 use crate::workloads::load::{Kept, Workload};
 use crate::workloads::tags::tags;
