@@ -4,14 +4,13 @@
 //! defines the item, through any re-exports and globs. Comments, `#[cfg(test)]` code, `mod` declarations and pure
 //! re-exports import nothing.
 //!
-//! The checker reads tokens and knows no types, so a method call is not an import. A `use` inside a function counts
-//! for its whole module.
+//! The checker knows no types, so a method call is not an import. A `use` inside a function counts for
+//! its whole module.
 
 mod cycles;
 mod graph;
 mod imports;
 mod layers;
-mod lexer;
 mod modules;
 
 use std::path::{Path, PathBuf};

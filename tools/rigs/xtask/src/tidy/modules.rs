@@ -1,11 +1,14 @@
 //! Reads the module trees of crates: what each module defines, binds with `use`, and mentions in its code.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
-
-use super::lexer::{Token, Tree, lex};
+use anyhow::{Context, Result, anyhow, ensure};
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
+use syn::punctuated::Punctuated;
+use syn::visit::{self, Visit};
+use syn::{Attribute, Expr, ExprLit, Ident, Item, ItemMod, Lit, Meta, Token, UseTree, Visibility};
 
 /// An index into [`Modules::all`].
 pub(super) type ModuleId = usize;
@@ -42,17 +45,6 @@ pub(super) enum Meaning {
     Use(Vec<String>),
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Place {
-    /// Directly in a module.
-    Items,
-    /// Directly in the braces of an enum.
-    Variants,
-    Code,
-}
-
-const DECLARING: [&str; 8] = ["struct", "enum", "union", "trait", "type", "fn", "const", "static"];
-
 impl<'a> Modules<'a> {
     pub(super) fn new(root: &'a Path, with_tests: bool) -> Self {
         Self { all: Vec::new(), root, with_tests }
@@ -68,123 +60,50 @@ impl<'a> Modules<'a> {
         let source = std::fs::read_to_string(self.root.join(file))
             .with_context(|| format!("cannot read {}", file.display()))?;
         let path_base = folder_of(file);
-        self.add(
-            Module { file: file.to_owned(), parent, folder, path_base, ..Module::default() },
-            &lex(&source),
-        )
+        let module = Module { file: file.to_owned(), parent, folder, path_base, ..Module::default() };
+        // Of tests, only the tree of files matters.
+        if self.with_tests && !source.contains("mod ") {
+            return self.add(module, &[]);
+        }
+        let syntax = syn::parse_file(&source)
+            .map_err(|error| anyhow!("{}:{}: {error}", file.display(), error.span().start().line))?;
+        self.add(module, if self.includes(&syntax.attrs) { &syntax.items } else { &[] })
     }
 
-    fn add(&mut self, module: Module, trees: &[Tree<'_>]) -> Result<ModuleId> {
+    fn add(&mut self, module: Module, items: &[Item]) -> Result<ModuleId> {
         let id = self.all.len();
         self.all.push(module);
-        self.scan(id, trees, Place::Items)?;
+        for item in items {
+            let (attributes, declared) = head(item);
+            if !self.includes(attributes) {
+                continue;
+            }
+            let meaning = if let Item::Mod(child) = item {
+                Meaning::Module(self.add_child(id, child)?)
+            } else {
+                self.all[id].visit_item(item);
+                Meaning::Item
+            };
+            if let Some((name, public)) = declared {
+                self.all[id].bind(name.to_string(), meaning, public);
+            }
+        }
         Ok(id)
     }
 
-    fn scan(&mut self, id: ModuleId, trees: &[Tree<'_>], place: Place) -> Result<()> {
-        let token = |index: usize| trees.get(index).map_or(&Token::Other, |tree| &tree.token);
-        let (mut next, mut public, mut path_attribute, mut in_enum) = (0, false, None, false);
-        let mut expects_variant = place == Place::Variants;
-        while next < trees.len() {
-            let start = next;
-            next += 1;
-            match (token(start), token(next)) {
-                (Token::Punct(b'#'), Token::Punct(b'!')) => {
-                    if matches!(token(next + 1), Token::Group(b'[', inside) if self.excludes(inside)) {
-                        break;
-                    }
-                    next += 2;
-                }
-                (Token::Punct(b'#'), Token::Group(b'[', inside)) => {
-                    next += 1;
-                    match &inside.iter().map(|tree| &tree.token).collect::<Vec<_>>()[..] {
-                        _ if self.excludes(inside) => {
-                            next += item_length(&trees[next..]);
-                            path_attribute = None;
-                        }
-                        [Token::Word("path"), _, Token::Text(path)] => path_attribute = Some(*path),
-                        [Token::Word("derive"), ..] => {}
-                        [_, Token::Group(_, arguments)] => self.scan(id, arguments, Place::Code)?,
-                        _ => {}
-                    }
-                }
-                (Token::Word("pub"), after) => {
-                    public = true;
-                    next += usize::from(place == Place::Items && matches!(after, Token::Group(b'(', _)));
-                }
-                (Token::Word("use"), after) if *after != Token::Punct(b'<') => {
-                    next += trees[next..].iter().take_while(|tree| tree.token != Token::Punct(b';')).count();
-                    self.all[id].add_use(&trees[start + 1..next], Vec::new(), public);
-                }
-                (Token::Word("mod"), Token::Word(name)) => {
-                    let child = self.add_child(id, name, token(next + 1), path_attribute.take())?;
-                    self.all[id].bind(name, Meaning::Module(child), std::mem::take(&mut public));
-                    next += 2;
-                }
-                (Token::Word("macro_rules"), _) => {
-                    if let Token::Word(name) = token(next + 1) {
-                        self.all[id].bind(name, Meaning::Item, false);
-                        next += 2;
-                    }
-                }
-                (Token::Word(keyword), Token::Word(name))
-                    if DECLARING.contains(keyword) && *token(start.wrapping_sub(1)) != Token::Punct(b'*') =>
-                {
-                    if matches!(*name, "fn" | "unsafe" | "async" | "extern") {
-                        continue;
-                    }
-                    if place == Place::Items {
-                        self.all[id].bind(name, Meaning::Item, public);
-                    }
-                    in_enum = *keyword == "enum";
-                    next += 1;
-                }
-                (Token::Word(_), _) if expects_variant => expects_variant = false,
-                (Token::Word(word), after) => {
-                    // Most words are variables and fields, which are not paths.
-                    let may_be_item = word.starts_with(char::is_uppercase)
-                        || matches!(after, Token::PathSeparator | Token::Group(b'(', _) | Token::Punct(b'!'));
-                    let before = token(start.wrapping_sub(1));
-                    if may_be_item && !matches!(before, Token::Punct(b'.') | Token::PathSeparator) {
-                        let mut path = vec![(*word).to_owned()];
-                        while let (Token::PathSeparator, Token::Word(segment)) =
-                            (token(next), token(next + 1))
-                        {
-                            path.push((*segment).to_owned());
-                            next += 2;
-                        }
-                        self.all[id].mentions.entry(path).or_insert(trees[start].line);
-                    }
-                }
-                (Token::Group(bracket, inside), _) => {
-                    let variants = *bracket == b'{' && std::mem::take(&mut in_enum);
-                    self.scan(id, inside, if variants { Place::Variants } else { Place::Code })?;
-                    public &= *bracket != b'{';
-                }
-                (Token::Punct(b';'), _) => public = false,
-                (Token::Punct(b','), _) => expects_variant = place == Place::Variants,
-                _ => {}
-            }
-        }
-        Ok(())
-    }
-
-    fn add_child(
-        &mut self,
-        id: ModuleId,
-        name: &str,
-        body: &Token<'_>,
-        path: Option<&str>,
-    ) -> Result<ModuleId> {
+    fn add_child(&mut self, id: ModuleId, child: &ItemMod) -> Result<ModuleId> {
         let parent = &self.all[id];
-        let folder = parent.folder.join(name);
-        if let Token::Group(_, inside) = body {
+        let folder = parent.folder.join(child.ident.to_string().trim_start_matches("r#"));
+        if let Some((_, items)) = &child.content {
             let (file, path_base) = (parent.file.clone(), folder.clone());
             return self
-                .add(Module { file, parent: Some(id), folder, path_base, ..Module::default() }, inside);
+                .add(Module { file, parent: Some(id), folder, path_base, ..Module::default() }, items);
         }
-        if let Some(path) = path {
-            let file = normalize(&parent.path_base.join(path));
+        if let Some(attribute) = child.attrs.iter().find(|attribute| attribute.path().is_ident("path"))
+            && let Expr::Lit(ExprLit { lit: Lit::Str(path), .. }) =
+                &attribute.meta.require_name_value()?.value
+        {
+            let file = normalize(&parent.path_base.join(path.value()));
             return self.add_file(&file, folder_of(&file), Some(id));
         }
         let file = folder.with_extension("rs");
@@ -192,84 +111,179 @@ impl<'a> Modules<'a> {
         self.add_file(&file, folder, Some(id))
     }
 
-    /// Whether an attribute limits its item to tests or documentation.
-    fn excludes(&self, attribute: &[Tree<'_>]) -> bool {
-        fn requires_test(condition: &[Tree<'_>]) -> bool {
-            condition.iter().enumerate().any(|(index, tree)| match &tree.token {
-                Token::Word(word) => matches!(*word, "test" | "doc" | "doctest"),
-                Token::Group(_, inside) if index > 0 => {
-                    matches!(condition[index - 1].token, Token::Word("cfg" | "all")) && requires_test(inside)
-                }
-                _ => false,
-            })
-        }
-        !self.with_tests
-            && attribute.first().is_some_and(|tree| tree.token == Token::Word("cfg"))
-            && requires_test(attribute)
+    fn includes(&self, attributes: &[Attribute]) -> bool {
+        self.with_tests || !is_for_tests(attributes)
     }
 }
 
 impl Module {
-    fn bind(&mut self, name: &str, meaning: Meaning, public: bool) {
-        self.names.entry(name.to_owned()).or_default().push(Binding { meaning, public });
+    fn bind(&mut self, name: String, meaning: Meaning, public: bool) {
+        self.names.entry(name).or_default().push(Binding { meaning, public });
     }
 
-    fn add_use(&mut self, trees: &[Tree<'_>], mut path: Vec<String>, public: bool) {
-        let mut alias = None;
-        for (index, tree) in trees.iter().enumerate() {
-            match &tree.token {
-                Token::Word("as") => {
-                    alias = trees.get(index + 1);
-                    break;
-                }
-                Token::Word("self") if !path.is_empty() => {}
-                Token::Word(segment) => path.push((*segment).to_owned()),
-                // A leading `::` names another crate, whatever this module defines.
-                Token::PathSeparator if path.is_empty() => path.push("::".to_owned()),
-                Token::Punct(b'*') => {
-                    return self.globs.push(Binding { meaning: Meaning::Use(path), public });
-                }
-                Token::Group(_, inside) => {
-                    for branch in inside.split(|tree| tree.token == Token::Punct(b',')) {
-                        self.add_use(branch, path.clone(), public);
-                    }
-                    return;
-                }
-                _ => {}
+    fn add_use(&mut self, tree: &UseTree, mut path: Vec<String>, public: bool) {
+        let (last, alias) = match tree {
+            UseTree::Path(step) => {
+                path.push(step.ident.to_string());
+                return self.add_use(&step.tree, path, public);
             }
-        }
-        let (Some(first), Some(last)) = (trees.first(), path.last()) else { return };
-        let name = match alias {
-            Some(Tree { token: Token::Word(alias), .. }) => (*alias).to_owned(),
-            _ => last.clone(),
+            UseTree::Group(group) => {
+                return group.items.iter().for_each(|tree| self.add_use(tree, path.clone(), public));
+            }
+            UseTree::Glob(_) => return self.globs.push(Binding { meaning: Meaning::Use(path), public }),
+            UseTree::Name(name) => (&name.ident, None),
+            UseTree::Rename(name) => (&name.ident, Some(name.rename.to_string())),
         };
-        // A re-export counts only where the code mentions it. A trait may be imported without any other mention.
+        path.extend((last != "self").then(|| last.to_string()));
+        // A re-export counts only where the code mentions it. A trait may be imported without a mention.
         if !public {
-            self.mentions.entry(path.clone()).or_insert(first.line);
+            self.mentions.entry(path.clone()).or_insert(last.span().start().line);
         }
-        self.bind(&name, Meaning::Use(path), public);
+        self.bind(alias.or(path.last().cloned()).unwrap_or_default(), Meaning::Use(path), public);
+    }
+
+    /// A single name in lower case is taken for a variable, unless it is called.
+    fn mention<'a>(&mut self, mut names: impl Iterator<Item = &'a Ident>, is_called: bool) {
+        let Some(first) = names.next() else { return };
+        let mut path = vec![first.to_string()];
+        path.extend(names.map(Ident::to_string));
+        if is_called || path.len() > 1 || path[0].starts_with(char::is_uppercase) {
+            self.mentions.entry(path).or_insert_with(|| first.span().start().line);
+        }
     }
 }
 
-/// The number of trees in the item, statement, field or match arm at the start of `trees`.
-fn item_length(trees: &[Tree<'_>]) -> usize {
-    let (mut comma_ends, mut brace_ends) = (true, true);
-    let end = trees.iter().position(|tree| {
-        match tree.token {
-            Token::Word("use" | "let" | "const" | "static" | "type") if comma_ends => {
-                (comma_ends, brace_ends) = (false, false);
+/// Visits these kinds of syntax unless they are for tests.
+macro_rules! skip_tests {
+    ($($method:ident: $kind:ident),*) => {$(
+        fn $method(&mut self, node: &syn::$kind) {
+            if !is_for_tests(&node.attrs) {
+                visit::$method(self, node);
             }
-            Token::Word("fn" | "impl" | "struct" | "enum" | "trait") => {
-                (comma_ends, brace_ends) = (false, true)
-            }
-            Token::Punct(b';') => return true,
-            Token::Punct(b',') => return comma_ends,
-            Token::Group(b'{', _) => return brace_ends,
-            _ => {}
         }
-        false
-    });
-    end.map_or(trees.len(), |end| end + 1)
+    )*};
+}
+
+impl Visit<'_> for Module {
+    skip_tests! {
+        visit_arm: Arm, visit_expr_block: ExprBlock, visit_expr_if: ExprIf, visit_field: Field,
+        visit_expr_method_call: ExprMethodCall, visit_field_value: FieldValue, visit_local: Local,
+        visit_impl_item_const: ImplItemConst, visit_impl_item_fn: ImplItemFn, visit_stmt_macro: StmtMacro,
+        visit_trait_item_fn: TraitItemFn, visit_variant: Variant
+    }
+
+    fn visit_item(&mut self, item: &Item) {
+        match item {
+            _ if is_for_tests(head(item).0) => {}
+            Item::Use(item) => {
+                // A leading `::` names another crate, whatever this module defines.
+                let root = Vec::from_iter(item.leading_colon.iter().map(|_| "::".to_owned()));
+                self.add_use(&item.tree, root, is_public(&item.vis));
+            }
+            _ => visit::visit_item(self, item),
+        }
+    }
+
+    fn visit_visibility(&mut self, _: &Visibility) {}
+
+    fn visit_attribute(&mut self, attribute: &Attribute) {
+        if let Meta::List(list) = &attribute.meta
+            && !list.path.is_ident("derive")
+        {
+            self.visit_token_stream(&list.tokens);
+        }
+    }
+
+    fn visit_path(&mut self, path: &syn::Path) {
+        self.mention(names(path), false);
+        visit::visit_path(self, path);
+    }
+
+    fn visit_pat_ident(&mut self, pattern: &syn::PatIdent) {
+        self.mention([&pattern.ident].into_iter(), false);
+        visit::visit_pat_ident(self, pattern);
+    }
+
+    fn visit_expr_call(&mut self, call: &syn::ExprCall) {
+        if !is_for_tests(&call.attrs) {
+            if let Expr::Path(function) = &*call.func {
+                self.mention(names(&function.path), function.qself.is_none());
+            }
+            visit::visit_expr_call(self, call);
+        }
+    }
+
+    fn visit_macro(&mut self, call: &syn::Macro) {
+        self.mention(names(&call.path), true);
+        self.visit_token_stream(&call.tokens);
+    }
+
+    /// The arguments of macros and attributes have no known syntax, so whatever looks like a path counts.
+    fn visit_token_stream(&mut self, tokens: &TokenStream) {
+        let (mut path, mut marks) = (Vec::new(), String::new());
+        for token in tokens.clone() {
+            match token {
+                TokenTree::Punct(mark) => {
+                    marks.push(mark.as_char());
+                    continue;
+                }
+                TokenTree::Ident(name) if marks == "::" && !path.is_empty() => path.push(name),
+                TokenTree::Ident(name) => {
+                    self.mention(take(&mut path).iter(), false);
+                    let is_member = marks.ends_with("::") || (marks.ends_with('.') && !marks.ends_with(".."));
+                    path.extend((!is_member).then_some(name));
+                }
+                TokenTree::Group(group) => {
+                    let is_call = marks.is_empty() && group.delimiter() == Delimiter::Parenthesis;
+                    self.mention(take(&mut path).iter(), is_call || marks == "!");
+                    self.visit_token_stream(&group.stream());
+                }
+                TokenTree::Literal(_) => self.mention(take(&mut path).iter(), false),
+            }
+            marks.clear();
+        }
+        self.mention(path.iter(), false);
+    }
+}
+
+/// An item's attributes; and the name that it declares, with whether that is public.
+fn head(item: &Item) -> (&[Attribute], Option<(&Ident, bool)>) {
+    match item {
+        Item::Const(syn::ItemConst { attrs, vis, ident, .. })
+        | Item::Enum(syn::ItemEnum { attrs, vis, ident, .. })
+        | Item::Fn(syn::ItemFn { attrs, vis, sig: syn::Signature { ident, .. }, .. })
+        | Item::Mod(ItemMod { attrs, vis, ident, .. })
+        | Item::Static(syn::ItemStatic { attrs, vis, ident, .. })
+        | Item::Struct(syn::ItemStruct { attrs, vis, ident, .. })
+        | Item::Trait(syn::ItemTrait { attrs, vis, ident, .. })
+        | Item::Type(syn::ItemType { attrs, vis, ident, .. })
+        | Item::Union(syn::ItemUnion { attrs, vis, ident, .. }) => (attrs, Some((ident, is_public(vis)))),
+        Item::Macro(item) => (&item.attrs, item.ident.as_ref().map(|name| (name, false))),
+        Item::Impl(syn::ItemImpl { attrs, .. }) | Item::Use(syn::ItemUse { attrs, .. }) => (attrs, None),
+        _ => (&[], None),
+    }
+}
+
+fn is_public(visibility: &Visibility) -> bool {
+    !matches!(visibility, Visibility::Inherited)
+}
+
+fn names(path: &syn::Path) -> impl Iterator<Item = &Ident> {
+    path.segments.iter().map(|segment| &segment.ident)
+}
+
+/// Whether the attributes limit their item to tests or documentation.
+fn is_for_tests(attributes: &[Attribute]) -> bool {
+    fn requires_test(condition: &Meta) -> bool {
+        match condition {
+            Meta::Path(path) => ["test", "doc", "doctest"].iter().any(|name| path.is_ident(name)),
+            Meta::List(list) if list.path.is_ident("cfg") || list.path.is_ident("all") => list
+                .parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated)
+                .is_ok_and(|all| all.iter().any(requires_test)),
+            _ => false,
+        }
+    }
+    attributes.iter().any(|attribute| attribute.path().is_ident("cfg") && requires_test(&attribute.meta))
 }
 
 fn folder_of(file: &Path) -> PathBuf {
