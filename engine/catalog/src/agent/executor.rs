@@ -16,6 +16,10 @@ use crate::bulletin::{GroupReport, Underway};
 use crate::operation::{Change, Operation, Outcome, Phase};
 use crate::record::GroupRecord;
 
+/// A split that succeeds this often without showing was made before, and merged back. A catalog that a recovery
+/// has taken back in time may ask for one.
+const REPEATS_MAX: u32 = 10;
+
 impl Agent {
     pub(super) fn run_operations(&mut self) {
         let Some(running) = self.directory.overview.as_ref().map(|overview| overview.running.clone()) else {
@@ -26,6 +30,7 @@ impl Agent {
             self.operate(Job::Retire, replaced, GroupOperation::Remove);
         }
         self.own.outcomes.retain(|id, _| running.iter().any(|operation| operation.id == *id));
+        self.successes.retain(|id, _| running.iter().any(|operation| operation.id == *id));
         let waits = |operation: &Operation| {
             let mut led = operation.change.groups().filter_map(|group| self.own.leads.get(&group));
             led.any(|report| !has_begun(operation, report.underway.as_ref()))
@@ -75,6 +80,13 @@ impl Agent {
             .leads
             .get(&group)
             .filter(|led| led.is_settled && led.record.version >= before.version)?;
+        if self.successes.get(&operation.id) >= Some(&REPEATS_MAX)
+            && let Some((_, _, GroupOperation::Split { child, .. })) = self.next_step(operation)
+        {
+            return Some(format!(
+                "group {child} was split off before, and has been merged since; split again"
+            ));
+        }
         let is_outdated = match &operation.change {
             Change::Move { voters, .. } if led.record.voters == *voters => {
                 // A move that has changed the voters is worth finishing.

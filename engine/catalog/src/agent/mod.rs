@@ -118,6 +118,8 @@ pub struct Agent {
     excused: BTreeSet<u32>,
     /// When each task may run again: never while it is in flight.
     tasks: BTreeMap<Task, Moment>,
+    /// How often the main step of each running operation has succeeded.
+    successes: BTreeMap<u64, u32>,
     /// Only while this node leads the catalog.
     stalls: stalls::Stalls,
     /// By group that this node leads: since when its move has had no operation, and has lacked a node.
@@ -156,6 +158,7 @@ impl Agent {
             newest_term: (0, 0),
             excused: BTreeSet::new(),
             tasks: BTreeMap::new(),
+            successes: BTreeMap::new(),
             stalls: BTreeMap::new(),
             unowned_moves: BTreeMap::new(),
             has_limits: false,
@@ -327,6 +330,9 @@ impl Agent {
         if task.catalog == self.own.catalog && !is_early {
             self.own.outcomes.extend(executor::outcome(task.job, result));
             self.note_obstacle(task.job, result);
+            if let (Job::Run(id), Ok(())) = (task.job, result) {
+                *self.successes.entry(id).or_default() += 1;
+            }
         }
         self.wake_if(true);
     }
