@@ -37,7 +37,8 @@ jobs:
         part: ${{ fromJSON(needs.list.outputs.parts) }}
     container:
       # ci.yml explains the image and the options.
-      image: rust:1.95-trixie
+      # Bookworm has Redis 7.0, with which the long tier compares its answers.
+      image: rust:1.95-${{ matrix.part == 'long' && 'bookworm' || 'trixie' }}
       options: --init --privileged --volume /dev:/dev --ulimit memlock=-1:-1
     steps:
       - uses: actions/checkout@v5

@@ -113,7 +113,7 @@ pub enum DriveError {
     },
     /// The data directory is a copy, but a drive is not, and does not record the original's place.
     #[error(
-        "this data directory is a copy, but the drive at {} is not, so the original may still need it: copy the drive too, and name the \
+        "this data directory was copied, moved or restored without the drive at {}, so an original may still need it: copy the drive too, and name the \
          copy in the settings. If this directory replaces the original for good, run `touch {}`", drive.display(), record.display()
     )]
     NotCopied {

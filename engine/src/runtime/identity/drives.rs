@@ -73,6 +73,7 @@ pub(super) fn verify(
             Site::Drive(drive) if from != to || cores.is_some() => {
                 Err(DriveError::CopyMoves { drive: drive.clone(), cores })
             }
+            Site::Drive(drive) => check_copied_together(settings, drive),
             _ => Ok(()),
         });
     }

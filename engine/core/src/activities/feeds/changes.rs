@@ -16,6 +16,7 @@ use crate::owners::feeds::FeedRequest;
 use crate::owners::log::record::note_kind;
 use crate::owners::machine::outcomes::{Outcome, Outcomes};
 use crate::owners::machine::sessions::Sessions;
+use crate::panics::contained;
 use crate::parts::Parts;
 use crate::wire::EntryKind;
 
@@ -83,7 +84,7 @@ impl<'a> Source<'a> {
     ) -> Result<Option<Change>, ChangesError> {
         let Source { machine, outcomes, raft, slot, is_exact } = *self;
         let (payload, time) = match split_time(payload) {
-            (command, Some(time)) if machine.time_at(command) == Some(command.len()) => {
+            (command, Some(time)) if contained(|| machine.time_at(command)) == Ok(Some(command.len())) => {
                 if is_time_entry(payload) {
                     return Ok(None);
                 }

@@ -52,6 +52,9 @@ impl LifecycleHandler<'_> {
         let known = known.filter(|it| it.state == state && (it.proof.is_none() || it.configured_at >= index));
         let mut search = known.unwrap_or_else(|| OwnerSearch::new(state, index, heir.unwrap_or(group), now));
         search.wanted_at = now;
+        if search.unproven.is_none() {
+            search.configured_at = search.configured_at.max(index);
+        }
         self.advance_search(slot, &mut search);
         let proof = search.proof;
         self.parts.retirements.searches.insert(slot, search);

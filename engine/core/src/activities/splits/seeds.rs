@@ -14,6 +14,7 @@ use crate::activities::snapshots::claims::{is_overdrawn_by, lower_debt, owe_snap
 use crate::activities::snapshots::queries::is_writing_seed;
 use crate::api::{BadSnapshot, StateMachine};
 use crate::consensus::identity::child_of;
+use crate::consensus::pulses::hears;
 use crate::consensus::schedule::{after_elections, has_outgrown_seed, poll_again, poll_dynamic_soon};
 use crate::consensus::terms::inherit_term;
 use crate::mutant;
@@ -25,7 +26,8 @@ use crate::panics::contained;
 use crate::parts::Parts;
 use crate::snapshot::SnapshotId;
 
-/// How often a node tries to write a seed, each time after twice the pause. It goes on only while the split needs it.
+/// How often a node tries to write a seed, each time after twice the pause. It goes on only while the split
+/// needs it, or the child's other members are out of reach.
 const SEED_ATTEMPTS: u32 = 4;
 /// The most election timeouts that a seed waits for the snapshot of its parent.
 const PARENT_FIRST_ELECTIONS: u32 = 150;
@@ -80,7 +82,10 @@ impl SplitHandler<'_> {
         let has_ended = parent
             .map(|slot| &self.rafts[slot as usize])
             .is_none_or(|raft| raft.committed_membership().0 > seed.index && !raft.is_being_refounded());
-        if has_ended && seed.attempts == SEED_ATTEMPTS {
+        let is_hopeless = seed.attempts == SEED_ATTEMPTS
+            || (has_outgrown_seed(&self.parts.dynamic, slot, seed.index)
+                && self.parts.retirements.reported_removal(slot).is_some());
+        if has_ended && is_hopeless && self.goes_on_elsewhere(slot) {
             self.machine.forget(slot);
             return false;
         }
@@ -107,6 +112,15 @@ impl SplitHandler<'_> {
             seed.attempts = SEED_ATTEMPTS.min(seed.attempts + 1);
         }
         true
+    }
+
+    /// Whether an empty child hears its leader, or a voter of the configuration that has removed it.
+    fn goes_on_elsewhere(&self, slot: u32) -> bool {
+        let is_heard = |node| hears(&self.parts.peers, self.parts.now, node);
+        match self.parts.retirements.reported_removal(slot) {
+            Some((_, members)) => members.is_removal() || members.voters().iter().copied().any(is_heard),
+            None => is_heard(self.rafts[slot as usize].leader()),
+        }
     }
 
     /// A node that catches up may apply more splits at once than it could restart with. Their parents then take their snapshots first.
