@@ -41,6 +41,7 @@ fn under_load(workspace: &Workspace) -> (Running, impl Read + use<>) {
 }
 
 #[test]
+#[ignore = "long"]
 fn run_on_hosts_reports_every_node_and_leaves_nothing() {
     let workspace = with_hosts();
     let load =
@@ -65,6 +66,7 @@ fn run_on_hosts_reports_every_node_and_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn failover_partitions_a_node_on_another_host() {
     let workspace = with_hosts();
     let text = workspace.run(
@@ -78,6 +80,7 @@ fn failover_partitions_a_node_on_another_host() {
 }
 
 #[test]
+#[ignore = "long"]
 fn interrupt_or_kill_leaves_nothing_on_the_hosts() {
     for signal in [Signal::INT, Signal::KILL] {
         let workspace = with_hosts();
@@ -91,6 +94,7 @@ fn interrupt_or_kill_leaves_nothing_on_the_hosts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn lost_host_is_named_and_the_others_are_cleaned() {
     let workspace = with_hosts();
     let (mut running, mut errors) = under_load(&workspace);

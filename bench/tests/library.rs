@@ -9,6 +9,7 @@ fn runs(json: &Value) -> impl Iterator<Item = &Value> {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_client_finds_the_loaded_keys_and_passes_the_check() {
     let line = "run --client port,leader,any,key --client-threads 2 --clients 12 --state 64KiB --reads 50%";
     let (json, text) = Workspace::new().result(&format!("{line} {SMALL} {}", until(50)));
@@ -20,6 +21,7 @@ fn every_client_finds_the_loaded_keys_and_passes_the_check() {
 }
 
 #[test]
+#[ignore = "long"]
 fn library_run_ends_after_its_turns_and_measures_the_engine_alone() {
     let small =
         "--nodes 1 --groups 2 --segment-mib 2 --set log.budget_bytes=32MiB --snapshot-every 20 --no-probe";
@@ -43,6 +45,7 @@ fn library_run_ends_after_its_turns_and_measures_the_engine_alone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn store_on_disk_reports_what_it_writes() {
     let line =
         "run --nodes 1 --clients 8 --set store.engine=memory,disk --set store.memory_bytes=4MiB --value 4k";

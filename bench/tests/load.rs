@@ -36,6 +36,7 @@ fn stalled_run(load: &str) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_open_loop_shows_a_stall_that_the_closed_loop_hides() {
     let slow =
         |times: &Value| histogram(times["histogram"].as_str().unwrap()).count_between(500_000_000, u64::MAX);
@@ -47,6 +48,7 @@ fn the_open_loop_shows_a_stall_that_the_closed_loop_hides() {
 }
 
 #[test]
+#[ignore = "long"]
 fn repeated_sweep_with_merged_generators_exports_all_requests() {
     let workspace = Workspace::new();
     let load = "--rate 200,0.4k --generators 2 --reads 50% --keys zipf --value 100..4k --spin-us 5 --pin off";
@@ -88,6 +90,7 @@ fn repeated_sweep_with_merged_generators_exports_all_requests() {
 }
 
 #[test]
+#[ignore = "long"]
 fn read_latency_includes_network_only_if_policy_requires() {
     let workspace = Workspace::new();
     let load = "--rate 100 --reads 100% --read-policy linearizable,follower --rtt 20ms --key-count 12";

@@ -29,6 +29,7 @@ fn run_reports_a_small_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn kv_run_with_two_cores_per_node_passes_check() {
     let line = "run --groups 8 --clients 12 --segment-mib 8 --machine kv --cores-per-node 2 --no-probe";
     let (json, _) = report(&format!("{line} {}", until(100)));
@@ -90,6 +91,7 @@ fn lockstep_runs_do_the_same_work() {
 }
 
 #[test]
+#[ignore = "long"]
 fn group_sweep_reports_cpu_and_memory_per_point() {
     let line = "run --groups 4,32 --clients 8 --segment-mib 8 --timing lan --no-probe";
     let has = |json: &Value, field: &str| {

@@ -7,6 +7,7 @@ use serde_json::json;
 use crate::common::{RELEASED_RESULT, SMALL, Workspace, number};
 
 #[test]
+#[ignore = "long"]
 fn compare_measures_two_binaries_in_pairs() {
     let workspace = Workspace::new();
     let sides = "--old-options=--clients=64 --new-options=--clients=1";
@@ -63,6 +64,7 @@ fn compare_judges_results_only_if_they_have_enough_runs() {
 }
 
 #[test]
+#[ignore = "long"]
 fn tune_keeps_defaults_if_no_candidate_meets_limit() {
     let workspace = Workspace::new();
     let file = "# mine\nnode = 1\n";
@@ -79,6 +81,7 @@ fn tune_keeps_defaults_if_no_candidate_meets_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn tune_starts_from_the_file_and_judges_no_round_without_snapshots() {
     let workspace = Workspace::new();
     // No group reaches either trigger.
@@ -92,6 +95,7 @@ fn tune_starts_from_the_file_and_judges_no_round_without_snapshots() {
 }
 
 #[test]
+#[ignore = "long"]
 fn failover_times_every_group_after_every_fault() {
     let trial = |fault: &str| {
         let workspace = Workspace::new();

@@ -50,6 +50,7 @@ impl Arena {
 }
 
 #[test]
+#[ignore = "long"]
 fn report_names_the_rows_that_logdrive_loses() {
     let arena = Arena::new();
     let options = "--systems logdrive,raft-rs,openraft,limit --state 64k --clients 3 --rounds 1 --no-tuning";

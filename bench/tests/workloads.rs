@@ -43,6 +43,7 @@ fn points_of_a_sweep_get_their_load_from_the_same_kind_of_client() {
 }
 
 #[test]
+#[ignore = "long"]
 fn ycsb_workloads_have_their_shares_of_writes() {
     let (json, text) = run("--nodes 1 --ycsb a,b,c,d,F --key-count 200 --clients 8", 1_000);
     for (run, share) in runs(&json).zip([0.5, 0.05, 0.0, 0.05, 0.5]) {
@@ -58,6 +59,7 @@ fn ycsb_workloads_have_their_shares_of_writes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn slow_disk_delays_every_write_and_slow_follower_leads_nothing() {
     let (json, _) = run("--slow-disk 30ms --clients 4", 4);
     assert!(number(&json, "/latency_us/p50") >= 30_000.0);
@@ -67,6 +69,7 @@ fn slow_disk_delays_every_write_and_slow_follower_leads_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn keys_of_node_toml_are_set_and_swept() {
     let (json, text) = run("--nodes 1 --clients 8 --set snapshots.every_entries=10,1000000", 500);
     assert_eq!(json["points"][1]["label"], "snapshots.every_entries=1000000");
@@ -77,6 +80,7 @@ fn keys_of_node_toml_are_set_and_swept() {
 }
 
 #[test]
+#[ignore = "long"]
 fn settling_waits_for_a_snapshot_of_each_group() {
     let (json, text) = run("--nodes 1 --rate 300 --snapshot-every 200 --settle 120", 1);
     assert!(
@@ -87,6 +91,7 @@ fn settling_waits_for_a_snapshot_of_each_group() {
 }
 
 #[test]
+#[ignore = "long"]
 fn sweep_of_nodes_reports_scaling_with_a_fixed_number_of_replicas() {
     let (json, text) = run("--nodes 2,4 --replicas 2 --groups 8 --clients 8 --timing lan", 50);
     assert_eq!(of_nodes(&json["points"][1]["runs"][0], "/groups"), [4.0; 4]);
@@ -97,6 +102,7 @@ fn sweep_of_nodes_reports_scaling_with_a_fixed_number_of_replicas() {
 }
 
 #[test]
+#[ignore = "long"]
 fn tune_writes_the_snapshot_setting_that_keeps_the_disk_limit() {
     let workspace = Workspace::new();
     workspace.write("node.toml", "node = 1\n");

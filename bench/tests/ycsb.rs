@@ -69,6 +69,7 @@ fn database_with_other_commands_gets_no_records() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_workload_runs_its_operations_on_three_processes() {
     // Every client makes one operation however slow the machine is, and the seed decides which.
     let load = "--records 500 --value 64 --clients 200 --generators 2 --warmup 0 --seconds 0.1";

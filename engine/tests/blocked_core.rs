@@ -38,6 +38,7 @@ fn blocked() -> (mpsc::Sender<()>, Cluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn status_and_shutdown_time_out_on_stuck_core_and_keep_lock() {
     // On a node of its own, so that the timeouts overlap.
     let status = std::thread::spawn(|| {

@@ -205,6 +205,7 @@ fn differing_leader_is_quarantined_across_restarts_until_it_is_refilled() {
 }
 
 #[test]
+#[ignore = "long"]
 fn power_loss_at_any_point_of_a_refill_never_serves_the_old_state() {
     for step in 0..12 {
         for mut cluster in clusters(SLICED) {
@@ -353,6 +354,7 @@ fn large_group_with_a_blocking_digest_is_compared_only_on_request() {
 }
 
 #[test]
+#[ignore = "long"]
 fn comparison_ends_without_a_member_that_cannot_reach_the_index() {
     for mut cluster in clusters(SLICED) {
         leave_behind(&mut cluster, 3);

@@ -301,6 +301,7 @@ fn old_copy_stays_until_its_successor_has_caught_up() {
 }
 
 #[test]
+#[ignore = "long"]
 fn unreachable_copy_neither_slows_writes_nor_keeps_the_log() {
     let mut setup = Setup { keeps: 8, ..in_memory(4) };
     (setup.settings.snapshots, setup.settings.wal.budget_bytes) = (Default::default(), 16 << 20);

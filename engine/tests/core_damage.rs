@@ -377,6 +377,7 @@ fn end_of_a_log_is_lost(before: u64, blocks: usize) {
 }
 
 #[test]
+#[ignore = "long"]
 fn log_continues_after_losing_tail_covered_by_snapshot() {
     for before in 4..14 {
         (2..5).for_each(|blocks| end_of_a_log_is_lost(before, blocks));

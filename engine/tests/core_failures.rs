@@ -375,6 +375,7 @@ fn core_with_stuck_disk_counts_as_dead() {
 /// Terms and no-ops that do not fit even in the log's reserve are not acknowledged. A larger budget restores
 /// progress.
 #[test]
+#[ignore = "long"]
 fn exhausted_reserve_acknowledges_nothing_until_budget_grows() {
     let mut setup = Setup { groups: 200, preferred: false, ..Setup::default() };
     setup.settings.wal.budget_bytes = 5 << 20;

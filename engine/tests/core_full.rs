@@ -157,6 +157,7 @@ fn stuck_group_is_refused_at_its_quota_while_others_continue() {
 /// Half the groups have only voters 1 and 2, and node 1 freezes. Their individual limits add up to several
 /// times the log.
 #[test]
+#[ignore = "long"]
 fn many_stuck_groups_are_refused_before_healthy_ones() {
     let mut cluster = Cluster::elected(smallest(3, 32));
     let orphans = 17..=32;

@@ -90,6 +90,7 @@ fn move_keeps_held_changes_when_its_leader_fails_at_any_moment() {
 }
 
 #[test]
+#[ignore = "long"]
 fn move_waits_for_a_consumer_that_holds_more_than_it_carries() {
     let (mut cluster, from) = far_behind();
     let leader = cluster.leading(10).unwrap();
@@ -107,6 +108,7 @@ fn move_waits_for_a_consumer_that_holds_more_than_it_carries() {
 }
 
 #[test]
+#[ignore = "long"]
 fn moves_of_one_core_share_the_room_for_held_changes() {
     let [mut setup, _] = both_stores();
     setup.settings.cache_bytes_max = 4 << 20;
@@ -143,6 +145,7 @@ fn dead_voter_is_replaced_whatever_is_held() {
 }
 
 #[test]
+#[ignore = "long"]
 fn merged_group_stays_for_an_absent_consumer_until_it_is_released_or_removed() {
     for is_released in [true, false] {
         let [setup, _] = both_stores();

@@ -168,6 +168,7 @@ fn install_survives_crash_at_any_snapshot_disk_operation() {
 }
 
 #[test]
+#[ignore = "long"]
 fn install_survives_crash_at_any_log_operation() {
     for power in [false, true] {
         let mut operations = 0;

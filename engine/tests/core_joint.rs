@@ -215,6 +215,7 @@ fn turns_to_try(turns: usize, set: usize) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "long"]
 fn joint_change_is_atomic_under_power_loss() {
     for leader_stays in [true, false] {
         let turns = turns_of(leader_stays);

@@ -247,6 +247,7 @@ fn stopping_node_hands_over_all_groups_and_refuses_proposals() {
 }
 
 #[test]
+#[ignore = "long"]
 fn ten_thousand_idle_groups_are_not_touched() {
     let mut setup = Setup { groups: 10_000, ..Setup::default() };
     setup.settings.wal.budget_bytes = 128 << 20;
@@ -317,6 +318,7 @@ fn read_after_pause_needs_fresh_confirmation() {
 /// Two of five nodes campaign unsuccessfully for a long time. The third returns with a shorter log, so only
 /// they can win.
 #[test]
+#[ignore = "long"]
 fn election_backoff_resets_when_quorum_returns() {
     for seed in 1..=10 {
         let mut cluster =

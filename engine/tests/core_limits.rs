@@ -32,6 +32,7 @@ fn maximum_payload_commits_on_all_nodes() {
 
 /// Existing entries exceed the new limit, but still reach a lagging follower along with other entries.
 #[test]
+#[ignore = "long"]
 fn entries_from_before_the_limit_was_lowered_reach_a_follower() {
     let mut cluster = Cluster::elected(large(8 << 20));
     let [_, late, _] = cluster.roles(1);

@@ -100,6 +100,7 @@ fn unapplied_entries_lost_everywhere_are_repaired_by_leader_snapshot() {
 }
 
 #[test]
+#[ignore = "long"]
 fn new_entries_leave_room_for_the_snapshot_that_repairs_a_full_log() {
     let mut setup = setup();
     setup.settings.wal.budget_bytes = 10 << 20;

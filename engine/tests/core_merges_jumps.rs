@@ -97,6 +97,7 @@ fn group_that_was_recovered_alone_is_absorbed_in_a_few_entries() {
 }
 
 #[test]
+#[ignore = "long"]
 fn busy_group_is_absorbed_without_an_entry_for_each_of_its_writes() {
     let [setup, _] = both_stores();
     let mut cluster = halves(setup);
@@ -185,6 +186,7 @@ fn jump_waits_for_a_hold_that_keeps_more_than_it_carries() {
 }
 
 #[test]
+#[ignore = "long"]
 fn jump_ends_after_a_crash_at_any_moment() {
     for (setup, delay) in
         both_stores().into_iter().flat_map(|it| [0, 2, 5, 9, 14, 20, 30].map(|n| (it.clone(), n)))

@@ -277,6 +277,7 @@ fn window_follows_round_trip_that_grows() {
 }
 
 #[test]
+#[ignore = "long"]
 fn limits_recover_when_disks_become_fast() {
     let mut load = Load::everywhere(slow_disks(), 96);
     load.run(ms(1_500));
@@ -446,6 +447,7 @@ fn backlog_of_large_writes_is_short_only_while_small_ones_meet_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn paced_large_writes_leave_most_of_the_time_to_small_ones() {
     let run = |percent| {
         let mut load = Load::everywhere(slow_disks(), 24);
@@ -513,6 +515,7 @@ fn slow_leader_stops_answering_early_before_proposals_have_to_wait() {
 }
 
 #[test]
+#[ignore = "long"]
 fn more_groups_wait_than_one_turn_visits_and_all_are_served() {
     let mut setup = Setup { groups: 900, ..setup() };
     setup.settings.shard.election_base = ms(60_000);

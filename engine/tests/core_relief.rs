@@ -40,6 +40,7 @@ fn led_by(cluster: &mut Cluster, node: u32) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn leader_with_full_disk_steps_aside_until_space_is_stable() {
     let mut setup = Setup { groups: 9, keeps: 2, ..Setup::default() };
     // Compact old entries, so that only the capped disk fills up.
@@ -90,6 +91,7 @@ fn leaders_stay_and_serve_reads_when_all_logs_are_full() {
 }
 
 #[test]
+#[ignore = "long"]
 fn leader_with_failing_snapshots_hands_over_to_healthy_member() {
     let mut setup = Setup { groups: 3, keeps: 2, ..Setup::default() };
     setup.settings.snapshots.every_bytes = 128 << 10;

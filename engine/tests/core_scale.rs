@@ -126,6 +126,7 @@ fn a_member_that_missed_a_move_is_retired_after_the_links_went_quiet() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_core_with_199_peers_creates_and_moves_groups() {
     let mut cluster = rested(200);
     assert_eq!(cluster.core(200).status().links_alive, 199);

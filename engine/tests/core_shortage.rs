@@ -39,6 +39,7 @@ fn fill(cluster: &mut Cluster) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn full_disks_accept_deletes_and_then_new_writes() {
     // With frequent snapshots the older files fill the disk; with rare ones the state has none yet.
     for every_bytes in [128 << 10, 8 << 20] {

@@ -126,6 +126,7 @@ fn snapshot_loads_in_time_bounded_slices() {
 }
 
 #[test]
+#[ignore = "long"]
 fn frames_are_sent_before_slice_and_writes_continue_between_slices() {
     let step = 400_000;
     let mut cluster = Cluster::elected(setup());

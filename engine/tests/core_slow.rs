@@ -105,6 +105,7 @@ fn short_slowness_moves_nothing() {
 
 /// The worst case for flapping: the leaders' load is what makes the node slow.
 #[test]
+#[ignore = "long"]
 fn node_that_is_slow_only_while_it_leads_waits_ever_longer() {
     let mut run = Run::new(3, 4);
     let mut returns = Vec::new();

@@ -135,6 +135,7 @@ fn the_log_is_not_compacted_for_a_file_that_the_state_machine_refused() {
 }
 
 #[test]
+#[ignore = "long"]
 fn voter_that_lost_configuration_with_snapshots_counts_as_damaged() {
     let mut cluster = Cluster::new(Setup { nodes: 4, founders: 3, level: LEVEL_WITH_GROUPS, ..setup() });
     cluster.await_leader(1, ms(20_000));

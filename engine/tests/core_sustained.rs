@@ -105,6 +105,7 @@ fn snapshot_bytes(cluster: &mut Cluster, node: u32) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn saturated_cores_give_snapshots_the_time_that_they_need() {
     let mut cluster = start(Cluster::new(setup(3, 24, 52)));
     write(&mut cluster, &all(24), 512, SPACE);
@@ -126,6 +127,7 @@ fn saturated_cores_give_snapshots_the_time_that_they_need() {
 }
 
 #[test]
+#[ignore = "long"]
 fn state_larger_than_the_log_slows_writes_but_never_fills_it() {
     let mut cluster = start(Cluster::new(setup(1, 16, 512)));
     write(&mut cluster, &all(16), 512, 2 * SPACE);
@@ -149,6 +151,7 @@ fn led_by_node_1() -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "long"]
 fn slow_snapshot_disks_slow_writes_smoothly() {
     let mut cluster = with_slow_snapshots(&[1, 2, 3]);
     write(&mut cluster, &all(24), 128, 2 * SPACE);
@@ -161,6 +164,7 @@ fn slow_snapshot_disks_slow_writes_smoothly() {
 }
 
 #[test]
+#[ignore = "long"]
 fn slow_followers_set_the_pace_only_while_the_quorum_needs_them() {
     let mut cluster = with_slow_snapshots(&[2, 3]);
     write(&mut cluster, &all(24), 128, SPACE);
@@ -177,6 +181,7 @@ fn slow_followers_set_the_pace_only_while_the_quorum_needs_them() {
 }
 
 #[test]
+#[ignore = "long"]
 fn slow_stores_of_followers_slow_writes_but_never_fill_their_logs() {
     let mut cluster =
         start(Cluster::new(Setup { on_disk: Some(DiskSettings::default()), ..setup(3, 24, 0) }));
@@ -229,6 +234,7 @@ fn few_entries_of_large_cold_groups_are_moved_and_survive_a_restart() {
 }
 
 #[test]
+#[ignore = "long"]
 fn member_that_lags_a_little_needs_no_snapshot_when_the_log_wants_space() {
     let mut cluster = start(Cluster::new(setup(3, 24, 64)));
     let led = led_by_node_1();

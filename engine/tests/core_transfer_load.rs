@@ -42,6 +42,7 @@ fn write_until(cluster: &mut Cluster, seconds_max: u64, is_over: impl Fn(&mut Cl
 }
 
 #[test]
+#[ignore = "long"]
 fn transfer_slower_than_writes_completes_with_small_log() {
     let mut cluster = Cluster::elected(setup());
     let [leader, away, _] = cluster.roles(1);

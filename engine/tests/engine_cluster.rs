@@ -122,6 +122,7 @@ fn a_payload_over_the_limit_is_refused_and_nothing_is_appended() {
 }
 
 #[test]
+#[ignore = "long"]
 fn data_larger_than_socket_buffers_is_delivered() {
     let mut cluster = Cluster::steady(3, 1, 2);
     for id in 1..=3 {

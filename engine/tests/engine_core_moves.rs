@@ -62,6 +62,7 @@ fn try_shift(cluster: &Cluster, group: GroupId) -> Result<(), CoreMoveError> {
 }
 
 #[test]
+#[ignore = "long"]
 fn writes_feeds_and_handles_follow_replicas_that_keep_moving() {
     for (nodes, is_on_disk) in [(1, false), (1, true), (3, false), (3, true)] {
         let ((cluster, _machines), is_done) = (start(nodes, is_on_disk), AtomicBool::new(false));
@@ -87,6 +88,7 @@ fn writes_feeds_and_handles_follow_replicas_that_keep_moving() {
 }
 
 #[test]
+#[ignore = "long"]
 fn moved_groups_split_merge_restart_and_return_home_with_other_cores() {
     for is_on_disk in [false, true] {
         let ((mut cluster, mut machines), child) = (start(3, is_on_disk), GroupId(11));

@@ -137,6 +137,7 @@ fn every_core_reaches_every_group_of_its_node() {
 }
 
 #[test]
+#[ignore = "long"]
 fn nodes_with_different_numbers_of_cores_work_together() {
     exercised([1, 2, 3]);
     exercised([3, 1, 1]);

@@ -173,12 +173,14 @@ fn outlives(test: &str, is_on_disk: bool, ends: &[(&str, i32)]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn in_memory_a_fatal_entry_stops_only_its_group() {
     let ends = [("abort", libc::SIGABRT), ("overflow", libc::SIGABRT), ("hang", libc::SIGKILL)];
     outlives("in_memory_a_fatal_entry_stops_only_its_group", false, &ends);
 }
 
 #[test]
+#[ignore = "long"]
 fn on_disk_a_fatal_entry_stops_only_its_group() {
     let ends = [("overflow", libc::SIGABRT), ("commit", libc::SIGABRT), ("hang", libc::SIGKILL)];
     outlives("on_disk_a_fatal_entry_stops_only_its_group", true, &ends);

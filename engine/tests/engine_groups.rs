@@ -188,6 +188,7 @@ fn a_subscriber_sees_a_group_come_and_go() {
 }
 
 #[test]
+#[ignore = "long"]
 fn first_release_directories_support_create_move_and_split() {
     let mut cluster = Cluster::new(3, 1, 8);
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/tests/fixtures/cluster-251487c.tar.gz");

@@ -134,6 +134,7 @@ fn level_propagates_to_connected_and_later_nodes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn upgrade_spreads_leaders_over_cores_and_moves_each_once() {
     let mut cluster = Cluster::steady(3, 3, 18);
     (cluster.settings(2).cores, cluster.settings(3).cores) = (2, 6);

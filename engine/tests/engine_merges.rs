@@ -24,6 +24,7 @@ fn merge(cluster: &Cluster, left: u64, right: u64) -> Result<(), Error> {
 }
 
 #[test]
+#[ignore = "long"]
 fn clients_with_old_maps_follow_merges() {
     let cluster = Cluster::steady(1, 1, 1).run();
     let client = |group| cluster.engine(1).client(GroupId(group));

@@ -48,6 +48,7 @@ fn commands_apply_once_and_in_order_through_transfers_a_crash_and_a_move() {
 }
 
 #[test]
+#[ignore = "long"]
 fn both_halves_of_a_split_keep_the_order() {
     let (_cluster, client) = with_ledger(3);
     let pipeline = block_on(client.open_pipeline(PATIENCE)).unwrap();

@@ -64,11 +64,13 @@ fn operations_continue_on_other_cores(is_on_disk: bool) {
 }
 
 #[test]
+#[ignore = "long"]
 fn operations_in_memory_continue_on_other_cores() {
     operations_continue_on_other_cores(false);
 }
 
 #[test]
+#[ignore = "long"]
 fn operations_on_disk_continue_on_other_cores() {
     operations_continue_on_other_cores(true);
 }

@@ -51,6 +51,7 @@ fn more_than_64_added_nodes_are_gossiped_and_survive_a_restart() {
 }
 
 #[test]
+#[ignore = "long"]
 fn large_cluster_has_standing_links_until_groups_need_more() {
     let mut cluster = founded(10);
     (cluster.settings(9).cores, cluster.settings(10).cores) = (2, 3);

@@ -19,6 +19,7 @@ fn files(cluster: &Cluster) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn crashed_node_recovers_from_snapshots_and_compacted_log() {
     log_to_stderr();
     let mut cluster = Cluster::new(3, 1, 4);

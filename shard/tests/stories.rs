@@ -240,6 +240,7 @@ fn highest_term(cluster: &Cluster) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn wan_cluster_with_wan_settings_elects_less_than_hourly() {
     let wan = Config { election_base: ms(2_000), election_spread: ms(2_000), ..config() };
     let elections = elections_far_apart(wan, 1, sweep(60));

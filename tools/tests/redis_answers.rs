@@ -110,6 +110,7 @@ fn files() -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "long"]
 fn commands_are_answered_as_redis_answers_them() {
     let cluster = Cluster::start(1, 1, 3);
     check_answers(cluster.address(1));
@@ -122,6 +123,7 @@ fn real_redis_gives_the_recorded_answers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_on_disk_gives_the_same_answers() {
     let more = "[store]\nengine = \"disk\"\nreserve_bytes = 0\n[clients]\npark_ms = 30000\nbusy_ms = 30000\n";
     let cluster =

@@ -9,6 +9,7 @@ use logdrive_tools::redis::{Limits, ResourceLimits};
 use redis::cluster::ClusterClient;
 
 #[test]
+#[ignore = "long"]
 fn cluster_client_reads_its_writes_on_any_node() {
     let cluster = Cluster::start_steady(3, 1, 24);
     let client = ClusterClient::new(cluster.urls()).unwrap();
@@ -107,6 +108,7 @@ fn pipeline(n: usize, keys: &[String], state: &mut BTreeMap<String, i64>) -> (Ve
 }
 
 #[test]
+#[ignore = "long"]
 fn a_pipeline_of_10_000_over_groups_and_cores_keeps_its_order() {
     // With a single node, leaders cannot change.
     let cluster = Cluster::start(1, 2, 32);
@@ -232,6 +234,7 @@ fn a_value_over_the_limit_does_not_break_the_pipeline_it_is_in() {
 }
 
 #[test]
+#[ignore = "long"]
 fn whole_pipeline_can_be_written_before_reading() {
     let cluster = Cluster::start(1, 1, 4);
     let mut client = Client::connect(cluster.address(1));
@@ -247,6 +250,7 @@ fn whole_pipeline_can_be_written_before_reading() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_client_that_keeps_writing_and_never_reads_is_disconnected() {
     let mut resources = ResourceLimits::default();
     resources.unread_bytes_max = 16 << 20;

@@ -127,6 +127,7 @@ fn real_redis_gives_the_same_expiry_replies() {
 }
 
 #[test]
+#[ignore = "long"]
 fn expired_key_stays_expired_on_next_leader() {
     let mut lock_ms = 150;
     rerun_if_disturbed(|| {
@@ -178,6 +179,7 @@ fn expire_across_a_failover(lock_ms: i64) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn scanning_all_nodes_finds_every_key_while_leaders_move() {
     let mut cluster = Cluster::start(3, 2, 24);
     let mut connection = RetryingClient::new(&Addresses(cluster.urls()));

@@ -169,6 +169,7 @@ impl Counting {
 }
 
 #[test]
+#[ignore = "long"]
 fn clients_do_not_notice_that_a_node_stops() {
     let mut cluster = Cluster::start_steady(3, 1, 24);
     let counting = Counting::start(&cluster, cluster.keys_led_by(1, 12));
@@ -179,6 +180,7 @@ fn clients_do_not_notice_that_a_node_stops() {
 }
 
 #[test]
+#[ignore = "long"]
 fn clients_do_not_notice_that_leaders_are_moved() {
     let cluster = Cluster::start_steady(3, 1, 24);
     let counting = Counting::start(&cluster, cluster.keys_led_by(1, 12));
@@ -245,6 +247,7 @@ fn count_impatiently(key: &str, nodes: &[SocketAddr], stop: &AtomicBool, progres
 }
 
 #[test]
+#[ignore = "long"]
 fn refused_requests_of_impatient_clients_never_apply_during_crashes() {
     let mut cluster = Cluster::start(3, 1, 24);
     let nodes: Arc<[SocketAddr]> = cluster.ids().map(|id| cluster.address(id)).collect();

@@ -166,6 +166,7 @@ fn is_locked(directory: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn repeated_kills_while_appending_lose_nothing_acknowledged() {
     if let Ok(directory) = std::env::var(CHILD) {
         child(Path::new(&directory));

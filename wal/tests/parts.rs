@@ -387,6 +387,7 @@ fn busy(seed: u64) -> (Busy, Log, SimDevice) {
 }
 
 #[test]
+#[ignore = "long"]
 fn moved_streams_recover_intact_under_any_operations() {
     let mut moved = 0;
     for seed in 1..=sweep(100) {

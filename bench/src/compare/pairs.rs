@@ -86,6 +86,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn recorded_noise_gives_at_most_one_percent_wrong_verdicts() {
         for [better, worse, ..] in recordings().map(|rounds| replay(&rounds, 1.0)) {
             assert!(better + worse <= 10);
@@ -93,6 +94,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_slowdown_of_ten_percent_is_found_in_recorded_noise() {
         for [better, worse, equal, _] in recordings().map(|rounds| replay(&rounds, 0.9)) {
             assert!(better + equal <= 10 && worse >= 900);

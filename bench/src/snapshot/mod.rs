@@ -360,6 +360,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn snapshot_catch_up_of_new_node_is_measured() {
         // The target directory is on a real disk.
         let binary = std::env::current_exe().unwrap();

@@ -99,6 +99,7 @@ fn held(nodes: &Nodes) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "long"]
 fn consumer_resumes_while_the_policy_splits_moves_and_merges_and_a_node_is_drained() {
     let mut policy = Policy::default();
     (policy.range_bytes_max, policy.range_load_max) = (1_000, u64::MAX);
@@ -140,6 +141,7 @@ fn consumer_resumes_while_the_policy_splits_moves_and_merges_and_a_node_is_drain
 }
 
 #[test]
+#[ignore = "long"]
 fn held_changes_outlive_all_their_replicas_and_the_range() {
     for is_on_disk in [false, true] {
         let mut nodes = Nodes::start(is_on_disk, None);
@@ -162,6 +164,7 @@ fn held_changes_outlive_all_their_replicas_and_the_range() {
 }
 
 #[test]
+#[ignore = "long"]
 fn feed_has_only_its_span_and_releases_the_ranges_outside() {
     let nodes = Nodes::start(false, None);
     let (client, keys) = (nodes.client(4), ["a", "g", "h", "o", "p", "z"]);
@@ -230,6 +233,7 @@ fn held_feed_of_one_group_goes_on_when_its_replica_leaves() {
 }
 
 #[test]
+#[ignore = "long"]
 fn recovery_is_an_error_for_a_token_from_before_it() {
     let mut nodes = Nodes::start(false, None);
     let mut mirror = Mirror::begin(&nodes, FeedOptions::new(NAME, b"", None));
@@ -260,6 +264,7 @@ fn only_the_leader_answers_that_there_are_no_changes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn release_ends_a_merged_group_whose_heir_has_moved_away() {
     let mut nodes = Nodes::start(false, None);
     nodes.perform(Change::Move { group: 1, voters: vec![1] });

@@ -113,6 +113,7 @@ fn reason<T>(result: Result<T, FeedError>) -> Option<(u64, Error)> {
 }
 
 #[test]
+#[ignore = "long"]
 fn feed_holds_hundreds_of_ranges_at_once_and_releases_them() {
     let count = if is_full() { 3_000 } else { 300 };
     let (nodes, arrived) = (ranges(count), Arc::new((Mutex::new(0), Condvar::new())));

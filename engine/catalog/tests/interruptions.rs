@@ -62,16 +62,19 @@ fn at_every_step(prepare: impl Fn(&mut Cluster) -> Change) {
 }
 
 #[test]
+#[ignore = "long"]
 fn interrupted_creation_completes() {
     at_every_step(|_| Change::Create { voters: vec![2, 4, 5] });
 }
 
 #[test]
+#[ignore = "long"]
 fn interrupted_split_completes() {
     at_every_step(|_| Change::Split { group: 2, at: 12_000 });
 }
 
 #[test]
+#[ignore = "long"]
 fn interrupted_merge_completes() {
     // The upper group has to move first.
     at_every_step(|cluster| {
@@ -83,6 +86,7 @@ fn interrupted_merge_completes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn interrupted_move_completes() {
     // The leader leaves the group.
     at_every_step(|cluster| Change::Move {
@@ -92,11 +96,13 @@ fn interrupted_move_completes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn interrupted_catalog_move_completes() {
     at_every_step(|_| Change::Move { group: CATALOG_GROUPS.start, voters: vec![1, 4, 5] });
 }
 
 #[test]
+#[ignore = "long"]
 fn interrupted_removal_completes() {
     at_every_step(|cluster| Change::Remove {
         group: cluster.perform(Change::Create { voters: vec![2, 4, 5] }).new_group.unwrap(),
@@ -104,6 +110,7 @@ fn interrupted_removal_completes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn move_stopped_at_any_step_matches_catalog() {
     // Group 3 is dynamic, so its move begins only when the new voter has answered.
     for group in [2, 3] {

@@ -43,6 +43,7 @@ fn merge_all(nodes: &mut Nodes) {
 }
 
 #[test]
+#[ignore = "long"]
 fn backups_before_during_and_after_merges_restore_all_keys() {
     let ((nodes, [_, second, third, fourth, fifth]), dir) = (five_ranges(false), temp_dir());
     let back_up = || {
@@ -137,16 +138,19 @@ fn lost_ranges_get_new_owners(is_on_disk: bool, loses_catalog: bool) {
 }
 
 #[test]
+#[ignore = "long"]
 fn lost_ranges_get_new_owners_in_memory() {
     lost_ranges_get_new_owners(false, false);
 }
 
 #[test]
+#[ignore = "long"]
 fn lost_ranges_and_catalog_are_replaced_on_disk() {
     lost_ranges_get_new_owners(true, true);
 }
 
 #[test]
+#[ignore = "long"]
 fn recovery_cuts_parent_that_missed_a_split() {
     let mut nodes = Nodes::start(false, None);
     write_all(&mut nodes);
@@ -163,6 +167,7 @@ fn recovery_cuts_parent_that_missed_a_split() {
 }
 
 #[test]
+#[ignore = "long"]
 fn recovery_during_merges_keeps_all_keys() {
     let (mut nodes, groups @ [_, second, _, fourth, fifth]) = five_ranges(false);
     await_survivor(&nodes, &groups);

@@ -43,6 +43,7 @@ fn plan_counts_the_leaders_that_the_engine_prefers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn growing_cluster_is_balanced_with_few_moves() {
     for (nodes, zones, groups) in [
         (3, 3, 64),

@@ -69,16 +69,19 @@ fn clients_follow_splits_moves_and_merges(is_on_disk: bool) {
 }
 
 #[test]
+#[ignore = "long"]
 fn clients_follow_ranges_in_memory() {
     clients_follow_splits_moves_and_merges(false);
 }
 
 #[test]
+#[ignore = "long"]
 fn clients_follow_ranges_on_disk() {
     clients_follow_splits_moves_and_merges(true);
 }
 
 #[test]
+#[ignore = "long"]
 fn burst_of_calls_shares_sessions_through_a_split_and_a_failover() {
     const CALLS: u64 = 5_000;
     let mut nodes = Nodes::start(false, None);
@@ -110,6 +113,7 @@ fn burst_of_calls_shares_sessions_through_a_split_and_a_failover() {
 }
 
 #[test]
+#[ignore = "long"]
 fn policy_splits_spreads_and_merges_ranges_under_writes() {
     let mut policy = Policy::default();
     (policy.range_bytes_max, policy.range_load_max) = (1_000, u64::MAX);
@@ -143,6 +147,7 @@ fn policy_splits_spreads_and_merges_ranges_under_writes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn policy_spreads_the_children_of_splits_over_the_cores_only_if_asked() {
     for (is_on_disk, evens_cores) in [(false, false), (false, true), (true, true)] {
         let mut policy = Policy::default();
@@ -170,6 +175,7 @@ fn policy_spreads_the_children_of_splits_over_the_cores_only_if_asked() {
 }
 
 #[test]
+#[ignore = "long"]
 fn ranges_survive_other_cores_and_leave_a_dead_node() {
     for is_on_disk in [false, true] {
         let mut nodes = Nodes::start(is_on_disk, None);

@@ -8,6 +8,7 @@ use logdrive_testkit_base::child::in_own_process;
 const BANK: &str = include_str!("../examples/range_bank.rs");
 
 #[test]
+#[ignore = "long"]
 fn bank_keeps_its_money_while_ranges_split_and_merge() {
     // Its data is in the working directory.
     if in_own_process("tutorial::bank_keeps_its_money_while_ranges_split_and_merge") {

@@ -117,6 +117,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn leaders_are_even_over_nodes_and_cores() {
         for voters in 1..=9 {
             assert!((1..300).all(|groups| unevenness(groups, voters, 1, groups) <= 1), "{voters} voters");

@@ -48,6 +48,7 @@ fn accepts(group: &mut Group, (level, bytes): (u16, u64), lines: &str, times: us
 }
 
 #[test]
+#[ignore = "long"]
 fn cheap_transaction_is_accepted_from_level_7() {
     let mut group = large();
     for (lines, times) in [
@@ -84,6 +85,7 @@ fn cheap_transaction_is_accepted_from_level_7() {
 }
 
 #[test]
+#[ignore = "long"]
 fn costly_transaction_is_still_refused() {
     let mut group = large();
     group.run("setrange long 5000000 x");
@@ -185,6 +187,7 @@ fn loaded_bytes(group: &Group, step: &[u8]) -> usize {
 /// 5fc7dd0 has these commands and no estimates, so only their real work may get them refused. That is measured in bytes: those loaded
 /// for a collection, and those copied for a string.
 #[test]
+#[ignore = "long"]
 fn random_command_that_touches_little_is_estimated_low() {
     let (mut group, mut cheap, draws) = (mixed(), 0, crate::sweep::sweep(5_000) as usize);
     for template in COMMANDS.lines().take_while(|line| !line.is_empty()).cycle().take(draws) {

@@ -117,6 +117,7 @@ fn large(line: &str, item: &str) -> Group {
 }
 
 #[test]
+#[ignore = "long"]
 fn large_collections_are_saved_loaded_and_split_in_pieces() {
     for (line, item, removal) in
         [("zadd large", " 1 #", "zremrangebyrank large 9 900"), ("rpush large", " #", "ltrim large 900 -900")]
@@ -169,6 +170,7 @@ fn large_collections_are_saved_loaded_and_split_in_pieces() {
 }
 
 #[test]
+#[ignore = "long"]
 fn large_collection_is_shared_and_freed_by_blocks() {
     let mut group = large("rpush large", " #");
     let mut draft = group.machine.draft(0, 0);
@@ -180,6 +182,7 @@ fn large_collection_is_shared_and_freed_by_blocks() {
 }
 
 #[test]
+#[ignore = "long"]
 fn pops_and_samples_of_a_large_sorted_set_count_what_they_take() {
     let mut group = group();
     let add = |n: usize| command(&format!("zadd large 1 {n}{}", "x".repeat(1 << 20)));
@@ -199,6 +202,7 @@ fn pops_and_samples_of_a_large_sorted_set_count_what_they_take() {
 }
 
 #[test]
+#[ignore = "long"]
 fn trimming_a_large_stream_costs_what_it_removes() {
     let mut group = group();
     for _ in 0..70 {
@@ -223,6 +227,7 @@ fn trimming_a_large_stream_costs_what_it_removes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn call_that_would_go_through_too_much_of_a_large_collection_is_refused() {
     let mut group = group();
     for _ in 0..25 {

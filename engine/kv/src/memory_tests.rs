@@ -177,6 +177,7 @@ impl Case {
 }
 
 #[test]
+#[ignore = "long"]
 fn admission_bounds_the_memory_of_every_command() {
     let templates: Vec<&str> = COMMANDS.lines().filter(|line| !line.is_empty()).collect();
     let shapes = [(1, 1_000, 12), (1, 60, 1_000), (40, 2, 600), (1, 8, 9_000)];

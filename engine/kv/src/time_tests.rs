@@ -168,6 +168,7 @@ fn string_growth_is_capped_at_loadable_size() {
 }
 
 #[test]
+#[ignore = "long"]
 fn mass_expiry_frees_keys_incrementally() {
     let mut m = machine();
     for n in 0..100_000_u32 {

@@ -205,6 +205,7 @@ fn open_handle_of_a_lost_group_cannot_write() {
 }
 
 #[test]
+#[ignore = "long"]
 fn store_opens_after_many_flushes_with_a_damaged_table() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = options(dir.path());

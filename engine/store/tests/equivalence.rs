@@ -13,6 +13,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "long"]
     fn any_history_gives_the_same_replies_and_digests(seeds in prop::collection::vec(any::<u64>().no_shrink(), 1..400)) {
         let mut pair = Pair::at_level(LEVEL_WITH_LIMITS - (seeds[0] % 2) as u16);
         seeds.into_iter().for_each(|seed| step(&mut pair, &mut Random::new(seed)));

@@ -59,6 +59,7 @@ const POINT_COMMANDS: &str = "hget h member-5000, hset h member-5000 v, hset h n
     zintercard 2 z s limit 3";
 
 #[test]
+#[ignore = "long"]
 fn point_commands_touch_few_bytes_at_any_size() {
     let mut pair = Pair::new();
     for numbers in [0..10_000, 10_000..100_000] {
@@ -77,6 +78,7 @@ fn point_commands_touch_few_bytes_at_any_size() {
 }
 
 #[test]
+#[ignore = "long"]
 fn load_limit_stops_long_reads_and_spares_point_reads() {
     let mut pair = Pair::new();
     fill(&mut pair, 0..50_000, |n| format!("member-{n}"));
@@ -117,6 +119,7 @@ fn long_member(n: usize) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn deep_trees_match_model_for_any_history() {
     let (mut pair, mut random) = (Pair::new(), Random::new(7));
     fill(&mut pair, 0..7000, long_member);

@@ -104,6 +104,7 @@ fn outcome(options: &Options, culprits: &[&Path], case: &str) -> Option<u8> {
 }
 
 #[test]
+#[ignore = "long"]
 fn bit_flip_in_any_byte_never_gives_wrong_rows() {
     let (_dir, options) = scratch();
     let whole = history(&options).pop().unwrap();

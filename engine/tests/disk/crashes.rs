@@ -82,6 +82,7 @@ fn while_a_group_is_removed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn while_a_snapshot_is_made_or_installed() {
     let prepare = || {
         let (mut cluster, client) = with_member_behind(with_short_logs(3));
@@ -129,6 +130,7 @@ fn unsynced_data_from_killed_process_survives_later_power_loss() {
 }
 
 #[test]
+#[ignore = "long"]
 fn random_faults_lose_and_repeat_nothing() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
     let first = number("LOGDRIVE_SEED", 1);

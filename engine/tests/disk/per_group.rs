@@ -119,6 +119,7 @@ fn deadline() -> Instant {
 }
 
 #[test]
+#[ignore = "long"]
 fn split_group_moves_restarts_and_merges() {
     let dir = tempfile::tempdir().unwrap();
     let listeners = [(); 2].map(|()| Arc::new(TcpListener::bind("127.0.0.1:0").unwrap()));

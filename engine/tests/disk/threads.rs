@@ -187,6 +187,7 @@ fn write_until_killed(dir: &Path) -> ! {
 }
 
 #[test]
+#[ignore = "long"]
 fn after_kill_9_no_entry_is_applied_twice_or_left_out() {
     if let Some(dir) = std::env::var_os(VICTIM_DIR) {
         write_until_killed(Path::new(&dir));

@@ -98,11 +98,13 @@ fn restore_on_more_nodes_and_cores(is_on_disk: bool) {
 }
 
 #[test]
+#[ignore = "long"]
 fn machine_in_memory_is_restored_on_more_nodes_and_cores() {
     restore_on_more_nodes_and_cores(false);
 }
 
 #[test]
+#[ignore = "long"]
 fn machine_on_disk_is_restored_on_more_nodes_and_cores() {
     restore_on_more_nodes_and_cores(true);
 }

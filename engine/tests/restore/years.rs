@@ -56,11 +56,13 @@ fn stays_in_proportion(is_on_disk: bool, days: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn five_hundred_backups_stay_in_proportion_and_restore() {
     stays_in_proportion(false, 500);
 }
 
 #[test]
+#[ignore = "long"]
 fn backups_of_a_machine_on_disk_stay_in_proportion_and_restore() {
     stays_in_proportion(true, 125);
 }

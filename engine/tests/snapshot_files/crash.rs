@@ -105,6 +105,7 @@ fn check(device: &SimDevice, durable: &BTreeMap<u64, u64>, place: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_crash_after_any_operation_leaves_good_snapshots_alone() {
     let seeds =
         std::env::var("LOGDRIVE_CRASH_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(sweep(6).max(2));

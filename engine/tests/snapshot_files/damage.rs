@@ -33,6 +33,7 @@ fn load(device: &SimDevice) -> (u64, Vec<u8>) {
 }
 
 #[test]
+#[ignore = "long"]
 fn any_flipped_byte_falls_back_to_older_snapshot() {
     for compression in [Compression::Off, Compression::Lz4] {
         let (device, name) = two(compression, 6000);

@@ -93,6 +93,7 @@ async fn assert_refused(client: &Client, command: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn new_command_waits_for_all_nodes_and_canary_rolls_back() {
     let mut cluster = Cluster::created(3);
     (0..3).for_each(|at| cluster.restart(at, Notes::<1>));
@@ -287,6 +288,7 @@ fn node_knows_whether_its_machine_refuses_unknown_commands() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn stopped_range_blocks_no_new_catalog_and_explains_its_loss() {
     let mut cluster =
         Cluster::describe(3, "[ranges]\nautomatic = false\n[timing]\npreset = \"cross-zone\"\n");

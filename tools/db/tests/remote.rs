@@ -38,6 +38,7 @@ fn write_secret(cluster: &Cluster, name: &str, text: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn client_has_the_rights_of_its_account_and_none_of_a_peer() {
     let cluster = Cluster::describe(1, SECURITY);
     let ca = Authority::generate(CLUSTER).unwrap();
@@ -207,6 +208,7 @@ async fn node_ends_a_local_read_that_would_wait_for_an_hour() {
 
 /// Its positions need that to notice a range that the recovery has emptied.
 #[tokio::test]
+#[ignore = "long"]
 async fn client_hears_of_a_recovery() {
     let mut cluster = Cluster::describe(3, "").found();
     let client = cluster.client(Login::default()).await;

@@ -115,6 +115,7 @@ fn random_history(
 }
 
 #[test]
+#[ignore = "long"]
 fn random_histories_get_the_verdict_of_todc() {
     let (mut random, mut violations, rounds) = (Random(42), 0, sweep(80_000).max(20_000));
     for _ in 0..rounds {

@@ -98,6 +98,7 @@ fn error_names_each_problem_with_its_place() {
 }
 
 #[test]
+#[ignore = "long"]
 fn first_bytes_choose_the_protocol_and_bad_requests_are_refused() {
     let setup = Setup::new("clients.memory_bytes_max = '300 MiB'\nclients.request_bytes_max = '16 MiB'");
     let _node = setup.start();

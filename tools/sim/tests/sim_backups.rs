@@ -14,6 +14,7 @@ fn plan(new: fn(Profile, u64) -> Plan, seed: u64) -> Plan {
 }
 
 #[test]
+#[ignore = "long"]
 fn backups_are_consistent_under_faults() {
     for new in [Plan::new, Plan::with_dynamic_groups, Plan::on_disk] {
         cover(0..4, |seed| plan(new, seed), &PATHS);

@@ -11,6 +11,7 @@ fn plan(seed: u64, options: &str) -> Plan {
 }
 
 #[test]
+#[ignore = "long"]
 fn guarantees_hold_by_key_while_ranges_change() {
     let wanted = [
         "catalog: splits by policy",
@@ -38,6 +39,7 @@ fn guarantees_hold_by_key_while_ranges_change() {
 }
 
 #[test]
+#[ignore = "long"]
 fn positions_hold_on_any_replica_while_ranges_change() {
     let wanted = ["by key: reads at a position", "by key: stale reads at a position", "groups merged"];
     cover_from(&[0, 1, 2], 0..100, |seed| plan(seed, " --regions"), &wanted);
@@ -48,6 +50,7 @@ fn faultless(seed: u64, options: &str) -> Plan {
 }
 
 #[test]
+#[ignore = "long"]
 fn without_faults_only_a_small_log_loses_feeds() {
     let wanted = ["by key: feeds read to their end", "by key: feeds lost in a small log"];
     cover_from(&[4, 1], 0..50, |seed| faultless(seed, ""), &wanted);
@@ -56,6 +59,7 @@ fn without_faults_only_a_small_log_loses_feeds() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_check_by_key_catches_its_bug() {
     for (bug, assertion) in [
         ("no-fences", "no fenced write follows a newer one"),
@@ -70,6 +74,7 @@ fn each_check_by_key_catches_its_bug() {
 }
 
 #[test]
+#[ignore = "long"]
 fn run_with_rows_repeats() {
     let plan = plan_of("logdrive sim --seed 1 --ticks 1000 --rows");
     let [one, other] = [plan_of(&plan.command()), plan].map(|plan| run(&plan));

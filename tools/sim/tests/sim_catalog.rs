@@ -14,16 +14,19 @@ fn cover_with(options: &str, paths: &[&str]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn catalog_places_key_ranges_under_faults() {
     cover_with("", &["catalog: matches key ranges", "catalog: splits by policy", "calls: moved"]);
 }
 
 #[test]
+#[ignore = "long"]
 fn catalog_places_hash_slots_through_an_upgrade() {
     cover_with(" --machine kv --levels 5,7", &["catalog: matches hash slots", "upgrades from level 5"]);
 }
 
 #[test]
+#[ignore = "long"]
 fn run_with_catalog_repeats() {
     let plan = plan_of("logdrive sim --seed 1 --ticks 1000 --catalog --machine kv");
     let [one, other] = [(); 2].map(|()| run(&plan));
@@ -32,6 +35,7 @@ fn run_with_catalog_repeats() {
 }
 
 #[test]
+#[ignore = "long"]
 fn catalog_meets_the_rules_of_regions_under_faults() {
     cover_with(" --regions", &["catalog: rules met"]);
 }

@@ -108,6 +108,7 @@ fn crash_with_several_seeds(new: fn(Profile, u64) -> Plan) {
 }
 
 #[test]
+#[ignore = "long"]
 fn replica_in_memory_survives_a_power_loss_at_every_write_of_its_move() {
     crash_with_several_seeds(Plan::with_dynamic_groups);
 }
@@ -171,6 +172,7 @@ fn replica_keeps_its_lease_promise_on_the_new_core() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_move_between_cores_beside_all_features_under_faults() {
     let features = [
         "--merges --programs",

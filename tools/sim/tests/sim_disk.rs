@@ -57,6 +57,7 @@ fn start_again(world: &mut World, node: usize, how: Stop) -> CheckResult {
 }
 
 #[test]
+#[ignore = "long"]
 fn damage_hits_one_node_at_a_time_until_repaired() {
     play(5, |world| {
         damage(world, 0, Rot::Garbage { sector: 1, seed: 7 })?;
@@ -79,6 +80,7 @@ fn damage_hits_one_node_at_a_time_until_repaired() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_kind_of_damage_is_repaired_from_peers() {
     let kinds = [
         Rot::Flip { at: 40, mask: 4 },
@@ -116,6 +118,7 @@ fn missing_disk_stops_node_until_it_returns() {
 /// Reads fail while the scrubber verifies a repaired header, so it rightly declares the disk failing. The
 /// node need not converge until its operator restarts it.
 #[test]
+#[ignore = "long"]
 fn node_with_failing_disk_is_restarted_after_fault_phase() {
     let has_given_up =
         |world: &World| world.cores().any(|at| world.core(at).is_some_and(|core| core.status().disk_failing));

@@ -10,6 +10,7 @@ fn extreme(profile: Profile, number: u64) -> Plan {
 }
 
 #[test]
+#[ignore = "long"]
 fn members_get_their_snapshots_while_other_groups_overwrite_a_small_log() {
     let wanted = ["snapshots installed", "snapshots failed", "groups orphaned with entries"];
     cover(1..6, |number| extreme(Profile::Disk, number), &wanted);
@@ -21,6 +22,7 @@ fn member_lagging_in_one_group_still_gets_snapshots_of_others() {
 }
 
 #[test]
+#[ignore = "long"]
 fn members_change_among_eighteen_nodes() {
     assert_eq!(extreme(Profile::Membership, 0).nodes, NODES_MAX);
     cover(0..4, |number| extreme(Profile::Membership, number), &["changes answered"]);

@@ -73,11 +73,13 @@ fn serves_all_but(world: &mut World, stopped: GroupId) -> CheckResult {
 }
 
 #[test]
+#[ignore = "long"]
 fn other_groups_keep_serving_and_fixed_build_resumes_stopped_one() {
     play(6, 15 * SECOND, true, |world, _| world.run_for(15 * SECOND));
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stopped_group_resumes_without_a_restart_when_the_cause_is_gone() {
     play(1, 30 * SECOND, false, |world, group| {
         world.run_for(30 * SECOND)?;
@@ -89,6 +91,7 @@ fn a_stopped_group_resumes_without_a_restart_when_the_cause_is_gone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn failed_retries_kill_one_node_at_a_time_and_become_rarer() {
     play(1, 3_600 * SECOND, true, |world, group| {
         // The second retry of the first node comes after five minutes.

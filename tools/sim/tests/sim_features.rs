@@ -88,6 +88,7 @@ fn run_leaves_level_7_only_if_it_is_told_to() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_kind_of_machine_refuses_writes_for_lack_of_room() {
     for machine in ["--machine kv --catalog", "--machine kv --on-disk", "--rows"] {
         let plan = |seed| {

@@ -26,6 +26,7 @@ fn groups_are_created_split_and_removed_under_faults() {
 }
 
 #[test]
+#[ignore = "long"]
 fn on_disk_groups_are_created_split_and_removed_under_faults() {
     let paths = [&PATHS[..], &["store: unsynced calls lost", "store: crashes inside a job"]].concat();
     cover(0..12, |seed| plan(Plan::on_disk, seed), &paths);
@@ -48,6 +49,7 @@ fn groups_are_merged_under_faults() {
 }
 
 #[test]
+#[ignore = "long"]
 fn lost_majorities_are_recovered_under_faults() {
     let paths = [
         "groups recovered",
@@ -61,6 +63,7 @@ fn lost_majorities_are_recovered_under_faults() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_printed_command_repeats_the_run() {
     for plan in
         [plan(Plan::with_dynamic_groups, 1), plan(Plan::on_disk, 1), plan(Plan::on_disk, 2).with_merges()]

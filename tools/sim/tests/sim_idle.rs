@@ -13,6 +13,7 @@ static ALLOCATOR: heap::Counting = heap::Counting;
 const SLACK: i64 = 64 << 10;
 
 #[test]
+#[ignore = "long"]
 fn an_idle_cluster_does_not_grow() {
     let before = heap::live_bytes();
     let kept = std::hint::black_box(vec![1_u8; 1 << 20]);

@@ -22,6 +22,7 @@ const PATHS: [&str; 6] = [
 ];
 
 #[test]
+#[ignore = "long"]
 fn mesh_delivers_under_faults_and_all_paths_are_covered() {
     let plan = |seed| Plan {
         ticks: 3_000,
@@ -49,6 +50,7 @@ fn met(world: &World, path: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn lanes_to_slow_core_fill_drain_and_are_lost_on_crash() {
     let (mut full, mut lost) = (0, 0);
     for seed in 1..9 {

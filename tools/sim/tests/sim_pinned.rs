@@ -19,6 +19,7 @@ fn reach(seeds: &[(&str, &[&str])]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn seeds_with_configured_groups_reach_their_cases() {
     reach(&[
         // A refused snapshot waits in the queue again.
@@ -65,6 +66,7 @@ fn seeds_with_configured_groups_reach_their_cases() {
 }
 
 #[test]
+#[ignore = "long"]
 fn seeds_with_dynamic_groups_reach_their_cases() {
     reach(&[
         // An order to campaign leaves after its transfer has ended.
@@ -141,6 +143,7 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
 }
 
 #[test]
+#[ignore = "long"]
 fn seeds_with_merges_reach_their_cases() {
     reach(&[
         // A node that was never invited is asked for a digest.
@@ -202,6 +205,7 @@ fn seeds_with_merges_reach_their_cases() {
 }
 
 #[test]
+#[ignore = "long"]
 fn catalog_goes_on_after_a_recovery() {
     reach(&[
         // The survivor has left the lost catalog, and has forgotten it at a restart.
@@ -223,6 +227,7 @@ fn catalog_goes_on_after_a_recovery() {
 }
 
 #[test]
+#[ignore = "long"]
 fn seeds_with_crowded_logs_reach_their_cases() {
     reach(&[
         // A follower throttles its leaders, and so hears nothing of its lag.
@@ -252,6 +257,7 @@ fn seeds_with_crowded_logs_reach_their_cases() {
 
 /// No known seed reaches the marks in these comments. If a sweep does, pin its seed with that mark instead.
 #[test]
+#[ignore = "long"]
 fn seeds_reach_the_paths_around_the_rarest_cases() {
     reach(&[
         // "starts between a tombstone and the compaction"

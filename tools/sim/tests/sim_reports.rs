@@ -97,6 +97,7 @@ fn read_command(command: &str) -> Plan {
 }
 
 #[test]
+#[ignore = "long"]
 fn planted_bug_is_minimised_to_two_faults() {
     let plan = plan();
     let both = two_faults(&plan);

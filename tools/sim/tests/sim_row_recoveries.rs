@@ -30,6 +30,7 @@ fn stopped_range_can_be_given_up() {
 }
 
 #[test]
+#[ignore = "long"]
 fn store_that_went_back_keeps_its_rows() {
     play(7, 600, &["plots: a store from before a split"]);
     // No feed has begun by then, which would keep the absorbed range.
@@ -37,6 +38,7 @@ fn store_that_went_back_keeps_its_rows() {
 }
 
 #[test]
+#[ignore = "long"]
 fn catalog_and_programs_go_on_after_a_recovery_under_faults() {
     let wanted = [
         "groups recovered",
@@ -49,12 +51,14 @@ fn catalog_and_programs_go_on_after_a_recovery_under_faults() {
 }
 
 #[test]
+#[ignore = "long"]
 fn catalog_and_programs_go_on_after_a_restore() {
     let wanted = ["rows: restored", "rows: old ids repeated", "rows: ranges changed afterwards"];
     cover(0..20, |seed| plan(seed, "--restore --regions --ticks 600"), &wanted);
 }
 
 #[test]
+#[ignore = "long"]
 fn run_with_a_recovery_and_a_restore_repeats() {
     let plan = plan(4, "--recover --restore --ticks 600");
     let [one, other] = [plan_of(&plan.command()), plan].map(|plan| run_clean(&plan));

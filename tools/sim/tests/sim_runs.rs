@@ -27,31 +27,37 @@ fn default_profile_runs_clean() {
 }
 
 #[test]
+#[ignore = "long"]
 fn disk_profile_runs_clean() {
     all_go_well(Profile::Disk, 1, 4, 6_000);
 }
 
 #[test]
+#[ignore = "long"]
 fn network_profile_runs_clean() {
     all_go_well(Profile::Network, 1, 4, 6_000);
 }
 
 #[test]
+#[ignore = "long"]
 fn membership_profile_runs_clean() {
     all_go_well(Profile::Membership, 1, 4, 6_000);
 }
 
 #[test]
+#[ignore = "long"]
 fn scale_profile_runs_clean() {
     all_go_well(Profile::Scale, 1, 1, 2_000);
 }
 
 #[test]
+#[ignore = "long"]
 fn swarm_profile_runs_clean() {
     all_go_well(Profile::Swarm, 1, 8, 6_000);
 }
 
 #[test]
+#[ignore = "long"]
 fn same_seed_gives_same_run() {
     for (seed, profile) in Profile::ALL.into_iter().filter(|profile| *profile != Profile::Scale).enumerate() {
         let plan = Plan { ticks: sweep(3_000).max(1_000), ..Plan::new(profile, 50 + seed as u64) };

@@ -15,6 +15,7 @@ fn number(name: &str, default: u64) -> u64 {
 /// `LOGDRIVE_SIM_ALL_SEEDS` sets the number of seeds, `LOGDRIVE_SIM_FROM` the first, and `LOGDRIVE_SIM_TICKS`
 /// the fault phase.
 #[test]
+#[ignore = "long"]
 fn seeds_of_all_profiles_run_clean() {
     let (from, seeds) = (number("LOGDRIVE_SIM_FROM", 0), number("LOGDRIVE_SIM_ALL_SEEDS", 8));
     let ticks = number("LOGDRIVE_SIM_TICKS", 3_000);

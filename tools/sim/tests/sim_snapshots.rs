@@ -16,6 +16,7 @@ const PATHS: [&str; 8] = [
 ];
 
 #[test]
+#[ignore = "long"]
 fn members_converge_under_snapshot_faults() {
     let plan =
         |seed| Plan { ticks: 12_000, ..Plan::new([Profile::Disk, Profile::Swarm][seed as usize % 2], seed) };
@@ -30,6 +31,7 @@ fn members_converge_under_snapshot_faults() {
 }
 
 #[test]
+#[ignore = "long"]
 fn node_dropping_appends_for_lack_of_space_gets_no_leaders() {
     for (profile, seed) in [(Profile::Swarm, 20_245), (Profile::Disk, 20_418)] {
         cover(

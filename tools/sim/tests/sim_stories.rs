@@ -170,6 +170,7 @@ fn the_leader_of_a_minority_steps_down_and_the_majority_goes_on() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_power_loss_of_all_nodes_under_load_loses_nothing_acknowledged() {
     for_seeds(8, |seed| {
         let mut world = world(plan(seed, 3), |_| {});
@@ -225,6 +226,7 @@ fn a_leader_whose_disk_is_stuck_is_replaced() {
 }
 
 #[test]
+#[ignore = "long"]
 fn full_log_refuses_writes_and_serves_reads() {
     for_seeds(4, |seed| {
         let mut world = world(Plan { clients: 30, ..plan(seed, 3) }, |shape| {
@@ -373,6 +375,7 @@ fn remove(world: &mut World, leader: NodeId, out: NodeId, look: Nanos) {
 /// Snapshot files are deleted only once the removal is durable in the log. Otherwise a crash in between would
 /// look like data loss.
 #[test]
+#[ignore = "long"]
 fn crash_while_dropping_group_is_not_data_loss() {
     for_seeds(6, |seed| {
         let world = world(plan(seed, 4), |shape| {
@@ -424,6 +427,7 @@ fn halted_disk_counts_as_crash_despite_later_crash_point() {
 }
 
 #[test]
+#[ignore = "long"]
 fn node_without_log_room_for_received_snapshot_does_not_spin() {
     let mut installed = 0;
     for seed in 1..=8 {

@@ -9,6 +9,7 @@ use logdrive_sim::traps::Trap;
 const PATHS: [&str; 3] = ["crashes while starting", "sockets full", "cache evictions"];
 
 #[test]
+#[ignore = "long"]
 fn all_traps_and_fault_points_fire_without_data_loss() {
     let plan = |seed| Plan {
         ticks: 9_000,

@@ -81,6 +81,7 @@ pub(crate) fn caught<M: StateMachine>(simulation: &Simulation<M>, assertion: &st
 }
 
 #[test]
+#[ignore = "long"]
 fn a_correct_machine_passes_under_faults() {
     let summary = sums::<CORRECT>().run_seeds(0..7).unwrap();
     assert!(summary.struck.len() >= 10, "{}", summary.table());
@@ -202,6 +203,7 @@ impl DiskMachine for StoredSums {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_correct_machine_on_disk_survives_the_loss_of_unsynced_commits() {
     let summary = Simulation::on_disk(StoredSums::default, command).queries(command).run_seeds(0..7).unwrap();
     assert!(summary.reached.contains_key("store: unsynced calls lost"), "{}", summary.table());

@@ -48,6 +48,7 @@ async fn transfer(client: SimClient) -> ClientResult {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_correct_coordinator_passes_and_repeats() {
     let simulation = bank::<Ledger>().client(transfer);
     let summary = simulation.run_seeds(0..7).unwrap();
@@ -121,11 +122,13 @@ impl GroupState for DropsLocks {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_split_that_drops_prepared_changes_is_caught() {
     caught(&bank::<DropsLocks>().client(transfer), AUDIT);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_pipeline_keeps_its_order_for_a_user() {
     let simulation = bank::<Ledger>().client(|client| async move {
         let (Transaction { id, payer }, _) = draw(&client);
@@ -143,6 +146,7 @@ fn a_pipeline_keeps_its_order_for_a_user() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_read_of_changes_has_an_acknowledged_write() {
     let simulation = bank::<Ledger>().client(|client| async move {
         let ((Transaction { id, payer }, _), patience) = (draw(&client), Duration::from_secs(1));

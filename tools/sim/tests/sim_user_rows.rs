@@ -36,6 +36,7 @@ fn request(random: &mut Random) -> (String, [u8; 1]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn sound_machine_passes_through_splits_and_shortages() {
     let simulation = Simulation::on_rows(|| Carts(|| 0), request).row_queries(request).shortages();
     let paths = simulation.run_seeds(0..4).unwrap().paths();

@@ -99,6 +99,7 @@ fn counters<const BUG: u8>() -> Simulation<PerGroup<Counters<BUG>>> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_correct_split_passes_under_faults() {
     let summary = counters::<CORRECT>().run_seeds(0..7).unwrap();
     for path in ["groups split", "operations: moved", "requests for keys that moved", "snapshots installed"] {
@@ -252,6 +253,7 @@ impl DiskMachine for StoredCounters {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_correct_split_on_disk_passes_under_faults() {
     let simulation = Simulation::on_disk(StoredCounters::default, key).queries(key).splits(key).groups(2);
     let summary = simulation.run_seeds(0..7).unwrap();

@@ -10,6 +10,7 @@ use redis::Commands;
 use super::secured::{AS_ROOT, PASSWORD, Secured, report};
 
 #[test]
+#[ignore = "long"]
 fn passwords_are_checked_and_rotated_without_quorum() {
     let mut secured = Secured::prepare(3, 1, "require");
     secured.cluster.nodes[0].spawn(true);
@@ -49,6 +50,7 @@ fn passwords_are_checked_and_rotated_without_quorum() {
 }
 
 #[test]
+#[ignore = "long"]
 fn operators_log_in_and_missing_rights_are_reported() {
     let secured = Secured::prepare(1, 1, "require");
     secured.run(0, "account add app --rights write --password-file password");

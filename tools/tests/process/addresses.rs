@@ -26,6 +26,7 @@ fn move_all(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn newcomer_learns_the_present_address_of_an_added_node() {
     let mut cluster = Cluster::start(Shape { nodes: 2, groups: 2, ..Shape::default() });
     join_another(&mut cluster);

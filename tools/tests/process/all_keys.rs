@@ -19,6 +19,7 @@ fn scan(node: &Node) -> RedisResult<BTreeSet<u32>> {
 }
 
 #[test]
+#[ignore = "long"]
 fn scan_follows_moved_groups_and_fails_without_majority() {
     let more = "[clients]\npark_ms = 500\n";
     let mut cluster = Cluster::start(Shape { groups: 4, more, ..Shape::default() });

@@ -56,6 +56,7 @@ fn follow(heading: &str, cluster: &mut Cluster, backups: &Path) {
 }
 
 #[test]
+#[ignore = "long"]
 fn commands_of_the_page_run() {
     let sections =
         ["Backup", "Listing, verifying and pruning", "Restore", "Recovery", "Starting from copies"];

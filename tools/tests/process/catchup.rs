@@ -33,6 +33,7 @@ pub(crate) fn wait_for_cuts(cluster: &Cluster, before: &[(u64, u64)]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn long_dead_node_catches_up_by_snapshots_under_load() {
     let mut cluster = Cluster::start(shape());
     let written = under_load(&mut cluster, |cluster, acknowledged| {
@@ -57,6 +58,7 @@ fn long_dead_node_catches_up_by_snapshots_under_load() {
 }
 
 #[test]
+#[ignore = "long"]
 fn empty_replacement_member_catches_up_by_snapshots() {
     let mut cluster = Cluster::start(shape());
     let written = under_load(&mut cluster, |cluster, acknowledged| {

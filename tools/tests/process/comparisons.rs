@@ -32,6 +32,7 @@ fn tamper(node: &Node, key: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn differing_replica_is_found_under_load_and_refilled_from_the_other_store() {
     let mut cluster = Cluster::prepare(Shape { more: STORE, ..Shape::steady(3) });
     cluster.nodes[..2].iter().for_each(|node| edit(&node.config, "\"disk\"", "\"memory\""));

@@ -95,6 +95,7 @@ fn registered_buffers(node: &Node) -> Vec<Vec<u64>> {
 }
 
 #[test]
+#[ignore = "long"]
 fn workers_and_locked_memory_do_not_grow_linearly_on_disk() {
     let mut cluster = Cluster::prepare(Shape { nodes: 1, cores: 64, more: ON_DISK, ..Shape::steady(64) });
     let (node, mut shell) = (&mut cluster.nodes[0], Command::new("sh"));

@@ -25,6 +25,7 @@ fn check_under_load(shape: Shape, events: impl FnOnce(&mut Cluster, &Acknowledge
 }
 
 #[test]
+#[ignore = "long"]
 fn nothing_acknowledged_is_lost_when_random_nodes_are_killed() {
     // With segments of the default size.
     check_under_load(Shape { more: "[log]\n", ..Shape::default() }, |cluster, acknowledged| {
@@ -41,6 +42,7 @@ fn nothing_acknowledged_is_lost_when_random_nodes_are_killed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn nothing_acknowledged_is_lost_when_all_nodes_are_killed_at_once() {
     check_under_load(Shape { cores: 2, ..Shape::default() }, |cluster, acknowledged| {
         for _ in 0..ROUNDS {
@@ -54,6 +56,7 @@ fn nothing_acknowledged_is_lost_when_all_nodes_are_killed_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn quorum_loss_serves_stale_reads_and_one_restart_restores_writes() {
     let mut cluster = Cluster::start(Shape::default());
     cluster.client().set::<_, _, ()>("key", "value").unwrap();

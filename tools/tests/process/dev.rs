@@ -156,6 +156,7 @@ fn nodes_do_not_outlive_a_killed_supervisor() {
 }
 
 #[test]
+#[ignore = "long"]
 fn kept_directory_is_reused() {
     let kept = temp_dir();
     let dir = kept.path().to_str().unwrap();

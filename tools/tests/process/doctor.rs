@@ -109,6 +109,7 @@ fn on_a_200_ms_network_log_status_and_doctor_flag_lan_preset() {
 }
 
 #[test]
+#[ignore = "long"]
 fn on_a_200_ms_network_the_other_presets_work() {
     let works = |preset, outcome| {
         let mut cluster = Cluster::prepare(small(preset));
@@ -220,6 +221,7 @@ fn differing_settings_accounts_and_digests_are_reported_by_node() {
 }
 
 #[test]
+#[ignore = "long"]
 fn doctor_logs_in_over_tls_and_reports_checks_it_lacks_rights_for() {
     let secured = Secured::prepare(1, 1, "require");
     secured.run(0, "cert --config node-1.toml --valid-for 50h");

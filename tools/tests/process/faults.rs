@@ -452,6 +452,7 @@ fn check(tables: &[(Prepare, &[&[Fault]])]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn faults_of_the_network_are_named_while_they_last() {
     check(&[
         (Lab::with_relays, &[CUTS]),
@@ -478,6 +479,7 @@ fn power_cuts_are_named_while_they_last() {
 }
 
 #[test]
+#[ignore = "long"]
 fn faults_of_members_are_named_while_they_last() {
     let slow =
         || Lab::plain(format!("[snapshots]\nkeep_trailing_entries = 0\nkept = 0\n{SLOW_TRANSFERS}").leak());

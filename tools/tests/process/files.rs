@@ -44,6 +44,7 @@ fn a_node_raises_its_limit_on_open_files() {
 }
 
 #[test]
+#[ignore = "long"]
 fn clients_cannot_exhaust_file_descriptors_needed_by_log() {
     let mut cluster = start("ulimit -n 320");
     let mut writer = cluster.nodes[0].connect().unwrap();

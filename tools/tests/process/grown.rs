@@ -130,6 +130,7 @@ fn wait_until_brought_up(cluster: &Cluster, node: usize) {
 }
 
 #[test]
+#[ignore = "long"]
 fn lagging_and_new_nodes_catch_up_by_snapshots_under_writes() {
     let size = Size::get();
     let mut cluster = Cluster::start(size.shape());

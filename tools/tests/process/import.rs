@@ -19,6 +19,7 @@ fn import(from: &redis_common::Cluster, to: &Cluster, more: &[&str]) -> (i32, St
 }
 
 #[test]
+#[ignore = "long"]
 fn import_copies_all_keys_with_values_and_ttls() {
     let from = redis_common::Cluster::start_steady(2, 1, 4);
     let to = Cluster::start(Shape { nodes: 2, ..Shape::steady(4) });

@@ -82,16 +82,19 @@ fn survivor_has_the_last_copy_of_a_merged_group(more: &'static str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn merged_group_is_trimmed_and_set_aside_in_memory() {
     survivor_has_the_last_copy_of_a_merged_group("");
 }
 
 #[test]
+#[ignore = "long"]
 fn merged_group_is_trimmed_and_set_aside_on_disk() {
     survivor_has_the_last_copy_of_a_merged_group(ON_DISK);
 }
 
 #[test]
+#[ignore = "long"]
 fn nodes_that_the_survivor_never_knew_are_left_out_and_keep_their_data() {
     let (mut cluster, backups) = (start(3, 2, ""), temp_dir());
     write(&cluster, "a");
@@ -135,6 +138,7 @@ fn nodes_that_the_survivor_never_knew_are_left_out_and_keep_their_data() {
 }
 
 #[test]
+#[ignore = "long"]
 fn backup_without_some_slots_is_partial_and_displaces_nothing() {
     let (mut cluster, backups) = (start(3, 1, ""), temp_dir());
     let dir = backups.path().display();
@@ -174,6 +178,7 @@ fn backup_without_some_slots_is_partial_and_displaces_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn recovery_ends_although_the_catalog_missed_the_split_of_a_lost_group() {
     let mut cluster = start(3, 1, "");
     join(&mut cluster);
@@ -195,6 +200,7 @@ fn recovery_ends_although_the_catalog_missed_the_split_of_a_lost_group() {
 }
 
 #[test]
+#[ignore = "long"]
 fn survivor_that_lost_whole_blocks_takes_new_groups_after_its_recovery() {
     let mut cluster = start(3, 2, "");
     done(&cluster, "group split 1");
@@ -224,6 +230,7 @@ fn survivor_that_lost_whole_blocks_takes_new_groups_after_its_recovery() {
 }
 
 #[test]
+#[ignore = "long"]
 fn backup_needs_neither_empty_nodes_nor_a_quiet_policy() {
     let policy =
         "[ranges]\nautomatic = true\nbytes_max = \"128 KiB\"\ninterval_ms = 100\nmerge_after_s = 1\n";

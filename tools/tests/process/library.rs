@@ -203,6 +203,7 @@ fn assert_has(printed: &str, words: &[&str]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn key_ranges_are_operated_with_the_stock_commands() {
     let mut shelf =
         Program::start("process::library::key_ranges_are_operated_with_the_stock_commands", shelf::server);
@@ -297,6 +298,7 @@ impl StoreHooks for Hooks {
 }
 
 #[test]
+#[ignore = "long"]
 fn plain_groups_on_disk_are_operated_with_the_stock_commands() {
     let server =
         || Server::with_store(|_, options| Ok((KvStore::new(options), Arc::new(Hooks)))).plain_groups(2);

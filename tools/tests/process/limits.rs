@@ -185,6 +185,7 @@ fn keys_on_disk_fill_small_disks() {
 }
 
 #[test]
+#[ignore = "long"]
 fn keys_in_memory_fill_the_memory_limit() {
     let more = "[clients]\nmemory_bytes_max = \"256 MiB\"\n";
     let mut cluster = Cluster::prepare(Shape { groups: 8, timing: "default", more, ..Shape::default() });
@@ -195,6 +196,7 @@ fn keys_in_memory_fill_the_memory_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn restart_fits_after_groups_took_turns_at_filling_the_memory() {
     let more = "[clients]\nmemory_bytes_max = \"256 MiB\"\n";
     let mut cluster = Cluster::start(Shape { nodes: 1, groups: 4, more, ..Shape::default() });

@@ -183,6 +183,7 @@ fn dump_finds_a_group_that_was_split_off() {
 }
 
 #[test]
+#[ignore = "long"]
 fn exhausted_budget_refuses_writes_and_serves_reads() {
     let mut cluster = Cluster::start(Shape { nodes: 3, ..one_node(TINY_WITHOUT_SNAPSHOTS) });
     let mut client = cluster.client();

@@ -55,6 +55,7 @@ fn terminate(child: &mut Running) {
 }
 
 #[test]
+#[ignore = "long"]
 fn node_serves_and_stops_while_its_output_stalls_or_is_closed() {
     let cluster = one_node();
     let (node, metrics) = (&cluster.nodes[0], format!("127.0.0.1:{}", free_port()));

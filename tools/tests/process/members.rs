@@ -56,6 +56,7 @@ fn digests_are_compared_while_a_node_has_no_groups() {
 }
 
 #[test]
+#[ignore = "long"]
 fn clients_that_know_only_a_node_without_groups_find_the_others() {
     let mut cluster = Cluster::start(shape());
     join_another(&mut cluster);
@@ -78,6 +79,7 @@ fn clients_that_know_only_a_node_without_groups_find_the_others() {
 }
 
 #[test]
+#[ignore = "long"]
 fn fourth_node_replaces_old_one_under_load_and_kills() {
     let mut cluster = Cluster::start(shape());
     let written = under_load(&mut cluster, |cluster, acknowledged| {
@@ -117,6 +119,7 @@ fn fourth_node_replaces_old_one_under_load_and_kills() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_dead_node_is_replaced_in_one_call() {
     let mut cluster = Cluster::start(shape());
     let written = under_load(&mut cluster, |cluster, acknowledged| {

@@ -11,6 +11,7 @@ use super::doctor::{has_findings, wait_for_no_findings};
 use super::placement::restart;
 
 #[test]
+#[ignore = "long"]
 fn node_out_of_memory_serves_reads_and_recovers_after_deletes() {
     let more = "[clients]\nmemory_bytes_max = 200000000\n";
     let mut cluster = Cluster::start(Shape { nodes: 1, groups: 4, more, ..Shape::default() });
@@ -42,6 +43,7 @@ fn node_out_of_memory_serves_reads_and_recovers_after_deletes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn large_replies_to_many_clients_stay_within_the_memory_limit() {
     const LIMIT_KIB: u64 = 256 << 10;
     const REQUESTS: usize = 12;
@@ -81,6 +83,7 @@ fn large_replies_to_many_clients_stay_within_the_memory_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn read_that_would_load_too_much_from_disk_is_refused() {
     let more =
         "[clients]\nmemory_bytes_max = \"80 MiB\"\n[store]\nengine = \"disk\"\nmemory_bytes = \"4 MiB\"\n";
@@ -94,6 +97,7 @@ fn read_that_would_load_too_much_from_disk_is_refused() {
 }
 
 #[test]
+#[ignore = "long"]
 fn node_with_less_memory_than_its_peers_catches_up_only_after_deletes() {
     const LIMIT: &str = "memory_bytes_max = \"2 GiB\"";
     const SMALL_BYTES: u64 = 256 << 20;
@@ -130,6 +134,7 @@ fn until_full(client: &mut redis::Connection, first: usize, command: impl Fn(usi
 }
 
 #[test]
+#[ignore = "long"]
 fn scattered_deletes_make_room_for_values_of_another_size() {
     let (mut cluster, mut client) = small_node();
     // Half a megabyte, in values of one size.
@@ -154,6 +159,7 @@ fn scattered_deletes_make_room_for_values_of_another_size() {
 }
 
 #[test]
+#[ignore = "long"]
 fn commands_that_a_full_node_accepts_do_not_overfill_it() {
     let (mut cluster, mut client) = small_node();
     (0..1_000).for_each(|n| retry("a key", || client.set::<_, _, ()>(format!("{{{n}}}"), "")));

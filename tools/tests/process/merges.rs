@@ -96,6 +96,7 @@ fn increment(nodes: Vec<Connection>, stop: &AtomicBool, counter: &str) -> Vec<u6
 }
 
 #[test]
+#[ignore = "long"]
 fn pipelines_transactions_and_commands_on_all_keys_stay_right_during_merges() {
     let ((cluster, mut keys), stop) = (eight_groups(), AtomicBool::new(false));
     // The last group is merged into another, and that one again.
@@ -137,6 +138,7 @@ fn pipelines_transactions_and_commands_on_all_keys_stay_right_during_merges() {
 }
 
 #[test]
+#[ignore = "long"]
 fn backups_during_merges_restore_every_key() {
     let (cluster, keys) = eight_groups();
     let (dir, mut backups) = (cluster.nodes[0].dir.with_file_name("backups"), 0);
@@ -160,6 +162,7 @@ fn backups_during_merges_restore_every_key() {
 }
 
 #[test]
+#[ignore = "long"]
 fn recovery_during_merges_keeps_every_key_and_merges_go_on() {
     let (mut cluster, keys) = eight_groups();
     done(&cluster, "group digest all");

@@ -71,6 +71,7 @@ fn append(addresses: &Addresses, key: u64, acknowledged: &Acknowledged, stop: &A
 }
 
 #[test]
+#[ignore = "long"]
 fn killed_nodes_apply_no_entry_twice_and_leave_none_out() {
     let mut cluster = Cluster::start(Shape { cores: 2, ..shape(3) });
     let (addresses, acknowledged, stop) =
@@ -96,6 +97,7 @@ fn killed_nodes_apply_no_entry_twice_and_leave_none_out() {
 }
 
 #[test]
+#[ignore = "long"]
 fn memory_and_disk_nodes_join_by_snapshot_and_split_under_load() {
     let mut cluster = Cluster::prepare(shape(3));
     edit(&cluster.nodes[0].config, "\"disk\"", "\"memory\"");
@@ -139,6 +141,7 @@ fn a_directory_moves_from_memory_to_disk_but_not_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn damaged_store_is_refused_and_emptied_one_is_refilled() {
     let mut cluster = Cluster::start(shape(3));
     let written = under_load(&mut cluster, |cluster, _| wait_for_cuts(cluster, &logs(cluster)));
@@ -154,6 +157,7 @@ fn damaged_store_is_refused_and_emptied_one_is_refilled() {
 }
 
 #[test]
+#[ignore = "long"]
 fn sole_voter_serves_nothing_from_a_missing_or_older_store() {
     let mut cluster = Cluster::start(Shape { groups: 1, ..shape(1) });
     let outside = tempfile::tempdir().unwrap();
@@ -203,6 +207,7 @@ fn keys_expire_without_being_read_even_after_a_crash() {
 }
 
 #[test]
+#[ignore = "long"]
 fn memory_does_not_grow_with_ten_times_as_much_data() {
     let mut cluster = Cluster::start(shape(1));
     let used = |node: &Node| {

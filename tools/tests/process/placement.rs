@@ -266,6 +266,7 @@ fn increment(cluster: &Cluster, connection: &mut Connection, key: &str) -> Resul
 }
 
 #[test]
+#[ignore = "long"]
 fn split_costs_client_at_most_one_redirect() {
     rerun_if_disturbed(|| {
         // With many groups, an election is quicker than the news of a split.

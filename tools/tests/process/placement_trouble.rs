@@ -27,6 +27,7 @@ fn is_redirected_once(cluster: &Cluster, from: &Node, key: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn keys_are_served_without_catalog_and_it_can_be_rebuilt() {
     let mut cluster = start_in_zones(shape(2));
     grow(&mut cluster, 6);
@@ -65,6 +66,7 @@ fn keys_are_served_without_catalog_and_it_can_be_rebuilt() {
 }
 
 #[test]
+#[ignore = "long"]
 fn rebalance_excludes_second_operator_and_can_stop_and_resume() {
     const SLOW: &str = "transfer_bytes_per_s = 1024";
     let more = format!("[snapshots]\nkeep_trailing_entries = 0\n{SLOW}\n").leak();
@@ -106,6 +108,7 @@ fn rebalance_excludes_second_operator_and_can_stop_and_resume() {
 }
 
 #[test]
+#[ignore = "long"]
 fn groups_are_created_and_removed_and_single_slot_cannot_split() {
     let cluster = Cluster::start(Shape { cores: 2, ..shape(2) });
     let () = cluster.client().set("b", "b").unwrap();
@@ -154,6 +157,7 @@ fn clients_are_offered_only_the_voters_of_a_group_as_its_replicas() {
 }
 
 #[test]
+#[ignore = "long"]
 fn command_that_loses_catalog_reports_that_split_continues() {
     let mut cluster = Cluster::start(shape(2));
     done(&cluster, "group move 2 --to 3");
@@ -171,6 +175,7 @@ fn command_that_loses_catalog_reports_that_split_continues() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replica_of_a_removed_group_whose_peers_have_left_can_be_removed() {
     let mut cluster = start_in_zones(shape(1));
     grow(&mut cluster, 5);

@@ -72,6 +72,7 @@ impl Pods {
 }
 
 #[test]
+#[ignore = "long"]
 fn two_pods_that_come_back_empty_begin_no_second_history() {
     let mut pods = Pods::prepare();
     let unset = logdrive(&["serve", "--config", pods.cluster.nodes[0].config.to_str().unwrap()]);

@@ -114,6 +114,7 @@ fn stalls_delay_nobody(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_reach_all_nodes_in_order_and_no_node_holds_them_up() {
     // Balancing would undo the transfer.
     let more = "balance_leaders = false\n[clients]\nsubscriber_bytes_max = 2_000_000\n";

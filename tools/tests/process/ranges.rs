@@ -29,6 +29,7 @@ fn assert_key_count(cluster: &Cluster, expected: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn merge_undoes_splits_and_keeps_keys() {
     let cluster = start("");
     let (mut client, keys) = (cluster.client(), Vec::from_iter((0..8).map(|n| key_in(n, 8))));
@@ -48,6 +49,7 @@ fn merge_undoes_splits_and_keeps_keys() {
 }
 
 #[test]
+#[ignore = "long"]
 fn policy_follows_data_up_and_down_and_status_says_why() {
     let cluster =
         start("[ranges]\nautomatic = true\nbytes_max = \"128 KiB\"\ninterval_ms = 100\nmerge_after_s = 1\n");

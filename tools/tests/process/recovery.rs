@@ -147,16 +147,19 @@ fn two_of_three_are_lost(more: &'static str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn survivor_of_three_serves_all_keys_in_memory() {
     two_of_three_are_lost("");
 }
 
 #[test]
+#[ignore = "long"]
 fn survivor_of_three_serves_all_keys_on_disk() {
     two_of_three_are_lost(ON_DISK);
 }
 
 #[test]
+#[ignore = "long"]
 fn survivor_serves_all_keys_after_one_merge_that_it_saw_and_one_that_it_missed() {
     let mut cluster = start(3, 2, "");
     write(&cluster, "a");
@@ -220,11 +223,13 @@ fn three_of_five_are_lost(more: &'static str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn survivors_of_five_serve_their_keys_in_memory() {
     three_of_five_are_lost("");
 }
 
 #[test]
+#[ignore = "long"]
 fn survivors_of_five_serve_their_keys_on_disk() {
     three_of_five_are_lost(ON_DISK);
 }
@@ -288,11 +293,13 @@ fn copies_of_different_ages(more: &'static str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn cluster_starts_from_copies_in_memory() {
     copies_of_different_ages("");
 }
 
 #[test]
+#[ignore = "long"]
 fn cluster_starts_from_copies_on_disk() {
     copies_of_different_ages(ON_DISK);
 }
@@ -314,6 +321,7 @@ fn interrupt(cluster: &Cluster, step: &str) {
 
 /// Group 1 and the catalog are on the survivor alone. Group 2 has a split pending, and group 4 is in a joint change.
 #[test]
+#[ignore = "long"]
 fn interrupted_recovery_during_split_and_joint_change_is_repeated() {
     rerun_if_disturbed(|| {
         let mut cluster = start(3, 4, "");
@@ -355,6 +363,7 @@ fn interrupted_recovery_during_split_and_joint_change_is_repeated() {
 }
 
 #[test]
+#[ignore = "long"]
 fn group_with_all_copies_damaged_continues_before_the_damage() {
     let mut cluster = start(3, 2, "");
     write(&cluster, "a");

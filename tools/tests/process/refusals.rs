@@ -110,6 +110,7 @@ fn is_replaced(file: &Path) {
 }
 
 #[test]
+#[ignore = "long"]
 fn unloadable_snapshot_is_refused_and_reported_until_replaced() {
     rerun_if_disturbed(refuse_an_unloadable_snapshot);
 }
@@ -142,6 +143,7 @@ fn refuse_an_unloadable_snapshot() -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn snapshot_corrupted_on_sender_is_aborted_and_replaced() {
     let (mut cluster, file) = one_node();
     // Damage the third chunk. The earlier chunks are intact and get sent.

@@ -22,6 +22,7 @@ fn await_well(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_dead_node_is_replaced_and_then_forgotten_for_good() {
     let mut cluster = Cluster::start(shape());
     join_another(&mut cluster);
@@ -69,6 +70,7 @@ fn a_dead_node_is_replaced_and_then_forgotten_for_good() {
 }
 
 #[test]
+#[ignore = "long"]
 fn invalid_new_node_is_refused_before_any_change() {
     let mut cluster = Cluster::start(shape());
     let add = |cluster: &Cluster, node: &str, peers: &str, clients: &str| {

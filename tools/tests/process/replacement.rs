@@ -24,6 +24,7 @@ fn voters(group: &Value) -> &Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn wiped_node_is_replaced_at_its_address() {
     let mut cluster = Cluster::start(Shape { groups: 4, ..Shape::default() });
     let written = under_load(&mut cluster, |cluster, acknowledged| {
@@ -63,6 +64,7 @@ fn wiped_node_is_replaced_at_its_address() {
 }
 
 #[test]
+#[ignore = "long"]
 fn dead_node_loses_its_replicas_unless_many_are_missing() {
     let more = "[placement]\nreplace_after = \"3s\"\n";
     let mut cluster = start_in_zones(Shape { groups: 4, more, ..Shape::default() });

@@ -106,11 +106,13 @@ fn cores_change_under_load(more: &'static str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn cores_change_under_load_in_memory() {
     cores_change_under_load(IN_MEMORY);
 }
 
 #[test]
+#[ignore = "long"]
 fn cores_change_under_load_on_disk() {
     cores_change_under_load(ON_DISK.replace("\"16 MiB\"", "\"48 MiB\"").leak());
 }

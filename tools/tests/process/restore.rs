@@ -183,11 +183,13 @@ fn bank_comes_back(store: &'static str, other_store: &'static str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn bank_in_memory_keeps_its_total_through_backup_and_restore() {
     bank_comes_back(IN_MEMORY, ON_DISK);
 }
 
 #[test]
+#[ignore = "long"]
 fn bank_on_disk_keeps_its_total_through_backup_and_restore() {
     bank_comes_back(ON_DISK, IN_MEMORY);
 }

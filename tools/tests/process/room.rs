@@ -29,6 +29,7 @@ fn split_and_move_fail_with_the_node_that_lacks_memory() {
 }
 
 #[test]
+#[ignore = "long"]
 fn split_copies_nothing() {
     const DATA_KIB: u64 = 96 << 10;
     let cluster = Cluster::start(Shape { nodes: 1, groups: 1, ..Shape::default() });

@@ -34,6 +34,7 @@ fn links(cluster: &Cluster, from: usize, to: u64) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "long"]
 fn offline_member_rejoins_quorum_after_all_peers_are_replaced() {
     let mut cluster = Cluster::start(Shape { groups: GROUPS, ..Shape::default() });
     let written = under_load(&mut cluster, |cluster, acknowledged| {
@@ -61,6 +62,7 @@ fn offline_member_rejoins_quorum_after_all_peers_are_replaced() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replaced_node_does_not_elect_stale_member() {
     let mut cluster = Cluster::start(Shape { groups: GROUPS, ..Shape::default() });
     let written = under_load(&mut cluster, |cluster, acknowledged| {

@@ -89,6 +89,7 @@ fn bytes_below(dir: &Path) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn killed_node_restores_all_keys_from_snapshots_and_bounded_log() {
     let shape = Shape { nodes: 1, groups: 4, more: OFTEN, ..Shape::default() };
     let mut cluster = Cluster::start(shape);

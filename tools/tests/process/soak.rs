@@ -146,11 +146,13 @@ fn soak(more: &'static str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn usage_stays_flat_in_memory() {
     soak("[limits]\ncache_bytes = \"1 MiB\"\n[snapshots]\nevery_entries = 500\n");
 }
 
 #[test]
+#[ignore = "long"]
 fn usage_stays_flat_on_disk() {
     soak("[limits]\ncache_bytes = \"1 MiB\"\n[store]\nengine = \"disk\"\nmemory_bytes = \"8 MiB\"\n");
 }

@@ -18,6 +18,7 @@ fn set(cluster: &Cluster, keys: Range<u32>) {
 }
 
 #[test]
+#[ignore = "long"]
 fn sigterm_hands_over_leadership_and_exits_with_0() {
     rerun_if_disturbed(stop_and_restart_a_leader);
 }
@@ -51,6 +52,7 @@ fn stop_and_restart_a_leader() -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn cluster_restart_keeps_all_data() {
     let mut cluster = Cluster::start(Shape::default());
     set(&cluster, 0..500);

@@ -131,6 +131,7 @@ fn store_on_full_disk_resumes_when_space_returns() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_flipped_bit_is_reported_and_its_group_is_refilled() {
     let mut cluster = Cluster::start(Shape { groups: 1, ..shape(3) });
     let mut client = cluster.client();

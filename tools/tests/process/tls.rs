@@ -44,6 +44,7 @@ fn under_load(secured: &Secured, scheme: &'static str, change: impl FnOnce()) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_cluster_moves_from_plain_to_tls_under_load_without_a_restart() {
     let secured = Secured::prepare(3, 2, "off").start();
     let step = |from: &str, to: &str, plain_links: u64| {
@@ -72,6 +73,7 @@ fn a_cluster_moves_from_plain_to_tls_under_load_without_a_restart() {
 }
 
 #[test]
+#[ignore = "long"]
 fn expired_certificate_is_reported_and_renewed_without_restart() {
     let mut secured = Secured::prepare(2, 1, "require").start();
     let mut connected = secured.root(1);
@@ -174,6 +176,7 @@ fn the_dialler_checks_the_name_too() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replies_larger_than_the_socket_arrive_whole_before_a_clean_end() {
     let secured = Secured::prepare(1, 1, "require").start();
     let value: String = (0..40_000).map(|n| format!("{n},")).collect();
@@ -195,6 +198,7 @@ fn replies_larger_than_the_socket_arrive_whole_before_a_clean_end() {
 }
 
 #[test]
+#[ignore = "long"]
 fn unfinished_handshakes_are_closed_and_make_one_log_line_a_second() {
     let secured = Secured::prepare(1, 1, "require");
     edit(
@@ -249,6 +253,7 @@ fn tls_record_overhead_counts_against_pre_login_limit() {
 
 /// 5,000 clients with `LOGDRIVE_SWEEPS=full`, and a tenth otherwise.
 #[test]
+#[ignore = "long"]
 fn clients_that_connect_at_once_cause_no_election() {
     let clients = if is_full() { 5_000 } else { 500 };
     let maximum = getrlimit(Resource::Nofile).maximum;

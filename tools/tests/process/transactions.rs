@@ -43,6 +43,7 @@ fn increment(connection: &mut Connection, tag: &str, client: usize) -> RedisResu
 }
 
 #[test]
+#[ignore = "long"]
 fn watch_excludes_rivals_that_undo_their_changes_through_splits_merges_and_crashes() {
     let (mut cluster, tag) =
         (start("[snapshots]\nevery_entries = 50\nkeep_trailing_entries = 5\n"), key_in(3, 4));

@@ -78,6 +78,7 @@ fn sent(node: &Node) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn transfer_resumes_after_receiver_and_sender_are_killed() {
     rerun_if_disturbed(kill_both_ends_of_a_transfer);
 }
@@ -122,6 +123,7 @@ fn kill_both_ends_of_a_transfer() -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn follower_relays_snapshot_when_leader_is_at_send_limit() {
     rerun_if_disturbed(relay_a_snapshot);
 }

@@ -97,6 +97,7 @@ fn survivor_of_a_released_cluster_is_upgraded_and_recovered() {
 }
 
 #[test]
+#[ignore = "long"]
 fn released_directories_upgrade_with_all_keys() {
     let mut cluster = released();
     start(&mut cluster, &[0, 1, 2]);
@@ -166,6 +167,7 @@ fn released_directories_upgrade_with_all_keys() {
 }
 
 #[test]
+#[ignore = "long"]
 fn upgraded_cluster_gets_catalog_and_moves_keys_to_new_node() {
     let mut cluster = released();
     start(&mut cluster, &[0, 1, 2]);

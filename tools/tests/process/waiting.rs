@@ -104,6 +104,7 @@ fn wait_for_workers(cluster: &Cluster, nodes: &[usize], queue: &str) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn waiters_follow_their_key_through_splits_moves_merges_and_lost_leaders() {
     let (queue, stop) = (key_in(3, 4), AtomicBool::new(false));
     let finished = format!("{{{queue}}}finished");

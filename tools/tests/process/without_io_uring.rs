@@ -27,6 +27,7 @@ fn status(node: &Node, options: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn acknowledged_writes_survive_kills_snapshots_and_a_restore() {
     without_io_uring(|| {
         let shape = Shape { groups: 4, more: SNAPSHOTS, ..Shape::default() };

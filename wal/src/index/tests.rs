@@ -28,6 +28,7 @@ fn step() -> impl Strategy<Value = IndexOp> {
 
 proptest! {
     #[test]
+    #[ignore = "long"]
     fn index_points_to_newest_records(steps in prop::collection::vec(step(), 1..60), stride in 1u64..(1 << 34)) {
         let mut index = Index::new();
         let mut model: Vec<BTreeMap<u64, Lsn>> = vec![BTreeMap::new(); 3];
@@ -91,6 +92,7 @@ proptest! {
 proptest! {
     /// Relocated entries arrive in any order and leave gaps that are filled later.
     #[test]
+    #[ignore = "long"]
     fn entries_may_be_placed_in_any_order(steps in prop::collection::vec((0u8..12, 1u64..400, 1u64..60), 1..80)) {
         let mut index = Index::new();
         let slot = index.slot(StreamId(1));

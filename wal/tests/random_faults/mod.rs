@@ -438,6 +438,7 @@ impl Run {
 }
 
 #[test]
+#[ignore = "long"]
 fn random_faults_cause_no_silent_loss_no_false_damage_and_no_stuck_log() {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
     let count = number("LOGDRIVE_SEEDS").unwrap_or(sweep(1000));

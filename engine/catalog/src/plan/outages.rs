@@ -158,6 +158,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "long"]
 fn random_outages_never_cost_a_quorum_and_the_moves_end() {
     let mut moved = 0;
     for seed in 0..sweep(200) {

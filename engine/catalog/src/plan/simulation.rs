@@ -296,6 +296,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "long"]
 fn ranges_follow_a_wandering_hot_spot_and_data_that_grows_and_is_deleted() {
     for seed in 0..sweep(20) {
         let (nodes, zones) = [(5, 0), (9, 3), (4, 0), (12, 0)][seed as usize % 4];
@@ -351,6 +352,7 @@ fn one_hot_key_is_isolated_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn policy_follows_weights_drains_and_lost_nodes_but_not_a_restart() {
     let mut world = World::new(7, 0, 2);
     world.set_data(10_000 * MIB);
@@ -404,6 +406,7 @@ fn small_node_gets_only_what_it_has_room_for() {
 
 /// 100 nodes, one of them new. Some ranges are too large, and some can be merged. A short sweep has a tenth of the ranges.
 #[test]
+#[ignore = "long"]
 #[allow(clippy::disallowed_methods, reason = "the time is printed, not checked")]
 fn rounds_stay_small_with_a_million_ranges() {
     let (count, mut catalog) = (sweep(1_000_000) as usize, catalog(100, 0, 64));

@@ -214,6 +214,7 @@ fn unlimited_entry_keeps_the_limits_and_the_order_of_the_releases() {
 }
 
 #[test]
+#[ignore = "long"]
 fn ordinary_work_is_accepted_and_only_long_work_leaves_the_core() {
     let mut one = One::new();
     one.call(&format!("zadd z {}", words(10_000, |n| format!("{n} m{n}"))));

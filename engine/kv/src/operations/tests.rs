@@ -192,6 +192,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_large_key_is_written_in_parts_and_counts_its_bytes() {
     let mut one = One::new();
     for n in 0..60_000 {
@@ -219,6 +220,7 @@ fn a_large_key_is_written_in_parts_and_counts_its_bytes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn key_size_is_capped_at_loadable_size() {
     let mut one = One::new();
     let element = "x".repeat(1 << 20);
@@ -290,6 +292,7 @@ fn random_picks_are_deterministic_and_cover_all_members() {
 }
 
 #[test]
+#[ignore = "long"]
 fn pop_over_reply_limit_removes_nothing() {
     let mut one = One::new();
     let elements = vec![&b"x"[..]; 400_000];

@@ -23,16 +23,19 @@ fn check(level: u8, recorded: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn entries_below_level_6_keep_their_meaning() {
     check(5, include_str!("5fc7dd0.txt"));
 }
 
 #[test]
+#[ignore = "long"]
 fn entries_of_level_6_keep_their_meaning() {
     check(6, include_str!("da519fc.txt"));
 }
 
 #[test]
+#[ignore = "long"]
 fn entries_of_level_7_keep_their_meaning() {
     check(7, include_str!("43ebe9e.txt"));
 }

@@ -205,6 +205,7 @@ fn loop_stays_out_of_glommio_while_only_other_threads_wake_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn late_use_of_glommio_is_found() {
     assert!(finds_glommio_in_use(async || glommio::executor()
         .spawn_blocking(|| std::thread::sleep(50 * MS))

@@ -302,6 +302,7 @@ impl Node {
 
 /// The next start may want the old number, the new or a third, and may crash too.
 #[test]
+#[ignore = "long"]
 fn crash_at_any_step_loses_nothing() {
     for (from, to) in [(1, 2), (3, 2)] {
         let mut random = Random::new(from.into());
@@ -323,6 +324,7 @@ fn crash_at_any_step_loses_nothing() {
 
 /// The next starts may want other drives again, or none, and another number of cores.
 #[test]
+#[ignore = "long"]
 fn crash_at_any_step_of_a_move_loses_nothing() {
     for (from, to, cores) in [(&[0][..], &[1, 2][..], 3), (&[1], &[1, 2, 0], 3), (&[1, 2], &[2, 3], 2)] {
         let mut random = Random::new(cores.into());

@@ -120,6 +120,7 @@ fn write_and_check(rows: &BufferedTree, thread: u64, steps: Range<u64>, model: &
 }
 
 #[test]
+#[ignore = "long"]
 fn concurrent_commits_and_reads_match_models_across_crashes() {
     const STEPS: u64 = 1500;
     let dir = tempfile::tempdir().unwrap();

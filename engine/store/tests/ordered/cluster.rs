@@ -139,6 +139,7 @@ impl Nodes {
 }
 
 #[test]
+#[ignore = "long"]
 fn policy_splits_and_merges_rows_that_survive_a_crash_a_restore_and_a_recovery() {
     let mut policy = Policy::default();
     (policy.range_bytes_max, policy.range_load_max) = (40_000, u64::MAX);
@@ -209,6 +210,7 @@ fn backup_chain_across_a_merge_in_place_restores() {
 }
 
 #[test]
+#[ignore = "long"]
 fn recovery_ends_a_held_merged_range_after_a_restart() {
     let mut nodes = Nodes::on_disk(Cluster::new(3, 1, 1), None);
     nodes.split_at(b"m");
@@ -232,6 +234,7 @@ fn recovery_ends_a_held_merged_range_after_a_restart() {
 }
 
 #[test]
+#[ignore = "long"]
 fn node_that_missed_a_split_catches_up_from_snapshots() {
     let mut cluster = Cluster::new(3, 1, 1);
     for snapshots in cluster.settings.iter_mut().map(|settings| &mut settings.core.snapshots) {

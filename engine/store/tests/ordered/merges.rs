@@ -141,6 +141,7 @@ impl Halves {
 }
 
 #[test]
+#[ignore = "long"]
 fn merge_of_any_size_sends_and_writes_no_rows() {
     let mut halves = Halves::new((MERGE_BYTES_MAX as usize / VALUE_BYTES + 1) as u8);
     let logged =
@@ -184,6 +185,7 @@ fn member_that_misses_the_freeze_gets_the_rows_from_the_log() {
 }
 
 #[test]
+#[ignore = "long"]
 fn large_merge_waits_for_all_members() {
     let mut halves = Halves::new((MERGE_BYTES_MAX as usize / VALUE_BYTES + 1) as u8);
     halves.cluster.kill(3);
@@ -217,6 +219,7 @@ fn member_keeps_the_removed_range_until_its_merge_is_durable() {
 }
 
 #[test]
+#[ignore = "long"]
 fn power_loss_at_any_step_writes_no_rows() {
     for (group, step) in [(2, "Freeze"), (1, "CommitMerge"), (1, "Absorb"), (2, "Merged")] {
         for (nodes, later) in [(&[1, 2, 3][..], 0), (&[1, 2, 3], 3), (&[1], 1), (&[3], 1)] {

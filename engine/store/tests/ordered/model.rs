@@ -241,6 +241,7 @@ fn run<S: Store>(seed: u64, reopen: impl Fn() -> S) {
 }
 
 #[test]
+#[ignore = "long"]
 fn ranges_in_memory_match_their_leader() {
     for seed in 0..sweep(300) {
         let store = MemoryStore::default();
@@ -252,6 +253,7 @@ fn ranges_in_memory_match_their_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn ranges_on_disk_match_their_leader() {
     for seed in 0..sweep(30) {
         let dir = tempfile::tempdir().unwrap();

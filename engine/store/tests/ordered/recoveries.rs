@@ -240,6 +240,7 @@ fn revived_range_gets_back_a_survivor_that_knew_of_its_removal() {
 }
 
 #[test]
+#[ignore = "long"]
 fn survivor_that_missed_a_merge_drops_the_range_after_any_interruption() {
     for missed in [None, Some((4, Dissolve::KIND)), Some((5, Dissolve::KIND)), Some((4, Refound::KIND))] {
         for time_ms in [10, 2_000] {

@@ -59,6 +59,7 @@ fn complaints(folder: &TempDir, exceptions: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn moved_renamed_and_hidden_items_are_present() {
     let moved = RELEASE
         .replace("Point", "Spot")
@@ -96,6 +97,7 @@ fn listing_has_only_the_hidden_items_that_are_named() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_kind_of_break_is_reported() {
     let breaks = [
         ("#[derive(Clone)]", "", "a::Point impl Clone"),
@@ -119,6 +121,7 @@ fn each_kind_of_break_is_reported() {
 }
 
 #[test]
+#[ignore = "long"]
 fn exception_needs_reason_and_break() {
     let folder = successor(&[("a/src/lib.rs", &RELEASE.replace("pub fn open", "fn open"))]);
     assert_eq!(complaints(&folder, "# Nobody could call it.\none a::m::open"), None);

@@ -11,6 +11,7 @@ use logdrive_xtask::rules::RULES;
 use logdrive_xtask::workspace::Workspace;
 
 #[test]
+#[ignore = "long"]
 fn repository_is_tidy() -> anyhow::Result<()> {
     let workspace = Workspace::containing(Path::new(env!("CARGO_MANIFEST_DIR")))?;
     let problems = logdrive_xtask::tidy::check(&workspace, &RULES)?;

@@ -33,6 +33,7 @@ use kinds::Store;
 const SAMPLE: u64 = 12;
 
 #[test]
+#[ignore = "long"]
 fn damaged_node_serves_right_data_or_refuses_to_start() {
     let selection = Selection::from_environment();
     let mut results = Vec::new();

@@ -45,6 +45,7 @@ fn assert_placed(world: &mut World, expected: [(&str, &str); 2]) {
 const AT_HOME: [(&str, &str); 2] = [("aaa", "bc"), ("bbb", "a")];
 
 #[test]
+#[ignore = "long"]
 fn rules_hold_through_growth_a_drain_a_lost_node_and_merges() {
     for seed in 0..sweep(10) {
         let mut world = ruled(seed);

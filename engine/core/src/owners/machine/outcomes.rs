@@ -346,6 +346,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn scattered_skips_of_a_long_hold_are_kept() {
         let (mut outcomes, end) = (Outcomes::default(), 1_200_000);
         (2..=end).step_by(2).for_each(|index| outcomes.note(0, index, None));

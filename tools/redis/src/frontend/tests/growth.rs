@@ -27,6 +27,7 @@ fn replies(fixture: &mut Fixture, keys: &[u32]) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn writes_that_each_fit_do_not_exceed_the_limit_together() {
     let lines = [
         "SUNIONSTORE {a}# {a}set",

@@ -174,6 +174,7 @@ fn big_numbers_and_booleans_follow_both_protocols() {
 }
 
 #[test]
+#[ignore = "long"]
 fn work_that_lua_hides_is_stopped_by_the_guard() {
     // Each `next` walks 2^18 empty slots, which takes longer than the guard allows on any machine. But the loop must first use up the
     // time that filling the table has earned, and on a fast machine that takes more work than the default limit.
@@ -358,6 +359,7 @@ fn decoding_json_stops_at_the_limits_of_the_script() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compiled_scripts_do_not_crowd_out_later_ones() {
     let (mut vm, mut replaced) = (Vm::new(), 0);
     for n in 0..100 {
