@@ -220,7 +220,7 @@ fn replayed_split_leaves_advanced_moved_or_removed_child_alone() {
 
 #[test]
 fn child_that_has_left_stays_for_the_keys_of_its_late_parent() {
-    let mut cluster = Cluster::with_group(Setup { level: 7, ..dynamic(4) });
+    let mut cluster = Cluster::with_group(Setup { level: 8, ..dynamic(4) });
     let token = begin_split(&mut cluster);
     cluster.tamper = Some(Box::new(|_, (_, to), frame| {
         let view = FrameView::parse(&frame, VERSION_MAX).unwrap();

@@ -115,8 +115,9 @@ impl Group {
             self.tail.truncate(&mut self.cold.older_runs, keep);
             self.durable = self.durable.min(keep);
             if self.flags.has(Flags::SLOW_PATH) {
-                self.cold.acked_before_damage =
-                    self.cold.acked_before_damage.map(|acked_before_damage| acked_before_damage.min(keep));
+                if let Some(acked) = self.cold.acked_before_damage.as_deref_mut() {
+                    *acked = keep.min(*acked);
+                }
             }
             self.epoch = self.epoch.wrapping_add(1);
         }

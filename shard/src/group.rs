@@ -105,7 +105,7 @@ pub(crate) struct Cold {
     pub(crate) is_distrustful: bool,
     /// Set while part of the log is unreadable: the durable index when the caller reported that. See
     /// [`Group::set_log_readable`].
-    pub(crate) acked_before_damage: Option<LogIndex>,
+    pub(crate) acked_before_damage: Option<Box<LogIndex>>,
 }
 
 impl Group {

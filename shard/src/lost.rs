@@ -147,7 +147,7 @@ impl Group {
         if readable == self.cold.acked_before_damage.is_none() {
             return;
         }
-        self.cold.acked_before_damage = if readable { None } else { Some(self.durable) };
+        self.cold.acked_before_damage = (!readable).then(|| Box::new(self.durable));
         self.update_slow_path();
         // Commit entries that were waiting for the local copy. A follower need not act: its leader retries.
         if readable {
@@ -175,7 +175,7 @@ impl Group {
 
     #[cold]
     fn ack_limit_if_unreadable(&self, end: LogIndex) -> LogIndex {
-        match self.cold.acked_before_damage {
+        match self.cold.acked_before_damage.as_deref().copied() {
             Some(acked_before_damage) if self.is_log_unreadable() && !mutant::VOUCHES_UNREADABLE.on() => {
                 end.min(acked_before_damage.max(self.commit))
             }

@@ -24,12 +24,12 @@ impl Group {
 
     /// The number of positions used by peers and guests.
     pub(crate) fn known_nodes(&self) -> usize {
-        self.peers() + self.cold.members.guests
+        self.peers() + usize::from(self.cold.members.guests)
     }
 
     /// Gives a non-member a guest position, if there is room.
     pub(crate) fn add_guest(&mut self, node: NodeId) -> Option<usize> {
-        let (first, guests) = (self.peers(), self.cold.members.guests);
+        let (first, guests) = (self.peers(), usize::from(self.cold.members.guests));
         if !node.is_some() || node == self.cold.me {
             return None;
         }
@@ -69,7 +69,7 @@ impl Group {
             self.refuse_message();
             return None;
         }
-        let (first, guests) = (self.peers(), self.cold.members.guests);
+        let (first, guests) = (self.peers(), usize::from(self.cold.members.guests));
         let place = self.add_guest(from).or_else(|| {
             let is_free = |&guest: &usize| ![self.leader, self.cold.vote].contains(&self.id(guest));
             // Displace the last guest. Earlier ones have sent messages themselves or have been known for
@@ -142,7 +142,7 @@ impl Group {
         self.move_peers(&new, &PositionMap { from }, self.peers());
         self.peer_count = peers as u8;
         let state = &mut self.cold.members;
-        (state.voters, state.departing, state.guests) = (voters, departing, new.len() - peers);
+        (state.voters, state.departing, state.guests) = (voters, departing, (new.len() - peers) as u8);
         state.numbers = numbers;
         self.update_slow_path();
     }

@@ -20,7 +20,7 @@ pub(crate) struct MembersState {
     /// Removed members that this leader still sends to.
     pub(crate) departing: PeerSet,
     /// The number of guests. Their positions follow the peers'.
-    pub(crate) guests: usize,
+    pub(crate) guests: u8,
     /// The replica number at each position; `NONE` for guests.
     pub(crate) numbers: [ReplicaNumber; PEERS_MAX],
     /// New configurations carry replica numbers.

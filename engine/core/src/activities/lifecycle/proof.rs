@@ -112,11 +112,12 @@ impl LifecycleHandler<'_> {
                 || parts.dynamic.seeds.values().any(is_own))
     }
 
-    /// Before the feature level, it is enough that the peers in contact run a build that answers.
+    /// Ordered rows do not wait for the feature level, but only for the peers in contact to run a build that answers.
     fn expects_answers(&self) -> bool {
         let is_mute =
             || self.parts.peers.iter().any(|link| link.in_contact() && link.version() < VERSION_WITH_PROOFS);
-        self.parts.level >= LEVEL_WITH_PROOFS || (self.parts.level >= levels::HISTORIES && !is_mute())
+        self.parts.level >= LEVEL_WITH_PROOFS
+            || (self.parts.level >= levels::HISTORIES && self.backend.hands_data_over() && !is_mute())
     }
 
     /// Whether a removed replica has to wait its turn. Overdue searches do not count, because they may never end.
