@@ -33,7 +33,7 @@ impl LastRows {
 
     /// Finds all rows after a recovery. Returns their first key if they are only in files.
     pub(super) fn find(mut self, cluster: &mut Cluster) -> Result<Option<String>> {
-        if self.tick_off(cluster)? {
+        if self.tick_off(cluster, |_| false)? {
             return Ok(None);
         }
         let options = Options { automatic: false, operations: Vec::new(), ..cluster.options.clone() };
@@ -42,8 +42,11 @@ impl LastRows {
             let file = file.strip_prefix(cluster.sandbox.data())?.display().to_string();
             let mut reader = Cluster::prepare(options, cluster.sandbox, now(), 1)?;
             reader.restore(&file)?;
-            self.tick_off(&mut reader).context(file)?;
+            let has_all = self.tick_off(&mut reader, is_of_other_keys).context(file)?;
             reader.shut_down();
+            if has_all {
+                break;
+            }
         }
         let (missing, first) = (self.rows.len(), self.rows.first());
         ensure!(
@@ -55,13 +58,22 @@ impl LastRows {
     }
 
     /// Forgets the rows that `cluster` serves. Returns whether those were all.
-    fn tick_off(&mut self, cluster: &mut Cluster) -> Result<bool> {
+    fn tick_off(&mut self, cluster: &mut Cluster, has_none: fn(&str) -> bool) -> Result<bool> {
         let client = cluster.client("audits");
-        for row in client.persist(&self.from, || client.scan(&self.from, &self.end))? {
+        let scan = || match client.scan(&self.from, &self.end) {
+            Err(error) if has_none(&error.to_string()) => Ok(Vec::new()),
+            result => result,
+        };
+        for row in client.persist(&self.from, scan)? {
             self.rows.remove(&row);
         }
         Ok(self.rows.is_empty())
     }
+}
+
+/// Whether an error says that a restored file, which is range 1, begins above a key or ends below it.
+fn is_of_other_keys(error: &str) -> bool {
+    error.contains("has moved") || (error.contains("no node has range") && !error.contains("range 1,"))
 }
 
 /// Later checks must not find their rows in these.
