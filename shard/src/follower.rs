@@ -114,10 +114,10 @@ impl Group {
             assert!(keep >= self.commit, "truncation to {keep} below the commit index {}", self.commit);
             self.tail.truncate(&mut self.cold.older_runs, keep);
             self.durable = self.durable.min(keep);
-            if self.flags.has(Flags::SLOW_PATH) {
-                if let Some(acked) = self.cold.acked_before_damage.as_deref_mut() {
-                    *acked = keep.min(*acked);
-                }
+            if self.flags.has(Flags::SLOW_PATH)
+                && let Some(acked) = self.cold.acked_before_damage.as_deref_mut()
+            {
+                *acked = keep.min(*acked);
             }
             self.epoch = self.epoch.wrapping_add(1);
         }

@@ -79,6 +79,8 @@ pub(crate) struct Cold {
     pub(crate) more_routes: Spill<Route>,
     /// The configurations, and the voters by position.
     pub(crate) members: MembersState,
+    /// The number of guests. Their positions follow the peers'.
+    pub(crate) guests: u8,
     /// This member neither votes nor campaigns before this time. A lease promise to its previous leader, or
     /// one from before a restart, may still hold.
     pub(crate) may_vote_from: Moment,
@@ -160,6 +162,7 @@ impl Group {
                 },
                 failed_campaigns: 0,
                 yielded_to_priority: false,
+                guests: 0,
                 refused_messages: 0,
                 older_runs,
                 forward: Forward::new(),

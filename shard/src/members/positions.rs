@@ -24,17 +24,17 @@ impl Group {
 
     /// The number of positions used by peers and guests.
     pub(crate) fn known_nodes(&self) -> usize {
-        self.peers() + usize::from(self.cold.members.guests)
+        self.peers() + usize::from(self.cold.guests)
     }
 
     /// Gives a non-member a guest position, if there is room.
     pub(crate) fn add_guest(&mut self, node: NodeId) -> Option<usize> {
-        let (first, guests) = (self.peers(), usize::from(self.cold.members.guests));
+        let (first, guests) = (self.peers(), usize::from(self.cold.guests));
         if !node.is_some() || node == self.cold.me {
             return None;
         }
         if first + guests < PEERS_MAX {
-            self.cold.members.guests += 1;
+            self.cold.guests += 1;
             self.set_id(first + guests, node);
             return Some(first + guests);
         }
@@ -69,7 +69,7 @@ impl Group {
             self.refuse_message();
             return None;
         }
-        let (first, guests) = (self.peers(), usize::from(self.cold.members.guests));
+        let (first, guests) = (self.peers(), usize::from(self.cold.guests));
         let place = self.add_guest(from).or_else(|| {
             let is_free = |&guest: &usize| ![self.leader, self.cold.vote].contains(&self.id(guest));
             // Displace the last guest. Earlier ones have sent messages themselves or have been known for
@@ -141,8 +141,9 @@ impl Group {
         }
         self.move_peers(&new, &PositionMap { from }, self.peers());
         self.peer_count = peers as u8;
+        self.cold.guests = (new.len() - peers) as u8;
         let state = &mut self.cold.members;
-        (state.voters, state.departing, state.guests) = (voters, departing, (new.len() - peers) as u8);
+        (state.voters, state.departing) = (voters, departing);
         state.numbers = numbers;
         self.update_slow_path();
     }

@@ -19,8 +19,6 @@ pub(crate) struct MembersState {
     pub(crate) voters: JointConfig,
     /// Removed members that this leader still sends to.
     pub(crate) departing: PeerSet,
-    /// The number of guests. Their positions follow the peers'.
-    pub(crate) guests: u8,
     /// The replica number at each position; `NONE` for guests.
     pub(crate) numbers: [ReplicaNumber; PEERS_MAX],
     /// New configurations carry replica numbers.
@@ -58,7 +56,6 @@ impl MembersState {
             last_split: found.iter().rfind(|(_, it)| it.is_split()).map_or(LogIndex(0), |(index, _)| *index),
             voters: JointConfig::default(),
             departing: PeerSet::EMPTY,
-            guests: 0,
             numbers: [ReplicaNumber::NONE; PEERS_MAX],
             numbers_enabled: false,
             highest_number: ReplicaNumber::NONE,

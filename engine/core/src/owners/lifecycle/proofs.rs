@@ -142,6 +142,8 @@ impl OwnerSearch {
                 None
             }
         };
+        // A machine need not know which group follows its keys.
+        self.is_dead_end |= self.proof.is_none() && self.expected == GroupId(0);
         let is_new =
             next.is_some_and(|next| self.candidates.len() < CANDIDATES_MAX && self.candidates.insert(next));
         if is_new {
@@ -154,6 +156,16 @@ impl OwnerSearch {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keys_above_a_group_without_a_neighbour_are_a_dead_end() {
+        let rank = |index| Rank::new(LogIndex(index), LogIndex(index), None);
+        let mut search = OwnerSearch::new((GroupId(1), rank(10)), LogIndex(12), GroupId(1), Moment(0));
+        search.unproven = Some(Unproven::new(GroupId(1), Span::default(), rank(10)));
+        let lower = Span { end: Some(vec![4]), ..Span::default() };
+        search.hear(Moment(0), GroupId(1), &Custody::Holds(lower, rank(20)));
+        assert_eq!((search.proof, search.is_dead_end), (None, true));
+    }
 
     #[test]
     fn unread_keys_end_below_an_older_group() {
