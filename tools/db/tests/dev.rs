@@ -114,3 +114,22 @@ fn plain_groups_in_memory_follow_the_builder() {
     assert_eq!(dev.after("all 5 groups have a leader: "), "node 1 leads 5");
     dev.stop();
 }
+
+#[test]
+fn directory_of_another_program_or_a_running_node_keeps_its_files() {
+    run_if_child(Server::new(Shelf).into_lower());
+    let (test, dir) = ("dev::directory_of_another_program_or_a_running_node_keeps_its_files", temp_dir());
+    let [data, config] = ["data/node-1", "data/node-1.toml"].map(|name| dir.path().join(name));
+    std::fs::create_dir_all(&data).unwrap();
+    let running = File::open(data).unwrap();
+    running.lock().unwrap();
+    for (text, help) in
+        [("nodes = [{ replicas = '' }]", "help: pass another"), ("node = 1", "stop that cluster")]
+    {
+        std::fs::write(&config, text).unwrap();
+        let mut dev = Dev::start(test, dir.path(), &[]);
+        dev.expect_exit(3);
+        assert!(dev.output().contains(help), "{}", dev.output());
+        assert_eq!(std::fs::read_to_string(&config).unwrap(), text);
+    }
+}

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +11,7 @@ use super::ports::Ports;
 use crate::base::failure::{Exit, Failure};
 use crate::config::{Machine, Program, StoreEngine, load_for_command};
 use crate::memory;
+use crate::node::is_locked;
 
 /// A peer port is the client port plus this offset, if that port is free.
 const PEER_PORT_OFFSET: u16 = 10_000;
@@ -19,6 +21,9 @@ const REPLICA_PORT_OFFSET: u16 = 100;
 const METRICS_PORT_OFFSET: u16 = 200;
 /// The memory of each store on disk. The nodes share one machine.
 const STORE_MEMORY_BYTES: u64 = 128 << 20;
+/// How often a locked directory is tried, and the pause. The nodes of an earlier run may still be stopping.
+const LOCK_POLLS: usize = 50;
+const LOCK_PAUSE: Duration = Duration::from_millis(100);
 /// The manifest's file name.
 const MANIFEST: &str = "cluster.toml";
 
@@ -79,6 +84,7 @@ impl Layout {
                 (temporary.path().to_owned(), Some(temporary))
             }
         };
+        check_reuse(&dir, &nodes)?;
         let manifest = load_manifest(program, &dir, args)?;
         let mut layout = Layout { dir, temporary, manifest, nodes, _ports: ports };
         layout.write_note()?;
@@ -191,8 +197,34 @@ struct Timing {
     disk_stall_ms: Option<u64>,
 }
 
+/// On a full disk, the file stays as it was.
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    std::fs::write(path, text).map_err(|error| Failure::io(path.display(), &error))
+    let new = path.with_extension("new");
+    let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, path));
+    written
+        .inspect_err(|_| _ = std::fs::remove_file(&new))
+        .map_err(|error| Failure::io(path.display(), &error))
+}
+
+/// Refuses to replace the configuration files of a running cluster, or of another kind of program.
+fn check_reuse(dir: &Path, nodes: &[NodeLayout]) -> Result<(), Failure> {
+    let refuse =
+        |what, help| Err(Failure::with_help(Exit::Directory, format!("{} {what}", dir.display()), help));
+    let old = std::fs::read_to_string(dir.join("node-1.toml")).ok();
+    let Some(old) = old.and_then(|text| text.parse::<toml::Table>().ok()) else { return Ok(()) };
+    let was_redis = old.get("nodes").and_then(|nodes| nodes.get(0)?.get("replicas")).is_some();
+    let had_own_store = !was_redis && old.get("store").is_some_and(|store| store.get("engine").is_none());
+    let is_redis = nodes.iter().any(|node| node.replicas.is_some());
+    if (is_redis && had_own_store) || (!is_redis && was_redis) {
+        return refuse("holds the cluster of another program", "pass another --dir");
+    }
+    for _ in 0..LOCK_POLLS {
+        if !nodes.iter().any(|node| is_locked(&dir.join(format!("node-{}", node.id)))) {
+            return Ok(());
+        }
+        std::thread::sleep(LOCK_PAUSE);
+    }
+    refuse("is in use by a running node", "stop that cluster, or pass another --dir")
 }
 
 /// Reads the manifest of an existing cluster, or creates one for an empty directory.

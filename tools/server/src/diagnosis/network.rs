@@ -97,8 +97,9 @@ fn down(cluster: &Cluster) -> Option<Finding> {
     };
     let next = format!(
         "Check the machine and its network, and start the node with `{} serve --config FILE`. If it is permanently \
-         lost, {for_good}.",
-        cluster.product().program
+         lost, {for_good}. If a group has lost its majority for good, run {} first.",
+        cluster.product().program,
+        cluster.command(format_args!("recover --lost NODE,..."))
     );
     Critical.finding("node_down", format!("Cannot reach {}", named(&nodes)), evidence, next)
 }

@@ -87,7 +87,7 @@ fn describe_drives(config: &NodeConfig) {
 }
 
 /// Whether a process holds the data directory. One that starts meanwhile waits for this probe.
-pub(super) fn is_locked(dir: &Path) -> bool {
+pub(crate) fn is_locked(dir: &Path) -> bool {
     File::open(dir).is_ok_and(|dir| matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 

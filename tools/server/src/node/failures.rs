@@ -37,6 +37,10 @@ pub fn start_failure(program: &Program, error: &StartError) -> Failure {
             let help = "docs/operate/store.md says how to refill a store, also one that is a mount point";
             return Failure::with_help(Exit::Directory, format!("{}: {why}", dir.display()), help);
         }
+        StartError::Log { error: OpenError::Log(logdrive_wal::OpenError::Options { .. }), .. } => (
+            Exit::Directory,
+            "use a larger file system, of which the log takes a tenth, or change `budget_bytes` or `segment_bytes` under [log]",
+        ),
         StartError::Log { .. } => {
             (Exit::Directory, "`logdrive wal verify` shows the state of a log without changing it")
         }

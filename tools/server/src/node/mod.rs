@@ -23,6 +23,7 @@ use logdrive_catalog::CatalogService;
 use sd_notify::NotifyState;
 
 use self::budget::set_budget;
+pub(crate) use self::check::is_locked;
 use self::failures::{frontend_failure, start_failure};
 use self::monitor::Monitor;
 use self::running::{Helpers, Node, notify};

@@ -121,7 +121,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     note_unsaved(&recovered);
     let after = Survey::take(&mut cluster, &product, &lost).map_err(|error| failure(&error, REPEAT))?;
     let done = Plan::new(&lost, &recovered, &after);
-    if done.hindered.is_empty() || !done.groups.is_empty() {
+    if !done.groups.is_empty() {
         output::note(
             "the recovered groups serve again; waiting until the other survivors have them, and the catalog lists them",
         );
@@ -146,7 +146,11 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         Losses::Keys(keys) => (report["lost_keys"], report["is_down"]) = (json!(keys), json!(is_down)),
         Losses::Groups(_) => report["is_down"] = json!(is_down),
     }
-    output::print(&if json { to_json(&report)? } else { conclusion(&done, &losses, empties, replicas) })?;
+    output::print(&if json {
+        to_json(&report)?
+    } else {
+        conclusion(&done, &losses, (empties, replicas), &args.common.addr)
+    })?;
     Ok(if !is_down && done.hindered.is_empty() { Exit::Done } else { Exit::Unhealthy })
 }
 
@@ -185,7 +189,7 @@ impl Losses {
         }
     }
 
-    fn text(&self, keyspace: Keyspace, are_emptied: bool) -> String {
+    fn text(&self, keyspace: Keyspace, are_emptied: bool, addr: &str) -> String {
         let what = match self {
             Losses::Slots(slots) => count(*slots, "slot"),
             Losses::Keys(keys) => {
@@ -200,9 +204,13 @@ impl Losses {
             }
             (_, true) => format!("{what} are empty now\n"),
             (Losses::Slots(_), false) => {
-                format!("{what} stay down; `logdrive recover {flag}` serves them again, without their keys\n")
+                format!(
+                    "{what} stay down; `logdrive recover {flag} --addr {addr}` serves them again, without their keys\n"
+                )
             }
-            (_, false) => format!("{what} stay down; `logdrive recover {flag}` goes on without their data\n"),
+            (_, false) => format!(
+                "{what} stay down; `logdrive recover {flag} --addr {addr}` goes on without their data\n"
+            ),
         }
     }
 }
@@ -239,13 +247,13 @@ fn confirm(plan: Option<&String>) -> bool {
     std::io::stdin().read_line(&mut answer).is_ok() && answer.trim() == "yes"
 }
 
-fn conclusion(done: &Plan, losses: &Losses, are_emptied: bool, replicas: u8) -> String {
+fn conclusion(done: &Plan, losses: &Losses, (are_emptied, replicas): (bool, u8), addr: &str) -> String {
     if done.lost.is_empty() && done.groups.is_empty() && done.hindered.is_empty() && losses.is_empty() {
         return "\nthere was nothing to recover\n".to_owned();
     }
     let mut text = format!("\nrecovered {}\n", count(done.groups.len() as u64, "group"));
     if !losses.is_empty() {
-        text += &losses.text(done.product.keyspace, are_emptied);
+        text += &losses.text(done.product.keyspace, are_emptied, addr);
     }
     if !done.set_aside.is_empty() {
         text += &format!("\n{}\n", done.files_text());
@@ -258,7 +266,7 @@ fn conclusion(done: &Plan, losses: &Losses, are_emptied: bool, replicas: u8) -> 
         text += &format!("add {} with new ids (`logdrive node add`), then ", count(missing, "node"));
     }
     text + &format!(
-        "run `logdrive rebalance`, so that every group has {}\n",
+        "run `logdrive rebalance --addr {addr}`, so that every group has {}\n",
         count(replicas.into(), "replica")
     )
 }
