@@ -218,6 +218,8 @@ fn catalog_goes_on_after_a_recovery() {
             "--seed 19 --profile disk --ticks 1500 --on-disk --programs --recover --core-moves --catalog --levels 8",
             &["catalog: replaced"],
         ),
+        // The recovered catalog repeats a split that was merged back.
+        ("--seed 10 --all-profiles --ticks 1500 --catalog --recover", &["catalog: splits refused"]),
         // The highest hash slots are lost.
         (
             "--seed 188 --profile network --ticks 3000 --on-disk --machine kv --recover --core-moves --catalog --levels 6,7",

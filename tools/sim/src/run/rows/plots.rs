@@ -149,7 +149,11 @@ impl<'a> Plot<'a> {
         run_for(self.world, SECOND)?;
         let kept = lock(&self.world.cluster.nodes[self.nodes[0]].journal).calls.len();
         match right {
-            Some(right) => self.operate(self.range, GroupOperation::Merge { right })?,
+            Some(right) => {
+                self.operate(self.range, GroupOperation::Merge { right })?;
+                // Feeds would keep it from retiring.
+                self.operate(right, GroupOperation::Remove)?;
+            }
             None => _ = self.split()?,
         }
         run_for(self.world, 3 * SECOND / 2)?;
