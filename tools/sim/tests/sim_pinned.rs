@@ -220,6 +220,11 @@ fn catalog_goes_on_after_a_recovery() {
         ),
         // The recovered catalog repeats a split that was merged back.
         ("--seed 10 --all-profiles --ticks 1500 --catalog --recover", &["catalog: splits refused"]),
+        // A move to a lost node outlasts its operation, and another operation waits for it.
+        (
+            "--seed 8710629 --profile membership --ticks 1000 --machine kv --recover --long-tasks --comparisons --regions --catalog --levels 8",
+            &[],
+        ),
         // The highest hash slots are lost.
         (
             "--seed 188 --profile network --ticks 3000 --on-disk --machine kv --recover --core-moves --catalog --levels 6,7",

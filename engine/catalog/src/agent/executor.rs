@@ -17,8 +17,8 @@ use crate::operation::{Change, Operation, Outcome, Phase};
 use crate::record::GroupRecord;
 
 /// A split that succeeds this often without showing was made before, and merged back. A catalog that a recovery
-/// has taken back in time may ask for one.
-const REPEATS_MAX: u32 = 10;
+/// has taken back in time may ask for one. The repeats take 20 seconds, since a slow node's report may lag.
+const REPEATS_MAX: u32 = 100;
 
 impl Agent {
     pub(super) fn run_operations(&mut self) {
@@ -84,7 +84,7 @@ impl Agent {
             && let Some((_, _, GroupOperation::Split { child, .. })) = self.next_step(operation)
         {
             return Some(format!(
-                "group {child} was split off before, and has been merged since; split again"
+                "group {child} was split off, but does not show; if it has been merged back, split again"
             ));
         }
         let is_outdated = match &operation.change {

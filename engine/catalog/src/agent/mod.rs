@@ -208,6 +208,7 @@ impl Agent {
         if CATALOG_GROUPS.contains(&group.0) && self.own.catalog < Some(group.0) {
             self.own.catalog = Some(group.0);
             self.own.outcomes.clear();
+            self.successes.clear();
             self.own.obstacles.clear();
             self.catalog = None;
             self.wake_if(true);

@@ -157,11 +157,10 @@ impl Agent {
     pub(super) fn end_unowned_moves(&mut self, now: Moment) {
         let running = self.directory.overview.as_ref().map_or(&[][..], |overview| &overview.running);
         let is_stuck = |(group, report): &(&u64, &GroupReport)| {
-            matches!(&report.underway, Some(Underway::Move { voters })
-                if self.absent_node(&report.record.voters, voters).is_some())
-                && !running
-                    .iter()
-                    .any(|operation| operation.is_move() && operation.change.group() == Some(**group))
+            let Some(Underway::Move { voters }) = &report.underway else { return false };
+            let change = Change::Move { group: **group, voters: voters.clone() };
+            self.absent_node(&report.record.voters, voters).is_some()
+                && !running.iter().any(|operation| operation.change == change)
         };
         let since = |group: &u64| self.unowned_moves.get(group).copied().unwrap_or(now);
         self.unowned_moves =
