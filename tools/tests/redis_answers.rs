@@ -1,8 +1,8 @@
 //! Commands with the answers that Redis gives them, in both protocols.
 //!
 //! In `fixtures/answers`, each command is followed by its reply, or by one per protocol if they differ. A `~` before a command
-//! means that the order of its results is irrelevant. `LOGDRIVE_ANSWERS_OF=HOST:PORT` regenerates the replies from the Redis at
-//! that address, and deletes its data.
+//! means that the order of its results is irrelevant. `LOGDRIVE_ANSWERS_OF=HOST:PORT .ci/long commands_are_answered`
+//! regenerates the replies from the Redis at that address, and deletes its data.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::fmt::Write;

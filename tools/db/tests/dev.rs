@@ -123,9 +123,10 @@ fn directory_of_another_program_or_a_running_node_keeps_its_files() {
     std::fs::create_dir_all(&data).unwrap();
     let running = File::open(data).unwrap();
     running.lock().unwrap();
-    for (text, help) in
-        [("nodes = [{ replicas = '' }]", "help: pass another"), ("node = 1", "stop that cluster")]
-    {
+    for (text, help) in [
+        ("nodes = [{ replicas = '', metrics = '' }]", "help: pass another"),
+        ("node = 1", "stop that cluster"),
+    ] {
         std::fs::write(&config, text).unwrap();
         let mut dev = Dev::start(test, dir.path(), &[]);
         dev.expect_exit(3);

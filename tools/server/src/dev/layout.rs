@@ -71,6 +71,9 @@ pub(super) struct Layout {
 impl Layout {
     /// Chooses ports, creates or reuses the directory, and writes the configuration files.
     pub(super) fn prepare(program: &Program, args: &Args) -> Result<Layout, Failure> {
+        if args.set.iter().any(|setting| setting.name() == "groups") {
+            return Err(Failure::with_help(Exit::Refused, "--set cannot change `groups`", "use --groups"));
+        }
         let mut ports = Ports::default();
         let nodes = choose_ports(program, args, &mut ports)?;
         let (dir, temporary) = match &args.dir {
@@ -146,9 +149,6 @@ impl Layout {
             node.config = self.dir.join(format!("node-{}.toml", node.id));
             write(&node.config, &file.to_string())?;
         }
-        if args.set.iter().any(|setting| setting.name() == "groups") {
-            return Err(Failure::with_help(Exit::Refused, "--set cannot change `groups`", "use --groups"));
-        }
         // One report of a bad setting is enough.
         self.nodes
             .iter()
@@ -212,10 +212,9 @@ fn check_reuse(dir: &Path, nodes: &[NodeLayout]) -> Result<(), Failure> {
         |what, help| Err(Failure::with_help(Exit::Directory, format!("{} {what}", dir.display()), help));
     let old = std::fs::read_to_string(dir.join("node-1.toml")).ok();
     let Some(old) = old.and_then(|text| text.parse::<toml::Table>().ok()) else { return Ok(()) };
-    let was_redis = old.get("nodes").and_then(|nodes| nodes.get(0)?.get("replicas")).is_some();
-    let had_own_store = !was_redis && old.get("store").is_some_and(|store| store.get("engine").is_none());
-    let is_redis = nodes.iter().any(|node| node.replicas.is_some());
-    if (is_redis && had_own_store) || (!is_redis && was_redis) {
+    let has_port = |name| old.get("nodes").and_then(|nodes| nodes.get(0)?.get(name)).is_some();
+    // Only the Redis server has `replicas`. Its first release wrote neither.
+    if has_port("metrics") && has_port("replicas") != nodes.iter().any(|node| node.replicas.is_some()) {
         return refuse("holds the cluster of another program", "pass another --dir");
     }
     for _ in 0..LOCK_POLLS {
