@@ -18,6 +18,10 @@ use crate::options::Operation;
 use crate::report::{count, now, say, should_stop, sleep_ms};
 use crate::workloads::{Load, cuts, wait_for_service};
 
+/// For about this long after a recovery, a merge with a recovered range makes a new request id `Unknown`. See
+/// "Request ids" in `docs/build/rows.md`.
+const IDS_IN_DOUBT_MS: u64 = 7_000;
+
 /// Harms the range of a key, at which it can be split.
 pub(super) type Cause = fn(&mut Cluster, &str) -> Result<Loss>;
 
@@ -85,6 +89,7 @@ pub(super) fn run(
     load.paused(|| {
         recover(cluster, &flags)?;
         wait_for_service(&mut client, options.long_patience())?;
+        sleep_ms(IDS_IN_DOUBT_MS);
         if let Some(rows) = loss.last_rows.take()
             && let Some(key) = rows.find(cluster)?
         {
