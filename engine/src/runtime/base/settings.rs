@@ -13,6 +13,12 @@ use crate::api::CoreSettings;
 use crate::core::Fatal;
 use crate::ids::{CoreId, PeerAddress};
 
+/// The stack of each thread that calls the state machine: as much as a main thread gets, unless the
+/// environment asks for more. Only the pages in use take memory.
+pub(crate) fn machine_stack_bytes() -> usize {
+    std::env::var("RUST_MIN_STACK").ok().and_then(|bytes| bytes.parse().ok()).unwrap_or(0).max(8 << 20)
+}
+
 /// The settings that a node starts with. Use [`NodeSettings::new`], because fields may be added.
 #[derive(Clone, Debug)]
 pub struct NodeSettings {

@@ -25,7 +25,7 @@ use crate::core::{CoreOptions, CoreStatus, CrashMarker, DiskStore, ErasedMachine
 use crate::ids::{CoreId, PeerAddress};
 use crate::maintenance::Transport;
 use crate::runtime::base::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
-use crate::runtime::base::settings::{ANSWER_MAX, NodeSettings};
+use crate::runtime::base::settings::{ANSWER_MAX, NodeSettings, machine_stack_bytes};
 use crate::runtime::base::start_error::StartError;
 use crate::runtime::base::status::{PeerStatus, RuntimeCounters};
 use crate::runtime::client::core_client::Service;
@@ -560,6 +560,7 @@ impl Starting {
         let name = format!("logdrive-{}-{core}", self.node.settings.node);
         let thread = std::thread::Builder::new()
             .name(name)
+            .stack_size(machine_stack_bytes())
             .spawn(body)
             .map_err(|error| StartError::Executor { core, error })?;
         self.threads.push(thread);

@@ -16,6 +16,7 @@ use super::node::Node;
 use crate::api::DiskSettings;
 use crate::core::{DiskJob, DiskStore};
 use crate::ids::CoreId;
+use crate::runtime::base::settings::machine_stack_bytes;
 use crate::runtime::base::start_error::StartError;
 use crate::runtime::executor::clock;
 
@@ -83,7 +84,8 @@ impl Workers {
         self.pools.push(pool.clone());
         let name = format!("store-{}-{}", node.settings.node, core.0);
         let failed = |error| StartError::Executor { core: core.0, error };
-        let threads = ThreadPool::standing(&name, count, count, ThreadOptions::default()).map_err(failed)?;
+        let options = ThreadOptions { stack_bytes: Some(machine_stack_bytes()), on_start: None };
+        let threads = ThreadPool::standing(&name, count, count, options).map_err(failed)?;
         // Each job lasts until the node stops, so it needs a thread of its own.
         for worker in 0..count {
             let (pool, node) = (pool.clone(), node.clone());

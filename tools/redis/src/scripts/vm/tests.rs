@@ -243,7 +243,7 @@ fn long_script_ends_the_turn_of_its_core() {
     assert!(short < turn / 100 && long >= turn, "{short} and {long} of {turn}");
 }
 
-/// Threads have 2 MiB by default.
+/// The threads that run scripts have 8 MiB. Frames are largest without optimisation, and differ between processors.
 #[test]
 fn deepest_nesting_fits_on_the_stack_of_a_thread() {
     let run = || {
@@ -269,7 +269,7 @@ fn deepest_nesting_fits_on_the_stack_of_a_thread() {
             assert!(reply.contains(expected), "{body}: {reply:.200}");
         }
     };
-    std::thread::Builder::new().stack_size(3 << 19).spawn(run).unwrap().join().unwrap();
+    std::thread::Builder::new().stack_size(4 << 20).spawn(run).unwrap().join().unwrap();
 }
 
 #[test]
