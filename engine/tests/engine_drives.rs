@@ -182,21 +182,26 @@ fn copy_without_its_drives_leaves_those_to_the_original() {
 
 #[test]
 fn copy_of_a_released_directory_takes_the_same_drives_only_on_request() {
-    let mut cluster = node_in_folder(true);
-    let [same, _] = ["original", "copy"].map(|folder| enter(&mut cluster, folder));
-    // The clock of a file system is coarse.
-    let record = eventually("a copy that is younger than its original", || {
-        let _ = fs::remove_dir_all(drive(&cluster, "copy/data"));
-        copy(&cluster, "original/data", "copy/data");
-        let record = fs::File::open(drive(&cluster, "copy/data/last-boot")).unwrap();
-        let times = record.metadata().unwrap();
-        (times.created().unwrap() > times.modified().unwrap()).then_some(record)
-    });
-    for listed in [&same, &Directories::default()] {
-        assert!(matches!(refusal(&mut cluster, listed), StartError::Drive(DriveError::NotCopied { .. })));
+    for flag in ["-a", "-r"] {
+        let mut cluster = node_in_folder(true);
+        let [same, _] = ["original", "copy"].map(|folder| enter(&mut cluster, folder));
+        let [from, to] = ["original/data", "copy/data"].map(|name| drive(&cluster, name));
+        let begun = drive(&cluster, "copy").metadata().unwrap().created().unwrap();
+        // The clock of a file system is coarse.
+        eventually("a copy that is younger than its original", || {
+            let _ = fs::remove_dir_all(&to);
+            assert!(Command::new("cp").arg(flag).args([&from, &to]).status().unwrap().success());
+            (to.metadata().unwrap().created().unwrap() > begun).then_some(())
+        });
+        let error = refusal(&mut cluster, &Directories::default());
+        assert!(matches!(error, StartError::Drive(DriveError::NotCopied { .. })), "{flag}: {error}");
+        for _drive in 0..3 {
+            let error = refusal(&mut cluster, &same).to_string();
+            let advice = error.split('`').nth(1).unwrap();
+            assert!(Command::new("sh").args(["-c", advice]).status().unwrap().success(), "{error}");
+        }
+        assert_starts_whole(&mut cluster, &same);
     }
-    record.set_modified(record.metadata().unwrap().created().unwrap()).unwrap();
-    assert_starts_whole(&mut cluster, &same);
 }
 
 #[test]

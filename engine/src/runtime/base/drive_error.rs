@@ -114,12 +114,12 @@ pub enum DriveError {
     /// The data directory is a copy, but a drive is not, and does not record the original's place.
     #[error(
         "this data directory was copied, moved or restored without the drive at {}, so an original may still need it: copy the drive too, and name the \
-         copy in the settings. If this directory replaces the original for good, run `touch {}`", drive.display(), record.display()
+         copy in the settings. If this directory replaces the original for good, run `touch {:?} {:?}`", drive.display(), records[0], records[1]
     )]
     NotCopied {
         /// The directory.
         drive: PathBuf,
-        /// The file whose time shows that the data directory is a copy.
-        record: PathBuf,
+        /// The files whose times show that the data directory is a copy.
+        records: [PathBuf; 2],
     },
 }

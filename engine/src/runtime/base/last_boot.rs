@@ -88,3 +88,10 @@ pub(crate) fn is_unstarted_copy(dir: &Path) -> Option<bool> {
     let record = dir.join(LAST_BOOT).metadata().ok()?;
     Some(record.modified().ok()? < record.created().ok()?)
 }
+
+/// Whether `dir` was created after the last boot on a drive. That tells a copy which has not kept its times.
+pub(crate) fn is_younger(dir: &Path, home: &Path) -> bool {
+    let compare =
+        || io::Result::Ok(dir.metadata()?.created()? > home.join(LAST_BOOT).metadata()?.modified()?);
+    compare().unwrap_or(false)
+}

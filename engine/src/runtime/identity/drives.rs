@@ -17,7 +17,7 @@ use crate::runtime::base::drive_error::DriveError;
 use crate::runtime::base::drives::{
     Site, Sites, Wanted, drive_of, home_on, open_file_in, owner_of, resolved,
 };
-use crate::runtime::base::last_boot::{LAST_BOOT, LastBoot, is_unstarted_copy, owns};
+use crate::runtime::base::last_boot::{LAST_BOOT, LastBoot, is_unstarted_copy, is_younger, owns};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::start_error::StartError;
 
@@ -100,8 +100,12 @@ pub(super) fn verify(
 fn check_copied_together(settings: &NodeSettings, drive: &Path) -> Result<(), DriveError> {
     let home = home_on(drive, settings);
     let is_ownerless = LastBoot::read(&home).is_some_and(|last| last.owner.is_none());
-    if is_ownerless && [&settings.dir, &home].map(|dir| is_unstarted_copy(dir)) == [Some(true), Some(false)] {
-        return Err(DriveError::NotCopied { drive: drive.to_owned(), record: settings.dir.join(LAST_BOOT) });
+    // A drive in a new place was named on purpose.
+    let is_copy = is_unstarted_copy(&settings.dir) == Some(true)
+        || (has_link_into(&settings.dir, &home) && is_younger(&settings.dir, &home));
+    if is_ownerless && is_copy && is_unstarted_copy(&home) == Some(false) {
+        let records = [&settings.dir, &home].map(|dir| dir.join(LAST_BOOT));
+        return Err(DriveError::NotCopied { drive: drive.to_owned(), records });
     }
     Ok(())
 }
@@ -219,12 +223,18 @@ fn check_owner(drive: &Path, settings: &NodeSettings) -> Result<(), DriveError> 
 /// Fails if another data directory was the last to use `home`, and still has a link into it.
 fn check_unshared(dir: &Path, home: &Path) -> Result<(), DriveError> {
     let Some(owner) = LastBoot::read(home).and_then(|last| last.owner) else { return Ok(()) };
-    let id = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
-    let leads_here = |link: &PathBuf| resolved(link).parent().and_then(id) == id(home);
-    if id(&owner.path) != id(dir) && links_in(&owner.path).iter().any(leads_here) {
+    if file_id(&owner.path) != file_id(dir) && has_link_into(&owner.path, home) {
         return Err(DriveError::Shared { drive: home.parent().unwrap_or(home).into(), original: owner.path });
     }
     Ok(())
+}
+
+fn has_link_into(dir: &Path, home: &Path) -> bool {
+    links_in(dir).iter().any(|link| resolved(link).parent().and_then(file_id) == file_id(home))
+}
+
+fn file_id(path: &Path) -> Option<(u64, u64)> {
+    path.metadata().ok().map(|found| (found.dev(), found.ino()))
 }
 
 /// The links in a data directory and in its staging directories.
