@@ -383,6 +383,30 @@ fn failed_seed_write_falls_back_to_later_snapshot() {
 }
 
 #[test]
+fn survivor_keeps_the_keys_of_a_child_that_it_could_not_store() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    cluster.node(3).snapshots.set_capacity(0);
+    cluster.must_operate(10, split(11, 5));
+    (0..3).for_each(|_| _ = cluster.put(10, 2));
+    cluster.run_for(ms(10));
+    (1..=2).for_each(|node| cluster.kill(node));
+    cluster.run_for(ms(60_000));
+    // The parent has room before the child's next attempt.
+    cluster.node(3).snapshots.set_capacity(256 << 20);
+    snapshot(&mut cluster, 3);
+    cluster.run_for(ms(200));
+    assert_eq!(cluster.replica_status(3, 11).unwrap().applied, LogIndex(0));
+    cluster.kill(3);
+    cluster.start(3);
+    cluster.run_for(ms(2_000));
+    assert!(cluster.replica_status(3, 11).unwrap().applied > LogIndex(0));
+    let token = snapshot(&mut cluster, 3);
+    cluster.wait(3, token).result.unwrap();
+    (1..=2).for_each(|node| cluster.start(node));
+    assert_split(&mut cluster);
+}
+
+#[test]
 fn stopped_voters_learn_of_cancelled_split_from_peer() {
     let mut cluster = Cluster::with_group(Setup { panics_at: Some(b"#\x03"), ..dynamic(3) });
     cluster.kill(2);

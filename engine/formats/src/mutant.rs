@@ -252,6 +252,10 @@ pub const REMOVAL_PROVES_ALL: Mutant = Mutant("removal_proves_all");
 pub const UNREAD_IS_KEYLESS: Mutant = Mutant("unread_is_keyless");
 /// An empty child retires before its parent in memory has applied the split.
 pub const CHILD_LEAVES_UNSEEDED: Mutant = Mutant("child_leaves_unseeded");
+/// A start drops the seed of a split that has ended, although the child has no snapshot on this node.
+pub const START_DROPS_SEED: Mutant = Mutant("start_drops_seed");
+/// A parent's snapshot does not wait for a seed that may be the last copy of its child.
+pub const SNAPSHOT_DROPS_SEED: Mutant = Mutant("snapshot_drops_seed");
 /// A snapshot replaces a stale state whose other keys have no living owner.
 pub const SNAPSHOT_DROPS_UNPROVEN: Mutant = Mutant("snapshot_drops_unproven");
 /// A recovery lets a removed replica go without setting its last copy of some keys aside.

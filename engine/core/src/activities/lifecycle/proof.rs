@@ -9,14 +9,13 @@ use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment};
 
 use super::handler::LifecycleHandler;
 use crate::activities::compare::quarantine::begin_refill;
-use crate::activities::snapshots::queries::{applied_membership_index, is_getting_snapshot};
+use crate::activities::snapshots::queries::{applied_membership_index, has_last_seed, is_getting_snapshot};
 use crate::api::{StateMachine, is_system_group};
 use crate::base::slot::SlotFlags;
 use crate::consensus::schedule::{after_elections, poll_dynamic_soon, poll_interval};
 use crate::levels;
 use crate::mutant;
 use crate::owners::lifecycle::proofs::{OwnerSearch, Proof};
-use crate::owners::machine::split::Seed;
 use crate::parts::Parts;
 use crate::wire::groups::GroupMessage;
 use crate::wire::maintenance::common::Held;
@@ -95,12 +94,6 @@ impl LifecycleHandler<'_> {
             return true;
         }
         let Some(from) = groups.table().origin(slot).and_then(|origin| origin.parent) else { return false };
-        let is_own = |seed: &Seed| {
-            seed.membership
-                .intent()
-                .and_then(Intent::split)
-                .is_some_and(|(child, _)| child == groups.id(slot))
-        };
         let will_split = |parent: u32| {
             applied_membership_index(self.snapshots, parent) <= from.index
                 && groups[parent].applied > LogIndex(0)
@@ -109,7 +102,7 @@ impl LifecycleHandler<'_> {
         };
         groups[slot].applied == LogIndex(0)
             && (groups.slot_of(from.group).is_some_and(will_split)
-                || parts.dynamic.seeds.values().any(is_own))
+                || parts.dynamic.seeds.values().any(|seed| seed.child == groups.id(slot)))
     }
 
     /// Ordered rows do not wait for the feature level, but only for the peers in contact to run a build that answers.
@@ -150,6 +143,9 @@ impl LifecycleHandler<'_> {
 
     /// Whether a snapshot with this configuration may replace the state. Ask before receiving it, because a start installs any newer file.
     pub(crate) fn may_replace(&mut self, slot: u32, offered: (LogIndex, &Membership)) -> bool {
+        if has_last_seed(self.parts, self.rafts, slot) {
+            return false;
+        }
         // Keys leave only with a configuration, and a quarantined state is set aside anyway.
         offered.0 <= applied_membership_index(self.snapshots, slot)
             || self.parts.is_quarantined(slot)

@@ -6,6 +6,8 @@ pub(crate) use crate::activities::feeds::reach::bytes_after;
 use crate::api::CoreSettings;
 use crate::base::erased_machine::ErasedMachine;
 use crate::consensus::identity::is_child_at_risk;
+use crate::consensus::pulses::hears;
+use crate::consensus::schedule::has_outgrown_seed;
 use crate::ids::Slot;
 use crate::mutant;
 use crate::owners::apply::Backend;
@@ -55,7 +57,30 @@ pub(crate) fn must_await_child(
 ) -> bool {
     let state = &snapshots.groups[slot as usize];
     !snapshots.sets_aside(slot)
-        && is_child_at_risk(parts, rafts, machine, slot, state.membership_index, &state.membership)
+        && (is_child_at_risk(parts, rafts, machine, slot, state.membership_index, &state.membership)
+            || has_last_seed(parts, rafts, slot))
+}
+
+/// Whether a parent's log may be all that is left of a child: its seed is in no file, and no other node is
+/// heard to serve it.
+pub(crate) fn has_last_seed(parts: &Parts, rafts: &[Group], slot: u32) -> bool {
+    let parent = parts.groups.id(slot);
+    let mut seeds = parts.dynamic.seeds.range((parent, LogIndex(0))..=(parent, LogIndex(u64::MAX)));
+    seeds.any(|(_, seed)| {
+        let is_needed = |child| {
+            !has_outgrown_seed(&parts.dynamic, child, seed.index) && !goes_on_elsewhere(parts, rafts, child)
+        };
+        seed.written.is_none() && parts.groups.slot_of(seed.child).is_none_or(is_needed)
+    }) && !mutant::SNAPSHOT_DROPS_SEED.on()
+}
+
+/// Whether an empty child hears its leader, or a voter of the configuration that has removed it.
+pub(crate) fn goes_on_elsewhere(parts: &Parts, rafts: &[Group], slot: u32) -> bool {
+    let is_heard = |node| hears(&parts.peers, parts.now, node);
+    match parts.retirements.reported_removal(slot) {
+        Some((_, members)) => members.is_removal() || members.voters().iter().copied().any(is_heard),
+        None => is_heard(rafts[slot as usize].leader()),
+    }
 }
 
 /// The lowest index of a snapshot for a peer or a backup. An earlier one would lead to a merge whose data is not in the log.

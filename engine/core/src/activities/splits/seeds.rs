@@ -11,10 +11,10 @@ use crate::activities::install::seed::{discard_seed_file, may_begin_seeding};
 use crate::activities::lifecycle::damage::give_up_untouched_log;
 use crate::activities::lifecycle::proof::is_remnant;
 use crate::activities::snapshots::claims::{is_overdrawn_by, lower_debt, owe_snapshot};
-use crate::activities::snapshots::queries::is_writing_seed;
+use crate::activities::snapshots::queries::{goes_on_elsewhere, is_writing_seed, must_await_child};
+use crate::activities::snapshots::queue::resume_snapshot_after_split;
 use crate::api::{BadSnapshot, StateMachine};
 use crate::consensus::identity::child_of;
-use crate::consensus::pulses::hears;
 use crate::consensus::schedule::{after_elections, has_outgrown_seed, poll_again, poll_dynamic_soon};
 use crate::consensus::terms::inherit_term;
 use crate::mutant;
@@ -56,6 +56,7 @@ impl SplitHandler<'_> {
 
     pub(crate) fn poll_seeds(&mut self) {
         let mut seeds = std::mem::take(&mut self.parts.dynamic.seeds);
+        let parents = Vec::from_iter(seeds.keys().map(|(parent, _)| *parent));
         seeds.retain(|&(parent, _), seed| self.advance_seed(parent, seed));
         assert!(
             self.parts.dynamic.seeds.is_empty(),
@@ -63,6 +64,15 @@ impl SplitHandler<'_> {
             self.parts.dynamic.seeds.len()
         );
         self.parts.dynamic.seeds = seeds;
+        parents.into_iter().for_each(|parent| self.maybe_resume_snapshot(parent));
+    }
+
+    fn maybe_resume_snapshot(&mut self, parent: GroupId) {
+        if let Some(slot) = self.parts.groups.slot_of(parent)
+            && !must_await_child(self.parts, self.rafts, self.machine, self.snapshots, slot)
+        {
+            resume_snapshot_after_split(self.snapshots, slot);
+        }
     }
 
     /// Returns whether the seed is still needed.
@@ -85,7 +95,7 @@ impl SplitHandler<'_> {
         let is_hopeless = seed.attempts == SEED_ATTEMPTS
             || (has_outgrown_seed(&self.parts.dynamic, slot, seed.index)
                 && self.parts.retirements.reported_removal(slot).is_some());
-        if has_ended && is_hopeless && self.goes_on_elsewhere(slot) {
+        if has_ended && is_hopeless && goes_on_elsewhere(self.parts, self.rafts, slot) {
             self.machine.forget(slot);
             return false;
         }
@@ -114,15 +124,6 @@ impl SplitHandler<'_> {
         true
     }
 
-    /// Whether an empty child hears its leader, or a voter of the configuration that has removed it.
-    fn goes_on_elsewhere(&self, slot: u32) -> bool {
-        let is_heard = |node| hears(&self.parts.peers, self.parts.now, node);
-        match self.parts.retirements.reported_removal(slot) {
-            Some((_, members)) => members.is_removal() || members.voters().iter().copied().any(is_heard),
-            None => is_heard(self.rafts[slot as usize].leader()),
-        }
-    }
-
     /// A node that catches up may apply more splits at once than it could restart with. Their parents then take their snapshots first.
     fn must_yield(&self, parent: u32, seed: &Seed) -> bool {
         self.parts.now < seed.yields_until
@@ -132,10 +133,10 @@ impl SplitHandler<'_> {
 
     /// The slot of the child, if it still needs the seed.
     fn child_for(&mut self, parent: GroupId, seed: &Seed) -> Option<u32> {
-        let SeedState::Placed { child, life } = seed.state else {
+        let SeedState::Placed { life } = seed.state else {
             return self.empty_child(parent, seed.index, &seed.membership);
         };
-        self.parts.groups.slot_of(child).filter(|&slot| {
+        self.parts.groups.slot_of(seed.child).filter(|&slot| {
             self.parts.log.generation(slot).life == life
                 && self.rafts[slot as usize].last_index() == LogIndex(0)
         })
@@ -143,10 +144,7 @@ impl SplitHandler<'_> {
 
     /// Makes the seed the state in the child's slot.
     fn place_seed(&mut self, slot: u32, seed: &mut Seed) -> Result<(), BadSnapshot> {
-        let placed = SeedState::Placed {
-            child: self.parts.groups.id(slot),
-            life: self.parts.log.generation(slot).life,
-        };
+        let placed = SeedState::Placed { life: self.parts.log.generation(slot).life };
         if let SeedState::Bytes(bytes) = &seed.state {
             let mut loading = self.machine.begin_load(slot);
             let mut chunks = bytes.chunks(self.parts.settings.snapshots.slice_bytes.max(1) as usize);
@@ -163,18 +161,13 @@ impl SplitHandler<'_> {
     /// The file of a child's seed is durable.
     pub(crate) fn on_seed_durable(&mut self, slot: u32, file: SnapshotId) {
         let child = self.parts.groups.id(slot);
-        let mut seeds = std::mem::take(&mut self.parts.dynamic.seeds);
-        let found = seeds.iter_mut().find(|(_, seed)| seed.is_placed_in(child));
-        match found.map(|(key, seed)| (*key, seed)) {
-            Some((key, seed)) => {
-                seed.written = Some(file);
-                if !self.advance_seed(key.0, seed) {
-                    seeds.remove(&key);
-                }
-            }
-            None => discard_seed_file(self.snapshots, file),
+        let found = self.parts.dynamic.seeds.extract_if(.., |_, seed| seed.is_placed_in(child)).next();
+        let Some((key, mut seed)) = found else { return discard_seed_file(self.snapshots, file) };
+        seed.written = Some(file);
+        if self.advance_seed(key.0, &mut seed) {
+            self.parts.dynamic.seeds.insert(key, seed);
         }
-        self.parts.dynamic.seeds = seeds;
+        self.maybe_resume_snapshot(key.0);
     }
 
     /// Readies an empty child's log for its seed. Returns false if that has to wait.

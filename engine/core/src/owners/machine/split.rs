@@ -20,6 +20,7 @@ pub(crate) const SEED_TERM: Term = Term(1);
 pub(crate) struct Seed {
     /// The parent's entry that made the split. The child's log begins after it, because the sessions refer to earlier indexes.
     pub(crate) index: LogIndex,
+    pub(crate) child: GroupId,
     pub(crate) membership: Membership,
     pub(crate) state: SeedState,
     pub(crate) sessions: Vec<u8>,
@@ -44,14 +45,14 @@ pub(crate) enum SeedState {
     /// From [`StateMachine::split_in_memory`].
     Built(Box<dyn Any>),
     /// The state machine has it in the slot of this life of the child.
-    Placed { child: GroupId, life: u16 },
-    /// Recovery has found that the split has ended.
+    Placed { life: u16 },
+    /// Recovery has found that the split has ended, and that this node has stored the child.
     Unneeded,
 }
 
 impl Seed {
     pub(crate) fn is_placed_in(&self, group: GroupId) -> bool {
-        matches!(self.state, SeedState::Placed { child, .. } if child == group)
+        self.child == group && matches!(self.state, SeedState::Placed { .. })
     }
 }
 
@@ -84,6 +85,7 @@ pub(crate) fn apply_split(
         if mutant::SPLIT_DROPS_SESSIONS.on() { Vec::new() } else { sessions.encoded_for_child(slot, index) };
     Ok(Some(Seed {
         index,
+        child: *child,
         membership: membership.clone(),
         state,
         sessions,

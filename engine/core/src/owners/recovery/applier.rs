@@ -1,6 +1,6 @@
 //! Applies recovered entries to the state machine, in large batches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment};
 
@@ -44,6 +44,10 @@ pub(super) struct Applier {
     pub(super) panicked: Option<String>,
     /// The seeds of the latest splits, by the slot of the parent.
     pub(super) seeds: BTreeMap<u32, Seed>,
+    /// Those of splits that have ended, if the child has no snapshot here. The node may be their last copy.
+    pub(super) unsaved_seeds: Vec<(u32, Seed)>,
+    /// The groups that start from a snapshot.
+    pub(super) saved: BTreeSet<GroupId>,
     pub(super) leftovers: Leftovers,
     pub(super) suspects: Suspects,
     /// By slot: the largest state that entries were applied to.
@@ -67,6 +71,8 @@ impl Applier {
             contains,
             panicked: None,
             seeds: BTreeMap::new(),
+            unsaved_seeds: Vec::new(),
+            saved: BTreeSet::new(),
             leftovers: Leftovers::default(),
             suspects: Suspects::default(),
             peaks: Vec::new(),
@@ -144,7 +150,7 @@ impl Applier {
         let intent = membership.as_ref().ok().and_then(Membership::intent);
         // Any configuration after a split finishes it, unless it was forced.
         if !matches!(intent, Some(Intent::Refound { .. } | Intent::Split { reserved_at: LogIndex(0), .. })) {
-            self.seeds.entry(slot).and_modify(|seed| seed.state = SeedState::Unneeded);
+            self.end_split(slot);
         }
         let Ok(membership) = membership else { return self.leftovers.forget(slot) };
         self.leftovers.on_configuration(slot, ids[slot as usize], index, &membership);
@@ -172,6 +178,15 @@ impl Applier {
         }
     }
 
+    fn end_split(&mut self, slot: u32) {
+        let Some(seed) = self.seeds.get_mut(&slot) else { return };
+        if self.saved.contains(&seed.child) || crate::mutant::START_DROPS_SEED.on() {
+            seed.state = SeedState::Unneeded;
+        } else {
+            self.unsaved_seeds.extend(self.seeds.remove_entry(&slot));
+        }
+    }
+
     /// Starts the slot of a dynamic group.
     pub(super) fn add_slot(&mut self, slot: u32, group: GroupId) {
         self.sessions.add_slot(slot, group);
@@ -183,6 +198,7 @@ impl Applier {
     /// Drops the state of a group.
     pub(super) fn forget(&mut self, ids: &[GroupId], slot: u32) {
         self.seeds.remove(&slot);
+        self.unsaved_seeds.retain(|(parent, _)| *parent != slot);
         self.leftovers.forget(slot);
         self.flush(ids);
         self.peaks.get_mut(slot as usize).into_iter().for_each(|peak| *peak = 0);

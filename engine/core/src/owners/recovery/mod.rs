@@ -35,7 +35,7 @@ use crate::owners::log::promise::{self, RecordedPromise};
 use crate::owners::log::record::first_creation_id;
 use crate::owners::machine::panic_guard::PanicGuard;
 use crate::owners::machine::sessions::Sessions;
-use crate::owners::machine::split::Seed;
+use crate::owners::machine::split::{Seed, SeedState};
 use crate::owners::snapshots::load::load_snapshots;
 use crate::owners::snapshots::open_store;
 use crate::snapshot::{SnapshotHeader, SnapshotStore};
@@ -54,8 +54,8 @@ pub(crate) struct Recovered {
     pub(crate) applied: u64,
     /// The state machine panicked, and `machine` is an empty replacement.
     pub(crate) has_panicked: bool,
-    /// The seeds of the latest splits, by the slot of the parent.
-    pub(crate) seeds: BTreeMap<u32, Seed>,
+    /// The seeds of the replayed splits, with the slot of the parent.
+    pub(crate) seeds: Vec<(u32, Seed)>,
     /// By slot: the index and size of the state that was loaded from a snapshot.
     pub(crate) loaded: Vec<Option<(LogIndex, u64)>>,
     /// By slot: the largest state that entries were applied to.
@@ -132,6 +132,7 @@ pub(crate) fn recover(
     }
     guard.suspects = std::mem::take(&mut applier.suspects);
     let has_panicked = guard.replace_broken(&mut applier.machine, applier.panicked.take(), &table);
+    let seeds = take_seeds(&mut applier, &table, &replayed);
     let states = (0..).zip(table.ids()).zip(&replayed).map(|((slot, id), group)| {
         // A free slot writes nothing, so any stream without entries will do.
         let stream = if table.is_free(slot) { promise::STREAM } else { stream_of(*id, group.generation) };
@@ -140,7 +141,7 @@ pub(crate) fn recover(
     let states = states.collect();
     let groups = Groups::new(now, table, states);
     let mut log = Log::new(wal, &groups, replayed.iter().map(|group| group.generation).collect(), settings);
-    let Applier { machine, sessions, applied, seeds, peaks, mut leftovers, .. } = applier;
+    let Applier { machine, sessions, applied, peaks, mut leftovers, .. } = applier;
     if hands_data_over {
         log.keep_ended_logs(&mut leftovers.superseded);
     }
@@ -171,6 +172,20 @@ pub(crate) fn recover(
         departures: leftovers.departures,
         has_unknown_losses,
     })
+}
+
+/// A child that has had a log here, or has left, needs no seed once its split has ended.
+fn take_seeds(applier: &mut Applier, table: &SlotTable, replayed: &[RecoveredGroup]) -> Vec<(u32, Seed)> {
+    for (_, seed) in &mut applier.unsaved_seeds {
+        let has_begun = match table.slot_of(seed.child) {
+            Some(slot) => replayed[slot as usize].log_last() > LogIndex(0),
+            None => table.tombstones().contains_key(&seed.child) || table.departed(seed.child).is_some(),
+        };
+        if has_begun {
+            seed.state = SeedState::Unneeded;
+        }
+    }
+    applier.unsaved_seeds.drain(..).chain(std::mem::take(&mut applier.seeds)).collect()
 }
 
 /// Gives a slot to each dynamic group that has a snapshot, and loads the snapshots of all groups.
@@ -211,6 +226,7 @@ fn start_from_snapshots(
     for (slot, (group, loaded)) in (0..).zip(replay.groups.iter_mut().zip(loaded)) {
         if let Some((life, snapshot)) = loaded {
             let id = replay.table.ids()[slot as usize];
+            replay.applier.saved.insert(id);
             replay.applier.leftovers.on_configuration(
                 slot,
                 id,
