@@ -1,6 +1,7 @@
 //! The nodes of a run, each with a network namespace, a memory cap and, if faults need one, a disk of its own.
 
 mod admin;
+mod arrival;
 mod config;
 mod health;
 mod host;

@@ -72,22 +72,6 @@ impl Cluster {
         })
     }
 
-    /// Gives every group its number of voters again, and waits until the rules are met.
-    pub(crate) fn restore_replicas(&mut self) -> Result<()> {
-        self.insist(&format!("rebalance --replicas {} {}", self.options.replicas, self.admin.wait()))?;
-        self.insist("rule list")?;
-        // No rule covers the catalog, which the next fault must not find with a lost or only voter.
-        self.wait_for(self.options.long_patience(), |cluster| {
-            let voters: Vec<u32> =
-                serde_json::from_value(cluster.admin.run("node list")?.success()?["voters"].take())?;
-            ensure!(
-                voters.len() >= 3 && cluster.indexes(&voters).len() == voters.len(),
-                "the catalog is on {voters:?}"
-            );
-            Ok(())
-        })
-    }
-
     fn change(&mut self, key: &str, needed: impl Fn(&Group) -> Option<String>) -> Result<Group> {
         self.wait_for(self.options.long_patience(), |cluster| {
             let range = cluster.range_of(key)?;

@@ -82,7 +82,7 @@ fn by_hand(
         cluster.wait_for_operations();
         let what = fault(cluster, &mut operator)?;
         cluster.insist("rebalance --unpause")?;
-        cluster.restore_replicas()?;
+        cluster.wait_for_arrival()?;
         Ok(what)
     });
     require(check, result).context("the fault could not be ended")

@@ -79,6 +79,7 @@ pub(super) fn run(
     let (options, mut client) = (cluster.options, cluster.client("audits"));
     let cut = cluster.rng.choice(cuts(options)).context("there are no keys")?;
     aside::delete_files(cluster)?;
+    let (rules, _) = cluster.wait_for(options.long_patience(), Cluster::rules)?;
     let mut loss = cause(cluster, &cut)?;
     let flags = match loss.given_up {
         Some(group) => format!("--give-up {group}"),
@@ -101,6 +102,8 @@ pub(super) fn run(
     cluster.wait_for_operations();
     cluster.wait_for_repairs();
     cluster.ranges()?;
+    let (kept, is_in_doubt) = cluster.wait_for(options.long_patience(), Cluster::rules)?;
+    ensure!(kept == rules || is_in_doubt, "the rules {rules:?} became {kept:?} after {story}");
     ensure!(!should_stop(), "the cluster is not well after {story}");
     operator.perform(Operation::Backup, &cluster.admin.wait()).with_context(context)?;
     count("recoveries", "done");

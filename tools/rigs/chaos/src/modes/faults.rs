@@ -11,7 +11,7 @@ use super::run::{Run, schedule};
 use crate::faults::inject;
 use crate::operator::Operator;
 use crate::options::{Operation, Options, name};
-use crate::report::{count, counted, lock, now, say, seconds, should_stop, sleep_ms};
+use crate::report::{count, counted, lock, now, require, say, seconds, should_stop, sleep_ms};
 use crate::sandbox::Sandbox;
 
 pub(super) fn run(options: &'static Options, sandbox: &'static Sandbox) -> Result<()> {
@@ -45,6 +45,10 @@ fn inject_all(run: &mut Run, operator: &Mutex<Operator>) -> Result<()> {
         if run.cluster.chance(75) {
             run.wait_for_service();
             say(format_args!("{line}; all was well {:.1} s later", seconds(now() - healed)));
+            if run.cluster.chance(10) {
+                let _operator = lock(operator);
+                require("placement", run.cluster.wait_for_arrival());
+            }
         } else {
             say(line);
         }

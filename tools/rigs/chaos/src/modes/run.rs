@@ -92,6 +92,7 @@ impl Run {
             if options.automatic {
                 require("automatic placement", self.count_decisions());
             }
+            require("placement", self.cluster.wait_for_arrival());
             self.take_last_backup();
         }
         self.load.stop()?;
