@@ -28,7 +28,7 @@ pub mod node {
 
 /// What clients asked and were told.
 pub mod ops {
-    pub use crate::machine::range::KeyAction;
+    pub use crate::machine::keys::KeyAction;
     pub use crate::workload::ops::{Attempt, ClientHistory, ClientOp, ClientOpKind, counter_of};
     #[allow(deprecated)]
     pub use crate::workload::ops::{History, Op, OpKind};

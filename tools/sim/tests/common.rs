@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use clap::Parser;
 use logdrive_sim::cli::Options;
+use logdrive_sim::fault_file::FaultList;
 use logdrive_sim::observer::CheckResult;
 use logdrive_sim::plan::Plan;
 use logdrive_sim::run::{Outcome, guard, outcome, run};
@@ -26,7 +27,8 @@ pub(crate) fn options(line: &str) -> Options {
 /// The plan of a command line that names one seed.
 pub(crate) fn plan_of(line: &str) -> Plan {
     let options = options(line);
-    options.plan(options.args.seed.unwrap())
+    let list = options.args.faults.as_ref().map(|path| FaultList::read(path).unwrap());
+    Plan { list, ..options.plan(options.args.seed.unwrap()) }
 }
 
 /// Runs seeds from the start of `seeds` until each wanted fault has struck and each wanted path was reached; a full sweep runs at least

@@ -3,7 +3,7 @@
 use logdrive_sim::plan::{Plan, Profile};
 use logdrive_sim::run::run;
 
-use crate::common::{cover, cover_from, plan_of};
+use crate::common::{cover, plan_of};
 
 const PATHS: [&str; 7] = [
     "operations: created",
@@ -45,7 +45,7 @@ fn groups_are_merged_under_faults() {
             plan,
         )
     };
-    cover_from(&[49], 0..8, with_merges, &paths);
+    cover(0..8, with_merges, &paths);
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Seeds that take rare paths. Each must run clean, and still reach the paths and faults that its case needs.
 //!
 //! A change to the engine or the simulator can alter a seed's course. If it loses a mark, find another seed that has it.
-//! `logdrive sim --seeds A..B` lists the marks that a range reaches.
+//! `logdrive sim --seeds A..B` lists the marks that a range reaches. Try other numbers of `--clients` first,
+//! which keep the seed's faults.
 
 use crate::common::{plan_of, run_clean};
 
@@ -71,7 +72,7 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
     reach(&[
         // An order to campaign leaves after its transfer has ended.
         (
-            "--seed 66200707 --profile disk --ticks 1000 --on-disk --levels 7",
+            "--seed 66200707 --profile disk --ticks 1000 --on-disk --levels 7 --clients 4",
             &["orders to campaign after their transfer"],
         ),
         // A learner syncs its store during a split.
@@ -79,9 +80,11 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
             "--seed 67320207 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
             &["stores of learners synced past a split"],
         ),
+        // A parent without commands syncs a fork in place. This case has no mark of its own.
+        ("--seed 276 --ticks 3000 --on-disk --merges --auto-timing --levels 1,5,6,7", &["groups split"]),
         // A removed replica's acknowledgements wait for the disk until the next replica exists.
         (
-            "--seed 67100786 --profile disk --ticks 1500 --on-disk --merges --auto-timing --programs --links-on-demand --comparisons --levels 7",
+            "--seed 67100786 --profile disk --ticks 400 --clients 30 --dynamic-groups --levels 7 --faults tests/faults/stalled-return.faults",
             &["acknowledgements after the next replica's creation"],
         ),
         // A member that lost its vote gets a term report that names a new voter.
@@ -91,7 +94,7 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A replica that has lost its state records is retired.
         (
-            "--seed 9504004 --profile default --ticks 3000 --on-disk --clients 8 --bursts --levels 7",
+            "--seed 174 --ticks 3000 --on-disk --recover --levels 8",
             &["replicas retired without their state records"],
         ),
         // A node starts with a full log.
@@ -101,14 +104,11 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A leader's pulse is late once, and its group does not step when it comes.
         (
-            "--seed 67321153 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
+            "--seed 67322845 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --clients 4 --merges --levels 7",
             &["leaders heard again without a step"],
         ),
         // A split is called off. `core_splits` in `engine` does that in a parent that has stopped.
-        (
-            "--seed 67322845 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
-            &["splits cancelled"],
-        ),
+        ("--seed 126 --ticks 3000 --dynamic-groups --backups --levels 8", &["splits cancelled"]),
         // A backup misses no group that is created and lost meanwhile.
         (
             "--seed 9205702 --profile scale --ticks 1500 --dynamic-groups --backups --levels 7",
@@ -116,7 +116,7 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A killed backup releases the snapshot of a removed group.
         (
-            "--seed 68123297 --profile membership --ticks 600 --nodes 4 --cores 1 --merges --backups --levels 7",
+            "--seed 68123297 --profile membership --ticks 600 --nodes 4 --cores 1 --merges --backups --levels 7 --clients 5",
             &["waits for the lease of a killed backup"],
         ),
         // A backup does not keep damaged entries from being cut.
@@ -153,7 +153,7 @@ fn seeds_with_merges_reach_their_cases() {
         ),
         // A group has given up all the keys that it began with, and outlasts a recovery.
         (
-            "--seed 68100414 --profile scale --ticks 1000 --on-disk --cores 1 --merges --recover --levels 7",
+            "--seed 68100414 --profile scale --ticks 1000 --cores 1 --merges --recover --levels 7",
             &["recovered groups without their first keys"],
         ),
         // A group has moved to a node that is lost, and only a replica that it has removed survives.
@@ -163,12 +163,12 @@ fn seeds_with_merges_reach_their_cases() {
         ),
         // A member lags in a group that was absorbed, and that a program still holds.
         (
-            "--seed 66200012 --profile network --ticks 1000 --merges --programs --levels 7",
+            "--seed 66200012 --profile network --ticks 1000 --merges --programs --levels 7 --clients 8",
             &["waits for the members of an absorbed group"],
         ),
         // A group is lost with all its nodes, and its child survives on another.
         (
-            "--seed 67100494 --profile scale --ticks 1500 --on-disk --merges --recover --levels 7",
+            "--seed 398 --profile network --ticks 3000 --merges --recover --long-tasks --levels 7,8",
             &["lost groups with a surviving child"],
         ),
         // The catalog begins a slow move between cores just before the last check.
@@ -178,7 +178,7 @@ fn seeds_with_merges_reach_their_cases() {
         ),
         // A state cannot be set aside until its node has cut a damaged log.
         (
-            "--seed 17988363190411 --profile disk --ticks 3000 --dynamic-groups --merges --programs --recover --long-tasks --comparisons --levels 1,5,6,7",
+            "--seed 58 --ticks 1200 --nodes 3 --cores 1 --merges --recover --levels 7 --faults tests/faults/wounded-survivor.faults",
             &["restarts to set a state aside"],
         ),
         // A session repeats a command that ran in a group that was then absorbed.
@@ -193,12 +193,12 @@ fn seeds_with_merges_reach_their_cases() {
         ),
         // A group absorbs one that was no neighbour, so some of that one's keys have no owner.
         (
-            "--seed 8700094 --profile scale --ticks 3000 --on-disk --merges --auto-timing --backups --levels 8",
-            &["groups merged"],
+            "--seed 15 --ticks 2000 --nodes 3 --cores 1 --merges --levels 8 --only-faults none",
+            &["guests set aside for keys below their heir"],
         ),
         // A group absorbs one of another core.
         (
-            "--seed 66201192 --profile default --ticks 1000 --on-disk --merges --links-on-demand --levels 7",
+            "--seed 66201192 --profile default --ticks 1000 --merges --links-on-demand --levels 7",
             &["groups merged across cores"],
         ),
     ]);
@@ -215,7 +215,7 @@ fn catalog_goes_on_after_a_recovery() {
         ),
         // The survivor knows the catalog's id as that of a removed group.
         (
-            "--seed 19 --profile disk --ticks 1500 --on-disk --programs --recover --core-moves --catalog --levels 8",
+            "--seed 19 --profile disk --ticks 1500 --on-disk --programs --recover --core-moves --catalog --levels 8 --clients 3",
             &["catalog: replaced"],
         ),
         // The recovered catalog repeats a split that was merged back.
@@ -251,7 +251,7 @@ fn seeds_with_crowded_logs_reach_their_cases() {
         ),
         // A disk is too full to discard what a move between cores has left.
         (
-            "--seed 8200242 --profile default --ticks 3000 --dynamic-groups --on-disk --merges --core-moves --levels 1,7",
+            "--seed 8200242 --ticks 2000 --clients 5 --on-disk --machine kv --merges --core-moves --levels 7 --only-faults 5",
             &["groups removed"],
         ),
         // Damage keeps the log of the best survivor full.
@@ -279,7 +279,7 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
         ),
         // "replicas retired with damage in a full log"
         (
-            "--seed 67322461 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
+            "--seed 9504004 --profile default --ticks 3000 --on-disk --clients 8 --bursts --levels 7",
             &["groups removed", "members in doubt about their vote"],
         ),
         // A hole hides the jump of a scattered stream's index. The start must end; this case has no mark of its own.

@@ -7,7 +7,7 @@ use logdrive::api::SYSTEM_GROUPS;
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId, Random};
 
 use crate::machine::effects::{Cut, CutLog, Forwarding, Join};
-use crate::machine::range::KEYS;
+use crate::machine::keys::KEYS;
 
 /// The catalog's first group. Only a recovery of rows replaces it.
 pub(crate) const CATALOG: GroupId = GroupId(SYSTEM_GROUPS.start);
@@ -181,17 +181,14 @@ impl Directory {
     pub(super) fn on_cut(&mut self, parent: GroupId, cut: Cut) {
         let owned = self[parent].owned();
         let given = cut.key..owned.end.max(cut.key + 1);
-        (self[cut.child].keys, self[cut.child].cut) = (given.clone(), Some(cut));
-        let known = self[parent].forwards.clone();
-        let (inherited, passed_on) = match cut.forwarding {
-            Forwarding::ToChildren => (Vec::new(), given),
-            Forwarding::BothWays => ([known, vec![(0..cut.key, parent)]].concat(), given),
-            Forwarding::Upwards | Forwarding::Ordered => (known, cut.key..KEYS as u32),
-        };
-        self[cut.child].forwards = inherited;
+        (self[cut.child].keys, self[cut.child].cut) = (given, Some(cut));
+        self[cut.child].forwards = self[parent].forwards.clone();
+        self[cut.child]
+            .forwards
+            .extend((cut.forwarding == Forwarding::BothWays).then_some((0..cut.key, parent)));
         self[parent].children.push(cut);
         self[parent].reshaped.push((cut.place, owned.start..cut.key));
-        self[parent].forwards.push((passed_on, cut.child));
+        self[parent].forwards.push((cut.key..KEYS as u32, cut.child));
         self.advance(cut.child, Stage::CutOff);
     }
 

@@ -14,9 +14,10 @@ use logdrive_wal::SimDevice;
 use super::disk::{DiskEvents, WatchedDisk};
 use crate::clock::{Nanos, NodeClock};
 use crate::machine::bug::Program;
+use crate::machine::commands::AppliedLog;
 use crate::machine::journal::{Call, Journal};
 use crate::machine::room::Room;
-use crate::machine::simulated::{AppliedLog, Machine};
+use crate::machine::simulated::Machine;
 use crate::plan::fault::{Stop, TurnPoint};
 
 /// A production core with simulated disks and the simulator's state machine.

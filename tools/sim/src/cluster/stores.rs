@@ -10,8 +10,8 @@ use super::node::CoreAt;
 use super::state::Cluster;
 use crate::check::{CheckResult, Violation};
 use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
+use crate::machine::commands::CommandCounter;
 use crate::machine::journal::lock;
-use crate::machine::simulated::CommandCounter;
 use crate::random::chance;
 
 /// Opens the store of a node that starts, if the machine is on disk.

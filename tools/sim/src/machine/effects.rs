@@ -7,7 +7,7 @@ use std::rc::Rc;
 use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, LogIndex, Term};
 
-use super::range::SLOTS_PER_KEY;
+use super::keys::{SLOTS_PER_KEY, decode_split};
 
 /// A split that a state machine has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,26 +24,23 @@ pub(crate) struct Cut {
 /// Which requests the halves of a split pass on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Forwarding {
-    /// The parent passes on the keys that it gave to the child.
-    ToChildren,
-    /// The child also passes on all keys but its own.
-    BothWays,
     /// Each passes all higher keys to its upper neighbour, as the key-value machine does.
     Upwards,
     /// The same between key ranges.
     Ordered,
+    /// The child also passes lower keys to its parent.
+    BothWays,
 }
 
 impl Cut {
     pub(crate) fn new(child: GroupId, argument: &[u8], place: u64) -> Cut {
-        let (key, forwarding) = match (Split::decode(argument), argument) {
+        let (key, forwarding) = match (Split::decode(argument), decode_split(argument)) {
             (Some(split), _) => {
                 let first = split.halves(None, child).1.slots().start;
                 ((first / SLOTS_PER_KEY).into(), Forwarding::Upwards)
             }
-            (None, [key, _]) => ((*key).into(), Forwarding::Ordered),
-            (None, [key, _, ..]) => ((*key).into(), Forwarding::BothWays),
-            (None, _) => (argument.first().map_or(0, |key| (*key).into()), Forwarding::ToChildren),
+            (None, (key, Some(_))) => (key[0].into(), Forwarding::BothWays),
+            (None, (key, None)) => (key.first().map_or(0, |key| (*key).into()), Forwarding::Ordered),
         };
         Cut { child, key, place, forwarding }
     }

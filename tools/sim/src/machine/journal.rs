@@ -13,11 +13,11 @@ use logdrive::core::DiskStore;
 use logdrive_shard::{GroupId, LogIndex, Term};
 
 use super::bug::Bug;
-use super::effects::{Cut, Join, Reshape, Step, Steps};
-use super::room::Room;
-use super::simulated::{
+use super::commands::{
     Applied, CommandCounter, HEADER, apply_inner, inner_command, inner_entries, inner_part, is_from_engine,
 };
+use super::effects::{Cut, Join, Reshape, Step, Steps};
+use super::room::Room;
 
 /// The last byte of a range's state in a merge that leaves its rows in place.
 const ROWS_IN_PLACE: u8 = 253;
@@ -62,6 +62,15 @@ pub(crate) struct Journal {
     pub(crate) applied: Vec<Applied>,
     pub(crate) cuts: Vec<Reshape>,
     pub(crate) steps: Steps,
+}
+
+impl Journal {
+    /// Whether the store holds a child that it has forked in place. One without commands shows only in the calls.
+    pub(crate) fn has_forked_in_place(&self, group: GroupId) -> bool {
+        let is_fork = |call: &Call| matches!(call, Call::Fork { child, .. } if *child == group);
+        let stored = self.groups.get(&group).filter(|_| self.forks_in_place);
+        stored.is_some_and(|(counter, _)| counter.count > 0 || self.calls.iter().any(is_fork))
+    }
 }
 
 struct Journaled<D> {

@@ -1,21 +1,29 @@
-//! The machine of `--rows`: the integer keys as rows of the production `RowMachine`. Each row also counts the writes to its key, and
-//! that count is its *version*.
+//! The machine of all runs with key ranges: integers in the rows of the production `RowMachine`. Each row also
+//! counts the writes to its key, and that count is its *version*. It replies like the key-value machine, so
+//! one linearizability check serves both.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use logdrive::api::{DiskMachine, DiskResult};
+use logdrive::kv::Reply;
 use logdrive_catalog::WithCatalog;
 use logdrive_rows::{Error, Machine, MemoryStore, RequestId, RowMachine, Rows, RowsMut, wire};
 use logdrive_shard::bytes::Reader;
 use logdrive_shard::{GroupId, Term};
 
+use super::commands::HEADER;
+use super::filler::fill;
 use super::journal::{Journal, StoreFactory, lock, replayed, restarting_store_factory};
-use super::range::{self, KEYS, KeyAction, ordered_name};
-use super::simulated::HEADER;
+use super::keys::{KEYS, KeyAction, ordered_name};
+use crate::plan::shape::Shape;
 
-/// The query for a row's version. The empty one is for its value.
+/// The query for a row's version. Any other is for its value.
 const VERSION: &[u8] = b"version";
+
+const SET: u8 = 0;
+const INCREMENT: u8 = 1;
+const DELETE: u8 = 2;
 
 /// A term, and the group in which it has served a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,13 +58,26 @@ impl Write {
     }
 }
 
-/// Like [`range::encode`], for the operation `number`.
+/// Appends the command or query of the operation `number`. Padding may follow it.
 pub(crate) fn encode(number: u64, key: u32, action: KeyAction, out: &mut Vec<u8>) {
-    if action == KeyAction::Get {
-        return out.extend(wire::encode_query(&ordered_name(key), 0, &[]));
-    }
+    let (kind, operand) = match action {
+        KeyAction::Set(value) => (SET, value as i64),
+        KeyAction::Increment(by) => (INCREMENT, by),
+        KeyAction::Delete => (DELETE, 0),
+        KeyAction::Get => return out.extend(wire::encode_query(&ordered_name(key), 0, &[])),
+    };
     out.extend(Write { number, fence: None }.command(key, None));
-    range::encode(key, action, out);
+    out.extend([key as u8, kind].into_iter().chain(operand.to_le_bytes()));
+}
+
+/// The query for all rows of a range, from this key on.
+pub(crate) fn scan_query(from: &[u8]) -> Vec<u8> {
+    wire::encode_scan(from, None, u32::MAX, u32::MAX)
+}
+
+/// A bit for each key below the end of the range that has answered a [`scan_query`].
+pub(crate) fn keys_below_end(reply: &[u8]) -> Result<u16, Error> {
+    Ok(wire::decode_page(reply)?.next.map_or(u16::MAX, |end| (1 << end[0]) - 1))
 }
 
 pub(crate) fn version_query(key: u32) -> Vec<u8> {
@@ -107,7 +128,12 @@ impl Executed {
     }
 }
 
-struct Registers(Arc<Mutex<Executed>>);
+#[derive(Default)]
+pub(super) struct Registers {
+    executed: Option<Arc<Mutex<Executed>>>,
+    /// The bytes that follow each value, so that a load takes several commits.
+    filler_bytes: u32,
+}
 
 /// The version and the value in a row.
 fn read_row(row: Option<Vec<u8>>) -> (u64, Option<i64>) {
@@ -119,52 +145,75 @@ impl Machine for Registers {
     fn apply(&self, key: &[u8], command: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
         let (write, action) = Write::decode(command).expect("`Write::command` wrote it");
         let ((before, mut value), mut reply) = (read_row(rows.get(key)?), Vec::new());
-        lock(&self.0).record(key[0], before as usize, write);
-        let mut row = (before + 1).to_le_bytes().to_vec();
-        match action {
-            [] => reply.clone_from(&row),
-            _ => value = range::execute(value, action, &mut reply),
+        if let Some(executed) = &self.executed {
+            lock(executed).record(key[0], before as usize, write);
         }
-        row.extend(value.into_iter().flat_map(i64::to_le_bytes));
+        let mut row = (before + 1).to_le_bytes().to_vec();
+        if let Some(&[_, kind, operand @ ..]) = action.first_chunk::<10>() {
+            let operand = i64::from_le_bytes(operand);
+            let sum = value.unwrap_or(0) + operand;
+            let (after, answer) = match kind {
+                SET => (Some(operand), Reply::Ok),
+                INCREMENT => (Some(sum), Reply::Integer(sum)),
+                _ => (None, Reply::Integer(value.is_some().into())),
+            };
+            answer.encode(&mut reply);
+            value = after;
+        } else {
+            reply.clone_from(&row);
+        }
+        if let Some(value) = value {
+            row.extend(value.to_le_bytes());
+            fill(u64::from(key[0]) << 16 | before, 0..self.filler_bytes, &mut row);
+        }
         rows.put(key, &row).map(|()| reply)
     }
 
     fn query(&self, key: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
         let ((version, value), mut reply) = (read_row(rows.get(key)?), Vec::new());
-        match query {
-            VERSION => reply.extend(version.to_le_bytes()),
-            _ => range::reply_with(value, &mut reply),
+        match (query, value) {
+            (VERSION, _) => reply.extend(version.to_le_bytes()),
+            (_, Some(value)) => Reply::Value(value.to_string().as_bytes()).encode(&mut reply),
+            (_, None) => Reply::Nil.encode(&mut reply),
         }
         Ok(reply)
     }
 }
 
-/// After a restart, a node's machine knows only what its store has.
-pub(crate) fn store_factory(executed: &Arc<Mutex<Executed>>) -> StoreFactory {
-    let executed = Arc::clone(executed);
-    restarting_store_factory(move || {
-        let store = MemoryStore::default();
-        // The journal's calls are recorded already, or belong to a history that was given up.
-        (machine(store.clone(), Arc::default()), Some(machine(store, Arc::clone(&executed))))
-    })
+pub(super) type RegisterRows = RowMachine<Registers, MemoryStore>;
+
+pub(super) fn empty_machine() -> RegisterRows {
+    RowMachine::new(MemoryStore::default(), Registers::default())
 }
 
-fn machine(
-    store: MemoryStore,
-    executed: Arc<Mutex<Executed>>,
-) -> WithCatalog<RowMachine<Registers, MemoryStore>> {
-    WithCatalog::new(RowMachine::new(store, Registers(executed)))
+/// After a restart, a node's machine knows only what its store has. With `--rows`, it records its writes in
+/// `executed`. Otherwise each value carries an eighth of a snapshot's filler.
+pub(crate) fn store_factory(shape: &Shape, executed: &Arc<Mutex<Executed>>) -> StoreFactory {
+    let executed = shape.has_rows.then(|| Arc::clone(executed));
+    let filler_bytes = if shape.has_rows { 0 } else { shape.filler_bytes / 8 };
+    let machines = move || {
+        let store = MemoryStore::default();
+        let machine = |executed| RegisterRows::new(store.clone(), Registers { executed, filler_bytes });
+        // The journal's calls are recorded already, or belong to a history that was given up.
+        (machine(None), Some(machine(executed.clone())))
+    };
+    if !shape.has_catalog {
+        return restarting_store_factory(machines);
+    }
+    restarting_store_factory(move || {
+        let (replayed, restarted) = machines();
+        (WithCatalog::new(replayed), restarted.map(WithCatalog::new))
+    })
 }
 
 /// The rows of each whole range in a node's store, whatever its cores know of them. The node may be down.
 pub(crate) fn stored_rows(journal: &Arc<Mutex<Journal>>) -> BTreeMap<GroupId, Versions> {
     let read = || -> DiskResult<_> {
-        let (machine, mut all) =
-            (replayed(machine(MemoryStore::default(), Arc::default()), journal)?, BTreeMap::new());
+        let (machine, mut all) = (replayed(WithCatalog::new(empty_machine()), journal)?, BTreeMap::new());
         for (&group, _) in lock(journal).groups.iter().filter(|(_, (_, digest))| digest.is_some()) {
             let (range, mut reply, mut versions) = (machine.open(group)?, Vec::new(), Versions::default());
             let Some(keys) = machine.key_range(&range) else { continue };
-            machine.query(&range, &wire::encode_scan(keys.start(), None, u32::MAX, u32::MAX), &mut reply)?;
+            machine.query(&range, &scan_query(keys.start()), &mut reply)?;
             // A range that was absorbed refuses the scan.
             for (key, row) in wire::decode_page(&reply).unwrap_or_default().rows {
                 versions[usize::from(key[0])] = read_row(Some(row)).0 as usize;

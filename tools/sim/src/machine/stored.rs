@@ -14,10 +14,10 @@ use super::journal::lock;
 
 /// An ordered map of byte strings.
 #[derive(Default)]
-pub(super) struct MapRows(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
+struct MapRows(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
 
 impl MapRows {
-    pub(super) fn with_prefix(&self, prefix: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
+    fn with_prefix(&self, prefix: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
         let rows = lock(&self.0);
         let found = rows.iter().filter(|(key, _)| key.starts_with(prefix));
         found.map(|(key, value)| (key.clone(), value.clone())).collect()

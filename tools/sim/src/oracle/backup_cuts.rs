@@ -9,7 +9,7 @@ use super::log_agreement::{AgreedLog, EntryDigest};
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::Nanos;
 use crate::cluster::node::CoreAt;
-use crate::machine::simulated::Applied;
+use crate::machine::commands::Applied;
 use crate::world::state::{Observer, TakenBackup, World};
 
 /// Checks the cuts at the end of the run, when all their entries have been applied.

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use crate::check::{CheckResult, ensure};
 use crate::cluster::node::CoreAt;
+use crate::machine::commands::Applied;
 use crate::machine::journal::lock;
-use crate::machine::range::KEYS;
+use crate::machine::keys::KEYS;
 use crate::machine::rows::{Fence, Write};
-use crate::machine::simulated::Applied;
 use crate::world::state::{Observer, World};
 
 #[derive(Default)]

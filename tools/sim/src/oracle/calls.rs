@@ -7,7 +7,7 @@ use logdrive::api::{CallOutcome, Error};
 
 use crate::check::{CheckResult, ensure};
 use crate::cluster::node::CoreAt;
-use crate::machine::simulated::Applied;
+use crate::machine::commands::Applied;
 use crate::workload::programs::builtin::Piped;
 use crate::world::state::{Observer, World};
 

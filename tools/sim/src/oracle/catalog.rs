@@ -9,7 +9,7 @@ use logdrive_shard::{GroupId, NodeId};
 
 use crate::check::{CheckResult, ensure};
 use crate::cluster::directory::{CATALOG, Stage};
-use crate::machine::range::{KEYS, ordered_name};
+use crate::machine::keys::{KEYS, ordered_name};
 use crate::workload::catalog::options;
 use crate::workload::programs::state::Keyed;
 use crate::workload::slots::first_slot;

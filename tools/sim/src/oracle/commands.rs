@@ -9,7 +9,7 @@ use logdrive_shard::{GroupId, LogIndex, Term};
 use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::node::CoreAt;
 use crate::cluster::stores::replica_counter;
-use crate::machine::simulated::{Applied, next_digest};
+use crate::machine::commands::{Applied, next_digest};
 use crate::workload::ops::{ClientOpKind, counter_of};
 use crate::world::state::{Observer, World};
 

@@ -24,7 +24,7 @@ use super::promises::is_quorum;
 use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::node::CoreAt;
 use crate::cluster::state::NO_GROUP;
-use crate::machine::simulated::Applied;
+use crate::machine::commands::Applied;
 use crate::workload::ops::ClientOpKind;
 use crate::world::state::{Observer, TakenBackup, World};
 

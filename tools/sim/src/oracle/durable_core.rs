@@ -7,7 +7,7 @@ use logdrive_wal::DurableLog;
 
 use super::durable_member::DurableMember;
 use crate::cluster::node::CoreAt;
-use crate::machine::simulated::Applied;
+use crate::machine::commands::Applied;
 use crate::world::state::World;
 
 /// A core's log and the durable part of its members.

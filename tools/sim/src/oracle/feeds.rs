@@ -7,7 +7,7 @@ use logdrive_shard::{GroupId, LogIndex, Term};
 
 use crate::check::{CheckResult, ensure};
 use crate::cluster::node::CoreAt;
-use crate::machine::simulated::{Applied, is_from_engine};
+use crate::machine::commands::{Applied, is_from_engine};
 use crate::workload::ops::counter_of;
 use crate::workload::programs::local::FeedBatch;
 use crate::world::state::{Observer, World};

@@ -6,7 +6,7 @@ use logdrive_shard::{GroupId, SessionEntry, SessionOp};
 
 use crate::check::{CheckResult, ensure};
 use crate::cluster::node::CoreAt;
-use crate::machine::simulated::is_from_engine;
+use crate::machine::commands::is_from_engine;
 use crate::world::state::{Observer, World};
 
 /// Checks the payloads in frames.

@@ -11,9 +11,8 @@ use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::node::CoreAt;
 use crate::cluster::state::carries;
-use crate::cluster::stores::replica_counter;
+use crate::machine::commands::Applied;
 use crate::machine::journal::lock;
-use crate::machine::simulated::Applied;
 use crate::workload::ops::{ClientOpKind, counter_of};
 use crate::world::state::{Observer, World};
 
@@ -75,14 +74,15 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
         let may_have_lost_copy =
             world.cluster.store_factory().is_some() && world.disk_lied(world.node_of(at));
         // A fork in place puts the copy into the commit of the split, so the same sync covers both before the core hears of it.
-        let is_forked_in_place = lock(&world.cluster.nodes[world.node_of(at)].journal).forks_in_place
-            && copy.is_some_and(|copy| replica_counter(&world.cluster, at, copy).count > 0);
+        let journal = &world.cluster.nodes[world.node_of(at)].journal;
+        let is_forked_in_place =
+            || copy.and(child.cut).is_some_and(|cut| lock(journal).has_forked_in_place(cut.child));
         world.mark("stores of learners synced past a split", is_stored_learner && snapshot >= cut);
         ensure(
             snapshot < cut
                 || may_have_lost_copy
                 || is_stored_learner
-                || is_forked_in_place
+                || is_forked_in_place()
                 || copy.is_some_and(|copy| core.snapshot_status(copy).index >= cut),
             "a parent keeps the log that its child needs",
             || format!("snapshot {snapshot} covers the split at {cut}"),

@@ -9,7 +9,7 @@ use logdrive_shard::{GroupId, LogIndex};
 use crate::check::{CheckResult, ensure};
 use crate::cluster::node::CoreAt;
 use crate::cluster::wall_clocks::{USUAL_ERROR_MS, true_time};
-use crate::machine::simulated::Applied;
+use crate::machine::commands::Applied;
 use crate::world::state::{Observer, World};
 
 /// The newest state of a group that any replica has shown.

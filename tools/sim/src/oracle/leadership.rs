@@ -7,7 +7,7 @@ use logdrive_shard::{GroupId, Intent, LogIndex, NodeId, Role, Term};
 
 use crate::check::{ChangedSlot, CheckResult, ensure, took_over};
 use crate::cluster::node::CoreAt;
-use crate::machine::simulated::Applied;
+use crate::machine::commands::Applied;
 use crate::workload::programs::local::HeldLease;
 use crate::world::state::{Observer, World};
 

@@ -12,7 +12,7 @@ use logdrive_linear::{ABSENT, Action, INVALID, NEVER, Operation, Verdict, decide
 use logdrive_shard::GroupId;
 
 use crate::check::{CheckResult, Violation};
-use crate::machine::range::KeyAction;
+use crate::machine::keys::KeyAction;
 use crate::workload::ops::{ClientOp, ClientOpKind, counter_of};
 use crate::world::state::{Observer, World};
 
@@ -38,7 +38,7 @@ impl Observer for Linearizability {
     fn finished(&mut self, world: &World) -> CheckResult {
         let mut keys: BTreeMap<(GroupId, u32), Vec<Positioned>> = BTreeMap::new();
         // The counter, and the status that the machine over rows adds.
-        let header_bytes = 8 + usize::from(world.setup.shape.has_rows);
+        let header_bytes = 8 + usize::from(world.setup.shape.has_ranges());
         for (number, op) in (0..).zip(&world.client_history().ops) {
             let (Some((key, _)), Some(key_op)) = (op.key, key_op(op, header_bytes)) else { continue };
             if world.clients.request_of(number).is_some() {

@@ -68,6 +68,18 @@ impl Observer for RareCases {
         }
         Ok(())
     }
+
+    fn finished(&mut self, world: &World) -> CheckResult {
+        let directory = &world.cluster.directory;
+        for guest in directory.ids().filter(|group| directory[*group].is_guest) {
+            let (heir, id) = (directory.heir(guest), format!("{:016x}", guest.0));
+            let lacks_keys = !heir.is_removal_requested && heir.ever_owned().all(|keys| keys.start > 0);
+            let mut files = world.cluster.cores.iter().flat_map(|core| core.snapshots.list());
+            let is_aside = files.any(|(name, _)| name.contains(&id) && name.ends_with(".evidence"));
+            world.mark("guests set aside for keys below their heir", lacks_keys && is_aside);
+        }
+        Ok(())
+    }
 }
 
 impl RareCases {

@@ -302,6 +302,11 @@ impl Plan {
         self.has(MERGES)
     }
 
+    /// Whether a group may also absorb its lower neighbour, or a group of another family.
+    pub(crate) fn merges_freely(&self) -> bool {
+        self.has_merges() && !(self.has_slots() || self.is_on_disk() || self.has_catalog())
+    }
+
     /// The same run, in which most nodes derive their timeouts from what they measure.
     #[must_use]
     pub fn with_auto_timing(self) -> Plan {
@@ -392,7 +397,7 @@ impl Plan {
         self.has(CATALOG)
     }
 
-    /// The same run, if it has a catalog and is on disk, with the machine over rows and the programs that use it by key.
+    /// The same run, if it has a catalog and is on disk, with the programs that use rows by key.
     pub(crate) fn with_rows(self) -> Plan {
         self.with(ROWS)
     }

@@ -101,7 +101,7 @@ pub struct Shape {
     pub(crate) has_slots: bool,
     /// The catalog places the groups.
     pub(crate) has_catalog: bool,
-    /// The machine is the one over rows.
+    /// The rows get the time, and programs check their guarantees by key.
     pub(crate) has_rows: bool,
     pub(crate) has_regions: bool,
     pub(crate) rows_bug: Option<RowsBug>,
@@ -279,6 +279,11 @@ impl Shape {
 }
 
 impl Shape {
+    /// Whether the groups hold key ranges of the machine over rows, unless the machine is a user's.
+    pub(crate) fn has_ranges(&self) -> bool {
+        self.is_dynamic && !self.has_slots
+    }
+
     /// Whether the log is too large to limit what a feed holds.
     pub(crate) fn has_roomy_log(&self) -> bool {
         self.log_bytes == LOG_BYTES

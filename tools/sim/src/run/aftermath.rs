@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use logdrive::api::{Error, ReadPolicy};
-use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
+use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership, SLOTS};
 use logdrive::maintenance::{RecoveryPlan, SetAside};
 use logdrive::mesh::Kind;
 use logdrive_shard::{GroupId, LogIndex};
@@ -16,7 +16,8 @@ use crate::clock::{MILLISECOND, SECOND};
 use crate::cluster::directory::{CATALOG, GroupRecord};
 use crate::cluster::stores::replica_counter;
 use crate::machine::effects::Cut;
-use crate::machine::range::{KEYS, OWNED_KEYS_QUERY};
+use crate::machine::keys::{KEYS, ordered_name};
+use crate::machine::rows::{keys_below_end, scan_query};
 use crate::workload::slots::first_slot;
 use crate::world::start::start_node;
 use crate::world::state::World;
@@ -25,6 +26,8 @@ use crate::world::state::World;
 const RETURN_SECONDS_MAX: u32 = 10;
 /// How many of its groups are then asked to serve.
 const ASKED_GROUPS_MAX: usize = 8;
+/// What they are asked, with room for an attempt number. It must reach no machine.
+const ANY_REQUEST: [u8; 9] = [16; 9];
 
 pub(super) const LOCAL_READ: Kind =
     Kind::Read(ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO });
@@ -186,7 +189,7 @@ fn check_refusals(world: &mut World, node: usize) -> CheckResult {
     for group in groups.take(ASKED_GROUPS_MAX).collect::<Vec<_>>() {
         let read = (group != CATALOG).then_some(Kind::Read(ReadPolicy::Linearizable));
         for kind in [Kind::Propose].into_iter().chain(read) {
-            let answer = ask(world, node, group, kind, &OWNED_KEYS_QUERY)?;
+            let answer = ask(world, node, group, kind, &ANY_REQUEST)?;
             let is_refused =
                 answer.as_ref().is_none_or(|it| it.as_ref().is_err_and(|it| *it != Error::Indeterminate));
             ensure(is_refused, "a node that was left out serves nothing", || format!("{answer:?}"))
@@ -250,16 +253,26 @@ pub(super) fn check_owners(
 /// Asks a node's replica.
 pub(super) fn keys_of(world: &mut World, node: usize, group: GroupId) -> Result<Option<u16>, Box<Violation>> {
     let has_slots = world.setup.shape.has_slots;
-    let query = if has_slots { [&[u8::MAX; 8], OWNERSHIP_QUERY].concat() } else { OWNED_KEYS_QUERY.into() };
-    // The reply follows the counter. A group with hash slots that was never split has all of them.
-    let keys_in = |reply: Vec<u8>| match Ownership::decode(&reply[8..]).map(Ownership::slots) {
-        _ if !has_slots => reply.last_chunk().copied().map(u16::from_le_bytes),
-        Some(slots) => {
-            Some((0..KEYS as u32).filter(|key| slots.contains(&first_slot(*key))).map(|key| 1 << key).sum())
+    // A query follows an attempt number, and its reply the counter.
+    let mut read = |query: &[u8]| ask(world, node, group, LOCAL_READ, &[&[u8::MAX; 8], query].concat());
+    if has_slots {
+        let Some(Ok(reply)) = read(OWNERSHIP_QUERY)? else { return Ok(None) };
+        // A group that was never split has all slots.
+        let slots = Ownership::decode(&reply[8..]).map_or(0..SLOTS, Ownership::slots);
+        return Ok(Some(
+            (0..KEYS as u32).filter(|key| slots.contains(&first_slot(*key))).map(|key| 1 << key).sum(),
+        ));
+    }
+    for first in 0..KEYS as u32 {
+        match read(&scan_query(&ordered_name(first)))? {
+            Some(Ok(reply)) => {
+                return Ok(keys_below_end(&reply[8..]).ok().map(|keys| keys >> first << first));
+            }
+            Some(Err(Error::Moved { .. })) => {}
+            _ => break,
         }
-        None => Some(u16::MAX),
-    };
-    Ok(ask(world, node, group, LOCAL_READ, &query)?.and_then(Result::ok).and_then(keys_in))
+    }
+    Ok(None)
 }
 
 /// `None` if the replica's core is down.

@@ -138,7 +138,7 @@ pub struct Options {
     /// Let the catalog place the groups, on request and by a policy, and route requests by key. Implies `--merges`.
     #[arg(long, conflicts_with = "groups")]
     pub catalog: bool,
-    /// Use the machine over rows, and check fences, leases, feeds and request ids by key. Implies `--catalog` and `--on-disk`.
+    /// Also check the fences, leases, feeds and request ids of rows by key. Implies `--catalog` and `--on-disk`.
     #[arg(long, conflicts_with_all = ["groups", "machine", "programs", "all_features", "all_profiles"])]
     pub rows: bool,
     /// At the end, restore a backup into a new cluster, and go on there. Implies `--backups`.

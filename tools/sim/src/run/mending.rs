@@ -16,7 +16,7 @@ use super::liveness::{check_no_difference, run_final_check};
 use super::rows::client::{Checked, Client, wait};
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
-use crate::machine::range::{KEYS, ordered_name};
+use crate::machine::keys::{KEYS, ordered_name};
 use crate::oracle::convergence::why_group_unsettled;
 use crate::plan::fault::Stop;
 use crate::workload::programs::builtin::LONG;

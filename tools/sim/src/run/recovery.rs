@@ -25,7 +25,7 @@ use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::stores::replica_counter;
 use crate::counts::Tally;
 use crate::faults::apply::{apply_fault, is_transient};
-use crate::machine::range::ordered_name;
+use crate::machine::keys::encode_split;
 use crate::plan::fault::{Fault, Stop};
 use crate::plan::inputs::START;
 use crate::random::{RandomPurpose, chance, stream};
@@ -286,14 +286,13 @@ fn split_arguments(world: &World) -> BTreeMap<(GroupId, GroupId), Vec<u8>> {
         let count = homes.map(|(at, slot)| replica_counter(&world.cluster, at, slot).count).max();
         let joins = directory[upper].joins.iter().filter(|join| count >= Some(join.places().end));
         let absorbed = joins.map(|join| &directory[join.right]).filter(|right| !right.is_guest);
-        let start = absorbed.map(|right| right.owned().start as u8).fold(cut.key as u8, Ord::min);
+        let start = absorbed.map(|right| right.owned().start).fold(cut.key, Ord::min);
         let root = directory[upper].root;
         for lower in directory.ids().filter(|other| directory[*other].root == root && *other != upper) {
             let argument = match world.setup.shape.has_slots {
                 true => Split::cut(first_slot(directory[lower].keys.start), first_slot(cut.key))
                     .map(Split::encode),
-                false if world.setup.shape.has_catalog => Some(ordered_name(cut.key).into()),
-                false => Some(vec![start]),
+                false => Some(encode_split(start, None)),
             };
             arguments.extend(argument.map(|argument| ((lower, upper), argument)));
         }

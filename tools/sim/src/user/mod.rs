@@ -1,7 +1,6 @@
 //! Testing your own state machine under the simulator's faults. Start with [`Simulation`].
 
-mod blocking;
 mod simulation;
 
-pub use self::blocking::Blocking;
 pub use self::simulation::{Failure, Simulation};
+pub use crate::machine::blocking::Blocking;

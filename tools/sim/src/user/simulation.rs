@@ -9,9 +9,9 @@ use logdrive::core::ErasedMachine;
 use logdrive_rows::{Machine, MemoryStore, RowMachine, wire};
 use logdrive_shard::Random;
 
-use super::blocking::Blocking;
 use crate::check::Violation;
 use crate::clock::MILLISECOND;
+use crate::machine::blocking::Blocking;
 use crate::machine::journal::{StoreFactory, store_factory};
 use crate::oracle;
 use crate::oracle::replay::{Invariant, Replay};

@@ -17,8 +17,8 @@ use crate::clock::{MILLISECOND, Nanos};
 use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::state::Cluster;
 use crate::cluster::timeline::{Timeline, WorldEvent};
-use crate::machine::range::KeyAction;
-use crate::machine::{range, rows};
+use crate::machine::keys::KeyAction;
+use crate::machine::{keys, rows};
 use crate::plan::inputs::{MachineKind, Plan};
 use crate::plan::setup::Setup;
 use crate::random::{RandomPurpose, chance, stream, within};
@@ -225,13 +225,11 @@ impl Clients {
             }
             return out;
         };
-        if setup.shape.has_rows {
+        if setup.shape.has_ranges() {
             rows::encode(op, key, action, &mut out);
-            return out;
-        }
-        if setup.shape.is_dynamic && !setup.shape.has_slots {
-            range::encode(key, action, &mut out);
-            out.resize(out.len() + self.padding(setup), token as u8);
+            if !setup.shape.has_rows {
+                out.resize(out.len().max(self.padding(setup)), token as u8);
+            }
             return out;
         }
         let is_lock = u64::from(key) >= KEYS && !setup.shape.has_slots;
@@ -423,10 +421,11 @@ impl Requests<'_> {
                     if self.cluster.disaster.has_struck
                         && !self.cluster.directory[group].joins.is_empty() =>
                 {
-                    // The key-value machine passes on only higher keys.
-                    let is_upwards = self.setup.shape.has_slots;
-                    (if is_upwards { self.cluster.directory[group].keys.start } else { 0 })
-                        ..range::KEYS as u32
+                    // Only in the family of group 1 do all ranges pass on lower keys.
+                    let record = &self.cluster.directory[group];
+                    let is_first = self.setup.shape.has_ranges() && record.root == GroupId(1);
+                    (if is_first || self.setup.plan.merges_freely() { 0 } else { record.keys.start })
+                        ..keys::KEYS as u32
                 }
                 // The client's map of keys may be out of date.
                 (true, None) if chance(random, 3) => self.cluster.directory[group].keys.clone(),

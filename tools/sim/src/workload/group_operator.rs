@@ -15,6 +15,7 @@ use crate::cluster::node::CoreAt;
 use crate::cluster::state::Cluster;
 use crate::cluster::timeline::{Timeline, WorldEvent};
 use crate::counts::{Counts, Tally};
+use crate::machine::keys::encode_split;
 use crate::plan::setup::Setup;
 use crate::random::{RandomPurpose, chance, stream};
 use crate::trace::{Trace, TraceEvent};
@@ -145,15 +146,15 @@ impl GroupOperations<'_> {
     /// Merges two groups, mostly neighbours. If they have other voters, or there are none, it prepares for that.
     fn work_towards_merge(&mut self, group: GroupId) {
         let (directory, random) = (&self.cluster.directory, &mut self.group_operator.random);
-        // Programs would follow `Moved` with keys that the other family does not have, and hash slots merge only upwards.
-        let has_slots = self.setup.shape.has_slots;
+        // Programs would follow `Moved` with keys that the other family does not have.
+        let is_free = self.setup.plan.merges_freely();
         let (is_careless, takes_guest) =
-            (chance(random, 10), chance(random, 3) && !self.setup.shape.has_programs && !has_slots);
+            (chance(random, 10), chance(random, 3) && !self.setup.shape.has_programs && is_free);
         let has_family =
             |group| directory.ids().any(|it| it != group && directory[it].root == directory[group].root);
         let fits = |&(left, right): &(GroupId, GroupId)| {
             let (own, other) = (directory[left].owned(), directory[right].owned());
-            let is_next = own.end == other.start || (other.end == own.start && !has_slots);
+            let is_next = own.end == other.start || (other.end == own.start && is_free);
             match directory[left].root == directory[right].root {
                 true => !takes_guest && (is_next || is_careless),
                 false => takes_guest && !has_family(right),
@@ -198,9 +199,8 @@ impl GroupOperations<'_> {
                 split_argument(owned, key)
             }
             None => {
-                let key = (owned.start as usize + self.group_operator.below(owned.len())) as u8;
-                let parent = group.0.to_le_bytes().into_iter().filter(|_| self.setup.plan.has_merges());
-                [key].into_iter().chain(parent).collect()
+                let key = owned.start + self.group_operator.below(owned.len()) as u32;
+                encode_split(key, self.setup.plan.merges_freely().then_some(group))
             }
         };
         let child = self.cluster.directory.add(Some(group));

@@ -7,7 +7,7 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::ops::{Attempt, ClientHistory, ClientOp};
 use crate::clock::Nanos;
-use crate::machine::simulated::Applied;
+use crate::machine::commands::Applied;
 
 /// What clients asked and were told, and where their commands were applied.
 #[derive(Default)]

@@ -4,7 +4,7 @@ use logdrive::api::Error;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use crate::clock::Nanos;
-use crate::machine::range::KeyAction;
+use crate::machine::keys::KeyAction;
 
 /// The kind of a client operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

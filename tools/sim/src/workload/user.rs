@@ -7,7 +7,7 @@ use logdrive_shard::Random;
 
 use super::ops::ClientOpKind;
 use super::programs::state::UserPrograms;
-use crate::machine::simulated::PROBE;
+use crate::machine::commands::PROBE;
 use crate::random::{RandomPurpose, stream};
 
 pub(crate) type Generator = Rc<dyn Fn(&mut Random) -> Vec<u8>>;

@@ -13,7 +13,7 @@ use crate::clock::{MICROSECOND, MILLISECOND, Nanos};
 use crate::cluster::node::CoreAt;
 use crate::counts::Tally;
 use crate::machine::journal::lock;
-use crate::machine::range::SLOTS_PER_KEY;
+use crate::machine::keys::SLOTS_PER_KEY;
 use crate::workload::catalog::host::{Errand, SimHost};
 use crate::workload::programs::client::SimClient;
 use crate::workload::programs::state::Due;

@@ -3,7 +3,7 @@
 use super::state::World;
 use crate::check::CheckResult;
 use crate::cluster::node::CoreAt;
-use crate::machine::simulated::Applied;
+use crate::machine::commands::Applied;
 
 /// Records a command that a core has applied, and tells the observers.
 pub(super) fn show_applied(world: &mut World, at: CoreAt, applied: &Applied) -> CheckResult {

@@ -21,10 +21,9 @@ use crate::cluster::state::Cluster;
 use crate::cluster::timeline::Timeline;
 use crate::cluster::wall_clocks::WallClocks;
 use crate::counts::Counts;
+use crate::machine::commands::Applied;
 use crate::machine::journal::{StoreFactory, store_factory};
-use crate::machine::range_store::RangeStore;
 use crate::machine::rows;
-use crate::machine::simulated::Applied;
 use crate::machine::stored::StoredKv;
 use crate::plan::fault::Fault;
 use crate::plan::fault_schedule;
@@ -93,14 +92,7 @@ impl World {
 
     /// Like [`World::new`], with explicit parameters.
     pub fn shaped(plan: Plan, shape: Shape, trace: Trace) -> World {
-        let store =
-            (plan.is_on_disk() && !shape.has_rows).then(|| match (shape.has_slots, shape.has_catalog) {
-                (true, false) => store_factory(StoredKv::default),
-                (true, true) => store_factory(|| WithCatalog::new(StoredKv::default())),
-                (false, false) => store_factory(move || RangeStore::new(shape.filler_bytes)),
-                (false, true) => store_factory(move || WithCatalog::new(RangeStore::new(shape.filler_bytes))),
-            });
-        World::with_machine(plan, shape, trace, store, None)
+        World::with_machine(plan, shape, trace, None, None)
     }
 
     /// Like [`World::shaped`], with the store of a machine on disk and the workload of a user, if any.
@@ -114,8 +106,12 @@ impl World {
         let seed = plan.seed;
         let user_splits = user.as_ref().and_then(|user| user.generators.splits.clone());
         let services = Services::default();
-        let store =
-            store.or_else(|| shape.has_rows.then(|| rows::store_factory(&services.shared.borrow().executed)));
+        let built_in = || match (shape.has_slots, shape.has_catalog) {
+            (true, false) => store_factory(StoredKv::default),
+            (true, true) => store_factory(|| WithCatalog::new(StoredKv::default())),
+            (false, _) => rows::store_factory(&shape, &services.shared.borrow().executed),
+        };
+        let store = store.or_else(|| plan.is_on_disk().then(built_in));
         let programs = user.as_ref().map_or_else(|| services.programs(&shape), |user| user.programs.clone());
         World {
             timeline: Timeline::new(START, stream(seed, RandomPurpose::Schedule, 1)),

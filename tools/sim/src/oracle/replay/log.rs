@@ -7,7 +7,7 @@ use logdrive::core::ErasedMachine;
 use logdrive_shard::{GroupId, LogIndex, Term};
 
 use crate::check::{CheckResult, Violation, ensure};
-use crate::machine::simulated::PROBE;
+use crate::machine::commands::PROBE;
 
 pub(super) const REPLICAS: &str = "replicas match a sequential replay";
 

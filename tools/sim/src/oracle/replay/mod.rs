@@ -18,9 +18,9 @@ use self::log::{Command, Effect, GroupLog, Interlude, REPLICAS, Split, show};
 use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
 use crate::cluster::directory::CATALOG;
 use crate::cluster::node::CoreAt;
+use crate::machine::commands::{Applied, PROBE};
 use crate::machine::effects::Step;
 use crate::machine::replayed::replayed_machine;
-use crate::machine::simulated::{Applied, PROBE};
 use crate::plan::inputs::Plan;
 use crate::random::{RandomPurpose, chance, stream};
 use crate::workload::ops::{ClientOpKind, counter_of};
@@ -69,7 +69,7 @@ fn query(machine: &ErasedMachine, slot: u32, time: u64, request: &[u8]) -> Optio
     Some(reply)
 }
 
-/// The simulator's own integer keys need no replay, and their store has another snapshot and digest.
+/// The integers in key ranges need no replay, and have another snapshot and digest on disk.
 fn is_replayed(world: &World, group: GroupId) -> bool {
     group == CATALOG || world.setup.shape.has_slots || !world.setup.shape.has_catalog
 }

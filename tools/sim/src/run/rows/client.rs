@@ -12,7 +12,7 @@ use logdrive_shard::GroupId;
 use crate::check::Violation;
 use crate::clock::MILLISECOND;
 use crate::machine::journal::lock;
-use crate::machine::range::ordered_name;
+use crate::machine::keys::ordered_name;
 use crate::machine::rows::{Versions, decode_version, version_query};
 use crate::run::event_loop::run_for;
 use crate::workload::programs::builtin::LONG;

@@ -13,7 +13,7 @@ use crate::clock::{MILLISECOND, SECOND};
 use crate::cluster::directory::CATALOG;
 use crate::machine::bug::Bug;
 use crate::machine::journal::lock;
-use crate::machine::range::{KEYS, ordered_name};
+use crate::machine::keys::{KEYS, ordered_name};
 use crate::plan::fault::Stop;
 use crate::random::chance;
 use crate::run::event_loop::run_for;

@@ -13,7 +13,7 @@ use super::sequel::go_on;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::SECOND;
 use crate::cluster::directory::CATALOG;
-use crate::machine::range::KEYS;
+use crate::machine::keys::KEYS;
 use crate::machine::rows::{Versions, rows_in_file, stored_rows};
 use crate::random::{RandomPurpose, chance, stream};
 use crate::run::aftermath::{Survived, is_held};

@@ -8,7 +8,7 @@ use super::client::{Checked, Client, wait, wait_for_all};
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
 use crate::machine::journal::lock;
-use crate::machine::range::ordered_name;
+use crate::machine::keys::ordered_name;
 use crate::machine::rows::Versions;
 use crate::oracle::by_key::ByKey;
 use crate::oracle::convergence::why_group_unsettled;

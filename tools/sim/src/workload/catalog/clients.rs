@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use logdrive::api::{Answer, CallError, CallOutcome, Caller, ReadPolicy, Request};
 use logdrive_catalog::{Host, RangeClient};
-use logdrive_rows::wire;
 use logdrive_shard::GroupId;
 
 use super::shared::{Handles, SharedRef, handles_of};
-use crate::machine::range::{KEYS, ordered_name};
+use crate::machine::keys::{KEYS, ordered_name};
+use crate::machine::rows::{keys_below_end, scan_query};
 use crate::random::chance;
 use crate::workload::programs::builtin::{LONG, patience, pause};
 use crate::workload::programs::client::SimClient;
@@ -23,7 +23,7 @@ enum Way {
     Read(ReadPolicy),
 }
 
-pub(super) async fn use_keys(shared: SharedRef, client: SimClient, has_rows: bool) -> ClientResult {
+pub(super) async fn use_keys(shared: SharedRef, client: SimClient) -> ClientResult {
     let (Some(handles), mut random) = (handles_of(&shared, &client), client.random()) else { return Ok(()) };
     for _ in 0..16 {
         pause(&client, &mut random, 100).await;
@@ -31,7 +31,7 @@ pub(super) async fn use_keys(shared: SharedRef, client: SimClient, has_rows: boo
         let (key, patience) = (random.below(KEYS as u64) as u8, patience(&mut random));
         let way = match (random.below(12), &handles.ranges) {
             (0, Some(ranges)) => {
-                let _ = scan(&handles, ranges, policy, patience, has_rows).await?;
+                let _ = scan(&handles, ranges, policy, patience).await?;
                 continue;
             }
             (0..4, _) => Way::Read(policy),
@@ -44,14 +44,14 @@ pub(super) async fn use_keys(shared: SharedRef, client: SimClient, has_rows: boo
 }
 
 /// In a healed cluster, every node reaches every key, with whatever its caches hold.
-pub(super) async fn read_all(shared: SharedRef, _: SimClient, has_rows: bool) -> ClientResult {
+pub(super) async fn read_all(shared: SharedRef, _: SimClient) -> ClientResult {
     let nodes = Vec::from_iter(shared.borrow().nodes.values().cloned());
     for handles in nodes {
         for key in 0..KEYS as u8 {
             call(&shared, &handles, key, Way::Read(ReadPolicy::Linearizable), LONG).await?;
         }
         if let Some(ranges) = &handles.ranges {
-            scan(&handles, ranges, ReadPolicy::Linearizable, LONG, has_rows).await??;
+            scan(&handles, ranges, ReadPolicy::Linearizable, LONG).await??;
         }
     }
     Ok(())
@@ -90,15 +90,11 @@ async fn scan(
     ranges: &RangeClient,
     policy: ReadPolicy,
     patience: Duration,
-    has_rows: bool,
 ) -> Result<Result<(), CallError>, String> {
     let (mut scan, mut seen) = (ranges.scan(&[]), 0_u16);
     let deadline = handles.host.client(GroupId(1)).now() + patience;
-    let query = |from: &[u8]| {
-        if has_rows { wire::encode_scan(from, None, u32::MAX, u32::MAX) } else { vec![KEYS as u8] }
-    };
     loop {
-        let part = match scan.next_by(policy, query, deadline).await {
+        let part = match scan.next_by(policy, scan_query, deadline).await {
             Ok(Some(part)) => part,
             Ok(None) if seen == u16::MAX => return Ok(Ok(())),
             Ok(None) => return Err(format!("a scan has covered only the keys {seen:#018b}")),
@@ -106,11 +102,8 @@ async fn scan(
         };
         let covered = (0..KEYS as u32).filter(|key| part.keys.contains(&ordered_name(*key)));
         let covered: u16 = covered.map(|key| 1 << key).sum();
-        let owned = match has_rows.then(|| wire::decode_page(&part.answer.reply)) {
-            None => part.answer.reply.last_chunk().copied().map_or(0, u16::from_le_bytes),
-            Some(Ok(page)) => page.next.map_or(u16::MAX, |end| (1 << end[0]) - 1),
-            Some(Err(error)) => return Err(format!("a scan gave {part:?}: {error}")),
-        };
+        let owned =
+            keys_below_end(&part.answer.reply).map_err(|error| format!("a scan gave {part:?}: {error}"))?;
         if covered & seen != 0 || covered & !owned != 0 {
             return Err(format!("after the keys {seen:#018b}, a scan gave {part:?}"));
         }

@@ -50,9 +50,9 @@ impl Services {
                 logic(move |client| {
                     operator::operate(handles_of(&operators, &client), client, has_small_groups, has_rows)
                 }),
-                logic(move |client| clients::use_keys(Rc::clone(&users), client, has_rows)),
+                logic(move |client| clients::use_keys(Rc::clone(&users), client)),
             ],
-            finally: vec![logic(move |client| clients::read_all(Rc::clone(&auditor), client, has_rows))],
+            finally: vec![logic(move |client| clients::read_all(Rc::clone(&auditor), client))],
         };
         if has_rows {
             by_key::add_programs(&mut programs, &self.shared, shape);

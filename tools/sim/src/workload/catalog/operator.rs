@@ -6,7 +6,7 @@ use logdrive_catalog::{Catalog, Change, Command, Goal, Host, Refusal, Reply, Rul
 use logdrive_shard::{GroupId, Random};
 
 use super::shared::Handles;
-use crate::machine::range::{KEYS, ordered_name};
+use crate::machine::keys::{KEYS, ordered_name};
 use crate::random::chance;
 use crate::workload::programs::builtin::{patience, pause};
 use crate::workload::programs::client::SimClient;

@@ -15,7 +15,7 @@ use logdrive::levels::{LIMITED_ENTRIES, STREAMS};
 use logdrive::node::LEVEL_WITH_TYPES;
 use logdrive_shard::Random;
 
-use crate::machine::range::{KEYS, SLOTS_PER_KEY};
+use crate::machine::keys::{KEYS, SLOTS_PER_KEY};
 use crate::random::{RandomPurpose, chance, stream, within};
 
 /// One template per line. `|` separates alternatives, in which commas separate words, and what follows `...` is repeated.

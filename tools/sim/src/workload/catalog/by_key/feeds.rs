@@ -10,7 +10,7 @@ use logdrive_rows::wire::{self, Change, Command};
 
 use super::program::{Consumer, Program, Progress};
 use crate::check::{CheckResult, Violation, ensure};
-use crate::machine::range::{KEYS, ordered_name};
+use crate::machine::keys::{KEYS, ordered_name};
 use crate::machine::rows::Write;
 use crate::plan::inputs::RowsBug;
 use crate::random::chance;

@@ -7,7 +7,7 @@ use logdrive_rows::{ErrorKind, RequestId, wire};
 
 use super::program::{Program, SavedRequest};
 use crate::check::{CheckResult, ensure};
-use crate::machine::range::ordered_name;
+use crate::machine::keys::ordered_name;
 use crate::machine::rows::decode_version;
 use crate::plan::inputs::RowsBug;
 use crate::random::chance;

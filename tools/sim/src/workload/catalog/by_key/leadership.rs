@@ -9,7 +9,7 @@ use logdrive_shard::{GroupId, Moment};
 
 use super::program::Program;
 use crate::check::{CheckResult, ensure};
-use crate::machine::range::ordered_name;
+use crate::machine::keys::ordered_name;
 use crate::machine::rows::{Fence, decode_version, version_query};
 use crate::plan::inputs::RowsBug;
 use crate::random::chance;

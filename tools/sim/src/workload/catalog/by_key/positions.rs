@@ -10,7 +10,7 @@ use logdrive_shard::LogIndex;
 
 use super::program::{Program, Seen};
 use crate::check::{CheckResult, ensure};
-use crate::machine::range::ordered_name;
+use crate::machine::keys::ordered_name;
 use crate::machine::rows::{decode_version, version_query};
 use crate::plan::inputs::RowsBug;
 use crate::random::chance;

@@ -14,7 +14,7 @@ use logdrive_shard::{GroupId, Random};
 
 use crate::counts::Tally;
 use crate::machine::journal::lock;
-use crate::machine::range::KEYS;
+use crate::machine::keys::KEYS;
 use crate::machine::rows::{Fence, Write};
 use crate::plan::inputs::RowsBug;
 use crate::workload::catalog::shared::{Handles, SharedRef};

@@ -1,9 +1,9 @@
-//! A machine on disk behind the interface of one in memory, for the sequential replay.
+//! A machine on disk behind the interface of one in memory.
 
 use std::collections::BTreeMap;
 
 use logdrive::api::{
-    ApplyEntry, BadSnapshot, DiskMachine, DiskResult, Replies, SnapshotStream, StateMachine,
+    ApplyEntry, BadSnapshot, DiskMachine, DiskResult, KeyRange, Replies, SnapshotStream, StateMachine,
 };
 use logdrive_shard::GroupId;
 
@@ -14,14 +14,14 @@ pub struct Blocking<D: DiskMachine> {
     machine: D,
 }
 
-const KNOWN: &str = "the replay names only slots that it has added";
+const KNOWN: &str = "the caller names only slots that it has added";
 
 fn must<T>(method: &str, result: DiskResult<T>) -> T {
     result.unwrap_or_else(|error| panic!("`{method}` failed: {error}"))
 }
 
 impl<D: DiskMachine> Blocking<D> {
-    pub(super) fn new(machine: D) -> Blocking<D> {
+    pub(crate) fn new(machine: D) -> Blocking<D> {
         Blocking { groups: BTreeMap::new(), machine }
     }
 
@@ -142,6 +142,21 @@ impl<D: DiskMachine> StateMachine for Blocking<D> {
         drop(forked);
         must("destroy", self.machine.destroy(child));
         Some(bytes)
+    }
+
+    fn merge(&mut self, slot: u32, right: GroupId, state: &[u8]) -> Result<(), BadSnapshot> {
+        let group = &mut self.groups.get_mut(&slot).expect(KNOWN).1;
+        must("merge", self.machine.merge(group, right, state));
+        must("commit", self.machine.commit(&mut [group], &[]));
+        Ok(())
+    }
+
+    fn key_range(&self, slot: u32) -> Option<KeyRange> {
+        self.machine.key_range(self.group(slot))
+    }
+
+    fn split_key(&self, slot: u32) -> Option<Vec<u8>> {
+        must("split_key", self.machine.split_key(self.group(slot)))
     }
 
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
