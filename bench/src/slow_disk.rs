@@ -8,6 +8,44 @@ use logdrive_wal::{Buffer, Buggify, Completion, Disk, DiskError, FileId, Op, Rin
 
 use crate::clock;
 
+/// The methods of `Disk` that a wrapper leaves to its field `ring`.
+macro_rules! forward_to_ring {
+    () => {
+        fn buffer(&mut self, len: usize) -> Buffer {
+            self.ring.buffer(len)
+        }
+
+        fn recycle(&mut self, buffer: Buffer) {
+            self.ring.recycle(buffer);
+        }
+
+        fn free_bytes(&mut self) -> u64 {
+            self.ring.free_bytes()
+        }
+
+        fn total_bytes(&mut self) -> u64 {
+            self.ring.total_bytes()
+        }
+
+        fn describe(&self) -> String {
+            self.ring.describe()
+        }
+
+        fn root(&self) -> String {
+            self.ring.root()
+        }
+
+        fn exchange(&mut self, first: &str, second: &str) -> Result<(), DiskError> {
+            self.ring.exchange(first, second)
+        }
+
+        fn submit_allocate(&mut self, token: Token, file: FileId, offset: u64, len: u64) -> bool {
+            self.ring.submit_allocate(token, file, offset, len)
+        }
+    };
+}
+pub(crate) use forward_to_ring;
+
 pub(crate) struct SlowDisk {
     ring: RingDisk,
     delay: Duration,
@@ -74,35 +112,5 @@ impl Disk for SlowDisk {
         }
     }
 
-    fn buffer(&mut self, len: usize) -> Buffer {
-        self.ring.buffer(len)
-    }
-
-    fn recycle(&mut self, buffer: Buffer) {
-        self.ring.recycle(buffer);
-    }
-
-    fn free_bytes(&mut self) -> u64 {
-        self.ring.free_bytes()
-    }
-
-    fn total_bytes(&mut self) -> u64 {
-        self.ring.total_bytes()
-    }
-
-    fn describe(&self) -> String {
-        self.ring.describe()
-    }
-
-    fn root(&self) -> String {
-        self.ring.root()
-    }
-
-    fn exchange(&mut self, first: &str, second: &str) -> Result<(), DiskError> {
-        self.ring.exchange(first, second)
-    }
-
-    fn submit_allocate(&mut self, token: Token, file: FileId, offset: u64, len: u64) -> bool {
-        self.ring.submit_allocate(token, file, offset, len)
-    }
+    forward_to_ring!();
 }

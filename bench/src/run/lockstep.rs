@@ -5,6 +5,7 @@ use std::time::Duration;
 use logdrive_wal::{Buffer, Buggify, Completion, Disk, DiskError, FileId, Op, RingDisk, Token};
 
 use crate::clock;
+use crate::slow_disk::forward_to_ring;
 
 /// The simulated duration of one turn of every core: about that of a durable write.
 pub(super) const ROUND_NANOS: u64 = 500_000;
@@ -73,35 +74,5 @@ impl Disk for LockstepDisk {
         completions.append(&mut self.done);
     }
 
-    fn buffer(&mut self, len: usize) -> Buffer {
-        self.ring.buffer(len)
-    }
-
-    fn recycle(&mut self, buffer: Buffer) {
-        self.ring.recycle(buffer);
-    }
-
-    fn free_bytes(&mut self) -> u64 {
-        self.ring.free_bytes()
-    }
-
-    fn total_bytes(&mut self) -> u64 {
-        self.ring.total_bytes()
-    }
-
-    fn describe(&self) -> String {
-        self.ring.describe()
-    }
-
-    fn root(&self) -> String {
-        self.ring.root()
-    }
-
-    fn exchange(&mut self, first: &str, second: &str) -> Result<(), DiskError> {
-        self.ring.exchange(first, second)
-    }
-
-    fn submit_allocate(&mut self, token: Token, file: FileId, offset: u64, len: u64) -> bool {
-        self.ring.submit_allocate(token, file, offset, len)
-    }
+    forward_to_ring!();
 }
