@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use logdrive::core::{Slot, TransferStep};
 use logdrive::wire::{FrameView, HEADER_LEN, VERSION_MAX};
-use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId};
+use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId, Random};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
-use logdrive_testkit_base::random::Random;
 
 const SLOT: Slot = Slot(0);
 
@@ -139,7 +138,7 @@ fn empty_learner_catches_up_by_snapshot() {
 fn transfer_tolerates_lost_duplicated_and_reordered_parts() {
     for seed in 1..=6_u64 {
         let (mut cluster, _, away) = one_is_away(setup(), 150);
-        let (mut random, mut kept) = (Random(seed), Vec::new());
+        let (mut random, mut kept) = (Random::new(seed), Vec::new());
         cluster.tamper = Some(Box::new(move |_, (_, to), frame| {
             if to != away || !is_bulk(&frame) {
                 return vec![frame];

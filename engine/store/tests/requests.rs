@@ -1,7 +1,6 @@
 //! Random commands and queries on a few keys.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, ExpireIf, Expiry, Operation, Query};
-use logdrive_testkit_base::random;
 
 pub(crate) fn encode<'a>(command: impl Into<AnyCommand<'a>>) -> Vec<u8> {
     let mut payload = Vec::new();
@@ -78,19 +77,19 @@ fn template(operation: Operation) -> &'static str {
 }
 
 /// Draws requests and their parts.
-pub(crate) struct Random(random::Random);
+pub(crate) struct Random(logdrive_shard::Random);
 
 impl Random {
     pub(crate) fn new(seed: u64) -> Random {
-        Random(random::Random(seed))
+        Random(logdrive_shard::Random::new(seed))
     }
 
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        self.0.index(bound)
+        self.0.below(bound as u64) as usize
     }
 
     pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        self.0.pick(choices)
+        choices[self.below(choices.len())]
     }
 
     /// Usually one of the keys for the type with this initial.

@@ -52,7 +52,7 @@ fn sessions(seed: u64) -> Vec<u8> {
     encoded
 }
 
-/// Bytes that are unique to `seed`.
+/// Bytes that are unique to `seed`. The fixtures of released versions hold them, so they never change.
 pub(crate) fn bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let next = |_| {

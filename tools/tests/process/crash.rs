@@ -1,6 +1,6 @@
 //! Nodes are killed with `kill -9` under load: nothing that was acknowledged is lost.
 
-use logdrive_testkit_base::random::Random;
+use logdrive_shard::Random;
 use logdrive_testkit_base::wait::wait_for;
 use logdrive_testkit_processes::{Cluster, Node, Shape, final_reply};
 use redis::Commands;
@@ -29,7 +29,7 @@ fn check_under_load(shape: Shape, events: impl FnOnce(&mut Cluster, &Acknowledge
 fn nothing_acknowledged_is_lost_when_random_nodes_are_killed() {
     // With segments of the default size.
     check_under_load(Shape { more: "[log]\n", ..Shape::default() }, |cluster, acknowledged| {
-        let mut random = Random(SEED);
+        let mut random = Random::new(SEED);
         for _ in 0..ROUNDS {
             wait_for_writes(acknowledged);
             let victim = random.below(cluster.shape.nodes.into()) as usize;

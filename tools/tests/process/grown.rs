@@ -5,7 +5,7 @@
 //! down. `LOGDRIVE_GROWN_GROUPS` (32) sets the number of groups. Each step prints its duration and may take up to
 //! `LOGDRIVE_PATIENCE_S`.
 
-use logdrive_testkit_base::random::Random;
+use logdrive_shard::Random;
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_testkit_base::wait::{now, wait_for};
 use logdrive_testkit_processes::{Addresses, Cluster, Shape};
@@ -55,7 +55,7 @@ fn key(n: u64) -> String {
 /// A poorly compressible value that identifies its key and version.
 fn value(n: u64, version: u64) -> String {
     let mut text = format!("{n} {version} ");
-    let mut random = Random(n ^ (version << 40));
+    let mut random = Random::new(n ^ (version << 40));
     while text.len() < VALUE_BYTES {
         let state = random.next_u64();
         text.push_str(&format!("{:016x}", state ^ (state >> 29)));

@@ -1,7 +1,7 @@
 //! Snapshot transfers between processes: one resumes after either end is killed, and one is relayed by a follower. The byte
 //! counts come from the status.
 
-use logdrive_testkit_base::random::Random;
+use logdrive_shard::Random;
 use logdrive_testkit_base::wait::{rerun_if_disturbed, wait_for};
 use logdrive_testkit_processes::{Cluster, Node, Shape, edit};
 use redis::Commands;
@@ -20,7 +20,7 @@ const AGAIN_MAX: u64 = 3 * MIB;
 
 /// A poorly compressible value that differs for each key.
 pub(super) fn value(n: u64) -> Vec<u8> {
-    let mut random = Random(n);
+    let mut random = Random::new(n);
     let word = || (random.next_u64() >> 29).to_le_bytes();
     std::iter::repeat_with(word).take(VALUE_BYTES / 8).flatten().collect()
 }
