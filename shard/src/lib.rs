@@ -188,7 +188,6 @@ mod message;
 mod mutant;
 mod progress;
 mod quorum;
-mod random;
 mod read_index;
 mod refound;
 mod renewal;
@@ -217,6 +216,7 @@ pub use history::{HISTORY_MAX, HistoryEntry, HistoryEvent, StepDown, TransferEnd
 pub use intent::RESTORED_SPLIT;
 pub use intent::{INTENT_BYTES_MAX, Intent, SPLIT_ARGUMENT_BYTES_MAX};
 pub use lease::LeaseRefused;
+pub use logdrive_random::Random;
 pub use membership::{
     InvalidMembership, MEMBERS_MAX, MEMBERSHIP_BYTES_MAX, MemberKind, Members, Membership, VOTERS_MAX,
 };
@@ -224,7 +224,6 @@ pub use message::{
     Append, AppendOutcome, AppendReply, Heartbeat, HeartbeatReply, ReadIndexReply, ReadIndexRequest,
     TermQuery, TermReport, TimeoutNow, VoteReply, VoteRequest,
 };
-pub use random::Random;
 pub use sessions::{
     Admitted, CONSUMER_NAME_BYTES_MAX, CONSUMERS_MAX, Consumer, MERGE_BYTES_MAX, ORDERED_FIRST,
     SESSION_HEADER_MAX, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, SessionEntry,

@@ -5,6 +5,7 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
+use logdrive_random::Random;
 use logdrive_wal::parts::{Batches, Positions};
 use logdrive_wal::{EntryHeader, Options, Recovery, SimDevice, SimDisk, SimOptions, StreamId, Wal};
 
@@ -67,9 +68,9 @@ fn index() {
     for number in 0..STREAMS * 4096 {
         positions.push((number % STREAMS) as usize, 152 + 8 * (number.wrapping_mul(31) % 13));
     }
-    let mut number = 0u64;
+    let mut random = Random::new(0);
     measure("index: find", 1, "entries", || {
-        number = number.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        let number = random.next_u64();
         black_box(positions.find((number >> 40) as usize % STREAMS as usize, (number >> 50) % 4096 + 1));
     });
 }

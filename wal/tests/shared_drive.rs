@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use logdrive_testkit_base::random::Random;
 use logdrive_wal::{EntryHeader, Options, SharedDrive, StreamId, StreamSlot, Ticket};
 
+use crate::common::Random;
 use crate::common::logs::{Log, seeded_log};
 
 const MILLI: u64 = 1_000_000;

@@ -2,7 +2,7 @@
 
 use logdrive_api::prefetch::{AHEAD, ahead_of, prefetch};
 use logdrive_api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, GroupClock, Replies, StateMachine};
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, Random};
 use logdrive_wal::crc32c_append;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -96,10 +96,7 @@ impl StateMachine for DigestMachine {
 
 /// The finaliser of SplitMix64: the same on every machine, which ahash is not.
 pub(super) fn mix(value: u64) -> u64 {
-    let mut z = value.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
+    Random::new(value).next_u64()
 }
 
 /// The clock's contribution to the digest.

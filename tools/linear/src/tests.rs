@@ -1,4 +1,4 @@
-use logdrive_testkit_base::random::Random;
+use logdrive_random::Random;
 use logdrive_testkit_base::sweep::sweep;
 use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action as Event, History};
@@ -117,7 +117,7 @@ fn random_history(
 #[test]
 #[ignore = "long"]
 fn random_histories_get_the_verdict_of_todc() {
-    let (mut random, mut violations, rounds) = (Random(42), 0, sweep(80_000).max(20_000));
+    let (mut random, mut violations, rounds) = (Random::new(42), 0, sweep(80_000).max(20_000));
     for _ in 0..rounds {
         let (count, overlap, lost_one_in) = (2 + random.below(11), 1 + random.below(4), 2 + random.below(5));
         let step = random.pick(&[0, 1, 5, A, A]);
@@ -141,7 +141,7 @@ fn random_histories_get_the_verdict_of_todc() {
 #[test]
 fn long_histories_are_decided() {
     for step in [0, 5, A] {
-        let ops = random_history(&mut Random(3), 2_000, 4, 50, step);
+        let ops = random_history(&mut Random::new(3), 2_000, 4, 50, step);
         let (violated, holds) = (Verdict::Violated { at: 10_005 }, Verdict::Linearizable);
         for (action, result, verdict) in [
             (Get, 80_000, holds),

@@ -202,7 +202,7 @@ fn tear(random: &mut Random) -> u8 {
     match random.below(4) {
         0 => 0,
         1 => 0xff,
-        _ => random.next() as u8,
+        _ => random.next_u64() as u8,
     }
 }
 

@@ -1,30 +1,12 @@
 //! Decides outcomes on a simulated disk: injected faults first, then random draws unless the disk is calm.
 //! Each decision can be recorded as a fault that reproduces it on a calm disk.
 
+pub(super) use logdrive_random::Random;
+
 use super::fault::{Fault, FaultKind, OpKind};
 
 /// The maximum number of recorded decisions. It only bounds memory.
 const RECORDED_MAX: usize = 1 << 18;
-
-/// Numbers from a seed (SplitMix64).
-#[derive(Clone, Debug)]
-pub(super) struct Random(u64);
-
-impl Random {
-    pub(super) fn new(seed: u64) -> Random {
-        Random(seed)
-    }
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
-        ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
-    }
-}
 
 /// Injected faults, the random generator and the recording.
 #[derive(Debug)]

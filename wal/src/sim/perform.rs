@@ -291,7 +291,7 @@ pub(super) fn corrupt(bytes: &mut [u8], what: FaultKind) {
             let sector = sector as usize % bytes.len().div_ceil(SECTOR);
             let end = ((sector + 1) * SECTOR).min(bytes.len());
             let mut random = Random::new(u64::from(seed));
-            bytes[sector * SECTOR..end].fill_with(|| random.next() as u8);
+            bytes[sector * SECTOR..end].fill_with(|| random.next_u64() as u8);
         }
         _ => {}
     }

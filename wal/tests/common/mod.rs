@@ -4,14 +4,16 @@ pub(crate) mod crashes;
 pub(crate) mod disks;
 pub(crate) mod logs;
 pub(crate) mod ordered;
+mod random;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-pub(crate) use logdrive_testkit_base::random::Random;
 use logdrive_wal::{
     AppendError, Disk, EntryHeader, Options, Recovery, SimDevice, SimDisk, StreamId, Ticket, Wal,
 };
+
+pub(crate) use self::random::Random;
 
 /// Tag, note and payload.
 pub(crate) type Entry = (u64, u64, Vec<u8>);

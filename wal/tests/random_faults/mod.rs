@@ -14,7 +14,6 @@
 mod faults;
 mod model;
 
-use logdrive_testkit_base::random::Random;
 use logdrive_testkit_base::sweep::sweep;
 use logdrive_wal::{
     AppendError, Fault, FaultKind, Health, OpKind, OpenError, Options, SimDevice, SimDisk, SimOptions,
@@ -23,7 +22,7 @@ use logdrive_wal::{
 
 use self::faults::{BadBlock, Targets, bad_reads, full_disk};
 use self::model::{BULK, Model, STATE_PREFIX, Write, entry, last_index};
-use crate::common::{Told, small};
+use crate::common::{Random, Told, small};
 
 type Log = Wal<SimDisk>;
 

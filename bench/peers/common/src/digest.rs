@@ -48,10 +48,7 @@ fn check(acknowledged: u64, nodes: &[Vec<Digest>; NODES]) -> Result<()> {
 
 /// The output function of SplitMix64.
 pub(crate) fn mix(value: u64) -> u64 {
-    let mut z = value.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
+    logdrive_random::Random::new(value).next_u64()
 }
 
 #[cfg(test)]

@@ -160,14 +160,8 @@ fn write(
     end: Instant,
 ) -> Result<(u64, Vec<Duration>), Failure> {
     let share = load.in_flight / threads + u64::from(number < load.in_flight % threads);
-    let mut random = 0x9E37_79B9_7F4A_7C15u64 ^ (number + 1);
-    let mut next_random = || {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
-        random
-    };
-    let data: Vec<u8> = (0..load.payload).map(|_| next_random() as u8).collect();
+    let mut random = logdrive_random::Random::new(number);
+    let data: Vec<u8> = (0..load.payload).map(|_| random.next_u64() as u8).collect();
     let mut entry = Entry { term: 1, data: data.into(), ..Entry::default() };
     let mut batch = LogBatch::with_capacity(share as usize);
     let (mut done, mut latencies) = (0, Vec::with_capacity(1 << 16));
@@ -176,7 +170,7 @@ fn write(
     while now < end {
         let started = now;
         for _ in 0..share {
-            let chosen = (next_random() % streams.len() as u64) as usize;
+            let chosen = (random.next_u64() % streams.len() as u64) as usize;
             let (id, last) = &mut streams[chosen];
             *last += 1;
             entry.index = *last;

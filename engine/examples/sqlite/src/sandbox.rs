@@ -1,9 +1,10 @@
 //! Makes the result of SQL depend only on the database and the log entry, so that replicas stay equal.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, c_int};
 use std::path::Path;
 
+use logdrive::shard::Random;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
@@ -29,6 +30,7 @@ pub struct Inputs {
 thread_local! {
     /// Set while this thread runs a client's SQL.
     static INPUTS: Cell<Option<Inputs>> = const { Cell::new(None) };
+    static RANDOM: RefCell<Random> = RefCell::new(Random::new(0));
     static KILOSTEPS: Cell<u32> = const { Cell::new(0) };
     static USED_LAST_ROWID: Cell<bool> = const { Cell::new(false) };
 }
@@ -92,6 +94,7 @@ pub fn run<T>(
     touch_records()?;
     // SAFETY: the connection is open, and only this thread uses it.
     unsafe { ffi::sqlite3_set_last_insert_rowid(db.handle(), 0) };
+    RANDOM.set(Random::new(inputs.seed));
     KILOSTEPS.set(0);
     USED_LAST_ROWID.set(false);
     let result = {
@@ -162,11 +165,7 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
     if is_allowed { Authorization::Allow } else { Authorization::Deny }
 }
 
-/// SplitMix64. Anyone who knows the entry can predict it.
+/// Anyone who knows the entry can predict it.
 fn random() -> u64 {
-    INPUTS.set(INPUTS.get().map(|old| Inputs { seed: old.seed.wrapping_add(0x9E37_79B9_7F4A_7C15), ..old }));
-    let mut bits = INPUTS.get().map_or(0, |inputs| inputs.seed);
-    bits = (bits ^ (bits >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    bits ^ (bits >> 31)
+    RANDOM.with_borrow_mut(Random::next_u64)
 }

@@ -1,6 +1,6 @@
 //! Writing local snapshots as the state machine produces them.
 
-use logdrive_shard::Moment;
+use logdrive_shard::{Moment, Random};
 use logdrive_wal::Disk;
 
 use super::content::Encoder;
@@ -143,8 +143,5 @@ impl<D: Disk> SnapshotStore<D> {
 
 /// The finalizer of SplitMix64: a permutation, so that different numbers stay different at each step.
 fn mix(number: u64) -> u64 {
-    let mut z = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    Random::new(number).next_u64()
 }

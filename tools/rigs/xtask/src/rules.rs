@@ -23,7 +23,8 @@ pub struct Rules<'a> {
 
 /// The rules of this repository.
 pub const RULES: Rules<'static> = Rules {
-    crates: "logdrive-shard logdrive-wal logdrive-linear logdrive-support logdrive-testkit-base
+    crates: "logdrive-random
+        < logdrive-shard logdrive-wal logdrive-linear logdrive-support logdrive-testkit-base
         logdrive-xtask
         < logdrive-api logdrive-testkit-processes
         < logdrive-formats logdrive-kv logdrive-rows

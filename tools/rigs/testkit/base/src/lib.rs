@@ -7,7 +7,6 @@ mod exhaustive;
 pub mod heap;
 pub mod mount;
 pub mod ports;
-pub mod random;
 pub mod seccomp;
 pub mod sweep;
 pub mod wait;
