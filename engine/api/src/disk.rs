@@ -12,6 +12,9 @@ pub type DiskResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 /// The bytes of a snapshot, in pieces of any size. The engine holds about a megabyte of them at a time.
 pub type SnapshotStream = Box<dyn Iterator<Item = DiskResult<Vec<u8>>> + Send>;
 
+/// Says which group a payload belongs to, if that is another. See [`DiskMachine::router`].
+pub type Router = Box<dyn Fn(&[u8]) -> Option<GroupId> + Send>;
+
 /// A key of the engine's records, and its new value. `None` deletes the key.
 pub type RecordWrite = (Vec<u8>, Option<Vec<u8>>);
 
@@ -273,6 +276,11 @@ pub trait DiskMachine: Send + Sync + 'static {
     }
     /// See [`StateMachine::entry_moved`](super::StateMachine::entry_moved).
     fn entry_moved(&self, _group: &Self::Group, _payload: &[u8]) -> Option<GroupId> {
+        None
+    }
+    /// A function that answers as `entry_moved` does, until the group's next split or merge. It runs on a core. With it, a leader in a
+    /// region refuses a write for other keys before that reaches its log. Asked when the group opens, and whenever its keys may have changed.
+    fn router(&self, _group: &Self::Group) -> Option<Router> {
         None
     }
     /// See [`StateMachine::query_moved`](super::StateMachine::query_moved).

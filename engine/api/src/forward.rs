@@ -114,6 +114,7 @@ macro_rules! forward_disk_machine {
             forks_in_place(&self) -> bool;
             refound(&self, group: &mut Self::Group as exclusive) -> $crate::DiskResult<()>;
             entry_moved(&self, group: &Self::Group as shared, payload: &[u8]) -> Option<$crate::forward::GroupId>;
+            router(&self, group: &Self::Group as shared) -> Option<$crate::Router>;
             query_moved(&self, group: &Self::Group as shared, request: &[u8]) -> Option<$crate::forward::GroupId>;
             supports_merges(&self) -> bool;
             accepts_merge(&self, group: &Self::Group as shared, right: $crate::forward::GroupId, state: &[u8]) -> bool;
@@ -174,5 +175,5 @@ define_unless_listed! { $
     plan_query prefetch_queries query query_at query_cost query_moved reads_time records recover refound
     release scrub set_level settings shortage snapshot split split_in_memory split_key stamp state_bytes
     state_in_place supports_dynamic_groups supports_merges supports_splits sync tidy time_at time_entry verify
-    write_view
+    router write_view
 }

@@ -40,7 +40,7 @@ pub use declaration::{Declaration, NAME_BYTES_MAX, VersionGate};
 pub use digest::DigestScheme;
 #[doc(hidden)]
 pub use digest::{DigestHash, DigestSum};
-pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
+pub use disk::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite, Router, SnapshotStream};
 pub use group_store::{GroupStore, PerGroupStore};
 #[doc(hidden)]
 pub use holdings::Holdings;

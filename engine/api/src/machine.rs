@@ -441,7 +441,7 @@ pub trait StateMachine: 'static {
 
     /// The group that a payload belongs to, if a split has taken its data from this one. The entry is then skipped, and fails with
     /// `Error::Moved`. The answer may depend on earlier splits but not on earlier entries, which may not have
-    /// been applied yet. A panic counts as one in `apply`.
+    /// been applied yet. A panic counts as one in `apply`. A leader in a region also asks before it appends the entry.
     fn entry_moved(&self, _slot: u32, _payload: &[u8]) -> Option<GroupId> {
         None
     }

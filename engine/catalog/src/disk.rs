@@ -25,7 +25,7 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         to inner, handles (group => &group.inner, &mut group.inner),
         except [open apply commit query query_at query_moved entry_moved snapshot load finish_load destroy
             digest digest_scheme accepts_split key_range time_at holdings applied_time refound accepts_merge
-            state_in_place]
+            state_in_place router]
     }
 
     fn open(&self, id: GroupId) -> DiskResult<Self::Group> {
@@ -114,6 +114,10 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
 
     fn entry_moved(&self, group: &Self::Group, payload: &[u8]) -> Option<GroupId> {
         if group.catalog.is_some() { None } else { self.inner.entry_moved(&group.inner, payload) }
+    }
+
+    fn router(&self, group: &Self::Group) -> Option<logdrive::api::Router> {
+        if group.catalog.is_some() { None } else { self.inner.router(&group.inner) }
     }
 
     fn snapshot(&self, group: &Self::Group) -> DiskResult<SnapshotStream> {

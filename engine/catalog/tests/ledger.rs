@@ -205,6 +205,11 @@ impl DiskMachine for Store {
         handle.ledger.entry_moved(payload)
     }
 
+    fn router(&self, handle: &Handle) -> Option<logdrive::api::Router> {
+        let range = handle.ledger.range.clone();
+        Some(Box::new(move |payload| range.moved(&payload[1..])))
+    }
+
     fn query_moved(&self, handle: &Handle, key: &[u8]) -> Option<GroupId> {
         handle.ledger.query_moved(key)
     }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use logdrive_api::panics::contained;
 use logdrive_api::{
     ApplyEntry, BadSnapshot, Declaration, DigestScheme, DiskFault, DiskMachine, DiskResult, DiskSettings,
-    Holdings, KeyRange, RecordWrite, Replies, Shortage, SnapshotStream,
+    Holdings, KeyRange, RecordWrite, Replies, Router, Shortage, SnapshotStream,
 };
 use logdrive_shard::GroupId;
 
@@ -463,6 +463,11 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
 
     fn entry_moved(&self, range: &RangeHandle, payload: &[u8]) -> Option<GroupId> {
         range.moved(Entry::decode(payload)?.1.key()?)
+    }
+
+    fn router(&self, range: &RangeHandle) -> Option<Router> {
+        let keys = Some(range.header.keys.clone()).filter(|keys| *keys != KeyRange::default())?;
+        Some(Box::new(move |payload| keys.moved(Entry::decode(payload)?.1.key()?)))
     }
 
     fn query_moved(&self, range: &RangeHandle, request: &[u8]) -> Option<GroupId> {

@@ -234,6 +234,11 @@ impl DiskMachine for KvStore {
         group.ownership()?.entry_moved(payload)
     }
 
+    fn router(&self, group: &KvGroup) -> Option<logdrive::api::Router> {
+        let ownership = group.ownership()?;
+        Some(Box::new(move |payload| ownership.entry_moved(payload)))
+    }
+
     fn query_moved(&self, group: &KvGroup, request: &[u8]) -> Option<GroupId> {
         group.ownership()?.query_moved(request)
     }

@@ -416,6 +416,11 @@ impl<S: GroupStore> DiskMachine for PerGroupStore<S> {
         handle.ask(|store| store.entry_moved(command))
     }
 
+    fn router(&self, handle: &Handle<S>) -> Option<crate::Router> {
+        let router = handle.ask(|store| store.router())?;
+        Some(if S::USES_TIME { Box::new(move |payload| router(command_of(payload)?)) } else { router })
+    }
+
     fn query_moved(&self, handle: &Handle<S>, request: &[u8]) -> Option<GroupId> {
         handle.ask(|store| store.query_moved(request))
     }

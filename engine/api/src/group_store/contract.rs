@@ -97,6 +97,10 @@ pub trait GroupStore: Send + 'static {
         Err("this store cannot split".into())
     }
 
+    /// See [`DiskMachine::router`](crate::DiskMachine::router).
+    fn router(&self) -> Option<crate::Router> {
+        None
+    }
     /// See [`StateMachine::entry_moved`](crate::StateMachine::entry_moved).
     fn entry_moved(&self, _payload: &[u8]) -> Option<GroupId> {
         None

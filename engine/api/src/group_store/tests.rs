@@ -68,6 +68,10 @@ impl GroupStore for Words {
         self.state.1 = Some((str::from_utf8(argument)?.into(), child.0));
         Ok(())
     }
+    fn router(&self) -> Option<crate::Router> {
+        let (from, group) = self.state.1.clone()?;
+        Some(Box::new(move |payload| (payload >= from.as_bytes()).then_some(GroupId(group))))
+    }
     fn entry_moved(&self, payload: &[u8]) -> Option<GroupId> {
         self.state.1.as_ref().filter(|(from, _)| payload >= from.as_bytes()).map(|moved| GroupId(moved.1))
     }
@@ -233,6 +237,8 @@ fn split_divides_the_data_and_copies_the_clock() {
     assert_eq!(machine.records(&record(0, TWO, b"", "").0).unwrap(), [record(0, TWO, b"a", "marker")]);
     let moved = |command| machine.entry_moved(&parent, &stamped(command, 30));
     assert_eq!([moved(b"bee"), moved(b"owl"), moved(machine.time_entry())], [None, Some(TWO), None]);
+    let routed = |command| machine.router(&parent).unwrap()(&stamped(command, 30));
+    assert_eq!([routed(b"bee"), routed(b"owl"), routed(machine.time_entry())], [None, Some(TWO), None]);
 }
 
 #[test]

@@ -33,6 +33,7 @@ pub trait Host {
     fn is_disk_hung(&self) -> bool;
     fn refuses_leaders(&self) -> bool;
     fn room_bytes(&self) -> u64;
+    fn check_routes(&self) {}
     /// Subscribes to the node's events. The result takes the next one, if any is waiting.
     fn events(&self) -> Box<dyn FnMut() -> Option<GroupEvent>>;
     fn bulletin(&self, node: NodeId) -> Option<Arc<[u8]>>;
@@ -102,6 +103,10 @@ impl Host for CoreClient {
 
     fn refuses_leaders(&self) -> bool {
         self.refuses_leaders()
+    }
+
+    fn check_routes(&self) {
+        self.check_routes();
     }
 
     fn room_bytes(&self) -> u64 {

@@ -68,6 +68,9 @@ struct Runner {
 }
 
 pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
+    if shared.options.region.is_some() {
+        host.check_routes();
+    }
     let level = if shared.options.has_keys { levels::KEY_RANGES } else { LEVEL_WITH_CATALOG };
     while host.level() < level && !host.is_stopping() {
         host.sleep_coarse(PAUSE).await;

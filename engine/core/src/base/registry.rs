@@ -39,6 +39,7 @@ pub struct GroupRegistry {
     awaits_recovery: AtomicBool,
     /// The cluster has gone on without this node.
     is_left_out: AtomicBool,
+    checks_routes: AtomicBool,
 }
 
 /// By group: each core's finding, and the registration if that counts.
@@ -125,6 +126,7 @@ impl GroupRegistry {
             removed_nodes: RwLock::default(),
             awaits_recovery: AtomicBool::new(false),
             is_left_out: AtomicBool::new(false),
+            checks_routes: AtomicBool::new(false),
         }
     }
 
@@ -157,6 +159,17 @@ impl GroupRegistry {
     #[inline]
     pub fn is_left_out(&self) -> bool {
         self.is_left_out.load(Ordering::Acquire)
+    }
+
+    /// From now on, a leader refuses a write for another group's keys before it appends it, instead of when it applies it.
+    #[doc(hidden)]
+    pub fn check_routes(&self) {
+        self.checks_routes.store(true, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn checks_routes(&self) -> bool {
+        self.checks_routes.load(Ordering::Relaxed)
     }
 
     /// The room for groups that move here; `u64::MAX` without a gauge.

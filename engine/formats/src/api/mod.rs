@@ -23,8 +23,8 @@ pub use groups::{
 pub use logdrive_api::{
     ApplyEntry, BadSnapshot, BytesLoading, BytesView, CheckpointLoader, DigestScheme, DiskFault, DiskMachine,
     DiskResult, DiskSettings, GroupClock, GroupState, GroupStore, KeyRange, PerGroup, PerGroupStore,
-    RecordWrite, Replies, Shortage, SnapshotStream, Stamp, StateMachine, VIEWS_PER_GROUP_MAX, exactly,
-    split_time, stream_checkpoint,
+    RecordWrite, Replies, Router, Shortage, SnapshotStream, Stamp, StateMachine, VIEWS_PER_GROUP_MAX,
+    exactly, split_time, stream_checkpoint,
 };
 #[doc(hidden)]
 pub use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};

@@ -226,6 +226,12 @@ impl CoreClient {
         self.base().node.conditions.iter().any(|core| core.is_disk_hung())
     }
 
+    /// Has this node's leaders keep writes for other groups' keys out of their logs.
+    #[doc(hidden)]
+    pub fn check_routes(&self) {
+        self.base().node.registry.check_routes();
+    }
+
     /// Whether a core of this node takes no leaders: it is drained, full or slow, or its disk is failing or has stalled lately.
     #[doc(hidden)]
     pub fn refuses_leaders(&self) -> bool {

@@ -84,6 +84,9 @@ impl ApplyHandler<'_> {
         if !reads.is_empty() {
             self.read_handler().answer_disk_reads(slot, applied, reads);
         }
+        if job.wants_router && is_current && matches!(outcome, Ok(Some(_))) {
+            self.backend.on_disk().front.set_router(slot, job.router);
+        }
         match &outcome {
             Ok(Some(summary)) if is_current => self.note_summary(slot, *summary),
             Ok(_) => {}

@@ -223,7 +223,7 @@ impl ApplyHandler<'_> {
             disk.lent_bytes += batch.bytes;
         }
         let group = &mut disk.groups[slot as usize];
-        (group.has_applied, group.needs_summary) = (matches!(task, Task::Apply(_)), false);
+        group.has_applied = matches!(task, Task::Apply(_));
         let reads = if has_state { std::mem::take(&mut group.reads) } else { Vec::new() };
         group.call = task.name(!reads.is_empty());
         let is_short = match &task {
@@ -232,6 +232,7 @@ impl ApplyHandler<'_> {
             task => matches!(task, Task::Open),
         };
         group.call_bytes = Some(if is_short { 0 } else { self.machine.state_bytes(slot) });
+        let wants_router = std::mem::take(&mut group.needs_summary) || !is_short;
         let is_isolated = applied < group.isolated_until;
         let is_merged = matches!(task, Task::Freeze(_)) && {
             let (index, membership) = self.rafts[slot as usize].committed_membership();
@@ -243,6 +244,8 @@ impl ApplyHandler<'_> {
             reads,
             task,
             is_isolated,
+            wants_router,
+            router: None,
             is_merged,
             staged: None,
             outcome: Ok(None),

@@ -17,6 +17,7 @@ use crate::owners::apply::Backend;
 use crate::owners::log::EntryMeta;
 use crate::owners::log::intake::SMALL_BACKLOG_FACTOR;
 use crate::owners::machine::sessions::command_of;
+use crate::owners::machine::split::moved_to;
 use crate::owners::snapshots::Snapshots;
 use crate::panics::contained;
 use crate::parts::Parts;
@@ -89,6 +90,9 @@ pub(crate) fn append_if(
     if group.is_resigning() && !crate::mutant::RESIGNING_APPENDS.on() {
         return Err(busy(Busy::Transferring));
     }
+    if parts.dynamic.registry.checks_routes() {
+        admit_keys(group, parts.groups[at].applied, machine, at, entry)?;
+    }
     parts.requests.check_limits(payload.len())?;
     if parts.log.wal().backlog_bytes()
         > parts.settings.log_backlog_bytes_max.saturating_mul(SMALL_BACKLOG_FACTOR)
@@ -106,6 +110,25 @@ pub(crate) fn append_if(
     parts.requests.on_appended(&mut parts.groups, at, proposed.first);
     parts.groups.queue_flush(at);
     Ok((proposed.first, proposed.term))
+}
+
+/// Keeps a write with an old route out of this log, which may be in another region than its keys.
+#[inline(never)]
+fn admit_keys(
+    group: &Group,
+    applied: LogIndex,
+    machine: &ErasedMachine,
+    slot: u32,
+    (kind, payload): (EntryKind, &[u8]),
+) -> Result<(), Error> {
+    let moved = machine.has_split().then(|| moved_to(machine, slot, kind, payload));
+    let Some(Ok(Some(owner))) = moved else { return Ok(()) };
+    // A configuration that is not applied yet may be a merge that brings the keys back.
+    let reshaped_until = match group.membership().intent() {
+        Some(Intent::Absorb { .. }) => group.membership_index(),
+        _ => group.committed_membership().0,
+    };
+    Err(if applied < reshaped_until { busy(Busy::ApplyQueue) } else { Error::Moved { group: owner } })
 }
 
 /// Until its removal, a frozen or merged group takes the entries that change neither its state nor its sessions. One that jumps takes

@@ -183,6 +183,10 @@ impl Host for SimHost {
         self.desk.borrow().refuses_leaders
     }
 
+    fn check_routes(&self) {
+        self.registry.check_routes();
+    }
+
     fn room_bytes(&self) -> u64 {
         self.registry.lasting_room_bytes()
     }

@@ -1,7 +1,8 @@
 //! What a core may ask a machine on disk without waiting.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::ops::Bound;
 use std::rc::Rc;
 
@@ -9,7 +10,7 @@ use logdrive_shard::GroupId;
 
 use super::worker::batch::Summary;
 use super::worker::store::DiskStore;
-use crate::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+use crate::api::{ApplyEntry, BadSnapshot, Replies, Router, StateMachine};
 
 const OFF_THE_CORE: &str = "the state of a machine on disk is reached only through jobs";
 
@@ -24,11 +25,18 @@ pub struct DiskFront {
     known: Rc<RefCell<Known>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Known {
     /// By slot.
     summaries: Vec<Summary>,
     expiries: BTreeSet<(u64, u32)>,
+    routers: BTreeMap<u32, Router>,
+}
+
+impl fmt::Debug for Known {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Known").field("summaries", &self.summaries).finish_non_exhaustive()
+    }
 }
 
 impl DiskFront {
@@ -36,8 +44,14 @@ impl DiskFront {
         DiskFront { store, known: Rc::default() }
     }
 
+    pub(crate) fn set_router(&self, slot: u32, router: Option<Router>) {
+        let routers = &mut self.known.borrow_mut().routers;
+        routers.remove(&slot);
+        routers.extend(router.map(|router| (slot, router)));
+    }
+
     pub(crate) fn update(&self, slot: u32, summary: Summary) {
-        let Known { summaries, expiries } = &mut *self.known.borrow_mut();
+        let Known { summaries, expiries, .. } = &mut *self.known.borrow_mut();
         summaries.resize(summaries.len().max(slot as usize + 1), Summary::default());
         let before = std::mem::replace(&mut summaries[slot as usize], summary).next_expiry;
         if before != summary.next_expiry {
@@ -114,6 +128,9 @@ impl StateMachine for DiskFront {
     }
     fn supports_splits(&self) -> bool {
         self.store.machine().supports_splits()
+    }
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        self.known.borrow().routers.get(&slot)?(payload)
     }
     fn supports_merges(&self) -> bool {
         self.store.machine().supports_merges()

@@ -190,6 +190,7 @@ impl OnDisk {
     /// Starts the slot of a dynamic group.
     pub(super) fn add_slot(&mut self, slot: u32) {
         put(&mut self.groups, slot, DiskGroup::default());
+        self.front.set_router(slot, None);
         self.faults.forget(slot);
     }
 
@@ -215,6 +216,7 @@ impl OnDisk {
         self.faults.forget(slot);
         problems.clear_damage(slot);
         self.front.update(slot, Summary::default());
+        self.front.set_router(slot, None);
         self.wake(slot);
     }
 }

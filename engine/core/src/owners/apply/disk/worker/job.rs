@@ -13,7 +13,7 @@ use super::record::Identity;
 use super::rehome::RecordTask;
 use super::replica::{Replica, confirm_fork, wipe};
 use super::store::{DiskStore, attempt, discard};
-use crate::api::{Busy, DiskResult, Error, Holdings, RecordWrite, SnapshotStream};
+use crate::api::{Busy, DiskResult, Error, Holdings, RecordWrite, Router, SnapshotStream};
 use crate::base::digest::{BLOCKING_BYTES_MAX, Digester};
 use crate::base::errors::busy;
 use crate::ids::PortId;
@@ -94,6 +94,9 @@ pub(crate) struct GroupJob {
     /// The records to commit, if the task has staged anything.
     pub(crate) staged: Option<Vec<RecordWrite>>,
     pub(crate) outcome: Result<Option<Summary>, Failure>,
+    /// The group's keys may differ from those that the core knows, so the job fills in `router`.
+    pub(crate) wants_router: bool,
+    pub(crate) router: Option<Router>,
     /// A read has met this.
     pub(crate) read_failure: Option<Failure>,
 }
@@ -452,7 +455,9 @@ impl GroupJob {
     }
 
     fn summarise(&mut self, store: &DiskStore) {
-        self.outcome = Ok(self.loan.replica.as_ref().map(|replica| replica.summary(store)));
+        let replica = self.loan.replica.as_ref();
+        self.router = replica.filter(|_| self.wants_router).and_then(|it| store.machine().router(&it.handle));
+        self.outcome = Ok(replica.map(|replica| replica.summary(store)));
     }
 
     fn fail(&mut self, why: Failure) {
