@@ -21,8 +21,8 @@ pub use self::backup::{
 #[doc(hidden)]
 pub use self::jump::jump;
 pub use self::recover::{
-    GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SetAside, SplitArgument,
-    plan_recovery, recover,
+    GroupRecovery, HinderedGroup, KeySpan, RecoverError, RecoverOptions, RecoveryPlan, SetAside,
+    SplitArgument, plan_recovery, recover,
 };
 pub use self::transport::{Transport, TransportError};
 pub use self::version::hold_version;

@@ -212,6 +212,7 @@ pub(super) fn decide<'a>(
     }
     decision.plan.groups.sort_by_key(|planned| planned.group);
     decision.plan.without_survivor.sort_unstable();
+    decision.plan.spans = spans.of_keys(|key| !merges.is_absorbed(key.0));
     decision.plan.survivors = nodes.to_vec();
     decision.plan.healthy = healthy.iter().filter(|key| !decision.continues(key)).map(|key| key.0).collect();
     Ok(decision)

@@ -30,7 +30,8 @@ use self::history::{Memories, tell};
 use self::spans::lost_neighbours;
 use self::survey::{Census, GroupKey, Survivor, ask_all, is_removed, parent_of, take_census};
 pub use self::types::{
-    GroupRecovery, HinderedGroup, RecoverError, RecoverOptions, RecoveryPlan, SetAside, SplitArgument,
+    GroupRecovery, HinderedGroup, KeySpan, RecoverError, RecoverOptions, RecoveryPlan, SetAside,
+    SplitArgument,
 };
 use super::ask::{PATIENCE, Place, describe};
 use super::jump::jump;
@@ -118,7 +119,7 @@ pub fn recover(
             run.discard(&census, &decision)?;
             run.dismiss(&decision)?;
             run.forgive(&census)?;
-            done.0.hindered = decision.plan.hindered;
+            (done.0.hindered, done.0.spans) = (decision.plan.hindered, decision.plan.spans);
             break;
         };
         if round == ROUNDS_MAX {
@@ -543,6 +544,7 @@ impl Done {
             may_overlap,
             mut set_aside,
             saved_entries,
+            spans,
             ..
         } = self.0;
         set_aside.sort_by_key(|state| (state.group, state.node));
@@ -560,6 +562,7 @@ impl Done {
             may_overlap: once(may_overlap),
             set_aside,
             saved_entries,
+            spans,
             ..RecoveryPlan::default()
         };
         run.memories.describe(&run.options.lost, &mut plan);

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use logdrive_shard::{GroupId, Intent, LogIndex};
 
 use super::survey::{Census, GroupKey, Survivor, is_removed, root_of};
+use super::types::KeySpan;
 use crate::mutant;
 use crate::wire::maintenance::common::{Held, Span};
 use crate::wire::owners::{Rank, Unproven};
@@ -106,6 +107,28 @@ impl<'a> Spans<'a> {
             unproven.cover(state.key.0, state.span, Rank { configured_at: LogIndex(1), ..state.rank });
         }
         unproven.keys().is_some()
+    }
+
+    /// The key ranges that stay, each cut where the next begins, and the gaps between them.
+    pub(super) fn of_keys(&self, stays: impl Fn(&GroupKey) -> bool) -> Vec<KeySpan> {
+        let states = self.families.get(&GroupId(1)).into_iter().flat_map(|family| &family.states);
+        let states = states.filter(|it| !it.span.are_slots && !self.covered.contains_key(it.key));
+        let gap = |group, start| KeySpan { group: GroupId(group), start, end: None, has_state: false };
+        let mut spans = Vec::<KeySpan>::new();
+        for State { key, span, .. } in states {
+            spans.extend(spans.is_empty().then(|| gap(1, Vec::new())));
+            while spans.pop_if(|last| last.start >= span.start).is_some() {}
+            // The log of the group below has the merge, and so these keys.
+            let is_absorbed = !stays(key) && spans.last().is_some_and(|last| last.has_state);
+            spans.extend(
+                (!is_absorbed).then(|| KeySpan { has_state: true, ..gap(key.0.0, span.start.clone()) }),
+            );
+            spans.extend(span.end.clone().map(|end| gap(span.next, end)));
+        }
+        for at in 1..spans.len() {
+            spans[at - 1].end = Some(spans[at].start.clone());
+        }
+        spans
     }
 
     /// The lowest group that begins inside `span`, and stays.

@@ -93,6 +93,22 @@ pub struct RecoveryPlan {
     pub last_contacts_ms: Vec<(NodeId, u64)>,
     /// The time of the newest complete backup that a survivor took part in.
     pub last_backup_ms: Option<u64>,
+    /// All keys in their order, if the machine has key ranges and any survivor has told its own.
+    pub spans: Vec<KeySpan>,
+}
+
+/// Keys that one group has, according to the survivors' states. A split or a merge that is only in a log does not show.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeySpan {
+    /// The group that begins here. Without a state, the span may have been that of several.
+    pub group: GroupId,
+    /// The first key.
+    pub start: Vec<u8>,
+    /// The first key after the span; `None` for the last.
+    pub end: Option<Vec<u8>>,
+    /// Whether a survivor has a readable state with these keys.
+    pub has_state: bool,
 }
 
 /// A survivor's state that a recovery writes to a file, beside the node's snapshots. Nothing loads or removes that file, but it can be
