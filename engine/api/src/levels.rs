@@ -58,6 +58,8 @@ pub const JUMPS: u16 = 7;
 pub const CORE_MOVES: u16 = 7;
 /// A merge may leave the absorbed group's data where it is.
 pub const MERGES_IN_PLACE: u16 = 7;
+/// Rules survive the catalog's rebuild, recovery and restore.
+pub const KEPT_RULES: u16 = 8;
 /// The nodes agree on their program and on its machine's version.
 pub const PROGRAMS: u16 = 8;
 /// Groups have copies, and the catalog has regions and their rules.

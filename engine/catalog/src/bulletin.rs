@@ -8,6 +8,7 @@ use logdrive::kv::slots::{Ownership, initial_slots};
 use logdrive_shard::{Intent, Role};
 use serde::{Deserialize, Serialize};
 
+use crate::doubt::{DoubtOverview, Heritage};
 use crate::operation::{Operation, Outcome};
 use crate::options::Options;
 use crate::record::{GroupRecord, NodeRecord};
@@ -48,6 +49,9 @@ pub(crate) struct Bulletin {
     /// By operation of that catalog: why its group has put it off.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) obstacles: BTreeMap<u64, String>,
+    /// Only while the catalog is in doubt, and has older rules than these.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) heritage: Option<Heritage>,
     /// Only from the catalog's leader.
     pub(crate) overview: Option<Overview>,
 }
@@ -167,6 +171,12 @@ pub struct Overview {
     /// The ranges by size and load. Only with key ranges or a policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ranges: Option<RangesOverview>,
+    /// Set while ranges stay in their regions, because the catalog was rebuilt or recovered and may lack their rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub doubt: Option<DoubtOverview>,
+    /// The catalog's revision, if the nodes are to remember its rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) revision: Option<u64>,
     /// The rules, in the order of their spans.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<RuleOverview>,

@@ -6,6 +6,7 @@ use logdrive::api::Error;
 use logdrive::levels;
 use serde::{Deserialize, Serialize};
 
+use crate::doubt::CustodyStep;
 use crate::operation::{Change, Operation, Outcome};
 use crate::record::{GroupRecord, NodeRecord};
 use crate::rule::Rule;
@@ -25,8 +26,11 @@ pub enum Command {
     /// Proposed by the nodes.
     Update(Update),
     /// The last entry of a restored catalog: pass it as [`RestoreOptions::system_entry`](logdrive::runtime::RestoreOptions::system_entry).
-    /// The catalog forgets the old nodes and their operations, and indexes the groups again.
+    /// The catalog forgets the old nodes and their operations, and the rules, and indexes the groups again.
     Restored,
+    /// The same, but the rules stay: see [`restore_rules`](crate::restore_rules). From feature level 8 on.
+    #[doc(hidden)]
+    RestoredWithRules,
 }
 
 impl Command {
@@ -38,7 +42,9 @@ impl Command {
     /// Fails if a build of a cluster at this level could apply it differently.
     pub(crate) fn check_level(&self, present: u16) -> Result<(), Error> {
         let level = match self {
+            Command::Request(request) if request.confirms_rules => levels::KEPT_RULES,
             Command::Request(request) if !request.rules.is_empty() => levels::REGIONS,
+            Command::RestoredWithRules => levels::KEPT_RULES,
             Command::Request(request) if request.is_paused.is_some() => levels::HISTORIES,
             Command::Request(request) if request.needs_level_6() => levels::KEY_RANGES,
             _ => 0,
@@ -75,6 +81,9 @@ pub struct Request {
     /// Each replaces the earlier rules within its span. The catalog then splits and moves the ranges by itself. From feature level 7 on.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<Rule>,
+    /// Ends a [doubt](crate::Overview::doubt): the rules hold as they are, and ranges without one may go anywhere. From feature level 8 on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub confirms_rules: bool,
     /// Groups that have no replica left after a recovery. Nodes stop routing to them. From feature level 6 on.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -125,6 +134,9 @@ pub struct Update {
     /// It comes from the leader of its groups. The reply lists those that it has to report again.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_report: bool,
+    /// From feature level 8 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) custody: Option<CustodyStep>,
     /// What the policy has decided.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) steps: Vec<Step>,
@@ -196,4 +208,8 @@ pub enum Refusal {
     NoSuchRegion { region: String },
     #[error("a rule begins or ends between groups {group} and {upper}: give both one rule first")]
     AcrossRules { group: u64, upper: u64 },
+    #[error(
+        "groups {group} and {upper} are in different regions, and the rules are in doubt: set or confirm those first"
+    )]
+    AcrossHomes { group: u64, upper: u64 },
 }

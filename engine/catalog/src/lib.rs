@@ -39,6 +39,7 @@
 //!   tells the catalog.
 //! - `agent`: a node's part in all this, free of I/O. `service` connects it to a running engine, or to the simulator.
 //! - `plan`: the planner, on request, under a `policy`, or by the rules of regions.
+//! - `doubt`, `restore`: how rules outlast a rebuild, a recovery and a restore.
 //! - `client`: requests and feeds by key, and the ranges' part in a forced recovery.
 //!
 //! Deliberately absent: transactions across ranges, and moves, splits or merges without a request, a policy or a rule. Node and group ids are
@@ -50,6 +51,7 @@ mod client;
 mod command;
 mod directory;
 mod disk;
+mod doubt;
 mod exchange;
 mod index;
 mod journal;
@@ -64,6 +66,7 @@ mod probe;
 mod query;
 mod record;
 mod reporter;
+mod restore;
 mod rule;
 mod service;
 mod snapshot;
@@ -86,6 +89,7 @@ pub use command::{Command, Refusal, Reply, Request, Update};
 pub use directory::Directory;
 #[doc(hidden)]
 pub use disk::HostedGroup;
+pub use doubt::DoubtOverview;
 pub use keys::{Key, Keys};
 use logdrive::LogIndex;
 use logdrive::api::ReadPolicy;
@@ -97,7 +101,12 @@ pub use options::Options;
 pub use plan::{Goal, Move, Plan, PlanError, place, plan};
 pub use policy::Policy;
 pub use record::{GroupRecord, NodeRecord};
+#[doc(hidden)]
+pub use restore::restore_wrapped_rules;
+pub use restore::{RestoreRulesError, restore_rules};
 pub use rule::{Rule, RuleOverview};
+#[doc(hidden)]
+pub use rule::{RuleEffect, RuleMove};
 pub use service::CatalogService;
 #[doc(hidden)]
 pub use service::{Host, HostFuture, HostReply};

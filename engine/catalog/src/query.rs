@@ -26,6 +26,8 @@ pub(crate) enum Query {
     Excerpt,
     /// The [`Changes`] for a copy of the groups. Positions mean something only to the replica that gave them.
     Changes(Position),
+    /// The [`Disputes`](crate::doubt::Disputes) from this group on.
+    Disputes(u64),
     /// One [round](crate::plan::Round) of the policy.
     Plan(Box<Situation>),
 }
@@ -72,7 +74,12 @@ impl Catalog {
             }
             Some(Query::Excerpt) => to_json(&self.excerpt()),
             Some(Query::Changes(position)) => to_json(&self.changes(position)),
-            Some(Query::Plan(situation)) => to_json(&crate::plan::round(self, &situation)),
+            Some(Query::Plan(situation)) => {
+                let mut round = crate::plan::round(self, &situation);
+                round.steps.retain(|step| self.keeps_home(&step.change, step.copies.as_deref()));
+                to_json(&round)
+            }
+            Some(Query::Disputes(first)) => to_json(&self.disputes(first)),
             None => Vec::new(),
         }
     }

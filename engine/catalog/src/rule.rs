@@ -1,6 +1,7 @@
 //! Rules: the regions in which a span of keys or slots lives.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::ops::Range;
 
 use logdrive::api::KeyRange;
@@ -46,6 +47,24 @@ impl Rule {
         self.voters.iter().chain(&self.copies)
     }
 
+    /// The part of it that lies in `keys`.
+    pub(crate) fn within(&self, keys: &Keys) -> Option<Rule> {
+        let start = (&self.keys.start).max(&keys.start);
+        let end = self.keys.end.iter().chain(&keys.end).min();
+        end.is_none_or(|end| start < end)
+            .then(|| Rule { keys: Keys { start: start.clone(), end: end.cloned() }, ..self.clone() })
+    }
+
+    /// Its span in words.
+    pub(crate) fn span(&self, has_keys: bool) -> String {
+        let slot = |key: Option<&Key>| key.and_then(Key::slot).unwrap_or(SLOTS);
+        let Keys { start, end } = &self.keys;
+        match has_keys {
+            true => format!("keys {}", self.keys),
+            false => format!("slots {}-{}", slot(Some(start)), slot(end.as_ref()).saturating_sub(1)),
+        }
+    }
+
     /// Says what is wrong with it, apart from regions that do not exist.
     pub(crate) fn check(&self, has_keys: bool) -> Result<(), String> {
         let (Keys { start, end }, replicas) = (&self.keys, usize::from(self.replicas));
@@ -77,11 +96,50 @@ impl Rule {
     }
 }
 
+/// Its regions, without its span.
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.voters.join(","), self.replicas) {
+            _ if self.voters.is_empty() => f.write_str("voters in any region"),
+            (regions, 1) => write!(f, "1 voter in {regions}"),
+            (regions, replicas) => write!(f, "{replicas} voters in {regions}"),
+        }?;
+        self.leader.iter().try_for_each(|region| write!(f, " led from {region}"))?;
+        if self.copies.is_empty() { Ok(()) } else { write!(f, " and copies in {}", self.copies.join(",")) }
+    }
+}
+
+/// What a change of the rules would do.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct RuleEffect {
+    /// The parts of earlier rules that end, each with its span in words.
+    pub replaces: Vec<(String, Rule)>,
+    /// The ranges that change their regions, or become free to.
+    pub moves: Vec<RuleMove>,
+}
+
+/// Ranges that go the same way. One that has to split first counts in full.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct RuleMove {
+    /// Where they are, in words.
+    pub from: String,
+    /// Where they go.
+    pub to: String,
+    /// Their number.
+    pub ranges: u64,
+    /// The size of one replica of each; 0 without a policy.
+    pub bytes: u64,
+}
+
 /// Invariant: ascending, disjoint, and each with voters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Rules(Vec<Rule>);
 
 impl Rules {
+    pub(crate) const NONE: &Rules = &Rules(Vec::new());
+
     pub(crate) fn all(&self) -> &[Rule] {
         &self.0
     }
@@ -102,6 +160,21 @@ impl Rules {
         kept.extend((!rule.voters.is_empty()).then_some(rule));
         kept.sort_by(|a, b| a.keys.start.cmp(&b.keys.start));
         self.0 = kept;
+    }
+
+    pub(crate) fn clear(&mut self, keys: &Keys) {
+        self.set(Rule::for_keys(&keys.start, keys.end.as_deref(), &[]));
+    }
+
+    /// Whether each of these keys has a rule.
+    pub(crate) fn cover(&self, keys: &Keys) -> bool {
+        let mut next = Some(&keys.start);
+        for rule in &self.0[self.overlapping(keys)] {
+            if next.is_some_and(|key| rule.keys.contains(key)) {
+                next = rule.keys.end.as_ref();
+            }
+        }
+        next.is_none_or(|key| !keys.contains(key))
     }
 
     /// The positions of the rules that share a key with `keys`.
@@ -160,15 +233,7 @@ impl RuleOverview {
     const PROBLEMS_MAX: usize = 4;
 
     pub(crate) fn new(rule: &Rule, has_keys: bool) -> RuleOverview {
-        let slot = |key: Option<&Key>| key.and_then(Key::slot).unwrap_or(SLOTS);
-        let span = match has_keys {
-            true => format!("keys {}", rule.keys),
-            false => format!(
-                "slots {}-{}",
-                slot(Some(&rule.keys.start)),
-                slot(rule.keys.end.as_ref()).saturating_sub(1)
-            ),
-        };
+        let span = rule.span(has_keys);
         RuleOverview { rule: rule.clone(), span, ranges: 0, unmet: 0, problems: Vec::new(), in_one_zone: 0 }
     }
 

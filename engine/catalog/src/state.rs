@@ -1,5 +1,7 @@
 //! The replicated state.
 
+mod custody;
+mod homes;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,6 +12,7 @@ use logdrive_shard::{GroupId, VOTERS_MAX};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, Refusal, Reply, Request, Step, Update};
+use crate::doubt::Custody;
 use crate::index::{Derived, Index};
 use crate::operation::{Change, Operation, Outcome, Phase};
 use crate::record::{GroupRecord, NodeRecord, Stage, Usage};
@@ -60,6 +63,8 @@ pub struct Catalog {
     /// `None` until the first is set. From then on, the planner decides about all copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rules: Option<Rules>,
+    #[serde(default, skip_serializing_if = "Custody::is_default")]
+    pub(crate) custody: Custody,
     #[serde(skip)]
     pub(crate) derived: Derived,
 }
@@ -179,6 +184,7 @@ impl Catalog {
             }
             Command::Update(update) => self.update(update),
             Command::Restored => self.forget_cluster(),
+            Command::RestoredWithRules => self.restore_with_rules(),
         }
         self.advance();
         Ok(started)
@@ -203,6 +209,7 @@ impl Catalog {
             removed: self.removed.clone(),
             lost: self.lost.clone(),
             rules: self.rules.clone(),
+            custody: self.custody.clone(),
             derived: Derived::default(),
             ..*self
         }
@@ -355,6 +362,7 @@ impl Catalog {
         self.recalls += 1;
         self.requests.clear();
         (self.is_pinned, self.is_paused, self.replicas, self.rules) = (false, false, None, None);
+        self.custody.doubt = None;
         // The slots or keys of a lost group need an owner in the new cluster too.
         self.operations.retain(|operation| {
             !operation.has_ended()
@@ -391,6 +399,7 @@ impl Catalog {
                 self.enter(group, record);
             }
         }
+        update.custody.into_iter().for_each(|step| self.take_custody_step(step));
         let indexed = self.groups.range(..CATALOG_GROUPS.start).next_back().map_or(0, |(id, _)| *id);
         self.last_group = self.last_group.max(update.last_group).max(indexed);
         self.queues_splits |= update.queues_splits;

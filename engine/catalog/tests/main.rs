@@ -9,6 +9,7 @@ mod interruptions;
 mod ledger;
 mod maintenance;
 mod nodes;
+mod old_routes;
 mod plans;
 mod ranges;
 mod state;

@@ -46,6 +46,9 @@ fn catalog_and_programs_go_on_after_a_recovery_under_faults() {
         "rows: written afterwards",
         "rows: ranges changed afterwards",
         "backups taken after a recovery",
+        "rules: inherited",
+        "rules: trusted",
+        "rules: confirmed",
     ];
     cover(0..20, |round| plan(2 * round, "--recover --regions --backups --ticks 1000"), &wanted);
 }
@@ -53,7 +56,8 @@ fn catalog_and_programs_go_on_after_a_recovery_under_faults() {
 #[test]
 #[ignore = "long"]
 fn catalog_and_programs_go_on_after_a_restore() {
-    let wanted = ["rows: restored", "rows: old ids repeated", "rows: ranges changed afterwards"];
+    let wanted =
+        ["rows: restored", "rules: restored", "rows: old ids repeated", "rows: ranges changed afterwards"];
     cover(0..20, |seed| plan(seed, "--restore --regions --ticks 600"), &wanted);
 }
 

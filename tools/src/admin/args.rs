@@ -5,6 +5,7 @@ use std::time::Duration;
 use logdrive_server::base::failure::Failure;
 use logdrive_server::base::units;
 
+use super::client::login::given_options;
 use super::cluster::{ClusterClient, Deadline};
 
 /// The default value of `--wait`, in seconds.
@@ -25,6 +26,11 @@ pub(crate) struct CommonArgs {
 }
 
 impl CommonArgs {
+    /// A command to paste, with the address and the login options of this one.
+    pub(crate) fn command(&self, words: impl std::fmt::Display) -> String {
+        format!("`logdrive {words} --addr {}{}`", self.addr, given_options())
+    }
+
     pub(crate) fn cluster(&self) -> Result<ClusterClient, Failure> {
         ClusterClient::find(&self.addr, Duration::from_millis(self.timeout_ms))
     }
@@ -47,6 +53,13 @@ impl Wait {
     pub(crate) fn deadline(&self) -> Deadline {
         Deadline::after(Duration::from_secs(self.wait.unwrap_or(0)))
     }
+}
+
+/// Asks whether to go on. The caller has checked that somebody can answer.
+pub(crate) fn is_confirmed(warning: impl std::fmt::Display) -> bool {
+    logdrive_server::base::output::note(format_args!("{warning} Type yes to go on:"));
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).is_ok() && answer.trim() == "yes"
 }
 
 /// Node ids start at 1.

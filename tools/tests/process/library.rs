@@ -271,11 +271,14 @@ fn key_ranges_are_operated_with_the_stock_commands() {
 
     (2..=4).for_each(|id| shelf.node(id).kill());
     assert_has(&shelf.stock(5, "doctor --timeout-ms 2000"), &["`shelf serve --config FILE`"]);
-    shelf.until_done("recover --lost 2,3,4 --dry-run");
     assert_has(
-        &shelf.stock(5, "recover --lost 2,3,4 --yes"),
-        &[r#"the keys "medlar".."t\x00\x1b" stay down"#],
+        &shelf.until_done("recover --lost 2,3,4 --dry-run"),
+        &[r#""".."medlar""#, r#"NO SURVIVOR has the keys "medlar".."t\x00\x1b""#],
     );
+    let done = shelf.stock(5, "recover --lost 2,3,4 --yes");
+    assert_has(&done, &[r#"the keys "medlar".."t\x00\x1b" stay down"#]);
+    let advised = Vec::from_iter(done.split('`').filter(|it| it.contains(" --addr ")));
+    assert!(advised.len() == 3 && advised.iter().all(|it| it.contains("--user 'root'")), "{done}");
     assert_eq!(shelf.ask("get apple"), "ripe");
     for command in ["status", "doctor"] {
         let printed = shelf.until_exit(5, command, r#"no group for the keys "medlar".."t\x00\x1b""#);

@@ -52,6 +52,7 @@ mod replicas;
 mod resize;
 mod restore;
 mod room;
+mod rules;
 mod secured;
 mod sleepers;
 mod snapshot;

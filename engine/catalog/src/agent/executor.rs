@@ -26,7 +26,9 @@ impl Agent {
             return;
         };
         let oldest = self.own.leads.range(CATALOG_GROUPS).next().map(|(group, _)| *group);
-        if let Some(replaced) = oldest.filter(|_| oldest < self.own.catalog) {
+        // Its successor may still need its rules.
+        let is_needed = self.directory.overview.iter().flat_map(|it| &it.doubt).any(|it| it.source.is_none());
+        if let Some(replaced) = oldest.filter(|_| oldest < self.own.catalog && !is_needed) {
             self.operate(Job::Retire, replaced, GroupOperation::Remove);
         }
         self.own.outcomes.retain(|id, _| running.iter().any(|operation| operation.id == *id));

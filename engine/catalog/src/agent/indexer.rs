@@ -29,6 +29,7 @@ impl Agent {
         let (unowned, gaps_due) = self.gaps.unowned(now, catalog, &self.options);
         let reports = self.reports();
         let mut update = self.missing_from(catalog, &reports);
+        self.guard_rules(catalog, &reports, &mut update);
         let ids = if self.options.has_keys { IDS_PER_CATALOG_OF_KEYS } else { IDS_PER_CATALOG };
         let reserved = self.options.groups + (group.0 - CATALOG_GROUPS.start) * ids;
         update.last_group = if catalog.last_group < reserved { reserved } else { 0 };
@@ -82,6 +83,8 @@ impl Agent {
                     .outcomes
                     .extend(bulletin.outcomes.clone().into_iter().filter(|(id, _)| is_awaited(*id)));
             }
+            // A rebuilt catalog has never heard the nodes that are down.
+            record.region = record.region.or_else(|| self.directory.regions.get(&node).cloned());
             if known != Some(&record) {
                 update.nodes.insert(node, Some(record));
             }

@@ -11,6 +11,7 @@
 mod executor;
 mod founding;
 mod gaps;
+mod heritage;
 mod indexer;
 mod stalls;
 
@@ -108,6 +109,7 @@ pub struct Agent {
     catalog: Option<Catalog>,
     /// The ranges of `catalog`, if it has keys or a policy.
     ranges: Option<RangesOverview>,
+    heir: heritage::Heir,
     gaps: gaps::Gaps,
     /// What the planner has found about the rules of `catalog`.
     findings: Vec<RuleOverview>,
@@ -152,6 +154,7 @@ impl Agent {
             exchange: Exchange::new(options.node),
             catalog: None,
             ranges: None,
+            heir: heritage::Heir::default(),
             gaps: gaps::Gaps::default(),
             findings: Vec::new(),
             started: None,
@@ -174,6 +177,10 @@ impl Agent {
     pub fn set_level(&mut self, level: u16) {
         if !self.has_limits && level >= levels::KEY_RANGES {
             (self.has_limits, self.published, self.due) = (true, None, Moment(0));
+        }
+        if !self.heir.has_level && level >= levels::KEPT_RULES {
+            self.heir.has_level = true;
+            self.wake_if(!self.directory.regions.is_empty());
         }
         if level >= levels::REGIONS && self.own.region != self.options.region {
             (self.own.region, self.due) = (self.options.region.clone(), Moment(0));
@@ -364,7 +371,9 @@ impl Agent {
         self.due = self.tasks.values().copied().min().unwrap_or(Moment::NEVER);
         self.maybe_found();
         self.lead_catalog(now);
+        self.show_doubt(now);
         self.update_directory(now);
+        self.remember_rules();
         self.update_regions(now);
         self.run_operations();
         self.end_unowned_moves(now);

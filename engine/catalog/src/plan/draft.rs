@@ -100,7 +100,7 @@ impl<'a> Draft<'a> {
         let goal = Goal { down: situation.down.clone(), allows_zone_majority, ..Goal::default() };
         let Sites { sites, per_zone } = Sites::of(catalog, &goal, replicas).unwrap_or_else(|_| {
             // Rules have their own numbers of replicas.
-            let any = Sites::of(catalog, &goal, 1).ok().filter(|_| catalog.rules.is_some());
+            let any = Sites::of(catalog, &goal, 1).ok().filter(|_| catalog.rules_in_use().is_some());
             Sites { sites: any.map(|any| any.sites).unwrap_or_default(), per_zone: 0 }
         });
         let host = |site: Site| {

@@ -65,14 +65,12 @@ pub struct Move {
 
 /// Plans the moves after which every group has [`Catalog::replicas`] voters, all on nodes that are up and not draining, with a minority
 /// in any zone. Nodes get replicas and leaders in proportion to their weights, as far as the zones allow. It leaves out the groups that
-/// have a [`Rule`](crate::Rule), which the catalog places by itself.
+/// have a [`Rule`](crate::Rule) or whose rule is in doubt, which the catalog places by itself.
 pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
     let replicas = usize::from(catalog.replicas());
     let (mut layout, mut plan) = (empty_layout(catalog, goal, replicas)?, Plan::default());
     let up = |voters: &[u32]| voters.iter().filter(|node| !goal.down.contains(node)).count();
-    for (id, GroupRecord { voters, .. }) in
-        catalog.data_groups().filter(|(_, it)| catalog.rule_of(it).is_none())
-    {
+    for (id, GroupRecord { voters, .. }) in catalog.data_groups().filter(|(_, it)| !catalog.is_bound(it)) {
         if 2 * up(voters) > voters.len() {
             layout.add_group(id, voters)
         } else {

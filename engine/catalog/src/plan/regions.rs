@@ -24,8 +24,9 @@ pub(super) fn examine(
     repair: impl FnOnce(&mut Draft<'_>),
 ) -> bool {
     let catalog = draft.catalog;
-    let (Some(rules), Some(keys)) = (&catalog.rules, record.range()) else { return false };
-    let (overlapping, rule) = (rules.overlapping(&keys), catalog.rule_of(record));
+    let (Some(rules), Some(keys)) = (catalog.rules_in_use(), record.range()) else { return false };
+    let held = catalog.held_rule(record);
+    let (overlapping, rule) = (rules.overlapping(&keys), held.as_ref().or(catalog.placing_rule(record)));
     let problem = if let Some(bound) = rules.bound_inside(&keys) {
         let reason = "it reaches across the bound of a rule".to_owned();
         // A split that keeps failing must not keep it from its repair.
@@ -45,6 +46,7 @@ pub(super) fn examine(
         drop_copies(draft, group, record);
         None
     };
+    let problem = catalog.why_held(record).or(problem);
     let problem = problem.map(|problem| explain(draft, group, &problem));
     for found in &mut findings[overlapping] {
         found.ranges += 1;
@@ -89,7 +91,7 @@ pub(super) fn may_lead(catalog: &Catalog, record: &GroupRecord, node: u32) -> bo
 
 /// Whether a group's rule lets `to` replace the voter `gone`; `None` if it has no rule.
 pub(super) fn keeps_rule(catalog: &Catalog, record: &GroupRecord, gone: u32, to: u32) -> Option<bool> {
-    catalog.rule_of(record)?;
+    catalog.is_bound(record).then_some(())?;
     let others = Vec::from_iter(record.voters.iter().copied().filter(|node| *node != gone));
     Some(
         catalog.region_of(gone) == catalog.region_of(to)

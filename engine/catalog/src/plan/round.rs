@@ -52,7 +52,7 @@ pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
         }
     }
     let has_work =
-        !situation.lost.is_empty() || draining(catalog).next().is_some() || catalog.rules.is_some();
+        !situation.lost.is_empty() || draining(catalog).next().is_some() || catalog.rules_in_use().is_some();
     if situation.only_replaces && !has_work {
         return Round { is_outage, ..Round::default() };
     }
@@ -205,6 +205,7 @@ fn merge(draft: &mut Draft<'_>, group: u64, record: &GroupRecord) -> Option<()> 
         || other.copied_bytes() > UPPER_BYTES_MAX
         || !record.members().all(|node| takes(&node))
         || catalog.ends_at_rule(record)
+        || !catalog.may_join(record, other)
     {
         return None;
     }

@@ -3,6 +3,7 @@
 mod calls;
 mod cores;
 mod host;
+mod inquiry;
 mod ranges;
 mod runner;
 mod shared;
@@ -167,8 +168,8 @@ impl CatalogService {
         client.propose(group, &command.encode()).await
     }
 
-    /// Replaces a lost catalog with an empty one on up to three reachable nodes. It fills itself from the groups. Weights, drains and
-    /// queued moves are gone. If the old catalog regains a majority, it removes itself.
+    /// Replaces a lost catalog with an empty one on up to three reachable nodes. It fills itself from the groups, and inherits the rules.
+    /// Weights, drains and queued moves are gone. If the old catalog regains a majority, it removes itself.
     ///
     /// Call it only on a node that hears a majority of the nodes: two sides of a partition must not both rebuild.
     pub async fn rebuild(&self, client: &CoreClient) -> Result<GroupId, Error> {

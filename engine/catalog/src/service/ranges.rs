@@ -62,7 +62,7 @@ impl Ranges {
         let options = &self.shared.options;
         if let Some(patience) = options
             .patience()
-            .or((options.has_keys || catalog.rules.is_some()).then_some(Duration::MAX))
+            .or((options.has_keys || catalog.rules_in_use().is_some()).then_some(Duration::MAX))
             .filter(|_| catalog.queues_splits)
         {
             let new = || Schedule::new(options.policy.clone(), patience, options.groups);
@@ -87,7 +87,9 @@ impl Ranges {
             agent.set_room(self.host.room_bytes());
         }
         let is_reporting = self.report(agent);
-        self.plan(agent);
+        if !agent.is_checking_rules() {
+            self.plan(agent);
+        }
         is_reporting || self.is_planning || self.measurements > 0
     }
 

@@ -13,6 +13,7 @@ use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 use super::calls::{Results, inspect, read};
 use super::cores::even_cores;
 use super::host::Host;
+use super::inquiry::Inquiry;
 use super::ranges::Ranges;
 use super::shared::Shared;
 use crate::agent::{Action, Agent, Peer, Task};
@@ -98,7 +99,7 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
         host,
     };
     runner.survey().await;
-    let mut has_work = false;
+    let (mut has_work, mut inquiry) = (false, Inquiry::new());
     while !runner.host.is_stopping() {
         runner.shared.level.store(runner.host.level(), std::sync::atomic::Ordering::Relaxed);
         runner.watch_groups().await;
@@ -113,6 +114,7 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
         runner.collect();
         runner.watch_nodes();
         runner.watch_catalog().await;
+        inquiry.poll(&runner.host, &mut runner.agent);
         let plans = runner.shared.options.patience().is_some() && runner.host.level() >= levels::KEY_RANGES;
         has_work = (runner.reports() || plans || runner.ranges.has_schedule())
             && runner.ranges.poll(&mut runner.agent);

@@ -58,6 +58,7 @@ impl Catalog {
         for (node, draining) in request.draining {
             self.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode { node })?.draining = draining;
         }
+        self.custody.doubt.take_if(|_| request.confirms_rules);
         request.rules.into_iter().try_for_each(|rule| self.set_rule(rule))?;
         self.forget(&request.lost_groups, &request.lost_nodes);
         let mut busy = self.busy_groups();
@@ -78,8 +79,9 @@ impl Catalog {
         if let Some(region) = rule.regions().find(|region| !exists(region)) {
             return Err(Refusal::NoSuchRegion { region: region.clone() });
         }
+        let open = self.decide_span(&rule.keys);
         self.rules.get_or_insert_default().set(rule);
-        match self.rules().len() {
+        match self.rules().len().max(open / 2) {
             ..=RULES_MAX => Ok(()),
             _ => Err(Refusal::BadRule { why: format!("a cluster may have at most {RULES_MAX} rules") }),
         }
@@ -139,6 +141,11 @@ impl Catalog {
             }
             Change::Merge { group, upper } if self.ends_at_rule(&before) => {
                 return Err(Refusal::AcrossRules { group, upper });
+            }
+            Change::Merge { group, upper }
+                if self.custody.doubt.is_some() && !self.may_join(&before, self.record(upper)?) =>
+            {
+                return Err(Refusal::AcrossHomes { group, upper });
             }
             _ => {}
         }

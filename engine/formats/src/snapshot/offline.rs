@@ -279,7 +279,7 @@ impl Examined {
     }
 
     fn check_chunks(&mut self, image: &Image<'_>, header: &SnapshotHeader) {
-        let mut content = Content { decoder: Decoder::new(), sessions: Vec::new(), scratch: Vec::new() };
+        let mut content = Content::keeping(header.sessions_bytes);
         // The overall checksums are meaningful only if every chunk is intact.
         let mut is_whole = true;
         for number in 0..header.chunks() {
@@ -305,7 +305,7 @@ impl Examined {
         if let Err(kind) = content.decoder.finish(header) {
             return self.damaged(0, kind);
         }
-        let (table, _) = super::format::split_outcomes(&content.sessions);
+        let (table, _) = super::format::split_outcomes(&content.kept);
         match SessionTable::decode(table) {
             Ok(table) => self.sessions = Some(table.len() as u64),
             // An engine without sessions writes none.
@@ -315,13 +315,33 @@ impl Examined {
     }
 }
 
+/// The machine's state in a snapshot that fits in memory. `chunks` is all that follows the header.
+#[doc(hidden)]
+pub fn state_in(header: &SnapshotHeader, mut chunks: &[u8]) -> Result<Vec<u8>, DamageKind> {
+    let mut content = Content::keeping(header.content_bytes);
+    for number in 0..header.chunks() {
+        let len = header.len_of(number) as usize;
+        content.take(header, &chunks[..len.min(chunks.len())])?;
+        chunks = chunks.get(header.chunk_bytes as usize..).unwrap_or_default();
+    }
+    content.decoder.finish(header)?;
+    Ok(content.kept.get(header.sessions_bytes as usize..).unwrap_or_default().to_vec())
+}
+
 struct Content {
     decoder: Decoder,
-    sessions: Vec<u8>,
+    /// The start of the content, up to `kept_max`.
+    kept: Vec<u8>,
+    kept_max: usize,
     scratch: Vec<u8>,
 }
 
 impl Content {
+    fn keeping(bytes: u64) -> Content {
+        let kept_max = usize::try_from(bytes).unwrap_or(usize::MAX);
+        Content { decoder: Decoder::new(), kept: Vec::new(), kept_max, scratch: Vec::new() }
+    }
+
     fn take(&mut self, header: &SnapshotHeader, chunk: &[u8]) -> Result<(), DamageKind> {
         let payload = self.decoder.push(header, chunk)?;
         let mut rest = &chunk[payload];
@@ -329,8 +349,8 @@ impl Content {
             self.scratch.clear();
             let taken = self.decoder.content(header, rest, &mut self.scratch)?;
             rest = &rest[taken..];
-            let missing = usize::try_from(header.sessions_bytes).unwrap_or(usize::MAX) - self.sessions.len();
-            self.sessions.extend_from_slice(&self.scratch[..missing.min(self.scratch.len())]);
+            let missing = self.kept_max - self.kept.len();
+            self.kept.extend_from_slice(&self.scratch[..missing.min(self.scratch.len())]);
         }
         Ok(())
     }

@@ -93,6 +93,12 @@ impl Reader {
         &self.manifest.groups
     }
 
+    /// The keys or slots that a group had at the cut, from feature level 7 on.
+    #[doc(hidden)]
+    pub fn span(&self, group: GroupId) -> Option<&crate::wire::maintenance::common::Span> {
+        self.manifest.proof.spans.get(&group)
+    }
+
     /// The file of a piece. That of a snapshot is an ordinary snapshot file.
     pub fn path(&self, key: &GroupKey, piece: &Piece) -> PathBuf {
         self.lone.as_ref().map_or_else(|| self.folder.join(piece.name(key.owner())), |(file, _)| file.clone())

@@ -60,6 +60,16 @@ impl StateReader {
         Ok(has_more.then_some(&self.buffer))
     }
 
+    /// Reads the machine's whole state into memory.
+    pub fn into_state(mut self) -> Result<Vec<u8>, ArchiveError> {
+        let mut chunks = Vec::new();
+        while let Some(bytes) = self.next_bytes()? {
+            chunks.extend_from_slice(bytes);
+        }
+        crate::snapshot::offline::state_in(&self.header, &chunks)
+            .map_err(|kind| Flaw::malformed(kind).at(&self.path))
+    }
+
     /// The writer has checked the chunks of these very bytes, so the file's checksum is enough.
     pub(super) fn advance(&mut self) -> Result<bool, Flaw> {
         if self.bytes_left == 0 && self.crc != self.expected_crc {

@@ -1,5 +1,7 @@
 //! Where a backup's groups go. Every node works this out alone, and gets the same result.
 
+use std::collections::BTreeMap;
+
 use logdrive_shard::{GroupId, LogEnd, Membership, NodeId, Random};
 
 use super::error::RestoreError;
@@ -21,6 +23,8 @@ pub(super) struct Layout {
     /// Ascending.
     nodes: Vec<NodeId>,
     replicas: usize,
+    /// The groups whose voters were given. Each list is a part of `nodes`.
+    chosen: BTreeMap<GroupId, Vec<NodeId>>,
     placement: Placement,
 }
 
@@ -29,6 +33,7 @@ impl Layout {
         settings: &NodeSettings,
         backup: &BackupInfo,
         replicas: Option<usize>,
+        voters: &BTreeMap<GroupId, Vec<NodeId>>,
     ) -> Result<Layout, RestoreError> {
         let mut nodes: Vec<NodeId> = settings.nodes.iter().map(|peer| peer.node).collect();
         nodes.sort_unstable();
@@ -48,8 +53,14 @@ impl Layout {
         if !(1..=nodes.len()).contains(&replicas) {
             return Err(RestoreError::Replicas { replicas, nodes: nodes.len() });
         }
+        let among =
+            |voters: &[NodeId]| Vec::from_iter(nodes.iter().copied().filter(|it| voters.contains(it)));
+        let chosen = BTreeMap::from_iter(voters.iter().map(|(group, voters)| (*group, among(voters))));
+        if chosen.values().any(Vec::is_empty) {
+            return Err(RestoreError::Replicas { replicas: 0, nodes: nodes.len() });
+        }
         let placement = Placement::round_robin(settings.groups, settings.cores);
-        Ok(Layout { backup: backup.clone(), cluster, nodes, replicas, placement })
+        Ok(Layout { backup: backup.clone(), cluster, nodes, replicas, chosen, placement })
     }
 
     /// Equal on nodes that write the same groups with the same members.
@@ -58,16 +69,21 @@ impl Layout {
         let entry = crc32c::crc32c(system_entry);
         let numbers = [cluster, unix_ms, checksum.into(), self.cluster, self.replicas as u64, entry.into()];
         let numbers = numbers.into_iter().chain(self.nodes.iter().map(|node| node.0.into()));
-        numbers.fold(0, |mixed, number| Random::new(mixed ^ number).next_u64())
+        let chosen = self
+            .chosen
+            .iter()
+            .flat_map(|(group, voters)| voters.iter().map(|node| group.0 << 32 | u64::from(node.0)));
+        numbers.chain(chosen).fold(0, |mixed, number| Random::new(mixed ^ number).next_u64())
     }
 
-    /// Groups take the nodes in turn. System groups go where group 1 is.
+    /// Unless their voters were given, groups take the nodes in turn. System groups have the turn of group 1.
     pub(super) fn members(&self, group: GroupId) -> Membership {
         let (turn, count) = (if is_system_group(group) { 0 } else { group.0 - 1 }, self.nodes.len() as u64);
         let mut voters: Vec<NodeId> =
             (turn..).take(self.replicas).map(|at| self.nodes[(at % count) as usize]).collect();
         voters.sort_unstable();
-        Membership::founding(&voters).expect("the nodes of the settings were checked")
+        Membership::founding(self.chosen.get(&group).unwrap_or(&voters))
+            .expect("the nodes of the settings were checked")
     }
 
     pub(super) fn core(&self, group: GroupId, origin: Option<&GroupOrigin>) -> CoreId {

@@ -7,10 +7,11 @@ mod error;
 mod group;
 mod layout;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, NodeId};
 use logdrive_wal::offline::check_extent;
 use logdrive_wal::{Disk, DiskBackend, DurableWrites, Extent, RingDisk, RingOptions};
 
@@ -48,6 +49,9 @@ pub struct RestoreOptions {
     pub backup: Option<u64>,
     /// The number of voters of each group. Default: all nodes, as in a bootstrap.
     pub replicas: Option<usize>,
+    /// The voters of some groups, in place of `replicas`. Only nodes of the settings count.
+    #[doc(hidden)]
+    pub voters: BTreeMap<GroupId, Vec<NodeId>>,
     /// A payload that each [system group](crate::api::SYSTEM_GROUPS) applies last. With the catalog, pass its encoded `Command::Restored`.
     pub system_entry: Option<Vec<u8>>,
     /// This node's other drives, as in [`StartOptions::directories`](crate::runtime::StartOptions::directories).
@@ -90,7 +94,7 @@ pub fn restore(
     let wanted = Wanted::new(&settings.dir, &options.directories).map_err(StartError::from)?;
     check_wanted(settings, &wanted).map_err(StartError::from)?;
     let reader = Reader::open(backups, options.backup)?;
-    let layout = Layout::new(settings, reader.info(), options.replicas)?;
+    let layout = Layout::new(settings, reader.info(), options.replicas, &options.voters)?;
     let groups = reader.groups().iter().map(|group| new_group(&layout, options, group));
     let (own, others): (Vec<_>, Vec<_>) = groups.partition(|group| group.members.contains(settings.node));
     let mut restored = Restored {
@@ -213,7 +217,7 @@ pub fn restore_core(
     log: impl Disk,
 ) -> Result<PathBuf, RestoreError> {
     let reader = Reader::open(backups, options.backup)?;
-    let layout = Layout::new(settings, reader.info(), options.replicas)?;
+    let layout = Layout::new(settings, reader.info(), options.replicas, &options.voters)?;
     let groups = Vec::from_iter(reader.groups().iter().map(|group| new_group(&layout, options, group)));
     let own = Vec::from_iter(groups.iter().filter(|NewGroup { members, replica, .. }| {
         members.contains(settings.node) && layout.core(replica.group, replica.origin.as_ref()) == core

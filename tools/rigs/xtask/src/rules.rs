@@ -83,7 +83,7 @@ const LAYERS: &[(&str, &str)] = &[
 
 /// Each is one module whose files import from its top file, which in turn uses them.
 const CYCLES: &[(&str, &str)] = &[
-    ("engine/catalog/src/agent", "executor indexer mod stalls"),
+    ("engine/catalog/src/agent", "executor heritage indexer mod stalls"),
     ("engine/kv/src", "pack pack/parts"),
     ("engine/kv/src/stored", "layout mod staging working_set"),
     ("engine/kv/src", "table table/overlay table/saving"),
@@ -95,7 +95,7 @@ const CYCLES: &[(&str, &str)] = &[
          connection/request_order",
     ),
     ("tools/server/src/config", "mod node"),
-    ("tools/server/src/diagnosis", "collections consensus mod network placement resources settings timing"),
+    ("tools/server/src/diagnosis", "collections consensus doubt mod network placement resources settings timing"),
     ("tools/server/src/node/monitor", "metrics mod page routes"),
     ("tools/server/src/dev", "layout mod node watch"),
     ("tools/src/admin/doctor", "mod replicas"),

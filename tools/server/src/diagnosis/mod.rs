@@ -8,6 +8,7 @@ pub mod checklist;
 pub mod clocks;
 mod collections;
 mod consensus;
+mod doubt;
 pub mod fitness;
 mod network;
 pub mod placement;
@@ -329,6 +330,7 @@ pub fn diagnose(cluster: &Cluster) -> Vec<Finding> {
         collections::RULES,
         settings::RULES,
         consensus::RULES,
+        doubt::RULES,
         placement::RULES,
     ];
     let mut findings: Vec<Finding> = rules.into_iter().flatten().filter_map(|rule| rule(cluster)).collect();

@@ -4,12 +4,13 @@ use std::path::PathBuf;
 
 use logdrive::maintenance::archive::Reader;
 use logdrive::runtime::{RestoreError, RestoreOptions, restore};
+use logdrive_catalog::{RestoreRulesError, restore_rules};
 use serde_json::json;
 
 use super::failures::start_failure;
 use crate::base::backups::{self, Progress};
 use crate::base::failure::{Exit, Failure};
-use crate::base::output::{count, printable, say};
+use crate::base::output::{count, note, printable, say};
 use crate::base::units::Bytes;
 use crate::config::NodeConfig;
 
@@ -24,9 +25,12 @@ pub struct Args {
     /// Restore the backup with this number [default: the newest].
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
-    /// Give each group this many voters [default: all nodes of the configuration].
+    /// Give each group without a rule this many voters [default: all nodes of the configuration].
     #[arg(long, value_name = "N")]
     replicas: Option<usize>,
+    /// Drop the backup's rules, so that any node may get any keys. That is the default if no node has a region.
+    #[arg(long)]
+    without_rules: bool,
     /// Print JSON instead of text.
     #[arg(long)]
     json: bool,
@@ -37,6 +41,7 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
     let mut options = RestoreOptions::default();
     (options.backup, options.replicas) = (args.backup, args.replicas);
     options.system_entry = Some(logdrive_catalog::Command::Restored.encode());
+    let keeps_rules = place_by_rules(args, config, &mut options)?;
     options.directories = config.directories.clone();
     let (settings, mut progress) = (&config.engine, Progress::start());
     let restored =
@@ -57,6 +62,7 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
                 "node": node.0,
                 "groups": restored.groups,
                 "bytes": restored.bytes,
+                "keeps_rules": keeps_rules,
                 "was_done": restored.was_done,
             })
         ));
@@ -90,6 +96,32 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
         args.config.display(),
     ));
     Ok(Exit::Done)
+}
+
+/// Returns whether the new cluster has the backup's rules.
+fn place_by_rules(args: &Args, config: &NodeConfig, options: &mut RestoreOptions) -> Result<bool, Failure> {
+    if args.without_rules || !args.dir.is_dir() {
+        return Ok(false);
+    }
+    let refuse = |what: &str| {
+        let help = "nothing was written. To drop the rules and let keys go to any node, add --without-rules on all nodes";
+        Err(Failure::with_help(Exit::Refused, printable(what), help))
+    };
+    let regions = &config.monitoring.regions;
+    // Each node would then come to another layout.
+    let knows_only_own = config.engine.nodes.len() > 1 && regions.keys().eq([&config.engine.node.0]);
+    match restore_rules(&args.dir, regions, options) {
+        Err(RestoreRulesError::Archive(error)) => Err(backups::failure(error)),
+        Err(RestoreRulesError::NoHome { .. }) if regions.is_empty() => {
+            note("the backup's rules are dropped, because no node has a region");
+            Ok(false)
+        }
+        Err(_) if regions.is_empty() => Ok(false),
+        Ok(true) | Err(RestoreRulesError::NoHome { .. }) if knows_only_own => refuse(
+            "the backup has rules, so the configuration needs the `region` of each node under [[nodes]]",
+        ),
+        result => result.or_else(|error| refuse(&error.to_string())),
+    }
 }
 
 /// Refuses another program's backup. The restore reports one that cannot be read.

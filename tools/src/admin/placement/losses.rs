@@ -61,6 +61,16 @@ impl RecoveredCatalog {
         Ok(())
     }
 
+    /// Lets the catalog check its rules. Returns whether they stay in doubt.
+    pub(crate) fn await_verdict(&mut self) -> bool {
+        super::rules::await_verdict(&mut self.client);
+        self.client.overview.doubt.is_some()
+    }
+
+    pub(crate) fn rules_text(&self, common: &CommonArgs) -> String {
+        super::doubt::aftermath(&self.client.catalog, &self.client.overview, common)
+    }
+
     pub(crate) fn groups(&self) -> Vec<u64> {
         self.client.catalog.data_groups().map(|(group, _)| group).collect()
     }

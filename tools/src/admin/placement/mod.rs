@@ -1,6 +1,7 @@
 //! The commands that work through the catalog: `rebalance`, `rule`, and those of `group`, `node` and `cluster` that place groups.
 
 mod coverage;
+mod doubt;
 pub(crate) mod groups;
 pub(crate) mod losses;
 pub(crate) mod nodes;
@@ -236,7 +237,9 @@ pub(crate) fn rebuild(force: bool, common: &CommonArgs) -> Result<Exit, Failure>
     let (groups, missing) = (client.catalog.data_groups().count(), client.unindexed());
     let text = format!("the new catalog has {groups} groups; {missing} belong to groups without a leader\n");
     let mut report = json!(missing);
-    report["groups"] = json!(groups);
+    (report["groups"], report["rules"]) = (json!(groups), json!(client.catalog.rules()));
+    report["rules_in_doubt"] = json!(client.overview.doubt.is_some());
+    let text = text + &doubt::aftermath(&client.catalog, &client.overview, common);
     output::print(&if common.json { to_json(&report)? } else { text })?;
     Ok(if missing.is_none() { Exit::Done } else { Exit::Unhealthy })
 }

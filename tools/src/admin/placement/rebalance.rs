@@ -165,6 +165,7 @@ fn rebalance(
             help,
         ));
     }
+    super::doubt::doubt_text(&client.overview, common).lines().for_each(output::note);
     let mut request = client.request()?;
     (request.replicas, request.moves_max) = (options.replicas, options.moves);
     request.draining.extend(options.drain.iter().map(|node| (*node, true)));

@@ -1,20 +1,26 @@
-//! `logdrive rule`: sets, clears and lists the rules of regions.
+//! `logdrive rule`: sets, clears, confirms and lists the rules of regions.
 
+use std::io::IsTerminal;
 use std::ops::Range;
 use std::time::Duration;
 
 use logdrive::kv::slots::SLOTS;
-use logdrive_catalog::{Key, Rule, RuleOverview};
+use logdrive_catalog::{Key, Rule, RuleEffect, RuleMove, RuleOverview};
 use logdrive_server::base::failure::{Exit, Failure};
-use logdrive_server::base::output::{self, to_json};
+use logdrive_server::base::output::{self, count, printable, to_json};
 use logdrive_server::base::product::Keyspace;
+use logdrive_server::base::units::Bytes;
 use logdrive_server::diagnosis::placement::{rule_problems, zone_majority};
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::doubt::doubt_text;
 use super::groups::key;
-use super::{CatalogClient, OperationArgs};
-use crate::admin::args::CommonArgs;
+use super::{CatalogClient, INDEX_WAIT, OperationArgs, refused};
+use crate::admin::args::{CommonArgs, is_confirmed};
 use crate::admin::cluster::Deadline;
+
+/// How long `list` waits for the planner's first pass.
+const PASS_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
@@ -35,6 +41,8 @@ pub(crate) enum Command {
         #[arg(long, value_name = "REGION,...", value_delimiter = ',')]
         copies: Vec<String>,
         #[command(flatten)]
+        consent: Consent,
+        #[command(flatten)]
         operation: OperationArgs,
     },
     /// Take the rules off a span. Its ranges lose their copies, and their voters may go anywhere.
@@ -42,9 +50,18 @@ pub(crate) enum Command {
         #[command(flatten)]
         span: Span,
         #[command(flatten)]
+        consent: Consent,
+        #[command(flatten)]
         common: CommonArgs,
     },
-    /// List the rules, and say why any is not met. Exits with 5 in that case.
+    /// Accept the listed rules after the catalog was rebuilt or recovered, so that ranges may change their regions again.
+    Confirm {
+        #[command(flatten)]
+        consent: Consent,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// List the rules, and say why any is not met or in doubt. Exits with 5 in that case.
     List(CommonArgs),
 }
 
@@ -62,59 +79,135 @@ pub(crate) struct Span {
     slots: Option<Range<u16>>,
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct Consent {
+    /// Say which rules it would replace and which ranges would move, and change nothing.
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Do not ask first. It asks only if both input and output are a terminal, and never with --json.
+    #[arg(long)]
+    yes: bool,
+}
+
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
-        Command::Set {
-            span,
-            voters,
-            replicas,
-            leader,
-            copies,
-            operation: OperationArgs { wait, common },
-        } => {
-            let mut client = CatalogClient::open(common)?;
+        Command::Set { span, voters, replicas, leader, copies, consent, operation } => {
+            let client = CatalogClient::open(&operation.common)?;
             let mut rule = span.rule(client.keyspace)?;
             (rule.voters, rule.replicas) = (voters.clone(), *replicas);
             (rule.leader, rule.copies) = (leader.clone(), copies.clone());
-            submit(&mut client, &rule)?;
-            let is_met = follow(&mut client, &rule, *wait, common)?;
-            print(&client.overview.rules, common)?;
-            Ok(if is_met || *wait == 0 { Exit::Done } else { Exit::TimedOut })
+            change(client, Some(&rule), consent, operation.wait, &operation.common)
         }
-        Command::Clear { span, common } => {
-            let mut client = CatalogClient::open(common)?;
+        Command::Clear { span, consent, common } => {
+            let client = CatalogClient::open(common)?;
             let rule = span.rule(client.keyspace)?;
-            submit(&mut client, &rule)?;
-            print(&client.overview.rules, common).map(|()| Exit::Done)
+            change(client, Some(&rule), consent, 0, common)
+        }
+        Command::Confirm { consent, common } => {
+            change(CatalogClient::open(common)?, None, consent, 0, common)
         }
         Command::List(common) => {
-            let rules = CatalogClient::open(common)?.overview.rules;
-            print(&rules, common)?;
-            Ok(if rules.iter().all(RuleOverview::is_met) { Exit::Done } else { Exit::Unhealthy })
+            let (mut client, deadline) = (CatalogClient::open(common)?, Deadline::after(PASS_WAIT));
+            while client.overview.rules.iter().any(|found| found.ranges == 0) && deadline.pause() {
+                client.refresh()?;
+            }
+            print(&client, json!({}), common)?;
+            let is_met = client.overview.rules.iter().all(RuleOverview::is_met);
+            Ok(if is_met && client.overview.doubt.is_none() { Exit::Done } else { Exit::Unhealthy })
         }
     }
 }
 
-/// Returns once the overview lists the new rules.
-fn submit(client: &mut CatalogClient, rule: &Rule) -> Result<(), Failure> {
-    if client.level < logdrive::levels::REGIONS {
-        return Err(Failure::with_help(
-            Exit::Refused,
-            "rules need feature level 7",
-            "see `logdrive cluster upgrade`",
-        ));
-    }
+/// Sets a rule, or with `None` confirms all. The request fails if the rules have changed since their preview.
+fn change(
+    mut client: CatalogClient,
+    rule: Option<&Rule>,
+    consent: &Consent,
+    wait_s: u32,
+    common: &CommonArgs,
+) -> Result<Exit, Failure> {
     let mut request = client.request()?;
-    request.rules.push(rule.clone());
-    client.submit(&request)?;
-    let deadline = Deadline::after(client.patience);
-    client.refresh()?;
-    while !client.catalog.rules().iter().eq(client.overview.rules.iter().map(|found| &found.rule))
-        && deadline.pause()
-    {
-        client.refresh()?;
+    request.rules.extend(rule.cloned());
+    request.confirms_rules = rule.is_none() && client.overview.doubt.is_some();
+    let is_needed = rule.is_some() || request.confirms_rules;
+    let (level, what) = match rule {
+        Some(_) => (logdrive::levels::REGIONS, "rules need"),
+        None => (logdrive::levels::KEPT_RULES, "give all keys a rule instead: a confirmation needs"),
+    };
+    if is_needed && client.level < level {
+        let what = format!("{what} feature level {level}");
+        return Err(Failure::with_help(Exit::Refused, what, "see `logdrive cluster upgrade`"));
     }
-    Ok(())
+    let preview = client.catalog.clone().execute(logdrive_catalog::Command::Request(request.clone()));
+    preview.map_err(|refusal| refused(&refusal))?;
+    let effect = client.catalog.effect_of(rule);
+    let replaces = Vec::from_iter(effect.replaces.iter().map(|(_, rule)| rule));
+    let report = json!({ "replaces": replaces, "moves": effect.moves });
+    if consent.dry_run {
+        let text = effect_text(&effect) + "\nnothing was changed\n";
+        return output::print(&if common.json { to_json(&report)? } else { text }).map(|()| Exit::Done);
+    }
+    if is_needed {
+        if !common.json {
+            consent.ask(&effect)?;
+        }
+        client.submit(&request)?;
+        await_overview(&mut client)?;
+    }
+    let awaited = rule.filter(|rule| !rule.voters.is_empty());
+    let is_met = awaited.map_or(Ok(true), |rule| follow(&mut client, rule, wait_s, common))?;
+    print(&client, report, common)?;
+    Ok(if is_met || wait_s == 0 { Exit::Done } else { Exit::TimedOut })
+}
+
+impl Consent {
+    /// Says what will happen, and fails if the user declines.
+    fn ask(&self, effect: &RuleEffect) -> Result<(), Failure> {
+        output::note(effect_text(effect));
+        let is_harmless = effect.replaces.is_empty() && effect.moves.is_empty();
+        let can_ask = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+        if self.yes || is_harmless || !can_ask || is_confirmed("This takes effect at once.") {
+            return Ok(());
+        }
+        Err(Failure::with_help(Exit::Refused, "nothing was changed", "to go on, answer yes, or add --yes"))
+    }
+}
+
+fn effect_text(RuleEffect { replaces, moves, .. }: &RuleEffect) -> String {
+    let ranges = moves.iter().map(|planned| planned.ranges).sum();
+    let head = format!(
+        "this replaces {}, and may move {}",
+        count(replaces.len() as u64, "rule"),
+        count(ranges, "range")
+    );
+    let replaced = replaces.iter().map(|(span, rule)| format!("replaces the rule for {span}: {rule}"));
+    let moved = moves.iter().map(|RuleMove { from, to, ranges, bytes, .. }| {
+        let size = if *bytes > 0 { format!(" ({})", Bytes(*bytes)) } else { String::new() };
+        format!("moves {}{size} from {from} to {to}", count(*ranges, "range"))
+    });
+    replaced.chain(moved).fold(head, |text, line| text + "\n  " + &printable(&line))
+}
+
+/// Returns once the overview has the catalog's rules.
+fn await_overview(client: &mut CatalogClient) -> Result<(), Failure> {
+    let deadline = Deadline::after(client.patience);
+    loop {
+        client.refresh()?;
+        let CatalogClient { catalog, overview, .. } = &*client;
+        let has_rules = catalog.rules().iter().eq(overview.rules.iter().map(|found| &found.rule));
+        if (has_rules && (overview.doubt.is_none() || catalog.has_doubt())) || !deadline.pause() {
+            return Ok(());
+        }
+    }
+}
+
+/// Waits while the catalog checks its rules, as long as it answers.
+pub(super) fn await_verdict(client: &mut CatalogClient) {
+    let deadline = Deadline::after(INDEX_WAIT);
+    while client.overview.doubt.as_ref().is_some_and(|doubt| doubt.is_checking)
+        && deadline.pause()
+        && client.try_refresh().is_ok()
+    {}
 }
 
 /// Waits until a rule is met, and says what it waits for. Returns whether it is.
@@ -147,11 +240,15 @@ fn follow(
     }
 }
 
-fn print(rules: &[RuleOverview], common: &CommonArgs) -> Result<(), Failure> {
-    output::print(&match rules {
-        _ if common.json => to_json(&json!({ "rules": rules }))?,
-        [] => "there are no rules\n".to_owned(),
-        _ => text(rules),
+fn print(client: &CatalogClient, mut report: Value, common: &CommonArgs) -> Result<(), Failure> {
+    let rules = &client.overview.rules;
+    report["rules"] = json!(rules);
+    client.overview.doubt.iter().for_each(|doubt| report["doubt"] = json!(doubt));
+    let table = if rules.is_empty() { "there are no rules\n".to_owned() } else { text(rules) };
+    output::print(&if common.json {
+        to_json(&report)?
+    } else {
+        table + &doubt_text(&client.overview, common)
     })
 }
 
@@ -160,11 +257,11 @@ pub(super) fn text(rules: &[RuleOverview]) -> String {
     let mut rows =
         vec![["rule", "voters", "leader", "copies", "ranges", "state"].map(str::to_owned).to_vec()];
     let regions = |names: &[String]| {
-        if names.is_empty() { "-".to_owned() } else { output::printable(&names.join(",")) }
+        if names.is_empty() { "-".to_owned() } else { printable(&names.join(",")) }
     };
     rows.extend(rules.iter().map(|found @ RuleOverview { rule, .. }| {
         vec![
-            output::printable(&found.span),
+            printable(&found.span),
             format!("{} in {}", rule.replicas, regions(&rule.voters)),
             regions(rule.leader.as_slice()),
             regions(&rule.copies),

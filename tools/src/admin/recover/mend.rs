@@ -37,13 +37,13 @@ struct Difference {
 }
 
 /// Drops the lost groups from the catalog, gives their slots to new ones if that is wanted, and waits until it lists what the groups
-/// hold. Returns the number of replicas that groups should have.
+/// hold.
 pub(super) fn mend_catalog(
     common: &CommonArgs,
     cluster: &mut ClusterClient,
     outcome: &Outcome<'_>,
     deadline: Deadline,
-) -> Result<u8, Failure> {
+) -> Result<RecoveredCatalog, Failure> {
     let done = outcome.done;
     let is_rebuilt = done.catalog == CatalogFate::Rebuilt;
     if done.hindered.iter().any(|hindered| CATALOG_GROUPS.contains(&hindered.group)) {
@@ -71,7 +71,7 @@ pub(super) fn mend_catalog(
         let knows_all = catalog.tell(&mut losses, changes)?;
         let untold = || (!knows_all).then(|| "the catalog still lists lost groups or nodes".to_owned());
         let Some(what) = obstacle.filter(|_| !is_partial).or_else(untold) else {
-            return Ok(catalog.replicas());
+            return Ok(catalog);
         };
         if deadline.is_over() {
             return Err(Failure::with_help(

@@ -5,6 +5,7 @@
 //! With key ranges, a survivor finds the cuts and the lost keys (`ranges.rs`). Plain groups have neither.
 //! Every step depends only on the present state, so it can be repeated.
 
+mod keys;
 mod mend;
 mod plan;
 mod ranges;
@@ -29,7 +30,7 @@ use serde_json::json;
 use self::mend::{Outcome, REPEAT, mend_catalog};
 use self::plan::Plan;
 use self::slots::Survey;
-use crate::admin::args::{CommonArgs, node_number};
+use crate::admin::args::{CommonArgs, is_confirmed, node_number};
 use crate::admin::cluster::Deadline;
 use crate::admin::transport::ClientPorts;
 
@@ -138,9 +139,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         }
         Keyspace::Ranges => Losses::Keys(ranges::mend(&args.common, (&lost, empties), &recovered, deadline)?),
     };
-    let replicas = mend_catalog(&args.common, &mut cluster, &outcome, deadline)?;
+    let mut catalog = mend_catalog(&args.common, &mut cluster, &outcome, deadline)?;
     let is_down = !empties && !losses.is_empty();
-    let mut report = json!({ "plan": plan, "done": done });
+    let mut report = json!({ "plan": plan, "done": done, "rules_in_doubt": catalog.await_verdict() });
     match &losses {
         Losses::Slots(slots) => report["slots_down"] = json!(if empties { 0 } else { *slots }),
         Losses::Keys(keys) => (report["lost_keys"], report["is_down"]) = (json!(keys), json!(is_down)),
@@ -149,7 +150,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     output::print(&if json {
         to_json(&report)?
     } else {
-        conclusion(&done, &losses, (empties, replicas), &args.common.addr)
+        conclusion(&done, &losses, (empties, catalog.replicas()), &args.common)
+            + &catalog.rules_text(&args.common)
     })?;
     Ok(if !is_down && done.hindered.is_empty() { Exit::Done } else { Exit::Unhealthy })
 }
@@ -189,7 +191,7 @@ impl Losses {
         }
     }
 
-    fn text(&self, keyspace: Keyspace, are_emptied: bool, addr: &str) -> String {
+    fn text(&self, keyspace: Keyspace, are_emptied: bool, common: &CommonArgs) -> String {
         let what = match self {
             Losses::Slots(slots) => count(*slots, "slot"),
             Losses::Keys(keys) => {
@@ -197,20 +199,16 @@ impl Losses {
             }
             Losses::Groups(groups) => format!("the groups {}", listed(groups)),
         };
-        let flag = keyspace.empty_lost_flag();
+        let again = common.command(format_args!("recover {}", keyspace.empty_lost_flag()));
         match (self, are_emptied) {
             (Losses::Groups(_), true) => {
                 format!("{what} are empty now if they are configured, and otherwise removed\n")
             }
             (_, true) => format!("{what} are empty now\n"),
             (Losses::Slots(_), false) => {
-                format!(
-                    "{what} stay down; `logdrive recover {flag} --addr {addr}` serves them again, without their keys\n"
-                )
+                format!("{what} stay down; {again} serves them again, without their keys\n")
             }
-            (_, false) => format!(
-                "{what} stay down; `logdrive recover {flag} --addr {addr}` goes on without their data\n"
-            ),
+            (_, false) => format!("{what} stay down; {again} goes on without their data\n"),
         }
     }
 }
@@ -236,24 +234,22 @@ fn check_level(level: u16) -> Result<(), Failure> {
 
 /// Asks on the terminal, if there is one. `plan` is shown first.
 fn confirm(plan: Option<&String>) -> bool {
-    if !std::io::stdin().is_terminal() {
-        return false;
-    }
-    output::note(format_args!(
-        "{}\nThis cannot be undone. Type yes to go on:",
-        plan.map_or("", String::as_str)
-    ));
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).is_ok() && answer.trim() == "yes"
+    let plan = plan.map_or("", String::as_str);
+    std::io::stdin().is_terminal() && is_confirmed(format_args!("{plan}\nThis cannot be undone."))
 }
 
-fn conclusion(done: &Plan, losses: &Losses, (are_emptied, replicas): (bool, u8), addr: &str) -> String {
+fn conclusion(
+    done: &Plan,
+    losses: &Losses,
+    (are_emptied, replicas): (bool, u8),
+    common: &CommonArgs,
+) -> String {
     if done.lost.is_empty() && done.groups.is_empty() && done.hindered.is_empty() && losses.is_empty() {
         return "\nthere was nothing to recover\n".to_owned();
     }
     let mut text = format!("\nrecovered {}\n", count(done.groups.len() as u64, "group"));
     if !losses.is_empty() {
-        text += &losses.text(done.product.keyspace, are_emptied, addr);
+        text += &losses.text(done.product.keyspace, are_emptied, common);
     }
     if !done.set_aside.is_empty() {
         text += &format!("\n{}\n", done.files_text());
@@ -263,10 +259,12 @@ fn conclusion(done: &Plan, losses: &Losses, (are_emptied, replicas): (bool, u8),
     }
     let missing = usize::from(replicas).saturating_sub(done.survivors.len()) as u64;
     if missing > 0 {
-        text += &format!("add {} with new ids (`logdrive node add`), then ", count(missing, "node"));
+        text +=
+            &format!("add {} with new ids ({}), then ", count(missing, "node"), common.command("node add"));
     }
     text + &format!(
-        "run `logdrive rebalance --addr {addr}`, so that every group has {}\n",
+        "run {}, so that every group has {}\n",
+        common.command("rebalance"),
         count(replicas.into(), "replica")
     )
 }

@@ -1,4 +1,4 @@
-//! The plan of a recovery as an operator reads it: the library's, with hash slots.
+//! The plan of a recovery as an operator reads it: the library's, with hash slots or keys.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,6 +14,7 @@ use logdrive_server::diagnosis::report::{AsideFile, Report};
 use logdrive_shard::{GroupId, NodeId};
 use serde::Serialize;
 
+use super::keys::KeyMap;
 use super::slots::Survey;
 use crate::admin::cluster::{ClusterClient, words};
 
@@ -25,6 +26,8 @@ const SHOWN_MAX: usize = 20;
 pub(super) struct Plan {
     #[serde(skip)]
     pub(super) product: Product,
+    #[serde(flatten)]
+    keys: KeyMap,
     pub(super) lost: Vec<u32>,
     pub(super) survivors: Vec<u32>,
     /// The groups that can still commit, apart from the catalog.
@@ -187,6 +190,7 @@ impl Plan {
         };
         Plan {
             product: survey.product.clone(),
+            keys: KeyMap::new(plan),
             lost: lost.to_vec(),
             survivors: nodes(&plan.survivors),
             untouched: ids(&plan.healthy),
@@ -271,8 +275,8 @@ impl Plan {
             let _ = write!(text, "\n{}", self.losses_text(empties_slots));
         }
         text += &self.earlier_files_text();
-        if self.product.keyspace == Keyspace::Ranges && !self.lost.is_empty() {
-            text += "\nThis plan lacks ranges that only the lost nodes knew. The recovery lists the keys whose data is lost.\n";
+        if self.product.keyspace == Keyspace::Ranges {
+            text += &self.keys.losses_text(!self.lost.is_empty());
         }
         if !self.lost.is_empty() {
             text += "\nMake sure that the lost nodes stay off. They serve their own clients until they reach a survivor.\n";
@@ -289,9 +293,11 @@ impl Plan {
                 && !group.damaged
                 && group.quarantined.is_empty()
         });
-        let head = ["group", "slots", "survivor", "voters", "may be lost"];
-        let mut text =
-            self.table_with_slots(&head, groups.iter().map(|group| group.row(self.product.is_redis())));
+        let head = ["group", "survivor", "voters", "may be lost"];
+        let mut text = self.table_with_spans(
+            &head,
+            groups.iter().map(|it| (it.group, &it.slots, it.row(self.product.is_redis()))),
+        );
         if groups.len() > SHOWN_MAX {
             let mut alike = BTreeMap::<_, u64>::new();
             for group in groups {
@@ -418,16 +424,21 @@ impl Plan {
         )
     }
 
-    /// A table whose second column has the slots, and is left out in a cluster without any.
-    fn table_with_slots(&self, head: &[&str], rows: impl ExactSizeIterator<Item = Vec<String>>) -> String {
-        fn fit<T>(mut row: Vec<T>, has_slots: bool) -> Vec<T> {
-            if !has_slots {
-                row.remove(1);
-            }
-            row
-        }
+    /// A table that begins with each group's id, and its slots or keys if the cluster has any.
+    fn table_with_spans<'a>(
+        &self,
+        head: &[&str],
+        rows: impl ExactSizeIterator<Item = (u64, &'a Option<Range<u16>>, Vec<String>)>,
+    ) -> String {
         let has_slots = self.product.is_redis();
-        table(&fit(head.to_vec(), has_slots), rows.map(|row| fit(row, has_slots)))
+        let name =
+            (self.product.keyspace != Keyspace::Plain).then_some(if has_slots { "slots" } else { "keys" });
+        let rows = rows.map(|(group, slots, rest)| {
+            let span =
+                name.map(|_| if has_slots { slots_text(slots.as_ref()) } else { self.keys.text(group) });
+            [group.to_string()].into_iter().chain(span).chain(rest).collect()
+        });
+        table(&[&head[..1], name.as_slice(), &head[1..]].concat(), rows)
     }
 
     fn losses_text(&self, empties_slots: bool) -> String {
@@ -441,9 +452,12 @@ impl Plan {
                 (Some(_), true) => "ALL KEYS ARE LOST; the slots become empty",
                 (Some(_), false) => "ALL KEYS ARE LOST; the slots stay down",
             };
-            vec![gone.group.to_string(), slots_text(gone.slots.as_ref()), fate.to_owned()]
+            vec![fate.to_owned()]
         };
-        let mut text = self.table_with_slots(&["group", "slots", "without a survivor"], gone.iter().map(row));
+        let mut text = self.table_with_spans(
+            &["group", "without a survivor"],
+            gone.iter().map(|it| (it.group, &it.slots, row(it))),
+        );
         if !self.product.is_redis() && !empties_slots {
             text += "\nTo go on without that data, add --empty-lost.\n";
         }
@@ -491,13 +505,7 @@ impl Recovered {
             let _ = write!(loss, "; node {} is quarantined", listed(&self.quarantined));
         }
         let voters = format!("{} -> {}", listed(&self.old_voters), listed(&self.voters));
-        vec![
-            self.group.to_string(),
-            slots_text(self.slots.as_ref()),
-            format!("node {}", self.node),
-            voters,
-            loss,
-        ]
+        vec![format!("node {}", self.node), voters, loss]
     }
 }
 

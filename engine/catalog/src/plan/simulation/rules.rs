@@ -1,5 +1,7 @@
 //! Rules in the model. Nodes 1 to 4 are in region `a`, 5 to 8 in `b`, and 9 to 12 in `c`. Each region has four zones.
 
+mod doubt;
+
 use super::*;
 use crate::command::Refusal;
 use crate::rule::Rule;

@@ -4,4 +4,5 @@ pub(super) mod client;
 mod plots;
 pub(super) mod recovery;
 pub(super) mod restore;
+mod rules;
 mod sequel;

@@ -4,10 +4,10 @@ use std::error::Error;
 use std::path::Path;
 
 use logdrive::runtime::{NodeSettings, PeerAddress, RestoreOptions, restore_core};
-use logdrive_catalog::Command;
 use logdrive_wal::{Disk, DiskError, Done, Op, OpenMode, SimDevice, Token};
 
 use super::client::Client;
+use super::rules;
 use super::sequel::go_on;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::cluster::disaster::Disaster;
@@ -26,7 +26,8 @@ pub(crate) fn maybe_restore(world: &mut World, backups: &Backups) -> CheckResult
     let mut random = stream(world.plan().seed, RandomPurpose::Heal, 2);
     let (number, least) = backups.taken[random.below(backups.taken.len() as u64) as usize];
     let mut options = RestoreOptions::default();
-    (options.backup, options.system_entry) = (Some(number), Some(Command::Restored.encode()));
+    options.backup = Some(number);
+    let has_rules = rules::prepare_restore(world, &dir, &mut options)?;
     options.replicas = Some(world.nodes().min(3));
     world.keep_observers(|observer| ["terms", "bounds"].contains(&observer.name()));
     world.cluster.disaster = Disaster { keeps_catalog: true, is_restored: true, ..Disaster::default() };
@@ -46,6 +47,7 @@ pub(crate) fn maybe_restore(world: &mut World, backups: &Backups) -> CheckResult
         format!("backup {number} began at the versions {least:?}, and has {served:?}")
     })?;
     world.mark("rows: restored", true);
+    rules::check_restored(world, has_rules)?;
     go_on(world, served, &mut random)
 }
 

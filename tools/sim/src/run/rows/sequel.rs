@@ -5,6 +5,7 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, Random};
 
 use super::client::{Checked, Client, wait, wait_for_all};
+use super::rules;
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
 use crate::machine::journal::lock;
@@ -26,6 +27,7 @@ use crate::world::stop::stop_node;
 /// `versions` are those that the cluster serves now.
 pub(super) fn go_on(world: &mut World, versions: Versions, random: &mut Random) -> CheckResult {
     come_to_rest(world)?;
+    rules::end_doubt(world, come_to_rest)?;
     repeat_old_requests(world, versions)?;
     lock(&world.services.shared.borrow().executed).continue_from(versions);
     world.observe(Box::<ByKey>::default());
@@ -46,6 +48,7 @@ pub(super) fn go_on(world: &mut World, versions: Versions, random: &mut Random) 
     world.mark("rows: written afterwards", served != versions);
     world.mark("rows: ranges changed afterwards", has_changed);
     std::mem::take(&mut world.programs.finally).into_iter().try_for_each(|it| run_final_check(world, it))?;
+    rules::rebuild(world, come_to_rest)?;
     check_no_difference(world)
 }
 
