@@ -5,12 +5,16 @@
 //! requests to its next round, just like its own reads. A retry always gets a new id, because the reply to
 //! the old id may have been confirmed before a waiting read arrived. A member numbers requests and rounds
 //! with the same counter in every role, so a ticket stays valid if the follower becomes the leader.
+//!
+//! A distant leader's replies may all come after the retry, so a follower that sees this waits longer.
 
 use crate::role::Flags;
+use crate::state::forward::Forward;
 use crate::{Env, Group, Moment, NodeId, ReadIndexReply, ReadIndexRequest, Refused, Route, Sink};
 
 /// Heartbeat intervals before a follower retries an unanswered request.
 const REPEAT_AFTER_INTERVALS: u32 = 3;
+const DOUBLINGS_MAX: u8 = 5;
 
 impl Group {
     /// Registers a linearizable read on a follower and returns its ticket. Serve the read once
@@ -53,7 +57,11 @@ impl Group {
         }
         forward.in_flight = reads.collecting;
         forward.waiting = false;
-        forward.retry_at = env.now.after(env.config.heartbeat_interval * REPEAT_AFTER_INTERVALS);
+        if std::mem::take(&mut forward.was_hasty) && env.now >= forward.retry_at {
+            forward.doublings = DOUBLINGS_MAX.min(forward.doublings + 1);
+        }
+        let intervals = REPEAT_AFTER_INTERVALS << forward.doublings;
+        forward.retry_at = env.now.after(env.config.heartbeat_interval * intervals);
         reads.collecting += 1;
         let id = forward.id(forward.in_flight);
         let route = self.peer(self.leader).map_or(Route::NONE, |peer| self.route(peer));
@@ -108,10 +116,7 @@ impl Group {
 
     fn clear_forwarded(&mut self) {
         self.flags.clear(Flags::FORWARD);
-        let forward = &mut self.cold.forward;
-        forward.waiting = false;
-        forward.in_flight = 0;
-        forward.retry_at = Moment::NEVER;
+        self.cold.forward = Forward { nonce: self.cold.forward.nonce, ..Forward::new() };
     }
 
     /// Handles a follower's request for a read index, which a later round must confirm.
@@ -151,14 +156,16 @@ impl Group {
         message: &ReadIndexReply,
     ) {
         let Some(peer) = self.sender(from, message.term) else { return };
-        let forward = &mut self.cold.forward;
-        let is_mine = forward.in_flight != 0 && forward.id(forward.in_flight) == message.id;
-        if !is_mine || self.is_leader() || self.leader != self.id(peer) {
+        if self.cold.forward.in_flight == 0 || self.is_leader() || self.leader != self.id(peer) {
             return;
         }
         // The sender is not the leader. The request is retried later, or fails when the leader is lost.
         let Some(index) = message.index else { return };
         let forward = &mut self.cold.forward;
+        forward.was_hasty = forward.id(forward.in_flight) != message.id;
+        if forward.was_hasty {
+            return;
+        }
         let ticket = std::mem::take(&mut forward.in_flight);
         forward.retry_at = Moment::NEVER;
         if !forward.waiting {

@@ -286,3 +286,20 @@ fn retry_applies_once_with_session_and_twice_without() {
         assert_eq!(machine.value().1, if in_session { 5 } else { 10 });
     }
 }
+
+#[test]
+fn forwarded_read_is_confirmed_although_replies_take_longer_than_a_retry() {
+    let mut cluster = Cluster::fresh(3, config());
+    cluster.campaign(1);
+    cluster.stabilize();
+    cluster.forward_read(3).unwrap();
+    // A confirmation takes four messages, and so eight heartbeats.
+    let hop = config().heartbeat_interval * 2;
+    let is_confirmed = (0..40).any(|_| {
+        cluster.now = cluster.now.after(hop);
+        cluster.deliver(|_| true);
+        cluster.plain(3, |group, env| group.on_deadline(env));
+        cluster.group(3).next_deadline() == logdrive_shard::Moment::NEVER
+    });
+    assert!(is_confirmed && cluster.group(3).leader().0 == 1);
+}

@@ -9,6 +9,10 @@ pub(crate) struct Forward {
     pub(crate) nonce: u32,
     /// Reads are waiting for the next request.
     pub(crate) waiting: bool,
+    /// Since the request in flight was sent, the leader has answered an earlier one.
+    pub(crate) was_hasty: bool,
+    /// How often the time before a retry has been doubled for that reason.
+    pub(crate) doublings: u8,
     /// The ticket of the request in flight, or 0.
     pub(crate) in_flight: u64,
     /// When to retry.
@@ -17,7 +21,14 @@ pub(crate) struct Forward {
 
 impl Forward {
     pub(crate) fn new() -> Forward {
-        Forward { nonce: 0, waiting: false, in_flight: 0, retry_at: Moment::NEVER }
+        Forward {
+            nonce: 0,
+            waiting: false,
+            was_hasty: false,
+            doublings: 0,
+            in_flight: 0,
+            retry_at: Moment::NEVER,
+        }
     }
 
     /// The request id on the wire.
