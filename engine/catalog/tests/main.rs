@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
 
 mod cluster;
+mod cuts;
 mod feeds;
 mod feeds_trouble;
 mod interruptions;

@@ -23,7 +23,7 @@ pub(crate) struct Nodes {
     policy: Option<Policy>,
     /// For the nodes that start from now on.
     pub(crate) replace_after: Option<Duration>,
-    pub(crate) region: Option<String>,
+    pub(crate) regions: BTreeMap<u32, String>,
     /// Empty for machines in memory.
     stores: Vec<Store>,
     pub(crate) services: BTreeMap<u32, CatalogService>,
@@ -53,7 +53,7 @@ impl Nodes {
             cluster,
             policy,
             replace_after: None,
-            region: None,
+            regions: BTreeMap::new(),
             stores,
             services: BTreeMap::new(),
             expected: BTreeMap::new(),
@@ -68,7 +68,7 @@ impl Nodes {
         (settings.core.snapshots.every_entries, settings.core.snapshots.keep_trailing_entries) = (8, 1);
         let mut options = Options::for_key_ranges(settings);
         (options.policy, options.replace_after) = (self.policy.clone(), self.replace_after);
-        options.region.clone_from(&self.region);
+        options.region = self.regions.get(&id).cloned();
         let service = CatalogService::new(options);
         let (started, services) = (settings.clone(), vec![service.service()]);
         settings.bootstrap = false;

@@ -41,7 +41,13 @@ fn guarantees_hold_by_key_while_ranges_change() {
 #[test]
 #[ignore = "long"]
 fn positions_hold_on_any_replica_while_ranges_change() {
-    let wanted = ["by key: reads at a position", "by key: stale reads at a position", "groups merged"];
+    let wanted = [
+        "by key: reads at a position",
+        "by key: stale reads at a position",
+        "by key: bounded reads without a leader",
+        "by key: writes refused in a cut",
+        "groups merged",
+    ];
     cover_from(&[0, 1, 2], 0..100, |seed| plan(seed, " --regions"), &wanted);
 }
 

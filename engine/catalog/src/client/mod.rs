@@ -2,6 +2,7 @@
 
 mod feed;
 mod position;
+mod reach;
 mod recovery;
 mod routes;
 mod sessions;
@@ -158,30 +159,6 @@ impl RangeClient {
     fn cached(&self, key: &[u8]) -> Option<Arc<Route>> {
         let routes = self.routes();
         routes.owner(key).filter(|_| routes.near_changes == self.0.service.near_changes()).cloned()
-    }
-
-    /// Fails if the region hears no majority of the voters that have `key`. They may have moved, so it asks the catalog first.
-    async fn check_reach(
-        &self,
-        key: &[u8],
-        route: &mut Arc<Route>,
-        deadline: Instant,
-    ) -> Result<(), CallError> {
-        let directory = self.0.service.directory();
-        let unheard = |route: &Route| {
-            let mut unheard = route
-                .voters
-                .iter()
-                .filter(|node| directory.unheard.contains(node) && !directory.near.contains(node));
-            let is_cut_off = 2 * unheard.clone().count() >= route.voters.len() && route.keys.contains(key);
-            unheard.next().copied().filter(|_| is_cut_off)
-        };
-        if route.voters.is_empty() || unheard(route).is_some() {
-            *route = self.look_up(key, None, deadline).await;
-        }
-        unheard(route).map_or(Ok(()), |node| {
-            Err(CallError::new(GroupId(route.group), Error::CutOff { node: NodeId(node) }))
-        })
     }
 
     async fn look_up(&self, key: &[u8], below: Option<&Key>, deadline: Instant) -> Arc<Route> {

@@ -25,7 +25,7 @@ pub(super) struct Route {
     pub(super) keys: Keys,
     /// Nodes that probably have a replica.
     pub(super) members: Vec<NodeId>,
-    /// As the catalog has listed them; empty if a replica has told of the range.
+    /// As the catalog has listed them; empty if a replica has told of the range. Only its leader, if it was found in a cut.
     pub(super) voters: Vec<u32>,
 }
 

@@ -1,9 +1,11 @@
 //! Connects a node's part in the catalog to a running engine, on its first core.
 
+mod ages;
 mod calls;
 mod cores;
 mod host;
 mod inquiry;
+mod last_overview;
 mod ranges;
 mod runner;
 mod shared;
@@ -22,6 +24,7 @@ use logdrive_shard::{GroupId, NodeId};
 pub use self::host::{Host, HostFuture, HostReply};
 use self::runner::{round_time, run};
 use self::shared::Shared;
+use crate::bulletin::Overview;
 use crate::command::Command;
 use crate::directory::Directory;
 use crate::options::Options;
@@ -130,6 +133,13 @@ impl CatalogService {
     /// Where groups are. The pointer stays the same while nothing changes.
     pub fn directory(&self) -> Arc<Directory> {
         lock(&self.0.directory).clone()
+    }
+
+    /// While a node with a region hears no leader of the catalog: what it last knew. After a restart, that is at most the rules, ranges
+    /// and operations.
+    #[doc(hidden)]
+    pub fn last_overview(&self) -> Option<Overview> {
+        self.directory().overview.is_none().then(|| lock(&self.0.last_overview).clone())?
     }
 
     /// How often the [directory](CatalogService::directory) has changed. This takes no lock, so it can be checked before each request.

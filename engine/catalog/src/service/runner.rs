@@ -10,10 +10,12 @@ use logdrive::api::{Error, GroupEvent};
 use logdrive::levels;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
+use super::ages::Ages;
 use super::calls::{Results, inspect, read};
 use super::cores::even_cores;
 use super::host::Host;
 use super::inquiry::Inquiry;
+use super::last_overview::LastOverview;
 use super::ranges::Ranges;
 use super::shared::Shared;
 use crate::agent::{Action, Agent, Peer, Task};
@@ -48,6 +50,8 @@ struct Runner {
     host: Rc<dyn Host>,
     agent: Agent,
     ranges: Ranges,
+    ages: Ages,
+    last_overview: LastOverview,
     events: Box<dyn FnMut() -> Option<GroupEvent>>,
     bulletins: BTreeMap<NodeId, Arc<[u8]>>,
     /// Groups whose report may be outdated.
@@ -84,6 +88,8 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
     let mut runner = Runner {
         agent: Agent::new(shared.options.clone()),
         ranges: Ranges::new(host.clone(), shared.clone()),
+        ages: Ages::new(&shared.options),
+        last_overview: LastOverview::new(),
         events: host.events(),
         bulletins: BTreeMap::new(),
         changed: BTreeSet::new(),
@@ -119,6 +125,7 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
         has_work = (runner.reports() || plans || runner.ranges.has_schedule())
             && runner.ranges.poll(&mut runner.agent);
         runner.act();
+        runner.last_overview.poll(&runner.host, &runner.shared, runner.agent.directory());
     }
 }
 
@@ -166,6 +173,8 @@ impl Runner {
                 _ => {}
             }
         }
+        self.ages.on_changed(&self.changed);
+        self.ages.poll(&self.host, &self.agent.directory().near);
         // News comes before second looks, and the catalog and the youngest groups come first.
         let mut repeated = Vec::new();
         while self.inspections.len() < INSPECTIONS_MAX
@@ -344,6 +353,7 @@ impl Runner {
         }
         let before = lock(&self.shared.directory).clone();
         if *before != *self.agent.directory() {
+            self.last_overview.on_directory(&self.shared, &before, self.agent.directory());
             *lock(&self.shared.directory) = Arc::new(self.agent.directory().clone());
             self.shared.note_reach(&before.near, self.agent.directory());
             self.shared.directory_changes.fetch_add(1, Ordering::Release);

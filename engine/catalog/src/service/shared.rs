@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use logdrive_shard::NodeId;
 
 use crate::agent::Agent;
+use crate::bulletin::Overview;
 use crate::directory::Directory;
 use crate::options::Options;
 
@@ -23,6 +24,7 @@ pub(super) struct Shared {
     pub(super) is_cut_off: AtomicBool,
     /// For a client that is no node: what each near node has last said.
     pub(super) unheard_by: Mutex<BTreeMap<NodeId, Vec<NodeId>>>,
+    pub(super) last_overview: Mutex<Option<Overview>>,
 }
 
 impl Shared {
@@ -41,6 +43,7 @@ impl Shared {
             near_changes,
             is_cut_off,
             unheard_by: Mutex::default(),
+            last_overview: Mutex::default(),
         }
     }
 

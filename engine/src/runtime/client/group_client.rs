@@ -170,6 +170,13 @@ impl GroupClient {
         GroupClient { members: NodeList::from_slice(members), ..self }
     }
 
+    /// Asks only these nodes, of which there must be one, and the leaders that they name. A call does not wait for an election.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn only_via(self, nodes: &[NodeId]) -> GroupClient {
+        self.via(&[&[NodeId::NONE], nodes, &[NodeId::NONE]].concat())
+    }
+
     /// Proposes a payload, which executes at most once. If a split has moved its data, it executes in the group that has the data.
     ///
     /// If the leader fails after the payload was sent to it, the result is `Indeterminate`. [`GroupClient::propose_in_session_by`]

@@ -1,7 +1,7 @@
 //! Decides where a call goes next, and when it ends.
 //!
 //! A call proceeds in rounds with a pause between them. A round asks each node at most once: the presumed leader, the known members,
-//! and, if none of them answers, all other nodes.
+//! and, if none of them answers, all other nodes. A *confined* call asks no others, and ends with the first round that finds no leader.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub struct Route {
     /// The group to ask.
     pub group: GroupId,
     pub(super) action: Action,
-    /// Nodes that probably have a replica. Those before a `NONE` are near.
+    /// Nodes that probably have a replica. Those before a `NONE` are near. A `NONE` at each end confines the call.
     members: NodeList,
     /// The leader that the last answer named.
     hint: NodeId,
@@ -132,6 +132,9 @@ impl Route {
             return Step::Ask(node);
         }
         let round = std::mem::take(&mut self.round);
+        if self.is_confined() && round.pause.is_none() {
+            return Step::Fail(self.on_deadline());
+        }
         self.denials =
             if round.denied == round.asked.len() && round.pause.is_none() { self.denials + 1 } else { 0 };
         if self.denials >= DENIALS_NEEDED {
@@ -152,6 +155,9 @@ impl Route {
 
     fn choose(&self, view: &View, nodes: impl FnOnce() -> Vec<NodeId>) -> Option<NodeId> {
         let is_new = |node: &NodeId| node.is_some() && !self.round.asked.contains(node);
+        if self.is_confined() {
+            return [self.hint].iter().chain(&self.members).copied().find(is_new);
+        }
         let replica = if view.has_slot { view.me } else { NodeId::NONE };
         let first = match self.action {
             Action::Operate { operation: GroupOperation::Create { ref voters } } => {
@@ -170,6 +176,10 @@ impl Route {
             let searches = !self.round.has_met_member || self.rounds % SEARCH_EVERY == SEARCH_EVERY - 1;
             searches.then(nodes)?.into_iter().find(is_new)
         })
+    }
+
+    fn is_confined(&self) -> bool {
+        matches!(self.members[..], [NodeId::NONE, _, .., NodeId::NONE])
     }
 
     /// The nodes to ask first, if the call may be served nearby.
@@ -222,6 +232,8 @@ impl Route {
                 self.meet(node, node);
                 (self.reason, self.round.pause) = (error, Some(PAUSE_MAX));
             }
+            // It may have the group to which another node sends the call.
+            Error::NoSuchGroup if self.is_confined() => {}
             Error::NoSuchGroup => {
                 self.members.retain(|member| *member != node);
                 self.round.denied += 1;
@@ -294,7 +306,7 @@ impl Route {
 
     fn meet(&mut self, member: NodeId, leader: NodeId) {
         (self.hint, self.round.has_met_member) = (leader, true);
-        if !self.members.contains(&member) {
+        if !self.members.contains(&member) && !self.is_confined() {
             self.members.push(member);
         }
     }

@@ -12,7 +12,7 @@ use logdrive_shard::{GroupId, LogIndex};
 use super::effects::Join;
 
 /// Size of the counter and digest at the start of a snapshot.
-pub(super) const HEADER: usize = 16;
+pub(crate) const HEADER: usize = 16;
 
 /// An entry that a node applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use logdrive_shard::{GroupId, NodeId};
 use super::client::{Checked, Client, wait};
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
-use crate::machine::simulated::HEADER;
+use crate::machine::commands::HEADER;
 use crate::run::catalog::STALL_MAX;
 use crate::run::event_loop::run_for;
 use crate::workload::catalog::options;

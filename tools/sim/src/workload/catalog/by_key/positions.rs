@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use logdrive::api::{CallError, Error, ReadPolicy};
-use logdrive_catalog::{Position, RangeClient};
+use logdrive_catalog::{Host, Position, RangeClient};
 use logdrive_shard::LogIndex;
 
 use super::program::{Program, Seen};
@@ -36,6 +36,9 @@ pub(super) async fn read_nearby(mut program: Program) -> CheckResult {
             write(&mut program, &writer, key, &seen.versions[key as usize]).await;
         }
         read(&mut program, &reader, key, &seen.versions[key as usize]).await?;
+        if chance(&mut program.random, 3) {
+            read_with_age(&mut program).await?;
+        }
     }
     Ok(())
 }
@@ -43,8 +46,39 @@ pub(super) async fn read_nearby(mut program: Program) -> CheckResult {
 async fn write(program: &mut Program, ranges: &RangeClient, key: u32, seen: &Cell<usize>) {
     let (command, patience) = (program.new_write(None).command(key, None), patience(&mut program.random));
     let answer = ranges.for_key(&ordered_name(key)).propose_by(command, program.deadline(patience)).await;
+    if let Err(CallError { error: Error::CutOff { .. }, .. }) = answer {
+        program.mark("by key: writes refused in a cut", true);
+    }
     let version = answer.ok().and_then(|answer| decode_version(answer.reply).ok());
     seen.set(seen.get().max(version.unwrap_or(0)));
+    program
+        .saved
+        .borrow_mut()
+        .acknowledged
+        .extend(version.map(|version| (key, version, program.client.now())));
+}
+
+/// It has no position, which would hide a state that is too old. Its bound outlasts the run, so it relies on the ages that nodes keep.
+async fn read_with_age(program: &mut Program) -> CheckResult {
+    let (key, patience, began) = (program.any_key(), patience(&mut program.random), program.client.now());
+    let (name, policy) = (ordered_name(key), ReadPolicy::Bounded { max_age: Duration::from_secs(3_600) });
+    let read = program.ranges.for_key(&name).read_by(policy, version_query(key), program.deadline(patience));
+    let Ok(answer) = read.await else { return Ok(()) };
+    let Ok(version) = decode_version(answer.reply) else { return Ok(()) };
+    let host = &program.handles.host;
+    let is_alone = answer.node == host.node() && !host.leader_of(answer.group).is_some();
+    program.mark("by key: bounded reads without a leader", is_alone);
+    // The replica's clock may be slow.
+    let (since, saved) = (began.saturating_sub(answer.age + answer.age / 49), program.saved.borrow());
+    let missed =
+        saved.acknowledged.iter().find(|&&(of, newer, at)| of == key && newer > version && at < since);
+    ensure(missed.is_none() || !program.leases_hold, "a bounded read is no older than it says", || {
+        format!(
+            "key {key} has version {version} at {began:?} and the age of {:?}, without {missed:?}",
+            answer.age
+        )
+    })
+    .map_err(|broken| broken.in_group(answer.group).on_node(answer.node))
 }
 
 async fn read(program: &mut Program, ranges: &RangeClient, key: u32, seen: &Cell<usize>) -> CheckResult {

@@ -28,6 +28,8 @@ pub(super) struct Saved {
     pub(super) requests: Vec<SavedRequest>,
     pub(super) consumers: [Rc<RefCell<Consumer>>; 2],
     pub(super) seen: Rc<Seen>,
+    /// The key and version of each write at a position, and when it was acknowledged.
+    pub(super) acknowledged: Vec<(u32, usize, Duration)>,
 }
 
 /// A position, and the highest version of each key that was written or read at it.
