@@ -1,6 +1,7 @@
 //! The admin commands' client for a whole cluster. It reaches nodes by client address, and leaders by following redirects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use logdrive_catalog::{CATALOG_GROUPS, Catalog};
@@ -80,11 +81,22 @@ impl AdminError {
     }
 }
 
+type Dial = Receiver<Result<Connection, RequestError>>;
+
+fn dial(address: &str, timeout: Duration) -> Dial {
+    let ((sender, result), address) = (channel(), address.to_owned());
+    // The connection may never be asked for.
+    std::thread::spawn(move || _ = sender.send(Connection::open(&address, timeout)));
+    result
+}
+
 /// The nodes of a cluster.
 pub(crate) struct ClusterClient {
     timeout: Duration,
     nodes: Vec<KnownNode>,
     connections: BTreeMap<String, Connection>,
+    /// Connections that were begun ahead of their use, each with the time at which its result is too old.
+    dials: BTreeMap<String, (Dial, Deadline)>,
     /// The address of the last leader found, which is tried first for the next group.
     hint: String,
     /// Addresses whose last request got no answer.
@@ -105,6 +117,7 @@ impl ClusterClient {
             timeout,
             nodes,
             connections: BTreeMap::new(),
+            dials: BTreeMap::new(),
             hint: address.to_owned(),
             silent: BTreeSet::new(),
             overdue: None,
@@ -134,24 +147,27 @@ impl ClusterClient {
         addresses
     }
 
-    /// Connects to all nodes at once, so that those beyond a cut take one timeout together. Returns the failures by address.
-    pub(crate) fn connect_all(&mut self) -> BTreeMap<String, RequestError> {
-        let (timeout, mut failures) = (self.timeout, BTreeMap::new());
-        std::thread::scope(|scope| {
-            let dial = |address: String| scope.spawn(move || (Connection::open(&address, timeout), address));
-            for thread in Vec::from_iter(self.addresses().into_iter().map(dial)) {
-                match thread.join().expect("a panic ends the process") {
-                    (Ok(connection), address) => _ = self.connections.insert(address, connection),
-                    (Err(error), address) => _ = failures.insert(address, error),
-                }
+    /// Connects to a node. If that takes long, it dials the others meanwhile, so that those beyond a cut take one timeout together.
+    fn open(&mut self, address: &str) -> Result<Connection, RequestError> {
+        let timeout = self.timeout;
+        self.dials.retain(|_, (_, expiry)| !expiry.is_over());
+        if let Some((begun, _)) = self.dials.remove(address) {
+            return begun.recv().unwrap_or(Err(RequestError::TimedOut));
+        }
+        let own = dial(address, timeout);
+        own.recv_timeout(timeout / 8).unwrap_or_else(|_| {
+            let is_open = |other: &String| other == address || self.connections.contains_key(other);
+            for other in self.nodes.iter().map(|node| &node.address).filter(|other| !is_open(other)) {
+                let begin = || (dial(other, timeout), Deadline::after(timeout * 2));
+                self.dials.entry(other.clone()).or_insert_with(begin);
             }
-        });
-        failures
+            own.recv().unwrap_or(Err(RequestError::TimedOut))
+        })
     }
 
     fn connection(&mut self, address: &str) -> Result<&mut Connection, RequestError> {
         if !self.connections.contains_key(address) {
-            let connection = Connection::open(address, self.timeout)?;
+            let connection = self.open(address)?;
             self.connections.insert(address.to_owned(), connection);
         }
         Ok(self.connections.get_mut(address).expect("it was just inserted"))
@@ -199,7 +215,9 @@ impl ClusterClient {
         if let Ok((catalog, IgnoredAny)) = catalog {
             return Catalog::data_groups(&catalog).map(|(group, _)| group).chain([1]).collect();
         }
-        let addresses = self.addresses();
+        let mut addresses = self.addresses();
+        // The search for the catalog has just waited for these.
+        addresses.retain(|address| !self.silent.contains(address));
         let ask = |address: String| self.ask::<GroupList>(&address, &words(&["GROUP", "LIST"], &[])).ok();
         let rows = addresses.into_iter().filter_map(ask).flat_map(|list| list.groups);
         rows.map(|row| row.group).filter(|group| !CATALOG_GROUPS.contains(group)).chain([1]).collect()
@@ -219,8 +237,9 @@ impl ClusterClient {
 
     /// The client address of a node.
     pub(crate) fn address_of(&mut self, node: u32) -> Result<String, Failure> {
-        let mut silent = Vec::new();
-        for address in self.addresses() {
+        let (mut silent, mut nodes) = (Vec::new(), self.nodes.clone());
+        nodes.sort_by_key(|known| known.node != node);
+        for KnownNode { address, .. } in nodes {
             match self.status(&address) {
                 Ok(report) if report.node == node => return Ok(address),
                 Ok(_) => {}
@@ -326,25 +345,44 @@ mod tests {
 
     use super::*;
 
+    fn client_of(addresses: &[String], timeout: Duration) -> ClusterClient {
+        ClusterClient {
+            timeout,
+            nodes: (1..).zip(addresses.to_vec()).map(|(node, address)| KnownNode { node, address }).collect(),
+            connections: BTreeMap::new(),
+            dials: BTreeMap::new(),
+            hint: addresses[0].clone(),
+            silent: BTreeSet::new(),
+            overdue: None,
+        }
+    }
+
     #[test]
     fn a_node_that_timed_out_is_asked_last() {
         // Like frozen processes, these accept connections and never answer.
         let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
-        let nodes = (1..).zip(addresses.clone()).map(|(node, address)| KnownNode { node, address }).collect();
-        let mut cluster = ClusterClient {
-            timeout: Duration::from_millis(20),
-            nodes,
-            connections: BTreeMap::new(),
-            hint: addresses[1].clone(),
-            silent: BTreeSet::new(),
-            overdue: None,
-        };
+        let mut cluster = client_of(&addresses, Duration::from_millis(20));
+        cluster.hint.clone_from(&addresses[1]);
         let [over, later] = [0, 3_600].map(|seconds| Deadline::after(Duration::from_secs(seconds)));
         assert_eq!(cluster.search_stack(later)[2], addresses[1]);
         assert!(cluster.ask::<u64>(&addresses[1], &["STATUS".to_owned()]).is_err());
         assert_eq!(cluster.search_stack(over)[0], addresses[1]);
         assert_eq!(cluster.search_stack(later), [addresses[0].clone(), addresses[2].clone()]);
+    }
+
+    #[test]
+    fn other_nodes_are_dialled_while_one_is_awaited() {
+        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        // Like a cut, this filter drops every packet.
+        let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
+        socket2::SockRef::from(&listeners[0]).attach_filter(&drop_all).unwrap();
+        let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
+        let mut cluster = client_of(&addresses, Duration::from_millis(200));
+        logdrive_testkit_base::wait::eventually("the other dials", || {
+            assert!(cluster.status(&addresses[0]).is_err());
+            (cluster.dials.len() == 2).then_some(())
+        });
     }
 
     #[test]
@@ -366,14 +404,7 @@ mod tests {
                 }
             }
         });
-        let mut cluster = ClusterClient {
-            timeout: Duration::from_secs(1),
-            nodes: vec![KnownNode { node: 1, address: address.clone() }],
-            connections: BTreeMap::new(),
-            hint: address,
-            silent: BTreeSet::new(),
-            overdue: None,
-        };
+        let mut cluster = client_of(&[address], Duration::from_secs(1));
         let answer =
             cluster.await_leader::<u64>(&words(&["WORK"], &[]), Deadline::after(Duration::from_secs(3_600)));
         assert_eq!(answer.unwrap(), 7);

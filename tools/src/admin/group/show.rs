@@ -60,12 +60,8 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let status = cluster.first_status()?;
     let mut best: BTreeMap<u64, Row> = BTreeMap::new();
     let (mut reached, mut nodes_unreachable) = (Vec::new(), Vec::new());
-    let mut failures = cluster.connect_all();
     for address in cluster.addresses() {
-        match failures
-            .remove(&address)
-            .map_or_else(|| cluster.ask::<GroupList>(&address, &words(&["GROUP", "LIST"], &[])), Err)
-        {
+        match cluster.ask::<GroupList>(&address, &words(&["GROUP", "LIST"], &[])) {
             Ok(list) => {
                 reached.push(address);
                 let node = list.node;

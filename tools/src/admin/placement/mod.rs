@@ -34,7 +34,7 @@ const INDEX_WAIT: Duration = Duration::from_secs(10);
 const CHANGES_MAX: usize = 256;
 const ELECTION_WAIT: Duration = Duration::from_secs(8);
 
-pub(crate) const NO_LEADER_HELP: &str = "start the nodes that `logdrive status` shows as down. If they are lost, run `logdrive cluster rebuild-catalog`, or `logdrive recover` if other groups have no majority either";
+pub(crate) const NO_LEADER_HELP: &str = "start the nodes that `logdrive status` shows as down, or repair the network if they are only cut off. If they are lost, run `logdrive cluster rebuild-catalog`, or `logdrive recover` if other groups have no majority either";
 
 /// Arguments of the commands that start operations.
 #[derive(Debug, clap::Args)]
