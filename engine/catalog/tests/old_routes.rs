@@ -32,7 +32,7 @@ fn is_logged_in_first(nodes: &Nodes, owner: u64) -> bool {
 fn write_with_an_old_route_is_not_logged_in_the_old_range() {
     for is_on_disk in [false, true] {
         let mut nodes = Nodes::run(Cluster::new(1, 1, 1), is_on_disk, None);
-        nodes.region = Some("europe".to_owned());
+        nodes.regions.insert(1, "europe".to_owned());
         restart(&mut nodes);
         nodes.await_ranges("the first range", |_| true);
         let upper = nodes.split(1, "m");

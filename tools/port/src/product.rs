@@ -76,6 +76,9 @@ pub fn hide_keys(overview: &mut Overview) {
     for (number, found) in (1..).zip(&mut overview.rules).filter(|(_, it)| it.span.starts_with("keys")) {
         (found.rule.keys, found.span) = (Default::default(), format!("span {number}"));
     }
+    for span in overview.unowned.iter_mut().filter(|span| span.starts_with("keys")) {
+        "keys (hidden)".clone_into(span);
+    }
     if let Some(ranges) = &mut overview.ranges {
         ranges.largest.iter_mut().chain(&mut ranges.busiest).for_each(|range| range.keys = None);
         ranges.decisions.iter_mut().for_each(hide_keys_of);

@@ -2,7 +2,7 @@
 
 use super::Severity::{Critical, Note, Warning};
 use super::fitness::backlog_max;
-use super::{Cluster, Finding, Rule, named, timing};
+use super::{Cluster, Finding, Rule, named, regions, timing};
 use crate::base::output::{count, listed};
 use crate::diagnosis::report::{RefusedVotes, Report};
 
@@ -115,7 +115,8 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
             count(groups, "group")
         ))
     }));
-    evidence.extend(refusals(cluster));
+    let is_cut = regions::is_cut(cluster);
+    evidence.extend(refusals(cluster).into_iter().filter(|_| !is_cut));
     // A node that is cut off also misses the leaders that exist, so the one that misses the fewest knows best.
     let missed = |it: &Report| Some((it.groups.leaderless, it.groups.first_leaderless?, it.node));
     let details = match cluster.reports().filter_map(missed).min() {
@@ -133,7 +134,9 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
         "Voters were removed by a recovery that has not finished: repeat `logdrive recover`."
     } else if timing::impossible(cluster).is_some() {
         "Correct the timing first."
-    } else if cluster.reports().all(|report| missing_majority(report).is_some()) {
+    } else if is_cut {
+        "A group with most of its voters beyond the cut has no leader here until the regions are in contact again."
+    } else if lacks_voters(cluster) {
         "Reconnect a majority of the voters; they will elect leaders automatically."
     } else {
         "An election takes a few seconds: check again."
@@ -145,6 +148,12 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
         evidence,
         next,
     )
+}
+
+/// Whether no election can help. A node that misses no leader says nothing about that, because it may not have those groups.
+fn lacks_voters(cluster: &Cluster) -> bool {
+    let mut missing = cluster.reports().filter(|report| report.groups.leaderless > 0);
+    cluster.links().any(|(_, peer)| !peer.in_contact) && missing.all(|it| missing_majority(it).is_some())
 }
 
 /// Only a recovery removes a node that is still a voter.

@@ -1,6 +1,6 @@
 //! Interprets the nodes' reports: the findings of `logdrive status`, `logdrive doctor` and the status page, and the checklist of `logdrive check`.
 //!
-//! `report` is what a node says about itself. The rules are pure functions of a [`Cluster`], by subject: `timing`, `network`,
+//! `report` is what a node says about itself. The rules are pure functions of a [`Cluster`], by subject: `timing`, `regions`, `network`,
 //! `consensus`, `placement`, `resources`, `collections`, `settings`. Causes come before their symptoms. `fitness` says whether one node does its work,
 //! and `stop` whether the others can do without it.
 
@@ -12,6 +12,7 @@ mod doubt;
 pub mod fitness;
 mod network;
 pub mod placement;
+pub(crate) mod regions;
 pub mod report;
 mod resources;
 mod settings;
@@ -195,6 +196,7 @@ impl Cluster {
             return counted;
         }
         // Without the catalog, each node has counted only its own ranges.
+        let counted = counted.max(regions::ranges_before_cut(self).unwrap_or(0));
         let missed = self.reports().map(|report| report.groups.leaderless).max().unwrap_or(0);
         self.reports().map(|report| report.groups.leading).fold(missed, u64::saturating_add).max(counted)
     }
@@ -218,7 +220,8 @@ impl Cluster {
         let sees_some = |Report { groups, has_catalog, .. }: &Report| {
             *has_catalog && groups.leading + groups.following + groups.campaigning < groups.total
         };
-        if self.reports().all(sees_some) { unclaimed } else { missed.min(unclaimed) }
+        let is_partial = self.reports().all(sees_some) || regions::ranges_before_cut(self).is_some();
+        if is_partial { unclaimed } else { missed.min(unclaimed) }
     }
 
     /// A command to paste, addressed to a node that answers.
@@ -325,6 +328,7 @@ type Rule = fn(&Cluster) -> Option<Finding>;
 pub fn diagnose(cluster: &Cluster) -> Vec<Finding> {
     let rules = [
         timing::RULES,
+        regions::RULES,
         network::RULES,
         resources::RULES,
         collections::RULES,
@@ -334,6 +338,7 @@ pub fn diagnose(cluster: &Cluster) -> Vec<Finding> {
         placement::RULES,
     ];
     let mut findings: Vec<Finding> = rules.into_iter().flatten().filter_map(|rule| rule(cluster)).collect();
+    regions::add_caution(cluster, &mut findings);
     findings.sort_by_key(|finding| finding.severity);
     findings
 }

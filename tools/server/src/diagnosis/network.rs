@@ -4,7 +4,7 @@ use logdrive::api::CLOCK_TOLERANCE_MS;
 
 use super::Severity::{Critical, Note, Warning};
 use super::timing::{Fit, judge};
-use super::{Answer, Cluster, Finding, Node, Rule, named, time};
+use super::{Answer, Cluster, Finding, Node, Rule, named, regions, time};
 use crate::base::output::count;
 use crate::diagnosis::clocks::{CLOCK_REMEDY, group_problem, system_clock_problem};
 use crate::diagnosis::report::{Peer, Report};
@@ -85,8 +85,13 @@ fn down(cluster: &Cluster) -> Option<Finding> {
     let down = || cluster.nodes.iter().filter(|node| is_down(cluster, node));
     let nodes: Vec<u32> = down().map(|node| node.node).collect();
     let mut evidence: Vec<String> = down().filter_map(error_of).collect();
-    evidence.extend(cluster.by_link(|_, peer| nodes.contains(&peer.node).then(|| no_connection(peer))));
     let first = *nodes.first()?;
+    // In a cut, all nodes would say the same.
+    let witness = cluster.reports().next().map(|report| report.node).filter(|_| regions::is_cut(cluster));
+    evidence.extend(cluster.by_link(|report, peer| {
+        (nodes.contains(&peer.node) && witness.is_none_or(|node| node == report.node))
+            .then(|| no_connection(peer))
+    }));
     let votes = cluster.voter_sets().keys().any(|voters| voters.contains(&first));
     let for_good = match votes {
         true => format!(

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use logdrive_shard::Config;
 use serde::{Deserialize, Serialize};
 
-use crate::base::product::Product;
+use crate::base::product::{Product, hide_keys};
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -48,6 +48,9 @@ pub struct Report {
     pub has_catalog: bool,
     /// `None` unless it hears the catalog's leader.
     pub placement: Option<logdrive_catalog::Overview>,
+    /// Otherwise, what it last knew of that. Only with a region.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_placement: Option<logdrive_catalog::Overview>,
     pub peers: Vec<Peer>,
     /// The nodes that it has ever been connected to.
     pub met_nodes: Vec<u32>,
@@ -64,7 +67,15 @@ pub struct Report {
 /// The start of the keys in [`Report::settings`] that hold client addresses. The node's id follows.
 pub const CLIENT_ADDRESS_OF: &str = "client address of node ";
 
+/// The same for regions.
+pub(crate) const REGION_OF: &str = "region of node ";
+
 impl Report {
+    /// Removes the keys, for a reader who may not see the data.
+    pub(crate) fn hide_keys(&mut self) {
+        self.placement.iter_mut().chain(&mut self.last_placement).for_each(hide_keys);
+    }
+
     /// The node's file systems, also for a release that reports only the data directory's.
     pub fn drives(&self) -> Vec<Drive> {
         let Report { storage, host, .. } = self;

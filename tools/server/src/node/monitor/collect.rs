@@ -14,8 +14,8 @@ use super::window::Counts;
 use crate::base::units::Bytes;
 use crate::config::{NodeConfig, StoreEngine};
 use crate::diagnosis::report::{
-    CLIENT_ADDRESS_OF, Clients, Drive, Elections, Groups, Host, Peer, Quorum, RefusedVotes, Report, Storage,
-    Timing, VoterSet,
+    CLIENT_ADDRESS_OF, Clients, Drive, Elections, Groups, Host, Peer, Quorum, REGION_OF, RefusedVotes,
+    Report, Storage, Timing, VoterSet,
 };
 use crate::diagnosis::{SLOW_WRITE_MS, is_link_calm};
 
@@ -125,11 +125,7 @@ fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
         config.monitoring.zones.iter().map(|(node, zone)| (format!("zone of node {node}"), zone.clone())),
     );
     settings.extend(
-        config
-            .monitoring
-            .regions
-            .iter()
-            .map(|(node, region)| (format!("region of node {node}"), region.clone())),
+        config.monitoring.regions.iter().map(|(node, region)| (format!("{REGION_OF}{node}"), region.clone())),
     );
     settings
 }

@@ -38,7 +38,7 @@ use logdrive_catalog::{CATALOG_GROUPS, CatalogService};
 use super::store::StoreHooks;
 use crate::base::failure::{Exit, Failure};
 use crate::base::os;
-use crate::base::product::{Keyspace, hide_keys};
+use crate::base::product::Keyspace;
 use crate::config::NodeConfig;
 use crate::diagnosis::report::Report;
 use crate::diagnosis::{self, Cluster, Node};
@@ -227,7 +227,9 @@ impl Monitor {
 
     fn answer(&self, request: ReportRequest) {
         let mut report = self.report(&request.reading, &self.client_stats());
-        report.placement.iter_mut().filter(|_| request.hides_keys).for_each(hide_keys);
+        if request.hides_keys {
+            report.hide_keys();
+        }
         // The client may have gone.
         let _ = request.reply.send(json(&report));
     }
@@ -292,7 +294,7 @@ impl Monitor {
     /// The report for the HTTP port, which has no login: without keys, or messages that may quote a file or an entry.
     fn public_report(&self, reading: &Reading) -> Report {
         let mut report = self.report(reading, &self.client_stats());
-        report.placement.iter_mut().for_each(hide_keys);
+        report.hide_keys();
         report.groups.stopped_at.truncate(1);
         for message in report.groups.stopped_at.iter_mut().chain(&mut report.security.reload_error) {
             "its log has the reason".clone_into(message);
@@ -312,6 +314,7 @@ impl Monitor {
             (report.product.keyspace, reading.cores.iter().map(|core| &core.survey.status));
         report.groups.total = keyspace.count_groups(report.groups.total, cores, &directory);
         (report.has_catalog, report.placement) = (directory.catalog.is_some(), directory.overview.clone());
+        report.last_placement = self.catalog.last_overview();
         for drive in &mut report.host.drives {
             let statuses = reading.cores.iter().map(|core| &core.survey.status);
             let own = statuses.filter(|status| drive.logs.contains(&status.core));

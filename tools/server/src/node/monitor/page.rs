@@ -7,6 +7,7 @@ use logdrive::runtime::{PeerAddress, Reading};
 use serde::Serialize;
 
 use super::{Monitor, http, json};
+use crate::diagnosis::regions::Outlook;
 use crate::diagnosis::report::Report;
 use crate::diagnosis::{self, Answer, Cluster, Finding, Node};
 
@@ -17,7 +18,10 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 struct Status<'a> {
     /// The node that serves the page.
     node: u32,
+    groups: u64,
     groups_without_leader: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    regions: Option<Outlook<'a>>,
     findings: Vec<Finding>,
     nodes: Vec<&'a Node>,
 }
@@ -51,6 +55,8 @@ pub(super) fn status_json(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
     let status = Status {
         node: monitor.node,
         groups_without_leader: cluster.groups_without_leader(),
+        groups: cluster.groups(),
+        regions: Outlook::of(&cluster, monitor.node),
         findings: diagnosis::diagnose(&cluster),
         nodes,
     };
