@@ -463,7 +463,8 @@ impl Agent {
         let Some(own) = &self.own.region else { return };
         let neighbours = regions.iter().filter(|(node, region)| *region == own && **node != me);
         *near = [me].into_iter().chain(neighbours.map(|(node, _)| *node)).collect();
-        let dialled_at = self.started.get_or_insert(now).after(DIALLING);
+        let dialling = self.options.client_patience.map_or(DIALLING, |patience| patience.min(DIALLING));
+        let dialled_at = self.started.get_or_insert(now).after(dialling);
         if now < dialled_at {
             self.due = self.due.min(dialled_at);
         } else {
