@@ -89,7 +89,7 @@ fn writes_feeds_and_handles_follow_replicas_that_keep_moving() {
 
 #[test]
 #[ignore = "long"]
-fn moved_groups_split_merge_restart_and_return_home_with_other_cores() {
+fn moved_groups_split_merge_restart_and_stay_apart_with_other_cores() {
     for is_on_disk in [false, true] {
         let ((mut cluster, mut machines), child) = (start(3, is_on_disk), GroupId(11));
         add(&cluster, GROUP.0, b'z');
@@ -112,11 +112,16 @@ fn moved_groups_split_merge_restart_and_return_home_with_other_cores() {
         assert_eq!(count(&cluster, GROUP.0, b'y'), (11, 1));
 
         // Only a node that has deleted what its moves left behind can change its cores.
-        cluster.shutdown_each(1..=3);
-        cluster.settings(1).cores = 2;
-        machines.restart(&mut cluster);
-        assert_eq!(core_of(&cluster, 1, child), core_of(&cluster, 1, GROUP));
-        assert_eq!([b'a', b'z'].map(|key| count(&cluster, GROUP.0, key)), [(10, 1), (11, 2)]);
+        for (cores, added) in [(5, 3), (2, 4)] {
+            cluster.shutdown_each(1..=3);
+            cluster.settings(1).cores = cores;
+            machines.restart(&mut cluster);
+            assert_ne!(core_of(&cluster, 1, child), core_of(&cluster, 1, GROUP));
+            // The groups need node 1 for their majorities.
+            cluster.crash(3);
+            assert_eq!((count(&cluster, GROUP.0, b'a'), add(&cluster, child.0, b'z')), ((10, 1), added));
+            machines.restart(&mut cluster);
+        }
     }
 }
 

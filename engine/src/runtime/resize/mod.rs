@@ -79,6 +79,14 @@ struct Plan {
     bytes: Vec<(u64, u64)>,
 }
 
+/// Where a replica of `root`'s family goes from `core`. It keeps its distance from the family's home. So replicas that were spread stay
+/// so, those that never moved stay at home, and the halves of an unfinished split stay together.
+fn new_core(root: GroupId, core: u16, old: &Placement, new: &Placement) -> CoreId {
+    let [from, to] = [old, new].map(|placement| i32::from(GroupRegistry::home_in(placement, root).0));
+    let distance = (i32::from(core) - from).rem_euclid(old.cores().into());
+    CoreId(((to + distance) % i32::from(new.cores())) as u16)
+}
+
 impl<V: Volume> Resize<'_, V> {
     fn run<D: Disk>(&self, directory: &mut NodeDirectory<D>) -> Result<(), StartError> {
         let (dir, found, wanted) = (&self.settings.dir, directory.placement().cores(), self.settings.cores);
@@ -100,7 +108,7 @@ impl<V: Volume> Resize<'_, V> {
         }
         tracing::info!(from = found, to = wanted, "changing the number of cores: copying the logs");
         let options = self.settings.core.clone().checked().map_err(SettingsError::from)?.wal;
-        let plan = self.plan(found).map_err(refused)?;
+        let plan = self.plan(directory.placement()).map_err(refused)?;
         // Peers compare these with what the old logs had reported. The new logs would hide that the directory is an old copy.
         let ends = directory.begin_old_logs(plan.logs.iter().map(|log| log.end))?;
         if let Err(error) = self.stage(&plan, &options) {
@@ -141,7 +149,7 @@ impl<V: Volume> Resize<'_, V> {
         LogContents::read(&mut self.volume.open(&dir)?).map_err(|error| CoresError::Log { dir, error })
     }
 
-    fn plan(&self, found: u16) -> Result<Plan, CoresError> {
+    fn plan(&self, old: &Placement) -> Result<Plan, CoresError> {
         let NodeSettings { dir, cores, groups, cluster, node, .. } = self.settings;
         for name in self.volume.list(dir)?.iter().filter(|name| core_of_dir(name).is_some()) {
             self.check_replaceable(dir.join(name))?;
@@ -153,7 +161,7 @@ impl<V: Volume> Resize<'_, V> {
         let mut plan = Plan { logs: Vec::new(), snapshots: Vec::new(), homes, bytes };
         let (mut logged, mut compacted) = (BTreeSet::new(), BTreeMap::new());
         let mut moved = Vec::new();
-        for dirs in (0..found).map(|core| dirs_of_core(dir, core)) {
+        for (core, dirs) in (0..old.cores()).map(|core| (core, dirs_of_core(dir, core))) {
             let log = self.read_log(dirs.log.clone())?;
             let departed: BTreeMap<GroupId, bool> = log.moves().collect();
             if log.has_losses {
@@ -163,8 +171,8 @@ impl<V: Volume> Resize<'_, V> {
             }
             for (group, contents) in log.groups() {
                 let root = contents.root.filter(|_| logged.insert(group));
-                let home =
-                    GroupRegistry::home_in(&placement, root.ok_or(CoresError::UnknownOrigin { group })?);
+                let root = root.ok_or(CoresError::UnknownOrigin { group })?;
+                let home = placement.core_of(group).unwrap_or_else(|| new_core(root, core, old, &placement));
                 plan.homes.insert(group, home);
                 compacted.extend(contents.needs_state_at.map(|index| (group, index)));
                 let (bytes, bytes_max) = &mut plan.bytes[usize::from(home.0)];
