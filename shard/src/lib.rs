@@ -230,7 +230,7 @@ pub use sessions::{
     SessionFormatError, SessionKey, SessionOp, SessionRefused, SessionTable,
 };
 #[doc(hidden)]
-pub use sessions::{Difference, MemberDigest, ParcelPiece};
+pub use sessions::{Bookmark, Difference, MemberDigest, ParcelPiece};
 pub use sink::{Env, Fit, Sink, SnapshotWanted, Support};
 pub use snapshot::{SNAPSHOT_SILENCE_INTERVALS, SnapshotDecision, SnapshotMeta, SnapshotStatus};
 pub use start::{Start, StartError};

@@ -49,7 +49,7 @@ mod sharing;
 mod tests;
 
 pub use codec::{SESSION_HEADER_MAX, SessionEntry, SessionFormatError, SessionOp};
-pub use consumers::{CONSUMER_NAME_BYTES_MAX, CONSUMERS_MAX, Consumer};
+pub use consumers::{Bookmark, CONSUMER_NAME_BYTES_MAX, CONSUMERS_MAX, Consumer};
 pub use difference::{Difference, MemberDigest};
 use merge::Merges;
 pub use merge::{MERGE_BYTES_MAX, ParcelPiece};
@@ -122,7 +122,7 @@ pub enum Admitted<'t, 'e> {
     Opened(u64),
     /// The session was closed.
     Closed,
-    /// The session was kept alive, or a consumer, a piece of a parcel or a difference was entered.
+    /// The session was kept alive, or a consumer, a bookmark, a piece of a parcel or a difference was entered.
     KeptAlive,
     /// A new command. Execute it, then call [`SessionTable::executed`] with this key.
     Execute {
@@ -262,6 +262,11 @@ impl SessionTable {
     pub fn admit_with_id<'t, 'e>(&'t mut self, index: u64, id: u64, entry: &'e [u8]) -> Admitted<'t, 'e> {
         if let Some(consumer) = Consumer::decode(entry) {
             return self.admit_consumer(consumer).map_or_else(Admitted::Refused, |()| Admitted::KeptAlive);
+        }
+        if let Some((name, bookmark)) = Bookmark::decode_entry(entry) {
+            return self
+                .admit_bookmark(name, bookmark)
+                .map_or_else(Admitted::Refused, |()| Admitted::KeptAlive);
         }
         if let Some(piece) = ParcelPiece::decode(entry) {
             self.add_piece(piece);

@@ -20,6 +20,8 @@ pub const POOLED_SESSIONS: u16 = 6;
 pub const SAVED_OUTCOMES: u16 = 6;
 /// Consumers of change feeds hold the log.
 pub const HOLDS: u16 = 6;
+/// A feed saves a bookmark with its hold.
+pub const BOOKMARKS: u16 = 8;
 /// Small snapshots share a file.
 pub const BUNDLES: u16 = 6;
 /// A group's clock can be corrected.

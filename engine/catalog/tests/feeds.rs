@@ -26,7 +26,7 @@ pub(crate) fn in_time<T>(future: impl Future<Output = T> + Send) -> T {
 /// Writes, and compares a feed with what was acknowledged. Between its runs, only the text of a token is left of the feed.
 pub(crate) struct Mirror {
     options: FeedOptions,
-    saved: Option<String>,
+    pub(crate) saved: Option<String>,
     /// The sign and index of each write, by key.
     acknowledged: BTreeMap<String, Vec<(u8, LogIndex)>>,
     delivered: BTreeMap<String, Vec<(u8, LogIndex)>>,
@@ -81,7 +81,7 @@ impl Mirror {
     }
 
     /// Reads all that is missing, with a new feed for every `count` changes.
-    fn catch_up(&mut self, nodes: &Nodes, count: usize) {
+    pub(crate) fn catch_up(&mut self, nodes: &Nodes, count: usize) {
         while self.missing() > 0 {
             self.read(&mut self.open(&nodes.any_client()), count);
         }
@@ -89,7 +89,7 @@ impl Mirror {
 }
 
 /// The groups that have a hold on some node.
-fn held(nodes: &Nodes) -> Vec<u64> {
+pub(crate) fn held(nodes: &Nodes) -> Vec<u64> {
     let has_hold = |group: &u64| {
         let mut replicas =
             nodes.cluster.running().filter_map(|(_, engine)| engine.group(GroupId(*group)).ok());

@@ -5,6 +5,7 @@
 mod cluster;
 mod cuts;
 mod feeds;
+mod feeds_quiet;
 mod feeds_trouble;
 mod interruptions;
 mod ledger;

@@ -17,7 +17,7 @@
 //!   may let an index jump, or leave the data in place. Nodes read each other's changes for feeds, and a move takes held changes along.
 //!   Preferred leaders are spread over the cores, and replicas move between those.
 //! - Level 8 adds the agreed program and version, and comparisons by XXH3. Every node says which keys its replicas hold, and
-//!   agrees with the others before it founds the catalog. Transactions read parts of strings.
+//!   agrees with the others before it founds the catalog. Transactions read parts of strings. Quiet feeds save bookmarks.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

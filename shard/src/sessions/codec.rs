@@ -11,11 +11,12 @@
 //! or      version (1, = 1)  op (1, = 6)  6 bytes of zero  position (8)  bytes (8)  the name of a consumer
 //! or      version (1, = 1)  op (1, = 7)  6 bytes of zero  time ms (8)  offset (8)  a piece of a parcel
 //! or      version (1, = 1)  op (1, = 9)  6 bytes of zero  a difference
+//! or      version (1, = 1)  op (1, = 10) 6 bytes of zero  serial (8)  length (1)  the name of a consumer  its bookmark
 //!
 //! difference            index (8)  members (8)
 //!         per member    node (8)  quarantined (8: 0 or 1)
 //!
-//! table   version (1, = 1 to 5)  7 bytes of zero  time ms (8)  sessions (8)
+//! table   version (1, = 1 to 6)  7 bytes of zero  time ms (8)  sessions (8)
 //!         per session   id (8)  used at (8)  used ms (8)  answered below (8)  replies (8)
 //!         per reply     number (8)  index (8)  length (8)  bytes
 //!         then, from version 2:  commands in the pool (8)
@@ -30,11 +31,14 @@
 //!         per session   shared since ms (8)  id (8)  highest number (8)
 //!         then          absorbed groups (8)
 //!         per group     id (8)  index (8)
-//!         then, in version 5:  a difference
+//!         then, from version 6:
+//!         per consumer  serial (8)  length (8, 0 for none)  bookmark
+//!         then, in version 5, and in version 6 if there is one:  a difference
 //! ```
 //!
 //! The top bit of a length in the pool marks a reply that was dropped, and no bytes follow. A table has the lowest version that holds it.
 //! Operations 5 to 8 and versions 2 to 4 begin at feature level 6. Operation 9 and version 5 begin at level 7.
+//! Operation 10 and version 6 begin at level 8 (0.1.4, not released yet).
 
 use std::collections::BTreeMap;
 
@@ -43,8 +47,8 @@ use super::merge::{Merges, ParcelPiece};
 use super::pool::{Reply, ReplyPool};
 use super::sharing::Sharing;
 use super::{
-    Consumer, Difference, Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionKey,
-    SessionRefused, SessionTable,
+    Bookmark, Consumer, Difference, Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session,
+    SessionKey, SessionRefused, SessionTable,
 };
 use crate::bytes::Reader;
 use crate::{LogIndex, MEMBERS_MAX, NodeId};
@@ -54,6 +58,7 @@ const VERSION_WITH_POOL: u8 = 2;
 const VERSION_WITH_CONSUMERS: u8 = 3;
 const VERSION_WITH_MERGES: u8 = 4;
 const VERSION_WITH_DIFFERENCE: u8 = 5;
+const VERSION_WITH_BOOKMARKS: u8 = 6;
 const OPEN: u8 = 1;
 const COMMAND: u8 = 4;
 const POOLED_COMMAND: u8 = 5;
@@ -61,6 +66,7 @@ const CONSUMER: u8 = 6;
 const PIECE: u8 = 7;
 const TRACKED_OPEN: u8 = 8;
 const DIFFERENCE: u8 = 9;
+const BOOKMARK: u8 = 10;
 const DROPPED: u64 = 1 << 63;
 /// The maximum size of the header before an entry's command.
 pub const SESSION_HEADER_MAX: usize = 48;
@@ -192,6 +198,21 @@ impl Consumer {
         reader.head(VERSION).ok().filter(|head| head.1 == CONSUMER)?;
         let (position, bytes_max) = (reader.u64().ok()?, reader.u64().ok()?);
         Consumer::new(reader.fields.rest(), LogIndex(position), bytes_max)
+    }
+}
+
+impl Bookmark {
+    /// The entry that offers a consumer a bookmark. `named` is the length of its name (1), the name and the bookmark.
+    pub fn encode_entry(serial: u64, named: &[u8]) -> Option<Vec<u8>> {
+        let entry = [&[VERSION, BOOKMARK, 0, 0, 0, 0, 0, 0], &serial.to_le_bytes(), named].concat();
+        Bookmark::decode_entry(&entry).is_some().then_some(entry)
+    }
+
+    /// The consumer's name and the bookmark; `None` for any other entry.
+    pub fn decode_entry(entry: &[u8]) -> Option<(&[u8], Bookmark)> {
+        let mut reader = Reader::new(entry.strip_prefix(&[VERSION, BOOKMARK, 0, 0, 0, 0, 0, 0])?);
+        let (serial, len) = (reader.u64()?, reader.u8()?);
+        Some((reader.bytes(len.into())?, Bookmark::new(serial, reader.rest())?))
     }
 }
 
@@ -371,6 +392,7 @@ impl SessionTable {
         let mut put = |number: u64| to.extend_from_slice(&number.to_le_bytes());
         let is_tracking = self.sessions.values().any(|session| session.sharing != Sharing::Untracked);
         let version = match (pooled, self.consumers.len()) {
+            _ if self.consumers.iter().any(|it| it.bookmark.is_some()) => VERSION_WITH_BOOKMARKS,
             _ if self.difference.is_some() => VERSION_WITH_DIFFERENCE,
             _ if is_tracking || self.merges != Merges::default() => VERSION_WITH_MERGES,
             (0, 0) => VERSION,
@@ -411,7 +433,7 @@ impl SessionTable {
         if version >= VERSION_WITH_CONSUMERS {
             to.extend_from_slice(&(self.consumers.len() as u64).to_le_bytes());
         }
-        for Consumer { name, position, bytes_max } in &self.consumers {
+        for Consumer { name, position, bytes_max, .. } in &self.consumers {
             to.extend_from_slice(
                 [position.0, *bytes_max, name.len() as u64].map(u64::to_le_bytes).as_flattened(),
             );
@@ -420,6 +442,11 @@ impl SessionTable {
         if version >= VERSION_WITH_MERGES {
             self.sessions.values().for_each(|session| put_numbers(to, &session.sharing.numbers()));
             self.merges.encode(to);
+        }
+        for consumer in self.consumers.iter().filter(|_| version >= VERSION_WITH_BOOKMARKS) {
+            let bytes = consumer.bookmark().unwrap_or_default();
+            put_numbers(to, &[consumer.bookmark.as_ref().map_or(0, |it| it.serial), bytes.len() as u64]);
+            to.extend_from_slice(bytes);
         }
         self.difference.iter().for_each(|difference| difference.encode(to));
     }
@@ -430,7 +457,7 @@ impl SessionTable {
     /// If the bytes are not a valid table.
     pub fn decode(bytes: &[u8]) -> Result<SessionTable, SessionFormatError> {
         let mut reader = Decoder::new(bytes);
-        let (version, _) = reader.head(VERSION_WITH_DIFFERENCE)?;
+        let (version, _) = reader.head(VERSION_WITH_BOOKMARKS)?;
         let mut table = SessionTable { now_millis: reader.u64()?, ..SessionTable::default() };
         for _ in 0..reader.u64()? {
             let id = reader.u64()?;
@@ -469,7 +496,12 @@ impl SessionTable {
             }
             table.merges = Merges::decode(&mut reader)?;
         }
-        if version >= VERSION_WITH_DIFFERENCE {
+        for consumer in table.consumers.iter_mut().filter(|_| version >= VERSION_WITH_BOOKMARKS) {
+            let (serial, len) = (reader.u64()?, reader.u64()?);
+            consumer.bookmark = Bookmark::new(serial, reader.take(len)?);
+        }
+        if version == VERSION_WITH_DIFFERENCE || (version >= VERSION_WITH_BOOKMARKS && reader.end().is_err())
+        {
             let difference =
                 Difference::decode(&mut reader).filter(|difference| !difference.members.is_empty());
             table.difference = Some(Box::new(difference.ok_or(reader.error())?));

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::consumers::{CONSUMERS_MAX, Consumer, MERGED_CONSUMERS_MAX};
+use super::consumers::{Bookmark, CONSUMERS_MAX, Consumer, MERGED_CONSUMERS_MAX};
 use super::pool::{Reply, ReplyPool};
 use super::sharing::{ENDED_MAX, Ended, Sharing};
 use super::{SESSION_REPLY_BYTES_MAX, SESSIONS_MAX, Session, SessionKey, SessionRefused, SessionTable};
@@ -212,6 +212,15 @@ impl SessionTable {
             .enter(&mut self.consumers, CONSUMERS_MAX)
             .then_some(())
             .ok_or(SessionRefused::TooManyConsumers)
+    }
+
+    /// It does not bring back a consumer that was released.
+    pub(super) fn admit_bookmark(&mut self, name: &[u8], bookmark: Bookmark) -> Result<(), SessionRefused> {
+        self.merges.closed.map_or(Ok(()), Err)?;
+        if let Some(consumer) = self.consumers.iter_mut().find(|own| own.name.as_bytes() == name) {
+            consumer.keep_newer(Some(bookmark));
+        }
+        Ok(())
     }
 
     /// Takes over the consumers of an absorbed group, which continue at `position`.

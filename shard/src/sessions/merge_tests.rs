@@ -255,3 +255,37 @@ fn parcel_survives_a_snapshot_and_restarts_at_offset_zero() {
     }
     assert_eq!((table.take_parcel(), table.now_millis()), (b"abcd".to_vec(), 5));
 }
+
+#[test]
+fn newest_bookmark_outlives_advances_splits_and_merges_but_no_release() {
+    let offer = |table: &mut SessionTable, serial, named: &[u8]| {
+        table.admit(1, &crate::Bookmark::encode_entry(serial, named).unwrap()) == Admitted::KeptAlive
+    };
+    let keep = |table: &mut SessionTable, name: &[u8], bytes_max| {
+        let mut entry = Vec::new();
+        Consumer::new(name, LogIndex(1), bytes_max).unwrap().encode(&mut entry);
+        table.admit(1, &entry);
+    };
+    for is_in_child in [false, true] {
+        let mut left = SessionTable::default();
+        [b"a", b"b"].into_iter().for_each(|name| keep(&mut left, name, 9));
+        assert!(offer(&mut left, 5, b"\x01afirst") && offer(&mut left, 5, b"\x01alate"));
+        let mut right = left.for_child(LogIndex(7));
+        assert_eq!(right.consumers()[0].bookmark(), Some(&b"first"[..]));
+        offer(if is_in_child { &mut right } else { &mut left }, 8, b"\x01asecond");
+        left.absorb(right, GroupId(2), LogIndex(20));
+        keep(&mut left, b"a", 10);
+        assert_eq!(left.consumers()[0].bookmark(), Some(&b"second"[..]));
+
+        let members = Vec::from_iter(is_in_child.then_some((crate::NodeId(1), true)));
+        left.admit(21, &crate::Difference { index: LogIndex(3), members }.encode_entry());
+        let mut bytes = Vec::new();
+        left.encode(&mut bytes);
+        assert_eq!(SessionTable::decode(&bytes).as_ref(), Ok(&left));
+
+        keep(&mut left, b"a", 0);
+        offer(&mut left, 30, b"\x01athird");
+        assert_eq!(Vec::from_iter(left.consumers().iter().map(Consumer::bookmark)), [None]);
+    }
+    assert_eq!(crate::Bookmark::encode_entry(1, b"\x09short"), None);
+}

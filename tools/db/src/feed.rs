@@ -52,7 +52,7 @@ impl Client {
     ) -> Result<Feed, Error> {
         let (options, token) = (FeedOptions::new(name, from.as_ref(), end), token.map(parse).transpose()?);
         let span = options.span.clone();
-        let feed = self.ranges()?.feed_by(options, |_, _| true, token.as_ref(), self.deadline()).await;
+        let feed = self.ranges()?.feed_by(options, touches, token.as_ref(), self.deadline()).await;
         Ok(Feed { client: self.clone(), span, feed: feed.map_err(|error| self.explain_feed(error))? })
     }
 
@@ -72,7 +72,7 @@ impl Client {
 
 impl Feed {
     /// Waits for the next write, and returns its changes: one for a command, and any number for a load. Dropping the future loses nothing,
-    /// and a call after an error tries again.
+    /// and a call after an error tries again. While all that it has returned is acknowledged, writes to other keys do not count against the feed.
     pub async fn next(&mut self) -> Result<Vec<Change>, Error> {
         loop {
             let write = self.feed.next().await.map_err(|error| self.client.explain_feed(error))?;
@@ -107,6 +107,16 @@ impl Feed {
             .await
             .map_err(|error| self.client.explain_feed(error))
     }
+}
+
+/// It passes what cannot be decoded, so that [`Feed::next`] reports that.
+fn touches(payload: &[u8], span: &Keys) -> bool {
+    let Ok((_, changes)) = wire::decode_changes(payload) else { return true };
+    changes.iter().any(
+        |(wire::Change::Command(wire::Command { key, .. }) | wire::Change::Loaded { key, .. })| {
+            span.contains(key)
+        },
+    )
 }
 
 fn parse(token: &str) -> Result<FeedToken, Error> {

@@ -27,6 +27,7 @@ fn guarantees_hold_by_key_while_ranges_change() {
         "by key: ids repeated in another range",
         "by key: ids refused",
         "by key: changes delivered",
+        "by key: feeds resumed at a bookmark",
         "by key: feeds read to their end",
     ];
     // Keys return and ids are refused more often without faults. In seed 9, a parent syncs a split before its child is confirmed.

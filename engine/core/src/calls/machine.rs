@@ -9,7 +9,7 @@ use logdrive_wal::Disk;
 use crate::activities::compare::rounds::set_interval;
 use crate::activities::proposals::clock_steps::{clock_status, correct_time};
 use crate::activities::store::loans::take_disk_jobs;
-use crate::api::{ApplyFailure, ChangesError, ClockStatus, CorrectTimeError, Error, StateMachine};
+use crate::api::{ApplyFailure, ChangesError, ClockStatus, CorrectTimeError, Error, Request, StateMachine};
 use crate::base::digest::{Comparison, GroupDigest};
 use crate::consensus::refusals::not_leader;
 use crate::ids::Slot;
@@ -110,6 +110,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         batch: Option<ChangeBatch>,
     ) -> Result<(LogIndex, Vec<u8>), Error> {
         let (parts, slot) = (&self.inner.parts, self.inner.parts.groups.slot_of(group));
+        if let Some(slot) = slot.filter(|_| bytes_max == Request::HOLDS_SIZE) {
+            let applied = parts.groups[slot].applied;
+            let holds = || (applied, ChangesReply::encode_holds(self.inner.sessions.table(slot)));
+            return (applied.next() >= from && !parts.groups.is_vacant(slot))
+                .then(holds)
+                .ok_or(Error::TooStale);
+        }
         let mut reply = ChangesReply { next: from, ..ChangesReply::default() };
         match batch {
             None if slot.is_some_and(|slot| self.inner.rafts[slot as usize].is_leader()) => {}

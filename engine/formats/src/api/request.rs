@@ -79,6 +79,26 @@ impl Request {
         Action::Changes { from, bytes_max, wait }.into()
     }
 
+    /// As the position of a hold, it stands for [`Request::save_bookmark`]. The enums of requests are closed.
+    #[doc(hidden)]
+    pub const BOOKMARK_POSITION: LogIndex = LogIndex((1 << 62) + 2);
+    /// As the size of a read of changes, it stands for [`Request::read_holds`].
+    #[doc(hidden)]
+    pub const HOLDS_SIZE: u32 = u32::MAX - 1;
+
+    /// Saves bytes with the hold `name`, if that exists and has none with this `serial` or a higher one. Send it only from level 8 on.
+    #[doc(hidden)]
+    pub fn save_bookmark(name: &str, serial: u64, bytes: &[u8]) -> Request {
+        let call = Special::Hold { position: Request::BOOKMARK_POSITION, bytes_max: serial };
+        Request::in_session(call.into(), [&[name.len() as u8], name.as_bytes(), bytes].concat())
+    }
+
+    /// Reads the consumers from a replica that has applied `index`. See `ChangesReply::decode_holds`.
+    #[doc(hidden)]
+    pub fn read_holds(index: LogIndex) -> Request {
+        Request::read_changes(index.next(), Request::HOLDS_SIZE, Duration::ZERO)
+    }
+
     /// A change of the members. The answer has the index of the final configuration. Unless `change` names the configuration that it
     /// expects, check the members before you repeat it after [`CallOutcome::Unknown`].
     pub fn change_members(change: MembershipChange) -> Request {

@@ -16,7 +16,7 @@ use crate::keys::Keys;
 /// The most ranges whose holds are written at once.
 pub(super) const RANGES_AT_ONCE: usize = 256;
 /// How long a read tries to reach a replica, beside its waits.
-const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// The pauses between the reads of a group that no node has. They double.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_secs(1);

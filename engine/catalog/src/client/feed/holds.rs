@@ -8,15 +8,15 @@ use logdrive::api::{CallError, Change, Error, ReadPolicy, Request};
 use logdrive::runtime::GroupClient;
 use logdrive::{GroupId, LogIndex, NodeId};
 
-use super::Feed;
 use super::calls::{RANGES_AT_ONCE, call_by, decode};
-use super::parts::is_outside;
+use super::parts::{Parts, is_outside};
 use super::token::{FeedToken, POSITION_MAX, Part};
-use super::types::{FeedError, FeedOptions};
+use super::types::{FeedError, FeedOptions, Filter};
+use crate::client::RangeClient;
 use crate::probe::Probe;
 
 /// Writing a hold appends an entry. So in a range without changes, it advances only after this many.
-const IDLE_ENTRIES_MAX: u64 = 1024;
+pub(super) const IDLE_ENTRIES_MAX: u64 = 1024;
 /// How long an acknowledgement spends on the ranges outside the span.
 const PRUNING_MAX: Duration = Duration::from_secs(5);
 /// An acknowledgement fails if it is this many in a row that could not release such a range.
@@ -25,15 +25,28 @@ const PRUNING_FAILURES_MAX: u32 = 8;
 /// The groups whose holds could not be moved, and why.
 type Failures = BTreeMap<GroupId, CallError>;
 
-impl Feed {
-    /// Lets the ranges discard the changes before `token`. Call it once the token is saved: an earlier one may no longer resume. It writes
-    /// an entry in each range that has had changes, so call it every few seconds at most.
-    ///
-    /// If a range fails, the others still advance, and the next call tries it again. The feed itself goes on.
-    pub async fn ack_by(&mut self, token: &FeedToken, deadline: Instant) -> Result<(), FeedError> {
-        if (&token.name, &token.span) != (&self.options.name, &self.options.span) {
-            return Err(FeedError::OtherFeed);
+/// A feed's position, and its holds.
+pub(super) struct Cursor {
+    pub(super) client: RangeClient,
+    pub(super) options: FeedOptions,
+    pub(super) filter: Filter,
+    pub(super) parts: Parts,
+    /// How many acknowledgements in a row could not release a range outside the span.
+    pub(super) pruning_failures: u32,
+}
+
+impl Cursor {
+    pub(super) fn token(&self) -> FeedToken {
+        FeedToken {
+            name: self.options.name.clone(),
+            span: self.options.span.clone(),
+            parts: self.parts.readers.iter().map(|(start, reader)| (start.clone(), reader.part)).collect(),
+            ended: self.parts.ended.iter().copied().collect(),
         }
+    }
+
+    /// Moves the holds to a token of this feed. If a range fails, the others still advance.
+    pub(super) async fn hold_at(&mut self, token: &FeedToken, deadline: Instant) -> Result<(), FeedError> {
         let (mut due, mut outside) = (Vec::new(), BTreeMap::new());
         for (at, (start, part)) in token.parts.iter().enumerate().filter(|(_, it)| !it.1.is_waiting) {
             let reader = self.parts.readers.get(start).filter(|reader| reader.part.group == part.group);
@@ -61,8 +74,7 @@ impl Feed {
         self.prune(&outside, self.client.share_of(deadline, PRUNING_MAX)).await
     }
 
-    /// Ends the feed and its holds. After an error, [`RangeClient::release_feed_by`](crate::RangeClient::release_feed_by) finishes that.
-    pub async fn release_by(self, deadline: Instant) -> Result<(), FeedError> {
+    pub(super) async fn release(&self, deadline: Instant) -> Result<(), FeedError> {
         // A merged group refuses a release, and ends once the hold has passed its last change.
         let groups = self.parts.readers.values().map(|reader| (reader.part.group, reader.node));
         let groups = groups.chain(self.parts.ended.iter().map(|ended| (ended.0, None)));

@@ -15,7 +15,7 @@ use logdrive::wire::requests::ChangesReply;
 use logdrive::{GroupId, LogIndex, NodeId};
 
 use super::calls::lost;
-use super::token::Part;
+use super::token::{FeedToken, Part};
 use super::types::{FeedChange, FeedError, Filter};
 use crate::client::RangeClient;
 use crate::keys::{Key, Keys};
@@ -37,11 +37,23 @@ pub(super) struct Parts {
     /// As in a token.
     pub(super) readers: BTreeMap<Key, Reader>,
     pub(super) ended: VecDeque<(GroupId, LogIndex)>,
+    /// The index of the last delivered change that is not acknowledged, by the first key of its part.
+    pub(super) unacknowledged: BTreeMap<Key, LogIndex>,
+    pub(super) skipped: Skipped,
     polls: Lane,
     reads: Lane,
     /// The parts that have a batch.
     ready: VecDeque<Key>,
     woken: Arc<Mutex<Woken>>,
+}
+
+/// What was read and not delivered since the holds have caught up.
+#[derive(Default)]
+pub(super) struct Skipped {
+    /// Of changes.
+    pub(super) bytes: u64,
+    /// Those without a change.
+    pub(super) entries: u64,
 }
 
 pub(super) struct Reader {
@@ -108,11 +120,25 @@ impl Parts {
         parts: Vec<(Key, Part, Option<NodeId>)>,
         ended: &[(GroupId, LogIndex)],
     ) -> Parts {
-        let (readers, polls, reads, ready, woken) = Default::default();
-        let mut new =
-            Parts { span, readers, ended: ended.iter().copied().collect(), polls, reads, ready, woken };
+        let (readers, polls, reads, ready, woken, unacknowledged, skipped) = Default::default();
+        let mut new = Parts {
+            span,
+            readers,
+            ended: ended.iter().copied().collect(),
+            unacknowledged,
+            skipped,
+            polls,
+            reads,
+            ready,
+            woken,
+        };
         parts.into_iter().for_each(|(start, part, node)| new.put(start, part, node));
         new
+    }
+
+    pub(super) fn at(token: &FeedToken) -> Parts {
+        let parts = token.parts.iter().map(|(start, part)| (start.clone(), *part, None)).collect();
+        Parts::new(token.span.clone(), parts, &token.ended)
     }
 
     pub(super) fn poll_change(
@@ -138,7 +164,10 @@ impl Parts {
             };
             match result {
                 Ok(None) => {}
-                Ok(Some(change)) => return Poll::Ready(Ok(change)),
+                Ok(Some(change)) => {
+                    self.unacknowledged.insert(start, change.index);
+                    return Poll::Ready(Ok(change));
+                }
                 Err(FeedError::Lost { .. }) if self.is_outside(&start) => self.drop_outside(&start),
                 Err(error) => {
                     self.schedule(&start, false);
@@ -229,6 +258,8 @@ impl Parts {
         let Poll::Ready(answer) = call.as_mut().poll(&mut Context::from_waker(&waker)) else { return Ok(()) };
         reader.node = answer.as_ref().ok().map(|(node, _)| *node);
         let (_, mut reply) = answer?;
+        let entries = reply.next.0 - reader.part.position.0 - reply.changes.len() as u64;
+        self.skipped.entries = self.skipped.entries.saturating_add(entries);
         reader.state = State::Delivering(std::mem::take(&mut reply.changes).into(), reply, ticket.clone());
         self.ready.push_back(start.clone());
         Ok(())
@@ -253,6 +284,7 @@ impl Parts {
         };
         (part.position, *changed_at) = (change.index(), change.index());
         let at = *part;
+        let bytes = 1 + if let Change::Write { payload, .. } = &change { payload.len() as u64 } else { 0 };
         let delivered = match change {
             Change::Write { index, payload, time, reply, .. }
                 if !is_outside && filter(&payload, &self.span) =>
@@ -268,6 +300,7 @@ impl Parts {
             _ => None,
         };
         self.readers.entry(start.clone()).and_modify(|reader| reader.part.position = at.position.next());
+        self.skipped.bytes += if delivered.is_none() { bytes } else { 0 };
         Ok(delivered)
     }
 
@@ -299,6 +332,7 @@ impl Parts {
     /// A part has read its range to the end, and goes on at `next`.
     fn on_absorbed(&mut self, start: &Key, next: Part) {
         let Some(Reader { part, node, .. }) = self.readers.remove(start) else { return };
+        self.skipped.bytes += 1;
         self.ended.push_back((part.group, part.position));
         if self.ended.len() > ENDED_MAX {
             self.ended.pop_front();

@@ -82,6 +82,19 @@ impl FeedToken {
         FeedToken::decode(bytes).filter(FeedToken::is_valid).ok_or(FeedError::BadToken)
     }
 
+    /// The index of the next change of `key`. It only rises, also through splits and merges.
+    pub(super) fn position_of(&self, key: &Key) -> LogIndex {
+        self.parts[self.parts.partition_point(|(start, _)| start <= key) - 1].1.position
+    }
+
+    /// Whether no key of the span is further in `other`.
+    pub(super) fn has_reached(&self, other: &FeedToken) -> bool {
+        let starts = self.parts.iter().chain(&other.parts).map(|(start, _)| start.max(&self.span.start));
+        starts
+            .filter(|key| self.span.contains(key))
+            .all(|key| self.position_of(key) >= other.position_of(key))
+    }
+
     fn decode(bytes: &[u8]) -> Option<FeedToken> {
         let (body, _) = bytes
             .split_last_chunk()

@@ -16,13 +16,16 @@ pub struct FeedOptions {
     pub span: Keys,
     /// How much log each range keeps for it, at most. The default is 1 GiB. With 0, it has no holds.
     pub held_bytes_max: u64,
+    /// A quiet feed saves a bookmark once it has skipped this much, or an eighth of its hold.
+    #[doc(hidden)]
+    pub skipped_bytes_max: u64,
 }
 
 impl FeedOptions {
     /// A feed of the keys from `start` up to `end`, or of all from `start` on.
     pub fn new(name: &str, start: &[u8], end: Option<&[u8]>) -> FeedOptions {
         let span = Keys { start: start.into(), end: end.map(Key::from) };
-        FeedOptions { name: name.to_owned(), span, held_bytes_max: 1 << 30 }
+        FeedOptions { name: name.to_owned(), span, held_bytes_max: 1 << 30, skipped_bytes_max: 1 << 20 }
     }
 }
 

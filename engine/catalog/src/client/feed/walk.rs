@@ -35,9 +35,9 @@ const LEVEL_LAG_MAX: Duration = Duration::from_secs(2);
 const LEVEL_PAUSE: Duration = Duration::from_millis(20);
 
 /// A range as it was after the hold was written.
-struct Visited {
+pub(super) struct Visited {
     start: Key,
-    part: Part,
+    pub(super) part: Part,
     node: NodeId,
     /// Where its upper neighbour begins, and that group.
     next: Option<(Key, GroupId)>,
@@ -216,7 +216,7 @@ async fn visit(
     if is_sure { Ok(after) } else { Err(CallError::new(range.id(), Error::Moved { group: range.id() })) }
 }
 
-async fn locate(range: &GroupClient, key: &Key, deadline: Instant) -> Result<Visited, CallError> {
+pub(super) async fn locate(range: &GroupClient, key: &Key, deadline: Instant) -> Result<Visited, CallError> {
     let probe = Request::read(ReadPolicy::Linearizable, Probe::Locate { key }.encode());
     let answer = call_by(range, probe, deadline).await?;
     let keys = Probed::read(answer.group.0, &answer.reply).and_then(|(probed, _)| probed.range);

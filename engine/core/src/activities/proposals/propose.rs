@@ -1,10 +1,10 @@
 //! Turning a client's proposal or session call into an entry.
 
-use logdrive_shard::{Consumer, ORDERED_FIRST, SessionOp};
+use logdrive_shard::{Bookmark, Consumer, ORDERED_FIRST, SessionOp};
 
 use super::handler::ProposalHandler;
 use super::overload::{expire_waiting, next_in_turn, next_small};
-use crate::api::{Busy, Error, SessionCall, Special};
+use crate::api::{Busy, Error, Request, SessionCall, Special};
 use crate::base::errors::busy;
 use crate::consensus::refusals::{not_leader, refuse};
 use crate::ids::{PortId, Slot};
@@ -149,6 +149,13 @@ impl ProposalHandler<'_> {
             Special::InTerm(_) => return Err(not_leader(self.parts, self.rafts, slot.0)),
             Special::Hold { .. } if self.parts.level < levels::HOLDS => {
                 return Err(Error::NeedsLevel { level: levels::HOLDS });
+            }
+            Special::Hold { position: Request::BOOKMARK_POSITION, bytes_max: serial } => {
+                if self.parts.level < levels::BOOKMARKS {
+                    return Err(Error::NeedsLevel { level: levels::BOOKMARKS });
+                }
+                let entry = Bookmark::encode_entry(serial, command).ok_or(Error::BadConsumer)?;
+                self.propose_or_refuse(port, token, slot, (EntryKind::Session, &entry));
             }
             Special::Hold { position, bytes_max } => {
                 let position = if position == HOLD_FROM_NOW { raft.last_index().next() } else { position };

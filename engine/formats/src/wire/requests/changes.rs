@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! a reply      flags (1: more, held, merged)  if merged: group (8)  position (8)  then its changes
+//! or           flags (1, = 8)  a session table with the consumers, if those were asked for
 //! per change   kind (1)  index (8), then by kind:
 //!              1 write   term (8)  flags (1: time, reply, call, unconfirmed)  time (8)  session (8)  number (8)  answered below (8)
 //!                        payload  reply
@@ -11,7 +12,7 @@
 //!
 //! A payload, a reply and an argument each follow their length (4).
 
-use logdrive_shard::{GroupId, LogIndex, Term};
+use logdrive_shard::{GroupId, LogIndex, SessionTable, Term};
 
 use crate::api::{Answer, Change, SessionCall};
 use crate::wire::bytes::{Put, Reader};
@@ -19,6 +20,7 @@ use crate::wire::bytes::{Put, Reader};
 const WRITE: u8 = 1;
 const SPLIT: u8 = 2;
 const MERGE: u8 = 3;
+const HOLDS_FLAG: u8 = 8;
 
 /// The answer to [`Request::read_changes`](crate::api::Request::read_changes).
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -35,6 +37,18 @@ pub struct ChangesReply {
 }
 
 impl ChangesReply {
+    /// The reply to [`Request::read_holds`](crate::api::Request::read_holds).
+    pub fn encode_holds(table: Option<&SessionTable>) -> Vec<u8> {
+        let mut out = vec![HOLDS_FLAG];
+        table.map(SessionTable::only_consumers).unwrap_or_default().encode(&mut out);
+        out
+    }
+
+    /// `None` if it is malformed, or from a build without level 8, which answers with changes.
+    pub fn decode_holds(reply: &[u8]) -> Option<SessionTable> {
+        SessionTable::decode(reply.strip_prefix(&[HOLDS_FLAG])?).ok()
+    }
+
     /// The index and the reply of the answer. It leaves out the changes that do not fit in `bytes_max`.
     pub fn encode(&self, bytes_max: u32) -> (LogIndex, Vec<u8>) {
         let (mut out, mut next, mut has_more) = (vec![0], self.next, self.has_more);

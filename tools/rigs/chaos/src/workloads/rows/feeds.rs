@@ -1,5 +1,7 @@
 //! A consumer that follows all keys, and now and then resumes from its token. It gets each ledger's appends once and in order, none
 //! that was refused or rejected, and every loaded row. Under faults a feed may end as lost, but it never has a gap.
+//!
+//! A second one follows a single key, which is rarely written, and resumes from a token that it has saved long before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -21,10 +23,25 @@ use crate::workloads::load::{Kept, Workload};
 /// How long one step receives.
 const TURN: Duration = Duration::from_millis(50);
 
+/// The quiet consumer's key lies among those of the first tag.
+const QUIET_KEY: &str = "000-quiet";
+/// The mean number of steps between its writes, and between its restarts. A feed needs ten seconds to advance by itself.
+const QUIET_STEPS: u32 = 300;
+
 pub(super) struct Feeds {
     ledgers: Arc<Ledgers>,
     loads: Arc<Loads>,
     consumer: Mutex<Consumer>,
+    quiet: Mutex<Quiet>,
+}
+
+#[derive(Default)]
+struct Quiet {
+    /// With its saved token.
+    feed: Option<(Feed, String)>,
+    /// The acknowledged commands that have yet to arrive, oldest first.
+    due: Vec<String>,
+    arrived: BTreeSet<String>,
 }
 
 #[derive(Default)]
@@ -41,7 +58,7 @@ struct Consumer {
 
 impl Feeds {
     pub(super) fn new(ledgers: Arc<Ledgers>, loads: Arc<Loads>) -> Feeds {
-        Feeds { ledgers, loads, consumer: Mutex::default() }
+        Feeds { ledgers, loads, consumer: Mutex::default(), quiet: Mutex::default() }
     }
 
     fn follow(&self, client: &mut Client, consumer: &mut Consumer) -> Result<()> {
@@ -99,6 +116,8 @@ impl Workload for Feeds {
     }
 
     fn step(&self, client: &mut Client, _: usize) -> Result<()> {
+        let choice = client.rng.u32(..QUIET_STEPS);
+        lock(&self.quiet).follow(client, choice == 0, choice == 1)?;
         self.follow(client, &mut lock(&self.consumer))
     }
 
@@ -108,11 +127,23 @@ impl Workload for Feeds {
             Ok(()) => self.has_caught_up(&consumer).map(Ok),
             violation => Ok(violation),
         })??;
+        let mut quiet = lock(&self.quiet);
+        quiet.follow(client, false, true)?;
+        retry(client.options.long_patience(), || {
+            let followed = quiet.follow(client, false, false);
+            ensure!(
+                followed.is_err() || quiet.due.is_empty(),
+                "{:?} to {QUIET_KEY} do not arrive",
+                quiet.due
+            );
+            Ok(followed)
+        })??;
         self.end(&mut consumer)
     }
 
     fn resume(&self, client: &mut Client, _: Kept<'_>) -> Result<()> {
         self.end(&mut lock(&self.consumer))?;
+        *lock(&self.quiet) = Quiet::default();
         self.prepare(client)
     }
 
@@ -173,6 +204,55 @@ impl Consumer {
                 self.loaded.insert(key);
             }
             change => bail!("nobody has sent {change:?}"),
+        }
+        Ok(())
+    }
+}
+
+impl Quiet {
+    fn follow(&mut self, client: &Client, writes: bool, restarts: bool) -> Result<()> {
+        let mut changes = Vec::new();
+        let outcome = client.rows(async |remote| {
+            let end = format!("{QUIET_KEY}0");
+            let Some((feed, token)) = &mut self.feed else {
+                let feed = remote.feed("quiet", QUIET_KEY, Some(end.as_bytes()), None).await?;
+                let token = feed.token();
+                self.feed = Some((feed, token));
+                return Ok(());
+            };
+            if writes {
+                let command = format!("put {}", now());
+                remote.write(QUIET_KEY, command.clone()).await?;
+                self.due.push(command);
+            }
+            if restarts {
+                *feed = remote.feed("quiet", QUIET_KEY, Some(end.as_bytes()), Some(token)).await?;
+            }
+            if let Some(next) = or(async { Some(feed.next().await) }, async {
+                Delay::new(TURN / 2).await;
+                None
+            })
+            .await
+            {
+                (changes, *token) = (next?, feed.token());
+                feed.ack(token).await?;
+            }
+            Ok(())
+        });
+        for change in changes {
+            let Change::Command { command, .. } = change else { bail!("nobody has sent {change:?}") };
+            let command = text(command);
+            ensure!(
+                !self.due.iter().skip(1).any(|due| *due == command),
+                "{command} overtakes {:?}",
+                self.due
+            );
+            self.due.retain(|due| *due != command);
+            ensure!(self.arrived.insert(command), "a write to {QUIET_KEY} arrives twice");
+        }
+        if let Some(error) = outcome.err().filter(|error| error.kind() == ErrorKind::Lost) {
+            ensure!(client.options.mode == Mode::Faults, "without a fault, {error}");
+            *self = Quiet::default();
         }
         Ok(())
     }

@@ -51,6 +51,11 @@ pub(super) async fn consume(mut program: Program) -> CheckResult {
             }
         }
     }
+    // The consumer waits, and dies before it has saved what it gets.
+    if let Some(Ok(change)) = program.within(SILENCE, feed.next()).await {
+        progress.on_change(&program, &change)?;
+    }
+    program.mark("by key: feeds resumed at a bookmark", feed.has_used_bookmark());
     drop(feed);
     // Ranges change while nobody reads.
     let pause_ms = [1, 300, 1_500][program.random.below(3) as usize];
@@ -88,7 +93,8 @@ pub(super) async fn drain_all(program: &Program) -> CheckResult {
 /// Begins a feed of a random span.
 async fn begin(program: &mut Program, name: String) -> Consumer {
     let (start, patience) = (program.any_key() / 2, patience(&mut program.random));
-    let span = start..(KEYS as u32).min(start + 1 + program.any_key());
+    // Half of the spans have one key, and so are often quiet.
+    let span = start..(KEYS as u32).min(start + 1 + program.any_key() * (1 - start % 2));
     let options = options(program, &name, &span);
     let feed = program.ranges.feed_by(options, is_in_span, None, program.deadline(patience)).await.ok()?;
     let passed = std::array::from_fn(|key| 0..=program.executed(key as u32, <[Write]>::len));
@@ -138,6 +144,7 @@ fn options(program: &Program, name: &str, span: &Range<u32>) -> FeedOptions {
     let end = ordered_name(span.end);
     let mut options =
         FeedOptions::new(name, &ordered_name(span.start), (span.end < KEYS as u32).then_some(&end[..]));
+    options.skipped_bytes_max = 0;
     if program.bug == Some(RowsBug::NoHolds) {
         options.held_bytes_max = 0;
     }

@@ -1,7 +1,7 @@
 //! A group's sessions in the store: a table, and the changes since. A table can reach a megabyte, too much for every commit.
 
 use logdrive_shard::bytes::Reader;
-use logdrive_shard::{Consumer, Difference, LogIndex, Moment, ParcelPiece, SESSION_HEADER_MAX};
+use logdrive_shard::{Bookmark, Consumer, Difference, LogIndex, Moment, ParcelPiece, SESSION_HEADER_MAX};
 
 use super::record::{DAMAGED, Identity, Record, SESSIONS};
 use crate::api::{DiskResult, RecordWrite};
@@ -67,6 +67,7 @@ impl SessionJournal {
         for (index, entry, reply) in entries {
             value.extend(index.to_le_bytes());
             let is_all_needed = Consumer::decode(entry).is_some()
+                || Bookmark::decode_entry(entry).is_some()
                 || ParcelPiece::decode(entry).is_some()
                 || Difference::is_entry(entry);
             let kept = if is_all_needed { entry.len() } else { SESSION_HEADER_MAX };

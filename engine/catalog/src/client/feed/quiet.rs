@@ -1,0 +1,202 @@
+//! Advancing the holds of a feed whose span is quiet, while other keys of its ranges are written.
+//!
+//! Its consumer waits in `next`, and saves no token. If it has acknowledged all that it got, the feed saves a bookmark from that token to
+//! its position. Only then does it move the holds there, as an acknowledgement would.
+
+use std::time::{Duration, Instant};
+
+use logdrive::api::{CallError, Change, Error, Request};
+use logdrive::{LogIndex, levels};
+
+use super::bookmark::Bookmark;
+use super::calls::{PATIENCE, call_by, decode};
+use super::holds::{Cursor, IDLE_ENTRIES_MAX};
+use super::parts::{Parts, Skipped};
+use super::token::{FeedToken, Part};
+use super::types::FeedError;
+use crate::keys::Keys;
+
+/// How long a few skipped changes may stay held.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// Nothing is delivered while the holds advance. So the feed then reads for this many times as long.
+const REST_FACTOR: u32 = 4;
+/// The least rest after a failure.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// A cursor, and what its consumer may resume from.
+pub(super) struct Progress {
+    pub(super) cursor: Cursor,
+    /// The newest token that the feed was given or began with. It has read everything since.
+    base: FeedToken,
+    /// No token before `base` has to resume. One that a feed resumes from need not even be saved.
+    is_acknowledged: bool,
+    /// The latest that is known to be saved.
+    bookmark: Option<Bookmark>,
+    /// It has resumed, and has yet to read its bookmark.
+    pub(super) needs_bookmark: bool,
+    /// That has taken it beyond its token.
+    pub(super) has_used_bookmark: bool,
+    advanced_at: Instant,
+    rests_until: Instant,
+}
+
+impl Progress {
+    pub(super) fn new(cursor: Cursor, is_resumed: bool) -> Progress {
+        let (now, level) = (cursor.client.now(), cursor.client.0.service.level());
+        Progress {
+            base: cursor.token(),
+            is_acknowledged: !is_resumed,
+            bookmark: None,
+            // Until this node's service runs, the level is 0.
+            needs_bookmark: is_resumed && may_skip(&cursor) && !(1..levels::BOOKMARKS).contains(&level),
+            has_used_bookmark: false,
+            advanced_at: now,
+            rests_until: now,
+            cursor,
+        }
+    }
+
+    pub(super) async fn acknowledge(
+        &mut self,
+        token: &FeedToken,
+        deadline: Instant,
+    ) -> Result<(), FeedError> {
+        if self.needs_bookmark {
+            self.go_to_bookmark(deadline).await?;
+        }
+        if token.has_reached(&self.base) {
+            (self.base, self.is_acknowledged) = (token.clone(), true);
+            let unacknowledged = &mut self.cursor.parts.unacknowledged;
+            unacknowledged.retain(|start, index| token.position_of(start.max(&token.span.start)) <= *index);
+        }
+        // A hold that went back to discarded entries would keep nothing.
+        let ahead = self.bookmark.as_ref().filter(|it| it.covers(token) && !token.has_reached(&it.to));
+        self.cursor.hold_at(ahead.map_or(token, |bookmark| &bookmark.to), deadline).await?;
+        if *token == self.cursor.token() {
+            self.on_advanced();
+        }
+        Ok(())
+    }
+
+    /// Whether to advance the holds without the consumer.
+    pub(super) fn is_due(&self) -> bool {
+        let Cursor { client, options, parts, .. } = &self.cursor;
+        if !parts.unacknowledged.is_empty() || !may_skip(&self.cursor) {
+            return false;
+        }
+        let (Skipped { bytes, entries }, now) = (&parts.skipped, client.now());
+        let is_worthwhile = *bytes > options.skipped_bytes_max.min(options.held_bytes_max / 8)
+            || *entries > IDLE_ENTRIES_MAX + parts.readers.len() as u64
+            || (*bytes > 0 && now >= self.advanced_at + INTERVAL);
+        is_worthwhile && now >= self.rests_until && client.0.service.level() >= levels::BOOKMARKS
+    }
+
+    /// Reads the bookmark, or else saves one. The feed can go on without the latter.
+    pub(super) async fn tend(&mut self) -> Result<(), FeedError> {
+        let began = self.cursor.client.now();
+        if self.needs_bookmark {
+            let result = self.go_to_bookmark(began + PATIENCE).await;
+            // If the time has run out while nobody polled the feed, it tries again.
+            return if self.cursor.client.now() > began + PATIENCE + RETRY_PAUSE { Ok(()) } else { result };
+        }
+        let advanced = self.advance(began + PATIENCE).await;
+        let now = self.cursor.client.now();
+        self.rests_until = now + REST_FACTOR * PATIENCE.min(now - began);
+        if advanced == Ok(true) {
+            self.on_advanced();
+        } else {
+            tracing::debug!(feed = ?self.cursor.options.name, error = ?advanced.err(), "a quiet feed's holds stay behind for now");
+            self.rests_until += RETRY_PAUSE;
+        }
+        Ok(())
+    }
+
+    fn on_advanced(&mut self) {
+        (self.cursor.parts.skipped, self.advanced_at) = (Skipped::default(), self.cursor.client.now());
+    }
+
+    async fn go_to_bookmark(&mut self, deadline: Instant) -> Result<(), FeedError> {
+        (self.bookmark, self.needs_bookmark) = (self.cursor.read_bookmark(deadline).await?, false);
+        if let Some(Bookmark { from, to }) = self.bookmark.as_ref().filter(|it| it.covers(&self.base)) {
+            self.has_used_bookmark = !self.base.has_reached(to);
+            (self.base, self.is_acknowledged, self.cursor.parts) = (from.clone(), true, Parts::at(to));
+        }
+        Ok(())
+    }
+
+    async fn advance(&mut self, deadline: Instant) -> Result<bool, FeedError> {
+        if !self.is_acknowledged {
+            let Some(held) = self.held_before_base(deadline).await? else { return Ok(false) };
+            let earlier = self
+                .bookmark
+                .as_ref()
+                .filter(|it| it.to.has_reached(&held) && self.base.has_reached(&it.from));
+            (self.base, self.is_acknowledged) = (earlier.map_or(held, |it| it.from.clone()), true);
+        }
+        let bookmark = Bookmark { from: self.base.clone(), to: self.cursor.token() };
+        if !bookmark.to.has_reached(&bookmark.from) || !self.cursor.save_bookmark(&bookmark, deadline).await?
+        {
+            return Ok(false);
+        }
+        let bookmark = self.bookmark.insert(bookmark);
+        self.cursor.hold_at(&bookmark.to, deadline).await?;
+        // A range that was to be released may just have taken the first key, and then has dropped the bookmark.
+        let has_outside = self.cursor.parts.readers.keys().any(|start| self.cursor.parts.is_outside(start));
+        Ok(!has_outside || self.cursor.save_bookmark(bookmark, deadline).await?)
+    }
+
+    /// Where the holds are, if the feed has no change between there and `base`. The acknowledged token then lies between the two.
+    async fn held_before_base(&self, deadline: Instant) -> Result<Option<FeedToken>, FeedError> {
+        let mut held = self.base.clone();
+        for &(group, end) in &held.ended {
+            if self.hold_in(Part::new(group, end), deadline).await?.is_some_and(|hold| hold < end) {
+                return Ok(None);
+            }
+        }
+        for (_, part) in &mut held.parts {
+            if !part.is_waiting
+                && let Some(hold) = self.hold_in(*part, deadline).await?
+            {
+                let end = std::mem::replace(&mut part.position, hold);
+                if hold > end || self.has_change(*part, end, deadline).await? {
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(Some(held))
+    }
+
+    async fn hold_in(&self, part: Part, deadline: Instant) -> Result<Option<LogIndex>, CallError> {
+        let range = self.cursor.client.range(part.group, None);
+        match self.cursor.read_hold(&range, LogIndex(part.position.0 - 1), deadline).await {
+            Err(CallError { error: Error::NoSuchGroup | Error::Compacted | Error::Moved { .. }, .. }) => {
+                Ok(None)
+            }
+            hold => Ok(hold?.map(|hold| hold.position.max(LogIndex(1)))),
+        }
+    }
+
+    /// Whether a split, a merge or a write to the span lies between `at` and `end`.
+    async fn has_change(&self, mut at: Part, end: LogIndex, deadline: Instant) -> Result<bool, FeedError> {
+        let Cursor { client, options, filter, .. } = &self.cursor;
+        let range = client.range(at.group, None);
+        while at.position < end {
+            let request = Request::read_changes(at.position, u32::MAX, Duration::ZERO);
+            let (_, reply) = decode(at, call_by(&range, request, deadline).await)?;
+            let counts = |change: &Change| match change {
+                Change::Write { payload, .. } => filter(payload, &options.span),
+                _ => true,
+            };
+            if reply.next == at.position || reply.changes.iter().filter(|it| it.index() < end).any(counts) {
+                return Ok(true);
+            }
+            at.position = reply.next;
+        }
+        Ok(false)
+    }
+}
+
+/// Whether it has holds, and there are keys outside its span.
+fn may_skip(Cursor { options, .. }: &Cursor) -> bool {
+    options.held_bytes_max > 0 && options.span != Keys::default()
+}
