@@ -138,10 +138,35 @@ fn moves_of_one_core_share_the_room_for_held_changes() {
 
 #[test]
 fn dead_voter_is_replaced_whatever_is_held() {
-    let (mut cluster, _) = far_behind();
+    let (mut cluster, from) = far_behind();
     cluster.kill(3);
     cluster.run_for(elections(&cluster, 3));
     cluster.must_operate(10, move_to(&[1, 2, 4]));
+    assert_eq!(fed_keys(&mut cluster, 1, from), Ok(vec![2; 1_300]));
+    assert!(fed_keys(&mut cluster, 4, from).is_err());
+}
+
+#[test]
+#[ignore = "long"]
+fn held_move_names_its_consumer_and_makes_way_for_repairs() {
+    let (mut cluster, from) = far_behind();
+    let leader = cluster.leading(10).unwrap();
+    let (dead, leaving) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let moving = cluster.begin(leader, 10, move_to(&[leader, dead, 4]));
+    cluster.run_for(elections(&cluster, 10));
+    let mut survey = cluster.core(leader).begin_survey();
+    while cluster.core(leader).continue_survey(&mut survey) {}
+    let [hold] = &survey.holds[..] else { panic!("{:?}", survey.holds) };
+    assert!(hold.delays_move && hold.entries > 1_300 && hold.bytes > 4 << 20, "{hold:?}");
+
+    cluster.kill(dead);
+    cluster.run_for(elections(&cluster, 6));
+    assert!(cluster.intent(leader, 10).is_none());
+    assert_eq!(cluster.wait(leader, moving).result, Err(Error::MoveHeld));
+    // With a voter too few, even a move that drops a healthy one is a repair.
+    cluster.must_operate(10, move_to(&[leader, leaving]));
+    cluster.must_operate(10, move_to(&[leader, 4, 5]));
+    assert_eq!(fed_keys(&mut cluster, leader, from), Ok(vec![2; 1_300]));
 }
 
 #[test]

@@ -19,6 +19,7 @@ tests:
       - { series: 'logdrive_clock_offset_seconds', values: '-3+0x40' }
       - { series: 'logdrive_elections_total{cause="leader_lost"}', values: '0+5x40' }
       - { series: 'logdrive_peer_lag_entries{peer="2"}', values: '500000x40' }
+      - { series: 'logdrive_feed_hold_ratio{feed="index"}', values: '0.6x40' }
       - { series: 'logdrive_region_lag_seconds{region="asia"}', values: '90x40' }
       - { series: 'logdrive_requests_refused_total{reason="busy"}', values: '0+9x40' }
       - { series: 'logdrive_log_out_of_space', values: '1x40' }
@@ -52,6 +53,7 @@ tests:
           - { labels: '{alertname="LogdriveClusterTime"}', value: 1 }
           - { labels: '{alertname="LogdriveFrequentElections"}', value: 1 }
           - { labels: '{alertname="LogdriveLag"}', value: 1 }
+          - { labels: '{alertname="LogdriveFeedLag"}', value: 1 }
           - { labels: '{alertname="LogdriveRegions"}', value: 1 }
           - { labels: '{alertname="LogdriveRequestsRefused"}', value: 1 }
           - { labels: '{alertname="LogdriveOutOfSpace"}', value: 1 }
@@ -85,6 +87,7 @@ tests:
       - { series: 'logdrive_clock_offset_seconds', values: '0.001x40' }
       - { series: 'logdrive_elections_total{cause="leader_lost"}', values: '0x25 300x15' }
       - { series: 'logdrive_peer_lag_entries{peer="2"}', values: '900x40' }
+      - { series: 'logdrive_feed_hold_ratio{feed="index"}', values: '0.1x40' }
       - { series: 'logdrive_requests_refused_total{reason="busy"}', values: '9x40' }
       - { series: 'logdrive_log_out_of_space', values: '0x40' }
       - { series: 'logdrive_disk_free_bytes', values: '50x40' }

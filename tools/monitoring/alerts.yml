@@ -105,6 +105,14 @@ groups:
           summary: "{{ $labels.instance }} or one of its followers is {{ $value | humanize }} entries behind"
           description: "Run `logdrive doctor`."
 
+      - alert: LogdriveFeedLag
+        expr: max by (job, feed) (logdrive_feed_hold_ratio) >= 0.5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Feed {{ $labels.feed }} has used {{ $value | humanizePercentage }} of the log that it may hold"
+          description: "Run `logdrive feed list`. Start its consumer, or release the feed."
+
       - alert: LogdriveRegions
         expr: logdrive_region_lag_seconds > 60 or logdrive_rules_unmet > 0
         for: 10m

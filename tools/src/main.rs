@@ -62,6 +62,9 @@ enum Command {
     /// Give spans of keys or slots a home region and copies in others, and list those rules.
     #[command(subcommand)]
     Rule(placement::rules::Command),
+    /// List the change feeds with their lag, or release one that nobody reads.
+    #[command(subcommand)]
+    Feed(admin::feed::Command),
     /// Upgrade the cluster once all nodes run this version, rebuild its catalog, or correct its time.
     #[command(subcommand)]
     Cluster(upgrade::Command),
@@ -154,6 +157,7 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Node(command) => node::run(command),
         Command::Rebalance(args) => placement::rebalance::run(args),
         Command::Rule(command) => placement::rules::run(command),
+        Command::Feed(command) => admin::feed::run(command),
         Command::Recover(args) => recover::run(args),
         Command::Cluster(command) => upgrade::run(command),
         Command::Backup(Backup { command: Some(command), .. }) => offline::backup::run(command),

@@ -114,6 +114,7 @@ pub use self::owners::snapshots::schedule::ExactTriggers;
 pub use self::owners::snapshots::status::{
     SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus, TransferStep,
 };
+pub use self::report::holds::HoldStatus;
 pub use self::report::metrics::{CoreMetrics, LinkMetrics, Quorum, RefusedVotes, Survey};
 pub use self::report::types::{CoreHealth, CoreStatus, GroupStatus, GroupSummary};
 #[doc(hidden)]

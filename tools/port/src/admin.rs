@@ -5,6 +5,7 @@
 
 mod catalog;
 mod compare;
+mod feeds;
 mod maintain;
 mod nodes;
 pub(crate) mod ranges;
@@ -72,6 +73,8 @@ pub enum AdminRequest {
     Change(GroupId, MembershipChange),
     /// `CATALOG ...`
     Catalog(CatalogRequest),
+    /// `FEED RELEASE name`: ends its holds in the groups that this node has.
+    ReleaseFeed(String),
     /// `NODE ...`
     Node(NodeRequest),
     /// `CLUSTER UPGRADE [WITHOUT node...]`
@@ -118,6 +121,7 @@ pub fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, String>> {
         {
             group().and_then(|group| Ok(AdminRequest::Change(group, change(sub, arguments, node)?)))
         }
+        (b"feed", sub, _) => feeds::parse(sub, arguments).map(AdminRequest::ReleaseFeed),
         (b"maintain", _, _) => maintain::parse(arguments).map(AdminRequest::Maintain),
         (b"catalog", sub, _) => catalog::parse(sub, arguments).map(AdminRequest::Catalog),
         (b"cluster", b"correct-time", _) => time::parse(arguments).map(AdminRequest::CorrectTime),
@@ -240,6 +244,7 @@ pub async fn perform(
         }
         AdminRequest::Catalog(request) => catalog::perform(client, placement, request).await,
         AdminRequest::Maintain(request) => Ok(maintain::perform(client, request).await),
+        AdminRequest::ReleaseFeed(name) => feeds::release(client, &name).await,
         AdminRequest::Node(request) => nodes::perform(client, request).await,
         AdminRequest::CorrectTime(may_advance) => time::perform(client, may_advance).await,
         AdminRequest::Upgrade(without) => upgrade::perform(client, &without).await,

@@ -7,6 +7,7 @@ pub(crate) mod backup;
 pub(crate) mod client;
 mod cluster;
 pub(crate) mod doctor;
+pub(crate) mod feed;
 pub(crate) mod group;
 #[cfg(feature = "import")]
 pub(crate) mod import;

@@ -2,7 +2,7 @@
 
 #[path = "../../server/examples/own_machine.rs"]
 #[allow(dead_code, reason = "the tests call the builder instead of `main`")]
-mod shelf;
+pub(super) mod shelf;
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -19,19 +19,19 @@ use logdrive_testkit_processes::{Node, edit, program, text};
 
 use super::secured::{AS_ROOT, PASSWORD, Secured};
 
-const COMMAND_LINE: &str = "LOGDRIVE_TEST_SERVER";
+pub(super) const COMMAND_LINE: &str = "LOGDRIVE_TEST_SERVER";
 
 /// Four nodes with TLS and accounts. The first three found the cluster, and node 1 has a metrics port.
-struct Program {
+pub(super) struct Program {
     test: &'static str,
-    secured: Secured,
+    pub(super) secured: Secured,
     shelf_ports: Vec<u16>,
     metrics_port: u16,
 }
 
 impl Program {
     /// In a child process, it runs the server instead of returning.
-    fn start(test: &'static str, server: fn() -> Server) -> Program {
+    pub(super) fn start(test: &'static str, server: fn() -> Server) -> Program {
         if let Ok(line) = std::env::var(COMMAND_LINE) {
             let exit = server().run_from(line.split(' ').map(Into::into).collect());
             std::process::exit((0..8).find(|code| ExitCode::from(*code) == exit).unwrap().into());
@@ -84,7 +84,7 @@ impl Program {
         self.node(id).spawn_command(command);
     }
 
-    fn add_fourth_node(&mut self) {
+    pub(super) fn add_fourth_node(&mut self) {
         let Node { peers, clients, .. } = &self.secured.cluster.nodes[3];
         self.stock(0, &format!("node add 4 --peers {peers} --clients {clients}"));
         self.own(0, "init --config node-4.toml --join");
@@ -98,19 +98,19 @@ impl Program {
 
     /// Runs `logdrive` as root. It never speaks of what only the Redis server has.
     #[track_caller]
-    fn stock(&self, code: i32, line: &str) -> String {
+    pub(super) fn stock(&self, code: i32, line: &str) -> String {
         without_redis(self.secured.run(code, &self.at_first(&format!("{line} {AS_ROOT}"))))
     }
 
     /// Repeats it until it succeeds.
     #[track_caller]
-    fn until_done(&self, line: &str) -> String {
+    pub(super) fn until_done(&self, line: &str) -> String {
         self.until_exit(0, line, "")
     }
 
     /// Repeats it until it prints `words` and exits with `code`.
     #[track_caller]
-    fn until_exit(&self, code: i32, line: &str, words: &str) -> String {
+    pub(super) fn until_exit(&self, code: i32, line: &str, words: &str) -> String {
         without_redis(retry(line, || {
             let line = self.at_first(&format!("{line} {AS_ROOT}"));
             let output = Command::new(program())
@@ -136,7 +136,7 @@ impl Program {
         })
     }
 
-    fn page(&self, path: &str) -> String {
+    pub(super) fn page(&self, path: &str) -> String {
         exchange(self.metrics_port, &format!("GET {path} HTTP/1.1\r\n\r\n")).unwrap()
     }
 

@@ -20,6 +20,7 @@ mod dev;
 mod doctor;
 mod drives;
 mod faults;
+mod feeds;
 mod files;
 mod full_disks;
 mod grown;

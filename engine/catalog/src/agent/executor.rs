@@ -40,6 +40,7 @@ impl Agent {
         self.own
             .obstacles
             .retain(|id, _| running.iter().any(|operation| operation.id == *id && waits(operation)));
+        self.held_moves.add_obstacles(&running, &mut self.own.obstacles);
         for operation in &running {
             if let Some(reason) = self.objection(operation) {
                 self.own.outcomes.entry(operation.id).or_insert(Outcome::Refused(reason));

@@ -9,6 +9,7 @@
 //! the leaders report to the index themselves (`reporter.rs`).
 
 mod executor;
+mod feeds;
 mod founding;
 mod gaps;
 mod heritage;
@@ -126,6 +127,7 @@ pub struct Agent {
     stalls: stalls::Stalls,
     /// By group that this node leads: since when its move has had no operation, and has lacked a node.
     unowned_moves: BTreeMap<u64, Moment>,
+    held_moves: feeds::HeldMoves,
     /// The cluster has level 6.
     has_limits: bool,
     /// The most groups in one entry. It shrinks if the engine's limit on payloads is low.
@@ -164,6 +166,7 @@ impl Agent {
             successes: BTreeMap::new(),
             stalls: BTreeMap::new(),
             unowned_moves: BTreeMap::new(),
+            held_moves: feeds::HeldMoves::default(),
             has_limits: false,
             records_max: indexer::RECORDS_MAX,
             directory: Directory { first_slots, ..Directory::default() },
@@ -171,6 +174,11 @@ impl Agent {
             due: Moment(0),
             options,
         }
+    }
+
+    pub(crate) fn set_held_moves(&mut self, moves: feeds::Waits) {
+        let has_changed = self.held_moves.set(moves);
+        self.wake_if(has_changed);
     }
 
     /// Sets the feature level. From level 6 on, splits wait for their turn, and stalled operations show their reasons and end.
@@ -336,7 +344,9 @@ impl Agent {
         // A move that still waits to begin would follow its own cancellation, which must therefore be repeated.
         let is_early = matches!(task.job, Job::Cancel(id) if self.is_in_flight(Job::Run(id)));
         if task.catalog == self.own.catalog && !is_early {
-            self.own.outcomes.extend(executor::outcome(task.job, result));
+            self.own
+                .outcomes
+                .extend(executor::outcome(task.job, result).map(|it| self.held_moves.explain(it, result)));
             self.note_obstacle(task.job, result);
             if let (Job::Run(id), Ok(())) = (task.job, result) {
                 *self.successes.entry(id).or_default() += 1;

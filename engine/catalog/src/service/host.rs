@@ -34,6 +34,10 @@ pub trait Host {
     fn refuses_leaders(&self) -> bool;
     fn room_bytes(&self) -> u64;
     fn check_routes(&self) {}
+    /// The groups led here whose moves wait for a feed, each with its name.
+    fn held_moves(&self) -> Vec<(GroupId, Arc<str>)> {
+        Vec::new()
+    }
     /// Subscribes to the node's events. The result takes the next one, if any is waiting.
     fn events(&self) -> Box<dyn FnMut() -> Option<GroupEvent>>;
     fn bulletin(&self, node: NodeId) -> Option<Arc<[u8]>>;
@@ -107,6 +111,10 @@ impl Host for CoreClient {
 
     fn check_routes(&self) {
         self.check_routes();
+    }
+
+    fn held_moves(&self) -> Vec<(GroupId, Arc<str>)> {
+        self.held_moves()
     }
 
     fn room_bytes(&self) -> u64 {

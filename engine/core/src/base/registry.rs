@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use logdrive_shard::{GroupId, Moment, NodeId};
 
@@ -35,6 +35,8 @@ pub struct GroupRegistry {
     founders: Mutex<BTreeSet<Arc<[NodeId]>>>,
     /// The nodes that have left the cluster for good, as of the latest request to remove a group.
     removed_nodes: RwLock<Vec<NodeId>>,
+    /// The consumer that each move waits for.
+    held_moves: Mutex<BTreeMap<GroupId, Weak<str>>>,
     /// The node was started from a copy of its directory, and the cluster is not recovered yet.
     awaits_recovery: AtomicBool,
     /// The cluster has gone on without this node.
@@ -124,6 +126,7 @@ impl GroupRegistry {
             findings: Mutex::new((BTreeMap::new(), cores.max(1))),
             founders: Mutex::default(),
             removed_nodes: RwLock::default(),
+            held_moves: Mutex::default(),
             awaits_recovery: AtomicBool::new(false),
             is_left_out: AtomicBool::new(false),
             checks_routes: AtomicBool::new(false),
@@ -170,6 +173,22 @@ impl GroupRegistry {
     #[inline]
     pub(crate) fn checks_routes(&self) -> bool {
         self.checks_routes.load(Ordering::Relaxed)
+    }
+
+    /// Notes that a group's move waits for a consumer, until the result is dropped.
+    pub(crate) fn note_held_move(&self, group: GroupId, consumer: &str) -> Arc<str> {
+        let (mut moves, name) =
+            (self.held_moves.lock().unwrap_or_else(PoisonError::into_inner), Arc::from(consumer));
+        moves.retain(|_, name| name.strong_count() > 0);
+        moves.insert(group, Arc::downgrade(&name));
+        name
+    }
+
+    /// The groups led here whose moves wait, each with the name of the consumer.
+    #[doc(hidden)]
+    pub fn held_moves(&self) -> Vec<(GroupId, Arc<str>)> {
+        let moves = self.held_moves.lock().unwrap_or_else(PoisonError::into_inner);
+        moves.iter().filter_map(|(group, name)| Some((*group, name.upgrade()?))).collect()
     }
 
     /// The room for groups that move here; `u64::MAX` without a gauge.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use logdrive_shard::{Group, GroupId, Moment, NodeId};
 use logdrive_wal::{Disk, Histogram};
 
+use super::holds::{HoldStatus, holds_of};
 use super::status::{
     count_roles, group_summary, health_without_groups, is_damaged, is_system, status_without_roles,
 };
@@ -117,6 +118,8 @@ pub struct Survey {
     pub system_groups_damaged: u32,
     /// The groups that apply their logs and write a snapshot after a restore or a recovery. They have no leader until then.
     pub refounding: u32,
+    /// The holds of feeds, by group.
+    pub holds: Vec<HoldStatus>,
     next_slot: usize,
 }
 
@@ -237,6 +240,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             survey.groups.push(group_summary(&self.inner.rafts, &self.inner.parts.groups, at, &heard));
             survey.state_bytes.push(self.inner.machine.state_bytes(at as u32));
+            survey.holds.extend(holds_of(&self.inner, at as u32));
             let voters = raft.membership().voters();
             for (peer, lag) in raft.peer_lags() {
                 *survey.peer_lags.entry(peer).or_default() += lag;

@@ -425,7 +425,7 @@ pub enum Error {
     PredecessorFailed,
     /// A consumer of a change feed was not entered.
     #[error(
-        "a group holds its log for at most {} consumers, with names of 1 to {} bytes: release one, or choose another name",
+        "a group holds its log for at most {} consumers, with names of 1 to {} bytes: release one (see `logdrive feed list`), or choose another name",
         logdrive_shard::CONSUMERS_MAX,
         logdrive_shard::CONSUMER_NAME_BYTES_MAX
     )]
@@ -439,7 +439,7 @@ pub enum Error {
     /// A move was called off, because it would have discarded changes that a feed's consumer holds.
     #[error(
         "the move was called off, because a feed's consumer holds more changes than a move takes along: let it catch up, or release its \
-         hold. The leader's log names it"
+         hold. `logdrive feed list` and the leader's log name it"
     )]
     MoveHeld,
     /// Two groups were not merged; nothing changed.

@@ -220,6 +220,12 @@ impl CoreClient {
         self.base().node.registry.lasting_room_bytes()
     }
 
+    /// The groups led on this node whose moves wait for a feed, each with its name.
+    #[doc(hidden)]
+    pub fn held_moves(&self) -> Vec<(GroupId, Arc<str>)> {
+        self.base().node.registry.held_moves()
+    }
+
     /// Whether the disk of one of this node's logs hangs.
     #[doc(hidden)]
     pub fn is_disk_hung(&self) -> bool {

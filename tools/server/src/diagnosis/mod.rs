@@ -1,7 +1,7 @@
 //! Interprets the nodes' reports: the findings of `logdrive status`, `logdrive doctor` and the status page, and the checklist of `logdrive check`.
 //!
 //! `report` is what a node says about itself. The rules are pure functions of a [`Cluster`], by subject: `timing`, `regions`, `network`,
-//! `consensus`, `placement`, `resources`, `collections`, `settings`. Causes come before their symptoms. `fitness` says whether one node does its work,
+//! `consensus`, `placement`, `resources`, `collections`, `feeds`, `settings`. Causes come before their symptoms. `fitness` says whether one node does its work,
 //! and `stop` whether the others can do without it.
 
 pub mod checklist;
@@ -9,6 +9,7 @@ pub mod clocks;
 mod collections;
 mod consensus;
 mod doubt;
+pub mod feeds;
 pub mod fitness;
 mod network;
 pub mod placement;
@@ -338,9 +339,22 @@ pub fn diagnose(cluster: &Cluster) -> Vec<Finding> {
         placement::RULES,
     ];
     let mut findings: Vec<Finding> = rules.into_iter().flatten().filter_map(|rule| rule(cluster)).collect();
+    findings.splice(..0, about_feeds(cluster));
     regions::add_caution(cluster, &mut findings);
     findings.sort_by_key(|finding| finding.severity);
     findings
+}
+
+fn about_feeds(cluster: &Cluster) -> impl Iterator<Item = Finding> {
+    let feeds = feeds::total(cluster.reports());
+    feeds::TROUBLES.into_iter().filter_map(move |trouble| {
+        let (evidence, release) = trouble.find(&feeds)?;
+        let next = format!(
+            "Check that each consumer runs and acknowledges. End a feed that nobody needs, as with {}; its unread changes are then lost.",
+            cluster.command(release)
+        );
+        Severity::Warning.finding(trouble.code, trouble.summary, evidence, next)
+    })
 }
 
 /// Maps each item on a thread of its own: a node that hangs delays no other.

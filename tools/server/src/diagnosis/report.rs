@@ -44,6 +44,8 @@ pub struct Report {
     pub settings: BTreeMap<String, String>,
     pub timing: Timing,
     pub groups: Groups,
+    /// By name; `None` from older versions.
+    pub feeds: Option<BTreeMap<String, Feed>>,
     /// The node knows that the cluster has a catalog.
     pub has_catalog: bool,
     /// `None` unless it hears the catalog's leader.
@@ -130,6 +132,65 @@ pub struct Groups {
     pub catalog_damaged: bool,
     /// The groups that apply their logs and write a snapshot after a restore or a recovery.
     pub refounding: u64,
+}
+
+/// A feed's holds in the groups that a node leads.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Feed {
+    pub groups: u64,
+    /// The entries in their logs from the holds on, and about their size.
+    pub lag_entries: u64,
+    pub lag_bytes: u64,
+    /// The part of that which stays for the feed. A hold beyond its bound keeps nothing.
+    pub held_bytes: u64,
+    /// The highest share of its bound that a hold has used. It is 1 once unread changes are discarded.
+    pub hold_ratio: f64,
+    /// The groups whose moves wait for it.
+    pub delays_moves: Vec<u64>,
+    /// A group that has no room for another feed.
+    pub crowded_group: Option<u64>,
+}
+
+impl Feed {
+    /// The feeds that have any of these holds, which are in the order of their groups.
+    pub fn by_name<'a>(
+        cores: impl Iterator<Item = &'a [logdrive::core::HoldStatus]>,
+    ) -> BTreeMap<String, Feed> {
+        let mut feeds = BTreeMap::<_, Feed>::new();
+        for holds in cores.flat_map(|holds| holds.chunk_by(|a, b| a.group == b.group)) {
+            for hold in holds {
+                let feed = feeds.entry(hold.consumer.name.clone()).or_default();
+                let is_kept = !hold.is_overtaken && hold.bytes <= hold.bytes_max;
+                if hold.is_leader {
+                    feed.add(&Feed {
+                        groups: 1,
+                        lag_entries: hold.entries,
+                        lag_bytes: hold.bytes,
+                        held_bytes: if is_kept { hold.bytes } else { 0 },
+                        hold_ratio: if is_kept {
+                            hold.bytes as f64 / hold.bytes_max.max(1) as f64
+                        } else {
+                            1.0
+                        },
+                        delays_moves: Vec::from_iter(hold.delays_move.then_some(hold.group.0)),
+                        crowded_group: (holds.len() >= logdrive_shard::CONSUMERS_MAX).then_some(hold.group.0),
+                    });
+                }
+            }
+        }
+        feeds
+    }
+
+    pub fn add(&mut self, other: &Feed) {
+        self.groups = self.groups.saturating_add(other.groups);
+        self.lag_entries = self.lag_entries.saturating_add(other.lag_entries);
+        self.lag_bytes = self.lag_bytes.saturating_add(other.lag_bytes);
+        self.held_bytes = self.held_bytes.saturating_add(other.held_bytes);
+        self.hold_ratio = self.hold_ratio.max(other.hold_ratio);
+        self.delays_moves.extend(&other.delays_moves);
+        self.crowded_group = self.crowded_group.or(other.crowded_group);
+    }
 }
 
 /// Groups whose voters are in the same state: see [`logdrive::core::Quorum`].

@@ -3,7 +3,7 @@
 use logdrive_shard::{LogIndex, NodeId};
 
 use super::handler::DynamicHandler;
-use crate::activities::feeds::moves::{is_held_move, notes_of};
+use crate::activities::feeds::moves::{is_held_move, is_repair, notes_of};
 use crate::activities::feeds::reach::holders;
 use crate::api::Error;
 use crate::consensus::schedule::after_elections;
@@ -11,7 +11,7 @@ use crate::wire::EntryKind;
 
 /// For how many election timeouts a move waits for a consumer. It then ends, so that it blocks no other operation.
 const WAIT_ELECTIONS: u32 = 120;
-/// The same if another attempt could carry the changes, as after a change of leader.
+/// The same if another attempt could carry the changes, as after a change of leader, or if a repair may need the group.
 const RETRY_ELECTIONS: u32 = 5;
 
 impl DynamicHandler<'_> {
@@ -41,10 +41,9 @@ impl DynamicHandler<'_> {
             return Ok(true);
         }
         let is_own_move = raft.term_at(index) == Some(raft.term());
-        let mut leaving = from.iter().filter(|node| !to.contains(node)).peekable();
-        // Replacing a dead voter comes before any hold.
-        let may_wait = leaving.peek().is_some()
-            && leaving.all(|node| *node == self.parts.me || peer(node).is_some_and(|peer| peer.alive));
+        let may_wait = from.iter().any(|node| !to.contains(node)) && !is_repair(self.parts, raft, slot);
+        let is_whole =
+            from.iter().all(|node| *node == self.parts.me || peer(node).is_some_and(|peer| peer.alive));
         let holders = holders(self.parts, raft, self.sessions, slot);
         let earliest =
             holders.filter(|it| it.position >= held.readable_from).min_by_key(|it| it.position).cloned();
@@ -56,9 +55,11 @@ impl DynamicHandler<'_> {
         });
         let until = first_fed.max().unwrap_or_default();
         let Some(consumer) = earliest.filter(|it| it.position.max(LogIndex(1)) < until && may_wait) else {
+            held.waits_for = None;
             return Ok(false);
         };
-        if held.waits_since.is_none() {
+        if held.waits_for.as_deref() != Some(&consumer.name[..]) {
+            held.waits_for = Some(self.parts.dynamic.registry.note_held_move(group, &consumer.name));
             tracing::warn!(
                 %group, consumer = ?consumer.name, position = %consumer.position, %until,
                 "a move waits for a feed's consumer, because the new replicas lack changes that it holds"
@@ -67,7 +68,7 @@ impl DynamicHandler<'_> {
         let since = *held.waits_since.get_or_insert(now);
         let (elections, error) = match held.carry {
             Some(_) => (RETRY_ELECTIONS, Error::MoveSuperseded),
-            None => (WAIT_ELECTIONS, Error::MoveHeld),
+            None => (if is_whole { WAIT_ELECTIONS } else { RETRY_ELECTIONS }, Error::MoveHeld),
         };
         if now >= after_elections(&self.parts.config, since, elections) {
             self.call_off_move(slot, to, error)?;

@@ -46,6 +46,20 @@ pub(crate) fn is_held_move(parts: &Parts, raft: &Group, sessions: &Sessions, slo
         && !sessions.consumers(slot).is_empty()
 }
 
+/// Whether a leader's move brings back a replica or the group's writes, and so comes before any hold.
+pub(crate) fn is_repair(parts: &Parts, raft: &Group, slot: u32) -> bool {
+    let (members, peers) = (raft.membership(), raft.report().peers);
+    let Some(Intent::Move { voters: to }) = members.intent() else { return false };
+    let from = members.voters();
+    let is_unfit = |node: &NodeId| {
+        (*node != parts.me && !peers.iter().any(|peer| peer.node == *node && peer.alive))
+            || parts.problems.differences.get(&slot).is_some_and(|it| it.members.contains(&(*node, true)))
+    };
+    from.iter().filter(|node| !to.contains(node)).any(is_unfit)
+        || (to.len() > from.len() && from.iter().any(|node| to.contains(node)))
+        || parts.peers.blocking_shortage((parts.me, parts.shortage), slot, members).is_some()
+}
+
 /// The notes on the move that a group is in, once a poll has begun them.
 pub(crate) fn notes_of<'a>(parts: &'a Parts, raft: &Group, slot: u32) -> Option<&'a HeldMove> {
     parts.dynamic.moves.get(&slot).filter(|held| held.id == (raft.term(), raft.membership_index()))
@@ -63,6 +77,9 @@ pub(crate) fn snapshot_for(
         return SnapshotFor::Anyone;
     }
     match notes_of(parts, raft, slot) {
+        Some(HeldMove { is_repair: true, .. }) if parts.problems.has_snapshot_failed(slot) => {
+            SnapshotFor::Anyone
+        }
         Some(HeldMove { carry: None, .. }) => SnapshotFor::NewMember(LogIndex(0)),
         Some(&HeldMove { carries_from: Some(index), .. }) if index <= parts.groups[slot].applied => {
             SnapshotFor::NewMember(index)
@@ -97,6 +114,8 @@ impl FeedHandler<'_> {
                     HeldMove { id: (raft.term(), raft.membership_index()), carry, ..HeldMove::default() };
                 self.parts.dynamic.moves.insert(slot, held);
             }
+            let is_repair = is_repair(self.parts, raft, slot);
+            self.parts.dynamic.moves.entry(slot).and_modify(|held| held.is_repair = is_repair);
             self.follow_move(slot);
         }
     }
@@ -118,8 +137,9 @@ impl FeedHandler<'_> {
             if carry.dropped_because.is_some() && carry.from < carry.end {
                 held.readable_from = carry.from;
             }
+            let elections = if held.is_repair { 1 } else { STALL_ELECTIONS };
             let is_late = held.carries_from.is_none()
-                && self.parts.now >= after_elections(&self.parts.config, carry.since, STALL_ELECTIONS);
+                && self.parts.now >= after_elections(&self.parts.config, carry.since, elections);
             if is_too_large || carry.from == carry.end || is_late {
                 self.feeds.unpark(self.parts.groups.id(slot), carry.request);
                 held.carry = None;

@@ -31,15 +31,20 @@ pub(crate) fn holders<'a>(
     sessions: &'a Sessions,
     slot: u32,
 ) -> impl Iterator<Item = &'a Consumer> + use<'a> {
-    let (log, first, first_fed) = (&parts.log, raft.first_index(), first_fed(parts, raft, sessions, slot));
+    let (first, first_fed) = (raft.first_index(), first_fed(parts, raft, sessions, slot));
     sessions.consumers(slot).iter().filter(move |consumer| {
-        let position = consumer.position.max(LogIndex(1));
-        // The first is an estimate from the mean size, and the second includes the entries of other groups.
-        let bytes = bytes_after(&parts.groups, log, slot, LogIndex(position.0 - 1))
-            .min(log.wal().bytes_since(parts.groups[slot].stream, position.max(first).0));
-        let bytes_max = consumer.bytes_max.min(log.wal().entry_bytes_max() / HELD_DIVISOR);
-        position >= first_fed && log.has_ample_room() && bytes <= bytes_max
+        let (bytes, bytes_max) = held_bytes(parts, slot, first, consumer);
+        consumer.position.max(LogIndex(1)) >= first_fed && parts.log.has_ample_room() && bytes <= bytes_max
     })
+}
+
+/// About how much a consumer needs of a log that begins at `first`, and the most that it may hold.
+pub(crate) fn held_bytes(parts: &Parts, slot: u32, first: LogIndex, consumer: &Consumer) -> (u64, u64) {
+    let (log, position) = (&parts.log, consumer.position.max(LogIndex(1)));
+    // The first is an estimate from the mean size, and the second includes the entries of other groups.
+    let bytes = bytes_after(&parts.groups, log, slot, LogIndex(position.0 - 1))
+        .min(log.wal().bytes_since(parts.groups[slot].stream, position.max(first).0));
+    (bytes, consumer.bytes_max.min(log.wal().entry_bytes_max() / HELD_DIVISOR))
 }
 
 /// The approximate size of a group's entries after `index`.

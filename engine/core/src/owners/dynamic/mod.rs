@@ -323,6 +323,10 @@ pub(crate) struct HeldMove {
     /// The first index that the feeds of each new member reach.
     pub(crate) first_fed: BTreeMap<NodeId, LogIndex>,
     pub(crate) waits_since: Option<Moment>,
+    /// The consumer that it waits for. The registry shows the name for as long as it is here.
+    pub(crate) waits_for: Option<Arc<str>>,
+    /// As of the last poll.
+    pub(crate) is_repair: bool,
 }
 
 impl HeldMove {

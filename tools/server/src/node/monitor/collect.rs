@@ -14,7 +14,7 @@ use super::window::Counts;
 use crate::base::units::Bytes;
 use crate::config::{NodeConfig, StoreEngine};
 use crate::diagnosis::report::{
-    CLIENT_ADDRESS_OF, Clients, Drive, Elections, Groups, Host, Peer, Quorum, REGION_OF, RefusedVotes,
+    CLIENT_ADDRESS_OF, Clients, Drive, Elections, Feed, Groups, Host, Peer, Quorum, REGION_OF, RefusedVotes,
     Report, Storage, Timing, VoterSet,
 };
 use crate::diagnosis::{SLOW_WRITE_MS, is_link_calm};
@@ -168,6 +168,7 @@ impl Measured<'_> {
             .into_iter()
             .for_each(|base| report.timing.update(base));
         report.groups = self.groups(report.groups.total);
+        report.feeds = Some(Feed::by_name(self.reading.cores.iter().map(|core| &core.survey.holds[..])));
         report.peers = self.reading.peers.iter().map(|peer| self.peer(peer, report.timing)).collect();
         report.clock = self.health().map(|core| core.clock).fold(ClockStatus::default(), ClockStatus::merge);
         report.elections = self.elections();

@@ -1,4 +1,4 @@
-//! The series of `/metrics`. Their number grows with the peers only: not with groups, cores or clients.
+//! The series of `/metrics`. Their number grows with the peers and a few feeds only: not with groups, cores or clients.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +15,9 @@ use crate::base::logging;
 use crate::diagnosis::report::{Peer, Report};
 use crate::observer::ClientStats;
 use crate::written::WrittenBytes;
+
+/// The most feeds that get series: those closest to their bounds.
+const FEEDS_MAX: usize = 32;
 
 /// All series, and those of the `wanted` groups.
 pub(super) fn scrape(monitor: &Arc<Monitor>, wanted: &[Groups]) -> String {
@@ -37,6 +40,7 @@ pub(super) fn scrape(monitor: &Arc<Monitor>, wanted: &[Groups]) -> String {
         elections(&mut out, &reading);
         peers(&mut out, &report, &reading);
         regions(&mut out, &report);
+        feeds(&mut out, &report);
         storage(&mut out, &report, &reading);
         let writes = Counts::new(&reading, &stats).durable_writes;
         out.histogram(
@@ -182,6 +186,16 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
     let pause = reading.cores.iter().map(|core| core.longest_slice).max().unwrap_or_default();
     out.gauge("scrape_core_pause_seconds", "The longest that this scrape kept a core from other work.")
         .value(pause.as_secs_f64());
+}
+
+fn feeds(out: &mut Exposition, report: &Report) {
+    let mut feeds = Vec::from_iter(report.feeds.iter().flatten());
+    feeds.sort_by(|a, b| b.1.hold_ratio.total_cmp(&a.1.hold_ratio));
+    feeds.truncate(FEEDS_MAX);
+    out.gauge("feed_lag_bytes", "Log of the groups led here that a feed has not acknowledged.")
+        .by("feed", feeds.iter().map(|(name, feed)| (name, feed.lag_bytes)));
+    out.gauge("feed_hold_ratio", "The highest share of its bound that a feed has used in a group led here.")
+        .by("feed", feeds.iter().map(|(name, feed)| (name, feed.hold_ratio)));
 }
 
 fn clock(out: &mut Exposition, report: &Report) {
