@@ -8,6 +8,7 @@ use logdrive::kv::slots::{Ownership, initial_slots};
 use logdrive_shard::{Intent, Role};
 use serde::{Deserialize, Serialize};
 
+use crate::account::Wait;
 use crate::doubt::{DoubtOverview, Heritage};
 use crate::operation::{Operation, Outcome};
 use crate::options::Options;
@@ -25,7 +26,7 @@ pub(crate) struct Bulletin {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) region: Option<String>,
     pub(crate) transfer_bytes_per_s: u64,
-    /// Roughly how much more the node can hold. Only if the catalog plans by itself, and that is limited.
+    /// Roughly how much more the node can hold. Only if that is limited, and the catalog plans by itself or the node has been full.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) room_bytes: Option<u64>,
     /// Its leader priority. Only under a policy.
@@ -152,6 +153,10 @@ pub struct Overview {
     pub replicas: u8,
     /// The groups with fewer reachable voters than that. Empty with key ranges.
     pub under_replicated: Vec<u64>,
+    /// The groups that are not as they should be, the most urgent first. `None` until the leader has examined them all, and from a leader
+    /// before 0.1.4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waits: Option<Vec<Wait>>,
     /// The operations that have begun and not ended.
     pub running: Vec<Operation>,
     /// The number of moves, splits and merges that wait for their turn.
@@ -196,6 +201,12 @@ pub struct NodeOverview {
     pub is_up: bool,
     /// The number of groups that it votes in, or has a copy of.
     pub replicas: u64,
+    /// How many of those are copies.
+    #[serde(default, skip_serializing_if = "crate::is_zero")]
+    pub copies: u64,
+    /// It has no room left.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_full: bool,
     /// The number of groups that it leads.
     pub leaders: u64,
     /// The limit on each core's snapshot traffic; 0 if unlimited or unknown.

@@ -42,6 +42,7 @@ impl Command {
     /// Fails if a build of a cluster at this level could apply it differently.
     pub(crate) fn check_level(&self, present: u16) -> Result<(), Error> {
         let level = match self {
+            Command::Request(request) if !request.copies.is_empty() => crate::LEVEL_WITH_PROMPT_REPAIRS,
             Command::Request(request) if request.confirms_rules => levels::KEPT_RULES,
             Command::Request(request) if !request.rules.is_empty() => levels::REGIONS,
             Command::RestoredWithRules => levels::KEPT_RULES,
@@ -66,6 +67,9 @@ pub struct Request {
     pub(crate) revision: u64,
     /// At most one for each group.
     pub changes: Vec<Change>,
+    /// By group that `changes` moves: its copies afterwards. Other groups keep theirs. From feature level 8 on.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub copies: BTreeMap<u64, BTreeSet<u32>>,
     /// New weights, by node.
     pub weights: BTreeMap<u32, u16>,
     /// Whether to keep replicas off a node.
@@ -152,6 +156,9 @@ pub(crate) struct Step {
     /// See [`Operation::copies`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) copies: Option<Vec<u32>>,
+    /// It passes the queue, since the planner has counted the moves itself. From feature level 8 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) starts_now: bool,
     pub(crate) reason: String,
 }
 

@@ -59,6 +59,8 @@ pub(crate) struct Share {
     pub(crate) bytes: Ranking,
     /// The groups that it leads, by load.
     pub(crate) load: Ranking,
+    /// How many of its replicas do not vote.
+    pub(crate) copies: u64,
 }
 
 /// Groups in the order of a figure.
@@ -106,7 +108,9 @@ impl Index {
         }
         self.bytes = adjust(self.bytes, record.bytes());
         for node in record.members() {
-            self.nodes.entry(node).or_default().bytes.count(record.bytes(), group, is_added);
+            let share = self.nodes.entry(node).or_default();
+            share.bytes.count(record.bytes(), group, is_added);
+            share.copies = adjust(share.copies, (!record.voters.contains(&node)).into());
         }
         if let Some(node) = record.leader() {
             self.nodes.entry(node).or_default().load.count(record.load(), group, is_added);

@@ -39,12 +39,14 @@
 //!   tells the catalog.
 //! - `agent`: a node's part in all this, free of I/O. `service` connects it to a running engine, or to the simulator.
 //! - `plan`: the planner, on request, under a `policy`, or by the rules of regions.
+//! - `account`: what it says about each group's replicas.
 //! - `doubt`, `restore`: how rules outlast a rebuild, a recovery and a restore.
 //! - `client`: requests and feeds by key, and the ranges' part in a forced recovery.
 //!
 //! Deliberately absent: transactions across ranges, and moves, splits or merges without a request, a policy or a rule. Node and group ids are
 //! plain numbers here, as in the JSON that `FORMAT.md` describes.
 
+mod account;
 mod agent;
 mod bulletin;
 mod client;
@@ -78,6 +80,7 @@ mod table;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+pub use account::{Hold, Lack, ReplicaRole, Replicas, Wait};
 #[doc(hidden)]
 pub use agent::{Action, Agent, Peer, Task};
 pub use bulletin::{GroupReport, NodeOverview, Overview};
@@ -117,6 +120,9 @@ pub use summary::{NodeUsage, RangeOverview, RangesOverview};
 
 /// The feature level at which the catalog is created.
 pub const LEVEL_WITH_CATALOG: u16 = 5;
+
+/// The feature level from which a repair passes other moves, a request can name copies, and leaders report why a range does not split.
+pub const LEVEL_WITH_PROMPT_REPAIRS: u16 = 8;
 
 /// The ids of catalog groups. Each rebuild takes the next one, and the highest that exists is in charge.
 pub const CATALOG_GROUPS: std::ops::Range<u64> = logdrive::api::SYSTEM_GROUPS;

@@ -65,6 +65,10 @@ impl Options {
         Options { has_slots: false, has_keys: true, ..Options::new(settings) }
     }
 
+    pub(crate) fn is_full(&self, room_bytes: u64) -> bool {
+        self.policy.as_ref().unwrap_or(&Policy::default()).is_full(room_bytes)
+    }
+
     /// How long a node may be down. `None` if the catalog does nothing by itself.
     pub(crate) fn patience(&self) -> Option<Duration> {
         self.replace_after.or(self.policy.as_ref().map(|_| POLICY_PATIENCE))

@@ -45,6 +45,11 @@ impl Policy {
         bytes > self.range_bytes_max || load > self.range_load_max
     }
 
+    /// Whether a node with this much room refuses writes, or is about to.
+    pub(crate) fn is_full(&self, room_bytes: u64) -> bool {
+        room_bytes <= (self.range_bytes_max / 16).min(1 << 20)
+    }
+
     /// The result of a merge is far from a split, and the halves of a split are far from a merge.
     pub(crate) fn allows_merged(&self, bytes: u64, load: u64) -> bool {
         bytes <= self.range_bytes_max / 2 && load <= self.range_load_max / 4

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use crate::account::Replicas;
 use crate::keys::{Key, Keys};
 
 /// A node of the cluster.
@@ -69,6 +70,21 @@ pub(crate) struct Usage {
     /// Only while the range is too large or too busy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) split_key: Option<Key>,
+    /// Likewise, and from feature level 8 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) hindrance: Option<Hindrance>,
+}
+
+/// Why a split cannot happen, or may not help.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Hindrance {
+    /// The machine has named no key for several intervals.
+    NoKey,
+    /// The middle of the range keeps moving in one direction, as it does when keys are appended.
+    OneEnd,
+    /// It is too early to rule that out.
+    Watched,
 }
 
 /// What the figures of a range are good for.
@@ -84,6 +100,12 @@ pub(crate) enum Stage {
 }
 
 impl GroupRecord {
+    /// Its voters and copies.
+    pub fn replicas(&self) -> Replicas {
+        let copies = self.members().skip(self.voters.len()).collect();
+        Replicas { voters: self.voters.clone(), copies, learners: Vec::new() }
+    }
+
     /// Its keys, or its slots as keys.
     pub(crate) fn range(&self) -> Option<Cow<'_, Keys>> {
         self.keys.as_ref().map(Cow::Borrowed).or_else(|| Keys::of_slots(&self.slots).map(Cow::Owned))

@@ -2,6 +2,7 @@
 //!
 //! Reports go to the catalog alone, in small batches, and only if something has changed by more than noise.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -11,9 +12,9 @@ use crate::bulletin::GroupReport;
 use crate::command::Update;
 use crate::keys::Key;
 use crate::policy::Policy;
-use crate::record::{Stage, Usage};
+use crate::record::{Hindrance, Stage, Usage};
 
-/// A range that cannot split is logged at this sample. A machine may need some time to find its middle.
+/// A range that cannot split is reported at this sample. A machine may need some time to find its middle.
 const STUCK_SAMPLES: u8 = 6;
 /// The most groups in one report.
 const RECORDS_MAX: usize = 128;
@@ -22,6 +23,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const DRIFT: u64 = 16;
 /// A steady load is averaged over about this many intervals.
 const AVERAGED_MAX: f64 = 32.0;
+/// A range that grows by less for each request owes its load to the keys that it has.
+const INSERTED_BYTES_MIN: u64 = 8;
 
 /// A group's counters.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +35,41 @@ pub(crate) struct Sample {
     pub(crate) requests: u64,
 }
 
+/// How the middle of a busy range has moved.
+#[derive(Debug)]
+enum Trend {
+    Unknown,
+    /// It has moved `steps` times, always in one direction, and reached `middle` when the range had `bytes`.
+    Steady {
+        middle: Key,
+        bytes: u64,
+        direction: Ordering,
+        steps: u8,
+    },
+    /// It has stayed or turned back, so the load is not at one end.
+    Spread,
+}
+
+impl Trend {
+    /// Takes the present middle. A queue is small, and moves on without growing.
+    fn after(self, key: &Key, now_bytes: u64, grows: bool, is_small: bool) -> Trend {
+        let steady =
+            |direction, steps| Trend::Steady { middle: key.clone(), bytes: now_bytes, direction, steps };
+        match &self {
+            Trend::Unknown if grows || is_small => steady(Ordering::Equal, 0),
+            Trend::Steady { middle, bytes, direction, steps } => match key.cmp(middle) {
+                // A machine may look for its middle only now and then.
+                Ordering::Equal if grows && now_bytes / 2 < *bytes => self,
+                moved if moved.is_ne() && moved != direction.reverse() => {
+                    steady(moved, steps.saturating_add(1))
+                }
+                _ => Trend::Spread,
+            },
+            _ => Trend::Spread,
+        }
+    }
+}
+
 /// Turns the samples of one range into its [`Usage`].
 #[derive(Debug)]
 pub(crate) struct Gauge {
@@ -39,6 +77,9 @@ pub(crate) struct Gauge {
     /// Requests per second, and the number of intervals that this is the mean of.
     load: (f64, f64),
     quiet_since: Option<Moment>,
+    /// How many samples in a row have called for a split, and had no key for it.
+    stuck_samples: u8,
+    trend: Trend,
     /// As last reported.
     pub(crate) usage: Usage,
 }
@@ -46,7 +87,14 @@ pub(crate) struct Gauge {
 impl Gauge {
     pub(crate) fn new(leader: u32, sample: Sample) -> Gauge {
         let usage = Usage { leader, bytes: sample.bytes, ..Usage::default() };
-        Gauge { last: sample, load: (0.0, 0.0), quiet_since: None, usage }
+        Gauge {
+            last: sample,
+            load: (0.0, 0.0),
+            quiet_since: None,
+            stuck_samples: 0,
+            trend: Trend::Unknown,
+            usage,
+        }
     }
 
     /// Leaves out the time since the last sample.
@@ -69,22 +117,41 @@ impl Gauge {
     ) -> bool {
         let smoothed = self.load_after(sample);
         let (bytes, load) = (sample.bytes, smoothed.0.round() as u64);
+        let split_key = split_key.filter(|_| policy.wants_split(bytes, load));
+        let hindrance = self.watch(policy, sample, load, split_key.as_ref());
         (self.last, self.load) = (sample, smoothed);
         let is_quiet = merges && policy.allows_merged(bytes, load);
         self.quiet_since = is_quiet.then(|| self.quiet_since.unwrap_or(sample.at));
         let has_lasted = self.quiet_since.is_some_and(|since| sample.at.since(since) >= policy.merge_after);
         let stage = if has_lasted { Stage::Quiet } else { Stage::Measured };
-        let split_key = split_key.filter(|_| policy.wants_split(bytes, load));
         let noise = (smoothed.0 / policy.interval.as_secs_f64().max(0.001) / AVERAGED_MAX).sqrt() as u64;
         let drifts = |old: u64, new: u64, least: u64| old.abs_diff(new) > (old / DRIFT).max(least);
         let is_news = stage != self.usage.stage
             || split_key.is_some() != self.usage.split_key.is_some()
+            || hindrance != self.usage.hindrance
             || drifts(self.usage.bytes, bytes, policy.range_bytes_max / 256)
             || drifts(self.usage.load, load, noise.max(1));
         if is_news {
-            self.usage = Usage { leader: self.usage.leader, bytes, load, stage, split_key };
+            self.usage = Usage { leader: self.usage.leader, bytes, load, stage, split_key, hindrance };
         }
         is_news
+    }
+
+    /// Follows the key to split at, and returns what speaks against a split.
+    fn watch(&mut self, policy: &Policy, sample: Sample, load: u64, key: Option<&Key>) -> Option<Hindrance> {
+        let is_stuck = key.is_none() && policy.wants_split(sample.bytes, load);
+        self.stuck_samples = if is_stuck { self.stuck_samples.saturating_add(1) } else { 0 };
+        let trend = std::mem::replace(&mut self.trend, Trend::Unknown);
+        if let Some(key) = key.filter(|_| sample.bytes <= policy.range_bytes_max) {
+            let grows = sample.bytes.saturating_sub(self.last.bytes) / INSERTED_BYTES_MIN
+                > sample.requests.saturating_sub(self.last.requests);
+            self.trend = trend.after(key, sample.bytes, grows, sample.bytes < policy.range_bytes_max / 4);
+        }
+        match self.trend {
+            Trend::Steady { steps: 0, .. } => Some(Hindrance::Watched),
+            Trend::Steady { .. } => Some(Hindrance::OneEnd),
+            _ => (self.stuck_samples >= STUCK_SAMPLES).then_some(Hindrance::NoKey),
+        }
     }
 
     /// The mean follows a real change at once, and otherwise gets steadier with every interval.
@@ -106,8 +173,6 @@ struct Led {
     gauge: Option<Gauge>,
     /// Its entry in `Reporter::due`.
     due: Moment,
-    /// How many samples in a row have found it too large, and without a key to split at.
-    stuck_samples: u8,
 }
 
 #[derive(Debug)]
@@ -131,6 +196,8 @@ pub(crate) struct Reporter {
     records_max: usize,
     /// The catalog that has the reports, and its [`recalls`](crate::Catalog::recalls).
     catalog: (u64, u64),
+    /// The feature level lets reports have a [`Hindrance`].
+    tells_hindrances: bool,
 }
 
 impl Reporter {
@@ -148,6 +215,7 @@ impl Reporter {
             is_paused: false,
             records_max: RECORDS_MAX,
             catalog: (0, 0),
+            tells_hindrances: false,
         }
     }
 
@@ -172,16 +240,20 @@ impl Reporter {
         let gauge = kept.map_or_else(|| Gauge::new(self.node, sample), |kept| Gauge { last: sample, ..kept });
         let due = self.policy.as_ref().map_or(Moment::NEVER, |policy| sample.at.after(policy.interval));
         self.due.extend((self.policy.is_some() && report.is_settled).then_some((due, group)));
-        self.led.insert(
-            group,
-            Led { report, gauge: self.policy.is_some().then_some(gauge), due, stuck_samples: 0 },
-        );
+        self.led.insert(group, Led { report, gauge: self.policy.is_some().then_some(gauge), due });
         self.changed.insert(group);
     }
 
     /// Reports all groups again if the catalog is another one, or asks for that.
     pub(crate) fn set_catalog(&mut self, group: u64, recalls: u64) {
         if std::mem::replace(&mut self.catalog, (group, recalls)) != (group, recalls) {
+            self.drifted.extend(self.led.keys());
+        }
+    }
+
+    pub(crate) fn set_level(&mut self, level: u16) {
+        if !self.tells_hindrances && level >= crate::LEVEL_WITH_PROMPT_REPAIRS {
+            self.tells_hindrances = true;
             self.drifted.extend(self.led.keys());
         }
     }
@@ -209,28 +281,23 @@ impl Reporter {
     ) {
         // A group that has changed meanwhile is due at another time.
         let led = self.led.get_mut(&group).filter(|led| led.due == Moment::NEVER);
-        let (Some(Led { report, gauge: Some(gauge), due, stuck_samples }), Some(policy)) =
-            (led, &self.policy)
-        else {
+        let (Some(Led { report, gauge: Some(gauge), due }), Some(policy)) = (led, &self.policy) else {
             return;
         };
         *due = now.after(policy.interval);
         self.due.insert((*due, group));
-        let (has_answered, keys) = (split_key.is_some(), report.record.range());
+        let (Some(sample @ Sample { bytes, .. }), keys) = (sample, report.record.range()) else { return };
         let split_key = split_key.filter(|key| keys.as_ref().is_some_and(|keys| keys.splits_at(key)));
-        let bytes = sample.map_or(0, |sample| sample.bytes);
-        let is_stuck = bytes > policy.range_bytes_max && has_answered && split_key.is_none();
-        *stuck_samples = if is_stuck { stuck_samples.saturating_add(1) } else { 0 };
-        if *stuck_samples == STUCK_SAMPLES {
+        if gauge.measure(policy, sample, split_key, report.merges) {
+            self.drifted.insert(group);
+        }
+        if gauge.stuck_samples == STUCK_SAMPLES && bytes > policy.range_bytes_max {
             tracing::warn!(
                 group,
                 bytes,
                 "the range is over the policy's limit, but cannot split: `split_key` returns none, or one that equals the range's start in \
                  its first 240 bytes. Give the keys shorter common prefixes"
             );
-        }
-        if sample.is_some_and(|sample| gauge.measure(policy, sample, split_key, report.merges)) {
-            self.drifted.insert(group);
         }
     }
 
@@ -255,7 +322,10 @@ impl Reporter {
             if let Some(Led { report, gauge, .. }) = self.led.get(&group).filter(|led| led.report.is_settled)
             {
                 let record = update.groups.entry(group).or_insert_with(|| report.record.clone());
-                record.usage = gauge.as_ref().map(|gauge| gauge.usage.clone());
+                record.usage = gauge.as_ref().map(|Gauge { usage, .. }| Usage {
+                    hindrance: usage.hindrance.filter(|_| self.tells_hindrances),
+                    ..usage.clone()
+                });
             }
         }
         self.in_flight.extend(update.groups.keys());

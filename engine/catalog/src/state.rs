@@ -315,7 +315,7 @@ impl Catalog {
     /// The policy's steps leave the revision alone, or no operator would get a request through.
     fn take_steps(&mut self, steps: Vec<Step>) {
         let mut busy = self.busy_groups();
-        for Step { change, version, leader, copies, reason } in steps {
+        for Step { change, version, leader, copies, starts_now, reason } in steps {
             let known = change.group().and_then(|group| self.groups.get(&group));
             if known.is_some_and(|known| known.version == version)
                 && !self.is_paused
@@ -324,6 +324,9 @@ impl Catalog {
                 && let Some(operation) = self.operations.last_mut()
             {
                 (operation.leader, operation.copies, operation.reason) = (leader, copies, Some(reason));
+                if starts_now {
+                    operation.phase = Phase::Running;
+                }
                 busy.extend(operation.groups().map(|group| (group, operation.id)));
             }
         }

@@ -41,7 +41,10 @@ pub struct RangesOverview {
 pub struct NodeUsage {
     /// The number of its replicas.
     pub replicas: u64,
-    /// Their size.
+    /// How many of them are copies.
+    #[serde(skip_serializing_if = "crate::is_zero")]
+    pub copies: u64,
+    /// The size of all its replicas.
     pub bytes: u64,
     /// The number of groups that it leads.
     pub leaders: u64,
@@ -81,7 +84,7 @@ impl Catalog {
             keys: record.keys.clone(),
             slots: record.slots.clone(),
             voters: record.voters.clone(),
-            copies: record.members().skip(record.voters.len()).collect(),
+            copies: record.replicas().copies,
             leader: record.leader(),
             bytes: record.bytes(),
             load: record.load(),
@@ -100,7 +103,8 @@ impl Catalog {
                 .filter_map(|(_, group)| self.range_overview(*group))
                 .collect()
         };
-        let usage = |Share { bytes, load }: &Share| NodeUsage {
+        let usage = |Share { bytes, load, copies }: &Share| NodeUsage {
+            copies: *copies,
             replicas: bytes.groups.len() as u64,
             bytes: bytes.total,
             leaders: load.groups.len() as u64,

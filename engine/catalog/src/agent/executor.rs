@@ -128,7 +128,7 @@ impl Agent {
                 }
                 let present = &led?.record.voters;
                 let job = if present == voters { Job::Confirm(id) } else { Job::Cancel(id) };
-                (job, GroupOperation::Move { voters: node_ids(present) })
+                (job, self.stay(&led?.record))
             }
             Change::Move { voters, .. }
                 if let Some(step) =
@@ -162,6 +162,15 @@ impl Agent {
             _ => return None,
         };
         Some((job, group, step))
+    }
+
+    /// The step that calls off any move of a group. It drops the voters that were removed from the cluster, since no step may name one.
+    pub(super) fn stay(&self, record: &GroupRecord) -> GroupOperation {
+        // This node may only be late to hear of a new one.
+        let listed = self.directory.overview.as_ref().map(|overview| &overview.nodes);
+        let exists =
+            |node: &&u32| self.nodes.contains_key(node) || listed.is_none_or(|it| it.contains_key(node));
+        GroupOperation::Move { voters: record.voters.iter().filter(exists).copied().map(NodeId).collect() }
     }
 
     /// The upper group's leader moves it, and then the lower group's leader merges.
@@ -222,13 +231,14 @@ fn step_towards(
     if now.voters == voters {
         return (now.copies != copies).then(|| GroupOperation::SetCopies { nodes: node_ids(copies) });
     }
-    // A group refuses any list of copies that names a removed node.
-    let present = now.copies.iter().filter(|node| exists(**node));
-    let both = Vec::from_iter(BTreeSet::from_iter(present.chain(copies).copied()));
-    Some(match both == now.copies {
-        true => GroupOperation::Move { voters: node_ids(voters) },
-        false => GroupOperation::SetCopies { nodes: node_ids(&both) },
-    })
+    if copies.iter().all(|node| now.copies.contains(node)) {
+        return Some(GroupOperation::Move { voters: node_ids(voters) });
+    }
+    // No list may name a removed node. Dropping one waits for all that stay, so the other old copies go with it: they may be down.
+    let is_whole = now.copies.iter().all(|node| exists(*node));
+    let kept = now.copies.iter().filter(|node| is_whole || voters.contains(node));
+    let both = Vec::from_iter(BTreeSet::from_iter(kept.chain(copies).copied()));
+    Some(GroupOperation::SetCopies { nodes: node_ids(&both) })
 }
 
 fn has_begun(operation: &Operation, underway: Option<&Underway>) -> bool {

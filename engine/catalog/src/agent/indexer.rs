@@ -9,6 +9,7 @@ use crate::CATALOG_GROUPS;
 use crate::bulletin::{GroupReport, NodeOverview, Overview};
 use crate::command::{Command, Update};
 use crate::operation::Phase;
+use crate::plan::waits_of;
 use crate::record::NodeRecord;
 use crate::rule::{Rule, RuleOverview};
 use crate::state::Catalog;
@@ -122,6 +123,8 @@ impl Agent {
                     record: record.clone(),
                     is_up: !self.is_down(node),
                     replicas: 0,
+                    copies: 0,
+                    is_full: bulletin.and_then(|it| it.room_bytes).is_some_and(|it| self.options.is_full(it)),
                     leaders: 0,
                     transfer_bytes_per_s,
                 },
@@ -136,7 +139,10 @@ impl Agent {
                 up += usize::from(node.is_up);
             }
             for copy in group.members().skip(group.voters.len()) {
-                overview.nodes.entry(copy).and_modify(|node| node.replicas += 1);
+                overview
+                    .nodes
+                    .entry(copy)
+                    .and_modify(|it| (it.replicas, it.copies) = (it.replicas + 1, it.copies + 1));
             }
             if up < catalog.rule_of(group).map_or(overview.replicas, |rule| rule.replicas).into() {
                 overview.under_replicated.push(id);
@@ -147,13 +153,16 @@ impl Agent {
         }
         for (node, usage) in self.ranges.iter().filter(|_| self.options.has_keys).flat_map(|it| &it.nodes) {
             if let Some(node) = overview.nodes.get_mut(node) {
-                (node.replicas, node.leaders) = (usage.replicas, usage.leaders);
+                (node.replicas, node.copies, node.leaders) = (usage.replicas, usage.copies, usage.leaders);
             }
         }
         (overview.ranges, overview.recalls) = (self.ranges.clone(), catalog.recalls);
         overview.running =
             catalog.under_way().filter(|operation| operation.phase != Phase::Queued).cloned().collect();
         overview.queued = (catalog.under_way().count() - overview.running.len()) as u64;
+        let plans = self.options.patience().is_some() || self.options.has_keys || catalog.rules.is_some();
+        let unplanned = || (self.has_limits && !plans).then(|| waits_of(catalog, self.node_conditions()));
+        overview.waits = self.waits.clone().or_else(unplanned);
         overview.lost.clone_from(&catalog.lost);
         overview.is_paused = catalog.is_paused;
         let found = |rule: &Rule| self.findings.iter().find(|found| found.rule == *rule).cloned();

@@ -26,6 +26,7 @@ use logdrive::levels;
 use logdrive_shard::{GroupId, Moment};
 
 use crate::CATALOG_GROUPS;
+use crate::account::Wait;
 use crate::bulletin::{Bulletin, GroupReport, Overview};
 use crate::directory::Directory;
 use crate::exchange::{Exchange, Message};
@@ -114,6 +115,8 @@ pub struct Agent {
     gaps: gaps::Gaps,
     /// What the planner has found about the rules of `catalog`.
     findings: Vec<RuleOverview>,
+    /// The same about all its groups.
+    waits: Option<Vec<Wait>>,
     started: Option<Moment>,
     /// The newest catalog group that had a leader, and its highest term.
     newest_term: (u64, u64),
@@ -159,6 +162,7 @@ impl Agent {
             heir: heritage::Heir::default(),
             gaps: gaps::Gaps::default(),
             findings: Vec::new(),
+            waits: None,
             started: None,
             newest_term: (0, 0),
             excused: BTreeSet::new(),
@@ -282,9 +286,9 @@ impl Agent {
         (self.catalog, self.due) = (Some(catalog), Moment(0));
     }
 
-    pub(crate) fn set_findings(&mut self, findings: &[RuleOverview]) {
-        if self.findings != findings {
-            (self.findings, self.due) = (findings.to_vec(), Moment(0));
+    pub(crate) fn set_findings(&mut self, findings: &[RuleOverview], waits: Option<&Vec<Wait>>) {
+        if self.findings != findings || self.waits.as_ref() != waits {
+            (self.findings, self.waits, self.due) = (findings.to_vec(), waits.cloned(), Moment(0));
         }
     }
 
@@ -297,8 +301,13 @@ impl Agent {
         self.is_in_flight(Job::Update)
     }
 
-    /// Sets the room that this node has. Small changes are not worth a bulletin.
+    /// Sets the room that this node has. Small changes are not worth a bulletin, and a catalog that waits for requests needs no figure.
     pub(crate) fn set_room(&mut self, bytes: u64) {
+        let bytes = match self.options.patience() {
+            _ if self.options.is_full(bytes) => 0,
+            Some(_) => bytes,
+            None => u64::MAX,
+        };
         if self.own.room_bytes.map_or(bytes < u64::MAX, |known| known.abs_diff(bytes) > known / 16) {
             (self.own.room_bytes, self.due) = (Some(bytes), Moment(0));
         }
@@ -322,6 +331,8 @@ impl Agent {
                 .filter(|(_, bulletin)| bulletin.refuses_leaders || Some(bulletin.priority) < highest)
                 .map(|(node, _)| node)
                 .collect(),
+            stalled: self.own.overview.iter().flat_map(|overview| overview.stalls.keys()).copied().collect(),
+            has_level_8: false,
         }
     }
 

@@ -6,10 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logdrive::api::GroupOperation;
 use logdrive_shard::Moment;
 
-use super::executor::node_ids;
 use super::{Agent, Job, Reports};
 use crate::bulletin::{GroupReport, Underway};
 use crate::command::Update;
@@ -88,6 +86,13 @@ impl Agent {
             (Change::Move { group, voters }, Phase::Queued | Phase::Running) => {
                 // A replacement may have taken a dead voter out since the operation began.
                 let present = reports.get(group).map_or(&operation.before, |(_, report)| &report.record);
+                let mut named = voters
+                    .iter()
+                    .filter(|_| *voters != present.voters)
+                    .chain(operation.copies.iter().flatten());
+                if let Some(node) = named.find(|node| !self.nodes.contains_key(node)) {
+                    return Some((format!("node {node} was removed"), Some(SHOWN_AFTER)));
+                }
                 let copies = operation.copies.as_deref().unwrap_or(&present.copies);
                 self.absent_node(&present.voters, voters).or(self.absent_copy(&present.copies, copies))
             }
@@ -169,8 +174,7 @@ impl Agent {
             if now < since.after(STALL_MAX) {
                 self.due = self.due.min(since.after(STALL_MAX));
             } else {
-                let voters = node_ids(&self.own.leads[&group].record.voters);
-                self.operate(Job::Stay(group), group, GroupOperation::Move { voters });
+                self.operate(Job::Stay(group), group, self.stay(&self.own.leads[&group].record));
             }
         }
     }

@@ -3,20 +3,28 @@
 //! This ends, because every step shifts less than the difference between two nodes, and so lowers the sum of the squared shares. A step
 //! for the load may undo some of the balance of bytes, but a step for the bytes never calls for another one for the load.
 //! Balancing begins beyond the tolerance and goes on to half of it, so noise does not start it again.
+//!
+//! Rules make regions differ for good. So with rules, the nodes of each region are compared with their own mean, and those of different
+//! regions with the cluster's.
+
+use std::collections::BTreeMap;
 
 use super::draft::{Draft, Figure, Host, size};
-use super::regions::{keeps_rule, may_lead};
+use super::regions::{may_lead, may_replace};
+use super::waits::{Examined, hindrance};
+use crate::account::Replicas;
 use crate::index::Ranking;
 use crate::operation::Operation;
 use crate::policy::Policy;
 use crate::record::{GroupRecord, Stage};
+use crate::state::Catalog;
 
 /// A step shifts at most this part of the difference between two nodes, so that noise does not make it worth undoing.
 pub(super) const SHIFTED_MAX: f64 = 0.75;
 /// How many of a node's groups are tried for their size, and how many more at random.
 const BEST_MAX: usize = 8;
 const RANDOM_MAX: usize = 32;
-/// How many nodes are tried as the target: the emptiest of all, and as many in the same zone and region.
+/// How many nodes are tried as the target: the emptiest of all, and as many in the same zone.
 const TARGETS_MAX: usize = 4;
 /// How many nodes are tried as the source in one round, besides those that give something away.
 const SOURCES_MAX: usize = 16;
@@ -24,23 +32,79 @@ const SOURCES_MAX: usize = 16;
 const STEPS_MAX: usize = 8;
 
 /// Returns whether it is still at work, by figure.
-pub(super) fn balance(draft: &mut Draft<'_>) -> [bool; 2] {
-    let is_moving = draft.moves_left == 0 || draft.catalog.under_way().any(Operation::is_move);
-    let tolerated_load = tolerated(draft, Figure::Load, true).unwrap_or(0.0);
+pub(super) fn balance(draft: &mut Draft<'_>, slice: &[Examined<'_>]) -> [bool; 2] {
+    let catalog = draft.catalog;
+    let is_moving = draft.moves_left == 0 || catalog.under_way().any(Operation::is_move);
+    let mut regions = BTreeMap::<_, Vec<u32>>::new();
+    for &node in draft.hosts.keys() {
+        regions
+            .entry(catalog.region_of(node).filter(|_| !catalog.rules().is_empty()))
+            .or_default()
+            .push(node);
+    }
+    let all =
+        (regions.len() > 1).then(|| Pool { nodes: draft.hosts.keys().copied().collect(), is_across: true });
+    let pools =
+        Vec::from_iter(regions.into_values().map(|nodes| Pool { nodes, is_across: false }).chain(all));
     [Figure::Load, Figure::Bytes].map(|figure| {
         let (was_at_work, planned) = (draft.situation.is_balancing[figure as usize], draft.steps.len());
-        let Some(tolerated) = tolerated(draft, figure, was_at_work) else { return false };
-        Balancer { draft, figure, tolerated, tolerated_load, order: Vec::new() }.run();
+        for pool in &pools {
+            let Some(tolerated) = pool.tolerated(draft, figure, was_at_work) else { continue };
+            let tolerated_load = pool.tolerated(draft, Figure::Load, true).unwrap_or(0.0);
+            Balancer { draft, slice, pool, figure, tolerated, tolerated_load, order: Vec::new() }.run();
+        }
         draft.steps.len() > planned || (was_at_work && (is_moving || draft.moves_left == 0))
     })
 }
 
-/// The difference between two shares that is left alone. `None` without nodes.
-fn tolerated(draft: &Draft<'_>, figure: Figure, is_at_work: bool) -> Option<f64> {
-    let sum =
-        |of: &dyn Fn(&Host) -> f64| draft.sharing(figure).map(|(_, host)| of(host)).reduce(|a, b| a + b);
-    let mean = (sum(&|host| host.total(figure))? / sum(&Host::weight)?).max(0.0);
-    Some(tolerated_for(&draft.situation.policy, figure, mean, is_at_work))
+/// Without a policy, nothing is measured. The groups that have a rule then spread by their number, as a requested plan spreads the others.
+pub(super) fn even_counts(draft: &mut Draft<'_>, group: u64, record: &GroupRecord) -> Option<()> {
+    if !draft.may_move(group, record) {
+        return None;
+    }
+    let cost = |host: &Host, change: i64| (2 * host.replicas + change) as f64 / host.weight();
+    let members = record.members().filter_map(|node| draft.hosts.get_key_value(&node));
+    let pairs = members.flat_map(|(from, giver)| {
+        draft.hosts.iter().map(move |(to, taker)| (cost(giver, -1) - cost(taker, 1), *from, *to))
+    });
+    let (_, from, to) = pairs
+        .filter(|&(gain, from, to)| gain > 0.0 && may_replace(draft, group, record, from, to))
+        .max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let [more, less] = [from, to].map(|node| draft.hosts[&node].replicas);
+    let reason = format!("node {from} has {more} replicas, and node {to} only {less}");
+    draft.place_replicas(group, record.replicas().replaced(from, to)?, None, reason);
+    Some(())
+}
+
+/// Nodes that are compared with each other.
+struct Pool {
+    /// Ascending.
+    nodes: Vec<u32>,
+    /// Only those of different regions are.
+    is_across: bool,
+}
+
+impl Pool {
+    /// The nodes that share a figure.
+    fn sharing<'a>(
+        &'a self,
+        draft: &'a Draft<'_>,
+        figure: Figure,
+    ) -> impl Iterator<Item = (&'a u32, &'a Host)> + Clone {
+        self.nodes
+            .iter()
+            .filter(move |node| draft.shares(figure, **node))
+            .map(|node| (node, &draft.hosts[node]))
+    }
+
+    /// The difference between two shares that is left alone. `None` without nodes.
+    fn tolerated(&self, draft: &Draft<'_>, figure: Figure, is_at_work: bool) -> Option<f64> {
+        let sum = |of: &dyn Fn(&Host) -> f64| {
+            self.sharing(draft, figure).map(|(_, host)| of(host)).reduce(|a, b| a + b)
+        };
+        let mean = (sum(&|host| host.total(figure))? / sum(&Host::weight)?).max(0.0);
+        Some(tolerated_for(&draft.situation.policy, figure, mean, is_at_work))
+    }
 }
 
 pub(super) fn tolerated_for(policy: &Policy, figure: Figure, mean: f64, is_at_work: bool) -> f64 {
@@ -56,6 +120,8 @@ pub(super) fn tolerated_for(policy: &Policy, figure: Figure, mean: f64, is_at_wo
 
 struct Balancer<'a, 'b> {
     draft: &'a mut Draft<'b>,
+    slice: &'a [Examined<'a>],
+    pool: &'a Pool,
     figure: Figure,
     tolerated: f64,
     tolerated_load: f64,
@@ -68,8 +134,8 @@ impl Balancer<'_, '_> {
         let (mut tried, steps_max) = (Vec::new(), self.draft.steps.len() + STEPS_MAX);
         while self.draft.moves_left > 0 && self.draft.steps.len() < steps_max && tried.len() < SOURCES_MAX {
             let mut order: Vec<_> = self
-                .draft
-                .sharing(self.figure)
+                .pool
+                .sharing(self.draft, self.figure)
                 .map(|(node, host)| (host.share(self.figure), *node))
                 .collect();
             order.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
@@ -89,7 +155,7 @@ impl Balancer<'_, '_> {
     /// Plans one step that takes something off a node.
     fn relieve(&mut self, from: u32) -> Option<()> {
         let (candidates, targets) = (self.candidates(from)?, self.targets(from));
-        let groups = &self.draft.catalog.groups;
+        let Catalog { groups, is_pinned, .. } = self.draft.catalog;
         let records = candidates.iter().filter_map(|group| Some((*group, groups.get(group)?)));
         // A new leader costs less than a new replica.
         let handed_over =
@@ -98,12 +164,12 @@ impl Balancer<'_, '_> {
                     self.helps(from, *to, record.load()) && may_lead(self.draft.catalog, record, *to)
                 });
                 let to = able.min_by(|a, b| self.share(*a).total_cmp(&self.share(*b)))?;
-                Some((group, to, (record.voters.clone(), Some(to))))
+                Some((group, to, (record.replicas(), Some(to))))
             });
-        let (group, to, (voters, leader)) = handed_over.or_else(|| {
+        let (group, to, (after, leader)) = handed_over.or_else(|| {
             // Each move of the catalog's companion would move the catalog too.
-            records.filter(|(group, _)| *group != 1).find_map(|(group, record)| {
-                targets.iter().find_map(|to| Some((group, *to, self.moved(record, from, *to)?)))
+            records.filter(|(group, _)| *group != 1 || *is_pinned).find_map(|(group, record)| {
+                targets.iter().find_map(|to| Some((group, *to, self.moved(group, record, from, *to)?)))
             })
         })?;
         let [more, less] = [from, to].map(|node| self.draft.hosts[&node].total(self.figure) as u64);
@@ -111,31 +177,27 @@ impl Balancer<'_, '_> {
             Figure::Bytes => format!("node {from} holds {}, and node {to} only {}", size(more), size(less)),
             Figure::Load => format!("node {from} serves {more} requests/s, and node {to} only {less}"),
         };
-        self.draft.place(group, voters, leader, reason);
+        self.draft.place_replicas(group, after, leader, reason);
         Some(())
     }
 
-    /// The voters and the leader of a group once `to` has joined it, if that helps.
-    fn moved(&self, record: &GroupRecord, from: u32, to: u32) -> Option<(Vec<u32>, Option<u32>)> {
-        let amount = if self.figure == Figure::Bytes { record.bytes() } else { record.load() };
-        if record.members().any(|node| node == to)
-            || !self.helps(from, to, amount)
-            || !self.draft.has_room(to, record.bytes())
-        {
+    /// The replicas and the leader of a group once `to` has joined it, if that helps.
+    fn moved(&self, group: u64, record: &GroupRecord, from: u32, to: u32) -> Option<(Replicas, Option<u32>)> {
+        let (amount, leavers) = match self.figure {
+            Figure::Bytes => (record.bytes(), std::slice::from_ref(&from)),
+            Figure::Load => (record.load(), &record.voters[..]),
+        };
+        if !self.helps(from, to, amount) {
             return None;
         }
-        let without = |gone: u32| record.voters.iter().copied().filter(move |node| *node != gone);
         let fullness =
             |node: &u32| self.draft.hosts.get(node).map_or(f64::MAX, |host| host.share(Figure::Bytes));
-        let gone = (record.voters.iter().copied())
-            .filter(|gone| {
-                let fits = keeps_rule(self.draft.catalog, record, *gone, to)
-                    .unwrap_or_else(|| self.draft.fits(without(*gone), to));
-                (self.figure == Figure::Load || *gone == from) && fits
-            })
+        let gone = (leavers.iter().copied())
+            .filter(|gone| may_replace(self.draft, group, record, *gone, to))
             .max_by(|a, b| fullness(a).total_cmp(&fullness(b)))?;
         let leader = match self.figure {
             Figure::Load => Some(to),
+            Figure::Bytes if !record.voters.contains(&gone) => None,
             Figure::Bytes if record.load() == 0 || !self.draft.shares(Figure::Load, record.leader()?) => None,
             // Other voters would make the engine prefer another leader.
             Figure::Bytes if record.leader() != Some(from) => record.leader(),
@@ -148,7 +210,7 @@ impl Balancer<'_, '_> {
             Figure::Bytes => return None,
         };
         let may_lead = leader.is_none_or(|leader| may_lead(self.draft.catalog, record, leader));
-        may_lead.then(|| (without(gone).chain([to]).collect(), leader))
+        may_lead.then_some((record.replicas().replaced(gone, to)?, leader))
     }
 
     /// Whether shifting this load narrows the difference between two nodes, or leaves all within the tolerance.
@@ -159,14 +221,14 @@ impl Balancer<'_, '_> {
             (host.total(Figure::Load) + change) / host.weight()
         };
         after(to, &hosts[&to]) <= after(from, &hosts[&from]) || {
-            let shares = self.draft.sharing(Figure::Load).map(|(node, host)| after(*node, host));
+            let shares = self.pool.sharing(self.draft, Figure::Load).map(|(node, host)| after(*node, host));
             shares.clone().fold(0.0, f64::max) - shares.fold(f64::MAX, f64::min) <= self.tolerated_load
         }
     }
 
     fn helps(&self, from: u32, to: u32, amount: u64) -> bool {
         let hosts = &self.draft.hosts;
-        hosts.contains_key(&to)
+        self.compares(from, to)
             && self.draft.shares(self.figure, to)
             && amount > 0
             && self.gap(from, to) > self.tolerated
@@ -177,13 +239,17 @@ impl Balancer<'_, '_> {
             }
     }
 
+    fn compares(&self, from: u32, to: u32) -> bool {
+        let region = |node| self.draft.catalog.region_of(node);
+        self.pool.nodes.binary_search(&to).is_ok() && (!self.pool.is_across || region(from) != region(to))
+    }
+
     fn targets(&self, from: u32) -> Vec<u32> {
         let zone = |node: &u32| self.draft.hosts[node].site.zone;
-        let open = self.order.iter().copied().filter(|node| self.draft.has_room(*node, 0));
+        let open =
+            self.order.iter().copied().filter(|to| self.compares(from, *to) && self.draft.has_room(*to, 0));
         let near = open.clone().filter(|node| zone(node) == zone(&from));
-        let region = |node: &u32| self.draft.catalog.region_of(*node);
-        let regional = open.clone().filter(|node| region(node).is_some() && region(node) == region(&from));
-        open.take(TARGETS_MAX).chain(near.take(TARGETS_MAX)).chain(regional.take(TARGETS_MAX)).collect()
+        open.take(TARGETS_MAX).chain(near.take(TARGETS_MAX)).collect()
     }
 
     /// Some groups of a node: those that would about halve its lead over the emptiest node, and others in case those cannot move.
@@ -199,7 +265,10 @@ impl Balancer<'_, '_> {
         let start = (if self.figure == Figure::Bytes { record.bytes() } else { record.load() }.max(1), *any);
         let others = groups.range(start..).chain(groups.range((1, 0)..start)).take(RANDOM_MAX);
         let is_steady = |record: &GroupRecord| {
-            record.usage.as_ref().is_some_and(|usage| usage.stage != Stage::New && usage.split_key.is_none())
+            record.usage.as_ref().is_some_and(|usage| {
+                usage.stage != Stage::New
+                    && (usage.split_key.is_none() || hindrance(self.draft, record).is_some())
+            })
         };
         // If the largest are about to be split or measured, they will do more than many small ones could now.
         let awaited = groups.iter().rev().take(BEST_MAX).filter(|(_, group)| {
@@ -208,12 +277,19 @@ impl Balancer<'_, '_> {
         if awaited.map(|(figure, _)| *figure as f64).sum::<f64>() > ideal.0 as f64 {
             return None;
         }
-        let all = best.chain(others).map(|(_, group)| *group);
+        // A few copies may be all that can move, among many voters that the zones or rules hold.
+        let has_copies = self.figure == Figure::Bytes && !self.pool.is_across && share.copies > 0;
+        let copies = self
+            .slice
+            .iter()
+            .take_while(|_| has_copies)
+            .filter(|it| it.record.copies.contains(&from) && (1..=ideal.0).contains(&it.record.bytes()));
+        let all = best.chain(others).map(|(_, group)| *group).chain(copies.take(BEST_MAX).map(|it| it.group));
+        let is_fit =
+            |record: &GroupRecord| is_steady(record) && record.voters.iter().all(|it| self.draft.is_up(*it));
         Some(
-            all.filter(|group| {
-                self.draft.is_free(*group) && catalog.groups.get(group).is_some_and(is_steady)
-            })
-            .collect(),
+            all.filter(|group| self.draft.is_free(*group) && catalog.groups.get(group).is_some_and(is_fit))
+                .collect(),
         )
     }
 

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::sites::{Goal, Site, Sites};
+use crate::CATALOG_GROUPS;
+use crate::account::Replicas;
 use crate::command::Step;
 use crate::keys::Key;
 use crate::operation::{Change, Operation, Phase};
@@ -37,7 +39,11 @@ pub(crate) struct Situation {
     pub(crate) unmerged: BTreeSet<u64>,
     /// Groups whose last operation has just failed.
     pub(crate) avoided: BTreeSet<u64>,
-    /// The round only reports on the rules.
+    /// Groups whose operation makes no progress.
+    pub(crate) stalled: BTreeSet<u64>,
+    /// So steps can pass the queue, and leaders report why a range does not split.
+    pub(crate) has_level_8: bool,
+    /// The round only reports.
     pub(crate) is_paused: bool,
     /// The first group to examine.
     pub(crate) cursor: u64,
@@ -84,9 +90,12 @@ pub(super) struct Draft<'a> {
     /// The nodes that may get replicas. Empty if they are too few, and there are no rules.
     pub(super) hosts: BTreeMap<u32, Host>,
     per_zone: usize,
-    busy: BTreeSet<u64>,
-    /// How many more may begin.
+    /// The voters that a group without a rule should have.
+    replicas: usize,
+    pub(super) busy: BTreeSet<u64>,
+    /// How many more may begin. Repairs count as moves, but other moves do not count as repairs.
     pub(super) moves_left: usize,
+    repairs_left: usize,
     pub(super) splits_left: usize,
     pub(super) merges_left: usize,
     pub(super) steps: Vec<Step>,
@@ -110,34 +119,99 @@ impl<'a> Draft<'a> {
             let replicas = share.map_or(0, |share| share.bytes.groups.len() as i64);
             (site.node, Host { site, totals: totals.map(|total| total as f64), replicas, room })
         };
-        let left = |is_of_kind: fn(&Operation) -> bool| {
-            let begun = catalog.under_way().filter(|operation| is_of_kind(operation)).count();
-            usize::from(catalog.moves_max()).saturating_sub(begun).min(if situation.is_paused {
-                0
-            } else {
-                STEPS_MAX
-            })
-        };
         let mut draft = Draft {
             catalog,
             situation,
             hosts: sites.into_iter().map(host).collect(),
             per_zone,
             busy: catalog.under_way().flat_map(Operation::groups).collect(),
-            moves_left: left(Operation::is_move),
-            splits_left: left(Operation::is_split),
-            merges_left: left(Operation::is_merge),
+            replicas,
+            moves_left: 0,
+            repairs_left: 0,
+            splits_left: 0,
+            merges_left: 0,
             steps: Vec::new(),
         };
+        [draft.moves_left, draft.splits_left, draft.merges_left] =
+            [Operation::is_move, Operation::is_split, Operation::is_merge].map(|kind| draft.slots(kind));
+        draft.repairs_left = draft.slots(|it| {
+            let is_behind_others = it.phase == Phase::Queued && it.reason.is_none();
+            matches!(it.change, Change::Move { group, .. } if !is_behind_others && draft.needs_repair(group, &it.before))
+        });
         catalog.under_way().for_each(|operation| {
             draft.anticipate(&operation.change, operation.leader, operation.copies.as_deref())
         });
         draft
     }
 
-    /// The nodes that share a figure.
-    pub(super) fn sharing(&self, figure: Figure) -> impl Iterator<Item = (&u32, &Host)> + Clone {
-        self.hosts.iter().filter(move |(node, _)| self.shares(figure, **node))
+    /// How many more operations of a kind may begin. A stalled move copies nothing, so as many of those again take no slot.
+    fn slots(&self, is_of_kind: impl Fn(&Operation) -> bool) -> usize {
+        let (Situation { stalled, has_level_8, is_paused, .. }, max) =
+            (self.situation, usize::from(self.catalog.moves_max()));
+        let begun = || self.catalog.under_way().filter(|it| is_of_kind(it));
+        let is_idle =
+            |it: &&Operation| *has_level_8 && it.is_move() && it.groups().any(|it| stalled.contains(&it));
+        let slots = if *is_paused { 0 } else { max + begun().filter(is_idle).count().min(max) };
+        slots.saturating_sub(begun().count()).min(STEPS_MAX)
+    }
+
+    pub(super) fn is_up(&self, node: u32) -> bool {
+        self.catalog.nodes.contains_key(&node) && !self.situation.down.contains(&node)
+    }
+
+    /// Whether a node is given up or removed.
+    pub(super) fn is_gone(&self, node: u32) -> bool {
+        self.situation.lost.contains(&node) || !self.catalog.nodes.contains_key(&node)
+    }
+
+    /// Whether a node is down, and may return.
+    pub(super) fn is_awaited(&self, node: u32) -> bool {
+        self.situation.down.contains(&node) && !self.is_gone(node)
+    }
+
+    /// Whether a node should hold no replicas.
+    pub(super) fn is_leaving(&self, node: u32) -> bool {
+        self.situation.lost.contains(&node) || self.catalog.nodes.get(&node).is_none_or(|it| it.draining)
+    }
+
+    /// Whether the planner takes the groups without a rule off a node by itself. Otherwise the operator's command plans the moves.
+    pub(super) fn clears(&self, node: u32) -> bool {
+        let Situation { lost, only_replaces, .. } = self.situation;
+        let drains_keys = || self.catalog.has_keys && self.catalog.nodes.contains_key(&node);
+        self.is_leaving(node) && (!only_replaces || lost.contains(&node) || drains_keys())
+    }
+
+    pub(super) fn is_full(&self, node: u32) -> bool {
+        self.situation.room.get(&node).is_some_and(|room| self.situation.policy.is_full(*room))
+    }
+
+    pub(super) fn has_quorum(&self, voters: &[u32]) -> bool {
+        2 * voters.iter().filter(|node| self.is_up(**node)).count() > voters.len()
+    }
+
+    /// The fewest voters that a group should have.
+    pub(super) fn voters_wanted(&self, group: u64, record: &GroupRecord) -> usize {
+        match CATALOG_GROUPS.contains(&group) {
+            true if self.catalog.rules().is_empty() => self.replicas.min(3),
+            true => self.catalog.nodes.len().min(3),
+            false => self.catalog.rule_of(record).map_or(self.replicas, |rule| rule.replicas.into()),
+        }
+    }
+
+    /// Whether a group lacks a voter, or a majority with room for its writes.
+    pub(super) fn needs_repair(&self, group: u64, record: &GroupRecord) -> bool {
+        let voters = &record.voters;
+        voters.iter().any(|node| self.is_gone(*node))
+            || voters.len() < self.voters_wanted(group, record)
+            || 2 * voters.iter().filter(|node| self.is_full(**node)).count() >= voters.len()
+    }
+
+    pub(super) fn has_slot(&self, group: u64, record: &GroupRecord) -> bool {
+        self.moves_left > 0 || (self.repairs_left > 0 && self.needs_repair(group, record))
+    }
+
+    pub(super) fn may_move(&self, group: u64, record: &GroupRecord) -> bool {
+        self.is_free(group) && self.has_slot(group, record) && self.has_quorum(&record.voters)
     }
 
     pub(super) fn shares(&self, figure: Figure, node: u32) -> bool {
@@ -148,10 +222,11 @@ impl<'a> Draft<'a> {
         !self.busy.contains(&group) && !self.situation.avoided.contains(&group)
     }
 
-    /// Whether the zones let `node` vote beside `others`.
-    pub(super) fn fits(&self, others: impl Iterator<Item = u32>, node: u32) -> bool {
+    /// Whether the zones let `node` vote beside `others`, in a group of `size` voters.
+    pub(super) fn fits(&self, others: impl Iterator<Item = u32>, node: u32, size: usize) -> bool {
         let zone = |node| self.hosts.get(&node).map(|host| host.site.zone);
-        zone(node).is_some() && others.filter(|other| zone(*other) == zone(node)).count() < self.per_zone
+        let per_zone = if size > self.replicas { self.per_zone.max(size / 2) } else { self.per_zone };
+        zone(node).is_some() && others.filter(|other| zone(*other) == zone(node)).count() < per_zone
     }
 
     /// Whether a node can take this many bytes. It keeps the room to split a range, without which it could not pass any on.
@@ -182,7 +257,14 @@ impl<'a> Draft<'a> {
             None => Change::SplitAt { group, key: key.clone() },
         };
         self.splits_left -= 1;
-        self.add(Step { change, version: record.version, leader: None, copies: None, reason });
+        self.add(Step {
+            change,
+            version: record.version,
+            leader: None,
+            copies: None,
+            starts_now: false,
+            reason,
+        });
     }
 
     pub(super) fn merge(&mut self, group: u64, record: &GroupRecord, upper: u64, reason: String) {
@@ -192,6 +274,7 @@ impl<'a> Draft<'a> {
             version: record.version,
             leader: None,
             copies: None,
+            starts_now: false,
             reason,
         });
     }
@@ -209,9 +292,23 @@ impl<'a> Draft<'a> {
         reason: String,
     ) {
         voters.sort_unstable();
-        self.moves_left -= 1;
-        let version = self.catalog.groups[&group].version;
-        self.add(Step { change: Change::Move { group, voters }, version, leader, copies, reason });
+        let (record, starts_now) = (&self.catalog.groups[&group], self.situation.has_level_8);
+        self.moves_left = self.moves_left.saturating_sub(1);
+        self.repairs_left = self.repairs_left.saturating_sub(self.needs_repair(group, record).into());
+        let (change, version) = (Change::Move { group, voters }, record.version);
+        self.add(Step { change, version, leader, copies, starts_now, reason });
+    }
+
+    /// Moves a group to these voters and copies.
+    pub(super) fn place_replicas(
+        &mut self,
+        group: u64,
+        after: Replicas,
+        leader: Option<u32>,
+        reason: String,
+    ) {
+        let copies = Some(after.copies).filter(|it| *it != self.catalog.groups[&group].replicas().copies);
+        self.place_with(group, (after.voters, copies), leader, reason);
     }
 
     fn add(&mut self, step: Step) {

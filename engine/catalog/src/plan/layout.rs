@@ -19,13 +19,15 @@ pub(super) struct Host {
     zone: u32,
     /// The inverse of its weight.
     price: i64,
+    /// It gets a replica only if no other host can.
+    is_full: bool,
     replicas: i64,
     leaders: i64,
 }
 
 impl Host {
-    pub(super) fn new(id: u32, zone: u32, weight: u16) -> Host {
-        Host { id, zone, price: SCALE / i64::from(weight.max(1)), replicas: 0, leaders: 0 }
+    pub(super) fn new(id: u32, zone: u32, weight: u16, is_full: bool) -> Host {
+        Host { id, zone, is_full, price: SCALE / i64::from(weight.max(1)), replicas: 0, leaders: 0 }
     }
 
     /// The cost of one more replica.
@@ -78,13 +80,38 @@ impl Layout {
     /// Gives every group its missing voters.
     pub(super) fn complete(&mut self) {
         for group in 0..self.groups.len() {
-            while let Some(host) = (0..self.hosts.len())
-                .filter(|host| self.fits(group, None, *host))
-                .min_by_key(|host| self.hosts[*host].next_cost())
-            {
+            while let Some(host) = self.cheapest(group, None) {
                 self.replace(group, None, host);
             }
         }
+    }
+
+    /// Takes replicas off the full hosts: first until each group has a majority with room, and then until they have half as many.
+    pub(super) fn relieve(&mut self) {
+        let halves = Vec::from_iter(self.hosts.iter().map(|host| host.replicas / 2));
+        for only_majorities in [true, false] {
+            for group in 0..self.groups.len() {
+                let mut full = self.groups[group].voters.clone();
+                full.retain(|host| self.hosts[*host].is_full);
+                let mut left = full.len();
+                for from in full {
+                    if (2 * left >= self.replicas
+                        || (!only_majorities && self.hosts[from].replicas > halves[from]))
+                        && let Some(to) =
+                            self.cheapest(group, Some(from)).filter(|to| !self.hosts[*to].is_full)
+                    {
+                        self.replace(group, Some(from), to);
+                        left -= 1;
+                    }
+                }
+            }
+        }
+    }
+
+    /// The best host to join a group once `from` has left.
+    fn cheapest(&self, group: usize, from: Option<usize>) -> Option<usize> {
+        let able = (0..self.hosts.len()).filter(|host| self.fits(group, from, *host));
+        able.min_by_key(|host| (self.hosts[*host].is_full, self.hosts[*host].next_cost()))
     }
 
     /// Improves the layout until no step helps.
@@ -131,6 +158,7 @@ impl Layout {
         pairs
             .filter(|&(from, to)| {
                 self.hosts[from].last_cost() - self.hosts[to].next_cost() >= gain_min
+                    && !self.hosts[to].is_full
                     && self.fits(group, Some(from), to)
             })
             .collect()
@@ -152,7 +180,7 @@ impl Layout {
         let groups = self.groups.len();
         for (from, to) in self.replacements(group, i64::MIN) {
             let gain = self.leader_gain(group, from, to);
-            if gain <= 0 {
+            if gain <= 0 || self.hosts[from].is_full {
                 continue;
             }
             self.replace(group, Some(from), to);

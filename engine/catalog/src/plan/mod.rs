@@ -2,8 +2,9 @@
 //!
 //! - On request, [`plan`] gives all the moves that spread replicas and leaders evenly by their number (`layout`).
 //! - Under a policy, `round` gives the next few splits, merges and moves by size and load (`draft`, `balance`). `schedule` decides when.
-//!   Without one, a round just restores the replicas of lost nodes, and takes key ranges off draining ones.
-//! - A range that has a rule is placed by `regions`, in the same rounds. The balance moves its voters only within their regions.
+//!   Without one, a round just restores the replicas of lost nodes, and takes key ranges off draining ones (`repair`).
+//!   Each round also says what its groups still wait for (`waits`).
+//! - A range that has a rule is placed by `regions`, in the same rounds. The balance moves its voters and copies only within that rule.
 //! - Each node evens out its own cores by the same rules (`cores`).
 
 mod balance;
@@ -13,11 +14,13 @@ mod layout;
 #[cfg(test)]
 mod outages;
 mod regions;
+mod repair;
 mod round;
 mod schedule;
 #[cfg(test)]
 mod simulation;
 mod sites;
+mod waits;
 
 use std::collections::BTreeMap;
 
@@ -28,7 +31,7 @@ pub(crate) use self::draft::Situation;
 pub(crate) use self::draft::size;
 use self::layout::{Host, Layout};
 pub(crate) use self::round::{Round, round};
-pub(crate) use self::schedule::{Conditions, Schedule};
+pub(crate) use self::schedule::{Conditions, Schedule, waits_of};
 use self::sites::Sites;
 pub use self::sites::{Goal, PlanError};
 use crate::CATALOG_GROUPS;
@@ -69,8 +72,11 @@ pub struct Move {
 pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
     let replicas = usize::from(catalog.replicas());
     let (mut layout, mut plan) = (empty_layout(catalog, goal, replicas)?, Plan::default());
-    let up = |voters: &[u32]| voters.iter().filter(|node| !goal.down.contains(node)).count();
-    for (id, GroupRecord { voters, .. }) in catalog.data_groups().filter(|(_, it)| !catalog.is_bound(it)) {
+    let is_up = |node: &&u32| catalog.nodes.contains_key(node) && !goal.down.contains(node);
+    let up = |voters: &[u32]| voters.iter().filter(is_up).count();
+    for (id, GroupRecord { voters, .. }) in
+        catalog.data_groups().filter(|(_, it)| catalog.rule_of(it).is_none())
+    {
         if 2 * up(voters) > voters.len() {
             layout.add_group(id, voters)
         } else {
@@ -78,6 +84,7 @@ pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
         }
     }
     layout.complete();
+    layout.relieve();
     layout.balance();
     (plan.replicas, plan.leaders) = layout.counts();
     let mut targets = layout.voters();
@@ -94,6 +101,7 @@ pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
         let mut alone = larger.map_or_else(|| empty_layout(catalog, goal, replicas), Ok)?;
         alone.add_group(id, &own.voters);
         alone.complete();
+        alone.relieve();
         targets.extend(alone.voters());
     }
     let moves = targets.into_iter().map(|(group, to)| Move {
@@ -124,6 +132,7 @@ pub fn place(catalog: &Catalog, goal: &Goal) -> Result<Vec<u32>, PlanError> {
 
 fn empty_layout(catalog: &Catalog, goal: &Goal, replicas: usize) -> Result<Layout, PlanError> {
     let Sites { sites, per_zone } = Sites::of(catalog, goal, replicas)?;
-    let hosts = sites.iter().map(|site| Host::new(site.node, site.zone, site.weight));
+    let hosts =
+        sites.iter().map(|site| Host::new(site.node, site.zone, site.weight, goal.full.contains(&site.node)));
     Ok(Layout::new(hosts.collect(), replicas, per_zone, goal.configured_groups))
 }

@@ -31,6 +31,8 @@ struct World {
     outage_at: Option<u64>,
     /// How many groups have moved.
     moved: usize,
+    /// A group whose moves all fail.
+    refused: Option<u64>,
 }
 
 impl World {
@@ -65,6 +67,7 @@ impl World {
             down: BTreeMap::new(),
             outage_at: None,
             moved: 0,
+            refused: None,
         };
         let (nodes, groups) =
             ((1..=nodes).map(|id| (id, Some(node(id)))).collect(), (1..=GROUPS).map(group).collect());
@@ -118,7 +121,10 @@ impl World {
         let Change::Move { group, voters } = &operation.change else { panic!("{operation}") };
         let mut record = self.catalog.groups[group].clone();
         let mut new = voters.iter().filter(|node| !record.voters.contains(node));
-        if !self.has_quorum(&record.voters) || new.any(|node| self.down.contains_key(node)) {
+        if self.refused == Some(*group)
+            || !self.has_quorum(&record.voters)
+            || new.any(|node| self.down.contains_key(node))
+        {
             let outcomes = [(operation.id, Outcome::Refused("a node is down".to_owned()))].into();
             return self.update(Update { outcomes, ..Update::default() });
         }
@@ -213,21 +219,33 @@ fn many_missing_nodes_keep_their_replicas_and_may_return_one_by_one() {
 }
 
 #[test]
-fn failed_move_pauses_its_group_only_under_the_same_leader() {
-    let mut world = World::new(6, 0, 0);
-    world.kill(1);
-    world.run(PATIENCE + 1);
-    let first = world.catalog.under_way().next().unwrap().id;
-    world.update(Update {
-        outcomes: [(first, Outcome::Refused("no room".to_owned()))].into(),
-        ..Update::default()
-    });
-    world.run(2 * PATIENCE);
-    assert_eq!(world.replicas(1), 1);
-    world.schedule = Schedule::new(None, Duration::from_secs(PATIENCE), GROUPS);
-    world.update(Update::default());
-    world.run(2 * PATIENCE);
-    assert_eq!(world.replicas(1), 0);
+fn failing_move_tries_other_nodes_and_pauses_until_something_changes() {
+    let changes: [fn(&mut World); 3] = [
+        |world| world.schedule = Schedule::new(None, Duration::from_secs(PATIENCE), GROUPS),
+        |world| {
+            world.update(Update { nodes: [(7, Some(NodeRecord::default()))].into(), ..Update::default() })
+        },
+        |world| {
+            world.kill(2);
+            world.run(1);
+            world.down.remove(&2);
+        },
+    ];
+    for change in changes {
+        let mut world = World::new(6, 0, 0);
+        world.refused = Some(5);
+        world.kill(1);
+        world.run(PATIENCE + 300);
+        let failed = world.catalog.operations.iter().filter(|it| matches!(it.phase, Phase::Failed(_)));
+        let attempts = Vec::from_iter(failed.map(|it| format!("{:?}", it.change)));
+        assert_eq!((attempts.len(), BTreeSet::from_iter(&attempts[..3]).len()), (5, 3), "{attempts:?}");
+        world.refused = None;
+        assert_eq!((world.run(PATIENCE), world.replicas(1)), (0, 1));
+        change(&mut world);
+        world.update(Update::default());
+        world.run(PATIENCE + 20);
+        assert_eq!(world.replicas(1), 0);
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::draft::Draft;
+use crate::CATALOG_GROUPS;
 use crate::operation::{Change, Phase};
 use crate::record::GroupRecord;
 use crate::rule::{Rule, RuleOverview};
@@ -14,7 +15,7 @@ use crate::state::Catalog;
 /// The catalog has a copy in at most this many regions.
 const CATALOG_COPIES_MAX: usize = 4;
 
-/// Plans a group's next step towards its rule, and adds it to the `findings`. Returns whether a rule decides about its replicas.
+/// Plans a group's next step towards its rule, and adds it to the `findings`. Returns whether a rule decides about its replicas, and what is wrong.
 /// `repair` replaces the lost voters of a group without a rule.
 pub(super) fn examine(
     draft: &mut Draft<'_>,
@@ -22,21 +23,21 @@ pub(super) fn examine(
     record: &GroupRecord,
     findings: &mut [RuleOverview],
     repair: impl FnOnce(&mut Draft<'_>),
-) -> bool {
+) -> (bool, Option<String>) {
     let catalog = draft.catalog;
-    let (Some(rules), Some(keys)) = (catalog.rules_in_use(), record.range()) else { return false };
-    let held = catalog.held_rule(record);
-    let (overlapping, rule) = (rules.overlapping(&keys), held.as_ref().or(catalog.placing_rule(record)));
+    let (Some(rules), Some(keys)) = (&catalog.rules, record.range()) else { return (false, None) };
+    let (overlapping, rule) = (rules.overlapping(&keys), catalog.rule_of(record));
     let problem = if let Some(bound) = rules.bound_inside(&keys) {
         let reason = "it reaches across the bound of a rule".to_owned();
         // A split that keeps failing must not keep it from its repair.
-        let needs_repair = record.members().any(|node| is_leaving(draft, node));
+        let needs_repair =
+            record.members().any(|node| draft.is_leaving(node)) || draft.needs_repair(group, record);
         match rule.filter(|_| needs_repair) {
             Some(rule) => _ = follow(draft, group, record, rule),
             None if needs_repair && draft.is_free(group) => repair(draft),
             None => {}
         }
-        if draft.is_free(group) && draft.splits_left > 0 && has_quorum(draft, &record.voters) {
+        if draft.is_free(group) && draft.splits_left > 0 && draft.has_quorum(&record.voters) {
             draft.split(group, record, bound, reason.clone());
         }
         Some(reason)
@@ -46,12 +47,11 @@ pub(super) fn examine(
         drop_copies(draft, group, record);
         None
     };
-    let problem = catalog.why_held(record).or(problem);
-    let problem = problem.map(|problem| explain(draft, group, &problem));
+    let explained = problem.as_ref().map(|problem| explain(draft, group, problem));
     for found in &mut findings[overlapping] {
         found.ranges += 1;
         found.in_one_zone += u64::from(has_zone_majority(catalog, &record.voters));
-        problem.iter().for_each(|problem| found.note_problem(problem.clone()));
+        explained.iter().for_each(|problem| found.note_problem(problem.clone()));
     }
     let gap = keys.end.as_ref().filter(|end| !catalog.index().starts.contains_key(*end));
     let is_last_slot =
@@ -59,13 +59,15 @@ pub(super) fn examine(
     if let Some(at) = gap.filter(|end| !is_last_slot(end)).and_then(|end| rules.position_of(end)) {
         findings[at].note_problem(format!("the range after group {group} has not reported to the catalog"));
     }
-    rule.is_some()
+    (rule.is_some(), problem)
 }
 
 /// Gives the catalog voters in as many regions as it can, and a copy in each. A region that is cut off finds its ranges there.
 pub(super) fn spread_catalog(draft: &mut Draft<'_>, group: u64, record: &GroupRecord) {
     let catalog = draft.catalog;
-    let usable = || catalog.nodes.keys().filter(|node| !is_leaving(draft, **node));
+    let is_able =
+        |node: u32| record.voters.contains(&node) || takes(draft, record, node) || draft.is_awaited(node);
+    let usable = || catalog.nodes.keys().filter(|node| !draft.is_leaving(**node) && is_able(**node));
     let regions = BTreeSet::from_iter(usable().filter_map(|node| catalog.region_of(*node)));
     let wants_five = regions.len() > 3 || (catalog.is_pinned && record.voters.len() == 5);
     let replicas = if wants_five && usable().count() >= 5 { 5 } else { 3 };
@@ -76,7 +78,7 @@ pub(super) fn spread_catalog(draft: &mut Draft<'_>, group: u64, record: &GroupRe
 
 /// Takes the copies from a group whose rule is gone. Returns whether it has planned that.
 pub(super) fn drop_copies(draft: &mut Draft<'_>, group: u64, record: &GroupRecord) -> bool {
-    let is_due = draft.catalog.rules.is_some() && !record.copies.is_empty() && may_move(draft, group, record);
+    let is_due = draft.catalog.rules.is_some() && !record.copies.is_empty() && draft.may_move(group, record);
     if is_due {
         draft.place_with(group, (record.voters.clone(), Some(Vec::new())), None, "it has no rule".to_owned());
     }
@@ -89,14 +91,33 @@ pub(super) fn may_lead(catalog: &Catalog, record: &GroupRecord, node: u32) -> bo
     region.is_none() || region == catalog.region_of(node)
 }
 
-/// Whether a group's rule lets `to` replace the voter `gone`; `None` if it has no rule.
-pub(super) fn keeps_rule(catalog: &Catalog, record: &GroupRecord, gone: u32, to: u32) -> Option<bool> {
-    catalog.is_bound(record).then_some(())?;
-    let others = Vec::from_iter(record.voters.iter().copied().filter(|node| *node != gone));
-    Some(
-        catalog.region_of(gone) == catalog.region_of(to)
-            && in_zone_of(catalog, to, &others) <= in_zone_of(catalog, gone, &others),
-    )
+/// Whether a group's rule and the zones let `to` take over the voter or the copy on `gone`.
+pub(super) fn may_replace(draft: &Draft<'_>, group: u64, record: &GroupRecord, gone: u32, to: u32) -> bool {
+    let catalog = draft.catalog;
+    if record.members().any(|node| node == to) || !draft.has_room(to, record.bytes()) {
+        return false;
+    }
+    let (rule, [left, entered]) = (catalog.rule_of(record), [gone, to].map(|node| catalog.region_of(node)));
+    let is_bound = rule.is_some() || (CATALOG_GROUPS.contains(&group) && !catalog.rules().is_empty());
+    if !record.voters.contains(&gone) {
+        // No copy can go before all others have caught up.
+        return is_bound && left == entered && record.copies.iter().all(|node| draft.is_up(*node));
+    }
+    let others = record.voters.iter().copied().filter(|node| *node != gone);
+    if !is_bound {
+        return draft.fits(others, to, record.voters.len());
+    }
+    let voters_in = |region| others.clone().filter(|node| catalog.region_of(*node) == region).count();
+    // An odd voter may be in any region of its rule, unless that could take the node of a copy.
+    let is_odd = |rule: &Rule| {
+        entered.is_some_and(|region| rule.voters.contains(region) && !rule.copies.contains(region))
+            && rule.leader.as_ref() != left
+            && voters_in(left) >= voters_in(entered)
+    };
+    (left == entered || rule.is_some_and(is_odd)) && {
+        let others = Vec::from_iter(others);
+        in_zone_of(catalog, to, &others) <= in_zone_of(catalog, gone, &others)
+    }
 }
 
 /// Plans the move that `rule` calls for, if there is one and it can begin. Returns what is wrong with the group now.
@@ -107,17 +128,18 @@ fn follow(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, rule: &Rule) 
         Err(lack) => (record.voters.clone(), Some(lack)),
     };
     let (mut copies, lack_of_copy) = choose_copies(draft, group, record, rule, &voters);
-    if lack.is_some() || copies.iter().any(|node| down.contains(node)) {
-        // No copy can go before all others have caught up.
-        copies.extend(record.copies.iter().filter(|node| catalog.nodes.contains_key(node)));
-    }
-    let copies = Some(Vec::from_iter(copies)).filter(|copies| *copies != record.copies);
+    copies.extend(record.copies.iter().filter(|node| lack.is_some() && !draft.is_leaving(**node)));
+    // No copy can go before all others have caught up, and no list may name a removed node. Only a repair goes on without its copies.
+    let must_keep = copies.iter().any(|node| down.contains(node));
+    let is_stuck = must_keep && record.copies.iter().any(|node| !catalog.nodes.contains_key(node));
+    copies.extend(record.copies.iter().filter(|_| must_keep));
+    let copies = Some(Vec::from_iter(copies)).filter(|copies| *copies != record.copies && !is_stuck);
     let leader = choose_leader(draft, record, rule, &voters);
     let (lack_of_leader, leader) = (leader.clone().err(), leader.unwrap_or_default());
     let gone = record.voters.iter().copied().find(|node| !voters.contains(node));
     let reason = match gone {
         Some(node) if draft.situation.lost.contains(&node) => Some(format!("node {node} is down")),
-        Some(node) if is_leaving(draft, node) => Some(format!("node {node} is draining or was removed")),
+        Some(node) if draft.is_leaving(node) => Some(format!("node {node} is draining or was removed")),
         _ if voters != record.voters => {
             Some(format!("its voters {:?} are not where its rule wants them", record.voters))
         }
@@ -129,8 +151,10 @@ fn follow(draft: &mut Draft<'_>, group: u64, record: &GroupRecord, rule: &Rule) 
             Some(region) => format!("node {node} in region {region} is down or cut off"),
             None => format!("node {node} is down"),
         });
-    if let Some(reason) =
-        reason.clone().filter(|_| may_move(draft, group, record) && has_quorum(draft, &voters))
+    if let Some(reason) = reason.clone()
+        && draft.may_move(group, record)
+        && draft.has_quorum(&voters)
+        && (!is_stuck || draft.needs_repair(group, record))
     {
         draft.place_with(group, (voters, copies), leader, reason);
     }
@@ -149,7 +173,7 @@ fn choose_voters(
     let catalog = draft.catalog;
     let is_at_home = |node: &u32| catalog.region_of(*node).is_some_and(|region| rule.voters.contains(region));
     let is_able = |node: &u32| {
-        if record.voters.contains(node) { !is_leaving(draft, *node) } else { takes(draft, record, *node) }
+        if record.voters.contains(node) { !draft.is_leaving(*node) } else { takes(draft, record, *node) }
     };
     let (mut able, mut voters) =
         (Vec::from_iter(catalog.nodes.keys().copied().filter(is_at_home).filter(is_able)), Vec::new());
@@ -200,14 +224,15 @@ fn choose_copies(
         let present = nodes.clone().filter(|node| record.copies.contains(node));
         let kept = present
             .clone()
-            .filter(|node| !is_leaving(draft, *node))
+            .filter(|node| !draft.is_leaving(*node))
             .min_by_key(|node| draft.situation.down.contains(node));
         let chosen =
             kept.or_else(|| best_of(draft, group, record, nodes.filter(|node| takes(draft, record, *node))));
         if chosen.is_none() {
             lack = Some(format!("no node in region {region} can take a copy"));
         }
-        copies.extend(chosen.or(present.min()));
+        // A region does without a copy of the catalog, rather than keep a node from leaving.
+        copies.extend(chosen.or(present.min().filter(|_| !CATALOG_GROUPS.contains(&group))));
     }
     (copies, lack)
 }
@@ -259,20 +284,6 @@ fn takes(draft: &Draft<'_>, record: &GroupRecord, node: u32) -> bool {
         && (record.members().any(|it| it == node) || draft.has_room(node, record.bytes()))
 }
 
-fn is_leaving(draft: &Draft<'_>, node: u32) -> bool {
-    draft.situation.lost.contains(&node)
-        || draft.catalog.nodes.get(&node).is_none_or(|record| record.draining)
-}
-
-fn may_move(draft: &Draft<'_>, group: u64, record: &GroupRecord) -> bool {
-    draft.moves_left > 0 && draft.is_free(group) && has_quorum(draft, &record.voters)
-}
-
-fn has_quorum(draft: &Draft<'_>, voters: &[u32]) -> bool {
-    let is_up = |node: &&u32| draft.catalog.nodes.contains_key(node) && !draft.situation.down.contains(node);
-    2 * voters.iter().filter(is_up).count() > voters.len()
-}
-
 /// How many of `others` share a node's zone. A node without one is a zone of its own.
 fn in_zone_of(catalog: &Catalog, node: u32, others: &[u32]) -> usize {
     let zone = |node: &u32| catalog.nodes.get(node).and_then(|it| Some((&it.region, it.zone.as_ref()?)));
@@ -284,7 +295,7 @@ fn has_zone_majority(catalog: &Catalog, voters: &[u32]) -> bool {
 }
 
 /// Names the group, and what keeps the planner from it.
-fn explain(draft: &Draft<'_>, group: u64, problem: &str) -> String {
+pub(super) fn explain(draft: &Draft<'_>, group: u64, problem: &str) -> String {
     let is_its = |change: &Change| change.groups().any(|it| it == group);
     let last = draft.catalog.operations.iter().rfind(|operation| is_its(&operation.change));
     let state = match last.map(|operation| (operation.id, &operation.phase)) {
@@ -295,5 +306,8 @@ fn explain(draft: &Draft<'_>, group: u64, problem: &str) -> String {
         Some((id, Phase::Failed(why))) => format!("; operation {id} has failed: {why}"),
         _ => String::new(),
     };
-    format!("group {group}: {problem}{state}")
+    match CATALOG_GROUPS.contains(&group) {
+        true => format!("the catalog: {problem}{state}"),
+        false => format!("group {group}: {problem}{state}"),
+    }
 }

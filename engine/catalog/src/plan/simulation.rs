@@ -17,7 +17,9 @@ use crate::record::{GroupRecord, NodeRecord, Stage, Usage};
 use crate::reporter::{Gauge, Sample};
 use crate::state::Catalog;
 
+mod arrival;
 mod rules;
+mod splits;
 
 /// The data is this many equal parts that cannot be split.
 const CELLS: usize = 8192;
@@ -92,6 +94,8 @@ struct World {
     failed_merges: Option<usize>,
     /// The most bytes that a node can hold.
     capacity: BTreeMap<u32, u64>,
+    /// A range splits in the middle of its data, not of its keys.
+    halves_bytes: bool,
     /// The time of one step. An interval has ten.
     tick: Duration,
     ticks: u64,
@@ -116,6 +120,7 @@ impl World {
             followers: BTreeSet::new(),
             failed_merges: None,
             capacity: BTreeMap::new(),
+            halves_bytes: false,
             tick: Duration::from_secs(1),
             ticks: 0,
             random: seed,
@@ -153,6 +158,7 @@ impl World {
                     down: self.down.clone(),
                     room: room.collect(),
                     followers: self.followers.clone(),
+                    ..Conditions::default()
                 },
             ) {
                 let planned = round(&self.catalog, situation);
@@ -217,7 +223,10 @@ impl World {
             };
             let bytes = self.bytes[cells.end] - self.bytes[cells.start];
             let sample = Sample { at: now, bytes, requests: range.requests as u64 };
-            let middle = (cells.len() > 1).then(|| key(cells.start.midpoint(cells.end)));
+            let middle = (cells.len() > 1).then(|| match self.halves_bytes {
+                true => key(self.bytes.partition_point(|sum| *sum < self.bytes[cells.start] + bytes / 2)),
+                false => key(cells.start.midpoint(cells.end)),
+            });
             let is_news = range.gauge.as_mut().is_none_or(|gauge| {
                 (self.ticks + group).is_multiple_of(10) && gauge.measure(&self.policy, sample, middle, true)
             });
@@ -416,7 +425,14 @@ fn rounds_stay_small_with_a_million_ranges() {
                 ([0, 33, 66].map(|n| (at as u32 % 33 + n) + 1), [100, 1, 1, 40][(at % 1_000).min(3)] * MIB);
             let stage = if bytes == MIB { Stage::Quiet } else { Stage::Measured };
             let split_key = (bytes == 100 * MIB).then(|| key(2 * at + 1));
-            let usage = Some(Usage { leader: voters[at / 33 % 3], bytes, load: 3, stage, split_key });
+            let usage = Some(Usage {
+                leader: voters[at / 33 % 3],
+                bytes,
+                load: 3,
+                stage,
+                split_key,
+                hindrance: None,
+            });
             let keys = Some(Keys { start: key(2 * at), end: (at + 1 < count).then(|| key(2 * at + 2)) });
             (at as u64 + 1, GroupRecord { keys, voters: voters.into(), usage, ..GroupRecord::default() })
         };

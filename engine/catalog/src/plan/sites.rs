@@ -10,6 +10,8 @@ use crate::state::Catalog;
 pub struct Goal {
     /// The nodes whose replicas must be restored elsewhere.
     pub down: BTreeSet<u32>,
+    /// The nodes without room. Each gives up half of its replicas, and more until every group has a majority elsewhere.
+    pub full: BTreeSet<u32>,
     /// Accept that the loss of one zone can cost a group its quorum, if there is no other way.
     pub allows_zone_majority: bool,
     /// From feature level 7 on, set it to the number of configured groups: the engine derives their leaders from that.

@@ -15,7 +15,7 @@ use crate::agent::Agent;
 use crate::command::{Command, Update};
 use crate::keys::Key;
 use crate::operation::Change;
-use crate::plan::{Round, Schedule};
+use crate::plan::{Conditions, Round, Schedule};
 use crate::probe::{Probe, Probed};
 use crate::query::Query;
 use crate::reporter::{Reporter, Sample};
@@ -83,9 +83,7 @@ impl Ranges {
             self.measurements += 1;
             self.spawn(async move |host| Finished::Sample(group, sample(host, GroupId(group)).await.ok()));
         }
-        if self.shared.options.patience().is_some() {
-            agent.set_room(self.host.room_bytes());
-        }
+        self.reporter.set_level(self.host.level());
         let is_reporting = self.report(agent);
         if !agent.is_checking_rules() {
             self.plan(agent);
@@ -148,16 +146,21 @@ impl Ranges {
     }
 
     fn plan(&mut self, agent: &mut Agent) {
-        agent.set_findings(self.schedule.as_ref().map_or(&[], |schedule| &schedule.findings));
-        let Some(group) = agent.led_catalog() else { return self.schedule = None };
+        let schedule = self.schedule.as_ref();
+        agent
+            .set_findings(schedule.map_or(&[], |it| &it.findings), schedule.and_then(|it| it.waits.as_ref()));
+        let Some(group) = agent.led_catalog() else {
+            agent.set_findings(&[], None);
+            return self.schedule = None;
+        };
         let is_paused = agent.directory().overview.as_ref().is_some_and(|overview| overview.is_paused);
-        let Some(schedule) =
-            self.schedule.as_mut().filter(|it| !self.is_planning && (!is_paused || it.has_rules()))
-        else {
+        let Some(schedule) = self.schedule.as_mut().filter(|_| !self.is_planning) else {
             return;
         };
         schedule.set_paused(is_paused);
-        if let Some(situation) = schedule.poll(self.host.now(), agent.node_conditions()) {
+        let has_level_8 = self.host.level() >= crate::LEVEL_WITH_PROMPT_REPAIRS;
+        let conditions = Conditions { has_level_8, ..agent.node_conditions() };
+        if let Some(situation) = schedule.poll(self.host.now(), conditions) {
             let query = Query::Plan(Box::new(situation.clone())).encode();
             self.is_planning = true;
             let shared = self.shared.clone();
@@ -181,12 +184,17 @@ async fn split_key(host: &dyn Host, group: u64) -> Option<Key> {
 /// Has the catalog plan a round, and proposes its steps.
 async fn plan(host: &dyn Host, shared: &Shared, catalog: GroupId, query: &[u8]) -> Option<Round> {
     let mut round: Round = serde_json::from_slice(&read(host, catalog, query).await.ok()?).ok()?;
-    while !round.steps.is_empty() {
-        let payload = Command::Update(Update { steps: round.steps.clone(), ..Update::default() }).encode();
+    while !round.steps.is_empty() || !round.called_off.is_empty() {
+        let update =
+            Update { steps: round.steps.clone(), stalled: round.called_off.clone(), ..Update::default() };
+        let payload = Command::Update(update).encode();
         shared.note_message(&payload);
         match host.propose(catalog, &payload).await {
             Ok(_) => break,
-            Err(Error::PayloadTooLarge { .. }) => round.steps.truncate(round.steps.len() / 2),
+            Err(Error::PayloadTooLarge { .. }) => {
+                round.steps.truncate(round.steps.len() / 2);
+                round.called_off.pop_last();
+            }
             Err(_) => return None,
         }
     }

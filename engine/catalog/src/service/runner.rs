@@ -248,6 +248,9 @@ impl Runner {
     fn watch_nodes(&mut self) {
         self.agent.set_level(self.host.level());
         self.agent.set_condition(self.host.is_disk_hung(), self.host.refuses_leaders());
+        if self.host.level() >= levels::KEY_RANGES {
+            self.agent.set_room(self.host.room_bytes());
+        }
         self.agent.set_held_moves(self.host.held_moves());
         let nodes = self.host.nodes();
         self.agent.set_nodes(

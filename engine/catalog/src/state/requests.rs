@@ -68,7 +68,25 @@ impl Catalog {
                     return Err(Refusal::InProgress { group, operation });
                 }
             }
+            let copies = match &change {
+                Change::Move { group, .. } => request.copies.get(group).map(|nodes| (*group, nodes)),
+                _ => None,
+            };
             self.begin(change)?;
+            if let Some((group, nodes)) = copies {
+                self.name_copies(group, nodes.iter().copied().collect())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives copies to the move that has just begun.
+    fn name_copies(&mut self, group: u64, copies: Vec<u32>) -> Result<(), Refusal> {
+        if !copies.is_empty() {
+            self.check_voters(&copies, &self.record(group)?.copies)?;
+        }
+        if let Some(operation) = self.operations.last_mut() {
+            operation.copies = Some(copies);
         }
         Ok(())
     }
