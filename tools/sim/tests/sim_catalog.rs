@@ -9,7 +9,12 @@ fn cover_with(options: &str, paths: &[&str]) {
         let store = ["", " --on-disk"][seed as usize % 2];
         plan_of(&format!("logdrive sim --seed {seed} --ticks 2000 --catalog{store}{options}"))
     };
-    let common = ["catalog: splits on request", "catalog: merges on request", "catalog: moves on request"];
+    let common = [
+        "catalog: splits on request",
+        "catalog: merges on request",
+        "catalog: moves on request",
+        "catalog: placement arrived",
+    ];
     cover(0..12, plan, &[paths, &common].concat());
 }
 

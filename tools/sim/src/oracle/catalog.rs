@@ -127,10 +127,7 @@ fn against_rule(world: &World, catalog: &Catalog, group: GroupId) -> Option<Stri
     let (record, nodes) = (&catalog.groups[&group.0], 1..=world.nodes() as u32);
     let is_fit =
         |node: u32| !world.has_lost_data(node as usize - 1) && !world.holds_damage(node as usize - 1);
-    // The planner leaves a group alone for a while after a failure of its own.
-    let has_failed =
-        |it: &Operation| matches!(it.phase, Phase::Failed(_)) && it.reason.is_some() && involves(it, group.0);
-    if catalog.rules().is_empty() || !nodes.clone().all(is_fit) || catalog.operations.iter().any(has_failed) {
+    if catalog.rules().is_empty() || !nodes.clone().all(is_fit) {
         return None;
     }
     let own = &world.cluster.directory[group];

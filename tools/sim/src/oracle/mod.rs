@@ -3,6 +3,7 @@
 //! `durability` reads every log from its medium and drives `durable_member`, `log_agreement`, `promises`,
 //! `config_changes` and `crash`.
 
+pub(crate) mod arrival;
 mod availability;
 mod backup_cuts;
 mod bounds;

@@ -87,6 +87,7 @@ const MORE_PATHS: &[&str] = &[
     "catalog: creations and removals",
     "catalog: matches hash slots",
     "catalog: matches key ranges",
+    "catalog: placement arrived",
     "catalog: merges by policy",
     "catalog: merges on request",
     "catalog: moves between cores",

@@ -1,6 +1,6 @@
 //! What the catalog must achieve in a healed cluster.
 
-use logdrive_catalog::{Catalog, Change, Phase};
+use logdrive_catalog::{Catalog, Change, Hold, Phase};
 
 use super::event_loop::run_for;
 use super::liveness::settle;
@@ -9,6 +9,7 @@ use crate::clock::{MILLISECOND, Nanos, SECOND};
 use crate::cluster::directory::{CATALOG, Stage};
 use crate::cluster::quorums::groups_with_quorum;
 use crate::counts::Tally;
+use crate::oracle::arrival::{waits, why_pending};
 use crate::oracle::catalog::why_outdated;
 use crate::world::requests::ask_for_catalog;
 use crate::world::state::World;
@@ -18,7 +19,10 @@ const POLL_INTERVAL: Nanos = 100 * MILLISECOND;
 /// The catalog ends an operation that has lacked a node for this long.
 pub(super) const STALL_MAX: Nanos = 30 * SECOND;
 
-/// Runs until the catalog exists, has ended its operations and matches the groups.
+/// The planner's first pauses after failures, without a policy.
+const PAUSES_MAX: Nanos = 50 * SECOND;
+
+/// Runs until the catalog exists, has ended its operations and matches the groups, and placement has arrived.
 pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {
     if !world.setup.shape.has_catalog {
         return Ok(());
@@ -34,16 +38,17 @@ pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {
         return Ok(());
     }
     let limit = world.setup.longest_heal() + if has_lost_node { 2 * STALL_MAX } else { 0 };
-    let end = world.now() + limit;
+    let (end, mut has_paused) = (world.now() + limit, false);
     loop {
         let why = match read_catalog(world)? {
-            Some(catalog) => match why_outdated(world, &catalog) {
+            Some(catalog) => match why_outdated(world, &catalog).or_else(|| why_pending(world, &catalog)) {
                 Some(why) => why,
                 None => break count_operations(world, &catalog),
             },
             None => "it cannot be read".to_owned(),
         };
-        if world.now() >= end {
+        has_paused |= waits(world).iter().flatten().any(|wait| wait.hold == Hold::Failure);
+        if world.now() >= end + if has_paused { PAUSES_MAX } else { 0 } {
             let what = format!("after {} ms: {why}", limit / MILLISECOND);
             return Err(Violation::new("the catalog comes to match the groups", what).in_group(CATALOG));
         }
