@@ -6,6 +6,7 @@ mod accounts;
 mod addresses;
 mod admin;
 mod all_keys;
+mod arrival;
 mod backup_page;
 mod blocking;
 mod catchup;

@@ -95,7 +95,7 @@ const CYCLES: &[(&str, &str)] = &[
          connection/request_order",
     ),
     ("tools/server/src/config", "mod node"),
-    ("tools/server/src/diagnosis", "collections consensus doubt mod network placement regions resources settings timing"),
+    ("tools/server/src/diagnosis", "collections consensus doubt mod network placement regions resources settings timing waits"),
     ("tools/server/src/node/monitor", "metrics mod page routes"),
     ("tools/server/src/dev", "layout mod node watch"),
     ("tools/src/admin/doctor", "mod replicas"),

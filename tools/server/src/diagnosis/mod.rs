@@ -21,6 +21,7 @@ pub mod stop;
 #[cfg(test)]
 mod tests;
 mod timing;
+pub mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Display, Write as _};
@@ -337,6 +338,7 @@ pub fn diagnose(cluster: &Cluster) -> Vec<Finding> {
         consensus::RULES,
         doubt::RULES,
         placement::RULES,
+        waits::RULES,
     ];
     let mut findings: Vec<Finding> = rules.into_iter().flatten().filter_map(|rule| rule(cluster)).collect();
     findings.splice(..0, about_feeds(cluster));

@@ -1,9 +1,9 @@
 //! Rules about the catalog and the number of replicas.
 
-use logdrive_catalog::{Overview, RuleOverview};
+use logdrive_catalog::{Lack, Overview, RuleOverview};
 
 use super::Severity::{Critical, Warning};
-use super::{Cluster, Finding, Node, Rule, named};
+use super::{Cluster, Finding, Node, Rule, named, waits};
 use crate::base::output::{self, count, listed};
 use crate::base::product::Keyspace;
 
@@ -55,9 +55,19 @@ fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
         !is_draining && (node.view().is_some() || cluster.is_heard(node.node))
     };
     let usable = cluster.nodes.iter().filter(is_usable).count();
+    let finding = |evidence, next: String| {
+        Warning.finding("under_replicated", "Some groups lack replicas", evidence, next)
+    };
+    let has_nodes = overview.is_some_and(|it| usable >= it.replicas.into());
+    match waits::evidence(cluster, |wait| wait.lack == Lack::Voters && has_nodes) {
+        Some((evidence, next)) if !evidence.is_empty() => return finding(evidence, next),
+        // A rule may ask for a single voter.
+        Some(_) if overview.is_some_and(|it| !it.rules.is_empty()) => return None,
+        _ => {}
+    }
     let below_goal = overview.filter(|it| !it.under_replicated.is_empty() && usable >= it.replicas.into());
     let mut evidence = Vec::from_iter(below_goal.map(under_replicated));
-    // The overview does not list the key ranges that lack replicas.
+    // The overview of an older leader does not list the key ranges that lack replicas.
     let goal = overview
         .filter(|it| cluster.product().keyspace == Keyspace::Ranges && it.rules.is_empty())
         .map_or(0, |it| it.replicas.into());
@@ -89,7 +99,7 @@ fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
         Some(_) => format!("Run {}.", cluster.command(format_args!("rebalance --replicas {VOTERS_MIN}"))),
         None => format!("Add voters with {}.", cluster.command("group add-voter all NODE --wait")),
     };
-    Warning.finding("under_replicated", "Some groups lack replicas", evidence, next)
+    finding(evidence, next)
 }
 
 fn stalled_operations(cluster: &Cluster) -> Option<Finding> {
@@ -104,10 +114,10 @@ fn stalled_operations(cluster: &Cluster) -> Option<Finding> {
 
 fn unmet_rules(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.overview()?.rules.iter().flat_map(rule_problems).collect();
-    let next = format!(
-        "If operations are under way, wait. Otherwise bring the nodes back, add one to the region, or change the rule with {}.",
-        cluster.command("rule set")
-    );
+    let next = match waits::evidence(cluster, |wait| wait.lack <= Lack::Rule && !wait.hold.ends_by_itself()) {
+        Some((held, next)) if !held.is_empty() => format!("{next} Or change the rule."),
+        _ => "If operations are under way, wait. Otherwise bring the nodes back, add one to the region, or change the rule.".to_owned(),
+    };
     Warning.finding("rule_unmet", "Some ranges are not where their rules want them", evidence, next)
 }
 

@@ -175,6 +175,26 @@ fn rule_gives_a_finding_if_it_is_unmet_or_in_one_zone() {
 }
 
 #[test]
+fn each_wait_gives_its_finding() {
+    let faults: [(&str, Fault, &str); 5] = [
+        ("under_replicated", |it| wait(it, "voters", "paused"), "rebalance --unpause"),
+        ("placement_blocked", |it| wait(it, "room", "command"), "`logdrive rebalance --addr"),
+        ("range_unsplittable", |it| wait(it, "split", "no_key"), "partition cannot split"),
+        ("range_hot", |it| wait(it, "load", "one_end"), "ascending keys"),
+        ("placement_pending", |it| wait(it, "of_a_later_version", "likewise"), "Wait"),
+    ];
+    fn wait(report: &mut Report, lack: &str, hold: &str) {
+        let waits =
+            serde_json::json!([{ "lack": lack, "hold": hold, "groups": 1, "nodes": [], "examples": [] }]);
+        report.placement.get_or_insert_default().waits = serde_json::from_value(waits).unwrap();
+    }
+    for (code, fault, words) in faults {
+        let findings = diagnose(&cluster(fault));
+        assert!(matches!(&findings[..], [it] if it.code == code && it.next.contains(words)), "{findings:?}");
+    }
+}
+
+#[test]
 fn zones_of_one_name_in_two_regions_are_different() {
     let cluster = cluster(|it| {
         it.zone = Some("zone-2".to_owned());

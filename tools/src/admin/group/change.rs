@@ -5,6 +5,7 @@ use serde::Serialize;
 
 use super::show::leader_view;
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
+use crate::admin::placement::replicas::Account;
 
 /// The desired end state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +18,8 @@ pub(super) enum Goal {
     Promoted(u32),
     /// The node is not a member.
     Gone(u32),
+    /// The node is a voter, or not a member.
+    NoLearner(u32),
     /// The first node is not a member, and the second is a voter.
     Replaced(u32, u32),
     /// The same with an unchanged number of voters, even if the catalog moves the group meanwhile.
@@ -66,7 +69,8 @@ impl Goal {
             // The leader rejects the promotion of a non-member.
             Goal::Voter(node) | Goal::Promoted(node) => one("PROMOTE", node),
             Goal::Gone(node) if !voter(node) && !learner(node) => ChangeAction::Done,
-            Goal::Gone(node) => one("REMOVE", node),
+            Goal::NoLearner(node) if !learner(node) => ChangeAction::Done,
+            Goal::Gone(node) | Goal::NoLearner(node) => one("REMOVE", node),
             Goal::Swapped(old, new) => match (voter(old), voter(new), learner(new)) {
                 (true, false, _) => Goal::Replaced(old, new).next_action(now),
                 // Another node has taken the old one's place.
@@ -95,7 +99,7 @@ impl Goal {
             Goal::Learner(node) | Goal::Voter(node) | Goal::Promoted(node) | Goal::Replaced(_, node) => {
                 Some(node)
             }
-            Goal::Gone(_) | Goal::Swapped(..) => None,
+            Goal::Gone(_) | Goal::NoLearner(_) | Goal::Swapped(..) => None,
         }
     }
 }
@@ -149,16 +153,18 @@ pub(super) fn reach(
     }
 }
 
-/// Gives `new` the place of `old` in these groups, as a voter or as a learner. It catches up in all of them at once.
+/// Gives `new` the place of `old` in these groups, as a voter or as a learner. It catches up in all of them at once. A copy stays.
 pub(crate) fn replace_member(
     cluster: &mut ClusterClient,
+    account: &Account,
     groups: &[u64],
     (old, new): (u32, u32),
     deadline: Deadline,
 ) -> Result<(), AdminError> {
     let mut goals = Vec::new();
     for &group in groups {
-        let Configuration { voters, outgoing, .. } = leader_view(cluster, group, deadline)?.configuration;
+        let Configuration { voters, outgoing, learners, .. } =
+            leader_view(cluster, group, deadline)?.configuration;
         if voters.contains(&old) && voters.contains(&new) {
             let message =
                 format!("nodes {old} and {new} both vote in group {group}, which would lose a replica");
@@ -166,11 +172,52 @@ pub(crate) fn replace_member(
             return Err(AdminError::Refused(Box::new(refusal)));
         }
         let votes = voters.contains(&old) || outgoing.contains(&old);
-        goals.push((group, if votes { Goal::Swapped(old, new) } else { Goal::Gone(old) }));
+        if votes {
+            goals.push((group, Goal::Swapped(old, new)));
+        } else if learners.contains(&old) && !account.may_be_copy(group, old) {
+            goals.push((group, Goal::NoLearner(old)));
+        }
     }
     let options = ChangeOptions { expected: None, force: false, waits: false, awaits_quorum: true, deadline };
-    groups.iter().try_for_each(|group| reach(cluster, *group, Goal::Learner(new), options).map(drop))?;
+    goals.iter().try_for_each(|(group, _)| reach(cluster, *group, Goal::Learner(new), options).map(drop))?;
     goals.into_iter().try_for_each(|(group, goal)| reach(cluster, group, goal, options).map(drop))
+}
+
+/// Removes a learner, unless it has become a voter meanwhile.
+pub(crate) fn drop_learner(
+    cluster: &mut ClusterClient,
+    group: u64,
+    node: u32,
+    deadline: Deadline,
+) -> Result<(), AdminError> {
+    let options = ChangeOptions { expected: None, force: false, waits: false, awaits_quorum: true, deadline };
+    reach(cluster, group, Goal::NoLearner(node), options).map(drop)
+}
+
+/// What `group replace` still has to do in a group. It never makes a voter of a copy's successor.
+pub(super) fn replacement(
+    cluster: &mut ClusterClient,
+    account: &Account,
+    group: u64,
+    (old, new): (u32, u32),
+    deadline: Deadline,
+) -> Result<Goal, AdminError> {
+    if !account.is_placed(group) && !account.may_be_copy(group, old) {
+        return Ok(Goal::Replaced(old, new));
+    }
+    let now = leader_view(cluster, group, deadline)?.configuration;
+    if now.learners.contains(&old) && account.may_be_copy(group, old) {
+        let message = format!(
+            "node {old} may be a copy of group {group}, which only the catalog replaces: repeat the command once that has a leader, and without --expect"
+        );
+        return Err(AdminError::Refused(Box::new(Refusal {
+            code: "COPY".to_owned(),
+            message,
+            ..Refusal::default()
+        })));
+    }
+    let gives_vote = now.voters.contains(&old) || !account.is_placed(group);
+    Ok(if gives_vote { Goal::Replaced(old, new) } else { Goal::NoLearner(old) })
 }
 
 /// Adds the partial result to the error: a node that was added as a learner remains one until it is removed.

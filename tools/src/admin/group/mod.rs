@@ -18,8 +18,9 @@ use serde::Serialize;
 use crate::admin::args::{CommonArgs, Wait, node_number};
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 use crate::admin::placement;
-pub(crate) use change::replace_member;
+use crate::admin::placement::replicas::Account;
 use change::{ChangeOptions, Goal};
+pub(crate) use change::{drop_learner, replace_member};
 use selection::selected_groups;
 
 /// How long a change is retried without `--wait`, for example while a leader is new or a learner is behind.
@@ -117,6 +118,8 @@ pub(crate) enum Command {
     #[command(flatten)]
     Place(placement::groups::Command),
     /// Replace one node with another. The new node catches up as a learner, then takes over the vote in one joint change.
+    ///
+    /// In a group with a rule or with copies, it gets only the role that the old node has, and `all` includes the catalog's own group.
     Replace {
         /// Groups: `7`, `1-16,20` or `all`.
         #[arg(value_name = "GROUPS")]
@@ -301,6 +304,14 @@ fn reach_all(
             return Err(Failure::with_help(Exit::Refused, format!("there is no node {added}"), help));
         }
     }
+    let account = match goal {
+        Goal::Replaced(old, new) => Some((replace_placed(groups, (old, new), options, common)?, (old, new))),
+        _ => None,
+    };
+    let goal_of = |cluster: &mut ClusterClient, group| match &account {
+        Some((account, nodes)) => change::replacement(cluster, account, group, *nodes, options.deadline),
+        None => Ok(goal),
+    };
     let newcomer = match goal {
         Goal::Voter(new) | Goal::Replaced(_, new) if options.expected.is_none() => Some(new),
         _ => None,
@@ -308,6 +319,9 @@ fn reach_all(
     if let Some(new) = newcomer {
         let mut cluster = common.cluster()?;
         for group in selected_groups(groups, &mut cluster, common)? {
+            if goal_of(&mut cluster, group).ok() != Some(goal) {
+                continue;
+            }
             // Any failure here recurs below and is reported there.
             let _ = change::reach(
                 &mut cluster,
@@ -319,6 +333,7 @@ fn reach_all(
     }
     let mut first_voters = None;
     let exit = for_each(groups, common, |cluster, group| {
+        let goal = goal_of(cluster, group)?;
         let reached = change::reach(cluster, group, goal, options)?;
         if group == 1 {
             first_voters = Some(reached.configuration.voters.clone());
@@ -332,6 +347,20 @@ fn reach_all(
         placement::let_catalog_follow(&mut cluster, &voters);
     }
     Ok(exit)
+}
+
+/// The part of `group replace` that goes through the catalog. Returns the account afterwards.
+fn replace_placed(
+    groups: &Groups,
+    nodes: (u32, u32),
+    options: ChangeOptions,
+    common: &CommonArgs,
+) -> Result<Account, Failure> {
+    let (mut account, mut placed) =
+        (Account::read(common)?, selected_groups(groups, &mut common.cluster()?, common)?);
+    placed.retain(|group| account.is_placed(*group) && options.expected.is_none());
+    placed.extend(account.ruled_catalog().filter(|_| !placed.is_empty() && *groups == Groups::All));
+    account.replace(&placed, nodes, false, options.deadline).map(|()| account)
 }
 
 /// The details of a successful operation.

@@ -59,5 +59,13 @@ fn ask(Args { node, common: CommonArgs { addr, timeout_ms, .. }, .. }: &Args) ->
         let what = format!("the cluster has no node {node}");
         return Err(Failure::with_help(Exit::Refused, what, "`logdrive status` lists the nodes"));
     }
-    Ok(stop::judge(&cluster, node))
+    let verdict = stop::judge(&cluster, node);
+    let copies = cluster.overview().and_then(|it| it.nodes.get(&node)).map_or(0, |it| it.copies);
+    if verdict.can_stop && copies > 0 {
+        let groups = output::count(copies, "group");
+        output::note(format_args!(
+            "node {node} has the copies of {groups}: meanwhile, their reads go to the voters"
+        ));
+    }
+    Ok(verdict)
 }

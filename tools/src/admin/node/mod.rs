@@ -84,7 +84,7 @@ pub(crate) enum Command {
     ///
     /// Start the new node with an empty directory and `serve --join` of the program that the cluster runs, which is `logdrive` only
     /// for the Redis server. Do that before or after this command. The command registers the node,
-    /// waits for it, swaps it for the old node in every group, and removes the old one. After an interruption, run it again.
+    /// waits for it, swaps it for the old node in every group, in the same role, and removes the old one. After an interruption, run it again.
     Replace(replace::Args),
     /// Remove a node permanently. It is no longer listed or allowed to connect, and its id cannot be reused.
     ///
@@ -113,7 +113,11 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
         Command::List { common } => placement::nodes::list(common),
         Command::Weight { node, weight, common } => placement::nodes::set_weight(*node, *weight, common),
         Command::Drain { node, replicas: true, wait, common, .. } => {
-            placement::rebalance::drain(*node, wait.seconds_or(0), common)
+            let exit = placement::rebalance::drain(*node, wait.seconds_or(0), common)?;
+            if exit == Exit::Done && wait.seconds_or(0) > 0 {
+                remove::drop_learners(*node, common)?;
+            }
+            Ok(exit)
         }
         Command::Drain { node, undo, wait, common, .. } => drain(*node, *undo, wait, common),
         Command::Add { node, peers, clients, common } => add::add(*node, peers, clients, common),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logdrive::node::LEVEL_WITH_REMOVALS;
-use logdrive_catalog::CATALOG_GROUPS;
+use logdrive_catalog::{CATALOG_GROUPS, ReplicaRole};
 use logdrive_server::admin_json::{LedGroups, NodeRemoved};
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::output;
@@ -15,7 +15,8 @@ use super::add::name_nodes;
 use crate::admin::args::CommonArgs;
 use crate::admin::client::{KnownNode, NodeReport, RequestError};
 use crate::admin::cluster::{ClusterClient, Deadline};
-use crate::admin::placement;
+use crate::admin::placement::replicas::Account;
+use crate::admin::{group, placement};
 
 /// How long to wait for elections before a group's membership counts as unknown, and for followers to learn it.
 const ELECTION_WAIT: Duration = Duration::from_secs(10);
@@ -91,6 +92,17 @@ pub(super) fn try_remove(node: u32, common: &CommonArgs) -> Result<Removed, Fail
     Ok(removed)
 }
 
+/// Takes a drained node out of the groups that have it as a learner. No plan moves those.
+pub(super) fn drop_learners(node: u32, common: &CommonArgs) -> Result<(), Failure> {
+    let (mut cluster, account) = (common.cluster()?, Account::read(common)?);
+    let groups = Memberships::of(&mut cluster, node, common)?.with_member;
+    let is_learner = |group: &&u64| account.role_of(**group, node) == Some(ReplicaRole::Learner);
+    groups.range(..CATALOG_GROUPS.start).filter(is_learner).try_for_each(|group| {
+        group::drop_learner(&mut cluster, *group, node, Deadline::after(ELECTION_WAIT))
+            .map_err(|failed| Failure::with_help(failed.exit(), failed.to_string(), "repeat the command"))
+    })
+}
+
 /// A node's memberships, as reported by the group leaders.
 pub(super) struct Memberships {
     pub(super) with_member: BTreeSet<u64>,
@@ -114,7 +126,7 @@ fn check_groups(cluster: &mut ClusterClient, node: u32, common: &CommonArgs) -> 
             memberships.with_member.retain(|group| !CATALOG_GROUPS.contains(group));
         }
         if (memberships.is_complete() && !has_only_catalog) || !deadline.pause() {
-            return memberships.verdict(node);
+            return memberships.verdict(node, common);
         }
     }
 }
@@ -158,10 +170,11 @@ impl Memberships {
         }
     }
 
-    pub(super) fn verdict(&self, node: u32) -> Result<(), Failure> {
+    pub(super) fn verdict(&self, node: u32, common: &CommonArgs) -> Result<(), Failure> {
         if !self.with_member.is_empty() {
             let what = format!("node {node} is still a member of {}", name_groups(&self.with_member));
-            return Err(still_needed(what, node));
+            let roles = Account::read(common).map(|it| it.roles(&self.with_member, node)).unwrap_or_default();
+            return Err(still_needed(if roles.is_empty() { what } else { format!("{what}: {roles}") }, node));
         }
         if self.is_complete() {
             return Ok(());

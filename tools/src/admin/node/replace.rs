@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use logdrive::NodeId;
 use logdrive::wire::Reject;
-use logdrive_catalog::CATALOG_GROUPS;
+use logdrive_catalog::{CATALOG_GROUPS, ReplicaRole};
 use logdrive_server::admin_json::{Addresses, LedGroups};
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::output::{self, count, to_json};
@@ -16,7 +16,8 @@ use super::add::{address, check_distinct, register};
 use super::remove::{Memberships, Removed, check_level, try_remove};
 use crate::admin::args::{CommonArgs, node_number};
 use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
-use crate::admin::{group, placement};
+use crate::admin::group;
+use crate::admin::placement::replicas::Account;
 
 const REPEAT: &str = "repeat the command to continue";
 
@@ -178,23 +179,36 @@ struct Responder {
 /// Goes on until no group has the old node, since groups may split or lack a leader meanwhile. Returns those that it has changed.
 fn swap(cluster: &mut ClusterClient, args: &Args, deadline: Deadline) -> Result<BTreeSet<u64>, Failure> {
     let (old, new, mut changed) = (args.old, args.new, BTreeSet::new());
+    let mut is_noted = false;
     loop {
         let memberships = Memberships::of(cluster, old, &args.common)?;
         let groups: Vec<u64> = memberships.with_member.range(..CATALOG_GROUPS.start).copied().collect();
         if memberships.with_member.is_empty() && memberships.is_complete() {
             return Ok(changed);
         }
-        if !groups.is_empty() {
+        if !memberships.is_complete()
+            && groups.iter().all(|it| changed.contains(it))
+            && !std::mem::replace(&mut is_noted, true)
+        {
+            output::note(
+                "waiting for all groups and the catalog to have a leader: `logdrive doctor` says why they have none",
+            );
+        }
+        if groups.iter().any(|group| !changed.contains(group)) {
             output::note(format_args!("moving {} to node {new}", count(groups.len() as u64, "replica")));
         }
-        group::replace_member(cluster, &groups, (old, new), deadline)
+        let mut account = Account::read(&args.common)?;
+        let (placed, mut others): (Vec<u64>, Vec<u64>) = memberships.with_member.iter().partition(|group| {
+            account.is_placed(**group) && account.role_of(**group, old) != Some(ReplicaRole::Learner)
+        });
+        // Such a catalog follows group 1.
+        others.retain(|group| !CATALOG_GROUPS.contains(group));
+        group::replace_member(cluster, &account, &others, (old, new), deadline)
             .map_err(|failed| not_swapped(&failed, old))?;
-        if groups.is_empty() && !memberships.with_member.is_empty() {
-            placement::replace_in_catalog(old, new, deadline, &args.common)?;
-        }
+        account.replace(&placed, (old, new), true, deadline)?;
         changed.extend(groups);
         if !deadline.pause() {
-            return Memberships::of(cluster, old, &args.common)?.verdict(old).map(|()| changed);
+            return Memberships::of(cluster, old, &args.common)?.verdict(old, &args.common).map(|()| changed);
         }
     }
 }

@@ -6,13 +6,14 @@ pub(crate) mod groups;
 pub(crate) mod losses;
 pub(crate) mod nodes;
 pub(crate) mod rebalance;
+pub(crate) mod replicas;
 pub(crate) mod rules;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logdrive_catalog::{
-    CATALOG_GROUPS, Catalog, Change, Goal, Operation, Overview, Phase, PlanError, Refusal, Reply, Request,
+    Catalog, Change, Goal, Operation, Overview, Phase, PlanError, Refusal, Reply, Request,
 };
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::output;
@@ -216,6 +217,7 @@ impl CatalogClient {
                 .keys()
                 .filter(|node| self.overview.nodes.get(node).is_none_or(|node| !node.is_up)),
         );
+        goal.full.extend(self.overview.nodes.iter().filter(|(_, node)| node.is_full).map(|(id, _)| id));
         goal
     }
 }
@@ -270,34 +272,6 @@ pub(crate) fn let_catalog_follow(cluster: &mut ClusterClient, voters: &[u32]) {
     while cluster.ask_leader(&words(&["CATALOG", "SHOW"], &[]), deadline).is_ok_and(is_behind)
         && deadline.pause()
     {}
-}
-
-/// Swaps one voter of the catalog's own group, if an operator has placed it. Otherwise it follows group 1.
-/// With rules, it chooses its voters and copies itself, and leaves a node that is draining.
-pub(crate) fn replace_in_catalog(
-    old: u32,
-    new: u32,
-    deadline: Deadline,
-    common: &CommonArgs,
-) -> Result<(), Failure> {
-    let mut client = CatalogClient::open(common)?;
-    if !client.catalog.rules().is_empty() && !client.overview.is_paused {
-        if client.catalog.nodes.get(&old).is_some_and(|node| !node.draining) {
-            let mut request = client.request()?;
-            request.draining.insert(old, true);
-            client.submit(&request)?;
-        }
-        return Ok(());
-    }
-    let catalog = &client.catalog;
-    let own = catalog.groups.range(CATALOG_GROUPS).next_back().filter(|_| catalog.is_pinned);
-    let Some((&group, record)) = own.filter(|(_, own)| own.voters.contains(&old)) else { return Ok(()) };
-    if catalog.under_way().any(|operation| operation.change.group() == Some(group)) {
-        return Ok(());
-    }
-    let voters = record.voters.iter().map(|node| if *node == old { new } else { *node }).collect();
-    let wait_s = u32::try_from(deadline.left().as_secs()).unwrap_or(u32::MAX);
-    client.perform(vec![Change::Move { group, voters }], wait_s).map(drop)
 }
 
 fn exit_of(operations: &[Operation], wait_s: u32) -> Exit {

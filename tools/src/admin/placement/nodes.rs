@@ -19,7 +19,12 @@ pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     ];
     rows.extend(overview.nodes.iter().map(|(id, node)| {
         let state = if node.is_up { "up" } else { "down" }.to_owned()
-            + if node.record.draining { ", draining" } else { "" };
+            + if node.record.draining { ", draining" } else { "" }
+            + if node.is_full { ", full" } else { "" };
+        let state = match node.copies {
+            0 => state,
+            copies => format!("{state}; copies: {copies}"),
+        };
         vec![
             id.to_string(),
             output::printable(&node.record.address),
@@ -83,9 +88,12 @@ pub(crate) fn summary(overview: &Overview) -> String {
     for (group, reason) in overview.stalls.iter().take(NAMED_MAX) {
         let _ = writeln!(text, "{}", stall(*group, reason));
     }
-    if !overview.under_replicated.is_empty() {
+    if !overview.under_replicated.is_empty() && overview.rules.is_empty() {
         let _ =
             writeln!(text, "{}; start their nodes, or run `logdrive rebalance`", under_replicated(overview));
+    }
+    for wait in overview.waits.iter().flatten() {
+        let _ = writeln!(text, "{wait}");
     }
     if !overview.rules.is_empty() {
         let _ = write!(text, "\n{}", rules::text(&overview.rules));

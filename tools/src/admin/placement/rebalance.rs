@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use logdrive_catalog::{
     CATALOG_GROUPS, CatalogService, Change, Command, GroupRecord, Move, Operation, Phase, Plan, Reply,
-    Request, plan,
+    Request, Wait, plan,
 };
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::output;
@@ -79,6 +79,8 @@ struct Report {
     #[serde(flatten)]
     unindexed: Unindexed,
     operations: Vec<Operation>,
+    /// What the groups wait for when the command ends.
+    waits: Vec<Wait>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
@@ -185,6 +187,7 @@ fn rebalance(
         let started = client.submit(&request)?;
         report.operations = client.follow(started, wait_s, progress(common))?;
     }
+    report.waits = client.overview.waits.clone().unwrap_or_default();
     output::print(&if common.json { to_json(&report)? } else { report.conclusion() })?;
     if !options.dry_run && wait_s > 0 && !client.catalog.rules().is_empty() && !options.drain.is_empty() {
         await_ruled(&mut client, &options.drain, deadline)?;
@@ -201,30 +204,18 @@ fn rebalance(
     })
 }
 
-/// Waits while the catalog takes the groups that have rules off draining nodes. It fails if no operation is at work on those that stay.
+/// Waits while the catalog takes the groups that have rules off draining nodes, including those that split off meanwhile.
 fn await_ruled(client: &mut CatalogClient, nodes: &[u32], deadline: Deadline) -> Result<(), Failure> {
-    let mut idle = Deadline::after(client.patience);
     loop {
         client.pause_and_refresh()?;
-        let is_left = |it: &GroupRecord| it.voters.iter().chain(&it.copies).any(|node| nodes.contains(node));
         let is_ruled = |(id, it): &(&u64, &GroupRecord)| {
             CATALOG_GROUPS.contains(id) || client.catalog.rule_of(it).is_some()
         };
-        let left = client.catalog.groups.iter().filter(is_ruled).filter(|(_, it)| is_left(it)).count();
-        if left == 0 {
+        let ruled = Vec::from_iter(client.catalog.groups.iter().filter(is_ruled).map(|(id, _)| *id));
+        if client.still_on(nodes, &ruled).is_empty() {
             return Ok(());
-        } else if client.catalog.under_way().next().is_some() {
-            idle = Deadline::after(client.patience);
         }
-        if idle.is_over() || deadline.is_over() {
-            let exit = if deadline.is_over() { Exit::TimedOut } else { Exit::Unhealthy };
-            let what = format!("rules still keep {} on the draining nodes", count(left as u64, "group"));
-            return Err(Failure::with_help(
-                exit,
-                what,
-                "add a node to their region, or change the rule: `logdrive rule list` says what it lacks. The drain goes on without this command",
-            ));
-        }
+        client.await_departure(nodes, &ruled, deadline)?;
     }
 }
 
@@ -263,6 +254,7 @@ fn prepare(
         moves_at_once: catalog.moves_max(),
         unindexed: client.unindexed(),
         operations: Vec::new(),
+        waits: Vec::new(),
     };
     Ok((report, sizes))
 }
@@ -290,7 +282,10 @@ fn bytes_of(planned: &Move, sizes: &BTreeMap<u64, u64>) -> u64 {
 impl Report {
     fn text(&self, client: &CatalogClient, sizes: &BTreeMap<u64, u64>) -> String {
         let Plan { moves, replicas, leaders, .. } = &self.plan;
-        if moves.is_empty() {
+        if moves.is_empty() && !client.catalog.rules().is_empty() {
+            return "nothing to move on request; the catalog balances the groups that have a rule\n"
+                .to_owned();
+        } else if moves.is_empty() {
             return "nothing to move\n".to_owned();
         }
         let mut groups = vec![["group", "from", "to", "to copy"].map(str::to_owned).to_vec()];
@@ -335,6 +330,9 @@ impl Report {
                 "{done} of {all} moves are done; `logdrive rebalance --resume` waits for the rest, and plans those that failed again"
             ),
         };
+        for wait in self.waits.iter().filter(|_| self.plan.moves.is_empty()) {
+            let _ = writeln!(text, "{wait}");
+        }
         if !self.plan.without_quorum.is_empty() {
             let _ = writeln!(
                 text,
