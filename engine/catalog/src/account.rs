@@ -102,6 +102,8 @@ pub enum Hold {
     NoNode,
     /// The catalog makes this change only on request.
     Command,
+    /// The rules are in doubt, so it stays in its regions.
+    Doubt,
     /// An operator has paused the planning.
     Paused,
     /// Its machine names no key to split at.
@@ -162,6 +164,7 @@ impl fmt::Display for Wait {
             Hold::Outage => "so many nodes are down that none is given up",
             Hold::NoNode => "no node in a fitting region and zone is up, not draining and has room",
             Hold::Command => "the catalog changes that only on request",
+            Hold::Doubt => "the rules are not confirmed",
             Hold::Paused => "placement is paused",
             Hold::NoKey => "there is no key to split at",
             Hold::OneEnd => "the writes go to one end of the keys",

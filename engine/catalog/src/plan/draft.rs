@@ -194,7 +194,7 @@ impl<'a> Draft<'a> {
         match CATALOG_GROUPS.contains(&group) {
             true if self.catalog.rules().is_empty() => self.replicas.min(3),
             true => self.catalog.nodes.len().min(3),
-            false => self.catalog.rule_of(record).map_or(self.replicas, |rule| rule.replicas.into()),
+            false => self.catalog.placing_rule(record).map_or(self.replicas, |rule| rule.replicas.into()),
         }
     }
 

@@ -74,9 +74,7 @@ pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
     let (mut layout, mut plan) = (empty_layout(catalog, goal, replicas)?, Plan::default());
     let is_up = |node: &&u32| catalog.nodes.contains_key(node) && !goal.down.contains(node);
     let up = |voters: &[u32]| voters.iter().filter(is_up).count();
-    for (id, GroupRecord { voters, .. }) in
-        catalog.data_groups().filter(|(_, it)| catalog.rule_of(it).is_none())
-    {
+    for (id, GroupRecord { voters, .. }) in catalog.data_groups().filter(|(_, it)| !catalog.is_bound(it)) {
         if 2 * up(voters) > voters.len() {
             layout.add_group(id, voters)
         } else {

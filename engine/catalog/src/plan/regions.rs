@@ -25,8 +25,9 @@ pub(super) fn examine(
     repair: impl FnOnce(&mut Draft<'_>),
 ) -> (bool, Option<String>) {
     let catalog = draft.catalog;
-    let (Some(rules), Some(keys)) = (&catalog.rules, record.range()) else { return (false, None) };
-    let (overlapping, rule) = (rules.overlapping(&keys), catalog.rule_of(record));
+    let (Some(rules), Some(keys)) = (catalog.rules_in_use(), record.range()) else { return (false, None) };
+    let held = catalog.held_rule(record);
+    let (overlapping, rule) = (rules.overlapping(&keys), held.as_ref().or(catalog.placing_rule(record)));
     let problem = if let Some(bound) = rules.bound_inside(&keys) {
         let reason = "it reaches across the bound of a rule".to_owned();
         // A split that keeps failing must not keep it from its repair.
@@ -47,6 +48,7 @@ pub(super) fn examine(
         drop_copies(draft, group, record);
         None
     };
+    let problem = catalog.why_held(record).or(problem);
     let explained = problem.as_ref().map(|problem| explain(draft, group, problem));
     for found in &mut findings[overlapping] {
         found.ranges += 1;
@@ -98,7 +100,8 @@ pub(super) fn may_replace(draft: &Draft<'_>, group: u64, record: &GroupRecord, g
         return false;
     }
     let (rule, [left, entered]) = (catalog.rule_of(record), [gone, to].map(|node| catalog.region_of(node)));
-    let is_bound = rule.is_some() || (CATALOG_GROUPS.contains(&group) && !catalog.rules().is_empty());
+    let is_bound =
+        catalog.is_bound(record) || (CATALOG_GROUPS.contains(&group) && !catalog.rules().is_empty());
     if !record.voters.contains(&gone) {
         // No copy can go before all others have caught up.
         return is_bound && left == entered && record.copies.iter().all(|node| draft.is_up(*node));
@@ -111,6 +114,7 @@ pub(super) fn may_replace(draft: &Draft<'_>, group: u64, record: &GroupRecord, g
     // An odd voter may be in any region of its rule, unless that could take the node of a copy.
     let is_odd = |rule: &Rule| {
         entered.is_some_and(|region| rule.voters.contains(region) && !rule.copies.contains(region))
+            && !catalog.is_held(record)
             && rule.leader.as_ref() != left
             && voters_in(left) >= voters_in(entered)
     };

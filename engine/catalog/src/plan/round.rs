@@ -47,7 +47,7 @@ pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
     let is_outage = is_outage(catalog, situation);
     let mut lost = if is_outage { [].into() } else { situation.lost.clone() };
     // An operator who drains a node that is down has given it up.
-    let drains = catalog.has_keys || catalog.rules.is_some() || !situation.only_replaces;
+    let drains = catalog.has_keys || catalog.rules_in_use().is_some() || !situation.only_replaces;
     lost.extend(situation.down.iter().filter(|node| drains && is_draining(catalog, **node)));
     let situation = &Situation { lost, ..situation.clone() };
     let mut draft = Draft::new(catalog, situation);

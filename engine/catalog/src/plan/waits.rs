@@ -82,6 +82,7 @@ impl Examined<'_> {
             _ if !draft.is_free(group) && (lack >= Lack::Rule || !was_last_split(draft, group)) => {
                 Hold::Failure
             }
+            _ if needs_move && is_first_in_line && draft.catalog.is_held(record) => Hold::Doubt,
             _ if needs_move && is_first_in_line => Hold::NoNode,
             _ => Hold::Turn,
         }
