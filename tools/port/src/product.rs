@@ -71,6 +71,7 @@ impl Product {
 }
 
 /// The bounds of key ranges are taken from the data. This removes them for a reader who may not see that.
+/// The texts of waits, stalls, doubts and failures stay, so they must name groups and never keys.
 pub fn hide_keys(overview: &mut Overview) {
     overview.running.iter_mut().for_each(hide_keys_of);
     for (number, found) in (1..).zip(&mut overview.rules).filter(|(_, it)| it.span.starts_with("keys")) {

@@ -14,9 +14,18 @@ use crate::base::output::listed;
 
 pub(super) const RULES: &[Rule] = &[cut_off];
 
-/// The findings that a cut causes, and whose remedies are for nodes that are lost.
-const SYMPTOMS: [&str; 5] =
-    ["node_down", "no_catalog", "under_replicated", "rule_unmet", "operation_stalled"];
+/// The findings that a cut can cause, and whose remedies are for nodes, keys or consumers that are lost.
+const SYMPTOMS: [&str; 9] = [
+    "node_down",
+    "no_catalog",
+    "under_replicated",
+    "rule_unmet",
+    "operation_stalled",
+    "placement_blocked",
+    "keys_unowned",
+    "feed_lagging",
+    "feed_delays_move",
+];
 
 type Names<'a> = BTreeSet<&'a str>;
 

@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::diagnosis::report::{Groups, Peer};
+use crate::diagnosis::report::{Feed, Groups, Peer};
 use crate::diagnosis::{Node, diagnose};
 
 fn region(node: u32) -> String {
@@ -90,6 +90,23 @@ fn side_without_the_catalog_counts_the_ranges_beyond_the_cut() {
     report.product.keyspace = crate::base::product::Keyspace::Ranges;
     report.last_placement.as_mut().unwrap().ranges.get_or_insert_default().count = 20;
     assert_eq!((cluster.groups(), cluster.groups_without_leader()), (20, 18));
+}
+
+#[test]
+fn advice_that_gives_something_up_warns_of_the_cut_first() {
+    let mut cluster = cluster(&[1, 2], &[3], Answer::Error);
+    let Answer::Report(report) = &mut cluster.nodes[2].answer else { panic!("node 3 reports") };
+    let feed = Feed { hold_ratio: 0.6, delays_moves: vec![7], ..Feed::default() };
+    report.feeds = Some([("index".to_owned(), feed)].into());
+    let overview = report.placement.as_mut().unwrap();
+    let waits = json!([{ "lack": "drain", "hold": "outage", "groups": 1, "nodes": [1], "examples": [] }]);
+    overview.waits = serde_json::from_value(waits).unwrap();
+    overview.unowned = vec![overview.rules[2].span.clone()];
+    let findings = diagnose(&cluster);
+    for code in ["placement_blocked", "keys_unowned", "feed_lagging", "feed_delays_move"] {
+        let next = &findings.iter().find(|finding| finding.code == code).expect(code).next;
+        assert!(next.starts_with("If the region is only cut off"), "{code}: {next}");
+    }
 }
 
 #[test]
