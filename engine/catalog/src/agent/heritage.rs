@@ -51,7 +51,8 @@ impl Agent {
     pub(crate) fn is_checking_rules(&self) -> bool {
         self.catalog.as_ref().is_some_and(|catalog| {
             let is_unchecked = self.heir.check.as_ref().is_none_or(|check| check.reasons.is_none());
-            self.new_life(catalog).is_some() || (catalog.has_doubt() && is_unchecked)
+            self.new_life(catalog).is_some()
+                || (catalog.has_doubt() && is_unchecked && self.has_regions(catalog))
         })
     }
 

@@ -35,9 +35,11 @@ impl Catalog {
     /// Below feature level 8, no entry can record a doubt. A rebuilt catalog then holds all keys that have no rule.
     fn has_lost_rules(&self) -> bool {
         let mut regions = self.nodes.values().map(|node| &node.region);
+        let has_spans = || self.has_keys || self.groups.get(&1).is_none_or(|first| first.range().is_some());
         self.custody.life.is_none()
             && self.groups.last_key_value().is_some_and(|(own, _)| *own > CATALOG_GROUPS.start)
             && regions.next().is_some_and(|first| regions.any(|other| other != first))
+            && has_spans()
     }
 
     /// What this replica of `group` can pass on to a successor.

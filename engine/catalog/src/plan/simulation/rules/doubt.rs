@@ -45,6 +45,18 @@ fn ranges_with_unknown_rules_are_repaired_and_merged_only_at_home() {
 }
 
 #[test]
+fn plain_groups_have_no_rules_to_doubt() {
+    let nodes = rebuilt(false).0.catalog.nodes.clone();
+    for (slots, has_doubt) in [(0..0, false), (0..100, true)] {
+        let first = GroupRecord { slots, ..GroupRecord::default() };
+        let groups = [(1, first), (SECOND, GroupRecord::default())].into();
+        let mut catalog = Catalog::default();
+        (catalog.nodes, catalog.groups) = (nodes.clone(), groups);
+        assert_eq!(catalog.has_doubt(), has_doubt);
+    }
+}
+
+#[test]
 fn outdated_rule_moves_nothing_until_it_is_confirmed() {
     let (mut world, latest) = rebuilt(true);
     let old = Heritage { source: (CATALOG_GROUPS.start, 0), rules: vec![rule(0, None, &["c"], &[])] };
