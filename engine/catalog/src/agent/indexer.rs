@@ -160,7 +160,8 @@ impl Agent {
         overview.running =
             catalog.under_way().filter(|operation| operation.phase != Phase::Queued).cloned().collect();
         overview.queued = (catalog.under_way().count() - overview.running.len()) as u64;
-        let plans = self.options.patience().is_some() || self.options.has_keys || catalog.rules.is_some();
+        let plans =
+            self.options.patience().is_some() || self.options.has_keys || catalog.rules_in_use().is_some();
         let unplanned = || (self.has_limits && !plans).then(|| waits_of(catalog, self.node_conditions()));
         overview.waits = self.waits.clone().or_else(unplanned);
         overview.lost.clone_from(&catalog.lost);

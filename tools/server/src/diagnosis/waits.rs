@@ -82,6 +82,9 @@ fn remedy(overview: &Overview, wait: &Wait, command: &dyn Fn(&str) -> String) ->
             None => "Add a node to the region or zone that lacks one, or give one there more room.".to_owned(),
         },
         Hold::Command => format!("Run {}.", command("rebalance")),
+        Hold::Doubt if overview.doubt.as_ref().is_some_and(|doubt| !doubt.can_confirm) => {
+            format!("Give all keys their rules again with {}.", command("rule set"))
+        }
         Hold::Doubt => format!("Check the rules, and run {}.", command("rule confirm")),
         Hold::Paused => format!("Run {}.", command("rebalance --unpause")),
         Hold::NoKey => "One hash slot or partition cannot split, nor can keys that share their first 240 bytes. Spread the data over more of \

@@ -112,7 +112,8 @@ fn place_by_rules(args: &Args, config: &NodeConfig, options: &mut RestoreOptions
     let knows_only_own = config.engine.nodes.len() > 1 && regions.keys().eq([&config.engine.node.0]);
     match restore_rules(&args.dir, regions, options) {
         Err(RestoreRulesError::Archive(error)) => Err(backups::failure(error)),
-        Err(RestoreRulesError::NoHome { .. }) if regions.is_empty() => {
+        Ok(true) | Err(RestoreRulesError::NoHome { .. }) if regions.is_empty() => {
+            options.system_entry = Some(logdrive_catalog::Command::Restored.encode());
             note("the backup's rules are dropped, because no node has a region");
             Ok(false)
         }
