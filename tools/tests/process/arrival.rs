@@ -73,7 +73,7 @@ fn advice_without_rules_ends_its_finding() {
     done(&cluster, "rebalance --replicas 1");
     follow_advice(&cluster, "under_replicated", "--replicas 3");
     done(&cluster, "group move --catalog --to 1,2");
-    follow_advice(&cluster, "under_replicated", "the catalog: its voters are [1, 2]");
+    follow_advice(&cluster, "catalog_small", "the catalog: its voters are [1, 2]");
 
     grow(&mut cluster, 4);
     done(&cluster, "group add-learner 2 4 --wait");

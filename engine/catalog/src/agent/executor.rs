@@ -287,7 +287,40 @@ pub(super) fn node_ids(nodes: &[u32]) -> Vec<NodeId> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use logdrive_shard::Moment;
+
     use super::*;
+    use crate::agent::Peer;
+    use crate::bulletin::Overview;
+    use crate::command::Update;
+    use crate::{Catalog, Command, Options, Request};
+
+    #[test]
+    fn move_that_names_a_removed_node_is_called_off_without_naming_it() {
+        let record = GroupRecord { voters: vec![1, 2, 3], ..GroupRecord::default() };
+        let mut catalog = Catalog::default();
+        catalog.nodes.extend((1..=4).map(|node| (node, crate::NodeRecord::default())));
+        catalog.set_group(1, Some(record.clone()));
+        let changes = vec![Change::Move { group: 1, voters: vec![1, 3, 4] }];
+        catalog.execute(Command::Request(Request { changes, ..catalog.request(1) })).unwrap();
+        let mut agent = Agent::new(Options { node: 1, ..Options::default() });
+        agent.set_nodes([1, 2, 4].map(|node| (node, Peer { address: String::new(), is_up: true })).into());
+        agent.directory.overview = Some(Overview::default());
+        let report = GroupReport { record, next: None, is_settled: false, underway: None, merges: false };
+        agent.own.leads.insert(1, report);
+
+        let (stalls, mut update) =
+            (agent.find_stalls(Moment(0), &catalog, &agent.reports()), Update::default());
+        agent.end_stalls(Moment(0).after(Duration::from_secs(2)), &stalls, &mut update);
+        catalog.execute(Command::Update(update)).unwrap();
+        assert_eq!(catalog.operations[0].phase, Phase::Cancelling("node 3 was removed".to_owned()));
+        let step = agent.next_step(&catalog.operations[0]);
+        assert!(
+            matches!(step, Some((Job::Cancel(_), 1, GroupOperation::Move { voters })) if voters == node_ids(&[1, 2]))
+        );
+    }
 
     #[test]
     fn move_does_not_ask_for_copy_on_removed_node() {

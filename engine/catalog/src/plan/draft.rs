@@ -194,6 +194,7 @@ impl<'a> Draft<'a> {
         match CATALOG_GROUPS.contains(&group) {
             true if self.catalog.rules().is_empty() => self.replicas.min(3),
             true => self.catalog.nodes.len().min(3),
+            false if let Some(held) = self.catalog.held_rule(record) => held.replicas.into(),
             false => self.catalog.placing_rule(record).map_or(self.replicas, |rule| rule.replicas.into()),
         }
     }

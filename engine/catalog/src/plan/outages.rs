@@ -6,14 +6,14 @@ use std::time::Duration;
 use logdrive_shard::{Moment, Random};
 use logdrive_testkit_base::sweep::sweep;
 
-use super::{Conditions, Schedule, round};
+use super::{Conditions, Schedule, Situation, round};
 use crate::command::{Command, Update};
 use crate::keys::{Key, Keys};
 use crate::operation::{Change, Operation, Outcome, Phase};
 use crate::policy::Policy;
 use crate::record::{GroupRecord, NodeRecord};
 use crate::state::Catalog;
-use crate::{CATALOG_GROUPS, Request};
+use crate::{CATALOG_GROUPS, Request, Rule};
 
 const GROUPS: u64 = 36;
 /// In ticks of one second.
@@ -284,4 +284,37 @@ fn pinned_catalog_is_restored_and_a_drain_is_left_to_the_operator() {
     world.kill(3);
     world.run(3 * PATIENCE);
     assert_eq!((world.replicas(3), world.replicas(6), world.catalog.groups[&own].voters.len()), (0, 18, 3));
+}
+
+#[test]
+fn stalled_drain_gives_its_slots_to_a_queued_repair() {
+    let mut world = World::new(6, 0, 1);
+    let request = Request { draining: [(1, true)].into(), ..world.catalog.request(1) };
+    world.catalog.execute(Command::Request(request)).unwrap();
+    let mut situation = Situation { only_replaces: true, ..Situation::default() };
+    let steps = round(&world.catalog, &situation).steps;
+    situation.stalled.extend(steps.iter().filter_map(|step| step.change.group()));
+    world.update(Update { steps, ..Update::default() });
+    let changes = vec![Change::Move { group: 1, voters: vec![2, 3, 5] }];
+    world.catalog.execute(Command::Request(Request { changes, ..world.catalog.request(2) })).unwrap();
+    assert!(round(&world.catalog, &situation).called_off.is_empty());
+
+    situation.down.insert(4);
+    let stalled = round(&world.catalog, &situation).called_off;
+    assert_eq!(world.catalog.operations.last().unwrap().phase, Phase::Queued);
+    world.update(Update { stalled, ..Update::default() });
+    assert_eq!(world.catalog.operations.last().unwrap().phase, Phase::Running);
+}
+
+#[test]
+fn balance_by_number_does_not_fill_a_relieved_node_again() {
+    let mut world = World::new(3, 0, 1);
+    let node = NodeRecord { region: Some("a".to_owned()), ..NodeRecord::default() };
+    world.update(Update { nodes: (1..=4).map(|id| (id, Some(node.clone()))).collect(), ..Update::default() });
+    let request = Request { rules: vec![Rule::for_keys(&[], None, &["a"])], ..world.catalog.request(1) };
+    world.catalog.execute(Command::Request(request)).unwrap();
+    let mut situation = Situation { only_replaces: true, ..Situation::default() };
+    assert!(!round(&world.catalog, &situation).steps.is_empty());
+    situation.room.insert(4, u64::MAX);
+    assert!(round(&world.catalog, &situation).steps.is_empty());
 }

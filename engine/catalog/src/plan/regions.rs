@@ -87,9 +87,12 @@ pub(super) fn drop_copies(draft: &mut Draft<'_>, group: u64, record: &GroupRecor
     is_due
 }
 
-/// Whether a group's rule, if it has one, lets `node` lead it.
+/// Whether a group's rule, if it has one, lets `node` lead it. While that is in doubt, the lead stays in its region.
 pub(super) fn may_lead(catalog: &Catalog, record: &GroupRecord, node: u32) -> bool {
-    let region = catalog.rule_of(record).and_then(|rule| rule.leader.as_ref());
+    let region = match catalog.is_held(record) {
+        true => record.leader().and_then(|leader| catalog.region_of(leader)),
+        false => catalog.placing_rule(record).and_then(|rule| rule.leader.as_ref()),
+    };
     region.is_none() || region == catalog.region_of(node)
 }
 
@@ -99,7 +102,8 @@ pub(super) fn may_replace(draft: &Draft<'_>, group: u64, record: &GroupRecord, g
     if record.members().any(|node| node == to) || !draft.has_room(to, record.bytes()) {
         return false;
     }
-    let (rule, [left, entered]) = (catalog.rule_of(record), [gone, to].map(|node| catalog.region_of(node)));
+    let (rule, [left, entered]) =
+        (catalog.placing_rule(record), [gone, to].map(|node| catalog.region_of(node)));
     let is_bound =
         catalog.is_bound(record) || (CATALOG_GROUPS.contains(&group) && !catalog.rules().is_empty());
     if !record.voters.contains(&gone) {

@@ -86,7 +86,27 @@ pub(super) fn successors(
 /// The operations that cannot succeed, or that only wait and so keep their group from its repair, with the reasons.
 pub(super) fn to_call_off(draft: &Draft<'_>) -> BTreeMap<u64, String> {
     let open = draft.catalog.under_way().filter(|it| it.can_be_cancelled() && !draft.situation.is_paused);
-    open.filter_map(|it| Some((it.id, objection(draft, it)?))).take(CALLED_OFF_MAX).collect()
+    let is_stalled = |it: &Operation| it.groups().any(|group| draft.situation.stalled.contains(&group));
+    // An operator's repair cannot pass the queue, nor can any below feature level 8.
+    let needs_slot = draft
+        .catalog
+        .under_way()
+        .any(|it| it.phase == Phase::Queued && is_repair(draft, it) && !is_stalled(it));
+    let gives_way = |it: &Operation| {
+        let is_own_move = it.is_move() && it.phase == Phase::Running && it.reason.is_some();
+        (needs_slot && is_own_move && is_stalled(it) && !is_repair(draft, it))
+            .then(|| "it makes no progress, and a repair needs its slot".to_owned())
+    };
+    open.filter_map(|it| Some((it.id, objection(draft, it).or_else(|| gives_way(it))?)))
+        .take(CALLED_OFF_MAX)
+        .collect()
+}
+
+/// An operator may replace a voter that is down before the planner gives it up.
+fn is_repair(draft: &Draft<'_>, operation: &Operation) -> bool {
+    let Change::Move { group, voters } = &operation.change else { return false };
+    draft.needs_repair(*group, &operation.before)
+        || operation.before.voters.iter().any(|node| !draft.is_up(*node) && !voters.contains(node))
 }
 
 fn objection(draft: &Draft<'_>, operation: &Operation) -> Option<String> {

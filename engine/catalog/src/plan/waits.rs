@@ -45,8 +45,8 @@ impl Examined<'_> {
         let (Examined { group, record, .. }, policy) = (self, &draft.situation.policy);
         let is_measured = !draft.situation.only_replaces && record.range().is_some();
         // A copy that a program has placed is the program's to move.
-        let placed =
-            || record.members().filter(|it| draft.catalog.rules.is_some() || record.voters.contains(it));
+        let places_copies = draft.catalog.rules.is_some() || self.has_rule;
+        let placed = || record.members().filter(|it| places_copies || record.voters.contains(it));
         let up = record.voters.iter().filter(|node| draft.is_up(**node)).count();
         [
             (Lack::Voters, up < draft.voters_wanted(*group, record)),

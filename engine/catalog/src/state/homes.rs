@@ -36,8 +36,15 @@ impl Catalog {
     }
 
     /// Whether a rule or a doubt decides about a group's regions.
-    pub(crate) fn is_bound(&self, record: &GroupRecord) -> bool {
+    #[doc(hidden)]
+    pub fn is_bound(&self, record: &GroupRecord) -> bool {
         self.placing_rule(record).is_some() || self.is_held(record)
+    }
+
+    /// Whether that can be so for any group.
+    #[doc(hidden)]
+    pub fn binds_groups(&self) -> bool {
+        !self.rules().is_empty() || self.has_doubt()
     }
 
     pub(crate) fn why_held(&self, record: &GroupRecord) -> Option<String> {

@@ -59,7 +59,9 @@ fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
         Warning.finding("under_replicated", "Some groups lack replicas", evidence, next)
     };
     let has_nodes = overview.is_some_and(|it| usable >= it.replicas.into());
-    match waits::evidence(cluster, |wait| wait.lack == Lack::Voters && has_nodes) {
+    match waits::evidence(cluster, |wait| {
+        wait.lack == Lack::Voters && has_nodes && !waits::is_small_catalog(cluster, wait)
+    }) {
         Some((evidence, next)) if !evidence.is_empty() => return finding(evidence, next),
         // A rule may ask for a single voter.
         Some(_) if overview.is_some_and(|it| !it.rules.is_empty()) => return None,

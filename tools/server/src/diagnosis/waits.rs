@@ -8,7 +8,7 @@ use super::Severity::{Note, Warning};
 use super::{Cluster, Finding, Rule, named};
 use crate::base::output::listed;
 
-pub(super) const RULES: &[Rule] = &[blocked, unsplittable, hot, pending];
+pub(super) const RULES: &[Rule] = &[small_catalog, blocked, unsplittable, hot, pending];
 
 /// The waits that `is_meant`, in words, and what ends them.
 pub(super) fn evidence(cluster: &Cluster, is_meant: impl Fn(&Wait) -> bool) -> Option<(Vec<String>, String)> {
@@ -16,6 +16,22 @@ pub(super) fn evidence(cluster: &Cluster, is_meant: impl Fn(&Wait) -> bool) -> O
     let waits = Vec::from_iter(overview.waits.as_ref()?.iter().filter(|wait| is_meant(wait)));
     let next = remedies(overview, waits.iter().copied(), &|words| cluster.command(words));
     Some((waits.iter().map(ToString::to_string).collect(), next))
+}
+
+/// Whether a wait is only about a catalog that was moved to fewer voters, all of which are up.
+pub(super) fn is_small_catalog(cluster: &Cluster, wait: &Wait) -> bool {
+    (wait.lack, wait.hold, wait.groups) == (Lack::Voters, Hold::Command, 1)
+        && cluster.overview().is_some_and(|it| {
+            it.rules.is_empty()
+                && it.voters.len() < usize::from(it.replicas.min(3))
+                && it.voters.iter().all(|node| it.nodes.get(node).is_some_and(|node| node.is_up))
+        })
+}
+
+/// An operator may have chosen that, so `status` passes.
+fn small_catalog(cluster: &Cluster) -> Option<Finding> {
+    let (evidence, next) = evidence(cluster, |wait| is_small_catalog(cluster, wait))?;
+    Warning.finding("catalog_small", "The catalog has fewer voters than the groups", evidence, next)
 }
 
 /// A full node whose replicas have nowhere to go has a finding of its own.
@@ -65,7 +81,7 @@ fn remedy(overview: &Overview, wait: &Wait, command: &dyn Fn(&str) -> String) ->
     let is_draining = |node: &&u32| overview.nodes.get(node).is_some_and(|it| it.is_up && it.record.draining);
     match wait.hold {
         Hold::NoQuorum => "Start the nodes that are down.".to_owned(),
-        Hold::NodeDown | Hold::Outage if overview.rules.is_empty() => format!(
+        Hold::NodeDown | Hold::Outage if overview.rules.is_empty() && overview.doubt.is_none() => format!(
             "Start the nodes that are down, or restore the replicas on a spare node with {}.",
             command("rebalance")
         ),

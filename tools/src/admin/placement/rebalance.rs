@@ -189,7 +189,7 @@ fn rebalance(
     }
     report.waits = client.overview.waits.clone().unwrap_or_default();
     output::print(&if common.json { to_json(&report)? } else { report.conclusion() })?;
-    if !options.dry_run && wait_s > 0 && !client.catalog.rules().is_empty() && !options.drain.is_empty() {
+    if !options.dry_run && wait_s > 0 && client.catalog.binds_groups() && !options.drain.is_empty() {
         await_ruled(&mut client, &options.drain, deadline)?;
     }
     Ok(match exit_of(&report.operations, wait_s) {
@@ -208,9 +208,8 @@ fn rebalance(
 fn await_ruled(client: &mut CatalogClient, nodes: &[u32], deadline: Deadline) -> Result<(), Failure> {
     loop {
         client.pause_and_refresh()?;
-        let is_ruled = |(id, it): &(&u64, &GroupRecord)| {
-            CATALOG_GROUPS.contains(id) || client.catalog.rule_of(it).is_some()
-        };
+        let is_ruled =
+            |(id, it): &(&u64, &GroupRecord)| CATALOG_GROUPS.contains(id) || client.catalog.is_bound(it);
         let ruled = Vec::from_iter(client.catalog.groups.iter().filter(is_ruled).map(|(id, _)| *id));
         if client.still_on(nodes, &ruled).is_empty() {
             return Ok(());

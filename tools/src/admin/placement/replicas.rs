@@ -52,12 +52,12 @@ impl Account {
         has_copies && self.role_of(group, member).is_none_or(|role| role == ReplicaRole::Copy)
     }
 
-    /// Whether a rule places a group, or it has copies. A change that bypasses the catalog could then break its form.
+    /// Whether a rule or a doubt places a group, or it has copies. A change that bypasses the catalog could then break its form.
     pub(crate) fn is_placed(&self, group: u64) -> bool {
         let catalog = &self.client.catalog;
         catalog.groups.get(&group).is_some_and(|record| match CATALOG_GROUPS.contains(&group) {
             true => catalog.is_pinned,
-            false => catalog.rule_of(record).is_some() || !record.copies.is_empty(),
+            false => catalog.is_bound(record) || !record.copies.is_empty(),
         })
     }
 
@@ -92,8 +92,7 @@ impl Account {
         is_leaving: bool,
         deadline: Deadline,
     ) -> Result<(), Failure> {
-        let (drains, mut tried) =
-            (is_leaving && !self.client.catalog.rules().is_empty(), BTreeSet::<u64>::new());
+        let (drains, mut tried) = (is_leaving && self.client.catalog.binds_groups(), BTreeSet::<u64>::new());
         if self.client.still_on(&[old], groups).is_empty() {
             return Ok(());
         }
@@ -164,7 +163,7 @@ impl Account {
             let [from, to] =
                 [old, new].map(|node| catalog.nodes.get(&node).and_then(|it| it.region.as_ref()));
             let is_up = overview.nodes.get(&new).is_some_and(|node| node.is_up);
-            match from.filter(|_| from != to && !catalog.rules().is_empty()) {
+            match from.filter(|_| from != to && catalog.binds_groups()) {
                 None if is_up || patience.is_over() => return Ok(()),
                 Some(region) if to.is_some() || patience.is_over() => {
                     let why = format!(

@@ -14,8 +14,9 @@ use super::nodes::Cluster;
 use crate::report::{after, count, now, sleep_ms, violation};
 
 /// The findings by which `doctor` says that placement has not arrived.
-const NOT_YET: [&str; 7] = [
+const NOT_YET: [&str; 8] = [
     "under_replicated",
+    "catalog_small",
     "rule_unmet",
     "rules_unconfirmed",
     "operation_stalled",
