@@ -71,6 +71,8 @@ fn findings_name_abandoned_feeds_and_their_commands_help() {
     assert!(follow_advice(&program, "no room for another feed").contains("\"pod-0\" is released in 1 group"));
     assert!(follow_advice(&program, "A feed is far behind").contains("small"));
 
+    // From the snapshot of the split, a new replica would get all held changes.
+    program.until_done("group snapshot 2");
     program.add_fourth_node();
     program.until_done("group move 2 --to 1,2,4 --wait 0");
     program.until_exit(5, "doctor --digest-seconds 0", "group 2 is stalled: feed \"large\"");

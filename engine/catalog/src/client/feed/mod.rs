@@ -99,7 +99,7 @@ impl RangeClient {
 
 impl Feed {
     /// Waits for the next write. Dropping the future loses nothing. After an error, another call tries the same position again, and goes
-    /// on with the other ranges.
+    /// on with the other ranges. From feature level 8, a resumed feed of some keys first needs the leader of its first key.
     ///
     /// While every write that it has returned is acknowledged, it advances the holds over writes outside the span, from feature level 8 on.
     #[allow(clippy::should_implement_trait, reason = "it is asynchronous")]
