@@ -120,10 +120,11 @@ impl Cluster {
     }
 }
 
-/// The first command in a finding that changes placement, and has no placeholder.
+/// The first command in a finding that changes placement, and has no placeholder. It comes without its
+/// `--addr`, which must not be given twice.
 fn advice(finding: &Value) -> Option<&str> {
     let quoted = finding["next"].as_str()?.split('`').skip(1).step_by(2);
-    quoted.filter_map(|text| text.strip_prefix("logdrive ")).find(|line| {
+    quoted.filter_map(|text| text.strip_prefix("logdrive ")?.split(" --addr ").next()).find(|line| {
         ["rebalance", "rule confirm"].iter().any(|verb| line.starts_with(verb))
             && !line.contains(char::is_uppercase)
     })
