@@ -2,22 +2,21 @@
 //! missing, the overview names it with a true reason. `doctor` prints that. The rules are checked in `catalog`.
 
 use logdrive_catalog::{Catalog, GroupRecord, Hold, Lack, Wait};
-use logdrive_shard::NodeId;
+use logdrive_shard::{GroupId, NodeId};
 
-use crate::cluster::directory::CATALOG;
 use crate::workload::catalog::options;
 use crate::world::state::World;
 
-/// What the catalog's leader says that the groups wait for.
-pub(crate) fn waits(world: &World) -> Option<Vec<Wait>> {
-    let directory = world.services.shared.borrow().nodes.get(&world.leader_of(CATALOG)?)?.service.directory();
+/// What the leader of the catalog's group `own` says that the groups wait for.
+pub(crate) fn waits(world: &World, own: GroupId) -> Option<Vec<Wait>> {
+    let directory = world.services.shared.borrow().nodes.get(&world.leader_of(own)?)?.service.directory();
     directory.overview.as_ref()?.waits.clone()
 }
 
 /// `None` once it has arrived, or has said why it cannot. `catalog` must match the groups.
-pub(crate) fn why_pending(world: &World, catalog: &Catalog) -> Option<String> {
-    let Some(waits) = waits(world) else {
-        let level = world.services.host(world.leader_of(CATALOG)?)?.desk.borrow().level;
+pub(crate) fn why_pending(world: &World, own: GroupId, catalog: &Catalog) -> Option<String> {
+    let Some(waits) = waits(world, own) else {
+        let level = world.services.host(world.leader_of(own)?)?.desk.borrow().level;
         return (level >= logdrive::levels::KEY_RANGES).then(|| "the overview has no account".to_owned());
     };
     let options = options(world.plan(), NodeId(1));
@@ -29,7 +28,7 @@ pub(crate) fn why_pending(world: &World, catalog: &Catalog) -> Option<String> {
     let is_short = |(group, record): &(&u64, &GroupRecord)| {
         let wanted = match catalog.rule_of(record) {
             Some(rule) => rule.replicas,
-            None if **group != CATALOG.0 => catalog.replicas(),
+            None if **group != own.0 => catalog.replicas(),
             None if catalog.rules().is_empty() => catalog.replicas().min(3),
             None => 3.min(catalog.nodes.len() as u8),
         };
@@ -50,6 +49,8 @@ pub(crate) fn why_pending(world: &World, catalog: &Catalog) -> Option<String> {
             let lacks_zone = options.zone.is_some() && healthy < catalog.nodes.len();
             healthy < largest || lacks_zone || !catalog.rules().is_empty()
         }
+        // Only runs with rows have an operator who confirms the rules.
+        Hold::Doubt => world.plan().has_recovery(),
         Hold::Command => options.policy.is_none(),
         // A damaged log may take no new group, and the simulated machine splits only at the slots of its keys.
         Hold::Failure => {
@@ -63,8 +64,8 @@ pub(crate) fn why_pending(world: &World, catalog: &Catalog) -> Option<String> {
         return Some(wait.to_string());
     }
     let can_spread = !catalog.rules().is_empty() && healthy >= 3 && !has_loss && !has_damage;
-    if let Some((_, own)) = short.iter().find(|(group, _)| **group == CATALOG.0 && can_spread) {
-        return Some(format!("the catalog stays on {own:?}"));
+    if let Some((_, record)) = short.iter().find(|(group, _)| **group == own.0 && can_spread) {
+        return Some(format!("the catalog stays on {record:?}"));
     }
     world.mark("catalog: placement arrived", waits.is_empty());
     None

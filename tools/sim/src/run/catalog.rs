@@ -41,13 +41,15 @@ pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {
     let (end, mut has_paused) = (world.now() + limit, false);
     loop {
         let why = match read_catalog(world)? {
-            Some(catalog) => match why_outdated(world, &catalog).or_else(|| why_pending(world, &catalog)) {
-                Some(why) => why,
-                None => break count_operations(world, &catalog),
-            },
+            Some(catalog) => {
+                match why_outdated(world, &catalog).or_else(|| why_pending(world, CATALOG, &catalog)) {
+                    Some(why) => why,
+                    None => break count_operations(world, &catalog),
+                }
+            }
             None => "it cannot be read".to_owned(),
         };
-        has_paused |= waits(world).iter().flatten().any(|wait| wait.hold == Hold::Failure);
+        has_paused |= waits(world, CATALOG).iter().flatten().any(|wait| wait.hold == Hold::Failure);
         if world.now() >= end + if has_paused { PAUSES_MAX } else { 0 } {
             let what = format!("after {} ms: {why}", limit / MILLISECOND);
             return Err(Violation::new("the catalog comes to match the groups", what).in_group(CATALOG));

@@ -17,6 +17,7 @@ use super::rows::client::{Checked, Client, wait};
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
 use crate::machine::keys::{KEYS, ordered_name};
+use crate::oracle::arrival::why_pending;
 use crate::oracle::convergence::why_group_unsettled;
 use crate::plan::fault::Stop;
 use crate::workload::programs::builtin::LONG;
@@ -52,7 +53,14 @@ pub(super) fn catalog_goes_on(world: &mut World, done: &RecoveryPlan, random: &m
     programs.finally.into_iter().try_for_each(|logic| run_final_check(world, logic))?;
     world.mark("catalog: replaced", !is_held(world, GroupId(CATALOG_GROUPS.start)));
     world.mark("catalog: lost keys served again", has_lost_keys);
+    placement_arrives(world)?;
     check_no_difference(world)
+}
+
+pub(super) fn placement_arrives(world: &mut World) -> CheckResult {
+    until(world, "placement arrives after a recovery", |world, group, catalog| {
+        Ok(why_pending(world, group, catalog))
+    })
 }
 
 /// Returns whether any keys were lost.

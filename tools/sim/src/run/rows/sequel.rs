@@ -20,6 +20,7 @@ use crate::run::catalog::STALL_MAX;
 use crate::run::event_loop::run_for;
 use crate::run::heal::heal;
 use crate::run::liveness::{check_no_difference, run_final_check};
+use crate::run::mending::placement_arrives;
 use crate::workload::programs::builtin::LONG;
 use crate::world::state::World;
 use crate::world::stop::stop_node;
@@ -49,6 +50,9 @@ pub(super) fn go_on(world: &mut World, versions: Versions, random: &mut Random) 
     world.mark("rows: ranges changed afterwards", has_changed);
     std::mem::take(&mut world.programs.finally).into_iter().try_for_each(|it| run_final_check(world, it))?;
     rules::rebuild(world, come_to_rest)?;
+    if world.plan().has_recovery() {
+        placement_arrives(world)?;
+    }
     check_no_difference(world)
 }
 
