@@ -41,3 +41,10 @@ fn node_dropping_appends_for_lack_of_space_gets_no_leaders() {
         );
     }
 }
+
+#[test]
+#[ignore = "long"]
+fn parts_that_outlast_their_transfer_are_refused() {
+    let plan = |seed| Plan { ticks: 3_000, ..Plan::new(Profile::Network, 12 * seed + 8) };
+    cover(0..8, plan, &["snapshot parts refused"]);
+}

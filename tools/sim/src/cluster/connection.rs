@@ -53,6 +53,8 @@ pub(crate) struct SimConnection {
     unread_since: [Option<Nanos>; 2],
     /// Frames were lost, duplicated or reordered, so the connection is reset when the fault ends.
     pub(crate) is_disturbed: bool,
+    /// The latest frame with parts of a snapshot **to** each side, if the run repeats those.
+    pub(super) last_parts: [Option<Vec<u8>>; 2],
     /// The last handshake was refused.
     pub(crate) is_refused: bool,
     /// It is dialled whenever it is closed. Any other is dialled only while it is wanted.
@@ -74,6 +76,7 @@ impl SimConnection {
             bytes: [0; 2],
             unread_since: [None; 2],
             is_disturbed: false,
+            last_parts: [None, None],
             is_refused: false,
             is_kept,
             is_wanted: false,
@@ -111,6 +114,7 @@ impl SimConnection {
         self.is_open = false;
         self.is_disturbed = false;
         self.queues.iter_mut().for_each(VecDeque::clear);
+        self.last_parts = [None, None];
         self.bytes = [0; 2];
         self.unread_since = [None; 2];
     }

@@ -6,7 +6,7 @@
 use logdrive::core::{Event as CoreEvent, LinkId};
 use logdrive::node::{Own, judge};
 use logdrive::wire::history::Meeting;
-use logdrive::wire::{Handshake, Hello, Versions};
+use logdrive::wire::{FrameView, Handshake, Hello, SnapshotVerdict, Versions};
 use logdrive_shard::{NodeId, Random};
 
 use super::connection::{Packet, Route, SimConnection, is_kept, is_standing, parse_own_frame};
@@ -18,7 +18,7 @@ use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, Nanos};
 use crate::counts::{Counts, Tally};
 use crate::plan::fault::LinkTrouble;
-use crate::plan::inputs::Plan;
+use crate::plan::inputs::{Plan, Profile};
 use crate::plan::setup::Setup;
 use crate::random::{RandomPurpose, chance, stream, within};
 use crate::trace::Trace;
@@ -502,6 +502,37 @@ impl Links<'_> {
         let generation = state.generation;
         let (connection, to) = (connection as u32, to as u8);
         self.timeline.put(arrival, WorldEvent::Arrive { connection, generation, to });
+    }
+
+    /// In some of the network profile's runs with configured groups, a snapshot's last parts come again
+    /// after the receiver has the whole file. Other duplicates hardly ever outlast their transfer.
+    pub(crate) fn maybe_repeat_parts(
+        &mut self,
+        connection: usize,
+        to: usize,
+        frame: &[u8],
+        view: &FrameView<'_>,
+    ) {
+        let (plan, shape) = (&self.setup.plan, &self.setup.shape);
+        // Every other seed to which `--all-profiles` gives this profile.
+        let is_chosen = plan.profile == Profile::Network && plan.seed % 12 == 8 && !shape.is_dynamic;
+        if !is_chosen || !shape.has_whims || shape.is_faultless {
+            return;
+        }
+        let last_parts = &mut self.network.connections[connection].last_parts;
+        if view.snapshot_parts().next().is_some() && view.snapshot_offers().next().is_none() {
+            last_parts[to] = Some(frame.to_vec());
+        }
+        if view.snapshot_answers().any(|(_, answer)| answer.verdict == SnapshotVerdict::Here)
+            && let Some(bytes) = last_parts[1 - to].take()
+        {
+            self.send(
+                connection,
+                1 - to,
+                Packet::Frame { bytes, damaged: false, has_verdicts: false },
+                false,
+            );
+        }
     }
 
     /// Sends a frame, subject to the link's faults.

@@ -51,6 +51,7 @@ pub(super) fn send_frames(world: &mut World, at: CoreAt) -> Result<bool, Box<Vio
                 let has_verdicts = view.vote_replies().any(|(_, vote)| !vote.granted)
                     || view.snapshot_answers().next().is_some();
                 world.links().send_frame(connection, to, frame, has_verdicts);
+                world.links().maybe_repeat_parts(connection, to, frame, &view);
             }
         }
     }
