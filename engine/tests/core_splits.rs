@@ -387,7 +387,7 @@ fn survivor_keeps_the_keys_of_a_child_that_it_could_not_store() {
     let mut cluster = Cluster::with_group(dynamic(3));
     cluster.node(3).snapshots.set_capacity(0);
     cluster.must_operate(10, split(11, 5));
-    (0..3).for_each(|_| _ = cluster.put(10, 2));
+    (0..3).for_each(|_| cluster.put(10, 2));
     cluster.run_for(ms(10));
     (1..=2).for_each(|node| cluster.kill(node));
     cluster.run_for(ms(60_000));

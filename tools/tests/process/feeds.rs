@@ -23,8 +23,8 @@ fn server() -> Server {
 /// Group 1 gets all the feeds that fit. In group 2, one exceeds its bound, and one holds more than a move carries.
 fn abandon_feeds(ranges: &RangeClient) {
     let deadline = || now() + patience();
+    let first = retry("the first range", || block_on(ranges.for_key(b"a").group_by(deadline())));
     retry("the split", || {
-        let first = block_on(ranges.for_key(b"a").group_by(deadline()))?;
         block_on(
             first.operate_by(GroupOperation::Split { child: GroupId(2), argument: b"m".into() }, deadline()),
         )
