@@ -9,7 +9,7 @@ use logdrive_shard::{Intent, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::account::Wait;
-use crate::doubt::{DoubtOverview, Heritage};
+use crate::doubt::{DoubtOverview, Heritage, Testimony, mark};
 use crate::operation::{Operation, Outcome};
 use crate::options::Options;
 use crate::record::{GroupRecord, NodeRecord};
@@ -53,6 +53,9 @@ pub(crate) struct Bulletin {
     /// Only while the catalog is in doubt, and has older rules than these.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) heritage: Option<Heritage>,
+    /// Only while the catalog is in doubt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) testimony: Option<Testimony>,
     /// Only from the catalog's leader.
     pub(crate) overview: Option<Overview>,
 }
@@ -102,6 +105,11 @@ pub(crate) enum Underway {
 }
 
 impl GroupReport {
+    /// Its part in a [`Testimony`]. A range that is changing may be on its way to another home.
+    pub(crate) fn mark(&self, group: u64) -> u64 {
+        if self.is_settled { mark(group, &self.record) } else { 0 }
+    }
+
     /// `None` unless this node leads the group. Read `ownership` after `status`.
     pub fn new(status: &GroupStatus, ownership: Option<Ownership>, options: &Options) -> Option<GroupReport> {
         let (raft, members) = (&status.raft, &status.raft.membership);

@@ -1,10 +1,13 @@
 //! Rules across the *lives* of the catalog. A rebuild, a recovery and a restore each begin one.
 //!
 //! A new life may lack the latest rules, so it begins *in doubt*, and its ranges are *held* in the regions where they are. It inherits
-//! the newest rules that any node knows. The doubt ends if all ranges agree with those, or when an operator decides.
+//! the newest rules that any node knows. The doubt ends if every node has given its [`Testimony`] and all ranges agree with
+//! those rules, or when an operator decides.
 
 use serde::{Deserialize, Serialize};
 
+use crate::CATALOG_GROUPS;
+use crate::record::GroupRecord;
 use crate::rule::{Rule, Rules};
 
 /// The catalog's group, and its term without the bits that elections change.
@@ -46,6 +49,26 @@ pub(crate) struct Heritage {
     pub(crate) rules: Vec<Rule>,
 }
 
+/// A node's word that it has looked for rules, and that its bulletin has any that the catalog lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Testimony {
+    pub(crate) life: Life,
+    /// The wrapping sum of the [marks](mark) of the settled ranges that it leads.
+    pub(crate) marks: u64,
+}
+
+/// A hash of where a range is; 0 for other groups. If the index has the same sum as all leaders together, none of it is outdated.
+pub(crate) fn mark(group: u64, record: &GroupRecord) -> u64 {
+    if group >= CATALOG_GROUPS.start || record.range().is_none() {
+        return 0;
+    }
+    let nodes = record.voters.iter().chain(&[0]).chain(&record.copies).map(|node| u64::from(*node));
+    [group].into_iter().chain(nodes).chain([0]).fold(0, |hash: u64, word| {
+        let product = (hash ^ word).wrapping_mul(0xd6e8_feb8_6659_fd93);
+        product ^ (product >> 32)
+    })
+}
+
 /// What the catalog's leader has found out.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -71,6 +94,7 @@ pub struct DoubtOverview {
     pub can_confirm: bool,
     /// The first few reasons. They name no keys.
     pub reasons: Vec<String>,
+    pub(crate) life: Option<Life>,
     pub(crate) source: Option<Source>,
 }
 
@@ -78,6 +102,8 @@ pub struct DoubtOverview {
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Disputes {
     pub(crate) reasons: Vec<String>,
+    /// The wrapping sum of its [marks](mark).
+    pub(crate) marks: u64,
     /// The first group of the next slice.
     pub(crate) next: Option<u64>,
 }

@@ -180,6 +180,8 @@ pub(crate) struct Reporter {
     node: u32,
     policy: Option<Policy>,
     led: BTreeMap<u64, Led>,
+    /// The wrapping sum of their [marks](GroupReport::mark).
+    pub(crate) marks: u64,
     /// When to measure each group.
     due: BTreeSet<(Moment, u64)>,
     /// Groups whose keys or members are to be reported. Operations wait for those, so they go first.
@@ -206,6 +208,7 @@ impl Reporter {
             node,
             policy,
             led: BTreeMap::new(),
+            marks: 0,
             due: BTreeSet::new(),
             changed: BTreeSet::new(),
             drifted: BTreeSet::new(),
@@ -233,7 +236,9 @@ impl Reporter {
             return;
         }
         let before = self.led.remove(&group).inspect(|led| _ = self.due.remove(&(led.due, group)));
+        self.marks = self.marks.wrapping_sub(before.as_ref().map_or(0, |led| led.report.mark(group)));
         let Some((report, sample)) = inspected else { return };
+        self.marks = self.marks.wrapping_add(report.mark(group));
         let kept =
             before.filter(|led| led.report.record.has_range_of(&report.record)).and_then(|led| led.gauge);
         // A merge fills the log with entries that are no load, so the count begins anew with every change.

@@ -89,6 +89,8 @@ fn rules_outlast_a_slip_a_rebuild_a_recovery_and_a_restore() {
     cluster.nodes.iter_mut().for_each(Node::kill);
     restart(&mut cluster, &[0, 1, 2]);
     expect(&cluster, "cluster rebuild-catalog", DONE, "the new catalog has 2 groups");
+    expect(&cluster, "rule list", UNWELL, "nodes [4, 5] have not answered");
+    done(&cluster, "rule confirm");
     assert_eq!(rules(&cluster), set);
     await_voters(&cluster, [1, 2]);
 

@@ -27,7 +27,12 @@ impl Agent {
         };
         let oldest = self.own.leads.range(CATALOG_GROUPS).next().map(|(group, _)| *group);
         // Its successor may still need its rules.
-        let is_needed = self.directory.overview.iter().flat_map(|it| &it.doubt).any(|it| it.source.is_none());
+        let is_needed = self
+            .directory
+            .overview
+            .iter()
+            .flat_map(|it| &it.doubt)
+            .any(|it| it.source.is_none() || self.own.testimony.is_none());
         if let Some(replaced) = oldest.filter(|_| oldest < self.own.catalog && !is_needed) {
             self.operate(Job::Retire, replaced, GroupOperation::Remove);
         }

@@ -47,6 +47,7 @@ impl Agent {
         let misplaced = followed.filter(|first| first.record.voters != own.record.voters || !own.is_settled);
         let target = misplaced.map(|first| node_ids(&first.record.voters));
         let is_indexed = update == Update::default();
+        let command = self.pause_request(catalog).unwrap_or(Command::Update(update));
         let overview = Overview {
             voters: own.record.voters.clone(),
             is_current: is_indexed && own.is_settled && target.is_none(),
@@ -58,7 +59,7 @@ impl Agent {
         self.due = self.due.min(stalls::next_change(now, &stalls)).min(gaps_due);
         self.stalls = stalls;
         if !is_indexed {
-            self.start(Job::Update, |task| Action::Propose(task, group, Command::Update(update).encode()));
+            self.start(Job::Update, |task| Action::Propose(task, group, command.encode()));
         }
         if let Some(voters) = target {
             self.operate(Job::Follow, group.0, GroupOperation::Move { voters });

@@ -10,7 +10,7 @@ use super::calls::{Results, read};
 use super::host::Host;
 use crate::CATALOG_GROUPS;
 use crate::agent::Agent;
-use crate::doubt::{Disputes, Heritage};
+use crate::doubt::{Disputes, Heritage, Life};
 use crate::query::{Excerpt, Query};
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -19,7 +19,9 @@ const SLICE_PAUSE: Duration = Duration::from_millis(20);
 struct Found {
     began: Moment,
     heritage: Option<Heritage>,
-    reasons: Option<Vec<String>>,
+    /// The life that has asked, unless a replica could not be read.
+    life: Option<Life>,
+    disputes: Option<Disputes>,
 }
 
 pub(super) struct Inquiry {
@@ -33,42 +35,50 @@ impl Inquiry {
         Inquiry { due: Moment(0), found: Results::new() }
     }
 
-    pub(super) fn poll(&mut self, host: &Rc<dyn Host>, agent: &mut Agent) {
-        for Found { began, heritage, reasons } in self.found.take() {
+    /// `marks` are those of the key ranges that this node leads.
+    pub(super) fn poll(&mut self, host: &Rc<dyn Host>, agent: &mut Agent, marks: u64) {
+        for Found { began, heritage, life, disputes } in self.found.take() {
             self.due = host.now().after(INTERVAL);
             heritage.into_iter().for_each(|heritage| agent.on_heritage(heritage));
-            reasons.into_iter().for_each(|reasons| agent.on_disputes(began, reasons));
+            life.into_iter().for_each(|life| agent.testify(life, marks));
+            disputes.into_iter().for_each(|disputes| agent.on_disputes(began, disputes));
         }
         let directory = agent.directory();
-        let is_due =
-            directory.overview.as_ref().is_some_and(|it| it.doubt.is_some()) && self.due <= host.now();
-        let Some(catalog) = directory.catalog.filter(|_| is_due) else { return };
-        let (own, leads, began) = (host.clone(), agent.led_catalog().is_some(), host.now());
+        let doubt = directory.overview.as_ref().and_then(|it| it.doubt.as_ref());
+        let Some((catalog, doubt)) = directory.catalog.zip(doubt).filter(|_| self.due <= host.now()) else {
+            return;
+        };
+        let (own, leads, began, life) = (host.clone(), agent.led_catalog().is_some(), host.now(), doubt.life);
         self.due = Moment::NEVER;
         self.found.spawn(&**host, async move {
-            let reasons = if leads { disputes(&*own, catalog).await } else { None };
-            Found { began, reasons, heritage: heritage(&*own, catalog).await }
+            let disputes = if leads { disputes(&*own, catalog).await } else { None };
+            let (heritage, is_sure) = heritage(&*own, catalog).await;
+            Found { began, heritage, life: life.filter(|_| is_sure), disputes }
         });
     }
 }
 
-async fn heritage(host: &dyn Host, successor: u64) -> Option<Heritage> {
+/// Also returns whether all later replicas could be read.
+async fn heritage(host: &dyn Host, successor: u64) -> (Option<Heritage>, bool) {
+    let mut is_sure = true;
     for group in (CATALOG_GROUPS.start..successor).rev().filter(|group| host.has_replica(GroupId(*group))) {
         let excerpt: Option<Excerpt> = ask(host, group, Query::Excerpt).await;
+        is_sure &= excerpt.is_some();
         if let Some(heritage) = excerpt.and_then(|excerpt| excerpt.catalog.heritage(group)) {
-            return Some(heritage);
+            return (Some(heritage), is_sure);
         }
     }
-    None
+    (None, is_sure)
 }
 
 /// Stops at the first slice that has any.
-async fn disputes(host: &dyn Host, catalog: u64) -> Option<Vec<String>> {
-    let mut first = 0;
+async fn disputes(host: &dyn Host, catalog: u64) -> Option<Disputes> {
+    let (mut first, mut marks) = (0, 0);
     loop {
-        let Disputes { reasons, next } = ask(host, catalog, Query::Disputes(first)).await?;
-        let Some(next) = next.filter(|_| reasons.is_empty()) else { return Some(reasons) };
-        first = next;
+        let mut found: Disputes = ask(host, catalog, Query::Disputes(first)).await?;
+        found.marks = found.marks.wrapping_add(marks);
+        let Some(next) = found.next.filter(|_| found.reasons.is_empty()) else { return Some(found) };
+        (first, marks) = (next, found.marks);
         host.sleep(SLICE_PAUSE).await;
     }
 }

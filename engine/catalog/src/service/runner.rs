@@ -120,7 +120,7 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
         runner.collect();
         runner.watch_nodes();
         runner.watch_catalog().await;
-        inquiry.poll(&runner.host, &mut runner.agent);
+        inquiry.poll(&runner.host, &mut runner.agent, runner.ranges.reporter.marks);
         let plans = runner.shared.options.patience().is_some() && runner.host.level() >= levels::KEY_RANGES;
         has_work = (runner.reports() || plans || runner.ranges.has_schedule())
             && runner.ranges.poll(&mut runner.agent);

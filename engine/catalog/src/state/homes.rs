@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Catalog;
 use crate::CATALOG_GROUPS;
-use crate::doubt::Disputes;
+use crate::doubt::{Disputes, mark};
 use crate::operation::{Change, Operation};
 use crate::record::GroupRecord;
 use crate::rule::{Rule, RuleEffect, RuleMove};
@@ -87,7 +87,7 @@ impl Catalog {
 
     /// Why the rules in doubt cannot be trusted, as far as the groups from `first` on show.
     pub(crate) fn disputes(&self, first: u64) -> Disputes {
-        let only = |reason: &str| Disputes { reasons: vec![reason.to_owned()], next: None };
+        let only = |reason: &str| Disputes { reasons: vec![reason.to_owned()], ..Disputes::default() };
         let Some(doubt) = self.custody.doubt.as_ref().filter(|doubt| doubt.source.is_some()) else {
             return only("the catalog was rebuilt, and does not know which rules the old one had");
         };
@@ -102,10 +102,16 @@ impl Catalog {
         let new =
             BTreeSet::from_iter(self.operations.iter().filter(is_reclaim).filter_map(|it| it.new_group));
         let mut groups = self.groups.range(first.min(CATALOG_GROUPS.start)..CATALOG_GROUPS.start);
+        let marks =
+            groups.clone().take(EXAMINED_MAX).map(|(id, it)| mark(*id, it)).fold(0, u64::wrapping_add);
         let held =
             groups.by_ref().take(EXAMINED_MAX).filter(|(id, it)| self.is_held(it) && !new.contains(id));
         let reasons = held.filter_map(|(id, record)| Some(format!("group {id} {}", self.dispute(record)?)));
-        Disputes { reasons: reasons.take(REASONS_MAX).collect(), next: groups.next().map(|(id, _)| *id) }
+        Disputes {
+            reasons: reasons.take(REASONS_MAX).collect(),
+            marks,
+            next: groups.next().map(|(id, _)| *id),
+        }
     }
 
     /// What suggests that another rule has placed a group.

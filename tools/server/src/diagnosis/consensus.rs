@@ -36,14 +36,17 @@ fn left_out(cluster: &Cluster) -> Option<Finding> {
 }
 
 fn paused(cluster: &Cluster) -> Option<Finding> {
-    cluster.reports().filter_map(|report| report.placement.as_ref()).find(|overview| overview.is_paused)?;
+    let overview = cluster
+        .reports()
+        .filter_map(|report| report.placement.as_ref())
+        .find(|overview| overview.is_paused)?;
     let evidence =
         vec!["the cluster splits, merges and moves no group by itself, and replaces no lost node".to_owned()];
     Note.finding(
         "placement_paused",
         "Automatic placement is paused",
         evidence,
-        format!("Run {}.", cluster.command("rebalance --unpause")),
+        super::waits::unpause(overview, &cluster.command("rebalance --unpause")),
     )
 }
 

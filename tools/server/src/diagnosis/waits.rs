@@ -76,6 +76,14 @@ pub fn remedies<'a>(
     Vec::from_iter(all).join(" ")
 }
 
+/// Below feature level 8, a recovery pauses a catalog whose rules may be outdated.
+pub(super) fn unpause(overview: &Overview, command: &str) -> String {
+    match overview.nodes.values().any(|node| node.record.region.is_some()) {
+        true => format!("After a recovery, first set any rules that are wrong or missing. Run {command}."),
+        false => format!("Run {command}."),
+    }
+}
+
 fn remedy(overview: &Overview, wait: &Wait, command: &dyn Fn(&str) -> String) -> String {
     let nodes = Vec::from_iter(wait.nodes.iter().copied());
     let is_draining = |node: &&u32| overview.nodes.get(node).is_some_and(|it| it.is_up && it.record.draining);
@@ -102,7 +110,7 @@ fn remedy(overview: &Overview, wait: &Wait, command: &dyn Fn(&str) -> String) ->
             format!("Give all keys their rules again with {}.", command("rule set"))
         }
         Hold::Doubt => format!("Check the rules, and run {}.", command("rule confirm")),
-        Hold::Paused => format!("Run {}.", command("rebalance --unpause")),
+        Hold::Paused => unpause(overview, &command("rebalance --unpause")),
         Hold::NoKey => "One hash slot or partition cannot split, nor can keys that share their first 240 bytes. Spread the data over more of \
                         them, or raise the limit in `[ranges]`.".to_owned(),
         Hold::OneEnd => "To spread ascending keys, begin each with a hash or a bucket's number.".to_owned(),

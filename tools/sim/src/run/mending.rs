@@ -6,7 +6,7 @@ use std::time::Duration;
 use logdrive::api::{Caller, GroupOperation, ReadPolicy, Request};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership, SLOTS};
 use logdrive::maintenance::{RecoverOptions, RecoveryPlan};
-use logdrive_catalog::{CATALOG_GROUPS, Catalog, Change, Command, Host};
+use logdrive_catalog::{CATALOG_GROUPS, Catalog, Change, Command, Hold, Host};
 use logdrive_shard::{GroupId, Random};
 
 use super::aftermath::{LOCAL_READ, ask, is_held, keys_of};
@@ -17,7 +17,7 @@ use super::rows::client::{Checked, Client, wait};
 use crate::check::{CheckResult, Violation, ensure};
 use crate::clock::{MILLISECOND, SECOND};
 use crate::machine::keys::{KEYS, ordered_name};
-use crate::oracle::arrival::why_pending;
+use crate::oracle::arrival::{waits, why_pending};
 use crate::oracle::convergence::why_group_unsettled;
 use crate::plan::fault::Stop;
 use crate::workload::programs::builtin::LONG;
@@ -59,6 +59,13 @@ pub(super) fn catalog_goes_on(world: &mut World, done: &RecoveryPlan, random: &m
 
 pub(super) fn placement_arrives(world: &mut World) -> CheckResult {
     until(world, "placement arrives after a recovery", |world, group, catalog| {
+        // At level 7, a recovered catalog with regions waits for the operator.
+        if waits(world, group).iter().flatten().any(|wait| wait.hold == Hold::Paused) {
+            let mut request = catalog.request(world.now());
+            request.is_paused = Some(false);
+            call(world, group, Request::write(Command::Request(request).encode()))?;
+            return Ok(Some("placement is paused".to_owned()));
+        }
         Ok(why_pending(world, group, catalog))
     })
 }

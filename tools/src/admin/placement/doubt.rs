@@ -19,6 +19,13 @@ pub(super) fn aftermath(catalog: &Catalog, overview: &Overview, common: &CommonA
             common.command("rule set")
         );
     }
+    if overview.is_paused && nodes.values().any(|node| node.region.is_some()) {
+        text += &format!(
+            "automatic placement is paused, repairs included. A recovered catalog may lack the latest rules: check {}, set any that are wrong or missing with --wait 0, then run {}\n",
+            common.command("rule list"),
+            common.command("rebalance --unpause")
+        );
+    }
     text + &doubt_text(overview, common)
 }
 
