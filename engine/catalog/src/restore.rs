@@ -42,7 +42,7 @@ pub enum RestoreRulesError {
 }
 
 /// Prepares `options` for a [restore](logdrive::runtime::restore) that keeps the rules, and returns whether the backup has any to keep.
-/// `regions` has the region of each new node, and must be the same on all of them.
+/// `regions` has the region of each new node, and must be the same on all of them. Give an empty name for one that is unknown.
 ///
 /// A range gets its voters in the home that its rule names. If no node is there, or the rule is in doubt, it goes to regions that had it.
 pub fn restore_rules(

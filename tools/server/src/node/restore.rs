@@ -1,5 +1,6 @@
 //! `restore`: creates the data directory of one node of a new cluster from a backup.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use logdrive::maintenance::archive::Reader;
@@ -110,7 +111,8 @@ fn place_by_rules(args: &Args, config: &NodeConfig, options: &mut RestoreOptions
     let regions = &config.monitoring.regions;
     // Each node would then come to another layout.
     let knows_only_own = config.engine.nodes.len() > 1 && regions.keys().eq([&config.engine.node.0]);
-    match restore_rules(&args.dir, regions, options) {
+    let all = with_unknown(regions, config.engine.nodes.iter().map(|listed| listed.node.0));
+    match restore_rules(&args.dir, &all, options) {
         Err(RestoreRulesError::Archive(error)) => Err(backups::failure(error)),
         Ok(true) | Err(RestoreRulesError::NoHome { .. }) if regions.is_empty() => {
             options.system_entry = Some(logdrive_catalog::Command::Restored.encode());
@@ -121,8 +123,16 @@ fn place_by_rules(args: &Args, config: &NodeConfig, options: &mut RestoreOptions
         Ok(true) | Err(RestoreRulesError::NoHome { .. }) if knows_only_own => refuse(
             "the backup has rules, so the configuration needs the `region` of each node under [[nodes]]",
         ),
+        Err(RestoreRulesError::NoCatalog) if all.len() > regions.len() => refuse(
+            "the backup lacks the catalog, so all nodes must be in one region: name the `region` of each under [[nodes]]",
+        ),
         result => result.or_else(|error| refuse(&error.to_string())),
     }
+}
+
+/// A node whose region the file does not name may be anywhere, so it gets one that no rule can name.
+fn with_unknown(regions: &BTreeMap<u32, String>, nodes: impl Iterator<Item = u32>) -> BTreeMap<u32, String> {
+    nodes.map(|node| (node, regions.get(&node).cloned().unwrap_or_default())).collect()
 }
 
 /// Refuses another program's backup. The restore reports one that cannot be read.
@@ -133,4 +143,18 @@ fn check_program(args: &Args, config: &NodeConfig) -> Result<(), Failure> {
         let what = format!("backup {} in {} {mismatch}", reader.info().number, args.dir.display());
         Failure::with_help(Exit::Refused, what, "")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_without_a_named_region_count_as_elsewhere() {
+        for (named, expected) in [(0, 1), (1, 2), (2, 2), (3, 1)] {
+            let regions = (1..=named).map(|node| (node, "eu".to_owned())).collect();
+            let distinct = std::collections::BTreeSet::from_iter(with_unknown(&regions, 1..=3).into_values());
+            assert_eq!(distinct.len(), expected);
+        }
+    }
 }
