@@ -308,6 +308,7 @@ impl Agent {
             Some(_) => bytes,
             None => u64::MAX,
         };
+        self.own.was_full |= bytes == 0 && self.options.region.is_some() && self.options.policy.is_none();
         if self.own.room_bytes.map_or(bytes < u64::MAX, |known| known.abs_diff(bytes) > known / 16) {
             (self.own.room_bytes, self.due) = (Some(bytes), Moment(0));
         }
@@ -327,6 +328,7 @@ impl Agent {
         Conditions {
             down: self.nodes.keys().copied().filter(|node| self.is_down(*node)).collect(),
             room: up.clone().filter_map(|(node, bulletin)| Some((node, bulletin.room_bytes?))).collect(),
+            once_full: up.clone().filter(|(_, bulletin)| bulletin.was_full).map(|(node, _)| node).collect(),
             followers: up
                 .filter(|(_, bulletin)| bulletin.refuses_leaders || Some(bulletin.priority) < highest)
                 .map(|(node, _)| node)

@@ -67,8 +67,8 @@ pub(super) fn even_counts(draft: &mut Draft<'_>, group: u64, record: &GroupRecor
     let pairs = members.flat_map(|(from, giver)| {
         draft.hosts.iter().map(move |(to, taker)| (cost(giver, -1) - cost(taker, 1), *from, *to))
     });
-    // Only a node that has been full reports room without a figure. What it has just given away would fill it again.
-    let was_full = |node: u32| draft.situation.room.get(&node) == Some(&u64::MAX);
+    // Sizes are unknown, so what a full node has given away could fill it again.
+    let was_full = |node: u32| draft.situation.once_full.contains(&node);
     let (_, from, to) = pairs
         .filter(|&(gain, from, to)| {
             gain > 0.0 && !was_full(to) && may_replace(draft, group, record, from, to)

@@ -7,13 +7,14 @@ use logdrive_shard::{Moment, Random};
 use logdrive_testkit_base::sweep::sweep;
 
 use super::{Conditions, Schedule, Situation, round};
+use crate::agent::{Agent, Peer};
 use crate::command::{Command, Update};
 use crate::keys::{Key, Keys};
 use crate::operation::{Change, Operation, Outcome, Phase};
 use crate::policy::Policy;
 use crate::record::{GroupRecord, NodeRecord};
 use crate::state::Catalog;
-use crate::{CATALOG_GROUPS, Request, Rule};
+use crate::{CATALOG_GROUPS, Options, Request, Rule};
 
 const GROUPS: u64 = 36;
 /// In ticks of one second.
@@ -313,8 +314,15 @@ fn balance_by_number_does_not_fill_a_relieved_node_again() {
     world.update(Update { nodes: (1..=4).map(|id| (id, Some(node.clone()))).collect(), ..Update::default() });
     let request = Request { rules: vec![Rule::for_keys(&[], None, &["a"])], ..world.catalog.request(1) };
     world.catalog.execute(Command::Request(request)).unwrap();
-    let mut situation = Situation { only_replaces: true, ..Situation::default() };
-    assert!(!round(&world.catalog, &situation).steps.is_empty());
-    situation.room.insert(4, u64::MAX);
-    assert!(round(&world.catalog, &situation).steps.is_empty());
+    for replace_after in [None, Some(Duration::from_secs(60))] {
+        let mut agent =
+            Agent::new(Options { node: 4, region: node.region.clone(), replace_after, ..Options::default() });
+        agent.set_nodes([(4, Peer::new("", true))].into());
+        for (room, is_filled) in [(1 << 40, true), (0, false), (1 << 40, false)] {
+            agent.set_room(room);
+            let mut schedule = Schedule::new(None, Duration::MAX, 1);
+            let situation = schedule.poll(Moment(0), agent.node_conditions()).unwrap();
+            assert_eq!(!round(&world.catalog, situation).steps.is_empty(), is_filled);
+        }
+    }
 }

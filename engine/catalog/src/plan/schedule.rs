@@ -25,6 +25,7 @@ const AVOIDED_MAX: usize = 4096;
 pub(crate) struct Conditions {
     pub(crate) down: BTreeSet<u32>,
     pub(crate) room: BTreeMap<u32, u64>,
+    pub(crate) once_full: BTreeSet<u32>,
     pub(crate) followers: BTreeSet<u32>,
     pub(crate) stalled: BTreeSet<u64>,
     pub(crate) has_level_8: bool,
@@ -169,7 +170,7 @@ impl Schedule {
     pub(crate) fn poll(
         &mut self,
         now: Moment,
-        Conditions { down, room, followers, stalled, has_level_8 }: Conditions,
+        Conditions { down, room, once_full, followers, stalled, has_level_8 }: Conditions,
     ) -> Option<&Situation> {
         if self.is_outage {
             self.down_since.clear();
@@ -207,6 +208,7 @@ impl Schedule {
             stalled,
             has_level_8,
             room,
+            once_full,
             avoided,
             policy: self.situation.policy.clone(),
             ..self.situation
