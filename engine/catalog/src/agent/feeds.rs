@@ -6,6 +6,7 @@ use std::sync::Arc;
 use logdrive::api::Error;
 use logdrive_shard::GroupId;
 
+use crate::bulletin::Overview;
 use crate::operation::{Operation, Outcome};
 
 /// Groups that this node leads, each with the feed that its move waits for.
@@ -42,6 +43,14 @@ impl HeldMoves {
     }
 }
 
+impl Overview {
+    /// Whether a feed stalls any operation.
+    #[doc(hidden)]
+    pub fn waits_for_feed(&self) -> bool {
+        self.stalls.values().any(|why| why.starts_with("feed \""))
+    }
+}
+
 fn reason(name: &str) -> String {
     format!(
         "feed {name:?} holds changes that the move would drop: let it catch up, or end it with `logdrive feed release`"
@@ -51,6 +60,14 @@ fn reason(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn overview_tells_a_feed_from_other_stalls() {
+        let with = |why: String| Overview { stalls: [(1, why)].into(), ..Overview::default() };
+        assert!(
+            with(reason("index")).waits_for_feed() && !with("node 1 is down".to_owned()).waits_for_feed()
+        );
+    }
 
     #[test]
     fn failure_names_the_feed_after_the_wait_has_ended() {

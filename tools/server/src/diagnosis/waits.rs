@@ -105,6 +105,9 @@ fn remedy(overview: &Overview, wait: &Wait, command: &dyn Fn(&str) -> String) ->
             ),
             None => "Add a node to the region or zone that lacks one, or give one there more room.".to_owned(),
         },
+        Hold::Operation if wait.lack == Lack::Voters && overview.waits_for_feed() => {
+            format!("A feed holds up other moves. Put the repair first with {}.", command("rebalance"))
+        }
         Hold::Command => format!("Run {}.", command("rebalance")),
         Hold::Doubt if overview.doubt.as_ref().is_some_and(|doubt| !doubt.can_confirm) => {
             format!("Give all keys their rules again with {}.", command("rule set"))

@@ -1,12 +1,12 @@
 //! `logdrive rebalance`: plans the moves to an even cluster, and hands them to the catalog.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use logdrive_catalog::{
-    CATALOG_GROUPS, CatalogService, Change, Command, GroupRecord, Move, Operation, Phase, Plan, Reply,
-    Request, Wait, plan,
+    CATALOG_GROUPS, Catalog, CatalogService, Change, Command, GroupRecord, Move, Operation, Phase, Plan,
+    Reply, Request, Wait, plan,
 };
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::output;
@@ -24,6 +24,8 @@ use crate::admin::cluster::Deadline;
 const SHOWN_MAX: usize = 20;
 /// Roughly how many rounds of the catalog the move of an empty group takes.
 const ROUNDS_PER_MOVE: u32 = 6;
+/// How long a repair waits for the moves that it has called off.
+const STOP_WAIT_S: u32 = 60;
 
 /// Arguments of `rebalance`.
 #[derive(Debug, clap::Args)]
@@ -89,18 +91,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     if args.pause || args.unpause {
         return pause(client, args.pause, common);
     }
-    let mut moving = moving(&client);
     if args.stop {
-        let is_queued = |operation: &&Operation| {
-            matches!(
-                (&operation.change, &operation.phase),
-                (Change::Split { .. } | Change::Merge { .. }, Phase::Queued)
-            )
-        };
-        moving.extend(client.catalog.under_way().filter(is_queued).cloned());
-        let reply = client.ask::<Reply>(&["CATALOG", "STOP"]).map_err(|failed| admin_failure(&failed))?;
-        reply.map_err(|refusal| refused(&refusal))?;
-        let stopped = client.follow(moving, *wait, |_| {})?;
+        let stopped = stop(&mut client, *wait)?;
         print_operations(&stopped, common)?;
         return Ok(if *wait == 0 || stopped.iter().all(Operation::has_ended) {
             Exit::Done
@@ -108,13 +100,73 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
             Exit::TimedOut
         });
     }
+    make_way(&mut client, &args.options)?;
     if args.resume {
+        let moving = moving(&client);
         let followed = client.follow(moving, *wait, progress(common))?;
         if !followed.iter().all(Operation::has_ended) {
             return print_operations(&followed, common).map(|()| Exit::TimedOut);
         }
     }
     rebalance(client, &args.options, *wait, common)
+}
+
+fn stop(client: &mut CatalogClient, wait_s: u32) -> Result<Vec<Operation>, Failure> {
+    let mut moving = moving(client);
+    let is_queued = |operation: &&Operation| {
+        matches!(
+            (&operation.change, &operation.phase),
+            (Change::Split { .. } | Change::Merge { .. }, Phase::Queued)
+        )
+    };
+    moving.extend(client.catalog.under_way().filter(is_queued).cloned());
+    let reply = client.ask::<Reply>(&["CATALOG", "STOP"]).map_err(|failed| admin_failure(&failed))?;
+    reply.map_err(|refusal| refused(&refusal))?;
+    client.follow(moving, wait_s, |_| {})
+}
+
+/// Calls off another command's moves if a feed holds them up, and this command has a repair to make.
+fn make_way(client: &mut CatalogClient, options: &PlanOptions) -> Result<(), Failure> {
+    let is_held = client.overview.waits_for_feed();
+    if options.dry_run || !is_held || moving(client).iter().all(|it| it.reason.is_some()) {
+        return Ok(());
+    }
+    // Nothing is called off for a plan that cannot be made.
+    let request = request_for(client, options)?;
+    let Ok((Report { plan, .. }, _)) = prepare(client, &request, options) else { return Ok(()) };
+    let (catalog, down, replicas) = (&client.catalog, client.goal().down, client.catalog.replicas());
+    let is_given_up = |node: &u32| options.drain.contains(node) && down.contains(node);
+    let drained =
+        catalog.groups.iter().filter(|(_, it)| it.voters.iter().any(is_given_up)).map(|(id, _)| *id);
+    let mut groups =
+        plan.moves.iter().map(|planned| planned.group).chain(plan.busy.iter().copied()).chain(drained);
+    if groups.any(|group| awaits_repair(catalog, &down, replicas, group)) {
+        output::note("a feed holds up the moves under way: calling them off, so that the repair goes first");
+        stop(client, STOP_WAIT_S)?.iter().for_each(output::note);
+    }
+    Ok(())
+}
+
+/// Whether a group lacks a living voter, and no running move gives it one.
+fn awaits_repair(catalog: &Catalog, down: &BTreeSet<u32>, replicas: u8, group: u64) -> bool {
+    let up = |voters: &[u32]| {
+        voters.iter().filter(|it| catalog.nodes.contains_key(it) && !down.contains(it)).count()
+    };
+    let Some(GroupRecord { voters, .. }) = catalog.groups.get(&group) else { return false };
+    let repairs = |it: &Operation| match &it.change {
+        Change::Move { group: of, voters: to } => {
+            *of == group && it.phase == Phase::Running && up(to) > up(voters)
+        }
+        _ => false,
+    };
+    up(voters) < voters.len().max(replicas.into()) && !catalog.under_way().any(repairs)
+}
+
+fn request_for(client: &CatalogClient, options: &PlanOptions) -> Result<Request, Failure> {
+    let mut request = client.request()?;
+    (request.replicas, request.moves_max) = (options.replicas, options.moves);
+    request.draining.extend(options.drain.iter().map(|node| (*node, true)));
+    Ok(request)
 }
 
 fn pause(mut client: CatalogClient, is_paused: bool, common: &CommonArgs) -> Result<Exit, Failure> {
@@ -144,12 +196,10 @@ fn pause(mut client: CatalogClient, is_paused: bool, common: &CommonArgs) -> Res
 
 /// `logdrive node drain --replicas`.
 pub(crate) fn drain(node: u32, wait_s: u32, common: &CommonArgs) -> Result<Exit, Failure> {
-    rebalance(
-        CatalogClient::open(common)?,
-        &PlanOptions { drain: vec![node], ..PlanOptions::default() },
-        wait_s,
-        common,
-    )
+    let mut client = CatalogClient::open(common)?;
+    let options = PlanOptions { drain: vec![node], ..PlanOptions::default() };
+    make_way(&mut client, &options)?;
+    rebalance(client, &options, wait_s, common)
 }
 
 fn rebalance(
@@ -159,8 +209,7 @@ fn rebalance(
     common: &CommonArgs,
 ) -> Result<Exit, Failure> {
     if let Some(first) = moving(&client).iter().find(|operation| operation.reason.is_none()) {
-        let help =
-            "wait for them with `logdrive rebalance --resume`, or end them with `logdrive rebalance --stop`";
+        let help = "wait for them with `logdrive rebalance --resume`, or end them with `logdrive rebalance --stop` and repeat this command";
         return Err(Failure::with_help(
             Exit::Mismatch,
             format!("another command's moves are under way ({first})"),
@@ -168,9 +217,7 @@ fn rebalance(
         ));
     }
     super::doubt::doubt_text(&client.overview, common).lines().for_each(output::note);
-    let mut request = client.request()?;
-    (request.replicas, request.moves_max) = (options.replicas, options.moves);
-    request.draining.extend(options.drain.iter().map(|node| (*node, true)));
+    let mut request = request_for(&client, options)?;
     let (mut report, sizes) = prepare(&mut client, &request, options)?;
     let deadline = Deadline::after(Duration::from_secs(wait_s.into()));
     if !common.json {
@@ -354,5 +401,26 @@ impl Report {
             );
         }
         text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_repair_that_is_not_running_displaces_moves() {
+        let (mut catalog, mut record) = (Catalog::default(), GroupRecord::default());
+        record.voters = vec![1, 2, 3];
+        catalog.nodes.extend((1..=4).map(|node| (node, logdrive_catalog::NodeRecord::default())));
+        catalog.groups.extend((1..=3).map(|group| (group, record.clone())));
+        let mut request = catalog.request(1);
+        request.moves_max = Some(1);
+        request.changes.extend((1..=2).map(|group| Change::Move { group, voters: vec![1, 2, 4] }));
+        catalog.execute(Command::Request(request)).unwrap();
+        let waiting = |down: BTreeSet<u32>| [1, 2, 3].map(|group| awaits_repair(&catalog, &down, 3, group));
+        assert_eq!(waiting([].into()), [false; 3]);
+        assert_eq!(waiting([3].into()), [false, true, true]);
+        assert_eq!(waiting([1].into()), [true; 3]);
     }
 }
