@@ -24,7 +24,7 @@ use crate::{lock, to_json};
 /// With more spans, neighbours share the higher floor.
 const SPANS_MAX: usize = 1024;
 /// A recovery or a restore leaps further than this, and no log does by its entries.
-const LEAP_MIN: u64 = 1 << 38;
+pub(super) const LEAP_MIN: u64 = 1 << 38;
 /// Two recoveries from one log start at a random distance from each other, so a much smaller one counts if the history has changed.
 const STEP_MAX: u64 = 1 << 30;
 const PREFIX: &str = "p1.";

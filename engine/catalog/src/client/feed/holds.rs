@@ -84,7 +84,7 @@ impl Cursor {
     }
 
     /// Moves holds. A group that is gone needs none, and if its changes are missed, reading says so.
-    async fn advance(&self, holds: Vec<(Part, Option<NodeId>)>, deadline: Instant) -> Failures {
+    pub(super) async fn advance(&self, holds: Vec<(Part, Option<NodeId>)>, deadline: Instant) -> Failures {
         let FeedOptions { name, held_bytes_max, .. } = &self.options;
         if *held_bytes_max == 0 {
             return Failures::new();

@@ -61,7 +61,8 @@ impl RangeClient {
     /// If it cannot begin, it spends the last quarter of its time, or five seconds, on releasing the holds that it has taken. Dropping the
     /// future leaves them to [`RangeClient::release_feed_by`].
     ///
-    /// A range may reach beyond the span, so `filter` gets each payload and the span, and says whether to deliver it.
+    /// A range may reach beyond the span, so `filter` gets each payload and the span, and says whether to deliver it. If not, it is asked
+    /// about the keys below and above the span. A write that it accepts there counts as outside the span, and needs no acknowledgement.
     pub async fn feed_by(
         &self,
         options: FeedOptions,
@@ -99,15 +100,16 @@ impl RangeClient {
 
 impl Feed {
     /// Waits for the next write. Dropping the future loses nothing. After an error, another call tries the same position again, and goes
-    /// on with the other ranges. From feature level 8, a resumed feed of some keys first needs the leader of its first key.
+    /// on with the other ranges.
     ///
     /// While every write that it has returned is acknowledged, it advances the holds over writes outside the span, from feature level 8 on.
     #[allow(clippy::should_implement_trait, reason = "it is asynchronous")]
     pub async fn next(&mut self) -> Result<FeedChange, FeedError> {
         loop {
             let progress = self.state.finish().await?;
+            let needs_bookmark = progress.needs_bookmark;
             let change = poll_fn(|context| {
-                if progress.needs_bookmark {
+                if progress.needs_bookmark && !progress.has_looked {
                     return Poll::Ready(None);
                 }
                 let Cursor { client, filter, parts, .. } = &mut progress.cursor;
@@ -117,8 +119,9 @@ impl Feed {
                 }
             });
             match change.await {
+                Some(Err(failure)) if needs_bookmark => self.state.begin_tending(Some(failure)),
                 Some(change) => return change,
-                None => self.state.begin_tending(),
+                None => self.state.begin_tending(None),
             }
         }
     }
@@ -173,12 +176,12 @@ impl State {
         }
     }
 
-    fn begin_tending(&mut self) {
+    fn begin_tending(&mut self, failure: Option<FeedError>) {
         let token = self.token();
         *self = match std::mem::replace(self, State::Tending(token.clone(), None)) {
             State::Reading(mut progress) => {
                 let work = async move {
-                    let result = progress.tend().await;
+                    let result = progress.tend(failure).await;
                     (progress, result)
                 };
                 State::Tending(token, Some(Mutex::new(Box::pin(work))))

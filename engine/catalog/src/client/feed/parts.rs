@@ -16,7 +16,7 @@ use logdrive::{GroupId, LogIndex, NodeId};
 
 use super::calls::lost;
 use super::token::{FeedToken, Part};
-use super::types::{FeedChange, FeedError, Filter};
+use super::types::{FeedChange, FeedError, Filter, is_elsewhere};
 use crate::client::RangeClient;
 use crate::keys::{Key, Keys};
 use crate::lock;
@@ -37,7 +37,9 @@ pub(super) struct Parts {
     /// As in a token.
     pub(super) readers: BTreeMap<Key, Reader>,
     pub(super) ended: VecDeque<(GroupId, LogIndex)>,
-    /// The index of the last delivered change that is not acknowledged, by the first key of its part.
+    /// The latest groups that the span's keys have left, and where. An earlier token may name them.
+    pub(super) left: VecDeque<(GroupId, LogIndex)>,
+    /// The index of the last write to the span that is read and not acknowledged, by the first key of its part.
     pub(super) unacknowledged: BTreeMap<Key, LogIndex>,
     pub(super) skipped: Skipped,
     polls: Lane,
@@ -125,6 +127,7 @@ impl Parts {
             span,
             readers,
             ended: ended.iter().copied().collect(),
+            left: VecDeque::new(),
             unacknowledged,
             skipped,
             polls,
@@ -139,6 +142,24 @@ impl Parts {
     pub(super) fn at(token: &FeedToken) -> Parts {
         let parts = token.parts.iter().map(|(start, part)| (start.clone(), *part, None)).collect();
         Parts::new(token.span.clone(), parts, &token.ended)
+    }
+
+    /// Goes on at `token`, and remembers what it has read.
+    pub(super) fn skip_to(&mut self, token: &FeedToken) {
+        let old = std::mem::replace(self, Parts::at(token));
+        for (start, reader) in old.readers {
+            self.readers.entry(start).and_modify(|new| new.changed_at = reader.changed_at);
+        }
+        (self.left, self.unacknowledged, self.skipped) = (old.left, old.unacknowledged, old.skipped);
+    }
+
+    pub(super) fn on_left(&mut self, group: GroupId, position: LogIndex) {
+        if !self.left.contains(&(group, position)) {
+            self.left.push_back((group, position));
+        }
+        if self.left.len() > ENDED_MAX {
+            self.left.pop_front();
+        }
     }
 
     pub(super) fn poll_change(
@@ -164,10 +185,7 @@ impl Parts {
             };
             match result {
                 Ok(None) => {}
-                Ok(Some(change)) => {
-                    self.unacknowledged.insert(start, change.index);
-                    return Poll::Ready(Ok(change));
-                }
+                Ok(Some(change)) => return Poll::Ready(Ok(change)),
                 Err(FeedError::Lost { .. }) if self.is_outside(&start) => self.drop_outside(&start),
                 Err(error) => {
                     self.schedule(&start, false);
@@ -286,10 +304,12 @@ impl Parts {
         let at = *part;
         let bytes = 1 + if let Change::Write { payload, .. } = &change { payload.len() as u64 } else { 0 };
         let delivered = match change {
-            Change::Write { index, payload, time, reply, .. }
-                if !is_outside && filter(&payload, &self.span) =>
-            {
-                Some(FeedChange { group: at.group, index, payload, time, reply })
+            Change::Write { index, payload, time, reply, .. } if !is_outside => {
+                let is_wanted = filter(&payload, &self.span);
+                if is_wanted || !is_elsewhere(filter, &payload, &self.span) {
+                    self.unacknowledged.insert(start.clone(), index);
+                }
+                is_wanted.then_some(FeedChange { group: at.group, index, payload, time, reply })
             }
             // A longer argument gives the child the keys of a lost range, and none of this one.
             Change::Split { child, argument, .. } if argument.len() <= KeyRange::BOUND_BYTES_MAX => {
@@ -307,6 +327,9 @@ impl Parts {
     fn on_split(&mut self, start: &Key, at: Part, child: GroupId, key: Key) -> Result<(), FeedError> {
         if key <= *start || self.above(start).is_some_and(|(end, _)| key >= *end) {
             return Err(lost(at));
+        }
+        if key <= self.span.start && !self.is_outside(start) {
+            self.on_left(at.group, at.position);
         }
         self.put(key, Part::new(child, at.position.next()), self.readers.get(start).and_then(|it| it.node));
         Ok(())
@@ -333,6 +356,7 @@ impl Parts {
     fn on_absorbed(&mut self, start: &Key, next: Part) {
         let Some(Reader { part, node, .. }) = self.readers.remove(start) else { return };
         self.skipped.bytes += 1;
+        self.on_left(part.group, part.position);
         self.ended.push_back((part.group, part.position));
         if self.ended.len() > ENDED_MAX {
             self.ended.pop_front();

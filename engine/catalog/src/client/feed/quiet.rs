@@ -5,15 +5,16 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt, stream};
 use logdrive::api::{CallError, Change, Error, Request};
 use logdrive::{LogIndex, levels};
 
 use super::bookmark::Bookmark;
-use super::calls::{PATIENCE, call_by, decode};
+use super::calls::{PATIENCE, RANGES_AT_ONCE, call_by, decode};
 use super::holds::{Cursor, IDLE_ENTRIES_MAX};
-use super::parts::{Parts, Skipped};
+use super::parts::Skipped;
 use super::token::{FeedToken, Part};
-use super::types::FeedError;
+use super::types::{FeedError, is_elsewhere};
 use crate::keys::Keys;
 
 /// How long a few skipped changes may stay held.
@@ -34,7 +35,9 @@ pub(super) struct Progress {
     bookmark: Option<Bookmark>,
     /// It has resumed, and has yet to read its bookmark.
     pub(super) needs_bookmark: bool,
-    /// That has taken it beyond its token.
+    /// It has tried that, and reads on without it.
+    pub(super) has_looked: bool,
+    /// A bookmark has taken it beyond its token.
     pub(super) has_used_bookmark: bool,
     advanced_at: Instant,
     rests_until: Instant,
@@ -49,6 +52,7 @@ impl Progress {
             bookmark: None,
             // Until this node's service runs, the level is 0.
             needs_bookmark: is_resumed && may_skip(&cursor) && !(1..levels::BOOKMARKS).contains(&level),
+            has_looked: false,
             has_used_bookmark: false,
             advanced_at: now,
             rests_until: now,
@@ -61,7 +65,8 @@ impl Progress {
         token: &FeedToken,
         deadline: Instant,
     ) -> Result<(), FeedError> {
-        if self.needs_bookmark {
+        if self.go_to_bookmark(self.cursor.glance(deadline)).await.is_err() {
+            self.raise_holds(token, deadline).await;
             self.go_to_bookmark(deadline).await?;
         }
         if token.has_reached(&self.base) {
@@ -70,12 +75,25 @@ impl Progress {
             unacknowledged.retain(|start, index| token.position_of(start.max(&token.span.start)) <= *index);
         }
         // A hold that went back to discarded entries would keep nothing.
-        let ahead = self.bookmark.as_ref().filter(|it| it.covers(token) && !token.has_reached(&it.to));
-        self.cursor.hold_at(ahead.map_or(token, |bookmark| &bookmark.to), deadline).await?;
+        let ahead =
+            self.bookmark.as_ref().and_then(|it| it.forward(token)).filter(|it| !token.has_reached(it));
+        self.cursor.hold_at(ahead.as_ref().unwrap_or(token), deadline).await?;
         if *token == self.cursor.token() {
+            self.cursor.parts.left.clear();
             self.on_advanced();
         }
         Ok(())
+    }
+
+    /// Moves the holds that are behind `token`, in the ranges that answer. An unread bookmark may have taken others beyond it.
+    async fn raise_holds(&self, token: &FeedToken, deadline: Instant) {
+        let parts = Vec::from_iter(token.parts.iter().map(|it| it.1).filter(|part| !part.is_waiting));
+        let writes = stream::iter(parts).map(|part| async move {
+            if matches!(self.hold_in(part, deadline).await, Ok(Some(hold)) if hold < part.position) {
+                self.cursor.advance(vec![(part, None)], deadline).await;
+            }
+        });
+        writes.buffer_unordered(RANGES_AT_ONCE).count().await;
     }
 
     /// Whether to advance the holds without the consumer.
@@ -91,13 +109,18 @@ impl Progress {
         is_worthwhile && now >= self.rests_until && client.0.service.level() >= levels::BOOKMARKS
     }
 
-    /// Reads the bookmark, or else saves one. The feed can go on without the latter.
-    pub(super) async fn tend(&mut self) -> Result<(), FeedError> {
+    /// Looks for the bookmark, at first and after a read's `failure`, or else saves one.
+    pub(super) async fn tend(&mut self, failure: Option<FeedError>) -> Result<(), FeedError> {
         let began = self.cursor.client.now();
-        if self.needs_bookmark {
-            let result = self.go_to_bookmark(began + PATIENCE).await;
+        if let Some(failure) = failure {
+            let result = self.get_past(failure, began + PATIENCE).await;
             // If the time has run out while nobody polled the feed, it tries again.
             return if self.cursor.client.now() > began + PATIENCE + RETRY_PAUSE { Ok(()) } else { result };
+        }
+        if self.needs_bookmark && !self.has_looked {
+            self.has_looked = true;
+            _ = self.go_to_bookmark(self.cursor.glance(began + PATIENCE)).await;
+            return Ok(());
         }
         let advanced = self.advance(began + PATIENCE).await;
         let now = self.cursor.client.now();
@@ -115,26 +138,53 @@ impl Progress {
         (self.cursor.parts.skipped, self.advanced_at) = (Skipped::default(), self.cursor.client.now());
     }
 
-    async fn go_to_bookmark(&mut self, deadline: Instant) -> Result<(), FeedError> {
-        (self.bookmark, self.needs_bookmark) = (self.cursor.read_bookmark(deadline).await?, false);
-        if let Some(Bookmark { from, to }) = self.bookmark.as_ref().filter(|it| it.covers(&self.base)) {
-            self.has_used_bookmark = !self.base.has_reached(to);
-            (self.base, self.is_acknowledged, self.cursor.parts) = (from.clone(), true, Parts::at(to));
+    /// A read may have failed because a bookmark has let its entries go, or its group. Only the latest one can tell that it is lost.
+    async fn get_past(&mut self, failure: FeedError, deadline: Instant) -> Result<(), FeedError> {
+        let glance = self.cursor.glance(deadline);
+        let has_moved = if let FeedError::Lost { group, position } = failure {
+            let copy = self.cursor.read_copy(Part::new(group, position), glance).await;
+            copy.is_some_and(|copy| self.follow(&copy)) || self.go_to_bookmark(deadline).await?
+        } else {
+            self.go_to_bookmark(glance).await == Ok(true)
+        };
+        if has_moved { Ok(()) } else { Err(failure) }
+    }
+
+    /// Reads and follows the bookmark, unless that is done. Returns whether the cursor has moved.
+    async fn go_to_bookmark(&mut self, deadline: Instant) -> Result<bool, FeedError> {
+        if !self.needs_bookmark {
+            return Ok(false);
         }
-        Ok(())
+        let bookmark = self.cursor.read_bookmark(deadline).await?;
+        let has_moved = bookmark.as_ref().is_some_and(|it| self.follow(it));
+        (self.bookmark, self.needs_bookmark) = (bookmark, false);
+        Ok(has_moved)
+    }
+
+    fn follow(&mut self, bookmark: &Bookmark) -> bool {
+        let token = self.cursor.token();
+        let Some(ahead) = bookmark.forward(&token) else { return false };
+        if ahead != token {
+            self.cursor.parts.skip_to(&ahead);
+        }
+        for &(group, position) in &bookmark.from.ended {
+            self.cursor.parts.on_left(group, position);
+        }
+        let has_moved = !token.has_reached(&ahead);
+        self.has_used_bookmark |= has_moved;
+        has_moved
     }
 
     async fn advance(&mut self, deadline: Instant) -> Result<bool, FeedError> {
+        self.go_to_bookmark(self.cursor.glance(deadline)).await?;
         if !self.is_acknowledged {
             let Some(held) = self.held_before_base(deadline).await? else { return Ok(false) };
-            let earlier = self
-                .bookmark
-                .as_ref()
-                .filter(|it| it.to.has_reached(&held) && self.base.has_reached(&it.from));
-            (self.base, self.is_acknowledged) = (earlier.map_or(held, |it| it.from.clone()), true);
+            self.base = self.bookmark.as_ref().map(|it| it.rewind(&held)).unwrap_or(held);
+            self.is_acknowledged = true;
         }
-        let bookmark = Bookmark { from: self.base.clone(), to: self.cursor.token() };
-        if !bookmark.to.has_reached(&bookmark.from) || !self.cursor.save_bookmark(&bookmark, deadline).await?
+        let bookmark = self.cursor.bookmark_from(&self.base, self.bookmark.as_ref());
+        if !self.cursor.token().has_reached(&self.base)
+            || !self.cursor.save_bookmark(&bookmark, deadline).await?
         {
             return Ok(false);
         }
@@ -147,23 +197,35 @@ impl Progress {
 
     /// Where the holds are, if the feed has no change between there and `base`. The acknowledged token then lies between the two.
     async fn held_before_base(&self, deadline: Instant) -> Result<Option<FeedToken>, FeedError> {
-        let mut held = self.base.clone();
+        let bookmark = self.bookmark.as_ref();
+        let mut held = bookmark.and_then(|it| it.forward(&self.base)).unwrap_or_else(|| self.base.clone());
         for &(group, end) in &held.ended {
-            if self.hold_in(Part::new(group, end), deadline).await?.is_some_and(|hold| hold < end) {
+            if bookmark.is_none_or(|it| !it.to.ended.contains(&(group, end)))
+                && self.hold_in(Part::new(group, end), deadline).await?.is_some_and(|hold| hold < end)
+            {
                 return Ok(None);
             }
         }
-        for (_, part) in &mut held.parts {
-            if !part.is_waiting
-                && let Some(hold) = self.hold_in(*part, deadline).await?
-            {
-                let end = std::mem::replace(&mut part.position, hold);
-                if hold > end || self.has_change(*part, end, deadline).await? {
-                    return Ok(None);
-                }
+        let checks = stream::iter(held.parts.clone()).map(|(start, part)| async move {
+            if part.is_waiting || bookmark.is_some_and(|it| it.to.part_at(&start) == Some(part)) {
+                return Ok(Some(part.position));
             }
+            self.held_before(part, deadline).await
+        });
+        let holds = checks.buffered(RANGES_AT_ONCE).collect::<Vec<_>>().await;
+        for ((_, part), hold) in held.parts.iter_mut().zip(holds) {
+            let Some(hold) = hold? else { return Ok(None) };
+            part.position = hold;
         }
         Ok(Some(held))
+    }
+
+    /// The same for one part.
+    async fn held_before(&self, part: Part, deadline: Instant) -> Result<Option<LogIndex>, FeedError> {
+        let hold = self.hold_in(part, deadline).await?.unwrap_or(part.position);
+        let is_quiet = hold <= part.position
+            && !self.has_change(Part::new(part.group, hold), part.position, deadline).await?;
+        Ok(is_quiet.then_some(hold))
     }
 
     async fn hold_in(&self, part: Part, deadline: Instant) -> Result<Option<LogIndex>, CallError> {
@@ -184,7 +246,9 @@ impl Progress {
             let request = Request::read_changes(at.position, u32::MAX, Duration::ZERO);
             let (_, reply) = decode(at, call_by(&range, request, deadline).await)?;
             let counts = |change: &Change| match change {
-                Change::Write { payload, .. } => filter(payload, &options.span),
+                Change::Write { payload, .. } => {
+                    filter(payload, &options.span) || !is_elsewhere(filter, payload, &options.span)
+                }
                 _ => true,
             };
             if reply.next == at.position || reply.changes.iter().filter(|it| it.index() < end).any(counts) {

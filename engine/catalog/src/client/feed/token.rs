@@ -84,7 +84,16 @@ impl FeedToken {
 
     /// The index of the next change of `key`. It only rises, also through splits and merges.
     pub(super) fn position_of(&self, key: &Key) -> LogIndex {
-        self.parts[self.parts.partition_point(|(start, _)| start <= key) - 1].1.position
+        self.part_of(key).position
+    }
+
+    pub(super) fn part_of(&self, key: &Key) -> Part {
+        self.parts[self.parts.partition_point(|(start, _)| start <= key) - 1].1
+    }
+
+    /// The part that begins at `key`.
+    pub(super) fn part_at(&self, key: &Key) -> Option<Part> {
+        self.parts.binary_search_by(|(start, _)| start.cmp(key)).ok().map(|at| self.parts[at].1)
     }
 
     /// Whether no key of the span is further in `other`.

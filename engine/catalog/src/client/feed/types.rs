@@ -79,6 +79,13 @@ pub enum FeedError {
 
 pub(super) type Filter = Box<dyn Fn(&[u8], &Keys) -> bool + Send + Sync>;
 
+/// Whether a write that `filter` refuses for `span` belongs to other keys. If it is refused for those too, another filter may want it.
+pub(super) fn is_elsewhere(filter: &Filter, payload: &[u8], span: &Keys) -> bool {
+    (!span.start.is_empty()
+        && filter(payload, &Keys { start: Key::default(), end: Some(span.start.clone()) }))
+        || span.end.clone().is_some_and(|start| filter(payload, &Keys { start, end: None }))
+}
+
 pub(super) fn check(name: &str, span: &Keys) -> Result<(), FeedError> {
     let is_valid = (1..=CONSUMER_NAME_BYTES_MAX).contains(&name.len()) && span.contains(&span.start);
     is_valid.then_some(()).ok_or(FeedError::BadOptions)
