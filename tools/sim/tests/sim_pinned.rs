@@ -210,7 +210,7 @@ fn catalog_goes_on_after_a_recovery() {
     reach(&[
         // The survivor has left the lost catalog, and has forgotten it at a restart.
         (
-            "--seed 46 --ticks 1500 --cores 1 --recover --catalog",
+            "--seed 46 --ticks 1500 --cores 1 --recover --catalog --clients 2",
             &["catalog: replaced", "catalog: lost keys served again"],
         ),
         // The survivor knows the catalog's id as that of a removed group.

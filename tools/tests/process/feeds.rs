@@ -50,7 +50,8 @@ fn abandon_feeds(ranges: &RangeClient) {
 fn follow_advice(program: &Program, summary: &str) -> String {
     let report = program.until_exit(5, "doctor --digest-seconds 0", summary);
     let advice = report.split_once(summary).unwrap().1.split_once("`logdrive ").unwrap().1;
-    program.secured.run(0, advice.split_once('`').unwrap().0)
+    // It is quoted for a shell.
+    program.secured.run(0, &advice.split_once('`').unwrap().0.replace('\'', ""))
 }
 
 #[test]
