@@ -118,6 +118,7 @@ pub(super) fn may_replace(draft: &Draft<'_>, group: u64, record: &GroupRecord, g
     // An odd voter may be in any region of its rule, unless that could take the node of a copy.
     let is_odd = |rule: &Rule| {
         entered.is_some_and(|region| rule.voters.contains(region) && !rule.copies.contains(region))
+            && left.is_some_and(|region| rule.voters.contains(region))
             && !catalog.is_held(record)
             && rule.leader.as_ref() != left
             && voters_in(left) >= voters_in(entered)
