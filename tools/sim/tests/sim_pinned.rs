@@ -173,7 +173,7 @@ fn seeds_with_merges_reach_their_cases() {
         ),
         // The catalog begins a slow move between cores just before the last check.
         (
-            "--seed 17988363192084 --profile default --ticks 3000 --dynamic-groups --machine kv --merges --programs --core-moves --regions --catalog --levels 7",
+            "--seed 17988363192084 --profile default --ticks 3000 --dynamic-groups --machine kv --merges --programs --core-moves --regions --catalog --levels 7 --clients 7",
             &["waits for a copy between cores"],
         ),
         // A state cannot be set aside until its node has cut a damaged log.
