@@ -58,14 +58,24 @@ pub(super) fn balance(draft: &mut Draft<'_>, slice: &[Examined<'_>]) -> [bool; 2
 }
 
 /// Without a policy, nothing is measured. The groups that have a rule then spread by their number, as a requested plan spreads the others.
+/// Under a policy, so do copies that are too small for their bytes to count, because they serve reads.
 pub(super) fn even_counts(draft: &mut Draft<'_>, group: u64, record: &GroupRecord) -> Option<()> {
     if !draft.may_move(group, record) {
         return None;
     }
     let cost = |host: &Host, change: i64| (2 * host.replicas + change) as f64 / host.weight();
-    let members = record.members().filter_map(|node| draft.hosts.get_key_value(&node));
+    let is_measured = !draft.situation.only_replaces;
+    let movable = record.members().filter(|node| !is_measured || !record.voters.contains(node));
+    let members = movable.filter_map(|node| draft.hosts.get_key_value(&node));
+    // No step for the bytes takes anything from such a node.
+    let ignored = tolerated_for(&draft.situation.policy, Figure::Bytes, 0.0, true);
+    let stays_small = |host: &Host| {
+        record.usage.is_some()
+            && (host.total(Figure::Bytes) + record.bytes() as f64) / host.weight() < ignored
+    };
+    let takers = draft.hosts.iter().filter(|(_, host)| !is_measured || stays_small(host));
     let pairs = members.flat_map(|(from, giver)| {
-        draft.hosts.iter().map(move |(to, taker)| (cost(giver, -1) - cost(taker, 1), *from, *to))
+        takers.clone().map(move |(to, taker)| (cost(giver, -1) - cost(taker, 1), *from, *to))
     });
     // Sizes are unknown, so what a full node has given away could fill it again.
     let was_full = |node: u32| draft.situation.once_full.contains(&node);

@@ -62,12 +62,11 @@ pub(crate) fn round(catalog: &Catalog, situation: &Situation) -> Round {
     // While a node restarts, the others lead its groups, and would only have to give them back.
     let balances = !situation.down.iter().any(|node| draft.is_awaited(*node) && has_replicas(catalog, *node));
     let mut is_balancing = [false; 2];
-    if balances && situation.only_replaces {
-        let placed = slice.iter().filter(|it| it.has_rule && it.problem.is_none());
-        placed.for_each(|it| _ = even_counts(&mut draft, it.group, it.record));
-    } else if balances {
+    if balances && !situation.only_replaces {
         is_balancing = balance(&mut draft, &slice);
     }
+    let placed = slice.iter().filter(|it| balances && it.has_rule && it.problem.is_none());
+    placed.for_each(|it| _ = even_counts(&mut draft, it.group, it.record));
     let mut waits = Vec::new();
     let counted = own.iter().filter(|_| situation.cursor == 0).chain(&slice);
     counted.for_each(|examined| examined.account(&draft, is_outage, &mut waits));

@@ -331,6 +331,20 @@ fn copies_and_voters_spread_within_their_regions() {
 }
 
 #[test]
+fn small_copies_spread_by_number_under_a_policy() {
+    let mut model = Model::new(0);
+    (1..=GROUPS).for_each(|group| model.edit(group, |it| it.usage.as_mut().unwrap().bytes = 100));
+    let rule = Rule { copies: vec!["b".to_owned()], ..Rule::for_keys(&[], None, &["a"]) };
+    model.request(|request| request.rules.push(rule));
+    model.arrive();
+    (0..3).for_each(|_| model.add_node());
+    model.arrive();
+    let far = model.catalog.nodes.iter().filter(|(_, it)| it.region.as_deref() == Some("b"));
+    let counts = Vec::from_iter(far.map(|(node, _)| model.count(*node)));
+    assert!(counts.iter().all(|count| counts.iter().all(|other| *count <= other + 2)), "{counts:?}");
+}
+
+#[test]
 fn full_nodes_are_relieved_by_the_policy_or_on_request() {
     for seed in [0, 1] {
         let mut model = Model::new(seed);
