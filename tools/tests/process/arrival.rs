@@ -132,6 +132,7 @@ fn copies_stay_copies_through_replacements_and_advice() {
     done(&cluster, "rebalance --pause");
     done(&cluster, "rule set --voters home --copies far --wait 0");
     follow_advice(&cluster, "rule_unmet", "--unpause");
+    expect(&cluster, "node replace 2 3", REFUSED, "both have a replica");
     expect(&cluster, "node can-stop 4", DONE, "has the copies of 2 groups");
     done(&cluster, "node drain 4 --replicas");
     follow_advice(&cluster, "placement_blocked", "node drain 4 --undo");

@@ -93,7 +93,8 @@ fn down(cluster: &Cluster) -> Option<Finding> {
             .then(|| no_connection(peer))
     }));
     let votes = cluster.voter_sets().keys().any(|voters| voters.contains(&first));
-    let for_good = match votes {
+    let has_copies = cluster.overview().and_then(|it| it.nodes.get(&first)).is_some_and(|it| it.copies > 0);
+    let for_good = match votes || has_copies {
         true => format!(
             "start a new node with `serve --join` while a majority runs, and run {}",
             cluster.command(format_args!("node replace {first} NEW"))

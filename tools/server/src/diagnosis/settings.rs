@@ -59,7 +59,7 @@ fn configuration(cluster: &Cluster) -> Option<Finding> {
     evidence.extend(difference(cluster, "version", |report| Some(report.version.clone())));
     let next = format!(
         "Make the files agree, validate each with `{} serve --check --config FILE`, and restart the changed nodes one \
-         at a time. A change under [security] needs no restart.",
+         at a time. A change under [security] needs no restart. If the versions differ, finish the upgrade.",
         cluster.product().program
     );
     Warning.finding("configuration_differs", "The nodes' configurations differ", evidence, next)

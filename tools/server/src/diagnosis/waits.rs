@@ -94,7 +94,7 @@ fn remedy(overview: &Overview, wait: &Wait, command: &dyn Fn(&str) -> String) ->
             command("rebalance")
         ),
         Hold::NodeDown | Hold::Outage => format!(
-            "Start {}. If that cannot be done, move the replicas within their rules with {}.",
+            "Start {}. If that cannot be done, add a node to any region that has none to spare, and move the replicas within their rules with {}.",
             named(&nodes),
             command(&format!("rebalance --drain {}", listed(&nodes)))
         ),

@@ -66,6 +66,9 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         return Err(Failure::with_help(Exit::Refused, what, "pass the --addr of another node"));
     }
     check_level(&mut cluster, common)?;
+    if args.peers.is_none() && cluster.nodes().iter().any(|known| known.node == *new) {
+        Account::read(common)?.check_successor(*old, *new)?;
+    }
     let clients = introduce(&mut cluster, args)?;
     let mut cluster = common.cluster()?;
     await_start(&mut cluster, args, &clients, deadline)?;

@@ -221,7 +221,11 @@ fn rebalance(
     let (mut report, sizes) = prepare(&mut client, &request, options)?;
     let deadline = Deadline::after(Duration::from_secs(wait_s.into()));
     if !common.json {
-        output::print(&report.text(&client, &sizes))?;
+        let ruled = ruled_text(&client.catalog, &options.drain);
+        if ruled.is_empty() || !report.plan.moves.is_empty() {
+            output::print(&report.text(&client, &sizes))?;
+        }
+        output::print(&ruled)?;
     }
     if !options.dry_run {
         request.changes.extend(
@@ -238,6 +242,7 @@ fn rebalance(
     output::print(&if common.json { to_json(&report)? } else { report.conclusion() })?;
     if !options.dry_run && wait_s > 0 && client.catalog.binds_groups() && !options.drain.is_empty() {
         await_ruled(&mut client, &options.drain, deadline)?;
+        output::note(format_args!("no group with a rule is left on node {}", listed(&options.drain)));
     }
     Ok(match exit_of(&report.operations, wait_s) {
         Exit::Done
@@ -249,6 +254,19 @@ fn rebalance(
         }
         exit => exit,
     })
+}
+
+/// What a drain moves besides its plan.
+fn ruled_text(catalog: &Catalog, nodes: &[u32]) -> String {
+    let ruled = catalog.groups.range(..CATALOG_GROUPS.start).filter(|(_, it)| catalog.is_bound(it));
+    match ruled.filter(|(_, it)| nodes.iter().any(|node| it.replicas().role_of(*node).is_some())).count() {
+        0 => String::new(),
+        groups => format!(
+            "the catalog moves {} with a rule off node {}\n",
+            count(groups as u64, "group"),
+            listed(nodes)
+        ),
+    }
 }
 
 /// Waits while the catalog takes the groups that have rules off draining nodes, including those that split off meanwhile.

@@ -83,6 +83,20 @@ impl Account {
         Vec::from_iter(said).join(", ").to_lowercase()
     }
 
+    /// Refuses to drain a healthy node for one that shares its groups: one of the ids may be mistyped.
+    pub(crate) fn check_successor(&self, old: u32, new: u32) -> Result<(), Failure> {
+        let CatalogClient { catalog, overview, .. } = &self.client;
+        let is_healthy = overview.nodes.get(&old).is_some_and(|it| it.is_up && !it.record.draining);
+        let mut groups = catalog.groups.range(..CATALOG_GROUPS.start);
+        match groups.find(|(_, it)| [old, new].iter().all(|node| it.replicas().role_of(*node).is_some())) {
+            Some((group, _)) if is_healthy && catalog.binds_groups() => {
+                let why = format!("nodes {old} and {new} both have a replica of group {group}");
+                Err(instead_drain(Exit::Refused, &why, old))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Has the catalog give `new` the role of `old` in these groups. If `old` `is_leaving` a cluster with rules, it is also drained, so the
     /// planner finds another node wherever `new` cannot serve.
     pub(crate) fn replace(
