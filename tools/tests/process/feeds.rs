@@ -78,8 +78,11 @@ fn findings_name_abandoned_feeds_and_their_commands_help() {
     program.until_done("group move 2 --to 1,2,4 --wait 0");
     program.until_exit(5, "doctor --digest-seconds 0", "group 2 is stalled: feed \"large\"");
     assert!(follow_advice(&program, "A move waits for a feed").contains("large"));
+    // This one is abandoned too, just before that snapshot.
+    program.until_exit(5, "doctor --digest-seconds 0", "group 2 is stalled: feed \"last\"");
+    assert!(follow_advice(&program, "A move waits for a feed").contains("last"));
     program.until_done("group move 2 --to 1,2,4");
     let listed = program.until_done("feed list");
-    assert_eq!(listed.lines().filter(|line| line.ends_with("ok")).count(), 16, "{listed}");
-    assert_eq!(listed.lines().count(), 17, "{listed}");
+    assert_eq!(listed.lines().filter(|line| line.ends_with("ok")).count(), 15, "{listed}");
+    assert_eq!(listed.lines().count(), 16, "{listed}");
 }
