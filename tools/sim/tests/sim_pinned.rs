@@ -171,6 +171,11 @@ fn seeds_with_merges_reach_their_cases() {
             "--seed 398 --profile network --ticks 3000 --merges --recover --long-tasks --levels 7,8",
             &["lost groups with a surviving child"],
         ),
+        // The catalog cannot follow group 1, which has a voter that is down.
+        (
+            "--seed 353 --profile swarm --ticks 3000 --dynamic-groups --merges --programs --long-tasks --bursts --catalog --levels 8",
+            &["catalog: matches key ranges"],
+        ),
         // The catalog begins a slow move between cores just before the last check.
         (
             "--seed 17988363192084 --profile default --ticks 3000 --dynamic-groups --machine kv --merges --programs --core-moves --regions --catalog --levels 7 --clients 7",

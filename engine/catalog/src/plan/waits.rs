@@ -21,9 +21,13 @@ impl Examined<'_> {
     /// Adds the group to `waits`, unless it is as it should be.
     pub(super) fn account(&self, draft: &Draft<'_>, is_outage: bool, waits: &mut Vec<Wait>) {
         let Some(lack) = self.lack(draft) else { return };
-        let hold = match draft.catalog.groups.get(&1).filter(|_| self.follows_first(draft)) {
-            Some(record) if record.voters == self.record.voters => {
-                Examined { group: 1, record, has_rule: false, problem: None }.hold(draft, lack)
+        let first = draft.catalog.groups.get(&1).filter(|_| self.follows_first(draft));
+        let first = first.map(|record| Examined { group: 1, record, has_rule: false, problem: None });
+        let hold = match &first {
+            Some(first) if first.record.voters == self.record.voters => first.hold(draft, lack),
+            // It cannot follow onto a node that is down.
+            Some(first) if first.record.voters.iter().any(|node| !draft.is_up(*node)) => {
+                first.hold(draft, Lack::Voters)
             }
             Some(_) => Hold::Operation,
             None => self.hold(draft, lack),
@@ -35,7 +39,7 @@ impl Examined<'_> {
         let wait =
             Wait::entry(waits, lack, if is_outage && hold == Hold::NodeDown { Hold::Outage } else { hold });
         wait.groups += 1;
-        wait.nodes.extend(self.concerned(lack).filter(is_named));
+        wait.nodes.extend(first.iter().chain([self]).flat_map(|it| it.concerned(lack)).filter(is_named));
         if wait.examples.len() < Wait::EXAMPLES_MAX {
             wait.examples.push(explain(draft, self.group, &self.describe(draft, lack)));
         }
