@@ -304,8 +304,10 @@ fn check_times(world: &mut World, limit: Nanos) -> CheckResult {
         let replicas = (0..world.cluster.nodes.len())
             .filter(|&node| world.cluster.is_participating(world.timeline.now(), node));
         let replicas = replicas.filter_map(|node| world.cluster.replica(node, group));
-        let newest = replicas.max_by_key(|(core, slot)| core.applied(*slot));
-        let time = newest.map_or(0, |(core, slot)| core.machine().applied_time(slot.0));
+        // A replica that still loads a snapshot has its index already, but no time yet.
+        let newest =
+            replicas.map(|(core, slot)| (core.applied(slot), core.machine().applied_time(slot.0))).max();
+        let time = newest.map_or(0, |(_, time)| time);
         ensure(true_times.contains(&time), "the groups return to the true time", || {
             format!("a write has the time {time}, and the true time is within {true_times:?}")
         })
