@@ -47,7 +47,7 @@ impl Agent {
             .retain(|id, _| running.iter().any(|operation| operation.id == *id && waits(operation)));
         self.held_moves.add_obstacles(&running, &mut self.own.obstacles);
         for operation in &running {
-            if let Some(reason) = self.objection(operation) {
+            if let Some(reason) = self.objection(operation).or_else(|| self.leaves_home(operation)) {
                 self.own.outcomes.entry(operation.id).or_insert(Outcome::Refused(reason));
             }
             if !self.own.outcomes.contains_key(&operation.id)
@@ -112,6 +112,25 @@ impl Agent {
             _ => false,
         };
         is_outdated.then(|| format!("another split has changed group {group} meanwhile"))
+    }
+
+    /// A recovered catalog may run a merge that it planned under older rules, and cannot call that off. Below
+    /// feature level 8, a pause stands in for its doubt.
+    fn leaves_home(&self, operation: &Operation) -> Option<String> {
+        let overview = self.directory.overview.as_ref().filter(|_| operation.reason.is_some())?;
+        if overview.doubt.is_none() && (self.heir.has_level || !overview.is_paused) {
+            return None;
+        }
+        let (Job::Gather(_), upper, step) = self.next_step(operation)? else { return None };
+        let record = &self.own.leads.get(&upper)?.record;
+        let (new, old) = match step {
+            GroupOperation::Move { voters } => (voters, &record.voters),
+            GroupOperation::SetCopies { nodes } => (nodes, &record.copies),
+            _ => return None,
+        };
+        let region = |node: &u32| self.directory.regions.get(node);
+        let stays = new.iter().all(|node| old.iter().any(|it| region(it) == region(&node.0)));
+        (!stays).then(|| format!("group {upper} would leave its regions, and its rule may be outdated"))
     }
 
     /// What this node has to do for an operation, if anything.
@@ -325,6 +344,31 @@ mod tests {
         assert!(
             matches!(step, Some((Job::Cancel(_), 1, GroupOperation::Move { voters })) if voters == node_ids(&[1, 2]))
         );
+    }
+
+    #[test]
+    fn merge_from_before_a_doubt_gathers_only_within_a_region() {
+        let mut catalog = Catalog::default();
+        catalog.nodes.extend((1..=2).map(|node| (node, crate::NodeRecord::default())));
+        let on = |node, slots| GroupRecord { voters: vec![node], slots, ..GroupRecord::default() };
+        catalog.set_group(1, Some(on(1, 0..10)));
+        catalog.set_group(2, Some(on(2, 10..20)));
+        let changes = vec![Change::Merge { group: 1, upper: 2 }];
+        catalog.execute(Command::Request(Request { changes, ..catalog.request(1) })).unwrap();
+        let merge = Operation { reason: Some("both are cold".to_owned()), ..catalog.operations[0].clone() };
+        for (region, has_doubt, is_refused) in [("b", true, true), ("a", true, false), ("b", false, false)] {
+            let mut agent = Agent::new(Options { node: 2, groups: 1, ..Options::default() });
+            agent.set_nodes([1, 2].map(|node| (node, Peer { address: String::new(), is_up: true })).into());
+            agent.directory.regions = [(1, "a".to_owned()), (2, region.to_owned())].into();
+            let (running, doubt) = (vec![merge.clone()], has_doubt.then(Default::default));
+            agent.directory.overview = Some(Overview { running, doubt, ..Overview::default() });
+            let record = on(2, 10..20);
+            let report = GroupReport { record, next: None, is_settled: true, underway: None, merges: true };
+            agent.own.leads.insert(2, report);
+            agent.run_operations();
+            assert_eq!(agent.own.outcomes.contains_key(&merge.id), is_refused);
+            assert_eq!(agent.is_in_flight(Job::Gather(merge.id)), !is_refused);
+        }
     }
 
     #[test]
