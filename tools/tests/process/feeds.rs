@@ -54,6 +54,19 @@ fn follow_advice(program: &Program, summary: &str) -> String {
     program.secured.run(0, &advice.split_once('`').unwrap().0.replace('\'', ""))
 }
 
+fn begin_held_move(program: &Program) {
+    program.until_done("group move 2 --to 1,2,4 --wait 0");
+    program.until_exit(5, "doctor --digest-seconds 0", "group 2 is stalled: feed \"large\"");
+}
+
+fn repair_passes_held_move(program: &Program) {
+    program.until_done("rebalance --pause");
+    program.until_done("group move 1 --to 1,2");
+    begin_held_move(program);
+    assert!(program.until_done("rebalance").contains("the repair goes first"));
+    program.until_done("status");
+}
+
 #[test]
 #[ignore = "long"]
 fn findings_name_abandoned_feeds_and_their_commands_help() {
@@ -74,9 +87,10 @@ fn findings_name_abandoned_feeds_and_their_commands_help() {
 
     // From the snapshot of the split, a new replica would get all held changes.
     program.until_done("group snapshot 2");
+    program.until_done("rebalance --replicas 3");
     program.add_fourth_node();
-    program.until_done("group move 2 --to 1,2,4 --wait 0");
-    program.until_exit(5, "doctor --digest-seconds 0", "group 2 is stalled: feed \"large\"");
+    repair_passes_held_move(&program);
+    begin_held_move(&program);
     assert!(follow_advice(&program, "A move waits for a feed").contains("large"));
     // This one is abandoned too, just before that snapshot.
     program.until_exit(5, "doctor --digest-seconds 0", "group 2 is stalled: feed \"last\"");

@@ -135,6 +135,17 @@ fn make_way(client: &mut CatalogClient, options: &PlanOptions) -> Result<(), Fai
     let request = request_for(client, options)?;
     let Ok((Report { plan, .. }, _)) = prepare(client, &request, options) else { return Ok(()) };
     let (catalog, down, replicas) = (&client.catalog, client.goal().down, client.catalog.replicas());
+    // Stopping would throw away what such a repair has copied, and its slot goes to the next one.
+    let is_repairing = |it: &Operation| match &it.change {
+        Change::Move { group, voters } if it.phase == Phase::Running => {
+            it.before.voters.iter().any(|node| down.contains(node) && !voters.contains(node))
+                && !client.overview.stalls.contains_key(group)
+        }
+        _ => false,
+    };
+    if catalog.under_way().any(is_repairing) {
+        return Ok(());
+    }
     let is_given_up = |node: &u32| options.drain.contains(node) && down.contains(node);
     let drained =
         catalog.groups.iter().filter(|(_, it)| it.voters.iter().any(is_given_up)).map(|(id, _)| *id);
