@@ -390,13 +390,13 @@ fn survivor_keeps_the_keys_of_a_child_that_it_could_not_store() {
     (0..3).for_each(|_| cluster.put(10, 2));
     cluster.run_for(ms(10));
     (1..=2).for_each(|node| cluster.kill(node));
-    cluster.run_for(ms(60_000));
-    // The parent has room before the child's next attempt.
-    cluster.node(3).snapshots.set_capacity(256 << 20);
-    snapshot(&mut cluster, 3);
-    cluster.run_for(ms(200));
+    cluster.run_for(ms(5_000));
+    let token = snapshot(&mut cluster, 3);
+    cluster.run_for(ms(120_000));
+    assert_eq!(cluster.answer(3, token), None, "the parent must not even try a snapshot");
     assert_eq!(cluster.replica_status(3, 11).unwrap().applied, LogIndex(0));
     cluster.kill(3);
+    cluster.node(3).snapshots.set_capacity(256 << 20);
     cluster.start(3);
     cluster.run_for(ms(2_000));
     assert!(cluster.replica_status(3, 11).unwrap().applied > LogIndex(0));
