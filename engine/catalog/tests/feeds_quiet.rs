@@ -16,7 +16,7 @@ use crate::nodes::{Nodes, deadline};
 /// A feed of the keys from `g` up to `p`.
 fn options() -> FeedOptions {
     let mut options = FeedOptions::new(NAME, b"g", Some(b"p"));
-    options.skipped_bytes_max = 0;
+    (options.filters_only_by_key, options.skipped_bytes_max) = (true, 0);
     options
 }
 
@@ -112,10 +112,12 @@ fn quiet_token_outlives_its_ranges_and_a_crash() {
 fn wider_filter_gets_the_writes_that_a_narrow_one_has_refused() {
     let (nodes, mut mirror) = start(false);
     let (client, token) = (nodes.client(1), mirror.saved.as_ref().unwrap().parse().unwrap());
-    let additions = |payload: &[u8], span: &Keys| payload[0] == b'+' && span.contains(&payload[1..]);
-    let mut feed = in_time(client.feed_by(options(), additions, Some(&token), deadline())).unwrap();
-    let before = hold(&nodes, 1);
-    skip_until(&nodes, &mut mirror, &mut feed, || is_discarded(&nodes, before));
+    // To this filter, a removal is a write with several keys, of which it wants only one below the span.
+    let narrow =
+        |payload: &[u8], span: &Keys| span.contains(if payload[0] == b'+' { &payload[1..] } else { b"a" });
+    let mut options = options();
+    options.filters_only_by_key = false;
+    let mut feed = in_time(client.feed_by(options, narrow, Some(&token), deadline())).unwrap();
     mirror.write(&client, '-', ["h"]);
     let mut rounds = 0..60;
     skip_until(&nodes, &mut mirror, &mut feed, || rounds.next().is_none());

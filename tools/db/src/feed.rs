@@ -50,12 +50,11 @@ impl Client {
         end: Option<&[u8]>,
         token: Option<&str>,
     ) -> Result<Feed, Error> {
-        let (options, token) = (FeedOptions::new(name, from.as_ref(), end), token.map(parse).transpose()?);
+        let (mut options, token) =
+            (FeedOptions::new(name, from.as_ref(), end), token.map(parse).transpose()?);
         let span = options.span.clone();
-        // Whatever does not touch the span is outside it, even a write without keys.
-        let own = span.clone();
-        let filter = move |payload: &[u8], keys: &Keys| *keys != own || touches(payload, keys);
-        let feed = self.ranges()?.feed_by(options, filter, token.as_ref(), self.deadline()).await;
+        options.filters_only_by_key = true;
+        let feed = self.ranges()?.feed_by(options, touches, token.as_ref(), self.deadline()).await;
         Ok(Feed { client: self.clone(), span, feed: feed.map_err(|error| self.explain_feed(error))? })
     }
 

@@ -61,8 +61,8 @@ impl RangeClient {
     /// If it cannot begin, it spends the last quarter of its time, or five seconds, on releasing the holds that it has taken. Dropping the
     /// future leaves them to [`RangeClient::release_feed_by`].
     ///
-    /// A range may reach beyond the span, so `filter` gets each payload and the span, and says whether to deliver it. If not, it is asked
-    /// about the keys below and above the span. A write that it accepts there counts as outside the span, and needs no acknowledgement.
+    /// A range may reach beyond the span, so `filter` gets each payload and the span, and says whether to deliver it. If it tests
+    /// nothing but the keys, set [`FeedOptions::filters_only_by_key`].
     pub async fn feed_by(
         &self,
         options: FeedOptions,
@@ -102,7 +102,7 @@ impl Feed {
     /// Waits for the next write. Dropping the future loses nothing. After an error, another call tries the same position again, and goes
     /// on with the other ranges.
     ///
-    /// While every write that it has returned is acknowledged, it advances the holds over writes outside the span, from feature level 8 on.
+    /// While every write that it has returned is acknowledged, it [can advance](FeedOptions::filters_only_by_key) the holds over writes outside the span.
     #[allow(clippy::should_implement_trait, reason = "it is asynchronous")]
     pub async fn next(&mut self) -> Result<FeedChange, FeedError> {
         loop {

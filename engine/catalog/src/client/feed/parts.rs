@@ -16,7 +16,7 @@ use logdrive::{GroupId, LogIndex, NodeId};
 
 use super::calls::lost;
 use super::token::{FeedToken, Part};
-use super::types::{FeedChange, FeedError, Filter, is_elsewhere};
+use super::types::{FeedChange, FeedError, Filter};
 use crate::client::RangeClient;
 use crate::keys::{Key, Keys};
 use crate::lock;
@@ -306,7 +306,7 @@ impl Parts {
         let delivered = match change {
             Change::Write { index, payload, time, reply, .. } if !is_outside => {
                 let is_wanted = filter(&payload, &self.span);
-                if is_wanted || !is_elsewhere(filter, &payload, &self.span) {
+                if is_wanted {
                     self.unacknowledged.insert(start.clone(), index);
                 }
                 is_wanted.then_some(FeedChange { group: at.group, index, payload, time, reply })

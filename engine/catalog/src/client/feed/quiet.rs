@@ -14,7 +14,7 @@ use super::calls::{PATIENCE, RANGES_AT_ONCE, call_by, decode};
 use super::holds::{Cursor, IDLE_ENTRIES_MAX};
 use super::parts::Skipped;
 use super::token::{FeedToken, Part};
-use super::types::{FeedError, is_elsewhere};
+use super::types::FeedError;
 use crate::keys::Keys;
 
 /// How long a few skipped changes may stay held.
@@ -99,7 +99,7 @@ impl Progress {
     /// Whether to advance the holds without the consumer.
     pub(super) fn is_due(&self) -> bool {
         let Cursor { client, options, parts, .. } = &self.cursor;
-        if !parts.unacknowledged.is_empty() || !may_skip(&self.cursor) {
+        if !options.filters_only_by_key || !parts.unacknowledged.is_empty() || !may_skip(&self.cursor) {
             return false;
         }
         let (Skipped { bytes, entries }, now) = (&parts.skipped, client.now());
@@ -246,9 +246,7 @@ impl Progress {
             let request = Request::read_changes(at.position, u32::MAX, Duration::ZERO);
             let (_, reply) = decode(at, call_by(&range, request, deadline).await)?;
             let counts = |change: &Change| match change {
-                Change::Write { payload, .. } => {
-                    filter(payload, &options.span) || !is_elsewhere(filter, payload, &options.span)
-                }
+                Change::Write { payload, .. } => filter(payload, &options.span),
                 _ => true,
             };
             if reply.next == at.position || reply.changes.iter().filter(|it| it.index() < end).any(counts) {

@@ -16,6 +16,9 @@ pub struct FeedOptions {
     pub span: Keys,
     /// How much log each range keeps for it, at most. The default is 1 GiB. With 0, it has no holds.
     pub held_bytes_max: u64,
+    /// Your promise that the filter accepts every write that has a key of the span. The holds then pass the others by themselves, from
+    /// feature level 8 on. Without it they wait for an acknowledgement, since the feed may resume with a filter that wants those writes.
+    pub filters_only_by_key: bool,
     /// A quiet feed saves a bookmark once it has skipped this much, or an eighth of its hold.
     #[doc(hidden)]
     pub skipped_bytes_max: u64,
@@ -25,7 +28,13 @@ impl FeedOptions {
     /// A feed of the keys from `start` up to `end`, or of all from `start` on.
     pub fn new(name: &str, start: &[u8], end: Option<&[u8]>) -> FeedOptions {
         let span = Keys { start: start.into(), end: end.map(Key::from) };
-        FeedOptions { name: name.to_owned(), span, held_bytes_max: 1 << 30, skipped_bytes_max: 1 << 20 }
+        FeedOptions {
+            name: name.to_owned(),
+            span,
+            held_bytes_max: 1 << 30,
+            filters_only_by_key: false,
+            skipped_bytes_max: 1 << 20,
+        }
     }
 }
 
@@ -78,13 +87,6 @@ pub enum FeedError {
 }
 
 pub(super) type Filter = Box<dyn Fn(&[u8], &Keys) -> bool + Send + Sync>;
-
-/// Whether a write that `filter` refuses for `span` belongs to other keys. If it is refused for those too, another filter may want it.
-pub(super) fn is_elsewhere(filter: &Filter, payload: &[u8], span: &Keys) -> bool {
-    (!span.start.is_empty()
-        && filter(payload, &Keys { start: Key::default(), end: Some(span.start.clone()) }))
-        || span.end.clone().is_some_and(|start| filter(payload, &Keys { start, end: None }))
-}
 
 pub(super) fn check(name: &str, span: &Keys) -> Result<(), FeedError> {
     let is_valid = (1..=CONSUMER_NAME_BYTES_MAX).contains(&name.len()) && span.contains(&span.start);

@@ -144,7 +144,7 @@ fn options(program: &Program, name: &str, span: &Range<u32>) -> FeedOptions {
     let end = ordered_name(span.end);
     let mut options =
         FeedOptions::new(name, &ordered_name(span.start), (span.end < KEYS as u32).then_some(&end[..]));
-    options.skipped_bytes_max = 0;
+    (options.filters_only_by_key, options.skipped_bytes_max) = (true, 0);
     if program.bug == Some(RowsBug::NoHolds) {
         options.held_bytes_max = 0;
     }
