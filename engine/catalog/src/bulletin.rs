@@ -29,7 +29,7 @@ pub(crate) struct Bulletin {
     /// Roughly how much more the node can hold. Only if that is limited, and the catalog plans by itself or the node has been full.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) room_bytes: Option<u64>,
-    /// It has been full since its start. Only with a region, and without a policy.
+    /// It has been full lately. Only with a region, and without a policy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) was_full: bool,
     /// Its leader priority. Only under a policy.

@@ -41,6 +41,8 @@ use crate::summary::RangesOverview;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// For this long after its start, a node may still be dialling those that it does not hear.
 const DIALLING: Duration = Duration::from_secs(3);
+/// How long balancing by number spares a node that was full. That may fill it again, so each time doubles this.
+const SPARED: Duration = Duration::from_secs(30);
 
 /// A node that the engine knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,6 +132,8 @@ pub struct Agent {
     stalls: stalls::Stalls,
     /// By group that this node leads: since when its move has had no operation, and has lacked a node.
     unowned_moves: BTreeMap<u64, Moment>,
+    times_full: u32,
+    spared_until: Moment,
     held_moves: feeds::HeldMoves,
     /// The cluster has level 6.
     has_limits: bool,
@@ -170,6 +174,8 @@ impl Agent {
             successes: BTreeMap::new(),
             stalls: BTreeMap::new(),
             unowned_moves: BTreeMap::new(),
+            times_full: 0,
+            spared_until: Moment(0),
             held_moves: feeds::HeldMoves::default(),
             has_limits: false,
             records_max: indexer::RECORDS_MAX,
@@ -302,13 +308,18 @@ impl Agent {
     }
 
     /// Sets the room that this node has. Small changes are not worth a bulletin, and a catalog that waits for requests needs no figure.
-    pub(crate) fn set_room(&mut self, bytes: u64) {
+    pub(crate) fn set_room(&mut self, now: Moment, bytes: u64) {
         let bytes = match self.options.patience() {
             _ if self.options.is_full(bytes) => 0,
             Some(_) => bytes,
             None => u64::MAX,
         };
-        self.own.was_full |= bytes == 0 && self.options.region.is_some() && self.options.policy.is_none();
+        if bytes == 0 && self.options.region.is_some() && self.options.policy.is_none() {
+            self.times_full += u32::from(!self.own.was_full);
+            self.spared_until = now.after(SPARED * (1 << (self.times_full - 1).min(16)));
+        }
+        self.wake_if(self.own.was_full != (now < self.spared_until));
+        self.own.was_full = now < self.spared_until;
         if self.own.room_bytes.map_or(bytes < u64::MAX, |known| known.abs_diff(bytes) > known / 16) {
             (self.own.room_bytes, self.due) = (Some(bytes), Moment(0));
         }
@@ -398,7 +409,14 @@ impl Agent {
         self.update_directory(now);
         self.remember_rules();
         self.update_regions(now);
+        let noted = (self.own.obstacles.clone(), self.own.outcomes.clone());
         self.run_operations();
+        // The catalog's leader has read its own bulletin already, and no message will bring it this change.
+        if self.own.overview.is_some() {
+            self.wake_if(
+                noted.0 != self.own.obstacles || self.own.outcomes.keys().any(|id| !noted.1.contains_key(id)),
+            );
+        }
         self.end_unowned_moves(now);
         if self.published.as_ref() != Some(&self.own) {
             self.published = Some(self.own.clone());

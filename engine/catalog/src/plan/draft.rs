@@ -33,7 +33,7 @@ pub(crate) struct Situation {
     pub(crate) cut_off: BTreeSet<u32>,
     /// The bytes that each node has room for, if it is limited.
     pub(crate) room: BTreeMap<u32, u64>,
-    /// The nodes that have been full since their start. Only without a policy.
+    /// The nodes that have been full lately. Only without a policy.
     pub(crate) once_full: BTreeSet<u32>,
     /// The nodes that refuse leaders, or whose leader priority is below the highest. They get no load.
     pub(crate) followers: BTreeSet<u32>,

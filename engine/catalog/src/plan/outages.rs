@@ -308,7 +308,28 @@ fn stalled_drain_gives_its_slots_to_a_queued_repair() {
 }
 
 #[test]
-fn balance_by_number_does_not_fill_a_relieved_node_again() {
+fn held_moves_of_an_operator_give_way_to_a_repair_below_level_8() {
+    let mut world = World::new(6, 0, 1);
+    let others = world.catalog.groups.iter().filter(|(_, it)| !it.voters.contains(&4));
+    let changes = others.map(|(group, _)| Change::Move { group: *group, voters: vec![1, 3, 5] }).collect();
+    world.catalog.execute(Command::Request(Request { changes, ..world.catalog.request(1) })).unwrap();
+    let mut situation =
+        Situation { only_replaces: true, down: [4].into(), lost: [4].into(), ..Situation::default() };
+    world.update(Update { steps: round(&world.catalog, &situation).steps, ..Update::default() });
+    let running = |world: &World| {
+        Vec::from_iter(world.catalog.under_way().filter(|it| it.phase == Phase::Running).cloned())
+    };
+    for held in running(&world) {
+        assert!(round(&world.catalog, &situation).called_off.is_empty());
+        situation.stalled.extend(held.groups());
+    }
+    world.update(Update { stalled: round(&world.catalog, &situation).called_off, ..Update::default() });
+    let repairs = running(&world).iter().filter(|it| it.before.voters.contains(&4)).count();
+    assert_eq!(repairs, usize::from(world.catalog.moves_max()));
+}
+
+#[test]
+fn balance_by_number_spares_a_relieved_node_for_ever_longer() {
     let mut world = World::new(3, 0, 1);
     let node = NodeRecord { region: Some("a".to_owned()), ..NodeRecord::default() };
     world.update(Update { nodes: (1..=4).map(|id| (id, Some(node.clone()))).collect(), ..Update::default() });
@@ -318,8 +339,10 @@ fn balance_by_number_does_not_fill_a_relieved_node_again() {
         let mut agent =
             Agent::new(Options { node: 4, region: node.region.clone(), replace_after, ..Options::default() });
         agent.set_nodes([(4, Peer::new("", true))].into());
-        for (room, is_filled) in [(1 << 40, true), (0, false), (1 << 40, false)] {
-            agent.set_room(room);
+        let first = [(0, true, true), (1, false, false), (30, true, false), (31, true, true)];
+        let second = [(40, false, false), (99, true, false), (100, true, true)];
+        for (seconds, has_room, is_filled) in first.into_iter().chain(second) {
+            agent.set_room(Moment(0).after(Duration::from_secs(seconds)), u64::from(has_room) << 40);
             let mut schedule = Schedule::new(None, Duration::MAX, 1);
             let situation = schedule.poll(Moment(0), agent.node_conditions()).unwrap();
             assert_eq!(!round(&world.catalog, situation).steps.is_empty(), is_filled);

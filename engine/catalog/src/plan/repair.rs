@@ -9,7 +9,7 @@ use crate::operation::{Change, Operation, Phase};
 use crate::record::GroupRecord;
 
 /// The most operations that one round calls off.
-const CALLED_OFF_MAX: usize = 16;
+const CALLED_OFF_MAX: usize = 64;
 
 /// Replaces the voters of a group without a rule on the nodes that the planner [clears](Draft::clears). A policy also replaces those that are
 /// too many in their zone, adds those that are missing, and takes from a key range those beyond a number that was set. Every voter is up
@@ -85,21 +85,27 @@ pub(super) fn successors(
 
 /// The operations that cannot succeed, or that only wait and so keep their group from its repair, with the reasons.
 pub(super) fn to_call_off(draft: &Draft<'_>) -> BTreeMap<u64, String> {
-    let open = draft.catalog.under_way().filter(|it| it.can_be_cancelled() && !draft.situation.is_paused);
     let is_stalled = |it: &Operation| it.groups().any(|group| draft.situation.stalled.contains(&group));
+    let moves = |phase| draft.catalog.under_way().filter(move |it| it.is_move() && it.phase == phase);
     // An operator's repair cannot pass the queue, nor can any below feature level 8.
-    let needs_slot = draft
-        .catalog
-        .under_way()
-        .any(|it| it.phase == Phase::Queued && is_repair(draft, it) && !is_stalled(it));
+    let repair = moves(Phase::Queued)
+        .find(|it| is_repair(draft, it) && !is_stalled(it) && objection(draft, it).is_none());
+    let is_jammed =
+        moves(Phase::Running).all(is_stalled) && moves(Phase::Running).any(|it| !is_repair(draft, it));
     let gives_way = |it: &Operation| {
-        let is_own_move = it.is_move() && it.phase == Phase::Running && it.reason.is_some();
-        (needs_slot && is_own_move && is_stalled(it) && !is_repair(draft, it))
+        let is_in_the_way = match it.phase {
+            Phase::Running => is_stalled(it) && (is_jammed || it.reason.is_some()),
+            // It would get the slot, and what holds up the others may hold it up too.
+            _ => is_jammed && it.id < repair?.id,
+        };
+        (repair.is_some() && it.is_move() && is_in_the_way && !is_repair(draft, it))
             .then(|| "it makes no progress, and a repair needs its slot".to_owned())
     };
-    open.filter_map(|it| Some((it.id, objection(draft, it).or_else(|| gives_way(it))?)))
-        .take(CALLED_OFF_MAX)
-        .collect()
+    let open = draft.catalog.under_way().filter(|it| it.can_be_cancelled() && !draft.situation.is_paused);
+    let ended =
+        Vec::from_iter(open.filter_map(|it| Some((it.id, objection(draft, it).or_else(|| gives_way(it))?))));
+    // The queue goes first, so that none of it begins.
+    ended.into_iter().rev().take(CALLED_OFF_MAX).collect()
 }
 
 /// An operator may replace a voter that is down before the planner gives it up.

@@ -249,7 +249,7 @@ impl Runner {
         self.agent.set_level(self.host.level());
         self.agent.set_condition(self.host.is_disk_hung(), self.host.refuses_leaders());
         if self.host.level() >= levels::KEY_RANGES {
-            self.agent.set_room(self.host.room_bytes());
+            self.agent.set_room(self.host.now(), self.host.room_bytes());
         }
         self.agent.set_held_moves(self.host.held_moves());
         let nodes = self.host.nodes();
