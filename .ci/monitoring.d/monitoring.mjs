@@ -51,12 +51,14 @@ async function eventually(check) {
   }
 }
 
-function startNodes(free) {
-  const nodes = ZONES.map((zone, at) => ({ id: at + 1, zone, peers: free.pop(), clients: free.pop(), metrics: free.pop() }));
+function startNodes(free, regions = []) {
+  const nodes = ZONES.map((zone, at) => ({ id: at + 1, zone, ...regions[at] && { region: regions[at] }, peers: free.pop(), clients: free.pop(), metrics: free.pop() }));
   const list = nodes.flatMap(node => ["[[nodes]]", ...Object.entries(node).map(([key, value]) => `${key} = ${JSON.stringify(value)}`)]);
   return nodes.map(node => {
-    const file = `${dir}/${node.id}.toml`;
-    const top = ["cluster = 7", `node = ${node.id}`, `directory = "${node.id}"`, "groups = 48", 'timing = { preset = "wan", disk_stall_ms = 60000 }'];
+    const name = node.region ?? node.id;
+    const file = `${dir}/${name}.toml`;
+    const top = ["cluster = 7", `node = ${node.id}`, `directory = "${name}"`, 'timing = { preset = "wan", disk_stall_ms = 60000 }'];
+    top.push(...node.region ? ["groups = 3", "ranges = { automatic = true, interval_ms = 500 }"] : ["groups = 48"]);
     fs.writeFileSync(file, [...top, 'log = { segment_bytes = "4 MiB", budget_bytes = "256 MiB" }', ...list].join("\n"));
     return { ...node, process: start(logdrive, "serve", "--bootstrap", "--config", file) };
   });
@@ -128,9 +130,31 @@ async function run(page) {
   console.log("the status page follows the cluster, on a desktop and on a phone");
 }
 
+async function runRegions(page) {
+  const nodes = startNodes((await freePorts(9)).map(port => `127.0.0.1:${port}`), ["europe", "america", "asia"]);
+  const url = `http://${nodes[0].metrics}/`;
+  page.setDefaultTimeout(PATIENCE_MS);
+  const rule = "rule set --voters asia --replicas 1 --copies europe --yes --addr".split(" ");
+  await eventually(() => execFileSync(logdrive, [...rule, nodes[0].clients], { stdio: "pipe" }));
+  await page.goto(url);
+  await page.locator("#regions tr", { hasText: /europe \(here\).*1 of 1 up/ }).waitFor();
+  await page.locator("#regions tr", { hasText: /1 in asia.*europe.*(?<!not )met/ }).waitFor();
+  const load = start("redis-benchmark", "-p", nodes[2].clients.split(":")[1], "-t", "set", "-c", "1", "-l");
+  await page.locator("#placement table", { hasText: /Busiest.*Copies.*3 in asia/ }).waitFor();
+  await kill(load);
+  await checkLayout(page, "regions");
+
+  await kill(nodes[2].process);
+  await page.locator("#regions tr", { hasText: /asia.*cut off or down/ }).waitFor();
+  await page.locator("h1", { hasText: "asia" }).waitFor();
+  await checkLayout(page, "cut");
+  console.log("it shows regions, copies and the busiest ranges, and names a region that is lost");
+}
+
 const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"] });
 try {
   await run(await browser.newPage());
+  await runRegions(await browser.newPage());
 } catch (error) {
   const lines = fs.readFileSync(`${dir}/output`, "utf8").split("\n");
   console.error(lines.filter(line => /warn|error|panicked|×/i.test(line)).slice(-6).join("\n"));

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use logdrive::node::LEVEL_MAX;
-use logdrive_testkit_base::wait::{now, wait_for};
+use logdrive_testkit_base::wait::{now, until, wait_for};
 use logdrive_testkit_processes::{Cluster, Shape, edit};
 
 use super::admin::{DONE, REFUSED, UNWELL, ask, say};
@@ -208,6 +208,48 @@ fn interrupted_upgrade_without_a_node_is_finished_by_repeating_it() {
 fn identity_version(cluster: &Cluster, node: usize) -> u16 {
     let bytes = std::fs::read(cluster.nodes[node].dir.join("identity")).unwrap();
     u16::from_le_bytes([bytes[8], bytes[9]])
+}
+
+/// The released cluster in three regions, at the level of 0.1.3. No command raises it only that far.
+fn at_level_7() -> Cluster {
+    let mut cluster = released();
+    start(&mut cluster, &[0, 1, 2]);
+    for node in &mut cluster.nodes {
+        node.stop();
+        (1..=3).for_each(|id| {
+            edit(&node.config, &format!("id = {id}\n"), &format!("id = {id}\nregion = \"r{id}\"\n"))
+        });
+        let path = node.dir.join("identity");
+        let mut bytes = std::fs::read(&path).unwrap();
+        let end = 16 + usize::from(bytes[12]);
+        (bytes[8], bytes[12], bytes[end]) = (3, bytes[12] + 2, 7);
+        let crc = crc32c::crc32c(&bytes[8..end + 2]);
+        bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+        std::fs::write(path, bytes).unwrap();
+    }
+    start(&mut cluster, &[0, 1, 2]);
+    wait_until_whole(&cluster, 3);
+    cluster
+}
+
+#[test]
+#[ignore = "long"]
+fn advice_ends_the_doubt_of_a_catalog_that_is_rebuilt_at_level_7() {
+    let (mut cluster, rule) = (at_level_7(), " --voters r1,r2,r3");
+    done(&cluster, &format!("rule set{rule}"));
+    for (command, options) in [("rule set", rule), ("cluster upgrade", "")] {
+        done(&cluster, "rebalance --pause");
+        done(&cluster, "group move --catalog --to 3");
+        cluster.nodes[2].kill();
+        expect(&cluster, "cluster rebuild-catalog", DONE, "the new catalog has 8 groups");
+        start(&mut cluster, &[2]);
+        let findings = expect(&cluster, "doctor --json", UNWELL, "Give all keys their rules again");
+        let mut advised =
+            findings.split('`').filter_map(|it| it.strip_prefix("logdrive ")?.split(" --addr").next());
+        done(&cluster, &(advised.find(|it| it.starts_with(command)).unwrap().to_owned() + options));
+        until("the finding to go", || !say(&cluster, &["doctor", "--json"]).1.contains("rules_unconfirmed"));
+        assert_eq!(done(&cluster, "rule list")["rules"][0]["rule"]["voters"][2], "r3");
+    }
 }
 
 #[test]

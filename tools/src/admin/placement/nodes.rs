@@ -17,6 +17,8 @@ pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let mut rows = vec![
         ["node", "address", "zone", "weight", "replicas", "leaders", "state"].map(str::to_owned).to_vec(),
     ];
+    // Without a policy, key ranges do not report their leaders.
+    let knows_leaders = overview.nodes.values().any(|node| node.leaders > 0);
     rows.extend(overview.nodes.iter().map(|(id, node)| {
         let state = if node.is_up { "up" } else { "down" }.to_owned()
             + if node.record.draining { ", draining" } else { "" }
@@ -31,7 +33,7 @@ pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
             place(&node.record),
             node.record.weight.to_string(),
             node.replicas.to_string(),
-            node.leaders.to_string(),
+            if knows_leaders { node.leaders.to_string() } else { "-".to_owned() },
             state,
         ]
     }));

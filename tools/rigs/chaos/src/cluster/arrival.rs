@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
-use logdrive_db::lower::catalog::{Rule, RuleOverview};
+use logdrive_db::lower::catalog::{RangesOverview, Rule, RuleOverview};
 use serde_json::{Value, from_value};
 
 use super::admin::Group;
+use super::config::RANGE_BYTES_MAX;
 use super::nodes::Cluster;
 use crate::report::{after, count, now, sleep_ms, violation};
 
@@ -103,20 +104,48 @@ impl Cluster {
         Ok(!named.is_empty())
     }
 
-    /// Without a policy, the nodes are evened out on request. Rules and a policy do not go by these counts.
+    /// Without a policy, the nodes are evened out on request.
     fn balance(&mut self) -> Result<()> {
         if self.options.automatic {
-            return Ok(());
+            return self.check_bytes();
         }
         self.admin.run(&format!("rebalance {}", self.admin.wait()))?.success()?;
         let groups = self.admin.groups()?;
         let held = |node| groups.iter().filter(|group| group.voters.contains(&node)).count();
         let counts = Vec::from_iter(self.hosts.iter().map(|host| held(host.node.id)));
         let is_even = counts.iter().all(|one| counts.iter().all(|other| one.abs_diff(*other) <= 1));
-        ensure!(is_even || !self.rules()?.0.is_empty(), "the nodes have {counts:?} voters");
+        let rules = self.rules()?.0;
+        ensure!(is_even || !rules.is_empty(), "the nodes have {counts:?} voters");
+        // Under a rule, a replica may go to any node of its region.
+        let is_on = |group: &Group, node| group.voters.contains(&node) || group.copies.contains(&node);
+        let replicas = |node| groups.iter().filter(|group| is_on(group, node)).count();
+        for (from, to) in self.neighbours().filter(|(from, to)| replicas(*from) > replicas(*to) + 1) {
+            let mut ruled =
+                groups.iter().filter(|group| rules.iter().any(|rule| rule.keys.start <= group.keys.start));
+            let movable = ruled.find(|group| is_on(group, from) && !is_on(group, to));
+            ensure!(movable.is_none(), "node {from} should give {movable:?} to node {to}");
+        }
         let waits = self.admin.run("node list")?.success()?["waits"].take();
         ensure!(waits.as_array().is_some_and(Vec::is_empty), "the catalog still waits: {waits}");
         Ok(())
+    }
+
+    /// A policy evens out the bytes, as far as whole ranges and its tolerance allow. Only the catalog has their sizes.
+    fn check_bytes(&mut self) -> Result<()> {
+        let ranges: RangesOverview = from_value(self.admin.run("node list")?.success()?["ranges"].take())?;
+        let bytes = |node| ranges.nodes.get(&node).map_or(0, |it| it.bytes);
+        let step = ranges.largest.iter().map(|it| it.bytes).fold(RANGE_BYTES_MAX / 2, u64::max);
+        let is_even = |(from, to)| bytes(from) <= bytes(to) + (bytes(from) / 4).max(2 * step);
+        ensure!(self.neighbours().all(is_even), "the nodes are uneven: {:?}", ranges.nodes);
+        Ok(())
+    }
+
+    /// The pairs of nodes in one region.
+    fn neighbours(&self) -> impl Iterator<Item = (u32, u32)> {
+        let pairs = self.hosts.iter().flat_map(|one| self.hosts.iter().map(move |other| (one, other)));
+        pairs
+            .filter(|(one, other)| !self.options.has_rules() || one.region == other.region)
+            .map(|(one, other)| (one.node.id, other.node.id))
     }
 }
 

@@ -7,6 +7,8 @@ use super::memory::{STORE_BYTES, limit_bytes};
 use crate::options::{Mode, Options};
 use crate::sandbox::Sandbox;
 
+pub(super) const RANGE_BYTES_MAX: u64 = 192 << 10;
+
 /// The configuration of `host`, which lists `nodes`. It has only keys that the last release knows.
 pub(super) fn text(
     options: &Options,
@@ -37,7 +39,9 @@ pub(super) fn text(
     text += &(timing(options) + &clients(options, sandbox) + &storage(options, host, rng));
 
     if options.automatic {
-        text += "[ranges]\nautomatic = true\nbytes_max = \"192 KiB\"\nload_max = 400\ninterval_ms = 500\nmerge_after_s = 3\n";
+        text += &format!(
+            "[ranges]\nautomatic = true\nbytes_max = {RANGE_BYTES_MAX}\nload_max = 400\ninterval_ms = 500\nmerge_after_s = 3\n"
+        );
     } else if options.has_rows() {
         text += "[ranges]\nautomatic = false\n";
     }
