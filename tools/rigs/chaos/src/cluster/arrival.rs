@@ -135,7 +135,13 @@ impl Cluster {
         let ranges: RangesOverview = from_value(self.admin.run("node list")?.success()?["ranges"].take())?;
         let bytes = |node| ranges.nodes.get(&node).map_or(0, |it| it.bytes);
         let step = ranges.largest.iter().map(|it| it.bytes).fold(RANGE_BYTES_MAX / 2, u64::max);
-        let is_even = |(from, to)| bytes(from) <= bytes(to) + (bytes(from) / 4).max(2 * step);
+        let groups = self.admin.groups()?;
+        let is_even = |(from, to): (u32, u32)| {
+            // Group 1 stays with the catalog, and a leader stays if its move would upset the load.
+            let extra = groups.iter().filter(|it| it.voters.contains(&from) && !it.voters.contains(&to));
+            let fixed = extra.filter(|it| it.id == 1 || it.leader == from).count() as u64;
+            bytes(from) <= bytes(to) + (bytes(from) / 4).max(fixed.max(2) * step)
+        };
         ensure!(self.neighbours().all(is_even), "the nodes are uneven: {:?}", ranges.nodes);
         Ok(())
     }
