@@ -80,6 +80,23 @@ impl Catalog {
         self.rules.as_ref().map_or(&[], Rules::all)
     }
 
+    /// Whether the catalog's own group takes its voters from group 1 at present. If not, plans place it.
+    #[doc(hidden)]
+    pub fn follows_first(&self) -> bool {
+        let both = self.groups.range(CATALOG_GROUPS).next_back().zip(self.groups.get(&1));
+        both.map_or(!self.is_pinned, |((_, own), first)| self.may_follow(&own.voters, &first.voters))
+    }
+
+    /// A rule may confine group 1, which stays so after the rule is cleared. That must not cost the catalog its three voters or regions.
+    pub(crate) fn may_follow(&self, own: &[u32], first: &[u32]) -> bool {
+        let regions = |voters: &[u32]| {
+            BTreeSet::from_iter(voters.iter().filter_map(|node| self.region_of(*node))).len()
+        };
+        !self.is_pinned
+            && (self.rules_in_use().is_none()
+                || (first.len() >= own.len().min(3) && regions(first) >= regions(own).min(3)))
+    }
+
     /// The rule that has a group's first key.
     pub fn rule_of(&self, record: &GroupRecord) -> Option<&Rule> {
         Some(&self.rules()[self.rules.as_ref()?.position_of(&record.range()?.start)?])

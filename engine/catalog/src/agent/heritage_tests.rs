@@ -109,3 +109,23 @@ fn recovered_catalog_pauses_once_at_level_7() {
         assert_eq!(it.catalog.groups[&OWN], it.agent.own.leads[&OWN].record);
     }
 }
+
+#[test]
+fn catalog_does_not_follow_group_1_into_the_home_of_its_rule() {
+    for has_rules in [true, false] {
+        let Recovered { mut agent, mut catalog, now } = Recovered::new(8, &[1, 2, 3]);
+        catalog.rules.take_if(|_| !has_rules);
+        for group in [1, OWN] {
+            let record = catalog.groups[&group].clone();
+            let report = GroupReport { record, next: None, is_settled: true, underway: None, merges: false };
+            agent.set_report(now, GroupId(group), Some(report));
+        }
+        agent.set_catalog(catalog.clone());
+        agent.poll(now);
+        assert_eq!([agent.is_in_flight(crate::agent::Job::Follow), catalog.follows_first()], [!has_rules; 2]);
+        // Three voters are not enough if they are in fewer regions.
+        catalog.nodes.insert(4, catalog.nodes[&2].clone());
+        assert_eq!(catalog.may_follow(&[1, 2, 3], &[2, 3, 4]), !has_rules);
+        assert!(catalog.may_follow(&[1, 2, 3], &[1, 3, 4]));
+    }
+}

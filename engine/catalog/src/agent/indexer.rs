@@ -39,8 +39,10 @@ impl Agent {
         let stalls = self.find_stalls(now, catalog, &reports);
         self.end_stalls(now, &stalls, &mut update);
         let own = &self.own.leads[&group.0];
-        let followed =
-            reports.get(&1).map(|(_, first)| first).filter(|first| first.is_settled && !catalog.is_pinned);
+        let followed = reports
+            .get(&1)
+            .map(|(_, first)| first)
+            .filter(|first| first.is_settled && catalog.may_follow(&own.record.voters, &first.record.voters));
         // After a recovery, group 1 may list removed nodes until it is moved.
         let followed =
             followed.filter(|first| first.record.voters.iter().all(|node| self.nodes.contains_key(node)));

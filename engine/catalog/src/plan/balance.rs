@@ -169,7 +169,7 @@ impl Balancer<'_, '_> {
     /// Plans one step that takes something off a node.
     fn relieve(&mut self, from: u32) -> Option<()> {
         let (candidates, targets) = (self.candidates(from)?, self.targets(from));
-        let Catalog { groups, is_pinned, .. } = self.draft.catalog;
+        let Catalog { groups, .. } = self.draft.catalog;
         let records = candidates.iter().filter_map(|group| Some((*group, groups.get(group)?)));
         // A new leader costs less than a new replica.
         let handed_over =
@@ -182,9 +182,11 @@ impl Balancer<'_, '_> {
             });
         let (group, to, (after, leader)) = handed_over.or_else(|| {
             // Each move of the catalog's companion would move the catalog too.
-            records.filter(|(group, _)| *group != 1 || *is_pinned).find_map(|(group, record)| {
-                targets.iter().find_map(|to| Some((group, *to, self.moved(group, record, from, *to)?)))
-            })
+            records.filter(|(group, _)| *group != 1 || !self.draft.catalog.follows_first()).find_map(
+                |(group, record)| {
+                    targets.iter().find_map(|to| Some((group, *to, self.moved(group, record, from, *to)?)))
+                },
+            )
         })?;
         let [more, less] = [from, to].map(|node| self.draft.hosts[&node].total(self.figure) as u64);
         let reason = match self.figure {

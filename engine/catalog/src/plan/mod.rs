@@ -90,7 +90,7 @@ pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
         .groups
         .range(CATALOG_GROUPS)
         .next_back()
-        .filter(|_| catalog.is_pinned && catalog.rules().is_empty())
+        .filter(|_| !catalog.follows_first() && catalog.rules().is_empty())
     {
         // It keeps the voters that it has beyond those of other groups, as far as the nodes and zones allow.
         let larger = (replicas + 1..=own.voters.len())

@@ -92,7 +92,7 @@ fn examine_catalog<'a>(draft: &mut Draft<'a>) -> Option<Examined<'a>> {
     } else {
         regions::drop_copies(draft, group, record);
     }
-    if has_rule || catalog.is_pinned {
+    if has_rule || !catalog.follows_first() {
         // With rules, this has work only if too few nodes have a region.
         restore(draft, group, record);
         if has_rule || !draft.situation.only_replaces {

@@ -121,7 +121,7 @@ impl Examined<'_> {
 
     /// Whether it is the catalog's group, and takes its voters from group 1.
     fn follows_first(&self, draft: &Draft<'_>) -> bool {
-        CATALOG_GROUPS.contains(&self.group) && !self.has_rule && !draft.catalog.is_pinned
+        CATALOG_GROUPS.contains(&self.group) && !self.has_rule && draft.catalog.follows_first()
     }
 }
 

@@ -267,7 +267,7 @@ pub(crate) fn let_catalog_follow(cluster: &mut ClusterClient, voters: &[u32]) {
         return;
     }
     let is_behind = |(catalog, overview): (Catalog, Overview)| {
-        !(catalog.is_pinned || overview.is_current && overview.voters == voters)
+        catalog.follows_first() && !(overview.is_current && overview.voters == voters)
     };
     while cluster.ask_leader(&words(&["CATALOG", "SHOW"], &[]), deadline).is_ok_and(is_behind)
         && deadline.pause()

@@ -56,7 +56,7 @@ impl Account {
     pub(crate) fn is_placed(&self, group: u64) -> bool {
         let catalog = &self.client.catalog;
         catalog.groups.get(&group).is_some_and(|record| match CATALOG_GROUPS.contains(&group) {
-            true => catalog.is_pinned,
+            true => !catalog.follows_first(),
             false => catalog.is_bound(record) || !record.copies.is_empty(),
         })
     }

@@ -120,7 +120,7 @@ impl Model {
             let begun = self.catalog.under_way().filter(|it| it.phase != Phase::Queued);
             Vec::from_iter(begun.cloned()).iter().for_each(|operation| self.perform(operation));
             let first = self.catalog.groups[&1].voters.clone();
-            if !self.catalog.is_pinned && first != self.catalog.groups[&OWN].voters {
+            if self.catalog.follows_first() && first != self.catalog.groups[&OWN].voters {
                 self.edit(OWN, |own| own.voters = first);
             }
             self.plan();
