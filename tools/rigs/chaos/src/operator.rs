@@ -77,7 +77,7 @@ impl Operator {
             }
             Operation::Rule if counted("rule", "done") > 0 && rng.u32(..4) == 0 => "rule clear".to_owned(),
             Operation::Rule => {
-                let mut regions = Vec::from_iter((1..=options.nodes).map(|region| format!("r{region}")));
+                let mut regions = Vec::from_iter((1..=options.regions()).map(|region| format!("r{region}")));
                 rng.shuffle(&mut regions);
                 let (home, others) = regions.split_at(options.replicas as usize);
                 let copies =

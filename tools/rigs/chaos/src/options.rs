@@ -52,6 +52,9 @@ pub(crate) struct Options {
     /// The voters of each group.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=9))]
     pub(crate) replicas: u32,
+    /// With rules, deal the nodes out to this many regions. By default, each has its own.
+    #[arg(long)]
+    regions: Option<u32>,
     /// The number of configured groups, or of ranges at the start.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=64))]
     pub(crate) groups: u64,
@@ -190,7 +193,7 @@ pub(crate) enum Operation {
     Rebalance,
     /// Take a backup. Two of them are restored at the end.
     Backup,
-    /// Rows: give the upper keys a home and copies, or clear their rule. Each node is then a region.
+    /// Rows: give the upper keys a home and copies, or clear their rule.
     Rule,
     /// Drain a node and restart it, on rows with other cores and drives. Only the mode `planned` does this.
     Restart,
@@ -206,6 +209,9 @@ impl Options {
         }
         if options.replicas > options.nodes {
             refuse("--replicas must not exceed --nodes");
+        }
+        if !(options.replicas..=options.nodes).contains(&options.regions()) {
+            refuse("--regions must be between --replicas and --nodes");
         }
         let has_rows = options.has_rows();
         if has_rows && options.old.is_some() != options.old_rows.is_some() {
@@ -243,6 +249,10 @@ impl Options {
 
     pub(crate) fn has_rules(&self) -> bool {
         self.operations.contains(&Operation::Rule)
+    }
+
+    pub(crate) fn regions(&self) -> u32 {
+        self.regions.unwrap_or(self.nodes)
     }
 
     /// What the nodes run in the release of this `logdrive` binary.

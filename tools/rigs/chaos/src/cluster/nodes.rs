@@ -48,7 +48,7 @@ impl Cluster {
         };
         let mut cluster =
             Cluster { hosts: Vec::new(), admin, directory, rng, options, sandbox, last_id: 0, id, files };
-        (1..=nodes).try_for_each(|region| cluster.create_host(region))?;
+        (0..nodes).try_for_each(|at| cluster.create_host(at % options.regions() + 1))?;
         cluster.all().into_iter().try_for_each(|at| cluster.configure(at))?;
         Ok(cluster)
     }

@@ -232,8 +232,9 @@ fn recover(cluster: &mut Cluster, flags: &str) -> Result<()> {
 /// Adds a node for each lost one.
 fn regrow(cluster: &mut Cluster) -> Result<()> {
     let survivor = cluster.hosts[0].address();
-    for region in 1..=cluster.options.nodes {
-        if cluster.hosts.iter().all(|host| host.region != region) {
+    let regions = cluster.options.regions();
+    for (region, rank) in (0..cluster.options.nodes).map(|at| (at % regions + 1, at / regions)) {
+        if cluster.hosts.iter().filter(|host| host.region == region).count() <= rank as usize {
             let at = cluster.join(region)?;
             let node = &cluster.hosts[at].node;
             let line = format!("node add {} --peers {} --clients {}", node.id, node.peers, node.clients);
