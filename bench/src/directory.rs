@@ -38,7 +38,7 @@ impl DataDir {
     /// The directory the user named, or a temporary one.
     pub(crate) fn prepare(given: Option<&Path>) -> Result<DataDir> {
         match given {
-            Some(path) => DataDir::given(path),
+            Some(path) => DataDir::keep(path).and_then(|directory| directory.clear().map(|()| directory)),
             None => DataDir::temporary(&temporary_parents()),
         }
     }
@@ -49,7 +49,8 @@ impl DataDir {
         DataDir::temporary(&[parent])
     }
 
-    fn given(path: &Path) -> Result<DataDir> {
+    /// Locks a directory, and leaves it what an earlier benchmark has put there.
+    pub(crate) fn keep(path: &Path) -> Result<DataDir> {
         fs::create_dir_all(path)
             .with_context(|| format!("cannot create the directory {}", path.display()))?;
         let path = path
@@ -64,11 +65,8 @@ impl DataDir {
                 path.display()
             );
         }
-        // Lock before clearing: another benchmark may be using the directory.
         let marker = mark(&path)?;
-        let directory = DataDir { path, temporary: false, _marker: marker };
-        directory.clear()?;
-        Ok(directory)
+        Ok(DataDir { path, temporary: false, _marker: marker })
     }
 
     /// Removes the data of earlier runs.

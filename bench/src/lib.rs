@@ -21,6 +21,7 @@ mod hosts;
 mod latency;
 mod load;
 mod machine;
+mod memory_cap;
 mod output;
 mod payload;
 mod process;
@@ -34,6 +35,7 @@ mod slow_disk;
 mod snapshot;
 mod space;
 mod stats;
+mod store;
 mod study;
 mod terminal;
 mod tune;
@@ -59,7 +61,7 @@ const WORSE: u8 = 3;
 pub fn main() -> ExitCode {
     // The allocator of the `logdrive` binary, so that the figures apply to real nodes.
     logdrive_support::allocator::tune();
-    if std::env::args_os().nth(1).is_some_and(|command| command == ycsb::NODE_COMMAND) {
+    if std::env::args_os().nth(1).is_some_and(|command| command == run::database::keeper::NODE_COMMAND) {
         return ycsb::run_node();
     }
     logdrive::runtime::abort_on_panics();
@@ -86,6 +88,10 @@ fn execute() -> Result<u8> {
     signals::install()?;
     let check_passed = match &Cli::parse_from(&variants[0].arguments).command {
         Command::Run(_) => run::run(&mut variants.into_iter().filter_map(plan).collect::<Result<Vec<_>>>()?),
+        Command::Load(arguments) => run::load(arguments.clone().resolve(words(&variants[0]))?).map(|()| true),
+        Command::Store(arguments) => store::run(arguments).map(|()| true),
+        Command::StoreAlone { words } => store::run_alone(words).map(|()| true),
+        Command::Keeper => run::database::keeper::run().map(|()| true),
         Command::Compare(arguments) => {
             let is_worse = compare::run(arguments)? == stats::Verdict::Worse;
             return Ok(if is_worse && arguments.fail_if_worse { WORSE } else { 0 });
@@ -112,10 +118,13 @@ fn execute() -> Result<u8> {
 
 fn plan(variant: cli::sweep::Variant) -> Option<Result<run::PointPlan>> {
     let Command::Run(arguments) = Cli::parse_from(&variant.arguments).command else { return None };
-    let words = variant.arguments.iter().skip(2).map(|word| word.to_string_lossy().into_owned());
     Some(
         arguments
-            .resolve(words.collect())
+            .resolve(words(&variant))
             .map(|arguments| run::PointPlan { arguments, choices: variant.choices }),
     )
+}
+
+fn words(variant: &cli::sweep::Variant) -> Vec<String> {
+    variant.arguments.iter().skip(2).map(|word| word.to_string_lossy().into_owned()).collect()
 }

@@ -20,7 +20,7 @@ const POLL: Duration = Duration::from_millis(20);
 const WAIT_MAX: Duration = Duration::from_secs(180);
 /// A command that has not ended this long after its measured time is stuck.
 const GRACE: Duration = Duration::from_secs(900);
-const LOG_TAIL_LINES: usize = 8;
+const LOG_TAIL_LINES: usize = 16;
 /// Above the ports of the Rust tests, and below the ephemeral range, where any outgoing connection could take one.
 const PORTS: Range<u16> = 32_400..32_768;
 
@@ -55,6 +55,10 @@ impl Process {
 
     pub(crate) fn id(&self) -> u32 {
         self.child.id()
+    }
+
+    pub(crate) fn signal(&mut self, signal: Signal) {
+        self.child.signal_group(signal);
     }
 
     pub(crate) fn ensure_running(&mut self) -> Result<()> {

@@ -282,11 +282,7 @@ pub(crate) fn machine_warnings(cpu: &CpuUse) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some(machine) = &cpu.machine else { return warnings };
     if machine.others_percent > OTHERS_PERCENT_MAX {
-        warnings.push(format!(
-            "other processes and kernel threads used {:.0} % of the CPU time: an idle machine would give \
-             better figures",
-            machine.others_percent
-        ));
+        warnings.push(others_warning(machine.others_percent));
     }
     if machine.stolen_percent > STOLEN_PERCENT_MAX {
         warnings.push(format!(
@@ -295,6 +291,12 @@ pub(crate) fn machine_warnings(cpu: &CpuUse) -> Vec<String> {
         ));
     }
     warnings
+}
+
+pub(crate) fn others_warning(percent: f64) -> String {
+    format!(
+        "other processes and kernel threads used {percent:.0} % of the CPU time: an idle machine would give better figures"
+    )
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! CPU usage of this process and of the whole machine.
 
 use std::mem::MaybeUninit;
+use std::path::Path;
 
 use serde::Serialize;
 
@@ -92,25 +93,55 @@ pub(crate) fn machine_ticks() -> Option<(f64, f64)> {
     Some(((busy + steal) as f64, (busy + idle + steal) as f64))
 }
 
-/// The CPU seconds of this process's threads whose name is `prefix` and a number, in the order of their ids.
-pub(crate) fn thread_seconds(prefix: &str) -> Vec<f64> {
+/// The CPU seconds of a process's threads whose name is `prefix` and a number, in the order of their ids.
+pub(crate) fn thread_seconds(process: &Path, prefix: &str) -> Vec<f64> {
     let seconds = |task: std::fs::DirEntry| {
         let name = std::fs::read_to_string(task.path().join("comm")).ok()?;
         name.trim_end().strip_prefix(prefix)?.parse::<u16>().ok()?;
         cpu_seconds(&task.path())
     };
-    std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(seconds).collect()
+    std::fs::read_dir(process.join("task")).into_iter().flatten().flatten().filter_map(seconds).collect()
 }
 
 /// The CPU seconds of the process or thread that has this directory in /proc.
-pub(crate) fn cpu_seconds(directory: &std::path::Path) -> Option<f64> {
+pub(crate) fn cpu_seconds(directory: &Path) -> Option<f64> {
+    Some(stat(directory)?.iter().skip(11).take(2).sum::<f64>() / ticks_per_second())
+}
+
+/// The fields of proc_pid_stat(5) after the name.
+fn stat(directory: &Path) -> Option<Vec<f64>> {
     let stat = std::fs::read_to_string(directory.join("stat")).ok()?;
-    let ticks = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).flat_map(str::parse::<f64>);
-    Some(ticks.sum::<f64>() / ticks_per_second())
+    Some(stat.rsplit_once(") ")?.1.split(' ').map(|field| field.parse().unwrap_or(0.0)).collect())
+}
+
+/// The CPU ticks of the benchmark on this machine: its first process, and all that this has started.
+pub(crate) fn benchmark_ticks() -> f64 {
+    fn with_children(id: u32) -> f64 {
+        let children = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap_or_default();
+        let own = stat(format!("/proc/{id}").as_ref()).unwrap_or_default().into_iter().skip(11).take(4);
+        own.chain(children.split(' ').flat_map(str::parse).map(with_children)).sum()
+    }
+    let program = |id: u32| std::fs::read_link(format!("/proc/{id}/exe")).ok();
+    let parent = |id: &u32| {
+        let parent = *stat(format!("/proc/{id}").as_ref())?.get(1)? as u32;
+        (program(parent)? == program(*id)?).then_some(parent)
+    };
+    std::iter::successors(Some(std::process::id()), parent).last().map_or(0.0, with_children)
+}
+
+/// The number after `name` in a file of /proc.
+pub(crate) fn field(file: &Path, name: &str) -> Option<f64> {
+    std::fs::read_to_string(file)
+        .ok()?
+        .split_whitespace()
+        .skip_while(|word| *word != name)
+        .nth(1)?
+        .parse()
+        .ok()
 }
 
 /// The bytes that were written to the block device under a directory, by anyone.
-pub(crate) fn device_written_bytes(directory: &std::path::Path) -> Option<f64> {
+pub(crate) fn device_written_bytes(directory: &Path) -> Option<f64> {
     let device = rustix::fs::stat(directory).ok()?.st_dev;
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let stat = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;

@@ -117,3 +117,15 @@ fn unusable_hosts_are_named_with_the_remedy() {
     assert!(error("--load-hosts load").contains("add --hosts"));
     assert!(leftovers(&workspace).is_empty());
 }
+
+#[test]
+#[ignore = "long"]
+fn database_program_is_copied_to_the_hosts() {
+    let workspace = with_hosts();
+    let database = crate::database::prepare(&workspace);
+    let (json, _) =
+        workspace.result(&format!("run {HOSTS} --hosts-dir . {SSH} {database} --program old {}", until(1)));
+    assert!(number(&json, "/points/0/runs/0/nodes/2/resident_bytes") > 0.0);
+    assert!(workspace.read("old.calls").contains("node-3/program serve"));
+    assert_eq!(leftovers(&workspace), [] as [PathBuf; 0]);
+}

@@ -3,6 +3,7 @@
 
 mod benchmarks;
 mod common;
+mod database;
 mod frontend;
 mod hosts;
 mod library;

@@ -1,4 +1,4 @@
-//! `logdrive-bench ycsb`.
+//! `logdrive-bench ycsb`, and workload files on a running database.
 
 use futures_lite::future::block_on;
 use logdrive_db::{Client, Error, Machine, Node, Rows, RowsMut, Server};
@@ -6,7 +6,7 @@ use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::wait::patience;
 use serde_json::json;
 
-use crate::common::Workspace;
+use crate::common::{Workspace, number, until};
 
 #[path = "../src/ycsb/shelf.rs"]
 mod shelf;
@@ -24,7 +24,7 @@ impl Machine for Notes {
     }
 }
 
-/// Starts a database of one node. Returns it with a client, and a command that runs against it.
+/// Starts a database of one node. Returns it with a client, and its address.
 fn database(workspace: &Workspace, server: fn() -> Server) -> (Node, Client, String) {
     let [peers, clients] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
     let listen = format!("peers = \"{peers}\"\nclients = \"{clients}\"\n");
@@ -35,12 +35,13 @@ fn database(workspace: &Workspace, server: fn() -> Server) -> (Node, Client, Str
     let config = workspace.0.path().join("node.toml");
     server().init(&config).unwrap();
     let node = server().start(&config).unwrap();
-    let (client, load) = (node.client(), "--records 300 --value 64 --clients 100 --warmup 0 --seconds 0.1");
-    (
-        node,
-        client.with_timeout(patience()),
-        format!("ycsb --addr {clients} {load} --ranges 2 --workloads a,e --dir data"),
-    )
+    let client = node.client().with_timeout(patience());
+    (node, client, clients)
+}
+
+fn ycsb(address: &str) -> String {
+    let load = "--records 300 --value 64 --clients 100 --warmup 0 --seconds 0.1";
+    format!("ycsb --addr {address} {load} --ranges 2 --workloads a,e --dir data")
 }
 
 fn keys(client: &Client) -> Vec<Vec<u8>> {
@@ -51,21 +52,62 @@ fn keys(client: &Client) -> Vec<Vec<u8>> {
 #[test]
 fn running_database_keeps_only_its_own_keys() {
     let workspace = Workspace::new();
-    let (_node, client, line) = database(&workspace, || Server::new(shelf::Shelf));
+    let (_node, client, address) = database(&workspace, || Server::new(shelf::Shelf));
     ["before", "user1"].into_iter().for_each(|key| _ = block_on(client.write(key, "put mine")).unwrap());
-    let (json, text) = workspace.result(&line);
+    let (json, text) = workspace.result(&ycsb(&address));
     assert_eq!(json["systems"].as_array().unwrap().len(), 1, "{text}");
     assert!(text.contains("check passed") && text.contains("E logdrive"), "{text}");
+    assert_eq!(json["environment"]["directory"], "", "no node uses this disk");
     assert_eq!(keys(&client), [&b"before"[..], b"user1"]);
 }
 
 #[test]
 fn database_with_other_commands_gets_no_records() {
     let workspace = Workspace::new();
-    let (_node, client, line) = database(&workspace, || Server::new(Notes));
-    let text = workspace.run(&line, 1);
+    let (_node, client, address) = database(&workspace, || Server::new(Notes));
+    let text = workspace.run(&ycsb(&address), 1);
     assert!(text.contains("not the tutorial's database"), "{text}");
     assert_eq!(keys(&client).len(), 1, "only the key of the trial");
+}
+
+#[test]
+fn binary_workload_is_loaded_in_a_step_of_its_own() {
+    let workspace = Workspace::new();
+    let (_node, client, address) = database(&workspace, || Server::new(Notes));
+    workspace.write(
+        "w.toml",
+        r#"options = "--key-count 3 --clients 2"
+        key = "{hex:ff}{n:le2}"
+        load.commands = ["{n:be4}"]
+        operation = [{ name = "get", weight = 1, query = "", expect = "{n:be4}" }]"#,
+    );
+    let line = format!("--on {address} --workload w.toml --warmup 0 --seconds 0.1");
+    assert!(workspace.run(&format!("run {line}"), 2).contains("were the keys loaded?"));
+    workspace.run(&format!("load {line}"), 0);
+    assert_eq!(keys(&client), [[255, 0, 0], [255, 1, 0], [255, 2, 0]]);
+    let (json, text) = workspace.result(&format!("run {line} --rate 100 {}", until(1)));
+    assert!(text.contains("as expected") && text.contains("node 1"), "{text}");
+    assert_eq!(json["environment"]["directory"], "");
+}
+
+#[test]
+fn failed_requests_are_in_the_latencies_and_the_verdict() {
+    let workspace = Workspace::new();
+    let (_node, _, address) = database(&workspace, || Server::new(shelf::Shelf));
+    let run = |may_reject: bool| {
+        let operation = format!("name = 'bad', weight = 1, command = 'add x', may_reject = {may_reject}");
+        workspace.write("w.toml", &format!("key = '{{n}}'\noperation = [{{ {operation} }}]"));
+        workspace
+            .result(&format!("run --on {address} --workload w.toml --clients 2 --warmup 0 --seconds 0.1"))
+            .0
+    };
+    let json = run(false);
+    let verdict = json["verdict"].as_str().unwrap();
+    assert!(verdict.starts_with("Failing") && verdict.contains("bad: not a number"), "{verdict}");
+    assert!(json["committed"] == 0 && number(&json, "/latency_us/max") > 0.0);
+    let json = run(true);
+    let totals = &json["points"][0]["runs"][0]["totals"];
+    assert!(totals["failed"] == 0 && number(totals, "/rejected") > 0.0, "{totals}");
 }
 
 #[test]

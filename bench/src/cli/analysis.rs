@@ -12,7 +12,7 @@ use crate::results::Figure;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CompareArgs {
-    /// A result of `run --json`, or a `logdrive-bench` or `logdrive` binary.
+    /// A result of `run --json`, a `logdrive-bench` or `logdrive` binary, or with --workload a logdrive-db program.
     pub(crate) old: PathBuf,
     /// The result or binary to compare with OLD.
     pub(crate) new: PathBuf,
@@ -115,7 +115,7 @@ pub(crate) struct FailoverArgs {
     /// Raft timing: auto, default, lan, cross-zone or wan.
     #[arg(long, default_value = "default")]
     pub(crate) timing: Preset,
-    /// Raft groups.
+    /// Raft groups; a --workload has --ranges instead.
     #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=100_000))]
     pub(crate) groups: u64,
     /// Requests per second, open loop.

@@ -1,6 +1,7 @@
 //! The command line.
 
 mod analysis;
+mod database;
 mod hosts;
 mod log;
 mod run;
@@ -38,7 +39,7 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Put a cluster under load: in this process, on your servers, a running one, or Redis.
+    /// Put a cluster under load: in this process, on your servers, your own database, a running one, or Redis.
     ///
     /// By default three nodes run in this process, with real TCP on loopback and durable logs, and each client waits for its
     /// answer (a closed loop). --rate sends on a schedule instead, and --limit searches for the highest rate under a latency
@@ -46,6 +47,8 @@ pub(crate) enum Command {
     /// is checked at the end.
     #[command(alias = "core")]
     Run(Box<RunArgs>),
+    /// Load the keys of a --workload once, into --data or a running cluster. It takes the options of `run`.
+    Load(Box<RunArgs>),
     /// Compare two binaries or results. Verdicts: better, worse, equal within 5 %, cannot tell.
     ///
     /// Two binaries stay up and take turns in random order until there is a verdict at 99 % confidence. Two results need at
@@ -66,6 +69,8 @@ pub(crate) enum Command {
     /// Each system runs as three processes on this machine, with durable writes and linearizable reads. etcd takes part if it
     /// is installed. Every record that is read is checked, and the records are counted at the end.
     Ycsb(crate::ycsb::YcsbArgs),
+    /// Measure ordered rows without Raft, beyond memory, and RocksDB on the same rows.
+    Store(crate::store::StoreArgs),
     /// Compare the log with the raw disk (the same writes without a log) and with raft-engine.
     ///
     /// The three take turns for several rounds under each load shape, and the report shows medians. An append has one entry and
@@ -88,6 +93,12 @@ pub(crate) enum Command {
     /// One side of a comparison, started by `compare` and `tune`.
     #[command(hide = true)]
     Worker(ChildArgs),
+    /// The store's side of `store`.
+    #[command(hide = true)]
+    StoreAlone { words: Vec<String> },
+    /// Looks after one node of a database.
+    #[command(hide = true)]
+    Keeper,
     /// A node in a process of its own.
     #[command(hide = true)]
     Node(ChildArgs),

@@ -8,6 +8,7 @@ use clap::{Args, Parser, ValueEnum, value_parser};
 use logdrive_config::{Executor, Preset, Setting};
 use logdrive_wal::DiskBackend;
 
+use super::database::DatabaseArgs;
 use super::hosts::HostArgs;
 use super::log::LogArgs;
 use super::units::{self, VALUE_BYTES, count, positive_seconds, seconds, size};
@@ -38,7 +39,7 @@ pub(crate) struct RunArgs {
     /// Seconds under load before the measurement (default: 3; with --limit, 1).
     #[arg(long, value_parser = seconds)]
     pub(crate) warmup: Option<f64>,
-    /// Before the warm-up, keep up the load until snapshots and reclaiming are steady, for at most this long (default: 2m
+    /// Before the warm-up, keep up the load until snapshots and reclaiming, or a database's backlog, are steady, for at most this long (default: 2m
     /// for the default load and cluster, with --hosts or with --set snapshots.KEY, unless --warmup or --limit is given).
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) settle: Option<f64>,
@@ -81,6 +82,8 @@ pub(crate) struct RunArgs {
     pub(crate) load: LoadArgs,
     #[command(flatten, next_help_heading = "Cluster")]
     pub(crate) cluster: ClusterArgs,
+    #[command(flatten, next_help_heading = "Your own database")]
+    pub(crate) db: DatabaseArgs,
     #[command(flatten, next_help_heading = "Several machines")]
     pub(crate) hosts: HostArgs,
     /// What all this was parsed from, for child processes.
@@ -125,7 +128,7 @@ pub(crate) struct LoadArgs {
     /// What the other requests do (default: update).
     #[arg(long, value_enum)]
     pub(crate) writes: Option<WriteKind>,
-    /// Write every key before the run, as a load with reads does anyway.
+    /// Write every key before the run, as a load with reads does anyway. With --workload: load a running cluster first.
     #[arg(long)]
     pub(crate) preload: bool,
     /// How reads are answered.
@@ -162,7 +165,7 @@ pub(crate) struct LoadArgs {
 
 const ON_HELP: &str = "What to load: `process` (nodes in this process), `processes` (one for each node), `core` (their \
     cores in one thread, without executors or sockets), `dev` (a `logdrive dev` started for the run), HOST:PORT (a running \
-    cluster) or redis[s]://[USER:PASSWORD@]HOST[:PORT][/DB]";
+    cluster) or redis[s]://[USER:PASSWORD@]HOST[:PORT][/DB]. With --workload: `db` (nodes of --program; the default), `etcd` or HOST:PORT";
 const GENERATORS_MAX: u32 = 64;
 /// The default of `--settle`, where it applies.
 pub(crate) const SETTLE_SECONDS: f64 = 120.0;
@@ -261,6 +264,16 @@ impl RunArgs {
         matches!(self.load.on.as_str(), "process" | "processes")
     }
 
+    /// Whether a workload file gives the load.
+    pub(crate) fn is_database(&self) -> bool {
+        self.db.workload.is_some()
+    }
+
+    /// Whether the target is running already.
+    pub(crate) fn is_remote(&self) -> bool {
+        !matches!(self.load.on.as_str(), "process" | "processes" | "core" | "dev" | "db" | "etcd")
+    }
+
     /// Whether neither the load nor the cluster was changed.
     pub(crate) fn is_default(&self) -> bool {
         RunArgs::from_options(&[]).is_ok_and(|defaults| {
@@ -289,7 +302,8 @@ impl RunArgs {
     }
 
     pub(crate) fn reads(&self) -> f64 {
-        self.load.reads.or(self.load.ycsb.map(Ycsb::reads)).unwrap_or(0.0)
+        let of_script = self.db.script.as_ref().map(|script| script.reads());
+        of_script.or(self.load.reads).or(self.load.ycsb.map(Ycsb::reads)).unwrap_or(0.0)
     }
 
     pub(crate) fn seconds(&self) -> f64 {

@@ -3,13 +3,28 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::Parser;
 use logdrive_config::{AUTO_CORES, Bytes, EngineKeys, Setting, cores_per_node, parse_cores};
 
 use super::run::{RunArgs, Switch};
+use crate::load::script::Script;
 use crate::machine::COMMAND_BYTES;
 
 /// The tables that the benchmark's own nodes have.
 const ENGINE_TABLES: [&str; 4] = ["timing", "log", "snapshots", "limits"];
+/// The options that a workload file may have.
+const WORKLOAD_OPTIONS: [&str; 10] = [
+    "--key-count",
+    "--keys",
+    "--value",
+    "--clients",
+    "--ranges",
+    "--memory",
+    "--settle",
+    "--warmup",
+    "--seconds",
+    "--set",
+];
 const NODES_MAX: usize = 9;
 /// As in `node.toml`.
 const STORE_MEMORY_BYTES_MAX: u64 = 1 << 44;
@@ -17,14 +32,21 @@ const STORE_MEMORY_BYTES_MAX: u64 = 1 << 44;
 impl RunArgs {
     /// Completes the options that were parsed from `words` with what follows from `--hosts` and `--set`.
     pub(crate) fn resolve(mut self, words: Vec<String>) -> Result<RunArgs> {
+        self.words = words;
+        match self.db.workload.clone() {
+            Some(name) => self.resolve_database(&name)?,
+            None => {
+                ensure!(!["db", "etcd"].contains(&&*self.load.on), "--on {} needs a --workload", self.load.on)
+            }
+        }
         let hosts = self.hosts.hosts.len();
         if hosts > 0 {
             ensure!(
-                self.has_own_nodes(),
+                self.has_own_nodes() || self.is_database() && !self.is_remote(),
                 "--hosts starts nodes of its own: leave out --on, or use --load-hosts"
             );
             ensure!(hosts <= NODES_MAX, "--hosts takes at most {NODES_MAX} servers");
-            if !words.iter().any(|word| word.split('=').next() == Some("--nodes")) {
+            if !self.is_given("--nodes") {
                 self.cluster.nodes = hosts as u32;
             }
             ensure!(
@@ -37,9 +59,8 @@ impl RunArgs {
         if self.load.on == "process" && (hosts > 0 || self.restart) {
             self.load.on = "processes".to_owned();
         }
-        self.words = words;
         for setting in std::mem::take(&mut self.cluster.set) {
-            if !self.set_option(&setting).with_context(|| format!("--set {setting}"))? {
+            if self.is_database() || !self.set_option(&setting).with_context(|| format!("--set {setting}"))? {
                 self.cluster.set.push(setting);
             }
         }
@@ -48,6 +69,12 @@ impl RunArgs {
             "`auto` counts this machine's CPUs: with --hosts, give a number of cores"
         );
         self.cluster.cores_per_node = cores_per_node(self.cluster.cores_per_node, self.cluster.nodes);
+        if self.load.on == "db" && self.is_given("--cores-per-node") {
+            self.set_default(&format!("cores={}", self.cluster.cores_per_node));
+        }
+        if self.load.on == "db" && self.cluster.timing.to_string() != "default" {
+            self.set_default(&format!("timing.preset={}", self.cluster.timing));
+        }
         if self.has_own_nodes() && !self.cluster.set.is_empty() {
             let (core, cluster) = (self.engine_keys()?.core, &mut self.cluster);
             (cluster.log.writes_in_flight, cluster.snapshot_every) =
@@ -56,6 +83,55 @@ impl RunArgs {
                 (core.wal.batch_bytes_max, core.wal.batch_bytes_min);
         }
         Ok(self)
+    }
+
+    fn is_given(&self, option: &str) -> bool {
+        self.words.iter().any(|word| word.split('=').next() == Some(option))
+    }
+
+    fn set_default(&mut self, setting: &str) {
+        let setting = setting.parse().ok().filter(|it: &Setting| self.setting(&it.name()).is_none());
+        self.cluster.set.extend(setting);
+    }
+
+    /// Reads the workload, and takes from it the options that the command line lacks.
+    fn resolve_database(&mut self, name: &str) -> Result<()> {
+        if self.has_own_nodes() {
+            self.load.on = "db".to_owned();
+        }
+        let on = self.load.on.clone();
+        ensure!(
+            on == "db" || on == "etcd" || on.contains(':') && !on.contains(['/', '@']),
+            "with --workload, --on takes db, etcd or HOST:PORT"
+        );
+        let script = Script::named(name)?;
+        let words = script.options.split_whitespace();
+        let mut options =
+            words.clone().filter(|word| word.starts_with('-')).filter_map(|word| word.split('=').next());
+        if let Some(other) = options.find(|option| !WORKLOAD_OPTIONS.contains(option)) {
+            bail!("--workload {name}: `options` has {other}, but takes only {}", WORKLOAD_OPTIONS.join(", "));
+        }
+        let file =
+            RunArgs::try_parse_from(["run", "--workload=a"].into_iter().chain(words)).map_err(|error| {
+                anyhow!(
+                    "--workload {name}: `options`: {}",
+                    error.to_string().lines().next().unwrap_or_default()
+                )
+            })?;
+        self.load.key_count = self.load.key_count.or(file.load.key_count);
+        self.load.keys = self.load.keys.or(file.load.keys);
+        self.load.value = self.load.value.or(file.load.value.filter(|_| !self.is_given("--payload")));
+        self.load.clients = self.load.clients.or(file.load.clients);
+        self.db.ranges = self.db.ranges.or(file.db.ranges);
+        self.settle = self.settle.or(file.settle);
+        self.warmup = self.warmup.or(file.warmup);
+        self.seconds = self.seconds.or(file.seconds);
+        if on == "db" {
+            self.db.memory = self.db.memory.or(file.db.memory);
+            file.cluster.set.iter().rev().for_each(|setting| self.set_default(&setting.to_string()));
+        }
+        self.db.script = Some(script);
+        Ok(())
     }
 
     /// Returns whether the key is one that an option stands for alone.
@@ -106,7 +182,8 @@ impl RunArgs {
     }
 
     pub(crate) fn is_on_disk(&self) -> bool {
-        self.setting("store.engine").is_some_and(|engine| engine.value.eq_ignore_ascii_case("disk"))
+        self.is_database()
+            || self.setting("store.engine").is_some_and(|engine| engine.value.eq_ignore_ascii_case("disk"))
     }
 
     /// The settings of a store in `dir`.
@@ -178,6 +255,19 @@ mod tests {
     use crate::cli::words;
 
     #[test]
+    fn flags_override_load_r() {
+        let figures = |line| {
+            let run = RunArgs::from_options(&words(line)).unwrap();
+            let log = run.setting("log.budget_bytes").map(|it| it.value.clone()).unwrap_or_default();
+            (run.workload().key_count, run.db.memory, run.settle_seconds(), run.seconds(), log)
+        };
+        assert_eq!(figures("--workload r"), (2_000_000, Some(768 << 20), 600.0, 120.0, "1GiB".into()));
+        let line = "--workload r --key-count 5 --memory 0 --settle 1 --minutes 1 --set log.budget_bytes=2GiB";
+        assert_eq!(figures(line), (5, Some(0), 1.0, 60.0, "2GiB".into()));
+        assert_eq!(figures("--workload r --on etcd"), (2_000_000, None, 600.0, 120.0, String::new()));
+    }
+
+    #[test]
     fn keys_override_options_and_unknown_ones_are_refused() {
         let parse = |line| RunArgs::from_options(&words(line));
         let run =
@@ -191,6 +281,9 @@ mod tests {
             ("--set store.engine=tape", "expected memory or disk"),
             ("--set store.memory_bytes=1KiB", "it must be from 4 MiB"),
             ("--set executor=tokio", "expected epoll or glommio"),
+            ("--on etcd", "needs a --workload"),
+            ("--workload a --on dev", "takes db, etcd or HOST:PORT"),
+            ("--workload g", "nor a readable file"),
             ("--set core=2", "no such key"),
             ("--set snapshots.at_once=0", "it must be from 1 to 64"),
             ("--hosts a,b --nodes 3", "needs as many --hosts"),

@@ -8,8 +8,19 @@ use crate::load::endpoint::redact;
 
 const POINTS_MAX: usize = 256;
 /// A comma in these is part of the value.
-const WHOLE: [&str; 9] =
-    ["--dir", "--json", "--html", "--logdrive", "--ca", "--hosts", "--load-hosts", "--hosts-dir", "--ssh"];
+const WHOLE: [&str; 11] = [
+    "--dir",
+    "--json",
+    "--html",
+    "--logdrive",
+    "--ca",
+    "--hosts",
+    "--load-hosts",
+    "--hosts-dir",
+    "--ssh",
+    "--data",
+    "--cgroup",
+];
 
 /// One combination of the lists' items.
 #[derive(Clone, Debug, Default)]

@@ -64,6 +64,11 @@ pub(crate) fn large_size(text: &str) -> Result<u64, String> {
     within(value, &(1 << 16..=1 << 50), format::bytes)
 }
 
+/// A size, or 0 for no cap.
+pub(crate) fn memory_cap(text: &str) -> Result<u64, String> {
+    if text == "0" { Ok(0) } else { large_size(text) }
+}
+
 /// `128` or `100..4k`.
 pub(crate) fn sizes(text: &str) -> Result<Sizes, String> {
     let (min, max) = text.split_once("..").unwrap_or((text, text));

@@ -12,7 +12,6 @@ use self::pairs::Pairs;
 use self::side::{LaunchMode, Side, parse_options};
 use self::verdict::{SIDES, conclude, require_interval};
 use crate::cli::{self, CompareArgs};
-use crate::directory::DataDir;
 use crate::format::plural;
 use crate::load::endpoint::redact;
 use crate::progress::ProgressDisplay;
@@ -24,14 +23,18 @@ use crate::{clock, signals};
 /// `logdrive-bench compare`.
 pub(crate) fn run(arguments: &CompareArgs) -> Result<Verdict> {
     arguments.output.check()?;
-    match (LaunchMode::detect(&arguments.old)?, LaunchMode::detect(&arguments.new)?) {
+    let has_workload = arguments.options.iter().any(|option| option.starts_with("--workload"));
+    let detect = |path| LaunchMode::detect(path, has_workload);
+    match (detect(&arguments.old)?, detect(&arguments.new)?) {
         (None, None) => files::compare(arguments),
         (Some(old), Some(new)) if old == new => compare_binaries(arguments, old),
         // Both sides must be measured in the same way.
-        (Some(old), Some(new)) if old != LaunchMode::Dev && new != LaunchMode::Dev => {
+        (Some(LaunchMode::Worker | LaunchMode::Restart), Some(LaunchMode::Worker | LaunchMode::Restart)) => {
             compare_binaries(arguments, LaunchMode::Restart)
         }
-        _ => bail!("OLD and NEW must be two results, two logdrive-bench binaries or two logdrive binaries"),
+        _ => bail!(
+            "OLD and NEW must be two results, two logdrive-bench binaries or two logdrive binaries, or two logdrive-db programs"
+        ),
     }
 }
 
@@ -39,14 +42,20 @@ fn compare_binaries(arguments: &CompareArgs, mode: LaunchMode) -> Result<Verdict
     let (binaries, own) =
         ([&arguments.old, &arguments.new], [&arguments.old_options, &arguments.new_options]);
     let own = own.map(|options| options.as_deref().unwrap_or_default());
-    let options = own.map(|own| [arguments.options.clone(), cli::words(own)].concat());
+    let mut options = own.map(|own| [arguments.options.clone(), cli::words(own)].concat());
     let parsed = [parse_options(&options[0])?, parse_options(&options[1])?];
+    // Different programs have their own nodes in `--data` anyway.
+    let is_same =
+        mode != LaunchMode::Database || binaries[0].canonicalize()? == binaries[1].canonicalize()?;
+    let shared = parsed[1].db.data.as_ref().filter(|_| is_same && parsed[0].db.data == parsed[1].db.data);
+    options[1].extend(shared.map(|data| format!("--data={}", data.join(SIDES[1]).display())));
     let warnings = [target::validate(&parsed[0])?, target::validate(&parsed[1])?].concat();
     let workload = parsed[0].workload();
     let figure =
         arguments.figure.unwrap_or(if workload.rate.is_some() { Figure::P99 } else { Figure::Throughput });
-    let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
-    let mut results = crate::run::describe_machines("compare", &parsed[0], Some(&directory))?;
+    let directory = crate::run::prepare_directory(&parsed[0], arguments.output.data.dir.as_deref())?;
+    let local = parsed.iter().any(|side| !side.is_remote()).then_some(&directory);
+    let mut results = crate::run::describe_machines("compare", &parsed[0], local)?;
     warnings.into_iter().for_each(|warning| results.warn(warning));
     results.title = format!("{}; rounds of {} s", workload.describe(), arguments.round);
     let mut progress = ProgressDisplay::new(2 * arguments.pairs);

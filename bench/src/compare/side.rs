@@ -16,7 +16,9 @@ use crate::run::worker::{RoundRequest, WorkerReply};
 use crate::{clock, signals};
 
 const POLL: Duration = Duration::from_millis(50);
-/// The timeout for starting, draining or checking.
+/// A start may include loading a database, and settling.
+const START_MAX: Duration = Duration::from_secs(86_400);
+/// The timeout for draining or checking.
 const TIMEOUT: Duration = Duration::from_secs(600);
 const HELP_MAX: Duration = Duration::from_secs(30);
 /// The log that a restarted binary prepares, per second of load.
@@ -31,11 +33,13 @@ pub(crate) enum LaunchMode {
     Restart,
     /// A `logdrive`, loaded through its frontend by this program.
     Dev,
+    /// A `logdrive-db` program, whose nodes this program starts.
+    Database,
 }
 
 impl LaunchMode {
     /// `None` if the file is not a program.
-    pub(super) fn detect(path: &Path) -> Result<Option<LaunchMode>> {
+    pub(super) fn detect(path: &Path, has_workload: bool) -> Result<Option<LaunchMode>> {
         let (name, mut start) = (path.display(), Vec::new());
         std::fs::File::open(path)
             .and_then(|file| file.take(4).read_to_end(&mut start))
@@ -53,7 +57,10 @@ impl LaunchMode {
             Some("logdrive") => LaunchMode::Dev,
             Some("logdrive-bench") if first_line(&["worker", "--help"])?.is_some() => LaunchMode::Worker,
             Some("logdrive-bench") => LaunchMode::Restart,
-            _ => bail!("{name} is neither logdrive-bench nor logdrive, according to its --version"),
+            _ if has_workload => LaunchMode::Database,
+            _ => bail!(
+                "{name} is neither logdrive-bench nor logdrive, according to its --version; for a logdrive-db program, add `-- --workload FILE`"
+            ),
         }))
     }
 }
@@ -111,18 +118,27 @@ impl Side {
         if mode == LaunchMode::Restart {
             return Ok(side);
         }
-        let mut command =
-            Command::new(if mode == LaunchMode::Dev { child::this_program() } else { side.binary.clone() });
+        let mut command = Command::new(if mode != LaunchMode::Worker {
+            child::this_program()
+        } else {
+            side.binary.clone()
+        });
         command.args(["worker", "--dir"]).arg(&side.directory).arg("--").args(&side.options);
         if mode == LaunchMode::Dev {
             command.args(["--on", "dev", "--logdrive"]).arg(&side.binary);
+        } else if mode == LaunchMode::Database {
+            command.arg("--program").arg(&side.binary);
         }
         side.worker = Some(Child::spawn(label, &mut command, Signal::KILL)?);
-        let WorkerReply::Ready { target, build } = side.answer(TIMEOUT)? else {
+        let WorkerReply::Ready { target, build } = side.answer(START_MAX)? else {
             bail!("{label} did not become ready")
         };
         side.point.target = target;
-        side.build = if mode == LaunchMode::Dev { "through the Redis frontend".to_owned() } else { build };
+        side.build = match mode {
+            LaunchMode::Dev => "through the Redis frontend".to_owned(),
+            LaunchMode::Database => String::new(),
+            _ => build,
+        };
         Ok(side)
     }
 

@@ -2,6 +2,7 @@
 
 mod client;
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Command;
 
@@ -9,6 +10,11 @@ use anyhow::Result;
 
 pub(crate) use self::client::Connection;
 use crate::process::{Process, free_ports};
+
+/// Rarer commits of its database. They do not weaken durability.
+pub(crate) const TUNING: &str = "--backend-batch-interval 1s --backend-batch-limit 100000";
+/// Room for the revisions of a long run.
+pub(crate) const QUOTA: &str = "--quota-backend-bytes 34359738368";
 
 /// Starts three members with additional `settings`, and returns their client addresses.
 /// They have no leader yet.
@@ -18,20 +24,32 @@ pub(crate) fn start(
     directory: &Path,
     servers: &mut Vec<Process>,
 ) -> Result<Vec<String>> {
-    let addresses: Vec<String> = free_ports(6)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let addresses = Vec::from_iter(free_ports(6)?.into_iter().map(|port| (Ipv4Addr::LOCALHOST, port).into()));
     let (clients, peers) = addresses.split_at(3);
-    let members: Vec<String> = (1..).zip(peers).map(|(id, peer)| format!("{id}=http://{peer}")).collect();
-    for (id, (client, peer)) in (1..).zip(clients.iter().zip(peers)) {
-        let options = format!(
-            "--name {id} --data-dir etcd-{id} --logger zap --log-level error --initial-cluster {} \
-             --listen-client-urls http://{client} --advertise-client-urls http://{client} \
-             --listen-peer-urls http://{peer} --initial-advertise-peer-urls http://{peer} {settings}",
-            members.join(","),
-        );
-        let mut command = Command::new(program);
-        // Collects garbage less often, for more memory.
-        command.args(options.split_whitespace()).env("GOGC", "400");
-        servers.push(Process::serve(&format!("etcd member {id}"), &mut command, directory)?);
+    for (index, client) in clients.iter().enumerate() {
+        let mut command = member(program, index, *client, peers, settings);
+        servers.push(Process::serve(&format!("etcd member {}", index + 1), &mut command, directory)?);
     }
-    Ok(clients.to_vec())
+    Ok(clients.iter().map(ToString::to_string).collect())
+}
+
+/// The command of the member with this index in `peers`.
+pub(crate) fn member(
+    program: &Path,
+    index: usize,
+    client: SocketAddr,
+    peers: &[SocketAddr],
+    settings: &str,
+) -> Command {
+    let members: Vec<String> = (1..).zip(peers).map(|(id, peer)| format!("{id}=http://{peer}")).collect();
+    let (id, peer, mut command) = (index + 1, peers[index], Command::new(program));
+    let options = format!(
+        "--name {id} --data-dir etcd-{id} --logger zap --log-level error --initial-cluster {} \
+         --listen-client-urls http://{client} --advertise-client-urls http://{client} \
+         --listen-peer-urls http://{peer} --initial-advertise-peer-urls http://{peer} {settings}",
+        members.join(","),
+    );
+    // Collects garbage less often, for more memory.
+    command.args(options.split_whitespace()).env("GOGC", "400");
+    command
 }

@@ -1,24 +1,25 @@
 //! `failover`: injects a fault into a node under load and times the recovery of each group that it led.
 
+mod database;
 mod trial;
 
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use logdrive_config::EngineKeys;
 use logdrive_shard::Config;
 use serde::Serialize;
 use serde_json::json;
 
-use self::trial::{FaultTrial, GroupRecovery};
+use self::trial::{FaultTrial, GroupRecovery, TrialOutcome};
 use crate::cli::{self, FailoverArgs, FailoverFault, RunArgs};
 use crate::compare::side::parse_options;
-use crate::directory::DataDir;
 use crate::format::{micros, plural, value_name};
 use crate::load::Workload;
 use crate::progress::ProgressDisplay;
 use crate::report::CheckFailed;
 use crate::results::{Point, Results};
-use crate::run::details::describe_cluster;
+use crate::run::database::config::SharedConfig;
 use crate::run::target;
 use crate::{signals, stats};
 
@@ -64,20 +65,10 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
     let parsed = run_options(arguments)?;
     let (cluster, workload) = (&parsed.cluster, parsed.workload());
     let warnings = target::validate(&parsed)?;
-    let keys = parsed.engine_keys()?;
-    let (mut timing, mut settling) = (keys.core.shard, Duration::ZERO);
-    if keys.auto_timing {
-        // What the nodes arrive at without loss and pauses, and when.
-        settling = timing.election_base * 3;
-        timing.election_base = (timing.election_base / 5).max(Duration::from_secs_f64(4.0 * cluster.rtt));
-        timing.election_spread = timing.election_base / 2;
-        timing.heartbeat_interval = timing.heartbeat_interval.min(timing.election_base / 5);
-    }
-    let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
+    let (timing, settling) = timing_of(&parsed)?;
+    let directory = crate::run::prepare_directory(&parsed, arguments.output.data.dir.as_deref())?;
     let mut results = crate::run::describe_machines("failover", &parsed, Some(&directory))?;
     warnings.into_iter().for_each(|warning| results.warn(warning));
-    let nodes = describe_cluster(cluster);
-    results.title = format!("{nodes}, {} timing; {}", cluster.timing, workload.describe());
     let (mut reports, mut progress) =
         (Vec::new(), ProgressDisplay::new(arguments.fault.len() * arguments.repeat as usize));
     signals::keep_results();
@@ -87,27 +78,33 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
         reports.push(FaultReport { fault: name.clone(), predicted, groups: Vec::new() });
         for _ in 0..arguments.repeat {
             directory.clear()?;
-            let mut trial = FaultTrial::start(&parsed, directory.path(), fault, arguments.seconds)?;
-            let run = trial.run(&timing, settling, &mut progress)?;
+            let (path, seconds) = (directory.path(), arguments.seconds);
+            let TrialOutcome { run, target, recoveries, lost, check } = match parsed.is_database() {
+                true => database::run(&parsed, path, fault, seconds, settling, &mut progress)?,
+                false => {
+                    FaultTrial::start(&parsed, path, fault, seconds)?.run(&timing, settling, &mut progress)?
+                }
+            };
+            let preset =
+                if parsed.is_database() { String::new() } else { format!(", {} timing", cluster.timing) };
+            results.title = format!("{target}{preset}; {}", workload.describe());
             signals::check()?;
             progress.finish_step();
             progress.say(&format!(
                 "{name}: {} of {} groups recovered",
-                trial.recoveries.len(),
-                trial.affected
+                recoveries.len(),
+                recoveries.len() + lost
             ));
-            let (label, series, target) = (name.clone(), name.clone(), nodes.clone());
+            let (label, series) = (name.clone(), name.clone());
             let workload = Some(Workload { seconds: run.totals.seconds, ..workload });
             results.add(Point { label, series, target, extra: false, workload, runs: vec![run] });
-            reports[index].groups.extend(trial.recoveries.values());
-            let lost = trial.affected - trial.recoveries.len();
+            reports[index].groups.extend(recoveries);
             ensure!(
                 lost == 0,
                 "{name}: {} did not commit again within a minute",
                 plural(lost as u64, "group")
             );
-            let check = trial.check()?;
-            if !check.ok {
+            if let Some(check) = check.filter(|check| !check.ok) {
                 bail!(CheckFailed(format!("{name}: {}", check.message)));
             }
         }
@@ -119,14 +116,37 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
         return outcome;
     }
     if outcome.is_ok() {
-        results.fact(
-            "check",
-            "ok: the surviving nodes agree and applied at least as many writes as were acknowledged"
-                .to_owned(),
-        );
+        let check = match parsed.is_database() {
+            true => "ok: no answer differed from the workload's `expect`",
+            false => "ok: the surviving nodes agree and applied at least as many writes as were acknowledged",
+        };
+        results.fact("check", check.to_owned());
     }
-    conclude(&mut results, &reports, &timing);
+    conclude(&mut results, &reports, &timing, parsed.is_database());
     results.deliver_after(outcome, &arguments.output)
+}
+
+/// The nodes' timing, and how long they take to find it.
+fn timing_of(parsed: &RunArgs) -> Result<(Config, Duration)> {
+    let cluster = &parsed.cluster;
+    let keys = if parsed.is_database() {
+        let file = SharedConfig::read(parsed.db.config.as_deref(), &cluster.set, false)?.file;
+        let keys = file.get("timing").and_then(|timing| timing.as_table()).into_iter().flatten();
+        let settings = Vec::from_iter(keys.flat_map(|(key, value)| format!("timing.{key}={value}").parse()));
+        EngineKeys::new(&settings, 1)
+            .map_err(|reason| anyhow::anyhow!("{reason}; give that key with --set"))?
+    } else {
+        parsed.engine_keys()?
+    };
+    let (mut timing, mut settling) = (keys.core.shard, Duration::ZERO);
+    if keys.auto_timing {
+        // What the nodes arrive at without loss and pauses, and when.
+        settling = timing.election_base * 3;
+        timing.election_base = (timing.election_base / 5).max(Duration::from_secs_f64(4.0 * cluster.rtt));
+        timing.election_spread = timing.election_base / 2;
+        timing.heartbeat_interval = timing.heartbeat_interval.min(timing.election_base / 5);
+    }
+    Ok((timing, settling))
 }
 
 /// The options of `run` that describe the cluster and the load.
@@ -136,7 +156,10 @@ fn run_options(arguments: &FailoverArgs) -> Result<RunArgs> {
     let options = [cli::words(&own), arguments.options.clone()].concat();
     let parsed = parse_options(&options)?;
     let cluster = &parsed.cluster;
-    ensure!(parsed.has_own_nodes(), "failover starts its own nodes: leave out --on");
+    ensure!(
+        parsed.has_own_nodes() || parsed.load.on == "db",
+        "failover starts its own nodes: leave out --on"
+    );
     ensure!(cluster.nodes >= 3, "a cluster needs at least 3 --nodes to survive the loss of one");
     ensure!(cluster.replicas.is_none(), "failover keeps a replica on every node: leave out --replicas");
     ensure!(
@@ -147,7 +170,7 @@ fn run_options(arguments: &FailoverArgs) -> Result<RunArgs> {
     Ok(parsed)
 }
 
-fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
+fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config, is_database: bool) {
     let show = |millis: f64| micros(millis * 1e3);
     let header =
         ["time after the fault", "groups", "first", "median", "p99", "last", "predicted", "exceeded"];
@@ -181,11 +204,14 @@ fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
     );
     results.warn_if_busy();
     results.fields.insert("faults".to_owned(), json!(reports));
-    results.note(
+    results.note(if is_database {
+        "node 1 fails, and the others are polled about every 10 ms; detection: one of them no longer names it as a group's leader; \
+         election: one leads the group; first commit: it has committed an entry of its term"
+    } else {
         "node 1 fails; detection: a group's next leader loses contact with it or is asked to take over; \
          election: that node becomes leader; first commit: a write that it proposes immediately is \
-         acknowledged",
-    );
+         acknowledged"
+    });
     results.note(&format!(
         "the prediction uses an election base of {:?}, a spread of {:?} and a heartbeat of {:?}; it \
          excludes disk latency and assumes that the first campaign succeeds; a split vote adds up to {}",
@@ -194,8 +220,10 @@ fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
         timing.heartbeat_interval,
         show(reports[0].predicted.split_vote_ms)
     ));
-    results.note(
-        "latencies are measured by the clients, which give up on a silent node after one election base",
-    );
+    if !is_database {
+        results.note(
+            "latencies are measured by the clients, which give up on a silent node after one election base",
+        );
+    }
     results.explain_runs();
 }

@@ -18,6 +18,7 @@ use crate::progress::ProgressDisplay;
 use crate::report::CheckReport;
 use crate::results::Run;
 use crate::run::check::WriteCounts;
+use crate::run::details::describe_cluster;
 use crate::run::measure::{RunObserver, measure};
 use crate::run::members::Members;
 use crate::run::process::fleet::Fleet;
@@ -26,7 +27,7 @@ use crate::run::process::recovery::{Milestone, WATCH_POLL};
 use crate::run::sample::NodeSample;
 use crate::run::sources::{self, Sources};
 
-const RECOVERY_SECONDS_MAX: f64 = 60.0;
+pub(super) const RECOVERY_SECONDS_MAX: f64 = 60.0;
 const POLL: Duration = Duration::from_millis(50);
 
 /// The recovery of one group, in milliseconds after the fault.
@@ -36,6 +37,15 @@ pub(super) struct GroupRecovery {
     pub(super) detection_ms: f64,
     pub(super) election_ms: f64,
     pub(super) first_commit_ms: f64,
+}
+
+pub(super) struct TrialOutcome {
+    pub(super) run: Run,
+    pub(super) target: String,
+    pub(super) recoveries: Vec<GroupRecovery>,
+    /// The number of groups that did not recover.
+    pub(super) lost: usize,
+    pub(super) check: Option<CheckReport>,
 }
 
 pub(super) struct FaultTrial<'a> {
@@ -50,8 +60,8 @@ pub(super) struct FaultTrial<'a> {
     recovered_second: Option<f64>,
     write_counts: WriteCounts,
     /// The number of groups that lost their leader.
-    pub(super) affected: usize,
-    pub(super) recoveries: BTreeMap<u64, GroupRecovery>,
+    affected: usize,
+    recoveries: BTreeMap<u64, GroupRecovery>,
 }
 
 impl<'a> FaultTrial<'a> {
@@ -81,7 +91,7 @@ impl<'a> FaultTrial<'a> {
         timing: &Config,
         settling: std::time::Duration,
         progress: &mut ProgressDisplay,
-    ) -> Result<Run> {
+    ) -> Result<TrialOutcome> {
         self.fleet.wait_until_ready(progress)?;
         std::thread::sleep(settling);
         self.fleet.asked.start = 1;
@@ -94,7 +104,10 @@ impl<'a> FaultTrial<'a> {
         let run = measure(Sources::generators(&job, workload, self.arguments)?, self, progress)?;
         self.write_counts.add(&run.totals);
         ensure!(self.injected_at.is_some(), "no fault was injected: the run ended before node 1 led a group");
-        Ok(run)
+        let (recoveries, lost) =
+            (self.recoveries.values().copied().collect(), self.affected - self.recoveries.len());
+        let check = (lost == 0).then(|| self.check()).transpose()?;
+        Ok(TrialOutcome { run, target: describe_cluster(&self.arguments.cluster), recoveries, lost, check })
     }
 
     fn inject(&mut self) -> Result<()> {
@@ -144,7 +157,7 @@ impl<'a> FaultTrial<'a> {
     }
 
     /// Whether the surviving nodes agree and hold everything that was acknowledged.
-    pub(super) fn check(&mut self) -> Result<CheckReport> {
+    fn check(&mut self) -> Result<CheckReport> {
         self.poll_survivors()?;
         self.fleet.check(self.write_counts)
     }

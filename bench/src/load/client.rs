@@ -8,10 +8,12 @@ use anyhow::{Context, Result};
 use rustix::event::{PollFd, Timespec};
 
 use super::connection::PipelinedConnection;
+use super::driver::Driver;
 use super::endpoint::refusal;
 use super::job::GeneratorJob;
 use super::recorder::RunTotals;
 use super::request::{LoadRequest, Operation};
+use super::requests::RequestMix;
 use super::resp::{self, RespValue};
 use super::routes::Routes;
 use super::tls;
@@ -104,7 +106,7 @@ impl<'a> ClusterClient<'a> {
     /// Queues a new request; [`ClusterClient::poll`] sends it.
     pub(super) fn start(&mut self, kind: Operation, key: u64, due: u64, now: u64) -> Result<()> {
         self.outstanding += 1;
-        self.send(LoadRequest { kind, key, due, sent: now, slot: 0, redirects: 0 }, None, now)
+        self.send(LoadRequest::new(kind, key, due, now), None, now)
     }
 
     /// `importer` is the node that an ASK redirect named.
@@ -150,37 +152,6 @@ impl<'a> ClusterClient<'a> {
             connection.push(&[command, &self.name[..]], Some(request), now);
         }
         Ok(())
-    }
-
-    /// Sends queued requests, waits for replies no later than `until`, and appends the successful requests to `done`.
-    pub(super) fn poll(&mut self, until: u64, done: &mut Vec<LoadRequest>) -> Result<()> {
-        let now = clock::shared_nanos();
-        while let Some((_, request)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
-            self.send(request, None, now)?;
-        }
-        self.turn = self.turn.next_multiple_of(BATCH_REQUESTS);
-        for place in 0..self.connections.len() {
-            let Some(connection) = &mut self.connections[place] else { continue };
-            let is_silent =
-                !connection.waiting.is_empty() && now > connection.silent_since + self.job.timeout_nanos;
-            if is_silent || connection.flush().is_err() {
-                self.close(place, now);
-            }
-        }
-        let open = self
-            .connections
-            .iter()
-            .enumerate()
-            .filter_map(|(place, c)| Some((place, c.as_ref()?.interest())));
-        let (places, mut interests): (Vec<usize>, Vec<PollFd<'_>>) = open.unzip();
-        let wait = until.saturating_sub(clock::shared_nanos()).min(WAIT_NANOS_MAX);
-        match rustix::event::poll(&mut interests, Some(&Timespec { tv_sec: 0, tv_nsec: wait as _ })) {
-            Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return Err(error).context("cannot wait for replies"),
-        }
-        let ready = places.into_iter().zip(interests).filter(|(_, interest)| !interest.revents().is_empty());
-        let ready: Vec<usize> = ready.map(|(place, _)| place).collect();
-        ready.into_iter().try_for_each(|place| self.read(place, done))
     }
 
     fn read(&mut self, place: usize, done: &mut Vec<LoadRequest>) -> Result<()> {
@@ -271,21 +242,63 @@ impl<'a> ClusterClient<'a> {
             self.retry(request, now);
         }
     }
+}
 
-    /// If any replies are awaited, when the last of those connections was heard.
-    pub(super) fn last_reply(&self) -> Option<u64> {
+impl Driver for ClusterClient<'_> {
+    fn start_next(&mut self, mix: &mut RequestMix, due: u64, now: u64) -> Result<()> {
+        let (kind, key) = mix.next();
+        self.start(kind, key, due, now)
+    }
+
+    fn outstanding(&self) -> usize {
+        self.outstanding
+    }
+
+    fn totals(&mut self) -> &mut RunTotals {
+        &mut self.totals
+    }
+
+    fn poll(&mut self, until: u64, done: &mut Vec<LoadRequest>) -> Result<()> {
+        let now = clock::shared_nanos();
+        while let Some((_, request)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
+            self.send(request, None, now)?;
+        }
+        self.turn = self.turn.next_multiple_of(BATCH_REQUESTS);
+        for place in 0..self.connections.len() {
+            let Some(connection) = &mut self.connections[place] else { continue };
+            let is_silent =
+                !connection.waiting.is_empty() && now > connection.silent_since + self.job.timeout_nanos;
+            if is_silent || connection.flush().is_err() {
+                self.close(place, now);
+            }
+        }
+        let open = self
+            .connections
+            .iter()
+            .enumerate()
+            .filter_map(|(place, c)| Some((place, c.as_ref()?.interest())));
+        let (places, mut interests): (Vec<usize>, Vec<PollFd<'_>>) = open.unzip();
+        let wait = until.saturating_sub(clock::shared_nanos()).min(WAIT_NANOS_MAX);
+        match rustix::event::poll(&mut interests, Some(&Timespec { tv_sec: 0, tv_nsec: wait as _ })) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error).context("cannot wait for replies"),
+        }
+        let ready = places.into_iter().zip(interests).filter(|(_, interest)| !interest.revents().is_empty());
+        let ready: Vec<usize> = ready.map(|(place, _)| place).collect();
+        ready.into_iter().try_for_each(|place| self.read(place, done))
+    }
+
+    fn last_reply(&self) -> Option<u64> {
         let awaited = self.connections.iter().flatten().filter(|connection| !connection.waiting.is_empty());
         awaited.map(|connection| connection.silent_since).max()
     }
 
-    /// Until [`ClusterClient::abandon`], only finishes the requests that are already on their way.
-    pub(super) fn stop_sending(&mut self) {
+    fn stop_sending(&mut self) {
         let unsent = self.connections.iter_mut().flatten().flat_map(PipelinedConnection::withdraw_unsent);
         self.withheld = Some(unsent.collect());
     }
 
-    /// Abandons all outstanding requests and returns them.
-    pub(super) fn abandon(&mut self) -> Vec<LoadRequest> {
+    fn abandon(&mut self) -> Vec<LoadRequest> {
         if std::mem::take(&mut self.outstanding) > 0 {
             (0..self.connections.len()).for_each(|place| self.close(place, 0));
         }

@@ -138,7 +138,7 @@ mod tests {
         let (words, mut command) = ([vec![b'x'; 1 << 20]], Vec::new());
         resp::put_command(&mut command, &words);
         for key in 0..REQUESTS {
-            let request = LoadRequest { kind: Operation::Read, key, due: 0, sent: 0, slot: 0, redirects: 0 };
+            let request = LoadRequest::new(Operation::Read, key, 0, 0);
             connection.push(&words, Some(request), 0);
             connection.flush().unwrap();
         }

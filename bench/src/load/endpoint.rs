@@ -6,6 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use logdrive_db::Login;
+use logdrive_db::lower::server::base::secrets::read_password;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
@@ -77,6 +79,33 @@ impl Endpoint {
         let authorities =
             (ca.is_some() || text.starts_with("rediss://")).then(|| read_authorities(ca)).transpose()?;
         Ok(Endpoint { address: format!("{host}:{port}"), setup, authorities })
+    }
+
+    /// No address yet, and the login of the `logdrive` commands. `ca` is the file of `--ca`.
+    pub(crate) fn from_env(ca: Option<&Path>) -> Result<Endpoint> {
+        // This explains what is wrong with the variables.
+        let _ = Login::from_env()?;
+        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+        let ca = ca.map(Into::into).or(variable("LOGDRIVE_CA"));
+        let authorities = ca.map(|path| read_authorities(Some(path.as_ref()))).transpose()?;
+        let password = variable("LOGDRIVE_PASSWORD_FILE").and_then(|path| read_password(path.as_ref()).ok());
+        let account = variable("LOGDRIVE_USER").zip(password);
+        let setup =
+            account.map(|(user, password)| vec!["AUTH".to_owned(), user.display().to_string(), password]);
+        Ok(Endpoint { address: String::new(), setup: Vec::from_iter(setup), authorities })
+    }
+
+    pub(crate) fn at(&self, address: &str) -> Endpoint {
+        Endpoint { address: address.to_owned(), ..self.clone() }
+    }
+
+    /// The same login, for a database's client.
+    pub(super) fn login(&self) -> Login {
+        let login = self.authorities.clone().map(|ca| Login::default().tls(ca)).unwrap_or_default();
+        match self.setup.first().map(Vec::as_slice) {
+            Some([_, user, password]) => login.account(user, password.as_str()),
+            _ => login,
+        }
     }
 
     pub(super) fn host(&self) -> &str {
@@ -178,6 +207,16 @@ impl BlockingConnection {
             self.input.extend_from_slice(&buffer[..read]);
         }
         resp::take(&mut &self.input[..])?.context("the reply is incomplete")
+    }
+
+    /// The reply to an admin command.
+    pub(crate) fn json(&mut self, words: &[&str]) -> Result<serde_json::Value> {
+        let address = self.address;
+        match self.call(words)? {
+            RespValue::Text(text) => Ok(serde_json::from_slice(text)?),
+            RespValue::Error(error) => Err(refusal(&address, error)),
+            _ => bail!("{address} did not answer {} with JSON", words.join(" ")),
+        }
     }
 
     /// The reply as text; empty if the server refuses the command.

@@ -11,11 +11,16 @@ use anyhow::{Context, Result, ensure};
 use rustix::thread::CpuSet;
 
 use super::client::ClusterClient;
+use super::database::runtime;
+use super::driver::Driver;
 use super::job::GeneratorJob;
-use super::recorder::{LoadEvent, Recorder, RunWindow};
+use super::recorder::{LoadEvent, Recorder, RunWindow, Slice};
 use super::request::{LoadRequest, Operation};
 use super::requests::RequestMix;
+use super::script::Step;
+use super::scripted::ScriptClient;
 use super::{DATA_BYTES_MAX, Workload};
+use crate::usage::ProcessCpu;
 use crate::{child, clock};
 
 /// Requests started before the generator looks for replies again.
@@ -50,8 +55,21 @@ pub(crate) fn run() -> Result<()> {
 
 fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + Send + 'static) -> Result<()> {
     claim_cpu(job)?;
-    let (mut client, mut mix) =
-        (ClusterClient::connect(job)?, RequestMix::new(&job.workload, job.number, job.generators));
+    let mut mix = RequestMix::new(&job.workload, job.number, job.generators);
+    if let Some(database) = &job.database {
+        let runtime = runtime()?;
+        let connect = |_| runtime.block_on(database.connect(&job.endpoint, job.workload.read_policy));
+        let count = if database.is_etcd { job.connections } else { 1 };
+        let connections = (0..count).map(connect).collect::<Result<Vec<_>>>()?;
+        return drive(
+            job,
+            ScriptClient::new(job, database, &runtime, &connections),
+            mix,
+            emit,
+            |_, _| Ok(()),
+        );
+    }
+    let mut client = ClusterClient::connect(job)?;
     if job.preload {
         let mut writes = (0..job.workload.key_count)
             .map(|key| (Operation::Write { bytes: mix.sampler.value_bytes() }, key));
@@ -62,7 +80,21 @@ fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + Send + 'static) -> Re
             job.endpoint.address
         );
     }
-    emit(LoadEvent::Ready(client.totals));
+    drive(job, client, mix, emit, |client, written| {
+        let mut reads = written.into_iter().filter(|_| job.verifies()).map(|key| (Operation::Verify, key));
+        complete_all(client, job, &mut reads).map(drop)
+    })
+}
+
+/// Runs one window. `verify` then gets the last keys that were written.
+fn drive<D: Driver>(
+    job: &GeneratorJob,
+    mut client: D,
+    mix: RequestMix,
+    emit: impl Fn(LoadEvent) + Send + 'static,
+    verify: impl FnOnce(&mut D, VecDeque<u64>) -> Result<()>,
+) -> Result<()> {
+    emit(LoadEvent::Ready(*client.totals()));
     let Some(window) = child::from_parent::<RunWindow>()? else { return Ok(()) };
     std::thread::spawn(|| {
         let _ = child::from_parent::<RunWindow>();
@@ -78,19 +110,21 @@ fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + Send + 'static) -> Re
             .rate
             .map_or(0.0, |rate| f64::from(job.number) / f64::from(job.generators) * 1e9 / rate),
         unblocked_at: 0,
-        owes_request: job.workload.rate.is_none(),
+        owed: if job.workload.rate.is_none() { job.workload.clients.min(BURST_MAX as u32) } else { 0 },
+        steps: job.database.as_ref().map_or(&[], |database| &database.script.steps),
         written: VecDeque::new(),
     };
-    let cpu_before = clock::thread_cpu_nanos();
+    let before = (clock::thread_cpu_nanos(), ProcessCpu::now().total());
     generator.run()?;
     let Generator { mut client, mut recorder, written, mix, .. } = generator;
     let elapsed = clock::shared_nanos().saturating_sub(window.start).max(1);
-    client.totals.generator_busy = (clock::thread_cpu_nanos() - cpu_before) as f64 / elapsed as f64;
-    client.totals.keys_end = mix.keys_end();
-    if job.verifies() {
-        complete_all(&mut client, job, &mut written.into_iter().map(|key| (Operation::Verify, key)))?;
-    }
-    recorder.finish(client.totals);
+    let (totals, busy) = (client.totals(), (clock::thread_cpu_nanos() - before.0) as f64 / elapsed as f64);
+    totals.generator_cpus = (ProcessCpu::now().total() - before.1) * 1e9 / elapsed as f64;
+    // A database's client has a thread of its own.
+    totals.generator_busy = busy.max(totals.generator_cpus - busy);
+    totals.keys_end = mix.keys_end();
+    verify(&mut client, written)?;
+    recorder.finish(*client.totals());
     Ok(())
 }
 
@@ -154,21 +188,22 @@ fn complete_all(
     }
 }
 
-struct Generator<'a> {
+struct Generator<'a, D> {
     workload: Workload,
-    client: ClusterClient<'a>,
+    client: D,
+    steps: &'a [Step],
     mix: RequestMix,
     recorder: Recorder,
     /// When the next request is due, counted from the window's start.
     next_nanos: f64,
     /// When all clients were last busy. The server causes that wait, so it does not count as lateness.
     unblocked_at: u64,
-    /// A closed loop sends its first request even if it has stalled through the whole window. The data check needs one.
-    owes_request: bool,
+    /// A closed loop sends its first requests even if it has stalled through the whole window. The data check needs them.
+    owed: u32,
     written: VecDeque<u64>,
 }
 
-impl Generator<'_> {
+impl<D: Driver> Generator<'_, D> {
     fn run(&mut self) -> Result<()> {
         let mut done = Vec::new();
         loop {
@@ -178,7 +213,7 @@ impl Generator<'_> {
             }
             self.record(&mut done, now);
             let next = self.start_due()?;
-            if next.is_none() && self.client.outstanding == 0 && now >= self.recorder.window.end
+            if next.is_none() && self.client.outstanding() == 0 && now >= self.recorder.window.end
                 || now > self.recorder.window.end + DRAIN_NANOS
             {
                 let now = self.await_sent(now)?;
@@ -194,7 +229,7 @@ impl Generator<'_> {
     }
 
     fn is_blocked(&self) -> bool {
-        self.client.outstanding >= self.workload.clients as usize
+        self.client.outstanding() >= self.workload.clients as usize
     }
 
     fn scheduled(&self) -> u64 {
@@ -207,15 +242,14 @@ impl Generator<'_> {
         for _ in 0..BURST_MAX {
             let now = clock::shared_nanos();
             let due = if self.workload.rate.is_some() { self.scheduled() } else { now.max(window.start) };
-            if (due >= window.end || now > window.end + CATCH_UP_NANOS) && !self.owes_request {
+            if (due >= window.end || now > window.end + CATCH_UP_NANOS) && self.owed == 0 {
                 return Ok(None);
             }
             if due > now || self.is_blocked() {
                 return Ok(Some(due));
             }
-            let (kind, key) = self.mix.next();
-            self.client.start(kind, key, due, now)?;
-            self.owes_request = false;
+            self.client.start_next(&mut self.mix, due, now)?;
+            self.owed = self.owed.saturating_sub(1);
             if let Some(rate) = self.workload.rate {
                 self.next_nanos += self.mix.sampler.gap_nanos(rate);
                 self.recorder
@@ -232,12 +266,16 @@ impl Generator<'_> {
         let (is_open, is_inside) = (self.workload.rate.is_some(), now < self.recorder.window.end);
         let slice = self.recorder.at(now);
         for request in done.drain(..) {
-            self.mix.on_done(request.kind, request.key);
-            slice.completed += u64::from(is_inside);
-            slice.record(now - request.due, request.kind == Operation::Read);
+            record_latency(slice, self.steps, &request, now);
             if is_open {
                 slice.service.get_or_insert_default().record(now - request.sent);
             }
+            if request.has_failed {
+                slice.first_error = self.client.first_error().cloned();
+                continue;
+            }
+            self.mix.on_done(request.kind, request.key);
+            slice.completed += u64::from(is_inside);
             if request.kind != Operation::Read {
                 self.written.truncate(VERIFIED_KEYS - 1);
                 self.written.push_front(request.key);
@@ -260,16 +298,27 @@ impl Generator<'_> {
     /// Requests without an answer count with the time they have waited so far; leaving them out would flatter the server.
     fn give_up(&mut self, now: u64) {
         let (first, end) = (self.scheduled(), self.recorder.window.end);
-        let latency = &mut self.recorder.at(now).latency;
+        let slice = self.recorder.at(now);
         let abandoned = self.client.abandon();
-        abandoned.iter().for_each(|request| latency.record(now - request.due));
+        abandoned.iter().for_each(|request| record_latency(slice, self.steps, request, now));
         let span = end.saturating_sub(first);
         let unsent = (self.workload.rate.unwrap_or(0.0) * span as f64 / 1e9).ceil() as u64;
         let steps = unsent.min(UNSENT_STEPS);
         for step in 0..steps {
             let requests = unsent * (step + 1) / steps - unsent * step / steps;
-            latency.record_n(now - (first + span / steps * step), requests);
+            slice.latency.record_n(now - (first + span / steps * step), requests);
         }
-        self.client.totals.unanswered += abandoned.len() as u64 + unsent;
+        self.client.totals().unanswered += abandoned.len() as u64 + unsent;
+    }
+}
+
+fn record_latency(slice: &mut Slice, steps: &[Step], request: &LoadRequest, now: u64) {
+    let nanos = now - request.due;
+    slice.record(nanos, request.kind == Operation::Read);
+    if let Some(Step { name, .. }) = request.step.map(|step| &steps[step]) {
+        match slice.operations.get_mut(name) {
+            Some(latencies) => latencies.record(nanos),
+            None => slice.operations.entry(name.clone()).or_default().record(nanos),
+        }
     }
 }

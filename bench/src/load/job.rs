@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::database::DatabaseJob;
 use super::endpoint::Endpoint;
 use super::{KEY_PREFIX, Workload};
 use crate::cli::RunArgs;
@@ -26,6 +27,8 @@ pub(crate) struct GeneratorJob {
     /// Write every key first, so that reads find values.
     pub(crate) preload: bool,
     pub(crate) cpu: Option<usize>,
+    /// Set if the target is a database. The endpoint then has only the login.
+    pub(crate) database: Option<DatabaseJob>,
 }
 
 impl GeneratorJob {
@@ -42,6 +45,7 @@ impl GeneratorJob {
             timeout_nanos: TIMEOUT_NANOS,
             preload: false,
             cpu: arguments.load.generator_cpu.map(usize::from),
+            database: None,
         }
     }
 

@@ -1,9 +1,11 @@
-//! Load: what is requested and when, and the generator process that sends it over the Redis protocol.
+//! Load: what is requested and when, and the generator process that sends it over the Redis protocol or to a database.
 //!
 //! Every source of load, a generator or the clients on an executor, reports [`recorder::LoadEvent`]s.
 
 mod client;
 mod connection;
+pub(crate) mod database;
+mod driver;
 pub(crate) mod endpoint;
 pub(crate) mod generator;
 pub(crate) mod job;
@@ -12,6 +14,9 @@ pub(crate) mod request;
 pub(crate) mod requests;
 pub(crate) mod resp;
 pub(crate) mod routes;
+pub(crate) mod script;
+mod scripted;
+pub(crate) mod template;
 mod tls;
 
 use std::time::Duration;
@@ -79,7 +84,7 @@ pub(crate) enum Ycsb {
     C,
     /// 95 % reads of the latest keys, 5 % inserts.
     D,
-    /// 95 % scans, 5 % inserts. `run` cannot take it, because its keys are hashed.
+    /// 95 % scans, 5 % inserts. `--ycsb` cannot take it, because its keys are hashed.
     #[value(skip)]
     E,
     /// Half reads, half read-modify-writes.

@@ -1,5 +1,6 @@
 //! What a source of load reports: a slice for each second, then its totals.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logdrive::api::{Error, Retry};
@@ -71,6 +72,10 @@ pub(crate) struct Slice {
     pub(crate) service: Option<Latencies>,
     /// Open loop: the delay that the generator itself caused.
     pub(crate) lateness: Option<Latencies>,
+    /// By their names in a workload file.
+    pub(crate) operations: BTreeMap<String, Latencies>,
+    /// Why the source's first failed request did so, if any failed in this second.
+    pub(crate) first_error: Option<String>,
 }
 
 impl Slice {
@@ -84,6 +89,9 @@ impl Slice {
     pub(crate) fn add(&mut self, other: &Slice) {
         self.completed += other.completed;
         self.latency.add(&other.latency);
+        for (name, part) in &other.operations {
+            self.operations.entry(name.clone()).or_default().add(part);
+        }
         let sums = [&mut self.reads, &mut self.service, &mut self.lateness];
         for (sum, part) in sums.into_iter().zip([&other.reads, &other.service, &other.lateness]) {
             if let Some(part) = part {
@@ -140,6 +148,14 @@ pub(crate) struct RunTotals {
     pub(crate) generator_busy: f64,
     /// The generators wrote only keys with lower numbers.
     pub(crate) keys_end: u64,
+    /// Requests that ended with an error.
+    pub(crate) failed: u64,
+    /// Requests that a machine rejected, as its workload allows. They count as completed.
+    pub(crate) rejected: u64,
+    /// New keys of a workload file.
+    pub(crate) inserted: u64,
+    /// The CPU seconds per second of all generators.
+    pub(crate) generator_cpus: f64,
 }
 
 impl RunTotals {
@@ -147,7 +163,11 @@ impl RunTotals {
         self.seconds = self.seconds.max(other.seconds);
         self.generator_busy = self.generator_busy.max(other.generator_busy);
         self.keys_end = self.keys_end.max(other.keys_end);
+        self.generator_cpus += other.generator_cpus;
         for (sum, part) in [
+            (&mut self.failed, other.failed),
+            (&mut self.rejected, other.rejected),
+            (&mut self.inserted, other.inserted),
             (&mut self.acknowledged, other.acknowledged),
             (&mut self.refused.busy, other.refused.busy),
             (&mut self.refused.not_leader, other.refused.not_leader),
@@ -183,6 +203,13 @@ impl Recorder {
         &mut self.slice
     }
 
+    /// Counts a request that was still being refused at the end. After a short wait, that is backpressure and no failure.
+    pub(crate) fn give_up(&mut self, started: u64, now: u64, is_read: bool, totals: &mut RunTotals) {
+        let waited = now.saturating_sub(started);
+        self.at(now).record(waited, is_read);
+        totals.unanswered += u64::from(waited >= SECOND_NANOS as u64);
+    }
+
     /// Ends the window early.
     pub(crate) fn stop(&mut self, now: u64) {
         self.window.end = self.window.end.min(now);
@@ -204,6 +231,15 @@ impl Recorder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn request_refused_until_the_end_counts_with_its_wait() {
+        let (end, mut totals) = (14_000_000_000, RunTotals::default());
+        let mut recorder = Recorder::new(RunWindow { start: 0, begin: 0, end }, drop);
+        [0, end - 1_000].into_iter().for_each(|started| recorder.give_up(started, end, false, &mut totals));
+        let latency = &recorder.at(end).latency;
+        assert_eq!((latency.count(), latency.summary().max, totals.unanswered), (2, 14e6, 1));
+    }
 
     #[test]
     fn idle_seconds_are_reported_and_late_replies_count_in_last_second() {

@@ -25,4 +25,13 @@ pub(super) struct LoadRequest {
     pub(super) sent: u64,
     pub(super) slot: usize,
     pub(super) redirects: u8,
+    /// The index of its operation in a workload file.
+    pub(super) step: Option<usize>,
+    pub(super) has_failed: bool,
+}
+
+impl LoadRequest {
+    pub(super) fn new(kind: Operation, key: u64, due: u64, sent: u64) -> LoadRequest {
+        LoadRequest { kind, key, due, sent, slot: 0, redirects: 0, step: None, has_failed: false }
+    }
 }

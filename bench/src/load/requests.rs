@@ -41,16 +41,19 @@ impl RequestMix {
         match self.writes {
             WriteKind::Update => (Operation::Write { bytes }, self.existing_key()),
             WriteKind::ReadModifyWrite => (Operation::ReadToModify { bytes }, self.existing_key()),
-            WriteKind::Insert => {
-                self.pending.insert(self.inserts);
-                self.inserts += 1;
-                (Operation::Write { bytes }, self.new_key(self.inserts - 1))
-            }
+            WriteKind::Insert => (Operation::Write { bytes }, self.insert()),
         }
     }
 
+    /// The number of a new key.
+    pub(super) fn insert(&mut self) -> u64 {
+        self.pending.insert(self.inserts);
+        self.inserts += 1;
+        self.new_key(self.inserts - 1)
+    }
+
     pub(crate) fn on_done(&mut self, kind: Operation, key: u64) {
-        if self.writes == WriteKind::Insert && matches!(kind, Operation::Write { .. }) {
+        if key >= self.loaded && matches!(kind, Operation::Write { .. }) {
             self.pending.remove(&((key - self.loaded) / self.stride));
         }
     }
@@ -64,7 +67,7 @@ impl RequestMix {
         self.loaded + position * self.stride + self.offset
     }
 
-    fn existing_key(&mut self) -> u64 {
+    pub(super) fn existing_key(&mut self) -> u64 {
         let drawn = self.sampler.key();
         if !self.reads_latest {
             return drawn;

@@ -113,6 +113,13 @@ fn add_run(sum: &mut Run, mut later: Run) -> Result<f64> {
             _ => {}
         }
     }
+    for (name, part) in later.operations {
+        match sum.operations.get_mut(&name) {
+            Some(sum) => add_times(sum, &part)?,
+            None => _ = sum.operations.insert(name, part),
+        }
+    }
+    sum.first_error = sum.first_error.take().or(later.first_error);
     let offset = ((delay / f64::from(sum.period_seconds)).round() as usize).min(sum.timeline.len());
     for (index, period) in later.timeline.into_iter().enumerate() {
         match sum.timeline.get_mut(offset + index) {

@@ -57,6 +57,14 @@ pub(crate) struct NodeFigures {
     pub(crate) resident_bytes: Option<u64>,
     /// The most that its directory took, with `--restart`.
     pub(crate) disk_peak_bytes: Option<u64>,
+    /// The part of `machine_busy` that is not the benchmark's.
+    pub(crate) others_busy: Option<f64>,
+    /// Between its process and the disks.
+    pub(crate) read_bytes_per_s: Option<f64>,
+    pub(crate) written_bytes_per_s: Option<f64>,
+    /// The tables of its store that await compaction.
+    pub(crate) backlog_start_bytes: Option<u64>,
+    pub(crate) backlog_end_bytes: Option<u64>,
 }
 
 type Row = (&'static str, fn(&NodeFigures) -> Option<f64>, fn(f64) -> String);
@@ -68,13 +76,14 @@ fn percent(share: f64) -> String {
 /// A column for each node, and a row for each figure that is known.
 pub(super) fn table(nodes: &[NodeFigures]) -> Vec<Vec<String>> {
     let rate = |value| bytes(value) + "/s";
-    let rows: [Row; 21] = [
+    let rows: [Row; 26] = [
         ("leaders", |node| Some(node.leaders? as f64), count),
         ("requests/s", |node| node.requests_per_s, count),
         ("elections won", |node| Some(node.elections as f64), count),
         ("CPUs in use", |node| node.cpus, |cpus| format!("{cpus:.2}")),
         ("busiest core", |node| node.busiest_core, percent),
         ("machine busy", |node| node.machine_busy, percent),
+        ("by other processes", |node| node.others_busy, percent),
         ("memory", |node| Some(node.resident_bytes? as f64), bytes),
         ("log writes/s", |node| node.log_writes_per_s, count),
         ("log written", |node| node.log_bytes_per_s, rate),
@@ -85,6 +94,10 @@ pub(super) fn table(nodes: &[NodeFigures]) -> Vec<Vec<String>> {
         ("writes slowed", |node| node.throttled, percent),
         ("snapshots taken", |node| Some(node.snapshots as f64), count),
         ("snapshots' size", |node| Some(node.snapshot_bytes? as f64), bytes),
+        ("backlog, start", |node| Some(node.backlog_start_bytes? as f64), bytes),
+        ("backlog, end", |node| Some(node.backlog_end_bytes? as f64), bytes),
+        ("process read", |node| node.read_bytes_per_s, rate),
+        ("process wrote", |node| node.written_bytes_per_s, rate),
         ("disk written", |node| node.disk_bytes_per_s, rate),
         ("disk use, peak", |node| Some(node.disk_peak_bytes? as f64), bytes),
         ("network sent", |node| node.sent_bytes_per_s, rate),
@@ -135,12 +148,18 @@ pub(super) fn held_back(nodes: &[NodeFigures], out_of_space: u64) -> Option<Stri
     full_log().or_else(refusals).or_else(full_groups).or_else(throttle)
 }
 
+/// A warning, if other processes took so much of a machine that the benchmark could not saturate it.
+pub(super) fn crowded(nodes: &[NodeFigures]) -> Option<String> {
+    let share = nodes.iter().filter_map(|node| node.others_busy).fold(0.0, f64::max);
+    (share > 1.0 - SATURATED_SHARE).then(|| crate::report::others_warning(100.0 * share))
+}
+
 /// The busiest resource in words, if the nodes tell enough.
 pub(super) fn bottleneck(nodes: &[NodeFigures], generator_busy: f64) -> Option<String> {
     let mut resources = vec![(false, generator_busy, "a generator".to_owned())];
-    for node in nodes.iter().filter(|node| node.log_busy.is_some()) {
+    for node in nodes.iter().filter(|node| node.log_busy.is_some() || node.machine_busy.is_some()) {
         let shares = [
-            (node.machine_busy, "the CPUs on the machine"),
+            (node.machine_busy.map(|all| all - node.others_busy.unwrap_or(0.0)), "the CPUs on the machine"),
             (node.busiest_core, "a core"),
             (node.network_busy, "the network"),
         ];
@@ -167,6 +186,19 @@ pub(super) fn bottleneck(nodes: &[NodeFigures], generator_busy: f64) -> Option<S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cpu_time_of_other_processes_is_no_bottleneck() {
+        let nodes = |others| {
+            [NodeFigures { machine_busy: Some(1.0), others_busy: Some(others), ..NodeFigures::default() }]
+        };
+        assert!(
+            bottleneck(&nodes(0.8), 0.1).unwrap().starts_with("nothing") && crowded(&nodes(0.8)).is_some()
+        );
+        assert!(
+            bottleneck(&nodes(0.1), 0.1).unwrap().starts_with("the CPUs") && crowded(&nodes(0.1)).is_none()
+        );
+    }
 
     #[test]
     fn bottleneck_is_the_busiest_resource_if_it_is_saturated() {

@@ -1,5 +1,7 @@
 //! What was measured: points, their runs, and the periods of a run.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::figure::Figure;
@@ -47,7 +49,7 @@ pub(crate) struct Run {
     pub(crate) service: Option<Distribution>,
     pub(crate) lateness: Option<Distribution>,
     pub(crate) totals: RunTotals,
-    /// The CPU time per request of the nodes and their clients, if they ran in this process.
+    /// The CPU time per request of the nodes, and of their clients if both ran in this process.
     pub(crate) cpu_us_per_request: Option<f64>,
     /// That process's memory at the end of the run.
     pub(crate) resident_bytes: Option<u64>,
@@ -63,6 +65,12 @@ pub(crate) struct Run {
     /// Those of the node with the fewest.
     pub(crate) log_turns: Option<f64>,
     pub(crate) written_per_payload_byte: Option<Written>,
+    /// Between the nodes' processes and their disks.
+    pub(crate) read_bytes_per_request: Option<f64>,
+    pub(crate) written_bytes_per_request: Option<f64>,
+    /// The latencies by the names in a workload file.
+    pub(crate) operations: BTreeMap<String, Distribution>,
+    pub(crate) first_error: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -88,7 +96,8 @@ impl Run {
         // A run that falls behind is the generator's fault only if requests waited longer for it than for the system.
         let is_generator_slow =
             is_late && p99(&self.lateness) > p99(&self.service) && self.totals.generator_busy > 0.9;
-        self.overloaded = (is_behind || self.totals.unanswered > 0) && !is_generator_slow;
+        self.overloaded =
+            (is_behind || self.totals.unanswered > 0) && !is_generator_slow || self.totals.failed > 0;
         self.void = is_late && !self.overloaded;
         let ratio = |value: f64, base: f64| (base > 0.0).then(|| value / base);
         self.slowest_second_to_mean =
@@ -96,7 +105,15 @@ impl Run {
         self.slowest_request_to_median = ratio(self.latency.us.max, self.latency.us.p50);
         self.log_turns = self.nodes.iter().filter_map(|node| node.log_turns).reduce(f64::min);
         self.written_per_payload_byte = Written::of(&self.nodes);
+        self.read_bytes_per_request = self.per_request(|node| node.read_bytes_per_s);
+        self.written_bytes_per_request = self.per_request(|node| node.written_bytes_per_s);
         self
+    }
+
+    /// The sum of a rate of all nodes, over that of the requests.
+    pub(crate) fn per_request(&self, rate: fn(&NodeFigures) -> Option<f64>) -> Option<f64> {
+        let sum: f64 = self.nodes.iter().map(rate).sum::<Option<_>>()?;
+        (self.per_s > 0.0 && !self.nodes.is_empty()).then(|| sum / self.per_s)
     }
 
     pub(crate) fn elections(&self) -> u64 {
@@ -111,8 +128,13 @@ impl Run {
     }
 
     pub(crate) fn line(&self) -> String {
-        let flag =
-            [(self.void, " (void)"), (self.overloaded, " (overloaded)")].into_iter().find(|flag| flag.0);
+        let flag = [
+            (self.totals.failed > 0, " (failing)"),
+            (self.void, " (void)"),
+            (self.overloaded, " (overloaded)"),
+        ]
+        .into_iter()
+        .find(|flag| flag.0);
         let (p50, p99) = (micros(self.latency.us.p50), micros(self.latency.us.p99));
         format!("{}/s, p50 {p50}, p99 {p99}{}", count(self.per_s), flag.map_or("", |flag| flag.1))
     }
@@ -126,6 +148,10 @@ impl Point {
     /// Whether most runs are void. Single void runs are not dropped: they tend to be the fast ones, so the rest would be biased.
     pub(crate) fn is_void(&self) -> bool {
         self.runs.iter().filter(|run| run.void).count() * 2 > self.runs.len()
+    }
+
+    pub(super) fn has_failures(&self) -> bool {
+        self.runs.iter().any(|run| run.totals.failed > 0)
     }
 
     pub(crate) fn is_overloaded(&self) -> bool {

@@ -45,6 +45,7 @@ impl Results {
             self.warn("the system stalled: no request completed for at least one whole second".to_owned());
         }
         self.warn_of_disturbances();
+        self.show_failures();
         if open < all {
             self.note(
                 "closed loop: each client waits for its answer, so a stall affects one request per client, \
@@ -75,6 +76,19 @@ impl Results {
         }
     }
 
+    /// Adds the requests that did not succeed to the verdict, once.
+    fn show_failures(&mut self) {
+        const FAILED: &str = "FAILED or got no answer";
+        let mut runs = self.points.iter().flat_map(|point| &point.runs);
+        let failed: f64 =
+            runs.clone().map(|run| run.totals.failed as f64 + run.totals.unanswered as f64).sum();
+        if failed > 0.0 && !self.verdict.contains(FAILED) {
+            let first = runs.find_map(|run| Some(format!(" (first, {})", run.first_error.as_ref()?)));
+            self.verdict +=
+                &format!(" {} {FAILED}{}.", plural(failed as u64, "request"), first.unwrap_or_default());
+        }
+    }
+
     fn warn_of_disturbances(&mut self) {
         // A failover disturbs its runs on purpose.
         let points = self.points.iter().filter(|point| !point.extra && self.benchmark != "failover");
@@ -84,6 +98,7 @@ impl Results {
             let cause = nodes::held_back(&run.nodes, run.totals.refused.out_of_space)?;
             Some(if point.label.is_empty() { cause } else { format!("{}: {cause}", point.label) })
         });
+        let crowded = runs.clone().find_map(|(_, run)| nodes::crowded(&run.nodes));
         let swings =
             runs.filter(|(_, run)| run.offered_per_s.is_none() || run.overloaded).map(|(point, run)| {
                 let (low, high) = stats::range(&run.rates());
@@ -98,7 +113,7 @@ impl Results {
                 count(high)
             ));
         }
-        held_back.into_iter().for_each(|cause| self.warn(cause));
+        held_back.into_iter().chain(crowded).for_each(|cause| self.warn(cause));
         if elections > 0.0 {
             self.warn(format!("{} took place during the measurement", plural(elections as u64, "election")));
         }
@@ -143,6 +158,8 @@ fn point_verdict(point: &Point) -> String {
     }
     if point.is_void() {
         format!("Void: measured {text}, but the generator sent too late for that to be reliable.")
+    } else if point.has_failures() {
+        format!("Failing: {text}.")
     } else if point.is_overloaded() {
         format!("Overloaded: the system fell behind the load and reached {text}.")
     } else {
@@ -164,7 +181,7 @@ fn sweep_verdict(points: &[&Point]) -> String {
 }
 
 fn flaw(point: &Point) -> Option<&'static str> {
-    [(point.is_overloaded(), "overloaded"), (point.is_void(), "void")]
+    [(point.has_failures(), "failing"), (point.is_overloaded(), "overloaded"), (point.is_void(), "void")]
         .into_iter()
         .find(|flaw| flaw.0)
         .map(|flaw| flaw.1)
@@ -293,6 +310,7 @@ pub(super) fn facts(results: &Results) -> Vec<(&str, String)> {
         {
             rows.extend(times.as_ref().map(|times| (label, latency_row(&times.us))));
         }
+        rows.extend(database_facts(run));
         let p99s: Vec<f64> = run.timeline.iter().map(|period| period.latency.us.p99).collect();
         if p99s.len() > 1 {
             let (line, top) = (sparkline(&p99s, SPARKLINE_COLUMNS), stats::range(&p99s).1);
@@ -330,10 +348,51 @@ pub(super) fn facts(results: &Results) -> Vec<(&str, String)> {
         let text = format!(
             "{busy} busy, {moved} not leader, {unknown} unknown outcome, {full} out of space (whole run)"
         );
-        rows.push(("refused", text));
+        // A database's client retries by itself.
+        rows.extend(run.operations.is_empty().then_some(("refused", text)));
     }
     rows.extend(results.facts.iter().map(|(label, text)| (label.as_str(), text.clone())));
     rows
+}
+
+fn database_facts(run: &Run) -> impl Iterator<Item = (&str, String)> {
+    let cost = || {
+        let [read, written] = [run.read_bytes_per_request?, run.written_bytes_per_request?].map(bytes);
+        let [nodes, clients] =
+            [run.cpu_us_per_request?, run.totals.generator_cpus * 1e6 / run.per_s].map(micros);
+        Some(("per request", format!("{nodes} of CPU (clients: {clients}), {read} read, {written} written")))
+    };
+    let rejected = Some(run.totals.rejected).filter(|count| *count > 0);
+    cost()
+        .into_iter()
+        .chain(rejected.map(|it| ("rejected", format!("{} by the machine (whole run)", count(it as f64)))))
+}
+
+/// The latencies of each operation of a workload file.
+fn operations_table(run: &Run) -> Vec<Vec<String>> {
+    let header = ["operation", "p50", "p99", "p99.9", "max"].map(str::to_owned).to_vec();
+    let rows = run.operations.iter().map(|(name, Distribution { us, .. })| {
+        [name.clone()].into_iter().chain([us.p50, us.p99, us.p999, us.max].map(micros)).collect()
+    });
+    (!run.operations.is_empty()).then_some(header).into_iter().chain(rows).collect()
+}
+
+/// For several points of a database: what a request cost, and the backlog of all nodes.
+fn cost_table(points: &[&Point]) -> Vec<Vec<String>> {
+    let header = ["", "read/request", "written/request", "backlog, start", "end"];
+    let figures: [fn(&Run) -> Option<f64>; 4] = [
+        |run| run.read_bytes_per_request,
+        |run| run.written_bytes_per_request,
+        |run| run.nodes.iter().filter_map(|node| Some(node.backlog_start_bytes? as f64)).reduce(|a, b| a + b),
+        |run| run.nodes.iter().filter_map(|node| Some(node.backlog_end_bytes? as f64)).reduce(|a, b| a + b),
+    ];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    for point in points {
+        let values = figures.map(|of| Vec::from_iter(point.runs.iter().filter_map(of)));
+        let cells = values.map(|it| if it.is_empty() { String::new() } else { bytes(stats::median(it)) });
+        rows.push([point.name().to_owned()].into_iter().chain(cells).collect());
+    }
+    Some(without_empty_columns(rows)).filter(|rows| rows[0].len() > 1).unwrap_or_default()
 }
 
 /// The command's own table, the points, any scaling, and the nodes of a single point's typical run or the strain of a sweep.
@@ -341,8 +400,15 @@ pub(super) fn tables(results: &Results) -> Vec<Vec<Vec<String>>> {
     let mut tables = vec![results.table.clone(), points_table(&results.points)];
     tables.extend(scaling::find(&results.points).iter().map(scaling::Scaling::table));
     match &results.main_points()[..] {
-        [point] => tables.extend(point.runs.get(point.typical()).map(|run| nodes::table(&run.nodes))),
-        points if results.benchmark == "run" => tables.push(strain_table(points)),
+        [point] => tables.extend(
+            point
+                .runs
+                .get(point.typical())
+                .iter()
+                .flat_map(|run| [operations_table(run), nodes::table(&run.nodes)]),
+        ),
+        points if results.benchmark == "run" => tables.extend([strain_table(points), cost_table(points)]),
+        points if results.benchmark == "compare" => tables.push(cost_table(points)),
         _ => {}
     }
     tables.retain(|rows| !rows.is_empty());

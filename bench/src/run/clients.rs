@@ -116,6 +116,10 @@ impl ClientPool<'_> {
             now = clock::shared_nanos();
             self.on_tick(now);
         }
+        for ClientState { started, is_reading } in self.paused.iter().map(|(client, _)| self.clients[*client])
+        {
+            self.recorder.give_up(started, now, is_reading, &mut self.totals);
+        }
         self.recorder.finish(self.totals);
     }
 
@@ -135,7 +139,8 @@ impl ClientPool<'_> {
             self.recorder.stop(now);
         }
         self.recorder.at(now);
-        let due: Vec<_> = self.paused.extract_if(.., |(_, at)| *at <= now).collect();
+        let is_inside = now < self.recorder.window.end;
+        let due: Vec<_> = self.paused.extract_if(.., |(_, at)| is_inside && *at <= now).collect();
         due.into_iter().for_each(|(client, _)| self.send(client, now));
     }
 

@@ -134,6 +134,7 @@ impl Collector<'_> {
     }
 
     fn on_slice(&mut self, slice: &Slice, sources: usize) {
+        self.run.first_error = self.run.first_error.take().or_else(|| slice.first_error.clone());
         let (reported, sum) = self.pending.entry(slice.second).or_default();
         sum.second = slice.second;
         sum.add(slice);
@@ -174,7 +175,8 @@ impl Collector<'_> {
             period.elections = events[1].1.saturating_sub(events[0].1);
         }
         self.run.nodes = self.last.iter().zip(&self.first).map(|(last, first)| last.since(first)).collect();
-        let Slice { completed, latency, reads, service, lateness, .. } = self.whole;
+        let Slice { completed, latency, reads, service, lateness, operations, .. } = self.whole;
+        self.run.operations = operations.into_iter().map(|(name, times)| (name, times.encode())).collect();
         let [reads, service, lateness] =
             [reads, service, lateness].map(|times| times.as_ref().map(Latencies::encode));
         Run { completed, latency: latency.encode(), reads, service, lateness, totals, ..self.run }.judged()

@@ -1,6 +1,6 @@
 //! `run`: a load on a target, for every point of a sweep and every repetition.
 //!
-//! A [`target`] is a [`cluster`] in this process, its bare [`cores`], a node per [`process`] here or on other hosts, or a [`server`].
+//! A [`target`] is a [`cluster`] in this process, its bare [`cores`], a node per [`process`] here or on other hosts, a [`server`] or a [`database`].
 //! [`sources`] of load are the [`clients`] on
 //! the executors, [`tasks`] or generator processes, and [`measure`] turns what they report into a run.
 
@@ -9,6 +9,7 @@ pub(crate) mod check;
 mod clients;
 mod cluster;
 mod cores;
+pub(crate) mod database;
 pub(crate) mod details;
 mod extras;
 mod gateway;
@@ -32,7 +33,9 @@ pub(crate) mod target;
 mod tasks;
 pub(crate) mod worker;
 
-use anyhow::{Result, ensure};
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use self::details::Details;
@@ -59,9 +62,37 @@ pub(crate) struct PointPlan {
 
 impl PointPlan {
     fn is_local(&self) -> bool {
-        matches!(self.arguments.load.on.as_str(), "process" | "processes" | "core" | "dev")
-            && !self.arguments.cluster.has_hosts
+        !self.arguments.is_remote() && !self.arguments.cluster.has_hosts
     }
+}
+
+/// The directory `given` by `--dir`, or a temporary one. That is on the disk of `--data`, which the report must describe.
+pub(crate) fn prepare_directory(arguments: &RunArgs, given: Option<&Path>) -> Result<DataDir> {
+    let Some(data) = arguments.db.data.as_ref().filter(|_| !arguments.cluster.has_hosts) else {
+        return DataDir::prepare(given);
+    };
+    ensure!(given.is_none(), "--data has the nodes, and --dir would be emptied: leave out one of them");
+    std::fs::create_dir_all(data).with_context(|| format!("cannot create {}", data.display()))?;
+    DataDir::within(data)
+}
+
+/// `logdrive-bench load`.
+pub(crate) fn load(mut arguments: RunArgs) -> Result<()> {
+    ensure!(
+        arguments.is_database() && (arguments.db.data.is_some() || arguments.is_remote()),
+        "name a --workload, and where its keys stay: --data DIR or --on HOST:PORT"
+    );
+    arguments.load.preload = true;
+    arguments.output.check()?;
+    let (warnings, progress) = (target::validate(&arguments)?, ProgressDisplay::new(1));
+    signals::keep_results();
+    let mut database = database::Database::open(&arguments, "".as_ref(), false)?;
+    database.load(&progress)?;
+    let details = database.details();
+    warnings.iter().chain(&details.warnings).for_each(|warning| progress.say(&format!("warning: {warning}")));
+    drop(progress);
+    arguments.output.data.json.iter().try_for_each(|path| report::write_json(&details.fields, path))?;
+    crate::terminal::print(&report::labelled(&details.facts))
 }
 
 /// Describes the machine. Opening the disk also probes its durable write method, once and before any node starts.
@@ -143,7 +174,8 @@ pub(crate) fn run(plans: &mut [PointPlan]) -> Result<bool> {
     let warnings = plans.iter().map(|plan| target::validate(&plan.arguments)).collect::<Result<Vec<_>>>()?;
     // A generator's machine needs neither a disk nor io_uring.
     let is_local = plans.iter().any(PointPlan::is_local);
-    let directory = is_local.then(|| DataDir::prepare(first.output.data.dir.as_deref())).transpose()?;
+    let directory =
+        is_local.then(|| prepare_directory(first, first.output.data.dir.as_deref())).transpose()?;
     let name = if plans.iter().all(|plan| plan.arguments.load.on == "core") { "core" } else { "run" };
     let widest = plans
         .iter()
@@ -290,10 +322,13 @@ impl Sweep<'_> {
         if seconds_max == 0.0 {
             return Ok(());
         }
+        let (goal, lack) = match arguments.is_database() {
+            true => ("the backlog is level", "the backlog, or the rate where that is unknown, was not level"),
+            false => ("snapshots are steady", "snapshots and reclaiming were not steady"),
+        };
         if self.is_single {
-            self.progress.say(&format!(
-                "loading until snapshots are steady, for at most {seconds_max} s; --settle 0 skips this"
-            ));
+            self.progress
+                .say(&format!("loading until {goal}, for at most {seconds_max} s; --settle 0 skips this"));
         }
         match target.settle(
             arguments.workload(),
@@ -305,9 +340,7 @@ impl Sweep<'_> {
                 self.results.fact("settled", format!("after {seconds:.0} s of load"))
             }
             Some(_) => {}
-            None => self.results.warn(format!(
-                "snapshots and reclaiming were not steady after {seconds_max} s: raise --settle"
-            )),
+            None => self.results.warn(format!("{lack} after {seconds_max} s: raise --settle")),
         }
         Ok(())
     }

@@ -221,7 +221,7 @@ impl BenchNode {
         let sum = |of: fn(&CoreStatus) -> u64| statuses.iter().map(of).sum::<u64>();
         let write_seconds: f64 =
             cores.iter().map(|core| core.metrics.durable_writes.sum_nanos as f64 / 1e9).sum();
-        let core_seconds = usage::thread_seconds(&format!("logdrive-{id}-"));
+        let core_seconds = usage::thread_seconds("/proc/self".as_ref(), &format!("logdrive-{id}-"));
         let has_applied_all = !self.is_restart && sum(|core| core.snapshots_installed) == 0;
         let written = |of: fn(&CoreReading) -> u64| Some(cores.iter().map(of).sum::<u64>() as f64);
         Ok(NodeSample {
@@ -254,6 +254,7 @@ impl BenchNode {
             cpu_seconds: Some(core_seconds.iter().sum()),
             core_seconds,
             machine_ticks: usage::machine_ticks(),
+            benchmark_ticks: Some(usage::benchmark_ticks()),
             ..NodeSample::default()
         })
     }

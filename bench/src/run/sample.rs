@@ -52,9 +52,24 @@ pub(crate) struct NodeSample {
     pub(crate) traffic: BTreeMap<String, Traffic>,
     pub(crate) resident_bytes: Option<u64>,
     pub(crate) disk_use_bytes: Option<u64>,
+    /// The part of the machine's busy time that the benchmark and its nodes have used.
+    pub(crate) benchmark_ticks: Option<f64>,
+    /// What its process has read from disks, and written to them.
+    pub(crate) read_bytes: Option<f64>,
+    pub(crate) written_bytes: Option<f64>,
+    pub(crate) backlog_bytes: Option<u64>,
 }
 
 impl NodeSample {
+    /// Adds what the node's machine says about its process.
+    pub(super) fn add_process(&mut self, process: NodeSample) {
+        (self.at, self.traffic, self.resident_bytes) = (process.at, process.traffic, process.resident_bytes);
+        (self.cpu_seconds, self.core_seconds) = (process.cpu_seconds, process.core_seconds);
+        (self.machine_ticks, self.benchmark_ticks) = (process.machine_ticks, process.benchmark_ticks);
+        (self.read_bytes, self.written_bytes) = (process.read_bytes, process.written_bytes);
+        self.backlog_bytes = process.backlog_bytes;
+    }
+
     /// Keeps the peaks and the trouble of the run's previous sample.
     pub(super) fn follow(&mut self, previous: &NodeSample) {
         self.disk_use_bytes = self.disk_use_bytes.max(previous.disk_use_bytes);
@@ -86,10 +101,15 @@ impl NodeSample {
             ))
         });
         let network = interfaces.max_by_key(|(sent, received, _)| (sent + received) as u64);
+        let of_machine = |ticks: Option<f64>| {
+            Some(ticks? / rate(|node| Some(node.machine_ticks?.1)).filter(|all| *all > 0.0)?)
+        };
+        let machine_busy = of_machine(rate(|node| Some(node.machine_ticks?.0)));
         NodeFigures {
             name: self.name.clone(),
             leaders: self.leaders,
-            requests_per_s: rate(|node| Some(node.requests as f64)),
+            requests_per_s: rate(|node| Some(node.requests as f64))
+                .filter(|_| self.requests > 0 || self.groups.is_some()),
             elections: self.elections.saturating_sub(before.elections),
             snapshots: self.snapshots.saturating_sub(before.snapshots),
             snapshot_bytes: self.snapshot_bytes,
@@ -109,9 +129,7 @@ impl NodeSample {
             log_busy: rate(|node| node.log_busy_seconds),
             cpus: rate(|node| node.cpu_seconds),
             busiest_core: cores.reduce(f64::max),
-            machine_busy: rate(|node| Some(node.machine_ticks?.0))
-                .zip(rate(|node| Some(node.machine_ticks?.1)).filter(|all| *all > 0.0))
-                .map(|(busy, all)| busy / all),
+            machine_busy,
             disk_bytes_per_s: rate(|node| node.device_bytes),
             sent_bytes_per_s: network.map(|(sent, ..)| sent),
             received_bytes_per_s: network.map(|(_, received, _)| received),
@@ -121,6 +139,13 @@ impl NodeSample {
             disk_peak_bytes: self.disk_use_bytes,
             groups: self.groups,
             snapshots_total: self.snapshots,
+            others_busy: machine_busy
+                .zip(of_machine(rate(|node| node.benchmark_ticks)))
+                .map(|(all, ours)| (all - ours).max(0.0)),
+            read_bytes_per_s: rate(|node| node.read_bytes),
+            written_bytes_per_s: rate(|node| node.written_bytes),
+            backlog_start_bytes: before.backlog_bytes,
+            backlog_end_bytes: self.backlog_bytes,
         }
     }
 }

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 
 use super::cluster::InProcessCluster;
 use super::cores::{self, Cores};
+use super::database::{self, Database};
 use super::details::{Details, describe_cluster};
 use super::placement::Placement;
 use super::process::cluster::ProcessCluster;
@@ -35,6 +36,7 @@ pub(super) enum Kind<'a> {
     Process(Box<InProcessCluster<'a>>),
     Cores(Box<Cores<'a>>),
     Server(Box<Server<'a>>),
+    Database(Box<Database<'a>>),
 }
 
 impl<'a> Target<'a> {
@@ -45,6 +47,11 @@ impl<'a> Target<'a> {
     ) -> Result<Target<'a>> {
         progress.status("starting");
         Ok(Target(match arguments.load.on.as_str() {
+            _ if arguments.is_database() => {
+                let mut database = Box::new(Database::open(arguments, directory, false)?);
+                database.load(progress)?;
+                Kind::Database(database)
+            }
             "processes" => Kind::Processes(Box::new(ProcessCluster::start(arguments, directory, progress)?)),
             "process" => Kind::Process(Box::new(InProcessCluster::start(arguments, directory, progress)?)),
             "core" => Kind::Cores(Box::new(Cores::start(arguments, directory, progress)?)),
@@ -76,6 +83,7 @@ impl<'a> Target<'a> {
             Kind::Process(cluster) => describe_cluster(&cluster.arguments.cluster),
             Kind::Cores(cores) => format!("{}, in one thread", describe_cluster(&cores.arguments.cluster)),
             Kind::Server(server) => server.description.clone(),
+            Kind::Database(database) => database.describe(),
         }
     }
 
@@ -89,6 +97,7 @@ impl<'a> Target<'a> {
             Kind::Process(cluster) => cluster.measure(workload, progress),
             Kind::Cores(cores) => cores.measure(workload, progress),
             Kind::Server(server) => server.measure(workload, progress),
+            Kind::Database(database) => Ok((database.measure(workload, progress)?, database.details())),
         }
     }
 
@@ -101,6 +110,11 @@ impl<'a> Target<'a> {
         seconds_max: f64,
         progress: &ProgressDisplay,
     ) -> Result<Option<f64>> {
+        if let Kind::Database(database) = &mut self.0
+            && seconds_max > 0.0
+        {
+            return database.settle(workload, seconds_max, progress);
+        }
         let (start, mut first, mut growth) = (clock::now_nanos(), Vec::new(), LogGrowth::default());
         let round = Workload { warmup: 0.0, seconds: SETTLE_ROUND_SECONDS.min(seconds_max), ..workload };
         while clock::since(start).as_secs_f64() < seconds_max {
@@ -127,6 +141,11 @@ impl<'a> Target<'a> {
         Ok(None)
     }
 
+    /// Waits for the work that a round has left to the background.
+    pub(super) fn rest(&mut self) -> Result<()> {
+        if let Kind::Database(database) = &mut self.0 { database.rest() } else { Ok(()) }
+    }
+
     /// Measures a run. With `--restart`, it then kills a node and times its restart; no other run may follow.
     pub(crate) fn measure_last(
         &mut self,
@@ -151,6 +170,7 @@ impl<'a> Target<'a> {
             Kind::Process(cluster) => cluster.finish(),
             Kind::Cores(mut cores) => cores.check(),
             Kind::Server(server) => server.check(),
+            Kind::Database(database) => Ok(database.check()),
         }
     }
 }
@@ -159,7 +179,7 @@ impl<'a> Target<'a> {
 pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
     let (load, cluster) = (&arguments.load, &arguments.cluster);
     cluster.log.check()?;
-    let is_remote = !matches!(load.on.as_str(), "process" | "processes" | "core" | "dev");
+    let is_remote = arguments.is_remote();
     ensure!(
         arguments.hosts.load_hosts.is_empty() || cluster.has_hosts || is_remote,
         "--load-hosts cannot reach nodes on this machine's loopback: add --hosts, or --on HOST:PORT"
@@ -170,8 +190,9 @@ pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
         "a running server keeps its own settings: leave out --set, or use --on dev"
     );
     ensure!(
-        !(is_remote || load.on == "dev") || cluster.slow_disk + cluster.slow_follower == 0.0,
-        "--slow-disk and --slow-follower need the benchmark's own nodes: leave out --on"
+        !(is_remote || load.on == "dev" || arguments.is_database())
+            || cluster.slow_disk + cluster.slow_follower == 0.0,
+        "--slow-disk and --slow-follower need the benchmark's own nodes: leave out --on and --workload"
     );
     ensure!(
         !arguments.soak || load.on == "process",
@@ -191,6 +212,7 @@ pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
         "--state needs more than a billion keys: lower it, or raise --value"
     );
     match load.on.as_str() {
+        _ if arguments.is_database() => return database::validate(arguments),
         "process" | "processes" => return validate_process(arguments),
         "core" => return cores::validate(arguments).map(|()| Vec::new()),
         _ => {}

@@ -157,6 +157,10 @@ impl SharedRun {
                     Ok(pause) => pause,
                     Err(reason) => return drop(self.assignment.events.send(LoadEvent::Failed(reason))),
                 };
+                if pause.is_some() && !is_inside {
+                    let Tally { recorder, totals, .. } = &mut *tally;
+                    recorder.give_up(started, now, is_read, totals);
+                }
                 // As with ports, a retry takes a new key, and its latency counts from the first attempt.
                 call = self.draw(&mut tally, pause.map(|_| is_read));
             }

@@ -41,12 +41,15 @@ fn serve(child: &ChildArgs) -> Result<WorkerReply> {
     let directory = DataDir::prepare(Some(&child.dir))?;
     let build = super::describe_machines("", &arguments, Some(&directory))?.environment.describe_build();
     let mut target = Target::start(&arguments, directory.path(), &progress)?;
-    to_parent(&WorkerReply::Ready { target: target.describe(), build })?;
     let workload = arguments.workload();
     target.settle(workload, 1, arguments.settle.unwrap_or(0.0), &progress)?;
+    target.rest()?;
+    to_parent(&WorkerReply::Ready { target: target.describe(), build })?;
     while let Some(RoundRequest { warmup, seconds, clients }) = from_parent()? {
         let workload = Workload { warmup, seconds, clients: clients.unwrap_or(workload.clients), ..workload };
-        to_parent(&WorkerReply::Measured(Box::new(target.measure(workload, &mut progress)?.0)))?;
+        let run = target.measure(workload, &mut progress)?.0;
+        target.rest()?;
+        to_parent(&WorkerReply::Measured(Box::new(run)))?;
     }
     let check = target.finish()?;
     Ok(WorkerReply::Checked { ok: check.ok, message: check.message })

@@ -82,9 +82,7 @@ impl System {
             System::Openraft => &[Load("--shared-runtime"), Load("--sequential"), Load("--prefill-mib 256")],
             System::Limit => &[Load("--writes-in-flight 2")],
             System::LogdriveServer => &[Load("--connections 1")],
-            System::Etcd => {
-                &[Load("--connections 4"), Server("--backend-batch-interval 1s --backend-batch-limit 100000")]
-            }
+            System::Etcd => &[Load("--connections 4"), Server(crate::etcd::TUNING)],
             System::Redis | System::Valkey => {
                 &[Load("--connections 1"), Server("--io-threads 2 --io-threads-do-reads yes")]
             }

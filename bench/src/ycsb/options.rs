@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
+use anyhow::Result;
 use clap::Args;
 
 use crate::cli::units::{count, positive_seconds, seconds, size};
-use crate::load::{Arrivals, ReadMode, Sizes, Workload, Ycsb};
+use crate::cli::{RunArgs, words};
+use crate::load::Ycsb;
 use crate::output::OutputArgs;
 
 #[derive(Args, Clone, Debug)]
@@ -22,7 +24,7 @@ pub(crate) struct YcsbArgs {
     /// Clients, each with one operation in flight.
     #[arg(long, default_value_t = 1024, value_parser = count::<u32>(1..=16_384))]
     pub(super) clients: u32,
-    /// Threads that share the clients. Each has its own connections.
+    /// Processes that share the clients. Each has its own connections.
     #[arg(long, default_value_t = 1, value_parser = count::<u32>(1..=256))]
     pub(super) generators: u32,
     /// Seconds to measure each workload.
@@ -55,21 +57,22 @@ pub(crate) struct YcsbArgs {
 }
 
 impl YcsbArgs {
-    pub(super) fn workload(&self, mix: Ycsb) -> Workload {
-        Workload {
-            rate: None,
-            arrivals: Arrivals::Fixed,
-            clients: self.clients,
-            reads: mix.reads(),
-            writes: mix.writes(),
-            read_policy: ReadMode::Linearizable,
-            keys: mix.keys(),
-            key_count: self.records,
-            value: Sizes { min: self.value, max: self.value },
-            seed: self.seed,
-            warmup: self.warmup,
-            seconds: self.seconds,
-        }
+    /// The options of `run` for one workload, on our database or on `etcd`.
+    pub(super) fn for_run(&self, mix: Ycsb, etcd: Option<&PathBuf>, prefix: &str) -> Result<RunArgs> {
+        let YcsbArgs { records, value, clients, seconds, warmup, ranges, cores_per_node, seed, .. } = self;
+        let mut options = words(&format!(
+            "--workload {mix:?} --preload --key-count {records} --value {value} --clients {clients} --seconds {seconds} \
+             --warmup {warmup} --ranges {ranges} --seed {seed}"
+        ));
+        options.push(match etcd {
+            Some(_) => "--on=etcd".to_owned(),
+            None if self.addr.is_empty() => format!("--cores-per-node={cores_per_node}"),
+            None => format!("--on={}", self.addr.join(",")),
+        });
+        let mut run = RunArgs::from_options(&options)?;
+        (run.load.generators, run.db.program) = (Some(self.generators), etcd.cloned());
+        run.db.script.iter_mut().for_each(|script| script.prefix = prefix.to_owned());
+        Ok(run)
     }
 }
 

@@ -32,6 +32,8 @@
 //! }
 //! ```
 //!
+//! The cargo feature `mimalloc` gives your program the allocator that logdrive is measured with.
+//!
 //! Deliberately absent: transactions across [partitions](Machine::partition). For other kinds of state, fences, leases and pipelines,
 //! there is the [lower level](lower).
 

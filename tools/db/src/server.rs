@@ -19,6 +19,8 @@ pub struct Server(logdrive_server::Server);
 impl Server {
     /// A node that runs `machine` over rows on disk.
     pub fn new(machine: impl Machine) -> Server {
+        #[cfg(feature = "mimalloc")]
+        logdrive_support::allocator::tune();
         let build = build_of(&machine);
         let server = logdrive_server::Server::with_store(|_, options| {
             let machine = OrderedStore::new(options, machine);

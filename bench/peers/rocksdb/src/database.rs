@@ -1,4 +1,5 @@
 //! The few calls of RocksDB's C API (`rocksdb/c.h`) that the load needs.
+#![allow(dead_code, reason = "each of the two programs makes only some of the calls")]
 
 use std::ffi::{CStr, CString, c_char, c_void};
 use std::ptr::null_mut;
@@ -33,7 +34,27 @@ unsafe extern "C" {
     fn rocksdb_writebatch_destroy(batch: Handle);
     fn rocksdb_writebatch_put(batch: Handle, key: *const u8, key_len: usize, value: *const u8, len: usize);
     fn rocksdb_writebatch_delete(batch: Handle, key: *const u8, key_len: usize);
+    fn rocksdb_create_iterator(db: Handle, options: Handle) -> Handle;
+    fn rocksdb_iter_destroy(iterator: Handle);
+    fn rocksdb_iter_seek(iterator: Handle, key: *const u8, len: usize);
+    fn rocksdb_iter_valid(iterator: Handle) -> u8;
+    fn rocksdb_iter_next(iterator: Handle);
+    fn rocksdb_iter_key(iterator: Handle, len: *mut usize) -> *const u8;
+    fn rocksdb_iter_value(iterator: Handle, len: *mut usize) -> *const u8;
+    fn rocksdb_iter_get_error(iterator: Handle, error: ErrorOut);
     fn rocksdb_free(memory: *mut c_void);
+}
+
+/// The store's memtables, first level and filters. The block cache gets the rest of the memory.
+pub(crate) fn options(memtable: usize) -> String {
+    let cache = 6 * memtable;
+    format!(
+        "create_if_missing=true;error_if_exists=true;compression=kNoCompression;max_background_jobs=3;\
+         write_buffer_size={memtable};max_write_buffer_number=3;allow_concurrent_memtable_write=false;\
+         memtable_prefix_bloom_size_ratio=0.02;memtable_whole_key_filtering=true;\
+         level0_file_num_compaction_trigger=8;max_bytes_for_level_base=536870912;level_compaction_dynamic_level_bytes=true;\
+         block_based_table_factory={{block_cache={cache};filter_policy=bloomfilter:10:false;checksum=kXXH3}};"
+    )
 }
 
 /// An open database. Its handles are valid until it is dropped.
@@ -72,6 +93,30 @@ impl Database {
             let copy = (!value.is_null()).then(|| std::slice::from_raw_parts(value, len).to_vec());
             rocksdb_free(value.cast());
             Ok(copy)
+        }
+    }
+
+    /// Up to `limit` rows, which must be at least 1.
+    pub(crate) fn scan(&self, from: &[u8], limit: usize) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        // SAFETY: a valid iterator has a key and a value, which are copied before it moves. It is destroyed after its last use.
+        unsafe {
+            let (iterator, mut rows, mut len) =
+                (rocksdb_create_iterator(self.db, self.reading), Vec::new(), 0);
+            rocksdb_iter_seek(iterator, from.as_ptr(), from.len());
+            while rocksdb_iter_valid(iterator) != 0 {
+                let key = std::slice::from_raw_parts(rocksdb_iter_key(iterator, &mut len), len).to_vec();
+                rows.push((
+                    key,
+                    std::slice::from_raw_parts(rocksdb_iter_value(iterator, &mut len), len).to_vec(),
+                ));
+                if rows.len() == limit {
+                    break;
+                }
+                rocksdb_iter_next(iterator);
+            }
+            let status = checked(|error| rocksdb_iter_get_error(iterator, error));
+            rocksdb_iter_destroy(iterator);
+            status.map(|()| rows)
         }
     }
 

@@ -139,7 +139,7 @@ fn main() -> Result<()> {
     let args = &Args::parse();
     let mut load = Load {
         args,
-        db: Database::open(&args.dir, &options(args))?,
+        db: Database::open(&args.dir, &(database::options(memtable_bytes(args)) + &args.options))?,
         noise: (0..NOISE_BYTES + VALUE_BYTES as u64).map(|n| mix(n) as u8).collect(),
         buffer: BTreeMap::new(),
         buffer_bytes: 0,
@@ -172,19 +172,6 @@ fn main() -> Result<()> {
 
 fn memtable_bytes(args: &Args) -> usize {
     ((args.memory_mib as usize) << 20) / 10
-}
-
-/// The store's memtables, first level and filters. The block cache gets the rest of the memory.
-fn options(args: &Args) -> String {
-    let (memtable, cache) = (memtable_bytes(args), 6 * memtable_bytes(args));
-    format!(
-        "create_if_missing=true;error_if_exists=true;compression=kNoCompression;max_background_jobs=3;\
-         write_buffer_size={memtable};max_write_buffer_number=3;allow_concurrent_memtable_write=false;\
-         memtable_prefix_bloom_size_ratio=0.02;memtable_whole_key_filtering=true;\
-         level0_file_num_compaction_trigger=8;max_bytes_for_level_base=536870912;level_compaction_dynamic_level_bytes=true;\
-         block_based_table_factory={{block_cache={cache};filter_policy=bloomfilter:10:false;checksum=kXXH3}};{}",
-        args.options
-    )
 }
 
 fn expiry(written_at: u32) -> [u8; 8] {

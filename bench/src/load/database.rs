@@ -1,0 +1,85 @@
+//! A `logdrive-db` cluster or etcd, behind the same calls.
+
+use anyhow::{Context, Result, ensure};
+use logdrive_db::{Client, Error, ErrorKind};
+use serde::{Deserialize, Serialize};
+use tokio::runtime::{Builder, Runtime};
+
+use super::ReadMode;
+use super::endpoint::Endpoint;
+use super::script::Script;
+use crate::etcd;
+
+pub(crate) type Row = (Vec<u8>, Vec<u8>);
+
+/// What a generator must know about a database.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct DatabaseJob {
+    pub(crate) script: Script,
+    /// Of the nodes, or of etcd's leader.
+    pub(crate) addresses: Vec<String>,
+    pub(crate) is_etcd: bool,
+    /// How many numbers for new keys the earlier runs have used up.
+    pub(crate) keys_used: u64,
+}
+
+#[derive(Clone)]
+pub(crate) enum Connection {
+    Rows(Client),
+    Etcd(etcd::Connection),
+}
+
+pub(crate) fn runtime() -> Result<Runtime> {
+    Builder::new_current_thread().enable_all().build().context("cannot start a runtime for the clients")
+}
+
+pub(super) fn is_rejection(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Error>().is_some_and(|error| error.kind() == ErrorKind::Rejected)
+}
+
+impl DatabaseJob {
+    /// `endpoint` has the login.
+    pub(crate) async fn connect(&self, endpoint: &Endpoint, reads: ReadMode) -> Result<Connection> {
+        if self.is_etcd {
+            return etcd::Connection::open(&self.addresses[0]).await.map(Connection::Etcd);
+        }
+        let client = Client::connect_as(&self.addresses, endpoint.login()).await?;
+        Ok(Connection::Rows(client.with_reads(reads.for_engine())))
+    }
+}
+
+impl Connection {
+    pub(crate) async fn query(&self, key: &[u8], query: &[u8]) -> Result<Vec<u8>> {
+        match self {
+            Connection::Rows(client) => Ok(client.read(key, query).await?),
+            Connection::Etcd(etcd) => {
+                ensure!(query.is_empty(), "etcd takes only the empty query");
+                Ok(etcd.range(key, b"", 1).await?.pop().ok_or_else(|| Error::rejected("no such key"))?.1)
+            }
+        }
+    }
+
+    pub(crate) async fn command(&self, key: &[u8], command: &[u8]) -> Result<Vec<u8>> {
+        match self {
+            Connection::Rows(client) => Ok(client.write(key, command).await?),
+            Connection::Etcd(etcd) => {
+                let value =
+                    command.strip_prefix(b"put ").context("etcd takes only the command `put VALUE`")?;
+                etcd.put(key, value).await.map(|()| b"ok".into())
+            }
+        }
+    }
+
+    pub(crate) async fn scan(&self, from: &[u8], end: Option<&[u8]>, limit: usize) -> Result<Vec<Row>> {
+        match self {
+            Connection::Rows(client) => {
+                let (mut scan, mut rows) = (client.scan(from, end).limit(limit), Vec::new());
+                while let Some(row) = scan.next().await? {
+                    rows.push(row);
+                }
+                Ok(rows)
+            }
+            Connection::Etcd(etcd) => etcd.range(from, end.unwrap_or(b"\0"), limit).await,
+        }
+    }
+}

@@ -1,0 +1,403 @@
+//! A `logdrive-db` cluster as a target: a running one, or [`nodes`] that are started from the user's program. etcd can take its place.
+//!
+//! It relies only on what every such program has: `init`, `serve`, the client, the admin commands and the metrics.
+
+mod backlog;
+pub(crate) mod config;
+pub(crate) mod keeper;
+pub(crate) mod loading;
+mod nodes;
+mod watch;
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use tokio::time::timeout;
+
+use self::keeper::Order;
+use self::loading::PATIENCE;
+use self::nodes::OwnNodes;
+use self::watch::NodeWatch;
+use super::details::Details;
+use super::measure::{RunObserver, measure};
+use super::sample::NodeSample;
+use super::sources::Sources;
+use crate::cli::{ClusterArgs, RunArgs};
+use crate::format::{bytes, count, plural};
+use crate::load::database::{Connection, DatabaseJob, runtime};
+use crate::load::endpoint::Endpoint;
+use crate::load::job::GeneratorJob;
+use crate::load::recorder::{RunTotals, Slice};
+use crate::load::{CLOSED_LOOP_CLIENTS, ReadMode, Workload};
+use crate::progress::ProgressDisplay;
+use crate::report::CheckReport;
+use crate::results::Run;
+use crate::{clock, etcd, process, signals};
+
+const START_MAX: Duration = Duration::from_secs(300);
+const POLL: Duration = Duration::from_millis(100);
+/// Settling takes at least this share of its limit. A store that has not flushed yet looks level.
+const SETTLE_SHARE_MIN: f64 = 0.2;
+/// Nodes are at rest if they write less than this in this time.
+const REST: (f64, Duration) = (1e6, Duration::from_millis(250));
+
+pub(crate) struct Database<'a> {
+    arguments: &'a RunArgs,
+    pub(crate) job: DatabaseJob,
+    /// It has the login.
+    endpoint: Endpoint,
+    pub(crate) nodes: OwnNodes,
+    watches: Vec<NodeWatch>,
+    refreshed_at: u64,
+    /// The number of nodes, from the first, that were made to fail.
+    pub(crate) failed_nodes: usize,
+    /// The program's name, or etcd's version.
+    pub(crate) software: String,
+    pub(crate) load_seconds: Option<f64>,
+    /// Changes with every run, which would otherwise find its keys in the caches.
+    seed_offset: u64,
+    totals: RunTotals,
+}
+
+/// Rejects conflicting options, and returns warnings about ineffective ones.
+pub(super) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
+    let RunArgs { db, cluster, load, .. } = arguments;
+    ensure!(
+        !arguments.is_remote()
+            || db.program.is_none()
+                && db.config.is_none()
+                && db.data.is_none()
+                && db.memory.is_none()
+                && cluster.rtt == 0.0,
+        "a running cluster keeps its own nodes: leave out --program, --config, --data, --memory and --rtt, or --on"
+    );
+    ensure!(
+        load.on != "etcd"
+            || db.config.is_none()
+                && db.data.is_none()
+                && cluster.set.is_empty()
+                && cluster.rtt == 0.0
+                && load.read_policy == ReadMode::Linearizable,
+        "--on etcd takes no --config, --data, --set, --rtt or --read-policy: leave them out"
+    );
+    nodes::program(arguments)?;
+    let ClusterArgs { nodes, cores_per_node, timing, rtt, set, has_hosts, .. } = cluster.clone();
+    let effective = ClusterArgs {
+        nodes,
+        cores_per_node,
+        timing,
+        rtt,
+        set,
+        has_hosts,
+        ..RunArgs::from_options(&[])?.cluster
+    };
+    let warning =
+        "a database ignores all cluster options except --nodes, --cores-per-node, --timing, --rtt and --set";
+    Ok(Vec::from_iter((effective != *cluster).then(|| warning.to_owned())))
+}
+
+impl<'a> Database<'a> {
+    /// Starts the nodes or finds them, and loads nothing.
+    pub(crate) fn open(
+        arguments: &'a RunArgs,
+        directory: &Path,
+        can_partition: bool,
+    ) -> Result<Database<'a>> {
+        let (script, on) = (arguments.db.script.clone().context("name a --workload")?, &arguments.load.on);
+        let (nodes, addresses, endpoint) = if arguments.is_remote() {
+            let endpoint = Endpoint::from_env(arguments.load.ca.as_deref())?;
+            (OwnNodes::default(), on.split(',').map(str::to_owned).collect(), endpoint)
+        } else {
+            let nodes = OwnNodes::start(arguments, &script, directory, can_partition)?;
+            let addresses = nodes.addresses.iter().map(|node| node.clients.to_string()).collect();
+            (nodes, addresses, Endpoint::plain(String::new()))
+        };
+        let is_used = arguments.start_at.is_some() || nodes.loaded.is_some();
+        let mut database = Database {
+            arguments,
+            job: DatabaseJob {
+                script,
+                addresses,
+                is_etcd: on == "etcd",
+                keys_used: nodes.loaded.unwrap_or(0),
+            },
+            endpoint,
+            nodes,
+            watches: Vec::new(),
+            refreshed_at: 0,
+            failed_nodes: 0,
+            software: arguments
+                .db
+                .program
+                .as_ref()
+                .map_or("the tutorial's database".to_owned(), |it| it.display().to_string()),
+            load_seconds: None,
+            seed_offset: if is_used { clock::shared_nanos() } else { 0 },
+            totals: RunTotals::default(),
+        };
+        if arguments.is_remote() {
+            database.find_nodes()?
+        } else {
+            database.await_nodes()?
+        }
+        Ok(database)
+    }
+
+    fn find_nodes(&mut self) -> Result<()> {
+        self.with_connection(async |_| Ok(()))?;
+        let known =
+            self.job.addresses.iter().find_map(|address| watch::discover(&self.endpoint.at(address)).ok());
+        self.watches =
+            known.iter().flatten().filter_map(|it| NodeWatch::start(self.endpoint.at(it), None)).collect();
+        Ok(())
+    }
+
+    fn await_nodes(&mut self) -> Result<()> {
+        let start = clock::now_nanos();
+        while let Err(error) = if self.job.is_etcd { self.find_etcd_leader() } else { self.watch_own_nodes() }
+        {
+            self.processes()?;
+            ensure!(
+                clock::since(start) < START_MAX,
+                "the nodes were not ready after {} s: {error:#}",
+                START_MAX.as_secs()
+            );
+            process::sleep(POLL)?;
+        }
+        Ok(())
+    }
+
+    fn watch_own_nodes(&mut self) -> Result<()> {
+        while let Some(node) = self.nodes.addresses.get(self.watches.len()) {
+            let endpoint = Endpoint::plain(node.clients.to_string());
+            ensure!(
+                watch::is_ready(&endpoint)?,
+                "some ranges have no leader; can the nodes reach each other?"
+            );
+            self.watches
+                .push(NodeWatch::start(endpoint, Some(node.metrics)).context("a node serves no metrics")?);
+        }
+        Ok(())
+    }
+
+    fn find_etcd_leader(&mut self) -> Result<()> {
+        for address in self.job.addresses.clone() {
+            let ask = async { etcd::Connection::open(&address).await?.version_of_leader().await };
+            if let Some(version) = runtime()?.block_on(async { timeout(20 * POLL, ask).await })?? {
+                (self.job.addresses, self.software) = (vec![address], version);
+                return Ok(());
+            }
+        }
+        anyhow::bail!("etcd has no leader")
+    }
+
+    /// Makes calls that are not measured.
+    pub(crate) fn with_connection<T>(&self, work: impl AsyncFnOnce(&Connection) -> Result<T>) -> Result<T> {
+        runtime()?.block_on(async {
+            match self.job.connect(&self.endpoint, ReadMode::Linearizable).await? {
+                Connection::Rows(client) => work(&Connection::Rows(client.with_timeout(PATIENCE))).await,
+                etcd => work(&etcd).await,
+            }
+        })
+    }
+
+    /// Loads new nodes, and with `--preload` a running cluster.
+    pub(crate) fn load(&mut self, progress: &ProgressDisplay) -> Result<()> {
+        let arguments = self.arguments;
+        if self.nodes.loaded.is_some() || arguments.is_remote() && !arguments.load.preload {
+            return Ok(());
+        }
+        let (start, workload, ranges) =
+            (clock::now_nanos(), arguments.workload(), arguments.db.ranges.unwrap_or(1));
+        let loaded = self.with_connection(async |it| {
+            loading::load(it, &self.job.script, &workload, ranges, progress).await
+        });
+        // The end of a node explains its clients' errors.
+        self.processes().and(loaded).context("cannot load the keys")?;
+        self.load_seconds = Some(clock::since(start).as_secs_f64());
+        self.nodes.tell(&Order::Loaded(0))
+    }
+
+    pub(crate) fn describe(&self) -> String {
+        let RunArgs { db, cluster, load, .. } = self.arguments;
+        let (workload, nodes) =
+            (db.workload.as_deref().unwrap_or_default(), plural(cluster.nodes.into(), "node"));
+        let mut parts = vec![match load.on.as_str() {
+            "db" => {
+                format!("{nodes} of {}, {} at first", self.software, plural(db.ranges.unwrap_or(1), "range"))
+            }
+            "etcd" => format!("{nodes} of etcd {} with {} {}", self.software, etcd::TUNING, etcd::QUOTA),
+            address => return format!("workload {workload} on the database at {address}"),
+        }];
+        parts.push(
+            self.nodes
+                .memory_bytes
+                .map_or("no memory cap".to_owned(), |cap| format!("{} of memory each", bytes(cap as f64))),
+        );
+        parts.extend((cluster.rtt > 0.0).then(|| format!("{:.1} ms round trip", cluster.rtt * 1e3)));
+        parts.extend(db.config.iter().map(|path| path.display().to_string()));
+        parts.extend(cluster.set.iter().map(ToString::to_string));
+        format!("workload {workload} on {}", parts.join(", "))
+    }
+
+    pub(crate) fn details(&self) -> Details {
+        let (keys, mut facts) = (plural(self.arguments.workload().key_count, "key"), Vec::new());
+        facts.extend(
+            self.load_seconds.map(|seconds| ("loaded", format!("{keys} in {seconds:.1} s, with the splits"))),
+        );
+        facts.extend(
+            self.arguments
+                .db
+                .data
+                .as_ref()
+                .map(|_| ("data", format!("kept in {}", self.nodes.directory.display()))),
+        );
+        let note = match self.arguments.is_remote() {
+            true => {
+                "the environment is this machine's; the table of the nodes includes other clients; CPU time, disk traffic and the backlog are known only for nodes that the benchmark starts"
+            }
+            false => {
+                "costs are sums over all nodes; bytes are those of the disk, not of the page cache; the backlog is the size of the store's tables above its deepest level"
+            }
+        };
+        let fields =
+            json!({ "load_seconds": self.load_seconds, "memory_cap_bytes": self.nodes.memory_bytes });
+        Details { fields, facts, notes: vec![note], warnings: self.nodes.warnings.clone() }
+    }
+
+    /// Starts the load of one run. Pass its result to [`Database::account`].
+    pub(crate) fn sources(&mut self, workload: Workload) -> Result<Sources> {
+        let workload = Workload { seed: workload.seed.wrapping_add(self.seed_offset), ..workload };
+        self.seed_offset += 1 << 32;
+        let job = GeneratorJob {
+            database: Some(self.job.clone()),
+            ..GeneratorJob::new(self.arguments, self.endpoint.clone())
+        };
+        Sources::generators(&job, workload, self.arguments)
+    }
+
+    pub(crate) fn account(&mut self, mut run: Run) -> Result<Run> {
+        self.totals.add(&run.totals);
+        run.cpu_us_per_request = run.per_request(|node| node.cpus).map(|seconds| seconds * 1e6);
+        self.job.keys_used += run.totals.keys_end.saturating_sub(self.arguments.workload().key_count);
+        self.nodes.tell(&Order::Loaded(self.job.keys_used)).map(|()| run)
+    }
+
+    pub(crate) fn measure(&mut self, workload: Workload, progress: &mut ProgressDisplay) -> Result<Run> {
+        let run = measure(self.sources(workload)?, self, progress)?;
+        self.account(run)
+    }
+
+    /// Keeps up the load until the backlog is level, or the rate where that is unknown. Returns the seconds, unless they ran out.
+    pub(super) fn settle(
+        &mut self,
+        workload: Workload,
+        seconds_max: f64,
+        progress: &ProgressDisplay,
+    ) -> Result<Option<f64>> {
+        let is_search = workload.rate.is_none() && self.arguments.load.limit.is_some();
+        let clients = if is_search { workload.clients.min(CLOSED_LOOP_CLIENTS) } else { workload.clients };
+        let sources = self.sources(Workload { warmup: 0.0, seconds: seconds_max, clients, ..workload })?;
+        let mut settling = Settling {
+            database: self,
+            progress,
+            seconds_max,
+            backlog: None,
+            series: Vec::new(),
+            level_at: None,
+        };
+        let (run, level_at) =
+            (measure(sources, &mut settling, &mut ProgressDisplay::silent())?, settling.level_at);
+        self.account(run).and(signals::check()).map(|()| level_at)
+    }
+
+    /// Waits for compactions to end, so that they do not slow another cluster's round.
+    pub(super) fn rest(&mut self) -> Result<()> {
+        let (start, mut before) = (clock::now_nanos(), 0.0);
+        loop {
+            let written: f64 = self.processes()?.iter().filter_map(|node| node.written_bytes).sum();
+            if written - std::mem::replace(&mut before, written) < REST.0 || clock::since(start) > PATIENCE {
+                return Ok(());
+            }
+            process::sleep(REST.1)?;
+        }
+    }
+
+    pub(crate) fn check(&self) -> CheckReport {
+        let RunTotals { acknowledged, verified, wrong, .. } = self.totals;
+        let is_unloaded = self.arguments.is_remote() && self.load_seconds.is_none();
+        let hint = if is_unloaded { " (were the keys loaded? See `logdrive-bench load`)" } else { "" };
+        let message = match (verified, wrong) {
+            (0, 0) => "nothing was checked, since no operation with `expect` was answered".to_owned(),
+            (_, 0) => format!("{} as expected", plural(verified, "answer")),
+            _ => format!(
+                "{} of {} were missing or wrong{hint}",
+                count(wrong as f64),
+                plural(verified.max(wrong), "answer")
+            ),
+        };
+        CheckReport { ok: wrong == 0, message, acknowledged, found: Vec::new() }
+    }
+
+    /// What their machines say about the benchmark's own nodes. Fails if one has ended.
+    fn processes(&mut self) -> Result<Vec<NodeSample>> {
+        self.nodes.ask(self.failed_nodes..self.nodes.all().end, &Order::Sample)
+    }
+}
+
+impl RunObserver for Database<'_> {
+    fn samples(&mut self) -> Result<Vec<NodeSample>> {
+        let (processes, mut nodes) =
+            (self.processes()?, watch::samples(&mut self.watches[self.failed_nodes..]));
+        let named =
+            |index: usize| NodeSample { name: format!("node {}", index + 1), ..NodeSample::default() };
+        nodes.extend((nodes.len()..processes.len()).map(named));
+        nodes.iter_mut().zip(processes).for_each(|(node, process)| node.add_process(process));
+        Ok(nodes)
+    }
+
+    /// A node that is late with its first sample must not count from before the warm-up.
+    fn on_tick(&mut self, seconds: f64) -> Result<ControlFlow<()>> {
+        if seconds < 0.0 && clock::since(self.refreshed_at) > 5 * POLL {
+            self.refreshed_at = clock::now_nanos();
+            self.watches.iter_mut().for_each(NodeWatch::refresh);
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+}
+
+struct Settling<'s, 'a> {
+    database: &'s mut Database<'a>,
+    progress: &'s ProgressDisplay,
+    seconds_max: f64,
+    backlog: Option<u64>,
+    /// A figure for each second.
+    series: Vec<f64>,
+    level_at: Option<f64>,
+}
+
+impl RunObserver for Settling<'_, '_> {
+    fn samples(&mut self) -> Result<Vec<NodeSample>> {
+        let nodes = self.database.processes()?;
+        let backlog: Option<u64> = nodes.iter().map(|node| node.backlog_bytes).sum();
+        self.backlog = backlog.filter(|_| !nodes.is_empty()).or(self.backlog);
+        Ok(nodes)
+    }
+
+    fn on_tick(&mut self, _: f64) -> Result<ControlFlow<()>> {
+        Ok(if self.level_at.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    }
+
+    fn on_second(&mut self, slice: &Slice, _: &ProgressDisplay) {
+        self.series.push(self.backlog.unwrap_or(slice.completed) as f64);
+        let (seconds, backlog) =
+            (self.series.len() as f64, self.backlog.map_or("unknown".to_owned(), |it| bytes(it as f64)));
+        self.progress.status(&format!("settling: {}/s, backlog {backlog}", count(slice.completed as f64)));
+        if seconds >= SETTLE_SHARE_MIN * self.seconds_max && backlog::is_level(&self.series) {
+            self.level_at.get_or_insert(seconds);
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! What a database's nodes say about themselves. Each is asked by a thread, so that a stalled one holds nothing up.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
+use std::time::Duration;
+
+use anyhow::Result;
+use serde_json::Value;
+
+use crate::clock;
+use crate::load::endpoint::{BlockingConnection, Endpoint};
+use crate::run::sample::NodeSample;
+
+/// After this long, a node's previous sample is used.
+const FRESH_MAX: Duration = Duration::from_millis(500);
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+
+pub(super) struct NodeWatch {
+    ask: SyncSender<()>,
+    answers: Receiver<Option<NodeSample>>,
+    latest: NodeSample,
+}
+
+impl NodeWatch {
+    /// `None` if the node does not answer.
+    pub(super) fn start(endpoint: Endpoint, metrics: Option<SocketAddr>) -> Option<NodeWatch> {
+        let ((ask, asked), (answer, answers)) = (sync_channel(1), channel());
+        let mut connection = endpoint.connect().ok();
+        let latest = sample(connection.as_mut()?, metrics).ok()?;
+        std::thread::spawn(move || {
+            for () in asked {
+                let open = connection.take().or_else(|| endpoint.connect().ok());
+                let (taken, open) =
+                    open.and_then(|mut it| Some((sample(&mut it, metrics).ok()?, it))).unzip();
+                connection = open;
+                let _ = answer.send(taken);
+            }
+        });
+        Some(NodeWatch { ask, answers, latest })
+    }
+
+    /// Asks for a sample without waiting for it.
+    pub(super) fn refresh(&mut self) {
+        self.answers.try_iter().flatten().for_each(|sample| self.latest = sample);
+        let _ = self.ask.try_send(());
+    }
+}
+
+pub(super) fn samples(nodes: &mut [NodeWatch]) -> Vec<NodeSample> {
+    let start = clock::now_nanos();
+    nodes.iter_mut().for_each(NodeWatch::refresh);
+    let latest = |node: &mut NodeWatch| {
+        if let Ok(Some(sample)) = node.answers.recv_timeout(FRESH_MAX.saturating_sub(clock::since(start))) {
+            node.latest = sample;
+        }
+        node.latest.clone()
+    };
+    nodes.iter_mut().map(latest).collect()
+}
+
+/// The client addresses of all nodes that this one knows.
+pub(super) fn discover(endpoint: &Endpoint) -> Result<Vec<String>> {
+    let nodes = endpoint.connect()?.text(&["CLUSTER", "NODES"])?;
+    Ok(nodes.lines().filter_map(|line| Some(line.split([' ', '@']).nth(1)?.to_owned())).collect())
+}
+
+/// Whether the node knows a leader of each of its groups.
+pub(super) fn is_ready(endpoint: &Endpoint) -> Result<bool> {
+    let status = endpoint.connect()?.json(&["LOGDRIVE", "STATUS"])?;
+    Ok(status["leaderless"] == 0)
+}
+
+fn sample(connection: &mut BlockingConnection, metrics: Option<SocketAddr>) -> Result<NodeSample> {
+    let status = connection.json(&["LOGDRIVE", "STATUS"])?;
+    let cores = status["cores"].as_array().map_or(&[][..], Vec::as_slice);
+    // The bound keeps sums from overflowing, whatever a node says.
+    let sum = |name: &str| cores.iter().filter_map(|core| core[name].as_f64()).sum::<f64>().min(1e15) as u64;
+    let (at, text) = (clock::now_nanos() as f64 / 1e9, metrics.map(scrape).transpose()?.unwrap_or_default());
+    let metric = |name: &str| {
+        text.lines()
+            .find_map(|line| line.strip_prefix("logdrive_")?.strip_prefix(name)?.trim().parse::<f64>().ok())
+    };
+    let holder = |core: &Value| logdrive_config::printable(core["log_held_by"].as_str().unwrap_or_default());
+    Ok(NodeSample {
+        name: format!("node {}", status["node"]),
+        at,
+        groups: Some(sum("groups")),
+        leaders: Some(sum("leaders")),
+        requests: sum("proposals") + sum("reads"),
+        elections: sum("elections_won"),
+        snapshots: sum("snapshots_written"),
+        log_writes: Some(sum("log_writes") as f64),
+        log_bytes: Some(sum("log_write_bytes") as f64),
+        log_used_bytes: Some(sum("log_used_bytes")),
+        log_budget_bytes: Some(sum("log_budget_bytes")),
+        log_full: cores.iter().find(|core| core["log_out_of_space"] == true).map(holder),
+        group_logs_full: sum("group_logs_full"),
+        resident_bytes: status["memory_bytes"].as_u64(),
+        throttled_seconds: metric("writes_throttled_seconds_total")
+            .map(|all| all / cores.len().max(1) as f64),
+        payload_bytes: metric("applied_payload_bytes_total"),
+        reclaim_written_bytes: metric("reclaim_written_bytes_total"),
+        snapshot_written_bytes: metric("snapshot_written_bytes_total"),
+        store_written_bytes: metric("store_written_bytes_total"),
+        ..NodeSample::default()
+    })
+}
+
+fn scrape(address: SocketAddr) -> std::io::Result<String> {
+    let (mut stream, mut text) = (TcpStream::connect_timeout(&address, ANSWER_MAX)?, String::new());
+    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    stream.write_all(b"GET /metrics HTTP/1.0\r\nConnection: close\r\n\r\n")?;
+    stream.read_to_string(&mut text).map(|_| text)
+}
