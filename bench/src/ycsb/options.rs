@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 
+use crate::cli::RunArgs;
 use crate::cli::units::{count, positive_seconds, seconds, size};
-use crate::cli::{RunArgs, words};
 use crate::load::Ycsb;
 use crate::output::OutputArgs;
 
@@ -60,10 +60,11 @@ impl YcsbArgs {
     /// The options of `run` for one workload, on our database or on `etcd`.
     pub(super) fn for_run(&self, mix: Ycsb, etcd: Option<&PathBuf>, prefix: &str) -> Result<RunArgs> {
         let YcsbArgs { records, value, clients, seconds, warmup, ranges, cores_per_node, seed, .. } = self;
-        let mut options = words(&format!(
+        let line = format!(
             "--workload {mix:?} --preload --key-count {records} --value {value} --clients {clients} --seconds {seconds} \
              --warmup {warmup} --ranges {ranges} --seed {seed}"
-        ));
+        );
+        let mut options = Vec::from_iter(line.split(' ').map(str::to_owned));
         options.push(match etcd {
             Some(_) => "--on=etcd".to_owned(),
             None if self.addr.is_empty() => format!("--cores-per-node={cores_per_node}"),
