@@ -101,6 +101,25 @@ fn ranges_recover_from_a_partition() {
 }
 
 #[test]
+#[ignore = "long"]
+fn node_that_dies_ends_the_load() {
+    let workspace = Workspace::new();
+    let line = format!("load {} --program old --data kept", prepare(&workspace));
+    // Node 3 ends once a row has reached it. The other two could go on.
+    let watch = "(until grep -qrs doomed data; do kill -0 $$ || exit; sleep 0.1; done; kill -9 $$) &";
+    let script = workspace
+        .read("old")
+        .replace("exec", &format!("case $PWD/$1 in */node-3/serve) {watch} ;; esac\nexec"));
+    workspace.write("old", &script);
+    workspace.write(
+        "w.toml",
+        "key = '{n:9}'\nload.commands = ['put doomed']\noperation = [{ name = 'x', weight = 1, query = '' }]",
+    );
+    let text = workspace.run(&format!("{line} --workload w.toml --key-count 500k"), 1);
+    assert!(text.contains("cannot load the keys: node 3: serve ended"), "{text}");
+}
+
+#[test]
 fn store_alone_checks_the_rows_of_each_phase() {
     let (json, _) =
         Workspace::new().result("store --key-count 300 --value 9 --memory 0 --warmup 0 --seconds 0.1");

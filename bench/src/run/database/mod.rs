@@ -196,12 +196,7 @@ impl<'a> Database<'a> {
 
     /// Makes calls that are not measured.
     pub(crate) fn with_connection<T>(&self, work: impl AsyncFnOnce(&Connection) -> Result<T>) -> Result<T> {
-        runtime()?.block_on(async {
-            match self.job.connect(&self.endpoint, ReadMode::Linearizable).await? {
-                Connection::Rows(client) => work(&Connection::Rows(client.with_timeout(PATIENCE))).await,
-                etcd => work(&etcd).await,
-            }
-        })
+        runtime()?.block_on(async { work(&connect(&self.job, &self.endpoint).await?).await })
     }
 
     /// Loads new nodes, and with `--preload` a running cluster.
@@ -212,11 +207,18 @@ impl<'a> Database<'a> {
         }
         let (start, workload, ranges) =
             (clock::now_nanos(), arguments.workload(), arguments.db.ranges.unwrap_or(1));
-        let loaded = self.with_connection(async |it| {
-            loading::load(it, &self.job.script, &workload, ranges, progress).await
-        });
-        // The end of a node explains its clients' errors.
-        self.processes().and(loaded).context("cannot load the keys")?;
+        let (job, endpoint) = (self.job.clone(), self.endpoint.clone());
+        let loading = async {
+            loading::load(&connect(&job, &endpoint).await?, &job.script, &workload, ranges, progress).await
+        };
+        // The client would retry for minutes. On a running cluster, batches in flight must end before anything cleans up.
+        let watching = async {
+            loop {
+                tokio::time::sleep(5 * POLL).await;
+                self.processes().and(if arguments.is_remote() { Ok(()) } else { signals::check() })?;
+            }
+        };
+        runtime()?.block_on(futures_lite::future::or(loading, watching)).context("cannot load the keys")?;
         self.load_seconds = Some(clock::since(start).as_secs_f64());
         self.nodes.tell(&Order::Loaded(0))
     }
@@ -346,6 +348,13 @@ impl<'a> Database<'a> {
     fn processes(&mut self) -> Result<Vec<NodeSample>> {
         self.nodes.ask(self.failed_nodes..self.nodes.all().end, &Order::Sample)
     }
+}
+
+async fn connect(job: &DatabaseJob, endpoint: &Endpoint) -> Result<Connection> {
+    Ok(match job.connect(endpoint, ReadMode::Linearizable).await? {
+        Connection::Rows(client) => Connection::Rows(client.with_timeout(PATIENCE)),
+        etcd => etcd,
+    })
 }
 
 impl RunObserver for Database<'_> {
