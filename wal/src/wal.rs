@@ -9,6 +9,7 @@ mod pacing;
 mod reader;
 mod reclaim;
 pub(crate) mod recovery;
+mod retune;
 mod sharing;
 mod space;
 mod state_copies;
@@ -76,6 +77,8 @@ pub struct Wal<D: Disk> {
     disk: ErasedDisk,
     disk_type: PhantomData<D>,
     options: Options,
+    /// The largest `batch_bytes_max` so far. A trim record must still hold the streams that were moved under it.
+    batch_bytes_peak: u32,
     log_id: u64,
     index: Index,
     /// Damage that is known and not yet resolved.

@@ -232,7 +232,9 @@ impl Reporter {
 
     /// Sets the report of a group that this node leads, or withdraws it.
     pub(crate) fn set(&mut self, group: u64, inspected: Option<(GroupReport, Sample)>) {
-        if self.report(group) == inspected.as_ref().map(|(report, _)| report) {
+        let is_outdated =
+            self.led.get(&group).is_some_and(|led| led.gauge.is_some() != self.policy.is_some());
+        if !is_outdated && self.report(group) == inspected.as_ref().map(|(report, _)| report) {
             return;
         }
         let before = self.led.remove(&group).inspect(|led| _ = self.due.remove(&(led.due, group)));
@@ -247,6 +249,21 @@ impl Reporter {
         self.due.extend((self.policy.is_some() && report.is_settled).then_some((due, group)));
         self.led.insert(group, Led { report, gauge: self.policy.is_some().then_some(gauge), due });
         self.changed.insert(group);
+    }
+
+    /// If this turns the policy on, each group must be [set](Reporter::set) again.
+    pub(crate) fn set_policy(&mut self, now: Moment, policy: Option<Policy>) {
+        let latest = policy.as_ref().map(|policy| now.after(policy.interval));
+        for (due, group) in std::mem::take(&mut self.due) {
+            let due = latest.map(|latest| latest.min(due));
+            self.due.extend(due.map(|due| (due, group)));
+            self.led.entry(group).and_modify(|led| led.due = due.unwrap_or(Moment::NEVER));
+        }
+        if policy.is_none() {
+            self.drifted
+                .extend(self.led.iter_mut().filter_map(|(group, led)| led.gauge.take().map(|_| *group)));
+        }
+        self.policy = policy;
     }
 
     /// Reports all groups again if the catalog is another one, or asks for that.

@@ -83,6 +83,8 @@ pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 #[doc(hidden)]
 pub use self::calls::maintenance::maintenance_core;
 #[doc(hidden)]
+pub use self::calls::tuning::Tuning;
+#[doc(hidden)]
 pub use self::owners::apply::disk::front::DiskFront;
 #[doc(hidden)]
 pub use self::owners::apply::disk::worker::job::DiskJob;

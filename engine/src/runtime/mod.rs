@@ -72,6 +72,8 @@ pub use lifecycle::engine::Engine;
 pub use lifecycle::pinning::{available_cores, pinned_cpus};
 pub use lifecycle::start_options::StartOptions;
 #[doc(hidden)]
+pub use lifecycle::tuner::Tuner;
+#[doc(hidden)]
 pub use net::throttle::LogThrottle;
 #[doc(hidden)]
 pub use net::tls::ClientTls;

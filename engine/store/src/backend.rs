@@ -1,5 +1,6 @@
 //! What both kinds of store do in the same way.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 use logdrive::api::{DiskResult, Shortage};
@@ -15,6 +16,7 @@ pub(crate) struct Backend {
     pub(crate) options: Options,
     tree: OnceLock<Result<BufferedTree, StoreError>>,
     reclaiming: Mutex<Reclaiming>,
+    scrub_bytes_per_s: AtomicU64,
 }
 
 /// What [`Backend::reclaim`] remembers between calls.
@@ -28,7 +30,8 @@ struct Reclaiming {
 
 impl Backend {
     pub(crate) fn new(options: Options) -> Backend {
-        Backend { options, tree: OnceLock::new(), reclaiming: Mutex::default() }
+        let scrub_bytes_per_s = AtomicU64::new(options.scrub_bytes_per_s);
+        Backend { options, scrub_bytes_per_s, tree: OnceLock::new(), reclaiming: Mutex::default() }
     }
 
     /// The tree, without waiting for it to open.
@@ -92,7 +95,11 @@ impl Backend {
     }
 
     pub(crate) fn scrub(&self) -> DiskResult<Vec<GroupId>> {
-        Ok(self.rows()?.scrub(self.options.scrub_bytes_per_s))
+        Ok(self.rows()?.scrub(self.scrub_bytes_per_s.load(Ordering::Relaxed)))
+    }
+
+    pub(crate) fn set_scrub_rate(&self, bytes_per_s: u64) {
+        self.scrub_bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
     }
 
     pub(crate) fn shortage(&self) -> Option<Shortage> {

@@ -59,6 +59,11 @@ impl KvStore {
         self.backend.damage_count()
     }
 
+    /// Changes [`Options::scrub_bytes_per_s`] while the store is open.
+    pub fn set_scrub_rate(&self, bytes_per_s: u64) {
+        self.backend.set_scrub_rate(bytes_per_s);
+    }
+
     /// The bytes that the store has written since it was opened: its journal, and the tables of flushes and compactions. A table counts
     /// once it is complete.
     pub fn written_bytes(&self) -> u64 {

@@ -49,6 +49,11 @@ impl RowStore {
         self.0.damage_count()
     }
 
+    /// Changes [`Options::scrub_bytes_per_s`] while the store is open.
+    pub fn set_scrub_rate(&self, bytes_per_s: u64) {
+        self.0.set_scrub_rate(bytes_per_s);
+    }
+
     /// See [`KvStore::written_bytes`](crate::KvStore::written_bytes).
     pub fn written_bytes(&self) -> u64 {
         self.0.written_bytes()

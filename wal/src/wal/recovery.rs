@@ -139,6 +139,7 @@ pub(super) fn open(
         recovered: replay.recovered,
         completions: Vec::new(),
         others: VecDeque::new(),
+        batch_bytes_peak: options.batch_bytes_max,
         options,
     };
     wal.count_dead();

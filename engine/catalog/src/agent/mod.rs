@@ -248,6 +248,12 @@ impl Agent {
         self.bulletins.extend(whole.map(|bulletin| (node, bulletin)));
     }
 
+    pub(crate) fn retune(&mut self, options: &Options) {
+        self.own.transfer_bytes_per_s = options.transfer_bytes_per_s;
+        self.own.priority = if options.policy.is_some() { options.priority } else { 0 };
+        (self.options, self.due) = (options.clone(), Moment(0));
+    }
+
     /// The catalog's group, if this node leads it.
     pub fn led_catalog(&self) -> Option<GroupId> {
         self.own.catalog.filter(|group| self.own.leads.contains_key(group)).map(GroupId)

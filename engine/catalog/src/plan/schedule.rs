@@ -101,6 +101,16 @@ impl Schedule {
         }
     }
 
+    /// The time that a node has been down still counts.
+    pub(crate) fn retune(&mut self, policy: Option<Policy>, replace_after: Duration) {
+        self.situation.only_replaces = policy.is_none();
+        self.situation.policy = policy.unwrap_or_default();
+        (self.replace_after, self.has_news) = (replace_after, true);
+        // These last for multiples of the old interval.
+        self.failed_merges.clear();
+        self.end_pauses();
+    }
+
     /// Takes a new state of the catalog. Its groups do not matter.
     pub(crate) fn on_catalog(&mut self, now: Moment, catalog: &Catalog) {
         let failed =

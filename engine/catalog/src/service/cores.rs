@@ -27,9 +27,14 @@ struct Measured {
     free_in: u64,
 }
 
-pub(super) async fn even_cores(host: Rc<dyn Host>, policy: Policy, is_paused: impl Fn() -> bool) {
+pub(super) async fn even_cores(
+    host: Rc<dyn Host>,
+    policy: Policy,
+    is_paused: impl Fn() -> bool,
+    is_outdated: impl Fn() -> bool,
+) {
     let (mut planner, mut measured) = (CorePlanner::default(), BTreeMap::new());
-    for round in (0..).take_while(|_| !host.is_stopping()) {
+    for round in (0..).take_while(|_| !host.is_stopping() && !is_outdated()) {
         host.sleep_coarse(policy.interval).await;
         if host.level() < levels::CORE_MOVES {
             continue;
@@ -37,7 +42,7 @@ pub(super) async fn even_cores(host: Rc<dyn Host>, policy: Policy, is_paused: im
         let replicas = measure(&*host, &policy, round, &mut measured).await;
         let end = host.now().after(policy.interval);
         for (group, to) in planner.round(&policy, host.cores().into(), replicas) {
-            if is_paused() || host.is_stopping() || host.now() > end {
+            if is_paused() || is_outdated() || host.is_stopping() || host.now() > end {
                 break;
             } else if !planner.is_open(to) {
                 continue;

@@ -105,6 +105,19 @@ impl CatalogService {
         matches!(Command::decode(payload), Some(Command::Request(_) | Command::Stop))
     }
 
+    /// Takes `policy`, `replace_after` and `transfer_bytes_per_s` from `new`. Operations that have begun go on.
+    #[doc(hidden)]
+    pub fn retune(&self, new: Options) {
+        let Options { policy, replace_after, transfer_bytes_per_s, .. } = new;
+        let old = &mut *lock(&self.0.retuned);
+        if (&old.policy, old.replace_after, old.transfer_bytes_per_s)
+            != (&policy, replace_after, transfer_bytes_per_s)
+        {
+            *old =
+                Arc::new(Options { policy, replace_after, transfer_bytes_per_s, ..self.0.options.clone() });
+        }
+    }
+
     pub(crate) fn options(&self) -> &Options {
         &self.0.options
     }

@@ -15,6 +15,7 @@ use crate::agent::Agent;
 use crate::command::{Command, Update};
 use crate::keys::Key;
 use crate::operation::Change;
+use crate::options::Options;
 use crate::plan::{Conditions, Round, Schedule};
 use crate::probe::{Probe, Probed};
 use crate::query::Query;
@@ -35,6 +36,7 @@ enum Finished {
 pub(super) struct Ranges {
     host: Rc<dyn Host>,
     shared: Arc<Shared>,
+    options: Arc<Options>,
     pub(super) reporter: Reporter,
     /// Only while this node leads the catalog, and plans by itself.
     schedule: Option<Schedule>,
@@ -44,11 +46,12 @@ pub(super) struct Ranges {
 }
 
 impl Ranges {
-    pub(super) fn new(host: Rc<dyn Host>, shared: Arc<Shared>) -> Ranges {
-        let reporter = Reporter::new(shared.options.node, shared.options.policy.clone());
+    pub(super) fn new(host: Rc<dyn Host>, shared: Arc<Shared>, options: Arc<Options>) -> Ranges {
+        let reporter = Reporter::new(options.node, options.policy.clone());
         Ranges {
             host,
             shared,
+            options,
             reporter,
             schedule: None,
             is_planning: false,
@@ -57,9 +60,28 @@ impl Ranges {
         }
     }
 
+    /// [`Ranges::on_catalog`] must follow, which begins a schedule if there is a new need for one.
+    pub(super) fn retune(&mut self, options: Arc<Options>, agent: &mut Agent) {
+        self.reporter.set_policy(self.host.now(), options.policy.clone());
+        if !options.has_keys && options.policy.is_none() {
+            // The bulletins tell of these groups.
+            Vec::from_iter(self.reporter.groups())
+                .into_iter()
+                .for_each(|group| self.reporter.set(group, None));
+        }
+        match (&mut self.schedule, options.patience()) {
+            (Some(schedule), Some(patience)) => schedule.retune(options.policy.clone(), patience),
+            _ => {
+                self.schedule = None;
+                agent.set_findings(&[], None);
+            }
+        }
+        self.options = options;
+    }
+
     /// Takes a new state of the catalog that this node leads.
     pub(super) fn on_catalog(&mut self, catalog: &Catalog) {
-        let options = &self.shared.options;
+        let options = &self.options;
         if let Some(patience) = options
             .patience()
             .or((options.has_keys || catalog.rules_in_use().is_some()).then_some(Duration::MAX))
@@ -96,7 +118,7 @@ impl Ranges {
         for finished in self.finished.take() {
             let (group, sample, key) = match finished {
                 Finished::Sample(group, Some(sample)) if self.reporter.wants_key(group, sample) => {
-                    if self.shared.options.has_keys {
+                    if self.options.has_keys {
                         self.spawn(async move |host| {
                             Finished::SplitKey(group, sample, split_key(host, group).await)
                         });
@@ -199,7 +221,7 @@ async fn plan(host: &dyn Host, shared: &Shared, catalog: GroupId, query: &[u8]) 
         }
     }
     for step in &round.steps {
-        match shared.options.policy {
+        match shared.in_force().policy {
             Some(_) => tracing::debug!(change = ?step.change, step.reason, "the policy has planned a step"),
             None if step.copies.is_some() || !matches!(step.change, Change::Move { .. }) => {
                 tracing::info!(group = step.change.group(), step.reason, "following a rule")

@@ -22,6 +22,7 @@ use crate::agent::{Action, Agent, Peer, Task};
 use crate::bulletin::GroupReport;
 use crate::journal::Position;
 use crate::operation::Operation;
+use crate::options::Options;
 use crate::query::{Changes, Excerpt, Query};
 use crate::reporter::Sample;
 use crate::state::Catalog;
@@ -47,6 +48,7 @@ enum Finished {
 
 struct Runner {
     shared: Arc<Shared>,
+    options: Arc<Options>,
     host: Rc<dyn Host>,
     agent: Agent,
     ranges: Ranges,
@@ -59,6 +61,8 @@ struct Runner {
     /// Groups that were in the middle of a change, which may end without an event.
     unsettled: BTreeSet<GroupId>,
     inspections: BTreeSet<GroupId>,
+    /// Those that began under other options.
+    outdated: BTreeSet<GroupId>,
     /// With key ranges, the groups of the running operations.
     operated: BTreeSet<u64>,
     finished: Results<Finished>,
@@ -80,14 +84,11 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
     while host.level() < level && !host.is_stopping() {
         host.sleep_coarse(PAUSE).await;
     }
-    if let Some(policy) = shared.options.policy.clone().filter(|it| it.evens_cores && host.cores() > 1) {
-        let shared = shared.clone();
-        let is_paused = move || lock(&shared.directory).overview.as_ref().is_none_or(|it| it.is_paused);
-        host.spawn(Box::pin(even_cores(host.clone(), policy, is_paused)));
-    }
+    let options = shared.in_force();
+    keep_cores_even(&shared, &host, &options);
     let mut runner = Runner {
-        agent: Agent::new(shared.options.clone()),
-        ranges: Ranges::new(host.clone(), shared.clone()),
+        agent: Agent::new(Options::clone(&options)),
+        ranges: Ranges::new(host.clone(), shared.clone(), options.clone()),
         ages: Ages::new(&shared.options),
         last_overview: LastOverview::new(),
         events: host.events(),
@@ -101,6 +102,8 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
         copied: Position::default(),
         rounds_unread: 0,
         news_at: host.now(),
+        outdated: BTreeSet::new(),
+        options,
         shared,
         host,
     };
@@ -108,9 +111,9 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
     let (mut has_work, mut inquiry) = (false, Inquiry::new());
     while !runner.host.is_stopping() {
         runner.shared.level.store(runner.host.level(), std::sync::atomic::Ordering::Relaxed);
+        runner.watch_options().await;
         runner.watch_groups().await;
-        let listed =
-            if runner.shared.options.has_keys { 0 } else { runner.agent.directory().dynamic_groups.len() };
+        let listed = if runner.options.has_keys { 0 } else { runner.agent.directory().dynamic_groups.len() };
         let pause = round_time(runner.host.groups() + listed as u64);
         if has_work || runner.host.now().since(runner.news_at) < ALERT_FOR {
             runner.pause(pause).await;
@@ -121,7 +124,7 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
         runner.watch_nodes();
         runner.watch_catalog().await;
         inquiry.poll(&runner.host, &mut runner.agent, runner.ranges.reporter.marks);
-        let plans = runner.shared.options.patience().is_some() && runner.host.level() >= levels::KEY_RANGES;
+        let plans = runner.options.patience().is_some() && runner.host.level() >= levels::KEY_RANGES;
         has_work = (runner.reports() || plans || runner.ranges.has_schedule())
             && runner.ranges.poll(&mut runner.agent);
         runner.act();
@@ -129,10 +132,37 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
     }
 }
 
+/// Starts a task, if the options ask for one, that ends once others are in force.
+fn keep_cores_even(shared: &Arc<Shared>, host: &Rc<dyn Host>, options: &Arc<Options>) {
+    if let Some(policy) = options.policy.clone().filter(|it| it.evens_cores && host.cores() > 1) {
+        let (shared, own, options) = (shared.clone(), shared.clone(), options.clone());
+        let is_paused = move || lock(&shared.directory).overview.as_ref().is_none_or(|it| it.is_paused);
+        let is_outdated = move || !Arc::ptr_eq(&options, &own.in_force());
+        host.spawn(Box::pin(even_cores(host.clone(), policy, is_paused, is_outdated)));
+    }
+}
+
 impl Runner {
+    async fn watch_options(&mut self) {
+        let options = self.shared.in_force();
+        if Arc::ptr_eq(&options, &self.options) {
+            return;
+        }
+        let before = std::mem::replace(&mut self.options, options.clone());
+        keep_cores_even(&self.shared, &self.host, &options);
+        self.agent.retune(&options);
+        self.ranges.retune(options, &mut self.agent);
+        // What follows from the catalog's state depends on the options, so it is read again.
+        self.applied = self.applied.map(|(group, _)| (group, LogIndex(0)));
+        if before.policy.is_some() != self.options.policy.is_some() {
+            self.outdated.clone_from(&self.inspections);
+            self.survey().await;
+        }
+    }
+
     /// Whether leaders report to the catalog themselves.
     fn reports(&self) -> bool {
-        let options = &self.shared.options;
+        let options = &self.options;
         (options.has_keys || options.policy.is_some()) && self.host.level() >= levels::KEY_RANGES
     }
 
@@ -187,9 +217,9 @@ impl Runner {
                 self.set_report(group, None);
             } else {
                 self.inspections.insert(group);
-                let (host, shared) = (self.host.clone(), self.shared.clone());
+                let (host, options) = (self.host.clone(), self.options.clone());
                 self.finished.spawn(&*self.host, async move {
-                    Finished::Inspection(group, inspect(&*host, group, &shared.options).await)
+                    Finished::Inspection(group, inspect(&*host, group, &options).await)
                 });
             }
         }
@@ -204,6 +234,10 @@ impl Runner {
                 Finished::Task(task, result) => self.agent.on_done(now, task, result),
                 Finished::Inspection(group, report) => {
                     self.inspections.remove(&group);
+                    if self.outdated.remove(&group) {
+                        self.changed.insert(group);
+                        continue;
+                    }
                     if !matches!(
                         report,
                         Ok(None | Some((GroupReport { is_settled: true, .. }, _)))
@@ -218,7 +252,7 @@ impl Runner {
     }
 
     fn set_report(&mut self, group: GroupId, inspected: Option<(GroupReport, Sample)>) {
-        let (options, is_catalog) = (&self.shared.options, CATALOG_GROUPS.contains(&group.0));
+        let (options, is_catalog) = (&self.options, CATALOG_GROUPS.contains(&group.0));
         let report = inspected.as_ref().map(|(report, _)| report.clone());
         if (options.has_keys || options.policy.is_some()) && !is_catalog {
             self.ranges.reporter.set(group.0, inspected);
@@ -228,7 +262,7 @@ impl Runner {
 
     /// Keeps the key ranges that are at rest out of the bulletin.
     fn tell_agent(&mut self, group: u64, report: Option<GroupReport>) {
-        let is_always_told = !self.shared.options.has_keys || group == 1 || CATALOG_GROUPS.contains(&group);
+        let is_always_told = !self.options.has_keys || group == 1 || CATALOG_GROUPS.contains(&group);
         let report =
             report.filter(|it| is_always_told || it.underway.is_some() || self.operated.contains(&group));
         self.agent.set_report(self.host.now(), GroupId(group), report);
@@ -284,7 +318,7 @@ impl Runner {
             self.applied = None;
             return;
         };
-        let has_keys = self.shared.options.has_keys;
+        let has_keys = self.options.has_keys;
         // Reports may arrive without a pause, so only the first state of a term waits for the end of the log.
         let is_streaming = self.reports() && self.applied.is_some_and(|(known, _)| known == group);
         // With hash slots, news makes the agent visit all groups. New figures alone are not worth that in every round.
@@ -304,7 +338,7 @@ impl Runner {
 
     /// Gives the agent the present state. From feature level 6 on, no read has more than a piece of the groups.
     async fn read_catalog(&mut self, group: GroupId) -> Option<()> {
-        let has_keys = self.shared.options.has_keys;
+        let has_keys = self.options.has_keys;
         let mut position = if self.agent.has_catalog() { self.copied } else { Position::default() };
         let (mut changed, mut is_whole) = (BTreeMap::new(), false);
         let bytes = loop {
@@ -351,7 +385,7 @@ impl Runner {
             return;
         }
         let mut actions = self.agent.poll(now);
-        if self.shared.options.has_keys {
+        if self.options.has_keys {
             self.watch_operations();
             actions.extend(self.agent.poll(now));
         }

@@ -9,11 +9,14 @@ use logdrive_shard::NodeId;
 use crate::agent::Agent;
 use crate::bulletin::Overview;
 use crate::directory::Directory;
+use crate::lock;
 use crate::options::Options;
 
 #[derive(Debug)]
 pub(super) struct Shared {
+    /// As at the start. For the policy, the patience and the rate, see [`Shared::in_force`].
     pub(super) options: Options,
+    pub(super) retuned: Mutex<Arc<Options>>,
     pub(super) directory: Mutex<Arc<Directory>>,
     pub(super) directory_changes: AtomicU64,
     pub(super) message_bytes_max: AtomicU64,
@@ -34,6 +37,7 @@ impl Shared {
         let (directory_changes, message_bytes_max, level, excused, near_changes, is_cut_off) =
             Default::default();
         Shared {
+            retuned: Mutex::new(Arc::new(options.clone())),
             options,
             directory,
             directory_changes,
@@ -45,6 +49,11 @@ impl Shared {
             unheard_by: Mutex::default(),
             last_overview: Mutex::default(),
         }
+    }
+
+    /// The pointer stays the same while nothing changes.
+    pub(super) fn in_force(&self) -> Arc<Options> {
+        lock(&self.retuned).clone()
     }
 
     pub(super) fn note_reach(&self, near_before: &[u32], now: &Directory) {

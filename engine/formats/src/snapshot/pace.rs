@@ -21,6 +21,13 @@ impl Pace {
         Pace { bytes_per_s, level: full, full, at: Moment(0) }
     }
 
+    /// Another rate starts with a full bucket.
+    pub fn set_rate(&mut self, bytes_per_s: u64, chunk_bytes: u32) {
+        if bytes_per_s != self.bytes_per_s {
+            *self = Pace { at: self.at, ..Pace::new(bytes_per_s, chunk_bytes) };
+        }
+    }
+
     /// Refills the bucket. Time never goes back.
     pub fn advance(&mut self, now: Moment) {
         let nanos = i128::from(now.0.saturating_sub(self.at.0));

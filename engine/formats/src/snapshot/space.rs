@@ -9,8 +9,22 @@ use logdrive_wal::Disk;
 
 use super::error::BeginError;
 use super::store::SnapshotStore;
+use crate::api::snapshot_files::SnapshotFileSettings;
 
 impl<D: Disk> SnapshotStore<D> {
+    /// Takes the rate, the compression, the retention and the number of writes from `new`. A file that is begun keeps its compression,
+    /// and older files go with their group's next snapshot.
+    #[doc(hidden)]
+    pub fn retune(&mut self, new: &SnapshotFileSettings) {
+        let own = &mut self.settings;
+        (own.compression, own.snapshots_kept) = (new.compression, new.snapshots_kept);
+        own.snapshot_bytes_per_s = new.snapshot_bytes_per_s;
+        // Writes that began under a higher limit must not make others fail.
+        own.writes_max = own.writes_max.max(new.writes_max);
+        self.pace.set_rate(own.snapshot_bytes_per_s, own.chunk_bytes);
+        self.moved = true;
+    }
+
     /// The free space, counting files as free while they are being written or removed.
     #[doc(hidden)]
     pub fn available_bytes(&mut self) -> u64 {

@@ -228,7 +228,7 @@ impl Watched {
 
     /// Verifies the checksums of the next snapshots, at the rate and interval of the log's scrubber.
     fn scrub(&mut self, node: &Node) {
-        let (options, now) = (&node.settings.core.wal, clock::now());
+        let (options, now) = (node.tuning().wal.clone(), clock::now());
         if self.scrubbed.is_empty() {
             if now.since(self.pass_began).as_secs() < options.scrub_interval_s.into() {
                 return;

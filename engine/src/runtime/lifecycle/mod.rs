@@ -8,6 +8,7 @@
 //! | `pinning`, `locked_memory` | how many cores fit, and which CPUs they run on; their shares of the locked memory |
 //! | `without_glommio` | refusing a start whose services need glommio, where there is no io_uring |
 //! | `thread` | one core's thread: it opens the log, spawns the tasks and dispatches the inbox |
+//! | `tuner` | changing settings while the node runs |
 //! | `disks`, `file_watch` | opening a core's disks; checking their files while the node runs |
 //! | `watchdog` | waking glommio executors that parked with work to do |
 
@@ -22,5 +23,6 @@ mod locked_memory;
 pub(super) mod pinning;
 pub(super) mod start_options;
 pub(super) mod thread;
+pub(super) mod tuner;
 pub(super) mod watchdog;
 mod without_glommio;

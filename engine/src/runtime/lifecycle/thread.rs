@@ -521,6 +521,7 @@ fn take_item(
             reply.send(task.with_group(slot, |core, slot| core.consumers(slot).to_vec()))
         }
         InboxItem::Lease(slot, reply) => task.base.executor.spawn(lease::take(task.clone(), slot, reply)),
+        InboxItem::Retune => super::tuner::retune(task),
         InboxItem::SnapshotsLost(names) => {
             task.with_core(|core| core.lose_snapshot_files(&names));
             task.base.turn.notify();

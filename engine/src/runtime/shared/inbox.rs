@@ -117,6 +117,8 @@ pub(crate) enum InboxItem {
     GroupList(ReplySender<Vec<GroupSummary>>),
     /// Jobs of a machine on disk that are done.
     DiskJobs(Vec<DiskJob>),
+    /// The node has other settings.
+    Retune,
     /// These snapshot files are gone or damaged.
     SnapshotsLost(Vec<String>),
     /// Whether the core is still writing snapshots in their place.

@@ -13,7 +13,7 @@ use super::events::Subscribers;
 use super::inbox::{Inbox, InboxItem};
 use super::peer::Peer;
 use crate::api::Error;
-use crate::core::{Fatal, GroupRegistry};
+use crate::core::{Fatal, GroupRegistry, Tuning};
 use crate::ids::{CoreId, GroupLocation, Slot};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::status::{PeerStatus, RuntimeCounters};
@@ -109,6 +109,8 @@ thread_local! {
 
 pub(crate) struct Node {
     pub(crate) settings: NodeSettings,
+    /// What takes the place of parts of `settings` while the node runs.
+    tuning: Mutex<Tuning>,
     locations: Locations,
     /// Leader of each group as last seen here, by group id. Written only by the core that hosts the group.
     leaders: Vec<AtomicU32>,
@@ -187,8 +189,13 @@ impl Node {
             counters: Counters::default(),
             stopping: AtomicBool::new(false),
             fatal: Mutex::new(None),
+            tuning: Mutex::new(Tuning::of(&settings.core)),
             settings,
         }
+    }
+
+    pub(crate) fn tuning(&self) -> MutexGuard<'_, Tuning> {
+        self.tuning.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn disk_backend(&self) -> DiskBackend {

@@ -98,6 +98,14 @@ impl Scrub {
         }
     }
 
+    /// Also shortens a pause that the old pace has begun.
+    pub(in crate::wal) fn set_pace(&mut self, bytes_per_s: u64, interval_s: u32, now_nanos: u64) {
+        (self.bytes_per_s, self.interval_nanos) = (bytes_per_s, u64::from(interval_s) * 1_000_000_000);
+        let is_between_passes = self.after == SegmentId::NONE && self.metadata.slots == 0;
+        let due = if is_between_passes { self.began_nanos.saturating_add(self.interval_nanos) } else { 0 };
+        self.due_nanos = self.due_nanos.min(due).max(now_nanos);
+    }
+
     /// Scrubs this segment next, because a read found damage in it.
     pub(in crate::wal) fn prioritise(&mut self, segment_id: SegmentId) {
         if self.walk.is_none() && !self.metadata.is_busy() {

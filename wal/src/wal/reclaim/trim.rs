@@ -108,7 +108,7 @@ impl<D: Disk> Wal<D> {
 
     /// The maximum number of streams that a trim record can list.
     pub(super) fn moves_max(&self) -> usize {
-        (self.options.payload_bytes_max.min(self.options.batch_bytes_max) as usize / MOVE_BYTES).max(1)
+        (self.options.payload_bytes_max.min(self.batch_bytes_peak) as usize / MOVE_BYTES).max(1)
     }
 
     /// Advances a trim: writes the record once the copies are durable, and frees the files once the record

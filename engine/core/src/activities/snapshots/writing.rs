@@ -216,7 +216,7 @@ impl SnapshotHandler<'_> {
     }
 
     /// Lets the group accept proposals again if its log is below the limit. Otherwise requests another snapshot.
-    fn maybe_log_full(&mut self, slot: u32) {
+    pub(crate) fn maybe_log_full(&mut self, slot: u32) {
         if !self.backend.restarts_from_snapshots() {
             return self.update_backpressure(slot);
         }

@@ -68,6 +68,14 @@ impl Log {
         &self.intake.rate
     }
 
+    /// Returns the options that are now in force.
+    pub(crate) fn retune(&mut self, now: Moment, options: &logdrive_wal::Options) -> logdrive_wal::Options {
+        let options = self.wal.retune(options, now.0).clone();
+        self.intake.set_batches(&options);
+        self.cold_reads.end_pauses(now);
+        options
+    }
+
     pub(crate) fn set_large_write_percent(&mut self, percent: u8) {
         self.intake.pacing = Pacing::new(percent);
     }

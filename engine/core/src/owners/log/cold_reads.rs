@@ -166,6 +166,11 @@ impl ColdReads {
         self.paused.iter().any(|paused| paused.1 == slot)
     }
 
+    /// The rate that they follow from may have changed.
+    pub(super) fn end_pauses(&mut self, now: Moment) {
+        self.paused.iter_mut().for_each(|(end, _)| *end = now);
+    }
+
     /// Returns whether the group was paused.
     pub(super) fn end_pause(&mut self, slot: u32) -> bool {
         let at = self.paused.iter().position(|paused| paused.1 == slot);

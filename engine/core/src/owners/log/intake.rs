@@ -83,14 +83,13 @@ impl Mix {
 
 impl Intake {
     pub(super) fn new(settings: &CoreSettings, durable_end: u64) -> Intake {
-        let batch_bytes = u64::from(settings.wal.batch_bytes_max);
         let mut intake = Intake {
             rate: DrainRate::default(),
             limit: 0,
             usual_limit: 0,
-            limit_min: batch_bytes * u64::from(settings.wal.writes_in_flight),
+            limit_min: 0,
             backlog_max: settings.log_backlog_bytes_max,
-            batch_bytes,
+            batch_bytes: 0,
             durable_end,
             small: Share::default(),
             large: Share::default(),
@@ -99,8 +98,14 @@ impl Intake {
             has_new_large: false,
             large_end: 0,
         };
-        intake.update_limit();
+        intake.set_batches(&settings.wal);
         intake
+    }
+
+    pub(super) fn set_batches(&mut self, options: &logdrive_wal::Options) {
+        self.batch_bytes = options.batch_bytes_max.into();
+        self.limit_min = self.batch_bytes * u64::from(options.writes_in_flight);
+        self.update_limit();
     }
 
     #[inline]

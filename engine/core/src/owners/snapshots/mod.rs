@@ -33,7 +33,7 @@ use self::schedule::{FailureBackoff, OVERLAPPING_MAX, Triggers, check_shift};
 use self::status::SnapshotCounters;
 use self::stored::StoreWork;
 use self::transfers::Transfers;
-use crate::api::CoreSettings;
+use crate::api::{CoreSettings, SnapshotSettings};
 use crate::base::slot::put;
 use crate::snapshot::{SnapshotFileSettings, SnapshotOpenError, SnapshotStore, StoreEvent, WriteId};
 
@@ -101,12 +101,10 @@ pub(crate) fn open_store(
     {
         space_reserve_bytes = space_reserve_bytes.min(settings.wal.budget_bytes);
     }
-    let at_once = snapshots.at_once;
     let files = SnapshotFileSettings {
         id_seed: seed,
         space_reserve_bytes,
-        // The children of splits have `at_once` of their own.
-        writes_max: snapshots.files.writes_max.max(at_once.saturating_mul(2).saturating_add(OVERLAPPING_MAX)),
+        writes_max: writes_max(snapshots),
         reads_max: snapshots.files.reads_max.max(snapshots.loads_at_once),
         ..snapshots.files.clone()
     };
@@ -123,7 +121,21 @@ pub(crate) fn open_store(
     Ok(store)
 }
 
+/// The children of splits have `at_once` of their own.
+fn writes_max(settings: &SnapshotSettings) -> u32 {
+    settings.files.writes_max.max(settings.at_once.saturating_mul(2).saturating_add(OVERLAPPING_MAX))
+}
+
 impl Snapshots {
+    pub(crate) fn retune(&mut self, settings: &SnapshotSettings, triggers: Triggers) {
+        self.store
+            .retune(&SnapshotFileSettings { writes_max: writes_max(settings), ..settings.files.clone() });
+        self.transfers.set_rate(settings.transfer_bytes_per_s);
+        (self.triggers, self.check_shift) = (triggers, check_shift(settings.every_entries));
+        self.reclaim.next_check = Moment(0);
+        self.more = true;
+    }
+
     /// The files that were found damaged since the core opened.
     pub(crate) fn damaged_files(&self) -> u64 {
         self.store.stats().damaged

@@ -44,6 +44,11 @@ pub(crate) struct Transfers {
 }
 
 impl Transfers {
+    pub(super) fn set_rate(&mut self, bytes_per_s: u64) {
+        self.pace.set_rate(bytes_per_s, BURST_BYTES);
+        self.has_changed = true;
+    }
+
     pub(super) fn new(bytes_per_s: u64) -> Transfers {
         Transfers {
             outgoing: Vec::new(),
