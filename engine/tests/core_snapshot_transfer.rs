@@ -518,3 +518,17 @@ fn chunk_completes_when_parts_arrive_slower_than_probes() {
     assert_eq!(counters.bytes_sent, cluster.core(away).transfer_counters().bytes_taken);
     cluster.settle();
 }
+
+#[test]
+fn transfer_in_progress_takes_a_new_rate() {
+    let mut setup = setup();
+    setup.settings.snapshots.transfer_bytes_per_s = 1;
+    let (mut cluster, _, away) = one_is_away(setup, 400);
+    cluster.heal();
+    cluster.run_for(ms(1_000));
+    assert_eq!(brought_up(&mut cluster, away), 0);
+    for node in 1..=3 {
+        crate::core_tuning::retune(&mut cluster, node, |it| it.snapshots.transfer_bytes_per_s = 0);
+    }
+    catch_up(&mut cluster, away, ms(1_000));
+}

@@ -62,6 +62,7 @@ mod core_sustained;
 mod core_time;
 mod core_timing;
 mod core_transfer_load;
+mod core_tuning;
 mod disk;
 mod engine_calls;
 mod engine_changes;

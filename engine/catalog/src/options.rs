@@ -70,7 +70,8 @@ impl Options {
     }
 
     /// How long a node may be down. `None` if the catalog does nothing by itself.
-    pub(crate) fn patience(&self) -> Option<Duration> {
+    #[doc(hidden)]
+    pub fn patience(&self) -> Option<Duration> {
         self.replace_after.or(self.policy.as_ref().map(|_| POLICY_PATIENCE))
     }
 }

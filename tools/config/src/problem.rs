@@ -31,7 +31,7 @@ impl Source {
     }
 
     /// Line and column of a byte, both counted from 1; the column counts characters.
-    fn place(&self, offset: usize) -> (usize, usize) {
+    pub fn place(&self, offset: usize) -> (usize, usize) {
         let mut end = offset.min(self.text().len());
         while !self.text().is_char_boundary(end) {
             end -= 1;
@@ -84,8 +84,13 @@ impl Problem {
         self.help = help.into();
     }
 
+    /// Whether it points at this part of the file.
+    pub fn is_at(&self, span: &Range<usize>) -> bool {
+        self.span == *span
+    }
+
     /// The line where it begins, counted from 1, and the reason with any advice.
-    pub(crate) fn line_and_text(&self) -> (usize, String) {
+    pub fn line_and_text(&self) -> (usize, String) {
         let help = if self.help.is_empty() { String::new() } else { format!("; {}", self.help) };
         (self.source.place(self.span.start).0, printable(&self.reason) + &help)
     }

@@ -86,6 +86,27 @@ impl Check<'_> {
         self.snapshots_fit(written, core);
     }
 
+    /// A node with its state on disk writes a snapshot only to send it, and cuts its log whenever the store has synced.
+    pub fn snapshots_on_disk(&mut self, written: &Snapshots) {
+        let syncs = "delete it: the log is cut after each sync of the store, and a low value only adds syncs";
+        for (key, span, help) in [
+            ("every_entries", written.every_entries.as_ref().map(Spanned::span), syncs),
+            ("every_bytes", written.every_bytes.as_ref().map(Spanned::span), syncs),
+            (
+                "kept",
+                written.kept.as_ref().map(Spanned::span),
+                "delete it: a snapshot is removed once it is sent",
+            ),
+        ] {
+            let Some(span) = span else { continue };
+            self.problems.retain(|problem| problem.is_error() || !problem.is_at(&span));
+            let reason = format!(
+                "`snapshots.{key}` has no effect on snapshots, because this node keeps its state on disk"
+            );
+            self.warn(span, reason).set_help(help);
+        }
+    }
+
     /// Snapshot transfers. The rate limit applies to the node and is divided among its cores.
     fn transfers(&mut self, written: &Snapshots, settings: &mut SnapshotSettings, cores: u16) {
         self.number("snapshots.transfers", &written.transfers, 1, 64, &mut settings.transfers_max);

@@ -107,7 +107,7 @@ fn scrapes_under_load_count_all_requests_in_bounded_series() {
     ] {
         assert!(series[name] > 0.0, "{name}");
     }
-    assert!(series.len() <= 171 + 2, "{}", series.len());
+    assert!(series.len() <= 171 + 2 + 26, "{}", series.len());
     assert!(series.keys().any(|series| series.contains(r#"zone="a\"b\\c""#)));
     let asked = scrape(&addresses[0], "?groups=1-3%2C2000&groups=3");
     assert_eq!((asked.len() - series.len(), asked[r#"group_leader{group="2000"}"#]), (4 * 5, 1.0));

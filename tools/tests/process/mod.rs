@@ -56,6 +56,7 @@ mod restore;
 mod room;
 mod rules;
 mod secured;
+mod settings;
 mod sleepers;
 mod snapshot;
 mod snapshots;

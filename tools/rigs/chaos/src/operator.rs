@@ -114,7 +114,7 @@ impl Operator {
             }
             Operation::Rebalance => format!("rebalance --replicas {} {wait}", options.replicas),
             Operation::Backup => format!("backup {BACKUPS} {wait}"),
-            Operation::Restart => bail!("a restart is no admin command"),
+            Operation::Restart | Operation::Settings => bail!("`{}` is no admin command", name(operation)),
         })
     }
 }

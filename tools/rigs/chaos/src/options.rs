@@ -134,6 +134,8 @@ pub(crate) enum Fault {
     Drain,
     /// A node is replaced while it, or another one, is cut off or dead.
     Replace,
+    /// The files of running nodes get other settings, sometimes after a mistake.
+    Settings,
     /// Strings fill the memory, a node restarts, and deletes must make room again.
     FullMemory,
     /// The same with copies of a collection.
@@ -194,6 +196,8 @@ pub(crate) enum Operation {
     Rule,
     /// Drain a node and restart it, on rows with other cores and drives. Only the mode `planned` does this.
     Restart,
+    /// As the fault of this name. Only the mode `planned` does this.
+    Settings,
 }
 
 impl Options {
@@ -232,7 +236,9 @@ impl Options {
             options.operations.retain(|operation| has_rows || *operation != Operation::Rule);
         }
         if options.mode != Mode::Planned {
-            options.operations.retain(|operation| *operation != Operation::Restart);
+            options
+                .operations
+                .retain(|operation| !matches!(operation, Operation::Restart | Operation::Settings));
         }
         options
     }

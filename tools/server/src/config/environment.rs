@@ -58,6 +58,11 @@ fn expand_value(
     Ok(())
 }
 
+/// The variables that a value refers to.
+pub(super) fn variables_in(text: &str) -> Vec<String> {
+    text.split(OPENING).skip(1).filter_map(|rest| Some(rest.split(['}', ':']).next()?.to_owned())).collect()
+}
+
 /// Replaces each `${env:NAME}` and `${env:NAME:-default}`. What a variable holds is not expanded again.
 fn expand(mut rest: &str, variables: Variables<'_>) -> Result<String, String> {
     let mut expanded = String::new();

@@ -19,7 +19,10 @@ mod ranges;
 mod reference_tests;
 mod security;
 mod store;
+pub(crate) mod values;
+mod written;
 
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
@@ -42,9 +45,15 @@ pub use node::GROUPS_MAX;
 pub use program::{Program, StoreEngine};
 pub use security::{SecuritySettings, TlsFiles};
 pub use store::StoreSettings;
+pub use written::Written;
 
 /// A larger file cannot be a configuration.
 const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// The keys that place a node in its cluster, and what stands in for the required ones in [`parse_alone`].
+const IDENTITY: [&str; 5] = ["cluster", "node", "nodes", "listen", "security"];
+const ALONE: &str =
+    "nodes=[{peers='127.0.0.1:1',clients='127.0.0.1:2',id=1}]\ncluster=1\nnode=1\ndirectory='.'";
 
 /// A node as configured.
 #[derive(Clone, Debug)]
@@ -87,6 +96,8 @@ pub struct NodeConfig {
     pub has_segment_bytes: bool,
     /// The location of each node's entry in the file.
     pub listed: NodeEntries,
+    /// The keys that the file sets, with their tables, as in `log.batch_bytes`.
+    pub written: BTreeMap<String, Written>,
     /// Where the keys are kept.
     pub store: StoreSettings,
     /// When groups split, merge and move by themselves, if at all.
@@ -197,14 +208,45 @@ pub fn parse(
     base: &Path,
     machine: Machine,
 ) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
-    let source = Source::new(name, text);
-    let (mut foreign_keys, mut auto_cores) = (Vec::new(), false);
-    let file: file::File = logdrive_config::deserialize_with(&source, |file| {
+    parse_source(program, &Source::new(name, text), base, machine, false)
+}
+
+/// For a tool that measures a node outside its cluster: like [`parse`], but ignores the node's identity, addresses and `[security]`.
+/// So it needs none of their variables, and takes a part of a file too.
+pub fn parse_alone(
+    program: &Program,
+    path: &Path,
+    text: String,
+) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
+    let source = Source::new(&path.display().to_string(), text);
+    parse_source(program, &source, path.parent().unwrap_or(Path::new("")), Machine::Any, true)
+}
+
+fn parse_source(
+    program: &Program,
+    source: &Source,
+    base: &Path,
+    machine: Machine,
+    is_alone: bool,
+) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
+    let (mut foreign_keys, mut auto_cores, mut found) = (Vec::new(), false, BTreeMap::new());
+    let file: file::File = logdrive_config::deserialize_with(source, |file| {
         foreign_keys = program.foreign_keys(file);
-        environment::apply(&source, file, &|name| std::env::var(name))
-            .map(|()| auto_cores = cores::take_auto(file))
+        IDENTITY.into_iter().filter(|_| is_alone).for_each(|key| _ = file.remove(key));
+        environment::apply(source, file, &|name| std::env::var(name))?;
+        written::find("", file, &mut found);
+        auto_cores = cores::take_auto(file);
+        if is_alone {
+            for (key, value) in toml::de::DeTable::parse(ALONE).expect("it is TOML").into_inner() {
+                file.entry(key).or_insert(value);
+            }
+        }
+        Ok(())
     })?;
-    node::check(program, &source, (&file, foreign_keys, auto_cores), base, machine)
+    let (mut config, warnings) =
+        node::check(program, source, (&file, foreign_keys, auto_cores), base, machine)?;
+    config.written = written::describe(found, source, &warnings);
+    Ok((config, warnings))
 }
 
 /// Reads and validates a file. Also returns the warnings, for the caller to print.

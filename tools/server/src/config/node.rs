@@ -12,7 +12,7 @@ use toml::Spanned;
 
 use super::check::{Check, Machine, has_data};
 use super::file::File;
-use super::{Invalid, NodeConfig, NodeEntries, Problem, Program, Source};
+use super::{Invalid, NodeConfig, NodeEntries, Problem, Program, Source, StoreEngine};
 use crate::base::product::Keyspace;
 use crate::base::units::{split_address, unreachable_host};
 use crate::limits::{FrontDoorConfig, ReplicaConfig};
@@ -75,6 +75,9 @@ pub(super) fn check(
     let security = check.security(&file.security, base);
     let dir = base.join(file.directory.get_ref());
     let store = check.store(&file.store, &dir);
+    if store.engine == StoreEngine::Disk {
+        check.snapshots_on_disk(&file.snapshots);
+    }
     let directories = check.directories(file, cores, store.engine, base);
     let policy = check.ranges(&file.ranges);
     let replace_after = check.placement(&file.placement, policy.is_some());
@@ -138,6 +141,7 @@ pub(super) fn check(
             log_budgets: Vec::new(),
             has_segment_bytes,
             listed,
+            written: BTreeMap::new(),
             store,
             policy,
             replace_after,

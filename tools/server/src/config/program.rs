@@ -6,7 +6,7 @@ use logdrive::wire::program::{Agreement, Build, Kind, Mismatch};
 use serde::{Deserialize, Serialize};
 use toml::de::{DeTable, DeValue};
 
-use crate::base::product::Product;
+use crate::base::product::{Keyspace, Product};
 
 /// The keys of `[clients]` that any node has.
 const COMMON_CLIENT_KEYS: [&str; 5] =
@@ -41,6 +41,13 @@ impl Program {
     pub fn redis(commit: &'static str) -> Program {
         let build = Build { kind: Kind::Redis, ..Build::default() };
         Program { product: Product::default(), build, commit, groups: 1024, store: None, is_guessed: false }
+    }
+
+    /// Any program that is built on `logdrive-db`.
+    pub fn rows() -> Program {
+        let product = Product { program: "a logdrive-db program".to_owned(), keyspace: Keyspace::Ranges };
+        let build = Build { kind: Kind::Rows, ..Build::default() };
+        Program { product, build, groups: 1, store: Some(StoreEngine::Disk), ..Program::redis("unknown") }
     }
 
     /// For a command that reads the file of any node. The Redis server accepts all keys.
@@ -81,7 +88,7 @@ impl Program {
     }
 }
 
-fn is_only_for_redis(table: &str, key: &str) -> bool {
+pub(super) fn is_only_for_redis(table: &str, key: &str) -> bool {
     match table {
         "listen" | "nodes" => key == "replicas",
         "store" => key == "engine",

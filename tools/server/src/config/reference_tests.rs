@@ -195,3 +195,35 @@ fn never_overrides_the_default_of_a_policy() {
         assert_eq!((config.replace_after, config.monitoring.listen), (expected, None));
     }
 }
+
+#[test]
+fn each_key_shows_its_own_value_and_the_reference_says_which_are_live() {
+    let values = |line: &str| {
+        let text = format!("ranges.automatic = true\n{line}{MINIMAL}");
+        let parsed = super::parse(&Program::redis(""), "node.toml", text, Path::new(""), Machine::Any);
+        parsed.ok().map(|(config, _)| super::values::values(&config))
+    };
+    let list = REFERENCE.split("without a restart:\n\n").nth(1).unwrap().split("\n\n").next().unwrap();
+    let (defaults, mut checked) = (values("").unwrap(), 0);
+    for (key, ..) in documented().into_iter().filter(|(key, ..)| !key.starts_with("nodes.")) {
+        let default = defaults.get(&key).unwrap_or_else(|| panic!("values.rs lacks {key}"));
+        let names = [format!("`{key}`"), format!("`[{}]`", key.split('.').next().unwrap())];
+        let is_listed = names.iter().any(|name| list.contains(name)) && key != "snapshots.directory";
+        assert_eq!(default.is_live, is_listed, "{key}");
+        let Some(other) = default.value.as_u64().map(|number| (2 * number).max(1)) else { continue };
+        if let Some(changed) = values(&format!("{key} = {other}")) {
+            assert_eq!(changed[&key].value, other, "{key}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 60, "only {checked} keys were changed");
+}
+
+#[test]
+fn snapshot_triggers_get_a_warning_only_on_disk() {
+    for key in ["snapshots.every_entries", "snapshots.every_bytes", "snapshots.kept"] {
+        assert_eq!(load(&format!("{key} = 5")).unwrap().1, "");
+        let warnings = load(&format!("{key} = 5\nstore.engine = 'disk'")).unwrap().1;
+        assert!(warnings.contains(&format!("`{key}` has no effect")), "{warnings}");
+    }
+}

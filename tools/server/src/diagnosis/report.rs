@@ -9,6 +9,7 @@ use logdrive_shard::Config;
 use serde::{Deserialize, Serialize};
 
 use crate::base::product::{Product, hide_keys};
+use crate::base::units::Bytes;
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -42,6 +43,9 @@ pub struct Report {
     pub clients_listen: Option<std::net::SocketAddr>,
     /// The settings that should be the same on every node, by key.
     pub settings: BTreeMap<String, String>,
+    /// All its settings, by key. Older versions and the HTTP port leave them out.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub in_force: BTreeMap<String, Setting>,
     pub timing: Timing,
     pub groups: Groups,
     /// By name; `None` from older versions.
@@ -64,6 +68,41 @@ pub struct Report {
     pub host: Host,
     pub clients: Clients,
     pub security: crate::security::Report,
+}
+
+/// A key of `node.toml`, as a node uses it.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Setting {
+    /// A size is in bytes, and a time in the key's unit.
+    pub value: serde_json::Value,
+    /// Whether it can change without a restart.
+    pub live: bool,
+    /// Its line in the file when it took effect; `None` for a default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub line: Option<usize>,
+    /// The environment variables that this line refers to.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub variables: Vec<String>,
+    /// What the file says now, if that waits for a restart.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after_restart: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
+impl Setting {
+    /// The value of `key` for people.
+    pub fn text(&self, key: &str) -> String {
+        let is_size = key.contains("bytes") || key.ends_with("_window");
+        match (self.value.as_u64(), self.value.as_str()) {
+            (Some(bytes @ 1..), _) if is_size => Bytes(bytes).to_string(),
+            (_, Some(text)) => text.to_owned(),
+            _ if self.value.is_null() => "none".to_owned(),
+            _ => self.value.to_string(),
+        }
+    }
 }
 
 /// The start of the keys in [`Report::settings`] that hold client addresses. The node's id follows.

@@ -7,8 +7,19 @@ use super::{Cluster, Finding, Node, Rule, named, network};
 use crate::base::output::count;
 use crate::diagnosis::report::{CLIENT_ADDRESS_OF, Report};
 
-pub(super) const RULES: &[Rule] =
-    &[configuration, unversioned, accounts, certificates, reload, exposed, addresses, ports, cores, upgrade];
+pub(super) const RULES: &[Rule] = &[
+    configuration,
+    unversioned,
+    accounts,
+    certificates,
+    reload,
+    restart,
+    exposed,
+    addresses,
+    ports,
+    cores,
+    upgrade,
+];
 
 const DAY_S: u64 = 86_400;
 const CERTIFICATE_NOTICE_S: u64 = 14 * DAY_S;
@@ -58,9 +69,10 @@ fn configuration(cluster: &Cluster) -> Option<Finding> {
     evidence.extend(difference(cluster, "security.tls", |report| Some(report.security.tls.clone())));
     evidence.extend(difference(cluster, "version", |report| Some(report.version.clone())));
     let next = format!(
-        "Make the files agree, validate each with `{} serve --check --config FILE`, and restart the changed nodes one \
-         at a time. A change under [security] needs no restart. If the versions differ, finish the upgrade.",
-        cluster.product().program
+        "Make the files agree, and validate each with `{} serve --check --config FILE`. {} shows which edits wait for a \
+         restart: restart those nodes one at a time. If the versions differ, finish the upgrade.",
+        cluster.product().program,
+        cluster.command("settings")
     );
     Warning.finding("configuration_differs", "The nodes' configurations differ", evidence, next)
 }
@@ -152,6 +164,17 @@ fn reload(cluster: &Cluster) -> Option<Finding> {
         evidence,
         next,
     )
+}
+
+fn restart(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|report| {
+        let edits = report.in_force.iter().filter_map(|(key, it)| {
+            Some(format!("{key} is {}, and becomes {}", it.text(key), it.after_restart.as_ref()?))
+        });
+        edits.reduce(|all, next| format!("{all}; {next}"))
+    });
+    let next = "Restart these nodes one at a time, or undo the edits.";
+    Note.finding("restart_pending", "Edits of a node's file wait for a restart", evidence, next)
 }
 
 pub(super) const SECURITY_REMEDY: &str =

@@ -10,6 +10,7 @@ pub mod restore;
 mod room;
 pub mod running;
 mod security;
+mod settings;
 pub mod store;
 
 use std::collections::BTreeMap;
@@ -28,10 +29,10 @@ use self::failures::{frontend_failure, start_failure};
 use self::monitor::Monitor;
 use self::running::{Helpers, Node, notify};
 use self::security::Reloader;
+use self::settings::{LiveSettings, placement};
 use self::store::StoreHooks;
 use crate::base::failure::{Exit, Failure};
 use crate::base::output::{self, note, say};
-use crate::base::product::Keyspace;
 use crate::base::units::Bytes;
 use crate::base::{logging, os};
 use crate::config::{self, Machine, NodeConfig, Program, StoreEngine};
@@ -232,7 +233,7 @@ fn start_node(
     let reloader = reloader.spawn(path.to_owned(), &config)?;
     let catalog = CatalogService::new(placement(&config));
     let (monitor, http) = Monitor::start(&config, open_files_wanted, catalog.clone())?;
-    let helpers = Helpers { monitor: monitor.clone(), _http: http, _reloader: reloader };
+    let helpers = Helpers { monitor: monitor.clone(), _http: http, reloader };
 
     let mut options = start_options(&config);
     options.tls = Some(tls);
@@ -257,6 +258,15 @@ fn start_node(
     let store = node.store.as_ref().map(Arc::downgrade);
     node.engine.set_state_room(room::gauge(&config, store.clone()));
     store.clone().map_or(Ok(()), |store| store::keep_reclaiming(&config, store))?;
+    let live = LiveSettings::new(
+        config.clone(),
+        node.engine.tuner(),
+        node.catalog.clone(),
+        store.clone(),
+        monitor.clone(),
+    );
+    // The thread runs as long as its sender exists.
+    let _ = node.helpers.reloader.send(live);
     monitor
         .watch(node.engine.meter(), store)
         .map_err(|error| Failure::io("the monitoring thread", &error))?;
@@ -265,20 +275,6 @@ fn start_node(
         Ok(()) => Ok(node),
         Err(failure) => node.stop().and(Err(failure)),
     }
-}
-
-fn placement(config: &NodeConfig) -> logdrive_catalog::Options {
-    let keyspace = config.program.product.keyspace;
-    let mut options = match keyspace {
-        Keyspace::Ranges => logdrive_catalog::Options::for_key_ranges(&config.engine),
-        Keyspace::Slots | Keyspace::Plain => logdrive_catalog::Options::new(&config.engine),
-    };
-    options.has_slots = keyspace == Keyspace::Slots;
-    options.zone = config.monitoring.zones.get(&options.node).cloned();
-    options.region = config.monitoring.regions.get(&options.node).cloned();
-    options.policy = config.policy.clone();
-    options.replace_after = config.replace_after;
-    options
 }
 
 /// Creates a node's empty data directory, after the checks of a first start.

@@ -8,6 +8,7 @@ use logdrive_catalog::CatalogService;
 use sd_notify::NotifyState;
 
 use super::monitor::{Listening, Monitor};
+use super::settings::LiveSettings;
 use super::store::StoreHooks;
 use crate::base::failure::{Error, Exit, Failure};
 use crate::base::os;
@@ -25,7 +26,7 @@ pub struct Node {
 pub(super) struct Helpers {
     pub(super) monitor: Arc<Monitor>,
     pub(super) _http: Option<Listening>,
-    pub(super) _reloader: Sender<()>,
+    pub(super) reloader: Sender<LiveSettings>,
 }
 
 impl Node {

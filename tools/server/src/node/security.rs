@@ -1,4 +1,5 @@
-//! Loads `[security]` and the files that it names, and reloads them when they change.
+//! Loads `[security]` and the files that it names, and reloads them when they change. The rest of an edited `node.toml` goes to
+//! [`LiveSettings`].
 //!
 //! It compares contents, not timestamps, so it does not matter how a file is replaced. If loading fails, the error is reported
 //! and the last good version stays in use.
@@ -12,6 +13,7 @@ use logdrive::runtime::{PeerTls, TlsMode};
 use logdrive_shard::NodeId;
 use logdrive_tls::{Credentials, NodeTls, Part, Timestamp};
 
+use super::settings::LiveSettings;
 use crate::base::failure::{Exit, Failure};
 use crate::base::secrets;
 use crate::config::{self, LoadError, Machine, NodeConfig, Program, SecuritySettings, TlsFiles};
@@ -35,20 +37,50 @@ pub(super) struct Reloader {
     pem: Option<[Vec<u8>; 3]>,
     accounts: Option<Vec<u8>>,
     next_expiry_warning: Timestamp,
+    live: Option<LiveSettings>,
 }
 
 /// Everything on disk at one moment. Errors are messages that name the file.
 #[derive(PartialEq)]
 struct Inputs {
     settings: SecuritySettings,
+    /// The last valid `node.toml`.
+    file: Option<Arc<Parsed>>,
     config_error: Option<String>,
     /// The authorities, the certificate and the key.
     pem: Option<Result<[Vec<u8>; 3], String>>,
     accounts: Option<Result<Vec<u8>, String>>,
 }
 
+/// Parsing the file every second would be a tenth of an idle node's work.
+struct Parsed {
+    bytes: Vec<u8>,
+    config: NodeConfig,
+}
+
+impl PartialEq for Parsed {
+    fn eq(&self, other: &Parsed) -> bool {
+        self.bytes == other.bytes
+    }
+}
+
+impl Parsed {
+    fn new(program: &Program, path: &Path, file: std::io::Result<Vec<u8>>) -> Result<Parsed, String> {
+        let bytes = file.as_ref().ok().cloned().unwrap_or_default();
+        let (config, _) =
+            config::load_from(program, path, file, Machine::Any).map_err(|error| match error {
+                LoadError::Invalid(invalid) => {
+                    invalid.problems.iter().take(1).map(ToString::to_string).collect()
+                }
+                error => error.to_string(),
+            })?;
+        config.frontend.check(&config.resources).map_err(|error| format!("{}: {error}", path.display()))?;
+        Ok(Parsed { bytes, config })
+    }
+}
+
 impl Inputs {
-    fn read(settings: SecuritySettings, config_error: Option<String>) -> Inputs {
+    fn read(settings: SecuritySettings, file: Option<Arc<Parsed>>, config_error: Option<String>) -> Inputs {
         let read =
             |path: &PathBuf| secrets::read(path).map_err(|error| format!("{}: {error}", path.display()));
         let read_pem =
@@ -57,30 +89,20 @@ impl Inputs {
             pem: settings.tls_files.as_ref().map(read_pem),
             accounts: settings.accounts.as_ref().map(read),
             settings,
+            file,
             config_error,
         }
     }
 
     /// Certificates and accounts are reloaded even if the configuration is invalid, is missing, or came from a pipe.
-    ///
-    /// `parsed` holds the file that the settings came from. Parsing it every second would be a tenth of an idle node's work.
-    fn read_again(&self, program: &Program, config: &Path, parsed: &mut Option<Vec<u8>>) -> Inputs {
-        let file = config.is_file().then(|| config::read(config));
-        let bytes = file.as_ref().and_then(|file| file.as_ref().ok()).cloned();
-        let is_known = bytes.is_some() && bytes == *parsed;
-        let error = match file
-            .filter(|_| !is_known)
-            .map(|file| config::load_from(program, config, file, Machine::Any))
-        {
-            Some(Ok((config, _))) => {
-                *parsed = bytes;
-                return Inputs::read(config.security, None);
-            }
-            Some(Err(LoadError::Invalid(invalid))) => invalid.problems.first().map(ToString::to_string),
-            Some(Err(error)) => Some(error.to_string()),
-            None => None,
-        };
-        Inputs::read(self.settings.clone(), error)
+    fn read_again(&self, program: &Program, config: &Path) -> Inputs {
+        let is_known = |bytes: &Vec<u8>| self.file.as_ref().is_some_and(|known| known.bytes == *bytes);
+        let file =
+            config.is_file().then(|| config::read(config)).filter(|file| !file.as_ref().is_ok_and(is_known));
+        match file.map(|file| Parsed::new(program, config, file)).transpose() {
+            Ok(Some(file)) => Inputs::read(file.config.security.clone(), Some(Arc::new(file)), None),
+            other => Inputs::read(self.settings.clone(), self.file.clone(), other.err()),
+        }
     }
 }
 
@@ -99,12 +121,13 @@ impl Reloader {
             pem: None,
             accounts: None,
             next_expiry_warning: Timestamp(0),
+            live: None,
         };
         let mut policy = Policy::default();
         let replicas = config.replicas.as_ref().map(|replicas| replicas.listen);
         let mut addresses = [config.engine.listen, config.frontend.listen].into_iter().chain(replicas);
         policy.is_on_network = addresses.any(|address| !address.ip().to_canonical().is_loopback());
-        reloader.apply(&Inputs::read(config.security.clone(), None), &mut policy);
+        reloader.apply(&Inputs::read(config.security.clone(), None, None), &mut policy);
         if let Some(error) = policy.reload_error {
             let help = "check the files under [security]; `logdrive cert` and `logdrive account` create them";
             return Err(Failure::with_help(Exit::Refused, error, help));
@@ -127,20 +150,27 @@ impl Reloader {
         Ok(())
     }
 
-    /// Watches the files until the result is dropped.
-    pub(super) fn spawn(mut self, path: PathBuf, config: &NodeConfig) -> Result<Sender<()>, Failure> {
+    /// Watches the files until the result is dropped. It takes the other settings once the engine runs.
+    pub(super) fn spawn(
+        mut self,
+        path: PathBuf,
+        config: &NodeConfig,
+    ) -> Result<Sender<LiveSettings>, Failure> {
         let (program, settings, (stop, stopped)) =
             (config.program.clone(), config.security.clone(), channel());
         let follow = move || {
-            let (mut last, mut is_new) = (Inputs::read(settings, None), true);
-            let mut parsed = None;
+            let (mut last, mut is_new) = (Inputs::read(settings, None, None), true);
             loop {
                 self.warn_of_expiry();
-                if stopped.recv_timeout(if is_new { SETTLE } else { POLL }) != Err(RecvTimeoutError::Timeout)
-                {
-                    return;
+                match stopped.recv_timeout(if is_new { SETTLE } else { POLL }) {
+                    Ok(live) => {
+                        (self.live, is_new) = (Some(live), true);
+                        continue;
+                    }
+                    Err(RecvTimeoutError::Timeout) => {}
+                    Err(RecvTimeoutError::Disconnected) => return,
                 }
-                let inputs = last.read_again(&program, &path, &mut parsed);
+                let inputs = last.read_again(&program, &path);
                 if inputs == last {
                     self.reload(&inputs, std::mem::take(&mut is_new));
                 } else {
@@ -165,9 +195,15 @@ impl Reloader {
         }
         let is_other_error = policy.reload_error != before.reload_error;
         if let Some(error) = policy.reload_error.as_ref().filter(|_| is_other_error) {
-            tracing::warn!(%error, "a security setting was not reloaded; the previous one stays in use");
+            tracing::warn!(%error, "a file was not reloaded; the previous one stays in use");
         }
         if is_new || is_other_error {
+            // A file whose `[security]` is refused may be truncated. A bad certificate alone does not stop other edits.
+            if let (Some(live), Some(file), None) = (&mut self.live, &inputs.file, &inputs.config_error)
+                && (policy.reload_error.is_none() || *live.security() == inputs.settings)
+            {
+                live.follow(&file.config);
+            }
             self.security.set_policy(policy);
         }
     }

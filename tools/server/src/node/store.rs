@@ -41,6 +41,11 @@ pub trait StoreHooks: Send + Sync + 'static {
     fn damage_count(&self) -> u64 {
         0
     }
+
+    /// `store.scrub_bytes_per_s` has been edited. Returns whether the store follows it; if not, the edit waits for a restart.
+    fn follow_scrub_rate(&self, _bytes_per_s: u64) -> bool {
+        false
+    }
 }
 
 impl StoreHooks for KvStore {
@@ -59,6 +64,11 @@ impl StoreHooks for KvStore {
     fn damage_count(&self) -> u64 {
         KvStore::damage_count(self)
     }
+
+    fn follow_scrub_rate(&self, bytes_per_s: u64) -> bool {
+        self.set_scrub_rate(bytes_per_s);
+        true
+    }
 }
 
 impl StoreHooks for RowStore {
@@ -76,6 +86,11 @@ impl StoreHooks for RowStore {
 
     fn damage_count(&self) -> u64 {
         RowStore::damage_count(self)
+    }
+
+    fn follow_scrub_rate(&self, bytes_per_s: u64) -> bool {
+        self.set_scrub_rate(bytes_per_s);
+        true
     }
 }
 

@@ -9,6 +9,7 @@ mod memory;
 mod network;
 mod nodes;
 mod ranges;
+mod settings;
 
 pub(crate) use admin::{Admin, Group};
 pub(crate) use host::{DRIVES, Host};

@@ -51,6 +51,9 @@ pub(crate) fn inject(
         Fault::Files => files::delete(cluster, operator),
         Fault::Drain => members::drain(cluster),
         Fault::Replace => members::replace(cluster, operator),
+        Fault::Settings => {
+            require("settings", cluster.change_settings()).context("the settings did not change")
+        }
         Fault::FullMemory => memory::fill(cluster, memory::Filler::Strings),
         Fault::Copies => memory::fill(cluster, memory::Filler::Copies),
         Fault::Cores => layout::change(cluster, Host::change_cores),

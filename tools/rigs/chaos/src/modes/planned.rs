@@ -22,6 +22,9 @@ pub(super) fn run(options: &'static Options, sandbox: &'static Sandbox) -> Resul
         sleep_ms(run.cluster.rng.u64(100..600));
         match operation {
             Operation::Restart => _ = require("planned operations", restart(&mut run.cluster)),
+            Operation::Settings => {
+                require("settings", run.cluster.change_settings()).into_iter().for_each(say)
+            }
             _ => run.operate(operation),
         }
     }

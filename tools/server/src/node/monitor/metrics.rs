@@ -27,6 +27,7 @@ pub(super) fn scrape(monitor: &Arc<Monitor>, wanted: &[Groups]) -> String {
     out.gauge("ready", "Whether /ready answers 200.")
         .value(u8::from(monitor.readiness(Some(reading.clone())).is_ok()));
     process(&mut out, &report, monitor.commit);
+    settings(&mut out, monitor);
     clients(&mut out, &stats);
     if report.product.is_redis() {
         redis_clients(&mut out, &stats);
@@ -61,6 +62,16 @@ fn sum(reading: &Reading, of: fn(&CoreStatus) -> u64) -> u64 {
 
 fn seconds(millis: f64) -> f64 {
     (millis * 1e3).round() / 1e6
+}
+
+fn settings(out: &mut Exposition, monitor: &Monitor) {
+    let all = monitor.in_force();
+    let live = all.iter().filter(|(key, it)| it.live && !key.starts_with("security."));
+    let number = |value: &serde_json::Value| value.as_u64().or(value.as_bool().map(u64::from));
+    out.gauge("setting", "The value in force of each number or switch that can change without a restart.")
+        .by("key", live.filter_map(|(key, it)| Some((key, number(&it.value)?))));
+    out.gauge("settings_awaiting_restart", "Edited keys of node.toml that wait for a restart.")
+        .value(all.values().filter(|it| it.after_restart.is_some()).count());
 }
 
 fn process(out: &mut Exposition, report: &Report, commit: &str) {
@@ -144,8 +155,11 @@ fn security(out: &mut Exposition, report: &Report) {
     out.gauge("plain_connections", "Open connections without TLS.")
         .by("port", [("clients", security.plain_clients), ("peers", security.plain_peer_links)]);
     out.counter("logins_failed_total", "Failed logins.").value(security.logins_failed);
-    out.gauge("security_reload_failing", "Whether changed certificates or accounts could not be loaded.")
-        .value(u8::from(security.reload_error.is_some()));
+    out.gauge(
+        "security_reload_failing",
+        "Whether a changed node.toml, certificates or accounts could not be loaded.",
+    )
+    .value(u8::from(security.reload_error.is_some()));
 }
 
 fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {

@@ -40,7 +40,7 @@ use crate::base::failure::{Exit, Failure};
 use crate::base::os;
 use crate::base::product::Keyspace;
 use crate::config::NodeConfig;
-use crate::diagnosis::report::Report;
+use crate::diagnosis::report::{Report, Setting};
 use crate::diagnosis::{self, Cluster, Node};
 use crate::observer::{ClientMeter, ClientStats, Observer, PendingReport};
 use crate::{disk_space, written};
@@ -98,6 +98,7 @@ struct State {
     phase: Phase,
     /// The configuration and the host: what a report starts from.
     base: Report,
+    in_force: Arc<BTreeMap<String, Setting>>,
     window: Window,
     /// By peer.
     warnings: BTreeMap<u32, String>,
@@ -156,6 +157,7 @@ impl Monitor {
             state: Mutex::new(State {
                 phase: Phase::Starting,
                 base,
+                in_force: Arc::default(),
                 window: Window::new(started),
                 warnings: BTreeMap::new(),
             }),
@@ -209,6 +211,17 @@ impl Monitor {
         std::thread::Builder::new().name("monitor".to_owned()).spawn(sample).map(drop)
     }
 
+    /// Reports these settings from now on.
+    pub(crate) fn set_settings(&self, config: &NodeConfig, in_force: BTreeMap<String, Setting>) {
+        let Report { settings, storage, .. } = collect::configured(config, 0);
+        let mut state = lock(&self.state);
+        (state.base.settings, state.base.storage, state.in_force) = (settings, storage, Arc::new(in_force));
+    }
+
+    fn in_force(&self) -> Arc<BTreeMap<String, Setting>> {
+        lock(&self.state).in_force.clone()
+    }
+
     /// Marks the node as not ready because it is about to stop.
     pub(crate) fn stopping(&self) {
         lock(&self.state).phase = Phase::Stopping;
@@ -227,6 +240,7 @@ impl Monitor {
 
     fn answer(&self, request: ReportRequest) {
         let mut report = self.report(&request.reading, &self.client_stats());
+        report.in_force = BTreeMap::clone(&self.in_force());
         if request.hides_keys {
             report.hide_keys();
         }
