@@ -9,6 +9,7 @@ mod library;
 mod load;
 mod run;
 mod studies;
+mod tune;
 mod versus;
 mod workloads;
 mod ycsb;

@@ -76,7 +76,7 @@ pub(crate) struct TuneArgs {
     /// candidates. May be repeated; all combinations are tried.
     #[arg(long, value_name = "KEY=VALUE,...")]
     pub(crate) set: Vec<logdrive_config::Setting>,
-    /// Start from the settings in this node.toml, and put the result into it with the evidence as comments; the rest of the file is kept.
+    /// Measure the node of this node.toml, on its drives, and put the result into it with the evidence as comments; the rest of the file is kept.
     #[arg(long, value_name = "FILE")]
     pub(crate) write: Option<PathBuf>,
     /// Time limit for tuning.

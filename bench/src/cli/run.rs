@@ -72,6 +72,9 @@ pub(crate) struct RunArgs {
     /// With `--on core`: simulate time, so that every run does the same work. For `study instructions`.
     #[arg(long, hide = true)]
     pub(crate) lockstep: bool,
+    /// For `tune`: a temporary directory for the `log`, `snapshots` or `store` of the benchmark's own nodes. No DIR means the data directory.
+    #[arg(long, hide = true, value_name = "PART=DIR")]
+    pub(crate) drive: Vec<String>,
     /// End a run after the second in which it reaches this many requests, if that comes before --seconds. Not for `--on core`.
     #[arg(long, hide = true)]
     pub(crate) requests: Option<u64>,
@@ -282,6 +285,11 @@ impl RunArgs {
     /// The hosts of the generators; none stands for this machine.
     pub(crate) fn load_hosts(&self) -> &[super::hosts::HostName] {
         if self.hosts.load_hosts.is_empty() { self.node_hosts() } else { &self.hosts.load_hosts }
+    }
+
+    pub(crate) fn drives(&self, part: &str) -> impl Iterator<Item = Option<PathBuf>> {
+        let paths = self.drive.iter().filter_map(move |drive| drive.strip_prefix(part)?.strip_prefix('='));
+        paths.map(|path| (!path.is_empty()).then(|| path.into()))
     }
 
     pub(crate) fn node_hosts(&self) -> &[super::hosts::HostName] {

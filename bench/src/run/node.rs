@@ -50,6 +50,8 @@ impl LogPlan {
     pub(crate) fn new(arguments: &RunArgs, directory: &Path) -> Result<LogPlan> {
         let (cluster, keys) = (&arguments.cluster, arguments.engine_keys()?);
         let (wal, logs) = (&keys.core.wal, u64::from(cluster.cores_per_machine()));
+        let drive = arguments.drives("log").flatten().next();
+        let directory = drive.as_deref().unwrap_or(directory);
         let of_node = (environment::total_bytes(directory)? / BUDGET_DIVISOR).min(BUDGET_BYTES_MAX);
         // A comparison has two clusters, and snapshots need room as well.
         let fitting =
@@ -131,6 +133,9 @@ impl NodeLauncher<'_> {
         let catalog = (client == ClientKind::Key)
             .then(|| CatalogService::new(logdrive_catalog::Options::for_key_ranges(&settings)));
         let (mut options, applied) = (self.options(id)?, Arc::<Applied>::default());
+        options.directories.logs = self.folders("log", &settings)?;
+        options.directories.snapshots = self.folders("snapshots", &settings)?.pop();
+        options.directories.store = self.folders("store", &settings)?.pop();
         options.services = match client {
             ClientKind::Port => vec![gateway, service],
             _ => catalog.iter().map(CatalogService::service).collect(),
@@ -157,6 +162,21 @@ impl NodeLauncher<'_> {
             store,
             gateways: gateways.into_iter().map(|(_, address)| address).collect(),
         })
+    }
+
+    /// A node's folders on the drives of a part. They replace those of the last cluster in this directory.
+    fn folders(&self, part: &str, settings: &NodeSettings) -> Result<Vec<std::path::PathBuf>> {
+        let name =
+            format!("bench-{}-{}", self.directory.file_name().unwrap_or_default().display(), settings.node);
+        let prepare = |drive: std::path::PathBuf| {
+            let folder = drive.join(&name);
+            if self.is_restart {
+                Ok(folder)
+            } else {
+                directory::DataDir::prepare(Some(&folder)).map(|_| folder)
+            }
+        };
+        self.arguments.drives(part).map(|drive| drive.map_or(Ok(settings.dir.clone()), prepare)).collect()
     }
 
     fn options(&self, node: NodeId) -> Result<StartOptions> {

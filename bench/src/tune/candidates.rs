@@ -5,6 +5,7 @@ use crate::cli::TuningGoal;
 
 /// The most that a node accepts.
 const CORES_MAX: i64 = 256;
+const AMPLE_LOG_BYTES: i64 = 2 << 30;
 
 /// New values for some knobs.
 pub(super) type Change = Vec<(Knob, i64)>;
@@ -51,6 +52,26 @@ pub(super) fn list(goal: TuningGoal, room: Room) -> Vec<Change> {
     list
 }
 
+/// The same for a node with its state on disk, whose store may get up to `memory_max`.
+pub(super) fn list_on_disk(goal: TuningGoal, room: Room, start: Settings, memory_max: i64) -> Vec<Change> {
+    use Knob::{Budget, EveryBytes, EveryEntries, GroupLog, StoreMemory};
+    let (defaults, memory) = (Settings::default(), start[StoreMemory]);
+    let at_least = |bytes: i64| vec![(StoreMemory, bytes.min(memory_max).max(memory))];
+    // Low triggers make the store sync, and a low limit makes writes wait for that.
+    let syncs = [EveryEntries, EveryBytes, GroupLog].map(|knob| (knob, defaults[knob])).to_vec();
+    let batches = Knob::BATCHES.map(|knob| (knob, defaults[knob])).to_vec();
+    let usual = at_least(defaults[StoreMemory]);
+    let mut all = vec![[&batches[..], &syncs, &usual].concat(), syncs, usual];
+    all.push(at_least(memory.max(defaults[StoreMemory]).saturating_mul(4)));
+    // The log is cut after each sync, so only a small one is in the way.
+    all.extend((1..AMPLE_LOG_BYTES).contains(&start[Budget]).then(|| vec![(Budget, 4 * start[Budget])]));
+    // Where memory is short, the page cache may make better use of it.
+    all.extend((memory > memory_max).then(|| vec![(StoreMemory, memory_max)]));
+    let is_for_snapshots = |change: &Change| change.iter().any(|(knob, _)| Knob::SNAPSHOTS.contains(knob));
+    all.extend(list(goal, room).into_iter().filter(|change| !is_for_snapshots(change)));
+    all
+}
+
 impl Room {
     /// The settings after a change, unless a node could not run with them.
     pub(super) fn apply(self, settings: Settings, change: &Change) -> Option<Settings> {
@@ -68,6 +89,18 @@ impl Room {
 mod tests {
     use super::*;
     use crate::cli::RunArgs;
+
+    #[test]
+    fn node_on_disk_tries_its_store_and_log_within_its_memory() {
+        let start = Settings::default().with(&[(Knob::StoreMemory, 4 << 20), (Knob::Budget, 64 << 20)]);
+        let all =
+            list_on_disk(TuningGoal::Throughput, Room { cpus: 0, cores: (1, 1) }, start, 1 << 30).concat();
+        let most = |knob| all.iter().filter(|it| it.0 == knob).map(|it| it.1).max();
+        assert_eq!(
+            [Knob::StoreMemory, Knob::Budget, Knob::EveryEntries, Knob::AtOnce].map(most),
+            [Some(1 << 30), Some(256 << 20), Some(10_000), None]
+        );
+    }
 
     #[test]
     fn candidates_use_all_cpus_and_no_more() {

@@ -22,6 +22,8 @@ const ROUND_OVERHEAD: (f64, f64) = (1.15, 0.05);
 pub(super) struct Clusters<'a> {
     pub(super) directory: &'a DataDir,
     pub(super) options: &'a [String],
+    /// Such nodes take no snapshots, so no round waits for one.
+    pub(super) is_on_disk: bool,
     pub(super) figure: Figure,
     pub(super) limit: Option<LatencyLimit>,
     pub(super) round_seconds: f64,
@@ -90,7 +92,8 @@ impl Testbed for Clusters<'_> {
     fn measure(&mut self, side: usize) -> Result<Round> {
         let (run, value) = self.round(side, self.round_seconds)?;
         let misses = |limit: LatencyLimit| Figure::Latency(limit.percentile).of(&run) > limit.micros;
-        let (has_snapshots, misses_limit) = (has_snapshots(&run), self.limit.is_some_and(misses));
+        let (has_snapshots, misses_limit) =
+            (self.is_on_disk || has_snapshots(&run), self.limit.is_some_and(misses));
         let round = Round { value, has_snapshots, misses_limit, is_void: run.void };
         self.sides[side].point.runs.push(run);
         Ok(round)

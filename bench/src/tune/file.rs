@@ -1,14 +1,15 @@
-//! Writes the settings and the evidence into the user's `node.toml`, preserving everything else.
+//! Reads the user's `node.toml` as a node does, and writes the settings and the evidence into it, preserving everything else.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use logdrive_config::Setting;
+use logdrive_db::lower::server::config::{self, NodeConfig, Program};
 use toml_edit::{DocumentMut, Item, Value};
 
 use super::knobs::Knob;
-use crate::report::{check_path, write_file};
+use crate::report::write_file;
 use crate::terminal;
 
 /// Begins the comment lines that the next `tune` replaces.
@@ -17,47 +18,57 @@ const MARK: &str = "# tune: ";
 pub(super) struct NodeToml {
     path: PathBuf,
     document: DocumentMut,
+    pub(super) config: NodeConfig,
+    pub(super) warnings: Vec<String>,
 }
 
 impl NodeToml {
-    /// A file that does not exist counts as empty.
+    /// For a file that is about to be written.
     pub(super) fn read(path: &Path) -> Result<NodeToml> {
-        check_path("--write", Some(path))?;
-        let name = path.display();
-        let text = match std::fs::read_to_string(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-            read => read.with_context(|| format!("cannot read {name}"))?,
+        NodeToml::read_as(path, &Program::any()).with_context(|| format!("--write {}", path.display()))
+    }
+
+    /// A file that does not exist counts as empty.
+    pub(super) fn read_as(path: &Path, program: &Program) -> Result<NodeToml> {
+        let bytes = match config::read(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            read => read?,
         };
-        let document: DocumentMut = text.parse().with_context(|| format!("--write {name}"))?;
-        for table in Knob::ALL.into_iter().filter_map(Knob::table) {
-            ensure!(
-                document.get(table).is_none_or(Item::is_table_like),
-                "--write {name}: `{table}` must be a table"
-            );
-        }
-        Ok(NodeToml { path: path.to_owned(), document })
+        let text = logdrive_config::decode(&path.display().to_string(), &bytes)?;
+        let lines = |problems: &[config::Problem]| Vec::from_iter(problems.iter().map(ToString::to_string));
+        let (config, warnings) = config::parse_alone(program, path, text.clone())
+            .map_err(|invalid| anyhow!(lines(&invalid.problems).join("; ")))?;
+        let document = logdrive_config::with_lowercase_booleans(&text).parse()?;
+        Ok(NodeToml { path: path.to_owned(), document, config, warnings: lines(&warnings) })
     }
 
-    pub(super) fn number(&self, key: &str) -> Option<i64> {
-        self.document.get(key)?.as_integer()
+    pub(super) fn data_directory(&self) -> Option<&Path> {
+        self.config.written.contains_key("directory").then_some(&self.config.engine.dir)
     }
 
-    pub(super) fn data_directory(&self) -> Option<PathBuf> {
-        Some(std::path::absolute(&self.path).ok()?.parent()?.join(self.document.get("directory")?.as_str()?))
+    /// The entries of `[[nodes]]`.
+    pub(super) fn nodes(&self) -> usize {
+        (0..).map_while(|at: usize| self.document.get("nodes")?.get(at)).count()
     }
 
-    pub(super) fn path(&self) -> &Path {
-        &self.path
+    pub(super) fn has_tls(&self) -> bool {
+        let mode = self.document.get("security").and_then(|table| table.get("tls")?.as_str());
+        mode.is_some_and(|mode| !mode.eq_ignore_ascii_case("off"))
     }
 
-    /// As it would follow `--set`.
-    pub(super) fn value(&self, knob: Knob) -> Option<String> {
-        let table = knob.table().map_or(Some(self.document.as_item()), |table| self.document.get(table))?;
-        Some(match table.get(knob.key())?.as_value()? {
-            Value::Integer(number) => number.value().to_string(),
-            Value::String(text) => text.value().clone(),
-            other => other.clone().decorated("", "").to_string(),
-        })
+    pub(super) fn has(&self, knob: Knob) -> bool {
+        self.config.written.contains_key(&knob.name())
+    }
+
+    /// Why a setting is left to the operator: its key lets one file serve different machines.
+    pub(super) fn protects(&self, setting: &Setting) -> Option<String> {
+        let written = self.config.written.get(&setting.name())?;
+        let source = match written.variables.first() {
+            Some(variable) => format!("comes from ${variable}"),
+            None if setting.name() == "cores" && self.config.auto_cores => "is \"auto\"".to_owned(),
+            None => return None,
+        };
+        Some(format!("{setting} was not written, because the key {source}: set it yourself"))
     }
 
     pub(super) fn remove(&mut self, knob: Knob) {
@@ -95,6 +106,15 @@ impl NodeToml {
         let mut text: String =
             wrapped.lines().map(|line| format!("{MARK}{}\n", &line[MARK.len().min(line.len())..])).collect();
         text.extend(self.document.to_string().split_inclusive('\n').filter(|line| !line.starts_with(MARK)));
+        // A running node reads the file at once, and the next start must accept it.
+        if let Err(invalid) = config::parse_alone(&self.config.program, &self.path, text.clone()) {
+            let reasons = Vec::from_iter(invalid.problems.iter().map(|problem| problem.line_and_text().1));
+            anyhow::bail!(
+                "{} is unchanged, because a node would refuse the result: {}",
+                self.path.display(),
+                reasons.join("; ")
+            );
+        }
         write_file(&self.path, text.as_bytes())
     }
 }

@@ -2,9 +2,10 @@
 
 use std::ops::Index;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use logdrive::api::CoreSettings;
-use logdrive_config::Setting;
+use logdrive_config::{Bytes, Setting};
+use logdrive_db::lower::server::config::NodeConfig;
 
 use crate::cli::{RunArgs, Switch};
 
@@ -20,16 +21,36 @@ pub(super) enum Knob {
     Cores,
     Pin,
     Spin,
+    StoreMemory,
+    /// Of the whole node; 0 stands for no key.
+    Budget,
+    GroupLog,
 }
 
 /// The value of [`Knob::Pin`] that stands for no key.
 pub(super) const UNPINNED: i64 = -1;
 
 impl Knob {
-    pub(super) const ALL: [Knob; 10] = {
+    pub(super) const ALL: [Knob; 13] = {
         use Knob::*;
-        [Writes, Batch, Linger, EveryEntries, EveryBytes, AtOnce, SnapshotRate, Cores, Pin, Spin]
+        [
+            Writes,
+            Batch,
+            Linger,
+            EveryEntries,
+            EveryBytes,
+            AtOnce,
+            SnapshotRate,
+            Cores,
+            Pin,
+            Spin,
+            StoreMemory,
+            Budget,
+            GroupLog,
+        ]
     };
+    /// Only a node with its state on disk gets other values for these.
+    pub(super) const ON_DISK: [Knob; 3] = [Knob::StoreMemory, Knob::Budget, Knob::GroupLog];
     pub(super) const BATCHES: [Knob; 3] = [Knob::Writes, Knob::Batch, Knob::Linger];
     pub(super) const SNAPSHOTS: [Knob; 4] =
         [Knob::EveryEntries, Knob::EveryBytes, Knob::AtOnce, Knob::SnapshotRate];
@@ -47,6 +68,9 @@ impl Knob {
             Knob::Cores => (None, "cores", Some("--cores-per-node")),
             Knob::Pin => (None, "pin_from", Some("--pin")),
             Knob::Spin => (None, "spin_us", Some("--spin-us")),
+            Knob::StoreMemory => (Some("store"), "memory_bytes", None),
+            Knob::Budget => (Some("log"), "budget_bytes", None),
+            Knob::GroupLog => (Some("snapshots"), "group_log_bytes", None),
         }
     }
 
@@ -56,6 +80,15 @@ impl Knob {
 
     pub(super) fn key(self) -> &'static str {
         self.names().1
+    }
+
+    /// The key with its table.
+    pub(super) fn name(self) -> String {
+        self.setting("").name()
+    }
+
+    pub(super) fn named(name: &str) -> Option<Knob> {
+        Knob::ALL.into_iter().find(|knob| knob.name() == name)
     }
 
     pub(super) fn setting(self, value: impl ToString) -> Setting {
@@ -120,6 +153,9 @@ impl Settings {
             Knob::Cores => cores.into(),
             Knob::Pin => pin_from,
             Knob::Spin => spin_us as i64,
+            Knob::StoreMemory => logdrive_store::Options::new("").memory_bytes as i64,
+            Knob::Budget => 0,
+            Knob::GroupLog => core.snapshots.group_log_bytes_max as i64,
         }))
     }
 
@@ -127,7 +163,29 @@ impl Settings {
     pub(super) fn of(arguments: &RunArgs) -> Result<Settings> {
         let cluster = &arguments.cluster;
         let pin_from = if cluster.pin == Switch::On { cluster.pin_from as i64 } else { UNPINNED };
-        Ok(Settings::new(&arguments.engine_keys()?.core, cluster.cores_per_node, pin_from, cluster.spin_us))
+        // A database checks its keys itself.
+        let mut flags = arguments.clone();
+        flags.cluster.set.retain(|_| !arguments.is_database());
+        let mut settings =
+            Settings::new(&flags.engine_keys()?.core, cluster.cores_per_node, pin_from, cluster.spin_us);
+        for set in &cluster.set {
+            let is_open = |knob: &Knob| arguments.is_database() || Knob::ON_DISK.contains(knob);
+            if let Some(knob) = Knob::named(&set.name()).filter(is_open) {
+                let Bytes(value) = Bytes::parse(&set.value).map_err(|why| anyhow!("--set {set}: {why}"))?;
+                settings.0[knob as usize] = value as i64;
+            }
+        }
+        Ok(settings)
+    }
+
+    /// What a node takes from its file. `cores = "auto"` counts as 1.
+    pub(super) fn of_node(config: &NodeConfig) -> Settings {
+        let engine = &config.engine;
+        let pin_from = engine.pin_from.map_or(UNPINNED, |cpu| cpu as i64);
+        Settings::new(&engine.core, engine.cores, pin_from, engine.spin_us).with(&[
+            (Knob::StoreMemory, config.store.options.memory_bytes as i64),
+            (Knob::Budget, config.log_budget_bytes as i64),
+        ])
     }
 
     pub(super) fn with(mut self, changes: &[(Knob, i64)]) -> Settings {
@@ -172,7 +230,7 @@ mod tests {
 
     #[test]
     fn options_reproduce_the_settings() {
-        let changed = Settings([1, 4096, 2048, 20, 1 << 20, 8, 1 << 30, 3, 0, 50]);
+        let changed = Settings([1, 4096, 2048, 20, 1 << 20, 8, 1 << 30, 3, 0, 50, 8 << 20, 1 << 30, 4 << 20]);
         assert_eq!(changed.changes_from(&Settings::default()).len(), Knob::ALL.len());
         for settings in [Settings::default(), changed] {
             assert_eq!(Settings::of(&RunArgs::from_options(&settings.options()).unwrap()).unwrap(), settings);

@@ -5,16 +5,17 @@ use std::path::Path;
 use anyhow::Result;
 use serde_json::json;
 
+use super::clusters::has_snapshots;
 use super::file::NodeToml;
 use super::knobs::{Knob, Settings};
 use super::selection::{Disqualification, Selection, Trial};
-use super::start::settings_of;
 use crate::format::plural;
 use crate::results::{Figure, Results};
 use crate::stats;
 
 /// A larger spread among the first baseline's rounds can hide a gain.
 const SPREAD_MAX: f64 = 0.5;
+pub(super) const WRITTEN: &str = "the settings; `logdrive settings` shows which of them wait for a restart";
 
 /// Both sides' medians, and the gain that follows from them.
 fn figures(trial: &Trial, figure: Figure) -> [String; 3] {
@@ -108,7 +109,10 @@ fn explain(results: &mut Results, selection: &Selection) {
     if trials.any(|trial| trial.flaw == Some(Disqualification::NoSnapshots)) {
         results.note("a change that lacks snapshots was not judged, because one side took too few: raise --budget, or use --for snapshots");
     }
-    if selection.recommended().is_some_and(|trial| trial.sides[0].differ_in_snapshots(&trial.sides[1])) {
+    let takes_snapshots = results.points.iter().flat_map(|point| &point.runs).any(has_snapshots);
+    if takes_snapshots
+        && selection.recommended().is_some_and(|trial| trial.sides[0].differ_in_snapshots(&trial.sides[1]))
+    {
         results.note(
             "rarer snapshots make a restart longer and take more disk space; --for snapshots measures both",
         );
@@ -139,11 +143,22 @@ pub(super) fn write(path: &Path, selection: &Selection, results: &mut Results) -
             gain.as_deref().into_iter().chain([outcome(trial)]).filter(|word| !word.is_empty()).collect();
         evidence.push(format!("Rough screening of {}: {}", trial.name(), words.join(", ")));
     }
-    let (written, mut settings) = (settings_of(&file)?, Vec::new());
+    let (written, mut settings) = (Settings::of_node(&file.config), Vec::new());
     let changes = selection.recommended().into_iter().flat_map(|trial| trial.sides[1].changes_from(&written));
     for (knob, value) in changes {
         // Keep the operator's choice of CPUs, even if the nodes that were measured had no room for it.
-        if knob == Knob::Pin && file.value(knob).is_some() {
+        if knob == Knob::Pin && file.has(knob) {
+            continue;
+        }
+        // These may have been fitted to the machine that the nodes shared.
+        let is_fitted = Knob::ON_DISK.contains(&knob)
+            || knob == Knob::Spin && value == 0
+            || knob == Knob::Cores && file.config.auto_cores;
+        if is_fitted && value == selection.start[knob] {
+            continue;
+        }
+        if let Some(reason) = file.protects(&knob.setting(value)) {
+            results.warn(reason);
             continue;
         }
         // Without its key, a setting follows the defaults of later releases too.
@@ -155,7 +170,7 @@ pub(super) fn write(path: &Path, selection: &Selection, results: &mut Results) -
     }
     file.write(&settings, &evidence)?;
     let what = match selection.recommended() {
-        Some(_) => "the settings; restart the node",
+        Some(_) => WRITTEN,
         None => "the evidence; no setting was changed",
     };
     results.fact("written", format!("{} has {what}", path.display()));
@@ -195,11 +210,24 @@ mod tests {
     }
 
     #[test]
+    fn file_keeps_its_variables_and_stays_valid() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "cores = '${env:LOGDRIVE_UNSET:-1}'\nlog.segment_bytes = '2MiB'\n";
+        std::fs::write(&file, text).unwrap();
+        let (start, mut results) = (Settings::default(), Results::new("tune", Environment::without_disk()));
+        write(file.path(), &selection(start, start.with(&[(Knob::Cores, 2)])), &mut results).unwrap();
+        assert!(results.warnings.concat().contains("cores=2 was not written"));
+        write(file.path(), &selection(start, start.with(&[(Knob::Batch, 4 << 20)])), &mut results)
+            .unwrap_err();
+        assert!(std::fs::read_to_string(&file).unwrap().ends_with(text));
+    }
+
+    #[test]
     fn file_loses_the_keys_that_return_to_their_defaults() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let text = "pin_from = 8\n[log]\nbatch_bytes = \"1MiB\"\nwrites_in_flight = 9\n[snapshots]\nevery_entries = 20\nkept = 2\n";
         std::fs::write(&file, text).unwrap();
-        let start = settings_of(&NodeToml::read(file.path()).unwrap()).unwrap();
+        let start = Settings::of_node(&NodeToml::read(file.path()).unwrap().config);
         let best = Settings::default().with(&[(Knob::Writes, 1), (Knob::Batch, 1 << 20), (Knob::Pin, 0)]);
         let mut results = Results::new("tune", Environment::without_disk());
         write(file.path(), &selection(start, best), &mut results).unwrap();

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::clusters::has_snapshots;
 use super::file::NodeToml;
 use super::setup::prepare;
+use super::subject::Subject;
 use crate::cli::{RunArgs, TuneArgs};
 use crate::directory::DataDir;
 use crate::format::{bytes, micros};
@@ -179,7 +180,7 @@ impl Trials<'_> {
 }
 
 /// `options` describe the load and the cluster.
-pub(super) fn run(arguments: &TuneArgs, mut options: Vec<String>, file: Option<&NodeToml>) -> Result<()> {
+pub(super) fn run(arguments: &TuneArgs, mut options: Vec<String>, subject: &Subject) -> Result<()> {
     let value = RunArgs::from_options(&options)?.value();
     let value_bytes = u64::from(value.min.midpoint(value.max));
     options.extend(arguments.state.map(|state| format!("--key-count={}", state.div_ceil(value_bytes))));
@@ -188,7 +189,8 @@ pub(super) fn run(arguments: &TuneArgs, mut options: Vec<String>, file: Option<&
     let workload = baseline.workload();
     ensure!(workload.reads < 1.0, "a load without writes takes no snapshots: lower --reads");
     let candidates = candidates(arguments, workload.key_count.div_ceil(baseline.cluster.groups))?;
-    let (directory, mut results) = prepare(arguments, &baseline, file)?;
+    let (directory, mut results) = prepare(arguments, &baseline, subject)?;
+    subject.report(&[], &mut results);
     let state = (workload.key_count * value_bytes) as f64;
     let (copies, memory) = (
         baseline.cluster.cores_per_machine() / u32::from(baseline.cluster.cores_per_node),
@@ -251,10 +253,12 @@ pub(super) fn run(arguments: &TuneArgs, mut options: Vec<String>, file: Option<&
                     "{path} also sets {others}; remove these keys to match the measured settings"
                 ));
             }
-            file.write(settings, &evidence)
+            let mut settings = settings.to_vec();
+            settings.retain(|setting| file.protects(setting).map(|reason| results.warn(reason)).is_none());
+            file.write(&settings, &evidence)
         });
         let what = if recommended.is_some() {
-            "the settings; restart the node"
+            super::report::WRITTEN
         } else {
             "the evidence; no setting was changed"
         };

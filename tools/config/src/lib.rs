@@ -40,6 +40,6 @@ pub use snapshots::Snapshots;
 #[doc(hidden)]
 pub use tables::{DurableWrites, Limits, Log, Timing};
 #[doc(hidden)]
-pub use text::decode;
+pub use text::{decode, with_lowercase_booleans};
 #[doc(hidden)]
 pub use units::{Bytes, duration_in, micros_in, split_prefix, split_unit};

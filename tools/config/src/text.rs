@@ -34,7 +34,7 @@ pub fn decode(name: &str, bytes: &[u8]) -> Result<String, Problem> {
 }
 
 /// Mends a bare `True` or `FALSE`, as templates write them. Every position in the text stays the same.
-pub(crate) fn with_lowercase_booleans(text: &str) -> String {
+pub fn with_lowercase_booleans(text: &str) -> String {
     let mut mended = text.to_owned();
     for span in toml::de::DeTable::parse_recoverable(text).1.iter().filter_map(toml::de::Error::span) {
         if let Some(word) = mended.get_mut(span)
