@@ -85,7 +85,7 @@ impl RunArgs {
         Ok(self)
     }
 
-    fn is_given(&self, option: &str) -> bool {
+    pub(crate) fn is_given(&self, option: &str) -> bool {
         self.words.iter().any(|word| word.split('=').next() == Some(option))
     }
 
