@@ -3,7 +3,7 @@
 use logdrive::core::Tuning;
 use logdrive::snapshot::Compression;
 use logdrive_shard::{Moment, Random};
-use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
+use logdrive_testkit::simulated::{Cluster, Setup, ms, payload};
 
 use crate::core_snapshots::{SLOT, setup};
 

@@ -521,7 +521,11 @@ fn take_item(
             reply.send(task.with_group(slot, |core, slot| core.consumers(slot).to_vec()))
         }
         InboxItem::Lease(slot, reply) => task.base.executor.spawn(lease::take(task.clone(), slot, reply)),
-        InboxItem::Retune => super::tuner::retune(task),
+        InboxItem::Retune => {
+            let tuning = task.base.node.tuning().clone();
+            task.with_core(|core| core.retune(clock::now(), &tuning));
+            task.base.turn.notify();
+        }
         InboxItem::SnapshotsLost(names) => {
             task.with_core(|core| core.lose_snapshot_files(&names));
             task.base.turn.notify();

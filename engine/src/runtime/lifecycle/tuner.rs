@@ -4,10 +4,8 @@ use std::sync::{Arc, Weak};
 
 use super::engine::Engine;
 use crate::core::Tuning;
-use crate::runtime::executor::clock;
 use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::node::Node;
-use crate::runtime::task::core_task::CoreTask;
 
 /// Changes a node's settings from any thread. It may outlive the engine.
 #[derive(Clone, Debug)]
@@ -30,10 +28,4 @@ impl Tuner {
             let _ = inbox.put(InboxItem::Retune);
         }
     }
-}
-
-pub(super) fn retune(task: &CoreTask) {
-    let tuning = task.base.node.tuning().clone();
-    task.with_core(|core| core.retune(clock::now(), &tuning));
-    task.base.turn.notify();
 }
