@@ -49,6 +49,10 @@ enum Command {
     Doctor(doctor::Args),
     /// Check a running cluster against a production checklist. (`serve --check` checks a configuration file.)
     Check(doctor::Target),
+    /// List the slowest requests of the last five minutes, and where their time went.
+    ///
+    /// Keys need the read right. Exits with 5 if a node does not answer.
+    Slow(admin::slow::Args),
     /// Inspect, create, split, move and remove groups, and change their leaders and members.
     #[command(subcommand)]
     Group(group::Command),
@@ -153,6 +157,7 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Status(args) => status::run(args),
         Command::Doctor(args) => doctor::doctor(args),
         Command::Check(args) => doctor::check(args),
+        Command::Slow(args) => admin::slow::run(args),
         Command::Group(command) => group::run(command),
         Command::Node(command) => node::run(command),
         Command::Rebalance(args) => placement::rebalance::run(args),

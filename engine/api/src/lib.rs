@@ -32,6 +32,8 @@ pub mod prefetch;
 mod shortage;
 mod snapshot;
 mod stamp;
+#[doc(hidden)]
+pub mod stopwatch;
 
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use clock::GroupClock;

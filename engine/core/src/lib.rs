@@ -81,6 +81,8 @@ pub use self::base::registry::GroupRegistry;
 pub use self::base::registry::Registration;
 pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 #[doc(hidden)]
+pub use self::base::stages;
+#[doc(hidden)]
 pub use self::calls::maintenance::maintenance_core;
 #[doc(hidden)]
 pub use self::owners::apply::disk::front::DiskFront;
@@ -126,7 +128,7 @@ pub use crate::ids::{CoreId, GROUP_ID_MAX};
 #[doc(hidden)]
 pub use crate::ids::{LinkId, PortId, Slot};
 #[doc(hidden)]
-pub use logdrive_api::DigestHash;
+pub use logdrive_api::{DigestHash, stopwatch};
 #[doc(hidden)]
 pub use logdrive_wal::ErasedDisk;
 

@@ -164,6 +164,7 @@ impl Parts {
     #[inline]
     pub(crate) fn advance_clock(&mut self, now: Moment) {
         self.now = self.now.max(now);
+        self.requests.tracer().now = self.now;
     }
 
     /// The address of a peer's replica of the group in `slot`. `remote` is the group's slot at the other end of `link`.

@@ -1,5 +1,6 @@
 //! Applying a range's entries, and answering its queries.
 
+use logdrive_api::stopwatch::Work;
 use logdrive_api::{ApplyEntry, DiskResult, Replies};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -121,7 +122,7 @@ impl<M: Machine> Executor<'_, M> {
         let spare = std::mem::take(&mut range.spare);
         let view = (range.view(self.store), &range.header.keys);
         let mut rows = RowsMut(Rows::new(view, self.partitions, command.key, range.header.time, spare));
-        let result = self.machine.apply(command.key, command.body, &mut rows);
+        let result = Work::Code.time(|| self.machine.apply(command.key, command.body, &mut rows));
         let result = checked_reply(result, wire::COMMAND_REPLY_BYTES_MAX);
         let mut written = rows.0.finish()?;
         if result.is_ok() {
@@ -182,13 +183,14 @@ impl<M: Machine> Executor<'_, M> {
             Ok((key, Query::OfMachine { body, .. })) => {
                 let (view, now) = ((range.view(self.store), &range.header.keys), time.max(range.header.time));
                 let rows = Rows::new(view, self.partitions, key, now, Default::default());
-                let result = self.machine.query(key, body, &rows);
+                let result = Work::Code.time(|| self.machine.query(key, body, &rows));
                 is_early = rows.has_read_time.get() && now > range.header.time;
                 rows.finish()?;
                 checked_reply(result, wire::QUERY_REPLY_BYTES_MAX)
             }
             Ok((from, Query::Scan { end, rows_max, bytes_max })) => {
-                Ok(self.page(range, from, end, (rows_max, bytes_max.min(wire::PAGE_BYTES_MAX)))?)
+                let limits = (rows_max, bytes_max.min(wire::PAGE_BYTES_MAX));
+                Ok(Work::Reading.time(|| self.page(range, from, end, limits))?)
             }
             Ok((_, Query::Time)) if time == 0 => Err(Error::new(
                 ErrorKind::Unavailable,

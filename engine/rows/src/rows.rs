@@ -4,6 +4,7 @@ use std::cell::{Cell, OnceCell};
 use std::fmt;
 use std::ops::{Bound, Deref, RangeBounds};
 
+use logdrive_api::stopwatch::Work;
 use logdrive_api::{DiskResult, KeyRange};
 
 use crate::layout::Lane;
@@ -83,7 +84,8 @@ impl<'a> Rows<'a> {
             Ok((from, end)) => (Some(self.view.scan(Lane::Rows, from, end, Some(&self.written))), None),
             Err(error) => (None, Some(Err(error))),
         };
-        let rows = rows.into_iter().flatten();
+        let mut rows = rows.into_iter().flatten();
+        let rows = std::iter::from_fn(move || Work::Reading.time(|| rows.next()));
         // A machine that skips errors must not read a damaged block for ever.
         error.into_iter().chain(rows.scan(false, |has_failed, row| {
             (!std::mem::replace(has_failed, row.is_err())).then(|| self.note(row))

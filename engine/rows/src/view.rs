@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use logdrive_api::DiskResult;
+use logdrive_api::stopwatch::Work;
 
 use crate::layout::{Extent, Extents, Lane, PREFIX_BYTES, Span};
 use crate::store::Store;
@@ -26,7 +27,8 @@ impl<'a> View<'a> {
     }
 
     pub(crate) fn get(self, stored_key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
-        self.staged.get(stored_key).map_or_else(|| self.store.get(stored_key), |value| Ok(value.clone()))
+        let stored = || Work::Reading.time(|| self.store.get(stored_key));
+        self.staged.get(stored_key).map_or_else(stored, |value| Ok(value.clone()))
     }
 
     /// The rows of a lane between two of its keys, as far as the range has them, with `newer` changes on top. Their keys lack the prefix.

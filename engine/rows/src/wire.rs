@@ -160,6 +160,14 @@ pub fn needs_admin(payload: &[u8]) -> bool {
     matches!(Entry::decode(payload), Some((_, Entry::Load(_) | Entry::Correction | Entry::Later)))
 }
 
+/// The (first) key of an entry or query, and whether it is a scan.
+pub fn describe(request: &[u8]) -> Option<(&[u8], bool)> {
+    match Query::decode(request) {
+        Some((key, query)) => Some((key, matches!(query, Query::Scan { .. }))),
+        None => Some((Entry::decode(request)?.1.key()?, false)),
+    }
+}
+
 /// What an entry has done to one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change<'a> {

@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use logdrive_shard::LogIndex;
 
 use crate::api::Error;
+use crate::core::stages::Trace;
 use crate::ids::{CoreId, Slot};
 use crate::mutant;
 
@@ -44,6 +45,8 @@ pub struct Answer {
 pub struct Batch {
     requests: Vec<Request>,
     answers: Vec<Answer>,
+    /// Those of a few answers.
+    pub(super) traces: Vec<(PortKey, Trace)>,
     bytes: Vec<u8>,
 }
 
@@ -90,6 +93,7 @@ impl Batch {
     pub fn clear(&mut self) {
         self.requests.clear();
         self.answers.clear();
+        self.traces.clear();
         self.bytes.clear();
         if self.bytes.capacity() > KEEP_BYTES {
             self.bytes.shrink_to(KEEP_BYTES);
@@ -103,8 +107,9 @@ impl Batch {
 
     /// Frees its memory if that exceeds `bytes_max`, unless it is in use.
     pub fn trim(&mut self, bytes_max: usize) {
-        let arrays =
-            self.requests.capacity() * size_of::<Request>() + self.answers.capacity() * size_of::<Answer>();
+        let arrays = self.requests.capacity() * size_of::<Request>()
+            + self.answers.capacity() * size_of::<Answer>()
+            + self.traces.capacity() * size_of::<(PortKey, Trace)>();
         if self.is_empty() && arrays + self.bytes.capacity() > bytes_max {
             *self = Batch::default();
         }
@@ -115,6 +120,7 @@ impl Batch {
         let moved = |(start, end): (usize, usize)| (start + base, end + base);
         self.requests.extend(other.requests.iter().map(|r| Request { bytes: moved(r.bytes), ..*r }));
         self.answers.extend(other.answers.iter().map(|a| Answer { bytes: moved(a.bytes), ..*a }));
+        self.traces.append(&mut other.traces);
         self.bytes.extend_from_slice(&other.bytes);
         other.clear();
     }

@@ -41,6 +41,7 @@ use ports::Ports;
 use crate::api::{Completions, Error};
 use crate::bounded::ResourceUsage;
 use crate::core::Event;
+use crate::core::stages::Trace;
 use crate::ids::{CoreId, PortId, Slot};
 
 /// This core's state for one other core.
@@ -138,6 +139,17 @@ impl<C> Mesh<C> {
         for (completion, reply) in answers.iter() {
             asked.answer(completion.token, completion.result, reply, &mut out.batch);
         }
+    }
+
+    /// Sends a trace along with its answer. Call it before [`Mesh::answered`].
+    pub(crate) fn send_trace(&mut self, other: CoreId, trace: Trace) {
+        let Pair { out, asked, .. } = &mut self.pairs[usize::from(other.0)];
+        asked.trace(trace, &mut out.batch);
+    }
+
+    /// The traces in a batch, each with its client unless that has gone.
+    pub(crate) fn traces(&self, batch: &Batch) -> impl Iterator<Item = (Option<&C>, Trace)> {
+        batch.traces.iter().map(|(to, trace)| (self.ports.client(*to), *trace))
     }
 
     /// Flushes this turn's batches. `put` is called once per destination core and must empty the batch.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use logdrive_shard::LogIndex;
 
 use crate::api::{Busy, Error};
+use crate::core::stages::Trace;
 use crate::ids::Slot;
 use crate::mutant;
 
@@ -97,6 +98,13 @@ impl Incoming {
         self.free.push(token as u32);
         let PendingRequest { from, token, request_bytes } = self.slots[token as usize];
         batch.push_answer(from, token, result, request_bytes, reply);
+    }
+
+    /// Adds the trace of a request that is about to be answered.
+    pub(super) fn trace(&self, mut trace: Trace, batch: &mut Batch) {
+        let PendingRequest { from, token, .. } = self.slots[trace.from.1 as usize];
+        trace.from = (from.port(), token);
+        batch.traces.push((from, trace));
     }
 
     pub(super) fn len(&self) -> usize {

@@ -47,6 +47,8 @@ pub use base::drive_error::DriveError;
 pub use base::drives::Directories;
 pub use base::settings::{ANSWER_MAX, EXIT_FATAL, Hooks, NodeSettings, RuntimeSettings};
 #[doc(hidden)]
+pub use base::stages::StageReading;
+#[doc(hidden)]
 pub use base::start_error::SettingsError;
 pub use base::start_error::StartError;
 pub use base::status::{CoreReading, LedGroups, PeerStatus, RuntimeCounters, Scope};

@@ -25,6 +25,7 @@ impl Server {
             let hooks = Arc::new(machine.store().clone());
             Ok((machine, hooks))
         });
+        let server = server.with_options(|options| options.sampling.describe = Some(wire::describe));
         Server(server.with_build(build).needs_admin(wire::needs_admin))
     }
 

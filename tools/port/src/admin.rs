@@ -12,6 +12,7 @@ pub(crate) mod ranges;
 mod replicas;
 mod reply;
 pub(crate) mod slots;
+pub mod slow;
 pub mod status;
 mod time;
 mod upgrade;
@@ -46,6 +47,8 @@ pub const MAINTAIN_BYTES_MAX: u64 = 256 << 20;
 pub enum AdminRequest {
     /// `REPORT`: what `logdrive doctor` and `logdrive check` read.
     Report,
+    /// `SLOW`
+    Slow,
     /// `GROUP LIST`
     List,
     /// `GROUP REPLICAS`
@@ -100,6 +103,7 @@ pub fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, String>> {
     let (area, sub) = (word(1), word(2));
     let request = match (area.as_slice(), sub.as_slice(), arguments.len()) {
         (b"report", _, 2) => Ok(AdminRequest::Report),
+        (b"slow", _, 2) => Ok(AdminRequest::Slow),
         (b"group", b"list", 3) => Ok(AdminRequest::List),
         (b"group", b"replicas", 3) => Ok(AdminRequest::Replicas),
         (b"group", b"slots", 3) => Ok(AdminRequest::Slots),
@@ -197,6 +201,7 @@ pub async fn perform(
             let groups = groups.iter().map(group_row).collect();
             Ok(json(&GroupList { node: client.node().0, groups }))
         }
+        AdminRequest::Slow => Ok(json(&slow::list(client, false).await)),
         AdminRequest::Replicas => Ok(json(&replicas::list(client).await)),
         AdminRequest::Slots => Ok(json(&slots::list(client, placement).await)),
         AdminRequest::Show(group) => {

@@ -119,6 +119,17 @@ impl Server {
         Server { build, ..self }
     }
 
+    /// Changes the engine's options, after the file has set them.
+    #[doc(hidden)]
+    pub fn with_options(self, edit: impl Fn(&mut StartOptions) + Send + 'static) -> Server {
+        let mut start = self.start_engine;
+        let start_engine = Box::new(move |config: &NodeConfig, mut options| {
+            edit(&mut options);
+            start(config, options)
+        });
+        Server { start_engine, ..self }
+    }
+
     /// Uses numbered groups instead of key ranges: 1 to `count`, unless the file sets `groups`. They move, but never split.
     pub fn plain_groups(self, count: u64) -> Server {
         Server { keyspace: Keyspace::Plain, groups: count, ..self }

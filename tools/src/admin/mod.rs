@@ -15,6 +15,7 @@ pub(crate) mod node;
 pub(crate) mod placement;
 mod program;
 pub(crate) mod recover;
+pub(crate) mod slow;
 pub(crate) mod status;
 mod survey;
 mod time;

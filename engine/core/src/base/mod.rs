@@ -16,5 +16,6 @@ pub(crate) mod registry;
 pub(crate) mod replica;
 pub(crate) mod room;
 pub(crate) mod slot;
+pub mod stages;
 pub(crate) mod whereabouts;
 pub(crate) mod window;

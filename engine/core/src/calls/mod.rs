@@ -5,3 +5,4 @@ mod links;
 mod machine;
 pub(crate) mod maintenance;
 mod snapshots;
+mod stages;

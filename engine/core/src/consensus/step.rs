@@ -9,6 +9,7 @@ use super::schedule::note_intent;
 use super::sharing::share_with_members;
 use crate::base::replica::LEVEL_WITH_REPLICAS;
 use crate::mutant;
+use crate::owners::requests::proposal_queue::Milestone;
 use crate::parts::{Parts, StepEffects};
 use crate::rafts::Rafts;
 
@@ -28,6 +29,7 @@ pub(crate) fn end_step_inline(parts: &mut Parts, rafts: &mut Rafts, slot: u32) {
     let group = &rafts[slot as usize];
     parts.log.end_step(&parts.groups[slot], &mut parts.counters);
     if committed {
+        parts.requests.stamp_proposals(&parts.groups[slot], Milestone::Committed, group.commit());
         if group.applicable_early() > parts.groups[slot].applied || mutant::APPLIES_UNDURABLE.on() {
             parts.groups.queue_apply(slot);
         }

@@ -7,5 +7,6 @@ pub(super) mod drive_error;
 pub(super) mod drives;
 pub(super) mod last_boot;
 pub(super) mod settings;
+pub(super) mod stages;
 pub(super) mod start_error;
 pub(super) mod status;

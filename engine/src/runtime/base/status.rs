@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use logdrive_shard::GroupId;
 
+use super::stages::StageReading;
 use crate::core::{CoreMetrics, Survey};
 
 /// The connection status of another node.
@@ -66,6 +67,9 @@ pub struct CoreReading {
     pub reclaim_written_bytes: u64,
     /// The bytes that it has written to snapshot files, also for snapshots that it received.
     pub snapshot_written_bytes: u64,
+    /// Where the time of requests went.
+    #[doc(hidden)]
+    pub stages: Box<StageReading>,
 }
 
 /// The groups that this node leads, and the groups that include a given other node.

@@ -122,6 +122,7 @@ async fn measure(task: &CoreTask, scope: Scope) -> Option<CoreReading> {
         metrics: core.metrics(clock::now()),
         reclaim_written_bytes: core.log().stats().rewritten_bytes,
         snapshot_written_bytes: core.snapshots().stats().written_bytes,
+        stages: task.stages(),
         ..CoreReading::default()
     })?;
     for metrics in &mut reading.metrics.links {

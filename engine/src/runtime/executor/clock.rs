@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use logdrive_api::stopwatch::Stopwatch;
 use logdrive_shard::Moment;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -34,4 +35,33 @@ pub(crate) fn now_and_time() -> (Moment, u64) {
 #[allow(clippy::disallowed_methods, reason = "the runtime reads the clock")]
 pub(crate) fn instant() -> Instant {
     Instant::now()
+}
+
+/// The cheapest clock for the durations in traces. The time-stamp counter takes a few instructions, and [`now`] dozens. The first call
+/// measures the counter's rate, which blocks for a millisecond.
+#[cfg(target_arch = "x86_64")]
+pub(crate) fn stopwatch() -> Stopwatch {
+    /// Nanoseconds per 2^32 ticks.
+    static RATE: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
+    fn ticks() -> u64 {
+        // SAFETY: every x86-64 processor has this instruction, and it touches no memory.
+        unsafe { std::arch::x86_64::_rdtsc() }
+    }
+    RATE.get_or_init(|| {
+        let read = || {
+            let (before, ticks, after) = (now(), ticks(), now());
+            (after.since(before), after, ticks)
+        };
+        let (_, began, first) = read().min(read()).min(read());
+        std::thread::sleep(std::time::Duration::from_millis(1));
+        let (_, ended, last) = read().min(read()).min(read());
+        ((ended.since(began).as_nanos() << 32) / u128::from(last.wrapping_sub(first).max(1))) as u64
+    });
+    || RATE.get().map_or(0, |rate| ((u128::from(ticks()) * u128::from(*rate)) >> 32) as u64)
+}
+
+/// The clock for the durations in traces.
+#[cfg(not(target_arch = "x86_64"))]
+pub(crate) fn stopwatch() -> Stopwatch {
+    || now().0
 }

@@ -198,6 +198,7 @@ impl Engine {
             auto_timing,
             compare_interval,
             wrap_log_disk,
+            sampling,
             ..
         } = options;
         // With `Auto`, a core may yet find no locked memory for glommio.
@@ -222,7 +223,7 @@ impl Engine {
         let services = Arc::new(services);
         let mut listener = Some(listener);
         let mut marker = MarkerFile::open(&node.settings.dir);
-        let mut workers = Workers::default();
+        let mut workers = Workers::new((sampling.one_in > 0).then(clock::stopwatch));
         let mut starting = Starting::new(node.clone());
         for (core, dirs) in (0..node.settings.cores).zip(dirs) {
             let options = CoreOptions {
@@ -250,6 +251,7 @@ impl Engine {
                 exact_triggers,
                 compare_interval,
                 auto_timing,
+                sampling,
                 wrap_log_disk: wrap_log_disk.clone(),
                 listener: listener.take(),
                 opened: starting.opened_sender.clone(),

@@ -8,6 +8,7 @@ use logdrive_wal::{DiskBackend, RingDisk};
 
 use crate::core::ErasedDisk;
 use crate::core::ExactTriggers;
+use crate::core::stages::Sampling;
 use crate::runtime::base::drives::Directories;
 use crate::runtime::client::core_client::Service;
 use crate::runtime::net::tls::PeerTls;
@@ -69,6 +70,9 @@ pub struct StartOptions {
     /// What a server says of its program.
     #[doc(hidden)]
     pub build: Build,
+    /// Which requests are timed by stage. None by default.
+    #[doc(hidden)]
+    pub sampling: Sampling,
 }
 
 pub(crate) type WrapDisk = Arc<dyn Fn(RingDisk) -> ErasedDisk + Send + Sync>;
@@ -91,6 +95,7 @@ impl Default for StartOptions {
             pin_by_topology: false,
             wrap_log_disk: None,
             build: Build::default(),
+            sampling: Sampling::default(),
         }
     }
 }

@@ -19,6 +19,7 @@ use super::disks::{Ledgers, open_disks};
 use super::locked_memory::Share;
 use super::{pinning, watchdog};
 use crate::api::CorrectTimeError;
+use crate::core::stages::Sampling;
 use crate::core::{
     Core, CoreOptions, CrashMarker, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, ExactTriggers,
     Fatal, OpenError,
@@ -69,6 +70,7 @@ pub(crate) struct CoreStart {
     pub(crate) exact_triggers: ExactTriggers,
     pub(crate) auto_timing: bool,
     pub(crate) compare_interval: std::time::Duration,
+    pub(crate) sampling: Sampling,
     pub(crate) wrap_log_disk: Option<super::start_options::WrapDisk>,
     /// Core 0 accepts for all.
     pub(crate) listener: Option<std::net::TcpListener>,
@@ -115,6 +117,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         large_write_percent,
         exact_triggers,
         compare_interval,
+        sampling,
         auto_timing,
         wrap_log_disk,
         listener,
@@ -177,6 +180,9 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         core.set_large_write_percent(large_write_percent);
         core.set_exact_triggers(exact_triggers);
         core.set_compare_interval(compare_interval);
+        if sampling.one_in > 0 {
+            core.trace_requests(sampling, clock::stopwatch());
+        }
         if auto_timing {
             core.set_auto_timing(None);
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::call::Outcome;
 use crate::api::{Busy, Error};
+use crate::core::stages::Trace;
 use crate::runtime::executor::notify::{Notify, yield_once};
 use crate::runtime::identity::handshake_io::HandshakeFailed;
 use crate::runtime::net::connection::Connection;
@@ -55,6 +56,8 @@ pub(super) struct Outbox {
     queued: Notify,
     /// The size of the write in progress.
     writing_bytes: Cell<usize>,
+    /// Those of the answers that are not written yet, in order.
+    pub(super) traces: RefCell<Vec<Trace>>,
 }
 
 impl Outbox {
@@ -87,7 +90,7 @@ impl Outbox {
         self.bytes.take();
     }
 
-    pub(super) async fn write_to(&self, connection: &dyn Duplex) -> Ended {
+    pub(super) async fn write_to(&self, connection: &dyn Duplex, on_written: impl Fn(Trace)) -> Ended {
         loop {
             self.queued.notified().await;
             // The next batch is probably as large, and need not grow step by step.
@@ -95,7 +98,9 @@ impl Outbox {
                 Vec::with_capacity(bytes.capacity().min(2 * bytes.len()).min(READ_BYTES))
             });
             self.writing_bytes.set(bytes.len());
+            let traced = self.traces.borrow().len();
             connection.write_all(bytes).await?;
+            self.traces.borrow_mut().drain(..traced).for_each(&on_written);
             self.writing_bytes.set(0);
         }
     }

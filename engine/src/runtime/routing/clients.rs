@@ -162,6 +162,10 @@ impl Origin for Client {
         is_permitted
     }
 
+    fn arrival(&self, id: u64) -> Option<Moment> {
+        Some(self.timed.borrow().get(&id)?.0)
+    }
+
     fn on_answer(&self, id: u64, result: Result<(), Error>) {
         if let Some((arrival, is_read)) = self.timed.borrow_mut().remove(&id) {
             self.gatekeeper.on_answer(is_read, result.map(|()| clock::now().since(arrival)));

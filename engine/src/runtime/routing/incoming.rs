@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::call::Outcome;
 use super::channel::{Duplex, Ended, Outbox, PULSE_INTERVAL, read_from};
@@ -35,12 +35,19 @@ const REQUEST_BYTES: usize = 512;
 const LINGER_MAX: Duration = Duration::from_secs(1);
 /// How long reading pauses while the connection is over a limit.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
+/// The most traces that wait for the socket. Further ones end without it.
+const TRACES_MAX: usize = 64;
 
 /// What differs between the requests of a peer and those of a client.
 pub(super) trait Origin {
     /// Whether the request may run. It may be limited first.
     fn admit(&self, _id: u64, _group: GroupId, _action: &mut Action, _payload: &[u8]) -> bool {
         true
+    }
+
+    /// When an unanswered request was read.
+    fn arrival(&self, _id: u64) -> Option<Moment> {
+        None
     }
 
     fn on_answer(&self, _id: u64, _result: Result<(), Error>) {}
@@ -144,7 +151,8 @@ impl Incoming {
 
     /// Takes requests, and sends their answers.
     pub(super) async fn run(self: &Rc<Incoming>, stream: &dyn Duplex) -> Ended {
-        let ports = Ports { reads: Port::open(self.core.clone()), others: Port::open(self.core.clone()) };
+        let open = || Port::open(self.core.clone()).passing_traces();
+        let ports = Ports { reads: open(), others: open() };
         let on_unread = |bytes| {
             self.unread_bytes.set(bytes);
             self.report_memory()
@@ -164,7 +172,7 @@ impl Incoming {
         let _running = Running(&self.is_running);
         read.or(self.pass_answers(&ports.others, false))
             .or(self.pass_answers(&ports.reads, true))
-            .or(self.outbox.write_to(stream))
+            .or(self.outbox.write_to(stream, |trace| self.core.base().record(trace)))
             .await
     }
 
@@ -239,6 +247,7 @@ impl Incoming {
         let mut answers = Completions::default();
         loop {
             port.answers(&mut answers).await;
+            self.take_traces(port);
             for (answer, reply) in answers.iter() {
                 self.answer(answer.token, answer.result.map(|index| (index, reply)), are_reads);
             }
@@ -246,9 +255,23 @@ impl Incoming {
         }
     }
 
+    fn take_traces(&self, port: &Port) {
+        while let Some(mut trace) = port.traces().pop() {
+            self.origin.arrival(trace.from.1).into_iter().for_each(|arrival| trace.begin_at(arrival));
+            let mut unsent = self.outbox.traces.borrow_mut();
+            if unsent.len() < TRACES_MAX { unsent.push(trace) } else { self.core.base().record(trace) }
+        }
+    }
+
     fn answer(&self, id: u64, outcome: Outcome<'_>, is_read: bool) {
         self.executing.update(|count| count - 1);
         self.origin.on_answer(id, outcome.map(drop));
         self.outbox.push_answer(id, outcome.map_err(|error| self.known_to_peers(error)), is_read);
+    }
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        self.outbox.traces.take().into_iter().for_each(|trace| self.core.base().record(trace));
     }
 }

@@ -123,7 +123,7 @@ impl Outgoing {
                     |_| Ok(()),
                     async |message, reply| self.take(message, reply, &on_outcome),
                 )
-                .or(self.outbox.write_to(&connection))
+                .or(self.outbox.write_to(&connection, drop))
                 .or(self.watch(&connection))
                 .or(self.pending.expire())
                 .await;

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use logdrive_api::stopwatch::{self, Stopwatch};
 use logdrive_shard::Moment;
 use logdrive_wal::thread_pool::{ThreadOptions, ThreadPool};
 
@@ -38,6 +39,8 @@ fn workers_per_core(settings: &DiskSettings, cores: u16) -> usize {
 pub(crate) struct Workers {
     pools: Vec<Arc<Pool>>,
     threads: Vec<ThreadPool>,
+    /// Times their work, if requests are traced.
+    stopwatch: Option<Stopwatch>,
 }
 
 /// The jobs of one core.
@@ -54,6 +57,8 @@ struct State {
     commit_by: Moment,
     /// By worker: when its call counts as stuck; in the past if it is idle.
     busy_until: Vec<Moment>,
+    /// By worker: its totals after its latest call.
+    spent_nanos: Vec<[u64; 3]>,
     has_standby: bool,
     /// A sleeping worker was woken to help or to stand by, and has not run yet.
     is_calling: bool,
@@ -67,6 +72,10 @@ impl State {
 }
 
 impl Workers {
+    pub(crate) fn new(stopwatch: Option<Stopwatch>) -> Workers {
+        Workers { pools: Vec::new(), threads: Vec::new(), stopwatch }
+    }
+
     /// Call it on a thread that is not pinned, because the workers and the store's own threads inherit its processors.
     pub(crate) fn add_pool(
         &mut self,
@@ -79,7 +88,11 @@ impl Workers {
             let _ = store.sync();
         }
         let count = workers_per_core(store.settings(), node.settings.cores);
-        let state = Mutex::new(State { busy_until: vec![Moment(0); count], ..State::default() });
+        let state = Mutex::new(State {
+            busy_until: vec![Moment(0); count],
+            spent_nanos: vec![[0; 3]; count],
+            ..State::default()
+        });
         let pool = Arc::new(Pool { store, state, work: Condvar::new() });
         self.pools.push(pool.clone());
         let name = format!("store-{}-{}", node.settings.node, core.0);
@@ -88,12 +101,16 @@ impl Workers {
         let threads = ThreadPool::standing(&name, count, count, options).map_err(failed)?;
         // Each job lasts until the node stops, so it needs a thread of its own.
         for worker in 0..count {
-            let (pool, node) = (pool.clone(), node.clone());
+            let (pool, node, stopwatch) = (pool.clone(), node.clone(), self.stopwatch);
             let deliver = move |jobs| {
                 // This fails only if the core has stopped.
                 let _ = node.inbox(core).put(InboxItem::DiskJobs(jobs));
             };
-            threads.submit(move || pool.work(worker, deliver)).map_err(|(error, _)| failed(error))?;
+            let work = move || {
+                stopwatch::install(stopwatch);
+                pool.work(worker, deliver)
+            };
+            threads.submit(work).map_err(|(error, _)| failed(error))?;
         }
         self.threads.push(threads);
         Ok(pool)
@@ -131,6 +148,14 @@ impl Pool {
             DiskJob::enqueue(jobs, &mut self.lock().queue);
             self.work.notify_one();
         }
+    }
+
+    /// The time of all workers, by kind of work.
+    pub(crate) fn work_nanos(&self) -> [u64; 3] {
+        let state = self.lock();
+        std::array::from_fn(|kind| {
+            state.spent_nanos.iter().map(|spent| spent[kind]).fold(0, u64::wrapping_add)
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -171,6 +196,7 @@ impl Pool {
                 deliver(batch);
             }
             state = self.lock();
+            state.spent_nanos[worker] = stopwatch::spent_nanos();
             state.uncommitted.extend(job);
         }
     }

@@ -10,10 +10,12 @@ use super::buffer_use::BufferUse;
 use super::known_groups::KnownGroups;
 use super::mail::Mail;
 use super::port_state::PortState;
+use crate::core::stages::Trace;
 use crate::ids::{CoreId, GroupLocation, Slot};
-use crate::mesh::Mesh;
+use crate::mesh::{Mesh, Owner};
+use crate::runtime::base::stages::StageReading;
 use crate::runtime::executor::notify::{Gate, Notify};
-use crate::runtime::executor::{Executor, Timers};
+use crate::runtime::executor::{Executor, Timers, clock};
 use crate::runtime::shared::node::Node;
 
 /// The part of a core's task that does not depend on the state machine type.
@@ -32,9 +34,32 @@ pub(crate) struct TaskContext {
     pub(crate) mail: Mail,
     pub(super) buffer_use: BufferUse,
     pub(super) known_groups: KnownGroups,
+    pub(super) stages: RefCell<Box<StageReading>>,
 }
 
 impl TaskContext {
+    /// Ends a trace now.
+    pub(crate) fn record(&self, trace: Trace) {
+        self.stages.borrow_mut().record(trace, clock::now());
+    }
+
+    /// Sends one of the core's traces the way that its answer is about to go.
+    pub(super) fn route_trace(&self, trace: Trace) {
+        let mut mesh = self.mesh.borrow_mut();
+        match mesh.owner(trace.from.0) {
+            Owner::Client(client) => self.pass_trace(Some(client), trace),
+            &Owner::Core(other) => mesh.send_trace(other, trace),
+            Owner::Embedder | Owner::Nobody => self.record(trace),
+        }
+    }
+
+    /// Lets a trace follow its answer to a client on this core. Without one, it ends here.
+    pub(super) fn pass_trace(&self, client: Option<&Rc<PortState>>, trace: Trace) {
+        let Some(client) = client else { return self.record(trace) };
+        client.traces.borrow_mut().push(trace);
+        client.wake.notify();
+    }
+
     /// As [`Node::location`], but takes no lock.
     #[inline]
     pub(crate) fn location(&self, group: GroupId) -> Option<GroupLocation> {

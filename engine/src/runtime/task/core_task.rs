@@ -21,6 +21,7 @@ use crate::api::{Completions, Error, GroupEvent, GroupOperation, ReadPolicy};
 use crate::core::{Core, DiskJob, ErasedCore, Event, ProposalBatch};
 use crate::ids::{CoreId, LinkId, PortId, Slot};
 use crate::mesh::{Batch, Kind, Limits, Mesh, Owner};
+use crate::runtime::base::stages::StageReading;
 use crate::runtime::executor::notify::{Gate, Notify};
 use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{Executor, Timers, clock};
@@ -133,6 +134,7 @@ impl CoreTask {
                 mail: Mail::default(),
                 buffer_use: BufferUse::default(),
                 known_groups: KnownGroups::default(),
+                stages: RefCell::default(),
             },
             core: RefCell::new(Some(core)),
             proposals: RefCell::default(),
@@ -268,6 +270,7 @@ impl CoreTask {
             self.publish(now, core, &scratch.leaders, events);
             scratch.leaders.clear();
         }
+        core.take_traces(&mut |trace| self.base.route_trace(trace));
         core.ports_with_answers(&mut scratch.ports);
         for port in scratch.ports.drain(..) {
             self.note_work();
@@ -391,6 +394,7 @@ impl CoreTask {
     }
 
     fn take_batch(&self, other: CoreId, batch: &Batch) {
+        self.base.mesh.borrow().traces(batch).for_each(|(client, trace)| self.base.pass_trace(client, trace));
         let refused = self.base.mesh.borrow_mut().take(
             other,
             batch,
@@ -533,6 +537,12 @@ impl CoreTask {
         node.set_fatal(fatal);
         (node.settings.hooks.on_fatal)(fatal);
         node.abandon();
+    }
+
+    pub(crate) fn stages(&self) -> Box<StageReading> {
+        let mut stages = self.base.stages.borrow().clone();
+        stages.work_nanos = self.pool.as_ref().map_or([0; 3], |pool| pool.work_nanos());
+        stages
     }
 
     /// The number of unanswered requests to other cores.

@@ -1,6 +1,6 @@
 //! A service's channel for requests and answers, on a core's executor.
 
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -10,6 +10,7 @@ use logdrive_shard::{GroupId, Term};
 use super::core_task::LocalCore;
 use super::port_state::PortState;
 use crate::api::{Completions, ReadPolicy, SessionCall, Special};
+use crate::core::stages::Trace;
 use crate::ids::GroupLocation;
 use crate::mesh::{Kind, SessionKind};
 
@@ -20,6 +21,8 @@ const LARGE_ANSWERS_BYTES: usize = 64 << 10;
 pub struct Port {
     core: Rc<dyn LocalCore>,
     state: Rc<PortState>,
+    /// Its owner takes the traces of each batch of answers, and ends them. Otherwise they end when the answers are taken.
+    passes_traces: bool,
 }
 
 impl Port {
@@ -32,7 +35,22 @@ impl Port {
             mesh.open(state.key, state.clone());
         }
         drop(mesh);
-        Port { core, state }
+        Port { core, state, passes_traces: false }
+    }
+
+    pub(crate) fn passing_traces(mut self) -> Port {
+        self.passes_traces = true;
+        self
+    }
+
+    pub(crate) fn traces(&self) -> RefMut<'_, Vec<Trace>> {
+        self.state.traces.borrow_mut()
+    }
+
+    fn end_traces(&self) {
+        while let Some(trace) = self.traces().pop() {
+            self.core.base().record(trace);
+        }
     }
 
     /// Queues a proposal for this turn without blocking. The answer carries `token`, and is `Busy` if a limit
@@ -145,12 +163,16 @@ impl Port {
         if answers.bytes() > LARGE_ANSWERS_BYTES {
             self.core.base().buffer_use.note(answers.bytes());
         }
+        if !self.passes_traces || answers.is_empty() {
+            self.end_traces();
+        }
         !answers.is_empty()
     }
 }
 
 impl Drop for Port {
     fn drop(&mut self) {
+        self.end_traces();
         let base = self.core.base();
         let was_open = base.mesh.borrow_mut().close(self.state.key);
         if was_open {

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use logdrive_shard::LogIndex;
 
 use crate::api::{Completions, Error};
+use crate::core::stages::Trace;
 use crate::ids::PortId;
 use crate::mesh::PortKey;
 use crate::runtime::executor::notify::Notify;
@@ -19,6 +20,8 @@ pub(crate) struct PortState {
     pub(crate) elsewhere: RefCell<Completions>,
     /// The next look for answers should free the unused memory of all buffers, including the consumer's.
     pub(crate) frees_buffers: Cell<bool>,
+    /// Those of the answers that wait.
+    pub(crate) traces: RefCell<Vec<Trace>>,
     pub(crate) wake: Notify,
 }
 
@@ -29,6 +32,7 @@ impl PortState {
             ready: Cell::new(false),
             elsewhere: RefCell::default(),
             frees_buffers: Cell::new(false),
+            traces: RefCell::default(),
             wake: Notify::default(),
         })
     }

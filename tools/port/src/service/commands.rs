@@ -8,7 +8,7 @@ use logdrive::runtime::Scope;
 use logdrive_shard::Moment;
 
 use crate::admin::status::{NodeStatus, Surroundings};
-use crate::admin::{self, AdminRequest, MAINTAIN_BYTES_MAX, ranges, slots};
+use crate::admin::{self, AdminRequest, MAINTAIN_BYTES_MAX, ranges, slots, slow};
 use crate::connection::{Charge, Connection};
 use crate::counters::sum;
 use crate::memory;
@@ -141,7 +141,7 @@ async fn execute(connection: &Connection, arguments: Arguments<'_>, charge: &mut
             Ok(Reply::Bulk(status(connection, rights).await))
         }
         2.. if word_is(0, "logdrive") => {
-            if !rights.has(Right::Admin) && !word_is(1, "report") {
+            if !rights.has(Right::Admin) && !word_is(1, "report") && !word_is(1, "slow") {
                 connection.count_denied();
                 let (user, name) = (connection.user(), shown(arguments.get(1)));
                 return Err(format!(
@@ -178,6 +178,7 @@ async fn perform(
             let share = (shared.memory.free_bytes() / 2).min(MAINTAIN_BYTES_MAX);
             request.reply_bytes_max = SMALL_BYTES as u64 + if charge.set(share) { share } else { 0 };
         }
+        AdminRequest::Slow => return Ok(admin::json(&slow::list(client, rights.has(Right::Read)).await)),
         AdminRequest::Report if !may_see_keys(rights) => {
             return shared.observer.request_report(client.measure(Scope::Groups).await, true).await;
         }

@@ -28,6 +28,7 @@ pub(crate) struct File {
     pub(crate) spin_us: Option<Spanned<u64>>,
     /// Seconds between two comparisons of a group's replicas.
     pub(crate) compare_interval_s: Option<Spanned<u64>>,
+    pub(crate) stage_sampling: Option<Spanned<u64>>,
     /// What does the disk I/O.
     #[serde(default)]
     pub(crate) disk_backend: DiskBackend,

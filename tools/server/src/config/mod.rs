@@ -67,6 +67,7 @@ pub struct NodeConfig {
     pub large_write_percent: u8,
     pub exact_triggers: logdrive::core::ExactTriggers,
     pub compare_interval: std::time::Duration,
+    pub stage_sampling: u32,
     pub auto_timing: bool,
     /// What does the disk I/O.
     pub disk_backend: logdrive_wal::DiskBackend,

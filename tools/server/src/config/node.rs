@@ -88,6 +88,8 @@ pub(super) fn check(
     );
     let mut compare_interval_s = logdrive::runtime::StartOptions::default().compare_interval.as_secs();
     check.number("compare_interval_s", &file.compare_interval_s, 0, 31_536_000, &mut compare_interval_s);
+    let mut stage_sampling: u32 = 64;
+    check.number("stage_sampling", &file.stage_sampling, 0, 1_000_000, &mut stage_sampling);
     let resources = file.clients.resources(&mut check.file);
     check.internal_keys(&file.log, &file.snapshots, &file.limits);
     let log_budget_bytes = check.log(&file.log, cores, &mut core);
@@ -126,6 +128,7 @@ pub(super) fn check(
             lease_reads: file.clients.lease_reads,
             large_write_percent,
             compare_interval: std::time::Duration::from_secs(compare_interval_s),
+            stage_sampling,
             exact_triggers: file.snapshots.exact_triggers(),
             auto_timing: file.timing.is_auto(),
             disk_backend: file.disk_backend.into(),

@@ -68,7 +68,7 @@ fn load(line: &str) -> Result<(String, String), String> {
             config.store,
             config.lease_reads,
             config.large_write_percent,
-            config.compare_interval,
+            (config.compare_interval, config.stage_sampling),
             config.logging,
             config.disk_backend,
             config.executor

@@ -206,6 +206,7 @@ fn start_options(config: &NodeConfig) -> StartOptions {
     options.large_write_percent = config.large_write_percent;
     options.exact_triggers = config.exact_triggers;
     options.compare_interval = config.compare_interval;
+    options.sampling.one_in = config.stage_sampling;
     options.auto_timing = config.auto_timing;
     (options.directories, options.log_budgets) = (config.directories.clone(), config.log_budgets.clone());
     options.pin_by_topology = config.auto_cores;

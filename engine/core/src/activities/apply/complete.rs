@@ -20,6 +20,7 @@ use crate::owners::apply::disk::worker::batch::{Batch, Summary};
 use crate::owners::apply::disk::worker::job::{DiskJob, GroupJob, Loan, Task, Work};
 use crate::owners::apply::disk::worker::rehome::RecordTask;
 use crate::owners::apply::disk::{ErrandState, MergeErrand};
+use crate::owners::machine::sessions::command_of;
 use crate::owners::rehoming::Job;
 use crate::parts::Parts;
 use crate::prefetch::{prefetch, prefetch_allocation};
@@ -203,6 +204,7 @@ impl ApplyHandler<'_> {
         for (index, reply) in batch.outcomes(self.machine.feeds_replies()) {
             self.sessions.outcomes.note(slot, index, reply);
         }
+        let mark = self.parts.requests.tracer().on_worker_called(batch.code_nanos);
         for (n, &(index, result)) in batch.results.iter().enumerate() {
             self.parts.requests.answer_proposal(
                 &mut self.parts.groups,
@@ -212,6 +214,10 @@ impl ApplyHandler<'_> {
                 batch.replies.get(n),
             );
         }
+        self.parts.requests.tracer().end_writes(mark, |index| {
+            let n = index.checked_sub(before.0 + 1)? as usize;
+            command_of(*batch.kinds.get(n)?, batch.payloads.get(n))
+        });
         if batch.kinds[0] == EntryKind::Config {
             note_membership(
                 self.parts,

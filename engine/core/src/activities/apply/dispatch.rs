@@ -14,10 +14,12 @@ impl ApplyHandler<'_> {
             self.read_handler().queue_ready_reads();
         } else {
             poll_helpers(self.parts, &mut self.backend.helpers);
+            self.parts.requests.tracer().begin_calls();
             self.apply_committed();
             self.compare_handler().follow_differences();
             settle_catch_up_memory(self.parts);
             self.read_handler().serve_reads();
+            self.parts.requests.tracer().end_calls();
         }
     }
 

@@ -130,6 +130,7 @@ impl ApplyHandler<'_> {
         let replies = &mut self.scratch.replies;
         if failure.is_none() && !entries.is_empty() {
             failure = self.guard.apply(self.machine, &entries, replies).err();
+            self.parts.requests.tracer().on_called();
         }
         if let Some(panicked) = failure {
             replies.clear();

@@ -18,6 +18,7 @@ use crate::owners::log::LOG_RETRY;
 use crate::owners::log::awaiting_durable::LocalNotice;
 use crate::owners::log::cold_reads::ReadPurpose;
 use crate::owners::log::read::FinishedRead;
+use crate::owners::requests::proposal_queue::Milestone;
 use crate::prefetch::AHEAD;
 
 /// The delay before a failed read of the log is retried.
@@ -40,7 +41,14 @@ impl LogHandler<'_> {
                 prefetch_leader(self.rafts, &self.parts.groups, next);
             }
             let (slot, epoch, last) = (write.slot, write.epoch, logdrive_shard::LogIndex(write.last));
+            self.parts.requests.stamp_reads_behind_log(
+                &self.parts.groups[slot],
+                slot,
+                &self.rafts[slot as usize],
+            );
             self.rafts.step(self.parts, slot, |group, env| group.on_durable(env, epoch, last));
+            let logged = self.rafts[slot as usize].durable();
+            self.parts.requests.stamp_proposals(&self.parts.groups[slot], Milestone::Logged, logged);
             end_step_inline(self.parts, self.rafts, slot);
             if self.rafts[slot as usize].applicable_early() > self.parts.groups[slot].applied {
                 self.parts.groups.queue_apply(slot);

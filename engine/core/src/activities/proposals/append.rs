@@ -48,7 +48,7 @@ impl ProposalHandler<'_> {
         let bytes = entry.1.len();
         let (index, term) = self.append_entry(slot, entry)?;
         let hot = &mut self.parts.groups[slot.0];
-        self.parts.requests.add_proposal(hot, (port, token), (index, term), bytes);
+        self.parts.requests.add_proposal((slot.0, hot), (port, token), (index, term), bytes);
         self.parts.counters.proposals += 1;
         Ok(())
     }

@@ -2,11 +2,12 @@
 //!
 //! It is appended if this core's log and the links to a quorum of its group keep up. A slow minority does not count.
 
-use logdrive_shard::{Group, SessionOp};
+use logdrive_shard::{Group, Moment, SessionOp};
 
 use super::append::admit_entry;
 use super::handler::ProposalHandler;
 use crate::base::flow::{SMALL_BYTES, scale};
+use crate::base::stages::Stamps;
 use crate::consensus::refusals::refuse;
 use crate::ids::{PortId, Slot};
 use crate::owners::peers::link::Link;
@@ -68,7 +69,14 @@ impl ProposalHandler<'_> {
                 let (slot, group) = (slot.0, self.parts.groups.id(slot.0));
                 self.parts.requests.add_waiting(
                     self.parts.now,
-                    WaitingProposal { from, slot, group, op, payload: payload.to_vec() },
+                    WaitingProposal {
+                        from,
+                        slot,
+                        group,
+                        op,
+                        payload: payload.to_vec(),
+                        arrived: self.parts.now,
+                    },
                 );
             }
             Err(error) => refuse(&mut self.parts.requests, &mut self.parts.counters, from.0, from.1, error),
@@ -140,7 +148,7 @@ pub(super) fn expire_waiting(parts: &mut Parts) {
     }
     let mut position = 0;
     while let Some(found) = parts.requests.waiting.find_expired(parts.now, position)
-        && let Some(WaitingProposal { from, payload, .. }) = parts.requests.take_waiting(found)
+        && let Some(WaitingProposal { from, slot, payload, arrived, .. }) = parts.requests.take_waiting(found)
     {
         let error = parts.requests.waiting.refusal(
             parts.now,
@@ -148,6 +156,8 @@ pub(super) fn expire_waiting(parts: &mut Parts) {
             cost(payload.len()),
             parts.log.is_throttled(),
         );
+        let stamps = Stamps { admitted: Moment::NEVER, ..Stamps::new(slot, arrived) };
+        parts.requests.tracer().on_write(from, &stamps, 0, Some(&error));
         refuse(&mut parts.requests, &mut parts.counters, from.0, from.1, error);
         parts.requests.end_waiting(from.0);
         position = found;

@@ -95,7 +95,9 @@ impl ProposalHandler<'_> {
     }
 
     /// Appends or refuses a proposal that has left the queue, even if its port has closed.
-    fn propose_taken(&mut self, WaitingProposal { from, slot, group, op, mut payload }: WaitingProposal) {
+    fn propose_taken(&mut self, proposal: WaitingProposal) {
+        let WaitingProposal { from, slot, group, op, mut payload, arrived } = proposal;
+        self.parts.requests.tracer().waited_since = Some(arrived);
         let ((port, token), slot) = (from, Slot(slot));
         if self.parts.groups.id(slot.0) != group {
             refuse(&mut self.parts.requests, &mut self.parts.counters, port, token, Error::NoSuchGroup);
@@ -106,6 +108,7 @@ impl ProposalHandler<'_> {
         } else {
             self.propose_or_refuse(port, token, slot, (EntryKind::Payload, &payload));
         }
+        self.parts.requests.tracer().waited_since = None;
         self.parts.requests.end_waiting(port);
     }
 

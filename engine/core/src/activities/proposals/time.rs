@@ -173,7 +173,7 @@ pub(crate) fn read_after_time(
                 parts.now,
                 slot,
                 entry,
-                [(from, request)].into_iter(),
+                [(from, request, read.stamps.arrived)].into_iter(),
             );
         }
         Err(error) => parts.requests.finish(from, request.len(), Err(error), &[]),

@@ -74,6 +74,7 @@ impl ReadHandler<'_> {
                 }
             };
             charge_overrun(machine, (&read.request, cost), budget);
+            self.parts.requests.tracer().on_called();
             if answered == Ok(true) {
                 read_after_time(self.parts, self.rafts, machine, slot, at);
                 continue;
@@ -97,6 +98,8 @@ impl ReadHandler<'_> {
             charge_overrun(machine, (&read.request, cost), budget);
             *budget = budget.saturating_sub(reply.len() as u64);
             ReadPolicy::append_age(read.age.filter(|_| answered.is_ok()), reply);
+            self.parts.requests.tracer().on_called();
+            self.parts.requests.tracer().on_read(from, &read.stamps, &read.request, answered.as_ref().err());
             self.parts.requests.finish(from, request_bytes, answered.map(|_| applied), reply);
         }
         clear_replies(&mut self.scratch.reply);

@@ -10,6 +10,7 @@ use crate::base::digest::GroupDigest;
 use crate::base::erased_machine::ErasedMachine;
 use crate::base::errors::busy;
 use crate::base::slot::SlotFlags;
+use crate::base::stages::Stamps;
 use crate::consensus::hosting::resolve;
 use crate::consensus::refusals::refuse_reads_if_frozen;
 use crate::ids::{PortId, Slot};
@@ -69,13 +70,13 @@ impl ReadHandler<'_> {
                 } else {
                     (now, ReadKind::Linearizable)
                 };
-                self.queue_disk_read(slot, (read.port, read.token), read.request, time, kind);
+                self.queue_disk_read(slot, (read.port, read.token), (read.request, read.stamps), time, kind);
             }
             while let Some(read) = self.parts.requests.pop_ready_local_read(slot, applied) {
                 self.queue_disk_read(
                     slot,
                     (read.port, read.token),
-                    read.request,
+                    (read.request, read.stamps),
                     now,
                     ReadKind::Local { age: read.age },
                 );
@@ -96,7 +97,8 @@ impl ReadHandler<'_> {
         self.parts.counters.reads += 1;
         let time =
             time_to_read(self.rafts, &self.parts.clocks, self.machine, self.parts.me, self.parts.now, slot);
-        self.queue_disk_read(slot, from, request.to_vec(), time, ReadKind::Local { age: None });
+        let stamps = Stamps::new(slot, self.parts.now).confirmed_by(self.parts.now);
+        self.queue_disk_read(slot, from, (request.to_vec(), stamps), time, ReadKind::Local { age: None });
         Ok(())
     }
 
@@ -104,7 +106,7 @@ impl ReadHandler<'_> {
         &mut self,
         slot: u32,
         from: (PortId, u64),
-        request: Vec<u8>,
+        (request, stamps): (Vec<u8>, Stamps),
         time: u64,
         kind: ReadKind,
     ) {
@@ -123,6 +125,8 @@ impl ReadHandler<'_> {
             kind,
             result: Err(Error::QueryFailed),
             reply: Vec::new(),
+            stamps,
+            code_nanos: 0,
         });
         self.backend.on_disk().wake(slot);
     }
@@ -149,6 +153,9 @@ impl ReadHandler<'_> {
                 }
             }
             self.parts.counters.busy += u64::from(matches!(read.result, Err(Error::Busy { .. })));
+            let tracer = self.parts.requests.tracer();
+            tracer.on_worker_called(read.code_nanos);
+            tracer.on_read(read.from, &read.stamps, &read.request, read.result.as_ref().err());
             self.parts.requests.finish(
                 read.from,
                 read.request.len(),
@@ -156,12 +163,13 @@ impl ReadHandler<'_> {
                 &read.reply,
             );
         }
+        self.parts.requests.tracer().end_calls();
         let Some(entry) = entry else { return };
         // These became ready while the job ran.
         let next = &mut self.backend.group(slot).reads;
         repeated
             .extend(next.extract_if(.., |read| keeps_order && !matches!(read.kind, ReadKind::Local { .. })));
-        let reads = repeated.iter().map(|read| (read.from, &read.request[..]));
+        let reads = repeated.iter().map(|read| (read.from, &read.request[..], read.stamps.arrived));
         self.parts.requests.await_time(&mut self.parts.groups, self.parts.now, slot, entry, reads);
         self.parts.groups[slot].flags.set(SlotFlags::HAS_READS);
         self.parts.groups.queue_reads(slot);

@@ -4,14 +4,18 @@
 use logdrive_shard::LogIndex;
 
 use super::ports::Ports;
+use super::proposal_queue::PendingProposal;
+use super::tracer::Tracer;
 use crate::api::{Busy, CoreSettings, Error};
 use crate::base::errors::busy;
+use crate::base::stages::Stamps;
 use crate::ids::PortId;
 
 /// The number and size of the requests that wait, and the ports that their answers go to.
 #[derive(Debug)]
 pub(super) struct Admission {
     pub(super) ports: Ports,
+    pub(super) tracer: Tracer,
     count: u32,
     bytes: u64,
     count_max: u32,
@@ -22,6 +26,7 @@ impl Admission {
     pub(super) fn new(settings: &CoreSettings) -> Admission {
         Admission {
             ports: Ports::default(),
+            tracer: Tracer::default(),
             count: 0,
             bytes: 0,
             count_max: settings.requests_max,
@@ -59,6 +64,29 @@ impl Admission {
         self.count -= 1;
         self.bytes -= bytes as u64;
         self.ports.answer(port, token, result, reply);
+    }
+
+    #[inline(always)]
+    pub(super) fn finish_write(
+        &mut self,
+        write: &PendingProposal,
+        result: Result<LogIndex, Error>,
+        reply: &[u8],
+    ) {
+        self.tracer.on_write((write.port, write.token), &write.stamps, write.index, result.as_ref().err());
+        self.finish((write.port, write.token), write.bytes as usize, result, reply);
+    }
+
+    #[inline(always)]
+    pub(super) fn finish_read(
+        &mut self,
+        from: (PortId, u64),
+        (request, stamps): (&[u8], &Stamps),
+        result: Result<LogIndex, Error>,
+        reply: &[u8],
+    ) {
+        self.tracer.on_read(from, stamps, request, result.as_ref().err());
+        self.finish(from, request.len(), result, reply);
     }
 
     /// Stops counting a request that began without bytes. Its port's id stays reserved until [`Ports::forget`].

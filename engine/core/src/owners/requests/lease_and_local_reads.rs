@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use logdrive_shard::{LogIndex, Moment};
 
+use crate::base::stages::Stamps;
 use crate::ids::PortId;
 
 /// A read that a lease may serve.
@@ -66,6 +67,7 @@ pub(crate) struct LocalRead {
     pub(crate) request: Vec<u8>,
     /// Set for a bounded read.
     pub(crate) age: Option<Duration>,
+    pub(crate) stamps: Stamps,
     until: Moment,
 }
 
@@ -92,11 +94,13 @@ impl LocalReads {
         (until, age): (Moment, Option<Duration>),
         (port, token): (PortId, u64),
         request: &[u8],
+        now: Moment,
     ) {
+        let stamps = Stamps::new(slot, now);
         let key = (slot, index.0, self.next);
         self.next += 1;
         self.by_time.insert((until, key));
-        self.waiting.insert(key, LocalRead { port, token, request: request.to_vec(), age, until });
+        self.waiting.insert(key, LocalRead { port, token, request: request.to_vec(), age, stamps, until });
     }
 
     /// Gives `index` to the reads that wait for a round up to `round`.
@@ -153,7 +157,7 @@ mod tests {
         let mut reads = LocalReads::default();
         for (slot, index, until) in [(1, 5, 30), (1, 3, 20), (2, 1, 10), (1, 3, 40)] {
             let token = u64::from(slot) * 100 + index * 10 + until;
-            reads.push(slot, LogIndex(index), (Moment(until), None), (PortId(0), token), b"x");
+            reads.push(slot, LogIndex(index), (Moment(until), None), (PortId(0), token), b"x", Moment(0));
         }
         assert_eq!(reads.next_deadline(), Moment(10));
         assert!(reads.pop_ready(1, LogIndex(2)).is_none());

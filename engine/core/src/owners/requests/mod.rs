@@ -8,10 +8,11 @@ mod freshness;
 pub(crate) mod lease_and_local_reads;
 mod ports;
 pub(crate) mod proposal_batch;
-mod proposal_queue;
+pub(crate) mod proposal_queue;
 mod proposals;
 pub(crate) mod read_queue;
 mod reads;
+mod tracer;
 pub(crate) mod waiting;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -24,6 +25,7 @@ use self::lease_and_local_reads::{LeaseReads, LocalReads};
 use self::ports::Ports;
 use self::proposal_queue::ProposalQueues;
 use self::read_queue::ReadQueues;
+use self::tracer::Tracer;
 use self::waiting::Waiting;
 use crate::api::{CoreSettings, Error};
 use crate::ids::PortId;
@@ -111,6 +113,11 @@ impl Requests {
     #[inline]
     pub(crate) fn ports(&mut self) -> &mut Ports {
         &mut self.admission.ports
+    }
+
+    #[inline(always)]
+    pub(crate) fn tracer(&mut self) -> &mut Tracer {
+        &mut self.admission.tracer
     }
 
     /// Whether `port` still has a consumer.

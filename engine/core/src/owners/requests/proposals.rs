@@ -8,9 +8,11 @@ use std::time::Duration;
 use logdrive_shard::{Group, LogIndex, Moment, NodeId, Term};
 
 use super::Requests;
+use super::proposal_queue::Milestone;
 use super::waiting::{WaitingProposal, cost};
 use crate::api::Error;
 use crate::base::slot::SlotState;
+use crate::base::stages::Stamps;
 use crate::ids::PortId;
 use crate::owners::groups::Groups;
 
@@ -49,13 +51,24 @@ impl Requests {
     #[inline]
     pub(crate) fn add_proposal(
         &mut self,
-        hot: &mut SlotState,
+        (slot, hot): (u32, &mut SlotState),
         from: (PortId, u64),
         (index, term): (LogIndex, Term),
         bytes: usize,
     ) {
-        self.proposals.push(hot, from, (index.0, term), bytes as u32);
+        let tracer = &self.admission.tracer;
+        let stamps =
+            Stamps { arrived: tracer.waited_since.unwrap_or(tracer.now), ..Stamps::new(slot, tracer.now) };
+        self.proposals.push(hot, from, (index.0, term), bytes as u32, stamps);
         self.admission.begin(from.0, bytes);
+    }
+
+    /// Notes the time at which a group's entries up to `index` have reached a milestone.
+    #[inline(always)]
+    pub(crate) fn stamp_proposals(&mut self, hot: &SlotState, milestone: Milestone, index: LogIndex) {
+        if self.admission.tracer.is_on() {
+            self.proposals.stamp(hot, milestone, index.0, self.admission.tracer.now);
+        }
     }
 
     /// Prefetches a group's oldest unanswered proposal.
@@ -80,7 +93,7 @@ impl Requests {
             return self.answer_in_doubt(&mut groups[slot], &raft[slot as usize], index, result, reply);
         }
         if let Some(pending) = self.proposals.pop_at(&mut groups[slot], index) {
-            self.admission.finish((pending.port, pending.token), pending.bytes as usize, result, reply);
+            self.admission.finish_write(pending, result, reply);
         }
     }
 
@@ -102,7 +115,7 @@ impl Requests {
                 Some(_) if first.index == index => (result, reply),
                 _ => (Err(Error::Indeterminate), &[][..]),
             };
-            self.admission.finish((first.port, first.token), first.bytes as usize, result, reply);
+            self.admission.finish_write(&first, result, reply);
         }
     }
 
@@ -181,12 +194,7 @@ impl Requests {
     /// Ends a group's proposals from index `first` on with [`Error::Indeterminate`].
     pub(crate) fn abort_proposals_from(&mut self, hot: &mut SlotState, first: LogIndex) {
         self.proposals.cut_after(hot, first.0 - 1, |gone| {
-            self.admission.finish(
-                (gone.port, gone.token),
-                gone.bytes as usize,
-                Err(Error::Indeterminate),
-                &[],
-            );
+            self.admission.finish_write(&gone, Err(Error::Indeterminate), &[]);
         });
     }
 
@@ -202,7 +210,7 @@ impl Requests {
 
     fn fail_proposals_until(&mut self, hot: &mut SlotState, last: LogIndex, error: Error) {
         self.proposals.cut_until(hot, last.0, |gone| {
-            self.admission.finish((gone.port, gone.token), gone.bytes as usize, Err(error), &[]);
+            self.admission.finish_write(&gone, Err(error), &[]);
         });
     }
 }

@@ -3,6 +3,7 @@
 use logdrive_shard::{LogIndex, Moment};
 
 use crate::base::slot::put;
+use crate::base::stages::Stamps;
 use crate::base::window::NIL;
 use crate::ids::PortId;
 use crate::mutant;
@@ -13,7 +14,8 @@ pub(crate) struct PendingRead {
     pub(crate) port: PortId,
     pub(crate) token: u64,
     pub(crate) request: Vec<u8>,
-    /// When it arrived.
+    pub(crate) stamps: Stamps,
+    /// When it was queued.
     since: Moment,
     round: u64,
     /// The index that must be applied; `u64::MAX` until the round is confirmed.
@@ -91,6 +93,7 @@ impl ReadQueues {
         read.port = port;
         read.token = token;
         read.since = now;
+        read.stamps = Stamps::new(slot as u32, now).confirmed_by(if confirmed { now } else { Moment::NEVER });
         read.request.clear();
         read.request.extend_from_slice(request);
         read.round = round;
@@ -130,7 +133,7 @@ impl ReadQueues {
         index: LogIndex,
         request: &[u8],
         (now, time): (Moment, u64),
-    ) {
+    ) -> &mut PendingRead {
         let ReadQueue { head, tail, .. } = self.queues[slot];
         self.push_confirmed(slot, from, index, request, now);
         let queue = &mut self.queues[slot];
@@ -141,6 +144,7 @@ impl ReadQueues {
             self.slab[at as usize].next = head;
             (queue.head, queue.tail) = (at, tail);
         }
+        &mut self.slab[at as usize]
     }
 
     /// Lets the confirmed reads at the front share the time entry at `index`. Otherwise each of them could meet a newer expiry, and
@@ -176,7 +180,7 @@ impl ReadQueues {
 
     /// A quorum has echoed `pulse`: the reads from before it wait for their commit index to be applied.
     #[inline]
-    pub(super) fn confirm_echoed(&mut self, slot: usize, pulse: u64) {
+    pub(super) fn confirm_echoed(&mut self, slot: usize, pulse: u64, now: Moment) {
         let queue = &mut self.queues[slot];
         if queue.pulse <= pulse {
             queue.pulse = 0;
@@ -185,7 +189,7 @@ impl ReadQueues {
         while at != NIL && self.slab[at as usize].echo.pulse <= pulse {
             let read = &mut self.slab[at as usize];
             if read.index == u64::MAX && read.echo.pulse != 0 {
-                (read.index, read.round) = (read.echo.commit.0, 0);
+                (read.index, read.round, read.stamps.confirmed) = (read.echo.commit.0, 0, now);
             }
             at = read.next;
         }
@@ -199,7 +203,7 @@ impl ReadQueues {
     }
 
     /// Rounds up to `round` are confirmed: their reads wait for `index` to be applied.
-    pub(super) fn confirm(&mut self, slot: usize, round: u64, index: LogIndex) {
+    pub(super) fn confirm(&mut self, slot: usize, round: u64, index: LogIndex, now: Moment) {
         let queue = &mut self.queues[slot];
         queue.confirmed_round = round;
         queue.confirmed_index = index.0;
@@ -210,12 +214,32 @@ impl ReadQueues {
                 break;
             }
             if read.index == u64::MAX {
-                read.index = index.0;
+                (read.index, read.stamps.confirmed) = (index.0, now);
                 // This round must count as past, however a later leadership numbers its rounds.
                 read.round = 0;
             }
             at = read.next;
         }
+    }
+
+    /// Visits a group's reads in order, each with its index if it is confirmed, while `visit` returns true.
+    pub(super) fn visit(
+        &mut self,
+        slot: usize,
+        mut visit: impl FnMut(Option<u64>, &mut PendingRead) -> bool,
+    ) {
+        let mut at = self.queues[slot].head;
+        while let Some(read) = self.slab.get_mut(at as usize) {
+            at = if visit((read.index != u64::MAX).then_some(read.index), read) { read.next } else { NIL };
+        }
+    }
+
+    /// A read that has waited for a time entry counts as confirmed when it is dequeued.
+    #[inline]
+    pub(super) fn confirmed_by(&mut self, at: u32, now: Moment) -> &PendingRead {
+        let read = &mut self.slab[at as usize];
+        read.stamps = read.stamps.confirmed_by(now);
+        read
     }
 
     /// Dequeues the group's first read if its index is applied. Return it with [`ReadQueues::recycle`].
@@ -338,7 +362,7 @@ mod tests {
         assert!(!reads.push(0, (PortId(0), 1), 1, b"a", Moment(1)));
         assert!(!reads.push(0, (PortId(0), 2), 2, b"b", Moment(2)));
         assert!(reads.pop_ready(0, LogIndex(100)).is_none());
-        reads.confirm(0, 1, LogIndex(10));
+        reads.confirm(0, 1, LogIndex(10), Moment(0));
         assert!(reads.pop_ready(0, LogIndex(9)).is_none());
         let read = reads.pop_ready(0, LogIndex(10)).expect("served");
         assert_eq!((reads.get(read).token, &reads.get(read).request[..]), (1, &b"a"[..]));
@@ -346,7 +370,7 @@ mod tests {
         assert!(reads.pop_ready(0, LogIndex(10)).is_none());
         assert_eq!(reads.count(0), 1);
         // A round that was confirmed while the read was registered: a group with one voter.
-        reads.confirm(0, 3, LogIndex(11));
+        reads.confirm(0, 3, LogIndex(11), Moment(0));
         assert!(reads.push(0, (PortId(0), 3), 3, b"c", Moment(3)));
         for token in [2, 3] {
             let read = reads.pop_ready(0, LogIndex(11)).expect("served");
@@ -360,7 +384,7 @@ mod tests {
         let mut reads = ReadQueues::new(1);
         reads.push(0, (PortId(0), 1), 8, b"a", Moment(1));
         reads.push(0, (PortId(0), 2), 9, b"bc", Moment(2));
-        reads.confirm(0, 8, LogIndex(5));
+        reads.confirm(0, 8, LogIndex(5), Moment(0));
         let mut gone = Vec::new();
         reads.cut_unconfirmed(0, |_, token, bytes| gone.push((token, bytes)));
         assert_eq!(gone, [(2, 2)]);
@@ -368,7 +392,7 @@ mod tests {
             !reads.push(0, (PortId(0), 3), 1, b"", Moment(3)),
             "the old round says nothing about the new one"
         );
-        reads.confirm(0, 1, LogIndex(6));
+        reads.confirm(0, 1, LogIndex(6), Moment(0));
         for token in [1, 3] {
             let read = reads.pop_ready(0, LogIndex(6)).expect("served");
             assert_eq!(reads.get(read).token, token);
@@ -405,7 +429,7 @@ mod tests {
         reads.share_time(0, LogIndex(6), 77);
         reads.push_timed(0, (PortId(0), 1), LogIndex(6), b"", (Moment(2), 77));
         reads.push(0, (PortId(0), 4), 1, b"", Moment(3));
-        reads.confirm(0, 1, LogIndex(5));
+        reads.confirm(0, 1, LogIndex(5), Moment(0));
         assert!(reads.pop_ready(0, LogIndex(5)).is_none());
         for expected in [(1, 77), (2, 77), (3, 0), (4, 0)] {
             let read = reads.pop_ready(0, LogIndex(6)).expect("served");
@@ -425,7 +449,7 @@ mod tests {
         for token in 1..=4 {
             reads.push(0, (PortId(0), token), token, b"", Moment(token * 10));
         }
-        reads.confirm(0, 2, LogIndex(7));
+        reads.confirm(0, 2, LogIndex(7), Moment(0));
         assert_eq!(cut(&mut reads, 9, true), []);
         assert_eq!(cut(&mut reads, 19, true), [(1, Some(LogIndex(7)))]);
         assert_eq!(cut(&mut reads, 35, false), [(2, Some(LogIndex(7)))], "the third is not confirmed");
@@ -434,7 +458,7 @@ mod tests {
         assert_eq!(cut(&mut reads, 100, true), [(4, None)]);
         // The emptied queue still works.
         reads.push(0, (PortId(0), 5), 9, b"", Moment(200));
-        reads.confirm(0, 9, LogIndex(8));
+        reads.confirm(0, 9, LogIndex(8), Moment(0));
         let read = reads.pop_ready(0, LogIndex(8)).expect("served");
         assert_eq!((reads.get(read).token, reads.count(0)), (5, 0));
     }

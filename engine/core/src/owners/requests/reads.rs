@@ -8,7 +8,8 @@ use super::lease_and_local_reads::{LeaseReads, LocalRead};
 use super::read_queue::{Echo, PendingRead};
 use super::{ReadWatch, Requests};
 use crate::api::Error;
-use crate::base::slot::SlotFlags;
+use crate::base::slot::{SlotFlags, SlotState};
+use crate::base::stages::Stamps;
 use crate::ids::PortId;
 use crate::owners::groups::Groups;
 
@@ -53,7 +54,7 @@ impl Requests {
     /// Confirms the reads that arrived before `pulse` was sent.
     #[inline]
     pub(crate) fn confirm_echoed(&mut self, groups: &mut Groups, slot: u32, pulse: u64) {
-        self.reads.confirm_echoed(slot as usize, pulse);
+        self.reads.confirm_echoed(slot as usize, pulse, self.admission.tracer.now);
         groups.queue_reads(slot);
     }
 
@@ -87,11 +88,12 @@ impl Requests {
         now: Moment,
         slot: u32,
         (index, time): (LogIndex, u64),
-        reads: impl DoubleEndedIterator<Item = ((PortId, u64), &'r [u8])>,
+        reads: impl DoubleEndedIterator<Item = ((PortId, u64), &'r [u8], Moment)>,
     ) {
         self.reads.share_time(slot as usize, index, time);
-        for (from, request) in reads.rev() {
-            self.reads.push_timed(slot as usize, from, index, request, (now, time));
+        for (from, request, arrived) in reads.rev() {
+            self.reads.push_timed(slot as usize, from, index, request, (now, time)).stamps =
+                Stamps::new(slot, arrived);
         }
         self.watch_reads(groups, now, slot);
     }
@@ -110,8 +112,24 @@ impl Requests {
             self.freshness.on_confirmed(slot, round, index, groups[slot].applied, now);
             self.local_reads.confirm(slot, round, index);
         }
-        self.reads.confirm(slot as usize, round, index);
+        self.reads.confirm(slot as usize, round, index, now);
         groups.queue_reads(slot);
+    }
+
+    /// Call it before a group learns of a durable write. Reads of entries that only other members had have waited for this log.
+    #[inline(always)]
+    pub(crate) fn stamp_reads_behind_log(&mut self, hot: &SlotState, slot: u32, raft: &Group) {
+        if hot.flags.has(SlotFlags::HAS_READS)
+            && self.admission.tracer.is_on()
+            && raft.commit() > raft.durable()
+        {
+            self.reads.visit(slot as usize, |index, read| {
+                if index > Some(raft.durable().0) {
+                    read.stamps.logged = self.admission.tracer.now;
+                }
+                index.is_some()
+            });
+        }
     }
 
     /// The requests of a group's ready reads.
@@ -124,13 +142,13 @@ impl Requests {
     #[inline]
     pub(crate) fn pop_ready_read(&mut self, slot: u32, applied: LogIndex) -> Option<(u32, &PendingRead)> {
         let handle = self.reads.pop_ready(slot as usize, applied)?;
-        Some((handle, self.reads.get(handle)))
+        Some((handle, self.reads.confirmed_by(handle, self.admission.tracer.now)))
     }
 
     #[inline]
     pub(crate) fn finish_read(&mut self, handle: u32, result: Result<LogIndex, Error>, reply: &[u8]) {
         let read = self.reads.get(handle);
-        self.admission.finish((read.port, read.token), read.request.len(), result, reply);
+        self.admission.finish_read((read.port, read.token), (&read.request, &read.stamps), result, reply);
         self.reads.recycle(handle);
     }
 
@@ -185,14 +203,16 @@ impl Requests {
         index: LogIndex,
         request: &[u8],
     ) {
-        self.local_reads.push(slot, index, (until, age), from, request);
+        self.local_reads.push(slot, index, (until, age), from, request, self.admission.tracer.now);
         groups[slot].flags.set(SlotFlags::HAS_READS);
     }
 
     /// Hands a group's next ready local read to the caller, who must finish it.
     #[inline]
     pub(crate) fn pop_ready_local_read(&mut self, slot: u32, applied: LogIndex) -> Option<LocalRead> {
-        self.local_reads.pop_ready(slot, applied)
+        let mut read = self.local_reads.pop_ready(slot, applied)?;
+        read.stamps.confirmed = self.admission.tracer.now;
+        Some(read)
     }
 
     /// Fails the local reads whose deadline has passed.
@@ -201,7 +221,12 @@ impl Requests {
             let error = read
                 .age
                 .map_or(Error::CommitLagging { have: groups[slot].applied, want }, |_| Error::TooStale);
-            self.admission.finish((read.port, read.token), read.request.len(), Err(error), &[]);
+            self.admission.finish_read(
+                (read.port, read.token),
+                (&read.request, &read.stamps),
+                Err(error),
+                &[],
+            );
             self.update_has_reads(groups, slot);
         }
     }
@@ -215,6 +240,7 @@ impl Requests {
 
     /// Fails the reads that a lost leader had yet to confirm, and refers their clients to `leader`.
     pub(crate) fn fail_unconfirmed_reads(&mut self, slot: u32, leader: NodeId) {
+        self.trace_failing_reads(slot, Error::NotLeader { leader }, false);
         self.reads.cut_unconfirmed(slot as usize, |port, token, bytes| {
             self.admission.finish((port, token), bytes, Err(Error::NotLeader { leader }), &[]);
         });
@@ -228,16 +254,36 @@ impl Requests {
     /// Fails all waiting reads of a group, under any policy.
     pub(crate) fn refuse_reads(&mut self, groups: &mut Groups, slot: u32, error: Error) {
         while let Some(read) = self.local_reads.pop_ready(slot, LogIndex(u64::MAX)) {
-            self.admission.finish((read.port, read.token), read.request.len(), Err(error), &[]);
+            self.admission.finish_read(
+                (read.port, read.token),
+                (&read.request, &read.stamps),
+                Err(error),
+                &[],
+            );
         }
         self.fail_queued_reads(groups, slot, error);
     }
 
     fn fail_queued_reads(&mut self, groups: &mut Groups, slot: u32, error: Error) {
+        self.trace_failing_reads(slot, error, true);
         self.reads.cut_all(slot as usize, |port, token, bytes| {
             self.admission.finish((port, token), bytes, Err(error), &[]);
         });
         self.update_has_reads(groups, slot);
+    }
+
+    fn trace_failing_reads(&mut self, slot: u32, error: Error, includes_confirmed: bool) {
+        self.reads.visit(slot as usize, |index, read| {
+            if includes_confirmed || index.is_none() {
+                self.admission.tracer.on_read(
+                    (read.port, read.token),
+                    &read.stamps,
+                    &read.request,
+                    Some(&error),
+                );
+            }
+            true
+        });
     }
 
     /// Starts to watch a group's reads for progress, unless they are watched already.
@@ -291,7 +337,12 @@ impl Requests {
             failed += 1;
             let want = index.unwrap_or(raft.last_index());
             let error = if raft.serves() { Error::CommitLagging { have, want } } else { not_leader };
-            self.admission.finish((read.port, read.token), read.request.len(), Err(error), &[]);
+            self.admission.finish_read(
+                (read.port, read.token),
+                (&read.request, &read.stamps),
+                Err(error),
+                &[],
+            );
         });
         self.update_has_reads(groups, slot);
         failed

@@ -37,6 +37,7 @@ pub(crate) struct WaitingProposal {
     /// A session call, whose command is in `payload`.
     pub(crate) op: Option<SessionOp<'static>>,
     pub(crate) payload: Vec<u8>,
+    pub(crate) arrived: Moment,
 }
 
 /// What an entry with this payload counts for.

@@ -22,16 +22,24 @@ impl Exposition {
 
     /// A whole family, in seconds.
     pub(super) fn histogram(&mut self, name: &'static str, help: &str, histogram: &Histogram) {
-        self.begin(name, "histogram", help);
+        self.histograms(name, help).buckets(&[], histogram);
+    }
+
+    pub(super) fn histograms(&mut self, name: &'static str, help: &str) -> &mut Exposition {
+        self.begin(name, "histogram", help)
+    }
+
+    /// One histogram of a family.
+    pub(super) fn buckets(&mut self, labels: &[(&str, &dyn Display)], histogram: &Histogram) {
         let mut count = 0;
         for (bucket, samples) in histogram.buckets.iter().enumerate() {
             count += samples;
             let bound = Histogram::bound_nanos(bucket)
                 .map_or("+Inf".to_owned(), |nanos| (nanos as f64 / 1e9).to_string());
-            self.line("_bucket", &[("le", &bound)], count);
+            self.line("_bucket", &[labels, &[("le", &bound as &dyn Display)]].concat(), count);
         }
-        self.line("_sum", &[], histogram.sum_nanos as f64 / 1e9);
-        self.line("_count", &[], count);
+        self.line("_sum", labels, histogram.sum_nanos as f64 / 1e9);
+        self.line("_count", labels, count);
     }
 
     /// A sample without labels.

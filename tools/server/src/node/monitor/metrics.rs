@@ -9,6 +9,7 @@ use logdrive_catalog::RuleOverview;
 
 use super::Monitor;
 use super::exposition::Exposition;
+use super::stages::stages;
 use super::window::Counts;
 use crate::base::groups::Groups;
 use crate::base::logging;
@@ -41,6 +42,7 @@ pub(super) fn scrape(monitor: &Arc<Monitor>, wanted: &[Groups]) -> String {
         peers(&mut out, &report, &reading);
         regions(&mut out, &report);
         feeds(&mut out, &report);
+        stages(&mut out, &report, &reading);
         storage(&mut out, &report, &reading);
         let writes = Counts::new(&reading, &stats).durable_writes;
         out.histogram(

@@ -21,6 +21,7 @@ mod metrics;
 mod page;
 mod readiness;
 mod routes;
+mod stages;
 mod window;
 
 use std::collections::BTreeMap;

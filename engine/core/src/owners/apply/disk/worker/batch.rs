@@ -21,6 +21,8 @@ pub(crate) struct Batch {
     /// If the feature level has outcomes in the store: those up to this index are no longer needed.
     pub(crate) outcomes_after: Option<u64>,
     pub(crate) executed: u64,
+    /// Their time in the user's code.
+    pub(crate) code_nanos: u64,
     pub(crate) results: Vec<(u64, Result<LogIndex, Error>)>,
     pub(crate) replies: Replies,
 }

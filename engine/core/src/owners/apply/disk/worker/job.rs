@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use logdrive_api::DigestHash;
+use logdrive_api::{DigestHash, stopwatch};
 use logdrive_shard::{GroupId, LogIndex, SnapshotMeta};
 
 use super::batch::{Batch, Summary};
@@ -16,6 +16,7 @@ use super::store::{DiskStore, attempt, discard};
 use crate::api::{Busy, DiskResult, Error, Holdings, RecordWrite, Router, SnapshotStream};
 use crate::base::digest::{BLOCKING_BYTES_MAX, Digester};
 use crate::base::errors::busy;
+use crate::base::stages::Stamps;
 use crate::ids::PortId;
 use crate::mutant;
 use crate::owners::machine::crash_marker::{Care, Entries};
@@ -160,6 +161,9 @@ pub(crate) struct Read {
     /// Whether the reply depends on an expiry that no entry has reached.
     pub(crate) result: Result<bool, Error>,
     pub(crate) reply: Vec<u8>,
+    pub(crate) stamps: Stamps,
+    /// Its time in the user's code.
+    pub(crate) code_nanos: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -220,7 +224,7 @@ impl DiskJob {
                 let care = if let Task::Apply(batch) = &job.task { batch.care } else { Care::Shared };
                 let run = store.enter();
                 let call = job.entries().map(|entries| store.marker().begin(Some(entries), care));
-                if let Err(why) = attempt(|| job.run(store, *run)) {
+                if let Err(why) = stopwatch::Work::Other.time(|| attempt(|| job.run(store, *run))) {
                     job.fail(why);
                 }
                 let is_due = |replica: &Replica| store.machine().is_commit_due(&replica.handle);
@@ -284,7 +288,7 @@ fn commit_staged(store: &DiskStore, jobs: &mut [&mut GroupJob]) {
         if mutant::RECORD_APART.on() {
             store.machine().commit(&mut [], &std::mem::take(&mut records))?;
         }
-        store.machine().commit(&mut handles, &records)
+        stopwatch::Work::Other.time(|| store.machine().commit(&mut handles, &records))
     });
     for job in jobs {
         if let Err(why) =
@@ -473,7 +477,11 @@ impl Read {
         let answered = attempt(|| match store.machine().query_moved(&replica.handle, &self.request) {
             Some(group) => Ok(Err(Error::Moved { group })),
             None => {
-                store.machine().query_at(self.time, &replica.handle, &self.request, &mut self.reply).map(Ok)
+                let query =
+                    || store.machine().query_at(self.time, &replica.handle, &self.request, &mut self.reply);
+                let (answered, nanos) = stopwatch::Work::Code.nanos_in(query);
+                self.code_nanos = nanos;
+                answered.map(Ok)
             }
         });
         let failure = answered.map(|result| self.result = result).err()?;

@@ -1,5 +1,6 @@
 //! One group in the store, and the order of the calls that keep its data and its record in step.
 
+use logdrive_api::stopwatch::Work;
 use logdrive_shard::{Intent, LogIndex, Membership, Moment, SessionTable, SnapshotMeta};
 
 use super::batch::{Batch, Summary};
@@ -218,7 +219,9 @@ impl Replica {
         }
         let mut replies = std::mem::take(&mut batch.replies);
         if !entries.is_empty() {
-            machine.apply(&mut self.handle, &entries, &mut replies)?;
+            let (applied, nanos) =
+                Work::Code.nanos_in(|| machine.apply(&mut self.handle, &entries, &mut replies));
+            batch.code_nanos = applied.map(|()| nanos)?;
         }
         if replies.len() != entries.len() {
             return Err(format!("`apply` gave {} replies to {} entries", replies.len(), entries.len()).into());
