@@ -6,3 +6,4 @@ mod machine;
 pub(crate) mod maintenance;
 mod snapshots;
 mod stages;
+pub(crate) mod tuning;
