@@ -55,6 +55,7 @@ mod core_snapshot_transfer;
 mod core_snapshots;
 mod core_space;
 mod core_splits;
+mod core_stages;
 mod core_stalls;
 mod core_stopped;
 mod core_stranded_reads;

@@ -7,6 +7,7 @@ mod dev;
 mod programs;
 mod remote;
 mod requests;
+mod slow;
 mod tutorial;
 
 #[allow(dead_code, reason = "its `main` is the example's")]

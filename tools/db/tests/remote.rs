@@ -23,7 +23,7 @@ use crate::shelf::Shelf;
 const SECURITY: &str = "[security]\ntls = \"require\"\nca = \"ca.pem\"\ncertificate = \"node.pem\"\nkey = \"node.key\"\naccounts = \"accounts.toml\"\n";
 
 /// The password of each account is its rights.
-fn write_accounts(cluster: &Cluster, rights: &[&str]) {
+pub(crate) fn write_accounts(cluster: &Cluster, rights: &[&str]) {
     let account = |right: &&str| {
         let hash = String::from(PasswordHash::new(right.as_bytes()));
         format!("[accounts.{right}]\nrights = [\"{right}\"]\npasswords = [\"{hash}\"]\n")

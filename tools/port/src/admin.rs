@@ -13,6 +13,7 @@ mod replicas;
 mod reply;
 pub(crate) mod slots;
 pub mod slow;
+pub mod stages;
 pub mod status;
 mod time;
 mod upgrade;
@@ -49,6 +50,8 @@ pub enum AdminRequest {
     Report,
     /// `SLOW`
     Slow,
+    /// `STAGES`
+    Stages,
     /// `GROUP LIST`
     List,
     /// `GROUP REPLICAS`
@@ -104,6 +107,7 @@ pub fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, String>> {
     let request = match (area.as_slice(), sub.as_slice(), arguments.len()) {
         (b"report", _, 2) => Ok(AdminRequest::Report),
         (b"slow", _, 2) => Ok(AdminRequest::Slow),
+        (b"stages", _, 2) => Ok(AdminRequest::Stages),
         (b"group", b"list", 3) => Ok(AdminRequest::List),
         (b"group", b"replicas", 3) => Ok(AdminRequest::Replicas),
         (b"group", b"slots", 3) => Ok(AdminRequest::Slots),
@@ -202,6 +206,7 @@ pub async fn perform(
             Ok(json(&GroupList { node: client.node().0, groups }))
         }
         AdminRequest::Slow => Ok(json(&slow::list(client, false).await)),
+        AdminRequest::Stages => Ok(json(&stages::totals(client).await)),
         AdminRequest::Replicas => Ok(json(&replicas::list(client).await)),
         AdminRequest::Slots => Ok(json(&slots::list(client, placement).await)),
         AdminRequest::Show(group) => {

@@ -107,7 +107,13 @@ fn scrapes_under_load_count_all_requests_in_bounded_series() {
     ] {
         assert!(series[name] > 0.0, "{name}");
     }
-    assert!(series.len() <= 171 + 2, "{}", series.len());
+    assert!(series.len() <= 171 + 292 + 2, "{}", series.len());
+    // Half of the samples have crossed from the other core.
+    let samples =
+        |kind| series[&format!(r#"request_stage_duration_seconds_count{{kind="{kind}",stage="reply"}}"#)];
+    assert!((samples("write") + samples("read") - 3.0 * writes / 64.0).abs() < 8.0 + writes / 640.0);
+    let slow = text(&logdrive(&["slow", "--count", "3", "--addr", &cluster.nodes[0].clients]).stdout);
+    assert!(slow.lines().count() == 4 && slow.contains("quorum"), "{slow}");
     assert!(series.keys().any(|series| series.contains(r#"zone="a\"b\\c""#)));
     let asked = scrape(&addresses[0], "?groups=1-3%2C2000&groups=3");
     assert_eq!((asked.len() - series.len(), asked[r#"group_leader{group="2000"}"#]), (4 * 5, 1.0));

@@ -141,7 +141,9 @@ async fn execute(connection: &Connection, arguments: Arguments<'_>, charge: &mut
             Ok(Reply::Bulk(status(connection, rights).await))
         }
         2.. if word_is(0, "logdrive") => {
-            if !rights.has(Right::Admin) && !word_is(1, "report") && !word_is(1, "slow") {
+            if !rights.has(Right::Admin)
+                && !["report", "slow", "stages"].into_iter().any(|open| word_is(1, open))
+            {
                 connection.count_denied();
                 let (user, name) = (connection.user(), shown(arguments.get(1)));
                 return Err(format!(

@@ -164,7 +164,7 @@ pub(super) const ROWS: &[Command] = &[
         .acl(&["@fast", "@connection"]).rights(&[]).role(Role::Later),
     row(Id::Logdrive, "logdrive", -2, SERVER, FULL_NAME_IF_DENIED, "1.0.0",
         "STATUS: this node's counters as JSON; DIGEST group: a digest of its local state; GROUP, NODE: see `logdrive group`; MAINTAIN: for `logdrive backup` and `recover`")
-        .rights_of(&["status", "report", "slow"], &[]),
+        .rights_of(&["status", "report", "slow", "stages"], &[]),
 
     row(Id::Blocking(LPop), "blpop", -3, LIST, WRITE | NOSCRIPT | BLOCKING, "2.0.0",
         "Remove and return the first element of a list, or wait for one").keys(1, -2, 1, RW_ACCESS_DELETE).level(levels::BLOCKING_COMMANDS),
