@@ -12,6 +12,7 @@ mod model;
 mod nodes;
 mod point;
 mod scaling;
+mod stages;
 mod text;
 mod written;
 
@@ -26,6 +27,7 @@ pub(crate) use self::file::{ReportArgs, load, report};
 pub(crate) use self::model::{Results, SearchSummary};
 pub(crate) use self::nodes::NodeFigures;
 pub(crate) use self::point::{Period, Point, Run};
+pub(crate) use self::stages::Stages;
 
 impl Results {
     /// Delivers the results so far, then returns the error in `outcome` unless it was caused by an interrupt.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::stages::Stages;
 use crate::format::{bytes, count, plural};
 
 /// A resource that is in use for this share of the time limits the throughput.
@@ -17,6 +18,8 @@ pub(crate) struct NodeFigures {
     pub(crate) groups: Option<u64>,
     pub(crate) leaders: Option<u64>,
     pub(crate) requests_per_s: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stages: Option<Stages>,
     /// Those that it won.
     pub(crate) elections: u64,
     /// Written during the run, and since the node started.

@@ -38,8 +38,8 @@ impl Times {
     }
 
     fn p99_us(&self) -> f64 {
-let mut histogram = Histogram::default();
-histogram.buckets.iter_mut().zip(&self.buckets).for_each(|(to, from)| *to = u64::from(*from as u32));
+        let mut histogram = Histogram::default();
+        histogram.buckets.iter_mut().zip(&self.buckets).for_each(|(to, from)| *to = u64::from(*from as u32));
         histogram.quantile_nanos(0.99).filter(|_| self.seconds > 0.0).unwrap_or(0) as f64 / 1e3
     }
 }
@@ -65,8 +65,11 @@ impl Stages {
                 let times = self.of(kind, stage);
                 [1e6 * times.seconds / self.samples(kind), times.p99_us()].map(micros)
             });
-            let (head, foot) = ([format!("{kind}: mean"), "p99".to_owned()], [count(self.samples(kind)), String::new()]);
-            rows.iter_mut().zip([head].into_iter().chain(cells).chain([foot])).for_each(|(row, cells)| row.extend(cells));
+            let (head, foot) =
+                ([format!("{kind}: mean"), "p99".to_owned()], [count(self.samples(kind)), String::new()]);
+            rows.iter_mut()
+                .zip([head].into_iter().chain(cells).chain([foot]))
+                .for_each(|(row, cells)| row.extend(cells));
         }
         if rows[0].len() > 1 { rows } else { Vec::new() }
     }
@@ -75,24 +78,45 @@ impl Stages {
     pub(super) fn verdict(&self, requests: f64, mean_us: f64) -> Option<String> {
         let samples: f64 = RequestKind::NAMES.map(|kind| self.samples(kind)).iter().sum();
         if samples < SAMPLES_MIN {
-            return (samples > 0.0).then(|| "Too few samples to say where the time goes: lower stage_sampling.".to_owned());
+            return (samples > 0.0)
+                .then(|| "Too few samples to say where the time goes: lower stage_sampling.".to_owned());
         }
-        let mean_of = |stage| RequestKind::NAMES.map(|kind| self.of(kind, stage).seconds).iter().sum::<f64>() * 1e6 / samples;
+        let mean_of = |stage| {
+            RequestKind::NAMES.map(|kind| self.of(kind, stage).seconds).iter().sum::<f64>() * 1e6 / samples
+        };
         let means = Stage::NAMES.map(mean_of);
         let ([admission, log, quorum, store, code, reply], inside) = (means, means.iter().sum::<f64>());
         // A request waits for the store while the workers run the code of others.
         let (store, code) = if self.worker_share("code") > 0.5 { (0.0, store + code) } else { (store, code) };
         // Flow control holds writes back for the sake of the stage behind it.
         let behind = if log >= quorum { "the log" } else { "the quorum" };
-        let overload = format!("requests arrive faster than the cores or {behind} take them; send fewer, or add cores, disks or nodes");
+        let overload = format!(
+            "requests arrive faster than the cores or {behind} take them; send fewer, or add cores, disks or nodes"
+        );
         let parts = [
             (admission, "admission", overload),
             (log, "the log", "put it on a faster disk, or on one of its own (log.directories)".to_owned()),
-            (quorum, "the quorum", "check the network between the nodes, and the followers' disks and CPUs".to_owned()),
+            (
+                quorum,
+                "the quorum",
+                "check the network between the nodes, and the followers' disks and CPUs".to_owned(),
+            ),
             (store, "the store", self.store_advice(requests)),
-            (code, "your code", format!("speed up `{}`; `logdrive slow` lists the keys", self.slowest_call())),
-            (reply, "the reply", "ask for less at once, and check that the clients and the cores keep up".to_owned()),
-            (mean_us - inside, "the way to the nodes and back", "check the clients' network, idle CPU time at both ends, and retries".to_owned()),
+            (
+                code,
+                "your code",
+                format!("speed up `{}`; `logdrive slow` lists the keys", self.slowest_call()),
+            ),
+            (
+                reply,
+                "the reply",
+                "ask for less at once, and check that the clients and the cores keep up".to_owned(),
+            ),
+            (
+                mean_us - inside,
+                "the way to the nodes and back",
+                "check the clients' network, idle CPU time at both ends, and retries".to_owned(),
+            ),
         ];
         let (us, name, advice) = parts.into_iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
         Some(format!("Most time goes to {name} ({:.0} %): {advice}.", 100.0 * us / inside.max(mean_us)))
@@ -101,9 +125,12 @@ impl Stages {
     fn store_advice(&self, requests: f64) -> String {
         let file_reads = self.file_reads / requests.max(1.0);
         if self.worker_share("reading") <= 0.5 {
-            "its workers mostly write; give it more CPU time, or a disk of its own (store.directory)".to_owned()
+            "its workers mostly write; give it more CPU time, or a disk of its own (store.directory)"
+                .to_owned()
         } else if file_reads >= FILE_READS_MIN {
-            format!("its cache is too small, so a request reads its files {file_reads:.1} times; raise store.memory_bytes")
+            format!(
+                "its cache is too small, so a request reads its files {file_reads:.1} times; raise store.memory_bytes"
+            )
         } else {
             "its workers mostly read rows; read fewer, or spread them over more ranges and cores".to_owned()
         }

@@ -1,5 +1,6 @@
 //! Results in words: the verdict, the table of points and the page for the terminal.
 
+use super::stages::Stages;
 use super::written::Written;
 use super::{Figure, Point, Results, Run, SearchSummary, nodes, scaling};
 use crate::format::{bytes, count, micros, plural};
@@ -22,6 +23,7 @@ impl Results {
             [point] => point_verdict(point),
             points => sweep_verdict(points),
         };
+        self.verdict += &stage_verdict(&self.main_points()).unwrap_or_default();
         let repeated = self.points.iter().map(|point| point.runs.len());
         if repeated.chain(self.searches.iter().map(|search| search.rates.len())).all(|runs| runs < 2) {
             self.verdict += " A single run proves little: --repeat 5 shows the spread.";
@@ -118,6 +120,21 @@ impl Results {
             self.warn(format!("{} took place during the measurement", plural(elections as u64, "election")));
         }
     }
+}
+
+/// Of several points, the one with the highest throughput shows what limits it.
+fn stage_verdict(points: &[&Point]) -> Option<String> {
+    let point = points.iter().max_by_key(|point| point.median(Figure::Throughput) as u64)?;
+    let run = point.runs.get(point.typical())?;
+    // An operation may make several requests.
+    let requests = run.nodes.iter().filter_map(|node| node.requests_per_s).sum::<f64>().max(run.per_s);
+    let mean_us = run.service.as_ref().unwrap_or(&run.latency).us.mean * run.per_s / requests.max(1e-9);
+    let verdict = stages_of(run).verdict(requests * run.totals.seconds, mean_us)?;
+    Some(if points.len() > 1 { format!(" {}: {verdict}", point.name()) } else { format!(" {verdict}") })
+}
+
+fn stages_of(run: &Run) -> Stages {
+    Stages::sum(run.nodes.iter().filter_map(|node| node.stages.as_ref()))
 }
 
 fn search_verdict(search: &SearchSummary) -> String {
@@ -405,7 +422,7 @@ pub(super) fn tables(results: &Results) -> Vec<Vec<Vec<String>>> {
                 .runs
                 .get(point.typical())
                 .iter()
-                .flat_map(|run| [operations_table(run), nodes::table(&run.nodes)]),
+                .flat_map(|run| [operations_table(run), stages_of(run).table(), nodes::table(&run.nodes)]),
         ),
         points if results.benchmark == "run" => tables.extend([strain_table(points), cost_table(points)]),
         points if results.benchmark == "compare" => tables.push(cost_table(points)),

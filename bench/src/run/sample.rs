@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::results::NodeFigures;
+use crate::results::{NodeFigures, Stages};
 use crate::usage::Traffic;
 
 /// What a source cannot tell is `None` or empty.
@@ -18,6 +18,7 @@ pub(crate) struct NodeSample {
     pub(crate) leaders: Option<u64>,
     /// Proposals and reads that it took from clients.
     pub(crate) requests: u64,
+    pub(crate) stages: Option<Stages>,
     /// The clients' entries that it applied, unless it got some by snapshot or before a restart.
     pub(crate) applied: Option<u64>,
     pub(crate) elections: u64,
@@ -108,6 +109,7 @@ impl NodeSample {
         NodeFigures {
             name: self.name.clone(),
             leaders: self.leaders,
+            stages: self.stages.as_ref().and_then(|stages| stages.since(before.stages.as_ref()?)),
             requests_per_s: rate(|node| Some(node.requests as f64))
                 .filter(|_| self.requests > 0 || self.groups.is_some()),
             elections: self.elections.saturating_sub(before.elections),

@@ -88,6 +88,8 @@ fn sample(connection: &mut BlockingConnection, metrics: Option<SocketAddr>) -> R
         groups: Some(sum("groups")),
         leaders: Some(sum("leaders")),
         requests: sum("proposals") + sum("reads"),
+        // Nodes before 0.1.4 refuse this.
+        stages: connection.json(&["LOGDRIVE", "STAGES"]).ok().and_then(|it| serde_json::from_value(it).ok()),
         elections: sum("elections_won"),
         snapshots: sum("snapshots_written"),
         log_writes: Some(sum("log_writes") as f64),
