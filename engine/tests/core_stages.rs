@@ -79,7 +79,7 @@ fn few_requests_are_traced_but_a_rare_slow_one_is_kept_for_minutes() {
         cluster.read_at(1, 1, ReadPolicy::Linearizable);
         record(&mut cluster);
     }
-    cluster.partition(&[&[1], &[2, 3]]);
+    cluster.hold_between(1, &[2, 3]);
     cluster.read(1, 1, ReadPolicy::Linearizable);
     cluster.write_at(1, 1, b"lost");
     record(&mut cluster);

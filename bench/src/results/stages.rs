@@ -12,6 +12,8 @@ use crate::format::{count, micros};
 const SAMPLES_MIN: f64 = 10.0;
 /// With this many reads of files for each request, the cache is too small.
 const FILE_READS_MIN: f64 = 0.25;
+/// A node's scrub reads up to this often at its default rate, whatever the cache holds.
+const SCRUB_READS_PER_S: f64 = 100.0;
 
 /// A node's reply to `LOGDRIVE STAGES`, or its growth, or a sum of those.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -45,9 +47,10 @@ impl Times {
 }
 
 impl Stages {
-    /// The growth since `before`; `None` if the node has restarted.
-    pub(crate) fn since(&self, before: &Stages) -> Option<Stages> {
+    /// The growth in the `seconds` since `before`; `None` if the node has restarted.
+    pub(crate) fn since(&self, before: &Stages, seconds: f64) -> Option<Stages> {
         let mut grown = self.clone().plus(before, -1.0);
+        grown.file_reads = (grown.file_reads - SCRUB_READS_PER_S * seconds).max(0.0);
         grown.times.retain(|_, times| times.samples() != 0.0);
         grown.times.values().all(|times| times.samples() > 0.0 && times.seconds >= 0.0).then_some(grown)
     }
@@ -129,7 +132,7 @@ impl Stages {
                 .to_owned()
         } else if file_reads >= FILE_READS_MIN {
             format!(
-                "its cache is too small, so a request reads its files {file_reads:.1} times; raise store.memory_bytes"
+                "its cache is too small, so a request reads its files about {file_reads:.1} times; raise store.memory_bytes"
             )
         } else {
             "its workers mostly read rows; read fewer, or spread them over more ranges and cores".to_owned()

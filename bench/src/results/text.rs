@@ -417,13 +417,13 @@ pub(super) fn tables(results: &Results) -> Vec<Vec<Vec<String>>> {
     let mut tables = vec![results.table.clone(), points_table(&results.points)];
     tables.extend(scaling::find(&results.points).iter().map(scaling::Scaling::table));
     match &results.main_points()[..] {
-        [point] => tables.extend(
-            point
-                .runs
-                .get(point.typical())
-                .iter()
-                .flat_map(|run| [operations_table(run), stages_of(run).table(), nodes::table(&run.nodes)]),
-        ),
+        [point] => {
+            tables.extend(
+                point.runs.get(point.typical()).iter().flat_map(|run| {
+                    [operations_table(run), stages_of(run).table(), nodes::table(&run.nodes)]
+                }),
+            )
+        }
         points if results.benchmark == "run" => tables.extend([strain_table(points), cost_table(points)]),
         points if results.benchmark == "compare" => tables.push(cost_table(points)),
         _ => {}

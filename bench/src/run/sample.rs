@@ -109,7 +109,7 @@ impl NodeSample {
         NodeFigures {
             name: self.name.clone(),
             leaders: self.leaders,
-            stages: self.stages.as_ref().and_then(|stages| stages.since(before.stages.as_ref()?)),
+            stages: self.stages.as_ref().and_then(|stages| stages.since(before.stages.as_ref()?, seconds)),
             requests_per_s: rate(|node| Some(node.requests as f64))
                 .filter(|_| self.requests > 0 || self.groups.is_some()),
             elections: self.elections.saturating_sub(before.elections),
