@@ -53,6 +53,10 @@ enum Command {
     ///
     /// Exits with 5 if a node does not tell its settings, or could not reload its files.
     Settings(admin::settings::Args),
+    /// List the slowest requests of the last five minutes, and where their time went.
+    ///
+    /// Keys need the read right. Exits with 5 if a node does not answer.
+    Slow(admin::slow::Args),
     /// Inspect, create, split, move and remove groups, and change their leaders and members.
     #[command(subcommand)]
     Group(group::Command),
@@ -158,6 +162,7 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Doctor(args) => doctor::doctor(args),
         Command::Check(args) => doctor::check(args),
         Command::Settings(args) => admin::settings::run(args),
+        Command::Slow(args) => admin::slow::run(args),
         Command::Group(command) => group::run(command),
         Command::Node(command) => node::run(command),
         Command::Rebalance(args) => placement::rebalance::run(args),

@@ -16,6 +16,7 @@ pub(crate) mod placement;
 mod program;
 pub(crate) mod recover;
 pub(crate) mod settings;
+pub(crate) mod slow;
 pub(crate) mod status;
 mod survey;
 mod time;

@@ -5,4 +5,5 @@ mod links;
 mod machine;
 pub(crate) mod maintenance;
 mod snapshots;
+mod stages;
 pub(crate) mod tuning;
