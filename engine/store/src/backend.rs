@@ -62,13 +62,19 @@ impl Backend {
         }
     }
 
-    /// `live_bytes` estimates the size of all data, if it can.
+    /// `live_bytes` estimates the size of all data, if it can. With unlimited `free_bytes`, dropped spans go at once.
     pub(crate) fn reclaim(
         &self,
         free_bytes: u64,
         live_bytes: impl FnOnce(&BufferedTree) -> DiskResult<Option<u64>>,
     ) -> DiskResult<bool> {
         let Some(rows) = self.opened() else { return Ok(false) };
+        if rows.has_extents
+            && free_bytes == u64::MAX
+            && rows.flush().and_then(|()| rows.tree().finish_drops())?
+        {
+            return Ok(true);
+        }
         let (mut state, little) = (lock(&self.reclaiming), self.options.buffer_bytes() as u64);
         let bytes = rows.tree().bytes();
         if std::mem::replace(&mut state.tree_bytes, bytes).abs_diff(bytes) > little

@@ -1,6 +1,7 @@
 //! What the store reads from a row's key: its kind and its group.
 
 use logdrive_rows::layout;
+pub(crate) use logdrive_rows::layout::Span;
 use logdrive_shard::GroupId;
 
 // The first byte of each kind of row.
@@ -11,6 +12,8 @@ pub(crate) const LOST: u8 = 4;
 /// Only in an ordered store. These rows have a space in place of a group, and the group's one row of `DATA` says which are its own.
 pub(crate) const SPACES: u8 = layout::SPACES;
 const _: () = assert!(layout::SUMMARIES == SUMMARIES && layout::EXTENTS == DATA && SPACES > LOST);
+/// The tag, the space and the lane in front of an ordered row's key.
+pub(crate) const LANE_PREFIX_BYTES: usize = 10;
 /// The tag and the core in front of the group in a record's key.
 pub(crate) const RECORD_PREFIX_BYTES: usize = 3;
 

@@ -4,7 +4,7 @@
 //!
 //! | free space | what happens |
 //! |---|---|
-//! | near the reserve | compactions run one at a time, and only if they fit; dead rows are reclaimed |
+//! | near the reserve | compactions run one step at a time, and only if they fit; dead rows are reclaimed |
 //! | below the reserve | the store reports a shortage, and leaders refuse entries that may add data |
 //! | below the floor | the store applies no such entry either, and other writes slow down so that reclaiming keeps up with deletes |
 //! | well below the floor | no further memtable is begun, so that there is always room to reclaim |
@@ -25,15 +25,15 @@ const UNIT_BYTES_MIN: u64 = 256 << 10;
 
 // The following sizes are in units.
 const RESERVE: u64 = 32;
-/// The part of the reserve that a compaction may use. One table and those that it overlaps in the next level take about 12.
+/// The part of the reserve that a compaction may use. One table of each of its layers and two new ones take about 12.
 const COMPACTION: u64 = 20;
 const FLOOR: u64 = 6;
 /// What a compaction leaves free for the journal and for flushes.
 const FLUSHES: u64 = 3;
 /// A shortage ends this far above the reserve, and reclaiming goes on until twice as far.
 const MARGIN: u64 = 2;
-/// The largest compaction that the leveled strategy chooses.
-const COMPACTION_MAX: u64 = 128;
+/// More than all running compactions take.
+const COMPACTIONS_MAX: u64 = 128;
 
 /// The free space of the store's file system.
 pub(crate) struct Space {
@@ -44,6 +44,8 @@ pub(crate) struct Space {
     /// The floor for loading a snapshot, which may use the room for snapshots: its file goes afterwards.
     load_floor_bytes: u64,
     free_bytes: AtomicU64,
+    /// What compactions hold between their steps, and will give back.
+    held_bytes: AtomicU64,
     is_short: AtomicBool,
     loan: Mutex<Option<Loan>>,
 }
@@ -86,6 +88,7 @@ impl Space {
             floor_bytes,
             load_floor_bytes: floor_bytes.min(with_shared(FLOOR, 2)),
             free_bytes: AtomicU64::new(u64::MAX),
+            held_bytes: AtomicU64::new(0),
             is_short: AtomicBool::new(false),
             loan: Mutex::default(),
         }
@@ -108,6 +111,7 @@ impl Space {
             loan.map_or(free, |loan| free.saturating_add(loan.bytes).min(loan.free_without.max(free)));
         // The work may still write all of its loan.
         let worst = lasting.saturating_sub(loan.map_or(0, |loan| loan.bytes));
+        let lasting = lasting.saturating_add(self.held_bytes.load(Relaxed));
         let was_short = self.is_short();
         let is_short = lasting < self.above_reserve(if was_short { MARGIN } else { 0 })
             || worst < self.floor_bytes + (self.reserve_bytes - self.floor_bytes) / 8;
@@ -138,6 +142,11 @@ impl Space {
         Lent(self)
     }
 
+    /// Keeps the copies of unfinished compactions from counting as a shortage.
+    pub(crate) fn hold(&self, bytes: u64) {
+        self.held_bytes.store(bytes, Relaxed);
+    }
+
     pub(crate) fn is_short(&self) -> bool {
         self.is_short.load(Relaxed)
     }
@@ -166,10 +175,10 @@ impl Space {
         self.free_bytes.load(Relaxed) < self.above_reserve(2 * MARGIN).max(COMPACTION * self.unit_bytes)
     }
 
-    /// Whether `count` compactions of a tree of `tree_bytes` fit above the reserve, whichever tables they choose.
-    pub(crate) fn is_roomy(&self, tree_bytes: u64, count: u64) -> bool {
-        let needed = tree_bytes.min(count * COMPACTION_MAX * self.unit_bytes);
-        self.free_bytes.load(Relaxed) >= self.above_reserve(RESERVE).saturating_add(2 * needed)
+    /// Whether all compactions of a tree of `tree_bytes` fit above the reserve, and so do the dead rows that it gathers between them.
+    pub(crate) fn is_roomy(&self, tree_bytes: u64) -> bool {
+        let needed = tree_bytes.min(COMPACTIONS_MAX * self.unit_bytes) + tree_bytes / 2;
+        self.free_bytes.load(Relaxed) >= self.above_reserve(RESERVE).saturating_add(needed)
     }
 
     /// The most that one step of background work may write. Half of the space above the reserve is left to the data that arrives meanwhile.
@@ -228,7 +237,11 @@ mod tests {
         let lent = space.lend(20 * MIB);
         space.set_free(13 * MIB);
         assert!(!space.is_short());
+        space.hold(20 * MIB);
         drop(lent);
+        space.set_free(13 * MIB);
+        assert!(!space.is_short(), "between two steps");
+        space.hold(0);
         for (free, is_short) in [(31, true), (33, true), (34, false)] {
             space.set_free(free * MIB);
             assert_eq!(space.is_short(), is_short, "{free} MiB");

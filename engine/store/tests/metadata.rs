@@ -200,15 +200,26 @@ fn table_from_before_its_rewrite_is_refused() {
     let (older, table) = (image(&options.dir), files(&options.dir.join(TABLES)).remove(0));
     options.reserve_bytes = Some(1 << 60);
     let tree = Tree::open(&options).unwrap();
-    wait_for("a rewrite", || (Some(fs::read(&table).unwrap()) != older[&table]).then_some(()));
+    wait_for("a rewrite", || (!table.exists()).then_some(()));
     drop(tree);
-    let newer = image(&options.dir);
-    restore(&older, &table);
+    let (newer, content) = (image(&options.dir), older[&table].clone().unwrap());
+    let table =
+        files(&options.dir.join(TABLES)).into_iter().max_by_key(|it| it.metadata().unwrap().len()).unwrap();
+    fs::write(&table, content).unwrap();
     assert_eq!(outcome(&options, &[&table], "older"), None);
     // A build that knows no inventory leaves this behind.
     restore(&newer, &table);
     restore(&older, &options.dir.join("tree/inventory"));
     Tree::open(&options).unwrap();
+}
+
+#[test]
+fn older_table_with_the_same_id_is_refused() {
+    let [(_older_dir, older), (_dir, options)] = [scratch(), scratch()];
+    [&older, &options].into_iter().for_each(with_keys);
+    let table = files(&options.dir.join(TABLES)).remove(0);
+    fs::copy(older.dir.join(table.strip_prefix(&options.dir).unwrap()), &table).unwrap();
+    assert_eq!(outcome(&options, &[&table], "older"), None);
 }
 
 #[test]

@@ -3,24 +3,18 @@
 //! A flush or compaction that fails has changed nothing. It is repeated later, into new files.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, PullDown};
-use lsm_tree::{AbstractTree, InternalValue, SeqNo, Table, TableId, ValueType};
-
-use super::pacing::tables_to_compact;
-use super::{DATABASE, Shared, Tree, journal};
+use super::compaction::{Progress, RUNNING_MAX};
+use super::{Shared, Tree, now};
 use crate::StoreError;
-use crate::error::failed;
 use crate::lock::lock;
 use crate::options::processors;
-use crate::runs::Merged;
 
-/// Half of the processors compact, within these bounds. Two compactions rarely find work in the same levels.
+/// Half of the processors compact, and at least this many threads.
 const COMPACTION_THREADS_MIN: usize = 2;
-const COMPACTION_THREADS_MAX: usize = 6;
+const TIDY_INTERVAL: Duration = Duration::from_secs(1);
 /// How soon work is tried again after it has failed or found no room.
 const RETRY: Duration = Duration::from_millis(500);
 const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,8 +22,8 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
 const FUTILE_PAUSE_FACTOR: u32 = 3;
 
 /// What the threads share.
+#[derive(Default)]
 pub(super) struct Background {
-    pub(super) compaction_threads: usize,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -38,12 +32,9 @@ pub(super) struct Background {
 struct State {
     /// Counts the changes of the tree that may make work.
     changes: u64,
-    compactions: isize,
     /// Why the last flush failed.
     flush_failure: Option<StoreError>,
     compaction_has_failed: bool,
-    /// Work that failed may have left files of tables from this id on.
-    leftovers_from: Option<TableId>,
     is_closed: bool,
 }
 
@@ -54,11 +45,6 @@ enum Next {
 }
 
 impl Background {
-    pub(super) fn new() -> Background {
-        let compaction_threads = (processors() / 2).clamp(COMPACTION_THREADS_MIN, COMPACTION_THREADS_MAX);
-        Background { compaction_threads, state: Mutex::default(), changed: Condvar::new() }
-    }
-
     pub(super) fn notify(&self) {
         lock(&self.state).changes += 1;
         self.changed.notify_all();
@@ -72,9 +58,11 @@ impl Background {
         lock(&self.state).is_closed
     }
 
-    fn note_leftovers(&self, from: TableId) {
-        let known = &mut lock(&self.state).leftovers_from;
-        *known = Some(known.map_or(from, |known| known.min(from)));
+    pub(super) fn note_flush(&self, flushed: &Result<(), StoreError>) {
+        let before = std::mem::replace(&mut lock(&self.state).flush_failure, flushed.clone().err());
+        if let (Err(error), None) = (flushed, before) {
+            tracing::error!(%error, "a flush failed; will keep retrying");
+        }
     }
 
     /// Repeats `step` until the tree is closed.
@@ -104,11 +92,12 @@ impl Tree {
     pub(super) fn spawn_threads(&mut self) -> std::io::Result<()> {
         self.spawn("store-flush", Shared::flush_step)?;
         self.spawn("store-space", Shared::space_step)?;
-        (0..self.shared.background.compaction_threads)
+        self.spawn("store-tidy", Shared::tidy_step)?;
+        (0..(processors() / 2).clamp(COMPACTION_THREADS_MIN, RUNNING_MAX))
             .try_for_each(|_| self.spawn("store-compact", Shared::compaction_step))
     }
 
-    fn spawn(&mut self, name: &str, step: fn(&Shared) -> Next) -> std::io::Result<()> {
+    fn spawn(&mut self, name: &str, step: fn(&Arc<Shared>) -> Next) -> std::io::Result<()> {
         let shared = Arc::clone(&self.shared);
         let builder = std::thread::Builder::new().name(name.to_owned());
         self.threads.push(builder.spawn(move || shared.background.run(|| step(&shared)))?);
@@ -124,202 +113,56 @@ impl Drop for Tree {
             // They catch their panics.
             let _ = thread.join();
         }
+        self.shared.expire_all_views();
         self.shared.save_inventory();
     }
 }
 
 impl Shared {
-    /// Writes the sealed memtables to a table, and deletes their journals.
-    pub(super) fn flush(&self) -> Result<(), StoreError> {
-        let _flushing = lock(&self.flushing);
-        let (lsm, active) = (self.lsm().clone(), self.active_journal.load(Ordering::Acquire));
-        let first = lsm.next_table_id();
-        let flushed = contain(|| {
-            self.check_home()?;
-            self.check_room_for_run()?;
-            // The rows that fjall has replayed are the oldest.
-            if lsm.flush(&lsm.get_flush_lock(), SeqNo::MAX)?.is_some() {
-                self.on_tables_changed(&lsm);
-            }
-            self.flush_sealed(&lsm)?;
-            Ok(journal::delete_before(&self.dir.join(DATABASE), active)?)
-        });
-        let flushed = flushed.map_err(failed("write to", &self.dir));
-        let before =
-            std::mem::replace(&mut lock(&self.background.state).flush_failure, flushed.clone().err());
-        if let Err(error) = &flushed {
-            self.background.note_leftovers(first);
-            if before.is_none() {
-                tracing::error!(%error, "a flush failed; will keep retrying");
-            }
-        }
+    fn flush_step(self: &Arc<Shared>) -> Next {
+        if self.flush().is_ok() { Next::AfterChange } else { Next::After(RETRY) }
+    }
+
+    fn space_step(self: &Arc<Shared>) -> Next {
+        self.expire_views(now());
         self.space.measure();
-        flushed
-    }
-
-    /// All rows get the last sequence number: only its order among the tables matters.
-    fn flush_sealed(&self, lsm: &lsm_tree::Tree) -> lsm_tree::Result<()> {
-        let Some((seqno, runs)) = self.memtables.sealed() else { return Ok(()) };
-        let mut rows = Merged::new(&runs, &[]);
-        let stream = std::iter::from_fn(|| {
-            let row = match rows.peek()? {
-                (key, Some(value)) => InternalValue::from_components(key, value, seqno, ValueType::Value),
-                (key, None) => InternalValue::new_tombstone(key, seqno),
-            };
-            rows.advance();
-            Some(Ok(row))
-        });
-        if let Some((tables, _)) = lsm.flush_to_tables(stream)? {
-            lsm.register_tables(&tables, None, None, &[], SeqNo::MAX)?;
-        }
-        self.on_tables_changed(lsm);
-        self.memtables.on_flushed(seqno);
-        Ok(())
-    }
-
-    fn on_tables_changed(&self, lsm: &lsm_tree::Tree) {
-        self.publish_tables(lsm);
-        self.written.add_new_tables(lsm);
-        self.update_pace(0);
-        self.background.notify();
-    }
-
-    /// Call it when the tables have changed, and with the number of compactions that have begun or ended.
-    fn update_pace(&self, begun: isize) {
-        let mut state = lock(&self.background.state);
-        state.compactions += begun;
-        let runs = if state.compactions > 0 { self.tables().first_level_runs } else { 0 };
-        self.pacer.set_backlog(runs, self.is_roomy());
-    }
-
-    /// Deletes the files of work that failed. The caller holds no lock.
-    pub(super) fn delete_leftovers(&self) {
-        let _alone = (self.compacting.write(), lock(&self.flushing));
-        let Some(first) = lock(&self.background.state).leftovers_from.take() else { return };
-        let lsm = self.lsm();
-        let (version, dir) = (lsm.current_version(), &lsm.tree_config().path);
-        // If only the very last sync has failed, the disk may refer to the new tables. The next version or start settles that.
-        if self.check_home().is_err()
-            || !std::fs::read(dir.join("current"))
-                .is_ok_and(|bytes| bytes.starts_with(&version.id().to_le_bytes()))
-        {
-            return self.background.note_leftovers(first);
-        }
-        for id in
-            (first..lsm.next_table_id()).filter(|id| version.iter_tables().all(|table| table.id() != *id))
-        {
-            // Not every id has a file, and a start deletes what remains.
-            let _ = std::fs::remove_file(dir.join("tables").join(id.to_string()));
-        }
-        self.space.measure();
-    }
-
-    fn flush_step(&self) -> Next {
-        if self.flush().is_ok() {
-            return Next::AfterChange;
-        }
-        self.delete_leftovers();
-        Next::After(RETRY)
-    }
-
-    #[allow(clippy::disallowed_methods, reason = "background work paces itself by the clock")]
-    fn space_step(&self) -> Next {
-        self.space.measure();
-        let began = Instant::now();
+        let began = now();
         match self.space.is_pressed() && self.reclaim_under_pressure() {
             true => Next::After(Duration::ZERO),
             false => Next::After(MEASURE_INTERVAL.max(began.elapsed() * FUTILE_PAUSE_FACTOR)),
         }
     }
 
-    fn compaction_step(&self) -> Next {
-        let is_roomy = self.is_roomy();
-        let tables = tables_to_compact(is_roomy);
-        let strategy =
-            Leveled::default().with_table_target_size(self.space.unit_bytes).with_l0_threshold(tables);
-        let has_failed = lock(&self.background.state).compaction_has_failed;
-        let compacted = if is_roomy && !has_failed {
-            let _shared = self.compacting.read();
-            self.compact(strategy)
-        } else {
-            // Nothing else is being compacted, so the strategy's choice is known beforehand.
-            let _alone = self.compacting.write();
-            let inputs = self.next_inputs(&strategy);
-            if self.can_compact(&inputs) {
-                self.compact_known(&inputs, strategy)
-            } else {
-                // The result takes the place of the newest run, so no flush may add one meanwhile.
-                let _flushing = lock(&self.flushing);
-                let Some(tables) = self.long_first_level().filter(|tables| self.can_compact(tables)) else {
-                    return Next::After(RETRY);
-                };
-                self.compact_known(&tables, PullDown(0, 0))
+    fn tidy_step(self: &Arc<Shared>) -> Next {
+        if let Err(error) = self.drop_spans(self.space.is_pressed()).and(self.purge(now())) {
+            tracing::debug!(%error, "cannot remove dead rows now");
+        }
+        Next::After(TIDY_INTERVAL)
+    }
+
+    fn compaction_step(self: &Arc<Shared>) -> Next {
+        match self.compact() {
+            Ok(Progress::Stepped) => {
+                lock(&self.background.state).compaction_has_failed = false;
+                Next::After(Duration::ZERO)
             }
-        };
-        let state = &self.background.state;
-        let had_failed = std::mem::replace(&mut lock(state).compaction_has_failed, compacted.is_err());
-        let Err(error) = compacted else { return Next::AfterChange };
-        if !had_failed {
-            tracing::error!(%error, "a compaction failed; will keep retrying");
+            Ok(Progress::Idle) => Next::AfterChange,
+            Ok(Progress::Hindered) => Next::After(RETRY),
+            Err(error) => {
+                if !std::mem::replace(&mut lock(&self.background.state).compaction_has_failed, true) {
+                    tracing::error!(%error, "a compaction failed; will keep retrying");
+                }
+                Next::After(RETRY)
+            }
         }
-        self.delete_leftovers();
-        Next::After(RETRY)
     }
-
-    /// Whether these tables can be read, and a copy of them fits.
-    fn can_compact(&self, tables: &[Table]) -> bool {
-        bytes_of(tables) <= self.space.step_bytes_max()
-            && !tables.iter().any(|table| self.is_unreadable(table))
-    }
-
-    fn compact_known(
-        &self,
-        inputs: &[Table],
-        strategy: impl CompactionStrategy + 'static,
-    ) -> Result<(), StoreError> {
-        let _lent = self.space.lend(bytes_of(inputs));
-        self.compact(strategy).inspect_err(|_| self.suspect(inputs.iter()))
-    }
-
-    /// The tables that the next compaction would rewrite.
-    fn next_inputs(&self, strategy: &Leveled) -> Vec<Table> {
-        let lsm = self.lsm();
-        let version = lsm.current_version();
-        // The type of the last argument has no public name.
-        #[allow(clippy::default_trait_access)]
-        let choice = strategy.choose(&version, lsm.tree_config(), &Default::default());
-        let Choice::Merge(input) = choice else { return Vec::new() };
-        version.iter_tables().filter(|table| input.table_ids.contains(&table.id())).cloned().collect()
-    }
-
-    /// Runs one compaction, if one is due. `compacting` must be locked.
-    fn compact(&self, strategy: impl CompactionStrategy + 'static) -> Result<(), StoreError> {
-        let lsm = self.lsm().clone();
-        let (first, version) = (lsm.next_table_id(), lsm.current_version().id());
-        self.update_pace(1);
-        let compacted = contain(|| {
-            self.mend_tables()?;
-            self.written.add_new_tables(&lsm);
-            Ok(lsm.compact(Arc::new(strategy), SeqNo::MAX)?)
-        });
-        if lsm.current_version().id() != version {
-            self.on_tables_changed(&lsm);
-        }
-        self.update_pace(-1);
-        compacted.map_err(failed("compact", &self.dir)).inspect_err(|_| self.background.note_leftovers(first))
-    }
-}
-
-fn bytes_of(tables: &[Table]) -> u64 {
-    tables.iter().map(|table| table.metadata.file_size).sum()
-}
-
-fn contain(work: impl FnOnce() -> fjall::Result<()>) -> fjall::Result<()> {
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or(Err(fjall::Error::Poisoned))
 }
 
 #[cfg(test)]
 mod tests {
+    use logdrive_testkit_base::wait::wait_for;
+
+    use crate::lock::lock;
     use crate::{Options, Tree};
 
     #[test]
@@ -328,16 +171,18 @@ mod tests {
         let options =
             Options { memory_bytes: 0, reserve_bytes: Some(0), ..Options::new(dir.path().join("store")) };
         let (tree, value) = (Tree::open(&options).unwrap(), vec![7; 500_000]);
-        let _compacting = tree.shared.compacting.write();
-        tree.shared.update_pace(1);
+        let compacting = tree.shared.alone();
         assert_eq!(tree.shared.pacer.nanos_per_byte(), 0);
-        for key in 0..22 {
+        for key in 0..28 {
+            if key == 11 {
+                wait_for("a compaction", || lock(&tree.shared.compactions).first().map(|_| ()));
+            }
             tree.write(&[(&[1, key], Some(&value))]).and_then(|()| tree.sync()).unwrap();
             tree.shared.flush().unwrap();
         }
-        assert!(tree.shared.tables().first_level_runs > 20 && tree.shared.pacer.nanos_per_byte() > 0);
+        assert!(tree.shared.tables().layers.len() > 20 && tree.shared.pacer.nanos_per_byte() > 0);
         assert!(tree.written_bytes() > 40 * 500_000, "each row is in a journal and in a table");
-        tree.shared.update_pace(-1);
-        assert_eq!(tree.shared.pacer.nanos_per_byte(), 0);
+        drop(compacting);
+        wait_for("the end of the backlog", || (tree.shared.pacer.nanos_per_byte() == 0).then_some(()));
     }
 }

@@ -7,15 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
-use std::ops::Bound;
 use std::time::{Duration, Instant};
 
-use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
-use lsm_tree::{AbstractTree, InternalValue, KeyRange, SeqNo, Table, TableId};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::journal::LINK_KEY;
-use super::rewrite::Successors;
+use super::list::TableId;
+use super::lsm::{Entries, Entry, Table, hash_of};
+use super::rewrite::Rewritten;
 use super::{DAMAGED, Shared, Tree, files};
 use crate::StoreError;
 use crate::error::{READ, failed};
@@ -73,7 +72,7 @@ impl Tree {
             let now = Instant::now();
             let since = scrub.called_at.replace(now).map_or(CATCH_UP_MAX / 2, |then| now - then);
             if scrub.tables.is_empty() && scrub.began_at.is_none_or(|then| now - then >= PASS_MIN) {
-                scrub.tables = shared.lsm().current_version().iter_tables().map(Table::id).collect();
+                scrub.tables = shared.tables().iter().map(Table::id).collect();
                 scrub.began_at = Some(now);
                 if bytes_per_s > 0 {
                     shared.scrub_journal();
@@ -97,22 +96,21 @@ impl Tree {
     pub(crate) fn keys_beside_holes(&self, tag: u8) -> Result<Vec<Vec<u8>>, StoreError> {
         let shared = &*self.shared;
         shared.flush_all(&mut lock(&shared.journal))?;
-        let (version, mut newest) = (shared.lsm().current_version(), BTreeMap::<_, (SeqNo, bool)>::new());
-        for table in version.iter_tables() {
-            let rows = || table.range(lsm_tree::Slice::from([tag])..[tag + 1].into());
+        let mut newest = BTreeMap::new();
+        for table in shared.tables().overlapping(&(vec![tag]..vec![tag + 1])) {
+            let rows = || table.range(&[tag], Some(&[tag + 1]));
             let ends: [&mut dyn Iterator<Item = _>; 2] = [&mut rows(), &mut rows().rev()];
             for rows in ends {
                 for row in rows {
-                    let row: InternalValue = match row.map_err(failed(READ, &shared.dir)) {
+                    let row: Entry = match row.map_err(failed(READ, &shared.dir)) {
                         Err(error) if error.is_damage() || shared.is_unreadable(table) => break,
                         row => row?,
                     };
-                    let known = newest.entry(row.key.user_key.to_vec()).or_default();
-                    *known = (row.key.seqno, row.is_tombstone()).max(*known);
+                    newest.entry(row.key().to_vec()).or_insert(row.value().is_none());
                 }
             }
         }
-        Ok(newest.into_iter().filter(|(_, (_, is_deleted))| !is_deleted).map(|(key, _)| key).collect())
+        Ok(newest.into_iter().filter(|(_, is_deleted)| !is_deleted).map(|(key, _)| key).collect())
     }
 
     /// How many damaged files were found since the tree was opened.
@@ -127,7 +125,7 @@ impl Tree {
     /// Replaces the damaged tables that have no hole, or a hole that `may_go`, by their readable rows. Before one with a hole goes,
     /// `give_up` must record the loss durably. It returns whether the old file is to be kept.
     ///
-    /// The tree cannot be opened anew while a table lacks its file or footer, so all those go together. If one of them may not, nothing
+    /// The store cannot start while a table lacks its file or footer, so all those go together. If one of them may not, nothing
     /// goes unless a group `is_replaced`.
     pub(crate) fn drop_holes(
         &self,
@@ -145,7 +143,7 @@ impl Tree {
             let Some((first, _)) = due() else { break };
             let mut going = lock(&shared.findings).damaged.clone();
             let is_obstacle = |table: Table| {
-                let opened = files::open_table(&table.path, false).map_err(files::at(&table.path));
+                let opened = Table::open_apart(table.path(), false).map_err(files::at(table.path()));
                 opened.is_err_and(|error| !files::is_transient(&error))
             };
             going.retain(|id, _| *id == first || shared.table(*id).is_some_and(is_obstacle));
@@ -176,14 +174,12 @@ impl Shared {
     #[cold]
     pub(super) fn read_failed(&self, error: lsm_tree::Error, first: &[u8], last: &[u8]) -> StoreError {
         let error = failed(READ, &self.dir)(error);
-        let keys = KeyRange::new((first.into(), last.into()));
-        let version = self.lsm().current_version();
-        let runs = version.iter_levels().flat_map(|level| level.iter());
-        // An iterator reads the tables of a run one after the other.
-        let tables: Vec<_> = runs.flat_map(|run| run.get_overlapping(&keys).iter().take(2)).collect();
+        let (all, keys) = (self.tables(), first.to_vec()..[last, &[0]].concat());
+        // An iterator reads the tables of a layer one after the other.
+        let tables = all.layers.iter().flat_map(|layer| layer.overlapping(&keys).iter().take(2));
         let explains = |hole: &Hole| hole.first[..] <= *last && *first <= hole.last[..];
         if error.is_damage() && !lock(&self.findings).damaged.values().flatten().any(explains) {
-            self.suspect(tables.into_iter());
+            self.suspect(tables);
         }
         error
     }
@@ -199,11 +195,16 @@ impl Shared {
         findings.suspects.insert(table.id());
     }
 
+    /// Call it when a table has left the list.
+    pub(super) fn forget_damage(&self, table: &Table) {
+        lock(&self.findings).damaged.remove(&table.id());
+    }
+
     pub(super) fn note_missing(&self, table: &Table) {
-        let (keys, findings) = (&table.metadata.key_range, &mut *lock(&self.findings));
-        let hole = Hole { first: keys.min().to_vec(), last: keys.max().to_vec() };
+        let findings = &mut *lock(&self.findings);
+        let hole = Hole { first: table.first().to_vec(), last: table.last().to_vec() };
         if findings.damaged.insert(table.id(), Some(hole)).is_none() {
-            tracing::error!(file = %table.path.display(), "a table of the store was deleted or replaced; its groups need a refill");
+            tracing::error!(file = %table.path().display(), "a table of the store was deleted or replaced; its groups need a refill");
             findings.count += 1;
         }
     }
@@ -219,12 +220,14 @@ impl Shared {
 
     /// Compares the next `bytes` of the files with their checksums.
     fn verify(&self, scrub: &mut Scrub, mut bytes: u64) {
+        // The descriptor would keep the space of a table that has left.
+        scrub.reading.take_if(|(id, ..)| self.table(*id).is_none());
         let mut piece = Vec::new();
         while bytes > 0 {
             let Some((id, file, checksum)) = &mut scrub.reading else {
                 let Some(id) = scrub.tables.pop() else { return };
                 let Some(table) = self.table(id).filter(|table| !self.is_unreadable(table)) else { continue };
-                match File::open(&*table.path) {
+                match File::open(table.path()) {
                     Ok(file) => scrub.reading = Some((id, file, Box::new(Xxh3Default::new()))),
                     Err(_) => self.suspect([&table].into_iter()),
                 }
@@ -237,9 +240,8 @@ impl Shared {
                 bytes = bytes.saturating_sub(len as u64);
                 continue;
             }
-            // The checksum of a rewritten table is that of its first file, so a mismatch proves nothing yet.
-            let differs =
-                |table: &Table| read.is_err() || table.checksum().into_u128() != checksum.digest128();
+            // A table that a released build has rewritten has the checksum of its first file, so a mismatch proves nothing yet.
+            let differs = |table: &Table| read.is_err() || table.checksum() != checksum.digest128();
             self.suspect(self.table(*id).iter().filter(|table| differs(table)));
             scrub.reading = None;
         }
@@ -260,11 +262,14 @@ impl Shared {
             // The file under its name may be none of the store's.
             self.check_home().map_err(failed("repair", &self.dir))?;
             let Err(error) = read_all(&table).map_err(failed(READ, &self.dir)) else { continue };
+            if self.table(id).is_none() {
+                continue;
+            }
             if !error.is_damage() {
                 return Err(error);
             }
             let hole = find_hole(&table);
-            tracing::error!(file = %table.path.display(), %error, has_lost_rows = hole.is_some(), "a table of the store is damaged; check the disk");
+            tracing::error!(file = %table.path().display(), %error, has_lost_rows = hole.is_some(), "a table of the store is damaged; check the disk");
             let findings = &mut *lock(&self.findings);
             findings.count += u64::from(findings.damaged.insert(id, hole).is_none());
         }
@@ -276,12 +281,13 @@ impl Shared {
         damaged: &BTreeMap<TableId, Option<Hole>>,
         give_up: impl Fn(&Hole) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
-        let mut rewritten = Vec::new();
+        let mut rewritten = Rewritten::new();
         for (table, hole) in damaged.iter().filter_map(|(id, hole)| Some((self.table(*id)?, hole.as_ref()))) {
-            rewritten.push(self.rewrite(&table, readable_rows(&table, hole)).inspect_err(|_| {
+            let readable = self.rewrite(&table, readable_rows(&table, hole), None).inspect_err(|_| {
                 // The cache may have hidden a part of the damage.
                 lock(&self.findings).damaged.insert(table.id(), find_hole(&table));
-            })?);
+            })?;
+            rewritten.insert(table.id(), readable);
             if let Some(hole) = hole {
                 if give_up(hole)? {
                     self.keep(&table).map_err(failed("write to", &self.dir))?;
@@ -293,16 +299,20 @@ impl Shared {
                 }
             }
         }
-        match rewritten.is_empty() || self.replace(&rewritten, Successors::Anywhere)? {
-            true => Ok(()),
-            false => Err(failed("repair", &self.dir)(io::Error::other("a snapshot is being read from it"))),
+        if rewritten.is_empty() {
+            return Ok(());
         }
+        let _alone = self.alone();
+        self.flush_all(&mut lock(&self.journal))?;
+        // A compaction relies on the copies that it has made.
+        self.abandon_compactions();
+        self.replace(rewritten)
     }
 
     pub(super) fn keep(&self, table: &Table) -> io::Result<()> {
         let dir = self.dir.join(DAMAGED);
         std::fs::create_dir_all(&dir)?;
-        match std::fs::hard_link(&*table.path, dir.join(format!("{}.table", table.id()))) {
+        match std::fs::hard_link(table.path(), dir.join(format!("{}.table", table.id()))) {
             Err(error) if !matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {
                 Err(error)
             }
@@ -313,46 +323,38 @@ impl Shared {
 
 /// Reads every block of a table from its file.
 fn read_all(table: &Table) -> lsm_tree::Result<()> {
-    let copy = files::open_table(&table.path, true)?;
-    files::check_unused_fields(&table.path)?;
-    copy.iter().try_for_each(|row| {
-        let key = row?.key.user_key;
-        copy.get(&key, SeqNo::MAX, Bloom::get_hash(&key)).map(drop)
-    })
+    let copy = Table::open_apart(table.path(), true)?;
+    files::check_unused_fields(table.path())?;
+    copy.range(&[], None)
+        .try_for_each(|row| row.and_then(|row| copy.get(row.key(), hash_of(row.key()))).map(drop))
 }
 
 /// Reads a table from both ends, up to the first error. The hole includes the last keys that were read, since a key may have rows in
 /// two blocks.
 fn find_hole(table: &Table) -> Option<Hole> {
     fn last_before_error(
-        rows: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
+        rows: impl Iterator<Item = lsm_tree::Result<Entry>>,
         start: &[u8],
     ) -> Option<Vec<u8>> {
-        let mut last = lsm_tree::Slice::from(start);
+        let mut last = start.to_vec();
         for row in rows {
-            let Ok(row) = row else { return Some(last.to_vec()) };
-            last = row.key.user_key;
+            let Ok(row) = row else { return Some(last) };
+            row.key().clone_into(&mut last);
         }
         None
     }
-    let keys = &table.metadata.key_range;
-    let first = last_before_error(table.iter(), keys.min())?;
-    let last = last_before_error(table.iter().rev(), keys.max()).unwrap_or_else(|| keys.max().to_vec());
+    let first = last_before_error(table.range(&[], None), table.first())?;
+    let last = last_before_error(table.range(&[], None).rev(), table.last())
+        .unwrap_or_else(|| table.last().to_vec());
     Some(Hole { last: last.max(first.clone()), first })
 }
 
-fn readable_rows<'a>(
-    table: &'a Table,
-    hole: Option<&'a Hole>,
-) -> Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>> + 'a> {
-    let Some(Hole { first, last }) = hole else { return Box::new(table.iter()) };
-    let keys = &table.metadata.key_range;
+fn readable_rows(table: &Table, hole: Option<&Hole>) -> Entries {
+    let Some(Hole { first, last }) = hole.cloned() else { return Box::new(table.range(&[], None)) };
     // Both stop at the hole's edge, and never read the block beyond it.
-    let before = (**keys.min() < first[..]).then(|| {
-        table.iter().take_while(|row| !row.as_ref().is_ok_and(|row| *row.key.user_key >= first[..]))
+    let before = (*table.first() < *first).then(|| {
+        table.range(&[], None).take_while(move |row| !row.as_ref().is_ok_and(|row| *row.key() >= *first))
     });
-    let behind = [&last[..], &[0]].concat();
-    let after = (**keys.max() > last[..])
-        .then(|| table.range((Bound::Included(behind.into()), Bound::<lsm_tree::Slice>::Unbounded)));
+    let after = (*table.last() > *last).then(|| table.range(&[&last[..], &[0]].concat(), None));
     Box::new(before.into_iter().flatten().chain(after.into_iter().flatten()))
 }

@@ -6,10 +6,8 @@ use std::fmt::Display;
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
-use lsm_tree::{Cache, Checksum, Table, TableId};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -24,62 +22,9 @@ const TABLE_VERSION: u8 = 3;
 const TRAILER_BYTES: usize = 38;
 /// A table of contents has about ten short entries.
 const CONTENTS_BYTES_MAX: u64 = 4096;
-const CACHE_BYTES: u64 = 1 << 20;
-
-/// A keyspace's list of tables.
-pub(super) struct List {
-    /// Rises with each change.
-    pub(super) number: u64,
-    pub(super) path: PathBuf,
-    pub(super) tables: Vec<Listed>,
-}
-
-pub(super) struct Listed {
-    pub(super) id: TableId,
-    pub(super) path: PathBuf,
-    pub(super) level: u8,
-    /// Of the table's first file. A rewrite does not update it.
-    pub(super) checksum: u128,
-}
-
-impl List {
-    /// Reads the list that `current` names. fjall writes the list's checksum there, but never compares it.
-    pub(super) fn read(keyspace: &Path) -> io::Result<List> {
-        let current = keyspace.join("current");
-        let pointer = read(&current)?;
-        let Some((number, checksum)) = pointer.split_first_chunk() else {
-            return Err(damaged(&current, "is cut short"));
-        };
-        let number = u64::from_le_bytes(*number);
-        let path = keyspace.join(format!("v{number}"));
-        let bytes = read(&path).map_err(|error| {
-            io::Error::new(error.kind(), format!("{error}, and {} names it", current.display()))
-        })?;
-        if checksum != [&xxh3_128(&bytes).to_le_bytes()[..], &[0]].concat() {
-            return Err(damaged(&path, format!("does not match its checksum in {}", current.display())));
-        }
-        let tables = decode_list(keyspace, &bytes).map_err(at(&path))?;
-        Ok(List { number, path, tables })
-    }
-}
-
-fn decode_list(keyspace: &Path, bytes: &[u8]) -> io::Result<Vec<Listed>> {
-    let start = section_start(contents(bytes, 0).ok_or(ErrorKind::InvalidData)?, b"tables")?;
-    let (reader, mut tables) = (&mut bytes.get(start as usize..).unwrap_or_default(), Vec::new());
-    for level in 0..u8::from_le_bytes(take(reader)?) {
-        for _run in 0..u8::from_le_bytes(take(reader)?) {
-            for _ in 0..u32::from_le_bytes(take(reader)?) {
-                let (id, [_checksum_type]) = (u64::from_le_bytes(take(reader)?), take(reader)?);
-                let (checksum, _first_seqno) = (u128::from_le_bytes(take(reader)?), take::<8>(reader)?);
-                tables.push(Listed { id, path: keyspace.join(format!("tables/{id}")), level, checksum });
-            }
-        }
-    }
-    Ok(tables)
-}
 
 /// Where a section begins, according to a file's table of contents.
-fn section_start(mut contents: &[u8], name: &[u8]) -> io::Result<u64> {
+pub(super) fn section_start(mut contents: &[u8], name: &[u8]) -> io::Result<u64> {
     let reader = &mut contents;
     let _magic_and_count = take::<8>(reader)?;
     loop {
@@ -92,7 +37,7 @@ fn section_start(mut contents: &[u8], name: &[u8]) -> io::Result<u64> {
 }
 
 /// The table of contents, if it matches its checksum. `tail` is the file from `offset` on.
-fn contents(tail: &[u8], offset: u64) -> Option<&[u8]> {
+pub(super) fn contents(tail: &[u8], offset: u64) -> Option<&[u8]> {
     let (rest, trailer) = tail.split_last_chunk::<TRAILER_BYTES>()?;
     let start = u64::from_le_bytes(*trailer[22..].first_chunk()?).checked_sub(offset)?;
     rest.get(start as usize..).filter(|contents| xxh3_128(contents).to_le_bytes() == trailer[6..22])
@@ -119,13 +64,6 @@ fn read_contents(file: &File) -> lsm_tree::Result<Vec<u8>> {
     let mut tail = vec![0; (len - offset) as usize];
     file.read_exact_at(&mut tail, offset)?;
     contents(&tail, offset).map(Vec::from).ok_or(lsm_tree::Error::InvalidTrailer)
-}
-
-/// Opens a table apart from the tree and its cache. If it `is_pinned`, its filter and index are read as well.
-pub(super) fn open_table(path: &Path, is_pinned: bool) -> lsm_tree::Result<Table> {
-    check_footer(path)?;
-    let cache = Arc::new(Cache::with_capacity_bytes(CACHE_BYTES));
-    Table::recover(path.to_owned(), Checksum::from_raw(0), 0, 0, cache, None, is_pinned, is_pinned)
 }
 
 pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {

@@ -1,16 +1,17 @@
 //! Tells each table from an older file of the same name, without reading all of it.
 //!
-//! A rewrite keeps a table's name, and fjall reuses names after a crash. The older file passes all its own checksums. The inventory is
+//! Released builds rewrite a table under its name, and names recur after a crash. The older file passes all its own checksums. The inventory is
 //! only a lower bound, so it may lag behind the tables, and a build that does not know it may run in between.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use lsm_tree::{AbstractTree, Table, TableId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::files::Listed;
+use super::layers::Tables;
+use super::list::{Listed, TableId};
+use super::lsm::Table;
 
 const VERSION: u64 = 1;
 
@@ -27,22 +28,13 @@ impl Inventory {
         dir.join("inventory")
     }
 
-    pub(super) fn encode(lsm: &lsm_tree::Tree) -> Vec<u8> {
-        let version = lsm.current_version();
-        let tables = version.iter_tables().flat_map(|table| {
-            [table.id(), table.checksum().into_u128() as u64, created_at(table), table.metadata.item_count]
-        });
+    pub(super) fn encode(all: &Tables) -> Vec<u8> {
+        let tables =
+            all.iter().flat_map(|it| [it.id(), it.checksum() as u64, it.created_at(), it.entry_count()]);
         let mut bytes: Vec<u8> =
-            [VERSION, version.id()].into_iter().chain(tables).flat_map(u64::to_le_bytes).collect();
+            [VERSION, all.number].into_iter().chain(tables).flat_map(u64::to_le_bytes).collect();
         bytes.extend(xxh3_64(&bytes).to_le_bytes());
         bytes
-    }
-
-    pub(super) fn remove(dir: &Path) -> io::Result<()> {
-        match std::fs::remove_file(Inventory::path(dir)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => std::fs::File::open(dir)?.sync_all(),
-        }
     }
 
     /// One that is missing or invalid vouches for nothing.
@@ -62,10 +54,6 @@ impl Inventory {
     pub(super) fn admits(&self, listed: &Listed, file: &Table) -> bool {
         let known = self.tables.get(&(listed.id, listed.checksum as u64));
         file.id() == listed.id
-            && known.is_none_or(|&(time, rows)| created_at(file) >= time && file.metadata.item_count <= rows)
+            && known.is_none_or(|&(time, rows)| file.created_at() >= time && file.entry_count() <= rows)
     }
-}
-
-fn created_at(table: &Table) -> u64 {
-    *table.metadata.created_at as u64
 }

@@ -1,4 +1,4 @@
-//! The journal, in fjall's format. fjall replays it at a start, but the store writes and checks it.
+//! The journal, in fjall's format. The store writes, checks and replays it.
 //!
 //! fjall itself would refuse a torn page in one place, cut off damage silently in another, and give up for good after a failed write.
 
@@ -24,6 +24,8 @@ pub(super) const ITEM: u8 = 2;
 pub(super) const END: u8 = 3;
 pub(super) const TRAILER: [u8; 4] = *b"FJL\x03";
 pub(super) const ITEM_HEADER_BYTES: usize = 21;
+/// The id of the keyspace with the rows.
+const KEYSPACE: u64 = 1;
 const WRITE_BYTES: usize = 256 << 10;
 
 /// The file that says how far the journal is known to be synced.
@@ -35,7 +37,6 @@ pub(super) type Position = (u64, u64);
 /// The journal that is being written.
 pub(super) struct Journal {
     dir: PathBuf,
-    keyspace: u64,
     file: File,
     end: Position,
     synced: Position,
@@ -46,18 +47,21 @@ pub(super) struct Journal {
     /// What the next batch links to.
     previous: SeqNo,
     pending: Vec<u8>,
+    /// The latest batches of the active memtable, which are not in the file, and how much of them was loaded.
+    deferred: Vec<(SeqNo, Vec<(usize, Run)>)>,
+    loaded_bytes: u64,
+    skipped: SeqNo,
 }
 
 impl Journal {
     /// Continues the last journal, which was cut and synced.
-    pub(super) fn open(dir: &Path, keyspace: u64, previous: SeqNo) -> io::Result<Journal> {
+    pub(super) fn open(dir: &Path, previous: SeqNo) -> io::Result<Journal> {
         let number = list(dir)?.pop().ok_or(io::ErrorKind::NotFound)?;
         let file = File::options().append(true).open(path(dir, number))?;
         let end = (number, file.metadata()?.len());
         let (dir, pending) = (dir.to_owned(), Vec::new());
         Ok(Journal {
             dir,
-            keyspace,
             file,
             end,
             synced: end,
@@ -65,6 +69,9 @@ impl Journal {
             is_damaged: false,
             previous,
             pending,
+            deferred: Vec::new(),
+            loaded_bytes: 0,
+            skipped: 0,
         })
     }
 
@@ -105,6 +112,33 @@ impl Journal {
         (u128::from(seqno) << 64 | u128::from(self.previous)).to_be_bytes()
     }
 
+    pub(super) fn defer(&mut self, seqno: SeqNo, parts: Vec<(usize, Run)>, loaded_bytes: u64) {
+        self.deferred.push((seqno, parts));
+        self.loaded_bytes += loaded_bytes;
+    }
+
+    pub(super) fn loaded_bytes(&self) -> u64 {
+        self.loaded_bytes
+    }
+
+    /// The last batch that no journal will have, or 0. Nothing may be appended until it is in a table.
+    pub(super) fn skipped(&self) -> SeqNo {
+        self.skipped
+    }
+
+    /// Leaves the deferred batches to the flush of their memtable.
+    pub(super) fn skip_deferred(&mut self) {
+        if let Some((last, _)) = std::mem::take(&mut self.deferred).pop() {
+            (self.skipped, self.previous, self.loaded_bytes) = (last, last, 0);
+        }
+    }
+
+    /// Returns their size.
+    pub(super) fn append_deferred(&mut self) -> io::Result<u64> {
+        self.loaded_bytes = 0;
+        std::mem::take(&mut self.deferred).iter().map(|(seqno, parts)| self.append(*seqno, parts)).sum()
+    }
+
     /// Appends the rows of `parts` and the link as one batch, and returns its size.
     pub(super) fn append(&mut self, seqno: SeqNo, parts: &[(usize, Run)]) -> io::Result<u64> {
         let link = self.link(seqno);
@@ -115,7 +149,7 @@ impl Journal {
             let count = u32::try_from(count).map_err(io::Error::other)?;
             journal.put(&[&[START][..], &count.to_le_bytes(), &seqno.to_le_bytes()].concat())?;
             for row in rows {
-                for bytes in [&item_header(journal.keyspace, row)[..], row.0, row.1.unwrap_or_default()] {
+                for bytes in [&item_header(row)[..], row.0, row.1.unwrap_or_default()] {
                     checksum.update(bytes);
                     journal.put(bytes)?;
                 }
@@ -172,13 +206,13 @@ impl Journal {
 }
 
 /// The tag, the type, no compression, the keyspace, and the lengths of the key, the value and the stored value.
-fn item_header(keyspace: u64, (key, value): Row<'_>) -> [u8; ITEM_HEADER_BYTES] {
+fn item_header((key, value): Row<'_>) -> [u8; ITEM_HEADER_BYTES] {
     let mut header = [0; ITEM_HEADER_BYTES];
     assert!((1..=usize::from(u16::MAX)).contains(&key.len()), "a row's key has {} bytes", key.len());
     // A batch checks the length of the value.
     let (key_len, value_len) = (key.len() as u16, value.map_or(0, <[u8]>::len) as u32);
     (header[0], header[1]) = (ITEM, value.map_or(ValueType::Tombstone, |_| ValueType::Value).into());
-    header[3..11].copy_from_slice(&keyspace.to_le_bytes());
+    header[3..11].copy_from_slice(&KEYSPACE.to_le_bytes());
     header[11..13].copy_from_slice(&key_len.to_le_bytes());
     header[13..17].copy_from_slice(&value_len.to_le_bytes());
     header[17..].copy_from_slice(&value_len.to_le_bytes());

@@ -101,10 +101,6 @@ impl Memtables {
         self.active_bytes.load(Relaxed)
     }
 
-    pub(super) fn count_at_least(&self, active_bytes: u64) {
-        self.active_bytes.fetch_max(active_bytes, Relaxed);
-    }
-
     pub(super) fn sealed_count(&self) -> usize {
         lock(&self.sealed).len()
     }

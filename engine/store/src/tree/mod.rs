@@ -1,68 +1,79 @@
 //! One LSM tree for all groups. A tree per group would need a memtable and files for each.
 //!
-//! The files are a fjall database, but the store drives fjall's tree itself. fjall's own threads would compact without regard to the
-//! free space, and never write again after one failure.
+//! The files are a fjall database, but the store uses only its format and its tables. fjall's own threads would compact without regard
+//! to the free space, and never write again after one failure.
 //!
 //! | file | job |
 //! |---|---|
-//! | `open`, `journal` | starting, and surviving a crash |
-//! | `memtables`, `reading` | the rows in memory, and reading them together with the tables |
-//! | `views` | what the reads of each thread hold of the tables |
-//! | `verify`, `replay` | the read-only checks before a start |
-//! | `files`, `inventory` | fjall's metadata, and what it lacks to recognise a table |
+//! | `open`, `verify`, `replay` | starting, and the read-only checks before it |
+//! | `writing`, `journal`, `memtables` | batches, until they are in tables |
+//! | `lsm`, `output` | reading and writing table files |
+//! | `layers`, `changes` | the tables as a stack of layers, and changing it |
+//! | `reading`, `views` | reading memory and tables together |
+//! | `files`, `list`, `inventory` | fjall's metadata, and what it lacks to recognise a table |
 //! | `watch` | files that are deleted or replaced while the store is open |
-//! | `background` | flushes and compactions |
+//! | `background` | the threads |
+//! | `flush`, `compaction`, `policy` | adding a layer, and making one of several |
 //! | `pacing` | slowing writes while compaction is behind |
-//! | `first_level` | bounding the flushed tables while no compaction can take them |
-//! | `rewrite` | replacing one table at a time by a part of its rows |
-//! | `reclaim`, `damage` | which tables to rewrite: those with dead rows, and those that cannot be read |
-//! | `written` | counting the bytes written |
+//! | `rewrite` | replacing a table by a part of its rows |
+//! | `reclaim`, `purge`, `spans`, `damage` | which tables to rewrite: for space, for reads, for dropped spans and for repairs |
 //!
 //! Locks are taken in the order of the fields of [`Shared`].
 
 mod background;
+mod changes;
+mod compaction;
 mod damage;
 mod files;
-mod first_level;
+mod flush;
 mod inventory;
 mod journal;
+mod layers;
+mod list;
+mod lsm;
 mod memtables;
 mod open;
+mod output;
 mod pacing;
+mod policy;
+mod purge;
 mod reading;
 mod reclaim;
 mod replay;
 mod rewrite;
+mod spans;
 mod verify;
 mod views;
 mod watch;
-mod written;
+mod writing;
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread::JoinHandle;
-use std::time::Duration;
-
-use lsm_tree::{AbstractTree, SeqNo, SequenceNumberCounter};
+use std::time::Instant;
 
 use self::background::Background;
+use self::changes::Changes;
+use self::compaction::Compaction;
 use self::damage::{Findings, Scrub};
-use self::journal::{FORMAT_KEY, Journal, LINK_KEY};
-use self::memtables::{Memtables, divide};
+use self::flush::Samples;
+use self::journal::{FORMAT_KEY, Journal};
+use self::lsm::Folder;
+use self::memtables::Memtables;
 use self::open::Opened;
 use self::pacing::Pacer;
-use self::reading::Tables;
+use self::purge::Debt;
 use self::reclaim::Cycle;
 use self::verify::Verified;
 use self::views::Views;
 use self::watch::Watched;
-use self::written::Written;
 use crate::error::{OPEN, READ, failed};
 use crate::lock::lock;
-use crate::runs::Run;
+use crate::options::ORDERED_FORMAT;
 use crate::space::Space;
 use crate::{Options, StoreError};
 
@@ -70,18 +81,11 @@ pub(crate) use self::damage::Hole;
 
 /// The database is a subdirectory, so that the store's own directory can be a link or a mount point.
 const DATABASE: &str = "tree";
-/// Beside it: damaged files that are kept, and tables that are being rewritten.
+/// Beside it: damaged files that are kept.
 const DAMAGED: &str = "damaged";
-const REWRITTEN: &str = "rewritten";
 
-/// fjall divides a flush into tables of this size. A table must not exceed a unit of space, so only where units are as large may a
-/// memtable take more than one.
-const FLUSHED_TABLE_BYTES: u64 = 64 << 20;
-/// Writes wait while this many memtables are being flushed.
-const SEALED_MEMTABLES_MAX: usize = 2;
-const STALL_POLL: Duration = Duration::from_millis(2);
-/// Below the floor of free space, each memtable waits this many polls for space to be reclaimed.
-const FLOOR_POLLS_MAX: u32 = 250;
+/// Where units of space are smaller than this, a memtable is at most one of them.
+const LARGE_UNIT_BYTES: u64 = 64 << 20;
 
 /// The LSM tree under a [`KvStore`](crate::KvStore). It is public so that benchmarks can measure the store alone.
 pub struct Tree {
@@ -98,27 +102,39 @@ struct Shared {
     memtables: Memtables,
     pacer: Pacer,
     space: Space,
-    written: Written,
-    seqno: SequenceNumberCounter,
-    /// The batches with lower sequence numbers are whole in the memtables.
+    folder: Folder,
+    /// The bytes of the batches in journals and of new tables.
+    written: AtomicU64,
+    // Sequence numbers: the next one, and the last one that is in the memtables, in the tables, or of a load.
+    seqno: AtomicU64,
     visible: AtomicU64,
+    flushed: AtomicU64,
+    last_load: AtomicU64,
+    next_layer: AtomicU64,
+    has_new_drops: AtomicBool,
     /// The journals before this one belong to sealed memtables.
     active_journal: AtomicU64,
     is_repairing: AtomicBool,
     /// How many attempts in a row could not write lost files again.
     failed_mends: AtomicU64,
     scrub: Mutex<Scrub>,
-    /// Held while tables are examined or rewritten.
+    /// Since when dropped spans wait for their last rows to go.
+    dropping: Mutex<Option<Instant>>,
+    /// Held while tables are examined, repaired or reclaimed.
     rewriting: Mutex<Cycle>,
-    /// Shared by compactions that may run together.
+    /// Held while waiting for `compacting`, so that a long compaction cannot take that again at once.
+    turnstile: Mutex<()>,
+    /// Held while tables are replaced. The steps of compactions share it if there is room.
     compacting: RwLock<()>,
     /// Held during a write, so that its keys enter the memtable that their journal covers.
     journal: Mutex<Journal>,
-    flushing: Mutex<()>,
-    /// Held while files are checked, written again or swapped.
+    flushing: Mutex<Samples>,
+    /// Held while files are checked or written again.
     watched: Mutex<Watched>,
-    /// Replaced after tables were rewritten.
-    lsm: RwLock<lsm_tree::Tree>,
+    changes: Mutex<Changes>,
+    /// Oldest first.
+    compactions: Mutex<Vec<Compaction>>,
+    debts: Mutex<Vec<Debt>>,
     findings: Mutex<Findings>,
     background: Background,
     /// What reads use.
@@ -130,23 +146,28 @@ struct Shared {
 impl Tree {
     /// Opens or creates a tree.
     pub fn open(options: &Options) -> Result<Tree, StoreError> {
+        let mut tree = Tree::without_threads(options)?;
+        tree.spawn_threads().map_err(failed(OPEN, &options.dir))?;
+        Ok(tree)
+    }
+
+    fn without_threads(options: &Options) -> Result<Tree, StoreError> {
         let dir = options.dir.clone();
         if !open::exists(&dir, false)? {
             open::create(options).map_err(failed("create", &dir))?;
         }
-        let Verified { replay, constants, format } = open::check(options)?;
-        let Opened { lsm, seqno, journal, lock: locked, was_damaged } =
-            open::open(options, &replay).map_err(failed(OPEN, &dir))?;
+        let Verified { list, replay, constants, format } = open::check(options)?;
         let space = Space::new(options).map_err(failed(OPEN, &dir))?;
         let home = File::open(dir.join(DATABASE)).map_err(failed(OPEN, &dir))?;
         let batch_bytes = options.buffer_bytes().min(space.unit_bytes as usize / 2);
         // A batch that was cut short by a sync is usually not worth a copy either.
         let memtables = Memtables::new(batch_bytes as u64 / 2);
-        open::take_replayed(&lsm, &memtables);
+        let Opened { folder, tables, seqno, journal, lock: locked, was_damaged } =
+            open::open(options, &list, &replay, &memtables).map_err(failed(OPEN, &dir))?;
         let shared = Arc::new(Shared {
             dir,
             format: options.format,
-            memtable_bytes_max: options.memtable_bytes().min(if space.unit_bytes < FLUSHED_TABLE_BYTES {
+            memtable_bytes_max: options.memtable_bytes().min(if space.unit_bytes < LARGE_UNIT_BYTES {
                 space.unit_bytes
             } else {
                 u64::MAX
@@ -154,26 +175,35 @@ impl Tree {
             batch_bytes,
             memtables,
             pacer: Pacer::default(),
-            views: Views::new(Tables::of(&lsm)),
             space,
-            written: Written::new(&lsm),
-            visible: AtomicU64::new(seqno.get()),
-            seqno,
+            folder,
+            written: AtomicU64::new(0),
+            seqno: AtomicU64::new(seqno),
+            visible: AtomicU64::new(0),
+            flushed: AtomicU64::new(0),
+            last_load: AtomicU64::new(0),
+            next_layer: AtomicU64::new(list.layers.len() as u64),
+            has_new_drops: AtomicBool::new(options.format == ORDERED_FORMAT),
             active_journal: AtomicU64::new(journal.number()),
             is_repairing: AtomicBool::new(false),
             failed_mends: AtomicU64::new(0),
             scrub: Mutex::default(),
+            dropping: Mutex::default(),
             rewriting: Mutex::default(),
+            turnstile: Mutex::default(),
             compacting: RwLock::default(),
             journal: Mutex::new(journal),
             flushing: Mutex::default(),
             watched: Mutex::new(Watched { lock: locked, constants, stamps: BTreeMap::new() }),
-            lsm: RwLock::new(lsm),
+            changes: Mutex::default(),
+            compactions: Mutex::default(),
+            debts: Mutex::default(),
             findings: Mutex::new(Findings::new(was_damaged)),
-            background: Background::new(),
+            background: Background::default(),
+            views: Views::new(tables),
             home: Mutex::new(home),
         });
-        let mut tree = Tree { shared, threads: Vec::new() };
+        let tree = Tree { shared, threads: Vec::new() };
         if format.is_none() {
             // Damage has cost even the first batch.
             tree.write(&[(FORMAT_KEY, Some(&[options.format]))])?;
@@ -181,25 +211,17 @@ impl Tree {
         let shared = &*tree.shared;
         if replay.has_unlinked() && !shared.space.is_pressed() {
             // In a table, checksums cover their sequence numbers.
-            shared.seal(&mut lock(&shared.journal)).map_err(failed(OPEN, &options.dir))?;
+            shared.seal_at_once(&mut lock(&shared.journal)).map_err(failed(OPEN, &options.dir))?;
         }
         shared.mend_tables().map_err(failed(OPEN, &options.dir))?;
         lock(&shared.journal).mend_mark();
         shared.save_inventory();
-        tree.spawn_threads().map_err(failed(OPEN, &options.dir))?;
         Ok(tree)
     }
 
     /// Makes the checks of [`Tree::open`] without changing anything. A store that `has_run` must not be an empty directory.
     pub(crate) fn verify(options: &Options, has_run: bool) -> Result<(), StoreError> {
         if open::exists(&options.dir, has_run)? { open::check(options).map(drop) } else { Ok(()) }
-    }
-
-    /// Writes and deletes rows atomically, without a sync. Keys must be distinct, and have 1 to 65,535 bytes. The keys `[0]` and `[0, 0]`
-    /// are the tree's own.
-    pub fn write(&self, rows: &[(&[u8], Option<&[u8]>)]) -> Result<(), StoreError> {
-        self.pace(rows.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len)).sum());
-        self.write_parts(divide(rows.iter().copied()))
     }
 
     /// Waits while compaction is behind, for a time that follows the `bytes` that are to be written. The caller holds no lock.
@@ -212,75 +234,9 @@ impl Tree {
         self.shared.batch_bytes
     }
 
-    /// Writes a batch that has at most one run for each shard.
-    pub(crate) fn write_parts(&self, mut parts: Vec<(usize, Run)>) -> Result<(), StoreError> {
-        if parts.is_empty() {
-            return Ok(());
-        }
-        let shared = &*self.shared;
-        if shared.space.headroom() == 0 && shared.is_memtable_full() {
-            // Deletions take room before they free any. Reclaiming needs the journal's lock, so this comes first.
-            (0..FLOOR_POLLS_MAX)
-                .take_while(|_| shared.space.headroom() == 0)
-                .for_each(|_| std::thread::sleep(STALL_POLL));
-            if shared.space.is_exhausted() && shared.is_memtable_full() {
-                return Err(self.out_of_space());
-            }
-        }
-        let mut journal = lock(&shared.journal);
-        if shared.is_memtable_full() {
-            shared.wait_for_flushes()?;
-            shared.seal(&mut journal).map_err(failed("write to", &shared.dir))?;
-        }
-        let seqno = shared.seqno.next();
-        let link = journal.link(seqno);
-        let bytes = journal.append(seqno, &parts).map_err(failed("write to", &shared.dir))?;
-        parts.extend(divide([(LINK_KEY, Some(&link[..]))]));
-        shared.insert(seqno, &parts);
-        shared.space.on_written(bytes);
-        shared.written.add(bytes);
-        Ok(())
-    }
-
-    /// Makes all earlier writes durable.
-    pub fn sync(&self) -> Result<(), StoreError> {
-        let shared = &*self.shared;
-        if shared.failed_mends.load(Ordering::Acquire) > 0 || lock(&shared.journal).check().is_err() {
-            shared.mend()?;
-        }
-        lock(&shared.journal).sync().map_err(failed("sync", &shared.dir))
-    }
-
-    /// Whether some rows are only in a journal.
-    pub(crate) fn has_unflushed(&self) -> bool {
-        self.shared.sealed_count() > 0 || self.shared.memtables.active_bytes() > 0
-    }
-
-    /// Moves all earlier writes into tables, where no damage to a journal can take them back.
-    pub(crate) fn empty_journals(&self) -> Result<(), StoreError> {
-        let shared = &*self.shared;
-        let mut journal = lock(&shared.journal);
-        shared.wait_for_flushes()?;
-        shared.seal(&mut journal).map_err(failed("write to", &shared.dir))?;
-        drop(journal);
-        shared.flush()
-    }
-
     /// The bytes written to journals and tables since the tree was opened.
     pub fn written_bytes(&self) -> u64 {
-        self.shared.written.bytes()
-    }
-
-    /// Makes the tree writable after a write or a sync has failed. The memtables have all that was written since the last good sync, so
-    /// they go to new files, and the journal is deleted without being synced again.
-    pub(crate) fn recover(&self) -> Result<(), StoreError> {
-        let shared = &*self.shared;
-        if shared.space.measure() < shared.memtable_bytes() || shared.space.is_exhausted() {
-            return Err(self.out_of_space());
-        }
-        shared.check_room_for_memtable()?;
-        let flushed = shared.mend().and_then(|()| shared.flush_all(&mut lock(&shared.journal)));
-        flushed.inspect_err(|_| shared.delete_leftovers())
+        self.shared.written.load(Ordering::Relaxed)
     }
 
     /// The size of the tables and the active memtable, which leaves out the journal.
@@ -299,7 +255,7 @@ impl Tree {
 
     /// The error for a write that would leave no room to delete.
     pub(crate) fn out_of_space(&self) -> StoreError {
-        failed("write to", &self.shared.dir)(std::io::Error::from(std::io::ErrorKind::StorageFull))
+        self.shared.out_of_space()
     }
 
     /// The error for a read of rows that are lost.
@@ -309,73 +265,40 @@ impl Tree {
 }
 
 impl Shared {
-    fn lsm(&self) -> RwLockReadGuard<'_, lsm_tree::Tree> {
-        self.lsm.read().unwrap_or_else(PoisonError::into_inner)
+    fn out_of_space(&self) -> StoreError {
+        failed("write to", &self.dir)(std::io::Error::from(std::io::ErrorKind::StorageFull))
     }
 
     /// Whether any compactions that may run together fit above the reserve.
     fn is_roomy(&self) -> bool {
-        self.space.is_roomy(self.tables().bytes, self.background.compaction_threads as u64)
+        self.space.is_roomy(self.tables().bytes)
     }
 
-    fn memtable_bytes(&self) -> u64 {
-        self.memtable_bytes_max.min(if self.is_roomy() { u64::MAX } else { self.space.unit_bytes })
+    /// Less than this is not worth a table of its own.
+    fn table_bytes_min(&self) -> u64 {
+        (self.memtable_bytes_max / 32).clamp(64 << 10, 1 << 20)
     }
 
-    fn is_memtable_full(&self) -> bool {
-        self.memtables.active_bytes() >= self.memtable_bytes()
+    /// Keeps all others from replacing tables. Flushes still add layers.
+    fn alone(&self) -> RwLockWriteGuard<'_, ()> {
+        let _next = lock(&self.turnstile);
+        self.compacting.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Includes those that fjall has replayed.
-    fn sealed_count(&self) -> usize {
-        self.memtables.sealed_count() + self.lsm().sealed_memtable_count()
-    }
-
-    /// The journal must be locked.
-    fn insert(&self, seqno: SeqNo, parts: &[(usize, Run)]) {
-        self.memtables.insert(seqno, parts);
-        self.visible.store(seqno + 1, Ordering::Release);
-    }
-
-    fn wait_for_flushes(&self) -> Result<(), StoreError> {
-        while self.sealed_count() >= SEALED_MEMTABLES_MAX {
-            self.background.check_flushes()?;
-            std::thread::sleep(STALL_POLL);
-        }
-        self.check_room_for_memtable()
-    }
-
-    /// Hands the active memtable and its journal to the background.
-    fn seal(&self, journal: &mut Journal) -> std::io::Result<()> {
-        journal.sync()?;
-        journal.rotate()?;
-        self.seal_memtable();
-        self.active_journal.store(journal.number(), Ordering::Release);
-        self.background.notify();
-        Ok(())
-    }
-
-    /// The journal must be locked.
-    fn seal_memtable(&self) {
-        if self.memtables.active_bytes() > 0 {
-            self.memtables.seal(self.renew_format_row());
-        }
-    }
-
-    /// A start skips the batches up to the highest number in the tables. No compaction drops this row, so that never goes back. The
-    /// journal must be locked.
-    fn renew_format_row(&self) -> SeqNo {
-        let seqno = self.seqno.next();
-        self.insert(seqno, &divide([(FORMAT_KEY, Some(&[self.format][..]))]));
-        seqno
-    }
-
-    /// Writes all memtables to tables, and begins an empty journal. It does not rely on the present one.
-    fn flush_all(&self, journal: &mut Journal) -> Result<(), StoreError> {
-        self.seal_memtable();
-        self.flush()?;
-        journal.rotate().map_err(failed("write to", &self.dir))?;
-        self.active_journal.store(journal.number(), Ordering::Release);
-        self.flush()
+    fn beside_others(&self) -> RwLockReadGuard<'_, ()> {
+        let _next = lock(&self.turnstile);
+        self.compacting.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+#[allow(clippy::disallowed_methods, reason = "background work paces itself by the clock")]
+fn now() -> Instant {
+    Instant::now()
+}
+
+fn contain<T>(work: impl FnOnce() -> fjall::Result<T>) -> fjall::Result<T> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or(Err(fjall::Error::Poisoned))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,30 +1,37 @@
-//! Creating and opening the files. fjall does both, and then hands over its tree.
+//! Creating and opening the files.
 
+use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use fjall::config::{PartitioningPolicy, PinningPolicy};
-use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
-use lsm_tree::{AnyTree, Config, DescriptorTable, Memtable, SeqNo, SequenceNumberCounter};
+use lsm_tree::SeqNo;
 
-use super::files::{LOCK, TEMPORARY, at};
-use super::journal::{FORMAT_KEY, ITEM_HEADER_BYTES, Journal, LINK_KEY};
-use super::memtables::{Divided, Memtables};
+use super::files::{LOCK, ROWS, TEMPORARY, at};
+use super::journal::{FORMAT_KEY, Journal, LINK_KEY};
+use super::layers::{self, Layer, Tables};
+use super::list::{self, List, TableId};
+use super::lsm::{Entry, Folder, create_database};
+use super::memtables::Memtables;
 use super::replay::Replay;
 use super::verify::{Verified, verify};
-use super::{DAMAGED, DATABASE, REWRITTEN};
+use super::{DAMAGED, DATABASE};
 use crate::error::{Absent, OPEN, failed};
 use crate::{Options, StoreError};
 
 /// After damage, this many sequence numbers are skipped. A batch that was cut off can then never pass for a later one.
 const SEQNOS_SKIPPED: SeqNo = 1 << 32;
 
+/// Where released builds rewrite tables.
+const REWRITTEN: &str = "rewritten";
+
 /// An open tree, with the journals replayed.
 pub(super) struct Opened {
-    pub(super) lsm: lsm_tree::Tree,
-    pub(super) seqno: SequenceNumberCounter,
+    pub(super) folder: Folder,
+    pub(super) tables: Tables,
+    /// The next sequence number.
+    pub(super) seqno: SeqNo,
     pub(super) journal: Journal,
     pub(super) lock: File,
     pub(super) was_damaged: bool,
@@ -66,10 +73,19 @@ pub(super) fn lock_file(dir: &Path) -> io::Result<File> {
     File::options().write(true).create(true).truncate(false).open(&path).map_err(at(&path))
 }
 
-pub(super) fn open(options: &Options, replay: &Replay) -> fjall::Result<Opened> {
+pub(super) fn open(
+    options: &Options,
+    list: &List,
+    replay: &Replay,
+    memtables: &Memtables,
+) -> fjall::Result<Opened> {
     let (dir, keep_in) = (options.dir.join(DATABASE), options.dir.join(DAMAGED));
     let lock = lock_file(&dir)?;
     try_lock(&lock)?;
+    if List::read(&dir.join(ROWS))?.number != list.number {
+        // Another process has run since the checks.
+        return Err(fjall::Error::Locked);
+    }
     let damage = replay.cut(&dir, &keep_in)?;
     if let Some(place) = &damage {
         tracing::error!(
@@ -82,56 +98,46 @@ pub(super) fn open(options: &Options, replay: &Replay) -> fjall::Result<Opened> 
     // A crash may have left files there.
     let _ = std::fs::remove_dir_all(options.dir.join(REWRITTEN));
     let _ = std::fs::remove_file(dir.join(TEMPORARY));
-    lock.unlock()?;
-    let (database, rows) = open_keyspace(&dir, options)?;
-    let (lsm, seqno, keyspace) = (standard(rows.tree.clone())?, database.supervisor.seqno.clone(), rows.id());
-    drop((rows, database));
-    try_lock(&lock)?;
-    let skipped = if damage.is_some() { SEQNOS_SKIPPED } else { 0 };
-    seqno.fetch_max(lsm.get_highest_seqno().unwrap_or(0) + 1 + skipped);
-    // Any other row may be compacted away, and its sequence number with it.
-    let lasting = [FORMAT_KEY, LINK_KEY].map(|key| lsm.get_internal_entry(key, SeqNo::MAX).ok().flatten());
-    let previous = lasting.iter().flatten().map(|row| row.key.seqno).max().unwrap_or(0);
-    let journal = Journal::open(&dir, keyspace, previous)?;
-    Ok(Opened { lsm, seqno, journal, lock, was_damaged: damage.is_some() })
-}
-
-/// Moves the rows of the last journal out of fjall's memtable, which stays empty from then on.
-pub(super) fn take_replayed(lsm: &lsm_tree::Tree, memtables: &Memtables) {
-    let replayed = lsm.active_memtable();
-    let Some(seqno) = replayed.get_highest_seqno() else { return };
-    let (mut batches, mut bytes) = (Divided::default(), 0);
-    // The versions of a key come newest first.
-    for row in replayed.iter().rev() {
-        batches.put((&row.key.user_key, (!row.is_tombstone()).then_some(&row.value)));
-        bytes += (ITEM_HEADER_BYTES + row.key.user_key.len() + row.value.len()) as u64;
+    let keyspace = std::path::absolute(dir.join(ROWS))?;
+    let next_id = delete_unlisted(&keyspace, list)?;
+    let (folder, mut layers) =
+        (Folder::new(keyspace.join("tables"), options.block_cache_bytes(), next_id), Vec::new());
+    for (listed, id) in list.layers.iter().zip(0..) {
+        let tables = listed.iter().map(|table| folder.open(table).map_err(at(&table.path)));
+        layers.push(Layer { id, tables: tables.collect::<io::Result<_>>()? });
     }
-    memtables.insert(seqno, &batches.into_parts());
-    // Without the replaced rows, a journal could grow with each start.
-    memtables.count_at_least(bytes);
-    let mut versions = lsm.get_version_history_lock();
-    let mut version = versions.latest_version();
-    version.active_memtable = Arc::new(Memtable::new(lsm.memtable_id_counter.next()));
-    versions.replace_latest_version(version);
+    replay.fill(&dir, options.format, memtables)?;
+    let seqno = replay.highest_seqno() + 1 + if damage.is_some() { SEQNOS_SKIPPED } else { 0 };
+    // Any other row may be compacted away, and its sequence number with it.
+    let lasting = [FORMAT_KEY, LINK_KEY].map(|key| layers::get(&layers, key).ok().flatten());
+    let previous = lasting.iter().flatten().map(Entry::seqno).fold(replay.lasting_seqno(), SeqNo::max);
+    let (tables, journal) = (Tables::new(list.number, layers), Journal::open(&dir, previous)?);
+    Ok(Opened { folder, tables, seqno, journal, lock, was_damaged: damage.is_some() })
 }
 
-/// Opens the tables of `lsm` anew. It must have no sealed memtable.
-pub(super) fn reopen(lsm: &lsm_tree::Tree, seqno: &SequenceNumberCounter) -> fjall::Result<lsm_tree::Tree> {
-    let old = lsm.tree_config();
-    let mut config = Config::new(&old.path, seqno.clone(), SequenceNumberCounter::default())
-        .use_cache(Arc::clone(&old.cache))
-        .use_descriptor_table(Some(Arc::new(DescriptorTable::new(Options::OPEN_FILES as usize))));
-    config.data_block_compression_policy = old.data_block_compression_policy.clone();
-    config.index_block_compression_policy = old.index_block_compression_policy.clone();
-    config.data_block_restart_interval_policy = old.data_block_restart_interval_policy.clone();
-    config.data_block_size_policy = old.data_block_size_policy.clone();
-    config.data_block_hash_ratio_policy = old.data_block_hash_ratio_policy.clone();
-    config.index_block_pinning_policy = old.index_block_pinning_policy.clone();
-    config.filter_block_pinning_policy = old.filter_block_pinning_policy.clone();
-    config.index_block_partitioning_policy = old.index_block_partitioning_policy.clone();
-    config.filter_block_partitioning_policy = old.filter_block_partitioning_policy.clone();
-    config.filter_policy = old.filter_policy.clone();
-    standard(config.open()?)
+/// Deletes the other lists and tables that a crash has left, and returns an id above those of all tables.
+fn delete_unlisted(keyspace: &Path, list: &List) -> io::Result<TableId> {
+    std::fs::create_dir_all(keyspace.join("tables"))?;
+    // The process that made this list the current one may have died before its sync.
+    File::open(keyspace)?.sync_all()?;
+    for entry in keyspace.read_dir()? {
+        let entry = entry?;
+        let (name, path) = (entry.file_name(), entry.path());
+        let is_list = name.as_encoded_bytes().starts_with(b"v") || name == TEMPORARY;
+        if is_list && path.is_file() && path != list::path(keyspace, list.number) {
+            std::fs::remove_file(path)?;
+        }
+    }
+    let (listed, mut next) = (BTreeSet::from_iter(list.tables().map(|table| table.id)), 1);
+    for entry in keyspace.join("tables").read_dir()? {
+        let entry = entry?;
+        match entry.file_name().to_str().and_then(|name| name.parse::<TableId>().ok()) {
+            Some(id) if listed.contains(&id) => next = next.max(id + 1),
+            Some(_) => std::fs::remove_file(entry.path())?,
+            None => {}
+        }
+    }
+    Ok(next)
 }
 
 /// Builds a new store under a temporary name, because fjall cannot recover from a crash during its creation.
@@ -143,10 +149,7 @@ pub(super) fn create(options: &Options) -> fjall::Result<()> {
         let path = entry?.path();
         if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }?;
     }
-    let (database, rows) = open_keyspace(&temporary, options)?;
-    rows.insert(FORMAT_KEY, [options.format])?;
-    database.persist(PersistMode::SyncAll)?;
-    drop((rows, database));
+    create_database(&temporary, FORMAT_KEY, &[options.format])?;
     std::fs::rename(&temporary, &dir)?;
     Ok(dir.ancestors().skip(1).take(2).try_for_each(|parent| File::open(parent)?.sync_all())?)
 }
@@ -156,26 +159,4 @@ fn try_lock(file: &File) -> fjall::Result<()> {
         TryLockError::WouldBlock => fjall::Error::Locked,
         TryLockError::Error(error) => error.into(),
     })
-}
-
-fn standard(tree: AnyTree) -> fjall::Result<lsm_tree::Tree> {
-    if let AnyTree::Standard(tree) = tree { Ok(tree) } else { Err(fjall::Error::Unrecoverable) }
-}
-
-fn open_keyspace(dir: &Path, options: &Options) -> fjall::Result<(Database, Keyspace)> {
-    let database = Database::builder(dir)
-        .worker_threads_unchecked(0)
-        .cache_size(options.block_cache_bytes())
-        .max_cached_files(Some(Options::OPEN_FILES as usize))
-        .open()?;
-    // Below the first level, filters and indexes go through the block cache in small pieces, so memory does not grow with the data.
-    let rows = database.keyspace("rows", || {
-        KeyspaceCreateOptions::default()
-            .max_memtable_size(u64::MAX)
-            .filter_block_pinning_policy(PinningPolicy::new([true, false]))
-            .index_block_pinning_policy(PinningPolicy::new([true, false]))
-            .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-            .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-    })?;
-    Ok((database, rows))
 }

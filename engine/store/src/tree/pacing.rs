@@ -1,6 +1,6 @@
 //! Slowing writes down to what compaction can take.
 //!
-//! Each flush adds a run to the first level. While that level is too long and a compaction is running, every byte has a price in time,
+//! Each flush adds a layer. While there are too many and a compaction is running, every byte has a price in time,
 //! which grows with the square of the excess. So writes settle at the speed of any disk, and never stop. They pay before they enter
 //! the store, where they hold no lock that a sync needs.
 
@@ -10,13 +10,8 @@ use std::time::{Duration, Instant};
 
 use crate::lock::lock;
 
-/// With room to spare, and without: the first level is compacted from this many tables on. The second holds as many, and both together
-/// must fit the reserve's share for a compaction.
-const TABLES_TO_COMPACT: [u8; 2] = [8, 4];
-/// Writes are free up to this many runs.
-const RUNS_FREE_MAX: [usize; 2] = [11, 5];
-/// What a further run adds to the excess. All runs are compacted at once, so without room there must be few.
-const RUN_WEIGHT: [u64; 2] = [1, 8];
+/// Writes are free up to this many waiting layers.
+const LAYERS_FREE_MAX: usize = 14;
 /// This is 100 KB/s.
 const NANOS_PER_BYTE_MAX: u64 = 10_000;
 /// A sync may have to wait for a worker, and so for one write. After 30 seconds, the store would count as hung.
@@ -33,15 +28,10 @@ pub(super) struct Pacer {
     paid_until: Mutex<Option<Instant>>,
 }
 
-pub(super) fn tables_to_compact(is_roomy: bool) -> u8 {
-    TABLES_TO_COMPACT[usize::from(!is_roomy)]
-}
-
 impl Pacer {
-    /// `runs` are those of the first level, or 0 if no compaction is running: waiting would then gain nothing.
-    pub(super) fn set_backlog(&self, runs: usize, is_roomy: bool) {
-        let case = usize::from(!is_roomy);
-        let excess = runs.saturating_sub(RUNS_FREE_MAX[case]) as u64 * RUN_WEIGHT[case];
+    /// `layers` is 0 if no compaction is running: waiting would then gain nothing.
+    pub(super) fn set_backlog(&self, layers: usize) {
+        let excess = layers.saturating_sub(LAYERS_FREE_MAX) as u64;
         self.nanos_per_byte.store(excess.pow(2).min(NANOS_PER_BYTE_MAX), Relaxed);
         if excess == 0 {
             *lock(&self.paid_until) = None;
@@ -107,7 +97,7 @@ mod tests {
                 let ends = clock.get() + Duration::from_secs_f64(f64::from(32 * runs + 512) / mib_per_s);
                 let mut written = 0;
                 while clock.get() < ends {
-                    pacer.set_backlog(runs as usize + written / MEMTABLE, true);
+                    pacer.set_backlog(runs as usize + written / MEMTABLE);
                     longest = longest.max(pause(&pacer, &clock, WRITE, || ()));
                     clock.set(clock.get() + Duration::from_micros(500));
                     written += WRITE;
@@ -125,8 +115,8 @@ mod tests {
     #[test]
     fn huge_write_pauses_briefly_and_ends_with_the_backlog() {
         let (pacer, clock) = (Pacer::default(), clock());
-        pacer.set_backlog(199, false);
+        pacer.set_backlog(199);
         assert!((PAUSE_MAX - 2 * POLL..=PAUSE_MAX).contains(&pause(&pacer, &clock, 1 << 30, || ())));
-        assert!(pause(&pacer, &clock, 1 << 30, || pacer.set_backlog(0, false)) <= POLL);
+        assert!(pause(&pacer, &clock, 1 << 30, || pacer.set_backlog(0)) <= POLL);
     }
 }

@@ -1,96 +1,20 @@
 //! Reading rows: first in memory, then in the tables.
-//!
-//! fjall locks its list of tables while it syncs a new one, so reads use a copy of that list.
 
-use std::iter::Peekable;
-use std::ops::Range;
 use std::sync::Arc;
 
-use logdrive::api::DiskResult;
 use logdrive::kv::stored::RowIter;
-use lsm_tree::merge::Merger;
-use lsm_tree::mvcc_stream::MvccStream;
-use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
-use lsm_tree::{AbstractTree, BoxedIterator, InternalValue, SeqNo, Slice, Table};
 
-use super::views::{HeldTables, Origin};
+use super::layers::{self, Cursors, Layer, Tables};
+use super::lsm::Entry;
+use super::purge::Passed;
+use super::views::Origin;
 use super::{Shared, Tree};
 use crate::StoreError;
 use crate::batch::HashedKey;
 use crate::error::{READ, failed};
+use crate::keys::Span;
 use crate::runs::{Merged, Run};
 use crate::shards;
-
-/// The tables at one moment. It keeps their files.
-pub(super) struct Tables {
-    /// The number of fjall's list.
-    number: u64,
-    /// Newest first. The tables of each are sorted and disjoint.
-    runs: Vec<Vec<Table>>,
-    pub(super) first_level_runs: usize,
-    pub(super) bytes: u64,
-    /// Until the first flush, fjall may hold the rows of earlier journals in memory. All reads then go through its tree.
-    replayed: Option<lsm_tree::Tree>,
-}
-
-impl Tables {
-    pub(super) fn of(lsm: &lsm_tree::Tree) -> Tables {
-        let replayed = (lsm.sealed_memtable_count() > 0).then(|| lsm.clone());
-        let version = lsm.current_version();
-        Tables {
-            number: version.id(),
-            runs: version.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec()).collect(),
-            first_level_runs: version.l0().run_count(),
-            bytes: version.iter_tables().map(|table| table.metadata.file_size).sum(),
-            replayed,
-        }
-    }
-
-    fn get(&self, key: &[u8]) -> lsm_tree::Result<Option<Slice>> {
-        if let Some(lsm) = &self.replayed {
-            return lsm.get(key, SeqNo::MAX);
-        }
-        let hash = Bloom::get_hash(key);
-        for run in &self.runs {
-            if let Some(table) = tables_from(run, key).first()
-                && **table.metadata.key_range.min() <= *key
-                && let Some(row) = table.get(key, SeqNo::MAX, hash)?
-            {
-                return Ok((!row.is_tombstone()).then_some(row.value));
-            }
-        }
-        Ok(None)
-    }
-}
-
-impl HeldTables {
-    /// Reads the newest row of each key. Deletions are included, or finding the next row might mean passing many of them although
-    /// memory has an earlier one.
-    fn freeze(self: Arc<HeldTables>) -> impl Fn(&Range<Vec<u8>>) -> BoxedIterator<'static> + Send {
-        let replayed = self.0.replayed.as_ref().map(|lsm| lsm.get_version_history_lock().latest_version());
-        move |keys| {
-            if let Some(version) = replayed.clone() {
-                return Box::new(lsm_tree::Tree::create_internal_range(version, keys, SeqNo::MAX, None));
-            }
-            let (keys, mut readers) = (Slice::from(&keys.start[..])..Slice::from(&keys.end[..]), Vec::new());
-            for (number, run) in self.0.runs.iter().enumerate() {
-                let first = run.len() - tables_from(run, &keys.start).len();
-                let end = run.partition_point(|table| *table.metadata.key_range.min() < keys.end);
-                if first < end && keys.start < keys.end {
-                    let (tables, keys) = (Arc::clone(&self), keys.clone());
-                    let rows = (first..end).flat_map(move |at| tables.0.runs[number][at].range(keys.clone()));
-                    readers.push(Box::new(rows) as BoxedIterator<'static>);
-                }
-            }
-            Box::new(MvccStream::new(Merger::new(readers)))
-        }
-    }
-}
-
-/// The tables of a run that reach up to `key` or beyond.
-fn tables_from<'a>(run: &'a [Table], key: &[u8]) -> &'a [Table] {
-    &run[run.partition_point(|table| **table.metadata.key_range.max() < *key)..]
-}
 
 impl Tree {
     /// The value of a row.
@@ -102,32 +26,28 @@ impl Tree {
         if let Some(value) = self.shared.memtables.get(key) {
             return Ok(value);
         }
-        let value = self.shared.views.own().with_files(|tables| tables.get(key.bytes));
-        let value = value.map_err(|error| self.shared.read_failed(error, key.bytes, key.bytes))?;
-        Ok(value.map(|value| value.to_vec()))
+        let entry = layers::get(&self.shared.views.own().tables().0.layers, key.bytes);
+        let entry = entry.map_err(|error| self.shared.read_failed(error, key.bytes, key.bytes))?;
+        Ok(entry.and_then(|entry| entry.value().map(Vec::from)))
     }
 
     /// The rows in a range, as they are now for each group.
-    pub(crate) fn range(&self, keys: Range<Vec<u8>>) -> RowIter {
-        self.freeze(&keys, Vec::new())(keys)
+    pub(crate) fn range(&self, keys: Span) -> RowIter {
+        self.shared.range(keys).boxed()
     }
 
     /// Reads any part of a range as it is now, with `newer` runs on top.
-    pub(crate) fn freeze(
-        &self,
-        keys: &Range<Vec<u8>>,
-        newer: Vec<Run>,
-    ) -> impl Fn(Range<Vec<u8>>) -> RowIter + Send + use<> {
+    ///
+    /// This view reads no file until it is used, hinders no other work, and keeps only the tables that overlap `keys`. If it keeps
+    /// a replaced one for too long, its reads fail as on a full disk. An iterator ends after an error.
+    pub(crate) fn freeze(&self, keys: &Span, newer: Vec<Run>) -> impl Fn(Span) -> RowIter + Send + Sync + use<> {
         // Rows move from memory to the tables, so this order misses none.
-        let mut runs = Vec::new();
-        shards::of_range(keys).for_each(|shard| self.shared.memtables.collect(shard, &mut runs));
+        let (mut runs, view) = (self.shared.runs_in(keys), self.shared.views.own());
         runs.extend(newer);
-        let (tables, origin) = self.shared.views.own().for_iterator(&self.shared);
-        let stored = tables.freeze();
-        move |keys| {
-            let (memory, stored) = (Merged::new(&runs, &keys.start), stored(&keys).peekable());
-            Box::new(RangeRows { memory, stored, keys, last: None, origin: Arc::clone(&origin) })
-        }
+        let part = |layer: &Layer| Layer { id: layer.id, tables: layer.overlapping(keys).to_vec() };
+        let (layers, origin) =
+            (Vec::from_iter(view.tables().0.layers.iter().map(part)), view.origin(&self.shared));
+        move |keys| RangeRows::new(&runs, &layers, keys, Arc::clone(&origin)).boxed()
     }
 }
 
@@ -136,62 +56,107 @@ impl Shared {
         Arc::clone(&self.views.own().tables().0)
     }
 
-    /// Call it after a flush or a compaction, with `flushing` or `compacting` still locked.
-    pub(super) fn publish_tables(&self, lsm: &lsm_tree::Tree) {
-        let tables = Arc::new(Tables::of(lsm));
-        let published = self.views.lock();
-        if tables.number >= published.tables().number {
-            published.publish(&tables);
-        }
+    /// The runs in memory that may have these keys, oldest first.
+    pub(super) fn runs_in(&self, keys: &Span) -> Vec<Run> {
+        let mut runs = Vec::new();
+        shards::of_range(keys).for_each(|shard| self.memtables.collect(shard, &mut runs));
+        runs
+    }
+
+    pub(super) fn is_only_in_tables(&self, key: &[u8]) -> bool {
+        self.memtables.get(HashedKey::new(key)).is_none()
+    }
+
+    pub(super) fn range(self: &Arc<Shared>, keys: Span) -> RangeRows {
+        let (runs, view) = (self.runs_in(&keys), self.views.own());
+        RangeRows::new(&runs, &view.tables().0.layers, keys, view.origin(self))
     }
 }
 
-struct RangeRows {
+pub(super) struct RangeRows {
     memory: Merged,
-    stored: Peekable<BoxedIterator<'static>>,
-    keys: Range<Vec<u8>>,
-    /// The last key that was read from a table.
-    last: Option<Slice>,
+    stored: Cursors,
+    keys: Span,
+    /// The last entry that was read from a table.
+    last: Option<Entry>,
+    passed: Passed,
     origin: Arc<Origin>,
 }
 
 impl RangeRows {
+    fn new(runs: &[Run], layers: &[Layer], keys: Span, origin: Arc<Origin>) -> RangeRows {
+        let stored =
+            Cursors::new(layers.iter().map(|layer| layer.overlapping(&keys)), &keys.start, Some(&keys.end));
+        RangeRows {
+            memory: Merged::new(runs, &keys.start),
+            stored,
+            keys,
+            last: None,
+            passed: Passed::default(),
+            origin,
+        }
+    }
+
+    fn boxed(self) -> RowIter {
+        Box::new(self.map(|row| Ok(row?)))
+    }
+
+    /// What a read passes before its first row. This adds no debt.
+    pub(super) fn passed_to_first(mut self) -> Passed {
+        self.next();
+        std::mem::take(&mut self.passed)
+    }
+
+    fn take_row(&mut self) -> lsm_tree::Result<Option<(Vec<u8>, Vec<u8>)>> {
+        while self.stored.failed.is_none() {
+            let (mut newer, hidden) =
+                (self.memory.peek().filter(|(key, _)| **key < *self.keys.end), self.stored.hidden);
+            let mut stored = None;
+            if self.stored.peek()?.is_some_and(|next| newer.is_none_or(|(key, _)| next <= key)) {
+                self.last = self.stored.next().transpose()?;
+                stored = self.last.as_ref().map(|entry| (entry.key(), entry.value()));
+                newer = newer.filter(|(key, _)| stored.is_none_or(|(stored, _)| stored == *key));
+            }
+            let Some((key, value)) = newer.or(stored) else { break };
+            let row = value.map(|value| (key.to_vec(), value.to_vec()));
+            match row {
+                Some(_) => self.passed.live += 1,
+                None => self.passed.add_dead(key, 1 + self.stored.hidden - hidden),
+            }
+            if newer.is_some() {
+                self.memory.advance();
+            }
+            if row.is_some() {
+                return Ok(row);
+            }
+        }
+        Ok(None)
+    }
+
     #[cold]
     fn failed(&self, error: lsm_tree::Error) -> StoreError {
+        let from = self.last.as_ref().map_or(&self.keys.start[..], Entry::key);
         match self.origin.shared.upgrade() {
-            Some(shared) => {
-                shared.read_failed(error, self.last.as_deref().unwrap_or(&self.keys.start), &self.keys.end)
-            }
+            Some(shared) => shared.read_failed(error, from, &self.keys.end),
             None => failed(READ, &self.origin.dir)(error),
         }
     }
 }
 
 impl Iterator for RangeRows {
-    type Item = DiskResult<(Vec<u8>, Vec<u8>)>;
+    type Item = Result<(Vec<u8>, Vec<u8>), StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let newer = self.memory.peek().filter(|(key, _)| **key < *self.keys.end);
-            let is_due = |row: &InternalValue| newer.is_none_or(|(key, _)| *row.key.user_key <= *key);
-            let row = match self.stored.next_if(|row| row.as_ref().map_or(true, is_due)) {
-                Some(Err(error)) => return Some(Err(self.failed(error).into())),
-                Some(Ok(row)) => {
-                    let is_live =
-                        !row.is_tombstone() && newer.is_none_or(|(key, _)| *row.key.user_key != *key);
-                    let key = self.last.insert(row.key.user_key);
-                    is_live.then(|| (key.to_vec(), row.value.to_vec()))
-                }
-                None => {
-                    let (key, value) = newer?;
-                    let row = value.map(|value| (key.to_vec(), value.to_vec()));
-                    self.memory.advance();
-                    row
-                }
-            };
-            if let Some(row) = row {
-                return Some(Ok(row));
-            }
+        self.take_row().map_err(|error| self.failed(error)).transpose()
+    }
+}
+
+impl Drop for RangeRows {
+    fn drop(&mut self) {
+        if self.passed.is_wasteful()
+            && let Some(shared) = self.origin.shared.upgrade()
+        {
+            shared.note_passed(std::mem::take(&mut self.passed), std::mem::take(&mut self.keys.end));
         }
     }
 }

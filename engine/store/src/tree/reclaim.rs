@@ -1,14 +1,16 @@
 //! Returning the space of dead rows, a few tables at a time.
 //!
-//! A value is dead once a later row has its key, and a deletion once no earlier row has. So the values go first, from the oldest level
+//! A value is dead once a later row has its key, and a deletion once no earlier row has. So the values go first, from the oldest layer
 //! up, and their deletions in the next round or cycle.
 
 use std::sync::atomic::Ordering;
 
-use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
-use lsm_tree::{AbstractTree, InternalValue, SeqNo, Table, TableId};
+use lsm_tree::SeqNo;
 
-use super::rewrite::Successors;
+use super::layers::{self, Tables};
+use super::list::TableId;
+use super::lsm::{Entry, Table};
+use super::rewrite::{Rewritten, entries_of};
 use super::{Shared, Tree};
 use crate::StoreError;
 use crate::error::{READ, failed};
@@ -25,6 +27,13 @@ const ROUND_TABLES_MAX: usize = 16;
 const SAMPLES: u64 = 128;
 /// A smaller table frees no block.
 const TABLE_BYTES_MIN: u64 = 8 << 10;
+
+/// Where the later rows may be that make a row dead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Successors {
+    Anywhere,
+    InTables,
+}
 
 /// One pass over all tables.
 #[derive(Default)]
@@ -68,46 +77,54 @@ impl Shared {
     /// Returns whether it has freed space, or `None` if there is nothing to do now.
     fn reclaim_round(&self, divisor: u64, bytes_max: u64) -> Result<Option<bool>, StoreError> {
         let mut cycle = lock(&self.rewriting);
-        let position = (self.visible.load(Ordering::Acquire), self.lsm().current_version().id());
+        let position = (self.visible.load(Ordering::Acquire), self.tables().number);
         if self.background.is_closed() || (cycle.tables.is_empty() && cycle.began_at == Some(position)) {
             return Ok(None);
         }
         if cycle.tables.is_empty() {
-            let tables = self.lsm().current_version().iter_tables().map(Table::id).collect();
+            let tables = self.tables().iter().map(Table::id).collect();
             *cycle = Cycle { tables, began_at: Some(position) };
         }
         // Compactions wait, or they would take the same room and the same tables.
-        let alone = self.compacting.write();
+        let _alone = self.alone();
         self.mend_tables().map_err(failed("compact", &self.dir))?;
-        let (mut room, mut rewritten) = (self.space.step_bytes_max().min(bytes_max), Vec::new());
+        let (mut room, mut rewritten) = (self.space.step_bytes_max().min(bytes_max), Rewritten::new());
         let successors =
             if self.may_flush_to_reclaim() { Successors::Anywhere } else { Successors::InTables };
-        let lent = self.space.lend(room);
+        let _lent = self.space.lend(room);
         for _ in 0..ROUND_TABLES_MAX {
             let Some(id) = cycle.tables.pop() else { break };
-            let Some(table) = self.table(id).filter(|table| !self.is_unreadable(table)) else { continue };
-            let Some(live_bytes) = self.worthwhile_size(&table, divisor, successors)? else { continue };
+            let tables = self.tables();
+            let Some((table, depth)) = tables.find(id) else { continue };
+            if self.is_being_compacted(&tables.layers[depth], table) {
+                // The compaction may be abandoned.
+                cycle.began_at = None;
+                continue;
+            }
+            let is_dead = self.judge(&tables, depth, successors);
+            let Some(live_bytes) = self.worthwhile_size(table, divisor, &is_dead)? else { continue };
             if live_bytes > room {
                 // Room that is added, or freed by this round, makes it worth another look.
                 cycle.began_at = None;
                 continue;
             }
-            let rows = table.scan().map_err(failed(READ, &self.dir))?;
-            let live = rows.filter(|row| !row.as_ref().is_ok_and(|row| self.is_dead(row, successors)));
-            let new = self.rewrite(&table, live).inspect_err(|_| cycle.began_at = None)?;
-            room = room.saturating_sub(new.bytes);
-            rewritten.push(new);
+            let live = entries_of(table).filter(|row| !row.as_ref().is_ok_and(&is_dead));
+            let new = self.rewrite(table, live, None).inspect_err(|_| cycle.began_at = None)?;
+            room = room.saturating_sub(new.iter().map(Table::bytes).sum());
+            rewritten.insert(id, new);
         }
-        drop((lent, alone));
         if rewritten.is_empty() {
             return Ok(Some(false));
         }
         cycle.began_at = None;
-        Ok(self.replace(&rewritten, successors)?.then_some(true))
+        if successors == Successors::Anywhere {
+            self.flush_all(&mut lock(&self.journal))?;
+        }
+        self.replace(rewritten).map(|()| Some(true))
     }
 
     pub(super) fn table(&self, id: TableId) -> Option<Table> {
-        self.lsm().current_version().iter_tables().find(|table| table.id() == id).cloned()
+        self.tables().find(id).map(|(table, _)| table.clone())
     }
 
     /// Estimates the size of a table without its dead rows, if that is enough of a gain.
@@ -115,19 +132,19 @@ impl Shared {
         &self,
         table: &Table,
         divisor: u64,
-        successors: Successors,
+        is_dead: impl Fn(&Entry) -> bool,
     ) -> Result<Option<u64>, StoreError> {
-        let file_bytes = table.metadata.file_size;
-        if file_bytes < TABLE_BYTES_MIN {
+        let file_bytes = table.bytes();
+        if file_bytes < TABLE_BYTES_MIN || self.is_unreadable(table) {
             return Ok(None);
         }
         let estimate = || -> lsm_tree::Result<Option<u64>> {
             let (mut all, mut dead, mut unsampled) = (1_u64, 0, 0);
-            for row in table.scan()? {
+            for row in entries_of(table) {
                 let row = row?;
-                unsampled += (row.key.user_key.len() + row.value.len()) as u64;
+                unsampled += row.bytes();
                 if unsampled >= file_bytes / SAMPLES {
-                    dead += if self.is_dead(&row, successors) { unsampled } else { 0 };
+                    dead += if is_dead(&row) { unsampled } else { 0 };
                     all += std::mem::take(&mut unsampled);
                 }
             }
@@ -137,22 +154,18 @@ impl Shared {
         estimate().map_err(failed(READ, &self.dir)).inspect_err(|_| self.suspect([table].into_iter()))
     }
 
-    /// Whether no read can depend on a row. In doubt, it is alive.
-    fn is_dead(&self, row: &InternalValue, successors: Successors) -> bool {
-        let (lsm, key) = (self.lsm(), &row.key.user_key);
-        if !row.is_tombstone() && successors == Successors::Anywhere {
-            if self.memtables.has_later(key, row.key.seqno) {
-                return true;
-            }
-            let latest = lsm.get_internal_entry(key, SeqNo::MAX);
-            return latest.is_ok_and(|latest| latest.is_none_or(|latest| latest.key.seqno > row.key.seqno));
+    /// Tells whether no read can depend on an entry of the layer at `depth`. In doubt, it is alive.
+    pub(super) fn judge(
+        &self,
+        tables: &Tables,
+        depth: usize,
+        successors: Successors,
+    ) -> impl Fn(&Entry) -> bool {
+        let (newer, older) = (&tables.layers[..depth], &tables.layers[depth + 1..]);
+        move |entry| {
+            (successors == Successors::Anywhere && self.memtables.has_later(entry.key(), entry.seqno()))
+                || matches!(layers::get(newer, entry.key()), Ok(Some(_)))
+                || (entry.value().is_none() && matches!(layers::get(older, entry.key()), Ok(None)))
         }
-        let (version, hash) = (lsm.current_version(), Bloom::get_hash(key));
-        let runs = version.iter_levels().flat_map(|level| level.iter());
-        let mut tables = runs.filter_map(|run| run.get_for_key(key));
-        if row.is_tombstone() {
-            return tables.all(|table| matches!(table.get(key, row.key.seqno, hash), Ok(None)));
-        }
-        tables.any(|table| matches!(table.get(key, SeqNo::MAX, hash), Ok(Some(other)) if other.key.seqno > row.key.seqno))
     }
 }

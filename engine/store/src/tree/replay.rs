@@ -1,11 +1,11 @@
-//! Decides how much of the journals fjall may replay: whole batches that continue the tables without a gap.
+//! Decides how much of the journals is replayed: whole batches that continue the tables without a gap.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use lsm_tree::SeqNo;
+use lsm_tree::{SeqNo, ValueType};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::files::{ROWS, at, damaged, is_transient, take};
@@ -13,6 +13,7 @@ use super::journal::{
     END, FORMAT_KEY, ITEM, ITEM_HEADER_BYTES, LINK_KEY, MARK, Position, START, TRAILER, list, path,
     read_mark, write_mark,
 };
+use super::memtables::{Divided, Memtables, divide};
 
 /// No store ever gets this far.
 const SEQNO_MAX: SeqNo = 1 << 56;
@@ -33,11 +34,13 @@ pub(super) struct Replay {
 /// The batches that were read so far.
 #[derive(Default)]
 struct Chain {
-    /// The highest sequence number in the tables. fjall skips the batches up to it.
+    /// The highest sequence number in the tables. The batches up to it are skipped.
     flushed: Option<SeqNo>,
     last: Option<SeqNo>,
-    /// The last batch with a link that fjall does not skip.
+    /// The last batch with a link that is not skipped.
     last_linked: SeqNo,
+    /// The last batch with a link or a format row that is not skipped.
+    last_lasting: SeqNo,
     has_unlinked: bool,
     has_gap: bool,
     format: Option<u8>,
@@ -103,6 +106,36 @@ impl Replay {
         self.chain.has_unlinked
     }
 
+    /// The highest sequence number in the tables and the whole batches.
+    pub(super) fn highest_seqno(&self) -> SeqNo {
+        self.chain.flushed.max(self.chain.last).unwrap_or(0)
+    }
+
+    /// That of the last link or format row that is replayed, or 0.
+    pub(super) fn lasting_seqno(&self) -> SeqNo {
+        self.chain.last_lasting
+    }
+
+    /// Reads the journals, once they are cut, into one memtable each.
+    pub(super) fn fill(&self, dir: &Path, format: u8, memtables: &Memtables) -> io::Result<()> {
+        for &number in self.numbers.iter().filter(|number| **number <= self.end.0) {
+            let (path, mut last) = (path(dir, number), None);
+            let mut reader = BufReader::with_capacity(READ_BYTES, File::open(&path)?);
+            // fjall fills its journals with zeros beforehand.
+            while reader.fill_buf()?.first() == Some(&START) {
+                let (seqno, rows) = read_batch(&mut reader).map_err(at(&path))?;
+                if Some(seqno) > self.chain.flushed {
+                    memtables.insert(*last.insert(seqno), &rows.into_parts());
+                }
+            }
+            if let Some(seqno) = last.filter(|_| number < self.end.0) {
+                memtables.insert(seqno, &divide([(FORMAT_KEY, Some(&[format][..]))]));
+                memtables.seal(seqno);
+            }
+        }
+        Ok(())
+    }
+
     /// Cuts the journals at the first batch that is not whole, and drops all later ones. If that batch was synced, this is damage: the
     /// files are first copied to `keep_in`, and the place is returned.
     pub(super) fn cut(&self, dir: &Path, keep_in: &Path) -> io::Result<Option<String>> {
@@ -144,6 +177,9 @@ impl Chain {
                 let reached = self.flushed.max(self.last).unwrap_or(0);
                 self.has_gap |= !(self.last_linked..=reached).contains(&previous);
                 self.last_linked = batch.seqno;
+            }
+            if batch.previous.is_some() || batch.format.is_some() {
+                self.last_lasting = batch.seqno;
             }
             self.format = batch.format.or(self.format);
         }
@@ -192,9 +228,41 @@ fn scan(path: &Path, chain: &mut Chain) -> io::Result<(u64, bool)> {
     }
 }
 
+/// Reads a batch that [`scan_batch`] has passed.
+fn read_batch(reader: &mut impl Read) -> io::Result<(SeqNo, Divided)> {
+    let ([_start], count, seqno) =
+        (take(reader)?, u32::from_le_bytes(take(reader)?), u64::from_le_bytes(take(reader)?));
+    let (mut rows, mut bytes, mut checksum) = (Divided::default(), Vec::new(), Xxh3Default::new());
+    for _ in 0..count {
+        let header: [u8; ITEM_HEADER_BYTES] = take(reader)?;
+        let [_, kind, compression, .., k0, k1, v0, v1, v2, v3, s0, s1, s2, s3] = header;
+        let key_len = usize::from(u16::from_le_bytes([k0, k1]));
+        bytes.resize(key_len + u32::from_le_bytes([s0, s1, s2, s3]) as usize, 0);
+        reader.read_exact(&mut bytes)?;
+        checksum.update(&header);
+        checksum.update(&bytes);
+        let (key, stored) = bytes.split_at(key_len);
+        // Only fjall itself compresses values.
+        let plain = (compression != 0)
+            .then(|| lz4_flex::block::decompress(stored, u32::from_le_bytes([v0, v1, v2, v3]) as usize));
+        let plain = plain.transpose().map_err(io::Error::other)?;
+        rows.put((key, (kind == u8::from(ValueType::Value)).then(|| plain.as_deref().unwrap_or(stored))));
+    }
+    check_end(reader, &checksum).map(|()| (seqno, rows))
+}
+
+fn check_end(reader: &mut impl Read, checksum: &Xxh3Default) -> io::Result<()> {
+    require(
+        (take(reader)?, take(reader)?, take(reader)?) == ([END], checksum.digest().to_le_bytes(), TRAILER),
+    )
+}
+
+fn require(holds: bool) -> io::Result<()> {
+    if holds { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
+}
+
 /// Verifies one batch in constant memory.
 fn scan_batch(reader: &mut impl BufRead, last: Option<SeqNo>) -> io::Result<Batch> {
-    let require = |holds: bool| if holds { Ok(()) } else { Err(io::Error::from(io::ErrorKind::InvalidData)) };
     let ([tag], count, number) =
         (take(reader)?, u32::from_le_bytes(take(reader)?), u64::from_le_bytes(take(reader)?));
     require(tag == START && Some(number) > last && number < SEQNO_MAX)?;
@@ -230,8 +298,5 @@ fn scan_batch(reader: &mut impl BufRead, last: Option<SeqNo>) -> io::Result<Batc
             left -= len;
         }
     }
-    require(
-        (take(reader)?, take(reader)?, take(reader)?) == ([END], checksum.digest().to_le_bytes(), TRAILER),
-    )?;
-    Ok(batch)
+    check_end(reader, &checksum).map(|()| batch)
 }

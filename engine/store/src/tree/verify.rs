@@ -1,22 +1,23 @@
 //! The checks before a start. They change nothing.
 //!
-//! fjall takes a missing file for an unfinished creation, and deletes whatever its lists do not name. So it gets only a database that
+//! A start deletes the tables that the list does not name. So it gets only a database that
 //! has passed here. That may still be an earlier state of the store, which the engine sees in its records, but never a mix of two.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use lsm_tree::SeqNo;
-use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::files::{self, List, ROWS, SETTINGS, at, damaged};
+use super::files::{self, ROWS, SETTINGS, at, damaged};
 use super::inventory::Inventory;
 use super::journal::FORMAT_KEY;
+use super::list::{self, List};
+use super::lsm::{Table, hash_of};
 use super::replay::Replay;
 
 /// A database that is safe to open.
 pub(super) struct Verified {
+    pub(super) list: List,
     pub(super) replay: Replay,
     /// The files that never change, with their content.
     pub(super) constants: Vec<(PathBuf, Vec<u8>)>,
@@ -35,21 +36,21 @@ pub(super) fn verify(dir: &Path, own_format: u8) -> io::Result<Verified> {
         return Err(outdated(&dir.join(ROWS).join("current")));
     }
     let (mut flushed, mut format) = (None, None);
-    for listed in &list.tables {
-        let table = files::open_table(&listed.path, listed.level == 0).map_err(at(&listed.path))?;
+    for listed in list.tables() {
+        let table = Table::open_apart(&listed.path, listed.is_pinned).map_err(at(&listed.path))?;
         if !inventory.admits(listed, &table) {
             return Err(outdated(&listed.path));
         }
-        flushed = flushed.max(Some(table.get_highest_seqno()));
-        if format.is_none() && **table.metadata.key_range.min() == *FORMAT_KEY {
+        flushed = flushed.max(Some(table.highest_seqno() + listed.base_seqno));
+        if format.is_none() && table.first() == FORMAT_KEY {
             // The scrub reports a damaged block, and the next flush writes the row again.
-            let row = table.get(FORMAT_KEY, SeqNo::MAX, Bloom::get_hash(FORMAT_KEY));
-            format = row.map_or(Some(own_format), |row| row?.value.first().copied());
+            let row = table.get(FORMAT_KEY, hash_of(FORMAT_KEY));
+            format = row.map_or(Some(own_format), |row| row?.value()?.first().copied());
         }
     }
     let replay = Replay::read(dir, flushed)?;
     let format = replay.format().or(format).or(replay.has_rows().then_some(0));
-    Ok(Verified { replay, constants, format })
+    Ok(Verified { list, replay, constants, format })
 }
 
 fn read_constants(dir: &Path) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
@@ -57,18 +58,19 @@ fn read_constants(dir: &Path) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
     if files::read(&version)? != b"FJL\x03" {
         return Err(damaged(&version, "does not name version 3 of fjall"));
     }
-    if list.tables.is_empty() {
-        return Err(damaged(&list.path, "names no table"));
+    let list_path = list::path(&dir.join(SETTINGS), list.number);
+    if list.layers.is_empty() {
+        return Err(damaged(&list_path, "names no table"));
     }
     let mut constants = Vec::new();
-    for table in list.tables {
+    for table in list.layers.into_iter().flatten() {
         let bytes = files::read(&table.path)?;
         if xxh3_128(&bytes) != table.checksum {
             return Err(damaged(&table.path, "does not match its checksum"));
         }
         constants.push((table.path, bytes));
     }
-    for path in [list.path, dir.join(SETTINGS).join("current"), version] {
+    for path in [list_path, dir.join(SETTINGS).join("current"), version] {
         constants.push(files::read(&path).map(|bytes| (path, bytes))?);
     }
     Ok(constants)

@@ -13,13 +13,12 @@ use std::fs::File;
 use std::io::{self, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use lsm_tree::{AbstractTree, Table, TableId};
-
-use super::files::{self, LOCK, List, ROWS, SETTINGS, at, damaged, is_at, is_transient};
+use super::files::{self, LOCK, ROWS, SETTINGS, at, damaged, is_at, is_transient};
 use super::inventory::Inventory;
+use super::list::{List, TableId};
+use super::lsm::Table;
 use super::{DATABASE, Shared, Tree, open, replay};
 use crate::StoreError;
 use crate::error::failed;
@@ -76,9 +75,9 @@ impl Shared {
     pub(super) fn mend_tables(&self) -> io::Result<()> {
         let stamps = &mut lock(&self.watched).stamps;
         self.check_home()?;
-        let (version, mut checked) = (self.lsm().current_version(), BTreeMap::new());
-        for table in version.iter_tables() {
-            let file = table.path.metadata().ok();
+        let (tables, mut checked) = (self.tables(), BTreeMap::new());
+        for table in tables.iter() {
+            let file = table.path().metadata().ok();
             let stamp =
                 file.map(|file| (file.dev(), file.ino(), file.len(), file.mtime(), file.mtime_nsec()));
             let before = stamps.get(&table.id());
@@ -95,7 +94,7 @@ impl Shared {
     /// An inventory that lags is still valid, so a full disk is no obstacle.
     pub(super) fn save_inventory(&self) {
         let (_alone, dir) = (lock(&self.watched), self.dir.join(DATABASE));
-        let (path, bytes) = (Inventory::path(&dir), Inventory::encode(&self.lsm()));
+        let (path, bytes) = (Inventory::path(&dir), Inventory::encode(&self.tables()));
         if !files::read(&path).is_ok_and(|saved| saved == bytes)
             && let Err(error) = self.check_home().and_then(|()| files::put(&dir, &path, &bytes[..]))
         {
@@ -156,16 +155,14 @@ impl Shared {
     }
 
     fn check_list(&self, keyspace: &Path) -> io::Result<()> {
-        let lsm = self.lsm().clone();
-        let number = lsm.current_version().id();
+        let number = self.tables().number;
         let check = || match List::read(keyspace)?.number < number {
             true => Err(damaged(&keyspace.join("current"), "is an older copy")),
             false => Ok(()),
         };
-        // A flush may have replaced the list meanwhile. The lock prevents that, but also holds up reads.
+        // A flush may have replaced the list meanwhile. The lock prevents that, but also holds up flushes.
         check().or_else(|_| {
-            let lsm = self.lsm();
-            let _unchanging = lsm.get_version_history_lock();
+            let _unchanging = lock(&self.changes);
             check()
         })
     }
@@ -174,7 +171,7 @@ impl Shared {
         let mut journal = lock(&self.journal);
         let reasons: Vec<_> = bad_list.into_iter().chain(journal.check().err()).collect();
         if !reasons.is_empty() {
-            if self.sealed_count() == 0 {
+            if self.memtables.sealed_count() == 0 {
                 self.renew_format_row();
             }
             self.flush_all(&mut journal)?;
@@ -187,17 +184,14 @@ impl Shared {
     }
 
     fn mend_table(&self, table: &Table, has_changed: bool) -> io::Result<()> {
-        let (lsm, path) = (self.lsm().clone(), table.path.as_path());
-        let descriptors =
-            lsm.tree_config().descriptor_table.as_ref().expect("the store limits its open files");
-        let id = (lsm.id(), table.id()).into();
-        let is_same = || match files::open_table(path, false).map_err(at(path)) {
+        let path = table.path();
+        let is_same = || match Table::open_apart(path, false).map_err(at(path)) {
             Err(error) if is_transient(&error) => Err(error),
-            file => Ok(file.ok().map(|file| file.metadata.created_at == table.metadata.created_at)),
+            file => Ok(file.ok().map(|file| file.created_at() == table.created_at())),
         };
         let mut verdict = is_same()?;
         if verdict != Some(true)
-            && let Some(open) = descriptors.access_for_table(&id).filter(|open| !is_at(open, path))
+            && let Some(open) = table.descriptor().filter(|open| !is_at(open, path))
         {
             (&*open).rewind()?;
             files::put(&self.dir.join(DATABASE), path, &*open)?;
@@ -206,7 +200,7 @@ impl Shared {
         }
         match verdict {
             Some(true) => {
-                descriptors.insert_for_table(id, Arc::new(File::open(path).map_err(at(path))?));
+                table.set_descriptor(Some(File::open(path).map_err(at(path))?));
                 if has_changed {
                     self.examine_anew(table);
                 }
@@ -217,7 +211,7 @@ impl Shared {
                     // The blocks of another table would pass their checksums.
                     self.keep(table).and_then(|()| std::fs::remove_file(path)).map_err(at(path))?;
                 }
-                descriptors.remove_for_table(&id);
+                table.set_descriptor(None);
                 self.note_missing(table);
             }
         }

@@ -1,0 +1,82 @@
+//! The one way in which the tables change: a new list replaces the old one, atomically and durably.
+//!
+//! It waits for no reader. A table that leaves the list keeps its file while a view holds it, for a limited time.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Weak;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use super::files::ROWS;
+use super::layers::{Layer, Tables};
+use super::list::{self, List, TableId};
+use super::lsm::{Table, TableFile};
+use super::{DATABASE, Shared, now};
+use crate::lock::lock;
+
+/// How long a view may keep a table that has left the list: with room, and without.
+const VIEW_LIFE: Duration = Duration::from_secs(3600);
+const VIEW_LIFE_WHEN_SHORT: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(super) struct Changes {
+    /// The number of the last list that may have become the current one.
+    number: u64,
+    /// The new tables of changes that failed at their last step. A start may need them, until a later change succeeds.
+    in_doubt: Vec<Table>,
+    retired: Vec<(Instant, Weak<TableFile>)>,
+}
+
+impl Shared {
+    /// After an error, reads see no change.
+    pub(super) fn change(&self, edit: impl FnOnce(&mut Vec<Layer>)) -> io::Result<()> {
+        let mut changes = lock(&self.changes);
+        let (old, keyspace) = (self.tables(), self.dir.join(DATABASE).join(ROWS));
+        let (mut layers, number) = (old.layers.clone(), changes.number.max(old.number) + 1);
+        edit(&mut layers);
+        let new = Tables::new(number, layers);
+        let is_sorted = |layer: &Layer| layer.tables.is_sorted_by(|a, b| a.last() < b.first());
+        assert!(new.layers.iter().all(is_sorted), "the tables of a layer overlap in list {number}");
+        let (added, mut removed) = (only_in(&new, &old), only_in(&old, &new));
+        self.written.fetch_add(added.iter().map(Table::bytes).sum(), Relaxed);
+        self.check_home()?;
+        let layers = new.layers.iter().map(|layer| layer.tables.iter().map(Table::listed).collect());
+        List { number, layers: layers.collect() }.prepare(&keyspace)?;
+        changes.number = number;
+        added.iter().for_each(|table| table.set_kept(true));
+        List::switch(&keyspace).inspect_err(|_| changes.in_doubt.extend(added))?;
+        self.views.publish(new);
+        removed.append(&mut changes.in_doubt);
+        for table in &removed {
+            table.set_kept(false);
+            changes.retired.push((now(), table.downgrade()));
+            self.forget_damage(table);
+        }
+        // Deleting files may take long. The next start deletes what stays.
+        drop(changes);
+        (old.number..number).for_each(|older| drop(std::fs::remove_file(list::path(&keyspace, older))));
+        self.update_pace();
+        self.background.notify();
+        Ok(())
+    }
+
+    /// Deletes the files that views have kept for too long.
+    pub(super) fn expire_views(&self, now: Instant) {
+        let life = if self.space.is_short() { VIEW_LIFE_WHEN_SHORT } else { VIEW_LIFE };
+        let retired = &mut lock(&self.changes).retired;
+        retired.retain(|(_, file)| file.strong_count() > 0);
+        let expired = retired.iter().filter(|(since, _)| *since + life <= now && self.check_home().is_ok());
+        expired.filter_map(|(_, file)| file.upgrade()).for_each(|file| file.revoke());
+    }
+
+    /// A view that outlives the tree must not delete a file later, when another table may have its name.
+    pub(super) fn expire_all_views(&self) {
+        self.expire_views(now() + VIEW_LIFE);
+    }
+}
+
+fn only_in(tables: &Tables, others: &Tables) -> Vec<Table> {
+    let others: BTreeSet<TableId> = others.iter().map(Table::id).collect();
+    tables.iter().filter(|table| !others.contains(&table.id())).cloned().collect()
+}

@@ -1,0 +1,87 @@
+//! Which neighbouring layers to compact into one.
+//!
+//! Levels would rewrite a large layer for each small one. Here many layers of about the same size go together, so a byte is written
+//! again only when its layer grows several times larger. The price is more layers to read, and more dead rows while there is room.
+
+use std::ops::Range;
+
+/// A compaction is due from this many layers on.
+pub(super) const LAYERS_DUE: usize = 10;
+const INPUTS_MAX: usize = 24;
+/// Beside a running compaction, fewer layers are not worth another.
+const INPUTS_BESIDE_MIN: usize = 4;
+/// Without room to spare, all layers are compacted once the newer ones reach the oldest one's size divided by this.
+const TIGHT_DIVISOR: u64 = 4;
+
+/// What the choice needs to know of a layer.
+#[derive(Clone, Copy)]
+pub(super) struct Candidate {
+    pub(super) bytes: u64,
+    pub(super) entries: u64,
+    pub(super) deletions: u64,
+    /// It is neither damaged nor a part of a running compaction.
+    pub(super) is_free: bool,
+}
+
+/// Chooses among `layers`, newest first, some whose compaction `fits` the disk.
+pub(super) fn choose(
+    layers: &[Candidate],
+    is_alone: bool,
+    is_roomy: bool,
+    fits: impl Fn(Range<usize>) -> bool,
+) -> Option<Range<usize>> {
+    let is_possible = |inputs: &Range<usize>| {
+        inputs.len() <= INPUTS_MAX
+            && layers[inputs.clone()].iter().all(|layer| layer.is_free)
+            && fits(inputs.clone())
+    };
+    let ((oldest, newer), all) = (layers.split_last()?, 0..layers.len());
+    // A deletion is small, but stands for a dead row.
+    let weight =
+        |layer: &Candidate| layer.bytes + 2 * layer.deletions * (oldest.bytes / oldest.entries.max(1));
+    let limit = oldest.bytes / if is_roomy { 1 } else { TIGHT_DIVISOR };
+    if newer.iter().map(weight).sum::<u64>() >= limit && is_possible(&all) {
+        return Some(all);
+    }
+    let inputs_min = if is_alone { 2 } else { INPUTS_BESIDE_MIN };
+    let choices = all.flat_map(|first| (first + inputs_min..=layers.len()).map(move |end| first..end));
+    let rated = choices.filter(is_possible).map(|inputs| (gain(&layers[inputs.clone()]), inputs));
+    rated.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, inputs)| inputs)
+}
+
+/// How many times the layer of an average byte doubles.
+fn gain(inputs: &[Candidate]) -> f64 {
+    let sizes = || inputs.iter().map(|layer| layer.bytes.max(1) as f64);
+    let total: f64 = sizes().sum();
+    sizes().map(|bytes| bytes / total * (total / bytes).log2()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uniform_overwrites_are_rewritten_a_few_times_at_any_size() {
+        const FLUSH: u64 = 1 << 20;
+        let layer = |bytes| Candidate { bytes, entries: bytes, deletions: 0, is_free: true };
+        for (flushes_of_data, rewrites_max) in [(20, 1.6), (200, 3.2), (2000, 5.5)] {
+            let (data, flushes) = (flushes_of_data * FLUSH, 6 * flushes_of_data);
+            let (mut layers, mut written) = (vec![layer(data)], 0);
+            for _ in 0..flushes {
+                layers.insert(0, layer(FLUSH));
+                if layers.len() >= LAYERS_DUE {
+                    let inputs = choose(&layers, true, true, |_| true).unwrap();
+                    let missed = layers[inputs.clone()].iter().map(|it| 1.0 - it.bytes as f64 / data as f64);
+                    let bytes = (data as f64 * (1.0 - missed.product::<f64>())) as u64;
+                    layers.splice(inputs, [layer(bytes)]);
+                    written += bytes;
+                }
+                assert!(
+                    layers.iter().map(|it| it.bytes).sum::<u64>() <= 2 * data + LAYERS_DUE as u64 * FLUSH
+                );
+            }
+            let rewrites = written as f64 / (flushes * FLUSH) as f64;
+            assert!(rewrites < rewrites_max, "{flushes_of_data}: {rewrites}");
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Bytes written, space taken and rows passed.
+
+use std::time::Duration;
+
+use logdrive::api::DiskFault;
+
+use super::*;
+use crate::tree::now;
+use crate::tree::purge::REST;
+
+const ROW_BYTES: u64 = 2018;
+
+/// Writes a batch with a record, and does all the work that is due.
+fn put(tree: &Tree, keys: impl IntoIterator<Item = Vec<u8>>, is_load: bool) {
+    let rows = keys.into_iter().zip(0..).map(|(key, n)| (key, Some(noise(n, 2000))));
+    write(tree, &Vec::from_iter(rows.chain([(RECORD.to_vec(), Some(vec![1]))])), is_load);
+    settle(tree);
+}
+
+fn load(tree: &Tree, space: u64, rows: u64) {
+    (0..rows / 25).for_each(|batch| put(tree, (0..25).map(|n| key(space, 25 * batch + n)), true));
+    tree.empty_journals().unwrap();
+}
+
+fn drop_span(tree: &Tree, span: &Span) {
+    write(tree, &[Tree::drop_row(span).unwrap()], false);
+    assert!(tree.finish_drops().unwrap());
+}
+
+/// The size of the files, in rows.
+fn stored(dir: &TempDir) -> u64 {
+    files(dir.path()).iter().map(|path| path.metadata().unwrap().len()).sum::<u64>() / ROW_BYTES
+}
+
+#[test]
+fn interleaved_sorted_loads_are_written_once() {
+    let dir = scratch();
+    let tree = open(&dir);
+    for batch in 0..240 {
+        put(&tree, (0..20).map(|n| key(1, batch % 3 * 1600 + batch / 3 * 20 + n)), true);
+        if batch % 40 == 39 {
+            tree.sync().unwrap();
+        }
+    }
+    assert!(tree.written_bytes() < 5600 * ROW_BYTES, "{}", tree.written_bytes() / ROW_BYTES);
+    drop(tree);
+    assert_eq!(read(&open(&dir), span(1, 0, 9999)).len(), 4800);
+}
+
+#[test]
+fn small_loads_make_no_small_tables() {
+    let dir = scratch();
+    let tree = open(&dir);
+    for space in 0..1000 {
+        put(&tree, [key(space * 7919 % 1000, 0)], true);
+        tree.sync().unwrap();
+    }
+    assert!((1..20).contains(&tree.shared.tables().iter().count()));
+}
+
+#[test]
+#[ignore = "long"]
+fn steady_overwrites_are_written_under_four_times() {
+    let (dir, mut random) = (scratch(), Random::new(1));
+    let tree = open(&dir);
+    load(&tree, 1, 3000);
+    let before = tree.written_bytes();
+    for _ in 0..480 {
+        put(&tree, (0..25).map(|_| key(1, random.next_u64() % 3000)), false);
+        assert!(stored(&dir) < 8500);
+    }
+    let times = (tree.written_bytes() - before) as f64 / (12_000 * ROW_BYTES) as f64;
+    assert!(times < 3.7, "{times}");
+}
+
+#[test]
+fn dropping_a_span_writes_only_its_edges_and_returns_its_space() {
+    for rows in [500, 3000] {
+        let dir = scratch();
+        let tree = open(&dir);
+        load(&tree, 1, rows);
+        let before = tree.written_bytes();
+        drop_span(&tree, &span(1, 10, rows - 10));
+        assert!(tree.written_bytes() - before < 22 * ROW_BYTES && stored(&dir) < 40, "{}", stored(&dir));
+        assert!(
+            read(&tree, span(1, 0, rows)).into_keys().eq((0..10).chain(rows - 10..rows).map(|n| key(1, n)))
+        );
+        assert!(read(&tree, vec![0, 1]..vec![1]).is_empty(), "the drop row is gone");
+    }
+    assert_eq!(Tree::drop_row(&(key(1, 0)..key(2, 0))), None, "later spaces may fall into it");
+}
+
+#[test]
+fn view_keeps_only_its_own_files_and_expires_with_an_error() {
+    let dir = scratch();
+    let tree = open(&dir);
+    load(&tree, 1, 2000);
+    let view = tree.freeze(&span(1, 0, 400), Vec::new());
+    drop_span(&tree, &span(1, 0, 2000));
+    tree.shared.expire_views(now());
+    assert!((400..700).contains(&stored(&dir)));
+    let mut rows = view(span(1, 0, 400));
+    assert!(rows.by_ref().take(100).map(|row| row.unwrap().0).eq((0..100).map(|n| key(1, n))));
+    tree.shared.expire_views(now() + Duration::from_secs(3600));
+    assert!(stored(&dir) < 20);
+    let error = rows.find_map(Result::err).unwrap();
+    assert_eq!(error.source().unwrap().downcast_ref(), Some(&DiskFault::Full));
+    assert!(rows.next().is_none() && tree.examine_suspects().is_ok() && tree.damage_count() == 0);
+}
+
+#[test]
+fn space_is_reclaimed_beside_an_open_iterator() {
+    let dir = scratch();
+    let tree = open(&dir);
+    load(&tree, 1, 1000);
+    load(&tree, 2, 100);
+    let reader = tree.range(span(2, 0, 100));
+    write(&tree, &Vec::from_iter((0..1000).map(|n| (key(1, n), None))), false);
+    assert_eq!(tree.reclaim(u64::MAX).unwrap(), Some(true));
+    assert!(stored(&dir) < 150);
+    assert_eq!(reader.map(Result::unwrap).count(), 100);
+}
+
+#[test]
+#[ignore = "long"]
+fn pop_passes_a_bounded_number_of_rows_after_any_history() {
+    // The jobs die in memory, or long after they have reached tables.
+    for backlog in [1, 100] {
+        let (dir, queue) = (scratch(), span(1, 0, u64::MAX));
+        let tree = open(&dir);
+        let passed = || tree.shared.range(queue.clone()).passed_to_first().dead;
+        let pop = |count| {
+            let jobs =
+                Vec::from_iter(tree.range(queue.clone()).take(count).map(|row| (row.unwrap().0, None)));
+            write(&tree, &jobs, false);
+            jobs[0].0.clone()
+        };
+        for round in 0..backlog + 150 {
+            write(
+                &tree,
+                &Vec::from_iter((0..100).map(|n| (key(1, 100 * round + n), Some(vec![7; 20])))),
+                false,
+            );
+            if round >= backlog {
+                assert_eq!(pop(100), key(1, 100 * (round - backlog)));
+                tree.shared.purge(now()).unwrap();
+                assert!(round % 10 > 0 || passed() < 5000, "{} in round {round}", passed());
+            }
+            settle(&tree);
+        }
+        pop(usize::MAX);
+        tree.shared.purge(now() + REST).unwrap();
+        assert_eq!(passed(), 0, "after a rest");
+    }
+}
+
+#[test]
+fn indexes_and_memtables_give_the_size_and_middle_of_a_span() {
+    let dir = scratch();
+    let tree = open(&dir);
+    load(&tree, 1, 1500);
+    put(&tree, (1500..1600).map(|n| key(1, n)), false);
+    for (from, end) in [(0, 1600), (310, 350), (1400, 1600), (1520, 1580)] {
+        let (keys, middle) = (span(1, from, end), u64::midpoint(from, end));
+        assert!((tree.span_bytes(&keys).unwrap() / ROW_BYTES).abs_diff(end - from) <= 4 + (end - from) / 50);
+        assert!(span(1, middle - 12, middle + 12).contains(&tree.span_middle(&keys).unwrap().unwrap()));
+    }
+    assert_eq!(
+        (tree.span_bytes(&span(2, 0, 9)).unwrap(), tree.span_middle(&span(2, 0, 9)).unwrap()),
+        (0, None)
+    );
+}
