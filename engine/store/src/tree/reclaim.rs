@@ -1,6 +1,6 @@
 //! Returning the space of dead rows, a few tables at a time.
 //!
-//! A value is dead once a later row has its key, and a deletion once no earlier row has. So the values go first, from the oldest layer
+//! A row is dead once a later row has its key, and a deletion also once no earlier row has. So the values go first, from the oldest layer
 //! up, and their deletions in the next round or cycle.
 
 use std::sync::atomic::Ordering;

@@ -87,7 +87,7 @@ const CYCLES: &[(&str, &str)] = &[
     ("engine/kv/src", "pack pack/parts"),
     ("engine/kv/src/stored", "layout mod staging working_set"),
     ("engine/kv/src", "table table/overlay table/saving"),
-    ("engine/store/src/tree", "background damage mod open reading reclaim rewrite views watch"),
+    ("engine/store/src/tree", "background changes compaction damage flush mod open purge reclaim rewrite spans views watch"),
     ("shard/src", "sessions sessions/codec sessions/merge sessions/pool"),
     (
         "tools/redis/src",

@@ -108,8 +108,6 @@ const NOT_SWEPT: &[&str] = &[
     "restored.new",
     "store/tree/.tmp",
     "store/tree/keyspaces/#/.tmp*",
-    "store/rewritten",
-    "store/rewritten/#",
     "store/damaged",
     "store/damaged/#.table",
     "store/damaged/#.jnl.#",
