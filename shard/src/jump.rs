@@ -13,20 +13,29 @@ use crate::role::RoleState;
 use crate::{Env, Group, GroupId, Intent, LogIndex, NodeId, Sink, SnapshotDecision, SnapshotMeta, Term};
 
 /// The least distance in index and term. Each election appends an entry, and no jump takes this many elections.
-const DISTANCE_MIN: u64 = 1 << 20;
+const DISTANCE: u64 = 1 << 20;
+/// The same for the index of a jump that needs no snapshot file, and so waits for no room.
+const SHORT_DISTANCE: u64 = 1 << 16;
 
 impl Group {
     /// The intent that takes this log beyond `index`, and then goes on to absorb `right`.
     #[doc(hidden)]
     pub fn jump_beyond(&self, index: LogIndex, right: GroupId, ends_sessions: bool) -> Intent {
-        let (index, term) = (index.max(self.tail.last).plus(DISTANCE_MIN), Term(self.term.0 + DISTANCE_MIN));
+        let (index, term) = (index.max(self.tail.last).plus(DISTANCE), Term(self.term.0 + DISTANCE));
+        Intent::Jump { right, index, term, ends_sessions }
+    }
+
+    /// Like [`Group::jump_beyond`], but no further than needed: the next group to absorb this one has to cross any excess.
+    #[doc(hidden)]
+    pub fn jump_to(&self, index: LogIndex, right: GroupId, ends_sessions: bool) -> Intent {
+        let (index, term) = (index.max(self.tail.last.plus(SHORT_DISTANCE)), Term(self.term.0 + DISTANCE));
         Intent::Jump { right, index, term, ends_sessions }
     }
 
     /// Whether the caller may propose an empty entry before the jump to `index`.
     #[doc(hidden)]
     pub fn has_room_before(&self, index: LogIndex) -> bool {
-        self.tail.last.plus(DISTANCE_MIN / 2) < index
+        self.tail.last.0 < self.membership_index().0.midpoint(index.0)
     }
 
     /// The snapshot that ends a jump, once its entry is committed. A member that is fenced or has lost data waits for a leader's instead.

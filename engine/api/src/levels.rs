@@ -56,6 +56,8 @@ pub const LEADER_SPREAD: u16 = 7;
 pub const HISTORIES: u16 = 7;
 /// A merge lets the absorbing group's index jump.
 pub const JUMPS: u16 = 7;
+/// Every replica of ordered rows jumps without rewriting them, so their size does not matter.
+pub const CHEAP_JUMPS: u16 = 8;
 /// Replicas move between the cores of their node.
 pub const CORE_MOVES: u16 = 7;
 /// A merge may leave the absorbed group's data where it is.

@@ -6,7 +6,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::layout::{Lane, id_key};
 use crate::range::RangeHandle;
 use crate::rows::{Partitions, Rows, RowsMut, check_bound};
-use crate::sizes::row_bytes;
 use crate::store::Store;
 use crate::wire::{self, Command, Entry, Query, RowRef, put_reply};
 use crate::{Error, ErrorKind, Machine, RequestId};
@@ -148,7 +147,7 @@ impl<M: Machine> Executor<'_, M> {
         for &(key, value) in rows {
             let stored_key = view.stored_key(key);
             match if is_vacant { None } else { view.get(&stored_key)? } {
-                None => new.push((key, stored_key, value)),
+                None => new.push((stored_key, value)),
                 Some(old) if old == value => {}
                 Some(_) => {
                     let key = key.escape_ascii();
@@ -159,10 +158,7 @@ impl<M: Machine> Executor<'_, M> {
             }
         }
         *has_effect = !new.is_empty();
-        for (key, stored_key, value) in new {
-            range.add_bytes(key, row_bytes(key, value) as i64);
-            range.staged.insert(stored_key, Some(value.to_vec()));
-        }
+        range.stage_loaded(new);
         Ok(Ok(Vec::new()))
     }
 

@@ -23,7 +23,9 @@ pub const SPACES: u8 = 5;
 /// The tag, the space and the lane in front of a key.
 pub(crate) const PREFIX_BYTES: usize = 10;
 /// The most rows that one commit deletes in the background.
-pub(crate) const DELETED_AT_ONCE: usize = 1024;
+const DELETED_AT_ONCE: usize = 1024;
+/// The same in bytes.
+const DELETED_BYTES_MAX: usize = 1 << 20;
 
 /// Some keys of the store.
 pub type Span = Range<Vec<u8>>;
@@ -222,6 +224,28 @@ pub fn next_deletions(rows: &mut RowIter) -> DiskResult<Vec<RecordWrite>> {
     rows.take(DELETED_AT_ONCE).map(|row| Ok((row?.0, None))).collect()
 }
 
+/// Appends writes that free a span that nothing uses again, or its start. Returns the key to go on from.
+///
+/// A drop costs the store a flush, so a few rows are deleted one by one.
+pub(crate) fn discard(
+    store: &dyn Store,
+    span: Span,
+    out: &mut Vec<RecordWrite>,
+) -> DiskResult<Option<Vec<u8>>> {
+    let (before, mut bytes) = (out.len(), 0);
+    for row in store.range(span.clone())? {
+        let (key, value) = row?;
+        if out.len() - before >= DELETED_AT_ONCE || bytes >= DELETED_BYTES_MAX {
+            let Some(drop) = store.drop_row(&span) else { return Ok(Some(key)) };
+            out.splice(before.., [drop]);
+            break;
+        }
+        bytes += key.len() + value.len();
+        out.push((key, None));
+    }
+    Ok(None)
+}
+
 /// Deletes a group's rows, and then its extents.
 pub(crate) fn free(store: &dyn Store, group: GroupId) -> DiskResult<()> {
     let Some(extents) = Extents::read(store, group)? else { return Ok(()) };
@@ -229,13 +253,16 @@ pub(crate) fn free(store: &dyn Store, group: GroupId) -> DiskResult<()> {
     assert!(!has_summary, "range {group}: its rows go only once no merge can take them");
     // Dropping a damaged block can bring back outdated extents. The rows of other groups must survive those.
     let all: Vec<_> = store.range(vec![EXTENTS]..vec![EXTENTS + 1])?.map_while(Result::ok).collect();
+    let mut rows = Vec::new();
     for span in extents.spans() {
-        for gap in unclaimed(&span, group, &all)? {
-            let mut rows = store.range(gap)?;
-            while let deletions @ [_, ..] = &next_deletions(&mut rows)?[..] {
-                store.write(Commit { rows: deletions, ..Commit::default() })?;
+        for mut gap in unclaimed(&span, group, &all)? {
+            while let Some(next) = discard(store, gap.clone(), &mut rows)? {
+                store.write(Commit { rows: &std::mem::take(&mut rows), ..Commit::default() })?;
+                gap.start = next;
             }
         }
     }
-    store.write(Commit { rows: &[(key_of(EXTENTS, group), None)], ..Commit::default() })
+    // No extent outlives the drop of its rows.
+    rows.push((key_of(EXTENTS, group), None));
+    store.write(Commit { rows: &rows, ..Commit::default() })
 }

@@ -12,7 +12,7 @@
 //! | `wire` | entries, queries and replies, for both sides |
 //! | `store`, `memory` | the ordered map below all ranges of a node |
 //! | `layout` | which rows of that map belong to a range |
-//! | `view` | reading a range, with its staged changes |
+//! | `view`, `frozen` | reading a range with its staged changes, or as it was |
 //! | `summary`, `sizes` | what a range knows without reading its rows |
 //! | `range` | one range's handle: splits, and background work |
 //! | `execute`, `snapshot` | its entries and queries, and its state as bytes |
@@ -22,6 +22,7 @@
 
 mod error;
 mod execute;
+mod frozen;
 mod harness;
 #[doc(hidden)]
 pub mod layout;
@@ -40,6 +41,8 @@ mod view;
 pub mod wire;
 
 pub use error::{Error, ErrorKind};
+#[doc(hidden)]
+pub use frozen::FrozenRange;
 pub use harness::Harness;
 pub use machine::Machine;
 #[doc(hidden)]
@@ -53,6 +56,6 @@ pub use request_id::RequestId;
 pub use row_machine::RowMachine;
 pub use rows::{Rows, RowsMut};
 #[doc(hidden)]
-pub use store::{Commit, RowIter, Store};
+pub use store::{Commit, Frozen, RowIter, Store};
 #[doc(hidden)]
 pub use summary::stored_bytes;

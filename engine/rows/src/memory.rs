@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use logdrive_api::DiskResult;
 
-use crate::store::{Commit, RowIter, Store};
+use crate::layout::PREFIX_BYTES;
+use crate::sizes::row_bytes;
+use crate::store::{Commit, Frozen, RowIter, Store};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -46,12 +48,24 @@ impl Store for MemoryStore {
     }
 
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
-        let (rows, mut from) = (Arc::clone(&self.lock().now.rows), Bound::Included(keys.start));
-        Ok(Box::new(std::iter::from_fn(move || {
-            let (key, value) = rows.range((from.clone(), Bound::Unbounded)).next()?;
-            from = Bound::Excluded(key.clone());
-            (*key < keys.end).then(|| Ok((key.clone(), value.clone())))
-        })))
+        Ok(read(Arc::clone(&self.lock().now.rows), keys))
+    }
+
+    fn freeze(&self, _keys: Range<Vec<u8>>) -> DiskResult<Frozen> {
+        let rows = Arc::clone(&self.lock().now.rows);
+        Ok(Box::new(move |keys| read(Arc::clone(&rows), keys)))
+    }
+
+    fn span_bytes(&self, keys: &Range<Vec<u8>>) -> Option<u64> {
+        Some(self.lock().now.rows.range(keys.clone()).map(size).sum())
+    }
+
+    fn span_middle(&self, keys: &Range<Vec<u8>>) -> Option<Vec<u8>> {
+        let (half, mut passed) = (self.span_bytes(keys)? / 2, 0);
+        self.lock().now.rows.range(keys.clone()).find_map(|row| {
+            passed += size(row);
+            (passed > half).then(|| row.0.clone())
+        })
     }
 
     fn write(&self, commit: Commit<'_>) -> DiskResult<()> {
@@ -84,4 +98,17 @@ impl Store for MemoryStore {
         state.synced = state.now.clone();
         Ok(())
     }
+}
+
+fn read(rows: Arc<Map>, keys: Range<Vec<u8>>) -> RowIter {
+    let mut from = Bound::Included(keys.start);
+    Box::new(std::iter::from_fn(move || {
+        let (key, value) = rows.range((from.clone(), Bound::Unbounded)).next()?;
+        from = Bound::Excluded(key.clone());
+        (*key < keys.end).then(|| Ok((key.clone(), value.clone())))
+    }))
+}
+
+fn size((key, value): (&Vec<u8>, &Vec<u8>)) -> u64 {
+    row_bytes(key, value) - PREFIX_BYTES as u64
 }

@@ -1,16 +1,15 @@
 //! One range's handle: what it has staged, its splits, and its background work.
 
-use std::cell::Cell;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use logdrive_api::{DiskResult, KeyRange, RecordWrite};
 use logdrive_shard::GroupId;
 
 use crate::RequestId;
-use crate::layout::{DELETED_AT_ONCE, Extents, Lane, PREFIX_BYTES, damaged, id_time};
+use crate::layout::{Extents, Lane, PREFIX_BYTES, damaged, discard, id_time};
 use crate::rows::Partitions;
-use crate::sizes::{Count, SMALL_BYTES, Sizes, row_bytes};
+use crate::sizes::{Correction, Count, Estimate, SMALL_BYTES, Sizes, row_bytes};
 use crate::snapshot::Loader;
 use crate::store::Store;
 use crate::summary::{Header, Summary};
@@ -18,6 +17,8 @@ use crate::view::{Staged, View};
 
 /// One step of background work reads about this much, and twice what was added since the last one.
 const STEP_BYTES: u64 = 128 << 10;
+/// An estimate may give the size of dead rows to a range that is nearly empty. Reading this much finds that out.
+const GLANCE_BYTES: u64 = 4 << 10;
 /// An expired id stays for up to this long, so that a sweep finds many.
 const SWEEP_DELAY_MS: u64 = RequestId::LIFETIME_MS / 4;
 
@@ -36,8 +37,10 @@ pub struct RangeHandle {
     /// Empty. It keeps an allocation for the writes of the next command.
     pub(crate) spare: Staged,
     pub(crate) unsaved: Unsaved,
-    /// A child has staged that it takes the upper extents.
-    pub(crate) is_forked: Cell<bool>,
+    /// A child has staged that it takes the upper extents, and this share of the size.
+    pub(crate) forked: OnceLock<Option<f64>>,
+    /// How much of what is staged comes from loads.
+    pub(crate) loaded_bytes: usize,
     /// The group to absorb in the next commit, and its state.
     pub(crate) merging: Option<(GroupId, Arc<[u8]>)>,
     pub(crate) loader: Option<Box<Loader>>,
@@ -62,6 +65,11 @@ struct Background {
     deleting: Vec<u8>,
     /// The next key, and the rows before it.
     count: Option<Box<(Vec<u8>, Count)>>,
+    wants_count: AtomicBool,
+    wants_glance: bool,
+    /// The greatest size since the last count.
+    peak_bytes: u64,
+    correction: Correction,
     sweep: Option<Sweep>,
     added_bytes: u64,
 }
@@ -91,7 +99,19 @@ impl RangeHandle {
         let unsaved = Unsaved { extents: stored.is_none(), ..Unsaved::default() };
         let summary = stored.unwrap_or_default();
         absorbed_by.store(summary.absorbed_by, Ordering::SeqCst);
-        Ok(RangeHandle {
+        let background = Background { wants_glance: summary.sizes.slack_bytes == 0, ..Background::default() };
+        Ok(RangeHandle { unsaved, background, ..RangeHandle::new(id, summary, extents, absorbed_by) })
+    }
+
+    /// A copy for queries, which no later merge affects.
+    pub(crate) fn detached(&self) -> RangeHandle {
+        let summary = Summary { header: self.header.clone(), ..Summary::default() };
+        let absorbed_by = Arc::new(self.absorbed_by.load(Ordering::SeqCst).into());
+        RangeHandle::new(self.id, summary, self.extents.clone(), absorbed_by)
+    }
+
+    fn new(id: GroupId, summary: Summary, extents: Extents, absorbed_by: Arc<AtomicU64>) -> RangeHandle {
+        RangeHandle {
             id,
             header: summary.header,
             sizes: summary.sizes,
@@ -100,12 +120,13 @@ impl RangeHandle {
             staged: Staged::new(),
             unread: Vec::new(),
             spare: Staged::new(),
-            unsaved,
-            is_forked: Cell::new(false),
+            unsaved: Unsaved::default(),
+            forked: OnceLock::new(),
+            loaded_bytes: 0,
             merging: None,
             loader: None,
             background: Background::default(),
-        })
+        }
     }
 
     /// Ask after reading rows: they may have changed their owner meanwhile.
@@ -124,6 +145,9 @@ impl RangeHandle {
     /// Moves all that is staged to `out`. A range that is being loaded has no summary yet.
     pub(crate) fn take_staged(&mut self, out: &mut Vec<RecordWrite>) {
         out.extend(std::mem::take(&mut self.unread));
+        if std::mem::take(&mut self.loaded_bytes) > 0 {
+            out.extend(std::mem::take(&mut self.staged));
+        }
         out.extend(std::iter::from_fn(|| self.staged.pop_first()));
         let has_summary = self.unsaved.header || self.unsaved.sizes;
         if has_summary {
@@ -142,21 +166,46 @@ impl RangeHandle {
         value: Option<Vec<u8>>,
     ) -> DiskResult<()> {
         let key = &stored_key[PREFIX_BYTES..];
-        let weight = self.sizes.weight_of(key, value.as_deref());
-        if weight > 0 {
+        value.iter().for_each(|value| self.note_value(value));
+        // Deleting an absent row would leave a tombstone for reads to pass.
+        if self.sizes.weight_of(key) > 0 || value.is_none() {
             let old = self.view(store).get(&stored_key)?;
             if old.is_none() && value.is_none() {
                 return Ok(());
             }
             let bytes = |value: &Option<Vec<u8>>| value.as_ref().map_or(0, |it| row_bytes(key, it) as i64);
-            self.add_bytes(key, weight * (bytes(&value) - bytes(&old)));
+            old.iter().for_each(|old| self.sizes.note_value(old));
+            self.add_bytes(key, self.sizes.weight_of(key) * (bytes(&value) - bytes(&old)));
         }
         self.staged.insert(stored_key, value);
         Ok(())
     }
 
+    /// Stages rows that were absent, by their keys in the store.
+    pub(crate) fn stage_loaded(&mut self, rows: Vec<(Vec<u8>, &[u8])>) {
+        for (stored_key, value) in &rows {
+            let key = &stored_key[PREFIX_BYTES..];
+            self.note_value(value);
+            self.add_bytes(key, row_bytes(key, value) as i64);
+            self.loaded_bytes += stored_key.len() + value.len();
+        }
+        let rows = rows.into_iter().map(|(key, value)| (key, Some(value.to_vec())));
+        // Appending searches nothing, but passes over both maps.
+        if 8 * rows.len() > self.staged.len() {
+            self.staged.append(&mut rows.collect());
+        } else {
+            self.staged.extend(rows);
+        }
+    }
+
+    fn note_value(&mut self, value: &[u8]) {
+        self.sizes.note_value(value);
+        self.background.count.iter_mut().for_each(|count| count.1.note_value(value));
+    }
+
     /// Notes that the rows have grown or shrunk at `key`.
-    pub(crate) fn add_bytes(&mut self, key: &[u8], bytes: i64) {
+    fn add_bytes(&mut self, key: &[u8], bytes: i64) {
+        self.background.peak_bytes = self.background.peak_bytes.max(self.sizes.row_bytes);
         self.sizes.add(bytes);
         if let Some((from, count)) = self.background.count.as_deref_mut() {
             self.background.added_bytes += bytes.max(0).unsigned_abs();
@@ -182,8 +231,9 @@ impl RangeHandle {
 
     /// Stages another state, with new bounds.
     pub(crate) fn reshape(&mut self, header: Header, sizes: Sizes, extents: Extents) {
-        (self.header, self.sizes, self.extents, self.background) =
-            (header, sizes, extents, Background::default());
+        let (wants_count, wants_glance) = (self.is_count_due().into(), self.background.wants_glance);
+        self.background = Background { wants_count, wants_glance, ..Background::default() };
+        (self.header, self.sizes, self.extents) = (header, sizes, extents);
         (self.unsaved.header, self.unsaved.extents) = (true, true);
     }
 
@@ -193,28 +243,27 @@ impl RangeHandle {
 
     pub(crate) fn fork(&self, store: &dyn Store, child: &mut RangeHandle, argument: &[u8]) -> DiskResult<()> {
         let mut header = Header { keys: self.upper_part(argument)?, ..self.header.clone() };
+        let share = *self.forked.get_or_init(|| self.upper_share(store, argument));
         if is_reclaim(argument) {
             // The ids of the lost range are gone with it.
             header.is_refounded = true;
             let extents = Extents::fresh(store, &header.keys)?;
             child.reshape(header, Sizes::default(), extents);
         } else {
-            child.reshape(
-                header,
-                self.sizes.halved(),
-                Extents { live: self.extents.above(argument), dead: Vec::new() },
-            );
+            let [_, sizes] = self.sizes.divided(share.unwrap_or(0.5));
+            child.reshape(header, sizes, Extents { live: self.extents.above(argument), dead: Vec::new() });
+            child.doubt_size(share);
         }
         child.unsaved.handover = true;
-        self.is_forked.set(true);
         Ok(())
     }
 
-    pub(crate) fn split(&mut self, child: GroupId, argument: &[u8]) -> DiskResult<()> {
+    pub(crate) fn split(&mut self, store: &dyn Store, child: GroupId, argument: &[u8]) -> DiskResult<()> {
         self.upper_part(argument)?;
         let (mut header, mut sizes, mut extents) =
             (self.header.clone(), self.sizes.clone(), self.extents.clone());
-        self.unsaved.handover = self.is_forked.take();
+        let forked = self.forked.take();
+        self.unsaved.handover = forked.is_some();
         header.keys.split(child, argument);
         header.index = header.index.saturating_add(1);
         if !is_reclaim(argument) {
@@ -222,10 +271,36 @@ impl RangeHandle {
                 extents.dead.extend(self.extents.above(argument));
             }
             extents.truncate(argument);
-            sizes = sizes.halved();
+            let share = forked.unwrap_or_else(|| self.upper_share(store, argument));
+            [sizes, _] = sizes.divided(share.unwrap_or(0.5));
+            self.doubt_size(share);
         }
         self.reshape(header, sizes, extents);
         Ok(())
+    }
+
+    /// The share of the rows that a split gives away. `None` if both parts are better counted.
+    fn upper_share(&self, store: &dyn Store, argument: &[u8]) -> Option<f64> {
+        if is_reclaim(argument) || self.sizes.row_bytes <= SMALL_BYTES || self.is_count_due() {
+            return None;
+        }
+        Estimate::of(store, &self.extents.live, &self.sizes)?.share_from(argument)
+    }
+
+    fn doubt_size(&mut self, share: Option<f64>) {
+        (self.background.wants_glance, self.background.wants_count) =
+            (share.is_some(), share.is_none().into());
+    }
+
+    /// For a pass over all committed rows.
+    pub(crate) fn size_to_correct(&self) -> (u64, Correction) {
+        (self.sizes.row_bytes, Arc::clone(&self.background.correction))
+    }
+
+    fn is_count_due(&self) -> bool {
+        let Background { wants_count, peak_bytes, count, .. } = &self.background;
+        let has_halved = *peak_bytes > SMALL_BYTES && self.sizes.row_bytes < peak_bytes / 2;
+        has_halved || count.is_some() || wants_count.load(Ordering::Relaxed)
     }
 
     fn upper_part(&self, argument: &[u8]) -> DiskResult<KeyRange> {
@@ -245,12 +320,21 @@ impl RangeHandle {
             let mut count = Count::default();
             self.count_rows(store, partitions, Vec::new(), &mut count, 2 * SMALL_BYTES)?;
             middle = count.middle();
+        } else if self.sizes.slack_bytes == 0 {
+            middle = Estimate::of(store, &self.extents.live, &self.sizes)
+                .and_then(|estimate| estimate.middle(partitions))
+                .filter(|key| self.accepts_split(partitions, key));
+            self.background.wants_count.fetch_or(middle.is_none(), Ordering::Relaxed);
         }
         Ok(middle.filter(|key| self.accepts_split(partitions, key)))
     }
 
     pub(crate) fn needs_tidying(&self) -> bool {
-        let has_work = !self.extents.dead.is_empty() || self.sizes.slack_bytes == 0 || self.is_sweep_due();
+        let has_work = !self.extents.dead.is_empty()
+            || self.is_count_due()
+            || self.background.wants_glance
+            || self.background.correction.get().is_some()
+            || self.is_sweep_due();
         has_work && self.absorbed_by().is_none() && self.loader.is_none()
     }
 
@@ -272,20 +356,46 @@ impl RangeHandle {
     pub(crate) fn tidy(&mut self, store: &dyn Store, partitions: Partitions<'_>) -> DiskResult<()> {
         // A pass must outrun the writes ahead of it.
         let bytes_max = STEP_BYTES + 2 * std::mem::take(&mut self.background.added_bytes);
-        if self.sizes.slack_bytes == 0 {
-            let (from, mut count) = *self.background.count.take().unwrap_or_default();
-            match self.count_rows(store, partitions, from, &mut count, bytes_max)? {
-                Some(from) => self.background.count = Some(Box::new((from, count))),
-                None => {
-                    self.sizes.set_counted(&count);
-                    self.unsaved.sizes = true;
-                }
-            }
-        }
+        self.revise_size(store, partitions, bytes_max)?;
         if self.is_sweep_due() {
             self.sweep_ids(store, bytes_max)?;
         }
         self.delete_dead(store)
+    }
+
+    fn revise_size(
+        &mut self,
+        store: &dyn Store,
+        partitions: Partitions<'_>,
+        bytes_max: u64,
+    ) -> DiskResult<()> {
+        if let Some(&bytes) = self.background.correction.get() {
+            // Other passes that have begun would correct the same error again.
+            self.background.correction = Correction::default();
+            self.sizes.add(bytes);
+            self.unsaved.sizes = true;
+        }
+        let is_due = self.is_count_due();
+        if !std::mem::take(&mut self.background.wants_glance) && !is_due {
+            return Ok(());
+        }
+        let (from, mut count) = *self.background.count.take().unwrap_or_default();
+        match self.count_rows(
+            store,
+            partitions,
+            from,
+            &mut count,
+            if is_due { bytes_max } else { GLANCE_BYTES },
+        )? {
+            Some(from) => self.background.count = is_due.then(|| Box::new((from, count))),
+            None => {
+                self.sizes.set_counted(&count);
+                self.unsaved.sizes = true;
+                let Background { wants_count, peak_bytes, correction, .. } = &mut self.background;
+                (*wants_count, *peak_bytes, *correction) = Default::default();
+            }
+        }
+        Ok(())
     }
 
     /// Counts about `bytes_max` of rows, and returns the next key.
@@ -348,17 +458,11 @@ impl RangeHandle {
             "range {}: {extent:?} has rows that no split has taken",
             self.id
         );
-        let (mut deleted, mut read_bytes) = (0, 0);
         for mut span in Lane::ALL.map(|lane| extent.span(lane)) {
             span.start = span.start.max(self.background.deleting.clone()).min(span.end.clone());
-            for row in store.range(span)? {
-                let (key, value) = row?;
-                if deleted >= DELETED_AT_ONCE || read_bytes >= 8 * STEP_BYTES {
-                    self.background.deleting = key;
-                    return Ok(());
-                }
-                (deleted, read_bytes) = (deleted + 1, read_bytes + row_bytes(&key, &value));
-                self.unread.push((key, None));
+            if let Some(next) = discard(store, span, &mut self.unread)? {
+                self.background.deleting = next;
+                return Ok(());
             }
         }
         self.extents.dead.pop();

@@ -18,6 +18,7 @@ use logdrive_shard::GroupId;
 
 use crate::Machine;
 use crate::execute::{Executor, check_version};
+use crate::frozen::FrozenRange;
 use crate::layout::{self, EXTENTS, Extents, SUMMARIES, key_of};
 use crate::machine::declaration;
 use crate::range::RangeHandle;
@@ -68,6 +69,24 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
     /// The store. Clone it to keep a handle while the engine has the machine.
     pub fn store(&self) -> &S {
         &self.store
+    }
+
+    /// The committed state of a range, which its later commits leave as it is. It copies no stored rows.
+    #[doc(hidden)]
+    pub fn freeze(&self, range: &RangeHandle) -> DiskResult<FrozenRange> {
+        FrozenRange::of(&self.store, range)
+    }
+
+    /// Like [`DiskMachine::query_at`], but it may run beside any other call.
+    #[doc(hidden)]
+    pub fn query_frozen(
+        &self,
+        time: u64,
+        frozen: &FrozenRange,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        self.with(|live| Executor { store: &frozen.rows, ..live }.query(&frozen.range, time, request, reply))
     }
 
     fn with<T>(&self, work: impl FnOnce(Executor<'_, M>) -> T) -> T {
@@ -147,8 +166,9 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
     ) -> DiskResult<()> {
         let (mut rows, mut handover) = (Vec::with_capacity(2 * groups.len()), absorbed.to_vec());
         let is_loading = matches!(groups, [range] if range.loader.is_some());
+        let loaded_bytes = groups.iter().map(|range| range.loaded_bytes).sum();
         for range in groups {
-            if range.is_forked.get() {
+            if range.forked.get().is_some() {
                 return Err("a fork in place was not followed by its split: a machine that wraps this one must forward every method \
                             of `DiskMachine`, also the hidden `forks_in_place`".into());
             }
@@ -162,7 +182,8 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
                 range.unread.clear();
             }
         }
-        self.store.write(Commit { rows: &rows, records, is_loading, handover: &handover })
+        self.store
+            .write_loaded(Commit { rows: &rows, records, is_loading, handover: &handover }, loaded_bytes)
     }
 
     /// The version of a client's command, if this build can run it.
@@ -276,7 +297,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     }
 
     fn snapshot(&self, range: &RangeHandle) -> DiskResult<SnapshotStream> {
-        let stream = snapshot::stream(&self.store, &range.header, &range.extents)?;
+        let stream = snapshot::stream(&self.store, &range.header, &range.extents, range.size_to_correct())?;
         self.store.check(range.id)?;
         let Some(left) = range.absorbed_by() else { return Ok(stream) };
         let state = self.last_state(range).map(|state| state.to_vec());
@@ -458,7 +479,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     }
 
     fn split(&self, parent: &mut RangeHandle, child: GroupId, argument: &[u8]) -> DiskResult<()> {
-        parent.split(child, argument)
+        parent.split(&self.store, child, argument)
     }
 
     fn entry_moved(&self, range: &RangeHandle, payload: &[u8]) -> Option<GroupId> {

@@ -1,22 +1,34 @@
 //! How large a range is, and where its middle is. Replicas may differ in both.
 //!
-//! An exact size would cost a read for every write. So a large range reads the old row for only one key in [`SAMPLED`], and counts that
-//! change as often. It is counted anew in the background after a split, and whenever it has changed by half.
+//! An exact size would cost a read for every write. So a large range of small values notes the changes of only one key in [`SAMPLED`], and
+//! counts them as often. The key alone decides that, so the error does not grow with the writes.
+//!
+//! The store's [`Estimate`] finds the middle, and divides the size at a split. Rows are counted only where that fails, and after the range
+//! has shrunk by half. Each snapshot or digest corrects the size, since it reads all rows anyway.
+
+use std::sync::{Arc, OnceLock};
 
 use logdrive_api::KeyRange;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::layout::{Extent, Lane, PREFIX_BYTES};
 use crate::rows::Partitions;
+use crate::store::Store;
 
 /// Up to this size, a range reads the old row for every write, and looks for its middle when it is asked.
 pub(crate) const SMALL_BYTES: u64 = 256 << 10;
-/// A value of this size always counts exactly, and so does a deletion.
+/// A sample could miss values of this size, so a range that has one reads every old row.
 const LARGE_VALUE_BYTES: usize = 4 << 10;
 const SAMPLED: i64 = 16;
 /// What a row takes beside its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
 /// The most candidates for the middle that a count keeps.
 const MARKS_MAX: usize = 64;
+/// An estimate above this many times the known size is mostly of dead rows.
+const INFLATION_MAX: u64 = 3;
+
+/// What a pass over all rows has found, less the size that the range had assumed at its start.
+pub(crate) type Correction = Arc<OnceLock<i64>>;
 
 pub(crate) fn row_bytes(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len() + ROW_OVERHEAD_BYTES) as u64
@@ -25,8 +37,9 @@ pub(crate) fn row_bytes(key: &[u8], value: &[u8]) -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sizes {
     pub(crate) row_bytes: u64,
-    /// By how much the rows may still grow and shrink until they are counted. 0: a count is due.
+    /// By how much the rows may still grow and shrink until `middle` is outdated.
     pub(crate) slack_bytes: u64,
+    pub(crate) has_large_values: bool,
     /// As of the last count; empty if there was none.
     pub(crate) middle: Vec<u8>,
     pub(crate) id_bytes: u64,
@@ -39,6 +52,7 @@ impl Default for Sizes {
         Sizes {
             row_bytes: 0,
             slack_bytes: SMALL_BYTES / 2,
+            has_large_values: false,
             middle: Vec::new(),
             id_bytes: 0,
             sweep_at: u64::MAX,
@@ -51,9 +65,13 @@ impl Sizes {
         self.row_bytes + self.id_bytes
     }
 
+    pub(crate) fn note_value(&mut self, value: &[u8]) {
+        self.has_large_values |= value.len() >= LARGE_VALUE_BYTES;
+    }
+
     /// How many times a write counts. With 0, the old row need not be read.
-    pub(crate) fn weight_of(&self, key: &[u8], value: Option<&[u8]>) -> i64 {
-        if self.row_bytes <= SMALL_BYTES || value.is_none_or(|value| value.len() >= LARGE_VALUE_BYTES) {
+    pub(crate) fn weight_of(&self, key: &[u8]) -> i64 {
+        if self.row_bytes <= SMALL_BYTES || self.has_large_values {
             return 1;
         }
         if xxh3_64(key).is_multiple_of(SAMPLED as u64) { SAMPLED } else { 0 }
@@ -64,34 +82,82 @@ impl Sizes {
         self.slack_bytes = self.slack_bytes.saturating_sub(bytes.unsigned_abs());
     }
 
-    /// A guess at either half of a split.
-    pub(crate) fn halved(&self) -> Sizes {
-        let sweep_at = if self.sweep_at == u64::MAX { u64::MAX } else { 0 };
-        Sizes {
-            row_bytes: self.row_bytes / 2,
+    /// The lower and the upper part of a split, if the upper one has this share.
+    pub(crate) fn divided(&self, share: f64) -> [Sizes; 2] {
+        let [rows, ids] =
+            [self.row_bytes, self.id_bytes].map(|all| ((all as f64 * share).round() as u64).min(all));
+        [(self.row_bytes - rows, self.id_bytes - ids), (rows, ids)].map(|(row_bytes, id_bytes)| Sizes {
+            row_bytes,
+            id_bytes,
             slack_bytes: 0,
             middle: Vec::new(),
-            id_bytes: self.id_bytes / 2,
-            sweep_at,
-        }
+            ..*self
+        })
     }
 
     pub(crate) fn merge(&mut self, upper: &Sizes) {
         self.row_bytes += upper.row_bytes;
         self.id_bytes += upper.id_bytes;
+        self.has_large_values |= upper.has_large_values;
         (self.slack_bytes, self.sweep_at) = (0, self.sweep_at.min(upper.sweep_at));
     }
 
     pub(crate) fn set_counted(&mut self, count: &Count) {
         (self.row_bytes, self.slack_bytes) = (count.bytes, count.bytes.max(SMALL_BYTES) / 2);
+        self.has_large_values = count.has_large_values;
         self.middle = count.middle().unwrap_or_default();
     }
+}
+
+/// Where the bytes of a range lie, according to its store.
+pub(crate) struct Estimate<'a> {
+    store: &'a dyn Store,
+    extents: Vec<(&'a Extent, u64)>,
+    bytes: u64,
+}
+
+impl<'a> Estimate<'a> {
+    /// `None` unless it says something about the live rows.
+    pub(crate) fn of(store: &'a dyn Store, live: &'a [Extent], sizes: &Sizes) -> Option<Estimate<'a>> {
+        let measure = |extent: &'a Extent| Some((extent, store.span_bytes(&extent.span(Lane::Rows))?));
+        let extents: Vec<_> = live.iter().map(measure).collect::<Option<_>>()?;
+        let bytes = extents.iter().map(|(_, bytes)| bytes).sum();
+        (1..=sizes.row_bytes.saturating_mul(INFLATION_MAX)).contains(&bytes).then_some(Estimate {
+            store,
+            extents,
+            bytes,
+        })
+    }
+
+    /// The share of the rows from `key` on.
+    pub(crate) fn share_from(&self, key: &[u8]) -> Option<f64> {
+        let spans = self.extents.iter().filter_map(|(extent, _)| extent.part(Lane::Rows, key, None));
+        Some(spans.map(|span| self.store.span_bytes(&span)).sum::<Option<u64>>()? as f64 / self.bytes as f64)
+    }
+
+    /// A bound near the middle. A large partition may be in the way.
+    pub(crate) fn middle(&self, partitions: Partitions<'_>) -> Option<Vec<u8>> {
+        let mut passed = 0;
+        let (extent, _) = self.extents.iter().find(|(_, bytes)| {
+            passed += bytes;
+            passed > self.bytes / 2
+        })?;
+        let stored_key = self.store.span_middle(&extent.span(Lane::Rows))?;
+        let bound = bound_before(partitions, stored_key.get(PREFIX_BYTES..)?);
+        (0.2..0.8).contains(&self.share_from(bound)?).then(|| bound.to_vec())
+    }
+}
+
+fn bound_before<'k>(partitions: Partitions<'_>, key: &'k [u8]) -> &'k [u8] {
+    let bound = partitions.of(key);
+    &bound[..bound.len().min(KeyRange::BOUND_BYTES_MAX)]
 }
 
 /// A pass over the rows of a range, in their order.
 #[derive(Debug, Default)]
 pub(crate) struct Count {
     pub(crate) bytes: u64,
+    has_large_values: bool,
     /// Keys at which the range can split, each with the bytes before it.
     marks: Vec<(u64, Vec<u8>)>,
     /// The least distance between two marks.
@@ -101,14 +167,18 @@ pub(crate) struct Count {
 }
 
 impl Count {
+    pub(crate) fn note_value(&mut self, value: &[u8]) {
+        self.has_large_values |= value.len() >= LARGE_VALUE_BYTES;
+    }
+
     pub(crate) fn add(&mut self, partitions: Partitions<'_>, key: &[u8], value: &[u8]) {
         let before = self.bytes;
         self.bytes += row_bytes(key, value);
+        self.note_value(value);
         if self.marks.last().is_some_and(|(at, _)| before < at + self.stride_bytes) {
             return;
         }
-        let bound = partitions.of(key);
-        let bound = &bound[..bound.len().min(KeyRange::BOUND_BYTES_MAX)];
+        let bound = bound_before(partitions, key);
         if self.considered.as_deref() == Some(bound) {
             return;
         }

@@ -12,7 +12,7 @@ use logdrive_shard::bytes::Reader;
 
 use crate::layout::{Extents, Lane, PREFIX_BYTES, Span, id_time};
 use crate::rows::Partitions;
-use crate::sizes::{Count, Sizes, row_bytes};
+use crate::sizes::{Correction, Count, Sizes, row_bytes};
 use crate::store::Store;
 use crate::summary::Header;
 use crate::wire::{KEY_BYTES_MAX, VALUE_BYTES_MAX, put_prefixed, put_row};
@@ -28,8 +28,13 @@ const PIECE_BYTES: u64 = 128 << 10;
 const LANE_KEY_BYTES_MAX: usize = 2 * KEY_BYTES_MAX + 18;
 const ITEM_BYTES_MAX: usize = 9 + LANE_KEY_BYTES_MAX + VALUE_BYTES_MAX;
 
-/// The committed state of a range.
-pub(crate) fn stream(store: &dyn Store, header: &Header, extents: &Extents) -> DiskResult<SnapshotStream> {
+/// The committed state of a range. At its end, it corrects the size that is `assumed`.
+pub(crate) fn stream(
+    store: &dyn Store,
+    header: &Header,
+    extents: &Extents,
+    (assumed, correction): (u64, Correction),
+) -> DiskResult<SnapshotStream> {
     let mut parts = Vec::new();
     for lane in Lane::ALL {
         for extent in &extents.live {
@@ -37,15 +42,22 @@ pub(crate) fn stream(store: &dyn Store, header: &Header, extents: &Extents) -> D
         }
     }
     let (mut rows, expired_below) = (Some(parts.into_iter().flatten()), header.expired_below);
+    let mut counted = 0;
     let pieces = std::iter::from_fn(move || {
         let (mut left, mut piece, mut read_bytes) = (rows.take()?, Vec::new(), 0);
         while read_bytes < PIECE_BYTES {
             let (lane, key, value) = match left.next() {
                 Some((lane, Ok((key, value)))) => (lane, key, value),
                 Some((_, Err(error))) => return Some(Err(error)),
-                None => return Some(Ok([piece, vec![END]].concat())),
+                None => {
+                    if counted != assumed {
+                        correction.get_or_init(|| counted as i64 - assumed as i64);
+                    }
+                    return Some(Ok([piece, vec![END]].concat()));
+                }
             };
             read_bytes += row_bytes(&key, &value);
+            counted += if lane == Lane::Rows { row_bytes(&key[PREFIX_BYTES..], &value) } else { 0 };
             if lane == Lane::Rows || id_time(&key) >= expired_below {
                 piece.push(lane as u8);
                 put_row(&mut piece, &key[PREFIX_BYTES..], &value);

@@ -8,6 +8,9 @@ use logdrive_shard::GroupId;
 /// Keys and values, in ascending order of the keys.
 pub type RowIter = Box<dyn Iterator<Item = DiskResult<(Vec<u8>, Vec<u8>)>> + Send>;
 
+/// Reads any part of a span as it was at one moment.
+pub type Frozen = Box<dyn Fn(Range<Vec<u8>>) -> RowIter + Send + Sync>;
+
 /// Writes that take effect together. Of two with the same key, the later one counts.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,6 +39,27 @@ pub trait Store: Send + Sync + 'static {
     fn new_space(&self) -> DiskResult<u64>;
     fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>>;
     fn sync(&self) -> DiskResult<()>;
+
+    /// Like `write`, for a commit with `loaded_bytes` of new rows in ascending order.
+    fn write_loaded(&self, commit: Commit<'_>, _loaded_bytes: usize) -> DiskResult<()> {
+        self.write(commit)
+    }
+    /// One write that frees a span of any size in one space. Nothing may read or write there afterwards.
+    fn drop_row(&self, _keys: &Range<Vec<u8>>) -> Option<RecordWrite> {
+        None
+    }
+    /// The rows of a span as they are now, at a cost that does not follow their number. No commit to it runs meanwhile.
+    fn freeze(&self, _keys: Range<Vec<u8>>) -> DiskResult<Frozen> {
+        Err("this store has no frozen views".into())
+    }
+    /// Roughly what a span takes, found without reading its rows. Dead ones may count.
+    fn span_bytes(&self, _keys: &Range<Vec<u8>>) -> Option<u64> {
+        None
+    }
+    /// A key that divides those bytes about evenly.
+    fn span_middle(&self, _keys: &Range<Vec<u8>>) -> Option<Vec<u8>> {
+        None
+    }
 
     /// Fails if damage has cost the group rows. Earlier reads of its rows are valid only if this succeeds.
     fn check(&self, _group: GroupId) -> DiskResult<()> {

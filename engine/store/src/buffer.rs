@@ -9,6 +9,8 @@
 //!
 //! Reads and commits lock only the shards of their groups. Locks are taken in the order of the fields of [`Shared`].
 
+mod shard;
+
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -17,25 +19,27 @@ use std::thread::JoinHandle;
 
 use logdrive::api::{DiskResult, RecordWrite};
 use logdrive::kv::stored::{FrozenRows, Outline, RowIter, Rows};
+use logdrive_rows::Frozen;
 use logdrive_shard::GroupId;
 use ring::digest::{SHA256, digest};
 
-use crate::batch::{Batch, HashedKey};
+use self::shard::Shard;
+use crate::batch::HashedKey;
 use crate::error::failed;
 use crate::keys::RECORDS;
 use crate::lock::lock;
 use crate::lost::Groups;
-use crate::options::ORDERED_FORMAT;
+use crate::options::{ORDERED_FORMAT, processors};
 use crate::outlines::Outlines;
-use crate::runs::{self, Run, Runs};
+use crate::runs;
 use crate::shards::{self, Shards};
 use crate::stamps::Stamps;
 use crate::{Options, StoreError, Tree};
 
 /// Below the floor of free space, a commit with more bytes of values is refused. Deletes write only a few small rows.
 const SMALL_COMMIT_BYTES: usize = 64 << 10;
-/// A range read searches an open batch of up to this many rows. A larger one becomes a run, which is sorted.
-const SEARCHED_ROWS_MAX: usize = 128;
+/// A shard of ordered rows has a stripe for every two processors, up to this many.
+const STRIPES_MAX: usize = 16;
 /// A commit lets the readers of a shard in after this many rows.
 const LOCKED_ROWS_MAX: usize = 64;
 
@@ -63,11 +67,13 @@ pub(crate) struct Commit<'a> {
     pub(crate) records: &'a [RecordWrite],
     /// Groups among which rows change their owner. The commit fails if one is lost.
     pub(crate) handover: &'a [GroupId],
+    /// The keys and values of the rows that come from a load.
+    pub(crate) loaded_bytes: usize,
 }
 
 impl Commit<'_> {
     fn of(rows: &[RecordWrite]) -> Commit<'_> {
-        Commit { rows, records: &[], handover: &[] }
+        Commit { rows, records: &[], handover: &[], loaded_bytes: 0 }
     }
 }
 
@@ -75,6 +81,7 @@ struct Shared {
     tree: Tree,
     /// The thread writes a batch of this size. Commits wait at twice as much.
     batch_bytes: usize,
+    stripes: usize,
     state: Mutex<State>,
     /// Signals that a batch became full, was sealed, was written or failed, or that the tree is closed.
     changed: Condvar,
@@ -94,15 +101,8 @@ struct Commits {
     running: RwLock<()>,
     /// What commits have added since the last batch was sealed. It is 0 only if there were none.
     open_bytes: AtomicUsize,
-}
-
-#[derive(Default)]
-struct Shard {
-    /// Its part of the sealed batch, oldest first.
-    sealed: Vec<Run>,
-    /// The older rows of the open batch, which range reads have needed.
-    sorted: Runs,
-    open: Batch,
+    /// The part of that which comes from loads and snapshots.
+    loaded_bytes: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -118,12 +118,17 @@ struct State {
 
 impl BufferedTree {
     pub(crate) fn open(options: &Options) -> Result<BufferedTree, StoreError> {
+        BufferedTree::with_stripes(options, (processors() / 2).clamp(1, STRIPES_MAX))
+    }
+
+    fn with_stripes(options: &Options, stripes: usize) -> Result<BufferedTree, StoreError> {
         let tree = Tree::open(options)?;
         let groups = Groups::read(&tree);
         let outlines = Outlines::new(options.outline_bytes()).map_err(failed("open", &options.dir))?;
         let has_extents = options.format == ORDERED_FORMAT;
         let shared = Arc::new(Shared {
             batch_bytes: tree.batch_bytes(),
+            stripes: if has_extents { stripes } else { 1 },
             tree,
             state: Mutex::default(),
             changed: Condvar::new(),
@@ -194,13 +199,15 @@ impl BufferedTree {
         if is_loading && self.owes_save.load(Relaxed) {
             self.save_handovers();
         }
-        tree.pace(value_bytes + all().map(|(key, _)| key.len()).sum::<usize>());
-        self.commit_without(commit, |key| self.groups.is_lost(key))
+        let bytes = value_bytes + all().map(|(key, _)| key.len()).sum::<usize>();
+        tree.pace(bytes);
+        let loaded_bytes = if is_loading { bytes } else { commit.loaded_bytes };
+        self.commit_without(commit, 2 * loaded_bytes > bytes, |key| self.groups.is_lost(key))
     }
 
     /// Adds a commit to the open batch, whatever the free space and the damage.
     pub(crate) fn commit(&self, rows: Vec<RecordWrite>) -> Result<(), StoreError> {
-        self.commit_without(Commit::of(&rows), |_| false)
+        self.commit_without(Commit::of(&rows), false, |_| false)
     }
 
     /// Runs `work` while no commit does. It may read, but not write or flush.
@@ -219,7 +226,12 @@ impl BufferedTree {
         buffered.map_or_else(|| self.tree().get_hashed(hashed), Ok)
     }
 
-    fn commit_without(&self, commit: Commit<'_>, is_lost: impl Fn(&[u8]) -> bool) -> Result<(), StoreError> {
+    fn commit_without(
+        &self,
+        commit: Commit<'_>,
+        is_load: bool,
+        is_lost: impl Fn(&[u8]) -> bool,
+    ) -> Result<(), StoreError> {
         let shared = &*self.shared;
         // Wait for room first, so that a commit that fails has had no effect.
         let is_full = || shared.commits.open_bytes.load(Relaxed) >= 2 * shared.batch_bytes;
@@ -230,30 +242,12 @@ impl BufferedTree {
         if commit.handover.iter().any(|group| self.groups.has_lost(*group)) {
             return Err(self.tree().lost());
         }
-        let (mut added, mut record_key) =
-            (usize::from(!commit.rows.is_empty() || !commit.records.is_empty()), Vec::new());
-        // Many ranges may have their rows in one shard, so neighbouring rows take its lock once.
-        let mut held = None;
-        let mut put = |key: &[u8], value: Option<&[u8]>| {
-            if !is_lost(key) {
-                self.outlines.update(key, value);
-                shared.stamps.iter().for_each(|stamps| stamps.on_put(HashedKey::new(key)));
-                let number = shards::of_key(key);
-                held.take_if(|(locked, rows, _)| *locked != number || *rows == LOCKED_ROWS_MAX);
-                let (_, rows, shard) = held.get_or_insert_with(|| (number, 0, shared.shards.lock(number)));
-                let before = shard.open.memory_bytes();
-                shard.open.put(key, value);
-                (*rows, added) = (*rows + 1, added + shard.open.memory_bytes() - before);
-            }
-        };
-        commit.rows.iter().for_each(|(key, value)| put(key, value.as_deref()));
-        for (key, value) in commit.records {
-            record_key.clear();
-            record_key.push(RECORDS);
-            record_key.extend_from_slice(key);
-            put(&record_key, value.as_deref());
+        let added = usize::from(!commit.rows.is_empty() || !commit.records.is_empty())
+            + self.put_all(&[], commit.rows, is_load, &is_lost)
+            + self.put_all(&[RECORDS], commit.records, false, &is_lost);
+        if is_load {
+            shared.commits.loaded_bytes.fetch_add(added, Relaxed);
         }
-        drop(held);
         let before = shared.commits.open_bytes.fetch_add(added, Relaxed);
         drop(committing);
         if !commit.handover.is_empty() {
@@ -265,6 +259,46 @@ impl BufferedTree {
             shared.changed.notify_all();
         }
         Ok(())
+    }
+
+    /// Adds rows under a prefix, and returns the memory that they take. Neighbours take their lock once.
+    fn put_all(
+        &self,
+        prefix: &[u8],
+        mut rows: &[RecordWrite],
+        is_load: bool,
+        is_lost: impl Fn(&[u8]) -> bool,
+    ) -> usize {
+        let (shared, mut added, mut scratch) = (&*self.shared, 0, Vec::new());
+        while let Some((first, _)) = rows.first() {
+            let first = prefixed(prefix, first, &mut scratch);
+            let number = shards::of_key(first);
+            let shard = shared.shards.read(number);
+            let place = shard.stripe_of(first);
+            let mut stripe = shard.lock(place);
+            for (key, value) in rows.iter().take(LOCKED_ROWS_MAX) {
+                let (key, value) = (prefixed(prefix, key, &mut scratch), value.as_deref());
+                if (shards::of_key(key), shard.stripe_of(key)) != (number, place) {
+                    break;
+                }
+                rows = &rows[1..];
+                if !is_lost(key) {
+                    self.outlines.update(key, value);
+                    shared.stamps.iter().for_each(|stamps| stamps.on_put(HashedKey::new(key)));
+                    added += stripe.put(key, value, is_load);
+                }
+            }
+        }
+        added
+    }
+
+    /// The rows of a group are those of one moment, because none of its commits overlaps this call.
+    pub(crate) fn frozen(&self, keys: &Range<Vec<u8>>) -> DiskResult<Frozen> {
+        // Rows move from here to the tree, so this order misses none.
+        let mut buffered = Vec::new();
+        shards::of_range(keys).for_each(|shard| self.shared.shards.read(shard).collect(keys, &mut buffered));
+        let rows = self.tree().freeze(keys, buffered);
+        if self.groups.is_lost(&keys.start) { Err(self.tree().lost().into()) } else { Ok(Box::new(rows)) }
     }
 
     /// Succeeds once commits are accepted again. None that was accepted is lost.
@@ -287,7 +321,7 @@ impl BufferedTree {
         }
         tree.recover()?;
         if is_sealed {
-            self.shared.write_sealed()?;
+            self.shared.write_sealed(0)?;
         }
         let mut state = lock(&self.shared.state);
         state.batches_written += u64::from(std::mem::take(&mut state.is_sealed));
@@ -296,6 +330,16 @@ impl BufferedTree {
         self.shared.changed.notify_all();
         Ok(())
     }
+}
+
+fn prefixed<'a>(prefix: &[u8], key: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
+    if prefix.is_empty() {
+        return key;
+    }
+    scratch.clear();
+    scratch.extend_from_slice(prefix);
+    scratch.extend_from_slice(key);
+    scratch
 }
 
 impl Drop for BufferedTree {
@@ -345,13 +389,14 @@ impl Shared {
     /// No batch may be sealed.
     fn write_open_batch(&self, mut state: MutexGuard<'_, State>) -> Result<(), StoreError> {
         let alone = self.commits.running.write();
-        shards::all().for_each(|shard| self.shards.lock(shard).seal(self.batch_bytes));
+        shards::all().for_each(|shard| self.shards.lock(shard).seal(self.batch_bytes, self.stripes));
+        let loaded_bytes = self.commits.loaded_bytes.swap(0, Relaxed);
         self.commits.open_bytes.store(0, Relaxed);
         self.stamps.iter().for_each(Stamps::on_sealed);
         (state.is_sealed, state.is_writing) = (true, true);
         drop((alone, state));
         self.changed.notify_all();
-        let written = self.write_sealed();
+        let written = self.write_sealed(loaded_bytes);
         let mut state = lock(&self.state);
         match &written {
             Ok(()) => (state.is_sealed, state.batches_written) = (false, state.batches_written + 1),
@@ -364,13 +409,15 @@ impl Shared {
     }
 
     /// Moves the sealed batch to the tree.
-    fn write_sealed(&self) -> Result<(), StoreError> {
+    fn write_sealed(&self, loaded_bytes: usize) -> Result<(), StoreError> {
         let part = |shard| {
-            let sealed = self.shards.lock(shard).sealed.clone();
+            let sealed = self.shards.read(shard).sealed.clone();
             Some((shard, runs::merge(&sealed)?))
         };
-        catch_unwind(AssertUnwindSafe(|| self.tree.write_parts(shards::all().filter_map(part).collect())))
-            .unwrap_or_else(|_| Err(self.tree.poisoned()))?;
+        catch_unwind(AssertUnwindSafe(|| {
+            self.tree.write_loaded(shards::all().filter_map(part).collect(), loaded_bytes)
+        }))
+        .unwrap_or_else(|_| Err(self.tree.poisoned()))?;
         self.stamps.iter().for_each(Stamps::on_written);
         shards::all().for_each(|shard| self.shards.lock(shard).sealed.clear());
         Ok(())
@@ -396,34 +443,6 @@ impl Shared {
     }
 }
 
-impl Shard {
-    fn runs(&self) -> impl DoubleEndedIterator<Item = &Run> {
-        self.sealed.iter().chain(self.sorted.as_slice())
-    }
-
-    fn get(&self, key: HashedKey<'_>) -> Option<Option<Vec<u8>>> {
-        self.open.get(key).or_else(|| runs::get(self.runs(), key)).map(|value| value.map(<[u8]>::to_vec))
-    }
-
-    /// Appends runs that have all its rows in a range, oldest first.
-    fn collect(&mut self, keys: &Range<Vec<u8>>, out: &mut Vec<Run>) {
-        if self.open.len() > SEARCHED_ROWS_MAX || self.open.row_bytes() > SMALL_COMMIT_BYTES {
-            self.sorted.push(Arc::new(self.open.take(SMALL_COMMIT_BYTES)));
-        }
-        out.extend(self.runs().cloned());
-        let mut found = Batch::default();
-        let rows = self.open.rows().filter(|(key, _)| *keys.start <= **key && **key < *keys.end);
-        rows.for_each(|(key, value)| found.put(key, value));
-        out.extend((!found.is_empty()).then(|| Arc::new(found)));
-    }
-
-    fn seal(&mut self, batch_bytes: usize) {
-        self.sealed.extend_from_slice(std::mem::take(&mut self.sorted).as_slice());
-        let open = self.open.take(batch_bytes);
-        self.sealed.extend((!open.is_empty()).then(|| Arc::new(open)));
-    }
-}
-
 impl Rows for BufferedTree {
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
         let value = self.get_unchecked(key)?;
@@ -435,17 +454,11 @@ impl Rows for BufferedTree {
     }
 
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
-        Ok(self.freeze(keys.clone())?(keys))
+        Ok(self.frozen(&keys)?(keys))
     }
 
-    /// The rows of a group are those of one moment, because none of its commits overlaps this call.
     fn freeze(&self, keys: Range<Vec<u8>>) -> DiskResult<FrozenRows> {
-        // Rows move from here to the tree, so this order misses none.
-        let mut buffered = Vec::new();
-        shards::of_range(&keys)
-            .for_each(|shard| self.shared.shards.lock(shard).collect(&keys, &mut buffered));
-        let rows = self.tree().freeze(&keys, buffered);
-        if self.groups.is_lost(&keys.start) { Err(self.tree().lost().into()) } else { Ok(Box::new(rows)) }
+        Ok(self.frozen(&keys)?)
     }
 
     fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {

@@ -102,7 +102,7 @@ impl DiskMachine for KvStore {
         let mut rows = Vec::with_capacity(2 * groups.len());
         groups.iter().for_each(|handle| handle.lock().group.take_staged(&mut rows));
         let is_loading = matches!(groups, [handle] if handle.lock().group.is_loading());
-        Ok(self.rows()?.admit(Commit { rows: &rows, records, handover: &[] }, is_loading)?)
+        Ok(self.rows()?.admit(Commit { rows: &rows, records, handover: &[], loaded_bytes: 0 }, is_loading)?)
     }
 
     fn sync(&self) -> DiskResult<()> {

@@ -3,16 +3,16 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use logdrive::api::{DiskResult, DiskSettings, Shortage};
+use logdrive::api::{DiskResult, DiskSettings, RecordWrite, Shortage};
 use logdrive::kv::stored::Rows;
-use logdrive_rows::{RowIter, RowMachine, Store, stored_bytes};
+use logdrive_rows::{Frozen, RowIter, RowMachine, Store, stored_bytes};
 use logdrive_shard::GroupId;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use crate::Options;
 use crate::backend::Backend;
 use crate::buffer::Commit;
 use crate::options::ORDERED_FORMAT;
+use crate::{Options, Tree};
 
 /// The ranges of a node on disk, run by a [`Machine`](logdrive_rows::Machine). `docs/build/rows.md` is the manual.
 ///
@@ -67,8 +67,29 @@ impl Store for RowStore {
     }
 
     fn write(&self, commit: logdrive_rows::Commit<'_>) -> DiskResult<()> {
+        self.write_loaded(commit, 0)
+    }
+
+    fn write_loaded(&self, commit: logdrive_rows::Commit<'_>, loaded_bytes: usize) -> DiskResult<()> {
         let logdrive_rows::Commit { rows, records, is_loading, handover } = commit;
-        Ok(self.0.rows()?.admit(Commit { rows, records, handover }, is_loading)?)
+        Ok(self.0.rows()?.admit(Commit { rows, records, handover, loaded_bytes }, is_loading)?)
+    }
+
+    fn drop_row(&self, keys: &Range<Vec<u8>>) -> Option<RecordWrite> {
+        Tree::drop_row(keys)
+    }
+
+    fn freeze(&self, keys: Range<Vec<u8>>) -> DiskResult<Frozen> {
+        self.0.rows()?.frozen(&keys)
+    }
+
+    fn span_bytes(&self, keys: &Range<Vec<u8>>) -> Option<u64> {
+        let rows = self.0.rows().ok()?;
+        rows.flush().and_then(|()| rows.tree().span_bytes(keys)).ok()
+    }
+
+    fn span_middle(&self, keys: &Range<Vec<u8>>) -> Option<Vec<u8>> {
+        self.0.rows().ok()?.tree().span_middle(keys).ok()?
     }
 
     /// A counter could go back with a damaged block.

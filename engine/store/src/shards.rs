@@ -1,5 +1,5 @@
 //! Rows in memory are divided by their group. A group has one call at a time, so two threads rarely want the same lock. Ordered
-//! rows go by their space, which many ranges may have in common. So readers share the lock.
+//! rows go by their space, which many ranges may have in common. So readers share the lock, and the buffer divides a shard further.
 
 use std::ops::Range;
 use std::sync::{LazyLock, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};

@@ -60,6 +60,11 @@ impl Feeds {
         self.parked.remove(&(group, id))
     }
 
+    /// Whether a request waits for a group's next changes.
+    pub(crate) fn awaits(&self, group: GroupId) -> bool {
+        self.parked.range((group, 0)..=(group, u64::MAX)).next().is_some()
+    }
+
     /// Takes a parked request for an index up to `last`, or beyond `horizon`.
     pub(crate) fn pop_due(
         &mut self,

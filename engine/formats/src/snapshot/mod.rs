@@ -52,6 +52,7 @@
 //! | `io` | in-flight disk operations |
 //! | `output` | one file, from its first chunk to the directory sync |
 //! | `write`, `receive`, `read` | the sources and readers of files |
+//! | `stream` | the bytes of a file that is sent without being written |
 //! | `share` | gathering small snapshots into bundles; removing and rewriting those |
 //! | `bundle_format`, `bundle_job`, `bundles` | a bundle's layout, the stages of writing one, and which of their bytes are in use |
 //! | `reception`, `active_read` | the chunks received so far, and the state of a read |
@@ -88,6 +89,7 @@ mod reception;
 mod share;
 mod space;
 mod store;
+mod stream;
 mod time_share;
 mod types;
 mod version;

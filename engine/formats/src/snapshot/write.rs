@@ -36,42 +36,12 @@ impl<D: Disk> SnapshotStore<D> {
         state_bytes: u64,
         due: Option<Moment>,
     ) -> Result<WriteId, BeginError> {
-        debug_assert!(
-            meta.membership_index <= meta.index,
-            "the configuration cannot be newer than the state"
-        );
-        if meta.membership_index > meta.index {
-            return Err(BeginError::Future { membership: meta.membership_index, index: meta.index });
-        }
-        let (bytes, max) = (meta.membership.len() as u64, MEMBERSHIP_MAX as u64);
-        if bytes > max {
-            return Err(BeginError::Membership { bytes, max });
-        }
-        let (bytes, max) = (meta.sessions.len() as u64, SESSIONS_MAX);
-        if bytes > max {
-            return Err(BeginError::Sessions { bytes, max });
-        }
+        check_meta(&meta)?;
         self.check_writes()?;
-        let file_bytes = (HEADER_BYTES as u64 + bytes).saturating_add(state_bytes);
+        let file_bytes = (HEADER_BYTES as u64 + meta.sessions.len() as u64).saturating_add(state_bytes);
         self.check_space((meta.group, meta.life), file_bytes, file_bytes)?;
-        let id = self.new_id(&meta);
-        let header = SnapshotHeader {
-            id,
-            group: meta.group,
-            life: meta.life,
-            index: meta.index,
-            term: meta.term,
-            membership_index: meta.membership_index,
-            membership: meta.membership,
-            sessions_bytes: meta.sessions.len() as u64,
-            content_bytes: 0,
-            content_crc: 0,
-            compression: self.settings.compression,
-            stored_bytes: 0,
-            chunks_crc: 0,
-            chunk_bytes: self.settings.chunk_bytes,
-        };
-        let encoder = Encoder::new(id, header.chunk_bytes, header.compression);
+        let header = self.new_header(&meta);
+        let encoder = Encoder::new(header.id, header.chunk_bytes, header.compression);
         let key = header.key();
         let writing = LocalWrite { encoder, sessions: meta.sessions, fed: 0, finished: false, header };
         Ok(self.begin_output(key, Source::Local(Box::new(writing)), due))
@@ -133,12 +103,48 @@ impl<D: Disk> SnapshotStore<D> {
         Ok(())
     }
 
+    /// The header of a new snapshot, without its totals.
+    pub(super) fn new_header(&mut self, meta: &SnapshotMeta) -> SnapshotHeader {
+        SnapshotHeader {
+            id: self.new_id(meta),
+            group: meta.group,
+            life: meta.life,
+            index: meta.index,
+            term: meta.term,
+            membership_index: meta.membership_index,
+            membership: meta.membership.clone(),
+            sessions_bytes: meta.sessions.len() as u64,
+            content_bytes: 0,
+            content_crc: 0,
+            compression: self.settings.compression,
+            stored_bytes: 0,
+            chunks_crc: 0,
+            chunk_bytes: self.settings.chunk_bytes,
+        }
+    }
+
     /// Generates an id that is unique barring a 64-bit collision.
     fn new_id(&mut self, meta: &SnapshotMeta) -> SnapshotId {
         let parts = [meta.group.0, u64::from(meta.life), meta.index.0, meta.term.0, self.ids];
         self.ids += 1;
         SnapshotId(parts.into_iter().fold(self.settings.id_seed, |state, part| mix(state ^ part)))
     }
+}
+
+pub(super) fn check_meta(meta: &SnapshotMeta) -> Result<(), BeginError> {
+    debug_assert!(meta.membership_index <= meta.index, "the configuration cannot be newer than the state");
+    if meta.membership_index > meta.index {
+        return Err(BeginError::Future { membership: meta.membership_index, index: meta.index });
+    }
+    let (bytes, max) = (meta.membership.len() as u64, MEMBERSHIP_MAX as u64);
+    if bytes > max {
+        return Err(BeginError::Membership { bytes, max });
+    }
+    let (bytes, max) = (meta.sessions.len() as u64, SESSIONS_MAX);
+    if bytes > max {
+        return Err(BeginError::Sessions { bytes, max });
+    }
+    Ok(())
 }
 
 /// The finalizer of SplitMix64: a permutation, so that different numbers stay different at each step.

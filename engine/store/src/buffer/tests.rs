@@ -1,7 +1,8 @@
 use std::collections::BTreeMap;
 
+use super::shard::SEARCHED_ROWS_MAX;
 use super::*;
-use crate::keys::{DATA, key_of};
+use crate::keys::{DATA, SPACES, key_of};
 
 fn open(dir: &tempfile::TempDir) -> BufferedTree {
     BufferedTree::open(&Options { memory_bytes: 0, ..Options::new(dir.path().join("store")) }).unwrap()
@@ -65,6 +66,51 @@ fn range_reads_see_the_buffer_and_write_nothing() {
     }
     assert_eq!(rows.range(vec![DATA]..vec![DATA + 1]).unwrap().count(), 3 * SEARCHED_ROWS_MAX);
     assert_eq!(rows.tree().written_bytes(), 0);
+}
+
+fn ordered_key(n: u64) -> Vec<u8> {
+    [key_of(SPACES, GroupId(7)), n.to_be_bytes().to_vec()].concat()
+}
+
+#[test]
+fn rows_of_one_space_have_several_locks_and_match_a_model() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { format: ORDERED_FORMAT, ..Options::new(dir.path().join("store")) };
+    let (rows, mut model) = (BufferedTree::with_stripes(&options, 4).unwrap(), Model::new());
+    for step in 0..24 {
+        let row =
+            |n: u64| (ordered_key(step * 20 + n * 37 % 900), (n % 5 != step % 5).then(|| vec![step as u8]));
+        rows.write((0..400).map(row).collect()).unwrap();
+        apply(&mut model, (0..400).map(row).collect());
+        let keys = ordered_key(step * 50)..ordered_key(step * 50 + 400);
+        let found = read_all(rows.range(keys.clone()).unwrap());
+        assert!(found.iter().map(|(key, value)| (key, value)).eq(model.range(keys)), "step {step}");
+        assert!(
+            (0..1400)
+                .step_by(7)
+                .map(ordered_key)
+                .all(|key| rows.get(&key).unwrap().as_ref() == model.get(&key))
+        );
+        if step % 3 == 2 {
+            rows.flush().unwrap();
+        }
+    }
+    let shard = rows.shared.shards.read(shards::of_key(&ordered_key(0)));
+    assert_eq!([0, 1400].map(|n| shard.stripe_of(&ordered_key(n))), [0, 3]);
+    let _held = shard.lock(0);
+    std::thread::scope(|scope| _ = scope.spawn(|| rows.write(vec![(ordered_key(1400), None)]).unwrap()));
+}
+
+#[test]
+fn load_looks_for_its_span_without_copying_earlier_loads() {
+    let (shard, mut runs) = (Shard::default(), Vec::new());
+    for first in (0..12).map(|load| load * 5 % 12 * 200) {
+        shard.collect(&(ordered_key(first)..ordered_key(first + 200)), &mut runs);
+        (first..first + 200).for_each(|n| _ = shard.lock(0).put(&ordered_key(n), Some(b"row"), true));
+    }
+    assert!(runs.is_empty());
+    shard.collect(&(ordered_key(5)..ordered_key(6)), &mut runs);
+    assert!(runs::get(runs.iter(), HashedKey::new(&ordered_key(5))).is_some());
 }
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;

@@ -25,18 +25,22 @@ use super::node::{Row, Shop, Watched};
 
 const VALUE_BYTES: usize = 100_000;
 
-struct Halves {
-    cluster: Cluster,
+pub(super) struct Halves {
+    pub(super) cluster: Cluster,
     /// By node, from 1.
-    stores: [Watched; 4],
+    pub(super) stores: [Watched; 4],
     rows: Vec<Row>,
 }
 
 impl Halves {
     /// Node 1 leads group 1, which has one row. Group 2 has `count`. The stores count from here on.
-    fn new(count: u8) -> Halves {
+    pub(super) fn new(count: u8) -> Halves {
+        Halves::at_level(7, count)
+    }
+
+    pub(super) fn at_level(level: u16, count: u8) -> Halves {
         let mut setup =
-            Setup { on_disk: Some(DiskSettings::default()), level: 7, preferred: false, ..dynamic(4) };
+            Setup { on_disk: Some(DiskSettings::default()), level, preferred: false, ..dynamic(4) };
         setup.settings.balance_leaders = false;
         let (mut cluster, stores) = (Cluster::stopped(setup), <[Watched; 4]>::default());
         for (node, store) in (1..).zip(stores.clone()) {
@@ -60,12 +64,16 @@ impl Halves {
                     .unwrap();
             }
         }
-        halves.cluster.run_for(ms(2_000));
-        halves.stores.iter().for_each(|store| *store.watch() = Default::default());
+        halves.count_anew();
         halves
     }
 
-    fn put(&mut self, group: u64, key: Vec<u8>) {
+    pub(super) fn count_anew(&mut self) {
+        self.cluster.run_for(ms(2_000));
+        self.stores.iter().for_each(|store| *store.watch() = Default::default());
+    }
+
+    pub(super) fn put(&mut self, group: u64, key: Vec<u8>) {
         let value = Vec::from_iter(key.iter().copied().cycle().take(VALUE_BYTES));
         let payload = &wire::encode_command(&key, 0, None, &[b"=", &value[..]].concat());
         let slot = by_id(group);
@@ -77,18 +85,18 @@ impl Halves {
     }
 
     /// The rows that each node has written or deleted.
-    fn written(&self) -> [usize; 4] {
+    pub(super) fn written(&self) -> [usize; 4] {
         self.stores.each_ref().map(|store| store.watch().written)
     }
 
-    fn power_loss(&mut self, node: u32) {
+    pub(super) fn power_loss(&mut self, node: u32) {
         self.cluster.power_loss(node);
         self.stores[node as usize - 1].inner.crash();
     }
 
     /// Runs until a node's last configuration of a group has an intent whose name is `step`.
     #[track_caller]
-    fn reach(&mut self, node: u32, group: u64, step: &str) {
+    pub(super) fn reach(&mut self, node: u32, group: u64, step: &str) {
         let is_there = |cluster: &mut Cluster| {
             cluster.intent(node, group).is_some_and(|it| format!("{it:?}").starts_with(step))
         };
@@ -119,7 +127,7 @@ impl Halves {
 
     /// Checks that each replica has all rows, in whichever group, and that its store has no others.
     #[track_caller]
-    fn assert_whole(&mut self, groups: &[u64]) {
+    pub(super) fn assert_whole(&mut self, groups: &[u64]) {
         self.cluster.run_until(ms(60_000), |cluster| groups.contains(&2) || cluster.hosts(2).is_empty());
         groups.iter().for_each(|group| self.cluster.converge(*group));
         let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: ms(0) };

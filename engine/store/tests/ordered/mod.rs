@@ -1,11 +1,14 @@
 //! Ordered rows: several ranges on one store, in memory and on disk.
 
 mod cluster;
+mod costs;
 mod damage;
 mod discards;
 mod ids;
+mod jumps;
 mod merges;
 mod model;
+mod moves;
 mod node;
 mod ranges;
 mod recoveries;

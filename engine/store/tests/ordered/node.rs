@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use logdrive::api::{ApplyEntry, DiskFault, DiskMachine, DiskResult, RecordWrite, Replies};
-use logdrive_rows::layout::SPACES;
+use logdrive_rows::layout::{SPACES, SUMMARIES};
 use logdrive_rows::{
     Commit, Error, Machine, MemoryStore, RangeHandle, RequestId, RowIter, RowMachine, Rows, RowsMut, Store,
     wire,
@@ -63,6 +63,8 @@ impl<const VERSION: u32> Machine for Shop<VERSION> {
 #[derive(Clone, Default)]
 pub(super) struct Watched {
     pub(super) inner: MemoryStore,
+    /// Its rows count only in estimates.
+    pub(super) dead: MemoryStore,
     state: Arc<Mutex<Watch>>,
 }
 
@@ -70,12 +72,13 @@ pub(super) struct Watched {
 pub(super) struct Watch {
     pub(super) written: usize,
     pub(super) read: usize,
+    pub(super) summaries: usize,
     pub(super) is_full: bool,
     /// The written rows and ids, and all other writes.
     pub(super) written_bytes: usize,
     /// Strikes at the next handover.
     pub(super) fault: Option<Fault>,
-    struck: Option<Fault>,
+    pub(super) struck: Option<Fault>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,9 +114,18 @@ impl Store for Watched {
             fault => watch.struck = watch.struck.or(fault),
         }
         watch.written += commit.rows.iter().filter(|(key, _)| key[0] == SPACES).count();
+        watch.summaries += commit.rows.iter().filter(|(key, _)| key[0] == SUMMARIES).count();
         let bytes = |(key, value): &RecordWrite| key.len() + value.as_ref().map_or(0, Vec::len);
         watch.written_bytes += commit.rows.iter().chain(commit.records).map(bytes).sum::<usize>();
         self.inner.write(commit)
+    }
+
+    fn span_bytes(&self, keys: &Range<Vec<u8>>) -> Option<u64> {
+        Some(self.inner.span_bytes(keys)? + self.dead.span_bytes(keys)?)
+    }
+
+    fn span_middle(&self, keys: &Range<Vec<u8>>) -> Option<Vec<u8>> {
+        self.inner.span_middle(keys)
     }
 
     fn new_space(&self) -> DiskResult<u64> {

@@ -7,16 +7,16 @@ use logdrive_shard::GroupId;
 
 use super::node::{Node, Row, Shop, Watched};
 
-fn key(n: usize) -> Vec<u8> {
+pub(super) fn key(n: usize) -> Vec<u8> {
     format!("{n:06}").into()
 }
 
 /// Each takes 128 bytes.
-fn rows(numbers: std::ops::Range<usize>) -> Vec<Row> {
+pub(super) fn rows(numbers: std::ops::Range<usize>) -> Vec<Row> {
     numbers.map(|n| (key(n), vec![n as u8; 106])).collect()
 }
 
-fn with_rows(count: usize) -> (Node<Watched>, Watched) {
+pub(super) fn with_rows(count: usize) -> (Node<Watched>, Watched) {
     let store = Watched::default();
     let mut node = Node::new(store.clone());
     node.propose(1, wire::encode_load(&rows(0..count)));

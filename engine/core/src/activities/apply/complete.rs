@@ -36,6 +36,7 @@ impl ApplyHandler<'_> {
             Work::Recover(_, run) => self.store_handler().on_recovery(run),
             Work::Scrub(damaged) => on_scrubbed(self.parts, self.rafts, self.backend, &damaged),
             Work::Pull(pull) => self.store_handler().on_pulled(*pull),
+            Work::Chunks(pull) => self.send_handler().on_chunks(*pull),
             Work::Digest(pull) => self.compare_handler().on_digest_pulled(*pull),
             Work::Records(task) => {
                 let is_copy = matches!(*task, RecordTask::Copy { .. });
@@ -117,6 +118,7 @@ impl ApplyHandler<'_> {
             (Task::Freeze(Some((stream, sessions))), _) => {
                 self.store_handler().on_frozen(slot, stream, sessions)
             }
+            (Task::Stream(freeze), _) => self.send_handler().on_stream_frozen(slot, *freeze, is_current),
             (Task::Errand { index, result, .. }, _) => {
                 if let Some(MergeErrand { state, .. }) =
                     self.backend.group(slot).errand.as_deref_mut().filter(|known| known.index == index)
@@ -128,6 +130,9 @@ impl ApplyHandler<'_> {
                 }
             }
             _ if !is_current => {}
+            (Task::Renumber(task), outcome) => {
+                self.install_handler().on_renumbered(slot, &task, outcome.err())
+            }
             (Task::ConfirmFork { .. }, Err(why)) if why.fault != Some(DiskFault::Damaged) => {
                 self.backend.on_disk().faults.hindered.insert(slot);
             }

@@ -6,6 +6,7 @@ use crate::activities::install::handler::InstallHandler;
 use crate::activities::lend::lend;
 use crate::activities::lifecycle::handler::LifecycleHandler;
 use crate::activities::reads::handler::ReadHandler;
+use crate::activities::sending::handler::SendHandler;
 use crate::activities::snapshots::handler::SnapshotHandler;
 use crate::activities::splits::handler::SplitHandler;
 use crate::activities::store::handler::StoreHandler;
@@ -36,6 +37,7 @@ impl ApplyHandler<'_> {
         compare_handler: CompareHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         snapshot_handler: SnapshotHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         store_handler: StoreHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
+        send_handler: SendHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         read_handler: ReadHandler { parts, rafts, machine, backend, sessions, guard, scratch }
         lifecycle_handler: LifecycleHandler { parts, rafts, machine, backend, sessions, guard, snapshots }
         install_handler: InstallHandler { parts, rafts, machine, backend, sessions, guard, snapshots }

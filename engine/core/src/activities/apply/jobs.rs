@@ -4,14 +4,16 @@ use logdrive_shard::{Intent, LogIndex, Membership, Moment};
 
 use super::handler::ApplyHandler;
 use super::progress::ENTRY_COST_BYTES;
+use crate::activities::snapshots::backlog::backlog_bytes;
 use crate::activities::snapshots::queries::applied_membership_bytes;
 use crate::activities::splits::fork::{ChildState, fork_task};
 use crate::activities::store::loans::{lend, postpone, takes_heavy_job};
 use crate::activities::store::sync::probe_store_by;
-use crate::api::{COSTLY_PER_CALL_MAX, StateMachine};
+use crate::api::{COSTLY_PER_CALL_MAX, StateMachine, is_system_group};
 use crate::base::slot::SlotFlags;
 use crate::levels;
 use crate::mutant;
+use crate::owners::apply::disk::strides::{STEP_BYTES, STEP_ENTRIES};
 use crate::owners::apply::disk::worker::batch::Batch;
 use crate::owners::apply::disk::worker::job::{GroupJob, Task, Work};
 use crate::owners::apply::disk::{ErrandState, LENT_BYTES_MAX, MergeErrand};
@@ -37,11 +39,16 @@ impl ApplyHandler<'_> {
     pub(super) fn dispatch_disk_jobs(&mut self) {
         self.store_handler().poll_store_work();
         self.store_handler().poll_faults();
+        self.send_handler().poll_streams();
         let (now, budget) = (self.parts.now, self.parts.settings.apply_bytes_per_turn.max(1));
         let disk = self.backend.on_disk();
         if disk.retry_at <= now {
             disk.retry_at = Moment::NEVER;
             std::mem::take(&mut disk.postponed).into_iter().for_each(|slot| disk.wake(slot));
+        }
+        while let Some(slot) = disk.strides.pop_rested(now) {
+            disk.group(slot).stride.end_rest();
+            disk.wake(slot);
         }
         let bytes_max = disk.lent_bytes.saturating_add(budget).min(LENT_BYTES_MAX);
         while self.backend.on_disk().lent_bytes < bytes_max
@@ -74,6 +81,9 @@ impl ApplyHandler<'_> {
         if self.parts.problems.is_restoring(slot) {
             return self.store_handler().next_restore_task(slot);
         }
+        if self.backend.on_disk().jumps.contains_key(&slot) {
+            return self.install_handler().next_jump_task(slot);
+        }
         let group = self.backend.group(slot);
         if let Some(base) = group.forked.as_ref().filter(|_| group.is_fork_unconfirmed) {
             let index = base.index;
@@ -99,6 +109,9 @@ impl ApplyHandler<'_> {
     fn side_task(&mut self, slot: u32) -> Option<Task> {
         if self.store_handler().begin_freeze(slot) {
             return Some(Task::Freeze(None));
+        }
+        if let Some(task) = self.send_handler().stream_task(slot) {
+            return Some(task);
         }
         let takes_heavy_job = takes_heavy_job(self.backend);
         let group = self.backend.group(slot);
@@ -134,6 +147,9 @@ impl ApplyHandler<'_> {
         if self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
             // Frees the entries that were read back for it.
             self.parts.log.on_applied(slot, limit.0);
+            return None;
+        }
+        if self.puts_off(slot, limit) {
             return None;
         }
         let is_isolated = first <= self.backend.group(slot).isolated_until;
@@ -176,6 +192,23 @@ impl ApplyHandler<'_> {
             }
         }
         Some(Task::Apply(batch))
+    }
+
+    /// Whether a follower waits for more entries than those up to `limit`.
+    fn puts_off(&mut self, slot: u32, limit: LogIndex) -> bool {
+        let (parts, raft) = (&*self.parts, &self.rafts[slot as usize]);
+        let (hot, group) = (&parts.groups[slot], parts.groups.id(slot));
+        let is_due = raft.is_leader()
+            || limit >= hot.applied.plus(STEP_ENTRIES)
+            || raft.membership_index() > hot.applied
+            || [SlotFlags::HAS_READS, SlotFlags::LOG_FULL].into_iter().any(|flag| hot.flags.has(flag))
+            || parts.requests.has_proposals(hot)
+            || parts.groups.paused == Some(slot)
+            || is_system_group(group)
+            || self.feeds.awaits(group)
+            || backlog_bytes(parts, self.rafts, self.backend, slot) >= STEP_BYTES;
+        let disk = self.backend.on_disk();
+        !is_due && disk.strides.puts_off(parts.now, slot, &mut disk.groups[slot as usize].stride)
     }
 
     /// Whether a merge that is replayed must wait, because the store has lost the other group's last writes too.

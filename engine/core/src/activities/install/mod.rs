@@ -3,6 +3,7 @@
 pub(crate) mod answers;
 pub(crate) mod applied;
 pub(crate) mod handler;
+mod jump;
 pub(crate) mod load;
 mod load_room;
 mod panics;

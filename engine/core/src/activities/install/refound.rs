@@ -1,7 +1,10 @@
 //! The snapshot from which a group starts a new log: after a recovery or a restore, or for the jump before a merge.
 //!
 //! It is written like any other, but under the index that the group's last entry names. Only a jump keeps the sessions. The state in memory is
-//! already what it holds. A machine on disk loads it back, which moves the store's record to the new index.
+//! already what it holds. A machine on disk loads it back, which moves the store's record to the new index. Ordered rows jump
+//! without a snapshot (`jump.rs`).
+
+use logdrive_shard::SnapshotMeta;
 
 use super::handler::InstallHandler;
 use crate::activities::snapshots::queries::due_jump;
@@ -22,6 +25,9 @@ impl InstallHandler<'_> {
         if self.snapshots.groups[slot as usize].is_busy || is_stopped || awaits_peer {
             return;
         }
+        if carried.is_some() && self.backend.hands_data_over() {
+            return self.begin_jump(slot, meta.index);
+        }
         let (group, life) = (self.parts.groups.id(slot), self.parts.log.generation(slot).number());
         let newest = self.snapshots.store.newest(group, life).ok().flatten();
         let Some(header) = newest.filter(|header| header.index == meta.index).cloned() else {
@@ -34,18 +40,29 @@ impl InstallHandler<'_> {
         if !self.can_move_log(slot) {
             return;
         }
+        self.restart_log(slot, meta, outcomes, header.file_bytes());
+        if self.backend.loads_by_jobs() {
+            self.store_handler().begin_restore(slot, header);
+        }
+        end_step(self.parts, self.rafts, slot);
+    }
+
+    /// Begins the log after a durable state. Only a jump has `outcomes`. The caller ends the step.
+    pub(super) fn restart_log(
+        &mut self,
+        slot: u32,
+        meta: SnapshotMeta,
+        outcomes: Option<GroupOutcomes>,
+        file_bytes: u64,
+    ) {
         let last = self.rafts[slot as usize].last_index();
         let decision = self.rafts.step(self.parts, slot, |group, env| match outcomes {
             Some(_) => group.end_jump(env, &meta),
             None => group.end_refounding(env, &meta),
         });
         self.move_log(slot, meta.index, last, decision);
-        tracing::info!(%group, index = %meta.index, "the group starts a new log");
+        tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "the group starts a new log");
         let sessions = outcomes.map(|outcomes| self.sessions.saved_with(slot, outcomes)).unwrap_or_default();
-        self.swap_state(slot, header.file_bytes(), meta, sessions);
-        if self.backend.loads_by_jobs() {
-            self.store_handler().begin_restore(slot, header);
-        }
-        end_step(self.parts, self.rafts, slot);
+        self.swap_state(slot, file_bytes, meta, sessions);
     }
 }

@@ -112,9 +112,15 @@ impl MergeHandler<'_> {
         // A right group that outruns a jump must not keep this one closed with the next.
         let may_have_jumped =
             raft.membership_index() < raft.first_index() && entries <= OTHER_HISTORY_LEAD_MIN;
+        let state_bytes = if self.are_jumps_cheap() { 0 } else { state_bytes };
         self.parts.level >= levels::JUMPS
             && !may_have_jumped
             && (entries > JUMP_LEAD_MIN + state_bytes / ENTRY_BYTES || self.parts.log.strikes(EARLY_JUMP))
+    }
+
+    /// Whether no member needs a snapshot for a jump.
+    fn are_jumps_cheap(&self) -> bool {
+        self.parts.level >= levels::CHEAP_JUMPS && self.backend.hands_data_over()
     }
 
     /// The intent of a jump, if this node could finish that. Otherwise a later poll tries again, until the merge has stalled.
@@ -122,12 +128,13 @@ impl MergeHandler<'_> {
         let file_bytes = self.snapshots.groups[slot as usize].next_file_bytes(left.state_bytes);
         // Two groups that want to absorb each other would take turns for ever.
         let can_finish = seen.members.intent().is_none()
-            && self.snapshots.store.available_bytes() > file_bytes
+            && (self.are_jumps_cheap() || self.snapshots.store.available_bytes() > file_bytes)
             && !self.parts.problems.has_snapshot_failed(slot)
             && self.parts.stops.failure(slot).is_none()
             && !self.parts.peers.has_full_member(&self.rafts[slot as usize]);
         let is_recovered = seen.last > left.last.plus(OTHER_HISTORY_LEAD_MIN);
-        can_finish.then(|| self.rafts[slot as usize].jump_beyond(seen.last, right, is_recovered))
+        let jump = if self.are_jumps_cheap() { Group::jump_to } else { Group::jump_beyond };
+        can_finish.then(|| jump(&self.rafts[slot as usize], seen.last, right, is_recovered))
     }
 
     /// Asks the state machine about a parcel. `None` until it has answered.

@@ -59,6 +59,7 @@ impl ReadHandler<'_> {
         if let Some(counters) = self.parts.dynamic.counters(at) {
             counters.reads += 1;
         }
+        self.backend.on_read(at);
         if let ReadPolicy::Local { min_index, max_wait } = read.policy {
             return self.read_local(read, min_index, max_wait);
         }

@@ -6,3 +6,4 @@ pub(crate) mod relay;
 pub(crate) mod repair_and_refusal;
 pub(crate) mod send;
 mod send_queue;
+mod streams;

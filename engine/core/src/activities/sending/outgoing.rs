@@ -14,7 +14,7 @@ use crate::owners::snapshots::transfers::{
 };
 use crate::parts::Parts;
 use crate::rafts::Rafts;
-use crate::snapshot::BeginError;
+use crate::snapshot::{BeginError, ReadId, SnapshotHeader};
 use crate::wire::{RelayWord, SnapshotRelay};
 
 /// The most relay messages in one turn.
@@ -22,17 +22,28 @@ pub(super) const RELAY_MESSAGES_MAX: usize = 64;
 
 impl SendHandler<'_> {
     /// Opens a group's newest snapshot for sending if it is recent enough. Otherwise requests a new one. A quarantined state needs an operator's trust.
-    pub(super) fn begin_file(&mut self, slot: u32, wanted: SnapshotWanted) -> Option<Sending> {
+    ///
+    /// A member that is `queued` may get a stream instead.
+    pub(super) fn begin_file(
+        &mut self,
+        slot: u32,
+        wanted: SnapshotWanted,
+        queued: Option<NodeId>,
+    ) -> Option<Sending> {
         if self.parts.is_quarantined(slot)
             && self.parts.comparisons.self_trusted.get(&slot) != Some(&wanted.term)
         {
             return None;
         }
-        let (of, now) = (slot as usize, self.parts.now);
+        let of = slot as usize;
         let needed = wanted.at_least.max(LogIndex(self.rafts[of].first_index().0 - 1));
         let newest =
             self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
         let Some(header) = newest.ok().flatten().filter(|header| header.index >= needed).cloned() else {
+            if let Some(to) = queued.filter(|_| self.may_stream(slot)) {
+                let header = self.begin_stream((slot, to), needed)?;
+                return Some(self.begin_sending(header, None));
+            }
             if !self.backend.restarts_from_snapshots() {
                 self.store_handler().want_export(slot);
                 return None;
@@ -52,9 +63,15 @@ impl SendHandler<'_> {
                 return None;
             }
         };
+        self.snapshots.stored.wants_file.remove(&slot);
+        Some(self.begin_sending(header, Some(read)))
+    }
+
+    fn begin_sending(&mut self, header: SnapshotHeader, read: Option<ReadId>) -> Sending {
+        let now = self.parts.now;
         self.snapshots.more = true;
         self.snapshots.transfers.counters.begun += 1;
-        Some(Sending {
+        Sending {
             header,
             read,
             step: SendPhase::Offer,
@@ -68,7 +85,7 @@ impl SendHandler<'_> {
             is_urgent: false,
             asked: 0,
             ready: BTreeMap::new(),
-        })
+        }
     }
 }
 
@@ -106,7 +123,7 @@ pub(super) fn remove_outgoing(snapshots: &mut Snapshots, at: usize) -> Outgoing 
     let outgoing = snapshots.transfers.outgoing.swap_remove(at);
     snapshots.transfers.has_changed = true;
     if let Some(file) = &outgoing.file {
-        snapshots.store.end_read(file.read);
+        file.read.into_iter().for_each(|read| snapshots.store.end_read(read));
         snapshots.more = true;
         end_on_behalf(snapshots, &outgoing, file.step == SendPhase::Here);
     }

@@ -112,7 +112,7 @@ impl SendHandler<'_> {
             self.parts.peers.link_to(slot, to).filter(|_| follows && has_capacity && has_it && !is_sending);
         let remote = via.and_then(|via| Some((via, self.parts.peers[via].remote(slot)?)));
         let wanted = SnapshotWanted { term, at_least };
-        let begun = remote.and_then(|remote| Some((remote, self.begin_file(slot, wanted)?)));
+        let begun = remote.and_then(|remote| Some((remote, self.begin_file(slot, wanted, None)?)));
         let Some(((link, remote), file)) = begun else {
             if !is_sending {
                 queue_relay_message(

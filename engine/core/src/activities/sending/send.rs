@@ -16,7 +16,7 @@ use crate::snapshot::{ReadFailure, ReadId};
 use crate::wire::{PART_BYTES_MAX, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotVerdict};
 
 /// Chunks of one file that are held in memory, or are being read, at most.
-const CHUNKS_READY_MAX: u64 = 2;
+pub(super) const CHUNKS_READY_MAX: u64 = 2;
 /// A transfer fails if the receiver answers but makes no progress for this many heartbeat intervals.
 const STANDSTILL_MAX: u32 = 3_000;
 /// The most retentions for members that have just received a snapshot.
@@ -87,7 +87,8 @@ impl SendHandler<'_> {
 
     pub(crate) fn on_send_failed(&mut self, read: ReadId, failure: &ReadFailure) {
         let outgoing = &self.snapshots.transfers.outgoing;
-        let is_of = |outgoing: &Outgoing| outgoing.file.as_deref().is_some_and(|file| file.read == read);
+        let is_of =
+            |outgoing: &Outgoing| outgoing.file.as_deref().is_some_and(|file| file.read == Some(read));
         let Some(at) = outgoing.iter().position(is_of) else { return };
         let slot = outgoing[at].slot;
         let group = self.parts.groups.id(slot);
@@ -316,7 +317,7 @@ pub(crate) fn want_transfer(
 
 pub(crate) fn on_chunk_read(snapshots: &mut Snapshots, read: ReadId, number: u64, bytes: Vec<u8>) {
     let mut files = snapshots.transfers.outgoing.iter_mut().filter_map(|o| o.file.as_deref_mut());
-    let Some(file) = files.find(|file| file.read == read) else { return };
+    let Some(file) = files.find(|file| file.read == Some(read)) else { return };
     let wanted = file.sent.chunk..file.sent.chunk + CHUNKS_READY_MAX;
     if wanted.contains(&number) {
         file.ready.insert(number, bytes);
@@ -327,15 +328,13 @@ pub(crate) fn on_chunk_read(snapshots: &mut Snapshots, read: ReadId, number: u64
 fn read_ahead(snapshots: &mut Snapshots) {
     let Snapshots { store, transfers, more, .. } = snapshots;
     for file in transfers.outgoing.iter_mut().filter_map(|outgoing| outgoing.file.as_deref_mut()) {
-        if file.step != SendPhase::Going {
-            continue;
-        }
+        let (Some(read), SendPhase::Going) = (file.read, file.step) else { continue };
         let end = (file.sent.chunk + CHUNKS_READY_MAX).min(file.header.chunks());
         file.asked = file.asked.max(file.sent.chunk);
         while file.asked < end {
             // If the read has ended, an event reports it.
             let is_asked =
-                file.ready.contains_key(&file.asked) || store.read_chunk(file.read, file.asked) == Ok(true);
+                file.ready.contains_key(&file.asked) || store.read_chunk(read, file.asked) == Ok(true);
             if !is_asked {
                 break;
             }

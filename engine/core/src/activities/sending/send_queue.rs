@@ -1,11 +1,12 @@
 //! The members that wait for a snapshot while the maximum number of transfers is in progress.
 
-use logdrive_shard::{NodeId, SnapshotStatus};
+use logdrive_shard::{Intent, NodeId, SnapshotStatus};
 
 use super::handler::SendHandler;
 use super::outgoing::report_transfer;
 use crate::activities::feeds::moves::{SnapshotFor, snapshot_for};
 use crate::activities::snapshots::queries::{ASK_AFTER, REPORT_AFTER, heartbeats, oldest_export};
+use crate::consensus::schedule::after_elections;
 use crate::owners::snapshots::transfers::Outgoing;
 
 impl SendHandler<'_> {
@@ -25,6 +26,11 @@ impl SendHandler<'_> {
                 // The group has ended the attempt, and asks again if it must.
                 return false;
             }
+            if self.may_still_jump(slot) {
+                // The group probes the member again.
+                report_transfer(self.parts, self.rafts, self.snapshots, slot, to, SnapshotStatus::Failed);
+                return false;
+            }
             let oldest = oldest_export(self.parts, &self.rafts[of], self.backend, self.sessions, slot);
             waiting.wanted.at_least = waiting.wanted.at_least.max(oldest);
             let has_capacity = self.snapshots.transfers.outgoing.len() < capacity;
@@ -36,7 +42,7 @@ impl SendHandler<'_> {
                 && in_contact
                 && has_capacity
                 && let Some(wanted) = held.wanted(waiting.wanted)
-                && let Some(file) = self.begin_file(slot, wanted)
+                && let Some(file) = self.begin_file(slot, wanted, Some(to))
             {
                 if let Some(held) = self.parts.dynamic.moves.get_mut(&slot) {
                     held.on_sent(to, file.header.index);
@@ -64,5 +70,14 @@ impl SendHandler<'_> {
             self.snapshots.transfers.queue.len()
         );
         self.snapshots.transfers.queue = queue;
+    }
+
+    /// Whether the leader has only just jumped. A member that is about to follow by itself needs no snapshot.
+    fn may_still_jump(&self, slot: u32) -> bool {
+        let (raft, step) = (&self.rafts[slot as usize], self.parts.dynamic.merges.steps.get(&slot));
+        matches!(raft.membership().intent(), Some(Intent::PrepareMerge { .. }))
+            && raft.membership_index() < raft.first_index()
+            && self.backend.hands_data_over()
+            && step.is_none_or(|step| self.parts.now < after_elections(&self.parts.config, step.began, 1))
     }
 }

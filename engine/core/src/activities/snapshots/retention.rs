@@ -73,7 +73,8 @@ impl SnapshotHandler<'_> {
         let sharers = if wal.space().used_bytes < half { 1 } else { self.rafts.len() as u64 };
         let share = (half / sharers).min(self.parts.settings.snapshots.group_log_bytes_max);
         let keeps = !is_asked && bytes_after(&self.parts.groups, &self.parts.log, slot, matched) < share;
-        exported.into_iter().chain(keeps.then_some(matched)).min()
+        let streams = self.snapshots.stored.streams.values().filter(|it| it.of.0 == slot && !it.is_offered);
+        streams.filter_map(|stream| stream.index).chain(exported).chain(keeps.then_some(matched)).min()
     }
 }
 

@@ -60,15 +60,23 @@ impl StoreHandler<'_> {
         if !matches!(self.snapshots.stored.exports.get(&slot), Some(Export::Wanted)) {
             return false;
         }
+        let Some(meta) = self.meta_to_freeze(slot) else {
+            end_export(self.machine, self.backend, self.snapshots, slot);
+            return false;
+        };
+        self.snapshots.stored.files.insert(slot, meta.index);
+        self.snapshots.stored.exports.insert(slot, Export::Freezing(meta));
+        true
+    }
+
+    /// Describes a group's applied state without its sessions, if it may become a snapshot now.
+    pub(crate) fn meta_to_freeze(&self, slot: u32) -> Option<SnapshotMeta> {
         let (state, index) = (&self.snapshots.groups[slot as usize], self.parts.groups[slot].applied);
         let is_possible = !state.is_busy
             && !state.membership.is_empty()
             && !must_await_child(self.parts, self.rafts, self.machine, self.snapshots, slot);
-        let Some(term) = self.rafts[slot as usize].term_at(index).filter(|_| is_possible) else {
-            end_export(self.machine, self.backend, self.snapshots, slot);
-            return false;
-        };
-        let meta = SnapshotMeta {
+        let term = self.rafts[slot as usize].term_at(index).filter(|_| is_possible)?;
+        Some(SnapshotMeta {
             group: self.parts.groups.id(slot),
             life: self.parts.log.generation(slot).number(),
             index,
@@ -76,10 +84,7 @@ impl StoreHandler<'_> {
             membership_index: state.membership_index,
             membership: state.membership.encode(),
             sessions: Vec::new(),
-        };
-        self.snapshots.stored.exports.insert(slot, Export::Freezing(meta));
-        self.snapshots.stored.files.insert(slot, index);
-        true
+        })
     }
 
     pub(crate) fn on_frozen(&mut self, slot: u32, stream: SnapshotStream, sessions: Vec<u8>) {

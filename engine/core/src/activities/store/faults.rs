@@ -144,6 +144,7 @@ impl StoreHandler<'_> {
         }
         tracing::info!(group = %self.parts.groups.id(slot), %index, "applying again what the store has lost");
         self.parts.groups[slot].applied = index;
+        self.backend.on_disk().jumps.remove(&slot);
         reset_applied_membership(self.snapshots, slot, base);
         forget_syncs_after(self.machine, self.backend, self.snapshots, slot, index);
         fail_disk_reads(&mut self.parts.requests, self.backend, slot, busy(Busy::ApplyQueue));

@@ -66,9 +66,11 @@ pub(crate) fn next_disk_work(parts: &Parts, backend: &Backend, snapshots: &Snaps
     match &backend.disk {
         None => Moment::NEVER,
         Some(disk) if !disk.ready.is_empty() && disk.lent_bytes < LENT_BYTES_MAX => parts.now,
-        Some(disk) => {
-            disk.retry_at.min(next_store_work(snapshots)).min(disk.faults.next_work(&parts.problems))
-        }
+        Some(disk) => disk
+            .retry_at
+            .min(disk.strides.next_end())
+            .min(next_store_work(snapshots))
+            .min(disk.faults.next_work(&parts.problems)),
     }
 }
 

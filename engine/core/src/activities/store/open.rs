@@ -49,6 +49,8 @@ impl OnDisk {
             probes: 0,
             old_loans: 0,
             heavy_jobs: 0,
+            strides: Default::default(),
+            jumps: BTreeMap::new(),
         };
         Ok((disk, records))
     }

@@ -24,13 +24,18 @@ use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader};
 const READING_MAX: usize = 2;
 /// With this many files waiting for the store, further offers wait too.
 const WAITING_MAX: usize = 16;
+/// A job loads up to this much of ordered rows. Other machines get the pieces as they are read.
+const LOAD_BYTES: usize = 256 << 10;
 
 impl StoreHandler<'_> {
     pub(crate) fn begin_restore(&mut self, slot: u32, header: SnapshotHeader) {
         self.snapshot_handler().cancel_store_work(slot);
         self.backend.on_disk().begin_epoch(&mut self.parts.problems, slot);
         self.snapshots.stored.files.insert(slot, header.index);
-        self.snapshots.stored.restores.insert(slot, Restore { header, read: None, sessions: Vec::new() });
+        self.snapshots
+            .stored
+            .restores
+            .insert(slot, Restore { header, read: None, sessions: Vec::new(), has_ended: false });
         self.parts.problems.begin_restore(slot);
         fail_disk_reads(&mut self.parts.requests, self.backend, slot, busy(Busy::ApplyQueue));
         self.snapshot_handler().update_backpressure(slot);
@@ -42,13 +47,20 @@ impl StoreHandler<'_> {
             return self.open_restore(slot);
         };
         self.snapshots.more = true;
-        loop {
-            // Otherwise an event will report more data or a failure.
-            match self.snapshots.store.read_part(read).ok()?? {
-                ReadPart::Sessions(bytes) => restore.sessions = bytes,
-                ReadPart::State(bytes) => return Some(Task::Load(bytes)),
-                ReadPart::End => break,
+        let (mut state, wanted_bytes) =
+            (Vec::new(), if self.backend.hands_data_over() { LOAD_BYTES } else { 1 });
+        while !restore.has_ended && state.len() < wanted_bytes {
+            match self.snapshots.store.read_part(read) {
+                Ok(Some(ReadPart::Sessions(bytes))) => restore.sessions = bytes,
+                Ok(Some(ReadPart::State(bytes))) => state.extend(bytes),
+                Ok(Some(ReadPart::End)) => restore.has_ended = true,
+                // An event will report more data or a failure.
+                Ok(None) | Err(_) if state.is_empty() => return None,
+                Ok(None) | Err(_) => break,
             }
+        }
+        if !state.is_empty() {
+            return Some(Task::Load(state));
         }
         let SnapshotHeader { index, term, membership_index, ref membership, .. } = restore.header;
         let membership = Membership::decode(membership).expect("it was decoded when the file was installed");

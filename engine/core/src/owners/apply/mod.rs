@@ -75,6 +75,7 @@ impl Backend {
     pub(crate) fn need(&self, bytes: u64, is_split: bool) -> Need {
         match (self.disk.is_some(), is_split) {
             (false, _) => Need { state: bytes, files: bytes },
+            (true, true) if self.hands_data_over() => Need::default(),
             (true, true) => Need { state: bytes, files: 0 },
             // The file stays until the store has loaded it, usually on the same disk.
             (true, false) => Need { state: 2 * bytes, files: bytes },
@@ -84,6 +85,16 @@ impl Backend {
     /// See [`DiskMachine::stamp`](crate::api::DiskMachine::stamp). Returns false for a machine in memory, which has none.
     pub(crate) fn stamp(&self, payload: &mut [u8]) -> bool {
         self.disk.as_ref().inspect(|disk| disk.stamp(payload)).is_some()
+    }
+
+    /// A read has arrived, so the replica must not put off applying.
+    #[inline]
+    pub(crate) fn on_read(&mut self, slot: u32) {
+        if let Some(disk) = &mut self.disk
+            && disk.group(slot).stride.on_read()
+        {
+            disk.wake(slot);
+        }
     }
 
     pub(crate) fn set_level(&self, level: u16) {

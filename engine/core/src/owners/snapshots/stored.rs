@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logdrive_shard::{LogIndex, Moment};
+use logdrive_shard::{LogIndex, Moment, NodeId, Term};
 
 use crate::api::SnapshotStream;
+use crate::base::generation::Generation;
 use crate::snapshot::{ReadId, SnapshotHeader, SnapshotMeta, WriteId};
 
 #[derive(Default)]
@@ -18,6 +19,11 @@ pub(crate) struct StoreWork {
     /// By slot: the applied index and the bytes of log that the sync in flight covers.
     pub(crate) syncing: Option<BTreeMap<u32, (LogIndex, u64)>>,
     pub(crate) exports: BTreeMap<u32, Export>,
+    /// By a number that rises; at most `transfers_max`.
+    pub(crate) streams: BTreeMap<u64, Stream>,
+    pub(crate) last_stream: u64,
+    /// Groups whose last stream did not arrive.
+    pub(crate) wants_file: BTreeSet<u32>,
     /// Groups that wait for their turn to export the first snapshot of a new log.
     pub(crate) refoundings: BTreeSet<u32>,
     pub(crate) restores: BTreeMap<u32, Restore>,
@@ -38,9 +44,28 @@ pub(crate) enum Export {
     Writing(WriteId, Option<SnapshotStream>),
 }
 
+/// A snapshot on its way from the store to a member.
+pub(crate) struct Stream {
+    /// The slot and the member.
+    pub(crate) of: (u32, NodeId),
+    pub(crate) asked_in: (Generation, Term),
+    /// Set when the job that freezes the state begins.
+    pub(crate) index: Option<LogIndex>,
+    /// `None` while a job has it, and after its end.
+    pub(crate) file: Option<SnapshotStream>,
+    pub(crate) header: Option<SnapshotHeader>,
+    /// Those that the member has not acknowledged, by number.
+    pub(crate) chunks: BTreeMap<u64, Vec<u8>>,
+    pub(crate) next_chunk: u64,
+    pub(crate) is_offered: bool,
+    pub(crate) has_failed: bool,
+}
+
 /// A snapshot on its way from a file to the store.
 pub(crate) struct Restore {
     pub(crate) header: SnapshotHeader,
     pub(crate) read: Option<ReadId>,
     pub(crate) sessions: Vec<u8>,
+    /// The file was read to its end.
+    pub(crate) has_ended: bool,
 }

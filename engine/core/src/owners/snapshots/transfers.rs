@@ -155,7 +155,8 @@ impl Outgoing {
 /// The file that is sent.
 pub(crate) struct Sending {
     pub(crate) header: SnapshotHeader,
-    pub(crate) read: ReadId,
+    /// `None` if the chunks come from a stream.
+    pub(crate) read: Option<ReadId>,
     pub(crate) step: SendPhase,
     /// Counts offers.
     pub(crate) attempt: u32,

@@ -6,11 +6,13 @@
 //! | file | |
 //! |---|---|
 //! | `front` | what the core knows of the machine without a job |
+//! | `strides` | when followers apply |
 //! | `worker` | running the jobs |
 //!
 //! `activities::apply` makes the jobs and takes their results. Syncs, exports and restores are in `activities::store`.
 
 pub(crate) mod front;
+pub(crate) mod strides;
 pub(crate) mod worker;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,6 +22,7 @@ use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
 use logdrive_wal::Ticket;
 
 use self::front::DiskFront;
+use self::strides::{Stride, Strides};
 use self::worker::batch::{Batch, Summary};
 use self::worker::job::{DigestReply, DiskJob, Read, Work};
 use self::worker::record::Owner;
@@ -65,6 +68,18 @@ pub(crate) struct OnDisk {
     pub(crate) old_loans: u32,
     pub(crate) heavy_jobs: u32,
     pub(crate) faults: Faults,
+    pub(crate) strides: Strides,
+    /// By slot. Such a group has no other jobs, because its record may be at either index.
+    pub(crate) jumps: BTreeMap<u32, Jump>,
+}
+
+/// A jump that moves only the group's record.
+pub(crate) struct Jump {
+    pub(crate) to: LogIndex,
+    /// The record is durable at `to`.
+    pub(crate) is_stored: bool,
+    /// The log stays as it is until then.
+    pub(crate) not_before: Moment,
 }
 
 #[derive(Default)]
@@ -81,6 +96,7 @@ pub(crate) struct DiskGroup {
     /// The data that the call may have to go through. `None` for the child of a split, whose parent answers for the call.
     pub(crate) call_bytes: Option<u64>,
     pub(crate) is_ready: bool,
+    pub(crate) stride: Stride,
     /// The data of an ended life is deleted once this write, which records the end, is durable.
     pub(crate) wipe_after: Option<Ticket>,
     /// The end of its log when the replica started.
@@ -192,11 +208,12 @@ impl OnDisk {
         put(&mut self.groups, slot, DiskGroup::default());
         self.front.set_router(slot, None);
         self.faults.forget(slot);
+        self.jumps.remove(&slot);
     }
 
     pub(super) fn uses_slot(&self, slot: u32) -> bool {
         let group = &self.groups[slot as usize];
-        group.is_lent || group.is_ready || self.postponed.contains(&slot)
+        group.is_lent || group.is_ready || group.stride.is_resting || self.postponed.contains(&slot)
     }
 
     /// Deletes a group's data once `ticket` is durable. The group has no other job before that.
@@ -214,6 +231,7 @@ impl OnDisk {
         group.verdicts.clear();
         (group.errand, group.wants_holdings, group.holdings) = (None, false, None);
         self.faults.forget(slot);
+        self.jumps.remove(&slot);
         problems.clear_damage(slot);
         self.front.update(slot, Summary::default());
         self.front.set_router(slot, None);

@@ -11,8 +11,9 @@ use super::batch::{Batch, Summary};
 use super::failure::Failure;
 use super::record::Identity;
 use super::rehome::RecordTask;
-use super::replica::{Replica, confirm_fork, wipe};
+use super::replica::{Renumbering, Replica, confirm_fork, wipe};
 use super::store::{DiskStore, attempt, discard};
+use super::streams::{ChunkPull, StreamFreeze};
 use crate::api::{Busy, DiskResult, Error, Holdings, RecordWrite, Router, SnapshotStream};
 use crate::base::digest::{BLOCKING_BYTES_MAX, Digester};
 use crate::base::errors::busy;
@@ -39,6 +40,7 @@ pub(crate) enum Work {
     /// Yields the damaged groups.
     Scrub(Vec<GroupId>),
     Pull(Box<Pull>),
+    Chunks(Box<ChunkPull>),
     Digest(Box<DigestPull>),
     Records(Box<RecordTask>),
     /// Drops a stream, which may delete files.
@@ -142,6 +144,8 @@ pub(crate) enum Task {
     },
     /// Yields a snapshot stream and the sessions.
     Freeze(Option<(SnapshotStream, Vec<u8>)>),
+    Stream(Box<StreamFreeze>),
+    Renumber(Box<Renumbering>),
     BeginLoad,
     Load(Vec<u8>),
     FinishLoad {
@@ -244,6 +248,7 @@ impl DiskJob {
                 });
             }
             Work::Pull(pull) => pull.bytes = attempt(|| pull.run(store)),
+            Work::Chunks(pull) => pull.pieces = attempt(|| pull.run()),
             Work::Digest(pull) => pull.result = attempt(|| pull.run()),
             Work::Records(task) => task.run(store),
             Work::Discard(stream) => discard(stream.take()),
@@ -342,7 +347,10 @@ impl Task {
 
     /// Whether it syncs, or passes over a whole group. Only a few such tasks run at once.
     pub(crate) fn is_heavy(&self) -> bool {
-        matches!(self, Task::Digest(_) | Task::Fork { .. } | Task::ConfirmFork { .. } | Task::Wipe)
+        matches!(
+            self,
+            Task::Digest(_) | Task::Fork { .. } | Task::ConfirmFork { .. } | Task::Renumber(_) | Task::Wipe
+        )
     }
 }
 
@@ -365,7 +373,8 @@ impl GroupJob {
             discard(self.loan.replica.take());
         }
         let (machine, Loan { slot, id, replica, .. }) = (store.machine(), &mut self.loan);
-        let open = replica.take().filter(|_| !matches!(self.task, Task::Wipe | Task::BeginLoad));
+        let open =
+            replica.take().filter(|_| !matches!(self.task, Task::Wipe | Task::BeginLoad | Task::Renumber(_)));
         let replica = replica.insert(match (open, &mut self.task) {
             (_, Task::Wipe) => return wipe(store, *id),
             (_, Task::ConfirmFork { index, is_stored }) => {
@@ -375,6 +384,7 @@ impl GroupJob {
                 store.machine().discard_damage(id.group, true)?;
                 Replica::create(store, *id)?
             }
+            (_, Task::Renumber(task)) => Replica::renumber(store, *id, self.applied, task)?,
             (Some(open), _) => open,
             (None, _) => Replica::open(store, *id, self.applied)?,
         });
@@ -391,7 +401,8 @@ impl GroupJob {
             self.read_failure = failure.or(self.read_failure.take());
         }
         match &mut self.task {
-            Task::Open => {}
+            Task::Open | Task::Renumber(_) => {}
+            Task::Stream(freeze) => freeze.run(store, replica)?,
             Task::Apply(batch) => self.staged = Some(replica.apply(store, *slot, self.applied, batch)?),
             Task::Tidy => self.staged = Some(machine.tidy(&mut replica.handle).map(|()| Vec::new())?),
             Task::Digest(replies) => {

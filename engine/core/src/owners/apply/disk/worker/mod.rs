@@ -9,3 +9,4 @@ pub(crate) mod rehome;
 pub(crate) mod replica;
 mod session_journal;
 pub(crate) mod store;
+pub(crate) mod streams;

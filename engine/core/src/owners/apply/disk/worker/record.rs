@@ -133,6 +133,15 @@ impl Identity {
         rows.chain([self.head(record.index, term, record.session_changes)]).collect()
     }
 
+    /// The writes that delete a record.
+    pub(super) fn deletions(self, record: &Record) -> Vec<RecordWrite> {
+        let parts = record.parts.keys().map(|part| self.key(*part));
+        parts
+            .chain(record.outcomes.keys().map(|last| self.outcomes_key(*last)))
+            .map(|key| (key, None))
+            .collect()
+    }
+
     /// The start of all keys of the group on its core.
     pub(super) fn prefix(self) -> Vec<u8> {
         [&self.owner.core.0.to_be_bytes()[..], &self.group.0.to_be_bytes()].concat()

@@ -1,5 +1,7 @@
 //! One group in the store, and the order of the calls that keep its data and its record in step.
 
+use std::collections::BTreeMap;
+
 use logdrive_shard::{Intent, LogIndex, Membership, Moment, SessionTable, SnapshotMeta};
 
 use super::batch::{Batch, Summary};
@@ -12,7 +14,7 @@ use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, Holdings, MergeRefusa
 use crate::mutant;
 use crate::owners::machine::merge::{Errand, ErrandResult, Parcel, settle_parcel};
 use crate::owners::machine::sessions::{SavedSessions, command_of};
-use crate::snapshot::split_outcomes;
+use crate::snapshot::{split_outcomes, with_outcomes};
 use crate::wire::EntryKind;
 
 /// The most bytes of a snapshot that a machine may leave unused while it waits for more.
@@ -26,6 +28,15 @@ pub(crate) struct Replica {
     outcomes: OutcomeJournal,
     /// Bytes of a snapshot that the machine has not used yet.
     unused: Vec<u8>,
+}
+
+/// Gives a group's data another place in the log.
+pub(crate) struct Renumbering {
+    /// The record is at this index, or at the applied one.
+    pub(crate) jump: LogIndex,
+    pub(crate) base: SnapshotMeta,
+    /// Encoded. They replace all others.
+    pub(crate) outcomes: Option<Vec<u8>>,
 }
 
 fn read_record(store: &DiskStore, id: Identity) -> DiskResult<Option<Record>> {
@@ -63,12 +74,7 @@ pub(crate) fn wipe(store: &DiskStore, id: Identity) -> DiskResult<()> {
     store.sync()?;
     store.machine().destroy(id.group)?;
     store.sync()?;
-    let keys = record
-        .parts
-        .keys()
-        .map(|part| id.key(*part))
-        .chain(record.outcomes.keys().map(|last| id.outcomes_key(*last)));
-    store.machine().commit(&mut [], &keys.map(|key| (key, None)).collect::<Vec<_>>())
+    store.machine().commit(&mut [], &id.deletions(&record))
 }
 
 impl Replica {
@@ -103,6 +109,30 @@ impl Replica {
             outcomes,
             unused: Vec::new(),
         }))
+    }
+
+    /// Opens a group, and durably replaces its record. It can be repeated after any failure.
+    pub(super) fn renumber(
+        store: &DiskStore,
+        id: Identity,
+        applied: LogIndex,
+        task: &Renumbering,
+    ) -> DiskResult<Box<Replica>> {
+        let old = read_record(store, id)?;
+        let has_jumped = old.as_ref().is_some_and(|record| record.index == task.jump);
+        let mut replica = Replica::open(store, id, if has_jumped { task.jump } else { applied })?;
+        if has_jumped || task.base.index != applied {
+            let mut sessions = replica.sessions.live.encoded(0);
+            if let Some(outcomes) = &task.outcomes {
+                sessions = [&with_outcomes(&sessions)[..], outcomes].concat();
+            }
+            replica.outcomes = OutcomeJournal::default();
+            let mut records = BTreeMap::from_iter(old.iter().flat_map(|record| id.deletions(record)));
+            records.extend(replica.first_records(&task.base, &sessions)?);
+            store.machine().commit(&mut [], &Vec::from_iter(records))?;
+        }
+        store.sync()?;
+        Ok(replica)
     }
 
     /// Empties a group, to be loaded or forked. Its data counts as incomplete until [`Replica::seal`].

@@ -1,0 +1,123 @@
+//! Merges with a range whose log is far ahead. The cluster is that of `merges`.
+
+use logdrive::api::Request;
+use logdrive::core::FeedRequest;
+use logdrive::maintenance::{RecoverOptions, plan_recovery, recover};
+use logdrive::runtime::Route;
+use logdrive::wire::maintenance::Question;
+use logdrive::wire::maintenance::recovery::Refound;
+use logdrive_rows::Store;
+use logdrive_shard::{GroupId, LogIndex, NodeId};
+use logdrive_testkit::simulated::groups::{by_id, merge, move_to};
+use logdrive_testkit::simulated::ms;
+
+use super::merges::Halves;
+use super::node::Fault;
+
+/// Only group 2 has been recovered.
+fn far_apart(level: u16) -> Halves {
+    let mut halves = Halves::at_level(level, 1);
+    let (cluster, options) = (&mut halves.cluster, RecoverOptions::new(&[NodeId(4)]));
+    cluster.must_operate(2, move_to(&[3, 4]));
+    cluster.kill(4);
+    cluster.run_for(ms(3_000));
+    let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
+    recover(&mut cluster.transport(), &options, &plan).unwrap();
+    cluster.insist_on(2, move_to(&[1, 2, 3]));
+    halves.count_anew();
+    halves
+}
+
+fn last(halves: &Halves, node: u32, group: u64) -> LogIndex {
+    halves.cluster.replica_status(node, group).unwrap().raft.last
+}
+
+/// Runs until node 3 has moved its record, but not its log.
+fn jump_halfway(halves: &mut Halves) {
+    let (store, head) = (halves.stores[2].clone(), [&[0, 0][..], &1u64.to_be_bytes(), &[0]].concat());
+    let index = || u64::from_le_bytes(store.records(&head).unwrap()[0].1[16..24].try_into().unwrap());
+    halves.cluster.begin(1, 1, merge(2));
+    halves.cluster.run_until(ms(1_000), |_| index() > 1 << 39);
+    assert!(last(halves, 3, 1).0 < 1_000);
+}
+
+#[test]
+fn jump_reads_and_writes_no_rows_and_goes_no_further_than_needed() {
+    for level in [7, 8] {
+        let mut halves = far_apart(level);
+        let right = last(&halves, 1, 2);
+        halves.cluster.begin(1, 1, merge(2));
+        halves.reach(3, 1, "Jump");
+        // The others elect a leader before this member has followed.
+        halves.cluster.workers(3).stalled.insert(1);
+        halves
+            .cluster
+            .run_until(ms(3_000), |cluster| cluster.replica_status(1, 1).unwrap().raft.commit > right);
+        halves.cluster.run_for(ms(20));
+        halves.cluster.workers(3).stalled.clear();
+        halves.cluster.insist_on(1, merge(2));
+        halves.cluster.run_for(ms(3_000));
+        assert_eq!((halves.stores.each_ref().map(|it| it.watch().read), halves.written()), ([0; 4], [0; 4]));
+        assert_eq!(last(&halves, 1, 1) < right.plus(30), level == 8);
+        halves.assert_whole(&[1]);
+    }
+}
+
+#[test]
+fn power_loss_between_record_and_log_keeps_rows_and_held_changes() {
+    let mut halves = far_apart(8);
+    let from = last(&halves, 1, 1).next();
+    let request = Request::hold_changes("feed", from, 1 << 20);
+    let kind = Route::of(GroupId(1), &request).kind().unwrap();
+    halves.cluster.call(1, |port, token| kind.event(port, token, by_id(1), b"feed")).result.unwrap();
+    halves.put(1, b"b".to_vec());
+    jump_halfway(&mut halves);
+    (1..=3).for_each(|node| halves.power_loss(node));
+    halves.cluster.start_each(1..=3);
+    halves.cluster.insist_on(1, merge(2));
+    halves.assert_whole(&[1]);
+    assert_eq!(halves.written()[2], 1);
+    let (sender, batch) = std::sync::mpsc::channel();
+    let reply = Box::new(move |result| _ = sender.send(result));
+    halves.cluster.core(3).request_changes(FeedRequest { group: GroupId(1), from, reply });
+    halves.cluster.wake(3);
+    halves.cluster.run_for(ms(100));
+    assert_eq!(batch.try_recv().unwrap().unwrap().0.len(), 1);
+}
+
+#[test]
+fn jump_is_repeated_after_a_failed_sync() {
+    for fault in [Fault::Sync, Fault::LossySync] {
+        let mut halves = far_apart(8);
+        halves.cluster.begin(1, 1, merge(2));
+        halves.reach(3, 1, "Jump");
+        halves.stores[..3].iter().for_each(|store| store.watch().struck = Some(fault));
+        halves.cluster.insist_on(1, merge(2));
+        halves.assert_whole(&[1]);
+        assert_eq!(halves.written(), [0; 4], "{fault:?}");
+    }
+}
+
+#[test]
+fn recovery_takes_back_a_record_that_has_jumped() {
+    let mut halves = far_apart(8);
+    halves.cluster.begin(1, 1, merge(2));
+    let has_applied =
+        |it: logdrive::core::GroupStatus| it.raft.membership.is_closed() && it.applied == it.raft.last;
+    halves.cluster.run_until(ms(1_000), |cluster| has_applied(cluster.replica_status(3, 1).unwrap()));
+    // The job that moves the record runs only once the replica is fenced.
+    halves.cluster.workers(3).stalled.insert(1);
+    halves.cluster.kill_each([1, 2]);
+    halves.cluster.run_for(ms(3_000));
+    let (mut transport, options) = (halves.cluster.transport(), RecoverOptions::new(&[1, 2, 4].map(NodeId)));
+    let plan = plan_recovery(&mut transport, &options).unwrap();
+    transport.intercept = Box::new(|cluster, _, kind| {
+        if kind == Refound::KIND && cluster.workers(3).stalled.remove(&1) {
+            assert!(cluster.replica_status(3, 1).unwrap().raft.last.0 < 1_000);
+        }
+        true
+    });
+    recover(&mut transport, &options, &plan).unwrap();
+    drop(transport);
+    halves.assert_whole(&[1, 2]);
+}
