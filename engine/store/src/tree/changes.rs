@@ -8,7 +8,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use super::files::ROWS;
+use super::files::{ROWS, TEMPORARY};
 use super::layers::{Layer, Tables};
 use super::list::{self, List, TableId};
 use super::lsm::{Table, TableFile};
@@ -43,9 +43,14 @@ impl Shared {
         self.check_home()?;
         let layers = new.layers.iter().map(|layer| layer.tables.iter().map(Table::listed).collect());
         List { number, layers: layers.collect() }.prepare(&keyspace)?;
+        let switched = List::switch(&keyspace);
+        if switched.is_err() && keyspace.join(TEMPORARY).exists() {
+            // Nothing was renamed. If each attempt kept its tables, they would fill the disk.
+            return switched;
+        }
         changes.number = number;
         added.iter().for_each(|table| table.set_kept(true));
-        List::switch(&keyspace).inspect_err(|_| changes.in_doubt.extend(added))?;
+        switched.inspect_err(|_| changes.in_doubt.extend(added))?;
         self.views.publish(new);
         removed.append(&mut changes.in_doubt);
         for table in &removed {

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
 
+use lsm_tree::SeqNo;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::journal::LINK_KEY;
@@ -96,7 +97,7 @@ impl Tree {
     pub(crate) fn keys_beside_holes(&self, tag: u8) -> Result<Vec<Vec<u8>>, StoreError> {
         let shared = &*self.shared;
         shared.flush_all(&mut lock(&shared.journal))?;
-        let mut newest = BTreeMap::new();
+        let mut newest = BTreeMap::<_, (SeqNo, bool)>::new();
         for table in shared.tables().overlapping(&(vec![tag]..vec![tag + 1])) {
             let rows = || table.range(&[tag], Some(&[tag + 1]));
             let ends: [&mut dyn Iterator<Item = _>; 2] = [&mut rows(), &mut rows().rev()];
@@ -106,11 +107,13 @@ impl Tree {
                         Err(error) if error.is_damage() || shared.is_unreadable(table) => break,
                         row => row?,
                     };
-                    newest.entry(row.key().to_vec()).or_insert(row.value().is_none());
+                    // A table that fjall wrote may have several entries of a key, and from the end the oldest comes first.
+                    let known = newest.entry(row.key().to_vec()).or_default();
+                    *known = (row.seqno(), row.value().is_none()).max(*known);
                 }
             }
         }
-        Ok(newest.into_iter().filter(|(_, is_deleted)| !is_deleted).map(|(key, _)| key).collect())
+        Ok(newest.into_iter().filter(|(_, (_, is_deleted))| !is_deleted).map(|(key, _)| key).collect())
     }
 
     /// How many damaged files were found since the tree was opened.

@@ -107,14 +107,19 @@ fn run_fjall(dir: &Path, model: &Model, compacts: bool) {
     }
     let found = rows.range(all()).map(|row| row.into_inner().unwrap());
     model.check(found.map(|(key, value)| (key.to_vec(), value.to_vec())).collect());
+    // Its scans go by sequence numbers, but its point reads by the order of the list.
+    assert!(model.rows.iter().all(|(key, value)| rows.get(key).unwrap().as_deref() == Some(&value[..])));
 }
 
-/// Lets changes of the list fail before or at their last step.
+/// Lets changes of the list fail before or at their rename.
 fn fail_changes(tree: &Tree, dir: &Path, name: &str) {
     let (path, aside) = (dir.join("keyspaces/1").join(name), dir.join("aside"));
     let (was_there, number) = (fs::rename(&path, &aside).is_ok(), tree.shared.tables().number);
     fs::create_dir(&path).unwrap();
+    let count_tables = || files(&dir.join("keyspaces/1/tables")).len();
+    let before = count_tables();
     drop((tree.shared.flush(), tree.shared.compact()));
+    assert_eq!(count_tables(), before, "a failed attempt leaves no table");
     assert_eq!(tree.shared.tables().number, number);
     fs::remove_dir(&path).unwrap();
     if was_there {
