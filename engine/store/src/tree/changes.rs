@@ -1,6 +1,6 @@
 //! The one way in which the tables change: a new list replaces the old one, atomically and durably.
 //!
-//! It waits for no reader. A table that leaves the list keeps its file while a view holds it, for a limited time.
+//! It waits for no reader. A table that leaves the list keeps its file while a view holds it, unless the space is needed.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,7 +15,7 @@ use super::lsm::{Table, TableFile};
 use super::{DATABASE, Shared, now};
 use crate::lock::lock;
 
-/// How long a view may keep a table that has left the list: with room, and without.
+/// How long a view may keep a table that has left the list: with little room, and with none.
 const VIEW_LIFE: Duration = Duration::from_secs(3600);
 const VIEW_LIFE_WHEN_SHORT: Duration = Duration::from_secs(30);
 
@@ -61,18 +61,28 @@ impl Shared {
         Ok(())
     }
 
-    /// Deletes the files that views have kept for too long.
+    /// Deletes the files that views have kept for too long. With room to spare there is no limit, or a long snapshot would never end.
     pub(super) fn expire_views(&self, now: Instant) {
-        let life = if self.space.is_short() { VIEW_LIFE_WHEN_SHORT } else { VIEW_LIFE };
-        let retired = &mut lock(&self.changes).retired;
-        retired.retain(|(_, file)| file.strong_count() > 0);
-        let expired = retired.iter().filter(|(since, _)| *since + life <= now && self.check_home().is_ok());
-        expired.filter_map(|(_, file)| file.upgrade()).for_each(|file| file.revoke());
+        let life = match self.space.is_short() {
+            true => Some(VIEW_LIFE_WHEN_SHORT),
+            false => (!self.is_roomy()).then_some(VIEW_LIFE),
+        };
+        self.revoke_retired(|since| life.is_some_and(|life| since + life <= now));
+    }
+
+    fn revoke_retired(&self, is_due: impl Fn(Instant) -> bool) {
+        let mut changes = lock(&self.changes);
+        changes.retired.retain(|(_, file)| file.strong_count() > 0);
+        let due = changes.retired.iter().filter(|(since, _)| is_due(*since));
+        let files = Vec::from_iter(due.filter_map(|(_, file)| file.upgrade()));
+        // Flushes must not wait while files are deleted.
+        drop(changes);
+        files.iter().filter(|_| self.check_home().is_ok()).for_each(|file| file.revoke());
     }
 
     /// A view that outlives the tree must not delete a file later, when another table may have its name.
     pub(super) fn expire_all_views(&self) {
-        self.expire_views(now() + VIEW_LIFE);
+        self.revoke_retired(|_| true);
     }
 }
 

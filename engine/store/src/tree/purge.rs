@@ -109,19 +109,17 @@ impl Shared {
 
     fn is_worth_purging(&self, Passed { dead, span, .. }: &Passed) -> bool {
         let for_tables = (dead * BYTES_PER_ROW).checked_sub(FIXED_COST_TABLES * self.table_bytes_min());
-        for_tables.is_some_and(|paid| {
-            paid >= self
-                .tables()
-                .overlapping(span)
-                .filter(|table| has_rows(table, span))
-                .map(Table::bytes)
-                .sum()
-        })
+        let Some(paid) = for_tables else { return false };
+        let tables = self.tables();
+        let mut sizes = tables.overlapping(span).filter(|table| has_rows(table, span)).map(Table::bytes);
+        sizes.try_fold(paid, u64::checked_sub).is_some()
     }
 
     /// The oldest table goes first, so that the deletions above it have nothing left to hide.
     fn purge_span(&self, span: &Span) -> Result<(), StoreError> {
-        let ids = Vec::from_iter(self.tables().overlapping(span).map(Table::id));
+        let ids = Vec::from_iter(
+            self.tables().overlapping(span).filter(|table| has_rows(table, span)).map(Table::id),
+        );
         for id in ids.into_iter().rev().take_while(|_| !self.background.is_closed()) {
             let (_alone, room) = (self.alone(), self.space.step_bytes_max());
             self.mend_tables().map_err(failed("compact", &self.dir))?;

@@ -39,8 +39,12 @@ impl Tree {
     /// Reads any part of a range as it is now, with `newer` runs on top.
     ///
     /// This view reads no file until it is used, hinders no other work, and keeps only the tables that overlap `keys`. If it keeps
-    /// a replaced one for too long, its reads fail as on a full disk. An iterator ends after an error.
-    pub(crate) fn freeze(&self, keys: &Span, newer: Vec<Run>) -> impl Fn(Span) -> RowIter + Send + Sync + use<> {
+    /// a replaced one for too long while room is scarce, its reads fail as on a full disk. An iterator ends after an error.
+    pub(crate) fn freeze(
+        &self,
+        keys: &Span,
+        newer: Vec<Run>,
+    ) -> impl Fn(Span) -> RowIter + Send + Sync + use<> {
         // Rows move from memory to the tables, so this order misses none.
         let (mut runs, view) = (self.shared.runs_in(keys), self.shared.views.own());
         runs.extend(newer);

@@ -96,14 +96,17 @@ impl Shared {
         }
         let rows: Vec<_> =
             self.range(DROP_ROWS.to_vec()..DROP_ROWS_END.to_vec()).collect::<Result<_, _>>()?;
-        let drops =
+        let mut drops =
             Vec::from_iter(rows.iter().filter_map(|(key, value)| Some((&key[..], span_of(key, value)?))));
         if drops.is_empty() {
             *waiting_since = None;
             return Ok(false);
         }
-        if !drops.iter().all(|(key, _)| self.is_only_in_tables(key)) {
-            self.empty_journals()?;
+        let are_stored = drops.iter().all(|(key, _)| self.is_only_in_tables(key));
+        let flushed = if are_stored { Ok(()) } else { self.empty_journals() };
+        if flushed.is_err() {
+            // The earlier drops may free the room that the flush lacks.
+            drops.retain(|(key, _)| self.is_only_in_tables(key));
         }
         let (spans, mut has_removed) = (united(drops.iter().map(|(_, span)| span.clone()).collect()), false);
         while !self.background.is_closed() && self.remove_some(&spans, is_thorough)? {
@@ -114,7 +117,7 @@ impl Shared {
             drops.iter().filter(|(_, span)| !tables.overlapping(span).any(|table| has_rows(table, span)));
         let deletions = divide(done.map(|(key, _)| (*key, None)));
         drop(tables);
-        self.write(deletions, 0).map(|()| has_removed)
+        self.write(deletions, 0).and(flushed).map(|()| has_removed)
     }
 
     /// Removes the tables within `spans`, or else rewrites one that reaches into them. Returns false if there is none.

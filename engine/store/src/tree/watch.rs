@@ -190,6 +190,10 @@ impl Shared {
             file => Ok(file.ok().map(|file| file.created_at() == table.created_at())),
         };
         let mut verdict = is_same()?;
+        if verdict != Some(true) && self.table(table.id()).is_none() {
+            // It has left the list meanwhile, so the store itself may have deleted it.
+            return Ok(());
+        }
         if verdict != Some(true)
             && let Some(open) = table.descriptor().filter(|open| !is_at(open, path))
         {

@@ -91,17 +91,47 @@ fn dropping_a_span_writes_only_its_edges_and_returns_its_space() {
 }
 
 #[test]
+fn drop_that_cannot_be_flushed_holds_up_no_earlier_one() {
+    let dir = scratch();
+    let tree = open(&dir);
+    load(&tree, 1, 50);
+    write(&tree, &[Tree::drop_row(&span(1, 0, 20)).unwrap()], false);
+    // Nothing compacts, so the layers reach their limit.
+    while tree.empty_journals().is_ok() {
+        write(&tree, &[(RECORD.to_vec(), Some(vec![1]))], false);
+    }
+    write(&tree, &[Tree::drop_row(&span(1, 20, 50)).unwrap()], false);
+    assert!(tree.finish_drops().is_err());
+    assert!(read(&tree, span(1, 0, 50)).into_keys().eq((20..50).map(|n| key(1, n))));
+}
+
+#[test]
+fn view_expires_soon_below_the_reserve() {
+    let dir = scratch();
+    load(&open(&dir), 1, 100);
+    let tree =
+        Tree::without_threads(&Options { reserve_bytes: Some(1 << 60), ..options(dir.path()) }).unwrap();
+    let _view = tree.freeze(&span(1, 0, 100), Vec::new());
+    let before = now();
+    drop_span(&tree, &span(1, 0, 100));
+    tree.shared.expire_views(before);
+    assert!(stored(&dir) > 90);
+    tree.shared.expire_views(now() + Duration::from_secs(30));
+    assert!(stored(&dir) < 20);
+}
+
+#[test]
 fn view_keeps_only_its_own_files_and_expires_with_an_error() {
     let dir = scratch();
     let tree = open(&dir);
     load(&tree, 1, 2000);
     let view = tree.freeze(&span(1, 0, 400), Vec::new());
     drop_span(&tree, &span(1, 0, 2000));
-    tree.shared.expire_views(now());
+    tree.shared.expire_views(now() + Duration::from_secs(7200));
     assert!((400..700).contains(&stored(&dir)));
     let mut rows = view(span(1, 0, 400));
     assert!(rows.by_ref().take(100).map(|row| row.unwrap().0).eq((0..100).map(|n| key(1, n))));
-    tree.shared.expire_views(now() + Duration::from_secs(3600));
+    tree.shared.expire_all_views();
     assert!(stored(&dir) < 20);
     let error = rows.find_map(Result::err).unwrap();
     assert_eq!(error.source().unwrap().downcast_ref(), Some(&DiskFault::Full));
