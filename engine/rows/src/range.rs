@@ -9,7 +9,7 @@ use logdrive_shard::GroupId;
 use crate::RequestId;
 use crate::layout::{Extents, Lane, PREFIX_BYTES, damaged, discard, id_time};
 use crate::rows::Partitions;
-use crate::sizes::{Correction, Count, Estimate, SMALL_BYTES, Sizes, row_bytes};
+use crate::sizes::{Correction, Count, Estimate, SMALL_BYTES, Sizes, is_large, row_bytes};
 use crate::snapshot::Loader;
 use crate::store::Store;
 use crate::summary::{Header, Summary};
@@ -70,6 +70,12 @@ struct Background {
     /// The greatest size since the last count.
     peak_bytes: u64,
     correction: Correction,
+    /// Whether a large value was written since the last correction. A pass may have begun before it.
+    has_new_large_value: bool,
+    /// An estimate wavers, which would hide from the catalog that a range grows at one end. So it stays for a while.
+    estimated_middle: OnceLock<Vec<u8>>,
+    /// By how much the rows have grown and shrunk since that estimate.
+    changed_bytes: u64,
     sweep: Option<Sweep>,
     added_bytes: u64,
 }
@@ -200,6 +206,7 @@ impl RangeHandle {
 
     fn note_value(&mut self, value: &[u8]) {
         self.sizes.note_value(value);
+        self.background.has_new_large_value |= is_large(value);
         self.background.count.iter_mut().for_each(|count| count.1.note_value(value));
     }
 
@@ -207,6 +214,13 @@ impl RangeHandle {
     fn add_bytes(&mut self, key: &[u8], bytes: i64) {
         self.background.peak_bytes = self.background.peak_bytes.max(self.sizes.row_bytes);
         self.sizes.add(bytes);
+        let Background { estimated_middle, changed_bytes, .. } = &mut self.background;
+        if estimated_middle.get().is_some() {
+            *changed_bytes += bytes.unsigned_abs();
+            if *changed_bytes > self.sizes.row_bytes / 4 {
+                (*estimated_middle, *changed_bytes) = (OnceLock::new(), 0);
+            }
+        }
         if let Some((from, count)) = self.background.count.as_deref_mut() {
             self.background.added_bytes += bytes.max(0).unsigned_abs();
             if *key < **from {
@@ -293,8 +307,8 @@ impl RangeHandle {
     }
 
     /// For a pass over all committed rows.
-    pub(crate) fn size_to_correct(&self) -> (u64, Correction) {
-        (self.sizes.row_bytes, Arc::clone(&self.background.correction))
+    pub(crate) fn size_to_correct(&self) -> (u64, bool, Correction) {
+        (self.sizes.row_bytes, self.sizes.has_large_values, Arc::clone(&self.background.correction))
     }
 
     fn is_count_due(&self) -> bool {
@@ -321,9 +335,12 @@ impl RangeHandle {
             self.count_rows(store, partitions, Vec::new(), &mut count, 2 * SMALL_BYTES)?;
             middle = count.middle();
         } else if self.sizes.slack_bytes == 0 {
-            middle = Estimate::of(store, &self.extents.live, &self.sizes)
-                .and_then(|estimate| estimate.middle(partitions))
-                .filter(|key| self.accepts_split(partitions, key));
+            let kept = &self.background.estimated_middle;
+            let estimate = || {
+                let key = Estimate::of(store, &self.extents.live, &self.sizes)?.middle(partitions)?;
+                self.accepts_split(partitions, &key).then(|| kept.get_or_init(|| key))
+            };
+            middle = kept.get().or_else(estimate).cloned();
             self.background.wants_count.fetch_or(middle.is_none(), Ordering::Relaxed);
         }
         Ok(middle.filter(|key| self.accepts_split(partitions, key)))
@@ -369,9 +386,11 @@ impl RangeHandle {
         partitions: Partitions<'_>,
         bytes_max: u64,
     ) -> DiskResult<()> {
-        if let Some(&bytes) = self.background.correction.get() {
+        if let Some(&(bytes, has_large_values)) = self.background.correction.get() {
             // Other passes that have begun would correct the same error again.
             self.background.correction = Correction::default();
+            self.sizes.has_large_values =
+                std::mem::take(&mut self.background.has_new_large_value) || has_large_values;
             self.sizes.add(bytes);
             self.unsaved.sizes = true;
         }

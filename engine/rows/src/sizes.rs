@@ -27,8 +27,12 @@ const MARKS_MAX: usize = 64;
 /// An estimate above this many times the known size is mostly of dead rows.
 const INFLATION_MAX: u64 = 3;
 
-/// What a pass over all rows has found, less the size that the range had assumed at its start.
-pub(crate) type Correction = Arc<OnceLock<i64>>;
+/// What a pass over all rows has found, less the size that the range had assumed at its start, and whether it has met large values.
+pub(crate) type Correction = Arc<OnceLock<(i64, bool)>>;
+
+pub(crate) fn is_large(value: &[u8]) -> bool {
+    value.len() >= LARGE_VALUE_BYTES
+}
 
 pub(crate) fn row_bytes(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len() + ROW_OVERHEAD_BYTES) as u64
@@ -66,7 +70,7 @@ impl Sizes {
     }
 
     pub(crate) fn note_value(&mut self, value: &[u8]) {
-        self.has_large_values |= value.len() >= LARGE_VALUE_BYTES;
+        self.has_large_values |= is_large(value);
     }
 
     /// How many times a write counts. With 0, the old row need not be read.
@@ -168,7 +172,7 @@ pub(crate) struct Count {
 
 impl Count {
     pub(crate) fn note_value(&mut self, value: &[u8]) {
-        self.has_large_values |= value.len() >= LARGE_VALUE_BYTES;
+        self.has_large_values |= is_large(value);
     }
 
     pub(crate) fn add(&mut self, partitions: Partitions<'_>, key: &[u8], value: &[u8]) {

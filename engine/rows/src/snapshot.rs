@@ -12,7 +12,7 @@ use logdrive_shard::bytes::Reader;
 
 use crate::layout::{Extents, Lane, PREFIX_BYTES, Span, id_time};
 use crate::rows::Partitions;
-use crate::sizes::{Correction, Count, Sizes, row_bytes};
+use crate::sizes::{Correction, Count, Sizes, is_large, row_bytes};
 use crate::store::Store;
 use crate::summary::Header;
 use crate::wire::{KEY_BYTES_MAX, VALUE_BYTES_MAX, put_prefixed, put_row};
@@ -33,7 +33,7 @@ pub(crate) fn stream(
     store: &dyn Store,
     header: &Header,
     extents: &Extents,
-    (assumed, correction): (u64, Correction),
+    (assumed, assumes_large, correction): (u64, bool, Correction),
 ) -> DiskResult<SnapshotStream> {
     let mut parts = Vec::new();
     for lane in Lane::ALL {
@@ -42,7 +42,7 @@ pub(crate) fn stream(
         }
     }
     let (mut rows, expired_below) = (Some(parts.into_iter().flatten()), header.expired_below);
-    let mut counted = 0;
+    let (mut counted, mut has_large) = (0, false);
     let pieces = std::iter::from_fn(move || {
         let (mut left, mut piece, mut read_bytes) = (rows.take()?, Vec::new(), 0);
         while read_bytes < PIECE_BYTES {
@@ -50,14 +50,15 @@ pub(crate) fn stream(
                 Some((lane, Ok((key, value)))) => (lane, key, value),
                 Some((_, Err(error))) => return Some(Err(error)),
                 None => {
-                    if counted != assumed {
-                        correction.get_or_init(|| counted as i64 - assumed as i64);
+                    if counted != assumed || has_large != assumes_large {
+                        correction.get_or_init(|| (counted as i64 - assumed as i64, has_large));
                     }
                     return Some(Ok([piece, vec![END]].concat()));
                 }
             };
             read_bytes += row_bytes(&key, &value);
             counted += if lane == Lane::Rows { row_bytes(&key[PREFIX_BYTES..], &value) } else { 0 };
+            has_large |= lane == Lane::Rows && is_large(&value);
             if lane == Lane::Rows || id_time(&key) >= expired_below {
                 piece.push(lane as u8);
                 put_row(&mut piece, &key[PREFIX_BYTES..], &value);

@@ -55,6 +55,28 @@ fn size_does_not_drift_with_overwrites_and_deletes() {
 }
 
 #[test]
+fn writes_stop_reading_once_the_large_values_are_gone() {
+    let (mut node, store) = with_rows(4_000);
+    write_all(&mut node, 0..1, &[b'='; 20_000]);
+    write_all(&mut node, 0..1, &[b'='; 107]);
+    let mut restarted = Node::new(store.clone());
+    restarted.snapshot(1).unwrap();
+    restarted.tidy(1);
+    store.watch().read = 0;
+    write_all(&mut restarted, 0..400, &[b'='; 107]);
+    assert!(store.watch().read < 100);
+}
+
+#[test]
+fn estimated_middle_moves_only_in_large_steps() {
+    let (mut node, _) = with_rows(0);
+    for (numbers, middle) in [(0..4_000, 2_000), (4_000..4_400, 2_000), (4_400..6_000, 3_000)] {
+        node.propose(1, wire::encode_load(&rows(numbers)));
+        assert_eq!(split_key(&mut node), Some(key(middle)));
+    }
+}
+
+#[test]
 fn sizes_recover_from_an_estimate_of_dead_rows() {
     for (dead_bytes, is_trusted) in [(500_000, true), (5_000_000, false)] {
         let (mut node, store) = with_rows(4_000);
