@@ -56,7 +56,7 @@ impl<D: Disk> Wal<D> {
                 // More streams were replaced than one record can list. Retry as more segments become free.
                 tracing::warn!(
                     streams = payload.len() / MOVE_BYTES,
-                    "cannot free old segments yet: too many rewritten streams for one trim record"
+                    "cannot free old segments yet: too many rewritten streams for one trim record; if this lasts, raise the size of a batch"
                 );
                 self.reclaim.next_scan_at = now_nanos.saturating_add(RECLAIM_NANOS);
                 return;
