@@ -126,9 +126,14 @@ impl MergeHandler<'_> {
     /// The intent of a jump, if this node could finish that. Otherwise a later poll tries again, until the merge has stalled.
     fn jump(&mut self, slot: u32, right: GroupId, (left, seen): (&Sighting, &Sighting)) -> Option<Intent> {
         let file_bytes = self.snapshots.groups[slot as usize].next_file_bytes(left.state_bytes);
+        let has_room = match &self.backend.disk {
+            // A full store refuses a record with carried changes, and the closed group could delete nothing.
+            Some(disk) if self.are_jumps_cheap() => disk.store.machine().headroom_bytes() > 0,
+            _ => self.snapshots.store.available_bytes() > file_bytes,
+        };
         // Two groups that want to absorb each other would take turns for ever.
         let can_finish = seen.members.intent().is_none()
-            && (self.are_jumps_cheap() || self.snapshots.store.available_bytes() > file_bytes)
+            && has_room
             && !self.parts.problems.has_snapshot_failed(slot)
             && self.parts.stops.failure(slot).is_none()
             && !self.parts.peers.has_full_member(&self.rafts[slot as usize]);

@@ -35,9 +35,10 @@ impl SendHandler<'_> {
         let asked_in = (self.parts.log.generation(slot), self.rafts[slot as usize].term());
         if let Some(stream) = stored.streams.values_mut().find(|stream| stream.of == of) {
             let header = stream.header.as_ref()?;
-            stream.has_failed |= header.index < needed || stream.asked_in != asked_in;
-            stream.is_offered = !stream.has_failed;
-            return stream.is_offered.then(|| header.clone());
+            // It feeds only one transfer. An earlier one, as on a broken connection, ends with it.
+            stream.has_failed |= stream.is_offered || header.index < needed || stream.asked_in != asked_in;
+            stream.is_offered |= !stream.has_failed;
+            return (!stream.has_failed).then(|| header.clone());
         }
         if stored.streams.len() < self.parts.settings.snapshots.transfers_max.max(1) as usize
             && self.parts.groups[slot].applied >= needed

@@ -117,6 +117,8 @@ pub(crate) fn on_snapshot_failed(
     if !snapshots.awaits_refill(slot) {
         snapshots.refills.remove(&slot).into_iter().for_each(|refill| refill.end(Err(Error::SnapshotFailed)));
     }
+    // A stream needs no room, so it may still move the group off a full disk.
+    snapshots.stored.wants_file.remove(&slot);
     snapshots.counters.failed += 1;
     snapshots.failures.add(parts.now);
     parts.problems.set_snapshot_failure(slot, Some(why.into()));
