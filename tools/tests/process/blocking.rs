@@ -104,11 +104,12 @@ fn cores_make_no_call_that_waits_for_a_disk_or_a_name_service() {
         grow(cluster, 4);
         done(cluster, "group split 1");
         back_up(&cluster.nodes[0].clients, &scratch.path().join("backup"), "0");
-        for command in ["status", "doctor"] {
+        for command in ["status", "doctor", "slow"] {
             logdrive(&[command, "--addr", &cluster.nodes[0].clients]);
         }
         for (node, trace) in cluster.nodes.iter().zip(&traces) {
             redis::cmd("INFO").exec(&mut node.connect().unwrap()).unwrap();
+            redis::cmd("LOGDRIVE").arg("STAGES").exec(&mut node.connect().unwrap()).unwrap();
             trace.assert_no_blocking_call();
         }
     });

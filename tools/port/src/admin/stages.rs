@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::sync::LazyLock;
 
 use logdrive::core::stages::{RequestKind, Stage};
 use logdrive::core::stopwatch::Work;
 use logdrive::runtime::{CoreClient, Reading, Scope};
 use logdrive_wal::Histogram;
+use logdrive_wal::thread_pool::ThreadPool;
 use serde_json::{Value, json};
 
 /// Linux cuts the name of a thread at this length.
@@ -31,6 +33,7 @@ pub fn worker_seconds(reading: &Reading) -> BTreeMap<&'static str, f64> {
 }
 
 /// Their reads of files. The kernel counts them for each thread, whichever store the program has.
+/// It opens files for every thread of the process, so do not call it on a core.
 pub fn file_reads(node: u32) -> Option<u64> {
     let (mut prefix, mut reads) = (format!("store-{node}-"), 0);
     prefix.truncate(THREAD_NAME_BYTES_MAX);
@@ -44,11 +47,23 @@ pub fn file_reads(node: u32) -> Option<u64> {
     Some(reads)
 }
 
+async fn file_reads_off_core(node: u32) -> Option<u64> {
+    static POOL: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::on_demand("logdrive-stages", 1));
+    let (reply, answer) = futures_channel::oneshot::channel();
+    let count = move || {
+        if !reply.is_canceled() {
+            let _ = reply.send(file_reads(node));
+        }
+    };
+    POOL.submit(count).ok()?;
+    answer.await.ok()?
+}
+
 pub(super) async fn totals(client: &CoreClient) -> Value {
     let reading = client.measure(Scope::Cores).await;
     let times = BTreeMap::from_iter(histograms(&reading).map(|(kind, stage, it)| {
         (format!("{kind} {stage}"), json!({ "seconds": it.sum_nanos as f64 / 1e9, "buckets": it.buckets }))
     }));
-    let file_reads = file_reads(client.node().0).unwrap_or(0);
+    let file_reads = file_reads_off_core(client.node().0).await.unwrap_or(0);
     json!({ "times": times, "worker_seconds": worker_seconds(&reading), "file_reads": file_reads })
 }
