@@ -159,6 +159,7 @@ impl Port {
         if frees_buffers {
             answers.trim(0);
             elsewhere.trim(0);
+            self.traces().shrink_to_fit();
         }
         if answers.bytes() > LARGE_ANSWERS_BYTES {
             self.core.base().buffer_use.note(answers.bytes());
