@@ -77,7 +77,8 @@ pub struct Wal<D: Disk> {
     disk: ErasedDisk,
     disk_type: PhantomData<D>,
     options: Options,
-    /// The largest `batch_bytes_max` so far. A trim record must still hold the streams that were moved under it.
+    /// The largest `batch_bytes_max` so far. Batches of that size may still need room, and a trim record must still hold the streams
+    /// that were moved under it.
     batch_bytes_peak: u32,
     log_id: u64,
     index: Index,

@@ -52,7 +52,7 @@ impl<D: Disk> Wal<D> {
             let scattered = self.reclaim.scattered.keys().map(|slot| (StreamSlot(*slot), SCATTERED));
             let named = rewritten.chain(scattered).map(|(slot, begin)| (index.stream(slot).id.0, begin));
             let payload = encode_moves(named);
-            if payload.len() > self.moves_max() * MOVE_BYTES {
+            if payload.len() > self.moves_in(self.batch_bytes_peak) * MOVE_BYTES {
                 // More streams were replaced than one record can list. Retry as more segments become free.
                 tracing::warn!(
                     streams = payload.len() / MOVE_BYTES,
@@ -106,9 +106,13 @@ impl<D: Disk> Wal<D> {
         self.reclaim.wanted = rewritten > 0 || lacks_room || !verdicts.is_empty();
     }
 
-    /// The maximum number of streams that a trim record can list.
+    /// The maximum number of streams that a trim record can list, also after a restart with the present options.
     pub(super) fn moves_max(&self) -> usize {
-        (self.options.payload_bytes_max.min(self.batch_bytes_peak) as usize / MOVE_BYTES).max(1)
+        self.moves_in(self.options.batch_bytes_max)
+    }
+
+    fn moves_in(&self, batch_bytes: u32) -> usize {
+        (self.options.payload_bytes_max.min(batch_bytes) as usize / MOVE_BYTES).max(1)
     }
 
     /// Advances a trim: writes the record once the copies are durable, and frees the files once the record

@@ -67,7 +67,7 @@ impl<D: Disk> Wal<D> {
         }
         let backlog = self.closed_bytes + self.open.as_ref().map_or(0, |b| b.padded());
         let budget = self.segments.budget_bytes;
-        let own = self.segments.own_bytes(self.options.batch_bytes_max);
+        let own = self.segments.own_bytes(self.batch_bytes_peak);
         let reserve = self.segments.reserve_bytes();
         self.entry_room = self.segments.room(budget - reserve, 4).saturating_sub(backlog + own);
         let segment = self.segments.segment_bytes;
