@@ -127,13 +127,15 @@ fn list(config: &NodeConfig, file: &NodeConfig) -> BTreeMap<String, Setting> {
         // Only a start finds out what `auto` stands for.
         let differs = value(&in_force) != value(&in_file) || key == "cores" && file.auto_cores;
         let waits = differs && old.map(|it| &it.value) != new.map(|it| &it.value);
+        // A warning about a path quotes it, and this one may be a pasted secret.
+        let warned = if waits { new } else { old }.filter(|_| !key.starts_with("security."));
         Setting {
             value: value(&in_force).unwrap_or_default(),
             live: in_force.get(key).is_some_and(|it| it.is_live),
             line: old.map(|it| it.line),
             variables: old.map(|it| it.variables.clone()).unwrap_or_default(),
             after_restart: waits.then(|| new.map_or("the default", |it| &it.value).to_owned()),
-            warning: if waits { new } else { old }.and_then(|it| it.warning.clone()),
+            warning: warned.and_then(|it| it.warning.clone()),
         }
     };
     // Nodes join and leave by command, so no restart is due for an entry that is added or deleted.
@@ -226,5 +228,8 @@ mod tests {
     fn pasted_key_is_not_shown() {
         let listed = edit("", "security = { tls = 'off', key = 'SECRET' }").0;
         assert!(listed["security.key"].line.is_some() && !format!("{listed:?}").contains("SECRET"));
+        let mut warned = config("security = { tls = 'off', key = 'SECRET' }");
+        warned.written.get_mut("security.key").unwrap().warning = Some("SECRET ends with a space".to_owned());
+        assert_eq!(list(&warned, &warned)["security.key"].warning, None);
     }
 }
