@@ -79,13 +79,15 @@ impl NodeToml {
         table.and_then(Item::as_table_like_mut).and_then(|table| table.remove(knob.key()));
     }
 
-    /// The file's keys for snapshots and the log that are not among these settings.
+    /// The file's keys for snapshots and the log that are not among these settings. The drives are no such keys.
     pub(super) fn other_snapshot_keys(&self, settings: &[Setting]) -> Vec<String> {
         let keys = |table: &'static str| {
             let keys = self.document.get(table).and_then(|item| item.as_table_like());
             keys.into_iter().flat_map(|keys| keys.iter()).map(move |(key, _)| format!("{table}.{key}"))
         };
-        let is_other = |name: &String| settings.iter().all(|setting| setting.name() != *name);
+        let is_other = |name: &String| {
+            !name.contains("director") && settings.iter().all(|setting| setting.name() != *name)
+        };
         keys("snapshots").chain(keys("log")).filter(is_other).collect()
     }
 
@@ -147,6 +149,13 @@ mod tests {
             "# tune: second node = 7\n# mine\npin_from = 8\ncores = 2\n\n[log]\nwrites_in_flight = 1 # why\nbatch_bytes = 4096\n"
         );
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn drives_are_not_among_the_keys_to_remove() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "log.directories = ['a']\nsnapshots = { directory = 'b', kept = 2 }").unwrap();
+        assert_eq!(NodeToml::read(file.path()).unwrap().other_snapshot_keys(&[]), ["snapshots.kept"]);
     }
 
     #[test]

@@ -145,6 +145,7 @@ pub(super) fn write(path: &Path, selection: &Selection, results: &mut Results) -
     }
     let (written, mut settings) = (Settings::of_node(&file.config), Vec::new());
     let changes = selection.recommended().into_iter().flat_map(|trial| trial.sides[1].changes_from(&written));
+    let mut has_other_cores = false;
     for (knob, value) in changes {
         // Keep the operator's choice of CPUs, even if the nodes that were measured had no room for it.
         if knob == Knob::Pin && file.has(knob) {
@@ -158,7 +159,13 @@ pub(super) fn write(path: &Path, selection: &Selection, results: &mut Results) -
             continue;
         }
         if let Some(reason) = file.protects(&knob.setting(value)) {
+            has_other_cores |= knob == Knob::Cores;
             results.warn(reason);
+            continue;
+        }
+        // A node refuses to pin more cores than it has CPUs.
+        if has_other_cores && matches!(knob, Knob::Pin | Knob::Spin) {
+            results.warn(format!("{} was not written: set it together with `cores`", knob.setting(value)));
             continue;
         }
         // Without its key, a setting follows the defaults of later releases too.
@@ -215,7 +222,8 @@ mod tests {
         let text = "cores = '${env:LOGDRIVE_UNSET:-1}'\nlog.segment_bytes = '2MiB'\n";
         std::fs::write(&file, text).unwrap();
         let (start, mut results) = (Settings::default(), Results::new("tune", Environment::without_disk()));
-        write(file.path(), &selection(start, start.with(&[(Knob::Cores, 2)])), &mut results).unwrap();
+        let pinned = start.with(&[(Knob::Cores, 2), (Knob::Pin, 0), (Knob::Spin, 50)]);
+        write(file.path(), &selection(start, pinned), &mut results).unwrap();
         assert!(results.warnings.concat().contains("cores=2 was not written"));
         write(file.path(), &selection(start, start.with(&[(Knob::Batch, 4 << 20)])), &mut results)
             .unwrap_err();
