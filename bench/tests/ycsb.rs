@@ -83,6 +83,9 @@ fn binary_workload_is_loaded_in_a_step_of_its_own() {
     );
     let line = format!("--on {address} --workload w.toml --warmup 0 --seconds 0.1");
     assert!(workspace.run(&format!("run {line}"), 2).contains("were the keys loaded?"));
+    assert!(
+        workspace.run(&format!("run {line} --preload --clients 1,2"), 1).contains("load the cluster again")
+    );
     workspace.run(&format!("load {line}"), 0);
     assert_eq!(keys(&client), [[255, 0, 0], [255, 1, 0], [255, 2, 0]]);
     let (json, text) = workspace.result(&format!("run {line} --rate 100 {}", until(1)));

@@ -83,7 +83,7 @@ pub(super) fn compare(arguments: &CompareArgs) -> Result<Verdict> {
 
 /// The figures of the runs by label; none for a void point.
 fn samples(results: &Results, figure: Figure) -> Vec<(&str, Vec<f64>)> {
-    let valid = |point: &Point| if point.is_void() { Vec::new() } else { point.values(figure) };
+    let valid = |point: &Point| if point.is_unfit_to_compare() { Vec::new() } else { point.values(figure) };
     let mut samples: Vec<_> = match &results.searches[..] {
         [] => results.main_points().into_iter().map(|point| (point.label.as_str(), valid(point))).collect(),
         searches => searches.iter().map(|search| (search.label.as_str(), search.rates.clone())).collect(),

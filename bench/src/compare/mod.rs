@@ -100,7 +100,7 @@ fn compare_binaries(arguments: &CompareArgs, mode: LaunchMode) -> Result<Verdict
         results.add(subject.point);
     }
     results.fact("check", if outcome.is_ok() { "ok on both sides" } else { "not passed" }.to_owned());
-    let change = pairs.interval().unless_void(results.points.iter().any(Point::is_void));
+    let change = pairs.interval().unless_void(results.points.iter().any(Point::is_unfit_to_compare));
     let verdict = conclude_pairs(&mut results, figure, change, pairs.judged());
     results.deliver_after(outcome, &arguments.output)?;
     require_interval(arguments, change).map(|()| verdict)

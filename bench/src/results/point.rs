@@ -150,6 +150,11 @@ impl Point {
         self.runs.iter().filter(|run| run.void).count() * 2 > self.runs.len()
     }
 
+    /// Requests that fail at once would make it look fast.
+    pub(crate) fn is_unfit_to_compare(&self) -> bool {
+        self.is_void() || self.has_failures()
+    }
+
     pub(super) fn has_failures(&self) -> bool {
         self.runs.iter().any(|run| run.totals.failed > 0)
     }

@@ -220,6 +220,15 @@ fn align(plans: &mut [PointPlan]) -> Result<()> {
         !varies_cluster || plans.iter().any(|plan| plan.is_local() || plan.arguments.cluster.has_hosts),
         "a running server keeps its own settings: they cannot be swept"
     );
+    // A second load would fail at the rows that a run has changed, or repeat its commands.
+    let mut loaded = std::collections::BTreeSet::new();
+    let preloads = |it: &RunArgs| it.load.preload && it.is_database() && it.is_remote();
+    for PointPlan { arguments, .. } in plans.iter().filter(|plan| preloads(&plan.arguments)) {
+        ensure!(
+            arguments.repeat == 1 && loaded.insert(arguments.load.on.clone()),
+            "--preload would load the cluster again for each run: use `logdrive-bench load` once instead"
+        );
+    }
     let has_ports =
         |arguments: &RunArgs| arguments.load.on == "process" && arguments.load.client == ClientKind::Port;
     let needs_generators = plans.iter().any(|PointPlan { arguments, .. }| {

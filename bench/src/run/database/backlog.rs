@@ -1,4 +1,4 @@
-//! The store's compaction backlog: the size of the tables that have not reached its deepest level.
+//! The store's compaction backlog: the size of the tables outside its main level.
 //!
 //! It is read from lsm-tree's list of tables, which works for the nodes of every release.
 
@@ -11,6 +11,8 @@ const FORMAT: u8 = 3;
 const TABLE_BYTES: usize = 33;
 /// Two means that differ by less than this share are level.
 const LEVEL_SHARE: f64 = 0.1;
+/// They must also be within this share of the swing. On a steady climb, however slow, they are half of it apart.
+const SWING_SHARE: f64 = 0.25;
 
 /// For a node's data directory. `None` if the format is unknown.
 pub(super) fn bytes(directory: &Path) -> Option<u64> {
@@ -22,9 +24,15 @@ pub(super) fn bytes(directory: &Path) -> Option<u64> {
 fn of_tree(tree: &Path) -> Option<u64> {
     let version = u64::from_le_bytes(*fs::read(tree.join("current")).ok()?.first_chunk()?);
     let levels = levels(&fs::read(tree.join(format!("v{version}"))).ok()?)?;
-    let deepest = levels.iter().rposition(|tables| !tables.is_empty()).unwrap_or(0);
     let size = |id: &u64| Some(tree.join(format!("tables/{id}")).metadata().ok()?.len());
-    levels.iter().take(deepest.max(1)).flatten().map(size).sum()
+    let sizes: Option<Vec<u64>> =
+        levels.iter().map(|tables| tables.iter().map(size).sum::<Option<u64>>()).collect();
+    Some(outside_main_level(&sizes?))
+}
+
+/// The main level is the largest after the first. It need not be the deepest, which a running compaction may be emptying.
+fn outside_main_level(sizes: &[u64]) -> u64 {
+    sizes.iter().sum::<u64>() - sizes.iter().skip(1).copied().max().unwrap_or(0)
 }
 
 /// The ids of each level's tables. They follow the format, the crate's version as text, and three more bytes.
@@ -44,11 +52,11 @@ fn levels(list: &[u8]) -> Option<Vec<Vec<u64>>> {
 
 /// Whether a series has stopped rising and falling. A backlog is a sawtooth, so the means of its last two thirds are compared.
 pub(super) fn is_level(series: &[f64]) -> bool {
-    let mut thirds = series.rchunks((series.len() / 3).max(1)).map(|third| third.iter().sum::<f64>());
-    thirds
-        .next()
-        .zip(thirds.next())
-        .is_some_and(|(last, before)| (last - before).abs() <= LEVEL_SHARE * before)
+    let third = (series.len() / 3).max(1);
+    let Some(recent) = series.rchunks_exact(2 * third).next() else { return false };
+    let [before, last] = [&recent[..third], &recent[third..]].map(|it| it.iter().sum::<f64>() / third as f64);
+    let (low, high) = crate::stats::range(recent);
+    (last - before).abs() <= (LEVEL_SHARE * before).min(SWING_SHARE * (high - low))
 }
 
 #[cfg(test)]
@@ -63,5 +71,17 @@ mod tests {
             ))
         };
         assert_eq!([-1.5, 0.0, 2.0].map(level), [false, true, false]);
+    }
+
+    #[test]
+    fn slow_climb_from_a_large_backlog_is_not_level() {
+        assert!(!is_level(&Vec::from_iter((1000..1120_u32).map(f64::from))));
+        assert!(is_level(&[1000.0; 120]) && !is_level(&[1000.0]));
+    }
+
+    #[test]
+    fn output_of_an_almost_finished_compaction_is_no_backlog() {
+        let sizes = [[50, 0, 0], [50, 200, 2000], [50, 1900, 100]];
+        assert_eq!(sizes.map(|levels| outside_main_level(&levels)), [50, 250, 150]);
     }
 }

@@ -115,7 +115,7 @@ impl<'a> Database<'a> {
             let addresses = nodes.addresses.iter().map(|node| node.clients.to_string()).collect();
             (nodes, addresses, Endpoint::plain(String::new()))
         };
-        let is_used = arguments.start_at.is_some() || nodes.loaded.is_some();
+        let is_used = arguments.start_at.is_some() || !needs_load(arguments, &nodes);
         let mut database = Database {
             arguments,
             job: DatabaseJob {
@@ -202,7 +202,7 @@ impl<'a> Database<'a> {
     /// Loads new nodes, and with `--preload` a running cluster.
     pub(crate) fn load(&mut self, progress: &ProgressDisplay) -> Result<()> {
         let arguments = self.arguments;
-        if self.nodes.loaded.is_some() || arguments.is_remote() && !arguments.load.preload {
+        if !needs_load(arguments, &self.nodes) {
             return Ok(());
         }
         let (start, workload, ranges) =
@@ -262,7 +262,7 @@ impl<'a> Database<'a> {
                 "the environment is this machine's; the table of the nodes includes other clients; CPU time, disk traffic and the backlog are known only for nodes that the benchmark starts"
             }
             false => {
-                "costs are sums over all nodes; bytes are those of the disk, not of the page cache; the backlog is the size of the store's tables above its deepest level"
+                "costs are sums over all nodes; bytes are those of the disk, not of the page cache; the backlog is the size of the store's tables outside its largest sorted level"
             }
         };
         let fields =
@@ -313,6 +313,10 @@ impl<'a> Database<'a> {
         };
         let (run, level_at) =
             (measure(sources, &mut settling, &mut ProgressDisplay::silent())?, settling.level_at);
+        if let Some(error) = &run.first_error {
+            let failed = plural(run.totals.failed, "request");
+            self.nodes.warnings.push(format!("{failed} FAILED while the load was settling (first, {error})"));
+        }
         self.account(run).and(signals::check()).map(|()| level_at)
     }
 
@@ -348,6 +352,10 @@ impl<'a> Database<'a> {
     fn processes(&mut self) -> Result<Vec<NodeSample>> {
         self.nodes.ask(self.failed_nodes..self.nodes.all().end, &Order::Sample)
     }
+}
+
+fn needs_load(arguments: &RunArgs, nodes: &OwnNodes) -> bool {
+    if arguments.is_remote() { arguments.load.preload } else { nodes.loaded.is_none() }
 }
 
 async fn connect(job: &DatabaseJob, endpoint: &Endpoint) -> Result<Connection> {
