@@ -72,7 +72,7 @@ pub(super) fn compare(arguments: &CompareArgs) -> Result<Verdict> {
     );
     let verdict = conclude(&mut results, figure, change, &basis);
     results.verdict.extend(caveats);
-    if results.points.iter().any(Point::is_void) && !is_search {
+    if results.points.iter().any(Point::is_unfit_to_compare) && !is_search {
         results.verdict += " Void points cannot be compared.";
     } else if change.low.is_infinite() {
         results.verdict += " Measure both with --repeat 5 or more.";
