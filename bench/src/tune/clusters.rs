@@ -94,7 +94,7 @@ impl Testbed for Clusters<'_> {
         let misses = |limit: LatencyLimit| Figure::Latency(limit.percentile).of(&run) > limit.micros;
         let (has_snapshots, misses_limit) =
             (self.is_on_disk || has_snapshots(&run), self.limit.is_some_and(misses));
-        let round = Round { value, has_snapshots, misses_limit, is_void: run.void };
+        let round = Round { value, has_snapshots, misses_limit, is_void: run.void || run.totals.failed > 0 };
         self.sides[side].point.runs.push(run);
         Ok(round)
     }
