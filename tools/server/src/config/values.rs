@@ -50,7 +50,6 @@ fn live(config: &NodeConfig) -> Vec<(&'static str, Value)> {
     let transfer_rate = snapshots.transfer_bytes_per_s * u64::from(config.engine.cores);
     vec![
         ("compare_interval_s", json!(config.compare_interval.as_secs())),
-        ("stage_sampling", json!(config.stage_sampling)),
         ("clients.large_write_percent", json!(config.large_write_percent)),
         ("log.writes_in_flight", json!(wal.writes_in_flight)),
         ("log.batch_bytes", json!(wal.batch_bytes_max)),
@@ -147,6 +146,7 @@ fn of_node(config: &NodeConfig) -> Vec<(&'static str, Value)> {
         ("cores", json!(engine.cores)),
         ("pin_from", json!(engine.pin_from)),
         ("spin_us", json!(engine.spin_us)),
+        ("stage_sampling", json!(config.stage_sampling)),
         ("disk_backend", json!(config.disk_backend.to_string())),
         ("executor", json!(config.executor.to_string())),
         ("logging.format", json!(word(config.logging))),
