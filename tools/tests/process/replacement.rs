@@ -66,9 +66,11 @@ fn wiped_node_is_replaced_at_its_address() {
 #[test]
 #[ignore = "long"]
 fn dead_node_loses_its_replicas_unless_many_are_missing() {
-    let more = "[placement]\nreplace_after = \"3s\"\n";
+    let more = "[placement]\nreplace_after = \"never\"\n";
     let mut cluster = start_in_zones(Shape { groups: 4, more, ..Shape::default() });
     grow(&mut cluster, 5);
+    // The setting changes without a restart.
+    cluster.nodes.iter().for_each(|node| edit(&node.config, "\"never\"", "\"3s\""));
     // Nodes 1 and 4 share a zone, and so do 2 and 5.
     done(&cluster, "group move 3 --to 1,3,5");
     done(&cluster, "group move 4 --to 2,3,4");

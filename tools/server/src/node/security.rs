@@ -3,6 +3,9 @@
 //!
 //! It compares contents, not timestamps, so it does not matter how a file is replaced. If loading fails, the error is reported
 //! and the last good version stays in use.
+//!
+//! An edit applies wholly or not at all. Only certificates and accounts are taken from a refused one, in place of those in use:
+//! no mistake elsewhere may hold up a renewal or a revocation.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use logdrive_tls::{Credentials, NodeTls, Part, Timestamp};
 use super::settings::LiveSettings;
 use crate::base::failure::{Exit, Failure};
 use crate::base::secrets;
-use crate::config::{self, LoadError, Machine, NodeConfig, Program, SecuritySettings, TlsFiles};
+use crate::config::{self, LoadError, Machine, NodeConfig, Problem, Program, SecuritySettings, TlsFiles};
 use crate::security::{Accounts, Policy, Security};
 
 /// The time between two reads of the files.
@@ -37,6 +40,9 @@ pub(super) struct Reloader {
     pem: Option<[Vec<u8>; 3]>,
     accounts: Option<Vec<u8>>,
     next_expiry_warning: Timestamp,
+    in_force: SecuritySettings,
+    /// The last `node.toml` that was not refused.
+    accepted: Option<Arc<Parsed>>,
     live: Option<LiveSettings>,
 }
 
@@ -50,12 +56,16 @@ struct Inputs {
     /// The authorities, the certificate and the key.
     pem: Option<Result<[Vec<u8>; 3], String>>,
     accounts: Option<Result<Vec<u8>, String>>,
+    /// The files of the settings in force, if those are others.
+    in_use: Option<Box<Inputs>>,
 }
 
 /// Parsing the file every second would be a tenth of an idle node's work.
 struct Parsed {
     bytes: Vec<u8>,
     config: NodeConfig,
+    /// Why a start would refuse it nevertheless.
+    error: Option<String>,
 }
 
 impl PartialEq for Parsed {
@@ -70,27 +80,61 @@ impl Parsed {
         let (config, _) =
             config::load_from(program, path, file, Machine::Any).map_err(|error| match error {
                 LoadError::Invalid(invalid) => {
-                    invalid.problems.iter().take(1).map(ToString::to_string).collect()
+                    invalid.problems.iter().take(1).map(|problem| describe(path, problem)).collect()
                 }
                 error => error.to_string(),
             })?;
-        config.frontend.check(&config.resources).map_err(|error| format!("{}: {error}", path.display()))?;
-        Ok(Parsed { bytes, config })
+        let error = config
+            .frontend
+            .check(&config.resources)
+            .err()
+            .map(|error| format!("{}: {error}", path.display()));
+        Ok(Parsed { bytes, config, error })
     }
+}
+
+/// Whether a text has the frame of PEM, or as much Base64 as the shortest private key.
+fn may_hold_key(text: &str) -> bool {
+    let mut runs = text.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '/' | '='));
+    text.contains("-----") || runs.any(|run| run.len() >= 64)
+}
+
+fn describe(path: &Path, problem: &Problem) -> String {
+    match problem.line_and_text() {
+        (line, text) if may_hold_key(&text) => {
+            format!("{}:{line}: a mistake in what may be a secret; `serve --check` shows it", path.display())
+        }
+        _ => problem.to_string(),
+    }
+}
+
+/// Every account can see the error, so it does not quote a file that was pasted in place of its path.
+fn read_file(key: &str, path: &Path) -> Result<Vec<u8>, String> {
+    secrets::read(path).map_err(|error| match path.to_string_lossy() {
+        text if may_hold_key(&text) || text.contains('\n') => {
+            format!("`security.{key}` must be the path of a file, not its contents: {error}")
+        }
+        text => format!("{text}: {error}"),
+    })
 }
 
 impl Inputs {
     fn read(settings: SecuritySettings, file: Option<Arc<Parsed>>, config_error: Option<String>) -> Inputs {
-        let read =
-            |path: &PathBuf| secrets::read(path).map_err(|error| format!("{}: {error}", path.display()));
-        let read_pem =
-            |files: &TlsFiles| Ok([read(&files.ca)?, read(&files.certificate)?, read(&files.key)?]);
+        let read_pem = |files: &TlsFiles| {
+            Ok([
+                read_file("ca", &files.ca)?,
+                read_file("certificate", &files.certificate)?,
+                read_file("key", &files.key)?,
+            ])
+        };
+        let config_error = config_error.or_else(|| file.as_ref()?.error.clone());
         Inputs {
             pem: settings.tls_files.as_ref().map(read_pem),
-            accounts: settings.accounts.as_ref().map(read),
+            accounts: settings.accounts.as_ref().map(|path| read_file("accounts", path)),
             settings,
             file,
             config_error,
+            in_use: None,
         }
     }
 
@@ -121,6 +165,8 @@ impl Reloader {
             pem: None,
             accounts: None,
             next_expiry_warning: Timestamp(0),
+            in_force: config.security.clone(),
+            accepted: None,
             live: None,
         };
         let mut policy = Policy::default();
@@ -170,7 +216,9 @@ impl Reloader {
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
-                let inputs = last.read_again(&program, &path);
+                let mut inputs = last.read_again(&program, &path);
+                inputs.in_use = (inputs.settings != self.in_force)
+                    .then(|| Box::new(Inputs::read(self.in_force.clone(), None, None)));
                 if inputs == last {
                     self.reload(&inputs, std::mem::take(&mut is_new));
                 } else {
@@ -198,10 +246,7 @@ impl Reloader {
             tracing::warn!(%error, "a file was not reloaded; the previous one stays in use");
         }
         if is_new || is_other_error {
-            // A file whose `[security]` is refused may be truncated. A bad certificate alone does not stop other edits.
-            if let (Some(live), Some(file), None) = (&mut self.live, &inputs.file, &inputs.config_error)
-                && (policy.reload_error.is_none() || *live.security() == inputs.settings)
-            {
+            if let (Some(live), Some(file)) = (&mut self.live, &self.accepted) {
                 live.follow(&file.config);
             }
             self.security.set_policy(policy);
@@ -209,70 +254,97 @@ impl Reloader {
     }
 
     fn apply(&mut self, inputs: &Inputs, policy: &mut Policy) {
-        let errors = [
-            self.apply_tls(inputs).err(),
-            self.apply_accounts(inputs, policy).err(),
-            inputs.config_error.clone(),
-        ];
-        policy.reload_error = errors.into_iter().flatten().reduce(|all, next| format!("{all}; {next}"));
-        policy.pending_connections_max = inputs.settings.pending_connections_max;
-        policy.login_timeout = inputs.settings.login_timeout;
+        let (tls, accounts) = (self.load_tls(inputs), self.load_accounts(inputs));
+        let errors = [tls.as_ref().err(), accounts.as_ref().err(), inputs.config_error.as_ref()];
+        policy.reload_error =
+            errors.into_iter().flatten().cloned().reduce(|all, next| format!("{all}; {next}"));
+        // A bad certificate or accounts file does not stop the edits of other keys.
+        let (old, new) = (&self.in_force, &inputs.settings);
+        let is_refused = inputs.config_error.is_some()
+            || tls.is_err() && (old.tls, &old.tls_files) != (new.tls, &new.tls_files)
+            || accounts.is_err() && old.accounts != new.accounts;
+        if !is_refused {
+            (self.in_force, self.accepted) = (new.clone(), inputs.file.clone());
+        }
+        if self.in_force.tls_files.is_none() {
+            self.tls.turn_off();
+        } else if let Ok(Some(credentials)) = tls {
+            self.take_credentials(credentials, inputs);
+        } else if let Some(in_use) = &inputs.in_use
+            && let Ok(Some(credentials)) = self.load_tls(in_use)
+        {
+            self.take_credentials(credentials, in_use);
+        }
+        if self.in_force.accounts.is_some()
+            && let Ok(Some(accounts)) = accounts
+        {
+            self.take_accounts(accounts, inputs, policy);
+        } else if let Some(in_use) = &inputs.in_use
+            && let Ok(Some(accounts)) = self.load_accounts(in_use)
+        {
+            self.take_accounts(accounts, in_use, policy);
+        }
+        policy.pending_connections_max = self.in_force.pending_connections_max;
+        policy.login_timeout = self.in_force.login_timeout;
         if std::mem::replace(&mut policy.tls, self.tls.mode()) != policy.tls {
             tracing::info!(tls = %policy.tls, "the TLS mode is set");
         }
     }
 
-    fn apply_tls(&mut self, inputs: &Inputs) -> Result<(), String> {
-        let (Some(mode), Some(files), Some(pem)) =
-            (inputs.settings.tls, &inputs.settings.tls_files, &inputs.pem)
-        else {
+    fn load_tls(&self, inputs: &Inputs) -> Result<Option<Credentials>, String> {
+        let (Some(files), Some(pem)) = (&inputs.settings.tls_files, &inputs.pem) else {
             // A truncated configuration must not open the node.
             if inputs.settings.tls.is_none() && self.tls.mode() != TlsMode::Off {
                 return Err("`tls` is missing from [security]: write tls = \"off\" to turn it off".to_owned());
             }
-            self.tls.turn_off();
-            return Ok(());
+            return Ok(None);
         };
         let pem @ [ca, certificate, key] = pem.as_ref()?;
         if let Some(credentials) = self.tls.credentials().filter(|_| self.pem.as_ref() == Some(pem)) {
-            self.tls.set(mode, Credentials::clone(&credentials));
-            return Ok(());
+            return Ok(Some(Credentials::clone(&credentials)));
         }
-        let credentials =
-            Credentials::new(self.cluster, self.node, ca, certificate, key).map_err(|error| {
-                let path = match error.part() {
-                    Part::Ca => &files.ca,
-                    Part::Certificate => &files.certificate,
-                    Part::Key => &files.key,
-                };
-                format!("{}: {error}", path.display())
-            })?;
-        let expires_at = credentials.expires_at();
-        tracing::info!(%expires_at, "the certificate is loaded");
-        self.next_expiry_warning = Timestamp(expires_at.0.saturating_sub(EXPIRY_WARNING_S));
-        self.tls.set(mode, credentials);
-        self.pem = Some(pem.clone());
-        Ok(())
+        Credentials::new(self.cluster, self.node, ca, certificate, key).map(Some).map_err(|error| {
+            let path = match error.part() {
+                Part::Ca => &files.ca,
+                Part::Certificate => &files.certificate,
+                Part::Key => &files.key,
+            };
+            format!("{}: {error}", path.display())
+        })
     }
 
-    fn apply_accounts(&mut self, inputs: &Inputs, policy: &mut Policy) -> Result<(), String> {
+    fn take_credentials(&mut self, credentials: Credentials, from: &Inputs) {
+        let pem = from.pem.clone().and_then(Result::ok);
+        if self.pem != pem || self.tls.mode() == TlsMode::Off {
+            let expires_at = credentials.expires_at();
+            tracing::info!(%expires_at, "the certificate is loaded");
+            self.next_expiry_warning = Timestamp(expires_at.0.saturating_sub(EXPIRY_WARNING_S));
+        }
+        self.tls.set(self.in_force.tls.unwrap_or_default(), credentials);
+        (self.pem, self.in_force.tls_files) = (pem, from.settings.tls_files.clone());
+    }
+
+    fn load_accounts(&self, inputs: &Inputs) -> Result<Option<Accounts>, String> {
         let (Some(path), Some(bytes)) = (&inputs.settings.accounts, &inputs.accounts) else {
             return match self.accounts {
                 Some(_) => {
                     Err("`accounts` is missing from [security]: turning accounts off requires a restart"
                         .to_owned())
                 }
-                None => Ok(()),
+                None => Ok(None),
             };
         };
         let bytes = bytes.as_ref()?;
-        if self.accounts.as_ref() != Some(bytes) {
-            let accounts = Accounts::parse(bytes).map_err(|error| format!("{}: {error}", path.display()))?;
+        Accounts::parse(bytes).map(Some).map_err(|error| format!("{}: {error}", path.display()))
+    }
+
+    fn take_accounts(&mut self, accounts: Accounts, from: &Inputs, policy: &mut Policy) {
+        let bytes = from.accounts.clone().and_then(Result::ok);
+        if self.accounts != bytes {
             tracing::info!(accounts = accounts.by_name.len(), digest = %accounts.digest(), "the accounts are loaded");
             policy.set_accounts(accounts);
-            self.accounts = Some(bytes.clone());
         }
-        Ok(())
+        (self.accounts, self.in_force.accounts) = (bytes, from.settings.accounts.clone());
     }
 
     fn warn_of_expiry(&mut self) {

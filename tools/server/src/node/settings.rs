@@ -11,7 +11,7 @@ use super::monitor::Monitor;
 use super::store::StoreHooks;
 use crate::base::product::Keyspace;
 use crate::config::values::{KeyValue, values};
-use crate::config::{NodeConfig, SecuritySettings, Written};
+use crate::config::{NodeConfig, Written};
 use crate::diagnosis::report::Setting;
 
 /// The settings of a running node, and the parts that use them.
@@ -35,10 +35,6 @@ impl LiveSettings {
         let listed = list(&in_force, &in_force);
         monitor.set_settings(&in_force, listed.clone());
         LiveSettings { in_force, listed, engine, catalog, store, monitor }
-    }
-
-    pub(super) fn security(&self) -> &SecuritySettings {
-        &self.in_force.security
     }
 
     /// `file` is valid, and its `[security]` is in force.
