@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, bail};
 use rustix::fs::{FlockOperation, flock};
@@ -16,15 +17,15 @@ use crate::{environment, terminal};
 
 /// Marks a directory that benchmarks may empty. It is locked while the directory is in use.
 const MARKER: &str = ".logdrive-bench";
-/// A temporary directory's name is this prefix plus the process id.
+/// A temporary directory's name begins with this prefix and the process id.
 const TEMPORARY_PREFIX: &str = "logdrive-bench.tmp.";
 /// File systems create this in their root, so a directory that has nothing else counts as empty.
 const NOT_COUNTED: &str = "lost+found";
 /// Nodes that are still running may create files during the removal.
 const REMOVE_TRIES: u32 = 100;
 
-/// This process's temporary directory, for cleanup after a signal or panic.
-static TEMPORARY: Mutex<Option<PathBuf>> = Mutex::new(None);
+/// This process's temporary directories, for cleanup after a signal or panic.
+static TEMPORARY: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// A directory for a benchmark's data; removed when dropped if it is temporary.
 #[derive(Debug)]
@@ -47,6 +48,23 @@ impl DataDir {
     pub(crate) fn within(parent: &Path) -> Result<DataDir> {
         let parent = parent.canonicalize().with_context(|| format!("cannot use {}", parent.display()))?;
         DataDir::temporary(&[parent])
+    }
+
+    /// One of several temporary directories, on any kind of file system.
+    pub(crate) fn additional(parent: &Path) -> Result<DataDir> {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        remove_left_behind(parent);
+        let number = COUNT.fetch_add(1, Ordering::Relaxed);
+        let path = parent.join(format!("{TEMPORARY_PREFIX}{}.{number}", std::process::id()));
+        fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
+        DataDir::adopt(path)
+    }
+
+    /// Makes a new directory temporary.
+    fn adopt(path: PathBuf) -> Result<DataDir> {
+        lock_temporary().push(path.clone());
+        let marker = mark(&path)?;
+        Ok(DataDir { path, temporary: true, _marker: marker })
     }
 
     /// Locks a directory, and leaves it what an earlier benchmark has put there.
@@ -95,11 +113,7 @@ impl DataDir {
             remove_left_behind(parent);
             let path = parent.join(format!("{TEMPORARY_PREFIX}{}", std::process::id()));
             match fs::create_dir(&path) {
-                Ok(()) => {
-                    *lock_temporary() = Some(path.clone());
-                    let marker = mark(&path)?;
-                    return Ok(DataDir { path, temporary: true, _marker: marker });
-                }
+                Ok(()) => return DataDir::adopt(path),
                 Err(error) => reasons.push(format!("{}: {error}", parent.display())),
             }
         }
@@ -124,16 +138,21 @@ impl DataDir {
 impl Drop for DataDir {
     fn drop(&mut self) {
         if self.temporary {
-            remove_temporary();
+            remove_in_use(&self.path);
+            lock_temporary().retain(|path| *path != self.path);
         }
     }
 }
 
-/// Removes this process's temporary directory, if any. Every exit path calls this.
+/// Removes this process's temporary directories. Every exit path calls this.
 pub(crate) fn remove_temporary() {
-    let Some(path) = lock_temporary().take() else { return };
+    let paths = std::mem::take(&mut *lock_temporary());
+    paths.iter().for_each(|path| remove_in_use(path));
+}
+
+fn remove_in_use(path: &Path) {
     for _ in 0..REMOVE_TRIES {
-        match fs::remove_dir_all(&path) {
+        match fs::remove_dir_all(path) {
             Ok(()) => return,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
             Err(_) => std::thread::yield_now(),
@@ -145,7 +164,7 @@ pub(crate) fn remove_temporary() {
     ));
 }
 
-fn lock_temporary() -> std::sync::MutexGuard<'static, Option<PathBuf>> {
+fn lock_temporary() -> std::sync::MutexGuard<'static, Vec<PathBuf>> {
     // A panic cannot leave the path half updated, so ignore poisoning.
     TEMPORARY.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
@@ -312,6 +331,18 @@ mod tests {
         fs::write(path.join("log"), "").unwrap();
         drop(directory);
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn additional_directories_share_a_drive_and_are_cleaned_up() {
+        let drive = tempfile::tempdir().unwrap();
+        let left = drive.path().join(format!("{TEMPORARY_PREFIX}0.0"));
+        fs::create_dir(&left).unwrap();
+        fs::write(left.join(MARKER), "unlocked").unwrap();
+        let [first, second] = [(); 2].map(|()| DataDir::additional(drive.path()).unwrap());
+        drop(second);
+        assert_eq!(list(drive.path()).unwrap(), [first.path.file_name().unwrap()]);
+        assert!(lock_temporary().contains(&first.path));
     }
 
     #[test]

@@ -28,7 +28,7 @@ fn tune(keys: &str, options: &str) -> serde_json::Value {
         let links =
             ["", "data/"].map(|inner| path(&format!("bench/baseline/node-1/{inner}{part}")).read_link());
         assert!(
-            links.iter().flatten().any(|it| it.to_string_lossy().contains("drive/logdrive-tune.")),
+            links.iter().flatten().any(|it| it.to_string_lossy().contains("drive/logdrive-bench.tmp.")),
             "{links:?}"
         );
     }

@@ -71,6 +71,18 @@ impl NodeToml {
         Some(format!("{setting} was not written, because the key {source}: set it yourself"))
     }
 
+    /// Why the store does not get this much memory. A node refuses to start if that reaches its limit, which may come from a container.
+    pub(super) fn lacks_memory(&self, bytes: i64) -> Option<String> {
+        let NodeConfig { written, store, resources, .. } = &self.config;
+        let is_known = written.get("clients.memory_bytes_max").is_some_and(|it| it.variables.is_empty());
+        let fits = bytes as u64 <= store.options.memory_bytes
+            || is_known && resources.memory_bytes_max > bytes as u64;
+        let setting = Knob::StoreMemory.setting(bytes);
+        (!fits).then(|| format!(
+            "{setting} was not written, because the file has no fixed `clients.memory_bytes_max` above it: set it yourself if the node has twice that memory"
+        ))
+    }
+
     pub(super) fn remove(&mut self, knob: Knob) {
         let table = match knob.table() {
             Some(table) => self.document.get_mut(table),
@@ -156,6 +168,18 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "log.directories = ['a']\nsnapshots = { directory = 'b', kept = 2 }").unwrap();
         assert_eq!(NodeToml::read(file.path()).unwrap().other_snapshot_keys(&[]), ["snapshots.kept"]);
+    }
+
+    #[test]
+    fn automatic_cores_may_use_all_drives() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (cores, warns) in [("auto", false), ("1", true)] {
+            std::fs::write(&file, format!("cores = '{cores}'\nlog.directories = ['a', 'b']")).unwrap();
+            assert_eq!(
+                NodeToml::read(file.path()).unwrap().warnings.concat().contains("more entries"),
+                warns
+            );
+        }
     }
 
     #[test]

@@ -163,6 +163,12 @@ pub(super) fn write(path: &Path, selection: &Selection, results: &mut Results) -
             results.warn(reason);
             continue;
         }
+        if knob == Knob::StoreMemory
+            && let Some(reason) = file.lacks_memory(value)
+        {
+            results.warn(reason);
+            continue;
+        }
         // A node refuses to pin more cores than it has CPUs.
         if has_other_cores && matches!(knob, Knob::Pin | Knob::Spin) {
             results.warn(format!("{} was not written: set it together with `cores`", knob.setting(value)));
@@ -228,6 +234,26 @@ mod tests {
         write(file.path(), &selection(start, start.with(&[(Knob::Batch, 4 << 20)])), &mut results)
             .unwrap_err();
         assert!(std::fs::read_to_string(&file).unwrap().ends_with(text));
+    }
+
+    #[test]
+    fn store_gets_more_memory_only_below_a_known_limit() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let [start, best] =
+            [8 << 20, 2 << 30].map(|bytes| Settings::default().with(&[(Knob::StoreMemory, bytes)]));
+        for (limit, expected) in [
+            (None, start),
+            (Some("2GiB"), start),
+            (Some("${env:LOGDRIVE_UNSET:-4GiB}"), start),
+            (Some("4GiB"), best),
+        ] {
+            let line = limit.map(|it| format!("clients.memory_bytes_max = '{it}'")).unwrap_or_default();
+            std::fs::write(&file, format!("store.memory_bytes = '8MiB'\n{line}")).unwrap();
+            let mut results = Results::new("tune", Environment::without_disk());
+            write(file.path(), &selection(start, best), &mut results).unwrap();
+            let written = Settings::of_node(&NodeToml::read(file.path()).unwrap().config);
+            assert_eq!(written[Knob::StoreMemory], expected[Knob::StoreMemory], "{line}");
+        }
     }
 
     #[test]

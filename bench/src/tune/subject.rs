@@ -5,11 +5,11 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use logdrive_db::lower::server::config::{NodeConfig, Program, StoreEngine};
 use serde_json::json;
-use tempfile::TempDir;
 
 use super::file::NodeToml;
 use super::knobs::Knob;
 use crate::cli::{RunArgs, TuningGoal};
+use crate::directory::DataDir;
 use crate::results::Results;
 
 /// More would only compete for this machine.
@@ -29,7 +29,7 @@ pub(super) struct Subject {
     /// They follow the user's options, and contradict none of them.
     pub(super) options: Vec<String>,
     changed: Vec<String>,
-    temporary: Vec<TempDir>,
+    temporary: Vec<DataDir>,
 }
 
 impl Subject {
@@ -136,11 +136,12 @@ impl Subject {
                         if user.cluster.has_hosts { "hosts use --hosts-dir" } else { "it does not exist" };
                     self.changed.push(format!("{part}.{key} lacks {}, because {why}", drive.display()));
                 } else {
-                    let directory = TempDir::with_prefix_in("logdrive-tune.", &drive).with_context(|| {
+                    let directory = DataDir::additional(&drive).with_context(|| {
                         format!("{part}.{key}: cannot write to this drive; run tune as the node's user")
                     })?;
-                    self.options.push(format!("--drive={part}={}", directory.path().display()));
-                    paths.push(directory.path().display().to_string());
+                    let path = directory.subdirectory(part)?.display().to_string();
+                    self.options.push(format!("--drive={part}={path}"));
+                    paths.push(path);
                     self.temporary.push(directory);
                 }
             }
@@ -150,7 +151,7 @@ impl Subject {
             }
         }
         if user.is_database() {
-            let directory = TempDir::new()?;
+            let directory = DataDir::additional(&real(&std::env::temp_dir()))?;
             let path = directory.path().join("drives.toml");
             std::fs::write(&path, text)?;
             self.options.push(format!("--config={}", path.display()));

@@ -14,7 +14,7 @@ impl Check<'_> {
     pub(super) fn directories(
         &mut self,
         file: &File,
-        cores: u16,
+        cores: Option<u16>,
         store: StoreEngine,
         base: &Path,
     ) -> Directories {
@@ -26,8 +26,9 @@ impl Check<'_> {
             }
             directories.logs.push(path);
         }
-        if let Some(written) =
-            file.log.directories.as_ref().filter(|list| list.get_ref().len() > cores.into())
+        if let Some(cores) = cores
+            && let Some(written) =
+                file.log.directories.as_ref().filter(|list| list.get_ref().len() > cores.into())
         {
             let reason = format!("`log.directories` has more entries than there are cores ({cores})");
             self.warn(written.span(), reason)

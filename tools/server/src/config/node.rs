@@ -78,7 +78,8 @@ pub(super) fn check(
     if store.engine == StoreEngine::Disk {
         check.snapshots_on_disk(&file.snapshots);
     }
-    let directories = check.directories(file, cores, store.engine, base);
+    let known_cores = (!auto_cores || machine != Machine::Any).then_some(cores);
+    let directories = check.directories(file, known_cores, store.engine, base);
     let policy = check.ranges(&file.ranges);
     let replace_after = check.placement(&file.placement, policy.is_some());
     let mut large_write_percent = 100;
