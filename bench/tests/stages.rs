@@ -132,7 +132,7 @@ fn report_names_a_slow_query_although_most_time_is_spent_behind_it() {
 fn report_names_a_small_cache_but_not_a_large_one() {
     let cluster = Cluster::new(&[31], TOTALS);
     let [once, options] =
-        [1, 16].map(|requests| format!("--key-count {ROWS} --clients 1 {}", until(requests)));
+        [1, 48].map(|requests| format!("--key-count {ROWS} --clients 1 {}", until(requests)));
     let small = cluster.report(Planted::default(), 4, &[&format!("{options} --preload")]);
     assert_names(&small, "the store", "its cache is too small");
     let large = cluster.report(Planted::default(), 128, &[&once, &options]);

@@ -12,8 +12,10 @@ use crate::format::{count, micros};
 const SAMPLES_MIN: f64 = 10.0;
 /// With this many reads of files for each request, the cache is too small.
 const FILE_READS_MIN: f64 = 0.25;
-/// A node's scrub reads up to this often at its default rate, whatever the cache holds.
-const SCRUB_READS_PER_S: f64 = 100.0;
+/// An allowance for a store's checks of its small files, which go on without a scrub.
+const CHECK_READS_PER_S: f64 = 70.0;
+/// Half of what the scrub asks for at once, to allow for the ends of files.
+const SCRUB_READ_BYTES: f64 = 131_072.0;
 
 /// A node's reply to `LOGDRIVE STAGES`, or its growth, or a sum of those.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -24,6 +26,8 @@ pub(crate) struct Stages {
     /// Those of the store's workers, by kind of work.
     worker_seconds: BTreeMap<String, f64>,
     file_reads: f64,
+    /// How many of them the scrub may have made. It rests between passes.
+    scrub_reads_max: f64,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -48,9 +52,10 @@ impl Times {
 
 impl Stages {
     /// The growth in the `seconds` since `before`; `None` if the node has restarted.
-    pub(crate) fn since(&self, before: &Stages, seconds: f64) -> Option<Stages> {
+    pub(crate) fn since(&self, before: &Stages, seconds: f64, scrub_bytes_per_s: f64) -> Option<Stages> {
         let mut grown = self.clone().plus(before, -1.0);
-        grown.file_reads = (grown.file_reads - SCRUB_READS_PER_S * seconds).max(0.0);
+        grown.file_reads = (grown.file_reads - CHECK_READS_PER_S * seconds).max(0.0);
+        grown.scrub_reads_max = grown.file_reads.min(scrub_bytes_per_s * seconds / SCRUB_READ_BYTES);
         grown.times.retain(|_, times| times.samples() != 0.0);
         grown.times.values().all(|times| times.samples() > 0.0 && times.seconds >= 0.0).then_some(grown)
     }
@@ -126,7 +131,7 @@ impl Stages {
     }
 
     fn store_advice(&self, requests: f64) -> String {
-        let file_reads = self.file_reads / requests.max(1.0);
+        let file_reads = (self.file_reads - self.scrub_reads_max) / requests.max(1.0);
         if self.worker_share("reading") <= 0.5 {
             "its workers mostly write; give it more CPU time, or a disk of its own (store.directory)"
                 .to_owned()
@@ -134,6 +139,8 @@ impl Stages {
             format!(
                 "its cache is too small, so a request reads its files about {file_reads:.1} times; raise store.memory_bytes"
             )
+        } else if self.file_reads / requests.max(1.0) >= FILE_READS_MIN {
+            "its workers read files, for requests or for the scrub; set store.scrub_bytes_per_s to 0 for a run to tell which".to_owned()
         } else {
             "its workers mostly read rows; read fewer, or spread them over more ranges and cores".to_owned()
         }
@@ -166,6 +173,21 @@ impl Stages {
             *self.worker_seconds.entry(work.clone()).or_default() += sign * seconds;
         }
         self.file_reads += sign * other.file_reads;
+        self.scrub_reads_max += sign * other.scrub_reads_max;
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_of_a_fast_scrub_are_not_blamed_on_the_cache() {
+        let worker_seconds = BTreeMap::from([("reading".to_owned(), 1.0)]);
+        let node = Stages { worker_seconds, file_reads: 1_000.0, ..Stages::default() };
+        let advice = |rate| Stages::sum(node.since(&Stages::default(), 1.0, rate).iter()).store_advice(100.0);
+        assert!(advice(0.0).contains("cache is too small"));
+        assert!(advice(256e6).contains("for the scrub"));
     }
 }

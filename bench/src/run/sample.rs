@@ -19,6 +19,8 @@ pub(crate) struct NodeSample {
     /// Proposals and reads that it took from clients.
     pub(crate) requests: u64,
     pub(crate) stages: Option<Stages>,
+    /// The store's setting.
+    pub(crate) scrub_bytes_per_s: f64,
     /// The clients' entries that it applied, unless it got some by snapshot or before a restart.
     pub(crate) applied: Option<u64>,
     pub(crate) elections: u64,
@@ -109,7 +111,10 @@ impl NodeSample {
         NodeFigures {
             name: self.name.clone(),
             leaders: self.leaders,
-            stages: self.stages.as_ref().and_then(|stages| stages.since(before.stages.as_ref()?, seconds)),
+            stages: self
+                .stages
+                .as_ref()
+                .and_then(|stages| stages.since(before.stages.as_ref()?, seconds, self.scrub_bytes_per_s)),
             requests_per_s: rate(|node| Some(node.requests as f64))
                 .filter(|_| self.requests > 0 || self.groups.is_some()),
             elections: self.elections.saturating_sub(before.elections),

@@ -52,6 +52,8 @@ pub(crate) struct Database<'a> {
     pub(crate) nodes: OwnNodes,
     watches: Vec<NodeWatch>,
     refreshed_at: u64,
+    /// The next samples are the last of a run.
+    is_ending: bool,
     /// The number of nodes, from the first, that were made to fail.
     pub(crate) failed_nodes: usize,
     /// The program's name, or etcd's version.
@@ -128,6 +130,7 @@ impl<'a> Database<'a> {
             nodes,
             watches: Vec::new(),
             refreshed_at: 0,
+            is_ending: false,
             failed_nodes: 0,
             software: arguments
                 .db
@@ -359,13 +362,18 @@ async fn connect(job: &DatabaseJob, endpoint: &Endpoint) -> Result<Connection> {
 
 impl RunObserver for Database<'_> {
     fn samples(&mut self) -> Result<Vec<NodeSample>> {
+        let is_last = std::mem::take(&mut self.is_ending);
         let (processes, mut nodes) =
-            (self.processes()?, watch::samples(&mut self.watches[self.failed_nodes..]));
+            (self.processes()?, watch::samples(&mut self.watches[self.failed_nodes..], is_last));
         let named =
             |index: usize| NodeSample { name: format!("node {}", index + 1), ..NodeSample::default() };
         nodes.extend((nodes.len()..processes.len()).map(named));
         nodes.iter_mut().zip(processes).for_each(|(node, process)| node.add_process(process));
         Ok(nodes)
+    }
+
+    fn on_end(&mut self) {
+        self.is_ending = true;
     }
 
     /// A node that is late with its first sample must not count from before the warm-up.

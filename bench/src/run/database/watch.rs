@@ -12,7 +12,7 @@ use crate::clock;
 use crate::load::endpoint::{BlockingConnection, Endpoint};
 use crate::run::sample::NodeSample;
 
-/// After this long, a node's previous sample is used.
+/// After this long, a node's previous sample is used, except at the end of a run.
 const FRESH_MAX: Duration = Duration::from_millis(500);
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
@@ -27,12 +27,14 @@ impl NodeWatch {
     pub(super) fn start(endpoint: Endpoint, metrics: Option<SocketAddr>) -> Option<NodeWatch> {
         let ((ask, asked), (answer, answers)) = (sync_channel(1), channel());
         let mut connection = endpoint.connect().ok();
-        let latest = sample(connection.as_mut()?, metrics).ok()?;
+        let first = connection.as_mut()?;
+        let scrub = if metrics.is_none() { scrub_rate(&endpoint) } else { None };
+        let latest = sample(first, metrics, scrub).ok()?;
         std::thread::spawn(move || {
             for () in asked {
                 let open = connection.take().or_else(|| endpoint.connect().ok());
                 let (taken, open) =
-                    open.and_then(|mut it| Some((sample(&mut it, metrics).ok()?, it))).unzip();
+                    open.and_then(|mut it| Some((sample(&mut it, metrics, scrub).ok()?, it))).unzip();
                 connection = open;
                 let _ = answer.send(taken);
             }
@@ -47,11 +49,14 @@ impl NodeWatch {
     }
 }
 
-pub(super) fn samples(nodes: &mut [NodeWatch]) -> Vec<NodeSample> {
-    let start = clock::now_nanos();
+pub(super) fn samples(nodes: &mut [NodeWatch], is_last: bool) -> Vec<NodeSample> {
+    let (start, patience) = (clock::now_nanos(), if is_last { ANSWER_MAX } else { FRESH_MAX });
     nodes.iter_mut().for_each(NodeWatch::refresh);
     let latest = |node: &mut NodeWatch| {
-        if let Ok(Some(sample)) = node.answers.recv_timeout(FRESH_MAX.saturating_sub(clock::since(start))) {
+        // The late answer to an earlier question may come first.
+        while node.latest.at < start as f64 / 1e9
+            && let Ok(Some(sample)) = node.answers.recv_timeout(patience.saturating_sub(clock::since(start)))
+        {
             node.latest = sample;
         }
         node.latest.clone()
@@ -71,7 +76,17 @@ pub(super) fn is_ready(endpoint: &Endpoint) -> Result<bool> {
     Ok(status["leaderless"] == 0)
 }
 
-fn sample(connection: &mut BlockingConnection, metrics: Option<SocketAddr>) -> Result<NodeSample> {
+/// For a node without metrics. A report visits every group, so it is asked for once.
+fn scrub_rate(endpoint: &Endpoint) -> Option<f64> {
+    let report = endpoint.connect().ok()?.json(&["LOGDRIVE", "REPORT"]).ok()?;
+    report["in_force"]["store.scrub_bytes_per_s"]["value"].as_f64()
+}
+
+fn sample(
+    connection: &mut BlockingConnection,
+    metrics: Option<SocketAddr>,
+    scrub: Option<f64>,
+) -> Result<NodeSample> {
     let status = connection.json(&["LOGDRIVE", "STATUS"])?;
     let cores = status["cores"].as_array().map_or(&[][..], Vec::as_slice);
     // The bound keeps sums from overflowing, whatever a node says.
@@ -90,6 +105,9 @@ fn sample(connection: &mut BlockingConnection, metrics: Option<SocketAddr>) -> R
         requests: sum("proposals") + sum("reads"),
         // Nodes before 0.1.4 refuse this.
         stages: connection.json(&["LOGDRIVE", "STAGES"]).ok().and_then(|it| serde_json::from_value(it).ok()),
+        scrub_bytes_per_s: metric(r#"setting{key="store.scrub_bytes_per_s"}"#)
+            .or(scrub)
+            .unwrap_or_else(|| logdrive_store::Options::new("").scrub_bytes_per_s as f64),
         elections: sum("elections_won"),
         snapshots: sum("snapshots_written"),
         log_writes: Some(sum("log_writes") as f64),
