@@ -110,10 +110,12 @@ fn scrub_of_the_store_begins_without_a_restart() {
     edit(&path, "[store]\n", "[store]\nscrub_bytes_per_s = 0\n");
     start(&mut cluster.nodes, true);
     let mut client = cluster.client();
-    // Too few for a compaction, which would find the damage too.
-    (0..5).for_each(|n| retry("a write", || client.set(n, value(n))));
+    // Enough for a table, and too few for a compaction, which would find the damage too.
+    (0..12).for_each(|n| retry("a write", || client.set(n, value(n))));
+    let directory = cluster.nodes[0].dir.join("store/tree/keyspaces/1/tables");
+    wait_for("a table", || directory.read_dir().ok()?.next().map(drop));
     cluster.nodes[0].stop();
-    let tables = cluster.nodes[0].dir.join("store/tree/keyspaces/1/tables").read_dir().unwrap();
+    let tables = directory.read_dir().unwrap();
     let table = tables.map(|it| it.unwrap().path()).max_by_key(|it| it.metadata().unwrap().len()).unwrap();
     let mut bytes = std::fs::read(&table).unwrap();
     let middle = bytes.len() / 2;
