@@ -15,6 +15,7 @@ use crate::StoreError;
 use crate::error::failed;
 use crate::keys::Span;
 use crate::lock::lock;
+use crate::options::ORDERED_FORMAT;
 
 /// A read that passes fewer dead rows, or twice as many live ones, adds no debt.
 const DEAD_ROWS_MIN: u64 = 64;
@@ -85,7 +86,8 @@ impl Shared {
         let mut due = Vec::new();
         for mut debt in debts {
             let has_rested = now >= debt.read_at + REST;
-            if has_rested {
+            // A store of keys reads its expiry rows from where it left off.
+            if has_rested && self.format == ORDERED_FORMAT {
                 // The last reader may have deleted what it found.
                 let next =
                     self.range(debt.passed.span.start.clone()..debt.read_end.clone()).passed_to_first();

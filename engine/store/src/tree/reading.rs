@@ -40,7 +40,11 @@ impl Tree {
     ///
     /// This view reads no file until it is used, hinders no other work, and keeps only the tables that overlap `keys`. If it keeps
     /// a replaced one for too long, its reads fail as on a full disk. An iterator ends after an error.
-    pub(crate) fn freeze(&self, keys: &Span, newer: Vec<Run>) -> impl Fn(Span) -> RowIter + Send + Sync + use<> {
+    pub(crate) fn freeze(
+        &self,
+        keys: &Span,
+        newer: Vec<Run>,
+    ) -> impl Fn(Span) -> RowIter + Send + Sync + use<> {
         // Rows move from memory to the tables, so this order misses none.
         let (mut runs, view) = (self.shared.runs_in(keys), self.shared.views.own());
         runs.extend(newer);
