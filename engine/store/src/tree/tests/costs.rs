@@ -70,7 +70,7 @@ fn steady_overwrites_are_written_under_four_times() {
         assert!(stored(&dir) < 8500);
     }
     let times = (tree.written_bytes() - before) as f64 / (12_000 * ROW_BYTES) as f64;
-    assert!(times < 3.7, "{times}");
+    assert!(times < 3.4, "{times}");
 }
 
 #[test]

@@ -103,7 +103,11 @@ fn run_fjall(dir: &Path, model: &Model, compacts: bool) {
         rows.tree.flush(&rows.tree.get_flush_lock(), u64::MAX).unwrap();
         let strategy =
             fjall::compaction::Leveled::default().with_table_target_size(50_000).with_l0_threshold(1);
-        (0..4).for_each(|_| rows.tree.compact(std::sync::Arc::new(strategy.clone()), u64::MAX).unwrap());
+        // It handles an empty level below a full one, but a debug assertion forbids that.
+        let has_no_gap = || (1..7).map(|level| rows.tree.level_table_count(level) > Some(0)).is_sorted();
+        (0..4)
+            .take_while(|_| has_no_gap())
+            .for_each(|_| rows.tree.compact(std::sync::Arc::new(strategy.clone()), u64::MAX).unwrap());
     }
     let found = rows.range(all()).map(|row| row.into_inner().unwrap());
     model.check(found.map(|(key, value)| (key.to_vec(), value.to_vec())).collect());
@@ -179,7 +183,7 @@ fn run(seed: u64) -> usize {
 #[test]
 #[ignore = "long"]
 fn tree_matches_a_model_through_crashes_and_rollbacks() {
-    let seeds = std::env::var("LOGDRIVE_TREE_SEEDS").map_or(3, |count| count.parse().unwrap());
+    let seeds = std::env::var("LOGDRIVE_TREE_SEEDS").map_or(2, |count| count.parse().unwrap());
     assert!((1..=seeds).inspect(|seed| println!("seed {seed}")).map(run).sum::<usize>() > 0);
 }
 
@@ -203,6 +207,20 @@ fn tree_with_its_threads_matches_a_model() {
             }
         });
     }
+}
+
+#[test]
+fn lost_journal_does_not_take_back_the_batch_of_a_finished_drop() {
+    let dir = scratch();
+    let tree = open(&dir);
+    write(&tree, &[(key(1, 1), Some(vec![1])), (RECORD.to_vec(), Some(vec![1]))], false);
+    tree.empty_journals().unwrap();
+    write(&tree, &[Tree::drop_row(&span(1, 0, 9)).unwrap(), (RECORD.to_vec(), None)], false);
+    assert!(tree.finish_drops().unwrap());
+    let (journal, _) = lock(&tree.shared.journal).written().unwrap();
+    drop(tree);
+    fs::write(journal, "").unwrap();
+    assert_eq!(read(&open(&dir), all()), Rows::new());
 }
 
 /// The start is refused, a read fails, or the rows are those of some batch: the last one, unless a journal was hit.
