@@ -54,7 +54,7 @@ pub(crate) struct Options {
     pub(crate) replicas: u32,
     /// With rules, deal the nodes out to this many regions. By default, each has its own.
     #[arg(long)]
-    regions: Option<u32>,
+    pub(crate) regions: Option<u32>,
     /// The number of configured groups, or of ranges at the start.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=64))]
     pub(crate) groups: u64,
