@@ -99,7 +99,9 @@ fn storage(options: &Options, host: &Host, rng: &mut Rng) -> String {
     );
     if host.is_on_disk {
         let engine = if options.has_rows() { "" } else { "engine = \"disk\"\n" };
-        text += &format!("[store]\n{engine}{store}memory_bytes = {STORE_BYTES}\n");
+        // With the least memory, a store flushes every few seconds, and so compacts often.
+        let bytes = if options.has_rows() && host.node.id.is_multiple_of(2) { 4 << 20 } else { STORE_BYTES };
+        text += &format!("[store]\n{engine}{store}memory_bytes = {bytes}\n");
     }
     text
 }

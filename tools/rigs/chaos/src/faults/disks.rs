@@ -4,8 +4,9 @@ use anyhow::Result;
 use rustix::process::Signal;
 
 use super::processes::end_together;
-use crate::cluster::{Cluster, Host};
+use crate::cluster::{Cluster, Host, listed};
 use crate::report::{say, sleep_ms};
+use crate::workloads::Load;
 
 pub(super) fn fill(cluster: &mut Cluster) -> String {
     let (nodes, restarts) = (cluster.all_or_some(15), cluster.chance(30));
@@ -28,10 +29,29 @@ pub(super) fn fill(cluster: &mut Cluster) -> String {
     format!("{:?}{}", cluster.ids(&nodes), if restarts { ", with a restart" } else { "" })
 }
 
-pub(super) fn power(cluster: &mut Cluster) -> String {
+pub(super) fn power(cluster: &mut Cluster, load: &Load) -> Result<String> {
+    let mut client = cluster.client("bursts");
+    for key in load.each(|workload| workload.burst(&mut client))?.into_iter().flatten() {
+        if cluster.chance(70) {
+            try_move(cluster, &key)?;
+        }
+        sleep_ms(cluster.one_of(&[0, 30, 100, 300, 1000, 2000]));
+    }
     let nodes = cluster.all_or_some(60);
     lose_power(cluster, &nodes);
-    format!("{:?}", cluster.ids(&nodes))
+    Ok(format!("{:?}", cluster.ids(&nodes)))
+}
+
+/// Returns while a key's range is sent, or while its old replica is dropped. The cluster may also refuse the move.
+fn try_move(cluster: &mut Cluster, key: &str) -> Result<()> {
+    let Some(range) = cluster.admin.groups().into_iter().flatten().find(|range| range.has(key)) else {
+        return Ok(());
+    };
+    let (mut nodes, wait) = (cluster.admin.directory.nodes(), cluster.one_of(&[0, 4]));
+    cluster.rng.shuffle(&mut nodes);
+    nodes.sort_by_key(|node| range.is_on(*node));
+    nodes.truncate(cluster.options.replicas as usize);
+    cluster.admin.run(&format!("group move {} --to {} --wait {wait}", range.id, listed(&nodes))).map(drop)
 }
 
 pub(super) fn die(cluster: &mut Cluster) -> String {

@@ -44,7 +44,7 @@ pub(crate) fn inject(
         Fault::Flap => network::flap(cluster),
         Fault::Rejoin => network::rejoin(cluster),
         Fault::FullDisk => Ok(disks::fill(cluster)),
-        Fault::Power => Ok(disks::power(cluster)),
+        Fault::Power => disks::power(cluster, load),
         Fault::DeadDisk => Ok(disks::die(cluster)),
         Fault::Limbo => disks::limbo(cluster),
         Fault::Lag => disks::lag(cluster),

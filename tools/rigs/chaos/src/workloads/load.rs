@@ -30,6 +30,11 @@ pub(crate) trait Workload: Send + Sync {
     /// One step of the client with this number. An error is a violation.
     fn step(&self, client: &mut Client, number: usize) -> Result<()>;
 
+    /// Writes much at once, just before a power cut. Returns a key of that place.
+    fn burst(&self, _client: &mut Client) -> Result<Option<String>> {
+        Ok(None)
+    }
+
     /// Checks the history against the final state, once all clients have stopped. An error is a violation.
     fn check(&self, _client: &mut Client) -> Result<()> {
         Ok(())

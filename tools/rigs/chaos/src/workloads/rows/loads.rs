@@ -18,6 +18,11 @@ use crate::workloads::tags::tags;
 /// Beyond this many rows, loads become ever rarer.
 const ROWS_AT_START: usize = 240;
 const ROWS_PER_LOAD: usize = 12;
+/// A burst has two such loads. Each can bypass a store's journal. Together they are streamed when they move, and dropped as a span.
+const LARGE_LOAD_ROWS: usize = 550;
+const LARGE_KEY_DIGITS: usize = 90;
+/// Beyond this many rows, a burst adds none.
+const ROWS_FOR_BURSTS_MAX: usize = 10_000;
 /// The keys of this workload end with it.
 pub(crate) const LOADED_SUFFIX: &str = ".row";
 
@@ -50,6 +55,10 @@ impl Loads {
             format!("{}load-{:016x}{LOADED_SUFFIX}", self.tags[rng.usize(..self.tags.len())], rng.u64(..))
         };
         let keys: BTreeSet<String> = (0..count).map(key).collect();
+        self.load_keys(client, &keys)
+    }
+
+    fn load_keys(&self, client: &Client, keys: &BTreeSet<String>) -> Result<()> {
         let record = |row| lock(&self.rows).extend(keys.iter().map(|key| (key.clone(), row)));
         let row = Row { begun: now(), acknowledged: NEVER, gone: NEVER };
         record(row);
@@ -122,7 +131,10 @@ impl Workload for Loads {
     }
 
     fn step(&self, client: &mut Client, number: usize) -> Result<()> {
-        let count = lock(&self.rows).values().filter(|row| row.gone == NEVER).count();
+        let count = lock(&self.rows)
+            .iter()
+            .filter(|(key, row)| key.len() < LARGE_KEY_DIGITS && row.gone == NEVER)
+            .count();
         if number == 0 && client.rng.usize(..=count) < ROWS_AT_START {
             return self.load(client, ROWS_PER_LOAD);
         }
@@ -130,6 +142,17 @@ impl Workload for Loads {
         let span = &self.bounds[at - 2]..&self.bounds[at];
         let Ok(scanned) = client.scan(span.start, span.end) else { return Ok(()) };
         self.verify(span, scanned, &|_| begun, begun).map(drop)
+    }
+
+    fn burst(&self, client: &mut Client) -> Result<Option<String>> {
+        let place = format!("{}load-5", self.tags[client.rng.usize(..self.tags.len())]);
+        let loads = if lock(&self.rows).len() < ROWS_FOR_BURSTS_MAX { 2 } else { 0 };
+        for _ in 0..loads {
+            let key = |_| format!("{place}{:0LARGE_KEY_DIGITS$}{LOADED_SUFFIX}", client.rng.u64(..));
+            let keys: BTreeSet<String> = (0..LARGE_LOAD_ROWS).map(key).collect();
+            self.load_keys(client, &keys)?;
+        }
+        Ok(Some(place))
     }
 
     fn check(&self, client: &mut Client) -> Result<()> {
