@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 
 use logdrive::api::{DiskResult, RecordWrite};
 use logdrive::kv::stored::Rows;
-use logdrive_rows::layout;
+use logdrive_rows::{RowIter, layout};
 use logdrive_shard::GroupId;
 
 use crate::StoreError;
 use crate::buffer::BufferedTree;
-use crate::keys::{DATA, LOST, RECORDS, SPACES, SUMMARIES, group_of, key_of};
+use crate::keys::{DATA, LOST, RECORDS, SPACES, SUMMARIES, Span, group_of, group_prefix, key_of};
 use crate::lock::lock;
 use crate::lost::named_in;
-use crate::tree::Hole;
+use crate::tree::{Hole, Tree};
 
 const DELETED_AT_ONCE: usize = 1024;
 
@@ -91,10 +91,11 @@ impl BufferedTree {
         let (rows, extents) =
             self.between_commits(|| (self.freeze(all.clone()), self.range(vec![DATA]..vec![DATA + 1])));
         let (rows, extents) = (rows?, extents?.collect::<DiskResult<Vec<_>>>()?);
-        for gap in layout::unclaimed(&all, lost, &extents)? {
-            let mut rows = rows(gap);
-            while let Some(deletions) = Some(layout::next_deletions(&mut rows)?).filter(|it| !it.is_empty()) {
-                self.commit(deletions)?;
+        for mut gap in layout::unclaimed(&all, lost, &extents)? {
+            while !gap.is_empty()
+                && let Some(writes) = free_start(rows(gap.clone()), &mut gap)?
+            {
+                self.commit(writes)?;
             }
         }
         Ok(())
@@ -157,5 +158,48 @@ impl BufferedTree {
         groups.extend([SUMMARIES, RECORDS].into_iter().flat_map(|tag| named_in(self.tree(), tag)));
         groups.retain(|group| self.touches(hole, *group));
         groups
+    }
+}
+
+/// The writes that free the first `rows` of an unclaimed `gap`, which then begins after them.
+///
+/// Many rows are dropped, but only within a space that has some: a new space may fall anywhere else in the gap.
+fn free_start(mut rows: RowIter, gap: &mut Span) -> DiskResult<Option<Vec<RecordWrite>>> {
+    let mut writes = layout::next_deletions(&mut rows)?;
+    let Some((last, _)) = writes.last() else { return Ok(None) };
+    let from = std::mem::replace(&mut gap.start, [&last[..], &[0]].concat());
+    let in_space = group_prefix(last)
+        .map(|space| from.max(space.to_vec())..[space, &[u8::MAX]].concat().min(gap.end.clone()));
+    if let Some(span) = in_space.filter(|span| span.contains(last) && rows.next().is_some())
+        && let Some(row) = Tree::drop_row(&span)
+    {
+        writes.retain(|(key, _)| !span.contains(key));
+        writes.push(row);
+        gap.start = span.end;
+    }
+    Ok(Some(writes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(space: u64, rest: &[u8]) -> Vec<u8> {
+        [&key_of(SPACES, GroupId(space))[..], rest].concat()
+    }
+
+    #[test]
+    fn repair_drops_many_rows_but_neither_claimed_keys_nor_unused_spaces() {
+        let many = |space| (0..2000_u32).map(move |n| key(space, &n.to_be_bytes()));
+        let keys = Vec::from_iter(many(1).chain([key(3, &[0])]).chain(many(5)));
+        let (mut gap, mut writes) = (key(1, &[0, 0])..key(5, &[0, 9]), Vec::new());
+        while !gap.is_empty() {
+            let rows = Vec::from_iter(keys.iter().filter(|key| gap.contains(*key)).cloned());
+            let rows: RowIter = Box::new(rows.into_iter().map(|key| Ok((key, Vec::new()))));
+            writes.extend(free_start(rows, &mut gap).unwrap().unwrap());
+        }
+        let [first, last] = [key(1, &[0, 0])..key(1, &[255]), key(5, &[])..key(5, &[0, 9])]
+            .map(|span| Tree::drop_row(&span).unwrap());
+        assert_eq!(writes, [first, (key(3, &[0]), None), last]);
     }
 }

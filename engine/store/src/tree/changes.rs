@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::path::Path;
 use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -25,12 +26,30 @@ pub(super) struct Changes {
     number: u64,
     /// The new tables of changes that failed at their last step. A start may need them, until a later change succeeds.
     in_doubt: Vec<Table>,
-    retired: Vec<(Instant, Weak<TableFile>)>,
+    retired: Vec<Retired>,
+    /// Twice the life that was too short for a view. So a full node can send a range away at some attempt, even while it compacts.
+    longer_life: Duration,
+}
+
+/// A table that has left the list.
+struct Retired {
+    since: Instant,
+    life_when_short: Duration,
+    file: Weak<TableFile>,
 }
 
 impl Shared {
     /// After an error, reads see no change.
     pub(super) fn change(&self, edit: impl FnOnce(&mut Vec<Layer>)) -> io::Result<()> {
+        self.change_with(edit, List::switch)
+    }
+
+    /// Tests let `switch` fail.
+    pub(super) fn change_with(
+        &self,
+        edit: impl FnOnce(&mut Vec<Layer>),
+        switch: fn(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut changes = lock(&self.changes);
         let (old, keyspace) = (self.tables(), self.dir.join(DATABASE).join(ROWS));
         let (mut layers, number) = (old.layers.clone(), changes.number.max(old.number) + 1);
@@ -43,7 +62,7 @@ impl Shared {
         self.check_home()?;
         let layers = new.layers.iter().map(|layer| layer.tables.iter().map(Table::listed).collect());
         List { number, layers: layers.collect() }.prepare(&keyspace)?;
-        let switched = List::switch(&keyspace);
+        let switched = switch(&keyspace);
         if switched.is_err() && keyspace.join(TEMPORARY).exists() {
             // Nothing was renamed. If each attempt kept its tables, they would fill the disk.
             return switched;
@@ -53,9 +72,10 @@ impl Shared {
         switched.inspect_err(|_| changes.in_doubt.extend(added))?;
         self.views.publish(new);
         removed.append(&mut changes.in_doubt);
+        let life_when_short = changes.longer_life.clamp(VIEW_LIFE_WHEN_SHORT, VIEW_LIFE);
         for table in &removed {
             table.set_kept(false);
-            changes.retired.push((now(), table.downgrade()));
+            changes.retired.push(Retired { since: now(), life_when_short, file: table.downgrade() });
             self.forget_damage(table);
         }
         // Deleting files may take long. The next start deletes what stays.
@@ -68,18 +88,26 @@ impl Shared {
 
     /// Deletes the files that views have kept for too long. With room to spare there is no limit, or a long snapshot would never end.
     pub(super) fn expire_views(&self, now: Instant) {
-        let life = match self.space.is_short() {
-            true => Some(VIEW_LIFE_WHEN_SHORT),
-            false => (!self.is_roomy()).then_some(VIEW_LIFE),
-        };
-        self.revoke_retired(|since| life.is_some_and(|life| since + life <= now));
+        if !self.space.is_pressed() {
+            lock(&self.changes).longer_life = Duration::ZERO;
+        }
+        let (is_short, is_roomy) = (self.space.is_short(), self.is_roomy());
+        let is_exhausted = is_short && self.space.is_exhausted();
+        self.revoke_retired(|it| match is_short {
+            true if is_exhausted => it.since + VIEW_LIFE_WHEN_SHORT <= now,
+            true => it.since + it.life_when_short <= now,
+            false => !is_roomy && it.since + VIEW_LIFE <= now,
+        });
     }
 
-    fn revoke_retired(&self, is_due: impl Fn(Instant) -> bool) {
-        let mut changes = lock(&self.changes);
-        changes.retired.retain(|(_, file)| file.strong_count() > 0);
-        let due = changes.retired.iter().filter(|(since, _)| is_due(*since));
-        let files = Vec::from_iter(due.filter_map(|(_, file)| file.upgrade()));
+    fn revoke_retired(&self, is_due: impl Fn(&Retired) -> bool) {
+        let (mut changes, mut files) = (lock(&self.changes), Vec::new());
+        let Changes { retired, longer_life, .. } = &mut *changes;
+        retired.retain(|it| it.file.strong_count() > 0);
+        for due in retired.iter().filter(|it| is_due(it)) {
+            *longer_life = (due.life_when_short * 2).max(*longer_life);
+            files.extend(due.file.upgrade());
+        }
         // Flushes must not wait while files are deleted.
         drop(changes);
         files.iter().filter(|_| self.check_home().is_ok()).for_each(|file| file.revoke());

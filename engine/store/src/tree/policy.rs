@@ -12,6 +12,8 @@ const INPUTS_MAX: usize = 24;
 const INPUTS_BESIDE_MIN: usize = 4;
 /// Without room to spare, all layers are compacted once the newer ones reach the oldest one's size divided by this.
 const TIGHT_DIVISOR: u64 = 4;
+/// Deletions bring that forward, but not below this divisor: their rows may be far smaller than the average.
+const DELETIONS_DIVISOR: u64 = 16;
 
 /// What the choice needs to know of a layer.
 #[derive(Clone, Copy)]
@@ -40,7 +42,8 @@ pub(super) fn choose(
     let weight =
         |layer: &Candidate| layer.bytes + 2 * layer.deletions * (oldest.bytes / oldest.entries.max(1));
     let limit = oldest.bytes / if is_roomy { 1 } else { TIGHT_DIVISOR };
-    if newer.iter().map(weight).sum::<u64>() >= limit && is_possible(&all) {
+    let is_paid = newer.iter().map(|layer| layer.bytes).sum::<u64>() >= oldest.bytes / DELETIONS_DIVISOR;
+    if is_paid && newer.iter().map(weight).sum::<u64>() >= limit && is_possible(&all) {
         return Some(all);
     }
     let inputs_min = if is_alone { 2 } else { INPUTS_BESIDE_MIN };
@@ -59,6 +62,16 @@ fn gain(inputs: &[Candidate]) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn small_deletions_do_not_keep_rewriting_large_values() {
+        let queue = Candidate { bytes: 1 << 20, entries: 30_000, deletions: 15_000, is_free: true };
+        for (values, inputs) in [(1000, 0..9), (100, 0..10)] {
+            let mut layers = vec![queue; 9];
+            layers.push(Candidate { bytes: values << 20, entries: values, deletions: 0, is_free: true });
+            assert_eq!(choose(&layers, true, true, |_| true), Some(inputs));
+        }
+    }
 
     #[test]
     fn uniform_overwrites_are_rewritten_a_few_times_at_any_size() {

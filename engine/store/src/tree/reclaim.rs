@@ -82,7 +82,7 @@ impl Shared {
             return Ok(None);
         }
         if cycle.tables.is_empty() {
-            let tables = self.tables().iter().map(Table::id).collect();
+            let tables = by_promise(&self.tables(), divisor);
             *cycle = Cycle { tables, began_at: Some(position) };
         }
         // Compactions wait, or they would take the same room and the same tables.
@@ -168,4 +168,21 @@ impl Shared {
                 || (entry.value().is_none() && matches!(layers::get(older, entry.key()), Ok(None)))
         }
     }
+}
+
+/// All tables, newest first. Those that seem to lie under enough deletions come last. It reads only indexes.
+pub(super) fn by_promise(tables: &Tables, divisor: u64) -> Vec<TableId> {
+    let (mut others, mut promising) = (Vec::new(), Vec::new());
+    for (depth, layer) in tables.layers.iter().enumerate() {
+        for table in &layer.tables {
+            let span = table.first().to_vec()..[table.last(), &[0]].concat();
+            let share =
+                |it: &Table| it.deletion_count() * it.bytes_in(&span).unwrap_or(0) / it.plain_bytes().max(1);
+            let newer = tables.layers[..depth].iter().flat_map(|layer| layer.overlapping(&span));
+            let deletions: u64 = newer.filter(|it| it.deletion_count() > 0).map(share).sum();
+            let list = if deletions * divisor >= table.entry_count() { &mut promising } else { &mut others };
+            list.push(table.id());
+        }
+    }
+    [others, promising].concat()
 }

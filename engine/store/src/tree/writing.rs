@@ -17,6 +17,7 @@ use super::{Shared, Tree};
 use crate::StoreError;
 use crate::error::failed;
 use crate::lock::lock;
+use crate::options::ORDERED_FORMAT;
 use crate::runs::Run;
 
 /// Writes wait while this many memtables are being flushed.
@@ -28,7 +29,7 @@ const FLOOR_POLLS_MAX: u32 = 250;
 const LOADED_TABLES_MIN: u64 = 2;
 
 impl Tree {
-    /// Writes and deletes rows atomically, without a sync. Keys must be distinct, and have 1 to 65,535 bytes. Those that start with 0
+    /// Writes and deletes rows atomically, without a sync. Keys must be distinct, and have 1 to 65,535 bytes. The keys `[0]` and `[0, 0]`
     /// are the tree's own.
     pub fn write(&self, rows: &[(&[u8], Option<&[u8]>)]) -> Result<(), StoreError> {
         self.pace(rows.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len)).sum());
@@ -111,7 +112,8 @@ impl Shared {
         // Near the reserve, rows must take their room at once, or too many would be admitted.
         let is_load =
             2 * loaded_bytes > parts.iter().map(|(_, run)| run.row_bytes()).sum() && !self.space.is_pressed();
-        let has_drops = parts.iter().any(|(_, run)| has_drop_row(run));
+        // Only an ordered store reserves the keys of drop rows, and no user can write to its tree.
+        let has_drops = self.format == ORDERED_FORMAT && parts.iter().any(|(_, run)| has_drop_row(run));
         let mut journal = lock(&self.journal);
         if self.is_memtable_full() {
             self.seal(&mut journal)?;

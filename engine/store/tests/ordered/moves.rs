@@ -1,9 +1,10 @@
 //! What a split, a move and a follower cost in the cluster of `merges`.
 
-use logdrive::api::{ReadPolicy, StateRoom};
-use logdrive::core::Event;
+use logdrive::api::{ReadPolicy, Request, StateRoom};
+use logdrive::core::{Event, FeedRequest};
+use logdrive::runtime::Route;
 use logdrive_rows::wire;
-use logdrive_shard::NodeId;
+use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::simulated::groups::{by_id, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, ms};
 
@@ -25,7 +26,7 @@ fn moving() -> Halves {
     halves
 }
 
-fn files_written_by_sender(mut halves: Halves) -> u64 {
+fn files_written_by_sender(halves: &mut Halves) -> u64 {
     halves.cluster.run_until(ms(30_000), |cluster| cluster.hosts(1) == [1, 2, 4]);
     halves.assert_whole(&[1]);
     assert_eq!(halves.cluster.core(4).status().snapshots_installed, 1);
@@ -45,7 +46,7 @@ fn sender_writes_no_file_despite_writes_and_a_broken_connection() {
     halves.cluster.disconnect(1, 4);
     halves.put(1, b"z".to_vec());
     halves.cluster.connect(1, 4);
-    assert_eq!(files_written_by_sender(halves), 0);
+    assert_eq!(files_written_by_sender(&mut halves), 0);
 }
 
 #[test]
@@ -54,7 +55,26 @@ fn sender_falls_back_on_a_file_after_a_stream_has_failed() {
     send_a_part(&mut halves);
     halves.power_loss(4);
     halves.cluster.start(4);
-    assert_eq!(files_written_by_sender(halves), 1);
+    assert_eq!(files_written_by_sender(&mut halves), 1);
+}
+
+#[test]
+fn stream_carries_held_changes() {
+    let mut halves = Halves::at_level(8, 5);
+    halves.cluster.must_operate(1, merge(2));
+    let from = halves.cluster.replica_status(1, 1).unwrap().raft.last.next();
+    let request = Request::hold_changes("feed", from, 1 << 20);
+    let kind = Route::of(GroupId(1), &request).kind().unwrap();
+    halves.cluster.call(1, |port, token| kind.event(port, token, by_id(1), b"feed")).result.unwrap();
+    halves.put(1, b"b".to_vec());
+    halves.cluster.begin(1, 1, move_to(&[1, 2, 4]));
+    assert_eq!(files_written_by_sender(&mut halves), 0);
+    let (sender, batch) = std::sync::mpsc::channel();
+    let reply = Box::new(move |result| _ = sender.send(result));
+    halves.cluster.core(4).request_changes(FeedRequest { group: GroupId(1), from, reply });
+    halves.cluster.wake(4);
+    halves.cluster.run_for(ms(100));
+    assert_eq!(batch.try_recv().unwrap().unwrap().0.len(), 1);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use logdrive::api::DiskFault;
 use super::*;
 use crate::tree::now;
 use crate::tree::purge::REST;
+use crate::tree::reclaim::by_promise;
 
 const ROW_BYTES: u64 = 2018;
 
@@ -106,18 +107,43 @@ fn drop_that_cannot_be_flushed_holds_up_no_earlier_one() {
 }
 
 #[test]
-fn view_expires_soon_below_the_reserve() {
+fn view_expires_soon_below_the_reserve_and_the_next_one_later() {
     let dir = scratch();
-    load(&open(&dir), 1, 100);
     let tree =
         Tree::without_threads(&Options { reserve_bytes: Some(1 << 60), ..options(dir.path()) }).unwrap();
-    let _view = tree.freeze(&span(1, 0, 100), Vec::new());
-    let before = now();
-    drop_span(&tree, &span(1, 0, 100));
-    tree.shared.expire_views(before);
-    assert!(stored(&dir) > 90);
-    tree.shared.expire_views(now() + Duration::from_secs(30));
-    assert!(stored(&dir) < 20);
+    for (space, seconds) in [(1, 30), (2, 60), (3, 120)] {
+        load(&tree, space, 100);
+        let _view = tree.freeze(&span(space, 0, 100), Vec::new());
+        let before = now();
+        drop_span(&tree, &span(space, 0, 100));
+        tree.shared.expire_views(before + Duration::from_secs(seconds - 1));
+        assert!(stored(&dir) > 90);
+        tree.shared.expire_views(now() + Duration::from_secs(seconds));
+        assert!(stored(&dir) < 20);
+    }
+}
+
+#[test]
+fn reclaiming_begins_under_deletions() {
+    let dir = scratch();
+    let tree = open(&dir);
+    load(&tree, 1, 100);
+    load(&tree, 2, 800);
+    write(&tree, &Vec::from_iter((0..800).map(|n| (key(2, n), None))), false);
+    tree.empty_journals().unwrap();
+    let next = tree.shared.table(by_promise(&tree.shared.tables(), 16).pop().unwrap()).unwrap();
+    assert!(*next.last() >= *key(2, 0) && next.deletion_count() == 0);
+}
+
+#[test]
+fn public_tree_has_no_drop_rows() {
+    let dir = scratch();
+    let tree =
+        Tree::without_threads(&Options { reserve_bytes: Some(0), ..Options::new(dir.path()) }).unwrap();
+    let rows = [Tree::drop_row(&span(1, 0, 9)).unwrap(), (key(1, 1), Some(vec![1]))];
+    write(&tree, &rows, false);
+    assert!(!tree.finish_drops().unwrap());
+    assert!(rows.iter().all(|(key, value)| tree.get(key).unwrap() == *value));
 }
 
 #[test]

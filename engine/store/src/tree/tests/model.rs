@@ -6,13 +6,15 @@ use logdrive::kv::stored::RowIter;
 
 use super::*;
 use crate::lock::lock;
+use crate::tree::list::List;
 use crate::tree::purge::REST;
+use crate::tree::rewrite::entries_of;
 use crate::tree::{journal, now};
 
 const SPACES_USED: u64 = 3;
 const KEYS: u64 = 400;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Model {
     rows: Rows,
     dropped: Vec<Span>,
@@ -210,6 +212,104 @@ fn tree_with_its_threads_matches_a_model() {
     }
 }
 
+/// The files of a store, by their paths in it.
+type Image = BTreeMap<PathBuf, Vec<u8>>;
+
+const CURRENT: &str = "tree/keyspaces/1/current";
+
+fn image_of(dir: &TempDir) -> Image {
+    let entry = |path: PathBuf| (path.strip_prefix(dir.path()).unwrap().to_owned(), fs::read(&path).unwrap());
+    files(dir.path()).into_iter().map(entry).collect()
+}
+
+/// A start finds all synced batches, can change the list again, and keeps no needless table.
+fn check_start(image: &Image, model: &Model) {
+    let (dir, mut model) = (scratch(), model.clone());
+    for (path, bytes) in image {
+        let path = dir.path().join(path);
+        fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(&path, bytes)).unwrap();
+    }
+    let tree = open(&dir);
+    model.rewind(&tree);
+    check_next_change(&dir, &tree, &mut model);
+}
+
+fn check_next_change(dir: &TempDir, tree: &Tree, model: &mut Model) {
+    model.check(read(tree, all()));
+    model.write(tree, &mut Random::new(1));
+    tree.empty_journals().unwrap();
+    assert_eq!(files(&dir.path().join("tree/keyspaces/1/tables")).len(), tree.shared.tables().iter().count());
+}
+
+/// Starts from each state that a crash can leave on the way from `image` to `after`, which has all batches in tables.
+fn check_each_state(mut image: Image, after: &Image, model: &mut Model) {
+    let (current, temporary) = (PathBuf::from(CURRENT), Path::new(CURRENT).with_file_name(".tmp"));
+    let pointer = &after[&current];
+    let mut old = Vec::from_iter(image.keys().filter(|path| !after.contains_key(*path)).cloned());
+    // The tables sort before the list.
+    let new = Vec::from_iter(after.iter().filter(|(path, _)| !image.contains_key(*path)));
+    assert!(!old.is_empty() && !new.is_empty());
+    for (path, bytes) in new.into_iter().chain([(&temporary, pointer)]) {
+        for len in [bytes.len() / 2, bytes.len()] {
+            image.insert(path.clone(), bytes[..len].to_vec());
+            check_start(&image, model);
+        }
+    }
+    image.insert(current, pointer.clone());
+    model.synced = model.batches.len();
+    // Journals go in the order of their numbers.
+    old.sort_by_key(|path| path.as_os_str().len());
+    for path in [temporary].iter().chain(&old) {
+        image.remove(path);
+        check_start(&image, model);
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn crash_inside_a_flush_or_a_compaction_loses_nothing() {
+    let (dir, mut random, mut model) = (scratch(), Random::new(5), Model::default());
+    let (tree, mut steps) = (open(&dir), 0);
+    while steps == 0 {
+        (0..2).for_each(|_| model.write(&tree, &mut random));
+        tree.shared.seal_at_once(&mut lock(&tree.shared.journal)).unwrap();
+        let mut before = image_of(&dir);
+        tree.shared.flush().unwrap();
+        loop {
+            let after = image_of(&dir);
+            if before != after {
+                check_each_state(before, &after, &mut model);
+            }
+            if tree.shared.compact().unwrap() != Progress::Stepped {
+                break;
+            }
+            (before, steps) = (after, steps + 1);
+        }
+    }
+}
+
+#[test]
+fn change_in_doubt_keeps_the_tables_of_both_lists_until_the_next() {
+    let (dir, mut random, mut model) = (scratch(), Random::new(5), Model::default());
+    let tree = open(&dir);
+    (0..3).for_each(|_| model.write(&tree, &mut random));
+    model.synced = tree.empty_journals().map(|()| model.batches.len()).unwrap();
+    let earlier = fs::read(dir.path().join(CURRENT)).unwrap();
+    let table = tree.shared.tables().layers[0].tables[0].clone();
+    let copies = tree.shared.rewrite(&table, entries_of(&table), None).unwrap();
+    drop(table);
+    let changed = tree.shared.change_with(
+        |layers| drop(layers[0].tables.splice(..1, copies)),
+        |keyspace| List::switch(keyspace).and(Err(std::io::Error::other("the sync has failed"))),
+    );
+    assert!(changed.is_err());
+    let mut image = image_of(&dir);
+    check_start(&image, &model);
+    assert_ne!(image.insert(CURRENT.into(), earlier.clone()), Some(earlier));
+    check_start(&image, &model);
+    check_next_change(&dir, &tree, &mut model);
+}
+
 /// The start is refused, a read fails, or the rows are those of some batch: the last one, unless a journal was hit.
 #[test]
 #[ignore = "long"]
@@ -247,8 +347,7 @@ fn damage_to_any_file_of_ordered_rows_gives_no_wrong_row() {
             assert!(tree.examine_suspects().is_ok() && !tree.holes().is_empty(), "{path:?} at {at}");
             continue;
         };
-        let mut then = Model::default();
-        model.batches.iter().cloned().for_each(|(rows, span)| then.apply(rows, span));
+        let mut then = model.clone();
         then.synced = if path.extension().is_some() { 0 } else { then.batches.len() };
         then.rewind(&tree);
         then.check(found);
