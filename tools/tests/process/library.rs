@@ -21,6 +21,14 @@ use super::secured::{AS_ROOT, PASSWORD, Secured};
 
 pub(super) const COMMAND_LINE: &str = "LOGDRIVE_TEST_SERVER";
 
+/// In a child process, it runs the server instead of returning.
+pub(super) fn serve_if_child(server: fn() -> Server) {
+    if let Ok(line) = std::env::var(COMMAND_LINE) {
+        let exit = server().run_from(line.split(' ').map(Into::into).collect());
+        std::process::exit((0..8).find(|code| ExitCode::from(*code) == exit).unwrap().into());
+    }
+}
+
 /// Four nodes with TLS and accounts. The first three found the cluster, and node 1 has a metrics port.
 pub(super) struct Program {
     test: &'static str,
@@ -32,10 +40,7 @@ pub(super) struct Program {
 impl Program {
     /// In a child process, it runs the server instead of returning.
     pub(super) fn start(test: &'static str, server: fn() -> Server) -> Program {
-        if let Ok(line) = std::env::var(COMMAND_LINE) {
-            let exit = server().run_from(line.split(' ').map(Into::into).collect());
-            std::process::exit((0..8).find(|code| ExitCode::from(*code) == exit).unwrap().into());
-        }
+        serve_if_child(server);
         let (secured, metrics_port) = (Secured::prepare(4, 1, "require"), free_port());
         write_accounts(&secured, &[("root", &[Right::Admin]), ("reader", &[Right::Read]), ("watcher", &[])]);
         let nodes = &secured.cluster.nodes;

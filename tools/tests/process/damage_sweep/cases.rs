@@ -91,7 +91,11 @@ impl Case {
     fn new(store: Store, is_running: bool, kinds: Vec<&'static Kind>, damage: Damage) -> Case {
         let names: Vec<_> = kinds.iter().map(|kind| kind.name).collect();
         let parts = [
-            if store == Store::Memory { "memory" } else { "disk" },
+            match store {
+                Store::Memory => "memory",
+                Store::Disk => "disk",
+                Store::Ordered => "ordered",
+            },
             if is_running { "running" } else { "stopped" },
             &if names.is_empty() { "nothing".to_owned() } else { names.join("+") },
             &match &damage {

@@ -7,6 +7,7 @@ use super::fields::{BUNDLED_GROUP, bundled_snapshot};
 use super::image::Image;
 use super::kinds::Store;
 use super::model::{Client, Model};
+use super::rows;
 use crate::process::on_disk::start;
 use crate::process::placement::wait_until_whole;
 use crate::process::restore::{back_up, prepare_new};
@@ -14,6 +15,7 @@ use crate::process::restore::{back_up, prepare_new};
 pub(super) const VICTIM: usize = 0;
 pub(super) const INTACT: usize = 1;
 pub(super) const LAGGING: usize = 2;
+const RANGES: u64 = 3;
 
 macro_rules! settings {
     ($more:literal) => {
@@ -22,7 +24,7 @@ macro_rules! settings {
             "election_base_ms = 400\nelection_spread_ms = 100\nheartbeat_ms = 80\nbalance_leaders = false\n",
             "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"32 MiB\"\n",
             "durable_writes = \"dsync\"\nscrub_interval_s = 3\n",
-            "[limits]\npayload_bytes = \"64 KiB\"\ncache_bytes = \"1 MiB\"\n[clients]\npark_ms = 1\n",
+            "[limits]\npayload_bytes = \"64 KiB\"\ncache_bytes = \"1 MiB\"\n",
             $more
         )
     };
@@ -32,6 +34,14 @@ macro_rules! settings {
 pub(super) fn start_cluster(store: Store) -> Cluster {
     if store == Store::Memory {
         return Cluster::start(shape(store));
+    }
+    if store == Store::Ordered {
+        let mut cluster = Cluster::prepare(shape(store));
+        cluster.nodes.iter_mut().for_each(|node| rows::spawn(node, true));
+        cluster.nodes.iter_mut().for_each(Node::wait_ready);
+        wait_until_whole(&cluster, 3);
+        rows::Client::of_leaders(&cluster.nodes).split_into(RANGES);
+        return cluster;
     }
     let (backups, mut source) =
         (logdrive_testkit::temp_dir(), prepare_new(Shape { nodes: 1, ..shape(store) }));
@@ -54,16 +64,31 @@ pub(super) fn start_cluster(store: Store) -> Cluster {
     cluster
 }
 
+/// Starts a node that has its directory.
+pub(super) fn spawn(store: Store, node: &mut Node) {
+    if store == Store::Ordered { rows::spawn(node, false) } else { node.spawn(false) }
+}
+
 fn shape(store: Store) -> Shape {
     let (groups, more) = match store {
         // Enough groups for a bundle. The log keeps nothing that a snapshot has.
-        Store::Memory => (BUNDLED_GROUP as u64, settings!("[snapshots]\nkeep_trailing_entries = 0\n")),
+        Store::Memory => (
+            BUNDLED_GROUP as u64,
+            settings!("[snapshots]\nkeep_trailing_entries = 0\n[clients]\npark_ms = 1\n"),
+        ),
         // The first group's log reaches back into the newest table, but not into the oldest.
         Store::Disk => (
             3,
             settings!(
-                "[snapshots]\nkeep_trailing_entries = 280\n\
+                "[snapshots]\nkeep_trailing_entries = 280\n[clients]\npark_ms = 1\n\
                  [store]\nengine = \"disk\"\nmemory_bytes = \"4 MiB\"\nreserve_bytes = 0\n"
+            ),
+        ),
+        Store::Ordered => (
+            1,
+            settings!(
+                "[snapshots]\nkeep_trailing_entries = 280\n[ranges]\nautomatic = false\n\
+                 [store]\nmemory_bytes = \"4 MiB\"\nreserve_bytes = 0\n"
             ),
         ),
     };
@@ -81,8 +106,13 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) fn build(store: Store, cluster: &mut Cluster) -> Fixture {
-        let (mut model, nodes) = (Model::new(cluster.shape.groups), &mut cluster.nodes);
-        model.write_round(&mut Client::of_leaders(nodes));
+        let groups = if store == Store::Ordered { RANGES } else { cluster.shape.groups };
+        let (mut model, nodes) = (Model::new(store, groups), &mut cluster.nodes);
+        if store == Store::Ordered {
+            model.load(&rows::Client::of_leaders(nodes));
+            snapshot_each(&nodes[VICTIM], &model, [1]);
+        }
+        model.write_round(&mut Client::of_leaders(store, nodes));
         if store == Store::Memory {
             write_snapshots(nodes, &mut model);
         }
@@ -92,7 +122,7 @@ impl Fixture {
         write_stage(nodes, &mut model, 0..100);
         nodes[VICTIM].stop();
         let earlier_boot = Image::read(&nodes[VICTIM].dir);
-        nodes[VICTIM].spawn(false);
+        spawn(store, &mut nodes[VICTIM]);
         nodes[VICTIM].wait_ready();
         write_stage(nodes, &mut model, 100..180);
         let earlier_writes = copy_and_go_on(store, nodes, &mut model);
@@ -115,7 +145,7 @@ impl Fixture {
 
 /// Gives the second group a snapshot file, and the later ones a bundle. A start could do without them while the first segment exists.
 fn write_snapshots(nodes: &[Node], model: &mut Model) {
-    let (victim, mut client) = (&nodes[VICTIM], Client::of_leaders(nodes));
+    let (victim, mut client) = (&nodes[VICTIM], Client::of_leaders(model.store, nodes));
     for _ in 0..2 {
         model.groups[1].count(&mut client, "counter");
         snapshot_each(victim, model, [2]);
@@ -147,8 +177,11 @@ fn write_snapshots(nodes: &[Node], model: &mut Model) {
 }
 
 fn write_stage(nodes: &[Node], model: &mut Model, steps: std::ops::Range<u64>) {
-    let mut client = Client::of_leaders(nodes);
+    let mut client = Client::of_leaders(model.store, nodes);
     model.write_round(&mut client);
+    if model.store == Store::Ordered {
+        model.change_loaded(&mut client);
+    }
     model.write_bulk(&mut client, steps);
     model.write_round(&mut client);
     snapshot_each(&nodes[VICTIM], model, [1]);
@@ -157,7 +190,7 @@ fn write_stage(nodes: &[Node], model: &mut Model, steps: std::ops::Range<u64>) {
 /// Copies the running victim's directory. Then writes until the copy is outdated, and its manifest and its peer have recorded that.
 pub(super) fn copy_and_go_on(store: Store, nodes: &[Node], model: &mut Model) -> Image {
     let copy = nodes[VICTIM].while_frozen(|| Image::read(&nodes[VICTIM].dir));
-    let mut client = Client::of_leaders(nodes);
+    let mut client = Client::of_leaders(model.store, nodes);
     let files = [(VICTIM, "manifest-a"), (VICTIM, "manifest-b"), (VICTIM, "peers"), (INTACT, "peers")];
     let records = || files.map(|(node, name)| std::fs::read(nodes[node].dir.join(name)).unwrap());
     // The first change may be from before the copy.
@@ -168,7 +201,7 @@ pub(super) fn copy_and_go_on(store: Store, nodes: &[Node], model: &mut Model) ->
             records().iter().zip(&before).all(|(now, before)| now != before).then_some(())
         });
     }
-    if store == Store::Disk {
+    if store != Store::Memory {
         snapshot_each(&nodes[VICTIM], model, [1]);
     }
     copy
@@ -176,7 +209,7 @@ pub(super) fn copy_and_go_on(store: Store, nodes: &[Node], model: &mut Model) ->
 
 /// Waits until the node's own replicas have exactly the acknowledged writes.
 pub(super) fn wait_until_applied(node: &Node, model: &Model) {
-    let mut client = Client::of_replicas(node);
+    let mut client = Client::of_replicas(model.store, node);
     for group in &model.groups {
         retry(&format!("the right data on node {}", node.id), || {
             group.compare(&mut client)?.map_or(Ok(()), Err)

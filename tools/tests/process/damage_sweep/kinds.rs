@@ -2,11 +2,14 @@
 
 use super::fields::{Layout, bundled_snapshot, number};
 use super::image::Image;
+use super::rows::LOADED;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Store {
     Memory,
     Disk,
+    /// The rows of a `logdrive-db` program. The other two are the Redis server's.
+    Ordered,
 }
 
 #[derive(Clone, Copy)]
@@ -30,13 +33,14 @@ enum Pick {
     SecondNewest,
     Newest,
     UnusedSegment,
+    OldestWithLoadedRows,
 }
 
 const SEGMENT: &str = "core-0/wal-#.seg";
 const SNAPSHOT: &str = "snapshots-0/0000000000000001-#-#-#.snapshot";
 const TABLE: &str = "store/tree/keyspaces/1/tables/#";
 
-const IN_BOTH: &[Kind] = &[
+const IN_ALL: &[Kind] = &[
     kind("data-dir", "", Layout::Directory).busy(),
     kind("data-lock", "LOCK", Layout::Opaque).expendable(),
     kind("applying", "applying", Layout::CrashMarker).expendable(),
@@ -96,6 +100,9 @@ const ON_DISK: &[Kind] = &[
     kind("newest-table", TABLE, Layout::Table),
 ];
 
+/// Ordered rows have tables apart from the records, which the oldest table holds.
+const OF_ROWS: &[Kind] = &[kind("loaded-table", TABLE, Layout::Table).pick(Pick::OldestWithLoadedRows)];
+
 /// Known, but not damaged: other groups' snapshots, unfinished files, and the evidence that a repair keeps.
 const NOT_SWEPT: &[&str] = &[
     "snapshots-0/#-#-#-#.snapshot",
@@ -114,13 +121,22 @@ const NOT_SWEPT: &[&str] = &[
 ];
 
 impl Store {
+    /// The kinds that are damaged. Outside its store, a node with rows has the same files as the others.
     pub(super) fn kinds(self) -> impl Iterator<Item = &'static Kind> + Clone {
-        IN_BOTH.iter().chain(if self == Store::Memory { IN_MEMORY } else { ON_DISK })
+        let (common, own) = match self {
+            Store::Memory => (IN_ALL, IN_MEMORY),
+            Store::Disk => (IN_ALL, ON_DISK),
+            Store::Ordered => (ON_DISK, OF_ROWS),
+        };
+        common
+            .iter()
+            .chain(own)
+            .filter(move |kind| self != Store::Ordered || kind.pattern.starts_with("store"))
     }
 
     /// Fails if the directory has a file of an unknown kind.
     pub(super) fn check_all_known(self, image: &Image) -> Result<(), String> {
-        let patterns = self.kinds().map(|kind| kind.pattern).chain(NOT_SWEPT.iter().copied());
+        let patterns = self.kinds().chain(IN_ALL).map(|kind| kind.pattern).chain(NOT_SWEPT.iter().copied());
         let is_unknown = |path: &&String| !patterns.clone().any(|pattern| matches(pattern, path));
         let unknown: Vec<_> = image.0.keys().filter(is_unknown).collect();
         if unknown.is_empty() { Ok(()) } else { Err(format!("add these to {}: {unknown:?}", file!())) }
@@ -162,6 +178,9 @@ impl Kind {
         let mut paths = self.family(image).into_iter().filter(is_wanted);
         match self.pick {
             Pick::Oldest | Pick::UnusedSegment => paths.next(),
+            Pick::OldestWithLoadedRows => {
+                paths.find(|path| image.bytes(path).windows(LOADED.len()).any(|bytes| bytes == LOADED))
+            }
             Pick::SecondOldest => paths.nth(1),
             Pick::SecondNewest => paths.nth_back(1),
             Pick::Newest => paths.next_back(),

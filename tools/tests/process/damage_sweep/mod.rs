@@ -8,6 +8,7 @@
 //! | `kinds`, `fields` | the files of a data directory, and their metadata; a new kind of file is added there |
 //! | `cases` | the damages, and the losses that no node can detect by itself |
 //! | `fixture`, `image`, `model` | the three directories that each case starts from, and what was written to them |
+//! | `rows` | the nodes and the client of a `logdrive-db` program |
 //! | `trial` | one case, and the outcomes that are allowed |
 
 mod cases;
@@ -16,6 +17,7 @@ mod fixture;
 mod image;
 mod kinds;
 mod model;
+mod rows;
 mod trial;
 
 use std::collections::BTreeMap;
@@ -29,19 +31,31 @@ use cases::Case;
 use fixture::Fixture;
 use kinds::Store;
 
-/// The cases per store in an ordinary test run, whatever `LOGDRIVE_SWEEPS` says.
+/// The cases per store of the Redis server in an ordinary test run, whatever `LOGDRIVE_SWEEPS` says.
 const SAMPLE: u64 = 12;
+/// The same for ordered rows.
+const SAMPLE_OF_ROWS: [&str; 3] = [
+    "ordered/stopped/nothing/deleted",
+    "ordered/stopped/loaded-table/flipped-data.payload",
+    "ordered/running/journal/deleted",
+];
 
 #[test]
 #[ignore = "long"]
 fn damaged_node_serves_right_data_or_refuses_to_start() {
+    super::library::serve_if_child(rows::server);
     let selection = Selection::from_environment();
     let mut results = Vec::new();
-    for store in [Store::Memory, Store::Disk] {
+    for store in [Store::Memory, Store::Disk, Store::Ordered] {
         let mut cluster = fixture::start_cluster(store);
         let fixture = Fixture::build(store, &mut cluster);
-        let all = cases::all(&fixture);
-        let (count, cases) = (all.len(), selection.choose(all));
+        let mut cases = cases::all(&fixture);
+        let count = cases.len();
+        if store == Store::Ordered && selection.is_ordinary {
+            cases.retain(|case| SAMPLE_OF_ROWS.contains(&case.name.as_str()));
+            assert_eq!(cases.len(), SAMPLE_OF_ROWS.len(), "a case of the sample does not exist");
+        }
+        let cases = selection.choose(cases);
         println!("running {} of the {count} cases of this store", cases.len());
         results.extend(run(&fixture, &cluster, &cases, selection.jobs));
     }
@@ -85,6 +99,8 @@ fn run(
 }
 
 struct Selection {
+    /// `LOGDRIVE_DAMAGE` is not set.
+    is_ordinary: bool,
     /// Alternatives, separated by commas. A name matches one if it contains each of its words.
     filter: String,
     sample: u64,
@@ -106,6 +122,7 @@ impl Selection {
         let cpus = std::thread::available_parallelism().unwrap().get() as u64;
         let (sample, jobs) = if filter.is_some() { (u64::MAX, (6 * cpus).min(32)) } else { (SAMPLE, 3) };
         Selection {
+            is_ordinary: filter.is_none(),
             filter: filter.filter(|filter| filter != "all").unwrap_or_default(),
             sample: number("LOGDRIVE_DAMAGE_SAMPLE", sample),
             seed: number("LOGDRIVE_DAMAGE_SEED", 1),

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::cases::{Case, Damage};
 use super::fields::Layout;
-use super::fixture::{Fixture, INTACT, LAGGING, VICTIM, copy_and_go_on, wait_until_applied};
+use super::fixture::{Fixture, INTACT, LAGGING, VICTIM, copy_and_go_on, spawn, wait_until_applied};
 use super::image::{Image, is_within, join, remove};
 use super::kinds::Kind;
 use super::model::{Client, Model};
@@ -97,7 +97,7 @@ impl Trial<'_> {
                 return self.expect_all_writes(&[INTACT, LAGGING]);
             }
             let is_like_control = self.image() == *self.fixture.victim();
-            self.nodes[VICTIM].spawn(false);
+            spawn(self.fixture.store, &mut self.nodes[VICTIM]);
             assert!(self.nodes[VICTIM].wait_ready_or_end().is_ok(), "still refused with the file put back");
             // No peer has run, so from here on this is the control case, byte for byte.
             if is_like_control {
@@ -124,7 +124,7 @@ impl Trial<'_> {
 
     fn damage_running(&mut self) {
         self.start(&[VICTIM, INTACT]);
-        let mut client = Client::of_leaders(self.nodes);
+        let mut client = Client::of_leaders(self.fixture.store, self.nodes);
         let earlier_writes = match self.case.damage {
             Damage::OlderWrites => copy_and_go_on(self.fixture.store, self.nodes, &mut self.model),
             _ => Image::default(),
@@ -133,7 +133,7 @@ impl Trial<'_> {
             self.model.write_round(&mut client);
             self.nodes[VICTIM].while_frozen(|| self.damage(&earlier_writes))
         });
-        self.model.write_while_possible(&mut client);
+        self.model.write_while_possible(client);
     }
 
     fn expect_reaction(&mut self) {
@@ -191,7 +191,7 @@ impl Trial<'_> {
     /// Returns whether the victim runs.
     fn start_or_refuse(&mut self) -> bool {
         let (before, said) = (self.image(), self.nodes[VICTIM].stderr().len());
-        self.nodes[VICTIM].spawn(false);
+        spawn(self.fixture.store, &mut self.nodes[VICTIM]);
         let Err(status) = self.nodes[VICTIM].wait_ready_or_end() else { return true };
         self.outcome.push("refused");
         if status.code() != Some(BAD_DIRECTORY) {
@@ -245,9 +245,11 @@ impl Trial<'_> {
         wait_for("a quorum with the lagging node", || {
             std::thread::sleep(PAUSE);
             // On a shared connection, a read that waits would hold up the others.
-            silent.retain(|group| match group.compare(&mut Client::impatient(self.nodes)) {
-                Ok(Some(wrong)) => panic!("WRONG ANSWER while the intact node is down: {wrong}"),
-                answer => answer.is_err(),
+            silent.retain(|group| {
+                match group.compare(&mut Client::impatient(self.fixture.store, self.nodes)) {
+                    Ok(Some(wrong)) => panic!("WRONG ANSWER while the intact node is down: {wrong}"),
+                    answer => answer.is_err(),
+                }
             });
             // Without damage, the two must form a quorum. Otherwise the other cases would prove nothing.
             let is_over = !self.case.kinds.is_empty() && (polls.next().is_none() || now() > deadline);
@@ -258,7 +260,7 @@ impl Trial<'_> {
 
     fn expect_all_writes(&mut self, returning: &[usize]) {
         self.start(returning);
-        let mut client = Client::of_leaders(self.nodes);
+        let mut client = Client::of_leaders(self.fixture.store, self.nodes);
         for group in &mut self.model.groups {
             if let Some(wrong) = retry("an answer with the intact node back", || group.compare(&mut client)) {
                 panic!("WRONG ANSWER with the intact node back: {wrong}");
@@ -295,7 +297,7 @@ impl Trial<'_> {
             if !self.nodes[node].dir.exists() {
                 self.fixture.nodes[node].write("", &self.nodes[node].dir);
             }
-            self.nodes[node].spawn(false);
+            spawn(self.fixture.store, &mut self.nodes[node]);
         }
         nodes.iter().for_each(|node| self.nodes[*node].wait_ready());
     }

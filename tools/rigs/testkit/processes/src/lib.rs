@@ -149,7 +149,13 @@ impl Node {
         let stdout = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = channel();
         std::thread::spawn(move || {
-            stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+            // A test program that becomes a node prints these first.
+            let is_preamble = |line: &String| line.is_empty() || line == "running 1 test";
+            stdout
+                .lines()
+                .map_while(Result::ok)
+                .skip_while(is_preamble)
+                .try_for_each(|line| sender.send(line))
         });
         self.process = Some(Process { child: Running(child), lines });
     }
