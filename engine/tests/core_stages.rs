@@ -72,7 +72,10 @@ fn overload_shows_as_admission() {
 fn few_requests_are_traced_but_a_rare_slow_one_is_kept_for_minutes() {
     let (mut cluster, mut kept, mut count) = (traced(64, Setup::unbalanced(1)), StageReading::default(), 0);
     let mut record = |cluster: &mut Cluster| {
-        traces(cluster).into_iter().inspect(|_| count += 1).for_each(|it| kept.record(it, it.ended))
+        for trace in traces(cluster) {
+            count += 1;
+            kept.record(trace, trace.ended);
+        }
     };
     for _ in 0..640 {
         cluster.must_write(1, b"x");
