@@ -49,7 +49,7 @@ pub(crate) fn member(
          --listen-peer-urls http://{peer} --initial-advertise-peer-urls http://{peer} {settings}",
         members.join(","),
     );
-    // Collects garbage less often, for more memory.
-    command.args(options.split_whitespace()).env("GOGC", "400");
+    // Collects garbage less often, for five times the memory.
+    command.args(options.split_whitespace()).env("GOGC", std::env::var_os("GOGC").unwrap_or("400".into()));
     command
 }

@@ -221,7 +221,11 @@ impl<'a> Database<'a> {
                 self.processes().and(if arguments.is_remote() { Ok(()) } else { signals::check() })?;
             }
         };
-        runtime()?.block_on(futures_lite::future::or(loading, watching)).context("cannot load the keys")?;
+        let failure = match job.is_etcd {
+            true => "cannot load the keys (if etcd has run out of memory, set GOGC=100)",
+            false => "cannot load the keys",
+        };
+        runtime()?.block_on(futures_lite::future::or(loading, watching)).context(failure)?;
         self.load_seconds = Some(clock::since(start).as_secs_f64());
         self.nodes.tell(&Order::Loaded(0))
     }
