@@ -193,17 +193,19 @@ impl Workload {
         }
     }
 
-    pub(crate) fn describe(&self) -> String {
+    pub(crate) fn describe(&self, script: Option<&script::Script>) -> String {
         let pace = match self.rate {
             Some(rate) => format!("open loop at {}/s ({} arrivals)", count(rate), value_name(&self.arrivals)),
             None => format!("closed loop of {}", plural(self.clients.into(), "client")),
         };
-        format!("{pace}, {}", self.describe_requests())
+        format!("{pace}, {}", self.describe_requests(script))
     }
 
-    pub(crate) fn describe_requests(&self) -> String {
+    pub(crate) fn describe_requests(&self, script: Option<&script::Script>) -> String {
         let mut text = format!("values of {}", bytes(self.value.min.into()));
-        if self.value.max > self.value.min {
+        if script.is_some_and(|it| !it.has_value()) {
+            "the workload's own values".clone_into(&mut text);
+        } else if self.value.max > self.value.min {
             text += &format!(" to {}", bytes(self.value.max.into()));
         }
         if self.reads > 0.0 {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::figure::Figure;
-use super::nodes::NodeFigures;
+use super::nodes::{self, NodeFigures};
 use super::written::Written;
 use crate::format::{count, micros};
 use crate::latency::Distribution;
@@ -114,6 +114,14 @@ impl Run {
     pub(crate) fn per_request(&self, rate: fn(&NodeFigures) -> Option<f64>) -> Option<f64> {
         let sum: f64 = self.nodes.iter().map(rate).sum::<Option<_>>()?;
         (self.per_s > 0.0 && !self.nodes.is_empty()).then(|| sum / self.per_s)
+    }
+
+    /// Requests may fail for lack of something that the nodes' figures do not show.
+    pub(super) fn bottleneck(&self) -> Option<String> {
+        match self.totals.failed {
+            0 => nodes::bottleneck(&self.nodes, self.totals.generator_busy),
+            _ => Some("unknown, since requests failed".to_owned()),
+        }
     }
 
     pub(crate) fn elections(&self) -> u64 {

@@ -1,6 +1,6 @@
 //! Throughput against cores or nodes, for a sweep that varies those.
 
-use super::{Figure, Point, nodes};
+use super::{Figure, Point};
 use crate::format::count;
 
 /// The sizes that a sweep can vary, as its labels name them.
@@ -51,7 +51,7 @@ impl Scaling<'_> {
             vec![[&title, "requests/s", "efficiency", "ran out first"].map(str::to_owned).to_vec()];
         for &(size, point) in &self.points {
             let (rate, run) = (point.median(Figure::Throughput), point.runs.get(point.typical()));
-            let limit = run.and_then(|run| nodes::bottleneck(&run.nodes, run.totals.generator_busy));
+            let limit = run.and_then(super::Run::bottleneck);
             let efficiency = format!("{:.0} %", 100.0 * rate / self.ideal(size).max(1.0));
             rows.push(vec![count(size), count(rate), efficiency, limit.unwrap_or_default()]);
         }

@@ -18,11 +18,12 @@ impl Results {
     pub(crate) fn conclude(&mut self) {
         self.verdict = match &self.main_points()[..] {
             _ if !self.searches.is_empty() => {
-                self.searches.iter().map(search_verdict).collect::<Vec<_>>().join(" ")
+                self.searches.iter().map(|it| search_verdict(it, &self.points)).collect::<Vec<_>>().join(" ")
             }
             [point] => point_verdict(point),
             points => sweep_verdict(points),
         };
+        self.show_failures();
         self.verdict += &stage_verdict(&self.main_points()).unwrap_or_default();
         let repeated = self.points.iter().map(|point| point.runs.len());
         if repeated.chain(self.searches.iter().map(|search| search.rates.len())).all(|runs| runs < 2) {
@@ -125,7 +126,7 @@ impl Results {
 /// Of several points, the one with the highest throughput shows what limits it.
 fn stage_verdict(points: &[&Point]) -> Option<String> {
     let point = points.iter().max_by_key(|point| point.median(Figure::Throughput) as u64)?;
-    let run = point.runs.get(point.typical())?;
+    let run = point.runs.get(point.typical()).filter(|_| !point.has_failures())?;
     // An operation may make several requests.
     let requests = run.nodes.iter().filter_map(|node| node.requests_per_s).sum::<f64>().max(run.per_s);
     let mean_us = run.service.as_ref().unwrap_or(&run.latency).us.mean * run.per_s / requests.max(1e-9);
@@ -137,7 +138,7 @@ fn stages_of(run: &Run) -> Stages {
     Stages::sum(run.nodes.iter().filter_map(|node| node.stages.as_ref()))
 }
 
-fn search_verdict(search: &SearchSummary) -> String {
+fn search_verdict(search: &SearchSummary, points: &[Point]) -> String {
     let prefix = if search.label.is_empty() { String::new() } else { format!("{}: ", search.label) };
     let (rate, (low, high)) = (search.rate, stats::range(&search.rates));
     let range = match search.rates.len() {
@@ -146,7 +147,14 @@ fn search_verdict(search: &SearchSummary) -> String {
     };
     if rate > 0.0 {
         let bound = if search.is_lower_bound { "at least " } else { "" };
-        format!("{prefix}The highest rate that meets {} is {bound}{}/s{range}.", search.limit, count(rate))
+        let label = format!("{} rate={rate}", search.label);
+        let is_void = points.iter().any(|point| point.label == label.trim_start() && point.is_void());
+        let doubt = if is_void { ", but that measurement is void: the generator sent too late" } else { "" };
+        format!(
+            "{prefix}The highest rate that meets {} is {bound}{}/s{range}{doubt}.",
+            search.limit,
+            count(rate)
+        )
     } else {
         let doubt = if search.is_lower_bound { ", but the generator was too late to be sure" } else { "" };
         format!("{prefix}No rate met {}{range}{doubt}.", search.limit)
@@ -357,7 +365,7 @@ pub(super) fn facts(results: &Results) -> Vec<(&str, String)> {
         rows.push(("elections", count(run.elections() as f64)));
         let refused = run.totals.refused;
         let space = nodes::held_back(&run.nodes, refused.out_of_space).map(|cause| format!("space; {cause}"));
-        let limit = space.or_else(|| nodes::bottleneck(&run.nodes, run.totals.generator_busy));
+        let limit = space.or_else(|| run.bottleneck());
         rows.extend(limit.map(|text| ("ran out first", text)));
         let [busy, moved, unknown, full] =
             [refused.busy, refused.not_leader, refused.unknown, refused.out_of_space]

@@ -153,8 +153,14 @@ impl<'a> Database<'a> {
         self.with_connection(async |_| Ok(()))?;
         let known =
             self.job.addresses.iter().find_map(|address| watch::discover(&self.endpoint.at(address)).ok());
-        self.watches =
-            known.iter().flatten().filter_map(|it| NodeWatch::start(self.endpoint.at(it), None)).collect();
+        for (node, address) in known.iter().flatten() {
+            match NodeWatch::start(self.endpoint.at(address), None) {
+                Some(watch) => self.watches.push(watch),
+                None => self.nodes.warnings.push(logdrive_config::printable(&format!(
+                    "node {node} at {address} gave no status, so the report leaves it out: is it down?"
+                ))),
+            }
+        }
         Ok(())
     }
 

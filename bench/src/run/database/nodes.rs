@@ -104,7 +104,15 @@ impl OwnNodes {
                 .chunks(PIECE_BYTES)
                 .try_for_each(|piece| nodes.tell(&Order::Copy(BASE64_STANDARD.encode(piece))))?;
         }
-        let uncapped: Vec<Option<String>> = nodes.ask(nodes.all(), &Order::Start(nodes.addresses.clone()))?;
+        let name_source = |error: anyhow::Error| match &db.config {
+            Some(path) if error.to_string().contains("node.toml") => error.context(format!(
+                "the nodes' node.toml is derived from --config {}, whose line numbers differ",
+                path.display()
+            )),
+            _ => error,
+        };
+        let uncapped: Vec<Option<String>> =
+            nodes.ask(nodes.all(), &Order::Start(nodes.addresses.clone())).map_err(name_source)?;
         if let Some(warning) = uncapped.into_iter().flatten().next() {
             nodes.memory_bytes = None;
             nodes.warnings.push(warning);

@@ -64,10 +64,12 @@ pub(super) fn samples(nodes: &mut [NodeWatch], is_last: bool) -> Vec<NodeSample>
     nodes.iter_mut().map(latest).collect()
 }
 
-/// The client addresses of all nodes that this one knows.
-pub(super) fn discover(endpoint: &Endpoint) -> Result<Vec<String>> {
+/// The numbers and client addresses of all nodes that this one knows.
+pub(super) fn discover(endpoint: &Endpoint) -> Result<Vec<(String, String)>> {
     let nodes = endpoint.connect()?.text(&["CLUSTER", "NODES"])?;
-    Ok(nodes.lines().filter_map(|line| Some(line.split([' ', '@']).nth(1)?.to_owned())).collect())
+    let node =
+        |line: &str| Some((line.split(' ').nth(6)?.to_owned(), line.split([' ', '@']).nth(1)?.to_owned()));
+    Ok(nodes.lines().filter_map(node).collect())
 }
 
 /// Whether the node knows a leader of each of its groups.
