@@ -100,7 +100,7 @@ fn caveats(old: &Results, new: &Results) -> Vec<&'static str> {
     let loads = old.points[0].workload.zip(new.points[0].workload).filter(|_| old.searches.is_empty());
     let caveats = [
         (is_elsewhere, " The machines, disks or build profiles differ."),
-        (loads.is_some_and(|(a, b)| a.describe(None) != b.describe(None)), " The loads differ."),
+        (loads.is_some_and(|(a, b)| a.describe() != b.describe()), " The loads differ."),
         (old.interrupted || new.interrupted, " A result was interrupted."),
     ];
     caveats.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect()

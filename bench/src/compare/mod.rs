@@ -57,8 +57,7 @@ fn compare_binaries(arguments: &CompareArgs, mode: LaunchMode) -> Result<Verdict
     let local = parsed.iter().any(|side| !side.is_remote()).then_some(&directory);
     let mut results = crate::run::describe_machines("compare", &parsed[0], local)?;
     warnings.into_iter().for_each(|warning| results.warn(warning));
-    results.title =
-        format!("{}; rounds of {} s", workload.describe(parsed[0].db.script.as_ref()), arguments.round);
+    results.title = format!("{}; rounds of {} s", workload.describe(), arguments.round);
     let mut progress = ProgressDisplay::new(2 * arguments.pairs);
     progress.say(&format!("comparing {figure} in at most {} pairs of rounds", arguments.pairs));
     signals::keep_results();

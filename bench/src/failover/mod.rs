@@ -87,7 +87,7 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
             };
             let preset =
                 if parsed.is_database() { String::new() } else { format!(", {} timing", cluster.timing) };
-            results.title = format!("{target}{preset}; {}", workload.describe(parsed.db.script.as_ref()));
+            results.title = format!("{target}{preset}; {}", workload.describe());
             signals::check()?;
             progress.finish_step();
             progress.say(&format!(

@@ -193,19 +193,17 @@ impl Workload {
         }
     }
 
-    pub(crate) fn describe(&self, script: Option<&script::Script>) -> String {
+    pub(crate) fn describe(&self) -> String {
         let pace = match self.rate {
             Some(rate) => format!("open loop at {}/s ({} arrivals)", count(rate), value_name(&self.arrivals)),
             None => format!("closed loop of {}", plural(self.clients.into(), "client")),
         };
-        format!("{pace}, {}", self.describe_requests(script))
+        format!("{pace}, {}", self.describe_requests())
     }
 
-    pub(crate) fn describe_requests(&self, script: Option<&script::Script>) -> String {
+    pub(crate) fn describe_requests(&self) -> String {
         let mut text = format!("values of {}", bytes(self.value.min.into()));
-        if script.is_some_and(|it| !it.has_value()) {
-            "the workload's own values".clone_into(&mut text);
-        } else if self.value.max > self.value.min {
+        if self.value.max > self.value.min {
             text += &format!(" to {}", bytes(self.value.max.into()));
         }
         if self.reads > 0.0 {

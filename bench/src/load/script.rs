@@ -92,12 +92,6 @@ impl Script {
         if self.prefix.is_empty() { key } else { [self.prefix.as_bytes(), &key].concat() }
     }
 
-    /// Whether `--value` has any effect.
-    pub(super) fn has_value(&self) -> bool {
-        let steps = self.steps.iter().flat_map(|it| [&it.key, &it.query, &it.end, &it.command, &it.expect]);
-        steps.flatten().chain(&self.load.row).chain(&self.load.commands).any(Template::has_value)
-    }
-
     fn weight(&self) -> u64 {
         self.steps.iter().map(|step| u64::from(step.weight)).sum()
     }

@@ -138,10 +138,6 @@ impl Template {
         self.parts == [Part::Value]
     }
 
-    pub(super) fn has_value(&self) -> bool {
-        self.parts.contains(&Part::Value)
-    }
-
     /// Whether the key's number decides all of its bytes.
     pub(super) fn is_fixed(&self) -> bool {
         self.parts

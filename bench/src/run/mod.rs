@@ -490,11 +490,10 @@ fn describe(results: &mut Results, plans: &[PointPlan]) {
     let targets: std::collections::BTreeSet<String> =
         points.iter().map(|point| point.target.clone()).collect();
     let swept: Vec<&str> = plans[0].choices.iter().filter_map(|choice| choice.split('=').next()).collect();
-    let script = plans[0].arguments.db.script.as_ref();
     let parts = [
         (!swept.is_empty()).then(|| format!("a sweep of --{}", swept.join(" and --"))),
         target,
-        shared(&|_, load| load.describe(script)).or(shared(&|_, load| load.describe_requests(script))),
+        shared(&|_, load| load.describe()).or(shared(&|_, load| load.describe_requests())),
         shared(&|point, load| {
             format!("{:.1} s after {:.1} s of warm-up", point.runs[0].totals.seconds, load.warmup)
         }),

@@ -71,11 +71,7 @@ fn search(arguments: &TuneArgs, options: &[String], subject: &Subject) -> Result
     let round_seconds = arguments.round.unwrap_or((arguments.budget / rounds).clamp(0.1, 3.0));
     let under = arguments.limit.map(|limit| format!(" under {limit}")).unwrap_or_default();
     let is_adaptive = arguments.limit.is_some() && figure == Figure::Throughput;
-    let load = if is_adaptive {
-        workload.describe_requests(baseline.db.script.as_ref())
-    } else {
-        workload.describe(baseline.db.script.as_ref())
-    };
+    let load = if is_adaptive { workload.describe_requests() } else { workload.describe() };
     let goal = value_name(&arguments.goal);
     let nodes = match &baseline.db.workload {
         Some(name) => format!("workload {name} on {}", plural(cluster.nodes.into(), "node")),

@@ -206,7 +206,7 @@ pub(super) fn run(arguments: &TuneArgs, mut options: Vec<String>, subject: &Subj
         "for snapshots of {}; {}; {}",
         bytes(state),
         describe_cluster(&baseline.cluster),
-        workload.describe(baseline.db.script.as_ref())
+        workload.describe()
     );
     let goal =
         Goal { arguments, figure: if workload.rate.is_some() { Figure::P99 } else { Figure::Throughput } };
