@@ -65,6 +65,8 @@ use logdrive_formats::{api, bounded, ids, mutant, panics, placement, snapshot, w
 pub use self::activities::install::load::Offered;
 #[doc(hidden)]
 pub use self::activities::leadership::pledges::PledgedLease;
+#[doc(hidden)]
+pub use self::base::context::{ClientState, Clients, RequestContext};
 pub use self::base::counters::Counters;
 pub use self::base::digest::{Comparison, GroupDigest};
 #[doc(hidden)]

@@ -11,6 +11,7 @@ use logdrive_wal::{Disk, ErasedDisk, Wal};
 
 use crate::activities::install::reset::store_mut;
 use crate::api::{Completions, StateMachine};
+use crate::base::context::RequestContext;
 use crate::base::erased_machine::ErasedMachine;
 use crate::consensus::prefetch::prefetch_leader;
 use crate::ids::{PortId, Slot};
@@ -45,6 +46,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Removes a consumer. Its answers are dropped from now on, and its id may be reused once none is outstanding.
     pub fn remove_port(&mut self, port: PortId) {
         self.inner.parts.requests.ports().remove(port);
+    }
+
+    /// Attaches a context to the request that is handled next with this port and token.
+    pub fn attach_context(&mut self, port: PortId, token: u64, context: RequestContext) {
+        self.inner.parts.requests.ports().attach(port, token, context);
+    }
+
+    /// Whether a new proposal may have to wait, and so needs its context.
+    pub fn delays_proposals(&self) -> bool {
+        let waiting = &self.inner.parts.requests.waiting;
+        !waiting.is_empty() || waiting.is_held()
     }
 
     /// Ports that have answers since the last call, added to `ports`.

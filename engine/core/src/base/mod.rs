@@ -3,6 +3,7 @@
 pub(crate) mod board;
 pub(crate) mod buggify;
 pub(crate) mod catch_up_memory;
+pub(crate) mod context;
 pub(crate) mod counters;
 pub(crate) mod digest;
 pub(crate) mod erased_machine;

@@ -2,6 +2,7 @@
 
 mod changes;
 mod completion;
+mod deadline;
 mod error;
 mod groups;
 mod pipeline;
@@ -13,6 +14,9 @@ mod time;
 
 pub use changes::{Change, ChangesError};
 pub use completion::{Answer, Completion, Completions};
+pub use deadline::Wait;
+#[doc(hidden)]
+pub use deadline::deadline_margin;
 pub use error::{ApplyFailure, Busy, Error, Retry};
 #[doc(hidden)]
 pub use error::{FROM_CRASHES, FROM_STORE};

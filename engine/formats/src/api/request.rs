@@ -1,16 +1,17 @@
 //! Requests that find their way to a group's leader, and what can be said when one fails.
 
+use std::fmt;
 use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId, ORDERED_FIRST, Term};
 
 use super::session::Special;
-use super::{Answer, Error, GroupOperation, ReadPolicy, SessionCall};
+use super::{Answer, Error, GroupOperation, ReadPolicy, SessionCall, Wait};
 
 /// Takes requests to one group. `GroupClient` does that in a real cluster, and the simulator's client in a
 /// simulated one, so code that is generic over this runs in both.
 pub trait Caller: Clone {
-    /// A call in progress. Dropping it withdraws the request, unless that is already on its way to the leader.
+    /// A call in progress. Dropping it withdraws the request, unless a node has already begun to execute it.
     type Call: Future<Output = Result<Answer, CallError>> + Unpin;
 
     /// Sends a request at once, and retries for at most `patience`.
@@ -230,11 +231,7 @@ impl Error {
 }
 
 /// Why a call failed, where, and whether it has had its effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("group {group}: {error}{}", match outcome {
-    CallOutcome::Unknown if error.outcome() != CallOutcome::Unknown => ". An earlier attempt may have run",
-    _ => "",
-})]
+#[derive(Clone, Copy, Debug, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub struct CallError {
     /// The group that was asked last. After a split, that may be a child of the caller's.
@@ -243,20 +240,49 @@ pub struct CallError {
     pub error: Error,
     /// What became of the request, in all attempts of this call.
     pub outcome: CallOutcome,
+    /// What the call was waiting for, if it has given up. Comparisons ignore this.
+    pub waited_for: Option<Wait>,
+}
+
+impl PartialEq for CallError {
+    fn eq(&self, other: &CallError) -> bool {
+        (self.group, self.error, self.outcome) == (other.group, other.error, other.outcome)
+    }
+}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let CallError { group, error, outcome, waited_for } = self;
+        match (waited_for, outcome) {
+            (Some(wait), CallOutcome::NeverRan) => {
+                write!(f, "group {group}: the request was not served, and nothing was appended. It {wait}")
+            }
+            (Some(wait), _) => write!(f, "group {group}: the request may or may not commit. It {wait}"),
+            (None, CallOutcome::Unknown) if error.outcome() != CallOutcome::Unknown => {
+                write!(f, "group {group}: {error}. An earlier attempt may have run")
+            }
+            (None, _) => write!(f, "group {group}: {error}"),
+        }
+    }
 }
 
 #[doc(hidden)]
 impl CallError {
     #[inline]
     pub fn with_outcome(group: GroupId, error: Error, outcome: CallOutcome) -> CallError {
-        CallError { group, error, outcome }
+        CallError { group, error, outcome, waited_for: None }
+    }
+
+    #[must_use]
+    pub fn after(self, wait: Wait) -> CallError {
+        CallError { waited_for: Some(wait), ..self }
     }
 }
 
 impl CallError {
     /// The failure of a single attempt.
     pub fn new(group: GroupId, error: Error) -> CallError {
-        CallError { group, error, outcome: error.outcome() }
+        CallError::with_outcome(group, error, error.outcome())
     }
 }
 

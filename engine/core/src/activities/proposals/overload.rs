@@ -2,10 +2,13 @@
 //!
 //! It is appended if this core's log and the links to a quorum of its group keep up. A slow minority does not count.
 
+use std::time::Duration;
+
 use logdrive_shard::{Group, Moment, SessionOp};
 
 use super::append::admit_entry;
 use super::handler::ProposalHandler;
+use crate::api::{Busy, Error};
 use crate::base::flow::{SMALL_BYTES, scale};
 use crate::base::stages::Stamps;
 use crate::consensus::refusals::refuse;
@@ -148,25 +151,45 @@ pub(super) fn expire_waiting(parts: &mut Parts) {
     }
     let mut position = 0;
     while let Some(found) = parts.requests.waiting.find_expired(parts.now, position)
-        && let Some(WaitingProposal { from, slot, payload, arrived, .. }) = parts.requests.take_waiting(found)
+        && let Some(proposal) = parts.requests.take_waiting(found)
     {
         let error = parts.requests.waiting.refusal(
             parts.now,
             parts.core_id.0,
-            cost(payload.len()),
+            cost(proposal.payload.len()),
             parts.log.is_throttled(),
         );
-        let stamps = Stamps { admitted: Moment::NEVER, ..Stamps::new(slot, arrived) };
-        parts.requests.tracer().on_write(from, &stamps, 0, Some(&error));
-        refuse(&mut parts.requests, &mut parts.counters, from.0, from.1, error);
-        parts.requests.end_waiting(from.0);
+        refuse_taken(parts, &proposal, error);
         position = found;
+    }
+}
+
+fn refuse_taken(
+    parts: &mut Parts,
+    &WaitingProposal { from, slot, arrived, .. }: &WaitingProposal,
+    error: Error,
+) {
+    let stamps = Stamps { admitted: Moment::NEVER, ..Stamps::new(slot, arrived) };
+    parts.requests.tracer().on_write(from, &stamps, 0, Some(&error));
+    refuse(&mut parts.requests, &mut parts.counters, from.0, from.1, error);
+    parts.requests.end_waiting(from.0);
+}
+
+/// Refuses the next proposals at `position` while they are cancelled or too late.
+fn refuse_unwanted(parts: &mut Parts, position: usize) {
+    while let Some(context) =
+        parts.requests.waiting.head(position).map(|next| parts.requests.context(next.from))
+        && let Err(error) = context.check_wanted(parts.now, Duration::ZERO, Busy::LogBacklog)
+        && let Some(proposal) = parts.requests.take_waiting(position)
+    {
+        refuse_taken(parts, &proposal, error);
     }
 }
 
 /// The next small write that can be appended now. `position` starts at 0 in each turn, and moves past the groups that have none.
 pub(super) fn next_small(parts: &mut Parts, rafts: &Rafts, position: &mut usize) -> Option<WaitingProposal> {
     while parts.log.takes(true) && *position < VISITED_MAX {
+        refuse_unwanted(parts, *position);
         let next = parts.requests.waiting.head(*position)?;
         let (group, bytes) = (&rafts[next.slot as usize], next.payload.len());
         if is_small(group, bytes as u64) && may_pass(parts, group, true, admitted(parts)) {
@@ -185,6 +208,7 @@ pub(super) fn next_in_turn(
     position: &mut usize,
 ) -> Option<WaitingProposal> {
     while *position < VISITED_MAX {
+        refuse_unwanted(parts, *position);
         let next = parts.requests.waiting.head(*position)?;
         let (group, cost) = (&rafts[next.slot as usize], cost(next.payload.len()));
         parts.requests.waiting.waits_for_log = !parts.log.takes(false);

@@ -1,5 +1,7 @@
 //! Answering reads from a state machine in memory.
 
+use std::time::Duration;
+
 use super::handler::ReadHandler;
 use crate::activities::proposals::time::{read_after_time, time_to_read};
 use crate::api::{Plan, ReadPolicy, StateMachine, clear_replies};
@@ -57,7 +59,9 @@ impl ReadHandler<'_> {
         let now = time_to_read(self.rafts, &self.parts.clocks, machine, self.parts.me, self.parts.now, slot);
         let applied = self.parts.groups[slot].applied;
         while *budget > 0 && !helpers.has_read(slot) {
-            let Some((at, read)) = self.parts.requests.pop_ready_read(slot, applied) else { break };
+            let Some((at, read)) = self.parts.requests.pop_wanted_read(slot, applied, self.parts.now) else {
+                break;
+            };
             let time = if read.time > 0 { read.time } else { now };
             let reply = &mut self.scratch.reply;
             let cost = machine.query_cost(&read.request);
@@ -85,6 +89,10 @@ impl ReadHandler<'_> {
         while *budget > 0 && !helpers.has_read(slot) {
             let Some(read) = self.parts.requests.pop_ready_local_read(slot, applied) else { break };
             let (from, request_bytes) = ((read.port, read.token), read.request.len());
+            if let Err(error) = self.parts.requests.context(from).check(self.parts.now, Duration::ZERO) {
+                self.parts.requests.finish(from, request_bytes, Err(error), &[]);
+                continue;
+            }
             let cost = machine.query_cost(&read.request);
             if let Plan::Aside(task) =
                 plan(machine, self.guard, (slot, now), (&read.request, cost), false, budget)

@@ -28,6 +28,7 @@ use self::read_queue::ReadQueues;
 use self::tracer::Tracer;
 use self::waiting::Waiting;
 use crate::api::{CoreSettings, Error};
+use crate::base::context::RequestContext;
 use crate::ids::PortId;
 
 /// The waiting requests of a core.
@@ -124,6 +125,12 @@ impl Requests {
     #[inline]
     pub(crate) fn is_open(&self, port: PortId) -> bool {
         self.admission.ports.is_open(port)
+    }
+
+    /// Who waits for an unanswered request, and until when.
+    #[inline]
+    pub(crate) fn context(&self, from: (PortId, u64)) -> RequestContext {
+        self.admission.ports.context(from).cloned().unwrap_or_else(|| RequestContext::of_port(from.0))
     }
 
     /// Checks that one more request of `bytes` is within the core's limits.

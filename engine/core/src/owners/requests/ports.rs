@@ -1,9 +1,18 @@
 //! Ports: the consumers of answers.
 
+use std::hash::{BuildHasherDefault, DefaultHasher};
+
 use logdrive_shard::LogIndex;
 
 use crate::api::{Completions, Error};
+use crate::base::context::RequestContext;
 use crate::ids::PortId;
+
+/// An idle port keeps room for at most this many contexts.
+const CONTEXTS_KEPT: usize = 1024;
+
+#[allow(clippy::disallowed_types, reason = "the seed is fixed, and the order is never read")]
+type Contexts = std::collections::HashMap<u64, RequestContext, BuildHasherDefault<DefaultHasher>>;
 
 #[derive(Debug, Default)]
 struct PortState {
@@ -13,6 +22,20 @@ struct PortState {
     /// Requests that wait for their answer.
     outstanding: u32,
     answers: Completions,
+    /// By token, for the unanswered requests that have one.
+    contexts: Contexts,
+}
+
+impl PortState {
+    #[inline(never)]
+    fn end_context(&mut self, token: u64, reply_bytes: usize) {
+        if let Some(context) = self.contexts.remove(&token) {
+            context.on_reply(reply_bytes);
+        }
+        if self.contexts.is_empty() {
+            self.contexts.shrink_to(if self.open { CONTEXTS_KEPT } else { 0 });
+        }
+    }
 }
 
 /// The consumers of answers.
@@ -48,6 +71,17 @@ impl Ports {
         self.ports.get(port.0 as usize).is_some_and(|port| port.open)
     }
 
+    pub(crate) fn attach(&mut self, port: PortId, token: u64, context: RequestContext) {
+        if let Some(port) = self.ports.get_mut(port.0 as usize).filter(|port| port.open) {
+            port.contexts.insert(token, context);
+        }
+    }
+
+    #[inline]
+    pub(super) fn context(&self, (port, token): (PortId, u64)) -> Option<&RequestContext> {
+        self.ports.get(port.0 as usize)?.contexts.get(&token)
+    }
+
     /// Expects an answer for `port`.
     pub(crate) fn expect(&mut self, port: PortId) {
         self.ports[port.0 as usize].outstanding += 1;
@@ -72,6 +106,9 @@ impl Ports {
     pub(super) fn answer(&mut self, port: PortId, token: u64, result: Result<LogIndex, Error>, reply: &[u8]) {
         let to = &mut self.ports[port.0 as usize];
         to.outstanding -= 1;
+        if !to.contexts.is_empty() {
+            to.end_context(token, reply.len());
+        }
         if !to.open {
             if to.outstanding == 0 {
                 self.free.push(port.0);

@@ -145,6 +145,23 @@ impl Requests {
         Some((handle, self.reads.confirmed_by(handle, self.admission.tracer.now)))
     }
 
+    /// [`Requests::pop_ready_read`] for a read that runs at once. It refuses those that their context stops.
+    #[inline]
+    pub(crate) fn pop_wanted_read(
+        &mut self,
+        slot: u32,
+        applied: LogIndex,
+        now: Moment,
+    ) -> Option<(u32, &PendingRead)> {
+        loop {
+            let (handle, &PendingRead { port, token, .. }) = self.pop_ready_read(slot, applied)?;
+            match self.admission.ports.context((port, token)).map(|it| it.check(now, Duration::ZERO)) {
+                Some(Err(error)) => self.finish_read(handle, Err(error), &[]),
+                _ => return Some((handle, self.reads.get(handle))),
+            }
+        }
+    }
+
     #[inline]
     pub(crate) fn finish_read(&mut self, handle: u32, result: Result<LogIndex, Error>, reply: &[u8]) {
         let read = self.reads.get(handle);

@@ -14,6 +14,13 @@
 //! A client that is no node speaks the same messages at a node's client address, from frame version 8. It begins with `6 Login`, and gets
 //! `7 Welcome` or `8 Refused`. It may not send `Service`.
 //!
+//! The welcome names the highest version that both speak. Version 9 (0.1.4, not released yet) adds two things:
+//!
+//! - The dialler cancels a request by sending a `Failure` with its id. The request is still answered.
+//! - A pulse is followed by the ids (8 bytes each) of queries that have been running for long. Earlier builds ignore them.
+//!
+//! An expiry is the last pulse plus the time that the call had left when that arrived, so the two clocks need not agree.
+//!
 //! `codec.rs` lists the codes and fields. The acceptor executes a request once or not at all, and never forwards it further.
 
 mod changes;
@@ -31,3 +38,5 @@ pub const VERSION_WITH_REQUESTS: u16 = 6;
 pub const VERSION_WITH_MESSAGES: u16 = 7;
 /// The first frame version whose builds take clients that are no nodes.
 pub const VERSION_WITH_CLIENTS: u16 = 8;
+/// The first frame version whose builds take cancellations.
+pub const VERSION_WITH_CANCELS: u16 = 9;
