@@ -34,6 +34,7 @@ use crate::outlines::Outlines;
 use crate::runs;
 use crate::shards::{self, Shards};
 use crate::stamps::Stamps;
+use crate::tree::FrozenTree;
 use crate::{Options, StoreError, Tree};
 
 /// Below the floor of free space, a commit with more bytes of values is refused. Deletes write only a few small rows.
@@ -292,13 +293,18 @@ impl BufferedTree {
         added
     }
 
-    /// The rows of a group are those of one moment, because none of its commits overlaps this call.
     pub(crate) fn frozen(&self, keys: &Range<Vec<u8>>) -> DiskResult<Frozen> {
+        let rows = self.frozen_tree(keys)?;
+        Ok(Box::new(move |keys| rows.range(keys)))
+    }
+
+    /// The rows of a group are those of one moment, because none of its commits overlaps this call.
+    pub(crate) fn frozen_tree(&self, keys: &Range<Vec<u8>>) -> DiskResult<FrozenTree> {
         // Rows move from here to the tree, so this order misses none.
         let mut buffered = Vec::new();
         shards::of_range(keys).for_each(|shard| self.shared.shards.read(shard).collect(keys, &mut buffered));
         let rows = self.tree().freeze(keys, buffered);
-        if self.groups.is_lost(&keys.start) { Err(self.tree().lost().into()) } else { Ok(Box::new(rows)) }
+        if self.groups.is_lost(&keys.start) { Err(self.tree().lost().into()) } else { Ok(rows) }
     }
 
     /// Succeeds once commits are accepted again. None that was accepted is lost.
@@ -454,7 +460,7 @@ impl Rows for BufferedTree {
     }
 
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
-        Ok(self.frozen(&keys)?(keys))
+        Ok(self.frozen_tree(&keys)?.range(keys))
     }
 
     fn freeze(&self, keys: Range<Vec<u8>>) -> DiskResult<FrozenRows> {

@@ -29,3 +29,8 @@ pub(crate) fn group_of(key: &[u8]) -> Option<GroupId> {
 pub(crate) fn group_prefix(key: &[u8]) -> Option<&[u8]> {
     key.get(..size_of::<u64>() + if key.first() == Some(&RECORDS) { RECORD_PREFIX_BYTES } else { 1 })
 }
+
+/// `Less` if `a` is read before `b`.
+pub(crate) fn compare(a: &[u8], b: &[u8], is_descending: bool) -> std::cmp::Ordering {
+    if is_descending { b.cmp(a) } else { a.cmp(b) }
+}

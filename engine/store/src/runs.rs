@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::{Batch, HashedKey, Row};
+use crate::keys::compare;
 
 pub(crate) type Run = Arc<Batch>;
 
@@ -65,9 +66,14 @@ pub(crate) struct Merged {
 impl Merged {
     /// Begins at the key `from`. The runs are given oldest first.
     pub(crate) fn new(runs: &[Run], from: &[u8]) -> Merged {
+        Merged::directed(runs, from, false)
+    }
+
+    /// If it `is_descending`, it begins below `from`.
+    pub(crate) fn directed(runs: &[Run], from: &[u8], is_descending: bool) -> Merged {
         let cursor = |(recency, run): (usize, &Run)| {
-            let rank = run.rank_of(from);
-            Some(Cursor { key: run.key_place(rank)?, run: Arc::clone(run), rank, recency })
+            let rank = run.rank_of(from).checked_sub(is_descending.into())?;
+            Some(Cursor { key: run.key_place(rank)?, run: Arc::clone(run), rank, recency, is_descending })
         };
         Merged { cursors: runs.iter().enumerate().filter_map(cursor).collect(), passed: Vec::new() }
     }
@@ -80,20 +86,22 @@ impl Merged {
         self.passed.clear();
         self.passed.extend_from_slice(self.cursors.peek().map_or(&[], Cursor::key));
         while let Some(mut cursor) = self.cursors.peek_mut().filter(|cursor| cursor.key() == self.passed) {
-            match cursor.run.key_place(cursor.rank + 1) {
-                Some(key) => (cursor.key, cursor.rank) = (key, cursor.rank + 1),
+            let rank = if cursor.is_descending { cursor.rank.wrapping_sub(1) } else { cursor.rank + 1 };
+            match cursor.run.key_place(rank) {
+                Some(key) => (cursor.key, cursor.rank) = (key, rank),
                 None => drop(PeekMut::pop(cursor)),
             }
         }
     }
 }
 
-/// A row of a run. The greatest has the lowest key, and is the newest with that key.
+/// A row of a run. The greatest has the next key, and is the newest with that key.
 struct Cursor {
     run: Run,
     rank: usize,
     key: Range<usize>,
     recency: usize,
+    is_descending: bool,
 }
 
 impl Cursor {
@@ -104,7 +112,7 @@ impl Cursor {
 
 impl Ord for Cursor {
     fn cmp(&self, other: &Cursor) -> Ordering {
-        other.key().cmp(self.key()).then(self.recency.cmp(&other.recency))
+        compare(other.key(), self.key(), self.is_descending).then(self.recency.cmp(&other.recency))
     }
 }
 

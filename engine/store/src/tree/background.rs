@@ -137,6 +137,7 @@ impl Shared {
         if let Err(error) = self.drop_spans(self.space.is_pressed()).and(self.purge(now())) {
             tracing::debug!(%error, "cannot remove dead rows now");
         }
+        self.plan_for_reads();
         Next::After(TIDY_INTERVAL)
     }
 

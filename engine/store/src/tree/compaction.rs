@@ -78,6 +78,18 @@ impl Shared {
         Ok(if progress == Progress::Idle { Progress::Stepped } else { progress })
     }
 
+    /// Begins a compaction that reads have paid for, unless there is more urgent work.
+    pub(super) fn plan_for_reads(&self) {
+        let mut running = lock(&self.compactions);
+        if running.is_empty()
+            && !self.space.is_pressed()
+            && let Some(new) = self.plan(&self.tables().layers, &[], true)
+        {
+            running.push(new);
+            self.background.notify();
+        }
+    }
+
     /// Leaves their layers as they are. The caller is [alone](Shared::alone).
     pub(super) fn abandon_compactions(&self) {
         lock(&self.compactions).clear();
@@ -101,7 +113,7 @@ impl Shared {
         let layers = &self.tables().layers;
         let idle = layers.iter().filter(|layer| !running.iter().any(|it| it.has(layer))).count();
         let is_due = idle + running.len() >= LAYERS_DUE && running.len() < RUNNING_MAX;
-        if is_due && let Some(new) = self.plan(layers, &running) {
+        if is_due && let Some(new) = self.plan(layers, &running, false) {
             running.push(new);
         }
         let next = running.iter_mut().rfind(|it| !it.is_taken);
@@ -110,11 +122,12 @@ impl Shared {
         Ok(next.output)
     }
 
-    fn plan(&self, layers: &[Layer], running: &[Compaction]) -> Option<Compaction> {
+    fn plan(&self, layers: &[Layer], running: &[Compaction], is_for_reads: bool) -> Option<Compaction> {
         let candidates = Vec::from_iter(layers.iter().map(|layer| Candidate {
             bytes: layer.sum(Table::plain_bytes),
             entries: layer.sum(Table::entry_count),
             deletions: layer.sum(Table::deletion_count),
+            read_cost: layer.sum(Table::read_cost),
             is_free: self.is_readable(layer) && !running.iter().any(|it| it.has(layer)),
         }));
         let (unit, is_roomy) = (self.space.unit_bytes, self.is_roomy());
@@ -125,7 +138,11 @@ impl Shared {
             plain_bytes(inputs.clone()).min(largest[inputs].iter().sum::<u64>() + 2 * bytes_max)
         };
         let room = self.space.step_bytes_max().saturating_sub(running.iter().map(|it| it.room_bytes).sum());
-        let inputs = policy::choose(&candidates, running.is_empty(), is_roomy, |it| room_for(it) <= room)?;
+        let fits = |inputs| room_for(inputs) <= room;
+        let inputs = match is_for_reads {
+            true => policy::choose_for_reads(&candidates, self.fixed_cost_bytes(), fits),
+            false => policy::choose(&candidates, running.is_empty(), is_roomy, fits),
+        }?;
         let (chosen, has_oldest) = (&layers[inputs.clone()], inputs.end == layers.len());
         let is_large = has_oldest && plain_bytes(inputs.clone()) >= COMPRESSED_UNITS_MIN * unit;
         let compression = match chosen.iter().flat_map(|it| &it.tables).any(Table::is_compressed) {
@@ -170,7 +187,7 @@ impl Shared {
         }
         let lent = (!is_roomy).then(|| self.space.lend(bytes));
         let from = &compaction.from;
-        let mut entries = Cursors::new(inputs.iter().map(|layer| layer.starting_at(from)), from, None);
+        let mut entries = Cursors::scan(inputs.iter().map(|layer| layer.starting_at(from)), from);
         let copied = self.copy(&mut entries, compaction.shape, older, is_last);
         self.suspect(entries.failed.iter());
         let (new, next) = copied?;

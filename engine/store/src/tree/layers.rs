@@ -7,8 +7,8 @@ use std::collections::binary_heap::PeekMut;
 use lsm_tree::Result;
 
 use super::list::TableId;
-use super::lsm::{Entries, Entry, Table, hash_of};
-use crate::keys::Span;
+use super::lsm::{Bounds, Entry, EntryBuffer, Reader, Table, hash_of};
+use crate::keys::{Span, compare};
 
 /// Names a layer while the tree is open.
 pub(super) type LayerId = u64;
@@ -83,51 +83,51 @@ impl Tables {
     }
 }
 
-/// The newest entry of each key in several layers, in ascending order. It holds only the tables that it has not passed, and opens each
+/// The newest entry of each key in several layers, in either order. It holds only the tables that it has not passed, and opens each
 /// when it gets there. It ends after an error.
 pub(super) struct Cursors {
     heap: BinaryHeap<Box<Cursor>>,
-    from: Vec<u8>,
-    end: Option<Vec<u8>>,
+    pub(super) bounds: Bounds,
+    /// The one that it has advanced to.
+    pub(super) entry: EntryBuffer,
     /// How many entries were passed because a newer one has their key.
     pub(super) hidden: u64,
     /// The table that could not be read.
     pub(super) failed: Option<Table>,
 }
 
-/// The greatest has the lowest key, and is the newest with that key.
+/// The greatest has the next key, and is the newest with that key.
 struct Cursor {
     depth: usize,
+    is_descending: bool,
     table: Table,
-    /// The next entry of `table` and its further ones, once it is open.
-    open: Option<(Entry, Entries)>,
+    /// At the next entry of `table`, once that is open.
+    open: Option<Reader>,
     further: std::vec::IntoIter<Table>,
 }
 
 impl Cursors {
-    /// With an `end`, it reads through the cache. Without one, it scans the files.
-    pub(super) fn new<'a>(
-        layers: impl IntoIterator<Item = &'a [Table]>,
-        from: &[u8],
-        end: Option<&[u8]>,
-    ) -> Cursors {
+    /// Reads the files from a key on, past the cache.
+    pub(super) fn scan<'a>(layers: impl IntoIterator<Item = &'a [Table]>, from: &[u8]) -> Cursors {
+        Cursors::new(layers, Bounds { start: from.to_vec(), end: None, is_descending: false })
+    }
+
+    /// Each table must overlap the bounds.
+    pub(super) fn new<'a>(layers: impl IntoIterator<Item = &'a [Table]>, bounds: Bounds) -> Cursors {
+        let is_descending = bounds.is_descending;
         let cursor = |(depth, tables): (usize, &[Table])| {
-            let (table, further) = tables.split_first()?;
-            Some(Box::new(Cursor {
-                depth,
-                table: table.clone(),
-                open: None,
-                further: Vec::from(further).into_iter(),
-            }))
+            let (table, further) = if is_descending { tables.split_last() } else { tables.split_first() }?;
+            let (table, further) = (table.clone(), Vec::from(further).into_iter());
+            Some(Box::new(Cursor { depth, is_descending, table, open: None, further }))
         };
         let heap = layers.into_iter().enumerate().filter_map(cursor).collect();
-        Cursors { heap, from: from.to_vec(), end: end.map(Vec::from), hidden: 0, failed: None }
+        Cursors { heap, bounds, entry: EntryBuffer::empty(), hidden: 0, failed: None }
     }
 
     /// The key of the next entry.
     pub(super) fn peek(&mut self) -> Result<Option<&[u8]>> {
-        while self.heap.peek().is_some_and(|cursor| cursor.open.is_none() && *cursor.key() < *self.from) {
-            self.step()?;
+        while self.heap.peek().is_some_and(|next| next.open.is_none() && !self.bounds.contains(next.key())) {
+            self.step(false)?;
         }
         Ok(self.heap.peek().map(|cursor| cursor.key()))
     }
@@ -143,34 +143,40 @@ impl Cursors {
         Some(table)
     }
 
-    fn take_entry(&mut self) -> Result<Option<Entry>> {
-        while !self.heap.is_empty() {
-            let Some(entry) = self.step()? else { continue };
-            while self.heap.peek().is_some_and(|cursor| cursor.key() == entry.key()) {
-                self.hidden += u64::from(self.step()?.is_some());
+    /// Returns false at the end.
+    pub(super) fn advance(&mut self) -> Result<bool> {
+        while let Some(depth) = self.heap.peek().map(|next| next.depth).filter(|_| self.failed.is_none()) {
+            if !self.step(true)? {
+                continue;
             }
-            return Ok(Some(entry));
+            while let Some(next) = self.heap.peek().filter(|next| next.key() == self.entry.key()) {
+                let is_newer = next.is_descending && next.depth == depth;
+                self.hidden += u64::from(self.step(is_newer)?);
+            }
+            return Ok(true);
         }
-        Ok(None)
+        Ok(false)
     }
 
-    /// Opens the first cursor's table, or else takes its entry.
-    fn step(&mut self) -> Result<Option<Entry>> {
-        let Some(mut cursor) = self.heap.peek_mut() else { return Ok(None) };
-        let (taken, rest) = match (cursor.open.take(), &self.end) {
-            (Some((entry, rest)), _) => (Some(entry), Ok(rest)),
-            (None, Some(end)) => (None, Ok(Box::new(cursor.table.range(&self.from, Some(end))) as Entries)),
-            (None, None) => (None, cursor.table.scan(&self.from)),
+    /// Opens the first cursor's table, or else passes its entry and returns true.
+    fn step(&mut self, keeps_entry: bool) -> Result<bool> {
+        let Some(mut cursor) = self.heap.peek_mut() else { return Ok(false) };
+        let (Cursor { table, open, .. }, bounds) = (&mut **cursor, &self.bounds);
+        let was_open = open.is_some();
+        open.iter().filter(|_| keeps_entry).for_each(|reader| reader.copy_to(table, &mut self.entry));
+        let advanced = match open {
+            Some(reader) => reader.advance(table, bounds),
+            None => Reader::new(table, bounds).and_then(|reader| open.insert(reader).advance(table, bounds)),
         };
-        match rest.and_then(|mut rest| Ok(rest.next().transpose()?.map(|next| (next, rest)))) {
-            Ok(None) => Cursor::leave_table(cursor),
-            Ok(open) => cursor.open = open,
+        match advanced {
+            Ok(true) => {}
+            Ok(false) => Cursor::leave_table(cursor),
             Err(error) => {
                 self.failed = Some(PeekMut::pop(cursor).table);
                 return Err(error);
             }
         }
-        Ok(taken)
+        Ok(was_open)
     }
 }
 
@@ -178,18 +184,22 @@ impl Iterator for Cursors {
     type Item = Result<Entry>;
 
     fn next(&mut self) -> Option<Result<Entry>> {
-        if self.failed.is_some() { None } else { self.take_entry().transpose() }
+        self.advance().map(|has_entry| has_entry.then(|| self.entry.to_entry()).flatten()).transpose()
     }
 }
 
 impl Cursor {
     fn key(&self) -> &[u8] {
-        self.open.as_ref().map_or_else(|| self.table.first(), |(next, _)| next.key())
+        match &self.open {
+            Some(reader) => reader.key(),
+            None if self.is_descending => self.table.last(),
+            None => self.table.first(),
+        }
     }
 
     fn leave_table(mut cursor: PeekMut<'_, Box<Cursor>>) {
-        match cursor.further.next() {
-            Some(table) => cursor.table = table,
+        match if cursor.is_descending { cursor.further.next_back() } else { cursor.further.next() } {
+            Some(table) => (cursor.table, cursor.open) = (table, None),
             None => drop(PeekMut::pop(cursor)),
         }
     }
@@ -197,7 +207,7 @@ impl Cursor {
 
 impl Ord for Cursor {
     fn cmp(&self, other: &Cursor) -> Ordering {
-        (other.key(), other.depth).cmp(&(self.key(), self.depth))
+        compare(other.key(), self.key(), self.is_descending).then(other.depth.cmp(&self.depth))
     }
 }
 

@@ -2,11 +2,15 @@
 //!
 //! lsm-tree's own tree is not used: no other crate can choose its compactions, or replace one of its tables.
 
+mod reader;
+
+use std::borrow::Cow;
+use std::cell::Cell;
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 
 use fjall::config::{PartitioningPolicy, PinningPolicy};
@@ -16,7 +20,7 @@ use lsm_tree::table::block::BlockType;
 use lsm_tree::table::block::decoder::ParsedItem;
 use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
 use lsm_tree::table::util::load_block;
-use lsm_tree::table::{Block, BlockHandle, DataBlock, IndexBlock, KeyedBlockHandle, Writer};
+use lsm_tree::table::{Block, BlockHandle, IndexBlock, KeyedBlockHandle, Writer};
 use lsm_tree::{
     Cache, Checksum, CompressionType, DescriptorTable, GlobalTableId, InternalValue, Result, SeqNo, Slice,
     ValueType,
@@ -28,11 +32,21 @@ use crate::Options;
 use crate::batch::Row;
 use crate::keys::Span;
 
+pub(super) use self::reader::{Bounds, EntryBuffer, Reader};
+
 pub(super) const BLOCK_BYTES: u64 = 4096;
-const SCAN_BYTES: usize = 128 << 10;
 const PRIVATE_CACHE_BYTES: u64 = 1 << 20;
 /// About one absent key in 200 passes a filter in memory.
 const FILTER_KEYS_PER_WORD: usize = 4;
+/// A compaction of this many bytes takes about as long as a seek, and as a look at a filter in the cache.
+const SEEK_COST_BYTES: u64 = 2048;
+const PROBE_COST_BYTES: u64 = 128;
+/// One in this many probes is charged for all, so that threads rarely write to the same counter. A prime meets all layers alike.
+const PROBES_PER_CHARGE: u64 = 61;
+
+thread_local! {
+    static PROBES: Cell<u64> = const { Cell::new(0) };
+}
 
 pub(super) type Entries = Box<dyn Iterator<Item = Result<Entry>> + Send>;
 
@@ -171,6 +185,9 @@ pub(super) struct Table {
 pub(super) struct TableFile {
     table: lsm_tree::Table,
     descriptors: Option<Arc<DescriptorTable>>,
+    /// Unless it is a large one of a released build.
+    top_index: Option<IndexBlock>,
+    read_cost: AtomicU64,
     is_kept: AtomicBool,
     is_revoked: AtomicBool,
 }
@@ -219,7 +236,23 @@ impl Table {
             pin,
             pin,
         )?;
-        let file = TableFile { table, descriptors, is_kept: true.into(), is_revoked: false.into() };
+        let read_top = || {
+            Block::from_file(
+                &File::open(&listed.path)?,
+                table.regions.tli,
+                table.metadata.index_block_compression,
+            )
+        };
+        let top_index =
+            (pin || table.regions.index.is_some()).then(read_top).transpose()?.map(IndexBlock::new);
+        let file = TableFile {
+            table,
+            descriptors,
+            top_index,
+            read_cost: 0.into(),
+            is_kept: true.into(),
+            is_revoked: false.into(),
+        };
         Ok(Table { file: Arc::new(file), filter: None })
     }
 
@@ -283,8 +316,19 @@ impl Table {
         self.file.table.regions.index.is_some()
     }
 
-    pub(super) fn without_memory_filter(self) -> Table {
-        Table { filter: None, ..self }
+    /// What reads have spent on finding their place in it since it entered its layer, in bytes of a compaction.
+    pub(super) fn read_cost(&self) -> u64 {
+        self.file.read_cost.load(Relaxed)
+    }
+
+    fn charge(&self, bytes: u64) {
+        self.file.read_cost.fetch_add(bytes, Relaxed);
+    }
+
+    /// The same table for another layer.
+    pub(super) fn moved(self, is_recent: bool) -> Table {
+        self.file.read_cost.store(0, Relaxed);
+        Table { filter: self.filter.filter(|_| is_recent), file: self.file }
     }
 
     /// Unless it is kept, the file goes with the last clone.
@@ -315,10 +359,13 @@ impl Table {
         {
             return Ok(None);
         }
+        if PROBES.replace((PROBES.get() + 1) % PROBES_PER_CHARGE) == 0 {
+            self.charge(PROBES_PER_CHARGE * PROBE_COST_BYTES);
+        }
         Ok(self.file.table.get(key, SeqNo::MAX, hash).map_err(|error| self.explain(error))?.map(Entry))
     }
 
-    /// Reads through the cache.
+    /// Reads through the cache, for repairs and checks. A [`Reader`] is faster.
     pub(super) fn range(
         &self,
         from: &[u8],
@@ -333,34 +380,6 @@ impl Table {
             .table
             .range((from, end))
             .map(move |row| row.map(Entry).map_err(|error| table.explain(error)))
-    }
-
-    /// Reads the file in large pieces, past the cache.
-    pub(super) fn scan(&self, from: &[u8]) -> Result<Entries> {
-        let (mut file, offset) = (File::open(self.path())?, self.offset_of(from)?);
-        file.seek(SeekFrom::Start(offset))?;
-        let mut reader = BufReader::with_capacity(SCAN_BYTES, file).take(self.bytes().saturating_sub(offset));
-        let (compression, base) =
-            (self.file.table.metadata.data_block_compression, self.file.table.global_seqno());
-        // The next one is last.
-        let mut rows = Vec::new();
-        let mut next = move || {
-            if rows.is_empty() && reader.limit() > 0 {
-                let block = Block::from_reader(&mut reader, compression)?;
-                if block.header.block_type != BlockType::Data {
-                    return Err(lsm_tree::Error::InvalidHeader("Block"));
-                }
-                let block = DataBlock::new(block);
-                rows.extend(block.iter().map(|row| row.materialize(block.as_slice())));
-                rows.reverse();
-            }
-            Ok(rows.pop().map(|mut row: InternalValue| {
-                row.key.seqno += base;
-                Entry(row)
-            }))
-        };
-        let (from, entries) = (from.to_vec(), std::iter::from_fn(move || next().transpose()));
-        Ok(Box::new(entries.skip_while(move |entry| entry.as_ref().is_ok_and(|entry| *entry.key() < *from))))
     }
 
     /// Estimates the part of [`Table::plain_bytes`] in a span, to a block.
@@ -405,15 +424,29 @@ impl Table {
         Ok(*handle.offset())
     }
 
+    fn top_index(&self) -> Result<Cow<'_, IndexBlock>> {
+        match &self.file.top_index {
+            Some(index) => Ok(Cow::Borrowed(index)),
+            None => self.index_block(&self.file.table.regions.tli).map(Cow::Owned),
+        }
+    }
+
     fn index_block(&self, handle: &BlockHandle) -> Result<IndexBlock> {
-        let (table, id) = (&self.file.table, self.file.cache_id());
+        self.block(handle, BlockType::Index, self.file.table.metadata.index_block_compression)
+            .map(IndexBlock::new)
+    }
+
+    fn block(&self, handle: &BlockHandle, kind: BlockType, compression: CompressionType) -> Result<Block> {
+        let (cache, id) = (&self.file.table.cache, self.file.cache_id());
+        if let Some(block) = cache.get_block(id, handle.offset()) {
+            return Ok(block);
+        }
         let file = match &self.file.descriptors {
             Some(open) => FileAccessor::DescriptorTable(Arc::clone(open)),
             None => FileAccessor::File(Arc::new(File::open(self.path())?)),
         };
-        let compression = table.metadata.index_block_compression;
-        let block = load_block(id, self.path(), &file, &table.cache, handle, BlockType::Index, compression);
-        block.map(IndexBlock::new).map_err(|error| self.explain(error))
+        load_block(id, self.path(), &file, cache, handle, kind, compression)
+            .map_err(|error| self.explain(error))
     }
 
     /// A revoked table is not damaged. The engine repeats what has failed for lack of room.

@@ -78,6 +78,7 @@ use crate::space::Space;
 use crate::{Options, StoreError};
 
 pub(crate) use self::damage::Hole;
+pub(crate) use self::reading::{FrozenTree, RangeRows};
 
 /// The database is a subdirectory, so that the store's own directory can be a link or a mount point.
 const DATABASE: &str = "tree";
@@ -277,6 +278,11 @@ impl Shared {
     /// Less than this is not worth a table of its own.
     fn table_bytes_min(&self) -> u64 {
         (self.memtable_bytes_max / 32).clamp(64 << 10, 1 << 20)
+    }
+
+    /// What any change of the tables costs, for its syncs, in bytes of a compaction.
+    fn fixed_cost_bytes(&self) -> u64 {
+        4 * self.table_bytes_min()
     }
 
     /// Keeps all others from replacing tables. Flushes still add layers.

@@ -88,7 +88,7 @@ impl<'a> Output<'a> {
 
     /// Takes a table as it is.
     pub(super) fn push_table(&mut self, table: Table) -> Result<()> {
-        self.cut().map(|()| self.tables.push(table.without_memory_filter()))
+        self.cut().map(|()| self.tables.push(table.moved(self.shape.is_recent)))
     }
 
     pub(super) fn seam(&mut self) -> Result<()> {

@@ -2,6 +2,8 @@
 //!
 //! Levels would rewrite a large layer for each small one. Here many layers of about the same size go together, so a byte is written
 //! again only when its layer grows several times larger. The price is more layers to read, and more dead rows while there is room.
+//!
+//! So reads ask for compactions too. Once they have spent as much on some layers as it costs to make one of them, that is done.
 
 use std::ops::Range;
 
@@ -21,6 +23,8 @@ pub(super) struct Candidate {
     pub(super) bytes: u64,
     pub(super) entries: u64,
     pub(super) deletions: u64,
+    /// What reads have spent on it, in bytes of a compaction.
+    pub(super) read_cost: u64,
     /// It is neither damaged nor a part of a running compaction.
     pub(super) is_free: bool,
 }
@@ -52,6 +56,24 @@ pub(super) fn choose(
     rated.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, inputs)| inputs)
 }
 
+/// Chooses the most layers whose compaction reads have paid for. Each compaction costs `fixed_bytes` beside its size.
+pub(super) fn choose_for_reads(
+    layers: &[Candidate],
+    fixed_bytes: u64,
+    fits: impl Fn(Range<usize>) -> bool,
+) -> Option<Range<usize>> {
+    let is_paid = |inputs: &[Candidate]| {
+        let costs = || inputs.iter().map(|layer| layer.read_cost);
+        // Reads would still visit one layer.
+        let saved = costs().sum::<u64>() - costs().max().unwrap_or(0);
+        inputs.iter().all(|layer| layer.is_free)
+            && saved >= fixed_bytes + inputs.iter().map(|layer| layer.bytes).sum::<u64>()
+    };
+    let of_length = |count| (count..=layers.len()).map(move |end| end - count..end);
+    let mut choices = (2..=layers.len().min(INPUTS_MAX)).rev().flat_map(of_length);
+    choices.find(|inputs| is_paid(&layers[inputs.clone()]) && fits(inputs.clone()))
+}
+
 /// How many times the layer of an average byte doubles.
 fn gain(inputs: &[Candidate]) -> f64 {
     let sizes = || inputs.iter().map(|layer| layer.bytes.max(1) as f64);
@@ -65,10 +87,17 @@ mod tests {
 
     #[test]
     fn small_deletions_do_not_keep_rewriting_large_values() {
-        let queue = Candidate { bytes: 1 << 20, entries: 30_000, deletions: 15_000, is_free: true };
+        let queue =
+            Candidate { bytes: 1 << 20, entries: 30_000, deletions: 15_000, read_cost: 0, is_free: true };
         for (values, inputs) in [(1000, 0..9), (100, 0..10)] {
             let mut layers = vec![queue; 9];
-            layers.push(Candidate { bytes: values << 20, entries: values, deletions: 0, is_free: true });
+            layers.push(Candidate {
+                bytes: values << 20,
+                entries: values,
+                deletions: 0,
+                read_cost: 0,
+                is_free: true,
+            });
             assert_eq!(choose(&layers, true, true, |_| true), Some(inputs));
         }
     }
@@ -76,7 +105,7 @@ mod tests {
     #[test]
     fn uniform_overwrites_are_rewritten_a_few_times_at_any_size() {
         const FLUSH: u64 = 1 << 20;
-        let layer = |bytes| Candidate { bytes, entries: bytes, deletions: 0, is_free: true };
+        let layer = |bytes| Candidate { bytes, entries: bytes, deletions: 0, read_cost: 0, is_free: true };
         for (flushes_of_data, rewrites_max) in [(20, 1.6), (200, 3.2), (2000, 5.5)] {
             let (data, flushes) = (flushes_of_data * FLUSH, 6 * flushes_of_data);
             let (mut layers, mut written) = (vec![layer(data)], 0);

@@ -22,8 +22,6 @@ const DEAD_ROWS_MIN: u64 = 64;
 const DEBTS_MAX: usize = 256;
 /// Passing a row pays for rewriting this much.
 const BYTES_PER_ROW: u64 = 16;
-/// The syncs and the additional layer count as this many of the smallest tables.
-const FIXED_COST_TABLES: u64 = 4;
 /// After this long without such a read, a span is purged if that pays within this many further reads. Otherwise it is forgotten.
 pub(super) const REST: Duration = Duration::from_secs(5);
 const READS_EXPECTED: u64 = 256;
@@ -33,18 +31,28 @@ const READS_EXPECTED: u64 = 256;
 pub(super) struct Passed {
     pub(super) live: u64,
     pub(super) dead: u64,
-    /// From the first dead row to the last.
+    /// From the lowest dead row to the highest.
     span: Span,
 }
 
 impl Passed {
-    pub(super) fn add_dead(&mut self, key: &[u8], versions: u64) {
-        if self.dead == 0 {
-            self.span.start = key.to_vec();
+    pub(super) fn add_dead(&mut self, key: &[u8], versions: u64, is_descending: bool) {
+        if self.dead == 0 || is_descending {
+            key.clone_into(&mut self.span.start);
+        }
+        if self.dead == 0 || !is_descending {
+            key.clone_into(&mut self.span.end);
+            self.span.end.push(0);
         }
         self.dead += versions;
-        key.clone_into(&mut self.span.end);
-        self.span.end.push(0);
+    }
+
+    fn add(&mut self, other: Passed, times: u64) {
+        if !other.span.is_empty() {
+            let own = std::mem::take(&mut self.span);
+            self.span = own.start.min(other.span.start)..own.end.max(other.span.end);
+            self.dead += other.dead * times;
+        }
     }
 
     pub(super) fn is_wasteful(&self) -> bool {
@@ -54,14 +62,15 @@ impl Passed {
 
 pub(super) struct Debt {
     passed: Passed,
-    /// The bound and the time of the last read.
-    read_end: Vec<u8>,
+    /// The bounds, order and time of the last read.
+    read: Span,
+    is_descending: bool,
     read_at: Instant,
 }
 
 impl Shared {
-    pub(super) fn note_passed(&self, passed: Passed, read_end: Vec<u8>) {
-        self.add_debt(Debt { passed, read_end, read_at: now() });
+    pub(super) fn note_passed(&self, passed: Passed, read: Span, is_descending: bool) {
+        self.add_debt(Debt { passed, read, is_descending, read_at: now() });
     }
 
     fn add_debt(&self, mut new: Debt) {
@@ -69,9 +78,7 @@ impl Shared {
         for old in
             debts.extract_if(.., |old| old.passed.span.start < span.end && span.start < old.passed.span.end)
         {
-            let (own, other) = (std::mem::take(&mut new.passed.span), old.passed.span);
-            new.passed.span = own.start.min(other.start)..own.end.max(other.end);
-            new.passed.dead += old.passed.dead;
+            new.passed.add(old.passed, 1);
             new.read_at = new.read_at.max(old.read_at);
         }
         // A full list loses the newcomers, so that the others can reach their price.
@@ -89,10 +96,9 @@ impl Shared {
             // A store of keys reads its expiry rows from where it left off.
             if has_rested && self.format == ORDERED_FORMAT {
                 // The last reader may have deleted what it found.
-                let next =
-                    self.range(debt.passed.span.start.clone()..debt.read_end.clone()).passed_to_first();
-                debt.passed.dead += next.dead * READS_EXPECTED;
-                debt.passed.span.end = debt.passed.span.end.max(next.span.end);
+                let (dead, read) = (debt.passed.span.clone(), debt.read.clone());
+                let keys = if debt.is_descending { read.start..dead.end } else { dead.start..read.end };
+                debt.passed.add(self.cursor(keys, debt.is_descending).passed_to_first(), READS_EXPECTED);
             }
             if self.is_worth_purging(&debt.passed) {
                 due.push(debt.passed.span.clone());
@@ -110,7 +116,7 @@ impl Shared {
     }
 
     fn is_worth_purging(&self, Passed { dead, span, .. }: &Passed) -> bool {
-        let for_tables = (dead * BYTES_PER_ROW).checked_sub(FIXED_COST_TABLES * self.table_bytes_min());
+        let for_tables = (dead * BYTES_PER_ROW).checked_sub(self.fixed_cost_bytes());
         let Some(paid) = for_tables else { return false };
         let tables = self.tables();
         let mut sizes = tables.overlapping(span).filter(|table| has_rows(table, span)).map(Table::bytes);

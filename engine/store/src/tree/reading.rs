@@ -1,19 +1,20 @@
 //! Reading rows: first in memory, then in the tables.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use logdrive::kv::stored::RowIter;
 
 use super::layers::{self, Cursors, Layer, Tables};
-use super::lsm::Entry;
+use super::lsm::Bounds;
 use super::purge::Passed;
 use super::views::Origin;
 use super::{Shared, Tree};
 use crate::StoreError;
-use crate::batch::HashedKey;
+use crate::batch::{HashedKey, Row};
 use crate::error::{READ, failed};
-use crate::keys::Span;
-use crate::runs::{Merged, Run};
+use crate::keys::{Span, compare};
+use crate::runs::{self, Merged, Run};
 use crate::shards;
 
 impl Tree {
@@ -40,18 +41,48 @@ impl Tree {
     ///
     /// This view reads no file until it is used, hinders no other work, and keeps only the tables that overlap `keys`. If it keeps
     /// a replaced one for too long while room is scarce, its reads fail as on a full disk. An iterator ends after an error.
-    pub(crate) fn freeze(
-        &self,
-        keys: &Span,
-        newer: Vec<Run>,
-    ) -> impl Fn(Span) -> RowIter + Send + Sync + use<> {
+    pub(crate) fn freeze(&self, keys: &Span, newer: Vec<Run>) -> FrozenTree {
         // Rows move from memory to the tables, so this order misses none.
         let (mut runs, view) = (self.shared.runs_in(keys), self.shared.views.own());
         runs.extend(newer);
         let part = |layer: &Layer| Layer { id: layer.id, tables: layer.overlapping(keys).to_vec() };
-        let (layers, origin) =
-            (Vec::from_iter(view.tables().0.layers.iter().map(part)), view.origin(&self.shared));
-        move |keys| RangeRows::new(&runs, &layers, keys, Arc::clone(&origin)).boxed()
+        let layers = view.tables().0.layers.iter().map(part).filter(|it| !it.tables.is_empty()).collect();
+        FrozenTree { runs, layers, origin: view.origin(&self.shared) }
+    }
+}
+
+/// See [`Tree::freeze`]. Reads must stay within its keys.
+pub(crate) struct FrozenTree {
+    runs: Vec<Run>,
+    layers: Vec<Layer>,
+    origin: Arc<Origin>,
+}
+
+impl FrozenTree {
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        if let Some(value) = runs::get(self.runs.iter(), HashedKey::new(key)) {
+            return Ok(value.map(Vec::from));
+        }
+        let entry = layers::get(&self.layers, key).map_err(|error| self.origin.failed(error, key, key))?;
+        Ok(entry.and_then(|entry| entry.value().map(Vec::from)))
+    }
+
+    pub(crate) fn cursor(&self, keys: Span, is_descending: bool) -> RangeRows {
+        RangeRows::new(&self.runs, &self.layers, keys, is_descending, Arc::clone(&self.origin))
+    }
+
+    pub(crate) fn range(&self, keys: Span) -> RowIter {
+        self.cursor(keys, false).boxed()
+    }
+}
+
+impl Origin {
+    #[cold]
+    fn failed(&self, error: lsm_tree::Error, first: &[u8], last: &[u8]) -> StoreError {
+        match self.shared.upgrade() {
+            Some(shared) => shared.read_failed(error, first, last),
+            None => failed(READ, &self.dir)(error),
+        }
     }
 }
 
@@ -72,36 +103,61 @@ impl Shared {
     }
 
     pub(super) fn range(self: &Arc<Shared>, keys: Span) -> RangeRows {
+        self.cursor(keys, false)
+    }
+
+    pub(super) fn cursor(self: &Arc<Shared>, keys: Span, is_descending: bool) -> RangeRows {
         let (runs, view) = (self.runs_in(&keys), self.views.own());
-        RangeRows::new(&runs, &view.tables().0.layers, keys, view.origin(self))
+        RangeRows::new(&runs, &view.tables().0.layers, keys, is_descending, view.origin(self))
     }
 }
 
-pub(super) struct RangeRows {
+/// The rows of a span, in either order. It lends them, or copies them as an iterator.
+pub(crate) struct RangeRows {
     memory: Merged,
     stored: Cursors,
+    /// Whether the current row is the first of `memory`, or else the entry of `stored`.
+    is_in_memory: bool,
     keys: Span,
-    /// The last entry that was read from a table.
-    last: Option<Entry>,
     passed: Passed,
     origin: Arc<Origin>,
 }
 
 impl RangeRows {
-    fn new(runs: &[Run], layers: &[Layer], keys: Span, origin: Arc<Origin>) -> RangeRows {
-        let stored =
-            Cursors::new(layers.iter().map(|layer| layer.overlapping(&keys)), &keys.start, Some(&keys.end));
+    fn new(
+        runs: &[Run],
+        layers: &[Layer],
+        keys: Span,
+        is_descending: bool,
+        origin: Arc<Origin>,
+    ) -> RangeRows {
+        let bounds = Bounds { start: keys.start.clone(), end: Some(keys.end.clone()), is_descending };
         RangeRows {
-            memory: Merged::new(runs, &keys.start),
-            stored,
+            memory: Merged::directed(
+                runs,
+                if is_descending { &keys.end } else { &keys.start },
+                is_descending,
+            ),
+            stored: Cursors::new(layers.iter().map(|layer| layer.overlapping(&keys)), bounds),
+            is_in_memory: false,
             keys,
-            last: None,
             passed: Passed::default(),
             origin,
         }
     }
 
-    fn boxed(self) -> RowIter {
+    /// Goes to the first row, or to the next. Returns false at the end, and after an error.
+    pub(crate) fn advance(&mut self) -> Result<bool, StoreError> {
+        self.find_row().map_err(|error| self.failed(error))
+    }
+
+    /// The key and value that it has advanced to.
+    pub(crate) fn row(&self) -> (&[u8], &[u8]) {
+        let (key, value) = current(&self.memory, &self.stored, self.is_in_memory);
+        (key, value.unwrap_or_default())
+    }
+
+    pub(crate) fn boxed(self) -> RowIter {
         Box::new(self.map(|row| Ok(row?)))
     }
 
@@ -111,47 +167,58 @@ impl RangeRows {
         std::mem::take(&mut self.passed)
     }
 
-    fn take_row(&mut self) -> lsm_tree::Result<Option<(Vec<u8>, Vec<u8>)>> {
+    fn find_row(&mut self) -> lsm_tree::Result<bool> {
+        let is_descending = self.stored.bounds.is_descending;
         while self.stored.failed.is_none() {
-            let (mut newer, hidden) =
-                (self.memory.peek().filter(|(key, _)| **key < *self.keys.end), self.stored.hidden);
-            let mut stored = None;
-            if self.stored.peek()?.is_some_and(|next| newer.is_none_or(|(key, _)| next <= key)) {
-                self.last = self.stored.next().transpose()?;
-                stored = self.last.as_ref().map(|entry| (entry.key(), entry.value()));
-                newer = newer.filter(|(key, _)| stored.is_none_or(|(stored, _)| stored == *key));
-            }
-            let Some((key, value)) = newer.or(stored) else { break };
-            let row = value.map(|value| (key.to_vec(), value.to_vec()));
-            match row {
-                Some(_) => self.passed.live += 1,
-                None => self.passed.add_dead(key, 1 + self.stored.hidden - hidden),
-            }
-            if newer.is_some() {
+            if std::mem::take(&mut self.is_in_memory) {
                 self.memory.advance();
             }
-            if row.is_some() {
-                return Ok(row);
+            let hidden = self.stored.hidden;
+            let order = match (self.stored.peek()?, self.memory.peek()) {
+                (Some(stored), Some((newer, _))) => compare(stored, newer, is_descending),
+                (Some(_), None) => Ordering::Less,
+                (None, Some((newer, _))) if *self.keys.start <= *newer && *newer < *self.keys.end => {
+                    Ordering::Greater
+                }
+                (None, _) => break,
+            };
+            if order.is_le() && !self.stored.advance()? {
+                continue;
             }
+            self.is_in_memory = order.is_ge();
+            let (key, value) = current(&self.memory, &self.stored, self.is_in_memory);
+            if value.is_some() {
+                self.passed.live += 1;
+                return Ok(true);
+            }
+            self.passed.add_dead(key, 1 + self.stored.hidden - hidden, is_descending);
         }
-        Ok(None)
+        Ok(false)
     }
 
     #[cold]
     fn failed(&self, error: lsm_tree::Error) -> StoreError {
-        let from = self.last.as_ref().map_or(&self.keys.start[..], Entry::key);
-        match self.origin.shared.upgrade() {
-            Some(shared) => shared.read_failed(error, from, &self.keys.end),
-            None => failed(READ, &self.origin.dir)(error),
+        match self.stored.entry.key() {
+            [] => self.origin.failed(error, &self.keys.start, &self.keys.end),
+            last if self.stored.bounds.is_descending => self.origin.failed(error, &self.keys.start, last),
+            last => self.origin.failed(error, last, &self.keys.end),
         }
     }
+}
+
+fn current<'a>(memory: &'a Merged, stored: &'a Cursors, is_in_memory: bool) -> Row<'a> {
+    is_in_memory
+        .then(|| memory.peek())
+        .flatten()
+        .unwrap_or_else(|| (stored.entry.key(), stored.entry.value()))
 }
 
 impl Iterator for RangeRows {
     type Item = Result<(Vec<u8>, Vec<u8>), StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.take_row().map_err(|error| self.failed(error)).transpose()
+        let copy = |(key, value): (&[u8], &[u8])| (key.to_vec(), value.to_vec());
+        self.advance().map(|has_row| has_row.then(|| copy(self.row()))).transpose()
     }
 }
 
@@ -160,7 +227,8 @@ impl Drop for RangeRows {
         if self.passed.is_wasteful()
             && let Some(shared) = self.origin.shared.upgrade()
         {
-            shared.note_passed(std::mem::take(&mut self.passed), std::mem::take(&mut self.keys.end));
+            let (passed, keys) = (std::mem::take(&mut self.passed), std::mem::take(&mut self.keys));
+            shared.note_passed(passed, keys, self.stored.bounds.is_descending);
         }
     }
 }

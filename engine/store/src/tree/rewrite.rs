@@ -21,7 +21,7 @@ pub(super) type Rewritten = BTreeMap<TableId, Vec<Table>>;
 
 /// The newest entry of each key in a table, read past the cache.
 pub(super) fn entries_of(table: &Table) -> Cursors {
-    Cursors::new([std::slice::from_ref(table)], &[], None)
+    Cursors::scan([std::slice::from_ref(table)], &[])
 }
 
 impl Shared {

@@ -75,6 +75,51 @@ fn steady_overwrites_are_written_under_four_times() {
 }
 
 #[test]
+fn reads_compact_the_layers_that_they_have_paid_for() {
+    let dir = scratch();
+    let layers_after = |tree: &Tree, reads: u64, read: &dyn Fn(u64)| {
+        (0..reads).for_each(|n| read(200 + n % 100));
+        tree.shared.plan_for_reads();
+        settle(tree);
+        tree.shared.tables().layers.len()
+    };
+    let add_layers = |tree: &Tree, count| {
+        for n in 0..count {
+            put(tree, [key(1, n), key(1, 499 - n)], false);
+            tree.empty_journals().unwrap();
+        }
+    };
+    let tree = open(&dir);
+    put(&tree, (0..500).map(|n| key(1, n)), true);
+    add_layers(&tree, 8);
+    let scan = |n| assert_eq!(read(&tree, span(1, n, n + 2)).len(), 2);
+    assert_eq!([5, 30, 100, 700].map(|reads| layers_after(&tree, reads, &scan)), [9, 2, 2, 1]);
+
+    add_layers(&tree, 6);
+    let get = |tree: &Tree| layers_after(tree, 800, &|n| assert!(tree.get(&key(1, n)).unwrap().is_some()));
+    assert_eq!(get(&tree), 7, "filters in memory cost nothing");
+    drop(tree);
+    assert_eq!(get(&open(&dir)), 2, "a restart loses them");
+}
+
+#[test]
+fn descending_reads_purge_the_rows_that_they_pass() {
+    let dir = scratch();
+    let tree = open(&dir);
+    let fill = |keys: std::ops::Range<u64>, value: Option<Vec<u8>>| {
+        write(&tree, &Vec::from_iter(keys.map(|n| (key(1, n), value.clone()))), false);
+        tree.empty_journals().unwrap();
+    };
+    let from_top = || tree.shared.cursor(span(1, 0, 9999), true);
+    fill(0..900, Some(vec![7]));
+    fill(500..900, None);
+    assert_eq!(from_top().next().unwrap().unwrap().0, key(1, 499));
+    fill(100..500, None);
+    tree.shared.purge(now() + REST).unwrap();
+    assert_eq!((from_top().passed_to_first().dead, from_top().count()), (0, 100));
+}
+
+#[test]
 fn dropping_a_span_writes_only_its_edges_and_returns_its_space() {
     for rows in [500, 3000] {
         let dir = scratch();
@@ -155,7 +200,7 @@ fn view_keeps_only_its_own_files_and_expires_with_an_error() {
     drop_span(&tree, &span(1, 0, 2000));
     tree.shared.expire_views(now() + Duration::from_secs(7200));
     assert!((400..700).contains(&stored(&dir)));
-    let mut rows = view(span(1, 0, 400));
+    let mut rows = view.range(span(1, 0, 400));
     assert!(rows.by_ref().take(100).map(|row| row.unwrap().0).eq((0..100).map(|n| key(1, n))));
     tree.shared.expire_all_views();
     assert!(stored(&dir) < 20);

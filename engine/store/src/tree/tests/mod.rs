@@ -1,6 +1,7 @@
 //! A tree of ordered rows without its threads. The tests run its background work themselves, step by step.
 
 mod costs;
+mod cursors;
 mod model;
 
 use std::collections::BTreeMap;
