@@ -35,7 +35,7 @@ pub const LEVEL_MAX: u16 = VERSION_MAX - 1;
 /// The first level with collection types and transactions.
 pub const LEVEL_WITH_TYPES: u16 = 3;
 /// The first level at which every node takes forwarded requests.
-pub const LEVEL_WITH_FORWARDING: u16 = 5;
+pub const LEVEL_WITH_FORWARDING: u16 = logdrive_net::routing::route::LEVEL_WITH_FORWARDING;
 /// The first level whose entries carry limits on the work and memory that applying them takes.
 pub const LEVEL_WITH_LIMITS: u16 = logdrive_api::LEVEL_WITH_LIMITS;
 /// The level from which leaders compare their replicas.

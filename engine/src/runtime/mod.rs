@@ -57,11 +57,13 @@ pub use client::core_client::{CoreClient, Service};
 pub use client::group::Group;
 #[doc(hidden)]
 pub use client::group_client::Dispatch;
+#[doc(inline)]
 pub use client::group_client::{GroupCall, GroupClient};
 pub use client::lease::Lease;
 pub use client::meter::{Meter, Reading};
 #[doc(hidden)]
 pub use client::remote::Remote;
+#[doc(inline)]
 pub use executor::AsyncSocket;
 #[doc(hidden)]
 pub use executor::reply::{ReplyReceiver, ReplySender, reply};
@@ -79,6 +81,7 @@ pub use lifecycle::tuner::Tuner;
 pub use net::throttle::LogThrottle;
 #[doc(hidden)]
 pub use net::tls::ClientTls;
+#[doc(inline)]
 pub use net::tls::{ByteStream, PeerTls, TLS_FIRST_BYTE, TlsHandshake, TlsMode, TlsSession};
 #[doc(hidden)]
 pub use restore::restore_core;

@@ -2,7 +2,7 @@
 //!
 //! 1. Implement [`Machine`]: `apply` and `query`, against [`Rows`]. Test it with a [`Harness`].
 //! 2. Give it to a [`Server`]. The stock `logdrive` commands operate the cluster.
-//! 3. Send requests with a [`Client`], from a node or from any other process.
+//! 3. Send requests with a [`Client`], from a node or from any other process. The crate `logdrive-client` has it without the node.
 //!
 //! Every failure is an [`Error`], whose [kind](ErrorKind) says what to do. `docs/build/tutorial.md` goes through all of this.
 //!
@@ -37,25 +37,16 @@
 //! Deliberately absent: transactions across [partitions](Machine::partition). For other kinds of state, fences, leases and pipelines,
 //! there is the [lower level](lower).
 
-// `client` has the calls for one key, and `failure` their errors. `scan`, `bulk` and `feed` add those for many.
-mod bulk;
-mod client;
-mod failure;
-mod feed;
-mod login;
-mod scan;
 mod server;
 
-pub use client::Client;
-pub use feed::{Change, Feed};
 #[doc(inline)]
 pub use logdrive::api::ReadPolicy;
 #[doc(inline)]
 pub use logdrive_catalog::{BadPosition, Position};
 #[doc(inline)]
+pub use logdrive_client::{Change, Client, Feed, Login, Scan};
+#[doc(inline)]
 pub use logdrive_rows::{Error, ErrorKind, Harness, Machine, RequestId, Rows, RowsMut};
-pub use login::Login;
-pub use scan::Scan;
 pub use server::{Node, Server};
 
 /// The lower level: the crates that this one is made of. `docs/build/README.md` says when you need them.

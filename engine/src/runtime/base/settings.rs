@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use logdrive_net::settings::Settings;
 use logdrive_shard::NodeId;
 
 use crate::api::CoreSettings;
@@ -132,19 +133,33 @@ pub struct RuntimeSettings {
     pub wake_interval: Duration,
 }
 
+impl RuntimeSettings {
+    pub(crate) fn for_calls(&self) -> Settings {
+        Settings {
+            connect_timeout: self.connect_timeout,
+            handshake_timeout: self.handshake_timeout,
+            dial_backoff_min: self.dial_backoff_min,
+            dial_backoff_max: self.dial_backoff_max,
+            queue_requests_max: self.queue_requests_max,
+            queue_bytes_max: self.queue_bytes_max,
+        }
+    }
+}
+
 impl Default for RuntimeSettings {
     fn default() -> RuntimeSettings {
+        let calls = Settings::default();
         RuntimeSettings {
-            connect_timeout: Duration::from_secs(2),
-            handshake_timeout: Duration::from_secs(5),
-            dial_backoff_min: Duration::from_millis(50),
-            dial_backoff_max: Duration::from_secs(2),
+            connect_timeout: calls.connect_timeout,
+            handshake_timeout: calls.handshake_timeout,
+            dial_backoff_min: calls.dial_backoff_min,
+            dial_backoff_max: calls.dial_backoff_max,
             socket_buffer_bytes: 0,
             handshakes_max: 64,
             mesh_requests_max: 16_384,
             mesh_bytes_max: 16 << 20,
-            queue_requests_max: 16_384,
-            queue_bytes_max: 16 << 20,
+            queue_requests_max: calls.queue_requests_max,
+            queue_bytes_max: calls.queue_bytes_max,
             hand_over_max: Duration::from_secs(5),
             services_stop_max: Duration::from_secs(5),
             drain_max: Duration::from_secs(5),

@@ -3,9 +3,8 @@
 //! | module | job |
 //! |---|---|
 //! | `group` | this node's replica of a group, from any thread |
-//! | `group_client` | a group's leader on any node, from any thread |
+//! | `dispatch` | the way of a `GroupClient`'s calls to the cores |
 //! | `core_client` | the whole node, for a service on a core's executor |
-//! | `remote` | the cluster, from a process that is no node |
 //! | `changes` | change feeds |
 //! | `lease` | leases that a program relies on |
 //! | `meter` | measurements for monitoring |
@@ -13,9 +12,10 @@
 
 pub(super) mod changes;
 pub(super) mod core_client;
+mod dispatch;
 pub(super) mod group;
-pub(super) mod group_client;
 pub(super) mod lease;
 pub(super) mod meter;
-pub(super) mod remote;
 pub(super) mod transport;
+
+pub(super) use logdrive_net::client::{group_client, remote};

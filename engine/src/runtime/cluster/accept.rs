@@ -94,7 +94,7 @@ async fn greet(task: Rc<CoreTask>, socket: OwnedFd, permit: Permit, pending: Rc<
     let node = &task.base.node;
     let from = peer_name(&socket);
     let greeted = async {
-        let mut connection = Connection::new(socket, &node.settings.runtime)?;
+        let mut connection = Connection::new(socket, node.settings.runtime.socket_buffer_bytes)?;
         let header = read_header(&connection).await?;
         pending.has_sent.set(true);
         let greeting = permit.authenticator.receive_first(&mut connection, header).await?;
@@ -165,7 +165,7 @@ async fn answer(
     socket: Detached,
     greeting: &Greeting,
 ) -> Result<Option<(Rc<Link>, Arc<Peer>)>, HandshakeFailed> {
-    let connection = socket.attach(&task.base.node.settings.runtime)?;
+    let connection = socket.attach(task.base.node.settings.runtime.socket_buffer_bytes)?;
     let hello = &greeting.hello;
     let version = admit_peer(task, authenticator, &connection, greeting, None).await?;
     let Some(peer) = task.base.node.peer(hello.node) else {

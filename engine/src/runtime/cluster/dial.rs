@@ -216,7 +216,7 @@ impl Dialler {
         let began = clock::now();
         let socket = executor::connect(address, timeout).await?;
         self.connect_time.set(Some(clock::now().since(began)));
-        Ok(Connection::new(socket, self.runtime())?)
+        Ok(Connection::new(socket, self.runtime().socket_buffer_bytes)?)
     }
 
     async fn handshake(

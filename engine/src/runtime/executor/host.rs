@@ -9,10 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_lite::{AsyncReadExt, FutureExt};
-
-use super::clock;
-use super::event_loop::{CURRENT, Executor};
-use super::tasks::HAS_WOKEN;
+use logdrive_net::executor::{Executor, HAS_WOKEN, clock};
 
 /// How often to look for events while the process has no file descriptor left to wait with.
 const FALLBACK_PAUSE: Duration = Duration::from_millis(1);
@@ -40,27 +37,25 @@ impl Drop for GlommioUse {
     }
 }
 
-impl Executor {
+/// A core's way to run the loop.
+pub(crate) trait InGlommio {
     /// Has the loop run alone despite its [`GlommioUse`]s, until a visit finds that glommio has work. Most programs never use glommio,
     /// and do not say so. One that does use it waits in glommio from then on.
-    pub(crate) fn doubt_glommio_uses(&self) {
-        self.doubts_uses.set(true);
-    }
+    fn doubt_glommio_uses(&self);
 
     /// Runs tasks until `main` ends, then drops the others. Await this on a glommio executor, unless there will be no [`GlommioUse`].
     ///
     /// `set_alone` learns when the loop begins to run without glommio, and when it is about to return to it.
-    pub(crate) async fn run(
-        self: Rc<Self>,
-        main: impl Future<Output = ()> + 'static,
-        set_alone: impl Fn(bool),
-    ) {
-        CURRENT.set(Some(self.clone()));
-        let executor = self.clone();
-        self.spawn(async move {
-            main.await;
-            executor.cancel_others();
-        });
+    async fn run(self: Rc<Self>, main: impl Future<Output = ()> + 'static, set_alone: impl Fn(bool));
+}
+
+impl InGlommio for Executor {
+    fn doubt_glommio_uses(&self) {
+        self.doubts_uses.set(true);
+    }
+
+    async fn run(self: Rc<Self>, main: impl Future<Output = ()> + 'static, set_alone: impl Fn(bool)) {
+        self.enter(main);
         let mut pause = VISIT_PAUSE_FIRST;
         while !self.tasks.is_finished() {
             if self.needs_glommio() {
@@ -75,7 +70,7 @@ impl Executor {
                 pause = (2 * pause).min(VISIT_PAUSE_MAX);
             }
         }
-        CURRENT.set(None);
+        self.leave();
     }
 }
 

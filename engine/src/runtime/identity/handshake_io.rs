@@ -1,11 +1,10 @@
 //! Sending and receiving handshake messages.
 
-use std::future::Future;
 use std::io;
-use std::time::Duration;
+
+pub(crate) use logdrive_net::handshake::{HandshakeFailed, within};
 
 use super::node_identity::{LearnError, NotSaved};
-use crate::runtime::executor::sleep;
 use crate::runtime::net::connection::Connection;
 use crate::wire::gossip::{Greeting, Introduction};
 use crate::wire::handshake::{
@@ -20,27 +19,16 @@ pub(super) fn decode_greeting(bytes: &[u8]) -> Result<Greeting, HandshakeFailed>
     }
 }
 
-/// Why a handshake failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum HandshakeFailed {
-    #[error("{0}")]
-    Io(#[from] io::Error),
-    #[error("{0}")]
-    InvalidMessage(#[from] HandshakeError),
-    #[error("unexpected message")]
-    Unexpected,
-    #[error("{0}")]
-    NotSaved(#[from] NotSaved),
-    #[error("{0}")]
-    NotLearned(#[from] LearnError),
-    #[error("the peer has not joined the cluster yet, or cannot take this node in")]
-    NotYet,
-    #[error("the handshake timed out")]
-    TimedOut,
-    #[error("refused by this node: {0}")]
-    Refused(Reject),
-    #[error("refused by the peer: {0}")]
-    RefusedByPeer(Reject),
+impl From<NotSaved> for HandshakeFailed {
+    fn from(error: NotSaved) -> HandshakeFailed {
+        HandshakeFailed::Local(error.into())
+    }
+}
+
+impl From<LearnError> for HandshakeFailed {
+    fn from(error: LearnError) -> HandshakeFailed {
+        HandshakeFailed::Local(error.into())
+    }
 }
 
 /// Reads the peer's greeting.
@@ -92,15 +80,4 @@ pub(crate) async fn read_body(
     bytes.resize(len, 0);
     connection.read_exact(&mut bytes[HANDSHAKE_HEADER_LEN..]).await?;
     Ok(bytes)
-}
-
-pub(crate) async fn within<T>(
-    time: Duration,
-    work: impl Future<Output = Result<T, HandshakeFailed>>,
-) -> Result<T, HandshakeFailed> {
-    let too_long = async {
-        sleep(time).await;
-        Err(HandshakeFailed::TimedOut)
-    };
-    futures_lite::future::or(work, too_long).await
 }

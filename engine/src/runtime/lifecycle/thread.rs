@@ -35,9 +35,9 @@ use crate::runtime::cluster::dial::{dial, dial_on_demand};
 use crate::runtime::cluster::{accept, gossip, node_admin, upgrade};
 use crate::runtime::executor::notify::{Notify, yield_once};
 use crate::runtime::executor::reply::ReplySender;
-use crate::runtime::executor::{AsyncSocket, Executor, GlommioUse, clock, sleep};
+use crate::runtime::executor::{AsyncSocket, Executor, GlommioUse, InGlommio, clock, sleep};
 use crate::runtime::identity::authenticator::Authenticator;
-use crate::runtime::routing::Router;
+use crate::runtime::routing::{Router, serve_peer, start_router};
 use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::node::Node;
 use crate::runtime::shared::workers::Pool;
@@ -227,7 +227,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     };
     match host {
         Some(host) => host.run(executor.run(main, |is_alone| watchdog::set_alone(&watched, id, is_alone))),
-        None => futures_lite::future::block_on(executor.run(main, |_| ())),
+        None => executor.block_on(main),
     }
 }
 
@@ -394,7 +394,7 @@ async fn relay_completions(task: &CoreTask, event_fd: OwnedFd, of_snapshots: boo
 /// Handles input from other threads.
 async fn inbox(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, lifecycle: Rc<Lifecycle>) {
     let mut items = Vec::new();
-    let router = Router::new(task.clone(), authenticator.clone());
+    let router = start_router(task.clone(), authenticator.clone());
     let node = task.base.node.clone();
     node.adopt_thread(task.base.id);
     loop {
@@ -574,7 +574,7 @@ fn take_item(
         }
         InboxItem::Maintain(request, reply) => node_admin::maintain(task, authenticator, &request, reply),
         InboxItem::Accepted { socket, greeting, permit } if greeting.forwards_requests() => {
-            router.adopt(socket, greeting, permit)
+            task.base.executor.spawn(serve_peer(task.clone(), socket, greeting, permit))
         }
         InboxItem::Accepted { socket, greeting, permit } => {
             accept::adopt(task, authenticator, socket, *greeting, permit);

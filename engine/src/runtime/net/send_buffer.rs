@@ -2,10 +2,9 @@
 
 use std::io::IoSlice;
 
+use super::connection::OUT_KEEP_BYTES;
 use crate::wire::Splice;
 
-/// A buffer that has grown beyond this size releases the excess.
-pub(super) const OUT_KEEP_BYTES: usize = 4 << 20;
 /// The most slices in one system call.
 const SLICES_MAX: usize = 256;
 

@@ -1,15 +1,15 @@
 //! Opens a connection for forwarded requests to another node.
 
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use logdrive_net::routing::dial::{DIAL_PATIENCE, Dial, Dialler};
+use logdrive_net::settings::Settings;
 use logdrive_shard::NodeId;
 
 use crate::ids::CoreId;
-use crate::runtime::base::settings::RuntimeSettings;
 use crate::runtime::cluster::handshake::{admit_peer, durable_end};
 use crate::runtime::executor;
 use crate::runtime::identity::authenticator::Authenticator;
@@ -21,27 +21,6 @@ use crate::runtime::shared::peer::Peer;
 use crate::runtime::task::core_task::CoreTask;
 use crate::wire::Handshake;
 use crate::wire::gossip::Introduction;
-use crate::wire::requests::Welcome;
-
-/// How long calls wait for a dial before they try other nodes. The dial continues.
-pub(super) const DIAL_PATIENCE: Duration = Duration::from_millis(100);
-
-/// A dial in progress. It yields the connection and its frame version.
-pub(super) type Dial<'a> = Pin<Box<dyn Future<Output = Result<(Connection, u16), HandshakeFailed>> + 'a>>;
-
-/// The way to one node: from another node, or from a client.
-pub(super) trait Dialler {
-    fn node(&self) -> NodeId;
-    fn settings(&self) -> &RuntimeSettings;
-    /// Dials after `failures` failed dials in a row.
-    fn dial(&self, failures: usize) -> Dial<'_>;
-    fn election_timeout(&self) -> Duration;
-    /// Whether new calls need another connection.
-    fn is_outdated(&self, connection: &Connection) -> bool;
-    fn on_welcome(&self, _welcome: &Welcome) -> Result<(), HandshakeFailed> {
-        Err(HandshakeFailed::Unexpected)
-    }
-}
 
 pub(super) struct PeerDialler {
     pub(super) task: Rc<CoreTask>,
@@ -54,8 +33,8 @@ impl Dialler for PeerDialler {
         self.peer.node
     }
 
-    fn settings(&self) -> &RuntimeSettings {
-        &self.task.base.node.settings.runtime
+    fn settings(&self) -> Settings {
+        self.task.base.node.settings.runtime.for_calls()
     }
 
     fn dial(&self, failures: usize) -> Dial<'_> {
@@ -84,8 +63,10 @@ pub(super) async fn connect(
     let name = task.base.node.known_nodes.peer_address(to).unwrap_or_default();
     let addresses = look_up(&peer.addresses, name, DIAL_PATIENCE).await?;
     let address = addresses[failures % addresses.len()];
-    let mut connection =
-        Connection::new(executor::connect(address, runtime.connect_timeout).await?, runtime)?;
+    let mut connection = Connection::new(
+        executor::connect(address, runtime.connect_timeout).await?,
+        runtime.socket_buffer_bytes,
+    )?;
     authenticator.secure_dialled(&mut connection, to).await?;
 
     // Any core will do. This choice spreads the load, and between equal nodes it is usually the core that has the group.

@@ -12,6 +12,7 @@ use super::call::Outcome;
 use super::channel::{Duplex, Ended, Outbox, PULSE_INTERVAL, read_from};
 use super::local;
 use crate::api::{Action, Completions, Error};
+use crate::core::stages::Trace;
 use crate::levels;
 use crate::mesh::Kind;
 use crate::runtime::cluster::handshake::{admit_peer, send_greeting};
@@ -82,7 +83,7 @@ impl Origin for PeerOrigin {
 pub(super) struct Incoming {
     core: Rc<dyn LocalCore>,
     origin: Box<dyn Origin>,
-    pub(super) outbox: Outbox,
+    pub(super) outbox: Outbox<Trace>,
     executing: Cell<u32>,
     unread_bytes: Cell<usize>,
     is_running: Cell<bool>,
@@ -105,10 +106,10 @@ struct Ports {
 }
 
 /// Completes the handshake, and serves the connection until it ends.
-pub(super) async fn serve(task: Rc<CoreTask>, socket: Detached, greeting: Box<Greeting>, permit: Permit) {
+pub(crate) async fn serve(task: Rc<CoreTask>, socket: Detached, greeting: Box<Greeting>, permit: Permit) {
     let (node, authenticator, peer) = (&task.base.node, permit.authenticator.clone(), greeting.hello.node);
     let handshake = async {
-        let connection = socket.attach(&node.settings.runtime)?;
+        let connection = socket.attach(node.settings.runtime.socket_buffer_bytes)?;
         admit_peer(&task, &authenticator, &connection, &greeting, None).await?;
         // Before the greeting, without which the peer sends nothing.
         let order = node.peer(peer).map(|peer| peer.on_connection(greeting.hello.core));

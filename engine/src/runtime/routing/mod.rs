@@ -1,38 +1,30 @@
-//! Takes the calls of a [`GroupClient`](crate::runtime::GroupClient) to the node that can serve them.
-//!
-//! Each call runs on one core of the caller's node, and only that core ever retries it. An attempt goes straight to a port or a
-//! connection. A call gets a task only to pause, to wait for a dial, or for an action that no port takes.
+//! A node's part in the routing of calls. The router itself is in `logdrive-net`, where clients use it too.
 //!
 //! | module | job |
 //! |---|---|
-//! | `route` | which node to ask next, and when to give up; no I/O |
-//! | `router` | running a core's calls within their deadlines and limits |
-//! | `call` | a call in progress, and those limits |
+//! | `home` | a core's router, and its attempts on this node |
 //! | `local` | executing on this node what no port takes |
-//! | `outgoing`, `incoming` | the two ends of a connection for forwarded requests |
+//! | `incoming` | the serving end of a connection for requests |
 //! | `dial` | opening one to another node |
-//! | `remote`, `clients` | the two ends of the login of a client that is no node, and its limits |
+//! | `clients` | the login of a client that is no node, and its limits |
 //! | `courier` | sending the messages of services over such a connection |
-//! | `channel` | sending and receiving its messages |
-//! | `pending` | the calls that wait for an answer, and their deadlines |
+//! | `driven` | a call's route, for the simulator |
 
-mod call;
-mod channel;
 mod clients;
 mod courier;
 mod dial;
+mod driven;
+mod home;
 mod incoming;
 mod local;
-mod outgoing;
-mod pending;
-mod remote;
-mod route;
-mod router;
 
-pub use channel::{Duplex, IoFuture};
 pub use clients::Gatekeeper;
 pub(crate) use clients::serve as serve_client;
-pub(crate) use remote::Cluster;
-pub use remote::{DialFailures, RemoteOptions};
-pub use route::{Route, Step, View};
-pub(crate) use router::Router;
+pub use driven::Route;
+pub(crate) use home::start_router;
+pub(crate) use incoming::serve as serve_peer;
+pub use logdrive_net::routing::channel::{Duplex, IoFuture};
+pub use logdrive_net::routing::remote::{DialFailures, RemoteOptions};
+pub use logdrive_net::routing::route::{Step, View};
+pub(crate) use logdrive_net::routing::router::Router;
+use logdrive_net::routing::{call, channel, outgoing};

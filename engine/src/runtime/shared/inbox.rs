@@ -6,13 +6,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+pub(crate) use logdrive_net::routing::call::{Call, CallResult, NodeList};
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId};
-use smallvec::SmallVec;
 
 use super::peer::Peer;
 use crate::api::{
-    Action, Answer, ApplyFailure, Busy, CallError, Consumer, CorrectTimeError, Error, GroupCounters,
-    GroupOperation, ReadPolicy,
+    ApplyFailure, Busy, Consumer, CorrectTimeError, Error, GroupCounters, GroupOperation, ReadPolicy,
 };
 use crate::core::{
     ChangeBatch, Comparison, CoreHealth, CoreMoveError, CoreStatus, DigestHash, DiskJob, Fatal, GroupDigest,
@@ -29,35 +28,6 @@ use crate::wire::gossip::Greeting;
 
 /// The reply of a state machine, or why there is none.
 pub(crate) type Outcome = Result<Vec<u8>, Error>;
-
-/// How a [`Call`] ends.
-pub(crate) type CallResult = Result<Answer, CallError>;
-
-/// A list of nodes that needs no allocation for the members of a usual group.
-pub(crate) type NodeList = SmallVec<[NodeId; 5]>;
-
-/// A request of a [`GroupClient`](crate::runtime::GroupClient).
-pub(crate) struct Call {
-    pub(crate) group: GroupId,
-    pub(crate) members: NodeList,
-    pub(crate) action: Action,
-    pub(crate) payload: Vec<u8>,
-    pub(crate) deadline: Moment,
-}
-
-impl Call {
-    /// The size of its payload or arguments.
-    pub(crate) fn bytes(&self) -> u64 {
-        let bytes = match &self.action {
-            Action::Operate { operation: GroupOperation::Split { argument, .. } } => argument.len(),
-            Action::Operate {
-                operation: GroupOperation::Move { voters: nodes } | GroupOperation::SetCopies { nodes },
-            } => size_of_val(&nodes[..]),
-            _ => self.payload.len(),
-        };
-        bytes as u64
-    }
-}
 
 /// An owned session request that can cross threads.
 #[derive(Debug)]

@@ -28,10 +28,10 @@ pub const RULES: Rules<'static> = Rules {
         logdrive-xtask
         < logdrive-api logdrive-testkit-processes
         < logdrive-formats logdrive-kv logdrive-rows
-        < logdrive-core logdrive-maintenance
+        < logdrive-core logdrive-maintenance logdrive-net
         < logdrive
         < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-testkit
-        < logdrive-port
+        < logdrive-client logdrive-port
         < logdrive-redis logdrive-server
         < logdrive-db
         < logdrive-bench logdrive-chaos logdrive-sim
@@ -58,6 +58,7 @@ const LAYERS: &[(&str, &str)] = &[
         "engine/core/src/owners",
         "backup comparisons feeds groups peers < leadership lifecycle log machine < apply dynamic requests snapshots < recovery < rehoming < mod",
     ),
+    ("engine/net/src", "executor secrets settings tls < connection handshake resolve < routing < client < lib"),
     ("engine/src", "mesh node < runtime < lib"),
     (
         "engine/src/runtime",

@@ -1,40 +1,21 @@
 //! Reads and writes the small files that hold keys, certificates and passwords.
 
 use std::fs::{File, Permissions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
+
+use logdrive_net::secrets;
+pub use logdrive_net::secrets::read;
 
 use crate::base::failure::{Exit, Failure};
 
 pub const PRIVATE: u32 = 0o600;
 pub const PUBLIC: u32 = 0o644;
 
-const FILE_BYTES_MAX: u64 = 4 << 20;
-const PASSWORD_BYTES_MAX: usize = 1_024;
-
-pub fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
-        return Err(io::ErrorKind::FileTooLarge.into());
-    }
-    Ok(bytes)
-}
-
 /// Reads a password: one line, without its line ending or a byte-order mark.
 pub fn read_password(path: &Path) -> Result<String, Failure> {
-    let help = "a password file must contain the password on a single line, in UTF-8";
-    let bytes = read(path).map_err(|error| refused(path, error, help))?;
-    let text = str::from_utf8(&bytes).map_err(|_| refused(path, "not UTF-8 text", help))?;
-    let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
-    if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) || password.contains(['\n', '\0']) {
-        return Err(refused(
-            path,
-            format_args!("expected one line of 1 to {PASSWORD_BYTES_MAX} bytes"),
-            help,
-        ));
-    }
-    Ok(password.to_owned())
+    secrets::read_password(path).map_err(|error| refused(path, error, secrets::PASSWORD_HELP))
 }
 
 /// Replaces a file atomically and durably. A new file gets `mode`; an existing one keeps its owner and mode.

@@ -1,0 +1,154 @@
+//! A one-shot channel from a core to a future on any thread and any async runtime.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::Thread;
+
+use logdrive_shard::Moment;
+
+use super::clock;
+
+struct State<T> {
+    value: Option<T>,
+    closed: bool,
+    waker: Option<Waker>,
+}
+
+struct Shared<T> {
+    state: Mutex<State<T>>,
+}
+
+impl<T> Shared<T> {
+    fn with<R>(&self, f: impl FnOnce(&mut State<T>) -> R) -> R {
+        // The closures below cannot panic midway, so a poisoned state is still consistent.
+        f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// The sending half. If it is dropped without sending, the receiver gets `None`.
+pub struct ReplySender<T> {
+    shared: Arc<Shared<T>>,
+}
+
+/// Waits for the value; `None` if the core went away. May be dropped at any time.
+pub struct ReplyReceiver<T> {
+    shared: Arc<Shared<T>>,
+}
+
+/// A new channel.
+pub fn reply<T>() -> (ReplySender<T>, ReplyReceiver<T>) {
+    let shared = Arc::new(Shared { state: Mutex::new(State { value: None, closed: false, waker: None }) });
+    (ReplySender { shared: shared.clone() }, ReplyReceiver { shared })
+}
+
+impl<T> ReplySender<T> {
+    /// Whether the receiver still exists.
+    pub fn is_awaited(&self) -> bool {
+        Arc::strong_count(&self.shared) > 1
+    }
+
+    /// Delivers the value.
+    pub fn send(self, value: T) {
+        self.shared.with(|state| state.value = Some(value));
+        // Dropping `self` wakes the receiver.
+    }
+}
+
+impl<T> Drop for ReplySender<T> {
+    fn drop(&mut self) {
+        let waker = self.shared.with(|state| {
+            state.closed = true;
+            state.waker.take()
+        });
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+impl<T> ReplyReceiver<T> {
+    /// Blocks until the value arrives. Do not call it on an executor's thread.
+    pub fn wait(self) -> Option<T> {
+        futures_lite::future::block_on(self)
+    }
+
+    /// Like `wait`, but gives up at `until`.
+    pub fn wait_until(mut self, until: Moment) -> Option<T> {
+        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+        let mut context = Context::from_waker(&waker);
+        loop {
+            if let Poll::Ready(value) = Pin::new(&mut self).poll(&mut context) {
+                return value;
+            }
+            let left = until.since(clock::now());
+            if left.is_zero() {
+                return None;
+            }
+            std::thread::park_timeout(left);
+        }
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+impl<T> Future for ReplyReceiver<T> {
+    type Output = Option<T>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
+        self.shared.with(|state| {
+            if state.closed {
+                return Poll::Ready(state.value.take());
+            }
+            match &mut state.waker {
+                Some(waker) => waker.clone_from(context.waker()),
+                none => *none = Some(context.waker().clone()),
+            }
+            Poll::Pending
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{clock, reply};
+
+    #[test]
+    fn a_value_crosses_threads_and_a_dropped_reply_ends_the_wait() {
+        let (sender, waiting) = reply();
+        let thread = std::thread::spawn(move || sender.send(7));
+        assert_eq!(waiting.wait(), Some(7));
+        thread.join().unwrap();
+
+        let (sender, waiting) = reply::<u32>();
+        let thread = std::thread::spawn(move || drop(sender));
+        assert_eq!(waiting.wait(), None);
+        thread.join().unwrap();
+
+        let (sender, waiting) = reply();
+        let thread = std::thread::spawn(move || sender.send(7));
+        assert_eq!(waiting.wait_until(clock::now().after(Duration::from_secs(60))), Some(7));
+        thread.join().unwrap();
+
+        let (sender, waiting) = reply::<u32>();
+        assert_eq!(
+            waiting.wait_until(clock::now().after(Duration::from_millis(1))),
+            None,
+            "it is not waited for"
+        );
+        drop(sender);
+
+        let (sender, waiting) = reply();
+        drop(waiting);
+        sender.send(7);
+    }
+}

@@ -1,0 +1,164 @@
+//! Sends and receives the messages of a connection for forwarded requests.
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::io;
+use std::pin::Pin;
+use std::time::Duration;
+
+use super::call::Outcome;
+use crate::api::{Busy, Error};
+use crate::connection::Connection;
+use crate::executor::notify::{Notify, yield_once};
+use crate::handshake::HandshakeFailed;
+use crate::wire::requests::{Message, REPLY_BYTES_MAX};
+
+/// How often the acceptor sends a pulse.
+pub const PULSE_INTERVAL: Duration = Duration::from_millis(100);
+pub const QUEUE_FULL: Error = Error::Busy { why: Busy::Queue, retry_after: Duration::from_millis(1) };
+
+/// With this many unsent bytes, a connection takes no more requests.
+const UNSENT_BYTES_MAX: usize = 4 << 20;
+/// With this many, the reply to a read is dropped, and its caller asks again. Requests are so much smaller than replies that thousands
+/// may have been taken before the first is answered.
+const UNSENT_REPLY_BYTES_MAX: usize = 32 << 20;
+const READ_BYTES: usize = 64 << 10;
+
+/// The result of a loop that runs until its connection ends.
+pub type Ended = Result<Infallible, HandshakeFailed>;
+
+/// A read or write of a [`Duplex`].
+pub type IoFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + 'a>>;
+
+/// A connection on which one read and one write can wait at the same time.
+pub trait Duplex {
+    /// Reads into a buffer that is not empty. Returns 0 at the end.
+    fn read<'a>(&'a self, buffer: &'a mut [u8]) -> IoFuture<'a, usize>;
+    /// Writes all bytes.
+    fn write_all(&self, bytes: Vec<u8>) -> IoFuture<'_, ()>;
+}
+
+impl Duplex for Connection {
+    fn read<'a>(&'a self, buffer: &'a mut [u8]) -> IoFuture<'a, usize> {
+        Box::pin(Connection::read(self, buffer))
+    }
+
+    fn write_all(&self, bytes: Vec<u8>) -> IoFuture<'_, ()> {
+        Box::pin(Connection::write_all(self, bytes))
+    }
+}
+
+/// Unsent messages. All that are queued before the writer runs share one write.
+pub struct Outbox<Trace = ()> {
+    bytes: RefCell<Vec<u8>>,
+    queued: Notify,
+    /// The size of the write in progress.
+    writing_bytes: Cell<usize>,
+    /// Those of the answers that are not written yet, in order.
+    pub traces: RefCell<Vec<Trace>>,
+}
+
+impl<Trace> Default for Outbox<Trace> {
+    fn default() -> Outbox<Trace> {
+        let (bytes, queued, writing_bytes, traces) = Default::default();
+        Outbox { bytes, queued, writing_bytes, traces }
+    }
+}
+
+impl<Trace> Outbox<Trace> {
+    pub fn push(&self, message: &Message, data: &[u8]) {
+        message.encode(data, &mut self.bytes.borrow_mut());
+        self.queued.notify();
+    }
+
+    pub fn push_answer(&self, id: u64, outcome: Outcome<'_>, is_read: bool) {
+        let error = match outcome {
+            Ok((_, reply)) if reply.len() > REPLY_BYTES_MAX => {
+                Error::ReplyTooLarge { bytes: reply.len() as u64, limit: REPLY_BYTES_MAX as u64 }
+            }
+            Ok(_) if is_read && self.bytes.borrow().len() >= UNSENT_REPLY_BYTES_MAX => QUEUE_FULL,
+            Ok((index, reply)) => return self.push(&Message::Answer { id, index }, reply),
+            Err(error) => error,
+        };
+        self.push(&Message::Failure { id, error }, &[]);
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.bytes.borrow().len() >= UNSENT_BYTES_MAX
+    }
+
+    pub fn held_bytes(&self) -> usize {
+        self.bytes.borrow().len() + self.writing_bytes.get()
+    }
+
+    pub fn clear(&self) {
+        self.bytes.take();
+    }
+
+    pub async fn write_to(&self, connection: &dyn Duplex, on_written: impl Fn(Trace)) -> Ended {
+        loop {
+            self.queued.notified().await;
+            // The next batch is probably as large, and need not grow step by step.
+            let bytes = self.bytes.replace_with(|bytes| {
+                Vec::with_capacity(bytes.capacity().min(2 * bytes.len()).min(READ_BYTES))
+            });
+            self.writing_bytes.set(bytes.len());
+            let traced = self.traces.borrow().len();
+            connection.write_all(bytes).await?;
+            self.traces.borrow_mut().drain(..traced).for_each(&on_written);
+            self.writing_bytes.set(0);
+        }
+    }
+}
+
+/// Passes each received message and its data to `handle`. After each read, `on_unread` gets the size of the incomplete message.
+pub async fn read_from(
+    connection: &dyn Duplex,
+    on_unread: impl Fn(usize) -> Result<(), HandshakeFailed>,
+    mut handle: impl AsyncFnMut(Message, &[u8]) -> Result<(), HandshakeFailed>,
+) -> Ended {
+    let (mut chunk, mut received) = (vec![0; READ_BYTES], Vec::new());
+    loop {
+        match connection.read(&mut chunk).await? {
+            0 => return Err(HandshakeFailed::Io(io::ErrorKind::UnexpectedEof.into())),
+            count => received.extend_from_slice(&chunk[..count]),
+        }
+        let mut taken = 0;
+        while let Some(len) = Message::complete_len(&received[taken..])? {
+            let (message, data) = Message::decode(&received[taken..][..len])?;
+            handle(message, data).await?;
+            taken += len;
+        }
+        if taken > 0 {
+            received.drain(..taken);
+            received.shrink_to(4 * READ_BYTES);
+        }
+        on_unread(received.len())?;
+        // A fast sender must not keep the turn from running.
+        yield_once().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logdrive_shard::LogIndex;
+
+    use super::*;
+
+    #[test]
+    fn slow_peer_drops_read_replies_but_keeps_write_replies() {
+        let (outbox, index) = (<Outbox>::default(), LogIndex(7));
+        let reply = vec![0; UNSENT_REPLY_BYTES_MAX / 2];
+        (0..5).for_each(|id| outbox.push_answer(id, Ok((index, &reply)), id < 4));
+        let bytes = outbox.bytes.take();
+        let mut rest = &bytes[..];
+        for id in 0..5 {
+            let message = rest.split_off(..Message::complete_len(rest).unwrap().unwrap()).unwrap();
+            let expected = match id {
+                2 | 3 => Message::Failure { id, error: QUEUE_FULL },
+                _ => Message::Answer { id, index },
+            };
+            assert_eq!(Message::decode(message).unwrap().0, expected);
+        }
+    }
+}

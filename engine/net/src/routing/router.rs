@@ -1,0 +1,239 @@
+//! Runs the calls of one core, or of a client that is no node.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_lite::FutureExt;
+use logdrive_shard::{GroupId, Moment, NodeId};
+
+use super::call::{Budget, Call, CallResult, Outcome, Running};
+use super::channel::QUEUE_FULL;
+use super::dial::Dialler;
+use super::outgoing::Outgoing;
+use super::remote::Cluster;
+use super::route::{Step, View};
+use crate::api::{Action, CallError, Error};
+use crate::executor::reply::ReplySender;
+use crate::executor::{self, clock, sleep};
+use crate::ids::GroupLocation;
+use crate::settings::Settings;
+
+/// The most groups whose last server a core remembers.
+const REMEMBERED_MAX: usize = 1 << 16;
+/// Each paused call lengthens the next pause by this much, so that retries leave the core time for the election that they await.
+const PAUSE_PER_CALL: Duration = Duration::from_micros(50);
+
+/// What a router needs of the core that it runs on.
+pub trait HomeCore {
+    fn node(&self) -> NodeId;
+    fn nodes(&self) -> Vec<NodeId>;
+    fn level(&self) -> u16;
+    fn location_and_leader(&self, group: GroupId) -> (Option<GroupLocation>, NodeId);
+    fn dialler(&self, to: NodeId) -> Result<Box<dyn Dialler>, Error>;
+    /// Returns the call, unless it has left it to another core.
+    fn keep_or_pass_on(
+        &self,
+        call: Call,
+        reply: ReplySender<CallResult>,
+        running: &Budget,
+    ) -> Option<(Call, ReplySender<CallResult>)>;
+    /// Fails if an attempt on this node would be refused.
+    fn check_local(
+        &self,
+        call: &Running,
+        location: Option<GroupLocation>,
+        leader: NodeId,
+    ) -> Result<(), Error>;
+    /// Makes an attempt on this node, which ends in [`Router::on_outcome`].
+    fn ask_here(self: Rc<Self>, router: &Rc<Router>, call: Running, location: Option<GroupLocation>);
+}
+
+/// Where the calls come from.
+enum Home {
+    Core(Rc<dyn HomeCore>),
+    /// A client that is no node. It has no replicas, so all its attempts go over connections.
+    Outside(Arc<Cluster>),
+}
+
+/// The calls of one core, or of one client. It opens no port or connection before the first.
+pub struct Router {
+    home: Home,
+    outgoing: RefCell<BTreeMap<NodeId, Rc<Outgoing>>>,
+    last_served: RefCell<BTreeMap<GroupId, NodeId>>,
+    running: Rc<Budget>,
+    /// Half of `running`, so that a group without a leader cannot crowd out the others.
+    paused: Rc<Budget>,
+}
+
+impl Router {
+    pub fn on_core(core: Rc<dyn HomeCore>, settings: &Settings) -> Rc<Router> {
+        Router::at(Home::Core(core), settings)
+    }
+
+    pub(crate) fn outside(cluster: Arc<Cluster>) -> Rc<Router> {
+        Router::at(Home::Outside(cluster.clone()), &cluster.settings)
+    }
+
+    fn at(home: Home, runtime: &Settings) -> Rc<Router> {
+        Rc::new(Router {
+            running: Budget::new(runtime.queue_requests_max, runtime.queue_bytes_max),
+            paused: Budget::new(runtime.queue_requests_max / 2, runtime.queue_bytes_max / 2),
+            home,
+            outgoing: RefCell::default(),
+            last_served: RefCell::default(),
+        })
+    }
+
+    /// Starts a call, and usually sends its first attempt.
+    pub fn start(self: &Rc<Router>, call: Call, reply: ReplySender<CallResult>) {
+        let kept = match &self.home {
+            Home::Core(core) => core.keep_or_pass_on(call, reply, &self.running),
+            Home::Outside(_) => Some((call, reply)),
+        };
+        let Some((call, reply)) = kept else { return };
+        match self.running.take(call.bytes()) {
+            Some(share) => self.advance(Running::new(call, share, reply)),
+            None => reply.send(Err(CallError::new(call.group, QUEUE_FULL))),
+        }
+    }
+
+    /// Follows a call's route until it has to wait, or ends.
+    fn advance(self: &Rc<Router>, mut call: Running) {
+        while call.is_wanted(clock::now()) {
+            let (me, (location, leader)) = match &self.home {
+                Home::Core(core) => (core.node(), core.location_and_leader(call.route.group)),
+                Home::Outside(_) => (NodeId::NONE, (None, NodeId::NONE)),
+            };
+            let last_served =
+                self.last_served.borrow().get(&call.route.group).copied().unwrap_or(NodeId::NONE);
+            let view = View { me, has_slot: location.is_some(), leader, last_served };
+            let nodes = || match &self.home {
+                Home::Core(core) => core.nodes(),
+                Home::Outside(cluster) => cluster.nodes(),
+            };
+            let node = match call.route.next(&view, nodes) {
+                Step::Ask(node) => node,
+                Step::Pause(pause) => return self.pause(call, pause),
+                Step::Fail(error) => return call.fail(error),
+            };
+            (call.node, call.is_node_new) = (node, node != leader && node != last_served);
+            let refusal = if let Home::Core(core) = &self.home
+                && node == view.me
+            {
+                match core.check_local(&call, location, leader) {
+                    Ok(()) => return core.clone().ask_here(self, call, location),
+                    Err(error) => error,
+                }
+            } else {
+                match self.outgoing(node, &call.route.action) {
+                    Ok(outgoing) if outgoing.is_worth_awaiting() => return self.await_dial(call, outgoing),
+                    Ok(outgoing) => match outgoing.expiry(call.deadline) {
+                        Ok(expires) => return outgoing.forward(call, expires),
+                        Err(error) => error,
+                    },
+                    Err(error) => error,
+                }
+            };
+            if let Err(error) = call.route.on_failure(node, refusal) {
+                return call.fail(error);
+            }
+        }
+        call.give_up();
+    }
+
+    /// Takes the end of an attempt.
+    pub fn on_outcome(self: &Rc<Router>, mut call: Running, outcome: Outcome<'_>) {
+        match outcome {
+            Ok((index, reply)) => {
+                if call.is_node_new && call.route.near().is_none() {
+                    self.remember(call.route.group, call.node);
+                }
+                call.succeed(index, reply);
+            }
+            // The other nodes have gone on without it.
+            Err(Error::LeftOut) if matches!(self.home, Home::Outside(_)) => {
+                self.on_outcome(call, Err(Error::ReplicaFailed { node: NodeId::NONE }))
+            }
+            Err(error) => match call.route.on_failure(call.node, error) {
+                Ok(()) => self.advance(call),
+                Err(error) => call.fail(error),
+            },
+        }
+    }
+
+    #[cold]
+    fn pause(self: &Rc<Router>, call: Running, pause: Duration) {
+        let Some(share) = self.paused.take(call.bytes()) else {
+            let error = call.route.unless_in_doubt(QUEUE_FULL);
+            return call.fail(error);
+        };
+        let (router, pause) = (self.clone(), pause + PAUSE_PER_CALL * self.paused.calls());
+        executor::current().spawn(async move {
+            sleep(pause.min(call.deadline.since(clock::now()))).await;
+            drop(share);
+            router.advance(call);
+        });
+    }
+
+    #[cold]
+    fn await_dial(self: &Rc<Router>, call: Running, outgoing: Rc<Outgoing>) {
+        let router = self.clone();
+        executor::current().spawn(async move {
+            until(call.deadline, outgoing.dialled()).await;
+            match outgoing.expiry(call.deadline) {
+                _ if !call.is_wanted(clock::now()) => call.give_up(),
+                Ok(expires) => outgoing.forward(call, expires),
+                Err(error) => router.on_outcome(call, Err(error)),
+            }
+        });
+    }
+
+    fn level(&self) -> u16 {
+        match &self.home {
+            Home::Core(core) => core.level(),
+            Home::Outside(cluster) => cluster.level(),
+        }
+    }
+
+    fn remember(&self, group: GroupId, node: NodeId) {
+        let mut last_served = self.last_served.borrow_mut();
+        if last_served.len() >= REMEMBERED_MAX {
+            last_served.pop_first();
+        }
+        last_served.insert(group, node);
+    }
+
+    /// The connection on which to send `action` to a node. It is dialled if necessary.
+    fn outgoing(self: &Rc<Router>, to: NodeId, action: &Action) -> Result<Rc<Outgoing>, Error> {
+        if self.level() < action.level() {
+            return Err(Error::NeedsLevel { level: action.level() });
+        }
+        let mut all = self.outgoing.borrow_mut();
+        if let Some(outgoing) = all.get(&to).filter(|outgoing| !outgoing.is_retired()) {
+            return Ok(outgoing.clone());
+        }
+        let dialler: Box<dyn Dialler> = match &self.home {
+            Home::Core(core) => core.dialler(to)?,
+            // It may be a new node, of which the next welcome tells.
+            Home::Outside(cluster) => cluster.dialler(to).ok_or(Error::Unavailable)?,
+        };
+        let failures = all.get(&to).map_or(0, |last| last.failures());
+        let (outgoing, router) = (Rc::new(Outgoing::new(dialler, failures)), self.clone());
+        executor::current()
+            .spawn(outgoing.clone().run(move |call, outcome| router.on_outcome(call, outcome)));
+        all.insert(to, outgoing.clone());
+        Ok(outgoing)
+    }
+}
+
+/// `None` if `deadline` comes first.
+pub async fn until<T>(deadline: Moment, work: impl Future<Output = T>) -> Option<T> {
+    let too_late = async {
+        sleep(deadline.since(clock::now())).await;
+        None
+    };
+    async { Some(work.await) }.or(too_late).await
+}

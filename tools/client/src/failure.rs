@@ -1,0 +1,58 @@
+//! Turns the errors of the lower level into the one error type.
+
+use logdrive_formats::api::{CallError, CallOutcome, Error as Reason, Retry};
+use logdrive_net::routing::remote::DialFailures;
+use logdrive_rows::{Error, ErrorKind};
+
+/// `dials` may explain why no node has answered.
+pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
+    let kind = match failure.error {
+        _ if failure.outcome != CallOutcome::NeverRan => ErrorKind::Unknown,
+        Reason::Denied => ErrorKind::Denied,
+        Reason::PositionLost => ErrorKind::Lost,
+        Reason::Unavailable if dials.has_refusal() => ErrorKind::Denied,
+        Reason::NoRoom { .. } | Reason::OutOfSpace { .. } => ErrorKind::Full,
+        Reason::PayloadTooLarge { .. } | Reason::BadConsumer => ErrorKind::Invalid,
+        Reason::NoSuchGroup | Reason::UnknownSession { .. } | Reason::NeedsLevel { .. } => {
+            ErrorKind::Unavailable
+        }
+        reason if reason.retry() == Retry::Never => ErrorKind::Failed,
+        _ => ErrorKind::Unavailable,
+    };
+    match failure.error {
+        Reason::Denied => Error::new(
+            kind,
+            "the account lacks a right: reads need `read`, writes and feeds need `write`, and loads and splits need `admin`",
+        ),
+        Reason::NoSuchGroup if kind == ErrorKind::Unavailable => Error::new(
+            kind,
+            format_args!(
+                "no node has range {}, which had this key. If `logdrive status` lists the key as without a group, its data is lost: \
+                 restore a backup, or go on without it by `logdrive recover --empty-lost`",
+                failure.group
+            ),
+        ),
+        Reason::Moved { group } if group == failure.group && group.0 == 1 => Error::new(
+            kind,
+            "this key has moved out of the first range. A cluster that was restored from a state set aside has only that state's \
+             keys: ask for those that `logdrive recover` has reported as lost",
+        ),
+        Reason::Unavailable | Reason::Indeterminate if !dials.is_empty() => {
+            Error::new(kind, format_args!("{failure} ({dials})"))
+        }
+        _ => Error::new(kind, failure),
+    }
+}
+
+pub(crate) fn of_dials(dials: &DialFailures) -> Error {
+    let kind = if dials.has_refusal() { ErrorKind::Denied } else { ErrorKind::Unavailable };
+    Error::new(kind, format_args!("cannot connect to {dials}"))
+}
+
+pub(crate) fn of_version() -> Error {
+    Error::new(
+        ErrorKind::Unavailable,
+        "the command is unknown, or has a later version than the cluster's machine; upgrade the nodes first. `logdrive status` shows \
+         their versions, and any hold",
+    )
+}
