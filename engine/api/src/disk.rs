@@ -5,6 +5,7 @@ use std::time::Duration;
 use logdrive_shard::GroupId;
 
 use super::{ApplyEntry, Replies};
+use crate::views::{OnRowChanged, ReadPlan, ReadView};
 
 /// The result of a call to a [`DiskMachine`]. `?` converts any error, and `"text".into()` makes one.
 pub type DiskResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -246,6 +247,27 @@ pub trait DiskMachine: Send + Sync + 'static {
         None
     }
 
+    /// Where a read may run. Runs on a core.
+    #[doc(hidden)]
+    fn plan_read(&self, _request: &[u8]) -> ReadPlan {
+        ReadPlan::InOrder
+    }
+    /// The state of a group that has nothing staged. Without a view, its reads run in order.
+    #[doc(hidden)]
+    fn view(&self, _group: &Self::Group) -> Option<Box<dyn ReadView>> {
+        None
+    }
+    /// Like `query_at`, but it may run beside any other call, even `recover`.
+    #[doc(hidden)]
+    fn query_view(&self, _time: u64, _view: &dyn ReadView, _request: &[u8], _reply: &mut Vec<u8>) -> DiskResult<bool> {
+        Err("this state machine has no views".into())
+    }
+    /// Reports the rows that `apply` has staged. Returns false if others may change too.
+    #[doc(hidden)]
+    fn changed_rows(&self, _group: &Self::Group, _on_changed: &mut OnRowChanged<'_>) -> bool {
+        false
+    }
+
     /// Whether the machine implements `fork`, `split`, `entry_moved` and `query_moved`. Runs on a core.
     fn supports_splits(&self) -> bool {
         false
@@ -343,6 +365,12 @@ pub struct DiskSettings {
     pub close_max: Duration,
     /// The pause between two calls of [`DiskMachine::scrub`]. Default: 0, for no calls.
     pub scrub_interval: Duration,
+    /// The memory in which all cores of a node cache rows.
+    #[doc(hidden)]
+    pub row_cache_bytes: u64,
+    /// The memory for the large replies that a node's concurrent reads are building.
+    #[doc(hidden)]
+    pub reply_bytes_max: u64,
     /// Only a machine over rows has one.
     #[doc(hidden)]
     pub declaration: Option<crate::Declaration>,
@@ -359,6 +387,8 @@ impl Default for DiskSettings {
             trailing_log_bytes: 1 << 30,
             close_max: Duration::from_secs(60),
             scrub_interval: Duration::ZERO,
+            row_cache_bytes: 64 << 10,
+            reply_bytes_max: 32 << 20,
             declaration: None,
         }
     }

@@ -122,7 +122,16 @@ macro_rules! forward_disk_machine {
             state_in_place(&self, group: &Self::Group as shared) -> $crate::DiskResult<Option<Vec<u8>>>;
             set_level(&self, level: u16);
             settings(&self) -> $crate::DiskSettings;
+            view(&self, group: &Self::Group as shared) -> Option<Box<dyn $crate::views::ReadView>>;
+            query_view(&self, time: u64, view: &dyn $crate::views::ReadView, request: &[u8], reply: &mut Vec<u8>) -> $crate::DiskResult<bool>;
+            changed_rows(&self, group: &Self::Group as shared, on_changed: &mut $crate::views::OnRowChanged<'_>) -> bool;
         }
+        // Reads on a view would bypass a wrapper's own queries.
+        $crate::unless_listed! { query_at $own { $crate::unless_listed! { query_moved $own {
+            $crate::forward_methods! { @all $field $handles $own
+                plan_read(&self, request: &[u8]) -> $crate::views::ReadPlan;
+            }
+        } } } }
     };
 }
 
@@ -175,5 +184,5 @@ define_unless_listed! { $
     plan_query prefetch_queries query query_at query_cost query_moved reads_time records recover refound
     release scrub set_level settings shortage snapshot split split_in_memory split_key stamp state_bytes
     state_in_place supports_dynamic_groups supports_merges supports_splits sync tidy time_at time_entry verify
-    router write_view
+    router write_view changed_rows plan_read query_view view
 }

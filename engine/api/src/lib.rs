@@ -34,6 +34,8 @@ mod snapshot;
 mod stamp;
 #[doc(hidden)]
 pub mod stopwatch;
+#[doc(hidden)]
+pub mod views;
 
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use clock::GroupClock;

@@ -4,6 +4,7 @@ use logdrive::GroupId;
 use logdrive::api::{
     ApplyEntry, DiskMachine, DiskResult, KeyRange, RecordWrite, Replies, SnapshotStream, is_system_group,
 };
+use logdrive::api::views::{ReadPlan, ReadView};
 
 use crate::machine::{WithCatalog, outside_catalog_entry};
 use crate::probe::{Probe, Probed};
@@ -25,7 +26,7 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         to inner, handles (group => &group.inner, &mut group.inner),
         except [open apply commit query query_at query_moved entry_moved snapshot load finish_load destroy
             digest digest_scheme accepts_split key_range time_at holdings applied_time refound accepts_merge
-            state_in_place router]
+            state_in_place router view]
     }
 
     fn open(&self, id: GroupId) -> DiskResult<Self::Group> {
@@ -110,6 +111,14 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
             }
             Some(_) => None,
         }
+    }
+
+    fn plan_read(&self, request: &[u8]) -> ReadPlan {
+        if Probe::decode(request).is_some() { ReadPlan::InOrder } else { self.inner.plan_read(request) }
+    }
+
+    fn view(&self, group: &Self::Group) -> Option<Box<dyn ReadView>> {
+        if group.catalog.is_some() { None } else { self.inner.view(&group.inner) }
     }
 
     fn entry_moved(&self, group: &Self::Group, payload: &[u8]) -> Option<GroupId> {

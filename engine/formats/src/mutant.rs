@@ -140,6 +140,10 @@ pub const TIMED_READ_OVERTAKEN: Mutant = Mutant("timed_read_overtaken");
 pub const READ_DURING_LOAD: Mutant = Mutant("read_during_load");
 /// What a failed call has staged is committed with the next.
 pub const FAILED_HANDLE_KEPT: Mutant = Mutant("failed_handle_kept");
+/// Reads go on with the view from before a commit.
+pub const VIEW_OUTLIVES_COMMIT: Mutant = Mutant("view_outlives_commit");
+/// A commit leaves the cached rows as they are.
+pub const CACHE_MISSES_WRITES: Mutant = Mutant("cache_misses_writes");
 /// A job counts although its state was replaced meanwhile.
 pub const STALE_JOB_COUNTS: Mutant = Mutant("stale_job_counts");
 /// A group's data is deleted before its tombstone is durable.

@@ -5,6 +5,7 @@ use logdrive_api::{ApplyEntry, DiskResult, Replies};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::layout::{Lane, id_key};
+use crate::plain::put_page;
 use crate::range::RangeHandle;
 use crate::rows::{Partitions, Rows, RowsMut, check_bound};
 use crate::store::Store;
@@ -185,8 +186,13 @@ impl<M: Machine> Executor<'_, M> {
                 checked_reply(result, wire::QUERY_REPLY_BYTES_MAX)
             }
             Ok((from, Query::Scan { end, rows_max, bytes_max })) => {
-                let limits = (rows_max, bytes_max.min(wire::PAGE_BYTES_MAX));
-                Ok(Work::Reading.time(|| self.page(range, from, end, limits))?)
+                let (start, limits) = (reply.len(), (rows_max, bytes_max));
+                Work::Reading.time(|| put_page((range, self.store), (from, end), limits, reply))?;
+                if range.absorbed_by().is_none() {
+                    return self.store.check(range.id).map(|()| false);
+                }
+                reply.truncate(start);
+                Err(misrouted())
             }
             Ok((_, Query::Time)) if time == 0 => Err(Error::new(
                 ErrorKind::Unavailable,
@@ -208,31 +214,6 @@ impl<M: Machine> Executor<'_, M> {
         self.store.check(range.id)?;
         put_reply(reply, &if range.absorbed_by().is_some() { Err(misrouted()) } else { result });
         Ok(is_early)
-    }
-
-    fn page(
-        &self,
-        range: &RangeHandle,
-        from: &[u8],
-        end: Option<&[u8]>,
-        (rows_max, bytes_max): (u32, u32),
-    ) -> DiskResult<Vec<u8>> {
-        let (mut page, mut next) = (Vec::new(), range.header.keys.end().map(<[u8]>::to_vec));
-        let rows = range.view(self.store).scan(Lane::Rows, from.to_vec(), end.map(<[u8]>::to_vec), None);
-        for (row, count) in rows.zip(1..) {
-            let (mut key, value) = row?;
-            wire::put_row(&mut page, &key, &value);
-            if count >= rows_max || page.len() >= bytes_max as usize {
-                key.push(0);
-                next = Some(key);
-                break;
-            }
-        }
-        wire::put_prefixed(
-            &mut page,
-            &next.filter(|next| end.is_none_or(|end| **next < *end)).unwrap_or_default(),
-        );
-        Ok(page)
     }
 }
 

@@ -1,23 +1,33 @@
 //! A range at one moment between two of its commits, for queries that run beside later ones.
 
-use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use logdrive_api::DiskResult;
+use logdrive_api::views::ReadView;
+use logdrive_api::{DiskFault, DiskResult};
+use logdrive_shard::GroupId;
 
 use crate::layout::{Lane, Span};
 use crate::range::RangeHandle;
-use crate::store::{Commit, Frozen, RowIter, Store};
+use crate::store::{Commit, Cursor, Frozen, RowIter, Store, owned};
+use crate::wire::Query;
 
 const READ_ONLY: &str = "a frozen range has only its own rows, and takes no writes";
 
 /// The rows, bounds and time of a range after a whole number of commands. Any number of threads may query it.
-pub struct FrozenRange {
+pub(crate) struct FrozenRange {
     pub(crate) range: RangeHandle,
     pub(crate) rows: FrozenRows,
 }
 
-/// By extent.
-pub(crate) struct FrozenRows(Vec<(Span, Frozen)>);
+/// `None` once it is revoked. The lock is never held during a read.
+pub(crate) struct FrozenRows(Mutex<Option<Held>>);
+
+struct Held {
+    /// Ascending by the range's keys.
+    extents: Vec<(Span, Arc<dyn Frozen>)>,
+    /// A user's code may keep one for ever, and its files with it.
+    iterators: Vec<Weak<Mutex<Option<RowIter>>>>,
+}
 
 impl FrozenRange {
     pub(crate) fn of(store: &dyn Store, range: &RangeHandle) -> DiskResult<FrozenRange> {
@@ -25,27 +35,61 @@ impl FrozenRange {
             return Err("a range is frozen only after its commit".into());
         }
         let spans = range.extents.live.iter().map(|extent| extent.span(Lane::Rows));
-        let rows = spans.map(|span| Ok((span.clone(), store.freeze(span)?))).collect::<DiskResult<_>>()?;
+        let extents = spans.map(|span| Ok((span.clone(), store.freeze(span)?))).collect::<DiskResult<_>>()?;
         // Damage or a merge may have taken the rows meanwhile, so these come last.
         store.check(range.id)?;
-        Ok(FrozenRange { range: range.detached(), rows: FrozenRows(rows) })
+        let rows = FrozenRows(Mutex::new(Some(Held { extents, iterators: Vec::new() })));
+        Ok(FrozenRange { range: range.detached(), rows })
     }
 }
 
-impl fmt::Debug for FrozenRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FrozenRange").field("id", &self.range.id).finish_non_exhaustive()
+impl ReadView for FrozenRange {
+    fn moved(&self, request: &[u8]) -> Option<GroupId> {
+        self.range.moved(Query::decode(request)?.0)
+    }
+
+    fn revoke(&self) {
+        let held = lock(&self.rows.0).take();
+        let iterators = held.iter().flat_map(|held| &held.iterators).filter_map(Weak::upgrade);
+        iterators.for_each(|rows| drop(lock(&rows).take()));
+    }
+}
+
+impl FrozenRows {
+    fn extent_of(&self, key: &[u8]) -> DiskResult<Arc<dyn Frozen>> {
+        let held = lock(&self.0);
+        let mut extents = held.as_ref().ok_or_else(revoked)?.extents.iter();
+        Ok(extents.find(|(span, _)| *span.start <= *key && *key < *span.end).ok_or(READ_ONLY)?.1.clone())
+    }
+
+    fn revocable(&self, cursor: Box<dyn Cursor>) -> DiskResult<RowIter> {
+        let (rows, mut held) = (Arc::new(Mutex::new(Some(owned(cursor)))), lock(&self.0));
+        let iterators = &mut held.as_mut().ok_or_else(revoked)?.iterators;
+        if iterators.len() == iterators.capacity() {
+            iterators.retain(|rows| rows.strong_count() > 0);
+        }
+        iterators.push(Arc::downgrade(&rows));
+        Ok(Box::new(std::iter::from_fn(move || {
+            lock(&rows).as_mut().map_or_else(|| Some(Err(revoked())), Iterator::next)
+        })))
     }
 }
 
 impl Store for FrozenRows {
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
-        Ok(self.range(key.to_vec()..[key, &[0]].concat())?.next().transpose()?.map(|(_, value)| value))
+        self.extent_of(key)?.get(key)
     }
 
     fn range(&self, keys: Span) -> DiskResult<RowIter> {
-        let (_, read) = self.0.iter().find(|(span, _)| span.contains(&keys.start)).ok_or(READ_ONLY)?;
-        Ok(read(keys))
+        self.revocable(self.cursor(keys, false)?)
+    }
+
+    fn range_rev(&self, keys: Span) -> DiskResult<RowIter> {
+        self.revocable(self.cursor(keys, true)?)
+    }
+
+    fn cursor(&self, keys: Span, is_descending: bool) -> DiskResult<Box<dyn Cursor>> {
+        Ok(self.extent_of(&keys.start)?.cursor(keys, is_descending))
     }
 
     fn write(&self, _: Commit<'_>) -> DiskResult<()> {
@@ -63,4 +107,12 @@ impl Store for FrozenRows {
     fn sync(&self) -> DiskResult<()> {
         Err(READ_ONLY.into())
     }
+}
+
+fn revoked() -> Box<dyn std::error::Error + Send + Sync> {
+    DiskFault::Full.because("a query has held its view of the rows for too long; make it shorter")
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -15,6 +15,7 @@
 //! | `view`, `frozen` | reading a range with its staged changes, or as it was |
 //! | `summary`, `sizes` | what a range knows without reading its rows |
 //! | `range` | one range's handle: splits, and background work |
+//! | `plain` | gets and scans, which run none of the user's code |
 //! | `execute`, `snapshot` | its entries and queries, and its state as bytes |
 //! | `row_machine` | the engine's contract, and all that concerns two ranges |
 //!
@@ -28,6 +29,7 @@ mod harness;
 pub mod layout;
 mod machine;
 mod memory;
+mod plain;
 mod range;
 mod request_id;
 mod row_machine;
@@ -41,8 +43,6 @@ mod view;
 pub mod wire;
 
 pub use error::{Error, ErrorKind};
-#[doc(hidden)]
-pub use frozen::FrozenRange;
 pub use harness::Harness;
 pub use machine::Machine;
 #[doc(hidden)]
@@ -56,6 +56,6 @@ pub use request_id::RequestId;
 pub use row_machine::RowMachine;
 pub use rows::{Rows, RowsMut};
 #[doc(hidden)]
-pub use store::{Commit, Frozen, RowIter, Store};
+pub use store::{Commit, Cursor, Frozen, RowIter, Store};
 #[doc(hidden)]
 pub use summary::stored_bytes;

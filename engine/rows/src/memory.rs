@@ -1,14 +1,14 @@
 //! A store in memory, for tests.
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, Range};
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use logdrive_api::DiskResult;
 
 use crate::layout::PREFIX_BYTES;
 use crate::sizes::row_bytes;
-use crate::store::{Commit, Frozen, RowIter, Store};
+use crate::store::{Commit, Cursor, Frozen, RowIter, Store, lent};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -48,12 +48,15 @@ impl Store for MemoryStore {
     }
 
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
-        Ok(read(Arc::clone(&self.lock().now.rows), keys))
+        Ok(read(Arc::clone(&self.lock().now.rows), keys, false))
     }
 
-    fn freeze(&self, _keys: Range<Vec<u8>>) -> DiskResult<Frozen> {
-        let rows = Arc::clone(&self.lock().now.rows);
-        Ok(Box::new(move |keys| read(Arc::clone(&rows), keys)))
+    fn cursor(&self, keys: Range<Vec<u8>>, is_descending: bool) -> DiskResult<Box<dyn Cursor>> {
+        Ok(self.lock().now.cursor(keys, is_descending))
+    }
+
+    fn freeze(&self, _keys: Range<Vec<u8>>) -> DiskResult<Arc<dyn Frozen>> {
+        Ok(Arc::new(Contents { rows: Arc::clone(&self.lock().now.rows), ..Contents::default() }))
     }
 
     fn span_bytes(&self, keys: &Range<Vec<u8>>) -> Option<u64> {
@@ -100,12 +103,25 @@ impl Store for MemoryStore {
     }
 }
 
-fn read(rows: Arc<Map>, keys: Range<Vec<u8>>) -> RowIter {
-    let mut from = Bound::Included(keys.start);
+impl Frozen for Contents {
+    fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
+        Ok(self.rows.get(key).cloned())
+    }
+
+    fn cursor(&self, keys: Range<Vec<u8>>, is_descending: bool) -> Box<dyn Cursor> {
+        lent(read(Arc::clone(&self.rows), keys, is_descending))
+    }
+}
+
+fn read(rows: Arc<Map>, mut keys: Range<Vec<u8>>, is_descending: bool) -> RowIter {
     Box::new(std::iter::from_fn(move || {
-        let (key, value) = rows.range((from.clone(), Bound::Unbounded)).next()?;
-        from = Bound::Excluded(key.clone());
-        (*key < keys.end).then(|| Ok((key.clone(), value.clone())))
+        let mut rest = (!keys.is_empty()).then(|| rows.range::<Vec<u8>, _>(&keys.start..&keys.end))?;
+        let (key, value) = if is_descending { rest.next_back() } else { rest.next() }?;
+        match is_descending {
+            true => keys.end.clone_from(key),
+            false => keys.start = [key, &[0][..]].concat(),
+        }
+        Some(Ok((key.clone(), value.clone())))
     }))
 }
 

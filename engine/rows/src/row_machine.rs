@@ -4,12 +4,14 @@
 //! their owner, and it only points to the left range from then on. Otherwise it lags or is gone, and the rows come from the entry. The entry has
 //! no rows if all members had that state. A node that lacks them even so needs a snapshot of the left range.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use logdrive_api::panics::contained;
+use logdrive_api::views::{OnRowChanged, ReadPlan, ReadView};
 use logdrive_api::{
     ApplyEntry, BadSnapshot, Declaration, DigestScheme, DiskFault, DiskMachine, DiskResult, DiskSettings,
     Holdings, KeyRange, RecordWrite, Replies, Router, Shortage, SnapshotStream,
@@ -21,6 +23,7 @@ use crate::execute::{Executor, check_version};
 use crate::frozen::FrozenRange;
 use crate::layout::{self, EXTENTS, Extents, SUMMARIES, key_of};
 use crate::machine::declaration;
+use crate::plain;
 use crate::range::RangeHandle;
 use crate::rows::Partitions;
 use crate::sizes::Sizes;
@@ -69,24 +72,6 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
     /// The store. Clone it to keep a handle while the engine has the machine.
     pub fn store(&self) -> &S {
         &self.store
-    }
-
-    /// The committed state of a range, which its later commits leave as it is. It copies no stored rows.
-    #[doc(hidden)]
-    pub fn freeze(&self, range: &RangeHandle) -> DiskResult<FrozenRange> {
-        FrozenRange::of(&self.store, range)
-    }
-
-    /// Like [`DiskMachine::query_at`], but it may run beside any other call.
-    #[doc(hidden)]
-    pub fn query_frozen(
-        &self,
-        time: u64,
-        frozen: &FrozenRange,
-        request: &[u8],
-        reply: &mut Vec<u8>,
-    ) -> DiskResult<bool> {
-        self.with(|live| Executor { store: &frozen.rows, ..live }.query(&frozen.range, time, request, reply))
     }
 
     fn with<T>(&self, work: impl FnOnce(Executor<'_, M>) -> T) -> T {
@@ -294,6 +279,23 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
         reply: &mut Vec<u8>,
     ) -> DiskResult<bool> {
         self.with(|executor| executor.query(range, time, request, reply))
+    }
+
+    fn plan_read(&self, request: &[u8]) -> ReadPlan {
+        plain::plan(request)
+    }
+
+    fn view(&self, range: &RangeHandle) -> Option<Box<dyn ReadView>> {
+        Some(Box::new(FrozenRange::of(&self.store, range).ok()?))
+    }
+
+    fn query_view(&self, time: u64, view: &dyn ReadView, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<bool> {
+        let FrozenRange { range, rows } = (view as &dyn Any).downcast_ref().ok_or("the view is another machine's")?;
+        self.with(|live| Executor { store: rows, ..live }.query(range, time, request, reply))
+    }
+
+    fn changed_rows(&self, range: &RangeHandle, on_changed: &mut OnRowChanged<'_>) -> bool {
+        plain::changed_rows(range, on_changed)
     }
 
     fn snapshot(&self, range: &RangeHandle) -> DiskResult<SnapshotStream> {

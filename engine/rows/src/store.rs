@@ -1,6 +1,7 @@
 //! The ordered map below all ranges of a node.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use logdrive_api::{DiskResult, DiskSettings, RecordWrite, Shortage};
 use logdrive_shard::GroupId;
@@ -8,8 +9,21 @@ use logdrive_shard::GroupId;
 /// Keys and values, in ascending order of the keys.
 pub type RowIter = Box<dyn Iterator<Item = DiskResult<(Vec<u8>, Vec<u8>)>> + Send>;
 
-/// Reads any part of a span as it was at one moment.
-pub type Frozen = Box<dyn Fn(Range<Vec<u8>>) -> RowIter + Send + Sync>;
+/// Lends the rows of a span, one at a time.
+pub trait Cursor: Send {
+    /// Goes to the first row, or to the next. Returns false at the end.
+    fn advance(&mut self) -> DiskResult<bool>;
+    /// The key and value that it has advanced to.
+    fn row(&self) -> (&[u8], &[u8]);
+}
+
+/// A span as it was at one moment.
+pub trait Frozen: Send + Sync {
+    /// See [`Store::get`].
+    fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>>;
+    /// See [`Store::cursor`].
+    fn cursor(&self, keys: Range<Vec<u8>>, is_descending: bool) -> Box<dyn Cursor>;
+}
 
 /// Writes that take effect together. Of two with the same key, the later one counts.
 #[doc(hidden)]
@@ -40,6 +54,18 @@ pub trait Store: Send + Sync + 'static {
     fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>>;
     fn sync(&self) -> DiskResult<()>;
 
+    /// Like `range`, in either order and without copies.
+    fn cursor(&self, keys: Range<Vec<u8>>, is_descending: bool) -> DiskResult<Box<dyn Cursor>> {
+        let mut rows = self.range(keys)?;
+        if is_descending {
+            rows = Box::new(rows.collect::<DiskResult<Vec<_>>>()?.into_iter().rev().map(Ok));
+        }
+        Ok(lent(rows))
+    }
+    /// Like `range`, in descending order.
+    fn range_rev(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
+        self.cursor(keys, true).map(owned)
+    }
     /// Like `write`, for a commit with `loaded_bytes` of new rows in ascending order.
     fn write_loaded(&self, commit: Commit<'_>, _loaded_bytes: usize) -> DiskResult<()> {
         self.write(commit)
@@ -49,7 +75,7 @@ pub trait Store: Send + Sync + 'static {
         None
     }
     /// The rows of a span as they are now, at a cost that does not follow their number. No commit to it runs meanwhile.
-    fn freeze(&self, _keys: Range<Vec<u8>>) -> DiskResult<Frozen> {
+    fn freeze(&self, _keys: Range<Vec<u8>>) -> DiskResult<Arc<dyn Frozen>> {
         Err("this store has no frozen views".into())
     }
     /// Roughly what a span takes, found without reading its rows. Dead ones may count.
@@ -93,5 +119,33 @@ pub trait Store: Send + Sync + 'static {
     }
     fn settings(&self) -> DiskSettings {
         DiskSettings::default()
+    }
+}
+
+/// Copies a cursor's rows.
+pub(crate) fn owned(mut cursor: Box<dyn Cursor>) -> RowIter {
+    let copy = |(key, value): (&[u8], &[u8])| (key.to_vec(), value.to_vec());
+    Box::new(std::iter::from_fn(move || {
+        cursor.advance().map(|has_row| has_row.then(|| copy(cursor.row()))).transpose()
+    }))
+}
+
+/// Lends an iterator's rows.
+pub(crate) fn lent(rows: RowIter) -> Box<dyn Cursor> {
+    Box::new(Lent { rows, row: Default::default() })
+}
+
+struct Lent {
+    rows: RowIter,
+    row: (Vec<u8>, Vec<u8>),
+}
+
+impl Cursor for Lent {
+    fn advance(&mut self) -> DiskResult<bool> {
+        Ok(self.rows.next().transpose()?.map(|row| self.row = row).is_some())
+    }
+
+    fn row(&self) -> (&[u8], &[u8]) {
+        (&self.row.0, &self.row.1)
     }
 }

@@ -55,6 +55,27 @@ impl<'a> View<'a> {
             Ok((key, value))
         })
     }
+
+    /// Lends the committed rows between two keys to `take`, until it returns false.
+    pub(crate) fn visit(
+        self,
+        from: &[u8],
+        end: Option<&[u8]>,
+        is_descending: bool,
+        mut take: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> DiskResult<()> {
+        let mut spans = self.extents.starting_at(from).iter().filter_map(|it| it.part(Lane::Rows, from, end));
+        while let Some(span) = if is_descending { spans.next_back() } else { spans.next() } {
+            let mut cursor = self.store.cursor(span, is_descending)?;
+            while cursor.advance()? {
+                let (key, value) = cursor.row();
+                if !take(&key[PREFIX_BYTES..], value) {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 fn overlay<'a>(rows: Iter<'a>, changes: &'a Staged, span: &Span) -> Iter<'a> {

@@ -43,6 +43,8 @@ pub(crate) const TIME_AT: usize = 1;
 pub(crate) const REFUSAL_AT: usize = TIME_AT + 1;
 /// Where a command has its version.
 pub(crate) const VERSION_AT: usize = TIME_AT + 9;
+/// Where a scan has its first key.
+pub(crate) const SCAN_KEY_AT: usize = 14;
 /// The error for a refused command. Sessions store it, so all builds need the same text.
 pub const TOO_NEW: &str = "the request has a later version than the node's machine; upgrade the nodes first";
 
@@ -95,9 +97,21 @@ pub fn encode_query(key: &[u8], version: u32, body: &[u8]) -> Vec<u8> {
 /// A query for the rows from `from` up to but not including `end`, as far as one range has them. The page ends with the row that
 /// reaches a limit. [`decode_page`] reads its reply.
 pub fn encode_scan(from: &[u8], end: Option<&[u8]>, rows_max: u32, bytes_max: u32) -> Vec<u8> {
-    let mut out = [&[QUERY, SCAN][..], &rows_max.to_le_bytes(), &bytes_max.to_le_bytes()].concat();
+    let mut out = Vec::with_capacity(SCAN_KEY_AT + from.len() + end.map_or(0, |end| 4 + end.len()));
+    out.extend([QUERY, SCAN].into_iter().chain(rows_max.to_le_bytes()).chain(bytes_max.to_le_bytes()));
     [from].into_iter().chain(end).for_each(|key| put_prefixed(&mut out, key));
     out
+}
+
+/// A query for one row. It is the scan of only that key, which every release answers. [`decode_get`] reads its reply.
+pub fn encode_get(key: &[u8]) -> Vec<u8> {
+    let [limit, len, end_len] = [1, key.len(), key.len() + 1].map(|it| (it as u32).to_le_bytes());
+    [&[QUERY, SCAN][..], &limit, &limit, &len, key, &end_len, key, &[0]].concat()
+}
+
+/// Whether a scan has only one key.
+pub(crate) fn is_get(from: &[u8], end: Option<&[u8]>) -> bool {
+    end.and_then(|end| end.strip_suffix(&[0])) == Some(from)
 }
 
 /// A query for the time of the range that has `key`. [`decode_time`] reads its reply.
@@ -140,14 +154,52 @@ pub struct Page {
 
 /// The reply has the rows, and then the next key or an empty one.
 pub fn decode_page(reply: &[u8]) -> Result<Page, Error> {
-    let (mut reader, mut rows) = (Reader::new(result_of(reply)?), Vec::new());
-    loop {
-        let key = reader.prefixed().ok_or_else(unreadable)?.to_vec();
-        if reader.left() == 0 {
-            return Ok(Page { rows, next: Some(key).filter(|key| !key.is_empty()) });
+    let mut page = LentPage::decode(reply.to_vec())?;
+    let rows = std::iter::from_fn(|| page.next_row().map(|(key, value)| (key.to_vec(), value.to_vec())));
+    Ok(Page { rows: rows.collect(), next: page.next })
+}
+
+/// A [`Page`] whose rows stay in the reply.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct LentPage {
+    reply: Vec<u8>,
+    /// Where the next row begins.
+    at: usize,
+    pub rows_left: usize,
+    pub next: Option<Vec<u8>>,
+}
+
+impl LentPage {
+    pub fn decode(reply: Vec<u8>) -> Result<LentPage, Error> {
+        let (mut reader, mut rows_left) = (Reader::new(result_of(&reply)?), 0);
+        loop {
+            let key = reader.prefixed().ok_or_else(unreadable)?;
+            if reader.left() == 0 {
+                let next = (!key.is_empty()).then(|| key.to_vec());
+                return Ok(LentPage { reply, at: 1, rows_left, next });
+            }
+            reader.prefixed().ok_or_else(unreadable)?;
+            rows_left += 1;
         }
-        rows.push((key, reader.prefixed().ok_or_else(unreadable)?.to_vec()));
     }
+
+    pub fn next_row(&mut self) -> Option<(&[u8], &[u8])> {
+        self.rows_left = self.rows_left.checked_sub(1)?;
+        let mut reader = Reader::new(&self.reply[self.at..]);
+        let row = (reader.prefixed()?, reader.prefixed()?);
+        self.at = self.reply.len() - reader.left();
+        Some(row)
+    }
+}
+
+/// The value of the row, in the reply's own allocation.
+pub fn decode_get(reply: Vec<u8>) -> Result<Option<Vec<u8>>, Error> {
+    let mut page = LentPage::decode(reply)?;
+    let Some(len) = page.next_row().map(|(_, value)| value.len()) else { return Ok(None) };
+    page.reply.truncate(page.at);
+    page.reply.drain(..page.at - len);
+    Ok(Some(page.reply))
 }
 
 /// Milliseconds since 1970.
@@ -163,7 +215,7 @@ pub fn needs_admin(payload: &[u8]) -> bool {
 /// The (first) key of an entry or query, and whether it is a scan.
 pub fn describe(request: &[u8]) -> Option<(&[u8], bool)> {
     match Query::decode(request) {
-        Some((key, query)) => Some((key, matches!(query, Query::Scan { .. }))),
+        Some((key, query)) => Some((key, matches!(query, Query::Scan { end, .. } if !is_get(key, end)))),
         None => Some((Entry::decode(request)?.1.key()?, false)),
     }
 }

@@ -51,8 +51,12 @@ impl Options {
     }
 
     pub(crate) fn block_cache_bytes(&self) -> u64 {
-        // Ordered rows have no other cache.
+        // Ordered rows have no outlines or collections.
         self.share(if self.format == ORDERED_FORMAT { 2 } else { 4 })
+    }
+
+    pub(crate) fn row_cache_bytes(&self) -> u64 {
+        self.share(8)
     }
 
     pub(crate) fn outline_bytes(&self) -> usize {

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use logdrive::api::{DiskResult, DiskSettings, RecordWrite, Shortage};
 use logdrive::kv::stored::Rows;
-use logdrive_rows::{Frozen, RowIter, RowMachine, Store, stored_bytes};
+use logdrive_rows::{Cursor, Frozen, RowIter, RowMachine, Store, stored_bytes};
 use logdrive_shard::GroupId;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::backend::Backend;
 use crate::buffer::Commit;
 use crate::options::ORDERED_FORMAT;
+use crate::tree::{FrozenTree, RangeRows};
 use crate::{Options, Tree};
 
 /// The ranges of a node on disk, run by a [`Machine`](logdrive_rows::Machine). `docs/build/rows.md` is the manual.
@@ -84,8 +85,16 @@ impl Store for RowStore {
         Tree::drop_row(keys)
     }
 
-    fn freeze(&self, keys: Range<Vec<u8>>) -> DiskResult<Frozen> {
-        self.0.rows()?.frozen(&keys)
+    fn cursor(&self, keys: Range<Vec<u8>>, is_descending: bool) -> DiskResult<Box<dyn Cursor>> {
+        Ok(Box::new(self.0.rows()?.frozen_tree(&keys)?.cursor(keys, is_descending)))
+    }
+
+    fn range_rev(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
+        Ok(self.0.rows()?.frozen_tree(&keys)?.cursor(keys, true).boxed())
+    }
+
+    fn freeze(&self, keys: Range<Vec<u8>>) -> DiskResult<Arc<dyn Frozen>> {
+        Ok(Arc::new(self.0.rows()?.frozen_tree(&keys)?))
     }
 
     fn span_bytes(&self, keys: &Range<Vec<u8>>) -> Option<u64> {
@@ -156,6 +165,28 @@ impl Store for RowStore {
     }
 
     fn settings(&self) -> DiskSettings {
-        self.0.options.engine.clone()
+        let mut settings = self.0.options.engine.clone();
+        settings.row_cache_bytes = self.0.options.row_cache_bytes();
+        settings
+    }
+}
+
+impl Frozen for FrozenTree {
+    fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
+        Ok(FrozenTree::get(self, key)?)
+    }
+
+    fn cursor(&self, keys: Range<Vec<u8>>, is_descending: bool) -> Box<dyn Cursor> {
+        Box::new(FrozenTree::cursor(self, keys, is_descending))
+    }
+}
+
+impl Cursor for RangeRows {
+    fn advance(&mut self) -> DiskResult<bool> {
+        Ok(RangeRows::advance(self)?)
+    }
+
+    fn row(&self) -> (&[u8], &[u8]) {
+        RangeRows::row(self)
     }
 }

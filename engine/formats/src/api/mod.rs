@@ -33,7 +33,7 @@ pub use logdrive_api::{
 #[doc(hidden)]
 pub use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};
 #[doc(hidden)]
-pub use logdrive_api::{Holdings, Plan, Task, forward_disk_machine, forward_state_machine};
+pub use logdrive_api::{Holdings, Plan, Task, forward_disk_machine, forward_state_machine, views};
 pub use logdrive_shard::{Consumer, MERGE_BYTES_MAX};
 pub use pipeline::{Pipeline, Pipelined};
 #[doc(hidden)]

@@ -185,12 +185,12 @@ fn frozen_range_keeps_its_rows_and_bounds_beside_later_commits() {
     node.propose(1, wire::encode_load(&rows(0..200)));
     store.sync().unwrap();
     node.propose(1, wire::encode_load(&rows(200..400)));
-    let frozen = node.ask(1, |machine, range| machine.freeze(range)).unwrap();
+    let frozen = node.ask(1, |machine, range| machine.view(range)).unwrap();
     let reader = Node::new(store.clone()).machine;
     let check = || {
         let (mut page, mut row) = (Vec::new(), Vec::new());
-        reader.query_frozen(0, &frozen, &wire::encode_scan(b"", None, 1_000, u32::MAX), &mut page).unwrap();
-        reader.query_frozen(0, &frozen, &wire::encode_query(&key(399), 0, b""), &mut row).unwrap();
+        reader.query_view(0, &*frozen, &wire::encode_scan(b"", None, 1_000, u32::MAX), &mut page).unwrap();
+        reader.query_view(0, &*frozen, &wire::encode_query(&key(399), 0, b""), &mut row).unwrap();
         assert_eq!(wire::decode_page(&page).unwrap().rows, rows(0..400));
         assert_eq!(wire::decode_reply(row).unwrap(), rows(399..400)[0].1);
     };
@@ -201,4 +201,7 @@ fn frozen_range_keeps_its_rows_and_bounds_beside_later_commits() {
         node.destroy(2);
     });
     check();
+    frozen.revoke();
+    let refused = reader.query_view(0, &*frozen, &wire::encode_get(&key(1)), &mut Vec::new());
+    assert!(refused.unwrap_err().to_string().contains("for too long"));
 }
