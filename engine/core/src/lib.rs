@@ -93,7 +93,9 @@ pub use self::owners::apply::disk::front::DiskFront;
 #[doc(hidden)]
 pub use self::owners::apply::disk::worker::job::DiskJob;
 #[doc(hidden)]
-pub use self::owners::apply::disk::worker::store::DiskStore;
+pub use self::owners::apply::disk::worker::reader::Reader;
+#[doc(hidden)]
+pub use self::owners::apply::disk::worker::store::{DiskStore, ReadHost};
 #[doc(hidden)]
 pub use self::owners::feeds::{ChangeBatch, FeedRequest, HOLD_FROM_NOW};
 #[doc(hidden)]

@@ -51,7 +51,8 @@ impl ReadView for FrozenRange {
     fn revoke(&self) {
         let held = lock(&self.rows.0).take();
         let iterators = held.iter().flat_map(|held| &held.iterators).filter_map(Weak::upgrade);
-        iterators.for_each(|rows| drop(lock(&rows).take()));
+        // One that is locked is being read, so it will end by itself.
+        iterators.for_each(|rows| drop(rows.try_lock().map(|mut rows| rows.take())));
     }
 }
 

@@ -95,7 +95,7 @@ pub struct CoreHealth {
     pub store_damaged_groups: Vec<u64>,
     /// The first few old states that stay, because they may be the last copy of some keys.
     pub kept_states: Vec<String>,
-    /// Groups that a call of their machine on disk has blocked for 30 s or more.
+    /// Groups in which a call of their machine on disk has not returned for 30 s or more.
     pub stuck: u32,
     /// The first eight of those calls, in words.
     pub stuck_calls: Vec<String>,

@@ -7,12 +7,15 @@
 //! | `requests` | requests through an inbox that several handles make |
 //! | `peer` | the connection state of another node |
 //! | `events`, `bulletins` | group events for subscribers, and each node's latest bulletin |
-//! | `workers` | the threads of a state machine on disk |
+//! | `workers`, `readers` | the threads of a state machine on disk |
+//! | `deadly` | failing a read before it ends the process |
 
 pub(super) mod bulletins;
+mod deadly;
 pub(super) mod events;
 pub(super) mod inbox;
 pub(super) mod node;
 pub(super) mod peer;
+mod readers;
 pub(super) mod requests;
 pub(super) mod workers;

@@ -14,8 +14,9 @@ use logdrive_wal::thread_pool::{ThreadOptions, ThreadPool};
 
 use super::inbox::InboxItem;
 use super::node::Node;
+use super::readers::{Readers, count_waits};
 use crate::api::DiskSettings;
-use crate::core::{DiskJob, DiskStore};
+use crate::core::{DiskJob, DiskStore, ReadHost};
 use crate::ids::CoreId;
 use crate::runtime::base::settings::machine_stack_bytes;
 use crate::runtime::base::start_error::StartError;
@@ -48,6 +49,8 @@ pub(crate) struct Pool {
     pub(crate) store: DiskStore,
     state: Mutex<State>,
     work: Condvar,
+    /// Only a machine over rows has them.
+    readers: Option<Readers>,
 }
 
 #[derive(Default)]
@@ -93,10 +96,16 @@ impl Workers {
             spent_nanos: vec![[0; 3]; count],
             ..State::default()
         });
-        let pool = Arc::new(Pool { store, state, work: Condvar::new() });
-        self.pools.push(pool.clone());
         let name = format!("store-{}-{}", node.settings.node, core.0);
         let failed = |error| StartError::Executor { core: core.0, error };
+        let readers = if store.settings().declaration.is_some() { (2 * count).max(4) } else { 0 };
+        store.set_read_host(ReadHost { cores: node.settings.cores, readers, now: clock::now, waits: Some(count_waits) });
+        let woken = node.clone();
+        let wake = Box::new(move || drop(woken.inbox(core).put(InboxItem::DiskJobs(Vec::new()))));
+        let start = || Readers::start((&format!("{name}-r"), readers), store.clone(), self.stopwatch, wake);
+        let readers = (readers > 0).then(start).transpose().map_err(failed)?;
+        let pool = Arc::new(Pool { store, state, work: Condvar::new(), readers });
+        self.pools.push(pool.clone());
         let options = ThreadOptions { stack_bytes: Some(machine_stack_bytes()), on_start: None };
         let threads = ThreadPool::standing(&name, count, count, options).map_err(failed)?;
         // Each job lasts until the node stops, so it needs a thread of its own.
@@ -138,12 +147,14 @@ impl Drop for Workers {
             pool.work.notify_all();
         }
         self.threads.iter_mut().for_each(ThreadPool::join);
+        self.pools.iter().flat_map(|pool| &pool.readers).for_each(Readers::join);
     }
 }
 
 impl Pool {
     /// Queues the jobs, and leaves `jobs` empty.
     pub(crate) fn submit(&self, jobs: &mut Vec<DiskJob>) {
+        self.readers.iter().for_each(|readers| readers.submit(jobs));
         if !jobs.is_empty() {
             DiskJob::enqueue(jobs, &mut self.lock().queue);
             self.work.notify_one();
@@ -154,7 +165,8 @@ impl Pool {
     pub(crate) fn work_nanos(&self) -> [u64; 3] {
         let state = self.lock();
         std::array::from_fn(|kind| {
-            state.spent_nanos.iter().map(|spent| spent[kind]).fold(0, u64::wrapping_add)
+            let reading = self.readers.as_ref().map_or(0, |readers| readers.spent_nanos(kind));
+            state.spent_nanos.iter().map(|spent| spent[kind]).fold(reading, u64::wrapping_add)
         })
     }
 

@@ -1,11 +1,13 @@
 //! Machines on disk. A node's store is the journal of the calls that changed it. A crash cuts the journal, and the next start repeats
 //! the rest to a new machine. So any [`DiskMachine`] can lose its unsynced commits. The journal also counts each group's commands.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use logdrive::api::views::{OnRowChanged, ReadPlan, ReadView};
 use logdrive::api::{
     ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, Shortage, SnapshotStream,
 };
@@ -167,6 +169,23 @@ impl<D: DiskMachine> Journaled<D> {
     }
 }
 
+/// A view, with its group's number of commands.
+struct CountedView {
+    id: GroupId,
+    count: u64,
+    inner: Box<dyn ReadView>,
+}
+
+impl ReadView for CountedView {
+    fn moved(&self, request: &[u8]) -> Option<GroupId> {
+        self.inner.moved(inner_part(request)?)
+    }
+
+    fn revoke(&self) {
+        self.inner.revoke();
+    }
+}
+
 impl<D: DiskMachine> DiskMachine for Journaled<D> {
     type Group = Handle<D::Group>;
 
@@ -175,7 +194,7 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         to machine, handles (group => &group.inner, &mut group.inner),
         except [open apply commit refound sync query query_at snapshot load finish_load destroy digest tidy
             set_level feeds_replies fork split accepts_merge merge state_in_place entry_moved query_moved
-            settings may_grow shortage is_costly stamp]
+            settings may_grow shortage is_costly stamp view query_view changed_rows]
     }
 
     fn open(&self, id: GroupId) -> DiskResult<Self::Group> {
@@ -283,6 +302,30 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         lock(&self.journal).steps.push((group.id, group.counter.count, step));
         reply.extend_from_slice(&group.counter.count.to_le_bytes());
         self.machine.query_at(time, &group.inner, query, reply)
+    }
+
+    /// A cached reply has an old count, which only the programs that send no attempt number ignore.
+    fn plan_read(&self, request: &[u8]) -> ReadPlan {
+        match inner_part(request).map_or(ReadPlan::InOrder, |query| self.machine.plan_read(query)) {
+            ReadPlan::Row(key) => ReadPlan::Row(key.start + 8..key.end + 8),
+            plan => plan,
+        }
+    }
+
+    fn view(&self, group: &Self::Group) -> Option<Box<dyn ReadView>> {
+        Some(Box::new(CountedView { id: group.id, count: group.counter.count, inner: self.machine.view(&group.inner)? }))
+    }
+
+    fn query_view(&self, time: u64, view: &dyn ReadView, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<bool> {
+        let CountedView { id, count, inner } = (view as &dyn Any).downcast_ref().ok_or("the view is another machine's")?;
+        lock(&self.journal).steps.extend(Step::of_read(request, time).map(|step| (*id, *count, step)));
+        reply.extend_from_slice(&count.to_le_bytes());
+        self.machine.query_view(time, &**inner, inner_part(request).unwrap_or_default(), reply)
+    }
+
+    fn changed_rows(&self, group: &Self::Group, on_changed: &mut OnRowChanged<'_>) -> bool {
+        let count = group.counter.count.to_le_bytes();
+        self.machine.changed_rows(&group.inner, &mut |key, reply| on_changed(key, &[&count, &reply.concat()]))
     }
 
     fn snapshot(&self, group: &Self::Group) -> DiskResult<SnapshotStream> {

@@ -7,10 +7,9 @@ use super::progress::end_range;
 use crate::activities::install::reset::note_membership;
 use crate::activities::snapshots::cancel::end_restore;
 use crate::activities::snapshots::queue::sync_store_by;
-use crate::activities::store::damage::{is_handing_over_for_fault, stop_on_disk};
+use crate::activities::store::damage::stop_on_disk;
 use crate::activities::store::faults::on_scrubbed;
-use crate::api::{Busy, DiskFault, Error, MergeRefusal, StateMachine};
-use crate::base::errors::busy;
+use crate::api::{DiskFault, Error, MergeRefusal, StateMachine};
 use crate::base::slot::SlotFlags;
 use crate::consensus::announce::invite_learners;
 use crate::consensus::prefetch::prefetch_slot;
@@ -44,7 +43,7 @@ impl ApplyHandler<'_> {
                 self.parts.rehoming.job = if is_copy { Job::Done(task) } else { Job::Idle };
                 poll_dynamic_soon(&mut self.parts.dynamic, self.parts.now);
             }
-            Work::Discard(_) => {}
+            Work::Discard(_) | Work::Reads(_) | Work::Release(..) => {}
         }
     }
 
@@ -67,7 +66,7 @@ impl ApplyHandler<'_> {
     }
 
     fn complete_group_job(&mut self, job: GroupJob) {
-        let GroupJob { loan, applied, mut reads, task, is_isolated, staged, outcome, read_failure, .. } = job;
+        let GroupJob { loan, applied, reads, task, is_isolated, staged, outcome, read_failure, .. } = job;
         assert!(staged.is_none(), "a job is committed before it is completed");
         let (slot, group) = (loan.slot, loan.id.group);
         let is_current = take_back(self.parts, self.backend, loan);
@@ -76,15 +75,10 @@ impl ApplyHandler<'_> {
         let is_rewound =
             failure.is_some_and(|failure| self.store_handler().on_job_failed(slot, &task, failure));
         let is_current = is_current && !is_rewound;
-        for read in &mut reads {
-            if read.result == Err(Error::QueryFailed)
-                && (is_rewound || is_handing_over_for_fault(self.parts, self.rafts, self.backend, slot))
-            {
-                read.result = Err(busy(Busy::ApplyQueue));
-            }
-        }
+        let viewless = self.backend.on_disk().reading.after_job(slot, applied, job.refresh, is_current && outcome.is_ok());
+        self.backend.group(slot).reads.extend(viewless);
         if !reads.is_empty() {
-            self.read_handler().answer_disk_reads(slot, applied, reads);
+            self.read_handler().on_job_read((slot, applied), reads, job.reads_left, is_current);
         }
         if job.wants_router && is_current && matches!(outcome, Ok(Some(_))) {
             self.backend.on_disk().front.set_router(slot, job.router);

@@ -12,6 +12,7 @@ impl ApplyHandler<'_> {
             self.queue_committed();
             self.compare_handler().follow_differences();
             self.read_handler().queue_ready_reads();
+            self.read_handler().poll_concurrent_reads();
         } else {
             poll_helpers(self.parts, &mut self.backend.helpers);
             self.parts.requests.tracer().begin_calls();

@@ -102,8 +102,8 @@ impl ApplyHandler<'_> {
             true => self.side_task(slot).or_else(|| self.entry_task(slot)),
             false => self.entry_task(slot).or_else(|| self.side_task(slot)),
         };
-        let group = self.backend.group(slot);
-        task.or((group.needs_summary || !group.reads.is_empty()).then_some(Task::Open))
+        let (needs_view, group) = (self.backend.on_disk().reading.waiting(slot) > 0, self.backend.group(slot));
+        task.or((needs_view || group.needs_summary || !group.reads.is_empty()).then_some(Task::Open))
     }
 
     fn side_task(&mut self, slot: u32) -> Option<Task> {
@@ -275,6 +275,8 @@ impl ApplyHandler<'_> {
             loan,
             applied,
             reads,
+            reads_left: 0,
+            refresh: disk.reading.before_job(slot, applied, &task),
             task,
             is_isolated,
             wants_router,

@@ -1,6 +1,7 @@
 //! Admitting reads, confirming them, and answering them from memory or from a store.
 
 pub(crate) mod admit;
+mod concurrent;
 pub(crate) mod handler;
 mod in_memory;
 mod local;

@@ -1,10 +1,12 @@
 //! Reads and digests of a machine on disk.
 
 use logdrive_api::DigestHash;
+use logdrive_api::views::ReadPlan;
 use logdrive_shard::LogIndex;
 
 use super::handler::ReadHandler;
 use crate::activities::proposals::time::{time_entry_for_reads, time_to_read};
+use crate::activities::store::damage::is_handing_over_for_fault;
 use crate::api::{Busy, Error, ReadPolicy, StateMachine};
 use crate::base::digest::GroupDigest;
 use crate::base::erased_machine::ErasedMachine;
@@ -14,7 +16,7 @@ use crate::base::stages::Stamps;
 use crate::consensus::hosting::resolve;
 use crate::consensus::refusals::refuse_reads_if_frozen;
 use crate::ids::{PortId, Slot};
-use crate::owners::apply::disk::worker::job::{Read, ReadKind};
+use crate::owners::apply::disk::worker::read::{Read, ReadKind};
 use crate::owners::groups::Groups;
 use crate::owners::machine::sessions::Sessions;
 
@@ -48,7 +50,7 @@ impl ReadHandler<'_> {
         disk.wake(slot.0);
     }
 
-    /// Takes the place of serving reads: queues those that are ready for the group's next job.
+    /// Takes the place of serving reads: answers those that are ready from the cache, or queues them.
     pub(crate) fn queue_ready_reads(&mut self) {
         while let Some(slot) = self.parts.groups.pop_reads() {
             refuse_reads_if_frozen(self.parts, self.rafts, slot);
@@ -114,34 +116,59 @@ impl ReadHandler<'_> {
             // A load can take minutes.
             return self.parts.requests.finish(from, request.len(), Err(busy(Busy::ApplyQueue)), &[]);
         }
-        if self.backend.group(slot).reads.len() >= self.parts.settings.group_reads_max as usize {
+        let (disk, applied) = (self.backend.on_disk(), self.parts.groups[slot].applied);
+        let (plan, context) = (disk.reading.plan(&disk.store, &request), self.parts.requests.context(from));
+        if let ReadPlan::Row(key) = &plan
+            && !context.is_backed_up()
+            && let Some(mut reply) = disk.reading.cached(slot, applied, &request[key.clone()])
+        {
+            if let ReadKind::Local { age: age @ Some(_) } = kind {
+                self.scratch.reply.extend_from_slice(reply);
+                ReadPolicy::append_age(age, &mut self.scratch.reply);
+                reply = &self.scratch.reply;
+            }
+            self.parts.requests.tracer().on_read(from, &stamps, &request, None);
+            self.parts.requests.finish(from, request.len(), Ok(applied), reply);
+            return self.scratch.reply.clear();
+        }
+        if disk.group(slot).reads.len() + disk.reading.waiting(slot) >= self.parts.settings.group_reads_max as usize {
             self.parts.counters.busy += 1;
             return self.parts.requests.finish(from, request.len(), Err(busy(Busy::GroupReads)), &[]);
         }
-        self.backend.group(slot).reads.push(Read {
-            from,
-            request,
-            time,
-            kind,
-            result: Err(Error::QueryFailed),
-            reply: Vec::new(),
-            stamps,
-            code_nanos: 0,
-        });
-        self.backend.on_disk().wake(slot);
+        let result = Err(Error::QueryFailed);
+        let read = Read { from, request, context, time, kind, result, reply: Vec::new(), stamps, code_nanos: 0 };
+        if plan == ReadPlan::InOrder {
+            disk.group(slot).reads.push(read);
+        } else if !disk.reading.push((slot, self.parts.groups.id(slot)), applied, read, plan) {
+            return;
+        }
+        disk.wake(slot);
+    }
+
+    /// Takes back the reads of a group's job, of which it has `left` the last to the next one.
+    pub(crate) fn on_job_read(&mut self, (slot, applied): (u32, LogIndex), mut reads: Vec<Read>, left: usize, is_current: bool) {
+        let may_go_on = is_current && !self.parts.is_quarantined(slot);
+        if may_go_on {
+            self.backend.group(slot).reads.splice(..0, reads.drain(reads.len() - left..));
+        }
+        for read in reads.iter_mut().filter(|read| read.result == Err(Error::QueryFailed)) {
+            if !may_go_on || is_handing_over_for_fault(self.parts, self.rafts, self.backend, slot) {
+                read.result = Err(busy(Busy::ApplyQueue));
+            }
+        }
+        self.answer_disk_reads(slot, applied, reads);
     }
 
     /// Answers the reads of a job that saw the state at `applied`. If one needs a time entry, the linearizable reads behind it wait too.
-    pub(crate) fn answer_disk_reads(&mut self, slot: u32, applied: LogIndex, reads: Vec<Read>) {
+    pub(super) fn answer_disk_reads(&mut self, slot: u32, applied: LogIndex, reads: Vec<Read>) {
         let (mut entry, mut repeated) = (None, Vec::new());
         let keeps_order = !crate::mutant::TIMED_READ_OVERTAKEN.on();
         for mut read in reads {
-            if let ReadKind::Local { age } = read.kind {
-                ReadPolicy::append_age(age.filter(|_| read.result.is_ok()), &mut read.reply);
-            } else if entry.is_some() && keeps_order {
+            let is_local = matches!(read.kind, ReadKind::Local { .. });
+            if !is_local && entry.is_some() && keeps_order {
                 repeated.push(read);
                 continue;
-            } else if read.result == Ok(true) {
+            } else if !is_local && read.result == Ok(true) {
                 let has_waited = read.kind == ReadKind::Repeated;
                 match time_entry_for_reads(self.parts, self.rafts, self.machine, slot, has_waited) {
                     Ok(found) => {
@@ -152,18 +179,8 @@ impl ReadHandler<'_> {
                     Err(error) => (read.result, read.reply) = (Err(error), Vec::new()),
                 }
             }
-            self.parts.counters.busy += u64::from(matches!(read.result, Err(Error::Busy { .. })));
-            let tracer = self.parts.requests.tracer();
-            tracer.on_worker_called(read.code_nanos);
-            tracer.on_read(read.from, &read.stamps, &read.request, read.result.as_ref().err());
-            self.parts.requests.finish(
-                read.from,
-                read.request.len(),
-                read.result.map(|_| applied),
-                &read.reply,
-            );
+            self.finish_disk_read(&mut read, applied);
         }
-        self.parts.requests.tracer().end_calls();
         let Some(entry) = entry else { return };
         // These became ready while the job ran.
         let next = &mut self.backend.group(slot).reads;
@@ -173,6 +190,18 @@ impl ReadHandler<'_> {
         self.parts.requests.await_time(&mut self.parts.groups, self.parts.now, slot, entry, reads);
         self.parts.groups[slot].flags.set(SlotFlags::HAS_READS);
         self.parts.groups.queue_reads(slot);
+    }
+
+    pub(super) fn finish_disk_read(&mut self, read: &mut Read, index: LogIndex) {
+        if let ReadKind::Local { age } = read.kind {
+            ReadPolicy::append_age(age.filter(|_| read.result.is_ok()), &mut read.reply);
+        }
+        self.parts.counters.busy += u64::from(matches!(read.result, Err(Error::Busy { .. })));
+        let tracer = self.parts.requests.tracer();
+        tracer.on_worker_called(read.code_nanos);
+        tracer.on_read(read.from, &read.stamps, &read.request, read.result.as_ref().err());
+        tracer.end_calls();
+        self.parts.requests.finish(read.from, read.request.len(), read.result.map(|_| index), &read.reply);
     }
 }
 

@@ -15,9 +15,10 @@ pub(crate) fn admit_to_store(requests: &Requests, backend: &Backend) -> Result<(
     }
 }
 
-/// Fails the reads that wait for a group's next job.
+/// Fails the reads of a group that have not begun, and drops its view and its cached rows.
 pub(crate) fn fail_disk_reads(requests: &mut Requests, backend: &mut Backend, slot: u32, error: Error) {
-    for read in std::mem::take(&mut backend.group(slot).reads) {
+    let concurrent = backend.on_disk().reading.refuse(slot, error).into_iter().map(|read| read.read);
+    for read in std::mem::take(&mut backend.group(slot).reads).into_iter().chain(concurrent) {
         requests.finish(read.from, read.request.len(), Err(error), &[]);
     }
 }

@@ -69,6 +69,7 @@ pub(crate) fn next_disk_work(parts: &Parts, backend: &Backend, snapshots: &Snaps
         Some(disk) => disk
             .retry_at
             .min(disk.strides.next_end())
+            .min(disk.reading.next_work(parts.now))
             .min(next_store_work(snapshots))
             .min(disk.faults.next_work(&parts.problems)),
     }

@@ -12,6 +12,7 @@ use crate::base::errors::OpenError;
 use crate::base::options::CoreOptions;
 use crate::mutant;
 use crate::owners::apply::disk::front::DiskFront;
+use crate::owners::apply::disk::reading::Reading;
 use crate::owners::apply::disk::worker::record::{Identity, Owner, Record};
 use crate::owners::apply::disk::worker::replica::{saved_for_feeds, wipe};
 use crate::owners::apply::disk::worker::store::{DiskStore, attempt};
@@ -35,6 +36,7 @@ impl OnDisk {
 
         let disk = OnDisk {
             faults: Faults::new(now, store.settings()),
+            reading: Reading::new(&store),
             store,
             owner,
             front,

@@ -20,6 +20,8 @@ pub(crate) struct StateProblems {
     pub(crate) hung_sync: Option<Moment>,
     /// The call of a machine on disk that has not returned, in words.
     pub(crate) stuck_calls: BTreeMap<u32, String>,
+    /// The same for concurrent reads, which block no group.
+    pub(crate) hung_reads: Vec<String>,
     /// As in the groups' session tables.
     pub(crate) differences: BTreeMap<u32, Difference>,
 }

@@ -6,12 +6,14 @@
 //! | file | |
 //! |---|---|
 //! | `front` | what the core knows of the machine without a job |
+//! | `reading` | the views and the cache of concurrent reads |
 //! | `strides` | when followers apply |
 //! | `worker` | running the jobs |
 //!
 //! `activities::apply` makes the jobs and takes their results. Syncs, exports and restores are in `activities::store`.
 
 pub(crate) mod front;
+pub(crate) mod reading;
 pub(crate) mod strides;
 pub(crate) mod worker;
 
@@ -22,9 +24,11 @@ use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
 use logdrive_wal::Ticket;
 
 use self::front::DiskFront;
+use self::reading::Reading;
 use self::strides::{Stride, Strides};
 use self::worker::batch::{Batch, Summary};
-use self::worker::job::{DigestReply, DiskJob, Read, Work};
+use self::worker::job::{DigestReply, DiskJob, Work};
+use self::worker::read::Read;
 use self::worker::record::Owner;
 use self::worker::replica::Replica;
 use self::worker::store::DiskStore;
@@ -69,6 +73,7 @@ pub(crate) struct OnDisk {
     pub(crate) heavy_jobs: u32,
     pub(crate) faults: Faults,
     pub(crate) strides: Strides,
+    pub(crate) reading: Reading,
     /// By slot. Such a group has no other jobs, because its record may be at either index.
     pub(crate) jumps: BTreeMap<u32, Jump>,
 }
@@ -158,8 +163,9 @@ impl OnDisk {
 
     /// Call after each dispatch. Returns whether jobs have been out for so long that the store should be probed.
     pub(crate) fn wants_probe(&mut self, now: Moment) -> bool {
-        let is_due = self.loans > 0 && self.faults.next_probe <= now;
-        if self.loans == 0 {
+        let is_busy = self.loans > 0 || self.reading.has_long_read;
+        let is_due = is_busy && self.faults.next_probe <= now;
+        if !is_busy {
             self.faults.next_probe = Moment::NEVER;
         } else if is_due || self.faults.next_probe == Moment::NEVER {
             self.faults.next_probe = now.after(PROBE_AFTER);
@@ -208,12 +214,13 @@ impl OnDisk {
         put(&mut self.groups, slot, DiskGroup::default());
         self.front.set_router(slot, None);
         self.faults.forget(slot);
+        self.reading.forget(slot);
         self.jumps.remove(&slot);
     }
 
     pub(super) fn uses_slot(&self, slot: u32) -> bool {
         let group = &self.groups[slot as usize];
-        group.is_lent || group.is_ready || group.stride.is_resting || self.postponed.contains(&slot)
+        group.is_lent || group.is_ready || group.stride.is_resting || self.postponed.contains(&slot) || self.reading.waiting(slot) > 0
     }
 
     /// Deletes a group's data once `ticket` is durable. The group has no other job before that.
@@ -231,6 +238,7 @@ impl OnDisk {
         group.verdicts.clear();
         (group.errand, group.wants_holdings, group.holdings) = (None, false, None);
         self.faults.forget(slot);
+        self.reading.forget(slot);
         self.jumps.remove(&slot);
         problems.clear_damage(slot);
         self.front.update(slot, Summary::default());

@@ -2,23 +2,22 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::time::Duration;
+use std::sync::Arc;
 
 use logdrive_api::{DigestHash, stopwatch};
 use logdrive_shard::{GroupId, LogIndex, SnapshotMeta};
 
 use super::batch::{Batch, Summary};
 use super::failure::Failure;
+use super::read::{Read, Refresh, View, run_in_order};
+use super::reader::Reader;
 use super::record::Identity;
 use super::rehome::RecordTask;
 use super::replica::{Renumbering, Replica, confirm_fork, wipe};
 use super::store::{DiskStore, attempt, discard};
 use super::streams::{ChunkPull, StreamFreeze};
-use crate::api::{Busy, DiskResult, Error, Holdings, RecordWrite, Router, SnapshotStream};
+use crate::api::{DiskResult, Error, Holdings, RecordWrite, Router, SnapshotStream};
 use crate::base::digest::{BLOCKING_BYTES_MAX, Digester};
-use crate::base::errors::busy;
-use crate::base::stages::Stamps;
-use crate::ids::PortId;
 use crate::mutant;
 use crate::owners::machine::crash_marker::{Care, Entries};
 use crate::owners::machine::merge::{Errand, ErrandResult};
@@ -46,6 +45,9 @@ pub(crate) enum Work {
     Records(Box<RecordTask>),
     /// Drops a stream, which may delete files.
     Discard(Option<SnapshotStream>),
+    Reads(Box<Reader>),
+    /// Drops views, and first revokes them if asked to.
+    Release(Vec<Arc<View>>, bool),
 }
 
 /// Takes the next bytes from a snapshot stream.
@@ -70,9 +72,6 @@ pub(crate) struct DigestPull {
 
 /// One job digests about this much of a stream.
 const DIGEST_PULL_BYTES: usize = 1 << 20;
-/// Once a job's replies have this size, its other reads are refused. Thousands of small requests could otherwise ask for gigabytes.
-/// Hash slots are exempt: their frontend reserves the memory for each reply.
-const REPLY_BYTES_MAX: usize = 32 << 20;
 
 /// A group's state, on loan from the core.
 pub(crate) struct Loan {
@@ -89,6 +88,9 @@ pub(crate) struct GroupJob {
     pub(crate) loan: Loan,
     pub(crate) applied: LogIndex,
     pub(crate) reads: Vec<Read>,
+    /// This many of the last reads are left to the next job.
+    pub(crate) reads_left: usize,
+    pub(crate) refresh: Refresh,
     pub(crate) task: Task,
     /// It repeats work that failed, so it shares no commit.
     pub(crate) is_isolated: bool,
@@ -156,31 +158,6 @@ pub(crate) enum Task {
     Wipe,
 }
 
-/// A read whose index is applied.
-pub(crate) struct Read {
-    pub(crate) from: (PortId, u64),
-    pub(crate) request: Vec<u8>,
-    pub(crate) time: u64,
-    pub(crate) kind: ReadKind,
-    /// Whether the reply depends on an expiry that no entry has reached.
-    pub(crate) result: Result<bool, Error>,
-    pub(crate) reply: Vec<u8>,
-    pub(crate) stamps: Stamps,
-    /// Its time in the user's code.
-    pub(crate) code_nanos: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadKind {
-    /// A bounded read has the age of the state.
-    Local {
-        age: Option<Duration>,
-    },
-    Linearizable,
-    /// It has waited for a time entry.
-    Repeated,
-}
-
 impl fmt::Debug for DiskJob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DiskJob").field("group", &self.group()).finish_non_exhaustive()
@@ -221,10 +198,17 @@ impl DiskJob {
         }
     }
 
+    /// The job's reader, if it only runs concurrent reads. It may never end, so it should take no thread that other jobs need.
+    #[doc(hidden)]
+    pub fn reader(&mut self) -> Option<&mut Reader> {
+        if let Work::Reads(reader) = &mut self.0 { Some(reader) } else { None }
+    }
+
     /// Does the work, except for committing what it stages. Blocks on the store, and contains its panics.
     pub fn run(&mut self, store: &DiskStore) {
         match &mut self.0 {
             Work::Group(job) => {
+                discard(std::mem::take(&mut job.refresh.retired));
                 let care = if let Task::Apply(batch) = &job.task { batch.care } else { Care::Shared };
                 let run = store.enter();
                 let call = job.entries().map(|entries| store.marker().begin(Some(entries), care));
@@ -256,6 +240,11 @@ impl DiskJob {
             Work::Digest(pull) => pull.result = attempt(|| pull.run()),
             Work::Records(task) => task.run(store),
             Work::Discard(stream) => discard(stream.take()),
+            Work::Reads(reader) => reader.run(store, &mut || ()),
+            Work::Release(views, revokes) => {
+                views.iter().filter(|_| *revokes).for_each(|view| view.state.revoke());
+                discard(std::mem::take(views));
+            }
         }
     }
 
@@ -392,17 +381,8 @@ impl GroupJob {
             (Some(open), _) => open,
             (None, _) => Replica::open(store, *id, self.applied)?,
         });
-        let mut reply_bytes = 0;
-        for read in &mut self.reads {
-            if reply_bytes >= REPLY_BYTES_MAX
-                && !matches!(machine.holdings(&replica.handle), Holdings::Slots { .. })
-            {
-                read.result = Err(busy(Busy::GroupReads));
-                continue;
-            }
-            let failure = read.run(store, id.group, replica).filter(|failure| failure.fault.is_some());
-            reply_bytes += read.reply.len();
-            self.read_failure = failure.or(self.read_failure.take());
+        if !self.reads.is_empty() {
+            (self.reads_left, self.read_failure) = run_in_order(store, (id.group, &replica.handle), &mut self.reads);
         }
         match &mut self.task {
             Task::Open | Task::Renumber(_) => {}
@@ -463,6 +443,7 @@ impl GroupJob {
                 replica.seal(store, base, std::mem::take(sessions))?;
             }
         }
+        self.refresh.note_changes(store, &replica.handle);
         if self.staged.is_none() {
             self.summarise(store);
         }
@@ -472,6 +453,7 @@ impl GroupJob {
     fn summarise(&mut self, store: &DiskStore) {
         let replica = self.loan.replica.as_ref();
         self.router = replica.filter(|_| self.wants_router).and_then(|it| store.machine().router(&it.handle));
+        replica.inspect(|replica| self.refresh.take_view(store, &replica.handle));
         self.outcome = Ok(replica.map(|replica| replica.summary(store)));
     }
 
@@ -480,26 +462,6 @@ impl GroupJob {
             discard(self.loan.replica.take());
         }
         self.outcome = Err(why);
-    }
-}
-
-impl Read {
-    fn run(&mut self, store: &DiskStore, group: GroupId, replica: &Replica) -> Option<Failure> {
-        let answered = attempt(|| match store.machine().query_moved(&replica.handle, &self.request) {
-            Some(group) => Ok(Err(Error::Moved { group })),
-            None => {
-                let query =
-                    || store.machine().query_at(self.time, &replica.handle, &self.request, &mut self.reply);
-                let (answered, nanos) = stopwatch::Work::Code.nanos_in(query);
-                self.code_nanos = nanos;
-                answered.map(Ok)
-            }
-        });
-        let failure = answered.map(|result| self.result = result).err()?;
-        tracing::error!(%group, why = %failure, "the state machine failed during a read");
-        self.reply.clear();
-        self.result = Err(Error::QueryFailed);
-        Some(failure)
     }
 }
 

@@ -3,9 +3,9 @@
 use std::any::Any;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, Moment};
 
 use super::failure::Failure;
 use crate::api::{DiskFault, DiskMachine, DiskResult, DiskSettings, RecordWrite};
@@ -47,6 +47,21 @@ struct Shared {
     runs: [Run; RUN_COPIES],
     next_copy: AtomicUsize,
     id: AtomicU64,
+    read_host: OnceLock<ReadHost>,
+    reply_bytes: Arc<AtomicU64>,
+}
+
+/// What a runtime provides for reads. Without one, time stands still for them, and a job runs one concurrent read.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadHost {
+    /// The node's number of cores.
+    pub cores: u16,
+    /// The threads of each core for concurrent reads. With 0, all reads run in order.
+    pub readers: usize,
+    /// The cores' clock.
+    pub now: fn() -> Moment,
+    /// How often the calling thread has given up its processor to wait.
+    pub waits: Option<fn() -> u64>,
 }
 
 impl fmt::Debug for DiskStore {
@@ -66,6 +81,8 @@ impl DiskStore {
             runs: std::array::from_fn(|_| Run::default()),
             next_copy: AtomicUsize::new(0),
             id: AtomicU64::new(0),
+            read_host: OnceLock::new(),
+            reply_bytes: Arc::default(),
         });
         DiskStore { shared, marker: CrashMarker::default(), copy: 0 }
     }
@@ -82,6 +99,22 @@ impl DiskStore {
     #[doc(hidden)]
     pub fn set_id(&self, id: u64) {
         self.shared.id.store(id, Ordering::Relaxed);
+    }
+
+    /// Call it before the cores open. Only the first call counts.
+    #[doc(hidden)]
+    pub fn set_read_host(&self, host: ReadHost) {
+        self.shared.read_host.get_or_init(|| host);
+    }
+
+    pub(crate) fn read_host(&self) -> ReadHost {
+        let simulated = ReadHost { cores: 1, readers: 8, now: || Moment(0), waits: None };
+        self.shared.read_host.get().copied().unwrap_or(simulated)
+    }
+
+    /// What the node's concurrent reads have reserved for large replies.
+    pub(crate) fn reply_bytes(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.shared.reply_bytes)
     }
 
     pub(crate) fn id(&self) -> u64 {
