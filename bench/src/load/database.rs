@@ -49,14 +49,17 @@ impl DatabaseJob {
 }
 
 impl Connection {
-    pub(crate) async fn query(&self, key: &[u8], query: &[u8]) -> Result<Vec<u8>> {
-        match self {
-            Connection::Rows(client) => Ok(client.read(key, query).await?),
-            Connection::Etcd(etcd) => {
-                ensure!(query.is_empty(), "etcd takes only the empty query");
-                Ok(etcd.range(key, b"", 1).await?.pop().ok_or_else(|| Error::rejected("no such key"))?.1)
+    /// A query, or without one a get, for which an absent row counts as a rejection.
+    pub(crate) async fn read(&self, key: &[u8], query: Option<&[u8]>) -> Result<Vec<u8>> {
+        let value = match (self, query) {
+            (Connection::Rows(client), Some(query)) => Some(client.read(key, query).await?),
+            (Connection::Rows(client), None) => client.get(key).await?,
+            (Connection::Etcd(etcd), _) => {
+                ensure!(query.is_none_or(<[u8]>::is_empty), "etcd takes only the empty query");
+                etcd.range(key, b"", 1).await?.pop().map(|(_, value)| value)
             }
-        }
+        };
+        Ok(value.ok_or_else(|| Error::rejected("no such key"))?)
     }
 
     pub(crate) async fn command(&self, key: &[u8], command: &[u8]) -> Result<Vec<u8>> {
@@ -71,15 +74,33 @@ impl Connection {
     }
 
     pub(crate) async fn scan(&self, from: &[u8], end: Option<&[u8]>, limit: usize) -> Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        self.visit(from, end, limit, |key, value| rows.push((key.to_vec(), value.to_vec())))
+            .await
+            .map(|()| rows)
+    }
+
+    /// Lends the rows of a scan to `take`.
+    pub(crate) async fn visit(
+        &self,
+        from: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+        mut take: impl FnMut(&[u8], &[u8]),
+    ) -> Result<()> {
         match self {
             Connection::Rows(client) => {
-                let (mut scan, mut rows) = (client.scan(from, end).limit(limit), Vec::new());
-                while let Some(row) = scan.next().await? {
-                    rows.push(row);
+                let mut scan = client.scan(from, end).limit(limit);
+                while let Some((key, value)) = scan.next_ref().await? {
+                    take(key, value);
                 }
-                Ok(rows)
             }
-            Connection::Etcd(etcd) => etcd.range(from, end.unwrap_or(b"\0"), limit).await,
+            Connection::Etcd(etcd) => etcd
+                .range(from, end.unwrap_or(b"\0"), limit)
+                .await?
+                .iter()
+                .for_each(|(key, value)| take(key, value)),
         }
+        Ok(())
     }
 }

@@ -42,7 +42,7 @@ pub(crate) struct Loading {
     pub(crate) commands: Vec<Template>,
 }
 
-/// One `[[operation]]`: a query or scan, a command, or the first and then the second.
+/// One `[[operation]]`: a get, query or scan, a command, or the first and then the second.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Step {
@@ -51,6 +51,8 @@ pub(crate) struct Step {
     pub(super) key: Option<Template>,
     #[serde(default)]
     pub(super) new_key: bool,
+    #[serde(default)]
+    pub(super) get: bool,
     pub(super) query: Option<Template>,
     /// The least and the most rows to ask for.
     pub(super) scan: Option<[u32; 2]>,
@@ -116,7 +118,11 @@ impl Script {
 impl Step {
     fn check(&self) -> Result<()> {
         let Step { query, scan, command, expect, .. } = self;
-        ensure!(query.is_some() || scan.is_some() || command.is_some(), "give it a command, query or scan");
+        ensure!(!self.get || (query.is_none() && scan.is_none()), "a get takes the place of a query or scan");
+        ensure!(
+            self.get || query.is_some() || scan.is_some() || command.is_some(),
+            "give it a command, query or scan"
+        );
         ensure!(query.is_none() || scan.is_none(), "give it a query or a scan, not both");
         ensure!(
             scan.is_none_or(|[low, high]| (1..=high).contains(&low)),

@@ -203,19 +203,22 @@ impl Call<'_> {
         };
         // A replica may not have the key yet.
         let (mut is_expected, may_lack) = (None, workload.read_policy == ReadMode::Local);
-        if let Some(query) = &self.query {
-            is_expected = Some(match connection.query(key, query).await {
+        if self.step.get || self.query.is_some() {
+            is_expected = Some(match connection.read(key, self.query.as_deref()).await {
                 Err(error) if checks && !self.step.may_reject && is_rejection(&error) => may_lack,
                 reply => fits(key, &reply?),
             });
         } else if let Some(limit) = self.rows {
-            let rows = connection.scan(key, self.end.as_deref(), limit as usize).await?;
-            is_expected = Some(
-                (!checks || may_lack || rows.first().is_some_and(|first| first.0.starts_with(key)))
-                    && rows.len() as u64 <= limit
-                    && rows.is_sorted_by(|low, high| low.0 < high.0)
-                    && rows.iter().all(|(key, value)| fits(key, value)),
-            );
+            let (mut count, mut last, mut is_sound) = (0, Vec::new(), true);
+            let check = |row: &[u8], value: &[u8]| {
+                let is_in_place =
+                    if count == 0 { !checks || may_lack || row.starts_with(key) } else { *last < *row };
+                is_sound &= is_in_place && fits(row, value);
+                row.clone_into(&mut last);
+                count += 1;
+            };
+            connection.visit(key, self.end.as_deref(), limit as usize, check).await?;
+            is_expected = Some(is_sound && count <= limit && (count > 0 || !checks || may_lack));
         }
         if let Some(command) = &self.command {
             let reply = connection.command(key, command).await?;

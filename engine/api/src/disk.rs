@@ -259,7 +259,13 @@ pub trait DiskMachine: Send + Sync + 'static {
     }
     /// Like `query_at`, but it may run beside any other call, even `recover`.
     #[doc(hidden)]
-    fn query_view(&self, _time: u64, _view: &dyn ReadView, _request: &[u8], _reply: &mut Vec<u8>) -> DiskResult<bool> {
+    fn query_view(
+        &self,
+        _time: u64,
+        _view: &dyn ReadView,
+        _request: &[u8],
+        _reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
         Err("this state machine has no views".into())
     }
     /// Reports the rows that `apply` has staged. Returns false if others may change too.

@@ -1,10 +1,10 @@
 //! Hosting the catalog beside a machine on disk.
 
 use logdrive::GroupId;
+use logdrive::api::views::{ReadPlan, ReadView};
 use logdrive::api::{
     ApplyEntry, DiskMachine, DiskResult, KeyRange, RecordWrite, Replies, SnapshotStream, is_system_group,
 };
-use logdrive::api::views::{ReadPlan, ReadView};
 
 use crate::machine::{WithCatalog, outside_catalog_entry};
 use crate::probe::{Probe, Probed};

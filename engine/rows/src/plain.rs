@@ -29,7 +29,9 @@ pub(crate) fn put_page(
     let view = range.view(store);
     if wire::is_get(from, end) && range.header.keys.contains(from) {
         let value = view.get(&view.stored_key(from))?;
-        page_of_row(from, value.as_deref(), |pieces| pieces.iter().for_each(|it| reply.extend_from_slice(it)));
+        page_of_row(from, value.as_deref(), |pieces| {
+            pieces.iter().for_each(|it| reply.extend_from_slice(it))
+        });
         return Ok(());
     }
     reply.push(wire::OK);

@@ -289,8 +289,15 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
         Some(Box::new(FrozenRange::of(&self.store, range).ok()?))
     }
 
-    fn query_view(&self, time: u64, view: &dyn ReadView, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<bool> {
-        let FrozenRange { range, rows } = (view as &dyn Any).downcast_ref().ok_or("the view is another machine's")?;
+    fn query_view(
+        &self,
+        time: u64,
+        view: &dyn ReadView,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        let FrozenRange { range, rows } =
+            (view as &dyn Any).downcast_ref().ok_or("the view is another machine's")?;
         self.with(|live| Executor { store: rows, ..live }.query(range, time, request, reply))
     }
 

@@ -19,7 +19,6 @@ use std::thread::JoinHandle;
 
 use logdrive::api::{DiskResult, RecordWrite};
 use logdrive::kv::stored::{FrozenRows, Outline, RowIter, Rows};
-use logdrive_rows::Frozen;
 use logdrive_shard::GroupId;
 use ring::digest::{SHA256, digest};
 
@@ -293,11 +292,6 @@ impl BufferedTree {
         added
     }
 
-    pub(crate) fn frozen(&self, keys: &Range<Vec<u8>>) -> DiskResult<Frozen> {
-        let rows = self.frozen_tree(keys)?;
-        Ok(Box::new(move |keys| rows.range(keys)))
-    }
-
     /// The rows of a group are those of one moment, because none of its commits overlaps this call.
     pub(crate) fn frozen_tree(&self, keys: &Range<Vec<u8>>) -> DiskResult<FrozenTree> {
         // Rows move from here to the tree, so this order misses none.
@@ -464,7 +458,8 @@ impl Rows for BufferedTree {
     }
 
     fn freeze(&self, keys: Range<Vec<u8>>) -> DiskResult<FrozenRows> {
-        Ok(self.frozen(&keys)?)
+        let rows = self.frozen_tree(&keys)?;
+        Ok(Box::new(move |keys| rows.range(keys)))
     }
 
     fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {

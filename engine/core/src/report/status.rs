@@ -320,10 +320,17 @@ pub(super) fn health_without_groups(parts: &Parts, rafts: &[Group], snapshots: &
     let differs =
         |slot: &u32| differing_members(&parts.problems, &rafts[*slot as usize], *slot).next().is_some();
     let differing = || parts.problems.differences.keys().copied().filter(differs);
-    let stuck = parts.problems.stuck_calls.iter().map(|(slot, why)| format!("group {}: {why}", parts.groups.id(*slot)));
+    let stuck = parts
+        .problems
+        .stuck_calls
+        .iter()
+        .map(|(slot, why)| format!("group {}: {why}", parts.groups.id(*slot)));
     CoreHealth {
         stuck: (stuck.len() + parts.problems.hung_reads.len()) as u32,
-        stuck_calls: stuck.chain(parts.problems.hung_reads.iter().cloned()).take(STOPPED_LISTED_MAX).collect(),
+        stuck_calls: stuck
+            .chain(parts.problems.hung_reads.iter().cloned())
+            .take(STOPPED_LISTED_MAX)
+            .collect(),
         differing: differing().count() as u32,
         differing_groups: differing().take(STOPPED_LISTED_MAX).map(|slot| parts.groups.id(slot).0).collect(),
         quarantined: differing().filter(|slot| parts.is_quarantined(*slot)).count() as u32,

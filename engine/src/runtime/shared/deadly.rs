@@ -65,7 +65,8 @@ impl SignalStack {
     }
 
     fn set(&mut self, ss_flags: libc::c_int) {
-        let stack = libc::stack_t { ss_sp: self.0.as_mut_ptr().cast(), ss_flags, ss_size: SIGNAL_STACK_BYTES };
+        let stack =
+            libc::stack_t { ss_sp: self.0.as_mut_ptr().cast(), ss_flags, ss_size: SIGNAL_STACK_BYTES };
         // SAFETY: the memory has that size, and is freed only after this thread has disabled it (sigaltstack(2)).
         unsafe { libc::sigaltstack(&raw const stack, ptr::null_mut()) };
     }

@@ -36,7 +36,10 @@ impl Readers {
     ) -> io::Result<Readers> {
         let options = ThreadOptions { stack_bytes: Some(machine_stack_bytes()), on_start: None };
         let threads = Mutex::new(Some(ThreadPool::standing(name, 1, threads_max, options)?));
-        Ok(Readers { threads, shared: Arc::new(Shared { store, wake, stopwatch, spent_nanos: Default::default() }) })
+        Ok(Readers {
+            threads,
+            shared: Arc::new(Shared { store, wake, stopwatch, spent_nanos: Default::default() }),
+        })
     }
 
     /// Takes the jobs with reads out of `jobs`.

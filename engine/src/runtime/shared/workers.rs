@@ -99,7 +99,12 @@ impl Workers {
         let name = format!("store-{}-{}", node.settings.node, core.0);
         let failed = |error| StartError::Executor { core: core.0, error };
         let readers = if store.settings().declaration.is_some() { (2 * count).max(4) } else { 0 };
-        store.set_read_host(ReadHost { cores: node.settings.cores, readers, now: clock::now, waits: Some(count_waits) });
+        store.set_read_host(ReadHost {
+            cores: node.settings.cores,
+            readers,
+            now: clock::now,
+            waits: Some(count_waits),
+        });
         let woken = node.clone();
         let wake = Box::new(move || drop(woken.inbox(core).put(InboxItem::DiskJobs(Vec::new()))));
         let start = || Readers::start((&format!("{name}-r"), readers), store.clone(), self.stopwatch, wake);

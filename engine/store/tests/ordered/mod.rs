@@ -11,4 +11,5 @@ mod model;
 mod moves;
 mod node;
 mod ranges;
+mod reads;
 mod recoveries;

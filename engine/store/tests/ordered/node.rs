@@ -74,6 +74,7 @@ pub(super) struct Watch {
     pub(super) read: usize,
     pub(super) summaries: usize,
     pub(super) is_full: bool,
+    pub(super) lacks_views: bool,
     /// The written rows and ids, and all other writes.
     pub(super) written_bytes: usize,
     /// Strikes at the next handover.
@@ -118,6 +119,10 @@ impl Store for Watched {
         let bytes = |(key, value): &RecordWrite| key.len() + value.as_ref().map_or(0, Vec::len);
         watch.written_bytes += commit.rows.iter().chain(commit.records).map(bytes).sum::<usize>();
         self.inner.write(commit)
+    }
+
+    fn freeze(&self, keys: Range<Vec<u8>>) -> DiskResult<Arc<dyn logdrive_rows::Frozen>> {
+        if self.watch().lacks_views { Err("no views".into()) } else { self.inner.freeze(keys) }
     }
 
     fn span_bytes(&self, keys: &Range<Vec<u8>>) -> Option<u64> {

@@ -234,12 +234,7 @@ fn stuck(cluster: &Cluster) -> Option<Finding> {
     });
     let next = "Wait if the call is only slow, and check the store's disk. For a query that never returns, stop the client that sends it, \
                 and restart these nodes one at a time. A command runs again after a restart, so first install a version in which it returns.";
-    Critical.finding(
-        "call_stuck",
-        "Calls of the state machine do not return, and block their groups",
-        evidence,
-        next,
-    )
+    Critical.finding("call_stuck", "Calls of the state machine do not return", evidence, next)
 }
 
 /// Names each reason once, with its first entry: a full store stops all groups for the same one.

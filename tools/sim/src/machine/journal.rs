@@ -23,6 +23,8 @@ use super::room::Room;
 
 /// The last byte of a range's state in a merge that leaves its rows in place.
 const ROWS_IN_PLACE: u8 = 253;
+/// Ends a get whose sender checks the row itself. A cached reply has an old count of commands, which other checks would call stale.
+pub(super) const MAY_BE_CACHED: &[u8] = b"may be cached";
 
 /// A call that may change a store. A group has one handle at a time, so the group names it.
 #[derive(Clone)]
@@ -304,20 +306,31 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
         self.machine.query_at(time, &group.inner, query, reply)
     }
 
-    /// A cached reply has an old count, which only the programs that send no attempt number ignore.
     fn plan_read(&self, request: &[u8]) -> ReadPlan {
         match inner_part(request).map_or(ReadPlan::InOrder, |query| self.machine.plan_read(query)) {
+            ReadPlan::Row(_) if !request.ends_with(MAY_BE_CACHED) => ReadPlan::Plain,
             ReadPlan::Row(key) => ReadPlan::Row(key.start + 8..key.end + 8),
             plan => plan,
         }
     }
 
     fn view(&self, group: &Self::Group) -> Option<Box<dyn ReadView>> {
-        Some(Box::new(CountedView { id: group.id, count: group.counter.count, inner: self.machine.view(&group.inner)? }))
+        Some(Box::new(CountedView {
+            id: group.id,
+            count: group.counter.count,
+            inner: self.machine.view(&group.inner)?,
+        }))
     }
 
-    fn query_view(&self, time: u64, view: &dyn ReadView, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<bool> {
-        let CountedView { id, count, inner } = (view as &dyn Any).downcast_ref().ok_or("the view is another machine's")?;
+    fn query_view(
+        &self,
+        time: u64,
+        view: &dyn ReadView,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        let CountedView { id, count, inner } =
+            (view as &dyn Any).downcast_ref().ok_or("the view is another machine's")?;
         lock(&self.journal).steps.extend(Step::of_read(request, time).map(|step| (*id, *count, step)));
         reply.extend_from_slice(&count.to_le_bytes());
         self.machine.query_view(time, &**inner, inner_part(request).unwrap_or_default(), reply)

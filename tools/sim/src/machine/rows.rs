@@ -14,9 +14,12 @@ use logdrive_shard::{GroupId, Term};
 
 use super::commands::HEADER;
 use super::filler::fill;
-use super::journal::{Journal, StoreFactory, lock, replayed, restarting_store_factory};
+use super::journal::{Journal, MAY_BE_CACHED, StoreFactory, lock, replayed, restarting_store_factory};
 use super::keys::{KEYS, KeyAction, ordered_name};
 use crate::plan::shape::Shape;
+
+/// The query for a row's version. Any other is for its value.
+const VERSION: &[u8] = b"version";
 
 const SET: u8 = 0;
 const INCREMENT: u8 = 1;
@@ -77,12 +80,16 @@ pub(crate) fn keys_below_end(reply: &[u8]) -> Result<u16, Error> {
     Ok(wire::decode_page(reply)?.next.map_or(u16::MAX, |end| (1 << end[0]) - 1))
 }
 
-/// A get, which the core may answer from its cache.
 pub(crate) fn version_query(key: u32) -> Vec<u8> {
-    wire::encode_get(&ordered_name(key))
+    wire::encode_query(&ordered_name(key), 0, VERSION)
 }
 
-/// The reply to a [`Write::command`] or a [`version_query`].
+/// The same as a get that the core may cache. Only a local read may send it.
+pub(crate) fn version_get(key: u32) -> Vec<u8> {
+    [&wire::encode_get(&ordered_name(key)), MAY_BE_CACHED].concat()
+}
+
+/// The reply to a [`Write::command`], a [`version_query`] or a [`version_get`].
 pub(crate) fn decode_version(reply: Vec<u8>) -> Result<usize, Error> {
     if reply.len() != 1 + size_of::<u64>() {
         return Ok(read_row(wire::decode_get(reply)?).0 as usize);
@@ -170,11 +177,12 @@ impl Machine for Registers {
         rows.put(key, &row).map(|()| reply)
     }
 
-    fn query(&self, key: &[u8], _: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
-        let mut reply = Vec::new();
-        match read_row(rows.get(key)?).1 {
-            Some(value) => Reply::Value(value.to_string().as_bytes()).encode(&mut reply),
-            None => Reply::Nil.encode(&mut reply),
+    fn query(&self, key: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        let ((version, value), mut reply) = (read_row(rows.get(key)?), Vec::new());
+        match (query, value) {
+            (VERSION, _) => reply.extend(version.to_le_bytes()),
+            (_, Some(value)) => Reply::Value(value.to_string().as_bytes()).encode(&mut reply),
+            (_, None) => Reply::Nil.encode(&mut reply),
         }
         Ok(reply)
     }

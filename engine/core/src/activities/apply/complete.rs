@@ -75,7 +75,12 @@ impl ApplyHandler<'_> {
         let is_rewound =
             failure.is_some_and(|failure| self.store_handler().on_job_failed(slot, &task, failure));
         let is_current = is_current && !is_rewound;
-        let viewless = self.backend.on_disk().reading.after_job(slot, applied, job.refresh, is_current && outcome.is_ok());
+        let viewless = self.backend.on_disk().reading.after_job(
+            slot,
+            applied,
+            job.refresh,
+            is_current && outcome.is_ok(),
+        );
         self.backend.group(slot).reads.extend(viewless);
         if !reads.is_empty() {
             self.read_handler().on_job_read((slot, applied), reads, job.reads_left, is_current);

@@ -102,7 +102,8 @@ impl ApplyHandler<'_> {
             true => self.side_task(slot).or_else(|| self.entry_task(slot)),
             false => self.entry_task(slot).or_else(|| self.side_task(slot)),
         };
-        let (needs_view, group) = (self.backend.on_disk().reading.waiting(slot) > 0, self.backend.group(slot));
+        let (needs_view, group) =
+            (self.backend.on_disk().reading.waiting(slot) > 0, self.backend.group(slot));
         task.or((needs_view || group.needs_summary || !group.reads.is_empty()).then_some(Task::Open))
     }
 

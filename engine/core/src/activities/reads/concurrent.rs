@@ -36,7 +36,8 @@ impl ReadHandler<'_> {
             if is_here && done.fault.is_none() {
                 return self.answer_disk_reads(slot, done.index, vec![done.read]);
             }
-            done.read.result = Err(if is_here { self.on_view_failed(slot, &done) } else { busy(Busy::ApplyQueue) });
+            done.read.result =
+                Err(if is_here { self.on_view_failed(slot, &done) } else { busy(Busy::ApplyQueue) });
             done.read.reply.clear();
         }
         self.backend.on_disk().reading.fill(&done);

@@ -131,12 +131,15 @@ impl ReadHandler<'_> {
             self.parts.requests.finish(from, request.len(), Ok(applied), reply);
             return self.scratch.reply.clear();
         }
-        if disk.group(slot).reads.len() + disk.reading.waiting(slot) >= self.parts.settings.group_reads_max as usize {
+        if disk.group(slot).reads.len() + disk.reading.waiting(slot)
+            >= self.parts.settings.group_reads_max as usize
+        {
             self.parts.counters.busy += 1;
             return self.parts.requests.finish(from, request.len(), Err(busy(Busy::GroupReads)), &[]);
         }
         let result = Err(Error::QueryFailed);
-        let read = Read { from, request, context, time, kind, result, reply: Vec::new(), stamps, code_nanos: 0 };
+        let read =
+            Read { from, request, context, time, kind, result, reply: Vec::new(), stamps, code_nanos: 0 };
         if plan == ReadPlan::InOrder {
             disk.group(slot).reads.push(read);
         } else if !disk.reading.push((slot, self.parts.groups.id(slot)), applied, read, plan) {
@@ -146,7 +149,13 @@ impl ReadHandler<'_> {
     }
 
     /// Takes back the reads of a group's job, of which it has `left` the last to the next one.
-    pub(crate) fn on_job_read(&mut self, (slot, applied): (u32, LogIndex), mut reads: Vec<Read>, left: usize, is_current: bool) {
+    pub(crate) fn on_job_read(
+        &mut self,
+        (slot, applied): (u32, LogIndex),
+        mut reads: Vec<Read>,
+        left: usize,
+        is_current: bool,
+    ) {
         let may_go_on = is_current && !self.parts.is_quarantined(slot);
         if may_go_on {
             self.backend.group(slot).reads.splice(..0, reads.drain(reads.len() - left..));

@@ -176,6 +176,8 @@ pub struct SimWorkers {
     stages: [Vec<(u64, DiskJob)>; 3],
     /// The jobs of these groups do not return. 0 stands for the jobs of no group.
     pub stalled: BTreeSet<u64>,
+    /// If set, the jobs with concurrent reads end up here, for the test to run.
+    pub held_reads: Option<Vec<DiskJob>>,
     /// The longest time for a stage, in nanoseconds.
     pub latency: u64,
     random: Random,
@@ -188,6 +190,7 @@ impl SimWorkers {
             store,
             stages: Default::default(),
             stalled: BTreeSet::new(),
+            held_reads: None,
             latency: 300_000,
             random: Random::new(seed),
         }
@@ -223,6 +226,9 @@ impl SimWorkers {
     pub fn collect(&mut self, now: u64, core: &mut TestCore) {
         let mut jobs = Vec::new();
         core.take_disk_jobs(&mut jobs);
+        if let Some(held) = &mut self.held_reads {
+            held.extend(jobs.extract_if(.., |job| job.reader().is_some()));
+        }
         self.push(0, now, jobs);
     }
 

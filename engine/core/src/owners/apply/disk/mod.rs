@@ -220,7 +220,11 @@ impl OnDisk {
 
     pub(super) fn uses_slot(&self, slot: u32) -> bool {
         let group = &self.groups[slot as usize];
-        group.is_lent || group.is_ready || group.stride.is_resting || self.postponed.contains(&slot) || self.reading.waiting(slot) > 0
+        group.is_lent
+            || group.is_ready
+            || group.stride.is_resting
+            || self.postponed.contains(&slot)
+            || self.reading.waiting(slot) > 0
     }
 
     /// Deletes a group's data once `ticket` is durable. The group has no other job before that.

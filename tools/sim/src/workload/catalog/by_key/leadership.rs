@@ -10,7 +10,7 @@ use logdrive_shard::{GroupId, Moment};
 use super::program::Program;
 use crate::check::{CheckResult, ensure};
 use crate::machine::keys::ordered_name;
-use crate::machine::rows::{Fence, decode_version, version_query};
+use crate::machine::rows::{Fence, decode_version, version_get};
 use crate::plan::inputs::RowsBug;
 use crate::random::chance;
 use crate::workload::catalog::host::{Errand, SimHost};
@@ -136,7 +136,7 @@ async fn read_locally(
     key: u32,
 ) -> Option<Result<usize, Error>> {
     let policy = ReadPolicy::Local { min_index: lease.index, max_wait: Duration::ZERO };
-    match program.within(PATIENCE, host.read(lease.group, policy, &version_query(key))).await? {
+    match program.within(PATIENCE, host.read(lease.group, policy, &version_get(key))).await? {
         Ok(reply) => decode_version(reply).ok().map(Ok),
         Err(error) => Some(Err(error)),
     }

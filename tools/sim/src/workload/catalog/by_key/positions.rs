@@ -11,7 +11,7 @@ use logdrive_shard::LogIndex;
 use super::program::{Program, Seen};
 use crate::check::{CheckResult, ensure};
 use crate::machine::keys::ordered_name;
-use crate::machine::rows::{decode_version, version_query};
+use crate::machine::rows::{decode_version, version_get, version_query};
 use crate::plan::inputs::RowsBug;
 use crate::random::chance;
 use crate::workload::programs::builtin::{patience, pause};
@@ -86,7 +86,8 @@ async fn read(program: &mut Program, ranges: &RangeClient, key: u32, seen: &Cell
     let policy =
         if is_bounded { ReadPolicy::Bounded { max_age: Duration::from_millis(300) } } else { ANY_AGE };
     let (name, patience, before) = (ordered_name(key), patience(&mut program.random), seen.get());
-    let (query, deadline) = (version_query(key), program.deadline(patience));
+    let query = if is_bounded { version_query(key) } else { version_get(key) };
+    let deadline = program.deadline(patience);
     let result = match chance(&mut program.random, 4) {
         true => {
             ranges.scan(&name).next_by(policy, |_| query, deadline).await.map(|it| it.map(|it| it.answer))

@@ -86,7 +86,11 @@ impl RowCache {
         let [owner, awaits, lengths] = words.map(u64::from_le_bytes);
         let start = at + HEAD_BYTES + lengths as u32 as usize;
         let reply = start..start + (lengths >> 32) as usize;
-        (owner == generation && self.ring[at + HEAD_BYTES..start] == *key).then_some(Entry { position, awaits, reply })
+        (owner == generation && self.ring[at + HEAD_BYTES..start] == *key).then_some(Entry {
+            position,
+            awaits,
+            reply,
+        })
     }
 
     fn append(&mut self, key: Key<'_>, awaits: u64, reply: &[u8]) {

@@ -117,7 +117,13 @@ impl Reading {
     }
 
     /// Takes a read whose index is applied. Returns whether it needs a job of its group, for a view.
-    pub(crate) fn push(&mut self, (slot, id): (u32, GroupId), applied: LogIndex, read: Read, plan: ReadPlan) -> bool {
+    pub(crate) fn push(
+        &mut self,
+        (slot, id): (u32, GroupId),
+        applied: LogIndex,
+        read: Read,
+        plan: ReadPlan,
+    ) -> bool {
         let group = self.group_at(slot, applied);
         let (kind, fill, eager_views) = match plan {
             ReadPlan::Row(key) => (Kind::Row, Some((group.generation, key)), 1),
@@ -159,7 +165,13 @@ impl Reading {
     }
 
     /// Follows a job that began at index `before`. Returns the reads that must run in order, because it has yielded no view.
-    pub(crate) fn after_job(&mut self, slot: u32, before: LogIndex, refresh: Refresh, counts: bool) -> Vec<Read> {
+    pub(crate) fn after_job(
+        &mut self,
+        slot: u32,
+        before: LogIndex,
+        refresh: Refresh,
+        counts: bool,
+    ) -> Vec<Read> {
         let Refresh { index, wants_view, mut view, changes, .. } = refresh;
         let index = index.filter(|_| counts);
         self.retired.extend(view.take_if(|_| index.is_none()));
@@ -175,13 +187,16 @@ impl Reading {
             }
             group.unread_writes += changes.len() / 2;
             group.generation = if group.unread_writes > UNREAD_WRITES_MAX { 0 } else { group.generation };
-            if self.spare_changes.len() < SPARE_CHANGES_MAX && changes.capacity_bytes() <= SPARE_CHANGES_BYTES_MAX {
+            if self.spare_changes.len() < SPARE_CHANGES_MAX
+                && changes.capacity_bytes() <= SPARE_CHANGES_BYTES_MAX
+            {
                 changes.clear();
                 self.spare_changes.push(changes);
             }
         }
         let had_view = group.view.is_some();
-        if (index != Some(group.index) || view.is_some()) && !(had_view && mutant::VIEW_OUTLIVES_COMMIT.on()) {
+        if (index != Some(group.index) || view.is_some()) && !(had_view && mutant::VIEW_OUTLIVES_COMMIT.on())
+        {
             self.retired.extend(std::mem::replace(&mut group.view, view));
         }
         group.index = index.unwrap_or(before);
@@ -224,7 +239,9 @@ impl Reading {
         }
         let mut schedule = self.schedule.lock();
         for slot in self.due.drain(..) {
-            if let Some(GroupReading { view: Some(view), waiting, .. }) = self.groups[slot as usize].as_deref_mut() {
+            if let Some(GroupReading { view: Some(view), waiting, .. }) =
+                self.groups[slot as usize].as_deref_mut()
+            {
                 self.scheduled += waiting.len();
                 self.retired.extend(schedule.push(waiting, view, queued_max));
             }
@@ -233,7 +250,12 @@ impl Reading {
         schedule.take_done(&mut self.done);
         while let Some((number, first)) = schedule.add_reader(now) {
             let (schedule, is_dying) = (self.schedule.clone(), Arc::clone(&self.death_flags[number]));
-            jobs.push(DiskJob(Work::Reads(Box::new(Reader { schedule, number, is_dying, next: Some(first) }))));
+            jobs.push(DiskJob(Work::Reads(Box::new(Reader {
+                schedule,
+                number,
+                is_dying,
+                next: Some(first),
+            }))));
         }
         schedule.take_done(&mut self.done);
         // A reader may get stuck before it reports, and nothing signals that memory is free again.
@@ -255,7 +277,12 @@ impl Reading {
     }
 
     /// Drops all views, and looks at the running reads. Call it after [`Reading::poll`]. Describes one that hangs for each group.
-    pub(crate) fn sweep(&mut self, now: Moment, jobs: &mut Vec<DiskJob>, abandoned: &mut Vec<Abandoned>) -> Vec<String> {
+    pub(crate) fn sweep(
+        &mut self,
+        now: Moment,
+        jobs: &mut Vec<DiskJob>,
+        abandoned: &mut Vec<Abandoned>,
+    ) -> Vec<String> {
         for slot in self.viewed.drain(..) {
             if let Some(group) = &mut self.groups[slot as usize] {
                 self.retired.extend(group.view.take());
@@ -277,18 +304,32 @@ impl Reading {
             read.reservation.take_if(|_| read.sweeps >= LONG_SWEEPS);
             let is_hung = read.sweeps > HUNG_SWEEPS;
             if is_hung {
-                let (call, seconds) = (if is_query { "a query" } else { "a read of rows" }, (SWEEP_INTERVAL * read.sweeps).as_secs());
-                hung.insert(read.group, format!("group {}: {call} has not returned for {seconds} s, which stops no write", read.group));
+                let (call, seconds) = (
+                    if is_query { "a query" } else { "a read of rows" },
+                    (SWEEP_INTERVAL * read.sweeps).as_secs(),
+                );
+                hung.insert(
+                    read.group,
+                    format!(
+                        "group {}: {call} has not returned for {seconds} s, which stops no write",
+                        read.group
+                    ),
+                );
             }
             let is_awaited = || {
-                read.context.deadline() != Moment::NEVER && read.context.check_wanted(now, Duration::ZERO, Busy::GroupReads).is_ok()
+                read.context.deadline() != Moment::NEVER
+                    && read.context.check_wanted(now, Duration::ZERO, Busy::GroupReads).is_ok()
             };
             if (is_dying || (is_hung && !is_awaited()))
                 && let Some((from, bytes)) = read.unanswered.take()
             {
                 let why = if is_dying { "ends the process" } else { "does not return, and loses its view" };
                 tracing::error!(group = %read.group, "a read {why}; correct the program, or stop the client that sends it");
-                abandoned.push((from, bytes, if is_query { Error::QueryFailed } else { busy(Busy::GroupReads) }));
+                abandoned.push((
+                    from,
+                    bytes,
+                    if is_query { Error::QueryFailed } else { busy(Busy::GroupReads) },
+                ));
                 jobs.extend(is_hung.then(|| DiskJob(Work::Release(vec![Arc::clone(&read.view)], true))));
                 self.scheduled -= 1;
             }

@@ -382,7 +382,8 @@ impl GroupJob {
             (None, _) => Replica::open(store, *id, self.applied)?,
         });
         if !self.reads.is_empty() {
-            (self.reads_left, self.read_failure) = run_in_order(store, (id.group, &replica.handle), &mut self.reads);
+            (self.reads_left, self.read_failure) =
+                run_in_order(store, (id.group, &replica.handle), &mut self.reads);
         }
         match &mut self.task {
             Task::Open | Task::Renumber(_) => {}

@@ -109,7 +109,9 @@ pub(super) fn run_in_order(
             read.result = Err(error);
         } else if now.since(began) >= READING_MAX {
             return (left, fault);
-        } else if reply_bytes >= REPLY_BYTES_MAX && !matches!(machine.holdings(handle), Holdings::Slots { .. }) {
+        } else if reply_bytes >= REPLY_BYTES_MAX
+            && !matches!(machine.holdings(handle), Holdings::Slots { .. })
+        {
             read.result = Err(busy(Busy::GroupReads));
         } else {
             let query = |time, request: &[u8], reply: &mut _| machine.query_at(time, handle, request, reply);

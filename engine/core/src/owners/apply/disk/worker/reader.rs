@@ -38,8 +38,10 @@ impl Reader {
         let mut woken = began;
         while let Some(Begun { mut read, view, .. }) = self.next.take() {
             let state = &*view.state;
-            let query = |time, request: &[u8], reply: &mut _| store.machine().query_view(time, state, request, reply);
-            read.fault = Work::Other.time(|| read.read.run(read.group, |it| state.moved(it), query)).map(Box::new);
+            let query =
+                |time, request: &[u8], reply: &mut _| store.machine().query_view(time, state, request, reply);
+            read.fault =
+                Work::Other.time(|| read.read.run(read.group, |it| state.moved(it), query)).map(Box::new);
             let now = (host.now)();
             let took = now.since(std::mem::replace(&mut began, now));
             let has_waited = took >= WAIT_MIN && std::mem::replace(&mut waits, count_waits()) != waits;

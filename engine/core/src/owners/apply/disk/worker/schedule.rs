@@ -127,7 +127,11 @@ struct Group {
 }
 
 impl SharedSchedule {
-    pub(crate) fn new(settings: &DiskSettings, readers: usize, reply_bytes: Arc<AtomicU64>) -> SharedSchedule {
+    pub(crate) fn new(
+        settings: &DiskSettings,
+        readers: usize,
+        reply_bytes: Arc<AtomicU64>,
+    ) -> SharedSchedule {
         SharedSchedule(Arc::new(Mutex::new(Schedule {
             concurrency: settings.concurrency.max(1) as usize,
             reply_bytes,
@@ -152,7 +156,8 @@ impl Schedule {
     ) -> Option<Arc<View>> {
         let new = || Group { view: Arc::clone(view), queued: [0; 3], queries: 0, computes_until: Moment(0) };
         let group = self.groups.entry(reads.first()?.group).or_insert_with(new);
-        let is_newer = !Arc::ptr_eq(&group.view, view) && (view.index >= group.view.index || group.queued == [0; 3]);
+        let is_newer =
+            !Arc::ptr_eq(&group.view, view) && (view.index >= group.view.index || group.queued == [0; 3]);
         for read in reads.drain(..) {
             if group.queued[read.kind as usize] >= queued_max {
                 self.done.push(read.refused(busy(Busy::GroupReads)));
@@ -187,7 +192,8 @@ impl Schedule {
             || next.running == 0
             || next.expected() * self.queued as u32 >= TURN
             || self.active(now) == 0;
-        let number = self.running.iter().position(Option::is_none).filter(|_| is_worthwhile && self.has_room(now))?;
+        let number =
+            self.running.iter().position(Option::is_none).filter(|_| is_worthwhile && self.has_room(now))?;
         Some((number, self.begin(now, number)?))
     }
 
@@ -223,9 +229,16 @@ impl Schedule {
     }
 
     /// The reader must still hold the view, so that no file is deleted under the lock.
-    pub(super) fn end(&mut self, now: Moment, reader: usize, mut read: ViewRead, (took, has_waited): (Duration, bool)) {
+    pub(super) fn end(
+        &mut self,
+        now: Moment,
+        reader: usize,
+        mut read: ViewRead,
+        (took, has_waited): (Duration, bool),
+    ) {
         let running = self.running[reader].take().expect("the reader has begun a read");
-        let (client, bytes) = (self.clients.entry((running.context.client(), read.kind)).or_default(), read.read.reply.len());
+        let (client, bytes) =
+            (self.clients.entry((running.context.client(), read.kind)).or_default(), read.read.reply.len());
         let (mean, largest) = client.recent.unwrap_or((took, 0));
         client.recent = Some(((mean * 3 + took) / 4, (largest - largest / 16).max(bytes as u64)));
         client.running -= 1;
@@ -255,7 +268,8 @@ impl Schedule {
 
     /// Keeps some buffers for the next replies.
     pub(crate) fn recycle(&mut self, buffers: &mut Vec<Vec<u8>>) {
-        while let Some(mut buffer) = buffers.pop_if(|it| self.buffer_bytes + it.capacity() <= DONE_BYTES_MAX) {
+        while let Some(mut buffer) = buffers.pop_if(|it| self.buffer_bytes + it.capacity() <= DONE_BYTES_MAX)
+        {
             buffer.clear();
             self.buffer_bytes += buffer.capacity();
             self.buffers.push(buffer);
@@ -321,7 +335,8 @@ impl Schedule {
         if self.done_bytes >= DONE_BYTES_MAX {
             return None;
         }
-        let (turn, place) = self.turns.iter().zip(0..).find_map(|(key, turn)| Some((turn, self.next_of(now, *key)?)))?;
+        let (turn, place) =
+            self.turns.iter().zip(0..).find_map(|(key, turn)| Some((turn, self.next_of(now, *key)?)))?;
         let client = self.clients.get_mut(&self.turns[turn])?;
         let id = client.turns.remove(place)?;
         let queue = client.reads.get_mut(&id)?;
@@ -342,8 +357,8 @@ impl Schedule {
     /// one group take at most half.
     fn next_of(&self, now: Moment, key: (u64, Kind)) -> Option<usize> {
         let (client, readers) = (&self.clients[&key], self.running.len());
-        let lacks_memory =
-            client.reply_bytes() >= RESERVED_BYTES_MIN && self.reply_bytes.load(Relaxed) >= self.reply_bytes_max;
+        let lacks_memory = client.reply_bytes() >= RESERVED_BYTES_MIN
+            && self.reply_bytes.load(Relaxed) >= self.reply_bytes_max;
         if lacks_memory || client.reads[client.turns.front()?].front()?.read.context.is_backed_up() {
             return None;
         }
@@ -353,7 +368,8 @@ impl Schedule {
         let has_thread = |Group { queries, computes_until, .. }: &Group| {
             *queries < readers.div_ceil(2) && (*computes_until <= now || *queries < 2 * self.concurrency)
         };
-        (self.queries < readers - readers / 4).then(|| client.turns.iter().position(|id| has_thread(&self.groups[id])))?
+        (self.queries < readers - readers / 4)
+            .then(|| client.turns.iter().position(|id| has_thread(&self.groups[id])))?
     }
 
     fn reserve(&self, bytes: u64) -> Option<Reservation> {

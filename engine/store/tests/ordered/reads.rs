@@ -1,0 +1,138 @@
+//! Concurrent reads and cached rows. The cluster is that of `merges`.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use logdrive::api::{Error, ReadPolicy};
+use logdrive::core::{DiskJob, Event};
+use logdrive_rows::wire;
+use logdrive_shard::LogIndex;
+use logdrive_testkit::simulated::groups::{by_id, merge, move_to, split};
+use logdrive_testkit::simulated::{Cluster, ms};
+
+use super::merges::Halves;
+
+fn propose(cluster: &mut Cluster, group: u64, payload: &[u8]) {
+    let slot = by_id(group);
+    let ask = |cluster: &mut Cluster, node| {
+        cluster.ask(node, |port, token| Event::Propose { port, token, slot, payload })
+    };
+    wire::decode_reply(cluster.insist(group, ask).reply).unwrap();
+}
+
+/// All commands and gets are for the key `g`.
+fn write(cluster: &mut Cluster, group: u64, command: &str) {
+    propose(cluster, group, &wire::encode_command(b"g", 0, None, command.as_bytes()));
+}
+
+fn begin(cluster: &mut Cluster, node: u32, request: &[u8]) -> u64 {
+    let local = ReadPolicy::Local { min_index: LogIndex(0), max_wait: ms(0) };
+    let policy = if node == 1 { ReadPolicy::Follower } else { local };
+    cluster.ask(node, |port, token| Event::Read { port, token, slot: by_id(1), policy, request })
+}
+
+fn value(cluster: &mut Cluster, node: u32, token: u64) -> Result<String, Error> {
+    let answer = cluster.wait(node, token);
+    answer.result?;
+    Ok(String::from_utf8(wire::decode_get(answer.reply).unwrap().unwrap_or("absent".into())).unwrap())
+}
+
+fn get(cluster: &mut Cluster, node: u32) -> Result<String, Error> {
+    let token = begin(cluster, node, &wire::encode_get(b"g"));
+    value(cluster, node, token)
+}
+
+fn query(cluster: &mut Cluster, body: &[u8]) -> Vec<u8> {
+    let token = begin(cluster, 1, &wire::encode_query(b"g", 0, body));
+    wire::decode_reply(cluster.wait(1, token).reply).unwrap()
+}
+
+/// Begins a read on node 1, and takes its job away from the workers.
+fn hold(cluster: &mut Cluster, request: &[u8]) -> (u64, DiskJob) {
+    cluster.workers(1).held_reads = Some(Vec::new());
+    let token = begin(cluster, 1, request);
+    cluster.run_for(ms(20));
+    (token, cluster.workers(1).held_reads.take().unwrap().pop().unwrap())
+}
+
+#[test]
+fn slow_get_keeps_its_view_stops_nothing_and_caches_no_old_value() {
+    let cluster = &mut Halves::new(0).cluster;
+    write(cluster, 1, "=old");
+    let (token, mut job) = hold(cluster, &wire::encode_get(b"g"));
+    write(cluster, 1, "=new");
+    assert_eq!(query(cluster, b""), b"new");
+    job.run(&cluster.workers(1).store);
+    assert_eq!(value(cluster, 1, token).unwrap(), "old");
+    assert_eq!(get(cluster, 1).unwrap(), "new");
+}
+
+#[test]
+fn cached_row_follows_commands_and_loads_without_a_reader() {
+    let cluster = &mut Halves::new(0).cluster;
+    assert_eq!(get(cluster, 1).unwrap(), "absent");
+    cluster.workers(1).held_reads = Some(Vec::new());
+    propose(cluster, 1, &wire::encode_load(&[("g", "loaded")]));
+    assert_eq!(get(cluster, 1).unwrap(), "loaded");
+    for (command, expected) in [("=", ""), ("=one", "one"), ("=two", "two"), ("-", "absent")] {
+        write(cluster, 1, command);
+        assert_eq!(get(cluster, 1).unwrap(), expected);
+    }
+    cluster.workers(1).held_reads = None;
+    write(cluster, 1, &"=".repeat(20_001));
+    assert_eq!(get(cluster, 1).unwrap().len(), 20_000);
+}
+
+#[test]
+fn cached_row_outlives_no_split_merge_or_move() {
+    let cluster = &mut Halves::new(0).cluster;
+    let assert_everywhere = |cluster: &mut Cluster, expected: &str| {
+        cluster.run_for(ms(3_000));
+        [1, 3].into_iter().for_each(|node| assert_eq!(get(cluster, node).unwrap(), expected));
+    };
+    assert_everywhere(cluster, "absent");
+    cluster.must_operate(1, split(3, b'c'));
+    assert!(matches!(get(cluster, 1), Err(Error::Moved { .. })));
+    write(cluster, 3, "=merged");
+    cluster.insist_on(1, merge(3));
+    assert_everywhere(cluster, "merged");
+    cluster.insist_on(1, move_to(&[1, 2, 4]));
+    write(cluster, 1, "=moved");
+    cluster.insist_on(1, move_to(&[1, 2, 3]));
+    assert_everywhere(cluster, "moved");
+}
+
+#[test]
+fn hung_query_is_reported_and_failed_while_its_range_serves() {
+    let cluster = &mut Halves::new(0).cluster;
+    let (token, mut job) = hold(cluster, &wire::encode_query(b"g", 0, b""));
+    cluster.run_for(ms(32_000));
+    assert_eq!(cluster.wait(1, token).result, Err(Error::QueryFailed));
+    assert!(cluster.core(1).health().stuck_calls[0].starts_with("group 1: a query has not returned"));
+    write(cluster, 1, "=served");
+    assert_eq!((query(cluster, b""), cluster.leading(1)), (b"served".into(), Some(1)));
+    job.run(&cluster.workers(1).store);
+    cluster.run_for(ms(500));
+    assert_eq!(cluster.core(1).health().stuck, 0);
+}
+
+#[test]
+fn dying_query_fails_at_once() {
+    let cluster = &mut Halves::new(0).cluster;
+    let ((token, mut job), began) = (hold(cluster, &wire::encode_query(b"g", 0, b"")), cluster.now);
+    job.reader().unwrap().death_flag().store(true, Relaxed);
+    assert_eq!(cluster.wait(1, token).result, Err(Error::QueryFailed));
+    assert!(u128::from(cluster.now - began) <= ms(250).as_nanos());
+}
+
+#[test]
+fn timed_query_commits_its_time_with_and_without_views() {
+    let Halves { cluster, stores, .. } = &mut Halves::new(0);
+    for lacks_views in [true, false] {
+        stores[0].watch().lacks_views = lacks_views;
+        cluster.run_for(ms(10));
+        let before = cluster.replica_status(1, 1).unwrap().raft.commit;
+        assert!(!query(cluster, b"time").is_empty());
+        assert_eq!(cluster.replica_status(1, 1).unwrap().raft.commit, before.next());
+        assert_eq!(get(cluster, 1).unwrap(), "absent");
+    }
+}
