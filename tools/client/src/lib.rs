@@ -19,6 +19,7 @@ mod bulk;
 mod client;
 mod failure;
 mod feed;
+mod get;
 mod login;
 mod scan;
 

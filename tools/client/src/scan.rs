@@ -15,7 +15,7 @@ const PAGE_BYTES: u32 = 1 << 20;
 #[must_use]
 pub struct Scan {
     client: Client,
-    page: std::vec::IntoIter<(Vec<u8>, Vec<u8>)>,
+    page: wire::LentPage,
     /// Where the next page begins.
     from: Option<Vec<u8>>,
     end: Option<Vec<u8>>,
@@ -44,7 +44,12 @@ impl Scan {
 
     /// The next key and value; `None` at the end. After an error, or if the future is dropped, the scan stays where it was.
     pub async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>, Error> {
-        while self.page.len() == 0
+        Ok(self.next_ref().await?.map(|(key, value)| (key.to_vec(), value.to_vec())))
+    }
+
+    /// Like [`Scan::next`], but it lends the row from its page, without a copy or an allocation.
+    pub async fn next_ref(&mut self) -> Result<Option<(&[u8], &[u8])>, Error> {
+        while self.page.rows_left == 0
             && let Some(from) = self.from.as_deref().filter(|_| self.rows_left > 0)
         {
             let (range, rows) =
@@ -54,10 +59,10 @@ impl Scan {
                 .client
                 .call(true, |deadline| range.read_by(self.client.reads, query(), deadline))
                 .await?;
-            let page = wire::decode_page(&answer.reply)?;
-            self.rows_left = self.rows_left.saturating_sub(page.rows.len());
-            (self.page, self.from) = (page.rows.into_iter(), page.next);
+            self.page = wire::LentPage::decode(answer.reply)?;
+            self.rows_left = self.rows_left.saturating_sub(self.page.rows_left);
+            self.from = self.page.next.take();
         }
-        Ok(self.page.next())
+        Ok(self.page.next_row())
     }
 }

@@ -5,6 +5,7 @@ mod cluster;
 mod comparisons;
 mod dev;
 mod programs;
+mod reads;
 mod remote;
 mod requests;
 mod slow;

@@ -106,7 +106,7 @@ impl Workers {
             waits: Some(count_waits),
         });
         let woken = node.clone();
-        let wake = Box::new(move || drop(woken.inbox(core).put(InboxItem::DiskJobs(Vec::new()))));
+        let wake = Box::new(move || _ = woken.inbox(core).put(InboxItem::DiskJobs(Vec::new())));
         let start = || Readers::start((&format!("{name}-r"), readers), store.clone(), self.stopwatch, wake);
         let readers = (readers > 0).then(start).transpose().map_err(failed)?;
         let pool = Arc::new(Pool { store, state, work: Condvar::new(), readers });

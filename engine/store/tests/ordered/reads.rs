@@ -1,11 +1,11 @@
 //! Concurrent reads and cached rows. The cluster is that of `merges`.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use logdrive::api::{Error, ReadPolicy};
-use logdrive::core::{DiskJob, Event};
+use logdrive::core::{DiskJob, Event, ReadHost};
 use logdrive_rows::wire;
-use logdrive_shard::LogIndex;
+use logdrive_shard::{LogIndex, Moment};
 use logdrive_testkit::simulated::groups::{by_id, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, ms};
 
@@ -135,4 +135,18 @@ fn timed_query_commits_its_time_with_and_without_views() {
         assert_eq!(cluster.replica_status(1, 1).unwrap().raft.commit, before.next());
         assert_eq!(get(cluster, 1).unwrap(), "absent");
     }
+}
+
+#[test]
+fn slow_reads_without_a_view_return_one_by_one() {
+    static CLOCK: AtomicU64 = AtomicU64::new(0);
+    let Halves { cluster, stores, .. } = &mut Halves::new(0);
+    stores[2].watch().lacks_views = true;
+    let now = || Moment(CLOCK.fetch_add(20_000_000, Relaxed));
+    cluster.workers(3).store.set_read_host(ReadHost { cores: 1, readers: 0, now, waits: None });
+    let tokens = [(); 20].map(|()| begin(cluster, 3, &wire::encode_get(b"g")));
+    assert_eq!(value(cluster, 3, tokens[1]).unwrap(), "absent");
+    assert!(stores[2].watch().read < 10);
+    assert_eq!(value(cluster, 3, tokens[19]).unwrap(), "absent");
+    assert_eq!(stores[2].watch().read, 20);
 }

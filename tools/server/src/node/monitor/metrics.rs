@@ -185,7 +185,7 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
         [("complete", complete), ("incomplete", health().map(|core| core.comparisons_incomplete).sum())];
     out.counter("comparisons_total", "Comparisons of replicas that this node has led.").by("result", results);
     out.gauge("groups_stopped", "Groups whose state machine failed at an entry.").value(groups.stopped);
-    out.gauge("groups_stuck", "Groups that a call of their state machine has blocked for 30 s or more.")
+    out.gauge("groups_stuck", "Groups in which a call of the state machine has run for 30 s or more.")
         .value(groups.stuck);
     out.gauge("draining", "Whether the node is drained of leaders.").value(u8::from(report.draining));
     out.gauge(
