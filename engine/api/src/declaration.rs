@@ -1,7 +1,7 @@
 //! What a machine over rows tells the engine about its program.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 
 /// The longest name of a program. Two of them must fit into a handshake.
 pub const NAME_BYTES_MAX: usize = 32;
@@ -32,12 +32,18 @@ struct Versions {
     agreed: AtomicU32,
     used: AtomicU32,
     has_warned: AtomicBool,
+    level: Arc<AtomicU16>,
 }
 
 impl VersionGate {
     /// Whether a leader may append a command of this version. All pass until the cluster has agreed on one.
     pub fn admits(&self, version: u32) -> bool {
         version <= self.0.agreed.load(Ordering::Acquire).max(self.used())
+    }
+
+    /// The node keeps its feature level here. Without a node, all features are on.
+    pub fn level(&self) -> &Arc<AtomicU16> {
+        &self.0.level
     }
 
     /// Sets the cluster's version.
@@ -73,7 +79,12 @@ impl VersionGate {
 
 impl Default for VersionGate {
     fn default() -> VersionGate {
-        VersionGate(Arc::new(Versions { agreed: u32::MAX.into(), used: 0.into(), has_warned: false.into() }))
+        VersionGate(Arc::new(Versions {
+            agreed: u32::MAX.into(),
+            used: 0.into(),
+            has_warned: false.into(),
+            level: Arc::new(u16::MAX.into()),
+        }))
     }
 }
 

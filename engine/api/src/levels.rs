@@ -66,5 +66,7 @@ pub const MERGES_IN_PLACE: u16 = 7;
 pub const KEPT_RULES: u16 = 8;
 /// The nodes agree on their program and on its machine's version.
 pub const PROGRAMS: u16 = 8;
+/// Writes to ordered rows may cover a span of keys, or reach their whole range.
+pub const SPANS: u16 = 8;
 /// Groups have copies, and the catalog has regions and their rules.
 pub const REGIONS: u16 = 7;

@@ -4,22 +4,27 @@ use logdrive_api::stopwatch::Work;
 use logdrive_api::{ApplyEntry, DiskResult, Replies};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::layout::{Lane, id_key};
+use crate::bounds::Bounds;
+use crate::clear::TOMBSTONES_MAX;
+use crate::layout::{Lane, PREFIX_BYTES, id_key};
+use crate::numbers::Numbers;
+use crate::parts::{self, Outcome};
 use crate::plain::put_page;
 use crate::range::RangeHandle;
 use crate::rows::{Partitions, Rows, RowsMut, check_bound};
 use crate::store::Store;
+use crate::view::Staged;
+use crate::wire::spans::{Ask, CUT, SpanQuery, SpanWrite};
 use crate::wire::{self, Command, Entry, Query, RowRef, put_reply};
 use crate::{Error, ErrorKind, Machine, RequestId};
-
-/// The outer error is the node's own, and the inner one is the reply.
-type Outcome = DiskResult<Result<Vec<u8>, Error>>;
 
 /// A user's machine on a store.
 pub(crate) struct Executor<'a, M> {
     pub(crate) machine: &'a M,
     pub(crate) partitions: Partitions<'a>,
     pub(crate) store: &'a dyn Store,
+    /// The most rows of a span that are deleted one by one.
+    pub(crate) tombstones_max: usize,
 }
 
 /// Fails if data needs a later version of the machine.
@@ -50,7 +55,14 @@ impl<M: Machine> Executor<'_, M> {
             Some(entry) if entry.key().is_some_and(|key| !range.header.keys.contains(key)) => {
                 Err(misrouted())
             }
-            Some(Entry::Command(command)) => return self.command(range, command, replies),
+            Some(Entry::Command(command)) => {
+                return self.command(range, command, replies, |range| self.run(range, command, None));
+            }
+            Some(Entry::Span(write)) => {
+                return self
+                    .command(range, Command::of_span(write), replies, |range| self.run_span(range, write));
+            }
+            Some(Entry::Load(_)) if M::WHOLE_RANGE => Err(bypass("loads")),
             Some(Entry::Load(rows)) => match checked_rows(rows) {
                 Ok(rows) => self.load(range, &rows, &mut has_effect)?,
                 Err(error) => Err(error),
@@ -73,11 +85,13 @@ impl<M: Machine> Executor<'_, M> {
         Ok(())
     }
 
+    /// Calls `run`, unless the command's id forbids that.
     fn command(
         &self,
         range: &mut RangeHandle,
         command: Command<'_>,
         replies: &mut Replies,
+        run: impl FnOnce(&mut RangeHandle) -> Outcome,
     ) -> DiskResult<()> {
         // The leader knew this version, so other replicas run the command.
         check_version::<M>(command.version)?;
@@ -86,11 +100,12 @@ impl<M: Machine> Executor<'_, M> {
             return Ok(());
         }
         let Some(id) = command.id else {
-            let result = self.run(range, command)?;
+            let result = run(range)?;
             push(replies, &result, result.is_ok());
             return Ok(());
         };
-        let stored_key = Lane::Ids.stored_key(range.extents.space_of(command.key), &id_key(command.key, id));
+        let stored_key =
+            Lane::Ids.stored_key(range.extents.id_space_of(command.key), &id_key(command.key, id));
         let is_expired = id.time_ms() < range.header.expired_below;
         let known = if is_expired { None } else { range.view(self.store).get(&stored_key)? };
         let hash = xxh3_64(command.body).to_le_bytes();
@@ -107,7 +122,7 @@ impl<M: Machine> Executor<'_, M> {
             }
             None => match check_new_id(range, id) {
                 Ok(()) => {
-                    let result = self.run(range, command)?;
+                    let result = run(range)?;
                     push(replies, &result, result.is_ok());
                     range.stage_id(stored_key, [&hash, replies.get(replies.len() - 1)].concat());
                 }
@@ -117,16 +132,59 @@ impl<M: Machine> Executor<'_, M> {
         Ok(())
     }
 
-    fn run(&self, range: &mut RangeHandle, command: Command<'_>) -> Outcome {
+    fn run_span(&self, range: &mut RangeHandle, write: SpanWrite<'_>) -> Outcome {
+        let bounds = write.bounds;
+        if let Some(Err(error)) = bounds.end.map(check_bound) {
+            return Ok(Err(error));
+        }
+        if bounds.overlap(Bounds::of(&range.header.keys)) != Some(bounds) {
+            return Ok(Err(Error::new(ErrorKind::Unavailable, CUT)));
+        }
+        match write.command {
+            Some(_) => self.run(range, Command::of_span(write), Some(bounds)),
+            None if M::WHOLE_RANGE => Ok(Err(bypass("deletes of spans"))),
+            // The entry proves the feature level, even if this node has yet to hear of it.
+            None => range
+                .delete_span(self.store, bounds, self.tombstones_max.min(TOMBSTONES_MAX))
+                .map(|()| Ok(Vec::new())),
+        }
+    }
+
+    /// What a request for a key, or for a part that begins there, may reach.
+    fn rows<'r>(
+        &'r self,
+        range: &'r RangeHandle,
+        (key, part): (&'r [u8], Option<Bounds<'r>>),
+        time: u64,
+        spare: Staged,
+    ) -> Rows<'r> {
+        let header = &range.header;
+        let mut rows = Rows::new((range.view(self.store), &header.keys), self.partitions, key, time, spare);
+        rows.wide = part.or(M::WHOLE_RANGE.then(|| Bounds::of(&header.keys)));
+        rows.numbers = M::WHOLE_RANGE.then(|| header.numbers.as_deref().unwrap_or(&Numbers::ZERO));
+        rows
+    }
+
+    fn run(&self, range: &mut RangeHandle, command: Command<'_>, part: Option<Bounds<'_>>) -> Outcome {
         range.header.version = range.header.version.max(command.version);
         let spare = std::mem::take(&mut range.spare);
-        let view = (range.view(self.store), &range.header.keys);
-        let mut rows = RowsMut(Rows::new(view, self.partitions, command.key, range.header.time, spare));
-        let result = Work::Code.time(|| self.machine.apply(command.key, command.body, &mut rows));
+        let mut rows = RowsMut(self.rows(range, (command.key, part), range.header.time, spare));
+        let result = Work::Code.time(|| match part {
+            Some(_) => self.machine.apply_span(command.body, &mut rows),
+            None => self.machine.apply(command.key, command.body, &mut rows),
+        });
         let result = checked_reply(result, wire::COMMAND_REPLY_BYTES_MAX);
+        let (numbers, deleted) = (rows.0.new_numbers.take(), rows.0.deleted.take());
         let mut written = rows.0.finish()?;
         if result.is_ok() {
-            while let Some((key, value)) = written.pop_first() {
+            range.header.numbers = numbers.or(range.header.numbers.take());
+            for (from, end) in deleted.iter().flat_map(|it| &it.spans) {
+                range.delete_span(self.store, Bounds { from, end: end.as_deref() }, self.tombstones_max)?;
+            }
+            while let Some((mut key, value)) = written.pop_first() {
+                if deleted.is_some() {
+                    key = range.view(self.store).stored_key(&key[PREFIX_BYTES..]);
+                }
                 range.stage(self.store, key, value)?;
             }
             range.spare = written;
@@ -145,7 +203,7 @@ impl<M: Machine> Executor<'_, M> {
         }
         let (view, mut new) = (range.view(self.store), Vec::with_capacity(rows.len()));
         let end = Some([last, &[0][..]].concat());
-        let is_vacant = view.scan(Lane::Rows, first.to_vec(), end, None).next().transpose()?.is_none();
+        let is_vacant = view.scan(first.to_vec(), end, false, None).next().transpose()?.is_none();
         for &(key, value) in rows {
             let stored_key = view.stored_key(key);
             match if is_vacant { None } else { view.get(&stored_key)? } {
@@ -176,15 +234,15 @@ impl<M: Machine> Executor<'_, M> {
         let result = match checked_query(request) {
             Err(error) => Err(error),
             Ok((key, _)) if range.moved(key).is_some() => Err(misrouted()),
-            Ok((_, Query::OfMachine { version, .. })) if version > M::VERSION => Err(too_new()),
-            Ok((key, Query::OfMachine { body, .. })) => {
-                let (view, now) = ((range.view(self.store), &range.header.keys), time.max(range.header.time));
-                let rows = Rows::new(view, self.partitions, key, now, Default::default());
-                let result = Work::Code.time(|| self.machine.query(key, body, &rows));
-                is_early = rows.has_read_time.get() && now > range.header.time;
-                rows.finish()?;
-                checked_reply(result, wire::QUERY_REPLY_BYTES_MAX)
+            Ok((_, Query::OfMachine { version, .. } | Query::Span(SpanQuery { version, .. })))
+                if version > M::VERSION =>
+            {
+                Err(too_new())
             }
+            Ok((key, Query::OfMachine { body, .. })) => {
+                self.ask(range, (key, None), body, time, &mut is_early)?
+            }
+            Ok((_, Query::Span(query))) => self.part(range, query, time, &mut is_early)?,
             Ok((from, Query::Scan { end, rows_max, bytes_max })) => {
                 let (start, limits) = (reply.len(), (rows_max, bytes_max));
                 Work::Reading.time(|| put_page((range, self.store), (from, end), limits, reply))?;
@@ -215,6 +273,44 @@ impl<M: Machine> Executor<'_, M> {
         put_reply(reply, &if range.absorbed_by().is_some() { Err(misrouted()) } else { result });
         Ok(is_early)
     }
+
+    /// Has the machine answer a query.
+    fn ask(
+        &self,
+        range: &RangeHandle,
+        (key, part): (&[u8], Option<Bounds<'_>>),
+        body: &[u8],
+        time: u64,
+        is_early: &mut bool,
+    ) -> Outcome {
+        let rows = self.rows(range, (key, part), time.max(range.header.time), Staged::default());
+        let result = Work::Code.time(|| match part {
+            Some(_) => self.machine.query_span(body, &rows),
+            None => self.machine.query(key, body, &rows),
+        });
+        *is_early = rows.has_read_time.get() && time > range.header.time;
+        rows.finish()?;
+        Ok(checked_reply(result, wire::QUERY_REPLY_BYTES_MAX))
+    }
+
+    fn part(&self, range: &RangeHandle, query: SpanQuery<'_>, time: u64, is_early: &mut bool) -> Outcome {
+        if query.ask == Ask::FeedBounds {
+            return Ok(if M::WHOLE_RANGE {
+                Err(bypass("feeds"))
+            } else {
+                Ok(parts::widened(self.partitions, query.bounds))
+            });
+        }
+        let Some(bounds) = query.bounds.overlap(Bounds::of(&range.header.keys)) else {
+            return Ok(Err(malformed()));
+        };
+        parts::answer(
+            (range.view(self.store), range.header.index),
+            self.partitions,
+            SpanQuery { bounds, ..query },
+            |part| self.ask(range, (part.from, Some(part)), query.body, time, is_early),
+        )
+    }
 }
 
 fn push(replies: &mut Replies, result: &Result<Vec<u8>, Error>, has_effect: bool) {
@@ -243,6 +339,10 @@ fn checked_query(request: &[u8]) -> Result<(&[u8], Query<'_>), Error> {
     let (key, query) = Query::decode(request).ok_or_else(malformed)?;
     match query {
         Query::Scan { end, .. } => [key].into_iter().chain(end).try_for_each(check_bound)?,
+        Query::Span(SpanQuery { ask: Ask::FeedBounds, .. }) => {}
+        Query::Span(SpanQuery { bounds, .. }) => {
+            [bounds.from].into_iter().chain(bounds.end).try_for_each(check_bound)?
+        }
         _ => Error::check_size("a key", key.len(), wire::KEY_BYTES_MAX)?,
     }
     Ok((key, query))
@@ -273,7 +373,13 @@ fn checked_reply(result: Result<Vec<u8>, Error>, bytes_max: usize) -> Result<Vec
 }
 
 fn malformed() -> Error {
-    Error::invalid("the request is malformed; send it with the client for a machine over rows")
+    Error::invalid(wire::MALFORMED)
+}
+
+fn bypass(what: &str) -> Error {
+    Error::invalid(format_args!(
+        "this machine has no {what}, because its commands reach whole ranges; use its own client"
+    ))
 }
 
 fn misrouted() -> Error {

@@ -2,7 +2,7 @@
 //!
 //! A row is stored under a *space* and its own key, not under its range. A range owns *extents*: spans of keys, each in one space. So a
 //! split or merge only hands extents over. Each snapshot is loaded into a new space, because an outdated parent on the same node may still
-//! hold those keys.
+//! hold those keys. A deleted span gets a new space too, while its ids stay in the old one.
 //!
 //! Invariant: each stored row is in the extents of exactly one group. A span that was given up is never used again.
 
@@ -13,6 +13,7 @@ use logdrive_shard::GroupId;
 use logdrive_shard::bytes::Reader;
 
 use crate::RequestId;
+use crate::bounds::Bounds;
 use crate::store::{Commit, RowIter, Store};
 use crate::wire::put_row;
 
@@ -84,6 +85,18 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
+    fn new(space: u64, bounds: Bounds<'_>) -> Extent {
+        Extent { space, start: bounds.from.to_vec(), end: bounds.end.map(<[u8]>::to_vec) }
+    }
+
+    pub(crate) fn bounds(&self) -> Bounds<'_> {
+        Bounds { from: &self.start, end: self.end.as_deref() }
+    }
+
+    fn within(&self, bounds: Bounds<'_>) -> Option<Extent> {
+        Some(Extent::new(self.space, self.bounds().overlap(bounds)?))
+    }
+
     pub(crate) fn span(&self, lane: Lane) -> Span {
         let key = |key: &[u8]| lane.stored_key(self.space, &lane.bound(key));
         let end_of_lane = || [&[SPACES][..], &self.space.to_be_bytes(), &[lane as u8 + 1]].concat();
@@ -101,20 +114,26 @@ impl Extent {
     }
 }
 
+pub(crate) type Lanes = &'static [Lane];
+
+/// The lanes that an extent may have, by their number in the store.
+const LANES: [Lanes; 3] = [&Lane::ALL, &[Lane::Rows], &[Lane::Ids]];
+
 /// The extents of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extents {
     /// Ascending. They cover the range's keys exactly.
     pub(crate) live: Vec<Extent>,
-    /// Those whose rows await deletion.
-    pub(crate) dead: Vec<Extent>,
+    /// The same for the ids. Empty while they share the extents of the rows, as they do below feature level 8.
+    ids: Vec<Extent>,
+    /// Those that await deletion.
+    pub(crate) dead: Vec<(Lanes, Extent)>,
 }
 
 impl Extents {
     /// One empty extent for all keys of a range.
     pub(crate) fn fresh(store: &dyn Store, keys: &KeyRange) -> DiskResult<Extents> {
-        let (start, end) = (keys.start().to_vec(), keys.end().map(<[u8]>::to_vec));
-        Ok(Extents { live: vec![Extent { space: store.new_space()?, start, end }], dead: Vec::new() })
+        Ok(Extents { live: vec![Extent::new(store.new_space()?, Bounds::of(keys))], ..Extents::default() })
     }
 
     pub(crate) fn read(store: &dyn Store, group: GroupId) -> DiskResult<Option<Extents>> {
@@ -123,16 +142,17 @@ impl Extents {
 
     /// The live ones that have `key` or higher keys.
     pub(crate) fn starting_at(&self, key: &[u8]) -> &[Extent] {
-        &self.live[self.live.partition_point(|extent| *extent.start <= *key).saturating_sub(1)..]
+        starting_at(&self.live, key)
     }
 
-    /// Whether any rows of `extent` are in a live one.
-    pub(crate) fn is_live(&self, extent: &Extent) -> bool {
-        let span = extent.span(Lane::Rows);
-        self.live
-            .iter()
-            .map(|live| live.span(Lane::Rows))
-            .any(|it| it.start < span.end && span.start < it.end)
+    /// The live ones of a lane.
+    pub(crate) fn of(&self, lane: Lane) -> &[Extent] {
+        if lane == Lane::Rows || self.ids.is_empty() { &self.live } else { &self.ids }
+    }
+
+    /// Whether any keys of `span` are in a live one.
+    pub(crate) fn is_live(&self, lane: Lane, span: &Span) -> bool {
+        self.of(lane).iter().map(|live| live.span(lane)).any(|it| it.start < span.end && span.start < it.end)
     }
 
     /// The space of a key of the range.
@@ -140,57 +160,113 @@ impl Extents {
         self.starting_at(key)[0].space
     }
 
-    /// The live ones from `key` on.
-    pub(crate) fn above(&self, key: &[u8]) -> Vec<Extent> {
-        let mut upper = self.starting_at(key).to_vec();
-        upper[0].start = key.to_vec();
-        upper
+    /// The space of its ids.
+    pub(crate) fn id_space_of(&self, key: &[u8]) -> u64 {
+        starting_at(self.of(Lane::Ids), key)[0].space
     }
 
-    /// Gives up the keys from `key` on, which is inside the range.
-    pub(crate) fn truncate(&mut self, key: &[u8]) {
-        self.live.retain(|extent| *extent.start < *key);
-        self.live.last_mut().into_iter().for_each(|last| last.end = Some(key.to_vec()));
+    /// The live ones from `key` on.
+    pub(crate) fn above(&self, key: &[u8]) -> Extents {
+        let [live, ids] = [&self.live, &self.ids].map(|all| within(all, Bounds { from: key, end: None }));
+        Extents { live, ids, dead: Vec::new() }
+    }
+
+    /// Gives up the keys from `key` on, which is inside the range. They await deletion unless a child has taken them.
+    pub(crate) fn truncate(&mut self, key: &[u8], are_taken: bool) {
+        if !are_taken {
+            let upper = self.above(key);
+            self.dead.extend(upper.with_lanes().map(|(lanes, extent)| (lanes, extent.clone())));
+        }
+        [self.live, self.ids] =
+            [&self.live, &self.ids].map(|all| within(all, Bounds { from: &[], end: Some(key) }));
+    }
+
+    /// Gives some keys of the range an empty space. Returns the extents that have their rows, and now await deletion.
+    pub(crate) fn vacate(&mut self, bounds: Bounds<'_>, space: u64) -> Vec<Extent> {
+        if self.ids.is_empty() {
+            self.ids = self.live.clone();
+        }
+        let first = self.live.len() - self.starting_at(bounds.from).len();
+        let last = self.live.partition_point(|extent| bounds.end.is_none_or(|end| *extent.start < *end)) - 1;
+        let lower = self.live[first].within(Bounds { from: &[], end: Some(bounds.from) });
+        let upper = bounds.end.and_then(|from| self.live[last].within(Bounds { from, end: None }));
+        let old = within(&self.live[first..=last], bounds);
+        self.live
+            .splice(first..=last, [lower, Some(Extent::new(space, bounds)), upper].into_iter().flatten());
+        // The deletion of the last one may have begun.
+        self.dead.splice(..0, old.iter().map(|extent| (&[Lane::Rows][..], extent.clone())));
+        old
     }
 
     /// Takes over those of the upper neighbour.
     pub(crate) fn append(&mut self, upper: Extents) {
-        for extent in upper.live {
-            match self.live.last_mut() {
-                Some(last) if last.space == extent.space => last.end = extent.end,
-                _ => self.live.push(extent),
+        let [live, ids] = Lane::ALL.map(|lane| {
+            let mut all = self.of(lane).to_vec();
+            for extent in upper.of(lane) {
+                match all.last_mut() {
+                    Some(last) if last.space == extent.space => last.end.clone_from(&extent.end),
+                    _ => all.push(extent.clone()),
+                }
             }
-        }
+            all
+        });
+        (self.ids, self.live) = (if ids == live { Vec::new() } else { ids }, live);
         self.dead.extend(upper.dead);
     }
 
     pub(crate) fn row(&self, group: GroupId) -> RecordWrite {
         let mut out = Vec::new();
-        for (is_dead, extents) in [(0, &self.live), (1, &self.dead)] {
-            for extent in extents {
-                out.push(is_dead);
-                out.extend_from_slice(&extent.space.to_le_bytes());
-                put_row(&mut out, &extent.start, extent.end.as_deref().unwrap_or_default());
-            }
+        for (at, (lanes, extent)) in self.with_lanes().enumerate() {
+            let number = LANES.iter().take_while(|it| **it != lanes).count() as u8;
+            out.push(2 * number + u8::from(at >= self.live.len() + self.ids.len()));
+            out.extend_from_slice(&extent.space.to_le_bytes());
+            put_row(&mut out, &extent.start, extent.end.as_deref().unwrap_or_default());
         }
         (key_of(EXTENTS, group), Some(out))
     }
 
     fn decode(row: &[u8]) -> DiskResult<Extents> {
         let (mut reader, mut extents) = (Reader::new(row), Extents::default());
-        while let Some(is_dead) = reader.u8() {
-            let mut fields = || Some((reader.u64()?, reader.prefixed()?, reader.prefixed()?));
-            let (space, start, end) = fields().ok_or_else(|| damaged("extents"))?;
-            let extent =
-                Extent { space, start: start.to_vec(), end: (!end.is_empty()).then(|| end.to_vec()) };
-            if is_dead == 0 { &mut extents.live } else { &mut extents.dead }.push(extent);
+        while let Some(kind) = reader.u8() {
+            let mut fields = || {
+                Some((
+                    *LANES.get(usize::from(kind / 2))?,
+                    reader.u64()?,
+                    reader.prefixed()?,
+                    reader.prefixed()?,
+                ))
+            };
+            let (lanes, space, from, end) = fields().ok_or_else(|| damaged("extents"))?;
+            let extent = Extent::new(space, Bounds { from, end: (!end.is_empty()).then_some(end) });
+            match lanes {
+                _ if kind % 2 == 1 => extents.dead.push((lanes, extent)),
+                [Lane::Ids] => extents.ids.push(extent),
+                _ => extents.live.push(extent),
+            }
         }
         if extents.live.is_empty() { Err(damaged("extents")) } else { Ok(extents) }
     }
 
     pub(crate) fn spans(&self) -> impl Iterator<Item = Span> {
-        self.live.iter().chain(&self.dead).flat_map(|extent| Lane::ALL.map(|lane| extent.span(lane)))
+        self.with_lanes().flat_map(|(lanes, extent)| lanes.iter().map(move |lane| extent.span(*lane)))
     }
+
+    /// The dead ones come last.
+    fn with_lanes(&self) -> impl Iterator<Item = (Lanes, &Extent)> {
+        let [both, rows, ids] = LANES;
+        let live =
+            self.live.iter().map(move |extent| (if self.ids.is_empty() { both } else { rows }, extent));
+        live.chain(self.ids.iter().map(move |extent| (ids, extent)))
+            .chain(self.dead.iter().map(|(lanes, extent)| (*lanes, extent)))
+    }
+}
+
+fn starting_at<'a>(extents: &'a [Extent], key: &[u8]) -> &'a [Extent] {
+    &extents[extents.partition_point(|extent| *extent.start <= *key).saturating_sub(1)..]
+}
+
+fn within(extents: &[Extent], bounds: Bounds<'_>) -> Vec<Extent> {
+    extents.iter().filter_map(|extent| extent.within(bounds)).collect()
 }
 
 pub(crate) fn damaged(what: &str) -> Box<dyn std::error::Error + Send + Sync> {

@@ -13,14 +13,17 @@
 //! | `store`, `memory` | the ordered map below all ranges of a node |
 //! | `layout` | which rows of that map belong to a range |
 //! | `view`, `frozen` | reading a range with its staged changes, or as it was |
-//! | `summary`, `sizes` | what a range knows without reading its rows |
+//! | `summary`, `numbers`, `sizes` | what a range knows without reading its rows |
 //! | `range` | one range's handle: splits, and background work |
+//! | `bounds`, `parts`, `clear` | spans of keys: reading them in parts, and deleting them |
 //! | `plain` | gets and scans, which run none of the user's code |
 //! | `execute`, `snapshot` | its entries and queries, and its state as bytes |
 //! | `row_machine` | the engine's contract, and all that concerns two ranges |
 //!
 //! Deliberately absent: I/O, clocks and randomness. Nothing is atomic across partitions.
 
+mod bounds;
+mod clear;
 mod error;
 mod execute;
 mod frozen;
@@ -29,6 +32,8 @@ mod harness;
 pub mod layout;
 mod machine;
 mod memory;
+mod numbers;
+mod parts;
 mod plain;
 mod range;
 mod request_id;

@@ -20,6 +20,12 @@ pub trait Machine: Send + Sync + 'static {
     /// [`version_of`](Machine::version_of). The cluster refuses that command until all nodes have the version.
     const VERSION: u32 = 0;
 
+    /// Whether each request reaches all rows of its key's range, within [`Rows::bounds`], and the range's [numbers](Rows::number). This is for
+    /// layers such as transactions, which batch by range and deal with splits themselves. Never change it once there is data.
+    ///
+    /// Its commands need feature level 8. Feeds, loads and `Client::delete_span` are refused, because they bypass such a layer.
+    const WHOLE_RANGE: bool = false;
+
     /// Executes a command, and returns its reply. An error undoes the command's writes.
     ///
     /// It runs on every replica, and again after a restart. So its writes, reply and error must depend only on its arguments. A panic
@@ -28,6 +34,19 @@ pub trait Machine: Send + Sync + 'static {
 
     /// Answers a read, on one replica.
     fn query(&self, key: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error>;
+
+    /// Like [`apply`](Machine::apply), for one part of a `Client::write_span`. `rows.range(..)` reads that part: whole partitions with up to
+    /// 4,096 rows or about 1 MiB, or a single larger one. Parts may end between any two partitions, so treat each partition by itself.
+    ///
+    /// The methods that classify commands get these too. So each new one needs a new [version](Machine::version_of).
+    fn apply_span(&self, _command: &[u8], _rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+        Err(Error::invalid("the machine has no commands over spans; implement `Machine::apply_span`"))
+    }
+
+    /// Like [`query`](Machine::query), for one such part of a `Client::read_span`.
+    fn query_span(&self, _query: &[u8], _rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        Err(Error::invalid("the machine has no queries over spans; implement `Machine::query_span`"))
+    }
 
     /// The prefix of `key` that names its partition. No split separates the rows of a partition. By default, each key is alone in its own.
     ///
@@ -54,6 +73,11 @@ pub trait Machine: Send + Sync + 'static {
     /// Whether a command may read or write far more than its own length. A range keeps the writes of thousands of short commands in
     /// memory until it commits them, but those of only four costly ones. Like `may_grow`, it must be quick, and a panic counts as true.
     fn is_costly(&self, _command: &[u8]) -> bool {
+        false
+    }
+
+    /// Whether an account needs the admin right for a command, instead of the right to write. It must be quick, and a panic counts as true.
+    fn needs_admin(_command: &[u8]) -> bool {
         false
     }
 }

@@ -7,6 +7,7 @@ use logdrive_api::{DiskResult, KeyRange, RecordWrite};
 use logdrive_shard::GroupId;
 
 use crate::RequestId;
+use crate::bounds::Bounds;
 use crate::layout::{Extents, Lane, PREFIX_BYTES, damaged, discard, id_time};
 use crate::rows::Partitions;
 use crate::sizes::{Correction, Count, Estimate, SMALL_BYTES, Sizes, is_large, row_bytes};
@@ -256,16 +257,14 @@ impl RangeHandle {
     }
 
     pub(crate) fn fork(&self, store: &dyn Store, child: &mut RangeHandle, argument: &[u8]) -> DiskResult<()> {
-        let mut header = Header { keys: self.upper_part(argument)?, ..self.header.clone() };
+        let header = Header { keys: self.upper_part(argument)?, ..self.header.clone() };
         let share = *self.forked.get_or_init(|| self.upper_share(store, argument));
         if is_reclaim(argument) {
-            // The ids of the lost range are gone with it.
-            header.is_refounded = true;
             let extents = Extents::fresh(store, &header.keys)?;
             child.reshape(header, Sizes::default(), extents);
         } else {
             let [_, sizes] = self.sizes.divided(share.unwrap_or(0.5));
-            child.reshape(header, sizes, Extents { live: self.extents.above(argument), dead: Vec::new() });
+            child.reshape(header, sizes, self.extents.above(argument));
             child.doubt_size(share);
         }
         child.unsaved.handover = true;
@@ -281,10 +280,7 @@ impl RangeHandle {
         header.keys.split(child, argument);
         header.index = header.index.saturating_add(1);
         if !is_reclaim(argument) {
-            if !self.unsaved.handover {
-                extents.dead.extend(self.extents.above(argument));
-            }
-            extents.truncate(argument);
+            extents.truncate(argument, self.unsaved.handover);
             let share = forked.unwrap_or_else(|| self.upper_share(store, argument));
             [sizes, _] = sizes.divided(share.unwrap_or(0.5));
             self.doubt_size(share);
@@ -299,6 +295,21 @@ impl RangeHandle {
             return None;
         }
         Estimate::of(store, &self.extents.live, &self.sizes)?.share_from(argument)
+    }
+
+    /// Notes that the rows within `bounds` are about to go, without reading them.
+    pub(crate) fn subtract(&mut self, store: &dyn Store, bounds: Bounds<'_>) {
+        let share = Estimate::of(store, &self.extents.live, &self.sizes).and_then(|estimate| {
+            Some(
+                estimate.share_from(bounds.from)?
+                    - bounds.end.map_or(Some(0.0), |end| estimate.share_from(end))?,
+            )
+        });
+        let [_, gone] = self.sizes.divided(share.unwrap_or(0.0));
+        self.add_bytes(bounds.from, -(gone.row_bytes as i64));
+        self.doubt_size(share.filter(|_| self.sizes.row_bytes > SMALL_BYTES && !self.is_count_due()));
+        // Passes that have begun may include these rows.
+        (self.background.count, self.background.correction) = Default::default();
     }
 
     fn doubt_size(&mut self, share: Option<f64>) {
@@ -427,7 +438,7 @@ impl RangeHandle {
         bytes_max: u64,
     ) -> DiskResult<Option<Vec<u8>>> {
         let limit = count.bytes + bytes_max;
-        for row in self.view(store).scan(Lane::Rows, from, None, None) {
+        for row in self.view(store).scan(from, None, false, None) {
             let (key, value) = row?;
             if count.bytes >= limit {
                 return Ok(Some(key));
@@ -443,7 +454,7 @@ impl RangeHandle {
         let mut read_bytes = 0;
         for span in self
             .extents
-            .live
+            .of(Lane::Ids)
             .iter()
             .filter_map(|extent| extent.part(Lane::Ids, &sweep.from, None))
             .collect::<Vec<_>>()
@@ -471,13 +482,10 @@ impl RangeHandle {
     }
 
     fn delete_dead(&mut self, store: &dyn Store) -> DiskResult<()> {
-        let Some(extent) = self.extents.dead.last() else { return Ok(()) };
-        assert!(
-            !self.extents.is_live(extent),
-            "range {}: {extent:?} has rows that no split has taken",
-            self.id
-        );
-        for mut span in Lane::ALL.map(|lane| extent.span(lane)) {
+        let Some((lanes, extent)) = self.extents.dead.last() else { return Ok(()) };
+        for &lane in *lanes {
+            let mut span = extent.span(lane);
+            assert!(!self.extents.is_live(lane, &span), "range {}: {extent:?} is still in use", self.id);
             span.start = span.start.max(self.background.deleting.clone()).min(span.end.clone());
             if let Some(next) = discard(store, span, &mut self.unread)? {
                 self.background.deleting = next;
@@ -492,6 +500,6 @@ impl RangeHandle {
 }
 
 /// Whether a split that the range accepts gives an empty child the keys of a lost neighbour.
-fn is_reclaim(argument: &[u8]) -> bool {
+pub(crate) fn is_reclaim(argument: &[u8]) -> bool {
     argument.len() > KeyRange::BOUND_BYTES_MAX
 }

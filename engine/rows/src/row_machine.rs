@@ -14,17 +14,18 @@ use logdrive_api::panics::contained;
 use logdrive_api::views::{OnRowChanged, ReadPlan, ReadView};
 use logdrive_api::{
     ApplyEntry, BadSnapshot, Declaration, DigestScheme, DiskFault, DiskMachine, DiskResult, DiskSettings,
-    Holdings, KeyRange, RecordWrite, Replies, Router, Shortage, SnapshotStream,
+    Holdings, KeyRange, RecordWrite, Replies, Router, Shortage, SnapshotStream, levels,
 };
 use logdrive_shard::GroupId;
 
 use crate::Machine;
+use crate::clear::TOMBSTONES_MAX;
 use crate::execute::{Executor, check_version};
 use crate::frozen::FrozenRange;
 use crate::layout::{self, EXTENTS, Extents, SUMMARIES, key_of};
 use crate::machine::declaration;
 use crate::plain;
-use crate::range::RangeHandle;
+use crate::range::{RangeHandle, is_reclaim};
 use crate::rows::Partitions;
 use crate::sizes::Sizes;
 use crate::snapshot::{self, Loader, read_header};
@@ -43,6 +44,7 @@ pub struct RowMachine<M, S> {
     machine: M,
     store: S,
     declaration: Declaration,
+    tombstones_max: usize,
     /// A merge's commit holds it alone, because it writes the rows that describe another range. Other commits share it.
     committing: RwLock<()>,
     ranges: Mutex<BTreeMap<GroupId, Shared>>,
@@ -64,9 +66,16 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
             machine,
             store: store.into(),
             declaration: Declaration { lacks_version_of, ..declaration::<M>() },
+            tombstones_max: TOMBSTONES_MAX,
             committing: RwLock::default(),
             ranges: Mutex::default(),
         }
+    }
+
+    /// Sets the most rows of a span that are deleted one by one. Replicas may differ in this.
+    #[doc(hidden)]
+    pub fn set_tombstones_max(&mut self, rows: usize) {
+        self.tombstones_max = rows;
     }
 
     /// The store. Clone it to keep a handle while the engine has the machine.
@@ -76,7 +85,12 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
 
     fn with<T>(&self, work: impl FnOnce(Executor<'_, M>) -> T) -> T {
         let partitions = Partitions(&|key| self.machine.partition(key).len());
-        work(Executor { machine: &self.machine, partitions, store: &self.store })
+        let tombstones_max = if self.has_spans() { self.tombstones_max } else { usize::MAX };
+        work(Executor { machine: &self.machine, partitions, store: &self.store, tombstones_max })
+    }
+
+    fn has_spans(&self) -> bool {
+        self.declaration.gate.level().load(Ordering::Acquire) >= levels::SPANS
     }
 
     fn ranges(&self) -> MutexGuard<'_, BTreeMap<GroupId, Shared>> {
@@ -185,7 +199,7 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
 
     /// An older build stops at a command of this version, even if that never reaches the machine.
     fn note_version(&self, entry: &ApplyEntry<'_>) {
-        if let Some((_, Entry::Command(command))) = Entry::decode(entry.payload)
+        if let Some(command) = Entry::decode(entry.payload).and_then(|(_, entry)| entry.command())
             && command.version <= M::VERSION
         {
             self.declaration.gate.note_used(command.version);
@@ -404,18 +418,17 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     }
 
     fn may_grow(&self, payload: &[u8]) -> bool {
-        match Entry::decode(payload) {
-            Some((_, Entry::Command(command))) => {
-                command.version > M::VERSION || self.machine.may_grow(command.body)
-            }
-            Some((_, Entry::Load(_))) => true,
-            _ => false,
-        }
+        Entry::decode(payload).is_some_and(|(_, entry)| match entry.command() {
+            Some(command) => command.version > M::VERSION || self.machine.may_grow(command.body),
+            None => matches!(entry, Entry::Load(_)),
+        })
     }
 
     fn is_costly(&self, payload: &[u8]) -> bool {
-        matches!(Entry::decode(payload), Some((_, Entry::Command(command)))
-            if command.version <= M::VERSION && self.machine.is_costly(command.body))
+        Entry::decode(payload).is_some_and(|(_, entry)| match entry {
+            Entry::Command(command) => command.version <= M::VERSION && self.machine.is_costly(command.body),
+            _ => matches!(entry, Entry::Span(_)),
+        })
     }
 
     fn needs_tidying(&self, range: &RangeHandle) -> bool {
@@ -435,18 +448,23 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
         let may_run = |it: Command<'_>| {
             self.version_of(it) == Some(it.version) && self.declaration.gate.admits(it.version)
         };
-        match Entry::decode(payload)?.1 {
-            Entry::Command(command) if !may_run(command) => Some(wire::REFUSAL_AT),
-            _ => Some(wire::TIME_AT),
-        }
+        let entry = Entry::decode(payload)?.1;
+        let (is_known, place) = match entry {
+            Entry::Command(_) => (!M::WHOLE_RANGE || self.has_spans(), wire::TIME_AT),
+            Entry::Span(_) => (self.has_spans(), wire::spans::TIME_AT),
+            _ => (!matches!(entry, Entry::Later), wire::TIME_AT),
+        };
+        Some(if is_known && entry.command().is_none_or(may_run) { place } else { wire::REFUSAL_AT })
     }
 
     fn stamp(&self, payload: &mut [u8]) {
         if M::VERSION > 0
-            && let Some((_, Entry::Command(command))) = Entry::decode(payload)
-            && let Some(version) = self.version_of(command)
+            && let Some((_, entry)) = Entry::decode(payload)
+            && let Some(version) = entry.command().and_then(|command| self.version_of(command))
         {
-            payload[wire::VERSION_AT..][..4].copy_from_slice(&version.to_le_bytes());
+            let place =
+                if matches!(entry, Entry::Span(_)) { wire::spans::VERSION_AT } else { wire::VERSION_AT };
+            payload[place..][..4].copy_from_slice(&version.to_le_bytes());
         }
     }
 
@@ -468,6 +486,9 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
 
     fn refound(&self, range: &mut RangeHandle) -> DiskResult<()> {
         (range.header.is_refounded, range.unsaved.header) = (true, true);
+        if M::WHOLE_RANGE {
+            range.header.doubt();
+        }
         Ok(())
     }
 
@@ -484,7 +505,9 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     }
 
     fn fork(&self, parent: &RangeHandle, child: &mut RangeHandle, argument: &[u8]) -> DiskResult<()> {
-        parent.fork(&self.store, child, argument)
+        parent.fork(&self.store, child, argument)?;
+        // The ids and numbers of the lost range are gone with it.
+        if is_reclaim(argument) { self.refound(child) } else { Ok(()) }
     }
 
     fn split(&self, parent: &mut RangeHandle, child: GroupId, argument: &[u8]) -> DiskResult<()> {

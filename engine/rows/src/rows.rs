@@ -7,8 +7,12 @@ use std::ops::{Bound, Deref, RangeBounds};
 use logdrive_api::stopwatch::Work;
 use logdrive_api::{DiskResult, KeyRange};
 
-use crate::layout::Lane;
+use crate::bounds::{Bounds, end_of};
+use crate::layout::{Extents, Lane};
+use crate::numbers::{Numbers, SLOTS};
+use crate::store::Store;
 use crate::view::{Staged, View};
+use crate::wire::spans::PART_ROWS_MAX;
 use crate::wire::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WRITTEN_BYTES_MAX};
 use crate::{Error, ErrorKind};
 
@@ -27,13 +31,18 @@ impl Partitions<'_> {
         [0, u8::MAX].into_iter().all(|next| self.0(&[prefix, &[next]].concat()) <= prefix.len())
     }
 
+    /// The prefix of the partition, unless the key is alone in it.
+    pub(crate) fn shared(self, key: &[u8]) -> Option<&[u8]> {
+        Some(self.of(key)).filter(|prefix| self.is_shared(prefix))
+    }
+
     /// Whether a range may begin at `key`.
     pub(crate) fn is_bound(self, key: &[u8]) -> bool {
         (0..key.len()).all(|len| !self.is_shared(&key[..len]))
     }
 }
 
-/// Reads the rows of the request's [partition](crate::Machine::partition). Any other key is an [`Invalid`](ErrorKind::Invalid) error.
+/// Reads the rows of the request's [partition](crate::Machine::partition), or within its wider [bounds](Rows::bounds). Any other key is an [`Invalid`](ErrorKind::Invalid) error.
 ///
 /// If the disk fails, the node discards the request's result and sees to the repair, whatever the machine makes of the error.
 pub struct Rows<'a> {
@@ -43,12 +52,26 @@ pub struct Rows<'a> {
     key: &'a [u8],
     /// The prefix of the partition, unless the key is alone in it. Most requests never need it.
     prefix: OnceCell<Option<&'a [u8]>>,
+    partition_end: OnceCell<Option<Vec<u8>>>,
+    /// What the request reaches instead of its partition.
+    pub(crate) wide: Option<Bounds<'a>>,
+    /// `None` unless the machine reaches its whole range.
+    pub(crate) numbers: Option<&'a Numbers>,
+    pub(crate) new_numbers: Option<Box<Numbers>>,
+    pub(crate) deleted: Option<Box<Deleted>>,
     time: u64,
     pub(crate) has_read_time: Cell<bool>,
     failure: OnceCell<Box<dyn std::error::Error + Send + Sync>>,
     /// The command's own writes.
     written: Staged,
     written_bytes: usize,
+}
+
+/// The spans that a command has deleted.
+pub(crate) struct Deleted {
+    pub(crate) spans: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// Those of the range, but with empty spaces for the spans. Only the command uses them.
+    extents: Extents,
 }
 
 /// Reads and writes the rows of a command's partition. It dereferences to [`Rows`], whose reads see the command's own writes.
@@ -64,8 +87,25 @@ impl<'a> Rows<'a> {
         time: u64,
         written: Staged,
     ) -> Rows<'a> {
-        let (prefix, failure, has_read_time) = Default::default();
-        Rows { view, keys, partitions, key, prefix, time, has_read_time, failure, written, written_bytes: 0 }
+        let (prefix, partition_end, wide, numbers, new_numbers, deleted, failure, has_read_time) =
+            Default::default();
+        Rows {
+            view,
+            keys,
+            partitions,
+            key,
+            prefix,
+            partition_end,
+            wide,
+            numbers,
+            new_numbers,
+            deleted,
+            time,
+            has_read_time,
+            failure,
+            written,
+            written_bytes: 0,
+        }
     }
 
     /// The value of a row.
@@ -80,8 +120,60 @@ impl<'a> Rows<'a> {
         &self,
         keys: impl RangeBounds<&'k [u8]>,
     ) -> impl Iterator<Item = Result<(Vec<u8>, Vec<u8>), Error>> {
+        self.scan(keys, false)
+    }
+
+    /// Like [`Rows::range`], in descending order.
+    pub fn range_rev<'k>(
+        &self,
+        keys: impl RangeBounds<&'k [u8]>,
+    ) -> impl Iterator<Item = Result<(Vec<u8>, Vec<u8>), Error>> {
+        self.scan(keys, true)
+    }
+
+    /// The first key that the request reaches, and the first above it that it does not. They are those of its partition, of its
+    /// [part of a span](crate::Machine::apply_span), or of its [whole range](crate::Machine::WHOLE_RANGE).
+    pub fn bounds(&self) -> (&[u8], Option<&[u8]>) {
+        if let Some(Bounds { from, end }) = self.wide {
+            return (from, end);
+        }
+        let end = || self.prefix().map_or_else(|| Some([self.key, &[0]].concat()), end_of);
+        (self.prefix().unwrap_or(self.key), self.partition_end.get_or_init(end).as_deref())
+    }
+
+    /// One of the 32 numbers that a range has for a machine with [`WHOLE_RANGE`](crate::Machine::WHOLE_RANGE). They begin at 0, and only
+    /// [rise](RowsMut::raise). A split copies them, and a merge takes the higher.
+    pub fn number(&self, slot: usize) -> Result<u64, Error> {
+        Ok(self.numbers_with(slot)?.values[slot])
+    }
+
+    /// Whether the range may have lost writes since this slot was [cleared](RowsMut::clear_doubt). A recovery or restore puts all 32 slots in
+    /// doubt, also in a range that it has emptied. Splits and merges pass that on.
+    ///
+    /// The result is the doubt's id in this range. It changes with each recovery, with the first write after that, and in a merge with another doubt.
+    pub fn doubt(&self, slot: usize) -> Result<Option<u64>, Error> {
+        Ok(self.numbers_with(slot)?.doubt(slot))
+    }
+
+    fn numbers_with(&self, slot: usize) -> Result<&Numbers, Error> {
+        self.new_numbers.as_deref().or(self.numbers).filter(|_| slot < SLOTS).ok_or_else(|| {
+            Error::invalid(format_args!(
+                "there is no slot {slot}; set `Machine::WHOLE_RANGE`, and use those below {SLOTS}"
+            ))
+        })
+    }
+
+    fn view(&self) -> View<'_> {
+        View { extents: self.deleted.as_ref().map_or(self.view.extents, |it| &it.extents), ..self.view }
+    }
+
+    fn scan<'k>(
+        &self,
+        keys: impl RangeBounds<&'k [u8]>,
+        is_descending: bool,
+    ) -> impl Iterator<Item = Result<(Vec<u8>, Vec<u8>), Error>> {
         let (rows, error) = match self.span(keys.start_bound().cloned(), keys.end_bound().cloned()) {
-            Ok((from, end)) => (Some(self.view.scan(Lane::Rows, from, end, Some(&self.written))), None),
+            Ok((from, end)) => (Some(self.view().scan(from, end, is_descending, Some(&self.written))), None),
             Err(error) => (None, Some(Err(error))),
         };
         let mut rows = rows.into_iter().flatten();
@@ -110,15 +202,15 @@ impl<'a> Rows<'a> {
     }
 
     fn prefix(&self) -> Option<&'a [u8]> {
-        let shared = || Some(self.partitions.of(self.key)).filter(|it| self.partitions.is_shared(it));
-        *self.prefix.get_or_init(shared)
+        *self.prefix.get_or_init(|| self.partitions.shared(self.key))
     }
 
     /// The key in the store, if the request may touch it.
     fn reach(&self, key: &[u8]) -> Result<Vec<u8>, Error> {
         Error::check_size("a key", key.len(), KEY_BYTES_MAX)?;
         let is_near = || self.prefix().is_some_and(|it| key.starts_with(it)) && self.keys.contains(key);
-        if key == self.key || is_near() { Ok(self.view.stored_key(key)) } else { Err(self.outside("a key")) }
+        let is_inside = self.wide.map_or_else(|| key == self.key || is_near(), |wide| wide.contains(key));
+        if is_inside { Ok(self.view().stored_key(key)) } else { Err(self.outside("a key")) }
     }
 
     fn span(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Result<(Vec<u8>, Option<Vec<u8>>), Error> {
@@ -127,27 +219,35 @@ impl<'a> Rows<'a> {
                 check_bound(key)?;
             }
         }
-        let prefix = self.prefix().ok_or_else(|| self.outside("a range"))?;
-        let (after, last) = (|key: &[u8]| [key, &[0]].concat(), end_of(prefix));
+        if self.wide.is_none() && self.prefix().is_none() {
+            return Err(self.outside("a range"));
+        }
+        let (after, (first, last)) = (|key: &[u8]| [key, &[0]].concat(), self.bounds());
         let from = match from {
             Bound::Included(key) => key.to_vec(),
             Bound::Excluded(key) => after(key),
-            Bound::Unbounded => prefix.to_vec(),
+            Bound::Unbounded => first.to_vec(),
         };
         let end = match to {
             Bound::Included(key) => Some(after(key)),
             Bound::Excluded(key) => Some(key.to_vec()),
-            Bound::Unbounded => last.clone(),
+            Bound::Unbounded => last.map(<[u8]>::to_vec),
         };
         let is_below = |key: Option<&[u8]>, end: Option<&[u8]>| end.is_none() || key.is_some() && key <= end;
         // The range's own bounds matter only if the machine has changed its partitions.
-        let is_inside = *from >= *prefix.max(self.keys.start())
-            && is_below(Some(&from), last.as_deref())
-            && [last.as_deref(), self.keys.end()].into_iter().all(|limit| is_below(end.as_deref(), limit));
+        let is_inside = *from >= *first.max(self.keys.start())
+            && is_below(Some(&from), last)
+            && [last, self.keys.end()].into_iter().all(|limit| is_below(end.as_deref(), limit));
         if is_inside { Ok((from, end)) } else { Err(self.outside("a range")) }
     }
 
     fn outside(&self, what: &str) -> Error {
+        if self.wide.is_some() {
+            return Error::invalid(format_args!(
+                "the request for \"{}\" reaches {what} outside its bounds; keep within `Rows::bounds`",
+                self.key.escape_ascii()
+            ));
+        }
         Error::invalid(format_args!(
             "the request for \"{}\" reaches {what} outside its partition; have `Machine::partition` return a common prefix, with its \
              delimiter, or scan from the client",
@@ -166,6 +266,49 @@ impl RowsMut<'_> {
     /// Deletes a row, if it exists.
     pub fn delete(&mut self, key: &[u8]) -> Result<(), Error> {
         self.write(key, None)
+    }
+
+    /// Deletes the rows that [`Rows::range`] would return. From feature level 8 on, the cost does not grow with their number. One command
+    /// deletes at most 4,096 spans.
+    pub fn delete_range<'k>(&mut self, keys: impl RangeBounds<&'k [u8]>) -> Result<(), Error> {
+        let rows = &mut self.0;
+        let (from, end) = rows.span(keys.start_bound().cloned(), keys.end_bound().cloned())?;
+        let bounds = Bounds { from: &from, end: end.as_deref() };
+        if bounds.is_empty() {
+            return Ok(());
+        }
+        let deleted = rows.deleted.get_or_insert_with(|| {
+            Box::new(Deleted { spans: Vec::new(), extents: rows.view.extents.clone() })
+        });
+        if deleted.spans.len() >= PART_ROWS_MAX as usize {
+            return Err(Error::invalid(format_args!(
+                "a command deletes at most {PART_ROWS_MAX} spans; divide it"
+            )));
+        }
+        let vacated = vacate(rows.view.store, &mut deleted.extents, &mut rows.written, bounds);
+        deleted.extents.dead.clear();
+        deleted.spans.push((from, end));
+        rows.note(vacated)
+    }
+
+    /// Raises a [number](Rows::number), unless it is higher already.
+    pub fn raise(&mut self, slot: usize, to: u64) -> Result<(), Error> {
+        if to > self.number(slot)? {
+            self.numbers_mut().values[slot] = to;
+        }
+        Ok(())
+    }
+
+    /// Ends a slot's [doubt](Rows::doubt), if that still has this id. Returns whether the slot is free of doubt now.
+    pub fn clear_doubt(&mut self, slot: usize, id: u64) -> Result<bool, Error> {
+        if self.doubt(slot)? == Some(id) {
+            self.numbers_mut().in_doubt &= !(1 << slot);
+        }
+        Ok(self.doubt(slot)?.is_none())
+    }
+
+    fn numbers_mut(&mut self) -> &mut Numbers {
+        self.0.new_numbers.get_or_insert_with(|| Box::new(self.0.numbers.cloned().unwrap_or_default()))
     }
 
     fn write(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Error> {
@@ -198,8 +341,15 @@ pub(crate) fn check_bound(bound: &[u8]) -> Result<(), Error> {
     Error::check_size("a bound", bound.len(), KEY_BYTES_MAX + 1)
 }
 
-/// The lowest key above all that start with `prefix`.
-fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
-    Some([&prefix[..last], &[prefix[last] + 1]].concat())
+/// Moves some keys to an empty space, and forgets the changes that are staged for them.
+pub(crate) fn vacate(
+    store: &dyn Store,
+    extents: &mut Extents,
+    staged: &mut Staged,
+    bounds: Bounds<'_>,
+) -> DiskResult<()> {
+    for old in extents.vacate(bounds, store.new_space()?) {
+        staged.extract_if(old.span(Lane::Rows), |_, _| true).for_each(drop);
+    }
+    Ok(())
 }

@@ -37,7 +37,7 @@ pub(crate) fn stream(
 ) -> DiskResult<SnapshotStream> {
     let mut parts = Vec::new();
     for lane in Lane::ALL {
-        for extent in &extents.live {
+        for extent in extents.of(lane) {
             parts.push(store.range(extent.span(lane))?.map(move |row| (lane, row)));
         }
     }

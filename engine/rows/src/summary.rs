@@ -6,8 +6,13 @@ use logdrive_shard::bytes::Reader;
 
 use crate::RequestId;
 use crate::layout::{SUMMARIES, damaged, key_of};
+use crate::numbers::Numbers;
 use crate::sizes::Sizes;
 use crate::store::Store;
+
+// The flags of a header.
+const REFOUNDED: u8 = 1;
+const HAS_NUMBERS: u8 = 2;
 
 /// The replicated state of a range, apart from its rows and ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,6 +30,7 @@ pub(crate) struct Header {
     pub(crate) lost_below: u64,
     /// History was lost, and the next timestamp raises `lost_below`.
     pub(crate) is_refounded: bool,
+    pub(crate) numbers: Option<Box<Numbers>>,
 }
 
 impl Header {
@@ -34,7 +40,16 @@ impl Header {
         self.expired_below = self.expired_below.max(self.time.saturating_sub(RequestId::LIFETIME_MS));
         if timestamp > 0 && std::mem::take(&mut self.is_refounded) {
             self.lost_below = self.lost_below.max(self.time.saturating_add(RequestId::AHEAD_MS_MAX));
+            // Two recoveries may start from the same state.
+            self.numbers.iter_mut().for_each(|numbers| numbers.rename_doubt(timestamp));
         }
+    }
+
+    /// Puts all numbers in doubt.
+    pub(crate) fn doubt(&mut self) {
+        let numbers = self.numbers.get_or_insert_default();
+        numbers.in_doubt = u32::MAX;
+        numbers.rename_doubt(self.index);
     }
 
     pub(crate) fn merge(&mut self, upper: &Header) {
@@ -45,13 +60,17 @@ impl Header {
         self.expired_below = self.expired_below.max(upper.expired_below);
         self.lost_below = self.lost_below.max(upper.lost_below);
         self.is_refounded |= upper.is_refounded;
+        if let Some(upper) = &upper.numbers {
+            self.numbers.get_or_insert_default().merge(upper);
+        }
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let numbers = [self.index, self.time, self.expired_below, self.lost_below];
         out.extend_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
         out.extend_from_slice(&self.version.to_le_bytes());
-        out.push(self.is_refounded.into());
+        out.push(u8::from(self.is_refounded) * REFOUNDED + u8::from(self.numbers.is_some()) * HAS_NUMBERS);
+        self.numbers.iter().for_each(|numbers| numbers.encode(out));
         self.keys.save(out);
     }
 
@@ -59,9 +78,12 @@ impl Header {
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Header, &[u8])> {
         let mut reader = Reader::new(bytes);
         let [index, time, expired_below, lost_below] = reader.numbers(u64::from_le_bytes)?;
-        let (version, is_refounded) = (reader.u32()?, reader.u8()? != 0);
+        let (version, flags) = (reader.u32()?, reader.u8()?);
+        let is_refounded = flags & REFOUNDED != 0;
+        let numbers =
+            if flags & HAS_NUMBERS == 0 { None } else { Some(Box::new(Numbers::decode(&mut reader)?)) };
         let (keys, rest) = KeyRange::load(reader.rest()).ok()?;
-        Some((Header { keys, index, version, time, expired_below, lost_below, is_refounded }, rest))
+        Some((Header { keys, index, version, time, expired_below, lost_below, is_refounded, numbers }, rest))
     }
 }
 

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use logdrive_api::DiskResult;
 use logdrive_api::stopwatch::Work;
 
-use crate::layout::{Extent, Extents, Lane, PREFIX_BYTES, Span};
+use crate::bounds::Bounds;
+use crate::layout::{Extents, Lane, PREFIX_BYTES, Span};
 use crate::store::Store;
 
 /// Changes by their key in the store. `None` deletes.
@@ -31,24 +32,36 @@ impl<'a> View<'a> {
         self.staged.get(stored_key).map_or_else(stored, |value| Ok(value.clone()))
     }
 
-    /// The rows of a lane between two of its keys, as far as the range has them, with `newer` changes on top. Their keys lack the prefix.
+    /// The rows within `bounds`, ascending.
+    pub(crate) fn rows(self, bounds: Bounds<'_>) -> impl Iterator<Item = DiskResult<Row>> + use<'a> {
+        self.scan(bounds.from.to_vec(), bounds.end.map(<[u8]>::to_vec), false, None)
+    }
+
+    /// The rows between two keys, as far as the range has them, with `newer` changes on top. Their keys lack the prefix.
     pub(crate) fn scan(
         self,
-        lane: Lane,
         from: Vec<u8>,
         end: Option<Vec<u8>>,
+        is_descending: bool,
         newer: Option<&'a Staged>,
     ) -> impl Iterator<Item = DiskResult<Row>> + use<'a> {
-        let extents: &[Extent] =
-            if lane == Lane::Rows { self.extents.starting_at(&from) } else { &self.extents.live };
+        let extents = directed(self.extents.starting_at(&from).iter(), is_descending);
         let read = move |span: Span| -> Iter<'a> {
-            let stored: Iter<'a> = match self.store.range(span.clone()) {
+            let stored = if is_descending {
+                self.store.range_rev(span.clone())
+            } else {
+                self.store.range(span.clone())
+            };
+            let stored: Iter<'a> = match stored {
                 Ok(rows) => rows,
                 Err(error) => Box::new(std::iter::once(Err(error))),
             };
-            [self.staged].into_iter().chain(newer).fold(stored, |rows, changes| overlay(rows, changes, &span))
+            [self.staged]
+                .into_iter()
+                .chain(newer)
+                .fold(stored, |rows, changes| overlay(rows, changes, &span, is_descending))
         };
-        let spans = extents.iter().filter_map(move |extent| extent.part(lane, &from, end.as_deref()));
+        let spans = extents.filter_map(move |extent| extent.part(Lane::Rows, &from, end.as_deref()));
         spans.flat_map(read).map(|row| {
             let (mut key, value) = row?;
             key.drain(..PREFIX_BYTES);
@@ -78,8 +91,15 @@ impl<'a> View<'a> {
     }
 }
 
-fn overlay<'a>(rows: Iter<'a>, changes: &'a Staged, span: &Span) -> Iter<'a> {
-    let mut changes = changes.range::<Vec<u8>, _>(&span.start..&span.end).peekable();
+fn directed<T>(
+    mut items: impl DoubleEndedIterator<Item = T>,
+    is_descending: bool,
+) -> impl Iterator<Item = T> {
+    std::iter::from_fn(move || if is_descending { items.next_back() } else { items.next() })
+}
+
+fn overlay<'a>(rows: Iter<'a>, changes: &'a Staged, span: &Span, is_descending: bool) -> Iter<'a> {
+    let mut changes = directed(changes.range::<Vec<u8>, _>(&span.start..&span.end), is_descending).peekable();
     if changes.peek().is_none() {
         return rows;
     }
@@ -87,7 +107,9 @@ fn overlay<'a>(rows: Iter<'a>, changes: &'a Staged, span: &Span) -> Iter<'a> {
     Box::new(std::iter::from_fn(move || {
         loop {
             let is_due = |(changed, _): &(&Vec<u8>, _)| match rows.peek() {
-                Some(row) => row.as_ref().is_ok_and(|(key, _)| *changed <= key),
+                Some(row) => row
+                    .as_ref()
+                    .is_ok_and(|(key, _)| if is_descending { *changed >= key } else { *changed <= key }),
                 None => true,
             };
             let Some((key, value)) = changes.next_if(is_due) else { return rows.next() };

@@ -10,12 +10,15 @@
 //! Numbers are little-endian. A key or value follows its length (4).
 //!
 //! A client can put any bytes into the log, so an entry that does not decode is skipped as malformed, by every build and for ever. New
-//! kinds of entries therefore begin with `LATER`, which is a refusal whose time is all ones. A leader that does not know the kind writes the
-//! time there, and all replicas refuse the entry. One that knows it leaves the mark, and a replica that cannot follow stops. Release
-//! 0.1.3 would not stop, so such kinds need feature level 8 or later.
+//! kinds of entries therefore begin with `LATER`, which is a malformed load whose time is all ones. A leader that does not know the kind writes
+//! the time there, and all replicas refuse the entry. One that knows it leaves the mark, and a replica that cannot follow stops. A node of release
+//! 0.1.3 would not stop, so such kinds need feature level 8 or later. Its feeds fail at them, and so miss no change. [`spans`] has those kinds.
+
+pub mod spans;
 
 use logdrive_shard::bytes::Reader;
 
+use self::spans::{LATER, Part, SpanQuery, SpanWrite};
 use crate::{Error, ErrorKind, RequestId};
 
 /// The longest key.
@@ -48,8 +51,8 @@ pub(crate) const SCAN_KEY_AT: usize = 14;
 /// The error for a refused command. Sessions store it, so all builds need the same text.
 pub const TOO_NEW: &str = "the request has a later version than the node's machine; upgrade the nodes first";
 
-/// Begins the entries of later kinds.
-const LATER: [u8; 10] = [ENTRY, !0, !0, !0, !0, !0, !0, !0, !0, REFUSED];
+/// The error for a request that a node cannot decode, such as a query of a later kind.
+pub const MALFORMED: &str = "the request is malformed; send it with the client for a machine over rows";
 
 // The kinds of entries. Add none here: see `LATER`.
 const REFUSED: u8 = 0;
@@ -61,7 +64,7 @@ const CORRECTION: u8 = 5;
 pub(crate) const TIME_ENTRY: [u8; 10] = entry_head(TIME);
 pub(crate) const CORRECTION_ENTRY: [u8; 10] = entry_head(CORRECTION);
 
-// The kinds of queries.
+// The kinds of queries. `spans` has 8.
 const OF_MACHINE: u8 = 1;
 const SCAN: u8 = 2;
 const OF_TIME: u8 = 3;
@@ -202,6 +205,11 @@ pub fn decode_get(reply: Vec<u8>) -> Result<Option<Vec<u8>>, Error> {
     Ok(Some(page.reply))
 }
 
+/// The reply to a [`SpanQuery`].
+pub fn decode_part(reply: &[u8]) -> Result<Part, Error> {
+    Part::decode(result_of(reply)?).ok_or_else(unreadable)
+}
+
 /// Milliseconds since 1970.
 pub fn decode_time(reply: &[u8]) -> Result<u64, Error> {
     Ok(u64::from_le_bytes(result_of(reply)?.try_into().map_err(|_| unreadable())?))
@@ -209,13 +217,25 @@ pub fn decode_time(reply: &[u8]) -> Result<u64, Error> {
 
 /// Whether only an administrator may propose a payload.
 pub fn needs_admin(payload: &[u8]) -> bool {
-    matches!(Entry::decode(payload), Some((_, Entry::Load(_) | Entry::Correction | Entry::Later)))
+    matches!(
+        Entry::decode(payload),
+        Some((
+            _,
+            Entry::Load(_) | Entry::Correction | Entry::Later | Entry::Span(SpanWrite { command: None, .. })
+        ))
+    )
+}
+
+/// The bytes that a payload has for the machine.
+pub fn command_in(payload: &[u8]) -> Option<&[u8]> {
+    Some(Entry::decode(payload)?.1.command()?.body)
 }
 
 /// The (first) key of an entry or query, and whether it is a scan.
 pub fn describe(request: &[u8]) -> Option<(&[u8], bool)> {
     match Query::decode(request) {
-        Some((key, query)) => Some((key, matches!(query, Query::Scan { end, .. } if !is_get(key, end)))),
+        Some((key, Query::Scan { end, .. })) => Some((key, !is_get(key, end))),
+        Some((key, query)) => Some((key, matches!(query, Query::Span(_)))),
         None => Some((Entry::decode(request)?.1.key()?, false)),
     }
 }
@@ -230,6 +250,8 @@ pub enum Change<'a> {
 }
 
 /// The time and the changes of a payload from a change feed. Feeds leave out the entries that had no effect.
+///
+/// It fails for a [`SpanWrite`], so decode those first.
 pub fn decode_changes(payload: &[u8]) -> Result<(u64, Vec<Change<'_>>), Error> {
     let (time, entry) = Entry::decode(payload).ok_or_else(unreadable)?;
     let changes = match entry {
@@ -239,7 +261,7 @@ pub fn decode_changes(payload: &[u8]) -> Result<(u64, Vec<Change<'_>>), Error> {
             rows.into_iter().map(|(key, value)| Change::Loaded { key, value }).collect()
         }
         Entry::Time | Entry::Correction | Entry::Refused => Vec::new(),
-        Entry::Later => {
+        Entry::Span(_) | Entry::Later => {
             return Err(Error::new(
                 ErrorKind::Failed,
                 "the feed has a later kind of change; upgrade this client",
@@ -258,10 +280,18 @@ pub struct Command<'a> {
     pub body: &'a [u8],
 }
 
+impl<'a> Command<'a> {
+    /// Its id is stored with the first key.
+    pub(crate) fn of_span(SpanWrite { bounds, version, id, command }: SpanWrite<'a>) -> Command<'a> {
+        Command { key: bounds.from, version, id, body: command.unwrap_or_default() }
+    }
+}
+
 pub(crate) enum Entry<'a> {
     Command(Command<'a>),
     /// For [`decode_rows`].
     Load(&'a [u8]),
+    Span(SpanWrite<'a>),
     Time,
     Correction,
     /// Its leader did not know its version or its kind.
@@ -281,20 +311,35 @@ impl<'a> Entry<'a> {
                 let id = if kind == COMMAND { None } else { Some(RequestId::from_bytes(reader.array()?)) };
                 Entry::Command(Command { key, version, id, body: reader.rest() })
             }
+            LOAD if payload.starts_with(&LATER) => {
+                return Some(
+                    SpanWrite::decode(payload)
+                        .map_or((0, Entry::Later), |(time, it)| (time, Entry::Span(it))),
+                );
+            }
             LOAD => Entry::Load(reader.rest()),
             TIME => Entry::Time,
             CORRECTION => Entry::Correction,
-            REFUSED if payload.starts_with(&LATER) => return Some((0, Entry::Later)),
             REFUSED => return Some((0, Entry::Refused)),
             _ => return None,
         };
         Some((time, entry))
     }
 
+    /// The command for the machine, if it has one.
+    pub(crate) fn command(&self) -> Option<Command<'a>> {
+        match self {
+            Entry::Command(command) => Some(*command),
+            Entry::Span(write) => write.command.map(|_| Command::of_span(*write)),
+            _ => None,
+        }
+    }
+
     /// The key by which it is routed.
     pub(crate) fn key(&self) -> Option<&'a [u8]> {
         match self {
             Entry::Command(command) => Some(command.key),
+            Entry::Span(write) => Some(write.bounds.from),
             Entry::Load(rows) => Reader::new(rows).prefixed(),
             Entry::Time | Entry::Correction | Entry::Refused | Entry::Later => None,
         }
@@ -313,6 +358,7 @@ pub(crate) fn decode_rows(bytes: &[u8]) -> Option<Vec<RowRef<'_>>> {
 }
 
 pub(crate) enum Query<'a> {
+    Span(SpanQuery<'a>),
     OfMachine { version: u32, body: &'a [u8] },
     Scan { end: Option<&'a [u8]>, rows_max: u32, bytes_max: u32 },
     Time,
@@ -333,7 +379,7 @@ impl<'a> Query<'a> {
                 Some((from, Query::Scan { end, rows_max, bytes_max }))
             }
             OF_TIME => Some((reader.prefixed()?, Query::Time)),
-            _ => None,
+            _ => SpanQuery::decode(request).map(|(key, query)| (key, Query::Span(query))),
         }
     }
 }

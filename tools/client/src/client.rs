@@ -132,6 +132,21 @@ impl Client {
         self.command(false, send).await
     }
 
+    /// A write for a command that does no harm if it runs twice, or after this call has returned. It is repeated after an unknown outcome,
+    /// and the range stores neither a session nor an id for it. A reply or rejection is that of the last attempt.
+    pub async fn write_idempotent(
+        &self,
+        key: impl AsRef<[u8]>,
+        command: impl AsRef<[u8]>,
+    ) -> Result<Vec<u8>, Error> {
+        let (key, command) = (key.as_ref(), command.as_ref());
+        let range = self.ranges()?.for_key(key);
+        self.command(true, |deadline| {
+            range.propose_by(wire::encode_command(key, self.version, None, command), deadline)
+        })
+        .await
+    }
+
     /// A new id for one write to `key`. It carries the time of that key's range, so this process's clock does not matter.
     pub async fn request_id(&self, key: impl AsRef<[u8]>) -> Result<RequestId, Error> {
         let (key, mut random) = (key.as_ref(), [0; 16]);

@@ -21,14 +21,14 @@ impl Server {
     pub fn new(machine: impl Machine) -> Server {
         #[cfg(feature = "mimalloc")]
         logdrive_support::allocator::tune();
-        let build = build_of(&machine);
+        let (build, needs_admin) = (build_of(&machine), needs_admin_of(&machine));
         let server = logdrive_server::Server::with_store(|_, options| {
             let machine = OrderedStore::new(options, machine);
             let hooks = Arc::new(machine.store().clone());
             Ok((machine, hooks))
         });
         let server = server.with_options(|options| options.sampling.describe = Some(wire::describe));
-        Server(server.with_build(build).needs_admin(wire::needs_admin))
+        Server(server.with_build(build).needs_admin(needs_admin))
     }
 
     /// Calls `hook` once the node runs, to start the program's own threads. An error stops the node again.
@@ -37,6 +37,26 @@ impl Server {
         hook: impl FnOnce(Client) -> Result<(), Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
     ) -> Server {
         Server(self.0.on_start(|node| hook(client_of(node))))
+    }
+
+    /// Adds a counter to the node's `/metrics`, under exactly this name. Each scrape calls `read`. An invalid or repeated name fails the start.
+    pub fn counter(
+        self,
+        name: &'static str,
+        help: &'static str,
+        read: impl Fn() -> u64 + Send + Sync + 'static,
+    ) -> Server {
+        Server(self.0.on_start(move |node| Ok(node.add_metric(name, "counter", help, Box::new(read))?)))
+    }
+
+    /// Like [`Server::counter`], for a value that may fall.
+    pub fn gauge(
+        self,
+        name: &'static str,
+        help: &'static str,
+        read: impl Fn() -> u64 + Send + Sync + 'static,
+    ) -> Server {
+        Server(self.0.on_start(move |node| Ok(node.add_metric(name, "gauge", help, Box::new(read))?)))
     }
 
     /// The program's `main`: runs `dev`, `init`, `serve` or `restore`, with the flags and exit codes that
@@ -86,6 +106,10 @@ impl Node {
 
 fn build_of<M: Machine>(_: &M) -> Build {
     Build::of_rows(&declaration::<M>())
+}
+
+fn needs_admin_of<M: Machine>(_: &M) -> fn(&[u8]) -> bool {
+    |payload| wire::command_in(payload).map_or_else(|| wire::needs_admin(payload), M::needs_admin)
 }
 
 fn client_of(node: &logdrive_server::Node) -> Client {

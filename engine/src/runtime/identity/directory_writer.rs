@@ -94,6 +94,12 @@ pub(super) struct ClusterState {
 }
 
 impl ClusterState {
+    /// The machine reads `level` too.
+    pub(super) fn new(level: Arc<AtomicU16>) -> ClusterState {
+        level.store(0, Ordering::Release);
+        ClusterState { level, ..ClusterState::default() }
+    }
+
     pub(super) fn saved_nodes(&self) -> MutexGuard<'_, SavedNodes> {
         self.saved_nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -56,7 +56,8 @@ pub(crate) fn open(
         check_wanted(settings, &wanted)?;
     }
     let program = KnownProgram::new(build, store.as_ref().and_then(|it| it.settings().declaration.as_ref()));
-    let (peers, known) = (Arc::new(SharedPeers::new(program)), Arc::new(ClusterState::default()));
+    let known = Arc::new(ClusterState::new(program.gate.level().clone()));
+    let peers = Arc::new(SharedPeers::new(program));
     let (requests, inbox) = channel();
     let (sender, opened) = channel();
     let (thread_settings, thread_peers, thread_known) = (settings.clone(), peers.clone(), known.clone());

@@ -14,7 +14,7 @@ use crate::wire::program::{Agreement, Build};
 pub(crate) struct KnownProgram {
     pub(crate) build: Build,
     pub(crate) lacks_version_of: bool,
-    gate: VersionGate,
+    pub(super) gate: VersionGate,
     state: Mutex<State>,
 }
 

@@ -248,19 +248,19 @@ fn query_that_reads_the_time_asks_for_an_entry() {
 #[test]
 fn later_kind_of_entry_stops_a_follower_but_no_client_can_append_one() {
     let mut node = Node::new(Watched::default());
-    let entry = |kind| [&[1][..], &[u8::MAX; 8], &[kind], b"more"].concat();
+    let entry = |kind| [&[1][..], &[u8::MAX; 8], &[kind], &[u8::MAX; 4], b"more"].concat();
     for kind in 0..=u8::MAX {
         let (reply, has_effect) = node.propose(1, entry(kind));
         let error = wire::decode_reply(reply).err().map(|error| error.kind());
         let expected = match kind {
-            0 => Some(ErrorKind::Unavailable),
+            0 | 3 => Some(ErrorKind::Unavailable),
             4 | 5 => None,
             _ => Some(ErrorKind::Invalid),
         };
         assert_eq!((error, has_effect), (expected, false), "kind {kind}");
     }
     // Only a leader that knows the kind leaves the place of the time as it is.
-    let stopped = node.apply(1, &[(node.index + 1, entry(0))]).unwrap_err();
+    let stopped = node.apply(1, &[(node.index + 1, entry(3))]).unwrap_err();
     assert!(stopped.to_string().contains("upgrade this node"), "{stopped}");
-    assert!(wire::decode_changes(&entry(0)).is_err());
+    assert!(wire::decode_changes(&entry(3)).is_err());
 }

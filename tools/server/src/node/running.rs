@@ -7,7 +7,7 @@ use logdrive::runtime::Engine;
 use logdrive_catalog::CatalogService;
 use sd_notify::NotifyState;
 
-use super::monitor::{Listening, Monitor};
+use super::monitor::{Listening, Monitor, ProgramMetric};
 use super::settings::LiveSettings;
 use super::store::StoreHooks;
 use crate::base::failure::{Error, Exit, Failure};
@@ -38,6 +38,27 @@ impl Node {
     /// The catalog. With key ranges, `node.catalog().client(node.engine().client(GroupId(1)))` is a client that routes by key.
     pub fn catalog(&self) -> &CatalogService {
         &self.catalog
+    }
+
+    /// Adds a series of this Prometheus type to `/metrics`.
+    #[doc(hidden)]
+    pub fn add_metric(
+        &self,
+        name: &'static str,
+        kind: &'static str,
+        help: &'static str,
+        read: Box<dyn Fn() -> u64 + Send + Sync>,
+    ) -> Result<(), String> {
+        let mut metrics = self.helpers.monitor.program_metrics();
+        let is_valid = name.starts_with(char::is_alphabetic)
+            && name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
+        if !is_valid || metrics.iter().any(|metric| metric.name == name) {
+            return Err(format!(
+                "cannot add the metric {name:?}: give it a name of its own, of letters, digits and underscores"
+            ));
+        }
+        metrics.push(ProgramMetric { name, kind, help, read });
+        Ok(())
     }
 
     /// Handles SIGTERM, SIGINT and SIGHUP from now on, and blocks until one arrives. A second one ends the process.

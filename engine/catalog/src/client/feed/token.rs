@@ -87,6 +87,16 @@ impl FeedToken {
         self.part_of(key).position
     }
 
+    /// Whether the keys from `from` up to `end` have no change left at or before `index`.
+    #[doc(hidden)]
+    pub fn has_passed(&self, from: &[u8], end: Option<&[u8]>, index: LogIndex) -> bool {
+        let parts = &self.parts[self.parts.partition_point(|(start, _)| **start <= *from) - 1..];
+        parts
+            .iter()
+            .take_while(|(start, _)| end.is_none_or(|end| **start < *end))
+            .all(|(_, part)| part.position > index)
+    }
+
     pub(super) fn part_of(&self, key: &Key) -> Part {
         self.parts[self.parts.partition_point(|(start, _)| start <= key) - 1].1
     }

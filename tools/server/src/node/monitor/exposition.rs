@@ -4,6 +4,20 @@ use std::fmt::{Display, Write};
 
 use logdrive_wal::Histogram;
 
+/// A series of the program that runs the node. Its name gets no prefix.
+pub(crate) struct ProgramMetric {
+    pub(crate) name: &'static str,
+    pub(crate) kind: &'static str,
+    pub(crate) help: &'static str,
+    pub(crate) read: Box<dyn Fn() -> u64 + Send + Sync>,
+}
+
+impl std::fmt::Debug for ProgramMetric {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
 /// The text of a scrape. Samples belong to the most recently started family.
 #[derive(Default)]
 pub(super) struct Exposition {
@@ -64,6 +78,14 @@ impl Exposition {
     ) {
         for (name, value) in samples {
             self.line("", &[(label, &name)], value);
+        }
+    }
+
+    /// A panic leaves the series out.
+    pub(super) fn of_program(&mut self, ProgramMetric { name, kind, help, read }: &ProgramMetric) {
+        if let Ok(value) = logdrive::panics::contained(read) {
+            let help = help.replace('\\', r"\\").replace('\n', r"\n");
+            let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
         }
     }
 

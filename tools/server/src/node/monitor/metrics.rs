@@ -55,6 +55,7 @@ pub(super) fn scrape(monitor: &Arc<Monitor>, wanted: &[Groups]) -> String {
             single_groups(&mut out, &reading, wanted);
         }
     }
+    monitor.program_metrics().iter().for_each(|metric| out.of_program(metric));
     out.finish()
 }
 

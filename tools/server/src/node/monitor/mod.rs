@@ -47,6 +47,7 @@ use crate::observer::{ClientMeter, ClientStats, Observer, PendingReport};
 use crate::{disk_space, written};
 use alarms::Alarms;
 use collect::Measured;
+pub(super) use exposition::ProgramMetric;
 pub(crate) use http::{CONNECTIONS_MAX, Listening};
 pub(super) use page::fetch as fetch_report;
 use readiness::Readiness;
@@ -79,6 +80,7 @@ pub(crate) struct Monitor {
     catalog: CatalogService,
     engine: OnceLock<Meter>,
     clients: OnceLock<ClientMeter>,
+    program_metrics: Mutex<Vec<ProgramMetric>>,
     /// Cores take this lock too: it is never held across a system call.
     state: Mutex<State>,
     survey: Coalesced<Reading>,
@@ -137,6 +139,10 @@ impl Phase {
 }
 
 impl Monitor {
+    pub(super) fn program_metrics(&self) -> MutexGuard<'_, Vec<ProgramMetric>> {
+        self.program_metrics.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Opens the HTTP port, if the node has one.
     pub(crate) fn start(
         config: &NodeConfig,
@@ -155,6 +161,7 @@ impl Monitor {
             catalog,
             engine: OnceLock::new(),
             clients: OnceLock::new(),
+            program_metrics: Mutex::default(),
             state: Mutex::new(State {
                 phase: Phase::Starting,
                 base,
