@@ -3,6 +3,7 @@
 use logdrive_api::KeyRange;
 
 /// The keys from `from` up to but not including `end`.
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds<'a> {
     pub from: &'a [u8],

@@ -7,7 +7,7 @@ use crate::bounds::{Bounds, end_of};
 use crate::rows::Partitions;
 use crate::view::View;
 use crate::wire::spans::{Ask, PART_ROWS_MAX, Part, SpanQuery};
-use crate::wire::{QUERY_REPLY_BYTES_MAX, put_row};
+use crate::wire::{QUERY_REPLY_BYTES_MAX, put_prefixed, put_row};
 
 /// A part ends once this much was read.
 const PART_BYTES: usize = 1 << 20;
@@ -25,7 +25,7 @@ pub(crate) fn answer(
     let rows_max = rows_max.clamp(1, PART_ROWS_MAX);
     let end = match ask {
         Ask::Keys | Ask::LastKeys | Ask::LastRows => {
-            return page((view, index), ask, bounds, rows_max).map(Ok);
+            return page(view, ask, bounds, rows_max).map(Ok);
         }
         Ask::RangeBounds | Ask::FeedBounds => None,
         Ask::PartBounds | Ask::Machine | Ask::Partitions => early_end(view, partitions, bounds, rows_max)?,
@@ -81,7 +81,7 @@ fn all_rows(view: View<'_>, bounds: Bounds<'_>) -> Outcome {
     }))
 }
 
-fn page((view, index): (View<'_>, u64), ask: Ask, bounds: Bounds<'_>, rows_max: u32) -> DiskResult<Vec<u8>> {
+fn page(view: View<'_>, ask: Ask, bounds: Bounds<'_>, rows_max: u32) -> DiskResult<Vec<u8>> {
     let (mut data, mut cut, mut rows, mut bytes, is_descending) = (Vec::new(), None, 0, 0, ask != Ask::Keys);
     view.visit(bounds.from, bounds.end, is_descending, |key, value| {
         put_row(&mut data, key, if ask == Ask::LastRows { value } else { &[] });
@@ -91,9 +91,7 @@ fn page((view, index): (View<'_>, u64), ask: Ask, bounds: Bounds<'_>, rows_max: 
         }
         cut.is_none()
     })?;
-    let covered = match cut.as_deref() {
-        Some(from) if is_descending => Bounds { from, ..bounds },
-        end => Bounds { end: end.or(bounds.end), ..bounds },
-    };
-    Ok(Part::encode(index, covered, &data))
+    let bound = if is_descending { Some(bounds.from) } else { bounds.end };
+    put_prefixed(&mut data, cut.as_deref().or(bound).unwrap_or_default());
+    Ok(data)
 }

@@ -15,6 +15,7 @@ pub(crate) fn plan(request: &[u8]) -> ReadPlan {
             ReadPlan::Row(wire::SCAN_KEY_AT..wire::SCAN_KEY_AT + key.len())
         }
         Some((_, Query::Scan { .. } | Query::Time)) => ReadPlan::Plain,
+        Some((_, Query::Span(query))) if query.ask != wire::spans::Ask::Machine => ReadPlan::Plain,
         Some(_) => ReadPlan::Query,
     }
 }

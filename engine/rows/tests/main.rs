@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
 
+mod spans;
+
 use logdrive_rows::{Error, ErrorKind, Harness, Machine, RequestId, Rows, RowsMut, wire};
 
 type Reply = Result<Vec<u8>, Error>;

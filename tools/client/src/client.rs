@@ -38,7 +38,7 @@ pub struct Client {
     remote: Option<Arc<Remote>>,
     pub(crate) timeout: Duration,
     pub(crate) reads: ReadPolicy,
-    version: u32,
+    pub(crate) version: u32,
 }
 
 impl Client {
@@ -217,7 +217,7 @@ impl Client {
     }
 
     /// [`Client::call`] for a command, which the leader may refuse for its version.
-    async fn command<F: Future<Output = Result<Answer, CallError>>>(
+    pub(crate) async fn command<F: Future<Output = Result<Answer, CallError>>>(
         &self,
         is_repeatable: bool,
         send: impl Fn(Instant) -> F,

@@ -53,6 +53,6 @@ pub(crate) fn of_version() -> Error {
     Error::new(
         ErrorKind::Unavailable,
         "the command is unknown, or has a later version than the cluster's machine; upgrade the nodes first. `logdrive status` shows \
-         their versions, and any hold",
+         their versions, and any hold. Writes to spans and whole ranges also need feature level 8",
     )
 }

@@ -1,20 +1,29 @@
 //! Following the writes to a span of keys.
 
-use logdrive_catalog::{FeedError, FeedOptions, FeedToken, Keys};
+use std::time::Duration;
+
+use logdrive_catalog::{FeedChange, FeedError, FeedOptions, FeedToken, Keys};
+use logdrive_rows::wire::spans::{Ask, Bounds, SpanQuery, SpanWrite};
 use logdrive_rows::{Error, ErrorKind, wire};
+use logdrive_shard::LogIndex;
 
-use crate::Client;
+use crate::copied::{Copied, SEPARATOR};
+use crate::spans::OLD_NODE;
+use crate::{Client, ReadPolicy};
 
-/// The writes to a span of keys, from [`Client::feed`]. Each key's writes arrive once and in order, whatever is split, merged or moved.
+/// The writes to a span of keys, from [`Client::feed`] or [`Client::copy`]. Each key's writes arrive once and in order, whatever is split, merged or moved.
 /// Writes to different ranges have no order, and rejected ones are left out.
 #[derive(Debug)]
 pub struct Feed {
     client: Client,
     span: Keys,
+    /// The span with the rest of the partitions that it divides. Commands to these keys may write its rows.
+    partitions: Keys,
+    copied: Copied,
     feed: logdrive_catalog::Feed,
 }
 
-/// What a write has done to one key.
+/// What a write has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Change {
@@ -28,7 +37,7 @@ pub enum Change {
         /// What [`Rows::time`](crate::Rows::time) was at least.
         time_ms: u64,
     },
-    /// A [load](Client::load) has stored a row. A load that was repeated may report it again.
+    /// A [load](Client::load) has stored a row, or a [copy](Client::copy) has found it. A load that was repeated may report it again.
     #[non_exhaustive]
     Loaded {
         /// The row's key.
@@ -36,13 +45,34 @@ pub enum Change {
         /// Its value.
         value: Vec<u8>,
     },
+    /// The machine has applied a command to a [part of a span](Client::write_span).
+    #[non_exhaustive]
+    SpanCommand {
+        /// The first key.
+        from: Vec<u8>,
+        /// The first key above the part, if any.
+        end: Option<Vec<u8>>,
+        /// As it was sent.
+        command: Vec<u8>,
+        /// What [`Rows::time`](logdrive_rows::Rows::time) was at least.
+        time_ms: u64,
+    },
+    /// The rows of a part of a span were [deleted](Client::delete_span).
+    #[non_exhaustive]
+    SpanDeleted {
+        /// The first key.
+        from: Vec<u8>,
+        /// The first key above the part, if any.
+        end: Option<Vec<u8>>,
+    },
 }
 
 impl Client {
     /// Follows the keys from `from` up to but not including `end`. It resumes from a [token](Feed::token), or else begins now.
     ///
     /// Under `name`, which no other feed may have, each range keeps up to 1 GiB of log for the feed, until it [acknowledges](Feed::ack) a token
-    /// or is [released](Client::release_feed). If it falls further behind, it fails with [`ErrorKind::Lost`]. It never skips a write.
+    /// or is [released](Client::release_feed). If it falls further behind, it fails with [`ErrorKind::Lost`]. It never skips a write:
+    /// if a bound lies inside a partition, it has all commands to that partition.
     pub async fn feed(
         &self,
         name: &str,
@@ -50,12 +80,65 @@ impl Client {
         end: Option<&[u8]>,
         token: Option<&str>,
     ) -> Result<Feed, Error> {
-        let (mut options, token) =
-            (FeedOptions::new(name, from.as_ref(), end), token.map(parse).transpose()?);
-        let span = options.span.clone();
+        let (span, token) = (keys_of(Bounds { from: from.as_ref(), end }), token.map(parse).transpose()?);
+        let partitions = match self.widen(&span).await {
+            Err(error) if error.to_string() == OLD_NODE => span.clone(),
+            partitions => partitions?,
+        };
+        self.follow(name, span, partitions, token).await
+    }
+
+    /// Like [`Client::feed`], but it first returns the span's rows as [`Change::Loaded`], and then exactly the writes that those lack.
+    /// Resume its tokens with this call, also those from among the rows.
+    ///
+    /// It widens the span to whole partitions, and reads each at one instant. So it fails with `Invalid` at a partition of more than 32 MiB.
+    pub async fn copy(
+        &self,
+        name: &str,
+        from: impl AsRef<[u8]>,
+        end: Option<&[u8]>,
+        token: Option<&str>,
+    ) -> Result<Feed, Error> {
+        let token = token.map(parse).transpose()?;
+        let (span, is_new) =
+            (self.widen(&keys_of(Bounds { from: from.as_ref(), end })).await?, token.is_none());
+        let feed = self.follow(name, span.clone(), span, token).await?;
+        Ok(if is_new { Feed { copied: Copied::begin(&feed.span.start), ..feed } } else { feed })
+    }
+
+    async fn follow(
+        &self,
+        name: &str,
+        span: Keys,
+        partitions: Keys,
+        token: Option<(Copied, FeedToken)>,
+    ) -> Result<Feed, Error> {
+        let (mut options, wide) =
+            (FeedOptions::new(name, &span.start, span.end.as_deref()), partitions.clone());
         options.filters_only_by_key = true;
-        let feed = self.ranges()?.feed_by(options, touches, token.as_ref(), self.deadline()).await;
-        Ok(Feed { client: self.clone(), span, feed: feed.map_err(|error| self.explain_feed(error))? })
+        // No range begins inside a partition, so the span's ranges have these keys too.
+        let (filter, (copied, token)) =
+            (move |payload: &[u8], span: &Keys| touches(payload, span, &wide), token.unzip());
+        let feed = self.ranges()?.feed_by(options, filter, token.as_ref(), self.deadline()).await;
+        let feed = feed.map_err(|error| self.explain_feed(error))?;
+        Ok(Feed { client: self.clone(), span, partitions, copied: copied.unwrap_or_default(), feed })
+    }
+
+    /// Asks any replica of the first range where the partitions end, or else one of the last.
+    async fn widen(&self, span: &Keys) -> Result<Keys, Error> {
+        let (query, client) =
+            (SpanQuery::new(Ask::FeedBounds, bounds_of(span)), self.with_timeout(self.timeout / 2));
+        if query.bounds.is_empty() {
+            return Ok(span.clone());
+        }
+        let any = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
+        let part = match client.first_part(any, query).await {
+            Ok(part) => part,
+            Err(_) => {
+                wire::decode_part(&client.ask_span(&query.bounds.key_of_last_range(), any, query).await?)?
+            }
+        };
+        Ok(keys_of(part.bounds()))
     }
 
     /// Ends a feed for good, so that the ranges no longer keep their logs for it.
@@ -73,54 +156,106 @@ impl Client {
 }
 
 impl Feed {
-    /// Waits for the next write, and returns its changes: one for a command, and any number for a load. Dropping the future loses nothing,
+    /// Waits for the next write, and returns its changes: one for a command, and any number for others. Dropping the future loses nothing,
     /// and a call after an error tries again. While all that it has returned is acknowledged, writes to other keys do not count against the feed.
     pub async fn next(&mut self) -> Result<Vec<Change>, Error> {
         loop {
-            let write = self.feed.next().await.map_err(|error| self.client.explain_feed(error))?;
-            let (time_ms, changes) = wire::decode_changes(&write.payload)?;
-            let changes = Vec::from_iter(changes.into_iter().filter_map(|change| match change {
-                wire::Change::Command(wire::Command { key, body, .. }) => {
-                    self.span.contains(key).then(|| Change::Command {
-                        key: key.into(),
-                        command: body.into(),
-                        time_ms,
-                    })
+            let changes = match self.copied.unread() {
+                Some(from) => {
+                    let (end, policy) = (self.span.end.as_deref(), ReadPolicy::Linearizable);
+                    let part = self
+                        .client
+                        .first_part(policy, SpanQuery::new(Ask::Partitions, Bounds { from, end }))
+                        .await?;
+                    self.copied.add(&part, end);
+                    part.rows().map(|(key, value)| Change::Loaded { key, value }).collect()
                 }
-                wire::Change::Loaded { key, value } => {
-                    self.span.contains(key).then(|| Change::Loaded { key: key.into(), value: value.into() })
+                None => {
+                    let write = self.feed.next().await.map_err(|error| self.client.explain_feed(error))?;
+                    self.changes_of(&write)?
                 }
-            }));
+            };
             if !changes.is_empty() {
                 return Ok(changes);
             }
         }
     }
 
+    fn changes_of(&self, FeedChange { payload, index, .. }: &FeedChange) -> Result<Vec<Change>, Error> {
+        if let Some((time_ms, write)) = SpanWrite::decode(payload) {
+            let parts = overlap(write, &self.span, &self.partitions)
+                .into_iter()
+                .flat_map(|it| self.copied.lacking(it, index.0));
+            let parts = parts.map(|part| (part.from.to_vec(), part.end.map(<[u8]>::to_vec)));
+            return Ok(Vec::from_iter(parts.map(|(from, end)| match write.command {
+                Some(command) => Change::SpanCommand { from, end, command: command.into(), time_ms },
+                None => Change::SpanDeleted { from, end },
+            })));
+        }
+        let (time_ms, mut changes) = wire::decode_changes(payload)?;
+        changes.retain(|it| {
+            key_within(it, &self.span, &self.partitions).is_some_and(|key| self.copied.lacks(key, index.0))
+        });
+        Ok(Vec::from_iter(changes.into_iter().map(|change| match change {
+            wire::Change::Command(it) => {
+                Change::Command { key: it.key.into(), command: it.body.into(), time_ms }
+            }
+            wire::Change::Loaded { key, value } => Change::Loaded { key: key.into(), value: value.into() },
+        })))
+    }
+
     /// The position after the last write that [`Feed::next`] has returned. Save it together with the effects of those writes.
     pub fn token(&self) -> String {
-        self.feed.token().to_string()
+        let token = self.feed.token();
+        let copied = self.copied.pruned(|part, index| {
+            part.overlap(bounds_of(&self.span))
+                .is_none_or(|it| token.has_passed(it.from, it.end, LogIndex(index)))
+        });
+        format!("{copied}{token}")
     }
 
     /// Lets the ranges discard the writes before a token that you have saved. It costs a write in each busy range, so call it every few seconds.
     pub async fn ack(&mut self, token: &str) -> Result<(), Error> {
         self.feed
-            .ack_by(&parse(token)?, self.client.deadline())
+            .ack_by(&parse(token)?.1, self.client.deadline())
             .await
             .map_err(|error| self.client.explain_feed(error))
     }
 }
 
 /// It passes what cannot be decoded, so that [`Feed::next`] reports that.
-fn touches(payload: &[u8], span: &Keys) -> bool {
+fn touches(payload: &[u8], span: &Keys, partitions: &Keys) -> bool {
+    if let Some((_, write)) = SpanWrite::decode(payload) {
+        return overlap(write, span, partitions).is_some();
+    }
     let Ok((_, changes)) = wire::decode_changes(payload) else { return true };
-    changes.iter().any(
-        |(wire::Change::Command(wire::Command { key, .. }) | wire::Change::Loaded { key, .. })| {
-            span.contains(key)
-        },
-    )
+    changes.iter().any(|change| key_within(change, span, partitions).is_some())
 }
 
-fn parse(token: &str) -> Result<FeedToken, Error> {
-    token.parse().map_err(|error| Error::new(ErrorKind::Invalid, error))
+fn key_within<'a>(change: &wire::Change<'a>, span: &Keys, partitions: &Keys) -> Option<&'a [u8]> {
+    match *change {
+        wire::Change::Command(command) => partitions.contains(command.key).then_some(command.key),
+        wire::Change::Loaded { key, .. } => span.contains(key).then_some(key),
+    }
+}
+
+fn overlap<'a>(write: SpanWrite<'a>, span: &'a Keys, partitions: &'a Keys) -> Option<Bounds<'a>> {
+    write.bounds.overlap(bounds_of(if write.command.is_some() { partitions } else { span }))
+}
+
+fn bounds_of(keys: &Keys) -> Bounds<'_> {
+    Bounds { from: &keys.start, end: keys.end.as_deref() }
+}
+
+fn keys_of(bounds: Bounds<'_>) -> Keys {
+    let mut keys = Keys::default();
+    (keys.start, keys.end) = (bounds.from.into(), bounds.end.map(Into::into));
+    keys
+}
+
+fn parse(token: &str) -> Result<(Copied, FeedToken), Error> {
+    let (copied, token) = token.rsplit_once(SEPARATOR).unwrap_or(("", token));
+    Copied::parse(copied)
+        .zip(token.parse().ok())
+        .ok_or_else(|| Error::new(ErrorKind::Invalid, FeedError::BadToken))
 }

@@ -14,14 +14,16 @@
 //!
 //! Deliberately absent: all that only a node needs, such as the core, the log, the store and io_uring.
 
-// `client` has the calls for one key, and `failure` their errors. `scan`, `bulk` and `feed` add those for many.
+// `client` has the calls for one key, and `failure` their errors. `scan`, `spans`, `bulk` and `feed` add those for many.
 mod bulk;
 mod client;
+mod copied;
 mod failure;
 mod feed;
 mod get;
 mod login;
 mod scan;
+mod spans;
 
 pub use client::Client;
 pub use feed::{Change, Feed};
@@ -35,3 +37,4 @@ use logdrive_rows::Machine;
 pub use logdrive_rows::{Error, ErrorKind, RequestId};
 pub use login::Login;
 pub use scan::Scan;
+pub use spans::Parts;

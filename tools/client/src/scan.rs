@@ -1,6 +1,8 @@
 //! Reading rows in order.
 
-use logdrive_rows::{Error, wire};
+use logdrive_rows::Error;
+use logdrive_rows::wire::spans::{Ask, Bounds, SpanQuery};
+use logdrive_rows::wire::{self, LentPage};
 
 use crate::Client;
 
@@ -15,23 +17,27 @@ const PAGE_BYTES: u32 = 1 << 20;
 #[must_use]
 pub struct Scan {
     client: Client,
-    page: wire::LentPage,
-    /// Where the next page begins.
+    page: LentPage,
+    /// The keys of the further pages. `from` is `None` after the last.
     from: Option<Vec<u8>>,
     end: Option<Vec<u8>>,
     rows_left: usize,
+    is_descending: bool,
+    has_values: bool,
 }
 
 impl Client {
     /// The rows from `from` up to but not including `end`. This reads them directly, without your machine.
     pub fn scan(&self, from: impl AsRef<[u8]>, end: Option<&[u8]>) -> Scan {
-        let from = Some(from.as_ref().to_vec()).filter(|from| end.is_none_or(|end| **from < *end));
+        let from = Some(from.as_ref().to_vec());
         Scan {
             client: self.clone(),
             page: Default::default(),
             from,
             end: end.map(<[u8]>::to_vec),
             rows_left: usize::MAX,
+            is_descending: false,
+            has_values: true,
         }
     }
 }
@@ -42,27 +48,56 @@ impl Scan {
         Scan { rows_left: rows, ..self }
     }
 
+    /// Returns the highest key first. Call it before the first row. Like `keys_only`, it needs nodes later than 0.1.3.
+    pub fn rev(self) -> Scan {
+        Scan { is_descending: true, ..self }
+    }
+
+    /// Leaves the values on the nodes, and returns empty ones.
+    pub fn keys_only(self) -> Scan {
+        Scan { has_values: false, ..self }
+    }
+
     /// The next key and value; `None` at the end. After an error, or if the future is dropped, the scan stays where it was.
     pub async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>, Error> {
         Ok(self.next_ref().await?.map(|(key, value)| (key.to_vec(), value.to_vec())))
     }
 
-    /// Like [`Scan::next`], but it lends the row from its page, without a copy or an allocation.
+    /// Like [`Scan::next`], without copying the row out of its page.
     pub async fn next_ref(&mut self) -> Result<Option<(&[u8], &[u8])>, Error> {
         while self.page.rows_left == 0
-            && let Some(from) = self.from.as_deref().filter(|_| self.rows_left > 0)
+            && let Some(bounds) = self.rest()
         {
-            let (range, rows) =
-                (self.client.ranges()?.for_key(from), self.rows_left.min(PAGE_ROWS_MAX) as u32);
-            let query = || wire::encode_scan(from, self.end.as_deref(), rows, PAGE_BYTES);
-            let answer = self
-                .client
-                .call(true, |deadline| range.read_by(self.client.reads, query(), deadline))
-                .await?;
-            self.page = wire::LentPage::decode(answer.reply)?;
+            self.page = LentPage::decode(self.fetch(bounds).await?)?;
             self.rows_left = self.rows_left.saturating_sub(self.page.rows_left);
-            self.from = self.page.next.take();
+            match self.page.next.take() {
+                Some(end) if self.is_descending => self.end = Some(end),
+                from => self.from = from,
+            }
         }
         Ok(self.page.next_row())
+    }
+
+    fn rest(&self) -> Option<Bounds<'_>> {
+        Some(Bounds { from: self.from.as_deref()?, end: self.end.as_deref() })
+            .filter(|rest| !rest.is_empty() && self.rows_left > 0)
+    }
+
+    async fn fetch(&self, bounds: Bounds<'_>) -> Result<Vec<u8>, Error> {
+        let (client, rows_max) = (&self.client, self.rows_left.min(PAGE_ROWS_MAX) as u32);
+        let (ask, key) = match (self.is_descending, self.has_values) {
+            (true, true) => (Ask::LastRows, bounds.key_of_last_range()),
+            (true, false) => (Ask::LastKeys, bounds.key_of_last_range()),
+            (false, false) => (Ask::Keys, bounds.from.to_vec()),
+            (false, true) => {
+                let range = client.ranges()?.for_key(bounds.from);
+                let query = || wire::encode_scan(bounds.from, bounds.end, rows_max, PAGE_BYTES);
+                return Ok(client
+                    .call(true, |deadline| range.read_by(client.reads, query(), deadline))
+                    .await?
+                    .reply);
+            }
+        };
+        client.ask_span(&key, client.reads, SpanQuery { rows_max, ..SpanQuery::new(ask, bounds) }).await
     }
 }

@@ -44,7 +44,7 @@ pub use logdrive::api::ReadPolicy;
 #[doc(inline)]
 pub use logdrive_catalog::{BadPosition, Position};
 #[doc(inline)]
-pub use logdrive_client::{Change, Client, Feed, Login, Scan};
+pub use logdrive_client::{Change, Client, Feed, Login, Parts, Scan};
 #[doc(inline)]
 pub use logdrive_rows::{Error, ErrorKind, Harness, Machine, RequestId, Rows, RowsMut};
 pub use server::{Node, Server};

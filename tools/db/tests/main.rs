@@ -9,6 +9,7 @@ mod reads;
 mod remote;
 mod requests;
 mod slow;
+mod spans;
 mod tutorial;
 
 #[allow(dead_code, reason = "its `main` is the example's")]

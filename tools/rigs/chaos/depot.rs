@@ -1,5 +1,5 @@
 //! The `logdrive-db` program that the process test runs. The nightly upgrade also builds this file against release 43ebe9e, so it
-//! uses nothing newer.
+//! uses nothing newer without the feature `spans`.
 //!
 //! | command | effect | reply |
 //! |---|---|---|
@@ -9,9 +9,13 @@
 //! | `reject VALUE` | does the same, and then fails | |
 //! | `push NUMBER` | adds a row with that number to the partition | |
 //! | `pop` | deletes the partition's first row | its value, if any |
+//! | `fill NUMBER` | sets that many rows of the partition to 0 | |
 //! | `panic` | stops the range | |
 //!
-//! The query `get` returns the key's value, and `list` all values of its partition.
+//! The query `get` returns the key's value, and `list` all values of its partition. Over a span, any command increments each row, and
+//! any query returns their sum.
+
+#![allow(unexpected_cfgs, reason = "that release has no such feature")]
 
 use std::process::ExitCode;
 
@@ -40,6 +44,7 @@ impl Machine for Depot {
                     return rows.delete(&key).map(|()| value);
                 }
             }
+            "fill" => (0..number(value)?).try_for_each(|at| rows.put(&numbered(key, at), b"0"))?,
             "panic" => panic!("stopped on purpose"),
             _ => return Err(Error::rejected("no such command")),
         }
@@ -55,6 +60,17 @@ impl Machine for Depot {
             }
             _ => Err(Error::rejected("no such query")),
         }
+    }
+
+    #[cfg(feature = "spans")]
+    fn apply_span(&self, _: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+        let found = rows.range_rev(..).collect::<Result<Vec<_>, _>>()?;
+        found.iter().try_for_each(|(key, _)| increment(key, rows).map(drop)).map(|()| Vec::new())
+    }
+
+    #[cfg(feature = "spans")]
+    fn query_span(&self, _: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        Ok(rows.range(..).map(|row| number(&row?.1)).sum::<Result<u64, _>>()?.to_string().into())
     }
 
     fn partition<'k>(&self, key: &'k [u8]) -> &'k [u8] {

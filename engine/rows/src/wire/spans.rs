@@ -3,7 +3,7 @@
 //! ```text
 //! entry   the mark `LATER` (14), time (8), version (4), 1 for a command or 2 for a delete, id or zeros (16), from, end, body
 //! query   2, 8, kind (1), version (4), rows (4), the key that routes it, from, end, body
-//! result  of a query: index (8), from, end, data
+//! result  of a query: the page of a scan, or index (8), from, end, data
 //! ```
 //!
 //! An empty end stands for none. An entry affects exactly its bounds or nothing, so a feed can tell from the entry what it has changed.
@@ -62,11 +62,11 @@ impl<'a> SpanWrite<'a> {
 /// What a query returns of the span's first part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
-    /// Rows with empty values.
+    /// The page of a scan, with empty values. Its next key may be the end of the span.
     Keys,
-    /// The same for the last part, descending.
+    /// The same for the last part, descending. Its next key is the end of the next page.
     LastKeys,
-    /// The rows of the last part, descending.
+    /// The same with values.
     LastRows,
     /// Only the bounds of all that the range has.
     RangeBounds,
@@ -94,7 +94,7 @@ impl Ask {
     ];
 }
 
-/// A query whose result is a [`Part`].
+/// A query whose result is a page or a [`Part`].
 #[derive(Clone, Copy, Debug)]
 pub struct SpanQuery<'a> {
     pub ask: Ask,

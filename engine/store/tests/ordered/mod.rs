@@ -13,3 +13,4 @@ mod node;
 mod ranges;
 mod reads;
 mod recoveries;
+mod spans;

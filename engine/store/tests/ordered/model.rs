@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive::api::DiskMachine;
+use logdrive_rows::wire::spans::{Bounds, SpanWrite};
 use logdrive_rows::{MemoryStore, RequestId, Store, wire};
 use logdrive_shard::GroupId;
 use logdrive_store::RowStore;
@@ -57,21 +58,45 @@ impl<S: Store> World<S> {
         keys.retain(|key| self.leader.locate(key) == group);
         self.leader.time += self.random.pick(&[1, 1, 1, RequestId::LIFETIME_MS / 3]);
         for key in keys {
-            let command = self.random.pick(&[&b"=one"[..], b"=", b"+", b"+", b"-", b"clear", b"bad"]);
+            let command =
+                self.random.pick(&[&b"=one"[..], b"=", b"+", b"+", b"-", b"clear", b"reset", b"bad"]);
             match (command, key.iter().position(|byte| *byte == b'/')) {
                 ([b'=', value @ ..], _) => _ = self.model.insert(key.clone(), value.to_vec()),
                 (b"+", _) => self.model.entry(key.clone()).or_default().push(b'+'),
                 (b"-", _) => _ = self.model.remove(&key),
                 (b"clear", Some(at)) => self.model.retain(|other, _| !other.starts_with(&key[..=at])),
+                (b"reset", Some(at)) => {
+                    self.model.retain(|other, _| !other.starts_with(&key[..=at]));
+                    self.model.insert(key.clone(), command.to_vec());
+                }
                 _ => {}
             }
             let id = RequestId::from_parts(self.leader.time, self.leader.index.into());
             let id = self.random.pick(&[None, Some(id)]);
             let payload = wire::encode_command(&key, 0, id, command);
             entries.extend((0..=u8::from(id.is_some())).map(|_| self.leader.stamp(payload.clone())));
+            if self.random.below(4) == 0 {
+                let payload = self.span_write(group, &key);
+                entries.extend(payload.iter().cycle().take(2).map(|it| self.leader.stamp(it.clone())));
+            }
         }
         self.leader.apply(group, &entries).unwrap();
         self.log(group, Some(Step::Entries(entries)));
+    }
+
+    /// A command or delete with an id. It changes the model unless it reaches beyond its range.
+    fn span_write(&mut self, group: u64, from: &[u8]) -> Option<Vec<u8>> {
+        let (end, command) = (self.key(), self.random.pick(&[None, Some(&b"+"[..])]));
+        let bounds =
+            Some(Bounds { from, end: (!end.is_empty()).then_some(&end[..]) }).filter(|it| !it.is_empty())?;
+        if self.leader.locate(&bounds.key_of_last_range()) == group {
+            self.model.retain(|key, value| {
+                value.extend(bounds.contains(key).then_some(b'+'));
+                command.is_some() || !bounds.contains(key)
+            });
+        }
+        let id = Some(RequestId::from_parts(self.leader.time, self.leader.index.into()));
+        Some(SpanWrite { bounds, version: 0, id, command }.encode())
     }
 
     fn split(&mut self) {
@@ -109,6 +134,8 @@ impl<S: Store> World<S> {
         let Some(&position) = self.positions.get(&group) else { return false };
         let Some(step) = self.logs[&group].steps.get(position).cloned() else { return false };
         self.record(group, Some(position + 1));
+        // Unlike its leader, it moves most deleted spans to new spaces.
+        self.follower.machine.set_tombstones_max(self.random.pick(&[0, 0, 2]));
         match step {
             Step::Entries(entries) => _ = self.follower.apply(group, &entries).unwrap(),
             Step::Split(child, key) if self.seen.contains(&child) => self

@@ -34,6 +34,7 @@ impl<const VERSION: u32> Machine for Shop<VERSION> {
                     rows.delete(&key)?;
                 }
             }
+            b"reset" => rows.delete_range(..).and_then(|()| rows.put(key, b"reset"))?,
             [b'?', from @ ..] => _ = rows.range(from..).next().transpose()?,
             b"panic" => panic!("a bug in the machine"),
             b"swallow" => _ = rows.get(key),
@@ -44,6 +45,13 @@ impl<const VERSION: u32> Machine for Shop<VERSION> {
 
     fn query(&self, key: &[u8], query: &[u8], rows: &Rows<'_>) -> Reply {
         Ok(if query == b"time" { rows.time().to_string().into() } else { rows.get(key)?.unwrap_or_default() })
+    }
+
+    /// Applies the command to each row.
+    fn apply_span(&self, command: &[u8], rows: &mut RowsMut<'_>) -> Reply {
+        let found = rows.range_rev(..).collect::<Result<Vec<_>, _>>()?;
+        assert!(found.iter().rev().eq(&rows.range(..).collect::<Result<Vec<_>, _>>()?));
+        found.iter().try_fold(Vec::new(), |_, (key, _)| self.apply(key, command, rows))
     }
 
     fn partition<'k>(&self, key: &'k [u8]) -> &'k [u8] {

@@ -19,12 +19,19 @@ pub(crate) fn tags(options: &Options) -> Vec<String> {
     (0..ranges).map(|range| format!("{{{}}}", first_in(range))).collect()
 }
 
+/// The workload of spans has its partitions behind all tags.
+pub(super) const SPAN_PARTITIONS: u32 = 16;
+
+pub(super) fn span_partition(number: u32) -> String {
+    format!("span-{number:02}/")
+}
+
 /// Where ranges of rows are split: between the keys of the workloads, and among the loaded rows.
 pub(crate) fn cuts(options: &Options) -> Vec<String> {
     let under = |tag: String| {
         ["counter", "ledger", "load-4", "load-8", "load-c", "queue"].map(|it| format!("{tag}{it}"))
     };
-    tags(options).into_iter().flat_map(under).collect()
+    tags(options).into_iter().flat_map(under).chain((1..SPAN_PARTITIONS).map(span_partition)).collect()
 }
 
 /// The operator's rules cover the keys from here on. It is not among the [`cuts`], because no merge crosses it.

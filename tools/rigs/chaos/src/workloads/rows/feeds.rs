@@ -203,6 +203,8 @@ impl Consumer {
                 ensure!(value == value_of(&key), "{key} arrives with {value:?}");
                 self.loaded.insert(key);
             }
+            // The workload of spans checks these.
+            Change::SpanCommand { .. } | Change::SpanDeleted { .. } => {}
             change => bail!("nobody has sent {change:?}"),
         }
         Ok(())

@@ -5,6 +5,7 @@ mod feeds;
 mod ledgers;
 mod loads;
 mod queues;
+mod spans;
 
 use std::sync::Arc;
 
@@ -12,13 +13,16 @@ use anyhow::Result;
 
 pub(crate) use self::loads::LOADED_SUFFIX;
 use super::load::Load;
-use crate::options::Options;
+use crate::options::{Mode, Options};
 
 pub(crate) fn start(load: &mut Load, options: &Options) -> Result<()> {
     let (ledgers, loads) = (Arc::new(ledgers::Ledgers::new(options)), Arc::new(loads::Loads::new(options)));
     load.start(Arc::new(feeds::Feeds::new(ledgers.clone(), loads.clone())))?;
     load.start(loads)?;
     load.start(ledgers)?;
+    if options.mode != Mode::Upgrade {
+        load.start(Arc::new(spans::Spans::default()))?;
+    }
     load.start(Arc::new(counters::Counters::new(options)))?;
     load.start(Arc::new(queues::Queues::new(options)))
 }
