@@ -56,7 +56,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Whether a new proposal may have to wait, and so needs its context.
     pub fn delays_proposals(&self) -> bool {
         let waiting = &self.inner.parts.requests.waiting;
-        !waiting.is_empty() || waiting.is_held()
+        self.inner.backend.disk.is_some() || !waiting.is_empty() || waiting.is_held()
     }
 
     /// Ports that have answers since the last call, added to `ports`.

@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use logdrive_shard::LogIndex;
 
 use crate::api::Error;
+use crate::core::RequestContext;
 use crate::core::stages::Trace;
 use crate::ids::{CoreId, Slot};
 use crate::mutant;
@@ -44,6 +45,8 @@ pub struct Answer {
 #[derive(Debug, Default)]
 pub struct Batch {
     requests: Vec<Request>,
+    /// With the positions of their requests, ascending.
+    pub(super) contexts: Vec<(usize, RequestContext)>,
     answers: Vec<Answer>,
     /// Those of a few answers.
     pub(super) traces: Vec<(PortKey, Trace)>,
@@ -59,6 +62,11 @@ impl Batch {
     pub(super) fn push_request(&mut self, from: PortKey, token: u64, slot: Slot, kind: Kind, payload: &[u8]) {
         let bytes = self.add_bytes(payload);
         self.requests.push(Request { from, token, slot, kind, bytes });
+    }
+
+    /// Attaches a context to the last request.
+    pub(super) fn attach(&mut self, context: RequestContext) {
+        self.contexts.push((self.requests.len() - 1, context));
     }
 
     pub(super) fn push_answer(
@@ -92,6 +100,7 @@ impl Batch {
     /// Clears the batch and releases excess capacity.
     pub fn clear(&mut self) {
         self.requests.clear();
+        self.contexts.clear();
         self.answers.clear();
         self.traces.clear();
         self.bytes.clear();
@@ -108,6 +117,7 @@ impl Batch {
     /// Frees its memory if that exceeds `bytes_max`, unless it is in use.
     pub fn trim(&mut self, bytes_max: usize) {
         let arrays = self.requests.capacity() * size_of::<Request>()
+            + self.contexts.capacity() * size_of::<(usize, RequestContext)>()
             + self.answers.capacity() * size_of::<Answer>()
             + self.traces.capacity() * size_of::<(PortKey, Trace)>();
         if self.is_empty() && arrays + self.bytes.capacity() > bytes_max {
@@ -118,6 +128,8 @@ impl Batch {
     fn append(&mut self, other: &mut Batch) {
         let base = self.bytes.len();
         let moved = |(start, end): (usize, usize)| (start + base, end + base);
+        self.contexts
+            .extend(other.contexts.drain(..).map(|(at, context)| (self.requests.len() + at, context)));
         self.requests.extend(other.requests.iter().map(|r| Request { bytes: moved(r.bytes), ..*r }));
         self.answers.extend(other.answers.iter().map(|a| Answer { bytes: moved(a.bytes), ..*a }));
         self.traces.append(&mut other.traces);

@@ -40,8 +40,8 @@ use ports::Ports;
 
 use crate::api::{Completions, Error};
 use crate::bounded::ResourceUsage;
-use crate::core::Event;
 use crate::core::stages::Trace;
+use crate::core::{Event, RequestContext};
 use crate::ids::{CoreId, PortId, Slot};
 
 /// This core's state for one other core.
@@ -130,6 +130,11 @@ impl<C> Mesh<C> {
         self.pairs[to].out.ask(self.limits, from, token, slot, kind, payload)
     }
 
+    /// Attaches a context to the request that [`Mesh::ask`] has just queued.
+    pub(crate) fn attach(&mut self, to: CoreId, context: RequestContext) {
+        self.pairs[usize::from(to.0)].out.batch.attach(context);
+    }
+
     // -- sending and receiving --
 
     /// Queues answers to the requests from `other`, to be sent this turn.
@@ -174,14 +179,30 @@ impl<C> Mesh<C> {
         &mut self,
         other: CoreId,
         batch: &Batch,
+        submit: impl FnMut(Event<'_>) -> Result<(), Error>,
+        deliver: impl FnMut(Option<&C>, &Answer, &[u8]),
+    ) -> bool {
+        self.take_with_contexts(other, batch, |_, _, _| {}, submit, deliver)
+    }
+
+    /// [`Mesh::take`], which passes the context of a request to `attach` before it submits the request.
+    pub(crate) fn take_with_contexts(
+        &mut self,
+        other: CoreId,
+        batch: &Batch,
+        attach: impl Fn((PortId, u64), Kind, &RequestContext),
         mut submit: impl FnMut(Event<'_>) -> Result<(), Error>,
         mut deliver: impl FnMut(Option<&C>, &Answer, &[u8]),
     ) -> bool {
         let other = self.touch(other);
         let Pair { port, out, asked } = &mut self.pairs[other];
         let mut refused = false;
-        for (request, payload) in batch.requests() {
+        let mut contexts = batch.contexts.iter().peekable();
+        for (at, (request, payload)) in batch.requests().enumerate() {
             let token = asked.insert(request.from, request.token, payload.len() as u32);
+            if let Some((_, context)) = contexts.next_if(|(position, _)| *position == at) {
+                attach((*port, token), request.kind, context);
+            }
             if let Err(error) = submit(request.kind.event(*port, token, request.slot, payload)) {
                 asked.answer(token, Err(error), &[], &mut out.batch);
                 refused = true;

@@ -24,13 +24,49 @@ const SPLITS_MAX: usize = 16;
 
 impl Client {
     /// Runs any number of [writes](Client::write), many at a time, and returns one result for each. They are not atomic: they succeed
-    /// independently, and in any order.
+    /// independently, and in any order. Once none has been answered for the timeout, the rest fail with [`ErrorKind::Unavailable`] and
+    /// are not sent.
     pub async fn write_each(
         &self,
         writes: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Vec<Result<Vec<u8>, Error>> {
         let calls = Vec::from_iter(writes.into_iter().map(|(key, command)| self.write(key, command)));
-        stream::iter(calls).buffered(WRITES_MAX).collect().await
+        self.each(calls, WRITES_MAX).await
+    }
+
+    /// Runs up to `width` calls at a time, and returns their results in order. While none is answered, they share one deadline.
+    async fn each<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        calls: Vec<F>,
+        width: usize,
+    ) -> Vec<Result<T, Error>> {
+        let mut results = Vec::from_iter(calls.iter().map(|_| None));
+        let (mut calls, mut running) = (calls.into_iter().enumerate(), stream::FuturesUnordered::new());
+        let (mut answered_at, mut stall) = (self.now(), None);
+        loop {
+            while running.len() < width
+                && stall.is_none()
+                && let Some((at, call)) = calls.next()
+            {
+                running.push(async move { (at, call.await) });
+            }
+            let Some((at, result)) = running.next().await else { break };
+            match &result {
+                Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Unknown) => {
+                    // A call gives up in the second half of its time.
+                    stall = (self.now() >= answered_at + self.timeout / 2).then(|| error.to_string());
+                }
+                _ => (answered_at, stall) = (self.now(), None),
+            }
+            results[at] = Some(result);
+        }
+        let text = stall
+            .map(|why| format!("not sent, because the requests before it got no answer ({why})"))
+            .unwrap_or_default();
+        results
+            .into_iter()
+            .map(|it| it.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, &text))))
+            .collect()
     }
 
     /// Stores rows in large batches, without your machine, and returns their number. Keys must ascend. It needs the admin right.

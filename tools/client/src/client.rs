@@ -2,12 +2,14 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_timer::Delay;
 use logdrive_catalog::{CatalogService, Position, RangeClient};
-use logdrive_formats::api::{Answer, CallError, CallOutcome, Error as Reason, ReadPolicy};
+use logdrive_formats::api::{
+    Answer, CallError, CallOutcome, Error as Reason, ReadPolicy, Wait, deadline_margin,
+};
 use logdrive_net::GroupClient;
 use logdrive_net::client::remote::Remote;
 use logdrive_rows::{Error, ErrorKind, RequestId, wire};
@@ -22,6 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
 /// The pause before a call is repeated.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// Each call that pauses lengthens the next pause by this much, which bounds the rate of all repetitions.
+const PAUSE_PER_CALL: Duration = Duration::from_micros(25);
 /// How long, and at what interval, a command is repeated while the nodes may be about to agree on its version.
 const AGREEMENT_WAIT: Duration = Duration::from_secs(2);
 const AGREEMENT_PAUSE: Duration = Duration::from_millis(250);
@@ -39,6 +43,17 @@ pub struct Client {
     pub(crate) timeout: Duration,
     pub(crate) reads: ReadPolicy,
     pub(crate) version: u32,
+    /// The calls of all clones that wait to be repeated.
+    paused: Arc<AtomicU32>,
+}
+
+/// Takes a call out of a count when it is dropped.
+struct Counted<'a>(&'a AtomicU32);
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Client {
@@ -82,7 +97,15 @@ impl Client {
 
     #[doc(hidden)]
     pub fn new(ranges: Option<RangeClient>, any: GroupClient, remote: Option<Arc<Remote>>) -> Client {
-        Client { ranges, any, remote, timeout: TIMEOUT, reads: ReadPolicy::Linearizable, version: 0 }
+        Client {
+            ranges,
+            any,
+            remote,
+            timeout: TIMEOUT,
+            reads: ReadPolicy::Linearizable,
+            version: 0,
+            paused: Arc::default(),
+        }
     }
 
     /// A clone that retries each request for this long. The default is ten seconds; a failover takes up to about two.
@@ -257,11 +280,16 @@ impl Client {
                 _ => false,
             };
             is_in_doubt |= failure.outcome == CallOutcome::Unknown;
-            if !may_repeat || self.now() + RETRY_PAUSE >= deadline {
+            let pause = RETRY_PAUSE + PAUSE_PER_CALL * self.paused.fetch_add(1, Ordering::Relaxed);
+            let _counted = Counted(&self.paused);
+            if !may_repeat || self.now() + pause + deadline_margin(self.timeout, Duration::ZERO) >= deadline {
+                if matches!(failure.error, Reason::Busy { .. }) {
+                    failure.waited_for.get_or_insert(Wait::Turn);
+                }
                 failure.outcome = if is_in_doubt { CallOutcome::Unknown } else { failure.outcome };
                 return Err(self.explain(failure));
             }
-            Delay::new(RETRY_PAUSE).await;
+            Delay::new(pause).await;
         }
     }
 

@@ -15,7 +15,8 @@ use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteG
 use futures_lite::FutureExt;
 use futures_timer::Delay;
 use logdrive::api::{
-    Action, Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, SessionCall,
+    Action, Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, SessionCall, Wait,
+    deadline_margin,
 };
 use logdrive::runtime::GroupClient;
 use logdrive::{GroupId, NodeId};
@@ -36,7 +37,7 @@ use crate::state::Catalog;
 use crate::summary::{RangeOverview, RangesOverview};
 use crate::{CATALOG_GROUPS, LOCAL, lock};
 
-/// How long one group is tried before the key is looked up again. It is well above the time of a failover.
+/// How long one group's leader is sought before the key is looked up again. It is well above the time of a failover.
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 /// How long a look-up may delay a request, which can do without it.
 const LOOK_UP_MAX: Duration = Duration::from_millis(500);
@@ -44,6 +45,8 @@ const LOOK_UP_MAX: Duration = Duration::from_millis(500);
 const REGION_LOOK_UP_MAX: Duration = Duration::from_secs(3);
 /// How long the catalog is left alone after it has not answered.
 const LOOK_UP_PAUSE: Duration = Duration::from_secs(5);
+/// About how long a command takes while all sessions with its range are full.
+const QUEUED_COMMAND_TIME: Duration = Duration::from_millis(500);
 /// How many ranges one look-up brings.
 const LOOKED_UP: usize = 16;
 /// How long a read waits for a replica that is behind its position, before the leader is asked. A copy hears of a commit a few
@@ -251,13 +254,13 @@ pub struct KeyClient<'a> {
 }
 
 impl KeyClient<'_> {
-    /// Proposes a payload, which executes at most once. If its leader fails, or takes more than 5 s, the outcome may be unknown.
+    /// Proposes a payload, which executes at most once. If its leader fails, the outcome may be unknown.
     pub async fn propose_by(self, payload: Vec<u8>, deadline: Instant) -> Result<Answer, CallError> {
         self.call(&Request::write(payload), deadline, false).await
     }
 
     /// Proposes a payload, and retries through the loss of a leader until it has executed exactly once. A client and its clones have up to
-    /// 1,024 of these in flight for each range, in 16 sessions. Further calls wait their turn, until their deadline.
+    /// 1,024 of these in flight for each range, in 16 sessions. Further calls wait their turn, until shortly before their deadline.
     pub async fn propose_once_by(self, payload: Vec<u8>, deadline: Instant) -> Result<Answer, CallError> {
         loop {
             let group = self.client.route(self.key, None, deadline).await.group;
@@ -349,8 +352,9 @@ impl KeyClient<'_> {
     ) -> Result<SessionCall, CallError> {
         // The timer is made only if the call has to wait.
         let time_out = async {
-            self.client.sleep(deadline.saturating_duration_since(self.client.now())).await;
-            Err(CallError::new(group, Error::Unavailable))
+            let left = deadline.saturating_duration_since(self.client.now());
+            self.client.sleep(left - deadline_margin(left, QUEUED_COMMAND_TIME)).await;
+            Err(CallError::new(group, Error::Unavailable).after(Wait::Turn))
         };
         if let Some(call) = async { Ok(turn.wait().await) }.or(time_out).await? {
             return Ok(call);
@@ -420,9 +424,14 @@ impl KeyClient<'_> {
                 checked.map_err(|failure| CallError::with_outcome(failure.group, failure.error, outcome))?;
             }
             let began = self.client.now();
-            let patience = deadline.saturating_duration_since(began).min(self.client.patience(ATTEMPT_MAX));
-            let call =
-                self.client.0.any.call_group(GroupId(route.group), &route.members, request.clone(), patience);
+            let left = deadline.saturating_duration_since(began);
+            let patience = left.min(self.client.patience(ATTEMPT_MAX));
+            let call = self.client.0.any.search_group(
+                GroupId(route.group),
+                &route.members,
+                request.clone(),
+                [patience, left],
+            );
             let mut failure = match call.await {
                 Ok(answer) => return Ok((route, answer)),
                 Err(failure) => failure,
@@ -431,6 +440,9 @@ impl KeyClient<'_> {
                 failure.outcome = CallOutcome::Unknown;
             }
             is_in_doubt |= failure.outcome == CallOutcome::Unknown && request.is_command();
+            if has_reached_range(&failure) {
+                return Err(failure);
+            }
             let is_gone = failure.error == Error::NoSuchGroup && route.group != 1;
             let has_timed_out = self.client.now().duration_since(began) >= patience.mul_f32(0.9);
             let may_repeat = is_repeatable || failure.outcome == CallOutcome::NeverRan;
@@ -510,6 +522,15 @@ impl Scan {
 /// Whether a replica can serve it without its leader.
 fn may_be_stale(request: &Request) -> bool {
     matches!(request.action, Action::Read { policy: ReadPolicy::Local { .. } | ReadPolicy::Bounded { .. } })
+}
+
+/// Whether the route was right, however long the call took. Another attempt would repeat its work.
+fn has_reached_range(failure: &CallError) -> bool {
+    match failure.waited_for {
+        Some(Wait::Query(_) | Wait::LostNode(_)) => true,
+        Some(Wait::Admission(_, why)) => why.is_overload(),
+        _ => failure.error == Error::QueryFailed || failure.outcome == CallOutcome::Ran,
+    }
 }
 
 fn no_range(answer: &Answer) -> CallError {

@@ -13,7 +13,6 @@ use crate::api::{
     Action, Answer, CallError, Caller, Error, GroupOperation, Pipeline, ReadPolicy, Request, Session,
     SessionCall,
 };
-use crate::executor::clock;
 use crate::executor::reply::{ReplyReceiver, ReplySender, reply};
 use crate::routing::call::{Call, NodeList};
 
@@ -25,11 +24,12 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// without a replica, from any thread and any async runtime. It is cheap to create and to clone.
 ///
 /// Its futures are `Send` and borrow nothing. Each starts when first polled; concurrent calls may execute in any order. Dropping one
-/// withdraws its request, unless that is already on its way to the leader.
+/// withdraws its request, unless a node has already begun to execute it.
 ///
 /// # Errors
 ///
-/// A [`CallError`] also names the group, and says whether the request has run. [`Caller::call`] returns one for any request.
+/// A [`CallError`] also names the group, and says whether the request has run and what it waited for.
+/// [`Caller::call`] returns one for any request.
 ///
 /// Besides the final errors of the leader, such as `PayloadTooLarge`:
 ///
@@ -69,6 +69,19 @@ pub trait Dispatch: Send + Sync {
         patience: Duration,
         reply: ReplySender<Result<Answer, CallError>>,
     ) -> Result<(), Error>;
+
+    /// Begins a call that looks for its group only for the time `search`. Where nodes can be seen to live, it awaits the answer of one
+    /// for its whole patience.
+    fn dispatch_search(
+        &self,
+        group: GroupId,
+        members: &[NodeId],
+        request: Request,
+        [search, _patience]: [Duration; 2],
+        reply: ReplySender<Result<Answer, CallError>>,
+    ) -> Result<(), Error> {
+        self.dispatch(group, members, request, search, reply)
+    }
 }
 
 pub fn checked_call(
@@ -78,8 +91,7 @@ pub fn checked_call(
     patience: Duration,
     bytes_max: u32,
 ) -> Result<Call, Error> {
-    let deadline = clock::now().after(patience);
-    let call = Call { group, members: NodeList::from_slice(members), action, payload, deadline };
+    let call = Call { members: NodeList::from_slice(members), ..Call::new(group, action, payload, patience) };
     let (bytes, limit) = (call.bytes(), u64::from(bytes_max));
     if bytes > limit { Err(Error::PayloadTooLarge { bytes, limit }) } else { Ok(call) }
 }
@@ -128,8 +140,20 @@ impl GroupClient {
         request: Request,
         patience: Duration,
     ) -> GroupCall {
+        self.search_group(group, via, request, [patience; 2])
+    }
+
+    /// [`GroupClient::call_group`] with the times of [`Dispatch::dispatch_search`].
+    #[doc(hidden)]
+    pub fn search_group(
+        &self,
+        group: GroupId,
+        via: &[NodeId],
+        request: Request,
+        times: [Duration; 2],
+    ) -> GroupCall {
         let (sender, waiting) = reply();
-        let sent = self.node.dispatch(group, via, request, patience, sender);
+        let sent = self.node.dispatch_search(group, via, request, times, sender);
         GroupCall { waiting, unanswered: CallError::new(group, sent.err().unwrap_or(Error::Stopped)) }
     }
 

@@ -73,7 +73,19 @@ impl Dispatch for Remote {
         patience: Duration,
         reply: ReplySender<Result<Answer, CallError>>,
     ) -> Result<(), Error> {
-        let call = checked_call(group, members, request, patience, self.payload_bytes_max)?;
+        self.dispatch_search(group, members, request, [patience; 2], reply)
+    }
+
+    fn dispatch_search(
+        &self,
+        group: GroupId,
+        members: &[NodeId],
+        request: Request,
+        [search, patience]: [Duration; 2],
+        reply: ReplySender<Result<Answer, CallError>>,
+    ) -> Result<(), Error> {
+        let call =
+            checked_call(group, members, request, patience, self.payload_bytes_max)?.searching_for(search);
         self.inbox.put(call, reply)
     }
 }

@@ -2,12 +2,14 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
 pub use super::route::NodeList;
 use super::route::Route;
-use crate::api::{Action, Answer, CallError, Error, GroupOperation};
+use crate::api::{Action, Answer, CallError, Error, GroupOperation, Wait, is_system_group};
+use crate::executor::clock;
 use crate::executor::reply::ReplySender;
 
 /// How a [`Call`] ends.
@@ -19,10 +21,25 @@ pub struct Call {
     pub members: NodeList,
     pub action: Action,
     pub payload: Vec<u8>,
+    pub began: Moment,
+    /// No attempt begins after this. One that a live node has is awaited until `deadline`.
+    pub search_until: Moment,
     pub deadline: Moment,
 }
 
 impl Call {
+    /// A call that begins now.
+    pub fn new(group: GroupId, action: Action, payload: Vec<u8>, patience: Duration) -> Call {
+        let (began, members) = (clock::now(), NodeList::new());
+        let deadline = began.after(patience);
+        Call { group, members, action, payload, began, search_until: deadline, deadline }
+    }
+
+    #[must_use]
+    pub fn searching_for(self, time: Duration) -> Call {
+        Call { search_until: self.began.after(time), ..self }
+    }
+
     /// The size of its payload or arguments.
     pub fn bytes(&self) -> u64 {
         let bytes = match &self.action {
@@ -41,12 +58,18 @@ pub type Outcome<'a> = Result<(LogIndex, &'a [u8]), Error>;
 
 /// A reply takes over its request's buffer if that leaves at most this much of it unused.
 const UNUSED_BYTES_MAX: usize = 512;
+/// Nodes that are lost within this time have a common cause, which is not a query that went from one to the other.
+const SAME_OUTAGE: Duration = Duration::from_millis(100);
 
 /// A call in progress. It belongs to whatever it waits for: a port, a connection or a task.
 pub struct Running {
     pub route: Route,
     pub payload: Vec<u8>,
     pub deadline: Moment,
+    pub(super) began: Moment,
+    pub(super) search_until: Moment,
+    /// The first node that closed its connection while it had the request, and when.
+    lost: (NodeId, Moment),
     /// The node of the latest attempt.
     pub node: NodeId,
     /// The next call would not try that node first.
@@ -57,12 +80,15 @@ pub struct Running {
 
 impl Running {
     pub fn new(call: Call, share: Share, reply: ReplySender<CallResult>) -> Running {
-        let Call { group, members, action, payload, deadline } = call;
+        let Call { group, members, action, payload, began, search_until, deadline } = call;
         let route = Route::new(group, action, members);
         Running {
             route,
             payload,
             deadline,
+            began,
+            search_until,
+            lost: (NodeId::NONE, Moment::NEVER),
             node: NodeId::NONE,
             is_node_new: false,
             share,
@@ -75,8 +101,33 @@ impl Running {
         self.share.bytes
     }
 
+    /// Whether to make another attempt.
     pub fn is_wanted(&self, now: Moment) -> bool {
-        now < self.deadline && self.reply.as_ref().is_some_and(ReplySender::is_awaited)
+        now < self.search_end() && self.is_awaited()
+    }
+
+    pub(super) fn search_end(&self) -> Moment {
+        self.search_until.min(self.deadline)
+    }
+
+    pub(super) fn is_awaited(&self) -> bool {
+        self.reply.as_ref().is_some_and(ReplySender::is_awaited)
+    }
+
+    /// Its node has closed the connection, as a dying process does. Returns the call, unless it ends as a query that may be the cause.
+    ///
+    /// An ordinary read must survive a failover, so one loss counts only against a query that had been running for long.
+    pub(super) fn on_node_lost(mut self, now: Moment) -> Option<Running> {
+        let is_query = matches!(self.route.action, Action::Read { .. }) && !is_system_group(self.route.group);
+        let is_second = self.lost.0 != self.node && now.since(self.lost.1) > SAME_OUTAGE;
+        if is_query && (is_second || self.route.wait == Wait::Query(self.node)) {
+            self.send_failure(Error::Unavailable, Some(Wait::LostNode(self.node)));
+            return None;
+        }
+        if !self.lost.0.is_some() {
+            self.lost = (self.node, now);
+        }
+        Some(self)
     }
 
     /// Reusing the request's buffer saves an allocation here, and leaves it to the caller's thread to free what it has allocated.
@@ -92,17 +143,23 @@ impl Running {
     }
 
     pub fn fail(mut self, error: Error) {
-        self.send_failure(error);
+        self.send_failure(error, None);
     }
 
     /// Ends a call whose time is up, or that nobody waits for.
-    pub fn give_up(mut self) {
-        self.send_failure(self.route.on_deadline());
+    pub fn give_up(self) {
+        let error = self.route.on_deadline();
+        self.give_up_with(error);
     }
 
-    fn send_failure(&mut self, error: Error) {
+    pub(super) fn give_up_with(mut self, error: Error) {
+        let is_vague = matches!(error, Error::Unavailable | Error::Indeterminate | Error::Busy { .. });
+        self.send_failure(error, is_vague.then(|| self.route.waits_for(self.node)));
+    }
+
+    fn send_failure(&mut self, error: Error, wait: Option<Wait>) {
         if let Some(reply) = self.reply.take() {
-            reply.send(Err(self.route.failure(error)));
+            reply.send(Err(wait.into_iter().fold(self.route.failure(error), CallError::after)));
         }
     }
 }
@@ -111,7 +168,7 @@ impl Drop for Running {
     /// A stopping core cancels its tasks, and with them all calls.
     fn drop(&mut self) {
         if self.reply.is_some() {
-            self.send_failure(self.route.unless_in_doubt(Error::Stopped));
+            self.send_failure(self.route.unless_in_doubt(Error::Stopped), None);
         }
     }
 }
@@ -159,5 +216,35 @@ impl Drop for Share {
     fn drop(&mut self) {
         self.budget.calls.update(|calls| calls - 1);
         self.budget.bytes.update(|bytes| bytes - self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::block_on;
+
+    use super::*;
+    use crate::api::ReadPolicy;
+    use crate::executor::reply::reply;
+
+    /// Loses these nodes at these milliseconds. Returns why the call was stopped.
+    fn lose(action: Action, wait: Wait, losses: &[(u32, u64)]) -> Option<Wait> {
+        let ((sender, waiting), call) = (reply(), Call::new(GroupId(1), action, Vec::new(), Duration::MAX));
+        let mut call = Running::new(call, Budget::new(1, 1).take(0).unwrap(), sender);
+        call.route.wait = wait;
+        drop(losses.iter().try_fold(call, |mut call, (node, at)| {
+            call.node = NodeId(*node);
+            call.on_node_lost(Moment(at * 1_000_000))
+        }));
+        block_on(waiting).unwrap().unwrap_err().waited_for
+    }
+
+    #[test]
+    fn query_survives_one_outage_unless_it_was_running_long() {
+        let read = || Action::Read { policy: ReadPolicy::Linearizable };
+        assert_eq!(lose(read(), Wait::Turn, &[(1, 0), (2, 5), (1, 900)]), None);
+        assert_eq!(lose(read(), Wait::Turn, &[(1, 0), (2, 900)]), Some(Wait::LostNode(NodeId(2))));
+        assert_eq!(lose(read(), Wait::Query(NodeId(1)), &[(1, 0)]), Some(Wait::LostNode(NodeId(1))));
+        assert_eq!(lose(Action::OpenSession, Wait::Turn, &[(1, 0), (2, 900)]), None);
     }
 }

@@ -19,9 +19,6 @@ pub const QUEUE_FULL: Error = Error::Busy { why: Busy::Queue, retry_after: Durat
 
 /// With this many unsent bytes, a connection takes no more requests.
 const UNSENT_BYTES_MAX: usize = 4 << 20;
-/// With this many, the reply to a read is dropped, and its caller asks again. Requests are so much smaller than replies that thousands
-/// may have been taken before the first is answered.
-const UNSENT_REPLY_BYTES_MAX: usize = 32 << 20;
 const READ_BYTES: usize = 64 << 10;
 
 /// The result of a loop that runs until its connection ends.
@@ -71,12 +68,11 @@ impl<Trace> Outbox<Trace> {
         self.queued.notify();
     }
 
-    pub fn push_answer(&self, id: u64, outcome: Outcome<'_>, is_read: bool) {
+    pub fn push_answer(&self, id: u64, outcome: Outcome<'_>) {
         let error = match outcome {
             Ok((_, reply)) if reply.len() > REPLY_BYTES_MAX => {
                 Error::ReplyTooLarge { bytes: reply.len() as u64, limit: REPLY_BYTES_MAX as u64 }
             }
-            Ok(_) if is_read && self.bytes.borrow().len() >= UNSENT_REPLY_BYTES_MAX => QUEUE_FULL,
             Ok((index, reply)) => return self.push(&Message::Answer { id, index }, reply),
             Err(error) => error,
         };
@@ -146,18 +142,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_peer_drops_read_replies_but_keeps_write_replies() {
-        let (outbox, index) = (<Outbox>::default(), LogIndex(7));
-        let reply = vec![0; UNSENT_REPLY_BYTES_MAX / 2];
-        (0..5).for_each(|id| outbox.push_answer(id, Ok((index, &reply)), id < 4));
+    fn slow_peer_loses_no_finished_reply() {
+        let (outbox, index) = (Outbox::default(), LogIndex(7));
+        let reply = vec![0; 16 << 20];
+        (0..4).for_each(|id| outbox.push_answer(id, Ok((index, &reply))));
         let bytes = outbox.bytes.take();
         let mut rest = &bytes[..];
-        for id in 0..5 {
+        for id in 0..4 {
             let message = rest.split_off(..Message::complete_len(rest).unwrap().unwrap()).unwrap();
-            let expected = match id {
-                2 | 3 => Message::Failure { id, error: QUEUE_FULL },
-                _ => Message::Answer { id, index },
-            };
+            let expected = Message::Answer { id, index };
             assert_eq!(Message::decode(message).unwrap().0, expected);
         }
     }

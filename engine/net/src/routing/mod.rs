@@ -8,6 +8,7 @@
 //! | `route` | which node to ask next, and when to give up; no I/O |
 //! | `router` | running a thread's calls within their deadlines and limits |
 //! | `call` | a call in progress, and those limits |
+//! | `retries` | the budget for repeating what an overloaded node has refused |
 //! | `outgoing` | the caller's end of a connection for requests |
 //! | `dial` | opening one |
 //! | `remote` | the logins of a client that is no node, and what it knows of the cluster |
@@ -20,5 +21,6 @@ pub mod dial;
 pub mod outgoing;
 pub mod pending;
 pub mod remote;
+mod retries;
 pub mod route;
 pub mod router;

@@ -18,7 +18,7 @@ use crate::connection::Connection;
 use crate::executor::notify::Gate;
 use crate::executor::{clock, sleep};
 use crate::handshake::{HandshakeFailed, within};
-use crate::wire::requests::{Message, VERSION_WITH_REQUESTS};
+use crate::wire::requests::{Message, VERSION_WITH_CANCELS, VERSION_WITH_REQUESTS};
 
 /// An unused connection closes after this time.
 pub const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -49,6 +49,8 @@ pub(super) struct Outgoing {
     dialled_at: Moment,
     used_at: Cell<Moment>,
     silence: Cell<Duration>,
+    /// The frame version that both ends speak.
+    version: Cell<u16>,
     outbox: Outbox,
     pending: Pending,
 }
@@ -65,6 +67,7 @@ impl Outgoing {
             dialled_at: now,
             used_at: Cell::new(now),
             silence: Cell::default(),
+            version: Cell::new(0),
             outbox: Outbox::default(),
             pending: Pending::new(),
         }
@@ -103,7 +106,7 @@ impl Outgoing {
         }
     }
 
-    /// Makes one attempt, right after [`Outgoing::expiry`]. The peer drops the request if it arrives after `expires`.
+    /// Makes one attempt, right after [`Outgoing::expiry`]. The peer drops the request unless it can begin it before `expires`.
     pub(super) fn forward(&self, call: Running, expires: Moment) {
         self.pending.ask(call, |id, Running { route, payload, .. }| {
             let request = Message::Request { id, expires, group: route.group, action: route.action.clone() };
@@ -116,7 +119,8 @@ impl Outgoing {
         let (runtime, peer) = (self.dialler.settings(), self.dialler.node().0);
         let dial = self.dialler.dial(self.failures.get());
         let (error, pause) = match within(runtime.handshake_timeout, dial).await {
-            Ok((connection, VERSION_WITH_REQUESTS..)) => {
+            Ok((connection, version @ VERSION_WITH_REQUESTS..)) => {
+                self.version.set(version);
                 self.failures.set(0);
                 let Err(error) = read_from(
                     &connection,
@@ -125,7 +129,7 @@ impl Outgoing {
                 )
                 .or(self.outbox.write_to(&connection, drop))
                 .or(self.watch(&connection))
-                .or(self.pending.expire())
+                .or(self.pending.expire(|id| self.cancel(id)))
                 .await;
                 connection.shut();
                 tracing::debug!(peer, %error, "a connection for forwarded requests ended");
@@ -147,9 +151,24 @@ impl Outgoing {
         };
         self.set_state(State::Down(error));
         self.outbox.clear();
-        self.pending.take_all().for_each(|call| on_outcome(call, Err(Error::Indeterminate)));
+        // Silence is more likely a cut than a death.
+        let (is_closed, now) = (self.silence.get() < self.silence_max(), clock::now());
+        self.pending
+            .take_all()
+            .filter_map(|call| if is_closed { call.on_node_lost(now) } else { Some(call) })
+            .for_each(|call| on_outcome(call, Err(Error::Indeterminate)));
         sleep(pause).await;
         self.is_retired.set(true);
+    }
+
+    fn cancel(&self, id: u64) {
+        if self.version.get() >= VERSION_WITH_CANCELS {
+            self.outbox.push(&Message::Failure { id, error: Error::Stopped }, &[]);
+        }
+    }
+
+    fn silence_max(&self) -> Duration {
+        self.dialler.election_timeout().max(SILENCE_MIN)
     }
 
     fn take(
@@ -162,7 +181,10 @@ impl Outgoing {
         match message {
             Message::Answer { id, index } => answer(id, Ok((index, reply))),
             Message::Failure { id, error } => answer(id, Err(error)),
-            Message::Pulse { now } => self.set_state(State::Up { theirs: now, ours: clock::now() }),
+            Message::Pulse { now } => {
+                self.set_state(State::Up { theirs: now, ours: clock::now() });
+                reply.as_chunks().0.iter().for_each(|id| self.pending.on_long_run(u64::from_le_bytes(*id)));
+            }
             Message::Welcome { welcome } => self.dialler.on_welcome(&welcome)?,
             _ => return Err(HandshakeFailed::Unexpected),
         }
@@ -171,7 +193,7 @@ impl Outgoing {
 
     /// Ends a connection that is silent or no longer needed. A pause of this process counts as only one interval of silence.
     async fn watch(&self, connection: &Connection) -> Ended {
-        while self.silence.get() < self.dialler.election_timeout().max(SILENCE_MIN) {
+        while self.silence.get() < self.silence_max() {
             let before = connection.received_bytes();
             sleep(PULSE_INTERVAL).await;
             let is_silent = connection.received_bytes() == before;

@@ -7,11 +7,14 @@ use futures_lite::FutureExt;
 use logdrive_shard::Moment;
 
 use super::call::Running;
+use crate::api::Wait;
 use crate::executor::notify::Notify;
 use crate::executor::{clock, sleep};
 
 /// The shortest time between two searches for late calls, and so the most by which a call outlasts its deadline.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(1);
+/// How often calls that their callers have dropped are looked for.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 /// A search frees an empty table that has more places than this.
 const PLACES_KEPT: usize = 256;
 
@@ -50,11 +53,13 @@ impl Pending {
         let id = u64::from(self.sent.replace(self.sent.get().wrapping_add(1))) << 32 | u64::from(place);
         call.route.on_sent();
         send(id, &call);
-        if call.deadline < self.alarm.get() {
-            self.alarm.set(call.deadline);
+        // Even a call without a deadline can be dropped.
+        let deadline = call.deadline.min(Moment(u64::MAX - 1));
+        if deadline < self.alarm.get() {
+            self.alarm.set(deadline);
             self.alarm_moved.notify();
         }
-        deadlines[place as usize] = call.deadline;
+        deadlines[place as usize] = deadline;
         calls[place as usize] = Some((id, call));
     }
 
@@ -80,17 +85,42 @@ impl Pending {
         table.free.len() == table.calls.len()
     }
 
-    /// Ends each call at its deadline. It never returns.
-    pub async fn expire<T>(&self) -> T {
-        let mut searched = Moment(0);
+    /// Notes that the query of a call has been running for long.
+    pub fn on_long_run(&self, id: u64) {
+        if let Some(Some((known, call))) = self.table.borrow_mut().calls.get_mut(id as u32 as usize)
+            && *known == id
+        {
+            call.route.wait = Wait::Query(call.node);
+        }
+    }
+
+    /// Ends each call at its deadline, which its node knows too, and passes the ids of dropped calls to `cancel`. It never returns.
+    pub async fn expire<T>(&self, cancel: impl Fn(u64)) -> T {
+        let (mut searched, mut cancel_at) = (Moment(0), Moment(0));
         loop {
-            let due = self.alarm.get().max(searched.after(SEARCH_INTERVAL));
+            let due = match self.alarm.get() {
+                Moment::NEVER => Moment::NEVER,
+                alarm => alarm.min(cancel_at).max(searched.after(SEARCH_INTERVAL)),
+            };
             self.alarm_moved.notified().or(sleep(due.since(clock::now()))).await;
             let now = clock::now();
+            if now >= cancel_at {
+                self.end_dropped_calls(&cancel);
+                cancel_at = now.after(CANCEL_INTERVAL);
+            }
             if now >= due {
                 self.end_late_calls(now);
                 searched = now;
             }
+        }
+    }
+
+    fn end_dropped_calls(&self, cancel: impl Fn(u64)) {
+        let dropped = |(id, call): &(u64, Running)| (!call.is_awaited()).then_some(*id);
+        let ids = Vec::from_iter(self.table.borrow().calls.iter().flatten().filter_map(dropped));
+        for id in ids {
+            self.take(id);
+            cancel(id);
         }
     }
 
@@ -122,13 +152,7 @@ mod tests {
     /// Adds a write whose group is its deadline.
     fn ask(pending: &Pending, deadline: u64) -> (u64, ReplyReceiver<CallResult>) {
         let (group, deadline) = (GroupId(deadline), Moment(deadline));
-        let call = Call {
-            group,
-            members: [].into_iter().collect(),
-            action: Action::Propose,
-            payload: vec![],
-            deadline,
-        };
+        let call = Call { deadline, ..Call::new(group, Action::Propose, Vec::new(), Duration::ZERO) };
         let ((sender, waiting), mut sent) = (reply(), 0);
         pending.ask(Running::new(call, Budget::new(1, 1).take(0).unwrap(), sender), |id, _| sent = id);
         (sent, waiting)

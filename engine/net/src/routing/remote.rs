@@ -17,7 +17,7 @@ use crate::resolve::{AddressCache, look_up};
 use crate::settings::Settings;
 use crate::tls::ClientTls;
 use crate::wire::handshake::HANDSHAKE_HEADER_LEN;
-use crate::wire::requests::{Message, VERSION_WITH_CLIENTS, Welcome};
+use crate::wire::requests::{Message, VERSION_WITH_CANCELS, Welcome};
 
 /// The largest answer to a login.
 const WELCOME_BYTES_MAX: usize = 1 << 20;
@@ -152,7 +152,7 @@ impl Cluster {
         cache: &Arc<AddressCache>,
         node: Option<NodeId>,
         failures: usize,
-    ) -> Result<Connection, HandshakeFailed> {
+    ) -> Result<(Connection, u16), HandshakeFailed> {
         let attempt = async {
             let found = look_up(cache, address.to_owned(), DIAL_PATIENCE).await?;
             let socket = connect_any(&found, failures, self.settings.connect_timeout).await?;
@@ -162,10 +162,11 @@ impl Cluster {
                 connection.dial_tls_as_client(&**tls, host.trim_matches(['[', ']'])).await?;
             }
             let (mut login, user) = (Vec::new(), self.options.user.clone().into_bytes());
-            Message::Login { version: VERSION_WITH_CLIENTS, user }.encode(&self.options.password, &mut login);
+            Message::Login { version: VERSION_WITH_CANCELS, user }.encode(&self.options.password, &mut login);
             connection.write_all(login).await?;
-            self.learn(&receive_welcome(&connection).await?, node)?;
-            Ok(connection)
+            let welcome = receive_welcome(&connection).await?;
+            self.learn(&welcome, node)?;
+            Ok((connection, welcome.version))
         };
         // Shorter than the caller's limit, so that a time-out is noted too.
         let result = within(self.settings.handshake_timeout.mul_f32(0.9), attempt).await;
@@ -233,11 +234,7 @@ impl Dialler for ClientDialler {
     }
 
     fn dial(&self, failures: usize) -> Dial<'_> {
-        Box::pin(async move {
-            let connection =
-                self.cluster.log_in(&self.address, &self.cache, Some(self.node), failures).await?;
-            Ok((connection, VERSION_WITH_CLIENTS))
-        })
+        Box::pin(self.cluster.log_in(&self.address, &self.cache, Some(self.node), failures))
     }
 
     fn election_timeout(&self) -> Duration {

@@ -9,7 +9,7 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 use smallvec::SmallVec;
 
 use crate::api::{
-    Action, Answer, CallError, CallOutcome, Error, GroupOperation, ReadPolicy, Request, Retry, Special,
+    Action, Answer, CallError, CallOutcome, Error, GroupOperation, ReadPolicy, Request, Retry, Special, Wait,
 };
 
 /// The feature level from which nodes forward requests.
@@ -73,6 +73,7 @@ pub struct Route {
     is_in_doubt: bool,
     /// The best explanation if the deadline passes.
     reason: Error,
+    pub(super) wait: Wait,
 }
 
 #[derive(Default)]
@@ -101,6 +102,7 @@ impl Route {
             is_in_flight: false,
             is_in_doubt: false,
             reason: Error::Unavailable,
+            wait: Wait::Turn,
         }
     }
 
@@ -200,6 +202,7 @@ impl Route {
     /// Takes the failure of an attempt. Returns an error if that ends the call.
     pub fn on_failure(&mut self, node: NodeId, error: Error) -> Result<(), Error> {
         self.is_in_flight = false;
+        self.note_wait(node, error);
         if let Action::Changes { wait, .. } = &mut self.action {
             *wait = (*wait / 2).max(CHANGES_WAIT_MIN).min(*wait);
         }
@@ -267,6 +270,23 @@ impl Route {
             _ => return Err(self.unless_in_doubt(error)),
         }
         Ok(())
+    }
+
+    fn note_wait(&mut self, node: NodeId, error: Error) {
+        self.wait = match (error, self.wait) {
+            (Error::NotLeader { leader: NodeId::NONE }, _) => Wait::Election,
+            (Error::NotLeader { leader }, _) => Wait::Leader(leader),
+            (Error::Busy { why, .. }, _) => Wait::Admission(node, why),
+            // A member's answer says more than the silence of another.
+            (_, Wait::Election | Wait::Leader(_)) => return,
+            _ => Wait::Connection,
+        };
+    }
+
+    /// What the call waits for, if `node` was asked last.
+    pub(super) fn waits_for(&self, node: NodeId) -> Wait {
+        let is_running = matches!(self.wait, Wait::Query(_));
+        if self.is_in_flight && !is_running { Wait::Answer(node) } else { self.wait }
     }
 
     /// The result of a call whose time is up.

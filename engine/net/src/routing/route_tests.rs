@@ -141,3 +141,21 @@ fn changes_are_compacted_only_when_no_node_has_them() {
         assert_eq!((result, asked.len()), (Err(Error::Compacted), attempts));
     }
 }
+
+#[test]
+fn call_knows_what_it_waits_for() {
+    let (mut route, node) = (Route::new(GroupId(10), READ, NodeList::new()), NodeId(2));
+    assert_eq!(route.waits_for(NodeId::NONE), Wait::Turn);
+    for (answer, wait) in [
+        (Err(Error::Unavailable), Wait::Connection),
+        (not_leader(3), Wait::Leader(NodeId(3))),
+        (not_leader(0), Wait::Election),
+        (Err(Error::Unavailable), Wait::Election),
+        (Err(BUSY), Wait::Admission(node, Busy::Transferring)),
+    ] {
+        route.on_sent();
+        assert_eq!(route.waits_for(node), Wait::Answer(node));
+        route.on_failure(node, answer.unwrap_err()).unwrap();
+        assert_eq!(route.waits_for(node), wait);
+    }
+}

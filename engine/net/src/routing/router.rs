@@ -14,8 +14,9 @@ use super::channel::QUEUE_FULL;
 use super::dial::Dialler;
 use super::outgoing::Outgoing;
 use super::remote::Cluster;
+use super::retries::RetryBudget;
 use super::route::{Step, View};
-use crate::api::{Action, CallError, Error};
+use crate::api::{Action, CallError, Error, Wait, deadline_margin};
 use crate::executor::reply::ReplySender;
 use crate::executor::{self, clock, sleep};
 use crate::ids::GroupLocation;
@@ -25,6 +26,10 @@ use crate::settings::Settings;
 const REMEMBERED_MAX: usize = 1 << 16;
 /// Each paused call lengthens the next pause by this much, so that retries leave the core time for the election that they await.
 const PAUSE_PER_CALL: Duration = Duration::from_micros(50);
+/// The shortest pause of a call that finds the budget for retries empty.
+const BUDGET_PAUSE: Duration = Duration::from_millis(5);
+/// A busy node is the right one, so the search for a group lasts at least this much beyond the pause that it asks for.
+const SEARCH_AFTER_BUSY: Duration = Duration::from_secs(1);
 
 /// What a router needs of the core that it runs on.
 pub trait HomeCore {
@@ -66,6 +71,7 @@ pub struct Router {
     running: Rc<Budget>,
     /// Half of `running`, so that a group without a leader cannot crowd out the others.
     paused: Rc<Budget>,
+    retries: RetryBudget,
 }
 
 impl Router {
@@ -81,6 +87,7 @@ impl Router {
         Rc::new(Router {
             running: Budget::new(runtime.queue_requests_max, runtime.queue_bytes_max),
             paused: Budget::new(runtime.queue_requests_max / 2, runtime.queue_bytes_max / 2),
+            retries: RetryBudget::default(),
             home,
             outgoing: RefCell::default(),
             last_served: RefCell::default(),
@@ -96,7 +103,7 @@ impl Router {
         let Some((call, reply)) = kept else { return };
         match self.running.take(call.bytes()) {
             Some(share) => self.advance(Running::new(call, share, reply)),
-            None => reply.send(Err(CallError::new(call.group, QUEUE_FULL))),
+            None => reply.send(Err(CallError::new(call.group, QUEUE_FULL).after(Wait::Turn))),
         }
     }
 
@@ -151,6 +158,7 @@ impl Router {
                 if call.is_node_new && call.route.near().is_none() {
                     self.remember(call.route.group, call.node);
                 }
+                self.retries.on_answer();
                 call.succeed(index, reply);
             }
             // The other nodes have gone on without it.
@@ -165,21 +173,43 @@ impl Router {
     }
 
     #[cold]
-    fn pause(self: &Rc<Router>, call: Running, pause: Duration) {
+    fn pause(self: &Rc<Router>, mut call: Running, pause: Duration) {
         let Some(share) = self.paused.take(call.bytes()) else {
             let error = call.route.unless_in_doubt(QUEUE_FULL);
-            return call.fail(error);
+            return call.give_up_with(error);
         };
         let (router, pause) = (self.clone(), pause + PAUSE_PER_CALL * self.paused.calls());
         executor::current().spawn(async move {
-            sleep(pause.min(call.deadline.since(clock::now()))).await;
+            if matches!(call.route.wait, Wait::Admission(_, why) if why.is_overload()) {
+                router.await_budget(&call, pause).await;
+                call.search_until = call.search_until.max(clock::now().after(SEARCH_AFTER_BUSY));
+            } else {
+                sleep(pause.min(call.search_end().since(clock::now()))).await;
+            }
             drop(share);
             router.advance(call);
         });
     }
 
+    /// Waits until a refused call may be repeated, or else until its deadline. A retry just before that would only add work.
+    async fn await_budget(&self, call: &Running, mut pause: Duration) {
+        let margin = deadline_margin(call.deadline.since(call.began), Duration::ZERO);
+        while call.is_awaited() && clock::now() < call.deadline {
+            let left = call.deadline.since(clock::now());
+            let is_in_time = pause.saturating_add(margin) < left;
+            sleep(if is_in_time { pause } else { left }).await;
+            if is_in_time && self.retries.take(clock::now()) {
+                return;
+            }
+            pause = BUDGET_PAUSE + PAUSE_PER_CALL * self.paused.calls();
+        }
+    }
+
     #[cold]
-    fn await_dial(self: &Rc<Router>, call: Running, outgoing: Rc<Outgoing>) {
+    fn await_dial(self: &Rc<Router>, mut call: Running, outgoing: Rc<Outgoing>) {
+        if call.route.wait == Wait::Turn {
+            call.route.wait = Wait::Connection;
+        }
         let router = self.clone();
         executor::current().spawn(async move {
             until(call.deadline, outgoing.dialled()).await;

@@ -29,7 +29,18 @@ impl Dispatch for Node {
         patience: Duration,
         reply: ReplySender<Result<Answer, CallError>>,
     ) -> Result<(), Error> {
-        let call = checked_call(group, members, request, patience, PAYLOAD_BYTES_MAX)?;
+        self.dispatch_search(group, members, request, [patience; 2], reply)
+    }
+
+    fn dispatch_search(
+        &self,
+        group: GroupId,
+        members: &[NodeId],
+        request: Request,
+        [search, patience]: [Duration; 2],
+        reply: ReplySender<Result<Answer, CallError>>,
+    ) -> Result<(), Error> {
+        let call = checked_call(group, members, request, patience, PAYLOAD_BYTES_MAX)?.searching_for(search);
         // A core keeps its own reads and writes, which then cross the mesh in batches. Handing each to its group's core would take a
         // lock there, and move the cache lines of the call, its reply and its waker back and forth.
         let own = self.own_core().filter(|_| Kind::of(&call.action).is_some());

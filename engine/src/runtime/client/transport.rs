@@ -10,7 +10,7 @@ use crate::api::{Action, Error};
 use crate::maintenance::{Transport, TransportError};
 use crate::runtime::executor::clock;
 use crate::runtime::executor::reply::reply;
-use crate::runtime::shared::inbox::{Call, InboxItem, NodeList};
+use crate::runtime::shared::inbox::{Call, InboxItem};
 use crate::runtime::shared::node::Node;
 use crate::wire::maintenance::LEVEL_WITH_MAINTENANCE;
 use crate::wire::program::Agreement;
@@ -42,14 +42,13 @@ impl Transport for Forwarding {
         requests: Vec<(NodeId, Vec<u8>)>,
         patience: Duration,
     ) -> Vec<Result<Vec<u8>, TransportError>> {
-        let deadline = clock::now().after(patience);
         let send = |(node, payload): (NodeId, Vec<u8>)| {
             if self.0.level.load(Ordering::Acquire) < LEVEL_WITH_MAINTENANCE {
                 return Err(Error::NeedsLevel { level: LEVEL_WITH_MAINTENANCE });
             }
             let (sender, waiting) = reply();
             let action = Action::Maintain { node };
-            let call = Call { group: GroupId(0), members: NodeList::new(), action, payload, deadline };
+            let call = Call::new(GroupId(0), action, payload, patience);
             let inbox = &self.0.inboxes[node.0 as usize % self.0.inboxes.len()];
             inbox.put(InboxItem::Call(call, sender)).map(|()| waiting)
         };

@@ -1,7 +1,6 @@
 //! Serves a client that is no node: its login, its rights and its share of the memory.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -18,12 +17,16 @@ use crate::runtime::identity::handshake_io::{HandshakeFailed, within};
 use crate::runtime::shared::node::Node;
 use crate::runtime::task::core_task::LocalCore;
 use crate::wire::handshake::HandshakeError;
-use crate::wire::requests::{ListedNode, Message, VERSION_WITH_CLIENTS, Welcome};
+use crate::wire::requests::{
+    ListedNode, Message, REPLY_BYTES_MAX, VERSION_WITH_CANCELS, VERSION_WITH_CLIENTS, Welcome,
+};
 
 /// The largest login, and the room beside the payload of a request.
 const SMALL_BYTES_MAX: usize = 4 << 10;
 /// The longest that a local read waits for its index. Meanwhile it takes room from other clients.
 const READ_WAIT_MAX: Duration = Duration::from_secs(5);
+/// How long a client has to take finished replies that do not fit in the memory for clients. It begins no read meanwhile.
+const OVERDRAFT_MAX: Duration = Duration::from_secs(2);
 
 /// What the program that listens for clients knows about one of them.
 pub trait Gatekeeper {
@@ -51,8 +54,8 @@ pub trait Gatekeeper {
 struct Client {
     gatekeeper: Rc<dyn Gatekeeper>,
     message_bytes_max: usize,
-    /// The reads and writes in progress: when they arrived, and whether they are reads.
-    timed: RefCell<BTreeMap<u64, (Moment, bool)>>,
+    /// `NEVER` while its replies fit.
+    overdrawn_since: Cell<Moment>,
 }
 
 /// Serves a connection that began with `received`, until it ends.
@@ -63,12 +66,16 @@ pub(crate) async fn serve(
     gatekeeper: Rc<dyn Gatekeeper>,
 ) -> io::Error {
     let serve = async {
-        within(gatekeeper.login_timeout(), log_in(stream, received, &*gatekeeper)).await?;
+        let version = within(gatekeeper.login_timeout(), log_in(stream, received, &*gatekeeper)).await?;
         let node = &core.base().node;
         let message_bytes_max = node.settings.core.payload_bytes_max as usize + SMALL_BYTES_MAX;
-        let client = Client { gatekeeper: gatekeeper.clone(), message_bytes_max, timed: RefCell::default() };
+        let client = Client {
+            gatekeeper: gatekeeper.clone(),
+            message_bytes_max,
+            overdrawn_since: Cell::new(Moment::NEVER),
+        };
         let incoming = Incoming::new(core.clone(), Box::new(client));
-        inform(&incoming, node, &*gatekeeper).or(incoming.run(stream)).await
+        inform(&incoming, node, &*gatekeeper, version).or(incoming.run(stream)).await
     };
     match serve.await {
         Err(HandshakeFailed::Io(error)) => error,
@@ -76,11 +83,12 @@ pub(crate) async fn serve(
     }
 }
 
+/// Returns the frame version that both speak.
 async fn log_in(
     stream: &dyn Duplex,
     mut received: Vec<u8>,
     gatekeeper: &dyn Gatekeeper,
-) -> Result<(), HandshakeFailed> {
+) -> Result<u16, HandshakeFailed> {
     while Message::complete_len(&received)?.is_none() {
         let mut chunk = vec![0; SMALL_BYTES_MAX.saturating_sub(received.len())];
         if chunk.is_empty() {
@@ -92,8 +100,8 @@ async fn log_in(
         }
     }
     let verdict = match Message::decode(&received)? {
-        (Message::Login { version: VERSION_WITH_CLIENTS.., user }, password) => {
-            gatekeeper.log_in(&user, password).await
+        (Message::Login { version: version @ VERSION_WITH_CLIENTS.., user }, password) => {
+            gatekeeper.log_in(&user, password).await.map(|()| version.min(VERSION_WITH_CANCELS))
         }
         (Message::Login { version, .. }, _) => {
             let reason = format!("the client speaks frame version {version}, which is too old: upgrade it");
@@ -101,7 +109,10 @@ async fn log_in(
         }
         _ => return Err(HandshakeFailed::Unexpected),
     };
-    let Err(reason) = verdict else { return Ok(()) };
+    let reason = match verdict {
+        Ok(version) => return Ok(version),
+        Err(reason) => reason,
+    };
     let mut refusal = Vec::new();
     let is_final = reason.kind() == io::ErrorKind::PermissionDenied;
     Message::Refused { is_final }.encode(reason.to_string().as_bytes(), &mut refusal);
@@ -110,7 +121,7 @@ async fn log_in(
 }
 
 /// Sends a welcome at first and after each change, and pulses for as long as the login holds.
-async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -> Ended {
+async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper, version: u16) -> Ended {
     let mut told = None;
     while gatekeeper.is_admitted() {
         let (level, catalog) = (node.level.load(Ordering::Acquire), gatekeeper.catalog());
@@ -122,7 +133,7 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
             let listed =
                 nodes.iter().filter(|it| !it.client.is_empty() && !node.known_nodes.is_removed(it.node));
             let welcome = Welcome {
-                version: VERSION_WITH_CLIENTS,
+                version,
                 cluster: settings.cluster,
                 node: settings.node,
                 level,
@@ -147,37 +158,37 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper) -
 }
 
 impl Origin for Client {
-    fn admit(&self, id: u64, group: GroupId, action: &mut Action, payload: &[u8]) -> bool {
+    fn admit(&self, group: GroupId, action: &mut Action, payload: &[u8]) -> bool {
         if let Action::Read { policy: ReadPolicy::Local { max_wait, .. } } = action {
             *max_wait = READ_WAIT_MAX.min(*max_wait);
         }
-        let is_permitted =
-            !matches!(action, Action::Maintain { .. }) && self.gatekeeper.permits(group, action, payload);
-        let is_read = matches!(action, Action::Read { .. });
-        let is_write =
-            matches!(action, Action::Propose | Action::ProposeInTerm { .. } | Action::Command { .. });
-        if is_permitted && (is_read || is_write) {
-            self.timed.borrow_mut().insert(id, (clock::now(), is_read));
-        }
-        is_permitted
+        !matches!(action, Action::Maintain { .. }) && self.gatekeeper.permits(group, action, payload)
     }
 
-    fn arrival(&self, id: u64) -> Option<Moment> {
-        Some(self.timed.borrow().get(&id)?.0)
+    fn on_answer(&self, is_read: bool, result: Result<Duration, Error>) {
+        self.gatekeeper.on_answer(is_read, result);
     }
 
-    fn on_answer(&self, id: u64, result: Result<(), Error>) {
-        if let Some((arrival, is_read)) = self.timed.borrow_mut().remove(&id) {
-            self.gatekeeper.on_answer(is_read, result.map(|()| clock::now().since(arrival)));
-        }
-    }
-
-    fn on_held(&self, unread_bytes: usize, other_bytes: usize) -> Result<(), HandshakeFailed> {
+    fn on_held(
+        &self,
+        unread_bytes: usize,
+        request_bytes: usize,
+        reply_bytes: usize,
+    ) -> Result<(), HandshakeFailed> {
         if unread_bytes > self.message_bytes_max {
             return Err(too_long(unread_bytes, self.message_bytes_max));
         }
-        let held = unread_bytes + other_bytes;
-        if !self.gatekeeper.hold(held) {
+        let held = unread_bytes + request_bytes + reply_bytes;
+        if self.gatekeeper.hold(held) {
+            self.overdrawn_since.set(Moment::NEVER);
+            return Ok(());
+        }
+        // Ending the connection would have its replies computed again.
+        let now = clock::now();
+        self.overdrawn_since.update(|since| since.min(now));
+        let may_wait =
+            now.since(self.overdrawn_since.get()) < OVERDRAFT_MAX && reply_bytes <= REPLY_BYTES_MAX;
+        if !(may_wait && self.gatekeeper.hold(held - reply_bytes)) {
             let reason = format!(
                 "its requests and unread replies take {held} bytes, and the memory for clients is used up"
             );

@@ -15,6 +15,7 @@ use logdrive_shard::{GroupId, NodeId};
 use super::dial::PeerDialler;
 use super::{courier, local};
 use crate::api::{Action, CallError, Completions, Error};
+use crate::core::ClientState;
 use crate::ids::GroupLocation;
 use crate::mesh::Kind;
 use crate::runtime::executor::reply::ReplySender;
@@ -31,6 +32,7 @@ struct Home {
     task: Rc<CoreTask>,
     authenticator: Arc<Authenticator>,
     port: OnceCell<Port>,
+    client: Arc<ClientState>,
     /// The calls that wait for `port`.
     pending: Pending,
 }
@@ -38,8 +40,9 @@ struct Home {
 pub(crate) fn start_router(task: Rc<CoreTask>, authenticator: Arc<Authenticator>) -> Rc<Router> {
     task.base.executor.spawn(courier::dispatch(task.clone(), authenticator.clone()));
     let settings = task.base.node.settings.runtime.for_calls();
+    let client = task.base.node.clients.open();
     Router::on_core(
-        Rc::new(Home { task, authenticator, port: OnceCell::new(), pending: Pending::new() }),
+        Rc::new(Home { task, authenticator, port: OnceCell::new(), client, pending: Pending::new() }),
         &settings,
     )
 }
@@ -126,9 +129,11 @@ impl HomeCore for Home {
         let Some(kind) = Kind::of(&call.route.action) else { return self.execute(router, call) };
         let port = self.port.get_or_init(|| {
             executor::current().spawn(self.clone().take_answers(router.clone()));
-            Port::open(self.task.clone())
+            Port::open(self.task.clone()).for_client(self.client.clone())
         });
-        self.pending.ask(call, |id, call| port.ask_at(location, id, call.route.group, kind, &call.payload));
+        self.pending.ask(call, |id, call| {
+            port.ask_at(location, (id, call.deadline), call.route.group, kind, &call.payload)
+        });
     }
 }
 
@@ -139,6 +144,7 @@ impl Home {
             let mut answers = Completions::default();
             loop {
                 port.answers(&mut answers).await;
+                self.client.take_long_runs().into_iter().for_each(|id| self.pending.on_long_run(id));
                 for (answer, reply) in answers.iter() {
                     if let Some(call) = self.pending.take(answer.token) {
                         router.on_outcome(call, answer.result.map(|index| (index, reply)));
@@ -146,7 +152,7 @@ impl Home {
                 }
             }
         };
-        take.or(self.pending.expire()).await
+        take.or(self.pending.expire(|id| self.client.cancel(id))).await
     }
 
     /// Makes an attempt on this node that no port takes.

@@ -1,8 +1,11 @@
 //! Serves the requests that another node forwards or a client sends, and delivers the messages of services.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
 use std::io::ErrorKind;
+use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
@@ -12,6 +15,7 @@ use super::call::Outcome;
 use super::channel::{Duplex, Ended, Outbox, PULSE_INTERVAL, read_from};
 use super::local;
 use crate::api::{Action, Completions, Error};
+use crate::core::ClientState;
 use crate::core::stages::Trace;
 use crate::levels;
 use crate::mesh::Kind;
@@ -32,6 +36,8 @@ use crate::wire::requests::Message;
 const EXECUTING_MAX: u32 = 16_384;
 /// Roughly the memory of one of them, beside its payload.
 const REQUEST_BYTES: usize = 512;
+/// An idle connection keeps room for this many.
+const REQUESTS_KEPT: usize = 64;
 /// How long requests outlast the end of their connection's input.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 /// How long reading pauses while the connection is over a limit.
@@ -42,19 +48,20 @@ const TRACES_MAX: usize = 64;
 /// What differs between the requests of a peer and those of a client.
 pub(super) trait Origin {
     /// Whether the request may run. It may be limited first.
-    fn admit(&self, _id: u64, _group: GroupId, _action: &mut Action, _payload: &[u8]) -> bool {
+    fn admit(&self, _group: GroupId, _action: &mut Action, _payload: &[u8]) -> bool {
         true
     }
 
-    /// When an unanswered request was read.
-    fn arrival(&self, _id: u64) -> Option<Moment> {
-        None
-    }
-
-    fn on_answer(&self, _id: u64, _result: Result<(), Error>) {}
+    /// Counts a read or a write, with the time that it took.
+    fn on_answer(&self, _is_read: bool, _result: Result<Duration, Error>) {}
 
     /// Learns how much memory the connection holds. An error ends it.
-    fn on_held(&self, _unread_bytes: usize, _other_bytes: usize) -> Result<(), HandshakeFailed> {
+    fn on_held(
+        &self,
+        _unread_bytes: usize,
+        _request_bytes: usize,
+        _reply_bytes: usize,
+    ) -> Result<(), HandshakeFailed> {
         Ok(())
     }
 
@@ -84,7 +91,11 @@ pub(super) struct Incoming {
     core: Rc<dyn LocalCore>,
     origin: Box<dyn Origin>,
     pub(super) outbox: Outbox<Trace>,
+    client: Arc<ClientState>,
     executing: Cell<u32>,
+    /// Those at the port, by the peer's id, which is also their token.
+    #[allow(clippy::disallowed_types, reason = "the order is never read")]
+    requests: RefCell<std::collections::HashMap<u64, Taken>>,
     unread_bytes: Cell<usize>,
     is_running: Cell<bool>,
 }
@@ -98,11 +109,10 @@ impl Drop for Running<'_> {
     }
 }
 
-/// The ports of one connection. A token is the peer's id for the request, so nothing is kept here for each.
-struct Ports {
-    /// Apart, because only their replies may be dropped.
-    reads: Port,
-    others: Port,
+struct Taken {
+    arrival: Moment,
+    /// `None` if it is neither a read nor a write.
+    is_read: Option<bool>,
 }
 
 /// Completes the handshake, and serves the connection until it ends.
@@ -146,20 +156,29 @@ pub(crate) async fn serve(task: Rc<CoreTask>, socket: Detached, greeting: Box<Gr
 
 impl Incoming {
     pub(super) fn new(core: Rc<dyn LocalCore>, origin: Box<dyn Origin>) -> Rc<Incoming> {
-        let (outbox, executing, unread_bytes) = Default::default();
-        Rc::new(Incoming { core, origin, outbox, executing, unread_bytes, is_running: Cell::new(true) })
+        let (outbox, executing, requests, unread_bytes) = Default::default();
+        let client = core.base().node.clients.open();
+        Rc::new(Incoming {
+            core,
+            origin,
+            outbox,
+            client,
+            executing,
+            requests,
+            unread_bytes,
+            is_running: Cell::new(true),
+        })
     }
 
     /// Takes requests, and sends their answers.
     pub(super) async fn run(self: &Rc<Incoming>, stream: &dyn Duplex) -> Ended {
-        let open = || Port::open(self.core.clone()).passing_traces();
-        let ports = Ports { reads: open(), others: open() };
+        let port = Port::open(self.core.clone()).passing_traces().for_client(self.client.clone());
         let on_unread = |bytes| {
             self.unread_bytes.set(bytes);
             self.report_memory()
         };
         let read = async {
-            let take = async |message, payload: &[u8]| self.take(&ports, message, payload).await;
+            let take = async |message, payload: &[u8]| self.take(&port, message, payload).await;
             let Err(error) = read_from(stream, on_unread, take).await;
             // A node that stops ends the input first, and still answers what it has taken.
             let is_end =
@@ -170,23 +189,32 @@ impl Incoming {
             }
             Err(error)
         };
+        let mut write = pin!(self.outbox.write_to(stream, |trace| self.core.base().record(trace)));
+        let write = poll_fn(|context| {
+            let polled = write.as_mut().poll(context);
+            self.client.set_buffered(self.outbox.held_bytes());
+            polled
+        });
         let _running = Running(&self.is_running);
-        read.or(self.pass_answers(&ports.others, false))
-            .or(self.pass_answers(&ports.reads, true))
-            .or(self.outbox.write_to(stream, |trace| self.core.base().record(trace)))
-            .await
+        read.or(self.pass_answers(&port)).or(write).await
     }
 
     pub(super) fn pulse(&self) -> Result<(), HandshakeFailed> {
         if !self.outbox.is_full() {
-            self.outbox.push(&Message::Pulse { now: clock::now() }, &[]);
+            let long_runs =
+                Vec::from_iter(self.client.take_long_runs().into_iter().flat_map(u64::to_le_bytes));
+            self.outbox.push(&Message::Pulse { now: clock::now() }, &long_runs);
+        }
+        if self.executing.get() == 0 {
+            self.requests.borrow_mut().shrink_to(REQUESTS_KEPT);
         }
         self.report_memory()
     }
 
     fn report_memory(&self) -> Result<(), HandshakeFailed> {
         let requests_bytes = self.executing.get() as usize * REQUEST_BYTES;
-        self.origin.on_held(self.unread_bytes.get(), self.outbox.held_bytes() + requests_bytes)
+        self.client.set_buffered(self.outbox.held_bytes());
+        self.origin.on_held(self.unread_bytes.get(), requests_bytes, self.outbox.held_bytes())
     }
 
     /// Replaces an error that a node of an earlier release could not decode.
@@ -200,12 +228,18 @@ impl Incoming {
 
     async fn take(
         self: &Rc<Incoming>,
-        ports: &Ports,
+        port: &Port,
         message: Message,
         payload: &[u8],
     ) -> Result<(), HandshakeFailed> {
         if let Message::Service { topic } = message {
             return self.origin.on_service_message(topic, payload);
+        }
+        if let Message::Failure { id, .. } = message {
+            if self.requests.borrow().contains_key(&id) {
+                self.client.cancel(id);
+            }
+            return Ok(());
         }
         let Message::Request { id, expires, group, mut action } = message else {
             return Err(HandshakeFailed::Unexpected);
@@ -214,12 +248,19 @@ impl Incoming {
             sleep(FULL_PAUSE).await;
         }
         self.executing.update(|count| count + 1);
-        let is_admitted = self.origin.admit(id, group, &mut action, payload);
+        let (is_admitted, now) = (self.origin.admit(group, &mut action, payload), clock::now());
         match Kind::of(&action) {
-            _ if !is_admitted => self.answer(id, Err(Error::Denied), false),
-            _ if clock::now() >= expires => self.answer(id, Err(Error::Unavailable), false),
-            Some(kind @ Kind::Read(_)) => ports.reads.ask(id, group, kind, payload),
-            Some(kind) => ports.others.ask(id, group, kind, payload),
+            _ if !is_admitted => self.answer(id, Err(Error::Denied)),
+            _ if now >= expires => self.answer(id, Err(Error::Unavailable)),
+            Some(kind) => {
+                let is_upkeep = matches!(
+                    action,
+                    Action::OpenSession | Action::KeepSession { .. } | Action::CloseSession { .. }
+                );
+                let is_read = (!is_upkeep).then_some(action.is_read());
+                self.requests.borrow_mut().insert(id, Taken { arrival: now, is_read });
+                port.ask_at(self.core.base().location(group), (id, expires), group, kind, payload);
+            }
             None => {
                 let payload =
                     if matches!(action, Action::Maintain { .. }) { payload.to_vec() } else { Vec::new() };
@@ -239,18 +280,24 @@ impl Incoming {
             Err(Error::Stopped)
         };
         match local::execute(&self.core.base().node, group, action, payload).or(abandoned).await {
-            Ok((index, reply)) => self.answer(id, Ok((index, &reply)), is_read),
-            Err(error) => self.answer(id, Err(error), false),
+            Ok((index, reply)) => self.answer(id, Ok((index, &reply))),
+            Err(error) => self.answer(id, Err(error)),
         }
     }
 
-    async fn pass_answers(&self, port: &Port, are_reads: bool) -> Ended {
+    async fn pass_answers(&self, port: &Port) -> Ended {
         let mut answers = Completions::default();
         loop {
             port.answers(&mut answers).await;
             self.take_traces(port);
+            let now = clock::now();
             for (answer, reply) in answers.iter() {
-                self.answer(answer.token, answer.result.map(|index| (index, reply)), are_reads);
+                if let Some(Taken { arrival, is_read: Some(is_read) }) =
+                    self.requests.borrow_mut().remove(&answer.token)
+                {
+                    self.origin.on_answer(is_read, answer.result.map(|_| now.since(arrival)));
+                }
+                self.answer(answer.token, answer.result.map(|index| (index, reply)));
             }
             self.report_memory()?;
         }
@@ -258,21 +305,23 @@ impl Incoming {
 
     fn take_traces(&self, port: &Port) {
         while let Some(mut trace) = port.traces().pop() {
-            self.origin.arrival(trace.from.1).into_iter().for_each(|arrival| trace.begin_at(arrival));
+            if let Some(taken) = self.requests.borrow().get(&trace.from.1) {
+                trace.begin_at(taken.arrival);
+            }
             let mut unsent = self.outbox.traces.borrow_mut();
             if unsent.len() < TRACES_MAX { unsent.push(trace) } else { self.core.base().record(trace) }
         }
     }
 
-    fn answer(&self, id: u64, outcome: Outcome<'_>, is_read: bool) {
+    fn answer(&self, id: u64, outcome: Outcome<'_>) {
         self.executing.update(|count| count - 1);
-        self.origin.on_answer(id, outcome.map(drop));
-        self.outbox.push_answer(id, outcome.map_err(|error| self.known_to_peers(error)), is_read);
+        self.outbox.push_answer(id, outcome.map_err(|error| self.known_to_peers(error)));
     }
 }
 
 impl Drop for Incoming {
     fn drop(&mut self) {
+        self.client.close();
         self.outbox.traces.take().into_iter().for_each(|trace| self.core.base().record(trace));
     }
 }

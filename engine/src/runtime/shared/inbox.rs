@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-pub(crate) use logdrive_net::routing::call::{Call, CallResult, NodeList};
+pub(crate) use logdrive_net::routing::call::{Call, CallResult};
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId};
 
 use super::peer::Peer;

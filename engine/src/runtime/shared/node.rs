@@ -13,7 +13,7 @@ use super::events::Subscribers;
 use super::inbox::{Inbox, InboxItem};
 use super::peer::Peer;
 use crate::api::Error;
-use crate::core::{Fatal, GroupRegistry, Tuning};
+use crate::core::{Clients, Fatal, GroupRegistry, Tuning};
 use crate::ids::{CoreId, GroupLocation, Slot};
 use crate::runtime::base::settings::NodeSettings;
 use crate::runtime::base::status::{PeerStatus, RuntimeCounters};
@@ -140,6 +140,7 @@ pub(crate) struct Node {
     /// The latest recoveries of its history, oldest first.
     recoveries: Mutex<Vec<u64>>,
     pub(crate) counters: Counters,
+    pub(crate) clients: Arc<Clients>,
     /// A core does its disk I/O without io_uring.
     pub(crate) uses_disk_threads: AtomicBool,
     /// Set when services should stop.
@@ -187,6 +188,7 @@ impl Node {
             level,
             recoveries: Mutex::default(),
             counters: Counters::default(),
+            clients: Arc::default(),
             stopping: AtomicBool::new(false),
             fatal: Mutex::new(None),
             tuning: Mutex::new(Tuning::of(&settings.core)),

@@ -18,7 +18,7 @@ use super::embedded::Batches;
 use super::known_groups::KnownGroups;
 use super::mail::Mail;
 use crate::api::{Completions, Error, GroupEvent, GroupOperation, ReadPolicy};
-use crate::core::{Core, DiskJob, ErasedCore, Event, ProposalBatch};
+use crate::core::{Core, DiskJob, ErasedCore, Event, ProposalBatch, RequestContext};
 use crate::ids::{CoreId, LinkId, PortId, Slot};
 use crate::mesh::{Batch, Kind, Limits, Mesh, Owner};
 use crate::runtime::base::stages::StageReading;
@@ -41,6 +41,10 @@ pub(crate) trait LocalCore {
     fn base(&self) -> &TaskContext;
     /// A request to a group of this core.
     fn request(&self, event: Event<'_>) -> Result<(), Error>;
+    /// Gives the next request with this port and token a context, if it can use one.
+    fn attach(&self, from: (PortId, u64), kind: Kind, context: &dyn Fn() -> RequestContext);
+    /// See [`CoreTask::now`].
+    fn input_time(&self) -> Moment;
     /// `None` if the core is gone.
     fn add_port(&self) -> Option<PortId>;
     fn remove_port(&self, port: PortId);
@@ -395,9 +399,10 @@ impl CoreTask {
 
     fn take_batch(&self, other: CoreId, batch: &Batch) {
         self.base.mesh.borrow().traces(batch).for_each(|(client, trace)| self.base.pass_trace(client, trace));
-        let refused = self.base.mesh.borrow_mut().take(
+        let refused = self.base.mesh.borrow_mut().take_with_contexts(
             other,
             batch,
+            |from, kind, context| self.attach(from, kind, &|| context.clone()),
             |event| self.request(event),
             |client, answer, reply| {
                 if let Some(client) = client {
@@ -565,6 +570,19 @@ impl LocalCore for CoreTask {
         }
         self.base.turn.notify();
         Ok(())
+    }
+
+    fn attach(&self, (port, token): (PortId, u64), kind: Kind, context: &dyn Fn() -> RequestContext) {
+        // This is no input, so it need not end the batch of proposals.
+        if let Some(core) = self.core.borrow_mut().as_mut()
+            && (matches!(kind, Kind::Read(_)) || core.delays_proposals())
+        {
+            core.attach_context(port, token, context());
+        }
+    }
+
+    fn input_time(&self) -> Moment {
+        self.now()
     }
 
     fn add_port(&self) -> Option<PortId> {

@@ -3,13 +3,15 @@
 use std::cell::{RefCell, RefMut};
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use logdrive_shard::{GroupId, Term};
+use logdrive_shard::{GroupId, Moment, Term};
 
 use super::core_task::LocalCore;
 use super::port_state::PortState;
 use crate::api::{Completions, ReadPolicy, SessionCall, Special};
+use crate::core::ClientState;
 use crate::core::stages::Trace;
 use crate::ids::GroupLocation;
 use crate::mesh::{Kind, SessionKind};
@@ -23,6 +25,8 @@ pub struct Port {
     state: Rc<PortState>,
     /// Its owner takes the traces of each batch of answers, and ends them. Otherwise they end when the answers are taken.
     passes_traces: bool,
+    /// With this, its requests have a context.
+    client: Option<Arc<ClientState>>,
 }
 
 impl Port {
@@ -35,7 +39,13 @@ impl Port {
             mesh.open(state.key, state.clone());
         }
         drop(mesh);
-        Port { core, state, passes_traces: false }
+        Port { core, state, passes_traces: false, client: None }
+    }
+
+    /// Closing the port then cancels its requests.
+    pub(crate) fn for_client(mut self, client: Arc<ClientState>) -> Port {
+        self.client = Some(client);
+        self
     }
 
     pub(crate) fn passing_traces(mut self) -> Port {
@@ -92,28 +102,35 @@ impl Port {
     }
 
     pub(crate) fn ask(&self, token: u64, group: GroupId, kind: Kind, bytes: &[u8]) {
-        self.ask_at(self.core.base().location(group), token, group, kind, bytes);
+        self.ask_at(self.core.base().location(group), (token, Moment::NEVER), group, kind, bytes);
     }
 
-    /// Like `ask`, for a caller that has just looked the group up.
+    /// Like `ask`, for a caller that has a deadline and has just looked the group up.
     #[inline]
     pub(crate) fn ask_at(
         &self,
         location: Option<GroupLocation>,
-        token: u64,
+        (token, deadline): (u64, Moment),
         group: GroupId,
         kind: Kind,
         bytes: &[u8],
     ) {
         let base = self.core.base();
+        let context = self
+            .client
+            .as_ref()
+            .map(|client| move || client.context(token, self.core.input_time(), deadline));
         let taken = match location {
             None => Err(base.node.registry.absence(group)),
             Some(GroupLocation { core, slot }) if core == base.id => {
+                context.iter().for_each(|context| self.core.attach((self.state.id(), token), kind, context));
                 self.core.request(kind.event(self.state.id(), token, slot, bytes))
             }
             Some(GroupLocation { core, slot }) => {
                 base.turn.notify();
-                base.mesh.borrow_mut().ask(core, slot, self.state.key, token, kind, bytes)
+                let mut mesh = base.mesh.borrow_mut();
+                let asked = mesh.ask(core, slot, self.state.key, token, kind, bytes);
+                asked.map(|()| context.iter().for_each(|context| mesh.attach(core, context())))
             }
         };
         if let Err(error) = taken {
@@ -161,6 +178,7 @@ impl Port {
             elsewhere.trim(0);
             self.traces().shrink_to_fit();
         }
+        self.client.iter().for_each(|client| client.on_taken(answers));
         if answers.bytes() > LARGE_ANSWERS_BYTES {
             self.core.base().buffer_use.note(answers.bytes());
         }
@@ -174,6 +192,7 @@ impl Port {
 impl Drop for Port {
     fn drop(&mut self) {
         self.end_traces();
+        self.client.iter().for_each(|client| client.close());
         let base = self.core.base();
         let was_open = base.mesh.borrow_mut().close(self.state.key);
         if was_open {

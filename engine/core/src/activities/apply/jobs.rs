@@ -222,6 +222,7 @@ impl ApplyHandler<'_> {
     }
 
     fn copy_entries(&self, slot: u32, first: LogIndex, last: LogIndex, batch: &mut Batch) {
+        batch.began = self.parts.now;
         let mut costly = 0;
         let is_costly = |command| {
             self.backend

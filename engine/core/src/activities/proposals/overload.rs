@@ -9,6 +9,7 @@ use logdrive_shard::{Group, Moment, SessionOp};
 use super::append::admit_entry;
 use super::handler::ProposalHandler;
 use crate::api::{Busy, Error};
+use crate::base::errors::busy;
 use crate::base::flow::{SMALL_BYTES, scale};
 use crate::base::stages::Stamps;
 use crate::consensus::refusals::refuse;
@@ -20,8 +21,32 @@ use crate::rafts::Rafts;
 
 /// The most groups that one turn passes over, or surveys. Thousands may wait behind one link.
 const VISITED_MAX: usize = 256;
+/// A wait for the state machine that any deadline allows.
+const APPLY_WAIT_MIN: Duration = Duration::from_millis(10);
 
 impl ProposalHandler<'_> {
+    /// Refuses a proposal, and returns true, if applying the entries before it would take over a third of its time. Its answer also
+    /// waits for later entries in the same job.
+    #[inline]
+    pub(super) fn refuse_if_late(&mut self, from: (PortId, u64), Slot(slot): Slot) -> bool {
+        let Some(disk) = &self.backend.disk else { return false };
+        let Some(group) = self.rafts.get(slot as usize).filter(|group| group.serves()) else { return false };
+        let entries = group.last_index().0.saturating_sub(self.parts.groups[slot].applied.0);
+        let wait = disk.groups[slot as usize].pace.time_for(entries);
+        let is_late = wait > APPLY_WAIT_MIN
+            && self.parts.now.after(wait * 3) > self.parts.requests.context(from).deadline();
+        if is_late {
+            refuse(
+                &mut self.parts.requests,
+                &mut self.parts.counters,
+                from.0,
+                from.1,
+                busy(Busy::ApplyQueue),
+            );
+        }
+        is_late
+    }
+
     /// Decides about a proposal that was not admitted freely. Returns true if the caller is to go on with it; otherwise it waits, or was refused.
     #[inline(never)]
     pub(super) fn admit_or_hold(

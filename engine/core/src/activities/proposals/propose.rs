@@ -20,7 +20,7 @@ const ENTRY_BYTES_KEPT: usize = 64 << 10;
 impl ProposalHandler<'_> {
     /// Proposes a payload, first stamping it with the time if the state machine reserves a field for it.
     pub(crate) fn on_propose(&mut self, port: PortId, token: u64, slot: Slot, payload: &[u8]) {
-        if !self.parts.requests.is_open(port) {
+        if !self.parts.requests.is_open(port) || self.refuse_if_late((port, token), slot) {
             return;
         }
         if !self.parts.requests.waiting.admit_freely(payload.len())
@@ -46,7 +46,7 @@ impl ProposalHandler<'_> {
     }
 
     pub(crate) fn on_session(&mut self, port: PortId, token: u64, slot: Slot, op: SessionOp<'_>) {
-        if !self.parts.requests.is_open(port) {
+        if !self.parts.requests.is_open(port) || self.refuse_if_late((port, token), slot) {
             return;
         }
         let (bare, command) = replace_command(op, &[]);

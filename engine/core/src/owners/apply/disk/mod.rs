@@ -6,6 +6,7 @@
 //! | file | |
 //! |---|---|
 //! | `front` | what the core knows of the machine without a job |
+//! | `pace` | how long a new entry would wait |
 //! | `reading` | the views and the cache of concurrent reads |
 //! | `strides` | when followers apply |
 //! | `worker` | running the jobs |
@@ -13,6 +14,7 @@
 //! `activities::apply` makes the jobs and takes their results. Syncs, exports and restores are in `activities::store`.
 
 pub(crate) mod front;
+mod pace;
 pub(crate) mod reading;
 pub(crate) mod strides;
 pub(crate) mod worker;
@@ -24,6 +26,7 @@ use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
 use logdrive_wal::Ticket;
 
 use self::front::DiskFront;
+use self::pace::Pace;
 use self::reading::Reading;
 use self::strides::{Stride, Strides};
 use self::worker::batch::{Batch, Summary};
@@ -102,6 +105,7 @@ pub(crate) struct DiskGroup {
     pub(crate) call_bytes: Option<u64>,
     pub(crate) is_ready: bool,
     pub(crate) stride: Stride,
+    pub(crate) pace: Pace,
     /// The data of an ended life is deleted once this write, which records the end, is durable.
     pub(crate) wipe_after: Option<Ticket>,
     /// The end of its log when the replica started.
