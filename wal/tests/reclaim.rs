@@ -94,6 +94,33 @@ fn cold_streams_are_asked_to_compact_then_rewritten_within_budget() {
 }
 
 #[test]
+fn restart_with_smaller_batches_still_trims() {
+    let large = options(40);
+    let (mut wal, device) = new_log(large.clone());
+    let (mut model, mut now) = (Streams::default(), 0);
+    // Three streams pin a segment each. A trim of those must list more replaced streams than a small batch holds.
+    for round in 0..3 {
+        run_hot(&mut wal, &mut model, 40_000, &mut now, |_, _| {});
+        append(&mut wal, &mut model, 2000 + round, 1, 10).unwrap();
+    }
+    for stream in (3000..3350).chain(3000..3350) {
+        append(&mut wal, &mut model, stream, 1, 10).unwrap();
+    }
+    settle(&mut wal, &mut now);
+    drop(wal.into_disk().power_loss());
+    let small = Options { batch_bytes_max: 4096, ..large };
+    let mut wal = assert_recovers(&device, small.clone(), &model, "after the restart");
+    let slot = wal.stream(StreamId(2000));
+    wal.compact(slot, 1).unwrap();
+    model.compact(2000, 1);
+    (0..100).for_each(|_| fast_turn(&mut wal, &mut now));
+    assert!(wal.stats().segments_recycled > 0);
+    settle(&mut wal, &mut now);
+    drop(wal.into_disk().power_loss());
+    assert_recovers(&device, small, &model, "after the trim");
+}
+
+#[test]
 fn compacting_on_request_avoids_rewrite() {
     let options = Options { reclaim_patience_ms: 2_000, ..options(24) };
     let (mut wal, _) = new_log(options);

@@ -143,6 +143,7 @@ pub(super) fn open(
         options,
     };
     wal.count_dead();
+    wal.admit_recovered_moves();
     wal.segments.allow_existing_segments();
     start(&mut wal, &listing, now_nanos)?;
     wal.write_verdicts();

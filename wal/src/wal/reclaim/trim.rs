@@ -111,6 +111,13 @@ impl<D: Disk> Wal<D> {
         self.moves_in(self.options.batch_bytes_max)
     }
 
+    /// Lets a trim record list the streams that an earlier run has moved. Its batches may have been larger.
+    pub(in crate::wal) fn admit_recovered_moves(&mut self) {
+        let bytes = (self.reclaim.last_rewrites.len() + self.reclaim.scattered.len()) * MOVE_BYTES;
+        self.batch_bytes_peak =
+            self.batch_bytes_peak.max(bytes.min(self.options.payload_bytes_max as usize) as u32);
+    }
+
     fn moves_in(&self, batch_bytes: u32) -> usize {
         (self.options.payload_bytes_max.min(batch_bytes) as usize / MOVE_BYTES).max(1)
     }
