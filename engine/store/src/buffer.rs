@@ -38,6 +38,8 @@ use crate::{Options, StoreError, Tree};
 
 /// Below the floor of free space, a commit with more bytes of values is refused. Deletes write only a few small rows.
 const SMALL_COMMIT_BYTES: usize = 64 << 10;
+/// The engine's records may take the free space divided by this instead. No delete could pass a jump or a table of sessions that waits.
+const RECORDS_DIVISOR: u64 = 8;
 /// A shard of ordered rows has a stripe for every two processors, up to this many.
 const STRIPES_MAX: usize = 16;
 /// A commit lets the readers of a shard in after this many rows.
@@ -74,6 +76,13 @@ pub(crate) struct Commit<'a> {
 impl Commit<'_> {
     fn of(rows: &[RecordWrite]) -> Commit<'_> {
         Commit { rows, records: &[], handover: &[], loaded_bytes: 0 }
+    }
+
+    fn fits_below_floor(&self, free_bytes: u64) -> bool {
+        let [rows, records] = [self.rows, self.records]
+            .map(|writes| writes.iter().flat_map(|(_, value)| value).map(Vec::len).sum::<usize>());
+        let are_records_free = records as u64 <= free_bytes / RECORDS_DIVISOR;
+        rows <= SMALL_COMMIT_BYTES && (are_records_free || rows + records <= SMALL_COMMIT_BYTES)
     }
 }
 
@@ -191,7 +200,7 @@ impl BufferedTree {
         let value_bytes = all().flat_map(|(_, value)| value).map(Vec::len).sum::<usize>();
         let has_room = match is_loading {
             true => tree.space().has_room_to_load(),
-            false => tree.space().headroom() > 0 || value_bytes <= SMALL_COMMIT_BYTES,
+            false => tree.space().headroom() > 0 || commit.fits_below_floor(tree.space().measure()),
         };
         if !has_room {
             return Err(tree.out_of_space());

@@ -36,6 +36,17 @@ fn commits_wait_for_a_slow_tree_only_when_two_batches_are_full() {
 }
 
 #[test]
+fn store_below_its_floor_takes_large_records_but_no_large_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { shared_bytes: 1 << 60, ..Options::new(dir.path().join("store")) };
+    let (rows, large) = (BufferedTree::open(&options).unwrap(), [(vec![1, 1], Some(vec![7; 200_000]))]);
+    let records = Commit { records: &large, ..Commit::of(&[]) };
+    assert!(rows.admit(Commit::of(&large), false).is_err());
+    rows.admit(records, false).and_then(|()| rows.sync()).unwrap();
+    assert!(!records.fits_below_floor(1 << 20));
+}
+
+#[test]
 fn background_write_panic_fails_later_writes_but_not_reads() {
     let dir = tempfile::tempdir().unwrap();
     let rows = open(&dir);

@@ -1,6 +1,6 @@
 //! Merges with a range whose log is far ahead. The cluster is that of `merges`.
 
-use logdrive::api::Request;
+use logdrive::api::{ChangesError, Request};
 use logdrive::core::FeedRequest;
 use logdrive::maintenance::{RecoverOptions, plan_recovery, recover};
 use logdrive::runtime::Route;
@@ -12,7 +12,7 @@ use logdrive_testkit::simulated::groups::{by_id, merge, move_to};
 use logdrive_testkit::simulated::ms;
 
 use super::merges::Halves;
-use super::node::Fault;
+use super::node::{Fault, Watched};
 
 /// Only group 2 has been recovered.
 fn far_apart(level: u16) -> Halves {
@@ -32,13 +32,36 @@ fn last(halves: &Halves, node: u32, group: u64) -> LogIndex {
     halves.cluster.replica_status(node, group).unwrap().raft.last
 }
 
+/// That of group 1.
+fn record_index(store: &Watched) -> u64 {
+    let head = [&[0, 0][..], &1u64.to_be_bytes(), &[0]].concat();
+    u64::from_le_bytes(store.records(&head).unwrap()[0].1[16..24].try_into().unwrap())
+}
+
 /// Runs until node 3 has moved its record, but not its log.
 fn jump_halfway(halves: &mut Halves) {
-    let (store, head) = (halves.stores[2].clone(), [&[0, 0][..], &1u64.to_be_bytes(), &[0]].concat());
-    let index = || u64::from_le_bytes(store.records(&head).unwrap()[0].1[16..24].try_into().unwrap());
+    let store = halves.stores[2].clone();
     halves.cluster.begin(1, 1, merge(2));
-    halves.cluster.run_until(ms(1_000), |_| index() > 1 << 39);
+    halves.cluster.run_until(ms(1_000), |_| record_index(&store) > 1 << 39);
     assert!(last(halves, 3, 1).0 < 1_000);
+}
+
+fn hold_a_change(halves: &mut Halves) -> LogIndex {
+    let from = last(halves, 1, 1).next();
+    let request = Request::hold_changes("feed", from, 1 << 20);
+    let kind = Route::of(GroupId(1), &request).kind().unwrap();
+    halves.cluster.call(1, |port, token| kind.event(port, token, by_id(1), b"feed")).result.unwrap();
+    halves.put(1, b"b".to_vec());
+    from
+}
+
+fn count_changes(halves: &mut Halves, from: LogIndex) -> Result<usize, ChangesError> {
+    let (sender, batch) = std::sync::mpsc::channel();
+    let reply = Box::new(move |result| _ = sender.send(result));
+    halves.cluster.core(3).request_changes(FeedRequest { group: GroupId(1), from, reply });
+    halves.cluster.wake(3);
+    halves.cluster.run_for(ms(100));
+    batch.try_recv().unwrap().map(|(changes, _)| changes.len())
 }
 
 #[test]
@@ -66,23 +89,14 @@ fn jump_reads_and_writes_no_rows_and_goes_no_further_than_needed() {
 #[test]
 fn power_loss_between_record_and_log_keeps_rows_and_held_changes() {
     let mut halves = far_apart(8);
-    let from = last(&halves, 1, 1).next();
-    let request = Request::hold_changes("feed", from, 1 << 20);
-    let kind = Route::of(GroupId(1), &request).kind().unwrap();
-    halves.cluster.call(1, |port, token| kind.event(port, token, by_id(1), b"feed")).result.unwrap();
-    halves.put(1, b"b".to_vec());
+    let from = hold_a_change(&mut halves);
     jump_halfway(&mut halves);
     (1..=3).for_each(|node| halves.power_loss(node));
     halves.cluster.start_each(1..=3);
     halves.cluster.insist_on(1, merge(2));
     halves.assert_whole(&[1]);
     assert_eq!(halves.written()[2], 1);
-    let (sender, batch) = std::sync::mpsc::channel();
-    let reply = Box::new(move |result| _ = sender.send(result));
-    halves.cluster.core(3).request_changes(FeedRequest { group: GroupId(1), from, reply });
-    halves.cluster.wake(3);
-    halves.cluster.run_for(ms(100));
-    assert_eq!(batch.try_recv().unwrap().unwrap().0.len(), 1);
+    assert_eq!(count_changes(&mut halves, from).unwrap(), 1);
 }
 
 #[test]
@@ -120,4 +134,60 @@ fn recovery_takes_back_a_record_that_has_jumped() {
     recover(&mut transport, &options, &plan).unwrap();
     drop(transport);
     halves.assert_whole(&[1, 2]);
+}
+
+#[test]
+fn stores_that_stay_full_cost_the_held_changes_but_do_not_keep_the_range_closed() {
+    for (full_ms, has_jumped) in [(3_000, false), (15_000, true)] {
+        let mut halves = far_apart(8);
+        let from = hold_a_change(&mut halves);
+        halves.stores.iter().for_each(|store| store.watch().refuses_large_records = true);
+        halves.cluster.begin(1, 1, merge(2));
+        halves.cluster.run_for(ms(full_ms));
+        assert_eq!(last(&halves, 3, 1).0 > 1 << 39, has_jumped);
+        halves.stores.iter().for_each(|store| store.watch().refuses_large_records = has_jumped);
+        halves.cluster.insist_on(1, merge(2));
+        halves.put(1, b"c".to_vec());
+        halves.assert_whole(&[1]);
+        match count_changes(&mut halves, from) {
+            Ok(count) => assert!(count > 0 && !has_jumped),
+            Err(error) => assert!(has_jumped && matches!(error, ChangesError::Compacted { .. }), "{error}"),
+        }
+    }
+}
+
+/// A restore ends in the same way on each of its members.
+#[test]
+fn refounding_that_nobody_copies_writes_no_rows_and_survives_a_power_loss() {
+    for loses_power in [false, true] {
+        let mut halves = Halves::at_level(8, 1);
+        halves.cluster.kill_each([1, 2, 4]);
+        halves.cluster.run_for(ms(3_000));
+        let store = halves.stores[2].clone();
+        let (mut transport, options) =
+            (halves.cluster.transport(), RecoverOptions::new(&[1, 2, 4].map(NodeId)));
+        let plan = plan_recovery(&mut transport, &options).unwrap();
+        let (mut is_due, mut has_asked) = (loses_power, false);
+        transport.intercept = Box::new(move |cluster, _, kind| {
+            if has_asked && std::mem::take(&mut is_due) {
+                cluster.run_until(ms(1_000), |_| record_index(&store) > 1 << 39);
+                cluster.run_for(ms(2));
+                assert!(cluster.replica_status(3, 1).unwrap().raft.last.0 < 1_000);
+                cluster.power_loss(3);
+                store.inner.crash();
+                cluster.start(3);
+            }
+            has_asked |= kind == Refound::KIND;
+            true
+        });
+        if recover(&mut transport, &options, &plan).is_err() {
+            assert!(loses_power);
+            let plan = plan_recovery(&mut transport, &options).unwrap();
+            recover(&mut transport, &options, &plan).unwrap();
+        }
+        drop(transport);
+        assert_eq!(halves.written(), [0; 4]);
+        halves.put(1, b"b".to_vec());
+        halves.assert_whole(&[1, 2]);
+    }
 }

@@ -83,6 +83,7 @@ pub(super) struct Watch {
     pub(super) summaries: usize,
     pub(super) is_full: bool,
     pub(super) lacks_views: bool,
+    pub(super) refuses_large_records: bool,
     /// The written rows and ids, and all other writes.
     pub(super) written_bytes: usize,
     /// Strikes at the next handover.
@@ -118,6 +119,10 @@ impl Store for Watched {
 
     fn write(&self, commit: Commit<'_>) -> DiskResult<()> {
         let mut watch = self.watch();
+        let is_large = |(_, value): &RecordWrite| value.as_ref().is_some_and(|it| it.len() > 64 << 10);
+        if watch.refuses_large_records && commit.records.iter().any(is_large) {
+            return Err(DiskFault::Full.into());
+        }
         match watch.fault.take_if(|_| !commit.handover.is_empty()) {
             Some(Fault::Commit) => return Err(DiskFault::Full.into()),
             fault => watch.struck = watch.struck.or(fault),

@@ -1,8 +1,8 @@
 //! The snapshot from which a group starts a new log: after a recovery or a restore, or for the jump before a merge.
 //!
 //! It is written like any other, but under the index that the group's last entry names. Only a jump keeps the sessions. The state in memory is
-//! already what it holds. A machine on disk loads it back, which moves the store's record to the new index. Ordered rows jump
-//! without a snapshot (`jump.rs`).
+//! already what it holds. A machine on disk loads it back, which moves the store's record to the new index. Ordered rows jump,
+//! and are restored, without a snapshot (`jump.rs`).
 
 use logdrive_shard::SnapshotMeta;
 
@@ -25,7 +25,7 @@ impl InstallHandler<'_> {
         if self.snapshots.groups[slot as usize].is_busy || is_stopped || awaits_peer {
             return;
         }
-        if carried.is_some() && self.backend.hands_data_over() {
+        if self.backend.hands_data_over() && (carried.is_some() || self.refounds_in_place(slot, &meta)) {
             return self.begin_jump(slot, meta.index);
         }
         let (group, life) = (self.parts.groups.id(slot), self.parts.log.generation(slot).number());
@@ -45,6 +45,13 @@ impl InstallHandler<'_> {
             self.store_handler().begin_restore(slot, header);
         }
         end_step(self.parts, self.rafts, slot);
+    }
+
+    /// If other members are to copy this replica, its snapshot shows first that all rows can be read.
+    fn refounds_in_place(&self, slot: u32, meta: &SnapshotMeta) -> bool {
+        let is_suspect = self.parts.problems.is_store_damaged(slot) || self.snapshots.awaits_refill(slot);
+        self.backend.disk.as_ref().is_some_and(|disk| disk.jumps.contains_key(&slot))
+            || (meta.membership.intent().is_none() && !is_suspect)
     }
 
     /// Begins the log after a durable state. Only a jump has `outcomes`. The caller ends the step.

@@ -127,7 +127,7 @@ impl MergeHandler<'_> {
     fn jump(&mut self, slot: u32, right: GroupId, (left, seen): (&Sighting, &Sighting)) -> Option<Intent> {
         let file_bytes = self.snapshots.groups[slot as usize].next_file_bytes(left.state_bytes);
         let has_room = match &self.backend.disk {
-            // A full store refuses a record with carried changes, and the closed group could delete nothing.
+            // A full store might cost the feeds their carried changes.
             Some(disk) if self.are_jumps_cheap() => disk.store.machine().headroom_bytes() > 0,
             _ => self.snapshots.store.available_bytes() > file_bytes,
         };

@@ -88,6 +88,8 @@ pub(crate) struct Jump {
     pub(crate) is_stored: bool,
     /// The log stays as it is until then.
     pub(crate) not_before: Moment,
+    /// How often the store has had no room for the record.
+    pub(crate) refusals: u32,
 }
 
 #[derive(Default)]

@@ -36,7 +36,7 @@ pub(crate) struct Renumbering {
     /// The record is at this index, or at the applied one.
     pub(crate) jump: LogIndex,
     pub(crate) base: SnapshotMeta,
-    /// Encoded. They replace all others.
+    /// Encoded. They replace all others. A record that moves to `jump` without them is refounded, and loses its sessions.
     pub(crate) outcomes: Option<Vec<u8>>,
 }
 
@@ -126,6 +126,8 @@ impl Replica {
             let mut sessions = replica.sessions.live.encoded(0);
             if let Some(outcomes) = &task.outcomes {
                 sessions = [&with_outcomes(&sessions)[..], outcomes].concat();
+            } else if task.base.index == task.jump && !mutant::REFOUNDING_KEEPS_SESSIONS.on() {
+                sessions.clear();
             }
             replica.outcomes = OutcomeJournal::default();
             let mut records = BTreeMap::from_iter(old.iter().flat_map(|record| id.deletions(record)));
