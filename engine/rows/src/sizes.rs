@@ -20,6 +20,9 @@ pub(crate) const SMALL_BYTES: u64 = 256 << 10;
 /// A sample could miss values of this size, so a range that has one reads every old row.
 const LARGE_VALUE_BYTES: usize = 4 << 10;
 const SAMPLED: i64 = 16;
+/// From this size on, old rows are likely to come from the disk, and a thinner sample has enough of them.
+const LARGE_BYTES: u64 = 32 << 20;
+const SAMPLED_IF_LARGE: i64 = 128;
 /// What a row takes beside its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
 /// The most candidates for the middle that a count keeps.
@@ -78,7 +81,8 @@ impl Sizes {
         if self.row_bytes <= SMALL_BYTES || self.has_large_values {
             return 1;
         }
-        if xxh3_64(key).is_multiple_of(SAMPLED as u64) { SAMPLED } else { 0 }
+        let sampled = if self.row_bytes < LARGE_BYTES { SAMPLED } else { SAMPLED_IF_LARGE };
+        if xxh3_64(key).is_multiple_of(sampled as u64) { sampled } else { 0 }
     }
 
     pub(crate) fn add(&mut self, bytes: i64) {
@@ -198,5 +202,18 @@ impl Count {
 
     pub(crate) fn middle(&self) -> Option<Vec<u8>> {
         self.marks.iter().min_by_key(|(at, _)| at.abs_diff(self.bytes / 2)).map(|(_, key)| key.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_range_reads_few_old_rows_and_knows_its_size() {
+        let (mut sizes, keys) = (Sizes::default(), || (0..100_000_u32).map(u32::to_be_bytes));
+        keys().for_each(|key| sizes.add(1000 * sizes.weight_of(&key)));
+        assert!(sizes.row_bytes.abs_diff(100_000_000) < 8_000_000, "{sizes:?}");
+        assert!(keys().filter(|key| sizes.weight_of(key) > 0).count() < 1000);
     }
 }

@@ -98,12 +98,11 @@ impl Store for RowStore {
     }
 
     fn span_bytes(&self, keys: &Range<Vec<u8>>) -> Option<u64> {
-        let rows = self.0.rows().ok()?;
-        rows.flush().and_then(|()| rows.tree().span_bytes(keys)).ok()
+        self.0.rows().ok()?.frozen_tree(keys).ok()?.span_bytes(keys).ok()
     }
 
     fn span_middle(&self, keys: &Range<Vec<u8>>) -> Option<Vec<u8>> {
-        self.0.rows().ok()?.tree().span_middle(keys).ok()?
+        self.0.rows().ok()?.frozen_tree(keys).ok()?.span_middle(keys).ok()?
     }
 
     /// A counter could go back with a damaged block.

@@ -53,9 +53,9 @@ impl Tree {
 
 /// See [`Tree::freeze`]. Reads must stay within its keys.
 pub(crate) struct FrozenTree {
-    runs: Vec<Run>,
-    layers: Vec<Layer>,
-    origin: Arc<Origin>,
+    pub(super) runs: Vec<Run>,
+    pub(super) layers: Vec<Layer>,
+    pub(super) origin: Arc<Origin>,
 }
 
 impl FrozenTree {
@@ -78,7 +78,7 @@ impl FrozenTree {
 
 impl Origin {
     #[cold]
-    fn failed(&self, error: lsm_tree::Error, first: &[u8], last: &[u8]) -> StoreError {
+    pub(super) fn failed(&self, error: lsm_tree::Error, first: &[u8], last: &[u8]) -> StoreError {
         match self.shared.upgrade() {
             Some(shared) => shared.read_failed(error, first, last),
             None => failed(READ, &self.dir)(error),

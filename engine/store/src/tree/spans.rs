@@ -12,7 +12,7 @@ use logdrive::api::RecordWrite;
 use super::lsm::Table;
 use super::memtables::divide;
 use super::rewrite::{Rewritten, entries_of};
-use super::{Shared, Tree, now};
+use super::{FrozenTree, Shared, Tree, now};
 use crate::StoreError;
 use crate::error::failed;
 use crate::keys::{SPACES, Span, group_prefix};
@@ -44,6 +44,12 @@ impl Tree {
     pub(crate) fn finish_drops(&self) -> Result<bool, StoreError> {
         self.shared.drop_spans(true)
     }
+}
+
+impl FrozenTree {
+    fn tables_in(&self, span: &Span) -> impl Iterator<Item = &Table> {
+        self.layers.iter().flat_map(|layer| layer.overlapping(span))
+    }
 
     /// Estimates the size of a span, dead rows included, without reading them. Replicas differ in this.
     pub(crate) fn span_bytes(&self, span: &Span) -> Result<u64, StoreError> {
@@ -51,26 +57,23 @@ impl Tree {
             let rows = run.rank_of(&span.end).saturating_sub(run.rank_of(&span.start));
             (rows * run.row_bytes() / run.len().max(1)) as u64
         };
-        let in_memory: u64 = self.shared.runs_in(span).iter().map(of_run).sum();
-        let stored: lsm_tree::Result<u64> =
-            self.shared.tables().overlapping(span).map(|table| table.bytes_in(span)).sum();
-        Ok(in_memory + stored.map_err(|error| self.shared.read_failed(error, &span.start, &span.end))?)
+        let in_memory: u64 = self.runs.iter().map(of_run).sum();
+        let stored: lsm_tree::Result<u64> = self.tables_in(span).map(|table| table.bytes_in(span)).sum();
+        Ok(in_memory + stored.map_err(|error| self.origin.failed(error, &span.start, &span.end))?)
     }
 
-    /// A key above the span's start that about halves [`Tree::span_bytes`]. Its row may be dead.
+    /// A key above the span's start that about halves [`FrozenTree::span_bytes`]. Its row may be dead.
     pub(crate) fn span_middle(&self, span: &Span) -> Result<Option<Vec<u8>>, StoreError> {
         let mut keys = Vec::new();
-        for run in self.shared.runs_in(span) {
+        for run in &self.runs {
             let ranks = run.rank_of(&span.start)..run.rank_of(&span.end);
             let places =
                 ranks.clone().step_by(1 + ranks.len() / SAMPLES).filter_map(|rank| run.key_place(rank));
             keys.extend(places.map(|place| run.bytes()[place].to_vec()));
         }
-        for table in self.shared.tables().overlapping(span) {
+        for table in self.tables_in(span) {
             let samples = table.samples(span, SAMPLES);
-            keys.extend(
-                samples.map_err(|error| self.shared.read_failed(error, table.first(), table.last()))?,
-            );
+            keys.extend(samples.map_err(|error| self.origin.failed(error, table.first(), table.last()))?);
         }
         keys.retain(|key| *key > span.start);
         keys.sort_unstable();

@@ -261,6 +261,7 @@ fn indexes_and_memtables_give_the_size_and_middle_of_a_span() {
     let tree = open(&dir);
     load(&tree, 1, 1500);
     put(&tree, (1500..1600).map(|n| key(1, n)), false);
+    let tree = tree.freeze(&(key(1, 0)..key(3, 0)), Vec::new());
     for (from, end) in [(0, 1600), (310, 350), (1400, 1600), (1520, 1580)] {
         let (keys, middle) = (span(1, from, end), u64::midpoint(from, end));
         assert!((tree.span_bytes(&keys).unwrap() / ROW_BYTES).abs_diff(end - from) <= 4 + (end - from) / 50);
