@@ -56,7 +56,7 @@ impl Connection {
             (Connection::Rows(client), None) => client.get(key).await?,
             (Connection::Etcd(etcd), _) => {
                 ensure!(query.is_none_or(<[u8]>::is_empty), "etcd takes only the empty query");
-                etcd.range(key, b"", 1).await?.pop().map(|(_, value)| value)
+                Box::pin(etcd.range(key, b"", 1)).await?.pop().map(|(_, value)| value)
             }
         };
         Ok(value.ok_or_else(|| Error::rejected("no such key"))?)
@@ -68,7 +68,7 @@ impl Connection {
             Connection::Etcd(etcd) => {
                 let value =
                     command.strip_prefix(b"put ").context("etcd takes only the command `put VALUE`")?;
-                etcd.put(key, value).await.map(|()| b"ok".into())
+                Box::pin(etcd.put(key, value)).await.map(|()| b"ok".into())
             }
         }
     }

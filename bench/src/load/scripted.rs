@@ -217,7 +217,7 @@ impl Call<'_> {
                 row.clone_into(&mut last);
                 count += 1;
             };
-            connection.visit(key, self.end.as_deref(), limit as usize, check).await?;
+            Box::pin(connection.visit(key, self.end.as_deref(), limit as usize, check)).await?;
             is_expected = Some(is_sound && count <= limit && (count > 0 || !checks || may_lack));
         }
         if let Some(command) = &self.command {

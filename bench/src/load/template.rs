@@ -101,10 +101,10 @@ impl Filler {
     }
 
     fn append_noise(&mut self, out: &mut Vec<u8>, bytes: usize) {
-        let end = out.len() + bytes;
-        out.reserve(bytes + 8);
-        while out.len() < end {
-            out.extend_from_slice(&self.random.next_u64().to_le_bytes());
+        let (start, end) = (out.len(), out.len() + bytes);
+        out.resize(start + bytes.next_multiple_of(8), 0);
+        for word in out[start..].as_chunks_mut().0 {
+            *word = self.random.next_u64().to_le_bytes();
         }
         out.truncate(end);
     }
@@ -113,7 +113,7 @@ impl Filler {
 impl Template {
     /// The bytes for a request to `key`.
     pub(crate) fn fill(&self, key: &[u8], filler: &mut Filler) -> Vec<u8> {
-        let mut out = Vec::new();
+        let mut out = Vec::with_capacity(2 * self.text.len());
         for part in &self.parts {
             match *part {
                 Part::Literal(ref bytes) => out.extend_from_slice(bytes),

@@ -106,7 +106,11 @@ impl Connection {
     }
 
     pub async fn write_all(&self, mut message: Vec<u8>) -> io::Result<()> {
-        self.encrypt(&mut message)?;
+        self.write_from(&mut message).await
+    }
+
+    pub(crate) async fn write_from(&self, message: &mut Vec<u8>) -> io::Result<()> {
+        self.encrypt(message)?;
         let mut bytes = message.as_slice();
         while !bytes.is_empty() {
             let written = poll_fn(|context| self.socket.poll_send(context, bytes)).await?;

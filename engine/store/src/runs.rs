@@ -46,15 +46,13 @@ pub(crate) fn merge(runs: &[Run]) -> Option<Run> {
     if runs.len() < 2 {
         return runs.first().cloned();
     }
-    let sum = |size: fn(&Batch) -> usize| runs.iter().map(|run| size(run)).sum();
-    let (mut batch, mut rows) =
-        (Batch::with_capacity(sum(Batch::len), sum(Batch::row_bytes)), Merged::new(runs, &[]));
-    while let Some((key, value)) = rows.peek() {
-        batch.put(key, value);
+    let mut rows = Merged::new(runs, &[]);
+    let places = std::iter::from_fn(|| {
+        let place = rows.cursors.peek().map(|cursor| (cursor.recency, cursor.key.clone()))?;
         rows.advance();
-    }
-    batch.assume_sorted();
-    Some(Arc::new(batch.take(0)))
+        Some(place)
+    });
+    Some(Arc::new(Batch::gather(runs, places)))
 }
 
 /// The newest version of each row in several runs, in the order of the keys. It includes deletions.
@@ -106,7 +104,7 @@ struct Cursor {
 
 impl Cursor {
     fn key(&self) -> &[u8] {
-        &self.run.bytes()[self.key.clone()]
+        self.run.key(&self.key)
     }
 }
 

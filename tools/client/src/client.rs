@@ -150,7 +150,7 @@ impl Client {
         let (key, command) = (key.as_ref(), command.as_ref());
         let range = self.ranges()?.for_key(key);
         let send = |deadline| {
-            range.propose_once_by(wire::encode_command(key, self.version, None, command), deadline)
+            range.propose_once_with(move || wire::encode_command(key, self.version, None, command), deadline)
         };
         self.command(false, send).await
     }
@@ -212,8 +212,9 @@ impl Client {
     pub async fn read(&self, key: impl AsRef<[u8]>, query: impl AsRef<[u8]>) -> Result<Vec<u8>, Error> {
         let (key, query) = (key.as_ref(), query.as_ref());
         let range = self.ranges()?.for_key(key);
-        let send =
-            |deadline| range.read_by(self.reads, wire::encode_query(key, self.version, query), deadline);
+        let send = |deadline| {
+            range.read_with(self.reads, move || wire::encode_query(key, self.version, query), deadline)
+        };
         wire::decode_reply(self.call(true, send).await?.reply)
     }
 

@@ -150,4 +150,8 @@ impl Duplex for Connection {
     fn write_all(&self, bytes: Vec<u8>) -> IoFuture<'_, ()> {
         Box::pin(async move { Connection::write_all(self, &bytes).await })
     }
+
+    fn write_from<'a>(&'a self, bytes: &'a mut Vec<u8>) -> IoFuture<'a, ()> {
+        Box::pin(Connection::write_all(self, bytes))
+    }
 }

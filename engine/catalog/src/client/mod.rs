@@ -1,5 +1,6 @@
 //! Requests by key, in a cluster of key ranges.
 
+mod draft;
 mod feed;
 mod position;
 mod reach;
@@ -22,6 +23,7 @@ use logdrive::runtime::GroupClient;
 use logdrive::{GroupId, NodeId};
 use serde::de::DeserializeOwned;
 
+use self::draft::Draft;
 pub use self::feed::{Feed, FeedChange, FeedError, FeedOptions, FeedToken};
 use self::position::Source;
 pub use self::position::{BadPosition, Position};
@@ -262,11 +264,24 @@ impl KeyClient<'_> {
     /// Proposes a payload, and retries through the loss of a leader until it has executed exactly once. A client and its clones have up to
     /// 1,024 of these in flight for each range, in 16 sessions. Further calls wait their turn, until shortly before their deadline.
     pub async fn propose_once_by(self, payload: Vec<u8>, deadline: Instant) -> Result<Answer, CallError> {
+        self.propose_once_with(|| payload.clone(), deadline).await
+    }
+
+    /// Like [`KeyClient::propose_once_by`]. `encode` makes the same payload for each attempt.
+    #[doc(hidden)]
+    pub async fn propose_once_with(
+        self,
+        encode: impl Fn() -> Vec<u8> + Sync,
+        deadline: Instant,
+    ) -> Result<Answer, CallError> {
         loop {
             let group = self.client.route(self.key, None, deadline).await.group;
             let mut turn = self.client.0.sessions.queue(group);
-            let call = self.number(&mut turn, GroupId(group), deadline).await?;
-            match self.call(&Request::in_session(call, payload.clone()), deadline, true).await {
+            let call = match turn.call() {
+                Some(call) => call,
+                None => Box::pin(self.number(&mut turn, GroupId(group), deadline)).await?,
+            };
+            match self.call(&(Request::in_session(call, Vec::new()), &encode), deadline, true).await {
                 // It has expired, or was opened after the key had left its group.
                 Err(CallError {
                     error: Error::UnknownSession { .. },
@@ -274,7 +289,7 @@ impl KeyClient<'_> {
                     group: asked,
                     ..
                 }) if self.client.now() < deadline => {
-                    if asked.0 == group || self.locate(deadline).await?.group == group {
+                    if asked.0 == group || Box::pin(self.locate(deadline)).await?.group == group {
                         turn.forget(call.session);
                     }
                 }
@@ -291,9 +306,20 @@ impl KeyClient<'_> {
         request: Vec<u8>,
         deadline: Instant,
     ) -> Result<Answer, CallError> {
+        self.read_with(policy, || request.clone(), deadline).await
+    }
+
+    /// Like [`KeyClient::read_by`]. `encode` makes the request for each attempt.
+    #[doc(hidden)]
+    pub async fn read_with(
+        self,
+        policy: ReadPolicy,
+        encode: impl Fn() -> Vec<u8> + Sync,
+        deadline: Instant,
+    ) -> Result<Answer, CallError> {
         match &self.client.1 {
-            None => self.call(&Request::read(policy, request), deadline, true).await,
-            Some(position) => Ok(Box::pin(self.read_at(position, policy, &request, deadline)).await?.1),
+            None => self.call(&(Request::read(policy, Vec::new()), encode), deadline, true).await,
+            Some(position) => Ok(Box::pin(self.read_at(position, policy, &encode(), deadline)).await?.1),
         }
     }
 
@@ -377,7 +403,7 @@ impl KeyClient<'_> {
     /// Sends a request, and corrects the cache if it went a longer way.
     async fn call(
         self,
-        request: &Request,
+        request: &dyn Draft,
         deadline: Instant,
         is_repeatable: bool,
     ) -> Result<Answer, CallError> {
@@ -385,14 +411,7 @@ impl KeyClient<'_> {
         let (asked, answer) = self.send(request, deadline, is_repeatable).await?;
         if asked.group != answer.group.0 || !asked.keys.contains(self.key) {
             self.client.routes_mut().forget(&asked);
-            let served = self.client.0.any.for_group(answer.group).via(&[answer.node, NodeId::NONE]);
-            let policy = if may_be_stale(request) { LOCAL } else { ReadPolicy::Linearizable };
-            let probe = Request::read(policy, Probe::Locate { key: self.key }.encode());
-            let patience =
-                self.client.share_of(deadline, LOOK_UP_MAX).saturating_duration_since(self.client.now());
-            if let Ok(located) = served.call(probe, patience).await {
-                self.client.learn(&located);
-            }
+            Box::pin(self.learn_from(&answer, request.head(), deadline)).await;
         }
         if let Some((position, history)) = position {
             // Any range that has ever had the key has had its whole partition.
@@ -408,13 +427,26 @@ impl KeyClient<'_> {
         Ok(answer)
     }
 
+    /// Asks the group that has answered for its keys.
+    async fn learn_from(self, answer: &Answer, request: &Request, deadline: Instant) {
+        let served = self.client.0.any.for_group(answer.group).via(&[answer.node, NodeId::NONE]);
+        let policy = if may_be_stale(request) { LOCAL } else { ReadPolicy::Linearizable };
+        let probe = Request::read(policy, Probe::Locate { key: self.key }.encode());
+        let patience =
+            self.client.share_of(deadline, LOOK_UP_MAX).saturating_duration_since(self.client.now());
+        if let Ok(located) = served.call(probe, patience).await {
+            self.client.learn(&located);
+        }
+    }
+
     /// Tries routes until one leads to the key. Returns that route, and the answer.
     async fn send(
         self,
-        request: &Request,
+        draft: &dyn Draft,
         deadline: Instant,
         is_repeatable: bool,
     ) -> Result<(Arc<Route>, Answer), CallError> {
+        let request = draft.head();
         let (mut below, mut is_in_doubt) = (None, false);
         loop {
             let mut route = self.client.route(self.key, below.as_ref(), deadline).await;
@@ -429,7 +461,7 @@ impl KeyClient<'_> {
             let call = self.client.0.any.search_group(
                 GroupId(route.group),
                 &route.members,
-                request.clone(),
+                draft.to_request(),
                 [patience, left],
             );
             let mut failure = match call.await {

@@ -53,7 +53,9 @@ impl Sessions {
         }
         let share = shares.entry(group).or_default();
         (share.turns, share.next_ticket) = (share.turns + 1, share.next_ticket + 1);
-        Turn { sessions: self, group, stage: Stage::Waiting(share.next_ticket) }
+        let is_first = share.waiting.is_empty();
+        let call = share.open.iter_mut().filter(|_| is_first).find_map(Session::next_call);
+        Turn { sessions: self, group, stage: call.map_or(Stage::Waiting(share.next_ticket), Stage::Calling) }
     }
 }
 
@@ -86,6 +88,11 @@ impl Turn<'_> {
             })
         })
         .await;
+        self.call()
+    }
+
+    /// The command's number, once it has one.
+    pub(super) fn call(&self) -> Option<SessionCall> {
         if let Stage::Calling(call) = self.stage { Some(call) } else { None }
     }
 

@@ -30,6 +30,7 @@ impl<T> Shared<T> {
 /// The sending half. If it is dropped without sending, the receiver gets `None`.
 pub struct ReplySender<T> {
     shared: Arc<Shared<T>>,
+    is_closed: bool,
 }
 
 /// Waits for the value; `None` if the core went away. May be dropped at any time.
@@ -40,7 +41,7 @@ pub struct ReplyReceiver<T> {
 /// A new channel.
 pub fn reply<T>() -> (ReplySender<T>, ReplyReceiver<T>) {
     let shared = Arc::new(Shared { state: Mutex::new(State { value: None, closed: false, waker: None }) });
-    (ReplySender { shared: shared.clone() }, ReplyReceiver { shared })
+    (ReplySender { shared: shared.clone(), is_closed: false }, ReplyReceiver { shared })
 }
 
 impl<T> ReplySender<T> {
@@ -50,20 +51,26 @@ impl<T> ReplySender<T> {
     }
 
     /// Delivers the value.
-    pub fn send(self, value: T) {
-        self.shared.with(|state| state.value = Some(value));
-        // Dropping `self` wakes the receiver.
+    pub fn send(mut self, value: T) {
+        self.close(Some(value));
+    }
+
+    fn close(&mut self, value: Option<T>) {
+        self.is_closed = true;
+        let waker = self.shared.with(|state| {
+            (state.value, state.closed) = (value, true);
+            state.waker.take()
+        });
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 }
 
 impl<T> Drop for ReplySender<T> {
     fn drop(&mut self) {
-        let waker = self.shared.with(|state| {
-            state.closed = true;
-            state.waker.take()
-        });
-        if let Some(waker) = waker {
-            waker.wake();
+        if !self.is_closed {
+            self.close(None);
         }
     }
 }

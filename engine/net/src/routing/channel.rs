@@ -19,7 +19,10 @@ pub const QUEUE_FULL: Error = Error::Busy { why: Busy::Queue, retry_after: Durat
 
 /// With this many unsent bytes, a connection takes no more requests.
 const UNSENT_BYTES_MAX: usize = 4 << 20;
+/// The size of the receive buffer at first.
 const READ_BYTES: usize = 64 << 10;
+/// A busy connection keeps buffers of up to this size.
+const KEPT_BYTES_MAX: usize = 256 << 10;
 
 /// The result of a loop that runs until its connection ends.
 pub type Ended = Result<Infallible, HandshakeFailed>;
@@ -33,6 +36,10 @@ pub trait Duplex {
     fn read<'a>(&'a self, buffer: &'a mut [u8]) -> IoFuture<'a, usize>;
     /// Writes all bytes.
     fn write_all(&self, bytes: Vec<u8>) -> IoFuture<'_, ()>;
+    /// Writes all bytes. It may leave an allocation in `bytes` for the next write, with any content.
+    fn write_from<'a>(&'a self, bytes: &'a mut Vec<u8>) -> IoFuture<'a, ()> {
+        self.write_all(std::mem::take(bytes))
+    }
 }
 
 impl Duplex for Connection {
@@ -42,6 +49,10 @@ impl Duplex for Connection {
 
     fn write_all(&self, bytes: Vec<u8>) -> IoFuture<'_, ()> {
         Box::pin(Connection::write_all(self, bytes))
+    }
+
+    fn write_from<'a>(&'a self, bytes: &'a mut Vec<u8>) -> IoFuture<'a, ()> {
+        Box::pin(Connection::write_from(self, bytes))
     }
 }
 
@@ -92,15 +103,18 @@ impl<Trace> Outbox<Trace> {
     }
 
     pub async fn write_to(&self, connection: &dyn Duplex, on_written: impl Fn(Trace)) -> Ended {
+        let (mut bytes, mut usual_bytes) = (Vec::new(), 0);
         loop {
             self.queued.notified().await;
-            // The next batch is probably as large, and need not grow step by step.
-            let bytes = self.bytes.replace_with(|bytes| {
-                Vec::with_capacity(bytes.capacity().min(2 * bytes.len()).min(READ_BYTES))
-            });
+            std::mem::swap(&mut bytes, &mut *self.bytes.borrow_mut());
+            usual_bytes = bytes.len().max(usual_bytes / 8 * 7).min(KEPT_BYTES_MAX);
             self.writing_bytes.set(bytes.len());
             let traced = self.traces.borrow().len();
-            connection.write_all(bytes).await?;
+            connection.write_from(&mut bytes).await?;
+            bytes.clear();
+            if bytes.capacity() > (4 * usual_bytes).min(2 * KEPT_BYTES_MAX) {
+                bytes = Vec::with_capacity(usual_bytes);
+            }
             self.traces.borrow_mut().drain(..traced).for_each(&on_written);
             self.writing_bytes.set(0);
         }
@@ -113,23 +127,30 @@ pub async fn read_from(
     on_unread: impl Fn(usize) -> Result<(), HandshakeFailed>,
     mut handle: impl AsyncFnMut(Message, &[u8]) -> Result<(), HandshakeFailed>,
 ) -> Ended {
-    let (mut chunk, mut received) = (vec![0; READ_BYTES], Vec::new());
+    let (mut buffer, mut end) = (vec![0; READ_BYTES], 0);
     loop {
-        match connection.read(&mut chunk).await? {
+        match connection.read(&mut buffer[end..]).await? {
             0 => return Err(HandshakeFailed::Io(io::ErrorKind::UnexpectedEof.into())),
-            count => received.extend_from_slice(&chunk[..count]),
+            count => end += count,
         }
-        let mut taken = 0;
-        while let Some(len) = Message::complete_len(&received[taken..])? {
-            let (message, data) = Message::decode(&received[taken..][..len])?;
+        let (mut taken, was_full) = (0, end == buffer.len());
+        while let Some(len) = Message::complete_len(&buffer[taken..end])? {
+            let (message, data) = Message::decode(&buffer[taken..][..len])?;
             handle(message, data).await?;
             taken += len;
         }
         if taken > 0 {
-            received.drain(..taken);
-            received.shrink_to(4 * READ_BYTES);
+            buffer.copy_within(taken..end, 0);
+            end -= taken;
         }
-        on_unread(received.len())?;
+        on_unread(end)?;
+        if was_full && (taken == 0 || buffer.len() < KEPT_BYTES_MAX) {
+            // It grows with the bytes that have arrived, whatever length a header announces.
+            buffer.resize(buffer.len() + buffer.len().min(KEPT_BYTES_MAX), 0);
+        } else if taken > 0 && end < KEPT_BYTES_MAX {
+            buffer.truncate(KEPT_BYTES_MAX);
+            buffer.shrink_to_fit();
+        }
         // A fast sender must not keep the turn from running.
         yield_once().await;
     }
@@ -155,3 +176,7 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "channel_tests.rs"]
+mod buffer_tests;

@@ -69,7 +69,7 @@ impl FrozenTree {
             let ranks = run.rank_of(&span.start)..run.rank_of(&span.end);
             let places =
                 ranks.clone().step_by(1 + ranks.len() / SAMPLES).filter_map(|rank| run.key_place(rank));
-            keys.extend(places.map(|place| run.bytes()[place].to_vec()));
+            keys.extend(places.map(|place| run.key(&place).to_vec()));
         }
         for table in self.tables_in(span) {
             let samples = table.samples(span, SAMPLES);
