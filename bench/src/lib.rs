@@ -23,6 +23,7 @@ mod load;
 mod machine;
 mod memory_cap;
 mod output;
+mod overload;
 mod payload;
 mod process;
 mod programs;
@@ -61,6 +62,9 @@ const WORSE: u8 = 3;
 pub fn main() -> ExitCode {
     // The allocator of the `logdrive` binary, so that the figures apply to real nodes.
     logdrive_support::allocator::tune();
+    if std::env::args_os().nth(1).is_some_and(|command| command == run::database::keeper::SLEEPER_COMMAND) {
+        return overload::run_node();
+    }
     if std::env::args_os().nth(1).is_some_and(|command| command == run::database::keeper::NODE_COMMAND) {
         return ycsb::run_node();
     }
@@ -102,6 +106,7 @@ fn execute() -> Result<u8> {
         Command::Versus(arguments) => versus::run(arguments).map(|()| true),
         Command::Study(arguments) => study::run(arguments).map(|()| true),
         Command::Ycsb(arguments) => ycsb::run(arguments),
+        Command::Overload(arguments) => overload::run(arguments).map(|()| true),
         Command::Wal(arguments) => wal::run(arguments),
         Command::WalSweep(arguments) => wal::run_sweep(arguments),
         Command::WalSoak(arguments) => wal::run_soak(arguments),

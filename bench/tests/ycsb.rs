@@ -139,3 +139,11 @@ fn machine_is_that_of_the_tutorial() {
     let (_, machine) = include_str!("../src/ycsb/shelf.rs").split_once("RowsMut};").unwrap();
     assert!(include_str!("../../tools/db/examples/shelf.rs").contains(machine));
 }
+
+#[test]
+#[ignore = "long"]
+fn overload_offers_a_multiple_of_the_peak_rate() {
+    let (json, text) = Workspace::new().result("overload --clients 2 --timeout 0.3 --seconds 2 --dir data");
+    assert!((number(&json, "/offered_per_s") - 3.0 * number(&json, "/peak_per_s")).abs() < 5.0, "{text}");
+    assert!(text.contains("of the peak"), "{text}");
+}

@@ -33,4 +33,7 @@ pub(crate) struct DatabaseArgs {
     /// The contents of `workload`.
     #[arg(skip)]
     pub(crate) script: Option<Script>,
+    /// The nodes run the machine of `overload`.
+    #[arg(skip)]
+    pub(crate) sleeps: bool,
 }

@@ -69,6 +69,8 @@ pub(crate) enum Command {
     /// Each system runs as three processes on this machine, with durable writes and linearizable reads. etcd takes part if it
     /// is installed. Every record that is read is checked, and the records are counted at the end.
     Ycsb(crate::ycsb::YcsbArgs),
+    /// Offer a database three times its peak rate, and count the answers that come in time.
+    Overload(crate::overload::OverloadArgs),
     /// Measure ordered rows without Raft, beyond memory, and RocksDB on the same rows.
     Store(crate::store::StoreArgs),
     /// Compare the log with the raw disk (the same writes without a log) and with raft-engine.

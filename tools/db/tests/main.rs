@@ -4,6 +4,7 @@
 mod cluster;
 mod comparisons;
 mod dev;
+mod overload;
 mod programs;
 mod reads;
 mod remote;

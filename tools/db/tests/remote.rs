@@ -109,14 +109,14 @@ fn client_needs_no_io_uring() {
     assert_eq!(reply.unwrap(), b"2");
 }
 
-fn encoded(message: Message, data: &[u8]) -> Vec<u8> {
+pub(crate) fn encoded(message: Message, data: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     message.encode(data, &mut bytes);
     bytes
 }
 
 /// Logs in, and waits for the welcome.
-fn raw_client(address: &str, version: u16) -> TcpStream {
+pub(crate) fn raw_client(address: &str, version: u16) -> TcpStream {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(patience())).unwrap();
     stream.write_all(&encoded(Message::Login { version, user: Vec::new() }, &[])).unwrap();

@@ -25,6 +25,8 @@ use crate::{child, clock, etcd, space, usage};
 
 /// `logdrive-bench shelf` is the tutorial's program.
 pub(crate) const NODE_COMMAND: &str = "shelf";
+/// `logdrive-bench sleeper` is the program that `overload` measures.
+pub(crate) const SLEEPER_COMMAND: &str = "sleeper";
 /// This file marks a complete load, and counts the new keys since then.
 const LOADED: &str = "loaded";
 /// The program, if it came from another machine.
@@ -38,6 +40,8 @@ pub(super) struct Setup {
     pub(super) directory: PathBuf,
     pub(super) keeps_data: bool,
     pub(super) program: Option<PathBuf>,
+    /// The command that runs a node, if there is no program.
+    pub(super) built_in: String,
     /// `None` for etcd.
     pub(super) config: Option<SharedConfig>,
     pub(super) memory_bytes: Option<u64>,
@@ -157,7 +161,7 @@ impl Keeper {
         let program = setup.program.clone().unwrap_or_else(child::this_program);
         let with_verb = |verb| {
             let mut command = Command::new(&program);
-            command.args(setup.program.is_none().then_some(NODE_COMMAND)).args([
+            command.args(setup.program.is_none().then_some(&setup.built_in)).args([
                 verb,
                 "--config",
                 "node.toml",

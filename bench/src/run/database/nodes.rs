@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
 
 use super::config::{Addresses, SharedConfig};
-use super::keeper::{Order, Setup};
+use super::keeper::{NODE_COMMAND, Order, SLEEPER_COMMAND, Setup};
 use crate::child::Child;
 use crate::cli::RunArgs;
 use crate::load::script::Script;
@@ -82,6 +82,7 @@ impl OwnNodes {
                 directory: nodes.directory.join(format!("node-{}", index + 1)),
                 keeps_data: kept.is_some(),
                 program: program.clone(),
+                built_in: if db.sleeps { SLEEPER_COMMAND } else { NODE_COMMAND }.to_owned(),
                 config: (arguments.load.on != "etcd").then(|| config.clone()),
                 memory_bytes: nodes.memory_bytes,
                 cgroup: db.cgroup.clone(),

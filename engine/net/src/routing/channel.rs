@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn slow_peer_loses_no_finished_reply() {
-        let (outbox, index) = (Outbox::default(), LogIndex(7));
+        let (outbox, index) = (<Outbox>::default(), LogIndex(7));
         let reply = vec![0; 16 << 20];
         (0..4).for_each(|id| outbox.push_answer(id, Ok((index, &reply))));
         let bytes = outbox.bytes.take();

@@ -1,0 +1,202 @@
+//! Calls that wait, are dropped or come too late, and clients that read slowly.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use logdrive::api::{Action, Caller, ReadPolicy, Request, Wait};
+use logdrive::shard::Moment;
+use logdrive::wire::handshake::HANDSHAKE_HEADER_LEN;
+use logdrive::wire::requests::{ListedNode, Message, VERSION_WITH_CANCELS, VERSION_WITH_CLIENTS, Welcome};
+use logdrive::{GroupId, NodeId};
+use logdrive_db::{Client, Error, ErrorKind, Login, Machine, Rows, RowsMut, Server};
+use logdrive_rows::wire;
+use logdrive_testkit_base::wait::{patience, until};
+use tokio::task::JoinSet;
+
+use crate::cluster::Cluster;
+use crate::remote::{encoded, raw_client};
+
+/// Counts its calls. A request is a number of milliseconds to sleep, or asks for a large reply.
+#[derive(Clone, Default)]
+struct Counter(Arc<AtomicUsize>);
+
+impl Counter {
+    fn runs(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Machine for Counter {
+    fn apply(&self, key: &[u8], command: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+        self.query(key, command, rows)
+    }
+
+    fn query(&self, _key: &[u8], query: &[u8], _rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        self.0.fetch_add(usize::from(query != b"0"), Ordering::Relaxed);
+        let Ok(millis) = String::from_utf8_lossy(query).parse() else { return Ok(vec![7; 1 << 20]) };
+        std::thread::sleep(Duration::from_millis(millis));
+        Ok(Vec::new())
+    }
+}
+
+/// One node, with a remote client and an embedded one.
+async fn start() -> (Cluster, Counter, [Client; 2]) {
+    let (mut cluster, counter) = (Cluster::describe(1, ""), Counter::default());
+    Server::new(counter.clone()).init(cluster.config(0)).unwrap();
+    let node = cluster.nodes[0]
+        .insert(Server::new(counter.clone()).start(cluster.dir.path().join("node-1.toml")).unwrap());
+    let embedded = node.client().with_timeout(patience());
+    let clients = [cluster.client(Login::default()).await, embedded];
+    for client in &clients {
+        client.write("key", "0").await.unwrap();
+    }
+    (cluster, counter, clients)
+}
+
+fn burst(client: &Client, reads: usize, query: &'static str) -> JoinSet<Result<Vec<u8>, Error>> {
+    std::iter::repeat_n(client.clone(), reads)
+        .map(|client| async move { client.read("key", query).await })
+        .collect()
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn query_that_outlasts_the_search_for_a_leader_runs_once() {
+    let (_cluster, counter, clients) = start().await;
+    for mut read in clients.each_ref().map(|client| burst(client, 1, "5500")) {
+        read.join_next().await.unwrap().unwrap().unwrap();
+    }
+    assert_eq!(counter.runs(), 2);
+}
+
+#[tokio::test]
+async fn dropped_reads_do_not_run() {
+    let (_cluster, counter, clients) = start().await;
+    for client in clients {
+        let (before, mut reads) = (counter.runs(), burst(&client, 1_000, "200"));
+        reads.join_next().await.unwrap().unwrap().unwrap();
+        reads.shutdown().await;
+        // It queues behind them.
+        client.read("key", "0").await.unwrap();
+        assert!(counter.runs() - before < 700, "{}", counter.runs() - before);
+    }
+}
+
+#[tokio::test]
+async fn late_reads_do_not_run_and_name_their_wait() {
+    let (_cluster, counter, clients) = start().await;
+    for client in clients {
+        let (before, brief) = (counter.runs(), client.with_timeout(Duration::from_secs(1)));
+        let errors =
+            Vec::from_iter(burst(&brief, 1_000, "200").join_all().await.into_iter().filter_map(Result::err));
+        client.read("key", "0").await.unwrap();
+        assert!(counter.runs() - before < 700, "{}", counter.runs() - before);
+        assert!(errors.iter().all(|error| error.kind() == ErrorKind::Unavailable));
+        assert!(errors.iter().any(|error| error.to_string().contains("node 1")), "{}", errors[0]);
+    }
+}
+
+#[tokio::test]
+async fn writes_that_would_be_applied_too_late_are_not_appended() {
+    let (_cluster, counter, [client, _]) = start().await;
+    for _ in 0..3 {
+        client.write("key", "20").await.unwrap();
+    }
+    let results = client.with_timeout(Duration::from_secs(1)).write_each([("key", "20"); 200]).await;
+    client.write("key", "0").await.unwrap();
+    let refused =
+        results.iter().filter(|it| matches!(it, Err(error) if error.kind() == ErrorKind::Unavailable));
+    assert!(counter.runs() - 3 <= (200 - refused.count()).min(100), "{}", counter.runs());
+}
+
+#[tokio::test]
+async fn many_writes_without_an_answer_share_one_deadline() {
+    let (mut cluster, _, [client, _]) = start().await;
+    cluster.nodes.clear();
+    let results = client.with_timeout(Duration::from_millis(300)).write_each([("key", "0"); 1_000]).await;
+    let texts = Vec::from_iter(results.into_iter().map(|it| it.unwrap_err().to_string()));
+    assert!(texts[256..].iter().all(|text| text.contains("not sent")), "{}", texts[256]);
+}
+
+fn receive(stream: &mut TcpStream) -> Option<Message> {
+    let mut bytes = vec![0; HANDSHAKE_HEADER_LEN];
+    stream.read_exact(&mut bytes).ok()?;
+    bytes.resize(Message::announced_len(&bytes).unwrap()?, 0);
+    stream.read_exact(&mut bytes[HANDSHAKE_HEADER_LEN..]).ok()?;
+    Some(Message::decode(&bytes).unwrap().0)
+}
+
+#[tokio::test]
+async fn slow_client_of_the_last_release_holds_up_only_its_own_reads_and_loses_no_reply() {
+    const READS: usize = 100;
+    let (cluster, counter, [other, _]) = start().await;
+    let mut stream = raw_client(&cluster.addresses[0], VERSION_WITH_CLIENTS);
+    assert!(
+        matches!(receive(&mut stream), Some(Message::Welcome { welcome }) if welcome.version == VERSION_WITH_CLIENTS)
+    );
+    let request = |id| {
+        let action = Action::Read { policy: ReadPolicy::Linearizable };
+        encoded(
+            Message::Request { id, expires: Moment::NEVER, group: GroupId(1), action },
+            &wire::encode_query(b"key", 0, b"large"),
+        )
+    };
+    stream.write_all(&Vec::from_iter((0..READS as u64).flat_map(request))).unwrap();
+    until("some have run", || counter.runs() >= 8);
+    // Clients take turns, so without a budget all would have run after these.
+    for _ in 0..READS {
+        other.read("key", "0").await.unwrap();
+    }
+    assert!(counter.runs() < READS);
+    let ends = std::iter::from_fn(|| receive(&mut stream))
+        .filter(|it| matches!(it, Message::Answer { .. } | Message::Failure { .. }));
+    assert_eq!(ends.take(READS).filter(|it| matches!(it, Message::Answer { .. })).count(), READS);
+    assert_eq!(counter.runs(), READS);
+}
+
+/// Plays a node of this frame version. Returns a client, its first read, and the connection and id that this has arrived with.
+async fn read_at_mock(version: u16) -> (Client, logdrive::runtime::GroupCall, TcpStream, u64) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, node) = (listener.local_addr().unwrap().to_string(), NodeId(1));
+    let nodes = vec![ListedNode { node, address: address.clone().into() }];
+    let welcome = Welcome { version, node, nodes, election_timeout: patience(), ..Welcome::default() };
+    let greeting = [Message::Welcome { welcome: welcome.into() }, Message::Pulse { now: Moment(0) }]
+        .map(|it| encoded(it, &[]))
+        .concat();
+    let mock = std::thread::spawn(move || {
+        loop {
+            let mut stream = listener.accept().unwrap().0;
+            stream.set_read_timeout(Some(patience())).unwrap();
+            assert!(matches!(receive(&mut stream), Some(Message::Login { .. })));
+            stream.write_all(&greeting).unwrap();
+            if let Some(Message::Request { id, .. }) = receive(&mut stream) {
+                return (stream, id);
+            }
+        }
+    });
+    let client = Client::connect([address]).await.unwrap();
+    let call = client.group(1).call(Request::read(ReadPolicy::Linearizable, Vec::new()), patience());
+    let (stream, id) = mock.join().unwrap();
+    (client, call, stream, id)
+}
+
+#[tokio::test]
+async fn only_a_node_that_knows_cancellations_gets_one() {
+    let (_old_client, old_call, mut old, _) = read_at_mock(VERSION_WITH_CLIENTS).await;
+    let (_client, call, mut stream, id) = read_at_mock(VERSION_WITH_CANCELS).await;
+    drop((old_call, call));
+    assert!(matches!(receive(&mut stream), Some(Message::Failure { id: cancelled, .. }) if cancelled == id));
+    old.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+    assert_eq!(receive(&mut old), None);
+}
+
+#[tokio::test]
+async fn query_that_ran_long_on_a_dying_node_is_not_sent_again() {
+    let (_client, call, mut stream, id) = read_at_mock(VERSION_WITH_CANCELS).await;
+    stream.write_all(&encoded(Message::Pulse { now: Moment(0) }, &id.to_le_bytes())).unwrap();
+    drop(stream);
+    assert_eq!(call.await.unwrap_err().waited_for, Some(Wait::LostNode(NodeId(1))));
+}
