@@ -6,6 +6,7 @@ use logdrive_api::views::{OnRowChanged, ReadPlan};
 use crate::layout::{Lane, PREFIX_BYTES};
 use crate::range::RangeHandle;
 use crate::store::Store;
+use crate::wire::spans::Ask;
 use crate::wire::{self, Query};
 
 pub(crate) fn plan(request: &[u8]) -> ReadPlan {
@@ -15,7 +16,9 @@ pub(crate) fn plan(request: &[u8]) -> ReadPlan {
             ReadPlan::Row(wire::SCAN_KEY_AT..wire::SCAN_KEY_AT + key.len())
         }
         Some((_, Query::Scan { .. } | Query::Time)) => ReadPlan::Plain,
-        Some((_, Query::Span(query))) if query.ask != wire::spans::Ask::Machine => ReadPlan::Plain,
+        Some((_, Query::Span(query))) if matches!(query.ask, Ask::Keys | Ask::LastKeys | Ask::LastRows) => {
+            ReadPlan::Plain
+        }
         Some(_) => ReadPlan::Query,
     }
 }
