@@ -34,7 +34,7 @@
 //!
 //! The cargo feature `mimalloc` gives your program the allocator that logdrive is measured with.
 //!
-//! Deliberately absent: transactions across [partitions](Machine::partition). For other kinds of state, fences, leases and pipelines,
+//! Deliberately absent: transactions across [partitions](Machine::partition), which `logdrive-txn` adds. For other kinds of state, fences, leases and pipelines,
 //! there is the [lower level](lower).
 
 mod server;

@@ -34,6 +34,7 @@ pub const RULES: Rules<'static> = Rules {
         < logdrive-client logdrive-port
         < logdrive-redis logdrive-server
         < logdrive-db
+        < logdrive-txn
         < logdrive-bench logdrive-chaos logdrive-sim
         < logdrive-tools",
     layers: LAYERS,
@@ -70,6 +71,7 @@ const LAYERS: &[(&str, &str)] = &[
         "counters disk_space limits memory product resp written < security < admin_json net observer
         < admin connection < requests < service < lib",
     ),
+    ("tools/txn/src", "format < error < client machine < node < lib main"),
     ("tools/server/src", "base < config diagnosis < dev node < server < lib"),
     (
         "tools/rigs/chaos/src",

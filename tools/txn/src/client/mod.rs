@@ -1,0 +1,12 @@
+//! The client. Each module uses only those after it: `database`, `reopen`, `transaction`, `commit`, `queues`, `locks`, `link`,
+//! `batcher`, `host`.
+
+mod batcher;
+mod commit;
+pub(crate) mod database;
+pub(crate) mod host;
+pub(crate) mod link;
+pub(crate) mod locks;
+mod queues;
+mod reopen;
+pub(crate) mod transaction;

@@ -1,0 +1,151 @@
+//! Commands on one key.
+
+use logdrive_db::RowsMut;
+
+use super::batch::{Batch, Step, malformed};
+use super::metrics::Event;
+use super::reads::{check, lock_below};
+use crate::format::id::{Outcome, TransactionId};
+use crate::format::keys::old_version;
+use crate::format::requests::{Answer, OnKey};
+use crate::format::rows::{
+    Claim, HISTORY_BYTES_MAX, Head, LIFETIME_MS, Lock, Owner, VALUE_BYTES_MAX, Version, Write,
+};
+
+struct Key<'a, 'r> {
+    batch: &'a mut Batch,
+    rows: &'a mut RowsMut<'r>,
+    row: &'a [u8],
+    head: Head,
+}
+
+pub(super) fn apply(batch: &mut Batch, rows: &mut RowsMut<'_>, row: &[u8], action: OnKey) -> Step {
+    let mut head: Head = batch.load(rows, row)?.unwrap_or_default();
+    let had_claim = head.claim.take_if(|claim| claim.time_ms.abs_diff(rows.time()) >= LIFETIME_MS).is_some();
+    let mut key = Key { batch, rows, row, head };
+    match action {
+        OnKey::Lock { write: Write::Put(value), .. } if value.len() > VALUE_BYTES_MAX => {
+            Err(malformed().into())
+        }
+        OnKey::Lock { owner, write } => key.lock(owner, write),
+        OnKey::Unlock { id, outcome } => key.unlock(id, outcome),
+        OnKey::Claim { ticket } => key.claim(ticket),
+        OnKey::Release { ticket } if key.release(ticket) || had_claim => key.save(),
+        OnKey::Release { .. } => Ok(Answer::Done),
+        OnKey::Prune => key.prune(had_claim),
+        _ => Err(malformed().into()),
+    }
+}
+
+impl Key<'_, '_> {
+    fn lock(&mut self, owner: Owner, write: Write) -> Step {
+        self.batch.check_floor(self.rows, owner.id.start)?;
+        // This also refuses a late copy of a lock that has become a version.
+        match check(&self.head, owner.id, u64::MAX) {
+            Answer::Done if self.head.lock.is_some() => {}
+            _ if self.is_claimed_before(owner.ticket) => return Ok(Answer::Conflict),
+            Answer::Done => self.batch.count(Event::Lock),
+            refusal => return Ok(refusal),
+        }
+        let keeps_version = self.head.newest.number > 0 && write != Write::Purge;
+        let padding = vec![0; if keeps_version { self.row.len() } else { 0 }];
+        self.head.lock = Some(Lock { owner, time_ms: self.rows.time(), write, padding });
+        self.release(owner.ticket);
+        self.note_written(owner.id.start.saturating_add(1))?;
+        self.save()
+    }
+
+    fn unlock(&mut self, id: TransactionId, outcome: Outcome) -> Step {
+        let Some(lock) = self.head.lock.take_if(|lock| lock.owner.id == id) else { return Ok(Answer::Done) };
+        self.batch.count(Event::Unlock);
+        let (purges, value) = (lock.write == Write::Purge, lock.write.into_value());
+        if let Outcome::Committed(number) = outcome
+            && number > self.head.newest.number
+            && (value.is_some() || self.head.newest.value.is_some())
+        {
+            let old = std::mem::replace(&mut self.head.newest, Version { number, value });
+            if purges {
+                self.trim(number, 0)?;
+                self.head.floor = number;
+            } else if old.number > 0 {
+                let bytes = self.batch.store(self.rows, &old_version(self.row, number), &old)?;
+                self.head.history_bytes = self.head.history_bytes.saturating_add(bytes);
+                self.batch.count(Event::VersionKept);
+                self.trim(number, HISTORY_BYTES_MAX)?;
+            }
+            self.note_written(number)?;
+        }
+        self.save()
+    }
+
+    fn claim(&mut self, ticket: TransactionId) -> Step {
+        if self.is_claimed_before(ticket) {
+            return Ok(Answer::Conflict);
+        }
+        self.head.claim = Some(Claim { ticket, time_ms: self.rows.time() });
+        self.note_written(self.batch.floor(self.rows)?.max(ticket.start).saturating_add(1))?;
+        self.save()?;
+        Ok(lock_below(&self.head, u64::MAX).unwrap_or(Answer::Done))
+    }
+
+    fn release(&mut self, ticket: TransactionId) -> bool {
+        self.head.claim.take_if(|claim| claim.ticket == ticket).is_some()
+    }
+
+    fn is_claimed_before(&self, ticket: TransactionId) -> bool {
+        self.head.claim.is_some_and(|claim| claim.ticket < ticket)
+    }
+
+    fn prune(&mut self, mut has_changed: bool) -> Step {
+        let floor = self.batch.floor(self.rows)?;
+        has_changed |= self.trim(floor, 0)?;
+        if self.head.newest.value.is_none() && (1..=floor).contains(&self.head.newest.number) {
+            (self.head.newest, has_changed) = (Version::default(), true);
+        }
+        if self.head.claim.is_some() {
+            self.note_written(floor.saturating_add(1))?;
+        }
+        if has_changed {
+            self.save()?;
+        }
+        Ok(lock_below(&self.head, floor).unwrap_or(Answer::Done))
+    }
+
+    /// Removes versions that were replaced up to `until`, oldest first, down to `kept_bytes`. Returns whether there were any.
+    fn trim(&mut self, until: u64, kept_bytes: u64) -> Step<bool> {
+        if self.head.history_bytes <= kept_bytes || until <= self.head.floor {
+            return Ok(false);
+        }
+        let (from, last, mut removed) =
+            (old_version(self.row, self.head.floor), old_version(self.row, until), Vec::new());
+        for found in self.rows.range(&from[..]..=&last[..]) {
+            let (row, value) = found?;
+            self.batch.work_bytes += row.len() + value.len();
+            self.head.history_bytes =
+                self.head.history_bytes.saturating_sub((row.len() + value.len()) as u64);
+            self.head.floor = row.last_chunk().copied().map_or(until, u64::from_be_bytes);
+            removed.push(row);
+            if self.head.history_bytes <= kept_bytes {
+                break;
+            }
+        }
+        for row in &removed {
+            self.rows.delete(row)?;
+            self.batch.count(Event::VersionRemoved);
+        }
+        Ok(!removed.is_empty())
+    }
+
+    fn note_written(&mut self, number: u64) -> Step<()> {
+        Ok(self.rows.raise(self.batch.domain.written_slot(), number)?)
+    }
+
+    fn save(&mut self) -> Step {
+        if self.head.newest.number == 0 && self.head.lock.is_none() && self.head.claim.is_none() {
+            self.rows.delete(self.row)?;
+        } else {
+            self.batch.store(self.rows, self.row, &self.head)?;
+        }
+        Ok(Answer::Done)
+    }
+}
