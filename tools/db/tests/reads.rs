@@ -70,6 +70,19 @@ async fn queries_of_a_range_run_beside_each_other_and_its_writes_and_gets() {
 }
 
 #[tokio::test]
+async fn cached_rows_go_with_their_span() {
+    let cluster = Cluster::describe(1, "").found();
+    let client = cluster.client(Login::default()).await;
+    client.load((1_000..3_000).map(|n| (n.to_string(), "loaded"))).await.unwrap();
+    // A few rows get tombstones, and many are dropped at once.
+    for (key, end) in [("1000", b"1005"), ("2000", b"3000")] {
+        assert!(client.get(key).await.unwrap().is_some());
+        client.delete_span("1000", Some(end)).await.unwrap();
+        assert_eq!(client.get(key).await.unwrap(), None);
+    }
+}
+
+#[tokio::test]
 async fn deadly_query_fails_before_its_node_ends() {
     if let Some(config) = std::env::var_os(CONFIG) {
         let _node = Server::new(Gate::default()).start(config).unwrap();

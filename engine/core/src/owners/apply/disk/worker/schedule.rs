@@ -357,8 +357,7 @@ impl Schedule {
     /// one group take at most half.
     fn next_of(&self, now: Moment, key: (u64, Kind)) -> Option<usize> {
         let (client, readers) = (&self.clients[&key], self.running.len());
-        let lacks_memory = client.reply_bytes() >= RESERVED_BYTES_MIN
-            && self.reply_bytes.load(Relaxed) >= self.reply_bytes_max;
+        let lacks_memory = client.reply_bytes() >= RESERVED_BYTES_MIN && !self.has_memory_for(key.0);
         if lacks_memory || client.reads[client.turns.front()?].front()?.read.context.is_backed_up() {
             return None;
         }
@@ -370,6 +369,13 @@ impl Schedule {
         };
         (self.queries < readers - readers / 4)
             .then(|| client.turns.iter().position(|id| has_thread(&self.groups[id])))?
+    }
+
+    /// One client takes at most half, because its connection must then hold those replies.
+    fn has_memory_for(&self, client: u64) -> bool {
+        let own = self.running.iter().flatten().filter(|read| read.context.client() == client);
+        let own_bytes: u64 = own.flat_map(|read| &read.reservation).map(|it| it.1).sum();
+        self.reply_bytes.load(Relaxed).max(2 * own_bytes) < self.reply_bytes_max
     }
 
     fn reserve(&self, bytes: u64) -> Option<Reservation> {

@@ -98,11 +98,11 @@ fn large_replies_of_all_cores_share_one_budget_that_stops_no_small_one() {
         }
         schedule
     });
-    assert_eq!([&mut first, &mut second].map(|it| add_readers(it, START)), [3, 0]);
+    assert_eq!([&mut first, &mut second].map(|it| add_readers(it, START)), [2, 1]);
     push(&mut second, &port(1), (1, Kind::Row), 1);
     assert_eq!(add_readers(&mut second, START), 1);
     drop(first);
-    assert_eq!(add_readers(&mut second, START), 3);
+    assert_eq!(add_readers(&mut second, START), 1);
 }
 
 #[test]
