@@ -1,7 +1,8 @@
 //! Sends single operations of one domain.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_channel::{mpsc, oneshot};
@@ -13,15 +14,20 @@ use crate::format::codec::Codec;
 use crate::format::id::{Outcome, TransactionId};
 use crate::format::keys::{Domain, Span};
 use crate::format::requests::{Answer, OnKey, OnRange, Operation, Page, RangeState, Scan};
+use crate::format::rows::{Claim, LIFETIME_MS};
 
 /// After this, cleaning up is left to whoever meets the key.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(10);
+/// More than one transaction can meet.
+const CLAIMS_MET_MAX: usize = 32_768;
 
 pub(crate) struct Link {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) domain: Domain,
     pub(super) requests: Arc<AtomicU64>,
     pub(super) lock_waits: AtomicU64,
+    /// The last claim met at each key, and since when.
+    claims_met: Mutex<BTreeMap<Vec<u8>, (Claim, Duration)>>,
     calls: mpsc::UnboundedSender<Call>,
 }
 
@@ -40,11 +46,36 @@ impl Link {
     ) -> (Link, impl Future<Output = ()> + Send + 'static) {
         let ((calls, receiver), requests) = (mpsc::unbounded(), Arc::<AtomicU64>::default());
         let work = batcher::run(host.clone(), domain, requests.clone(), receiver);
-        (Link { host, domain, requests, lock_waits: AtomicU64::new(0), calls }, work)
+        (
+            Link {
+                host,
+                domain,
+                requests,
+                lock_waits: AtomicU64::new(0),
+                claims_met: Mutex::default(),
+                calls,
+            },
+            work,
+        )
     }
 
     pub(crate) fn within(&self, timeout: Duration) -> Calls<'_> {
         Calls { link: self, deadline: self.host.now().saturating_add(timeout) }
+    }
+
+    /// Releases a claim that has outlived its time by this client's clock, since the range's may stand still.
+    pub(super) fn on_claim(&self, key: &[u8], claim: Claim) {
+        let (now, mut met) =
+            (self.host.now(), self.claims_met.lock().unwrap_or_else(PoisonError::into_inner));
+        if met.len() >= CLAIMS_MET_MAX {
+            met.clear();
+        }
+        let since = met.remove(key).filter(|(last, _)| *last == claim).map_or(now, |(_, since)| since);
+        if now >= since + Duration::from_millis(LIFETIME_MS) {
+            self.in_background(key.into(), OnKey::Release { ticket: claim.ticket });
+        } else {
+            met.insert(key.into(), (claim, since));
+        }
     }
 
     pub(super) fn in_background(&self, key: Vec<u8>, action: OnKey) {
@@ -135,10 +166,9 @@ pub(crate) fn accept(answer: Answer, domain: Domain) -> Result<Answer, Error> {
             ErrorKind::Full,
             "the disks are nearly full, and deletes have used their share of the reserve. Try again in half a minute, or with fewer keys",
         ),
-        Answer::Unreadable => (
-            ErrorKind::Failed,
-            "a row has an unknown format. Upgrade the nodes, or remove the rows that were loaded without a transaction",
-        ),
+        Answer::Unreadable => {
+            (ErrorKind::Failed, "a row has an unknown format. Upgrade the nodes to the version that wrote it")
+        }
         answer => return Ok(answer),
     };
     Err(Error::new(kind, format!("domain {}: {text}", domain.0)))

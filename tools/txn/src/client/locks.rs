@@ -76,7 +76,10 @@ pub(crate) async fn on_keys(
         for (at, answer) in sent {
             let outcome = answer.await.map(|answer| answers[at] = answer);
             result = result.and(outcome);
-            if let Answer::Locked { owner, time_ms } = answers[at] {
+            if let Answer::Claimed(claim) = answers[at] {
+                calls.link.on_claim(&keys[at], claim);
+                answers[at] = Answer::Conflict;
+            } else if let Answer::Locked { owner, time_ms } = answers[at] {
                 blockers
                     .entry(owner.id)
                     .or_insert_with(|| Blocker::new(calls, owner, at, time_ms))

@@ -3,7 +3,7 @@
 use super::codec::{Codec, FORMAT, encoded};
 use super::id::{Outcome, TransactionId};
 use super::keys::{Domain, Span};
-use super::rows::{Count, Counter, Owner, Version, Write};
+use super::rows::{Claim, Count, Counter, Owner, Version, Write};
 
 /// It keeps a command's reply within its limit.
 pub(crate) const OPERATIONS_MAX: usize = 1_024;
@@ -128,6 +128,8 @@ encoded! {
         Full = 12,
         /// A row has an unknown format.
         Unreadable = 13,
+        /// A conflict with a lower ticket.
+        Claimed(claim: Claim) = 14,
     }
 }
 

@@ -96,7 +96,7 @@ impl Versions {
                 }
             };
             match answer {
-                Answer::Conflict => batch.count(Event::Conflict),
+                Answer::Conflict | Answer::Claimed(_) => batch.count(Event::Conflict),
                 Answer::Locked { .. } => batch.count(Event::LockWait),
                 Answer::TooOld => batch.count(Event::TooOld),
                 Answer::InDoubt => batch.count(Event::InDoubt),
@@ -164,8 +164,13 @@ impl Machine for Versions {
         class_of(command) == Some(Class::Grow)
     }
 
-    fn is_costly(&self, _: &[u8]) -> bool {
-        true
+    /// A short operation on a key may rewrite large values.
+    fn is_costly(&self, command: &[u8]) -> bool {
+        let Some((Header { class: Class::Finish, .. }, mut rest)) = Header::split(command) else {
+            return true;
+        };
+        let mut operations = std::iter::from_fn(|| Operation::take(&mut rest)).take(OPERATIONS_MAX);
+        operations.any(|it| matches!(it, Operation::Key { .. }))
     }
 
     fn needs_admin(command: &[u8]) -> bool {

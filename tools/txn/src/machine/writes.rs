@@ -41,11 +41,10 @@ impl Key<'_, '_> {
     fn lock(&mut self, owner: Owner, write: Write) -> Step {
         self.batch.check_floor(self.rows, owner.id.start)?;
         // This also refuses a late copy of a lock that has become a version.
-        match check(&self.head, owner.id, u64::MAX) {
-            Answer::Done if self.head.lock.is_some() => {}
-            _ if self.is_claimed_before(owner.ticket) => return Ok(Answer::Conflict),
-            Answer::Done => self.batch.count(Event::Lock),
-            refusal => return Ok(refusal),
+        match (check(&self.head, owner.id, u64::MAX), self.claim_before(owner.ticket)) {
+            (Answer::Done, _) if self.head.lock.is_some() => {}
+            (Answer::Done, None) => self.batch.count(Event::Lock),
+            (_, Some(refusal)) | (refusal, None) => return Ok(refusal),
         }
         let keeps_version = self.head.newest.number > 0 && write != Write::Purge;
         let padding = vec![0; if keeps_version { self.row.len() } else { 0 }];
@@ -79,8 +78,8 @@ impl Key<'_, '_> {
     }
 
     fn claim(&mut self, ticket: TransactionId) -> Step {
-        if self.is_claimed_before(ticket) {
-            return Ok(Answer::Conflict);
+        if let Some(refusal) = self.claim_before(ticket) {
+            return Ok(refusal);
         }
         self.head.claim = Some(Claim { ticket, time_ms: self.rows.time() });
         self.note_written(self.batch.floor(self.rows)?.max(ticket.start).saturating_add(1))?;
@@ -92,8 +91,8 @@ impl Key<'_, '_> {
         self.head.claim.take_if(|claim| claim.ticket == ticket).is_some()
     }
 
-    fn is_claimed_before(&self, ticket: TransactionId) -> bool {
-        self.head.claim.is_some_and(|claim| claim.ticket < ticket)
+    fn claim_before(&self, ticket: TransactionId) -> Option<Answer> {
+        self.head.claim.filter(|claim| claim.ticket < ticket).map(Answer::Claimed)
     }
 
     fn prune(&mut self, mut has_changed: bool) -> Step {

@@ -11,7 +11,7 @@ use super::world::{Rights, story};
 use super::{all, dump, dying_at, get, kind, put, text, transfer};
 use crate::ErrorKind::*;
 use crate::client::host::Host;
-use crate::format::requests::{OnCounter, Operation};
+use crate::format::requests::{OnCounter, OnRange, Operation};
 use crate::machine::metrics::Event;
 use crate::{Database, Error, Outcome};
 
@@ -361,19 +361,37 @@ fn slow_transaction_gets_past_quick_ones() {
 
 #[test]
 fn paused_closure_loses_its_turn_and_claims() {
+    for is_clock_stopped in [false, true] {
+        story(async |world, db| {
+            world.state().is_clock_stopped = is_clock_stopped;
+            let (other, attempts) = (&world.database(0, Rights::Write), &Cell::new(0));
+            let paused = db.run(|tx| async move {
+                if attempts.replace(attempts.get() + 1) == 3 {
+                    std::future::pending().await
+                }
+                put(other, OLD).await.and(tx.put("1", ""))
+            });
+            let next = async {
+                world.pass_ms(1_000).await;
+                put(&db.with_timeout(Duration::from_secs(if is_clock_stopped { 7 } else { 4 })), NEW).await
+            };
+            or(paused, next).await.unwrap();
+            assert_eq!((attempts.get(), &*dump(db).await), (4, "1=new 2=new"));
+        })
+    }
+}
+
+#[test]
+fn lost_counter_is_reopened_above_all_floors_and_the_time() {
     story(async |world, db| {
-        let (other, attempts) = (&world.database(0, Rights::Write), &Cell::new(0));
-        let paused = db.run(|tx| async move {
-            if attempts.replace(attempts.get() + 1) == 3 {
-                std::future::pending().await
-            }
-            put(other, OLD).await.and(tx.put("1", ""))
-        });
-        let next = async {
-            world.pass_ms(1_000).await;
-            put(&db.with_timeout(Duration::from_secs(5)), NEW).await
-        };
-        or(paused, next).await.unwrap();
-        assert_eq!((attempts.get(), &*dump(db).await), (4, "1=new 2=new"));
+        let (admin, link) = (world.database(0, Rights::Admin), world.link(0, Rights::Admin));
+        for (floor, lowest) in [(0, 1 << 60), (1 << 62, 1 << 62)] {
+            let raise = Operation::Range { row: "0/k2".into(), action: OnRange::Raise { floor } };
+            link.within(Duration::MAX).call(raise).await.unwrap();
+            world.state().harness.advance_time(1 << 40);
+            world.state().harness.recover(b"0/c");
+            assert!(admin.reopen().await.unwrap() && db.begin().await.unwrap().start() > lowest);
+            put(db, NEW).await.unwrap();
+        }
     })
 }
