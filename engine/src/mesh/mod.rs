@@ -274,3 +274,35 @@ impl<C> Mesh<C> {
         self.resource_usage()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::sync::Arc;
+
+    use logdrive_shard::Moment;
+
+    use super::*;
+    use crate::core::Clients;
+
+    #[test]
+    fn contexts_stay_with_their_requests_when_batches_join() {
+        let limits = Limits { requests_max: 9, bytes_max: 9 };
+        let mut mesh = Mesh::<()>::new(1, limits, PortId(0), || PortId(1));
+        let (client, key, lane) = (Arc::<Clients>::default().open(), mesh.key(None), Lane::default());
+        for token in 0..4 {
+            mesh.ask(CoreId(0), Slot(0), key, token, Kind::Propose, &[]).unwrap();
+            if token % 2 == 1 {
+                mesh.attach(CoreId(0), client.context(token, Moment(0), Moment(10 * token)));
+            }
+            mesh.leave(|_, batch| lane.put(batch));
+        }
+        let (mut batch, attached) = (Batch::default(), RefCell::new(Vec::new()));
+        lane.take(&mut batch);
+        let attach = |(_, token), _, context: &RequestContext| {
+            attached.borrow_mut().push((token, context.deadline().0))
+        };
+        mesh.take_with_contexts(CoreId(0), &batch, attach, |_| Ok(()), |_, _, _| {});
+        assert_eq!(attached.take(), [(1, 10), (3, 30)]);
+    }
+}

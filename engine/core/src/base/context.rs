@@ -125,6 +125,11 @@ impl RequestContext {
         RequestContext { client: None, token: port.0.into(), arrived: Moment(0), deadline: Moment::NEVER }
     }
 
+    /// Counts its wait from `since`. A read that a distant quorum or a late index has delayed is no sign of overload.
+    pub(crate) fn ready_since(self, since: Moment) -> RequestContext {
+        RequestContext { arrived: since, ..self }
+    }
+
     /// Equal for the requests of one client.
     pub fn client(&self) -> u64 {
         self.client.as_ref().map_or(self.token, |client| client.id)
@@ -203,6 +208,14 @@ mod tests {
             }
             assert!(answered >= 1_000, "{answered} of {work:?}");
         }
+    }
+
+    #[test]
+    fn read_that_becomes_ready_just_before_its_deadline_runs() {
+        let (context, now) =
+            (Arc::<Clients>::default().open().context(0, Moment(0), Moment(100)), Moment(90));
+        assert!(context.check(now, Duration::ZERO).is_err());
+        assert!(context.ready_since(now).check(now, Duration::MAX).is_ok());
     }
 
     #[test]

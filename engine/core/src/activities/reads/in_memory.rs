@@ -89,7 +89,8 @@ impl ReadHandler<'_> {
         while *budget > 0 && !helpers.has_read(slot) {
             let Some(read) = self.parts.requests.pop_ready_local_read(slot, applied) else { break };
             let (from, request_bytes) = ((read.port, read.token), read.request.len());
-            if let Err(error) = self.parts.requests.context(from).check(self.parts.now, Duration::ZERO) {
+            let context = self.parts.requests.context(from).ready_since(self.parts.now);
+            if let Err(error) = context.check(self.parts.now, Duration::ZERO) {
                 self.parts.requests.finish(from, request_bytes, Err(error), &[]);
                 continue;
             }

@@ -117,7 +117,10 @@ impl ReadHandler<'_> {
             return self.parts.requests.finish(from, request.len(), Err(busy(Busy::ApplyQueue)), &[]);
         }
         let (disk, applied) = (self.backend.on_disk(), self.parts.groups[slot].applied);
-        let (plan, context) = (disk.reading.plan(&disk.store, &request), self.parts.requests.context(from));
+        let (plan, context) = (
+            disk.reading.plan(&disk.store, &request),
+            self.parts.requests.context(from).ready_since(self.parts.now),
+        );
         if let ReadPlan::Row(key) = &plan
             && !context.is_backed_up()
             && let Some(mut reply) = disk.reading.cached(slot, applied, &request[key.clone()])

@@ -154,8 +154,9 @@ impl Requests {
         now: Moment,
     ) -> Option<(u32, &PendingRead)> {
         loop {
-            let (handle, &PendingRead { port, token, .. }) = self.pop_ready_read(slot, applied)?;
-            match self.admission.ports.context((port, token)).map(|it| it.check(now, Duration::ZERO)) {
+            let (handle, &PendingRead { port, token, stamps, .. }) = self.pop_ready_read(slot, applied)?;
+            let context = self.admission.ports.context((port, token)).cloned();
+            match context.map(|it| it.ready_since(stamps.confirmed).check(now, Duration::ZERO)) {
                 Some(Err(error)) => self.finish_read(handle, Err(error), &[]),
                 _ => return Some((handle, self.reads.get(handle))),
             }
