@@ -115,8 +115,6 @@ pub mod offline;
 pub mod parts;
 mod ring;
 mod sim;
-#[doc(hidden)]
-pub mod thread_pool;
 mod wal;
 
 pub use buffer::{ALIGNMENT, Buffer};
@@ -133,6 +131,8 @@ pub use disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
 #[doc(hidden)]
 pub use erased::ErasedDisk;
 pub use histogram::Histogram;
+#[doc(hidden)]
+pub use logdrive_threads as thread_pool;
 pub use ring::{DiskBackend, DiskFacts, DurableChoice, DurableWrites, RingDisk, RingError, RingOptions};
 #[doc(hidden)]
 pub use ring::{Ledger, Loss};

@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+#[cfg(feature = "node")]
 use logdrive::core::GroupStatus;
-use logdrive::kv::slots::{Ownership, initial_slots};
+#[cfg(feature = "node")]
+use logdrive_api::slots::{Ownership, initial_slots};
 use logdrive_shard::{Intent, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::account::Wait;
 use crate::doubt::{DoubtOverview, Heritage, Testimony, mark};
 use crate::operation::{Operation, Outcome};
+#[cfg(feature = "node")]
 use crate::options::Options;
 use crate::record::{GroupRecord, NodeRecord};
 use crate::rule::RuleOverview;
@@ -114,6 +117,7 @@ impl GroupReport {
     }
 
     /// `None` unless this node leads the group. Read `ownership` after `status`.
+    #[cfg(feature = "node")]
     pub fn new(status: &GroupStatus, ownership: Option<Ownership>, options: &Options) -> Option<GroupReport> {
         let (raft, members) = (&status.raft, &status.raft.membership);
         let initial = if options.has_slots { initial_slots(status.id, options.groups) } else { 0..0 };

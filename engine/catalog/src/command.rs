@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logdrive::api::Error;
-use logdrive::levels;
+use logdrive_api::levels;
+use logdrive_formats::api::Error;
 use serde::{Deserialize, Serialize};
 
 use crate::doubt::CustodyStep;
@@ -54,7 +54,7 @@ impl Command {
     }
 
     pub(crate) fn decode(payload: &[u8]) -> Option<Command> {
-        serde_json::from_slice(logdrive::api::split_time(payload).0.strip_prefix(PREFIX)?).ok()
+        serde_json::from_slice(logdrive_formats::api::split_time(payload).0.strip_prefix(PREFIX)?).ok()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use logdrive::kv::slots::SLOTS;
+use logdrive_api::slots::SLOTS;
 use logdrive_shard::Moment;
 
 use crate::bulletin::Overview;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::{Bound, Deref, Range};
 
-use logdrive::api::KeyRange;
+use logdrive_formats::api::KeyRange;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// A byte string. It is displayed in quotes, with escapes for all but printable ASCII, and is hexadecimal in JSON.

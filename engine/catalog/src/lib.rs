@@ -46,12 +46,15 @@
 //! Deliberately absent: transactions across ranges, and moves, splits or merges without a request, a policy or a rule. Node and group ids are
 //! plain numbers here, as in the JSON that `FORMAT.md` describes.
 
+#![cfg_attr(not(feature = "node"), allow(dead_code, reason = "a client uses only a part"))]
+
 mod account;
 mod agent;
 mod bulletin;
 mod client;
 mod command;
 mod directory;
+#[cfg(feature = "node")]
 mod disk;
 mod doubt;
 mod exchange;
@@ -59,6 +62,7 @@ mod index;
 mod journal;
 mod keys;
 mod live;
+#[cfg(feature = "node")]
 mod machine;
 mod operation;
 mod options;
@@ -68,11 +72,13 @@ mod probe;
 mod query;
 mod record;
 mod reporter;
+#[cfg(feature = "node")]
 mod restore;
 mod rule;
 mod service;
 mod snapshot;
 mod state;
+#[cfg(feature = "node")]
 mod stored;
 mod summary;
 mod table;
@@ -84,20 +90,25 @@ pub use account::{Hold, Lack, ReplicaRole, Replicas, Wait};
 #[doc(hidden)]
 pub use agent::{Action, Agent, Peer, Task};
 pub use bulletin::{GroupReport, NodeOverview, Overview};
+#[cfg(feature = "node")]
+pub use client::MendError;
 pub use client::{
-    BadPosition, Feed, FeedChange, FeedError, FeedOptions, FeedToken, KeyClient, MendError, Position,
-    RangeClient, Scan, ScanPart,
+    BadPosition, Feed, FeedChange, FeedError, FeedOptions, FeedToken, KeyClient, Position, RangeClient, Scan,
+    ScanPart,
 };
 pub use command::{Command, Refusal, Reply, Request, Update};
 pub use directory::Directory;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use disk::HostedGroup;
 pub use doubt::DoubtOverview;
 pub use keys::{Key, Keys};
-use logdrive::LogIndex;
-use logdrive::api::ReadPolicy;
+use logdrive_formats::api::ReadPolicy;
+use logdrive_shard::LogIndex;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use machine::Hosted;
+#[cfg(feature = "node")]
 pub use machine::WithCatalog;
 pub use operation::{Change, Operation, Phase};
 pub use options::Options;
@@ -105,16 +116,20 @@ pub use plan::{Goal, Move, Plan, PlanError, place, plan};
 pub use policy::Policy;
 pub use record::{GroupRecord, NodeRecord};
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use restore::restore_wrapped_rules;
+#[cfg(feature = "node")]
 pub use restore::{RestoreRulesError, restore_rules};
 pub use rule::{Rule, RuleOverview};
 #[doc(hidden)]
 pub use rule::{RuleEffect, RuleMove};
 pub use service::CatalogService;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use service::{Host, HostFuture, HostReply};
 pub use state::Catalog;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use stored::StoredCatalog;
 pub use summary::{NodeUsage, RangeOverview, RangesOverview};
 
@@ -125,7 +140,7 @@ pub const LEVEL_WITH_CATALOG: u16 = 5;
 pub const LEVEL_WITH_PROMPT_REPAIRS: u16 = 8;
 
 /// The ids of catalog groups. Each rebuild takes the next one, and the highest that exists is in charge.
-pub const CATALOG_GROUPS: std::ops::Range<u64> = logdrive::api::SYSTEM_GROUPS;
+pub const CATALOG_GROUPS: std::ops::Range<u64> = logdrive_formats::api::SYSTEM_GROUPS;
 
 const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use logdrive::GroupId;
-use logdrive::api::KeyRange;
+use logdrive_formats::api::KeyRange;
+use logdrive_shard::GroupId;
 use serde::{Deserialize, Serialize};
 
 use crate::keys::{Key, Keys};

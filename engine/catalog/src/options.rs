@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+#[cfg(feature = "node")]
 use logdrive::runtime::NodeSettings;
 
 use crate::policy::Policy;
@@ -42,6 +43,7 @@ pub struct Options {
 
 impl Options {
     /// The options for a node with hash slots and no zone.
+    #[cfg(feature = "node")]
     pub fn new(settings: &NodeSettings) -> Options {
         let priority = settings.core.priorities.iter().find(|(node, _)| *node == settings.node);
         Options {
@@ -61,6 +63,7 @@ impl Options {
 
     /// The options for a node with [key ranges](logdrive::api::KeyRange) and no zone. Group 1 starts with all keys. This needs feature
     /// level 6, which new clusters have.
+    #[cfg(feature = "node")]
     pub fn for_key_ranges(settings: &NodeSettings) -> Options {
         Options { has_slots: false, has_keys: true, ..Options::new(settings) }
     }

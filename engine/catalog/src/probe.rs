@@ -1,6 +1,6 @@
 //! Reads that ask a group about its keys. [`WithCatalog`](crate::WithCatalog) answers them for the machine inside it.
 
-use logdrive::api::KeyRange;
+use logdrive_formats::api::KeyRange;
 use logdrive_shard::bytes::Reader;
 
 const PREFIX: &[u8] = b"\xf5logdrive: range\x01";

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
-use logdrive::api::KeyRange;
-use logdrive::kv::slots::SLOTS;
+use logdrive_api::slots::SLOTS;
+use logdrive_formats::api::KeyRange;
 use logdrive_shard::{MEMBERS_MAX, VOTERS_MAX};
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use logdrive::api::BadSnapshot;
+use logdrive_formats::api::BadSnapshot;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -43,7 +43,7 @@ impl Catalog {
 
     /// Equal for equal states.
     pub fn digest(&self) -> u64 {
-        logdrive::core::DigestHash::wanted().of(&to_json(self))
+        logdrive_api::DigestHash::wanted().of(&to_json(self))
     }
 
     /// The start of a series of frames, with all but the groups.

@@ -7,7 +7,7 @@ mod requests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
-use logdrive::api::Holdings;
+use logdrive_formats::api::Holdings;
 use logdrive_shard::{GroupId, VOTERS_MAX};
 use serde::{Deserialize, Serialize};
 

@@ -10,6 +10,8 @@
 //!
 //! Groups, threads, sockets and clocks.
 
+#![cfg_attr(not(feature = "node"), allow(dead_code, reason = "a client uses only a part"))]
+
 pub mod api;
 #[doc(hidden)]
 pub mod bounded;
@@ -19,6 +21,7 @@ pub mod ids;
 pub mod mutant;
 #[doc(hidden)]
 pub mod placement;
+#[cfg(feature = "node")]
 pub mod snapshot;
 pub mod wire;
 

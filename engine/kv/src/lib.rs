@@ -55,7 +55,8 @@ mod reply;
 mod reply_limit;
 mod saved;
 mod size_limit;
-pub mod slots;
+#[cfg(test)]
+mod slots_tests;
 #[doc(hidden)]
 pub mod stored;
 mod stream;
@@ -90,6 +91,8 @@ pub use glob::matches as glob_matches;
 #[doc(hidden)]
 pub use growth::Growth;
 pub use load::KvLoading;
+#[doc(inline)]
+pub use logdrive_api::slots;
 pub use machine::KvMachine;
 pub use nested::{Token, Tokens};
 #[doc(hidden)]

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use logdrive_shard::Moment;
-use logdrive_wal::thread_pool::ThreadPool;
+use logdrive_threads::ThreadPool;
 
 use crate::executor::{clock, sleep};
 

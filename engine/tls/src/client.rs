@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use logdrive::runtime::{ByteStream, ClientTls, TlsHandshake, TlsSession};
+use logdrive_net::tls::{ByteStream, ClientTls, TlsHandshake, TlsSession};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use logdrive::runtime::{ByteStream, PeerTls, TlsHandshake, TlsMode, TlsSession};
+use logdrive_net::tls::{ByteStream, PeerTls, TlsHandshake, TlsMode, TlsSession};
 use logdrive_shard::NodeId;
 use rustls::{ClientConnection, ServerConnection};
 

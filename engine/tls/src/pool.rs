@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
 use futures_channel::oneshot;
-use logdrive::wal::thread_pool::{JobSource, ThreadOptions, ThreadPool};
+use logdrive_threads::{JobSource, ThreadOptions, ThreadPool};
 use rustix::process::nice;
 
 /// Helpers get a quarter of a CPU that they share with a busy core: heartbeats go first, and logins still progress.

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::{self, BufRead, Write};
 
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
-use logdrive::runtime::{ByteStream, TlsSession};
+use logdrive_net::tls::{ByteStream, TlsSession};
 use logdrive_shard::NodeId;
 use rustls::{AlertDescription, Connection, Error, InvalidMessage};
 

@@ -129,7 +129,7 @@ impl Client {
     }
 
     /// Makes each key the first of a range, and waits for that. It needs the admin right. A key has at most 240 bytes, and must not
-    /// lie inside a [partition](crate::Machine::partition).
+    /// lie inside a [partition](logdrive_rows::Machine::partition).
     ///
     /// Ranges that stay small and cold are merged again, after five minutes by default.
     pub async fn split_at(&self, keys: impl IntoIterator<Item = impl Into<Vec<u8>>>) -> Result<(), Error> {

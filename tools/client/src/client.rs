@@ -135,14 +135,14 @@ impl Client {
         }
     }
 
-    /// A clone whose commands and queries need at least this [`Machine::VERSION`](crate::Machine::VERSION). The default is 0.
-    /// New commands need it unless the builds on **all** nodes have [`version_of`](crate::Machine::version_of).
+    /// A clone whose commands and queries need at least this [`Machine::VERSION`](logdrive_rows::Machine::VERSION). The default is 0.
+    /// New commands need it unless the builds on **all** nodes have [`version_of`](logdrive_rows::Machine::version_of).
     #[must_use]
     pub fn with_version(&self, version: u32) -> Client {
         Client { version, ..self.clone() }
     }
 
-    /// Has the machine [apply](crate::Machine::apply) a command, and returns its reply once the command is durable on a majority.
+    /// Has the machine [apply](logdrive_rows::Machine::apply) a command, and returns its reply once the command is durable on a majority.
     ///
     /// It runs at most once, however often it is retried. After [`ErrorKind::Unknown`], it may or may not have run: where that matters,
     /// use [`Client::write_with_id`].
@@ -208,7 +208,7 @@ impl Client {
         self.command(true, send).await
     }
 
-    /// Has the machine answer a [query](crate::Machine::query).
+    /// Has the machine answer a [query](logdrive_rows::Machine::query).
     pub async fn read(&self, key: impl AsRef<[u8]>, query: impl AsRef<[u8]>) -> Result<Vec<u8>, Error> {
         let (key, query) = (key.as_ref(), query.as_ref());
         let range = self.ranges()?.for_key(key);

@@ -34,7 +34,7 @@ pub enum Change {
         key: Vec<u8>,
         /// As it was sent.
         command: Vec<u8>,
-        /// What [`Rows::time`](crate::Rows::time) was at least.
+        /// What [`Rows::time`](logdrive_rows::Rows::time) was at least.
         time_ms: u64,
     },
     /// A [load](Client::load) has stored a row, or a [copy](Client::copy) has found it. A load that was repeated may report it again.

@@ -31,8 +31,6 @@ pub use feed::{Change, Feed};
 pub use logdrive_catalog::{BadPosition, Position};
 #[doc(inline)]
 pub use logdrive_formats::api::ReadPolicy;
-#[cfg(doc)]
-use logdrive_rows::Machine;
 #[doc(inline)]
 pub use logdrive_rows::{Error, ErrorKind, RequestId};
 pub use login::Login;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use logdrive::api::{Busy, Error, GroupOperation, MergeRefusal, Retry};
-use logdrive::kv::slots::Split;
+use logdrive_api::slots::Split;
+use logdrive_formats::api::{Busy, Error, GroupOperation, MergeRefusal, Retry};
 use logdrive_shard::{GroupId, NodeId};
 
 use super::stalls::CATCHING_UP;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logdrive::api::Error;
+use logdrive_formats::api::Error;
 use logdrive_shard::GroupId;
 
 use crate::bulletin::Overview;

@@ -4,7 +4,7 @@
 //! configuration all create the same group. After a move, an earlier leader may still be creating one on other voters. So the leader
 //! first publishes a *claim*. A node repeats the highest claim once its own creation has ended, and begins none with a lower one.
 
-use logdrive::api::GroupOperation;
+use logdrive_formats::api::GroupOperation;
 use logdrive_shard::NodeId;
 
 use super::{Agent, Job};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive::kv::slots::SLOTS;
+use logdrive_api::slots::SLOTS;
 use logdrive_shard::Moment;
 
 use crate::keys::{Key, Keys};

@@ -1,6 +1,6 @@
 //! The work of the catalog's leader: keeping the index in step with the groups, and publishing the overview.
 
-use logdrive::api::GroupOperation;
+use logdrive_formats::api::GroupOperation;
 use logdrive_shard::Moment;
 
 use super::executor::node_ids;

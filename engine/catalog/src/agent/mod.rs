@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use logdrive::api::{Error, GroupOperation};
-use logdrive::kv::slots::initial_slots;
-use logdrive::levels;
+use logdrive_api::levels;
+use logdrive_api::slots::initial_slots;
+use logdrive_formats::api::{Error, GroupOperation};
 use logdrive_shard::{GroupId, Moment};
 
 use crate::CATALOG_GROUPS;

@@ -4,6 +4,7 @@ mod draft;
 mod feed;
 mod position;
 mod reach;
+#[cfg(feature = "node")]
 mod recovery;
 mod routes;
 mod sessions;
@@ -15,18 +16,19 @@ use std::time::{Duration, Instant};
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
 use futures_lite::FutureExt;
 use futures_timer::Delay;
-use logdrive::api::{
+use logdrive_formats::api::{
     Action, Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, SessionCall, Wait,
     deadline_margin,
 };
-use logdrive::runtime::GroupClient;
-use logdrive::{GroupId, NodeId};
+use logdrive_net::GroupClient;
+use logdrive_shard::{GroupId, NodeId};
 use serde::de::DeserializeOwned;
 
 use self::draft::Draft;
 pub use self::feed::{Feed, FeedChange, FeedError, FeedOptions, FeedToken};
 use self::position::Source;
 pub use self::position::{BadPosition, Position};
+#[cfg(feature = "node")]
 pub use self::recovery::MendError;
 use self::routes::{Route, Routes, near_first};
 use self::sessions::{Sessions, Turn};
@@ -130,7 +132,7 @@ impl RangeClient {
     /// Has the catalog execute a command. Repeating it is safe.
     pub async fn submit_by(&self, command: &Command, deadline: Instant) -> Result<Reply, CallError> {
         // Key ranges have no catalog below their own level.
-        let level = self.0.service.level().max(logdrive::levels::KEY_RANGES);
+        let level = self.0.service.level().max(logdrive_api::levels::KEY_RANGES);
         command.check_level(level).map_err(|error| CallError::new(GroupId(CATALOG_GROUPS.start), error))?;
         self.ask_catalog(Request::write(command.encode()), deadline).await
     }

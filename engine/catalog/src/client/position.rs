@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use logdrive::LogIndex;
-use logdrive::api::Error;
+use logdrive_formats::api::Error;
+use logdrive_shard::LogIndex;
 use serde::{Deserialize, Serialize};
 
 use crate::keys::{Key, Keys};

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use logdrive::api::{CallError, Caller, Error, ReadPolicy, Request};
-use logdrive::{GroupId, NodeId};
+use logdrive_formats::api::{CallError, Caller, Error, ReadPolicy, Request};
+use logdrive_shard::{GroupId, NodeId};
 
 use super::routes::Route;
 use super::{REGION_LOOK_UP_MAX, RangeClient};

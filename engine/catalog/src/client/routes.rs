@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use logdrive::NodeId;
+use logdrive_shard::NodeId;
 
 use crate::keys::{Key, Keys};
 

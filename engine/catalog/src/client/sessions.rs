@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::sync::Mutex;
 use std::task::{Poll, Waker};
 
-use logdrive::api::{Session, SessionCall};
+use logdrive_formats::api::{Session, SessionCall};
 
 use crate::lock;
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use logdrive::node::Placement;
+use logdrive_formats::placement::Placement;
 use logdrive_shard::GroupId;
 
 /// Makes the inverse weights integers.

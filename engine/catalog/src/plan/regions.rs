@@ -57,7 +57,7 @@ pub(super) fn examine(
     }
     let gap = keys.end.as_ref().filter(|end| !catalog.index().starts.contains_key(*end));
     let is_last_slot =
-        |end: &&crate::keys::Key| !catalog.has_keys && end.slot() == Some(logdrive::kv::slots::SLOTS);
+        |end: &&crate::keys::Key| !catalog.has_keys && end.slot() == Some(logdrive_api::slots::SLOTS);
     if let Some(at) = gap.filter(|end| !is_last_slot(end)).and_then(|end| rules.position_of(end)) {
         findings[at].note_problem(format!("the range after group {group} has not reported to the catalog"));
     }

@@ -22,7 +22,7 @@ use crate::state::Catalog;
 /// The most groups that one round examines.
 pub(super) const EXAMINED_MAX: usize = 1024;
 /// The upper range of a merge travels through the lower one's log. This leaves a margin below the engine's limit.
-const UPPER_BYTES_MAX: u64 = logdrive::api::MERGE_BYTES_MAX / 4 * 3;
+const UPPER_BYTES_MAX: u64 = logdrive_formats::api::MERGE_BYTES_MAX / 4 * 3;
 
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Round {

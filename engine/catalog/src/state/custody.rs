@@ -1,6 +1,6 @@
 //! The entries that begin and end a [doubt](crate::doubt) about the rules.
 
-use logdrive::kv::slots::SLOTS;
+use logdrive_api::slots::SLOTS;
 
 use super::Catalog;
 use crate::CATALOG_GROUPS;

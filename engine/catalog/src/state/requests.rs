@@ -1,6 +1,6 @@
 //! Accepting or refusing what operators and the policy ask for.
 
-use logdrive::kv::slots::Split;
+use logdrive_api::slots::Split;
 use logdrive_shard::VOTERS_MAX;
 
 use super::Catalog;

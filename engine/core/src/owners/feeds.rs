@@ -12,9 +12,7 @@ use crate::base::generation::Generation;
 /// The most log reads in flight for feeds.
 const READS_MAX: usize = 4;
 
-/// As the position of a hold, it stands for the leader's next index, from feature level 7 on. Any position that a caller has read may be
-/// discarded before its hold is applied, which then keeps nothing.
-pub const HOLD_FROM_NOW: LogIndex = LogIndex((1 << 62) + 1);
+pub use crate::wire::requests::HOLD_FROM_NOW;
 
 /// The changes in a range of entries, and the index after that range.
 pub type ChangeBatch = Result<(Vec<Change>, LogIndex), ChangesError>;

@@ -6,9 +6,12 @@ mod deadline;
 mod error;
 mod groups;
 mod pipeline;
+mod read_policy;
 mod request;
 mod session;
+#[cfg(feature = "node")]
 mod settings;
+#[cfg(feature = "node")]
 pub(crate) mod snapshot_files;
 mod time;
 
@@ -36,11 +39,13 @@ pub use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};
 pub use logdrive_api::{Holdings, Plan, Task, forward_disk_machine, forward_state_machine, views};
 pub use logdrive_shard::{Consumer, MERGE_BYTES_MAX};
 pub use pipeline::{Pipeline, Pipelined};
+pub use read_policy::ReadPolicy;
 #[doc(hidden)]
 pub use request::{Action, LEVEL_WITH_REMOTE_FEEDS};
 pub use request::{CallError, CallOutcome, Caller, Request};
 #[doc(hidden)]
 pub use session::Special;
 pub use session::{Session, SessionCall};
-pub use settings::{CoreSettings, LimitError, PAYLOAD_BYTES_MAX, ReadPolicy, SnapshotSettings, TimingPreset};
+#[cfg(feature = "node")]
+pub use settings::{CoreSettings, LimitError, PAYLOAD_BYTES_MAX, SnapshotSettings, TimingPreset};
 pub use time::{CLOCK_TOLERANCE_MS, ClockStatus, CorrectTimeError};

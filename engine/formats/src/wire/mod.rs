@@ -15,54 +15,74 @@
 //! - `requests`: client requests that one node forwards to another.
 //! - `maintenance`: the questions of a backup or a recovery.
 
+#[cfg(feature = "node")]
 mod appends;
 #[doc(hidden)]
 pub mod boots;
 #[doc(hidden)]
 pub mod bytes;
+#[cfg(feature = "node")]
 mod error;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub mod frame;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub mod gossip;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub mod groups;
 #[doc(hidden)]
 pub mod handshake;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub mod history;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub mod maintenance;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub mod owners;
+#[cfg(feature = "node")]
 mod payloads;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub mod program;
+#[cfg(feature = "node")]
 mod records;
 mod reject;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub mod replicas;
 #[doc(hidden)]
 pub mod requests;
+#[cfg(feature = "node")]
 mod short;
+#[cfg(feature = "node")]
 mod snapshots;
+#[cfg(feature = "node")]
 mod validate;
 mod version;
+#[cfg(feature = "node")]
 mod view;
 
+#[cfg(feature = "node")]
 pub use error::FrameError;
 pub use handshake::{HelloGroup, PeerHello};
 pub use version::{VERSION_MAX, VERSION_MIN};
 
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use appends::{AppendReplies, Appends, Entries};
 #[doc(hidden)]
 pub use boots::CoresChange;
 #[doc(hidden)]
 pub use boots::{BOOT_NAMES_MAX, BootName, BootNames};
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use frame::{APPEND_BYTES_MAX, FRAME_MESSAGES_BYTES, FRAME_RESERVE_BYTES};
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use frame::{Address, EntryKind, FRAME_BYTES_MAX, FrameBuilder, HEADER_LEN, Pulse};
 #[doc(hidden)]
 pub use handshake::{
@@ -70,14 +90,19 @@ pub use handshake::{
     Remembered, Versions, handshake_len,
 };
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use payloads::{LARGE_PAYLOAD_BYTES, PayloadChecksums, SharedPayload, Splice};
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use records::NUMBER_LIMIT;
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use replicas::{ClockState, Credit, ReplicaNews, Vitals};
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use replicas::{Delays, Grant};
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use snapshots::{
     PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
@@ -87,4 +112,5 @@ pub use version::{
     VERSION_WITH_LEADERS, VERSION_WITH_NEWS, VERSION_WITH_QUIET, VERSION_WITH_WAIVER,
 };
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use view::{FrameView, frame_len};

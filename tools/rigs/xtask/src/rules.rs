@@ -23,7 +23,7 @@ pub struct Rules<'a> {
 
 /// The rules of this repository.
 pub const RULES: Rules<'static> = Rules {
-    crates: "logdrive-random
+    crates: "logdrive-random logdrive-threads
         < logdrive-shard logdrive-wal logdrive-linear logdrive-support logdrive-testkit-base
         logdrive-xtask
         < logdrive-api logdrive-testkit-processes

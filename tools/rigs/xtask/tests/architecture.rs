@@ -28,3 +28,19 @@ fn activities_are_listed_from_the_top() {
     let expected = layers.split_whitespace().rev().filter(|name| !["<", "lend", "mod"].contains(name));
     assert_eq!(Vec::from_iter(listed), Vec::from_iter(expected));
 }
+
+#[test]
+fn client_compiles_nothing_that_only_a_node_needs() {
+    let tree = "tree --offline -p logdrive-client --edges normal --prefix none".split(' ');
+    let mut cargo = std::process::Command::new(env!("CARGO"));
+    let output = cargo.args(tree).env_remove("CARGO_RESOLVER_FEATURE_UNIFICATION").output().unwrap();
+    let listed = String::from_utf8_lossy(&output.stdout);
+    let crates = Vec::from_iter(listed.lines().filter_map(|line| line.split(' ').next()));
+    assert!(crates.contains(&"logdrive-net"), "{output:?}");
+    for name in ["logdrive", "logdrive-core", "logdrive-wal", "logdrive-store", "io-uring", "glommio"] {
+        assert!(
+            !crates.contains(&name),
+            "see `cargo tree -p logdrive-client --edges normal --invert {name}`"
+        );
+    }
+}

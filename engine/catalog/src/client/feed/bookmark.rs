@@ -7,11 +7,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use logdrive::api::{CallError, Consumer, Error, Request};
-use logdrive::runtime::GroupClient;
-use logdrive::wire::requests::ChangesReply;
-use logdrive::{GroupId, LogIndex, levels};
+use logdrive_api::levels;
+use logdrive_formats::api::{CallError, Consumer, Error, Request};
+use logdrive_formats::wire::requests::ChangesReply;
+use logdrive_net::GroupClient;
 use logdrive_shard::bytes::Reader;
+use logdrive_shard::{GroupId, LogIndex};
 
 use super::calls::call_by;
 use super::holds::Cursor;

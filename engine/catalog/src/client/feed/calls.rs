@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use logdrive::api::{Answer, CallError, Caller, Error, Request};
-use logdrive::runtime::{GroupCall, GroupClient};
-use logdrive::wire::requests::ChangesReply;
-use logdrive::{GroupId, NodeId};
+use logdrive_formats::api::{Answer, CallError, Caller, Error, Request};
+use logdrive_formats::wire::requests::ChangesReply;
+use logdrive_net::{GroupCall, GroupClient};
+use logdrive_shard::{GroupId, NodeId};
 
 use super::token::Part;
 use super::types::FeedError;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use logdrive::api::{CallError, Change, Error, ReadPolicy, Request};
-use logdrive::runtime::GroupClient;
-use logdrive::{GroupId, LogIndex, NodeId};
+use logdrive_formats::api::{CallError, Change, Error, ReadPolicy, Request};
+use logdrive_net::GroupClient;
+use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::calls::{RANGES_AT_ONCE, call_by, decode};
 use super::parts::{Parts, is_outside};

@@ -24,7 +24,7 @@ use std::task::Poll;
 use std::time::Instant;
 
 use futures_lite::FutureExt;
-use logdrive::api::{CallError, Error};
+use logdrive_formats::api::{CallError, Error};
 
 use self::holds::Cursor;
 use self::parts::Parts;

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use logdrive::api::{Change, KeyRange};
-use logdrive::wire::requests::ChangesReply;
-use logdrive::{GroupId, LogIndex, NodeId};
+use logdrive_formats::api::{Change, KeyRange};
+use logdrive_formats::wire::requests::ChangesReply;
+use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::calls::lost;
 use super::token::{FeedToken, Part};

@@ -6,8 +6,9 @@
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use logdrive::api::{CallError, Change, Error, Request};
-use logdrive::{LogIndex, levels};
+use logdrive_api::levels;
+use logdrive_formats::api::{CallError, Change, Error, Request};
+use logdrive_shard::LogIndex;
 
 use super::bookmark::Bookmark;
 use super::calls::{PATIENCE, RANGES_AT_ONCE, call_by, decode};

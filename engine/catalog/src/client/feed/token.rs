@@ -5,9 +5,9 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use logdrive::api::KeyRange;
-use logdrive::{GroupId, LogIndex};
+use logdrive_formats::api::KeyRange;
 use logdrive_shard::bytes::Reader;
+use logdrive_shard::{GroupId, LogIndex};
 
 use super::types::{FeedError, check};
 use crate::keys::{Key, Keys};

@@ -1,8 +1,8 @@
 //! The options, items and errors of a feed.
 
-use logdrive::api::CallError;
-use logdrive::{GroupId, LogIndex};
+use logdrive_formats::api::CallError;
 use logdrive_shard::CONSUMER_NAME_BYTES_MAX;
+use logdrive_shard::{GroupId, LogIndex};
 
 use crate::keys::{Key, Keys};
 

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use logdrive::api::{CallError, Error, LEVEL_WITH_REMOTE_FEEDS, ReadPolicy, Request};
-use logdrive::core::HOLD_FROM_NOW;
-use logdrive::runtime::GroupClient;
-use logdrive::{GroupId, NodeId};
+use logdrive_formats::api::{CallError, Error, LEVEL_WITH_REMOTE_FEEDS, ReadPolicy, Request};
+use logdrive_formats::wire::requests::HOLD_FROM_NOW;
+use logdrive_net::GroupClient;
+use logdrive_shard::{GroupId, NodeId};
 
 use super::calls::{RANGES_AT_ONCE, call_by};
 use super::token::Part;

@@ -29,8 +29,14 @@ mod message;
 #[cfg(test)]
 mod tests;
 
+use logdrive_shard::LogIndex;
+
 pub use self::changes::{ChangesReply, decode_change, encode_change};
 pub use self::message::{ListedNode, Message, REPLY_BYTES_MAX, Welcome};
+
+/// As the position of a hold, it stands for the leader's next index, from feature level 7 on. Any position that a caller has read may be
+/// discarded before its hold is applied, which then keeps nothing.
+pub const HOLD_FROM_NOW: LogIndex = LogIndex((1 << 62) + 1);
 
 /// The first frame version whose builds take forwarded requests.
 pub const VERSION_WITH_REQUESTS: u16 = 6;

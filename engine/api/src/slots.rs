@@ -7,10 +7,10 @@
 
 use std::ops::Range;
 
-use logdrive_api::Holdings;
 use logdrive_shard::GroupId;
+use logdrive_shard::Random;
 
-use super::digest::mix;
+use crate::holdings::Holdings;
 
 /// The number of hash slots.
 pub const SLOTS: u16 = 16_384;
@@ -128,7 +128,8 @@ impl Split {
         self.takes_slot(slot_of(key))
     }
 
-    pub(crate) fn takes_slot(self, slot: u16) -> bool {
+    #[doc(hidden)]
+    pub fn takes_slot(self, slot: u16) -> bool {
         slot >= self.at
     }
 
@@ -198,7 +199,7 @@ impl Ownership {
 
     /// What it adds to the group's digest.
     pub fn digest(self) -> u64 {
-        mix(u64::from_le_bytes(self.encode()))
+        Random::new(u64::from_le_bytes(self.encode())).next_u64()
     }
 }
 
@@ -238,5 +239,18 @@ fn hash_tag(key: &[u8]) -> &[u8] {
 }
 
 #[cfg(test)]
-#[path = "slots_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_slots_match_redis_cluster_spec() {
+        assert_eq!(crc16(b"123456789"), 0x31C3);
+        assert_eq!(slot_of(b"foo"), 12182);
+        assert_eq!(slot_of(b""), 0);
+        assert_eq!(slot_of(b"{user1000}.following"), slot_of(b"user1000"));
+        assert_eq!(slot_of(b"foo{}{bar}"), crc16(b"foo{}{bar}") & 0x3FFF);
+        assert_eq!(slot_of(b"foo{{bar}}zap"), slot_of(b"{bar"));
+        assert_eq!(slot_of(b"foo{bar}{zap}"), slot_of(b"bar"));
+        assert_eq!(slot_of(b"foo{bar"), crc16(b"foo{bar") & 0x3FFF);
+    }
+}
