@@ -5,6 +5,7 @@ mod cluster;
 mod comparisons;
 mod dev;
 mod overload;
+mod paths;
 mod programs;
 mod reads;
 mod remote;

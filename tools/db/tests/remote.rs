@@ -20,7 +20,7 @@ use logdrive_tls::{Authority, node_name};
 use crate::cluster::{CLUSTER, Cluster};
 use crate::shelf::Shelf;
 
-const SECURITY: &str = "[security]\ntls = \"require\"\nca = \"ca.pem\"\ncertificate = \"node.pem\"\nkey = \"node.key\"\naccounts = \"accounts.toml\"\n";
+pub(crate) const SECURITY: &str = "[security]\ntls = \"require\"\nca = \"ca.pem\"\ncertificate = \"node.pem\"\nkey = \"node.key\"\naccounts = \"accounts.toml\"\n";
 
 /// The password of each account is its rights.
 pub(crate) fn write_accounts(cluster: &Cluster, rights: &[&str]) {
@@ -31,16 +31,14 @@ pub(crate) fn write_accounts(cluster: &Cluster, rights: &[&str]) {
     write_secret(cluster, "accounts.toml", &String::from_iter(rights.iter().map(account)));
 }
 
-fn write_secret(cluster: &Cluster, name: &str, text: &str) {
+pub(crate) fn write_secret(cluster: &Cluster, name: &str, text: &str) {
     let mut file = tempfile::NamedTempFile::new_in(&cluster.dir).unwrap();
     file.write_all(text.as_bytes()).unwrap();
     file.persist(cluster.dir.path().join(name)).unwrap();
 }
 
-#[tokio::test]
-#[ignore = "long"]
-async fn client_has_the_rights_of_its_account_and_none_of_a_peer() {
-    let cluster = Cluster::describe(1, SECURITY);
+/// Gives the first node a certificate of a new authority, and returns that.
+pub(crate) fn issue_certificates(cluster: &Cluster) -> String {
     let ca = Authority::generate(CLUSTER).unwrap();
     let (name, hosts, day) =
         (node_name(CLUSTER, NodeId(1)), ["127.0.0.1".to_owned()], Duration::from_secs(86_400));
@@ -48,13 +46,21 @@ async fn client_has_the_rights_of_its_account_and_none_of_a_peer() {
     for (name, text) in
         [("ca.pem", &ca.certificate), ("node.pem", &node.certificate), ("node.key", &node.key)]
     {
-        write_secret(&cluster, name, text);
+        write_secret(cluster, name, text);
     }
+    ca.certificate
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn client_has_the_rights_of_its_account_and_none_of_a_peer() {
+    let cluster = Cluster::describe(1, SECURITY);
+    let ca = issue_certificates(&cluster);
     write_accounts(&cluster, &["read", "write", "admin"]);
     let server = Server::new(Shelf).into_lower().needs_admin(|payload| payload.ends_with(b"put reserved"));
     server.init(cluster.config(0)).unwrap();
     let _node = server.start(cluster.config(0)).unwrap();
-    let tls = Login::default().tls(ca.certificate);
+    let tls = Login::default().tls(ca);
     let stranger = Login::default().tls(Authority::generate(CLUSTER).unwrap().certificate);
     for (login, reason) in [
         (Login::default().account("read", "read"), "requires TLS"),
@@ -125,7 +131,7 @@ pub(crate) fn raw_client(address: &str, version: u16) -> TcpStream {
 }
 
 /// Pulses fail to arrive only once the node has closed the connection.
-fn until_closed(mut stream: TcpStream) {
+pub(crate) fn until_closed(mut stream: TcpStream) {
     until("the node closes the connection", || !matches!(stream.read(&mut vec![0; 1 << 20]), Ok(1..)));
 }
 

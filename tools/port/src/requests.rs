@@ -137,6 +137,10 @@ impl Gatekeeper for Remote {
         [&directory.near, &directory.unheard].map(|nodes| nodes.iter().copied().map(NodeId).collect())
     }
 
+    fn has_room(&self) -> bool {
+        self.connection.has_room()
+    }
+
     fn has_keys(&self) -> bool {
         self.connection.shared().product.keyspace == Keyspace::Ranges
     }

@@ -8,7 +8,7 @@ use logdrive_shard::NodeId;
 use crate::connection::Connection;
 use crate::handshake::HandshakeFailed;
 use crate::settings::Settings;
-use crate::wire::requests::Welcome;
+use crate::wire::requests::Message;
 
 /// How long calls wait for a dial before they try other nodes. The dial continues.
 pub const DIAL_PATIENCE: Duration = Duration::from_millis(100);
@@ -25,7 +25,8 @@ pub trait Dialler {
     fn election_timeout(&self) -> Duration;
     /// Whether new calls need another connection.
     fn is_outdated(&self, connection: &Connection) -> bool;
-    fn on_welcome(&self, _welcome: &Welcome) -> Result<(), HandshakeFailed> {
+    /// Takes a message that is neither an answer nor a pulse.
+    fn on_message(&self, _message: &Message, _data: &[u8]) -> Result<(), HandshakeFailed> {
         Err(HandshakeFailed::Unexpected)
     }
 }

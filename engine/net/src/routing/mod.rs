@@ -12,6 +12,7 @@
 //! | `outgoing` | the caller's end of a connection for requests |
 //! | `dial` | opening one |
 //! | `remote` | the logins of a client that is no node, and what it knows of the cluster |
+//! | `paths` | that client's relays, and its connections to cores |
 //! | `channel` | sending and receiving the messages of a connection |
 //! | `pending` | the calls that wait for an answer, and their deadlines |
 
@@ -19,6 +20,7 @@ pub mod call;
 pub mod channel;
 pub mod dial;
 pub mod outgoing;
+mod paths;
 pub mod pending;
 pub mod remote;
 mod retries;

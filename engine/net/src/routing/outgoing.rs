@@ -77,6 +77,12 @@ impl Outgoing {
         self.is_retired.get()
     }
 
+    pub(super) fn is_up(&self) -> bool {
+        matches!(self.state.get(), State::Up { .. })
+            && self.silence.get() < SUSPECT_AFTER
+            && !self.is_retired()
+    }
+
     pub(super) fn failures(&self) -> usize {
         self.failures.get()
     }
@@ -185,8 +191,7 @@ impl Outgoing {
                 self.set_state(State::Up { theirs: now, ours: clock::now() });
                 reply.as_chunks().0.iter().for_each(|id| self.pending.on_long_run(u64::from_le_bytes(*id)));
             }
-            Message::Welcome { welcome } => self.dialler.on_welcome(&welcome)?,
-            _ => return Err(HandshakeFailed::Unexpected),
+            other => self.dialler.on_message(&other, reply)?,
         }
         Ok(())
     }

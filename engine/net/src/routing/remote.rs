@@ -1,7 +1,8 @@
 //! The cluster as a client outside it knows it, and that client's logins.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -9,15 +10,16 @@ use std::{fmt, io};
 
 use logdrive_shard::NodeId;
 
-use super::dial::{DIAL_PATIENCE, Dial, Dialler};
+use super::dial::DIAL_PATIENCE;
 use crate::connection::Connection;
 use crate::executor::{self, sleep};
 use crate::handshake::{HandshakeFailed, within};
 use crate::resolve::{AddressCache, look_up};
+use crate::secrets::read_password;
 use crate::settings::Settings;
 use crate::tls::ClientTls;
 use crate::wire::handshake::HANDSHAKE_HEADER_LEN;
-use crate::wire::requests::{Message, VERSION_WITH_CANCELS, Welcome};
+use crate::wire::requests::{Message, Target, VERSION_WITH_CANCELS, VERSION_WITH_TARGETS, Welcome};
 
 /// The largest answer to a login.
 const WELCOME_BYTES_MAX: usize = 1 << 20;
@@ -25,6 +27,16 @@ const WELCOME_BYTES_MAX: usize = 1 << 20;
 const LOGIN_MAX: Duration = Duration::from_secs(30);
 /// Each seed is asked this much after the one before, so that a silent one delays little, and most logins cost one hash.
 const SEED_STAGGER: Duration = Duration::from_millis(250);
+/// A node of the cluster has answered, but does not take this connection.
+const DECLINED: io::ErrorKind = io::ErrorKind::ResourceBusy;
+
+/// Whom a dial wants.
+#[derive(Clone, Copy)]
+pub(super) enum Goal {
+    Any,
+    Node(NodeId),
+    Target(Target),
+}
 
 /// How a client finds a cluster, and logs in.
 #[derive(Default)]
@@ -36,6 +48,8 @@ pub struct RemoteOptions {
     pub user: String,
     /// The user's password.
     pub password: Vec<u8>,
+    /// A file that replaces the password before each login.
+    pub password_file: Option<PathBuf>,
     /// `None` for plain connections.
     pub tls: Option<Arc<dyn ClientTls>>,
     /// Gets what the nodes say about the cluster, on the client's thread.
@@ -82,38 +96,53 @@ struct Known {
     /// The first welcome, with the highest level and the latest history since.
     first: Option<Welcome>,
     /// A node that is behind may not list them all, so each stays until it is removed.
-    nodes: BTreeMap<NodeId, (String, Arc<AddressCache>)>,
+    nodes: BTreeMap<NodeId, String>,
+    caches: BTreeMap<String, Arc<AddressCache>>,
+    /// The addresses at which the latest dial has met a node that can relay.
+    relays: BTreeSet<String>,
+    password: Vec<u8>,
     failures: DialFailures,
 }
 
 impl Cluster {
     pub(crate) fn new(options: RemoteOptions) -> Cluster {
         let settings = Settings { handshake_timeout: LOGIN_MAX, ..Settings::default() };
-        Cluster { options, settings, known: Mutex::default() }
+        let known = Known { password: options.password.clone(), ..Known::default() };
+        Cluster { options, settings, known: known.into() }
+    }
+
+    /// The first of `addresses` at which a login succeeds.
+    pub(super) async fn find<'a>(&self, addresses: &'a [String], goal: Goal) -> Option<&'a String> {
+        let ask = async |(address, turn): (&'a String, u32)| {
+            sleep(SEED_STAGGER * turn).await;
+            self.log_in(address, goal, 0).await.ok().map(|_| address)
+        };
+        let mut dials = Vec::from_iter(addresses.iter().zip(0..).map(|address| Box::pin(ask(address))));
+        let mut found = None;
+        poll_fn(|context| {
+            dials.retain_mut(|dial| dial.as_mut().poll(context).map(|it| found = found.or(it)).is_pending());
+            if found.is_some() || dials.is_empty() { Poll::Ready(found) } else { Poll::Pending }
+        })
+        .await
+    }
+
+    /// The addresses that the client began with.
+    pub(super) fn seeds(&self) -> &[String] {
+        &self.options.seeds
     }
 
     /// Asks the seeds for the nodes, until one answers.
     pub(crate) async fn discover(&self) -> bool {
-        let ask = async |(seed, turn): (&String, u32)| {
-            sleep(SEED_STAGGER * turn).await;
-            self.log_in(seed, &Arc::default(), None, 0).await.is_ok()
-        };
-        let mut dials = Vec::from_iter(self.options.seeds.iter().zip(0..).map(|seed| Box::pin(ask(seed))));
-        let mut is_found = false;
-        poll_fn(|context| {
-            dials.retain_mut(|dial| dial.as_mut().poll(context).map(|is_ok| is_found |= is_ok).is_pending());
-            if is_found || dials.is_empty() { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
+        let is_found = self.find(self.seeds(), Goal::Any).await.is_some();
         let Known { nodes, failures, .. } = &mut *self.known();
-        failures.0.retain(|failed, _| !is_found || nodes.values().any(|(address, _)| address == failed));
+        failures.0.retain(|failed, _| !is_found || nodes.values().any(|address| address == failed));
         is_found
     }
 
-    /// Whether the latest dial of every known node has failed. They may all have new addresses.
+    /// Whether the latest dial of every known node and relay has failed. They may all have new addresses.
     pub(crate) fn is_out_of_reach(&self) -> bool {
         let known = self.known();
-        known.nodes.values().all(|(address, _)| known.failures.0.contains_key(address))
+        known.relays.is_empty() && known.nodes.values().all(|address| known.failures.0.contains_key(address))
     }
 
     pub(crate) fn failures(&self) -> DialFailures {
@@ -140,21 +169,16 @@ impl Cluster {
         self.known().nodes.keys().copied().collect()
     }
 
-    pub(super) fn dialler(self: &Arc<Cluster>, node: NodeId) -> Option<Box<dyn Dialler>> {
-        let (address, cache) = self.known().nodes.get(&node)?.clone();
-        Some(Box::new(ClientDialler { cluster: self.clone(), node, address, cache }))
-    }
-
     /// Dials `address`, and notes the outcome.
-    async fn log_in(
+    pub(super) async fn log_in(
         &self,
         address: &str,
-        cache: &Arc<AddressCache>,
-        node: Option<NodeId>,
+        goal: Goal,
         failures: usize,
     ) -> Result<(Connection, u16), HandshakeFailed> {
         let attempt = async {
-            let found = look_up(cache, address.to_owned(), DIAL_PATIENCE).await?;
+            let cache = self.known().caches.entry(address.to_owned()).or_default().clone();
+            let found = look_up(&cache, address.to_owned(), DIAL_PATIENCE).await?;
             let socket = connect_any(&found, failures, self.settings.connect_timeout).await?;
             let mut connection = Connection::new(socket, 0)?;
             if let Some(tls) = &self.options.tls {
@@ -162,28 +186,70 @@ impl Cluster {
                 connection.dial_tls_as_client(&**tls, host.trim_matches(['[', ']'])).await?;
             }
             let (mut login, user) = (Vec::new(), self.options.user.clone().into_bytes());
-            Message::Login { version: VERSION_WITH_CANCELS, user }.encode(&self.options.password, &mut login);
+            if let Goal::Target(target) = goal {
+                target.encode(&mut login);
+            }
+            Message::Login { version: VERSION_WITH_CANCELS, user }.encode(&self.password(), &mut login);
             connection.write_all(login).await?;
             let welcome = receive_welcome(&connection).await?;
-            self.learn(&welcome, node)?;
-            Ok((connection, welcome.version))
+            self.learn(&welcome)?;
+            if welcome.version >= VERSION_WITH_TARGETS {
+                self.known().relays.insert(address.to_owned());
+            }
+            match goal {
+                Goal::Node(node) if node != welcome.node => {
+                    Err(declined(format!("it is node {} instead of {node}", welcome.node)).into())
+                }
+                _ => Ok((connection, welcome.version)),
+            }
         };
         // Shorter than the caller's limit, so that a time-out is noted too.
         let result = within(self.settings.handshake_timeout.mul_f32(0.9), attempt).await;
-        let failures = &mut self.known().failures.0;
-        match &result {
-            Ok(_) => failures.remove(address),
-            Err(error) => {
-                let kind = if let HandshakeFailed::Io(error) = error { Some(error.kind()) } else { None };
-                let is_refusal = kind == Some(io::ErrorKind::InvalidData);
-                failures.insert(address.to_owned(), (is_refusal, error.to_string()))
-            }
-        };
+        self.note(address, goal, result.as_ref().err());
         result
     }
 
-    fn learn(&self, welcome: &Welcome, dialled: Option<NodeId>) -> io::Result<()> {
-        let Known { first, nodes, failures } = &mut *self.known();
+    fn note(&self, address: &str, goal: Goal, error: Option<&HandshakeFailed>) {
+        let Known { failures, relays, .. } = &mut *self.known();
+        let Some(error) = error else { return drop(failures.0.remove(address)) };
+        let kind = if let HandshakeFailed::Io(error) = error { Some(error.kind()) } else { None };
+        match goal {
+            // Neither says anything against the address.
+            Goal::Target(target) if target.core.is_some() || kind == Some(DECLINED) => return,
+            _ if kind == Some(DECLINED) => {}
+            _ => _ = relays.remove(address),
+        }
+        failures.0.insert(address.to_owned(), (kind == Some(io::ErrorKind::InvalidData), error.to_string()));
+    }
+
+    /// While its file is being replaced, the last password stays in use.
+    fn password(&self) -> Vec<u8> {
+        if let Some(Ok(password)) = self.options.password_file.as_deref().map(read_password) {
+            self.known().password = password.into();
+        }
+        self.known().password.clone()
+    }
+
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.known().first.as_ref().map_or(Duration::ZERO, |first| first.election_timeout)
+    }
+
+    /// The address that the cluster lists for a node.
+    pub(super) fn address(&self, node: NodeId) -> Option<String> {
+        self.known().nodes.get(&node).cloned()
+    }
+
+    pub(super) fn relays(&self) -> Vec<String> {
+        self.known().relays.iter().cloned().collect()
+    }
+
+    /// A node that another address leads to explains no failure.
+    pub(super) fn on_detour(&self, listed: &str) {
+        self.known().failures.0.remove(listed);
+    }
+
+    pub(super) fn learn(&self, welcome: &Welcome) -> io::Result<()> {
+        let Known { first, nodes, failures, relays, caches, .. } = &mut *self.known();
         let first = first.get_or_insert_with(|| welcome.clone());
         // Sessions and group ids mean nothing in another cluster.
         if welcome.cluster != first.cluster {
@@ -195,58 +261,19 @@ impl Cluster {
         if welcome.recoveries.last().is_some_and(|id| !first.recoveries.contains(id)) {
             first.recoveries.clone_from(&welcome.recoveries);
         }
+        let mut forget =
+            |address: String| (failures.0.remove(&address), relays.remove(&address), caches.remove(&address));
         for listed in &welcome.nodes {
             let address = String::from_utf8_lossy(&listed.address).into_owned();
-            if nodes.get(&listed.node).is_none_or(|(known, _)| *known != address) {
-                let former = nodes.insert(listed.node, (address, Arc::default()));
-                former.and_then(|(address, _)| failures.0.remove(&address));
-            }
+            nodes.insert(listed.node, address.clone()).filter(|former| *former != address).map(&mut forget);
         }
-        for (address, _) in welcome.removed.iter().filter_map(|node| nodes.remove(node)) {
-            failures.0.remove(&address);
-        }
+        welcome.removed.iter().filter_map(|node| nodes.remove(node)).for_each(|address| _ = forget(address));
         self.options.on_welcome.iter().for_each(|on_welcome| on_welcome(welcome));
-        match dialled.filter(|node| *node != welcome.node) {
-            Some(node) => Err(io::Error::other(format!("it is node {} instead of {node}", welcome.node))),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-struct ClientDialler {
-    cluster: Arc<Cluster>,
-    node: NodeId,
-    address: String,
-    cache: Arc<AddressCache>,
-}
-
-impl Dialler for ClientDialler {
-    fn node(&self) -> NodeId {
-        self.node
-    }
-
-    fn settings(&self) -> Settings {
-        self.cluster.settings
-    }
-
-    fn dial(&self, failures: usize) -> Dial<'_> {
-        Box::pin(self.cluster.log_in(&self.address, &self.cache, Some(self.node), failures))
-    }
-
-    fn election_timeout(&self) -> Duration {
-        self.cluster.known().first.as_ref().map_or(Duration::ZERO, |first| first.election_timeout)
-    }
-
-    fn is_outdated(&self, _: &Connection) -> bool {
-        self.cluster.known().nodes.get(&self.node).is_none_or(|(address, _)| *address != self.address)
-    }
-
-    fn on_welcome(&self, welcome: &Welcome) -> Result<(), HandshakeFailed> {
-        Ok(self.cluster.learn(welcome, Some(self.node))?)
     }
 }
 
@@ -292,10 +319,14 @@ async fn receive_welcome(connection: &Connection) -> Result<Welcome, HandshakeFa
         (Message::Welcome { welcome }, _) => Ok(*welcome),
         (Message::Refused { is_final }, reason) => {
             let reason = String::from_utf8_lossy(reason).into_owned();
-            Err(if is_final { refusal(reason) } else { io::Error::other(reason) }.into())
+            Err(if is_final { refusal(reason) } else { declined(reason) }.into())
         }
         _ => Err(HandshakeFailed::Unexpected),
     }
+}
+
+fn declined(reason: String) -> io::Error {
+    io::Error::new(DECLINED, reason)
 }
 
 fn refusal(reason: String) -> io::Error {
@@ -311,7 +342,7 @@ mod tests {
         let cluster = Cluster::new(RemoteOptions::default());
         for (recoveries, latest) in [(&[5, 3][..], 3), (&[5], 3), (&[], 3), (&[5, 3, 4], 4), (&[5, 3], 4)] {
             let welcome = Welcome { cluster: 1, recoveries: recoveries.into(), ..Welcome::default() };
-            cluster.learn(&welcome, None).unwrap();
+            cluster.learn(&welcome).unwrap();
             assert_eq!(cluster.history(), (1, latest));
         }
     }

@@ -13,17 +13,21 @@ use super::call::{Budget, Call, CallResult, Outcome, Running};
 use super::channel::QUEUE_FULL;
 use super::dial::Dialler;
 use super::outgoing::Outgoing;
+use super::paths::Paths;
 use super::remote::Cluster;
 use super::retries::RetryBudget;
 use super::route::{Step, View};
 use crate::api::{Action, CallError, Error, Wait, deadline_margin};
 use crate::executor::reply::ReplySender;
 use crate::executor::{self, clock, sleep};
-use crate::ids::GroupLocation;
+use crate::ids::{CoreId, GroupLocation};
 use crate::settings::Settings;
 
 /// The most groups whose last server a core remembers.
 const REMEMBERED_MAX: usize = 1 << 16;
+/// The most connections of a client to single cores: in all, and on one node.
+const CORE_CONNECTIONS_MAX: usize = 64;
+const NODE_CORE_CONNECTIONS_MAX: usize = 16;
 /// Each paused call lengthens the next pause by this much, so that retries leave the core time for the election that they await.
 const PAUSE_PER_CALL: Duration = Duration::from_micros(50);
 /// The shortest pause of a call that finds the budget for retries empty.
@@ -60,13 +64,15 @@ pub trait HomeCore {
 enum Home {
     Core(Rc<dyn HomeCore>),
     /// A client that is no node. It has no replicas, so all its attempts go over connections.
-    Outside(Arc<Cluster>),
+    Outside(Paths),
 }
 
 /// The calls of one core, or of one client. It opens no port or connection before the first.
 pub struct Router {
     home: Home,
     outgoing: RefCell<BTreeMap<NodeId, Rc<Outgoing>>>,
+    /// Those of a client to single cores.
+    to_cores: RefCell<BTreeMap<(NodeId, CoreId), Rc<Outgoing>>>,
     last_served: RefCell<BTreeMap<GroupId, NodeId>>,
     running: Rc<Budget>,
     /// Half of `running`, so that a group without a leader cannot crowd out the others.
@@ -80,7 +86,7 @@ impl Router {
     }
 
     pub(crate) fn outside(cluster: Arc<Cluster>) -> Rc<Router> {
-        Router::at(Home::Outside(cluster.clone()), &cluster.settings)
+        Router::at(Home::Outside(Paths::new(cluster.clone())), &cluster.settings)
     }
 
     fn at(home: Home, runtime: &Settings) -> Rc<Router> {
@@ -90,6 +96,7 @@ impl Router {
             retries: RetryBudget::default(),
             home,
             outgoing: RefCell::default(),
+            to_cores: RefCell::default(),
             last_served: RefCell::default(),
         })
     }
@@ -119,7 +126,7 @@ impl Router {
             let view = View { me, has_slot: location.is_some(), leader, last_served };
             let nodes = || match &self.home {
                 Home::Core(core) => core.nodes(),
-                Home::Outside(cluster) => cluster.nodes(),
+                Home::Outside(paths) => paths.cluster.nodes(),
             };
             let node = match call.route.next(&view, nodes) {
                 Step::Ask(node) => node,
@@ -135,7 +142,7 @@ impl Router {
                     Err(error) => error,
                 }
             } else {
-                match self.outgoing(node, &call.route.action) {
+                match self.outgoing(node, call.route.group, &call.route.action) {
                     Ok(outgoing) if outgoing.is_worth_awaiting() => return self.await_dial(call, outgoing),
                     Ok(outgoing) => match outgoing.expiry(call.deadline) {
                         Ok(expires) => return outgoing.forward(call, expires),
@@ -224,7 +231,7 @@ impl Router {
     fn level(&self) -> u16 {
         match &self.home {
             Home::Core(core) => core.level(),
-            Home::Outside(cluster) => cluster.level(),
+            Home::Outside(paths) => paths.cluster.level(),
         }
     }
 
@@ -237,25 +244,57 @@ impl Router {
     }
 
     /// The connection on which to send `action` to a node. It is dialled if necessary.
-    fn outgoing(self: &Rc<Router>, to: NodeId, action: &Action) -> Result<Rc<Outgoing>, Error> {
+    fn outgoing(
+        self: &Rc<Router>,
+        to: NodeId,
+        group: GroupId,
+        action: &Action,
+    ) -> Result<Rc<Outgoing>, Error> {
         if self.level() < action.level() {
             return Err(Error::NeedsLevel { level: action.level() });
+        }
+        if let Some(outgoing) = self.core_connection(to, group) {
+            return Ok(outgoing);
         }
         let mut all = self.outgoing.borrow_mut();
         if let Some(outgoing) = all.get(&to).filter(|outgoing| !outgoing.is_retired()) {
             return Ok(outgoing.clone());
         }
-        let dialler: Box<dyn Dialler> = match &self.home {
-            Home::Core(core) => core.dialler(to)?,
-            // It may be a new node, of which the next welcome tells.
-            Home::Outside(cluster) => cluster.dialler(to).ok_or(Error::Unavailable)?,
-        };
-        let failures = all.get(&to).map_or(0, |last| last.failures());
-        let (outgoing, router) = (Rc::new(Outgoing::new(dialler, failures)), self.clone());
-        executor::current()
-            .spawn(outgoing.clone().run(move |call, outcome| router.on_outcome(call, outcome)));
+        let outgoing = self.dial(self.dialler(to)?, all.get(&to).map_or(0, |last| last.failures()));
         all.insert(to, outgoing.clone());
         Ok(outgoing)
+    }
+
+    /// A client's connection to the core that has `group`. No call waits for one, since any core passes requests on.
+    fn core_connection(self: &Rc<Router>, to: NodeId, group: GroupId) -> Option<Rc<Outgoing>> {
+        let Home::Outside(paths) = &self.home else { return None };
+        let (core, mut all) = (paths.core(to, group)?, self.to_cores.borrow_mut());
+        if let Some(outgoing) = all.get(&(to, core)) {
+            return outgoing.is_up().then(|| outgoing.clone());
+        }
+        let on_node = all.range((to, CoreId(0))..=(to, CoreId(u16::MAX)));
+        if all.len() < CORE_CONNECTIONS_MAX && on_node.count() < NODE_CORE_CONNECTIONS_MAX {
+            all.insert((to, core), self.dial(paths.dialler(to, Some(core))?, 0));
+        }
+        None
+    }
+
+    pub fn dialler(&self, to: NodeId) -> Result<Box<dyn Dialler>, Error> {
+        match &self.home {
+            Home::Core(core) => core.dialler(to),
+            // It may be a new node, of which the next welcome tells.
+            Home::Outside(paths) => paths.dialler(to, None).ok_or(Error::Unavailable),
+        }
+    }
+
+    fn dial(self: &Rc<Router>, dialler: Box<dyn Dialler>, failures: usize) -> Rc<Outgoing> {
+        let outgoing = Rc::new(Outgoing::new(dialler, failures));
+        let (router, running) = (self.clone(), outgoing.clone());
+        executor::current().spawn(async move {
+            running.clone().run(|call, outcome| router.on_outcome(call, outcome)).await;
+            router.to_cores.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &running));
+        });
+        outgoing
     }
 }
 

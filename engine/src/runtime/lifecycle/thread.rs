@@ -395,6 +395,7 @@ async fn relay_completions(task: &CoreTask, event_fd: OwnedFd, of_snapshots: boo
 async fn inbox(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, lifecycle: Rc<Lifecycle>) {
     let mut items = Vec::new();
     let router = start_router(task.clone(), authenticator.clone());
+    task.base.router.replace(Rc::downgrade(&router));
     let node = task.base.node.clone();
     node.adopt_thread(task.base.id);
     loop {

@@ -1,6 +1,7 @@
 //! Serves a client that is no node: its login, its rights and its share of the memory.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -9,16 +10,19 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
-use super::channel::{Duplex, Ended, IoFuture, PULSE_INTERVAL};
+use super::channel::{Duplex, Ended, IoFuture, Outbox, PULSE_INTERVAL};
 use super::incoming::{Incoming, Origin};
+use super::relay::Relay;
 use crate::api::{Action, Error, ReadPolicy};
+use crate::ids::CoreId;
 use crate::runtime::executor::{clock, sleep};
 use crate::runtime::identity::handshake_io::{HandshakeFailed, within};
 use crate::runtime::shared::node::Node;
 use crate::runtime::task::core_task::LocalCore;
 use crate::wire::handshake::HandshakeError;
 use crate::wire::requests::{
-    ListedNode, Message, REPLY_BYTES_MAX, VERSION_WITH_CANCELS, VERSION_WITH_CLIENTS, Welcome,
+    GroupCores, ListedNode, Message, REPLY_BYTES_MAX, Target, VERSION_WITH_CANCELS, VERSION_WITH_CLIENTS,
+    VERSION_WITH_TARGETS, Welcome,
 };
 
 /// The largest login, and the room beside the payload of a request.
@@ -27,6 +31,10 @@ const SMALL_BYTES_MAX: usize = 4 << 10;
 const READ_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a client has to take finished replies that do not fit in the memory for clients. It begins no read meanwhile.
 const OVERDRAFT_MAX: Duration = Duration::from_secs(2);
+/// A client learns the cores of its groups once this many requests have crossed between two pulses. Fewer are not worth a connection.
+const CROSSINGS_MIN: u32 = 16;
+/// The most that are noted in that time.
+const CROSSINGS_MAX: u32 = 256;
 
 /// What the program that listens for clients knows about one of them.
 pub trait Gatekeeper {
@@ -49,6 +57,10 @@ pub trait Gatekeeper {
     fn has_keys(&self) -> bool;
     /// The nodes of this one's region, and the nodes that it does not hear.
     fn reach(&self) -> [Vec<NodeId>; 2];
+    /// Whether the node can afford further connections for this client, to cores or through a relay.
+    fn has_room(&self) -> bool {
+        false
+    }
 }
 
 struct Client {
@@ -56,15 +68,18 @@ struct Client {
     message_bytes_max: usize,
     /// `NEVER` while its replies fit.
     overdrawn_since: Cell<Moment>,
+    /// The requests that have crossed to another core since the last pulse, and where to.
+    crossings: RefCell<(u32, BTreeMap<GroupId, CoreId>)>,
 }
 
-/// Serves a connection that began with `received`, until it ends.
+/// Serves a connection that began with `received`, until it ends. If it has a target, all of that is in `received`.
 pub(crate) async fn serve(
     core: Rc<dyn LocalCore>,
     stream: &dyn Duplex,
-    received: Vec<u8>,
+    mut received: Vec<u8>,
     gatekeeper: Rc<dyn Gatekeeper>,
 ) -> io::Error {
+    let target = Target::decode(&received).inspect(|_| drop(received.drain(..Target::BYTES)));
     let serve = async {
         let version = within(gatekeeper.login_timeout(), log_in(stream, received, &*gatekeeper)).await?;
         let node = &core.base().node;
@@ -73,14 +88,55 @@ pub(crate) async fn serve(
             gatekeeper: gatekeeper.clone(),
             message_bytes_max,
             overdrawn_since: Cell::new(Moment::NEVER),
+            crossings: RefCell::default(),
         };
-        let incoming = Incoming::new(core.clone(), Box::new(client));
-        inform(&incoming, node, &*gatekeeper, version).or(incoming.run(stream)).await
+        if let Some(target) = target.filter(|target| target.node != node.settings.node) {
+            return Box::pin(relay(&*core, stream, &client, target.node, version)).await;
+        }
+        let client = Rc::new(client);
+        let incoming = Incoming::new(core.clone(), client.clone());
+        let pulse = || {
+            let (crossings, cores) = client.crossings.take();
+            if version >= VERSION_WITH_TARGETS && crossings >= CROSSINGS_MIN && gatekeeper.has_room() {
+                let (message, data) = GroupCores(Vec::from_iter(cores)).encode();
+                incoming.outbox.push(&message, &data);
+            }
+            incoming.pulse()
+        };
+        inform(&incoming.outbox, node, &*gatekeeper, version, pulse).or(incoming.run(stream)).await
     };
     match serve.await {
         Err(HandshakeFailed::Io(error)) => error,
         Err(error) => io::Error::new(io::ErrorKind::InvalidData, error.to_string()),
     }
+}
+
+async fn relay(
+    core: &dyn LocalCore,
+    stream: &dyn Duplex,
+    client: &Client,
+    to: NodeId,
+    version: u16,
+) -> Ended {
+    let node = &core.base().node;
+    let dialled = match client.gatekeeper.has_room() {
+        true => Relay::dial(core.base(), to).await,
+        false => Err(io::Error::other("too many connections").into()),
+    };
+    let relay = match dialled {
+        Ok(relay) => relay,
+        Err(error) => {
+            return refuse(stream, io::Error::other(format!("cannot relay to node {to}: {error}"))).await;
+        }
+    };
+    // The pulses are the other node's.
+    let check = || match node.known_nodes.is_removed(to) {
+        true => Err(io::Error::other("its target was removed").into()),
+        false => relay.report_memory(client),
+    };
+    inform(&relay.to_client, node, &*client.gatekeeper, version.min(relay.version), check)
+        .or(relay.run(stream, client))
+        .await
 }
 
 /// Returns the frame version that both speak.
@@ -109,10 +165,13 @@ async fn log_in(
         }
         _ => return Err(HandshakeFailed::Unexpected),
     };
-    let reason = match verdict {
-        Ok(version) => return Ok(version),
-        Err(reason) => reason,
-    };
+    match verdict {
+        Ok(version) => Ok(version),
+        Err(reason) => refuse(stream, reason).await,
+    }
+}
+
+async fn refuse<T>(stream: &dyn Duplex, reason: io::Error) -> Result<T, HandshakeFailed> {
     let mut refusal = Vec::new();
     let is_final = reason.kind() == io::ErrorKind::PermissionDenied;
     Message::Refused { is_final }.encode(reason.to_string().as_bytes(), &mut refusal);
@@ -121,7 +180,13 @@ async fn log_in(
 }
 
 /// Sends a welcome at first and after each change, and pulses for as long as the login holds.
-async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper, version: u16) -> Ended {
+async fn inform<T>(
+    outbox: &Outbox<T>,
+    node: &Node,
+    gatekeeper: &dyn Gatekeeper,
+    version: u16,
+    pulse: impl Fn() -> Result<(), HandshakeFailed>,
+) -> Ended {
     let mut told = None;
     while gatekeeper.is_admitted() {
         let (level, catalog) = (node.level.load(Ordering::Acquire), gatekeeper.catalog());
@@ -149,9 +214,9 @@ async fn inform(incoming: &Incoming, node: &Node, gatekeeper: &dyn Gatekeeper, v
                 unheard,
                 recoveries,
             };
-            incoming.outbox.push(&Message::Welcome { welcome: Box::new(welcome) }, &[]);
+            outbox.push(&Message::Welcome { welcome: Box::new(welcome) }, &[]);
         }
-        incoming.pulse()?;
+        pulse()?;
         sleep(PULSE_INTERVAL).await;
     }
     Err(io::Error::new(io::ErrorKind::PermissionDenied, "its login no longer holds").into())
@@ -167,6 +232,14 @@ impl Origin for Client {
 
     fn on_answer(&self, is_read: bool, result: Result<Duration, Error>) {
         self.gatekeeper.on_answer(is_read, result);
+    }
+
+    fn on_other_core(&self, group: GroupId, core: CoreId) {
+        let (count, cores) = &mut *self.crossings.borrow_mut();
+        if *count < CROSSINGS_MAX {
+            *count += 1;
+            cores.insert(group, core);
+        }
     }
 
     fn on_held(

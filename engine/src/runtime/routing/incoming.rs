@@ -17,6 +17,7 @@ use super::local;
 use crate::api::{Action, Completions, Error};
 use crate::core::ClientState;
 use crate::core::stages::Trace;
+use crate::ids::CoreId;
 use crate::levels;
 use crate::mesh::Kind;
 use crate::runtime::cluster::handshake::{admit_peer, send_greeting};
@@ -39,9 +40,9 @@ const REQUEST_BYTES: usize = 512;
 /// An idle connection keeps room for this many.
 const REQUESTS_KEPT: usize = 64;
 /// How long requests outlast the end of their connection's input.
-const LINGER_MAX: Duration = Duration::from_secs(1);
+pub(super) const LINGER_MAX: Duration = Duration::from_secs(1);
 /// How long reading pauses while the connection is over a limit.
-const FULL_PAUSE: Duration = Duration::from_millis(1);
+pub(super) const FULL_PAUSE: Duration = Duration::from_millis(1);
 /// The most traces that wait for the socket. Further ones end without it.
 const TRACES_MAX: usize = 64;
 
@@ -54,6 +55,9 @@ pub(super) trait Origin {
 
     /// Counts a read or a write, with the time that it took.
     fn on_answer(&self, _is_read: bool, _result: Result<Duration, Error>) {}
+
+    /// A request has to cross to its group's core.
+    fn on_other_core(&self, _group: GroupId, _core: CoreId) {}
 
     /// Learns how much memory the connection holds. An error ends it.
     fn on_held(
@@ -89,7 +93,7 @@ impl Origin for PeerOrigin {
 
 pub(super) struct Incoming {
     core: Rc<dyn LocalCore>,
-    origin: Box<dyn Origin>,
+    origin: Rc<dyn Origin>,
     pub(super) outbox: Outbox<Trace>,
     client: Arc<ClientState>,
     executing: Cell<u32>,
@@ -134,7 +138,7 @@ pub(crate) async fn serve(task: Rc<CoreTask>, socket: Detached, greeting: Box<Gr
         }
     };
     drop(permit);
-    let incoming = Incoming::new(task.clone(), Box::new(PeerOrigin { task: task.clone(), peer, order }));
+    let incoming = Incoming::new(task.clone(), Rc::new(PeerOrigin { task: task.clone(), peer, order }));
     // For as long as the peer would be admitted.
     let pulses = async {
         while !node.known_nodes.is_removed(peer) {
@@ -155,7 +159,7 @@ pub(crate) async fn serve(task: Rc<CoreTask>, socket: Detached, greeting: Box<Gr
 }
 
 impl Incoming {
-    pub(super) fn new(core: Rc<dyn LocalCore>, origin: Box<dyn Origin>) -> Rc<Incoming> {
+    pub(super) fn new(core: Rc<dyn LocalCore>, origin: Rc<dyn Origin>) -> Rc<Incoming> {
         let (outbox, executing, requests, unread_bytes) = Default::default();
         let client = core.base().node.clients.open();
         Rc::new(Incoming {
@@ -259,7 +263,11 @@ impl Incoming {
                 );
                 let is_read = (!is_upkeep).then_some(action.is_read());
                 self.requests.borrow_mut().insert(id, Taken { arrival: now, is_read });
-                port.ask_at(self.core.base().location(group), (id, expires), group, kind, payload);
+                let location = self.core.base().location(group);
+                if let Some(location) = location.filter(|it| it.core != self.core.base().id) {
+                    self.origin.on_other_core(group, location.core);
+                }
+                port.ask_at(location, (id, expires), group, kind, payload);
             }
             None => {
                 let payload =

@@ -7,6 +7,7 @@
 //! | `incoming` | the serving end of a connection for requests |
 //! | `dial` | opening one to another node |
 //! | `clients` | the login of a client that is no node, and its limits |
+//! | `relay` | passing a client's connection on to a node that it cannot reach |
 //! | `courier` | sending the messages of services over such a connection |
 //! | `driven` | a call's route, for the simulator |
 
@@ -17,6 +18,7 @@ mod driven;
 mod home;
 mod incoming;
 mod local;
+mod relay;
 
 pub use clients::Gatekeeper;
 pub(crate) use clients::serve as serve_client;

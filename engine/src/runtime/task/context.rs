@@ -1,9 +1,10 @@
 //! The state of a core's thread that services reach without borrowing the core.
 
 use std::cell::RefCell;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
+use logdrive_net::routing::router::Router;
 use logdrive_shard::{GroupId, NodeId};
 
 use super::buffer_use::BufferUse;
@@ -32,6 +33,7 @@ pub(crate) struct TaskContext {
     /// For periodic checks. These timers never wake the core: they expire when it wakes for its own.
     pub(crate) coarse_timers: Timers,
     pub(crate) mail: Mail,
+    pub(crate) router: RefCell<Weak<Router>>,
     pub(super) buffer_use: BufferUse,
     pub(super) known_groups: KnownGroups,
     pub(super) stages: RefCell<Box<StageReading>>,

@@ -136,6 +136,7 @@ impl CoreTask {
                 stopping: Gate::default(),
                 coarse_timers: Timers::default(),
                 mail: Mail::default(),
+                router: RefCell::default(),
                 buffer_use: BufferUse::default(),
                 known_groups: KnownGroups::default(),
                 stages: RefCell::default(),

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +24,7 @@ use logdrive_shard::Moment;
 use rustix::net::Shutdown;
 
 pub(crate) use self::memory::{Charge, Memory};
-use self::stream::{Raw, Stream};
+use self::stream::{Raw, Stream, Tls};
 use crate::counters::{Counters, sum};
 use crate::limits::Limits;
 use crate::net::socket;
@@ -41,6 +42,15 @@ const READS_PER_TURN: u32 = 4;
 const LOGIN_WATCH: Duration = Duration::from_secs(1);
 /// A client that takes nothing of a reply for this long is disconnected, which frees the reply.
 const STALL_MAX: Duration = Duration::from_secs(60);
+/// Connections to single cores and relayed ones are taken only while less than 1/N of the places and file descriptors is in use. A relayed
+/// one takes three descriptors, on two nodes.
+const ROOM_PART: u32 = 4;
+
+/// A connection that has not logged in yet, on its way to another core.
+pub(crate) struct Detached {
+    socket: OwnedFd,
+    tls: Option<Box<Tls>>,
+}
 
 /// Whether only an administrator may propose a payload.
 pub type NeedsAdmin = fn(&[u8]) -> bool;
@@ -271,6 +281,15 @@ impl Connection {
         Ok(Vec::new())
     }
 
+    /// Whether the node can afford further connections for this client.
+    pub(crate) fn has_room(&self) -> bool {
+        self.table.has_room(&self.stream.socket)
+    }
+
+    pub(crate) fn detach(self: Rc<Connection>) -> io::Result<Detached> {
+        Ok(Detached { socket: self.stream.socket.as_fd().try_clone_to_owned()?, tls: self.stream.tls.take() })
+    }
+
     fn set_transport(&self, transport: Transport) {
         self.transport.set(transport);
         self.review();
@@ -358,6 +377,27 @@ impl Table {
             let _ = socket::send_now(&socket, format!("-{full}\r\n").as_bytes());
             return None;
         }
+        self.counters().connections_accepted.add(full.is_none().into());
+        Some(self.register(socket, full))
+    }
+
+    /// Takes over a connection from another core, if there is room.
+    pub(crate) fn attach(self: &Rc<Table>, Detached { socket, tls }: Detached) -> Option<Rc<Connection>> {
+        let socket = Some(self.client.socket(socket)).filter(|socket| self.has_room(socket))?;
+        let connection = self.register(socket, None);
+        self.shared.security.counters.plain_clients.fetch_add(tls.is_none().into(), Ordering::Relaxed);
+        connection.set_transport(if tls.is_some() { Transport::Tls } else { Transport::Plain });
+        connection.stream.tls.replace(tls);
+        Some(connection)
+    }
+
+    fn has_room(&self, socket: &AsyncSocket) -> bool {
+        let files = u64::from(ROOM_PART) * sum(&self.shared.counters, |core| &core.connections);
+        self.open.borrow().len() <= (self.shared.limits.connections_max / ROOM_PART) as usize
+            && !socket::takes_reserved_file(socket, files, self.shared.files_reserved)
+    }
+
+    fn register(self: &Rc<Table>, socket: AsyncSocket, full: Option<Full>) -> Rc<Connection> {
         let id = self.last_id.replace(self.last_id.get() + 1);
         let connection = Rc::new(Connection {
             table: self.clone(),
@@ -378,9 +418,8 @@ impl Table {
         self.open.borrow_mut().insert(id, Rc::downgrade(&connection));
         self.spares.borrow_mut().extend(full.map(|full| (id, Spare::new(self.now(), full))));
         self.counters().connections.add(1);
-        self.counters().connections_accepted.add(full.is_none().into());
         connection.set_transport(Transport::Unknown);
-        Some(connection)
+        connection
     }
 
     /// Applies a new policy to connections that are silent, and closes those whose time is up.

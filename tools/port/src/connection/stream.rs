@@ -14,10 +14,10 @@ use crate::net::tls::Encryption;
 
 pub(super) struct Stream {
     pub(super) socket: AsyncSocket,
-    tls: RefCell<Option<Box<Tls>>>,
+    pub(super) tls: RefCell<Option<Box<Tls>>>,
 }
 
-struct Tls {
+pub(super) struct Tls {
     encryption: Encryption,
     /// Plaintext, of which `taken` bytes were read.
     plain: Vec<u8>,

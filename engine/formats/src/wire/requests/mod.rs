@@ -12,7 +12,7 @@
 //! ```
 //!
 //! A client that is no node speaks the same messages at a node's client address, from frame version 8. It begins with `6 Login`, and gets
-//! `7 Welcome` or `8 Refused`. It may not send `Service`.
+//! `7 Welcome` or `8 Refused`. `targets.rs` has the only `Service` messages between the two.
 //!
 //! The welcome names the highest version that both speak. Version 9 (0.1.4, not released yet) adds two things:
 //!
@@ -21,11 +21,12 @@
 //!
 //! An expiry is the last pulse plus the time that the call had left when that arrived, so the two clocks need not agree.
 //!
-//! `codec.rs` lists the codes and fields. The acceptor executes a request once or not at all, and never forwards it further.
+//! `codec.rs` lists the codes and fields. The acceptor executes a request once or not at all, and never forwards that of a node.
 
 mod changes;
 mod codec;
 mod message;
+mod targets;
 #[cfg(test)]
 mod tests;
 
@@ -33,6 +34,7 @@ use logdrive_shard::LogIndex;
 
 pub use self::changes::{ChangesReply, decode_change, encode_change};
 pub use self::message::{ListedNode, Message, REPLY_BYTES_MAX, Welcome};
+pub use self::targets::{GroupCores, Target, VERSION_WITH_TARGETS};
 
 /// As the position of a hold, it stands for the leader's next index, from feature level 7 on. Any position that a caller has read may be
 /// discarded before its hold is applied, which then keeps nothing.
