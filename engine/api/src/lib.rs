@@ -30,6 +30,7 @@ mod per_group;
 #[doc(hidden)]
 pub mod prefetch;
 mod shortage;
+#[doc(hidden)]
 pub mod slots;
 mod snapshot;
 mod stamp;

@@ -6,7 +6,7 @@ use std::ops::Range;
 #[cfg(feature = "node")]
 use logdrive::core::GroupStatus;
 #[cfg(feature = "node")]
-use logdrive_api::slots::{Ownership, initial_slots};
+use logdrive::kv::slots::{Ownership, initial_slots};
 use logdrive_shard::{Intent, Role};
 use serde::{Deserialize, Serialize};
 

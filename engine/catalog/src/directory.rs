@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use logdrive_api::slots::SLOTS;
-use logdrive_shard::Moment;
+use logdrive_api::slots::{SLOTS, initial_slots};
+use logdrive_shard::{GroupId, Moment};
 
 use crate::bulletin::Overview;
+use crate::options::Options;
 
 /// A node's routing table. It combines the catalog's overview with what the groups' leaders report, and either is enough. It may be
 /// outdated: a group refuses keys that it has given away.
@@ -50,6 +51,14 @@ pub struct Directory {
 }
 
 impl Directory {
+    /// What the configuration alone tells.
+    pub(crate) fn initial(options: &Options) -> Directory {
+        let configured = (1..=options.groups).filter(|_| options.has_slots);
+        let first_slots =
+            configured.map(|group| (initial_slots(GroupId(group), options.groups).start, group)).collect();
+        Directory { first_slots, ..Directory::default() }
+    }
+
     /// The group to ask for a hash slot.
     pub fn group_of(&self, slot: u16) -> Option<u64> {
         self.first_slots.range(..=slot).next_back().map(|(_, group)| *group)

@@ -49,6 +49,7 @@
 #![cfg_attr(not(feature = "node"), allow(dead_code, reason = "a client uses only a part"))]
 
 mod account;
+#[cfg(feature = "node")]
 mod agent;
 mod bulletin;
 mod client;
@@ -88,6 +89,7 @@ use std::time::Duration;
 
 pub use account::{Hold, Lack, ReplicaRole, Replicas, Wait};
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use agent::{Action, Agent, Peer, Task};
 pub use bulletin::{GroupReport, NodeOverview, Overview};
 #[cfg(feature = "node")]

@@ -55,8 +55,7 @@ mod reply;
 mod reply_limit;
 mod saved;
 mod size_limit;
-#[cfg(test)]
-mod slots_tests;
+pub mod slots;
 #[doc(hidden)]
 pub mod stored;
 mod stream;
@@ -91,8 +90,6 @@ pub use glob::matches as glob_matches;
 #[doc(hidden)]
 pub use growth::Growth;
 pub use load::KvLoading;
-#[doc(inline)]
-pub use logdrive_api::slots;
 pub use machine::KvMachine;
 pub use nested::{Token, Tokens};
 #[doc(hidden)]

@@ -1,9 +1,7 @@
-use std::ops::Range;
-
 use logdrive_api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
-use logdrive_shard::{GroupId, LogIndex};
+use logdrive_shard::LogIndex;
 
-use crate::slots::*;
+use super::*;
 use crate::{AnyCommand, AnyQuery, Command, Condition, Expiry, KvMachine, KvView, Operation, Query, Reply};
 
 /// Keys of the slots 3,300, 7,365 and 15,495.
@@ -108,7 +106,7 @@ fn ownership_survives_a_flush_and_a_snapshot_and_is_checked_on_load() {
     let mut bytes = written(&parent, view);
     let (restored, mut reply) = (loaded(&bytes).unwrap(), Vec::new());
     restored.query(0, OWNERSHIP_QUERY, &mut reply);
-    assert_eq!(Ownership::decode(&reply), Some(owning(0, 10_000, 2)));
+    assert_eq!(Ownership::decode(&reply), Some(Ownership { first: 0, end: 10_000, next: 2 }));
     assert_eq!(restored.digest(0), parent.digest(0));
     bytes[10] ^= 1;
     assert!(matches!(loaded(&bytes), Err(BadSnapshot::Digest { .. })));
@@ -123,17 +121,25 @@ fn a_transaction_aborts_if_a_watched_key_went_to_the_other_half() {
     assert_eq!(Reply::decode(&apply(&mut parent, &payload)), Ok(Reply::Nil));
 }
 
-fn owning(first: u64, end: u64, next: u64) -> Ownership {
-    Ownership::decode(&(first | end << 16 | next << 32).to_le_bytes()).unwrap()
+#[test]
+fn key_slots_match_redis_cluster_spec() {
+    assert_eq!(crc16(b"123456789"), 0x31C3);
+    assert_eq!(slot_of(b"foo"), 12182);
+    assert_eq!(slot_of(b""), 0);
+    assert_eq!(slot_of(b"{user1000}.following"), slot_of(b"user1000"));
+    assert_eq!(slot_of(b"foo{}{bar}"), crc16(b"foo{}{bar}") & 0x3FFF);
+    assert_eq!(slot_of(b"foo{{bar}}zap"), slot_of(b"{bar"));
+    assert_eq!(slot_of(b"foo{bar}{zap}"), slot_of(b"bar"));
+    assert_eq!(slot_of(b"foo{bar"), crc16(b"foo{bar") & 0x3FFF);
 }
 
 #[test]
 fn cut_fits_a_parent_with_any_end_that_reaches_it() {
     let cut = Split::decode(&Split::cut(10, 50).unwrap().encode()).unwrap();
-    let parent = |first, end| Some(owning(first, end, 7));
+    let parent = |first, end| Some(Ownership { first, end, next: 7 });
     assert!(cut.fits(None) && cut.fits(parent(10, 90)) && cut.fits(parent(10, 50)));
     assert!(!cut.fits(parent(10, 49)) && !cut.fits(parent(0, 90)));
-    assert_eq!(cut.halves(parent(10, 90), GroupId(8)).0, owning(10, 50, 8));
+    assert_eq!(cut.halves(parent(10, 90), GroupId(8)).0, Ownership { first: 10, end: 50, next: 8 });
 }
 
 /// Applies a command with a timestamp.

@@ -14,6 +14,7 @@ pub struct ThreadPool(Arc<Shared>);
 /// The settings of a standing pool's threads.
 #[derive(Default)]
 pub struct ThreadOptions {
+    /// `None` for the default size.
     pub stack_bytes: Option<usize>,
     /// Each thread calls it first, to set its priority.
     pub on_start: Option<fn()>,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use logdrive_api::slots::Split;
+use logdrive::kv::slots::Split;
 use logdrive_formats::api::{Busy, Error, GroupOperation, MergeRefusal, Retry};
 use logdrive_shard::{GroupId, NodeId};
 

@@ -21,7 +21,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use logdrive_api::levels;
-use logdrive_api::slots::initial_slots;
 use logdrive_formats::api::{Error, GroupOperation};
 use logdrive_shard::{GroupId, Moment};
 
@@ -147,9 +146,7 @@ pub struct Agent {
 impl Agent {
     /// An agent that knows only the configured groups.
     pub fn new(options: Options) -> Agent {
-        let configured = (1..=options.groups).filter(|_| options.has_slots);
-        let first_slots =
-            configured.map(|group| (initial_slots(GroupId(group), options.groups).start, group)).collect();
+        let directory = Directory::initial(&options);
         Agent {
             nodes: BTreeMap::new(),
             bulletins: BTreeMap::new(),
@@ -179,7 +176,7 @@ impl Agent {
             held_moves: feeds::HeldMoves::default(),
             has_limits: false,
             records_max: indexer::RECORDS_MAX,
-            directory: Directory { first_slots, ..Directory::default() },
+            directory,
             actions: Vec::new(),
             due: Moment(0),
             options,

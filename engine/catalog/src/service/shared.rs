@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex};
 
 use logdrive_shard::NodeId;
 
-use crate::agent::Agent;
 use crate::bulletin::Overview;
 use crate::directory::Directory;
 use crate::lock;
@@ -33,7 +32,7 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(mut options: Options) -> Shared {
         options.has_slots &= !options.has_keys;
-        let directory = Mutex::new(Arc::new(Agent::new(options.clone()).directory().clone()));
+        let directory = Mutex::new(Arc::new(Directory::initial(&options)));
         let (directory_changes, message_bytes_max, level, excused, near_changes, is_cut_off) =
             Default::default();
         Shared {

@@ -1,6 +1,6 @@
 //! Accepting or refusing what operators and the policy ask for.
 
-use logdrive_api::slots::Split;
+use logdrive_api::slots::can_split;
 use logdrive_shard::VOTERS_MAX;
 
 use super::Catalog;
@@ -126,7 +126,7 @@ impl Catalog {
             Change::Split { group, .. } if slots.len() < 2 => {
                 return Err(Refusal::TooSmall { group, slots: slots.len() as u16 });
             }
-            Change::Split { group, at } if Split::new(slots.clone(), at).is_none() => {
+            Change::Split { group, at } if !can_split(&slots, at) => {
                 return Err(Refusal::BadSlot { group, at, lowest: slots.start + 1, highest: slots.end - 1 });
             }
             Change::Remove { group } if is_catalog || before.range().is_some() => {
@@ -135,7 +135,7 @@ impl Catalog {
             Change::Reclaim { lost, .. } | Change::ReclaimKeys { lost, .. } if !self.lost.contains(&lost) => {
                 return Err(Refusal::Needed { group: lost });
             }
-            Change::Reclaim { end, .. } if Split::new(slots.start..end, slots.end).is_none() => {
+            Change::Reclaim { end, .. } if !can_split(&(slots.start..end), slots.end) => {
                 return Err(Refusal::Malformed);
             }
             Change::ReclaimKeys { group, lost, ref from, .. }
