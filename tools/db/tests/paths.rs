@@ -88,16 +88,19 @@ async fn until(what: &str, mut is_done: impl AsyncFnMut() -> bool) {
 /// Adds 1 to a row until `node` has done so as the leader.
 async fn add_at(cluster: &Cluster, client: &Client, node: u32, sum: &mut u32) {
     let own = cluster.nodes.iter().flatten().next().unwrap().client().group(1);
-    until("the node serves a write", async || {
+    let deadline = now() + patience();
+    loop {
         let _ = own.transfer_leadership_by(NodeId(node), now() + patience()).await;
         let add = logdrive_rows::wire::encode_command(b"key", 0, None, b"add 1");
         let answer =
             client.ranges().unwrap().for_key(b"key").propose_once_by(add, now() + patience()).await.unwrap();
         *sum += 1;
         assert_eq!(client.read("key", "").await.unwrap(), sum.to_string().as_bytes());
-        answer.node.0 == node
-    })
-    .await;
+        if answer.node.0 == node {
+            return;
+        }
+        assert!(now() < deadline, "node {node} serves no write");
+    }
 }
 
 #[tokio::test]
