@@ -7,6 +7,7 @@
 //! | `add` | increments it | its new value |
 //! | `append VALUE` | increments it, stores the value in a row with that number, and deletes an old one | that number |
 //! | `reject VALUE` | does the same, and then fails | |
+//! | `fill NAME` | increments it, copies it to 80 rows, and adds the name to the latest ones, in the row after those | its new value |
 //! | `push NUMBER` | adds a row with that number to the partition | |
 //! | `pop` | deletes the partition's first row | its value, if any |
 //! | `fill NUMBER` | sets that many rows of the partition to 0 | |
@@ -23,6 +24,9 @@ use logdrive_db::{Error, Machine, Rows, RowsMut, Server};
 
 /// How many appended values a partition keeps. The workload of ledgers knows this number.
 const WINDOW: u64 = 16;
+/// More rows than a commit writes under one lock. The workload of batches knows this number.
+const FILLED_ROWS: u64 = 80;
+const NAMES_KEPT: usize = 64;
 
 struct Depot;
 
@@ -37,6 +41,7 @@ impl Machine for Depot {
             "add" => return Ok(increment(key, rows)?.to_string().into()),
             "append" => return Ok(append(key, value, rows)?.to_string().into()),
             "reject" => return append(key, value, rows).and(Err(Error::rejected("as asked"))),
+            "fill" => return fill(key, value, rows),
             "push" => rows.put(&numbered(key, number(value)?), value)?,
             "pop" => {
                 let first = rows.range(..).next().transpose()?;
@@ -87,6 +92,14 @@ fn append(key: &[u8], value: &[u8], rows: &mut RowsMut<'_>) -> Result<u64, Error
     rows.put(&numbered(key, length), value)?;
     rows.delete(&numbered(key, length.saturating_sub(WINDOW)))?;
     Ok(length)
+}
+
+fn fill(key: &[u8], name: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+    let (count, last) = (increment(key, rows)?.to_string(), numbered(key, FILLED_ROWS));
+    (0..FILLED_ROWS).try_for_each(|row| rows.put(&numbered(key, row), count.as_bytes()))?;
+    let earlier = rows.get(&last)?.unwrap_or_default();
+    let names = [name].into_iter().chain(earlier.split(|byte| *byte == b',')).take(NAMES_KEPT);
+    rows.put(&last, &Vec::from_iter(names).join(&b',')).map(|()| count.into())
 }
 
 fn increment(key: &[u8], rows: &mut RowsMut<'_>) -> Result<u64, Error> {

@@ -17,7 +17,11 @@ const TIMEOUT_UNDER_FAULTS: Duration = Duration::from_secs(3);
 impl Client {
     /// Runs `call` to its end.
     pub(crate) fn rows<T>(&self, call: impl AsyncFnOnce(Remote) -> Result<T, Error>) -> Result<T, Error> {
-        let result = self.remote().and_then(|remote| block_on(call(remote)));
+        self.counted(self.remote().and_then(|remote| block_on(call(remote))))
+    }
+
+    /// Counts an outcome, and reports an error that must not happen.
+    pub(crate) fn counted<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         let Err(error) = &result else {
             count(self.name, "done");
             return result;

@@ -1,5 +1,6 @@
 //! The workloads on rows, with the commands of `depot.rs`. Their final checks can also run whenever the load pauses.
 
+mod batches;
 mod counters;
 mod feeds;
 mod ledgers;
@@ -20,6 +21,7 @@ pub(crate) fn start(load: &mut Load, options: &Options) -> Result<()> {
     load.start(Arc::new(feeds::Feeds::new(ledgers.clone(), loads.clone())))?;
     load.start(loads)?;
     load.start(ledgers)?;
+    load.start(Arc::new(batches::Batches::new(options)))?;
     if options.mode != Mode::Upgrade {
         load.start(Arc::new(spans::Spans::default()))?;
     }
