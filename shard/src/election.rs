@@ -16,6 +16,9 @@ use crate::{
 /// Backoff factor by number of failed campaigns, in thousandths: times 1.5 each, capped at 8.
 const BACKOFF_PERMILLE: [u64; 7] = [1_000, 1_500, 2_250, 3_375, 5_063, 7_594, 8_000];
 
+/// See [`Group::hasten_first_campaign`].
+const HASTENED_BY: u32 = 8;
+
 /// Fault injection divides an election timeout by this.
 const EARLY_BY: u64 = 16;
 
@@ -31,6 +34,17 @@ impl Group {
         {
             self.start_campaign(env);
             self.save(env);
+        }
+    }
+
+    /// Shortens the wait for the first campaign after [`Group::seed`], if all founders get their seeds at about the same time. There is
+    /// no leader to wait for, so a preferred one that is late or unsteady keeps only a short head start.
+    #[doc(hidden)]
+    pub fn hasten_first_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        let is_new =
+            self.tail.last < self.first_index() && !self.cold.vote.is_some() && !self.leader.is_some();
+        if is_new && self.deadline != Moment::NEVER && !self.has_losses() {
+            self.deadline = env.now.after(self.deadline.since(env.now) / HASTENED_BY);
         }
     }
 

@@ -353,9 +353,8 @@ impl SessionTable {
     fn duplicate<'e>(&self, session: u64, sequence: u64) -> Admitted<'_, 'e> {
         let kept = self.sessions.get(&session).and_then(|session| session.kept.get(&sequence));
         match (kept, self.pool.get(session, sequence)) {
-            (Some(Kept { index, reply: Some(reply) }), _) | (_, Some((index, Reply::Kept(reply)))) => {
-                Admitted::Again { index: *index, reply }
-            }
+            (Some(Kept { index, reply: Some(reply) }), _) => Admitted::Again { index: *index, reply },
+            (_, Some((index, Reply::Kept(reply)))) => Admitted::Again { index: *index, reply },
             (Some(Kept { index, reply: None }), _) | (_, Some((index, Reply::Awaited))) => {
                 Admitted::Awaits(SessionKey { session, sequence, index: *index })
             }

@@ -196,7 +196,10 @@ impl SessionTable {
     fn commands(&self) -> impl Iterator<Item = (SessionKey, Reply)> {
         let outside_pool = self.sessions.iter().flat_map(|(&session, known)| {
             known.kept.iter().filter_map(move |(&sequence, kept)| {
-                Some((SessionKey { session, sequence, index: kept.index }, Reply::Kept(kept.reply.clone()?)))
+                Some((
+                    SessionKey { session, sequence, index: kept.index },
+                    Reply::Kept(kept.reply.as_deref()?.into()),
+                ))
             })
         });
         outside_pool.chain(self.pool.commands().map(|(key, reply)| (key, reply.clone())))

@@ -15,9 +15,36 @@ use super::{REPLY_COST_BYTES, SESSION_REPLY_BYTES_MAX, SessionKey};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Reply {
     Awaited,
-    Kept(Box<[u8]>),
+    Kept(ReplyBytes),
     /// Its length.
     Dropped(u64),
+}
+
+/// Most replies to writes are short, and need no allocation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum ReplyBytes {
+    Short(u8, [u8; 22]),
+    Long(Box<[u8]>),
+}
+
+impl From<&[u8]> for ReplyBytes {
+    fn from(reply: &[u8]) -> ReplyBytes {
+        let mut short = [0; 22];
+        let Some(used) = short.get_mut(..reply.len()) else { return ReplyBytes::Long(reply.into()) };
+        used.copy_from_slice(reply);
+        ReplyBytes::Short(reply.len() as u8, short)
+    }
+}
+
+impl std::ops::Deref for ReplyBytes {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            ReplyBytes::Short(len, bytes) => &bytes[..usize::from(*len)],
+            ReplyBytes::Long(bytes) => bytes,
+        }
+    }
 }
 
 impl Reply {

@@ -13,7 +13,7 @@ impl Client {
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let key = key.as_ref();
         let range = self.ranges()?.for_key(key);
-        let send = |deadline| range.read_by(self.reads, wire::encode_get(key), deadline);
+        let send = |deadline| range.read_with(self.reads, move || wire::encode_get(key), deadline);
         wire::decode_get(self.call(true, send).await?.reply)
     }
 

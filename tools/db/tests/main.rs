@@ -3,6 +3,8 @@
 
 mod cluster;
 mod comparisons;
+#[cfg(not(feature = "mimalloc"))]
+mod costs;
 mod dev;
 mod overload;
 mod paths;

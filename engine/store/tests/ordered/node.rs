@@ -81,6 +81,9 @@ pub(super) struct Watch {
     pub(super) written: usize,
     pub(super) read: usize,
     pub(super) summaries: usize,
+    is_synced: bool,
+    /// The handovers that came right after a sync.
+    pub(super) synced_handovers: usize,
     pub(super) is_full: bool,
     pub(super) lacks_views: bool,
     pub(super) refuses_large_records: bool,
@@ -128,6 +131,8 @@ impl Store for Watched {
             fault => watch.struck = watch.struck.or(fault),
         }
         watch.written += commit.rows.iter().filter(|(key, _)| key[0] == SPACES).count();
+        let was_synced = std::mem::take(&mut watch.is_synced);
+        watch.synced_handovers += usize::from(was_synced && !commit.handover.is_empty());
         watch.summaries += commit.rows.iter().filter(|(key, _)| key[0] == SUMMARIES).count();
         let bytes = |(key, value): &RecordWrite| key.len() + value.as_ref().map_or(0, Vec::len);
         watch.written_bytes += commit.rows.iter().chain(commit.records).map(bytes).sum::<usize>();
@@ -155,7 +160,8 @@ impl Store for Watched {
     }
 
     fn sync(&self) -> DiskResult<()> {
-        let watch = self.watch();
+        let mut watch = self.watch();
+        watch.is_synced = true;
         if watch.struck.is_some() { Err(DiskFault::Full.into()) } else { self.inner.sync() }
     }
 

@@ -223,7 +223,8 @@ impl ApplyHandler<'_> {
 
     fn copy_entries(&self, slot: u32, first: LogIndex, last: LogIndex, batch: &mut Batch) {
         batch.began = self.parts.now;
-        let mut costly = 0;
+        let (mut costly, mut payload_bytes) = (0, 0);
+        let entry = |index| self.parts.log.entry(&self.parts.groups[slot], slot, ReadPurpose::Apply, index);
         let is_costly = |command| {
             self.backend
                 .disk
@@ -231,21 +232,28 @@ impl ApplyHandler<'_> {
                 .is_some_and(|disk| contained(|| disk.store.machine().is_costly(command)).unwrap_or(true))
         };
         for index in first.0..=last.0 {
-            let entry = self.parts.log.entry(&self.parts.groups[slot], slot, ReadPurpose::Apply, index);
             // A configuration goes alone, because a split decides where the later entries belong.
             let Some((kind, payload)) =
-                entry.filter(|entry| entry.0 != EntryKind::Config || index == first.0)
+                entry(index).filter(|entry| entry.0 != EntryKind::Config || index == first.0)
             else {
                 break;
             };
             batch.kinds.push(kind);
-            batch.payloads.push(payload);
+            payload_bytes += payload.len();
             batch.bytes += payload.len() as u64 + ENTRY_COST_BYTES;
             costly += u32::from(command_of(kind, payload).is_some_and(is_costly));
             if kind == EntryKind::Config || batch.bytes >= JOB_BYTES || costly >= COSTLY_PER_CALL_MAX {
                 break;
             }
         }
+        // A buffer that grew step by step would copy each payload twice more.
+        for (_, payload) in (first.0..).take(batch.kinds.len()).filter_map(entry) {
+            batch.payloads.push_with(|bytes| {
+                bytes.reserve_exact(payload_bytes - bytes.len());
+                bytes.extend_from_slice(payload);
+            });
+        }
+        batch.results.reserve(batch.kinds.len());
     }
 
     fn dispatch(&mut self, slot: u32, task: Task) {

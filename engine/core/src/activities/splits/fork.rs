@@ -17,6 +17,7 @@ use crate::activities::store::loans::{lend, postpone, takes_heavy_job};
 use crate::api::StateMachine;
 use crate::base::erased_machine::ErasedMachine;
 use crate::consensus::schedule::has_outgrown_seed;
+use crate::consensus::step::end_step;
 use crate::mutant;
 use crate::owners::apply::Backend;
 use crate::owners::apply::disk::worker::batch::Batch;
@@ -79,6 +80,10 @@ impl SplitHandler<'_> {
         let Some(base) = self.backend.group(slot).forked.take() else { return true };
         let is_adopted =
             self.lifecycle_handler().rejoin_log(slot, &base) || self.install_handler().seed_log(slot, &base);
+        if is_adopted && self.backend.hands_data_over() {
+            self.rafts.step(self.parts, slot, |group, env| group.hasten_first_campaign(env));
+            end_step(self.parts, self.rafts, slot);
+        }
         let group = self.backend.group(slot);
         (group.needs_summary, group.forked) = (true, (!is_adopted).then_some(base));
         is_adopted

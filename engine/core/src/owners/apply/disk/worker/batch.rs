@@ -27,6 +27,8 @@ pub(crate) struct Batch {
     pub(crate) code_nanos: u64,
     pub(crate) results: Vec<(u64, Result<LogIndex, Error>)>,
     pub(crate) replies: Replies,
+    /// Empty. It keeps the allocations for the machine's replies, which differ from the answers if there are sessions.
+    pub(super) spare: Option<Box<Replies>>,
 }
 
 impl Batch {
@@ -45,17 +47,18 @@ impl Batch {
     pub(crate) fn capacity_bytes(&self) -> usize {
         let per_entry =
             self.kinds.capacity() + self.results.capacity() * size_of::<(u64, Result<LogIndex, Error>)>();
-        per_entry + self.payloads.capacity_bytes() + self.replies.capacity_bytes()
+        let spare = self.spare.as_deref().map_or(0, Replies::capacity_bytes);
+        per_entry + spare + self.payloads.capacity_bytes() + self.replies.capacity_bytes()
     }
 
     /// Empties it for another job, which saves six allocations. Half of them would be freed by another thread.
     pub(crate) fn cleared(self) -> Batch {
-        let Batch { mut kinds, mut payloads, mut results, mut replies, .. } = self;
+        let Batch { mut kinds, mut payloads, mut results, mut replies, spare, .. } = self;
         kinds.clear();
         payloads.clear();
         results.clear();
         replies.clear();
-        Batch { kinds, payloads, results, replies, ..Batch::default() }
+        Batch { kinds, payloads, results, replies, spare, ..Batch::default() }
     }
 }
 

@@ -275,7 +275,8 @@ fn commit_staged(store: &DiskStore, jobs: &mut [&mut GroupJob]) {
     if jobs.iter().all(|job| job.staged.is_none()) {
         return;
     }
-    let mut records: Vec<_> = jobs.iter_mut().filter_map(|job| job.staged.take()).flatten().collect();
+    let mut records = Vec::with_capacity(jobs.iter().flat_map(|job| &job.staged).map(Vec::len).sum());
+    records.extend(jobs.iter_mut().filter_map(|job| job.staged.take()).flatten());
     let mut handles: Vec<_> =
         jobs.iter_mut().filter_map(|job| Some(&mut job.loan.replica.as_mut()?.handle)).collect();
     let committed = attempt(|| {
@@ -418,7 +419,8 @@ impl GroupJob {
             Task::Errand { errand, result, .. } => *result = Some(replica.run_errand(store, errand)?),
             Task::Fork { child, argument, base, split } => {
                 (child.replica, child.run) = (None, run);
-                let mut forked = Replica::create(store, child.id)?;
+                // The parent would serve nothing during a sync of the whole store.
+                let mut forked = Replica::empty(store, child.id, split.is_some())?;
                 machine.fork(&replica.handle, &mut forked.handle, argument)?;
                 let sessions = replica.sessions.live.encoded_for_child(0, base.index);
                 if let Some(split) = split {

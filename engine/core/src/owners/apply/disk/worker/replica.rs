@@ -140,11 +140,22 @@ impl Replica {
 
     /// Empties a group, to be loaded or forked. Its data counts as incomplete until [`Replica::seal`].
     pub(super) fn create(store: &DiskStore, id: Identity) -> DiskResult<Box<Replica>> {
+        Replica::empty(store, id, false)
+    }
+
+    /// If all its data `comes_with_record` in one commit, the mark need not be durable before that.
+    pub(super) fn empty(
+        store: &DiskStore,
+        id: Identity,
+        comes_with_record: bool,
+    ) -> DiskResult<Box<Replica>> {
         wipe(store, id)?;
         if !mutant::LOAD_UNMARKED.on() {
             store.machine().commit(&mut [], &id.marker())?;
         }
-        store.sync()?;
+        if !comes_with_record {
+            store.sync()?;
+        }
         let (handle, sessions) = (store.machine().open(id.group)?, SessionJournal::new(id, &[])?);
         Ok(Box::new(Replica {
             id,
@@ -235,6 +246,7 @@ impl Replica {
                 EntryKind::Payload => Some(payload),
                 EntryKind::Session => {
                     let command = self.sessions.live.admit(0, index.0, payload, entries.len(), Moment(0));
+                    of_sessions.reserve(batch.kinds.len() - n);
                     of_sessions.push((index.0, payload, command.map(|_| entries.len())));
                     command
                 }
@@ -261,6 +273,8 @@ impl Replica {
         batch.executed = entries.len() as u64;
         records.extend(configuration);
         if self.sessions.live.has_unsettled() {
+            let mut spare = batch.spare.take().unwrap_or_default();
+            batch.replies = std::mem::take(&mut *spare);
             self.settle(&entries, &replies, |index, result, reply, has_effect| {
                 batch.results.push((index, result));
                 batch.replies.push(reply);
@@ -275,6 +289,9 @@ impl Replica {
                         .save(id, of_sessions.iter().map(|&(index, entry, n)| (index, entry, reply(n)))),
                 );
             }
+            replies.clear();
+            *spare = replies;
+            batch.spare = Some(spare);
         } else {
             batch.results.extend(entries.iter().map(|entry| (entry.index.0, Ok(entry.index))));
             batch.replies = replies;

@@ -9,6 +9,8 @@ use crate::base::generation::Generation;
 use crate::owners::machine::sessions::{SavedSessions, Sessions};
 
 const CHANGES_MAX: u8 = 64;
+/// The change for a command with a short reply.
+const USUAL_CHANGE_BYTES: usize = SESSION_HEADER_MAX + 40;
 
 pub(super) struct SessionJournal {
     /// The group is in slot 0.
@@ -61,10 +63,13 @@ impl SessionJournal {
     pub(super) fn save<'a>(
         &mut self,
         id: Identity,
-        entries: impl Iterator<Item = (u64, &'a [u8], &'a [u8])>,
+        entries: impl ExactSizeIterator<Item = (u64, &'a [u8], &'a [u8])>,
     ) -> RecordWrite {
-        let mut value = Vec::new();
+        let mut value = Vec::with_capacity(entries.len() * USUAL_CHANGE_BYTES);
         for (index, entry, reply) in entries {
+            if value.len() > self.room {
+                break;
+            }
             value.extend(index.to_le_bytes());
             let is_all_needed = Consumer::decode(entry).is_some()
                 || Bookmark::decode_entry(entry).is_some()
@@ -79,7 +84,9 @@ impl SessionJournal {
         if value.len() <= self.room && self.changes < CHANGES_MAX {
             (self.changes, self.room) = (self.changes + 1, self.room - value.len());
         } else {
-            value = self.live.encoded(0);
+            value.clear();
+            value.reserve(2 * USUAL_CHANGE_BYTES + self.room);
+            self.live.table(0).into_iter().for_each(|table| table.encode(&mut value));
             (self.changes, self.room) = (0, value.len());
         }
         (id.key(SESSIONS + self.changes), Some(value))
