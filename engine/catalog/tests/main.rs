@@ -9,6 +9,7 @@ mod feeds_quiet;
 mod feeds_trouble;
 mod interruptions;
 mod ledger;
+mod look_ups;
 mod maintenance;
 mod nodes;
 mod old_routes;

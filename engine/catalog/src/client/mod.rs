@@ -2,6 +2,7 @@
 
 mod draft;
 mod feed;
+mod look_ups;
 mod position;
 mod reach;
 #[cfg(feature = "node")]
@@ -26,6 +27,7 @@ use serde::de::DeserializeOwned;
 
 use self::draft::Draft;
 pub use self::feed::{Feed, FeedChange, FeedError, FeedOptions, FeedToken};
+use self::look_ups::LookUps;
 use self::position::Source;
 pub use self::position::{BadPosition, Position};
 #[cfg(feature = "node")]
@@ -72,6 +74,7 @@ struct Shared {
     /// Every request reads it, and each thread locks only its own shard for that.
     routes: ShardedLock<Routes>,
     sessions: Sessions,
+    look_ups: LookUps,
     looks_up_from: Mutex<Instant>,
 }
 
@@ -85,7 +88,14 @@ impl CatalogService {
         let (routes, sessions, looks_up_from) =
             (ShardedLock::default(), Sessions::default(), Mutex::new(any.now()));
         Ok(RangeClient(
-            Arc::new(Shared { any, service: self.clone(), routes, sessions, looks_up_from }),
+            Arc::new(Shared {
+                any,
+                service: self.clone(),
+                routes,
+                sessions,
+                look_ups: LookUps::default(),
+                looks_up_from,
+            }),
             None,
         ))
     }
@@ -169,6 +179,14 @@ impl RangeClient {
     }
 
     async fn look_up(&self, key: &[u8], below: Option<&Key>, deadline: Instant) -> Arc<Route> {
+        let too_long = async {
+            self.sleep(self.share_of(deadline, ATTEMPT_MAX).saturating_duration_since(self.now())).await;
+            None
+        };
+        let _turn = async { Some(self.0.look_ups.turn().await) }.or(too_long).await;
+        if let Some(route) = self.cached(key).filter(|_| below.is_none()) {
+            return route;
+        }
         let (near_changes, directory) = (self.0.service.near_changes(), self.0.service.directory());
         if self.routes().near_changes < near_changes {
             self.routes_mut().clear_for(near_changes);
@@ -411,7 +429,9 @@ impl KeyClient<'_> {
     ) -> Result<Answer, CallError> {
         let position = self.client.1.as_ref().map(|position| (position, self.client.0.any.history()));
         let (asked, answer) = self.send(request, deadline, is_repeatable).await?;
-        if asked.group != answer.group.0 || !asked.keys.contains(self.key) {
+        // Of the many calls that meet a split, the later ones must not undo what the first has learnt.
+        let is_known = || self.client.cached(self.key).is_some_and(|route| route.group == answer.group.0);
+        if (asked.group != answer.group.0 || !asked.keys.contains(self.key)) && !is_known() {
             self.client.routes_mut().forget(&asked);
             Box::pin(self.learn_from(&answer, request.head(), deadline)).await;
         }
