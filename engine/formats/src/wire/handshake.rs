@@ -18,7 +18,12 @@
 //! The layout of `Hello` and `Reject` never changes, because they come before a version is agreed; a later version may append
 //! fields to a `Hello`, which earlier ones ignore.
 
+#[cfg(not(feature = "node"))]
+use crc32c::crc32c_append;
 use logdrive_shard::{GroupId, NodeId};
+// Faster for short messages.
+#[cfg(feature = "node")]
+use logdrive_wal::crc32c_append;
 
 use crate::ids::CoreId;
 
@@ -239,7 +244,7 @@ pub(super) fn start_message(out: &mut Vec<u8>, kind: u16) -> usize {
 pub(super) fn seal_message(out: &mut [u8], start: usize) {
     let len = (out.len() - start - HANDSHAKE_HEADER_LEN) as u32;
     out[start + 12..start + 16].copy_from_slice(&len.to_le_bytes());
-    let crc = crc32c::crc32c(&out[start + 8..]);
+    let crc = crc32c_append(0, &out[start + 8..]);
     out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
 }
 
@@ -249,7 +254,7 @@ pub(super) fn open_message(bytes: &[u8]) -> Result<(u16, &[u8]), HandshakeError>
     let (header, body) = bytes.split_at_checked(HANDSHAKE_HEADER_LEN).ok_or(cut)?;
     let mut reader = Reader::new(&header[4..]);
     let expected = reader.u32().ok_or(cut)?;
-    let found = crc32c::crc32c(&bytes[8..]);
+    let found = crc32c_append(0, &bytes[8..]);
     if found != expected {
         return Err(HandshakeError::Crc { found, expected });
     }

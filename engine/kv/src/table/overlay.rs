@@ -93,6 +93,8 @@ impl Overlay {
         let is_next =
             |record: &&Record| (self.next..end).contains(&u64::from(record.order())) && self.sees(record);
         let mut records: Vec<&Record> = Vec::with_capacity(2 * PREFETCHED_MAX);
+        // The filter's branches are unpredictable, so it would wait for one cache miss at a time.
+        chunk.iter().for_each(logdrive_api::prefetch::prefetch);
         records.extend(chunk.iter().filter(is_next));
         records.extend(self.saved.range(self.next, end));
         // The records are scattered in memory, so prefetch the first ones during the sort.
