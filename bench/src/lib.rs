@@ -68,6 +68,10 @@ pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|command| command == run::database::keeper::NODE_COMMAND) {
         return ycsb::run_node();
     }
+    if std::env::args_os().nth(1).is_some_and(|command| command == run::database::keeper::BANK_COMMAND) {
+        let server = logdrive_txn::server(logdrive_txn::RETENTION);
+        return server.into_lower().run_from(std::env::args_os().skip(1).collect());
+    }
     logdrive::runtime::abort_on_panics();
     // Nodes in processes of their own are killed and cut off on purpose, and would warn about that.
     let level =

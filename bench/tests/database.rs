@@ -127,3 +127,15 @@ fn store_alone_checks_the_rows_of_each_phase() {
     assert_positive(ours, &["load.per_s", "overwrites.written_bytes", "reads.per_s", "scans.per_s"]);
     assert_eq!(ours["check"]["ok"], true);
 }
+
+#[test]
+#[ignore = "long"]
+fn transfers_on_hot_keys_keep_their_sum() {
+    let workspace = Workspace::new();
+    let line = format!("run {} --workload transfers --key-count 4 {}", prepare(&workspace), until(1));
+    let (json, text) = workspace.result(&line);
+    assert!(text.contains("4 accounts hold 4000, as loaded") && text.contains("per client"), "{text}");
+    let totals = &json["points"][0]["runs"][0]["totals"];
+    assert_positive(totals, &["acknowledged"]);
+    assert_eq!(totals["failed"], 0, "{text}");
+}

@@ -9,7 +9,7 @@ use crate::load::script::Script;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DatabaseArgs {
-    /// Measure a logdrive-db program with this workload file, or with a preset: a to f of YCSB, or r for data beyond memory.
+    /// Measure a logdrive-db program with this workload file, or with a preset: a to f of YCSB, r for data beyond memory, transfers or writes.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["ycsb", "reads", "writes", "state", "library", "restart", "logdrive"])]
     pub(crate) workload: Option<String>,
     /// The program whose nodes are started (default: the tutorial's database; with --on etcd, etcd on PATH).

@@ -17,6 +17,11 @@ const PREFIX_BYTES: usize = 5;
 const WINDOW_BYTES: u32 = 64 << 20;
 /// etcd refuses writes while it has many entries to apply. They are repeated this often, a millisecond apart.
 const REFUSALS_MAX: u32 = 10_000;
+/// The fields of a transaction's two branches.
+const ON_SUCCESS: u8 = 2;
+const ON_FAILURE: u8 = 3;
+
+type Values = Vec<Option<Vec<u8>>>;
 
 /// One connection to a member, which its clones share.
 #[derive(Clone)]
@@ -58,6 +63,34 @@ impl Connection {
             message(&[(2, &message(&[(2, &message(&[(1, key), (2, value)]))]))])
         };
         self.call("KV/Txn", rows.iter().flat_map(put).collect()).await.map(drop)
+    }
+
+    /// Replaces the values of `keys` if none has changed since it was read. A failed comparison reads them again in the same call.
+    pub(crate) async fn update(
+        &self,
+        keys: &[&[u8]],
+        change: impl Fn(Values) -> Result<Vec<String>>,
+    ) -> Result<()> {
+        let mut reply = self.call("KV/Txn", reads(ON_SUCCESS, keys, 0)).await?;
+        loop {
+            let ((revisions, values), mut request) = (versions(&reply)?, reads(ON_FAILURE, keys, 0));
+            for ((key, revision), value) in keys.iter().zip(revisions).zip(change(values)?) {
+                // The target 2 is the revision of the last change, which field 6 must equal.
+                let mut comparison = [&message(&[(3, key)])[..], &[2 << 3, 2, 6 << 3]].concat();
+                put_varint(&mut comparison, revision);
+                let put = message(&[(2, &message(&[(1, key), (2, value.as_bytes())]))]);
+                request.extend(message(&[(1, &comparison), (ON_SUCCESS, &put)]));
+            }
+            reply = self.call("KV/Txn", request).await?;
+            if field(&reply, 2).is_ok_and(|succeeded| succeeded == [1]) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads at most 128 keys.
+    pub(crate) async fn get_at(&self, revision: u64, keys: &[Vec<u8>]) -> Result<Values> {
+        Ok(versions(&self.call("KV/Txn", reads(ON_SUCCESS, keys, revision)).await?)?.1)
     }
 
     /// A linearizable read of up to `limit` rows. An empty `end` selects only the key `from`.
@@ -105,6 +138,30 @@ impl Connection {
         }
         bail!("etcd has refused {method} {REFUSALS_MAX} times")
     }
+}
+
+/// A branch of a transaction that reads each key. Revision 0 is the latest.
+fn reads(branch: u8, keys: &[impl AsRef<[u8]>], revision: u64) -> Vec<u8> {
+    let read = |key: &[u8]| {
+        let mut range = message(&[(1, key)]);
+        range.push(4 << 3);
+        put_varint(&mut range, revision as usize);
+        message(&[(branch, &message(&[(1, &range)]))])
+    };
+    keys.iter().flat_map(|key| read(key.as_ref())).collect()
+}
+
+/// The revisions and values in the reply to [`reads`].
+fn versions(mut reply: &[u8]) -> Result<(Vec<usize>, Values)> {
+    let (mut revisions, mut values) = (Vec::new(), Vec::new());
+    while !reply.is_empty() {
+        if let (3, response) = next_field(&mut reply)? {
+            let row = field(field(response, 1)?, 2).unwrap_or_default();
+            revisions.push(field(row, 3).map_or(0, integer));
+            values.push(field(row, 5).ok().map(Vec::from));
+        }
+    }
+    Ok((revisions, values))
 }
 
 /// Encodes fields of bytes, whose numbers are below 16, as a protocol buffer.

@@ -26,6 +26,7 @@ pub(crate) struct DatabaseJob {
 #[derive(Clone)]
 pub(crate) enum Connection {
     Rows(Client),
+    Transactions(Client, logdrive_txn::Database),
     Etcd(etcd::Connection),
 }
 
@@ -44,6 +45,9 @@ impl DatabaseJob {
             return etcd::Connection::open(&self.addresses[0]).await.map(Connection::Etcd);
         }
         let client = Client::connect_as(&self.addresses, endpoint.login()).await?;
+        if self.script.has_transfers() {
+            return Ok(Connection::Transactions(client.clone(), logdrive_txn::Database::new(&client, 0)?));
+        }
         Ok(Connection::Rows(client.with_reads(reads.for_engine())))
     }
 }
@@ -52,8 +56,10 @@ impl Connection {
     /// A query, or without one a get, for which an absent row counts as a rejection.
     pub(crate) async fn read(&self, key: &[u8], query: Option<&[u8]>) -> Result<Vec<u8>> {
         let value = match (self, query) {
-            (Connection::Rows(client), Some(query)) => Some(client.read(key, query).await?),
-            (Connection::Rows(client), None) => client.get(key).await?,
+            (Connection::Rows(client) | Connection::Transactions(client, _), Some(query)) => {
+                Some(client.read(key, query).await?)
+            }
+            (Connection::Rows(client) | Connection::Transactions(client, _), None) => client.get(key).await?,
             (Connection::Etcd(etcd), _) => {
                 ensure!(query.is_none_or(<[u8]>::is_empty), "etcd takes only the empty query");
                 Box::pin(etcd.range(key, b"", 1)).await?.pop().map(|(_, value)| value)
@@ -64,7 +70,9 @@ impl Connection {
 
     pub(crate) async fn command(&self, key: &[u8], command: &[u8]) -> Result<Vec<u8>> {
         match self {
-            Connection::Rows(client) => Ok(client.write(key, command).await?),
+            Connection::Rows(client) | Connection::Transactions(client, _) => {
+                Ok(client.write(key, command).await?)
+            }
             Connection::Etcd(etcd) => {
                 let value =
                     command.strip_prefix(b"put ").context("etcd takes only the command `put VALUE`")?;
@@ -89,7 +97,7 @@ impl Connection {
         mut take: impl FnMut(&[u8], &[u8]),
     ) -> Result<()> {
         match self {
-            Connection::Rows(client) => {
+            Connection::Rows(client) | Connection::Transactions(client, _) => {
                 let mut scan = client.scan(from, end).limit(limit);
                 while let Some((key, value)) = scan.next_ref().await? {
                     take(key, value);

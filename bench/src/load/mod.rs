@@ -18,6 +18,7 @@ pub(crate) mod script;
 mod scripted;
 pub(crate) mod template;
 mod tls;
+mod transfers;
 
 use std::time::Duration;
 

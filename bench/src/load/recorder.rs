@@ -156,6 +156,29 @@ pub(crate) struct RunTotals {
     pub(crate) inserted: u64,
     /// The CPU seconds per second of all generators.
     pub(crate) generator_cpus: f64,
+    /// Only for transfers in a closed loop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) shares: Option<Shares>,
+}
+
+/// How many requests a single client has completed.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Shares {
+    pub(crate) least: u64,
+    pub(crate) most: u64,
+    /// The number of clients that have completed none.
+    pub(crate) starved: u64,
+}
+
+impl Shares {
+    pub(super) fn of_client(completed: u64) -> Shares {
+        Shares { least: completed, most: completed, starved: u64::from(completed == 0) }
+    }
+
+    pub(super) fn join(self, other: Shares) -> Shares {
+        let starved = self.starved.saturating_add(other.starved);
+        Shares { least: self.least.min(other.least), most: self.most.max(other.most), starved }
+    }
 }
 
 impl RunTotals {
@@ -163,6 +186,7 @@ impl RunTotals {
         self.seconds = self.seconds.max(other.seconds);
         self.generator_busy = self.generator_busy.max(other.generator_busy);
         self.keys_end = self.keys_end.max(other.keys_end);
+        self.shares = self.shares.into_iter().chain(other.shares).reduce(Shares::join);
         self.generator_cpus += other.generator_cpus;
         for (sum, part) in [
             (&mut self.failed, other.failed),

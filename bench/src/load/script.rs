@@ -5,8 +5,11 @@ use serde::{Deserialize, Serialize};
 
 use super::template::{Filler, Template};
 
-/// These have the commands of the tutorial's database.
-const PRESETS: [(&str, &str); 7] = [
+/// What each account of a transfer is loaded with. A balance may fall below zero.
+pub(crate) const BALANCE: i64 = 1000;
+
+/// All but `transfers` have the commands of the tutorial's database.
+const PRESETS: [(&str, &str); 9] = [
     ("a", include_str!("../../workloads/a.toml")),
     ("b", include_str!("../../workloads/b.toml")),
     ("c", include_str!("../../workloads/c.toml")),
@@ -14,6 +17,8 @@ const PRESETS: [(&str, &str); 7] = [
     ("e", include_str!("../../workloads/e.toml")),
     ("f", include_str!("../../workloads/f.toml")),
     ("r", include_str!("../../workloads/r.toml")),
+    ("transfers", include_str!("../../workloads/transfers.toml")),
+    ("writes", include_str!("../../workloads/writes.toml")),
 ];
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -62,6 +67,9 @@ pub(crate) struct Step {
     pub(super) expect: Option<Template>,
     #[serde(default)]
     pub(super) may_reject: bool,
+    /// A transaction on two keys, instead of all the above.
+    #[serde(default)]
+    pub(super) transfer: bool,
 }
 
 impl Script {
@@ -70,14 +78,15 @@ impl Script {
         if let Some((_, text)) = PRESETS.iter().find(|preset| preset.0.eq_ignore_ascii_case(name)) {
             return Ok(Script { is_preset: true, ..Script::parse(text)? });
         }
-        let bytes = logdrive_db::lower::server::config::read(name.as_ref())
-            .with_context(|| format!("--workload {name} is neither a to f, nor r, nor a readable file"))?;
+        let bytes = logdrive_db::lower::server::config::read(name.as_ref()).with_context(|| {
+            format!("--workload {name} is neither a to f, nor r, transfers or writes, nor a readable file")
+        })?;
         let parse = || Script::parse(str::from_utf8(&bytes)?);
         parse().with_context(|| format!("--workload {name}"))
     }
 
     fn parse(text: &str) -> Result<Script> {
-        let script: Script = toml::from_str(text)?;
+        let mut script: Script = toml::from_str(text)?;
         ensure!(
             script.key.is_fixed(),
             "`key` must be the same each time: use only {{n}}, {{hash}} and {{hex}}"
@@ -86,7 +95,18 @@ impl Script {
         for step in &script.steps {
             step.check().with_context(|| format!("operation `{}`", step.name))?;
         }
+        if script.has_transfers() {
+            ensure!(
+                script.steps.len() == 1 && script.load.row.is_none() && script.load.commands.is_empty(),
+                "a transfer loads its own accounts: leave out `load` and the other operations"
+            );
+            script.load.row = Template::try_from(BALANCE.to_string()).ok();
+        }
         Ok(script)
+    }
+
+    pub(crate) fn has_transfers(&self) -> bool {
+        self.steps.iter().any(|step| step.transfer)
     }
 
     pub(crate) fn key_from(&self, template: &Template, filler: &mut Filler) -> Vec<u8> {
@@ -110,18 +130,24 @@ impl Script {
 
     /// The share of the operations that write nothing.
     pub(crate) fn reads(&self) -> f64 {
-        let reads = self.steps.iter().filter(|step| step.command.is_none());
+        let reads = self.steps.iter().filter(|step| !step.writes());
         reads.fold(0.0, |sum, step| sum + f64::from(step.weight)) / self.weight() as f64
     }
 }
 
 impl Step {
+    pub(super) fn writes(&self) -> bool {
+        self.command.is_some() || self.transfer
+    }
+
     fn check(&self) -> Result<()> {
         let Step { query, scan, command, expect, .. } = self;
         ensure!(!self.get || (query.is_none() && scan.is_none()), "a get takes the place of a query or scan");
+        let has_request = self.get || query.is_some() || scan.is_some() || command.is_some();
+        ensure!(has_request || self.transfer, "give it a command, query or scan");
         ensure!(
-            self.get || query.is_some() || scan.is_some() || command.is_some(),
-            "give it a command, query or scan"
+            !self.transfer || !has_request && expect.is_none() && self.key.is_none(),
+            "a transfer takes only a name and a weight"
         );
         ensure!(query.is_none() || scan.is_none(), "give it a query or a scan, not both");
         ensure!(
@@ -147,7 +173,7 @@ mod tests {
     fn operations_follow_their_weights() {
         assert_eq!(
             PRESETS.map(|(name, _)| Script::named(name).unwrap().reads()),
-            [0.5, 0.95, 1.0, 0.95, 0.95, 0.5, 0.5]
+            [0.5, 0.95, 1.0, 0.95, 0.95, 0.5, 0.5, 0.0, 0.0]
         );
         let script = Script::parse(include_str!("../../workloads/orders.toml")).unwrap();
         let (mut filler, mut counts) = (Filler::new(1, 0, Sizes { min: 8, max: 8 }), [0; 3]);
@@ -160,6 +186,7 @@ mod tests {
         for (rest, reason) in [
             ("weight = 0\nquery = ''", "weight above 0"),
             ("weight = 1", "operation `x`: give it a command"),
+            ("weight = 1\ntransfer = true\nquery = ''", "only a name and a weight"),
             ("weight = 1\nscan = [5, 1]", "the least and the most"),
             ("weight = 1\nquery = '{m}'", "line 5"),
             ("weight = 1\nqeury = ''", "unknown field `qeury`"),

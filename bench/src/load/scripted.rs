@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 use super::database::{Connection, DatabaseJob, is_rejection};
 use super::driver::Driver;
 use super::job::GeneratorJob;
-use super::recorder::RunTotals;
+use super::recorder::{RunTotals, Shares};
 use super::request::{LoadRequest, Operation};
 use super::requests::RequestMix;
 use super::script::Step;
@@ -35,7 +35,10 @@ pub(super) struct ScriptClient<'a> {
     runtime: &'a Runtime,
     connections: &'a [Connection],
     calls: FuturesUnordered<LocalBoxFuture<'a, Ended>>,
-    requests: BTreeMap<u64, LoadRequest>,
+    /// Each with the number of requests that its client has completed before.
+    requests: BTreeMap<u64, (LoadRequest, u64)>,
+    /// For each client without a request: that number of its last one, and whether that has succeeded.
+    idle: VecDeque<(u64, bool)>,
     started: u64,
     /// When the clients whose calls have failed go on.
     paused: VecDeque<u64>,
@@ -50,6 +53,8 @@ pub(super) struct ScriptClient<'a> {
 struct Call<'a> {
     step: &'a Step,
     key: Vec<u8>,
+    /// The second key of a transfer.
+    payee: Option<Vec<u8>>,
     query: Option<Vec<u8>>,
     rows: Option<u64>,
     end: Option<Vec<u8>>,
@@ -80,6 +85,7 @@ impl<'a> ScriptClient<'a> {
             connections,
             calls: FuturesUnordered::new(),
             requests: BTreeMap::new(),
+            idle: VecDeque::new(),
             started: 0,
             paused: VecDeque::new(),
             heard_at: 0,
@@ -101,7 +107,7 @@ impl<'a> ScriptClient<'a> {
         let [query, command, expected] =
             [step.query.as_ref(), step.command.as_ref(), step.expect.as_ref().filter(|it| !it.is_value())]
                 .map(|template: Option<&Template>| template.map(|it| it.fill(&key, filler)));
-        Call { step, key, query, rows, end, command, expected }
+        Call { step, key, payee: None, query, rows, end, command, expected }
     }
 
     fn take_ended(&mut self, done: &mut Vec<LoadRequest>) {
@@ -112,11 +118,12 @@ impl<'a> ScriptClient<'a> {
     }
 
     fn on_ended(&mut self, (number, result): Ended) -> Option<LoadRequest> {
-        let mut request = self.requests.remove(&number)?;
+        let (mut request, completed) = self.requests.remove(&number)?;
+        self.idle.push_back((completed, result.is_ok()));
         let (step, totals) = (&self.database.script.steps[request.step?], &mut self.totals);
         match result {
             Ok(is_expected) => {
-                totals.acknowledged += u64::from(step.command.is_some());
+                totals.acknowledged += u64::from(step.writes());
                 totals.inserted += u64::from(step.new_key);
                 totals.verified += u64::from(step.expect.is_some());
                 totals.wrong += u64::from(!is_expected);
@@ -140,12 +147,19 @@ impl Driver for ScriptClient<'_> {
         let index = script.draw(&mut self.filler);
         let step = &script.steps[index];
         let key = if step.new_key { mix.insert() } else { mix.existing_key() };
-        let kind = if step.command.is_some() { Operation::Write { bytes: 0 } } else { Operation::Read };
-        let (call, connection) =
+        let kind = if step.writes() { Operation::Write { bytes: 0 } } else { Operation::Read };
+        let (mut call, connection) =
             (self.prepare(step, key), &self.connections[number as usize % self.connections.len()]);
+        if step.transfer {
+            let other = mix.existing_key();
+            call.payee = Some(
+                self.prepare(step, if other == key { (key + 1) % workload.key_count } else { other }).key,
+            );
+        }
         self.calls.push(Box::pin(async move { (number, call.run(connection, workload).await) }));
-        self.requests
-            .insert(number, LoadRequest { step: Some(index), ..LoadRequest::new(kind, key, due, now) });
+        let completed = self.idle.pop_front().map_or(0, |(before, is_done)| before + u64::from(is_done));
+        let request = LoadRequest { step: Some(index), ..LoadRequest::new(kind, key, due, now) };
+        self.requests.insert(number, (request, completed));
         self.started += 1;
         Ok(())
     }
@@ -181,7 +195,13 @@ impl Driver for ScriptClient<'_> {
 
     fn abandon(&mut self) -> Vec<LoadRequest> {
         self.calls.clear();
-        std::mem::take(&mut self.requests).into_values().collect()
+        let (requests, mut counts): (_, Vec<u64>) = std::mem::take(&mut self.requests).into_values().unzip();
+        if self.database.script.has_transfers() && self.workload.rate.is_none() {
+            // A client's last request does not count: it may have succeeded only because the others had stopped.
+            counts.extend(self.idle.iter().map(|(before, _)| before));
+            self.totals.shares = counts.into_iter().map(Shares::of_client).reduce(Shares::join);
+        }
+        requests
     }
 
     fn totals(&mut self) -> &mut RunTotals {
@@ -196,6 +216,9 @@ impl Driver for ScriptClient<'_> {
 impl Call<'_> {
     /// Returns false if the first reply is not the expected one.
     async fn run(self, connection: &Connection, workload: &Workload) -> Result<bool> {
+        if let Some(payee) = &self.payee {
+            return Box::pin(connection.transfer([&self.key, payee])).await.map(|()| true);
+        }
         let (key, checks) = (&self.key, self.step.expect.is_some());
         let fits = |key: &[u8], reply: &[u8]| match &self.expected {
             Some(expected) => expected == reply,

@@ -388,8 +388,13 @@ fn database_facts(run: &Run) -> impl Iterator<Item = (&str, String)> {
         Some(("per request", format!("{nodes} of CPU (clients: {clients}), {read} read, {written} written")))
     };
     let rejected = Some(run.totals.rejected).filter(|count| *count > 0);
+    let shares = run.totals.shares.map(|it| {
+        let starved = plural(it.starved, "client");
+        ("per client", format!("{} to {} transfers; {starved} starved (whole run)", it.least, it.most))
+    });
     cost()
         .into_iter()
+        .chain(shares)
         .chain(rejected.map(|it| ("rejected", format!("{} by the machine (whole run)", count(it as f64)))))
 }
 

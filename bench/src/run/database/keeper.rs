@@ -27,6 +27,8 @@ use crate::{child, clock, etcd, space, usage};
 pub(crate) const NODE_COMMAND: &str = "shelf";
 /// `logdrive-bench sleeper` is the program that `overload` measures.
 pub(crate) const SLEEPER_COMMAND: &str = "sleeper";
+/// `logdrive-bench bank` is a node of `logdrive-txn`.
+pub(crate) const BANK_COMMAND: &str = "bank";
 /// This file marks a complete load, and counts the new keys since then.
 const LOADED: &str = "loaded";
 /// The program, if it came from another machine.

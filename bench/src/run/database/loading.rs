@@ -1,5 +1,6 @@
 //! Splits a database's keys into ranges, and loads them.
 
+use std::future::ready;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -20,6 +21,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 const TRANSACTION_ROWS_MAX: usize = 128;
 const TRANSACTION_BYTES_MAX: usize = 1 << 20;
 const COMMANDS_IN_FLIGHT: usize = 512;
+const TRANSACTIONS_IN_FLIGHT: usize = 16;
 
 pub(super) async fn load(
     connection: &Connection,
@@ -34,6 +36,7 @@ pub(super) async fn load(
     };
     let mut filler = Filler::new(!workload.seed, 0, workload.value);
     let numbers = in_key_order(workload.key_count, |number| key_of(number, &mut filler))?;
+    let firsts = (1..ranges).map(|range| numbers[(range * workload.key_count / ranges) as usize]);
     if let Connection::Rows(client) = connection {
         if script.is_preset {
             let trial = [script.prefix.as_bytes(), b"logdrive-bench:trial"].concat();
@@ -42,8 +45,9 @@ pub(super) async fn load(
                 .context("this is not the tutorial's database, or it takes no writes")?;
         }
         progress.status("splitting the keys into ranges");
-        let firsts = (1..ranges).map(|range| numbers[(range * workload.key_count / ranges) as usize]);
         client.split_at(firsts.map(|number| key_of(number, &mut filler))).await?;
+    } else if let Connection::Transactions(client, database) = connection {
+        client.split_at(firsts.map(|number| database.row_key(key_of(number, &mut filler)))).await?;
     }
     let shown = |(index, number): (usize, &u64)| {
         if index % 4096 == 0 {
@@ -91,6 +95,13 @@ fn in_key_order(count: u64, mut key_of: impl FnMut(u64) -> Vec<u8>) -> Result<Ve
 async fn load_rows(connection: &Connection, rows: impl Iterator<Item = Row>) -> Result<()> {
     match connection {
         Connection::Rows(client) => _ = client.load(rows).await?,
+        Connection::Transactions(_, database) => {
+            let store = |rows: Vec<Row>| async move {
+                database.run(|it| ready(rows.iter().try_for_each(|(key, value)| it.put(key, value)))).await
+            };
+            let batches = stream::iter(rows).chunks(TRANSACTION_ROWS_MAX).map(Ok);
+            batches.try_for_each_concurrent(TRANSACTIONS_IN_FLIGHT, store).await?;
+        }
         Connection::Etcd(etcd) => {
             let mut rows = rows.peekable();
             while let Some((_, value)) = rows.peek() {

@@ -31,6 +31,8 @@ use crate::load::database::{Connection, DatabaseJob, runtime};
 use crate::load::endpoint::Endpoint;
 use crate::load::job::GeneratorJob;
 use crate::load::recorder::{RunTotals, Slice};
+use crate::load::script::{BALANCE, Script};
+use crate::load::template::Filler;
 use crate::load::{CLOSED_LOOP_CLIENTS, ReadMode, Workload};
 use crate::progress::ProgressDisplay;
 use crate::report::CheckReport;
@@ -85,6 +87,10 @@ pub(super) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
                 && load.read_policy == ReadMode::Linearizable,
         "--on etcd takes no --config, --data, --set, --rtt or --read-policy: leave them out"
     );
+    ensure!(
+        !db.script.as_ref().is_some_and(Script::has_transfers) || arguments.workload().key_count > 1,
+        "a transfer needs two accounts: raise --key-count"
+    );
     nodes::program(arguments)?;
     let ClusterArgs { nodes, cores_per_node, timing, rtt, set, has_hosts, .. } = cluster.clone();
     let effective = ClusterArgs {
@@ -118,6 +124,7 @@ impl<'a> Database<'a> {
             (nodes, addresses, Endpoint::plain(String::new()))
         };
         let is_used = arguments.start_at.is_some() || !needs_load(arguments, &nodes);
+        let built_in = if script.has_transfers() { "logdrive-txn" } else { "the tutorial's database" };
         let mut database = Database {
             arguments,
             job: DatabaseJob {
@@ -136,7 +143,7 @@ impl<'a> Database<'a> {
                 .db
                 .program
                 .as_ref()
-                .map_or("the tutorial's database".to_owned(), |it| it.display().to_string()),
+                .map_or(built_in.to_owned(), |it| it.display().to_string()),
             load_seconds: None,
             seed_offset: if is_used { clock::shared_nanos() } else { 0 },
             totals: RunTotals::default(),
@@ -347,6 +354,11 @@ impl<'a> Database<'a> {
 
     pub(crate) fn check(&self) -> CheckReport {
         let RunTotals { acknowledged, verified, wrong, .. } = self.totals;
+        if self.job.script.has_transfers() {
+            let sum = self.check_sum();
+            let (ok, message) = (sum.is_ok(), sum.unwrap_or_else(|error| format!("{error:#}")));
+            return CheckReport { ok, message, acknowledged, found: Vec::new() };
+        }
         let is_unloaded = self.arguments.is_remote() && self.load_seconds.is_none();
         let hint = if is_unloaded { " (were the keys loaded? See `logdrive-bench load`)" } else { "" };
         let message = match (verified, wrong) {
@@ -359,6 +371,21 @@ impl<'a> Database<'a> {
             ),
         };
         CheckReport { ok: wrong == 0, message, acknowledged, found: Vec::new() }
+    }
+
+    fn check_sum(&self) -> Result<String> {
+        let (script, workload) = (&self.job.script, self.arguments.workload());
+        let mut filler = Filler::new(0, 0, workload.value);
+        let keys = (0..workload.key_count).map(|number| {
+            filler.number = number;
+            script.key_from(&script.key, &mut filler)
+        });
+        let total = self.with_connection(async |it| timeout(START_MAX, it.total(keys)).await?);
+        let (total, accounts) =
+            (total.context("cannot read the accounts")?, plural(workload.key_count, "account"));
+        let loaded = i128::from(workload.key_count) * i128::from(BALANCE);
+        ensure!(total == loaded, "{accounts} hold {total}, but were loaded with {loaded}");
+        Ok(format!("{accounts} hold {total}, as loaded"))
     }
 
     /// What their machines say about the benchmark's own nodes. Fails if one has ended.
@@ -374,6 +401,9 @@ fn needs_load(arguments: &RunArgs, nodes: &OwnNodes) -> bool {
 async fn connect(job: &DatabaseJob, endpoint: &Endpoint) -> Result<Connection> {
     Ok(match job.connect(endpoint, ReadMode::Linearizable).await? {
         Connection::Rows(client) => Connection::Rows(client.with_timeout(PATIENCE)),
+        Connection::Transactions(client, database) => {
+            Connection::Transactions(client.with_timeout(PATIENCE), database.with_timeout(PATIENCE))
+        }
         etcd => etcd,
     })
 }

@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
 
 use super::config::{Addresses, SharedConfig};
-use super::keeper::{NODE_COMMAND, Order, SLEEPER_COMMAND, Setup};
+use super::keeper::{BANK_COMMAND, NODE_COMMAND, Order, SLEEPER_COMMAND, Setup};
 use crate::child::Child;
 use crate::cli::RunArgs;
 use crate::load::script::Script;
@@ -63,8 +63,9 @@ impl OwnNodes {
         let config = SharedConfig::read(db.config.as_deref(), &cluster.set, is_shared)?;
         // Nodes are used again only if they were loaded in the same way.
         let rows = (&script.prefix, &script.key, &script.load, workload.key_count, workload.value, db.ranges);
-        let shape =
+        let mut shape =
             serde_json::to_vec(&(rows, &program, cluster.nodes, &config.drives, config.file.get("groups")))?;
+        shape.extend(script.has_transfers().then_some(b't'));
         let kept = db.data.as_ref().map(|data| data.join(format!("{:016x}", digest(&shape))));
         let mut nodes = OwnNodes::default();
         nodes.memory_bytes = db.memory.filter(|bytes| *bytes > 0);
@@ -73,6 +74,7 @@ impl OwnNodes {
                 .warnings
                 .push(format!("the nodes run without {} of the configuration", config.left_out.join(", ")));
         }
+        let built_in = if script.has_transfers() { BANK_COMMAND } else { NODE_COMMAND };
         for (index, host) in hosts.iter().enumerate() {
             nodes.directory = kept.clone().map_or_else(|| host.prepare(local), Ok)?;
             nodes.keepers.push(host.spawn(&format!("node {}", index + 1), vec!["keeper".to_owned()])?);
@@ -82,7 +84,7 @@ impl OwnNodes {
                 directory: nodes.directory.join(format!("node-{}", index + 1)),
                 keeps_data: kept.is_some(),
                 program: program.clone(),
-                built_in: if db.sleeps { SLEEPER_COMMAND } else { NODE_COMMAND }.to_owned(),
+                built_in: if db.sleeps { SLEEPER_COMMAND } else { built_in }.to_owned(),
                 config: (arguments.load.on != "etcd").then(|| config.clone()),
                 memory_bytes: nodes.memory_bytes,
                 cgroup: db.cgroup.clone(),

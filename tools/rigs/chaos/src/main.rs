@@ -9,7 +9,7 @@
 //! | `workloads` | what the clients send, and the checks of the answers |
 //! | `client` | a Redis client that knows whether a request was executed, refused, or has an unknown outcome; and calls of the client of `logdrive-db` |
 //!
-//! It tests any build through its command line and its clients' port alone. The nodes are Redis servers, or run `../depot.rs` on rows.
+//! It tests any build through its command line and its clients' port alone. The nodes are Redis servers, or run `../depot.rs` or `../bank.rs` on rows.
 //! A seed fixes the random choices, but not how they interleave. `docs/internals/development.md` has the commands.
 
 mod client;

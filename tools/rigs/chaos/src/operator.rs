@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use crate::cluster::{Admin, Group, listed};
 use crate::options::{Operation, Options, name};
 use crate::report::{count, counted, now};
-use crate::workloads::{cuts, first_ruled_key};
+use crate::workloads::{first_ruled_key, operator_cuts};
 
 /// Where the backups go, relative to where admin commands run.
 pub(crate) const BACKUPS: &str = "backups";
@@ -57,7 +57,7 @@ impl Operator {
 
     fn choose(&mut self, operation: Operation, mut groups: Vec<Group>, wait: &str) -> Result<String> {
         let options = self.admin.options;
-        let cuts = cuts(options);
+        let cuts = operator_cuts(options);
         let cuts_in =
             |group: &Group| Vec::from_iter(cuts.iter().filter(|key| group.has(key) && !group.starts_at(key)));
         groups.retain(|group| match operation {

@@ -22,6 +22,9 @@ pub(crate) struct Options {
     /// Test rows: the nodes run this build of `depot`, and --binary only gives the admin commands.
     #[arg(long, value_name = "PATH", value_parser = existing_file, conflicts_with = "store")]
     pub(crate) rows: Option<PathBuf>,
+    /// Test transactions: --rows names a build of `bank`.
+    #[arg(long, requires = "rows", conflicts_with = "old")]
+    pub(crate) transactions: bool,
     /// The build of `depot` that belongs to --old.
     #[arg(long, value_name = "PATH", value_parser = existing_file, requires = "rows")]
     pub(crate) old_rows: Option<PathBuf>,

@@ -14,6 +14,8 @@ pub(crate) struct Directory {
     nodes: Arc<Mutex<BTreeMap<u32, (SocketAddr, Ticket)>>>,
     /// The cluster's one client of rows. It connects at its first use, and then finds the nodes by itself.
     pub(super) remote: Arc<Mutex<Option<logdrive_db::Client>>>,
+    /// The same for transactions.
+    pub(super) database: Arc<Mutex<Option<logdrive_txn::Database>>>,
 }
 
 impl Directory {

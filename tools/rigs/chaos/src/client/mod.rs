@@ -5,12 +5,14 @@ mod connection;
 mod directory;
 mod requests;
 mod rows;
+mod transactions;
 
 pub(crate) use connection::{Connection, Reply};
 pub(crate) use directory::Directory;
 pub(crate) use logdrive_testkit_processes::commands::Command;
 pub(crate) use requests::{Client, Outcome};
 pub(crate) use rows::{has_not_run, text};
+pub(crate) use transactions::ROW_PREFIX;
 
 /// Builds a [`Command`] from anything that can be displayed.
 macro_rules! command {

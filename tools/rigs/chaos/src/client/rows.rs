@@ -74,7 +74,7 @@ impl Client {
         })
     }
 
-    fn remote(&self) -> Result<Remote, Error> {
+    pub(super) fn remote(&self) -> Result<Remote, Error> {
         let mut shared = lock(&self.directory.remote);
         let remote = match &mut *shared {
             Some(remote) => remote,

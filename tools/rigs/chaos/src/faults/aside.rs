@@ -9,7 +9,7 @@ use super::files::files_in;
 use crate::client::Client;
 use crate::cluster::{Cluster, Group};
 use crate::options::Options;
-use crate::report::{count, now};
+use crate::report::{count, now, retry};
 use crate::workloads::rows::LOADED_SUFFIX;
 
 /// The rows that never change in the part of a range above a cut.
@@ -24,10 +24,11 @@ impl LastRows {
         let end = String::from_utf8_lossy(range.keys.end.as_deref().unwrap_or(b"~")).into_owned();
         // There may be no loaded row, so a mark is added.
         let (from, mark) = (cut.to_owned(), format!("{cut}!"));
-        let command = format!("put {}", now());
-        client.persist(&mark, || client.write(&mark, &command))?;
-        let mut rows = BTreeSet::from_iter(client.persist(&from, || client.scan(&from, &end))?);
+        let value = now().to_string();
+        retry(client.options.long_patience(), || client.put(&mark, &value))?;
+        let mut rows = BTreeSet::from_iter(client.persist(&from, || scan(client, &from, &end))?);
         rows.retain(|(key, _)| *key == mark || key.ends_with(LOADED_SUFFIX));
+        ensure!(!rows.is_empty(), "a scan lacks {mark}");
         Ok(LastRows { from, end, rows })
     }
 
@@ -60,7 +61,7 @@ impl LastRows {
     /// Forgets the rows that `cluster` serves. Returns whether those were all.
     fn tick_off(&mut self, cluster: &mut Cluster, has_none: fn(&str) -> bool) -> Result<bool> {
         let client = cluster.client("audits");
-        let scan = || match client.scan(&self.from, &self.end) {
+        let scan = || match scan(&client, &self.from, &self.end) {
             Err(error) if has_none(&error.to_string()) => Ok(Vec::new()),
             result => result,
         };
@@ -69,6 +70,16 @@ impl LastRows {
         }
         Ok(self.rows.is_empty())
     }
+}
+
+/// Sweeps rewrite the rows of transactions, so only their keys count, up to the end of a mark.
+fn scan(client: &Client, from: &str, end: &str) -> Result<Vec<(String, String)>, logdrive_db::Error> {
+    let mut rows = client.scan(from, end)?;
+    for (key, value) in rows.iter_mut().filter(|_| client.options.transactions) {
+        key.truncate(key.find('!').map_or(0, |at| at + 1));
+        value.clear();
+    }
+    Ok(rows)
 }
 
 /// Whether an error says that a restored file, which is range 1, begins above a key or ends below it.

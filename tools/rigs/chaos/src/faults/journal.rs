@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, Host};
-use crate::report::{say, sleep_ms};
+use crate::report::{retry, say, sleep_ms};
 use crate::workloads::{Load, cuts};
 
 pub(super) fn damage(cluster: &mut Cluster, load: &Load) -> Result<String> {
@@ -52,7 +52,7 @@ fn flip_before(cluster: &mut Cluster, at: usize, cut: &str, merges: bool) -> Res
         cluster.split(cut)?
     };
     let (client, key) = (cluster.client("probes"), format!("{cut}-probe"));
-    client.persist(&key, || client.write(&key, "put"))?;
+    retry(cluster.options.long_patience(), || client.put(&key, ""))?;
     sleep_ms(cluster.one_of(&[0, 2000, 6000]));
     let signal = cluster.one_of(&[Signal::TERM, Signal::KILL]);
     cluster.hosts[at].stop(signal);

@@ -88,7 +88,9 @@ pub(super) fn run(
     let story = format!("{flags}, with the ranges {:?}", loss.ranges);
     let context = || story.clone();
     load.paused(|| {
+        count("recoveries", "begun");
         recover(cluster, &flags)?;
+        load.each(|workload| workload.reopen(&mut client))?;
         wait_for_service(&mut client, options.long_patience())?;
         sleep_ms(IDS_IN_DOUBT_MS);
         if let Some(rows) = loss.last_rows.take()

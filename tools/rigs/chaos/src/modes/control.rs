@@ -11,6 +11,7 @@ use crate::workloads::Registers;
 /// The checks that must fail, in alphabetical order.
 pub(super) fn checks(options: &Options) -> &'static [&'static str] {
     match options.has_rows() {
+        true if options.transactions => &["recoveries", "transactions"],
         true => &["batches", "counters", "feeds", "ledgers", "loads", "queues", "recoveries", "spans"],
         false => &["expiry", "ledgers", "queues", "registers"],
     }

@@ -14,7 +14,7 @@ use crate::options::{Operation, Options};
 use crate::report::{after, count, now, require, say, should_stop};
 use crate::sandbox::Sandbox;
 use crate::workloads::{
-    Ballast, Expiry, Ledgers, Load, Pipelines, Queues, RandomCommands, Registers, rows, tags,
+    Ballast, Expiry, Ledgers, Load, Pipelines, Queues, RandomCommands, Registers, Transactions, rows, tags,
     wait_for_service,
 };
 
@@ -43,7 +43,10 @@ impl Run {
             for tag in tags.iter().step_by(tags.len() / options.groups as usize).skip(1) {
                 run.cluster.split(tag)?;
             }
-            rows::start(&mut run.load, options)?;
+            match options.transactions {
+                true => run.load.start(Arc::new(Transactions::new(options)))?,
+                false => rows::start(&mut run.load, options)?,
+            }
         } else {
             let registers = Arc::new(Registers::new(options, sandbox.directory.clone()));
             run.load.start(Arc::new(Queues::new(options)))?;

@@ -66,7 +66,7 @@ pub(crate) fn wait_for_service(client: &mut Client, time: std::time::Duration) -
 
 fn put(client: &mut Client, tag: &str, key: &str, value: &str) -> Result<()> {
     if client.options.has_rows() {
-        client.write(key, &format!("put {value}"))?;
+        client.put(key, value)?;
     } else {
         let outcome = client.call(tag, command!["SET", key, value]);
         ensure!(outcome.reply().is_some(), "{outcome:?}");

@@ -40,6 +40,11 @@ pub(crate) trait Workload: Send + Sync {
         Ok(())
     }
 
+    /// Does what the operator must do after a recovery, before anything is served.
+    fn reopen(&self, _client: &mut Client) -> Result<()> {
+        Ok(())
+    }
+
     /// Checks what a recovery has left, and goes on from there. No client has made a step since before the recovery.
     fn resume(&self, _client: &mut Client, _kept: Kept<'_>) -> Result<()> {
         Ok(())

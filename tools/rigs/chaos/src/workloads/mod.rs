@@ -12,6 +12,7 @@ mod random_commands;
 mod registers;
 pub(crate) mod rows;
 mod tags;
+mod transactions;
 
 pub(crate) use ballast::{Ballast, noise, wait_for_service};
 pub(crate) use cheap_requests::check_cheap_requests;
@@ -22,4 +23,5 @@ pub(crate) use pipelines::Pipelines;
 pub(crate) use queues::Queues;
 pub(crate) use random_commands::RandomCommands;
 pub(crate) use registers::Registers;
-pub(crate) use tags::{cuts, first_ruled_key, tags};
+pub(crate) use tags::{cuts, first_ruled_key, operator_cuts, tags};
+pub(crate) use transactions::Transactions;

@@ -1,5 +1,6 @@
 //! Hash tags that cover the slots evenly, and the prefixes that take their place on rows.
 
+use crate::client::ROW_PREFIX;
 use crate::options::Options;
 
 const SLOTS: u64 = 16_384;
@@ -7,11 +8,15 @@ const SLOTS: u64 = 16_384;
 /// More than one, so that both halves of a split have keys.
 const TAGS_PER_GROUP: u64 = 4;
 
+/// The counter of transactions, and the two ends of their outcomes.
+pub(super) const SYSTEM_ROWS: [&str; 3] = ["0/c", "0/o", "0/p"];
+
 /// One tag in each range of slots, in ascending order, with its braces.
 pub(crate) fn tags(options: &Options) -> Vec<String> {
     let ranges = options.groups * TAGS_PER_GROUP;
     if options.has_rows() {
-        return (0..ranges).map(|range| format!("{range:03}-")).collect();
+        let prefix = if options.transactions { ROW_PREFIX } else { "" };
+        return (0..ranges).map(|range| format!("{prefix}{range:03}-")).collect();
     }
     let is_in = |number: &u32, range| u64::from(crc16(&number.to_string())) % SLOTS * ranges / SLOTS == range;
     let first_in =
@@ -28,10 +33,22 @@ pub(super) fn span_partition(number: u32) -> String {
 
 /// Where ranges of rows are split: between the keys of the workloads, and among the loaded rows.
 pub(crate) fn cuts(options: &Options) -> Vec<String> {
+    if options.transactions {
+        let under = |tag: String| ["account", "ballast5", "probe"].map(|it| format!("{tag}{it}"));
+        return tags(options).into_iter().flat_map(under).collect();
+    }
     let under = |tag: String| {
         ["counter", "ledger", "load-4", "load-8", "load-c", "queue"].map(|it| format!("{tag}{it}"))
     };
     tags(options).into_iter().flat_map(under).chain((1..SPAN_PARTITIONS).map(span_partition)).collect()
+}
+
+/// The operator also splits the outcomes of transactions, and the spans that they scan. Faults do not, since they write beside their cut.
+pub(crate) fn operator_cuts(options: &Options) -> Vec<String> {
+    let tags = tags(options).into_iter().filter(|_| options.transactions);
+    tags.flat_map(|tag| [format!("{tag}2"), format!("{tag}slot2"), "0/o4".to_owned()])
+        .chain(cuts(options))
+        .collect()
 }
 
 /// The operator's rules cover the keys from here on. It is not among the [`cuts`], because no merge crosses it.
