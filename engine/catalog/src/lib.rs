@@ -46,7 +46,7 @@
 //! Deliberately absent: transactions across ranges, and moves, splits or merges without a request, a policy or a rule. Node and group ids are
 //! plain numbers here, as in the JSON that `FORMAT.md` describes.
 
-#![cfg_attr(not(feature = "node"), allow(dead_code, reason = "a client uses only a part"))]
+#![cfg_attr(not(feature = "node"), allow(unused, unreachable_pub, reason = "a client uses only a part"))]
 
 mod account;
 #[cfg(feature = "node")]

@@ -37,6 +37,7 @@ struct Table {
 }
 
 impl Pending {
+    #[allow(clippy::new_without_default, reason = "it is hidden")]
     pub fn new() -> Pending {
         let (table, sent, alarm_moved) = Default::default();
         Pending { table, sent, alarm: Cell::new(Moment::NEVER), alarm_moved }
