@@ -77,7 +77,7 @@ async fn cached_rows_go_with_their_span() {
     // A few rows get tombstones, and many are dropped at once.
     for (key, end) in [("1000", b"1005"), ("2000", b"3000")] {
         assert!(client.get(key).await.unwrap().is_some());
-        client.delete_span("1000", Some(end)).await.unwrap();
+        client.delete_span("1000", Some(end)).finish().await.unwrap();
         assert_eq!(client.get(key).await.unwrap(), None);
     }
 }
