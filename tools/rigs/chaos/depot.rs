@@ -7,7 +7,7 @@
 //! | `add` | increments it | its new value |
 //! | `append VALUE` | increments it, stores the value in a row with that number, and deletes an old one | that number |
 //! | `reject VALUE` | does the same, and then fails | |
-//! | `fill NAME` | increments it, copies it to 80 rows, and adds the name to the latest ones, in the row after those | its new value |
+//! | `spread NAME` | increments it, copies it to 80 rows, and adds the name to the latest ones, in the row after those | its new value |
 //! | `push NUMBER` | adds a row with that number to the partition | |
 //! | `pop` | deletes the partition's first row | its value, if any |
 //! | `fill NUMBER` | sets that many rows of the partition to 0 | |
@@ -41,7 +41,7 @@ impl Machine for Depot {
             "add" => return Ok(increment(key, rows)?.to_string().into()),
             "append" => return Ok(append(key, value, rows)?.to_string().into()),
             "reject" => return append(key, value, rows).and(Err(Error::rejected("as asked"))),
-            "fill" => return fill(key, value, rows),
+            "spread" => return spread(key, value, rows),
             "push" => rows.put(&numbered(key, number(value)?), value)?,
             "pop" => {
                 let first = rows.range(..).next().transpose()?;
@@ -94,7 +94,7 @@ fn append(key: &[u8], value: &[u8], rows: &mut RowsMut<'_>) -> Result<u64, Error
     Ok(length)
 }
 
-fn fill(key: &[u8], name: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+fn spread(key: &[u8], name: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
     let (count, last) = (increment(key, rows)?.to_string(), numbered(key, FILLED_ROWS));
     (0..FILLED_ROWS).try_for_each(|row| rows.put(&numbered(key, row), count.as_bytes()))?;
     let earlier = rows.get(&last)?.unwrap_or_default();

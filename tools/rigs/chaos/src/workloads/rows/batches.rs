@@ -57,7 +57,7 @@ impl Batches {
     fn write(&self, client: &mut Client) -> Result<()> {
         let writes =
             [(); WRITES].map(|()| (self.choose(client), self.next_name.fetch_add(1, Ordering::Relaxed)));
-        let mut commands = writes.map(|(partition, name)| (&partition.key, format!("fill {name}")));
+        let mut commands = writes.map(|(partition, name)| (&partition.key, format!("spread {name}")));
         commands[0].1.insert_str(0, "never ");
         let (begun, results) = (now(), client.rows(async |remote| Ok(remote.write_each(commands).await)));
         for (n, ((partition, name), result)) in
