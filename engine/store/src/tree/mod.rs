@@ -9,7 +9,7 @@
 //! | `writing`, `journal`, `memtables` | batches, until they are in tables |
 //! | `lsm`, `output` | reading and writing table files |
 //! | `layers`, `changes` | the tables as a stack of layers, and changing it |
-//! | `reading`, `views` | reading memory and tables together |
+//! | `reading`, `views`, `estimates` | reading memory and tables together |
 //! | `files`, `list`, `inventory` | fjall's metadata, and what it lacks to recognise a table |
 //! | `watch` | files that are deleted or replaced while the store is open |
 //! | `background` | the threads |
@@ -24,6 +24,7 @@ mod background;
 mod changes;
 mod compaction;
 mod damage;
+mod estimates;
 mod files;
 mod flush;
 mod inventory;
