@@ -147,7 +147,7 @@ impl ApplyHandler<'_> {
                 self.store_handler().on_freeze_failed(slot, &outcome.err().unwrap_or_default().to_string())
             }
             (Task::Apply(batch), Ok(_)) => {
-                self.backend.group(slot).pace.note(self.parts.now.since(batch.began), batch.kinds.len());
+                self.backend.group(slot).pace.end(self.parts.now, batch.kinds.len());
                 self.on_batch_applied(slot, applied, &batch);
                 self.backend.on_disk().recycle(batch);
             }

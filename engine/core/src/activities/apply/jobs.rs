@@ -222,7 +222,6 @@ impl ApplyHandler<'_> {
     }
 
     fn copy_entries(&self, slot: u32, first: LogIndex, last: LogIndex, batch: &mut Batch) {
-        batch.began = self.parts.now;
         let (mut costly, mut payload_bytes) = (0, 0);
         let entry = |index| self.parts.log.entry(&self.parts.groups[slot], slot, ReadPurpose::Apply, index);
         let is_costly = |command| {
@@ -267,6 +266,7 @@ impl ApplyHandler<'_> {
         }
         let group = &mut disk.groups[slot as usize];
         group.has_applied = matches!(task, Task::Apply(_));
+        group.pace.begin(self.parts.now);
         let reads = if has_state { std::mem::take(&mut group.reads) } else { Vec::new() };
         group.call = task.name(!reads.is_empty());
         let is_short = match &task {

@@ -32,7 +32,8 @@ impl ProposalHandler<'_> {
         let Some(disk) = &self.backend.disk else { return false };
         let Some(group) = self.rafts.get(slot as usize).filter(|group| group.serves()) else { return false };
         let entries = group.last_index().0.saturating_sub(self.parts.groups[slot].applied.0);
-        let wait = disk.groups[slot as usize].pace.time_for(entries);
+        let stored = &disk.groups[slot as usize];
+        let wait = stored.pace.time_for(self.parts.now, entries, stored.is_lent && stored.has_applied);
         let is_late = wait > APPLY_WAIT_MIN
             && self.parts.now.after(wait * 3) > self.parts.requests.context(from).deadline();
         if is_late {

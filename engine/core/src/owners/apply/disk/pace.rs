@@ -2,21 +2,52 @@
 
 use std::time::Duration;
 
-/// The time of an entry in the latest job.
+use logdrive_shard::Moment;
+
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Pace {
-    micros: u32,
+    /// The time of an entry in the latest job.
+    entry_micros: u32,
+    /// When the latest job began. It wraps around.
+    began_micros: u32,
 }
 
 impl Pace {
-    /// It rises in steps, so that one stall of the store refuses nothing.
-    pub(crate) fn note(&mut self, took: Duration, entries: usize) {
-        let micros = u32::try_from(took.as_micros() as u64 / entries.max(1) as u64).unwrap_or(u32::MAX);
-        self.micros = micros.min(self.micros.max(50).saturating_mul(8));
+    pub(crate) fn begin(&mut self, now: Moment) {
+        self.began_micros = (now.0 / 1_000) as u32;
     }
 
+    /// The time rises in steps, so that one stall of the store refuses little.
+    pub(crate) fn end(&mut self, now: Moment, entries: usize) {
+        let micros = self.elapsed_micros(now) / (entries as u32).max(1);
+        self.entry_micros = micros.min(self.entry_micros.max(50).saturating_mul(8));
+    }
+
+    /// How long `entries` will still take. Counting what a job has done so far lets the next one fill meanwhile.
     #[inline]
-    pub(crate) fn time_for(self, entries: u64) -> Duration {
-        Duration::from_micros(entries.saturating_mul(self.micros.into()))
+    pub(crate) fn time_for(self, now: Moment, entries: u64, is_applying: bool) -> Duration {
+        let done = if is_applying { self.elapsed_micros(now) } else { 0 };
+        Duration::from_micros(entries.saturating_mul(self.entry_micros.into()).saturating_sub(done.into()))
+    }
+
+    fn elapsed_micros(self, now: Moment) -> u32 {
+        ((now.0 / 1_000) as u32).wrapping_sub(self.began_micros)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_follows_slow_jobs_in_steps_and_falls_while_one_runs() {
+        let (mut pace, at) = (Pace::default(), |ms: u64| Moment(ms * 1_000_000));
+        for (began, expected_ms) in [(0, 4), (100, 32), (200, 200)] {
+            pace.begin(at(began));
+            pace.end(at(began + 40), 2);
+            assert_eq!(pace.time_for(at(began + 90), 10, false).as_millis(), expected_ms);
+        }
+        pace.begin(at(300));
+        assert_eq!(pace.time_for(at(450), 10, true).as_millis(), 50);
     }
 }

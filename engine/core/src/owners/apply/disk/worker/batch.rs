@@ -1,6 +1,6 @@
 //! The entries that a job applies, and what it reports of its group.
 
-use logdrive_shard::{LogIndex, Moment};
+use logdrive_shard::LogIndex;
 
 use crate::api::{Error, Replies};
 use crate::owners::machine::crash_marker::Care;
@@ -20,8 +20,6 @@ pub(crate) struct Batch {
     pub(crate) care: Care,
     /// If the feature level has outcomes in the store: those up to this index are no longer needed.
     pub(crate) outcomes_after: Option<u64>,
-    /// When its job was made.
-    pub(crate) began: Moment,
     pub(crate) executed: u64,
     /// Their time in the user's code.
     pub(crate) code_nanos: u64,
