@@ -1,19 +1,23 @@
-//! What the simulated cluster leaves out: threads, the store, and `/metrics`.
+//! What the simulated cluster leaves out: threads, the store, accounts and `/metrics`.
 
+use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
-use logdrive_db::Client;
+use logdrive_db::lower::server::security::PasswordHash;
+use logdrive_db::{Client, Login};
 use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::temp_dir;
 use logdrive_testkit_base::wait::{patience, until};
 
-use super::{dump, kind, text, transfer};
+use super::{dump, dying_at, kind, text, transfer};
 use crate::machine::metrics::SERIES;
 use crate::{Database, ErrorKind, RETENTION, server, server_with};
 
@@ -24,36 +28,54 @@ fn metric(address: &str, name: &str) -> f64 {
     page.lines().find(|line| line.starts_with(name)).unwrap().rsplit(' ').next().unwrap().parse().unwrap()
 }
 
-#[test]
-#[ignore = "long"]
-fn node_commits_restarts_and_sweeps() {
-    let (dir, [peers, clients, metrics]) =
-        (temp_dir(), [(); 3].map(|()| format!("127.0.0.1:{}", free_port())));
-    let (config, listen) = (
-        dir.path().join("node.toml"),
-        format!("peers = '{peers}'\nclients = '{clients}'\nmetrics = '{metrics}'\n"),
-    );
+/// Returns the node's file, and its addresses for clients and metrics. Each account's password is its name.
+fn found(dir: &Path) -> (PathBuf, String, String) {
+    let [peers, clients, metrics] = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
+    let mut accounts =
+        File::options().write(true).create_new(true).mode(0o600).open(dir.join("accounts.toml")).unwrap();
+    for (name, rights) in [("reader", "'read'"), ("writer", "'read', 'write'")] {
+        let hash = String::from(PasswordHash::new(name.as_bytes()));
+        writeln!(accounts, "[accounts.{name}]\nrights = [{rights}]\npasswords = ['{hash}']").unwrap();
+    }
+    let (config, listen) =
+        (dir.join("node.toml"), format!("peers = '{peers}'\nclients = '{clients}'\nmetrics = '{metrics}'\n"));
     let settings = format!(
         "cluster = 7\nnode = 1\ndirectory = 'data'\ncores = 1\n[listen]\n{listen}[[nodes]]\nid = 1\n{listen}\
-         [log]\nsegment_bytes = '4 MiB'\nbudget_bytes = '128 MiB'\n[store]\nmemory_bytes = '16 MiB'\nreserve_bytes = 0\n"
+         [log]\nsegment_bytes = '4 MiB'\nbudget_bytes = '128 MiB'\n[store]\nmemory_bytes = '16 MiB'\nreserve_bytes = 0\n\
+         [security]\naccounts = 'accounts.toml'\n"
     );
     std::fs::write(&config, settings).unwrap();
     server(RETENTION).init(&config).unwrap();
+    (config, clients, metrics)
+}
+
+#[test]
+#[ignore = "long"]
+fn node_commits_restarts_and_sweeps() {
+    let dir = temp_dir();
+    let (config, clients, metrics) = found(dir.path());
     let mut counters = std::sync::Weak::new();
     let first = server_with(RETENTION, |machine| {
         counters = Arc::downgrade(&machine.metrics);
         machine
     });
     let node = first.start(&config).unwrap();
-    let client = block_on(Client::connect([&clients])).unwrap().with_timeout(patience());
+    let log_in =
+        |name| block_on(Client::connect_as([&clients], Login::default().account(name, name))).unwrap();
+    let client = log_in("writer").with_timeout(patience());
     let db = Database::new(&client, 0).unwrap().with_timeout(patience());
     assert_eq!(kind(Database::new(&client, 16)), ErrorKind::Invalid);
-    block_on(client.split_at([db.row_key("2")])).unwrap();
+    block_on(node.client().with_timeout(patience()).split_at([db.row_key("2")])).unwrap();
     // Boxing proves that the futures are `Send`.
     block_on(try_join_all((0..20).map(|_| transfer(&db, 1, 2).boxed()))).unwrap();
-    assert_eq!(block_on(dump(&db).boxed()), "1=-20 2=20");
+    assert_eq!(kind(block_on(transfer(&dying_at(&db, "decide"), 1, 2))), ErrorKind::Unknown);
+    let reader = Database::new(&log_in("reader"), 0).unwrap().with_timeout(patience());
+    assert_eq!(block_on(dump(&reader).boxed()), "1=-20 2=20");
     assert_eq!(metric(&metrics, "logdrive_txn_commits_total"), 20.0);
-    assert!(!block_on(db.reopen().boxed()).unwrap());
+    assert_eq!(
+        [kind(block_on(transfer(&reader, 1, 2))), kind(block_on(db.reopen().boxed()))],
+        [ErrorKind::Denied; 2]
+    );
     node.shutdown().unwrap();
     until("the sweeper's thread ends", || counters.strong_count() == 0);
 
