@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use logdrive_shard::{GroupId, Moment, NodeId};
+use logdrive_shard::{GroupId, NodeId};
 
 use super::dial::{DIAL_PATIENCE, Dial, Dialler};
 use super::remote::{Cluster, Goal};
@@ -22,11 +22,11 @@ use crate::ids::CoreId;
 use crate::settings::Settings;
 use crate::wire::requests::{GroupCores, Message, Target};
 
-/// How long a dial may take before the search for another path begins, and the pause between searches.
+/// How long a dial may take before the search for another path begins, and the mean pause between searches.
 const SEARCH_PAUSE: Duration = Duration::from_secs(1);
 /// A search that takes longer has met a silent address.
 const SEARCH_MAX: Duration = Duration::from_secs(5);
-/// How many addresses one search tries.
+/// How many dials one search makes.
 const RELAYS_TRIED: usize = 2;
 /// The pause after a connection to a core has ended, or was refused.
 const CORE_PAUSE: Duration = Duration::from_secs(5);
@@ -44,10 +44,11 @@ struct Path {
     node: NodeId,
     listed: String,
     detour: RefCell<Option<String>>,
+    /// The connection with which a search has found the detour, for the next dial.
+    spare: Cell<Option<(Connection, u16)>>,
     /// Whether a dial has succeeded since the latest search began.
     is_found: Cell<bool>,
-    /// `NEVER` while a search runs.
-    searches_from: Cell<Moment>,
+    is_searching: Cell<bool>,
     cores: RefCell<BTreeMap<GroupId, CoreId>>,
 }
 
@@ -64,11 +65,11 @@ impl Paths {
     pub(super) fn dialler(&self, node: NodeId, core: Option<CoreId>) -> Option<Box<dyn Dialler>> {
         let (listed, mut nodes) = (self.cluster.address(node)?, self.nodes.borrow_mut());
         if nodes.get(&node).is_none_or(|path| path.listed != listed) {
-            let (cluster, (detour, is_found, cores)) = (self.cluster.clone(), Default::default());
-            let searches_from = Cell::new(Moment(0));
+            let (cluster, (detour, spare, is_found, is_searching, cores)) =
+                (self.cluster.clone(), Default::default());
             nodes.insert(
                 node,
-                Rc::new(Path { cluster, node, listed, detour, is_found, searches_from, cores }),
+                Rc::new(Path { cluster, node, listed, detour, spare, is_found, is_searching, cores }),
             );
         }
         let path = nodes.get(&node)?.clone();
@@ -80,34 +81,38 @@ impl Paths {
 impl Path {
     /// Runs `search` unless one runs, or has just ended.
     fn search(self: &Rc<Path>, search: impl AsyncFnOnce(&Path) + 'static) {
-        if clock::now() < self.searches_from.get() {
+        if self.is_searching.replace(true) {
             return;
         }
-        self.searches_from.set(Moment::NEVER);
         let path = self.clone();
         executor::current().spawn(async move {
             search(&path).or(sleep(SEARCH_MAX)).await;
-            path.searches_from.set(clock::now().after(SEARCH_PAUSE));
+            // Searches that keep in step could always get the same node from a load balancer.
+            let eighths = 4 + RandomState::new().hash_one(()) as u32 % 8;
+            sleep(SEARCH_PAUSE * eighths / 8).await;
+            path.spare.take();
+            path.is_searching.set(false);
         });
     }
 
     async fn find_detour(&self) {
         self.is_found.set(false);
-        // A random order spreads the clients over the relays, and gives each a turn.
-        let (mut relays, order) = (self.cluster.relays(), RandomState::new());
-        relays.sort_by_key(|address| order.hash_one(address));
+        let (relays, order) = (self.cluster.relays(), RandomState::new());
         let unasked =
             self.cluster.seeds().iter().filter(|seed| !relays.contains(seed) && **seed != self.listed);
-        let seed =
-            unasked.min_by_key(|address| order.hash_one(address)).filter(|_| relays.len() < RELAYS_TRIED);
-        relays.truncate(RELAYS_TRIED);
+        let seed = unasked.min_by_key(|address| order.hash_one(address));
+        // A load balancer may choose another node the second time.
+        let relays = Vec::from_iter(relays.iter().cycle().take(RELAYS_TRIED).cloned());
         let find = async {
             let goal = Goal::Target(Target { node: self.node, core: None });
             Ok(self.cluster.find(&relays, goal).await)
         };
         match (within(SEARCH_MAX / 2, find).await, seed) {
             _ if self.is_found.get() => {}
-            (Ok(Some(address)), _) => _ = self.detour.replace(Some(address.clone())),
+            (Ok(Some((address, dialled))), _) => {
+                self.detour.replace(Some(address.clone()));
+                self.spare.set(Some(dialled));
+            }
             // It may relay for the next search.
             (_, Some(seed)) => _ = self.cluster.log_in(seed, Goal::Any, 0).await,
             _ => {}
@@ -141,7 +146,10 @@ impl ClientDialler {
         if self.core.is_some() {
             return login.await.inspect_err(|_| self.path.cores.borrow_mut().clear());
         }
-        let result = login.or(self.await_other_path()).await;
+        let result = match self.detour.as_ref().and_then(|_| self.path.spare.take()) {
+            Some(dialled) => Ok(dialled),
+            None => login.or(self.await_other_path()).await,
+        };
         if result.is_ok() {
             self.path.is_found.set(true);
             self.path.detour.replace(self.detour.clone());

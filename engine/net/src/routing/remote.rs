@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
+use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
@@ -98,7 +99,7 @@ struct Known {
     /// A node that is behind may not list them all, so each stays until it is removed.
     nodes: BTreeMap<NodeId, String>,
     caches: BTreeMap<String, Arc<AddressCache>>,
-    /// The addresses at which the latest dial has met a node that can relay.
+    /// The addresses at which a node that can relay has answered. One that fails stays, since it may be a load balancer.
     relays: BTreeSet<String>,
     password: Vec<u8>,
     failures: DialFailures,
@@ -111,17 +112,23 @@ impl Cluster {
         Cluster { options, settings, known: known.into() }
     }
 
-    /// The first of `addresses` at which a login succeeds.
-    pub(super) async fn find<'a>(&self, addresses: &'a [String], goal: Goal) -> Option<&'a String> {
+    /// The first of `addresses` at which a login succeeds, and its connection.
+    pub(super) async fn find<'a>(
+        &self,
+        addresses: &'a [String],
+        goal: Goal,
+    ) -> Option<(&'a String, (Connection, u16))> {
         let ask = async |(address, turn): (&'a String, u32)| {
             sleep(SEED_STAGGER * turn).await;
-            self.log_in(address, goal, 0).await.ok().map(|_| address)
+            self.log_in(address, goal, 0).await.ok().map(|dialled| (address, dialled))
         };
         let mut dials = Vec::from_iter(addresses.iter().zip(0..).map(|address| Box::pin(ask(address))));
         let mut found = None;
         poll_fn(|context| {
-            dials.retain_mut(|dial| dial.as_mut().poll(context).map(|it| found = found.or(it)).is_pending());
-            if found.is_some() || dials.is_empty() { Poll::Ready(found) } else { Poll::Pending }
+            dials.retain_mut(|dial| {
+                dial.as_mut().poll(context).map(|it| found = found.take().or(it)).is_pending()
+            });
+            if found.is_some() || dials.is_empty() { Poll::Ready(found.take()) } else { Poll::Pending }
         })
         .await
     }
@@ -142,7 +149,7 @@ impl Cluster {
     /// Whether the latest dial of every known node and relay has failed. They may all have new addresses.
     pub(crate) fn is_out_of_reach(&self) -> bool {
         let known = self.known();
-        known.relays.is_empty() && known.nodes.values().all(|address| known.failures.0.contains_key(address))
+        known.nodes.values().chain(&known.relays).all(|address| known.failures.0.contains_key(address))
     }
 
     pub(crate) fn failures(&self) -> DialFailures {
@@ -195,6 +202,8 @@ impl Cluster {
             self.learn(&welcome)?;
             if welcome.version >= VERSION_WITH_TARGETS {
                 self.known().relays.insert(address.to_owned());
+            } else if matches!(goal, Goal::Node(node) if node == welcome.node) {
+                self.known().relays.remove(address);
             }
             match goal {
                 Goal::Node(node) if node != welcome.node => {
@@ -210,14 +219,12 @@ impl Cluster {
     }
 
     fn note(&self, address: &str, goal: Goal, error: Option<&HandshakeFailed>) {
-        let Known { failures, relays, .. } = &mut *self.known();
+        let failures = &mut self.known().failures;
         let Some(error) = error else { return drop(failures.0.remove(address)) };
         let kind = if let HandshakeFailed::Io(error) = error { Some(error.kind()) } else { None };
-        match goal {
-            // Neither says anything against the address.
-            Goal::Target(target) if target.core.is_some() || kind == Some(DECLINED) => return,
-            _ if kind == Some(DECLINED) => {}
-            _ => _ = relays.remove(address),
+        // Neither says anything against the address.
+        if matches!(goal, Goal::Target(target) if target.core.is_some() || kind == Some(DECLINED)) {
+            return;
         }
         failures.0.insert(address.to_owned(), (kind == Some(io::ErrorKind::InvalidData), error.to_string()));
     }
@@ -239,8 +246,15 @@ impl Cluster {
         self.known().nodes.get(&node).cloned()
     }
 
+    /// The relays in a random order, which spreads the clients over them. The first has not failed, if possible.
     pub(super) fn relays(&self) -> Vec<String> {
-        self.known().relays.iter().cloned().collect()
+        let (known, order) = (self.known(), RandomState::new());
+        let mut relays = Vec::from_iter(known.relays.iter().cloned());
+        relays.sort_by_key(|address| order.hash_one(address));
+        if let Some(at) = relays.iter().position(|address| !known.failures.0.contains_key(address)) {
+            relays.swap(0, at);
+        }
+        relays
     }
 
     /// A node that another address leads to explains no failure.
