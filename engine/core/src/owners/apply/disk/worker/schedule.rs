@@ -22,6 +22,10 @@ use crate::ids::PortId;
 
 /// A read that has taken this long no longer counts against the concurrency.
 pub(crate) const SLOW_AFTER: Duration = Duration::from_millis(2);
+/// A query that has taken this long may never return.
+const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// A client with less than a full queue divided by this may still add reads, so that one which has stalled shuts out no other.
+const SHARE_DIVISOR: u32 = 16;
 /// The longest that a read without a deadline waits here.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The length of a client's turn. Less work than this is not worth a second thread.
@@ -92,6 +96,8 @@ pub(crate) struct Schedule {
     groups: BTreeMap<GroupId, Group>,
     queued: usize,
     queries: usize,
+    /// Those that had run for [`SUSPECT_AFTER`] at the last sweep.
+    suspects: usize,
     /// By how many microseconds recent reads have waited more than they have computed.
     waiting: i64,
     /// By reader.
@@ -147,7 +153,7 @@ impl SharedSchedule {
 }
 
 impl Schedule {
-    /// Queues reads of one group, and refuses those beyond `queued_max`. Returns the view that they replace.
+    /// Queues reads of one group, whose queue is full at `queued_max`. Returns the view that they replace.
     pub(crate) fn push(
         &mut self,
         reads: &mut Vec<ViewRead>,
@@ -159,15 +165,16 @@ impl Schedule {
         let is_newer =
             !Arc::ptr_eq(&group.view, view) && (view.index >= group.view.index || group.queued == [0; 3]);
         for read in reads.drain(..) {
-            if group.queued[read.kind as usize] >= queued_max {
+            let key = (read.read.context.client(), read.kind);
+            let client = self.clients.entry(key).or_default();
+            let queue = client.reads.entry(read.group).or_default();
+            let extra = if queue.len() < (queued_max / SHARE_DIVISOR) as usize { queued_max / 2 } else { 0 };
+            if group.queued[read.kind as usize] >= queued_max.saturating_add(extra) {
                 self.done.push(read.refused(busy(Busy::GroupReads)));
                 continue;
             }
             group.queued[read.kind as usize] += 1;
             self.queued += 1;
-            let key = (read.read.context.client(), read.kind);
-            let client = self.clients.entry(key).or_default();
-            let queue = client.reads.entry(read.group).or_default();
             self.turns.extend(client.turns.is_empty().then_some(key));
             client.turns.extend(queue.is_empty().then_some(read.group));
             client.is_idle = false;
@@ -305,6 +312,8 @@ impl Schedule {
             Moment::NEVER if now.since(read.stamps.confirmed) >= WAIT_MAX => Err(busy(Busy::GroupReads)),
             _ => read.context.check_wanted(now, Duration::ZERO, Busy::GroupReads),
         });
+        let queries = self.running.iter().flatten().filter(|read| read.kind == Kind::Query);
+        self.suspects = queries.filter(|read| now.since(read.since) >= SUSPECT_AFTER).count();
         self.clients.retain(|_, client| {
             client.reads.retain(|_, queue| !queue.is_empty());
             !std::mem::replace(&mut client.is_idle, true) || client.running + client.turns.len() > 0
@@ -354,7 +363,7 @@ impl Schedule {
     }
 
     /// The place of the first group in which a client may read. Queries leave a quarter of the threads to gets and scans, and those of
-    /// one group take at most half.
+    /// one group take at most half. While half may hang, a group takes one, so that the rest lasts for many groups.
     fn next_of(&self, now: Moment, key: (u64, Kind)) -> Option<usize> {
         let (client, readers) = (&self.clients[&key], self.running.len());
         let lacks_memory = client.reply_bytes() >= RESERVED_BYTES_MIN && !self.has_memory_for(key.0);
@@ -364,8 +373,9 @@ impl Schedule {
         if key.1 != Kind::Query {
             return Some(0);
         }
+        let share = if self.suspects < readers.div_ceil(2) { readers.div_ceil(2) } else { 1 };
         let has_thread = |Group { queries, computes_until, .. }: &Group| {
-            *queries < readers.div_ceil(2) && (*computes_until <= now || *queries < 2 * self.concurrency)
+            *queries < share && (*computes_until <= now || *queries < 2 * self.concurrency)
         };
         (self.queries < readers - readers / 4)
             .then(|| client.turns.iter().position(|id| has_thread(&self.groups[id])))?

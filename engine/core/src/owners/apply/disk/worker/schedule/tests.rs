@@ -77,6 +77,30 @@ fn hung_queries_leave_threads_to_other_groups_and_to_gets() {
 }
 
 #[test]
+fn second_group_with_hung_queries_leaves_a_thread_to_a_third() {
+    let (mut schedule, mut times) = (schedule(), (0..).map(|step| START.after(SUSPECT_AFTER * step)));
+    let begun = [1, 2, 3].map(|group| {
+        push(&mut schedule, &port(1), (group, Kind::Query), 20);
+        let step = |now| {
+            schedule.sweep(now, &mut Vec::new());
+            add_readers(&mut schedule, now)
+        };
+        times.by_ref().take(5).map(step).sum::<usize>()
+    });
+    assert_eq!(begun, [4, 1, 1]);
+}
+
+#[test]
+fn client_that_fills_a_queue_shuts_out_no_other() {
+    let mut schedule = schedule();
+    let queued = Vec::from_iter((0..20).map(|client| {
+        push(&mut schedule, &port(client), (1, Kind::Plain), 200);
+        schedule.queued
+    }));
+    assert_eq!([queued[0], queued[1], queued[19]], [100, 106, 150]);
+}
+
+#[test]
 fn reads_get_more_threads_only_if_they_are_long_or_wait() {
     let readers = [(TURN / 100, false), (TURN, false), (TURN, true)].map(|cost| {
         let mut schedule = schedule();
