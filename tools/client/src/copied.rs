@@ -37,10 +37,15 @@ impl Copied {
 
     /// The stretches of `bounds` that lack the write at `index`.
     pub(crate) fn lacking<'a>(&'a self, bounds: Bounds<'a>, index: u64) -> Vec<Bounds<'a>> {
-        self.parts()
-            .filter(|(_, read_at)| *read_at < index)
-            .filter_map(|(part, _)| part.overlap(bounds))
-            .collect()
+        let mut stretches: Vec<Bounds<'a>> = Vec::new();
+        let parts = self.parts().filter(|(_, read_at)| *read_at < index);
+        for part in parts.filter_map(|(part, _)| part.overlap(bounds)) {
+            match stretches.last_mut() {
+                Some(last) if last.end == Some(part.from) => last.end = part.end,
+                _ => stretches.push(part),
+            }
+        }
+        stretches
     }
 
     /// Without the indexes that no longer matter.

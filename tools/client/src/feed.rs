@@ -1,7 +1,9 @@
 //! Following the writes to a span of keys.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::select_ok;
 use logdrive_catalog::{FeedChange, FeedError, FeedOptions, FeedToken, Keys};
 use logdrive_rows::wire::spans::{Ask, Bounds, SpanQuery, SpanWrite};
 use logdrive_rows::{Error, ErrorKind, wire};
@@ -9,7 +11,10 @@ use logdrive_shard::LogIndex;
 
 use crate::copied::{Copied, SEPARATOR};
 use crate::spans::OLD_NODE;
-use crate::{Client, ReadPolicy};
+use crate::{Client, Position, ReadPolicy};
+
+/// A feed that resumes waits this long for its partitions. After that, its later calls ask for them.
+const RESUME_WAIT: Duration = Duration::from_secs(1);
 
 /// The writes to a span of keys, from [`Client::feed`] or [`Client::copy`]. Each key's writes arrive once and in order, whatever is split, merged or moved.
 /// Writes to different ranges have no order, and rejected ones are left out.
@@ -18,7 +23,7 @@ pub struct Feed {
     client: Client,
     span: Keys,
     /// The span with the rest of the partitions that it divides. Commands to these keys may write its rows.
-    partitions: Keys,
+    partitions: Arc<OnceLock<Keys>>,
     copied: Copied,
     feed: logdrive_catalog::Feed,
 }
@@ -81,10 +86,12 @@ impl Client {
         token: Option<&str>,
     ) -> Result<Feed, Error> {
         let (span, token) = (keys_of(Bounds { from: from.as_ref(), end }), token.map(parse).transpose()?);
-        let partitions = match self.widen(&span).await {
-            Err(error) if error.to_string() == OLD_NODE => span.clone(),
-            partitions => partitions?,
+        let widened = match token {
+            None => Some(self.widen(&span).await?),
+            Some(_) if span.start.is_empty() && span.end.is_none() => Some(None),
+            Some(_) => self.with_timeout(self.timeout.min(RESUME_WAIT)).widen(&span).await.ok(),
         };
+        let partitions = widened.map(|wide| wide.unwrap_or_else(|| span.clone()));
         self.follow(name, span, partitions, token).await
     }
 
@@ -102,7 +109,8 @@ impl Client {
         let token = token.map(parse).transpose()?;
         let (span, is_new) =
             (self.widen(&keys_of(Bounds { from: from.as_ref(), end })).await?, token.is_none());
-        let feed = self.follow(name, span.clone(), span, token).await?;
+        let span = span.ok_or_else(|| Error::new(ErrorKind::Unavailable, OLD_NODE))?;
+        let feed = self.follow(name, span.clone(), Some(span), token).await?;
         Ok(if is_new { Feed { copied: Copied::begin(&feed.span.start), ..feed } } else { feed })
     }
 
@@ -110,35 +118,40 @@ impl Client {
         &self,
         name: &str,
         span: Keys,
-        partitions: Keys,
+        partitions: Option<Keys>,
         token: Option<(Copied, FeedToken)>,
     ) -> Result<Feed, Error> {
+        let partitions: Arc<OnceLock<Keys>> = Arc::new(partitions.map(OnceLock::from).unwrap_or_default());
         let (mut options, wide) =
-            (FeedOptions::new(name, &span.start, span.end.as_deref()), partitions.clone());
+            (FeedOptions::new(name, &span.start, span.end.as_deref()), Arc::clone(&partitions));
         options.filters_only_by_key = true;
         // No range begins inside a partition, so the span's ranges have these keys too.
-        let (filter, (copied, token)) =
-            (move |payload: &[u8], span: &Keys| touches(payload, span, &wide), token.unzip());
+        let filter =
+            move |payload: &[u8], span: &Keys| wide.get().is_none_or(|wide| touches(payload, span, wide));
+        let (copied, token) = token.unzip();
         let feed = self.ranges()?.feed_by(options, filter, token.as_ref(), self.deadline()).await;
         let feed = feed.map_err(|error| self.explain_feed(error))?;
         Ok(Feed { client: self.clone(), span, partitions, copied: copied.unwrap_or_default(), feed })
     }
 
-    /// Asks any replica of the first range where the partitions end, or else one of the last.
-    async fn widen(&self, span: &Keys) -> Result<Keys, Error> {
-        let (query, client) =
-            (SpanQuery::new(Ask::FeedBounds, bounds_of(span)), self.with_timeout(self.timeout / 2));
+    /// Asks any replica of the first or the last range where the partitions end. `None` if that node is too old to tell.
+    async fn widen(&self, span: &Keys) -> Result<Option<Keys>, Error> {
+        let query = SpanQuery::new(Ask::FeedBounds, bounds_of(span));
         if query.bounds.is_empty() {
-            return Ok(span.clone());
+            return Ok(Some(span.clone()));
         }
-        let any = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
-        let part = match client.first_part(any, query).await {
-            Ok(part) => part,
-            Err(_) => {
-                wire::decode_part(&client.ask_span(&query.bounds.key_of_last_range(), any, query).await?)?
-            }
-        };
-        Ok(keys_of(part.bounds()))
+        // The caller's position would make it wait, and reports a loss only once.
+        let (client, last) = (self.nearest(&Position::default(), None), query.bounds.key_of_last_range());
+        let calls = [Box::pin(client.widen_at(&span.start, query)), Box::pin(client.widen_at(&last, query))];
+        let (wide, _) = select_ok(calls).await?;
+        Ok(wide)
+    }
+
+    async fn widen_at(&self, key: &[u8], query: SpanQuery<'_>) -> Result<Option<Keys>, Error> {
+        match self.ask_span(key, self.reads, query).await {
+            Err(error) if error.to_string() == OLD_NODE => Ok(None),
+            reply => Ok(Some(keys_of(wire::decode_part(&reply?)?.bounds()))),
+        }
     }
 
     /// Ends a feed for good, so that the ranges no longer keep their logs for it.
@@ -159,6 +172,7 @@ impl Feed {
     /// Waits for the next write, and returns its changes: one for a command, and any number for others. Dropping the future loses nothing,
     /// and a call after an error tries again. While all that it has returned is acknowledged, writes to other keys do not count against the feed.
     pub async fn next(&mut self) -> Result<Vec<Change>, Error> {
+        self.find_partitions().await?;
         loop {
             let changes = match self.copied.unread() {
                 Some(from) => {
@@ -181,9 +195,18 @@ impl Feed {
         }
     }
 
+    async fn find_partitions(&mut self) -> Result<(), Error> {
+        if self.partitions.get().is_none() {
+            let wide = self.client.widen(&self.span).await?;
+            self.partitions.get_or_init(|| wide.unwrap_or_else(|| self.span.clone()));
+        }
+        Ok(())
+    }
+
     fn changes_of(&self, FeedChange { payload, index, .. }: &FeedChange) -> Result<Vec<Change>, Error> {
+        let partitions = self.partitions.get().unwrap_or(&self.span);
         if let Some((time_ms, write)) = SpanWrite::decode(payload) {
-            let parts = overlap(write, &self.span, &self.partitions)
+            let parts = overlap(write, &self.span, partitions)
                 .into_iter()
                 .flat_map(|it| self.copied.lacking(it, index.0));
             let parts = parts.map(|part| (part.from.to_vec(), part.end.map(<[u8]>::to_vec)));
@@ -194,7 +217,7 @@ impl Feed {
         }
         let (time_ms, mut changes) = wire::decode_changes(payload)?;
         changes.retain(|it| {
-            key_within(it, &self.span, &self.partitions).is_some_and(|key| self.copied.lacks(key, index.0))
+            key_within(it, &self.span, partitions).is_some_and(|key| self.copied.lacks(key, index.0))
         });
         Ok(Vec::from_iter(changes.into_iter().map(|change| match change {
             wire::Change::Command(it) => {
@@ -216,8 +239,10 @@ impl Feed {
 
     /// Lets the ranges discard the writes before a token that you have saved. It costs a write in each busy range, so call it every few seconds.
     pub async fn ack(&mut self, token: &str) -> Result<(), Error> {
+        let (_, token) = parse(token)?;
+        self.find_partitions().await?;
         self.feed
-            .ack_by(&parse(token)?.1, self.client.deadline())
+            .ack_by(&token, self.client.deadline())
             .await
             .map_err(|error| self.client.explain_feed(error))
     }

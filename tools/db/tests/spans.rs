@@ -170,6 +170,29 @@ async fn feed_inside_a_partition_has_all_its_commands() {
 }
 
 #[tokio::test]
+async fn feed_resumes_while_its_ranges_are_down() {
+    let (mut cluster, client) = notes().await;
+    let token = client.feed("part", "ada/m", None, None).await.unwrap().token();
+    client.write("ada/", "").await.unwrap();
+    cluster.nodes[0] = None;
+    let mut feed = client.feed("part", "ada/m", None, Some(&token)).await.unwrap();
+    cluster.nodes[0] = Some(Server::new(Notes::<false>).start(cluster.config(0)).unwrap());
+    assert!(matches!(&next(&mut feed).await[..], [Change::Command { key, .. }] if key == b"ada/"));
+}
+
+#[tokio::test]
+async fn copy_does_not_divide_later_span_commands_where_its_pages_ended() {
+    let (_cluster, client) = notes().await;
+    for key in ["a", "b", "c"] {
+        client.write(key, "x".repeat(600_000)).await.unwrap();
+    }
+    let mut feed = client.copy("copy", "", None, None).await.unwrap();
+    assert_eq!([next(&mut feed).await.len(), next(&mut feed).await.len()], [2, 1]);
+    client.write_span("b", None, "+").finish().await.unwrap();
+    assert!(matches!(&next(&mut feed).await[..], [Change::SpanCommand { end: None, .. }]));
+}
+
+#[tokio::test]
 #[ignore = "long"]
 async fn layer_has_its_rights_and_metrics_and_cannot_be_bypassed() {
     let http = format!("127.0.0.1:{}", free_port());
