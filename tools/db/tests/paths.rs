@@ -220,13 +220,13 @@ async fn client_follows_its_authority_and_password_files() {
     assert_eq!(client.write("key", "add 1").await.unwrap(), b"2");
 
     // Half of all clients begin on the wrong core.
+    let (mut others, before) = (Vec::new(), seen.lock().unwrap().len());
     until("a connection with TLS is handed to another core", async || {
-        let (other, before) = (cluster.client(login.clone()).await, seen.lock().unwrap().len());
-        for _ in 0..8 {
-            read_often(&other).await;
-            tokio::time::sleep(Duration::from_millis(50)).await;
+        others.push(cluster.client(login.clone()).await);
+        for other in &others {
+            read_often(other).await;
         }
-        seen.lock().unwrap()[before..].iter().filter(|it| it.1 > 2_000).count() > 1
+        seen.lock().unwrap()[before..].iter().filter(|it| it.1 > 2_000).count() > others.len()
     })
     .await;
 

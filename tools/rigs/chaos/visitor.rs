@@ -35,7 +35,7 @@ async fn visit() -> Result<(), Error> {
         assert_eq!(near.write_with_id(id, "once", "add").await?, b"1");
         assert_eq!(near.read("once", "get").await?, b"1");
     }
-    assert_eq!(client.write("a", "reject it").await.map_err(|error| error.kind()), Err(ErrorKind::Rejected));
+    assert_eq!(client.write("a/", "reject x").await.map_err(|error| error.kind()), Err(ErrorKind::Rejected));
 
     let rows = Vec::from_iter((1_000..3_000).map(|at| (format!("row-{at}").into_bytes(), vec![7; 1_000])));
     client.load(rows.clone()).await?;
