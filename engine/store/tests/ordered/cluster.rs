@@ -274,6 +274,8 @@ fn split_in_place_keeps_the_only_copy_when_the_store_fails() {
         let mut nodes = single(&store);
         let rows = [b"a", b"x"].map(|key| (key.to_vec(), b"row".to_vec()));
         rows.iter().for_each(|(key, _)| _ = nodes.write(key, None, b"=row").unwrap());
+        // Rows that the fault loses would be written again, and count as copied.
+        logdrive_rows::Store::sync(&store).unwrap();
         store.watch().fault = fault;
         nodes.split_at(b"m");
         assert_eq!(nodes.scan(), rows, "{fault:?}");
