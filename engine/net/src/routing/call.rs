@@ -60,6 +60,10 @@ pub type Outcome<'a> = Result<(LogIndex, &'a [u8]), Error>;
 const UNUSED_BYTES_MAX: usize = 512;
 /// Nodes that are lost within this time have a common cause, which is not a query that went from one to the other.
 const SAME_OUTAGE: Duration = Duration::from_millis(100);
+/// An overloaded node is the right one, so the search lasts at least this much beyond its refusal, and beyond the pause after that.
+const SEARCH_AFTER_BUSY: Duration = Duration::from_secs(1);
+/// The search begins again after a query has lost a node, for at most this long.
+const SEARCH_AFTER_LOSS_MAX: Duration = Duration::from_secs(5);
 
 /// A call in progress. It belongs to whatever it waits for: a port, a connection or a task.
 pub struct Running {
@@ -106,6 +110,18 @@ impl Running {
         now < self.search_end() && self.is_awaited()
     }
 
+    /// [`Running::is_wanted`], before a step of its route. Only the deadline ends a call that an overloaded node holds back.
+    pub(super) fn goes_on(&mut self, now: Moment) -> bool {
+        if self.is_held_back() {
+            self.search_until = self.search_until.max(now.after(SEARCH_AFTER_BUSY));
+        }
+        self.is_wanted(now)
+    }
+
+    pub(super) fn is_held_back(&self) -> bool {
+        matches!(self.route.wait, Wait::Admission(_, why) if why.is_overload())
+    }
+
     pub(super) fn search_end(&self) -> Moment {
         self.search_until.min(self.deadline)
     }
@@ -124,8 +140,11 @@ impl Running {
             self.send_failure(Error::Unavailable, Some(Wait::LostNode(self.node)));
             return None;
         }
-        if !self.lost.0.is_some() {
+        if is_query && !self.lost.0.is_some() {
             self.lost = (self.node, now);
+            // If it ended now, its caller would send the query again as one that has lost no node.
+            let search = self.search_until.since(self.began).min(SEARCH_AFTER_LOSS_MAX);
+            self.search_until = self.search_until.max(now.after(search));
         }
         Some(self)
     }
@@ -226,6 +245,7 @@ mod tests {
     use super::*;
     use crate::api::ReadPolicy;
     use crate::executor::reply::reply;
+    use crate::routing::channel::QUEUE_FULL;
 
     /// Loses these nodes at these milliseconds. Returns why the call was stopped.
     fn lose(action: Action, wait: Wait, losses: &[(u32, u64)]) -> Option<Wait> {
@@ -237,6 +257,21 @@ mod tests {
             call.on_node_lost(Moment(at * 1_000_000))
         }));
         block_on(waiting).unwrap().unwrap_err().waited_for
+    }
+
+    #[test]
+    fn search_outlasts_a_late_refusal_or_loss_but_not_the_deadline() {
+        let ((sender, _waiting), read) = (reply(), Action::Read { policy: ReadPolicy::Linearizable });
+        let call = Call::new(GroupId(1), read, Vec::new(), Duration::from_secs(30));
+        let (began, call) = (call.began, call.searching_for(Duration::from_secs(5)));
+        let at = |seconds| began.after(Duration::from_secs(seconds));
+        let mut call = Running::new(call, Budget::new(1, 1).take(0).unwrap(), sender);
+        call.node = NodeId(1);
+        assert!(!call.goes_on(at(6)));
+        let mut call = call.on_node_lost(at(6)).unwrap();
+        assert_eq!([10, 11].map(|now| call.goes_on(at(now))), [true, false]);
+        call.route.on_failure(NodeId(2), QUEUE_FULL).unwrap();
+        assert_eq!([20, 30].map(|now| call.goes_on(at(now))), [true, false]);
     }
 
     #[test]

@@ -32,8 +32,6 @@ const NODE_CORE_CONNECTIONS_MAX: usize = 16;
 const PAUSE_PER_CALL: Duration = Duration::from_micros(50);
 /// The shortest pause of a call that finds the budget for retries empty.
 const BUDGET_PAUSE: Duration = Duration::from_millis(5);
-/// A busy node is the right one, so the search for a group lasts at least this much beyond the pause that it asks for.
-const SEARCH_AFTER_BUSY: Duration = Duration::from_secs(1);
 
 /// What a router needs of the core that it runs on.
 pub trait HomeCore {
@@ -116,7 +114,7 @@ impl Router {
 
     /// Follows a call's route until it has to wait, or ends.
     fn advance(self: &Rc<Router>, mut call: Running) {
-        while call.is_wanted(clock::now()) {
+        while call.goes_on(clock::now()) {
             let (me, (location, leader)) = match &self.home {
                 Home::Core(core) => (core.node(), core.location_and_leader(call.route.group)),
                 Home::Outside(_) => (NodeId::NONE, (None, NodeId::NONE)),
@@ -180,16 +178,15 @@ impl Router {
     }
 
     #[cold]
-    fn pause(self: &Rc<Router>, mut call: Running, pause: Duration) {
+    fn pause(self: &Rc<Router>, call: Running, pause: Duration) {
         let Some(share) = self.paused.take(call.bytes()) else {
             let error = call.route.unless_in_doubt(QUEUE_FULL);
             return call.give_up_with(error);
         };
         let (router, pause) = (self.clone(), pause + PAUSE_PER_CALL * self.paused.calls());
         executor::current().spawn(async move {
-            if matches!(call.route.wait, Wait::Admission(_, why) if why.is_overload()) {
+            if call.is_held_back() {
                 router.await_budget(&call, pause).await;
-                call.search_until = call.search_until.max(clock::now().after(SEARCH_AFTER_BUSY));
             } else {
                 sleep(pause.min(call.search_end().since(clock::now()))).await;
             }
