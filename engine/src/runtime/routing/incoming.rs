@@ -12,7 +12,7 @@ use futures_lite::FutureExt;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::call::Outcome;
-use super::channel::{Duplex, Ended, Outbox, PULSE_INTERVAL, read_from};
+use super::channel::{Duplex, Ended, Outbox, PULSE_INTERVAL, QUEUE_FULL, read_from};
 use super::local;
 use crate::api::{Action, Completions, Error};
 use crate::core::ClientState;
@@ -39,6 +39,9 @@ const EXECUTING_MAX: u32 = 16_384;
 const REQUEST_BYTES: usize = 512;
 /// An idle connection keeps room for this many.
 const REQUESTS_KEPT: usize = 64;
+/// With this many unsent bytes, a batch of changes is refused. Thousands of requests may wait for the same entry, and no budget for
+/// reads holds them back.
+const UNSENT_CHANGES_BYTES_MAX: usize = 32 << 20;
 /// How long requests outlast the end of their connection's input.
 pub(super) const LINGER_MAX: Duration = Duration::from_secs(1);
 /// How long reading pauses while the connection is over a limit.
@@ -279,7 +282,7 @@ impl Incoming {
     }
 
     async fn execute(self: Rc<Incoming>, id: u64, group: GroupId, action: Action, payload: Vec<u8>) {
-        let is_read = action.is_read();
+        let (is_read, is_for_changes) = (action.is_read(), matches!(action, Action::Changes { .. }));
         // A read that waits for changes ends with its connection.
         let abandoned = async {
             while !is_read || self.is_running.get() {
@@ -288,6 +291,9 @@ impl Incoming {
             Err(Error::Stopped)
         };
         match local::execute(&self.core.base().node, group, action, payload).or(abandoned).await {
+            Ok(_) if is_for_changes && self.outbox.held_bytes() >= UNSENT_CHANGES_BYTES_MAX => {
+                self.answer(id, Err(QUEUE_FULL));
+            }
             Ok((index, reply)) => self.answer(id, Ok((index, &reply))),
             Err(error) => self.answer(id, Err(error)),
         }
