@@ -11,14 +11,14 @@ use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::commit::{Footprint, conflict};
 use super::link::{Calls, Link};
-use super::locks::{self, LIFETIME_MS_MAX, Waiter, pause_after};
+use super::locks::{self, LIFETIME_MS_MAX};
 use super::queues::Place;
 use super::transaction::{Session, Shared, Transaction};
 use super::{host, reopen};
 use crate::error::{Error, ErrorKind};
 use crate::format::id::{Outcome, TransactionId};
 use crate::format::keys::{DOMAINS, Domain};
-use crate::format::requests::{Answer, OnKey};
+use crate::format::requests::OnKey;
 use crate::format::rows::{LIFETIME_MS, Owner};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -216,19 +216,14 @@ impl<'a> Retries<'a> {
         keys.extend(footprint.writes.into_keys());
         place.wait(keys.clone()).await;
         self.conflicts += 1;
-        if self.conflicts >= CONFLICTS_BEFORE_CLAIM {
+        // Many may share a key that they only read, and would then take turns for nothing.
+        if self.conflicts >= 2 * CONFLICTS_BEFORE_CLAIM {
             keys.extend(footprint.reads);
+        }
+        if self.conflicts >= CONFLICTS_BEFORE_CLAIM {
             self.set_claimed(keys.clone());
-            let (keys, host) = (Vec::from_iter(keys), &calls.link.host);
-            let began = host.now();
             // Without claims, as on full disks, the attempt may still succeed.
-            while !calls.is_late()
-                && let Ok(answers) =
-                    locks::on_keys(calls, &keys, Waiter::Other, |_, _| OnKey::Claim { ticket }).await
-                && answers.contains(&Answer::Conflict)
-            {
-                host.sleep(pause_after(host.now() - began)).await;
-            }
+            let _ = locks::claim(calls, &Vec::from_iter(keys), ticket).await;
         }
         match calls.is_late() {
             true => Err(Error::new(

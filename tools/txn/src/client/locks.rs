@@ -15,6 +15,8 @@ use crate::format::rows::{Owner, Version};
 pub(super) const LIFETIME_MS_MAX: u64 = 12_000;
 /// Reading a range's time costs a write, and most locks end sooner than this.
 const AGE_CHECK_DELAY: Duration = Duration::from_millis(50);
+/// Well within the lifetime of a claim.
+const CLAIM_RENEWAL: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
@@ -47,7 +49,7 @@ struct Blocker {
 }
 
 /// The pause before the next look. It grows with the time waited.
-pub(super) fn pause_after(waited: Duration) -> Duration {
+fn pause_after(waited: Duration) -> Duration {
     (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
@@ -57,6 +59,29 @@ pub(crate) async fn read(calls: Calls<'_>, keys: &[Vec<u8>], start: u64) -> Resu
     let version =
         |answer| if let Answer::Version(version) = answer { Ok(version) } else { Err(Error::bad_reply()) };
     answers.into_iter().map(version).collect()
+}
+
+/// Waits until all keys are claimed and free of locks, or until the deadline. It polls with queries, which cost no log entries.
+pub(super) async fn claim(calls: Calls<'_>, keys: &[Vec<u8>], ticket: TransactionId) -> Result<(), Error> {
+    let (host, began) = (&calls.link.host, calls.link.host.now());
+    let (mut due, mut renewal) = (Vec::new(), began);
+    while !calls.is_late() {
+        if host.now() >= renewal {
+            (due, renewal) = (keys.to_vec(), host.now() + CLAIM_RENEWAL);
+        }
+        on_keys(calls, &std::mem::take(&mut due), Waiter::Other, |_, _| OnKey::Claim { ticket }).await?;
+        let answers = on_keys(calls, keys, Waiter::Other, |_, _| OnKey::CheckClaim { ticket }).await?;
+        if answers.iter().all(|answer| *answer == Answer::Done) {
+            break;
+        }
+        due.extend(
+            keys.iter().zip(answers).filter(|(_, it)| *it == Answer::Unclaimed).map(|(key, _)| key.clone()),
+        );
+        if due.is_empty() {
+            host.sleep(pause_after(host.now() - began)).await;
+        }
+    }
+    Ok(())
 }
 
 /// Repeats each key's action until it meets no lock, or until any key has a conflict.

@@ -48,6 +48,8 @@ encoded! {
         Release { ticket: TransactionId } = 7,
         /// Removes what is below the range's floor, and reports a lock that is.
         Prune = 8,
+        /// Whether the key is claimed by this ticket, and free of locks.
+        CheckClaim { ticket: TransactionId } = 9,
     }
 }
 
@@ -130,6 +132,8 @@ encoded! {
         Unreadable = 13,
         /// A conflict with a lower ticket.
         Claimed(claim: Claim) = 14,
+        /// Neither this ticket nor a lower one has the claim.
+        Unclaimed = 15,
     }
 }
 
@@ -169,7 +173,11 @@ impl Operation {
     pub(crate) fn class(&self) -> Class {
         match self {
             Operation::Key { action, .. } => match action {
-                OnKey::Get { .. } | OnKey::Check { .. } | OnKey::Time | OnKey::Help { .. } => Class::Query,
+                OnKey::Get { .. }
+                | OnKey::Check { .. }
+                | OnKey::CheckClaim { .. }
+                | OnKey::Time
+                | OnKey::Help { .. } => Class::Query,
                 OnKey::Lock { write: Write::Purge, .. } | OnKey::Unlock { .. } | OnKey::Release { .. } => {
                     Class::Finish
                 }

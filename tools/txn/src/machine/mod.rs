@@ -96,7 +96,8 @@ impl Versions {
                 }
             };
             match answer {
-                Answer::Conflict | Answer::Claimed(_) => batch.count(Event::Conflict),
+                Answer::Conflict => batch.count(Event::Conflict),
+                Answer::Claimed(_) if class != Class::Query => batch.count(Event::Conflict),
                 Answer::Locked { .. } => batch.count(Event::LockWait),
                 Answer::TooOld => batch.count(Event::TooOld),
                 Answer::InDoubt => batch.count(Event::InDoubt),

@@ -34,6 +34,11 @@ pub(super) fn query(batch: &mut Batch, rows: &Rows<'_>, row: &[u8], action: OnKe
                 .map_or_else(|| version_at(batch, rows, row, head, start).map(Answer::Version), Ok)
         }
         OnKey::Check { id, number } => batch.check_floor(rows, id.start).map(|()| check(&head, id, number)),
+        OnKey::CheckClaim { ticket } => Ok(match head.claim {
+            Some(claim) if claim.ticket < ticket => Answer::Claimed(claim),
+            Some(claim) if claim.ticket == ticket => lock_below(&head, u64::MAX).unwrap_or(Answer::Done),
+            _ => Answer::Unclaimed,
+        }),
         OnKey::Time => Ok(Answer::Number(rows.time())),
         _ => Err(malformed().into()),
     }

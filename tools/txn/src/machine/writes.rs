@@ -83,8 +83,7 @@ impl Key<'_, '_> {
         }
         self.head.claim = Some(Claim { ticket, time_ms: self.rows.time() });
         self.note_written(self.batch.floor(self.rows)?.max(ticket.start).saturating_add(1))?;
-        self.save()?;
-        Ok(lock_below(&self.head, u64::MAX).unwrap_or(Answer::Done))
+        self.save()
     }
 
     fn release(&mut self, ticket: TransactionId) -> bool {

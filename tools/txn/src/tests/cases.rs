@@ -376,6 +376,7 @@ fn paused_closure_loses_its_turn_and_claims() {
                 put(&db.with_timeout(Duration::from_secs(if is_clock_stopped { 7 } else { 4 })), NEW).await
             };
             or(paused, next).await.unwrap();
+            assert!(world.state().commands < 60, "the waiter has polled with commands");
             assert_eq!((attempts.get(), &*dump(db).await), (4, "1=new 2=new"));
         })
     }
