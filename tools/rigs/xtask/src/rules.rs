@@ -31,8 +31,8 @@ pub const RULES: Rules<'static> = Rules {
         < logdrive-core logdrive-maintenance logdrive-net
         < logdrive
         < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-testkit
-        < logdrive-client logdrive-port
-        < logdrive-redis logdrive-server
+        < logdrive-port
+        < logdrive-client logdrive-redis logdrive-server
         < logdrive-db
         < logdrive-txn
         < logdrive-bench logdrive-chaos logdrive-sim
