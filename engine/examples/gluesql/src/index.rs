@@ -1,6 +1,6 @@
 //! Secondary indexes. An entry is written in the transaction of its row, whichever ranges the two are in.
 
-use gluesql_core::ast::{IndexOperator, OrderByExpr};
+use gluesql_core::ast::{IndexOperator, Literal, OrderByExpr};
 use gluesql_core::chrono::Utc;
 use gluesql_core::data::{Key, Schema, SchemaIndex, SchemaIndexOrd, Value};
 use gluesql_core::error::{IndexError, Result};
@@ -84,7 +84,15 @@ impl Index for Storage {
 }
 
 fn holds(left: Value, operator: IndexOperator, right: Value) -> Result<bool> {
-    let [left, right] = [left, right].map(|value| Box::new(ExprPlan::Value(value)));
+    // Only a literal adapts to the other side's type, as it did before the planner made it a value.
+    let right = match right {
+        Value::Str(text) => ExprPlan::Literal(Literal::QuotedString(text)),
+        Value::I64(_) | Value::F64(_) => {
+            ExprPlan::Literal(Literal::Number(String::from(right).parse().map_err(failed)?))
+        }
+        value => ExprPlan::Value(value),
+    };
+    let [left, right] = [ExprPlan::Value(left), right].map(Box::new);
     let comparison = ExprPlan::BinaryOp { left, op: operator.into(), right };
     Ok(Value::try_from(evaluate_stateless(None, &comparison)?)? == Value::Bool(true))
 }

@@ -68,7 +68,7 @@ fn indexes_change_no_answer() {
     for column in ["i", "s", "f", "d"] {
         let mut queries =
             format!("SELECT i FROM t ORDER BY {column}; SELECT i FROM t ORDER BY {column} DESC;");
-        for condition in ["= 1", "> 2", "<= -1", ">= 3", "< 0", "IS NULL", "IS NOT NULL"] {
+        for condition in ["= 1", "> 2", "<= -1", ">= 3.5", "< 0", "IS NULL", "IS NOT NULL"] {
             queries += &format!("SELECT i FROM t WHERE {column} {condition};");
         }
         let before = cluster.prompt(&queries);
