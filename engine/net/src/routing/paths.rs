@@ -26,6 +26,10 @@ use crate::wire::requests::{GroupCores, Message, Target};
 const SEARCH_PAUSE: Duration = Duration::from_secs(1);
 /// A search that takes longer has met a silent address.
 const SEARCH_MAX: Duration = Duration::from_secs(5);
+/// Searches for a node that stays away back off to one in this many pauses. One that answered at its listed address will probably
+/// return there; any other may need a search within a call's timeout.
+const BACKOFF_MAX: u64 = 4;
+const DIRECT_BACKOFF_MAX: u64 = 16;
 /// How many dials one search makes.
 const RELAYS_TRIED: usize = 2;
 /// The pause after a connection to a core has ended, or was refused.
@@ -49,7 +53,24 @@ struct Path {
     /// Whether a dial has succeeded since the latest search began.
     is_found: Cell<bool>,
     is_searching: Cell<bool>,
+    backoff: RefCell<Backoff>,
     cores: RefCell<BTreeMap<GroupId, CoreId>>,
+}
+
+/// Thins out the searches for a detour, since each costs other nodes a login. A dial that succeeds resets it.
+#[derive(Default)]
+struct Backoff {
+    turns: u64,
+    was_direct: bool,
+}
+
+impl Backoff {
+    /// Returns whether to search this time.
+    fn take_turn(&mut self) -> bool {
+        self.turns += 1;
+        let period = if self.was_direct { DIRECT_BACKOFF_MAX } else { BACKOFF_MAX };
+        self.turns < BACKOFF_MAX || self.turns.is_power_of_two() || self.turns.is_multiple_of(period)
+    }
 }
 
 impl Paths {
@@ -65,11 +86,21 @@ impl Paths {
     pub(super) fn dialler(&self, node: NodeId, core: Option<CoreId>) -> Option<Box<dyn Dialler>> {
         let (listed, mut nodes) = (self.cluster.address(node)?, self.nodes.borrow_mut());
         if nodes.get(&node).is_none_or(|path| path.listed != listed) {
-            let (cluster, (detour, spare, is_found, is_searching, cores)) =
+            let (cluster, (detour, spare, is_found, is_searching, backoff, cores)) =
                 (self.cluster.clone(), Default::default());
             nodes.insert(
                 node,
-                Rc::new(Path { cluster, node, listed, detour, spare, is_found, is_searching, cores }),
+                Rc::new(Path {
+                    cluster,
+                    node,
+                    listed,
+                    detour,
+                    spare,
+                    is_found,
+                    is_searching,
+                    backoff,
+                    cores,
+                }),
             );
         }
         let path = nodes.get(&node)?.clone();
@@ -96,6 +127,9 @@ impl Path {
     }
 
     async fn find_detour(&self) {
+        if !self.backoff.borrow_mut().take_turn() {
+            return;
+        }
         self.is_found.set(false);
         let (relays, order) = (self.cluster.relays(), RandomState::new());
         let unasked =
@@ -152,6 +186,7 @@ impl ClientDialler {
         };
         if result.is_ok() {
             self.path.is_found.set(true);
+            self.path.backoff.replace(Backoff { turns: 0, was_direct: self.detour.is_none() });
             self.path.detour.replace(self.detour.clone());
             cluster.on_detour(listed);
         } else if self.is_current() {
@@ -219,5 +254,20 @@ impl Dialler for ClientDialler {
         }
         cores.extend(GroupCores::decode(message, data).ok_or(HandshakeFailed::Unexpected)?.0);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn searches_for_a_dead_node_become_rare_but_go_on() {
+        let searches = |was_direct, turns: u64| {
+            let mut backoff = Backoff { turns: 0, was_direct };
+            Vec::from_iter((1..=turns).filter(|_| backoff.take_turn()))
+        };
+        assert_eq!(searches(true, 50), [1, 2, 3, 4, 8, 16, 32, 48]);
+        assert_eq!(searches(false, 20), [1, 2, 3, 4, 8, 12, 16, 20]);
     }
 }
