@@ -389,6 +389,13 @@ impl KeyClient<'_> {
         self.locate(deadline).await.map(|route| self.client.group(&route))
     }
 
+    /// The key's group as the cache or the catalog knows it. That group need not be up.
+    #[doc(hidden)]
+    pub async fn listed_group(self, deadline: Instant) -> Option<u64> {
+        let route = self.client.route(self.key, None, deadline).await;
+        route.keys.contains(self.key).then_some(route.group)
+    }
+
     /// Waits for a command's number in a session with `group`, and opens one if that is its turn.
     async fn number(
         self,
