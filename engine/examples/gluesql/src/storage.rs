@@ -1,11 +1,12 @@
 //! GlueSQL's tables as keys of a transaction.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use futures_lite::future::block_on;
 use gluesql_core::data::{Key, Schema, Value};
-use gluesql_core::error::{AlterTableError, Error, Result};
+use gluesql_core::error::{AlterTableError, Error, Result, ValidateError};
 use gluesql_core::store::{self, AlterTable, RowIter, Store, StoreMut};
 use logdrive_txn::{Database, Outcome, Transaction};
 use postcard::{from_bytes, to_allocvec};
@@ -167,6 +168,13 @@ impl StoreMut for Storage {
     }
 
     fn insert_data(&mut self, table: &str, rows: Vec<(Key, Vec<Value>)>) -> Result<()> {
+        // GlueSQL compares primary keys only with the stored rows, not with each other.
+        let mut seen = BTreeSet::new();
+        for (key, _) in &rows {
+            if !seen.insert(sortable(key)?) {
+                return Err(ValidateError::DuplicateEntryOnPrimaryKeyField(key.clone()).into());
+            }
+        }
         self.delete_data(table, rows.iter().map(|(key, _)| key.clone()).collect())?;
         self.put_rows(table, rows)
     }

@@ -46,6 +46,14 @@ fn second_insert_of_a_unique_value_fails_at_its_commit() {
 }
 
 #[test]
+fn one_insert_cannot_repeat_a_primary_key() {
+    let cluster = Cluster::start(1, "main");
+    cluster.prompt("CREATE TABLE t (id INT PRIMARY KEY, n INT); CREATE INDEX by_n ON t (n)");
+    assert!(session(&cluster).execute("INSERT INTO t VALUES (1, 10), (1, 20)", drop).is_err());
+    assert_eq!(cluster.prompt("SELECT n FROM t WHERE n = 10"), "n\n");
+}
+
+#[test]
 fn failed_statement_leaves_no_rows() {
     let cluster = Cluster::start(1, "main");
     cluster.prompt("CREATE TABLE t (n INT); CREATE INDEX inverse ON t (10 / n)");
