@@ -5,7 +5,8 @@
 //! - **Clocks.** There are none. Anybody may abort a transaction at any time, and sweep up to any value of the counter.
 //! - **Readers.** Each state is read at every start that the counter has given out.
 //!
-//! Deliberately absent: claims and queues, which only delay or refuse a transaction, and recoveries.
+//! Deliberately absent: claims and queues, which only delay or refuse a transaction, and recoveries. So are three
+//! shortcuts: a key's own floor, reading through a lock whose outcome is known, and a sweep's skipping of unwritten ranges.
 
 #[cfg(test)]
 mod tests;
