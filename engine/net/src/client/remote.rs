@@ -108,7 +108,7 @@ async fn run(
     executor::current().spawn(async move {
         loop {
             sleep(SEED_PAUSE).await;
-            if cluster.is_out_of_reach() {
+            if cluster.has_lost_all_nodes() {
                 cluster.discover().await;
             }
         }

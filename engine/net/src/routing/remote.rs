@@ -146,8 +146,14 @@ impl Cluster {
         is_found
     }
 
-    /// Whether the latest dial of every known node and relay has failed. They may all have new addresses.
-    pub(crate) fn is_out_of_reach(&self) -> bool {
+    /// Whether the latest dial of every known node has failed. They may all have moved or been replaced, which no relay would say.
+    pub(crate) fn has_lost_all_nodes(&self) -> bool {
+        let known = self.known();
+        known.nodes.values().all(|address| known.failures.0.contains_key(address))
+    }
+
+    /// Whether that of every relay has failed too.
+    fn is_out_of_reach(&self) -> bool {
         let known = self.known();
         known.nodes.values().chain(&known.relays).all(|address| known.failures.0.contains_key(address))
     }
@@ -350,6 +356,19 @@ fn refusal(reason: String) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn seed_that_cannot_relay_to_any_known_node_is_asked_again() {
+        let (cluster, node) = (Cluster::new(RemoteOptions::default()), NodeId(1));
+        cluster.known().nodes.insert(node, "old:1".into());
+        cluster.known().relays.insert("seed:1".into());
+        cluster.note("old:1", Goal::Node(node), Some(&HandshakeFailed::TimedOut));
+        let unknown = HandshakeFailed::from(declined("it is not in the cluster".into()));
+        cluster.note("seed:1", Goal::Target(Target { node, core: None }), Some(&unknown));
+        assert!(cluster.has_lost_all_nodes() && !cluster.is_out_of_reach());
+        cluster.on_detour("old:1");
+        assert!(!cluster.has_lost_all_nodes());
+    }
 
     #[test]
     fn client_keeps_the_latest_history_in_any_order_of_welcomes() {
