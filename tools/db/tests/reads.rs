@@ -1,5 +1,6 @@
 //! Reads on real threads.
 
+use std::net::TcpStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -97,6 +98,7 @@ async fn deadly_query_fails_before_its_node_ends() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
+    until("the node to listen", || TcpStream::connect(&cluster.addresses[0]).is_ok());
     let answer = cluster.client(Login::default()).await.read("key", "deep").await;
     assert_eq!(node.wait().unwrap().signal(), Some(SIGABRT));
     assert_eq!(answer.unwrap_err().kind(), ErrorKind::Failed);
