@@ -5,7 +5,6 @@
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use futures_timer::Delay;
 use logdrive_db::{Client, Error, ErrorKind, Login, Position};
 
 const KEYS: usize = 4;
@@ -58,7 +57,7 @@ async fn write(
             return Err(error);
         }
         tally.failures += 1;
-        Delay::new(PAUSE).await;
+        tokio::time::sleep(PAUSE).await;
     }
     tally.times.push(age(value));
     *last = value;
@@ -93,7 +92,7 @@ async fn roam(writes: bool, prefix: &str) -> Result<Tally, Error> {
                 Err((_, error)) => return Err(error),
             }
         }
-        Delay::new(PAUSE).await;
+        tokio::time::sleep(PAUSE).await;
     }
     if tally.times.is_empty() {
         Err(Error::rejected("no write has succeeded or was seen"))
