@@ -16,6 +16,11 @@ pub(crate) const TUNING: &str = "--backend-batch-interval 1s --backend-batch-lim
 /// Room for the revisions of a long run.
 pub(crate) const QUOTA: &str = "--quota-backend-bytes 34359738368";
 
+/// The settings under a workload. With [`TUNING`], a transfer takes five times the CPU time.
+pub(crate) fn settings(has_transfers: bool) -> String {
+    if has_transfers { QUOTA.to_owned() } else { format!("{TUNING} {QUOTA}") }
+}
+
 /// Starts three members with additional `settings`, and returns their client addresses.
 /// They have no leader yet.
 pub(crate) fn start(

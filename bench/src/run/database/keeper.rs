@@ -178,7 +178,7 @@ impl Keeper {
             }
             with_verb("serve")
         } else {
-            let settings = format!("{} {}", etcd::TUNING, etcd::QUOTA);
+            let settings = etcd::settings(setup.built_in == BANK_COMMAND);
             etcd::member(&program, setup.index, nodes[setup.index].clients, &peers, &settings)
         };
         let mut warning = None;

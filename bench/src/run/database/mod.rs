@@ -251,7 +251,10 @@ impl<'a> Database<'a> {
             "db" => {
                 format!("{nodes} of {}, {} at first", self.software, plural(db.ranges.unwrap_or(1), "range"))
             }
-            "etcd" => format!("{nodes} of etcd {} with {} {}", self.software, etcd::TUNING, etcd::QUOTA),
+            "etcd" => {
+                let settings = etcd::settings(self.job.script.has_transfers());
+                format!("{nodes} of etcd {} with {settings}", self.software)
+            }
             address => return format!("workload {workload} on the database at {address}"),
         }];
         parts.push(
