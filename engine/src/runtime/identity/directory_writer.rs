@@ -352,9 +352,10 @@ fn open_directory(
     store: Option<DiskStore>,
     build: &Build,
 ) -> Result<(DirectoryLock, NodeDirectory<RingDisk>, bool), StartError> {
-    let (lock, occupied, disk) =
+    let (lock, occupied) =
         lock_directory(settings, wanted, Checker::Start { from_copies, store: store.as_ref() })?;
     check_program(&settings.dir, build)?;
+    let disk = open_disk(settings)?;
     let mut directory = with_start(settings, occupied, |start| NodeDirectory::open(disk, start))?;
     let boot = directory.identity().boot;
     store.iter().for_each(|store| store.set_id(directory.store_id()));
@@ -374,7 +375,8 @@ fn open_directory(
 
 /// Writes the files of a first start.
 pub(crate) fn create_directory(settings: &NodeSettings) -> Result<(), StartError> {
-    let (_lock, occupied, disk) = lock_directory(settings, &Wanted::default(), Checker::Bystander)?;
+    let (_lock, occupied) = lock_directory(settings, &Wanted::default(), Checker::Bystander)?;
+    let disk = open_disk(settings)?;
     Ok(with_start(settings, occupied, |start| NodeDirectory::create(disk, start))?)
 }
 
@@ -384,7 +386,7 @@ pub(crate) fn move_parts(
     wanted: &Wanted,
     from_copies: Option<&str>,
 ) -> Result<(), StartError> {
-    let _locks = lock_directory(settings, wanted, Checker::Start { from_copies, store: None })?;
+    let _lock = lock_directory(settings, wanted, Checker::Start { from_copies, store: None })?;
     let Inventory { cores, boot, .. } = Inventory::read(&settings.dir, from_copies)?;
     note_boot(settings, wanted, cores.len() as u16, boot, Stage::BeforeMoves)?;
     arrange(settings, wanted, cores.len() as u16)
@@ -395,19 +397,23 @@ fn lock_directory(
     settings: &NodeSettings,
     wanted: &Wanted,
     checker: Checker<'_>,
-) -> Result<(DirectoryLock, bool, RingDisk), StartError> {
+) -> Result<(DirectoryLock, bool), StartError> {
     let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let occupied = has_subdirectories(&settings.dir)?;
     let check = || with_start(settings, occupied, |start| verify(settings, wanted, start, checker));
     check()?;
     // Only then can the store find its files.
     relink(&settings.dir, wanted)?.then(check).transpose()?;
+    Ok((lock, occupied))
+}
+
+/// This writes the lock file, so it comes after the checks: a refused start changes nothing.
+fn open_disk(settings: &NodeSettings) -> Result<RingDisk, StartError> {
     // Occasional small writes justify neither a ring nor probing the disk.
     let durable_writes = logdrive_wal::DurableWrites::Dsync;
     let options = RingOptions { buffers: 0, queue_entries: 8, durable_writes, ..RingOptions::default() };
-    let disk = RingDisk::open_with(&settings.dir, options, DiskBackend::Threads)
-        .map_err(|error| StartError::ring(0, error))?;
-    Ok((lock, occupied, disk))
+    RingDisk::open_with(&settings.dir, options, DiskBackend::Threads)
+        .map_err(|error| StartError::ring(0, error))
 }
 
 /// Calls `open` with the parameters of a start with these settings.

@@ -34,8 +34,9 @@ use kinds::Store;
 /// The cases per store of the Redis server in an ordinary test run, whatever `LOGDRIVE_SWEEPS` says.
 const SAMPLE: u64 = 12;
 /// The same for ordered rows.
-const SAMPLE_OF_ROWS: [&str; 3] = [
+const SAMPLE_OF_ROWS: [&str; 4] = [
     "ordered/stopped/nothing/deleted",
+    "ordered/stopped/rows-tables-dir/deleted",
     "ordered/stopped/loaded-table/flipped-data.payload",
     "ordered/running/journal/deleted",
 ];

@@ -5,6 +5,7 @@
 mod shelf;
 
 use std::collections::BTreeMap;
+use std::process::Command;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
@@ -28,11 +29,16 @@ pub(super) fn server() -> logdrive_server::Server {
 }
 
 pub(super) fn spawn(node: &mut Node, bootstrap: bool) {
-    let (mut command, flag) = (test_command(TEST), if bootstrap { " --bootstrap" } else { "" });
-    command
-        .arg("--quiet")
-        .env(COMMAND_LINE, format!("shelf serve --config node-{}.toml{flag}", node.id))
-        .current_dir(node.config.parent().unwrap());
+    let flag = if bootstrap { " --bootstrap" } else { "" };
+    let line = format!("shelf serve --config node-{}.toml{flag}", node.id);
+    let bench = std::env::var_os("LOGDRIVE_DAMAGE_BENCH");
+    let mut command = bench.as_ref().map_or_else(|| test_command(TEST), Command::new);
+    if bench.is_some() {
+        command.args(line.split(' '));
+    } else {
+        command.arg("--quiet").env(COMMAND_LINE, line);
+    }
+    command.current_dir(node.config.parent().unwrap());
     node.spawn_command(command);
 }
 
