@@ -6,7 +6,7 @@
 //! the old id may have been confirmed before a waiting read arrived. A member numbers requests and rounds
 //! with the same counter in every role, so a ticket stays valid if the follower becomes the leader.
 //!
-//! A distant leader's replies may all come after the retry, so a follower that sees this waits longer.
+//! A distant leader's replies may all come after the retry, so a follower that sees this waits longer, until they are prompt again.
 
 use crate::role::Flags;
 use crate::state::forward::Forward;
@@ -166,6 +166,8 @@ impl Group {
         if forward.was_hasty {
             return;
         }
+        let wait = env.config.heartbeat_interval * (REPEAT_AFTER_INTERVALS << forward.doublings);
+        forward.on_reply(forward.retry_at.since(env.now) >= wait - wait / 4);
         let ticket = std::mem::take(&mut forward.in_flight);
         forward.retry_at = Moment::NEVER;
         if !forward.waiting {
