@@ -2,6 +2,7 @@
 //!
 //! Every source of load, a generator or the clients on an executor, reports [`recorder::LoadEvent`]s.
 
+mod calls;
 mod client;
 mod connection;
 pub(crate) mod database;
@@ -19,6 +20,7 @@ mod scripted;
 pub(crate) mod template;
 mod tls;
 mod transfers;
+mod zipf;
 
 use std::time::Duration;
 
@@ -27,7 +29,7 @@ use logdrive::api::ReadPolicy;
 use logdrive_shard::LogIndex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use rand_distr::{Exp1, Zipf};
+use rand_distr::Exp1;
 use serde::{Deserialize, Serialize};
 
 use crate::format::{bytes, count, plural, value_name};
@@ -221,16 +223,14 @@ impl Workload {
 pub(crate) struct Sampler {
     workload: Workload,
     random: SmallRng,
-    zipf: Option<Zipf<f64>>,
+    zipf: Option<zipf::Zipf>,
 }
 
 impl Sampler {
     pub(crate) fn new(workload: &Workload) -> Sampler {
         let is_scrambled = workload.keys == KeyDistribution::Scrambled;
-        let zipf =
-            Zipf::new(if is_scrambled { SCRAMBLED_RANKS } else { workload.key_count as f64 }, ZIPF_EXPONENT)
-                .ok()
-                .filter(|_| workload.keys != KeyDistribution::Uniform);
+        let ranks = if is_scrambled { SCRAMBLED_RANKS } else { workload.key_count as f64 };
+        let zipf = (workload.keys != KeyDistribution::Uniform).then(|| zipf::Zipf::new(ranks, ZIPF_EXPONENT));
         Sampler { workload: *workload, random: SmallRng::seed_from_u64(workload.seed), zipf }
     }
 
@@ -241,7 +241,7 @@ impl Sampler {
     /// With [`KeyDistribution::Latest`], the number of keys that are newer.
     pub(crate) fn key(&mut self) -> u64 {
         let Some(zipf) = self.zipf else { return self.below(self.workload.key_count) };
-        let rank = self.random.sample(zipf) as u64 - 1;
+        let rank = zipf.rank(|| self.random.random()) - 1;
         match self.workload.keys {
             KeyDistribution::Scrambled => {
                 logdrive_shard::Random::new(rank).next_u64() % self.workload.key_count

@@ -1,16 +1,16 @@
 //! A generator's client for a database: it runs the operations of a workload file.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use anyhow::Result;
-use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
-use futures_util::stream::FuturesUnordered;
 use tokio::runtime::Runtime;
 
+use super::calls::Calls;
 use super::database::{Connection, DatabaseJob, is_rejection};
 use super::driver::Driver;
 use super::job::GeneratorJob;
@@ -26,17 +26,17 @@ use crate::clock;
 const ERROR_PAUSE_NANOS: u64 = 10_000_000;
 const WAIT_NANOS_MAX: u64 = 10_000_000;
 
-/// The number of a call, and whether its reply was as expected.
-type Ended = (u64, Result<bool>);
+/// A request, and the number that its client has completed before.
+type Started = (LoadRequest, u64);
 
 pub(super) struct ScriptClient<'a> {
     database: &'a DatabaseJob,
     workload: &'a Workload,
     runtime: &'a Runtime,
     connections: &'a [Connection],
-    calls: FuturesUnordered<LocalBoxFuture<'a, Ended>>,
-    /// Each with the number of requests that its client has completed before.
-    requests: BTreeMap<u64, (LoadRequest, u64)>,
+    /// Each says whether its reply was as expected.
+    calls: Calls<'a, Started, Result<bool>>,
+    ended: Vec<(Started, Result<bool>)>,
     /// For each client without a request: that number of its last one, and whether that has succeeded.
     idle: VecDeque<(u64, bool)>,
     started: u64,
@@ -83,8 +83,8 @@ impl<'a> ScriptClient<'a> {
             workload: &job.workload,
             runtime,
             connections,
-            calls: FuturesUnordered::new(),
-            requests: BTreeMap::new(),
+            calls: Calls::new(),
+            ended: Vec::new(),
             idle: VecDeque::new(),
             started: 0,
             paused: VecDeque::new(),
@@ -111,14 +111,13 @@ impl<'a> ScriptClient<'a> {
     }
 
     fn take_ended(&mut self, done: &mut Vec<LoadRequest>) {
-        while let Poll::Ready(Some(ended)) = self.calls.poll_next_unpin(&mut Context::from_waker(&self.waker))
-        {
-            done.extend(self.on_ended(ended));
-        }
+        let mut ended = std::mem::take(&mut self.ended);
+        self.calls.run(&mut ended);
+        done.extend(ended.drain(..).filter_map(|(started, result)| self.on_ended(started, result)));
+        self.ended = ended;
     }
 
-    fn on_ended(&mut self, (number, result): Ended) -> Option<LoadRequest> {
-        let (mut request, completed) = self.requests.remove(&number)?;
+    fn on_ended(&mut self, (mut request, completed): Started, result: Result<bool>) -> Option<LoadRequest> {
         self.idle.push_back((completed, result.is_ok()));
         let (step, totals) = (&self.database.script.steps[request.step?], &mut self.totals);
         match result {
@@ -156,10 +155,9 @@ impl Driver for ScriptClient<'_> {
                 self.prepare(step, if other == key { (key + 1) % workload.key_count } else { other }).key,
             );
         }
-        self.calls.push(Box::pin(async move { (number, call.run(connection, workload).await) }));
         let completed = self.idle.pop_front().map_or(0, |(before, is_done)| before + u64::from(is_done));
         let request = LoadRequest { step: Some(index), ..LoadRequest::new(kind, key, due, now) };
-        self.requests.insert(number, (request, completed));
+        self.calls.push((request, completed), call.start(connection, workload));
         self.started += 1;
         Ok(())
     }
@@ -170,12 +168,11 @@ impl Driver for ScriptClient<'_> {
         if done.is_empty() {
             let wait = Duration::from_nanos(until.saturating_sub(clock::shared_nanos()).min(WAIT_NANOS_MAX));
             // Only etcd's sockets need the runtime, whose timers are too coarse for an open loop.
-            if !self.database.is_etcd || self.calls.is_empty() {
+            if self.database.is_etcd && self.calls.count() > 0 {
+                let woken = poll_fn(|context| self.calls.poll_woken(context));
+                _ = self.runtime.block_on(tokio::time::timeout(wait, woken));
+            } else if self.calls.poll_woken(&Context::from_waker(&self.waker)).is_pending() {
                 std::thread::park_timeout(wait);
-            } else if let Ok(Some(ended)) =
-                self.runtime.block_on(tokio::time::timeout(wait, self.calls.next()))
-            {
-                done.extend(self.on_ended(ended));
             }
             self.take_ended(done);
         }
@@ -186,16 +183,16 @@ impl Driver for ScriptClient<'_> {
     }
 
     fn outstanding(&self) -> usize {
-        self.requests.len() + self.paused.len()
+        self.calls.count() + self.paused.len()
     }
 
     fn last_reply(&self) -> Option<u64> {
-        (!self.requests.is_empty()).then_some(self.heard_at)
+        (self.calls.count() > 0).then_some(self.heard_at)
     }
 
     fn abandon(&mut self) -> Vec<LoadRequest> {
-        self.calls.clear();
-        let (requests, mut counts): (_, Vec<u64>) = std::mem::take(&mut self.requests).into_values().unzip();
+        let (requests, mut counts): (_, Vec<u64>) =
+            std::mem::replace(&mut self.calls, Calls::new()).into_notes().unzip();
         if self.database.script.has_transfers() && self.workload.rate.is_none() {
             // A client's last request does not count: it may have succeeded only because the others had stopped.
             counts.extend(self.idle.iter().map(|(before, _)| before));
@@ -213,40 +210,50 @@ impl Driver for ScriptClient<'_> {
     }
 }
 
-impl Call<'_> {
-    /// Returns false if the first reply is not the expected one.
-    async fn run(self, connection: &Connection, workload: &Workload) -> Result<bool> {
-        if let Some(payee) = &self.payee {
-            return Box::pin(connection.transfer([&self.key, payee])).await.map(|()| true);
+impl<'a> Call<'a> {
+    /// The future returns false if the first reply is not the expected one. It is only as large as this kind of call needs.
+    fn start(self, connection: &'a Connection, workload: &'a Workload) -> LocalBoxFuture<'a, Result<bool>> {
+        if let Some(payee) = self.payee {
+            return Box::pin(async move { connection.transfer([&self.key, &payee]).await.map(|()| true) });
         }
-        let (key, checks) = (&self.key, self.step.expect.is_some());
-        let fits = |key: &[u8], reply: &[u8]| match &self.expected {
+        if self.command.is_none() {
+            return Box::pin(async move { Ok(self.read(connection, workload).await? != Some(false)) });
+        }
+        Box::pin(async move {
+            let is_expected = self.read(connection, workload).await?;
+            let reply = connection.command(&self.key, self.command.as_deref().unwrap_or_default()).await?;
+            Ok(is_expected.unwrap_or_else(|| self.fits(&self.key, &reply, workload)))
+        })
+    }
+
+    fn fits(&self, key: &[u8], reply: &[u8], workload: &Workload) -> bool {
+        match &self.expected {
             Some(expected) => expected == reply,
-            None => !checks || is_value_of(key, reply, workload.value),
-        };
+            None => self.step.expect.is_none() || is_value_of(key, reply, workload.value),
+        }
+    }
+
+    /// Makes the step's read or scan, if it has one, and returns whether the reply is as expected.
+    async fn read(&self, connection: &Connection, workload: &Workload) -> Result<Option<bool>> {
+        let (key, checks) = (&self.key, self.step.expect.is_some());
         // A replica may not have the key yet.
-        let (mut is_expected, may_lack) = (None, workload.read_policy == ReadMode::Local);
+        let may_lack = workload.read_policy == ReadMode::Local;
         if self.step.get || self.query.is_some() {
-            is_expected = Some(match connection.read(key, self.query.as_deref()).await {
+            return Ok(Some(match connection.read(key, self.query.as_deref()).await {
                 Err(error) if checks && !self.step.may_reject && is_rejection(&error) => may_lack,
-                reply => fits(key, &reply?),
-            });
-        } else if let Some(limit) = self.rows {
-            let (mut count, mut last, mut is_sound) = (0, Vec::new(), true);
-            let check = |row: &[u8], value: &[u8]| {
-                let is_in_place =
-                    if count == 0 { !checks || may_lack || row.starts_with(key) } else { *last < *row };
-                is_sound &= is_in_place && fits(row, value);
-                row.clone_into(&mut last);
-                count += 1;
-            };
-            Box::pin(connection.visit(key, self.end.as_deref(), limit as usize, check)).await?;
-            is_expected = Some(is_sound && count <= limit && (count > 0 || !checks || may_lack));
+                reply => self.fits(key, &reply?, workload),
+            }));
         }
-        if let Some(command) = &self.command {
-            let reply = connection.command(key, command).await?;
-            is_expected.get_or_insert_with(|| fits(key, &reply));
-        }
-        Ok(is_expected != Some(false))
+        let Some(limit) = self.rows else { return Ok(None) };
+        let (mut count, mut last, mut is_sound) = (0, Vec::new(), true);
+        let check = |row: &[u8], value: &[u8]| {
+            let is_in_place =
+                if count == 0 { !checks || may_lack || row.starts_with(key) } else { *last < *row };
+            is_sound &= is_in_place && self.fits(row, value, workload);
+            row.clone_into(&mut last);
+            count += 1;
+        };
+        Box::pin(connection.visit(key, self.end.as_deref(), limit as usize, check)).await?;
+        Ok(Some(is_sound && count <= limit && (count > 0 || !checks || may_lack)))
     }
 }

@@ -1,7 +1,5 @@
 //! The templates of a workload file: text with placeholders in braces.
 
-use std::io::Write;
-
 use logdrive_shard::Random;
 use serde::{Deserialize, Serialize};
 
@@ -118,7 +116,7 @@ impl Template {
             match *part {
                 Part::Literal(ref bytes) => out.extend_from_slice(bytes),
                 Part::Number(number, format) => match (filler.draw(number), format) {
-                    (number, Format::Decimal(digits)) => _ = write!(out, "{number:0digits$}"),
+                    (number, Format::Decimal(digits)) => put_decimal(&mut out, number, digits),
                     (number, Format::BigEndian(bytes)) => out.extend(&number.to_be_bytes()[8 - bytes..]),
                     (number, Format::LittleEndian(bytes)) => out.extend(&number.to_le_bytes()[..bytes]),
                 },
@@ -177,6 +175,15 @@ impl From<Template> for String {
     fn from(template: Template) -> String {
         template.text
     }
+}
+
+fn put_decimal(out: &mut Vec<u8>, mut number: u64, digits: usize) {
+    let (mut text, mut start) = ([b'0'; DIGITS_MAX], DIGITS_MAX);
+    while number > 0 {
+        start -= 1;
+        (text[start], number) = (b'0' + (number % 10) as u8, number / 10);
+    }
+    out.extend_from_slice(&text[start.min(DIGITS_MAX - digits)..]);
 }
 
 fn placeholder(text: &str) -> Option<Part> {
