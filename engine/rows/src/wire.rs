@@ -16,6 +16,7 @@
 
 pub mod spans;
 
+use logdrive_api::prefetch::{AHEAD, prefetch_bytes};
 use logdrive_shard::bytes::Reader;
 
 use self::spans::{LATER, Part, SpanQuery, SpanWrite};
@@ -182,7 +183,10 @@ impl LentPage {
                 let next = (!key.is_empty()).then(|| key.to_vec());
                 return Ok(LentPage { reply, at: 1, rows_left, next });
             }
-            reader.prefixed().ok_or_else(unreadable)?;
+            let value = reader.prefixed().ok_or_else(unreadable)?;
+            // Each row's length leads to the next, so the cache misses overlap only by a guess: that rows have one size.
+            let guess = reply.len() - reader.left() + AHEAD * (ROW_HEADER_BYTES + key.len() + value.len());
+            prefetch_bytes(reply.get(guess..guess + 128).unwrap_or_default());
             rows_left += 1;
         }
     }

@@ -1,7 +1,5 @@
 //! The client side of a session.
 
-use std::collections::BTreeSet;
-
 use logdrive_shard::{LogIndex, SESSION_WINDOW, Term};
 
 /// Identifies one command of a session. Retry with the same value until the command is answered; it executes
@@ -81,14 +79,16 @@ impl From<Special> for SessionCall {
 pub struct Session {
     id: u64,
     next: u64,
-    /// Unanswered sequence numbers.
-    open: BTreeSet<u64>,
+    /// Bit `n` is set while command `next - 1 - n` is unanswered.
+    open: u64,
 }
+
+const _: () = assert!(SESSION_WINDOW <= u64::BITS as u64);
 
 impl Session {
     /// Tracks a newly opened session with this id.
     pub fn new(id: u64) -> Session {
-        Session { id, next: 1, open: BTreeSet::new() }
+        Session { id, next: 1, open: 0 }
     }
 
     /// The session id.
@@ -98,20 +98,24 @@ impl Session {
 
     /// Identifies the next command. Returns `None` if the window is full: wait for the oldest unanswered
     /// command.
+    #[inline]
     pub fn next_call(&mut self) -> Option<SessionCall> {
-        let answered_below = self.open.first().copied().unwrap_or(self.next);
+        let answered_below = self.next - u64::from(u64::BITS - self.open.leading_zeros());
         if self.next - answered_below >= SESSION_WINDOW {
             return None;
         }
         let call = SessionCall { session: self.id, sequence: self.next, answered_below };
-        self.open.insert(self.next);
+        self.open = self.open << 1 | 1;
         self.next += 1;
         Some(call)
     }
 
     /// Marks a command as answered or abandoned. It must not be retried afterwards.
+    #[inline]
     pub fn answered(&mut self, call: SessionCall) {
-        self.open.remove(&call.sequence);
+        if let Some(age @ ..SESSION_WINDOW) = (self.next - 1).checked_sub(call.sequence) {
+            self.open &= !(1 << age);
+        }
     }
 }
 

@@ -84,6 +84,7 @@ pub trait Dispatch: Send + Sync {
     }
 }
 
+#[inline]
 pub fn checked_call(
     group: GroupId,
     members: &[NodeId],
@@ -104,6 +105,7 @@ impl GroupClient {
 
     /// The time that deadlines refer to. Outside the simulator, it is [`Instant::now`].
     #[doc(hidden)]
+    #[inline]
     pub fn now(&self) -> Instant {
         self.node.now()
     }
@@ -145,6 +147,7 @@ impl GroupClient {
 
     /// [`GroupClient::call_group`] with the times of [`Dispatch::dispatch_search`].
     #[doc(hidden)]
+    #[inline]
     pub fn search_group(
         &self,
         group: GroupId,
@@ -410,6 +413,7 @@ pub struct GroupCall {
 impl Future for GroupCall {
     type Output = Result<Answer, CallError>;
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.waiting).poll(context).map(|result| result.unwrap_or(Err(self.unanswered)))
     }

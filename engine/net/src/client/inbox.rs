@@ -32,6 +32,7 @@ impl Inbox {
     }
 
     /// A call of any size is admitted when it is the only one.
+    #[inline]
     pub(super) fn put(&self, call: Call, reply: ReplySender<CallResult>) -> Result<(), Error> {
         let mut queue = self.queue();
         let bytes = queue.bytes + call.bytes();

@@ -18,6 +18,8 @@ const SEED_PAUSE_FIRST: Duration = Duration::from_millis(100);
 const SEED_PAUSE: Duration = Duration::from_secs(1);
 /// How long the thread runs its tasks before it looks at its sockets.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
+/// How many calls ahead the thread fetches what their callers have written.
+const PREFETCH_DISTANCE: usize = 2;
 
 /// The connections of one process to a cluster. Its thread ends when it is dropped.
 pub struct Remote {
@@ -114,8 +116,13 @@ async fn run(
         }
     });
     while inbox.take(&mut items).await {
-        for (call, reply) in items.drain(..) {
-            router.start(call, reply);
+        let (now, mut calls) = (clock::now(), items.drain(..));
+        while let Some((call, reply)) = calls.next() {
+            if let Some((later, reply)) = calls.as_slice().get(PREFETCH_DISTANCE) {
+                later.prefetch();
+                reply.prefetch();
+            }
+            router.start_at(now, call, reply);
         }
         // Callers that keep the inbox full must not keep the answers from being read.
         executor::notify::yield_once().await;

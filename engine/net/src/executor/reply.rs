@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 
+use logdrive_api::prefetch::prefetch;
 use logdrive_shard::Moment;
 
 use super::clock;
@@ -14,6 +15,8 @@ struct State<T> {
     value: Option<T>,
     closed: bool,
     waker: Option<Waker>,
+    /// A buffer on its way back to the thread that has allocated it.
+    spent: Vec<u8>,
 }
 
 struct Shared<T> {
@@ -40,7 +43,8 @@ pub struct ReplyReceiver<T> {
 
 /// A new channel.
 pub fn reply<T>() -> (ReplySender<T>, ReplyReceiver<T>) {
-    let shared = Arc::new(Shared { state: Mutex::new(State { value: None, closed: false, waker: None }) });
+    let state = State { value: None, closed: false, waker: None, spent: Vec::new() };
+    let shared = Arc::new(Shared { state: Mutex::new(state) });
     (ReplySender { shared: shared.clone(), is_closed: false }, ReplyReceiver { shared })
 }
 
@@ -52,26 +56,57 @@ impl<T> ReplySender<T> {
 
     /// Delivers the value.
     pub fn send(mut self, value: T) {
-        self.close(Some(value));
+        self.close(Some(value), Vec::new()).into_iter().for_each(Waker::wake);
     }
 
-    fn close(&mut self, value: Option<T>) {
+    /// Begins to fetch the channel from the cache of the receiver's processor.
+    pub fn prefetch(&self) {
+        prefetch(&*self.shared);
+    }
+
+    #[inline]
+    fn close(&mut self, value: Option<T>, spent: Vec<u8>) -> Option<Waker> {
         self.is_closed = true;
-        let waker = self.shared.with(|state| {
-            (state.value, state.closed) = (value, true);
+        self.shared.with(|state| {
+            (state.value, state.closed, state.spent) = (value, true, spent);
             state.waker.take()
-        });
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        })
     }
 }
 
 impl<T> Drop for ReplySender<T> {
     fn drop(&mut self) {
         if !self.is_closed {
-            self.close(None);
+            self.close(None, Vec::new()).into_iter().for_each(Waker::wake);
         }
+    }
+}
+
+/// Values that are delivered together. Their cache misses overlap, and a thread that wakes finds them all.
+pub(crate) struct ReplyBatch<T> {
+    values: Vec<(ReplySender<T>, T, Vec<u8>)>,
+    wakers: Vec<Waker>,
+}
+
+impl<T> Default for ReplyBatch<T> {
+    fn default() -> ReplyBatch<T> {
+        ReplyBatch { values: Vec::new(), wakers: Vec::new() }
+    }
+}
+
+impl<T> ReplyBatch<T> {
+    /// The receiver frees `spent`. Returns the size of the batch.
+    pub(crate) fn push(&mut self, sender: ReplySender<T>, value: T, spent: Vec<u8>) -> usize {
+        self.values.push((sender, value, spent));
+        self.values.len()
+    }
+
+    pub(crate) fn deliver(&mut self) {
+        for (mut sender, value, spent) in self.values.drain(..) {
+            self.wakers.extend(sender.close(Some(value), spent));
+        }
+        self.wakers.dedup_by(|next, last| next.will_wake(last));
+        self.wakers.drain(..).for_each(Waker::wake);
     }
 }
 
@@ -127,7 +162,32 @@ impl<T> Future for ReplyReceiver<T> {
 mod tests {
     use std::time::Duration;
 
-    use super::{clock, reply};
+    use super::*;
+
+    /// At each wake-up, it notes how many of its values have arrived.
+    #[derive(Default)]
+    struct Task(Mutex<(Vec<ReplyReceiver<u32>>, Vec<usize>)>);
+
+    impl Wake for Task {
+        fn wake(self: Arc<Self>) {
+            let (receivers, seen) = &mut *self.0.lock().unwrap();
+            seen.push(receivers.iter().filter(|it| it.shared.with(|state| state.value.is_some())).count());
+        }
+    }
+
+    #[test]
+    fn batch_wakes_a_task_once_after_all_its_values() {
+        let (task, mut batch) = (Arc::new(Task::default()), ReplyBatch::default());
+        let waker = Waker::from(task.clone());
+        for value in 0..10 {
+            let (sender, mut waiting) = reply();
+            assert!(Pin::new(&mut waiting).poll(&mut Context::from_waker(&waker)).is_pending());
+            task.0.lock().unwrap().0.push(waiting);
+            batch.push(sender, value, Vec::new());
+        }
+        batch.deliver();
+        assert_eq!(task.0.lock().unwrap().1, [10]);
+    }
 
     #[test]
     fn a_value_crosses_threads_and_a_dropped_reply_ends_the_wait() {

@@ -4,13 +4,14 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use logdrive_api::prefetch::prefetch_allocation;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
 pub use super::route::NodeList;
 use super::route::Route;
 use crate::api::{Action, Answer, CallError, Error, GroupOperation, Wait, is_system_group};
 use crate::executor::clock;
-use crate::executor::reply::ReplySender;
+use crate::executor::reply::{ReplyBatch, ReplySender};
 
 /// How a [`Call`] ends.
 pub type CallResult = Result<Answer, CallError>;
@@ -40,6 +41,12 @@ impl Call {
         Call { search_until: self.began.after(time), ..self }
     }
 
+    /// Begins to fetch the start of its payload from the cache of the caller's processor.
+    #[inline]
+    pub fn prefetch(&self) {
+        prefetch_allocation(&self.payload);
+    }
+
     /// The size of its payload or arguments.
     pub fn bytes(&self) -> u64 {
         let bytes = match &self.action {
@@ -58,6 +65,8 @@ pub type Outcome<'a> = Result<(LogIndex, &'a [u8]), Error>;
 
 /// A reply takes over its request's buffer if that leaves at most this much of it unused.
 const UNUSED_BYTES_MAX: usize = 512;
+/// Otherwise a buffer of up to this size goes back with the reply. Allocators are slow to free what another thread has allocated.
+const RETURNED_BYTES_MAX: usize = 4096;
 /// Nodes that are lost within this time have a common cause, which is not a query that went from one to the other.
 const SAME_OUTAGE: Duration = Duration::from_millis(100);
 /// An overloaded node is the right one, so the search lasts at least this much beyond its refusal, and beyond the pause after that.
@@ -65,7 +74,7 @@ const SEARCH_AFTER_BUSY: Duration = Duration::from_secs(1);
 /// The search begins again after a query has lost a node, for at most this long.
 const SEARCH_AFTER_LOSS_MAX: Duration = Duration::from_secs(5);
 
-/// A call in progress. It belongs to whatever it waits for: a port, a connection or a task.
+/// A call in progress. It belongs to whatever it waits for: a port, a connection or a task. It moves often, and so in a box.
 pub struct Running {
     pub route: Route,
     pub payload: Vec<u8>,
@@ -78,11 +87,13 @@ pub struct Running {
     pub node: NodeId,
     /// The next call would not try that node first.
     pub is_node_new: bool,
-    share: Share,
+    /// Both are `None` once it has succeeded.
+    share: Option<Share>,
     reply: Option<ReplySender<CallResult>>,
 }
 
 impl Running {
+    #[inline]
     pub fn new(call: Call, share: Share, reply: ReplySender<CallResult>) -> Running {
         let Call { group, members, action, payload, began, search_until, deadline } = call;
         let route = Route::new(group, action, members);
@@ -95,14 +106,14 @@ impl Running {
             lost: (NodeId::NONE, Moment::NEVER),
             node: NodeId::NONE,
             is_node_new: false,
-            share,
+            share: Some(share),
             reply: Some(reply),
         }
     }
 
     /// Its size, for the limits.
     pub fn bytes(&self) -> u64 {
-        self.share.bytes
+        self.share.as_ref().map_or(0, |share| share.bytes)
     }
 
     /// Whether to make another attempt.
@@ -133,7 +144,7 @@ impl Running {
     /// Its node has closed the connection, as a dying process does. Returns the call, unless it ends as a query that may be the cause.
     ///
     /// An ordinary read must survive a failover, so one loss counts only against a query that had been running for long.
-    pub(super) fn on_node_lost(mut self, now: Moment) -> Option<Running> {
+    pub(super) fn on_node_lost(mut self: Box<Self>, now: Moment) -> Option<Box<Running>> {
         let is_query = matches!(self.route.action, Action::Read { .. }) && !is_system_group(self.route.group);
         let is_second = self.lost.0 != self.node && now.since(self.lost.1) > SAME_OUTAGE;
         if is_query && (is_second || self.route.wait == Wait::Query(self.node)) {
@@ -149,16 +160,27 @@ impl Running {
         Some(self)
     }
 
-    /// Reusing the request's buffer saves an allocation here, and leaves it to the caller's thread to free what it has allocated.
-    pub fn succeed(mut self, index: LogIndex, reply: &[u8]) {
-        let fits = (reply.len()..=reply.len() + UNUSED_BYTES_MAX).contains(&self.payload.capacity());
-        let mut bytes =
-            if fits { std::mem::take(&mut self.payload) } else { Vec::with_capacity(reply.len()) };
+    /// Adds its answer to `batch`, and returns the size of that.
+    pub(super) fn succeed(
+        &mut self,
+        index: LogIndex,
+        reply: &[u8],
+        batch: &mut ReplyBatch<CallResult>,
+    ) -> usize {
+        let Some(sender) = self.reply.take() else { return 0 };
+        sender.prefetch();
+        self.share = None;
+        let payload = std::mem::take(&mut self.payload);
+        let (mut bytes, spent) = match payload.capacity() {
+            room if (reply.len()..=reply.len() + UNUSED_BYTES_MAX).contains(&room) => (payload, Vec::new()),
+            room => (
+                Vec::with_capacity(reply.len()),
+                if room <= RETURNED_BYTES_MAX { payload } else { Vec::new() },
+            ),
+        };
         bytes.clear();
         bytes.extend_from_slice(reply);
-        if let Some(sender) = self.reply.take() {
-            sender.send(Ok(self.route.answer(self.node, index, bytes)));
-        }
+        batch.push(sender, Ok(self.route.answer(self.node, index, bytes)), spent)
     }
 
     pub fn fail(mut self, error: Error) {
@@ -250,7 +272,7 @@ mod tests {
     /// Loses these nodes at these milliseconds. Returns why the call was stopped.
     fn lose(action: Action, wait: Wait, losses: &[(u32, u64)]) -> Option<Wait> {
         let ((sender, waiting), call) = (reply(), Call::new(GroupId(1), action, Vec::new(), Duration::MAX));
-        let mut call = Running::new(call, Budget::new(1, 1).take(0).unwrap(), sender);
+        let mut call = Box::new(Running::new(call, Budget::new(1, 1).take(0).unwrap(), sender));
         call.route.wait = wait;
         drop(losses.iter().try_fold(call, |mut call, (node, at)| {
             call.node = NodeId(*node);
@@ -265,7 +287,7 @@ mod tests {
         let call = Call::new(GroupId(1), read, Vec::new(), Duration::from_secs(30));
         let (began, call) = (call.began, call.searching_for(Duration::from_secs(5)));
         let at = |seconds| began.after(Duration::from_secs(seconds));
-        let mut call = Running::new(call, Budget::new(1, 1).take(0).unwrap(), sender);
+        let mut call = Box::new(Running::new(call, Budget::new(1, 1).take(0).unwrap(), sender));
         call.node = NodeId(1);
         assert!(!call.goes_on(at(6)));
         let mut call = call.on_node_lost(at(6)).unwrap();

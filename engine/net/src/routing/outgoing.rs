@@ -113,7 +113,7 @@ impl Outgoing {
     }
 
     /// Makes one attempt, right after [`Outgoing::expiry`]. The peer drops the request unless it can begin it before `expires`.
-    pub(super) fn forward(&self, call: Running, expires: Moment) {
+    pub(super) fn forward(&self, call: Box<Running>, expires: Moment) {
         self.pending.ask(call, |id, Running { route, payload, .. }| {
             let request = Message::Request { id, expires, group: route.group, action: route.action.clone() };
             self.outbox.push(&request, payload);
@@ -121,7 +121,12 @@ impl Outgoing {
     }
 
     /// Dials, and runs the connection until it ends. `on_outcome` gets each call back, unless its deadline passes.
-    pub(super) async fn run(self: Rc<Outgoing>, on_outcome: impl Fn(Running, Outcome<'_>)) {
+    /// `deliver` follows the answers of each read.
+    pub(super) async fn run(
+        self: Rc<Outgoing>,
+        on_outcome: impl Fn(Box<Running>, Outcome<'_>),
+        deliver: impl Fn(),
+    ) {
         let (runtime, peer) = (self.dialler.settings(), self.dialler.node().0);
         let dial = self.dialler.dial(self.failures.get());
         let (error, pause) = match within(runtime.handshake_timeout, dial).await {
@@ -130,13 +135,17 @@ impl Outgoing {
                 self.failures.set(0);
                 let Err(error) = read_from(
                     &connection,
-                    |_| Ok(()),
+                    |_| {
+                        deliver();
+                        Ok(())
+                    },
                     async |message, reply| self.take(message, reply, &on_outcome),
                 )
                 .or(self.outbox.write_to(&connection, drop))
                 .or(self.watch(&connection))
                 .or(self.pending.expire(|id| self.cancel(id)))
                 .await;
+                deliver();
                 connection.shut();
                 tracing::debug!(peer, %error, "a connection for forwarded requests ended");
                 (Error::Unavailable, runtime.dial_backoff_min)
@@ -181,7 +190,7 @@ impl Outgoing {
         &self,
         message: Message,
         reply: &[u8],
-        on_outcome: impl Fn(Running, Outcome<'_>),
+        on_outcome: impl Fn(Box<Running>, Outcome<'_>),
     ) -> Result<(), HandshakeFailed> {
         let answer = |id, outcome| self.pending.take(id).map_or((), |call| on_outcome(call, outcome));
         match message {

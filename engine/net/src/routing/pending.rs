@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use futures_lite::FutureExt;
+use logdrive_api::prefetch::prefetch;
 use logdrive_shard::Moment;
 
 use super::call::Running;
@@ -30,7 +31,7 @@ pub struct Pending {
 #[derive(Default)]
 struct Table {
     /// The id and call at each place.
-    calls: Vec<Option<(u64, Running)>>,
+    calls: Vec<Option<(u64, Box<Running>)>>,
     /// By place; `NEVER` for a free one. They are apart from the calls to keep a search short.
     deadlines: Vec<Moment>,
     free: Vec<u32>,
@@ -44,7 +45,7 @@ impl Pending {
     }
 
     /// Calls `send` with a new id, and keeps the call until its answer or its deadline.
-    pub fn ask(&self, mut call: Running, send: impl FnOnce(u64, &Running)) {
+    pub fn ask(&self, mut call: Box<Running>, send: impl FnOnce(u64, &Running)) {
         let Table { calls, deadlines, free } = &mut *self.table.borrow_mut();
         let place = free.pop().unwrap_or_else(|| {
             calls.push(None);
@@ -65,17 +66,18 @@ impl Pending {
     }
 
     /// The call that an answer is for, unless it has ended.
-    pub fn take(&self, id: u64) -> Option<Running> {
+    pub fn take(&self, id: u64) -> Option<Box<Running>> {
         let Table { calls, deadlines, free } = &mut *self.table.borrow_mut();
         let place = id as u32;
         let (_, call) = calls.get_mut(place as usize)?.take_if(|(known, _)| *known == id)?;
         deadlines[place as usize] = Moment::NEVER;
         free.push(place);
+        prefetch(&*call);
         Some(call)
     }
 
     /// All calls, in the order of their attempts.
-    pub fn take_all(&self) -> impl Iterator<Item = Running> + use<> {
+    pub fn take_all(&self) -> impl Iterator<Item = Box<Running>> + use<> {
         let mut calls: Vec<_> = self.table.take().calls.into_iter().flatten().collect();
         calls.sort_unstable_by_key(|(id, _)| ((id >> 32) as u32).wrapping_sub(self.sent.get()));
         calls.into_iter().map(|(_, call)| call)
@@ -117,7 +119,7 @@ impl Pending {
     }
 
     fn end_dropped_calls(&self, cancel: impl Fn(u64)) {
-        let dropped = |(id, call): &(u64, Running)| (!call.is_awaited()).then_some(*id);
+        let dropped = |(id, call): &(u64, Box<Running>)| (!call.is_awaited()).then_some(*id);
         let ids = Vec::from_iter(self.table.borrow().calls.iter().flatten().filter_map(dropped));
         for id in ids {
             self.take(id);
@@ -131,7 +133,7 @@ impl Pending {
             let late = table.deadlines.iter().zip(&table.calls).filter(|(deadline, _)| **deadline <= now);
             late.filter_map(|(_, call)| Some(call.as_ref()?.0)).collect()
         };
-        late.into_iter().filter_map(|id| self.take(id)).for_each(Running::give_up);
+        late.into_iter().filter_map(|id| self.take(id)).for_each(|call| call.give_up());
         if self.is_empty() && self.table.borrow().calls.len() > PLACES_KEPT {
             self.table.take();
         }
@@ -155,7 +157,7 @@ mod tests {
         let (group, deadline) = (GroupId(deadline), Moment(deadline));
         let call = Call { deadline, ..Call::new(group, Action::Propose, Vec::new(), Duration::ZERO) };
         let ((sender, waiting), mut sent) = (reply(), 0);
-        pending.ask(Running::new(call, Budget::new(1, 1).take(0).unwrap(), sender), |id, _| sent = id);
+        pending.ask(Running::new(call, Budget::new(1, 1).take(0).unwrap(), sender).into(), |id, _| sent = id);
         (sent, waiting)
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -90,11 +91,13 @@ pub(crate) struct Cluster {
     options: RemoteOptions,
     pub(crate) settings: Settings,
     known: Mutex<Known>,
+    /// The highest feature level that a node has named.
+    level: AtomicU16,
 }
 
 #[derive(Default)]
 struct Known {
-    /// The first welcome, with the highest level and the latest history since.
+    /// The first welcome, with the latest history since.
     first: Option<Welcome>,
     /// A node that is behind may not list them all, so each stays until it is removed.
     nodes: BTreeMap<NodeId, String>,
@@ -109,7 +112,7 @@ impl Cluster {
     pub(crate) fn new(options: RemoteOptions) -> Cluster {
         let settings = Settings { handshake_timeout: LOGIN_MAX, ..Settings::default() };
         let known = Known { password: options.password.clone(), ..Known::default() };
-        Cluster { options, settings, known: known.into() }
+        Cluster { options, settings, known: known.into(), level: 0.into() }
     }
 
     /// The first of `addresses` at which a login succeeds, and its connection.
@@ -175,7 +178,7 @@ impl Cluster {
     }
 
     pub(super) fn level(&self) -> u16 {
-        self.known().first.as_ref().map_or(0, |first| first.level)
+        self.level.load(Ordering::Relaxed)
     }
 
     pub(super) fn nodes(&self) -> Vec<NodeId> {
@@ -276,7 +279,7 @@ impl Cluster {
             let (found, wanted) = (welcome.cluster, first.cluster);
             return Err(refusal(format!("it belongs to cluster {found} instead of {wanted}: connect anew")));
         }
-        first.level = first.level.max(welcome.level);
+        self.level.fetch_max(welcome.level, Ordering::Relaxed);
         // A node that is behind names an earlier recovery, or none.
         if welcome.recoveries.last().is_some_and(|id| !first.recoveries.contains(id)) {
             first.recoveries.clone_from(&welcome.recoveries);

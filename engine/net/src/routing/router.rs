@@ -18,7 +18,7 @@ use super::remote::Cluster;
 use super::retries::RetryBudget;
 use super::route::{Step, View};
 use crate::api::{Action, CallError, Error, Wait, deadline_margin};
-use crate::executor::reply::ReplySender;
+use crate::executor::reply::{ReplyBatch, ReplySender};
 use crate::executor::{self, clock, sleep};
 use crate::ids::{CoreId, GroupLocation};
 use crate::settings::Settings;
@@ -32,6 +32,10 @@ const NODE_CORE_CONNECTIONS_MAX: usize = 16;
 const PAUSE_PER_CALL: Duration = Duration::from_micros(50);
 /// The shortest pause of a call that finds the budget for retries empty.
 const BUDGET_PAUSE: Duration = Duration::from_millis(5);
+/// The most answers that are delivered together.
+const BATCH_MAX: usize = 128;
+/// The most boxes of ended calls that are kept for new ones.
+const SPARE_MAX: usize = 1024;
 
 /// What a router needs of the core that it runs on.
 pub trait HomeCore {
@@ -55,7 +59,7 @@ pub trait HomeCore {
         leader: NodeId,
     ) -> Result<(), Error>;
     /// Makes an attempt on this node, which ends in [`Router::on_outcome`].
-    fn ask_here(self: Rc<Self>, router: &Rc<Router>, call: Running, location: Option<GroupLocation>);
+    fn ask_here(self: Rc<Self>, router: &Rc<Router>, call: Box<Running>, location: Option<GroupLocation>);
 }
 
 /// Where the calls come from.
@@ -76,6 +80,9 @@ pub struct Router {
     /// Half of `running`, so that a group without a leader cannot crowd out the others.
     paused: Rc<Budget>,
     retries: RetryBudget,
+    answers: RefCell<ReplyBatch<CallResult>>,
+    #[allow(clippy::vec_box, reason = "the boxes are what is kept")]
+    spare: RefCell<Vec<Box<Running>>>,
 }
 
 impl Router {
@@ -92,6 +99,8 @@ impl Router {
             running: Budget::new(runtime.queue_requests_max, runtime.queue_bytes_max),
             paused: Budget::new(runtime.queue_requests_max / 2, runtime.queue_bytes_max / 2),
             retries: RetryBudget::default(),
+            answers: RefCell::default(),
+            spare: RefCell::default(),
             home,
             outgoing: RefCell::default(),
             to_cores: RefCell::default(),
@@ -101,20 +110,33 @@ impl Router {
 
     /// Starts a call, and usually sends its first attempt.
     pub fn start(self: &Rc<Router>, call: Call, reply: ReplySender<CallResult>) {
+        self.start_at(clock::now(), call, reply);
+    }
+
+    /// [`Router::start`] for the calls of a batch, which share a reading of the clock.
+    #[inline]
+    pub fn start_at(self: &Rc<Router>, now: Moment, call: Call, reply: ReplySender<CallResult>) {
         let kept = match &self.home {
             Home::Core(core) => core.keep_or_pass_on(call, reply, &self.running),
             Home::Outside(_) => Some((call, reply)),
         };
         let Some((call, reply)) = kept else { return };
-        match self.running.take(call.bytes()) {
-            Some(share) => self.advance(Running::new(call, share, reply)),
-            None => reply.send(Err(CallError::new(call.group, QUEUE_FULL).after(Wait::Turn))),
-        }
+        let Some(share) = self.running.take(call.bytes()) else {
+            return reply.send(Err(CallError::new(call.group, QUEUE_FULL).after(Wait::Turn)));
+        };
+        let call = match self.spare.borrow_mut().pop() {
+            Some(mut spare) => {
+                *spare = Running::new(call, share, reply);
+                spare
+            }
+            None => Box::new(Running::new(call, share, reply)),
+        };
+        self.advance(call, now);
     }
 
     /// Follows a call's route until it has to wait, or ends.
-    fn advance(self: &Rc<Router>, mut call: Running) {
-        while call.goes_on(clock::now()) {
+    fn advance(self: &Rc<Router>, mut call: Box<Running>, now: Moment) {
+        while call.goes_on(now) {
             let (me, (location, leader)) = match &self.home {
                 Home::Core(core) => (core.node(), core.location_and_leader(call.route.group)),
                 Home::Outside(_) => (NodeId::NONE, (None, NodeId::NONE)),
@@ -157,28 +179,48 @@ impl Router {
     }
 
     /// Takes the end of an attempt.
-    pub fn on_outcome(self: &Rc<Router>, mut call: Running, outcome: Outcome<'_>) {
+    pub fn on_outcome(self: &Rc<Router>, call: Box<Running>, outcome: Outcome<'_>) {
+        self.on_batched_outcome(call, outcome);
+        self.deliver();
+    }
+
+    /// Passes the answers so far to their callers.
+    pub fn deliver(&self) {
+        // A waker may run any code.
+        let mut answers = self.answers.take();
+        answers.deliver();
+        self.answers.replace(answers);
+    }
+
+    /// Takes one of several outcomes that have arrived together. Call [`Router::deliver`] after the last.
+    pub fn on_batched_outcome(self: &Rc<Router>, mut call: Box<Running>, outcome: Outcome<'_>) {
         match outcome {
             Ok((index, reply)) => {
                 if call.is_node_new && call.route.near().is_none() {
                     self.remember(call.route.group, call.node);
                 }
                 self.retries.on_answer();
-                call.succeed(index, reply);
+                let batched = call.succeed(index, reply, &mut self.answers.borrow_mut());
+                if self.spare.borrow().len() < SPARE_MAX {
+                    self.spare.borrow_mut().push(call);
+                }
+                if batched >= BATCH_MAX {
+                    self.deliver();
+                }
             }
             // The other nodes have gone on without it.
             Err(Error::LeftOut) if matches!(self.home, Home::Outside(_)) => {
                 self.on_outcome(call, Err(Error::ReplicaFailed { node: NodeId::NONE }))
             }
             Err(error) => match call.route.on_failure(call.node, error) {
-                Ok(()) => self.advance(call),
+                Ok(()) => self.advance(call, clock::now()),
                 Err(error) => call.fail(error),
             },
         }
     }
 
     #[cold]
-    fn pause(self: &Rc<Router>, call: Running, pause: Duration) {
+    fn pause(self: &Rc<Router>, call: Box<Running>, pause: Duration) {
         let Some(share) = self.paused.take(call.bytes()) else {
             let error = call.route.unless_in_doubt(QUEUE_FULL);
             return call.give_up_with(error);
@@ -191,7 +233,7 @@ impl Router {
                 sleep(pause.min(call.search_end().since(clock::now()))).await;
             }
             drop(share);
-            router.advance(call);
+            router.advance(call, clock::now());
         });
     }
 
@@ -210,7 +252,7 @@ impl Router {
     }
 
     #[cold]
-    fn await_dial(self: &Rc<Router>, mut call: Running, outgoing: Rc<Outgoing>) {
+    fn await_dial(self: &Rc<Router>, mut call: Box<Running>, outgoing: Rc<Outgoing>) {
         if call.route.wait == Wait::Turn {
             call.route.wait = Wait::Connection;
         }
@@ -288,7 +330,10 @@ impl Router {
         let outgoing = Rc::new(Outgoing::new(dialler, failures));
         let (router, running) = (self.clone(), outgoing.clone());
         executor::current().spawn(async move {
-            running.clone().run(|call, outcome| router.on_outcome(call, outcome)).await;
+            running
+                .clone()
+                .run(|call, outcome| router.on_batched_outcome(call, outcome), || router.deliver())
+                .await;
             router.to_cores.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &running));
         });
         outgoing

@@ -125,7 +125,7 @@ impl HomeCore for Home {
         self.task.with_group(location.slot, |core, slot| core.check_leader(slot))?
     }
 
-    fn ask_here(self: Rc<Self>, router: &Rc<Router>, call: Running, location: Option<GroupLocation>) {
+    fn ask_here(self: Rc<Self>, router: &Rc<Router>, call: Box<Running>, location: Option<GroupLocation>) {
         let Some(kind) = Kind::of(&call.route.action) else { return self.execute(router, call) };
         let port = self.port.get_or_init(|| {
             executor::current().spawn(self.clone().take_answers(router.clone()));
@@ -147,9 +147,10 @@ impl Home {
                 self.client.take_long_runs().into_iter().for_each(|id| self.pending.on_long_run(id));
                 for (answer, reply) in answers.iter() {
                     if let Some(call) = self.pending.take(answer.token) {
-                        router.on_outcome(call, answer.result.map(|index| (index, reply)));
+                        router.on_batched_outcome(call, answer.result.map(|index| (index, reply)));
                     }
                 }
+                router.deliver();
             }
         };
         take.or(self.pending.expire(|id| self.client.cancel(id))).await
@@ -157,7 +158,7 @@ impl Home {
 
     /// Makes an attempt on this node that no port takes.
     #[cold]
-    fn execute(self: Rc<Self>, router: &Rc<Router>, mut call: Running) {
+    fn execute(self: Rc<Self>, router: &Rc<Router>, mut call: Box<Running>) {
         let router = router.clone();
         executor::current().spawn(async move {
             call.route.on_sent();
