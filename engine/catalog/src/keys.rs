@@ -29,12 +29,14 @@ impl From<&[u8]> for Key {
 impl Deref for Key {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         &self.0
     }
 }
 
 impl std::borrow::Borrow<[u8]> for Key {
+    #[inline]
     fn borrow(&self) -> &[u8] {
         &self.0
     }
@@ -82,6 +84,7 @@ pub struct Keys {
 
 impl Keys {
     /// Whether the key is in the range.
+    #[inline]
     pub fn contains(&self, key: &[u8]) -> bool {
         *key >= *self.start && self.end.as_ref().is_none_or(|end| *key < **end)
     }

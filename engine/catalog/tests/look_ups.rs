@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures_lite::future::{block_on, poll_once};
 use logdrive::api::{Answer, CallError, Error, ReadPolicy, Request};
 use logdrive::{GroupId, LogIndex, NodeId};
-use logdrive_catalog::{CATALOG_GROUPS, CatalogService, Keys, RangeOverview};
+use logdrive_catalog::{CATALOG_GROUPS, CatalogService, Keys, RangeClient, RangeOverview};
 use logdrive_net::client::group_client::{Dispatch, GroupClient};
 use logdrive_net::executor::reply::{ReplyReceiver, ReplySender, reply};
 use logdrive_testkit_base::wait::{now, patience};
@@ -44,12 +44,34 @@ impl Dispatch for Cluster {
     }
 }
 
-#[test]
-fn first_calls_of_a_client_share_a_few_look_ups() {
+fn start() -> (Arc<Cluster>, RangeClient, GroupId) {
     let cluster = Arc::new(Cluster { now: now(), calls: Mutex::default(), timers: Mutex::default() });
     let (service, catalog) = (CatalogService::outside(), GroupId(CATALOG_GROUPS.start));
     service.on_welcome(logdrive::levels::KEY_RANGES, Some(catalog));
     let client = service.client(GroupClient::new(cluster.clone(), GroupId(1))).unwrap();
+    (cluster, client, catalog)
+}
+
+#[test]
+fn look_ups_pause_only_after_repeated_failures() {
+    let (cluster, client, catalog) = start();
+    for expected in [catalog, catalog, GroupId(1)] {
+        let read =
+            |key| client.for_key(key).read_by(ReadPolicy::Linearizable, Vec::new(), now() + patience());
+        let mut reads = [&b"a"[..], b"b"].map(read).map(Box::pin);
+        // Dropping a call's sender fails it.
+        let mut fail_sent = || {
+            reads.iter_mut().for_each(|read| drop(block_on(poll_once(read))));
+            Vec::from_iter(cluster.calls.lock().unwrap().drain(..).map(|call| call.0))
+        };
+        assert_eq!(fail_sent(), [expected; 2]);
+        fail_sent();
+    }
+}
+
+#[test]
+fn first_calls_of_a_client_share_a_few_look_ups() {
+    let (cluster, client, catalog) = start();
     let read = |_| client.for_key(b"key").read_by(ReadPolicy::Linearizable, Vec::new(), now() + patience());
     let mut reads = Vec::from_iter((0..100).map(read).map(Box::pin));
     let mut sent = || {

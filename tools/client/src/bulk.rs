@@ -1,9 +1,9 @@
-//! Many writes at once: batches of commands, loads of sorted rows, and the splits that prepare for them.
+//! Loads of sorted rows, and the splits that prepare for them.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_timer::Delay;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{TryStreamExt, stream};
 use logdrive_catalog::{Change, Command, Operation, Phase, Refusal};
 use logdrive_formats::api::{Error as Reason, KeyRange};
 use logdrive_rows::wire::{self, Loaded};
@@ -12,8 +12,6 @@ use logdrive_rows::{Error, ErrorKind};
 use crate::Client;
 use crate::client::RETRY_PAUSE;
 
-/// The most commands of one batch that are in flight.
-const WRITES_MAX: usize = 256;
 /// The most entries of one load that are in flight, and their size.
 const LOADS_MAX: usize = 8;
 const LOAD_BYTES: usize = 512 << 10;
@@ -22,72 +20,7 @@ const LOAD_TIMEOUTS: u32 = 6;
 /// The most splits in one request to the catalog.
 const SPLITS_MAX: usize = 16;
 
-/// The place of a call's result, its key, and the call.
-type Unsent<F> = (usize, Vec<u8>, F);
-
 impl Client {
-    /// Runs any number of [writes](Client::write), many at a time, and returns one result for each. They are not atomic: they succeed
-    /// independently, and in any order. Once none has been answered for the timeout, the rest for the silent ranges fail with
-    /// [`ErrorKind::Unavailable`] and are not sent. Those for other ranges go on.
-    pub async fn write_each(
-        &self,
-        writes: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
-    ) -> Vec<Result<Vec<u8>, Error>> {
-        let mut unsent = VecDeque::new();
-        for (at, (key, command)) in writes.into_iter().enumerate() {
-            unsent.push_back((at, key.as_ref().to_vec(), self.write(key, command)));
-        }
-        let (mut results, mut text) = (Vec::from_iter(unsent.iter().map(|_| None)), String::new());
-        while let Some((unanswered, why)) = self.run_until_silence(&mut unsent, &mut results).await {
-            text = format!("not sent, because the requests before it got no answer ({why})");
-            let Ok(ranges) = self.ranges() else { break };
-            let (deadline, mut silent, mut rest) = (self.deadline(), BTreeSet::new(), Vec::new());
-            for key in unanswered {
-                silent.insert(ranges.for_key(&key).listed_group(deadline).await);
-            }
-            while let Some((at, key, call)) = unsent.pop_front() {
-                let group = ranges.for_key(&key).listed_group(deadline).await;
-                rest.push((group, (at, key, call)));
-            }
-            unsent = in_turns(rest, &silent);
-        }
-        results
-            .into_iter()
-            .map(|it| it.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, &text))))
-            .collect()
-    }
-
-    /// Runs calls until none has been answered for the timeout. If any are left, it returns the unanswered keys and the last error.
-    async fn run_until_silence<F: Future<Output = Result<Vec<u8>, Error>>>(
-        &self,
-        unsent: &mut VecDeque<Unsent<F>>,
-        results: &mut [Option<Result<Vec<u8>, Error>>],
-    ) -> Option<(Vec<Vec<u8>>, String)> {
-        let (mut running, mut width) = (stream::FuturesUnordered::new(), WRITES_MAX);
-        let (mut answered_at, mut unanswered, mut why) = (self.now(), Vec::new(), String::new());
-        loop {
-            while running.len() < width
-                && let Some((at, key, call)) = unsent.pop_front()
-            {
-                running.push(async move { (at, key, call.await) });
-            }
-            let Some((at, key, result)) = running.next().await else { break };
-            match &result {
-                Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Unknown) => {
-                    // A call may give up in the second half of its time. One is enough to wait out the rest.
-                    let silence = self.now().saturating_duration_since(answered_at);
-                    if silence >= self.timeout / 2 {
-                        (width, why) = (usize::from(silence < self.timeout), error.to_string());
-                    }
-                    unanswered.push(key);
-                }
-                _ => (answered_at, width, unanswered) = (self.now(), WRITES_MAX, Vec::new()),
-            }
-            results[at] = Some(result);
-        }
-        (!unsent.is_empty()).then_some((unanswered, why))
-    }
-
     /// Stores rows in large batches, without your machine, and returns their number. Keys must ascend. It needs the admin right.
     ///
     /// It fails at a key that has another value already. After an error, some batches are stored, and repeating the whole load is safe.
@@ -228,28 +161,5 @@ impl Client {
             Err(refusal) => return Err(Error::new(ErrorKind::Failed, refusal)),
         }
         Ok(())
-    }
-}
-
-/// Drops the calls of `silent` ranges. The other ranges take turns, so that those that are down too share one timeout.
-fn in_turns<R: Ord, T>(calls: Vec<(R, T)>, silent: &BTreeSet<R>) -> VecDeque<T> {
-    let (mut counts, mut turns) = (BTreeMap::new(), Vec::new());
-    for (range, call) in calls.into_iter().filter(|(range, _)| !silent.contains(range)) {
-        let count = counts.entry(range).or_insert(0_usize);
-        turns.push((*count, call));
-        *count += 1;
-    }
-    turns.sort_by_key(|(turn, _)| *turn);
-    turns.into_iter().map(|(_, call)| call).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn silence_drops_only_its_range_and_the_others_take_turns() {
-        let calls = Vec::from_iter("aabbbcca".chars().zip(0..));
-        assert_eq!(in_turns(calls, &BTreeSet::from(['a'])), [2, 5, 3, 6, 4]);
     }
 }

@@ -147,12 +147,20 @@ impl Client {
     /// It runs at most once, however often it is retried. After [`ErrorKind::Unknown`], it may or may not have run: where that matters,
     /// use [`Client::write_with_id`].
     pub async fn write(&self, key: impl AsRef<[u8]>, command: impl AsRef<[u8]>) -> Result<Vec<u8>, Error> {
-        let (key, command) = (key.as_ref(), command.as_ref());
+        self.write_by(key.as_ref(), command.as_ref(), self.deadline()).await
+    }
+
+    pub(crate) async fn write_by(
+        &self,
+        key: &[u8],
+        command: &[u8],
+        deadline: Instant,
+    ) -> Result<Vec<u8>, Error> {
         let range = self.ranges()?.for_key(key);
         let send = |deadline| {
             range.propose_once_with(move || wire::encode_command(key, self.version, None, command), deadline)
         };
-        self.command(false, send).await
+        self.command_by(deadline, false, send).await
     }
 
     /// A write for a command that does no harm if it runs twice, or after this call has returned. It is repeated after an unknown outcome,
@@ -232,21 +240,30 @@ impl Client {
     }
 
     /// Repeats `send` while this process has too many calls in flight, and after an unknown outcome if it `is_repeatable`.
-    pub(crate) async fn call<F: Future<Output = Result<Answer, CallError>>>(
+    pub(crate) fn call<F: Future<Output = Result<Answer, CallError>>>(
         &self,
         is_repeatable: bool,
         send: impl Fn(Instant) -> F,
-    ) -> Result<Answer, Error> {
-        self.call_by(self.deadline(), is_repeatable, send).await
+    ) -> impl Future<Output = Result<Answer, Error>> {
+        self.call_by(self.deadline(), is_repeatable, send)
     }
 
     /// [`Client::call`] for a command, which the leader may refuse for its version.
-    pub(crate) async fn command<F: Future<Output = Result<Answer, CallError>>>(
+    pub(crate) fn command<F: Future<Output = Result<Answer, CallError>>>(
         &self,
         is_repeatable: bool,
         send: impl Fn(Instant) -> F,
+    ) -> impl Future<Output = Result<Vec<u8>, Error>> {
+        self.command_by(self.deadline(), is_repeatable, send)
+    }
+
+    async fn command_by<F: Future<Output = Result<Answer, CallError>>>(
+        &self,
+        deadline: Instant,
+        is_repeatable: bool,
+        send: impl Fn(Instant) -> F,
     ) -> Result<Vec<u8>, Error> {
-        let (deadline, mut give_up) = (self.deadline(), None);
+        let mut give_up = None;
         loop {
             match wire::decode_reply(self.call_by(deadline, is_repeatable, &send).await?.reply) {
                 Err(error)
@@ -300,6 +317,13 @@ impl Client {
 
     pub(crate) fn now(&self) -> Instant {
         self.any.now()
+    }
+
+    pub(crate) async fn sleep(&self, time: Duration) {
+        match self.any.simulated_timer(time) {
+            Some(timer) => _ = timer.await,
+            None => Delay::new(time).await,
+        }
     }
 
     pub(crate) fn deadline(&self) -> Instant {

@@ -14,10 +14,11 @@
 //!
 //! Deliberately absent: all that only a node needs, such as the core, the log, the store and io_uring.
 
-// `client` has the calls for one key, and `failure` their errors. `scan`, `spans`, `bulk` and `feed` add those for many.
+// `client` has the calls for one key, and `failure` their errors. `scan`, `spans`, `each`, `bulk` and `feed` add those for many.
 mod bulk;
 mod client;
 mod copied;
+mod each;
 mod failure;
 mod feed;
 mod get;

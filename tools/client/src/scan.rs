@@ -68,7 +68,7 @@ impl Scan {
         while self.page.rows_left == 0
             && let Some(bounds) = self.rest()
         {
-            self.page = LentPage::decode(self.fetch(bounds).await?)?;
+            self.page = LentPage::decode(Box::pin(self.fetch(bounds)).await?)?;
             self.rows_left = self.rows_left.saturating_sub(self.page.rows_left);
             match self.page.next.take() {
                 Some(end) if self.is_descending => self.end = Some(end),
@@ -93,7 +93,7 @@ impl Scan {
                 let range = client.ranges()?.for_key(bounds.from);
                 let query = || wire::encode_scan(bounds.from, bounds.end, rows_max, PAGE_BYTES);
                 return Ok(client
-                    .call(true, |deadline| range.read_by(client.reads, query(), deadline))
+                    .call(true, |deadline| range.read_with(client.reads, query, deadline))
                     .await?
                     .reply);
             }

@@ -1,6 +1,6 @@
 //! What a call costs on its caller's thread.
 
-use logdrive_db::Login;
+use logdrive_db::{Client, Login};
 use logdrive_testkit_base::heap;
 
 use crate::cluster::Cluster;
@@ -27,4 +27,14 @@ async fn call_allocates_only_its_payload_and_the_place_for_its_answer() {
     let read = fewest_allocations(async || client.read("key", "").await.unwrap()).await;
     let get = fewest_allocations(async || client.get("key").await.unwrap()).await;
     assert_eq!([write, read, get], [2; 3]);
+}
+
+/// A task's future is copied when it is spawned, and a thousand of them should fit the processor's cache.
+#[test]
+fn futures_of_calls_are_small() {
+    fn bytes<'a, F>(_: impl Fn(&'a Client) -> F) -> usize {
+        size_of::<F>()
+    }
+    let sizes = [bytes(|it| it.get("")), bytes(|it| it.read("", "")), bytes(|it| it.write("", ""))];
+    assert!(sizes.iter().zip([768, 896, 1152]).all(|(size, most)| *size <= most), "{sizes:?}");
 }

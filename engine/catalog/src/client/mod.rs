@@ -1,5 +1,8 @@
 //! Requests by key, in a cluster of key ranges.
+//!
+//! This crate is optimised for size. What every request runs is generic or `#[inline]`, and so is compiled with its caller.
 
+mod attempts;
 mod draft;
 mod feed;
 mod look_ups;
@@ -11,21 +14,19 @@ mod routes;
 mod sessions;
 
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
 use futures_lite::FutureExt;
 use futures_timer::Delay;
 use logdrive_formats::api::{
-    Action, Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, SessionCall, Wait,
-    deadline_margin,
+    Answer, CallError, CallOutcome, Caller, Error, ReadPolicy, Request, SessionCall, Wait, deadline_margin,
 };
 use logdrive_net::GroupClient;
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::GroupId;
 use serde::de::DeserializeOwned;
 
-use self::draft::Draft;
 pub use self::feed::{Feed, FeedChange, FeedError, FeedOptions, FeedToken};
 use self::look_ups::LookUps;
 use self::position::Source;
@@ -41,7 +42,7 @@ use crate::query::{Excerpt, Query, RANGES_MAX};
 use crate::service::CatalogService;
 use crate::state::Catalog;
 use crate::summary::{RangeOverview, RangesOverview};
-use crate::{CATALOG_GROUPS, LOCAL, lock};
+use crate::{CATALOG_GROUPS, LOCAL};
 
 /// How long one group's leader is sought before the key is looked up again. It is well above the time of a failover.
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
@@ -49,8 +50,6 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 const LOOK_UP_MAX: Duration = Duration::from_millis(500);
 /// The same in a region, whose cut would leave no other way. It covers the start of the region's nodes.
 const REGION_LOOK_UP_MAX: Duration = Duration::from_secs(3);
-/// How long the catalog is left alone after it has not answered.
-const LOOK_UP_PAUSE: Duration = Duration::from_secs(5);
 /// About how long a command takes while all sessions with its range are full.
 const QUEUED_COMMAND_TIME: Duration = Duration::from_millis(500);
 /// How many ranges one look-up brings.
@@ -75,7 +74,6 @@ struct Shared {
     routes: ShardedLock<Routes>,
     sessions: Sessions,
     look_ups: LookUps,
-    looks_up_from: Mutex<Instant>,
 }
 
 impl CatalogService {
@@ -85,19 +83,8 @@ impl CatalogService {
         if !self.options().has_keys {
             return Err(Error::Unsupported { method: "key_range" });
         }
-        let (routes, sessions, looks_up_from) =
-            (ShardedLock::default(), Sessions::default(), Mutex::new(any.now()));
-        Ok(RangeClient(
-            Arc::new(Shared {
-                any,
-                service: self.clone(),
-                routes,
-                sessions,
-                look_ups: LookUps::default(),
-                looks_up_from,
-            }),
-            None,
-        ))
+        let (routes, sessions, look_ups) = Default::default();
+        Ok(RangeClient(Arc::new(Shared { any, service: self.clone(), routes, sessions, look_ups }), None))
     }
 }
 
@@ -173,6 +160,7 @@ impl RangeClient {
         Box::pin(self.look_up(key, below, deadline)).await
     }
 
+    #[inline]
     fn cached(&self, key: &[u8]) -> Option<Arc<Route>> {
         let routes = self.routes();
         routes.owner(key).filter(|_| routes.near_changes == self.0.service.near_changes()).cloned()
@@ -187,13 +175,21 @@ impl RangeClient {
         if let Some(route) = self.cached(key).filter(|_| below.is_none()) {
             return route;
         }
+        self.fetch_routes(key, below, deadline).await;
+        self.routes().nearest(below.map_or(Bound::Included(key), |below| Bound::Excluded(below)))
+    }
+
+    /// Asks the catalog for the ranges from `key` on, or for those before `below`.
+    async fn fetch_routes(&self, key: &[u8], below: Option<&Key>, deadline: Instant) {
         let (near_changes, directory) = (self.0.service.near_changes(), self.0.service.directory());
         if self.routes().near_changes < near_changes {
             self.routes_mut().clear_for(near_changes);
-            *lock(&self.0.looks_up_from) = self.now();
+            self.0.look_ups.resume();
         }
         let has_region = !directory.near.is_empty();
-        if (directory.catalog.is_some() || has_region) && self.now() >= *lock(&self.0.looks_up_from) {
+        if (directory.catalog.is_some() || has_region)
+            && let Some(failures) = self.0.look_ups.begin(self.now())
+        {
             let end = self
                 .share_of(deadline, if has_region { self.patience(REGION_LOOK_UP_MAX) } else { LOOK_UP_MAX });
             let query = Query::Ranges {
@@ -204,6 +200,7 @@ impl RangeClient {
             let request = Request::read(LOCAL, query.encode());
             match self.ask_catalog::<Vec<RangeOverview>>(request, end).await {
                 Ok(ranges) => {
+                    self.0.look_ups.on_answer();
                     let mut routes = self.routes_mut();
                     for RangeOverview { group, keys, voters, copies, .. } in ranges {
                         let members = near_first(&directory.near, voters.iter().chain(&copies).copied());
@@ -211,12 +208,12 @@ impl RangeClient {
                             .unwrap_or_default();
                     }
                 }
-                Err(_) => *lock(&self.0.looks_up_from) = self.now() + self.patience(LOOK_UP_PAUSE),
+                Err(_) => self.0.look_ups.on_failure(failures, |pause| self.now() + self.patience(pause)),
             }
         }
-        self.routes().nearest(below.map_or(Bound::Included(key), |below| Bound::Excluded(below)))
     }
 
+    #[inline]
     fn routes(&self) -> ShardedLockReadGuard<'_, Routes> {
         self.0.routes.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -225,6 +222,7 @@ impl RangeClient {
         self.0.routes.write().unwrap_or_else(PoisonError::into_inner)
     }
 
+    #[inline]
     fn now(&self) -> Instant {
         self.0.any.now()
     }
@@ -236,6 +234,7 @@ impl RangeClient {
         }
     }
 
+    #[inline]
     fn patience(&self, usual: Duration) -> Duration {
         self.0.service.options().client_patience.unwrap_or(usual)
     }
@@ -278,7 +277,7 @@ pub struct KeyClient<'a> {
 impl KeyClient<'_> {
     /// Proposes a payload, which executes at most once. If its leader fails, the outcome may be unknown.
     pub async fn propose_by(self, payload: Vec<u8>, deadline: Instant) -> Result<Answer, CallError> {
-        self.call(&Request::write(payload), deadline, false).await
+        self.call(self.cached(), &Request::write(payload), deadline, false).await
     }
 
     /// Proposes a payload, and retries through the loss of a leader until it has executed exactly once. A client and its clones have up to
@@ -295,13 +294,21 @@ impl KeyClient<'_> {
         deadline: Instant,
     ) -> Result<Answer, CallError> {
         loop {
-            let group = self.client.route(self.key, None, deadline).await.group;
+            let mut route = self.cached();
+            let group = match &route {
+                Some(route) => route.group,
+                None => self.client.route(self.key, None, deadline).await.group,
+            };
             let mut turn = self.client.0.sessions.queue(group);
             let call = match turn.call() {
                 Some(call) => call,
-                None => Box::pin(self.number(&mut turn, GroupId(group), deadline)).await?,
+                None => {
+                    let call = Box::pin(self.number(&mut turn, GroupId(group), deadline)).await?;
+                    route = self.cached();
+                    call
+                }
             };
-            match self.call(&(Request::in_session(call, Vec::new()), &encode), deadline, true).await {
+            match self.call(route, &(Request::in_session(call, Vec::new()), &encode), deadline, true).await {
                 // It has expired, or was opened after the key had left its group.
                 Err(CallError {
                     error: Error::UnknownSession { .. },
@@ -338,7 +345,9 @@ impl KeyClient<'_> {
         deadline: Instant,
     ) -> Result<Answer, CallError> {
         match &self.client.1 {
-            None => self.call(&(Request::read(policy, Vec::new()), encode), deadline, true).await,
+            None => {
+                self.call(self.cached(), &(Request::read(policy, Vec::new()), encode), deadline, true).await
+            }
             Some(position) => Ok(Box::pin(self.read_at(position, policy, &encode(), deadline)).await?.1),
         }
     }
@@ -389,11 +398,26 @@ impl KeyClient<'_> {
         self.locate(deadline).await.map(|route| self.client.group(&route))
     }
 
-    /// The key's group as the cache or the catalog knows it. That group need not be up.
+    /// The key's group as the cache knows it, or the catalog before `deadline`. That group need not be up.
     #[doc(hidden)]
     pub async fn listed_group(self, deadline: Instant) -> Option<u64> {
-        let route = self.client.route(self.key, None, deadline).await;
-        route.keys.contains(self.key).then_some(route.group)
+        if self.cached().is_none() {
+            self.list_again(deadline).await;
+        }
+        self.cached().map(|route| route.group)
+    }
+
+    /// Asks the catalog for the key's range, whatever the cache has.
+    #[doc(hidden)]
+    pub async fn list_again(self, deadline: Instant) {
+        if self.client.now() < deadline {
+            self.client.fetch_routes(self.key, None, deadline).await;
+        }
+    }
+
+    #[inline]
+    fn cached(self) -> Option<Arc<Route>> {
+        self.client.cached(self.key)
     }
 
     /// Waits for a command's number in a session with `group`, and opens one if that is its turn.
@@ -425,99 +449,6 @@ impl KeyClient<'_> {
             self.client.routes_mut().forget(&asked);
         }
         self.client.learn(&answer).map(|(route, _)| route).ok_or(no_range(&answer))
-    }
-
-    /// Sends a request, and corrects the cache if it went a longer way.
-    async fn call(
-        self,
-        request: &dyn Draft,
-        deadline: Instant,
-        is_repeatable: bool,
-    ) -> Result<Answer, CallError> {
-        let position = self.client.1.as_ref().map(|position| (position, self.client.0.any.history()));
-        let (asked, answer) = self.send(request, deadline, is_repeatable).await?;
-        // Of the many calls that meet a split, the later ones must not undo what the first has learnt.
-        let is_known = || self.client.cached(self.key).is_some_and(|route| route.group == answer.group.0);
-        if (asked.group != answer.group.0 || !asked.keys.contains(self.key)) && !is_known() {
-            self.client.routes_mut().forget(&asked);
-            Box::pin(self.learn_from(&answer, request.head(), deadline)).await;
-        }
-        if let Some((position, history)) = position {
-            // Any range that has ever had the key has had its whole partition.
-            let route =
-                Some(asked).filter(|it| it.keys.contains(self.key)).or_else(|| self.client.cached(self.key));
-            let (all, latest) = (Keys::default(), self.client.0.any.history());
-            let keys = route.as_ref().map_or(&all, |route| &route.keys);
-            // It may have run in either history.
-            for history in Some(latest).filter(|latest| *latest != history).into_iter().chain([history]) {
-                position.on_write(keys, Source(history, answer.group.0), answer.index);
-            }
-        }
-        Ok(answer)
-    }
-
-    /// Asks the group that has answered for its keys.
-    async fn learn_from(self, answer: &Answer, request: &Request, deadline: Instant) {
-        let served = self.client.0.any.for_group(answer.group).via(&[answer.node, NodeId::NONE]);
-        let policy = if may_be_stale(request) { LOCAL } else { ReadPolicy::Linearizable };
-        let probe = Request::read(policy, Probe::Locate { key: self.key }.encode());
-        let patience =
-            self.client.share_of(deadline, LOOK_UP_MAX).saturating_duration_since(self.client.now());
-        if let Ok(located) = served.call(probe, patience).await {
-            self.client.learn(&located);
-        }
-    }
-
-    /// Tries routes until one leads to the key. Returns that route, and the answer.
-    async fn send(
-        self,
-        draft: &dyn Draft,
-        deadline: Instant,
-        is_repeatable: bool,
-    ) -> Result<(Arc<Route>, Answer), CallError> {
-        let request = draft.head();
-        let (mut below, mut is_in_doubt) = (None, false);
-        loop {
-            let mut route = self.client.route(self.key, below.as_ref(), deadline).await;
-            if self.client.0.service.is_cut_off() && !may_be_stale(request) && below.is_none() {
-                let outcome = if is_in_doubt { CallOutcome::Unknown } else { CallOutcome::NeverRan };
-                let checked = Box::pin(self.client.check_reach(self.key, &mut route, deadline)).await;
-                checked.map_err(|failure| CallError::with_outcome(failure.group, failure.error, outcome))?;
-            }
-            let began = self.client.now();
-            let left = deadline.saturating_duration_since(began);
-            let patience = left.min(self.client.patience(ATTEMPT_MAX));
-            let call = self.client.0.any.search_group(
-                GroupId(route.group),
-                &route.members,
-                draft.to_request(),
-                [patience, left],
-            );
-            let mut failure = match call.await {
-                Ok(answer) => return Ok((route, answer)),
-                Err(failure) => failure,
-            };
-            if is_in_doubt && failure.outcome == CallOutcome::NeverRan {
-                failure.outcome = CallOutcome::Unknown;
-            }
-            is_in_doubt |= failure.outcome == CallOutcome::Unknown && request.is_command();
-            if has_reached_range(&failure) {
-                return Err(failure);
-            }
-            let is_gone = failure.error == Error::NoSuchGroup && route.group != 1;
-            let has_timed_out = self.client.now().duration_since(began) >= patience.mul_f32(0.9);
-            let may_repeat = is_repeatable || failure.outcome == CallOutcome::NeverRan;
-            if is_gone || has_timed_out {
-                self.client.routes_mut().forget(&route);
-            }
-            if !(is_gone || has_timed_out) || !may_repeat || self.client.now() >= deadline {
-                return Err(failure);
-            }
-            // While a node is down, a group that was merged cannot be told from one without a leader. So its lower neighbour takes turns
-            // with it, unless that may be beyond a cut.
-            below = (is_gone || (below.is_none() && !self.client.0.service.is_cut_off()))
-                .then(|| route.keys.start.clone());
-        }
     }
 }
 
@@ -577,20 +508,6 @@ impl Scan {
     /// Goes on from another key: for example from behind the last one of a reply that the machine has cut short.
     pub fn seek(&mut self, key: &[u8]) {
         self.next = Some(key.into());
-    }
-}
-
-/// Whether a replica can serve it without its leader.
-fn may_be_stale(request: &Request) -> bool {
-    matches!(request.action, Action::Read { policy: ReadPolicy::Local { .. } | ReadPolicy::Bounded { .. } })
-}
-
-/// Whether the route was right, however long the call took. Another attempt would repeat its work.
-fn has_reached_range(failure: &CallError) -> bool {
-    match failure.waited_for {
-        Some(Wait::Query(_) | Wait::LostNode(_)) => true,
-        Some(Wait::Admission(_, why)) => why.is_overload(),
-        _ => failure.error == Error::QueryFailed || failure.outcome == CallOutcome::Ran,
     }
 }
 

@@ -48,6 +48,7 @@ pub(super) struct Routes {
 
 impl Routes {
     /// The range that had `key` when it was last heard of.
+    #[inline]
     pub(super) fn owner(&self, key: &[u8]) -> Option<&Arc<Route>> {
         self.last_within(Bound::Included(key)).filter(|route| route.keys.contains(key))
     }
@@ -88,6 +89,7 @@ impl Routes {
         }
     }
 
+    #[inline]
     fn last_within(&self, bound: Bound<&[u8]>) -> Option<&Arc<Route>> {
         self.by_start.range::<[u8], _>((Bound::Unbounded, bound)).next_back().map(|(_, route)| route)
     }

@@ -44,6 +44,7 @@ enum Stage {
 }
 
 impl Sessions {
+    #[inline]
     pub(super) fn queue(&self, group: u64) -> Turn<'_> {
         let mut shares = lock(&self.0);
         if shares.len() >= RANGES_MAX && !shares.contains_key(&group) {
@@ -60,6 +61,7 @@ impl Sessions {
 }
 
 impl Share {
+    #[inline]
     fn wake_first(&self) -> Option<Waker> {
         self.waiting.values().next().cloned()
     }
@@ -92,6 +94,7 @@ impl Turn<'_> {
     }
 
     /// The command's number, once it has one.
+    #[inline]
     pub(super) fn call(&self) -> Option<SessionCall> {
         if let Stage::Calling(call) = self.stage { Some(call) } else { None }
     }
@@ -122,6 +125,7 @@ impl Turn<'_> {
 }
 
 impl Drop for Turn<'_> {
+    #[inline]
     fn drop(&mut self) {
         self.with_share(|share| {
             share.turns -= 1;

@@ -63,11 +63,13 @@ impl CatalogService {
         self.0.note_reach(&before, directory);
     }
 
+    #[inline]
     pub(crate) fn near_changes(&self) -> u64 {
         self.0.near_changes.load(Ordering::Acquire)
     }
 
     /// Whether a node of another region is not heard.
+    #[inline]
     pub(crate) fn is_cut_off(&self) -> bool {
         self.0.is_cut_off.load(Ordering::Relaxed)
     }
@@ -100,6 +102,7 @@ impl CatalogService {
         }
     }
 
+    #[inline]
     pub(crate) fn options(&self) -> &Options {
         &self.0.options
     }
