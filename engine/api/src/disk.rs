@@ -358,7 +358,11 @@ pub struct DiskSettings {
     /// More than 16 cores share the workers of 16, but each keeps `concurrency` + 2.
     pub threads: u32,
     /// How long commits may stay unsynced, which bounds the replay after a power failure. Default: 1 s.
+    /// Unless you change it, a store of ordered rows takes up to 8 s under heavy writes.
     pub sync_interval: Duration,
+    /// The same while the log grows fast, if this is longer.
+    #[doc(hidden)]
+    pub busy_sync_interval: Duration,
     /// A group refuses proposals while this many committed entries wait for the machine. Default: 4,096.
     pub queue_entries_max: u64,
     /// The same limit in bytes. Default: 8 MiB.
@@ -388,6 +392,7 @@ impl Default for DiskSettings {
             concurrency: 2,
             threads: 16,
             sync_interval: Duration::from_secs(1),
+            busy_sync_interval: Duration::ZERO,
             queue_entries_max: 4096,
             queue_bytes_max: 8 << 20,
             trailing_log_bytes: 1 << 30,

@@ -28,6 +28,7 @@ pub struct Options {
 
 pub(crate) const KEY_VALUE_FORMAT: u8 = 1;
 pub(crate) const ORDERED_FORMAT: u8 = 129;
+pub(crate) const MEMTABLES_PER_MEMORY: u64 = 10;
 
 impl Options {
     /// The least memory that a store works with.
@@ -69,7 +70,7 @@ impl Options {
 
     /// Up to three memtables are alive at once. The cap bounds the journal that a restart replays.
     pub(crate) fn memtable_bytes(&self) -> u64 {
-        self.share(10).min(128 << 20)
+        self.share(MEMTABLES_PER_MEMORY).min(128 << 20)
     }
 
     /// The size at which the write buffer is written. Two buffers are alive at once, and each may grow to twice this.

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use logdrive::api::{DiskResult, DiskSettings, RecordWrite, Shortage};
 use logdrive::kv::stored::Rows;
@@ -14,6 +15,9 @@ use crate::buffer::Commit;
 use crate::options::ORDERED_FORMAT;
 use crate::tree::{FrozenTree, RangeRows};
 use crate::{Options, Tree};
+
+/// A memtable that fills between two syncs needs no journal.
+const BUSY_SYNC_INTERVAL: Duration = Duration::from_secs(8);
 
 /// The ranges of a node on disk, run by a [`Machine`](logdrive_rows::Machine). `docs/build/rows.md` is the manual.
 ///
@@ -166,6 +170,9 @@ impl Store for RowStore {
     fn settings(&self) -> DiskSettings {
         let mut settings = self.0.options.engine.clone();
         settings.row_cache_bytes = self.0.options.row_cache_bytes();
+        if settings.sync_interval == DiskSettings::default().sync_interval {
+            settings.busy_sync_interval = BUSY_SYNC_INTERVAL;
+        }
         settings
     }
 }

@@ -27,6 +27,33 @@ fn log_compacts_without_snapshot_and_restart_applies_only_the_rest() {
 }
 
 #[test]
+fn busy_core_puts_off_only_the_syncs_that_nothing_waits_for() {
+    let mut setup = Setup { on_disk: Some(DiskSettings::default()), ..dynamic(1) };
+    setup.on_disk.as_mut().unwrap().busy_sync_interval = ms(8_000);
+    setup.settings.wal.budget_bytes = 1 << 30;
+    let mut cluster = started(setup);
+    let syncs_in = |cluster: &mut Cluster, seconds, bytes| {
+        let before = cluster.store(1).syncs;
+        for _ in 0..20 * seconds {
+            assert!(cluster.write_at(1, 1, &vec![b'#'; bytes]).result.is_ok());
+            cluster.run_for(ms(50));
+        }
+        cluster.store(1).syncs - before
+    };
+    assert!(syncs_in(&mut cluster, 4, 10) >= 3);
+    syncs_in(&mut cluster, 1, 64_000);
+    assert_eq!(syncs_in(&mut cluster, 7, 64_000), 1);
+    let asked = cluster.now;
+    cluster.snapshot(1, by_id(1));
+    assert!(cluster.now < asked + 500 * MS);
+    syncs_in(&mut cluster, 1, 64_000);
+    cluster.run_for(ms(2_100));
+    let applied = cluster.replica_status(1, 1).unwrap().applied;
+    cluster.power_cycle();
+    assert_eq!(cluster.replica_status(1, 1).unwrap().applied, applied, "a quiet core has synced");
+}
+
+#[test]
 fn trailing_entries_of_idle_group_do_not_block_compaction() {
     let used_after_writes = |trailing_log_bytes| {
         let mut setup = Setup { groups: 2, ..on_disk(1) };

@@ -4,17 +4,19 @@
 //! that it has passed in part stays, hidden by the copies. So the list is valid after every step, a compaction of any size needs room
 //! for about one table of each layer, and other work can run between two steps. A table that overlaps no other row moves unread.
 
+use std::io;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::layers::{Cursors, Layer, LayerId, may_have};
-use super::lsm::Table;
+use super::lsm::{PIECE_BYTES, Table};
 use super::output::{Compression, Output, Shape};
 use super::policy::{self, Candidate, LAYERS_DUE};
-use super::{Shared, contain};
+use super::{Shared, contain, now};
 use crate::StoreError;
 use crate::error::failed;
 use crate::lock::lock;
+use crate::options::MEMTABLES_PER_MEMORY;
 
 pub(super) const RUNNING_MAX: usize = 4;
 /// Tables grow with the store, so that it has about this many, until they are a unit of space.
@@ -27,12 +29,15 @@ const STEP_ENTRIES_MAX: u64 = 4 << 20;
 const COMPRESSED_UNITS_MIN: u64 = 8;
 /// A layer has filters in memory if it has at most one entry for this many bytes of a memtable.
 const MEMTABLE_BYTES_PER_FILTERED_ENTRY: u64 = 32;
+/// The more a store exceeds its memory, the more seeks reach the disk. They then cost up to this many times as much.
+const SEEK_FACTOR_MAX: u64 = 8;
 
 #[derive(Clone)]
 pub(super) struct Compaction {
     inputs: Vec<LayerId>,
     output: LayerId,
     shape: Shape,
+    is_for_reads: bool,
     /// The lower keys are done.
     from: Vec<u8>,
     /// The most space that its copies take, and what they take now.
@@ -81,9 +86,9 @@ impl Shared {
     /// Begins a compaction that reads have paid for, unless there is more urgent work.
     pub(super) fn plan_for_reads(&self) {
         let mut running = lock(&self.compactions);
-        if running.is_empty()
+        if running.len() <= usize::from(self.is_roomy())
             && !self.space.is_pressed()
-            && let Some(new) = self.plan(&self.tables().layers, &[], true)
+            && let Some(new) = self.plan(&self.tables().layers, &running, true)
         {
             running.push(new);
             self.background.notify();
@@ -105,14 +110,15 @@ impl Shared {
     pub(super) fn update_pace(&self) {
         let running = lock(&self.compactions);
         let beside = |oldest: &Compaction| self.tables().layers.len().saturating_sub(oldest.inputs.len());
-        self.pacer.set_backlog(running.first().map_or(0, beside));
+        let allowed = self.layers_due() - LAYERS_DUE;
+        self.pacer.set_backlog(running.first().map_or(0, beside).saturating_sub(allowed));
     }
 
     fn take_compaction(&self) -> Result<LayerId, Progress> {
         let mut running = lock(&self.compactions);
         let layers = &self.tables().layers;
         let idle = layers.iter().filter(|layer| !running.iter().any(|it| it.has(layer))).count();
-        let is_due = idle + running.len() >= LAYERS_DUE && running.len() < RUNNING_MAX;
+        let is_due = idle + running.len() >= self.layers_due() && running.len() < RUNNING_MAX;
         if is_due && let Some(new) = self.plan(layers, &running, false) {
             running.push(new);
         }
@@ -123,12 +129,14 @@ impl Shared {
     }
 
     fn plan(&self, layers: &[Layer], running: &[Compaction], is_for_reads: bool) -> Option<Compaction> {
+        let memories = self.tables().largest_layer_bytes / (MEMTABLES_PER_MEMORY * self.memtable_bytes_max);
+        let seek_factor = memories.clamp(1, SEEK_FACTOR_MAX);
         let candidates = Vec::from_iter(layers.iter().map(|layer| Candidate {
             bytes: layer.sum(Table::plain_bytes),
             entries: layer.sum(Table::entry_count),
             deletions: layer.sum(Table::deletion_count),
-            read_cost: layer.sum(Table::read_cost),
-            is_free: self.is_readable(layer) && !running.iter().any(|it| it.has(layer)),
+            read_cost: seek_factor * layer.sum(Table::seek_cost) + layer.sum(Table::probe_cost),
+            is_free: self.are_readable(&layer.tables) && !running.iter().any(|it| it.has(layer)),
         }));
         let (unit, is_roomy) = (self.space.unit_bytes, self.is_roomy());
         let plain_bytes = |inputs: Range<usize>| candidates[inputs].iter().map(|it| it.bytes).sum::<u64>();
@@ -162,6 +170,7 @@ impl Shared {
                 compression,
                 is_recent,
             },
+            is_for_reads,
             from: Vec::new(),
             room_bytes: room_for(inputs),
             held_bytes: 0,
@@ -169,30 +178,44 @@ impl Shared {
         })
     }
 
-    fn is_readable(&self, layer: &Layer) -> bool {
-        !layer.tables.iter().any(|table| self.is_unreadable(table))
+    fn layers_due(&self) -> usize {
+        let memtables = self.tables().largest_layer_bytes / self.memtable_bytes_max;
+        if self.is_roomy() { policy::layers_due(memtables) } else { LAYERS_DUE }
+    }
+
+    /// Checks the files that have `key` within their bounds. Returns the first key of the next one.
+    fn mend_at<'a>(&self, inputs: &'a [Layer], key: &[u8]) -> io::Result<Option<&'a [u8]>> {
+        self.mend_tables(inputs.iter().filter_map(|layer| layer.covering(key)))?;
+        let next =
+            |layer: &'a Layer| layer.starting_at(key).iter().map(Table::first).find(|first| *first > key);
+        Ok(inputs.iter().filter_map(next).min())
+    }
+
+    /// Whether a step may take its time: it holds up no other work.
+    fn may_rest(&self) -> bool {
+        self.is_roomy() && self.turnstile.try_lock().is_ok() && !self.background.is_closed()
     }
 
     /// The compaction goes on if it has `Stepped` or failed.
     fn step(&self, compaction: &mut Compaction, is_roomy: bool) -> lsm_tree::Result<Progress> {
-        self.mend_tables()?;
         let tables = self.tables();
         let Some(place) = compaction.place(&tables.layers) else { return Ok(Progress::Idle) };
         let (inputs, older) = (&tables.layers[place.clone()], &tables.layers[place.end..]);
         let left: u64 = inputs.iter().map(|layer| layer.sum(Table::plain_bytes)).sum();
         let is_last = left <= 2 * compaction.shape.bytes_max;
         let bytes = if is_last { left } else { compaction.shape.bytes_max };
-        if bytes > self.space.step_bytes_max() || !inputs.iter().all(|layer| self.is_readable(layer)) {
+        if bytes > self.space.step_bytes_max() || !inputs.iter().all(|layer| self.are_readable(&layer.tables))
+        {
             return Ok(Progress::Hindered);
         }
         let lent = (!is_roomy).then(|| self.space.lend(bytes));
         let from = &compaction.from;
         let mut entries = Cursors::scan(inputs.iter().map(|layer| layer.starting_at(from)), from);
-        let copied = self.copy(&mut entries, compaction.shape, older, is_last);
+        let copied = self.copy(&mut entries, compaction, (inputs, older), is_last);
         self.suspect(entries.failed.iter());
         let (new, next) = copied?;
         let is_passed = |table: &Table| next.as_deref().is_none_or(|next| table.last() < next);
-        let passed = inputs.iter().flat_map(|layer| &layer.tables).filter(|table| is_passed(table));
+        let passed = inputs.iter().flat_map(|layer| layer.tables.iter().take_while(|table| is_passed(table)));
         let held = compaction.held_bytes + new.iter().map(Table::bytes).sum::<u64>();
         let held = held.saturating_sub(passed.map(Table::bytes).sum()).min(compaction.room_bytes);
         self.change(|layers| {
@@ -217,10 +240,11 @@ impl Shared {
     fn copy(
         &self,
         entries: &mut Cursors,
-        shape: Shape,
-        older: &[Layer],
+        compaction: &Compaction,
+        (inputs, older): (&[Layer], &[Layer]),
         is_last: bool,
     ) -> lsm_tree::Result<(Vec<Table>, Option<Vec<u8>>)> {
+        let (shape, mut unchecked) = (compaction.shape, self.mend_at(inputs, &compaction.from)?);
         let moved_bytes_min =
             (self.tables().bytes / MOVED_TABLES_MAX).min(shape.bytes_max / 2).max(shape.bytes_min / 2);
         let may_move = |table: &Table| {
@@ -229,13 +253,22 @@ impl Shared {
                 && (table.deletion_count() == 0 || !older.is_empty())
         };
         let (mut output, mut count) = (Output::new(&self.folder, shape), 0);
+        let mut piece = (0, now());
         while let Some(next) = entries.peek()? {
             if !is_last && (output.bytes >= shape.bytes_max || count >= STEP_ENTRIES_MAX) {
                 return Ok((output.finish()?, Some(next.to_vec())));
             }
+            if !compaction.is_for_reads && output.bytes >= piece.0 + PIECE_BYTES {
+                self.pacer.rest(output.bytes - piece.0, piece.1, || self.may_rest());
+                piece = (output.bytes, now());
+            }
+            let reached = unchecked.is_some_and(|first| first <= next).then(|| next.to_vec());
             if let Some(table) = entries.take_table(may_move) {
                 output.push_table(table)?;
                 continue;
+            }
+            if let Some(key) = reached {
+                unchecked = self.mend_at(inputs, &key)?;
             }
             let hidden = entries.hidden;
             let Some(entry) = entries.next().transpose()? else { break };

@@ -221,6 +221,11 @@ impl Shared {
         lock(&self.findings).damaged.contains_key(&table.id())
     }
 
+    pub(super) fn are_readable(&self, tables: &[Table]) -> bool {
+        let damaged = &lock(&self.findings).damaged;
+        damaged.is_empty() || !tables.iter().any(|table| damaged.contains_key(&table.id()))
+    }
+
     /// Compares the next `bytes` of the files with their checksums.
     fn verify(&self, scrub: &mut Scrub, mut bytes: u64) {
         // The descriptor would keep the space of a table that has left.

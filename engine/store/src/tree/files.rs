@@ -2,9 +2,11 @@
 //!
 //! Every error names its file. Damage has the kind [`ErrorKind::InvalidData`].
 
+use std::ffi::{c_int, c_uint};
 use std::fmt::Display;
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
@@ -81,6 +83,20 @@ pub(super) fn put(dir: &Path, path: &Path, mut content: impl Read) -> io::Result
         sync_parent(path)
     };
     write().map_err(at(path)).inspect_err(|_| drop(std::fs::remove_file(&temporary)))
+}
+
+/// Has the kernel begin to write the whole pieces of a file. This is only a hint: the writer's own sync still reports any error.
+pub(super) fn begin_writeback(path: &Path, piece_bytes: u64) {
+    const SYNC_FILE_RANGE_WRITE: c_uint = 2;
+    // SAFETY: this is the signature in sync_file_range(2), and the call touches no memory of the process.
+    unsafe extern "C" {
+        safe fn sync_file_range(file: BorrowedFd<'_>, offset: i64, len: i64, flags: c_uint) -> c_int;
+    }
+    if let Ok(file) = File::open(path)
+        && let Ok(len @ 1..) = file.metadata().map(|it| it.len() / piece_bytes * piece_bytes)
+    {
+        sync_file_range(file.as_fd(), 0, len as i64, SYNC_FILE_RANGE_WRITE);
+    }
 }
 
 pub(super) fn sync_parent(path: &Path) -> io::Result<()> {

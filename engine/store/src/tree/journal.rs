@@ -121,6 +121,11 @@ impl Journal {
         self.loaded_bytes
     }
 
+    /// The memory of the deferred batches.
+    pub(super) fn deferred_bytes(&self) -> u64 {
+        self.deferred.iter().flat_map(|(_, parts)| parts).map(|(_, run)| run.memory_bytes() as u64).sum()
+    }
+
     /// The last batch that no journal will have, or 0. Nothing may be appended until it is in a table.
     pub(super) fn skipped(&self) -> SeqNo {
         self.skipped

@@ -58,12 +58,20 @@ pub(super) struct Tables {
     /// Newest first.
     pub(super) layers: Vec<Layer>,
     pub(super) bytes: u64,
+    /// Without compression.
+    pub(super) largest_layer_bytes: u64,
 }
 
 impl Tables {
     pub(super) fn new(number: u64, mut layers: Vec<Layer>) -> Tables {
         layers.retain(|layer| !layer.tables.is_empty());
-        Tables { number, bytes: layers.iter().map(|layer| layer.sum(Table::bytes)).sum(), layers }
+        let bytes = layers.iter().map(|layer| layer.sum(Table::bytes)).sum();
+        let largest_layer_bytes = layers.iter().map(|layer| layer.sum(Table::plain_bytes)).max().unwrap_or(0);
+        Tables { number, layers, bytes, largest_layer_bytes }
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.layers.iter().map(|layer| layer.tables.len() as u64).sum()
     }
 
     /// Newest first.

@@ -26,7 +26,7 @@ use lsm_tree::{
     ValueType,
 };
 
-use super::files::check_footer;
+use super::files::{begin_writeback, check_footer};
 use super::list::{Listed, TableId};
 use crate::Options;
 use crate::batch::Row;
@@ -35,6 +35,8 @@ use crate::keys::Span;
 pub(super) use self::reader::{Bounds, EntryBuffer, Reader};
 
 pub(super) const BLOCK_BYTES: u64 = 4096;
+/// A table goes to the disk in pieces of this size. All at once, it would hold up the log and the reads.
+pub(super) const PIECE_BYTES: u64 = 1 << 20;
 const PRIVATE_CACHE_BYTES: u64 = 1 << 20;
 /// About one absent key in 200 passes a filter in memory.
 const FILTER_KEYS_PER_WORD: usize = 4;
@@ -120,6 +122,7 @@ impl Folder {
         Ok(TableWriter {
             folder: self,
             writer,
+            piece_bytes: 0,
             hashes: is_recent.then(Vec::new),
             file: Unfinished(Some(path)),
         })
@@ -129,6 +132,7 @@ impl Folder {
 pub(super) struct TableWriter<'a> {
     folder: &'a Folder,
     writer: Writer,
+    piece_bytes: u64,
     hashes: Option<Vec<u64>>,
     file: Unfinished,
 }
@@ -147,6 +151,11 @@ impl TableWriter<'_> {
     pub(super) fn push(&mut self, entry: Entry) -> Result<()> {
         if let Some(hashes) = &mut self.hashes {
             hashes.push(hash_of(entry.key()));
+        }
+        self.piece_bytes += entry.bytes();
+        if self.piece_bytes >= PIECE_BYTES {
+            self.piece_bytes = 0;
+            self.file.0.iter().for_each(|path| begin_writeback(path, PIECE_BYTES));
         }
         self.writer.write(entry.0)
     }
@@ -187,7 +196,8 @@ pub(super) struct TableFile {
     descriptors: Option<Arc<DescriptorTable>>,
     /// Unless it is a large one of a released build.
     top_index: Option<IndexBlock>,
-    read_cost: AtomicU64,
+    seek_cost: AtomicU64,
+    probe_cost: AtomicU64,
     is_kept: AtomicBool,
     is_revoked: AtomicBool,
 }
@@ -249,7 +259,8 @@ impl Table {
             table,
             descriptors,
             top_index,
-            read_cost: 0.into(),
+            seek_cost: 0.into(),
+            probe_cost: 0.into(),
             is_kept: true.into(),
             is_revoked: false.into(),
         };
@@ -316,18 +327,24 @@ impl Table {
         self.file.table.regions.index.is_some()
     }
 
-    /// What reads have spent on finding their place in it since it entered its layer, in bytes of a compaction.
-    pub(super) fn read_cost(&self) -> u64 {
-        self.file.read_cost.load(Relaxed)
+    /// What range reads have spent on finding their place in it since it entered its layer, in bytes of a compaction.
+    pub(super) fn seek_cost(&self) -> u64 {
+        self.file.seek_cost.load(Relaxed)
+    }
+
+    /// The same for point reads.
+    pub(super) fn probe_cost(&self) -> u64 {
+        self.file.probe_cost.load(Relaxed)
     }
 
     fn charge(&self, bytes: u64) {
-        self.file.read_cost.fetch_add(bytes, Relaxed);
+        self.file.seek_cost.fetch_add(bytes, Relaxed);
     }
 
     /// The same table for another layer.
     pub(super) fn moved(self, is_recent: bool) -> Table {
-        self.file.read_cost.store(0, Relaxed);
+        self.file.seek_cost.store(0, Relaxed);
+        self.file.probe_cost.store(0, Relaxed);
         Table { filter: self.filter.filter(|_| is_recent), file: self.file }
     }
 
@@ -360,7 +377,7 @@ impl Table {
             return Ok(None);
         }
         if PROBES.replace((PROBES.get() + 1) % PROBES_PER_CHARGE) == 0 {
-            self.charge(PROBES_PER_CHARGE * PROBE_COST_BYTES);
+            self.file.probe_cost.fetch_add(PROBES_PER_CHARGE * PROBE_COST_BYTES, Relaxed);
         }
         Ok(self.file.table.get(key, SeqNo::MAX, hash).map_err(|error| self.explain(error))?.map(Entry))
     }

@@ -14,7 +14,7 @@
 //! | `watch` | files that are deleted or replaced while the store is open |
 //! | `background` | the threads |
 //! | `flush`, `compaction`, `policy` | adding a layer, and making one of several |
-//! | `pacing` | slowing writes while compaction is behind |
+//! | `pacing` | slowing writes while compaction is behind, and compaction while it is ahead |
 //! | `rewrite` | replacing a table by a part of its rows |
 //! | `reclaim`, `purge`, `spans`, `damage` | which tables to rewrite: for space, for reads, for dropped spans and for repairs |
 //!
@@ -88,6 +88,8 @@ const DAMAGED: &str = "damaged";
 
 /// Where units of space are smaller than this, a memtable is at most one of them.
 const LARGE_UNIT_BYTES: u64 = 64 << 20;
+/// Listing a table takes about as long as a compaction of this many bytes.
+const LISTED_COST_BYTES: u64 = 128;
 
 /// The LSM tree under a [`KvStore`](crate::KvStore). It is public so that benchmarks can measure the store alone.
 pub struct Tree {
@@ -215,7 +217,7 @@ impl Tree {
             // In a table, checksums cover their sequence numbers.
             shared.seal_at_once(&mut lock(&shared.journal)).map_err(failed(OPEN, &options.dir))?;
         }
-        shared.mend_tables().map_err(failed(OPEN, &options.dir))?;
+        shared.mend_tables(shared.tables().iter()).map_err(failed(OPEN, &options.dir))?;
         lock(&shared.journal).mend_mark();
         shared.save_inventory();
         Ok(tree)
@@ -250,6 +252,13 @@ impl Tree {
         &self.shared.space
     }
 
+    /// Fails unless this much is free, at the latest between two steps of background work. The caller holds no lock of the tree.
+    pub(crate) fn check_free(&self, bytes: u64) -> Result<(), StoreError> {
+        let is_free = || self.space().measure() >= bytes;
+        let _alone = (!is_free()).then(|| self.shared.alone());
+        if is_free() { Ok(()) } else { Err(self.out_of_space()) }
+    }
+
     /// The error for a write that panicked.
     pub(crate) fn poisoned(&self) -> StoreError {
         failed("write to", &self.shared.dir)(fjall::Error::Poisoned)
@@ -281,9 +290,9 @@ impl Shared {
         (self.memtable_bytes_max / 32).clamp(64 << 10, 1 << 20)
     }
 
-    /// What any change of the tables costs, for its syncs, in bytes of a compaction.
+    /// What any change of the tables costs, for its syncs and its list, in bytes of a compaction.
     fn fixed_cost_bytes(&self) -> u64 {
-        4 * self.table_bytes_min()
+        4 * self.table_bytes_min() + self.tables().count() * LISTED_COST_BYTES
     }
 
     /// Keeps all others from replacing tables. Flushes still add layers.

@@ -3,6 +3,8 @@
 //! Each flush adds a layer. While there are too many and a compaction is running, every byte has a price in time,
 //! which grows with the square of the excess. So writes settle at the speed of any disk, and never stop. They pay before they enter
 //! the store, where they hold no lock that a sync needs.
+//!
+//! A compaction that is not behind slows down instead. At full speed it would halve the rate of requests for seconds, and then be idle.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -20,12 +22,19 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// How soon a write notices that the backlog has ended, and how much unused time it may claim.
 const POLL: Duration = Duration::from_millis(10);
+/// Each written byte lets compactions write this many without a rest.
+const CREDIT_PER_BYTE: u64 = 4;
+/// Without credit, they rest at most this many times as long as they work, and only for so long after the last write.
+const REST_FACTOR: u32 = 2;
+const QUIET_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Pacer {
     nanos_per_byte: AtomicU64,
     /// The end of the time that writes have reserved.
     paid_until: Mutex<Option<Instant>>,
+    /// What compactions may write without a rest, and when that last rose.
+    credit: Mutex<(u64, Option<Instant>)>,
 }
 
 impl Pacer {
@@ -40,6 +49,32 @@ impl Pacer {
 
     pub(super) fn nanos_per_byte(&self) -> u64 {
         self.nanos_per_byte.load(Relaxed)
+    }
+
+    /// Call it for each batch. Unused credit lapses after two such batches.
+    pub(super) fn add_credit(&self, bytes: u64, now: Instant) {
+        let (mut credit, added) = (lock(&self.credit), CREDIT_PER_BYTE * bytes);
+        *credit = ((credit.0 + added).min(credit.0.max(2 * added)), Some(now));
+    }
+
+    /// Returns when a compaction may go on that has written `bytes` since it `began` them.
+    #[allow(clippy::disallowed_methods, reason = "compactions are paced by the clock")]
+    pub(super) fn rest(&self, bytes: u64, began: Instant, may_rest: impl Fn() -> bool) {
+        let (until, mut owed) = (began + began.elapsed() * (1 + REST_FACTOR), bytes);
+        while let now = Instant::now()
+            && self.is_ahead(&mut owed, now)
+            && now < until
+            && may_rest()
+        {
+            std::thread::sleep((until - now).min(POLL));
+        }
+    }
+
+    /// Pays what it can of the bytes that a compaction has `owed`, and tells whether that should wait for more writes.
+    fn is_ahead(&self, owed: &mut u64, now: Instant) -> bool {
+        let (credit, written_at) = &mut *lock(&self.credit);
+        (*credit, *owed) = (credit.saturating_sub(*owed), owed.saturating_sub(*credit));
+        *owed > 0 && self.nanos_per_byte() == 0 && written_at.is_some_and(|at| now < at + QUIET_AFTER)
     }
 
     /// Returns when a write of `bytes` may proceed.
@@ -110,6 +145,17 @@ mod tests {
                 "{mib_per_s}: {runs_max}, {longest:?}"
             );
         }
+    }
+
+    #[test]
+    fn compaction_rests_only_while_it_is_ahead_of_recent_writes() {
+        let (pacer, now) = (Pacer::default(), clock().get());
+        assert!(!pacer.is_ahead(&mut 1, now));
+        (0..9).for_each(|_| pacer.add_credit(100, now));
+        assert_eq!([400, 400, 1].map(|mut owed| pacer.is_ahead(&mut owed, now)), [false, false, true]);
+        assert!(!pacer.is_ahead(&mut 1, now + QUIET_AFTER));
+        pacer.set_backlog(LAYERS_FREE_MAX + 1);
+        assert!(!pacer.is_ahead(&mut 1, now));
     }
 
     #[test]

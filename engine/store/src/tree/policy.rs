@@ -7,8 +7,9 @@
 
 use std::ops::Range;
 
-/// A compaction is due from this many layers on.
+/// A compaction is due from this many layers on. A large store with room to spare waits for more.
 pub(super) const LAYERS_DUE: usize = 10;
+const LAYERS_DUE_MAX: usize = 18;
 const INPUTS_MAX: usize = 24;
 /// Beside a running compaction, fewer layers are not worth another.
 const INPUTS_BESIDE_MIN: usize = 4;
@@ -27,6 +28,11 @@ pub(super) struct Candidate {
     pub(super) read_cost: u64,
     /// It is neither damaged nor a part of a running compaction.
     pub(super) is_free: bool,
+}
+
+/// When a compaction is due, if there is room and the largest layer has this many `memtables`. More flushes than that would be mostly dead.
+pub(super) fn layers_due(memtables: u64) -> usize {
+    (memtables as usize).clamp(LAYERS_DUE, LAYERS_DUE_MAX)
 }
 
 /// Chooses among `layers`, newest first, some whose compaction `fits` the disk.
@@ -106,12 +112,12 @@ mod tests {
     fn uniform_overwrites_are_rewritten_a_few_times_at_any_size() {
         const FLUSH: u64 = 1 << 20;
         let layer = |bytes| Candidate { bytes, entries: bytes, deletions: 0, read_cost: 0, is_free: true };
-        for (flushes_of_data, rewrites_max) in [(20, 1.6), (200, 3.2), (2000, 5.5)] {
+        for (flushes_of_data, rewrites_max) in [(20, 1.1), (200, 2.4), (2000, 3.8)] {
             let (data, flushes) = (flushes_of_data * FLUSH, 6 * flushes_of_data);
             let (mut layers, mut written) = (vec![layer(data)], 0);
             for _ in 0..flushes {
                 layers.insert(0, layer(FLUSH));
-                if layers.len() >= LAYERS_DUE {
+                if layers.len() >= layers_due(flushes_of_data) {
                     let inputs = choose(&layers, true, true, |_| true).unwrap();
                     let missed = layers[inputs.clone()].iter().map(|it| 1.0 - it.bytes as f64 / data as f64);
                     let bytes = (data as f64 * (1.0 - missed.product::<f64>())) as u64;
@@ -119,7 +125,7 @@ mod tests {
                     written += bytes;
                 }
                 assert!(
-                    layers.iter().map(|it| it.bytes).sum::<u64>() <= 2 * data + LAYERS_DUE as u64 * FLUSH
+                    layers.iter().map(|it| it.bytes).sum::<u64>() <= 2 * data + LAYERS_DUE_MAX as u64 * FLUSH
                 );
             }
             let rewrites = written as f64 / (flushes * FLUSH) as f64;

@@ -87,7 +87,6 @@ impl Shared {
         }
         // Compactions wait, or they would take the same room and the same tables.
         let _alone = self.alone();
-        self.mend_tables().map_err(failed("compact", &self.dir))?;
         let (mut room, mut rewritten) = (self.space.step_bytes_max().min(bytes_max), Rewritten::new());
         let successors =
             if self.may_flush_to_reclaim() { Successors::Anywhere } else { Successors::InTables };
@@ -101,6 +100,7 @@ impl Shared {
                 cycle.began_at = None;
                 continue;
             }
+            self.mend_tables([table]).map_err(failed("compact", &self.dir))?;
             let is_dead = self.judge(&tables, depth, successors);
             let Some(live_bytes) = self.worthwhile_size(table, divisor, &is_dead)? else { continue };
             if live_bytes > room {

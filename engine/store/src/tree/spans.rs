@@ -3,12 +3,14 @@
 //! A **drop row** says that nobody will read or write a span again. It is a row of an ordinary batch, so it is atomic with what gives the
 //! span up, and it takes effect only once it is in a table. It is deleted when no table has a row of the span.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use logdrive::api::RecordWrite;
 
+use super::list::TableId;
 use super::lsm::Table;
 use super::memtables::divide;
 use super::rewrite::{Rewritten, entries_of};
@@ -71,7 +73,8 @@ impl Shared {
             drops.retain(|(key, _)| self.is_only_in_tables(key));
         }
         let (spans, mut has_removed) = (united(drops.iter().map(|(_, span)| span.clone()).collect()), false);
-        while !self.background.is_closed() && self.remove_some(&spans, is_thorough)? {
+        let mut spared = BTreeSet::new();
+        while !self.background.is_closed() && self.remove_some(&spans, is_thorough, &mut spared)? {
             has_removed = true;
         }
         let tables = self.tables();
@@ -82,29 +85,38 @@ impl Shared {
         self.write(deletions, 0).and(flushed).map(|()| has_removed)
     }
 
-    /// Removes the tables within `spans`, or else rewrites one that reaches into them. Returns false if there is none.
-    fn remove_some(&self, spans: &[Span], is_thorough: bool) -> Result<bool, StoreError> {
+    /// Removes the tables within `spans`, or else rewrites one that reaches into them. Returns false if there is none. The tables in
+    /// `spared` have too few dropped rows, and are not examined again.
+    fn remove_some(
+        &self,
+        spans: &[Span],
+        is_thorough: bool,
+        spared: &mut BTreeSet<TableId>,
+    ) -> Result<bool, StoreError> {
         let (_alone, room) = (self.alone(), self.space.step_bytes_max());
-        self.mend_tables().map_err(failed("compact", &self.dir))?;
         let _lent = self.space.lend(room.min(self.space.unit_bytes));
         let tables = self.tables();
         let from = |key: &[u8]| &spans[spans.partition_point(|span| *span.end <= *key)..];
         let covers = |first: &[u8], last: &[u8]| from(last).first().is_some_and(|span| *span.start <= *first);
-        let within = tables.iter().filter(|table| covers(table.first(), table.last()));
+        let touched = || spans.iter().flat_map(|span| tables.overlapping(span));
+        let within = touched().filter(|table| covers(table.first(), table.last()));
         let mut rewritten: Rewritten = within.map(|table| (table.id(), Vec::new())).collect();
-        let is_due = |table: &&Table| {
+        let mut edges = touched();
+        while rewritten.is_empty() {
+            let Some(table) = edges.find(|table| !spared.contains(&table.id())) else { return Ok(false) };
+            self.mend_tables([table]).map_err(failed("compact", &self.dir))?;
             let mut own = from(table.first()).iter().take_while(|span| *span.start <= *table.last());
             let dropped: u64 = own.clone().filter_map(|span| table.bytes_in(span).ok()).sum();
-            (is_thorough || dropped * AT_ONCE_DIVISOR >= table.plain_bytes())
-                && table.bytes().min(table.plain_bytes().saturating_sub(dropped)) <= room
+            let is_due = (is_thorough || dropped * AT_ONCE_DIVISOR >= table.plain_bytes())
                 && !self.is_unreadable(table)
-                && own.any(|span| has_rows(table, span))
-        };
-        if rewritten.is_empty() {
-            let Some(table) = tables.iter().find(is_due) else { return Ok(false) };
-            let others =
-                entries_of(table).filter(|it| !it.as_ref().is_ok_and(|it| covers(it.key(), it.key())));
-            rewritten.insert(table.id(), self.rewrite(table, others, None)?);
+                && own.any(|span| has_rows(table, span));
+            if !is_due {
+                spared.insert(table.id());
+            } else if table.bytes().min(table.plain_bytes().saturating_sub(dropped)) <= room {
+                let others =
+                    entries_of(table).filter(|it| !it.as_ref().is_ok_and(|it| covers(it.key(), it.key())));
+                rewritten.insert(table.id(), self.rewrite(table, others, None)?);
+            }
         }
         self.replace(rewritten).map(|()| true)
     }

@@ -8,7 +8,7 @@
 //!
 //! Nothing is written if the database's directory was moved, unmounted or replaced: putting it back is then the whole cure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Seek};
 use std::os::unix::fs::MetadataExt;
@@ -71,12 +71,15 @@ impl Shared {
         }
     }
 
-    /// Looks at the tables whose files are new or have changed. A compaction opens its inputs by name, so it must come after this.
-    pub(super) fn mend_tables(&self) -> io::Result<()> {
+    /// Looks at those of `tables` whose files are new or have changed. Whatever opens a table by its name must come after this.
+    pub(super) fn mend_tables<'a>(&self, tables: impl IntoIterator<Item = &'a Table>) -> io::Result<()> {
         let stamps = &mut lock(&self.watched).stamps;
         self.check_home()?;
-        let (tables, mut checked) = (self.tables(), BTreeMap::new());
-        for table in tables.iter() {
+        if stamps.len() as u64 > 2 * self.tables().count() {
+            let listed = BTreeSet::from_iter(self.tables().iter().map(Table::id));
+            stamps.retain(|id, _| listed.contains(id));
+        }
+        for table in tables {
             let file = table.path().metadata().ok();
             let stamp =
                 file.map(|file| (file.dev(), file.ino(), file.len(), file.mtime(), file.mtime_nsec()));
@@ -85,9 +88,8 @@ impl Shared {
             if stamp.is_none() || before != Some(&stamp) {
                 self.mend_table(table, before.is_some())?;
             }
-            checked.insert(table.id(), stamp);
+            stamps.insert(table.id(), stamp);
         }
-        *stamps = checked;
         Ok(())
     }
 
@@ -134,7 +136,7 @@ impl Shared {
             self.on_mended(&why);
         }
         drop(watched);
-        self.mend_tables()?;
+        self.mend_tables(self.tables().iter())?;
         match self.check_list(&dir.join(ROWS)) {
             Err(error) if is_transient(&error) => Err(error),
             checked => Ok(checked.err()),

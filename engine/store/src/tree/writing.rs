@@ -3,6 +3,8 @@
 //! A batch of loaded rows enters the memtable like any other, but its journal entry is **deferred**. A crash must leave a prefix of the
 //! batches, so the following ones are deferred too. If much was loaded by the next sync, a flush makes them all durable, and they are
 //! written only once. Otherwise they go to the journal after all.
+//!
+//! Any large batch of ordered rows is deferred in the same way, in case its memtable fills before the next sync.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -13,7 +15,7 @@ use lsm_tree::SeqNo;
 use super::journal::{FORMAT_KEY, Journal, LINK_KEY};
 use super::memtables::divide;
 use super::spans::has_drop_row;
-use super::{Shared, Tree};
+use super::{Shared, Tree, now};
 use crate::StoreError;
 use crate::error::failed;
 use crate::lock::lock;
@@ -63,7 +65,9 @@ impl Tree {
         let mut journal = lock(&shared.journal);
         // Otherwise a memtable with all earlier writes was sealed meanwhile.
         if journal.skipped() == skipped {
-            if journal.loaded_bytes() < LOADED_TABLES_MIN * shared.table_bytes_min() {
+            if journal.loaded_bytes() < LOADED_TABLES_MIN * shared.table_bytes_min()
+                && journal.deferred_bytes() < shared.memtable_bytes_max / 2
+            {
                 let synced = shared.write_deferred(&mut journal).and_then(|()| journal.sync());
                 return synced.map_err(failed("sync", &shared.dir));
             }
@@ -114,13 +118,18 @@ impl Shared {
             2 * loaded_bytes > parts.iter().map(|(_, run)| run.row_bytes()).sum() && !self.space.is_pressed();
         // Only an ordered store reserves the keys of drop rows, and no user can write to its tree.
         let has_drops = self.format == ORDERED_FORMAT && parts.iter().any(|(_, run)| has_drop_row(run));
+        let bytes: usize = parts.iter().map(|(_, run)| run.memory_bytes()).sum();
+        self.pacer.add_credit(bytes as u64, now());
         let mut journal = lock(&self.journal);
         if self.is_memtable_full() {
             self.seal(&mut journal)?;
         }
         let seqno = self.seqno.fetch_add(1, Ordering::Relaxed);
         let link = journal.link(seqno);
-        if is_load || journal.loaded_bytes() > 0 || !self.is_flushed(journal.skipped()) {
+        let is_busy = self.format == ORDERED_FORMAT
+            && (bytes >= self.batch_bytes / 2 || journal.deferred_bytes() > 0)
+            && self.is_roomy();
+        if is_load || is_busy || journal.loaded_bytes() > 0 || !self.is_flushed(journal.skipped()) {
             journal.defer(seqno, parts.clone(), if is_load { loaded_bytes as u64 } else { 0 });
         } else {
             let appended = self.write_deferred(&mut journal).and_then(|()| journal.append(seqno, &parts));

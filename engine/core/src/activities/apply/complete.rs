@@ -6,7 +6,7 @@ use super::handler::ApplyHandler;
 use super::progress::end_range;
 use crate::activities::install::reset::note_membership;
 use crate::activities::snapshots::cancel::end_restore;
-use crate::activities::snapshots::queue::sync_store_by;
+use crate::activities::snapshots::queue::note_unsynced;
 use crate::activities::store::damage::stop_on_disk;
 use crate::activities::store::faults::on_scrubbed;
 use crate::api::{DiskFault, Error, MergeRefusal, StateMachine};
@@ -247,7 +247,7 @@ impl ApplyHandler<'_> {
             ApplyRange { slot, first, last, bytes: batch.bytes },
         );
         let due = self.parts.now.after(self.backend.on_disk().sync_interval());
-        sync_store_by(self.snapshots, slot, due);
+        note_unsynced(self.snapshots, slot, due);
         self.snapshot_handler().update_backpressure(slot);
     }
 }

@@ -68,6 +68,13 @@ pub(crate) fn resume_snapshot_after_split(snapshots: &mut Snapshots, slot: u32) 
 
 /// Includes a group in a sync that begins by `due`, or after the one in flight.
 pub(crate) fn sync_store_by(snapshots: &mut Snapshots, slot: u32, due: Moment) {
+    snapshots.stored.is_sync_awaited = true;
+    note_unsynced(snapshots, slot, due);
+}
+
+/// The same if nothing waits for the sync, so that a busy core may put it off.
+#[inline]
+pub(crate) fn note_unsynced(snapshots: &mut Snapshots, slot: u32, due: Moment) {
     let stored = &mut snapshots.stored;
     stored.unsynced.insert(slot);
     stored.sync_due = Some(stored.sync_due.map_or(due, |known| known.min(due)));

@@ -14,6 +14,9 @@ use crate::owners::snapshots::Snapshots;
 
 /// How many groups lose their old trailing entries after one sync, which bounds the records that this adds to a batch.
 const EXPIRED_PER_SYNC: u64 = 1_024;
+/// A core is busy if its log grows by this much in one interval between syncs, but by less than its budget divided by this.
+const BUSY_BYTES_MIN: u64 = 1 << 20;
+const BUSY_BUDGET_DIVISOR: u64 = 32;
 
 impl StoreHandler<'_> {
     /// Starts a group that the store holds up to `stored`. If recovery got further, it has found a newer file.
@@ -43,9 +46,13 @@ impl StoreHandler<'_> {
         self.begin_queued_exports();
         self.sweep_files();
         let stored = &mut self.snapshots.stored;
-        if stored.syncing.is_some() || stored.sync_due.take_if(|due| *due <= self.parts.now).is_none() {
+        if stored.syncing.is_some()
+            || stored.sync_due.take_if(|due| *due <= self.parts.now).is_none()
+            || self.puts_sync_off()
+        {
             return;
         }
+        let stored = &mut self.snapshots.stored;
         let covered = std::mem::take(&mut stored.unsynced).into_iter().filter_map(|slot| {
             let (hot, state) = (&mut self.parts.groups[slot], &mut self.snapshots.groups[slot as usize]);
             state.log_bytes += u64::from(std::mem::take(&mut hot.uncounted_bytes));
@@ -54,6 +61,23 @@ impl StoreHandler<'_> {
         });
         stored.syncing = Some(covered.collect());
         self.backend.on_disk().begin_sync(self.parts.now, self.parts.settings.disk_stall);
+    }
+
+    /// Call it when a sync is due. Fewer syncs save a busy store writes, and the log has all that it could lose.
+    fn puts_sync_off(&mut self) -> bool {
+        let (now, stored, disk) = (self.parts.now, &mut self.snapshots.stored, self.backend.on_disk());
+        let period @ 1.. = disk.store.settings().busy_sync_interval.as_nanos() as u64 else { return false };
+        let (end, budget) = (self.parts.log.wal().durable_end(), self.parts.log.wal().space().budget_bytes);
+        let grown = end.saturating_sub(std::mem::replace(&mut stored.log_end_bytes, end));
+        let is_busy = (BUSY_BYTES_MIN..budget / BUSY_BUDGET_DIVISOR).contains(&grown);
+        if !std::mem::take(&mut stored.is_sync_awaited) && is_busy && now < stored.busy_sync_due {
+            stored.sync_due = Some(now.after(disk.sync_interval()).min(stored.busy_sync_due));
+            return true;
+        }
+        // The cores of a node share their store, so they sync together. Nodes that share a machine take turns.
+        let phase = (now.0 + u64::from(disk.owner.node.0 % 3) * period / 3) % period;
+        stored.busy_sync_due = Moment(now.0 + period - phase);
+        false
     }
 
     pub(crate) fn on_store_synced(&mut self, run: u64, result: Result<(), Failure>) {

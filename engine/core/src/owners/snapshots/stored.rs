@@ -16,6 +16,11 @@ pub(crate) struct StoreWork {
     /// Groups with commits for the next sync, and when it is due.
     pub(crate) unsynced: BTreeSet<u32>,
     pub(crate) sync_due: Option<Moment>,
+    /// A busy core may put that sync off until then, unless something waits for it.
+    pub(crate) busy_sync_due: Moment,
+    pub(crate) is_sync_awaited: bool,
+    /// The end of the log when a sync was last due.
+    pub(crate) log_end_bytes: u64,
     /// By slot: the applied index and the bytes of log that the sync in flight covers.
     pub(crate) syncing: Option<BTreeMap<u32, (LogIndex, u64)>>,
     pub(crate) exports: BTreeMap<u32, Export>,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use logdrive::api::DiskFault;
 
 use super::*;
+use crate::lock::lock;
 use crate::tree::now;
 use crate::tree::purge::REST;
 use crate::tree::reclaim::by_promise;
@@ -61,7 +62,7 @@ fn small_loads_make_no_small_tables() {
 
 #[test]
 #[ignore = "long"]
-fn steady_overwrites_are_written_under_four_times() {
+fn steady_overwrites_are_written_under_three_times() {
     let (dir, mut random) = (scratch(), Random::new(1));
     let tree = open(&dir);
     load(&tree, 1, 3000);
@@ -71,7 +72,74 @@ fn steady_overwrites_are_written_under_four_times() {
         assert!(stored(&dir) < 8500);
     }
     let times = (tree.written_bytes() - before) as f64 / (12_000 * ROW_BYTES) as f64;
-    assert!(times < 3.4, "{times}");
+    assert!(times < 2.4, "{times}");
+}
+
+#[test]
+fn rows_skip_the_journal_if_half_a_memtable_arrives_between_syncs() {
+    for (batches, times) in [(1, 2), (6, 1)] {
+        let dir = scratch();
+        let tree = open(&dir);
+        for batch in 1..=12 {
+            put(&tree, (0..25).map(|n| key(1, 12 * n + batch)), false);
+            if batch % batches == 0 {
+                tree.sync().unwrap();
+            }
+        }
+        let written = tree.written_bytes();
+        drop(tree);
+        let tree = open(&dir);
+        assert_eq!(read(&tree, span(1, 0, 999)).len(), 300);
+        tree.empty_journals().unwrap();
+        assert_eq!((written + tree.written_bytes()) / (290 * ROW_BYTES), times);
+    }
+}
+
+/// The files that `work` has checked, and the rows that it has written.
+fn cost_of(tree: &Tree, work: impl FnOnce()) -> (usize, u64) {
+    let before = tree.written_bytes();
+    lock(&tree.shared.watched).stamps.clear();
+    work();
+    (lock(&tree.shared.watched).stamps.len(), (tree.written_bytes() - before) / ROW_BYTES)
+}
+
+#[test]
+fn compaction_purge_and_drop_cost_the_same_beside_ten_times_the_tables() {
+    let [few, many] = [6, 60].map(|others| {
+        let dir = scratch();
+        let tree = open(&dir);
+        put(&tree, (0..others * 35).map(|n| key(2 + n / 35, n)), true);
+        let add_layer = |keys: std::ops::Range<u64>, value: Option<Vec<u8>>| {
+            tree.empty_journals().unwrap();
+            write(&tree, &Vec::from_iter(keys.map(|n| (key(1, n), value.clone()))), false);
+            tree.empty_journals().unwrap();
+        };
+        (0..9).for_each(|_| add_layer(0..300, Some(vec![7; 50])));
+        assert!(tree.shared.tables().count() > others + 9);
+        let compaction = cost_of(&tree, || settle(&tree));
+        add_layer(0..200, None);
+        assert_eq!(read(&tree, span(1, 0, 300)).len(), 100);
+        let purge = cost_of(&tree, || tree.shared.purge(now() + REST).unwrap());
+        [compaction, purge, cost_of(&tree, || drop_span(&tree, &span(1, 210, 290)))]
+    });
+    assert_eq!(few, many);
+    assert!(few.iter().all(|(files, _)| *files > 0), "{few:?}");
+}
+
+#[test]
+fn compaction_reads_no_table_that_was_replaced_by_another() {
+    let dir = scratch();
+    let tree = open(&dir);
+    for layer in 0..10 {
+        write(&tree, &[layer, 99].map(|n| (key(1, n), Some(vec![7]))), false);
+        tree.empty_journals().unwrap();
+    }
+    tree.shared.mend().unwrap();
+    let [own, other] = [3, 4].map(|depth| tree.shared.tables().layers[depth].tables[1].path().to_owned());
+    std::fs::remove_file(&own).and_then(|()| std::fs::copy(other, &own)).unwrap();
+    settle(&tree);
+    assert_eq!((tree.shared.tables().layers.len(), tree.damage_count()), (1, 1));
+    assert_eq!(read(&tree, span(1, 0, 100)).len(), 11);
 }
 
 #[test]
