@@ -25,7 +25,7 @@ use ring::digest::{SHA256, digest};
 use self::shard::Shard;
 use crate::batch::HashedKey;
 use crate::error::failed;
-use crate::keys::RECORDS;
+use crate::keys::{DATA, RECORDS, SPACES};
 use crate::lock::lock;
 use crate::lost::Groups;
 use crate::options::{ORDERED_FORMAT, processors};
@@ -36,10 +36,10 @@ use crate::stamps::Stamps;
 use crate::tree::FrozenTree;
 use crate::{Options, StoreError, Tree};
 
-/// Below the floor of free space, a commit with more bytes of values is refused. Deletes write only a few small rows.
+/// Below the floor of free space, a commit with more bytes of values must add no data.
 const SMALL_COMMIT_BYTES: usize = 64 << 10;
-/// The engine's records may take the free space divided by this instead. No delete could pass a jump or a table of sessions that waits.
-const RECORDS_DIVISOR: u64 = 8;
+/// It also needs room in a journal and in a table, and leaves as much for reclaiming.
+const FREE_BYTES_PER_BYTE: u64 = 4;
 /// A shard of ordered rows has a stripe for every two processors, up to this many.
 const STRIPES_MAX: usize = 16;
 /// A commit lets the readers of a shard in after this many rows.
@@ -56,6 +56,8 @@ pub(crate) struct BufferedTree {
     /// A group was deleted even so, because the tables had no room.
     owes_save: AtomicBool,
     saving: Mutex<()>,
+    /// Held by a large commit below the floor.
+    large_commit: Mutex<()>,
     recovering: Mutex<()>,
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -76,13 +78,6 @@ pub(crate) struct Commit<'a> {
 impl Commit<'_> {
     fn of(rows: &[RecordWrite]) -> Commit<'_> {
         Commit { rows, records: &[], handover: &[], loaded_bytes: 0 }
-    }
-
-    fn fits_below_floor(&self, free_bytes: u64) -> bool {
-        let [rows, records] = [self.rows, self.records]
-            .map(|writes| writes.iter().flat_map(|(_, value)| value).map(Vec::len).sum::<usize>());
-        let are_records_free = records as u64 <= free_bytes / RECORDS_DIVISOR;
-        rows <= SMALL_COMMIT_BYTES && (are_records_free || rows + records <= SMALL_COMMIT_BYTES)
     }
 }
 
@@ -158,6 +153,7 @@ impl BufferedTree {
             has_handover: AtomicBool::new(shared.tree.has_unflushed()),
             owes_save: AtomicBool::new(false),
             saving: Mutex::default(),
+            large_commit: Mutex::default(),
             recovering: Mutex::default(),
             shared,
             thread: Some(thread),
@@ -198,13 +194,11 @@ impl BufferedTree {
     pub(crate) fn admit(&self, commit: Commit<'_>, is_loading: bool) -> Result<(), StoreError> {
         let (tree, all) = (self.tree(), || commit.rows.iter().chain(commit.records));
         let value_bytes = all().flat_map(|(_, value)| value).map(Vec::len).sum::<usize>();
-        let has_room = match is_loading {
-            true => tree.space().has_room_to_load(),
-            false => tree.space().headroom() > 0 || commit.fits_below_floor(tree.space().measure()),
-        };
-        if !has_room {
+        if is_loading && !tree.space().has_room_to_load() {
             return Err(tree.out_of_space());
         }
+        let is_below_floor = !is_loading && tree.space().headroom() == 0;
+        let _turn = is_below_floor.then(|| self.find_room(commit.rows, value_bytes)).transpose()?;
         if is_loading && self.owes_save.load(Relaxed) {
             self.save_handovers();
         }
@@ -212,6 +206,31 @@ impl BufferedTree {
         tree.pace(bytes);
         let loaded_bytes = if is_loading { bytes } else { commit.loaded_bytes };
         self.commit_without(commit, 2 * loaded_bytes > bytes, |key| self.groups.is_lost(key))
+    }
+
+    /// Admits a commit below the floor of free space. Large ones take turns, so that each sees what the others have left.
+    ///
+    /// No delete could pass a commit that waits. So only those wait that add data, or that the disk cannot hold.
+    fn find_room(
+        &self,
+        rows: &[RecordWrite],
+        bytes: usize,
+    ) -> Result<Option<MutexGuard<'_, ()>>, StoreError> {
+        if bytes <= SMALL_COMMIT_BYTES {
+            return Ok(None);
+        }
+        // Summaries and extents only describe the data, as the engine's records do.
+        let tag = if self.has_extents { SPACES } else { DATA };
+        let data = || rows.iter().filter(|(key, _)| key.first() == Some(&tag));
+        let new: usize = data().flat_map(|(_, value)| value).map(Vec::len).sum();
+        let (mut keys, mut old) = (data().map(|(key, _)| key), 0);
+        while new > SMALL_COMMIT_BYTES.max(old) {
+            let key = keys.next().ok_or_else(|| self.tree().out_of_space())?;
+            old += self.get_unchecked(key).ok().flatten().map_or(0, |value| value.len());
+        }
+        let turn = lock(&self.large_commit);
+        self.flush()?;
+        self.tree().check_free(bytes as u64 * FREE_BYTES_PER_BYTE).map(|()| Some(turn))
     }
 
     /// Adds a commit to the open batch, whatever the free space and the damage.

@@ -36,14 +36,22 @@ fn commits_wait_for_a_slow_tree_only_when_two_batches_are_full() {
 }
 
 #[test]
-fn store_below_its_floor_takes_large_records_but_no_large_rows() {
-    let dir = tempfile::tempdir().unwrap();
-    let options = Options { shared_bytes: 1 << 60, ..Options::new(dir.path().join("store")) };
-    let (rows, large) = (BufferedTree::open(&options).unwrap(), [(vec![1, 1], Some(vec![7; 200_000]))]);
-    let records = Commit { records: &large, ..Commit::of(&[]) };
-    assert!(rows.admit(Commit::of(&large), false).is_err());
-    rows.admit(records, false).and_then(|()| rows.sync()).unwrap();
-    assert!(!records.fits_below_floor(1 << 20));
+fn store_below_its_floor_takes_large_commits_that_add_no_data() {
+    for (format, tag) in [(crate::options::KEY_VALUE_FORMAT, DATA), (ORDERED_FORMAT, SPACES)] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { shared_bytes: 1 << 60, format, ..Options::new(dir.path().join("store")) };
+        let rows = BufferedTree::open(&options).unwrap();
+        let row = |tag, key, len| (vec![tag, key], Some(vec![7; len]));
+        rows.admit(Commit { records: &[row(1, 1, 200_000)], ..Commit::of(&[]) }, false).unwrap();
+        assert_eq!(rows.write(vec![row(DATA, 9, 200_000)]).is_ok(), rows.has_extents);
+        assert!(rows.write(vec![row(tag, 1, 200_000)]).is_err());
+        rows.commit(vec![row(tag, 1, 200_000)]).unwrap();
+        assert!(rows.write(vec![row(tag, 1, 200_001)]).is_err());
+        rows.write(vec![row(tag, 1, 199_999)]).unwrap();
+        rows.write(vec![row(tag, 2, 150_000), (vec![tag, 1], None)]).unwrap();
+        rows.sync().unwrap();
+        assert!(rows.find_room(&[], 1 << 58).is_err(), "no disk holds that");
+    }
 }
 
 #[test]

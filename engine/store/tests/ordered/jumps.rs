@@ -1,13 +1,13 @@
 //! Merges with a range whose log is far ahead. The cluster is that of `merges`.
 
 use logdrive::api::{ChangesError, Request};
-use logdrive::core::FeedRequest;
+use logdrive::core::{Event, FeedRequest};
 use logdrive::maintenance::{RecoverOptions, plan_recovery, recover};
 use logdrive::runtime::Route;
 use logdrive::wire::maintenance::Question;
 use logdrive::wire::maintenance::recovery::Refound;
-use logdrive_rows::Store;
-use logdrive_shard::{GroupId, LogIndex, NodeId};
+use logdrive_rows::{Store, wire};
+use logdrive_shard::{GroupId, LogIndex, NodeId, SessionOp};
 use logdrive_testkit::simulated::groups::{by_id, merge, move_to};
 use logdrive_testkit::simulated::ms;
 
@@ -154,6 +154,31 @@ fn stores_that_stay_full_cost_the_held_changes_but_do_not_keep_the_range_closed(
             Err(error) => assert!(has_jumped && matches!(error, ChangesError::Compacted { .. }), "{error}"),
         }
     }
+}
+
+#[test]
+fn large_sessions_pass_a_jump_on_full_stores() {
+    let mut halves = far_apart(8);
+    let session = halves.cluster.open_session(1);
+    let append = |halves: &mut Halves, sequence| {
+        let command = &wire::encode_command(if sequence == 1 { b"a" } else { b"b" }, 0, None, b"+");
+        let (slot, op) = (by_id(1), SessionOp::Command { session, sequence, answered_below: 1, command });
+        let answer = halves.cluster.insist(1, |cluster, node| {
+            cluster.ask(node, |port, token| Event::Session { port, token, slot, op })
+        });
+        wire::decode_reply(answer.reply).unwrap().len()
+    };
+    // The first reply is in the table, and the second in a change.
+    assert_eq!([1, 2].map(|sequence| append(&mut halves, sequence)), [100_001, 1]);
+    halves.count_anew();
+    halves.stores.iter().for_each(|store| store.watch().refuses_large_records = true);
+    halves.cluster.begin(1, 1, merge(2));
+    halves.cluster.run_until(ms(3_000), |it| it.replica_status(3, 1).unwrap().raft.last.0 > 1 << 39);
+    (1..=3).for_each(|node| halves.power_loss(node));
+    halves.stores.iter().for_each(|store| store.watch().refuses_large_records = false);
+    halves.cluster.start_each(1..=3);
+    halves.cluster.insist_on(1, merge(2));
+    assert_eq!([1, 2, 3].map(|sequence| append(&mut halves, sequence)), [100_001, 1, 2]);
 }
 
 /// A restore ends in the same way on each of its members.

@@ -59,6 +59,26 @@ fn dropped_span_keeps_its_ids_and_new_rows_through_a_restart() {
 }
 
 #[test]
+fn store_below_its_floor_deletes_spans_whatever_their_extents_take() {
+    let (dir, long) = (tempfile::tempdir().unwrap(), |n| vec![n; 4_000]);
+    let mut node = Node::new(RowStore::from(options(dir.path())));
+    (0..24).for_each(|n| _ = node.write(1, &long(n), None, b"=row").unwrap());
+    node.machine.sync().unwrap();
+    drop(node);
+    let mut full = options(dir.path());
+    (full.reserve_bytes, full.shared_bytes) = (None, 1 << 60);
+    let mut node = Node::new(RowStore::from(full));
+    node.machine.set_tombstones_max(0);
+    for n in (0..24).step_by(2) {
+        let bounds = Bounds { from: &long(n), end: Some(&long(n + 1)) };
+        node.propose(1, SpanWrite { bounds, version: 0, id: None, command: None }.encode());
+        node.tidy(1);
+    }
+    assert!(node.machine.headroom_bytes() == 0 && extents(&node) > 24);
+    assert!(node.scan(b"", None, 100).into_iter().map(|row| row.0).eq((1..24).step_by(2).map(long)));
+}
+
+#[test]
 fn many_deletes_leave_few_extents() {
     let (mut node, _) = with_rows(200);
     node.machine.set_tombstones_max(0);

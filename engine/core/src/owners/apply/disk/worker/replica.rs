@@ -15,7 +15,7 @@ use crate::api::{ApplyEntry, DiskFault, DiskResult, Error, Holdings, MergeRefusa
 use crate::mutant;
 use crate::owners::machine::merge::{Errand, ErrandResult, Parcel, settle_parcel};
 use crate::owners::machine::sessions::{SavedSessions, command_of};
-use crate::snapshot::{split_outcomes, with_outcomes};
+use crate::snapshot::split_outcomes;
 use crate::wire::EntryKind;
 
 /// The most bytes of a snapshot that a machine may leave unused while it waits for more.
@@ -123,15 +123,21 @@ impl Replica {
         let has_jumped = old.as_ref().is_some_and(|record| record.index == task.jump);
         let mut replica = Replica::open(store, id, if has_jumped { task.jump } else { applied })?;
         if has_jumped || task.base.index != applied {
-            let mut sessions = replica.sessions.live.encoded(0);
-            if let Some(outcomes) = &task.outcomes {
-                sessions = [&with_outcomes(&sessions)[..], outcomes].concat();
-            } else if task.base.index == task.jump && !mutant::REFOUNDING_KEEPS_SESSIONS.on() {
-                sessions.clear();
-            }
+            let Renumbering { base, outcomes, .. } = task;
             replica.outcomes = OutcomeJournal::default();
             let mut records = BTreeMap::from_iter(old.iter().flat_map(|record| id.deletions(record)));
-            records.extend(replica.first_records(&task.base, &sessions)?);
+            if outcomes.is_none() && base.index == task.jump && !mutant::REFOUNDING_KEEPS_SESSIONS.on() {
+                records.extend(replica.first_records(base, &[])?);
+            } else {
+                // The sessions stay where they are: a full store may have no room for a copy.
+                let changes = replica.sessions.changes;
+                (SESSIONS..=SESSIONS + changes).for_each(|part| _ = records.remove(&id.key(part)));
+                records.extend([
+                    id.head(base.index, base.term, changes),
+                    id.configuration(base.membership_index, &base.membership.encode()),
+                ]);
+                records.extend(outcomes.iter().flat_map(|it| replica.outcomes.begin(id, base.index, it)));
+            }
             store.machine().commit(&mut [], &Vec::from_iter(records))?;
         }
         store.sync()?;
