@@ -85,6 +85,8 @@ pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 #[doc(hidden)]
 pub use self::base::stages;
 #[doc(hidden)]
+pub use self::base::tokens::TokenTable;
+#[doc(hidden)]
 pub use self::calls::maintenance::maintenance_core;
 #[doc(hidden)]
 pub use self::calls::tuning::Tuning;

@@ -1,6 +1,7 @@
 //! Temporary buffers, kept to avoid allocations.
 
 use crate::api::Replies;
+use crate::owners::apply::disk::reading::ReadyRead;
 use crate::wire::PayloadChecksums;
 
 /// A core's buffers. Nothing in them outlasts the procedure that uses them.
@@ -10,6 +11,7 @@ pub(crate) struct Scratch {
     pub(crate) slots: Vec<u32>,
     pub(crate) replies: Replies,
     pub(crate) reply: Vec<u8>,
+    pub(crate) reads: Vec<ReadyRead>,
     /// An entry under construction.
     pub(crate) entry: Vec<u8>,
     /// Of the frame being handled.

@@ -81,6 +81,10 @@ impl Store for FrozenRows {
         self.extent_of(key)?.get(key)
     }
 
+    fn lend(&self, key: &[u8], take: &mut dyn FnMut(Option<&[u8]>)) -> DiskResult<()> {
+        self.extent_of(key)?.lend(key, take)
+    }
+
     fn range(&self, keys: Span) -> DiskResult<RowIter> {
         self.revocable(self.cursor(keys, false)?)
     }

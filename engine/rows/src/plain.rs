@@ -32,11 +32,12 @@ pub(crate) fn put_page(
 ) -> DiskResult<()> {
     let view = range.view(store);
     if wire::is_get(from, end) && range.header.keys.contains(from) {
-        let value = view.get(&view.stored_key(from))?;
-        page_of_row(from, value.as_deref(), |pieces| {
-            pieces.iter().for_each(|it| reply.extend_from_slice(it))
+        return store.lend(&view.stored_key(from), &mut |value| {
+            page_of_row(from, value, |pieces| {
+                reply.reserve(pieces.iter().map(|piece| piece.len()).sum());
+                pieces.iter().for_each(|piece| reply.extend_from_slice(piece));
+            });
         });
-        return Ok(());
     }
     reply.push(wire::OK);
     let (full, mut count, mut after) = (reply.len() + bytes_max.min(wire::PAGE_BYTES_MAX) as usize, 0, None);

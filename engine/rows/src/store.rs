@@ -21,6 +21,10 @@ pub trait Cursor: Send {
 pub trait Frozen: Send + Sync {
     /// See [`Store::get`].
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>>;
+    /// See [`Store::lend`].
+    fn lend(&self, key: &[u8], take: &mut dyn FnMut(Option<&[u8]>)) -> DiskResult<()> {
+        self.get(key).map(|value| take(value.as_deref()))
+    }
     /// See [`Store::cursor`].
     fn cursor(&self, keys: Range<Vec<u8>>, is_descending: bool) -> Box<dyn Cursor>;
 }
@@ -54,6 +58,10 @@ pub trait Store: Send + Sync + 'static {
     fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>>;
     fn sync(&self) -> DiskResult<()>;
 
+    /// Like `get`, without a copy.
+    fn lend(&self, key: &[u8], take: &mut dyn FnMut(Option<&[u8]>)) -> DiskResult<()> {
+        self.get(key).map(|value| take(value.as_deref()))
+    }
     /// Like `range`, in either order and without copies.
     fn cursor(&self, keys: Range<Vec<u8>>, is_descending: bool) -> DiskResult<Box<dyn Cursor>> {
         let mut rows = self.range(keys)?;

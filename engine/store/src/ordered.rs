@@ -72,6 +72,10 @@ impl Store for RowStore {
         self.0.rows()?.get(key)
     }
 
+    fn lend(&self, key: &[u8], take: &mut dyn FnMut(Option<&[u8]>)) -> DiskResult<()> {
+        self.get(key).map(|value| take(value.as_deref()))
+    }
+
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
         self.0.rows()?.range(keys)
     }
@@ -180,6 +184,10 @@ impl Store for RowStore {
 impl Frozen for FrozenTree {
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
         Ok(FrozenTree::get(self, key)?)
+    }
+
+    fn lend(&self, key: &[u8], take: &mut dyn FnMut(Option<&[u8]>)) -> DiskResult<()> {
+        Ok(FrozenTree::lend(self, key, take)?)
     }
 
     fn cursor(&self, keys: Range<Vec<u8>>, is_descending: bool) -> Box<dyn Cursor> {

@@ -1,7 +1,7 @@
 //! The connections of clients that speak logdrive's own frames: their logins, and which request needs which right.
 
 use std::cell::RefCell;
-use std::io;
+use std::io::{self, IoSlice};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -157,5 +157,13 @@ impl Duplex for Connection {
 
     fn write_from<'a>(&'a self, bytes: &'a mut Vec<u8>) -> IoFuture<'a, ()> {
         Box::pin(Connection::write_all(self, bytes))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.is_plain()
+    }
+
+    fn write_vectored<'a>(&'a self, slices: &'a [IoSlice<'a>]) -> IoFuture<'a, usize> {
+        Box::pin(self.write_plain(slices))
     }
 }

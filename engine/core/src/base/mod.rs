@@ -18,5 +18,6 @@ pub(crate) mod replica;
 pub(crate) mod room;
 pub(crate) mod slot;
 pub mod stages;
+pub(crate) mod tokens;
 pub(crate) mod whereabouts;
 pub(crate) mod window;

@@ -1,11 +1,16 @@
 //! Answers, singly and in batches.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use logdrive_api::clear_replies;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
+use super::pages::Page;
 use super::{Error, Session};
+
+/// As the start of a reply, it says that the end is the number of its page.
+const IN_PAGE: usize = usize::MAX;
 
 /// The result of a proposal or read through a `GroupClient`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,11 +60,13 @@ pub struct Completion {
     reply: (usize, usize),
 }
 
-/// One turn's answers for one port. All replies share a reusable buffer, so answering does not allocate.
+/// One turn's answers for one port. The replies lie in reusable buffers, so answering does not allocate.
 #[derive(Debug, Default)]
 pub struct Completions {
     items: Vec<Completion>,
     bytes: Vec<u8>,
+    pages: Vec<Page>,
+    page_bytes: usize,
 }
 
 impl Completions {
@@ -71,19 +78,28 @@ impl Completions {
         self.items.push(Completion { token, result, reply: (start, self.bytes.len()) });
     }
 
+    /// Adds an answer without copying its reply.
+    #[doc(hidden)]
+    pub fn push_page(&mut self, token: u64, index: LogIndex, page: Page) {
+        self.items.push(Completion { token, result: Ok(index), reply: (IN_PAGE, self.pages.len()) });
+        self.page_bytes += page.bytes().len();
+        self.pages.push(page);
+    }
+
     /// Moves all answers from `other` to the end of this batch.
     pub fn append(&mut self, other: &mut Completions) {
         if self.items.is_empty() {
             std::mem::swap(self, other);
         } else {
-            let base = self.bytes.len();
+            let moved = |reply| match reply {
+                (IN_PAGE, page) => (IN_PAGE, page + self.pages.len()),
+                (start, end) => (start + self.bytes.len(), end + self.bytes.len()),
+            };
+            self.items
+                .extend(other.items.iter().map(|item| Completion { reply: moved(item.reply), ..*item }));
             self.bytes.extend_from_slice(&other.bytes);
-            self.items.extend(
-                other
-                    .items
-                    .iter()
-                    .map(|item| Completion { reply: (item.reply.0 + base, item.reply.1 + base), ..*item }),
-            );
+            self.pages.append(&mut other.pages);
+            self.page_bytes += other.page_bytes;
         }
         other.clear();
     }
@@ -91,7 +107,32 @@ impl Completions {
     /// The answers with their replies, in completion order.
     #[inline]
     pub fn iter(&self) -> impl Iterator<Item = (&Completion, &[u8])> {
-        self.items.iter().map(|item| (item, &self.bytes[item.reply.0..item.reply.1]))
+        self.iter_from(0)
+    }
+
+    /// The same, without the first few.
+    #[doc(hidden)]
+    #[inline]
+    pub fn iter_from(&self, first: usize) -> impl Iterator<Item = (&Completion, &[u8])> {
+        self.items[first..].iter().map(|item| {
+            let (start, end) = item.reply;
+            (item, self.bytes.get(start..end).unwrap_or_else(|| self.pages[end].bytes()))
+        })
+    }
+
+    /// Drops the pages of answers that are not read again.
+    #[doc(hidden)]
+    pub fn release(&mut self, answers: Range<usize>) {
+        for item in self.items[answers].iter().filter(|item| item.reply.0 == IN_PAGE) {
+            self.page_bytes -= std::mem::take(&mut self.pages[item.reply.1]).bytes().len();
+        }
+    }
+
+    /// The errors among the answers.
+    #[doc(hidden)]
+    #[inline]
+    pub fn errors_mut(&mut self) -> impl Iterator<Item = &mut Error> {
+        self.items.iter_mut().filter_map(|item| item.result.as_mut().err())
     }
 
     /// The number of answers.
@@ -107,7 +148,7 @@ impl Completions {
     /// The size of the contents.
     #[doc(hidden)]
     pub fn bytes(&self) -> usize {
-        size_of_val(&self.items[..]) + self.bytes.len()
+        size_of_val(&self.items[..]) + self.bytes.len() + self.page_bytes
     }
 
     /// Gives up the unused memory if all of it exceeds `bytes_max`.
@@ -116,6 +157,7 @@ impl Completions {
         if self.items.capacity() * size_of::<Completion>() + self.bytes.capacity() > bytes_max {
             self.items.shrink_to_fit();
             self.bytes.shrink_to_fit();
+            self.pages.shrink_to_fit();
         }
     }
 
@@ -123,6 +165,8 @@ impl Completions {
     #[inline]
     pub fn clear(&mut self) {
         self.items.clear();
+        self.pages.clear();
+        self.page_bytes = 0;
         clear_replies(&mut self.bytes);
     }
 }

@@ -5,6 +5,7 @@ mod completion;
 mod deadline;
 mod error;
 mod groups;
+mod pages;
 mod pipeline;
 mod read_policy;
 mod request;
@@ -36,8 +37,10 @@ pub use logdrive_api::{
 #[doc(hidden)]
 pub use logdrive_api::{COSTLY_PER_CALL_MAX, clear_replies};
 #[doc(hidden)]
-pub use logdrive_api::{Holdings, Plan, Task, forward_disk_machine, forward_state_machine, views};
+pub use logdrive_api::{Holdings, Plan, Task, forward_disk_machine, forward_state_machine, prefetch, views};
 pub use logdrive_shard::{Consumer, MERGE_BYTES_MAX};
+#[doc(hidden)]
+pub use pages::{Page, PagePool};
 pub use pipeline::{Pipeline, Pipelined};
 pub use read_policy::ReadPolicy;
 #[doc(hidden)]

@@ -242,9 +242,16 @@ pub(super) fn start_message(out: &mut Vec<u8>, kind: u16) -> usize {
 
 /// Fills in the length and checksum of the message at `start`.
 pub(super) fn seal_message(out: &mut [u8], start: usize) {
-    let len = (out.len() - start - HANDSHAKE_HEADER_LEN) as u32;
+    seal_head(out, start, &[]);
+}
+
+/// The same for a message that goes on with `rest`.
+#[inline]
+pub(super) fn seal_head(out: &mut [u8], start: usize, rest: &[u8]) {
+    let len = (out.len() + rest.len() - start - HANDSHAKE_HEADER_LEN) as u32;
     out[start + 12..start + 16].copy_from_slice(&len.to_le_bytes());
     let crc = crc32c_append(0, &out[start + 8..]);
+    let crc = if rest.is_empty() { crc } else { crc32c_append(crc, rest) };
     out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
 }
 

@@ -70,7 +70,17 @@ impl AsyncSocket {
 
     /// Sends a prefix of `bytes` and returns its length.
     pub fn poll_send(&self, context: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_with(context, || send_slices(self.as_fd(), &[IoSlice::new(bytes)]))
+        self.poll_send_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    /// The same for up to 1,024 slices.
+    #[doc(hidden)]
+    pub fn poll_send_vectored(
+        &self,
+        context: &Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_with(context, || send_slices(self.as_fd(), slices))
     }
 
     /// Calls `write`, and waits for room in the socket if it fails with `EAGAIN`.

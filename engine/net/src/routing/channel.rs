@@ -2,12 +2,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
-use std::io;
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::time::Duration;
 
 use super::call::Outcome;
-use crate::api::{Busy, Error};
+use crate::api::{Busy, Completions, Error};
 use crate::connection::Connection;
 use crate::executor::notify::{Notify, yield_once};
 use crate::handshake::HandshakeFailed;
@@ -23,6 +24,12 @@ const UNSENT_BYTES_MAX: usize = 4 << 20;
 const READ_BYTES: usize = 64 << 10;
 /// A busy connection keeps buffers of up to this size.
 const KEPT_BYTES_MAX: usize = 256 << 10;
+/// A write ends with the answer that reaches this size. Its bytes are still in the processor's cache from their checksums, and other
+/// connections get their turn before the next.
+const WRITE_BYTES: usize = 256 << 10;
+/// A shorter reply is cheaper to copy than to send as a slice of its own.
+const SLICE_BYTES_MIN: usize = 640;
+const _: () = assert!(2 * WRITE_BYTES.div_ceil(SLICE_BYTES_MIN) < libc::UIO_MAXIOV as usize);
 
 /// The result of a loop that runs until its connection ends.
 pub type Ended = Result<Infallible, HandshakeFailed>;
@@ -40,6 +47,14 @@ pub trait Duplex {
     fn write_from<'a>(&'a self, bytes: &'a mut Vec<u8>) -> IoFuture<'a, ()> {
         self.write_all(std::mem::take(bytes))
     }
+    /// Whether [`Duplex::write_vectored`] saves a copy.
+    fn is_write_vectored(&self) -> bool {
+        false
+    }
+    /// Writes a prefix of the slices, and returns its length. It is called only if the connection `is_write_vectored`.
+    fn write_vectored<'a>(&'a self, _slices: &'a [IoSlice<'a>]) -> IoFuture<'a, usize> {
+        Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+    }
 }
 
 impl Duplex for Connection {
@@ -54,11 +69,21 @@ impl Duplex for Connection {
     fn write_from<'a>(&'a self, bytes: &'a mut Vec<u8>) -> IoFuture<'a, ()> {
         Box::pin(Connection::write_from(self, bytes))
     }
+
+    fn is_write_vectored(&self) -> bool {
+        self.is_plain()
+    }
+
+    fn write_vectored<'a>(&'a self, slices: &'a [IoSlice<'a>]) -> IoFuture<'a, usize> {
+        Box::pin(poll_fn(|context| self.socket.poll_send_vectored(context, slices)))
+    }
 }
 
 /// Unsent messages. All that are queued before the writer runs share one write.
 pub struct Outbox<Trace = ()> {
     bytes: RefCell<Vec<u8>>,
+    /// They follow `bytes`, and are encoded right before their write.
+    answers: RefCell<Completions>,
     queued: Notify,
     /// The size of the write in progress.
     writing_bytes: Cell<usize>,
@@ -68,8 +93,8 @@ pub struct Outbox<Trace = ()> {
 
 impl<Trace> Default for Outbox<Trace> {
     fn default() -> Outbox<Trace> {
-        let (bytes, queued, writing_bytes, traces) = Default::default();
-        Outbox { bytes, queued, writing_bytes, traces }
+        let (bytes, answers, queued, writing_bytes, traces) = Default::default();
+        Outbox { bytes, answers, queued, writing_bytes, traces }
     }
 }
 
@@ -80,38 +105,49 @@ impl<Trace> Outbox<Trace> {
     }
 
     pub fn push_answer(&self, id: u64, outcome: Outcome<'_>) {
-        let error = match outcome {
-            Ok((_, reply)) if reply.len() > REPLY_BYTES_MAX => {
-                Error::ReplyTooLarge { bytes: reply.len() as u64, limit: REPLY_BYTES_MAX as u64 }
-            }
-            Ok((index, reply)) => return self.push(&Message::Answer { id, index }, reply),
-            Err(error) => error,
-        };
-        self.push(&Message::Failure { id, error }, &[]);
+        let (message, data) = message_of(id, outcome);
+        self.push(&message, data);
+    }
+
+    /// Takes answers whose tokens are their ids, and leaves `answers` empty.
+    pub fn push_answers(&self, answers: &mut Completions) {
+        self.answers.borrow_mut().append(answers);
+        self.queued.notify();
     }
 
     pub fn is_full(&self) -> bool {
-        self.bytes.borrow().len() >= UNSENT_BYTES_MAX
+        self.queued_bytes() >= UNSENT_BYTES_MAX
     }
 
     pub fn held_bytes(&self) -> usize {
-        self.bytes.borrow().len() + self.writing_bytes.get()
+        self.queued_bytes() + self.writing_bytes.get()
     }
 
     pub fn clear(&self) {
         self.bytes.take();
+        self.answers.take();
     }
 
     pub async fn write_to(&self, connection: &dyn Duplex, on_written: impl Fn(Trace)) -> Ended {
-        let (mut bytes, mut usual_bytes) = (Vec::new(), 0);
+        let (mut bytes, mut answers, mut usual_bytes) = (Vec::new(), Completions::default(), 0);
         loop {
             self.queued.notified().await;
+            usual_bytes = self.queued_bytes().max(usual_bytes / 8 * 7).min(KEPT_BYTES_MAX);
             std::mem::swap(&mut bytes, &mut *self.bytes.borrow_mut());
-            usual_bytes = bytes.len().max(usual_bytes / 8 * 7).min(KEPT_BYTES_MAX);
-            self.writing_bytes.set(bytes.len());
-            let traced = self.traces.borrow().len();
-            connection.write_from(&mut bytes).await?;
-            bytes.clear();
+            std::mem::swap(&mut answers, &mut *self.answers.borrow_mut());
+            let (traced, mut written) = (self.traces.borrow().len(), 0);
+            while !bytes.is_empty() || written < answers.len() {
+                self.writing_bytes.set(bytes.len() + answers.bytes());
+                if written > 0 {
+                    yield_once().await;
+                }
+                let count = write_some(connection, &mut bytes, &answers, written).await?;
+                bytes.clear();
+                answers.release(written..written + count);
+                written += count;
+            }
+            answers.clear();
+            answers.trim(8 * usual_bytes);
             if bytes.capacity() > (4 * usual_bytes).min(2 * KEPT_BYTES_MAX) {
                 bytes = Vec::with_capacity(usual_bytes);
             }
@@ -119,6 +155,74 @@ impl<Trace> Outbox<Trace> {
             self.writing_bytes.set(0);
         }
     }
+
+    fn queued_bytes(&self) -> usize {
+        self.bytes.borrow().len() + self.answers.borrow().bytes()
+    }
+}
+
+fn message_of(id: u64, outcome: Outcome<'_>) -> (Message, &[u8]) {
+    let error = match outcome {
+        Ok((_, reply)) if reply.len() > REPLY_BYTES_MAX => {
+            Error::ReplyTooLarge { bytes: reply.len() as u64, limit: REPLY_BYTES_MAX as u64 }
+        }
+        Ok((index, reply)) => return (Message::Answer { id, index }, reply),
+        Err(error) => error,
+    };
+    (Message::Failure { id, error }, &[])
+}
+
+/// Writes `bytes`, and then answers from the `first` on. Returns their number.
+async fn write_some(
+    connection: &dyn Duplex,
+    bytes: &mut Vec<u8>,
+    answers: &Completions,
+    first: usize,
+) -> io::Result<usize> {
+    // The replies that stay where they are, each with its place in `bytes`.
+    let (mut lent, mut lent_bytes, mut count) = (Vec::new(), 0, 0);
+    let is_vectored = connection.is_write_vectored();
+    for (answer, reply) in answers.iter_from(first) {
+        let (message, data) = message_of(answer.token, answer.result.map(|index| (index, reply)));
+        // Without slices, a huge reply comes last and is copied in pieces.
+        if data.len() >= if is_vectored { SLICE_BYTES_MIN } else { WRITE_BYTES } {
+            message.encode_head(data, bytes);
+            lent.push((bytes.len(), data));
+            lent_bytes += data.len();
+        } else {
+            message.encode(data, bytes);
+        }
+        count += 1;
+        if bytes.len() + lent_bytes >= WRITE_BYTES {
+            break;
+        }
+    }
+    if is_vectored && !lent.is_empty() {
+        return write_interleaved(connection, bytes, &lent).await.map(|()| count);
+    }
+    connection.write_from(bytes).await?;
+    for piece in lent.iter().flat_map(|(_, reply)| reply.chunks(WRITE_BYTES)) {
+        piece.clone_into(bytes);
+        connection.write_from(bytes).await?;
+    }
+    Ok(count)
+}
+
+async fn write_interleaved(connection: &dyn Duplex, bytes: &[u8], lent: &[(usize, &[u8])]) -> io::Result<()> {
+    let (mut slices, mut start) = (Vec::with_capacity(2 * lent.len() + 1), 0);
+    for &(end, reply) in lent {
+        slices.extend([&bytes[start..end], reply].map(IoSlice::new));
+        start = end;
+    }
+    slices.push(IoSlice::new(&bytes[start..]));
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        match connection.write_vectored(rest).await? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            count => IoSlice::advance_slices(&mut rest, count),
+        }
+    }
+    Ok(())
 }
 
 /// Passes each received message and its data to `handle`. After each read, `on_unread` gets the size of the incomplete message.

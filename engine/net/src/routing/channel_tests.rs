@@ -1,6 +1,8 @@
 use futures_lite::future::{block_on, poll_once};
+use logdrive_shard::LogIndex;
 
 use super::*;
+use crate::api::PagePool;
 
 /// Returns what was written, in reads of up to `step` bytes.
 #[derive(Default)]
@@ -9,6 +11,9 @@ struct Echo {
     read: Cell<usize>,
     step: usize,
     writes: Cell<usize>,
+    is_vectored: bool,
+    /// Where the written slices began.
+    addresses: RefCell<Vec<*const u8>>,
 }
 
 impl Duplex for Echo {
@@ -24,6 +29,18 @@ impl Duplex for Echo {
         self.bytes.borrow_mut().extend(bytes);
         self.writes.update(|writes| writes + 1);
         Box::pin(async { Ok(()) })
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.is_vectored
+    }
+
+    fn write_vectored<'a>(&'a self, slices: &'a [IoSlice<'a>]) -> IoFuture<'a, usize> {
+        self.addresses.borrow_mut().extend(slices.iter().map(|slice| slice.as_ptr()));
+        let mut bytes = Vec::from_iter(slices.iter().map(|slice| &**slice)).concat();
+        bytes.truncate(self.step);
+        let count = bytes.len();
+        Box::pin(async move { self.write_all(bytes).await.map(|()| count) })
     }
 }
 
@@ -47,5 +64,58 @@ fn waiting_messages_share_a_write_and_arrive_whole_in_reads_of_any_size() {
         };
         assert!(block_on(read_from(&echo, |_| Ok(()), take)).is_err());
         assert!(received == sent, "in steps of {step}");
+    }
+}
+
+fn answers(pool: &PagePool, sizes: &[usize]) -> Completions {
+    let mut answers = Completions::default();
+    for (token, &size) in (0..).zip(sizes) {
+        let mut reply = vec![(size % 251) as u8; size];
+        match pool.page_of(&mut reply) {
+            Some(page) => answers.push_page(token, LogIndex(7), page),
+            None => answers.push(token, if size == 0 { Err(Error::Denied) } else { Ok(LogIndex(7)) }, &reply),
+        }
+    }
+    answers
+}
+
+fn flush(outbox: &Outbox, echo: &Echo) {
+    let mut writer = Box::pin(outbox.write_to(echo, drop));
+    while outbox.held_bytes() > 0 {
+        assert!(block_on(poll_once(&mut writer)).is_none());
+    }
+}
+
+#[test]
+fn ready_answers_leave_in_one_send_without_a_copy_and_their_pages_return() {
+    let (pool, outbox) = (PagePool::default(), Outbox::default());
+    let echo = Echo { step: usize::MAX, is_vectored: true, ..Echo::default() };
+    let mut answers = answers(&pool, &[&[50_000; 2][..], &[1_000; 100]].concat());
+    let replies = Vec::from_iter(answers.iter().map(|(_, reply)| reply.as_ptr()));
+    outbox.push_answers(&mut answers);
+    assert!(outbox.held_bytes() >= 200_000);
+    flush(&outbox, &echo);
+    assert_eq!(echo.writes.get(), 1);
+    assert!(replies.iter().all(|reply| echo.addresses.borrow().contains(reply)));
+    let mut returned = Vec::new();
+    pool.take_returned(&mut returned);
+    assert_eq!(Vec::from_iter(returned.iter().map(Vec::as_ptr)), replies[..2]);
+}
+
+#[test]
+fn answers_are_the_same_bytes_in_short_sends_and_without_slices() {
+    for (step, is_vectored) in [(9_973, true), (usize::MAX, true), (usize::MAX, false)] {
+        let (pool, outbox, copied) = (PagePool::default(), Outbox::default(), <Outbox>::default());
+        let echo = Echo { step, is_vectored, ..Echo::default() };
+        for sizes in [&[5, 9_000, 0, 700][..], &[1, 2 * WRITE_BYTES + 1, 20_000, 3], &[SLICE_BYTES_MIN; 500]]
+        {
+            let mut answers = answers(&pool, sizes);
+            for (answer, reply) in answers.iter() {
+                copied.push_answer(answer.token, answer.result.map(|index| (index, reply)));
+            }
+            outbox.push_answers(&mut answers);
+        }
+        flush(&outbox, &echo);
+        assert!(echo.bytes == copied.bytes, "in steps of {step}");
     }
 }

@@ -15,8 +15,8 @@ use super::call::Outcome;
 use super::channel::{Duplex, Ended, Outbox, PULSE_INTERVAL, QUEUE_FULL, read_from};
 use super::local;
 use crate::api::{Action, Completions, Error};
-use crate::core::ClientState;
 use crate::core::stages::Trace;
+use crate::core::{ClientState, TokenTable};
 use crate::ids::CoreId;
 use crate::levels;
 use crate::mesh::Kind;
@@ -101,8 +101,9 @@ pub(super) struct Incoming {
     client: Arc<ClientState>,
     executing: Cell<u32>,
     /// Those at the port, by the peer's id, which is also their token.
-    #[allow(clippy::disallowed_types, reason = "the order is never read")]
-    requests: RefCell<std::collections::HashMap<u64, Taken>>,
+    requests: RefCell<TokenTable<Taken>>,
+    /// The time for all requests that one read of the socket has brought.
+    arrival: Cell<Option<Moment>>,
     unread_bytes: Cell<usize>,
     is_running: Cell<bool>,
 }
@@ -172,6 +173,7 @@ impl Incoming {
             client,
             executing,
             requests,
+            arrival: Cell::new(None),
             unread_bytes,
             is_running: Cell::new(true),
         })
@@ -181,6 +183,7 @@ impl Incoming {
     pub(super) async fn run(self: &Rc<Incoming>, stream: &dyn Duplex) -> Ended {
         let port = Port::open(self.core.clone()).passing_traces().for_client(self.client.clone());
         let on_unread = |bytes| {
+            self.arrival.set(None);
             self.unread_bytes.set(bytes);
             self.report_memory()
         };
@@ -212,9 +215,7 @@ impl Incoming {
                 Vec::from_iter(self.client.take_long_runs().into_iter().flat_map(u64::to_le_bytes));
             self.outbox.push(&Message::Pulse { now: clock::now() }, &long_runs);
         }
-        if self.executing.get() == 0 {
-            self.requests.borrow_mut().shrink_to(REQUESTS_KEPT);
-        }
+        self.requests.borrow_mut().trim(REQUESTS_KEPT);
         self.report_memory()
     }
 
@@ -243,7 +244,7 @@ impl Incoming {
             return self.origin.on_service_message(topic, payload);
         }
         if let Message::Failure { id, .. } = message {
-            if self.requests.borrow().contains_key(&id) {
+            if self.requests.borrow().get(id).is_some() {
                 self.client.cancel(id);
             }
             return Ok(());
@@ -253,9 +254,12 @@ impl Incoming {
         };
         while self.outbox.is_full() || self.executing.get() >= EXECUTING_MAX {
             sleep(FULL_PAUSE).await;
+            self.arrival.set(None);
         }
         self.executing.update(|count| count + 1);
-        let (is_admitted, now) = (self.origin.admit(group, &mut action, payload), clock::now());
+        let is_admitted = self.origin.admit(group, &mut action, payload);
+        let now = self.arrival.get().unwrap_or_else(clock::now);
+        self.arrival.set(Some(now));
         match Kind::of(&action) {
             _ if !is_admitted => self.answer(id, Err(Error::Denied)),
             _ if now >= expires => self.answer(id, Err(Error::Unavailable)),
@@ -305,21 +309,23 @@ impl Incoming {
             port.answers(&mut answers).await;
             self.take_traces(port);
             let now = clock::now();
-            for (answer, reply) in answers.iter() {
+            for (answer, _) in answers.iter() {
                 if let Some(Taken { arrival, is_read: Some(is_read) }) =
-                    self.requests.borrow_mut().remove(&answer.token)
+                    self.requests.borrow_mut().remove(answer.token)
                 {
                     self.origin.on_answer(is_read, answer.result.map(|_| now.since(arrival)));
                 }
-                self.answer(answer.token, answer.result.map(|index| (index, reply)));
             }
+            answers.errors_mut().for_each(|error| *error = self.known_to_peers(*error));
+            self.executing.update(|count| count - answers.len() as u32);
+            self.outbox.push_answers(&mut answers);
             self.report_memory()?;
         }
     }
 
     fn take_traces(&self, port: &Port) {
         while let Some(mut trace) = port.traces().pop() {
-            if let Some(taken) = self.requests.borrow().get(&trace.from.1) {
+            if let Some(taken) = self.requests.borrow().get(trace.from.1) {
                 trace.begin_at(taken.arrival);
             }
             let mut unsent = self.outbox.traces.borrow_mut();

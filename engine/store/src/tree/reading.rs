@@ -60,11 +60,15 @@ pub(crate) struct FrozenTree {
 
 impl FrozenTree {
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        self.lend(key, |value| value.map(Vec::from))
+    }
+
+    pub(crate) fn lend<T>(&self, key: &[u8], take: impl FnOnce(Option<&[u8]>) -> T) -> Result<T, StoreError> {
         if let Some(value) = runs::get(self.runs.iter(), HashedKey::new(key)) {
-            return Ok(value.map(Vec::from));
+            return Ok(take(value));
         }
         let entry = layers::get(&self.layers, key).map_err(|error| self.origin.failed(error, key, key))?;
-        Ok(entry.and_then(|entry| entry.value().map(Vec::from)))
+        Ok(take(entry.as_ref().and_then(|entry| entry.value())))
     }
 
     pub(crate) fn cursor(&self, keys: Span, is_descending: bool) -> RangeRows {

@@ -158,6 +158,19 @@ impl Connection {
         Ok(())
     }
 
+    pub(crate) fn is_plain(&self) -> bool {
+        self.stream.tls.borrow().is_none()
+    }
+
+    /// Sends a prefix of `slices` on a connection without TLS, and returns its length.
+    pub(crate) async fn write_plain(&self, slices: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        assert!(self.is_plain(), "these bytes would bypass TLS");
+        self.writing_since.set(Some(self.table.now()));
+        let count = poll_fn(|context| self.stream.socket.poll_send_vectored(context, slices)).await?;
+        self.writing_since.set(None);
+        Ok(count)
+    }
+
     /// What it may do now; `None` before the login, and once the node no longer admits it. Call this for each request: unless the
     /// accounts have changed, it costs one atomic load.
     pub(crate) fn rights(&self) -> Option<Rights> {

@@ -1,5 +1,7 @@
 //! Reads and digests of a machine on disk.
 
+use std::time::Duration;
+
 use logdrive_api::DigestHash;
 use logdrive_api::views::ReadPlan;
 use logdrive_shard::LogIndex;
@@ -16,12 +18,17 @@ use crate::base::stages::Stamps;
 use crate::consensus::hosting::resolve;
 use crate::consensus::refusals::refuse_reads_if_frozen;
 use crate::ids::{PortId, Slot};
+use crate::owners::apply::disk::reading::{Reading, ReadyRead, RowPlace};
 use crate::owners::apply::disk::worker::read::{Read, ReadKind};
 use crate::owners::groups::Groups;
 use crate::owners::machine::sessions::Sessions;
+use crate::parts::Parts;
+use crate::prefetch::prefetch_bytes;
 
 /// The most requests that wait for the digest of one group.
 const DIGESTS_MAX: usize = 16;
+/// This many ready reads, of any groups, look into the row cache together, so that their waits for memory overlap.
+const LOOK_UPS_MAX: usize = 16;
 
 impl ReadHandler<'_> {
     pub(crate) fn request_digest(
@@ -65,26 +72,56 @@ impl ReadHandler<'_> {
                 ),
                 self.parts.groups[slot].applied,
             );
-            while let Some((at, _)) = self.parts.requests.pop_ready_read(slot, applied) {
-                let read = self.parts.requests.take_read(at);
-                let (time, kind) = if read.time > 0 {
-                    (read.time, ReadKind::Repeated)
-                } else {
-                    (now, ReadKind::Linearizable)
-                };
-                self.queue_disk_read(slot, (read.port, read.token), (read.request, read.stamps), time, kind);
+            while let Some((handle, read)) = self.parts.requests.pop_ready_read(slot, applied) {
+                prefetch_bytes(&read.request);
+                self.scratch.reads.push(ReadyRead { handle, time: now, plan: ReadPlan::InOrder, row: None });
+                if self.scratch.reads.len() == LOOK_UPS_MAX {
+                    self.serve_ready_reads();
+                }
             }
             while let Some(read) = self.parts.requests.pop_ready_local_read(slot, applied) {
-                self.queue_disk_read(
+                self.serve_ready_reads();
+                self.serve_local_read(
                     slot,
                     (read.port, read.token),
                     (read.request, read.stamps),
                     now,
-                    ReadKind::Local { age: read.age },
+                    read.age,
                 );
             }
             self.parts.requests.update_has_reads(&mut self.parts.groups, slot);
         }
+        self.serve_ready_reads();
+    }
+
+    /// Serves the dequeued linearizable reads, in order. A hit allocates nothing.
+    fn serve_ready_reads(&mut self) {
+        let (mut batch, disk) = (std::mem::take(&mut self.scratch.reads), self.backend.on_disk());
+        for ready in &mut batch {
+            let read = self.parts.requests.dequeued_read(ready.handle);
+            ready.plan = disk.reading.plan(&disk.store, &read.request);
+            ready.row =
+                locate_row(self.parts, &mut disk.reading, read.stamps.slot, &ready.plan, &read.request);
+        }
+        batch.iter().filter_map(|ready| ready.row).for_each(|row| disk.reading.prefetch(row));
+        for ReadyRead { handle, time, plan, row } in batch.drain(..) {
+            let read = self.parts.requests.dequeued_read(handle);
+            let (slot, from) = (read.stamps.slot, (read.port, read.token));
+            let applied = self.parts.groups[slot].applied;
+            if let (ReadPlan::Row(key), Some(row)) = (&plan, row)
+                && !self.parts.requests.is_backed_up(from)
+                && let Some(reply) =
+                    self.backend.on_disk().reading.cached((row, &read.request[key.clone()]), applied)
+            {
+                self.parts.requests.finish_read(handle, Ok(applied), reply);
+                continue;
+            }
+            let read = self.parts.requests.take_read(handle);
+            let timing =
+                if read.time > 0 { (read.time, ReadKind::Repeated) } else { (time, ReadKind::Linearizable) };
+            self.queue_disk_read(slot, from, (read.request, read.stamps), timing, plan);
+        }
+        self.scratch.reads = batch;
     }
 
     /// Admits a local read whose index is applied.
@@ -100,32 +137,26 @@ impl ReadHandler<'_> {
         let time =
             time_to_read(self.rafts, &self.parts.clocks, self.machine, self.parts.me, self.parts.now, slot);
         let stamps = Stamps::new(slot, self.parts.now).confirmed_by(self.parts.now);
-        self.queue_disk_read(slot, from, (request.to_vec(), stamps), time, ReadKind::Local { age: None });
+        self.serve_local_read(slot, from, (request.to_vec(), stamps), time, None);
         Ok(())
     }
 
-    fn queue_disk_read(
+    fn serve_local_read(
         &mut self,
         slot: u32,
         from: (PortId, u64),
         (request, stamps): (Vec<u8>, Stamps),
         time: u64,
-        kind: ReadKind,
+        age: Option<Duration>,
     ) {
-        if self.parts.problems.is_restoring(slot) && !crate::mutant::READ_DURING_LOAD.on() {
-            // A load can take minutes.
-            return self.parts.requests.finish(from, request.len(), Err(busy(Busy::ApplyQueue)), &[]);
-        }
         let (disk, applied) = (self.backend.on_disk(), self.parts.groups[slot].applied);
-        let (plan, context) = (
-            disk.reading.plan(&disk.store, &request),
-            self.parts.requests.context(from).ready_since(self.parts.now),
-        );
+        let plan = disk.reading.plan(&disk.store, &request);
         if let ReadPlan::Row(key) = &plan
-            && !context.is_backed_up()
-            && let Some(mut reply) = disk.reading.cached(slot, applied, &request[key.clone()])
+            && !self.parts.requests.is_backed_up(from)
+            && let Some(row) = locate_row(self.parts, &mut disk.reading, slot, &plan, &request)
+            && let Some(mut reply) = disk.reading.cached((row, &request[key.clone()]), applied)
         {
-            if let ReadKind::Local { age: age @ Some(_) } = kind {
+            if age.is_some() {
                 self.scratch.reply.extend_from_slice(reply);
                 ReadPolicy::append_age(age, &mut self.scratch.reply);
                 reply = &self.scratch.reply;
@@ -134,6 +165,23 @@ impl ReadHandler<'_> {
             self.parts.requests.finish(from, request.len(), Ok(applied), reply);
             return self.scratch.reply.clear();
         }
+        self.queue_disk_read(slot, from, (request, stamps), (time, ReadKind::Local { age }), plan);
+    }
+
+    fn queue_disk_read(
+        &mut self,
+        slot: u32,
+        from: (PortId, u64),
+        (request, stamps): (Vec<u8>, Stamps),
+        (time, kind): (u64, ReadKind),
+        plan: ReadPlan,
+    ) {
+        if is_loading(self.parts, slot) {
+            // A load can take minutes.
+            return self.parts.requests.finish(from, request.len(), Err(busy(Busy::ApplyQueue)), &[]);
+        }
+        let (disk, applied) = (self.backend.on_disk(), self.parts.groups[slot].applied);
+        let context = self.parts.requests.context(from).ready_since(self.parts.now);
         if disk.group(slot).reads.len() + disk.reading.waiting(slot)
             >= self.parts.settings.group_reads_max as usize
         {
@@ -213,8 +261,30 @@ impl ReadHandler<'_> {
         tracer.on_worker_called(read.code_nanos);
         tracer.on_read(read.from, &read.stamps, &read.request, read.result.as_ref().err());
         tracer.end_calls();
-        self.parts.requests.finish(read.from, read.request.len(), read.result.map(|_| index), &read.reply);
+        let (requests, bytes) = (&mut self.parts.requests, read.request.len());
+        match read.result.ok().and_then(|_| self.backend.on_disk().reading.page_of(&mut read.reply)) {
+            Some(page) => requests.finish_with_page(read.from, bytes, index, page),
+            None => requests.finish(read.from, bytes, read.result.map(|_| index), &read.reply),
+        }
     }
+}
+
+fn is_loading(parts: &Parts, slot: u32) -> bool {
+    parts.problems.is_restoring(slot) && !crate::mutant::READ_DURING_LOAD.on()
+}
+
+/// `None` if the cache cannot answer the read.
+#[inline]
+fn locate_row(
+    parts: &Parts,
+    reading: &mut Reading,
+    slot: u32,
+    plan: &ReadPlan,
+    request: &[u8],
+) -> Option<RowPlace> {
+    let ReadPlan::Row(key) = plan else { return None };
+    (!is_loading(parts, slot))
+        .then(|| reading.locate(slot, parts.groups[slot].applied, &request[key.clone()]))
 }
 
 /// The digest of a group's state.

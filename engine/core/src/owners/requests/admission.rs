@@ -6,7 +6,7 @@ use logdrive_shard::LogIndex;
 use super::ports::Ports;
 use super::proposal_queue::PendingProposal;
 use super::tracer::Tracer;
-use crate::api::{Busy, CoreSettings, Error};
+use crate::api::{Busy, CoreSettings, Error, Page};
 use crate::base::errors::busy;
 use crate::base::stages::Stamps;
 use crate::ids::PortId;
@@ -64,6 +64,18 @@ impl Admission {
         self.count -= 1;
         self.bytes -= bytes as u64;
         self.ports.answer(port, token, result, reply);
+    }
+
+    pub(super) fn finish_with_page(
+        &mut self,
+        from: (PortId, u64),
+        bytes: usize,
+        index: LogIndex,
+        page: Page,
+    ) {
+        self.count -= 1;
+        self.bytes -= bytes as u64;
+        self.ports.answer_with_page(from, index, page);
     }
 
     #[inline(always)]

@@ -27,7 +27,7 @@ use self::proposal_queue::ProposalQueues;
 use self::read_queue::ReadQueues;
 use self::tracer::Tracer;
 use self::waiting::Waiting;
-use crate::api::{CoreSettings, Error};
+use crate::api::{CoreSettings, Error, Page};
 use crate::base::context::RequestContext;
 use crate::ids::PortId;
 
@@ -133,6 +133,12 @@ impl Requests {
         self.admission.ports.context(from).cloned().unwrap_or_else(|| RequestContext::of_port(from.0))
     }
 
+    /// Whether the client of a request must take some replies before it gets more.
+    #[inline]
+    pub(crate) fn is_backed_up(&self, from: (PortId, u64)) -> bool {
+        self.admission.ports.context(from).is_some_and(RequestContext::is_backed_up)
+    }
+
     /// Checks that one more request of `bytes` is within the core's limits.
     #[inline]
     pub(crate) fn check_limits(&self, bytes: usize) -> Result<(), Error> {
@@ -155,6 +161,17 @@ impl Requests {
         reply: &[u8],
     ) {
         self.admission.finish(from, bytes, result, reply);
+    }
+
+    /// [`Requests::finish`] without a copy of the reply.
+    pub(crate) fn finish_with_page(
+        &mut self,
+        from: (PortId, u64),
+        bytes: usize,
+        index: LogIndex,
+        page: Page,
+    ) {
+        self.admission.finish_with_page(from, bytes, index, page);
     }
 
     /// Answers a request that did not have to wait.

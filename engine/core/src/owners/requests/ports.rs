@@ -1,18 +1,14 @@
 //! Ports: the consumers of answers.
 
-use std::hash::{BuildHasherDefault, DefaultHasher};
-
 use logdrive_shard::LogIndex;
 
-use crate::api::{Completions, Error};
+use crate::api::{Completions, Error, Page};
 use crate::base::context::RequestContext;
+use crate::base::tokens::TokenTable;
 use crate::ids::PortId;
 
 /// An idle port keeps room for at most this many contexts.
 const CONTEXTS_KEPT: usize = 1024;
-
-#[allow(clippy::disallowed_types, reason = "the seed is fixed, and the order is never read")]
-type Contexts = std::collections::HashMap<u64, RequestContext, BuildHasherDefault<DefaultHasher>>;
 
 #[derive(Debug, Default)]
 struct PortState {
@@ -23,18 +19,16 @@ struct PortState {
     outstanding: u32,
     answers: Completions,
     /// By token, for the unanswered requests that have one.
-    contexts: Contexts,
+    contexts: TokenTable<RequestContext>,
 }
 
 impl PortState {
     #[inline(never)]
     fn end_context(&mut self, token: u64, reply_bytes: usize) {
-        if let Some(context) = self.contexts.remove(&token) {
+        if let Some(context) = self.contexts.remove(token) {
             context.on_reply(reply_bytes);
         }
-        if self.contexts.is_empty() {
-            self.contexts.shrink_to(if self.open { CONTEXTS_KEPT } else { 0 });
-        }
+        self.contexts.trim(if self.open { CONTEXTS_KEPT } else { 0 });
     }
 }
 
@@ -79,7 +73,7 @@ impl Ports {
 
     #[inline]
     pub(super) fn context(&self, (port, token): (PortId, u64)) -> Option<&RequestContext> {
-        self.ports.get(port.0 as usize)?.contexts.get(&token)
+        self.ports.get(port.0 as usize)?.contexts.get(token)
     }
 
     /// Expects an answer for `port`.
@@ -104,22 +98,36 @@ impl Ports {
 
     #[inline]
     pub(super) fn answer(&mut self, port: PortId, token: u64, result: Result<LogIndex, Error>, reply: &[u8]) {
+        if let Some(answers) = self.end(port, token, reply.len()) {
+            answers.push(token, result, reply);
+        }
+    }
+
+    pub(super) fn answer_with_page(&mut self, (port, token): (PortId, u64), index: LogIndex, page: Page) {
+        if let Some(answers) = self.end(port, token, page.bytes().len()) {
+            answers.push_page(token, index, page);
+        }
+    }
+
+    /// Ends a request. Returns where its answer goes, unless the port has closed.
+    #[inline(always)]
+    fn end(&mut self, port: PortId, token: u64, reply_bytes: usize) -> Option<&mut Completions> {
         let to = &mut self.ports[port.0 as usize];
         to.outstanding -= 1;
         if !to.contexts.is_empty() {
-            to.end_context(token, reply.len());
+            to.end_context(token, reply_bytes);
         }
         if !to.open {
             if to.outstanding == 0 {
                 self.free.push(port.0);
             }
-            return;
+            return None;
         }
-        to.answers.push(token, result, reply);
         if !to.listed {
             to.listed = true;
             self.with_answers.push(port);
         }
+        Some(&mut to.answers)
     }
 
     pub(crate) fn with_answers(&mut self, ports: &mut Vec<PortId>) {

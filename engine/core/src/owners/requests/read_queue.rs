@@ -7,6 +7,7 @@ use crate::base::stages::Stamps;
 use crate::base::window::NIL;
 use crate::ids::PortId;
 use crate::mutant;
+use crate::prefetch::{prefetch, prefetch_allocation};
 
 /// A linearizable read that waits.
 #[derive(Clone, Debug, Default)]
@@ -87,6 +88,10 @@ impl ReadQueues {
             self.slab.push(PendingRead::default());
             (self.slab.len() - 1) as u32
         });
+        if let [.., later, next] = self.free[..] {
+            prefetch(&self.slab[later as usize]);
+            prefetch_allocation(&self.slab[next as usize].request);
+        }
         let queue = &mut self.queues[slot];
         let confirmed = round <= queue.confirmed_round;
         let read = &mut self.slab[at as usize];

@@ -170,6 +170,11 @@ impl Requests {
         self.reads.recycle(handle);
     }
 
+    #[inline]
+    pub(crate) fn dequeued_read(&self, handle: u32) -> &PendingRead {
+        self.reads.get(handle)
+    }
+
     /// Hands a dequeued read to the caller, who must queue it again or finish it.
     pub(crate) fn take_read(&mut self, handle: u32) -> PendingRead {
         let read = self.reads.get(handle).clone();

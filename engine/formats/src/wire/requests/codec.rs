@@ -15,7 +15,8 @@ use crate::api::{
 };
 use crate::wire::bytes::Reader;
 use crate::wire::handshake::{
-    HANDSHAKE_HEADER_LEN, HandshakeError, is_handshake, malformed, open_message, seal_message, start_message,
+    HANDSHAKE_HEADER_LEN, HandshakeError, is_handshake, malformed, open_message, seal_head, seal_message,
+    start_message,
 };
 
 pub(super) const KIND_REQUESTS: u16 = 16;
@@ -31,7 +32,15 @@ impl Message {
         seal_message(out, start);
     }
 
+    /// Appends all of the message but its data, which must follow it on the wire.
+    pub fn encode_head(&self, data: &[u8], out: &mut Vec<u8>) {
+        let start = start_message(out, KIND_REQUESTS);
+        self.put(out);
+        seal_head(out, start, data);
+    }
+
     /// The length of the message at the start of `bytes`, once all of it is there.
+    #[inline]
     pub fn complete_len(bytes: &[u8]) -> Result<Option<usize>, HandshakeError> {
         Ok(Message::announced_len(bytes)?.filter(|len| *len <= bytes.len()))
     }

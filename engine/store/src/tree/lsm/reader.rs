@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom, Take};
 
+use logdrive::api::prefetch::prefetch_bytes;
 use lsm_tree::table::block::BlockType;
 use lsm_tree::table::block::decoder::ParsedItem;
 use lsm_tree::table::data_block::DataBlockParsedItem;
@@ -10,7 +11,7 @@ use lsm_tree::table::util::SliceIndexes;
 use lsm_tree::table::{Block, BlockHandle, DataBlock, IndexBlock};
 use lsm_tree::{Result, SeqNo, Slice};
 
-use super::{Entry, SEEK_COST_BYTES, Table};
+use super::{BLOCK_BYTES, Entry, SEEK_COST_BYTES, Table};
 
 const SCAN_BYTES: usize = 128 << 10;
 /// One search of the index finds this many blocks.
@@ -131,7 +132,12 @@ impl Reader {
     }
 
     fn enter(&mut self, block: DataBlock, bounds: &Bounds) {
-        let (mut items, bytes) = (block.iter(), block.as_slice());
+        let bytes = block.as_slice();
+        // A scan that has passed a block will probably copy this one. Parsing would wait for memory at each entry.
+        if !self.block.is_empty() && bounds.end.is_some() {
+            prefetch_bytes(&bytes[..bytes.len().min(2 * BLOCK_BYTES as usize)]);
+        }
+        let mut items = block.iter();
         // Upwards, only the first block can have lower keys.
         if bounds.is_descending || self.block.is_empty() {
             items.seek(&bounds.start);

@@ -15,12 +15,13 @@ use logdrive_api::views::ReadPlan;
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
 use self::cache::RowCache;
+pub(crate) use self::cache::RowPlace;
 use super::worker::job::{DiskJob, Task, Work};
 use super::worker::read::{CACHED_BYTES_MAX, Read, Refresh, View};
 use super::worker::reader::Reader;
 use super::worker::schedule::{Kind, SLOW_AFTER, SharedSchedule, ViewRead};
 use super::worker::store::DiskStore;
-use crate::api::{Busy, Error, Replies};
+use crate::api::{Busy, Error, Page, PagePool, Replies};
 use crate::base::errors::busy;
 use crate::ids::PortId;
 use crate::mutant;
@@ -40,6 +41,15 @@ const SPARE_CHANGES_BYTES_MAX: usize = 64 << 10;
 /// A read that the core answers without its reader: its origin, the size of its request, and the answer.
 pub(crate) type Abandoned = ((PortId, u64), usize, Error);
 
+/// A dequeued read on its way through the cache.
+pub(crate) struct ReadyRead {
+    pub(crate) handle: u32,
+    /// That of its group.
+    pub(crate) time: u64,
+    pub(crate) plan: ReadPlan,
+    pub(crate) row: Option<RowPlace>,
+}
+
 pub(crate) struct Reading {
     /// By slot, for the groups that have had concurrent reads.
     groups: Vec<Option<Box<GroupReading>>>,
@@ -57,6 +67,8 @@ pub(crate) struct Reading {
     spare_changes: Vec<Replies>,
     /// Those of answered reads.
     pub(crate) buffers: Vec<Vec<u8>>,
+    /// Those that have left with their replies come back here.
+    pages: PagePool,
     /// Empty between turns.
     pub(crate) done: Vec<ViewRead>,
     /// The reads in the schedule.
@@ -95,6 +107,7 @@ impl Reading {
             generations: 0,
             spare_changes: Vec::new(),
             buffers: Vec::new(),
+            pages: PagePool::default(),
             done: Vec::new(),
             scheduled: 0,
             next_poll: Moment::NEVER,
@@ -107,13 +120,27 @@ impl Reading {
         if self.death_flags.is_empty() { ReadPlan::InOrder } else { store.machine().plan_read(request) }
     }
 
-    /// The cached reply for a row.
-    pub(crate) fn cached(&mut self, slot: u32, applied: LogIndex, key: &[u8]) -> Option<&[u8]> {
+    /// Where the cache would have a row, until its group's index moves.
+    pub(crate) fn locate(&mut self, slot: u32, applied: LogIndex, key: &[u8]) -> RowPlace {
         self.generations += 1;
         let (new, group) = (self.generations, self.group_at(slot, applied));
         let generation = if group.generation == 0 { new } else { group.generation };
         (group.generation, group.unread_writes) = (generation, 0);
-        self.cache.get_or_insert_with(|| RowCache::new(self.cache_bytes)).get((generation, key), applied)
+        self.cache.get_or_insert_with(|| RowCache::new(self.cache_bytes)).locate((generation, key)).0
+    }
+
+    pub(crate) fn prefetch(&self, row: RowPlace) {
+        self.cache.iter().for_each(|cache| cache.prefetch(row));
+    }
+
+    /// The cached reply for a row.
+    pub(crate) fn cached(&mut self, key: (RowPlace, &[u8]), applied: LogIndex) -> Option<&[u8]> {
+        self.cache.as_mut()?.get(key, applied)
+    }
+
+    /// Takes the buffer of a large reply. Without readers at work, nobody would use it again.
+    pub(crate) fn page_of(&self, reply: &mut Vec<u8>) -> Option<Page> {
+        (self.next_sweep != Moment::NEVER).then(|| self.pages.page_of(reply))?
     }
 
     /// Takes a read whose index is applied. Returns whether it needs a job of its group, for a view.
@@ -237,6 +264,7 @@ impl Reading {
         if self.scheduled == 0 && self.due.is_empty() {
             return;
         }
+        self.pages.take_returned(&mut self.buffers);
         let mut schedule = self.schedule.lock();
         for slot in self.due.drain(..) {
             if let Some(GroupReading { view: Some(view), waiting, .. }) =
@@ -339,7 +367,7 @@ impl Reading {
             jobs.push(DiskJob(Work::Release(std::mem::take(&mut self.retired), false)));
         }
         if !is_in_use {
-            (self.buffers, self.done) = Default::default();
+            (self.buffers, self.pages, self.done) = Default::default();
         }
         hung.into_values().collect()
     }

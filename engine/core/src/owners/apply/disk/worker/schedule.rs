@@ -15,7 +15,7 @@ use logdrive_shard::{GroupId, LogIndex, Moment};
 
 use super::failure::Failure;
 use super::read::{Read, View};
-use crate::api::{Busy, DiskSettings, Error};
+use crate::api::{Busy, DiskSettings, Error, PagePool};
 use crate::base::context::RequestContext;
 use crate::base::errors::busy;
 use crate::ids::PortId;
@@ -34,7 +34,7 @@ const TURN: Duration = Duration::from_micros(100);
 const RESERVED_BYTES_MIN: u64 = 64 << 10;
 /// What a client's first reads reserve.
 const FIRST_REPLY_BYTES: u64 = 1 << 20;
-/// No read begins while this many bytes wait for the core. As many are kept in buffers for the next replies.
+/// No read begins while this many bytes wait for the core.
 const DONE_BYTES_MAX: usize = 2 << 20;
 
 /// A client has a turn for each kind, so its gets do not wait behind its own scans.
@@ -221,6 +221,10 @@ impl Schedule {
             self.busy_readers += 1;
             (read.index, read.read.reply) = (group.view.index, self.buffers.pop().unwrap_or_default());
             self.buffer_bytes -= read.read.reply.capacity();
+            if read.read.reply.capacity() == 0 && reply_bytes < FIRST_REPLY_BYTES {
+                // Growing would copy it.
+                read.read.reply.reserve(reply_bytes.next_power_of_two() as usize);
+            }
             self.running[reader] = Some(Running {
                 unanswered: Some((read.read.from, read.read.request.len())),
                 context,
@@ -275,7 +279,8 @@ impl Schedule {
 
     /// Keeps some buffers for the next replies.
     pub(crate) fn recycle(&mut self, buffers: &mut Vec<Vec<u8>>) {
-        while let Some(mut buffer) = buffers.pop_if(|it| self.buffer_bytes + it.capacity() <= DONE_BYTES_MAX)
+        while let Some(mut buffer) =
+            buffers.pop_if(|it| self.buffer_bytes + it.capacity() <= PagePool::BYTES_MAX)
         {
             buffer.clear();
             self.buffer_bytes += buffer.capacity();
