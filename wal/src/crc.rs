@@ -1,12 +1,15 @@
 //! CRC-32C for the log.
 //!
 //! Most records are short, and for them a general implementation spends more on setup (alignment, choosing a
-//! kernel) than on the checksum. Here they take one instruction per eight bytes. Long inputs go to the
-//! `crc32c` crate, which interleaves three streams.
+//! kernel) than on the checksum. Here they take one instruction per eight bytes, from a few hundred bytes on in three
+//! interleaved streams. Long inputs go to the `crc32c` crate.
 
 use crate::crc_combine::CrcCombiner;
 
 /// The length from which interleaving three streams pays off.
+#[cfg(target_arch = "x86_64")]
+const MEDIUM_BYTES: usize = 256;
+/// The length from which that crate's setup pays off.
 const LONG_BYTES: usize = 1536;
 
 /// Continues the CRC-32C `crc`, which is 0 at the beginning. Faster than a general implementation for short
@@ -17,6 +20,10 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     CHECKSUMMED_BYTES.set(CHECKSUMMED_BYTES.get() + bytes.len() as u64);
     #[cfg(target_arch = "x86_64")]
     if bytes.len() < LONG_BYTES && std::arch::is_x86_feature_detected!("sse4.2") {
+        if bytes.len() >= MEDIUM_BYTES && std::arch::is_x86_feature_detected!("pclmulqdq") {
+            // SAFETY: the checks above confirmed that the processor supports the required instructions.
+            return unsafe { medium(crc, bytes) };
+        }
         // SAFETY: the check above confirmed that the processor supports the required instructions.
         return unsafe { short(crc, bytes) };
     }
@@ -86,6 +93,27 @@ fn short(crc: u32, bytes: &[u8]) -> u32 {
     !state
 }
 
+/// An instruction takes three cycles, and one can begin in each. A carry-less product shifts each stream past the later ones.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2,pclmulqdq")]
+fn medium(crc: u32, bytes: &[u8]) -> u32 {
+    use std::arch::x86_64::{_mm_clmulepi64_si128, _mm_crc32_u64, _mm_cvtsi64_si128, _mm_cvtsi128_si64};
+    static FACTORS: [u32; LONG_BYTES / 12] = crate::crc_combine::word_factors();
+    let (words, third) = (bytes.as_chunks::<8>().0, bytes.len() / 24);
+    let mut states = [u64::from(!crc), 0, 0];
+    for ((a, b), c) in words[..third].iter().zip(&words[third..]).zip(&words[2 * third..]) {
+        states[0] = _mm_crc32_u64(states[0], u64::from_le_bytes(*a));
+        states[1] = _mm_crc32_u64(states[1], u64::from_le_bytes(*b));
+        states[2] = _mm_crc32_u64(states[2], u64::from_le_bytes(*c));
+    }
+    let shift = |state: u64, words: usize| {
+        let factor = _mm_cvtsi64_si128(FACTORS[words - 1].into());
+        _mm_cvtsi128_si64(_mm_clmulepi64_si128::<0>(_mm_cvtsi64_si128(state as i64), factor)) as u64
+    };
+    let state = _mm_crc32_u64(0, shift(states[0], 2 * third) ^ shift(states[1], third)) ^ states[2];
+    short(!(state as u32), &bytes[24 * third..])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -94,7 +122,7 @@ mod tests {
     fn checksums_match_reference_crate_at_all_lengths() {
         let bytes: Vec<u8> = (0..4 * LONG_BYTES).map(|n| (n * 131 % 251) as u8).collect();
         assert_eq!(crc32c(b"123456789"), 0xe306_9283, "the check value of CRC-32C");
-        for len in (0..100).chain([LONG_BYTES - 1, LONG_BYTES, LONG_BYTES + 1, bytes.len()]) {
+        for len in (0..=LONG_BYTES + 1).chain([bytes.len()]) {
             for at in [0, 1, 3, 7, 8] {
                 let piece = &bytes[at.min(bytes.len() - len)..][..len];
                 assert_eq!(crc32c_append(77, piece), crc32c::crc32c_append(77, piece), "{len} bytes at {at}");

@@ -49,6 +49,17 @@ impl CrcCombiner {
     }
 }
 
+/// Element `n` is x^(64n + 31). A carry-less product and its reduction add x^33, so it shifts by `n + 1` words.
+#[cfg(target_arch = "x86_64")]
+pub(crate) const fn word_factors<const N: usize>() -> [u32; N] {
+    let (mut factors, mut n) = ([ONE >> 31; N], 1);
+    while n < N {
+        factors[n] = multiply(factors[n - 1], SHIFTS[0][8]);
+        n += 1;
+    }
+    factors
+}
+
 const fn multiply(a: u32, mut b: u32) -> u32 {
     let (mut product, mut power) = (0, 0);
     // Masks instead of branches: the bits of a checksum cannot be predicted.
