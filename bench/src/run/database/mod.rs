@@ -425,10 +425,12 @@ impl RunObserver for Database<'_> {
 
     fn on_end(&mut self) {
         self.is_ending = true;
+        self.watches.iter().for_each(|watch| watch.set_midway(false));
     }
 
     /// A node that is late with its first sample must not count from before the warm-up.
     fn on_tick(&mut self, seconds: f64) -> Result<ControlFlow<()>> {
+        self.watches.iter().for_each(|watch| watch.set_midway(seconds > 0.0));
         if seconds < 0.0 && clock::since(self.refreshed_at) > 5 * POLL {
             self.refreshed_at = clock::now_nanos();
             self.watches.iter_mut().for_each(NodeWatch::refresh);

@@ -2,6 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
@@ -20,6 +22,7 @@ pub(super) struct NodeWatch {
     ask: SyncSender<()>,
     answers: Receiver<Option<NodeSample>>,
     latest: NodeSample,
+    is_midway: Arc<AtomicBool>,
 }
 
 impl NodeWatch {
@@ -29,17 +32,25 @@ impl NodeWatch {
         let mut connection = endpoint.connect().ok();
         let first = connection.as_mut()?;
         let scrub = if metrics.is_none() { scrub_rate(&endpoint) } else { None };
-        let latest = sample(first, metrics, scrub).ok()?;
+        let is_midway = Arc::<AtomicBool>::default();
+        let is_brief = is_midway.clone();
+        let latest = sample(first, metrics, scrub, &is_brief).ok()?;
         std::thread::spawn(move || {
             for () in asked {
                 let open = connection.take().or_else(|| endpoint.connect().ok());
-                let (taken, open) =
-                    open.and_then(|mut it| Some((sample(&mut it, metrics, scrub).ok()?, it))).unzip();
+                let (taken, open) = open
+                    .and_then(|mut it| Some((sample(&mut it, metrics, scrub, &is_brief).ok()?, it)))
+                    .unzip();
                 connection = open;
                 let _ = answer.send(taken);
             }
         });
-        Some(NodeWatch { ask, answers, latest })
+        Some(NodeWatch { ask, answers, latest, is_midway })
+    }
+
+    /// Metrics and stages cost a node milliseconds, and count only at the two ends of a run.
+    pub(super) fn set_midway(&self, is_midway: bool) {
+        self.is_midway.store(is_midway, SeqCst);
     }
 
     /// Asks for a sample without waiting for it.
@@ -88,12 +99,14 @@ fn sample(
     connection: &mut BlockingConnection,
     metrics: Option<SocketAddr>,
     scrub: Option<f64>,
+    is_brief: &AtomicBool,
 ) -> Result<NodeSample> {
     let status = connection.json(&["LOGDRIVE", "STATUS"])?;
     let cores = status["cores"].as_array().map_or(&[][..], Vec::as_slice);
     // The bound keeps sums from overflowing, whatever a node says.
     let sum = |name: &str| cores.iter().filter_map(|core| core[name].as_f64()).sum::<f64>().min(1e15) as u64;
-    let (at, text) = (clock::now_nanos() as f64 / 1e9, metrics.map(scrape).transpose()?.unwrap_or_default());
+    let (at, is_whole) = (clock::now_nanos() as f64 / 1e9, !is_brief.load(SeqCst));
+    let text = metrics.filter(|_| is_whole).map(scrape).transpose()?.unwrap_or_default();
     let metric = |name: &str| {
         text.lines()
             .find_map(|line| line.strip_prefix("logdrive_")?.strip_prefix(name)?.trim().parse::<f64>().ok())
@@ -106,7 +119,9 @@ fn sample(
         leaders: Some(sum("leaders")),
         requests: sum("proposals") + sum("reads"),
         // Nodes before 0.1.4 refuse this.
-        stages: connection.json(&["LOGDRIVE", "STAGES"]).ok().and_then(|it| serde_json::from_value(it).ok()),
+        stages: is_whole
+            .then(|| connection.json(&["LOGDRIVE", "STAGES"]))
+            .and_then(|it| serde_json::from_value(it.ok()?).ok()),
         scrub_bytes_per_s: metric(r#"setting{key="store.scrub_bytes_per_s"}"#)
             .or(scrub)
             .unwrap_or_else(|| logdrive_store::Options::new("").scrub_bytes_per_s as f64),
