@@ -9,6 +9,7 @@ use std::time::Duration;
 use logdrive_shard::Moment;
 
 use super::clock;
+use super::notify::yield_once;
 use super::poller::Poller;
 use super::tasks::Tasks;
 use super::timers::Timers;
@@ -27,12 +28,20 @@ pub async fn sleep(duration: Duration) {
     current().sleep(duration).await;
 }
 
+/// Lets the other tasks run once, including those whose input the loop has not seen yet.
+pub(crate) async fn yield_to_input() {
+    CURRENT.with_borrow(|current| current.iter().for_each(|executor| executor.is_poll_due.set(true)));
+    yield_once().await;
+}
+
 pub struct Executor {
     pub tasks: Tasks,
     pub timers: Timers,
     pub poller: Poller,
     /// While tasks stay ready, the first pass to end after this time is followed by a poll for I/O.
     poll_interval: Duration,
+    /// A task has asked for that poll early.
+    is_poll_due: Cell<bool>,
     /// How long to poll before sleeping.
     spin: Duration,
     /// The number of live `GlommioUse`s, which only a core has.
@@ -45,8 +54,17 @@ impl Executor {
     pub fn new(poll_interval: Duration, spin: Duration) -> io::Result<Rc<Executor>> {
         let tasks = Tasks::new()?;
         let poller = Poller::new(tasks.wake_fd())?;
-        let (timers, glommio_uses, doubts_uses) = Default::default();
-        Ok(Rc::new(Executor { tasks, timers, poller, poll_interval, spin, glommio_uses, doubts_uses }))
+        let (timers, is_poll_due, glommio_uses, doubts_uses) = Default::default();
+        Ok(Rc::new(Executor {
+            tasks,
+            timers,
+            poller,
+            poll_interval,
+            is_poll_due,
+            spin,
+            glommio_uses,
+            doubts_uses,
+        }))
     }
 
     /// Makes this the thread's executor. Once `main` ends, it drops the other tasks.
@@ -108,7 +126,7 @@ impl Executor {
             let until = if self.glommio_uses.get() > 0 { visit_at } else { Moment::NEVER };
             let now = if !self.tasks.has_ready() {
                 self.wait(until)
-            } else if clock::now() >= poll_at {
+            } else if self.is_poll_due.take() || clock::now() >= poll_at {
                 self.poll(false)
             } else {
                 continue;

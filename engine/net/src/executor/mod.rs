@@ -19,6 +19,7 @@ mod socket;
 mod tasks;
 mod timers;
 
+pub(crate) use self::event_loop::yield_to_input;
 pub use self::event_loop::{Executor, current, sleep};
 pub use self::socket::{AsyncSocket, connect, send_slices};
 pub use self::tasks::HAS_WOKEN;

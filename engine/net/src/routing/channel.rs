@@ -11,6 +11,7 @@ use super::call::Outcome;
 use crate::api::{Busy, Completions, Error};
 use crate::connection::Connection;
 use crate::executor::notify::{Notify, yield_once};
+use crate::executor::yield_to_input;
 use crate::handshake::HandshakeFailed;
 use crate::wire::requests::{Message, REPLY_BYTES_MAX};
 
@@ -139,7 +140,7 @@ impl<Trace> Outbox<Trace> {
             while !bytes.is_empty() || written < answers.len() {
                 self.writing_bytes.set(bytes.len() + answers.bytes());
                 if written > 0 {
-                    yield_once().await;
+                    yield_to_input().await;
                 }
                 let count = write_some(connection, &mut bytes, &answers, written).await?;
                 bytes.clear();

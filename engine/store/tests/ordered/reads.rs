@@ -1,13 +1,15 @@
 //! Concurrent reads and cached rows. The cluster is that of `merges`.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use logdrive::api::{Error, ReadPolicy};
-use logdrive::core::{DiskJob, Event, ReadHost};
+use logdrive::api::{Completions, Error, ReadPolicy};
+use logdrive::core::{Clients, DiskJob, Event, ReadHost};
 use logdrive_rows::wire;
 use logdrive_shard::{LogIndex, Moment};
 use logdrive_testkit::simulated::groups::{by_id, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, ms};
+use logdrive_testkit_base::heap;
 
 use super::merges::Halves;
 
@@ -80,6 +82,71 @@ fn cached_row_follows_commands_and_loads_without_a_reader() {
     cluster.workers(1).held_reads = None;
     write(cluster, 1, &"=".repeat(20_001));
     assert_eq!(get(cluster, 1).unwrap().len(), 20_000);
+}
+
+/// Gives node 1 these reads at once, and runs its core and readers. Returns the number of readers that it has started.
+fn read_at_once(cluster: &mut Cluster, reads: &[(u64, Vec<u8>)], answers: &mut Completions) -> usize {
+    let (port, now, store) = (cluster.node(1).port, Moment(cluster.now), cluster.workers(1).store.clone());
+    let (core, client) = (cluster.core(1), Arc::<Clients>::default().open());
+    store.set_read_host(ReadHost { cores: 1, readers: 4, now: || Moment(0), waits: Some(|| 0) });
+    answers.clear();
+    for (token, (group, request)) in (0..).zip(reads) {
+        let (slot, policy) = (by_id(*group), ReadPolicy::Linearizable);
+        core.attach_context(port, token, client.context(token, now, Moment::NEVER));
+        core.handle(now, Event::Read { port, token, slot, policy, request }).unwrap();
+    }
+    let (mut jobs, mut readers) = (Vec::new(), 0);
+    // A view, the reads, and their answers.
+    for _ in 0..3 {
+        core.turn(now).unwrap();
+        core.take_disk_jobs(&mut jobs);
+        jobs.iter_mut().for_each(|job| job.run(&store));
+        readers += jobs.extract_if(.., |job| job.reader().is_some()).count();
+        if !jobs.is_empty() {
+            DiskJob::commit(&store, &mut jobs);
+            core.complete_disk_jobs(now, std::mem::take(&mut jobs));
+        }
+    }
+    core.take_answers(port, answers);
+    assert_eq!(answers.iter().filter(|(answer, _)| answer.result.is_ok()).count(), reads.len());
+    readers
+}
+
+fn on_one_node() -> Cluster {
+    let mut cluster = Halves::new(0).cluster;
+    (1..=2).for_each(|group| _ = cluster.insist_on(group, move_to(&[1])));
+    cluster.run_for(ms(2_000));
+    cluster
+}
+
+#[test]
+fn misses_of_two_ranges_share_their_hand_overs_and_hits_allocate_nothing() {
+    let (cluster, answers) = (&mut on_one_node(), &mut Completions::default());
+    let gets = (0..200).map(|n| (1 + n as u64 % 2, wire::encode_get(&[b"gx"[n % 2], n as u8 % 10])));
+    let gets = Vec::from_iter(gets);
+    assert_eq!(read_at_once(cluster, &gets, answers), 2);
+    let mut allocations = |count: usize| {
+        let before = heap::allocations();
+        assert_eq!(read_at_once(cluster, &gets[..count], answers), 0);
+        heap::allocations() - before
+    };
+    let [_, _, few, many] = [200, 200, 2, 200].map(&mut allocations);
+    assert_eq!(many, few);
+}
+
+#[test]
+fn large_reply_reaches_its_port_in_a_pooled_page() {
+    let (cluster, answers) = (&mut on_one_node(), &mut Completions::default());
+    let pages = [(); 3].map(|()| {
+        read_at_once(cluster, &[(1, wire::encode_get(b"a"))], answers);
+        let (_, reply) = answers.iter().next().unwrap();
+        assert_eq!(wire::decode_get(reply.to_vec()).unwrap(), Some(vec![b'a'; 100_000]));
+        let (page, live_bytes) = (reply.as_ptr(), heap::live_bytes());
+        answers.clear();
+        assert!(heap::live_bytes() >= live_bytes, "the page was freed");
+        page
+    });
+    assert_eq!(pages, [pages[0]; 3]);
 }
 
 #[test]
