@@ -25,6 +25,7 @@ use lsm_tree::{
     Cache, Checksum, CompressionType, DescriptorTable, GlobalTableId, InternalValue, Result, SeqNo, Slice,
     ValueType,
 };
+use rustix::fs::{Advice, fadvise};
 
 use super::files::{begin_writeback, check_footer};
 use super::list::{Listed, TableId};
@@ -198,6 +199,7 @@ pub(super) struct TableFile {
     top_index: Option<IndexBlock>,
     seek_cost: AtomicU64,
     probe_cost: AtomicU64,
+    is_read_at_random: AtomicBool,
     is_kept: AtomicBool,
     is_revoked: AtomicBool,
 }
@@ -261,6 +263,7 @@ impl Table {
             top_index,
             seek_cost: 0.into(),
             probe_cost: 0.into(),
+            is_read_at_random: false.into(),
             is_kept: true.into(),
             is_revoked: false.into(),
         };
@@ -369,6 +372,18 @@ impl Table {
         }
     }
 
+    /// Gets turn the kernel's readahead off, and scans turn it on. The kernel takes cached neighbours for a scan, so with half of a file
+    /// cached, each get would read twice the bytes. Gets repeat this now and then, because lsm-tree reopens files.
+    fn advise(&self, advice: Advice) {
+        let is_random = advice == Advice::Random;
+        if (self.file.is_read_at_random.swap(is_random, Relaxed) || is_random)
+            && let Some(file) = self.descriptor()
+        {
+            // It is only advice.
+            let _ = fadvise(&*file, 0, None, advice);
+        }
+    }
+
     pub(super) fn get(&self, key: &[u8], hash: u64) -> Result<Option<Entry>> {
         if let Some(words) = &self.filter
             && let (at, bits) = filter_bits(words, hash)
@@ -378,6 +393,7 @@ impl Table {
         }
         if PROBES.replace((PROBES.get() + 1) % PROBES_PER_CHARGE) == 0 {
             self.file.probe_cost.fetch_add(PROBES_PER_CHARGE * PROBE_COST_BYTES, Relaxed);
+            self.advise(Advice::Random);
         }
         Ok(self.file.table.get(key, SeqNo::MAX, hash).map_err(|error| self.explain(error))?.map(Entry))
     }
@@ -388,6 +404,7 @@ impl Table {
         from: &[u8],
         end: Option<&[u8]>,
     ) -> impl DoubleEndedIterator<Item = Result<Entry>> + Send + use<> {
+        self.advise(Advice::Normal);
         // Each block is searched for the bounds, so needless ones are left out.
         let from = if from > self.first() { Bound::Included(Slice::from(from)) } else { Bound::Unbounded };
         let end =
@@ -458,6 +475,7 @@ impl Table {
         if let Some(block) = cache.get_block(id, handle.offset()) {
             return Ok(block);
         }
+        self.advise(Advice::Normal);
         let file = match &self.file.descriptors {
             Some(open) => FileAccessor::DescriptorTable(Arc::clone(open)),
             None => FileAccessor::File(Arc::new(File::open(self.path())?)),
