@@ -417,7 +417,16 @@ async fn inbox(task: Rc<CoreTask>, authenticator: Arc<Authenticator>, lifecycle:
         if has_batches || !items.iter().all(is_report) {
             task.note_work();
         }
-        for item in items.drain(..) {
+        let (now, mut rest) = (clock::now(), items.drain(..));
+        while let Some(item) = rest.next() {
+            if let Some(InboxItem::Call(later, reply)) = rest.as_slice().get(1) {
+                later.prefetch();
+                reply.prefetch();
+            }
+            if let InboxItem::Call(call, reply) = item {
+                router.start_at(now, call, reply);
+                continue;
+            }
             let Some(group) = item.followed_group().filter(|group| task.has_left(*group)) else {
                 take_item(&task, &authenticator, &lifecycle, &router, item);
                 continue;
