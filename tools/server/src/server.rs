@@ -241,6 +241,7 @@ impl Server {
                     Engine::move_files(&config.engine, &options)
                         .map_err(|error| start_failure(&config.program, &error))?;
                 }
+                store::limit_huge_pages(crate::memory::available_bytes());
                 let dir = &config.store.options.dir;
                 let (machine, hooks) = open(dir, store::options(config)).map_err(|error| {
                     Failure::with_help(Exit::Directory, format!("{}: {error}", dir.display()), "")

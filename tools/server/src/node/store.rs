@@ -167,3 +167,22 @@ fn space(dir: &Path) -> Option<(u64, u64)> {
     let space = rustix::fs::statvfs(dir).ok()?;
     Some((space.f_bavail.saturating_mul(space.f_frsize), space.f_blocks.saturating_mul(space.f_frsize)))
 }
+
+/// Forbids new huge pages if memory is scarce. A store's many threads leave some 150 MiB of them empty, which the page cache then lacks.
+pub(crate) fn limit_huge_pages(available_bytes: Option<u64>) {
+    const SCARCE_BYTES_MAX: u64 = 2 << 30;
+    if available_bytes.is_some_and(|bytes| bytes <= SCARCE_BYTES_MAX) {
+        let [yes, none]: [libc::c_ulong; 2] = [1, 0];
+        // SAFETY: the request takes only integers. A kernel without it returns an error, and has no huge pages either.
+        unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, yes, none, none, none) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn node_with_little_memory_takes_no_huge_pages() {
+        super::limit_huge_pages(Some(768 << 20));
+        assert!(!std::fs::read_to_string("/proc/self/status").unwrap().contains("THP_enabled:\t1"));
+    }
+}
