@@ -83,7 +83,7 @@ pub use self::base::registry::GroupRegistry;
 pub use self::base::registry::Registration;
 pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 #[doc(hidden)]
-pub use self::base::stages;
+pub use self::base::{queries, stages};
 #[doc(hidden)]
 pub use self::base::tokens::TokenTable;
 #[doc(hidden)]

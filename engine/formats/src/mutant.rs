@@ -276,6 +276,10 @@ pub const CORE_MOVE_STARTS_EARLY: Mutant = Mutant("core_move_starts_early");
 pub const CORE_MOVE_UNSYNCED: Mutant = Mutant("core_move_unsynced");
 /// A replica takes requests while it is copied, and moves without them.
 pub const CORE_MOVE_UNCHECKED: Mutant = Mutant("core_move_unchecked");
+/// A log is compacted while a move between cores reads it.
+pub const CORE_MOVE_LOG_CUT: Mutant = Mutant("core_move_log_cut");
+/// A leader steps down when its followers begin to change cores at the same time.
+pub const CORE_MOVES_DEPOSE_LEADER: Mutant = Mutant("core_moves_depose_leader");
 /// A start takes the copy of a move that was never decided.
 pub const UNCONFIRMED_COPY_RUNS: Mutant = Mutant("unconfirmed_copy_runs");
 /// A start ignores the marks of moves, so that a replica's old records count again.

@@ -1,6 +1,7 @@
 //! Answering a query for one part of a span.
 
 use logdrive_api::DiskResult;
+use logdrive_api::views::LargeReads;
 
 use crate::Error;
 use crate::bounds::{Bounds, end_of};
@@ -68,6 +69,8 @@ fn early_end(
 }
 
 fn all_rows(view: View<'_>, bounds: Bounds<'_>) -> Outcome {
+    // A partition may have any size.
+    LargeReads::count(usize::MAX);
     let mut data = Vec::new();
     view.visit(bounds.from, bounds.end, false, |key, value| {
         put_row(&mut data, key, value);

@@ -5,6 +5,7 @@ use std::fmt;
 use std::ops::{Bound, Deref, RangeBounds};
 
 use logdrive_api::stopwatch::Work;
+use logdrive_api::views::LargeReads;
 use logdrive_api::{DiskResult, KeyRange};
 
 use crate::bounds::{Bounds, end_of};
@@ -111,7 +112,11 @@ impl<'a> Rows<'a> {
     /// The value of a row.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let key = self.reach(key)?;
-        self.written.get(&key).map_or_else(|| self.note(self.view.get(&key)), |value| Ok(value.clone()))
+        let value = self
+            .written
+            .get(&key)
+            .map_or_else(|| self.note(self.view.get(&key)), |value| Ok(value.clone()))?;
+        Ok(value.inspect(|value| LargeReads::count(value.len())))
     }
 
     /// The keys and values between two bounds, in ascending order, as in `rows.range(from..to)`. An open end stands for the end of the
@@ -177,7 +182,8 @@ impl<'a> Rows<'a> {
             Err(error) => (None, Some(Err(error))),
         };
         let mut rows = rows.into_iter().flatten();
-        let rows = std::iter::from_fn(move || Work::Reading.time(|| rows.next()));
+        let rows = std::iter::from_fn(move || Work::Reading.time(|| rows.next()))
+            .inspect(|row| LargeReads::count(row.as_ref().map_or(0, |(key, value)| key.len() + value.len())));
         // A machine that skips errors must not read a damaged block for ever.
         error.into_iter().chain(rows.scan(false, |has_failed, row| {
             (!std::mem::replace(has_failed, row.is_err())).then(|| self.note(row))

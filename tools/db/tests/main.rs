@@ -5,6 +5,7 @@ mod cluster;
 mod comparisons;
 #[cfg(not(feature = "mimalloc"))]
 mod costs;
+mod deadly;
 mod dev;
 mod overload;
 mod paths;

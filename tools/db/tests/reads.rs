@@ -1,22 +1,18 @@
 //! Reads on real threads.
 
-use std::net::TcpStream;
-use std::os::unix::process::ExitStatusExt;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
 
 use logdrive_db::{Error, ErrorKind, Login, Machine, Rows, RowsMut, Server};
-use logdrive_testkit_base::wait::{patience, until};
+use logdrive_testkit_base::wait::until;
 
 use crate::cluster::Cluster;
 
 const READERS: usize = 8;
-/// Makes the test of a deadly query the node of this file.
-const CONFIG: &str = "LOGDRIVE_TEST_DEADLY_CONFIG";
-const SIGABRT: i32 = 6;
+const QUERY_THREADS: usize = 24;
 
-/// Queries count themselves, and wait until the count exceeds [`READERS`].
+/// Queries count themselves, and wait until the count exceeds [`READERS`] or [`QUERY_THREADS`].
 #[derive(Default)]
 struct Gate(Arc<AtomicUsize>);
 
@@ -26,15 +22,12 @@ impl Machine for Gate {
     }
 
     fn query(&self, key: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
-        nest(if query == b"deep" { u64::MAX } else { 0 });
         self.0.fetch_add(1, SeqCst);
-        until("the gate to open", || self.0.load(SeqCst) > READERS);
+        until("the gate to open", || {
+            self.0.load(SeqCst) > if query == b"hang" { QUERY_THREADS } else { READERS }
+        });
         Ok(rows.get(key)?.unwrap_or_default())
     }
-}
-
-fn nest(depth: u64) -> u64 {
-    if depth == 0 { 0 } else { std::hint::black_box([nest(depth - 1); 64])[0] }
 }
 
 fn created() -> Cluster {
@@ -83,23 +76,52 @@ async fn cached_rows_go_with_their_span() {
     }
 }
 
-#[tokio::test]
-async fn deadly_query_fails_before_its_node_ends() {
-    if let Some(config) = std::env::var_os(CONFIG) {
-        let _node = Server::new(Gate::default()).start(config).unwrap();
-        return std::thread::sleep(patience());
+/// A query reads its row this often, and holds the copies for a while. The counts are of those that do so now, and at most.
+#[derive(Clone, Default)]
+struct Copies(Arc<[AtomicUsize; 2]>);
+
+impl Machine for Copies {
+    fn apply(&self, key: &[u8], _: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+        rows.put(key, &vec![1; 256 << 10]).map(|()| Vec::new())
     }
-    let cluster = created();
-    let mut node = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "reads::deadly_query_fails_before_its_node_ends"])
-        .env(CONFIG, cluster.config(0))
-        .current_dir(cluster.dir.path())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    until("the node to listen", || TcpStream::connect(&cluster.addresses[0]).is_ok());
-    let answer = cluster.client(Login::default()).await.read("key", "deep").await;
-    assert_eq!(node.wait().unwrap().signal(), Some(SIGABRT));
-    assert_eq!(answer.unwrap_err().kind(), ErrorKind::Failed);
+
+    fn query(&self, key: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        let _copies = (0..query[0]).map(|_| rows.get(key)).collect::<Result<Vec<_>, _>>()?;
+        self.0[1].fetch_max(self.0[0].fetch_add(1, SeqCst) + 1, SeqCst);
+        std::thread::sleep(Duration::from_millis(40));
+        self.0[0].fetch_sub(1, SeqCst);
+        Ok(Vec::new())
+    }
+}
+
+#[tokio::test]
+async fn queries_that_turn_out_large_take_turns() {
+    let (mut cluster, copies) = (Cluster::describe(1, ""), Copies::default());
+    Server::new(copies.clone()).init(cluster.config(0)).unwrap();
+    cluster.nodes[0] = Some(Server::new(copies.clone()).start(cluster.config(0)).unwrap());
+    let client = cluster.client(Login::default()).await;
+    client.write("key", "").await.unwrap();
+    client.read("key", [0]).await.unwrap();
+    futures_util::future::try_join_all((0..16).map(|_| client.read("key", [12]))).await.unwrap();
+    // Two run at once, and one more after a stall.
+    assert!(copies.0[1].load(SeqCst) <= 3, "{:?}", copies.0);
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn queries_that_hang_on_all_threads_stop_no_other_range() {
+    let (mut cluster, count) = (created(), Arc::<AtomicUsize>::default());
+    cluster.nodes[0] = Some(Server::new(Gate(count.clone())).start(cluster.config(0)).unwrap());
+    let (client, keys) = (cluster.client(Login::default()).await, ["a", "b", "c", "d"]);
+    client.split_at(keys[1..].to_vec()).await.unwrap();
+    let hang = |key| client.read(key, "hang");
+    let hung = futures_util::future::try_join_all(keys[..3].repeat(8).into_iter().map(hang));
+    let other = async {
+        let begun = count.clone();
+        tokio::task::spawn_blocking(move || until("all queries", || begun.load(SeqCst) == QUERY_THREADS))
+            .await
+            .unwrap();
+        client.read("d", "").await.unwrap();
+    };
+    futures_util::future::join(hung, other).await.0.unwrap();
 }

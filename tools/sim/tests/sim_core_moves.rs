@@ -12,7 +12,7 @@ use logdrive_sim::plan::{Plan, Profile};
 use logdrive_sim::world::World;
 use logdrive_testkit_base::sweep::sweep;
 
-use crate::common::{brisk_world, cover, plan_of, play_clean};
+use crate::common::{brisk_world, cover, plan_of, play_clean, run_clean};
 
 const PATIENCE: Nanos = 10 * SECOND;
 
@@ -145,6 +145,47 @@ fn sole_voter_on_slow_disks_keeps_the_writes_that_meet_its_move() {
             }
             Ok(())
         });
+    }
+}
+
+/// Nodes that start together also plan the same moves at the same time.
+#[test]
+fn followers_that_move_at_the_same_time_keep_their_leader() {
+    play(Plan::with_dynamic_groups(Profile::Default, 0), 3, |world, group| {
+        // Node 2 has the cores 3 and 4.
+        let next = |world: &World| [cores(world, group, 1)[1], CoreAt(7 - world.home(1, group).0.0)];
+        let mut collisions = 0;
+        for round in 0..40 {
+            let (leader, to) = (world.leader_of(group), next(world));
+            if let Some(node @ 0..2) = leader {
+                world.move_to_core(group, to[node]);
+                world.run_for((20 + round) * MILLISECOND)?;
+                continue;
+            }
+            let moves = to.map(|to| world.move_to_core(group, to));
+            let mut leaderless = 0;
+            for _ in 0..500 {
+                world.run_for(MILLISECOND)?;
+                let has_ended = moves.iter().any(|it| it.lock().unwrap().is_some());
+                leaderless += u32::from(!has_ended && world.leader_of(group) != leader);
+            }
+            assert_eq!(leaderless, 0, "in round {round}");
+            collisions += u32::from(moves.iter().all(|it| matches!(*it.lock().unwrap(), Some(Err(_)))));
+        }
+        assert!(collisions > 0);
+        Ok(())
+    });
+}
+
+/// A failed move breaks no promise, and faults may cause one. So only a run without faults shows a needless one.
+#[test]
+#[ignore = "long"]
+fn moves_under_writes_and_compactions_never_fail() {
+    for seed in 0..sweep(8) {
+        let plan =
+            Plan { ticks: 3_000, only: Some(FaultSet::default()), ..Plan::on_disk(Profile::Default, seed) };
+        let reached = run_clean(&plan.with_core_moves()).reached;
+        assert_eq!(reached.get("core moves: failed"), None, "with seed {seed}");
     }
 }
 

@@ -1,10 +1,15 @@
 //! The threads for work that would stall a core. Work that must not wait for other work gets a pool of its own.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle, Thread};
 use std::{io, iter, mem};
+
+thread_local! {
+    static IS_RETIRING: Cell<bool> = const { Cell::new(false) };
+}
 
 /// A bounded number of named threads that take jobs in order. The owner bounds the jobs.
 ///
@@ -98,6 +103,12 @@ impl ThreadPool {
         maybe_wake_one(state);
     }
 
+    /// Ends the calling thread of a standing pool after its job, or after a later one if no other thread is idle.
+    #[doc(hidden)]
+    pub fn retire_current() {
+        IS_RETIRING.set(true);
+    }
+
     /// Closes a standing pool, and waits until its jobs and threads have ended.
     pub fn join(&mut self) {
         assert!(self.0.is_standing, "pool {} keeps no handles", self.0.name);
@@ -161,6 +172,12 @@ impl Shared {
             let mut state = self.state();
             // It is still listed unless somebody has woken it.
             state.idle.retain(|thread| thread.id() != me.id());
+            if IS_RETIRING.get() && !state.idle.is_empty() {
+                state.threads -= 1;
+                state.handles.retain(|handle| handle.thread().id() != me.id());
+                maybe_wake_one(state);
+                return None;
+            }
             if let Some(job) = state.queue.pop_front() {
                 let grows = self.is_standing && state.idle.is_empty() && state.threads < self.threads_max;
                 state.threads += usize::from(grows);
@@ -268,6 +285,21 @@ mod tests {
         assert_eq!(pool.0.state().threads, 3);
         pool.join();
         assert_eq!((Arc::strong_count(&barrier), Arc::strong_count(&pool.0)), (1, 1));
+    }
+
+    #[test]
+    fn retired_thread_leaves_later_jobs_to_another() {
+        let [pool, _] = both_kinds(2);
+        let retire = || {
+            ThreadPool::retire_current();
+            thread::current().id()
+        };
+        let mut seen = Vec::new();
+        while seen.len() <= 2 {
+            let id = run(&pool, retire).recv().unwrap();
+            seen.extend((!seen.contains(&id)).then_some(id));
+        }
+        assert!(pool.0.state().threads <= 2);
     }
 
     #[test]

@@ -20,6 +20,8 @@ const CLIENT_BYTES_MAX: usize = 8 << 20;
 /// While all clients together have this many, each has only [`CLIENT_BYTES_MIN`].
 const NODE_BYTES_MAX: usize = 16 << 20;
 const CLIENT_BYTES_MIN: usize = 64 << 10;
+/// No read begins while replies exceed the memory for clients by this much. Their clients take them soon, or are disconnected.
+const OVERDRAFT_BYTES_MAX: usize = 16 << 20;
 /// A smaller reply counts only once its connection has it, which spares most requests a write that threads share.
 const COUNTED_BYTES_MIN: usize = 2 << 10;
 
@@ -28,6 +30,7 @@ const COUNTED_BYTES_MIN: usize = 2 << 10;
 pub struct Clients {
     opened: AtomicU64,
     buffered_bytes: AtomicUsize,
+    overdraft_bytes: AtomicUsize,
 }
 
 /// A connection, or the embedded callers of a core. Aligned, to keep it apart from the count of its `Arc`.
@@ -40,6 +43,7 @@ pub struct ClientState {
     /// Replies on their way from a core to the connection, and those that wait for its socket.
     moving_bytes: AtomicUsize,
     buffered_bytes: AtomicUsize,
+    overdraft_bytes: AtomicUsize,
     /// The tokens of unanswered requests.
     cancelled: Mutex<BTreeSet<u64>>,
     has_cancelled: AtomicBool,
@@ -82,6 +86,7 @@ impl ClientState {
     pub fn close(&self) {
         self.is_gone.store(true, Relaxed);
         self.set_buffered(0);
+        self.set_overdraft(0);
     }
 
     /// Forgets the requests whose answers the client's thread has taken.
@@ -105,6 +110,15 @@ impl ClientState {
         if bytes != old {
             self.buffered_bytes.store(bytes, Relaxed);
             self.all.buffered_bytes.fetch_add(bytes.wrapping_sub(old), Relaxed);
+        }
+    }
+
+    /// Notes how many of those do not fit in the memory for clients.
+    pub fn set_overdraft(&self, bytes: usize) {
+        if bytes != self.overdraft_bytes.load(Relaxed) {
+            self.all
+                .overdraft_bytes
+                .fetch_add(bytes.wrapping_sub(self.overdraft_bytes.swap(bytes, Relaxed)), Relaxed);
         }
     }
 
@@ -158,11 +172,12 @@ impl RequestContext {
         if is_unwanted { Err(Error::Busy { why, retry_after: left }) } else { Ok(()) }
     }
 
-    /// Whether the client must take some replies before it gets more.
+    /// Whether some replies must leave before the client gets more.
     pub fn is_backed_up(&self) -> bool {
         self.client.as_ref().is_some_and(|client| {
             let bytes = client.moving_bytes.load(Relaxed) + client.buffered_bytes.load(Relaxed);
             bytes >= CLIENT_BYTES_MAX
+                || client.all.overdraft_bytes.load(Relaxed) >= OVERDRAFT_BYTES_MAX
                 || (bytes >= CLIENT_BYTES_MIN && client.all.buffered_bytes.load(Relaxed) >= NODE_BYTES_MAX)
         })
     }
@@ -179,7 +194,7 @@ impl RequestContext {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -228,6 +243,17 @@ mod tests {
         answers.push(1, Ok(LogIndex(1)), &vec![0; CLIENT_BYTES_MAX]);
         client.on_taken(&answers);
         assert!(may_run(&client, 1));
+    }
+
+    #[test]
+    fn replies_beyond_the_memory_for_clients_stop_all_reads_until_they_leave() {
+        let [first, second, other] = [&Arc::<Clients>::default(); 3].map(Clients::open);
+        first.set_overdraft(OVERDRAFT_BYTES_MAX / 2);
+        assert!(may_run(&other, 0));
+        second.set_overdraft(OVERDRAFT_BYTES_MAX / 2);
+        assert!(!may_run(&other, 0));
+        first.close();
+        assert!(may_run(&other, 0));
     }
 
     #[test]

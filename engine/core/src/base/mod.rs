@@ -13,6 +13,7 @@ pub(crate) mod generation;
 pub(crate) mod mean;
 pub(crate) mod options;
 pub(crate) mod passage;
+pub mod queries;
 pub(crate) mod registry;
 pub(crate) mod replica;
 pub(crate) mod room;

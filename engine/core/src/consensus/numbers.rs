@@ -1,11 +1,13 @@
 //! Replica numbers, and what follows when a peer reports a new replica, the loss of its own, or the removal of this one.
 
-use logdrive_shard::{LogIndex, ReplicaNumber, Route};
+use logdrive_shard::{LogIndex, NodeId, ReplicaNumber, Route};
 
 use super::announce::announce;
 use super::hosting::{maybe_retire, note_numbers};
+use super::schedule::poll_dynamic_soon;
 use super::step::{end_step, update_route};
 use crate::base::replica::{CommittedMembership, LEVEL_WITH_REPLICAS, LocalReplica};
+use crate::mutant;
 use crate::owners::apply::Backend;
 use crate::parts::Parts;
 use crate::rafts::Rafts;
@@ -85,15 +87,49 @@ pub(crate) fn on_removal_reported(
 /// Forgets the pairing of a slot on one link.
 pub(crate) fn unshare(parts: &mut Parts, rafts: &mut Rafts, at: usize, slot: u32) {
     let node = parts.peers[at].node();
+    let keeps_contact = is_worth_awaiting(parts, rafts, slot, node);
+    if keeps_contact {
+        parts
+            .rehoming
+            .absent
+            .insert((parts.groups.id(slot), node), parts.now.after(parts.config.election_base));
+        poll_dynamic_soon(&mut parts.dynamic, parts.now);
+    }
     rafts.step(parts, slot, |group, env| {
         if group.transferring() == Some(node) {
             // The group takes no proposals meanwhile, and the transfer could only time out.
             group.cancel_transfer(env);
         }
         group.on_route(env, node, Route::NONE);
-        group.on_contact(env, node, false);
+        if !keeps_contact {
+            group.on_contact(env, node, false);
+        }
     });
     parts.peers[at].unshare(slot);
     end_step(parts, rafts, slot);
     note_numbers(parts, rafts, slot);
+}
+
+/// Whether a leader would step down without `node`, which may only be changing cores. Followers that pause at the same time notice each
+/// other and return within a round trip. An election would first wait out their lease promises.
+fn is_worth_awaiting(parts: &Parts, rafts: &Rafts, slot: u32, node: NodeId) -> bool {
+    let raft = &rafts[slot as usize];
+    let voters = raft.membership().voters();
+    let stays = |it: &&NodeId| **it == parts.me || (**it != node && parts.peers.route_to_node(slot, **it).1);
+    raft.is_leader()
+        && parts.peers.demand.cores_of(node).is_none_or(|cores| cores > 1)
+        && !raft.membership().is_removal()
+        && voters.iter().filter(stays).count() <= voters.len() / 2
+        && !mutant::CORE_MOVES_DEPOSE_LEADER.on()
+}
+
+/// Ends the contact with those that have not returned in time.
+pub(crate) fn expire_absences(parts: &mut Parts, rafts: &mut Rafts) {
+    let now = parts.now;
+    for ((group, node), _) in Vec::from_iter(parts.rehoming.absent.extract_if(.., |_, end| *end <= now)) {
+        if let Some(slot) = parts.groups.slot_of(group).filter(|it| !parts.peers.route_to_node(*it, node).1) {
+            rafts.step(parts, slot, |group, env| group.on_contact(env, node, false));
+            end_step(parts, rafts, slot);
+        }
+    }
 }

@@ -38,6 +38,8 @@ pub(crate) struct Rehoming {
     pub(crate) pledges: BTreeMap<u32, Moment>,
     /// The requests of backups and recoveries that wait for a replica to arrive, each with its deadline.
     pub(crate) questions: VecDeque<((PortId, u64), Vec<u8>, Moment)>,
+    /// The followers that have left a link, and until when their leaders here still count them as in contact.
+    pub(crate) absent: BTreeMap<(GroupId, NodeId), Moment>,
     /// When a move last got on. It is polled often for a while after that.
     pub(crate) active_at: Moment,
 }
@@ -48,11 +50,19 @@ impl Rehoming {
             && self.arriving.is_none()
             && self.leftovers.is_empty()
             && self.questions.is_empty()
+            && self.absent.is_empty()
     }
 
     /// Whether the group's replica is about to leave this core, or has just left it.
     pub(crate) fn is_leaving(&self, group: GroupId) -> bool {
         self.leaving.as_ref().is_some_and(|leaving| leaving.group == group)
+    }
+
+    /// Whether a move is reading the replica's log.
+    pub(crate) fn is_copying(&self, slot: u32) -> bool {
+        self.leaving
+            .as_ref()
+            .is_some_and(|it| it.slot == slot && matches!(it.stage, LeavingStage::Copying(_)))
     }
 
     /// The offers to answer at the end of a move, if it has stopped the group's replica.

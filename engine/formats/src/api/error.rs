@@ -250,7 +250,7 @@ pub enum Error {
         Some(_) => "the store takes writes again",
     })]
     ApplyFailed(&'static ApplyFailure),
-    /// The state machine failed or panicked during the read. Nothing changed.
+    /// The state machine failed or panicked during the read, or the same query has just ended another node. Nothing changed.
     #[error("the state machine failed or panicked during this read; see the node's log")]
     QueryFailed,
     /// A snapshot could not be written, or cannot be taken now. The group keeps running and its log keeps

@@ -40,6 +40,7 @@ use crate::runtime::identity::directory_writer::{DirectoryWriter, random};
 use crate::runtime::identity::marker_file::MarkerFile;
 use crate::runtime::identity::open::OpenedNode;
 use crate::runtime::net::tls::PeerTls;
+use crate::runtime::routing::QueryWatch;
 use crate::runtime::shared::inbox::{Inbox, InboxItem};
 use crate::runtime::shared::node::Node;
 use crate::runtime::shared::workers::Workers;
@@ -59,6 +60,7 @@ pub struct Engine {
     workers: Workers,
     files: FileWatch,
     _watchdog: Option<Watchdog>,
+    _queries: QueryWatch,
     _marker: MarkerFile,
     /// Dropped last: it holds the lock of the directory.
     _writer: DirectoryWriter,
@@ -268,6 +270,7 @@ impl Engine {
         authenticator.identity.has_groups.store(has_groups, std::sync::atomic::Ordering::Release);
         // This must precede every log write and handshake of this boot.
         authenticator.identity.begin(writer.begin_logs(ends, files)?);
+        let queries = QueryWatch::start(node.clone(), authenticator.clone(), cores[0].end)?;
         let files = FileWatch::start(
             node.clone(),
             cores.into_iter().map(|it| it.ledgers).collect(),
@@ -284,6 +287,7 @@ impl Engine {
             files,
             _writer: writer,
             _watchdog: watchdog,
+            _queries: queries,
             _marker: marker,
         };
         engine.await_turns();

@@ -19,6 +19,7 @@ use super::disks::{Ledgers, open_disks};
 use super::locked_memory::Share;
 use super::{pinning, watchdog};
 use crate::api::CorrectTimeError;
+use crate::core::queries::ThreadRole;
 use crate::core::stages::Sampling;
 use crate::core::{
     Core, CoreOptions, CrashMarker, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, ExactTriggers,
@@ -38,6 +39,7 @@ use crate::runtime::executor::reply::ReplySender;
 use crate::runtime::executor::{AsyncSocket, Executor, GlommioUse, InGlommio, clock, sleep};
 use crate::runtime::identity::authenticator::Authenticator;
 use crate::runtime::routing::{Router, serve_peer, start_router};
+use crate::runtime::shared::deadly;
 use crate::runtime::shared::inbox::InboxItem;
 use crate::runtime::shared::node::Node;
 use crate::runtime::shared::workers::Pool;
@@ -92,6 +94,7 @@ pub(crate) struct OpenedCore {
 /// core catches state machine panics in `apply` before they get here.
 pub(crate) fn run(start: CoreStart, machine: Machine) {
     let core = start.id.0;
+    deadly::watch_thread(&start.node.queries, ThreadRole::Core);
     let result = catch_unwind(AssertUnwindSafe(|| open_and_run(start, machine)));
     if let Err(payload) = result {
         let why = message_of(payload.as_ref());

@@ -242,6 +242,10 @@ impl Origin for Client {
         }
     }
 
+    fn is_overdrawn(&self) -> bool {
+        self.overdrawn_since.get() != Moment::NEVER
+    }
+
     fn on_held(
         &self,
         unread_bytes: usize,

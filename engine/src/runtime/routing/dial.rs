@@ -17,10 +17,11 @@ use crate::runtime::identity::handshake_io::{HandshakeFailed, receive_greeting};
 use crate::runtime::net::connection::Connection;
 use crate::runtime::net::resolve::look_up;
 use crate::runtime::net::tls::TlsMode;
+use crate::runtime::shared::node::Node;
 use crate::runtime::shared::peer::Peer;
 use crate::runtime::task::core_task::CoreTask;
 use crate::wire::Handshake;
-use crate::wire::gossip::Introduction;
+use crate::wire::gossip::{Greeting, Introduction};
 
 pub(super) struct PeerDialler {
     pub(super) task: Rc<CoreTask>,
@@ -58,9 +59,22 @@ pub(super) async fn connect(
     peer: &Peer,
     failures: usize,
 ) -> Result<(Connection, u16), HandshakeFailed> {
-    let to = peer.node;
-    let runtime = &task.base.node.settings.runtime;
-    let name = task.base.node.known_nodes.peer_address(to).unwrap_or_default();
+    let from = (task.base.id, durable_end(task));
+    let (connection, greeting, core) = greet(&task.base.node, from, authenticator, peer, failures).await?;
+    let version = admit_peer(task, authenticator, &connection, &greeting, Some((peer.node, core))).await?;
+    Ok((connection, version))
+}
+
+/// Exchanges greetings in the name of a core, whose log has reached `end`. The caller checks the peer's. Also returns the dialled core.
+pub(super) async fn greet(
+    node: &Node,
+    (from, end): (CoreId, u64),
+    authenticator: &Authenticator,
+    peer: &Peer,
+    failures: usize,
+) -> Result<(Connection, Greeting, CoreId), HandshakeFailed> {
+    let (to, runtime) = (peer.node, &node.settings.runtime);
+    let name = node.known_nodes.peer_address(to).unwrap_or_default();
     let addresses = look_up(&peer.addresses, name, DIAL_PATIENCE).await?;
     let address = addresses[failures % addresses.len()];
     let mut connection = Connection::new(
@@ -70,15 +84,13 @@ pub(super) async fn connect(
     authenticator.secure_dialled(&mut connection, to).await?;
 
     // Any core will do. This choice spreads the load, and between equal nodes it is usually the core that has the group.
-    let core = CoreId(task.base.id.0 % peer.cores.load(Ordering::Relaxed).max(1));
+    let core = CoreId(from.0 % peer.cores.load(Ordering::Relaxed).max(1));
     let mut hello = Vec::new();
-    Handshake::Hello(authenticator.identity.hello(task.base.id, durable_end(task), to, core))
-        .encode(&mut hello);
+    Handshake::Hello(authenticator.identity.hello(from, end, to, core)).encode(&mut hello);
     // An older build sees only the announcement, and answers with its versions.
     Introduction { forwards_requests: true, ..authenticator.identity.introduction(true) }
         .append_to(&mut hello);
     connection.write_all(hello).await?;
     let greeting = receive_greeting(&connection).await?;
-    let version = admit_peer(task, authenticator, &connection, &greeting, Some((to, core))).await?;
-    Ok((connection, version))
+    Ok((connection, greeting, core))
 }

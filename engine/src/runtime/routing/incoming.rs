@@ -72,6 +72,16 @@ pub(super) trait Origin {
         Ok(())
     }
 
+    /// Whether its replies did not fit then.
+    fn is_overdrawn(&self) -> bool {
+        false
+    }
+
+    /// Takes the hashes of the queries that endanger a peer.
+    fn on_query_report(&self, _hashes: &[u8]) -> Result<(), HandshakeFailed> {
+        Err(HandshakeFailed::Unexpected)
+    }
+
     fn on_service_message(&self, _topic: u32, _payload: &[u8]) -> Result<(), HandshakeFailed> {
         Err(HandshakeFailed::Unexpected)
     }
@@ -85,6 +95,17 @@ struct PeerOrigin {
 }
 
 impl Origin for PeerOrigin {
+    fn on_query_report(&self, hashes: &[u8]) -> Result<(), HandshakeFailed> {
+        let hashes = hashes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+        if self.task.base.node.queries.on_report(self.peer, hashes) {
+            tracing::warn!(
+                peer = self.peer.0,
+                "a query endangers a peer, and is refused here; see that node's log"
+            );
+        }
+        Ok(())
+    }
+
     fn on_service_message(&self, topic: u32, payload: &[u8]) -> Result<(), HandshakeFailed> {
         let order = self.order.as_ref().ok_or(HandshakeFailed::Unexpected)?;
         if !order.unless_overtaken(|| self.task.base.mail.deliver(self.peer, topic, payload)) {
@@ -222,7 +243,9 @@ impl Incoming {
     fn report_memory(&self) -> Result<(), HandshakeFailed> {
         let requests_bytes = self.executing.get() as usize * REQUEST_BYTES;
         self.client.set_buffered(self.outbox.held_bytes());
-        self.origin.on_held(self.unread_bytes.get(), requests_bytes, self.outbox.held_bytes())
+        self.origin.on_held(self.unread_bytes.get(), requests_bytes, self.outbox.held_bytes())?;
+        self.client.set_overdraft(if self.origin.is_overdrawn() { self.outbox.held_bytes() } else { 0 });
+        Ok(())
     }
 
     /// Replaces an error that a node of an earlier release could not decode.
@@ -242,6 +265,9 @@ impl Incoming {
     ) -> Result<(), HandshakeFailed> {
         if let Message::Service { topic } = message {
             return self.origin.on_service_message(topic, payload);
+        }
+        if let Message::Pulse { .. } = message {
+            return self.origin.on_query_report(payload);
         }
         if let Message::Failure { id, .. } = message {
             if self.requests.borrow().get(id).is_some() {

@@ -9,6 +9,7 @@
 //! | `clients` | the login of a client that is no node, and its limits |
 //! | `relay` | passing a client's connection on to a node that it cannot reach |
 //! | `courier` | sending the messages of services over such a connection |
+//! | `query_watch` | warning the peers of a query that endangers this node |
 //! | `driven` | a call's route, for the simulator |
 
 mod clients;
@@ -18,6 +19,7 @@ mod driven;
 mod home;
 mod incoming;
 mod local;
+mod query_watch;
 mod relay;
 
 pub use clients::Gatekeeper;
@@ -30,3 +32,4 @@ pub use logdrive_net::routing::remote::{DialFailures, RemoteOptions};
 pub use logdrive_net::routing::route::{Step, View};
 pub(crate) use logdrive_net::routing::router::Router;
 use logdrive_net::routing::{call, channel, outgoing};
+pub(crate) use query_watch::QueryWatch;

@@ -8,10 +8,10 @@
 //! | `peer` | the connection state of another node |
 //! | `events`, `bulletins` | group events for subscribers, and each node's latest bulletin |
 //! | `workers`, `readers` | the threads of a state machine on disk |
-//! | `deadly` | failing a read before it ends the process |
+//! | `deadly` | delaying the end of the process that a query causes |
 
 pub(super) mod bulletins;
-mod deadly;
+pub(super) mod deadly;
 pub(super) mod events;
 pub(super) mod inbox;
 pub(super) mod node;

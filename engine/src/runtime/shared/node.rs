@@ -13,6 +13,7 @@ use super::events::Subscribers;
 use super::inbox::{Inbox, InboxItem};
 use super::peer::Peer;
 use crate::api::Error;
+use crate::core::queries::Queries;
 use crate::core::{Clients, Fatal, GroupRegistry, Tuning};
 use crate::ids::{CoreId, GroupLocation, Slot};
 use crate::runtime::base::settings::NodeSettings;
@@ -141,6 +142,7 @@ pub(crate) struct Node {
     recoveries: Mutex<Vec<u64>>,
     pub(crate) counters: Counters,
     pub(crate) clients: Arc<Clients>,
+    pub(crate) queries: Arc<Queries>,
     /// A core does its disk I/O without io_uring.
     pub(crate) uses_disk_threads: AtomicBool,
     /// Set when services should stop.
@@ -189,6 +191,7 @@ impl Node {
             recoveries: Mutex::default(),
             counters: Counters::default(),
             clients: Arc::default(),
+            queries: Arc::new(Queries::new(crate::runtime::executor::clock::now)),
             stopping: AtomicBool::new(false),
             fatal: Mutex::new(None),
             tuning: Mutex::new(Tuning::of(&settings.core)),

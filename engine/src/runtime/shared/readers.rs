@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use logdrive_api::stopwatch::{self, Stopwatch};
+use logdrive_api::views::LargeReads;
 use logdrive_wal::thread_pool::{ThreadOptions, ThreadPool};
 
 use super::deadly;
-use crate::core::{DiskJob, DiskStore};
+use crate::core::queries::{Queries, ThreadRole};
+use crate::core::{DiskJob, DiskStore, Reader};
 use crate::runtime::base::settings::machine_stack_bytes;
 
 pub(super) struct Readers {
@@ -20,6 +22,8 @@ pub(super) struct Readers {
 
 struct Shared {
     store: DiskStore,
+    queries: Arc<Queries>,
+    large_reads: Arc<LargeReads>,
     /// Causes a turn of the core.
     wake: Box<dyn Fn() + Send + Sync>,
     stopwatch: Option<Stopwatch>,
@@ -30,15 +34,24 @@ impl Readers {
     /// Starts one thread. The others follow under load.
     pub(super) fn start(
         (name, threads_max): (&str, usize),
-        store: DiskStore,
+        (store, queries): (DiskStore, Arc<Queries>),
         stopwatch: Option<Stopwatch>,
         wake: Box<dyn Fn() + Send + Sync>,
     ) -> io::Result<Readers> {
         let options = ThreadOptions { stack_bytes: Some(machine_stack_bytes()), on_start: None };
+        let threads_max = threads_max + Reader::HUNG_MAX;
+        let large_reads = Arc::new(LargeReads::new(store.settings().concurrency.max(1) as usize));
         let threads = Mutex::new(Some(ThreadPool::standing(name, 1, threads_max, options)?));
         Ok(Readers {
             threads,
-            shared: Arc::new(Shared { store, wake, stopwatch, spent_nanos: Default::default() }),
+            shared: Arc::new(Shared {
+                store,
+                queries,
+                large_reads,
+                wake,
+                stopwatch,
+                spent_nanos: Default::default(),
+            }),
         })
     }
 
@@ -76,8 +89,13 @@ impl Shared {
             }
             (self.wake)();
         };
-        deadly::watch(&reader.death_flag(), || reader.run(&self.store, &mut wake));
+        deadly::watch_thread(&self.queries, ThreadRole::Reader);
+        self.large_reads.install();
+        deadly::flag_death(&reader.death_flag(), || reader.run(&self.store, &mut wake));
         wake();
+        if deadly::is_demoted() {
+            ThreadPool::retire_current();
+        }
     }
 }
 

@@ -12,10 +12,12 @@ use logdrive_api::stopwatch::{self, Stopwatch};
 use logdrive_shard::Moment;
 use logdrive_wal::thread_pool::{ThreadOptions, ThreadPool};
 
+use super::deadly;
 use super::inbox::InboxItem;
 use super::node::Node;
 use super::readers::{Readers, count_waits};
 use crate::api::DiskSettings;
+use crate::core::queries::ThreadRole;
 use crate::core::{DiskJob, DiskStore, ReadHost};
 use crate::ids::CoreId;
 use crate::runtime::base::settings::machine_stack_bytes;
@@ -107,7 +109,14 @@ impl Workers {
         });
         let woken = node.clone();
         let wake = Box::new(move || _ = woken.inbox(core).put(InboxItem::DiskJobs(Vec::new())));
-        let start = || Readers::start((&format!("{name}-r"), readers), store.clone(), self.stopwatch, wake);
+        let start = || {
+            Readers::start(
+                (&format!("{name}-r"), readers),
+                (store.clone(), node.queries.clone()),
+                self.stopwatch,
+                wake,
+            )
+        };
         let readers = (readers > 0).then(start).transpose().map_err(failed)?;
         let pool = Arc::new(Pool { store, state, work: Condvar::new(), readers });
         self.pools.push(pool.clone());
@@ -116,12 +125,14 @@ impl Workers {
         // Each job lasts until the node stops, so it needs a thread of its own.
         for worker in 0..count {
             let (pool, node, stopwatch) = (pool.clone(), node.clone(), self.stopwatch);
+            let queries = node.queries.clone();
             let deliver = move |jobs| {
                 // This fails only if the core has stopped.
                 let _ = node.inbox(core).put(InboxItem::DiskJobs(jobs));
             };
             let work = move || {
                 stopwatch::install(stopwatch);
+                deadly::watch_thread(&queries, ThreadRole::Worker);
                 pool.work(worker, deliver)
             };
             threads.submit(work).map_err(|(error, _)| failed(error))?;

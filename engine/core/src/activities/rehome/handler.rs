@@ -7,6 +7,7 @@ use crate::activities::proposals::handler::ProposalHandler;
 use crate::activities::snapshots::handler::SnapshotHandler;
 use crate::activities::store::handler::StoreHandler;
 use crate::base::erased_machine::ErasedMachine;
+use crate::consensus::numbers::expire_absences;
 use crate::consensus::schedule::{poll_again, poll_dynamic_soon, poll_interval};
 use crate::owners::apply::Backend;
 use crate::owners::feeds::Feeds;
@@ -41,6 +42,7 @@ impl RehomeHandler<'_> {
     /// Advances this core's part in a move. Call it after the other work on whole groups.
     #[cold]
     pub(crate) fn poll_rehoming(&mut self) {
+        expire_absences(self.parts, self.rafts);
         self.poll_leaving();
         self.poll_arriving();
         self.poll_leftovers();

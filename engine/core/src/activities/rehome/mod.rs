@@ -8,6 +8,8 @@
 //! 5. The new core removes its mark, and starts the replica as after a restart. It offers it to the members, which is how they learn the core.
 //! 6. The old core deletes its entries, files and records (`leftovers`). Its mark stays.
 //!
+//! Nodes do not agree on who moves. If too many replicas pause at once, each calls its move off, and their leader waits for them.
+//!
 //! Until step 4 either core may call the move off, and the old one goes on at once. A start decides by the marks
 //! (`base/whereabouts.rs`), so a crash leaves nothing to finish but step 6.
 

@@ -367,6 +367,9 @@ impl RehomeHandler<'_> {
             share_with_members(self.parts, self.rafts, slot);
             self.parts.groups.arm(slot, self.rafts[slot as usize].next_deadline());
             self.backend.disk.iter_mut().for_each(|disk| disk.wake(slot));
+            if matches!(stage, LeavingStage::Copying(_)) {
+                self.snapshot_handler().compact_log(slot);
+            }
         }
         let core = if result.is_ok() { to } else { self.parts.core_id };
         for (at, is_member) in offers {

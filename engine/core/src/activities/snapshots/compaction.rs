@@ -77,6 +77,11 @@ impl SnapshotHandler<'_> {
     /// Discards the entries up to `trailing` before `upto`, which a durable snapshot covers.
     pub(crate) fn cut_log(&mut self, slot: u32, upto: LogIndex, trailing: u64) {
         let at = slot as usize;
+        if self.parts.rehoming.is_copying(slot) && !mutant::CORE_MOVE_LOG_CUT.on() {
+            // The move reads the whole log. If it is called off, it compacts.
+            self.snapshots.groups[at].under_pressure |= trailing == 0;
+            return;
+        }
         let (raft, held) = (&self.rafts[at], self.held_for_consumers(slot));
         // A repair that no peer can serve ends only when the damaged entries are discarded.
         let damaged = unreadable(&self.parts.groups, &self.parts.log, Slot(slot)).filter(|_| trailing == 0);

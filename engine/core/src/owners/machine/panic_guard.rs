@@ -9,6 +9,7 @@ use super::stops::Stops;
 use super::suspects::Suspects;
 use crate::api::{ApplyEntry, Error, Replies, StateMachine};
 use crate::base::erased_machine::ErasedMachine;
+use crate::base::queries;
 use crate::owners::groups::Groups;
 use crate::owners::groups::table::SlotTable;
 use crate::panics::contained;
@@ -104,7 +105,7 @@ impl PanicGuard {
             Some(group) if !crate::mutant::MOVED_READ_SERVED.on() => Err(Error::Moved { group }),
             _ => Ok(machine.query_at(time, slot, request, reply)),
         };
-        self.call_read_only(answer).unwrap_or_else(|message| {
+        queries::run(request, || self.call_read_only(answer))?.unwrap_or_else(|message| {
             tracing::error!(slot, message, "the state machine panicked during a read");
             reply.clear();
             Err(Error::QueryFailed)

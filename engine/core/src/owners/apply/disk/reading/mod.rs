@@ -321,6 +321,7 @@ impl Reading {
         let is_in_use = schedule.sweep(now, &mut self.retired);
         self.next_sweep = if is_in_use { now.after(SWEEP_INTERVAL) } else { Moment::NEVER };
         self.has_long_read = false;
+        self.death_flags.resize_with(schedule.running.len(), Arc::default);
         for (read, is_dying) in schedule.running.iter_mut().zip(&self.death_flags) {
             let Some(read) = read else { continue };
             read.sweeps = read.sweeps.saturating_add(1);

@@ -12,6 +12,7 @@ use super::store::{DiskStore, Handle, attempt};
 use crate::api::{Busy, DiskResult, Error, Holdings, Replies};
 use crate::base::context::RequestContext;
 use crate::base::errors::busy;
+use crate::base::queries;
 use crate::base::stages::Stamps;
 use crate::ids::PortId;
 
@@ -115,7 +116,7 @@ pub(super) fn run_in_order(
             read.result = Err(busy(Busy::GroupReads));
         } else {
             let query = |time, request: &[u8], reply: &mut _| machine.query_at(time, handle, request, reply);
-            fault = read.run(group, |request| machine.query_moved(handle, request), query).or(fault);
+            fault = read.run((group, true), |request| machine.query_moved(handle, request), query).or(fault);
             reply_bytes += read.reply.len();
             let before = std::mem::replace(&mut now, clock());
             took = now.since(before);
@@ -125,22 +126,26 @@ pub(super) fn run_in_order(
 }
 
 impl Read {
-    /// Returns a fault of the store that it has met.
+    /// Returns a fault of the store that it has met. Only a query runs the user's code.
     pub(super) fn run(
         &mut self,
-        group: GroupId,
+        (group, is_query): (GroupId, bool),
         moved: impl FnOnce(&[u8]) -> Option<GroupId>,
         query: impl FnOnce(u64, &[u8], &mut Vec<u8>) -> DiskResult<bool>,
     ) -> Option<Failure> {
-        let answered = attempt(|| match moved(&self.request) {
-            Some(group) => Ok(Err(Error::Moved { group })),
-            None => {
-                let (answered, nanos) =
-                    stopwatch::Work::Code.nanos_in(|| query(self.time, &self.request, &mut self.reply));
-                self.code_nanos = nanos;
-                answered.map(Ok)
-            }
-        });
+        let work = || {
+            attempt(|| match moved(&self.request) {
+                Some(group) => Ok(Err(Error::Moved { group })),
+                None => {
+                    let (answered, nanos) =
+                        stopwatch::Work::Code.nanos_in(|| query(self.time, &self.request, &mut self.reply));
+                    self.code_nanos = nanos;
+                    answered.map(Ok)
+                }
+            })
+        };
+        let answered = if is_query { queries::run(&self.request, work) } else { Ok(work()) };
+        let answered = answered.unwrap_or_else(|refusal| Ok(Err(refusal)));
         let failure = answered.map(|result| self.result = result).err()?;
         tracing::error!(%group, why = %failure, "the state machine failed during a read");
         self.reply.clear();

@@ -6,8 +6,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use logdrive_api::stopwatch::Work;
+use logdrive_api::views::LargeReads;
 
-use super::schedule::{Begun, SharedSchedule};
+use super::schedule::{Begun, HUNG_AFTER, HUNG_MAX, Kind, SUSPECT_AFTER, SharedSchedule};
 use super::store::{DiskStore, discard};
 
 /// How long a reply waits for others to share its way to the core.
@@ -24,6 +25,11 @@ pub struct Reader {
 }
 
 impl Reader {
+    /// After this long, a query no longer counts against its core's readers.
+    pub const HUNG_AFTER: Duration = HUNG_AFTER;
+    /// A core has up to this many further threads for those.
+    pub const HUNG_MAX: usize = HUNG_MAX;
+
     /// Set this if the process is about to end because of the present read. Its core then fails the read within a quarter of a second,
     /// so that no client takes it to another node.
     pub fn death_flag(&self) -> Arc<AtomicBool> {
@@ -40,17 +46,20 @@ impl Reader {
             let state = &*view.state;
             let query =
                 |time, request: &[u8], reply: &mut _| store.machine().query_view(time, state, request, reply);
-            read.fault =
-                Work::Other.time(|| read.read.run(read.group, |it| state.moved(it), query)).map(Box::new);
+            read.fault = Work::Other
+                .time(|| read.read.run((read.group, read.kind == Kind::Query), |it| state.moved(it), query))
+                .map(Box::new);
             let now = (host.now)();
             let took = now.since(std::mem::replace(&mut began, now));
             let has_waited = took >= WAIT_MIN && std::mem::replace(&mut waits, count_waits()) != waits;
             let mut schedule = self.schedule.lock();
             schedule.end(now, self.number, read, (took, has_waited));
-            if waits.is_some() && schedule.has_room(now) {
+            // The thread of a long query may have lost its priority.
+            if waits.is_some() && took < SUSPECT_AFTER && schedule.has_room(now) {
                 self.next = schedule.begin(now, self.number);
             }
             drop(schedule);
+            LargeReads::end_read();
             discard(view);
             if self.next.as_ref().is_some_and(|next| now.since(woken) + next.expected >= GATHER) {
                 wake();

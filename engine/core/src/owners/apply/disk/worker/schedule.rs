@@ -23,7 +23,11 @@ use crate::ids::PortId;
 /// A read that has taken this long no longer counts against the concurrency.
 pub(crate) const SLOW_AFTER: Duration = Duration::from_millis(2);
 /// A query that has taken this long may never return.
-const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+pub(super) const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// Nothing can end a query, so after this long another thread takes its place.
+pub(super) const HUNG_AFTER: Duration = Duration::from_secs(5);
+/// The most threads that are replaced.
+pub(super) const HUNG_MAX: usize = 1024;
 /// A client with less than a full queue divided by this may still add reads, so that one which has stalled shuts out no other.
 const SHARE_DIVISOR: u32 = 16;
 /// The longest that a read without a deadline waits here.
@@ -80,6 +84,7 @@ pub(crate) struct Running {
     /// Its age. A process that was paused blames no read.
     pub(crate) sweeps: u32,
     since: Moment,
+    is_hung: bool,
 }
 
 #[derive(Clone)]
@@ -88,6 +93,7 @@ pub(crate) struct SharedSchedule(Arc<Mutex<Schedule>>);
 #[derive(Default)]
 pub(crate) struct Schedule {
     concurrency: usize,
+    readers: usize,
     reply_bytes: Arc<AtomicU64>,
     reply_bytes_max: u64,
     /// The clients that have reads, each once.
@@ -96,8 +102,10 @@ pub(crate) struct Schedule {
     groups: BTreeMap<GroupId, Group>,
     queued: usize,
     queries: usize,
-    /// Those that had run for [`SUSPECT_AFTER`] at the last sweep.
+    /// Those that had run for [`SUSPECT_AFTER`] at the last sweep, without the hung ones.
     suspects: usize,
+    /// Those whose threads are replaced.
+    hung: usize,
     /// By how many microseconds recent reads have waited more than they have computed.
     waiting: i64,
     /// By reader.
@@ -128,6 +136,8 @@ struct Group {
     /// By kind.
     queued: [u32; 3],
     queries: usize,
+    /// The client of each that had run for [`SUSPECT_AFTER`] at the last sweep.
+    suspects: Vec<u64>,
     /// Its queries compute for long, so more threads would only take processors from the cores.
     computes_until: Moment,
 }
@@ -142,6 +152,7 @@ impl SharedSchedule {
             concurrency: settings.concurrency.max(1) as usize,
             reply_bytes,
             reply_bytes_max: settings.reply_bytes_max.max(1),
+            readers,
             running: (0..readers).map(|_| None).collect(),
             ..Schedule::default()
         })))
@@ -160,7 +171,13 @@ impl Schedule {
         view: &Arc<View>,
         queued_max: u32,
     ) -> Option<Arc<View>> {
-        let new = || Group { view: Arc::clone(view), queued: [0; 3], queries: 0, computes_until: Moment(0) };
+        let new = || Group {
+            view: Arc::clone(view),
+            queued: [0; 3],
+            queries: 0,
+            suspects: Vec::new(),
+            computes_until: Moment(0),
+        };
         let group = self.groups.entry(reads.first()?.group).or_insert_with(new);
         let is_newer =
             !Arc::ptr_eq(&group.view, view) && (view.index >= group.view.index || group.queued == [0; 3]);
@@ -189,7 +206,10 @@ impl Schedule {
 
     /// Whether one more read may run. Reads that mostly wait, as for a disk, take all threads.
     pub(super) fn has_room(&self, now: Moment) -> bool {
-        self.waiting > 0 || self.busy_readers < self.concurrency || self.active(now) < self.concurrency
+        self.busy_readers - self.hung < self.readers
+            && (self.waiting > 0
+                || self.busy_readers < self.concurrency
+                || self.active(now) < self.concurrency)
     }
 
     /// Begins a read on an idle reader, unless the others will soon be through the queue.
@@ -234,6 +254,7 @@ impl Schedule {
                 reservation,
                 sweeps: 0,
                 since: now,
+                is_hung: false,
             });
             return Some(Begun { read, view: Arc::clone(&group.view), expected });
         }
@@ -260,6 +281,7 @@ impl Schedule {
             let group = self.groups.get_mut(&read.group).expect("a group stays while it has reads");
             group.queries -= 1;
             self.queries -= 1;
+            self.hung -= usize::from(running.is_hung);
             if took >= SLOW_AFTER && !has_waited {
                 group.computes_until = now.after((took * 2).min(Duration::from_secs(1)));
             }
@@ -317,8 +339,7 @@ impl Schedule {
             Moment::NEVER if now.since(read.stamps.confirmed) >= WAIT_MAX => Err(busy(Busy::GroupReads)),
             _ => read.context.check_wanted(now, Duration::ZERO, Busy::GroupReads),
         });
-        let queries = self.running.iter().flatten().filter(|read| read.kind == Kind::Query);
-        self.suspects = queries.filter(|read| now.since(read.since) >= SUSPECT_AFTER).count();
+        self.find_suspects(now);
         self.clients.retain(|_, client| {
             client.reads.retain(|_, queue| !queue.is_empty());
             !std::mem::replace(&mut client.is_idle, true) || client.running + client.turns.len() > 0
@@ -337,6 +358,20 @@ impl Schedule {
             self.done.shrink_to_fit();
         }
         !self.clients.is_empty()
+    }
+
+    fn find_suspects(&mut self, now: Moment) {
+        self.suspects = 0;
+        self.groups.values_mut().for_each(|group| group.suspects.clear());
+        let queries = self.running.iter_mut().flatten().filter(|read| read.kind == Kind::Query);
+        for read in queries.filter(|read| now.since(read.since) >= SUSPECT_AFTER) {
+            if !read.is_hung && now.since(read.since) >= HUNG_AFTER && self.hung < HUNG_MAX {
+                (read.is_hung, self.hung) = (true, self.hung + 1);
+            }
+            self.suspects += usize::from(!read.is_hung);
+            self.groups.entry(read.group).and_modify(|group| group.suspects.push(read.context.client()));
+        }
+        self.running.resize_with(self.running.len().max(self.readers + self.hung), || None);
     }
 
     fn active(&self, now: Moment) -> usize {
@@ -368,9 +403,10 @@ impl Schedule {
     }
 
     /// The place of the first group in which a client may read. Queries leave a quarter of the threads to gets and scans, and those of
-    /// one group take at most half. While half may hang, a group takes one, so that the rest lasts for many groups.
+    /// one group take at most half. While half may hang, the rest must last for many groups. So a group then takes one. Once those
+    /// threads are replaced, a group with hung queries runs one more, for its other clients.
     fn next_of(&self, now: Moment, key: (u64, Kind)) -> Option<usize> {
-        let (client, readers) = (&self.clients[&key], self.running.len());
+        let (client, readers) = (&self.clients[&key], self.readers);
         let lacks_memory = client.reply_bytes() >= RESERVED_BYTES_MIN && !self.has_memory_for(key.0);
         if lacks_memory || client.reads[client.turns.front()?].front()?.read.context.is_backed_up() {
             return None;
@@ -378,11 +414,19 @@ impl Schedule {
         if key.1 != Kind::Query {
             return Some(0);
         }
-        let share = if self.suspects < readers.div_ceil(2) { readers.div_ceil(2) } else { 1 };
-        let has_thread = |Group { queries, computes_until, .. }: &Group| {
-            *queries < share && (*computes_until <= now || *queries < 2 * self.concurrency)
+        let (half, most) = (readers.div_ceil(2), readers - readers / 4);
+        let has_thread = |Group { queries, suspects, computes_until, .. }: &Group| {
+            let share = match suspects.len() {
+                _ if self.suspects + self.hung < half => half,
+                _ if self.suspects >= half || self.hung >= HUNG_MAX / 4 => 1,
+                0 => half,
+                _ if suspects.contains(&key.0) => 1,
+                count => (count + 1).min(most),
+            };
+            *queries < share
+                && (*computes_until <= now || queries.saturating_sub(suspects.len()) < 2 * self.concurrency)
         };
-        (self.queries < readers - readers / 4)
+        (self.queries - self.hung < most)
             .then(|| client.turns.iter().position(|id| has_thread(&self.groups[id])))?
     }
 

@@ -78,7 +78,7 @@ fn hung_queries_leave_threads_to_other_groups_and_to_gets() {
 
 #[test]
 fn second_group_with_hung_queries_leaves_a_thread_to_a_third() {
-    let (mut schedule, mut times) = (schedule(), (0..).map(|step| START.after(SUSPECT_AFTER * step)));
+    let (mut schedule, mut times) = (schedule(), (0..).map(|step| START.after(SUSPECT_AFTER * step / 3)));
     let begun = [1, 2, 3].map(|group| {
         push(&mut schedule, &port(1), (group, Kind::Query), 20);
         let step = |now| {
@@ -88,6 +88,26 @@ fn second_group_with_hung_queries_leaves_a_thread_to_a_third() {
         times.by_ref().take(5).map(step).sum::<usize>()
     });
     assert_eq!(begun, [4, 1, 1]);
+}
+
+#[test]
+fn queries_that_hang_in_many_groups_stop_no_other_group_or_client() {
+    let (mut schedule, mut times) = (schedule(), (0..).map(|step| START.after(HUNG_AFTER * step)));
+    let clients = [&Arc::<Clients>::default(); 2].map(Clients::open);
+    let mut begin = |client: usize, group| {
+        push(
+            &mut schedule,
+            &clients[client].context(0, START, Moment(u64::MAX - 1)),
+            (group, Kind::Query),
+            2,
+        );
+        let now = times.next().unwrap();
+        schedule.sweep(now, &mut Vec::new());
+        add_readers(&mut schedule, now)
+    };
+    assert!((1..=20).all(|group| begin(0, group) == 2));
+    assert_eq!([begin(0, 1), begin(1, 1)], [0, 1]);
+    assert!((21..=300).all(|group| begin(0, group) > 0));
 }
 
 #[test]
