@@ -4,22 +4,23 @@
 //! A batch is filled in the write buffer, and then becomes a part of the memtable as it is. It
 //! is sorted when that is first needed.
 
+mod chunks;
+
 use std::ops::Range;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
-/// The lengths of a row's key and value, which follow.
-const HEADER_BYTES: usize = 8;
-/// The length of a deleted value.
-const DELETED: u32 = u32::MAX;
+pub(crate) use self::chunks::PoolShare;
+use self::chunks::{Chunks, HEADER_BYTES};
+
 /// The approximate memory of a row, apart from its bytes: its bucket, and its place in the order.
-const ROW_OVERHEAD_BYTES: usize = 24;
-/// The largest chunk, unless a row is larger. An allocator reuses blocks of this size, where it would return larger ones to the kernel.
-const CHUNK_BYTES: usize = 128 << 10;
-/// A merge copies shorter rows, which a flush then reads in sequence.
+const ROW_OVERHEAD_BYTES: usize = 28;
+/// A sorted merge copies shorter rows, which a flush then reads in sequence.
 const SHARED_ROW_BYTES_MIN: usize = 256;
+/// Keys that agree for longer than this are compared whole.
+const SORTED_PREFIX_BYTES_MAX: usize = 96;
 
 static HASHER: LazyLock<ahash::RandomState> = LazyLock::new(ahash::RandomState::default);
 
@@ -35,91 +36,69 @@ pub(crate) struct HashedKey<'a> {
 
 impl HashedKey<'_> {
     pub(crate) fn new(bytes: &[u8]) -> HashedKey<'_> {
-        HashedKey { bytes, hash: HASHER.hash_one(bytes) }
+        HashedKey { bytes, hash: widened(HASHER.hash_one(bytes) as u32) }
     }
 }
 
-/// The bytes of a batch. A *place* has the number of its chunk in the upper half, and its offset in the lower.
-#[derive(Default)]
-struct Chunks {
-    all: Vec<Arc<Vec<u8>>>,
-    len: usize,
-    expected_len: usize,
+/// A table uses both ends of a hash.
+fn widened(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
 }
 
-impl Chunks {
-    /// From a place to the end of its chunk.
-    #[inline]
-    fn at(&self, place: usize) -> &[u8] {
-        &self.all[place >> 32][place as u32 as usize..]
+/// Where a row begins. With its hash, a table grows or is merged without reading the keys.
+#[derive(Clone, Copy)]
+struct Slot {
+    hash: u32,
+    chunk: u32,
+    offset: u32,
+}
+
+impl Slot {
+    fn new(hash: u64, place: usize) -> Slot {
+        Slot { hash: hash as u32, chunk: (place >> 32) as u32, offset: place as u32 }
     }
 
-    /// `None` if the chunk is shared.
-    fn at_mut(&mut self, place: usize) -> Option<&mut [u8]> {
-        Some(&mut Arc::get_mut(&mut self.all[place >> 32])?[place as u32 as usize..])
+    fn hash(&self) -> u64 {
+        widened(self.hash)
     }
 
-    /// Appends a row, and returns its place.
-    fn push(&mut self, (key, value): Row<'_>) -> usize {
-        let header = [length_of(key), value.map_or(DELETED, length_of)].map(u32::to_le_bytes);
-        let value = value.unwrap_or_default();
-        let (len, count) = (HEADER_BYTES + key.len() + value.len(), self.all.len());
-        let append = |chunk: &mut Vec<u8>| {
-            chunk.extend_from_slice(header.as_flattened());
-            chunk.extend_from_slice(key);
-            chunk.extend_from_slice(value);
-            chunk.len() - len
-        };
-        self.len += len;
-        if let Some(last) = self.all.last_mut().and_then(Arc::get_mut)
-            && last.capacity() - last.len() >= len
-        {
-            return (count - 1) << 32 | append(last);
-        }
-        self.trim();
-        let mut chunk = Vec::with_capacity(self.len.max(self.expected_len).min(CHUNK_BYTES).max(len));
-        append(&mut chunk);
-        self.all.push(Arc::new(chunk));
-        count << 32
+    fn place(&self) -> usize {
+        (self.chunk as usize) << 32 | self.offset as usize
     }
 
-    /// Frees the rest of the last chunk, if that is much.
-    fn trim(&mut self) {
-        if let Some(last) = self.all.last_mut().and_then(Arc::get_mut)
-            && last.len() < last.capacity() / 4 * 3
-        {
-            *last = last.to_vec();
-        }
+    fn has_key(&self, bytes: &Chunks, key: HashedKey<'_>) -> bool {
+        self.hash == key.hash as u32 && bytes.key(self.place()) == key.bytes
     }
 }
 
 #[derive(Default)]
 pub(crate) struct Batch {
     bytes: Chunks,
-    /// Where each row begins.
-    rows: HashTable<usize>,
+    rows: HashTable<Slot>,
     order: OnceLock<Box<[usize]>>,
 }
 
 impl Batch {
     pub(crate) fn with_capacity(rows: usize, bytes: usize) -> Batch {
-        Batch {
-            bytes: Chunks { expected_len: bytes, ..Chunks::default() },
-            rows: HashTable::with_capacity(rows),
-            order: OnceLock::new(),
-        }
+        let mut batch = Batch { rows: HashTable::with_capacity(rows), ..Batch::default() };
+        batch.bytes.expect(bytes);
+        batch
     }
 
     /// Takes the rows, and leaves room for a little more than as many, up to `bytes_max`.
     pub(crate) fn take(&mut self, bytes_max: usize) -> Batch {
         let bytes = (self.bytes.len + self.bytes.len / 8).min(bytes_max);
         let rows = (self.len() + self.len() / 8).min(bytes_max / ROW_OVERHEAD_BYTES);
-        let mut taken = std::mem::replace(self, Batch::with_capacity(rows, bytes));
-        taken.bytes.trim();
-        if taken.len() < taken.rows.capacity() / 4 {
-            taken.rows.shrink_to_fit(|at| HashedKey::new(key_at(&taken.bytes, *at)).hash);
+        std::mem::replace(self, Batch::with_capacity(rows, bytes))
+    }
+
+    /// Frees its spare room.
+    pub(crate) fn trimmed(mut self) -> Batch {
+        self.bytes.trim();
+        if self.len() < self.rows.capacity() / 4 {
+            self.rows.shrink_to_fit(Slot::hash);
         }
-        taken
+        self
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -142,74 +121,91 @@ impl Batch {
 
     /// `Some(None)` if the batch deletes the row.
     pub(crate) fn get(&self, key: HashedKey<'_>) -> Option<Option<&[u8]>> {
-        self.rows.find(key.hash, |at| key_at(&self.bytes, *at) == key.bytes).map(|at| self.row(*at).1)
+        self.rows
+            .find(key.hash, |slot| slot.has_key(&self.bytes, key))
+            .map(|slot| self.bytes.row(slot.place()).1)
     }
 
     /// Writes a row, or deletes it.
     pub(crate) fn put(&mut self, key: &[u8], value: Option<&[u8]>) {
-        let bytes = &mut self.bytes;
-        self.order.take();
-        let rehash = |at: &usize| HashedKey::new(key_at(bytes, *at)).hash;
-        let entry = self.rows.entry(HashedKey::new(key).hash, |at| key_at(bytes, *at) == key, rehash);
-        let new = value.unwrap_or_default();
-        if let Entry::Occupied(row) = &entry
-            && new.len() <= lengths(bytes.at(*row.get())).1.unwrap_or(0)
-            && let Some(row) = bytes.at_mut(*row.get())
-        {
-            row[4..HEADER_BYTES].copy_from_slice(&value.map_or(DELETED, length_of).to_le_bytes());
-            row[HEADER_BYTES + key.len()..][..new.len()].copy_from_slice(new);
-            return;
-        }
-        entry.insert(bytes.push((key, value)));
+        self.put_hashed(HashedKey::new(key), value);
     }
 
-    /// One batch of rows from `sources`, each given as its source and the place of its key. The keys must ascend. Sources of many long
-    /// rows share their chunks with it.
-    pub(crate) fn gather(sources: &[Arc<Batch>], rows: impl Iterator<Item = (usize, Range<usize>)>) -> Batch {
-        let count = sources.iter().map(|source| source.len()).sum();
-        let (mut batch, mut order) = (Batch::with_capacity(count, 0), Vec::with_capacity(count));
-        let bytes = &mut batch.bytes;
-        let shifts = Vec::from_iter(sources.iter().map(|source| {
-            if source.bytes.len < (source.len() * SHARED_ROW_BYTES_MIN).max(CHUNK_BYTES / 2) {
-                bytes.expected_len += source.bytes.len;
-                return None;
-            }
-            let shift = bytes.all.len() << 32;
-            bytes.all.extend_from_slice(&source.bytes.all);
-            bytes.len += source.bytes.len;
-            Some(shift)
+    pub(crate) fn put_hashed(&mut self, key: HashedKey<'_>, value: Option<&[u8]>) {
+        self.order.take();
+        let entry = self.rows.entry(key.hash, |slot| slot.has_key(&self.bytes, key), Slot::hash);
+        let place = match &entry {
+            Entry::Occupied(old) => self.bytes.replace(old.get().place(), (key.bytes, value)),
+            Entry::Vacant(_) => self.bytes.push((key.bytes, value)),
+        };
+        entry.insert(Slot::new(key.hash, place));
+    }
+
+    /// The newest rows of `sources`, which are given oldest first. It shares the chunks that are mostly alive, and is sorted only if
+    /// the oldest source is.
+    pub(crate) fn merge(sources: &[Arc<Batch>]) -> Batch {
+        let (mut batch, mut bytes) = (Batch::union(sources), Chunks::default());
+        let is_sorted = sources.first().is_some_and(|oldest| oldest.order.get().is_some());
+        let shares = !is_sorted || batch.bytes.len >= batch.len() * SHARED_ROW_BYTES_MIN;
+        let numbers = Vec::from_iter(batch.bytes.all.iter().map(|chunk| {
+            let number = (shares && chunk.is_worth_sharing()).then(|| bytes.share(chunk));
+            bytes.expect(if number.is_none() { chunk.live_bytes() } else { 0 });
+            number
         }));
-        for (source, key_place) in rows {
-            let row = sources[source].row_at(&key_place);
-            let at = shifts[source]
-                .map_or_else(|| bytes.push(row), |shift| shift + key_place.start - HEADER_BYTES);
-            let rehash = |at: &usize| HashedKey::new(key_at(bytes, *at)).hash;
-            batch.rows.insert_unique(HashedKey::new(row.0).hash, at, rehash);
-            order.push(at);
+        let mut moved = |slot: Slot| match numbers[slot.chunk as usize] {
+            Some(number) => Slot { chunk: number as u32, ..slot },
+            None => Slot::new(slot.hash(), bytes.push(batch.bytes.row(slot.place()))),
+        };
+        if is_sorted {
+            let slots = batch.sorted_slots().map(moved);
+            batch.rows.clear();
+            let places =
+                slots.map(|slot| batch.rows.insert_unique(slot.hash(), slot, Slot::hash).get().place());
+            batch.order = Box::from_iter(places).into();
+        } else {
+            batch.rows.iter_mut().for_each(|slot| *slot = moved(*slot));
         }
-        batch.order = order.into_boxed_slice().into();
-        batch.take(0)
+        Batch { bytes, ..batch }.trimmed()
+    }
+
+    /// The same rows, with all chunks of the sources.
+    fn union(sources: &[Arc<Batch>]) -> Batch {
+        let mut batch = Batch::with_capacity(sources.iter().map(|source| source.len()).sum(), 0);
+        let Batch { bytes, rows, .. } = &mut batch;
+        for source in sources.iter().rev() {
+            let shift = bytes.all.len() as u32;
+            source.bytes.all.iter().for_each(|chunk| _ = bytes.share(chunk));
+            for slot in source.rows.iter().map(|slot| Slot { chunk: slot.chunk + shift, ..*slot }) {
+                let is_same =
+                    |it: &Slot| it.hash == slot.hash && bytes.key(it.place()) == bytes.key(slot.place());
+                match rows.entry(slot.hash(), is_same, Slot::hash) {
+                    Entry::Occupied(_) => bytes.mark_dead(slot.place()),
+                    Entry::Vacant(entry) => _ = entry.insert(slot),
+                }
+            }
+        }
+        batch
     }
 
     /// The rows in any order.
     pub(crate) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        self.rows.iter().map(|at| self.row(*at))
+        self.rows.iter().map(|slot| self.bytes.row(slot.place()))
     }
 
     /// The rows in the order of their keys.
     pub(crate) fn sorted(&self) -> impl Iterator<Item = Row<'_>> {
-        self.order().iter().map(|at| self.row(*at))
+        self.order().iter().map(|at| self.bytes.row(*at))
     }
 
     /// How many keys are lower than this one.
     pub(crate) fn rank_of(&self, key: &[u8]) -> usize {
-        self.order().partition_point(|at| key_at(&self.bytes, *at) < key)
+        self.order().partition_point(|at| self.bytes.key(*at) < key)
     }
 
     /// Where the key of this rank is.
     pub(crate) fn key_place(&self, rank: usize) -> Option<Range<usize>> {
         let at = *self.order().get(rank)?;
-        Some(at + HEADER_BYTES..at + HEADER_BYTES + lengths(self.bytes.at(at)).0)
+        Some(at + HEADER_BYTES..at + HEADER_BYTES + self.bytes.key(at).len())
     }
 
     pub(crate) fn key(&self, place: &Range<usize>) -> &[u8] {
@@ -218,38 +214,36 @@ impl Batch {
 
     /// The row whose key is at this place.
     pub(crate) fn row_at(&self, key_place: &Range<usize>) -> Row<'_> {
-        self.row(key_place.start - HEADER_BYTES)
-    }
-
-    fn row(&self, at: usize) -> Row<'_> {
-        let row = self.bytes.at(at);
-        let (key_len, value_len) = lengths(row);
-        let (key, rest) = row[HEADER_BYTES..].split_at(key_len);
-        (key, value_len.map(|len| &rest[..len]))
+        self.bytes.row(key_place.start - HEADER_BYTES)
     }
 
     fn order(&self) -> &[usize] {
-        self.order.get_or_init(|| {
-            let mut keys: Vec<_> = self.rows.iter().map(|at| (key_at(&self.bytes, *at), *at)).collect();
-            keys.sort_unstable_by_key(|(key, _)| *key);
-            keys.iter().map(|(_, at)| *at).collect()
-        })
+        self.order.get_or_init(|| self.sorted_slots().map(|slot| slot.place()).collect())
+    }
+
+    fn sorted_slots(&self) -> impl Iterator<Item = Slot> + use<> {
+        let mut rows = Vec::from_iter(self.rows.iter().map(|slot| (0, *slot)));
+        sort(&self.bytes, &mut rows, 0);
+        rows.into_iter().map(|(_, slot)| slot)
     }
 }
 
-fn length_of(bytes: &[u8]) -> u32 {
-    u32::try_from(bytes.len()).ok().filter(|len| *len < DELETED).expect("a row is smaller than 4 GiB")
-}
-
-fn lengths(row: &[u8]) -> (usize, Option<usize>) {
-    let header = u64::from_le_bytes(*row.first_chunk().expect("a row begins here"));
-    let value_len = (header >> 32) as u32;
-    (header as u32 as usize, (value_len != DELETED).then_some(value_len as usize))
-}
-
-fn key_at(bytes: &Chunks, at: usize) -> &[u8] {
-    let row = bytes.at(at);
-    &row[HEADER_BYTES..][..lengths(row).0]
+/// Sorts distinct keys that agree in their first `depth` bytes. It compares the next bytes as a number, which it keeps beside each.
+fn sort(bytes: &Chunks, rows: &mut [(u128, Slot)], depth: usize) {
+    if rows.len() < 4 || depth >= SORTED_PREFIX_BYTES_MAX {
+        return rows.sort_unstable_by_key(|(_, slot)| bytes.key(slot.place()));
+    }
+    for (word, slot) in &mut *rows {
+        let rest = bytes.key(slot.place()).get(depth..).unwrap_or_default();
+        *word = u128::from_be_bytes(rest.first_chunk().copied().unwrap_or_else(|| {
+            let mut padded = [0; size_of::<u128>()];
+            padded[..rest.len()].copy_from_slice(rest);
+            padded
+        }));
+    }
+    rows.sort_unstable_by_key(|(word, _)| *word);
+    let ties = rows.chunk_by_mut(|a, b| a.0 == b.0).filter(|tie| tie.len() > 1);
+    ties.for_each(|tie| sort(bytes, tie, depth + size_of::<u128>()));
 }
 
 #[cfg(test)]
@@ -276,7 +270,7 @@ mod tests {
     fn long_rows_are_not_copied_when_their_batch_grows_or_is_merged() {
         let address = |batch: &Batch| batch.get(HashedKey::new(&[1, 0])).flatten().map(<[u8]>::as_ptr);
         let (mut model, mut first) = (BTreeMap::new(), None);
-        let runs = [(0..900_u16, 1000), (300..400, 9), (350..500, 700), (7..9, 2 * CHUNK_BYTES)].map(
+        let runs = [(0..900_u16, 1000), (300..400, 9), (350..500, 700), (7..9, 2 * chunks::CHUNK_BYTES)].map(
             |(keys, len)| {
                 let mut batch = Batch::default();
                 for key in keys {
@@ -288,15 +282,35 @@ mod tests {
                 Arc::new(batch.take(0))
             },
         );
-        let places = model.keys().map(|key| {
-            let source = runs.iter().rposition(|run| run.get(HashedKey::new(key)).is_some()).unwrap();
-            (source, runs[source].key_place(runs[source].rank_of(key)).unwrap())
-        });
-        let merged = Batch::gather(&runs, places);
+        let merged = Batch::merge(&runs);
         drop(runs);
         assert_eq!(address(&merged), first);
         assert!(merged.sorted().eq(model.iter().map(|(key, value)| (&key[..], value.as_deref()))));
         assert!(model.iter().all(|(key, value)| merged.get(HashedKey::new(key)) == Some(value.as_deref())));
+    }
+
+    #[test]
+    fn merges_free_replaced_rows_and_sort_nothing() {
+        let mut merged = Arc::default();
+        for step in 0..20_u8 {
+            let mut batch = Batch::default();
+            (0..100_u8)
+                .for_each(|n| batch.put(&[n, if n % 20 == 0 { step } else { 0 }], Some(&[step; 1000])));
+            merged = Arc::new(Batch::merge(&[merged, Arc::new(batch)]));
+        }
+        assert_eq!(merged.get(HashedKey::new(&[1, 0])), Some(Some(&[19; 1000][..])));
+        assert_eq!((merged.len(), merged.order.get()), (195, None));
+        assert!(merged.row_bytes() < 195 * 1500, "{}", merged.row_bytes());
+    }
+
+    #[test]
+    fn keys_sort_through_long_prefixes_and_trailing_zeros() {
+        let mut batch = Batch::default();
+        for len in 0..2 * SORTED_PREFIX_BYTES_MAX {
+            [0, 1, 255].into_iter().for_each(|last| batch.put(&[vec![0; len], vec![last]].concat(), None));
+        }
+        assert_eq!(batch.sorted().count(), batch.len());
+        assert!(batch.sorted().is_sorted_by(|a, b| a.0 < b.0));
     }
 
     #[test]

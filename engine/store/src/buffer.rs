@@ -23,7 +23,7 @@ use logdrive_shard::GroupId;
 use ring::digest::{SHA256, digest};
 
 use self::shard::Shard;
-use crate::batch::HashedKey;
+use crate::batch::{HashedKey, PoolShare};
 use crate::error::failed;
 use crate::keys::{DATA, RECORDS, SPACES};
 use crate::lock::lock;
@@ -61,6 +61,7 @@ pub(crate) struct BufferedTree {
     recovering: Mutex<()>,
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
+    _pool: PoolShare,
 }
 
 /// Rows that are written together.
@@ -157,6 +158,7 @@ impl BufferedTree {
             recovering: Mutex::default(),
             shared,
             thread: Some(thread),
+            _pool: PoolShare::new(options.memtable_bytes() as usize + 2 * options.buffer_bytes()),
         })
     }
 
@@ -312,7 +314,8 @@ impl BufferedTree {
                 rows = &rows[1..];
                 if !is_lost(key) {
                     self.outlines.update(key, value);
-                    shared.stamps.iter().for_each(|stamps| stamps.on_put(HashedKey::new(key)));
+                    let key = HashedKey::new(key);
+                    shared.stamps.iter().for_each(|stamps| stamps.on_put(key));
                     added += stripe.put(key, value, is_load);
                 }
             }

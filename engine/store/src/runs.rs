@@ -43,16 +43,7 @@ pub(crate) fn get<'a>(
 
 /// One run with the newest rows of these, which are given oldest first.
 pub(crate) fn merge(runs: &[Run]) -> Option<Run> {
-    if runs.len() < 2 {
-        return runs.first().cloned();
-    }
-    let mut rows = Merged::new(runs, &[]);
-    let places = std::iter::from_fn(|| {
-        let place = rows.cursors.peek().map(|cursor| (cursor.recency, cursor.key.clone()))?;
-        rows.advance();
-        Some(place)
-    });
-    Some(Arc::new(Batch::gather(runs, places)))
+    if runs.len() < 2 { runs.first().cloned() } else { Some(Arc::new(Batch::merge(runs))) }
 }
 
 /// The newest version of each row in several runs, in the order of the keys. It includes deletions.

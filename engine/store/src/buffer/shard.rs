@@ -10,9 +10,9 @@ use crate::batch::{Batch, HashedKey};
 use crate::keys::SPACES;
 use crate::runs::{self, Run, Runs};
 
-/// A range read searches an open batch of up to this size. A larger one becomes a run, which is sorted.
+/// A range read searches an open batch of up to this size. A larger one becomes a run.
 pub(super) const SEARCHED_ROWS_MAX: usize = 128;
-const SEARCHED_BYTES_MAX: usize = 64 << 10;
+const SEARCHED_BYTES_MAX: usize = 24 << 10;
 /// Each load looks for rows in its span, and rarely finds one. So a loaded row pays for comparing this many keys, which saves the runs.
 const COMPARISONS_PER_LOADED_ROW: usize = 32;
 /// The number of keys that choose the bounds.
@@ -30,7 +30,7 @@ pub(super) struct Shard {
 #[repr(align(128))]
 pub(super) struct Stripe {
     /// The older rows of the open batch, which range reads have needed.
-    sorted: Runs,
+    runs: Runs,
     open: Batch,
     paid_comparisons: usize,
 }
@@ -52,7 +52,7 @@ impl Shard {
 
     pub(super) fn get(&self, key: HashedKey<'_>) -> Option<Option<Vec<u8>>> {
         let stripe = self.stripes[self.stripe_of(key.bytes)].read().unwrap_or_else(PoisonError::into_inner);
-        let older = || runs::get(self.sealed.iter().chain(stripe.sorted.as_slice()), key);
+        let older = || runs::get(self.sealed.iter().chain(stripe.runs.as_slice()), key);
         stripe.open.get(key).or_else(older).map(|value| value.map(<[u8]>::to_vec))
     }
 
@@ -67,9 +67,9 @@ impl Shard {
     pub(super) fn seal(&mut self, batch_bytes: usize, stripes: usize) {
         for stripe in &mut self.stripes {
             let stripe = stripe.get_mut().unwrap_or_else(PoisonError::into_inner);
-            self.sealed.extend_from_slice(std::mem::take(&mut stripe.sorted).as_slice());
+            self.sealed.extend_from_slice(std::mem::take(&mut stripe.runs).as_slice());
             let open = stripe.open.take(batch_bytes);
-            self.sealed.extend((!open.is_empty()).then(|| Arc::new(open)));
+            self.sealed.extend((!open.is_empty()).then(|| Arc::new(open.trimmed())));
             stripe.paid_comparisons = 0;
         }
         let rows: usize = self.sealed.iter().map(|run| run.len()).sum();
@@ -88,9 +88,9 @@ impl Shard {
 
 impl Stripe {
     /// Returns the memory that this adds.
-    pub(super) fn put(&mut self, key: &[u8], value: Option<&[u8]>, is_loaded: bool) -> usize {
+    pub(super) fn put(&mut self, key: HashedKey<'_>, value: Option<&[u8]>, is_loaded: bool) -> usize {
         let before = self.open.memory_bytes();
-        self.open.put(key, value);
+        self.open.put_hashed(key, value);
         self.paid_comparisons += usize::from(is_loaded) * COMPARISONS_PER_LOADED_ROW;
         self.open.memory_bytes() - before
     }
@@ -103,9 +103,9 @@ impl Stripe {
         {
             self.paid_comparisons -= self.open.len();
         } else {
-            self.sorted.push(Arc::new(self.open.take(SEARCHED_BYTES_MAX)));
+            self.runs.push(Arc::new(self.open.take(SEARCHED_BYTES_MAX)));
         }
-        out.extend_from_slice(self.sorted.as_slice());
+        out.extend_from_slice(self.runs.as_slice());
         out.extend((!found.is_empty()).then(|| Arc::new(found)));
     }
 }

@@ -125,7 +125,8 @@ fn load_looks_for_its_span_without_copying_earlier_loads() {
     let (shard, mut runs) = (Shard::default(), Vec::new());
     for first in (0..12).map(|load| load * 5 % 12 * 200) {
         shard.collect(&(ordered_key(first)..ordered_key(first + 200)), &mut runs);
-        (first..first + 200).for_each(|n| _ = shard.lock(0).put(&ordered_key(n), Some(b"row"), true));
+        (first..first + 200)
+            .for_each(|n| _ = shard.lock(0).put(HashedKey::new(&ordered_key(n)), Some(b"row"), true));
     }
     assert!(runs.is_empty());
     shard.collect(&(ordered_key(5)..ordered_key(6)), &mut runs);

@@ -3,7 +3,7 @@
 //! fjall itself would refuse a torn page in one place, cut off damage silently in another, and give up for good after a failed write.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, IoSlice, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -27,6 +27,8 @@ pub(super) const ITEM_HEADER_BYTES: usize = 21;
 /// The id of the keyspace with the rows.
 const KEYSPACE: u64 = 1;
 const WRITE_BYTES: usize = 256 << 10;
+/// A value of this size is written from where it is.
+const LENT_BYTES_MIN: usize = 512;
 
 /// The file that says how far the journal is known to be synced.
 pub(super) const MARK: &str = "synced";
@@ -149,20 +151,11 @@ impl Journal {
         let link = self.link(seqno);
         let rows = parts.iter().flat_map(|(_, run)| run.sorted()).chain([(LINK_KEY, Some(&link[..]))]);
         self.guarded(|journal| {
-            let (before, mut checksum) = (journal.end.1, Xxh3Default::new());
             let count = 1 + parts.iter().map(|(_, run)| run.len()).sum::<usize>();
             let count = u32::try_from(count).map_err(io::Error::other)?;
-            journal.put(&[&[START][..], &count.to_le_bytes(), &seqno.to_le_bytes()].concat())?;
-            for row in rows {
-                for bytes in [&item_header(row)[..], row.0, row.1.unwrap_or_default()] {
-                    checksum.update(bytes);
-                    journal.put(bytes)?;
-                }
-            }
-            journal.put(&[&[END][..], &checksum.digest().to_le_bytes(), &TRAILER].concat())?;
-            journal.write_pending()?;
-            journal.previous = seqno;
-            Ok(journal.end.1 - before)
+            let bytes = write_batch(&journal.file, &mut journal.pending, (seqno, count), rows)?;
+            (journal.previous, journal.end.1) = (seqno, journal.end.1 + bytes);
+            Ok(bytes)
         })
     }
 
@@ -186,7 +179,6 @@ impl Journal {
         (self.file, self.end, self.synced) = (file, (number, 0), (number, 0));
         (self.has_failed, self.is_damaged) = (false, false);
         self.mend_mark();
-        self.pending.clear();
         Ok(())
     }
 
@@ -196,18 +188,63 @@ impl Journal {
         }
         call(self).inspect(|_| self.has_failed = false)
     }
+}
 
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.end.1 += bytes.len() as u64;
-        if self.pending.len() + bytes.len() > WRITE_BYTES {
-            self.write_pending()?;
+/// Returns the size of the batch.
+fn write_batch<'a>(
+    file: &File,
+    pending: &mut Vec<u8>,
+    (seqno, count): (SeqNo, u32),
+    rows: impl Iterator<Item = Row<'a>>,
+) -> io::Result<u64> {
+    pending.clear();
+    pending.extend([START].into_iter().chain(count.to_le_bytes()).chain(seqno.to_le_bytes()));
+    let (mut checksum, mut summed, mut written) = (Xxh3Default::new(), pending.len(), 0);
+    let (mut lent, mut lent_bytes) = (Vec::new(), 0);
+    for row in rows {
+        if pending.len() + lent_bytes >= WRITE_BYTES {
+            checksum.update(&pending[summed..]);
+            written += write_pieces(file, pending, &mut lent)?;
+            (summed, lent_bytes) = (0, 0);
         }
-        if bytes.len() > WRITE_BYTES { self.file.write_all(bytes) } else { self.pending.write_all(bytes) }
+        pending.extend_from_slice(&item_header(row));
+        pending.extend_from_slice(row.0);
+        let value = row.1.unwrap_or_default();
+        if value.len() < LENT_BYTES_MIN {
+            pending.extend_from_slice(value);
+        } else {
+            checksum.update(&pending[summed..]);
+            checksum.update(value);
+            lent.push((pending.len(), value));
+            (summed, lent_bytes) = (pending.len(), lent_bytes + value.len());
+        }
     }
+    checksum.update(&pending[summed..]);
+    pending.extend([END].into_iter().chain(checksum.digest().to_le_bytes()).chain(TRAILER));
+    Ok(written + write_pieces(file, pending, &mut lent)?)
+}
 
-    fn write_pending(&mut self) -> io::Result<()> {
-        self.file.write_all(&self.pending).map(|()| self.pending.clear())
+/// Writes `pending`, with each `lent` value at its offset, and empties both. Returns their size.
+fn write_pieces(mut file: &File, pending: &mut Vec<u8>, lent: &mut Vec<(usize, &[u8])>) -> io::Result<u64> {
+    let (mut slices, mut from, mut written) = (Vec::with_capacity(2 * lent.len() + 1), 0, 0);
+    for (at, value) in lent.drain(..) {
+        slices.extend([&pending[std::mem::replace(&mut from, at)..at], value].map(IoSlice::new));
     }
+    slices.push(IoSlice::new(&pending[from..]));
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        match file.write_vectored(rest) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(bytes) => {
+                IoSlice::advance_slices(&mut rest, bytes);
+                written += bytes as u64;
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    pending.clear();
+    Ok(written)
 }
 
 /// The tag, the type, no compression, the keyspace, and the lengths of the key, the value and the stored value.
