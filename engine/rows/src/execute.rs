@@ -181,12 +181,14 @@ impl<M: Machine> Executor<'_, M> {
             for (from, end) in deleted.iter().flat_map(|it| &it.spans) {
                 range.delete_span(self.store, Bounds { from, end: end.as_deref() }, self.tombstones_max)?;
             }
-            while let Some((mut key, value)) = written.pop_first() {
-                if deleted.is_some() {
-                    key = range.view(self.store).stored_key(&key[PREFIX_BYTES..]);
-                }
-                range.stage(self.store, key, value)?;
+            if deleted.is_some() {
+                let view = range.view(self.store);
+                written = written
+                    .into_iter()
+                    .map(|(key, value)| (view.stored_key(&key[PREFIX_BYTES..]), value))
+                    .collect();
             }
+            range.stage_all(self.store, &mut written)?;
             range.spare = written;
         }
         Ok(result)

@@ -10,7 +10,7 @@ use crate::RequestId;
 use crate::bounds::Bounds;
 use crate::layout::{Extents, Lane, PREFIX_BYTES, damaged, discard, id_time};
 use crate::rows::Partitions;
-use crate::sizes::{Correction, Count, Estimate, SMALL_BYTES, Sizes, is_large, row_bytes};
+use crate::sizes::{Correction, Count, Estimate, GUESSES_PER_SPAN, SMALL_BYTES, Sizes, is_large, row_bytes};
 use crate::snapshot::Loader;
 use crate::store::Store;
 use crate::summary::{Header, Summary};
@@ -20,6 +20,8 @@ use crate::view::{Staged, View};
 const STEP_BYTES: u64 = 128 << 10;
 /// An estimate may give the size of dead rows to a range that is nearly empty. Reading this much finds that out.
 const GLANCE_BYTES: u64 = 4 << 10;
+/// Fewer rows are moved one by one, which keeps the allocations of both maps.
+const APPENDED_ROWS_MIN: usize = 12;
 /// An expired id stays for up to this long, so that a sweep finds many.
 const SWEEP_DELAY_MS: u64 = RequestId::LIFETIME_MS / 4;
 
@@ -152,12 +154,16 @@ impl RangeHandle {
     /// Moves all that is staged to `out`. A range that is being loaded has no summary yet.
     pub(crate) fn take_staged(&mut self, out: &mut Vec<RecordWrite>) {
         out.extend(std::mem::take(&mut self.unread));
-        if std::mem::take(&mut self.loaded_bytes) > 0 {
+        if std::mem::take(&mut self.loaded_bytes) > 0 || self.staged.len() >= APPENDED_ROWS_MIN {
             out.extend(std::mem::take(&mut self.staged));
         }
         out.extend(std::iter::from_fn(|| self.staged.pop_first()));
         let has_summary = self.unsaved.header || self.unsaved.sizes;
         if has_summary {
+            // A count stays due through a restart, and for the range that absorbs this one.
+            if self.is_count_due() {
+                self.sizes.guessed_bytes = u64::MAX;
+            }
             out.push(Summary::row(self.id, &self.header, &self.sizes, 0));
         }
         if (has_summary || self.loader.is_some()) && std::mem::take(&mut self.unsaved).extents {
@@ -172,20 +178,57 @@ impl RangeHandle {
         stored_key: Vec<u8>,
         value: Option<Vec<u8>>,
     ) -> DiskResult<()> {
+        if self.note_write(store, &stored_key, &value)? {
+            self.staged.insert(stored_key, value);
+        }
+        Ok(())
+    }
+
+    /// Stages the rows of a command, and leaves `written` empty.
+    pub(crate) fn stage_all(&mut self, store: &dyn Store, written: &mut Staged) -> DiskResult<()> {
+        if written.len() < APPENDED_ROWS_MIN || !self.is_worth_appending(written.len()) {
+            return std::iter::from_fn(|| written.pop_first())
+                .try_for_each(|(key, value)| self.stage(store, key, value));
+        }
+        let mut failure = None;
+        written.retain(|key, value| {
+            failure.is_none()
+                && self.note_write(store, key, value).map_err(|error| failure = Some(error)) == Ok(true)
+        });
+        self.staged.append(written);
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Appending searches nothing, but passes over both maps.
+    fn is_worth_appending(&self, rows: usize) -> bool {
+        8 * rows > self.staged.len()
+    }
+
+    /// Updates the size for a write that is not staged yet. Returns whether the write is needed.
+    fn note_write(
+        &mut self,
+        store: &dyn Store,
+        stored_key: &[u8],
+        value: &Option<Vec<u8>>,
+    ) -> DiskResult<bool> {
         let key = &stored_key[PREFIX_BYTES..];
         value.iter().for_each(|value| self.note_value(value));
+        let bytes = |value: &Option<Vec<u8>>| value.as_ref().map_or(0, |it| row_bytes(key, it));
+        let (mut weight, mut old) = (self.sizes.weight_of(key), None);
         // Deleting an absent row would leave a tombstone for reads to pass.
-        if self.sizes.weight_of(key) > 0 || value.is_none() {
-            let old = self.view(store).get(&stored_key)?;
+        if weight > 0 || value.is_none() {
+            old = self.view(store).get(stored_key)?;
             if old.is_none() && value.is_none() {
-                return Ok(());
+                return Ok(false);
             }
-            let bytes = |value: &Option<Vec<u8>>| value.as_ref().map_or(0, |it| row_bytes(key, it) as i64);
             old.iter().for_each(|old| self.sizes.note_value(old));
-            self.add_bytes(key, self.sizes.weight_of(key) * (bytes(&value) - bytes(&old)));
+            weight = self.sizes.weight_of(key);
+            self.add_bytes(key, weight * (bytes(value) as i64 - bytes(&old) as i64));
         }
-        self.staged.insert(stored_key, value);
-        Ok(())
+        if weight != 1 {
+            self.sizes.note_guess(bytes(value).max(bytes(&old)));
+        }
+        Ok(true)
     }
 
     /// Stages rows that were absent, by their keys in the store.
@@ -197,8 +240,7 @@ impl RangeHandle {
             self.loaded_bytes += stored_key.len() + value.len();
         }
         let rows = rows.into_iter().map(|(key, value)| (key, Some(value.to_vec())));
-        // Appending searches nothing, but passes over both maps.
-        if 8 * rows.len() > self.staged.len() {
+        if self.is_worth_appending(rows.len()) {
             self.staged.append(&mut rows.collect());
         } else {
             self.staged.extend(rows);
@@ -307,9 +349,16 @@ impl RangeHandle {
         });
         let [_, gone] = self.sizes.divided(share.unwrap_or(0.0));
         self.add_bytes(bounds.from, -(gone.row_bytes as i64));
-        self.doubt_size(share.filter(|_| self.sizes.row_bytes > SMALL_BYTES && !self.is_count_due()));
-        // Passes that have begun may include these rows.
-        (self.background.count, self.background.correction) = Default::default();
+        self.sizes.note_guess(gone.row_bytes.saturating_mul(GUESSES_PER_SPAN));
+        // The next start glances at a range without slack.
+        self.sizes.slack_bytes = 0;
+        let share = share.filter(|_| self.sizes.row_bytes > SMALL_BYTES);
+        self.doubt_size(share.filter(|_| !self.is_count_due()));
+        // Passes that have begun may include these rows. A count goes on if it can, or frequent deletes would let none end.
+        self.background.correction = Correction::default();
+        let is_small = share.is_some_and(|share| share < 0.125);
+        let is_passed = |next: &[u8]| bounds.end.is_some_and(|end| end <= next);
+        self.background.count.take_if(|count| *bounds.from < *count.0 && !(is_small && is_passed(&count.0)));
     }
 
     fn doubt_size(&mut self, share: Option<f64>) {
@@ -325,7 +374,7 @@ impl RangeHandle {
     fn is_count_due(&self) -> bool {
         let Background { wants_count, peak_bytes, count, .. } = &self.background;
         let has_halved = *peak_bytes > SMALL_BYTES && self.sizes.row_bytes < peak_bytes / 2;
-        has_halved || count.is_some() || wants_count.load(Ordering::Relaxed)
+        has_halved || self.sizes.is_count_due() || count.is_some() || wants_count.load(Ordering::Relaxed)
     }
 
     fn upper_part(&self, argument: &[u8]) -> DiskResult<KeyRange> {
@@ -343,7 +392,7 @@ impl RangeHandle {
         let mut middle = Some(self.sizes.middle.clone());
         if self.sizes.row_bytes <= SMALL_BYTES {
             let mut count = Count::default();
-            self.count_rows(store, partitions, Vec::new(), &mut count, 2 * SMALL_BYTES)?;
+            self.count_rows(store, partitions, &[], &mut count, 2 * SMALL_BYTES)?;
             middle = count.middle();
         } else if self.sizes.slack_bytes == 0 {
             let kept = &self.background.estimated_middle;
@@ -413,7 +462,7 @@ impl RangeHandle {
         match self.count_rows(
             store,
             partitions,
-            from,
+            &from,
             &mut count,
             if is_due { bytes_max } else { GLANCE_BYTES },
         )? {
@@ -428,24 +477,25 @@ impl RangeHandle {
         Ok(())
     }
 
-    /// Counts about `bytes_max` of rows, and returns the next key.
+    /// Counts about `bytes_max` of committed rows, and returns the next key.
     fn count_rows(
         &self,
         store: &dyn Store,
         partitions: Partitions<'_>,
-        from: Vec<u8>,
+        from: &[u8],
         count: &mut Count,
         bytes_max: u64,
     ) -> DiskResult<Option<Vec<u8>>> {
-        let limit = count.bytes + bytes_max;
-        for row in self.view(store).scan(from, None, false, None) {
-            let (key, value) = row?;
+        let (limit, mut next) = (count.bytes + bytes_max, None);
+        self.view(store).visit(from, None, false, |key, value| {
             if count.bytes >= limit {
-                return Ok(Some(key));
+                next = Some(key.to_vec());
+            } else {
+                count.add(partitions, key, value);
             }
-            count.add(partitions, &key, &value);
-        }
-        Ok(None)
+            next.is_none()
+        })?;
+        Ok(next)
     }
 
     fn sweep_ids(&mut self, store: &dyn Store, bytes_max: u64) -> DiskResult<()> {

@@ -163,7 +163,8 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
         records: &[RecordWrite],
         absorbed: &[GroupId],
     ) -> DiskResult<()> {
-        let (mut rows, mut handover) = (Vec::with_capacity(2 * groups.len()), absorbed.to_vec());
+        let count = groups.iter().map(|range| 1 + range.staged.len()).sum();
+        let (mut rows, mut handover) = (Vec::with_capacity(count), absorbed.to_vec());
         let is_loading = matches!(groups, [range] if range.loader.is_some());
         let loaded_bytes = groups.iter().map(|range| range.loaded_bytes).sum();
         for range in groups {

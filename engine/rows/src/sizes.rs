@@ -1,9 +1,9 @@
 //! How large a range is, and where its middle is. Replicas may differ in both.
 //!
 //! An exact size would cost a read for every write. So a large range of small values notes the changes of only one key in [`SAMPLED`], and
-//! counts them as often. The key alone decides that, so the error does not grow with the writes.
+//! counts them as often. Errors could add up, so the rows are counted once [`GUESSES_MAX`] times their size was written in this way.
 //!
-//! The store's [`Estimate`] finds the middle, and divides the size at a split. Rows are counted only where that fails, and after the range
+//! The store's [`Estimate`] finds the middle, and divides the size at a split. Rows are also counted where that fails, and after the range
 //! has shrunk by half. Each snapshot or digest corrects the size, since it reads all rows anyway.
 
 use std::sync::{Arc, OnceLock};
@@ -19,16 +19,22 @@ use crate::store::Store;
 pub(crate) const SMALL_BYTES: u64 = 256 << 10;
 /// A sample could miss values of this size, so a range that has one reads every old row.
 const LARGE_VALUE_BYTES: usize = 4 << 10;
-const SAMPLED: i64 = 16;
-/// From this size on, old rows are likely to come from the disk, and a thinner sample has enough of them.
-const LARGE_BYTES: u64 = 32 << 20;
-const SAMPLED_IF_LARGE: i64 = 128;
+const SAMPLED: u64 = 16;
+/// A larger range has a thinner sample, which still covers [`SMALL_BYTES`], because its old rows are likely to come from the disk.
+const SAMPLED_MAX: u64 = 128;
 /// What a row takes beside its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
 /// The most candidates for the middle that a count keeps.
 const MARKS_MAX: usize = 64;
 /// An estimate above this many times the known size is mostly of dead rows.
 const INFLATION_MAX: u64 = 3;
+
+/// A count thus reads an eighth of what was written.
+const GUESSES_MAX: u64 = 8;
+/// A span that is deleted by an estimate counts as this many writes of its size.
+pub(crate) const GUESSES_PER_SPAN: u64 = GUESSES_MAX / 2;
+/// A summary has the way to the next count in this many steps.
+const STEPS_TO_COUNT: u64 = 127;
 
 /// What a pass over all rows has found, less the size that the range had assumed at its start, and whether it has met large values.
 pub(crate) type Correction = Arc<OnceLock<(i64, bool)>>;
@@ -47,6 +53,8 @@ pub(crate) struct Sizes {
     /// By how much the rows may still grow and shrink until `middle` is outdated.
     pub(crate) slack_bytes: u64,
     pub(crate) has_large_values: bool,
+    /// The size of the changes since the last count whose effect was only estimated. All ones demands a count.
+    pub(crate) guessed_bytes: u64,
     /// As of the last count; empty if there was none.
     pub(crate) middle: Vec<u8>,
     pub(crate) id_bytes: u64,
@@ -60,6 +68,7 @@ impl Default for Sizes {
             row_bytes: 0,
             slack_bytes: SMALL_BYTES / 2,
             has_large_values: false,
+            guessed_bytes: 0,
             middle: Vec::new(),
             id_bytes: 0,
             sweep_at: u64::MAX,
@@ -81,13 +90,39 @@ impl Sizes {
         if self.row_bytes <= SMALL_BYTES || self.has_large_values {
             return 1;
         }
-        let sampled = if self.row_bytes < LARGE_BYTES { SAMPLED } else { SAMPLED_IF_LARGE };
-        if xxh3_64(key).is_multiple_of(sampled as u64) { sampled } else { 0 }
+        let sampled = 1 << (self.row_bytes / SMALL_BYTES).clamp(SAMPLED, SAMPLED_MAX).ilog2();
+        if xxh3_64(key).is_multiple_of(sampled) { sampled as i64 } else { 0 }
     }
 
     pub(crate) fn add(&mut self, bytes: i64) {
         self.row_bytes = self.row_bytes.saturating_add_signed(bytes);
         self.slack_bytes = self.slack_bytes.saturating_sub(bytes.unsigned_abs());
+    }
+
+    pub(crate) fn note_guess(&mut self, bytes: u64) {
+        self.guessed_bytes = self.guessed_bytes.saturating_add(bytes);
+    }
+
+    pub(crate) fn is_count_due(&self) -> bool {
+        self.guessed_bytes >= self.step_bytes().saturating_mul(STEPS_TO_COUNT)
+    }
+
+    /// The slack, whose lowest byte gives way to the steps towards a count and the flag for large values.
+    pub(crate) fn packed_slack(&self) -> u64 {
+        let steps = self.guessed_bytes.div_ceil(self.step_bytes()).min(STEPS_TO_COUNT);
+        self.slack_bytes & !0xff | steps << 1 | u64::from(self.has_large_values)
+    }
+
+    pub(crate) fn with_packed_slack(self, packed: u64) -> Sizes {
+        let guessed_bytes = match (packed & 0xff) >> 1 {
+            STEPS_TO_COUNT => u64::MAX,
+            steps => steps * self.step_bytes(),
+        };
+        Sizes { slack_bytes: packed & !0xff, guessed_bytes, has_large_values: packed & 1 == 1, ..self }
+    }
+
+    fn step_bytes(&self) -> u64 {
+        self.row_bytes.max(SMALL_BYTES).saturating_mul(GUESSES_MAX) / STEPS_TO_COUNT
     }
 
     /// The lower and the upper part of a split, if the upper one has this share.
@@ -98,6 +133,8 @@ impl Sizes {
             row_bytes,
             id_bytes,
             slack_bytes: 0,
+            guessed_bytes: (self.guessed_bytes as f64 * row_bytes as f64 / self.row_bytes.max(1) as f64)
+                as u64,
             middle: Vec::new(),
             ..*self
         })
@@ -106,13 +143,14 @@ impl Sizes {
     pub(crate) fn merge(&mut self, upper: &Sizes) {
         self.row_bytes += upper.row_bytes;
         self.id_bytes += upper.id_bytes;
+        self.note_guess(upper.guessed_bytes);
         self.has_large_values |= upper.has_large_values;
         (self.slack_bytes, self.sweep_at) = (0, self.sweep_at.min(upper.sweep_at));
     }
 
     pub(crate) fn set_counted(&mut self, count: &Count) {
         (self.row_bytes, self.slack_bytes) = (count.bytes, count.bytes.max(SMALL_BYTES) / 2);
-        self.has_large_values = count.has_large_values;
+        (self.has_large_values, self.guessed_bytes) = (count.has_large_values, 0);
         self.middle = count.middle().unwrap_or_default();
     }
 }

@@ -103,11 +103,10 @@ impl Summary {
     }
 
     pub(crate) fn row(group: GroupId, header: &Header, sizes: &Sizes, absorbed_by: u64) -> RecordWrite {
-        let Sizes { row_bytes, slack_bytes, has_large_values, ref middle, id_bytes, sweep_at } = *sizes;
-        let slack_bytes = (slack_bytes & !1) | u64::from(has_large_values);
+        let Sizes { row_bytes, ref middle, id_bytes, sweep_at, .. } = *sizes;
         let mut out = Vec::with_capacity(192);
         header.encode(&mut out);
-        let numbers = [absorbed_by, row_bytes, slack_bytes, id_bytes, sweep_at];
+        let numbers = [absorbed_by, row_bytes, sizes.packed_slack(), id_bytes, sweep_at];
         out.extend_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
         out.extend_from_slice(middle);
         (key_of(SUMMARIES, group), Some(out))
@@ -117,15 +116,9 @@ impl Summary {
         let (header, rest) = Header::decode(row)?;
         let mut reader = Reader::new(rest);
         let [absorbed_by, row_bytes, slack_bytes, id_bytes, sweep_at] = reader.numbers(u64::from_le_bytes)?;
-        let (slack_bytes, has_large_values) = (slack_bytes & !1, slack_bytes & 1 == 1);
-        let sizes = Sizes {
-            row_bytes,
-            slack_bytes,
-            has_large_values,
-            middle: reader.rest().to_vec(),
-            id_bytes,
-            sweep_at,
-        };
+        let sizes =
+            Sizes { row_bytes, middle: reader.rest().to_vec(), id_bytes, sweep_at, ..Sizes::default() }
+                .with_packed_slack(slack_bytes);
         Some(Summary { header, sizes, absorbed_by })
     }
 }

@@ -55,6 +55,23 @@ fn size_does_not_drift_with_overwrites_and_deletes() {
 }
 
 #[test]
+fn errors_of_the_sample_do_not_add_up_even_across_restarts() {
+    let (mut node, store) = with_rows(2_200);
+    // A load counts these in full, and the sample misses their deletion.
+    let missed = (3_000..).filter(|n| !xxhash_rust::xxh3::xxh3_64(&key(*n)).is_multiple_of(16));
+    let missed = Vec::from_iter(missed.take(10));
+    let loaded = Vec::from_iter(missed.iter().map(|n| (key(*n), vec![7; 3_000])));
+    node.propose(1, wire::encode_load(&loaded));
+    missed.iter().for_each(|n| write_all(&mut node, *n..n + 1, b"-"));
+    assert!(node.bytes(1) > 2_200 * 128);
+    for _ in 0..10 {
+        node = Node::new(store.clone());
+        (0..100).for_each(|_| write_all(&mut node, missed[0]..missed[0] + 1, &[b'='; 3_051]));
+    }
+    assert_eq!(node.bytes(1), 2_200 * 128 + 3_072);
+}
+
+#[test]
 fn writes_stop_reading_once_the_large_values_are_gone() {
     let (mut node, store) = with_rows(4_000);
     write_all(&mut node, 0..1, &[b'='; 20_000]);

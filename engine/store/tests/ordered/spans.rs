@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use logdrive::api::{DiskMachine, KeyRange};
-use logdrive_rows::layout::{EXTENTS, claimed_by};
+use logdrive_rows::layout::{EXTENTS, SPACES, claimed_by};
 use logdrive_rows::wire::spans::{Bounds, CUT, SpanWrite};
-use logdrive_rows::{ErrorKind, Machine, MemoryStore, RequestId, Rows, RowsMut, Store, wire};
+use logdrive_rows::{Commit, ErrorKind, Machine, MemoryStore, RequestId, Rows, RowsMut, Store, wire};
 use logdrive_shard::GroupId;
 use logdrive_store::RowStore;
 
@@ -39,6 +39,19 @@ fn delete_costs_the_same_for_any_number_of_rows() {
         let watch = std::mem::take(&mut *store.watch());
         assert_eq!((watch.read, watch.written, node.bytes(1)), (1_025, 0, 2 * 128));
     }
+}
+
+#[test]
+fn count_after_a_delete_stays_due_through_a_restart() {
+    let (mut node, store) = with_rows(6_000);
+    // So many dead rows leave the delete without an estimate.
+    let (first, _) = store.range(vec![SPACES]..vec![SPACES + 1]).unwrap().next().unwrap().unwrap();
+    store.dead.write(Commit { rows: &[(first, Some(vec![0; 5_000_000]))], ..Commit::default() }).unwrap();
+    delete(&mut node, 1_000..3_000, None).unwrap();
+    let mut restarted = Node::new(store);
+    assert_eq!(restarted.bytes(1), 6_000 * 128);
+    restarted.tidy(1);
+    assert_eq!(restarted.bytes(1), 4_000 * 128);
 }
 
 #[test]
