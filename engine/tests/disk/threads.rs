@@ -11,7 +11,7 @@ use futures_lite::future::{block_on, poll_once};
 use logdrive::GroupId;
 use logdrive::api::{DiskResult, DiskSettings, Error, ReadPolicy, RecordWrite};
 use logdrive::core::Fatal;
-use logdrive::runtime::{Engine, Group};
+use logdrive::runtime::{Engine, Group, Service};
 use logdrive_testkit::simulated::counting_machine::{Backend, Counters, number};
 use logdrive_testkit::simulated::ms;
 use logdrive_testkit::simulated::store::SimStore;
@@ -19,6 +19,8 @@ use logdrive_testkit::temp_dir;
 use logdrive_testkit::threads::{Cluster, single_node};
 use logdrive_testkit_base::child::test_command;
 use logdrive_testkit_base::wait::{eventually, until};
+
+use crate::engine_client::{begin, later};
 
 fn count(group: &Group) -> u64 {
     number(&eventually("a read", || block_on(group.read(ReadPolicy::Linearizable, b"#k".to_vec())).ok()))
@@ -38,6 +40,7 @@ struct Gated {
     gate: RwLock<()>,
     sleepers: AtomicU32,
     first_caller: OnceLock<ThreadId>,
+    commits: AtomicU32,
 }
 
 /// The machine's handle on a store that the test holds too.
@@ -49,6 +52,7 @@ impl Backend for Shared {
         self.0.store.scan(prefix)
     }
     fn write(&self, batch: Vec<RecordWrite>) -> DiskResult<()> {
+        self.0.commits.fetch_add(1, Ordering::Relaxed);
         self.0.store.write(batch)
     }
     fn sync(&self) -> DiskResult<()> {
@@ -62,6 +66,40 @@ impl Backend for Shared {
         }
         Ok(())
     }
+}
+
+#[test]
+fn embedded_calls_that_wait_together_share_one_job() {
+    let (mut cluster, gated) = (Cluster::new(1, 1, 1), Arc::new(Gated::default()));
+    let machine = Counters(Shared(gated.clone()), DiskSettings::default());
+    let on_core = gated.clone();
+    // The core stands still while the gate is closed.
+    let service: Box<Service> = Box::new(move |core| {
+        let gated = on_core.clone();
+        core.opt_out_of_glommio();
+        Box::pin(async move {
+            while !core.is_stopping() {
+                if gated.gate.try_read().is_err() {
+                    Shared(gated.clone()).check(b"#sleep").unwrap();
+                }
+                core.sleep(ms(5)).await;
+            }
+        })
+    });
+    let engine = Engine::start_on_disk(cluster.settings(1).clone(), None, machine, vec![service]).unwrap();
+    let client = engine.client(GroupId(1));
+    for _ in 0..32 {
+        block_on(client.propose_by(b"#k".to_vec(), later())).unwrap();
+    }
+    assert!(gated.commits.swap(0, Ordering::Relaxed) >= 32, "a lone call waits for no other");
+
+    let closed = gated.gate.write().unwrap();
+    until("the core's pause", || gated.sleepers.load(Ordering::Relaxed) > 0);
+    let calls = Vec::from_iter((0..100).map(|_| begin(client.propose_by(b"#k".to_vec(), later()))));
+    drop(closed);
+    calls.into_iter().for_each(|call| drop(block_on(call).unwrap()));
+    assert_eq!(gated.commits.load(Ordering::Relaxed), 1);
+    assert_eq!(count(&engine.group(GroupId(1)).unwrap()), 132);
 }
 
 #[test]

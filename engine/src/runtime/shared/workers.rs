@@ -3,6 +3,8 @@
 //! A worker takes one job at a time, and puts it on a shared list when it has run. Whichever worker finds the queue empty, or that list
 //! old, commits the whole list and hands it back to the core. So a worker that is stuck in a call holds no job but its own. Only a few
 //! workers run at once, because more would only take processors from the cores. One more stands by, and steps in for a stuck one.
+//!
+//! The worker that fell asleep last is woken first. So the same few do all the work, and the others need no heap and no warm caches.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -50,7 +52,8 @@ pub(crate) struct Workers {
 pub(crate) struct Pool {
     pub(crate) store: DiskStore,
     state: Mutex<State>,
-    work: Condvar,
+    /// By worker.
+    wakers: Vec<Condvar>,
     /// Only a machine over rows has them.
     readers: Option<Readers>,
 }
@@ -64,9 +67,11 @@ struct State {
     busy_until: Vec<Moment>,
     /// By worker: its totals after its latest call.
     spent_nanos: Vec<[u64; 3]>,
+    /// In the order in which they fell asleep, with the one on standby.
+    sleepers: Vec<usize>,
     has_standby: bool,
-    /// A sleeping worker was woken to help or to stand by, and has not run yet.
-    is_calling: bool,
+    /// The worker that was woken to help or to stand by, and has not run yet.
+    called: Option<usize>,
     is_closed: bool,
 }
 
@@ -118,7 +123,8 @@ impl Workers {
             )
         };
         let readers = (readers > 0).then(start).transpose().map_err(failed)?;
-        let pool = Arc::new(Pool { store, state, work: Condvar::new(), readers });
+        let pool =
+            Arc::new(Pool { store, state, wakers: (0..count).map(|_| Condvar::new()).collect(), readers });
         self.pools.push(pool.clone());
         let options = ThreadOptions { stack_bytes: Some(machine_stack_bytes()), on_start: None };
         let threads = ThreadPool::standing(&name, count, count, options).map_err(failed)?;
@@ -160,7 +166,7 @@ impl Drop for Workers {
     fn drop(&mut self) {
         for pool in &self.pools {
             pool.lock().is_closed = true;
-            pool.work.notify_all();
+            pool.wakers.iter().for_each(Condvar::notify_one);
         }
         self.threads.iter_mut().for_each(ThreadPool::join);
         self.pools.iter().flat_map(|pool| &pool.readers).for_each(Readers::join);
@@ -172,8 +178,9 @@ impl Pool {
     pub(crate) fn submit(&self, jobs: &mut Vec<DiskJob>) {
         self.readers.iter().for_each(|readers| readers.submit(jobs));
         if !jobs.is_empty() {
-            DiskJob::enqueue(jobs, &mut self.lock().queue);
-            self.work.notify_one();
+            let mut state = self.lock();
+            DiskJob::enqueue(jobs, &mut state.queue);
+            self.call(state, true);
         }
     }
 
@@ -199,7 +206,7 @@ impl Pool {
             if !state.has_work()
                 || state.busy_until.iter().filter(|until| **until > now).count() >= concurrency
             {
-                state = self.rest(state);
+                state = self.rest(state, worker);
                 continue;
             }
             state.busy_until[worker] = now.after(STUCK_AFTER);
@@ -209,12 +216,8 @@ impl Pool {
             let job = if now < state.commit_by { state.queue.pop_front() } else { None };
             DiskJob::prefetch_to_run(state.queue.iter());
             let mut batch = if job.is_none() { std::mem::take(&mut state.uncommitted) } else { Vec::new() };
-            let calls =
-                state.has_work() && !state.has_standby && !std::mem::replace(&mut state.is_calling, true);
-            drop(state);
-            if calls {
-                self.work.notify_one();
-            }
+            let needs_standby = state.has_work() && !state.has_standby;
+            self.call(state, needs_standby);
             let job = job.map(|mut job| {
                 job.run(&self.store);
                 job
@@ -229,18 +232,31 @@ impl Pool {
         }
     }
 
+    /// Unlocks, and wakes a worker if one `is_needed` and none is on its way.
+    fn call(&self, mut state: MutexGuard<'_, State>, is_needed: bool) {
+        if is_needed
+            && state.called.is_none()
+            && let Some(worker) = state.sleepers.pop()
+        {
+            state.called = Some(worker);
+            drop(state);
+            self.wakers[worker].notify_one();
+        }
+    }
+
     /// Stands by if work is waiting and no other worker does. Otherwise sleeps until called.
-    fn rest<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        // A call that found no sleeper is answered by this worker.
-        state.is_calling = false;
+    fn rest<'a>(&self, mut state: MutexGuard<'a, State>, worker: usize) -> MutexGuard<'a, State> {
+        state.sleepers.push(worker);
         if state.has_work() && !state.has_standby {
             state.has_standby = true;
-            state = self.work.wait_timeout(state, GATHER).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.wakers[worker].wait_timeout(state, GATHER).unwrap_or_else(PoisonError::into_inner).0;
             state.has_standby = false;
         } else {
-            state = self.work.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self.wakers[worker].wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        state.is_calling = false;
+        if state.called.take_if(|called| *called == worker).is_none() {
+            state.sleepers.retain(|sleeper| *sleeper != worker);
+        }
         state
     }
 }

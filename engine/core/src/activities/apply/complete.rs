@@ -31,7 +31,7 @@ impl ApplyHandler<'_> {
     pub(crate) fn complete_disk_job(&mut self, now: Moment, job: DiskJob) {
         self.parts.advance_clock(now);
         match job.0 {
-            Work::Group(job) => self.complete_group_job(*job),
+            Work::Group(job) => self.complete_group_job(job),
             Work::Sync(run, result) => self.store_handler().on_store_synced(run, result),
             Work::Recover(_, run) => self.store_handler().on_recovery(run),
             Work::Scrub(damaged) => on_scrubbed(self.parts, self.rafts, self.backend, &damaged),
@@ -54,6 +54,11 @@ impl ApplyHandler<'_> {
             if let Some(DiskJob(Work::Group(later))) = jobs.as_slice().get(3) {
                 prefetch(&**later);
             }
+            if let Some(DiskJob(Work::Group(later))) = jobs.as_slice().get(2)
+                && let Task::Apply(batch) = &later.task
+            {
+                prefetch(&**batch);
+            }
             if let Some(DiskJob(Work::Group(soon))) = jobs.as_slice().get(1) {
                 prefetch_slot(self.rafts, &self.parts.groups, soon.loan.slot);
                 if let Task::Apply(batch) = &soon.task {
@@ -65,8 +70,9 @@ impl ApplyHandler<'_> {
         }
     }
 
-    fn complete_group_job(&mut self, job: GroupJob) {
-        let GroupJob { loan, applied, reads, task, is_isolated, staged, outcome, read_failure, .. } = job;
+    #[allow(clippy::boxed_local, reason = "unboxing would copy all of it")]
+    fn complete_group_job(&mut self, job: Box<GroupJob>) {
+        let GroupJob { loan, applied, reads, task, is_isolated, staged, outcome, read_failure, .. } = *job;
         assert!(staged.is_none(), "a job is committed before it is completed");
         let (slot, group) = (loan.slot, loan.id.group);
         let is_current = take_back(self.parts, self.backend, loan);
@@ -149,7 +155,7 @@ impl ApplyHandler<'_> {
             (Task::Apply(batch), Ok(_)) => {
                 self.backend.group(slot).pace.end(self.parts.now, batch.kinds.len());
                 self.on_batch_applied(slot, applied, &batch);
-                self.backend.on_disk().recycle(batch);
+                self.backend.on_disk().spare_batches.put(batch);
             }
             (Task::Apply(_), Err(why)) if is_isolated => {
                 stop_on_disk(self.parts, self.rafts, self.backend, slot, why)

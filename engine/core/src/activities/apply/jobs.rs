@@ -46,6 +46,7 @@ impl ApplyHandler<'_> {
             disk.retry_at = Moment::NEVER;
             std::mem::take(&mut disk.postponed).into_iter().for_each(|slot| disk.wake(slot));
         }
+        disk.strides.is_cache_short = self.parts.log.is_cache_half_full();
         while let Some(slot) = disk.strides.pop_rested(now) {
             disk.group(slot).stride.end_rest();
             disk.wake(slot);
@@ -154,22 +155,17 @@ impl ApplyHandler<'_> {
             return None;
         }
         let is_isolated = first <= self.backend.group(slot).isolated_until;
-        let mut batch = self.backend.on_disk().spare_batches.pop().unwrap_or_default();
         let (care, last) = self.guard.suspects.care(self.parts.groups.id(slot), first.0);
         let last = last.min(self.snapshots.digests.apply_limit(slot));
+        let Some(mut batch) =
+            self.copy_entries(slot, first, if is_isolated { first } else { limit.min(LogIndex(last)) })
+        else {
+            self.parts.log.read_for_apply(&mut self.parts.groups[slot], slot, first.0, limit.0);
+            return None;
+        };
         batch.care = care;
         batch.outcomes_after =
             (self.parts.level >= levels::SAVED_OUTCOMES).then(|| self.sessions.outcomes.known_after(slot));
-        self.copy_entries(
-            slot,
-            first,
-            if is_isolated { first } else { limit.min(LogIndex(last)) },
-            &mut batch,
-        );
-        if batch.kinds.is_empty() {
-            self.parts.log.read_for_apply(&mut self.parts.groups[slot], slot, first.0, limit.0);
-            return None;
-        }
         let last = first.plus(batch.kinds.len() as u64 - 1);
         // A slow group should not hold one of the few buffers for cold entries.
         self.parts.log.on_applied(slot, last.0);
@@ -221,8 +217,8 @@ impl ApplyHandler<'_> {
             && self.lifecycle_handler().may_be_replaying(right)
     }
 
-    fn copy_entries(&self, slot: u32, first: LogIndex, last: LogIndex, batch: &mut Batch) {
-        let (mut costly, mut payload_bytes) = (0, 0);
+    fn copy_entries(&mut self, slot: u32, first: LogIndex, last: LogIndex) -> Option<Box<Batch>> {
+        let (mut count, mut costly, mut payload_bytes, mut bytes) = (0, 0, 0, 0);
         let entry = |index| self.parts.log.entry(&self.parts.groups[slot], slot, ReadPurpose::Apply, index);
         let is_costly = |command| {
             self.backend
@@ -237,22 +233,31 @@ impl ApplyHandler<'_> {
             else {
                 break;
             };
-            batch.kinds.push(kind);
+            count += 1;
             payload_bytes += payload.len();
-            batch.bytes += payload.len() as u64 + ENTRY_COST_BYTES;
+            bytes += payload.len() as u64 + ENTRY_COST_BYTES;
             costly += u32::from(command_of(kind, payload).is_some_and(is_costly));
-            if kind == EntryKind::Config || batch.bytes >= JOB_BYTES || costly >= COSTLY_PER_CALL_MAX {
+            if kind == EntryKind::Config || bytes >= JOB_BYTES || costly >= COSTLY_PER_CALL_MAX {
                 break;
             }
         }
-        // A buffer that grew step by step would copy each payload twice more.
-        for (_, payload) in (first.0..).take(batch.kinds.len()).filter_map(entry) {
-            batch.payloads.push_with(|bytes| {
-                bytes.reserve_exact(payload_bytes - bytes.len());
-                bytes.extend_from_slice(payload);
+        let mut batch = (count > 0).then(|| self.backend.on_disk().spare_batches.take(bytes))?;
+        batch.bytes = bytes;
+        batch.kinds.reserve(count);
+        batch.results.reserve(count);
+        for (kind, payload) in (first.0..).take(count).filter_map(entry) {
+            batch.kinds.push(kind);
+            batch.payloads.push_with(|out| {
+                // Only for the first. Growing would copy what an earlier job has left in the buffer.
+                if out.capacity() < payload_bytes {
+                    *out = Vec::with_capacity(
+                        payload_bytes.next_power_of_two().min(JOB_BYTES as usize).max(payload_bytes),
+                    );
+                }
+                out.extend_from_slice(payload);
             });
         }
-        batch.results.reserve(batch.kinds.len());
+        Some(batch)
     }
 
     fn dispatch(&mut self, slot: u32, task: Task) {

@@ -121,7 +121,7 @@ pub(crate) fn fork_task(
     child: u32,
     index: LogIndex,
     split: &Membership,
-    entry: Batch,
+    entry: Box<Batch>,
 ) -> Option<Task> {
     let (_, argument) = split.intent()?.split()?;
     let membership = split.of_child();

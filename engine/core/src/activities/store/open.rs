@@ -45,7 +45,7 @@ impl OnDisk {
             postponed: BTreeSet::new(),
             retry_at: Moment::NEVER,
             jobs: Vec::new(),
-            spare_batches: Vec::new(),
+            spare_batches: Default::default(),
             lent_bytes: 0,
             loans: 0,
             probes: 0,

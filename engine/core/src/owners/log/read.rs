@@ -34,6 +34,10 @@ pub(crate) enum FinishedRead {
 }
 
 impl Log {
+    pub(crate) fn is_cache_half_full(&self) -> bool {
+        self.cache.bytes() > self.cache.bytes_max() / 2
+    }
+
     /// The entry at `index`, if it is cached or was read for this purpose.
     #[inline(always)]
     pub(crate) fn entry(

@@ -34,6 +34,7 @@ use self::worker::job::{DigestReply, DiskJob, Work};
 use self::worker::read::Read;
 use self::worker::record::Owner;
 use self::worker::replica::Replica;
+use self::worker::spares::Spares;
 use self::worker::store::DiskStore;
 use crate::api::DiskSettings;
 use crate::base::slot::put;
@@ -49,9 +50,6 @@ const SYNC_HUNG_AFTER: Duration = Duration::from_secs(30);
 pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(5);
 /// The most bytes of entries in a core's jobs.
 pub(crate) const LENT_BYTES_MAX: u64 = 64 << 20;
-/// The most batches that are kept for reuse, and the largest.
-const SPARE_BATCHES_MAX: usize = 1024;
-const SPARE_BATCH_BYTES_MAX: usize = 4 << 10;
 
 /// A core's side of a machine on disk.
 pub(crate) struct OnDisk {
@@ -67,7 +65,7 @@ pub(crate) struct OnDisk {
     pub(crate) retry_at: Moment,
     pub(crate) jobs: Vec<DiskJob>,
     /// Empty, for the next jobs.
-    pub(crate) spare_batches: Vec<Batch>,
+    pub(crate) spare_batches: Spares<Box<Batch>>,
     pub(crate) lent_bytes: u64,
     pub(crate) loans: u32,
     /// The number of probes so far, and of the loans from before the latest.
@@ -190,12 +188,6 @@ impl OnDisk {
         self.faults.next_hang_check = Moment::NEVER;
         if problems.hung_sync.take().is_some() {
             tracing::info!("the store's disk answers again");
-        }
-    }
-
-    pub(crate) fn recycle(&mut self, batch: Batch) {
-        if self.spare_batches.len() < SPARE_BATCHES_MAX && batch.capacity_bytes() <= SPARE_BATCH_BYTES_MAX {
-            self.spare_batches.push(batch.cleared());
         }
     }
 

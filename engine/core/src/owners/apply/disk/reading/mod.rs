@@ -20,6 +20,7 @@ use super::worker::job::{DiskJob, Task, Work};
 use super::worker::read::{CACHED_BYTES_MAX, Read, Refresh, View};
 use super::worker::reader::Reader;
 use super::worker::schedule::{Kind, SLOW_AFTER, SharedSchedule, ViewRead};
+use super::worker::spares::Spares;
 use super::worker::store::DiskStore;
 use crate::api::{Busy, Error, Page, PagePool, Replies};
 use crate::base::errors::busy;
@@ -34,9 +35,6 @@ const LONG_SWEEPS: u32 = 5;
 const HUNG_SWEEPS: u32 = 150;
 /// A group drops its cached rows after this many writes without a get, which then cost nothing again.
 const UNREAD_WRITES_MAX: usize = 16_384;
-/// The most buffers for the changes of jobs that are kept, and the largest.
-const SPARE_CHANGES_MAX: usize = 64;
-const SPARE_CHANGES_BYTES_MAX: usize = 64 << 10;
 
 /// A read that the core answers without its reader: its origin, the size of its request, and the answer.
 pub(crate) type Abandoned = ((PortId, u64), usize, Error);
@@ -64,7 +62,7 @@ pub(crate) struct Reading {
     cache: Option<RowCache>,
     cache_bytes: usize,
     generations: u64,
-    spare_changes: Vec<Replies>,
+    spare_changes: Spares<Replies>,
     /// Those of answered reads.
     pub(crate) buffers: Vec<Vec<u8>>,
     /// Those that have left with their replies come back here.
@@ -105,7 +103,7 @@ impl Reading {
             cache: None,
             cache_bytes: (settings.row_cache_bytes / u64::from(host.cores.max(1))) as usize,
             generations: 0,
-            spare_changes: Vec::new(),
+            spare_changes: Spares::default(),
             buffers: Vec::new(),
             pages: PagePool::default(),
             done: Vec::new(),
@@ -185,9 +183,8 @@ impl Reading {
         refresh.wants_view = index.is_some() && (is_eager || !group.waiting.is_empty());
         refresh.retired = std::mem::take(&mut self.retired);
         // A configuration may split or merge.
-        if group.generation > 0 && batch.is_some_and(|batch| batch.kinds[0] != EntryKind::Config) {
-            refresh.changes = Some(self.spare_changes.pop().unwrap_or_default());
-        }
+        let followed = batch.filter(|batch| group.generation > 0 && batch.kinds[0] != EntryKind::Config);
+        refresh.changes = followed.map(|batch| self.spare_changes.take(batch.bytes));
         refresh
     }
 
@@ -206,7 +203,7 @@ impl Reading {
         if index.is_none() || group.index != before || (index != Some(before) && changes.is_none()) {
             group.generation = 0;
         }
-        if let Some(mut changes) = changes {
+        if let Some(changes) = changes {
             if let Some(cache) = self.cache.as_mut().filter(|_| !mutant::CACHE_MISSES_WRITES.on()) {
                 for n in (0..changes.len()).step_by(2) {
                     cache.update((group.generation, changes.get(n)), changes.get(n + 1));
@@ -214,12 +211,7 @@ impl Reading {
             }
             group.unread_writes += changes.len() / 2;
             group.generation = if group.unread_writes > UNREAD_WRITES_MAX { 0 } else { group.generation };
-            if self.spare_changes.len() < SPARE_CHANGES_MAX
-                && changes.capacity_bytes() <= SPARE_CHANGES_BYTES_MAX
-            {
-                changes.clear();
-                self.spare_changes.push(changes);
-            }
+            self.spare_changes.put(changes);
         }
         let had_view = group.view.is_some();
         if (index != Some(group.index) || view.is_some()) && !(had_view && mutant::VIEW_OUTLIVES_COMMIT.on())

@@ -2,6 +2,7 @@
 
 use logdrive_shard::LogIndex;
 
+use super::spares::Reusable;
 use crate::api::{Error, Replies};
 use crate::owners::machine::crash_marker::Care;
 use crate::wire::EntryKind;
@@ -40,23 +41,35 @@ impl Batch {
             }
         })
     }
+}
 
-    /// The size of its allocations.
-    pub(crate) fn capacity_bytes(&self) -> usize {
+impl Reusable for Box<Batch> {
+    fn capacity_bytes(&self) -> usize {
         let per_entry =
             self.kinds.capacity() + self.results.capacity() * size_of::<(u64, Result<LogIndex, Error>)>();
         let spare = self.spare.as_deref().map_or(0, Replies::capacity_bytes);
         per_entry + spare + self.payloads.capacity_bytes() + self.replies.capacity_bytes()
     }
 
-    /// Empties it for another job, which saves six allocations. Half of them would be freed by another thread.
-    pub(crate) fn cleared(self) -> Batch {
-        let Batch { mut kinds, mut payloads, mut results, mut replies, spare, .. } = self;
+    fn clear(&mut self) {
+        let Batch {
+            kinds,
+            payloads,
+            bytes,
+            founding,
+            care,
+            outcomes_after,
+            executed,
+            code_nanos,
+            results,
+            replies,
+            spare: _,
+        } = &mut **self;
         kinds.clear();
         payloads.clear();
         results.clear();
         replies.clear();
-        Batch { kinds, payloads, results, replies, spare, ..Batch::default() }
+        (*bytes, *founding, *care, *outcomes_after, *executed, *code_nanos) = Default::default();
     }
 }
 

@@ -112,7 +112,7 @@ pub(crate) type DigestReply = (DigestHash, Box<dyn FnOnce(Result<(LogIndex, u64)
 pub(crate) enum Task {
     /// Only opens the group, if it is not open.
     Open,
-    Apply(Batch),
+    Apply(Box<Batch>),
     Tidy,
     Digest(Vec<DigestReply>),
     /// Yields the digest for a comparison, with the stream that it still needs. It yields nothing if that would block a large group.
@@ -138,7 +138,7 @@ pub(crate) enum Task {
         argument: Vec<u8>,
         base: Box<SnapshotMeta>,
         /// For a fork in place: the parent's entry, which shares its commit.
-        split: Option<Batch>,
+        split: Option<Box<Batch>>,
     },
     /// The child's job after a fork in place at `index`.
     ConfirmFork {
@@ -182,7 +182,7 @@ impl DiskJob {
     /// Each stage follows a pointer that the call before has loaded.
     #[doc(hidden)]
     pub fn prefetch_to_run<'a>(next: impl Iterator<Item = &'a DiskJob>) {
-        for (stage, job) in next.take(3).enumerate() {
+        for (stage, job) in next.take(4).enumerate() {
             let Work::Group(job) = &job.0 else { continue };
             match stage {
                 0 => job.loan.replica.iter().for_each(|replica| prefetch(&*replica.handle)),
@@ -191,6 +191,11 @@ impl DiskJob {
                     if let Task::Apply(batch) = &job.task {
                         prefetch_allocation(&batch.kinds);
                         batch.payloads.prefetch();
+                    }
+                }
+                2 => {
+                    if let Task::Apply(batch) = &job.task {
+                        prefetch(&**batch);
                     }
                 }
                 _ => prefetch(&**job),

@@ -11,5 +11,6 @@ pub(crate) mod rehome;
 pub(crate) mod replica;
 pub(crate) mod schedule;
 mod session_journal;
+pub(crate) mod spares;
 pub(crate) mod store;
 pub(crate) mod streams;
