@@ -2,19 +2,23 @@
 //!
 //! An operation never joins a request that has left. So a start is read after its transaction began, and a number is taken after
 //! its locks. The bounds are only a guess: a range hands back what is not its own.
+//!
+//! Under load, requests leave in *rounds*. The next one begins when the callers have seen the answers of the last, and so have sent their
+//! next operations. That fills the requests, and lets those of all ranges share the nodes' log writes and frames.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_channel::{mpsc, oneshot};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
+use super::bundle::{Call, Round, accept};
 use super::host::Host;
 use crate::error::{Error, ErrorKind};
 use crate::format::codec::Codec;
@@ -28,16 +32,11 @@ const REQUEST_BYTES: usize = 256 << 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How often deadlines are checked.
 const TICK: Duration = Duration::from_millis(100);
-
-pub(super) struct Call {
-    pub(super) class: Class,
-    pub(super) row: Vec<u8>,
-    pub(super) operation: Vec<u8>,
-    pub(super) deadline: Duration,
-    pub(super) caller: Option<oneshot::Sender<Result<Answer, Error>>>,
-    /// Why the last request with this operation has failed.
-    pub(super) failure: Option<Arc<Error>>,
-}
+/// How long a round may hold up the next, for each call under way. It is about the work of a call, so waiting costs little throughput.
+const ROUND_PER_CALL: Duration = Duration::from_micros(40);
+const ROUND_MAX: Duration = Duration::from_millis(50);
+/// Fewer calls do not wait for each other.
+const ROUND_CALLS_MIN: usize = 64;
 
 /// The first row of a range, and a class.
 type LaneId = (Arc<[u8]>, Class);
@@ -57,40 +56,50 @@ struct Batcher<'a> {
     bounds: BTreeSet<Arc<[u8]>>,
     /// Only those with calls.
     lanes: BTreeMap<LaneId, Lane>,
-    responses: FuturesUnordered<BoxFuture<'a, (LaneId, u64, Response)>>,
+    responses: FuturesUnordered<BoxFuture<'a, (LaneId, u64, Response, Round)>>,
+    round_end: Option<BoxFuture<'static, ()>>,
     tick: Option<BoxFuture<'static, ()>>,
 }
 
-/// Ends when all senders are gone, and their calls have ended.
+/// It receives the first call of each bundle. It ends when all senders are gone, and their calls have ended.
 pub(super) async fn run(
     host: Arc<dyn Host>,
     domain: Domain,
     requests: Arc<AtomicU64>,
     mut calls: mpsc::UnboundedReceiver<Call>,
 ) {
-    let (lanes, responses, tick) = Default::default();
+    let (lanes, responses, round_end, tick) = Default::default();
     let bounds = BTreeSet::from([domain.counter().into()]);
-    let mut batcher = Batcher { host: &*host, domain, requests: &requests, bounds, lanes, responses, tick };
+    let mut batcher =
+        Batcher { host: &*host, domain, requests: &requests, bounds, lanes, responses, round_end, tick };
     std::future::poll_fn(|context| batcher.poll(&mut calls, context)).await
 }
 
 impl Batcher<'_> {
     fn poll(&mut self, calls: &mut mpsc::UnboundedReceiver<Call>, context: &mut Context<'_>) -> Poll<()> {
         loop {
-            while let Poll::Ready(Some((lane, request, response))) = self.responses.poll_next_unpin(context) {
+            while let Poll::Ready(Some((lane, request, response, round))) =
+                self.responses.poll_next_unpin(context)
+            {
                 let calls = self.lanes.get_mut(&lane).and_then(|lane| lane.in_flight.remove(&request));
-                self.on_response(&lane, calls.unwrap_or_default(), response);
+                self.on_response(&lane, calls.unwrap_or_default(), response, &round);
             }
-            let closed = loop {
-                match calls.poll_next_unpin(context) {
-                    Poll::Ready(Some(call)) => self.queue_of(&call).push_back(call),
-                    other => break other.map(drop),
+            // During a round, new calls do not even wake this thread.
+            if self.round_end.as_mut().is_none_or(|end| end.poll_unpin(context).is_ready()) {
+                self.round_end = None;
+                let closed = loop {
+                    match calls.poll_next_unpin(context) {
+                        Poll::Ready(first @ Some(_)) => {
+                            std::iter::successors(first, Call::following).for_each(|call| self.queue(call))
+                        }
+                        other => break other.map(drop),
+                    }
+                };
+                if self.send_batches() {
+                    continue;
+                } else if self.lanes.is_empty() {
+                    return closed;
                 }
-            };
-            if self.send_batches() {
-                continue;
-            } else if self.lanes.is_empty() {
-                return closed;
             }
             std::task::ready!(self.tick.get_or_insert_with(|| self.host.sleep(TICK)).poll_unpin(context));
             self.tick = None;
@@ -108,52 +117,70 @@ impl Batcher<'_> {
         self.bounds.range::<[u8], _>((Unbounded, Included(row))).next_back().cloned().unwrap_or_default()
     }
 
-    fn queue_of(&mut self, call: &Call) -> &mut VecDeque<Call> {
-        &mut self.lanes.entry((self.range_of(&call.row), call.class)).or_default().waiting
+    fn queue(&mut self, call: Call) {
+        self.lanes.entry((self.range_of(call.row()), call.class)).or_default().waiting.push_back(call);
     }
 
     /// Returns whether there were any.
     fn send_batches(&mut self) -> bool {
-        let before = self.responses.len();
+        let count = |lane: &Lane| lane.waiting.len() + lane.in_flight.values().map(Vec::len).sum::<usize>();
+        let (before, load) = (self.responses.len(), self.lanes.values().map(count).sum::<usize>());
+        let (round, end) = (load >= ROUND_CALLS_MIN).then(oneshot::channel).unzip();
+        let round = round.map(Arc::new);
         self.lanes.retain(|id, lane| {
             while lane.in_flight.len() < IN_FLIGHT_MAX && !lane.waiting.is_empty() {
-                let (mut request, mut calls) =
-                    (Header { class: id.1, domain: self.domain }.encode(), Vec::new());
+                let (mut request, mut calls) = (
+                    Header { class: id.1, domain: self.domain }.encode(),
+                    Vec::with_capacity(lane.waiting.len().min(OPERATIONS_MAX)),
+                );
                 while calls.len() < OPERATIONS_MAX
                     && request.len() < REQUEST_BYTES
                     && let Some(call) = lane.waiting.pop_front()
                 {
-                    request.extend_from_slice(&call.operation);
+                    request.extend_from_slice(call.operation());
                     calls.push(call);
                 }
                 let (id, number) = (id.clone(), self.requests.fetch_add(1, Ordering::Relaxed));
-                let response = exchange(self.host, id.clone(), calls[0].row.clone(), request, calls.len());
-                self.responses.push(response.map(move |response| (id, number, response)).boxed());
+                let response = exchange(self.host, id.clone(), calls[0].row().into(), request, calls.len());
+                // A range that has failed holds up no other.
+                let round = round.clone().filter(|_| calls.iter().all(|call| call.failure.is_none()));
+                self.responses.push(response.map(move |response| (id, number, response, round)).boxed());
                 lane.in_flight.insert(number, calls);
             }
             !lane.in_flight.is_empty()
         });
-        self.responses.len() > before
+        let has_sent = self.responses.len() > before;
+        self.round_end = end.filter(|_| has_sent).map(|end| {
+            select(end, self.host.sleep(ROUND_MAX.min(ROUND_PER_CALL * load as u32))).map(drop).boxed()
+        });
+        has_sent
     }
 
-    fn on_response(&mut self, lane: &LaneId, calls: Vec<Call>, response: Response) {
+    fn on_response(&mut self, lane: &LaneId, calls: Vec<Call>, response: Response, round: &Round) {
         let mut again = Vec::new();
         match response {
             Ok(reply) => {
                 self.learn(&reply.from, reply.end.as_deref());
+                let mut callers = Vec::with_capacity(calls.len());
                 for (mut call, answer) in calls.into_iter().zip(reply.answers) {
-                    if answer == Answer::Again { again.push(call) } else { call.finish(Ok(answer)) }
+                    match answer {
+                        Answer::Again => again.push(call),
+                        _ => callers.extend(call.finish(accept(answer, self.domain), round)),
+                    }
                 }
+                // All at once, so that their threads do not fall asleep in between.
+                callers.into_iter().for_each(Waker::wake);
             }
             Err((error, bounds)) => {
                 self.bounds.extend(bounds.into_iter().map(Arc::from));
-                let (error, failed) = (Arc::new(error), calls.first().map(|call| self.range_of(&call.row)));
+                let (error, failed) = (Arc::new(error), calls.first().map(|call| self.range_of(call.row())));
                 // Reversed, so that another call's row leads the next request.
                 for mut call in calls.into_iter().rev() {
-                    if error.kind == ErrorKind::Unavailable || Some(self.range_of(&call.row)) != failed {
-                        again.push(Call { failure: Some(error.clone()), ..call });
+                    if error.kind == ErrorKind::Unavailable || Some(self.range_of(call.row())) != failed {
+                        call.failure = Some(error.clone());
+                        again.push(call);
                     } else {
-                        call.finish(Err(Error::clone(&error)));
+                        call.fail(Error::clone(&error));
                     }
                 }
             }
@@ -162,7 +189,7 @@ impl Batcher<'_> {
             again.extend(self.lanes.get_mut(lane).into_iter().flat_map(|lane| lane.waiting.drain(..)));
             let now = self.host.now();
             again.retain_mut(|call| !call.expire(now));
-            again.into_iter().for_each(|call| self.queue_of(&call).push_back(call));
+            again.into_iter().for_each(|call| self.queue(call));
         }
     }
 
@@ -197,25 +224,4 @@ async fn exchange(
     }
     host.sleep(RETRY_PAUSE).await;
     Err((error, host.bounds_after(from.to_vec()).await))
-}
-
-impl Call {
-    fn finish(&mut self, result: Result<Answer, Error>) {
-        if let Some(caller) = self.caller.take() {
-            let _ = caller.send(result);
-        }
-    }
-
-    /// Returns whether its time is up.
-    fn expire(&mut self, now: Duration) -> bool {
-        if now >= self.deadline && self.caller.is_some() {
-            let cause = self.failure.as_ref().map_or("see `logdrive status`".into(), ToString::to_string);
-            let row = self.row[..self.row.len().min(64)].escape_ascii();
-            self.finish(Err(Error::new(
-                ErrorKind::Unavailable,
-                format!("timed out at the range of \"{row}\": {cause}"),
-            )));
-        }
-        now >= self.deadline
-    }
 }

@@ -64,13 +64,13 @@ impl Commit<'_> {
             // Only this client could commit, so it need not store that.
             Err(_) => Outcome::Aborted,
         };
-        for key in keys {
-            if result.is_ok() {
-                self.reach("unlock")?;
-            }
-            self.calls.link.in_background(key, OnKey::Unlock { id, outcome });
-        }
-        result
+        let mut death = Ok(());
+        let keys = keys.into_iter().take_while(|_| {
+            death = if result.is_ok() { self.reach("unlock") } else { Ok(()) };
+            death.is_ok()
+        });
+        self.calls.link.in_background(keys, OnKey::Unlock { id, outcome });
+        death.and(result)
     }
 
     /// The first four steps.

@@ -116,7 +116,8 @@ impl Database {
                 (Ok(value), Ok(footprint)) => match retries.commit(transaction.id(), &footprint).await {
                     Ok(_) => return Ok(value),
                     Err(error) if error.kind == ErrorKind::Conflict => {
-                        retries.await_turn(transaction.id(), footprint, error).await?
+                        // Boxed, since few transactions need its memory.
+                        Box::pin(retries.await_turn(transaction.id(), footprint, error)).await?
                     }
                     Err(error) => retries.tolerate(error)?,
                 },
@@ -188,6 +189,8 @@ impl<'a> Retries<'a> {
         };
         let lifetime = self.calls.link.within(Duration::from_millis(self.lifetime_ms));
         let result = self.session.commit(owner, footprint, &mut self.contended).await;
+        // A lock releases its claim.
+        self.claimed.retain(|key| result.is_err() || !footprint.writes.contains_key(key));
         // On a slow cluster, readers would otherwise take every attempt for dead.
         if result.is_err() && lifetime.is_late() {
             self.lifetime_ms = LIFETIME_MS_MAX.min(2 * self.lifetime_ms);
@@ -220,7 +223,8 @@ impl<'a> Retries<'a> {
         if self.conflicts >= 2 * CONFLICTS_BEFORE_CLAIM {
             keys.extend(footprint.reads);
         }
-        if self.conflicts >= CONFLICTS_BEFORE_CLAIM {
+        // Among claims, an attempt without any would only lose, or spoil the turn of another.
+        if self.conflicts >= CONFLICTS_BEFORE_CLAIM || calls.link.has_met_claims(&keys) {
             self.set_claimed(keys.clone());
             // Without claims, as on full disks, the attempt may still succeed.
             let _ = locks::claim(calls, &Vec::from_iter(keys), ticket).await;
@@ -237,9 +241,7 @@ impl<'a> Retries<'a> {
     /// Releases all other claims.
     fn set_claimed(&mut self, keys: BTreeSet<Vec<u8>>) {
         let Some(Place { ticket, .. }) = self.place else { return };
-        for key in self.claimed.difference(&keys) {
-            self.calls.link.in_background(key.clone(), OnKey::Release { ticket });
-        }
+        self.calls.link.in_background(self.claimed.difference(&keys).cloned(), OnKey::Release { ticket });
         self.claimed = keys;
     }
 }

@@ -1,16 +1,16 @@
-//! Sends single operations of one domain.
+//! Sends the operations of one domain.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures_channel::{mpsc, oneshot};
+use futures_channel::mpsc;
 
-use super::batcher::{self, Call};
+use super::batcher;
+use super::bundle::{Bundle, Call};
 use super::host::Host;
-use crate::error::{Error, ErrorKind};
-use crate::format::codec::Codec;
+use crate::error::Error;
 use crate::format::id::{Outcome, TransactionId};
 use crate::format::keys::{Domain, Span};
 use crate::format::requests::{Answer, OnKey, OnRange, Operation, Page, RangeState, Scan};
@@ -72,30 +72,39 @@ impl Link {
         }
         let since = met.remove(key).filter(|(last, _)| *last == claim).map_or(now, |(_, since)| since);
         if now >= since + Duration::from_millis(LIFETIME_MS) {
-            self.in_background(key.into(), OnKey::Release { ticket: claim.ticket });
+            self.in_background([key.into()], OnKey::Release { ticket: claim.ticket });
         } else {
             met.insert(key.into(), (claim, since));
         }
     }
 
-    pub(super) fn in_background(&self, key: Vec<u8>, action: OnKey) {
-        self.within(BACKGROUND_TIMEOUT).queue(&Operation::Key { key, action }, None);
+    /// Whether others have lately claimed any of these keys.
+    pub(super) fn has_met_claims(&self, keys: &BTreeSet<Vec<u8>>) -> bool {
+        let (now, met) = (self.host.now(), self.claims_met.lock().unwrap_or_else(PoisonError::into_inner));
+        keys.iter()
+            .filter_map(|key| met.get(key))
+            .any(|(_, since)| now < *since + Duration::from_millis(LIFETIME_MS))
+    }
+
+    pub(super) fn in_background(&self, keys: impl IntoIterator<Item = Vec<u8>>, action: OnKey) {
+        let operations = keys.into_iter().map(|key| Operation::Key { key, action: action.clone() });
+        self.within(BACKGROUND_TIMEOUT).queue(operations, false);
+    }
+
+    /// Takes a range that does not answer off the start of `span`.
+    pub(crate) async fn skip_range(&self, span: &mut Span) {
+        let bounds = self.host.bounds_after(span.from.clone()).await;
+        span.from.clone_from(bounds.first().unwrap_or(&span.end));
     }
 }
 
 impl Calls<'_> {
-    fn queue(self, operation: &Operation, caller: Option<oneshot::Sender<Result<Answer, Error>>>) {
-        let (class, row, mut bytes) =
-            (operation.class(), operation.row(self.link.domain), Vec::with_capacity(128));
-        operation.put(&mut bytes);
-        let _ = self.link.calls.unbounded_send(Call {
-            class,
-            row,
-            operation: bytes,
-            deadline: self.deadline,
-            caller,
-            failure: None,
-        });
+    fn queue(self, operations: impl Iterator<Item = Operation>, is_awaited: bool) -> Arc<Bundle> {
+        let bundle = Bundle::new(operations, self.link.domain, self.deadline, is_awaited);
+        if let Some(call) = Call::first(&bundle) {
+            let _ = self.link.calls.unbounded_send(call);
+        }
+        bundle
     }
 
     pub(super) fn is_late(self) -> bool {
@@ -103,14 +112,17 @@ impl Calls<'_> {
     }
 
     /// Sends at once, before the future is polled.
+    pub(super) fn call_all(
+        self,
+        operations: &mut dyn Iterator<Item = Operation>,
+    ) -> impl Future<Output = Result<Vec<Answer>, Error>> + use<> {
+        let bundle = self.queue(operations, true);
+        std::future::poll_fn(move |context| bundle.poll(context))
+    }
+
     pub(crate) fn call(self, operation: Operation) -> impl Future<Output = Result<Answer, Error>> + use<> {
-        let ((caller, answer), domain) = (oneshot::channel(), self.link.domain);
-        self.queue(&operation, Some(caller));
-        async move {
-            let stopped =
-                |_| Error::new(ErrorKind::Failed, "the client's thread has ended; make a new `Database`");
-            accept(answer.await.map_err(stopped)??, domain)
-        }
+        let answers = self.call_all(&mut std::iter::once(operation));
+        async { answers.await?.pop().ok_or_else(Error::bad_reply) }
     }
 
     pub(crate) async fn number(self, operation: Operation) -> Result<u64, Error> {
@@ -149,27 +161,4 @@ impl Calls<'_> {
         span.from.clone_from(&part.end);
         Ok(Some((part, state)))
     }
-}
-
-/// Turns a refusal into its error.
-pub(crate) fn accept(answer: Answer, domain: Domain) -> Result<Answer, Error> {
-    let (kind, text) = match answer {
-        Answer::TooOld => (
-            ErrorKind::TooOld,
-            "the transaction is too old: the versions that it needs are gone. Begin a new one, and keep it shorter",
-        ),
-        Answer::InDoubt => (
-            ErrorKind::InDoubt,
-            "closed after a restore or recovery. A recovery may have lost parts of transactions. To go on, run `logdrive-txn reopen HOST:PORT`",
-        ),
-        Answer::Full => (
-            ErrorKind::Full,
-            "the disks are nearly full, and deletes have used their share of the reserve. Try again in half a minute, or with fewer keys",
-        ),
-        Answer::Unreadable => {
-            (ErrorKind::Failed, "a row has an unknown format. Upgrade the nodes to the version that wrote it")
-        }
-        answer => return Ok(answer),
-    };
-    Err(Error::new(kind, format!("domain {}: {text}", domain.0)))
 }

@@ -15,9 +15,11 @@ use crate::format::rows::{Owner, Version};
 pub(super) const LIFETIME_MS_MAX: u64 = 12_000;
 /// Reading a range's time costs a write, and most locks end sooner than this.
 const AGE_CHECK_DELAY: Duration = Duration::from_millis(50);
+/// Until then, an owner is more likely to unlock than to be dead, so its outcome is not worth a request.
+const OUTCOME_DELAY: Duration = Duration::from_millis(20);
 /// Well within the lifetime of a claim.
 const CLAIM_RENEWAL: Duration = Duration::from_secs(1);
-const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Anybody aborts the owner of an expired lock.
@@ -64,47 +66,46 @@ pub(crate) async fn read(calls: Calls<'_>, keys: &[Vec<u8>], start: u64) -> Resu
 /// Waits until all keys are claimed and free of locks, or until the deadline. It polls with queries, which cost no log entries.
 pub(super) async fn claim(calls: Calls<'_>, keys: &[Vec<u8>], ticket: TransactionId) -> Result<(), Error> {
     let (host, began) = (&calls.link.host, calls.link.host.now());
-    let (mut due, mut renewal) = (Vec::new(), began);
-    while !calls.is_late() {
-        if host.now() >= renewal {
-            (due, renewal) = (keys.to_vec(), host.now() + CLAIM_RENEWAL);
-        }
-        on_keys(calls, &std::mem::take(&mut due), Waiter::Other, |_, _| OnKey::Claim { ticket }).await?;
-        let answers = on_keys(calls, keys, Waiter::Other, |_, _| OnKey::CheckClaim { ticket }).await?;
-        if answers.iter().all(|answer| *answer == Answer::Done) {
-            break;
-        }
-        due.extend(
-            keys.iter().zip(answers).filter(|(_, it)| *it == Answer::Unclaimed).map(|(key, _)| key.clone()),
-        );
-        if due.is_empty() {
+    let check = |keys| on_keys(calls, keys, Waiter::Other, move |_, _| OnKey::CheckClaim { ticket });
+    let (mut answers, mut renewal) = (vec![Answer::Unclaimed; keys.len()], began + CLAIM_RENEWAL);
+    while !calls.is_late() && answers.iter().any(|answer| *answer != Answer::Done) {
+        let taken = answers.iter().position(|answer| *answer == Answer::Conflict);
+        if let Some(at) = taken.filter(|_| host.now() < renewal) {
+            // It needs all keys, so it watches only one of those that lower tickets have.
             host.sleep(pause_after(host.now() - began)).await;
+            if check(&keys[at..=at]).await? == [Answer::Conflict] {
+                continue;
+            }
+        } else {
+            let is_due = |it: &(_, &Answer)| taken.is_some() || *it.1 != Answer::Done;
+            let due = Vec::from_iter(keys.iter().zip(&answers).filter(is_due).map(|(key, _)| key).cloned());
+            on_keys(calls, &due, Waiter::Other, |_, _| OnKey::Claim { ticket }).await?;
+            if due.len() == keys.len() {
+                renewal = host.now() + CLAIM_RENEWAL;
+            }
         }
+        answers = check(keys).await?;
     }
     Ok(())
 }
 
 /// Repeats each key's action until it meets no lock, or until any key has a conflict.
-///
-/// It awaits all answers even after a failure, so that the caller's unlocking does not overtake its locking.
 pub(crate) async fn on_keys(
     calls: Calls<'_>,
     keys: &[Vec<u8>],
     waiter: Waiter,
     action: impl Fn(usize, Ended) -> OnKey,
 ) -> Result<Vec<Answer>, Error> {
-    let (mut answers, mut blockers) = (vec![Answer::Again; keys.len()], BTreeMap::new());
-    let send = |at: usize, action| calls.call(Operation::Key { key: keys[at].clone(), action });
-    let mut sent = Vec::from_iter((0..keys.len()).map(|at| (at, send(at, action(at, None)))));
+    let on = |at: usize, action| Operation::Key { key: keys[at].clone(), action };
+    let sent = calls.call_all(&mut (0..keys.len()).map(|at| on(at, action(at, None))));
+    let (mut answers, mut blockers) = (sent.await?, BTreeMap::new());
     loop {
-        let (mut blocked, mut result) = (Vec::new(), Ok(()));
-        for (at, answer) in sent {
-            let outcome = answer.await.map(|answer| answers[at] = answer);
-            result = result.and(outcome);
-            if let Answer::Claimed(claim) = answers[at] {
+        let mut blocked = Vec::new();
+        for (at, answer) in answers.iter_mut().enumerate() {
+            if let Answer::Claimed(claim) = *answer {
                 calls.link.on_claim(&keys[at], claim);
-                answers[at] = Answer::Conflict;
-            } else if let Answer::Locked { owner, time_ms } = answers[at] {
+                *answer = Answer::Conflict;
+            } else if let Answer::Locked { owner, time_ms } = *answer {
                 blockers
                     .entry(owner.id)
                     .or_insert_with(|| Blocker::new(calls, owner, at, time_ms))
@@ -112,8 +113,8 @@ pub(crate) async fn on_keys(
                 blocked.push((at, owner.id));
             }
         }
-        if result.is_err() || blocked.is_empty() || answers.contains(&Answer::Conflict) {
-            return result.map(|()| answers);
+        if blocked.is_empty() || answers.contains(&Answer::Conflict) {
+            return Ok(answers);
         } else if calls.is_late() {
             let (key, id) = (keys[blocked[0].0].escape_ascii(), blocked[0].1);
             let text = format!("timed out: transaction {id} has locked \"{key}\"; try again");
@@ -122,16 +123,15 @@ pub(crate) async fn on_keys(
         blockers.retain(|_, blocker| std::mem::take(&mut blocker.is_blocking));
         let waits = Vec::from_iter(blockers.values_mut().map(|blocker| blocker.wait(calls, keys, waiter)));
         join_all(waits).await.into_iter().collect::<Result<(), Error>>()?;
-        let (mut unlocks, ended) = (Vec::new(), |id| Some((id, blockers[&id].outcome?)));
-        for &(at, id) in &blocked {
-            unlocks.extend(ended(id).map(|(id, outcome)| send(at, OnKey::Unlock { id, outcome })));
+        let ended = |id| Some((id, blockers[&id].outcome?));
+        let unlock = |(at, id)| ended(id).map(|(id, outcome)| on(at, OnKey::Unlock { id, outcome }));
+        let unlocked = calls.call_all(&mut blocked.iter().copied().filter_map(unlock));
+        match waiter {
+            Waiter::Reader { .. } => drop(unlocked),
+            _ => _ = unlocked.await?,
         }
-        if !matches!(waiter, Waiter::Reader { .. }) {
-            for unlock in unlocks {
-                unlock.await?;
-            }
-        }
-        sent = blocked.into_iter().map(|(at, id)| (at, send(at, action(at, ended(id))))).collect();
+        let sent = calls.call_all(&mut blocked.iter().map(|&(at, id)| on(at, action(at, ended(id)))));
+        sent.await?.into_iter().zip(blocked).for_each(|(answer, (at, _))| answers[at] = answer);
     }
 }
 
@@ -166,14 +166,17 @@ impl Blocker {
         if goes_first || self.expiry.is_some_and(|expiry| now >= expiry) {
             match (calls.decide(id, None).await, waiter) {
                 (Err(error), Waiter::Reader { start }) if error.kind == ErrorKind::Denied => {
-                    calls.link.in_background(key.clone(), OnKey::Help { start })
+                    calls.link.in_background([key.clone()], OnKey::Help { start })
                 }
                 (outcome, _) => return outcome.map(|outcome| self.outcome = Some(outcome)),
             }
         }
-        match calls.call(Operation::Outcome(id)).await? {
-            Answer::Outcome(outcome) => self.outcome = Some(outcome),
-            _ => calls.link.host.sleep(pause_after(now - self.met)).await,
+        if now >= self.met + OUTCOME_DELAY
+            && let Answer::Outcome(outcome) = calls.call(Operation::Outcome(id)).await?
+        {
+            self.outcome = Some(outcome);
+        } else {
+            calls.link.host.sleep(pause_after(now - self.met)).await;
         }
         Ok(())
     }

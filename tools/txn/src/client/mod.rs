@@ -1,7 +1,8 @@
 //! The client. Each module uses only those after it: `database`, `reopen`, `transaction`, `commit`, `queues`, `locks`, `link`,
-//! `batcher`, `host`.
+//! `batcher`, `bundle`, `host`.
 
 mod batcher;
+pub(crate) mod bundle;
 mod commit;
 pub(crate) mod database;
 pub(crate) mod host;

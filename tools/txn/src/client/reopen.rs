@@ -9,6 +9,8 @@ use crate::format::requests::{OnCounter, OnRange, Operation, RangeState};
 
 /// Another recovery or a merge changes a range's doubt, which takes another round.
 const ROUNDS_MAX: usize = 8;
+/// How long a range of other domains may take to answer.
+const OUTSIDE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(link: &Link, timeout: Duration) -> Result<bool, Error> {
     let (all, mut was_in_doubt) = (link.domain.all(), false);
@@ -28,8 +30,8 @@ pub(super) async fn run(link: &Link, timeout: Duration) -> Result<bool, Error> {
                 }
             }
         }
-        // A merge would bring the doubt of other ranges back into the domain.
-        if !has_doubt(&walk(&Span::everything(), OnRange::ClearOutside).await?) {
+        clear_outside(link, timeout).await?;
+        if !has_doubt(&walk(&all, OnRange::Inspect).await?) {
             return Ok(was_in_doubt);
         }
     }
@@ -37,6 +39,24 @@ pub(super) async fn run(link: &Link, timeout: Duration) -> Result<bool, Error> {
         ErrorKind::Unavailable,
         "ranges keep falling into doubt; reopen the domain when the recovery has ended",
     ))
+}
+
+/// A merge would bring the doubt of other ranges back into the domain. That would only close it again, so this skips ranges that fail.
+async fn clear_outside(link: &Link, timeout: Duration) -> Result<(), Error> {
+    let (mut rest, mut patience) = (Span::everything(), timeout);
+    while !patience.is_zero() {
+        match link.within(patience.min(OUTSIDE_TIMEOUT)).next_range(&mut rest, OnRange::ClearOutside).await {
+            Ok(Some(_)) => {}
+            Ok(None) => break,
+            Err(error) if error.kind == ErrorKind::Denied => return Err(error),
+            Err(error) => {
+                tracing::warn!("reopen domain {} once more when all ranges are back: {error}", link.domain.0);
+                patience = patience.saturating_sub(OUTSIDE_TIMEOUT);
+                link.skip_range(&mut rest).await;
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn walk(

@@ -36,29 +36,36 @@ impl Domain {
     /// Heads sort as their keys do, and none is a prefix of another.
     pub(crate) fn head(self, key: &[u8]) -> Vec<u8> {
         let mut row = Vec::with_capacity(PREFIX_BYTES + 2 * key.len() + KEY_END.len());
-        row.extend(self.prefix(b'k'));
-        for byte in key {
-            row.push(*byte);
-            row.extend((*byte == 0).then_some(0xff));
+        self.put_head(key, &mut row);
+        row
+    }
+
+    pub(crate) fn put_counter(self, out: &mut Vec<u8>) {
+        out.extend(self.prefix(b'c'));
+    }
+
+    pub(crate) fn put_head(self, key: &[u8], out: &mut Vec<u8>) {
+        out.extend(self.prefix(b'k'));
+        for part in key.split_inclusive(|byte| *byte == 0) {
+            out.extend_from_slice(part);
+            out.extend(part.ends_with(&[0]).then_some(0xff));
         }
-        row.extend(KEY_END);
-        row
+        out.extend(KEY_END);
     }
 
-    pub(crate) fn outcome(self, id: TransactionId) -> Vec<u8> {
-        let mut row = self.outcome_bound(id.client % OUTCOME_SHARDS, id.start);
-        (id.client, id.sequence).put(&mut row);
-        row
+    pub(crate) fn put_outcome(self, id: TransactionId, out: &mut Vec<u8>) {
+        out.extend(self.outcome_bound(id.client % OUTCOME_SHARDS, id.start));
+        (id.client, id.sequence).put(out);
     }
 
-    fn outcome_bound(self, shard: u64, start: u64) -> Vec<u8> {
-        [&self.prefix(b'o')[..], &[b'0' + shard as u8], &start.to_be_bytes()].concat()
+    fn outcome_bound(self, shard: u64, start: u64) -> impl Iterator<Item = u8> {
+        self.prefix(b'o').into_iter().chain([b'0' + shard as u8]).chain(start.to_be_bytes())
     }
 
     pub(crate) fn outcomes_below(self, floor: u64) -> impl Iterator<Item = Span> {
         (0..OUTCOME_SHARDS).map(move |shard| Span {
-            from: self.outcome_bound(shard, 0),
-            end: self.outcome_bound(shard, floor),
+            from: self.outcome_bound(shard, 0).collect(),
+            end: self.outcome_bound(shard, floor).collect(),
         })
     }
 
@@ -137,7 +144,7 @@ pub(crate) fn key_of(head: &[u8]) -> Vec<u8> {
         .collect()
 }
 
-/// The row of the version that was replaced at `until`.
+/// The row of the old versions whose last was replaced at `until`.
 pub(crate) fn old_version(head: &[u8], until: u64) -> Vec<u8> {
     [head, &until.to_be_bytes()].concat()
 }

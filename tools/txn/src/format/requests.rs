@@ -195,14 +195,14 @@ impl Operation {
     }
 
     /// The range that has this row runs the operation.
-    pub(crate) fn row(&self, domain: Domain) -> Vec<u8> {
+    pub(crate) fn put_row(&self, domain: Domain, out: &mut Vec<u8>) {
         match self {
-            Operation::Key { key, .. } => domain.head(key),
-            Operation::Counter(_) => domain.counter(),
-            Operation::Range { row, .. } => row.clone(),
-            Operation::Scan(scan) if scan.is_descending => scan.span.last_row(),
-            Operation::Scan(scan) => scan.span.from.clone(),
-            Operation::Outcome(id) | Operation::Decide { id, .. } => domain.outcome(*id),
+            Operation::Key { key, .. } => domain.put_head(key, out),
+            Operation::Counter(_) => domain.put_counter(out),
+            Operation::Range { row, .. } => out.extend(row),
+            Operation::Scan(scan) if scan.is_descending => out.extend(scan.span.last_row()),
+            Operation::Scan(scan) => out.extend(&scan.span.from),
+            Operation::Outcome(id) | Operation::Decide { id, .. } => domain.put_outcome(*id, out),
         }
     }
 }

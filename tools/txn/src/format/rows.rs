@@ -7,6 +7,8 @@ pub(crate) const KEY_BYTES_MAX: usize = 1 << 10;
 pub(crate) const VALUE_BYTES_MAX: usize = 256 << 10;
 /// A key's rows cannot split.
 pub(crate) const HISTORY_BYTES_MAX: u64 = 4 << 20;
+/// A head keeps about this many bytes of old versions, so that few commits of small values add a row.
+const RECENT_BYTES_MAX: usize = 96;
 /// What a domain's deletes may take of the disks' reserve, until a sweep gives it back.
 pub(crate) const BORROWED_BYTES_MAX: u64 = 4 << 20;
 /// How long a claim holds others up, and a lock at least.
@@ -19,7 +21,9 @@ encoded! {
     #[derive(Default)]
     pub(crate) struct Head {
         newest: Version,
-        /// The size of the old versions, with their rows.
+        /// The old versions that have no row yet.
+        recent: History,
+        /// The size of the rows of the others.
         history_bytes: u64,
         /// Starts below this are too old for the key.
         floor: u64,
@@ -38,11 +42,19 @@ encoded! {
 }
 
 encoded! {
+    /// Successive versions of a key, oldest first. Most operations only copy them, so they stay encoded.
+    #[derive(Default)]
+    pub(crate) struct History {
+        bytes: Vec<u8>,
+    }
+}
+
+encoded! {
     pub(crate) struct Lock {
         owner: Owner,
         time_ms: u64,
         write: Write,
-        /// Takes the room for the row of the version that a commit replaces.
+        /// Takes the room for the row of old versions, if a commit may add one.
         padding: Vec<u8>,
     }
 }
@@ -97,6 +109,24 @@ encoded! {
     pub(crate) struct Count {
         number: u64,
         borrowed_bytes: u64,
+    }
+}
+
+impl History {
+    pub(crate) fn versions(&self) -> impl Iterator<Item = Version> {
+        let mut rest = &self.bytes[..];
+        std::iter::from_fn(move || Version::take(&mut rest))
+    }
+
+    pub(crate) fn at(&self, start: u64) -> Option<Version> {
+        self.versions().take_while(|version| version.number <= start).last()
+    }
+}
+
+impl Head {
+    /// Whether replacing the newest version moves it to a row, along with the recent ones.
+    pub(crate) fn is_full(&self) -> bool {
+        self.recent.bytes.len() + self.newest.value.as_ref().map_or(0, Vec::len) > RECENT_BYTES_MAX
     }
 }
 

@@ -3,7 +3,7 @@
 use logdrive_db::{Error, Rows, RowsMut};
 
 use super::metrics::{Event, SERIES};
-use crate::format::codec::Codec;
+use crate::format::codec::{Codec, FORMAT};
 use crate::format::keys::Domain;
 use crate::format::requests::Answer;
 
@@ -12,6 +12,8 @@ pub(super) struct Batch {
     /// Read and written so far.
     pub(super) work_bytes: usize,
     pub(super) events: [u64; SERIES.len()],
+    /// For encoding values.
+    pub(super) buffer: Vec<u8>,
 }
 
 /// Why an operation ends early. Only `Failed` concerns the others of its request.
@@ -57,9 +59,11 @@ impl Batch {
 
     /// Returns the size of the row.
     pub(super) fn store(&mut self, rows: &mut RowsMut<'_>, row: &[u8], value: &impl Codec) -> Step<u64> {
-        let value = value.encode();
-        rows.put(row, &value)?;
-        self.work_bytes += row.len() + value.len();
-        Ok((row.len() + value.len()) as u64)
+        self.buffer.clear();
+        self.buffer.push(FORMAT);
+        value.put(&mut self.buffer);
+        rows.put(row, &self.buffer)?;
+        self.work_bytes += row.len() + self.buffer.len();
+        Ok((row.len() + self.buffer.len()) as u64)
     }
 }

@@ -39,8 +39,16 @@ pub(super) fn decide(
     Ok(Answer::Outcome(outcome))
 }
 
-pub(super) fn on_counter(batch: &mut Batch, rows: &mut RowsMut<'_>, row: &[u8], action: OnCounter) -> Step {
-    let (mut counter, now_ms) = (batch.load::<Counter>(rows, row)?.unwrap_or_default(), rows.time());
+/// The request stores the `changed` counter once, at its end.
+pub(super) fn on_counter(
+    batch: &mut Batch,
+    rows: &mut RowsMut<'_>,
+    row: &[u8],
+    action: OnCounter,
+    changed: &mut Option<Counter>,
+) -> Step {
+    let current = if changed.is_some() { *changed } else { batch.load(rows, row)? };
+    let (mut counter, now_ms) = (current.unwrap_or_default(), rows.time());
     let answer = match action {
         OnCounter::Increment { start } => {
             batch.check_floor(rows, start).and_then(|()| advance(&mut counter, 1))?
@@ -74,7 +82,8 @@ pub(super) fn on_counter(batch: &mut Batch, rows: &mut RowsMut<'_>, row: &[u8], 
         }
         OnCounter::Start | OnCounter::Inspect => return Err(malformed().into()),
     };
-    batch.store(rows, row, &counter).map(|_| answer)
+    *changed = Some(counter);
+    Ok(answer)
 }
 
 fn advance(counter: &mut Counter, by: u64) -> Step {

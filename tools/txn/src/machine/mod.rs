@@ -73,13 +73,15 @@ impl Versions {
         mut run: impl FnMut(&mut Batch, &[u8], Operation) -> Step,
     ) -> Result<Vec<u8>, Error> {
         let Arrival { header: Header { class, domain }, mut operations, is_in_doubt, mut reply } = arrival;
-        let mut batch = Batch { domain, work_bytes: 0, events: Default::default() };
+        let mut batch = Batch { domain, work_bytes: 0, events: Default::default(), buffer: Vec::new() };
+        let mut row = Vec::new();
         while !operations.is_empty() {
             let operation = Operation::take(&mut operations)
                 .filter(|it| it.class() == class && reply.answers.len() < OPERATIONS_MAX)
                 .filter(|it| !matches!(it, Operation::Key { key, .. } if key.len() > KEY_BYTES_MAX))
                 .ok_or_else(malformed)?;
-            let row = operation.row(domain);
+            row.clear();
+            operation.put_row(domain, &mut row);
             let is_here = reply.from <= row && reply.end.as_ref().is_none_or(|end| row < *end);
             let reopens =
                 matches!(operation, Operation::Range { .. } | Operation::Counter(OnCounter::Jump { .. }));
@@ -115,13 +117,19 @@ impl Machine for Versions {
     const WHOLE_RANGE: bool = true;
 
     fn apply(&self, _: &[u8], command: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
-        self.answer(Arrival::new(command, rows)?, |batch, row, operation| match operation {
+        let arrival = Arrival::new(command, rows)?;
+        let (domain, mut counter) = (arrival.header.domain, None);
+        let reply = self.answer(arrival, |batch, row, operation| match operation {
             Operation::Key { action, .. } => writes::apply(batch, rows, row, action),
-            Operation::Counter(action) => domain::on_counter(batch, rows, row, action),
+            Operation::Counter(action) => domain::on_counter(batch, rows, row, action, &mut counter),
             Operation::Range { action, .. } => domain::on_range(batch, rows, action),
             Operation::Decide { id, number } => domain::decide(batch, rows, row, id, number),
             Operation::Scan(_) | Operation::Outcome(_) => Err(malformed().into()),
-        })
+        })?;
+        if let Some(counter) = counter {
+            rows.put(&domain.counter(), &counter.encode())?;
+        }
+        Ok(reply)
     }
 
     fn query(&self, _: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {

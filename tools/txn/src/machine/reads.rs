@@ -8,7 +8,7 @@ use super::batch::{Batch, Step, Stop, malformed};
 use crate::format::id::{Outcome, TransactionId};
 use crate::format::keys::{Span, after, head_of, key_of, old_version};
 use crate::format::requests::{Answer, Filter, OnKey, Page, Scan};
-use crate::format::rows::{Head, Version};
+use crate::format::rows::{Head, History, Version};
 
 /// A page ends after looking at this much, whatever it has found.
 const PAGE_KEYS_MAX: usize = 1_024;
@@ -63,11 +63,13 @@ fn version_at(batch: &mut Batch, rows: &Rows<'_>, row: &[u8], head: Head, start:
         return Ok(head.newest);
     } else if start < head.floor {
         return Err(Stop::TooOld);
+    } else if let Some(version) = head.recent.at(start) {
+        return Ok(version);
     }
     let (from, last) = (old_version(row, start), old_version(row, head.newest.number));
     let first = rows.range((Bound::Excluded(&from[..]), Bound::Included(&last[..]))).next().transpose()?;
-    let version = first.map(|(_, value)| batch.decode::<Version>(&value)).transpose()?;
-    Ok(version.filter(|it| it.number <= start).unwrap_or_default())
+    let history = first.map(|(_, value)| batch.decode::<History>(&value)).transpose()?;
+    Ok(history.and_then(|it| it.at(start)).unwrap_or_default())
 }
 
 pub(super) fn scan(batch: &mut Batch, rows: &Rows<'_>, scan: Scan) -> Step {
@@ -89,8 +91,10 @@ pub(super) fn scan(batch: &mut Batch, rows: &Rows<'_>, scan: Scan) -> Step {
             }
             Filter::Check { id, number } => (check(&head, id, number) != Answer::Done).then_some(None),
             Filter::Sweep => {
-                let has_garbage =
-                    head.history_bytes > 0 || head.newest.value.is_none() || head.claim.is_some();
+                let has_garbage = head.history_bytes > 0
+                    || !head.recent.bytes.is_empty()
+                    || head.newest.value.is_none()
+                    || head.claim.is_some();
                 (has_garbage || lock_below(&head, floor).is_some()).then_some(None)
             }
         };

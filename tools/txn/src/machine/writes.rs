@@ -5,11 +5,12 @@ use logdrive_db::RowsMut;
 use super::batch::{Batch, Step, malformed};
 use super::metrics::Event;
 use super::reads::{check, lock_below};
+use crate::format::codec::Codec;
 use crate::format::id::{Outcome, TransactionId};
 use crate::format::keys::old_version;
 use crate::format::requests::{Answer, OnKey};
 use crate::format::rows::{
-    Claim, HISTORY_BYTES_MAX, Head, LIFETIME_MS, Lock, Owner, VALUE_BYTES_MAX, Version, Write,
+    Claim, HISTORY_BYTES_MAX, Head, History, LIFETIME_MS, Lock, Owner, VALUE_BYTES_MAX, Version, Write,
 };
 
 struct Key<'a, 'r> {
@@ -46,8 +47,8 @@ impl Key<'_, '_> {
             (Answer::Done, None) => self.batch.count(Event::Lock),
             (_, Some(refusal)) | (refusal, None) => return Ok(refusal),
         }
-        let keeps_version = self.head.newest.number > 0 && write != Write::Purge;
-        let padding = vec![0; if keeps_version { self.row.len() } else { 0 }];
+        let adds_row = self.head.is_full() && write != Write::Purge;
+        let padding = vec![0; if adds_row { self.row.len() } else { 0 }];
         self.head.lock = Some(Lock { owner, time_ms: self.rows.time(), write, padding });
         self.release(owner.ticket);
         self.note_written(owner.id.start.saturating_add(1))?;
@@ -62,15 +63,21 @@ impl Key<'_, '_> {
             && number > self.head.newest.number
             && (value.is_some() || self.head.newest.value.is_some())
         {
+            let adds_row = self.head.is_full();
             let old = std::mem::replace(&mut self.head.newest, Version { number, value });
             if purges {
                 self.trim(number, 0)?;
+                self.trim_recent(number);
                 self.head.floor = number;
             } else if old.number > 0 {
-                let bytes = self.batch.store(self.rows, &old_version(self.row, number), &old)?;
-                self.head.history_bytes = self.head.history_bytes.saturating_add(bytes);
+                old.put(&mut self.head.recent.bytes);
                 self.batch.count(Event::VersionKept);
-                self.trim(number, HISTORY_BYTES_MAX)?;
+                if adds_row {
+                    let history = std::mem::take(&mut self.head.recent);
+                    let bytes = self.batch.store(self.rows, &old_version(self.row, number), &history)?;
+                    self.head.history_bytes = self.head.history_bytes.saturating_add(bytes);
+                    self.trim(number, HISTORY_BYTES_MAX)?;
+                }
             }
             self.note_written(number)?;
         }
@@ -96,7 +103,7 @@ impl Key<'_, '_> {
 
     fn prune(&mut self, mut has_changed: bool) -> Step {
         let floor = self.batch.floor(self.rows)?;
-        has_changed |= self.trim(floor, 0)?;
+        has_changed |= self.trim(floor, 0)? | self.trim_recent(floor);
         if self.head.newest.value.is_none() && (1..=floor).contains(&self.head.newest.number) {
             (self.head.newest, has_changed) = (Version::default(), true);
         }
@@ -109,7 +116,20 @@ impl Key<'_, '_> {
         Ok(lock_below(&self.head, floor).unwrap_or(Answer::Done))
     }
 
-    /// Removes versions that were replaced up to `until`, oldest first, down to `kept_bytes`. Returns whether there were any.
+    /// Removes the head's versions that were replaced up to `until`. Returns whether there were any.
+    fn trim_recent(&mut self, until: u64) -> bool {
+        let all = std::mem::take(&mut self.head.recent);
+        let numbers = all.versions().map(|version| version.number).chain([self.head.newest.number]);
+        for (version, replaced) in all.versions().zip(numbers.skip(1)) {
+            match replaced <= until {
+                true => self.batch.count(Event::VersionRemoved),
+                false => version.put(&mut self.head.recent.bytes),
+            }
+        }
+        self.head.recent != all
+    }
+
+    /// Removes rows of versions that were replaced up to `until`, oldest first, down to `kept_bytes`. Returns whether there were any.
     fn trim(&mut self, until: u64, kept_bytes: u64) -> Step<bool> {
         if self.head.history_bytes <= kept_bytes || until <= self.head.floor {
             return Ok(false);
@@ -119,6 +139,8 @@ impl Key<'_, '_> {
         for found in self.rows.range(&from[..]..=&last[..]) {
             let (row, value) = found?;
             self.batch.work_bytes += row.len() + value.len();
+            let history = History::decode(&value).unwrap_or_default();
+            history.versions().for_each(|_| self.batch.count(Event::VersionRemoved));
             self.head.history_bytes =
                 self.head.history_bytes.saturating_sub((row.len() + value.len()) as u64);
             self.head.floor = row.last_chunk().copied().map_or(until, u64::from_be_bytes);
@@ -129,7 +151,6 @@ impl Key<'_, '_> {
         }
         for row in &removed {
             self.rows.delete(row)?;
-            self.batch.count(Event::VersionRemoved);
         }
         Ok(!removed.is_empty())
     }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::client::link::{Link, accept};
+use crate::client::bundle::accept;
+use crate::client::link::Link;
 use crate::client::locks::{self, Waiter};
 use crate::error::Error;
 use crate::format::keys::Span;
@@ -52,8 +53,7 @@ async fn sweep_keys(link: &Link, floor: u64, swept: u64) -> Result<(), Error> {
             Ok(Some((_, state))) if state.written <= swept => Ok(()),
             Ok(Some((span, _))) => prune(link, span).await,
             Err(error) => {
-                rest.from =
-                    link.host.bounds_after(rest.from).await.into_iter().next().unwrap_or(rest.end.clone());
+                link.skip_range(&mut rest).await;
                 Err(error)
             }
         };

@@ -1,6 +1,7 @@
 //! One story for each promise of the manual. All times are simulated.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -11,6 +12,9 @@ use super::world::{Rights, story};
 use super::{all, dump, dying_at, get, kind, put, text, transfer};
 use crate::ErrorKind::*;
 use crate::client::host::Host;
+use crate::client::link::Link;
+use crate::client::locks;
+use crate::format::keys::Domain;
 use crate::format::requests::{OnCounter, OnRange, Operation};
 use crate::machine::metrics::Event;
 use crate::{Database, Error, Outcome};
@@ -141,6 +145,7 @@ fn range_that_is_down_keeps_outcomes_but_not_other_versions() {
         delete(db, &["3"]).await.unwrap();
         world.pass_ms(SWEEP_MS).await;
         assert_eq!(["0/k2", "0/k3", "0/o"].map(|it| world.rows(it).0), [1, 0, 4]);
+        assert_eq!(world.count(Event::VersionRemoved), 2);
         assert!(world.count(Event::SweepFailure) > 0);
 
         world.state().down = None;
@@ -316,7 +321,7 @@ fn concurrent_transactions_share_requests() {
 #[test]
 #[ignore = "long"]
 fn no_client_starves_on_ten_keys() {
-    for (processes, clients) in [(1, 256), (4, 256), (24, 24)] {
+    for (processes, clients) in [(1, 256), (8, 256), (24, 24)] {
         story(async |world, _| {
             let dbs = Vec::from_iter((0..processes).map(|_| world.database(0, Rights::Write)));
             let client = async |at: usize| {
@@ -330,8 +335,10 @@ fn no_client_starves_on_ten_keys() {
             join_all((0..clients as usize).map(client)).await;
             let (commits, conflicts) =
                 (world.count(Event::Commit), dbs.iter().map(|db| db.stats().conflicts).sum::<u64>());
+            let requests = dbs.iter().map(|db| db.stats().requests).sum::<u64>();
+            assert!(processes > 8 || requests < 30 * commits, "{requests} requests for {commits} commits");
             assert!(
-                conflicts < 5 * commits,
+                conflicts < 2 * commits,
                 "{conflicts} conflicts for {commits} commits in {:?}",
                 world.now()
             );
@@ -394,5 +401,67 @@ fn lost_counter_is_reopened_above_all_floors_and_the_time() {
             assert!(admin.reopen().await.unwrap() && db.begin().await.unwrap().start() > lowest);
             put(db, NEW).await.unwrap();
         }
+    })
+}
+
+#[test]
+fn reopening_skips_other_domains_that_are_down() {
+    story(async |world, db| {
+        ["0", "1/"].into_iter().for_each(|bound| world.split_or_merge(bound));
+        world.restore();
+        let admin = world.database(0, Rights::Admin);
+        world.state().down = Some("0/k2".into());
+        assert_eq!(kind(admin.reopen().await), Unavailable);
+        world.state().down = Some("".into());
+        assert!(admin.reopen().await.unwrap());
+        world.split_or_merge("1/");
+        put(db, NEW).await.unwrap();
+    })
+}
+
+#[test]
+fn small_versions_share_rows_and_stay_readable() {
+    story(async |world, db| {
+        let mut readers = Vec::new();
+        for round in 0..50 {
+            put(db, &[("1", &round.to_string())]).await.unwrap();
+            readers.push(db.begin().await.unwrap());
+        }
+        assert_eq!(world.rows("0/k").0, 3);
+        for (round, reader) in readers.iter().enumerate() {
+            assert_eq!(get(reader, "1").await, round.to_string());
+        }
+        world.pass_ms(SWEEP_MS).await;
+        assert!(matches!(world.rows("0/k"), (1, ..20)));
+        assert_eq!(world.count(Event::VersionRemoved), 49);
+    })
+}
+
+#[test]
+fn busy_clients_fill_their_requests_and_pass_a_dead_range() {
+    story(async |world, db| {
+        world.state().down = Some("0/k".into());
+        (3..8).for_each(|range| world.split_or_merge(format!("0/k{range}")));
+        let account = || 20_000 + world.below(60_000);
+        let client = async |at: u64| {
+            world.pass_ms(at % 20).await;
+            for _ in 0..4 {
+                transfer(db, account(), account()).await.unwrap();
+            }
+        };
+        let stuck = async { panic!("{:?}", put(db, OLD).await) };
+        or(join_all((0..200).map(client)), stuck).await;
+        assert!(db.stats().requests < 700, "{:?}", db.stats());
+    })
+}
+
+#[test]
+fn calls_fail_once_the_batcher_is_gone() {
+    story(async |world, _| {
+        let (link, work) = Link::new(Arc::new(world.clone()), Domain(0));
+        let keys = [vec![1], vec![2]];
+        let read = || locks::read(link.within(Duration::MAX), &keys, 0);
+        let (queued, ()) = join(read(), async { drop(work) }).await;
+        assert_eq!([kind(queued), kind(read().await)], [Failed; 2]);
     })
 }

@@ -206,6 +206,7 @@ fn simulate(seed: u64) -> [u64; 6] {
         world.pass_ms(90_000).await;
         let map = run.check();
         assert_eq!(world.rows("0/").0, map.len() + 1, "the sweep has left rows");
+        assert_eq!(world.count(Event::VersionKept), world.count(Event::VersionRemoved));
         assert_eq!([state, dump(&admin).await], [&*text(map.into_iter().collect()); 2]);
         [Event::Commit, Event::Abort, Event::Conflict, Event::LockWait, Event::TooOld, Event::Sweep]
             .map(|it| world.count(it))

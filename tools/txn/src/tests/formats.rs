@@ -26,10 +26,7 @@ fn requests_and_rows_keep_their_bytes() {
     }
     let rows: [(&[u8], &[u8]); 3] = [
         (b"0/c", b"\x01\x01\0\0\0\0\0\0\0\0\0"),
-        (
-            b"0/ka\0\x01",
-            b"\x01\x01\x01\x01x\0\0\x01\0\x01\x09\x02\0\x01\x09\x02\xb8\x17\0\x01\x06\0\0\0\0\0\0\0",
-        ),
+        (b"0/ka\0\x01", b"\x01\x01\x01\x01x\0\0\0\x01\0\x01\x09\x02\0\x01\x09\x02\xb8\x17\0\x01\0\0"),
         (b"0/o1\0\0\0\0\0\0\0\0\x09\x01", b"\x01\0\x01"),
     ];
     assert_eq!(harness.rows(), rows.map(|(row, value)| (row.to_vec(), value.to_vec())));

@@ -34,7 +34,8 @@ fn found(dir: &Path) -> (PathBuf, String, String) {
     let mut accounts =
         File::options().write(true).create_new(true).mode(0o600).open(dir.join("accounts.toml")).unwrap();
     for (name, rights) in [("reader", "'read'"), ("writer", "'read', 'write'")] {
-        let hash = String::from(PasswordHash::new(name.as_bytes()));
+        // The usual number of iterations takes seconds in a test build.
+        let hash = String::from(PasswordHash::with_iterations(name.as_bytes(), 1_000.try_into().unwrap()));
         writeln!(accounts, "[accounts.{name}]\nrights = [{rights}]\npasswords = ['{hash}']").unwrap();
     }
     let (config, listen) =
