@@ -32,6 +32,9 @@ const VIOLATION: u8 = 1;
 const NOT_RUN: u8 = 3;
 
 fn main() -> ExitCode {
+    if workloads::run_as_victim().is_some() {
+        return ExitCode::SUCCESS;
+    }
     let options: &'static Options = Box::leak(Box::new(Options::read()));
     let code = match Sandbox::current() {
         None => sandbox::run_inside(options),

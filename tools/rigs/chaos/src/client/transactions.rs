@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use logdrive_txn::{Database, Error, ErrorKind};
+use logdrive_txn::{Database, Error};
 
 use super::requests::Client;
 use crate::options::Mode;
@@ -22,31 +22,36 @@ impl Client {
         call: impl AsyncFnOnce(Database) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let result = self.shared_database().and_then(|database| block_on(call(database)));
-        let Err(error) = &result else {
-            count(self.name, "done");
-            return result;
-        };
-        let kind = error.kind();
-        count(self.name, &format!("{kind:?}"));
+        match &result {
+            Ok(_) => count(self.name, "done"),
+            Err(error) => self.note_failure(&format!("{:?}", error.kind()), &error.to_string()),
+        }
+        result
+    }
+
+    /// Counts an error, also one of another process, and reports it if it must not happen.
+    pub(crate) fn note_failure(&self, kind: &str, error: &str) {
+        count(self.name, kind);
         let is_allowed = match kind {
-            ErrorKind::Conflict | ErrorKind::TooOld => true,
-            ErrorKind::Invalid | ErrorKind::Denied | ErrorKind::Rejected => false,
-            ErrorKind::InDoubt => {
+            "Conflict" | "TooOld" => true,
+            "Invalid" | "Denied" | "Rejected" => false,
+            "InDoubt" => {
                 self.name == "restored" || counted("recoveries", "begun") > counted("recoveries", "done")
             }
             _ => self.options.mode != Mode::Planned,
         };
         if !is_allowed {
-            violation("no error", format_args!("{kind:?} for {}: {error}", self.name));
+            violation("no error", format_args!("{kind} for {}: {error}", self.name));
         }
-        result
     }
 
     /// A handle that shares no batch or queue, as in another process.
     pub(crate) fn own_database(&self) -> Result<Database, Error> {
-        let is_short = self.options.mode == Mode::Faults;
-        let timeout = if is_short { TIMEOUT_UNDER_FAULTS } else { self.options.long_patience() };
-        Ok(Database::new(&self.remote()?, 0)?.with_timeout(timeout))
+        Ok(Database::new(&self.remote()?, 0)?.with_timeout(self.transaction_timeout()))
+    }
+
+    pub(crate) fn transaction_timeout(&self) -> Duration {
+        if self.options.mode == Mode::Faults { TIMEOUT_UNDER_FAULTS } else { self.options.long_patience() }
     }
 
     fn shared_database(&self) -> Result<Database, Error> {

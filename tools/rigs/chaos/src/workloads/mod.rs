@@ -24,4 +24,4 @@ pub(crate) use queues::Queues;
 pub(crate) use random_commands::RandomCommands;
 pub(crate) use registers::Registers;
 pub(crate) use tags::{cuts, first_ruled_key, operator_cuts, tags};
-pub(crate) use transactions::Transactions;
+pub(crate) use transactions::{Transactions, run_as_victim};

@@ -11,11 +11,9 @@ use logdrive_txn::{Database, Error, ErrorKind, Outcome, TransactionId};
 
 use super::history::{Access, Attempt, Fate, History, State};
 use super::programs::{Keys, Program, Recorder};
+use super::victim::{self, Step, name_of};
 use crate::client::Client;
 use crate::report::{count, lock, now, retry, sleep_ms};
-
-/// A step of a commit, and how many keys have already passed it.
-type Step = (&'static str, u32);
 
 pub(super) const STEPS: [Step; 7] =
     [("lock", 0), ("lock", 1), ("number", 0), ("check", 0), ("decide", 0), ("unlock", 0), ("unlock", 1)];
@@ -76,8 +74,7 @@ impl Mishap {
             if step != name || counter.fetch_add(1, Ordering::Relaxed) != keys {
                 return true;
             }
-            let when = if keys == 0 { "before" } else { "within" };
-            count(if dies { "dead clients" } else { "frozen clients" }, &format!("{when} {name}"));
+            count(if dies { "dead clients" } else { "frozen clients" }, &name_of((name, keys)));
             sleep_ms(if dies { 0 } else { EXPIRED_MS });
             !dies
         }))
@@ -116,6 +113,25 @@ impl Book {
             _ => lock(&self.unsettled).push((id, attempt)),
         }
         matches!(result, Ok(None))
+    }
+
+    /// The same in another process, which is [killed](victim::kill).
+    pub(super) fn run_victim(
+        &self,
+        client: &mut Client,
+        program: Program,
+        when: (Step, Option<u64>),
+    ) -> Result<bool> {
+        let (begun, mut latest) = (now(), None);
+        let fate = victim::kill(client, (&self.keys, program), when, |id, accesses| {
+            let attempt = Attempt { during: begun..now(), accesses, fate: Fate::Aborted };
+            latest.replace((id, attempt)).into_iter().for_each(|(_, earlier)| self.record(earlier));
+        })?;
+        match (latest, fate) {
+            (latest, None | Some(Fate::Unknown)) => lock(&self.unsettled).extend(latest),
+            (latest, Some(fate)) => latest.into_iter().for_each(|(_, attempt)| self.end(attempt, fate)),
+        }
+        Ok(fate.is_none())
     }
 
     /// Reads all keys in one snapshot, and does not record that.

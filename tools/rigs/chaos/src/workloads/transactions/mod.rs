@@ -5,6 +5,7 @@
 mod book;
 mod history;
 mod programs;
+mod victim;
 
 use std::ops::Range;
 
@@ -14,6 +15,7 @@ use logdrive_txn::ErrorKind;
 use self::book::{Book, Mishap, STEPS};
 use self::history::History;
 use self::programs::{Keys, Program};
+pub(crate) use self::victim::run_as_victim;
 use super::load::{Kept, Workload};
 use super::tags::{SYSTEM_ROWS, tags};
 use crate::client::{Client, ROW_PREFIX};
@@ -46,12 +48,12 @@ impl Workload for Transactions {
         (BOOKS * CLIENTS_PER_BOOK, 6)
     }
 
-    /// However short the run is, a client dies at each step.
+    /// However short the run is, a client's process is killed at each step.
     fn prepare(&self, client: &mut Client) -> Result<()> {
         STEPS.iter().zip(self.books.iter().cycle()).try_for_each(|(step, book)| {
             let program = if step.0 == "check" { Program::Withdrawal } else { Program::Transfer };
             retry(client.options.long_patience(), || {
-                let has_died = book.run(client, program, true, Mishap::Dies(*step));
+                let has_died = book.run_victim(client, program, (*step, None))?;
                 book.settle(client)?;
                 ensure!(has_died, "no commit reaches the step {step:?}");
                 Ok(())
@@ -68,7 +70,13 @@ impl Workload for Transactions {
         let is_unlucky = rank == CLIENTS_PER_BOOK - 1;
         let mishap = if is_unlucky { Mishap::draw(&mut client.rng) } else { Mishap::None };
         let program = Program::draw(&mut client.rng);
-        if book.run(client, program, rank > 1, mishap) {
+        let delay_ms = client.rng.bool().then(|| client.rng.u64(..10));
+        let has_died = match mishap {
+            // A process costs more than a thread.
+            Mishap::Dies(step) if client.rng.bool() => book.run_victim(client, program, (step, delay_ms))?,
+            _ => book.run(client, program, rank > 1, mishap),
+        };
+        if has_died {
             // Sometimes the others must get past its locks by themselves.
             sleep_ms(if client.rng.u32(..12) == 0 { book::EXPIRED_MS } else { client.rng.u64(..100) });
         }

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use fastrand::Rng;
 use logdrive_txn::{Error, Transaction};
+use serde::{Deserialize, Serialize};
 
 use super::history::Access;
 use crate::client::text;
@@ -12,6 +13,7 @@ use crate::client::text;
 const BOOKINGS_MAX: usize = 3;
 
 /// The keys of one history.
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Keys {
     /// Far apart, and so mostly in different ranges.
     pub(super) accounts: Vec<String>,
@@ -20,7 +22,7 @@ pub(super) struct Keys {
     span: Range<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Program {
     Transfer,
     /// Reads two accounts and writes one: the shape of write skew.
