@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::{Duration, Instant};
 
 use crate::Options;
 use crate::lock::lock;
@@ -22,6 +23,8 @@ use crate::lock::lock;
 const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 const UNIT_BYTES_MIN: u64 = 256 << 10;
+/// Near the reserve, shortages come and go. The log reports them as one, until there has been none for this long.
+const CALM: Duration = Duration::from_secs(60);
 
 // The following sizes are in units.
 const RESERVE: u64 = 32;
@@ -47,6 +50,8 @@ pub(crate) struct Space {
     /// What compactions hold between their steps, and will give back.
     held_bytes: AtomicU64,
     is_short: AtomicBool,
+    /// When it was last short, unless the log has reported the end of that.
+    short_at: Mutex<Option<Instant>>,
     loan: Mutex<Option<Loan>>,
 }
 
@@ -90,6 +95,7 @@ impl Space {
             free_bytes: AtomicU64::new(u64::MAX),
             held_bytes: AtomicU64::new(0),
             is_short: AtomicBool::new(false),
+            short_at: Mutex::default(),
             loan: Mutex::default(),
         }
     }
@@ -117,14 +123,23 @@ impl Space {
             || worst < self.floor_bytes + (self.reserve_bytes - self.floor_bytes) / 8;
         self.is_short.store(is_short, Relaxed);
         let (dir, reserve_bytes) = (self.dir.display(), self.reserve_bytes);
-        match (was_short, is_short) {
-            (false, true) => tracing::warn!(
+        #[allow(clippy::disallowed_methods, reason = "only the log depends on it")]
+        match self.change_to_report(is_short, Instant::now()) {
+            Some(true) => tracing::warn!(
                 %dir,
                 reserve_bytes,
                 "the store has less than `store.reserve_bytes` free; refusing writes that add data"
             ),
-            (true, false) => tracing::info!(%dir, "the store has free space again"),
+            Some(false) => tracing::info!(%dir, "the store has free space again"),
             _ => {}
+        }
+    }
+
+    fn change_to_report(&self, is_short: bool, now: Instant) -> Option<bool> {
+        let mut short_at = lock(&self.short_at);
+        match is_short {
+            true => short_at.replace(now).is_none().then_some(true),
+            false => short_at.take_if(|at| now >= *at + CALM).map(|_| false),
         }
     }
 
@@ -228,6 +243,16 @@ mod tests {
             }
             assert!(space.headroom() > 0, "{free} MiB free with a reserve of {reserve:?}");
         }
+    }
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "any instant will do")]
+    fn shortages_in_quick_succession_are_reported_once() {
+        let (space, origin) = (space(None), Instant::now());
+        let reports = [(0, true), (1, false), (50, true), (70, false), (110, false), (111, true)].map(
+            |(seconds, is_short)| space.change_to_report(is_short, origin + Duration::from_secs(seconds)),
+        );
+        assert_eq!(reports, [Some(true), None, None, None, Some(false), Some(true)]);
     }
 
     #[test]

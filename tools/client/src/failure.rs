@@ -1,6 +1,6 @@
 //! Turns the errors of the lower level into the one error type.
 
-use logdrive_formats::api::{CallError, CallOutcome, Error as Reason, Retry};
+use logdrive_formats::api::{CallError, CallOutcome, Error as Reason, Retry, Shortage};
 use logdrive_net::routing::remote::DialFailures;
 use logdrive_rows::{Error, ErrorKind};
 
@@ -24,6 +24,9 @@ pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
             kind,
             "the account lacks a right: reads need `read`, writes and feeds need `write`, and loads and splits need `admin`",
         ),
+        Reason::NoRoom { shortage: Shortage::Disk, .. } => {
+            Error::new(kind, format_args!("{failure}. A node keeps `store.reserve_bytes` of its disk free"))
+        }
         Reason::NoSuchGroup if kind == ErrorKind::Unavailable => Error::new(
             kind,
             format_args!(
@@ -55,4 +58,18 @@ pub(crate) fn of_version() -> Error {
         "the command is unknown, or has a later version than the cluster's machine; upgrade the nodes first. `logdrive status` shows \
          their versions, and any hold. Writes to spans and whole ranges also need feature level 8",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use logdrive_shard::{GroupId, NodeId};
+
+    use super::*;
+
+    #[test]
+    fn full_disk_names_the_reserve() {
+        let reason = Reason::NoRoom { node: NodeId(2), shortage: Shortage::Disk };
+        let error = of_call(CallError::new(GroupId(1), reason), &DialFailures::default());
+        assert!(error.kind() == ErrorKind::Full && error.to_string().contains("store.reserve_bytes"));
+    }
 }
