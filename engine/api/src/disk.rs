@@ -381,6 +381,9 @@ pub struct DiskSettings {
     /// The memory for the large replies that a node's concurrent reads are building.
     #[doc(hidden)]
     pub reply_bytes_max: u64,
+    /// Its entries would mislead a consumer, so the node serves no feed and takes no hold.
+    #[doc(hidden)]
+    pub refuses_feeds: bool,
     /// Only a machine over rows has one.
     #[doc(hidden)]
     pub declaration: Option<crate::Declaration>,
@@ -400,6 +403,7 @@ impl Default for DiskSettings {
             scrub_interval: Duration::ZERO,
             row_cache_bytes: 64 << 10,
             reply_bytes_max: 32 << 20,
+            refuses_feeds: false,
             declaration: None,
         }
     }

@@ -176,6 +176,8 @@ fn open(
         feeds: Feeds::default(),
         backups: Backups::new(options.seed),
     };
+    inner.parts.refuses_feeds =
+        inner.backend.disk.as_ref().is_some_and(|disk| disk.store.settings().refuses_feeds);
     inner.parts.counters.applied = applied;
     for (slot, group) in (0..).zip(replayed) {
         if inner.parts.groups.table().is_dynamic(slot) {

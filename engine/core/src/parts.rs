@@ -43,6 +43,7 @@ pub(crate) struct Parts {
     pub(crate) boot: u64,
     /// The feature level that every node of the cluster supports.
     pub(crate) level: u16,
+    pub(crate) refuses_feeds: bool,
     pub(crate) now: Moment,
     /// When the core last handled anything other than snapshots: a frame, a request, a completion of the log.
     pub(crate) foreground_at: Moment,
@@ -127,6 +128,7 @@ impl Parts {
             cluster: options.cluster,
             boot: options.boot,
             level: 1,
+            refuses_feeds: false,
             now,
             foreground_at: now,
             counters: Counters::default(),

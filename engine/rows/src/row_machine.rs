@@ -391,6 +391,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
 
     fn settings(&self) -> DiskSettings {
         let mut settings = self.store.settings();
+        settings.refuses_feeds = M::WHOLE_RANGE;
         settings.declaration = Some(self.declaration.clone());
         settings
     }

@@ -1,5 +1,6 @@
 //! Following the writes to a span of keys.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -87,9 +88,9 @@ impl Client {
     ) -> Result<Feed, Error> {
         let (span, token) = (keys_of(Bounds { from: from.as_ref(), end }), token.map(parse).transpose()?);
         let widened = match token {
-            None => Some(self.widen(&span).await?),
+            None => Some(self.widen(&span, None).await?),
             Some(_) if span.start.is_empty() && span.end.is_none() => Some(None),
-            Some(_) => self.with_timeout(self.timeout.min(RESUME_WAIT)).widen(&span).await.ok(),
+            Some(_) => self.with_timeout(self.timeout.min(RESUME_WAIT)).widen(&span, None).await.ok(),
         };
         let partitions = widened.map(|wide| wide.unwrap_or_else(|| span.clone()));
         self.follow(name, span, partitions, token).await
@@ -107,8 +108,10 @@ impl Client {
         token: Option<&str>,
     ) -> Result<Feed, Error> {
         let token = token.map(parse).transpose()?;
-        let (span, is_new) =
-            (self.widen(&keys_of(Bounds { from: from.as_ref(), end })).await?, token.is_none());
+        let (span, is_new) = (
+            self.widen(&keys_of(Bounds { from: from.as_ref(), end }), token.as_ref().map(|it| &it.1)).await?,
+            token.is_none(),
+        );
         let span = span.ok_or_else(|| Error::new(ErrorKind::Unavailable, OLD_NODE))?;
         let feed = self.follow(name, span.clone(), Some(span), token).await?;
         Ok(if is_new { Feed { copied: Copied::begin(&feed.span.start), ..feed } } else { feed })
@@ -134,15 +137,17 @@ impl Client {
         Ok(Feed { client: self.clone(), span, partitions, copied: copied.unwrap_or_default(), feed })
     }
 
-    /// Asks any replica of the first or the last range where the partitions end. `None` if that node is too old to tell.
-    async fn widen(&self, span: &Keys) -> Result<Option<Keys>, Error> {
+    /// Asks any replica of the first range, the last, or one in `token` where the partitions end. `None` if that node is too old to tell.
+    async fn widen(&self, span: &Keys, token: Option<&FeedToken>) -> Result<Option<Keys>, Error> {
         let query = SpanQuery::new(Ask::FeedBounds, bounds_of(span));
         if query.bounds.is_empty() {
             return Ok(Some(span.clone()));
         }
         // The caller's position would make it wait, and reports a loss only once.
         let (client, last) = (self.nearest(&Position::default(), None), query.bounds.key_of_last_range());
-        let calls = [Box::pin(client.widen_at(&span.start, query)), Box::pin(client.widen_at(&last, query))];
+        let mut keys = BTreeSet::from([&span.start[..], &last[..]]);
+        keys.extend(token.into_iter().flat_map(FeedToken::range_keys));
+        let calls = Vec::from_iter(keys.into_iter().map(|key| Box::pin(client.widen_at(key, query))));
         let (wide, _) = select_ok(calls).await?;
         Ok(wide)
     }
@@ -197,7 +202,7 @@ impl Feed {
 
     async fn find_partitions(&mut self) -> Result<(), Error> {
         if self.partitions.get().is_none() {
-            let wide = self.client.widen(&self.span).await?;
+            let wide = self.client.widen(&self.span, Some(&self.feed.token())).await?;
             self.partitions.get_or_init(|| wide.unwrap_or_else(|| self.span.clone()));
         }
         Ok(())

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
+use std::time::Duration;
 
 use futures_util::FutureExt;
+use logdrive::LogIndex;
+use logdrive::api::{Caller, Error as Reason, Request};
 use logdrive_db::{Change, Client, Error, ErrorKind, Feed, Login, Machine, Rows, RowsMut, Scan, Server};
 use logdrive_testkit_base::ports::free_port;
-use logdrive_testkit_base::wait::patience;
+use logdrive_testkit_base::wait::{now, patience};
 
 use crate::cluster::Cluster;
 use crate::remote::write_accounts;
@@ -18,6 +21,7 @@ impl<const WHOLE_RANGE: bool> Machine for Notes<WHOLE_RANGE> {
     const WHOLE_RANGE: bool = WHOLE_RANGE;
 
     fn apply(&self, key: &[u8], text: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+        assert!(text != b"panic", "stopped on purpose");
         rows.put(key, &[&rows.get(key)?.unwrap_or_default(), text].concat()).map(|()| Vec::new())
     }
 
@@ -221,4 +225,42 @@ async fn layer_has_its_rights_and_metrics_and_cannot_be_bypassed() {
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
     stream.read_to_string(&mut page).unwrap();
     assert!(page.contains("# TYPE notes_total counter\nnotes_total 7\n"), "{page}");
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn feed_resumes_while_both_its_edges_are_stopped() {
+    let (_cluster, client) = notes().await;
+    client.split_at(["c", "e"]).await.unwrap();
+    let token = client.feed("part", "b", Some(b"f"), None).await.unwrap().token();
+    client.write("d", "").await.unwrap();
+    for key in ["a", "z"] {
+        client.with_timeout(Duration::from_secs(2)).write(key, "panic").await.unwrap_err();
+        client.with_timeout(Duration::from_secs(1)).read(key, "").await.unwrap_err();
+    }
+    let mut feed = client.feed("part", "b", Some(b"f"), Some(&token)).await.unwrap();
+    // The stopped ranges report their errors in between.
+    let end = now() + patience();
+    let changes = loop {
+        match feed.next().await {
+            Ok(changes) => break changes,
+            Err(error) => assert!(now() < end, "{error}"),
+        }
+    };
+    assert!(matches!(&changes[..], [Change::Command { key, .. }] if key == b"d"));
+}
+
+#[tokio::test]
+async fn node_refuses_feeds_of_whole_ranges() {
+    let cluster = run(Cluster::describe(1, ""), Server::new(Notes::<true>));
+    let client = cluster.client(Login::default()).await;
+    client.write("a", "").await.unwrap();
+    let range = client.ranges().unwrap().for_key(b"a").group_by(now() + patience()).await.unwrap();
+    for request in [
+        Request::hold_changes("old", LogIndex(1), 1 << 20),
+        Request::read_changes(LogIndex(1), 1 << 20, Duration::from_secs(1)),
+    ] {
+        assert_eq!(range.call(request, patience()).await.unwrap_err().error, Reason::BadConsumer);
+    }
+    client.release_feed("old").await.unwrap();
 }

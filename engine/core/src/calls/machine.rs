@@ -128,6 +128,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Some(Err(ChangesError::Compacted { .. } | ChangesError::Removed)) => {
                 return Err(Error::Compacted);
             }
+            Some(Err(ChangesError::Refused)) => return Err(Error::BadConsumer),
             Some(Err(ChangesError::NoReplica)) => return Err(Error::NoSuchGroup),
             Some(Err(_)) => return Err(Error::ReplicaFailed { node: parts.me }),
         }

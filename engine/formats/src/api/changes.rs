@@ -140,4 +140,7 @@ pub enum ChangesError {
         /// Its first index after the merge.
         position: LogIndex,
     },
+    /// The machine has no feeds.
+    #[error("this machine has no feeds, because its commands reach whole ranges; use its own client")]
+    Refused,
 }

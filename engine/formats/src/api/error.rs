@@ -425,7 +425,7 @@ pub enum Error {
     PredecessorFailed,
     /// A consumer of a change feed was not entered.
     #[error(
-        "a group holds its log for at most {} consumers, with names of 1 to {} bytes: release one (see `logdrive feed list`), or choose another name",
+        "a group holds its log for at most {} consumers, with names of 1 to {} bytes: release one (see `logdrive feed list`), or choose another name. A machine whose commands reach whole ranges has no feeds",
         logdrive_shard::CONSUMERS_MAX,
         logdrive_shard::CONSUMER_NAME_BYTES_MAX
     )]

@@ -97,6 +97,12 @@ impl FeedToken {
             .all(|(_, part)| part.position > index)
     }
 
+    /// A key in each of its ranges.
+    #[doc(hidden)]
+    pub fn range_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.parts.iter().map(|(start, _)| &start.max(&self.span.start)[..])
+    }
+
     pub(super) fn part_of(&self, key: &Key) -> Part {
         self.parts[self.parts.partition_point(|(start, _)| start <= key) - 1].1
     }

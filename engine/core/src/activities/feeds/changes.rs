@@ -191,6 +191,9 @@ impl FeedHandler<'_> {
             });
         };
         check_not_merged(self.rafts[slot as usize].committed_membership().1, request.from)?;
+        if self.parts.refuses_feeds {
+            return Err(ChangesError::Refused);
+        }
         if self.parts.is_quarantined(slot) {
             return Err(ChangesError::ReplicaFailed { index: request.from });
         }

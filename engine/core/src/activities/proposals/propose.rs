@@ -153,6 +153,9 @@ impl ProposalHandler<'_> {
             Special::Hold { .. } if self.parts.level < levels::HOLDS => {
                 return Err(Error::NeedsLevel { level: levels::HOLDS });
             }
+            Special::Hold { bytes_max: 1.., .. } if self.parts.refuses_feeds => {
+                return Err(Error::BadConsumer);
+            }
             Special::Hold { position: Request::BOOKMARK_POSITION, bytes_max: serial } => {
                 if self.parts.level < levels::BOOKMARKS {
                     return Err(Error::NeedsLevel { level: levels::BOOKMARKS });
