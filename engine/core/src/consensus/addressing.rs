@@ -13,7 +13,8 @@ use crate::wire::replicas::word;
 /// The slot that a message addresses, if both ends share the group and it is meant for this node's replica.
 #[inline(always)]
 pub(crate) fn addressed_slot(parts: &mut Parts, rafts: &[Group], link: usize, to: Address) -> Option<u32> {
-    let is_shared = parts.peers[link].shares(to.slot);
+    // A message that was on its way would change a replica that is being copied, and so fail its move.
+    let is_shared = parts.peers[link].shares(to.slot) && !parts.rehoming.is_copying(to.slot);
     let hot = parts.groups.states().get(to.slot as usize).filter(|_| is_shared);
     let ours = match hot {
         Some(hot) if hot.flags.has(SlotFlags::NUMBERED) => is_for_replica(parts, rafts, link, to),

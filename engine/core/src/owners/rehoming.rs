@@ -59,6 +59,7 @@ impl Rehoming {
     }
 
     /// Whether a move is reading the replica's log.
+    #[inline]
     pub(crate) fn is_copying(&self, slot: u32) -> bool {
         self.leaving
             .as_ref()
