@@ -83,9 +83,9 @@ pub use self::base::registry::GroupRegistry;
 pub use self::base::registry::Registration;
 pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 #[doc(hidden)]
-pub use self::base::{queries, stages};
-#[doc(hidden)]
 pub use self::base::tokens::TokenTable;
+#[doc(hidden)]
+pub use self::base::{queries, stages};
 #[doc(hidden)]
 pub use self::calls::maintenance::maintenance_core;
 #[doc(hidden)]

@@ -4,6 +4,7 @@
 //! no other. Clients take turns of equal time, and a client's groups take turns read by read. Deadlines and memory are checked only
 //! then, right before the work.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::atomic::AtomicU64;
@@ -374,6 +375,16 @@ impl Schedule {
         self.running.resize_with(self.running.len().max(self.readers + self.hung), || None);
     }
 
+    /// The running queries of all groups that compute for long, without those that may hang.
+    fn computing(&self, now: Moment) -> usize {
+        let queries = self.running.iter().flatten().filter(|read| read.kind == Kind::Query);
+        queries
+            .filter(|read| {
+                now.since(read.since) < SUSPECT_AFTER && self.groups[&read.group].computes_until > now
+            })
+            .count()
+    }
+
     fn active(&self, now: Moment) -> usize {
         let running = self.running.iter().flatten().take(self.busy_readers);
         running.filter(|read| now.since(read.since) < SLOW_AFTER).count()
@@ -415,6 +426,7 @@ impl Schedule {
             return Some(0);
         }
         let (half, most) = (readers.div_ceil(2), readers - readers / 4);
+        let computing = LazyCell::new(|| self.computing(now));
         let has_thread = |Group { queries, suspects, computes_until, .. }: &Group| {
             let share = match suspects.len() {
                 _ if self.suspects + self.hung < half => half,
@@ -423,8 +435,7 @@ impl Schedule {
                 _ if suspects.contains(&key.0) => 1,
                 count => (count + 1).min(most),
             };
-            *queries < share
-                && (*computes_until <= now || queries.saturating_sub(suspects.len()) < 2 * self.concurrency)
+            *queries < share && (*computes_until <= now || *computing < 2 * self.concurrency)
         };
         (self.queries - self.hung < most)
             .then(|| client.turns.iter().position(|id| has_thread(&self.groups[id])))?

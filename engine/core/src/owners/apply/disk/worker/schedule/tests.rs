@@ -111,6 +111,15 @@ fn queries_that_hang_in_many_groups_stop_no_other_group_or_client() {
 }
 
 #[test]
+fn groups_whose_queries_compute_share_a_few_threads() {
+    let mut schedule = schedule();
+    (1..=8).for_each(|group| push(&mut schedule, &port(1), (group, Kind::Query), 3));
+    (1..=8).for_each(|_| _ = run(&mut schedule, |_| (SLOW_AFTER * 50, false), 0));
+    let begun = (0..9).map(|step| add_readers(&mut schedule, START.after(SLOW_AFTER * step)));
+    assert_eq!(begun.sum::<usize>(), 4);
+}
+
+#[test]
 fn client_that_fills_a_queue_shuts_out_no_other() {
     let mut schedule = schedule();
     let queued = Vec::from_iter((0..20).map(|client| {
