@@ -1,6 +1,6 @@
 //! The bytes of `FORMAT.md`, and requests that no client sends.
 
-use logdrive_db::{Harness, Machine};
+use logdrive_db::{Error, Harness, Machine, Rows, RowsMut};
 use logdrive_random::Random;
 
 use crate::format::codec::Codec;
@@ -63,4 +63,38 @@ fn random_requests_are_answered_or_rejected() {
         }
     }
     assert!(answered > 2_000, "{answered}");
+}
+
+/// The empty command writes a row as a later release might.
+struct Later(Versions);
+
+impl Machine for Later {
+    const WHOLE_RANGE: bool = true;
+
+    fn apply(&self, row: &[u8], command: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+        if command.is_empty() {
+            rows.put(row, b"\x02").map(|()| Vec::new())
+        } else {
+            self.0.apply(row, command, rows)
+        }
+    }
+
+    fn query(&self, row: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        self.0.query(row, query, rows)
+    }
+}
+
+#[test]
+fn head_of_a_later_format_is_left_alone() {
+    let (mut harness, head) = (Harness::new(Later(Versions::new().0)), b"0/ka\0\x01");
+    harness.write(head, b"").unwrap();
+    let lock = &b"\x01\x01\0\0\x01a\x04\0\0\x09\x01\0\0\x09\x01\xb8\x17\x01"[..];
+    let (unlock, prune) = (b"\x01\x02\0\0\x01a\x05\0\0\x09\x01\x01", b"\x01\x03\0\0\x01a\x08");
+    for request in [lock, unlock, prune] {
+        assert_eq!(
+            Reply::decode(&harness.write(head, request).unwrap()).unwrap().answers,
+            [Answer::Unreadable]
+        );
+    }
+    assert_eq!(harness.rows(), [(head.to_vec(), vec![2])]);
 }

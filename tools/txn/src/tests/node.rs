@@ -11,8 +11,9 @@ use std::time::Duration;
 use futures_lite::future::block_on;
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
+use logdrive_db::lower::engine::LogIndex;
 use logdrive_db::lower::server::security::PasswordHash;
-use logdrive_db::{Client, Login};
+use logdrive_db::{Client, Login, ReadPolicy};
 use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::temp_dir;
 use logdrive_testkit_base::wait::{patience, until};
@@ -70,7 +71,9 @@ fn node_commits_restarts_and_sweeps() {
     // Boxing proves that the futures are `Send`.
     block_on(try_join_all((0..20).map(|_| transfer(&db, 1, 2).boxed()))).unwrap();
     assert_eq!(kind(block_on(transfer(&dying_at(&db, "decide"), 1, 2))), ErrorKind::Unknown);
-    let reader = Database::new(&log_in("reader"), 0).unwrap().with_timeout(patience());
+    // No replica could serve this policy, but transactions ignore it.
+    let policy = ReadPolicy::Local { min_index: LogIndex(1 << 30), max_wait: Duration::ZERO };
+    let reader = Database::new(&log_in("reader").with_reads(policy), 0).unwrap().with_timeout(patience());
     assert_eq!(block_on(dump(&reader).boxed()), "1=-20 2=20");
     assert_eq!(metric(&metrics, "logdrive_txn_commits_total"), 20.0);
     assert_eq!(
