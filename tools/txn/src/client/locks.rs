@@ -13,8 +13,8 @@ use crate::format::requests::{Answer, OnKey, Operation};
 use crate::format::rows::{Owner, Version};
 
 pub(super) const LIFETIME_MS_MAX: u64 = 12_000;
-/// Reading a range's time costs a write, and most locks end sooner than this.
-const AGE_CHECK_DELAY: Duration = Duration::from_millis(50);
+/// Reading a range's time costs a write, which holds up the whole request. Even under load, most locks end sooner than this.
+const AGE_CHECK_DELAY: Duration = Duration::from_millis(300);
 /// Until then, an owner is more likely to unlock than to be dead, so its outcome is not worth a request.
 const OUTCOME_DELAY: Duration = Duration::from_millis(20);
 /// Well within the lifetime of a claim.
