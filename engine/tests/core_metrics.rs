@@ -1,7 +1,9 @@
 //! What a core reports to monitoring, on a simulated clock and network.
 
 use logdrive::core::{CoreMetrics, ElectionCause, Event};
+use logdrive::maintenance::{RecoverOptions, plan_recovery, recover};
 use logdrive_shard::{Moment, NodeId};
+use logdrive_testkit::simulated::groups::{dynamic, move_to};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
 
 fn metrics(cluster: &mut Cluster, node: u32) -> CoreMetrics {
@@ -96,4 +98,24 @@ fn survey_runs_in_slices_and_matches_status() {
     assert_eq!(survey.status, core.status());
     assert_eq!(survey.health, core.health());
     assert_eq!(survey.voter_sets[&[1, 2, 3].map(NodeId)[..]], 600);
+}
+
+#[test]
+fn lag_leaves_out_the_indexes_that_a_recovery_skips() {
+    let mut cluster = Cluster::with_group(Setup { level: 7, ..dynamic(5) });
+    cluster.kill_each([2, 3]);
+    cluster.run_for(ms(3_000));
+    let options = RecoverOptions::new(&[NodeId(2), NodeId(3)]);
+    let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
+    recover(&mut cluster.transport(), &options, &plan).unwrap();
+    cluster.insist_on(10, move_to(&[1, 4, 5]));
+    // The next leader never hears how far this log reaches.
+    let gone = cluster.leading(10).unwrap();
+    cluster.kill(gone);
+    cluster.run_for(ms(3_000));
+    let leader = cluster.leading(10).unwrap();
+    let core = cluster.core(leader);
+    let mut survey = core.begin_survey();
+    while core.continue_survey(&mut survey) {}
+    assert!((1..100).contains(&survey.peer_lags[&NodeId(gone)]), "{:?}", survey.peer_lags);
 }

@@ -394,7 +394,7 @@ impl Group {
         }
     }
 
-    /// For each peer of a leader, the committed entries that it has not confirmed. Empty for other roles. Former members do not count.
+    /// For each peer of a leader, how far its confirmed index is below the commit index. Empty for other roles. Former members do not count.
     pub fn peer_lags(&self) -> impl Iterator<Item = (NodeId, u64)> {
         (0..self.peers()).filter(|peer| self.membership().contains(self.id(*peer))).filter_map(|peer| {
             Some((self.id(peer), self.commit.0.saturating_sub(self.progress(peer)?.matched.0)))

@@ -61,6 +61,16 @@ impl Group {
         self.tail.last.0 > 0 && self.lost().log.is_some_and(|floor| fences.contains(&floor.index.0))
     }
 
+    /// The entries in a lag of this many indexes. One that spans a refounding is mostly indexes that never had an entry, so only
+    /// those in the log count, and one for the snapshot before them.
+    #[doc(hidden)]
+    pub fn entries_in_lag(&self, indexes: u64) -> u64 {
+        if indexes < FENCE_DISTANCE_MIN {
+            return indexes;
+        }
+        self.commit.next().0.saturating_sub(self.first_index().0) + 1
+    }
+
     /// The terms of the log from the commit index on, each with the last index that has it.
     #[doc(hidden)]
     pub fn terms_from_commit(&self) -> Vec<LogEnd> {

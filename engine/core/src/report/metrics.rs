@@ -243,7 +243,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             survey.holds.extend(holds_of(&self.inner, at as u32));
             let voters = raft.membership().voters();
             for (peer, lag) in raft.peer_lags() {
-                *survey.peer_lags.entry(peer).or_default() += lag;
+                *survey.peer_lags.entry(peer).or_default() += raft.entries_in_lag(lag);
                 if heard.contains(&peer) && voters.contains(&peer) && awaits_snapshot(raft, peer, lag) {
                     *survey.peers_catching_up.entry(peer).or_default() += 1;
                 }

@@ -382,7 +382,7 @@ pub(super) fn count_roles(parts: &Parts, rafts: &[Group], slots: Range<usize>, s
         }
         status.leaderless += u32::from(!heard.contains(&group.serving_node()));
         status.damaged += u32::from(is_damaged(parts, group, slot));
-        status.apply_lag += group.commit().0 - hot.applied.0;
+        status.apply_lag += group.entries_in_lag(group.commit().0 - hot.applied.0);
     }
 }
 

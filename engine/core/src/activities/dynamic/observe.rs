@@ -25,7 +25,7 @@ pub(crate) fn group_counters(
     let raft = &rafts[slot.0 as usize];
     let mut counters = parts.dynamic.counters[slot.0 as usize];
     counters.state_bytes = machine.state_bytes(slot.0);
-    counters.apply_lag = raft.commit().0 - parts.groups[slot.0].applied.0;
-    counters.replication_lag = raft.peer_lags().map(|(_, lag)| lag).max().unwrap_or(0);
+    counters.apply_lag = raft.entries_in_lag(raft.commit().0 - parts.groups[slot.0].applied.0);
+    counters.replication_lag = raft.peer_lags().map(|(_, lag)| raft.entries_in_lag(lag)).max().unwrap_or(0);
     counters
 }
