@@ -177,3 +177,24 @@ fn unreadable_file_falls_back_to_older_snapshot() {
     bench.store.disk_mut().inject(Fault::at(OpKind::Read, 1, FaultKind::Short(512)));
     assert!(matches!(bench.read(id).unwrap_err(), ReadFailure::Damaged(_)));
 }
+
+#[test]
+fn lack_of_descriptors_or_memory_is_no_damage() {
+    for errno in [libc::EMFILE, libc::ENFILE, libc::ENOMEM] {
+        let (device, _) = two(Compression::Off, 30_000);
+        let lack = || device.inject(Fault::next(OpKind::Open, FaultKind::Errno(errno)));
+        let disk = device.open().unwrap();
+        lack();
+        assert!(SnapshotStore::open(disk, settings()).is_err());
+
+        let mut bench = Bench::open(device.open().unwrap(), settings());
+        let id = bench.store.newest(GroupId(1), 0).unwrap().unwrap().id;
+        lack();
+        let read = bench.store.begin_send(id).unwrap();
+        (0..100).for_each(|_| bench.poll());
+        assert_eq!(bench.events, []);
+        bench.now = bench.store.next_wake().0;
+        assert!(!bench.chunk(read, 0).is_empty());
+        assert_eq!((bench.newest_index(1), bench.store.stats().damaged), (Some(20), 0));
+    }
+}

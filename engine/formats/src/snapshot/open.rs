@@ -80,6 +80,14 @@ pub(super) fn scan(disk: &mut ErasedDisk, partials_max: u32) -> Result<Scanned, 
             Err(failure) => opened.damaged.push(failure.clone()),
         }
     }
+    // A lack of descriptors or memory says nothing about a file.
+    for failure in &opened.damaged {
+        if let ReadFailure::Disk(error) = failure
+            && error.is_postponed()
+        {
+            return Err(fail(error.clone()));
+        }
+    }
     Ok((files, partials, bundles, opened))
 }
 

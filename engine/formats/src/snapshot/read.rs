@@ -1,8 +1,10 @@
 //! Reading snapshots: to load them here, or to send them chunk by chunk.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
-use logdrive_wal::{Completion, Disk, Done, Op, OpenMode};
+use logdrive_shard::Moment;
+use logdrive_wal::{Completion, Disk, DiskError, Done, Op, OpenMode};
 
 use super::active_read::{ActiveRead, CHUNKS_AHEAD_MAX, Load, Mode};
 use super::content::Decoder;
@@ -12,6 +14,9 @@ use super::io::Purpose;
 use super::names::{SnapshotId, bundle_name};
 use super::store::SnapshotStore;
 use super::types::{ReadId, ReadPart, StoreEvent};
+
+/// The pause before a file is opened again, after a lack of descriptors or memory.
+const REOPEN_PAUSE: Duration = Duration::from_secs(1);
 
 impl<D: Disk> SnapshotStore<D> {
     /// Starts reading a snapshot in order to load it.
@@ -123,9 +128,34 @@ impl<D: Disk> SnapshotStore<D> {
 
     /// The file was opened.
     pub(super) fn on_read_opened(&mut self, read: u64, completion: Completion) {
+        match completion.result {
+            Err(error) if error.is_postponed() && self.reads.get(&read).is_some_and(|it| !it.ending) => {
+                tracing::warn!(%error, "cannot open a snapshot for now; check the limits on open files and memory");
+                self.unopened.push_back((self.now.after(REOPEN_PAUSE), read, error));
+            }
+            result => self.finish_open(read, result),
+        }
+    }
+
+    /// Repeats the opens whose pause is over.
+    pub(super) fn reopen(&mut self) {
+        while self.next_reopen() <= self.now
+            && let Some((_, read, _)) = self.unopened.pop_front()
+            && let Some(reading) = self.reads.get(&read)
+        {
+            let op = Op::Open { name: reading.name.clone(), mode: OpenMode::ReadOnly };
+            self.io.submit(Purpose::Read { read }, op);
+        }
+    }
+
+    pub(super) fn next_reopen(&self) -> Moment {
+        self.unopened.front().map_or(Moment::NEVER, |(at, ..)| *at)
+    }
+
+    pub(super) fn finish_open(&mut self, read: u64, result: Result<Done, DiskError>) {
         let Some(reading) = self.reads.get_mut(&read) else { return };
         reading.in_flight -= 1;
-        match completion.result {
+        match result {
             Ok(Done::Opened { file, len }) => {
                 reading.file = Some(file);
                 let expected = reading.start() + reading.header.file_bytes();

@@ -1,10 +1,10 @@
 //! The snapshot store: the file list, retention and polling.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::marker::PhantomData;
 
 use logdrive_shard::{GroupId, LogIndex, Moment};
-use logdrive_wal::{Completion, Disk, ErasedDisk, Op};
+use logdrive_wal::{Completion, Disk, DiskError, ErasedDisk, Op};
 
 use super::active_read::ActiveRead;
 use super::bundles::Bundles;
@@ -37,6 +37,8 @@ pub struct SnapshotStore<D: Disk> {
     pub(super) partials: BTreeMap<FileKey, PartialFile>,
     pub(super) outputs: BTreeMap<u64, Output>,
     pub(super) reads: BTreeMap<u64, ActiveRead>,
+    /// The reads whose open has lacked descriptors or memory, which is no damage, each with the time of its next try.
+    pub(super) unopened: VecDeque<(Moment, u64, DiskError)>,
     pub(super) events: Vec<StoreEvent>,
     pub(super) stats: StoreStats,
     pub(super) space: Space,
@@ -117,6 +119,7 @@ impl<D: Disk> SnapshotStore<D> {
             partials,
             outputs: BTreeMap::new(),
             reads: BTreeMap::new(),
+            unopened: VecDeque::new(),
             events: Vec::new(),
             stats: StoreStats { damaged, ..StoreStats::default() },
             space: Space::default(),
@@ -233,6 +236,7 @@ impl<D: Disk> SnapshotStore<D> {
         self.now = self.now.max(now);
         self.pace.advance(now);
         self.moved = false;
+        self.reopen();
         let mut completions = Vec::new();
         for _ in 0..ROUNDS_MAX {
             self.io.fresh = false;
@@ -253,6 +257,10 @@ impl<D: Disk> SnapshotStore<D> {
     /// Like [`SnapshotStore::poll`], but blocks on in-flight I/O if there are no events. Use it only while
     /// opening a core.
     pub fn wait(&mut self, now: Moment, events: &mut Vec<StoreEvent>) {
+        // No pause ends while the caller blocks.
+        for (_, read, error) in std::mem::take(&mut self.unopened) {
+            self.finish_open(read, Err(error));
+        }
         let before = events.len();
         if self.poll(now, events) || events.len() > before || self.io.is_idle() {
             return;
@@ -265,9 +273,13 @@ impl<D: Disk> SnapshotStore<D> {
         events.append(&mut self.events);
     }
 
-    /// When the rate limit allows the next chunk, or a bundle is due. Poll then, even if the disk has no completions.
+    /// When the rate limit allows the next chunk, or a bundle or a retry is due. Poll then, even if the disk has no completions.
     pub fn next_wake(&self) -> Moment {
-        self.next_bundle_work().min(if self.paced { self.pace.opens_at() } else { Moment::NEVER })
+        self.next_bundle_work().min(self.next_reopen()).min(if self.paced {
+            self.pace.opens_at()
+        } else {
+            Moment::NEVER
+        })
     }
 
     /// Whether nothing is in progress.
