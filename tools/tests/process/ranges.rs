@@ -69,3 +69,13 @@ fn policy_follows_data_up_and_down_and_status_says_why() {
     assert_eq!(client.get::<_, Vec<u8>>(&keys[31]).unwrap().len(), 20_000);
     assert_key_count(&cluster, 1);
 }
+
+#[test]
+fn node_list_counts_leaders_of_key_ranges_without_a_policy() {
+    let more = "[ranges]\nautomatic = false\n";
+    let cluster = Cluster::prepare(Shape { nodes: 1, groups: 1, more, ..Shape::default() });
+    let (config, server) = (&cluster.nodes[0].config, super::damage_sweep::rows::server);
+    server().init(config).unwrap();
+    let _node = server().start(config).unwrap();
+    wait_for_json(&cluster, &["node", "list"], |list| list["nodes"]["1"]["leaders"] == 1);
+}

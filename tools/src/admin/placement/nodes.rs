@@ -11,14 +11,14 @@ use serde_json::json;
 
 use super::{CatalogClient, rules};
 use crate::admin::args::CommonArgs;
+use crate::admin::cluster::ClusterClient;
 
 pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
-    let overview = CatalogClient::open(common)?.overview;
+    let CatalogClient { mut overview, mut cluster, .. } = CatalogClient::open(common)?;
+    let silent = count_leaders(&mut cluster, &mut overview);
     let mut rows = vec![
         ["node", "address", "zone", "weight", "replicas", "leaders", "state"].map(str::to_owned).to_vec(),
     ];
-    // Without a policy, key ranges do not report their leaders.
-    let knows_leaders = overview.nodes.values().any(|node| node.leaders > 0);
     rows.extend(overview.nodes.iter().map(|(id, node)| {
         let state = if node.is_up { "up" } else { "down" }.to_owned()
             + if node.record.draining { ", draining" } else { "" }
@@ -33,7 +33,7 @@ pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
             place(&node.record),
             node.record.weight.to_string(),
             node.replicas.to_string(),
-            if knows_leaders { node.leaders.to_string() } else { "-".to_owned() },
+            if silent.contains(id) { "-".to_owned() } else { node.leaders.to_string() },
             state,
         ]
     }));
@@ -43,6 +43,22 @@ pub(crate) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
         format!("{}\n{}", output::align(&rows), summary(&overview))
     })?;
     Ok(if overview.nodes.values().all(|node| node.is_up) { Exit::Done } else { Exit::Unhealthy })
+}
+
+/// Without a policy, key ranges do not report their leaders, so this asks the nodes. Returns those that do not answer.
+fn count_leaders(cluster: &mut ClusterClient, overview: &mut Overview) -> Vec<u32> {
+    let mut silent = Vec::new();
+    if overview.nodes.values().all(|node| node.leaders == 0) {
+        for (id, node) in &mut overview.nodes {
+            let known = cluster.nodes().iter().find(|known| known.node == *id && node.is_up);
+            let address = known.map(|known| known.address.clone());
+            match address.and_then(|address| cluster.status(&address).ok()) {
+                Some(status) => node.leaders = status.sum(|core| core.leaders),
+                None => silent.push(*id),
+            }
+        }
+    }
+    silent
 }
 
 /// A node's zone, after its region if it has one.

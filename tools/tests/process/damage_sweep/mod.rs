@@ -17,7 +17,7 @@ mod fixture;
 mod image;
 mod kinds;
 mod model;
-mod rows;
+pub(super) mod rows;
 mod trial;
 
 use std::collections::BTreeMap;

@@ -24,7 +24,7 @@ pub(super) const LOADED: &[u8] = b"a loaded row";
 
 type Row = (Vec<u8>, Vec<u8>);
 
-pub(super) fn server() -> logdrive_server::Server {
+pub(crate) fn server() -> logdrive_server::Server {
     Server::new(shelf::Shelf).into_lower()
 }
 
