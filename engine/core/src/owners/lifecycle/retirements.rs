@@ -94,10 +94,10 @@ impl Retirements {
         self.reported.get(&slot)
     }
 
-    /// The removal of a whole group, if its replica stays only for lack of a proof.
+    /// The removal of a whole group, if its replica stays only for lack of a proof, or for a recovery.
     pub(crate) fn outlived_removal(&self, slot: u32) -> Option<&CommittedMembership> {
-        self.reported_removal(slot)
-            .filter(|(_, members)| members.is_removal() && self.kept.contains_key(&slot))
+        let is_kept = || self.kept.contains_key(&slot) || matches!(self.need(slot), Some(Need::Until(_)));
+        self.reported_removal(slot).filter(|(_, members)| members.is_removal() && is_kept())
     }
 
     pub(crate) fn note_last_keys(&mut self, group: GroupId, keys: Span) {
