@@ -391,6 +391,27 @@ fn lagging_quarantined_replica_keeps_evidence_before_it_takes_a_snapshot() {
 }
 
 #[test]
+#[ignore = "long"]
+fn quarantined_replica_that_waits_for_room_keeps_one_file() {
+    for mut cluster in clusters(SLICED) {
+        lose_write(&mut cluster, GROUP, &[3]);
+        compare(&mut cluster, GROUP, 0);
+        cluster.snapshot(3, by_id(GROUP));
+        leave_behind(&mut cluster, 3);
+        cluster.start(3);
+        cluster.run_until(ms(10_000), |cluster| !evidence(cluster, 3).is_empty());
+        cluster.node(3).snapshots.set_capacity(0);
+        cluster.run_for(ms(330_000));
+        cluster.node(3).snapshots.set_capacity(1 << 40);
+        cluster.run_until(ms(120_000), |cluster| {
+            let [behind, leader] = [3, 1].map(|node| cluster.replica_status(node, GROUP).unwrap().applied);
+            behind == leader
+        });
+        assert_eq!(evidence(&mut cluster, 3).len(), 1);
+    }
+}
+
+#[test]
 fn quarantined_leader_fills_a_lagging_voter_only_once_it_is_trusted() {
     for mut cluster in clusters(SLICED) {
         lose_write(&mut cluster, GROUP, &[3]);

@@ -73,6 +73,7 @@ impl ReceiveHandler<'_> {
         {
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Busy);
         }
+        self.snapshots.refills.entry(slot).and_modify(|refill| refill.on_offer(self.parts.now));
         if self.install_handler().refuses_for_room(slot, &header) {
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::NoRoom);
         }

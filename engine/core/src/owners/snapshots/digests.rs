@@ -94,6 +94,13 @@ pub(crate) enum RefillStage {
 }
 
 impl Refill {
+    /// A refill that nobody waits for lasts as long as snapshots are offered. Otherwise the next offer would save the same state again.
+    pub(crate) fn on_offer(&mut self, now: Moment) {
+        if self.stage == RefillStage::Fetching && self.replies.is_empty() && !self.is_for_recovery {
+            self.moved = now;
+        }
+    }
+
     pub(crate) fn new(now: Moment) -> Refill {
         Refill {
             stage: RefillStage::WantsEvidence,
