@@ -123,6 +123,10 @@ impl Journal {
         self.loaded_bytes
     }
 
+    pub(super) fn has_deferred(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
     /// The memory of the deferred batches.
     pub(super) fn deferred_bytes(&self) -> u64 {
         self.deferred.iter().flat_map(|(_, parts)| parts).map(|(_, run)| run.memory_bytes() as u64).sum()

@@ -127,7 +127,7 @@ impl Shared {
         let seqno = self.seqno.fetch_add(1, Ordering::Relaxed);
         let link = journal.link(seqno);
         let is_busy = self.format == ORDERED_FORMAT
-            && (bytes >= self.batch_bytes / 2 || journal.deferred_bytes() > 0)
+            && (bytes >= self.batch_bytes / 2 || journal.has_deferred())
             && self.is_roomy();
         if is_load || is_busy || journal.loaded_bytes() > 0 || !self.is_flushed(journal.skipped()) {
             journal.defer(seqno, parts.clone(), if is_load { loaded_bytes as u64 } else { 0 });
