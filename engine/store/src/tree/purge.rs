@@ -133,7 +133,7 @@ impl Shared {
             let _lent = self.space.lend(room.min(self.space.unit_bytes));
             let tables = self.tables();
             let Some((table, depth)) = tables.find(id) else { continue };
-            self.mend_tables([table]).map_err(failed("compact", &self.dir))?;
+            self.mend_around(&tables, table).map_err(failed("compact", &self.dir))?;
             let is_dead = self.judge(&tables, depth, Successors::InTables);
             let mut in_span = table.range(&span.start, Some(&span.end)).map_while(Result::ok);
             if table.bytes() <= room && !self.is_unreadable(table) && in_span.any(|entry| is_dead(&entry)) {

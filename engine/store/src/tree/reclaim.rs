@@ -100,7 +100,7 @@ impl Shared {
                 cycle.began_at = None;
                 continue;
             }
-            self.mend_tables([table]).map_err(failed("compact", &self.dir))?;
+            self.mend_around(&tables, table).map_err(failed("compact", &self.dir))?;
             let is_dead = self.judge(&tables, depth, successors);
             let Some(live_bytes) = self.worthwhile_size(table, divisor, &is_dead)? else { continue };
             if live_bytes > room {
@@ -152,6 +152,12 @@ impl Shared {
             Ok((dead * divisor >= all).then_some(live as u64 + TABLE_BYTES_MIN))
         };
         estimate().map_err(failed(READ, &self.dir)).inspect_err(|_| self.suspect([table].into_iter()))
+    }
+
+    /// Checks the files that a [judge](Shared::judge) of `table` may open. Another table under such a name would condemn live rows.
+    pub(super) fn mend_around(&self, tables: &Tables, table: &Table) -> std::io::Result<()> {
+        let span = table.first().to_vec()..[table.last(), &[0]].concat();
+        self.mend_tables(tables.overlapping(&span))
     }
 
     /// Tells whether no read can depend on an entry of the layer at `depth`. In doubt, it is alive.

@@ -127,6 +127,22 @@ fn compaction_purge_and_drop_cost_the_same_beside_ten_times_the_tables() {
 }
 
 #[test]
+fn purge_checks_the_files_by_which_it_judges_rows() {
+    let dir = scratch();
+    let tree = open(&dir);
+    for (keys, value) in [(0..300, Some(vec![7; 50])), (299..300, Some(vec![8])), (0..200, None)] {
+        write(&tree, &Vec::from_iter(keys.map(|n| (key(1, n), value.clone()))), false);
+        tree.empty_journals().unwrap();
+    }
+    tree.shared.mend().unwrap();
+    let [own, other] = [1, 2].map(|depth| tree.shared.tables().layers[depth].tables[1].path().to_owned());
+    std::fs::remove_file(&own).and_then(|()| std::fs::copy(other, &own)).unwrap();
+    assert_eq!(read(&tree, span(1, 0, 250)).len(), 50);
+    tree.shared.purge(now() + REST).unwrap();
+    assert_eq!((tree.damage_count(), read(&tree, span(1, 0, 300)).len()), (1, 100));
+}
+
+#[test]
 fn compaction_reads_no_table_that_was_replaced_by_another() {
     let dir = scratch();
     let tree = open(&dir);
