@@ -1,6 +1,6 @@
 //! A bank on three nodes, whose ranges of accounts split, merge and move by themselves. `docs/build/bank.md` explains it.
 //!
-//!     cargo run --release -p logdrive-catalog --example range_bank
+//!     cargo run --release --example range_bank
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;

@@ -1,10 +1,6 @@
-//! What the layers of logdrive's engine exchange and store. Programs use it through the crate `logdrive`.
+//! The code of `logdrive-formats`, which re-exports all of it. Depend on that crate instead.
 //!
-//! - [`api`]: requests, results and settings.
-//! - [`wire`]: the protocol between nodes.
-//! - [`snapshot`]: snapshot files, and the store that writes them.
-//!
-//! Hidden items serve the engine's other crates, and may change in any release.
+//! Without the feature `node`, it has only what `logdrive-client` needs.
 //!
 //! # Deliberately absent
 //!

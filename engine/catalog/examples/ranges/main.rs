@@ -1,8 +1,8 @@
 //! Runs the policy on real processes, and checks the result. The data goes to a temporary directory in the current one.
 //!
-//!     cargo run --release -p logdrive-catalog --example ranges -- wander
-//!     cargo run --release -p logdrive-catalog --example ranges -- many --ranges 100000
-//!     cargo run --release -p logdrive-catalog --example ranges -- cores
+//!     cargo run --release --example ranges -- wander
+//!     cargo run --release --example ranges -- many --ranges 100000
+//!     cargo run --release --example ranges -- cores
 #![allow(clippy::disallowed_methods, reason = "it measures real time")]
 
 mod cores;

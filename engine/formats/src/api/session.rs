@@ -62,7 +62,7 @@ impl From<Special> for SessionCall {
 /// level 6, the least recently used sessions are evicted instead.
 ///
 /// ```
-/// # use logdrive_formats as logdrive;
+/// # use logdrive_formats_impl as logdrive;
 /// use logdrive::api::Session;
 ///
 /// let mut session = Session::new(17);

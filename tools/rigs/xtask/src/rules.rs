@@ -27,9 +27,11 @@ pub const RULES: Rules<'static> = Rules {
         < logdrive-shard logdrive-wal logdrive-linear logdrive-support logdrive-testkit-base
         logdrive-xtask
         < logdrive-api logdrive-testkit-processes
-        < logdrive-formats logdrive-kv logdrive-rows
+        < logdrive-formats-impl logdrive-kv logdrive-rows
+        < logdrive-formats
         < logdrive-core logdrive-maintenance logdrive-net
         < logdrive
+        < logdrive-catalog-impl
         < logdrive-catalog logdrive-config logdrive-store logdrive-tls logdrive-testkit
         < logdrive-port
         < logdrive-client logdrive-redis logdrive-server

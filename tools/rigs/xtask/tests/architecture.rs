@@ -44,3 +44,27 @@ fn client_compiles_nothing_that_only_a_node_needs() {
         );
     }
 }
+
+/// A program with `default-features = false` would lose what a new default feature holds, and `xtask api` would not notice.
+#[test]
+fn released_crates_gain_no_default_feature() {
+    let listings = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/api")).unwrap();
+    let listings =
+        String::from_iter(listings.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()));
+    let modules = BTreeSet::from_iter(listings.lines().filter_map(|line| line.strip_suffix(" mod")));
+    assert!(modules.contains("logdrive_catalog") && modules.contains("logdrive_formats"));
+    let arguments = "metadata --format-version=1 --no-deps --offline".split(' ');
+    let output = std::process::Command::new(env!("CARGO")).args(arguments).output().unwrap();
+    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    for package in metadata["packages"].as_array().unwrap() {
+        let name = package["name"].as_str().unwrap().replace('-', "_");
+        let released = match name.as_str() {
+            "logdrive" => r#"["kv"]"#,
+            "logdrive_support" => r#"["allocator"]"#,
+            "logdrive_tools" => r#"["import","sim"]"#,
+            name if modules.contains(name) => "null",
+            _ => continue,
+        };
+        assert_eq!(package["features"]["default"].to_string(), released, "the default features of {name}");
+    }
+}
