@@ -53,6 +53,8 @@ struct Shared {
 struct State {
     queue: VecDeque<Job>,
     threads: usize,
+    /// When the last job began, another thread was idle or being started. It may not be listed as idle now.
+    has_spare: bool,
     /// The last one has the warmest caches, and is woken first.
     idle: Vec<Thread>,
     handles: Vec<JoinHandle<()>>,
@@ -103,7 +105,7 @@ impl ThreadPool {
         maybe_wake_one(state);
     }
 
-    /// Ends the calling thread of a standing pool after its job, or after a later one if no other thread is idle.
+    /// Ends the calling thread of a standing pool after its job, unless no other thread would be there for the next.
     #[doc(hidden)]
     pub fn retire_current() {
         IS_RETIRING.set(true);
@@ -172,7 +174,7 @@ impl Shared {
             let mut state = self.state();
             // It is still listed unless somebody has woken it.
             state.idle.retain(|thread| thread.id() != me.id());
-            if IS_RETIRING.get() && !state.idle.is_empty() {
+            if IS_RETIRING.take() && (state.has_spare || !state.idle.is_empty()) {
                 state.threads -= 1;
                 state.handles.retain(|handle| handle.thread().id() != me.id());
                 maybe_wake_one(state);
@@ -181,9 +183,12 @@ impl Shared {
             if let Some(job) = state.queue.pop_front() {
                 let grows = self.is_standing && state.idle.is_empty() && state.threads < self.threads_max;
                 state.threads += usize::from(grows);
+                state.has_spare = grows || !state.idle.is_empty();
                 maybe_wake_one(state);
                 if grows && self.spawn_standing().is_err() {
-                    self.state().threads -= 1;
+                    let mut state = self.state();
+                    state.threads -= 1;
+                    state.has_spare = false;
                 }
                 return Some(job);
             }
@@ -300,6 +305,20 @@ mod tests {
             seen.extend((!seen.contains(&id)).then_some(id));
         }
         assert!(pool.0.state().threads <= 2);
+    }
+
+    #[test]
+    fn retired_thread_takes_no_job_while_its_successor_starts() {
+        let ([pool, _], mut seen) = (both_kinds(64), Vec::new());
+        let retire = || {
+            ThreadPool::retire_current();
+            thread::current().id()
+        };
+        for ended in Vec::from_iter((0..16).map(|_| run(&pool, retire))) {
+            let id = ended.recv().unwrap();
+            assert!(!seen.contains(&id));
+            seen.push(id);
+        }
     }
 
     #[test]
