@@ -36,6 +36,8 @@ const GROWTH_BYTES_MAX: u64 = 32 << 20;
 const WITHDRAWALS_MAX: u32 = 10;
 /// The longest pause between two dials, in intervals between reports.
 const BACKOFF_MAX: usize = 10;
+/// A node that stops takes up to this many samples to withdraw its report. Otherwise its peers would blame the query for its end.
+const LATE_SAMPLES_MAX: u32 = 25;
 const NICEST: i32 = 19;
 
 /// Dropping this ends the thread.
@@ -104,8 +106,10 @@ impl Drop for QueryWatch {
 
 impl Watcher {
     async fn run(self: Rc<Watcher>, stopped: Arc<AtomicBool>) {
-        let mut seen = BTreeMap::<_, Seen>::new();
-        while !stopped.load(Relaxed) {
+        let (mut seen, mut late_samples) = (BTreeMap::<_, Seen>::new(), 0);
+        while !stopped.load(Relaxed) || (!self.warned.borrow().is_empty() && late_samples < LATE_SAMPLES_MAX)
+        {
+            late_samples += u32::from(stopped.load(Relaxed));
             self.node.queries.wake_at_next_query();
             sleep(SAMPLE_INTERVAL).await;
             let (mut before, mut report) = (std::mem::take(&mut seen), Vec::new());
