@@ -223,7 +223,7 @@ impl Incoming {
         let mut write = pin!(self.outbox.write_to(stream, |trace| self.core.base().record(trace)));
         let write = poll_fn(|context| {
             let polled = write.as_mut().poll(context);
-            self.client.set_buffered(self.outbox.held_bytes());
+            self.note_unsent();
             polled
         });
         let _running = Running(&self.is_running);
@@ -242,10 +242,16 @@ impl Incoming {
 
     fn report_memory(&self) -> Result<(), HandshakeFailed> {
         let requests_bytes = self.executing.get() as usize * REQUEST_BYTES;
-        self.client.set_buffered(self.outbox.held_bytes());
         self.origin.on_held(self.unread_bytes.get(), requests_bytes, self.outbox.held_bytes())?;
-        self.client.set_overdraft(if self.origin.is_overdrawn() { self.outbox.held_bytes() } else { 0 });
+        self.note_unsent();
         Ok(())
+    }
+
+    /// Reads wait for these counts to fall.
+    fn note_unsent(&self) {
+        let bytes = self.outbox.held_bytes();
+        self.client.set_buffered(bytes);
+        self.client.set_overdraft(if self.origin.is_overdrawn() { bytes } else { 0 });
     }
 
     /// Replaces an error that a node of an earlier release could not decode.
