@@ -91,7 +91,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Asks for a feed's next batch, and returns the request's id. As after an event, a turn must follow.
     #[doc(hidden)]
     pub fn request_changes(&mut self, request: FeedRequest) -> u64 {
-        self.inner.feed_handler().request_changes(request)
+        self.inner.feed_handler().request_for_consumer(request)
     }
 
     /// Drops a request that waits for new entries. Returns false if it is being served. Only applying an entry ends that wait, so ask

@@ -1,18 +1,19 @@
 //! Merges with a range whose log is far ahead. The cluster is that of `merges`.
 
 use logdrive::api::{ChangesError, Request};
-use logdrive::core::{Event, FeedRequest};
+use logdrive::core::{DiskStore, Event, FeedRequest};
 use logdrive::maintenance::{RecoverOptions, plan_recovery, recover};
 use logdrive::runtime::Route;
 use logdrive::wire::maintenance::Question;
 use logdrive::wire::maintenance::recovery::Refound;
-use logdrive_rows::{Store, wire};
+use logdrive_rows::{RowMachine, Store, wire};
 use logdrive_shard::{GroupId, LogIndex, NodeId, SessionOp};
 use logdrive_testkit::simulated::groups::{by_id, merge, move_to};
 use logdrive_testkit::simulated::ms;
 
 use super::merges::Halves;
 use super::node::{Fault, Watched};
+use super::spans::Layer;
 
 /// Only group 2 has been recovered.
 fn far_apart(level: u16) -> Halves {
@@ -97,6 +98,24 @@ fn power_loss_between_record_and_log_keeps_rows_and_held_changes() {
     halves.assert_whole(&[1]);
     assert_eq!(halves.written()[2], 1);
     assert_eq!(count_changes(&mut halves, from).unwrap(), 1);
+}
+
+#[test]
+fn machine_without_feeds_jumps_at_once() {
+    let mut halves = far_apart(8);
+    halves.cluster.kill_each([1, 2, 3]);
+    for (node, store) in (1..=3).zip(halves.stores.clone()) {
+        let machine = move || DiskStore::new(RowMachine::<Layer, Watched>::new(store.clone(), Layer));
+        halves.cluster.node(node).machine = Some(Box::new(machine));
+        halves.cluster.start(node);
+    }
+    halves.cluster.run_for(ms(5_000));
+    assert_eq!(count_changes(&mut halves, LogIndex(1)), Err(ChangesError::Refused));
+    let (leader, store) = (halves.cluster.leading(1).unwrap(), halves.stores[2].clone());
+    halves.cluster.begin(leader, 1, merge(2));
+    halves.reach(3, 1, "Jump");
+    // A log that cannot be read holds it up for five election timeouts.
+    halves.cluster.run_until(ms(400), |_| record_index(&store) > 1 << 39);
 }
 
 #[test]

@@ -125,7 +125,7 @@ fn nothing_new_is_stored_below_level_8() {
 }
 
 /// It answers with its doubt.
-struct Layer;
+pub(super) struct Layer;
 
 impl Machine for Layer {
     const WHOLE_RANGE: bool = true;

@@ -116,6 +116,17 @@ impl FeedHandler<'_> {
         id
     }
 
+    /// The same for a consumer, which the machine may refuse. Jumps and moves read the changes of any machine.
+    pub(crate) fn request_for_consumer(&mut self, request: FeedRequest) -> u64 {
+        use ChangesError::{Merged, NoReplica, Removed};
+        let is_gone = || matches!(self.feed_slot(&request), Err(Merged { .. } | NoReplica | Removed));
+        if !self.parts.refuses_feeds || is_gone() {
+            return self.request_changes(request);
+        }
+        (request.reply)(Err(ChangesError::Refused));
+        self.feeds.new_id()
+    }
+
     /// Serves the feeds that wait for a group's entries up to `last`. Call it once they are applied, before they leave the cache.
     #[inline(never)]
     pub(crate) fn wake_feeds(&mut self, slot: u32, last: LogIndex) {
@@ -191,9 +202,6 @@ impl FeedHandler<'_> {
             });
         };
         check_not_merged(self.rafts[slot as usize].committed_membership().1, request.from)?;
-        if self.parts.refuses_feeds {
-            return Err(ChangesError::Refused);
-        }
         if self.parts.is_quarantined(slot) {
             return Err(ChangesError::ReplicaFailed { index: request.from });
         }
