@@ -17,11 +17,15 @@ use crate::run::sample::NodeSample;
 /// After this long, a node's previous sample is used, except at the end of a run.
 const FRESH_MAX: Duration = Duration::from_millis(500);
 const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// Midway, one in this many samples has the metrics and stages.
+const SAMPLES_PER_WHOLE: usize = 10;
 
 pub(super) struct NodeWatch {
     ask: SyncSender<()>,
     answers: Receiver<Option<NodeSample>>,
     latest: NodeSample,
+    /// The one with metrics or stages, if `latest` has neither. It stands in for a node that is gone at the end.
+    last_whole: Option<NodeSample>,
     is_midway: Arc<AtomicBool>,
 }
 
@@ -34,18 +38,19 @@ impl NodeWatch {
         let scrub = if metrics.is_none() { scrub_rate(&endpoint) } else { None };
         let is_midway = Arc::<AtomicBool>::default();
         let is_brief = is_midway.clone();
-        let latest = sample(first, metrics, scrub, &is_brief).ok()?;
+        let latest = sample(first, metrics, scrub, || true).ok()?;
         std::thread::spawn(move || {
-            for () in asked {
+            for (count, ()) in (1..).zip(asked) {
+                let is_whole = || count % SAMPLES_PER_WHOLE == 0 || !is_brief.load(SeqCst);
                 let open = connection.take().or_else(|| endpoint.connect().ok());
                 let (taken, open) = open
-                    .and_then(|mut it| Some((sample(&mut it, metrics, scrub, &is_brief).ok()?, it)))
+                    .and_then(|mut it| Some((sample(&mut it, metrics, scrub, is_whole).ok()?, it)))
                     .unzip();
                 connection = open;
                 let _ = answer.send(taken);
             }
         });
-        Some(NodeWatch { ask, answers, latest, is_midway })
+        Some(NodeWatch { ask, answers, latest, last_whole: None, is_midway })
     }
 
     /// Metrics and stages cost a node milliseconds, and count only at the two ends of a run.
@@ -55,8 +60,14 @@ impl NodeWatch {
 
     /// Asks for a sample without waiting for it.
     pub(super) fn refresh(&mut self) {
-        self.answers.try_iter().flatten().for_each(|sample| self.latest = sample);
+        Vec::from_iter(self.answers.try_iter().flatten()).into_iter().for_each(|sample| self.keep(sample));
         let _ = self.ask.try_send(());
+    }
+
+    fn keep(&mut self, sample: NodeSample) {
+        let is_whole = |sample: &NodeSample| sample.stages.is_some() || sample.throttled_seconds.is_some();
+        let earlier = Some(std::mem::replace(&mut self.latest, sample)).filter(is_whole);
+        self.last_whole = earlier.or(self.last_whole.take()).filter(|_| !is_whole(&self.latest));
     }
 }
 
@@ -68,9 +79,11 @@ pub(super) fn samples(nodes: &mut [NodeWatch], is_last: bool) -> Vec<NodeSample>
         while node.latest.at < start as f64 / 1e9
             && let Ok(Some(sample)) = node.answers.recv_timeout(patience.saturating_sub(clock::since(start)))
         {
-            node.latest = sample;
+            node.keep(sample);
         }
-        node.latest.clone()
+        let NodeSample { elections, snapshots, .. } = node.latest;
+        let sample = node.last_whole.as_ref().filter(|_| is_last).unwrap_or(&node.latest);
+        NodeSample { elections, snapshots, ..sample.clone() }
     };
     nodes.iter_mut().map(latest).collect()
 }
@@ -99,13 +112,13 @@ fn sample(
     connection: &mut BlockingConnection,
     metrics: Option<SocketAddr>,
     scrub: Option<f64>,
-    is_brief: &AtomicBool,
+    is_whole: impl Fn() -> bool,
 ) -> Result<NodeSample> {
     let status = connection.json(&["LOGDRIVE", "STATUS"])?;
     let cores = status["cores"].as_array().map_or(&[][..], Vec::as_slice);
     // The bound keeps sums from overflowing, whatever a node says.
     let sum = |name: &str| cores.iter().filter_map(|core| core[name].as_f64()).sum::<f64>().min(1e15) as u64;
-    let (at, is_whole) = (clock::now_nanos() as f64 / 1e9, !is_brief.load(SeqCst));
+    let (at, is_whole) = (clock::now_nanos() as f64 / 1e9, is_whole());
     let text = metrics.filter(|_| is_whole).map(scrape).transpose()?.unwrap_or_default();
     let metric = |name: &str| {
         text.lines()
