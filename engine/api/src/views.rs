@@ -8,7 +8,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, Moment};
 
 /// Where a read of a [`DiskMachine`](crate::DiskMachine) may run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,13 +42,14 @@ pub fn hash_key(seed: u64, key: &[u8]) -> u64 {
 
 /// A read that has taken more rows than this is large. A page, or a part of a span, has about half as much.
 const SMALL_READ_BYTES: usize = 2 << 20;
-/// If no large read has ended for this long, the oldest may hang, and no longer counts.
+/// The longest wait for a turn. Also, a read that has had its turn for this long may hang, and no longer counts.
 const LARGE_READ_PATIENCE: Duration = Duration::from_secs(2);
 
 thread_local! {
     static LARGE_READS: OnceCell<Arc<LargeReads>> = const { OnceCell::new() };
     /// Of the present read.
     static READ_BYTES: Cell<usize> = const { Cell::new(0) };
+    static IS_REFUSED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Limits the reads that turn out to be large. The size of a reply is known only afterwards, but it grows with the rows that were read.
@@ -56,15 +57,16 @@ thread_local! {
 #[derive(Debug)]
 pub struct LargeReads {
     running_max: usize,
-    /// The first ones run.
-    queue: Mutex<VecDeque<ThreadId>>,
+    now: fn() -> Moment,
+    /// The first ones run, each since the given time.
+    queue: Mutex<VecDeque<(ThreadId, Moment)>>,
     ended: Condvar,
 }
 
 impl LargeReads {
     /// This many run at once.
-    pub fn new(running_max: usize) -> LargeReads {
-        LargeReads { running_max, queue: Mutex::default(), ended: Condvar::new() }
+    pub fn new(running_max: usize, now: fn() -> Moment) -> LargeReads {
+        LargeReads { running_max, now, queue: Mutex::default(), ended: Condvar::new() }
     }
 
     /// Applies the limit to the calling thread from now on.
@@ -72,41 +74,49 @@ impl LargeReads {
         LARGE_READS.with(|all| _ = all.get_or_init(|| self.clone()));
     }
 
-    /// Counts rows that this thread's read takes. It waits for its turn when they make it large, so hold no lock.
+    /// Counts rows that this thread's read takes. It waits for its turn when they make it large, so hold no lock. Returns false if the
+    /// read is refused, and should end.
     #[inline]
-    pub fn count(bytes: usize) {
+    pub fn count(bytes: usize) -> bool {
         let before = READ_BYTES.replace(READ_BYTES.get().saturating_add(bytes));
         if before <= SMALL_READ_BYTES && READ_BYTES.get() > SMALL_READ_BYTES {
-            LARGE_READS.with(|all| all.get().into_iter().for_each(|all| all.await_turn()));
+            IS_REFUSED.set(LARGE_READS.with(|all| all.get().is_some_and(|all| !all.await_turn())));
         }
+        !IS_REFUSED.get()
     }
 
-    /// Ends this thread's read.
+    /// Ends this thread's read. Returns whether it was refused, which voids its result.
     #[inline]
-    pub fn end_read() {
+    pub fn end_read() -> bool {
         if READ_BYTES.take() > SMALL_READ_BYTES {
             LARGE_READS.with(|all| all.get().into_iter().for_each(|all| all.leave()));
         }
+        IS_REFUSED.take()
     }
 
     #[cold]
-    fn await_turn(&self) {
-        let (me, mut queue) =
-            (thread::current().id(), self.queue.lock().unwrap_or_else(PoisonError::into_inner));
-        queue.push_back(me);
-        while queue.iter().skip(self.running_max).any(|id| *id == me) {
-            let (oldest, waited) = (queue[0], self.ended.wait_timeout(queue, LARGE_READ_PATIENCE));
-            let (locked, wait) = waited.unwrap_or_else(PoisonError::into_inner);
-            queue = locked;
-            if wait.timed_out() && queue.pop_front_if(|id| *id == oldest).is_some() {
+    fn await_turn(&self) -> bool {
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let (me, end) = (thread::current().id(), (self.now)().after(LARGE_READ_PATIENCE));
+        queue.push_back((me, Moment::NEVER));
+        loop {
+            let now = (self.now)();
+            while queue.pop_front_if(|(_, since)| now.since(*since) >= LARGE_READ_PATIENCE).is_some() {
                 self.ended.notify_all();
             }
+            queue.iter_mut().take(self.running_max).for_each(|(_, since)| *since = now.min(*since));
+            let Some(place) = queue.iter().position(|it| *it == (me, Moment::NEVER)) else { return true };
+            if now >= end {
+                queue.remove(place);
+                return false;
+            }
+            queue = self.ended.wait_timeout(queue, end.since(now)).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
     #[cold]
     fn leave(&self) {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner).retain(|id| *id != thread::current().id());
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner).retain(|it| it.0 != thread::current().id());
         self.ended.notify_all();
     }
 }

@@ -1,11 +1,10 @@
 //! Answering a query for one part of a span.
 
 use logdrive_api::DiskResult;
-use logdrive_api::views::LargeReads;
 
 use crate::Error;
 use crate::bounds::{Bounds, end_of};
-use crate::rows::Partitions;
+use crate::rows::{Partitions, count_read};
 use crate::view::View;
 use crate::wire::spans::{Ask, PART_ROWS_MAX, Part, SpanQuery};
 use crate::wire::{QUERY_REPLY_BYTES_MAX, put_prefixed, put_row};
@@ -70,7 +69,9 @@ fn early_end(
 
 fn all_rows(view: View<'_>, bounds: Bounds<'_>) -> Outcome {
     // A partition may have any size.
-    LargeReads::count(usize::MAX);
+    if let Err(error) = count_read(usize::MAX) {
+        return Ok(Err(error));
+    }
     let mut data = Vec::new();
     view.visit(bounds.from, bounds.end, false, |key, value| {
         put_row(&mut data, key, value);

@@ -79,6 +79,13 @@ pub(crate) struct Deleted {
 #[derive(Debug)]
 pub struct RowsMut<'a>(pub(crate) Rows<'a>);
 
+/// Never fails in a command. After a failure, the node discards the query's result, and its client tries again.
+#[inline]
+pub(crate) fn count_read(bytes: usize) -> Result<(), Error> {
+    let refusal = || Error::new(ErrorKind::Unavailable, "too many large reads are running; try again");
+    LargeReads::count(bytes).then_some(()).ok_or_else(refusal)
+}
+
 impl<'a> Rows<'a> {
     /// `written` is empty.
     pub(crate) fn new(
@@ -116,7 +123,7 @@ impl<'a> Rows<'a> {
             .written
             .get(&key)
             .map_or_else(|| self.note(self.view.get(&key)), |value| Ok(value.clone()))?;
-        Ok(value.inspect(|value| LargeReads::count(value.len())))
+        count_read(value.as_ref().map_or(0, Vec::len)).map(|()| value)
     }
 
     /// The keys and values between two bounds, in ascending order, as in `rows.range(from..to)`. An open end stands for the end of the
@@ -182,11 +189,11 @@ impl<'a> Rows<'a> {
             Err(error) => (None, Some(Err(error))),
         };
         let mut rows = rows.into_iter().flatten();
-        let rows = std::iter::from_fn(move || Work::Reading.time(|| rows.next()))
-            .inspect(|row| LargeReads::count(row.as_ref().map_or(0, |(key, value)| key.len() + value.len())));
+        let rows = std::iter::from_fn(move || Work::Reading.time(|| rows.next()));
         // A machine that skips errors must not read a damaged block for ever.
         error.into_iter().chain(rows.scan(false, |has_failed, row| {
-            (!std::mem::replace(has_failed, row.is_err())).then(|| self.note(row))
+            let row = self.note(row).and_then(|row| count_read(row.0.len() + row.1.len()).map(|()| row));
+            (!std::mem::replace(has_failed, row.is_err())).then_some(row)
         }))
     }
 

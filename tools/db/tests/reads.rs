@@ -86,11 +86,14 @@ impl Machine for Copies {
     }
 
     fn query(&self, key: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
-        let _copies = (0..query[0]).map(|_| rows.get(key)).collect::<Result<Vec<_>, _>>()?;
+        let copies = Vec::from_iter((0..query[0]).flat_map(|_| rows.get(key)));
+        if copies.len() < query[0].into() {
+            return Ok(Vec::new());
+        }
         self.0[1].fetch_max(self.0[0].fetch_add(1, SeqCst) + 1, SeqCst);
-        std::thread::sleep(Duration::from_millis(40));
+        std::thread::sleep(Duration::from_millis(10) * query[1].into());
         self.0[0].fetch_sub(1, SeqCst);
-        Ok(Vec::new())
+        Ok(b"all".into())
     }
 }
 
@@ -101,10 +104,12 @@ async fn queries_that_turn_out_large_take_turns() {
     cluster.nodes[0] = Some(Server::new(copies.clone()).start(cluster.config(0)).unwrap());
     let client = cluster.client(Login::default()).await;
     client.write("key", "").await.unwrap();
-    client.read("key", [0]).await.unwrap();
-    futures_util::future::try_join_all((0..16).map(|_| client.read("key", [12]))).await.unwrap();
-    // Two run at once, and one more after a stall.
-    assert!(copies.0[1].load(SeqCst) <= 3, "{:?}", copies.0);
+    client.read("key", [0, 0]).await.unwrap();
+    // The last ones are refused at first, which their machine ignores.
+    let replies = futures_util::future::try_join_all((0..16).map(|_| client.read("key", [12, 35]))).await;
+    assert_eq!(replies.unwrap(), [b"all"; 16]);
+    // Two run at once, and two more after a stall.
+    assert!(copies.0[1].load(SeqCst) <= 4, "{:?}", copies.0);
 }
 
 #[tokio::test]

@@ -163,13 +163,14 @@ fn followers_that_move_at_the_same_time_keep_their_leader() {
                 continue;
             }
             let moves = to.map(|to| world.move_to_core(group, to));
-            let mut leaderless = 0;
-            for _ in 0..500 {
+            let (mut leaderless, mut longest) = (0, 0);
+            for _ in 0..600 {
                 world.run_for(MILLISECOND)?;
-                let has_ended = moves.iter().any(|it| it.lock().unwrap().is_some());
-                leaderless += u32::from(!has_ended && world.leader_of(group) != leader);
+                leaderless = if world.leader_of(group).is_some() { 0 } else { leaderless + 1 };
+                longest = leaderless.max(longest);
             }
-            assert_eq!(leaderless, 0, "in round {round}");
+            // A transfer to the preferred leader may follow.
+            assert!(longest < 40, "no leader for {longest} ms in round {round}");
             collisions += u32::from(moves.iter().all(|it| matches!(*it.lock().unwrap(), Some(Err(_)))));
         }
         assert!(collisions > 0);

@@ -115,6 +115,8 @@ impl ClientState {
 
     /// Notes how many of those do not fit in the memory for clients.
     pub fn set_overdraft(&self, bytes: usize) {
+        // A few stalled clients stop only themselves.
+        let bytes = bytes.min(OVERDRAFT_BYTES_MAX / 4);
         if bytes != self.overdraft_bytes.load(Relaxed) {
             self.all
                 .overdraft_bytes
@@ -158,7 +160,7 @@ impl RequestContext {
     #[inline]
     pub fn check(&self, now: Moment, expected: Duration) -> Result<(), Error> {
         self.check_wanted(now, expected, Busy::GroupReads)?;
-        if self.is_backed_up() { Err(busy(Busy::CoreBytes)) } else { Ok(()) }
+        if self.lacks_memory() { Err(busy(Busy::CoreBytes)) } else { Ok(()) }
     }
 
     /// Refuses a request that is cancelled, or has waited for `why` until it would probably end too late. Without that margin, an
@@ -172,12 +174,20 @@ impl RequestContext {
         if is_unwanted { Err(Error::Busy { why, retry_after: left }) } else { Ok(()) }
     }
 
-    /// Whether some replies must leave before the client gets more.
+    /// Whether some replies must leave before a read begins whose size is unknown.
+    pub(crate) fn lacks_memory(&self) -> bool {
+        self.is_backed_up()
+            || self
+                .client
+                .as_ref()
+                .is_some_and(|it| it.all.overdraft_bytes.load(Relaxed) >= OVERDRAFT_BYTES_MAX)
+    }
+
+    /// Whether the client must take some replies before it gets more.
     pub fn is_backed_up(&self) -> bool {
         self.client.as_ref().is_some_and(|client| {
             let bytes = client.moving_bytes.load(Relaxed) + client.buffered_bytes.load(Relaxed);
             bytes >= CLIENT_BYTES_MAX
-                || client.all.overdraft_bytes.load(Relaxed) >= OVERDRAFT_BYTES_MAX
                 || (bytes >= CLIENT_BYTES_MIN && client.all.buffered_bytes.load(Relaxed) >= NODE_BYTES_MAX)
         })
     }
@@ -247,10 +257,10 @@ mod tests {
 
     #[test]
     fn replies_beyond_the_memory_for_clients_stop_all_reads_until_they_leave() {
-        let [first, second, other] = [&Arc::<Clients>::default(); 3].map(Clients::open);
-        first.set_overdraft(OVERDRAFT_BYTES_MAX / 2);
+        let [first, other, stalled @ ..] = [&Arc::<Clients>::default(); 5].map(Clients::open);
+        stalled.iter().for_each(|client| client.set_overdraft(OVERDRAFT_BYTES_MAX));
         assert!(may_run(&other, 0));
-        second.set_overdraft(OVERDRAFT_BYTES_MAX / 2);
+        first.set_overdraft(OVERDRAFT_BYTES_MAX);
         assert!(!may_run(&other, 0));
         first.close();
         assert!(may_run(&other, 0));

@@ -1,7 +1,7 @@
 //! The query that each thread of a node runs, and those that endanger other nodes.
 //!
 //! A client cannot tell whether its query has ended a node, and takes it to the next. So a node reports such a query to its peers while
-//! it still can, and they refuse requests with the same bytes. On a thread that is not registered, as in the simulator, queries just run.
+//! it still can, and they refuse requests with the same group and bytes. On a thread that is not registered, as in the simulator, queries just run.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use std::thread::Thread;
 use std::time::Duration;
 
 use logdrive_api::views::hash_key;
-use logdrive_shard::{Moment, NodeId};
+use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::context::lock;
 use crate::api::{Busy, Error};
@@ -134,11 +134,11 @@ impl QueryThread {
 
 /// Runs a query, unless a peer has reported it. `work` must contain its panics.
 #[inline]
-pub(crate) fn run<R>(request: &[u8], work: impl FnOnce() -> R) -> Result<R, Error> {
+pub(crate) fn run<R>(group: GroupId, request: &[u8], work: impl FnOnce() -> R) -> Result<R, Error> {
     CURRENT.with(|current| {
         let current = current.get();
         if let Some((queries, thread)) = current {
-            let hash = hash_key(0, request);
+            let hash = hash_key(group.0, request);
             if queries.has_reports.load(Relaxed) {
                 queries.check((queries.now)(), hash)?;
             }

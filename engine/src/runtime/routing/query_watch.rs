@@ -32,6 +32,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 const CORE_BLOCKED_MAX: Duration = Duration::from_millis(300);
 /// Nothing delays the kernel's kill for lack of memory, so the report must precede it.
 const GROWTH_BYTES_MAX: u64 = 32 << 20;
+/// A query is blamed for no more growth than this for each of its own page faults.
+const HUGE_PAGE_BYTES: u64 = 2 << 20;
 /// How often the withdrawal of a report is tried.
 const WITHDRAWALS_MAX: u32 = 10;
 /// The longest pause between two dials, in intervals between reports.
@@ -49,7 +51,7 @@ pub(crate) struct QueryWatch {
 struct Watcher {
     node: Arc<Node>,
     authenticator: Arc<Authenticator>,
-    /// That of core 0 at the start.
+    /// That of core 0 at the start. Peers compare it only with those of earlier boots.
     log_end: u64,
     /// The hashes of the dangerous queries.
     report: RefCell<Vec<u8>>,
@@ -185,9 +187,10 @@ impl Seen {
         // Hundreds may hang, so those are measured once a second.
         if !is_hung || self.age.subsec_nanos() == 0 {
             let before = std::mem::replace(&mut self.memory, memory_of(thread.id));
-            let own = before.zip(self.memory).filter(|(old, new)| new.0 > old.0);
-            self.grown_bytes =
-                own.map_or(self.grown_bytes, |(old, new)| (self.grown_bytes + new.1).saturating_sub(old.1));
+            if let Some((old, new)) = before.zip(self.memory) {
+                let most = self.grown_bytes + new.0.saturating_sub(old.0) * HUGE_PAGE_BYTES;
+                self.grown_bytes = (self.grown_bytes + new.1).saturating_sub(old.1).min(most);
+            }
         }
         let dangers = [
             (thread.is_dying.load(Relaxed), "ends the process"),

@@ -13,6 +13,7 @@ use super::deadly;
 use crate::core::queries::{Queries, ThreadRole};
 use crate::core::{DiskJob, DiskStore, Reader};
 use crate::runtime::base::settings::machine_stack_bytes;
+use crate::runtime::executor::clock;
 
 pub(super) struct Readers {
     /// `None` once they have ended.
@@ -40,7 +41,7 @@ impl Readers {
     ) -> io::Result<Readers> {
         let options = ThreadOptions { stack_bytes: Some(machine_stack_bytes()), on_start: None };
         let threads_max = threads_max + Reader::HUNG_MAX;
-        let large_reads = Arc::new(LargeReads::new(store.settings().concurrency.max(1) as usize));
+        let large_reads = Arc::new(LargeReads::new(store.settings().concurrency.max(1) as usize, clock::now));
         let threads = Mutex::new(Some(ThreadPool::standing(name, 1, threads_max, options)?));
         Ok(Readers {
             threads,

@@ -57,7 +57,7 @@ impl ReadHandler<'_> {
         refuse_reads_if_frozen(self.parts, self.rafts, slot);
         let (machine, helpers) = (self.machine, &mut self.backend.helpers);
         let now = time_to_read(self.rafts, &self.parts.clocks, machine, self.parts.me, self.parts.now, slot);
-        let applied = self.parts.groups[slot].applied;
+        let (group, applied) = (self.parts.groups.id(slot), self.parts.groups[slot].applied);
         while *budget > 0 && !helpers.has_read(slot) {
             let Some((at, read)) = self.parts.requests.pop_wanted_read(slot, applied, self.parts.now) else {
                 break;
@@ -67,7 +67,7 @@ impl ReadHandler<'_> {
             let cost = machine.query_cost(&read.request);
             let answered = match plan(machine, self.guard, (slot, time), (&read.request, cost), true, budget)
             {
-                Plan::Now(_) => self.guard.query(machine, (slot, time), &read.request, reply),
+                Plan::Now(_) => self.guard.query(machine, group, (slot, time), &read.request, reply),
                 Plan::Later => Ok(true),
                 Plan::Aside(task) => {
                     let read = self.parts.requests.take_read(at);
@@ -103,7 +103,7 @@ impl ReadHandler<'_> {
                 break;
             }
             let reply = &mut self.scratch.reply;
-            let answered = self.guard.query(machine, (slot, now), &read.request, reply);
+            let answered = self.guard.query(machine, group, (slot, now), &read.request, reply);
             charge_overrun(machine, (&read.request, cost), budget);
             *budget = budget.saturating_sub(reply.len() as u64);
             ReadPolicy::append_age(read.age.filter(|_| answered.is_ok()), reply);

@@ -21,7 +21,7 @@ impl ReadHandler<'_> {
             slot,
             time_to_read(self.rafts, &self.parts.clocks, self.machine, self.parts.me, self.parts.now, slot),
         );
-        self.guard.query(self.machine, at, request, &mut self.scratch.reply)?;
+        self.guard.query(self.machine, self.parts.groups.id(at.0), at, request, &mut self.scratch.reply)?;
         self.parts.counters.reads += 1;
         self.parts.requests.answer_now(port, token, self.parts.groups[slot].applied, &self.scratch.reply);
         clear_replies(&mut self.scratch.reply);

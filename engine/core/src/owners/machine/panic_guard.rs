@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{Group, LogIndex};
+use logdrive_shard::{Group, GroupId, LogIndex};
 
 use super::crash_marker::CrashMarker;
 use super::stops::Stops;
@@ -96,6 +96,7 @@ impl PanicGuard {
     pub(crate) fn query(
         &self,
         machine: &ErasedMachine,
+        group: GroupId,
         (slot, time): (u32, u64),
         request: &[u8],
         reply: &mut Vec<u8>,
@@ -105,7 +106,7 @@ impl PanicGuard {
             Some(group) if !crate::mutant::MOVED_READ_SERVED.on() => Err(Error::Moved { group }),
             _ => Ok(machine.query_at(time, slot, request, reply)),
         };
-        queries::run(request, || self.call_read_only(answer))?.unwrap_or_else(|message| {
+        queries::run(group, request, || self.call_read_only(answer))?.unwrap_or_else(|message| {
             tracing::error!(slot, message, "the state machine panicked during a read");
             reply.clear();
             Err(Error::QueryFailed)

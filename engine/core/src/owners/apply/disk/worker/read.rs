@@ -144,7 +144,7 @@ impl Read {
                 }
             })
         };
-        let answered = if is_query { queries::run(&self.request, work) } else { Ok(work()) };
+        let answered = if is_query { queries::run(group, &self.request, work) } else { Ok(work()) };
         let answered = answered.unwrap_or_else(|refusal| Ok(Err(refusal)));
         let failure = answered.map(|result| self.result = result).err()?;
         tracing::error!(%group, why = %failure, "the state machine failed during a read");

@@ -10,6 +10,8 @@ use logdrive_api::views::LargeReads;
 
 use super::schedule::{Begun, HUNG_AFTER, HUNG_MAX, Kind, SUSPECT_AFTER, SharedSchedule};
 use super::store::{DiskStore, discard};
+use crate::api::Busy;
+use crate::base::errors::busy;
 
 /// How long a reply waits for others to share its way to the core.
 const GATHER: Duration = Duration::from_micros(200);
@@ -49,6 +51,9 @@ impl Reader {
             read.fault = Work::Other
                 .time(|| read.read.run((read.group, read.kind == Kind::Query), |it| state.moved(it), query))
                 .map(Box::new);
+            if LargeReads::end_read() {
+                (read.read.result, read.read.reply) = (Err(busy(Busy::CoreBytes)), Vec::new());
+            }
             let now = (host.now)();
             let took = now.since(std::mem::replace(&mut began, now));
             let has_waited = took >= WAIT_MIN && std::mem::replace(&mut waits, count_waits()) != waits;
@@ -59,7 +64,6 @@ impl Reader {
                 self.next = schedule.begin(now, self.number);
             }
             drop(schedule);
-            LargeReads::end_read();
             discard(view);
             if self.next.as_ref().is_some_and(|next| now.since(woken) + next.expected >= GATHER) {
                 wake();

@@ -419,7 +419,7 @@ impl Schedule {
     fn next_of(&self, now: Moment, key: (u64, Kind)) -> Option<usize> {
         let (client, readers) = (&self.clients[&key], self.readers);
         let lacks_memory = client.reply_bytes() >= RESERVED_BYTES_MIN && !self.has_memory_for(key.0);
-        if lacks_memory || client.reads[client.turns.front()?].front()?.read.context.is_backed_up() {
+        if lacks_memory || client.reads[client.turns.front()?].front()?.read.context.lacks_memory() {
             return None;
         }
         if key.1 != Kind::Query {
