@@ -12,8 +12,8 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
-pub(crate) use self::chunks::PoolShare;
 use self::chunks::{Chunks, HEADER_BYTES};
+pub(crate) use self::chunks::{PoolShare, Row};
 
 /// The approximate memory of a row, apart from its bytes: its bucket, and its place in the order.
 const ROW_OVERHEAD_BYTES: usize = 28;
@@ -23,9 +23,6 @@ const SHARED_ROW_BYTES_MIN: usize = 256;
 const SORTED_PREFIX_BYTES_MAX: usize = 96;
 
 static HASHER: LazyLock<ahash::RandomState> = LazyLock::new(ahash::RandomState::default);
-
-/// A key and its value, or `None` for a deletion.
-pub(crate) type Row<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// A key with its hash, which all batches share.
 #[derive(Clone, Copy)]

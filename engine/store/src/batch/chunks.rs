@@ -5,7 +5,6 @@
 
 use std::sync::{Arc, Mutex};
 
-use super::Row;
 use crate::lock::lock;
 
 /// The lengths of a row's key and value, which follow.
@@ -15,6 +14,9 @@ const DELETED: u32 = u32::MAX;
 pub(super) const CHUNK_BYTES: usize = 32 << 10;
 /// A small batch has smaller chunks, up to this size. No chunk is closed with more room than this.
 const SMALL_BYTES: usize = CHUNK_BYTES / 4;
+
+/// A key and its value, or `None` for a deletion.
+pub(crate) type Row<'a> = (&'a [u8], Option<&'a [u8]>);
 
 static POOL: Mutex<Pool> = Mutex::new(Pool { free: Vec::new(), free_max: 0 });
 
