@@ -28,7 +28,7 @@ fn log_compacts_without_snapshot_and_restart_applies_only_the_rest() {
 
 #[test]
 fn busy_core_puts_off_only_the_syncs_that_nothing_waits_for() {
-    let mut setup = Setup { on_disk: Some(DiskSettings::default()), ..dynamic(1) };
+    let mut setup = Setup { on_disk: Some(DiskSettings::default()), founders: 1, ..dynamic(1) };
     setup.on_disk.as_mut().unwrap().busy_sync_interval = ms(8_000);
     setup.settings.wal.budget_bytes = 1 << 30;
     let mut cluster = started(setup);

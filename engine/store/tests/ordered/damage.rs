@@ -39,7 +39,10 @@ fn damaged(dir: &Path, value: &[u8]) -> (Node<RowStore>, [Vec<u8>; 5]) {
         node.write(1, b"", None, b"-").unwrap();
     };
     flush(&mut node);
-    all_rows().iter().for_each(|(key, value)| _ = node.write(1, key, None, &[b"=", &value[..]].concat()));
+    // One commit: a table that began amid range 2 would have range 1's first key in the same block.
+    let command = |(key, value): &Row| wire::encode_command(key, 0, None, &[b"=", &value[..]].concat());
+    let entries = Vec::from_iter(all_rows().iter().map(|row| node.stamp(command(row))));
+    node.apply(1, &entries).unwrap();
     (2..=4).for_each(|child| node.split(child - 1, child, &[child as u8]).unwrap());
     flush(&mut node);
     node.machine.sync().unwrap();

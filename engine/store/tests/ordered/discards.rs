@@ -260,7 +260,9 @@ fn merged_replica_that_a_plan_keeps_hinders_no_backup() {
             .is_some_and(|it| it.raft.membership.is_removal() && it.raft.commit == it.raft.last)
     });
     plan_recovery(&mut scene.cluster.transport(), &RecoverOptions::new(&[])).unwrap();
-    scene.cluster.run_for(ms(10_000));
+    // It would leave once it sees that group 1 has its rows.
+    scene.cluster.workers(1).stalled.insert(2);
+    scene.cluster.run_for(ms(3_000));
     let (dir, mut options) = (tempfile::tempdir().unwrap(), BackupOptions::default());
     options.skips_syncs = true;
     backup(&mut scene.cluster.transport(), dir.path(), &options, &mut |_| ControlFlow::Continue(())).unwrap();

@@ -39,6 +39,15 @@ fn record_index(store: &Watched) -> u64 {
     u64::from_le_bytes(store.records(&head).unwrap()[0].1[16..24].try_into().unwrap())
 }
 
+/// Runs until node 3 has applied the entry that asks for the jump, but has not moved its record.
+fn close_before_jump(halves: &mut Halves) {
+    halves.cluster.begin(1, 1, merge(2));
+    let has_applied =
+        |it: logdrive::core::GroupStatus| it.raft.membership.is_closed() && it.applied == it.raft.last;
+    halves.cluster.run_until(ms(1_000), |cluster| has_applied(cluster.replica_status(3, 1).unwrap()));
+    assert!(record_index(&halves.stores[2]) < 1_000);
+}
+
 /// Runs until node 3 has moved its record, but not its log.
 fn jump_halfway(halves: &mut Halves) {
     let store = halves.stores[2].clone();
@@ -134,10 +143,7 @@ fn jump_is_repeated_after_a_failed_sync() {
 #[test]
 fn recovery_takes_back_a_record_that_has_jumped() {
     let mut halves = far_apart(8);
-    halves.cluster.begin(1, 1, merge(2));
-    let has_applied =
-        |it: logdrive::core::GroupStatus| it.raft.membership.is_closed() && it.applied == it.raft.last;
-    halves.cluster.run_until(ms(1_000), |cluster| has_applied(cluster.replica_status(3, 1).unwrap()));
+    close_before_jump(&mut halves);
     // The job that moves the record runs only once the replica is fenced.
     halves.cluster.workers(3).stalled.insert(1);
     halves.cluster.kill_each([1, 2]);
@@ -187,11 +193,10 @@ fn large_sessions_pass_a_jump_on_full_stores() {
         });
         wire::decode_reply(answer.reply).unwrap().len()
     };
-    // The first reply is in the table, and the second in a change.
     assert_eq!([1, 2].map(|sequence| append(&mut halves, sequence)), [100_001, 1]);
     halves.count_anew();
-    halves.stores.iter().for_each(|store| store.watch().refuses_large_records = true);
-    halves.cluster.begin(1, 1, merge(2));
+    close_before_jump(&mut halves);
+    halves.stores[2].watch().refuses_large_records = true;
     halves.cluster.run_until(ms(3_000), |it| it.replica_status(3, 1).unwrap().raft.last.0 > 1 << 39);
     (1..=3).for_each(|node| halves.power_loss(node));
     halves.stores.iter().for_each(|store| store.watch().refuses_large_records = false);

@@ -114,7 +114,7 @@ fn read_at_once(cluster: &mut Cluster, reads: &[(u64, Vec<u8>)], answers: &mut C
 
 fn on_one_node() -> Cluster {
     let mut cluster = Halves::new(0).cluster;
-    (1..=2).for_each(|group| _ = cluster.insist_on(group, move_to(&[1])));
+    (1..=2).for_each(|group| cluster.insist_on(group, move_to(&[1])));
     cluster.run_for(ms(2_000));
     cluster
 }

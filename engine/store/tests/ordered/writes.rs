@@ -81,6 +81,7 @@ fn head_summary_and_sessions_of_many_jobs_reach_the_disk_once() {
         Some(Box::new(move || DiskStore::new(OrderedStore::<Shop>::new(shared.clone(), Shop))));
     cluster.clocks.insert(1, 0);
     cluster.start(1);
+    cluster.run_for(ms(3_000));
     let (session, command) = (cluster.open_session(1), &wire::encode_command(b"key", 0, None, b"=value"));
     let [_, few, many] = [1..10, 10..20, 20..320].map(|sequences| {
         let before = store.written_bytes();

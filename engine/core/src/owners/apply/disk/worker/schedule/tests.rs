@@ -102,6 +102,8 @@ fn queries_that_hang_in_many_groups_stop_no_other_group_or_client() {
             2,
         );
         let now = times.next().unwrap();
+        // As the core does for a long read.
+        schedule.running.iter_mut().flatten().for_each(|read| read.reservation = None);
         schedule.sweep(now, &mut Vec::new());
         add_readers(&mut schedule, now)
     };
