@@ -51,7 +51,8 @@ pub(crate) enum Command {
     CorrectTime(crate::admin::time::Args),
     /// Replace a catalog whose majority is lost with one that is built from the groups.
     ///
-    /// No data is touched. Rules, weights, drains, queued moves and the settings of `rebalance` are forgotten.
+    /// No data is touched. Weights, drains, queued moves and the settings of `rebalance` are forgotten. Below feature level 8, so
+    /// are the rules.
     RebuildCatalog {
         /// Proceed without a majority of the nodes. Only if the others are gone for good: two catalogs could give out one id twice.
         #[arg(long)]

@@ -19,7 +19,7 @@ use crate::report::{count, now, say, should_stop, sleep_ms};
 use crate::workloads::{Load, cuts, wait_for_service};
 
 /// For about this long after a recovery, a merge with a recovered range makes a new request id `Unknown`. See
-/// "Request ids" in `docs/build/rows.md`.
+/// "Request ids" in `docs/reference/database.md`.
 const IDS_IN_DOUBT_MS: u64 = 7_000;
 
 /// Harms the range of a key, at which it can be split.
