@@ -42,7 +42,7 @@ fn busy_core_puts_off_only_the_syncs_that_nothing_waits_for() {
     };
     assert!(syncs_in(&mut cluster, 4, 10) >= 3);
     syncs_in(&mut cluster, 1, 64_000);
-    assert_eq!(syncs_in(&mut cluster, 7, 64_000), 1);
+    assert_eq!(syncs_in(&mut cluster, 8, 64_000), 1);
     let asked = cluster.now;
     cluster.snapshot(1, by_id(1));
     assert!(cluster.now < asked + 500 * MS);
