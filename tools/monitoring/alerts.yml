@@ -161,7 +161,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has a disk that lost data"
-          description: "Replace the node with `logdrive node replace`."
+          description: "Run `logdrive doctor`. Wait while the node repairs itself; otherwise replace it with `logdrive node replace`."
 
       - alert: LogdriveReplicasDiffer
         expr: logdrive_groups_differing > 0
