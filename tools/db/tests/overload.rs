@@ -3,9 +3,11 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::{join_all, select};
 use logdrive::api::{Action, Caller, ReadPolicy, Request, Wait};
 use logdrive::shard::Moment;
 use logdrive::wire::handshake::HANDSHAKE_HEADER_LEN;
@@ -18,6 +20,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
 use crate::remote::{encoded, raw_client};
+use crate::shelf::Shelf;
 
 /// Counts its calls. A request is a number of milliseconds to sleep, or asks for a large reply.
 #[derive(Clone, Default)]
@@ -121,7 +124,55 @@ async fn many_writes_without_an_answer_share_one_deadline() {
     assert!(texts[256..].iter().all(|text| text.contains("not sent")), "{}", texts[256]);
 }
 
-fn receive(stream: &mut TcpStream) -> Option<Message> {
+/// A shelf whose command `hold` sets the flag, and waits until it is cleared.
+struct Holding(Arc<AtomicBool>);
+
+impl Machine for Holding {
+    fn apply(&self, key: &[u8], command: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+        if command != b"hold" {
+            return Shelf.apply(key, command, rows);
+        }
+        self.0.store(true, Ordering::Relaxed);
+        until("the release", || !self.0.load(Ordering::Relaxed));
+        Ok(Vec::new())
+    }
+
+    fn query(&self, key: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        Shelf.query(key, query, rows)
+    }
+}
+
+#[tokio::test]
+async fn oversized_rejected_or_cancelled_write_fails_no_other() {
+    let (mut cluster, is_held) = (Cluster::describe(1, ""), Arc::<AtomicBool>::default());
+    let server = || Server::new(Holding(is_held.clone()));
+    server().init(cluster.config(0)).unwrap();
+    let node = server().start(cluster.config(0)).unwrap();
+    let embedded = cluster.nodes[0].insert(node).client().with_timeout(patience());
+    let large = "x".repeat(2 << 20);
+    for (key, client) in [("remote", cluster.client(Login::default()).await), ("embedded", embedded)] {
+        client.write(key, "put 0").await.unwrap();
+        // The writes gather behind this one, which is cancelled while it runs.
+        let held = Box::pin(async {
+            while !is_held.load(Ordering::Relaxed) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        });
+        let running = select(Box::pin(client.write(key, "hold")), held).await;
+        assert!(is_held.load(Ordering::Relaxed));
+        let commands = ["add 1", &large, "add 10", "add none", "add 100", "add 0", "add 1000"];
+        let mut writes = Vec::from(commands.map(|command| client.write(key, command).shared()));
+        writes.iter().for_each(|write| _ = write.clone().now_or_never());
+        drop((running, writes.remove(5)));
+        is_held.store(false, Ordering::Relaxed);
+
+        let errors = Vec::from_iter(join_all(writes).await.into_iter().map(|it| Some(it.err()?.kind())));
+        assert_eq!(errors, [None, Some(ErrorKind::Invalid), None, Some(ErrorKind::Rejected), None, None]);
+        assert_eq!(client.read(key, "").await.unwrap(), b"1111");
+    }
+}
+
+pub(crate) fn receive(stream: &mut TcpStream) -> Option<Message> {
     let mut bytes = vec![0; HANDSHAKE_HEADER_LEN];
     stream.read_exact(&mut bytes).ok()?;
     bytes.resize(Message::announced_len(&bytes).unwrap()?, 0);

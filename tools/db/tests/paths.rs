@@ -1,5 +1,6 @@
 //! How a client reaches the nodes: through relays, on single cores, and with credentials that change.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -8,16 +9,18 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use futures_util::future::try_join_all;
-use logdrive::NodeId;
-use logdrive::api::{Action, Caller, Error as Reason, Request};
+use logdrive::api::{Action, Caller, Error as Reason, ReadPolicy, Request};
 use logdrive::core::CoreId;
-use logdrive::wire::requests::{Message, Target, VERSION_WITH_TARGETS};
+use logdrive::shard::Moment;
+use logdrive::wire::requests::{GroupCores, ListedNode, Message, Target, VERSION_WITH_TARGETS, Welcome};
+use logdrive::{LogIndex, NodeId};
 use logdrive_db::{Client, ErrorKind, Login};
 use logdrive_server::security::PasswordHash;
 use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::wait::{now, patience};
 
 use crate::cluster::Cluster;
+use crate::overload::receive;
 use crate::remote::{SECURITY, encoded, issue_certificates, until_closed, write_accounts, write_secret};
 
 /// For each connection through a proxy: its target, and the bytes that the client has sent.
@@ -189,6 +192,81 @@ async fn crowded_node_gets_no_connections_to_cores() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(seen.lock().unwrap().iter().find_map(|it| it.0?.core), None);
+}
+
+/// Plays a node on one connection. Group 203 is on core 3 of node 2.
+fn play_node(mut stream: TcpStream, welcome: Welcome, seen: &Seen) -> Option<()> {
+    let (node, mut bytes) = (welcome.node, [0; Target::BYTES]);
+    stream.set_nodelay(true).and_then(|()| stream.peek(&mut bytes)).ok()?;
+    let target = Target::decode(&bytes);
+    if target.is_some_and(|target| target.node != node) {
+        return None;
+    }
+    seen.lock().unwrap().push((target, 0));
+    let (mut out, pulse) = (stream.try_clone().ok()?, encoded(Message::Pulse { now: Moment(0) }, &[]));
+    let (answers, waiting) = std::sync::mpsc::channel();
+    answers
+        .send([encoded(Message::Welcome { welcome: welcome.into() }, &[]), pulse.clone()].concat())
+        .ok()?;
+    thread::spawn(move || {
+        while out
+            .write_all(waiting.recv_timeout(Duration::from_millis(100)).as_ref().unwrap_or(&pulse))
+            .is_ok()
+        {}
+    });
+    loop {
+        let Message::Request { id, group, .. } = receive(&mut stream)? else { continue };
+        let leader = NodeId(group.0 as u32 / 100);
+        let mut end = Message::Failure { id, error: Reason::NotLeader { leader } };
+        if leader == node {
+            let (hint, data) = GroupCores(vec![(group, CoreId(group.0 as u16 % 100))]).encode();
+            answers.send(encoded(hint, &data)).ok()?;
+            end = Message::Answer { id, index: LogIndex(1) };
+        }
+        answers.send(encoded(end, &[])).ok()?;
+    }
+}
+
+#[tokio::test]
+async fn client_connects_to_at_most_16_cores_of_a_node_and_64_in_all() {
+    let (listeners, seen) = ([1, 2, 3, 4, 5].map(|node| (NodeId(node), listen())), Seen::default());
+    let seed = listeners[0].1.1.clone();
+    let nodes = listeners
+        .each_ref()
+        .map(|(node, (_, address))| ListedNode { node: *node, address: address.clone().into() });
+    let welcome = Welcome {
+        version: VERSION_WITH_TARGETS,
+        nodes: nodes.into(),
+        election_timeout: patience(),
+        ..Welcome::default()
+    };
+    for (node, (listener, _)) in listeners {
+        let (welcome, seen) = (Welcome { node, ..welcome.clone() }, seen.clone());
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let (welcome, seen) = (welcome.clone(), seen.clone());
+                thread::spawn(move || play_node(stream, welcome, &seen));
+            }
+        });
+    }
+    let client = Client::connect([seed]).await.unwrap();
+    let cores_of = |node| {
+        let seen = seen.lock().unwrap();
+        BTreeSet::from_iter(seen.iter().filter_map(|it| it.0.filter(|to| to.node.0 == node)?.core)).len()
+    };
+    let expected = [16, 16, 16, 16, 0];
+    for (node, count) in (1..).zip(expected) {
+        until("the connections are open", async || {
+            // The first round learns the cores, and the second dials them.
+            for core in (0..20).cycle().take(60) {
+                let read = Request::read(ReadPolicy::Linearizable, Vec::new());
+                client.group(u64::from(node) * 100 + core).call(read, patience()).await.unwrap();
+            }
+            cores_of(node) >= count
+        })
+        .await;
+    }
+    assert_eq!([1, 2, 3, 4, 5].map(cores_of), expected);
 }
 
 #[tokio::test]

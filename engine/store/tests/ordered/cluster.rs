@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_lite::future::{block_on, poll_once};
 use logdrive::api::{Change, DiskMachine, ReadPolicy};
+use logdrive::core::CoreId;
 use logdrive::maintenance::{BackupOptions, RecoverOptions, backup, plan_recovery, recover};
 use logdrive::runtime::{Engine, NodeSettings, RestoreOptions, restore};
 use logdrive::{GroupId, LogIndex, NodeId};
@@ -285,6 +286,23 @@ fn split_in_place_keeps_the_only_copy_when_the_store_fails() {
         assert_eq!(nodes.scan(), rows, "{fault:?}");
         let watch = store.watch();
         assert_eq!((watch.fault, watch.written), (None, 2), "{fault:?}");
+    }
+}
+
+#[test]
+fn cached_row_outlives_no_move_between_cores() {
+    let nodes = Nodes::on_disk(Cluster::new(1, 2, 1), None);
+    nodes.split_at(b"m");
+    let (group, mut value) = (GroupId(nodes.await_ranges(|count| count == 2)[1]), None);
+    let get = || wire::decode_get(nodes.read(b"x", wire::encode_get(b"x"))).unwrap();
+    // The range returns to each core after a write on the other.
+    for turn in 0..4_u8 {
+        let core = CoreId((turn % 2).into());
+        eventually("the move", || block_on(nodes.cluster.engine(1).move_to_core(group, core)).ok());
+        assert_eq!(get(), value);
+        nodes.write(b"x", None, &[b'=', turn]).unwrap();
+        value = Some(vec![turn]);
+        assert_eq!(get(), value);
     }
 }
 

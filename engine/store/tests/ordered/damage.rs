@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use logdrive::api::DiskMachine;
-use logdrive_rows::wire;
+use logdrive::api::{DiskMachine, DiskResult};
+use logdrive_rows::layout::SPACES;
+use logdrive_rows::{Store, wire};
 use logdrive_shard::GroupId;
 use logdrive_store::{KvStore, RowStore};
 
@@ -79,6 +80,39 @@ fn damage_reaches_the_engine_and_costs_only_the_range_that_owns_it() {
     node.machine.discard_damage(GroupId(5), false).unwrap();
     node.destroy(5);
     replace(&mut node, 2, &states[2]);
+    assert_whole(&mut node);
+}
+
+/// One thread does both, so a repair that waited for the readers would never end.
+#[test]
+fn repair_waits_for_no_reader_and_hides_no_row_from_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut node, states) = damaged(dir.path(), &row(2, 50).1);
+    assert_eq!(node.machine.scrub().unwrap(), [GroupId(2)]);
+    let (store, keys) = (node.machine.store().clone(), vec![SPACES]..vec![SPACES + 1]);
+    let (mut begun, view) = (store.range(keys.clone()).unwrap(), store.freeze(keys.clone()).unwrap());
+    let (first_key, first_value) = begun.next().unwrap().unwrap();
+    replace(&mut node, 2, &states[2]);
+    node.machine.sync().unwrap();
+    assert_whole(&mut node);
+
+    let space = first_key.strip_suffix(&row(1, 0).0[..]).unwrap();
+    let rows = Vec::from_iter(all_rows().into_iter().map(|(key, value)| ([space, &key].concat(), value)));
+    let assert_all_or_error = |next: &mut dyn FnMut() -> DiskResult<Option<Row>>, rows: &[Row]| {
+        for expected in rows.iter().map(Some).chain([None]) {
+            let Ok(found) = next() else { return };
+            assert_eq!(found.as_ref(), expected);
+        }
+    };
+    assert_all_or_error(&mut || begun.next().transpose(), &rows[1..]);
+    let mut cursor = view.cursor(keys, false);
+    let mut next = || Ok(cursor.advance()?.then(|| (cursor.row().0.to_vec(), cursor.row().1.to_vec())));
+    assert_all_or_error(&mut next, &rows);
+    assert_eq!(view.get(&first_key).unwrap(), Some(first_value));
+    for (key, value) in rows {
+        assert!(view.get(&key).ok().is_none_or(|found| found == Some(value)), "{key:?}");
+    }
+    // The damage that they have met does not count against the repaired range.
     assert_whole(&mut node);
 }
 

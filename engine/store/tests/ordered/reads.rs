@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use logdrive::api::{Completions, Error, ReadPolicy};
-use logdrive::core::{Clients, DiskJob, Event, ReadHost};
+use logdrive::core::{Clients, DiskJob, Event, ReadHost, Tuning};
 use logdrive_rows::wire;
 use logdrive_shard::{LogIndex, Moment};
 use logdrive_testkit::simulated::groups::{by_id, merge, move_to, split};
@@ -166,6 +166,32 @@ fn cached_row_outlives_no_split_merge_or_move() {
     write(cluster, 1, "=moved");
     cluster.insist_on(1, move_to(&[1, 2, 3]));
     assert_everywhere(cluster, "moved");
+}
+
+#[test]
+fn cached_row_outlives_no_refill_from_a_snapshot() {
+    let cluster = &mut Halves::new(0).cluster;
+    write(cluster, 1, "=old");
+    cluster.run_for(ms(1_000));
+    assert_eq!(get(cluster, 3).unwrap(), "old");
+    // Only the cache can answer now.
+    cluster.workers(3).held_reads = Some(Vec::new());
+    assert_eq!(get(cluster, 3).unwrap(), "old");
+    cluster.workers(3).held_reads = None;
+
+    let (mut tuning, now) = (Tuning::of(&cluster.setup.settings), Moment(cluster.now));
+    (tuning.snapshots.keep_trailing_entries, tuning.snapshots.group_log_bytes_max) = (0, 2 << 10);
+    (1..=2).for_each(|node| cluster.core(node).retune(now, &tuning));
+    (1..=2).for_each(|node| cluster.disconnect(node, 3));
+    write(cluster, 1, "=new");
+    // The others keep less than this for a member that lags.
+    propose(cluster, 1, &wire::encode_load(&[("h", [0; 4 << 10])]));
+    cluster.run_for(ms(3_000));
+    (1..=2).for_each(|node| _ = cluster.snapshot(node, by_id(1)));
+    (1..=2).for_each(|node| cluster.connect(node, 3));
+    cluster.converge(1);
+    assert_eq!(cluster.core(3).status().snapshots_installed, 1);
+    assert_eq!(get(cluster, 3).unwrap(), "new");
 }
 
 #[test]
