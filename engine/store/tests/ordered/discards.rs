@@ -249,27 +249,6 @@ fn replica_that_outlives_its_group_hinders_no_backup() {
 }
 
 #[test]
-fn merged_replica_that_a_plan_keeps_hinders_no_backup() {
-    let mut scene = Scene::new(1, 1, 0);
-    scene.cluster.insist_on(1, split(2, b'm'));
-    scene.cluster.run_for(ms(3_000));
-    scene.cluster.begin(1, 1, merge(2));
-    scene.cluster.run_until(ms(10_000), |cluster| {
-        cluster
-            .replica_status(1, 2)
-            .is_some_and(|it| it.raft.membership.is_removal() && it.raft.commit == it.raft.last)
-    });
-    plan_recovery(&mut scene.cluster.transport(), &RecoverOptions::new(&[])).unwrap();
-    // It would leave once it sees that group 1 has its rows.
-    scene.cluster.workers(1).stalled.insert(2);
-    scene.cluster.run_for(ms(3_000));
-    let (dir, mut options) = (tempfile::tempdir().unwrap(), BackupOptions::default());
-    options.skips_syncs = true;
-    backup(&mut scene.cluster.transport(), dir.path(), &options, &mut |_| ControlFlow::Continue(())).unwrap();
-    assert_eq!(scene.cluster.hosts(2), [1]);
-}
-
-#[test]
 fn unreadable_replica_stays_until_each_key_has_an_owner() {
     let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
     scene.cluster.kill(1);

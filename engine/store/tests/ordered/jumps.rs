@@ -197,7 +197,8 @@ fn large_sessions_pass_a_jump_on_full_stores() {
     halves.count_anew();
     close_before_jump(&mut halves);
     halves.stores[2].watch().refuses_large_records = true;
-    halves.cluster.run_until(ms(3_000), |it| it.replica_status(3, 1).unwrap().raft.last.0 > 1 << 39);
+    // The jump first gives up the latest changes, which are as large.
+    halves.cluster.run_until(ms(15_000), |it| it.replica_status(3, 1).unwrap().raft.last.0 > 1 << 39);
     (1..=3).for_each(|node| halves.power_loss(node));
     halves.stores.iter().for_each(|store| store.watch().refuses_large_records = false);
     halves.cluster.start_each(1..=3);

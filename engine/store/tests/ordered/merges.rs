@@ -316,6 +316,19 @@ fn recovery_keeps_a_removed_range_that_the_survivor_has_not_absorbed() {
     halves.assert_whole(&[1, 2]);
 }
 
+#[test]
+fn merged_replica_that_a_plan_keeps_hinders_no_backup() {
+    let mut halves = Halves::new(2);
+    halves.leave_3_at("CommitMerge");
+    halves.cluster.run_for(ms(5_000));
+    plan_recovery(&mut halves.cluster.transport(), &RecoverOptions::new(&[])).unwrap();
+    let (dir, mut options) = (tempfile::tempdir().unwrap(), BackupOptions::default());
+    options.skips_syncs = true;
+    backup(&mut halves.cluster.transport(), dir.path(), &options, &mut |_| ControlFlow::Continue(()))
+        .unwrap();
+    assert_eq!(halves.cluster.hosts(2), [3]);
+}
+
 /// With the halves on two cores, the coordinator may stop between its orders to them.
 #[test]
 fn removed_range_survives_restart_during_interrupted_recovery() {
