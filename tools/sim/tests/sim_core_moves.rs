@@ -9,6 +9,7 @@ use logdrive_sim::node::CoreAt;
 use logdrive_sim::observer::{CheckResult, Violation};
 use logdrive_sim::ops::ClientOpKind;
 use logdrive_sim::plan::{Plan, Profile};
+use logdrive_sim::shape::Shape;
 use logdrive_sim::world::World;
 use logdrive_testkit_base::sweep::sweep;
 
@@ -23,9 +24,22 @@ fn play(plan: Plan, nodes: u32, story: impl FnOnce(&mut World, GroupId) -> Check
 
 /// Returns false if the seed makes no such group.
 fn try_play(plan: Plan, nodes: u32, story: impl FnOnce(&mut World, GroupId) -> CheckResult) -> bool {
+    try_play_shaped(plan, nodes, |_| {}, story)
+}
+
+fn try_play_shaped(
+    plan: Plan,
+    nodes: u32,
+    change: fn(&mut Shape),
+    story: impl FnOnce(&mut World, GroupId) -> CheckResult,
+) -> bool {
     let mut has_played = false;
     let plan = Plan { nodes, cores: 1, groups: 1, ticks: 1_000, only: Some(FaultSet::default()), ..plan };
-    play_clean(brisk_world(plan.with_core_moves(), |shape| shape.leases_hold = true), |world| {
+    let world = brisk_world(plan.with_core_moves(), |shape| {
+        shape.leases_hold = true;
+        change(shape);
+    });
+    play_clean(world, |world| {
         world.run_until(world.plan().faults_end())?;
         world.stop_clients();
         world.run_for(2 * SECOND)?;
@@ -176,6 +190,35 @@ fn followers_that_move_at_the_same_time_keep_their_leader() {
         assert!(collisions > 0);
         Ok(())
     });
+}
+
+/// The log takes several slow reads to copy. Meanwhile the store syncs the last writes, which makes their entries needless.
+#[test]
+fn log_stays_whole_while_a_move_copies_it() {
+    let long_log = |shape: &mut Shape| {
+        (shape.padding, shape.think) = (8_000, 100 * MILLISECOND);
+        shape.snapshots = Default::default();
+        shape.snapshots.files.space_reserve_bytes = 0;
+        shape.snapshots.keep_trailing_entries = 0;
+    };
+    let has_played = try_play_shaped(Plan::on_disk(Profile::Default, 0), 1, long_log, |world, group| {
+        for round in 0..8 {
+            for _ in 0..150 {
+                world.ask(ClientOpKind::Propose, group, NodeId(1))?;
+                world.run_for(MILLISECOND)?;
+            }
+            world.run_for(5 * MILLISECOND)?;
+            strike(world, PATIENCE, FaultKind::DiskSlow { node: 0, up_to: 20 * MILLISECOND })?;
+            strike(world, 0, FaultKind::Snapshots { node: 0, group: 0, count: u32::MAX })?;
+            let to = cores(world, group, 1)[1];
+            assert_eq!(try_move(world, group, to)?, Some(Ok(())), "in round {round}");
+            // Each start draws another interval between syncs.
+            world.stop_node(0, Stop::PowerLoss)?;
+            recover(world)?;
+        }
+        Ok(())
+    });
+    assert!(has_played, "the seed should make such a group");
 }
 
 /// A failed move breaks no promise, and faults may cause one. So only a run without faults shows a needless one.
