@@ -194,6 +194,7 @@ fn followers_that_move_at_the_same_time_keep_their_leader() {
 
 /// The log takes several slow reads to copy. Meanwhile the store syncs the last writes, which makes their entries needless.
 #[test]
+#[ignore = "long"]
 fn log_stays_whole_while_a_move_copies_it() {
     let long_log = |shape: &mut Shape| {
         (shape.padding, shape.think) = (8_000, 100 * MILLISECOND);
@@ -202,7 +203,7 @@ fn log_stays_whole_while_a_move_copies_it() {
         shape.snapshots.keep_trailing_entries = 0;
     };
     let has_played = try_play_shaped(Plan::on_disk(Profile::Default, 0), 1, long_log, |world, group| {
-        for round in 0..8 {
+        for round in 0..32 {
             for _ in 0..150 {
                 world.ask(ClientOpKind::Propose, group, NodeId(1))?;
                 world.run_for(MILLISECOND)?;
