@@ -74,6 +74,9 @@ impl Run {
         // The policy or a rule may get to a group first.
         let time =
             if options.automatic || options.has_rules() { options.long_patience() } else { Duration::ZERO };
+        // A transfer then waits in vain for its group or voter, and must leave time for another choice.
+        let is_racing = operation == Operation::Transfer && !time.is_zero();
+        let wait = if is_racing { format!("--wait {}", time.as_secs() / 6) } else { wait };
         let line = self.cluster.wait_for(time, |_| self.operator.perform(operation, &wait));
         require("planned operations", line).inspect(|line| say(line));
     }
