@@ -1,6 +1,8 @@
 //! Queries that end the process of their node.
 
+use std::fs::File;
 use std::hint::black_box;
+use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
@@ -8,7 +10,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use logdrive::api::{ApplyEntry, BadSnapshot, Caller, GroupState, PerGroup, ReadPolicy, Request};
-use logdrive_db::{Error, ErrorKind, Login, Machine, Rows, RowsMut, Server};
+use logdrive_db::{Client, Error, ErrorKind, Login, Machine, Rows, RowsMut, Server};
 use logdrive_testkit_base::child::{Running, test_command};
 use logdrive_testkit_base::wait::{eventually, patience, until};
 use rustix::process::{DumpableBehavior, Signal, getpid, kill_process, set_dumpable_behavior};
@@ -17,6 +19,8 @@ use crate::cluster::Cluster;
 
 /// Makes a test the node of this file.
 const CONFIG: &str = "LOGDRIVE_TEST_DEADLY_CONFIG";
+/// This file gets a byte for each run of the query `counted`.
+const RUNS: &str = "runs";
 /// Each query, with the signal that ends its node.
 const ENDS: [(&str, Option<Signal>); 5] = [
     ("fault", Some(Signal::SEGV)),
@@ -35,6 +39,10 @@ fn run(query: &[u8]) {
         b"fault" => unsafe { std::ptr::dangling_mut::<u64>().write_volatile(0) },
         b"exit" => std::process::exit(3),
         b"overflow" => _ = nest(u64::MAX),
+        b"counted" => {
+            File::options().create(true).append(true).open(RUNS).unwrap().write_all(b".").unwrap();
+            std::process::abort();
+        }
         b"late" => {
             sleep(Duration::from_secs(3));
             std::process::abort();
@@ -64,6 +72,10 @@ impl Machine for Deadly {
     fn query(&self, _: &[u8], query: &[u8], _: &Rows<'_>) -> Result<Vec<u8>, Error> {
         run(query);
         Ok(Vec::new())
+    }
+
+    fn query_span(&self, query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        Machine::query(self, b"", query, rows)
     }
 }
 
@@ -118,6 +130,15 @@ impl Processes {
         })
     }
 
+    /// Also waits until the other nodes answer for these keys.
+    async fn assert_one_end(&mut self, client: &Client, keys: &[&str]) {
+        self.await_end();
+        for key in keys {
+            client.read(key, "").await.unwrap();
+        }
+        assert_eq!(std::fs::read(self.cluster.dir.path().join(RUNS)).unwrap().len(), 1, "runs of the query");
+    }
+
     async fn survive_all_ends(mut self, encode: fn(&[u8]) -> Vec<u8>) {
         let client = self.cluster.client(Login::default()).await;
         let read = |query: &str| {
@@ -162,4 +183,34 @@ async fn query_on_the_only_core_ends_one_node() {
     let server = logdrive_server::Server::with_machine(|_| PerGroup::<Deadly>::default()).plain_groups(1);
     let all = Processes::start("deadly::query_on_the_only_core_ends_one_node", 3, server);
     all.survive_all_ends(<[u8]>::to_vec).await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn query_over_a_span_ends_one_node() {
+    let server = Server::new(Deadly).into_lower();
+    let mut all = Processes::start("deadly::query_over_a_span_ends_one_node", 3, server);
+    let (client, keys) = (all.cluster.client(Login::default()).await, ["a", "b", "c", "d"]);
+    client.split_at(["b", "c", "d"]).await.unwrap();
+    client.load(keys.map(|key| (key, "row"))).await.unwrap();
+    let mut parts = client.read_span("", None, "counted");
+    for _ in 0..2 {
+        parts.finish().await.unwrap_err();
+        all.assert_one_end(&client, &keys).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn query_stays_refused_after_a_split() {
+    let server = Server::new(Deadly).into_lower();
+    let mut all = Processes::start("deadly::query_stays_refused_after_a_split", 3, server);
+    let client = all.cluster.client(Login::default()).await;
+    client.split_at(["z"]).await.unwrap();
+    client.read("key", "counted").await.unwrap_err();
+    all.assert_one_end(&client, &["key"]).await;
+    client.split_at(["k"]).await.unwrap();
+    client.read("key", "").await.unwrap();
+    assert_eq!(client.read("key", "counted").await.unwrap_err().kind(), ErrorKind::Failed);
+    all.assert_one_end(&client, &[]).await;
 }

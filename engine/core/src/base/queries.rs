@@ -1,7 +1,7 @@
 //! The query that each thread of a node runs, and those that endanger other nodes.
 //!
 //! A client cannot tell whether its query has ended a node, and takes it to the next. So a node reports such a query to its peers while
-//! it still can, and they refuse requests with the same group and bytes. On a thread that is not registered, as in the simulator, queries just run.
+//! it still can, and they refuse requests with the same scope and bytes. On a thread that is not registered, as in the simulator, queries just run.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use logdrive_api::views::hash_key;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::context::lock;
-use crate::api::{Busy, Error};
+use crate::api::{Busy, Error, is_system_group};
 
 /// How often a node repeats its report.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -132,13 +132,25 @@ impl QueryThread {
     }
 }
 
+/// The groups in which the same bytes are the same query.
+#[derive(Clone, Copy)]
+pub(crate) struct Scope(u64);
+
+impl Scope {
+    /// Splits and merges take a query to another group, so the groups of a machine that has them share one.
+    #[inline]
+    pub(crate) fn of(group: GroupId, supports_splits: bool) -> Scope {
+        Scope(if supports_splits && !is_system_group(group) { 0 } else { group.0 })
+    }
+}
+
 /// Runs a query, unless a peer has reported it. `work` must contain its panics.
 #[inline]
-pub(crate) fn run<R>(group: GroupId, request: &[u8], work: impl FnOnce() -> R) -> Result<R, Error> {
+pub(crate) fn run<R>(scope: Scope, request: &[u8], work: impl FnOnce() -> R) -> Result<R, Error> {
     CURRENT.with(|current| {
         let current = current.get();
         if let Some((queries, thread)) = current {
-            let hash = hash_key(group.0, request);
+            let hash = hash_key(scope.0, request);
             if queries.has_reports.load(Relaxed) {
                 queries.check((queries.now)(), hash)?;
             }

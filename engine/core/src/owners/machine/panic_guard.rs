@@ -106,7 +106,8 @@ impl PanicGuard {
             Some(group) if !crate::mutant::MOVED_READ_SERVED.on() => Err(Error::Moved { group }),
             _ => Ok(machine.query_at(time, slot, request, reply)),
         };
-        queries::run(group, request, || self.call_read_only(answer))?.unwrap_or_else(|message| {
+        let scope = queries::Scope::of(group, machine.supports_splits());
+        queries::run(scope, request, || self.call_read_only(answer))?.unwrap_or_else(|message| {
             tracing::error!(slot, message, "the state machine panicked during a read");
             reply.clear();
             Err(Error::QueryFailed)

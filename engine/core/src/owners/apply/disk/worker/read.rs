@@ -12,7 +12,7 @@ use super::store::{DiskStore, Handle, attempt};
 use crate::api::{Busy, DiskResult, Error, Holdings, Replies};
 use crate::base::context::RequestContext;
 use crate::base::errors::busy;
-use crate::base::queries;
+use crate::base::queries::{self, Scope};
 use crate::base::stages::Stamps;
 use crate::ids::PortId;
 
@@ -116,7 +116,8 @@ pub(super) fn run_in_order(
             read.result = Err(busy(Busy::GroupReads));
         } else {
             let query = |time, request: &[u8], reply: &mut _| machine.query_at(time, handle, request, reply);
-            fault = read.run((group, true), |request| machine.query_moved(handle, request), query).or(fault);
+            let scope = Some(Scope::of(group, machine.supports_splits()));
+            fault = read.run((group, scope), |request| machine.query_moved(handle, request), query).or(fault);
             reply_bytes += read.reply.len();
             let before = std::mem::replace(&mut now, clock());
             took = now.since(before);
@@ -126,10 +127,10 @@ pub(super) fn run_in_order(
 }
 
 impl Read {
-    /// Returns a fault of the store that it has met. Only a query runs the user's code.
+    /// Returns a fault of the store that it has met. Only a query runs the user's code, and has a scope.
     pub(super) fn run(
         &mut self,
-        (group, is_query): (GroupId, bool),
+        (group, scope): (GroupId, Option<Scope>),
         moved: impl FnOnce(&[u8]) -> Option<GroupId>,
         query: impl FnOnce(u64, &[u8], &mut Vec<u8>) -> DiskResult<bool>,
     ) -> Option<Failure> {
@@ -144,7 +145,10 @@ impl Read {
                 }
             })
         };
-        let answered = if is_query { queries::run(group, &self.request, work) } else { Ok(work()) };
+        let answered = match scope {
+            Some(scope) => queries::run(scope, &self.request, work),
+            None => Ok(work()),
+        };
         let answered = answered.unwrap_or_else(|refusal| Ok(Err(refusal)));
         let failure = answered.map(|result| self.result = result).err()?;
         tracing::error!(%group, why = %failure, "the state machine failed during a read");

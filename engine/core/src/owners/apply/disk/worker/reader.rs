@@ -12,6 +12,7 @@ use super::schedule::{Begun, HUNG_AFTER, HUNG_MAX, Kind, SUSPECT_AFTER, SharedSc
 use super::store::{DiskStore, discard};
 use crate::api::Busy;
 use crate::base::errors::busy;
+use crate::base::queries::Scope;
 
 /// How long a reply waits for others to share its way to the core.
 const GATHER: Duration = Duration::from_micros(200);
@@ -48,8 +49,10 @@ impl Reader {
             let state = &*view.state;
             let query =
                 |time, request: &[u8], reply: &mut _| store.machine().query_view(time, state, request, reply);
+            let scope =
+                (read.kind == Kind::Query).then(|| Scope::of(read.group, store.machine().supports_splits()));
             read.fault = Work::Other
-                .time(|| read.read.run((read.group, read.kind == Kind::Query), |it| state.moved(it), query))
+                .time(|| read.read.run((read.group, scope), |it| state.moved(it), query))
                 .map(Box::new);
             if LargeReads::end_read() {
                 (read.read.result, read.read.reply) = (Err(busy(Busy::CoreBytes)), Vec::new());
