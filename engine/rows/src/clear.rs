@@ -7,7 +7,7 @@ use logdrive_api::DiskResult;
 
 use crate::bounds::Bounds;
 use crate::layout::Lane;
-use crate::range::RangeHandle;
+use crate::range::{RangeHandle, staged_bytes};
 use crate::rows::vacate;
 use crate::store::Store;
 use crate::view::Row;
@@ -50,6 +50,7 @@ impl RangeHandle {
         let Some(rows) = self.few_rows(store, bounds, usize::MAX, bytes_max)? else { return Ok(()) };
         vacate(store, &mut self.extents, &mut self.staged, bounds)?;
         for (key, value) in rows {
+            self.staged_bytes += staged_bytes(&key, Some(&value[..]));
             self.staged.insert(self.view(store).stored_key(&key), Some(value));
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! Applying a range's entries, and answering its queries.
 
 use logdrive_api::stopwatch::Work;
-use logdrive_api::{ApplyEntry, DiskResult, Replies};
+use logdrive_api::{ApplyEntry, COSTLY_PER_CALL_MAX, DiskResult, Replies};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::bounds::Bounds;
@@ -10,7 +10,7 @@ use crate::layout::{Lane, PREFIX_BYTES, id_key};
 use crate::numbers::Numbers;
 use crate::parts::{self, Outcome};
 use crate::plain::put_page;
-use crate::range::RangeHandle;
+use crate::range::{BATCH_BYTES_MAX, RangeHandle};
 use crate::rows::{Partitions, Rows, RowsMut, check_bound};
 use crate::store::Store;
 use crate::view::Staged;
@@ -40,6 +40,28 @@ pub(crate) fn check_version<M: Machine>(version: u32) -> DiskResult<()> {
 }
 
 impl<M: Machine> Executor<'_, M> {
+    /// Fails if the batch takes too much memory. As after any failure, the engine then applies its entries one at a time.
+    pub(crate) fn apply_all(
+        &self,
+        range: &mut RangeHandle,
+        entries: &[ApplyEntry<'_>],
+        replies: &mut Replies,
+    ) -> DiskResult<()> {
+        for (done, entry) in entries.iter().enumerate() {
+            if done >= COSTLY_PER_CALL_MAX as usize
+                && (range.is_overstaged() || replies.cost() > BATCH_BYTES_MAX as u64)
+            {
+                return Err(format!(
+                    "the writes or replies of {done} commands take too much memory, so their batch is applied one command at a \
+                     time; to avoid the delay, return true for such commands from `Machine::is_costly`"
+                )
+                .into());
+            }
+            self.apply(range, entry, replies)?;
+        }
+        Ok(())
+    }
+
     /// Stages an entry whose key is in the range, and pushes its reply.
     pub(crate) fn apply(
         &self,

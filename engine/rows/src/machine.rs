@@ -71,7 +71,8 @@ pub trait Machine: Send + Sync + 'static {
     }
 
     /// Whether a command may read or write far more than its own length. A range keeps the writes of thousands of short commands in
-    /// memory until it commits them, but those of only four costly ones. Like `may_grow`, it must be quick, and a panic counts as true.
+    /// memory until it commits them, but those of only four costly ones. A batch that exceeds about 64 MiB is undone and applied one
+    /// command at a time, which is slow. Like `may_grow`, it must be quick, and a panic counts as true.
     fn is_costly(&self, _command: &[u8]) -> bool {
         false
     }

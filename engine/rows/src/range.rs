@@ -22,6 +22,8 @@ const STEP_BYTES: u64 = 128 << 10;
 const GLANCE_BYTES: u64 = 4 << 10;
 /// Fewer rows are moved one by one, which keeps the allocations of both maps.
 const APPENDED_ROWS_MIN: usize = 12;
+/// The most memory for the writes of one batch, and for its replies. Its last command may exceed that.
+pub(crate) const BATCH_BYTES_MAX: usize = 64 << 20;
 /// An expired id stays for up to this long, so that a sweep finds many.
 const SWEEP_DELAY_MS: u64 = RequestId::LIFETIME_MS / 4;
 
@@ -35,6 +37,8 @@ pub struct RangeHandle {
     /// The group that has taken over its rows, or 0. That group's commit sets it.
     pub(crate) absorbed_by: Arc<AtomicU64>,
     pub(crate) staged: Staged,
+    /// At least the memory that commands have added to `staged`.
+    pub(crate) staged_bytes: usize,
     /// Further staged writes, which nothing reads before their commit.
     pub(crate) unread: Vec<RecordWrite>,
     /// Empty. It keeps an allocation for the writes of the next command.
@@ -127,6 +131,7 @@ impl RangeHandle {
             extents,
             absorbed_by,
             staged: Staged::new(),
+            staged_bytes: 0,
             unread: Vec::new(),
             spare: Staged::new(),
             unsaved: Unsaved::default(),
@@ -151,8 +156,19 @@ impl RangeHandle {
         View { store, extents: &self.extents, staged: &self.staged }
     }
 
+    /// Whether it must commit before another command.
+    pub(crate) fn is_overstaged(&mut self) -> bool {
+        if self.staged_bytes <= BATCH_BYTES_MAX {
+            return false;
+        }
+        // Overwritten rows take no memory. The margin keeps this count rare.
+        self.staged_bytes = self.staged.iter().map(|(key, value)| staged_bytes(key, value.as_deref())).sum();
+        self.staged_bytes > BATCH_BYTES_MAX / 4 * 3
+    }
+
     /// Moves all that is staged to `out`. A range that is being loaded has no summary yet.
     pub(crate) fn take_staged(&mut self, out: &mut Vec<RecordWrite>) {
+        self.staged_bytes = 0;
         out.extend(std::mem::take(&mut self.unread));
         if std::mem::take(&mut self.loaded_bytes) > 0 || self.staged.len() >= APPENDED_ROWS_MIN {
             out.extend(std::mem::take(&mut self.staged));
@@ -225,6 +241,7 @@ impl RangeHandle {
             weight = self.sizes.weight_of(key);
             self.add_bytes(key, weight * (bytes(value) as i64 - bytes(&old) as i64));
         }
+        self.staged_bytes += staged_bytes(stored_key, value.as_deref());
         if weight != 1 {
             self.sizes.note_guess(bytes(value).max(bytes(&old)));
         }
@@ -552,4 +569,9 @@ impl RangeHandle {
 /// Whether a split that the range accepts gives an empty child the keys of a lost neighbour.
 pub(crate) fn is_reclaim(argument: &[u8]) -> bool {
     argument.len() > KeyRange::BOUND_BYTES_MAX
+}
+
+/// The memory of a staged write.
+pub(crate) fn staged_bytes(key: &[u8], value: Option<&[u8]>) -> usize {
+    size_of::<RecordWrite>() + key.len() + value.map_or(0, <[u8]>::len)
 }

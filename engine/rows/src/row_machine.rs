@@ -243,7 +243,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
             entries.iter().for_each(|entry| self.note_version(entry));
         }
         let before = range.sizes.row_bytes;
-        self.with(|executor| entries.iter().try_for_each(|entry| executor.apply(range, entry, replies)))?;
+        self.with(|executor| executor.apply_all(range, entries, replies))?;
         self.store.check(range.id)?;
         // The entries are applied later, with the same result.
         if range.sizes.row_bytes > before { self.check_room() } else { Ok(()) }

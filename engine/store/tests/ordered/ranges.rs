@@ -2,10 +2,10 @@
 
 use logdrive::api::{DiskFault, DiskMachine, Holdings};
 use logdrive_rows::wire::{self, Loaded};
-use logdrive_rows::{ErrorKind, RequestId};
+use logdrive_rows::{ErrorKind, Machine, RequestId, Rows, RowsMut};
 use logdrive_shard::GroupId;
 
-use super::node::{Node, Row, Shop, Watched};
+use super::node::{Node, Reply, Row, Shop, Watched};
 
 pub(super) fn key(n: usize) -> Vec<u8> {
     format!("{n:06}").into()
@@ -106,6 +106,36 @@ fn machine_says_which_commands_are_costly() {
     let machine = Node::new(Watched::default()).machine;
     let is_costly = |command| machine.is_costly(&wire::encode_command(b"a/", 0, None, command));
     assert_eq!([&b"clear"[..], b"+"].map(is_costly), [true, false]);
+}
+
+/// Its short commands write or reply a lot, and it declares none as costly.
+struct Inflating;
+
+impl Machine for Inflating {
+    fn apply(&self, key: &[u8], command: &[u8], rows: &mut RowsMut<'_>) -> Reply {
+        let bytes = vec![0; 256 << 10];
+        if command == b"reply" { Ok(bytes) } else { rows.put(key, &bytes).map(|()| Vec::new()) }
+    }
+
+    fn query(&self, key: &[u8], _: &[u8], rows: &Rows<'_>) -> Reply {
+        Ok(rows.get(key)?.unwrap_or_default())
+    }
+}
+
+#[test]
+fn batch_that_outgrows_its_memory_must_go_one_command_at_a_time() {
+    for (command, keys, fits) in [("put", 300, false), ("reply", 1, false), ("put", 2, true)] {
+        let mut node = Node::of(Watched::default(), Inflating);
+        let payloads = (0..300).map(|n| wire::encode_command(&key(n % keys), 0, None, command.as_bytes()));
+        let entries = Vec::from_iter(payloads.map(|payload| node.stamp(payload)));
+        let error = node.apply(1, &entries).err();
+        assert_eq!(error.is_none(), fits, "{command} on {keys} keys");
+        if let Some(error) = error {
+            assert!(error.to_string().contains("is_costly"), "{error}");
+            assert!(node.get(1, &key(0)).unwrap().is_empty());
+            entries.chunks(1).for_each(|entry| assert_eq!(node.apply(1, entry).unwrap().len(), 1));
+        }
+    }
 }
 
 #[test]
