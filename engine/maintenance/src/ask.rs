@@ -28,7 +28,7 @@ pub(super) fn ask<Q: Question>(
     replies.into_iter().map(|reply| reply.and_then(answer)).collect()
 }
 
-/// As [`ask`], for a question of feature level 7. The answer is `None` from a build that cannot read it.
+/// As [`ask`], for a question of feature level 7 or later. The answer is `None` from a build that cannot read it.
 pub(super) fn ask_if_known<Q: Question>(
     transport: &mut dyn Transport,
     questions: &[(Place, Q)],

@@ -9,12 +9,14 @@ use super::api::BackupError;
 use crate::archive::Source;
 use crate::ask::{Place, ask, ask_if_known, describe, for_nodes};
 use crate::ids::CoreId;
-use crate::transport::Transport;
-use crate::wire::maintenance::backup::{Departure, Replica, Survey};
+use crate::transport::{Transport, TransportError};
+use crate::wire::maintenance::backup::{Census, Departure, Replica, Survey, SurveyPart};
 use crate::wire::maintenance::common::{Memory, Recall};
 
 /// A node that takes longer counts as silent.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// The most tombstones in one answer. Those of an old core would exceed the size of a reply.
+const TOMBSTONES_MAX: u32 = 4096;
 
 /// The replicas of each core that has answered.
 pub(super) type Replicas = BTreeMap<Place, Vec<Replica>>;
@@ -93,20 +95,20 @@ impl Nodes {
 
     fn fill(&mut self, transport: &mut dyn Transport) {
         self.listed_groups = transport.listed_groups();
-        let mut questions = Vec::new();
+        let mut places: Vec<Place> = Vec::new();
         for (node, answer) in describe(transport, &self.ids, PATIENCE) {
             match answer {
                 Ok(found) if *self.cluster.get_or_insert(found.cluster) == found.cluster => {
                     self.configured_groups = found.groups;
-                    questions.extend((0..found.cores).map(|core| ((node, CoreId(core)), Survey)));
+                    places.extend((0..found.cores).map(|core| (node, CoreId(core))));
                 }
                 Ok(found) => _ = self.silent.insert(node, format!("it is in cluster {}", found.cluster)),
                 Err(error) => _ = self.silent.insert(node, error.to_string()),
             }
         }
         self.recall(transport);
-        questions.retain(|(place, _)| !self.silent.contains_key(&place.0));
-        for ((place, _), answer) in questions.iter().zip(ask(transport, &questions, PATIENCE)) {
+        places.retain(|place| !self.silent.contains_key(&place.0));
+        for (place, answer) in places.iter().zip(survey_cores(transport, &places)) {
             match answer {
                 Ok(census) => {
                     self.level = self.level.max(census.level);
@@ -163,4 +165,38 @@ impl Nodes {
     pub(super) fn answering(&self) -> Vec<NodeId> {
         self.ids.iter().copied().filter(|node| !self.silent.contains_key(node)).collect()
     }
+}
+
+/// The whole census of each place, in the same order.
+fn survey_cores(transport: &mut dyn Transport, places: &[Place]) -> Vec<Result<Census, TransportError>> {
+    let mut found: Vec<Result<Census, TransportError>> = places.iter().map(|_| Err("no reply".into())).collect();
+    let mut open: Vec<(usize, u64)> = (0..places.len()).map(|at| (at, 0)).collect();
+    let mut older: Vec<usize> = Vec::new();
+    while !open.is_empty() {
+        let part = |&(at, from): &(usize, u64)| (places[at], SurveyPart { from, tombstones_max: TOMBSTONES_MAX });
+        let answers = ask_if_known(transport, &Vec::from_iter(open.iter().map(part)), PATIENCE);
+        for ((at, from), answer) in std::mem::take(&mut open).into_iter().zip(answers) {
+            match answer {
+                Ok(Some((_, Some(next)))) if next <= from => found[at] = Err("invalid reply".into()),
+                Ok(Some((census, next))) => {
+                    open.extend(next.map(|next| (at, next)));
+                    if let Ok(whole) = &mut found[at] {
+                        whole.replicas.extend(census.replicas);
+                        whole.departures.extend(census.departures);
+                    } else {
+                        found[at] = Ok(census);
+                    }
+                }
+                Ok(None) => older.push(at),
+                Err(error) => found[at] = Err(error),
+            }
+        }
+    }
+    if !older.is_empty() {
+        let questions = Vec::from_iter(older.iter().map(|at| (places[*at], Survey)));
+        for (at, answer) in older.into_iter().zip(ask(transport, &questions, PATIENCE)) {
+            found[at] = answer;
+        }
+    }
+    found
 }

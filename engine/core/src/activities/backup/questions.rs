@@ -8,7 +8,7 @@ use super::handler::BackupHandler;
 use super::survey::{find_replica, survey};
 use crate::ids::PortId;
 use crate::wire::maintenance::backup::{
-    CALM_MAX, Calm, Finish, Hold, Inspect, OpenBase, ReadBase, ReadLog, Refusal, Release, Renew, Survey,
+    CALM_MAX, Calm, Finish, Hold, Inspect, OpenBase, ReadBase, ReadLog, Refusal, Release, Renew, Survey, SurveyPart,
 };
 use crate::wire::maintenance::recovery::ReadRemains;
 use crate::wire::maintenance::{Question, Request, encode};
@@ -21,7 +21,13 @@ impl BackupHandler<'_> {
         request: Request<'_>,
     ) -> Option<Option<Vec<u8>>> {
         match request.kind {
-            Survey::KIND => answer(request, |Survey| Some(survey(self.parts, self.rafts, self.backups))),
+            Survey::KIND => answer(request, |Survey| {
+                let all = SurveyPart { from: 0, tombstones_max: u32::MAX };
+                Some(survey(self.parts, self.rafts, self.backups, &all).0)
+            }),
+            SurveyPart::KIND => {
+                answer(request, |part: SurveyPart| Some(survey(self.parts, self.rafts, self.backups, &part)))
+            }
             Hold::KIND => {
                 answer(request, |hold: Hold| Some(on_hold(self.parts, self.rafts, self.backups, &hold)))
             }

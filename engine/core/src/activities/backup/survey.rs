@@ -15,7 +15,7 @@ use crate::parts::Parts;
 use crate::rafts::Rafts;
 use crate::snapshot::HEADER_BYTES;
 use crate::wire::groups::GroupOrigin;
-use crate::wire::maintenance::backup::{Census, Departure, Inspected, Refusal, Replica};
+use crate::wire::maintenance::backup::{Census, Departure, Inspected, Refusal, Replica, SurveyPart};
 use crate::wire::maintenance::common::Held;
 
 impl BackupHandler<'_> {
@@ -41,26 +41,31 @@ impl BackupHandler<'_> {
     }
 }
 
-pub(super) fn survey(parts: &Parts, rafts: &Rafts, backups: &Backups) -> Census {
+/// A part has all that the core knows of its ids, so no group is missed that comes or goes between two parts.
+pub(super) fn survey(parts: &Parts, rafts: &Rafts, backups: &Backups, part: &SurveyPart) -> (Census, Option<u64>) {
     let (groups, table) = (&parts.groups, parts.groups.table());
+    let (tombstones, count) = (table.tombstones().range(GroupId(part.from)..), part.tombstones_max.max(1) as usize);
+    let next = tombstones.clone().nth(count).map(|(id, _)| id.0);
+    let ids = part.from..next.unwrap_or(u64::MAX);
     let vacant = table.dynamic().filter(|(slot, _)| groups.is_vacant(*slot));
     let vacant = vacant.filter_map(|(slot, id)| {
         Some(departure(id, table.origin(slot)?, groups.replica(slot).retired_by.as_deref()?))
     });
-    let buried = table.tombstones().iter().filter_map(|(id, tombstone)| {
+    let buried = tombstones.take(count).filter_map(|(id, tombstone)| {
         let retired_by = decode_state(&tombstone.state)?.2.retired_by?;
         Some(departure(*id, &decode_origin(&tombstone.state)?.0, &retired_by))
     });
     let kept = table.dynamic().filter_map(|(slot, id)| {
         Some(departure(id, table.origin(slot)?, parts.retirements.outlived_removal(slot)?))
     });
-    Census {
+    let census = Census {
         incarnation: backups.incarnation,
         run: backups.run,
         level: parts.level,
-        replicas: replicas(parts, rafts),
-        departures: vacant.chain(buried).chain(kept).collect(),
-    }
+        replicas: replicas(parts, rafts).into_iter().filter(|it| ids.contains(&it.group)).collect(),
+        departures: vacant.chain(buried).chain(kept).filter(|it| ids.contains(&it.group)).collect(),
+    };
+    (census, next)
 }
 
 pub(super) fn replicas(parts: &Parts, rafts: &Rafts) -> Vec<Replica> {

@@ -21,6 +21,7 @@ questions! {
     23 Finish -> (),
     24 Inspect -> Vec<Inspected>,
     25 Calm -> (),
+    26 SurveyPart -> (Census, Option<u64>),
 }
 
 /// How long a core keeps files and entries for a silent coordinator.
@@ -41,6 +42,14 @@ pub const LOG_BATCH_BYTES: u32 = 256 << 10;
 /// Asks which groups a core has, or once had.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug)]
 pub struct Survey;
+
+/// A [`Survey`] of the groups with ids from `from` on. The answer has the id at which the next part begins, if there is one.
+/// Builds without feature level 8 cannot read this.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct SurveyPart {
+    pub from: u64,
+    pub tombstones_max: u32,
+}
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug)]
 pub struct Census {
