@@ -11,6 +11,8 @@ use logdrive::api::{DiskSettings, GroupOperation};
 use logdrive::maintenance::archive::{self, Reader};
 use logdrive::maintenance::{BackupError, BackupOptions, BackupReport, Obstacle, Transport, backup};
 use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive::wire::maintenance::backup::SurveyPart;
+use logdrive::wire::maintenance::{Message, Question};
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
@@ -317,6 +319,43 @@ fn backup_follows_splits_and_removals_without_one_node() {
         let report = take_with(&mut transport, dir.path(), &options()).unwrap();
         assert_eq!(report.silent_nodes, [NodeId(3)]);
         assert!(cuts(dir.path()).into_keys().eq([1, 10, 11]));
+    }
+}
+
+#[test]
+fn survey_finds_all_groups_and_tombstones_in_parts_or_from_an_older_build() {
+    fn smallest(request: &[u8]) -> Vec<u8> {
+        if request[1] != SurveyPart::KIND {
+            return request.to_vec();
+        }
+        let part = SurveyPart::from_bytes(&request[4..]).unwrap();
+        SurveyPart { tombstones_max: 1, ..part }.append_to(request[..4].to_vec())
+    }
+    fn unreadable(request: &[u8]) -> Vec<u8> {
+        if request[1] == SurveyPart::KIND { request[..4].to_vec() } else { request.to_vec() }
+    }
+    let (mut cluster, dir) = started(setup(3, 1));
+    for group in 20..25 {
+        cluster.operate(1, group, create(&[1, 2, 3])).unwrap();
+    }
+    for group in [20, 22, 23] {
+        cluster.must_operate(group, GroupOperation::Remove);
+    }
+    cluster.run_for(ms(10_000));
+    // Only its tombstone excuses a group that is expected.
+    let mut options = options();
+    options.expected_groups = (20..25).map(GroupId).collect();
+    for is_older in [false, true] {
+        let parts = Cell::new(0);
+        let mut transport = cluster.transport();
+        transport.alter = if is_older { unreadable } else { smallest };
+        transport.intercept = Box::new(|_, node, kind| {
+            parts.set(parts.get() + u32::from(node == 1 && kind == SurveyPart::KIND));
+            true
+        });
+        take_with(&mut transport, dir.path(), &options).unwrap();
+        assert!(cuts(dir.path()).into_keys().eq([1, 21, 24]));
+        assert!(is_older || parts.get() >= 3, "{parts:?}");
     }
 }
 
