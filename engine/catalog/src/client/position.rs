@@ -23,6 +23,8 @@ use crate::{lock, to_json};
 
 /// With more spans, neighbours share the higher floor.
 const SPANS_MAX: usize = 1024;
+/// A span with the longest key takes less than half of its share.
+const TEXT_BYTES_MAX: usize = SPANS_MAX * 2048;
 /// A recovery or a restore leaps further than this, and no log does by its entries.
 pub(super) const LEAP_MIN: u64 = 1 << 38;
 /// Two recoveries from one log start at a random distance from each other, so a much smaller one counts if the history has changed.
@@ -181,6 +183,7 @@ impl FromStr for Position {
     fn from_str(text: &str) -> Result<Position, BadPosition> {
         let bytes = text
             .strip_prefix(PREFIX)
+            .filter(|text| text.len() <= TEXT_BYTES_MAX)
             .and_then(|text| URL_SAFE_NO_PAD.decode(text).ok())
             .ok_or(BadPosition)?;
         let (_, json) = bytes
@@ -214,6 +217,19 @@ mod tests {
         assert_eq!(position.on_read(&keys(b"a", b"m"), FIRST, LogIndex(10), None), Ok(true));
         assert_eq!(position.on_read(&keys(b"a", b"m"), FIRST, LogIndex(9), None), Ok(false));
         assert_eq!(position.to_string().replace("p1.", "p1.A").parse::<Position>().err(), Some(BadPosition));
+    }
+
+    #[test]
+    fn text_longer_than_that_of_any_position_is_refused() {
+        for (spans, is_valid) in [(SPANS_MAX + 2, true), (3 * SPANS_MAX, false)] {
+            let position = Position::default();
+            for n in 0..spans as u64 {
+                let source = Source((u64::MAX, u64::MAX), u64::MAX);
+                let floor = Floor { index: u64::MAX - n, source, ..Floor::default() };
+                lock(&position.0).by_start.insert(format!("{n:0240}").as_bytes().into(), floor);
+            }
+            assert_eq!(position.to_string().parse::<Position>().is_ok(), is_valid);
+        }
     }
 
     #[test]
