@@ -12,7 +12,7 @@ use logdrive::maintenance::archive::{self, Reader};
 use logdrive::maintenance::{BackupError, BackupOptions, BackupReport, Obstacle, Transport, backup};
 use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive::wire::maintenance::backup::SurveyPart;
-use logdrive::wire::maintenance::{Message, Question};
+use logdrive::wire::maintenance::{Question, decode, encode};
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, ms};
@@ -328,8 +328,8 @@ fn survey_finds_all_groups_and_tombstones_in_parts_or_from_an_older_build() {
         if request[1] != SurveyPart::KIND {
             return request.to_vec();
         }
-        let part = SurveyPart::from_bytes(&request[4..]).unwrap();
-        SurveyPart { tombstones_max: 1, ..part }.append_to(request[..4].to_vec())
+        let part: SurveyPart = decode(&request[4..]).unwrap();
+        [request[..4].to_vec(), encode(&SurveyPart { tombstones_max: 1, ..part })].concat()
     }
     fn unreadable(request: &[u8]) -> Vec<u8> {
         if request[1] == SurveyPart::KIND { request[..4].to_vec() } else { request.to_vec() }
