@@ -39,6 +39,8 @@ const TRIAL_AFTER: u32 = 16;
 const RECLAIM_NANOS: u64 = 10_000_000;
 /// See [`RECLAIM_NANOS`].
 const RECLAIM_NANOS_PER_STREAM: u64 = 5_000;
+/// Further streams add only a sixteenth of that. A scan may free just one segment, so a long interval would limit the rate of writes.
+const MANY_STREAMS: u64 = 1 << 16;
 /// The longest pause between fruitless rounds when writes are about to be refused.
 const CRITICAL_PAUSE_NANOS: u64 = 100_000_000;
 /// The maximum number of queued compaction requests. The rest wait for the next round.
@@ -312,7 +314,9 @@ impl<D: Disk> Wal<D> {
         {
             return;
         }
-        let pause = RECLAIM_NANOS + RECLAIM_NANOS_PER_STREAM * self.index.streams.len() as u64;
+        let streams = self.index.streams.len() as u64;
+        let weight = streams.min(MANY_STREAMS) + streams.saturating_sub(MANY_STREAMS) / 16;
+        let pause = RECLAIM_NANOS + RECLAIM_NANOS_PER_STREAM * weight;
         self.reclaim.next_scan_at = now_nanos.saturating_add(pause);
         self.reclaim.wanted = false;
         self.scan_streams(now_nanos);

@@ -169,11 +169,13 @@ impl Nodes {
 
 /// The whole census of each place, in the same order.
 fn survey_cores(transport: &mut dyn Transport, places: &[Place]) -> Vec<Result<Census, TransportError>> {
-    let mut found: Vec<Result<Census, TransportError>> = places.iter().map(|_| Err("no reply".into())).collect();
+    let mut found: Vec<Result<Census, TransportError>> =
+        places.iter().map(|_| Err("no reply".into())).collect();
     let mut open: Vec<(usize, u64)> = (0..places.len()).map(|at| (at, 0)).collect();
     let mut older: Vec<usize> = Vec::new();
     while !open.is_empty() {
-        let part = |&(at, from): &(usize, u64)| (places[at], SurveyPart { from, tombstones_max: TOMBSTONES_MAX });
+        let part =
+            |&(at, from): &(usize, u64)| (places[at], SurveyPart { from, tombstones_max: TOMBSTONES_MAX });
         let answers = ask_if_known(transport, &Vec::from_iter(open.iter().map(part)), PATIENCE);
         for ((at, from), answer) in std::mem::take(&mut open).into_iter().zip(answers) {
             match answer {

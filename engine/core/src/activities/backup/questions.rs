@@ -8,7 +8,8 @@ use super::handler::BackupHandler;
 use super::survey::{find_replica, survey};
 use crate::ids::PortId;
 use crate::wire::maintenance::backup::{
-    CALM_MAX, Calm, Finish, Hold, Inspect, OpenBase, ReadBase, ReadLog, Refusal, Release, Renew, Survey, SurveyPart,
+    CALM_MAX, Calm, Finish, Hold, Inspect, OpenBase, ReadBase, ReadLog, Refusal, Release, Renew, Survey,
+    SurveyPart,
 };
 use crate::wire::maintenance::recovery::ReadRemains;
 use crate::wire::maintenance::{Question, Request, encode};

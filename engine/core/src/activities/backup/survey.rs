@@ -42,9 +42,15 @@ impl BackupHandler<'_> {
 }
 
 /// A part has all that the core knows of its ids, so no group is missed that comes or goes between two parts.
-pub(super) fn survey(parts: &Parts, rafts: &Rafts, backups: &Backups, part: &SurveyPart) -> (Census, Option<u64>) {
+pub(super) fn survey(
+    parts: &Parts,
+    rafts: &Rafts,
+    backups: &Backups,
+    part: &SurveyPart,
+) -> (Census, Option<u64>) {
     let (groups, table) = (&parts.groups, parts.groups.table());
-    let (tombstones, count) = (table.tombstones().range(GroupId(part.from)..), part.tombstones_max.max(1) as usize);
+    let (tombstones, count) =
+        (table.tombstones().range(GroupId(part.from)..), part.tombstones_max.max(1) as usize);
     let next = tombstones.clone().nth(count).map(|(id, _)| id.0);
     let ids = part.from..next.unwrap_or(u64::MAX);
     let vacant = table.dynamic().filter(|(slot, _)| groups.is_vacant(*slot));
