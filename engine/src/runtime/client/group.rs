@@ -96,7 +96,8 @@ impl Group {
 
     /// Takes a lease on the group, of most of an election timeout. Take another before it ends: that costs no message.
     ///
-    /// A lease is binding. A transfer, a change of the voters, a split or a removal waits for its end, and no new one is given meanwhile.
+    /// A lease is binding. A transfer, a change of the voters, a split, a removal or a merge into another group waits for its end,
+    /// and no new one is given meanwhile.
     ///
     /// # Errors
     ///
