@@ -11,6 +11,7 @@ use logdrive_testkit::temp_dir;
 use logdrive_testkit::threads::Cluster;
 use logdrive_testkit_base::wait::{eventually, until};
 
+use crate::feeds::{Mirror, NAME, held};
 use crate::nodes::{Nodes, deadline};
 
 const KEYS: [&str; 5] = ["a", "h", "n", "q", "x"];
@@ -183,4 +184,34 @@ fn recovery_during_merges_keeps_all_keys() {
     assert_eq!(recover_without(&mut nodes, &[1, 2], true), [""; 0]);
     nodes.assert_scan(&nodes.any_client());
     merge_all(&mut nodes);
+}
+
+/// The survivor of group 1 misses a merge and a split at the same key, so it names a neighbour that is gone.
+#[test]
+#[ignore = "long"]
+fn feed_and_backup_pass_a_neighbour_that_was_replaced_before_a_recovery() {
+    let mut nodes = Nodes::start(false, None);
+    let upper = nodes.split(1, "m");
+    write_all(&mut nodes);
+    await_survivor(&nodes, &[1, upper]);
+    nodes.cluster.shutdown(3);
+    nodes.perform(Change::Merge { group: 1, upper });
+    let child = nodes.split(1, "m");
+    nodes.perform(Change::Move { group: child, voters: vec![4] });
+    (1..=2).for_each(|id| nodes.cluster.crash(id));
+    nodes.start_node(3);
+    assert_eq!(recover_without(&mut nodes, &[1, 2], true), [""; 0]);
+    nodes.await_ranges("both ranges", |ranges| ranges.iter().map(|range| range.group).eq([1, child]));
+    let client = nodes.client(3);
+    nodes.assert_scan(&client);
+
+    let (mut transport, dir) = (nodes.cluster.engine(3).transport(), temp_dir());
+    backup(&mut transport, dir.path(), &BackupOptions::default(), &mut |_| ControlFlow::Continue(()))
+        .unwrap();
+
+    let mut mirror = Mirror::begin(&nodes, FeedOptions::new(NAME, b"", None));
+    mirror.write(&client, '+', KEYS);
+    mirror.catch_up(&nodes, 2);
+    block_on(client.release_feed_by(NAME, deadline())).unwrap();
+    until("the holds to end", || held(&nodes).is_empty());
 }

@@ -1,8 +1,8 @@
 //! Taking or releasing a feed's hold in all ranges of a span.
 //!
 //! The result is a *chain*: at its position, each range names the next, which still served at its own. So no split or merge lies before
-//! the position of one range and after that of another, in whichever order they were visited. The catalog's list only lets the walk visit
-//! many ranges at once.
+//! the position of one range and after that of another, in whichever order they were visited. The catalog's list lets the walk visit
+//! many ranges at once, and pass a recovered range that names a neighbour which is gone.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -145,10 +145,21 @@ impl<'a> Walk<'a> {
         while self.ahead.first_key_value().is_some_and(|(start, _)| start < key) {
             self.ahead.pop_first();
         }
-        if let Some(visited) = self.ahead.remove(key).filter(|visited| visited.part.group == range.id()) {
+        if let Some(visited) = self.ahead.remove(key)
+            && (visited.part.group == range.id()
+                || self.replaces_neighbour(key, visited.part.group, Some(visited.node)).await)
+        {
             return Ok(visited);
         }
-        let listed = if self.ahead.is_empty() { self.list_above(key).await } else { Vec::new() };
+        let mut listed = if self.ahead.is_empty() { self.list_from(key).await } else { Vec::new() };
+        let mut replacement = None;
+        if listed.first().is_some_and(|(start, ..)| start == key) {
+            let (_, group, member) = listed.remove(0);
+            if group != range.id() && self.replaces_neighbour(key, group, member).await {
+                replacement = Some(self.client.range(group, member));
+            }
+        }
+        let range = replacement.as_ref().unwrap_or(range);
         self.tried.entry(range.id()).or_default();
         self.tried.extend(listed.iter().map(|(_, group, member)| (*group, *member)));
         // A listed range may be gone, which cannot be told while a node is down.
@@ -164,8 +175,21 @@ impl<'a> Walk<'a> {
         own
     }
 
-    /// The next ranges that begin above `key` and in the span, each with a member. Without the catalog, there are none.
-    async fn list_above(&mut self, key: &Key) -> Vec<(Key, GroupId, Option<NodeId>)> {
+    /// Whether `group` begins at `key`, although the chain's last range names another there both before and after.
+    ///
+    /// Then that range was recovered from a survivor that had missed a merge and a split at `key`. It absorbs only the group that it
+    /// names, so no merge crosses `key`, and any positions on the two sides fit together.
+    async fn replaces_neighbour(&self, key: &Key, group: GroupId, member: Option<NodeId>) -> bool {
+        let Some(last) = self.chain.last() else { return false };
+        let client = self.client;
+        let (lower, upper) = (client.range(last.part.group, Some(last.node)), client.range(group, member));
+        let end = client.share_of(self.deadline, client.patience(ATTEMPT_MAX));
+        locate(&upper, key, end).await.is_ok_and(|found| found.start == *key)
+            && locate(&lower, &last.start, end).await.is_ok_and(|found| found.next == last.next)
+    }
+
+    /// The next ranges that begin at or above `key` and in the span, each with a member. Without the catalog, there are none.
+    async fn list_from(&mut self, key: &Key) -> Vec<(Key, GroupId, Option<NodeId>)> {
         let client = self.client;
         if !self.may_list || client.0.service.directory().catalog.is_none() {
             return Vec::new();
@@ -178,7 +202,7 @@ impl<'a> Walk<'a> {
         let ranges = listed.unwrap_or_default().into_iter().filter_map(|range| {
             Some((range.keys?.start, GroupId(range.group), range.voters.first().copied().map(NodeId)))
         });
-        ranges.filter(|(start, ..)| start > key && self.options.span.contains(start)).collect()
+        ranges.filter(|(start, ..)| start >= key && self.options.span.contains(start)).collect()
     }
 
     /// Releases what a failed walk may have held.
