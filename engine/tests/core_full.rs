@@ -80,6 +80,18 @@ fn minimum_size_log_accepts_values_of_nearly_half_a_segment() {
     }
 }
 
+#[test]
+fn minimum_size_log_accepts_values_above_half_a_segment() {
+    let mut setup = smallest(3, 1);
+    let settings = &mut setup.settings;
+    (settings.payload_bytes_max, settings.wal.payload_bytes_max) = (900 << 10, 900 << 10);
+    settings.wal.batch_bytes_max = 480 << 10;
+    let mut cluster = Cluster::elected(setup);
+    for (n, kib) in [850, 850, 600, 300, 850, 850].into_iter().enumerate() {
+        write(&mut cluster, 1, kib << 10, &format!("write {n}"));
+    }
+}
+
 /// Three nodes. The last group has voters 1 and 2 only, node 2 leads it, and node 1 freezes.
 fn orphaned(groups: u64) -> Cluster {
     let mut cluster = Cluster::elected(smallest(3, groups));

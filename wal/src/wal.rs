@@ -386,7 +386,7 @@ impl<D: Disk> Wal<D> {
     pub fn admit(&self, bytes: u64) -> Result<(), AppendError> {
         match &self.health {
             Health::Poisoned(error) => Err(AppendError::Poisoned(error.clone())),
-            _ if bytes > self.entry_room => Err(self.no_space(true)),
+            _ if bytes > self.entry_room && !self.admits_alone(bytes) => Err(self.no_space(true)),
             _ => Ok(()),
         }
     }

@@ -3,7 +3,7 @@
 use super::Segments;
 use super::segment::capacity;
 use crate::disk::Disk;
-use crate::format::BLOCK;
+use crate::format::{BLOCK, RECORD_OVERHEAD_MAX};
 use crate::wal::{Health, Wal};
 
 /// Segments that new entries may not use. One is for entries already admitted, and one for votes, states and
@@ -60,6 +60,17 @@ impl Segments {
 }
 
 impl<D: Disk> Wal<D> {
+    /// A log with one segment can free nothing, so an entry that it refused would never fit. Any valid entry fits the next segment.
+    #[cold]
+    pub(in crate::wal) fn admits_alone(&self, bytes: u64) -> bool {
+        let entry_bytes_max = u64::from(self.options.payload_bytes_max) + RECORD_OVERHEAD_MAX as u64;
+        self.segments.count() == 1
+            && self.entry_room > 0
+            && self.backlog_bytes() == 0
+            && !self.is_disk_full()
+            && bytes <= entry_bytes_max.min(self.append_room)
+    }
+
     /// Recomputes the room for each class of record, and whether the log is out of space.
     pub(in crate::wal) fn update_room(&mut self) {
         if matches!(self.health, Health::Poisoned(_)) {
