@@ -1,7 +1,7 @@
 //! Damaged files are never loaded. The store offers an older valid one or reports that there is none.
 
-use logdrive::snapshot::{Compression, DamageKind, ReadFailure, SnapshotFileSettings, SnapshotStore};
-use logdrive_shard::GroupId;
+use logdrive::snapshot::{Compression, DamageKind, ReadFailure, SnapshotFileSettings, SnapshotStore, StoreEvent};
+use logdrive_shard::{GroupId, Moment};
 use logdrive_wal::{Fault, FaultKind, OpKind, SimDevice};
 
 use super::common::{Bench, meta, offer, settings, sim, state};
@@ -196,5 +196,21 @@ fn lack_of_descriptors_or_memory_is_no_damage() {
         bench.now = bench.store.next_wake().0;
         assert!(!bench.chunk(read, 0).is_empty());
         assert_eq!((bench.newest_index(1), bench.store.stats().damaged), (Some(20), 0));
+    }
+}
+
+#[test]
+fn blocking_read_that_lacks_descriptors_or_memory_keeps_its_file() {
+    for (kind, errno) in [(OpKind::Open, libc::EMFILE), (OpKind::Read, libc::ENOMEM)] {
+        let (device, _) = two(Compression::Off, 30_000);
+        let mut bench = Bench::open(device.open().unwrap(), settings());
+        let id = bench.store.newest(GroupId(1), 0).unwrap().unwrap().id;
+        device.inject(Fault::next(kind, FaultKind::Errno(errno)));
+        bench.store.begin_read(id).unwrap();
+        let mut events = Vec::new();
+        (0..100).for_each(|_| bench.store.wait(Moment(0), &mut events));
+        assert!(events.iter().any(|it| matches!(it, StoreEvent::ReadFailed { .. })), "{events:?}");
+        assert_eq!((bench.newest_index(1), bench.store.stats().damaged), (Some(20), 0));
+        bench.read(id).unwrap();
     }
 }

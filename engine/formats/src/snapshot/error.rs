@@ -147,7 +147,8 @@ pub enum DamageKind {
 pub enum SnapshotOpenError {
     /// An operation failed.
     #[error(
-        "the snapshots in {root} cannot be opened: {source}; check the device and the permissions, then restart"
+        "the snapshots in {root} cannot be opened: {source}; check {}, then restart",
+        if source.is_postponed() { "the limits on open files and memory" } else { "the device and the permissions" }
     )]
     Disk {
         /// The directory.
@@ -347,7 +348,10 @@ pub enum ReceiveError {
 #[non_exhaustive]
 pub enum ReadFailure {
     /// An operation failed.
-    #[error("reading a snapshot failed: {0}; the file is ignored until the next start")]
+    #[error("reading a snapshot failed: {}; {}", .0, match .0.is_postponed() {
+        true => "check the limits on open files and memory",
+        false => "the file is ignored until the next start",
+    })]
     Disk(DiskError),
     /// The file is damaged.
     #[error(
@@ -355,6 +359,14 @@ pub enum ReadFailure {
          leader. `logdrive snapshot verify` lists all damage"
     )]
     Damaged(Damage),
+}
+
+impl ReadFailure {
+    /// Whether descriptors or memory were lacking, which says nothing about the file.
+    #[doc(hidden)]
+    pub fn is_postponed(&self) -> bool {
+        matches!(self, ReadFailure::Disk(error) if error.is_postponed())
+    }
 }
 
 /// No operation with this id is in progress.

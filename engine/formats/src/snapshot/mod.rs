@@ -20,7 +20,7 @@
 //! - **Load:** call `newest` and `begin_read`, then
 //!   `read_part` after each `StoreEvent::Readable`. It yields the sessions, the
 //!   state in parts, and an end marker. Only the end marker confirms that everything was intact. After
-//!   `StoreEvent::ReadFailed`, `newest` returns the next older snapshot.
+//!   `StoreEvent::ReadFailed`, `newest` returns the next older snapshot, unless only descriptors or memory were lacking.
 //! - **Send:** send `header_of` first. `begin_send`
 //!   and `read_chunk` then yield the raw chunks.
 //! - **Receive:** call `begin_receive` with the header, then

@@ -121,7 +121,9 @@ impl<D: Disk> SnapshotStore<D> {
 
     fn give_up_read(&mut self, read: u64, failure: ReadFailure) {
         let Some(snapshot) = self.reads.get(&read).filter(|r| !r.ending).map(|r| r.snapshot) else { return };
-        self.mark_unreadable(snapshot, &failure);
+        if !failure.is_postponed() {
+            self.mark_unreadable(snapshot, &failure);
+        }
         self.events.push(StoreEvent::ReadFailed { read: ReadId(read), snapshot, failure });
         self.end_read(ReadId(read));
     }

@@ -98,9 +98,11 @@ impl FileHandler<'_> {
             StoreEvent::ReadFailed { read, ref failure, .. } => match self.snapshots.install(read) {
                 Some(at) => fail_install(self.parts, self.snapshots, at, &failure.to_string()),
                 None => match restored_from(self.snapshots, read) {
-                    Some(slot) => self
-                        .store_handler()
-                        .fail_restore(slot, Failure::new(DiskFault::Damaged, failure.to_string())),
+                    Some(slot) => {
+                        // After a failed write, the group loads the same file again.
+                        let fault = if failure.is_postponed() { DiskFault::WriteFailed } else { DiskFault::Damaged };
+                        self.store_handler().fail_restore(slot, Failure::new(fault, failure.to_string()))
+                    }
                     None => self.snapshots.transfer_events.push(event),
                 },
             },

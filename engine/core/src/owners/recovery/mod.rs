@@ -98,7 +98,7 @@ pub(crate) fn recover(
     };
     replay.applier.is_deferred = records.is_some();
     replay.applier.suspects = std::mem::take(&mut guard.suspects);
-    start_from_snapshots(&mut replay, &mut store, settings, records.unwrap_or(&BTreeMap::new()));
+    start_from_snapshots(&mut replay, &mut store, settings, records.unwrap_or(&BTreeMap::new()))?;
     let measure = |(slot, group): (u32, &RecoveredGroup)| {
         (group.applied > 0 && records.is_none())
             .then(|| (LogIndex(group.applied), replay.applier.machine.state_bytes(slot)))
@@ -194,7 +194,7 @@ fn start_from_snapshots(
     store: &mut SnapshotStore<ErasedDisk>,
     settings: &CoreSettings,
     records: &BTreeMap<GroupId, Record>,
-) {
+) -> Result<(), OpenError> {
     for (&group, record) in records {
         if let Some(base) = &record.base
             && let Some(slot) = replay
@@ -222,7 +222,7 @@ fn start_from_snapshots(
         (replay.table.sorted(), settings),
         &is_newer,
         replay.progress,
-    );
+    )?;
     for (slot, (group, loaded)) in (0..).zip(replay.groups.iter_mut().zip(loaded)) {
         if let Some((life, snapshot)) = loaded {
             let id = replay.table.ids()[slot as usize];
@@ -236,4 +236,5 @@ fn start_from_snapshots(
             group.on_snapshot(life, snapshot);
         }
     }
+    Ok(())
 }

@@ -2,19 +2,19 @@
 //!
 //! Only a few files are read at a time, which bounds the memory needed on top of the states. Each state is built once. A damaged file is set
 //! aside and the next older one is used; replay then shows whether the log still reaches back to it. Surplus files are removed only
-//! afterwards.
+//! afterwards. A lack of descriptors or memory is no damage: it fails a start, and otherwise leaves the group to its log.
 
 use std::collections::VecDeque;
 
 use logdrive_shard::{GroupId, Membership, Moment, SnapshotMeta};
-use logdrive_wal::ErasedDisk;
+use logdrive_wal::{Disk, DiskError, ErasedDisk};
 
 use super::Snapshots;
 use crate::api::{CoreSettings, StateMachine};
 use crate::base::erased_machine::{ErasedMachine, Opaque};
 use crate::owners::groups::table::find_slot;
 use crate::owners::machine::sessions::{SavedSessions, Sessions};
-use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotStore, StoreEvent};
+use crate::snapshot::{BeginError, ReadFailure, ReadId, ReadPart, SnapshotHeader, SnapshotOpenError, SnapshotStore, StoreEvent};
 
 /// The life that a loaded snapshot belongs to, and its metadata.
 pub(crate) type Loaded = Option<(u16, SnapshotMeta)>;
@@ -55,9 +55,14 @@ pub(crate) fn load_snapshots(
     groups: (&[(GroupId, u32)], &CoreSettings),
     fits: Fits<'_>,
     progress: &mut dyn FnMut(u64, u64),
-) -> Vec<Loaded> {
+) -> Result<Vec<Loaded>, SnapshotOpenError> {
     // The store has no other work while a core opens.
-    load_fitting(store, machine, sessions, groups, fits, &mut Vec::new(), progress)
+    let (loaded, lack) = load_fitting(store, machine, sessions, groups, fits, &mut Vec::new(), progress);
+    if let Some(source) = lack {
+        return Err(SnapshotOpenError::Disk { root: Disk::root(store.disk()), source });
+    }
+    store.retain_all();
+    Ok(loaded)
 }
 
 impl Snapshots {
@@ -72,10 +77,16 @@ impl Snapshots {
     ) -> Vec<Loaded> {
         self.more = true;
         self.store.keep_all();
-        load_fitting(&mut self.store, machine, sessions, groups, fits, &mut self.events, &mut |_, _| {})
+        let (loaded, lack) = load_fitting(&mut self.store, machine, sessions, groups, fits, &mut self.events, &mut |_, _| {});
+        if let Some(error) = lack {
+            tracing::error!(%error, "cannot load some snapshots now; check the limits on open files and memory");
+        }
+        self.store.retain_all();
+        loaded
     }
 }
 
+/// Also returns the lack of descriptors or memory that has left a group out.
 fn load_fitting(
     store: &mut SnapshotStore<ErasedDisk>,
     machine: &mut ErasedMachine,
@@ -84,7 +95,7 @@ fn load_fitting(
     fits: Fits<'_>,
     others: &mut Vec<StoreEvent>,
     progress: &mut dyn FnMut(u64, u64),
-) -> Vec<Loaded> {
+) -> (Vec<Loaded>, Option<DiskError>) {
     let of_group =
         |header: &SnapshotHeader| Some((find_slot(sorted, header.group)?, header.group, header.life));
     // The store lists them sorted by group and life.
@@ -103,17 +114,20 @@ fn load_fitting(
     };
     let newest = loader.queue.iter().filter_map(|of| loader.choose(*of));
     let total: u64 = newest.map(|header| header.file_bytes()).sum();
-    let mut events = Vec::new();
+    let (mut events, mut lack) = (Vec::new(), None);
     loop {
         loader.begin(settings.snapshots.loads_at_once.max(1) as usize);
         if loader.loads.is_empty() && loader.queue.is_empty() {
-            loader.store.retain_all();
-            return loader.loaded;
+            return (loader.loaded, lack);
         }
         loader.store.wait(Moment(0), &mut events);
         for event in events.drain(..) {
             match event {
                 StoreEvent::Readable { read } => loader.read(read),
+                StoreEvent::ReadFailed { read, failure: ReadFailure::Disk(error), .. } if error.is_postponed() => {
+                    loader.loads.retain(|load| load.read != read);
+                    lack = Some(error);
+                }
                 StoreEvent::ReadFailed { read, failure, .. } => loader.give_up(read, &failure),
                 other => others.push(other),
             }
