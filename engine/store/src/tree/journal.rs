@@ -173,17 +173,31 @@ impl Journal {
         Ok(())
     }
 
-    /// Begins the next journal. All rows of this one must be durable, here or in tables.
+    /// Begins the next journal. This one must be synced.
     pub(super) fn rotate(&mut self) -> io::Result<()> {
+        self.create_next().map(|()| self.resume())
+    }
+
+    /// Begins the next journal, and deletes the others, whose rows must be in tables. This one may be torn, which a start would take
+    /// for damage once the mark has passed it or the next one has a batch.
+    pub(super) fn replace(&mut self) -> io::Result<()> {
+        self.create_next()?;
+        delete_before(&self.dir, self.number()).map(|()| self.resume())
+    }
+
+    fn create_next(&mut self) -> io::Result<()> {
         // An earlier attempt may have left the file. Rows must not go to a journal that is no longer the last.
         self.has_failed = true;
         let number = self.number() + 1;
         let file = File::options().append(true).create(true).open(path(&self.dir, number))?;
         File::open(&self.dir)?.sync_all()?;
-        (self.file, self.end, self.synced) = (file, (number, 0), (number, 0));
-        (self.has_failed, self.is_damaged) = (false, false);
-        self.mend_mark();
+        (self.file, self.end, self.is_damaged) = (file, (number, 0), false);
         Ok(())
+    }
+
+    fn resume(&mut self) {
+        (self.synced, self.has_failed) = (self.end, false);
+        self.mend_mark();
     }
 
     fn guarded<T>(&mut self, call: impl FnOnce(&mut Journal) -> io::Result<T>) -> io::Result<T> {

@@ -213,7 +213,7 @@ impl Shared {
     pub(super) fn flush_all(&self, journal: &mut Journal) -> Result<(), StoreError> {
         self.seal_memtable(journal);
         self.flush()?;
-        journal.rotate().map_err(failed("write to", &self.dir))?;
+        journal.replace().map_err(failed("write to", &self.dir))?;
         self.active_journal.store(journal.number(), Ordering::Release);
         self.flush()
     }

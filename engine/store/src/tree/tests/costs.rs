@@ -6,7 +6,7 @@ use logdrive::api::DiskFault;
 
 use super::*;
 use crate::lock::lock;
-use crate::tree::now;
+use crate::tree::{DATABASE, journal, now};
 use crate::tree::purge::REST;
 use crate::tree::reclaim::by_promise;
 
@@ -355,4 +355,23 @@ fn indexes_and_memtables_give_the_size_and_middle_of_a_span() {
         (tree.span_bytes(&span(2, 0, 9)).unwrap(), tree.span_middle(&span(2, 0, 9)).unwrap()),
         (0, None)
     );
+}
+
+#[test]
+fn kill_while_a_torn_journal_is_replaced_is_no_damage() {
+    let dir = scratch();
+    let tree = open(&dir);
+    write(&tree, &[(key(1, 1), Some(vec![1]))], false);
+    tree.empty_journals().unwrap();
+    let (torn, _) = lock(&tree.shared.journal).written().unwrap();
+    std::fs::write(&torn, [journal::START, 7]).unwrap();
+    // This ends the replacement before it has deleted anything.
+    let obstacle = journal::path(&dir.path().join(DATABASE), 0);
+    std::fs::create_dir(&obstacle).unwrap();
+    lock(&tree.shared.journal).replace().unwrap_err();
+    std::fs::remove_dir(obstacle).unwrap();
+    drop(tree);
+    assert!(torn.exists());
+    let tree = open(&dir);
+    assert_eq!((tree.damage_count(), read(&tree, span(1, 0, 9)).len()), (0, 1));
 }
