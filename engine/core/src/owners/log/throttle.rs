@@ -72,6 +72,8 @@ impl Throttle {
         let wait = self.waited_nanos.max(self.usual_nanos);
         let allowed = scale(log.room, passed, wait.saturating_mul(ROOM_DIVISOR));
         self.debt = (self.debt + (log.written - before.written)).saturating_sub(allowed);
+        // Some writes cannot be held back. More debt than this slows nothing further, and only takes longer to repay.
+        self.debt = self.debt.min(log.room.max(limit.saturating_mul(BURST_DIVISOR)));
         if log.freed > before.freed {
             self.usual_nanos = std::mem::take(&mut self.waited_nanos).max(self.usual_nanos);
         }
@@ -150,6 +152,16 @@ mod tests {
         log.written = SEGMENT;
         throttle.update(second(601), log, LIMIT);
         assert_eq!(throttle.debt(), 0);
+    }
+
+    #[test]
+    fn writes_that_cannot_be_held_back_leave_a_bounded_debt() {
+        let mut throttle = Throttle { until: Moment::NEVER, ..Throttle::default() };
+        for second in 0..103 {
+            let log = Position { written: second.min(100) * SEGMENT, freed: second, room: SEGMENT };
+            throttle.update(Moment(second * 1_000_000_000), log, LIMIT);
+            assert_eq!(throttle.is_binding(), (1..102).contains(&second), "{second}: {throttle:?}");
+        }
     }
 
     #[test]
