@@ -107,3 +107,14 @@ tests:
       - expr: count by (alertname) (last_over_time(ALERTS{alertstate="firing"}[40m]))
         eval_time: 40m
         exp_samples: []
+
+  - name: a store's full drive is out of space although the log has room
+    interval: 1m
+    input_series:
+      - { series: 'logdrive_log_out_of_space', values: '0x5' }
+      - { series: 'logdrive_drive_free_bytes{directory="store"}', values: '0x5' }
+      - { series: 'logdrive_drive_size_bytes{directory="store"}', values: '100x5' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="LogdriveOutOfSpace", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{}', value: 1 }]

@@ -130,12 +130,15 @@ groups:
           description: "Run `logdrive doctor`."
 
       - alert: LogdriveOutOfSpace
-        expr: logdrive_log_out_of_space == 1
+        expr: >-
+          logdrive_log_out_of_space == 1
+          or ignoring (directory) (logdrive_drive_free_bytes < 2^28 and logdrive_drive_free_bytes / logdrive_drive_size_bytes < 0.01)
+          or ignoring (directory) (logdrive_disk_free_bytes < 2^28 and logdrive_disk_free_bytes / logdrive_disk_size_bytes < 0.01)
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is out of space and refuses writes"
-          description: "`logdrive doctor` shows which group fills the log."
+          description: "`logdrive doctor` shows which file system is full, or which group fills the log."
 
       - alert: LogdriveDiskFilling
         expr: >-

@@ -270,7 +270,8 @@ pub enum Error {
         /// The budget, or `u64::MAX` if the file system is full.
         budget: u64,
     },
-    /// The entry may add data, and a replica has no room for more. Nothing was appended; reads and deletes still work.
+    /// The entry may add data, and a replica has no room for more. Nothing was appended. Reads and deletes still work, unless
+    /// other files have filled the store's file system.
     #[error("node {node} is out of {shortage}: delete data, or give it more; nothing was appended")]
     NoRoom {
         /// One of the nodes without room.
@@ -500,6 +501,10 @@ pub enum Error {
 }
 
 impl Error {
+    /// How a node tells a caller that its replica waits for room in its store. Earlier releases ignore this error's node.
+    #[doc(hidden)]
+    pub const STORE_FULL: Error = Error::ReplicaFailed { node: NodeId(u32::MAX) };
+
     /// Whether and how to retry.
     pub fn retry(&self) -> Retry {
         match *self {

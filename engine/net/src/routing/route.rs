@@ -250,6 +250,9 @@ impl Route {
             Error::NeedsLevel { .. } | Error::GroupCorrupt | Error::ApplyFailed(_) | Error::TooStale => {
                 self.reason = error
             }
+            _ if error == Error::STORE_FULL => {
+                self.reason = Error::NoRoom { node, shortage: crate::api::Shortage::Disk }
+            }
             Error::ReplicaFailed { .. } => self.reason = Error::ReplicaFailed { node },
             Error::Moved { group } if self.follows_splits() => {
                 // A replica that has yet to apply a merge sends the call back to the absorbed group.

@@ -1,7 +1,7 @@
 use logdrive_shard::LogIndex;
 
 use super::*;
-use crate::api::{Busy, SessionCall};
+use crate::api::{Busy, SessionCall, Shortage};
 
 const COMMAND: Action = Action::Command { call: SessionCall { session: 1, sequence: 1, answered_below: 1 } };
 const READ: Action = Action::Read { policy: ReadPolicy::Linearizable };
@@ -158,4 +158,11 @@ fn call_knows_what_it_waits_for() {
         route.on_failure(node, answer.unwrap_err()).unwrap();
         assert_eq!(route.waits_for(node), wait);
     }
+}
+
+#[test]
+fn full_store_is_reported_as_full_unless_a_later_attempt_succeeds() {
+    assert_eq!(run(READ, 9, first_then(Error::STORE_FULL, Ok(()))).0, Ok(()));
+    let answers = |node, _| if node == 2 { Err(Error::STORE_FULL) } else { Err(Error::Unavailable) };
+    assert_eq!(run(READ, 2, answers).0, Err(Error::NoRoom { node: NodeId(2), shortage: Shortage::Disk }));
 }

@@ -36,7 +36,7 @@ const STALLED_OUTPUT_S: u64 = 2;
 /// With less free space than this, or than the log's budget, the engine takes no snapshots.
 const SNAPSHOT_RESERVE_BYTES: u64 = 64 << 20;
 
-const SPACE_REMEDY: &str = "If the file system is nearly full (`df -h`), free some space: the log shrinks only when snapshots have room. No restart is needed. If it has plenty of room, raise `budget_bytes` under [log] and restart the node.";
+const SPACE_REMEDY: &str = "If a file system is nearly full (`df -h`), free some space: a store without room stops even reads and deletes, and the log shrinks only when snapshots have room. No restart is needed. If all have plenty of room, raise `budget_bytes` under [log] and restart the node.";
 const DATA_REMEDY: &str =
     "Delete keys, or add space. Reads and deletes still work, and other writes resume without a restart.";
 

@@ -11,7 +11,7 @@ use logdrive_shard::{
 
 use super::message::{ListedNode, Message, REPLY_BYTES_MAX, Welcome};
 use crate::api::{
-    Action, Busy, Error, GroupOperation, MergeRefusal, ReadPolicy, Retry, SessionCall, Shortage,
+    Action, Busy, DiskFault, Error, GroupOperation, MergeRefusal, ReadPolicy, Retry, SessionCall, Shortage,
 };
 use crate::wire::bytes::Reader;
 use crate::wire::handshake::{
@@ -229,8 +229,9 @@ variants!(Error {
 
 /// Replaces an error whose details make sense only on the node that had it. The receiver knows which node that is.
 fn summary(error: &Error) -> Error {
-    match error.retry() {
-        Retry::OnlyIfIdempotent => Error::Indeterminate,
+    match error {
+        Error::ApplyFailed(failure) if failure.disk_fault() == Some(DiskFault::Full) => Error::STORE_FULL,
+        _ if matches!(error.retry(), Retry::OnlyIfIdempotent) => Error::Indeterminate,
         _ => Error::ReplicaFailed { node: NodeId::NONE },
     }
 }

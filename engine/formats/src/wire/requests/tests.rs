@@ -1,9 +1,9 @@
-use logdrive_shard::{GroupId, Moment, NodeId};
+use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 use proptest::prelude::*;
 
 use super::codec::KIND_REQUESTS;
 use super::*;
-use crate::api::{Action, Error, SessionCall};
+use crate::api::{Action, ApplyFailure, Error, SessionCall};
 use crate::wire::handshake::{HANDSHAKE_HEADER_LEN, HandshakeError, seal_message, start_message};
 
 fn encoded(message: &Message, data: &[u8]) -> Vec<u8> {
@@ -52,7 +52,9 @@ fn a_partial_message_is_awaited_and_a_damaged_one_is_refused() {
 #[test]
 fn error_without_code_still_reports_whether_appended() {
     let failed = Error::ReplicaFailed { node: NodeId::NONE };
-    for (sent, error) in [(Error::Timeout, Error::Indeterminate), (Error::GroupCorrupt, failed)] {
+    let message = "in its store: the disk is full".to_owned();
+    let full = Error::ApplyFailed(Box::leak(Box::new(ApplyFailure { group: GroupId(1), index: LogIndex(1), message })));
+    for (sent, error) in [(Error::Timeout, Error::Indeterminate), (Error::GroupCorrupt, failed), (full, Error::STORE_FULL)] {
         let bytes = encoded(&Message::Failure { id: 1, error: sent }, &[]);
         assert_eq!(Message::decode(&bytes).unwrap().0, Message::Failure { id: 1, error });
     }

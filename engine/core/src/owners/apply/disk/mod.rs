@@ -262,6 +262,8 @@ pub(crate) struct Faults {
     pub(crate) next_recovery: Moment,
     pub(crate) next_scrub: Moment,
     pub(crate) next_ask: Moment,
+    /// A store that takes no writes fails call after call. Until then, those are not logged.
+    next_warning: Moment,
     /// `NEVER` unless a sync is in flight.
     pub(crate) next_hang_check: Moment,
     pub(crate) sync_began: Moment,
@@ -283,6 +285,7 @@ impl Faults {
             next_recovery: now,
             next_scrub: if interval.is_zero() { Moment::NEVER } else { now.after(interval) },
             next_ask: now,
+            next_warning: now,
             next_hang_check: Moment::NEVER,
             sync_began: now,
             next_probe: Moment::NEVER,
@@ -295,6 +298,15 @@ impl Faults {
     fn forget(&mut self, slot: u32) {
         self.waiting.remove(&slot);
         self.hindered.remove(&slot);
+    }
+
+    /// Whether to log a call that the store has failed.
+    pub(crate) fn admit_warning(&mut self, now: Moment) -> bool {
+        let is_due = self.next_warning <= now;
+        if is_due {
+            self.next_warning = now.after(Duration::from_secs(10));
+        }
+        is_due
     }
 
     pub(crate) fn note_run(&mut self, run: u64) {
