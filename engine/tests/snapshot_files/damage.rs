@@ -1,6 +1,8 @@
 //! Damaged files are never loaded. The store offers an older valid one or reports that there is none.
 
-use logdrive::snapshot::{Compression, DamageKind, ReadFailure, SnapshotFileSettings, SnapshotStore, StoreEvent};
+use logdrive::snapshot::{
+    Compression, DamageKind, ReadFailure, SnapshotFileSettings, SnapshotStore, StoreEvent,
+};
 use logdrive_shard::{GroupId, Moment};
 use logdrive_wal::{Fault, FaultKind, OpKind, SimDevice};
 

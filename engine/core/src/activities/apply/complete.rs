@@ -97,7 +97,8 @@ impl ApplyHandler<'_> {
         match &outcome {
             Ok(Some(summary)) if is_current => self.note_summary(slot, *summary),
             Ok(_) => {}
-            Err(why) if why.is_of_store() && !self.backend.on_disk().faults.admit_warning(self.parts.now) => {}
+            Err(why) if why.is_of_store() && !self.backend.on_disk().faults.admit_warning(self.parts.now) => {
+            }
             Err(why) => tracing::warn!(%group, %why, "a call of the state machine failed"),
         }
         if let Task::Apply(batch) = &task {

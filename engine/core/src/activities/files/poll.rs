@@ -100,7 +100,8 @@ impl FileHandler<'_> {
                 None => match restored_from(self.snapshots, read) {
                     Some(slot) => {
                         // After a failed write, the group loads the same file again.
-                        let fault = if failure.is_postponed() { DiskFault::WriteFailed } else { DiskFault::Damaged };
+                        let fault =
+                            if failure.is_postponed() { DiskFault::WriteFailed } else { DiskFault::Damaged };
                         self.store_handler().fail_restore(slot, Failure::new(fault, failure.to_string()))
                     }
                     None => self.snapshots.transfer_events.push(event),

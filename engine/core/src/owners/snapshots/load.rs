@@ -14,7 +14,9 @@ use crate::api::{CoreSettings, StateMachine};
 use crate::base::erased_machine::{ErasedMachine, Opaque};
 use crate::owners::groups::table::find_slot;
 use crate::owners::machine::sessions::{SavedSessions, Sessions};
-use crate::snapshot::{BeginError, ReadFailure, ReadId, ReadPart, SnapshotHeader, SnapshotOpenError, SnapshotStore, StoreEvent};
+use crate::snapshot::{
+    BeginError, ReadFailure, ReadId, ReadPart, SnapshotHeader, SnapshotOpenError, SnapshotStore, StoreEvent,
+};
 
 /// The life that a loaded snapshot belongs to, and its metadata.
 pub(crate) type Loaded = Option<(u16, SnapshotMeta)>;
@@ -77,7 +79,8 @@ impl Snapshots {
     ) -> Vec<Loaded> {
         self.more = true;
         self.store.keep_all();
-        let (loaded, lack) = load_fitting(&mut self.store, machine, sessions, groups, fits, &mut self.events, &mut |_, _| {});
+        let (loaded, lack) =
+            load_fitting(&mut self.store, machine, sessions, groups, fits, &mut self.events, &mut |_, _| {});
         if let Some(error) = lack {
             tracing::error!(%error, "cannot load some snapshots now; check the limits on open files and memory");
         }
@@ -124,7 +127,9 @@ fn load_fitting(
         for event in events.drain(..) {
             match event {
                 StoreEvent::Readable { read } => loader.read(read),
-                StoreEvent::ReadFailed { read, failure: ReadFailure::Disk(error), .. } if error.is_postponed() => {
+                StoreEvent::ReadFailed { read, failure: ReadFailure::Disk(error), .. }
+                    if error.is_postponed() =>
+                {
                     loader.loads.retain(|load| load.read != read);
                     lack = Some(error);
                 }

@@ -53,8 +53,14 @@ fn a_partial_message_is_awaited_and_a_damaged_one_is_refused() {
 fn error_without_code_still_reports_whether_appended() {
     let failed = Error::ReplicaFailed { node: NodeId::NONE };
     let message = "in its store: the disk is full".to_owned();
-    let full = Error::ApplyFailed(Box::leak(Box::new(ApplyFailure { group: GroupId(1), index: LogIndex(1), message })));
-    for (sent, error) in [(Error::Timeout, Error::Indeterminate), (Error::GroupCorrupt, failed), (full, Error::STORE_FULL)] {
+    let full = Error::ApplyFailed(Box::leak(Box::new(ApplyFailure {
+        group: GroupId(1),
+        index: LogIndex(1),
+        message,
+    })));
+    for (sent, error) in
+        [(Error::Timeout, Error::Indeterminate), (Error::GroupCorrupt, failed), (full, Error::STORE_FULL)]
+    {
         let bytes = encoded(&Message::Failure { id: 1, error: sent }, &[]);
         assert_eq!(Message::decode(&bytes).unwrap().0, Message::Failure { id: 1, error });
     }

@@ -6,9 +6,9 @@ use logdrive::api::DiskFault;
 
 use super::*;
 use crate::lock::lock;
-use crate::tree::{DATABASE, journal, now};
 use crate::tree::purge::REST;
 use crate::tree::reclaim::by_promise;
+use crate::tree::{DATABASE, journal, now};
 
 const ROW_BYTES: u64 = 2018;
 
