@@ -30,6 +30,15 @@ fn compare_measures_two_binaries_in_pairs() {
 }
 
 #[test]
+#[ignore = "long"]
+fn interrupted_compare_reports_no_failed_check() {
+    let options = format!("{SMALL} --nodes 1 --clients 1");
+    let line = format!("compare BINARY BINARY --round 0.5 -- {options}");
+    let facts = Workspace::new().interrupt_at("pair 2", &line)["facts"].to_string();
+    assert!(facts.contains(r#"["check","skipped"#), "{facts}");
+}
+
+#[test]
 fn compare_restarts_binaries_that_cannot_stay_up() {
     let workspace = Workspace::new();
     symlink(

@@ -15,6 +15,7 @@ use crate::cli::{self, CompareArgs};
 use crate::format::plural;
 use crate::load::endpoint::redact;
 use crate::progress::ProgressDisplay;
+use crate::report::CheckFailed;
 use crate::results::{Figure, Point, Results};
 use crate::run::target;
 use crate::stats::{Interval, Verdict};
@@ -99,7 +100,12 @@ fn compare_binaries(arguments: &CompareArgs, mode: LaunchMode) -> Result<Verdict
         );
         results.add(subject.point);
     }
-    results.fact("check", if outcome.is_ok() { "ok on both sides" } else { "not passed" }.to_owned());
+    let check = match &outcome {
+        Ok(()) => "ok on both sides",
+        Err(error) if error.is::<CheckFailed>() => "not passed",
+        Err(_) => "skipped, because the comparison ended early",
+    };
+    results.fact("check", check.to_owned());
     let change = pairs.interval().unless_void(results.points.iter().any(Point::is_unfit_to_compare));
     let verdict = conclude_pairs(&mut results, figure, change, pairs.judged());
     results.deliver_after(outcome, &arguments.output)?;

@@ -111,9 +111,14 @@ impl Workspace {
 
     /// Presses Ctrl-C once the command offers to stop early. Returns its JSON result.
     pub(crate) fn interrupt(&self, line: &str) -> Value {
-        let mut running = Running(self.command(&format!("{line} --json r.json")).spawn().unwrap());
+        self.interrupt_at("Ctrl-C stops early", line)
+    }
+
+    /// Presses Ctrl-C once the command has printed `cue`.
+    pub(crate) fn interrupt_at(&self, cue: &str, line: &str) -> Value {
+        let mut running = Running(self.command(&line.replacen(' ', " --json r.json ", 1)).spawn().unwrap());
         let errors = BufReader::new(running.0.stderr.take().unwrap());
-        assert!(errors.lines().any(|line| line.unwrap().contains("Ctrl-C stops early")), "{line}");
+        assert!(errors.lines().any(|line| line.unwrap().contains(cue)), "{line}");
         kill_process(Pid::from_child(&running.0), Signal::INT).unwrap();
         assert_eq!(running.0.wait().unwrap().code(), Some(130), "{line}");
         let json = self.json("r.json");
