@@ -9,16 +9,18 @@ use std::process::Command;
 use anyhow::Result;
 
 pub(crate) use self::client::Connection;
+use crate::load::script::Script;
 use crate::process::{Process, free_ports};
 
 /// Rarer commits of its database. They do not weaken durability.
 pub(crate) const TUNING: &str = "--backend-batch-interval 1s --backend-batch-limit 100000";
 /// Room for the revisions of a long run.
-pub(crate) const QUOTA: &str = "--quota-backend-bytes 34359738368";
+const QUOTA: &str = "--quota-backend-bytes 34359738368";
 
-/// The settings under a workload. With [`TUNING`], a transfer takes five times the CPU time.
-pub(crate) fn settings(has_transfers: bool) -> String {
-    if has_transfers { QUOTA.to_owned() } else { format!("{TUNING} {QUOTA}") }
+/// The settings under a workload. [`TUNING`] slows one that reads: etcd 3.4 copies its buffer of recent writes for each
+/// read and transaction, and rarer commits make that buffer larger (<https://github.com/etcd-io/etcd/pull/12529>).
+pub(crate) fn settings(script: &Script) -> String {
+    if script.only_writes() { format!("{TUNING} {QUOTA}") } else { QUOTA.to_owned() }
 }
 
 /// Starts three members with additional `settings`, and returns their client addresses.
@@ -57,4 +59,16 @@ pub(crate) fn member(
     // Collects garbage less often, for five times the memory.
     command.args(options.split_whitespace()).env("GOGC", std::env::var_os("GOGC").unwrap_or("400".into()));
     command
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_workloads_without_reads_get_rarer_commits() {
+        for name in ["a", "e", "f", "r", "transfers", "writes"] {
+            assert_eq!(settings(&Script::named(name).unwrap()).contains(TUNING), name == "writes", "{name}");
+        }
+    }
 }

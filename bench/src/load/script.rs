@@ -109,6 +109,10 @@ impl Script {
         self.steps.iter().any(|step| step.transfer)
     }
 
+    pub(crate) fn only_writes(&self) -> bool {
+        !self.steps.iter().any(|step| step.get || step.transfer || step.query.is_some() || step.scan.is_some())
+    }
+
     pub(crate) fn key_from(&self, template: &Template, filler: &mut Filler) -> Vec<u8> {
         let key = template.fill(b"", filler);
         if self.prefix.is_empty() { key } else { [self.prefix.as_bytes(), &key].concat() }

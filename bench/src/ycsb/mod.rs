@@ -153,7 +153,7 @@ fn describe(database: &Database<'_>, arguments: &YcsbArgs) -> String {
         (plural(arguments.cores_per_node.into(), "core"), plural(arguments.ranges, "range"));
     match &arguments.addr[..] {
         _ if database.job.is_etcd => {
-            format!("3 members of {}, with {} {}", database.software, etcd::TUNING, etcd::QUOTA)
+            format!("3 members of {}, with {}", database.software, etcd::settings(&database.job.script))
         }
         [] => format!("3 nodes with {cores} each, {ranges} at first"),
         addresses => format!("at {}, {ranges} at first", addresses.join(", ")),

@@ -44,6 +44,7 @@ pub(super) struct Setup {
     pub(super) program: Option<PathBuf>,
     /// The command that runs a node, if there is no program.
     pub(super) built_in: String,
+    pub(super) etcd_settings: String,
     /// `None` for etcd.
     pub(super) config: Option<SharedConfig>,
     pub(super) memory_bytes: Option<u64>,
@@ -178,8 +179,7 @@ impl Keeper {
             }
             with_verb("serve")
         } else {
-            let settings = etcd::settings(setup.built_in == BANK_COMMAND);
-            etcd::member(&program, setup.index, nodes[setup.index].clients, &peers, &settings)
+            etcd::member(&program, setup.index, nodes[setup.index].clients, &peers, &setup.etcd_settings)
         };
         let mut warning = None;
         match setup.memory_bytes.map(|limit| MemoryCap::new(setup.cgroup.as_deref(), limit)) {

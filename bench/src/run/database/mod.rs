@@ -252,7 +252,7 @@ impl<'a> Database<'a> {
                 format!("{nodes} of {}, {} at first", self.software, plural(db.ranges.unwrap_or(1), "range"))
             }
             "etcd" => {
-                let settings = etcd::settings(self.job.script.has_transfers());
+                let settings = etcd::settings(&self.job.script);
                 format!("{nodes} of etcd {} with {settings}", self.software)
             }
             address => return format!("workload {workload} on the database at {address}"),

@@ -14,7 +14,7 @@ use crate::child::Child;
 use crate::cli::RunArgs;
 use crate::load::script::Script;
 use crate::load::template::digest;
-use crate::{hosts, programs};
+use crate::{etcd, hosts, programs};
 
 const ANSWER_MAX: Duration = Duration::from_secs(600);
 /// A piece of the program must not hold up a host's pings.
@@ -85,6 +85,7 @@ impl OwnNodes {
                 keeps_data: kept.is_some(),
                 program: program.clone(),
                 built_in: if db.sleeps { SLEEPER_COMMAND } else { built_in }.to_owned(),
+                etcd_settings: etcd::settings(script),
                 config: (arguments.load.on != "etcd").then(|| config.clone()),
                 memory_bytes: nodes.memory_bytes,
                 cgroup: db.cgroup.clone(),
