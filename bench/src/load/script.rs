@@ -110,7 +110,10 @@ impl Script {
     }
 
     pub(crate) fn only_writes(&self) -> bool {
-        !self.steps.iter().any(|step| step.get || step.transfer || step.query.is_some() || step.scan.is_some())
+        !self
+            .steps
+            .iter()
+            .any(|step| step.get || step.transfer || step.query.is_some() || step.scan.is_some())
     }
 
     pub(crate) fn key_from(&self, template: &Template, filler: &mut Filler) -> Vec<u8> {
