@@ -84,7 +84,7 @@ impl File {
             self.put(at, &page);
             if durable {
                 // Only this write becomes durable; the rest of the cache is not flushed.
-                let page = merge(self.durable.get(&at), chunk);
+                let page = if chunk.len() == ALIGNMENT { page } else { merge(self.durable.get(&at), chunk) };
                 set(&mut self.durable, at, &page);
                 self.cached.retain(|(cached, _)| *cached != at);
                 self.unwritten.remove(&at);

@@ -187,9 +187,11 @@ impl SimDisk {
             Some(FaultKind::Lost) => return Ok(Done::Transferred(len as u32)),
             _ => {}
         }
-        let free = device.capacity.saturating_sub(device.used_bytes());
+        let file_len = device.inodes.get(&handle.inode).ok_or(libc::EBADF)?.len;
+        let longer = (offset + len as u64).saturating_sub(file_len);
+        // Adding up all files is slow, and only a write that extends its file needs space.
+        let free = if longer == 0 { 0 } else { device.capacity.saturating_sub(device.used_bytes()) };
         let Some(data) = device.inodes.get_mut(&handle.inode) else { return Err(libc::EBADF) };
-        let longer = (offset + len as u64).saturating_sub(data.len);
         if longer > free {
             // A gap between the end of the file and the write also takes space.
             let fits = (len as u64).saturating_sub(longer - free) / ALIGNMENT as u64 * ALIGNMENT as u64;

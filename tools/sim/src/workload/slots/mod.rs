@@ -144,11 +144,12 @@ impl Draw<'_> {
 
     /// A request that the level has. Each key prefers one type, so that its commands meet.
     fn matching(&mut self, is_wanted: impl Fn(&str, bool) -> bool) -> Vec<u8> {
-        static LINES: LazyLock<Vec<&str>> = LazyLock::new(|| TEMPLATES.lines().collect());
+        static LINES: LazyLock<Vec<(&str, u16)>> =
+            LazyLock::new(|| TEMPLATES.lines().map(|line| (line, level_of(line))).collect());
         let preferred = TYPES[self.key as usize % TYPES.len()].0;
         loop {
-            let template = self.pick(&LINES);
-            if level_of(template) > self.level || !(template.contains(preferred) || chance(self.random, 12)) {
+            let (template, level) = self.pick(&LINES);
+            if level > self.level || !(template.contains(preferred) || chance(self.random, 12)) {
                 continue;
             }
             let (request, is_write) = self.request(template);
