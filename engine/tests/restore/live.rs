@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use futures_lite::future::block_on;
 use logdrive::api::{ChangesError, Error, GroupOperation};
+use logdrive::core::CoreId;
 use logdrive::maintenance::{BackupOptions, backup};
+use logdrive::runtime::CoreMoveError;
 use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::temp_dir;
 use logdrive_testkit::threads::Cluster;
@@ -107,4 +109,30 @@ fn machine_in_memory_is_restored_on_more_nodes_and_cores() {
 #[ignore = "long"]
 fn machine_on_disk_is_restored_on_more_nodes_and_cores() {
     restore_on_more_nodes_and_cores(true);
+}
+
+#[test]
+#[ignore = "long"]
+fn child_of_a_restored_group_moves_between_cores_at_once() {
+    let (backups, mut old) = (temp_dir(), Cluster::new(1, 1, 1));
+    Machines::new(true).restart(&mut old);
+    add(&old, 1, b'z');
+    take_backup(&old, backups.path());
+    drop(old);
+    let mut new = new_cluster(3, 2, 1);
+    restore_all(&new, backups.path(), &options(None, None));
+    Machines::new(true).restart(&mut new);
+    for child in 2..10 {
+        split(&new, child - 1, child, b'a' + child as u8);
+        for node in 1..=3 {
+            let (engine, group) = (new.engine(node), GroupId(child));
+            let to = CoreId(1 - eventually("the child", || engine.core_of(group)).0);
+            eventually("the move", || {
+                let moved = block_on(engine.move_to_core(group, to));
+                assert!(!matches!(moved, Err(CoreMoveError::Failed { .. })), "{moved:?}");
+                moved.ok()
+            });
+        }
+    }
+    assert_eq!(count(&new, 9, b'z'), (9, 1));
 }

@@ -283,3 +283,36 @@ fn replicas_move_between_cores_beside_all_features_under_faults() {
         ],
     );
 }
+
+#[test]
+#[ignore = "long"]
+fn late_writes_do_not_take_the_store_past_the_copy() {
+    play(Plan::on_disk(Profile::Default, 0), 3, |world, group| {
+        let mut moves = 0;
+        for round in 0..20 {
+            let to = cores(world, group, 1)[1];
+            let Some(from @ 1..) = world.leader_of(group).map(|node| node as u32) else {
+                world.move_to_core(group, to);
+                world.run_for((20 + round) * MILLISECOND)?;
+                continue;
+            };
+            strike(
+                world,
+                50 * MILLISECOND,
+                FaultKind::SlowCore { node: 0, core: to.0 as u32, turn: 8 * MILLISECOND },
+            )?;
+            strike(world, (12 + round % 5) * MILLISECOND, FaultKind::Clog { from, to: 0 })?;
+            for _ in 0..3 {
+                world.ask(ClientOpKind::Propose, group, NodeId(from + 1))?;
+                world.run_for(3 * MILLISECOND)?;
+            }
+            match try_move(world, group, to)?.unwrap() {
+                Err(CoreMoveError::Blocked { why }) => assert!(!why.contains("changed"), "round {round}"),
+                Err(error) => panic!("round {round}: {error}"),
+                Ok(()) => moves += 1,
+            }
+        }
+        assert!(moves > 0);
+        Ok(())
+    });
+}

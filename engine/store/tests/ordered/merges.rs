@@ -330,8 +330,7 @@ fn merged_replica_that_a_plan_keeps_hinders_no_backup() {
 }
 
 /// With the halves on two cores, the coordinator may stop between its orders to them.
-#[test]
-fn removed_range_survives_restart_during_interrupted_recovery() {
+fn after_interrupted_recovery() -> Halves {
     let mut halves = Halves::new(2);
     halves.leave_3_at("CommitMerge");
     // As its leader, node 3 commits the removal itself, and so remembers it.
@@ -360,6 +359,26 @@ fn removed_range_survives_restart_during_interrupted_recovery() {
     recover(&mut transport, &options, &plan).unwrap_err();
     drop(transport);
     halves.cluster.run_for(ms(3_000));
+    halves
+}
+
+#[test]
+fn removed_range_survives_departure_of_its_recovered_neighbour() {
+    let mut halves = after_interrupted_recovery();
+    halves.cluster.insist_on(1, move_to(&[4]));
+    halves.cluster.run_for(ms(5_000));
+    halves.power_loss(3);
+    halves.cluster.start(3);
+    halves.cluster.run_for(ms(60_000));
+    assert_eq!([1, 2].map(|group| halves.cluster.hosts(group)), [[4], [3]]);
+    assert_eq!(halves.recover_from_3().without_survivor, []);
+    halves.cluster.insist_on(2, move_to(&[4]));
+    halves.assert_whole(&[1, 2]);
+}
+
+#[test]
+fn removed_range_survives_restart_during_interrupted_recovery() {
+    let mut halves = after_interrupted_recovery();
     // Beside an older build, no search for the owners keeps the range.
     halves.cluster.setup.frame_version = 8;
     halves.power_loss(3);
