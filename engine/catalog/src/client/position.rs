@@ -5,7 +5,7 @@
 //! index then replaces it. That lets a position stay small, and lets a write count for all keys that its range may have had.
 //!
 //! A recovery or a restore may lose what a floor stands for. It begins a new history, and the logs that it touches leap. So each floor
-//! names its [`Source`], and outlives that history only if the same group still has about the same index.
+//! names its [`Source`], and outlives that history only if the same group still has about the same index, and no keys were emptied.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use logdrive_formats::api::Error;
+use logdrive_formats::wire::may_have_emptied;
 use logdrive_shard::LogIndex;
 use serde::{Deserialize, Serialize};
 
@@ -70,8 +71,11 @@ impl Floor {
     /// Whether an answer shows that what this floor stands for may be lost.
     fn is_broken_by(&self, Source(history, group): Source, index: u64) -> bool {
         let Source(own_history, own_group) = self.source;
-        let is_same_log =
-            (own_history.0, own_group) == (history.0, group) && index.abs_diff(self.index) < STEP_MAX;
+        // The group may have split keys off, and taken them back empty.
+        let may_lack_keys = may_have_emptied(history.1) || may_have_emptied(own_history.1);
+        let is_same_log = !may_lack_keys
+            && (own_history.0, own_group) == (history.0, group)
+            && index.abs_diff(self.index) < STEP_MAX;
         // The leap shows even if the client has yet to hear of the new history.
         self.index > 0
             && (index > self.index.saturating_add(LEAP_MIN) || (own_history != history && !is_same_log))
@@ -267,6 +271,8 @@ mod tests {
         };
         assert_eq!(read_after(Source((1, 5), 10), (1 << 41) + 900), Ok(true));
         assert_eq!(read_after(Source((1, 0), 11), (1 << 41) + 900), Ok(true));
+        let merged_back = Source((1, 6), 10);
+        assert_eq!(read_after(merged_back, (1 << 41) + 900), Err(Error::PositionLost));
         let (emptied, recovered, restored) = (Source((1, 5), 11), Source((1, 5), 10), Source((2, 0), 10));
         for (source, index) in [(emptied, 4), (emptied, 1 << 41), (recovered, 1 << 40), (restored, 1 << 41)] {
             assert_eq!(read_after(source, index), Err(Error::PositionLost), "{source:?} at {index}");

@@ -114,3 +114,9 @@ pub use version::{
 #[doc(hidden)]
 #[cfg(feature = "node")]
 pub use view::{FrameView, frame_len};
+
+/// Whether the recovery with this id, or one before it, was allowed to give lost keys to empty groups. Only such an id is even.
+#[doc(hidden)]
+pub fn may_have_emptied(recovery: u64) -> bool {
+    recovery != 0 && recovery & 1 == 0
+}

@@ -12,6 +12,7 @@ use crate::transport::Transport;
 use crate::wire::history::{History, RECOVERIES_MAX};
 use crate::wire::maintenance::common::{Adopt, Invite, Memory, Recall};
 use crate::wire::maintenance::{LEVEL_WITH_HISTORIES, Question};
+use crate::wire::may_have_emptied;
 
 /// The answers of the survivors whose builds have histories.
 pub(super) struct Memories(Vec<(NodeId, Memory)>);
@@ -84,6 +85,7 @@ impl Memories {
         let data_groups = |down: Vec<GroupId>| {
             down.into_iter().filter(|group| !is_system_group(*group)).map(|group| group.0)
         };
+        let may_empty = down.is_none() || may_have_emptied(latest.id());
         let down: BTreeSet<u64> =
             down.map(|down| data_groups(down).chain(before.clone()).collect()).unwrap_or_default();
         if !has_work && down == before && !memories().any(|memory| memory.standing.is_left_out) {
@@ -92,7 +94,8 @@ impl Memories {
         let seeds = [transport.unix_ms(), transport.now().0]
             .into_iter()
             .chain(nodes.iter().map(|node| node.0.into()));
-        let id = seeds.fold(latest.id(), |mixed, seed| Random::new(mixed ^ seed).next_u64()) | 1;
+        let id = seeds.fold(latest.id(), |mixed, seed| Random::new(mixed ^ seed).next_u64());
+        let id = if may_empty { (id | 2) & !1 } else { id | 1 };
         let ancestors = &latest.recoveries[latest.recoveries.len().saturating_sub(RECOVERIES_MAX - 1)..];
         let (recoveries, participants) =
             ([ancestors, &[id]].concat(), nodes.iter().map(|node| node.0).collect());
