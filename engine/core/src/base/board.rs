@@ -87,6 +87,8 @@ pub(crate) struct Glimpse {
     pub(crate) is_replaying: bool,
     /// Its log continues a state that the node lacks.
     pub(crate) lacks_state: bool,
+    /// How far its replica has applied, unless the node has none, or knows of its removal.
+    pub(crate) applied: Option<LogIndex>,
 }
 
 /// Only groups that the node knows appear here.

@@ -54,6 +54,11 @@ impl FileKey {
         FileKey::parse_stem(name.strip_suffix(PARTIAL)?)
     }
 
+    /// Parses the name of a file that is kept as evidence.
+    pub(super) fn parse_evidence(name: &str) -> Option<FileKey> {
+        FileKey::parse_stem(name.strip_suffix(EVIDENCE)?)
+    }
+
     fn parse_stem(stem: &str) -> Option<FileKey> {
         let mut numbers = [0; 4];
         let mut fields = stem.split('-');

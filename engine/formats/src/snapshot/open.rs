@@ -14,8 +14,8 @@ use super::types::Opened;
 /// How many headers are read concurrently.
 const AT_ONCE: usize = 64;
 
-/// The snapshots, the partly received files, the bundles, and a report.
-type Scanned = (BTreeMap<FileKey, StoredFile>, BTreeMap<FileKey, PartialFile>, Bundles, Opened);
+/// The snapshots, the partly received files, the bundles, the evidence, and a report.
+type Scanned = (BTreeMap<FileKey, StoredFile>, BTreeMap<FileKey, PartialFile>, Bundles, Vec<FileKey>, Opened);
 
 /// Removes temporary files and reads the other files' headers. Keeps at most `partials_max` partly received
 /// files.
@@ -30,6 +30,7 @@ pub(super) fn scan(disk: &mut ErasedDisk, partials_max: u32) -> Result<Scanned, 
         other => unreachable!("unexpected result of a directory listing: {other:?}"),
     };
     let (mut keys, mut part_keys, mut numbers) = (Vec::new(), Vec::new(), Vec::new());
+    let evidence = names.iter().filter_map(|(name, _)| FileKey::parse_evidence(name)).collect();
     for (name, bytes) in names {
         if is_temporary(&name) {
             opened.half_written.push(name);
@@ -88,7 +89,7 @@ pub(super) fn scan(disk: &mut ErasedDisk, partials_max: u32) -> Result<Scanned, 
             return Err(fail(error.clone()));
         }
     }
-    Ok((files, partials, bundles, opened))
+    Ok((files, partials, bundles, evidence, opened))
 }
 
 fn read_headers(

@@ -35,6 +35,8 @@ pub struct SnapshotStore<D: Disk> {
     pub(super) files: BTreeMap<FileKey, StoredFile>,
     pub(super) bundles: Bundles,
     pub(super) partials: BTreeMap<FileKey, PartialFile>,
+    /// The durable evidence that the open has found, or that was written since. An operator may have taken it away.
+    pub(super) evidence: Vec<FileKey>,
     pub(super) outputs: BTreeMap<u64, Output>,
     pub(super) reads: BTreeMap<u64, ActiveRead>,
     /// The reads whose open has lacked descriptors or memory, which is no damage, each with the time of its next try.
@@ -105,7 +107,8 @@ impl<D: Disk> SnapshotStore<D> {
         check_settings(&settings)?;
         // SAFETY: the disk ends up in a `SnapshotStore<D>`, or is dropped.
         let mut disk = unsafe { ErasedDisk::erase(disk) };
-        let (files, partials, mut bundles, opened) = super::open::scan(&mut disk, settings.receives_max)?;
+        let (files, partials, mut bundles, evidence, opened) =
+            super::open::scan(&mut disk, settings.receives_max)?;
         // An operation of a killed process may still take effect, so avoid the numbers that it may have used.
         bundles.last = bundles.last.wrapping_add(2 + (settings.id_seed >> 44));
         let damaged = opened.damaged.len() as u64;
@@ -117,6 +120,7 @@ impl<D: Disk> SnapshotStore<D> {
             files,
             bundles,
             partials,
+            evidence,
             outputs: BTreeMap::new(),
             reads: BTreeMap::new(),
             unopened: VecDeque::new(),
@@ -429,6 +433,7 @@ impl<D: Disk> SnapshotStore<D> {
         let write = WriteId(number);
         match (output.failure, output.header) {
             (None, _) if output.is_evidence => {
+                self.evidence.push(output.key);
                 self.events.push(StoreEvent::Durable { write, snapshot: output.key.id })
             }
             (None, Some(header)) => {

@@ -1,6 +1,6 @@
 //! Writing local snapshots as the state machine produces them.
 
-use logdrive_shard::{Moment, Random};
+use logdrive_shard::{GroupId, LogIndex, Moment, Random};
 use logdrive_wal::Disk;
 
 use super::content::Encoder;
@@ -27,6 +27,14 @@ impl<D: Disk> SnapshotStore<D> {
         let output = self.outputs.get_mut(&write.0)?;
         output.is_evidence = true;
         Some(output.final_name())
+    }
+
+    /// The name of the evidence that has this state already.
+    #[doc(hidden)]
+    pub fn evidence_of(&self, group: GroupId, life: u32, index: LogIndex) -> Option<String> {
+        let found =
+            self.evidence.iter().rfind(|key| (key.group, key.life, key.index) == (group, life, index));
+        found.map(|key| key.evidence())
     }
 
     /// `due`: if it may join a bundle, when to write that.

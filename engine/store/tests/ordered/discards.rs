@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use logdrive::api::{DiskSettings, GroupOperation, ReadPolicy};
 use logdrive::core::{DiskStore, Event};
 use logdrive::maintenance::{BackupOptions, RecoverOptions, RecoveryPlan, backup, plan_recovery, recover};
+use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_rows::layout::{SPACES, SUMMARIES};
 use logdrive_rows::{Commit, MemoryStore, RowMachine, Store, wire};
 use logdrive_shard::NodeId;
@@ -61,6 +62,24 @@ impl Scene {
         cluster.insist_on(2, GroupOperation::Remove);
         cluster.run_for(ms(5_000));
         scene
+    }
+
+    /// Node 1 has copies of group 1, and of group 2, which has `x`. Their voter is node 2.
+    fn with_copies() -> Scene {
+        let mut scene = Scene::new(3, 1, 0);
+        let copies = GroupOperation::SetCopies { nodes: vec![NodeId(1)] };
+        for operation in [move_to(&[2]), copies, split(2, b't')] {
+            scene.cluster.insist_on(1, operation);
+            scene.cluster.run_for(ms(3_000));
+        }
+        assert_eq!(scene.stored_rows(), 3);
+        scene
+    }
+
+    /// Makes the leader discard the entries that it keeps for a member that is away.
+    fn outrun(&mut self, group: u64, key: &[u8]) {
+        (0..160).for_each(|_| self.put(group, key, &"v".repeat(LOG_BYTES / 128)));
+        self.cluster.run_for(ms(5_000));
     }
 
     fn start_on(&mut self, node: u32, store: MemoryStore) {
@@ -408,4 +427,63 @@ fn log_of_a_retired_replica_yields_its_space() {
     }
     let status = scene.cluster.core(1).status();
     assert!(status.log_write_bytes > status.log_budget_bytes && !status.log_out_of_space, "{status:?}");
+}
+
+#[test]
+fn restarts_set_a_state_aside_only_once() {
+    let mut scene = Scene::after_missed_splits(&[1, 4, 5]);
+    scene.cluster.tamper = Some(Box::new(|_, _, frame| {
+        let has_part = FrameView::parse(&frame, VERSION_MAX).unwrap().snapshot_parts().next().is_some();
+        if has_part { Vec::new() } else { vec![frame] }
+    }));
+    for _ in 0..3 {
+        scene.cluster.run_for(ms(10_000));
+        assert_eq!(scene.files_set_aside(), 1);
+        scene.power_cycle();
+    }
+    scene.cluster.tamper = None;
+    scene.cluster.converge(1);
+    assert_eq!(scene.files_set_aside(), 1);
+}
+
+#[test]
+#[ignore = "long"]
+fn copy_keeps_its_keys_through_a_chain_of_merges() {
+    let mut scene = Scene::with_copies();
+    scene.cluster.kill(1);
+    for (group, operation) in [(1, split(3, b'm')), (3, merge(2)), (1, merge(3))] {
+        scene.cluster.insist_on(group, operation);
+    }
+    scene.outrun(1, b"a");
+    scene.cluster.lose_snapshots();
+    scene.cluster.start(1);
+    scene.cluster.run_for(ms(10_000));
+    assert_eq!((scene.cluster.hosts(2), scene.stored_rows()), (vec![1], 3));
+    scene.cluster.tamper = None;
+    scene.cluster.run_until(ms(60_000), |cluster| cluster.hosts(2).is_empty());
+    scene.cluster.run_for(ms(5_000));
+    assert_eq!((scene.stored_rows(), scene.files_set_aside()), (3, 0));
+}
+
+/// Group 4 gets `p`. Its parent is gone, and it was founded on a node that group 1 never had.
+#[test]
+#[ignore = "long"]
+fn copy_keeps_its_keys_through_splits_and_merges_with_moves() {
+    let mut scene = Scene::with_copies();
+    scene.cluster.kill(1);
+    scene.cluster.insist_on(1, split(3, b'c'));
+    [move_to(&[3]), split(4, b'm'), move_to(&[2])].into_iter().for_each(|it| scene.cluster.insist_on(3, it));
+    scene.cluster.insist_on(1, merge(3));
+    scene.outrun(1, b"a");
+    scene.cluster.lose_snapshots();
+    let mut lose = scene.cluster.tamper.take().unwrap();
+    scene.cluster.tamper =
+        Some(Box::new(move |now, way, frame| if way.0 == 3 { lose(now, way, frame) } else { vec![frame] }));
+    scene.cluster.start(1);
+    scene.cluster.run_for(ms(10_000));
+    assert_eq!(scene.stored_rows(), 3);
+    scene.cluster.tamper = None;
+    scene.cluster.run_for(ms(60_000));
+    [4, 1].into_iter().for_each(|group| scene.cluster.converge(group));
+    assert_eq!((scene.stored_rows(), scene.files_set_aside()), (3, 0));
 }

@@ -127,10 +127,28 @@ impl CompareHandler<'_> {
     pub(crate) fn on_evidence_written(&mut self, at: usize) {
         let Writing { slot, write, index, .. } = self.snapshots.writings.swap_remove(at);
         self.snapshots.groups[slot as usize].is_busy = false;
-        let refill = self.snapshots.refills.get_mut(&slot);
-        let Some(refill) = refill.filter(|refill| refill.stage == RefillStage::WritesEvidence(write)) else {
+        if self.snapshots.refill_stage(slot) != Some(RefillStage::WritesEvidence(write)) {
             return resume_postponed_snapshot(&self.parts.groups, self.snapshots, slot);
-        };
+        }
+        self.on_evidence_durable(slot, index);
+    }
+
+    /// By itself, a node saves each state once, however often it restarts or the snapshot fails. An operator always gets a new file.
+    fn maybe_reuse_evidence(&mut self, slot: u32) {
+        let (group, applied) = (self.parts.groups.id(slot), self.parts.groups[slot].applied);
+        if self.snapshots.refill_stage(slot) == Some(RefillStage::WantsEvidence)
+            && !self.parts.retirements.asked.contains_key(&slot)
+            && let Some(path) =
+                self.snapshots.evidence_of(group, self.parts.log.generation(slot).number(), applied)
+            && let Some(refill) = self.snapshots.refills.get_mut(&slot).filter(|it| it.replies.is_empty())
+        {
+            refill.evidence = path;
+            self.on_evidence_durable(slot, applied);
+        }
+    }
+
+    fn on_evidence_durable(&mut self, slot: u32, index: LogIndex) {
+        let Some(refill) = self.snapshots.refills.get_mut(&slot) else { return };
         (refill.stage, refill.moved, refill.next_ask) =
             (RefillStage::Fetching, self.parts.now, self.parts.now);
         let (group, file) = (self.parts.groups.id(slot), refill.evidence.clone());
@@ -147,6 +165,7 @@ impl CompareHandler<'_> {
 
     pub(super) fn poll_refills(&mut self) {
         for slot in Vec::from_iter(self.snapshots.refills.keys().copied()) {
+            self.maybe_reuse_evidence(slot);
             self.poll_refill(slot).unwrap_or_else(|error| self.fail_refill(slot, error));
         }
     }

@@ -81,7 +81,15 @@ impl LifecycleHandler<'_> {
             _ => slot.and_then(|slot| self.vouch(slot)),
         };
         let lacks_state = slot.is_some_and(|slot| self.parts.dynamic.is_log_untouched(slot));
-        Glimpse { custody, lacks_state, is_replaying: slot.is_some_and(|slot| self.is_replaying(slot)) }
+        let stays =
+            |slot: &u32| self.parts.groups.replica(*slot).number.is_some() && !self.is_removal_final(*slot);
+        let applied = slot.filter(stays).map(|slot| self.parts.groups[slot].applied);
+        Glimpse {
+            custody,
+            lacks_state,
+            applied,
+            is_replaying: slot.is_some_and(|slot| self.is_replaying(slot)),
+        }
     }
 
     fn vouch_for_removed(&self, group: GroupId, index: LogIndex) -> Custody {

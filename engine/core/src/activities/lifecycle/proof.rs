@@ -12,6 +12,7 @@ use crate::activities::compare::quarantine::begin_refill;
 use crate::activities::snapshots::queries::{applied_membership_index, has_last_seed, is_getting_snapshot};
 use crate::api::{StateMachine, is_system_group};
 use crate::base::slot::SlotFlags;
+use crate::consensus::copies::is_copy;
 use crate::consensus::schedule::{after_elections, poll_dynamic_soon, poll_interval};
 use crate::levels;
 use crate::mutant;
@@ -59,6 +60,41 @@ impl LifecycleHandler<'_> {
         self.parts.retirements.searches.insert(slot, search);
         poll_dynamic_soon(&mut self.parts.dynamic, now.after(poll_interval(&self.parts.config)));
         proof
+    }
+
+    /// Whether a copy keeps a proven state, because this node's copy of an owner still lacks the keys. The home may yet be lost.
+    pub(crate) fn awaits_heirs(&mut self, slot: u32) -> bool {
+        let raft = &self.rafts[slot as usize];
+        if !is_copy(self.parts, raft.membership())
+            || raft.is_fenced()
+            || mutant::COPY_DROPS_CHILD.on()
+            || mutant::COPY_DROPS_MERGED.on()
+            || self.parts.retirements.released.contains(&slot)
+        {
+            return false;
+        }
+        let search = self.parts.retirements.searches.get_mut(&slot);
+        let Some(search) = search.filter(|it| it.proof == Some(Proof::Owners)) else { return false };
+        let (mut heirs, mut is_outdated) = (std::mem::take(&mut search.heirs), false);
+        heirs.retain_mut(|heir| match self.glimpse(heir.group).map(|seen| seen.applied) {
+            None => true,
+            Some(None) => {
+                is_outdated |= heir.was_behind;
+                false
+            }
+            Some(Some(applied)) => {
+                heir.was_behind = applied < heir.index.max(LogIndex(1));
+                heir.was_behind
+            }
+        });
+        let waits = is_outdated || !heirs.is_empty();
+        if is_outdated {
+            // That group may have passed the keys on.
+            self.parts.retirements.searches.remove(&slot);
+        } else if let Some(search) = self.parts.retirements.searches.get_mut(&slot) {
+            search.heirs = heirs;
+        }
+        waits
     }
 
     /// Whether an entry up to `index` that the state lacks may be a split.
@@ -194,6 +230,10 @@ impl LifecycleHandler<'_> {
                 || is_getting_snapshot(self.parts, self.snapshots, slot);
             if is_wanted && search.state == (self.parts.groups.id(slot), self.rank(slot)) {
                 self.advance_search(slot, &mut search);
+                if !search.heirs.is_empty() && is_copy(self.parts, self.rafts[slot as usize].membership()) {
+                    // Offers may come too rarely to keep another core's glimpse fresh.
+                    search.heirs.iter().for_each(|heir| _ = self.glimpse(heir.group));
+                }
                 if search.proof.is_some() && self.parts.retirements.kept.remove(&slot).is_some() {
                     self.parts.retirements.expedite(&mut self.parts.groups, slot);
                 }

@@ -122,7 +122,7 @@ impl LifecycleHandler<'_> {
         if proof.is_none() {
             self.parts.retirements.kept.entry(slot).or_insert(self.parts.now);
         }
-        proof
+        proof.filter(|_| members.merged_into().is_none() || !self.awaits_heirs(slot))
     }
 
     /// The latest known configuration that has removed this replica.
@@ -165,7 +165,7 @@ impl LifecycleHandler<'_> {
         ends.iter().map(Option::as_ref).any(|end| {
             is_awaited(self.parts, raft, self.backend, slot, end)
                 || outlives_merge(self.parts, raft, slot, end)
-        })
+        }) || (ends.iter().any(|end| matches!(end, Some(Intent::Merged { .. }))) && self.awaits_heirs(slot))
     }
 
     /// Whether a recovery has ended that wait, and has yet to say if the data is needed.

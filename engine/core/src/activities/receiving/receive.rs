@@ -73,6 +73,11 @@ impl ReceiveHandler<'_> {
         {
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Busy);
         }
+        if self.install_handler().is_useful(slot, offer.term, &header)
+            && self.lifecycle_handler().awaits_heirs(slot)
+        {
+            return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::NoRoom);
+        }
         self.snapshots.refills.entry(slot).and_modify(|refill| refill.on_offer(self.parts.now));
         if self.install_handler().refuses_for_room(slot, &header) {
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::NoRoom);

@@ -45,10 +45,22 @@ pub(crate) struct OwnerSearch {
     /// It has met a removed group or a gap, so some keys may never have an owner again.
     pub(crate) is_dead_end: bool,
     pub(crate) proof: Option<Proof>,
+    /// The other groups that have vouched. A copy strikes each off once its own node has caught up.
+    pub(crate) heirs: Vec<Heir>,
     /// When it began or last got further, when to ask again, and when its result was last wanted.
     pub(crate) since: Moment,
     pub(crate) ask_at: Moment,
     pub(crate) wanted_at: Moment,
+}
+
+/// A group that has some of a state's keys now.
+#[derive(Clone, Debug)]
+pub(crate) struct Heir {
+    pub(crate) group: GroupId,
+    /// The configuration of the state that has vouched. Keys change only with one.
+    pub(crate) index: LogIndex,
+    /// This node's replica has been seen to lack them.
+    pub(crate) was_behind: bool,
 }
 
 impl OwnerSearch {
@@ -69,6 +81,7 @@ impl OwnerSearch {
             passed: None,
             is_dead_end: false,
             proof: None,
+            heirs: Vec::new(),
             since: now,
             ask_at: now,
             wanted_at: now,
@@ -115,6 +128,13 @@ impl OwnerSearch {
             }
             Custody::Holds(held, rank) if unproven.cover(group, held, *rank) => {
                 self.proof = unproven.keys().is_none().then_some(Proof::Owners);
+                if group != self.state.0 {
+                    self.heirs.push(Heir {
+                        group,
+                        index: rank.configured_at.min(rank.index),
+                        was_behind: false,
+                    });
+                }
                 // This group may yet absorb its neighbour, or get another.
                 (self.expected, self.candidates, self.since) =
                     (GroupId(held.next), BTreeSet::from([group]), now);

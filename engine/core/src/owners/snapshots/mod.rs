@@ -259,6 +259,12 @@ impl Snapshots {
         true
     }
 
+    /// The path of the evidence that has this state already.
+    pub(crate) fn evidence_of(&self, group: GroupId, life: u32, index: LogIndex) -> Option<String> {
+        let name = self.store.evidence_of(group, life, index)?;
+        Some(format!("{}/{name}", logdrive_wal::Disk::root(self.store.disk())))
+    }
+
     /// The store, for queries.
     pub(crate) fn store(&self) -> &SnapshotStore<ErasedDisk> {
         &self.store
