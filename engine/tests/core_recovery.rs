@@ -4,6 +4,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use logdrive::api::{DiskSettings, Error};
+use logdrive::core::Event;
 use logdrive::maintenance::{
     RecoverError, RecoverOptions, RecoveryPlan, Transport, TransportError, plan_recovery, recover,
 };
@@ -11,7 +12,7 @@ use logdrive::node::{LEVEL_MAX, LEVEL_WITH_LIMITS};
 use logdrive::wire::maintenance::recovery::{Aside, Detailed, Forgive, SetAside, SurveyDetails};
 use logdrive::wire::maintenance::{Question, decode, encode};
 use logdrive_shard::{GroupId, Moment, NodeId};
-use logdrive_testkit::simulated::groups::{create, dynamic, move_to, split};
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
 const BAD: &[u8] = b"the command that nobody has tried";
@@ -325,4 +326,34 @@ fn recovery_names_a_node_that_still_takes_no_new_groups() {
             .try_iter()
             .any(|step| step.starts_with("node 1 takes no new groups") && step.contains("make room"))
     );
+}
+
+#[test]
+fn unknown_split_ends_when_the_silent_child_is_given_up_or_its_node_is_lost() {
+    for gives_up in [false, true] {
+        let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, panics_at: Some(BAD), ..dynamic(5) });
+        cluster.put(10, 9);
+        cluster.run_for(ms(1_000));
+        cluster.kill(1);
+        cluster.insist_on(10, split(11, 5));
+        cluster.insist_on(11, move_to(&[2, 3, 4]));
+        let (leader, slot) = (cluster.leading(11).unwrap(), by_id(11));
+        cluster.ask(leader, |port, token| Event::Propose { port, token, slot, payload: BAD });
+        cluster.run_until(ms(10_000), |cluster| cluster.has_stopped(4, 11));
+        lose(&mut cluster, &[2, 3]);
+        cluster.start(1);
+        cluster.run_for(ms(1_000));
+        let mut options = options(&[2, 3]);
+        let refused = plan_recovery(&mut cluster.transport(), &options);
+        assert!(matches!(refused, Err(RecoverError::UnknownSplit { .. })), "{refused:?}");
+        if gives_up {
+            (options.give_up, options.discard_lost_groups) = (vec![GroupId(11)], true);
+        } else {
+            lose(&mut cluster, &[4]);
+            options.lost.push(NodeId(4));
+        }
+        let done = run(&mut cluster, &options);
+        assert!(done.groups.iter().any(|it| it.group == GroupId(10) && it.cuts.is_empty()), "{done:?}");
+        cluster.put(10, 9);
+    }
 }

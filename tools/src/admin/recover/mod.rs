@@ -283,6 +283,9 @@ fn failure(error: &RecoverError, help: &str) -> Failure {
         RecoverError::CannotSaveEntries { .. } => {
             "fix that or choose another --entries-dir, and repeat this command. To go on and lose those entries, add --delete-unsaved"
         }
+        RecoverError::UnknownSplit { .. } => {
+            "restart the nodes of the group that was split off, and repeat this command. If its copies are unusable, name it in --give-up and add --empty-lost, which loses its writes"
+        }
         _ => help,
     };
     Failure::with_help(exit, printable(&error.to_string()), help)
