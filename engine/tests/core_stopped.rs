@@ -4,6 +4,7 @@ use logdrive::api::{Error, ReadPolicy, Retry};
 use logdrive::core::{LEVEL_WITH_REPLICAS, Slot};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, SessionOp};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms, payload};
+use logdrive_wal::{Fault, FaultKind, OpKind};
 
 const BAD: &[u8] = b"the command that nobody has tried";
 
@@ -233,4 +234,33 @@ fn all_have_the_last(cluster: &mut Cluster, slot: Slot) {
         let last = cluster.core(leader).group_status(slot).raft.last;
         (1..=4).all(|node| cluster.core(node).applied(slot) == last)
     });
+}
+
+#[test]
+fn rebuild_without_descriptors_loses_nothing_and_asks_for_a_restart() {
+    for nodes in [1, 3] {
+        let mut setup = Setup { nodes, preferred: false, ..setup(2) };
+        let snapshots = &mut setup.settings.snapshots;
+        (snapshots.every_entries, snapshots.keep_trailing_entries) = (64, 10);
+        snapshots.files.space_reserve_bytes = 0;
+        let (mut cluster, slot) = (Cluster::elected(setup), Cluster::slot(1));
+        cluster.make_leader(1, 1);
+        cluster.write_payloads(1, 0..200);
+        cluster.run_for(ms(2_000));
+        let before = cluster.core(1).journal().entries[0].clone();
+        let lack = Fault { times: u32::MAX, ..Fault::next(OpKind::Open, FaultKind::Errno(libc::EMFILE)) };
+        cluster.node(1).snapshots.inject(lack);
+        let leader = cluster.leader(2);
+        cluster.propose(leader, 2, BAD);
+        cluster.run_for(ms(2_000));
+        cluster.node(1).snapshots.clear_faults();
+        cluster.run_for(ms(5_000));
+        assert!(cluster.core(1).apply_failure(slot).unwrap().message.ends_with("restart this node"));
+        assert_eq!(cluster.write(1, b"meanwhile").result.is_ok(), nodes == 3);
+        cluster.restart(1);
+        cluster.run_for(ms(3_000));
+        cluster.must_write(1, b"later");
+        others_are_equal(&mut cluster);
+        assert_eq!(cluster.core(1).journal().entries[0][..before.len()], before);
+    }
 }
