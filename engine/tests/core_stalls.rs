@@ -3,7 +3,7 @@
 
 use logdrive::api::{Error, TimingPreset};
 use logdrive::core::Event;
-use logdrive_shard::{MemberStep, MembershipChange, NodeId};
+use logdrive_shard::{MemberStep, MembershipChange, Moment, NodeId};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive_wal::{Fault, FaultKind, OpKind};
 
@@ -157,4 +157,27 @@ fn sole_voter_ends_requests_only_in_a_long_stall() {
     cluster.node(1).device.clear_faults();
     cluster.run_for(ms(35_000));
     cluster.must_write(1, b"later");
+}
+
+#[test]
+fn hung_snapshot_disk_is_reported_and_its_leaders_move() {
+    let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
+    setup.settings.snapshots.group_log_bytes_max = 64 << 10;
+    setup.settings.snapshots.files.space_reserve_bytes = 0;
+    let mut cluster = Cluster::settled(setup);
+    cluster.make_leader(1, 1);
+    cluster.node(1).snapshots.inject(Fault::next(OpKind::Write, FaultKind::Delay(45_000 * MS)));
+    assert!((0..1_000).any(|_| cluster.write(1, &[7; 1024]).result.is_err()), "the group's log fills");
+    cluster.run_for(ms(20_000));
+    assert!(!cluster.core(1).is_disk_hung());
+    cluster.run_for(ms(15_000));
+    let leader = cluster.leader(1);
+    let written = cluster.write(1, b"goes on").result;
+    let now = Moment(cluster.now);
+    let waited = cluster.core(1).metrics(now).oldest_write;
+    assert!(leader != 1 && written.is_ok() && waited >= ms(30_000), "{leader}, {written:?}, {waited:?}");
+    assert!(cluster.core(1).is_disk_hung());
+    cluster.run_for(ms(15_000));
+    assert!(!cluster.core(1).is_disk_hung());
+    cluster.replicate(1, b"on all nodes");
 }

@@ -190,13 +190,13 @@ impl Parts {
     pub(crate) fn sheds_leaders(&self) -> bool {
         self.eligibility.sheds_leaders()
             || self.repairs.is_disk_failing()
-            || self.problems.hung_sync.is_some()
+            || self.problems.has_hung_disk()
             || self.slowness.verdict().is_some()
     }
 
-    /// Whether the disk of the log or of the store hangs.
+    /// Whether the disk of the log, the store or the snapshots hangs.
     pub(crate) fn is_disk_hung(&self) -> bool {
-        self.log.is_hung(self.now, self.settings.disk_stall) || self.problems.hung_sync.is_some()
+        self.log.is_hung(self.now, self.settings.disk_stall) || self.problems.has_hung_disk()
     }
 
     /// Whether other members should campaign first, because this core's disk has stalled lately or it is slow.

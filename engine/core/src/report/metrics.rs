@@ -195,6 +195,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             shortage: self.inner.parts.shortage,
             durable_writes: *self.inner.parts.log.wal().write_latency(),
             oldest_write: (self.inner.parts.problems.hung_sync.into_iter())
+                .chain(self.inner.parts.problems.hung_snapshots)
                 .chain(wal.oldest_write_nanos().map(Moment))
                 .min()
                 .map_or(Duration::ZERO, |at| now.since(at)),

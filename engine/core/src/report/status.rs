@@ -175,7 +175,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         hears(&self.inner.parts.peers, self.inner.parts.now, node)
     }
 
-    /// Whether the disk of the log or of the store hangs.
+    /// Whether the disk of the log, the store or the snapshots hangs.
     #[doc(hidden)]
     pub fn is_disk_hung(&self) -> bool {
         self.inner.parts.is_disk_hung()

@@ -67,6 +67,10 @@ impl DiskQueue {
         what.expect("a disk completes only submitted operations, once each")
     }
 
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.in_flight.keys().next().copied()
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.in_flight.is_empty()
     }

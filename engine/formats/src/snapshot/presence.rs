@@ -1,4 +1,4 @@
-//! Files that disappear under the store.
+//! Files that disappear under the store, and a disk that stops answering.
 
 use logdrive_shard::GroupId;
 use logdrive_wal::{Completion, Disk, Done, Op, OpenMode};
@@ -12,6 +12,12 @@ use super::store::SnapshotStore;
 const PROBES_MAX: u32 = 8;
 
 impl<D: Disk> SnapshotStore<D> {
+    /// The number of the oldest operation in flight. It stays the same while the disk hangs.
+    #[doc(hidden)]
+    pub fn oldest_operation(&self) -> Option<u64> {
+        self.io.oldest()
+    }
+
     /// Stops offering the snapshots in a file that is gone or damaged.
     #[doc(hidden)]
     pub fn lose(&mut self, name: &str) {

@@ -121,7 +121,7 @@ fn stalled(cluster: &Cluster) -> Option<Finding> {
         (storage.oldest_write_ms >= STALLED_WRITE_MS && !storage.out_of_space)
             .then(|| format!("a write has been waiting for {}", time(storage.oldest_write_ms)))
     });
-    Critical.finding("disk_stalled", "A disk has stopped writing", evidence, "Look at `dmesg` and `iostat -x 1` on the machine. The node's log says whether it is the disk of the log or of the store. The node gives up its leaders until that disk writes again.")
+    Critical.finding("disk_stalled", "A disk has stopped writing", evidence, "Look at `dmesg` and `iostat -x 1` on the machine. The node's log says whether it is the disk of the log, the store or the snapshots. The node gives up its leaders until that disk writes again.")
 }
 
 fn slow(cluster: &Cluster) -> Option<Finding> {

@@ -3,6 +3,7 @@
 use logdrive_shard::Moment;
 
 use super::handler::FileHandler;
+use super::hang::{next_hang_check, watch_snapshot_disk};
 use crate::activities::install::load::fail_install;
 use crate::activities::receiving::transfer::next_transfer_work;
 use crate::activities::snapshots::lost_files::on_files_checked;
@@ -38,6 +39,7 @@ impl FileHandler<'_> {
             && self.parts.snapshot_orders.is_empty()
             && self.parts.now < self.snapshots.store.next_wake()
         {
+            watch_snapshot_disk(self.parts, self.rafts, self.snapshots);
             return;
         }
         self.receive_handler().poll_transfers();
@@ -45,6 +47,7 @@ impl FileHandler<'_> {
         self.snapshot_handler().begin_due_snapshots();
         self.slice_in_turn();
         self.poll_store();
+        watch_snapshot_disk(self.parts, self.rafts, self.snapshots);
     }
 
     pub(super) fn poll_store(&mut self) {
@@ -127,7 +130,7 @@ pub(crate) fn next_snapshot_work(parts: &Parts, snapshots: &Snapshots) -> Moment
         return parts.now;
     }
     let mut next = snapshots.store.next_wake().min(snapshots.next_compaction);
-    next = next.min(snapshots.next_slice(parts.foreground_at));
+    next = next.min(snapshots.next_slice(parts.foreground_at)).min(next_hang_check(parts, snapshots));
     if !snapshots.due.is_empty() && may_begin_snapshot(parts, snapshots) {
         next = next.min(snapshots.failures.pause_until);
     }

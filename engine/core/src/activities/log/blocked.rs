@@ -45,7 +45,7 @@ fn is_in_trouble(parts: &Parts) -> bool {
     parts.peers.is_any_full()
         || is_log_blocked(parts)
         || parts.problems.has_damage()
-        || parts.problems.hung_sync.is_some()
+        || parts.problems.has_hung_disk()
 }
 
 #[inline]

@@ -18,6 +18,8 @@ pub(crate) struct StateProblems {
     damaged: BTreeMap<u32, Moment>,
     /// If a sync of the store hangs, when it began.
     pub(crate) hung_sync: Option<Moment>,
+    /// The same for an operation on the disk of the snapshots.
+    pub(crate) hung_snapshots: Option<Moment>,
     /// The call of a machine on disk that has not returned, in words.
     pub(crate) stuck_calls: BTreeMap<u32, String>,
     /// The same for concurrent reads, which block no group.
@@ -27,6 +29,12 @@ pub(crate) struct StateProblems {
 }
 
 impl StateProblems {
+    /// Whether the disk of the store or of the snapshots hangs.
+    #[inline]
+    pub(crate) fn has_hung_disk(&self) -> bool {
+        self.hung_sync.is_some() || self.hung_snapshots.is_some()
+    }
+
     /// Starts the slot of a dynamic group.
     pub(crate) fn add_slot(&mut self, slot: u32) {
         self.snapshot_failures.remove(&slot);

@@ -62,6 +62,8 @@ pub(crate) struct Snapshots {
     /// That failure has been logged.
     pub(crate) compaction_failure_logged: bool,
     pub(crate) next_compaction: Moment,
+    /// The number of the disk's oldest operation in flight, and since when it has been the oldest.
+    pub(crate) oldest_operation: Option<(u64, Moment)>,
     /// The store has more to do at once.
     pub(crate) more: bool,
     pub(crate) events: Vec<StoreEvent>,
@@ -167,6 +169,7 @@ impl Snapshots {
             compaction_failure_logged: false,
             ended_lives: Vec::new(),
             next_compaction: Moment::NEVER,
+            oldest_operation: None,
             more: true,
             events: Vec::new(),
             transfer_events: Vec::new(),

@@ -45,7 +45,7 @@ use crate::snapshot::SnapshotHeader;
 /// How soon a postponed group is looked at again.
 const RETRY: Duration = Duration::from_millis(5);
 /// A store hangs if a sync takes this long. A busy one may wait several seconds for a flush.
-const SYNC_HUNG_AFTER: Duration = Duration::from_secs(30);
+pub(crate) const SYNC_HUNG_AFTER: Duration = Duration::from_secs(30);
 /// Jobs that are back within this time cause no extra sync.
 pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(5);
 /// The most bytes of entries in a core's jobs.
