@@ -4,10 +4,13 @@ use crate::bytes::Reader;
 use crate::types::NUMBER_MAX;
 use crate::{GroupId, LogIndex, NodeId, Term};
 
-/// The maximum length of a split's argument.
+/// The maximum length of a split's argument below feature level 8.
 pub const SPLIT_ARGUMENT_BYTES_MAX: usize = 256;
-/// The most bytes that an intent adds to an encoded configuration.
+/// The most bytes that an intent adds to an encoded configuration, unless it has a longer argument than that.
 pub const INTENT_BYTES_MAX: usize = 3 + 17 + SPLIT_ARGUMENT_BYTES_MAX;
+/// The maximum length of a split's argument from feature level 8 on.
+#[doc(hidden)]
+pub const LONG_ARGUMENT_BYTES_MAX: usize = (8 << 10) + 8;
 
 /// The `reserved_at` of a split in a restored log. No real reservation has this index, because it follows a leader's no-op.
 #[doc(hidden)]
@@ -26,6 +29,8 @@ const FREEZE: u8 = 9;
 const MERGED: u8 = 10;
 // This begins at feature level 7, and was first written by commit 0da2fe27.
 const JUMP: u8 = 11;
+// This begins at feature level 8. Either phase of a split follows, with a checksum in place of its argument.
+const ABRIDGED: u8 = 12;
 
 /// An operation in progress. The group only stores it; the caller carries it out. See [`crate::Group::declare`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -132,6 +137,45 @@ impl Intent {
         }
     }
 
+    /// The CRC-32C of a split's argument, if only that is left: see [`crate::Membership::encode_abridged`]. In memory, it follows so many
+    /// zeros that the argument equals no real one.
+    #[doc(hidden)]
+    pub fn abridged_crc(&self) -> Option<u32> {
+        let crc = self.split()?.1.get(LONG_ARGUMENT_BYTES_MAX..)?;
+        crc.try_into().ok().map(u32::from_le_bytes)
+    }
+
+    /// The CRC-32C of a split's argument. This crate computes no checksums itself.
+    #[doc(hidden)]
+    pub fn argument_crc(&self, crc32c: fn(&[u8]) -> u32) -> Option<u32> {
+        self.abridged_crc().or_else(|| Some(crc32c(self.split()?.1)))
+    }
+
+    /// Whether this is either phase of that split.
+    #[doc(hidden)]
+    pub fn is_split_of(&self, child: GroupId, argument: &[u8], crc32c: fn(&[u8]) -> u32) -> bool {
+        let has_crc = self.abridged_crc().is_some_and(|crc| crc == crc32c(argument));
+        self.split().is_some_and(|own| own.0 == child && (has_crc || own.1 == argument))
+    }
+
+    /// `None` unless it has a long argument.
+    pub(crate) fn abridged(&self, crc32c: fn(&[u8]) -> u32) -> Option<Intent> {
+        self.split().filter(|(_, argument)| argument.len() > SPLIT_ARGUMENT_BYTES_MAX)?;
+        Some(self.with_crc(self.argument_crc(crc32c)?.to_le_bytes()))
+    }
+
+    fn with_crc(&self, crc: [u8; 4]) -> Intent {
+        self.with_argument([vec![0; LONG_ARGUMENT_BYTES_MAX], crc.to_vec()].concat())
+    }
+
+    fn with_argument(&self, new: Vec<u8>) -> Intent {
+        let mut intent = self.clone();
+        if let Intent::Reserve { argument, .. } | Intent::Split { argument, .. } = &mut intent {
+            *argument = new;
+        }
+        intent
+    }
+
     /// The other group, in any phase of a merge.
     pub fn merge_partner(&self) -> Option<GroupId> {
         match *self {
@@ -147,6 +191,9 @@ impl Intent {
     /// One byte for the kind, then the fields, little-endian. The voters or the argument come last and take the remaining bytes.
     /// Each field of a merge takes 8 bytes.
     pub(crate) fn encode(&self) -> Vec<u8> {
+        if let Some(crc) = self.abridged_crc() {
+            return [vec![ABRIDGED], self.with_argument(crc.to_le_bytes().to_vec()).encode()].concat();
+        }
         let numbers = |kind: u8, numbers: &[u64]| {
             [kind].into_iter().chain(numbers.iter().flat_map(|number| number.to_le_bytes())).collect()
         };
@@ -182,7 +229,7 @@ impl Intent {
 
     /// `None` if the bytes are malformed. The caller checks that the voters of a move form a configuration.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Intent> {
-        let argument = |bytes: &[u8]| (bytes.len() <= SPLIT_ARGUMENT_BYTES_MAX).then(|| bytes.to_vec());
+        let argument = |bytes: &[u8]| (bytes.len() <= LONG_ARGUMENT_BYTES_MAX).then(|| bytes.to_vec());
         let voters = |bytes: &[u8]| {
             let (ids, rest) = bytes.as_chunks();
             rest.is_empty().then(|| ids.iter().map(|id| NodeId(u32::from_le_bytes(*id))).collect())
@@ -199,6 +246,10 @@ impl Intent {
             SPLIT => {
                 let (child, reserved_at) = (GroupId(reader.u64()?), LogIndex(reader.u64()?));
                 Intent::Split { child, argument: argument(reader.rest())?, reserved_at }
+            }
+            ABRIDGED if matches!(bytes, [_, RESERVE | SPLIT, ..]) => {
+                let intent = Intent::decode(reader.rest())?;
+                intent.with_crc(intent.split()?.1.try_into().ok()?)
             }
             kind => Intent::decode_merge(kind, reader.rest())?,
         })
@@ -285,6 +336,33 @@ mod tests {
             ),
         ] {
             assert_eq!(plain.with_intent(Some(intent)).encode(), [prefix, &plain.encode()].concat());
+        }
+    }
+
+    #[test]
+    fn abridged_split_is_short_and_keeps_its_identity() {
+        let crc32c: fn(&[u8]) -> u32 = |bytes| bytes.len() as u32;
+        let plain = Membership::founding(&[NodeId(1)]).unwrap().with_numbers();
+        for len in [SPLIT_ARGUMENT_BYTES_MAX, SPLIT_ARGUMENT_BYTES_MAX + 1, LONG_ARGUMENT_BYTES_MAX] {
+            let (child, argument) = (GroupId(9), vec![7; len]);
+            for intent in [
+                Intent::Reserve { child, argument: argument.clone() },
+                Intent::Split { child, argument: argument.clone(), reserved_at: LogIndex(4) },
+            ] {
+                let whole = plain.with_intent(Some(intent));
+                let bytes = whole.encode_abridged(crc32c);
+                assert!(bytes.len() <= plain.encode().len() + INTENT_BYTES_MAX);
+                assert_eq!(bytes == whole.encode(), len == SPLIT_ARGUMENT_BYTES_MAX);
+                assert_eq!(Membership::decode(&whole.encode()), Ok(whole));
+                let read = Membership::decode(&bytes).unwrap();
+                assert_eq!((read.encode(), read.encode_abridged(crc32c)), (bytes.clone(), bytes));
+                let read = read.intent().unwrap();
+                assert_eq!(read.argument_crc(crc32c), Some(crc32c(&argument)));
+                assert!(
+                    read.is_split_of(child, &argument, crc32c)
+                        && !read.is_split_of(child, &argument[1..], crc32c)
+                );
+            }
         }
     }
 

@@ -212,9 +212,9 @@ pub use confchange::{BadChange, MemberStep, MembershipChange, Transition};
 pub use config::{Config, HardState, LogEnd, LogState, Lost, Setup};
 pub use group::Group;
 pub use history::{HISTORY_MAX, HistoryEntry, HistoryEvent, StepDown, TransferEnd, VoteRefusal};
-#[doc(hidden)]
-pub use intent::RESTORED_SPLIT;
 pub use intent::{INTENT_BYTES_MAX, Intent, SPLIT_ARGUMENT_BYTES_MAX};
+#[doc(hidden)]
+pub use intent::{LONG_ARGUMENT_BYTES_MAX, RESTORED_SPLIT};
 pub use lease::LeaseRefused;
 pub use logdrive_random::Random;
 pub use membership::{

@@ -442,6 +442,16 @@ impl Membership {
 
     // -- bytes ----------------------------------------------------------------------------------------------------
 
+    /// For a snapshot's header or a tombstone, where an intent has only [`crate::INTENT_BYTES_MAX`]. Of a split's long argument, it keeps
+    /// the checksum. A split that was applied needs no more, and one that was only reserved can be called off.
+    #[doc(hidden)]
+    pub fn encode_abridged(&self, crc32c: fn(&[u8]) -> u32) -> Vec<u8> {
+        match self.intent().and_then(|intent| intent.abridged(crc32c)) {
+            Some(intent) => self.with_intent(Some(intent)).encode(),
+            None => self.encode(),
+        }
+    }
+
     /// Encodes the configuration in at most [`MEMBERSHIP_BYTES_MAX`] bytes.
     ///
     /// The version, the flags and the counts of voters, outgoing voters, learners and future learners take

@@ -1,7 +1,7 @@
 //! The keys that a group owns, for machines whose data is ordered by key.
 
 use logdrive_shard::bytes::Reader;
-use logdrive_shard::{GroupId, SPLIT_ARGUMENT_BYTES_MAX};
+use logdrive_shard::{GroupId, LONG_ARGUMENT_BYTES_MAX, SPLIT_ARGUMENT_BYTES_MAX};
 
 use super::BadSnapshot;
 
@@ -18,8 +18,24 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// The longest key at which a range can be split. Other keys may have any length.
+    /// The longest key that [`KeyRange::accepts_split`] accepts. Other keys may have any length.
     pub const BOUND_BYTES_MAX: usize = SPLIT_ARGUMENT_BYTES_MAX - 16;
+    /// The longest key at which a range of ordered rows can begin, from feature level 8 on.
+    #[doc(hidden)]
+    pub const LONG_BOUND_BYTES_MAX: usize = (LONG_ARGUMENT_BYTES_MAX - 8) / 2;
+
+    /// Whether a split's argument has a form of [`KeyRange::reclaim_argument`]. No range begins at such a key.
+    #[doc(hidden)]
+    pub fn is_reclaim(argument: &[u8]) -> bool {
+        argument.len() > KeyRange::LONG_BOUND_BYTES_MAX
+            || (argument.len() == SPLIT_ARGUMENT_BYTES_MAX && argument.starts_with(&[0xff; 7]))
+    }
+
+    /// Whether a split's argument is a key at which a range can begin only from feature level 8 on.
+    #[doc(hidden)]
+    pub fn is_long_bound(argument: &[u8]) -> bool {
+        argument.len() > KeyRange::BOUND_BYTES_MAX && !KeyRange::is_reclaim(argument)
+    }
 
     /// The lowest key.
     pub fn start(&self) -> &[u8] {
@@ -56,7 +72,13 @@ impl KeyRange {
     /// After a recovery, a split may give the keys of a lost neighbour to an empty child. Its argument is 256 arbitrary bytes that sort
     /// above all keys of this range. So a machine needs no code for it, if it only compares the argument with its keys.
     pub fn accepts_split(&self, key: &[u8]) -> bool {
-        (key.len() <= KeyRange::BOUND_BYTES_MAX && *key != *self.start && self.contains(key))
+        !KeyRange::is_long_bound(key) && self.accepts_long_split(key)
+    }
+
+    /// The same for a machine that is prepared for long bounds.
+    #[doc(hidden)]
+    pub fn accepts_long_split(&self, key: &[u8]) -> bool {
+        (!KeyRange::is_reclaim(key) && *key != *self.start && self.contains(key))
             || self.reclaimed(key).is_some()
     }
 
@@ -75,25 +97,31 @@ impl KeyRange {
     /// The argument of a split that moves no keys. Its child gets those from `from`, where the parent ends and `lost` began, up to the
     /// first key of `next`. `None` if there are no such keys, or if no argument sorts above `from`.
     ///
-    /// It is longer than any bound: `0xff` bytes, the child's end, that key's length (u8), then `lost` and the next group (u32,
-    /// little-endian).
+    /// It has 256 bytes: `0xff` bytes, the child's end, that key's length (u8), then `lost` and the next group (u32,
+    /// little-endian). If either bound is long, the `0xff` bytes are as many as the longest bound has, and the length is left out.
     #[doc(hidden)]
     pub fn reclaim_argument(from: &[u8], lost: GroupId, next: Option<(&[u8], GroupId)>) -> Option<Vec<u8>> {
-        if next.is_some_and(|(end, _)| end <= from || end.len() > KeyRange::BOUND_BYTES_MAX) {
+        if next.is_some_and(|(end, _)| end <= from || end.len() > KeyRange::LONG_BOUND_BYTES_MAX) {
             return None;
         }
         let (end, next) = next.unwrap_or((&[], GroupId(0)));
         let [lost, next] = [u32::try_from(lost.0).ok()?, u32::try_from(next.0).ok()?].map(u32::to_le_bytes);
+        if from.len().max(end.len()) > KeyRange::BOUND_BYTES_MAX {
+            return Some([&[0xff; KeyRange::LONG_BOUND_BYTES_MAX][..], end, &lost, &next].concat());
+        }
         let tail = [end, &[end.len() as u8], &lost, &next].concat();
         Some([vec![0xff; SPLIT_ARGUMENT_BYTES_MAX - tail.len()], tail].concat()).filter(|it| **it >= *from)
     }
 
     /// The child's range, if `argument` reclaims the keys of this range's upper neighbour.
     fn reclaimed(&self, argument: &[u8]) -> Option<KeyRange> {
-        let (from, lost) = self.next.as_ref().filter(|_| argument.len() == SPLIT_ARGUMENT_BYTES_MAX)?;
-        let (rest, &[len, _, _, _, _, next @ ..]) = argument.split_last_chunk::<9>()?;
-        let end = &rest[rest.len().checked_sub(len.into())?..];
-        let next = (len > 0).then_some((end, GroupId(u32::from_le_bytes(next).into())));
+        let (from, lost) = self.next.as_ref().filter(|_| KeyRange::is_reclaim(argument))?;
+        let (rest, &[_, _, _, _, next @ ..]) = argument.split_last_chunk::<8>()?;
+        let end = rest.get(KeyRange::LONG_BOUND_BYTES_MAX..).or_else(|| {
+            let (len, rest) = rest.split_last()?;
+            rest.get(rest.len().checked_sub(usize::from(*len))?..)
+        })?;
+        let next = (!end.is_empty()).then_some((end, GroupId(u32::from_le_bytes(next).into())));
         (KeyRange::reclaim_argument(from, *lost, next)? == argument)
             .then(|| KeyRange { start: from.clone(), next: next.map(|(end, group)| (end.to_vec(), group)) })
     }
@@ -178,9 +206,25 @@ mod tests {
         }
         assert_eq!(KeyRange::reclaim_argument(b"g", GroupId(2), Some((b"g", GroupId(4)))), None);
         assert_eq!(
-            KeyRange::reclaim_argument(&[0xff; 8], GroupId(2), Some((&[0xff; 241], GroupId(4)))),
+            KeyRange::reclaim_argument(&[0xff; 8], GroupId(2), Some((&[0xff; 4097], GroupId(4)))),
             None
         );
+    }
+
+    #[test]
+    fn lost_neighbour_with_long_bounds_is_reclaimed() {
+        for (from, end) in [(1, 241), (241, 0), (256, 1), (4096, 4096)] {
+            let (from, end, mut lower) = (vec![b'g'; from], vec![0xff; end], KeyRange::default());
+            assert!(lower.accepts_long_split(&from));
+            assert_eq!(lower.accepts_split(&from), from.len() == 1);
+            lower.split(GroupId(2), &from);
+            let next = (!end.is_empty()).then_some((&end[..], GroupId(4)));
+            let argument = KeyRange::reclaim_argument(&from, GroupId(2), next).unwrap();
+            assert!(argument.len() <= LONG_ARGUMENT_BYTES_MAX && lower.accepts_long_split(&argument));
+            let child = lower.split(GroupId(5), &argument);
+            assert_eq!((child.start(), child.end().zip(child.next())), (&from[..], next));
+            assert!(!lower.accepts_long_split(&argument));
+        }
     }
 
     #[test]

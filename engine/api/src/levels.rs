@@ -68,5 +68,7 @@ pub const KEPT_RULES: u16 = 8;
 pub const PROGRAMS: u16 = 8;
 /// Writes to ordered rows may cover a span of keys, or reach their whole range.
 pub const SPANS: u16 = 8;
+/// A range of ordered rows may begin at a key of more than 240 bytes.
+pub const LONG_BOUNDS: u16 = 8;
 /// Groups have copies, and the catalog has regions and their rules.
 pub const REGIONS: u16 = 7;

@@ -42,6 +42,9 @@ impl Command {
     /// Fails if a build of a cluster at this level could apply it differently.
     pub(crate) fn check_level(&self, present: u16) -> Result<(), Error> {
         let level = match self {
+            Command::Request(request) if request.changes.iter().any(|it| it.long_bytes() > 0) => {
+                levels::LONG_BOUNDS
+            }
             Command::Request(request) if !request.copies.is_empty() => crate::LEVEL_WITH_PROMPT_REPAIRS,
             Command::Request(request) if request.confirms_rules => levels::KEPT_RULES,
             Command::Request(request) if !request.rules.is_empty() => levels::REGIONS,
@@ -200,7 +203,7 @@ pub enum Refusal {
     #[error("not a catalog command of a known version")]
     Malformed,
     #[error(
-        "group {group} cannot be split at that key: choose one of at most 240 bytes that is in its range, after the first"
+        "group {group} cannot be split at that key: choose one of at most 4 KiB that is in its range, after the first"
     )]
     BadKey { group: u64 },
     #[error("group {upper} does not begin where group {group} ends: only neighbours can be merged")]

@@ -7,7 +7,7 @@ use logdrive::api::{
 };
 
 use crate::machine::{WithCatalog, outside_catalog_entry};
-use crate::probe::{Probe, Probed};
+use crate::probe::{Probe, Probed, fit_bound};
 use crate::state::Catalog;
 use crate::stored::StoredCatalog;
 
@@ -91,7 +91,10 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         .write(reply);
         match probe {
             Probe::Range | Probe::Locate { .. } => {}
-            Probe::SplitKey => reply.extend(self.inner.split_key(&group.inner)?.unwrap_or_default()),
+            Probe::SplitKey => {
+                let key = self.inner.split_key(&group.inner)?.unwrap_or_default();
+                reply.extend(fit_bound(key, |key| self.inner.accepts_split(&group.inner, key)));
+            }
             Probe::Scan { request, .. } => {
                 let mut own = Vec::new();
                 let has_expired = self.inner.query_at(time, &group.inner, request, &mut own)?;

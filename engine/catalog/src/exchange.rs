@@ -153,7 +153,9 @@ impl Exchange {
             Vec::from_iter([wanted.clone().min(), wanted.max(), Some(self.offered)].into_iter().flatten());
         starts.sort_unstable();
         starts.dedup();
-        let pieces = starts.into_iter().map(|after| self.journal.piece(after, &self.lines)).collect();
+        let long_bytes = |line: &Line| line.report.as_ref().map_or(0, |it| it.record.long_bytes());
+        let pieces =
+            starts.into_iter().map(|after| self.journal.piece(after, &self.lines, long_bytes)).collect();
         let partial = self.peers.iter().filter(|(_, peer)| peer.head.is_none());
         let wants = partial.map(|(node, peer)| (*node, peer.position)).collect();
         Some([PREFIX, &crate::to_json(&Message { head, end, pieces, wants })].concat())

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The most groups in one piece.
 pub(crate) const PIECE_GROUPS_MAX: usize = 256;
+/// A piece ends once its long keys have this many bytes.
+const PIECE_LONG_BYTES_MAX: usize = 64 << 10;
 /// A journal remembers this many removed groups, or as many as it has others.
 const REMOVED_MAX: usize = 4096;
 
@@ -75,11 +77,21 @@ impl Journal {
     }
 
     /// The next piece for a copy that has the changes up to `after`.
-    pub(crate) fn piece<T: Clone>(&self, after: u64, map: &BTreeMap<u64, T>) -> Piece<T> {
+    pub(crate) fn piece<T: Clone>(
+        &self,
+        after: u64,
+        map: &BTreeMap<u64, T>,
+        long_bytes: impl Fn(&T) -> usize,
+    ) -> Piece<T> {
+        let mut bytes = 0;
         let mut piece = Piece { after, last: after, groups: BTreeMap::new() };
         for (&number, &group) in self.groups.range(after.saturating_add(1)..).take(PIECE_GROUPS_MAX) {
             piece.last = number;
             piece.groups.insert(group, map.get(&group).cloned());
+            bytes += map.get(&group).map_or(0, &long_bytes);
+            if bytes >= PIECE_LONG_BYTES_MAX {
+                break;
+            }
         }
         piece
     }

@@ -15,6 +15,11 @@ impl Key {
         Key(slot.to_be_bytes().into())
     }
 
+    /// Its length, or 0 if it is short enough for a bound below feature level 8.
+    pub(crate) fn long_bytes(&self) -> usize {
+        if self.len() > KeyRange::BOUND_BYTES_MAX { self.len() } else { 0 }
+    }
+
     pub(crate) fn slot(&self) -> Option<u16> {
         self.0[..].try_into().ok().map(u16::from_be_bytes)
     }
@@ -100,7 +105,12 @@ impl Keys {
 
     /// Whether a split at `key` leaves keys on both sides.
     pub(crate) fn splits_at(&self, key: &[u8]) -> bool {
-        key.len() <= KeyRange::BOUND_BYTES_MAX && *key != *self.start && self.contains(key)
+        !KeyRange::is_reclaim(key) && *key != *self.start && self.contains(key)
+    }
+
+    /// The length of its long bounds. A limit on the number of ranges does not keep a message with those small.
+    pub(crate) fn long_bytes(&self) -> usize {
+        self.start.long_bytes() + self.end.as_ref().map_or(0, Key::long_bytes)
     }
 
     /// For `BTreeMap::range`, which panics at an end before the start.

@@ -38,6 +38,17 @@ pub enum Change {
 }
 
 impl Change {
+    /// The length of its long keys.
+    pub(crate) fn long_bytes(&self) -> usize {
+        match self {
+            Change::SplitAt { key, .. } => key.long_bytes(),
+            Change::ReclaimKeys { from, next, .. } => {
+                from.long_bytes() + next.as_ref().map_or(0, |(end, _)| end.long_bytes())
+            }
+            _ => 0,
+        }
+    }
+
     /// The existing group that it changes.
     pub fn group(&self) -> Option<u64> {
         match *self {

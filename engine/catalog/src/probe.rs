@@ -8,6 +8,14 @@ const HAS_RANGE: u8 = 1;
 const MERGES: u8 = 2;
 const IN_PLACE: u8 = 4;
 
+/// A key that is too long for a split may still divide the data if it is cut short.
+pub(crate) fn fit_bound(mut key: Vec<u8>, is_accepted: impl FnOnce(&[u8]) -> bool) -> Vec<u8> {
+    if !(KeyRange::is_long_bound(&key) && is_accepted(&key)) {
+        key.truncate(KeyRange::BOUND_BYTES_MAX);
+    }
+    key
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Probe<'a> {
     /// Only the range.

@@ -96,7 +96,7 @@ impl Catalog {
         let new = || Journal::new(EPOCHS.fetch_add(1, Ordering::Relaxed), self.groups.keys().copied());
         let journal = self.derived.journal.get_or_init(new);
         let end = journal.end();
-        let piece = journal.piece(position.within(end.epoch).number, &self.groups);
+        let piece = journal.piece(position.within(end.epoch).number, &self.groups, GroupRecord::long_bytes);
         Changes { epoch: end.epoch, excerpt: (piece.last >= end.number).then(|| self.excerpt()), piece }
     }
 

@@ -100,6 +100,12 @@ pub(crate) enum Stage {
 }
 
 impl GroupRecord {
+    /// The length of its long keys.
+    pub(crate) fn long_bytes(&self) -> usize {
+        let split_key = self.usage.as_ref().and_then(|usage| usage.split_key.as_ref());
+        self.keys.as_ref().map_or(0, Keys::long_bytes) + split_key.map_or(0, Key::long_bytes)
+    }
+
     /// Its voters and copies.
     pub fn replicas(&self) -> Replicas {
         let copies = self.members().skip(self.voters.len()).collect();

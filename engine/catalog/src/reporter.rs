@@ -318,7 +318,8 @@ impl Reporter {
                 group,
                 bytes,
                 "the range is over the policy's limit, but cannot split: `split_key` returns none, or one that equals the range's start in \
-                 its first 240 bytes. Give the keys shorter common prefixes"
+                 its first 240 bytes, beyond which only ordered rows at feature level 8 can split. Use smaller partitions or shorter \
+                 common prefixes"
             );
         }
     }

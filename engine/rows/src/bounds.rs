@@ -2,6 +2,8 @@
 
 use logdrive_api::KeyRange;
 
+const _: () = assert!(crate::wire::KEY_BYTES_MAX == KeyRange::LONG_BOUND_BYTES_MAX);
+
 /// The keys from `from` up to but not including `end`.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,14 +35,14 @@ impl<'a> Bounds<'a> {
     /// A key of the range that has the highest keys of the span, wherever ranges begin.
     pub fn key_of_last_range(self) -> Vec<u8> {
         let mut key = match self.end {
-            Some(end) if end.len() > KeyRange::BOUND_BYTES_MAX => {
-                return end[..KeyRange::BOUND_BYTES_MAX].to_vec();
+            Some(end) if end.len() > KeyRange::LONG_BOUND_BYTES_MAX => {
+                return end[..KeyRange::LONG_BOUND_BYTES_MAX].to_vec();
             }
             Some([rest @ .., 0] | rest @ []) => return rest.to_vec(),
             Some([rest @ .., last]) => [rest, &[last - 1]].concat(),
             None => Vec::new(),
         };
-        key.resize(KeyRange::BOUND_BYTES_MAX, u8::MAX);
+        key.resize(KeyRange::LONG_BOUND_BYTES_MAX, u8::MAX);
         key
     }
 }

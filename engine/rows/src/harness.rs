@@ -114,7 +114,7 @@ impl<M: Machine> Harness<M> {
         if !machine.accepts_split(lower, key) {
             let key = key.escape_ascii();
             return Err(Error::invalid(format_args!(
-                "no range can begin at \"{key}\"; use a key of at most 240 bytes that divides no partition"
+                "no range can begin at \"{key}\"; use a key of at most 4 KiB that divides no partition"
             )));
         }
         self.last_group += 1;

@@ -312,13 +312,14 @@ impl RangeHandle {
     }
 
     pub(crate) fn accepts_split(&self, partitions: Partitions<'_>, argument: &[u8]) -> bool {
-        self.header.keys.accepts_split(argument) && (is_reclaim(argument) || partitions.is_bound(argument))
+        self.header.keys.accepts_long_split(argument)
+            && (KeyRange::is_reclaim(argument) || partitions.is_bound(argument))
     }
 
     pub(crate) fn fork(&self, store: &dyn Store, child: &mut RangeHandle, argument: &[u8]) -> DiskResult<()> {
         let header = Header { keys: self.upper_part(argument)?, ..self.header.clone() };
         let share = *self.forked.get_or_init(|| self.upper_share(store, argument));
-        if is_reclaim(argument) {
+        if KeyRange::is_reclaim(argument) {
             let extents = Extents::fresh(store, &header.keys)?;
             child.reshape(header, Sizes::default(), extents);
         } else {
@@ -338,7 +339,7 @@ impl RangeHandle {
         self.unsaved.handover = forked.is_some();
         header.keys.split(child, argument);
         header.index = header.index.saturating_add(1);
-        if !is_reclaim(argument) {
+        if !KeyRange::is_reclaim(argument) {
             extents.truncate(argument, self.unsaved.handover);
             let share = forked.unwrap_or_else(|| self.upper_share(store, argument));
             [sizes, _] = sizes.divided(share.unwrap_or(0.5));
@@ -350,7 +351,7 @@ impl RangeHandle {
 
     /// The share of the rows that a split gives away. `None` if both parts are better counted.
     fn upper_share(&self, store: &dyn Store, argument: &[u8]) -> Option<f64> {
-        if is_reclaim(argument) || self.sizes.row_bytes <= SMALL_BYTES || self.is_count_due() {
+        if KeyRange::is_reclaim(argument) || self.sizes.row_bytes <= SMALL_BYTES || self.is_count_due() {
             return None;
         }
         Estimate::of(store, &self.extents.live, &self.sizes)?.share_from(argument)
@@ -395,7 +396,7 @@ impl RangeHandle {
     }
 
     fn upper_part(&self, argument: &[u8]) -> DiskResult<KeyRange> {
-        if !self.header.keys.accepts_split(argument) {
+        if !self.header.keys.accepts_long_split(argument) {
             return Err(format!("the range cannot split at \"{}\"", argument.escape_ascii()).into());
         }
         Ok(self.header.keys.upper_part(argument))
@@ -564,11 +565,6 @@ impl RangeHandle {
         (self.unsaved.sizes, self.unsaved.extents) = (true, true);
         Ok(())
     }
-}
-
-/// Whether a split that the range accepts gives an empty child the keys of a lost neighbour.
-pub(crate) fn is_reclaim(argument: &[u8]) -> bool {
-    argument.len() > KeyRange::BOUND_BYTES_MAX
 }
 
 /// The memory of a staged write.

@@ -25,7 +25,7 @@ use crate::frozen::FrozenRange;
 use crate::layout::{self, EXTENTS, Extents, SUMMARIES, key_of};
 use crate::machine::declaration;
 use crate::plain;
-use crate::range::{RangeHandle, is_reclaim};
+use crate::range::RangeHandle;
 use crate::rows::Partitions;
 use crate::sizes::Sizes;
 use crate::snapshot::{self, Loader, read_header};
@@ -503,13 +503,17 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     }
 
     fn accepts_split(&self, range: &RangeHandle, argument: &[u8]) -> bool {
-        self.with(|it| range.accepts_split(it.partitions, argument))
+        // Below that level, the engine refuses only the arguments that its older builds cannot read.
+        let is_early = KeyRange::is_long_bound(argument)
+            && argument.len() <= logdrive_shard::SPLIT_ARGUMENT_BYTES_MAX
+            && self.declaration.gate.level().load(Ordering::Acquire) < levels::LONG_BOUNDS;
+        !is_early && self.with(|it| range.accepts_split(it.partitions, argument))
     }
 
     fn fork(&self, parent: &RangeHandle, child: &mut RangeHandle, argument: &[u8]) -> DiskResult<()> {
         parent.fork(&self.store, child, argument)?;
         // The ids and numbers of the lost range are gone with it.
-        if is_reclaim(argument) { self.refound(child) } else { Ok(()) }
+        if KeyRange::is_reclaim(argument) { self.refound(child) } else { Ok(()) }
     }
 
     fn split(&self, parent: &mut RangeHandle, child: GroupId, argument: &[u8]) -> DiskResult<()> {

@@ -189,14 +189,19 @@ impl<'a> Estimate<'a> {
             passed > self.bytes / 2
         })?;
         let stored_key = self.store.span_middle(&extent.span(Lane::Rows))?;
-        let bound = bound_before(partitions, stored_key.get(PREFIX_BYTES..)?);
+        let bound = bound_between(&[], partitions.of(stored_key.get(PREFIX_BYTES..)?));
         (0.2..0.8).contains(&self.share_from(bound)?).then(|| bound.to_vec())
     }
 }
 
-fn bound_before<'k>(partitions: Partitions<'_>, key: &'k [u8]) -> &'k [u8] {
-    let bound = partitions.of(key);
-    &bound[..bound.len().min(KeyRange::BOUND_BYTES_MAX)]
+/// A bound between two partitions. It is long only if no short one divides them.
+fn bound_between<'k>(lower: &[u8], upper: &'k [u8]) -> &'k [u8] {
+    let shared = lower.iter().zip(upper).take_while(|(a, b)| a == b).count();
+    let len = (shared + 1).max(KeyRange::BOUND_BYTES_MAX).min(upper.len());
+    if KeyRange::is_reclaim(&upper[..len]) {
+        return upper.get(..=len).unwrap_or(&upper[..len - 1]);
+    }
+    &upper[..len]
 }
 
 /// A pass over the rows of a range, in their order.
@@ -208,7 +213,7 @@ pub(crate) struct Count {
     marks: Vec<(u64, Vec<u8>)>,
     /// The least distance between two marks.
     stride_bytes: u64,
-    /// The last key that was considered for a mark.
+    /// The last partition that was considered for a mark.
     considered: Option<Vec<u8>>,
 }
 
@@ -224,13 +229,13 @@ impl Count {
         if self.marks.last().is_some_and(|(at, _)| before < at + self.stride_bytes) {
             return;
         }
-        let bound = bound_before(partitions, key);
-        if self.considered.as_deref() == Some(bound) {
+        let partition = partitions.of(key);
+        if self.considered.as_deref() == Some(partition) {
             return;
         }
         // A split before the first partition would divide nothing.
-        if self.considered.replace(bound.to_vec()).is_some() {
-            self.marks.push((before, bound.to_vec()));
+        if let Some(lower) = self.considered.replace(partition.to_vec()) {
+            self.marks.push((before, bound_between(&lower, partition).to_vec()));
         }
         if self.marks.len() >= MARKS_MAX {
             self.marks = std::mem::take(&mut self.marks).into_iter().step_by(2).collect();
@@ -239,7 +244,12 @@ impl Count {
     }
 
     pub(crate) fn middle(&self) -> Option<Vec<u8>> {
-        self.marks.iter().min_by_key(|(at, _)| at.abs_diff(self.bytes / 2)).map(|(_, key)| key.clone())
+        // A short bound costs less, and needs neither feature level 8 nor a client that has it.
+        let penalty = |key: &[u8]| if KeyRange::is_long_bound(key) { self.bytes / 4 } else { 0 };
+        self.marks
+            .iter()
+            .min_by_key(|(at, key)| at.abs_diff(self.bytes / 2) + penalty(key))
+            .map(|(_, key)| key.clone())
     }
 }
 

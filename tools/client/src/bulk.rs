@@ -80,14 +80,14 @@ impl Client {
         Ok(())
     }
 
-    /// Makes each key the first of a range, and waits for that. It needs the admin right. A key has at most 240 bytes, and must not
+    /// Makes each key the first of a range, and waits for that. It needs the admin right. A key has at most 4 KiB (240 bytes below feature level 8), and must not
     /// lie inside a [partition](logdrive_rows::Machine::partition).
     ///
     /// Ranges that stay small and cold are merged again, after five minutes by default.
     pub async fn split_at(&self, keys: impl IntoIterator<Item = impl Into<Vec<u8>>>) -> Result<(), Error> {
         let mut keys = BTreeSet::from_iter(keys.into_iter().map(Into::into).filter(|key| !key.is_empty()));
-        if let Some(key) = keys.iter().find(|key| key.len() > KeyRange::BOUND_BYTES_MAX) {
-            let (bytes, limit) = (key.len(), KeyRange::BOUND_BYTES_MAX);
+        if let Some(key) = keys.iter().find(|key| KeyRange::is_reclaim(key)) {
+            let (bytes, limit) = (key.len(), KeyRange::LONG_BOUND_BYTES_MAX.min(key.len() - 1));
             let text = format_args!("cannot split at a key of {bytes} bytes: use at most its first {limit}");
             return Err(Error::new(ErrorKind::Invalid, text));
         }

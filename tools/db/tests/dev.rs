@@ -13,10 +13,10 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::shelf::Shelf;
 
-const PROGRAM: &str = "my-program";
+pub(crate) const PROGRAM: &str = "my-program";
 
 /// In a child process, it runs the server instead of returning.
-fn run_if_child(server: logdrive_server::Server) {
+pub(crate) fn run_if_child(server: logdrive_server::Server) {
     let arguments = Vec::from_iter(std::env::args_os().skip_while(|word| word != PROGRAM));
     if !arguments.is_empty() {
         let exit = server.run_from(arguments);

@@ -7,6 +7,7 @@ mod comparisons;
 mod costs;
 mod deadly;
 mod dev;
+mod long_keys;
 mod overload;
 mod paths;
 mod programs;

@@ -107,7 +107,7 @@ async fn load_fills_ranges_that_were_split_beforehand() {
     for expected in [Some(998), Some(999), Some(1_000), None] {
         assert_eq!(scan.next().await.unwrap(), expected.map(|at| rows[at].clone()));
     }
-    assert_eq!(client.split_at([vec![b'k'; 241]]).await.unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!(client.split_at([vec![b'k'; 4097]]).await.unwrap_err().kind(), ErrorKind::Invalid);
     let large = client.write("large", vec![0; 2 << 20]).await.unwrap_err();
     assert_eq!(large.kind(), ErrorKind::Invalid, "{large}");
 }

@@ -16,6 +16,8 @@ use crate::state::Catalog;
 
 /// The most groups in one entry, about 10 KiB.
 pub(super) const RECORDS_MAX: usize = 128;
+/// The overview must fit into a bulletin. Operations whose long keys exceed this wait for earlier ones.
+const RUNNING_LONG_BYTES_MAX: usize = 512 << 10;
 /// Each rebuilt catalog allocates from a new block of ids, because it cannot know all that were given out before.
 const IDS_PER_CATALOG: u64 = 1_000_000;
 const IDS_PER_CATALOG_OF_KEYS: u64 = 8_000_000;
@@ -160,8 +162,14 @@ impl Agent {
             }
         }
         (overview.ranges, overview.recalls) = (self.ranges.clone(), catalog.recalls);
-        overview.running =
-            catalog.under_way().filter(|operation| operation.phase != Phase::Queued).cloned().collect();
+        let mut long_bytes = 0;
+        for operation in catalog.under_way().filter(|operation| operation.phase != Phase::Queued) {
+            let bytes = operation.change.long_bytes() + operation.before.long_bytes();
+            if long_bytes + bytes <= RUNNING_LONG_BYTES_MAX {
+                long_bytes += bytes;
+                overview.running.push(operation.clone());
+            }
+        }
         overview.queued = (catalog.under_way().count() - overview.running.len()) as u64;
         let plans =
             self.options.patience().is_some() || self.options.has_keys || catalog.rules_in_use().is_some();

@@ -24,8 +24,8 @@ use crate::{lock, to_json};
 
 /// With more spans, neighbours share the higher floor.
 const SPANS_MAX: usize = 1024;
-/// A span with the longest key takes less than half of its share.
-const TEXT_BYTES_MAX: usize = SPANS_MAX * 2048;
+/// A span with the longest key takes less than its share.
+const TEXT_BYTES_MAX: usize = SPANS_MAX * (11 << 10);
 /// A recovery or a restore leaps further than this, and no log does by its entries.
 pub(super) const LEAP_MIN: u64 = 1 << 38;
 /// Two recoveries from one log start at a random distance from each other, so a much smaller one counts if the history has changed.
@@ -224,13 +224,14 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn text_longer_than_that_of_any_position_is_refused() {
-        for (spans, is_valid) in [(SPANS_MAX + 2, true), (3 * SPANS_MAX, false)] {
+        for (spans, is_valid) in [(SPANS_MAX + 2, true), (SPANS_MAX + 64, false)] {
             let position = Position::default();
             for n in 0..spans as u64 {
                 let source = Source((u64::MAX, u64::MAX), u64::MAX);
                 let floor = Floor { index: u64::MAX - n, source, ..Floor::default() };
-                lock(&position.0).by_start.insert(format!("{n:0240}").as_bytes().into(), floor);
+                lock(&position.0).by_start.insert(format!("{n:04096}").as_bytes().into(), floor);
             }
             assert_eq!(position.to_string().parse::<Position>().is_ok(), is_valid);
         }

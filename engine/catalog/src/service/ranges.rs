@@ -17,7 +17,7 @@ use crate::keys::Key;
 use crate::operation::Change;
 use crate::options::Options;
 use crate::plan::{Conditions, Round, Schedule};
-use crate::probe::{Probe, Probed};
+use crate::probe::{Probe, Probed, fit_bound};
 use crate::query::Query;
 use crate::reporter::{Reporter, Sample};
 use crate::state::Catalog;
@@ -196,11 +196,10 @@ impl Ranges {
     }
 }
 
-/// A key that is too long for a split still divides the data if it is cut short.
 async fn split_key(host: &dyn Host, group: u64) -> Option<Key> {
     let reply = read(host, GroupId(group), &Probe::SplitKey.encode()).await.ok()?;
     let (_, key) = Probed::read(group, &reply)?;
-    Some(key[..key.len().min(logdrive::api::KeyRange::BOUND_BYTES_MAX)].into())
+    Some(fit_bound(key.to_vec(), |_| host.level() >= logdrive::levels::LONG_BOUNDS)[..].into())
 }
 
 /// Has the catalog plan a round, and proposes its steps.

@@ -107,7 +107,7 @@ pub(crate) fn send_members(parts: &mut Parts, rafts: &[Group], at: usize, slot: 
         let message = GroupMessage::Members { wanted, index, term, membership: membership.clone() };
         return link.send_group_message(parts.groups.id(slot), &message);
     }
-    let membership = &membership.encode();
+    let membership = &membership.encode_abridged(crc32c::crc32c);
     link.frame().replica_news(&ReplicaNews::Members { slot: remote, wanted, index, term, membership });
 }
 

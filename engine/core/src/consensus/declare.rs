@@ -2,6 +2,7 @@
 
 use logdrive_shard::{
     Env, Group, INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, NodeId, Proposed, Refused,
+    SPLIT_ARGUMENT_BYTES_MAX,
 };
 
 use super::refusals::{not_leader, refused_change};
@@ -24,6 +25,11 @@ pub(crate) fn declare(
 ) -> Result<LogIndex, Error> {
     if rafts[slot as usize].has_reshaped_in_term() {
         return Err(busy(Busy::ChangePending));
+    }
+    if let Some((_, argument)) = intent.as_ref().and_then(Intent::split)
+        && argument.len() > SPLIT_ARGUMENT_BYTES_MAX
+    {
+        parts.log.admit_into_headroom((MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX + argument.len()) as u64)?;
     }
     append(parts, rafts, slot, |group, env| group.declare(env, intent))
 }

@@ -92,14 +92,14 @@ pub(crate) fn child_of(
     membership: &Membership,
 ) -> Option<(GroupId, GroupOrigin)> {
     let intent = membership.intent()?;
-    let (child, argument) = intent.split()?;
+    let (child, _) = intent.split()?;
     let index = if let Intent::Split { reserved_at, .. } = intent { *reserved_at } else { index };
     if index <= RESTORED_SPLIT {
         return None;
     }
     let group = groups.id(slot);
     let root = root_of(groups, slot);
-    let parent = Some(Parent { group, root, index, argument_crc: crc32c::crc32c(argument) });
+    let parent = Some(Parent { group, root, index, argument_crc: intent.argument_crc(crc32c::crc32c)? });
     Some((
         child,
         GroupOrigin::new(membership.voters(), &Vec::from_iter(membership.learning_copies()), parent),

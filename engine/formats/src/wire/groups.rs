@@ -368,7 +368,7 @@ impl GroupMessage {
                 out.put_u32(wanted.0);
                 out.put_u64(index.0);
                 out.put_u64(term.0);
-                out.extend(membership.encode());
+                out.extend(membership.encode_abridged(crc32c::crc32c));
             }
             GroupMessage::AskRoom(RoomRequest { root, bytes, .. }) => {
                 out.put_u64(root.0);

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use logdrive_shard::{
-    GroupId, Intent, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId, ReplicaNumber,
-    SPLIT_ARGUMENT_BYTES_MAX, VOTERS_MAX,
+    GroupId, Intent, LONG_ARGUMENT_BYTES_MAX, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId,
+    ReplicaNumber, VOTERS_MAX,
 };
 
 use super::aside;
@@ -288,7 +288,7 @@ fn trim(
         return;
     }
     match (options.split_argument)(pair.0, upper, origin.argument_crc)
-        .filter(|it| it.len() <= SPLIT_ARGUMENT_BYTES_MAX)
+        .filter(|it| it.len() <= LONG_ARGUMENT_BYTES_MAX)
     {
         Some(argument) => cuts.push((upper, argument)),
         None => may_overlap.push(pair),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logdrive_shard::{GroupId, Intent, LogIndex, SPLIT_ARGUMENT_BYTES_MAX};
+use logdrive_shard::{GroupId, Intent, LONG_ARGUMENT_BYTES_MAX, LogIndex};
 
 use super::merges::Merges;
 use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of, root_of};
@@ -73,7 +73,7 @@ impl<'a> Families<'a> {
         let (group, mut cuts) = (key.0, Vec::new());
         let ask = |child, crc| {
             (options.split_argument)(group, child, crc)
-                .filter(|argument| argument.len() <= SPLIT_ARGUMENT_BYTES_MAX)
+                .filter(|argument| argument.len() <= LONG_ARGUMENT_BYTES_MAX)
         };
         for &(parent, key) in self.children_of(group) {
             if has_cut(chosen, parent.index) || mutant::RECOVERS_UNCUT.on() {

@@ -6,6 +6,7 @@ mod damage;
 mod discards;
 mod ids;
 mod jumps;
+mod long_bounds;
 mod merges;
 mod model;
 mod moves;

@@ -113,6 +113,17 @@ fn late_copy_of_a_cut_entry_does_not_run_after_a_merge() {
 }
 
 #[test]
+fn long_bound_needs_level_8() {
+    let mut node = Node::new(MemoryStore::default());
+    for level in [7, 8] {
+        set_level(&node, level);
+        let verdicts = [240, 241, 256, 4097]
+            .map(|len| node.ask(1, |machine, range| machine.accepts_split(range, &vec![b'k'; len])));
+        assert_eq!(verdicts, [true, level == 8, level == 8, false]);
+    }
+}
+
+#[test]
 fn nothing_new_is_stored_below_level_8() {
     let (mut node, mut layer) = (Node::new(MemoryStore::default()), Node::of(MemoryStore::default(), Layer));
     set_level(&node, 7);

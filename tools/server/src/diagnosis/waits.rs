@@ -103,7 +103,9 @@ fn remedy(overview: &Overview, wait: &Wait, command: &dyn Fn(&str) -> String) ->
                 "Add a node to the region and zone of node {node}, or end its drain with {}.",
                 command(&format!("node drain {node} --undo"))
             ),
-            None => "Add a node to the region or zone that lacks one, or give one there more room.".to_owned(),
+            None => {
+                "Add a node to the region or zone that lacks one, or give one there more room.".to_owned()
+            }
         },
         Hold::Operation if wait.lack == Lack::Voters && overview.waits_for_feed() => {
             format!("A feed holds up other moves. Put the repair first with {}.", command("rebalance"))
@@ -114,8 +116,12 @@ fn remedy(overview: &Overview, wait: &Wait, command: &dyn Fn(&str) -> String) ->
         }
         Hold::Doubt => format!("Check the rules, and run {}.", command("rule confirm")),
         Hold::Paused => unpause(overview, &command("rebalance --unpause")),
-        Hold::NoKey => "One hash slot or partition cannot split, nor can keys that share their first 240 bytes. Spread the data over more of \
-                        them, or raise the limit in `[ranges]`.".to_owned(),
+        Hold::NoKey => {
+            "One hash slot or partition cannot split, nor can keys that share their first 240 bytes, \
+            except in ordered rows from feature level 8 on. Spread the data over more of \
+                        them, or raise the limit in `[ranges]`."
+                .to_owned()
+        }
         Hold::OneEnd => "To spread ascending keys, begin each with a hash or a bucket's number.".to_owned(),
         Hold::Failure => "Remove the cause of the failure; the catalog tries again by itself.".to_owned(),
         _ => "Wait for the operations that are under way.".to_owned(),

@@ -8,8 +8,10 @@ pub(crate) const DOMAINS: u8 = 16;
 const OUTCOME_SHARDS: u64 = 8;
 const KEY_END: [u8; 2] = [0, 1];
 const PREFIX_BYTES: usize = 3;
-/// No range begins at a longer row.
+/// Few ranges begin at a longer row.
 const BOUND_BYTES_MAX: usize = 240;
+/// No range begins at a longer row, and every stored row is shorter.
+const LONG_BOUND_BYTES_MAX: usize = 4 << 10;
 
 /// Invariant: below [`DOMAINS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +105,7 @@ impl Codec for Domain {
 }
 
 impl Span {
-    /// It reaches every range.
+    /// It reaches every range that can have rows.
     pub(crate) fn everything() -> Span {
         Span { from: Vec::new(), end: vec![0xff; BOUND_BYTES_MAX + 1] }
     }
@@ -117,14 +119,29 @@ impl Span {
             .non_empty()
     }
 
-    /// A row in the last range that the span reaches.
+    /// A row in the last range that the span reaches. A short end gives a short row, which may miss: see [`Span::redirected`].
     pub(crate) fn last_row(&self) -> Vec<u8> {
+        self.last_row_of(if self.end.len() <= BOUND_BYTES_MAX {
+            BOUND_BYTES_MAX
+        } else {
+            LONG_BOUND_BYTES_MAX
+        })
+    }
+
+    /// The same stored rows with a long end, if the last row has led to a range that ends too early, at a long bound.
+    pub(crate) fn redirected(&self, range_end: Option<&[u8]>) -> Option<Span> {
+        let has_missed = range_end.is_some_and(|end| end.len() > BOUND_BYTES_MAX && *end < *self.end);
+        (has_missed && self.end.len() <= BOUND_BYTES_MAX)
+            .then(|| Span { from: self.from.clone(), end: self.last_row_of(LONG_BOUND_BYTES_MAX) })
+    }
+
+    fn last_row_of(&self, bound_bytes: usize) -> Vec<u8> {
         let mut row = self.end.clone();
-        if row.len() <= BOUND_BYTES_MAX
+        if row.len() <= bound_bytes
             && let Some(last @ 1..) = row.pop()
         {
             row.push(last - 1);
-            row.resize(BOUND_BYTES_MAX, 0xff);
+            row.resize(bound_bytes, 0xff);
         }
         row
     }

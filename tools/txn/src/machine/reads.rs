@@ -79,6 +79,9 @@ pub(super) fn scan(batch: &mut Batch, rows: &Rows<'_>, scan: Scan) -> Step {
         Filter::Check { id, .. } => batch.check_floor(rows, id.start)?,
         Filter::Sweep => {}
     }
+    if is_descending && let Some(rest) = span.redirected(rows.bounds().1) {
+        return Ok(Answer::Page(Page { keys: Vec::new(), rest: rest.non_empty() }));
+    }
     let is_first_part = |it: &Span| if is_descending { it.end == span.end } else { it.from == span.from };
     let here = span.within(rows.bounds()).filter(is_first_part).ok_or_else(malformed)?;
     let (floor, work_before, mut keys, mut seen) = (batch.floor(rows)?, batch.work_bytes, Vec::new(), 0);

@@ -311,8 +311,8 @@ impl Parts {
                 }
                 is_wanted.then_some(FeedChange { group: at.group, index, payload, time, reply })
             }
-            // A longer argument gives the child the keys of a lost range, and none of this one.
-            Change::Split { child, argument, .. } if argument.len() <= KeyRange::BOUND_BYTES_MAX => {
+            // A reclaim gives the child the keys of a lost range, and none of this one.
+            Change::Split { child, argument, .. } if !KeyRange::is_reclaim(&argument) => {
                 self.on_split(start, at, child, argument[..].into())?;
                 None
             }

@@ -146,7 +146,7 @@ impl FeedToken {
     fn is_valid(&self) -> bool {
         self.parts.first().is_some_and(|(start, part)| start.is_empty() && !part.is_waiting)
             && self.parts.is_sorted_by(|a, b| a.0 < b.0)
-            && self.parts.iter().all(|(start, _)| start.len() <= KeyRange::BOUND_BYTES_MAX)
+            && self.parts.iter().all(|(start, _)| start.len() <= KeyRange::LONG_BOUND_BYTES_MAX)
             && check(&self.name, &self.span).is_ok()
     }
 }

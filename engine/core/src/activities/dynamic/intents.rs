@@ -121,7 +121,9 @@ impl DynamicHandler<'_> {
         let is_ours = |other: &GroupOrigin| *other == origin;
         let findings = self.inquire((child, origin.root(child)), origin.founders(), Some(&origin));
         let next = if let Some(Intent::Reserve { argument, .. }) = membership.intent() {
+            // A leader that has the reservation from a snapshot may lack its argument.
             let is_possible = findings.check(child, is_ours).and(findings.check_able()).is_ok()
+                && membership.intent().and_then(Intent::abridged_crc).is_none()
                 && stopped_error(&self.parts.stops, slot).is_none();
             let is_ready =
                 2 * findings.used.len() > origin.founders().len() && self.parts.groups[slot].applied >= index;

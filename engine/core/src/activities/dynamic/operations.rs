@@ -4,7 +4,10 @@
 //! tell each other of a new group (`consensus/sharing.rs`), and leaders carry out intents (`intents.rs`). A repeated request finds the
 //! operation in progress or done.
 
-use logdrive_shard::{GroupId, Intent, LogIndex, Membership, NodeId, SPLIT_ARGUMENT_BYTES_MAX};
+use logdrive_shard::{
+    GroupId, INTENT_BYTES_MAX, Intent, LONG_ARGUMENT_BYTES_MAX, LogIndex, MEMBERSHIP_BYTES_MAX, Membership,
+    NodeId, SPLIT_ARGUMENT_BYTES_MAX,
+};
 
 use super::handler::DynamicHandler;
 use super::inquiry::LINK_ELECTIONS;
@@ -101,10 +104,10 @@ impl DynamicHandler<'_> {
             GroupOperation::Split { .. } if !self.machine.supports_splits() => {
                 Err(Error::Unsupported { method: "supports_splits" })
             }
-            GroupOperation::Split { argument, .. } if argument.len() > SPLIT_ARGUMENT_BYTES_MAX => {
+            GroupOperation::Split { argument, .. } if argument.len() > self.argument_bytes_max() => {
                 Err(Error::PayloadTooLarge {
                     bytes: argument.len() as u64,
-                    limit: SPLIT_ARGUMENT_BYTES_MAX as u64,
+                    limit: self.argument_bytes_max() as u64,
                 })
             }
             GroupOperation::Split { child, .. } => self.check_dynamic(*child),
@@ -129,6 +132,16 @@ impl DynamicHandler<'_> {
             GroupOperation::Merge { right } => self.check_dynamic(*right),
             _ => Err(Error::Unsupported { method: "operate" }),
         }
+    }
+
+    /// A split's argument must fit into one entry, with its configuration.
+    fn argument_bytes_max(&self) -> usize {
+        if self.parts.level < levels::LONG_BOUNDS {
+            return SPLIT_ARGUMENT_BYTES_MAX;
+        }
+        (self.parts.settings.payload_bytes_max as usize)
+            .saturating_sub(MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX)
+            .clamp(SPLIT_ARGUMENT_BYTES_MAX, LONG_ARGUMENT_BYTES_MAX)
     }
 
     fn check_dynamic(&self, group: GroupId) -> Result<(), Error> {
@@ -354,8 +367,9 @@ impl DynamicHandler<'_> {
     ) -> Result<bool, Error> {
         let slot = hosted_slot(&self.parts.groups, group).ok_or(Error::NoSuchGroup)?;
         let raft = &self.rafts[slot as usize];
-        let is_under_way =
-            |known: &Membership| known.intent().and_then(Intent::split) == Some((child, argument));
+        let is_under_way = |known: &Membership| {
+            known.intent().is_some_and(|it| it.is_split_of(child, argument, crc32c::crc32c))
+        };
         if is_under_way(raft.membership()) || is_under_way(raft.committed_membership().1) {
             progress.started.get_or_insert(raft.membership_index());
             if raft.is_leader() || hears(&self.parts.peers, self.parts.now, raft.leader()) {

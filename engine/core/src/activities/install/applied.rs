@@ -93,7 +93,9 @@ fn on_intent_ended(dynamic: &mut Dynamic, groups: &Groups, slot: u32, index: Log
     let group = groups.id(slot);
     for pending in dynamic.operations.iter_mut().filter(|pending| pending.group == group) {
         let is_meant = match (&pending.operation, last) {
-            (GroupOperation::Split { child, argument }, _) => last.split() == Some((*child, argument)),
+            (GroupOperation::Split { child, argument }, _) => {
+                last.is_split_of(*child, argument, crc32c::crc32c)
+            }
             (
                 GroupOperation::Merge { right: wanted },
                 Intent::PrepareMerge { right } | Intent::Absorb { right, .. },

@@ -173,7 +173,7 @@ pub(crate) fn is_writing_seed(rafts: &[Group], snapshots: &Snapshots, slot: u32)
 /// The applied configuration; empty if there is none.
 pub(crate) fn applied_membership_bytes(snapshots: &Snapshots, slot: u32) -> Vec<u8> {
     let membership = &snapshots.groups[slot as usize].membership;
-    if membership.is_empty() { Vec::new() } else { membership.encode() }
+    if membership.is_empty() { Vec::new() } else { membership.encode_abridged(crc32c::crc32c) }
 }
 
 pub(crate) fn applied_membership_index(snapshots: &Snapshots, slot: u32) -> LogIndex {
@@ -230,7 +230,7 @@ pub(crate) fn renumbered(parts: &mut Parts, raft: &Group, slot: u32, meta: Snaps
         index: new.index,
         term: new.term,
         membership_index: new.membership_index,
-        membership: new.membership.encode(),
+        membership: new.membership.encode_abridged(crc32c::crc32c),
         sessions,
         ..meta
     }

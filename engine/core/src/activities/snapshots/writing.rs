@@ -78,7 +78,7 @@ impl SnapshotHandler<'_> {
             index: applied,
             term,
             membership_index: state.membership_index,
-            membership: state.membership.encode(),
+            membership: state.membership.encode_abridged(crc32c::crc32c),
             sessions: match self.parts.level >= levels::SAVED_OUTCOMES {
                 true => self.sessions.encoded_with_outcomes(slot, self.kept_for_feeds(slot)),
                 false => self.sessions.encoded(slot),

@@ -82,7 +82,7 @@ impl StoreHandler<'_> {
             index,
             term,
             membership_index: state.membership_index,
-            membership: state.membership.encode(),
+            membership: state.membership.encode_abridged(crc32c::crc32c),
             sessions: Vec::new(),
         })
     }

@@ -105,7 +105,7 @@ pub(crate) fn encode_state(state: HardState, creation_id: u32, replica: &LocalRe
         blob[48..52].copy_from_slice(&replica.lowest.0.to_le_bytes());
         if let Some((index, membership)) = replica.retired_by.as_deref() {
             blob[len..len + 8].copy_from_slice(&index.0.to_le_bytes());
-            let membership = membership.encode();
+            let membership = membership.encode_abridged(crc32c::crc32c);
             blob[len + 8..len + 8 + membership.len()].copy_from_slice(&membership);
             len += 8 + membership.len();
         }

@@ -8,18 +8,21 @@
 //!                        payload  reply
 //!              2 split   child (8)  argument
 //!              3 merge   right (8)
+//!              4 split   the same as 2, in a reply, at a key of more than 240 bytes
 //! ```
 //!
 //! A payload, a reply and an argument each follow their length (4).
 
 use logdrive_shard::{GroupId, LogIndex, SessionTable, Term};
 
-use crate::api::{Answer, Change, SessionCall};
+use crate::api::{Answer, Change, KeyRange, SessionCall};
 use crate::wire::bytes::{Put, Reader};
 
 const WRITE: u8 = 1;
 const SPLIT: u8 = 2;
 const MERGE: u8 = 3;
+/// A client without feature level 8 fails at this kind. It would pass over such a `SPLIT`, and miss the child's changes.
+const LONG_SPLIT: u8 = 4;
 const HOLDS_FLAG: u8 = 8;
 
 /// The answer to [`Request::read_changes`](crate::api::Request::read_changes).
@@ -54,7 +57,10 @@ impl ChangesReply {
         let (mut out, mut next, mut has_more) = (vec![0], self.next, self.has_more);
         self.merged.iter().flat_map(|(group, position)| [group.0, position.0]).for_each(|it| out.put_u64(it));
         for change in &self.changes {
-            let bytes = encode_change(change);
+            let mut bytes = encode_change(change);
+            if matches!(change, Change::Split { argument, .. } if KeyRange::is_long_bound(argument)) {
+                bytes[0] = LONG_SPLIT;
+            }
             if out.len() + bytes.len() > bytes_max as usize {
                 (next, has_more) = (change.index(), true);
                 break;
@@ -124,7 +130,7 @@ pub fn decode_change(reader: &mut Reader<'_>) -> Option<Change> {
             let call = (flags & 4 != 0).then_some(SessionCall { session, sequence, answered_below });
             Some(Change::write(index, Term(number), payload, time, reply, call, flags & 8 == 0))
         }
-        SPLIT => Some(Change::split(index, GroupId(number), reader.prefixed()?.to_vec())),
+        SPLIT | LONG_SPLIT => Some(Change::split(index, GroupId(number), reader.prefixed()?.to_vec())),
         MERGE => Some(Change::merge(index, GroupId(number))),
         _ => None,
     }
