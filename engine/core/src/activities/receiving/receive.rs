@@ -14,7 +14,7 @@ use crate::activities::snapshots::queries::{IDLE_AFTER, heartbeats};
 use crate::activities::splits::seeds::is_seeding;
 use crate::activities::store::restore::is_store_busy;
 use crate::api::CoreSettings;
-use crate::consensus::copies::{awaited_child, note_lag};
+use crate::consensus::copies::{awaited_child, is_copy, note_lag};
 use crate::ids::Slot;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::status::{TransferStatus, TransferStep};
@@ -74,6 +74,7 @@ impl ReceiveHandler<'_> {
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Busy);
         }
         if self.install_handler().is_useful(slot, offer.term, &header)
+            && is_copy(self.parts, &members)
             && self.lifecycle_handler().awaits_heirs(slot)
         {
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::NoRoom);
