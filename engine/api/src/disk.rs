@@ -358,7 +358,7 @@ pub struct DiskSettings {
     /// More than 16 cores share the workers of 16, but each keeps `concurrency` + 2.
     pub threads: u32,
     /// How long commits may stay unsynced, which bounds the replay after a power failure. Default: 1 s.
-    /// Unless you set it, a store of ordered rows takes up to 8 s under heavy writes.
+    /// Unless you change it, a store of ordered rows takes up to 8 s under heavy writes.
     pub sync_interval: Duration,
     /// The same while the log grows fast, if this is longer.
     #[doc(hidden)]

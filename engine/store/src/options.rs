@@ -28,8 +28,6 @@ pub struct Options {
 
 pub(crate) const KEY_VALUE_FORMAT: u8 = 1;
 pub(crate) const ORDERED_FORMAT: u8 = 129;
-/// The default `sync_interval`. The nanosecond tells it from a second that the program has chosen.
-pub(crate) const SYNC_INTERVAL_UNSET: Duration = Duration::new(1, 1);
 pub(crate) const MEMTABLES_PER_MEMORY: u64 = 10;
 
 impl Options {
@@ -42,7 +40,6 @@ impl Options {
     pub fn new(dir: impl Into<PathBuf>) -> Options {
         let mut engine = DiskSettings::default();
         engine.scrub_interval = Duration::from_secs(1);
-        engine.sync_interval = SYNC_INTERVAL_UNSET;
         Options {
             dir: dir.into(),
             memory_bytes: 512 << 20,

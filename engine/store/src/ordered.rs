@@ -12,7 +12,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::backend::Backend;
 use crate::buffer::Commit;
-use crate::options::{ORDERED_FORMAT, SYNC_INTERVAL_UNSET};
+use crate::options::ORDERED_FORMAT;
 use crate::tree::{FrozenTree, RangeRows};
 use crate::{Options, Tree};
 
@@ -174,8 +174,7 @@ impl Store for RowStore {
     fn settings(&self) -> DiskSettings {
         let mut settings = self.0.options.engine.clone();
         settings.row_cache_bytes = self.0.options.row_cache_bytes();
-        if settings.sync_interval == SYNC_INTERVAL_UNSET {
-            settings.sync_interval = DiskSettings::default().sync_interval;
+        if settings.sync_interval == DiskSettings::default().sync_interval {
             settings.busy_sync_interval = BUSY_SYNC_INTERVAL;
         }
         settings

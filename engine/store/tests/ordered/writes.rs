@@ -94,16 +94,3 @@ fn head_summary_and_sessions_of_many_jobs_reach_the_disk_once() {
     });
     assert!(few == many && few < 1_000, "{few} bytes for 10 jobs, and {many} for 300");
 }
-
-#[test]
-fn chosen_sync_interval_of_one_second_also_holds_under_load() {
-    let dir = tempfile::tempdir().unwrap();
-    let intervals = |options: Options| {
-        let settings = Store::settings(&RowStore::from(options));
-        (settings.sync_interval, settings.busy_sync_interval)
-    };
-    let mut options = Options::new(dir.path());
-    assert_eq!(intervals(options.clone()), (ms(1_000), ms(8_000)));
-    options.engine.sync_interval = ms(1_000);
-    assert_eq!(intervals(options), (ms(1_000), ms(0)));
-}
