@@ -138,6 +138,8 @@ impl CompareHandler<'_> {
         let (group, applied) = (self.parts.groups.id(slot), self.parts.groups[slot].applied);
         if self.snapshots.refill_stage(slot) == Some(RefillStage::WantsEvidence)
             && !self.parts.retirements.asked.contains_key(&slot)
+            // A state that differs from the others may also differ from an earlier one at its index.
+            && !self.parts.is_quarantined(slot)
             && let Some(path) =
                 self.snapshots.evidence_of(group, self.parts.log.generation(slot).number(), applied)
             && let Some(refill) = self.snapshots.refills.get_mut(&slot).filter(|it| it.replies.is_empty())
