@@ -1,5 +1,6 @@
 //! `logdrive restore`: a bank is backed up while money moves, and comes back on other nodes.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -112,7 +113,10 @@ pub(super) fn restore(dir: &Path, shape: Shape, options: &[&str]) -> Cluster {
         node.spawn(false);
     }
     cluster.nodes.iter_mut().for_each(Node::wait_ready);
-    wait_until_whole(&cluster, cluster.nodes.len());
+    let whole = catch_unwind(AssertUnwindSafe(|| wait_until_whole(&cluster, cluster.nodes.len())));
+    // Only the logs name the files behind a finding.
+    let logs = || Vec::from_iter(cluster.nodes.iter().map(Node::stderr)).join("\n");
+    assert!(whole.is_ok(), "the restored nodes have logged:\n{}", logs());
     cluster
 }
 
