@@ -125,9 +125,12 @@ impl DiskError {
         self.errno == libc::ENOSPC || self.errno == libc::EDQUOT
     }
 
-    /// Descriptors or memory are temporarily exhausted. The disk itself is fine.
+    /// Descriptors, memory or threads are temporarily exhausted. The disk itself is fine.
     pub fn is_postponed(&self) -> bool {
-        [libc::EMFILE, libc::ENFILE, libc::ENOMEM].contains(&self.errno)
+        // io_uring cancels an operation for which it cannot start a worker.
+        let lacks_thread =
+            matches!(self.op, "open" | "read") && [libc::ECANCELED, libc::EAGAIN].contains(&self.errno);
+        lacks_thread || [libc::EMFILE, libc::ENFILE, libc::ENOMEM].contains(&self.errno)
     }
 
     /// The kernel or the file system does not have this operation.

@@ -203,7 +203,9 @@ fn lack_of_descriptors_or_memory_is_no_damage() {
 
 #[test]
 fn blocking_read_that_lacks_descriptors_or_memory_keeps_its_file() {
-    for (kind, errno) in [(OpKind::Open, libc::EMFILE), (OpKind::Read, libc::ENOMEM)] {
+    for (kind, errno) in
+        [(OpKind::Open, libc::EMFILE), (OpKind::Read, libc::ENOMEM), (OpKind::Read, libc::ECANCELED)]
+    {
         let (device, _) = two(Compression::Off, 30_000);
         let mut bench = Bench::open(device.open().unwrap(), settings());
         let id = bench.store.newest(GroupId(1), 0).unwrap().unwrap().id;
