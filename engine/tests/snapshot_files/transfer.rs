@@ -30,6 +30,20 @@ fn received_copy_matches_original_and_can_be_forwarded() {
 }
 
 #[test]
+fn snapshot_is_received_again_only_after_its_removal() {
+    let (id, header, chunks) = offer(1, 10, 40_000);
+    let mut to = Bench::open(sim(2), settings());
+    for _ in 0..2 {
+        let write = to.store.begin_receive(&header, 0).unwrap();
+        to.give_from(write, id, &chunks, 0);
+        assert_eq!(to.wait(write).unwrap(), id);
+        assert!(to.store.remove(id));
+        assert!(matches!(to.store.begin_receive(&header, 0), Err(BeginError::TooMany { .. })));
+        to.settle();
+    }
+}
+
+#[test]
 fn receive_handles_reordering_duplicates_and_reconnects() {
     let (id, header, chunks) = offer(1, 10, 40_000);
     let mut to = Bench::open(sim(2), settings());

@@ -67,6 +67,10 @@ impl DiskQueue {
         what.expect("a disk completes only submitted operations, once each")
     }
 
+    pub(super) fn is_removing(&self, file: &str) -> bool {
+        self.in_flight.values().any(|what| matches!(what, Purpose::Removal { name, .. } if name == file))
+    }
+
     pub(super) fn oldest(&self) -> Option<u64> {
         self.in_flight.keys().next().copied()
     }

@@ -37,6 +37,14 @@ impl<D: Disk> SnapshotStore<D> {
             return Err(BeginError::Header(field));
         }
         self.check_receives()?;
+        // The disk keeps no order, so that removal could take the new file.
+        if self.io.is_removing(&key.name()) || self.io.is_removing(&key.partial()) {
+            return Err(BeginError::TooMany {
+                what: "removals of this snapshot",
+                under_way: 1,
+                setting: "receives_max",
+            });
+        }
         // The group's other partial files come from older offers.
         self.forget_partials(|other| other.group == key.group && other != key);
         let there = self.partials.get(&key);
