@@ -36,6 +36,11 @@ pub enum Command {
 impl Command {
     /// The payload to propose. The reply is a [`Reply`] in JSON.
     pub fn encode(&self) -> Vec<u8> {
+        if let Command::Request(request) = self
+            && request.unmarked_long_key().is_some()
+        {
+            return Command::Request(Request { has_long_keys: true, ..request.clone() }).encode();
+        }
         [&PREFIX[..], &crate::to_json(self)].concat()
     }
 
@@ -99,9 +104,17 @@ pub struct Request {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub lost_nodes: BTreeSet<u32>,
+    /// Set by [`Command::encode`]. From feature level 8 on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_long_keys: bool,
 }
 
 impl Request {
+    /// The group of a change with a long key, unless `has_long_keys` is set. Builds before feature level 8 log such an entry and refuse it.
+    pub(crate) fn unmarked_long_key(&self) -> Option<u64> {
+        self.changes.iter().find(|change| !self.has_long_keys && change.long_bytes() > 0)?.group()
+    }
+
     /// Whether builds before feature level 6 would apply it differently.
     pub(crate) fn needs_level_6(&self) -> bool {
         let is_new = |change: &Change| {

@@ -178,6 +178,11 @@ impl Catalog {
     /// Applies an encoded [`Command`], and returns the [`Reply`] in JSON.
     pub fn apply(&mut self, payload: &[u8]) -> Vec<u8> {
         let command = Command::decode(payload);
+        if let Some(Command::Request(request)) = &command
+            && let Some(group) = request.unmarked_long_key()
+        {
+            return to_json(&Reply::Err(Refusal::BadKey { group }));
+        }
         let reported: Option<Vec<u64>> = match &command {
             Some(Command::Update(update)) if update.is_report => {
                 Some(update.groups.keys().copied().collect())

@@ -203,3 +203,15 @@ fn large_group_is_merged_away_only_in_place() {
         assert_eq!(refusal, (!is_in_place).then_some(Refusal::TooLarge { group: 9, bytes: 99_000_000 }));
     }
 }
+
+#[test]
+fn released_entry_with_a_long_key_stays_refused() {
+    let mut catalog = catalog(4, 0, 3);
+    catalog.groups.get_mut(&2).unwrap().keys = Some(Default::default());
+    let before = catalog.clone();
+    let entry = request(&catalog, 1, &[Change::SplitAt { group: 2, key: [b'k'; 241][..].into() }]).encode();
+    let released = String::from_utf8_lossy(&entry).replace(r#","has_long_keys":true"#, "");
+    assert_eq!(catalog.apply(released.as_bytes()), br#"{"Err":{"bad_key":{"group":2}}}"#);
+    assert_eq!(catalog, before);
+    assert!(catalog.apply(&entry).starts_with(br#"{"Ok""#));
+}
