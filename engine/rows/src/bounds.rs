@@ -34,15 +34,24 @@ impl<'a> Bounds<'a> {
 
     /// A key of the range that has the highest keys of the span, wherever ranges begin.
     pub fn key_of_last_range(self) -> Vec<u8> {
+        self.last_key(KeyRange::LONG_BOUND_BYTES_MAX)
+    }
+
+    /// The same unless that range begins at a long bound. It then belongs to an earlier one.
+    pub fn short_key_of_last_range(self) -> Vec<u8> {
+        self.last_key(KeyRange::BOUND_BYTES_MAX)
+    }
+
+    fn last_key(self, bound_bytes: usize) -> Vec<u8> {
         let mut key = match self.end {
-            Some(end) if end.len() > KeyRange::LONG_BOUND_BYTES_MAX => {
-                return end[..KeyRange::LONG_BOUND_BYTES_MAX].to_vec();
+            Some(end) if end.len() > bound_bytes => {
+                return end[..bound_bytes].to_vec();
             }
             Some([rest @ .., 0] | rest @ []) => return rest.to_vec(),
             Some([rest @ .., last]) => [rest, &[last - 1]].concat(),
             None => Vec::new(),
         };
-        key.resize(KeyRange::LONG_BOUND_BYTES_MAX, u8::MAX);
+        key.resize(bound_bytes, u8::MAX);
         key
     }
 }

@@ -325,6 +325,11 @@ impl<M: Machine> Executor<'_, M> {
                 Ok(parts::widened(self.partitions, query.bounds))
             });
         }
+        if matches!(query.ask, Ask::LastKeys | Ask::LastRows)
+            && range.header.keys.end().is_some_and(|own| query.bounds.end.is_none_or(|end| own < end))
+        {
+            return Ok(Err(Error::invalid(wire::NOT_LAST_RANGE)));
+        }
         let Some(bounds) = query.bounds.overlap(Bounds::of(&range.header.keys)) else {
             return Ok(Err(malformed()));
         };

@@ -503,11 +503,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     }
 
     fn accepts_split(&self, range: &RangeHandle, argument: &[u8]) -> bool {
-        // Below that level, the engine refuses only the arguments that its older builds cannot read.
-        let is_early = KeyRange::is_long_bound(argument)
-            && argument.len() <= logdrive_shard::SPLIT_ARGUMENT_BYTES_MAX
-            && self.declaration.gate.level().load(Ordering::Acquire) < levels::LONG_BOUNDS;
-        !is_early && self.with(|it| range.accepts_split(it.partitions, argument))
+        self.with(|it| range.accepts_split(it.partitions, argument))
     }
 
     fn fork(&self, parent: &RangeHandle, child: &mut RangeHandle, argument: &[u8]) -> DiskResult<()> {

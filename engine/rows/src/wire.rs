@@ -54,6 +54,8 @@ pub const TOO_NEW: &str = "the request has a later version than the node's machi
 
 /// The error for a request that a node cannot decode, such as a query of a later kind.
 pub const MALFORMED: &str = "the request is malformed; send it with the client for a machine over rows";
+/// The error for a descending page whose key has led to a range that ends before the span does.
+pub const NOT_LAST_RANGE: &str = "the span ends in a later range; ask again with a key of that range";
 
 // The kinds of entries. Add none here: see `LATER`.
 const REFUSED: u8 = 0;

@@ -144,7 +144,8 @@ impl Client {
             return Ok(Some(span.clone()));
         }
         // The caller's position would make it wait, and reports a loss only once.
-        let (client, last) = (self.nearest(&Position::default(), None), query.bounds.key_of_last_range());
+        let (client, last) =
+            (self.nearest(&Position::default(), None), query.bounds.short_key_of_last_range());
         let mut keys = BTreeSet::from([&span.start[..], &last[..]]);
         keys.extend(token.into_iter().flat_map(FeedToken::range_keys));
         let calls = Vec::from_iter(keys.into_iter().map(|key| Box::pin(client.widen_at(key, query))));

@@ -86,8 +86,8 @@ impl Scan {
     async fn fetch(&self, bounds: Bounds<'_>) -> Result<Vec<u8>, Error> {
         let (client, rows_max) = (&self.client, self.rows_left.min(PAGE_ROWS_MAX) as u32);
         let (ask, key) = match (self.is_descending, self.has_values) {
-            (true, true) => (Ask::LastRows, bounds.key_of_last_range()),
-            (true, false) => (Ask::LastKeys, bounds.key_of_last_range()),
+            (true, true) => (Ask::LastRows, bounds.short_key_of_last_range()),
+            (true, false) => (Ask::LastKeys, bounds.short_key_of_last_range()),
             (false, false) => (Ask::Keys, bounds.from.to_vec()),
             (false, true) => {
                 let range = client.ranges()?.for_key(bounds.from);
@@ -98,6 +98,11 @@ impl Scan {
                     .reply);
             }
         };
-        client.ask_span(&key, client.reads, SpanQuery { rows_max, ..SpanQuery::new(ask, bounds) }).await
+        let query = SpanQuery { rows_max, ..SpanQuery::new(ask, bounds) };
+        let reply = client.ask_span(&key, client.reads, query).await?;
+        if reply.get(1..) == Some(wire::NOT_LAST_RANGE.as_bytes()) {
+            return client.ask_span(&bounds.key_of_last_range(), client.reads, query).await;
+        }
+        Ok(reply)
     }
 }

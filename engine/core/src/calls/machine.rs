@@ -136,7 +136,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             reply.has_more = reply.merged.is_none() && reply.next <= parts.groups[slot].applied;
             reply.is_held = self.inner.sessions.consumers(slot).iter().any(|it| it.position <= from);
         }
-        Ok(reply.encode(bytes_max))
+        Ok(reply.encode_for(self.inner.backend.has_rows(), bytes_max))
     }
 
     /// The merged groups that are led here and have long waited for a consumer, each with the group and position at which its feeds go on.

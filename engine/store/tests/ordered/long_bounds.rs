@@ -16,6 +16,8 @@ fn long_split() -> GroupOperation {
 fn long_split_is_refused_below_level_8() {
     let refusal = Halves::at_level(7, 0).cluster.operate(1, 1, long_split());
     assert_eq!(refusal, Err(Error::PayloadTooLarge { bytes: 4096, limit: 256 }));
+    let split = GroupOperation::Split { child: GroupId(3), argument: vec![b'c'; 241] };
+    assert_eq!(Halves::at_level(7, 0).cluster.operate(1, 1, split), Err(Error::BadSplit));
 }
 
 #[test]

@@ -113,13 +113,13 @@ fn late_copy_of_a_cut_entry_does_not_run_after_a_merge() {
 }
 
 #[test]
-fn long_bound_needs_level_8() {
+fn verdict_on_a_long_bound_is_the_same_at_any_level() {
     let mut node = Node::new(MemoryStore::default());
     for level in [7, 8] {
         set_level(&node, level);
         let verdicts = [240, 241, 256, 4097]
             .map(|len| node.ask(1, |machine, range| machine.accepts_split(range, &vec![b'k'; len])));
-        assert_eq!(verdicts, [true, level == 8, level == 8, false]);
+        assert_eq!(verdicts, [true, true, true, false]);
     }
 }
 

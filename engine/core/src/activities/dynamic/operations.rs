@@ -4,6 +4,7 @@
 //! tell each other of a new group (`consensus/sharing.rs`), and leaders carry out intents (`intents.rs`). A repeated request finds the
 //! operation in progress or done.
 
+use logdrive_api::KeyRange;
 use logdrive_shard::{
     GroupId, INTENT_BYTES_MAX, Intent, LONG_ARGUMENT_BYTES_MAX, LogIndex, MEMBERSHIP_BYTES_MAX, Membership,
     NodeId, SPLIT_ARGUMENT_BYTES_MAX,
@@ -134,14 +135,15 @@ impl DynamicHandler<'_> {
         }
     }
 
-    /// A split's argument must fit into one entry, with its configuration.
+    /// A long bound may need the longest argument to be reclaimed, so that must fit into one entry, with its configuration.
     fn argument_bytes_max(&self) -> usize {
-        if self.parts.level < levels::LONG_BOUNDS {
-            return SPLIT_ARGUMENT_BYTES_MAX;
+        let has_room = self.parts.settings.payload_bytes_max as usize
+            >= MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX + LONG_ARGUMENT_BYTES_MAX;
+        if has_room && self.parts.level >= levels::LONG_BOUNDS {
+            LONG_ARGUMENT_BYTES_MAX
+        } else {
+            SPLIT_ARGUMENT_BYTES_MAX
         }
-        (self.parts.settings.payload_bytes_max as usize)
-            .saturating_sub(MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX)
-            .clamp(SPLIT_ARGUMENT_BYTES_MAX, LONG_ARGUMENT_BYTES_MAX)
     }
 
     fn check_dynamic(&self, group: GroupId) -> Result<(), Error> {
@@ -421,7 +423,11 @@ impl DynamicHandler<'_> {
         let Some(is_accepted) = accepts_split(self.machine, self.backend, self.guard, slot, argument) else {
             return Ok(false);
         };
-        if !is_accepted {
+        // The machine cannot judge this: it is also asked when a recovery's cut is applied, at whatever level its node knows.
+        let is_too_long = self.argument_bytes_max() < LONG_ARGUMENT_BYTES_MAX
+            && KeyRange::is_long_bound(argument)
+            && self.backend.has_rows();
+        if !is_accepted || is_too_long {
             return Err(Error::BadSplit);
         }
         progress.started = Some(declare(

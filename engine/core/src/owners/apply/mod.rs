@@ -56,6 +56,11 @@ impl Backend {
         self.disk.as_ref().is_some_and(|disk| disk.store.machine().forks_in_place())
     }
 
+    /// Whether the machine is one over ordered rows.
+    pub(crate) fn has_rows(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.store.settings().declaration.is_some())
+    }
+
     /// Whether a snapshot of this size fits although there is no free room.
     pub(crate) fn has_reserve_for(&self, bytes: u64) -> bool {
         self.disk.is_some() && bytes <= SMALL_BYTES

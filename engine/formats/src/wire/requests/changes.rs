@@ -8,7 +8,7 @@
 //!                        payload  reply
 //!              2 split   child (8)  argument
 //!              3 merge   right (8)
-//!              4 split   the same as 2, in a reply, at a key of more than 240 bytes
+//!              4 split   the same as 2, in a reply, of ordered rows at a key of more than 240 bytes
 //! ```
 //!
 //! A payload, a reply and an argument each follow their length (4).
@@ -54,11 +54,19 @@ impl ChangesReply {
 
     /// The index and the reply of the answer. It leaves out the changes that do not fit in `bytes_max`.
     pub fn encode(&self, bytes_max: u32) -> (LogIndex, Vec<u8>) {
+        self.encode_for(false, bytes_max)
+    }
+
+    /// The same for a machine that may be one over ordered rows, whose arguments are bounds.
+    #[doc(hidden)]
+    pub fn encode_for(&self, has_rows: bool, bytes_max: u32) -> (LogIndex, Vec<u8>) {
         let (mut out, mut next, mut has_more) = (vec![0], self.next, self.has_more);
         self.merged.iter().flat_map(|(group, position)| [group.0, position.0]).for_each(|it| out.put_u64(it));
         for change in &self.changes {
             let mut bytes = encode_change(change);
-            if matches!(change, Change::Split { argument, .. } if KeyRange::is_long_bound(argument)) {
+            if has_rows
+                && matches!(change, Change::Split { argument, .. } if KeyRange::is_long_bound(argument))
+            {
                 bytes[0] = LONG_SPLIT;
             }
             if out.len() + bytes.len() > bytes_max as usize {
@@ -143,6 +151,15 @@ mod tests {
     use logdrive_shard::NodeId;
 
     use super::*;
+
+    #[test]
+    fn only_long_bounds_of_rows_have_their_own_kind() {
+        for (has_rows, len, kind) in [(false, 256, SPLIT), (true, 240, SPLIT), (true, 241, LONG_SPLIT)] {
+            let changes = vec![Change::split(LogIndex(6), GroupId(9), vec![5; len])];
+            let reply = ChangesReply { changes, ..ChangesReply::default() };
+            assert_eq!(reply.encode_for(has_rows, u32::MAX).1[1], kind);
+        }
+    }
 
     #[test]
     fn reply_has_the_changes_that_fit_and_refuses_others_than_requested() {
