@@ -17,7 +17,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "PATH", value_parser = existing_file)]
     pub(crate) binary: PathBuf,
     /// The binary to upgrade from: release da519fc or later.
-    #[arg(long, value_name = "PATH", value_parser = existing_file, required_if_eq("mode", "upgrade"))]
+    #[arg(long, value_name = "PATH", value_parser = existing_file, required_if_eq_any([("mode", "upgrade"), ("mode", "life")]))]
     pub(crate) old: Option<PathBuf>,
     /// Test rows: the nodes run this build of `depot`, and --binary only gives the admin commands.
     #[arg(long, value_name = "PATH", value_parser = existing_file, conflicts_with = "store")]
@@ -34,6 +34,10 @@ pub(crate) struct Options {
     /// How long to go on. Each chosen fault, or planned operation, happens at least once even if that takes longer.
     #[arg(long, default_value_t = 240)]
     pub(crate) seconds: u64,
+    /// How much data the mode `life` loads. Its caches, ranges and waits grow with that.
+    #[arg(long, requires = "rows", conflicts_with_all = ["nodes", "operations", "ram"], required_if_eq("mode", "life"))]
+    #[arg(value_parser = clap::value_parser!(u64).range(10..=20_000))]
+    pub(crate) megabytes: Option<u64>,
     /// The faults of the mode `faults`. By default all that suit the nodes, except those that fill the memory.
     #[arg(long, value_delimiter = ',')]
     pub(crate) faults: Vec<Fault>,
@@ -92,6 +96,8 @@ pub(crate) enum Mode {
     Planned,
     /// Mix --old with --binary, roll back, upgrade, and compare the replicas at each stage.
     Upgrade,
+    /// Rows: begin on --old, upgrade, grow, lose a node, delete most data, shrink, and compare with a new cluster.
+    Life,
     /// Cause violations on purpose. Passes only if each check finds its own.
     Control,
 }
@@ -214,6 +220,11 @@ impl Options {
         if options.mode != Mode::Faults && !options.faults.is_empty() {
             refuse("only the mode `faults` takes --faults");
         }
+        if options.mode == Mode::Life {
+            (options.nodes, options.automatic, options.operations) = (3, true, vec![Operation::Backup]);
+        } else if options.megabytes.is_some() {
+            refuse("only the mode `life` takes --megabytes");
+        }
         if options.replicas > options.nodes {
             refuse("--replicas must not exceed --nodes");
         }
@@ -256,6 +267,16 @@ impl Options {
         self.rows.is_some()
     }
 
+    /// Set for all clusters of the mode `life`, also the restored ones.
+    pub(crate) fn bulk_bytes(&self) -> Option<u64> {
+        self.megabytes.map(|megabytes| megabytes * 1_000_000)
+    }
+
+    /// What the size of the data adds to a wait.
+    pub(crate) fn bulk_patience(&self) -> Duration {
+        Duration::from_secs(self.megabytes.map_or(0, |megabytes| megabytes / 3 + self.seconds / 30))
+    }
+
     pub(crate) fn has_rules(&self) -> bool {
         self.operations.contains(&Operation::Rule)
     }
@@ -287,7 +308,7 @@ impl Options {
 
     /// How long anything may take that copies data or waits for the catalog.
     pub(crate) fn long_patience(&self) -> Duration {
-        Duration::from_secs(if self.slow { 240 } else { 90 })
+        Duration::from_secs(if self.slow { 240 } else { 90 }) + self.bulk_patience()
     }
 
     /// The budget of a node's log. A full log refuses writes, which only a run with faults is there to see.

@@ -51,6 +51,10 @@ pub(crate) fn sleep_ms(milliseconds: u64) {
     std::thread::sleep(Duration::from_millis(milliseconds));
 }
 
+pub(crate) fn sleep_until(time: u64) {
+    std::thread::sleep(Duration::from_nanos(time.saturating_sub(now())));
+}
+
 /// Repeats `attempt` until it succeeds, for at most `time`. Returns the last result.
 pub(crate) fn retry<T>(time: Duration, mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let (begun, deadline) = (now(), after(time));

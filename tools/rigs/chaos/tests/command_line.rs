@@ -50,6 +50,15 @@ fn fault_for_other_nodes_is_refused() {
 }
 
 #[test]
+fn only_life_has_a_size() {
+    assert_refused(&["life", "--binary", PROGRAM, "--old", PROGRAM], "--megabytes");
+    assert_refused(
+        &["planned", "--binary", PROGRAM, "--rows", PROGRAM, "--megabytes", "10"],
+        "only the mode `life`",
+    );
+}
+
+#[test]
 fn recoveries_need_their_faults() {
     assert_refused(&["faults", "--binary", PROGRAM, "--recoveries", "1"], "--recoveries");
 }

@@ -2,9 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::report::{lock, sleep_ms};
+
+/// The account in a cluster with TLS, and the files that its clients need.
+pub(crate) const USER: &str = "chaos";
+pub(crate) const PASSWORD: &str = "chaos.password";
+pub(crate) const CA: &str = "ca.pem";
 
 /// A request holds a clone of its node's ticket, so that the requests in flight can be counted.
 type Ticket = Arc<()>;
@@ -16,9 +23,25 @@ pub(crate) struct Directory {
     pub(super) remote: Arc<Mutex<Option<logdrive_db::Client>>>,
     /// The same for transactions.
     pub(super) database: Arc<Mutex<Option<logdrive_txn::Database>>>,
+    /// Where the certificates and the password are, if the cluster has TLS.
+    pub(crate) secrets: Option<PathBuf>,
+    is_failing: Arc<AtomicBool>,
 }
 
 impl Directory {
+    pub(crate) fn new(secrets: Option<PathBuf>) -> Directory {
+        Directory { secrets, ..Directory::default() }
+    }
+
+    /// Begins or ends a failure in a run whose other steps are planned.
+    pub(crate) fn set_failing(&self, is_failing: bool) {
+        self.is_failing.store(is_failing, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        self.is_failing.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn add(&self, node: u32, address: SocketAddr) {
         lock(&self.nodes).insert(node, (address, Ticket::default()));
     }

@@ -8,7 +8,7 @@ mod rows;
 mod transactions;
 
 pub(crate) use connection::{Connection, Reply};
-pub(crate) use directory::Directory;
+pub(crate) use directory::{CA, Directory, PASSWORD, USER};
 pub(crate) use logdrive_testkit_processes::commands::Command;
 pub(crate) use requests::{Client, Outcome};
 pub(crate) use rows::{has_not_run, text};

@@ -74,7 +74,11 @@ impl Client {
         let is_patient = options.mode == Mode::Planned || options.slow;
         Client {
             rng,
-            timeout: if is_patient { options.long_patience() } else { Duration::from_secs(8) },
+            timeout: match options.mode {
+                Mode::Life => options.patience(),
+                _ if is_patient => options.long_patience(),
+                _ => Duration::from_secs(8),
+            },
             home: None,
             sends_wrong_commands: false,
             node: None,

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_lite::future::block_on;
-use logdrive_db::{Client as Remote, Error, ErrorKind, RequestId};
+use logdrive_db::{Client as Remote, Error, ErrorKind, Login, RequestId};
 
+use super::directory::{CA, PASSWORD, USER};
 use super::requests::Client;
 use crate::options::Mode;
 use crate::report::{count, lock, retry, violation};
@@ -31,12 +32,16 @@ impl Client {
         let is_allowed = match kind {
             ErrorKind::Rejected => true,
             ErrorKind::Invalid | ErrorKind::Denied => false,
-            _ => self.options.mode != Mode::Planned,
+            _ => self.is_under_faults() || !matches!(self.options.mode, Mode::Planned | Mode::Life),
         };
         if !is_allowed {
             violation("no error", format_args!("{kind:?} for {}: {error}", self.name));
         }
         result
+    }
+
+    pub(crate) fn is_under_faults(&self) -> bool {
+        self.options.mode == Mode::Faults || self.directory.is_failing()
     }
 
     /// Repeats an idempotent call until it succeeds.
@@ -80,7 +85,11 @@ impl Client {
             Some(remote) => remote,
             none => {
                 let addresses = self.directory.addresses();
-                none.insert(block_on(Remote::connect(addresses.iter().map(SocketAddr::to_string)))?)
+                let mut login = Login::default();
+                if let Some(secrets) = &self.directory.secrets {
+                    login = login.tls_file(secrets.join(CA))?.account_file(USER, secrets.join(PASSWORD))?;
+                }
+                none.insert(block_on(Remote::connect_as(addresses.iter().map(SocketAddr::to_string), login))?)
             }
         };
         Ok(remote.with_timeout(if self.options.mode == Mode::Faults {

@@ -12,7 +12,7 @@ use logdrive_db::lower::catalog::Keys;
 use logdrive_testkit_base::child::Running;
 use serde_json::Value;
 
-use crate::client::Directory;
+use crate::client::{CA, Directory, PASSWORD, USER};
 use crate::options::{Mode, Options};
 use crate::report::{after, now, sleep_ms, violation};
 use crate::sandbox::Sandbox;
@@ -113,6 +113,10 @@ impl Admin {
         let binary = if is_restore { self.options.program(&self.binary) } else { &self.binary };
         let mut command = Command::new(binary);
         command.args(line.split(' ')).arg("--json").env("NO_COLOR", "1").current_dir(self.sandbox.data());
+        if let Some(secrets) = &self.directory.secrets {
+            command.env("LOGDRIVE_CA", secrets.join(CA)).env("LOGDRIVE_USER", USER);
+            command.env("LOGDRIVE_PASSWORD_FILE", secrets.join(PASSWORD));
+        }
         command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
         let mut child = Running(command.spawn().with_context(|| format!("cannot run {}", binary.display()))?);
         let limit = self.options.long_patience() * 2 + Duration::from_secs(60);

@@ -10,7 +10,7 @@ use logdrive_db::lower::catalog::{RangesOverview, Rule, RuleOverview};
 use serde_json::{Value, from_value};
 
 use super::admin::Group;
-use super::config::RANGE_BYTES_MAX;
+use super::config::range_bytes_max;
 use super::nodes::Cluster;
 use crate::report::{after, count, now, sleep_ms, violation};
 
@@ -134,7 +134,7 @@ impl Cluster {
     fn check_bytes(&mut self) -> Result<()> {
         let ranges: RangesOverview = from_value(self.admin.run("node list")?.success()?["ranges"].take())?;
         let bytes = |node| ranges.nodes.get(&node).map_or(0, |it| it.bytes);
-        let step = ranges.largest.iter().map(|it| it.bytes).fold(RANGE_BYTES_MAX / 2, u64::max);
+        let step = ranges.largest.iter().map(|it| it.bytes).fold(range_bytes_max(self.options) / 2, u64::max);
         let groups = self.admin.groups()?;
         let is_even = |(from, to): (u32, u32)| {
             // Group 1 stays with the catalog, and a leader stays if its move would upset the load.

@@ -4,10 +4,15 @@ use fastrand::Rng;
 
 use super::host::Host;
 use super::memory::{STORE_BYTES, limit_bytes};
+use crate::client::CA;
 use crate::options::{Mode, Options};
 use crate::sandbox::Sandbox;
 
-pub(super) const RANGE_BYTES_MAX: u64 = 192 << 10;
+const RANGE_BYTES_MAX: u64 = 192 << 10;
+
+pub(super) fn range_bytes_max(options: &Options) -> u64 {
+    options.bulk_bytes().map_or(RANGE_BYTES_MAX, |bytes| (bytes / 30).clamp(1 << 20, 64 << 20))
+}
 
 /// The configuration of `host`, which lists `nodes`. It has only keys that the last release knows.
 pub(super) fn text(
@@ -35,6 +40,9 @@ pub(super) fn text(
             text += &format!("region = \"r{}\"\n", node.region);
         }
     }
+    if options.bulk_bytes().is_some() {
+        return text + &clients(options, sandbox) + &life(options, host.node.id);
+    }
     text += "[security]\ninsecure = true\n[limits]\npayload_bytes = \"256 KiB\"\n";
     text += &(timing(options) + &clients(options, sandbox) + &storage(options, host, rng));
 
@@ -46,6 +54,28 @@ pub(super) fn text(
         text += "[ranges]\nautomatic = false\n";
     }
     text
+}
+
+/// As users run a node. With 2 GB and 90 minutes, `[ranges]` and the cache of entries have about their defaults. A smaller run is a
+/// scale model, in which the remaining rows still fill the caches and the log, and ranges have the time to merge.
+fn life(options: &Options, id: u32) -> String {
+    let range_bytes = range_bytes_max(options);
+    // A log may keep half of its budget, however few rows remain.
+    let log_bytes = (4 * range_bytes).max(32 << 20);
+    let (cache_bytes, segment_bytes) = (range_bytes.max(4 << 20), range_bytes.div_ceil(8 << 20).max(2) << 20);
+    let (interval_ms, merge_after_s) = ((options.seconds * 2).clamp(1000, 10_000), options.seconds / 18);
+    let (automatic, replace_after_s) = (options.automatic, (options.seconds / 45).max(15));
+    format!(
+        "[security]\ntls = \"require\"\nca = \"{CA}\"\ncertificate = \"node-{id}.pem\"\nkey = \"node-{id}.key\"\n\
+         accounts = \"accounts.toml\"\n\
+         [timing]\npreset = \"wan\"\ndisk_stall_ms = 60000\n\
+         [log]\nbudget_bytes = {log_bytes}\nsegment_bytes = {segment_bytes}\n\
+         [snapshots]\nkeep_trailing_bytes = {}\n\
+         [limits]\ncache_bytes = {cache_bytes}\n[store]\nmemory_bytes = {cache_bytes}\n\
+         [placement]\nreplace_after = \"{replace_after_s}s\"\n\
+         [ranges]\nautomatic = {automatic}\nbytes_max = {range_bytes}\ninterval_ms = {interval_ms}\nmerge_after_s = {merge_after_s}\n",
+        range_bytes / 8
+    )
 }
 
 fn timing(options: &Options) -> String {

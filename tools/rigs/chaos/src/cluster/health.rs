@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
+use super::admin::Admin;
 use super::host::Host;
 use super::nodes::Cluster;
 use crate::client::{Command, Connection, Reply, command};
@@ -35,7 +36,7 @@ impl Cluster {
     pub(crate) fn form(&mut self) -> Result<()> {
         let (time, replicas) = (self.options.long_patience(), self.options.replicas);
         self.wait_for(time, |cluster| {
-            cluster.hosts.iter().try_for_each(|host| check_cores(host, false))?;
+            cluster.hosts.iter().try_for_each(|host| check_cores(&cluster.admin, host, false))?;
             let line = format!("rebalance --replicas {replicas} {}", cluster.admin.wait());
             cluster.admin.run(&line)?.success()
         })
@@ -49,7 +50,7 @@ impl Cluster {
         for at in self.all() {
             if require(
                 "healthy nodes",
-                self.wait_for(time, |cluster| check_cores(&cluster.hosts[at], is_alone)),
+                self.wait_for(time, |cluster| check_cores(&cluster.admin, &cluster.hosts[at], is_alone)),
             )
             .is_none()
             {
@@ -62,15 +63,20 @@ impl Cluster {
     pub(crate) fn wait_for_repairs(&mut self) {
         let time = self.options.long_patience();
         self.wait_for_cores(time);
-        let is_repaired = |host: &Host| {
-            let status = status(host)?;
+        let is_repaired = |admin: &Admin, host: &Host| {
+            let status = status(admin, host)?;
             let is_intact = |core: &Value| {
                 core["damaged"] == 0 && core["stopped"] == 0 && core["log_out_of_space"] == false
             };
             ensure!(cores(&status).iter().all(is_intact), "node {}: {}", host.node.id, status["cores"]);
             Ok(())
         };
-        require("repairs", self.wait_for(time, |cluster| cluster.hosts.iter().try_for_each(is_repaired)));
+        require(
+            "repairs",
+            self.wait_for(time, |cluster| {
+                cluster.hosts.iter().try_for_each(|host| is_repaired(&cluster.admin, host))
+            }),
+        );
     }
 
     /// Lets a drained node lead again.
@@ -86,14 +92,14 @@ impl Cluster {
 
     /// Whether a group has stopped on this node.
     pub(crate) fn has_stopped_group(&self, at: usize) -> Result<bool> {
-        Ok(cores(&status(&self.hosts[at])?).iter().any(|core| core["stopped"] != 0))
+        Ok(cores(&status(&self.admin, &self.hosts[at])?).iter().any(|core| core["stopped"] != 0))
     }
 
     /// Waits until a node that was started answers or has ended. Returns its status in the latter case.
     pub(crate) fn wait_for_start(&mut self, at: usize) -> Result<Option<ExitStatus>> {
         let host = &mut self.hosts[at];
         retry(self.options.long_patience(), || match host.node.poll_end() {
-            None => status(host).map(|_| None),
+            None => status(&self.admin, host).map(|_| None),
             ended => Ok(ended),
         })
     }
@@ -117,7 +123,8 @@ impl Cluster {
     pub(crate) fn compare_digests(&mut self, when: &str) {
         // A group may move or end while it is compared.
         let compared = self.wait_for(self.options.long_patience(), |cluster| {
-            let answer = cluster.admin.run("group digest all --wait 10")?;
+            let wait = 10 + cluster.options.bulk_patience().as_secs() / 2;
+            let answer = cluster.admin.run(&format!("group digest all --wait {wait}"))?;
             let groups = answer.json["groups"].as_array().into_iter().flatten();
             let different: Vec<_> = groups.filter(|group| group["verdict"] == "different").collect();
             if !different.is_empty() {
@@ -134,7 +141,8 @@ impl Cluster {
 
     /// The feature level in use on a node, and the highest of its build.
     pub(crate) fn levels(&mut self, at: usize) -> Result<(u64, u64)> {
-        let status = self.wait_for(self.options.long_patience(), |cluster| status(&cluster.hosts[at]))?;
+        let status = self
+            .wait_for(self.options.long_patience(), |cluster| status(&cluster.admin, &cluster.hosts[at]))?;
         status["level"].as_u64().zip(status["level_max"].as_u64()).context("the status has no feature levels")
     }
 
@@ -145,8 +153,8 @@ impl Cluster {
     }
 }
 
-fn check_cores(host: &Host, is_alone: bool) -> Result<()> {
-    let status = status(host)?;
+fn check_cores(admin: &Admin, host: &Host, is_alone: bool) -> Result<()> {
+    let status = status(admin, host)?;
     let is_well = |core: &Value| core["leaderless"] == 0 && (is_alone || core["links_alive"] != 0);
     let cores = cores(&status);
     ensure!(!cores.is_empty() && cores.iter().all(is_well), "node {}: {}", host.node.id, status["cores"]);
@@ -157,8 +165,14 @@ fn cores(status: &Value) -> &[Value] {
     status["cores"].as_array().map_or(&[], Vec::as_slice)
 }
 
-fn status(host: &Host) -> Result<Value> {
-    ask(host, command!["LOGDRIVE", "STATUS"])
+fn status(admin: &Admin, host: &Host) -> Result<Value> {
+    if admin.directory.secrets.is_none() {
+        return ask(host, command!["LOGDRIVE", "STATUS"]);
+    }
+    // A `Connection` has no TLS.
+    let answer = admin.run_at(host.address(), "status")?;
+    let mut reports = answer.json["nodes"].as_array().into_iter().flatten().map(|node| &node["report"]);
+    reports.find(|report| report["node"] == host.node.id).cloned().with_context(|| answer.to_string())
 }
 
 pub(super) fn ask(host: &Host, question: Command) -> Result<Value> {

@@ -9,6 +9,7 @@ mod memory;
 mod network;
 mod nodes;
 mod ranges;
+mod security;
 mod settings;
 
 pub(crate) use admin::{Admin, Group};

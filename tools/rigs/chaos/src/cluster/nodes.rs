@@ -36,9 +36,10 @@ impl Cluster {
         id: u64,
         nodes: u32,
     ) -> Result<Cluster> {
-        let (mut rng, directory) = (Rng::with_seed(options.seed ^ id << 56), Directory::default());
+        let mut rng = Rng::with_seed(options.seed ^ id << 56);
         let files = sandbox.directory.join(format!("cluster-{id}"));
         fs::create_dir(&files)?;
+        let directory = Directory::new(options.bulk_bytes().map(|_| files.clone()));
         let admin = Admin {
             binary: options.binary.clone(),
             rng: rng.fork(),
@@ -50,6 +51,7 @@ impl Cluster {
             Cluster { hosts: Vec::new(), admin, directory, rng, options, sandbox, last_id: 0, id, files };
         (0..nodes).try_for_each(|at| cluster.create_host(at % options.regions() + 1))?;
         cluster.all().into_iter().try_for_each(|at| cluster.configure(at))?;
+        cluster.all().into_iter().try_for_each(|at| cluster.secure(at))?;
         Ok(cluster)
     }
 
@@ -76,6 +78,7 @@ impl Cluster {
         self.create_host(region)?;
         let at = self.hosts.len() - 1;
         self.configure(at)?;
+        self.secure(at)?;
         self.hosts[at].start_with(&["--join"]);
         Ok(at)
     }

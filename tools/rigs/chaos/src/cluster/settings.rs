@@ -1,6 +1,8 @@
 //! Edits of the files of running nodes. The new settings stay for the rest of the run, or until the file is written again.
 
 use std::fs;
+use std::io::Write;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -25,16 +27,26 @@ const CHOICES: [(&str, &[u64]); 12] = [
 ];
 
 impl Cluster {
-    /// Each node must report its new settings. The first must refuse them while its file also has a mistake.
     pub(crate) fn change_settings(&mut self) -> Result<String> {
-        let (nodes, mut edits) = (self.all_or_some(50), Vec::new());
-        for &at in &nodes {
-            let (chosen, path) = (self.choose_settings(), self.hosts[at].node.config.clone());
+        let nodes = self.all_or_some(50);
+        self.edit_settings(&nodes, Cluster::choose_settings)?;
+        Ok(format!("{:?} have other settings", self.ids(&nodes)))
+    }
+
+    /// Each node must report its new settings. The first must refuse them while its file also has a mistake.
+    pub(crate) fn edit_settings(
+        &mut self,
+        nodes: &[usize],
+        choose: impl Fn(&mut Cluster) -> Vec<(&'static str, Value)>,
+    ) -> Result<()> {
+        let mut edits = Vec::new();
+        for &at in nodes {
+            let (chosen, path) = (choose(self), self.hosts[at].node.config.clone());
             let text =
                 chosen.iter().fold(fs::read_to_string(&path)?, |text, (key, value)| with(&text, key, value));
             if edits.is_empty() {
                 let before = self.await_settings(at, |node| node["error"].is_null())?;
-                fs::write(&path, with(&text, "snapshots.at_once", &json!(0)))?;
+                replace_file(&path, &with(&text, "snapshots.at_once", &json!(0)))?;
                 let after =
                     self.await_settings(at, |node| node["reload_error"].to_string().contains("at_once"))?;
                 ensure!(
@@ -42,7 +54,7 @@ impl Cluster {
                     "a bad file has changed {before} to {after}"
                 );
             }
-            fs::write(&path, text)?;
+            replace_file(&path, &text)?;
             edits.push((at, chosen));
         }
         for (at, chosen) in edits {
@@ -52,7 +64,7 @@ impl Cluster {
             })?;
         }
         count("settings", "done");
-        Ok(format!("{:?} have other settings", self.ids(&nodes)))
+        Ok(())
     }
 
     fn choose_settings(&mut self) -> Vec<(&'static str, Value)> {
@@ -79,6 +91,13 @@ impl Cluster {
             Ok(node.clone())
         })
     }
+}
+
+/// No reader sees half of the file, and only its owner may read it.
+pub(super) fn replace_file(path: &Path, text: &str) -> Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(path.parent().context("a file is in a directory")?)?;
+    file.write_all(text.as_bytes())?;
+    Ok(file.persist(path).map(drop)?)
 }
 
 /// The file has the key's table, and no other table has a key of that name.

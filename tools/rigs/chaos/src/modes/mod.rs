@@ -1,11 +1,13 @@
-//! The four kinds of run.
+//! The kinds of run.
 
 mod control;
 mod faults;
+mod life;
 mod planned;
 mod restore;
 mod run;
 mod upgrade;
+mod wear;
 
 use anyhow::Result;
 
@@ -23,6 +25,7 @@ pub(crate) fn run(options: &'static Options, sandbox: &'static Sandbox) -> Resul
         Mode::Faults => faults::run(options, sandbox),
         Mode::Planned => planned::run(options, sandbox),
         Mode::Upgrade => upgrade::run(options, sandbox),
+        Mode::Life => life::run(options, sandbox),
         Mode::Control => control::run(options, sandbox),
     };
     print_summary();

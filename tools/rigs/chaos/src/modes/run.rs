@@ -91,6 +91,12 @@ impl Run {
 
     /// Stops the load, and checks the histories, the replicas and the backups.
     pub(super) fn finish(mut self) -> Result<()> {
+        self.check()?;
+        self.shut_down()
+    }
+
+    /// The part of [`Run::finish`] that leaves the cluster running.
+    pub(super) fn check(&mut self) -> Result<()> {
         let options = self.cluster.options;
         if !should_stop() {
             self.wait_for_service();
@@ -107,6 +113,11 @@ impl Run {
             self.cluster.wait_for_operations();
             self.cluster.compare_digests("at the end");
         }
+        Ok(())
+    }
+
+    /// The rest of it.
+    pub(super) fn shut_down(mut self) -> Result<()> {
         self.cluster.shut_down();
         let peak = self.cluster.hosts.iter().map(|host| host.peak_bytes).max().unwrap_or(0);
         say(format_args!("no node has used more than {} MiB", peak >> 20));

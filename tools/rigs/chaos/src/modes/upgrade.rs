@@ -105,7 +105,7 @@ fn compare(run: &mut Run, stage: &str) {
 }
 
 /// Afterwards, the `outdated` binary must refuse a node's directory.
-fn raise_level(run: &mut Run, level: u64, outdated: Option<&Path>) -> Result<()> {
+pub(super) fn raise_level(run: &mut Run, level: u64, outdated: Option<&Path>) -> Result<()> {
     let (cluster, time) = (&mut run.cluster, run.operator.admin.options.long_patience());
     cluster.wait_for(time, |cluster| cluster.admin.run("cluster upgrade")?.success())?;
     for at in cluster.all() {

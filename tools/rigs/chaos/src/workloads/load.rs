@@ -40,6 +40,11 @@ pub(crate) trait Workload: Send + Sync {
         Ok(())
     }
 
+    /// Ends its feeds after the final check, so that they hold no log.
+    fn release_feeds(&self, _client: &mut Client) -> Result<()> {
+        Ok(())
+    }
+
     /// Does what the operator must do after a recovery, before anything is served.
     fn reopen(&self, _client: &mut Client) -> Result<()> {
         Ok(())

@@ -12,10 +12,10 @@ use futures_lite::future::or;
 use futures_timer::Delay;
 use logdrive_db::{Change, Error, ErrorKind, Feed};
 
+use super::bulk::FIRST_KEY;
 use super::ledgers::{Append, Ledgers};
 use super::loads::{Loads, value_of};
 use crate::client::{Client, text};
-use crate::options::Mode;
 use crate::report::{count, lock, now, retry};
 use crate::workloads::linearizability::NEVER;
 use crate::workloads::load::{Kept, Workload};
@@ -68,7 +68,7 @@ impl Feeds {
         match outcome {
             Err(error) if error.kind() == ErrorKind::Lost => {
                 self.end(consumer)?;
-                ensure!(client.options.mode == Mode::Faults, "without a fault, {error}");
+                ensure!(client.is_under_faults(), "without a fault, {error}");
                 Ok(())
             }
             _ => Ok(()),
@@ -141,6 +141,14 @@ impl Workload for Feeds {
         self.end(&mut consumer)
     }
 
+    fn release_feeds(&self, client: &mut Client) -> Result<()> {
+        lock(&self.quiet).feed = None;
+        for name in lock(&self.consumer).name.as_deref().into_iter().chain(["quiet"]) {
+            client.persist(name, || client.rows(async |remote| remote.release_feed(name).await))?;
+        }
+        Ok(())
+    }
+
     fn resume(&self, client: &mut Client, _: Kept<'_>) -> Result<()> {
         self.end(&mut lock(&self.consumer))?;
         *lock(&self.quiet) = Quiet::default();
@@ -162,7 +170,7 @@ impl Consumer {
                 remote.release_feed(name).await?;
             }
             let name = self.name.insert(format!("chaos-{}", now()));
-            self.feed = Some(remote.feed(name, "", None, None).await?);
+            self.feed = Some(remote.feed(name, "", end_key(client), None).await?);
             self.begun = now();
             Ok(())
         })
@@ -173,7 +181,7 @@ impl Consumer {
         let choice = client.rng.u32(..40);
         client.rows(async |remote| {
             match choice {
-                0 => *feed = remote.feed(name, "", None, Some(&feed.token())).await?,
+                0 => *feed = remote.feed(name, "", end_key(client), Some(&feed.token())).await?,
                 1..5 => feed.ack(&feed.token()).await?,
                 _ => {}
             }
@@ -253,11 +261,16 @@ impl Quiet {
             ensure!(self.arrived.insert(command), "a write to {QUIET_KEY} arrives twice");
         }
         if let Some(error) = outcome.err().filter(|error| error.kind() == ErrorKind::Lost) {
-            ensure!(client.options.mode == Mode::Faults, "without a fault, {error}");
+            ensure!(client.is_under_faults(), "without a fault, {error}");
             *self = Quiet::default();
         }
         Ok(())
     }
+}
+
+/// A paced consumer could not keep up with bulk rows.
+fn end_key(client: &Client) -> Option<&'static [u8]> {
+    client.options.bulk_bytes().map(|_| FIRST_KEY.as_bytes())
 }
 
 /// `values` must be a stretch of the ledger that leaves out no append since `begun`.

@@ -12,7 +12,6 @@ use futures_timer::Delay;
 use logdrive_db::{Change, Error, ErrorKind, Feed, Parts, RequestId};
 
 use crate::client::{Client, text};
-use crate::options::Mode;
 use crate::report::{count, lock, retry};
 use crate::workloads::load::{Kept, Workload};
 use crate::workloads::tags::{SPAN_PARTITIONS, span_partition};
@@ -126,7 +125,7 @@ impl State {
             .await
         });
         if let Some(error) = changes.as_ref().err().filter(|error| error.kind() == ErrorKind::Lost) {
-            ensure!(client.options.mode == Mode::Faults, "without a fault, {error}");
+            ensure!(client.is_under_faults(), "without a fault, {error}");
             self.copy = None;
         }
         let Some((_, rows)) = &mut self.copy else { return Ok(false) };
@@ -204,6 +203,11 @@ impl Workload for Spans {
             Ok(false) => bail!("the copy differs from the rows"),
             outcome => Ok(outcome.map(drop)),
         })?
+    }
+
+    fn release_feeds(&self, client: &mut Client) -> Result<()> {
+        lock(&self.0).copy = None;
+        client.persist(FROM, || client.rows(async |remote| remote.release_feed("copy").await))
     }
 
     fn resume(&self, client: &mut Client, _: Kept<'_>) -> Result<()> {
