@@ -2,8 +2,6 @@
 
 use logdrive_api::KeyRange;
 
-const _: () = assert!(crate::wire::KEY_BYTES_MAX == KeyRange::LONG_BOUND_BYTES_MAX);
-
 /// The keys from `from` up to but not including `end`.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,6 +24,7 @@ use crate::{Error, ErrorKind, RequestId};
 
 /// The longest key.
 pub const KEY_BYTES_MAX: usize = 4 << 10;
+const _: () = assert!(KEY_BYTES_MAX == logdrive_api::KeyRange::LONG_BOUND_BYTES_MAX);
 /// The longest value.
 pub const VALUE_BYTES_MAX: usize = 8 << 20;
 /// The most bytes of keys and values that one command writes.
