@@ -119,7 +119,9 @@ fn error_names_each_problem_with_its_place() {
 #[test]
 #[ignore = "long"]
 fn first_bytes_choose_the_protocol_and_bad_requests_are_refused() {
-    let setup = Setup::new("clients.memory_bytes_max = '300 MiB'\nclients.request_bytes_max = '16 MiB'");
+    let setup = Setup::new(
+        "clients.memory_bytes_max = '300 MiB'\nclients.request_bytes_max = '16 MiB'\nsecurity.login_timeout_ms = 1000",
+    );
     let _node = setup.start();
     assert_eq!(setup.connect().send(b"LDS\x1a\r\n"), "", "frames are not answered in RESP");
     let mut client = setup.connect();
