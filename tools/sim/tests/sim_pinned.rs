@@ -72,12 +72,12 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
     reach(&[
         // An order to campaign leaves after its transfer has ended.
         (
-            "--seed 66200707 --profile disk --ticks 1000 --on-disk --levels 7 --clients 4",
+            "--seed 66200707 --profile disk --ticks 1000 --on-disk --levels 7 --clients 5",
             &["orders to campaign after their transfer"],
         ),
         // A learner syncs its store during a split.
         (
-            "--seed 67320207 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7",
+            "--seed 67320207 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --merges --levels 7 --clients 7",
             &["stores of learners synced past a split"],
         ),
         // A parent without commands syncs a fork in place. This case has no mark of its own.
@@ -94,7 +94,7 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A replica that has lost its state records is retired.
         (
-            "--seed 174 --ticks 3000 --on-disk --recover --levels 8",
+            "--seed 174 --ticks 3000 --on-disk --recover --levels 8 --clients 2",
             &["replicas retired without their state records"],
         ),
         // A node starts with a full log.
@@ -104,7 +104,7 @@ fn seeds_with_dynamic_groups_reach_their_cases() {
         ),
         // A leader's pulse is late once, and its group does not step when it comes.
         (
-            "--seed 67322845 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --clients 4 --merges --levels 7",
+            "--seed 67322873 --profile membership --ticks 1000 --on-disk --nodes 4 --cores 1 --clients 4 --merges --levels 7",
             &["leaders heard again without a step"],
         ),
         // A split is called off. `core_splits` in `engine` does that in a parent that has stopped.
@@ -220,7 +220,7 @@ fn catalog_goes_on_after_a_recovery() {
         ),
         // The survivor knows the catalog's id as that of a removed group.
         (
-            "--seed 19 --profile disk --ticks 1500 --on-disk --programs --recover --core-moves --catalog --levels 8 --clients 3",
+            "--seed 19 --profile disk --ticks 1500 --on-disk --programs --recover --core-moves --catalog --levels 8 --clients 4",
             &["catalog: replaced"],
         ),
         // The recovered catalog repeats a split that was merged back.
@@ -284,7 +284,7 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
         ),
         // "replicas retired with damage in a full log"
         (
-            "--seed 9504004 --profile default --ticks 3000 --on-disk --clients 8 --bursts --levels 7",
+            "--seed 9504004 --profile default --ticks 3000 --on-disk --bursts --levels 7 --clients 3",
             &["groups removed", "members in doubt about their vote"],
         ),
         // A hole hides the jump of a scattered stream's index. The start must end; this case has no mark of its own.
