@@ -292,6 +292,27 @@ fn largest_transactions_fit_a_node() {
 }
 
 #[test]
+fn scans_cross_long_bounds_in_both_directions() {
+    // With 0xff, a short end does not lead to the last range.
+    for filler in [b'x', 0xff] {
+        story(async |world, db| {
+            let key = |last: u8| [&b"5"[..], &[filler; 500], &[last]].concat();
+            db.run(|tx| async move { (1..=6).try_for_each(|at| tx.put(key(at), "")) }).await.unwrap();
+            [3, 5].into_iter().for_each(|at| world.split_or_merge([&b"0/k"[..], &key(at)].concat()));
+            let tx = db.begin().await.unwrap();
+            for (end, count) in
+                [(None, 6), (Some(&b"6"[..]), 6), (Some(&key(5)[..]), 4), (Some(&key(4)[..]), 3)]
+            {
+                let (up, down) =
+                    (tx.scan("", end, 9).await.unwrap(), tx.scan_back("", end, 9).await.unwrap());
+                assert!(up.iter().eq(down.iter().rev()));
+                assert!(up.into_iter().map(|pair| pair.0).eq((1..=count).map(key)));
+            }
+        })
+    }
+}
+
+#[test]
 fn busy_key_keeps_bounded_history() {
     story(async |world, db| {
         put(db, &[("3", ""), ("5", "")]).await.unwrap();
