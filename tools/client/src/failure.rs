@@ -1,6 +1,6 @@
 //! Turns the errors of the lower level into the one error type.
 
-use logdrive_formats::api::{CallError, CallOutcome, Error as Reason, Retry, Shortage};
+use logdrive_formats::api::{CallError, CallOutcome, Error as Reason, Retry, Shortage, Wait};
 use logdrive_net::routing::remote::DialFailures;
 use logdrive_rows::{Error, ErrorKind};
 
@@ -43,6 +43,21 @@ pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
         Reason::Unavailable | Reason::Indeterminate if !dials.is_empty() => {
             Error::new(kind, format_args!("{failure} ({dials})"))
         }
+        _ if failure.waited_for == Some(Wait::Turn) => {
+            let outcome = if kind == ErrorKind::Unknown {
+                "may or may not commit"
+            } else {
+                "was not served, and nothing was appended"
+            };
+            Error::new(
+                kind,
+                format_args!(
+                    "group {}: the request {outcome}. It waited behind other calls of this process. `logdrive doctor` shows whether \
+                     the cluster holds those up, as with a full disk. If not, make fewer at once, or allow more time",
+                    failure.group
+                ),
+            )
+        }
         _ => Error::new(kind, failure),
     }
 }
@@ -65,6 +80,19 @@ mod tests {
     use logdrive_shard::{GroupId, NodeId};
 
     use super::*;
+
+    #[test]
+    fn queued_call_points_to_the_cluster_and_keeps_its_outcome() {
+        for (outcome, kind, words) in [
+            (CallOutcome::NeverRan, ErrorKind::Unavailable, "nothing was appended"),
+            (CallOutcome::Unknown, ErrorKind::Unknown, "may or may not commit"),
+        ] {
+            let failure = CallError::with_outcome(GroupId(1), Reason::Unavailable, outcome).after(Wait::Turn);
+            let error = of_call(failure, &DialFailures::default());
+            let text = error.to_string();
+            assert!(error.kind() == kind && text.contains(words) && text.contains("full disk"), "{text}");
+        }
+    }
 
     #[test]
     fn full_disk_names_the_reserve() {
