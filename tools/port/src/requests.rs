@@ -5,7 +5,7 @@ use std::io::{self, IoSlice};
 use std::rc::Rc;
 use std::time::Duration;
 
-use logdrive::api::{Action, Error, GroupOperation, SYSTEM_GROUPS, Shortage};
+use logdrive::api::{Action, DiskFault, Error, GroupOperation, SYSTEM_GROUPS, Shortage};
 use logdrive::panics::contained;
 use logdrive::runtime::{Duplex, Gatekeeper, IoFuture};
 use logdrive_catalog::CatalogService;
@@ -119,6 +119,10 @@ impl Gatekeeper for Remote {
             Err(Error::Busy { .. }) => counters.busy.add(1),
             Err(Error::NoRoom { shortage: Shortage::Memory, .. }) => counters.out_of_memory.add(1),
             Err(Error::NoRoom { .. } | Error::OutOfSpace { .. }) => counters.out_of_space.add(1),
+            Err(Error::ApplyFailed(failure)) if failure.disk_fault() == Some(DiskFault::Full) => {
+                counters.out_of_space.add(1)
+            }
+            Err(error) if error == Error::STORE_FULL => counters.out_of_space.add(1),
             Err(Error::Indeterminate) => counters.indeterminate.add(1),
             Err(_) => {}
         }
