@@ -120,9 +120,35 @@ impl Keys {
     }
 }
 
+/// The alternate form, `{:#}`, is for tables: it leaves out the middle of a bound of over 240 bytes.
 impl fmt::Display for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}..", self.start)?;
-        self.end.iter().try_for_each(|end| end.fmt(f))
+        write_bound(f, &self.start)?;
+        f.write_str("..")?;
+        self.end.iter().try_for_each(|end| write_bound(f, end))
+    }
+}
+
+fn write_bound(f: &mut fmt::Formatter<'_>, key: &Key) -> fmt::Result {
+    const END_BYTES: usize = 20;
+    if !f.alternate() || key.long_bytes() == 0 {
+        return write!(f, "{key}");
+    }
+    let (head, rest) = key.0.split_at(END_BYTES);
+    let (middle, tail) = rest.split_at(rest.len() - END_BYTES);
+    write!(f, "\"{}\"<{} bytes>\"{}\"", head.escape_ascii(), middle.len(), tail.escape_ascii())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_tables_shorten_long_bounds() {
+        let (start, head, tail) = ("a".repeat(240), "b".repeat(20), "d".repeat(20));
+        let end = format!("{head}{}{tail}", "c".repeat(201));
+        let keys = Keys { start: start.as_bytes().into(), end: Some(end.as_bytes().into()) };
+        assert_eq!(keys.to_string(), format!("{start:?}..{end:?}"));
+        assert_eq!(format!("{keys:#}"), format!("{start:?}..{head:?}<201 bytes>{tail:?}"));
     }
 }

@@ -36,7 +36,7 @@ impl fmt::Display for RangesOverview {
 
 fn row(range: &RangeOverview) -> [String; 6] {
     let bounds = match &range.keys {
-        Some(keys) => keys.to_string(),
+        Some(keys) => format!("{keys:#}"),
         None if range.slots.is_empty() => "-".to_owned(),
         None => format!("{}-{}", range.slots.start, range.slots.end - 1),
     };

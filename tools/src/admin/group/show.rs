@@ -114,7 +114,7 @@ impl List {
         rows.extend(self.groups.iter().map(|row| {
             let numbers = [row.group, row.leader.into(), row.term, row.commit, row.applied, row.last];
             let slots = row.slots.map_or("-".to_owned(), |[first, last]| format!("{first}-{last}"));
-            let data = row.keys.as_ref().map_or(slots, Keys::to_string);
+            let data = row.keys.as_ref().map_or(slots, |keys| format!("{keys:#}"));
             let copies = if row.copies.is_empty() {
                 String::new()
             } else {
