@@ -74,6 +74,11 @@ fn parse_refusal(code: &str, rest: &str) -> Option<Refusal> {
     Some(Refusal { code: code.to_owned(), held_back_by, ..refusal })
 }
 
+fn admin_error(error: redis::RedisError) -> RequestError {
+    let refusal = error.code().zip(error.detail()).and_then(|(code, rest)| parse_refusal(code, rest));
+    refusal.map_or_else(|| error.into(), |refusal| RequestError::Refused(Box::new(refusal)))
+}
+
 /// A connection to one node.
 pub(crate) struct Connection {
     inner: redis::Connection,
@@ -101,10 +106,7 @@ impl Connection {
 
     /// Sends an admin request. `words` are the arguments after `LOGDRIVE`.
     pub(crate) fn ask<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, RequestError> {
-        let json: String = redis::cmd("LOGDRIVE").arg(words).query(&mut self.inner).map_err(|error| {
-            let refusal = error.code().zip(error.detail()).and_then(|(code, rest)| parse_refusal(code, rest));
-            refusal.map_or_else(|| error.into(), |refusal| RequestError::Refused(Box::new(refusal)))
-        })?;
+        let json: String = redis::cmd("LOGDRIVE").arg(words).query(&mut self.inner).map_err(admin_error)?;
         serde_json::from_str(&json).map_err(|error| RequestError::BadReply(format!("{error} in {json:.200}")))
     }
 
@@ -124,7 +126,7 @@ impl Connection {
         }
         self.inner.send_packed_command(&pipeline.get_packed_pipeline())?;
         // `Pipeline::query` reads on after an error, and so waits out a timeout for each reply.
-        let receive = |_| match self.inner.recv_response()?.extract_error()? {
+        let receive = |_| match self.inner.recv_response()?.extract_error().map_err(admin_error)? {
             redis::Value::BulkString(json) => {
                 serde_json::from_slice(&json).map_err(|error| RequestError::BadReply(error.to_string()))
             }
@@ -215,8 +217,10 @@ mod tests {
         let inner = redis::Client::open(info).and_then(|client| client.get_connection()).expect("it listens");
         let (mut connection, (mut server, _)) =
             (Connection { inner }, listener.accept().expect("it has connected"));
-        std::io::Write::write_all(&mut server, b"-ERR no\r\n:7\r\n:8\r\n").expect("it is open");
-        assert!(connection.ask_groups::<u64>("DIGEST", &[1, 2]).is_err());
+        std::io::Write::write_all(&mut server, b"-ERR {\"message\":\"no\"}\r\n:7\r\n:8\r\n")
+            .expect("it is open");
+        let answer = connection.ask_groups::<u64>("DIGEST", &[1, 2]);
+        assert!(matches!(answer, Err(RequestError::Refused(refusal)) if refusal.message == "no"));
         assert_eq!(connection.inner.recv_response().ok(), Some(redis::Value::Int(7)));
     }
 
