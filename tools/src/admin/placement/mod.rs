@@ -134,8 +134,17 @@ impl CatalogClient {
         Ok(self.catalog.request(u64::from_le_bytes(token)))
     }
 
-    /// Many changes go in several requests, each of which names the revision after the one before.
     fn submit(&mut self, request: &Request) -> Result<Vec<Operation>, Failure> {
+        match self.offer(request)? {
+            (started, None) => Ok(started),
+            (started, Some(refusal)) => Err(refused_after(started.len(), &refusal)),
+        }
+    }
+
+    /// Returns the operations that have started, and why the rest has not.
+    ///
+    /// Many changes go in several requests, each of which names the revision after the one before.
+    fn offer(&mut self, request: &Request) -> Result<(Vec<Operation>, Option<Refusal>), Failure> {
         let (mut part, mut started) = (request.clone(), Vec::new());
         let mut changes = std::mem::take(&mut part.changes).into_iter();
         loop {
@@ -143,17 +152,10 @@ impl CatalogClient {
             let reply = self.ask::<Reply>(&["CATALOG", "SUBMIT", &json!(part).to_string()]);
             match reply.map_err(|failed| interrupted(&failed, "the request may have been accepted"))? {
                 Ok(operations) => started.extend(operations),
-                Err(refusal) if started.is_empty() => return Err(refused(&refusal)),
-                Err(refusal) => {
-                    let help = format!(
-                        "the first {} operations go on: repeat the command for the rest",
-                        started.len()
-                    );
-                    return Err(Failure::with_help(Exit::Mismatch, refusal.to_string(), help));
-                }
+                Err(refusal) => return Ok((started, Some(refusal))),
             }
             if changes.len() == 0 {
-                return Ok(started);
+                return Ok((started, None));
             }
             self.catalog.revision += 1;
             part = self.request()?;
@@ -315,6 +317,19 @@ fn interrupted(failed: &AdminError, state: &str) -> Failure {
         format!("the catalog stopped answering ({failed}); {state}"),
         "once it has a leader, check `logdrive status` and `logdrive group list` before you repeat the command",
     )
+}
+
+/// Whether a group of a plan has become busy or is gone. The policy does that without changing the revision.
+fn is_overtaken(refusal: &Refusal) -> bool {
+    matches!(refusal, Refusal::InProgress { .. } | Refusal::NoSuchGroup { .. })
+}
+
+fn refused_after(started: usize, refusal: &Refusal) -> Failure {
+    if started == 0 {
+        return refused(refusal);
+    }
+    let help = format!("the first {started} operations go on: repeat the command for the rest");
+    Failure::with_help(Exit::Mismatch, refusal.to_string(), help)
 }
 
 fn refused(refusal: &Refusal) -> Failure {

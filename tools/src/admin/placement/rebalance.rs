@@ -16,7 +16,10 @@ use serde::Serialize;
 
 use super::coverage::Unindexed;
 use super::nodes::place;
-use super::{CatalogClient, OperationArgs, admin_failure, exit_of, no_plan, print_operations, refused};
+use super::{
+    CatalogClient, OperationArgs, admin_failure, exit_of, is_overtaken, no_plan, print_operations, refused,
+    refused_after,
+};
 use crate::admin::args::{CommonArgs, node_number};
 use crate::admin::cluster::Deadline;
 
@@ -26,6 +29,8 @@ const SHOWN_MAX: usize = 20;
 const ROUNDS_PER_MOVE: u32 = 6;
 /// How long a repair waits for the moves that it has called off.
 const STOP_WAIT_S: u32 = 60;
+/// The most plans that one command makes while automatic placement keeps changing their groups.
+const PLANS_MAX: u32 = 16;
 
 /// Arguments of `rebalance`.
 #[derive(Debug, clap::Args)]
@@ -219,36 +224,10 @@ fn rebalance(
     wait_s: u32,
     common: &CommonArgs,
 ) -> Result<Exit, Failure> {
-    if let Some(first) = moving(&client).iter().find(|operation| operation.reason.is_none()) {
-        let help = "wait for them with `logdrive rebalance --resume`, or end them with `logdrive rebalance --stop` and repeat this command";
-        return Err(Failure::with_help(
-            Exit::Mismatch,
-            format!("another command's moves are under way ({first})"),
-            help,
-        ));
-    }
+    check_alone(&client, &[])?;
     super::doubt::doubt_text(&client.overview, common).lines().for_each(output::note);
-    let mut request = request_for(&client, options)?;
-    let (mut report, sizes) = prepare(&mut client, &request, options)?;
     let deadline = Deadline::after(Duration::from_secs(wait_s.into()));
-    if !common.json {
-        let ruled = ruled_text(&client.catalog, &options.drain);
-        if ruled.is_empty() || !report.plan.moves.is_empty() {
-            output::print(&report.text(&client, &sizes))?;
-        }
-        output::print(&ruled)?;
-    }
-    if !options.dry_run {
-        request.changes.extend(
-            report
-                .plan
-                .moves
-                .iter()
-                .map(|planned| Change::Move { group: planned.group, voters: planned.to.clone() }),
-        );
-        let started = client.submit(&request)?;
-        report.operations = client.follow(started, wait_s, progress(common))?;
-    }
+    let mut report = carry_out(&mut client, options, deadline, common)?;
     report.waits = client.overview.waits.clone().unwrap_or_default();
     output::print(&if common.json { to_json(&report)? } else { report.conclusion() })?;
     if !options.dry_run && wait_s > 0 && client.catalog.binds_groups() && !options.drain.is_empty() {
@@ -265,6 +244,81 @@ fn rebalance(
         }
         exit => exit,
     })
+}
+
+fn check_alone(client: &CatalogClient, own: &[Operation]) -> Result<(), Failure> {
+    let is_foreign = |it: &Operation| it.reason.is_none() && own.iter().all(|own| own.id != it.id);
+    let Some(first) = moving(client).into_iter().find(is_foreign) else { return Ok(()) };
+    let help = "wait for them with `logdrive rebalance --resume`, or end them with `logdrive rebalance --stop` and repeat this command";
+    Err(Failure::with_help(Exit::Mismatch, format!("another command's moves are under way ({first})"), help))
+}
+
+/// Plans and moves, and does so again if automatic placement was in the way. Reports the accepted moves of all plans.
+fn carry_out(
+    client: &mut CatalogClient,
+    options: &PlanOptions,
+    deadline: Deadline,
+    common: &CommonArgs,
+) -> Result<Report, Failure> {
+    let left_s = || u32::try_from(deadline.left().as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
+    let (mut moves, mut operations) = (Vec::<Move>::new(), Vec::<Operation>::new());
+    let (mut plans, mut bytes, mut seconds) = (0, 0, 0);
+    loop {
+        plans += 1;
+        let mut request = request_for(client, options)?;
+        let (mut report, sizes) = prepare(client, &request, options)?;
+        if !common.json {
+            let ruled = ruled_text(&client.catalog, &options.drain);
+            if ruled.is_empty() || !report.plan.moves.is_empty() {
+                output::print(&report.text(client, &sizes))?;
+            }
+            output::print(&ruled)?;
+        }
+        if options.dry_run {
+            return Ok(report);
+        }
+        let own = BTreeSet::from_iter(
+            operations.iter().filter(|it| !it.has_ended()).filter_map(|it| it.change.group()),
+        );
+        report.plan.busy.retain(|group| !own.contains(group));
+        let obstacles = policy_operations(&client.catalog, &report.plan.busy);
+        request.changes.extend(
+            report.plan.moves.iter().map(|it| Change::Move { group: it.group, voters: it.to.clone() }),
+        );
+        let (started, refusal) = client.offer(&request)?;
+        if let Some(refusal) = &refusal {
+            if !is_overtaken(refusal) || plans == PLANS_MAX {
+                return Err(refused_after(operations.len() + started.len(), refusal));
+            }
+            report.plan.moves.truncate(started.len());
+        }
+        bytes += report.plan.moves.iter().map(|it| bytes_of(it, &sizes)).sum::<u64>();
+        seconds += report.seconds * report.plan.moves.len() as u64 / request.changes.len().max(1) as u64;
+        moves.append(&mut report.plan.moves);
+        operations.extend(client.follow(started, left_s(), progress(common))?);
+        let can_wait = plans < PLANS_MAX && operations.iter().all(|it| it.phase == Phase::Done);
+        let goes_on = refusal.is_some()
+            || (can_wait
+                && !obstacles.is_empty()
+                && client.follow(obstacles, left_s(), |_| {})?.iter().all(Operation::has_ended));
+        if !goes_on {
+            report.plan.moves = moves;
+            return Ok(Report { bytes, seconds, operations, ..report });
+        }
+        output::note("other operations have changed groups of the plan: planning again");
+        client.refresh()?;
+        client.settle()?;
+        check_alone(client, &operations)?;
+    }
+}
+
+/// What automatic placement is doing to these groups.
+fn policy_operations(catalog: &Catalog, groups: &[u64]) -> Vec<Operation> {
+    let touches = |it: &Operation| {
+        [it.change.group(), it.new_group].iter().flatten().any(|group| groups.contains(group))
+            || matches!(&it.change, Change::Merge { upper, .. } if groups.contains(upper))
+    };
+    catalog.under_way().filter(|it| it.reason.is_some() && touches(it)).cloned().collect()
 }
 
 /// What a drain moves besides its plan.
@@ -436,6 +490,25 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_busy_or_vanished_group_overtakes_a_plan_and_another_operator_does_not() {
+        let (mut catalog, mut record) = (Catalog::default(), GroupRecord::default());
+        record.voters = vec![1, 2, 3];
+        catalog.nodes.extend((1..=4).map(|node| (node, logdrive_catalog::NodeRecord::default())));
+        catalog.groups.insert(1, record);
+        let outdated = catalog.request(9);
+        let mut submit = |group| {
+            let mut request = catalog.request(1);
+            request.changes.push(Change::Move { group, voters: vec![1, 2, 4] });
+            catalog.execute(Command::Request(request))
+        };
+        submit(1).unwrap();
+        assert!(is_overtaken(&submit(1).unwrap_err()));
+        assert!(is_overtaken(&submit(2).unwrap_err()));
+        assert!(!is_overtaken(&catalog.execute(Command::Request(outdated)).unwrap_err()));
+        assert!(policy_operations(&catalog, &[1]).is_empty());
+    }
 
     #[test]
     fn only_a_repair_that_is_not_running_displaces_moves() {

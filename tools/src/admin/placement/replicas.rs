@@ -132,8 +132,8 @@ impl Account {
                     return Err(instead_drain(Exit::Refused, &why, old));
                 }
             }
-            match (!batch.is_empty()).then(|| self.client.submit(&request)) {
-                Some(Ok(started)) => {
+            match (!batch.is_empty()).then(|| self.client.offer(&request)).transpose()? {
+                Some((started, None)) => {
                     tried.extend(batch);
                     let wait_s = u32::try_from(deadline.left().as_secs()).unwrap_or(u32::MAX);
                     let ended = self.client.follow(started, wait_s, |_| {})?;
@@ -143,7 +143,10 @@ impl Account {
                         return Err(instead_drain(Exit::Failed, &failed.to_string(), old));
                     }
                 }
-                Some(Err(failure)) if failure.exit != Exit::Mismatch => return Err(failure),
+                Some((_, Some(logdrive_catalog::Refusal::Outdated { .. }))) => {}
+                Some((_, Some(refusal))) if !super::is_overtaken(&refusal) => {
+                    return Err(super::refused(&refusal));
+                }
                 // Another operation has come first.
                 _ => {}
             }
