@@ -13,7 +13,7 @@ use logdrive_testkit::threads::Cluster;
 use logdrive_testkit_base::sweep::is_full;
 use logdrive_testkit_base::wait::{eventually, now, patience, until};
 
-use crate::feeds::{Mirror, NAME, in_time};
+use crate::feeds::{Mirror, NAME, held, in_time};
 use crate::nodes::{Nodes, deadline};
 
 type Rule = dyn Fn(GroupId, &Action) -> Result<(), Error> + Send + Sync;
@@ -237,6 +237,38 @@ fn range_outside_the_span_that_cannot_be_released_is_reported() {
     assert_eq!(reasons, [&[None; 7][..], &[Some((2, Error::Unavailable))]].concat());
     is_down.store(false, Ordering::Relaxed);
     until("the release", || in_time(feed.ack_by(&token, deadline())).is_ok() && hold_of(&nodes, 2).is_none());
+}
+
+#[test]
+fn holds_outside_the_span_end_although_their_changes_are_lost() {
+    let nodes = Nodes::start(false, None);
+    let client = nodes.client(1);
+    let mut mirror = Mirror::begin(&nodes, FeedOptions::new(NAME, b"g", Some(b"p")));
+    let (above, inside) = (nodes.split(1, "p"), nodes.split(1, "d"));
+    mirror.write(&client, '+', ["h"]);
+    let mut feed = mirror.open(&client);
+    in_time(feed.next()).unwrap();
+    mirror.saved = Some(feed.token().to_string());
+    nodes.split(1, "b");
+    nodes.split(above, "x");
+    feed = mirror.open(&filtered(&nodes, move |group, action| match action {
+        Action::Changes { .. } if group.0 != inside => Err(Error::Compacted),
+        _ => Ok(()),
+    }));
+    until("the feed to give up both sides", || {
+        mirror.write(&client, '+', ["h"]);
+        in_time(feed.next()).unwrap();
+        feed.token().range_keys().count() == 1
+    });
+    mirror.saved = Some(feed.token().to_string());
+    assert_eq!(held(&nodes).len(), 5);
+
+    feed = mirror.open(&client);
+    let token = feed.token();
+    until("the releases", || {
+        in_time(feed.ack_by(&token, deadline())).unwrap();
+        held(&nodes) == [inside] && feed.token() != token
+    });
 }
 
 #[test]

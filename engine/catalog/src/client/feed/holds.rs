@@ -10,8 +10,9 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::calls::{RANGES_AT_ONCE, call_by, decode};
 use super::parts::{Parts, is_outside};
-use super::token::{FeedToken, POSITION_MAX, Part};
+use super::token::{FeedToken, POSITION_MAX, Part, STRAY_HOLDS};
 use super::types::{FeedError, FeedOptions, Filter};
+use super::walk::{Visited, locate};
 use crate::client::RangeClient;
 use crate::probe::Probe;
 
@@ -19,6 +20,8 @@ use crate::probe::Probe;
 pub(super) const IDLE_ENTRIES_MAX: u64 = 1024;
 /// How long an acknowledgement spends on the ranges outside the span.
 const PRUNING_MAX: Duration = Duration::from_secs(5);
+/// The same for those that no part follows.
+const STRAYS_MAX: Duration = Duration::from_secs(3);
 /// An acknowledgement fails if it is this many in a row that could not release such a range.
 const PRUNING_FAILURES_MAX: u32 = 8;
 
@@ -37,11 +40,12 @@ pub(super) struct Cursor {
 
 impl Cursor {
     pub(super) fn token(&self) -> FeedToken {
+        let strays = self.parts.strays_from.as_ref().map(|_| STRAY_HOLDS);
         FeedToken {
             name: self.options.name.clone(),
             span: self.options.span.clone(),
             parts: self.parts.readers.iter().map(|(start, reader)| (start.clone(), reader.part)).collect(),
-            ended: self.parts.ended.iter().copied().collect(),
+            ended: self.parts.ended.iter().copied().chain(strays).collect(),
         }
     }
 
@@ -71,7 +75,11 @@ impl Cursor {
         }
         self.parts.ended.retain(|ended| !saved.contains(ended) || failures.contains_key(&ended.0));
         first_of(failures)?;
-        self.prune(&outside, self.client.share_of(deadline, PRUNING_MAX)).await
+        self.prune(&outside, self.client.share_of(deadline, PRUNING_MAX)).await?;
+        if let Err(error) = self.release_strays(token, self.client.share_of(deadline, STRAYS_MAX)).await {
+            tracing::debug!(feed = ?self.options.name, %error, "some holds outside the span stay until a later acknowledgement");
+        }
+        Ok(())
     }
 
     pub(super) async fn release(&self, deadline: Instant) -> Result<(), FeedError> {
@@ -134,6 +142,33 @@ impl Cursor {
             );
         }
         if self.pruning_failures == 0 { Err(error) } else { Ok(()) }
+    }
+
+    /// Releases all ranges outside the span, after the changes of one were lost. The next call goes on with the rest.
+    async fn release_strays(&mut self, token: &FeedToken, deadline: Instant) -> Result<(), FeedError> {
+        let (span, mut first) = (&token.span, token.part_of(&token.span.start));
+        while let Some(key) = self.parts.strays_from.clone() {
+            let range = self.client.for_key(&key).group_by(deadline).await?;
+            let Visited { start, part, next, .. } = locate(&range, &key, deadline).await?;
+            let end = next.map(|(end, _)| end);
+            if !is_outside(span, &start, end.as_ref()) {
+                self.parts.strays_from = end.zip(span.end.clone()).map(|(own, limit)| own.max(limit));
+                continue;
+            }
+            // A lower range may have had keys of the span since the token, unless the first key has stayed where it was.
+            if start < span.start {
+                let range = self.client.range(first.group, None);
+                let last = LogIndex(locate(&range, &span.start, deadline).await?.part.position.0 - 1);
+                if first.is_waiting || has_reshaped(&range, &mut first, last, deadline).await? {
+                    break;
+                }
+            }
+            if !self.release_if_unchanged(part, deadline).await? {
+                break;
+            }
+            self.parts.strays_from = end;
+        }
+        Ok(())
     }
 
     /// Releases a range unless it has split or merged since `part`. It might then have passed the hold on, or have got keys of the span.

@@ -15,7 +15,7 @@ use logdrive_formats::wire::requests::ChangesReply;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::calls::lost;
-use super::token::{FeedToken, Part};
+use super::token::{FeedToken, Part, STRAY_HOLDS};
 use super::types::{FeedChange, FeedError, Filter};
 use crate::client::RangeClient;
 use crate::keys::{Key, Keys};
@@ -37,6 +37,8 @@ pub(super) struct Parts {
     /// As in a token.
     pub(super) readers: BTreeMap<Key, Reader>,
     pub(super) ended: VecDeque<(GroupId, LogIndex)>,
+    /// From this key on, ranges outside the span may have holds that no part follows.
+    pub(super) strays_from: Option<Key>,
     /// The latest groups that the span's keys have left, and where. An earlier token may name them.
     pub(super) left: VecDeque<(GroupId, LogIndex)>,
     /// The index of the last write to the span that is read and not acknowledged, by the first key of its part.
@@ -126,7 +128,8 @@ impl Parts {
         let mut new = Parts {
             span,
             readers,
-            ended: ended.iter().copied().collect(),
+            ended: ended.iter().copied().filter(|it| *it != STRAY_HOLDS).collect(),
+            strays_from: ended.contains(&STRAY_HOLDS).then(Key::default),
             left: VecDeque::new(),
             unacknowledged,
             skipped,
@@ -186,7 +189,11 @@ impl Parts {
             match result {
                 Ok(None) => {}
                 Ok(Some(change)) => return Poll::Ready(Ok(change)),
-                Err(FeedError::Lost { .. }) if self.is_outside(&start) => self.drop_outside(&start),
+                Err(FeedError::Lost { .. }) if self.is_outside(&start) => {
+                    // Its lost splits have passed the hold on.
+                    self.drop_outside(&start);
+                    self.strays_from = Some(Key::default());
+                }
                 Err(error) => {
                     self.schedule(&start, false);
                     return Poll::Ready(Err(error));

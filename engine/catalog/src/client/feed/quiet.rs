@@ -14,7 +14,7 @@ use super::bookmark::Bookmark;
 use super::calls::{PATIENCE, RANGES_AT_ONCE, call_by, decode};
 use super::holds::{Cursor, IDLE_ENTRIES_MAX};
 use super::parts::Skipped;
-use super::token::{FeedToken, Part};
+use super::token::{FeedToken, Part, STRAY_HOLDS};
 use super::types::FeedError;
 use crate::keys::Keys;
 
@@ -106,7 +106,7 @@ impl Progress {
         let (Skipped { bytes, entries }, now) = (&parts.skipped, client.now());
         let is_worthwhile = *bytes > options.skipped_bytes_max.min(options.held_bytes_max / 8)
             || *entries > IDLE_ENTRIES_MAX + parts.readers.len() as u64
-            || (*bytes > 0 && now >= self.advanced_at + INTERVAL);
+            || ((*bytes > 0 || parts.strays_from.is_some()) && now >= self.advanced_at + INTERVAL);
         is_worthwhile && now >= self.rests_until && client.0.service.level() >= levels::BOOKMARKS
     }
 
@@ -192,7 +192,9 @@ impl Progress {
         let bookmark = self.bookmark.insert(bookmark);
         self.cursor.hold_at(&bookmark.to, deadline).await?;
         // A range that was to be released may just have taken the first key, and then has dropped the bookmark.
-        let has_outside = self.cursor.parts.readers.keys().any(|start| self.cursor.parts.is_outside(start));
+        let parts = &self.cursor.parts;
+        let has_outside =
+            parts.strays_from.is_some() || parts.readers.keys().any(|start| parts.is_outside(start));
         Ok(!has_outside || self.cursor.save_bookmark(bookmark, deadline).await?)
     }
 
@@ -200,7 +202,7 @@ impl Progress {
     async fn held_before_base(&self, deadline: Instant) -> Result<Option<FeedToken>, FeedError> {
         let bookmark = self.bookmark.as_ref();
         let mut held = bookmark.and_then(|it| it.forward(&self.base)).unwrap_or_else(|| self.base.clone());
-        for &(group, end) in &held.ended {
+        for &(group, end) in held.ended.iter().filter(|it| **it != STRAY_HOLDS) {
             if bookmark.is_none_or(|it| !it.to.ended.contains(&(group, end)))
                 && self.hold_in(Part::new(group, end), deadline).await?.is_some_and(|hold| hold < end)
             {

@@ -15,6 +15,8 @@ use crate::keys::{Key, Keys};
 const MAGIC: &[u8] = b"LDFT\x01";
 /// No log reaches this index.
 pub(super) const POSITION_MAX: LogIndex = LogIndex(1 << 62);
+/// Among a token's ended groups, it says that ranges outside the span may have holds that no part follows. No group has this id.
+pub(super) const STRAY_HOLDS: (GroupId, LogIndex) = (GroupId(0x7fff_feff), LogIndex(1));
 
 /// A position in a [`Feed`](super::Feed), to resume from in any process. Save its [bytes](FeedToken::to_bytes) or its text, which
 /// [`Display`](fmt::Display) and [`FromStr`] convert. It has 21 bytes and a key for each range.

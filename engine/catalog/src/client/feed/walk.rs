@@ -36,11 +36,11 @@ const LEVEL_PAUSE: Duration = Duration::from_millis(20);
 
 /// A range as it was after the hold was written.
 pub(super) struct Visited {
-    start: Key,
+    pub(super) start: Key,
     pub(super) part: Part,
     node: NodeId,
     /// Where its upper neighbour begins, and that group.
-    next: Option<(Key, GroupId)>,
+    pub(super) next: Option<(Key, GroupId)>,
 }
 
 struct Walk<'a> {
