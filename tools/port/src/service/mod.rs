@@ -141,10 +141,19 @@ async fn serve(connection: Rc<Connection>, cores: Cores) -> io::Result<()> {
     if let Err(full) = connection.check_place(None) {
         return connection.write_all(format!("-{full}\r\n").as_bytes()).await;
     }
-    fill(&connection, &mut received, HANDSHAKE_HEADER_LEN).await?;
-    if matches!(Message::announced_len(&received), Ok(Some(Target::BYTES))) {
-        fill(&connection, &mut received, Target::BYTES).await?;
-    }
+    let read_target = async {
+        fill(&connection, &mut received, HANDSHAKE_HEADER_LEN).await?;
+        if matches!(Message::announced_len(&received), Ok(Some(Target::BYTES))) {
+            fill(&connection, &mut received, Target::BYTES).await?;
+        }
+        Ok(())
+    };
+    let timeout = connection.shared().security.policy().login_timeout;
+    let time_out = async {
+        connection.client().sleep(timeout).await;
+        Err(io::Error::from(io::ErrorKind::TimedOut))
+    };
+    or(read_target, time_out).await?;
     let Some(Target { node, core: Some(core) }) = Target::decode(&received) else {
         requests::serve(connection, received).await;
         return Ok(());
