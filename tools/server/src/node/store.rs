@@ -17,6 +17,8 @@ const LOG_BYTES_MAX: u64 = 1 << 30;
 const SHARED_DIVISOR: u64 = 4;
 
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
+/// Allocations wait while their heap is trimmed.
+const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a store on disk can tell its node beyond [`DiskMachine`](logdrive::api::DiskMachine). Any thread calls these, from the end
 /// of the start until the shutdown.
@@ -137,20 +139,35 @@ pub fn options(config: &NodeConfig) -> logdrive_store::Options {
     options
 }
 
-/// Gives space back on a thread that ends with the store.
+/// Gives space and memory back on a thread that ends with the store.
 pub(super) fn keep_reclaiming(config: &NodeConfig, weak: Weak<dyn StoreHooks>) -> Result<(), Failure> {
     let dir = config.store.options.dir.clone();
     let reclaim = move || {
+        let mut since_trim = Duration::ZERO;
         while let Some(store) = weak.upgrade() {
             if let Err(error) = store.reclaim(space(&dir).map_or(0, |(free, _)| free)) {
                 tracing::debug!(%error, "cannot reclaim space now");
             }
             drop(store);
             std::thread::sleep(RECLAIM_INTERVAL);
+            since_trim += RECLAIM_INTERVAL;
+            if since_trim >= TRIM_INTERVAL {
+                since_trim = Duration::ZERO;
+                trim_heap();
+            }
         }
     };
     let thread = std::thread::Builder::new().name("store-reclaim".to_owned()).spawn(reclaim);
     thread.map(drop).map_err(|error| Failure::io("the thread store-reclaim", &error))
+}
+
+/// By itself, glibc returns only the top of each thread's heap, so a node would keep the peaks of all its loads and moves.
+fn trim_heap() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: any thread may call it at any time (malloc_trim(3)).
+    unsafe {
+        libc::malloc_trim(0);
+    }
 }
 
 /// What the log and the snapshot files need to stay writable, if they are on the store's file system.
