@@ -56,7 +56,7 @@ impl Bulk {
         let cut = start + self.block_rows / 5;
         client.persist("a delete", || {
             client.rows(async |remote| {
-                remote.delete_span(&key(cut), Some(key(end).as_bytes())).finish().await?;
+                remote.delete_span(key(cut), Some(key(end).as_bytes())).finish().await?;
                 let deletes = (start..cut).filter(|row| !self.stays(*row)).map(|row| (key(row), "delete"));
                 remote.write_each(deletes).await.into_iter().try_for_each(|outcome| outcome.map(drop))
             })
