@@ -6,9 +6,7 @@ use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::mpsc::channel;
 
-use futures_lite::future::block_on;
-use logdrive::api::{Error, Shortage};
-use logdrive::kv::{AnyCommand, KvMachine};
+use logdrive::kv::KvMachine;
 use logdrive_server::Server;
 use logdrive_server::security::{Account, Accounts, PasswordHash, Right};
 use logdrive_testkit_base::ports::free_port;
@@ -85,23 +83,6 @@ fn node_starts_again_in_the_same_process() {
         assert_eq!(client.send(""), "");
         assert!(TcpStream::connect(("127.0.0.1", setup.metrics)).is_err());
     }
-}
-
-#[test]
-fn node_over_its_memory_limit_refuses_only_writes_that_may_grow() {
-    let setup = Setup::new("clients.memory_bytes_max = 1000");
-    let node = setup.start();
-    let group = node.engine().group(logdrive::GroupId(1)).unwrap();
-    let write = |command: AnyCommand<'_>| {
-        let mut payload = Vec::new();
-        command.encode(&mut payload);
-        block_on(group.propose(payload))
-    };
-    wait_for("a refusal", || {
-        let result = write(AnyCommand::SetRange { key: b"k", offset: 0, value: b"x" });
-        matches!(result, Err(Error::NoRoom { shortage: Shortage::Memory, .. })).then_some(())
-    });
-    wait_for("a delete", || write(AnyCommand::GetDelete { key: b"k" }).ok());
 }
 
 #[test]

@@ -42,7 +42,6 @@ pub struct GroupRegistry {
     /// The cluster has gone on without this node.
     is_left_out: AtomicBool,
     checks_routes: AtomicBool,
-    room_limits_writes: AtomicBool,
 }
 
 /// By group: each core's finding, and the registration if that counts.
@@ -131,7 +130,6 @@ impl GroupRegistry {
             awaits_recovery: AtomicBool::new(false),
             is_left_out: AtomicBool::new(false),
             checks_routes: AtomicBool::new(false),
-            room_limits_writes: AtomicBool::new(false),
         }
     }
 
@@ -202,15 +200,6 @@ impl GroupRegistry {
     #[doc(hidden)]
     pub fn set_state_room(&self, gauge: impl Fn() -> StateRoom + Send + 'static) {
         self.room.lock().gauge = Some(Box::new(gauge));
-    }
-
-    #[doc(hidden)]
-    pub fn limit_writes_by_room(&self) {
-        self.room_limits_writes.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn lacks_room_for_writes(&self) -> bool {
-        self.room_limits_writes.load(Ordering::Relaxed) && self.lasting_room_bytes() == 0
     }
 
     /// Sets the function that makes a core take a turn because another has work for it.

@@ -146,12 +146,6 @@ impl Engine {
         self.node.registry.set_state_room(gauge);
     }
 
-    /// Makes a machine in memory count as short of it while the node has no [room](Engine::set_state_room).
-    #[doc(hidden)]
-    pub fn limit_writes_by_room(&self) {
-        self.node.registry.limit_writes_by_room();
-    }
-
     /// The created and split-off groups that have a replica on this node, ascending.
     pub fn dynamic_groups(&self) -> Vec<GroupId> {
         self.node.registry.hosted()

@@ -258,10 +258,6 @@ fn start_node(
     let node = Node { store, engine, catalog, helpers };
     let store = node.store.as_ref().map(Arc::downgrade);
     node.engine.set_state_room(room::gauge(&config, store.clone()));
-    // The Redis machine reports its shortage itself.
-    if !config.program.product.is_redis() {
-        node.engine.limit_writes_by_room();
-    }
     store.clone().map_or(Ok(()), |store| store::keep_reclaiming(&config, store))?;
     let live = LiveSettings::new(
         config.clone(),

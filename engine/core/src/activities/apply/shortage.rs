@@ -20,12 +20,7 @@ impl ApplyHandler<'_> {
         self.parts.next_shortage_check = self.parts.now.after(CHECK_INTERVAL);
         // A machine on disk decides that itself.
         let lacks_disk = self.backend.disk.is_none() && self.snapshot_handler().plan_disk();
-        let lacks_memory = self.backend.disk.is_none() && self.parts.dynamic.registry.lacks_room_for_writes();
-        let shortage = self
-            .machine
-            .shortage()
-            .or(lacks_memory.then_some(Shortage::Memory))
-            .or(lacks_disk.then_some(Shortage::Disk));
+        let shortage = self.machine.shortage().or(lacks_disk.then_some(Shortage::Disk));
         let is_disk_short = shortage == Some(Shortage::Disk) || is_disk_tight(self.snapshots);
         self.parts.log.set_disk_short(is_disk_short);
         if [shortage, self.parts.shortage].contains(&Some(Shortage::Memory)) {
