@@ -1,5 +1,7 @@
 //! Hosting the catalog beside a machine on disk.
 
+use std::any::Any;
+
 use logdrive::GroupId;
 use logdrive::api::views::{ReadPlan, ReadView};
 use logdrive::api::{
@@ -18,6 +20,33 @@ pub struct HostedGroup<G> {
     catalog: Option<Box<StoredCatalog>>,
 }
 
+/// A view of the inner machine, and its bounds at that instant.
+struct HostedView {
+    inner: Box<dyn ReadView>,
+    probed: Probed,
+}
+
+impl ReadView for HostedView {
+    fn moved(&self, request: &[u8]) -> Option<GroupId> {
+        match Probe::decode(request) {
+            Some(Probe::Scan { key, .. }) => self.probed.range.as_ref()?.moved(key),
+            _ => self.inner.moved(request),
+        }
+    }
+
+    fn revoke(&self) {
+        self.inner.revoke();
+    }
+}
+
+fn probed<M: DiskMachine>(machine: &M, group: &M::Group) -> Probed {
+    Probed {
+        range: machine.key_range(group),
+        merges: machine.supports_merges(),
+        is_in_place: machine.forks_in_place(),
+    }
+}
+
 /// The inner machine gets the catalog's group too, as one that stays empty.
 impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
     type Group = HostedGroup<M::Group>;
@@ -26,7 +55,7 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         to inner, handles (group => &group.inner, &mut group.inner),
         except [open apply commit query query_at query_moved entry_moved snapshot load finish_load destroy
             digest digest_scheme accepts_split key_range time_at holdings applied_time refound accepts_merge
-            state_in_place router view]
+            state_in_place router view query_view]
     }
 
     fn open(&self, id: GroupId) -> DiskResult<Self::Group> {
@@ -83,12 +112,7 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         let Some(probe) = Probe::decode(request) else {
             return self.inner.query_at(time, &group.inner, request, reply);
         };
-        Probed {
-            range: self.inner.key_range(&group.inner),
-            merges: self.inner.supports_merges(),
-            is_in_place: self.inner.forks_in_place(),
-        }
-        .write(reply);
+        probed(&self.inner, &group.inner).write(reply);
         match probe {
             Probe::Range | Probe::Locate { .. } => {}
             Probe::SplitKey => {
@@ -117,11 +141,39 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
     }
 
     fn plan_read(&self, request: &[u8]) -> ReadPlan {
-        if Probe::decode(request).is_some() { ReadPlan::InOrder } else { self.inner.plan_read(request) }
+        match Probe::decode(request) {
+            None => self.inner.plan_read(request),
+            Some(Probe::Scan { request, .. }) => match self.inner.plan_read(request) {
+                // The cached reply lacks the bounds.
+                ReadPlan::Row(_) => ReadPlan::Plain,
+                plan => plan,
+            },
+            Some(_) => ReadPlan::InOrder,
+        }
     }
 
     fn view(&self, group: &Self::Group) -> Option<Box<dyn ReadView>> {
-        if group.catalog.is_some() { None } else { self.inner.view(&group.inner) }
+        let inner = if group.catalog.is_some() { None } else { self.inner.view(&group.inner) }?;
+        Some(Box::new(HostedView { inner, probed: probed(&self.inner, &group.inner) }))
+    }
+
+    fn query_view(
+        &self,
+        time: u64,
+        view: &dyn ReadView,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        let HostedView { inner, probed } =
+            (view as &dyn Any).downcast_ref().ok_or("the view is another machine's")?;
+        let Some(Probe::Scan { request, .. }) = Probe::decode(request) else {
+            return self.inner.query_view(time, &**inner, request, reply);
+        };
+        let mut own = Vec::new();
+        let has_expired = self.inner.query_view(time, &**inner, request, &mut own)?;
+        probed.write(reply);
+        reply.extend(own);
+        Ok(has_expired)
     }
 
     fn entry_moved(&self, group: &Self::Group, payload: &[u8]) -> Option<GroupId> {

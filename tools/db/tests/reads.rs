@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use logdrive_db::{Error, ErrorKind, Login, Machine, Rows, RowsMut, Server};
+use logdrive_db::{Client, Error, ErrorKind, Login, Machine, Position, Rows, RowsMut, Server};
 use logdrive_testkit_base::wait::until;
 
 use crate::cluster::Cluster;
@@ -42,14 +42,17 @@ async fn queries_of_a_range_run_beside_each_other_and_its_writes_and_gets() {
     cluster.nodes[0] = Some(Server::new(Gate(count.clone())).start(cluster.config(0)).unwrap());
     let client = cluster.client(Login::default()).await;
     client.write("key", "old").await.unwrap();
-    let reads =
-        [&client; READERS].map(Clone::clone).map(|it| tokio::spawn(async move { it.read("key", "").await }));
+    // A read with a position also asks for the bounds of its range.
+    let clients = [client.clone(), client.nearest(&Position::default(), None)];
+    let read = |client: Client| tokio::spawn(async move { client.read("key", "").await });
+    let reads = Vec::from_iter(clients.iter().cycle().take(READERS).cloned().map(read));
     let begun = count.clone();
     tokio::task::spawn_blocking(move || until("all queries", || begun.load(SeqCst) == READERS))
         .await
         .unwrap();
 
     client.write("key", "new").await.unwrap();
+    assert_eq!(clients[1].get("key").await.unwrap().unwrap(), b"new");
     client.write("", "").await.unwrap();
     assert_eq!(client.get([0; 4_097]).await.unwrap_err().kind(), ErrorKind::Invalid);
     let values = tokio::spawn(async move { client.get_many(["key", "ke", "", "key"]).await });
