@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select};
-use logdrive::api::{Action, Caller, ReadPolicy, Request, Wait};
+use logdrive::api::{Action, Busy, Caller, Error as Reason, ReadPolicy, Request, Wait};
 use logdrive::shard::Moment;
 use logdrive::wire::handshake::HANDSHAKE_HEADER_LEN;
 use logdrive::wire::requests::{ListedNode, Message, VERSION_WITH_CANCELS, VERSION_WITH_CLIENTS, Welcome};
 use logdrive::{GroupId, NodeId};
 use logdrive_db::{Client, Error, ErrorKind, Login, Machine, Rows, RowsMut, Server};
 use logdrive_rows::wire;
-use logdrive_testkit_base::wait::{patience, until};
+use logdrive_testkit_base::wait::{now, patience, until};
 use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
@@ -208,13 +208,29 @@ async fn slow_client_of_the_last_release_holds_up_only_its_own_reads_and_loses_n
     assert_eq!(counter.runs(), READS);
 }
 
-/// Plays a node of this frame version. Returns a client, its first read, and the connection and id that this has arrived with.
-async fn read_at_mock(version: u16) -> (Client, logdrive::runtime::GroupCall, TcpStream, u64) {
+#[tokio::test]
+async fn request_that_arrives_after_its_deadline_does_not_run() {
+    let (cluster, counter, [other, _]) = start().await;
+    let mut stream = raw_client(&cluster.addresses[0], VERSION_WITH_CLIENTS);
+    let request = Message::Request { id: 1, expires: Moment(0), group: GroupId(1), action: Action::Propose };
+    stream.write_all(&encoded(request, &wire::encode_command(b"key", 0, None, b"1"))).unwrap();
+    let end = std::iter::from_fn(|| receive(&mut stream))
+        .find(|it| matches!(it, Message::Answer { .. } | Message::Failure { .. }));
+    assert_eq!(end, Some(Message::Failure { id: 1, error: Reason::Unavailable }));
+    other.write("key", "0").await.unwrap();
+    assert_eq!(counter.runs(), 0);
+}
+
+/// A mock's clock, which is centuries from the client's.
+const DISTANT: Moment = Moment(1 << 63);
+
+/// Plays a node of this frame version. Returns a client, its first read, and the connection, id and deadline that this has arrived with.
+async fn read_at_mock(version: u16) -> (Client, logdrive::runtime::GroupCall, TcpStream, (u64, Moment)) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, node) = (listener.local_addr().unwrap().to_string(), NodeId(1));
     let nodes = vec![ListedNode { node, address: address.clone().into() }];
     let welcome = Welcome { version, node, nodes, election_timeout: patience(), ..Welcome::default() };
-    let greeting = [Message::Welcome { welcome: welcome.into() }, Message::Pulse { now: Moment(0) }]
+    let greeting = [Message::Welcome { welcome: welcome.into() }, Message::Pulse { now: DISTANT }]
         .map(|it| encoded(it, &[]))
         .concat();
     let mock = std::thread::spawn(move || {
@@ -223,21 +239,52 @@ async fn read_at_mock(version: u16) -> (Client, logdrive::runtime::GroupCall, Tc
             stream.set_read_timeout(Some(patience())).unwrap();
             assert!(matches!(receive(&mut stream), Some(Message::Login { .. })));
             stream.write_all(&greeting).unwrap();
-            if let Some(Message::Request { id, .. }) = receive(&mut stream) {
-                return (stream, id);
+            if let Some(Message::Request { id, expires, .. }) = receive(&mut stream) {
+                return (stream, (id, expires));
             }
         }
     });
     let client = Client::connect([address]).await.unwrap();
     let call = client.group(1).call(Request::read(ReadPolicy::Linearizable, Vec::new()), patience());
-    let (stream, id) = mock.join().unwrap();
-    (client, call, stream, id)
+    let (stream, request) = mock.join().unwrap();
+    (client, call, stream, request)
+}
+
+#[tokio::test]
+async fn deadline_travels_on_the_clock_of_the_node() {
+    let (_client, _call, _stream, (_, expires)) = read_at_mock(VERSION_WITH_CANCELS).await;
+    assert!(DISTANT < expires && expires <= DISTANT.after(patience()), "{expires:?}");
+}
+
+#[tokio::test]
+async fn retries_at_a_node_that_only_refuses_stay_within_their_budget() {
+    const CALLS: u64 = 400;
+    let began = now();
+    let (client, first, mut stream, _) = read_at_mock(VERSION_WITH_CANCELS).await;
+    let mock = std::thread::spawn(move || {
+        let error = Reason::Busy { why: Busy::GroupReads, retry_after: Duration::from_millis(1) };
+        let mut attempts = 0;
+        while let Some(message) = receive(&mut stream) {
+            if let Message::Request { id, .. } = message {
+                attempts += 1;
+                _ = stream.write_all(&encoded(Message::Failure { id, error }, &[]));
+            }
+        }
+        attempts
+    });
+    let read = || Request::read(ReadPolicy::Linearizable, Vec::new());
+    join_all((0..CALLS).map(|_| client.group(1).call(read(), Duration::from_secs(1)))).await;
+    // A new client has saved 1,024 retries, and earns one every 5 ms.
+    let most = CALLS + 1_024 + now().duration_since(began).as_millis() as u64 / 5;
+    drop((client, first));
+    let attempts = mock.join().unwrap();
+    assert!(attempts <= most, "{attempts} attempts instead of at most {most}");
 }
 
 #[tokio::test]
 async fn only_a_node_that_knows_cancellations_gets_one() {
     let (_old_client, old_call, mut old, _) = read_at_mock(VERSION_WITH_CLIENTS).await;
-    let (_client, call, mut stream, id) = read_at_mock(VERSION_WITH_CANCELS).await;
+    let (_client, call, mut stream, (id, _)) = read_at_mock(VERSION_WITH_CANCELS).await;
     drop((old_call, call));
     assert!(matches!(receive(&mut stream), Some(Message::Failure { id: cancelled, .. }) if cancelled == id));
     old.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
@@ -246,7 +293,7 @@ async fn only_a_node_that_knows_cancellations_gets_one() {
 
 #[tokio::test]
 async fn query_that_ran_long_on_a_dying_node_is_not_sent_again() {
-    let (_client, call, mut stream, id) = read_at_mock(VERSION_WITH_CANCELS).await;
+    let (_client, call, mut stream, (id, _)) = read_at_mock(VERSION_WITH_CANCELS).await;
     stream.write_all(&encoded(Message::Pulse { now: Moment(0) }, &id.to_le_bytes())).unwrap();
     drop(stream);
     assert_eq!(call.await.unwrap_err().waited_for, Some(Wait::LostNode(NodeId(1))));
