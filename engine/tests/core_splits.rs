@@ -1,7 +1,7 @@
 //! Splitting groups. Group 10 starts with the keys 1 and 9, and gives the keys from 5 on to group 11.
 
 use logdrive::api::GroupOperation::Remove;
-use logdrive::api::{Busy, Error, ReadPolicy};
+use logdrive::api::{Busy, Error, GroupOperation, ReadPolicy};
 use logdrive::core::Event;
 use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, Moment, NodeId, SessionOp};
@@ -48,6 +48,13 @@ fn split_divides_keys_within_one_election_without_snapshot() {
         cluster.run_until(ms(10_000), |cluster| cluster.leading(10) == Some(1));
         assert_eq!(cluster.operate(1, 10, operation), Err(error));
     }
+}
+
+#[test]
+fn long_argument_is_refused_without_ordered_rows() {
+    let mut cluster = Cluster::with_group(Setup { level: 8, ..dynamic(3) });
+    let long = GroupOperation::Split { child: GroupId(11), argument: vec![5; 257] };
+    assert_eq!(cluster.operate(1, 10, long), Err(Error::PayloadTooLarge { bytes: 257, limit: 256 }));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use logdrive::api::{
 };
 
 use crate::machine::{WithCatalog, outside_catalog_entry};
-use crate::probe::{Probe, Probed, fit_bound};
+use crate::probe::{Probe, Probed};
 use crate::state::Catalog;
 use crate::stored::StoredCatalog;
 
@@ -115,10 +115,7 @@ impl<M: DiskMachine> DiskMachine for WithCatalog<M> {
         probed(&self.inner, &group.inner).write(reply);
         match probe {
             Probe::Range | Probe::Locate { .. } => {}
-            Probe::SplitKey => {
-                let key = self.inner.split_key(&group.inner)?.unwrap_or_default();
-                reply.extend(fit_bound(key, |key| self.inner.accepts_split(&group.inner, key)));
-            }
+            Probe::SplitKey => reply.extend(self.inner.split_key(&group.inner)?.unwrap_or_default()),
             Probe::Scan { request, .. } => {
                 let mut own = Vec::new();
                 let has_expired = self.inner.query_at(time, &group.inner, request, &mut own)?;

@@ -9,7 +9,7 @@ use logdrive::api::{
 
 use crate::command::PREFIX;
 use crate::live::{Live, View};
-use crate::probe::{Probe, Probed, fit_bound};
+use crate::probe::{Probe, Probed};
 use crate::snapshot::Loader;
 
 /// A state machine that holds the catalog's group, and passes all others to `M`. That may be in memory or on disk.
@@ -74,10 +74,7 @@ impl<M: StateMachine> WithCatalog<M> {
         .write(reply);
         match probe {
             Probe::Range | Probe::Locate { .. } => {}
-            Probe::SplitKey => {
-                let key = self.inner.split_key(slot).unwrap_or_default();
-                reply.extend(fit_bound(key, |key| self.inner.accepts_split(slot, key)));
-            }
+            Probe::SplitKey => reply.extend(self.inner.split_key(slot).unwrap_or_default()),
             Probe::Scan { request, .. } => {
                 let mut own = Vec::new();
                 query(request, &mut own);

@@ -8,14 +8,6 @@ const HAS_RANGE: u8 = 1;
 const MERGES: u8 = 2;
 const IN_PLACE: u8 = 4;
 
-/// A key that is too long for a split may still divide the data if it is cut short.
-pub(crate) fn fit_bound(mut key: Vec<u8>, is_accepted: impl FnOnce(&[u8]) -> bool) -> Vec<u8> {
-    if !(KeyRange::is_long_bound(&key) && is_accepted(&key)) {
-        key.truncate(KeyRange::BOUND_BYTES_MAX);
-    }
-    key
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Probe<'a> {
     /// Only the range.
@@ -63,7 +55,7 @@ impl<'a> Probe<'a> {
 pub(crate) struct Probed {
     pub(crate) range: Option<KeyRange>,
     pub(crate) merges: bool,
-    /// Its splits and merges leave the data in place.
+    /// Its splits and merges leave the data in place. Only ordered rows do that.
     pub(crate) is_in_place: bool,
 }
 

@@ -61,7 +61,8 @@ impl GroupState for Ledger {
     }
 
     fn accepts_split(&self, key: &[u8]) -> bool {
-        self.range.accepts_split(key)
+        // The default accepts keys of any length too.
+        self.range.accepts_long_split(key)
     }
 
     fn split(&mut self, child: GroupId, key: &[u8]) -> Option<Ledger> {

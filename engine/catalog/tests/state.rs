@@ -207,11 +207,24 @@ fn large_group_is_merged_away_only_in_place() {
 #[test]
 fn released_entry_with_a_long_key_stays_refused() {
     let mut catalog = catalog(4, 0, 3);
-    catalog.groups.get_mut(&2).unwrap().keys = Some(Default::default());
+    let record = catalog.groups.get_mut(&2).unwrap();
+    (record.keys, record.merges_in_place) = (Some(Default::default()), true);
     let before = catalog.clone();
     let entry = request(&catalog, 1, &[Change::SplitAt { group: 2, key: [b'k'; 241][..].into() }]).encode();
     let released = String::from_utf8_lossy(&entry).replace(r#","has_long_keys":true"#, "");
     assert_eq!(catalog.apply(released.as_bytes()), br#"{"Err":{"bad_key":{"group":2}}}"#);
     assert_eq!(catalog, before);
     assert!(catalog.apply(&entry).starts_with(br#"{"Ok""#));
+}
+
+#[test]
+fn only_ordered_rows_split_at_a_long_key() {
+    for (has_rows, len, is_refused) in [(false, 240, false), (false, 241, true), (true, 241, false)] {
+        let mut catalog = catalog(4, 0, 3);
+        let record = catalog.groups.get_mut(&2).unwrap();
+        (record.keys, record.merges_in_place) = (Some(Default::default()), has_rows);
+        let key = vec![b'k'; len];
+        let split = request(&catalog, 1, &[Change::SplitAt { group: 2, key: key[..].into() }]);
+        assert_eq!(catalog.execute(split).err(), is_refused.then_some(Refusal::BadKey { group: 2 }));
+    }
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logdrive::api::{Caller, Error, Request};
+use logdrive::api::{Caller, Error, KeyRange, Request};
 use logdrive_shard::{GroupId, NodeId};
 
 use super::calls::{Results, read, sample};
@@ -17,7 +17,7 @@ use crate::keys::Key;
 use crate::operation::Change;
 use crate::options::Options;
 use crate::plan::{Conditions, Round, Schedule};
-use crate::probe::{Probe, Probed, fit_bound};
+use crate::probe::{Probe, Probed};
 use crate::query::Query;
 use crate::reporter::{Reporter, Sample};
 use crate::state::Catalog;
@@ -196,10 +196,13 @@ impl Ranges {
     }
 }
 
+/// A key that is too long for a split may still divide the data if it is cut short.
 async fn split_key(host: &dyn Host, group: u64) -> Option<Key> {
     let reply = read(host, GroupId(group), &Probe::SplitKey.encode()).await.ok()?;
-    let (_, key) = Probed::read(group, &reply)?;
-    Some(fit_bound(key.to_vec(), |_| host.level() >= logdrive::levels::LONG_BOUNDS)[..].into())
+    let (Probed { is_in_place, .. }, key) = Probed::read(group, &reply)?;
+    let may_be_long = is_in_place && host.level() >= logdrive::levels::LONG_BOUNDS;
+    let bytes_max = if may_be_long { KeyRange::LONG_BOUND_BYTES_MAX } else { KeyRange::BOUND_BYTES_MAX };
+    Some(key[..key.len().min(bytes_max)].into())
 }
 
 /// Has the catalog plan a round, and proposes its steps.

@@ -146,6 +146,10 @@ impl Catalog {
             Change::ReclaimKeys { .. } if change.reclaim_argument().is_none() => {
                 return Err(Refusal::Malformed);
             }
+            // Only ordered rows merge in place, and only they have long bounds.
+            Change::SplitAt { group, ref key } if key.long_bytes() > 0 && !before.merges_in_place => {
+                return Err(Refusal::BadKey { group });
+            }
             Change::SplitAt { group, ref key }
                 if !before.keys.as_ref().is_some_and(|it| it.splits_at(key)) =>
             {

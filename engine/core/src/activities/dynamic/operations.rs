@@ -139,7 +139,7 @@ impl DynamicHandler<'_> {
     fn argument_bytes_max(&self) -> usize {
         let has_room = self.parts.settings.payload_bytes_max as usize
             >= MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX + LONG_ARGUMENT_BYTES_MAX;
-        if has_room && self.parts.level >= levels::LONG_BOUNDS {
+        if has_room && self.parts.level >= levels::LONG_BOUNDS && self.backend.has_rows() {
             LONG_ARGUMENT_BYTES_MAX
         } else {
             SPLIT_ARGUMENT_BYTES_MAX

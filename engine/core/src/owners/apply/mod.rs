@@ -56,9 +56,9 @@ impl Backend {
         self.disk.as_ref().is_some_and(|disk| disk.store.machine().forks_in_place())
     }
 
-    /// Whether the machine is one over ordered rows.
+    /// Whether the machine is one over ordered rows. No other hands data over, and no wrapper of one can split without saying so.
     pub(crate) fn has_rows(&self) -> bool {
-        self.disk.as_ref().is_some_and(|disk| disk.store.settings().declaration.is_some())
+        self.hands_data_over()
     }
 
     /// Whether a snapshot of this size fits although there is no free room.
