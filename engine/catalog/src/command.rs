@@ -36,16 +36,22 @@ pub enum Command {
 impl Command {
     /// The payload to propose. The reply is a [`Reply`] in JSON.
     pub fn encode(&self) -> Vec<u8> {
-        if let Command::Request(request) = self
-            && request.unmarked_long_key().is_some()
-        {
-            return Command::Request(Request { has_long_keys: true, ..request.clone() }).encode();
-        }
         [&PREFIX[..], &crate::to_json(self)].concat()
     }
 
+    /// The payload for a cluster whose level is known. Only this may have long keys.
+    pub(crate) fn encode_at(&self, level: u16) -> Result<Vec<u8>, Error> {
+        self.check_level(level)?;
+        Ok(match self {
+            Command::Request(request) if request.unmarked_long_key().is_some() => {
+                Command::Request(Request { has_long_keys: true, ..request.clone() }).encode()
+            }
+            _ => self.encode(),
+        })
+    }
+
     /// Fails if a build of a cluster at this level could apply it differently.
-    pub(crate) fn check_level(&self, present: u16) -> Result<(), Error> {
+    fn check_level(&self, present: u16) -> Result<(), Error> {
         let level = match self {
             Command::Request(request) if request.changes.iter().any(|it| it.long_bytes() > 0) => {
                 levels::LONG_BOUNDS
@@ -104,7 +110,7 @@ pub struct Request {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub lost_nodes: BTreeSet<u32>,
-    /// Set by [`Command::encode`]. From feature level 8 on.
+    /// Set by `Command::encode_at`. From feature level 8 on.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_long_keys: bool,
 }
@@ -235,4 +241,20 @@ pub enum Refusal {
         "groups {group} and {upper} are in different regions, and the rules are in doubt: set or confirm those first"
     )]
     AcrossHomes { group: u64, upper: u64 },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_key_is_marked_only_at_a_known_level_8() {
+        let changes = vec![Change::SplitAt { group: 1, key: [b'k'; 241][..].into() }];
+        let request = Request { changes, ..Request::default() };
+        let marked = Command::Request(Request { has_long_keys: true, ..request.clone() });
+        let command = Command::Request(request);
+        assert_eq!(Command::decode(&command.encode()).as_ref(), Some(&command));
+        assert_eq!(command.encode_at(7), Err(Error::NeedsLevel { level: 8 }));
+        assert_eq!(command.encode_at(8), Ok(marked.encode()));
+    }
 }

@@ -211,10 +211,11 @@ fn released_entry_with_a_long_key_stays_refused() {
     (record.keys, record.merges_in_place) = (Some(Default::default()), true);
     let before = catalog.clone();
     let entry = request(&catalog, 1, &[Change::SplitAt { group: 2, key: [b'k'; 241][..].into() }]).encode();
-    let released = String::from_utf8_lossy(&entry).replace(r#","has_long_keys":true"#, "");
-    assert_eq!(catalog.apply(released.as_bytes()), br#"{"Err":{"bad_key":{"group":2}}}"#);
+    assert_eq!(catalog.apply(&entry), br#"{"Err":{"bad_key":{"group":2}}}"#);
     assert_eq!(catalog, before);
-    assert!(catalog.apply(&entry).starts_with(br#"{"Ok""#));
+    let marked =
+        String::from_utf8_lossy(&entry).replace(r#""changes":"#, r#""has_long_keys":true,"changes":"#);
+    assert!(catalog.apply(marked.as_bytes()).starts_with(br#"{"Ok""#));
 }
 
 #[test]

@@ -130,8 +130,9 @@ impl RangeClient {
     pub async fn submit_by(&self, command: &Command, deadline: Instant) -> Result<Reply, CallError> {
         // Key ranges have no catalog below their own level.
         let level = self.0.service.level().max(logdrive_api::levels::KEY_RANGES);
-        command.check_level(level).map_err(|error| CallError::new(GroupId(CATALOG_GROUPS.start), error))?;
-        self.ask_catalog(Request::write(command.encode()), deadline).await
+        let payload =
+            command.encode_at(level).map_err(|error| CallError::new(GroupId(CATALOG_GROUPS.start), error))?;
+        self.ask_catalog(Request::write(payload), deadline).await
     }
 
     async fn ask_catalog<T: DeserializeOwned>(

@@ -51,9 +51,9 @@ impl CatalogService {
 
     /// Proposes a command, and returns the [`Reply`](crate::Reply) in JSON. Fails with `NotLeader` unless this node leads the catalog.
     pub async fn submit(&self, client: &CoreClient, command: &Command) -> Result<Vec<u8>, Error> {
-        command.check_level(client.level())?;
+        let payload = command.encode_at(client.level())?;
         let group = self.led_group(client)?;
-        client.propose(group, &command.encode()).await
+        client.propose(group, &payload).await
     }
 
     /// Replaces a lost catalog with an empty one on up to three reachable nodes. It fills itself from the groups, and inherits the rules.
