@@ -5,7 +5,7 @@ use std::time::Duration;
 use logdrive_shard::{Config as ShardConfig, NodeId};
 
 use super::snapshot_files::SnapshotFileSettings;
-use crate::mutant;
+use crate::{levels, mutant};
 
 /// Presets for the election timeout and heartbeat interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
@@ -88,6 +88,8 @@ pub struct CoreSettings {
 /// in a frame.
 pub const PAYLOAD_BYTES_MAX: u32 = 14 << 20;
 
+/// The catalog's record of a range must fit into one entry. It has up to three long bounds, in hexadecimal.
+const LONG_BOUNDS_PAYLOAD_BYTES_MIN: u32 = 32 << 10;
 /// Below this, liveness messages alone would fill the window to a peer.
 const INFLIGHT_BYTES_MIN: u64 = 1 << 10;
 /// More than a mostly idle core queues ahead of an append.
@@ -173,6 +175,13 @@ impl CoreSettings {
         }
         self.outbox_bytes_max = self.outbox_bytes_max.max(OUTBOX_BYTES_MIN);
         Ok(self)
+    }
+
+    /// Whether a range of ordered rows may begin at a key of more than 240 bytes.
+    #[doc(hidden)]
+    pub fn allows_long_bounds(&self, level: u16) -> bool {
+        let payload_bytes_max = self.payload_bytes_max.min(self.wal.payload_bytes_max);
+        level >= levels::LONG_BOUNDS && payload_bytes_max >= LONG_BOUNDS_PAYLOAD_BYTES_MIN
     }
 
     /// Limits each group to a fraction of the core's entry space. A group that cannot commit, or whose

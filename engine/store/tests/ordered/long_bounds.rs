@@ -21,6 +21,16 @@ fn long_split_is_refused_below_level_8() {
 }
 
 #[test]
+fn long_split_is_refused_if_entries_are_too_small_for_the_catalog() {
+    let mut halves = Halves::at_level(8, 0);
+    halves.cluster.kill(4);
+    halves.cluster.setup.settings.payload_bytes_max = 24 << 10;
+    halves.cluster.start(4);
+    let refusal = halves.cluster.operate(4, 1, long_split());
+    assert_eq!(refusal, Err(Error::PayloadTooLarge { bytes: 4096, limit: 256 }));
+}
+
+#[test]
 fn long_split_survives_snapshots_and_a_power_loss() {
     let mut halves = Halves::at_level(8, 0);
     halves.cluster.begin(1, 1, long_split());

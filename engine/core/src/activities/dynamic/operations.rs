@@ -6,8 +6,7 @@
 
 use logdrive_api::KeyRange;
 use logdrive_shard::{
-    GroupId, INTENT_BYTES_MAX, Intent, LONG_ARGUMENT_BYTES_MAX, LogIndex, MEMBERSHIP_BYTES_MAX, Membership,
-    NodeId, SPLIT_ARGUMENT_BYTES_MAX,
+    GroupId, Intent, LONG_ARGUMENT_BYTES_MAX, LogIndex, Membership, NodeId, SPLIT_ARGUMENT_BYTES_MAX,
 };
 
 use super::handler::DynamicHandler;
@@ -135,11 +134,8 @@ impl DynamicHandler<'_> {
         }
     }
 
-    /// A long bound may need the longest argument to be reclaimed, so that must fit into one entry, with its configuration.
     fn argument_bytes_max(&self) -> usize {
-        let has_room = self.parts.settings.payload_bytes_max as usize
-            >= MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX + LONG_ARGUMENT_BYTES_MAX;
-        if has_room && self.parts.level >= levels::LONG_BOUNDS && self.backend.has_rows() {
+        if self.backend.has_rows() && self.parts.settings.allows_long_bounds(self.parts.level) {
             LONG_ARGUMENT_BYTES_MAX
         } else {
             SPLIT_ARGUMENT_BYTES_MAX
