@@ -33,6 +33,9 @@ pub trait Host {
     fn is_disk_hung(&self) -> bool;
     fn refuses_leaders(&self) -> bool;
     fn room_bytes(&self) -> u64;
+    fn allows_long_bounds(&self) -> bool {
+        false
+    }
     fn check_routes(&self) {}
     /// The groups led here whose moves wait for a feed, each with its name.
     fn held_moves(&self) -> Vec<(GroupId, Arc<str>)> {
@@ -107,6 +110,10 @@ impl Host for CoreClient {
 
     fn refuses_leaders(&self) -> bool {
         self.refuses_leaders()
+    }
+
+    fn allows_long_bounds(&self) -> bool {
+        self.allows_long_bounds()
     }
 
     fn check_routes(&self) {

@@ -200,7 +200,7 @@ impl Ranges {
 async fn split_key(host: &dyn Host, group: u64) -> Option<Key> {
     let reply = read(host, GroupId(group), &Probe::SplitKey.encode()).await.ok()?;
     let (Probed { is_in_place, .. }, key) = Probed::read(group, &reply)?;
-    let may_be_long = is_in_place && host.level() >= logdrive::levels::LONG_BOUNDS;
+    let may_be_long = is_in_place && host.allows_long_bounds();
     let bytes_max = if may_be_long { KeyRange::LONG_BOUND_BYTES_MAX } else { KeyRange::BOUND_BYTES_MAX };
     Some(key[..key.len().min(bytes_max)].into())
 }

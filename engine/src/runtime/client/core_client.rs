@@ -232,6 +232,12 @@ impl CoreClient {
         self.base().node.conditions.iter().any(|core| core.is_disk_hung())
     }
 
+    /// Whether the feature level and this node's settings let ordered rows split at a key of more than 240 bytes.
+    #[doc(hidden)]
+    pub fn allows_long_bounds(&self) -> bool {
+        self.base().node.settings.core.allows_long_bounds(self.level())
+    }
+
     /// Has this node's leaders keep writes for other groups' keys out of their logs.
     #[doc(hidden)]
     pub fn check_routes(&self) {

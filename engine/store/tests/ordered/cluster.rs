@@ -183,6 +183,20 @@ fn policy_splits_and_merges_rows_that_survive_a_crash_a_restore_and_a_recovery()
 }
 
 #[test]
+fn policy_cuts_a_long_key_short_if_entries_are_small() {
+    let mut policy = Policy::default();
+    (policy.range_bytes_max, policy.range_load_max) = (10_000, u64::MAX);
+    policy.interval = Duration::from_millis(100);
+    let mut cluster = Cluster::new(1, 1, 1);
+    cluster.settings(1).core.payload_bytes_max = 8 << 10;
+    let nodes = Nodes::on_disk(cluster, Some(policy));
+    for n in 0..40 {
+        nodes.write(format!("{n:0300}").as_bytes(), None, b"=row").unwrap();
+    }
+    nodes.await_ranges(|count| count == 2);
+}
+
+#[test]
 fn backup_chain_across_a_merge_in_place_restores() {
     let mut nodes = Nodes::on_disk(Cluster::new(1, 1, 1), None);
     let (dir, id) = (tempfile::tempdir().unwrap(), nodes.new_id());
