@@ -244,11 +244,10 @@ impl Count {
     }
 
     pub(crate) fn middle(&self) -> Option<Vec<u8>> {
-        // A short bound costs less, and needs neither feature level 8 nor a client that has it.
-        let penalty = |key: &[u8]| if KeyRange::is_long_bound(key) { self.bytes / 4 } else { 0 };
+        // Any short bound goes first, because the feature level or the settings may rule out a long one.
         self.marks
             .iter()
-            .min_by_key(|(at, key)| at.abs_diff(self.bytes / 2) + penalty(key))
+            .min_by_key(|(at, key)| (KeyRange::is_long_bound(key), at.abs_diff(self.bytes / 2)))
             .map(|(_, key)| key.clone())
     }
 }
@@ -256,6 +255,17 @@ impl Count {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn middle_is_long_only_if_no_short_bound_divides_the_rows() {
+        let (mut count, partitions) = (Count::default(), Partitions(&|key: &[u8]| key.len()));
+        for n in 0..20 {
+            count.add(partitions, format!("{n:0300}").as_bytes(), b"");
+        }
+        assert_eq!(count.middle(), Some(format!("{:0299}", 1).into_bytes()));
+        count.add(partitions, b"z", b"");
+        assert_eq!(count.middle(), Some(b"z".to_vec()));
+    }
 
     #[test]
     fn large_range_reads_few_old_rows_and_knows_its_size() {
