@@ -237,7 +237,7 @@ fn all_have_the_last(cluster: &mut Cluster, slot: Slot) {
 }
 
 #[test]
-fn rebuild_without_descriptors_loses_nothing_and_asks_for_a_restart() {
+fn rebuild_without_descriptors_resumes_once_they_are_back() {
     for nodes in [1, 3] {
         let mut setup = Setup { nodes, preferred: false, ..setup(2) };
         let snapshots = &mut setup.settings.snapshots;
@@ -252,15 +252,20 @@ fn rebuild_without_descriptors_loses_nothing_and_asks_for_a_restart() {
         cluster.node(1).snapshots.inject(lack);
         let leader = cluster.leader(2);
         cluster.propose(leader, 2, BAD);
-        cluster.run_for(ms(2_000));
-        cluster.node(1).snapshots.clear_faults();
-        cluster.run_for(ms(5_000));
-        assert!(cluster.core(1).apply_failure(slot).unwrap().message.ends_with("restart this node"));
+        // Long enough for further attempts to fail.
+        cluster.run_for(ms(12_000));
+        assert!(cluster.core(1).apply_failure(slot).unwrap().message.ends_with("the node keeps trying"));
         assert_eq!(cluster.write(1, b"meanwhile").result.is_ok(), nodes == 3);
-        cluster.restart(1);
-        cluster.run_for(ms(3_000));
-        cluster.must_write(1, b"later");
-        others_are_equal(&mut cluster);
-        assert_eq!(cluster.core(1).journal().entries[0][..before.len()], before);
+        cluster.node(1).snapshots.clear_faults();
+        cluster.run_for(ms(7_000));
+        assert_eq!(cluster.core(1).apply_failure(slot), None);
+        assert!(cluster.core(1).apply_failure(Cluster::slot(2)).is_some());
+        for _ in 0..2 {
+            cluster.must_write(1, b"later");
+            others_are_equal(&mut cluster);
+            assert_eq!(cluster.core(1).journal().entries[0][..before.len()], before);
+            cluster.restart(1);
+            cluster.run_for(ms(3_000));
+        }
     }
 }

@@ -134,7 +134,7 @@ fn pending_work(inner: &Inner) -> [(&'static str, bool); 8] {
 }
 
 #[inline]
-fn deadlines(inner: &Inner) -> [(&'static str, Moment); 29] {
+fn deadlines(inner: &Inner) -> [(&'static str, Moment); 30] {
     let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
     let wal = inner.parts.log.wal();
     [
@@ -153,6 +153,7 @@ fn deadlines(inner: &Inner) -> [(&'static str, Moment); 29] {
         ("stalled reads", next_read_timeout(&inner.parts.config, &inner.parts.requests)),
         ("loads", inner.parts.log.next_read_retry()),
         ("an entry that killed the process", inner.guard.suspects.next_retry()),
+        ("snapshots that a rebuild could not load", inner.guard.next_reload),
         ("balance", inner.parts.balancer.next_round()),
         ("retirement", inner.parts.retirements.next_deadline()),
         ("missing replicas", inner.parts.invitations.next_deadline()),
@@ -214,6 +215,9 @@ fn expire_deadlines(inner: &mut Inner) {
     }
     inner.leadership_handler().balance_when_due();
     retry_crashed_when_due(&mut inner.parts, &inner.rafts, &mut inner.guard);
+    if inner.guard.next_reload <= inner.parts.now {
+        inner.install_handler().reload_states();
+    }
     if inner.parts.dynamic.next_poll() <= inner.parts.now {
         inner.dynamic_handler().poll_dynamic();
         inner.feed_handler().poll_carries();

@@ -44,6 +44,12 @@ impl<D: Disk> SnapshotStore<D> {
         self.begin(snapshot, Mode::Send(VecDeque::new()))
     }
 
+    /// Whether any read is in progress, or may have an event to report.
+    #[doc(hidden)]
+    pub fn is_reading(&self) -> bool {
+        !self.reads.is_empty() || !self.events.is_empty()
+    }
+
     fn begin(&mut self, snapshot: SnapshotId, mode: Mode) -> Result<ReadId, BeginError> {
         let header = self.header(snapshot).ok_or(BeginError::Gone(snapshot))?.clone();
         self.check_reads()?;

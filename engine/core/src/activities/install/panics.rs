@@ -10,6 +10,8 @@
 //! nothing else: with millions of keys, its groups elect other leaders or wait. Consensus continues while the entries are applied again;
 //! answers and reads wait until their group has caught up.
 //!
+//! A group whose snapshot cannot be loaded for lack of descriptors or memory stops, and loads it later into the same state machine.
+//!
 //! **Finding the entry.** One call applies entries of many groups. If it panics, the new state machine gets entries one at a time until all groups
 //! have caught up, which identifies the entry.
 //!
@@ -18,18 +20,24 @@
 //! **Leaders.** A stopped member still votes and stores entries, up to `group_log_bytes_max`. It offers leadership to each voter once, in case that
 //! voter runs a program that can continue, and accepts no transfer itself. If no voter can take over, it remains the leader.
 
-use logdrive_shard::{LogIndex, SnapshotMeta};
+use std::time::Duration;
+
+use logdrive_shard::{GroupId, LogIndex, Moment, SnapshotMeta};
 
 use super::handler::InstallHandler;
 use crate::activities::snapshots::cancel::reset_applied_membership;
 use crate::activities::snapshots::queue::{rely_on_snapshot_up_to, resume_postponed_snapshot};
 use crate::api::StateMachine;
+use crate::consensus::fitness::maybe_misplaced;
 use crate::consensus::schedule::drop_seeds;
-use crate::consensus::stops::stop_group;
+use crate::consensus::stops::{lift_stop, stop_group};
 use crate::mutant;
-use crate::owners::machine::panic_guard::Panicked;
+use crate::owners::machine::panic_guard::{Panicked, Unloaded};
 use crate::panics::contained;
 use crate::snapshot::SnapshotHeader;
+
+/// The pause before snapshots are loaded again, after a lack of descriptors or memory.
+const RELOAD_PAUSE: Duration = Duration::from_secs(5);
 
 impl InstallHandler<'_> {
     /// A call of the state machine panicked; `ranges` (slot, last index) were to be applied.
@@ -74,27 +82,84 @@ impl InstallHandler<'_> {
     pub(crate) fn rebuild_states(&mut self) {
         self.sessions.clear();
         drop_seeds(&mut self.parts.dynamic);
-        let loaded = self.load_own_snapshots();
-        for (slot, loaded) in (0..).zip(loaded) {
-            let (at, meta) = (slot as usize, loaded);
-            let loaded = meta.as_ref().map_or(LogIndex(0), |meta| meta.index);
-            if !mutant::MEMBERS_OF_LATER.on() {
-                reset_applied_membership(self.snapshots, slot, meta);
-            }
-            rely_on_snapshot_up_to(self.backend, self.snapshots, slot, loaded);
-            let was = std::mem::replace(&mut self.parts.groups[slot].applied, loaded);
-            if was > loaded {
-                self.guard.rebuild_until(slot, was);
-            }
-            if self.rafts[at].first_index() > loaded.next() {
-                let message = "the preceding snapshot cannot be read: restart this node".to_owned();
-                stop_group(self.parts, self.rafts, slot, loaded.next(), message);
-            }
-            if self.rafts[at].applicable() > loaded {
-                self.parts.groups.queue_apply(slot);
-            }
+        let groups = self.parts.groups.sorted().to_vec();
+        let (loaded, has_lack) = self.load_own_snapshots(&groups);
+        for (slot, meta) in (0..).zip(loaded) {
+            self.rebuild_from(slot, meta, has_lack);
         }
         self.finish_rebuilds();
+    }
+
+    /// Tries again the snapshots for which descriptors or memory were lacking. The other groups keep their states.
+    #[cold]
+    pub(crate) fn reload_states(&mut self) {
+        let mut groups = self.parts.groups.sorted().to_vec();
+        groups.retain(|(_, slot)| self.guard.unloaded.contains_key(slot));
+        self.guard.next_reload =
+            if groups.is_empty() { Moment::NEVER } else { self.parts.now.after(RELOAD_PAUSE) };
+        // A peer's snapshot may be about to replace the state.
+        groups.retain(|(_, slot)| !self.snapshots.groups[*slot as usize].is_busy);
+        // A blocking load would take the events of other reads, and wait for ever for their places.
+        if groups.is_empty() || self.snapshots.store.is_reading() {
+            return;
+        }
+        let (mut loaded, has_lack) = self.load_own_snapshots(&groups);
+        for (_, slot) in groups {
+            self.rebuild_from(slot, loaded[slot as usize].take(), has_lack);
+        }
+        self.finish_rebuilds();
+    }
+
+    /// Takes a group to the snapshot that was loaded, if any, and stops it unless its log goes on from there.
+    fn rebuild_from(&mut self, slot: u32, meta: Option<SnapshotMeta>, has_lack: bool) {
+        let (at, loaded) = (slot as usize, meta.as_ref().map_or(LogIndex(0), |meta| meta.index));
+        let (reached, unloaded) = (self.reached(slot), self.guard.unloaded.remove(&slot));
+        if !mutant::MEMBERS_OF_LATER.on() {
+            reset_applied_membership(self.snapshots, slot, meta);
+        }
+        rely_on_snapshot_up_to(self.backend, self.snapshots, slot, loaded);
+        self.parts.groups[slot].applied = loaded;
+        if reached > loaded {
+            self.guard.rebuild_until(slot, reached);
+        }
+        let has_gap = self.rafts[at].first_index() > loaded.next();
+        if has_gap && has_lack && loaded == LogIndex(0) {
+            let first = Unloaded { reached, stop: self.parts.stops.failure(slot) };
+            self.guard.unloaded.insert(slot, unloaded.unwrap_or(first));
+            self.guard.next_reload = self.parts.now.after(RELOAD_PAUSE);
+            if unloaded.is_none() {
+                let message =
+                    "descriptors or memory are lacking to load the preceding snapshot: the node keeps trying";
+                stop_group(self.parts, self.rafts, slot, loaded.next(), message.to_owned());
+            }
+        } else if has_gap {
+            let message = "the preceding snapshot cannot be read: restart this node".to_owned();
+            stop_group(self.parts, self.rafts, slot, loaded.next(), message);
+        } else if let Some(unloaded) = unloaded {
+            self.on_reloaded(slot, unloaded);
+        }
+        if self.rafts[at].applicable() > loaded {
+            self.parts.groups.queue_apply(slot);
+        }
+    }
+
+    /// A group has its snapshot after all, and goes on as if the first attempt had succeeded.
+    fn on_reloaded(&mut self, slot: u32, unloaded: Unloaded) {
+        tracing::info!(group = %self.parts.groups.id(slot), "loaded the snapshot for which descriptors or memory were lacking");
+        self.snapshots.groups[slot as usize].index = self.parts.groups[slot].applied;
+        match unloaded.stop {
+            Some(stop) => stop_group(self.parts, self.rafts, slot, stop.index, stop.message.clone()),
+            None => {
+                lift_stop(self.parts, slot);
+                self.parts.terms.touch(slot);
+                maybe_misplaced(self.parts, self.rafts, slot);
+            }
+        }
+    }
+
+    /// The index that a group had applied before it lost its state.
+    fn reached(&self, slot: u32) -> LogIndex {
+        self.guard.unloaded.get(&slot).map_or(self.parts.groups[slot].applied, |it| it.reached)
     }
 
     /// Resumes the snapshots of groups whose rebuild is complete.
@@ -104,19 +169,16 @@ impl InstallHandler<'_> {
         }
     }
 
-    /// Loads each group's newest good snapshot that is not ahead of its applied index. Returns their metadata by slot.
-    fn load_own_snapshots(&mut self) -> Vec<Option<SnapshotMeta>> {
+    /// Loads the newest good snapshot of each of these groups that is not ahead of what it had applied. Returns their metadata by slot,
+    /// and whether descriptors or memory were lacking.
+    fn load_own_snapshots(&mut self, sorted: &[(GroupId, u32)]) -> (Vec<Option<SnapshotMeta>>, bool) {
+        let reached = Vec::from_iter((0..self.rafts.len() as u32).map(|slot| self.reached(slot)));
         // A received snapshot that is not installed yet is ahead of the applied index.
         let fits = |slot: u32, header: &SnapshotHeader| {
-            header.life == self.parts.log.generation(slot).number()
-                && header.index <= self.parts.groups[slot].applied
+            header.life == self.parts.log.generation(slot).number() && header.index <= reached[slot as usize]
         };
-        let loaded = self.snapshots.load_own(
-            self.machine,
-            self.sessions,
-            (self.parts.groups.sorted(), &self.parts.settings),
-            &fits,
-        );
-        loaded.into_iter().map(|loaded| loaded.map(|(_, meta)| meta)).collect()
+        let (loaded, has_lack) =
+            self.snapshots.load_own(self.machine, self.sessions, (sorted, &self.parts.settings), &fits);
+        (loaded.into_iter().map(|loaded| loaded.map(|(_, meta)| meta)).collect(), has_lack)
     }
 }

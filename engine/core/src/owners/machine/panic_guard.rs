@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{Group, GroupId, LogIndex};
+use logdrive_shard::{Group, GroupId, LogIndex, Moment};
 
 use super::crash_marker::CrashMarker;
 use super::stops::Stops;
 use super::suspects::Suspects;
-use crate::api::{ApplyEntry, Error, Replies, StateMachine};
+use crate::api::{ApplyEntry, ApplyFailure, Error, Replies, StateMachine};
 use crate::base::erased_machine::ErasedMachine;
 use crate::base::queries;
 use crate::owners::groups::Groups;
@@ -22,6 +22,15 @@ pub(crate) struct Panicked {
     pub(crate) message: String,
 }
 
+/// A group that is stopped, because a rebuild lacked the descriptors or memory to load its snapshot.
+#[derive(Clone, Copy)]
+pub(crate) struct Unloaded {
+    /// The index that it had applied.
+    pub(crate) reached: LogIndex,
+    /// Why it had stopped before, if it had.
+    pub(crate) stop: Option<&'static ApplyFailure>,
+}
+
 /// Contains the panics of a core's state machine.
 pub(crate) struct PanicGuard {
     /// Creates a new state machine. Without it, panics are not caught.
@@ -33,12 +42,24 @@ pub(crate) struct PanicGuard {
     /// Times that the state machine panicked at an entry.
     panics: u64,
     pub(crate) suspects: Suspects,
+    /// By slot.
+    pub(crate) unloaded: BTreeMap<u32, Unloaded>,
+    /// When to try their snapshots again.
+    pub(crate) next_reload: Moment,
 }
 
 impl PanicGuard {
     pub(crate) fn new(make: Option<Box<dyn FnMut() -> ErasedMachine>>, marker: CrashMarker) -> PanicGuard {
         let suspects = Suspects::new(marker);
-        PanicGuard { suspects, make, behind: BTreeMap::new(), one_by_one: false, panics: 0 }
+        PanicGuard {
+            suspects,
+            make,
+            behind: BTreeMap::new(),
+            one_by_one: false,
+            panics: 0,
+            unloaded: BTreeMap::new(),
+            next_reload: Moment::NEVER,
+        }
     }
 
     /// Replaces a state machine that panicked during recovery with an empty one, and returns whether it did. The rebuild identifies
@@ -151,6 +172,7 @@ impl PanicGuard {
     /// Lets a group continue, because a snapshot replaced the entry or the group started a new life.
     pub(crate) fn resume(&mut self, stops: &mut Stops, groups: &mut Groups, slot: u32) {
         self.behind.remove(&slot);
+        self.unloaded.remove(&slot);
         self.suspects.on_passed(groups.id(slot), u64::MAX);
         stops.lift_stop(groups, slot);
     }

@@ -2,7 +2,7 @@
 //!
 //! Only a few files are read at a time, which bounds the memory needed on top of the states. Each state is built once. A damaged file is set
 //! aside and the next older one is used; replay then shows whether the log still reaches back to it. Surplus files are removed only
-//! afterwards. A lack of descriptors or memory is no damage: it fails a start, and otherwise leaves the group to its log.
+//! afterwards. A lack of descriptors or memory is no damage: it fails a start, and otherwise leaves the group to its log or a later attempt.
 
 use std::collections::VecDeque;
 
@@ -69,23 +69,23 @@ pub(crate) fn load_snapshots(
 
 impl Snapshots {
     /// Loads the newest good snapshots that `fits` accepts into a replacement state machine. Blocks on the disk. The store's other
-    /// events are handled afterwards.
+    /// events are handled afterwards. Also returns whether descriptors or memory were lacking.
     pub(crate) fn load_own(
         &mut self,
         machine: &mut ErasedMachine,
         sessions: &mut Sessions,
         groups: (&[(GroupId, u32)], &CoreSettings),
         fits: Fits<'_>,
-    ) -> Vec<Loaded> {
+    ) -> (Vec<Loaded>, bool) {
         self.more = true;
         self.store.keep_all();
         let (loaded, lack) =
             load_fitting(&mut self.store, machine, sessions, groups, fits, &mut self.events, &mut |_, _| {});
-        if let Some(error) = lack {
+        if let Some(error) = &lack {
             tracing::error!(%error, "cannot load some snapshots now; check the limits on open files and memory");
         }
         self.store.retain_all();
-        loaded
+        (loaded, lack.is_some())
     }
 }
 
