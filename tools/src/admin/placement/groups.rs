@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use logdrive::api::MERGE_BYTES_MAX;
 use logdrive::kv::slots::SLOTS;
-use logdrive_catalog::{CATALOG_GROUPS, Change, GroupRecord, Key, Operation, Phase, Refusal, place};
+use logdrive_catalog::{CATALOG_GROUPS, Catalog, Change, GroupRecord, Key, Operation, Phase, Refusal, place};
 use logdrive_server::admin_json::{GroupList, Replica};
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::groups::Groups;
@@ -17,7 +17,7 @@ use logdrive_server::base::product::Keyspace;
 use serde_json::json;
 
 use super::coverage::bounds;
-use super::{CatalogClient, OperationArgs, exit_of, no_plan, print_operations, refused};
+use super::{CatalogClient, OperationArgs, exit_of, no_plan, print_operations, refused, refused_after};
 use crate::admin::args::{CommonArgs, node_number};
 use crate::admin::cluster::words;
 
@@ -103,26 +103,28 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
                 None => client.perform(vec![Change::Create { voters }], args.wait)?,
             }
         }
-        Command::Split { at_key: Some(key), .. } => {
+        Command::Split { at_key: Some(key), .. } => client.perform_planned(args.wait, |client, _| {
             let has_key =
                 |(_, record): &(u64, &GroupRecord)| record.keys.as_ref().is_some_and(|it| it.contains(key));
             let (group, _) = client.catalog.data_groups().find(has_key).ok_or_else(|| {
                 let what = format!("the catalog lists no range with the key {key}");
                 Failure::with_help(Exit::Unhealthy, what, "`logdrive doctor` shows groups without a leader")
             })?;
-            client.perform(vec![Change::SplitAt { group, key: key.clone() }], args.wait)?
-        }
+            Ok(vec![Change::SplitAt { group, key: key.clone() }])
+        })?,
         Command::Split { groups, busiest, at, .. } => {
-            let groups = match busiest {
-                Some(count) => client.busiest((*count).into()),
-                None => client.select(groups.as_ref())?,
-            };
-            let middle = |slots: &Range<u16>| slots.start.midpoint(slots.end);
-            let split = |group| Change::Split {
-                group,
-                at: at.unwrap_or(middle(&client.catalog.groups[&group].slots)),
-            };
-            client.perform(groups.into_iter().map(split).collect(), args.wait)?
+            let busiest = busiest.map(|count| client.busiest(count.into()));
+            client.perform_planned(args.wait, |client, done| {
+                let groups = match &busiest {
+                    Some(busiest) => busiest.clone(),
+                    None => client.select(groups.as_ref(), done)?,
+                };
+                let split = |group: u64| {
+                    let slots = &client.catalog.groups.get(&group)?.slots;
+                    Some(Change::Split { group, at: at.unwrap_or(slots.start.midpoint(slots.end)) })
+                };
+                Ok(untouched(groups, done).into_iter().filter_map(split).collect())
+            })?
         }
         Command::Merge { groups, .. } => {
             let operations = client.merge(groups, args.wait)?;
@@ -133,17 +135,25 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
         }
         Command::Move { groups, catalog, to, .. } => {
             client.check_nodes(to)?;
-            let own =
-                client.catalog.groups.range(CATALOG_GROUPS).map(|(group, _)| *group).filter(|_| *catalog);
-            let groups = client.select(groups.as_ref())?.into_iter().chain(own);
-            client.perform(
-                groups.map(|group| Change::Move { group, voters: to.clone() }).collect(),
-                args.wait,
-            )?
+            client.perform_planned(args.wait, |client, done| {
+                let own =
+                    client.catalog.groups.range(CATALOG_GROUPS).map(|(group, _)| *group).filter(|_| *catalog);
+                let mut groups = client.select(groups.as_ref(), done)?;
+                groups.extend(own);
+                let groups = untouched(groups, done).into_iter();
+                Ok(groups.map(|group| Change::Move { group, voters: to.clone() }).collect())
+            })?
         }
     };
     print_operations(&operations, &args.common)?;
     Ok(exit_of(&operations, args.wait))
+}
+
+/// The groups that these operations have neither changed nor created.
+fn untouched(mut groups: Vec<u64>, done: &[Operation]) -> Vec<u64> {
+    let touched = BTreeSet::from_iter(done.iter().flat_map(|it| [it.change.group(), it.new_group]).flatten());
+    groups.retain(|group| !touched.contains(group));
+    groups
 }
 
 /// Refuses a command that is for another kind of cluster.
@@ -183,18 +193,19 @@ pub(crate) fn remove(groups: &Groups, wait_s: u32, common: &CommonArgs) -> Resul
             return Ok(Exit::Done);
         }
     }
-    let changes = client.select(Some(groups))?.into_iter().map(|group| Change::Remove { group }).collect();
+    let changes =
+        client.select(Some(groups), &[])?.into_iter().map(|group| Change::Remove { group }).collect();
     let operations = client.perform(changes, wait_s)?;
     print_operations(&operations, common)?;
     Ok(exit_of(&operations, wait_s))
 }
 
 impl CatalogClient {
-    fn select(&self, groups: Option<&Groups>) -> Result<Vec<u64>, Failure> {
+    fn select(&self, groups: Option<&Groups>, done: &[Operation]) -> Result<Vec<u64>, Failure> {
         let known = self.catalog.data_groups().map(|(group, _)| group).collect();
         groups
             .map_or(Ok(Vec::new()), |groups| groups.among(&known))
-            .map_err(|group| refused(&Refusal::NoSuchGroup { group }))
+            .map_err(|group| refused_after(done.len(), &Refusal::NoSuchGroup { group }))
     }
 
     /// Removes the replicas of a group that the catalog does not have. Returns their nodes.
@@ -299,21 +310,16 @@ impl CatalogClient {
         while !waiting.is_empty()
             && operations.iter().all(|operation: &Operation| operation.phase == Phase::Done)
         {
-            let ends = self.catalog.data_groups().filter_map(|(id, group)| Some((bounds(group)?.1?, id)));
-            let by_end: BTreeMap<Vec<u8>, u64> = ends.collect();
-            let (mut changes, ending) = (Vec::new(), BTreeSet::from_iter(std::mem::take(&mut waiting)));
-            for &upper in &ending {
-                let lower = self.catalog.groups.get(&upper).and_then(|group| by_end.get(&bounds(group)?.0));
-                match *lower.ok_or_else(|| refused(&Refusal::NoSuchGroup { group: upper }))? {
-                    group if ending.contains(&group) => waiting.push(upper),
-                    group => changes.push(Change::Merge { group, upper }),
+            let ending = std::mem::take(&mut waiting);
+            operations.extend(self.perform_planned(wait_s, |client, _| {
+                let (changes, later) = next_merges(&client.catalog, &ending)?;
+                if wait_s == 0 && !later.is_empty() {
+                    let what = "adjacent groups are merged one after the other, which needs waiting";
+                    return Err(Failure::with_help(Exit::Refused, what, "leave out `--wait 0`"));
                 }
-            }
-            if wait_s == 0 && !waiting.is_empty() {
-                let what = "adjacent groups are merged one after the other, which needs waiting";
-                return Err(Failure::with_help(Exit::Refused, what, "leave out `--wait 0`"));
-            }
-            operations.extend(self.perform(changes, wait_s)?);
+                waiting = later;
+                Ok(changes)
+            })?);
         }
         Ok(operations)
     }
@@ -367,6 +373,22 @@ impl CatalogClient {
     }
 }
 
+/// The merges that can end some of these groups now, and the groups that must wait. One that is gone has been merged already.
+fn next_merges(catalog: &Catalog, ending: &[u64]) -> Result<(Vec<Change>, Vec<u64>), Failure> {
+    let ends = catalog.data_groups().filter_map(|(id, group)| Some((bounds(group)?.1?, id)));
+    let by_end: BTreeMap<Vec<u8>, u64> = ends.collect();
+    let ending = BTreeSet::from_iter(ending.iter().copied().filter(|it| catalog.groups.contains_key(it)));
+    let (mut changes, mut waiting) = (Vec::new(), Vec::new());
+    for &upper in &ending {
+        let lower = catalog.groups.get(&upper).and_then(|group| by_end.get(&bounds(group)?.0));
+        match *lower.ok_or_else(|| refused(&Refusal::NoSuchGroup { group: upper }))? {
+            group if ending.contains(&group) => waiting.push(upper),
+            group => changes.push(Change::Merge { group, upper }),
+        }
+    }
+    Ok((changes, waiting))
+}
+
 fn slot_range(text: &str) -> Result<Range<u16>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse::<u16>(), last.parse::<u16>()) {
@@ -398,6 +420,18 @@ pub(super) fn key(text: &str) -> Result<Key, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn merge_skips_a_group_that_was_merged_meanwhile() {
+        let mut catalog = Catalog::default();
+        for (group, slots) in [(1, 0..20), (3, 20..30), (4, 30..40)] {
+            let mut record = GroupRecord::default();
+            record.slots = slots;
+            catalog.groups.insert(group, record);
+        }
+        let (changes, waiting) = next_merges(&catalog, &[2, 3, 4]).unwrap();
+        assert_eq!((changes, waiting), (vec![Change::Merge { group: 1, upper: 3 }], vec![4]));
+    }
 
     #[test]
     fn printed_keys_are_read_back() {

@@ -33,6 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const INDEX_WAIT: Duration = Duration::from_secs(10);
 /// The most changes in one request, about 12 KiB.
 const CHANGES_MAX: usize = 256;
+/// The most plans that one command makes while automatic placement keeps changing their groups.
+const PLANS_MAX: u32 = 16;
 const ELECTION_WAIT: Duration = Duration::from_secs(8);
 
 pub(crate) const NO_LEADER_HELP: &str = "start the nodes that `logdrive status` shows as down, or repair the network if they are only cut off. If they are lost, run `logdrive cluster rebuild-catalog`, or `logdrive recover` if other groups have no majority either";
@@ -168,6 +170,42 @@ impl CatalogClient {
         request.changes = changes;
         let started = self.submit(&request)?;
         self.follow(started, wait_s, |_| {})
+    }
+
+    /// The same for changes that automatic placement may be in the way of. Those wait for it, and are planned again.
+    ///
+    /// `plan` gets the operations that are done, and returns the changes that remain.
+    fn perform_planned(
+        &mut self,
+        wait_s: u32,
+        mut plan: impl FnMut(&CatalogClient, &[Operation]) -> Result<Vec<Change>, Failure>,
+    ) -> Result<Vec<Operation>, Failure> {
+        let deadline = Deadline::after(Duration::from_secs(wait_s.into()));
+        let (mut operations, mut plans) = (Vec::<Operation>::new(), 0);
+        loop {
+            plans += 1;
+            let is_last = plans == PLANS_MAX || deadline.is_over();
+            let mut request = self.request()?;
+            request.changes = plan(self, &operations)?;
+            let obstacles = if is_last { Vec::new() } else { put_off(&self.catalog, &mut request.changes) };
+            let (started, refusal) = self.offer(&request)?;
+            if let Some(refusal) = &refusal
+                && (is_last || !is_overtaken(refusal) || meets_operator(&self.catalog, refusal))
+            {
+                return Err(refused_after(operations.len() + started.len(), refusal));
+            }
+            operations.extend(self.follow(started, seconds_left(deadline), |_| {})?);
+            let is_complete = refusal.is_none() && obstacles.is_empty();
+            if is_complete || operations.iter().any(|it| it.phase != Phase::Done) {
+                return Ok(operations);
+            }
+            output::note(
+                "automatic placement is changing some of the groups: planning again once it has ended",
+            );
+            self.follow(obstacles, seconds_left(deadline), |_| {})?;
+            self.refresh()?;
+            self.settle()?;
+        }
     }
 
     /// Waits for operations, and calls `on_end` as each ends. Returns their latest state.
@@ -324,6 +362,37 @@ fn is_overtaken(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::InProgress { .. } | Refusal::NoSuchGroup { .. })
 }
 
+/// Whether the group is busy with what an operator has asked for.
+fn meets_operator(catalog: &Catalog, refusal: &Refusal) -> bool {
+    let Refusal::InProgress { operation, .. } = refusal else { return false };
+    catalog.under_way().any(|it| it.id == *operation && it.reason.is_none())
+}
+
+/// What automatic placement is doing to these groups.
+fn policy_operations(catalog: &Catalog, groups: &[u64]) -> Vec<Operation> {
+    let touches =
+        |it: &Operation| groups_of(&it.change).chain(it.new_group).any(|group| groups.contains(&group));
+    catalog.under_way().filter(|it| it.reason.is_some() && touches(it)).cloned().collect()
+}
+
+/// Drops the changes to groups that automatic placement is busy with. Returns the operations to wait for.
+fn put_off(catalog: &Catalog, changes: &mut Vec<Change>) -> Vec<Operation> {
+    let obstacles = policy_operations(catalog, &Vec::from_iter(changes.iter().flat_map(groups_of)));
+    let busy = Vec::from_iter(obstacles.iter().flat_map(|it| groups_of(&it.change).chain(it.new_group)));
+    changes.retain(|change| groups_of(change).all(|group| !busy.contains(&group)));
+    obstacles
+}
+
+/// The existing groups that a change needs.
+fn groups_of(change: &Change) -> impl Iterator<Item = u64> + use<> {
+    let upper = if let Change::Merge { upper, .. } = *change { Some(upper) } else { None };
+    change.group().into_iter().chain(upper)
+}
+
+fn seconds_left(deadline: Deadline) -> u32 {
+    u32::try_from(deadline.left().as_millis().div_ceil(1000)).unwrap_or(u32::MAX)
+}
+
 fn refused_after(started: usize, refusal: &Refusal) -> Failure {
     if started == 0 {
         return refused(refusal);
@@ -350,4 +419,34 @@ fn no_plan(error: &PlanError) -> Failure {
         _ => "start or add nodes, or ask for fewer with `logdrive rebalance --replicas N`",
     };
     Failure::with_help(Exit::Refused, error.to_string(), help)
+}
+
+#[cfg(test)]
+mod tests {
+    use logdrive_catalog::{Command, GroupRecord, NodeRecord};
+
+    use super::*;
+
+    #[test]
+    fn changes_wait_for_automatic_placement_but_not_for_an_operator() {
+        let (mut catalog, mut record) = (Catalog::default(), GroupRecord::default());
+        record.voters = vec![1, 2, 3];
+        catalog.nodes.extend((1..=4).map(|node| (node, NodeRecord::default())));
+        catalog.groups.extend((1..=3).map(|group| (group, record.clone())));
+        let move_of = |group| Change::Move { group, voters: vec![1, 2, 4] };
+        let mut request = catalog.request(1);
+        request.changes = vec![move_of(2), move_of(3)];
+        catalog.execute(Command::Request(request)).unwrap();
+        catalog.operations[0].reason = Some("node 3 is full".to_owned());
+
+        let mut changes = vec![move_of(1), move_of(2), move_of(3), Change::Merge { group: 1, upper: 2 }];
+        assert_eq!(put_off(&catalog, &mut changes), catalog.operations[..1]);
+        assert_eq!(changes, [move_of(1), move_of(3)]);
+        for (group, is_operators) in [(2, false), (3, true)] {
+            let mut request = catalog.request(2);
+            request.changes.push(move_of(group));
+            let refusal = catalog.execute(Command::Request(request)).unwrap_err();
+            assert_eq!(meets_operator(&catalog, &refusal), is_operators);
+        }
+    }
 }

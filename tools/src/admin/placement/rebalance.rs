@@ -17,8 +17,8 @@ use serde::Serialize;
 use super::coverage::Unindexed;
 use super::nodes::place;
 use super::{
-    CatalogClient, OperationArgs, admin_failure, exit_of, is_overtaken, no_plan, print_operations, refused,
-    refused_after,
+    CatalogClient, OperationArgs, PLANS_MAX, admin_failure, exit_of, is_overtaken, no_plan,
+    policy_operations, print_operations, refused, refused_after, seconds_left,
 };
 use crate::admin::args::{CommonArgs, node_number};
 use crate::admin::cluster::Deadline;
@@ -29,8 +29,6 @@ const SHOWN_MAX: usize = 20;
 const ROUNDS_PER_MOVE: u32 = 6;
 /// How long a repair waits for the moves that it has called off.
 const STOP_WAIT_S: u32 = 60;
-/// The most plans that one command makes while automatic placement keeps changing their groups.
-const PLANS_MAX: u32 = 16;
 
 /// Arguments of `rebalance`.
 #[derive(Debug, clap::Args)]
@@ -260,7 +258,6 @@ fn carry_out(
     deadline: Deadline,
     common: &CommonArgs,
 ) -> Result<Report, Failure> {
-    let left_s = || u32::try_from(deadline.left().as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
     let (mut moves, mut operations) = (Vec::<Move>::new(), Vec::<Operation>::new());
     let (mut plans, mut bytes, mut seconds) = (0, 0, 0);
     loop {
@@ -295,12 +292,15 @@ fn carry_out(
         bytes += report.plan.moves.iter().map(|it| bytes_of(it, &sizes)).sum::<u64>();
         seconds += report.seconds * report.plan.moves.len() as u64 / request.changes.len().max(1) as u64;
         moves.append(&mut report.plan.moves);
-        operations.extend(client.follow(started, left_s(), progress(common))?);
+        operations.extend(client.follow(started, seconds_left(deadline), progress(common))?);
         let can_wait = plans < PLANS_MAX && operations.iter().all(|it| it.phase == Phase::Done);
         let goes_on = refusal.is_some()
             || (can_wait
                 && !obstacles.is_empty()
-                && client.follow(obstacles, left_s(), |_| {})?.iter().all(Operation::has_ended));
+                && client
+                    .follow(obstacles, seconds_left(deadline), |_| {})?
+                    .iter()
+                    .all(Operation::has_ended));
         if !goes_on {
             report.plan.moves = moves;
             return Ok(Report { bytes, seconds, operations, ..report });
@@ -310,15 +310,6 @@ fn carry_out(
         client.settle()?;
         check_alone(client, &operations)?;
     }
-}
-
-/// What automatic placement is doing to these groups.
-fn policy_operations(catalog: &Catalog, groups: &[u64]) -> Vec<Operation> {
-    let touches = |it: &Operation| {
-        [it.change.group(), it.new_group].iter().flatten().any(|group| groups.contains(group))
-            || matches!(&it.change, Change::Merge { upper, .. } if groups.contains(upper))
-    };
-    catalog.under_way().filter(|it| it.reason.is_some() && touches(it)).cloned().collect()
 }
 
 /// What a drain moves besides its plan.
