@@ -64,6 +64,30 @@ impl<D: Disk> SnapshotStore<D> {
         std::mem::take(&mut self.probes.checked)
     }
 
+    /// Begins to look for the evidence at this path. Unless it can be opened, the store forgets it.
+    #[doc(hidden)]
+    pub fn probe_evidence(&mut self, path: &str) {
+        if let Some(key) = evidence_key(path)
+            && self.probes.evidence.insert(key)
+        {
+            self.probes.waiting.insert(key);
+            self.submit_probes();
+            self.moved = true;
+        }
+    }
+
+    /// Whether that probe has yet to end.
+    #[doc(hidden)]
+    pub fn is_probing_evidence(&self, path: &str) -> bool {
+        evidence_key(path).is_some_and(|key| self.probes.evidence.contains(&key))
+    }
+
+    /// The names of the evidence that was forgotten since the last call.
+    #[doc(hidden)]
+    pub fn take_lost_evidence(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.probes.lost_evidence)
+    }
+
     fn submit_probes(&mut self) {
         while self.probes.in_flight < PROBES_MAX
             && let Some(key) = self.probes.waiting.pop_first()
@@ -71,6 +95,8 @@ impl<D: Disk> SnapshotStore<D> {
             let (place, bytes) = self.files.get(&key).map_or((None, 0), |file| (file.place, file.bytes));
             let (name, bytes) =
                 place.map_or((key.name(), bytes), |at| (bundle_name(at.bundle), at.offset + bytes));
+            let (name, bytes) =
+                if self.probes.evidence.contains(&key) { (key.evidence(), 1) } else { (name, bytes) };
             self.probes.in_flight += 1;
             let open = Op::Open { name: name.clone(), mode: OpenMode::ReadOnly };
             self.io.submit(Purpose::Probe { group: key.group, name, bytes }, open);
@@ -78,18 +104,32 @@ impl<D: Disk> SnapshotStore<D> {
     }
 
     pub(super) fn on_probed(&mut self, group: GroupId, name: &str, bytes: u64, completion: Completion) {
+        let evidence = FileKey::parse_evidence(name);
         let is_lost = match completion.result {
             Ok(Done::Opened { file, len }) => {
                 self.io.close(file);
                 len < bytes
             }
-            result => result.is_err_and(|error| error.errno == libc::ENOENT),
+            // In doubt, a state is rather saved twice.
+            result => result.is_err_and(|error| error.errno == libc::ENOENT || evidence.is_some()),
         };
-        if is_lost {
-            self.lose(name);
+        if let Some(key) = evidence {
+            self.probes.evidence.remove(&key);
+            if is_lost {
+                self.evidence.retain(|known| *known != key);
+                self.probes.lost_evidence.push(name.to_owned());
+            }
+        } else {
+            if is_lost {
+                self.lose(name);
+            }
+            self.probes.checked.push(group);
         }
-        self.probes.checked.push(group);
         self.probes.in_flight -= 1;
         self.submit_probes();
     }
+}
+
+fn evidence_key(path: &str) -> Option<FileKey> {
+    FileKey::parse_evidence(path.rsplit('/').next()?)
 }

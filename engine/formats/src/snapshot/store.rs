@@ -35,7 +35,7 @@ pub struct SnapshotStore<D: Disk> {
     pub(super) files: BTreeMap<FileKey, StoredFile>,
     pub(super) bundles: Bundles,
     pub(super) partials: BTreeMap<FileKey, PartialFile>,
-    /// The durable evidence that the open has found, or that was written since. An operator may have taken it away.
+    /// The durable evidence that the open has found, or that was written since. An operator may have taken it away, which a probe finds out.
     pub(super) evidence: Vec<FileKey>,
     pub(super) outputs: BTreeMap<u64, Output>,
     pub(super) reads: BTreeMap<u64, ActiveRead>,
@@ -78,6 +78,10 @@ pub(super) struct Probes {
     pub(super) in_flight: u32,
     /// See [`SnapshotStore::take_checked`].
     pub(super) checked: Vec<GroupId>,
+    /// Those that are evidence, until their probes end.
+    pub(super) evidence: BTreeSet<FileKey>,
+    /// See [`SnapshotStore::take_lost_evidence`].
+    pub(super) lost_evidence: Vec<String>,
 }
 
 impl<D: Disk> SnapshotStore<D> {

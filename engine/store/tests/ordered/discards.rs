@@ -82,6 +82,14 @@ impl Scene {
         self.cluster.run_for(ms(5_000));
     }
 
+    /// Lets snapshots be offered, but never arrive.
+    fn lose_snapshot_parts(&mut self) {
+        self.cluster.tamper = Some(Box::new(|_, _, frame| {
+            let has_part = FrameView::parse(&frame, VERSION_MAX).unwrap().snapshot_parts().next().is_some();
+            if has_part { Vec::new() } else { vec![frame] }
+        }));
+    }
+
     fn start_on(&mut self, node: u32, store: MemoryStore) {
         if node == 1 {
             self.store = store.clone();
@@ -432,10 +440,7 @@ fn log_of_a_retired_replica_yields_its_space() {
 #[test]
 fn restarts_set_a_state_aside_only_once() {
     let mut scene = Scene::after_missed_splits(&[1, 4, 5]);
-    scene.cluster.tamper = Some(Box::new(|_, _, frame| {
-        let has_part = FrameView::parse(&frame, VERSION_MAX).unwrap().snapshot_parts().next().is_some();
-        if has_part { Vec::new() } else { vec![frame] }
-    }));
+    scene.lose_snapshot_parts();
     for _ in 0..3 {
         scene.cluster.run_for(ms(10_000));
         assert_eq!(scene.files_set_aside(), 1);
@@ -444,6 +449,28 @@ fn restarts_set_a_state_aside_only_once() {
     scene.cluster.tamper = None;
     scene.cluster.converge(1);
     assert_eq!(scene.files_set_aside(), 1);
+}
+
+#[test]
+fn state_is_set_aside_again_if_its_file_is_deleted() {
+    let file = |cluster: &mut Cluster| {
+        cluster.node(1).snapshots.list().into_iter().map(|it| it.0).find(|name| name.ends_with(".evidence"))
+    };
+    for restarts in [false, true] {
+        let mut scene = Scene::after_missed_splits(&[1, 4, 5]);
+        scene.lose_snapshot_parts();
+        scene.cluster.run_for(ms(10_000));
+        if restarts {
+            scene.power_cycle();
+        }
+        let name = file(&mut scene.cluster).unwrap();
+        assert!(scene.cluster.node(1).snapshots.remove(&name));
+        scene.cluster.run_until(ms(60_000), |cluster| file(cluster).is_some());
+        assert_eq!(scene.stored_rows(), 3);
+        scene.cluster.tamper = None;
+        scene.cluster.converge(1);
+        assert_eq!(scene.files_set_aside(), 1);
+    }
 }
 
 #[test]

@@ -39,6 +39,7 @@ impl CompareHandler<'_> {
         self.poll_rounds();
         self.poll_digests();
         self.poll_refills();
+        self.watch_evidence();
         let Self { parts, snapshots, .. } = self;
         if !(parts.comparisons.rounds.is_empty()
             && snapshots.digests.owed.is_empty()

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{Difference, Group, LogIndex, NodeId};
+use logdrive_shard::{Difference, Group, LogIndex, Moment, NodeId};
 
 use super::handler::CompareHandler;
 use super::rounds::{ASK_INTERVAL, REPLIES_MAX};
@@ -34,6 +34,8 @@ use crate::wire::groups::CompareMessage;
 const REFILL_PATIENCE: Duration = Duration::from_secs(300);
 /// The most refills on a core.
 const REFILLS_MAX: usize = 16;
+/// How often a core looks for the evidence of a state that it has yet to discard.
+const EVIDENCE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl CompareHandler<'_> {
     /// Call it after entries were applied, and before reads are served.
@@ -134,7 +136,8 @@ impl CompareHandler<'_> {
     }
 
     /// By itself, a node saves each state once, however often it restarts or the snapshot fails. An operator always gets a new file.
-    fn maybe_reuse_evidence(&mut self, slot: u32) {
+    /// Returns true while it looks whether the earlier file is still there.
+    fn maybe_reuse_evidence(&mut self, slot: u32) -> bool {
         let (group, applied) = (self.parts.groups.id(slot), self.parts.groups[slot].applied);
         if self.snapshots.refill_stage(slot) == Some(RefillStage::WantsEvidence)
             && !self.parts.retirements.asked.contains_key(&slot)
@@ -144,9 +147,17 @@ impl CompareHandler<'_> {
                 self.snapshots.evidence_of(group, self.parts.log.generation(slot).number(), applied)
             && let Some(refill) = self.snapshots.refills.get_mut(&slot).filter(|it| it.replies.is_empty())
         {
-            refill.evidence = path;
+            if refill.evidence != path {
+                refill.evidence.clone_from(&path);
+                self.snapshots.store.probe_evidence(&path);
+                self.snapshots.more = true;
+            }
+            if self.snapshots.store.is_probing_evidence(&path) {
+                return true;
+            }
             self.on_evidence_durable(slot, applied);
         }
+        false
     }
 
     fn on_evidence_durable(&mut self, slot: u32, index: LogIndex) {
@@ -167,9 +178,28 @@ impl CompareHandler<'_> {
 
     pub(super) fn poll_refills(&mut self) {
         for slot in Vec::from_iter(self.snapshots.refills.keys().copied()) {
-            self.maybe_reuse_evidence(slot);
-            self.poll_refill(slot).unwrap_or_else(|error| self.fail_refill(slot, error));
+            if !self.maybe_reuse_evidence(slot) {
+                self.poll_refill(slot).unwrap_or_else(|error| self.fail_refill(slot, error));
+            }
         }
+    }
+
+    /// A state may wait long for its replacement, and an operator may delete its file meanwhile.
+    pub(super) fn watch_evidence(&mut self) {
+        let (now, needed) = (self.parts.now, needed_evidence(self.parts, self.snapshots));
+        if needed.is_empty() {
+            self.snapshots.next_evidence_check = Moment::NEVER;
+            return;
+        }
+        if self.snapshots.next_evidence_check <= now {
+            for (_, path) in &needed {
+                self.snapshots.store.probe_evidence(path);
+            }
+            (self.snapshots.more, self.snapshots.next_evidence_check) = (true, Moment::NEVER);
+        }
+        let next = self.snapshots.next_evidence_check.min(now.after(EVIDENCE_INTERVAL));
+        self.snapshots.next_evidence_check = next;
+        self.parts.comparisons.poll_by(next);
     }
 
     fn poll_refill(&mut self, slot: u32) -> Result<(), Error> {
@@ -226,6 +256,15 @@ pub(crate) fn begin_refill<'a>(
     parts.comparisons.poll_by(parts.now);
     let has_room = snapshots.refills.len() < REFILLS_MAX || snapshots.refills.contains_key(&slot);
     has_room.then(|| snapshots.refills.entry(slot).or_insert(Refill::new(parts.now)))
+}
+
+/// The slots whose present state may be discarded because a file has it, each with that file's path.
+pub(crate) fn needed_evidence(parts: &Parts, snapshots: &Snapshots) -> Vec<(u32, String)> {
+    let aside =
+        snapshots.set_aside.iter().filter(|(slot, (index, _))| *index >= parts.groups[**slot].applied);
+    let refills = snapshots.refills.iter().filter(|(_, refill)| refill.stage == RefillStage::Fetching);
+    let aside = aside.map(|(slot, (_, path))| (*slot, path.clone()));
+    aside.chain(refills.map(|(slot, refill)| (*slot, refill.evidence.clone()))).collect()
 }
 
 /// Whether no snapshot may replace a replica's state yet, because that is quarantined and has no copy.

@@ -5,6 +5,7 @@ use logdrive_shard::Moment;
 use super::handler::FileHandler;
 use super::hang::{next_hang_check, watch_snapshot_disk};
 use crate::activities::install::load::fail_install;
+use crate::activities::receiving::receive::on_evidence_lost;
 use crate::activities::receiving::transfer::next_transfer_work;
 use crate::activities::snapshots::lost_files::on_files_checked;
 use crate::activities::snapshots::queries::is_seed;
@@ -58,6 +59,9 @@ impl FileHandler<'_> {
         }
         self.snapshots.events = events;
         on_files_checked(self.parts, self.backend, self.snapshots);
+        for name in self.snapshots.store.take_lost_evidence() {
+            on_evidence_lost(self.parts, self.snapshots, &name);
+        }
     }
 
     fn on_store_event(&mut self, event: StoreEvent) {

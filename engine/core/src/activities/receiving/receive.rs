@@ -5,15 +5,16 @@ use std::collections::VecDeque;
 use logdrive_shard::{Config as ShardConfig, Group, Membership, Moment};
 
 use super::handler::ReceiveHandler;
-use crate::activities::compare::quarantine::{begin_refill, lacks_evidence};
+use crate::activities::compare::quarantine::{begin_refill, lacks_evidence, needed_evidence};
 use crate::activities::install::answers::answer_stray;
-use crate::activities::install::load::Offered;
+use crate::activities::install::load::{Offered, fail_install};
 use crate::activities::merges::in_place::is_awaited;
 use crate::activities::merges::watches::outlives_merge;
 use crate::activities::snapshots::queries::{IDLE_AFTER, heartbeats};
+use crate::activities::snapshots::queue::resume_postponed_snapshot;
 use crate::activities::splits::seeds::is_seeding;
 use crate::activities::store::restore::is_store_busy;
-use crate::api::CoreSettings;
+use crate::api::{CoreSettings, Error};
 use crate::consensus::copies::{awaited_child, is_copy, note_lag};
 use crate::ids::Slot;
 use crate::owners::snapshots::Snapshots;
@@ -251,6 +252,27 @@ impl ReceiveHandler<'_> {
             offset,
             window: window.saturating_sub(receiving.waiting_bytes) as u32,
         }
+    }
+}
+
+/// The file with this name is gone. No snapshot may replace the state that it had, until that is saved again.
+pub(crate) fn on_evidence_lost(parts: &mut Parts, snapshots: &mut Snapshots, name: &str) {
+    let why = "the file that had the group's old state is gone";
+    for (slot, file) in needed_evidence(parts, snapshots).into_iter().filter(|it| it.1.ends_with(name)) {
+        tracing::warn!(group = %parts.groups.id(slot), file, "{why}; the state stays until it is saved again");
+        snapshots.set_aside.remove(&slot);
+        if let Some(refill) = snapshots.refills.remove(&slot) {
+            refill.end(Err(Error::SnapshotFailed));
+        }
+        for incoming in snapshots.incoming.iter().filter(|it| it.origin.slot == slot) {
+            // The write may have ended already. Otherwise its sender hears of the failure, and offers again.
+            let _ = snapshots.store.abort(incoming.write);
+        }
+        while let Some(at) = snapshots.installs.iter().position(|it| it.origin.slot == slot) {
+            fail_install(parts, snapshots, at, why);
+        }
+        resume_postponed_snapshot(&parts.groups, snapshots, slot);
+        snapshots.more = true;
     }
 }
 

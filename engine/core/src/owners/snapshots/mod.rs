@@ -52,6 +52,8 @@ pub(crate) struct Snapshots {
     pub(crate) refilled: BTreeMap<u32, String>,
     /// The files that were set aside for a recovery, until it asks. Each comes with the applied index.
     pub(crate) set_aside: BTreeMap<u32, (LogIndex, String)>,
+    /// When to look for the evidence on which states are about to be discarded.
+    pub(crate) next_evidence_check: Moment,
     pub(crate) slices: Slices,
     /// Until then, small snapshots share bundles.
     pub(crate) crowded_until: Moment,
@@ -161,6 +163,7 @@ impl Snapshots {
             refills: BTreeMap::new(),
             refilled: BTreeMap::new(),
             set_aside: BTreeMap::new(),
+            next_evidence_check: Moment::NEVER,
             slices: Slices::default(),
             crowded_until: Moment(0),
             failures: FailureBackoff::default(),
