@@ -3,9 +3,14 @@
 use logdrive_shard::{Group, GroupId, LogIndex, Membership, NodeId, ReplicaNumber};
 
 use super::identity::root_of;
+use super::schedule::after_elections;
 use crate::mutant;
+use crate::owners::lifecycle::proofs::HeirWait;
 use crate::parts::Parts;
 use crate::wire::groups::GroupOrigin;
+
+/// After this many election timeouts, a copy's wait for another is reported. One that is not noted for as long has ended.
+const LONG_WAIT_ELECTIONS: u32 = 32;
 
 pub(crate) fn is_copy(parts: &Parts, membership: &Membership) -> bool {
     membership.learning_copies().any(|node| node == parts.me)
@@ -24,6 +29,37 @@ pub(crate) fn note_lag(parts: &mut Parts, rafts: &[Group], slot: u32, commit: Lo
 pub(crate) fn heard_commit(parts: &Parts, slot: u32) -> LogIndex {
     let mark = parts.dynamic.heard_commits.get(&slot).filter(|mark| mark.0 == parts.groups.id(slot));
     mark.map_or(LogIndex(0), |mark| mark.1)
+}
+
+/// Notes that a copy is held back until this node's copy of `heir` has caught up. A long wait is logged once.
+pub(crate) fn note_heir_wait(parts: &mut Parts, slot: u32, heir: GroupId) {
+    let (now, state) = (parts.now, (parts.groups.id(slot), parts.groups[slot].applied));
+    let known = parts.retirements.heir_waits.get(&slot).filter(|it| it.state == state && now < it.until);
+    let (since, was_long) = known.map_or((now, false), |it| (it.since, it.is_long));
+    let [overdue, until] = [since, now].map(|at| after_elections(&parts.config, at, LONG_WAIT_ELECTIONS));
+    let wait = HeirWait { state, heir, since, until, is_long: overdue <= now };
+    if wait.is_long && !was_long {
+        tracing::warn!(group = %state.0, %heir, "{}", describe_wait(&wait));
+    }
+    parts.retirements.heir_waits.insert(slot, wait);
+}
+
+/// Describes the copies that have long been held back.
+pub(crate) fn long_heir_waits(parts: &Parts) -> Vec<String> {
+    let lasts = |(slot, wait): &(&u32, &HeirWait)| {
+        wait.is_long
+            && parts.now < wait.until
+            && wait.state == (parts.groups.id(**slot), parts.groups[**slot].applied)
+    };
+    parts.retirements.heir_waits.iter().filter(lasts).map(|(_, wait)| describe_wait(wait)).collect()
+}
+
+fn describe_wait(wait: &HeirWait) -> String {
+    let (group, heir) = (wait.state.0, wait.heir);
+    format!(
+        "the copy of group {group} waits until this node's copy of group {heir} has caught up: check that group {heir} has a leader \
+         in reach, and that this node has room for both, or drain the node"
+    )
 }
 
 /// The group for which a copy has to put a snapshot off: it has missed that one's split, and the snapshot lacks its keys. An empty copy

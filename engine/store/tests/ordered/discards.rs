@@ -486,10 +486,13 @@ fn copy_keeps_its_keys_through_a_chain_of_merges() {
     scene.cluster.start(1);
     scene.cluster.run_for(ms(10_000));
     assert_eq!((scene.cluster.hosts(2), scene.stored_rows()), (vec![1], 3));
+    scene.cluster.run_for(ms(90_000));
+    assert!(scene.finding().contains("the copy of group 2 waits"), "{}", scene.finding());
+    assert_eq!((scene.cluster.hosts(2), scene.stored_rows()), (vec![1], 3));
     scene.cluster.tamper = None;
     scene.cluster.run_until(ms(60_000), |cluster| cluster.hosts(2).is_empty());
     scene.cluster.run_for(ms(5_000));
-    assert_eq!((scene.stored_rows(), scene.files_set_aside()), (3, 0));
+    assert_eq!((scene.stored_rows(), scene.finding(), scene.files_set_aside()), (3, String::new(), 0));
 }
 
 /// Group 4 gets `p`. Its parent is gone, and it was founded on a node that group 1 never had.

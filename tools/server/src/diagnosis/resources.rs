@@ -237,7 +237,7 @@ fn data_kept(cluster: &Cluster) -> Option<Finding> {
         (!storage.kept_states.is_empty()).then(|| storage.kept_states.join("; "))
     });
     let next = "Start the nodes that are down, and an old replica goes by itself. Otherwise run `logdrive recover`, with `--lost NODE,...` \
-                for nodes that are gone: it uses the replica, or saves it in a file.";
+                for nodes that are gone: it uses the replica, or saves it in a file. A copy that waits for another needs no recovery.";
     Warning.finding("data_kept", "A node keeps what may be the last copy of some keys", evidence, next)
 }
 

@@ -12,7 +12,7 @@ use crate::activities::compare::quarantine::begin_refill;
 use crate::activities::snapshots::queries::{applied_membership_index, has_last_seed, is_getting_snapshot};
 use crate::api::{StateMachine, is_system_group};
 use crate::base::slot::SlotFlags;
-use crate::consensus::copies::is_copy;
+use crate::consensus::copies::{is_copy, long_heir_waits, note_heir_wait};
 use crate::consensus::schedule::{after_elections, poll_dynamic_soon, poll_interval};
 use crate::levels;
 use crate::mutant;
@@ -88,6 +88,9 @@ impl LifecycleHandler<'_> {
             }
         });
         let waits = is_outdated || !heirs.is_empty();
+        if let Some(heir) = heirs.first() {
+            note_heir_wait(self.parts, slot, heir.group);
+        }
         if is_outdated {
             // That group may have passed the keys on.
             self.parts.retirements.searches.remove(&slot);
@@ -298,7 +301,7 @@ pub(crate) fn is_remnant(parts: &Parts, slot: u32) -> bool {
     !parts.groups.replica(slot).number.is_some() && parts.retirements.reported_removal(slot).is_some()
 }
 
-/// Describes the first few states that have long lacked a proof.
+/// Describes the first few states that have long lacked a proof, or waited for an heir.
 pub(crate) fn kept_states(parts: &Parts) -> Vec<String> {
     let known = &parts.retirements;
     let open = known.searches.iter().filter(|(_, search)| search.proof.is_none());
@@ -311,5 +314,5 @@ pub(crate) fn kept_states(parts: &Parts) -> Vec<String> {
             "an old replica of group {group} stays, because no node in reach has the data of group {owner}"
         )
     };
-    overdue.take(LISTED_MAX).map(describe).collect()
+    overdue.map(describe).chain(long_heir_waits(parts)).take(LISTED_MAX).collect()
 }

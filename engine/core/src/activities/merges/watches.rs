@@ -8,7 +8,7 @@ use super::handler::MergeHandler;
 use crate::activities::compare::quarantine::quarantined_members;
 use crate::api::{MERGE_BYTES_MAX, MergeRefusal, StateMachine};
 use crate::base::board::{FreezeRequest, Packed, Pair, Sighting, Wanted, Watch};
-use crate::consensus::copies::{heard_commit, is_copy};
+use crate::consensus::copies::{heard_commit, is_copy, note_heir_wait};
 use crate::consensus::declare::declare;
 use crate::consensus::identity::root_of;
 use crate::ids::CoreId;
@@ -233,11 +233,15 @@ pub(crate) fn outlives_merge(parts: &mut Parts, raft: &Group, slot: u32, end: Op
             && (seen.last == LogIndex(0) || seen.members.contains(me))
             && seen.configured_at < absorbed_at
     };
-    is_copy(parts, raft.membership())
+    let stays = is_copy(parts, raft.membership())
         && raft.last_index() > LogIndex(0)
         && parts.dynamic.registry.may_host(left)
         && !mutant::COPY_DROPS_MERGED.on()
-        && watch(parts, slot, left).is_none_or(is_behind)
+        && watch(parts, slot, left).is_none_or(is_behind);
+    if stays {
+        note_heir_wait(parts, slot, left);
+    }
+    stays
 }
 
 /// Asks the watched group to freeze, and perhaps for its parcel, which is returned once it is there.

@@ -15,7 +15,7 @@ use crate::activities::snapshots::queue::resume_postponed_snapshot;
 use crate::activities::splits::seeds::is_seeding;
 use crate::activities::store::restore::is_store_busy;
 use crate::api::{CoreSettings, Error};
-use crate::consensus::copies::{awaited_child, is_copy, note_lag};
+use crate::consensus::copies::{awaited_child, is_copy, note_heir_wait, note_lag};
 use crate::ids::Slot;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::status::{TransferStatus, TransferStep};
@@ -60,6 +60,7 @@ impl ReceiveHandler<'_> {
         }
         if let Some(child) = awaited_child(self.parts, self.rafts, slot, &members) {
             tracing::info!(group = %self.parts.groups.id(slot), %child, "a copy has missed a split, and takes a snapshot only after the child");
+            note_heir_wait(self.parts, slot, child);
             // With this verdict, the sender keeps the file, and gives its place to others.
             return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::NoRoom);
         }

@@ -63,6 +63,19 @@ pub(crate) struct Heir {
     pub(crate) was_behind: bool,
 }
 
+/// A copy's wait for its node's copy of another group. It outlasts the searches, which begin again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HeirWait {
+    /// The group that waits, and its applied index.
+    pub(crate) state: (GroupId, LogIndex),
+    pub(crate) heir: GroupId,
+    pub(crate) since: Moment,
+    /// It counts as over unless it is noted again by then.
+    pub(crate) until: Moment,
+    /// It has been logged, and is reported.
+    pub(crate) is_long: bool,
+}
+
 impl OwnerSearch {
     pub(crate) fn new(
         state: (GroupId, Rank),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use logdrive_shard::{GroupId, LogIndex, Moment};
 
-use super::proofs::OwnerSearch;
+use super::proofs::{HeirWait, OwnerSearch};
 use crate::base::replica::CommittedMembership;
 use crate::base::slot::SlotFlags;
 use crate::owners::groups::Groups;
@@ -34,6 +34,7 @@ pub(crate) struct Retirements {
     /// The keys with which groups were removed since the start.
     last_keys: BTreeMap<GroupId, Span>,
     pub(crate) searches: BTreeMap<u32, OwnerSearch>,
+    pub(crate) heir_waits: BTreeMap<u32, HeirWait>,
     /// The replicas that a recovery has let go, or that have made way for the next. They need no further proof.
     pub(crate) released: BTreeSet<u32>,
     /// Since when each removed replica has stayed because it may be a last copy.
@@ -132,6 +133,7 @@ impl Retirements {
         self.reported.remove(&slot);
         self.needs.remove(&slot);
         self.searches.remove(&slot);
+        self.heir_waits.remove(&slot);
         self.released.remove(&slot);
         self.asked.remove(&slot);
         self.kept.remove(&slot);
