@@ -107,6 +107,14 @@ impl Agent {
                 led.next != operation.new_group && !led.record.range()?.contains(key)
             }
             Change::Merge { upper, .. } if *upper > self.options.groups => {
+                if let Some(next) = led.next.filter(|next| next != upper)
+                    && led.record.range()?.end == before.range()?.end
+                {
+                    return Some(format!(
+                        "group {group} names group {next} as its upper neighbour, as it may after a recovery, so it cannot absorb \
+                         group {upper}. Both go on serving: leave them apart, or merge each with its other neighbour"
+                    ));
+                }
                 led.next != Some(*upper) && !led.record.range()?.contains(before.range()?.end.as_ref()?)
             }
             _ => false,
@@ -369,6 +377,27 @@ mod tests {
             assert_eq!(agent.own.outcomes.contains_key(&merge.id), is_refused);
             assert_eq!(agent.is_in_flight(Job::Gather(merge.id)), !is_refused);
         }
+    }
+
+    #[test]
+    fn refused_merge_tells_a_stale_link_from_a_split() {
+        let mut catalog = Catalog::default();
+        let with = |slots| GroupRecord { voters: vec![1], slots, ..GroupRecord::default() };
+        catalog.nodes.insert(1, crate::NodeRecord::default());
+        catalog.set_group(1, Some(with(0..10)));
+        catalog.set_group(3, Some(with(10..20)));
+        let changes = vec![Change::Merge { group: 1, upper: 3 }];
+        catalog.execute(Command::Request(Request { changes, ..catalog.request(1) })).unwrap();
+        let objection = |end: u16, next: u64| {
+            let mut agent = Agent::new(Options { node: 1, groups: 1, ..Options::default() });
+            let (record, next) = (with(0..end), Some(next));
+            let report = GroupReport { record, next, is_settled: true, underway: None, merges: true };
+            agent.own.leads.insert(1, report);
+            agent.objection(&catalog.operations[0])
+        };
+        assert_eq!(objection(10, 3), None);
+        assert!(objection(10, 2).unwrap().starts_with("group 1 names group 2 as its upper neighbour"));
+        assert!(objection(5, 4).unwrap().starts_with("another split"));
     }
 
     #[test]
