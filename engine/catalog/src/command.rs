@@ -222,7 +222,7 @@ pub enum Refusal {
     #[error("not a catalog command of a known version")]
     Malformed,
     #[error(
-        "group {group} cannot be split at that key: choose one of at most 4 KiB that is in its range, after the first"
+        "group {group} cannot be split at that key: choose one in its range, after the first, of at most 240 bytes (4 KiB for ordered rows)"
     )]
     BadKey { group: u64 },
     #[error("group {upper} does not begin where group {group} ends: only neighbours can be merged")]
