@@ -1,7 +1,7 @@
 //! What a machine on disk gets while nothing fails.
 
 use logdrive::api::{Busy, StateMachine};
-use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId};
+use logdrive_shard::{Intent, LogIndex, MemberStep, MembershipChange, NodeId};
 use logdrive_testkit::simulated::Simulated;
 use logdrive_testkit::simulated::groups::split;
 
@@ -51,6 +51,20 @@ fn busy_core_puts_off_only_the_syncs_that_nothing_waits_for() {
     let applied = cluster.replica_status(1, 1).unwrap().applied;
     cluster.power_cycle();
     assert_eq!(cluster.replica_status(1, 1).unwrap().applied, applied, "a quiet core has synced");
+}
+
+#[test]
+fn stores_that_put_syncs_off_catch_up_before_a_split_takes_keys_away() {
+    let mut setup = lazy(on_disk(3));
+    setup.on_disk.as_mut().unwrap().busy_sync_interval = ms(8_000);
+    let mut cluster = started(setup);
+    (0..10).for_each(|key| cluster.put(1, key));
+    let leader = cluster.leading(1).unwrap();
+    let written = cluster.replica_status(leader, 1).unwrap().applied;
+    cluster.begin(leader, 1, split(10, 5));
+    cluster.run_until(ms(5_000), |cluster| matches!(cluster.intent(leader, 1), Some(Intent::Split { .. })));
+    assert!(cluster.replica_status(leader, 1).unwrap().snapshot.index > written);
+    assert_eq!(cluster.settle_group(10), [1, 2, 3]);
 }
 
 #[test]

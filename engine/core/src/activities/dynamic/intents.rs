@@ -8,6 +8,7 @@
 //! A **split** takes three entries:
 //!
 //! 1. `Reserve`: the voters bind the child's id. If it turns out to be taken, the split is called off, and no data has moved.
+//!    Meanwhile their stores catch up on syncs (`splits/fork.rs`).
 //! 2. `Split`: each replica cuts its state. A voter or copy writes the child's part, the *seed*, as the child's first snapshot (`splits/seeds.rs`).
 //! 3. No intent: the child has committed an entry, so a majority holds its state. Until then, the parent takes no snapshot and
 //!    keeps its members. So a majority can always derive the seed again from the parent's log.
@@ -55,13 +56,19 @@ impl DynamicHandler<'_> {
                 maybe_renew_term(self.parts, self.rafts, slot, Term(0));
             }
             let raft = &self.rafts[slot as usize];
+            let is_reserved = matches!(raft.membership().intent(), Some(Intent::Reserve { .. }));
+            let index = raft.membership_index();
+            if is_reserved && self.split_handler().syncs_before_fork(slot, index) {
+                continue;
+            }
+            let raft = &self.rafts[slot as usize];
             let is_merging = raft.membership().intent().and_then(Intent::merge_partner).is_some();
             if raft.membership_index() > raft.commit()
                 || !(raft.is_leader() || raft.is_being_removed() || is_merging)
             {
                 continue;
             }
-            let (index, membership) = (raft.membership_index(), raft.membership().clone());
+            let membership = raft.membership().clone();
             let advanced = match membership.intent() {
                 Some(Intent::Move { voters }) => self.advance_move(slot, membership.voters(), voters),
                 _ if membership.is_removal() => {

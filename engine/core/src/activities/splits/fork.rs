@@ -13,9 +13,11 @@
 use logdrive_shard::{Intent, LogIndex, Membership, SnapshotMeta};
 
 use super::handler::SplitHandler;
+use crate::activities::snapshots::queue::sync_store_by;
 use crate::activities::store::loans::{lend, postpone, takes_heavy_job};
 use crate::api::StateMachine;
 use crate::base::erased_machine::ErasedMachine;
+use crate::base::slot::SlotFlags;
 use crate::consensus::schedule::has_outgrown_seed;
 use crate::consensus::step::end_step;
 use crate::mutant;
@@ -65,6 +67,21 @@ impl SplitHandler<'_> {
         } else {
             ChildState::Unready
         }
+    }
+
+    /// Syncs a store that may put its syncs off, once the reservation at `index` is applied. Returns whether that has yet to end.
+    ///
+    /// The child's keys wait for the sync after the fork, which would otherwise write the rows of several seconds.
+    pub(crate) fn syncs_before_fork(&mut self, slot: u32, index: LogIndex) -> bool {
+        let Some(disk) = &self.backend.disk else { return false };
+        let (parent, synced) = (&self.parts.groups[slot], self.snapshots.groups[slot as usize].index);
+        let is_due = !disk.store.settings().busy_sync_interval.is_zero()
+            && (synced < index && index <= parent.applied)
+            && !parent.flags.has(SlotFlags::STOPPED);
+        if is_due && self.snapshots.stored.syncing.is_none() {
+            sync_store_by(self.snapshots, slot, self.parts.now);
+        }
+        is_due
     }
 
     /// The job that confirms a fork in place at `index`, if it can start. After a failure, it waits for an attempt to recover.
