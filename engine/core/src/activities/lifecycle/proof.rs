@@ -40,9 +40,12 @@ impl LifecycleHandler<'_> {
         // A split and its end are two entries, so the last two up to a removal are no split.
         let ends_unsplit = !self.may_miss_split(slot, LogIndex(index.0.saturating_sub(2)))
             || mutant::REMOVAL_PROVES_ALL.on();
+        let is_released = self.parts.retirements.released.contains(&slot);
         match members.intent() {
+            // It only looks empty until its snapshot is loaded.
+            _ if can_ask && !is_released && self.guard.unloaded.contains_key(&slot) => return None,
             _ if self.parts.groups[slot].applied == LogIndex(0) => return Some(Proof::Empty),
-            _ if self.parts.retirements.released.contains(&slot) => return Some(Proof::Ordered),
+            _ if is_released => return Some(Proof::Ordered),
             _ if !can_ask || is_system_group(group) => return Some(Proof::Group),
             Some(Intent::Remove) if !is_remnant && ends_unsplit => return self.prove_removal(slot),
             _ => {}
