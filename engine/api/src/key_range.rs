@@ -98,7 +98,7 @@ impl KeyRange {
     /// first key of `next`. `None` if there are no such keys, or if no argument sorts above `from`.
     ///
     /// It has 256 bytes: `0xff` bytes, the child's end, that key's length (u8), then `lost` and the next group (u32,
-    /// little-endian). If either bound is long, the `0xff` bytes are as many as the longest bound has, and the length is left out.
+    /// little-endian). If a long bound rules that out, the `0xff` bytes are as many as the longest bound has, and the length is left out.
     #[doc(hidden)]
     pub fn reclaim_argument(from: &[u8], lost: GroupId, next: Option<(&[u8], GroupId)>) -> Option<Vec<u8>> {
         if next.is_some_and(|(end, _)| end <= from || end.len() > KeyRange::LONG_BOUND_BYTES_MAX) {
@@ -106,11 +106,13 @@ impl KeyRange {
         }
         let (end, next) = next.unwrap_or((&[], GroupId(0)));
         let [lost, next] = [u32::try_from(lost.0).ok()?, u32::try_from(next.0).ok()?].map(u32::to_le_bytes);
-        if from.len().max(end.len()) > KeyRange::BOUND_BYTES_MAX {
-            return Some([&[0xff; KeyRange::LONG_BOUND_BYTES_MAX][..], end, &lost, &next].concat());
-        }
-        let tail = [end, &[end.len() as u8], &lost, &next].concat();
-        Some([vec![0xff; SPLIT_ARGUMENT_BYTES_MAX - tail.len()], tail].concat()).filter(|it| **it >= *from)
+        let short = (end.len() <= KeyRange::BOUND_BYTES_MAX).then(|| {
+            let tail = [end, &[end.len() as u8], &lost, &next].concat();
+            [vec![0xff; SPLIT_ARGUMENT_BYTES_MAX - tail.len()], tail].concat()
+        });
+        let has_long_bound = from.len().max(end.len()) > KeyRange::BOUND_BYTES_MAX;
+        let long = || [&[0xff; KeyRange::LONG_BOUND_BYTES_MAX][..], end, &lost, &next].concat();
+        short.filter(|it| **it >= *from).or_else(|| has_long_bound.then(long))
     }
 
     /// The child's range, if `argument` reclaims the keys of this range's upper neighbour.
@@ -221,6 +223,8 @@ mod tests {
             let next = (!end.is_empty()).then_some((&end[..], GroupId(4)));
             let argument = KeyRange::reclaim_argument(&from, GroupId(2), next).unwrap();
             assert!(argument.len() <= LONG_ARGUMENT_BYTES_MAX && lower.accepts_long_split(&argument));
+            // Release 0.1.3 wrote these too.
+            assert_eq!(argument.len() == SPLIT_ARGUMENT_BYTES_MAX, end.len() <= KeyRange::BOUND_BYTES_MAX);
             let child = lower.split(GroupId(5), &argument);
             assert_eq!((child.start(), child.end().zip(child.next())), (&from[..], next));
             assert!(!lower.accepts_long_split(&argument));
