@@ -53,7 +53,7 @@ impl Command {
     /// Fails if a build of a cluster at this level could apply it differently.
     fn check_level(&self, present: u16) -> Result<(), Error> {
         let level = match self {
-            Command::Request(request) if request.changes.iter().any(|it| it.long_bytes() > 0) => {
+            Command::Request(request) if request.changes.iter().any(Change::needs_long_bounds) => {
                 levels::LONG_BOUNDS
             }
             Command::Request(request) if !request.copies.is_empty() => crate::LEVEL_WITH_PROMPT_REPAIRS,
@@ -118,7 +118,7 @@ pub struct Request {
 impl Request {
     /// The group of a change with a long key, unless `has_long_keys` is set. Builds before feature level 8 log such an entry and refuse it.
     pub(crate) fn unmarked_long_key(&self) -> Option<u64> {
-        self.changes.iter().find(|change| !self.has_long_keys && change.long_bytes() > 0)?.group()
+        self.changes.iter().find(|change| !self.has_long_keys && change.needs_long_bounds())?.group()
     }
 
     /// Whether builds before feature level 6 would apply it differently.
@@ -256,5 +256,12 @@ mod tests {
         assert_eq!(Command::decode(&command.encode()).as_ref(), Some(&command));
         assert_eq!(command.encode_at(7), Err(Error::NeedsLevel { level: 8 }));
         assert_eq!(command.encode_at(8), Ok(marked.encode()));
+    }
+
+    #[test]
+    fn released_reclaim_from_a_long_key_needs_no_mark() {
+        let reclaim = Change::ReclaimKeys { group: 1, from: [b'k'; 250][..].into(), lost: 2, next: None };
+        let command = Command::Request(Request { changes: vec![reclaim], ..Request::default() });
+        assert_eq!(command.encode_at(7), Ok(command.encode()));
     }
 }

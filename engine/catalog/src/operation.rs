@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use logdrive_formats::api::KeyRange;
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, SPLIT_ARGUMENT_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 use crate::keys::{Key, Keys};
@@ -47,6 +47,11 @@ impl Change {
             }
             _ => 0,
         }
+    }
+
+    /// Whether builds before feature level 8 refuse it for its keys. They reclaim from any key that a short argument sorts above.
+    pub(crate) fn needs_long_bounds(&self) -> bool {
+        self.long_bytes() > 0 && self.reclaim_argument().is_none_or(|it| it.len() > SPLIT_ARGUMENT_BYTES_MAX)
     }
 
     /// The existing group that it changes.
