@@ -129,7 +129,7 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Merge { groups, .. } => {
             let operations = client.merge(groups, args.wait)?;
             if operations.is_empty() && !args.common.json {
-                output::print("no group was split off, so there is nothing to merge\n")?;
+                output::print("no group that was split off is left, so there is nothing to merge\n")?;
             }
             operations
         }

@@ -195,8 +195,13 @@ impl CatalogClient {
                 return Err(refused_after(operations.len() + started.len(), refusal));
             }
             operations.extend(self.follow(started, seconds_left(deadline), |_| {})?);
-            let is_complete = refusal.is_none() && obstacles.is_empty();
-            if is_complete || operations.iter().any(|it| it.phase != Phase::Done) {
+            if refusal.is_none() && obstacles.is_empty() {
+                return Ok(operations);
+            }
+            if operations.iter().any(|it| it.phase != Phase::Done) {
+                output::note(
+                    "automatic placement held up the groups that are not listed: repeat the command for them",
+                );
                 return Ok(operations);
             }
             output::note(
