@@ -110,8 +110,10 @@ impl<D: Disk> SnapshotStore<D> {
                 self.io.close(file);
                 len < bytes
             }
-            // In doubt, a state is rather saved twice.
-            result => result.is_err_and(|error| error.errno == libc::ENOENT || evidence.is_some()),
+            // In doubt, a state is rather saved twice. A lack of descriptors is no doubt, and would end every long refill.
+            result => result.is_err_and(|error| {
+                error.errno == libc::ENOENT || (evidence.is_some() && !error.is_postponed())
+            }),
         };
         if let Some(key) = evidence {
             self.probes.evidence.remove(&key);
