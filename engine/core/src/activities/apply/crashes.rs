@@ -66,6 +66,10 @@ fn pause_before_retry(rafts: &[Group], me: NodeId, slot: u32, suspect: &Suspect)
 #[inline]
 pub(crate) fn retry_crashed_when_due(parts: &mut Parts, rafts: &[Group], guard: &mut PanicGuard) {
     while let Some(slot) = guard.suspects.take_retry(parts.now) {
+        if let Some(unloaded) = guard.unloaded.get_mut(&slot) {
+            // It tries again as soon as it has its snapshot.
+            unloaded.stop.take_if(|stop| stop.message.starts_with(FROM_CRASHES));
+        }
         retry_crashed(parts, rafts, slot);
     }
 }

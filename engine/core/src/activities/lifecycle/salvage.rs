@@ -52,7 +52,7 @@ impl LifecycleHandler<'_> {
             None => parts.problems.is_store_damaged(slot) || parts.repairs.is_damaged(slot),
         };
         Details {
-            applied: applied.0,
+            applied: self.guard.unloaded.get(&slot).map_or(applied, |it| it.reached).0,
             quarantined: members.iter().filter(|member| member.1).map(|(node, _)| node.0).collect(),
             held,
             may_split: may_split && is_data,
@@ -136,7 +136,7 @@ impl LifecycleHandler<'_> {
         let (why, goal) = (problem(self.parts, self.rafts, slot), self.rafts[slot as usize].applicable());
         // A member of a living group may never come to rest.
         let goes_on = limit == 0 && self.rafts[slot as usize].leader().is_some();
-        if applied < goal && !goes_on {
+        if (applied < goal && !goes_on) || self.guard.unloaded.contains_key(&slot) {
             return if why.is_none() { Aside::Writing(applied.0) } else { Aside::Waiting(why) };
         }
         let (now, asked) = (self.parts.now, &mut self.parts.retirements.asked);

@@ -73,7 +73,10 @@ impl ReceiveHandler<'_> {
         if self.install_handler().is_useful(slot, offer.term, &header)
             && !self.lifecycle_handler().may_replace(slot, (header.membership_index, &members))
         {
-            return answer_stray(self.parts, self.snapshots, link, slot, offer, SnapshotVerdict::Busy);
+            // After `Busy`, the sender keeps its read open, which holds up its own reloads.
+            let is_unloaded = self.guard.unloaded.contains_key(&slot);
+            let verdict = if is_unloaded { SnapshotVerdict::NoRoom } else { SnapshotVerdict::Busy };
+            return answer_stray(self.parts, self.snapshots, link, slot, offer, verdict);
         }
         if self.install_handler().is_useful(slot, offer.term, &header)
             && is_copy(self.parts, &members)
