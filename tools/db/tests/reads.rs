@@ -43,7 +43,8 @@ async fn queries_of_a_range_run_beside_each_other_and_its_writes_and_gets() {
     let client = cluster.client(Login::default()).await;
     client.write("key", "old").await.unwrap();
     // A read with a position also asks for the bounds of its range.
-    let clients = [client.clone(), client.nearest(&Position::default(), None)];
+    let nearest = || client.nearest(&Position::default(), None);
+    let clients = [client.clone(), nearest()];
     let read = |client: Client| tokio::spawn(async move { client.read("key", "").await });
     let reads = Vec::from_iter(clients.iter().cycle().take(READERS).cloned().map(read));
     let begun = count.clone();
@@ -52,7 +53,7 @@ async fn queries_of_a_range_run_beside_each_other_and_its_writes_and_gets() {
         .unwrap();
 
     client.write("key", "new").await.unwrap();
-    assert_eq!(clients[1].get("key").await.unwrap().unwrap(), b"new");
+    assert_eq!(nearest().get("key").await.unwrap().unwrap(), b"new");
     client.write("", "").await.unwrap();
     assert_eq!(client.get([0; 4_097]).await.unwrap_err().kind(), ErrorKind::Invalid);
     let values = tokio::spawn(async move { client.get_many(["key", "ke", "", "key"]).await });
