@@ -158,7 +158,7 @@ fn seeds_with_merges_reach_their_cases() {
         ),
         // A group has moved to a node that is lost, and only a replica that it has removed survives.
         (
-            "--seed 68210234 --profile network --ticks 1000 --on-disk --cores 1 --merges --recover --catalog --levels 7",
+            "--seed 68210306 --profile network --ticks 1000 --on-disk --cores 1 --merges --recover --catalog --levels 7",
             &["groups recovered from a replica without a vote"],
         ),
         // A member lags in a group that was absorbed, and that a program still holds.
