@@ -230,6 +230,11 @@ fn catalog_goes_on_after_a_recovery() {
             "--seed 8710629 --profile membership --ticks 1000 --machine kv --recover --long-tasks --comparisons --regions --catalog --levels 8",
             &[],
         ),
+        // Only the catalog knows a lost group that has no keys.
+        (
+            "--seed 68210277 --profile network --ticks 1000 --on-disk --cores 1 --merges --recover --catalog --levels 7",
+            &["groups recovered"],
+        ),
         // The highest hash slots are lost.
         (
             "--seed 188 --profile network --ticks 3000 --on-disk --machine kv --recover --core-moves --catalog --levels 6,7",

@@ -14,9 +14,11 @@ use logdrive::maintenance::{RecoverOptions, RecoveryPlan, SplitArgument};
 
 use super::{ATTEMPT_MAX, RangeClient};
 use crate::command::{self, Command, Refusal};
+use crate::journal::Position;
 use crate::keys::{Key, Keys};
 use crate::operation::Change;
 use crate::probe::{Probe, Probed};
+use crate::query::{Changes, Query};
 use crate::state::Catalog;
 use crate::{CATALOG_GROUPS, LOCAL};
 
@@ -120,6 +122,7 @@ impl RangeClient {
         mender
             .give_up(recovered.without_survivor.iter().map(|group| group.0).filter(|id| *id > configured))
             .await?;
+        mender.give_up(mender.lost_without_keys().await?.into_iter()).await?;
 
         let survivors = mender.survivors().await?;
         let (mut lost, mut first) = (Vec::new(), Some(GroupId(1)));
@@ -213,6 +216,31 @@ impl Mender<'_> {
         Ok(replicas.filter(|replicas| *replicas > 0))
     }
 
+    /// The lost groups that have no keys. No range leads to them, and no survivor may have heard of them, so only the catalog tells.
+    async fn lost_without_keys(&self) -> Result<BTreeSet<u64>, MendError> {
+        let (mut groups, mut position) = (BTreeSet::new(), Position::default());
+        loop {
+            let request = Request::read(ReadPolicy::Linearizable, Query::Changes(position).encode());
+            let Changes { epoch, piece, excerpt } = self
+                .retry("the catalog", async || {
+                    self.client.ask_catalog(request.clone(), self.client.now() + ATTEMPT_MAX).await.map(Some)
+                })
+                .await?;
+            position = Position { epoch, number: piece.last };
+            for (group, record) in piece.groups.range(..CATALOG_GROUPS.start) {
+                if record.as_ref().is_some_and(|it| it.range().is_none())
+                    && !self.living().any(|living| living.0 == *group)
+                    && self.ask(GroupId(*group)).await?.is_none()
+                {
+                    groups.insert(*group);
+                }
+            }
+            if excerpt.is_some() {
+                return Ok(groups);
+            }
+        }
+    }
+
     /// The ranges in the plan, by their first keys.
     async fn survivors(&self) -> Result<BTreeMap<Key, GroupId>, MendError> {
         let mut survivors = BTreeMap::new();
@@ -289,9 +317,14 @@ impl Mender<'_> {
 
     /// `None` if the group has no keys, or no replica.
     async fn range_of(&self, group: GroupId) -> Result<Option<KeyRange>, MendError> {
+        Ok(self.ask(group).await?.flatten())
+    }
+
+    /// `None` if the group has no replica, and otherwise its range.
+    async fn ask(&self, group: GroupId) -> Result<Option<Option<KeyRange>>, MendError> {
         self.retry(&format!("group {group}"), async || {
             match self.client.probe(group, ReadPolicy::Linearizable).await {
-                Ok((served, range)) => Ok(Some(range.filter(|_| served == group))),
+                Ok((served, range)) => Ok(Some((served == group).then_some(range))),
                 Err(CallError { error: Error::NoSuchGroup | Error::GroupRemoved { .. }, .. }) => {
                     Ok(Some(None))
                 }
