@@ -1,5 +1,6 @@
 //! Groups that are created, moved and removed at run time.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use logdrive::api::GroupOperation::Remove;
@@ -8,6 +9,7 @@ use logdrive::core::{Event, GROUP_ID_MAX, GroupRegistry, LEVEL_WITH_GROUPS};
 use logdrive_shard::{BadChange, GroupId, LogIndex, NodeId};
 use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Cluster, MS, Setup, Simulated, ms};
+use logdrive_wal::StreamSlot;
 
 const NOBODY: [u32; 0] = [];
 
@@ -175,6 +177,32 @@ fn a_stale_replica_follows_the_tombstones_to_its_removal() {
     assert_eq!(cluster.settle_group(10), NOBODY);
     cluster.start(3);
     assert_eq!(cluster.settle_group(10), NOBODY);
+}
+
+/// The number of lives of group 10 whose state a node's log keeps.
+fn lives_in_log(cluster: &mut Cluster, node: u32) -> usize {
+    let log = cluster.core(node).log();
+    let streams = (0..log.stream_count()).map(StreamSlot).filter(|stream| log.has_state(*stream));
+    let ids = streams.map(|stream| log.stream_id(stream).0).filter(|id| *id as u32 == 10);
+    BTreeSet::from_iter(ids.map(|id| (id >> 32) as u16)).len()
+}
+
+#[test]
+fn returning_replica_leaves_two_lives_in_the_log_from_level_8() {
+    for level in [7, 8] {
+        let mut cluster = Cluster::with_group(Setup { level, ..dynamic(4) });
+        for voters in [[1, 2, 4], [1, 2, 3], [1, 2, 4], [1, 2, 3]] {
+            cluster.must_operate(10, move_to(&voters));
+            assert_eq!(cluster.settle_group(10), voters);
+        }
+        let before = lives_in_log(&mut cluster, 3);
+        cluster.power_cycle();
+        assert_eq!(cluster.count(10, 1), Ok(1));
+        assert_eq!(cluster.settle_group(10), [1, 2, 3]);
+        for lives in [before, lives_in_log(&mut cluster, 3)] {
+            assert!(if level == 8 { lives == 2 } else { lives > 2 }, "{lives} lives at level {level}");
+        }
+    }
 }
 
 #[test]

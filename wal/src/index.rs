@@ -210,6 +210,12 @@ impl Stream {
         self.first == self.next
     }
 
+    /// Frees the memory that was set aside for more entries.
+    pub(crate) fn shrink(&mut self) {
+        self.tail.distances.shrink_to_fit();
+        self.full.shrink_to_fit();
+    }
+
     /// Whether `index` directly follows the last entry or replaces an existing one.
     pub(crate) fn accepts(&self, index: u64) -> bool {
         index > self.compacted && (self.is_empty() || index <= self.next)

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::logs::{Log, assert_recovers, fast_turn, finish_read, new_log, seeded_log};
+use crate::common::logs::{Log, assert_recovers, fast_turn, finish_read, new_log, reopen_told, seeded_log};
 use crate::common::ordered::HOT;
 use crate::common::{Streams, append, header, payload, settle, smaller_segments};
 use logdrive_wal::{AppendError, EntryHeader, Options, SimDevice, StreamId};
@@ -91,6 +91,53 @@ fn cold_streams_are_asked_to_compact_then_rewritten_within_budget() {
     settle(&mut wal, &mut now);
     drop(wal.into_disk().power_loss());
     assert_recovers(&device, options, &model, "after the crash");
+}
+
+#[test]
+fn forgotten_stream_leaves_the_log_and_no_entry_returns() {
+    let (options, forgotten, kept) = (options(16), HOT + 1, HOT + 2);
+    // The power fails before, while and after its segments are freed.
+    for round in 0..=12 {
+        let (mut wal, device) = new_log(options.clone());
+        let (mut model, mut now) = (Streams::default(), 0);
+        for stream in [forgotten, kept] {
+            let slot = wal.stream(StreamId(stream));
+            wal.put_state(slot, b"state").unwrap();
+            for index in 1..=3 {
+                append(&mut wal, &mut model, stream, index, 300).unwrap();
+                run_hot(&mut wal, &mut model, 15_000, &mut now, |_, _| {});
+            }
+            assert!(!wal.forget(slot) && wal.has_state(slot), "it has entries");
+            wal.compact(slot, 3).unwrap();
+        }
+        let slot = wal.stream(StreamId(forgotten));
+        assert!(wal.forget(slot) && !wal.has_state(slot));
+        let bytes = if round < 12 { round * 30_000 } else { 3 * options.budget_bytes };
+        run_hot(&mut wal, &mut model, bytes, &mut now, |_, _| {});
+        settle(&mut wal, &mut now);
+        drop(wal.into_disk().power_loss());
+
+        let (_, told) = reopen_told(&device, options.clone());
+        assert!(told.is_calm(), "round {round}");
+        let Streams { entries, states, compacted } = told.streams;
+        assert!(entries.get(&forgotten).is_none_or(BTreeMap::is_empty), "round {round}");
+        assert!(states.contains_key(&kept) && compacted.contains_key(&kept), "round {round}");
+        let is_gone = !states.contains_key(&forgotten) && !compacted.contains_key(&forgotten);
+        assert!(is_gone || round < 12);
+    }
+}
+
+#[test]
+fn shrinking_frees_the_index_of_an_ended_stream() {
+    let (mut wal, _) = new_log(options(16));
+    let (mut model, slot) = (Streams::default(), wal.stream(StreamId(1)));
+    for index in 1..=40 {
+        append(&mut wal, &mut model, 1, index, index as usize * 8).unwrap();
+    }
+    wal.compact(slot, 40).unwrap();
+    assert!(wal.index_bytes() > 0);
+    wal.shrink(slot);
+    assert_eq!(wal.index_bytes(), 0);
 }
 
 #[test]

@@ -13,6 +13,7 @@
 //!
 //! `recovery/rewrite_recovery.rs` explains why recovery always finds one complete copy.
 
+mod ended;
 mod live_bytes;
 mod owner;
 mod piece;

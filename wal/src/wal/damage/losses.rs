@@ -91,7 +91,7 @@ impl Losses {
     }
 
     /// Whether a stream has unresolved losses.
-    pub(super) fn is_open(&self, slot: StreamSlot) -> bool {
+    pub(in crate::wal) fn is_open(&self, slot: StreamSlot) -> bool {
         let loss = self.streams.get(&slot.0);
         loss.is_some_and(|loss| {
             !(loss.ranges.is_empty() && loss.failed_repairs.is_empty() && loss.verdict.is_none())

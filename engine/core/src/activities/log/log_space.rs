@@ -9,10 +9,14 @@ use super::handler::LogHandler;
 use crate::consensus::fitness::shed_leaders;
 use crate::consensus::pulses::pulse_all;
 use crate::mutant;
+use crate::owners::log::lives::LEVEL_WITHOUT_OLD_LIVES;
 
 impl LogHandler<'_> {
     /// Handles the log's requests for compaction, once per turn.
     pub(crate) fn poll_log_pressure(&mut self) {
+        if self.parts.level >= LEVEL_WITHOUT_OLD_LIVES {
+            self.parts.log.forget_old_lives(&self.parts.groups);
+        }
         while let Some((slot, bytes)) = self.parts.log.poll_pressure(&self.parts.groups) {
             self.on_log_pressure(slot, bytes);
         }

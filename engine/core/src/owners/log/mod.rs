@@ -8,6 +8,7 @@ pub(crate) mod cache;
 pub(crate) mod cold_reads;
 pub(crate) mod contents;
 pub(crate) mod intake;
+pub(crate) mod lives;
 mod pacing;
 pub(crate) mod promise;
 pub(crate) mod read;
@@ -31,6 +32,7 @@ use self::awaiting_durable::AwaitingDurable;
 use self::cache::EntryCache;
 use self::cold_reads::ColdReads;
 use self::intake::Intake;
+use self::lives::Lives;
 use self::throttle::Throttle;
 use crate::api::CoreSettings;
 use crate::base::generation::Generation;
@@ -60,6 +62,7 @@ pub(crate) struct Log {
     undiscarded: BTreeSet<StreamId>,
     /// The logs of retired replicas that trail like other entries, if the machine hands data over. See `recovery/remnants.rs`.
     ended: Option<BTreeSet<StreamId>>,
+    lives: Lives,
     /// Bytes reserved for entries from other leaders; see `space`.
     headroom: u64,
     /// The most that a live replica's hard state takes in the log.
@@ -121,6 +124,7 @@ impl Log {
             unwritten: Vec::new(),
             undiscarded: BTreeSet::new(),
             ended: None,
+            lives: Lives::default(),
             retry_at: Moment::NEVER,
             blocked_check_at: Moment::NEVER,
             blocked: Vec::new(),

@@ -202,6 +202,13 @@ impl Log {
         }
     }
 
+    /// Lets the records of old lives leave the log; see `lives.rs`.
+    pub(crate) fn forget_old_lives(&mut self, groups: &Groups) {
+        self.lives.poll(&mut self.wal, |group, stream| {
+            groups.slot_of(group).is_some_and(|slot| groups[slot].stream == stream)
+        });
+    }
+
     /// The group whose current generation is in `stream`.
     pub(super) fn slot_of_stream(&self, groups: &Groups, stream: StreamSlot) -> Option<u32> {
         let (group, _) = generation_of(self.wal.stream_id(stream));
@@ -209,6 +216,7 @@ impl Log {
     }
 
     fn switch_stream(&mut self, groups: &mut Groups, slot: u32, generation: Generation, stream: StreamSlot) {
+        self.wal.shrink(groups[slot].stream);
         self.generations[slot as usize] = generation;
         self.streams[slot as usize] = stream;
         groups[slot].stream = stream;
@@ -278,6 +286,7 @@ impl Log {
         for id in streams {
             let stream = self.wal.stream(id);
             self.discard_stream(groups, stream);
+            self.wal.shrink(stream);
         }
     }
 
@@ -311,5 +320,6 @@ impl Log {
             tracing::debug!(%group, ?generation, %error, "could not yet discard an earlier generation of the group's log");
             self.undiscarded.insert(stream_id);
         }
+        self.wal.shrink(stream);
     }
 }
