@@ -70,5 +70,7 @@ pub const PROGRAMS: u16 = 8;
 pub const SPANS: u16 = 8;
 /// A range of ordered rows may begin at a key of more than 240 bytes.
 pub const LONG_BOUNDS: u16 = 8;
+/// A range of ordered rows may absorb its upper neighbour, although a recovery has left it naming an earlier one.
+pub const STALE_LINKS: u16 = 8;
 /// Groups have copies, and the catalog has regions and their rules.
 pub const REGIONS: u16 = 7;

@@ -106,6 +106,7 @@ impl Agent {
             Change::SplitAt { key, .. } => {
                 led.next != operation.new_group && !led.record.range()?.contains(key)
             }
+            Change::Merge { upper, .. } if self.passes_stale_link(operation, led, *upper) => false,
             Change::Merge { upper, .. } if *upper > self.options.groups => {
                 if let Some(next) = led.next.filter(|next| next != upper)
                     && led.record.range()?.end == before.range()?.end
@@ -120,6 +121,16 @@ impl Agent {
             _ => false,
         };
         is_outdated.then(|| format!("another split has changed group {group} meanwhile"))
+    }
+
+    /// Whether the engine lets a range absorb `upper`, although a recovery has left it naming an earlier group at that key. That takes
+    /// ordered rows and feature level 8.
+    fn passes_stale_link(&self, merge: &Operation, lower: &GroupReport, upper: u64) -> bool {
+        let end = |record: &GroupRecord| record.range().and_then(|keys| keys.end.clone());
+        self.heir.has_level
+            && lower.record.merges_in_place
+            && lower.next.is_some_and(|next| next < upper)
+            && end(&lower.record) == end(&merge.before)
     }
 
     /// A recovered catalog may run a merge that it planned under older rules, and cannot call that off. Below
@@ -229,7 +240,10 @@ impl Agent {
         if let Some(step) = self.own.leads.get(&upper).and_then(next) {
             return Some((Job::Gather(operation.id), upper, step));
         }
-        self.own.leads.get(&lower).filter(|report| report.next == Some(upper))?;
+        let led = self.own.leads.get(&lower)?;
+        if led.next != Some(upper) && !self.passes_stale_link(operation, led, upper) {
+            return None;
+        }
         let mut reports = self.nodes.keys().filter_map(|node| self.bulletin(*node)?.leads.get(&upper));
         let has_arrived = reports.any(|report| report.is_settled && next(report).is_none());
         has_arrived.then_some(merge)
@@ -398,6 +412,35 @@ mod tests {
         assert_eq!(objection(10, 3), None);
         assert!(objection(10, 2).unwrap().starts_with("group 1 names group 2 as its upper neighbour"));
         assert!(objection(5, 4).unwrap().starts_with("another split"));
+    }
+
+    #[test]
+    fn merge_of_rows_passes_a_stale_link_from_level_8() {
+        let mut catalog = Catalog::default();
+        let with = |slots| GroupRecord { voters: vec![1], slots, ..GroupRecord::default() };
+        catalog.nodes.insert(1, crate::NodeRecord::default());
+        catalog.set_group(1, Some(with(0..10)));
+        catalog.set_group(3, Some(with(10..20)));
+        let changes = vec![Change::Merge { group: 1, upper: 3 }];
+        catalog.execute(Command::Request(Request { changes, ..catalog.request(1) })).unwrap();
+        let report =
+            |record, next| GroupReport { record, next, is_settled: true, underway: None, merges: true };
+        for (level, merges_in_place, end, next, goes_on) in [
+            (8, true, 10, 2, true),
+            (7, true, 10, 2, false),
+            (8, false, 10, 2, false),
+            (8, true, 10, 4, false),
+            (8, true, 5, 2, false),
+        ] {
+            let mut agent = Agent::new(Options { node: 1, groups: 1, ..Options::default() });
+            agent.set_nodes([(1, Peer { address: String::new(), is_up: true })].into());
+            agent.set_level(level);
+            agent.own.leads.insert(1, report(GroupRecord { merges_in_place, ..with(0..end) }, Some(next)));
+            agent.own.leads.insert(3, report(with(10..20), None));
+            let merge = &catalog.operations[0];
+            assert_eq!(agent.objection(merge).is_none(), goes_on);
+            assert_eq!(matches!(agent.next_step(merge), Some((Job::Run(_), 1, _))), goes_on);
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use logdrive::api::{
-    DiskSettings, Error, GroupOperation, MERGE_BYTES_MAX, MergeRefusal, ReadPolicy, Request,
+    DiskSettings, Error, GroupOperation, KeyRange, MERGE_BYTES_MAX, MergeRefusal, ReadPolicy, Request,
 };
 use logdrive::core::{CoreId, DiskStore, Event};
 use logdrive::maintenance::archive::Reader;
@@ -18,7 +18,7 @@ use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_rows::layout::{SPACES, SUMMARIES};
 use logdrive_rows::{Commit, RowMachine, Store, wire};
 use logdrive_shard::{GroupId, LogIndex, NodeId};
-use logdrive_testkit::simulated::groups::{by_id, dynamic, merge, move_to, split};
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, ms};
 
 use super::node::{Row, Shop, Watched};
@@ -409,4 +409,40 @@ fn hollow_range_abstains_in_comparisons() {
     halves.cluster.tamper = None;
     halves.cluster.must_operate(2, GroupOperation::Remove);
     halves.assert_whole(&[1]);
+}
+
+/// Group 4 ends where group 5 begins, but names group 3 there, as if its survivor had missed a merge and a split.
+fn with_stale_link(level: u16) -> Halves {
+    let mut halves = Halves::at_level(level, 2);
+    halves.cluster.must_operate(2, split(5, b's'));
+    halves.cluster.must_operate(2, GroupOperation::Remove);
+    let argument = KeyRange::reclaim_argument(b"m", GroupId(2), Some((&b"s"[..], GroupId(3)))).unwrap();
+    halves.cluster.must_operate(1, GroupOperation::Split { child: GroupId(4), argument });
+    halves.cluster.run_for(ms(2_000));
+    halves
+}
+
+fn refuses_merge(cluster: &mut Cluster, left: u64, right: u64) -> bool {
+    let answer = cluster.at_leader(left, |cluster, node| cluster.begin(node, left, merge(right)));
+    matches!(answer.result, Err(Error::MergeRefused { why: MergeRefusal::NotNeighbours }))
+}
+
+#[test]
+fn merge_mends_a_stale_link_from_level_8() {
+    assert!(refuses_merge(&mut with_stale_link(7).cluster, 4, 5));
+    let mut halves = with_stale_link(8);
+    halves.cluster.must_operate(4, merge(5));
+    halves.put(4, b"y".to_vec());
+    halves.assert_whole(&[1, 4]);
+}
+
+#[test]
+fn stale_link_admits_no_distant_or_unrelated_range() {
+    let mut cluster = with_stale_link(8).cluster;
+    cluster.must_operate(5, split(6, b'w'));
+    assert_eq!(cluster.operate(1, 10, create(&[1, 2, 3])), Ok(()));
+    cluster.must_operate(10, split(11, b's'));
+    cluster.run_for(ms(2_000));
+    assert!(refuses_merge(&mut cluster, 4, 6));
+    assert!(refuses_merge(&mut cluster, 4, 11));
 }

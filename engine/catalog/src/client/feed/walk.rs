@@ -177,8 +177,8 @@ impl<'a> Walk<'a> {
 
     /// Whether `group` begins at `key`, although the chain's last range names another there both before and after.
     ///
-    /// Then that range was recovered from a survivor that had missed a merge and a split at `key`. It absorbs only the group that it
-    /// names, so no merge crosses `key`, and any positions on the two sides fit together.
+    /// Then that range was recovered from a survivor that had missed a merge and a split at `key`. A merge across `key` would end
+    /// `group` and change that name. So it comes after the positions on both sides, and they fit together.
     async fn replaces_neighbour(&self, key: &Key, group: GroupId, member: Option<NodeId>) -> bool {
         let Some(last) = self.chain.last() else { return false };
         let client = self.client;

@@ -43,7 +43,7 @@ impl MergeHandler<'_> {
                 self.machine.release(view);
                 packed.map(|Ok(packed)| packed)
             }
-            Errand::Judge { right, parcel } => Parcel::decode(&parcel)
+            Errand::Judge { right, parcel, .. } => Parcel::decode(&parcel)
                 .and_then(|parcel| {
                     self.guard.call_read_only(|| self.machine.accepts_merge(slot, right, parcel.state))
                 })

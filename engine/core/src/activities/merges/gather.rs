@@ -12,6 +12,7 @@ use crate::activities::proposals::append::{admit_entry, append_if};
 use crate::api::MergeRefusal;
 use crate::base::board::{Packed, Sighting};
 use crate::base::buggify::EARLY_JUMP;
+use crate::consensus::identity::root_of;
 use crate::consensus::schedule::{after_elections, poll_again};
 use crate::consensus::terms::maybe_renew_term;
 use crate::ids::Slot;
@@ -150,7 +151,12 @@ impl MergeHandler<'_> {
         parcel: Arc<Vec<u8>>,
     ) -> Result<Option<Delivery>, MergeRefusal> {
         let declared_at = self.rafts[slot as usize].membership_index();
-        let errand = Errand::Judge { right, parcel: Arc::clone(&parcel) };
+        // No two living ranges with one root begin at the same key. So if the bounds meet, any other that this range names is gone.
+        // Only the merge of ordered rows is known not to rely on that name.
+        let may_relink = self.parts.level >= levels::STALE_LINKS
+            && self.backend.has_rows()
+            && seen.root == root_of(&self.parts.groups, slot);
+        let errand = Errand::Judge { right, parcel: Arc::clone(&parcel), may_relink };
         if self.run_errand(slot, declared_at, errand).transpose()?.is_none() {
             return Ok(None);
         }

@@ -22,8 +22,9 @@ const IN_PLACE: u64 = 1 << 63;
 pub(crate) enum Errand {
     /// Yields the group's parcel, in place if that is allowed and the machine can.
     Pack { may_stay: bool },
-    /// Yields nothing, unless the machine refuses to absorb this parcel.
-    Judge { right: GroupId, parcel: Arc<Vec<u8>> },
+    /// Yields nothing, unless the machine refuses to absorb this parcel. With `may_relink`, `right` may stand in for an earlier
+    /// group that the range names as its neighbour.
+    Judge { right: GroupId, parcel: Arc<Vec<u8>>, may_relink: bool },
 }
 
 pub(crate) type ErrandResult = Result<Vec<u8>, MergeRefusal>;

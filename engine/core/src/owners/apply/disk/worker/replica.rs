@@ -346,9 +346,12 @@ impl Replica {
                 };
                 Parcel::pack(&self.sessions.live.encoded(0), write)
             }
-            Errand::Judge { right, parcel } => {
+            Errand::Judge { right, parcel, may_relink } => {
+                // The machine still checks that the bounds meet. The catalog gives a later group a higher id.
+                let named = may_relink.then(|| store.machine().key_range(&self.handle)?.next()).flatten();
+                let neighbour = named.map_or(*right, |named| named.min(*right));
                 let is_accepted =
-                    store.machine().accepts_merge(&self.handle, *right, Parcel::decode(parcel)?.state);
+                    store.machine().accepts_merge(&self.handle, neighbour, Parcel::decode(parcel)?.state);
                 Ok(is_accepted.then(Vec::new).ok_or(MergeRefusal::NotNeighbours))
             }
         }
