@@ -60,6 +60,9 @@ impl RunArgs {
             self.load.on = "processes".to_owned();
         }
         for setting in std::mem::take(&mut self.cluster.set) {
+            if self.is_database() {
+                refuse_bare_prefix(&setting)?;
+            }
             if self.is_database() || !self.set_option(&setting).with_context(|| format!("--set {setting}"))? {
                 self.cluster.set.push(setting);
             }
@@ -92,6 +95,21 @@ impl RunArgs {
     fn set_default(&mut self, setting: &str) {
         let setting = setting.parse().ok().filter(|it: &Setting| self.setting(&it.name()).is_none());
         self.cluster.set.extend(setting);
+    }
+
+    /// Turns the log's options into keys, because a database's nodes read only their file.
+    fn set_log_options(&mut self) {
+        let log = self.cluster.log.clone();
+        for (option, key, value) in [
+            ("--writes-in-flight", "writes_in_flight", u64::from(log.writes_in_flight)),
+            ("--batch-bytes", "batch_bytes", u64::from(log.batch_bytes)),
+            ("--batch-bytes-min", "batch_bytes_min", u64::from(log.batch_bytes_min)),
+            ("--segment-mib", "segment_bytes", log.segment_mib << 20),
+        ] {
+            if self.is_given(option) {
+                self.set_default(&format!("log.{key}={value}"));
+            }
+        }
     }
 
     /// Reads the workload, and takes from it the options that the command line lacks.
@@ -128,6 +146,7 @@ impl RunArgs {
         self.seconds = self.seconds.or(file.seconds);
         if on == "db" {
             self.db.memory = self.db.memory.or(file.db.memory);
+            self.set_log_options();
             file.cluster.set.iter().rev().for_each(|setting| self.set_default(&setting.to_string()));
         }
         self.db.script = Some(script);
@@ -235,6 +254,18 @@ impl RunArgs {
     }
 }
 
+/// An option takes `64k`, but `node.toml` does not, and a database would say so only when it starts.
+fn refuse_bare_prefix(setting: &Setting) -> Result<()> {
+    let size = setting.value.to_ascii_uppercase();
+    let number = size.strip_suffix(['K', 'M', 'G', 'T']).unwrap_or_default();
+    ensure!(
+        !setting.key.contains("bytes") || number.trim().parse::<f64>().is_err(),
+        "--set {setting}: this size is ambiguous in node.toml: write --set {}={size}iB",
+        setting.name()
+    );
+    Ok(())
+}
+
 fn store_memory_bytes(setting: &Setting) -> Result<u64> {
     let (Bytes(bytes), least) = (
         Bytes::parse(&setting.value).map_err(|reason| anyhow!(reason))?,
@@ -268,6 +299,18 @@ mod tests {
     }
 
     #[test]
+    fn log_options_reach_a_database() {
+        let batch = |line| {
+            let run = RunArgs::from_options(&words(line)).unwrap();
+            run.setting("log.batch_bytes").map(|it| it.value.clone())
+        };
+        assert_eq!(batch("--workload a"), None);
+        assert_eq!(batch("--workload a --batch-bytes 64k").unwrap(), "65536");
+        assert_eq!(batch("--workload a --batch-bytes 64k --set log.batch_bytes=1MiB").unwrap(), "1MiB");
+        assert_eq!(batch("--workload a --batch-bytes 64k --on etcd"), None);
+    }
+
+    #[test]
     fn keys_override_options_and_unknown_ones_are_refused() {
         let parse = |line| RunArgs::from_options(&words(line));
         let run =
@@ -284,6 +327,7 @@ mod tests {
             ("--on etcd", "needs a --workload"),
             ("--workload a --on dev", "takes db, etcd or HOST:PORT"),
             ("--workload g", "nor a readable file"),
+            ("--workload a --set log.batch_bytes=64k", "write --set log.batch_bytes=64KiB"),
             ("--set core=2", "no such key"),
             ("--set snapshots.at_once=0", "it must be from 1 to 64"),
             ("--hosts a,b --nodes 3", "needs as many --hosts"),

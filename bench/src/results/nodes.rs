@@ -157,6 +157,16 @@ pub(super) fn crowded(nodes: &[NodeFigures]) -> Option<String> {
     (share > 1.0 - SATURATED_SHARE).then(|| crate::report::others_warning(100.0 * share))
 }
 
+/// The largest share that other processes took of a saturated machine, if it is large, and that machine's node.
+pub(super) fn starved(nodes: &[NodeFigures]) -> Option<(f64, &str)> {
+    nodes
+        .iter()
+        .filter(|node| node.machine_busy.is_some_and(|share| share >= SATURATED_SHARE))
+        .filter_map(|node| Some((node.others_busy?, node.name.as_str())))
+        .max_by(|a, b| a.0.total_cmp(&b.0))
+        .filter(|most| most.0 > 1.0 - SATURATED_SHARE)
+}
+
 /// The busiest resource in words, if the nodes tell enough.
 pub(super) fn bottleneck(nodes: &[NodeFigures], generator_busy: f64) -> Option<String> {
     let mut resources = vec![(false, generator_busy, "a generator".to_owned())];
@@ -180,9 +190,12 @@ pub(super) fn bottleneck(nodes: &[NodeFigures], generator_busy: f64) -> Option<S
     let rank = |(is_log, share, _): &(bool, f64, _)| share + f64::from(!is_log && *share >= SATURATED_SHARE);
     let (_, share, what) =
         resources.iter().max_by(|a, b| rank(a).total_cmp(&rank(b))).filter(|_| resources.len() > 1)?;
-    Some(match *share >= SATURATED_SHARE {
-        true => format!("{what} ({})", percent(share.min(1.0))),
-        false => format!("nothing; busiest: {what} ({})", percent(*share)),
+    Some(match (*share >= SATURATED_SHARE, starved(nodes)) {
+        (true, _) => format!("{what} ({})", percent(share.min(1.0))),
+        (false, Some((others, node))) => {
+            format!("the CPUs on the machine of {node}: other programs took {}", percent(others))
+        }
+        (false, None) => format!("nothing; busiest: {what} ({})", percent(*share)),
     })
 }
 
@@ -191,16 +204,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_of_other_processes_is_no_bottleneck() {
+    fn cpu_time_of_other_processes_is_named() {
         let nodes = |others| {
             [NodeFigures { machine_busy: Some(1.0), others_busy: Some(others), ..NodeFigures::default() }]
         };
         assert!(
-            bottleneck(&nodes(0.8), 0.1).unwrap().starts_with("nothing") && crowded(&nodes(0.8)).is_some()
+            bottleneck(&nodes(0.8), 0.1).unwrap().ends_with("other programs took 80 %")
+                && crowded(&nodes(0.8)).is_some()
         );
         assert!(
             bottleneck(&nodes(0.1), 0.1).unwrap().starts_with("the CPUs") && crowded(&nodes(0.1)).is_none()
         );
+        let half_idle =
+            NodeFigures { machine_busy: Some(0.5), others_busy: Some(0.3), ..NodeFigures::default() };
+        assert!(bottleneck(&[half_idle], 0.1).unwrap().starts_with("nothing"));
     }
 
     #[test]

@@ -130,7 +130,13 @@ fn stage_verdict(points: &[&Point]) -> Option<String> {
     // An operation may make several requests.
     let requests = run.nodes.iter().filter_map(|node| node.requests_per_s).sum::<f64>().max(run.per_s);
     let mean_us = run.service.as_ref().unwrap_or(&run.latency).us.mean * run.per_s / requests.max(1e-9);
-    let verdict = stages_of(run).verdict(requests * run.totals.seconds, mean_us)?;
+    let mut verdict = stages_of(run).verdict(requests * run.totals.seconds, mean_us)?;
+    if let Some((share, _)) = nodes::starved(&run.nodes) {
+        verdict = format!(
+            "Other programs took {:.0} % of the CPUs, which slows every stage: first repeat the run on an idle machine. {verdict}",
+            100.0 * share
+        );
+    }
     Some(if points.len() > 1 { format!(" {}: {verdict}", point.name()) } else { format!(" {verdict}") })
 }
 

@@ -220,6 +220,7 @@ fn align(plans: &mut [PointPlan]) -> Result<()> {
         !varies_cluster || plans.iter().any(|plan| plan.is_local() || plan.arguments.cluster.has_hosts),
         "a running server keeps its own settings: they cannot be swept"
     );
+    database::validate_sweep(&Vec::from_iter(plans.iter().map(|plan| &plan.arguments)))?;
     // A second load would fail at the rows that a run has changed, or repeat its commands.
     let mut loaded = std::collections::BTreeSet::new();
     let preloads = |it: &RunArgs| it.load.preload && it.is_database() && it.is_remote();

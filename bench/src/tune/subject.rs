@@ -14,6 +14,9 @@ use crate::results::Results;
 
 /// More would only compete for this machine.
 const NODES_MAX: usize = 3;
+/// It names a goal, because a database is refused with `--for snapshots`.
+const REDIS_NOTE: &str = "this is the Redis node without its frontend; for a logdrive-db program, use --for throughput \
+    or --for latency, and add `-- --workload FILE --program FILE`";
 /// The keys besides the knobs for which `run` has an option.
 const FLAGS: [(&str, &str); 5] = [
     ("groups", "--groups"),
@@ -72,7 +75,7 @@ impl Subject {
         }
         results.fields.insert("changed".to_owned(), json!(changed));
         if file.config.program.product.is_redis() {
-            results.note("this is the Redis node without its frontend; for a logdrive-db program, add `-- --workload FILE --program FILE`");
+            results.note(REDIS_NOTE);
         }
     }
 
@@ -209,5 +212,6 @@ mod tests {
         );
         let error = subject(text, "--workload a").err().unwrap();
         assert!(format!("{error:#}").contains("a key of the Redis server"), "{error:#}");
+        assert!(REDIS_NOTE.contains("use --for throughput or --for latency, and add"));
     }
 }

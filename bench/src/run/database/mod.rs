@@ -39,6 +39,8 @@ use crate::report::CheckReport;
 use crate::results::Run;
 use crate::{clock, etcd, process, signals};
 
+const IGNORED_OPTIONS: &str = "a database ignores all cluster options except --nodes, --cores-per-node, --timing, --rtt, \
+    --set, --writes-in-flight, --batch-bytes, --batch-bytes-min and --segment-mib";
 const START_MAX: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(100);
 /// Settling takes at least this share of its limit. A store that has not flushed yet looks level.
@@ -92,19 +94,32 @@ pub(super) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
         "a transfer needs two accounts: raise --key-count"
     );
     nodes::program(arguments)?;
-    let ClusterArgs { nodes, cores_per_node, timing, rtt, set, has_hosts, .. } = cluster.clone();
-    let effective = ClusterArgs {
-        nodes,
-        cores_per_node,
-        timing,
-        rtt,
-        set,
-        has_hosts,
-        ..RunArgs::from_options(&[])?.cluster
-    };
-    let warning =
-        "a database ignores all cluster options except --nodes, --cores-per-node, --timing, --rtt and --set";
-    Ok(Vec::from_iter((effective != *cluster).then(|| warning.to_owned())))
+    let defaults = RunArgs::from_options(&[])?.cluster;
+    Ok(Vec::from_iter((ignored(arguments, &defaults) != defaults).then(|| IGNORED_OPTIONS.to_owned())))
+}
+
+/// Refuses a list of an option that a database ignores, since its points would differ only by chance.
+pub(super) fn validate_sweep(points: &[&RunArgs]) -> Result<()> {
+    let defaults = RunArgs::from_options(&[])?.cluster;
+    for point in points.iter().filter(|point| point.is_database()) {
+        let first = points.iter().find(|other| other.load.on == point.load.on).unwrap_or(point);
+        ensure!(
+            ignored(point, &defaults) == ignored(first, &defaults),
+            "{IGNORED_OPTIONS}: sweep a key of node.toml instead, as in --set log.budget_bytes=1GiB,4GiB"
+        );
+    }
+    Ok(())
+}
+
+/// The cluster's options, with the default in place of each one that takes effect.
+fn ignored(arguments: &RunArgs, defaults: &ClusterArgs) -> ClusterArgs {
+    let ClusterArgs { nodes, cores_per_node, timing, rtt, set, has_hosts, mut log, .. } = defaults.clone();
+    if arguments.load.on == "db" {
+        log.segments = arguments.cluster.log.segments;
+    } else {
+        log = arguments.cluster.log.clone();
+    }
+    ClusterArgs { nodes, cores_per_node, timing, rtt, set, has_hosts, log, ..arguments.cluster.clone() }
 }
 
 impl<'a> Database<'a> {
@@ -469,5 +484,20 @@ impl RunObserver for Settling<'_, '_> {
         if seconds >= SETTLE_SHARE_MIN * self.seconds_max && backlog::is_level(&self.series) {
             self.level_at.get_or_insert(seconds);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::words;
+
+    #[test]
+    fn only_options_that_apply_can_be_swept() {
+        let parse = |option: &str| RunArgs::from_options(&words(&format!("--workload a {option}"))).unwrap();
+        let (small, large) = (parse("--batch-bytes 64k"), parse("--batch-bytes 1m"));
+        assert!(validate(&small).unwrap().is_empty() && validate_sweep(&[&small, &large]).is_ok());
+        let error = validate_sweep(&[&parse("--groups 2"), &parse("--groups 4")]).unwrap_err();
+        assert!(error.to_string().contains("as in --set"), "{error}");
     }
 }
