@@ -27,6 +27,7 @@ tests:
       - { series: 'logdrive_disk_size_bytes', values: '100x40' }
       - { series: 'logdrive_durable_write_p99_seconds', values: '0.3x40' }
       - { series: 'logdrive_disk_failing', values: '1x40' }
+      - { series: 'logdrive_damage_found_total', values: '1x40' }
       - { series: 'logdrive_snapshots_failed_total', values: '0+1x40' }
       - { series: 'logdrive_memory_used_bytes', values: '95x40' }
       - { series: 'logdrive_memory_limit_bytes', values: '100x40' }
@@ -60,6 +61,7 @@ tests:
           - { labels: '{alertname="LogdriveDiskFilling"}', value: 1 }
           - { labels: '{alertname="LogdriveDiskSlow"}', value: 1 }
           - { labels: '{alertname="LogdriveDiskDamaged"}', value: 1 }
+          - { labels: '{alertname="LogdriveDamageFound"}', value: 1 }
           - { labels: '{alertname="LogdriveReplicasDiffer"}', value: 1 }
           - { labels: '{alertname="LogdriveSnapshotsFailing"}', value: 1 }
           - { labels: '{alertname="LogdriveMemoryHigh"}', value: 1 }
@@ -94,6 +96,8 @@ tests:
       - { series: 'logdrive_disk_size_bytes', values: '100x40' }
       - { series: 'logdrive_durable_write_p99_seconds', values: '0.004x40' }
       - { series: 'logdrive_disk_failing', values: '0x40' }
+      - { series: 'logdrive_damage_found_total', values: '0x40' }
+      - { series: 'logdrive_store_damaged_files_total', values: '0x40' }
       - { series: 'logdrive_snapshots_failed_total', values: '1x40' }
       - { series: 'logdrive_memory_used_bytes', values: '50x40' }
       - { series: 'logdrive_memory_limit_bytes', values: '100x40' }
@@ -105,6 +109,21 @@ tests:
       - { series: 'logdrive_logins_failed_total', values: '3x40' }
     promql_expr_test:
       - expr: count by (alertname) (last_over_time(ALERTS{alertstate="firing"}[40m]))
+        eval_time: 40m
+        exp_samples: []
+
+  - name: repaired damage in a log or a store warns until a restart
+    interval: 1m
+    input_series:
+      - { series: 'logdrive_damage_found_total{instance="a"}', values: '1x30 0x9' }
+      - { series: 'logdrive_store_damaged_files_total{instance="a"}', values: '0x40' }
+      - { series: 'logdrive_damage_found_total{instance="b"}', values: '0x40' }
+      - { series: 'logdrive_store_damaged_files_total{instance="b"}', values: '0x4 1x25 0x9' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="LogdriveDamageFound", alertstate="firing", severity="warning"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{}', value: 2 }]
+      - expr: ALERTS
         eval_time: 40m
         exp_samples: []
 

@@ -166,6 +166,14 @@ groups:
           summary: "{{ $labels.instance }} has a disk that lost data"
           description: "Run `logdrive doctor`. Wait while the node repairs itself; otherwise replace it with `logdrive node replace`."
 
+      # It lasts until the node restarts. `increase` would miss damage that is found before the first scrape.
+      - alert: LogdriveDamageFound
+        expr: logdrive_damage_found_total > 0 or logdrive_store_damaged_files_total > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged data, so its disk may be failing"
+          description: "Run `logdrive doctor`, and check `dmesg` and `smartctl`. Replace the node unless you trust the disk."
+
       - alert: LogdriveReplicasDiffer
         expr: logdrive_groups_differing > 0
         labels: { severity: critical }

@@ -173,6 +173,8 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
     out.gauge("groups_without_leader", "Groups for which this node knows no leader.")
         .value(groups.leaderless);
     out.gauge("groups_damaged", "Groups with lost entries that are not repaired yet.").value(groups.damaged);
+    out.counter("damage_found_total", "Damaged places found in the log and snapshots, repaired or not.")
+        .value(report.storage.damage_found);
     out.gauge("store_groups_damaged", "Groups that are damaged in the store on disk, and not refilled yet.")
         .value(report.storage.store_damaged);
     out.counter("store_damaged_files_total", "Damaged files that the store on disk has found.")
