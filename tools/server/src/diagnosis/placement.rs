@@ -2,7 +2,7 @@
 
 use logdrive_catalog::{Lack, Overview, RuleOverview};
 
-use super::Severity::{Critical, Warning};
+use super::Severity::{Critical, Note, Warning};
 use super::{Cluster, Finding, Node, Rule, named, waits};
 use crate::base::output::{self, count, listed};
 use crate::base::product::Keyspace;
@@ -12,8 +12,15 @@ pub const NAMED_MAX: usize = 10;
 /// The fewest voters that survive the loss of one.
 const VOTERS_MIN: usize = 3;
 
-pub(super) const RULES: &[Rule] =
-    &[unowned_keys, no_catalog, too_few_replicas, stalled_operations, unmet_rules, rules_in_one_zone];
+pub(super) const RULES: &[Rule] = &[
+    unowned_keys,
+    no_catalog,
+    too_few_replicas,
+    single_copy,
+    stalled_operations,
+    unmet_rules,
+    rules_in_one_zone,
+];
 
 fn unowned_keys(cluster: &Cluster) -> Option<Finding> {
     let evidence =
@@ -102,6 +109,27 @@ fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
         None => format!("Add voters with {}.", cluster.command("group add-voter all NODE --wait")),
     };
     finding(evidence, next)
+}
+
+/// The cluster has too few nodes for `too_few_replicas` to speak, as after a recovery. It is a note, so that a script that waits for
+/// a healthy cluster before it adds nodes goes on.
+fn single_copy(cluster: &Cluster) -> Option<Finding> {
+    let overview = cluster.overview()?;
+    let goal = usize::from(overview.replicas);
+    // A rule may ask for a single voter.
+    if cluster.nodes.len() >= goal.min(VOTERS_MIN) || overview.rules.iter().any(|it| it.rule.replicas == 1) {
+        return None;
+    }
+    let alone = cluster.voter_sets().into_iter().filter(|(voters, _)| voters.len() == 1);
+    let evidence = alone.map(|(voters, groups)| {
+        format!("{} only on {}, instead of {goal} nodes", count(groups, "group"), named(voters))
+    });
+    let next = format!(
+        "One lost disk loses this data. Start nodes with new ids and `serve --join`, add each with {}, and run {}.",
+        cluster.command("node add ID --peers HOST:PORT --clients HOST:PORT"),
+        cluster.command("rebalance")
+    );
+    Note.finding("single_copy", "Some data has only a single copy", evidence.collect(), next)
 }
 
 fn stalled_operations(cluster: &Cluster) -> Option<Finding> {

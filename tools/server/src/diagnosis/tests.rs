@@ -195,6 +195,23 @@ fn each_wait_gives_its_finding() {
 }
 
 #[test]
+fn last_node_of_three_reports_a_single_copy() {
+    let findings = |replicas: u8| {
+        let mut last = report(1);
+        last.peers.clear();
+        last.groups.leading = 9;
+        last.groups.voter_sets = vec![VoterSet { voters: vec![1], groups: 9, led: Some(9) }];
+        last.placement.get_or_insert_default().replicas = replicas;
+        let node = Node::new(1, "db:7001".to_owned(), Answer::Report(Box::new(last)));
+        diagnose(&Cluster::new(vec![node], ""))
+    };
+    assert!(findings(1).iter().all(|finding| finding.code != "single_copy"));
+    let found = findings(3).into_iter().find(|finding| finding.code == "single_copy").unwrap();
+    assert_eq!(found.evidence, ["9 groups only on node 1, instead of 3 nodes"]);
+    assert!(found.next.contains("node add") && found.severity == Severity::Note && !found.is_unhealthy());
+}
+
+#[test]
 fn zones_of_one_name_in_two_regions_are_different() {
     let cluster = cluster(|it| {
         it.zone = Some("zone-2".to_owned());

@@ -63,9 +63,11 @@ pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
         let _ = writeln!(text, "{all:#}");
     } else {
         text.extend(findings.iter().map(Finding::text));
+        let has_single_copy = findings.iter().any(|finding| finding.code == "single_copy");
+        let caution = if has_single_copy { ", but some data has only a single copy" } else { "" };
         let _ = writeln!(
             text,
-            "{} found. {} of {} nodes report, and {} of {groups} groups have a leader. {}",
+            "{} found{caution}. {} of {} nodes report, and {} of {groups} groups have a leader. {}",
             if problems == 0 { "No problems".to_owned() } else { count(problems, "problem") },
             cluster.reporting(),
             cluster.nodes.len(),
