@@ -78,6 +78,10 @@ fn scrubber_finds_unread_damage_and_repair_needs_no_restart() {
     assert_eq!((&place.segment, place.kind, lost[0].came_back), (&name, DamageKind::Checksum, false));
     assert!(place.offset > offset && place.offset < offset + 4096, "{place}");
     assert_ne!(place.expected_crc, place.found_crc);
+    assert!(place.to_string().contains("is wrong (expected crc"), "{place}");
+    let mut unknown = place.clone();
+    (unknown.expected_crc, unknown.found_crc) = (0, 0);
+    assert!(!unknown.to_string().contains("expected crc"), "{unknown}");
     assert!(matches!(read(&mut wal, 2, 11), Err(ReadError::Damaged { stream: 2, index: 11 })));
     assert_eq!(pass(&mut wal, &mut now), [], "it is told once");
 

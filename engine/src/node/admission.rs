@@ -240,6 +240,7 @@ mod tests {
         );
         assert_eq!(refused(Hello { node: NodeId(1), ..hello() }), Reject::SameNode { node: NodeId(1) });
         assert_eq!(refused(Hello { node: NodeId(4), ..hello() }), Reject::UnknownNode { node: NodeId(4) });
+        assert!(Reject::UnknownNode { node: NodeId(4) }.to_string().contains("`logdrive node replace`"));
         assert_eq!(
             refused(Hello { to_core: CoreId(2), ..hello() }),
             Reject::NoSuchCore { core: 2, cores: 2 }

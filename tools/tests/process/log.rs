@@ -109,6 +109,7 @@ fn wal_verify_accepts_stopped_node_and_reports_damage() {
     let at = record["offset"].as_u64().unwrap();
     assert!(at < offset && offset < at + 200, "{report:#}");
     let (group, index) = (record["group"].as_u64().unwrap(), record["index"].as_u64().unwrap());
+    assert_eq!(group, record["stream"].as_u64().unwrap() & u64::from(u32::MAX), "{report:#}");
     let lost = report[0]["lost"].as_array().unwrap();
     let names = |lost: &serde_json::Value| {
         lost["group"] == group && (lost["first"].as_u64()..=lost["last"].as_u64()).contains(&Some(index))

@@ -142,9 +142,10 @@ pub enum OpenError {
     Disk(#[from] DiskError),
     /// Bytes that were acknowledged are damaged. Nothing was truncated.
     #[error(
-        "segment {segment}: damaged at byte {offset} (expected crc {expected_crc:#010x}, found {found_crc:#010x}), \
+        "segment {segment}: damaged at byte {offset}{}, \
              before the durable end at {durable_end}: acknowledged data is damaged. Nothing was changed. Replace this \
-             node, or restore the file from the same disk"
+             node, or restore the file from the same disk",
+        checksums(*.expected_crc, *.found_crc)
     )]
     Corrupt {
         /// File name.
@@ -342,8 +343,9 @@ pub enum ReadError {
     /// The record failed two reads. The entry now counts as damaged
     /// ([`Wal::poll_damage`](crate::Wal::poll_damage)).
     #[error(
-        "segment {segment}: the record at byte {offset} is damaged: {kind} (expected crc {expected_crc:#010x}, found \
-             {found_crc:#010x}). The entry must be repaired from another copy; check the disk"
+        "segment {segment}: the record at byte {offset} is damaged: {kind}{}. The entry must be repaired from another \
+             copy; check the disk",
+        checksums(*.expected_crc, *.found_crc)
     )]
     Corrupt {
         /// The kind of damage.
@@ -466,8 +468,8 @@ pub struct Damage {
 impl std::fmt::Display for Damage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Damage { segment, offset, bytes, kind, expected_crc, found_crc, .. } = self;
-        write!(f, "segment {segment}: {bytes} bytes at {offset} are damaged: {kind} ")?;
-        write!(f, "(expected crc {expected_crc:#010x}, found {found_crc:#010x})")?;
+        write!(f, "segment {segment}: {bytes} bytes at {offset} are damaged: {kind}")?;
+        f.write_str(&checksums(*expected_crc, *found_crc))?;
         for (stream, first, last) in &self.entries {
             write!(f, "; stream {stream} lost entries {first} to {last}")?;
         }
@@ -479,6 +481,14 @@ impl std::fmt::Display for Damage {
         }
         Ok(())
     }
+}
+
+/// Both checksums for a message, or nothing if the damage left none to compare.
+fn checksums(expected_crc: u32, found_crc: u32) -> String {
+    if expected_crc == found_crc {
+        return String::new();
+    }
+    format!(" (expected crc {expected_crc:#010x}, found {found_crc:#010x})")
 }
 
 /// What was found in a damaged range.

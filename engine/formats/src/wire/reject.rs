@@ -33,7 +33,10 @@ pub enum Reject {
         wanted: NodeId,
     },
     /// Not in the configuration.
-    #[error("node {node} is not a member in this node's configuration: add it on every node, or stop it")]
+    #[error(
+        "node {node} is not a member in this node's configuration: run `logdrive node add` or \
+         `logdrive node replace`, add it on every node, or stop it"
+    )]
     UnknownNode {
         /// The unknown node.
         node: NodeId,

@@ -9,7 +9,7 @@ use logdrive_server::base::units::Bytes;
 use logdrive_wal::offline::{Batch, Record, RecordKind, Segment};
 use serde_json::json;
 
-use super::{NamedLog, describe_use, open};
+use super::{NamedLog, describe_use, group_name, group_of, open};
 
 /// Output is flushed at this size, because a dump may not fit in memory.
 const PRINT_BYTES: usize = 64 << 10;
@@ -53,11 +53,6 @@ impl DumpArgs {
             && (in_range && indexed || self.from.is_none() && self.to.is_none())
             && self.kind.as_ref().is_none_or(|kind| kind.eq_ignore_ascii_case(&name_of(record.kind)))
     }
-}
-
-/// The upper half of a stream's id counts the generations of its group.
-fn group_of(stream: u64) -> u64 {
-    stream & u64::from(u32::MAX)
 }
 
 pub(super) fn dump(args: &DumpArgs) -> Result<Exit, Failure> {
@@ -154,7 +149,8 @@ fn dump_json(text: &mut String, segment: &str, offset: u64, record: &Record<'_>)
         "offset": offset,
         "lsn": record.lsn,
         "kind": name_of(record.kind),
-        "group": record.stream,
+        "group": group_of(record.stream),
+    "stream": record.stream,
         "index": record.index,
         // The engine keeps the term of an entry in the tag.
         "term": record.tag,
@@ -167,10 +163,7 @@ fn dump_json(text: &mut String, segment: &str, offset: u64, record: &Record<'_>)
 fn dump_record(text: &mut String, record: &Record<'_>) {
     let Record { lsn, stream, index, tag, note, payload, .. } = record;
     let bytes = payload.len();
-    let stream = match group_of(*stream) {
-        group if group == *stream => group.to_string(),
-        group => format!("{group} (stream {stream})"),
-    };
+    let stream = group_name(*stream);
     // The engine keeps the term of an entry in the tag.
     let _ = match record.kind {
         RecordKind::Entry => {

@@ -88,3 +88,16 @@ fn open(dir: &Path) -> Result<Vec<NamedLog>, Failure> {
     }
     Ok(logs)
 }
+
+/// The upper half of a stream's id counts the generations of its group.
+fn group_of(stream: u64) -> u64 {
+    stream & u64::from(u32::MAX)
+}
+
+/// The group's id, and the stream's if that differs, since the node's messages name streams.
+fn group_name(stream: u64) -> String {
+    match group_of(stream) {
+        group if group == stream => group.to_string(),
+        group => format!("{group} (stream {stream})"),
+    }
+}

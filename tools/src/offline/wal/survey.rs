@@ -8,7 +8,7 @@ use logdrive_server::base::units::Bytes;
 use logdrive_wal::offline::{Log, SegmentUse, Survey};
 use serde_json::{Value, json};
 
-use super::{NamedLog, open};
+use super::{NamedLog, group_name, group_of, open};
 
 /// The number of groups that `stats` shows without `--all`.
 const GROUPS_SHOWN: usize = 10;
@@ -178,7 +178,7 @@ fn stats_text(name: &str, log: &Log, survey: &Survey, all: bool) -> String {
         let (first, last) =
             stream.entries.map_or(("-".to_owned(), "-".to_owned()), |(f, l)| (f.to_string(), l.to_string()));
         rows.push(vec![
-            id.to_string(),
+            group_name(**id),
             first,
             last,
             stream.compacted.to_string(),
@@ -197,7 +197,8 @@ fn stats_json(name: &str, log: &Log, survey: &Survey) -> Value {
     let t = Totals::of(log, survey);
     let group = |(id, s): (&u64, &logdrive_wal::offline::StreamSurvey)| {
         json!({
-            "group": id,
+            "group": group_of(*id),
+        "stream": id,
             "first": s.entries.map(|(first, _)| first),
             "last": s.entries.map(|(_, last)| last),
             "compacted": s.compacted,

@@ -13,7 +13,7 @@ use logdrive_wal::offline::{Damage, Summary, Survey, check_extent, in_use};
 use serde_json::{Value, json};
 
 use super::survey::print_json;
-use super::{NamedLog, open};
+use super::{NamedLog, group_name, group_of, open};
 
 /// How many records and ranges the text lists per damaged region. The JSON has all of them.
 const NAMED_MAX: usize = 20;
@@ -104,9 +104,9 @@ fn describe(name: &str, summary: &Summary, survey: &Survey, sound: bool) -> Stri
     for damage in &survey.damages {
         describe_damage(&mut text, name, damage);
     }
-    for (group, stream) in survey.streams.iter().filter(|(_, stream)| !stream.missing.is_empty()) {
+    for (id, stream) in survey.streams.iter().filter(|(_, stream)| !stream.missing.is_empty()) {
         let ranges = stream.missing.iter().map(|(first, last)| range(*first, *last));
-        let _ = writeln!(text, "{name}: group {group} lost {}", listed(ranges));
+        let _ = writeln!(text, "{name}: group {} lost {}", group_name(*id), listed(ranges));
     }
     let verdict = if sound { "sound" } else { "not sound; nothing was changed" };
     let _ = writeln!(text, "{name}: {verdict}");
@@ -122,8 +122,9 @@ fn describe_damage(text: &mut String, name: &str, damage: &Damage) {
     }
     let _ = writeln!(text, "{name}: DAMAGED: {segment} at byte {offset}, {bytes}: {what}");
     if !claims.is_empty() {
-        let records =
-            claims.iter().map(|(at, group, index)| format!("group {group} index {index} at byte {at}"));
+        let records = claims
+            .iter()
+            .map(|(at, id, index)| format!("group {} index {index} at byte {at}", group_name(*id)));
         let _ = writeln!(
             text,
             "{name}:   affected records, according to their unverified headers: {}",
@@ -150,8 +151,7 @@ fn listed(names: impl Iterator<Item = String>) -> String {
 
 fn to_json(name: &str, summary: &Summary, survey: &Survey, sound: bool) -> Value {
     let damage = |damage: &Damage| {
-        let claim =
-            |(at, group, index): &(u64, u64, u64)| json!({ "offset": at, "group": group, "index": index });
+        let claim = |(at, id, index): &(u64, u64, u64)| json!({ "offset": at, "group": group_of(*id), "stream": id, "index": index });
         json!({
             "segment": damage.segment,
             "offset": damage.offset,
@@ -161,11 +161,11 @@ fn to_json(name: &str, summary: &Summary, survey: &Survey, sound: bool) -> Value
             "records": damage.claims.iter().map(claim).collect::<Value>(),
         })
     };
-    let lost = survey.streams.iter().flat_map(|(group, stream)| {
+    let lost = survey.streams.iter().flat_map(|(id, stream)| {
         stream
             .missing
             .iter()
-            .map(move |(first, last)| json!({ "group": group, "first": first, "last": last }))
+            .map(move |(first, last)| json!({ "group": group_of(*id), "stream": id, "first": first, "last": last }))
     });
     json!({
         "log": name,
@@ -181,4 +181,14 @@ fn to_json(name: &str, summary: &Summary, survey: &Survey, sound: bool) -> Value
         "damages": survey.damages.iter().map(damage).collect::<Value>(),
         "lost": lost.collect::<Value>(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_stream_is_named_after_its_group() {
+        assert_eq!([2, (1 << 47) + 2].map(group_name), ["2", "2 (stream 140737488355330)"]);
+    }
 }
