@@ -13,6 +13,7 @@ use crate::plain::put_page;
 use crate::range::{BATCH_BYTES_MAX, RangeHandle};
 use crate::rows::{Partitions, Rows, RowsMut, check_bound};
 use crate::store::Store;
+use crate::trial::{check_rejection, unmark};
 use crate::view::Staged;
 use crate::wire::spans::{Ask, CUT, SpanQuery, SpanWrite};
 use crate::wire::{self, Command, Entry, Query, RowRef, put_reply};
@@ -116,7 +117,7 @@ impl<M: Machine> Executor<'_, M> {
         run: impl FnOnce(&mut RangeHandle) -> Outcome,
     ) -> DiskResult<()> {
         // The leader knew this version, so other replicas run the command.
-        check_version::<M>(command.version)?;
+        check_version::<M>(unmark::<M>(command).0.version)?;
         if let Err(error) = Error::check_size("a key", command.key.len(), wire::KEY_BYTES_MAX) {
             push(replies, &Err(error), false);
             return Ok(());
@@ -188,6 +189,7 @@ impl<M: Machine> Executor<'_, M> {
     }
 
     fn run(&self, range: &mut RangeHandle, command: Command<'_>, part: Option<Bounds<'_>>) -> Outcome {
+        let (command, leader_outcome) = unmark::<M>(command);
         range.header.version = range.header.version.max(command.version);
         let spare = std::mem::take(&mut range.spare);
         let mut rows = RowsMut(self.rows(range, (command.key, part), range.header.time, spare));
@@ -212,6 +214,8 @@ impl<M: Machine> Executor<'_, M> {
             }
             range.stage_all(self.store, &mut written)?;
             range.spare = written;
+        } else if let Some(outcome) = leader_outcome {
+            check_rejection(self.machine, command, part, outcome)?;
         }
         Ok(result)
     }

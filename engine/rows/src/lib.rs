@@ -17,6 +17,7 @@
 //! | `range` | one range's handle: splits, and background work |
 //! | `bounds`, `parts`, `clear` | spans of keys: reading them in parts, and deleting them |
 //! | `plain` | gets and scans, which run none of the user's code |
+//! | `trial` | finding a new command that was sent without its version |
 //! | `execute`, `snapshot` | its entries and queries, and its state as bytes |
 //! | `row_machine` | the engine's contract, and all that concerns two ranges |
 //!
@@ -43,6 +44,7 @@ mod sizes;
 mod snapshot;
 mod store;
 mod summary;
+mod trial;
 mod view;
 #[doc(hidden)]
 pub mod wire;

@@ -7,7 +7,7 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use logdrive_api::panics::contained;
@@ -31,6 +31,7 @@ use crate::sizes::Sizes;
 use crate::snapshot::{self, Loader, read_header};
 use crate::store::{Commit, Store};
 use crate::summary::{Header, Summary};
+use crate::trial::{marked, unmark};
 use crate::wire::{self, Command, Entry, Query};
 
 /// The most memory for the states of absorbed ranges. A merge beyond that copies its rows.
@@ -45,6 +46,8 @@ pub struct RowMachine<M, S> {
     store: S,
     declaration: Declaration,
     tombstones_max: usize,
+    /// Whether `stamp` gets the payloads, and so replaces any mark that a client has sent. A wrapper may drop that call.
+    is_stamping: AtomicBool,
     /// A merge's commit holds it alone, because it writes the rows that describe another range. Other commits share it.
     committing: RwLock<()>,
     ranges: Mutex<BTreeMap<GroupId, Shared>>,
@@ -67,6 +70,7 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
             store: store.into(),
             declaration: Declaration { lacks_version_of, ..declaration::<M>() },
             tombstones_max: TOMBSTONES_MAX,
+            is_stamping: AtomicBool::new(false),
             committing: RwLock::default(),
             ranges: Mutex::default(),
         }
@@ -91,6 +95,14 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
 
     fn has_spans(&self) -> bool {
         self.declaration.gate.level().load(Ordering::Acquire) >= levels::SPANS
+    }
+
+    /// Whether an older build may get a command that this one cannot tell from an old command.
+    fn needs_marks(&self) -> bool {
+        let gate = &self.declaration.gate;
+        self.declaration.lacks_version_of
+            && !gate.admits(M::VERSION)
+            && gate.level().load(Ordering::Acquire) >= levels::PROGRAMS
     }
 
     fn ranges(&self) -> MutexGuard<'_, BTreeMap<GroupId, Shared>> {
@@ -200,7 +212,8 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
 
     /// An older build stops at a command of this version, even if that never reaches the machine.
     fn note_version(&self, entry: &ApplyEntry<'_>) {
-        if let Some(command) = Entry::decode(entry.payload).and_then(|(_, entry)| entry.command())
+        if let Some((command, _)) =
+            Entry::decode(entry.payload).and_then(|(_, entry)| entry.command()).map(unmark::<M>)
             && command.version <= M::VERSION
         {
             self.declaration.gate.note_used(command.version);
@@ -421,14 +434,18 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
 
     fn may_grow(&self, payload: &[u8]) -> bool {
         Entry::decode(payload).is_some_and(|(_, entry)| match entry.command() {
-            Some(command) => command.version > M::VERSION || self.machine.may_grow(command.body),
+            Some(command) => {
+                unmark::<M>(command).0.version > M::VERSION || self.machine.may_grow(command.body)
+            }
             None => matches!(entry, Entry::Load(_)),
         })
     }
 
     fn is_costly(&self, payload: &[u8]) -> bool {
         Entry::decode(payload).is_some_and(|(_, entry)| match entry {
-            Entry::Command(command) => command.version <= M::VERSION && self.machine.is_costly(command.body),
+            Entry::Command(command) => {
+                unmark::<M>(command).0.version <= M::VERSION && self.machine.is_costly(command.body)
+            }
             _ => matches!(entry, Entry::Span(_)),
         })
     }
@@ -448,7 +465,10 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
         // A wrapper may have dropped the stamp.
         let may_run = |it: Command<'_>| {
-            self.version_of(it) == Some(it.version) && self.declaration.gate.admits(it.version)
+            let (it, outcome) = unmark::<M>(it);
+            self.version_of(it) == Some(it.version)
+                && self.declaration.gate.admits(it.version)
+                && (outcome.is_none() || self.is_stamping.load(Ordering::Relaxed))
         };
         let entry = Entry::decode(payload)?.1;
         let (is_known, place) = match entry {
@@ -462,11 +482,23 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     fn stamp(&self, payload: &mut [u8]) {
         if M::VERSION > 0
             && let Some((_, entry)) = Entry::decode(payload)
-            && let Some(version) = entry.command().and_then(|command| self.version_of(command))
+            && let Some((command, _)) = entry.command().map(unmark::<M>)
+            && let Some(version) = self.version_of(command)
         {
-            let place =
-                if matches!(entry, Entry::Span(_)) { wire::spans::VERSION_AT } else { wire::VERSION_AT };
-            payload[place..][..4].copy_from_slice(&version.to_le_bytes());
+            let (place, part) = match entry {
+                Entry::Span(write) => (wire::spans::VERSION_AT, Some(write.bounds)),
+                _ => (wire::VERSION_AT, None),
+            };
+            let field = if self.needs_marks() {
+                marked(&self.machine, Command { version, ..command }, part)
+            } else {
+                version
+            };
+            payload[place..][..4].copy_from_slice(&field.to_le_bytes());
+            // All cores share this cache line, so they write it only once.
+            if !self.is_stamping.load(Ordering::Relaxed) {
+                self.is_stamping.store(true, Ordering::Relaxed);
+            }
         }
     }
 

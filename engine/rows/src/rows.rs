@@ -62,6 +62,8 @@ pub struct Rows<'a> {
     pub(crate) deleted: Option<Box<Deleted>>,
     time: u64,
     pub(crate) has_read_time: Cell<bool>,
+    /// Whether the request has reached a row or a number.
+    pub(crate) has_reached_rows: Cell<bool>,
     failure: OnceCell<Box<dyn std::error::Error + Send + Sync>>,
     /// The command's own writes.
     written: Staged,
@@ -110,6 +112,7 @@ impl<'a> Rows<'a> {
             deleted,
             time,
             has_read_time,
+            has_reached_rows: Cell::new(false),
             failure,
             written,
             written_bytes: 0,
@@ -168,6 +171,7 @@ impl<'a> Rows<'a> {
     }
 
     fn numbers_with(&self, slot: usize) -> Result<&Numbers, Error> {
+        self.has_reached_rows.set(true);
         self.new_numbers.as_deref().or(self.numbers).filter(|_| slot < SLOTS).ok_or_else(|| {
             Error::invalid(format_args!(
                 "there is no slot {slot}; set `Machine::WHOLE_RANGE`, and use those below {SLOTS}"
@@ -176,6 +180,7 @@ impl<'a> Rows<'a> {
     }
 
     fn view(&self) -> View<'_> {
+        self.has_reached_rows.set(true);
         View { extents: self.deleted.as_ref().map_or(self.view.extents, |it| &it.extents), ..self.view }
     }
 

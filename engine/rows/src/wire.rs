@@ -7,7 +7,8 @@
 //! reply   0 and the result, or an error's kind (1) and its text
 //! ```
 //!
-//! Numbers are little-endian. A key or value follows its length (4).
+//! Numbers are little-endian. A key or value follows its length (4). From feature level 8, a command's version may carry a mark, which
+//! `trial.rs` describes.
 //!
 //! A client can put any bytes into the log, so an entry that does not decode is skipped as malformed, by every build and for ever. New
 //! kinds of entries therefore begin with `LATER`, which is a malformed load whose time is all ones. A leader that does not know the kind writes

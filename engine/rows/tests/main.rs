@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
 
 mod spans;
+mod upgrades;
 
 use logdrive_rows::{Error, ErrorKind, Harness, Machine, RequestId, Rows, RowsMut, wire};
 

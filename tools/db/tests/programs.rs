@@ -131,6 +131,44 @@ async fn new_command_waits_for_all_nodes_and_canary_rolls_back() {
     assert!(error.to_string().contains("no majority"), "{error}");
 }
 
+/// [`Notes`] without `version_of`.
+struct Unversioned<const VERSION: u32>;
+
+impl<const VERSION: u32> Machine for Unversioned<VERSION> {
+    const VERSION: u32 = VERSION;
+
+    fn apply(&self, key: &[u8], command: &[u8], rows: &mut RowsMut<'_>) -> Result<Vec<u8>, Error> {
+        Notes::<VERSION, 0>.apply(key, command, rows)
+    }
+
+    fn query(&self, key: &[u8], query: &[u8], rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
+        Notes::<VERSION, 0>.query(key, query, rows)
+    }
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn new_command_without_version_survives_the_rollout() {
+    let mut cluster = Cluster::created(3);
+    (0..3).for_each(|at| cluster.restart(at, Unversioned::<1>));
+    cluster.await_agreement(|it| it.version == 1);
+    cluster.restart(0, Unversioned::<2>);
+    cluster.lead_from(0);
+    let client = cluster.client(Login::default()).await;
+    client.write("key", "2").await.unwrap();
+    for at in 1..3 {
+        until("the older replica to stop", || {
+            cluster.engine(at).meter().measure(Scope::Groups, patience()).cores[0].survey.health.stopped > 0
+        });
+    }
+    client.write("other", "1").await.unwrap();
+
+    (1..3).for_each(|at| cluster.restart(at, Unversioned::<2>));
+    cluster.lead_from(1);
+    assert_eq!(client.read("key", "").await.unwrap(), b"2");
+    assert_eq!(client.read("other", "").await.unwrap(), b"1");
+}
+
 #[tokio::test]
 async fn hold_outlasts_the_upgrade_of_all_nodes() {
     let mut cluster = Cluster::created(1);
