@@ -8,6 +8,7 @@ use logdrive_catalog::{CATALOG_GROUPS, Catalog};
 use logdrive_server::admin_json::{GroupList, Refusal};
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::product::Keyspace;
+use logdrive_server::diagnosis::report::Report;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::admin::client::{Connection, KnownNode, NodeReport, RequestError};
@@ -16,6 +17,10 @@ use crate::admin::client::{Connection, KnownNode, NodeReport, RequestError};
 const PAUSE: Duration = Duration::from_millis(50);
 /// The maximum number of consecutive redirects.
 const REDIRECTS_MAX: u32 = 16;
+
+/// What to do about a node that [runs](ClusterClient::running), but does not answer.
+pub(crate) const OUT_OF_REACH_HELP: &str =
+    "run the command on a machine that reaches the client addresses of all nodes";
 
 /// The time at which to stop retrying.
 #[derive(Clone, Copy, Debug)]
@@ -204,6 +209,18 @@ impl ClusterClient {
         let status = self.status(&address);
         status
             .map_err(|error| Failure::with_help(Exit::Unhealthy, format!("{address}: {error}"), error.help()))
+    }
+
+    /// The node at `address` and those that it is in contact with. They run, even if this machine cannot reach them.
+    pub(crate) fn running(&mut self, address: &str) -> BTreeSet<u32> {
+        let Ok(report) = self.ask::<Report>(address, &["REPORT".to_owned()]) else { return BTreeSet::new() };
+        report
+            .peers
+            .iter()
+            .filter(|peer| peer.in_contact)
+            .map(|peer| peer.node)
+            .chain([report.node])
+            .collect()
     }
 
     /// The ids of all groups. A node's status has no key ranges, so those come from the catalog, or else from all nodes that answer.

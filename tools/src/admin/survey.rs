@@ -28,7 +28,7 @@ pub(super) struct Survey {
 /// Where to ask the first node for its report.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FirstAt {
-    /// The address that clients are sent to.
+    /// The address that clients are sent to, or the given one if the node does not answer there.
     Advertised,
     /// The address from the command line, which may be a tunnel.
     Given,
@@ -44,6 +44,9 @@ impl Survey {
             address.clone_into(&mut node.address);
         }
         let mut survey = Survey { first, timeout, replies: BTreeMap::new() };
+        survey.ask(nodes);
+        survey.ask_given(address);
+        nodes = survey.unasked();
         while !nodes.is_empty() {
             survey.ask(nodes);
             nodes = survey.unasked();
@@ -69,6 +72,28 @@ impl Survey {
         {
             self.replies.insert(node, (address, reply));
         }
+    }
+
+    /// Asks at the address from the command line, if the first node has not answered at another. Without any report, running nodes
+    /// would look lost.
+    fn ask_given(&mut self, address: &str) {
+        let is_asked = self.replies.get(&self.first).is_some_and(|(asked, _)| asked == address);
+        if is_asked || self.has_answered(self.first) {
+            return;
+        }
+        let mut given = Survey { first: self.first, timeout: self.timeout, replies: BTreeMap::new() };
+        given.ask(vec![KnownNode { node: self.first, address: address.to_owned() }]);
+        let Some((address, Ok(reply))) = given.replies.remove(&self.first) else { return };
+        // A load balancer may lead to another node this time.
+        let node = reply.0.node;
+        if !self.has_answered(node) {
+            self.first = node;
+            self.replies.insert(node, (address, Ok(reply)));
+        }
+    }
+
+    fn has_answered(&self, node: u32) -> bool {
+        matches!(self.replies.get(&node), Some((_, Ok((status, _)))) if status.node == node)
     }
 
     /// The nodes that only the replies mention.

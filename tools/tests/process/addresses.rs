@@ -4,9 +4,10 @@ use logdrive_testkit_base::ports::free_port;
 use logdrive_testkit_base::wait::retry;
 use logdrive_testkit_processes::{Cluster, Node, Shape, edit};
 
-use super::doctor::wait_for_no_findings;
+use super::admin::UNWELL;
+use super::doctor::{bootstrap, small, wait_for_no_findings};
 use super::members::join_another;
-use super::placement::{done, restart};
+use super::placement::{done, expect, restart};
 
 fn entry(Node { id, clients, peers, .. }: &Node) -> String {
     format!("[[nodes]]\nid = {id}\nclients = \"{clients}\"\npeers = \"{peers}\"\n")
@@ -58,4 +59,25 @@ fn newcomer_learns_the_present_address_of_an_added_node() {
         }
     });
     wait_for_no_findings(new);
+}
+
+#[test]
+#[ignore = "long"]
+fn nodes_behind_a_tunnel_are_not_taken_for_lost() {
+    let mut cluster = Cluster::prepare(small("lan"));
+    // The advertised ports, which never answer.
+    let silent = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    for node in &cluster.nodes {
+        for (other, port) in cluster.nodes.iter().zip(&silent) {
+            let advertised = port.local_addr().unwrap();
+            edit(&node.config, &format!("\"{}\"", other.clients), &format!("\"{advertised}\""));
+        }
+        edit(&node.config, "[timing]", &format!("[listen]\nclients = \"{}\"\n[timing]", node.clients));
+    }
+    bootstrap(&mut cluster);
+    cluster.wait_for_leaders();
+    let status = expect(&cluster, "status", UNWELL, "0 without a leader; 1 of 3 nodes answer");
+    assert!(status.contains("cannot be reached from here") && !status.contains("recover"), "{status}");
+    expect(&cluster, "recover --lost 1 --yes", UNWELL, "node 1 is named as lost, but");
+    expect(&cluster, "recover --lost 2,3 --yes", UNWELL, "node 1 does not answer this machine");
 }

@@ -117,8 +117,8 @@ fn unreachable(cluster: &Cluster) -> Option<Finding> {
         .filter(|node| !is_down(cluster, node) && !node.has_expired_certificate())
         .filter_map(error_of)
         .collect();
-    let next =
-        "Check its addresses under [listen] and [[nodes]], the firewall, and that it has the same accounts.";
+    let next = "It runs, so keep it in the cluster. Check that this machine can reach its client address under [listen] and [[nodes]], \
+         the firewall, and that it has the same accounts.";
     Warning.finding(
         "node_unreachable",
         "A node talks to its peers but cannot be reached from here: clients may not reach its keys either",

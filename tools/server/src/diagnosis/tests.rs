@@ -295,6 +295,7 @@ fn a_missing_report_is_explained_by_its_cause() {
         without_report(error("the node's certificate has expired"), well()),
         [("certificate", Critical)]
     );
+    assert_eq!(without_report(error("timed out"), well()), [("node_unreachable", Severity::Warning)]);
     let frozen = Peer { connected: true, ..Peer::default() };
     assert_eq!(without_report(error("timed out"), frozen), [("node_down", Critical)]);
     let once_refused =

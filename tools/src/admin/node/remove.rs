@@ -14,7 +14,7 @@ use serde::Serialize;
 use super::add::name_nodes;
 use crate::admin::args::CommonArgs;
 use crate::admin::client::{KnownNode, NodeReport, RequestError};
-use crate::admin::cluster::{ClusterClient, Deadline};
+use crate::admin::cluster::{ClusterClient, Deadline, OUT_OF_REACH_HELP};
 use crate::admin::placement::replicas::Account;
 use crate::admin::{group, placement};
 
@@ -112,6 +112,8 @@ pub(super) struct Memberships {
     lacks_catalog: bool,
     /// The errors of the nodes that did not answer.
     silent: BTreeMap<u32, String>,
+    /// Nodes that are known to run. Empty unless an answer is missing.
+    running: BTreeSet<u32>,
 }
 
 /// Checks that the node is not a member of any group. Waits for elections in progress.
@@ -141,12 +143,20 @@ impl Memberships {
         let (unknown, lacks_catalog) = (cluster.group_ids(&status), status.has_catalog);
         let (itself, others): (Vec<_>, Vec<_>) =
             cluster.nodes().iter().cloned().partition(|known| known.node == node);
-        let mut memberships =
-            Memberships { with_member: BTreeSet::new(), unknown, lacks_catalog, silent: BTreeMap::new() };
+        let mut memberships = Memberships {
+            with_member: BTreeSet::new(),
+            unknown,
+            lacks_catalog,
+            silent: BTreeMap::new(),
+            running: BTreeSet::new(),
+        };
         memberships.ask(cluster, node, &others);
         if !memberships.is_complete() {
             // The node may be down, so contact it only if it might lead the remaining groups.
             memberships.ask(cluster, node, &itself);
+        }
+        if !memberships.is_complete() && !memberships.silent.is_empty() {
+            memberships.running = cluster.running(&common.addr);
         }
         Ok(memberships)
     }
@@ -178,6 +188,12 @@ impl Memberships {
         }
         if self.is_complete() {
             return Ok(());
+        }
+        if let Some((other, error)) = self.silent.iter().find(|(other, _)| self.running.contains(*other)) {
+            let what = format!(
+                "node {other} runs, but is unreachable from this machine ({error}), so node {node} may still be a member of its groups"
+            );
+            return Err(Failure::with_help(Exit::Unhealthy, what, OUT_OF_REACH_HELP));
         }
         if self.unknown.is_empty() {
             let what = format!("the catalog has no leader, and may need node {node}");

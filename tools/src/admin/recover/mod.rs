@@ -31,7 +31,7 @@ use self::mend::{Outcome, REPEAT, mend_catalog};
 use self::plan::Plan;
 use self::slots::Survey;
 use crate::admin::args::{CommonArgs, is_confirmed, node_number};
-use crate::admin::cluster::Deadline;
+use crate::admin::cluster::{Deadline, OUT_OF_REACH_HELP};
 use crate::admin::transport::ClientPorts;
 
 const UNCHANGED: &str = "nothing was changed";
@@ -77,14 +77,29 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut cluster = args.common.cluster()?;
     let status = cluster.first_status()?;
     check_level(status.level.max(1))?;
+    // The library asks only at the advertised address, which may be unreachable from here.
+    if lost.contains(&status.node) {
+        let node = NodeId(status.node);
+        return Err(failure(&RecoverError::StillAnswers { node, heard_by: node }, UNCHANGED));
+    }
     let product = status.product;
     for node in lost.iter().filter(|node| cluster.nodes().iter().all(|known| known.node != **node)) {
         output::note(format_args!(
             "node {node} is not in the cluster: it was removed already, or never existed"
         ));
     }
-    let before =
-        Rc::new(Survey::take(&mut cluster, &product, &lost).map_err(|error| failure(&error, UNCHANGED))?);
+    let before = match Survey::take(&mut cluster, &product, &lost) {
+        Ok(survey) => Rc::new(survey),
+        Err(RecoverError::Unreachable { node, error })
+            if cluster.running(&args.common.addr).contains(&node.0) =>
+        {
+            let what = format!(
+                "node {node} does not answer this machine ({error}), but it runs and is not lost; {UNCHANGED}"
+            );
+            return Err(Failure::with_help(Exit::Unhealthy, printable(&what), OUT_OF_REACH_HELP));
+        }
+        Err(error) => return Err(failure(&error, UNCHANGED)),
+    };
     let mut options = RecoverOptions::new(&lost.iter().copied().map(NodeId).collect::<Vec<_>>());
     options.discard_lost_groups = args.empty_lost_slots;
     options.deletes_unsaved = args.delete_unsaved;
