@@ -371,14 +371,25 @@ fn check_new_id(range: &RangeHandle, id: RequestId) -> Result<(), Error> {
 fn checked_query(request: &[u8]) -> Result<(&[u8], Query<'_>), Error> {
     let (key, query) = Query::decode(request).ok_or_else(malformed)?;
     match query {
+        Query::Scan { end, .. } if wire::is_get(key, end) => check_queried_key(key)?,
         Query::Scan { end, .. } => [key].into_iter().chain(end).try_for_each(check_bound)?,
         Query::Span(SpanQuery { ask: Ask::FeedBounds, .. }) => {}
         Query::Span(SpanQuery { bounds, .. }) => {
             [bounds.from].into_iter().chain(bounds.end).try_for_each(check_bound)?
         }
-        _ => Error::check_size("a key", key.len(), wire::KEY_BYTES_MAX)?,
+        _ => check_queried_key(key)?,
     }
     Ok((key, query))
+}
+
+fn check_queried_key(key: &[u8]) -> Result<(), Error> {
+    let (bytes, bytes_max) = (key.len(), wire::KEY_BYTES_MAX);
+    if bytes <= bytes_max {
+        return Ok(());
+    }
+    Err(Error::invalid(format_args!(
+        "a key of {bytes} bytes is over the limit of {bytes_max}; use a shorter key"
+    )))
 }
 
 fn checked_rows(bytes: &[u8]) -> Result<Vec<RowRef<'_>>, Error> {

@@ -108,6 +108,8 @@ async fn load_fills_ranges_that_were_split_beforehand() {
         assert_eq!(scan.next().await.unwrap(), expected.map(|at| rows[at].clone()));
     }
     assert_eq!(client.split_at([vec![b'k'; 4097]]).await.unwrap_err().kind(), ErrorKind::Invalid);
+    let long = client.get(vec![b'k'; 40_000]).await.unwrap_err();
+    assert!(long.to_string().contains("a key of 40000 bytes is over the limit of 4096"), "{long}");
     let large = client.write("large", vec![0; 2 << 20]).await.unwrap_err();
     assert_eq!(large.kind(), ErrorKind::Invalid, "{large}");
 }
