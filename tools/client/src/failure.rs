@@ -19,6 +19,7 @@ pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
         reason if reason.retry() == Retry::Never => ErrorKind::Failed,
         _ => ErrorKind::Unavailable,
     };
+    let outcome = if kind == ErrorKind::Unknown { "may or may not commit" } else { "did not run" };
     match failure.error {
         Reason::Denied => Error::new(
             kind,
@@ -40,24 +41,29 @@ pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
             "this key has moved out of the first range. A cluster that was restored from a state set aside has only that state's \
              keys: ask for those that `logdrive recover` has reported as lost",
         ),
+        Reason::QueryFailed => Error::new(
+            kind,
+            format_args!(
+                "{failure}. The query may also have ended a node: `logdrive status` shows whether one is down. If so, do not repeat it"
+            ),
+        ),
+        Reason::Unavailable | Reason::Indeterminate if dials.has_refusal() => Error::new(
+            kind,
+            format_args!(
+                "cannot log in to {dials}. Check the client's account, password and certificate authority. The request {outcome}"
+            ),
+        ),
         Reason::Unavailable | Reason::Indeterminate if !dials.is_empty() => {
             Error::new(kind, format_args!("{failure} ({dials})"))
         }
-        _ if failure.waited_for == Some(Wait::Turn) => {
-            let outcome = if kind == ErrorKind::Unknown {
-                "may or may not commit"
-            } else {
-                "was not served, and nothing was appended"
-            };
-            Error::new(
-                kind,
-                format_args!(
-                    "group {}: the request {outcome}. It waited behind other calls of this process. `logdrive doctor` shows whether \
+        _ if failure.waited_for == Some(Wait::Turn) => Error::new(
+            kind,
+            format_args!(
+                "group {}: the request {outcome}. It waited behind other calls of this process. `logdrive doctor` shows whether \
                      the cluster holds those up, as with a full disk. If not, make fewer at once, or allow more time",
-                    failure.group
-                ),
-            )
-        }
+                failure.group
+            ),
+        ),
         _ => Error::new(kind, failure),
     }
 }
@@ -84,7 +90,7 @@ mod tests {
     #[test]
     fn queued_call_points_to_the_cluster_and_keeps_its_outcome() {
         for (outcome, kind, words) in [
-            (CallOutcome::NeverRan, ErrorKind::Unavailable, "nothing was appended"),
+            (CallOutcome::NeverRan, ErrorKind::Unavailable, "did not run"),
             (CallOutcome::Unknown, ErrorKind::Unknown, "may or may not commit"),
         ] {
             let failure = CallError::with_outcome(GroupId(1), Reason::Unavailable, outcome).after(Wait::Turn);

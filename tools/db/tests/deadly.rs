@@ -167,7 +167,8 @@ async fn query_fails_before_its_node_ends() {
         Processes::start("deadly::query_fails_before_its_node_ends", 1, Server::new(Deadly).into_lower());
     let answer = all.cluster.client(Login::default()).await.read("key", "overflow").await;
     assert_eq!(all.await_end().1.signal(), Some(Signal::ABORT.as_raw()));
-    assert_eq!(answer.unwrap_err().kind(), ErrorKind::Failed);
+    let error = answer.unwrap_err();
+    assert!(error.kind() == ErrorKind::Failed && error.to_string().contains("ended a node"), "{error}");
 }
 
 #[tokio::test]

@@ -103,6 +103,12 @@ async fn client_has_the_rights_of_its_account_and_none_of_a_peer() {
         assert!(logdrive_testkit_base::wait::now() < deadline, "the removed account still reads");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    let stale = brief.read("z", "").await.unwrap_err();
+    let text = stale.to_string();
+    assert!(
+        stale.kind() != ErrorKind::Denied || (text.contains("account") && !text.contains("majority")),
+        "{text}"
+    );
 }
 
 #[test]

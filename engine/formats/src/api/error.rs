@@ -103,13 +103,13 @@ impl ApplyFailure {
 #[non_exhaustive]
 pub enum Error {
     /// This node does not lead the group. The entry was not appended, or has been discarded for good.
-    #[error("not the leader of the group (leader: node {leader}, 0 if unknown); nothing was appended")]
+    #[error("not the leader of the group (leader: node {leader}, 0 if unknown); the request did not run")]
     NotLeader {
         /// The leader, if known.
         leader: NodeId,
     },
     /// Over a limit; nothing was appended.
-    #[error("busy ({why:?}); nothing was appended, retry after {} ms", retry_after.as_millis())]
+    #[error("busy ({why:?}); the request did not run, retry after {} ms", retry_after.as_millis())]
     Busy {
         /// Which limit.
         why: Busy,
@@ -131,7 +131,7 @@ pub enum Error {
         want: LogIndex,
     },
     /// The payload is larger than the limit; nothing was appended.
-    #[error("a payload of {bytes} bytes is over the limit of {limit}; nothing was appended")]
+    #[error("a payload of {bytes} bytes is over the limit of {limit}; the request did not run")]
     PayloadTooLarge {
         /// Its size.
         bytes: u64,
@@ -139,7 +139,7 @@ pub enum Error {
         limit: u64,
     },
     /// The command needs a higher feature level, so that every node understands it; nothing was appended.
-    #[error("this needs feature level {level}: run `logdrive cluster upgrade`; nothing was appended")]
+    #[error("this needs feature level {level}: run `logdrive cluster upgrade`; the request did not run")]
     NeedsLevel {
         /// The required level.
         level: u16,
@@ -238,13 +238,13 @@ pub enum Error {
     /// appended. The error clears once the group has a leader. It may persist if a majority of the copies
     /// are damaged.
     #[error(
-        "the group's log is damaged on this node or awaits a recovery, and it has no leader; nothing was appended. Check the \
+        "the group's log is damaged on this node or awaits a recovery, and it has no leader; the request did not run. Check the \
          group's status on every node: if a majority of the copies are damaged, see docs/operate/failures.md"
     )]
     GroupCorrupt,
     /// The group stopped on this node because the state machine failed at an entry, and no other node leads
     /// it; nothing was appended. The group resumes under a build that can apply the entry.
-    #[error("{}. The group is stopped on this node until {}; nothing was appended", .0, match .0.disk_fault() {
+    #[error("{}. The group is stopped on this node until {}; the request did not run", .0, match .0.disk_fault() {
         None => "it can apply the entry",
         Some(DiskFault::Damaged) => "a peer has refilled it",
         Some(_) => "the store takes writes again",
@@ -280,18 +280,20 @@ pub enum Error {
         shortage: super::Shortage,
     },
     /// The engine is stopping; nothing was appended.
-    #[error("the engine is stopping; nothing was appended")]
+    #[error("the engine is stopping; the request did not run")]
     Stopped,
     /// The request timed out; a proposal may or may not commit.
     #[error("timed out; a proposal may or may not commit")]
     Timeout,
     /// No leader served the request before its deadline; nothing was appended.
     #[error(
-        "no leader served the request in time; nothing was appended. Check that a majority of the group is reachable, and that no call blocks its state machine: `logdrive status` shows both"
+        "no leader served the request in time, so it did not run. Check that a majority of the group is reachable, and that no call blocks its state machine: `logdrive status` shows both"
     )]
     Unavailable,
     /// The group is stopped or damaged on another node, and no leader served the request; nothing was appended.
-    #[error("the group is stopped or damaged on node {node}: check its status there; nothing was appended")]
+    #[error(
+        "the group is stopped or damaged on node {node}: check its status there; the request did not run"
+    )]
     ReplicaFailed {
         /// The node.
         node: NodeId,
@@ -408,7 +410,7 @@ pub enum Error {
         group: GroupId,
     },
     /// The write was bound to a term that is over; nothing was appended.
-    #[error("term {term} is over, and the group is in term {current}; nothing was appended")]
+    #[error("term {term} is over, and the group is in term {current}; the request did not run")]
     TermEnded {
         /// Named by the request.
         term: Term,

@@ -255,7 +255,7 @@ impl fmt::Display for CallError {
         let CallError { group, error, outcome, waited_for } = self;
         match (waited_for, outcome) {
             (Some(wait), CallOutcome::NeverRan) => {
-                write!(f, "group {group}: the request was not served, and nothing was appended. It {wait}")
+                write!(f, "group {group}: the request did not run. It {wait}")
             }
             (Some(wait), _) => write!(f, "group {group}: the request may or may not commit. It {wait}"),
             (None, CallOutcome::Unknown) if error.outcome() != CallOutcome::Unknown => {
