@@ -301,12 +301,12 @@ fn memory(cluster: &Cluster) -> Option<Finding> {
     } else {
         (Warning, "A node is running out of memory")
     };
-    severity.finding(
-        "memory",
-        summary,
-        evidence,
-        "Delete keys, or raise `memory_bytes_max` under [clients] and restart the node. If deletes have not helped, restart one node at a time: that frees the gaps between the remaining keys.",
-    )
+    let remedy = if cluster.product().is_redis() {
+        "Delete keys, or raise `memory_bytes_max` under [clients] and restart the node. If deletes have not helped, restart one node at a time: that frees the gaps between the remaining keys."
+    } else {
+        "Check what the program's queries and state hold in memory, or raise `memory_bytes_max` under [clients] and restart the node."
+    };
+    severity.finding("memory", summary, evidence, remedy)
 }
 
 pub(super) const OPEN_FILES_REMEDY: &str =
