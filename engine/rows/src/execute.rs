@@ -298,7 +298,7 @@ impl<M: Machine> Executor<'_, M> {
             }
         };
         self.store.check(range.id)?;
-        put_reply(reply, &if range.absorbed_by().is_some() { Err(misrouted()) } else { result });
+        wire::move_reply(reply, if range.absorbed_by().is_some() { Err(misrouted()) } else { result });
         Ok(is_early)
     }
 

@@ -407,6 +407,20 @@ pub(crate) fn put_reply(out: &mut Vec<u8>, result: &Result<Vec<u8>, Error>) {
     }
 }
 
+/// Like [`put_reply`], but a large body becomes the buffer, so that it is not in memory twice.
+pub(crate) fn move_reply(out: &mut Vec<u8>, result: Result<Vec<u8>, Error>) {
+    const MOVED_BYTES_MIN: usize = 4 << 20;
+    match result {
+        Ok(mut body) if out.is_empty() && body.len() >= MOVED_BYTES_MIN => {
+            // Room for the tag and for the age of a local read. Either would double a full buffer.
+            body.reserve_exact(1 + size_of::<u64>());
+            body.insert(0, OK);
+            *out = body;
+        }
+        result => put_reply(out, &result),
+    }
+}
+
 pub(crate) fn put_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
     out.extend_from_slice(bytes);

@@ -22,6 +22,9 @@ use crate::cluster::Cluster;
 use crate::remote::{encoded, raw_client};
 use crate::shelf::Shelf;
 
+/// Nearly the largest reply.
+const HUGE_BYTES: usize = 30_000_000;
+
 /// Counts its calls. A request is a number of milliseconds to sleep, or asks for a large reply.
 #[derive(Clone, Default)]
 struct Counter(Arc<AtomicUsize>);
@@ -39,6 +42,9 @@ impl Machine for Counter {
 
     fn query(&self, _key: &[u8], query: &[u8], _rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
         self.0.fetch_add(usize::from(query != b"0"), Ordering::Relaxed);
+        if query == b"huge" {
+            return Ok(vec![7; HUGE_BYTES]);
+        }
         let Ok(millis) = String::from_utf8_lossy(query).parse() else { return Ok(vec![7; 1 << 20]) };
         std::thread::sleep(Duration::from_millis(millis));
         Ok(Vec::new())
@@ -205,6 +211,21 @@ async fn slow_client_of_the_last_release_holds_up_only_its_own_reads_and_loses_n
     let ends = std::iter::from_fn(|| receive(&mut stream))
         .filter(|it| matches!(it, Message::Answer { .. } | Message::Failure { .. }));
     assert_eq!(ends.take(READS).filter(|it| matches!(it, Message::Answer { .. })).count(), READS);
+    assert_eq!(counter.runs(), READS);
+}
+
+#[tokio::test]
+async fn burst_of_huge_replies_keeps_its_connection_and_runs_once() {
+    const READS: usize = 8;
+    let mut cluster = Cluster::describe(1, "[clients]\nmemory_bytes_max = \"320 MiB\"\n");
+    let counter = Counter::default();
+    Server::new(counter.clone()).init(cluster.config(0)).unwrap();
+    cluster.nodes[0] = Some(Server::new(counter.clone()).start(cluster.config(0)).unwrap());
+    let client = cluster.client(Login::default()).await.with_timeout(4 * patience());
+    let mut reads = burst(&client, READS, "huge");
+    while let Some(read) = reads.join_next().await {
+        assert_eq!(read.unwrap().unwrap().len(), HUGE_BYTES);
+    }
     assert_eq!(counter.runs(), READS);
 }
 

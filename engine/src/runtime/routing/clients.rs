@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, IoSlice};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,6 +31,8 @@ const SMALL_BYTES_MAX: usize = 4 << 10;
 const READ_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a client has to take finished replies that do not fit in the memory for clients. It begins no read meanwhile.
 const OVERDRAFT_MAX: Duration = Duration::from_secs(2);
+/// That time begins anew whenever it has taken this many bytes.
+const PROGRESS_BYTES: usize = 4 << 20;
 /// A client learns the cores of its groups once this many requests have crossed between two pulses. Fewer are not worth a connection.
 const CROSSINGS_MIN: u32 = 16;
 /// The most that are noted in that time.
@@ -68,8 +70,18 @@ struct Client {
     message_bytes_max: usize,
     /// `NEVER` while its replies fit.
     overdrawn_since: Cell<Moment>,
+    /// What it has taken since then.
+    taken_bytes: Cell<usize>,
+    /// The replies to its writes since all replies last fitted.
+    write_reply_bytes: Cell<usize>,
     /// The requests that have crossed to another core since the last pulse, and where to.
     crossings: RefCell<(u32, BTreeMap<GroupId, CoreId>)>,
+}
+
+/// A client's connection, which notes the progress of its writes while the client is overdrawn.
+struct Metered<'a> {
+    stream: &'a dyn Duplex,
+    client: &'a Client,
 }
 
 /// Serves a connection that began with `received`, until it ends. If it has a target, all of that is in `received`.
@@ -88,6 +100,8 @@ pub(crate) async fn serve(
             gatekeeper: gatekeeper.clone(),
             message_bytes_max,
             overdrawn_since: Cell::new(Moment::NEVER),
+            taken_bytes: Cell::new(0),
+            write_reply_bytes: Cell::new(0),
             crossings: RefCell::default(),
         };
         if let Some(target) = target.filter(|target| target.node != node.settings.node) {
@@ -103,7 +117,8 @@ pub(crate) async fn serve(
             }
             incoming.pulse()
         };
-        inform(&incoming.outbox, node, &*gatekeeper, version, pulse).or(incoming.run(stream)).await
+        let metered = Metered { stream, client: &client };
+        inform(&incoming.outbox, node, &*gatekeeper, version, pulse).or(incoming.run(&metered)).await
     };
     match serve.await {
         Err(HandshakeFailed::Io(error)) => error,
@@ -222,6 +237,47 @@ async fn inform<T>(
     Err(io::Error::new(io::ErrorKind::PermissionDenied, "its login no longer holds").into())
 }
 
+impl Duplex for Metered<'_> {
+    fn read<'a>(&'a self, buffer: &'a mut [u8]) -> IoFuture<'a, usize> {
+        self.stream.read(buffer)
+    }
+
+    fn write_all(&self, bytes: Vec<u8>) -> IoFuture<'_, ()> {
+        self.stream.write_all(bytes)
+    }
+
+    fn write_from<'a>(&'a self, bytes: &'a mut Vec<u8>) -> IoFuture<'a, ()> {
+        let count = bytes.len();
+        let write = self.stream.write_from(bytes);
+        if !self.client.is_overdrawn() {
+            return write;
+        }
+        Box::pin(async move { write.await.map(|()| self.client.on_taken(count)) })
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn write_vectored<'a>(&'a self, slices: &'a [IoSlice<'a>]) -> IoFuture<'a, usize> {
+        let write = self.stream.write_vectored(slices);
+        if !self.client.is_overdrawn() {
+            return write;
+        }
+        Box::pin(async move { write.await.inspect(|count| self.client.on_taken(*count)) })
+    }
+}
+
+impl Client {
+    fn on_taken(&self, bytes: usize) {
+        self.taken_bytes.update(|taken| taken + bytes);
+        if self.is_overdrawn() && self.taken_bytes.get() >= PROGRESS_BYTES {
+            self.taken_bytes.set(0);
+            self.overdrawn_since.set(clock::now());
+        }
+    }
+}
+
 impl Origin for Client {
     fn admit(&self, group: GroupId, action: &mut Action, payload: &[u8]) -> bool {
         if let Action::Read { policy: ReadPolicy::Local { max_wait, .. } } = action {
@@ -232,6 +288,10 @@ impl Origin for Client {
 
     fn on_answer(&self, is_read: bool, result: Result<Duration, Error>) {
         self.gatekeeper.on_answer(is_read, result);
+    }
+
+    fn on_write_reply(&self, bytes: usize) {
+        self.write_reply_bytes.update(|sum| sum + bytes);
     }
 
     fn on_other_core(&self, group: GroupId, core: CoreId) {
@@ -258,13 +318,16 @@ impl Origin for Client {
         let held = unread_bytes + request_bytes + reply_bytes;
         if self.gatekeeper.hold(held) {
             self.overdrawn_since.set(Moment::NEVER);
+            self.taken_bytes.set(0);
+            self.write_reply_bytes.set(0);
             return Ok(());
         }
         // Ending the connection would have its replies computed again.
         let now = clock::now();
         self.overdrawn_since.update(|since| since.min(now));
-        let may_wait =
-            now.since(self.overdrawn_since.get()) < OVERDRAFT_MAX && reply_bytes <= REPLY_BYTES_MAX;
+        // Its further reads wait, but nothing holds back the replies to its writes.
+        let may_wait = now.since(self.overdrawn_since.get()) < OVERDRAFT_MAX
+            && reply_bytes.min(self.write_reply_bytes.get()) <= REPLY_BYTES_MAX;
         if !(may_wait && self.gatekeeper.hold(held - reply_bytes)) {
             let reason = format!(
                 "its requests and unread replies take {held} bytes, and the memory for clients is used up"

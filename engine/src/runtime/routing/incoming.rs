@@ -59,6 +59,9 @@ pub(super) trait Origin {
     /// Counts a read or a write, with the time that it took.
     fn on_answer(&self, _is_read: bool, _result: Result<Duration, Error>) {}
 
+    /// Learns the size of an answer that no budget for reads has admitted.
+    fn on_write_reply(&self, _bytes: usize) {}
+
     /// A request has to cross to its group's core.
     fn on_other_core(&self, _group: GroupId, _core: CoreId) {}
 
@@ -341,11 +344,14 @@ impl Incoming {
             port.answers(&mut answers).await;
             self.take_traces(port);
             let now = clock::now();
-            for (answer, _) in answers.iter() {
+            for (answer, reply) in answers.iter() {
                 if let Some(Taken { arrival, is_read: Some(is_read) }) =
                     self.requests.borrow_mut().remove(answer.token)
                 {
                     self.origin.on_answer(is_read, answer.result.map(|_| now.since(arrival)));
+                    if !is_read {
+                        self.origin.on_write_reply(reply.len());
+                    }
                 }
             }
             answers.errors_mut().for_each(|error| *error = self.known_to_peers(*error));

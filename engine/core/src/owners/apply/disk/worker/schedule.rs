@@ -39,6 +39,10 @@ const TURN: Duration = Duration::from_micros(100);
 const RESERVED_BYTES_MIN: u64 = 64 << 10;
 /// What a client's first reads reserve.
 const FIRST_REPLY_BYTES: u64 = 1 << 20;
+/// A client begins this many queries before the size of any reply is known. Each may be as large as the whole budget.
+const FIRST_QUERIES_MAX: usize = 2;
+/// Those that have run for this long are probably slow rather than large, so their number may double.
+const FIRST_QUERIES_WAIT: Duration = Duration::from_millis(250);
 /// No read begins while this many bytes wait for the core.
 const DONE_BYTES_MAX: usize = 2 << 20;
 
@@ -425,6 +429,9 @@ impl Schedule {
         if key.1 != Kind::Query {
             return Some(0);
         }
+        if client.recent.is_none() && self.awaits_first_reply(now, key.0, client.running) {
+            return None;
+        }
         let (half, most) = (readers.div_ceil(2), readers - readers / 4);
         let computing = LazyCell::new(|| self.computing(now));
         let has_thread = |Group { queries, suspects, computes_until, .. }: &Group| {
@@ -439,6 +446,15 @@ impl Schedule {
         };
         (self.queries - self.hung < most)
             .then(|| client.turns.iter().position(|id| has_thread(&self.groups[id])))?
+    }
+
+    /// Whether a client that runs this many queries, and has finished none, must wait before it begins another.
+    fn awaits_first_reply(&self, now: Moment, client: u64, running: usize) -> bool {
+        let is_slow = |read: &&Running| {
+            (read.context.client(), read.kind) == (client, Kind::Query)
+                && now.since(read.since) >= FIRST_QUERIES_WAIT
+        };
+        running >= FIRST_QUERIES_MAX && running >= 2 * self.running.iter().flatten().filter(is_slow).count()
     }
 
     /// One client takes at most half, because its connection must then hold those replies.

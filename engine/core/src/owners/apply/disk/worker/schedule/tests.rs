@@ -69,11 +69,23 @@ fn clients_get_equal_time_and_their_groups_take_turns() {
 #[test]
 fn hung_queries_leave_threads_to_other_groups_and_to_gets() {
     let (mut schedule, mut times) = (schedule(), (0..).map(|step| START.after(SLOW_AFTER * step)));
+    push(&mut schedule, &port(1), (1, Kind::Query), 1);
+    run(&mut schedule, |_| (TURN, false), 0);
     let begun = [(1, Kind::Query), (2, Kind::Query), (1, Kind::Row)].map(|flow| {
         push(&mut schedule, &port(1), flow, 20);
         times.by_ref().take(9).map(|now| add_readers(&mut schedule, now)).sum::<usize>()
     });
     assert_eq!(begun, [4, 2, 2]);
+}
+
+#[test]
+fn client_begins_few_queries_until_a_reply_is_known_or_they_prove_slow() {
+    let mut schedule = schedule();
+    push(&mut schedule, &port(1), (1, Kind::Query), 20);
+    let times = [Duration::ZERO, FIRST_QUERIES_WAIT / 2, FIRST_QUERIES_WAIT];
+    assert_eq!(times.map(|time| add_readers(&mut schedule, START.after(time))), [2, 0, 2]);
+    push(&mut schedule, &port(2), (2, Kind::Query), 1);
+    assert_eq!(add_readers(&mut schedule, START.after(FIRST_QUERIES_WAIT + SLOW_AFTER)), 1);
 }
 
 #[test]
