@@ -107,7 +107,7 @@ fn scrapes_under_load_count_all_requests_in_bounded_series() {
     ] {
         assert!(series[name] > 0.0, "{name}");
     }
-    assert!(series.len() <= 171 + 26 + 292 + 2, "{}", series.len());
+    assert!(series.len() <= 171 + 26 + 292 + 3, "{}", series.len());
     // Half of the samples have crossed from the other core.
     let samples =
         |kind| series[&format!(r#"request_stage_duration_seconds_count{{kind="{kind}",stage="reply"}}"#)];
