@@ -297,6 +297,11 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
             "--seed 66201945 --profile membership --ticks 1000 --machine kv --merges --programs --recover --bursts --comparisons --levels 1,7",
             &["groups recovered", "logs refused for deleted files"],
         ),
+        // A frozen survivor has named its keys before a merge takes them in place.
+        (
+            "--seed 94005275 --profile swarm --ticks 3000 --on-disk --merges --recover --regions --catalog --levels 8",
+            &["groups merged", "groups recovered"],
+        ),
         // "merges that a survivor has at another index"
         (
             "--seed 8111027 --profile swarm --ticks 1200 --merges --recover --levels 7",

@@ -42,7 +42,7 @@ impl LifecycleHandler<'_> {
         let is_data = !crate::api::is_system_group(self.parts.groups.id(slot));
         let has_keys =
             may_split && is_data && applied > LogIndex(0) && !self.parts.problems.is_restoring(slot);
-        let held = if has_keys { self.store_handler().held(slot) } else { Held::Unknown };
+        let held = if has_keys { self.store_handler().held_and_renew(slot) } else { Held::Unknown };
         let (is_kept, is_awaited) = (self.keep_for_recovery(slot), self.keep_if_awaited(slot));
         let is_kept = is_kept || self.kept_merged_into(slot).is_some();
         let (parts, raft) = (&self.parts, &self.rafts[slot as usize]);

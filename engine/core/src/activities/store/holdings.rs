@@ -28,6 +28,21 @@ impl StoreHandler<'_> {
         }
     }
 
+    /// For a recovery, which asks many times. The job of another group takes a frozen one's data in place, so no entry of this group
+    /// outdates its answer. That is renewed for the next time.
+    pub(crate) fn held_and_renew(&mut self, slot: u32) -> Held {
+        let held = self.held(slot);
+        let intent = self.rafts[slot as usize].membership().intent();
+        if let Some(disk) = &mut self.backend.disk
+            && matches!(held, Held::Keys(_))
+            && matches!(intent, Some(Intent::Freeze { .. } | Intent::Merged { .. }))
+        {
+            disk.group(slot).wants_holdings = true;
+            disk.wake(slot);
+        }
+        held
+    }
+
     /// What the state holds, whatever its log has yet to change.
     pub(crate) fn applied_keys(&mut self, slot: u32) -> Held {
         self.read_keys(slot).unwrap_or(Held::Unknown)
