@@ -122,7 +122,7 @@ impl RangeClient {
         mender
             .give_up(recovered.without_survivor.iter().map(|group| group.0).filter(|id| *id > configured))
             .await?;
-        mender.give_up(mender.lost_without_keys().await?.into_iter()).await?;
+        mender.give_up(mender.lost_without_keys(configured).await?.into_iter()).await?;
 
         let survivors = mender.survivors().await?;
         let (mut lost, mut first) = (Vec::new(), Some(GroupId(1)));
@@ -217,7 +217,8 @@ impl Mender<'_> {
     }
 
     /// The lost groups that have no keys. No range leads to them, and no survivor may have heard of them, so only the catalog tells.
-    async fn lost_without_keys(&self) -> Result<BTreeSet<u64>, MendError> {
+    /// The `configured` ones are never given up, and one that stays down would not answer.
+    async fn lost_without_keys(&self, configured: u64) -> Result<BTreeSet<u64>, MendError> {
         let (mut groups, mut position) = (BTreeSet::new(), Position::default());
         loop {
             let request = Request::read(ReadPolicy::Linearizable, Query::Changes(position).encode());
@@ -228,7 +229,8 @@ impl Mender<'_> {
                 .await?;
             position = Position { epoch, number: piece.last };
             for (group, record) in piece.groups.range(..CATALOG_GROUPS.start) {
-                if record.as_ref().is_some_and(|it| it.range().is_none())
+                if *group > configured
+                    && record.as_ref().is_some_and(|it| it.range().is_none())
                     && !self.living().any(|living| living.0 == *group)
                     && self.ask(GroupId(*group)).await?.is_none()
                 {
