@@ -22,7 +22,7 @@ use crate::memory::MemoryStore;
 use crate::numbers::Numbers;
 use crate::rows::{Partitions, Rows, RowsMut};
 use crate::view::{Staged, View};
-use crate::wire::Command;
+use crate::wire::{Command, KEY_BYTES_MAX};
 
 const MARK: u8 = 254;
 const ACCEPTED: u16 = 0;
@@ -41,7 +41,11 @@ enum Trial {
 
 /// The version field for a command without a mark.
 pub(crate) fn marked<M: Machine>(machine: &M, command: Command<'_>, part: Option<Bounds<'_>>) -> u32 {
-    let Some(version) = u8::try_from(command.version).ok().filter(|_| has_marks::<M>()) else {
+    // The trial runs on the event loop, and may panic where the real state would not.
+    let is_safe = cfg!(panic = "unwind")
+        && command.key.len() <= KEY_BYTES_MAX
+        && contained(|| machine.is_costly(command.body)) == Ok(false);
+    let Some(version) = u8::try_from(command.version).ok().filter(|_| is_safe && has_marks::<M>()) else {
         return command.version;
     };
     let [low, high] = match run(machine, command, part) {
