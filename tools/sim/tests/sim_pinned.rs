@@ -302,6 +302,11 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
             "--seed 94005275 --profile swarm --ticks 3000 --on-disk --merges --recover --regions --catalog --levels 8",
             &["groups merged", "groups recovered"],
         ),
+        // A member sets its state aside between the plan and the recovery.
+        (
+            "--seed 94006000 --profile scale --ticks 3000 --on-disk --recover --links-on-demand --levels 8",
+            &["last copies set aside by a recovery"],
+        ),
         // "merges that a survivor has at another index"
         (
             "--seed 8111027 --profile swarm --ticks 1200 --merges --recover --levels 7",

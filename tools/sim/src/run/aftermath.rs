@@ -40,7 +40,7 @@ pub(super) struct Survived {
     keys: BTreeMap<(GroupId, usize), u16>,
     /// The keys of each group that the operator had asked to drop by then.
     dropped: BTreeMap<GroupId, u16>,
-    /// The states that a plan has promised to set aside, and that were written in the attempt which carried it out.
+    /// The states that a plan has promised to set aside, and that were written by the end of the attempt which carried it out.
     named: BTreeSet<(GroupId, usize)>,
 }
 
@@ -69,6 +69,7 @@ impl Survived {
     /// Takes the files that an attempt has written. If it has ended, its result must list each of them.
     pub(super) fn note_files(
         &mut self,
+        world: &World,
         written: &BTreeSet<(GroupId, usize)>,
         plan: &RecoveryPlan,
         done: Option<&RecoveryPlan>,
@@ -76,6 +77,16 @@ impl Survived {
         let copy = |state: &SetAside| (state.group, state.node.0 as usize - 1);
         self.named.extend(plan.set_aside.iter().map(copy).filter(|copy| written.contains(copy)));
         let Some(done) = done else { return Ok(()) };
+        // The recovery leaves a group alone that has begun to commit since the plan. Its member has then written the file by itself.
+        let has_own_file = |&(group, node): &(GroupId, usize)| {
+            let id = format!("{:016x}", group.0);
+            let cores = world.cluster.cores.iter().filter(|core| core.node == node);
+            let mut files = cores.flat_map(|core| core.snapshots.list());
+            done.healthy.contains(&group)
+                && !plan.healthy.contains(&group)
+                && files.any(|(name, _)| name.starts_with(&id) && name.ends_with(".evidence"))
+        };
+        self.named.extend(plan.set_aside.iter().map(copy).filter(has_own_file));
         let listed = done.set_aside.iter().filter(|state| state.file.is_some()).map(copy).collect();
         ensure(*written == listed, "a recovery lists the files that it wrote", || {
             format!("{listed:?} of {written:?}")

@@ -267,7 +267,7 @@ pub(super) fn attempt_recovery(
     let written = std::mem::take(&mut disturbed.transport.set_aside);
     disturbed.verdict.and(disturbed.transport.finish())?;
     if let (Ok((done, plan)), Some(survived)) = (&result, survived) {
-        survived.note_files(&written, plan, done.as_ref().ok())?;
+        survived.note_files(world, &written, plan, done.as_ref().ok())?;
     }
     let result = result.and_then(|(done, plan)| Ok((plan, done?)));
     world.trace.note(world.timeline.now(), NodeId::NONE, format!("the recovery ends: {result:?}"));
