@@ -19,6 +19,10 @@ macro_rules! forward_to_ring {
             self.ring.recycle(buffer);
         }
 
+        fn free_spare_buffers(&mut self) {
+            self.ring.free_spare_buffers();
+        }
+
         fn free_bytes(&mut self) -> u64 {
             self.ring.free_bytes()
         }

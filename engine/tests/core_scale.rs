@@ -35,6 +35,22 @@ fn an_idle_group_takes_less_than_two_kibibytes() {
     assert!((256..1950).contains(&bytes), "{bytes} bytes per group, before the allocator's own overhead");
 }
 
+#[test]
+fn core_gives_back_the_buffers_of_a_burst() {
+    let mut cluster = Cluster::new(dynamic(3));
+    cluster.elect();
+    let leader = cluster.leader(1);
+    for _ in 0..2 {
+        let tokens = Vec::from_iter((0..8).map(|_| cluster.propose(leader, 1, &[7; 50_000])));
+        tokens.into_iter().for_each(|token| assert!(cluster.wait(leader, token).result.is_ok()));
+        cluster.settle();
+        let before = heap::live_bytes();
+        cluster.core(leader).free_spare_buffers();
+        let freed = before - heap::live_bytes();
+        assert!(freed > 300_000, "{freed} bytes");
+    }
+}
+
 /// A cluster whose unused links have had time to go quiet. Only the first and last five nodes are connected to each other, and the last
 /// one to all.
 fn rested(nodes: u32) -> Cluster {

@@ -185,6 +185,8 @@ pub trait Disk: Buggify {
     fn buffer(&mut self, len: usize) -> Buffer;
     /// Takes a buffer back for reuse.
     fn recycle(&mut self, buffer: Buffer);
+    /// Frees the buffers that it keeps for reuse.
+    fn free_spare_buffers(&mut self) {}
     /// Bytes free for a new file, for budgets and messages.
     fn free_bytes(&mut self) -> u64;
     /// Total bytes of the file system.

@@ -147,6 +147,10 @@ impl Disk for ErasedDisk {
         self.disk.recycle(buffer)
     }
 
+    fn free_spare_buffers(&mut self) {
+        self.disk.free_spare_buffers()
+    }
+
     #[inline]
     fn free_bytes(&mut self) -> u64 {
         self.disk.free_bytes()

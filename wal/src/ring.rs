@@ -458,6 +458,10 @@ impl Disk for RingDisk {
         }
     }
 
+    fn free_spare_buffers(&mut self) {
+        self.spares = Spares::default();
+    }
+
     fn free_bytes(&mut self) -> u64 {
         rustix::fs::fstatvfs(&self.directory).map_or(0, |s| s.f_bavail * s.f_frsize)
     }

@@ -105,6 +105,15 @@ impl Connection {
         result
     }
 
+    /// Frees the room that encryption keeps for the next messages.
+    pub fn shrink(&self) {
+        if let Some(tls) = &self.tls {
+            let Encryption { plain, spare, .. } = &mut *tls.borrow_mut();
+            plain.shrink_to_fit();
+            spare.shrink_to_fit();
+        }
+    }
+
     pub async fn write_all(&self, mut message: Vec<u8>) -> io::Result<()> {
         self.write_from(&mut message).await
     }

@@ -571,6 +571,14 @@ impl FrameBuilder {
         self.listed_bytes = 0;
     }
 
+    /// Frees the room for more payloads, and keeps the contents.
+    #[doc(hidden)]
+    pub fn shrink(&mut self) {
+        for bytes in [&mut self.frame, &mut self.offers, &mut self.parts, &mut self.news] {
+            bytes.shrink_to_fit();
+        }
+    }
+
     /// Adds a record to one of the body's arrays.
     #[inline(always)]
     fn add<T>(&mut self, array: impl FnOnce(&mut Body) -> &mut Vec<T>, record: T) {

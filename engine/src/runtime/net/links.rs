@@ -161,6 +161,14 @@ impl Links {
         }
     }
 
+    /// Frees the room in the links' buffers.
+    pub(crate) fn shrink(&self) {
+        for link in self.links.borrow().iter().flatten() {
+            link.out.borrow_mut().bytes.shrink_to_fit();
+            link.connection.shrink();
+        }
+    }
+
     /// Sends the core's pending frames for a link. Returns true if the socket filled up.
     pub(crate) fn flush(&self, id: LinkId, core: &mut ErasedCore) -> bool {
         let links = self.links.borrow();

@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
 
@@ -35,6 +36,8 @@ use crate::wire::FrameError;
 const IDLE_AFTER_ARMS: u32 = 10;
 /// An idle core sleeps for up to this many wake intervals. Waking up is most of what it costs.
 const IDLE_WAKE_INTERVALS: u32 = 10;
+/// How often the core and its links free their spare buffers, which would otherwise stay as large as in the largest burst.
+const SPARES_PERIOD: Duration = Duration::from_secs(30);
 
 /// What a [`CoreClient`](crate::runtime::CoreClient) sees of its core.
 pub(crate) trait LocalCore {
@@ -82,6 +85,7 @@ pub(crate) struct CoreTask {
     pub(crate) batches: RefCell<Batches>,
     /// Takes the place of each batch that arrives from another core.
     spare_batch: RefCell<Batch>,
+    free_spares_at: Cell<Moment>,
     embedded_port: Cell<PortId>,
     pub(crate) campaigns: RefCell<Campaigns>,
 }
@@ -157,6 +161,7 @@ impl CoreTask {
             level: Cell::new(0),
             batches: RefCell::default(),
             spare_batch: RefCell::default(),
+            free_spares_at: Cell::new(now.after(SPARES_PERIOD)),
             embedded_port: Cell::new(embedded_port),
             campaigns: RefCell::default(),
         })
@@ -283,6 +288,11 @@ impl CoreTask {
         }
         if self.base.buffer_use.poll_free(now) {
             self.free_buffers(core, &mut scratch.answers);
+        }
+        if now >= self.free_spares_at.get() {
+            self.free_spares_at.set(now.after(SPARES_PERIOD));
+            core.free_spare_buffers();
+            self.links.shrink();
         }
         self.campaigns.borrow_mut().check(now, core);
         if self.saturated.get() && !core.is_saturated() {
@@ -516,7 +526,7 @@ impl CoreTask {
     }
 
     /// Wakes the turn task and the coarse timers if they are due, and returns how long the timer task should sleep.
-    pub(crate) fn arm(&self) -> std::time::Duration {
+    pub(crate) fn arm(&self) -> Duration {
         let now = clock::now();
         self.base.coarse_timers.expire(now);
         self.idle_arms.set(self.idle_arms.get().saturating_add(1));

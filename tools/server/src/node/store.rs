@@ -161,6 +161,20 @@ pub(super) fn keep_reclaiming(config: &NodeConfig, weak: Weak<dyn StoreHooks>) -
     thread.map(drop).map_err(|error| Failure::io("the thread store-reclaim", &error))
 }
 
+/// Makes glibc return the top of each thread's heap, which `malloc_trim` leaves alone. By default, each keeps up to twice the largest
+/// block that was ever freed, and any amount below a small free block. A program's own tunables have priority.
+pub(crate) fn limit_spare_heap() {
+    #[cfg(target_env = "gnu")]
+    if !std::env::var("GLIBC_TUNABLES").is_ok_and(|tunables| tunables.contains("glibc.malloc.")) {
+        for (option, value) in
+            [(libc::M_MXFAST, 0), (libc::M_TRIM_THRESHOLD, 1 << 20), (libc::M_MMAP_THRESHOLD, 4 << 20)]
+        {
+            // SAFETY: it takes only integers, and rejects those that it does not know (mallopt(3)).
+            unsafe { libc::mallopt(option, value) };
+        }
+    }
+}
+
 /// By itself, glibc returns only the top of each thread's heap, so a node would keep the peaks of all its loads and moves.
 fn trim_heap() {
     #[cfg(target_env = "gnu")]

@@ -54,6 +54,9 @@ pub(crate) fn run_turn(world: &mut World, at: CoreAt) -> CheckResult {
         let _ = live.core.handle(now, CoreEvent::SnapshotDisk);
     }
     let turned = live.core.turn(now);
+    if now.0.is_multiple_of(251) {
+        live.core.free_spare_buffers();
+    }
     state.manifest.follow(world.timeline.now(), live.core.log().extent());
     state.disk_busy_until = live.core.wal().disk().inner.last_due().unwrap_or(0);
     let due = live.core.wal().disk().inner.next_due().unwrap_or(Nanos::MAX);

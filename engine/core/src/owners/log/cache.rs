@@ -132,6 +132,15 @@ impl EntryCache {
         self.bytes_max
     }
 
+    /// Frees the memory that holds no entry.
+    pub(super) fn free_spare_buffers(&mut self) {
+        self.spares = SparePayloads::default();
+        for chunk in self.chunks_free.drain(..) {
+            self.chunks[chunk as usize].data = Vec::new();
+            self.chunks_bare.push(chunk);
+        }
+    }
+
     /// Whether [`EntryCache::evict`] is due.
     pub(super) fn is_over(&self) -> bool {
         self.bytes > self.bytes_max

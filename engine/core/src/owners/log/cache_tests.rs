@@ -29,7 +29,10 @@ fn agrees_with_plain_maps() {
         let mut cache = EntryCache::new(300_000);
         let mut model: Vec<BTreeMap<u64, Vec<u8>>> = vec![BTreeMap::new(); 16];
         let mut last = [0_u64; 16];
-        for _ in 0..20_000 {
+        for step in 0..20_000 {
+            if step % 500 == 0 {
+                cache.free_spare_buffers();
+            }
             let slot = random.below(16) as usize;
             let hot = &mut states[slot];
             match random.below(10) {

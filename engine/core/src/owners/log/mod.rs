@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use logdrive_shard::{HardState, LogIndex, Moment, Term};
 use logdrive_wal::Buggify;
-use logdrive_wal::{DiskError, ErasedDisk, Health, Point, StreamId, StreamSlot, Wal};
+use logdrive_wal::{Disk, DiskError, ErasedDisk, Health, Point, StreamId, StreamSlot, Wal};
 
 use self::awaiting_durable::AwaitingDurable;
 use self::cache::EntryCache;
@@ -232,6 +232,11 @@ impl Log {
         if let Some(&stream) = self.streams.get(slot as usize) {
             self.wal.prefetch(stream);
         }
+    }
+
+    pub(crate) fn free_spare_buffers(&mut self) {
+        self.cache.free_spare_buffers();
+        self.wal.disk().free_spare_buffers();
     }
 
     pub(crate) fn usage(&self) -> LogUsage {

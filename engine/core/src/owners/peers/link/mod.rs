@@ -419,6 +419,11 @@ impl Link {
         &mut self.bulk
     }
 
+    pub(crate) fn shrink_frames(&mut self) {
+        self.builder.shrink();
+        self.bulk.shrink();
+    }
+
     /// Whether both ends host the group in `slot`.
     #[inline]
     pub(crate) fn shares(&self, slot: u32) -> bool {

@@ -114,6 +114,10 @@ impl Reading {
         }
     }
 
+    pub(crate) fn free_spare_buffers(&mut self) {
+        self.spare_changes = Spares::default();
+    }
+
     pub(crate) fn plan(&self, store: &DiskStore, request: &[u8]) -> ReadPlan {
         if self.death_flags.is_empty() { ReadPlan::InOrder } else { store.machine().plan_read(request) }
     }
