@@ -21,7 +21,7 @@
 //! | `execute`, `snapshot` | its entries and queries, and its state as bytes |
 //! | `row_machine` | the engine's contract, and all that concerns two ranges |
 //!
-//! Deliberately absent: I/O, clocks and randomness. Nothing is atomic across partitions.
+//! Deliberately absent: I/O, randomness, and any clock but the CPU time that limits a leader's trials. Nothing is atomic across partitions.
 
 mod bounds;
 mod clear;

@@ -59,8 +59,9 @@ pub trait Machine: Send + Sync + 'static {
     /// The [version](Machine::VERSION) that has added a command, or `None` if this build does not know it. The leader refuses an unknown
     /// command as `Unavailable`, because a later build on another replica might run it.
     ///
-    /// By default, each client must state the version. To catch one that does not, an upgraded leader then also tries each command on an
-    /// empty range, on its event loop, until the upgrade ends.
+    /// By default, each client must state the version. To catch one that does not, an upgraded leader then also tries commands on an
+    /// empty range, on its event loop, until the upgrade ends. It skips [costly](Machine::is_costly) ones, and as many others as keep the
+    /// trials within 100 µs of CPU time per command on average.
     ///
     /// Like `may_grow`, this must be quick. A panic counts as `None`.
     fn version_of(&self, _command: &[u8]) -> Option<u32> {

@@ -31,7 +31,7 @@ use crate::sizes::Sizes;
 use crate::snapshot::{self, Loader, read_header};
 use crate::store::{Commit, Store};
 use crate::summary::{Header, Summary};
-use crate::trial::{marked, unmark};
+use crate::trial::{TrialBudget, marked, unmark};
 use crate::wire::{self, Command, Entry, Query};
 
 /// The most memory for the states of absorbed ranges. A merge beyond that copies its rows.
@@ -48,6 +48,7 @@ pub struct RowMachine<M, S> {
     tombstones_max: usize,
     /// Whether `stamp` gets the payloads, and so replaces any mark that a client has sent. A wrapper may drop that call.
     is_stamping: AtomicBool,
+    trial_budget: TrialBudget,
     /// A merge's commit holds it alone, because it writes the rows that describe another range. Other commits share it.
     committing: RwLock<()>,
     ranges: Mutex<BTreeMap<GroupId, Shared>>,
@@ -71,6 +72,7 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
             declaration: Declaration { lacks_version_of, ..declaration::<M>() },
             tombstones_max: TOMBSTONES_MAX,
             is_stamping: AtomicBool::new(false),
+            trial_budget: TrialBudget::new(),
             committing: RwLock::default(),
             ranges: Mutex::default(),
         }
@@ -490,7 +492,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
                 _ => (wire::VERSION_AT, None),
             };
             let field = if self.needs_marks() {
-                marked(&self.machine, Command { version, ..command }, part)
+                marked(&self.machine, &self.trial_budget, Command { version, ..command }, part)
             } else {
                 version
             };

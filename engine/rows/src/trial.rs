@@ -11,8 +11,13 @@
 //! The outcome is 0 if the trial has succeeded, 65,535 if it has panicked, and otherwise a hash of the error's text. The empty range and
 //! its time are part of the format.
 
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
 use logdrive_api::panics::contained;
 use logdrive_api::{DiskResult, KeyRange};
+use rustix::time::{ClockId, clock_gettime};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::bounds::Bounds;
@@ -29,6 +34,15 @@ const ACCEPTED: u16 = 0;
 const PANICKED: u16 = u16::MAX;
 /// Not 0, because a machine may subtract from the time.
 const TIME_MS: u64 = 1 << 40;
+/// The CPU time for trials that each command earns.
+const EARNED_NANOS: i64 = 100_000;
+/// The most that can be saved up.
+const CREDIT_NANOS_MAX: i64 = 50_000_000;
+
+/// Limits the CPU time of a leader's trials, which run on the event loops. All cores of a node share it.
+pub(crate) struct TrialBudget {
+    credit_nanos: AtomicI64,
+}
 
 /// What a build does with a command on an empty range.
 enum Trial {
@@ -40,7 +54,12 @@ enum Trial {
 }
 
 /// The version field for a command without a mark.
-pub(crate) fn marked<M: Machine>(machine: &M, command: Command<'_>, part: Option<Bounds<'_>>) -> u32 {
+pub(crate) fn marked<M: Machine>(
+    machine: &M,
+    budget: &TrialBudget,
+    command: Command<'_>,
+    part: Option<Bounds<'_>>,
+) -> u32 {
     // The trial runs on the event loop, and may panic where the real state would not.
     let is_safe = cfg!(panic = "unwind")
         && command.key.len() <= KEY_BYTES_MAX
@@ -48,7 +67,13 @@ pub(crate) fn marked<M: Machine>(machine: &M, command: Command<'_>, part: Option
     let Some(version) = u8::try_from(command.version).ok().filter(|_| is_safe && has_marks::<M>()) else {
         return command.version;
     };
-    let [low, high] = match run(machine, command, part) {
+    if !budget.earn() {
+        return command.version;
+    }
+    let began = thread_cpu_nanos();
+    let trial = run(machine, command, part);
+    budget.spend(thread_cpu_nanos() - began);
+    let [low, high] = match trial {
         Trial::Accepted => ACCEPTED.to_le_bytes(),
         Trial::Failed(outcome) => outcome.to_le_bytes(),
         // No write can be lost, and builds may describe bad input in different words.
@@ -88,6 +113,29 @@ pub(crate) fn check_rejection<M: Machine>(
         .into())
 }
 
+impl TrialBudget {
+    pub(crate) fn new() -> TrialBudget {
+        TrialBudget { credit_nanos: AtomicI64::new(CREDIT_NANOS_MAX) }
+    }
+
+    /// Adds the share of one command. Returns whether that command may be tried.
+    fn earn(&self) -> bool {
+        let add = |credit: i64| (credit + EARNED_NANOS).min(CREDIT_NANOS_MAX);
+        let (Ok(before) | Err(before)) = self.credit_nanos.fetch_update(Relaxed, Relaxed, |it| Some(add(it)));
+        add(before) >= 0
+    }
+
+    fn spend(&self, nanos: i64) {
+        self.credit_nanos.fetch_sub(nanos, Relaxed);
+    }
+}
+
+/// This clock stands still while a busy machine runs other threads, so that costs no marks.
+fn thread_cpu_nanos() -> i64 {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32).as_nanos() as i64
+}
+
 /// Whether no version of the machine looks like a mark.
 fn has_marks<M: Machine>() -> bool {
     M::VERSION.to_le_bytes()[3] < MARK
@@ -114,5 +162,42 @@ fn run<M: Machine>(machine: &M, command: Command<'_>, part: Option<Bounds<'_>>) 
             if has_reached_state { Trial::Failed(outcome) } else { Trial::AlwaysRejected(outcome) }
         }
         Err(_) => Trial::Failed(PANICKED),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How many of `commands` are tried, if each trial takes `nanos`.
+    fn trials(budget: &TrialBudget, commands: usize, nanos: i64) -> usize {
+        let mut count = 0;
+        for _ in 0..commands {
+            if budget.earn() {
+                budget.spend(nanos);
+                count += 1;
+            }
+        }
+        count
+    }
+
+    #[test]
+    fn quick_commands_are_all_tried() {
+        assert_eq!(trials(&TrialBudget::new(), 10_000, EARNED_NANOS), 10_000);
+    }
+
+    #[test]
+    fn trials_resume_once_the_debt_is_paid() {
+        let budget = TrialBudget::new();
+        assert_eq!(trials(&budget, 100, CREDIT_NANOS_MAX + 100 * EARNED_NANOS), 1);
+        assert!(budget.earn());
+    }
+
+    #[test]
+    fn slow_trials_get_their_share_and_a_capped_credit() {
+        let budget = TrialBudget::new();
+        assert_eq!(trials(&budget, 10_000, 0), 10_000);
+        // Each costs the share of 100 commands, and the credit pays for five.
+        assert_eq!(trials(&budget, 10_000, 100 * EARNED_NANOS), 105);
     }
 }

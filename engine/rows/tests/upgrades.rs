@@ -1,10 +1,13 @@
 //! Rolling upgrades of a machine without `version_of`.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use logdrive_api::{ApplyEntry, DiskMachine, DiskResult, Replies, VersionGate, write_time};
 use logdrive_rows::{Error, ErrorKind, Machine, MemoryStore, RowMachine, Rows, RowsMut, wire};
 use logdrive_shard::{GroupId, LogIndex};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::Reply;
 
@@ -105,4 +108,68 @@ fn mark_from_a_client_stops_no_replica() {
     assert_eq!(replicate(&new, &old, marked.clone()).unwrap(), Some(ErrorKind::Unavailable));
     new.stamp(&mut marked);
     assert_eq!(replicate(&new, &old, marked).unwrap(), Some(ErrorKind::Rejected));
+}
+
+/// Counts the calls of its `apply`, in which "burn" takes over 60 ms of CPU time.
+struct Stove(Arc<AtomicUsize>);
+
+impl Machine for Stove {
+    const VERSION: u32 = 1;
+
+    fn apply(&self, _: &[u8], command: &[u8], _: &mut RowsMut<'_>) -> Reply {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        let end = thread_cpu_time() + Duration::from_millis(60);
+        while command == b"burn" && thread_cpu_time() <= end {
+            std::hint::spin_loop();
+        }
+        Ok(Vec::new())
+    }
+
+    fn query(&self, _: &[u8], _: &[u8], _: &Rows<'_>) -> Reply {
+        Ok(Vec::new())
+    }
+
+    fn is_costly(&self, command: &[u8]) -> bool {
+        command == b"costly"
+    }
+}
+
+fn thread_cpu_time() -> Duration {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// A leader in a rollout, and the number of its trials.
+fn stove() -> (RowMachine<Stove, MemoryStore>, Arc<AtomicUsize>) {
+    let trials = Arc::new(AtomicUsize::new(0));
+    let leader = RowMachine::<Stove, MemoryStore>::new(MemoryStore::default(), Stove(trials.clone()));
+    leader.settings().declaration.unwrap().gate.set_agreed(0);
+    (leader, trials)
+}
+
+fn gets_mark(leader: &impl DiskMachine, key: &[u8], command: &str) -> bool {
+    let plain = wire::encode_command(key, 0, None, command.as_bytes());
+    let mut payload = plain.clone();
+    leader.stamp(&mut payload);
+    payload != plain
+}
+
+#[test]
+fn costly_command_and_overlong_key_are_not_tried() {
+    let ((leader, trials), key) = (stove(), vec![b'k'; wire::KEY_BYTES_MAX + 1]);
+    assert!(!gets_mark(&leader, b"key", "costly"));
+    assert!(!gets_mark(&leader, &key, "quick"));
+    assert_eq!(trials.load(Ordering::Relaxed), 0);
+    assert!(gets_mark(&leader, &key[1..], "quick"));
+    assert_eq!(trials.load(Ordering::Relaxed), 1);
+}
+
+#[test]
+fn slow_trial_suspends_trials_until_later_commands_have_paid_for_it() {
+    let (leader, trials) = stove();
+    assert!(gets_mark(&leader, b"key", "burn"));
+    // It has left a debt of over 10 ms, and each command pays 100 µs.
+    assert!(!(0..100).any(|_| gets_mark(&leader, b"key", "burn")));
+    assert_eq!(trials.load(Ordering::Relaxed), 1);
+    assert!((0..1_000_000).any(|_| gets_mark(&leader, b"key", "quick")));
 }
