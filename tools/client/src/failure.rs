@@ -4,6 +4,8 @@ use logdrive_formats::api::{CallError, CallOutcome, Error as Reason, Retry, Shor
 use logdrive_net::routing::remote::DialFailures;
 use logdrive_rows::{Error, ErrorKind};
 
+const LOGIN_ADVICE: &str = "Check the client's account, password and certificate authority";
+
 /// `dials` may explain why no node has answered.
 pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
     let kind = match failure.error {
@@ -47,12 +49,13 @@ pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
                 "{failure}. The query may also have ended a node: `logdrive status` shows whether one is down. If so, do not repeat it"
             ),
         ),
-        Reason::Unavailable | Reason::Indeterminate if dials.has_refusal() => Error::new(
-            kind,
-            format_args!(
-                "cannot log in to {dials}. Check the client's account, password and certificate authority. The request {outcome}"
-            ),
-        ),
+        // The range may also have lost its majority.
+        Reason::Unavailable | Reason::Indeterminate if dials.has_refusal() && dials.has_other_failure() => {
+            Error::new(kind, format_args!("cannot log in to {dials}. {LOGIN_ADVICE}. Also, {failure}"))
+        }
+        Reason::Unavailable | Reason::Indeterminate if dials.has_refusal() => {
+            Error::new(kind, format_args!("cannot log in to {dials}. {LOGIN_ADVICE}. The request {outcome}"))
+        }
         Reason::Unavailable | Reason::Indeterminate if !dials.is_empty() => {
             Error::new(kind, format_args!("{failure} ({dials})"))
         }

@@ -12,7 +12,9 @@ use futures_util::future::try_join_all;
 use logdrive::api::{Action, Caller, Error as Reason, ReadPolicy, Request};
 use logdrive::core::CoreId;
 use logdrive::shard::Moment;
-use logdrive::wire::requests::{GroupCores, ListedNode, Message, Target, VERSION_WITH_TARGETS, Welcome};
+use logdrive::wire::requests::{
+    GroupCores, ListedNode, Message, Target, VERSION_WITH_CLIENTS, VERSION_WITH_TARGETS, Welcome,
+};
 use logdrive::{LogIndex, NodeId};
 use logdrive_db::{Client, ErrorKind, Login};
 use logdrive_server::security::PasswordHash;
@@ -21,7 +23,9 @@ use logdrive_testkit_base::wait::{now, patience};
 
 use crate::cluster::Cluster;
 use crate::overload::receive;
-use crate::remote::{SECURITY, encoded, issue_certificates, until_closed, write_accounts, write_secret};
+use crate::remote::{
+    SECURITY, encoded, issue_certificates, read_until_error, until_closed, write_accounts, write_secret,
+};
 
 /// For each connection through a proxy: its target, and the bytes that the client has sent.
 type Seen = Arc<Mutex<Vec<(Option<Target>, usize)>>>;
@@ -312,4 +316,62 @@ async fn client_follows_its_authority_and_password_files() {
     fs::write(trusted, "half written").and(fs::remove_file(password)).unwrap();
     cluster.start(0);
     assert_eq!(client.write("key", "add 1").await.unwrap(), b"3");
+}
+
+/// Plays a node that gives each login this greeting, and names `leader` to each request. Without one, it closes its connections.
+fn follower(listener: TcpListener, greeting: Vec<u8>, leader: Arc<Mutex<Option<NodeId>>>) {
+    let serve = move |mut stream: TcpStream| -> Option<()> {
+        loop {
+            let message = receive(&mut stream)?;
+            let error = Reason::NotLeader { leader: (*leader.lock().unwrap())? };
+            let answer = match message {
+                Message::Login { .. } => greeting.clone(),
+                Message::Request { id, .. } => encoded(Message::Failure { id, error }, &[]),
+                _ => Vec::new(),
+            };
+            stream.write_all(&[answer, encoded(Message::Pulse { now: Moment(0) }, &[])].concat()).ok()?;
+        }
+    };
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let serve = serve.clone();
+            thread::spawn(move || serve(stream));
+        }
+    });
+}
+
+#[tokio::test]
+async fn refused_login_leads_an_error_only_if_it_explains_it() {
+    const WRONG: &str = "wrong user or password";
+    let ((accepting, first), (refusing, second)) = (listen(), listen());
+    let nodes = [(1, first.clone()), (2, second)]
+        .map(|(node, address)| ListedNode { node: NodeId(node), address: address.into() });
+    let welcome = Welcome {
+        version: VERSION_WITH_CLIENTS,
+        node: NodeId(1),
+        level: 7,
+        payload_bytes_max: 1 << 20,
+        has_keys: true,
+        nodes: nodes.into(),
+        ..Welcome::default()
+    };
+    let leader = Arc::new(Mutex::new(Some(NodeId(2))));
+    follower(accepting, encoded(Message::Welcome { welcome: welcome.into() }, &[]), leader.clone());
+    let refusal = encoded(Message::Refused { is_final: true }, WRONG.as_bytes());
+    follower(refusing, refusal, Arc::new(Mutex::new(Some(NodeId::NONE))));
+    let client = Client::connect([first]).await.unwrap();
+
+    // Only the leader refuses, and another node may lead soon.
+    assert_eq!(read_until_error(&client, WRONG).await.kind(), ErrorKind::Unavailable);
+
+    *leader.lock().unwrap() = Some(NodeId::NONE);
+    let error = read_until_error(&client, "election of a leader").await;
+    let text = error.to_string();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{text}");
+    assert!(text.starts_with("group 1") && text.contains("majority") && text.contains(WRONG), "{text}");
+
+    // No node takes the client, but a login alone would not help.
+    *leader.lock().unwrap() = None;
+    let error = read_until_error(&client, "authority. Also, group 1").await;
+    assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
 }

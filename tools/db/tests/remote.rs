@@ -10,7 +10,7 @@ use logdrive::shard::Moment;
 use logdrive::wire::requests::{Message, VERSION_WITH_CLIENTS};
 use logdrive::{GroupId, LogIndex, NodeId};
 use logdrive_catalog::{Command, Update};
-use logdrive_db::{Client, ErrorKind, Login, Server};
+use logdrive_db::{Client, Error, ErrorKind, Login, Server};
 use logdrive_rows::wire;
 use logdrive_server::security::PasswordHash;
 use logdrive_testkit_base::seccomp::without_io_uring;
@@ -97,18 +97,26 @@ async fn client_has_the_rights_of_its_account_and_none_of_a_peer() {
     }
 
     write_accounts(&cluster, &["admin"]);
-    let (brief, deadline) =
-        (reader.with_timeout(Duration::from_secs(1)), logdrive_testkit_base::wait::now() + patience());
-    while brief.read("z", "").await.map_err(|error| error.kind()) != Err(ErrorKind::Denied) {
-        assert!(logdrive_testkit_base::wait::now() < deadline, "the removed account still reads");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    let stale = brief.read("z", "").await.unwrap_err();
+    let stale = read_until_error(&reader, "wrong user or password").await;
     let text = stale.to_string();
+    assert_eq!(stale.kind(), ErrorKind::Denied, "{text}");
     assert!(
-        stale.kind() != ErrorKind::Denied || (text.contains("account") && !text.contains("majority")),
+        text.starts_with("cannot log in") && text.contains("account") && !text.contains("majority"),
         "{text}"
     );
+}
+
+/// Repeats a brief read until it fails with these words.
+pub(crate) async fn read_until_error(client: &Client, words: &str) -> Error {
+    let (brief, deadline) =
+        (client.with_timeout(Duration::from_secs(1)), logdrive_testkit_base::wait::now() + patience());
+    loop {
+        match brief.read("z", "").await {
+            Err(error) if error.to_string().contains(words) => return error,
+            other => assert!(logdrive_testkit_base::wait::now() < deadline, "no {words:?} in {other:?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 #[test]

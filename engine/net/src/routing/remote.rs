@@ -69,6 +69,12 @@ impl DialFailures {
         self.0.values().any(|(is_refusal, _)| *is_refusal)
     }
 
+    /// Whether a dial has failed without such a refusal.
+    #[doc(hidden)]
+    pub fn has_other_failure(&self) -> bool {
+        self.0.values().any(|(is_refusal, _)| !*is_refusal)
+    }
+
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
