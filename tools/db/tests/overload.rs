@@ -53,7 +53,11 @@ impl Machine for Counter {
 
 /// One node, with a remote client and an embedded one.
 async fn start() -> (Cluster, Counter, [Client; 2]) {
-    let (mut cluster, counter) = (Cluster::describe(1, ""), Counter::default());
+    start_with("").await
+}
+
+async fn start_with(tables: &str) -> (Cluster, Counter, [Client; 2]) {
+    let (mut cluster, counter) = (Cluster::describe(1, tables), Counter::default());
     Server::new(counter.clone()).init(cluster.config(0)).unwrap();
     let node = cluster.nodes[0]
         .insert(Server::new(counter.clone()).start(cluster.dir.path().join("node-1.toml")).unwrap());
@@ -227,6 +231,37 @@ async fn burst_of_huge_replies_keeps_its_connection_and_runs_once() {
         assert_eq!(read.unwrap().unwrap().len(), HUGE_BYTES);
     }
     assert_eq!(counter.runs(), READS);
+}
+
+#[tokio::test]
+async fn slow_reader_keeps_replies_that_exceed_the_memory_for_clients() {
+    // Clients get a tenth of it, which holds one reply.
+    let (cluster, counter, _clients) = start_with("[clients]\nmemory_bytes_max = \"320 MiB\"\n").await;
+    let mut stream = raw_client(&cluster.addresses[0], VERSION_WITH_CLIENTS);
+    let request = |id| {
+        let action = Action::Read { policy: ReadPolicy::Linearizable };
+        let request = Message::Request { id, expires: Moment::NEVER, group: GroupId(1), action };
+        encoded(request, &wire::encode_query(b"key", 0, b"huge"))
+    };
+    stream.write_all(&[request(1), request(2)].concat()).unwrap();
+    let (mut chunk, mut unread, mut read_bytes, mut answers) = (vec![0; 64 << 10], Vec::new(), 0, 0);
+    while answers < 2 {
+        let count = stream.read(&mut chunk).unwrap();
+        assert!(count > 0, "the node has closed the connection after {read_bytes} bytes");
+        read_bytes += count;
+        // Four seconds at 500 KB/s.
+        if read_bytes < 2_000_000 {
+            tokio::time::sleep(Duration::from_micros(2 * count as u64)).await;
+        }
+        unread.extend_from_slice(&chunk[..count]);
+        while let Some(len) = Message::complete_len(&unread).unwrap() {
+            let message = Message::decode(&unread[..len]).unwrap().0;
+            assert!(!matches!(message, Message::Failure { .. }), "{message:?}");
+            answers += usize::from(matches!(message, Message::Answer { .. }));
+            unread.drain(..len);
+        }
+    }
+    assert_eq!(counter.runs(), 2);
 }
 
 #[tokio::test]

@@ -4,14 +4,16 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use logdrive_shard::{GroupId, Moment, NodeId};
+use logdrive_shard::{GroupId, NodeId};
 
 use super::channel::{Duplex, Ended, IoFuture, Outbox, PULSE_INTERVAL};
 use super::incoming::{Incoming, Origin};
+use super::overdraft::Overdraft;
 use super::relay::Relay;
 use crate::api::{Action, Error, ReadPolicy};
 use crate::ids::CoreId;
@@ -29,10 +31,10 @@ use crate::wire::requests::{
 const SMALL_BYTES_MAX: usize = 4 << 10;
 /// The longest that a local read waits for its index. Meanwhile it takes room from other clients.
 const READ_WAIT_MAX: Duration = Duration::from_secs(5);
-/// How long a client has to take finished replies that do not fit in the memory for clients. It begins no read meanwhile.
-const OVERDRAFT_MAX: Duration = Duration::from_secs(2);
-/// That time begins anew whenever it has taken this many bytes.
-const PROGRESS_BYTES: usize = 4 << 20;
+/// A write shows progress only when it returns, so that of an overdrawn client goes in pieces of this size.
+const PIECE_BYTES: usize = 64 << 10;
+/// So does a larger write than this, because the client may become overdrawn meanwhile.
+const WHOLE_WRITE_BYTES_MAX: usize = 512 << 10;
 /// A client learns the cores of its groups once this many requests have crossed between two pulses. Fewer are not worth a connection.
 const CROSSINGS_MIN: u32 = 16;
 /// The most that are noted in that time.
@@ -68,10 +70,9 @@ pub trait Gatekeeper {
 struct Client {
     gatekeeper: Rc<dyn Gatekeeper>,
     message_bytes_max: usize,
-    /// `NEVER` while its replies fit.
-    overdrawn_since: Cell<Moment>,
-    /// What it has taken since then.
-    taken_bytes: Cell<usize>,
+    /// `None` while its replies fit.
+    overdraft: RefCell<Option<Overdraft>>,
+    slow_shares_bytes: Arc<AtomicUsize>,
     /// The replies to its writes since all replies last fitted.
     write_reply_bytes: Cell<usize>,
     /// The requests that have crossed to another core since the last pulse, and where to.
@@ -99,8 +100,8 @@ pub(crate) async fn serve(
         let client = Client {
             gatekeeper: gatekeeper.clone(),
             message_bytes_max,
-            overdrawn_since: Cell::new(Moment::NEVER),
-            taken_bytes: Cell::new(0),
+            overdraft: RefCell::default(),
+            slow_shares_bytes: node.slow_shares_bytes.clone(),
             write_reply_bytes: Cell::new(0),
             crossings: RefCell::default(),
         };
@@ -149,8 +150,9 @@ async fn relay(
         true => Err(io::Error::other("its target was removed").into()),
         false => relay.report_memory(client),
     };
+    let metered = Metered { stream, client };
     inform(&relay.to_client, node, &*client.gatekeeper, version.min(relay.version), check)
-        .or(relay.run(stream, client))
+        .or(relay.run(&metered, client))
         .await
 }
 
@@ -247,12 +249,10 @@ impl Duplex for Metered<'_> {
     }
 
     fn write_from<'a>(&'a self, bytes: &'a mut Vec<u8>) -> IoFuture<'a, ()> {
-        let count = bytes.len();
-        let write = self.stream.write_from(bytes);
-        if !self.client.is_overdrawn() {
-            return write;
+        if bytes.len() <= WHOLE_WRITE_BYTES_MAX && !self.client.is_overdrawn() {
+            return self.stream.write_from(bytes);
         }
-        Box::pin(async move { write.await.map(|()| self.client.on_taken(count)) })
+        Box::pin(self.write_in_pieces(bytes))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -268,12 +268,22 @@ impl Duplex for Metered<'_> {
     }
 }
 
+impl Metered<'_> {
+    async fn write_in_pieces(&self, bytes: &[u8]) -> io::Result<()> {
+        let mut buffer = Vec::new();
+        for piece in bytes.chunks(PIECE_BYTES) {
+            piece.clone_into(&mut buffer);
+            self.stream.write_from(&mut buffer).await?;
+            self.client.on_taken(piece.len());
+        }
+        Ok(())
+    }
+}
+
 impl Client {
     fn on_taken(&self, bytes: usize) {
-        self.taken_bytes.update(|taken| taken + bytes);
-        if self.is_overdrawn() && self.taken_bytes.get() >= PROGRESS_BYTES {
-            self.taken_bytes.set(0);
-            self.overdrawn_since.set(clock::now());
+        if let Some(overdraft) = self.overdraft.borrow_mut().as_mut() {
+            overdraft.on_taken(clock::now(), bytes);
         }
     }
 }
@@ -303,7 +313,7 @@ impl Origin for Client {
     }
 
     fn is_overdrawn(&self) -> bool {
-        self.overdrawn_since.get() != Moment::NEVER
+        self.overdraft.borrow().is_some()
     }
 
     fn on_held(
@@ -317,16 +327,14 @@ impl Origin for Client {
         }
         let held = unread_bytes + request_bytes + reply_bytes;
         if self.gatekeeper.hold(held) {
-            self.overdrawn_since.set(Moment::NEVER);
-            self.taken_bytes.set(0);
+            self.overdraft.take();
             self.write_reply_bytes.set(0);
             return Ok(());
         }
-        // Ending the connection would have its replies computed again.
-        let now = clock::now();
-        self.overdrawn_since.update(|since| since.min(now));
+        let (now, mut overdraft) = (clock::now(), self.overdraft.borrow_mut());
+        let overdraft = overdraft.get_or_insert_with(|| Overdraft::new(now, self.slow_shares_bytes.clone()));
         // Its further reads wait, but nothing holds back the replies to its writes.
-        let may_wait = now.since(self.overdrawn_since.get()) < OVERDRAFT_MAX
+        let may_wait = overdraft.goes_on(now, reply_bytes)
             && reply_bytes.min(self.write_reply_bytes.get()) <= REPLY_BYTES_MAX;
         if !(may_wait && self.gatekeeper.hold(held - reply_bytes)) {
             let reason = format!(

@@ -7,6 +7,7 @@
 //! | `incoming` | the serving end of a connection for requests |
 //! | `dial` | opening one to another node |
 //! | `clients` | the login of a client that is no node, and its limits |
+//! | `overdraft` | how long such a client may keep replies that exceed the memory for clients |
 //! | `relay` | passing a client's connection on to a node that it cannot reach |
 //! | `courier` | sending the messages of services over such a connection |
 //! | `query_watch` | warning the peers of a query that endangers this node |
@@ -19,6 +20,7 @@ mod driven;
 mod home;
 mod incoming;
 mod local;
+mod overdraft;
 mod query_watch;
 mod relay;
 

@@ -1,7 +1,7 @@
 //! State shared by all cores of a node and by the embedding program's handles.
 
 use std::cell::Cell;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -142,6 +142,8 @@ pub(crate) struct Node {
     recoveries: Mutex<Vec<u64>>,
     pub(crate) counters: Counters,
     pub(crate) clients: Arc<Clients>,
+    /// What the replies of slow clients count for, while they exceed the memory for clients.
+    pub(crate) slow_shares_bytes: Arc<AtomicUsize>,
     pub(crate) queries: Arc<Queries>,
     /// A core does its disk I/O without io_uring.
     pub(crate) uses_disk_threads: AtomicBool,
@@ -191,6 +193,7 @@ impl Node {
             recoveries: Mutex::default(),
             counters: Counters::default(),
             clients: Arc::default(),
+            slow_shares_bytes: Arc::default(),
             queries: Arc::new(Queries::new(crate::runtime::executor::clock::now)),
             stopping: AtomicBool::new(false),
             fatal: Mutex::new(None),
