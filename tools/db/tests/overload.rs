@@ -352,5 +352,9 @@ async fn query_that_ran_long_on_a_dying_node_is_not_sent_again() {
     let (_client, call, mut stream, (id, _)) = read_at_mock(VERSION_WITH_CANCELS).await;
     stream.write_all(&encoded(Message::Pulse { now: Moment(0) }, &id.to_le_bytes())).unwrap();
     drop(stream);
-    assert_eq!(call.await.unwrap_err().waited_for, Some(Wait::LostNode(NodeId(1))));
+    let failure = call.await.unwrap_err();
+    assert_eq!(failure.waited_for, Some(Wait::LostNode(NodeId(1))));
+    // A node that has only dropped the client looks the same.
+    let text = failure.to_string();
+    assert!(text.contains("connection closed") && !text.contains("lost"), "{text}");
 }

@@ -35,7 +35,7 @@ pub enum Wait {
     Answer(NodeId),
     /// Its query, which was running on this node.
     Query(NodeId),
-    /// This node, which was lost in a way that the query may have caused.
+    /// This node, whose connection closed in a way that the query may have caused. The node may have ended, or dropped the client.
     LostNode(NodeId),
 }
 
@@ -71,8 +71,8 @@ impl fmt::Display for Wait {
             }
             Wait::LostNode(node) => write!(
                 f,
-                "waited for node {node}, which was lost. The query may have ended that node, so it was not sent to another. Check \
-                 the node's log before you repeat it"
+                "waited for node {node}, whose connection closed. The query may have ended that node, so it was not sent to another. \
+                 A node also drops a client that leaves large replies unread. Check the node's log before you repeat the query"
             ),
         }
     }
