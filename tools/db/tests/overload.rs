@@ -42,7 +42,10 @@ impl Machine for Counter {
 
     fn query(&self, _key: &[u8], query: &[u8], _rows: &Rows<'_>) -> Result<Vec<u8>, Error> {
         self.0.fetch_add(usize::from(query != b"0"), Ordering::Relaxed);
-        if query == b"huge" {
+        if query == b"huge pair" {
+            until("the other query", || self.0.load(Ordering::Relaxed) >= 2);
+        }
+        if query.starts_with(b"huge") {
             return Ok(vec![7; HUGE_BYTES]);
         }
         let Ok(millis) = String::from_utf8_lossy(query).parse() else { return Ok(vec![7; 1 << 20]) };
@@ -241,7 +244,7 @@ async fn slow_reader_keeps_replies_that_exceed_the_memory_for_clients() {
     let request = |id| {
         let action = Action::Read { policy: ReadPolicy::Linearizable };
         let request = Message::Request { id, expires: Moment::NEVER, group: GroupId(1), action };
-        encoded(request, &wire::encode_query(b"key", 0, b"huge"))
+        encoded(request, &wire::encode_query(b"key", 0, b"huge pair"))
     };
     stream.write_all(&[request(1), request(2)].concat()).unwrap();
     let (mut chunk, mut unread, mut read_bytes, mut answers) = (vec![0; 64 << 10], Vec::new(), 0, 0);

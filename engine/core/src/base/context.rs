@@ -20,8 +20,7 @@ const CLIENT_BYTES_MAX: usize = 8 << 20;
 /// While all clients together have this many, each has only [`CLIENT_BYTES_MIN`].
 const NODE_BYTES_MAX: usize = 16 << 20;
 const CLIENT_BYTES_MIN: usize = 64 << 10;
-/// No read begins while replies exceed the memory for clients by this much. Their clients take them soon, or are disconnected, except
-/// for slow ones that together count for three quarters of it.
+/// No read begins while replies exceed the memory for clients by this much. Their clients take them soon, or are disconnected.
 const OVERDRAFT_BYTES_MAX: usize = 16 << 20;
 /// A smaller reply counts only once its connection has it, which spares most requests a write that threads share.
 const COUNTED_BYTES_MIN: usize = 2 << 10;

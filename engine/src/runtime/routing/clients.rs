@@ -281,6 +281,10 @@ impl Metered<'_> {
 }
 
 impl Client {
+    fn is_overdrawn(&self) -> bool {
+        self.overdraft.borrow().is_some()
+    }
+
     fn on_taken(&self, bytes: usize) {
         if let Some(overdraft) = self.overdraft.borrow_mut().as_mut() {
             overdraft.on_taken(clock::now(), bytes);
@@ -312,8 +316,8 @@ impl Origin for Client {
         }
     }
 
-    fn is_overdrawn(&self) -> bool {
-        self.overdraft.borrow().is_some()
+    fn holds_up_reads(&self) -> bool {
+        self.overdraft.borrow().as_ref().is_some_and(|overdraft| !overdraft.is_slow)
     }
 
     fn on_held(

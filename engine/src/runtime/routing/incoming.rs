@@ -75,8 +75,8 @@ pub(super) trait Origin {
         Ok(())
     }
 
-    /// Whether its replies did not fit then.
-    fn is_overdrawn(&self) -> bool {
+    /// Whether its replies did not fit then, and are worth waiting for.
+    fn holds_up_reads(&self) -> bool {
         false
     }
 
@@ -254,7 +254,7 @@ impl Incoming {
     fn note_unsent(&self) {
         let bytes = self.outbox.held_bytes();
         self.client.set_buffered(bytes);
-        self.client.set_overdraft(if self.origin.is_overdrawn() { bytes } else { 0 });
+        self.client.set_overdraft(if self.origin.holds_up_reads() { bytes } else { 0 });
     }
 
     /// Replaces an error that a node of an earlier release could not decode.

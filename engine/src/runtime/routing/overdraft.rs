@@ -1,7 +1,7 @@
 //! How long a client may keep finished replies that do not fit in the memory for clients.
 //!
-//! Ending its connection would have them computed again, and a slow client would never get them. But nothing else limits that memory,
-//! and enough of it stops the reads of all clients. So any client may stay while it reads fast, and a few while they read at all.
+//! Ending its connection would have them computed again, and a slow client would never get them. But nothing else limits that memory.
+//! So any client may stay while it reads fast, and a few while they read at all. Only the fast ones hold up the reads of other clients.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -14,9 +14,9 @@ use logdrive_shard::Moment;
 const FAST: (usize, Duration) = (4 << 20, Duration::from_secs(2));
 /// A slow one takes at least these. The time covers TCP's retransmissions, and the steps in which a receiver opens its window.
 const SLOW: (usize, Duration) = (128 << 10, Duration::from_secs(10));
-/// The most that one slow client's replies count for, as in the overdraft at which a core begins no read.
+/// The most that one slow client's replies count for.
 const SHARE_BYTES_MAX: usize = 4 << 20;
-/// The most that those of a node count for together. That overdraft is four shares, so they alone stop no other client.
+/// The most that those of a node count for together.
 const SHARES_BYTES_MAX: usize = 3 * SHARE_BYTES_MAX;
 
 /// A time in which one client's replies do not fit.
@@ -24,7 +24,7 @@ pub(super) struct Overdraft {
     fast: Pace,
     slow: Pace,
     /// It has missed the fast pace, and keeps its share until its replies fit.
-    is_slow: bool,
+    pub(super) is_slow: bool,
     share_bytes: usize,
     /// The sum of the node's shares.
     shares_bytes: Arc<AtomicUsize>,
