@@ -38,6 +38,8 @@ pub(super) struct Survived {
     pub(super) groups: Vec<GroupId>,
     /// The keys of each intact replica whose group commits nothing, by group and node.
     keys: BTreeMap<(GroupId, usize), u16>,
+    /// How far those replicas had applied their logs.
+    applied: BTreeMap<(GroupId, usize), LogIndex>,
     /// The keys of each group that the operator had asked to drop by then.
     dropped: BTreeMap<GroupId, u16>,
     /// The states that a plan has promised to set aside, and that were written by the end of the attempt which carried it out.
@@ -47,23 +49,23 @@ pub(super) struct Survived {
 impl Survived {
     pub(super) fn take(world: &mut World, plan: &RecoveryPlan) -> Survived {
         let groups: Vec<_> = world.cluster.directory.ids().filter(|group| is_held(world, *group)).collect();
-        let mut keys = BTreeMap::new();
+        let (mut keys, mut applied) = (BTreeMap::new(), BTreeMap::new());
         let is_stuck = |group: &&GroupId| **group != CATALOG && !plan.healthy.contains(group);
         for (&group, node) in groups
             .iter()
             .filter(is_stuck)
             .flat_map(|group| plan.survivors.iter().map(move |node| (group, node.0 as usize - 1)))
         {
-            let has_state = world
-                .replica(node, group)
-                .is_some_and(|(core, slot)| core.group_status(slot).applied > LogIndex(0));
-            if has_state && world.setup.shape.is_dynamic && !world.disk_lied(node) {
+            let replica = world.replica(node, group);
+            let index = replica.map_or(LogIndex(0), |(core, slot)| core.group_status(slot).applied);
+            if index > LogIndex(0) && world.setup.shape.is_dynamic && !world.disk_lied(node) {
+                applied.insert((group, node), index);
                 keys.extend(keys_of(world, node, group).ok().flatten().map(|keys| ((group, node), keys)));
             }
         }
         let records = world.cluster.directory.ids().map(|group| (group, &world.cluster.directory[group]));
         let dropped = records.filter(|(_, it)| is_dropped(it)).map(|(group, it)| (group, mask([it.owned()])));
-        Survived { groups, keys, dropped: dropped.collect(), named: BTreeSet::new() }
+        Survived { groups, keys, applied, dropped: dropped.collect(), named: BTreeSet::new() }
     }
 
     /// Takes the files that an attempt has written. If it has ended, its result must list each of them.
@@ -79,12 +81,14 @@ impl Survived {
         let Some(done) = done else { return Ok(()) };
         // The recovery leaves a group alone that has begun to commit since the plan. Its member has then written the file by itself.
         let has_own_file = |&(group, node): &(GroupId, usize)| {
-            let id = format!("{:016x}", group.0);
+            let applied = self.applied.get(&(group, node)).map_or(0, |index| index.0);
+            let field = |name: &str, at| u64::from_str_radix(name.split('-').nth(at)?, 16).ok();
+            let has_state = |name: &str| field(name, 0) == Some(group.0) && field(name, 2) >= Some(applied);
             let cores = world.cluster.cores.iter().filter(|core| core.node == node);
             let mut files = cores.flat_map(|core| core.snapshots.list());
             done.healthy.contains(&group)
                 && !plan.healthy.contains(&group)
-                && files.any(|(name, _)| name.starts_with(&id) && name.ends_with(".evidence"))
+                && files.any(|(name, _)| name.ends_with(".evidence") && has_state(&name))
         };
         self.named.extend(plan.set_aside.iter().map(copy).filter(has_own_file));
         let listed = done.set_aside.iter().filter(|state| state.file.is_some()).map(copy).collect();
