@@ -242,7 +242,6 @@ impl Server {
                         .map_err(|error| start_failure(&config.program, &error))?;
                 }
                 store::limit_huge_pages(crate::memory::available_bytes());
-                store::limit_spare_heap();
                 let dir = &config.store.options.dir;
                 let (machine, hooks) = open(dir, store::options(config)).map_err(|error| {
                     Failure::with_help(Exit::Directory, format!("{}: {error}", dir.display()), "")

@@ -533,7 +533,7 @@ impl CoreTask {
         let is_polling = self.saturated.get() || !self.campaigns.borrow().is_empty();
         let intervals = if self.is_idle() && !is_polling { IDLE_WAKE_INTERVALS } else { 1 };
         let mut armed_for = now.after(self.base.node.settings.runtime.wake_interval * intervals);
-        if self.base.buffer_use.is_due(now) {
+        if self.base.buffer_use.is_due(now) || now >= self.free_spares_at.get() {
             self.base.turn.notify();
         }
         if self.next_deadline.get() <= now || is_polling {

@@ -115,6 +115,10 @@ pub fn serve(
         logging::start_queued(config.logging).map_err(|error| Failure::io("the logging threads", &error))?;
     }
     config::warn(warnings);
+    #[cfg(target_env = "gnu")]
+    if config.store.engine == StoreEngine::Disk {
+        store::limit_spare_heap();
+    }
     config.frontend.check(&config.resources).map_err(|error| frontend_failure(&error))?;
     if args.file_only {
         say(format_args!(

@@ -162,10 +162,14 @@ pub(super) fn keep_reclaiming(config: &NodeConfig, weak: Weak<dyn StoreHooks>) -
 }
 
 /// Makes glibc return the top of each thread's heap, which `malloc_trim` leaves alone. By default, each keeps up to twice the largest
-/// block that was ever freed, and any amount below a small free block. A program's own tunables have priority.
-pub(crate) fn limit_spare_heap() {
-    #[cfg(target_env = "gnu")]
-    if !std::env::var("GLIBC_TUNABLES").is_ok_and(|tunables| tunables.contains("glibc.malloc.")) {
+/// block that was ever freed, and any amount below a small free block. Settings in the environment have priority.
+#[cfg(target_env = "gnu")]
+pub(super) fn limit_spare_heap() {
+    let is_tuned = std::env::var("GLIBC_TUNABLES").is_ok_and(|tunables| tunables.contains("glibc.malloc."))
+        || ["MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_"]
+            .iter()
+            .any(|name| std::env::var_os(name).is_some());
+    if !is_tuned {
         for (option, value) in
             [(libc::M_MXFAST, 0), (libc::M_TRIM_THRESHOLD, 1 << 20), (libc::M_MMAP_THRESHOLD, 4 << 20)]
         {
