@@ -85,6 +85,7 @@ impl Backend {
         {
             return Ok(false);
         }
+        rows.tree().join_small_tables(free_bytes, false)?;
         let Some(live) = live_bytes(rows)? else { return Ok(false) };
         if 2 * (live + state.excess_bytes) > bytes || free_bytes == 0 {
             return Ok(false);
@@ -92,6 +93,7 @@ impl Backend {
         rows.flush()?;
         let Some(has_freed) = rows.tree().reclaim(free_bytes)? else { return Ok(false) };
         state.excess_bytes = rows.tree().bytes().saturating_sub(live);
+        rows.tree().join_small_tables(free_bytes, has_freed)?;
         Ok(has_freed)
     }
 

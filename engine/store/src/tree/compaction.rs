@@ -106,6 +106,11 @@ impl Shared {
         lock(&self.compactions).iter().any(|it| it.inputs.contains(&layer.id) && *table.first() < *it.from)
     }
 
+    /// Whether a compaction reads or writes this layer.
+    pub(super) fn is_in_compaction(&self, layer: &Layer) -> bool {
+        lock(&self.compactions).iter().any(|it| it.has(layer))
+    }
+
     /// The oldest compaction may take hours without being behind, so its inputs do not count.
     pub(super) fn update_pace(&self) {
         let running = lock(&self.compactions);

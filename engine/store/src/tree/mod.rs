@@ -16,6 +16,7 @@
 //! | `flush`, `compaction`, `policy` | adding a layer, and making one of several |
 //! | `pacing` | slowing writes while compaction is behind, and compaction while it is ahead |
 //! | `rewrite` | replacing a table by a part of its rows |
+//! | `join` | replacing small neighbours by one table |
 //! | `reclaim`, `purge`, `spans`, `damage` | which tables to rewrite: for space, for reads, for dropped spans and for repairs |
 //!
 //! Locks are taken in the order of the fields of [`Shared`].
@@ -28,6 +29,7 @@ mod estimates;
 mod files;
 mod flush;
 mod inventory;
+mod join;
 mod journal;
 mod layers;
 mod list;

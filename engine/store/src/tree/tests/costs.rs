@@ -294,6 +294,27 @@ fn view_keeps_only_its_own_files_and_expires_with_an_error() {
 }
 
 #[test]
+fn tables_that_a_reclaim_has_shrunk_are_joined() {
+    let dir = scratch();
+    let tree = open(&dir);
+    load(&tree, 1, 4000);
+    let (loaded, written) = (tree.shared.tables().count(), tree.written_bytes());
+    tree.join_small_tables(u64::MAX, false).unwrap();
+    assert!(tree.written_bytes() - written < 100 * ROW_BYTES, "the load stays as it is");
+
+    write(&tree, &Vec::from_iter((0..4000).filter(|n| n % 10 > 0).map(|n| (key(1, n), None))), false);
+    assert_eq!(tree.reclaim(u64::MAX).unwrap(), Some(true));
+    let (rows, shrunk) = (read(&tree, span(1, 0, 4000)), tree.shared.tables().count());
+    tree.join_small_tables(0, true).unwrap();
+    assert_eq!(tree.shared.tables().count(), shrunk, "there is no room");
+    tree.join_small_tables(u64::MAX, true).unwrap();
+    let joined = tree.shared.tables().count();
+    assert!(joined + 5 < shrunk, "{loaded}, {shrunk} and {joined} tables");
+    drop(tree);
+    assert!(rows.len() == 400 && read(&open(&dir), span(1, 0, 4000)) == rows);
+}
+
+#[test]
 fn space_is_reclaimed_beside_an_open_iterator() {
     let dir = scratch();
     let tree = open(&dir);

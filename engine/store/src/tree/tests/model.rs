@@ -151,7 +151,10 @@ fn run(seed: u64) -> usize {
                 }
             }
             84..87 => _ = tree.shared.drop_spans(random.next_u64().is_multiple_of(2)).unwrap(),
-            87 => _ = tree.reclaim(u64::MAX).unwrap(),
+            87 => {
+                tree.reclaim(u64::MAX).and_then(|_| tree.join_small_tables(u64::MAX, true)).unwrap();
+                model.check(read(&tree, all()));
+            }
             88 | 89 => tree.shared.purge(now() + REST).unwrap(),
             kind @ (90 | 91) => fail_changes(&tree, &database, if kind == 90 { ".tmp" } else { "current" }),
             92..95 => {
