@@ -85,15 +85,16 @@ impl Backend {
         {
             return Ok(false);
         }
-        rows.tree().join_small_tables(free_bytes, false)?;
         let Some(live) = live_bytes(rows)? else { return Ok(false) };
-        if 2 * (live + state.excess_bytes) > bytes || free_bytes == 0 {
-            return Ok(false);
+        let mut has_freed = false;
+        if 2 * (live + state.excess_bytes) <= bytes && free_bytes > 0 {
+            rows.flush()?;
+            let Some(freed) = rows.tree().reclaim(free_bytes)? else { return Ok(false) };
+            (has_freed, state.excess_bytes) = (freed, rows.tree().bytes().saturating_sub(live));
         }
-        rows.flush()?;
-        let Some(has_freed) = rows.tree().reclaim(free_bytes)? else { return Ok(false) };
-        state.excess_bytes = rows.tree().bytes().saturating_sub(live);
-        rows.tree().join_small_tables(free_bytes, has_freed)?;
+        if let Err(error) = rows.tree().join_small_tables(free_bytes, has_freed) {
+            tracing::debug!(%error, "cannot join small tables now");
+        }
         Ok(has_freed)
     }
 

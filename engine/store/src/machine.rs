@@ -44,7 +44,7 @@ impl KvStore {
     /// is short. Call it every few seconds, on a thread that may block for long. Returns whether it freed space.
     ///
     /// It acts only if little was written since the last call and at least half of the store is dead. It works a few files at a time,
-    /// and uses at most `free_bytes` meanwhile. Whenever little was written, it also joins small files.
+    /// and uses at most `free_bytes` meanwhile. A quiet store with room to spare also joins small files.
     pub fn reclaim(&self, free_bytes: u64) -> DiskResult<bool> {
         self.backend.reclaim(free_bytes, |rows| StoredGroup::total_bytes(rows))
     }

@@ -73,6 +73,12 @@ impl Shared {
         self.add_debt(Debt { passed, read, is_descending, read_at: now() });
     }
 
+    /// Whether reads keep passing dead rows within the table's bounds.
+    pub(super) fn has_debt(&self, table: &Table) -> bool {
+        let overlaps = |span: &Span| *span.start <= *table.last() && *table.first() < *span.end;
+        lock(&self.debts).iter().any(|debt| overlaps(&debt.passed.span))
+    }
+
     fn add_debt(&self, mut new: Debt) {
         let (mut debts, span) = (lock(&self.debts), new.passed.span.clone());
         for old in
