@@ -304,14 +304,15 @@ fn tables_that_a_reclaim_has_shrunk_are_joined() {
 
     write(&tree, &Vec::from_iter((0..4000).filter(|n| n % 10 > 0).map(|n| (key(1, n), None))), false);
     assert_eq!(tree.reclaim(u64::MAX).unwrap(), Some(true));
-    let (rows, shrunk) = (read(&tree, span(1, 0, 4000)), tree.shared.tables().count());
+    let shrunk = tree.shared.tables().count();
     tree.join_small_tables(0, true).unwrap();
     assert_eq!(tree.shared.tables().count(), shrunk, "there is no room");
     tree.join_small_tables(u64::MAX, true).unwrap();
     let joined = tree.shared.tables().count();
     assert!(joined + 5 < shrunk, "{loaded}, {shrunk} and {joined} tables");
     drop(tree);
-    assert!(rows.len() == 400 && read(&open(&dir), span(1, 0, 4000)) == rows);
+    let rows = (0..4000).step_by(10).map(|n| (key(1, n), noise(n % 25, 2000)));
+    assert!(read(&open(&dir), span(1, 0, 4000)).into_iter().eq(rows));
 }
 
 #[test]
