@@ -24,6 +24,8 @@ const LAYERS_FOR_RECLAIMING_MAX: usize = 100;
 const FLUSHES_REMEMBERED: usize = 8;
 /// The samples that stand for the smallest table.
 const SAMPLES_PER_TABLE: u64 = 8;
+/// Random writes leave one row of each earlier flush between two neighbouring keys, and rarely this many.
+const ROWS_BY_CHANCE: u64 = 8;
 
 /// Evenly spaced keys of the latest flushes. Many of them between two neighbouring keys show a seam: several writers each append
 /// in their own place, and a table across the gap would overlap their earlier ones.
@@ -73,15 +75,17 @@ impl Shared {
         let mut earlier = Vec::from_iter(samples.0.iter().flatten().map(Vec::as_slice));
         earlier.sort_unstable();
         let (mut earlier, mut own, mut sample_at) = (&earlier[..], Vec::new(), 0);
+        let (step, flushes) = (shape.bytes_min / SAMPLES_PER_TABLE, samples.0.len() as u64);
         while let Some((key, value)) = rows.peek() {
             if value.is_some() || may_have(&older.layers, key) {
+                let entry = Entry::new((key, value), seqno);
+                let gap_bytes_min = shape.bytes_min + ROWS_BY_CHANCE * flushes * entry.bytes();
                 let passed = earlier.iter().take_while(|sample| **sample <= key).count();
-                if earlier[..passed].partition_point(|sample| *sample < key) as u64 >= SAMPLES_PER_TABLE {
+                if earlier[..passed].partition_point(|sample| *sample < key) as u64 >= gap_bytes_min / step {
                     output.seam()?;
                 }
                 earlier = &earlier[passed..];
-                output.push(Entry::new((key, value), seqno))?;
-                let step = shape.bytes_min / SAMPLES_PER_TABLE;
+                output.push(entry)?;
                 while sample_at + step <= output.bytes {
                     own.push(key.to_vec());
                     sample_at += step;

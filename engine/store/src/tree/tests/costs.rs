@@ -61,6 +61,20 @@ fn small_loads_make_no_small_tables() {
 }
 
 #[test]
+fn random_writes_are_not_cut_into_small_tables() {
+    let (dir, mut random) = (scratch(), Random::new(1));
+    let tree = open(&dir);
+    for _ in 0..16 {
+        let rows = (0..120).map(|n| (key(1, random.next_u64()), Some(noise(n, 2000))));
+        write(&tree, &Vec::from_iter(rows), false);
+        tree.empty_journals().unwrap();
+    }
+    let tables = tree.shared.tables();
+    let of_rows = tables.iter().filter(|table| table.first()[0] == SPACES).count();
+    assert!((16..20).contains(&of_rows), "{of_rows} tables in {} layers", tables.layers.len());
+}
+
+#[test]
 #[ignore = "long"]
 fn steady_overwrites_are_written_under_three_times() {
     let (dir, mut random) = (scratch(), Random::new(1));
