@@ -79,12 +79,14 @@ fn pipeline_of_copies_leaves_room_to_delete() {
 
 fn a_follower_with_less_room_catches_up_after_deletes() {
     // Only the third disk may fill up, however long the others keep data for it.
-    let (_disks, cluster) = on_small_disks(&[256, 256, 40]);
+    let (disks, cluster) = on_small_disks(&[256, 256, 40]);
     let (mut client, mut keys) = (cluster.client(), 0..);
     // A follower that has fallen behind may never fail a write. 700 values are more than its whole disk.
     while !has_failed(&cluster.nodes[2]) && keys.start < 700 {
         keys.by_ref().take(20).for_each(|n| retry("a write", || client.set(n, value(n))));
     }
+    // Its log may grow by as much after the store has stopped. Less than the snapshots' reserve is then free.
+    std::fs::write(disks[2].root.join("other"), vec![7; 2 << 20]).unwrap();
     (0..keys.start).filter(|n| n % 20 > 0).for_each(|n| retry("a delete", || client.del(n)));
     cluster.wait_for_equal_digests();
 }

@@ -54,8 +54,10 @@ pub(super) fn log_held_by(
 fn compaction_blocker(parts: &Parts, rafts: &[Group], snapshots: &Snapshots, slot: u32) -> Option<String> {
     let (id, group) = (parts.groups.id(slot), &rafts[slot as usize]);
     if parts.groups[slot].flags.has(SlotFlags::STOPPED) {
-        let remedy = "start a program that can apply the entry";
-        return Some(format!("and its state machine panicked: {remedy}"));
+        return Some(match parts.stops.failure(slot).and_then(|failure| failure.disk_fault()) {
+            Some(fault) => format!("and waits for its store: {fault}"),
+            None => "and its state machine panicked: start a program that can apply the entry".to_owned(),
+        });
     }
     let missing = missing_for_quorum(rafts, &parts.peers, parts.me, parts.now, slot);
     if let Some(first) = missing.first().filter(|_| group.last_index() > group.commit()) {

@@ -28,7 +28,7 @@ pub struct SnapshotFileSettings {
     /// The total disk write rate for local and received snapshots; 0 means no limit.
     pub snapshot_bytes_per_s: u64,
     /// The file system space that snapshots leave free. By default, a core reserves no more than its log may
-    /// use.
+    /// use. A snapshot that frees space may borrow from it.
     pub space_reserve_bytes: u64,
     /// The maximum number of concurrent writes.
     pub writes_max: u32,

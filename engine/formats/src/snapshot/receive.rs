@@ -23,6 +23,17 @@ impl<D: Disk> SnapshotStore<D> {
     /// # Errors
     /// [`BeginError`]; nothing was started.
     pub fn begin_receive(&mut self, header: &[u8], life: u32) -> Result<WriteId, BeginError> {
+        self.begin_replacement(header, life, false)
+    }
+
+    /// The same for a snapshot that may replace a larger state on this disk. That one may use most of the reserve.
+    #[doc(hidden)]
+    pub fn begin_replacement(
+        &mut self,
+        header: &[u8],
+        life: u32,
+        frees_space: bool,
+    ) -> Result<WriteId, BeginError> {
         let header = SnapshotHeader::decode(header).map_err(BeginError::Header)?;
         let header = SnapshotHeader { life, ..header };
         if let Some((write, _)) = self.reception_of(&header) {
@@ -55,14 +66,15 @@ impl<D: Disk> SnapshotStore<D> {
         }
         let there_bytes = there.map_or(0, |partial| partial.bytes);
         let bytes = header.file_bytes();
-        if let Err(error) = self.check_space((key.group, life), bytes, bytes.saturating_sub(there_bytes)) {
+        let reserve = self.reserve_after((key.group, life), bytes, frees_space);
+        if let Err(error) = self.check_space(bytes.saturating_sub(there_bytes), reserve) {
             // Remove abandoned partial files to make room for the next attempt.
             self.forget_partials(|other| other != key);
             return Err(error);
         }
         let resumes = self.partials.remove(&key).is_some();
         self.stats.resumed += u64::from(resumes);
-        let reception = Reception { header, here: Vec::new(), count: 0, next: 0, resumes };
+        let reception = Reception { header, here: Vec::new(), count: 0, next: 0, resumes, frees_space };
         let write = self.begin_output(key, Source::Remote(Box::new(reception)), None);
         if let Some(output) = self.outputs.get_mut(&write.0) {
             output.wants_room = resumes;

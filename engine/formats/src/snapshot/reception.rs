@@ -12,6 +12,8 @@ pub(super) struct Reception {
     pub(super) next: u64,
     /// An earlier process started this file, and its progress is still being checked.
     pub(super) resumes: bool,
+    /// It replaces a larger state on this disk.
+    pub(super) frees_space: bool,
 }
 
 impl Reception {

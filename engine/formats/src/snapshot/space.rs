@@ -11,6 +11,9 @@ use super::error::BeginError;
 use super::store::SnapshotStore;
 use crate::api::snapshot_files::SnapshotFileSettings;
 
+/// A snapshot that shrinks a state on disk leaves only the reserve divided by this. A store needs that to delete the old rows.
+const FREEING_DIVISOR: u64 = 4;
+
 impl<D: Disk> SnapshotStore<D> {
     /// Takes the rate, the compression, the retention and the number of writes from `new`. A file that is begun keeps its compression,
     /// and older files go with their group's next snapshot.
@@ -59,8 +62,8 @@ impl<D: Disk> SnapshotStore<D> {
     }
 
     /// What must stay free once a group's new file has reached `bytes`.
-    pub(super) fn reserve_after(&self, (group, life): (GroupId, u32), bytes: u64) -> u64 {
-        let reserve = self.settings.space_reserve_bytes;
+    pub(super) fn reserve_after(&self, (group, life): (GroupId, u32), bytes: u64, frees_space: bool) -> u64 {
+        let reserve = self.settings.space_reserve_bytes / if frees_space { FREEING_DIVISOR } else { 1 };
         if !self.space.is_tight {
             return reserve;
         }
@@ -79,14 +82,9 @@ impl<D: Disk> SnapshotStore<D> {
         rewritten.max(if bytes <= replaced { 0 } else { reserve.saturating_sub(replaced) })
     }
 
-    /// Checks that there is room for the `needed` bytes that a group's new file of `bytes` still lacks.
-    pub(super) fn check_space(
-        &mut self,
-        of: (GroupId, u32),
-        bytes: u64,
-        needed: u64,
-    ) -> Result<(), BeginError> {
-        let (free, reserve) = (self.io.disk.free_bytes(), self.reserve_after(of, bytes));
+    /// Checks that `needed` bytes leave `reserve` free.
+    pub(super) fn check_space(&mut self, needed: u64, reserve: u64) -> Result<(), BeginError> {
+        let free = self.io.disk.free_bytes();
         if free >= needed.saturating_add(reserve) {
             return Ok(());
         }

@@ -79,7 +79,8 @@ impl InstallHandler<'_> {
         let generation = self.parts.log.generation(slot.0);
         let origin = Origin { slot: slot.0, generation, from, leader_term };
         self.snapshots.more = true;
-        let write = match self.snapshots.store.begin_receive(header, generation.number()) {
+        let frees_space = self.frees_disk_space(slot.0, &named);
+        let write = match self.snapshots.store.begin_replacement(header, generation.number(), frees_space) {
             Ok(write) => write,
             Err(BeginError::Here(snapshot)) => {
                 self.begin_install(origin, snapshot);

@@ -45,6 +45,15 @@ impl InstallHandler<'_> {
         true
     }
 
+    /// Whether a snapshot is smaller than the group's state on disk, or than the file that the store has had no room to load.
+    pub(super) fn frees_disk_space(&self, slot: u32, header: &SnapshotHeader) -> bool {
+        let file =
+            self.backend.disk.as_ref().map(|disk| disk.faults.waiting.get(&slot).and_then(Option::as_ref));
+        file.is_some_and(|file| {
+            header.content_bytes < file.map_or(self.machine.state_bytes(slot), |it| it.content_bytes)
+        })
+    }
+
     /// Checks that the rest of a state fits beside the old one. If not, deals with the installation and returns false.
     fn may_load_beside(&mut self, at: usize) -> bool {
         let Install { header, origin, loaded_bytes, .. } = &self.snapshots.installs[at];
