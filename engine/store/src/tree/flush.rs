@@ -75,11 +75,12 @@ impl Shared {
         let mut earlier = Vec::from_iter(samples.0.iter().flatten().map(Vec::as_slice));
         earlier.sort_unstable();
         let (mut earlier, mut own, mut sample_at) = (&earlier[..], Vec::new(), 0);
-        let (step, flushes) = (shape.bytes_min / SAMPLES_PER_TABLE, samples.0.len() as u64);
+        let step = shape.bytes_min / SAMPLES_PER_TABLE;
+        let rows_by_chance = if is_load { 0 } else { ROWS_BY_CHANCE * samples.0.len() as u64 };
         while let Some((key, value)) = rows.peek() {
             if value.is_some() || may_have(&older.layers, key) {
                 let entry = Entry::new((key, value), seqno);
-                let gap_bytes_min = shape.bytes_min + ROWS_BY_CHANCE * flushes * entry.bytes();
+                let gap_bytes_min = shape.bytes_min + rows_by_chance * entry.bytes();
                 let passed = earlier.iter().take_while(|sample| **sample <= key).count();
                 if earlier[..passed].partition_point(|sample| *sample < key) as u64 >= gap_bytes_min / step {
                     output.seam()?;
