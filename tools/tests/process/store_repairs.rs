@@ -86,7 +86,9 @@ fn a_follower_with_less_room_catches_up_after_deletes() {
         keys.by_ref().take(20).for_each(|n| retry("a write", || client.set(n, value(n))));
     }
     // Its log may grow by as much after the store has stopped. Less than the snapshots' reserve is then free.
-    std::fs::write(disks[2].root.join("other"), vec![7; 2 << 20]).unwrap();
+    let free = rustix::fs::statvfs(&disks[2].root).unwrap();
+    let taken = (free.f_bavail * free.f_frsize).saturating_sub(5 << 20).min(2 << 20);
+    std::fs::write(disks[2].root.join("other"), vec![7; taken as usize]).unwrap();
     (0..keys.start).filter(|n| n % 20 > 0).for_each(|n| retry("a delete", || client.del(n)));
     cluster.wait_for_equal_digests();
 }

@@ -54,9 +54,9 @@ pub(super) fn log_held_by(
 fn compaction_blocker(parts: &Parts, rafts: &[Group], snapshots: &Snapshots, slot: u32) -> Option<String> {
     let (id, group) = (parts.groups.id(slot), &rafts[slot as usize]);
     if parts.groups[slot].flags.has(SlotFlags::STOPPED) {
-        return Some(match parts.stops.failure(slot).and_then(|failure| failure.disk_fault()) {
-            Some(fault) => format!("and waits for its store: {fault}"),
-            None => "and its state machine panicked: start a program that can apply the entry".to_owned(),
+        return Some(match parts.stops.failure(slot).is_some_and(|failure| failure.is_in_store()) {
+            true => format!("and its store has failed: `logdrive group show {id}` says why"),
+            false => "and its state machine panicked: start a program that can apply the entry".to_owned(),
         });
     }
     let missing = missing_for_quorum(rafts, &parts.peers, parts.me, parts.now, slot);

@@ -26,7 +26,7 @@ impl<D: Disk> SnapshotStore<D> {
         self.begin_replacement(header, life, false)
     }
 
-    /// The same for a snapshot that may replace a larger state on this disk. That one may use most of the reserve.
+    /// The same for a snapshot that may free space, by replacing a larger state on this disk.
     #[doc(hidden)]
     pub fn begin_replacement(
         &mut self,
@@ -66,7 +66,8 @@ impl<D: Disk> SnapshotStore<D> {
         }
         let there_bytes = there.map_or(0, |partial| partial.bytes);
         let bytes = header.file_bytes();
-        let reserve = self.reserve_after((key.group, life), bytes, frees_space);
+        let reserve_bytes = frees_space.then(|| self.reserve_for_freeing());
+        let reserve = reserve_bytes.unwrap_or_else(|| self.reserve_after((key.group, life), bytes));
         if let Err(error) = self.check_space(bytes.saturating_sub(there_bytes), reserve) {
             // Remove abandoned partial files to make room for the next attempt.
             self.forget_partials(|other| other != key);
@@ -74,7 +75,7 @@ impl<D: Disk> SnapshotStore<D> {
         }
         let resumes = self.partials.remove(&key).is_some();
         self.stats.resumed += u64::from(resumes);
-        let reception = Reception { header, here: Vec::new(), count: 0, next: 0, resumes, frees_space };
+        let reception = Reception { header, here: Vec::new(), count: 0, next: 0, resumes, reserve_bytes };
         let write = self.begin_output(key, Source::Remote(Box::new(reception)), None);
         if let Some(output) = self.outputs.get_mut(&write.0) {
             output.wants_room = resumes;

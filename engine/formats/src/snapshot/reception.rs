@@ -12,8 +12,8 @@ pub(super) struct Reception {
     pub(super) next: u64,
     /// An earlier process started this file, and its progress is still being checked.
     pub(super) resumes: bool,
-    /// It replaces a larger state on this disk.
-    pub(super) frees_space: bool,
+    /// What it leaves free, if it may borrow from the reserve.
+    pub(super) reserve_bytes: Option<u64>,
 }
 
 impl Reception {

@@ -11,9 +11,6 @@ use super::error::BeginError;
 use super::store::SnapshotStore;
 use crate::api::snapshot_files::SnapshotFileSettings;
 
-/// A snapshot that shrinks a state on disk leaves only the reserve divided by this. A store needs that to delete the old rows.
-const FREEING_DIVISOR: u64 = 4;
-
 impl<D: Disk> SnapshotStore<D> {
     /// Takes the rate, the compression, the retention and the number of writes from `new`. A file that is begun keeps its compression,
     /// and older files go with their group's next snapshot.
@@ -62,8 +59,8 @@ impl<D: Disk> SnapshotStore<D> {
     }
 
     /// What must stay free once a group's new file has reached `bytes`.
-    pub(super) fn reserve_after(&self, (group, life): (GroupId, u32), bytes: u64, frees_space: bool) -> u64 {
-        let reserve = self.settings.space_reserve_bytes / if frees_space { FREEING_DIVISOR } else { 1 };
+    pub(super) fn reserve_after(&self, (group, life): (GroupId, u32), bytes: u64) -> u64 {
+        let reserve = self.settings.space_reserve_bytes;
         if !self.space.is_tight {
             return reserve;
         }
@@ -80,6 +77,12 @@ impl<D: Disk> SnapshotStore<D> {
         // The other half stays for the snapshots that follow deletes.
         let reserve = if self.space.is_log_full { reserve / 2 } else { reserve };
         rewritten.max(if bytes <= replaced { 0 } else { reserve.saturating_sub(replaced) })
+    }
+
+    /// What must stay free beside a file that shrinks a state on disk. The store needs some room to delete the old rows.
+    pub(super) fn reserve_for_freeing(&mut self) -> u64 {
+        let reserve = self.settings.space_reserve_bytes;
+        (self.io.disk.free_bytes() / 2).clamp(reserve / 4, reserve)
     }
 
     /// Checks that `needed` bytes leave `reserve` free.

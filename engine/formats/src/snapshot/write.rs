@@ -47,7 +47,7 @@ impl<D: Disk> SnapshotStore<D> {
         check_meta(&meta)?;
         self.check_writes()?;
         let file_bytes = (HEADER_BYTES as u64 + meta.sessions.len() as u64).saturating_add(state_bytes);
-        self.check_space(file_bytes, self.reserve_after((meta.group, meta.life), file_bytes, false))?;
+        self.check_space(file_bytes, self.reserve_after((meta.group, meta.life), file_bytes))?;
         let header = self.new_header(&meta);
         let encoder = Encoder::new(header.id, header.chunk_bytes, header.compression);
         let key = header.key();
