@@ -1,5 +1,6 @@
 //! Loads, settings and injected slowness reach the nodes, and the report shows them.
 
+use logdrive_testkit_base::wait::rerun_if_disturbed;
 use serde_json::Value;
 
 use crate::common::{SMALL, Workspace, number, until};
@@ -19,13 +20,18 @@ fn of_nodes(run: &Value, figure: &str) -> Vec<f64> {
 
 #[test]
 fn single_group_gets_all_clients() {
-    // Each client's first write outlasts the run.
-    let workspace = Workspace::new();
-    let timing = "--slow-disk 400ms --timing wan --warmup 0 --seconds 0.3";
-    workspace.run(&format!("run {SMALL} --groups 1 --clients 30 {timing} --json r.json"), 0);
-    let json = workspace.json("r.json");
-    assert_eq!(json["check"]["acknowledged"], 30);
-    assert_eq!(of_nodes(&json["points"][0]["runs"][0], "/leaders"), [1.0, 0.0, 0.0], "no leader moves");
+    // Each client's first write outlasts the run. After a stall, the run may be over before a client has begun.
+    rerun_if_disturbed(|| {
+        let workspace = Workspace::new();
+        let timing = "--slow-disk 400ms --timing wan --warmup 0 --seconds 0.3";
+        workspace.run(&format!("run {SMALL} --groups 1 --clients 30 {timing} --json r.json"), 0);
+        let json = workspace.json("r.json");
+        let leaders = of_nodes(&json["points"][0]["runs"][0], "/leaders");
+        assert_eq!(leaders, [1.0, 0.0, 0.0], "no leader moves");
+        let writes = number(&json, "/check/acknowledged");
+        assert!(writes <= 30.0, "{writes} writes");
+        if writes == 30.0 { Ok(()) } else { Err(format!("only {writes} writes")) }
+    });
 }
 
 #[test]
