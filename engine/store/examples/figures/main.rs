@@ -1,5 +1,5 @@
 //! Measures a node in memory, a node on disk and the store alone, then a sleeping `apply`, a restart and a soak.
-//! See `docs/measure/performance.md`.
+//! See `docs/internals/measurements.md`.
 //!
 //! Each measurement runs in a process of its own, which ends without closing anything. The data is removed afterwards.
 
