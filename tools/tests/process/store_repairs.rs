@@ -85,7 +85,8 @@ fn a_follower_with_less_room_catches_up_after_deletes() {
     while !has_failed(&cluster.nodes[2]) && keys.start < 700 {
         keys.by_ref().take(20).for_each(|n| retry("a write", || client.set(n, value(n))));
     }
-    // Its log may grow by as much after the store has stopped. Less than the snapshots' reserve is then free.
+    // Its log grows after the store has stopped, until less than the snapshots' reserve is free. Another file makes sure of that.
+    keys.by_ref().take(80).for_each(|n| retry("a write", || client.set(n, value(n))));
     let free = rustix::fs::statvfs(&disks[2].root).unwrap();
     let taken = (free.f_bavail * free.f_frsize).saturating_sub(5 << 20).min(2 << 20);
     std::fs::write(disks[2].root.join("other"), vec![7; taken as usize]).unwrap();
