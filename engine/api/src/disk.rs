@@ -166,7 +166,8 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn digest_scheme(&self, _group: &Self::Group) -> crate::DigestScheme {
         crate::DigestScheme::Unversioned
     }
-    /// Roughly the size of the group's data, or 0 if unknown. Asked after every commit.
+    /// Roughly the size of the group's data, or 0 if unknown. Asked after every commit. A full node compares it with the length of the
+    /// leader's snapshot, so count what that adds to each key.
     fn state_bytes(&self, _group: &Self::Group) -> u64 {
         0
     }
@@ -381,6 +382,9 @@ pub struct DiskSettings {
     /// The memory for the large replies that a node's concurrent reads are building.
     #[doc(hidden)]
     pub reply_bytes_max: u64,
+    /// The free space that the store needs to delete a group's data. A received snapshot leaves it.
+    #[doc(hidden)]
+    pub deleting_bytes: u64,
     /// Its entries would mislead a consumer, so the node serves no feed and takes no hold.
     #[doc(hidden)]
     pub refuses_feeds: bool,
@@ -403,6 +407,7 @@ impl Default for DiskSettings {
             scrub_interval: Duration::ZERO,
             row_cache_bytes: 64 << 10,
             reply_bytes_max: 32 << 20,
+            deleting_bytes: 0,
             refuses_feeds: false,
             declaration: None,
         }

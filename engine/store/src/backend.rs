@@ -3,12 +3,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 
-use logdrive::api::{DiskResult, Shortage};
+use logdrive::api::{DiskResult, DiskSettings, Shortage};
 use logdrive_shard::GroupId;
 
 use crate::buffer::BufferedTree;
 use crate::keys::RECORDS;
 use crate::lock::lock;
+use crate::space::Space;
 use crate::{Options, StoreError, Tree};
 
 /// A tree that opens at its first use. [`KvStore`](crate::KvStore) documents the methods.
@@ -109,6 +110,12 @@ impl Backend {
 
     pub(crate) fn set_scrub_rate(&self, bytes_per_s: u64) {
         self.scrub_bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
+    }
+
+    pub(crate) fn settings(&self) -> DiskSettings {
+        let mut settings = self.options.engine.clone();
+        settings.deleting_bytes = Space::deleting_bytes(&self.options);
+        settings
     }
 
     pub(crate) fn shortage(&self) -> Option<Shortage> {

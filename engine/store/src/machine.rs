@@ -173,7 +173,7 @@ impl DiskMachine for KvStore {
     }
 
     fn state_bytes(&self, group: &KvGroup) -> u64 {
-        group.lock().group.bytes()
+        group.lock().group.snapshot_bytes()
     }
 
     fn may_grow(&self, payload: &[u8]) -> bool {
@@ -269,7 +269,7 @@ impl DiskMachine for KvStore {
     }
 
     fn settings(&self) -> DiskSettings {
-        self.backend.options.engine.clone()
+        self.backend.settings()
     }
 }
 

@@ -172,7 +172,7 @@ impl Store for RowStore {
     }
 
     fn settings(&self) -> DiskSettings {
-        let mut settings = self.0.options.engine.clone();
+        let mut settings = self.0.settings();
         settings.row_cache_bytes = self.0.options.row_cache_bytes();
         if settings.sync_interval == DiskSettings::default().sync_interval {
             settings.busy_sync_interval = BUSY_SYNC_INTERVAL;

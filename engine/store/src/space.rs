@@ -31,6 +31,9 @@ const RESERVE: u64 = 32;
 /// The part of the reserve that a compaction may use. One table of each of its layers and two new ones take about 12.
 const COMPACTION: u64 = 20;
 const FLOOR: u64 = 6;
+/// What a received snapshot leaves, so that the deletes of the old rows fit.
+const DELETING: u64 = 5;
+const EXHAUSTED: u64 = 4;
 /// What a compaction leaves free for the journal and for flushes.
 const FLUSHES: u64 = 3;
 /// A shortage ends this far above the reserve, and reclaiming goes on until twice as far.
@@ -73,6 +76,14 @@ impl Space {
         let space = Space::of_size(options, system.f_blocks.saturating_mul(system.f_frsize));
         space.measure();
         Ok(space)
+    }
+
+    /// See `DiskSettings::deleting_bytes`. It lies between the floor and exhaustion. The store's directory need not exist.
+    pub(crate) fn deleting_bytes(options: &Options) -> u64 {
+        let dir = std::path::absolute(&options.dir).unwrap_or_default();
+        dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok()).map_or(0, |system| {
+            Space::of_size(options, system.f_blocks.saturating_mul(system.f_frsize)).of_floor(DELETING)
+        })
     }
 
     fn of_size(options: &Options, total_bytes: u64) -> Space {
@@ -182,7 +193,12 @@ impl Space {
 
     /// Whether more writes of any kind would take the room that reclaiming needs.
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.measure() < self.floor_bytes.min(FLOOR * self.unit_bytes) / 3 * 2
+        self.measure() < self.of_floor(EXHAUSTED)
+    }
+
+    /// So many units, which shrink with a floor that is set lower.
+    fn of_floor(&self, units: u64) -> u64 {
+        self.unit_bytes.min(self.floor_bytes / FLOOR) * units
     }
 
     /// Whether dead rows are worth reclaiming even at a high cost.

@@ -66,6 +66,17 @@ fn concurrent_groups_reopen_consistent_with_their_records() {
 }
 
 #[test]
+fn the_size_of_tiny_keys_covers_their_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = KvStore::new(options(dir.path()));
+    let mut group = store.open(GroupId(1)).unwrap();
+    (0..200)
+        .for_each(|n| _ = apply(&store, &mut group, (1, u64::from(n) + 1), &set(&[n], b"v", Expiry::Never)));
+    let length: usize = store.snapshot(&group).unwrap().map(|piece| piece.unwrap().len()).sum();
+    assert!((length..2 * length).contains(&(store.state_bytes(&group) as usize)), "{length}");
+}
+
+#[test]
 fn a_snapshot_outlasts_writes_destruction_and_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let store = KvStore::new(options(dir.path()));

@@ -112,6 +112,19 @@ fn group_that_waits_for_room_gives_up_the_file_that_it_has_sent() {
 }
 
 #[test]
+fn log_that_a_full_store_holds_is_not_blamed_on_a_panic() {
+    let mut setup = Setup { groups: 1, ..on_disk(3) };
+    setup.settings.wal.budget_bytes = 4 << 20;
+    let mut cluster = started(setup);
+    cluster.store(3).is_full = true;
+    let said = (0..400).find_map(|_| {
+        cluster.insist(1, |cluster, node| cluster.propose(node, 1, &[b'#'; 12_000])).result.unwrap();
+        cluster.core(3).health().log_held_by
+    });
+    assert!(said.as_ref().is_some_and(|said| said.contains("and its store has failed")), "{said:?}");
+}
+
+#[test]
 fn load_on_full_disk_is_retried_from_file() {
     let (mut cluster, _) = with_member_behind(with_short_logs(3));
     cluster.start_alone(3);

@@ -1,5 +1,7 @@
 //! Stores on disk that fill up or are damaged, and get past it without an operator.
 
+use std::ops::Range;
+
 use logdrive_testkit_base::mounting_tests;
 use logdrive_testkit_base::wait::{retry, wait_for};
 use logdrive_testkit_processes::{Cluster, Mounted, Node, Shape, edit};
@@ -10,8 +12,8 @@ use super::doctor::{wait_for_findings, wait_for_no_findings};
 use super::on_disk::{shape, start, value};
 
 /// Nodes with the default reserve, each with its log and its store on one file system.
-fn on_small_disks(mib: &[u64]) -> (Vec<Mounted>, Cluster) {
-    let mut cluster = Cluster::prepare(shape(mib.len() as u32));
+fn on_small_disks(groups: u64, mib: &[u64]) -> (Vec<Mounted>, Cluster) {
+    let mut cluster = Cluster::prepare(Shape { groups, ..shape(mib.len() as u32) });
     let mut disks = Vec::new();
     for (node, mib) in cluster.nodes.iter().zip(mib) {
         edit(&node.config, "reserve_bytes = 0\n", "");
@@ -42,11 +44,13 @@ mounting_tests!(
     full_store_accepts_writes_after_deletes_or_flush,
     pipeline_of_copies_leaves_room_to_delete,
     a_follower_with_less_room_catches_up_after_deletes,
+    a_full_follower_keeps_room_to_delete_and_replaces_a_file_that_it_cannot_load,
+    a_follower_that_returns_short_of_room_catches_up_after_deletes,
     store_on_full_disk_resumes_when_space_returns
 );
 
 fn full_store_accepts_writes_after_deletes_or_flush() {
-    let (_disks, cluster) = on_small_disks(&[64]);
+    let (_disks, cluster) = on_small_disks(3, &[64]);
     let (mut client, full) = (cluster.client(), fill(&cluster, 0));
     assert!(full > 300, "only {full} keys fit");
     for n in 0..full {
@@ -66,7 +70,7 @@ fn full_store_accepts_writes_after_deletes_or_flush() {
 }
 
 fn pipeline_of_copies_leaves_room_to_delete() {
-    let (_disks, cluster) = on_small_disks(&[64]);
+    let (_disks, cluster) = on_small_disks(3, &[64]);
     let (mut client, mut copies) = (cluster.client(), redis::pipe());
     (0..10).for_each(|n| retry("a write", || client.sadd("{a}set", value(n))));
     (0..300).for_each(|n| _ = copies.sunionstore(format!("{{a}}{n}"), "{a}set"));
@@ -79,7 +83,7 @@ fn pipeline_of_copies_leaves_room_to_delete() {
 
 fn a_follower_with_less_room_catches_up_after_deletes() {
     // Only the third disk may fill up, however long the others keep data for it.
-    let (disks, cluster) = on_small_disks(&[256, 256, 40]);
+    let (disks, cluster) = on_small_disks(3, &[256, 256, 40]);
     let (mut client, mut keys) = (cluster.client(), 0..);
     // A follower that has fallen behind may never fail a write. 700 values are more than its whole disk.
     while !has_failed(&cluster.nodes[2]) && keys.start < 700 {
@@ -92,6 +96,53 @@ fn a_follower_with_less_room_catches_up_after_deletes() {
     std::fs::write(disks[2].root.join("other"), vec![7; taken as usize]).unwrap();
     (0..keys.start).filter(|n| n % 20 > 0).for_each(|n| retry("a delete", || client.del(n)));
     cluster.wait_for_equal_digests();
+}
+
+/// On the third disk, the store stops at 20 MiB, loads down to 17, and needs 9.5 to delete.
+fn a_full_follower_keeps_room_to_delete_and_replaces_a_file_that_it_cannot_load() {
+    let (disks, cluster) = on_small_disks(1, &[256, 256, 640]);
+    let (mut client, follower, other) = (cluster.client(), &cluster.nodes[2], disks[2].root.join("other"));
+    let count = |text: &str| follower.stderr().matches(text).count();
+    let installs = || count("installed a snapshot") + count("refilling the group");
+    keys(0..112).iter().zip(0..).for_each(|(key, n)| retry("a write", || client.set(key, value(n))));
+    cluster.wait_for_equal_digests();
+    std::fs::write(&other, vec![7; 3 << 20]).unwrap();
+    let system = rustix::fs::statvfs(&disks[2].root).unwrap();
+    disks[2].fill_except((12 << 20) + (system.f_bfree - system.f_bavail) * system.f_frsize);
+    wait_for("a stop", || {
+        retry("a write", || client.append::<_, _, ()>("small", 1));
+        has_failed(follower).then_some(())
+    });
+    let before = installs();
+    // In one entry each, so that no snapshot has a size in between.
+    retry("a delete", || client.del::<_, ()>(keys(72..112)));
+    wait_for("a refusal", || (count("refusing an offered snapshot") > 0).then_some(()));
+    assert_eq!(installs(), before);
+    std::fs::remove_file(other).unwrap();
+    wait_for("a failed load", || (count("cannot load the snapshot") > 0).then_some(()));
+    retry("a delete", || client.del::<_, ()>(keys(20..72)));
+    cluster.wait_for_equal_digests();
+}
+
+/// Its leader has written a file for it before the deletes.
+fn a_follower_that_returns_short_of_room_catches_up_after_deletes() {
+    let (disks, mut cluster) = on_small_disks(1, &[256, 256, 64]);
+    cluster.wait_for_equal_digests();
+    cluster.nodes[2].stop();
+    let mut client = cluster.client();
+    keys(0..200).iter().zip(0..).for_each(|(key, n)| retry("a write", || client.set(key, value(n))));
+    disks[2].fill_except(24 << 20);
+    start(&mut cluster.nodes[2..], false);
+    wait_for("a refusal", || {
+        cluster.nodes[2].stderr().contains("refusing the leader's snapshot").then_some(())
+    });
+    retry("a delete", || client.del::<_, ()>(keys(10..200)));
+    cluster.wait_for_equal_digests();
+}
+
+/// Keys of one slot.
+fn keys(numbers: Range<u64>) -> Vec<String> {
+    numbers.map(|n| format!("{{a}}{n}")).collect()
 }
 
 fn store_on_full_disk_resumes_when_space_returns() {

@@ -23,16 +23,17 @@ impl<D: Disk> SnapshotStore<D> {
     /// # Errors
     /// [`BeginError`]; nothing was started.
     pub fn begin_receive(&mut self, header: &[u8], life: u32) -> Result<WriteId, BeginError> {
-        self.begin_replacement(header, life, false)
+        self.begin_replacement(header, life, false, 0)
     }
 
-    /// The same for a snapshot that may free space, by replacing a larger state on this disk.
+    /// The same for a snapshot that replaces a state on disk, which takes `deleting_bytes` to delete. It `frees_space` if that is larger.
     #[doc(hidden)]
     pub fn begin_replacement(
         &mut self,
         header: &[u8],
         life: u32,
         frees_space: bool,
+        deleting_bytes: u64,
     ) -> Result<WriteId, BeginError> {
         let header = SnapshotHeader::decode(header).map_err(BeginError::Header)?;
         let header = SnapshotHeader { life, ..header };
@@ -66,16 +67,16 @@ impl<D: Disk> SnapshotStore<D> {
         }
         let there_bytes = there.map_or(0, |partial| partial.bytes);
         let bytes = header.file_bytes();
-        let reserve_bytes = frees_space.then(|| self.reserve_for_freeing());
-        let reserve = reserve_bytes.unwrap_or_else(|| self.reserve_after((key.group, life), bytes));
-        if let Err(error) = self.check_space(bytes.saturating_sub(there_bytes), reserve) {
+        let reserve = self.reserve_to_receive(frees_space, deleting_bytes);
+        let reserve_bytes = self.reserve_after_receiving((key.group, life), bytes, reserve);
+        if let Err(error) = self.check_space(bytes.saturating_sub(there_bytes), reserve_bytes) {
             // Remove abandoned partial files to make room for the next attempt.
             self.forget_partials(|other| other != key);
             return Err(error);
         }
         let resumes = self.partials.remove(&key).is_some();
         self.stats.resumed += u64::from(resumes);
-        let reception = Reception { header, here: Vec::new(), count: 0, next: 0, resumes, reserve_bytes };
+        let reception = Reception { header, here: Vec::new(), count: 0, next: 0, resumes, reserve };
         let write = self.begin_output(key, Source::Remote(Box::new(reception)), None);
         if let Some(output) = self.outputs.get_mut(&write.0) {
             output.wants_room = resumes;

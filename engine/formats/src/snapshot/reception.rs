@@ -1,6 +1,7 @@
 //! Tracks which chunks of an incoming snapshot have arrived.
 
 use super::format::SnapshotHeader;
+use super::space::ReceiveReserve;
 
 /// The state of a snapshot being received.
 pub(super) struct Reception {
@@ -12,8 +13,7 @@ pub(super) struct Reception {
     pub(super) next: u64,
     /// An earlier process started this file, and its progress is still being checked.
     pub(super) resumes: bool,
-    /// What it leaves free, if it may borrow from the reserve.
-    pub(super) reserve_bytes: Option<u64>,
+    pub(super) reserve: ReceiveReserve,
 }
 
 impl Reception {

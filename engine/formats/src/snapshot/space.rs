@@ -11,6 +11,21 @@ use super::error::BeginError;
 use super::store::SnapshotStore;
 use crate::api::snapshot_files::SnapshotFileSettings;
 
+/// A file that shrinks a state on disk leaves the free space divided by the first, and at least the reserve divided by the second.
+const FREEING_DIVISOR: u64 = 2;
+const FREEING_RESERVE_DIVISOR: u64 = 4;
+/// Whatever the reserves, such a file may take the free space divided by this. So deleting enough always helps.
+const SMALL_DIVISOR: u64 = 16;
+
+/// What a received file leaves free.
+#[derive(Clone, Copy)]
+pub(super) struct ReceiveReserve {
+    /// Replaces the usual reserve, if the file may borrow from that.
+    lowered: Option<u64>,
+    /// A store without room to delete the old rows could not load the file, which would then stay for ever.
+    for_store: u64,
+}
+
 impl<D: Disk> SnapshotStore<D> {
     /// Takes the rate, the compression, the retention and the number of writes from `new`. A file that is begun keeps its compression,
     /// and older files go with their group's next snapshot.
@@ -79,10 +94,25 @@ impl<D: Disk> SnapshotStore<D> {
         rewritten.max(if bytes <= replaced { 0 } else { reserve.saturating_sub(replaced) })
     }
 
-    /// What must stay free beside a file that shrinks a state on disk. The store needs some room to delete the old rows.
-    pub(super) fn reserve_for_freeing(&mut self) -> u64 {
-        let reserve = self.settings.space_reserve_bytes;
-        (self.io.disk.free_bytes() / 2).clamp(reserve / 4, reserve)
+    /// What must stay free beside a received file that is about to begin.
+    pub(super) fn reserve_to_receive(&mut self, frees_space: bool, deleting_bytes: u64) -> ReceiveReserve {
+        let (free, reserve) = (self.io.disk.free_bytes(), self.settings.space_reserve_bytes);
+        let lowered = (free / FREEING_DIVISOR).clamp(reserve / FREEING_RESERVE_DIVISOR, reserve);
+        let most = free - free / SMALL_DIVISOR;
+        ReceiveReserve {
+            lowered: frees_space.then_some(lowered.min(most)),
+            for_store: deleting_bytes.min(most),
+        }
+    }
+
+    /// What must stay free once a received file has reached `bytes`.
+    pub(super) fn reserve_after_receiving(
+        &self,
+        group: (GroupId, u32),
+        bytes: u64,
+        reserve: ReceiveReserve,
+    ) -> u64 {
+        reserve.lowered.unwrap_or_else(|| self.reserve_after(group, bytes)).max(reserve.for_store)
     }
 
     /// Checks that `needed` bytes leave `reserve` free.

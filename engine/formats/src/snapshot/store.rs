@@ -419,8 +419,11 @@ impl<D: Disk> SnapshotStore<D> {
             self.served = number;
             let Output { key, queue, source, .. } = &self.outputs[&number];
             let (offset, needed) = queue.front().map_or((0, 0), |piece| (piece.offset, u64::from(piece.len)));
-            let own = if let Source::Remote(reception) = source { reception.reserve_bytes } else { None };
-            let reserve = own.unwrap_or_else(|| self.reserve_after((key.group, key.life), offset + needed));
+            let (group, bytes) = ((key.group, key.life), offset + needed);
+            let reserve = match source {
+                Source::Remote(reception) => self.reserve_after_receiving(group, bytes, reception.reserve),
+                Source::Local(_) => self.reserve_after(group, bytes),
+            };
             let Some(output) = self.outputs.get_mut(&number) else { return };
             let free = self.io.disk.free_bytes();
             if free < needed.saturating_add(reserve) {

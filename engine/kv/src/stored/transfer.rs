@@ -23,8 +23,18 @@ use crate::view::{
 
 /// Snapshots and copies proceed in pieces of about this size.
 const PIECE_BYTES: usize = 128 << 10;
+/// What a snapshot adds to a key: two lengths and an expiry. A collection also has its time of change and its count.
+const HEAD_BYTES: u64 = 16;
+const TYPED_HEAD_BYTES: u64 = 32;
 
 impl StoredGroup {
+    /// Roughly the length of a snapshot.
+    #[doc(hidden)]
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.summary.bytes
+            + self.summary.keys * if self.summary.is_typed { TYPED_HEAD_BYTES } else { HEAD_BYTES }
+    }
+
     /// The digest that a [`KvMachine`](crate::KvMachine) has in the same state. Reads the whole group.
     pub fn digest(&self, rows: &dyn Rows) -> DiskResult<u64> {
         let mut body = self.body(rows, false)?;

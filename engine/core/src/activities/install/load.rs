@@ -13,7 +13,9 @@ use super::answers::send_refusal;
 use super::applied::on_members_applied;
 use super::handler::InstallHandler;
 use crate::activities::compare::quarantine::lacks_evidence;
-use crate::activities::snapshots::cancel::{abandon_digest, abandon_installs, abandon_writing};
+use crate::activities::snapshots::cancel::{
+    abandon_digest, abandon_installs, abandon_writing, remove_files_before,
+};
 use crate::activities::snapshots::compaction::COMPACTION_RETRY;
 use crate::activities::snapshots::queue::{answer_waiters, resume_postponed_snapshot};
 use crate::activities::store::damage::is_refill;
@@ -80,7 +82,9 @@ impl InstallHandler<'_> {
         let origin = Origin { slot: slot.0, generation, from, leader_term };
         self.snapshots.more = true;
         let frees_space = self.frees_disk_space(slot.0, &named);
-        let write = match self.snapshots.store.begin_replacement(header, generation.number(), frees_space) {
+        let deleting_bytes = self.deleting_bytes_beside(&named);
+        let life = generation.number();
+        let write = match self.snapshots.store.begin_replacement(header, life, frees_space, deleting_bytes) {
             Ok(write) => write,
             Err(BeginError::Here(snapshot)) => {
                 self.begin_install(origin, snapshot);
@@ -332,15 +336,7 @@ impl InstallHandler<'_> {
     /// Ends the refill of a quarantined state that was replaced. A start must not fall back to one of its snapshots.
     #[cold]
     fn end_refill(&mut self, slot: u32, index: LogIndex) {
-        let of = (self.parts.groups.id(slot), self.parts.log.generation(slot).number());
-        let older = self
-            .snapshots
-            .store
-            .snapshots()
-            .filter(|file| (file.group, file.life) == of && file.index < index);
-        for file in Vec::from_iter(older.map(|file| file.id)) {
-            self.snapshots.store.remove(file);
-        }
+        remove_files_before(self.parts, self.snapshots, slot, index);
         abandon_digest(self.machine, self.backend, self.snapshots, slot);
         if let Some(refill) = self.snapshots.refills.remove(&slot) {
             self.snapshots.refilled.insert(slot, refill.evidence.clone());

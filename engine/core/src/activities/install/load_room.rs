@@ -12,7 +12,8 @@ use crate::activities::snapshots::claims::room_to_load;
 use crate::activities::snapshots::compaction::COMPACTION_RETRY;
 use crate::activities::snapshots::queries::is_getting_snapshot;
 use crate::activities::store::damage::is_refill;
-use crate::api::{StateMachine, is_system_group};
+use crate::activities::store::faults::state_bytes_in;
+use crate::api::{Shortage, StateMachine, is_system_group};
 use crate::base::erased_machine::ErasedMachine;
 use crate::owners::apply::Backend;
 use crate::owners::snapshots::jobs::{Install, Origin, SliceProgress};
@@ -31,6 +32,7 @@ impl InstallHandler<'_> {
     pub(crate) fn refuses_for_room(&mut self, slot: u32, header: &SnapshotHeader) -> bool {
         let free = room_to_load(&self.parts.dynamic).saturating_add(self.machine.state_bytes(slot));
         if header.content_bytes <= free
+            || self.frees_disk_space(slot, header)
             || self.backend.has_reserve_for(header.content_bytes)
             || is_system_group(header.group)
             || header.index <= self.parts.groups[slot].applied
@@ -50,8 +52,16 @@ impl InstallHandler<'_> {
         let file =
             self.backend.disk.as_ref().map(|disk| disk.faults.waiting.get(&slot).and_then(Option::as_ref));
         file.is_some_and(|file| {
-            header.content_bytes < file.map_or(self.machine.state_bytes(slot), |it| it.content_bytes)
+            state_bytes_in(header) < file.map_or(self.machine.state_bytes(slot), state_bytes_in)
         })
+    }
+
+    /// What a received file must leave the store. Nothing while that has room, because the snapshots may have a drive of their own.
+    pub(super) fn deleting_bytes_beside(&self, header: &SnapshotHeader) -> u64 {
+        let Some(store) = self.backend.disk.as_ref().map(|disk| &disk.store) else { return 0 };
+        let is_tight = self.parts.shortage == Some(Shortage::Disk)
+            || store.machine().headroom_bytes() < header.file_bytes();
+        if is_tight { store.settings().deleting_bytes } else { 0 }
     }
 
     /// Checks that the rest of a state fits beside the old one. If not, deals with the installation and returns false.
@@ -60,7 +70,7 @@ impl InstallHandler<'_> {
         if self.backend.loads_by_jobs() || is_system_group(header.group) {
             return true;
         }
-        let rest = header.content_bytes.saturating_sub(header.sessions_bytes).saturating_sub(*loaded_bytes);
+        let rest = state_bytes_in(header).saturating_sub(*loaded_bytes);
         let room = room_to_load(&self.parts.dynamic);
         if rest <= room {
             return true;

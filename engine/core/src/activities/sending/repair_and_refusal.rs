@@ -5,6 +5,7 @@ use logdrive_shard::{Group, LogIndex, Moment, SnapshotWanted};
 use super::handler::SendHandler;
 use crate::activities::snapshots::queries::heartbeats;
 use crate::activities::snapshots::queue::want_snapshot;
+use crate::api::StateMachine;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::transfers::{Outgoing, RefusedOffer, SendCause};
 use crate::parts::Parts;
@@ -38,6 +39,10 @@ impl SendHandler<'_> {
             // The same snapshot would be refused again.
             want_snapshot(self.snapshots, slot, true);
         }
+        if !self.backend.restarts_from_snapshots() && self.has_shrunk_since_export(slot, index) {
+            // The file would otherwise be offered until the log is cut past it.
+            self.store_handler().want_export(slot);
+        }
         if !is_known {
             let group = self.parts.groups.id(slot);
             tracing::warn!(
@@ -45,6 +50,14 @@ impl SendHandler<'_> {
                 "a member refused the snapshot that it needs; see its log for the reason. The offer is repeated periodically"
             );
         }
+    }
+
+    /// Whether a state on disk is smaller than in its file at `index`. If a later export has begun, it may have failed.
+    fn has_shrunk_since_export(&self, slot: u32, index: LogIndex) -> bool {
+        let then = self.snapshots.groups[slot as usize].frozen_bytes;
+        self.snapshots.stored.files.get(&slot).is_some_and(|latest| *latest > index)
+            || (self.parts.groups[slot].applied > index
+                && self.machine.state_bytes(slot) < then - then / SHRINKAGE_DIVISOR)
     }
 }
 

@@ -172,3 +172,13 @@ pub(crate) fn abandon_write(snapshots: &mut Snapshots, writing: Writing) -> Opti
     let _ = snapshots.store.abort(writing.write);
     writing.view
 }
+
+/// Removes a group's snapshots of earlier states.
+pub(crate) fn remove_files_before(parts: &Parts, snapshots: &mut Snapshots, slot: u32, index: LogIndex) {
+    let of = (parts.groups.id(slot), parts.log.generation(slot).number());
+    let older =
+        snapshots.store.snapshots().filter(|file| (file.group, file.life) == of && file.index < index);
+    for file in Vec::from_iter(older.map(|file| file.id)) {
+        snapshots.store.remove(file);
+    }
+}

@@ -96,7 +96,9 @@ impl StoreHandler<'_> {
         let index = meta.index;
         let meta =
             renumbered(self.parts, &self.rafts[slot as usize], slot, SnapshotMeta { sessions, ..meta });
-        let write = match self.snapshots.store.begin_write(meta, self.machine.state_bytes(slot)) {
+        let state_bytes = self.machine.state_bytes(slot);
+        self.snapshots.groups[slot as usize].frozen_bytes = state_bytes;
+        let write = match self.snapshots.store.begin_write(meta, state_bytes) {
             Ok(write) => write,
             Err(error) => {
                 discard_stream(self.backend, Some(stream));

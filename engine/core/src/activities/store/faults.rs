@@ -170,7 +170,7 @@ impl StoreHandler<'_> {
             return;
         }
         let file = faults_of(self.backend).and_then(|faults| faults.waiting.get(&slot)?.as_ref());
-        let own_bytes = file.map_or(self.machine.state_bytes(slot), SnapshotHeader::file_bytes);
+        let own_bytes = file.map_or(self.machine.state_bytes(slot), state_bytes_in);
         let lacks_room =
             self.parts.stops.failure(slot).and_then(|failure| failure.disk_fault()) == Some(DiskFault::Full);
         let (first, last) =
@@ -191,6 +191,11 @@ impl StoreHandler<'_> {
             self.parts.peers[at].frame().fetch(to, LogIndex(first), LogIndex(last));
         }
     }
+}
+
+/// The part of a snapshot that is comparable with [`StateMachine::state_bytes`].
+pub(crate) fn state_bytes_in(header: &SnapshotHeader) -> u64 {
+    header.content_bytes.saturating_sub(header.sessions_bytes)
 }
 
 pub(crate) fn on_scrubbed(parts: &mut Parts, rafts: &[Group], backend: &mut Backend, damaged: &[GroupId]) {

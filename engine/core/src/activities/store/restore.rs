@@ -9,8 +9,8 @@ use super::backpressure::fail_disk_reads;
 use super::damage::{await_recovery, stop_on_disk};
 use super::handler::StoreHandler;
 use super::loans::{is_being_forked, postpone};
-use crate::activities::snapshots::cancel::end_restore;
-use crate::api::Busy;
+use crate::activities::snapshots::cancel::{end_restore, remove_files_before};
+use crate::api::{Busy, Shortage};
 use crate::base::errors::busy;
 use crate::owners::apply::Backend;
 use crate::owners::apply::disk::worker::failure::Failure;
@@ -31,6 +31,10 @@ impl StoreHandler<'_> {
     pub(crate) fn begin_restore(&mut self, slot: u32, header: SnapshotHeader) {
         self.snapshot_handler().cancel_store_work(slot);
         self.backend.on_disk().begin_epoch(&mut self.parts.problems, slot);
+        if self.parts.shortage == Some(Shortage::Disk) && !self.snapshots.pins.needs_file(slot) {
+            // A file whose load has failed may take the room that this one needs.
+            remove_files_before(self.parts, self.snapshots, slot, header.index);
+        }
         self.snapshots.stored.files.insert(slot, header.index);
         self.snapshots
             .stored
