@@ -188,3 +188,22 @@ fn merged_group_stays_for_an_absent_consumer_until_it_is_released_or_removed() {
         cluster.run_until(ms(60_000), |cluster| cluster.hosts(11).is_empty());
     }
 }
+
+#[test]
+fn merged_group_that_has_lost_a_voter_stays_only_until_its_consumer_has_gone_on() {
+    let [setup, _] = both_stores();
+    let mut cluster = halves(setup);
+    let from = last(&cluster, 2, 11).next();
+    try_hold(&mut cluster, 11, "index", from, 1 << 20).unwrap();
+    cluster.put(11, 6);
+    cluster.must_operate(10, merge(11));
+    cluster.kill(3);
+    [1, 2].into_iter().for_each(|node| cluster.core(node).set_removed_nodes(vec![NodeId(3)]));
+    cluster.run_for(elections(&cluster, 20));
+    assert_eq!(cluster.hosts(11), [1, 2]);
+    cluster.put(10, 1);
+    let past_the_merge = last(&cluster, 2, 10).next();
+    try_hold(&mut cluster, 10, "index", past_the_merge, 1 << 20).unwrap();
+    cluster.run_for(elections(&cluster, 20));
+    assert!(cluster.hosts(11).is_empty());
+}

@@ -76,16 +76,19 @@ impl MergeHandler<'_> {
                 let group = self.parts.groups.id(slot);
                 let is_asked = |it: &Pending| it.group == group && it.operation == GroupOperation::Remove;
                 let is_held = is_held && !self.parts.dynamic.operations.iter().any(is_asked);
+                // Nothing replaces its voters, so after one more loss it could never end.
+                let mut voters = self.rafts[slot as usize].membership().voters().iter();
+                let is_whole = !voters.any(|node| self.parts.dynamic.registry.is_removed(*node));
                 let mut step = self.take_step(slot, index);
-                let due = after_elections(
-                    &self.parts.config,
-                    step.since,
-                    if is_held { HELD_ELECTIONS } else { LINGER_ELECTIONS },
-                );
-                let is_due = self.parts.now >= due
-                    && !(is_held && self.awaits_consumer(slot, &mut step, (left, absorbed_at), frozen_at));
+                let is_over =
+                    |elections| self.parts.now >= after_elections(&self.parts.config, step.since, elections);
+                let (has_lingered, is_early) = (is_over(LINGER_ELECTIONS), !is_over(HELD_ELECTIONS));
+                let is_awaited = has_lingered
+                    && is_held
+                    && ((is_early && is_whole)
+                        || self.awaits_consumer(slot, &mut step, (left, absorbed_at), frozen_at, is_early));
                 self.parts.dynamic.merges.steps.insert(slot, step);
-                if is_due && self.parts.groups[slot].applied >= index {
+                if has_lingered && !is_awaited && self.parts.groups[slot].applied >= index {
                     declare(
                         self.parts,
                         self.rafts,
@@ -100,13 +103,14 @@ impl MergeHandler<'_> {
     }
 
     /// Whether a merged group stays for a consumer. One that has gone past the merge in the left group, or was released there, is done.
-    /// If that group is not on this core, the runtime asks it (`Core::held_merges`).
+    /// If that group is not on this core, the runtime asks it (`Core::held_merges`). While it `is_early`, holds beyond their bounds count too.
     fn awaits_consumer(
         &self,
         slot: u32,
         step: &mut MergeStep,
         (left, absorbed_at): (GroupId, LogIndex),
         frozen_at: LogIndex,
+        is_early: bool,
     ) -> bool {
         if step.is_released {
             return false;
@@ -119,8 +123,13 @@ impl MergeHandler<'_> {
                 consumers.any(|other| other.name == name && other.position <= absorbed_at.next())
             })
         };
-        let mut holders = holders(self.parts, &self.rafts[slot as usize], self.sessions, slot);
-        let Some(holder) = holders.find(|it| it.position < frozen_at && is_in_use(&it.name)) else {
+        let holds = |name: &str| {
+            is_early
+                || holders(self.parts, &self.rafts[slot as usize], self.sessions, slot)
+                    .any(|it| it.name == name)
+        };
+        let mut behind = self.sessions.consumers(slot).iter().filter(|it| it.position < frozen_at);
+        let Some(holder) = behind.find(|it| is_in_use(&it.name) && holds(&it.name)) else {
             return false;
         };
         if !std::mem::replace(&mut step.awaits_consumer, true) {
