@@ -37,7 +37,7 @@ impl Run<'_> {
             highest_index: survivors.iter().map(Survivor::highest_index).max().unwrap_or_default(),
             number: ReplicaNumber::NONE,
         }));
-        let ((floors, census), mut copies) = (self.fence(groups.into_iter())?, Vec::new());
+        let ((floors, census), mut copies) = (self.fence(before, groups.into_iter())?, Vec::new());
         for (key, floor) in &floors {
             assert!(
                 self.options.give_up.contains(&key.0) && !self.healthy.contains(key),

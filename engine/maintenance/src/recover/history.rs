@@ -46,6 +46,11 @@ impl Memories {
         histories.reduce(|best, other| if other.1.descends_from(best.1.id()) { other } else { best })
     }
 
+    /// How many earlier recoveries they remember.
+    pub(super) fn recoveries(&self) -> usize {
+        self.latest().map_or(0, |(_, history)| history.recoveries.len())
+    }
+
     /// Adds how old the survivors' states and the last backup are.
     pub(super) fn describe(&self, lost: &[NodeId], plan: &mut RecoveryPlan) {
         let last_contact = |(node, memory): &(NodeId, Memory)| {

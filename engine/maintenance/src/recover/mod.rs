@@ -23,7 +23,7 @@ mod types;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use logdrive_shard::{GroupId, LogEnd, LogIndex, NodeId, Random, ReplicaNumber, Term};
+use logdrive_shard::{GroupId, LogEnd, LogIndex, NodeId, ReplicaNumber};
 
 use self::decide::{Choice, Decision, decide};
 use self::history::{Memories, tell};
@@ -34,7 +34,7 @@ pub use self::types::{
     SplitArgument,
 };
 use super::ask::{PATIENCE, Place, describe};
-use super::jump::jump;
+use super::jump::recovery_start;
 use super::transport::Transport;
 use crate::ids::CoreId;
 use crate::mutant;
@@ -44,16 +44,12 @@ use crate::wire::maintenance::recovery::{Fence, Forgive, Position, Probe, Refoun
 
 /// The longest election timeouts that may pass without any group's first commit, before the rest count as stuck.
 const ELECTIONS_AWAITED: u32 = 4;
-/// The terms of a thousand jumps before merges, which the survivors may have missed.
-const MISSED_TERMS_MAX: u64 = 1 << 30;
 /// How often the survivors are asked in each of them.
 const POLLS_PER_ELECTION: u32 = 10;
 /// How long a node that is named as lost has to answer.
 const LOST_PATIENCE: Duration = Duration::from_secs(2);
 /// The most times that groups are fenced in one run.
 const ROUNDS_MAX: u32 = 6;
-/// Two recoveries from the same logs start up to this far apart, so that they do not take each other's sessions.
-const SPREAD_INDEXES: u64 = 1 << 44;
 /// How often, and at what interval, a census is repeated while stores are being asked for their keys.
 const RECOUNTS_MAX: u32 = 20;
 const RECOUNT_INTERVAL: Duration = Duration::from_millis(10);
@@ -114,7 +110,7 @@ pub fn recover(
         let open = given_up.iter().copied().chain(decision.choices.iter().map(|choice| choice.key.0));
         let open = open.chain(decision.postponed.iter().copied());
         let Some(group) = open.clone().next() else {
-            run.set_aside(&decision, &mut done.0.set_aside)?;
+            run.set_aside(&census, &decision, &mut done.0.set_aside)?;
             run.dissolve(&census, &decision, true)?;
             run.discard(&census, &decision)?;
             run.dismiss(&decision)?;
@@ -131,7 +127,7 @@ pub fn recover(
             continue;
         }
         run.healthy.retain(|key| !decision.continues(key));
-        let (floors, census) = run.fence(decision.choices.iter().map(Fencing::of))?;
+        let (floors, census) = run.fence(&census, decision.choices.iter().map(Fencing::of))?;
         if census.given_up().next().is_some() {
             continue;
         }
@@ -140,7 +136,7 @@ pub fn recover(
             .choices
             .retain(|choice| floors.get(choice.key).is_some_and(|floor| is_fenced(choice, *floor)));
         check_planned(&decision, &mut allowed)?;
-        run.set_aside(&decision, &mut done.0.set_aside)?;
+        run.set_aside(&census, &decision, &mut done.0.set_aside)?;
         // Once a group has its new log, nothing says that it made these merges, or never made these splits.
         let is_unfinished = run.dissolve(&census, &decision, false)?;
         run.discard(&census, &decision)?;
@@ -432,17 +428,25 @@ impl<'a> Run<'a> {
     /// Fences groups. Returns their floors, and a census in which every fence is durable.
     fn fence<'c>(
         &mut self,
+        before: &Census,
         groups: impl ExactSizeIterator<Item = Fencing<'c>>,
     ) -> Result<(BTreeMap<GroupKey, LogEnd>, Census), RecoverError> {
         (self.options.on_step)(&format!("stopping the survivors of {} groups", groups.len()));
         let unix_ms = self.transport.unix_ms();
-        let spread = Random::new(unix_ms).next_u64() % SPREAD_INDEXES;
+        let (highest, recoveries) = (before.highest(), self.memories.recoveries());
         let (mut floors, mut fences) = (BTreeMap::new(), BTreeMap::<Place, Fence>::new());
         for Fencing { key, survivors, members, highest_index, number } in groups {
             let term = survivors.iter().map(Survivor::highest_term).max().unwrap_or_default();
-            let term = Term(term.0.saturating_add(MISSED_TERMS_MAX));
-            let floor = jump(highest_index, term, unix_ms);
-            let floor = LogEnd { index: floor.index.plus(spread), ..floor };
+            let floor = if survivors.iter().any(Survivor::knows_its_log) {
+                recovery_start(LogEnd { term, index: highest_index }, 0, unix_ms)
+            } else {
+                // A restore or a recovery may have moved the group on nodes that are lost. The catalog and clients remember that.
+                recovery_start(
+                    LogEnd { index: highest.index.max(highest_index), ..highest },
+                    recoveries,
+                    unix_ms,
+                )
+            };
             for survivor in members {
                 let fence = fences.entry(survivor.place).or_default();
                 fence.floors.push(position(key, floor));
@@ -475,9 +479,14 @@ impl<'a> Run<'a> {
     }
 
     /// Call it once the groups that continue are fenced. Only then may a replica apply the end of its log.
-    fn set_aside(&mut self, decision: &Decision<'_>, done: &mut Vec<SetAside>) -> Result<(), RecoverError> {
+    fn set_aside(
+        &mut self,
+        census: &Census,
+        decision: &Decision<'_>,
+        done: &mut Vec<SetAside>,
+    ) -> Result<(), RecoverError> {
         if !decision.ending.is_empty() {
-            self.fence(decision.ending.iter().map(Fencing::of))?;
+            self.fence(census, decision.ending.iter().map(Fencing::of))?;
         }
         let best: BTreeMap<_, _> =
             decision.choices.iter().chain(&decision.ending).map(|it| (it.key.0, it.chosen)).collect();

@@ -109,6 +109,11 @@ impl Survivor {
         self.refounds_at().is_some() || self.report.is_loading
     }
 
+    /// Whether it can say how far the group had got. A tombstone, or a replica that is kept, is as old as its removal.
+    pub(super) fn knows_its_log(&self) -> bool {
+        (self.has_state() && !self.details.is_kept) || self.given_up.is_some()
+    }
+
     /// The highest index that it knows any history to have used. Its floor may be the start of an earlier recovery.
     pub(super) fn highest_index(&self) -> LogIndex {
         let floor = self.report.floor.map(|floor| floor.1).filter(|index| *index < u64::MAX);
@@ -191,6 +196,15 @@ pub(super) struct Census {
 }
 
 impl Census {
+    /// The highest index and term that any group is known to have used.
+    pub(super) fn highest(&self) -> LogEnd {
+        let all = || self.groups.values().flatten();
+        LogEnd {
+            term: all().map(Survivor::highest_term).max().unwrap_or_default(),
+            index: all().map(Survivor::highest_index).max().unwrap_or_default(),
+        }
+    }
+
     pub(super) fn with_id(&self, group: GroupId) -> impl Iterator<Item = (&GroupKey, &Vec<Survivor>)> {
         self.groups.range((group, Vec::new())..).take_while(move |(key, _)| key.0 == group)
     }
