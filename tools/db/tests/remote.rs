@@ -188,11 +188,12 @@ async fn client_that_reads_no_replies_is_dropped_once_the_memory_for_clients_is_
     let read = Action::Read { policy: ReadPolicy::Linearizable };
     let request = Message::Request { id: 1, expires: Moment::NEVER, group: GroupId(1), action: read };
     let requests = encoded(request, &wire::encode_query(b"key", 0, b"")).repeat(40);
-    // Each holds up to 20 MiB, of a tenth of the limit. Writing to a closed connection fails.
+    // Clients have a tenth of the limit. Reads wait before that is used up, but each client gets one reply. Writing to a closed
+    // connection fails.
     let (mut streams, deadline) = (Vec::<TcpStream>::new(), logdrive_testkit_base::wait::now() + patience());
     while streams.iter_mut().all(|stream| stream.write_all(&requests[..requests.len() / 40]).is_ok()) {
         assert!(logdrive_testkit_base::wait::now() < deadline, "no client was dropped");
-        if streams.len() < 8 {
+        if streams.len() < 80 {
             let mut stream = raw_client(&cluster.addresses[0], VERSION_WITH_CLIENTS);
             stream.write_all(&requests).unwrap();
             streams.push(stream);
