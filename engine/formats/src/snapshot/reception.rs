@@ -1,7 +1,6 @@
 //! Tracks which chunks of an incoming snapshot have arrived.
 
 use super::format::SnapshotHeader;
-use super::space::ReceiveReserve;
 
 /// The state of a snapshot being received.
 pub(super) struct Reception {
@@ -14,6 +13,15 @@ pub(super) struct Reception {
     /// An earlier process started this file, and its progress is still being checked.
     pub(super) resumes: bool,
     pub(super) reserve: ReceiveReserve,
+}
+
+/// What a received file leaves free.
+#[derive(Clone, Copy)]
+pub(super) struct ReceiveReserve {
+    /// Replaces the usual reserve, if the file may borrow from that.
+    pub(super) lowered: Option<u64>,
+    /// A store without room to delete the old rows could not load the file, which would then stay for ever.
+    pub(super) for_store: u64,
 }
 
 impl Reception {

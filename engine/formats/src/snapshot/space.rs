@@ -8,6 +8,7 @@ use logdrive_shard::GroupId;
 use logdrive_wal::Disk;
 
 use super::error::BeginError;
+use super::reception::ReceiveReserve;
 use super::store::SnapshotStore;
 use crate::api::snapshot_files::SnapshotFileSettings;
 
@@ -16,15 +17,6 @@ const FREEING_DIVISOR: u64 = 2;
 const FREEING_RESERVE_DIVISOR: u64 = 4;
 /// Whatever the reserves, such a file may take the free space divided by this. So deleting enough always helps.
 const SMALL_DIVISOR: u64 = 16;
-
-/// What a received file leaves free.
-#[derive(Clone, Copy)]
-pub(super) struct ReceiveReserve {
-    /// Replaces the usual reserve, if the file may borrow from that.
-    lowered: Option<u64>,
-    /// A store without room to delete the old rows could not load the file, which would then stay for ever.
-    for_store: u64,
-}
 
 impl<D: Disk> SnapshotStore<D> {
     /// Takes the rate, the compression, the retention and the number of writes from `new`. A file that is begun keeps its compression,
