@@ -136,6 +136,28 @@ fn parent_keeps_a_lost_childs_keys_up_to_its_living_descendant() {
 }
 
 #[test]
+fn merged_child_whose_keys_nobody_knows_is_cut_at_its_living_descendant() {
+    let tombstone = |retired_by| {
+        let report = ReplicaReport { lowest: 2, terms: vec![(0, 0)], retired_by, ..Default::default() };
+        vec![Survivor::new((NodeId(1), CoreId(0)), report)]
+    };
+    let (grandchild, mut options) = (GroupId(101), RecoverOptions::new(&[]));
+    options.discard_lost_groups = true;
+    options.split_argument = Box::new(move |_, child, _| (child == grandchild).then(|| b"m".to_vec()));
+    let plan_after = |end| {
+        let child = tombstone(Some((35, five_voters().with_intent(Some(end)).encode())));
+        let groups = vec![
+            ((PARENT, Vec::new()), tombstone(None)),
+            (child_key(CHILD, PARENT, RESERVED_AT), child),
+            (child_key(grandchild, CHILD, LogIndex(25)), vec![survivor(2, &[(2, 40)], None)]),
+        ];
+        plan(groups, &options)
+    };
+    assert_eq!(plan_after(MERGED).unwrap().groups[0].cuts, [grandchild]);
+    assert!(matches!(plan_after(Intent::Remove), Err(RecoverError::UnknownSplit { child: CHILD, .. })));
+}
+
+#[test]
 fn parent_that_missed_a_split_needs_its_argument() {
     let (parent, child) = (survivor(1, &[(2, 10)], None), survivor(2, &[(2, 30)], None));
     let mut options = RecoverOptions::new(&[]);

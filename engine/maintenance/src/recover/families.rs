@@ -62,6 +62,31 @@ impl<'a> Families<'a> {
         heirs
     }
 
+    /// The cuts for a child's heirs. Nobody may know any more where a merged one began. It needs no cut, because the absorbing group
+    /// begins below it, but its own children do.
+    fn cuts_past_merges(
+        &self,
+        child: (Parent, &'a GroupKey),
+        ask: impl Fn(GroupId, u32) -> Option<Vec<u8>>,
+    ) -> Option<Vec<(LogIndex, GroupId, Vec<u8>)>> {
+        let has_merged = |survivors: &[Survivor]| {
+            is_removed(survivors)
+                && !survivors.iter().any(Survivor::has_state)
+                && survivors
+                    .iter()
+                    .any(|it| it.retired_by.as_ref().is_some_and(|by| by.1.merged_into().is_some()))
+        };
+        let (mut open, mut seen, mut cuts) = (self.heirs(child), BTreeSet::new(), Vec::new());
+        while let Some((split, heir)) = open.pop() {
+            if !has_merged(&self.census.groups[heir]) {
+                cuts.push((split.index, heir.0, ask(heir.0, split.argument_crc)?));
+            } else if seen.insert(heir) {
+                open.extend(self.children_of(heir.0).iter().flat_map(|child| self.heirs(*child)));
+            }
+        }
+        Some(cuts)
+    }
+
     /// The cuts that a survivor lacks, oldest first.
     pub(super) fn missed_splits(
         &self,
@@ -93,11 +118,9 @@ impl<'a> Families<'a> {
                 self.census.replicas_of(group).filter_map(|known| known.membership.intent()?.split());
             let mut declared = declared.filter(|split| split.0 == child && crc32c::crc32c(split.1) == crc);
             let argument = declared.next().map(|split| split.1.to_vec()).or_else(|| ask(child, crc));
-            cuts.push((
-                parent.index,
-                child,
-                argument.ok_or(RecoverError::UnknownSplit { parent: group, child, crc })?,
-            ));
+            let own = argument.map(|argument| vec![(parent.index, child, argument)]);
+            let found = own.or_else(|| self.cuts_past_merges((parent, key), ask));
+            cuts.extend(found.ok_or(RecoverError::UnknownSplit { parent: group, child, crc })?);
         }
         let root = root_of(key);
         // A child's log continues its parent's indexes, so a survivor that is past the orphan's split is past all earlier ones.
