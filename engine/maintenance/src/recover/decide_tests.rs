@@ -9,6 +9,7 @@ use crate::wire::maintenance::recovery::{Details, ReplicaReport};
 const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 const PARENT: GroupId = GroupId(1);
 const CHILD: GroupId = GroupId(100);
+const GRANDCHILD: GroupId = GroupId(101);
 const RESERVED_AT: LogIndex = LogIndex(20);
 
 fn five_voters() -> Membership {
@@ -124,37 +125,64 @@ fn merge_that_only_a_quarantined_survivor_has_made_does_not_end_the_right_group(
 
 #[test]
 fn parent_keeps_a_lost_childs_keys_up_to_its_living_descendant() {
-    let grandchild = GroupId(101);
     let groups = vec![
         ((PARENT, Vec::new()), vec![survivor(1, &[(2, 10)], None)]),
         (child_key(CHILD, PARENT, RESERVED_AT), vec![survivor(2, &[(0, 0)], None)]),
-        (child_key(grandchild, CHILD, LogIndex(30)), vec![survivor(2, &[(2, 40)], None)]),
+        (child_key(GRANDCHILD, CHILD, LogIndex(30)), vec![survivor(2, &[(2, 40)], None)]),
     ];
     let mut options = RecoverOptions::new(&[]);
     options.split_argument = Box::new(|_, _, _| Some(b"m".to_vec()));
-    assert_eq!(plan(groups, &options).unwrap().groups[0].cuts, [grandchild]);
+    assert_eq!(plan(groups, &options).unwrap().groups[0].cuts, [GRANDCHILD]);
+}
+
+fn tombstone(end: Option<Intent>) -> Survivor {
+    let retired_by = end.map(|end| (35, five_voters().with_intent(Some(end)).encode()));
+    let report = ReplicaReport { lowest: 2, terms: vec![(0, 0)], retired_by, ..Default::default() };
+    Survivor::new((NodeId(1), CoreId(0)), report)
+}
+
+/// The cuts of a lost `PARENT`, if nobody knows where `CHILD` began, which was split off `childs_parent`.
+fn cuts_beside(
+    childs_parent: GroupId,
+    child: Vec<Survivor>,
+    other: Option<(GroupKey, Vec<Survivor>)>,
+) -> Result<Vec<GroupId>, RecoverError> {
+    let mut options = RecoverOptions::new(&[]);
+    options.discard_lost_groups = true;
+    options.split_argument = Box::new(|_, child, _| (child != CHILD).then(|| b"m".to_vec()));
+    let groups = [
+        ((PARENT, Vec::new()), vec![tombstone(None)]),
+        (child_key(CHILD, childs_parent, RESERVED_AT), child),
+        (child_key(GRANDCHILD, CHILD, LogIndex(25)), vec![survivor(2, &[(2, 40)], None)]),
+    ];
+    Ok(plan(groups.into_iter().chain(other).collect(), &options)?.groups.remove(0).cuts)
 }
 
 #[test]
 fn merged_child_whose_keys_nobody_knows_is_cut_at_its_living_descendant() {
-    let tombstone = |retired_by| {
-        let report = ReplicaReport { lowest: 2, terms: vec![(0, 0)], retired_by, ..Default::default() };
-        vec![Survivor::new((NodeId(1), CoreId(0)), report)]
+    let (buried, kept) = (tombstone(Some(MERGED)), survivor(2, &[(2, 32)], Some(MERGED)));
+    let untraced = GroupId(99);
+    for parent in [PARENT, untraced] {
+        for child in [vec![buried.clone()], vec![buried.clone(), kept.clone()]] {
+            assert_eq!(cuts_beside(parent, child, None).unwrap(), [GRANDCHILD]);
+        }
+    }
+    let removed = cuts_beside(PARENT, vec![tombstone(Some(Intent::Remove))], None);
+    assert!(matches!(removed, Err(RecoverError::UnknownSplit { child: CHILD, .. })));
+}
+
+#[test]
+fn child_that_a_living_group_has_absorbed_needs_its_argument() {
+    let left = GroupId(102);
+    let end = Intent::Merged { left, absorbed_at: LogIndex(40), frozen_at: LogIndex(30), is_removal: true };
+    let cuts_if = |absorber| {
+        let absorber = (child_key(left, PARENT, LogIndex(10)), vec![absorber]);
+        cuts_beside(PARENT, vec![tombstone(Some(end.clone()))], Some(absorber))
     };
-    let (grandchild, mut options) = (GroupId(101), RecoverOptions::new(&[]));
-    options.discard_lost_groups = true;
-    options.split_argument = Box::new(move |_, child, _| (child == grandchild).then(|| b"m".to_vec()));
-    let plan_after = |end| {
-        let child = tombstone(Some((35, five_voters().with_intent(Some(end)).encode())));
-        let groups = vec![
-            ((PARENT, Vec::new()), tombstone(None)),
-            (child_key(CHILD, PARENT, RESERVED_AT), child),
-            (child_key(grandchild, CHILD, LogIndex(25)), vec![survivor(2, &[(2, 40)], None)]),
-        ];
-        plan(groups, &options)
-    };
-    assert_eq!(plan_after(MERGED).unwrap().groups[0].cuts, [grandchild]);
-    assert!(matches!(plan_after(Intent::Remove), Err(RecoverError::UnknownSplit { child: CHILD, .. })));
+    let mut living = survivor(2, &[(2, 50)], None);
+    living.report.committed_membership = 41;
+    assert!(matches!(cuts_if(living), Err(RecoverError::UnknownSplit { child: CHILD, .. })));
+    assert_eq!(cuts_if(tombstone(Some(MERGED))).unwrap(), [left, GRANDCHILD]);
 }
 
 #[test]
@@ -219,9 +247,9 @@ fn group_without_state_starts_empty_only_on_request() {
 
 #[test]
 fn grandchild_of_an_untraced_group_is_reported() {
-    let orphan = (child_key(GroupId(101), CHILD, LogIndex(50)), vec![survivor(2, &[(2, 60)], None)]);
+    let orphan = (child_key(GRANDCHILD, CHILD, LogIndex(50)), vec![survivor(2, &[(2, 60)], None)]);
     let groups = vec![((PARENT, Vec::new()), vec![survivor(1, &[(2, 10)], None)]), orphan];
-    assert_eq!(plan(groups, &RecoverOptions::new(&[])).unwrap().may_overlap, [(PARENT, GroupId(101))]);
+    assert_eq!(plan(groups, &RecoverOptions::new(&[])).unwrap().may_overlap, [(PARENT, GRANDCHILD)]);
 }
 
 /// A survivor that has applied its whole log, and holds the keys from `start` up to `end`.

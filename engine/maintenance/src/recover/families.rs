@@ -19,6 +19,7 @@ pub(super) fn has_cut(parent: &Survivor, reserved: LogIndex) -> bool {
 /// Which groups were split off which.
 pub(super) struct Families<'a> {
     census: &'a Census,
+    merges: &'a Merges,
     /// The groups that have ended in a merge which is lost.
     lost_merges: BTreeSet<GroupId>,
     /// By parent, oldest first.
@@ -28,7 +29,7 @@ pub(super) struct Families<'a> {
 }
 
 impl<'a> Families<'a> {
-    pub(super) fn new(census: &'a Census, merges: &Merges) -> Families<'a> {
+    pub(super) fn new(census: &'a Census, merges: &'a Merges) -> Families<'a> {
         let mut children = BTreeMap::<_, Vec<_>>::new();
         for (parent, key) in census.groups.keys().filter_map(|key| Some((parent_of(key)?, key))) {
             children.entry(parent.group).or_default().push((parent, key));
@@ -36,7 +37,7 @@ impl<'a> Families<'a> {
         children.values_mut().for_each(|children| children.sort_by_key(|child| child.0.index));
         let lost = census.groups.iter().filter(|(key, survivors)| merges.is_lost(census, key.0, survivors));
         let lost_merges = lost.map(|(key, _)| key.0).collect();
-        let families = Families { census, lost_merges, children, orphans: Vec::new() };
+        let families = Families { census, merges, lost_merges, children, orphans: Vec::new() };
         let untraced =
             families.children.iter().filter(|(parent, _)| census.replicas_of(**parent).next().is_none());
         let orphans = untraced.flat_map(|(_, children)| children).flat_map(|child| families.heirs(*child));
@@ -62,29 +63,27 @@ impl<'a> Families<'a> {
         heirs
     }
 
-    /// The cuts for a child's heirs. Nobody may know any more where a merged one began. It needs no cut, because the absorbing group
-    /// begins below it, but its own children do.
+    /// The cuts in `group` for these heirs, and the heirs whose argument is unknown. Nobody may know any more where a merged one began.
+    /// Unless another living group has its data, it needs no cut, but its own children do.
     fn cuts_past_merges(
         &self,
-        child: (Parent, &'a GroupKey),
+        group: GroupId,
+        mut open: Vec<(Parent, &'a GroupKey)>,
         ask: impl Fn(GroupId, u32) -> Option<Vec<u8>>,
-    ) -> Option<Vec<(LogIndex, GroupId, Vec<u8>)>> {
-        let has_merged = |survivors: &[Survivor]| {
-            is_removed(survivors)
-                && !survivors.iter().any(Survivor::has_state)
-                && survivors
-                    .iter()
-                    .any(|it| it.retired_by.as_ref().is_some_and(|by| by.1.merged_into().is_some()))
-        };
-        let (mut open, mut seen, mut cuts) = (self.heirs(child), BTreeSet::new(), Vec::new());
-        while let Some((split, heir)) = open.pop() {
-            if !has_merged(&self.census.groups[heir]) {
-                cuts.push((split.index, heir.0, ask(heir.0, split.argument_crc)?));
-            } else if seen.insert(heir) {
-                open.extend(self.children_of(heir.0).iter().flat_map(|child| self.heirs(*child)));
+    ) -> (Vec<(LogIndex, GroupId, Vec<u8>)>, BTreeSet<GroupId>) {
+        let is_no_rival = |last| last == group || !self.census.replicas_of(last).any(Survivor::has_state);
+        let (mut seen, mut cuts, mut unknown) = (BTreeSet::new(), Vec::new(), BTreeSet::new());
+        while let Some((split, &(heir, _))) = open.pop() {
+            match ask(heir, split.argument_crc) {
+                Some(argument) => cuts.push((split.index, heir, argument)),
+                None if self.merges.last_absorber(self.census, heir).is_some_and(is_no_rival) => {
+                    let children = self.children_of(heir).iter().filter(|child| seen.insert(child.1));
+                    open.extend(children.flat_map(|child| self.heirs(*child)));
+                }
+                None => _ = unknown.insert(heir),
             }
         }
-        Some(cuts)
+        (cuts, unknown)
     }
 
     /// The cuts that a survivor lacks, oldest first.
@@ -117,22 +116,26 @@ impl<'a> Families<'a> {
             let declared =
                 self.census.replicas_of(group).filter_map(|known| known.membership.intent()?.split());
             let mut declared = declared.filter(|split| split.0 == child && crc32c::crc32c(split.1) == crc);
-            let argument = declared.next().map(|split| split.1.to_vec()).or_else(|| ask(child, crc));
-            let own = argument.map(|argument| vec![(parent.index, child, argument)]);
-            let found = own.or_else(|| self.cuts_past_merges((parent, key), ask));
-            cuts.extend(found.ok_or(RecoverError::UnknownSplit { parent: group, child, crc })?);
+            if let Some(argument) = declared.next().map(|split| split.1.to_vec()).or_else(|| ask(child, crc))
+            {
+                cuts.push((parent.index, child, argument));
+                continue;
+            }
+            let (found, unknown) = self.cuts_past_merges(group, self.heirs((parent, key)), ask);
+            if !unknown.is_empty() {
+                return Err(RecoverError::UnknownSplit { parent: group, child, crc });
+            }
+            cuts.extend(found);
         }
         let root = root_of(key);
         // A child's log continues its parent's indexes, so a survivor that is past the orphan's split is past all earlier ones.
         let may_predate = |orphan: &&(Parent, &GroupKey)| {
             orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
         };
-        for (parent, orphan) in self.orphans.iter().filter(may_predate) {
-            match ask(orphan.0, parent.argument_crc) {
-                Some(argument) => cuts.push((parent.index, orphan.0, argument)),
-                None => may_overlap.push((group, orphan.0)),
-            }
-        }
+        let orphans = self.orphans.iter().filter(may_predate).copied().collect();
+        let (found, unknown) = self.cuts_past_merges(group, orphans, ask);
+        cuts.extend(found);
+        may_overlap.extend(unknown.into_iter().map(|orphan| (group, orphan)));
         cuts.sort_unstable();
         Ok(cuts.into_iter().map(|(_, child, argument)| (child, argument)).collect())
     }

@@ -143,6 +143,16 @@ impl Merges {
         self.absorbed.contains_key(&group)
     }
 
+    /// The group that has the data of one that has ended in a merge, after all further merges.
+    pub(super) fn last_absorber(&self, census: &Census, group: GroupId) -> Option<GroupId> {
+        let absorber = |group: &GroupId| {
+            let removed = census.with_id(*group).filter(|(_, all)| is_removed(all)).flat_map(|(_, all)| all);
+            let buried = removed.filter_map(|it| it.retired_by.as_ref()).find_map(|by| by.1.merged_into());
+            buried.or(self.absorbed.get(group).map(|absorbed| absorbed.0))
+        };
+        std::iter::successors(absorber(&group), absorber).take(census.groups.len()).last()
+    }
+
     /// A group that is kept although a state lists it as absorbed must start far beyond this, or it would count as absorbed again.
     pub(super) fn listed_at(&self, group: GroupId) -> LogIndex {
         self.listed.get(&group).copied().unwrap_or_default()
