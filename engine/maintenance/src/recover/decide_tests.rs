@@ -10,6 +10,7 @@ const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 const PARENT: GroupId = GroupId(1);
 const CHILD: GroupId = GroupId(100);
 const GRANDCHILD: GroupId = GroupId(101);
+const ABSORBER: GroupId = GroupId(102);
 const RESERVED_AT: LogIndex = LogIndex(20);
 
 fn five_voters() -> Membership {
@@ -141,48 +142,59 @@ fn tombstone(end: Option<Intent>) -> Survivor {
     Survivor::new((NodeId(1), CoreId(0)), report)
 }
 
-/// The cuts of a lost `PARENT`, if nobody knows where `CHILD` began, which was split off `childs_parent`.
-fn cuts_beside(
-    childs_parent: GroupId,
-    child: Vec<Survivor>,
-    other: Option<(GroupKey, Vec<Survivor>)>,
+/// The cuts of `PARENT`, if only `GRANDCHILD` and the `known` groups can say where they begin.
+fn cuts_of(
+    parent: Survivor,
+    relatives: Vec<(GroupKey, Vec<Survivor>)>,
+    known: &'static [GroupId],
 ) -> Result<Vec<GroupId>, RecoverError> {
     let mut options = RecoverOptions::new(&[]);
     options.discard_lost_groups = true;
-    options.split_argument = Box::new(|_, child, _| (child != CHILD).then(|| b"m".to_vec()));
-    let groups = [
-        ((PARENT, Vec::new()), vec![tombstone(None)]),
-        (child_key(CHILD, childs_parent, RESERVED_AT), child),
-        (child_key(GRANDCHILD, CHILD, LogIndex(25)), vec![survivor(2, &[(2, 40)], None)]),
-    ];
-    Ok(plan(groups.into_iter().chain(other).collect(), &options)?.groups.remove(0).cuts)
+    options.split_argument =
+        Box::new(|_, child, _| (child == GRANDCHILD || known.contains(&child)).then(|| b"m".to_vec()));
+    let grandchild = (child_key(GRANDCHILD, CHILD, LogIndex(25)), vec![survivor(2, &[(2, 40)], None)]);
+    let groups = [((PARENT, Vec::new()), vec![parent]), grandchild];
+    Ok(plan(groups.into_iter().chain(relatives).collect(), &options)?.groups.remove(0).cuts)
 }
 
 #[test]
-fn merged_child_whose_keys_nobody_knows_is_cut_at_its_living_descendant() {
-    let (buried, kept) = (tombstone(Some(MERGED)), survivor(2, &[(2, 32)], Some(MERGED)));
+fn lost_parent_is_cut_at_the_living_descendant_of_an_ended_child() {
+    let (merged, kept) = (tombstone(Some(MERGED)), survivor(2, &[(2, 32)], Some(MERGED)));
     let untraced = GroupId(99);
     for parent in [PARENT, untraced] {
-        for child in [vec![buried.clone()], vec![buried.clone(), kept.clone()]] {
-            assert_eq!(cuts_beside(parent, child, None).unwrap(), [GRANDCHILD]);
+        let removed = tombstone(Some(Intent::Remove));
+        for child in [vec![merged.clone()], vec![merged.clone(), kept.clone()], vec![removed]] {
+            let child = vec![(child_key(CHILD, parent, RESERVED_AT), child)];
+            assert_eq!(cuts_of(tombstone(None), child, &[]).unwrap(), [GRANDCHILD]);
         }
     }
-    let removed = cuts_beside(PARENT, vec![tombstone(Some(Intent::Remove))], None);
-    assert!(matches!(removed, Err(RecoverError::UnknownSplit { child: CHILD, .. })));
 }
 
 #[test]
-fn child_that_a_living_group_has_absorbed_needs_its_argument() {
-    let left = GroupId(102);
-    let end = Intent::Merged { left, absorbed_at: LogIndex(40), frozen_at: LogIndex(30), is_removal: true };
-    let cuts_if = |absorber| {
-        let absorber = (child_key(left, PARENT, LogIndex(10)), vec![absorber]);
-        cuts_beside(PARENT, vec![tombstone(Some(end.clone()))], Some(absorber))
+fn older_state_does_not_bring_a_removed_child_back() {
+    let child = vec![(child_key(CHILD, PARENT, RESERVED_AT), vec![tombstone(Some(Intent::Remove))])];
+    let refused = cuts_of(survivor(1, &[(2, 10)], None), child, &[]);
+    assert!(matches!(refused, Err(RecoverError::UnknownSplit { child: CHILD, .. })));
+}
+
+#[test]
+fn child_that_a_living_group_has_absorbed_is_cut_where_that_begins() {
+    let (absorbed_at, frozen_at) = (LogIndex(40), LogIndex(30));
+    let end = Intent::Merged { left: ABSORBER, absorbed_at, frozen_at, is_removal: true };
+    let cuts_if = |absorber, known| {
+        let child = (child_key(CHILD, PARENT, RESERVED_AT), vec![tombstone(Some(end.clone()))]);
+        let absorber = (child_key(ABSORBER, PARENT, LogIndex(10)), vec![absorber]);
+        let mut parent = survivor(1, &[(2, 15)], None);
+        parent.report.committed_membership = 11;
+        cuts_of(parent, vec![child, absorber], known)
     };
     let mut living = survivor(2, &[(2, 50)], None);
     living.report.committed_membership = 41;
-    assert!(matches!(cuts_if(living), Err(RecoverError::UnknownSplit { child: CHILD, .. })));
-    assert_eq!(cuts_if(tombstone(Some(MERGED))).unwrap(), [left, GRANDCHILD]);
+    assert_eq!(cuts_if(living.clone(), &[ABSORBER]).unwrap(), [ABSORBER, GRANDCHILD]);
+    assert!(matches!(cuts_if(living.clone(), &[]), Err(RecoverError::UnknownSplit { child: CHILD, .. })));
+    living.details.held = Held::Absorbed;
+    assert_eq!(cuts_if(living, &[]).unwrap(), [GRANDCHILD]);
+    assert_eq!(cuts_if(tombstone(Some(MERGED)), &[]).unwrap(), [GRANDCHILD]);
 }
 
 #[test]

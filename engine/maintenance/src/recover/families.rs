@@ -63,24 +63,39 @@ impl<'a> Families<'a> {
         heirs
     }
 
-    /// The cuts in `group` for these heirs, and the heirs whose argument is unknown. Nobody may know any more where a merged one began.
-    /// Unless another living group has its data, it needs no cut, but its own children do.
-    fn cuts_past_merges(
+    /// The cuts in `chosen` for these heirs, and the groups whose argument is unknown. Nobody may know any more where one began that has
+    /// ended. The cuts for its children then do, with one for the living group that has its data.
+    fn cuts_past_ends(
         &self,
-        group: GroupId,
+        chosen: &Survivor,
         mut open: Vec<(Parent, &'a GroupKey)>,
         ask: impl Fn(GroupId, u32) -> Option<Vec<u8>>,
     ) -> (Vec<(LogIndex, GroupId, Vec<u8>)>, BTreeSet<GroupId>) {
-        let is_no_rival = |last| last == group || !self.census.replicas_of(last).any(Survivor::has_state);
+        let lives = |group: GroupId| {
+            !self.lost_merges.contains(&group) && self.census.replicas_of(group).any(Survivor::has_state)
+        };
         let (mut seen, mut cuts, mut unknown) = (BTreeSet::new(), Vec::new(), BTreeSet::new());
-        while let Some((split, &(heir, _))) = open.pop() {
-            match ask(heir, split.argument_crc) {
-                Some(argument) => cuts.push((split.index, heir, argument)),
-                None if self.merges.last_absorber(self.census, heir).is_some_and(is_no_rival) => {
-                    let children = self.children_of(heir).iter().filter(|child| seen.insert(child.1));
-                    open.extend(children.flat_map(|child| self.heirs(*child)));
+        while let Some((split, key @ &(heir, _))) = open.pop() {
+            if !seen.insert(key) {
+                continue;
+            }
+            if let Some(argument) = ask(heir, split.argument_crc) {
+                cuts.push((split.index, heir, argument));
+                continue;
+            }
+            let needs_no_cut = match self.merges.last_absorber(self.census, heir) {
+                Some(last) if last.0 != chosen.report.group && lives(last) => {
+                    let absorber = self.census.with_id(last).find_map(|it| Some((parent_of(it.0)?, it.0)));
+                    open.extend(absorber);
+                    absorber.is_some()
                 }
-                None => _ = unknown.insert(heir),
+                Some(_) => true,
+                // An older state would bring back what was removed.
+                None => is_removed(&self.census.groups[key]) && !chosen.has_state(),
+            };
+            match needs_no_cut {
+                true => open.extend(self.children_of(heir).iter().flat_map(|child| self.heirs(*child))),
+                false => _ = unknown.insert(heir),
             }
         }
         (cuts, unknown)
@@ -121,7 +136,7 @@ impl<'a> Families<'a> {
                 cuts.push((parent.index, child, argument));
                 continue;
             }
-            let (found, unknown) = self.cuts_past_merges(group, self.heirs((parent, key)), ask);
+            let (found, unknown) = self.cuts_past_ends(chosen, self.heirs((parent, key)), ask);
             if !unknown.is_empty() {
                 return Err(RecoverError::UnknownSplit { parent: group, child, crc });
             }
@@ -133,10 +148,11 @@ impl<'a> Families<'a> {
             orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
         };
         let orphans = self.orphans.iter().filter(may_predate).copied().collect();
-        let (found, unknown) = self.cuts_past_merges(group, orphans, ask);
+        let (found, unknown) = self.cuts_past_ends(chosen, orphans, ask);
         cuts.extend(found);
         may_overlap.extend(unknown.into_iter().map(|orphan| (group, orphan)));
         cuts.sort_unstable();
+        cuts.dedup();
         Ok(cuts.into_iter().map(|(_, child, argument)| (child, argument)).collect())
     }
 }

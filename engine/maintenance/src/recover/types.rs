@@ -24,6 +24,7 @@ pub struct RecoverOptions {
     /// Without an answer, there is no plan. If the child has no survivor, it first asks about the child's living descendants, so that the
     /// parent can keep the rest; see also [`RecoveryPlan::may_overlap`]. A cut that `accepts_split` refuses is skipped. If the child may have
     /// absorbed its lower neighbour since, answer with where it begins now: the argument of its split would leave that data in both groups.
+    /// For a child that was merged away, answers about its children and about the living group that has its data do as well.
     pub split_argument: SplitArgument,
     /// Goes on if a state of [`RecoveryPlan::set_aside`] has an obstacle, or cannot be written. Keys that only it has are then lost.
     pub deletes_unsaved: bool,
