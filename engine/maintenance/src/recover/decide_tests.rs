@@ -171,10 +171,27 @@ fn lost_parent_is_cut_at_the_living_descendant_of_an_ended_child() {
 }
 
 #[test]
-fn older_state_does_not_bring_a_removed_child_back() {
-    let child = vec![(child_key(CHILD, PARENT, RESERVED_AT), vec![tombstone(Some(Intent::Remove))])];
-    let refused = cuts_of(survivor(1, &[(2, 10)], None), child, &[]);
-    assert!(matches!(refused, Err(RecoverError::UnknownSplit { child: CHILD, .. })));
+fn older_state_keeps_a_removed_child_only_if_that_is_given_up() {
+    let groups = vec![
+        ((PARENT, Vec::new()), vec![survivor(1, &[(2, 10)], None)]),
+        (child_key(CHILD, PARENT, RESERVED_AT), vec![tombstone(Some(Intent::Remove))]),
+    ];
+    let mut options = RecoverOptions::new(&[]);
+    assert!(matches!(plan(groups.clone(), &options), Err(RecoverError::UnknownSplit { child: CHILD, .. })));
+    options.give_up = vec![CHILD];
+    let planned = plan(groups, &options).unwrap().groups;
+    assert_eq!(Vec::from_iter(planned.iter().map(|it| (it.group, it.cuts.len()))), [(PARENT, 0)]);
+}
+
+#[test]
+fn child_that_a_founding_group_has_absorbed_needs_no_argument() {
+    let (absorbed_at, frozen_at) = (LogIndex(40), LogIndex(30));
+    let end = Intent::Merged { left: ABSORBER, absorbed_at, frozen_at, is_removal: true };
+    let child = (child_key(CHILD, PARENT, RESERVED_AT), vec![tombstone(Some(end))]);
+    let mut living = survivor(2, &[(2, 50)], None);
+    living.report.committed_membership = 41;
+    let relatives = vec![child, ((ABSORBER, Vec::new()), vec![living])];
+    assert_eq!(cuts_of(survivor(1, &[(2, 15)], None), relatives, &[]).unwrap(), [GRANDCHILD]);
 }
 
 #[test]

@@ -63,12 +63,14 @@ impl<'a> Families<'a> {
         heirs
     }
 
-    /// The cuts in `chosen` for these heirs, and the groups whose argument is unknown. Nobody may know any more where one began that has
-    /// ended. The cuts for its children then do, with one for the living group that has its data.
+    /// The cuts in `group` for these heirs, and the groups whose argument is unknown. Nobody may know any more where one began that has
+    /// ended. The cuts for its children then do, with one for the living group that has its data. A removed one is passed only if
+    /// `may_keep_removed`, as an older state would bring its data back.
     fn cuts_past_ends(
         &self,
-        chosen: &Survivor,
+        group: GroupId,
         mut open: Vec<(Parent, &'a GroupKey)>,
+        may_keep_removed: bool,
         ask: impl Fn(GroupId, u32) -> Option<Vec<u8>>,
     ) -> (Vec<(LogIndex, GroupId, Vec<u8>)>, BTreeSet<GroupId>) {
         let lives = |group: GroupId| {
@@ -84,14 +86,12 @@ impl<'a> Families<'a> {
                 continue;
             }
             let needs_no_cut = match self.merges.last_absorber(self.census, heir) {
-                Some(last) if last.0 != chosen.report.group && lives(last) => {
-                    let absorber = self.census.with_id(last).find_map(|it| Some((parent_of(it.0)?, it.0)));
-                    open.extend(absorber);
-                    absorber.is_some()
+                Some(last) if last != group && lives(last) => {
+                    open.extend(self.census.with_id(last).find_map(|it| Some((parent_of(it.0)?, it.0))));
+                    true
                 }
                 Some(_) => true,
-                // An older state would bring back what was removed.
-                None => is_removed(&self.census.groups[key]) && !chosen.has_state(),
+                None => may_keep_removed && is_removed(&self.census.groups[key]),
             };
             match needs_no_cut {
                 true => open.extend(self.children_of(heir).iter().flat_map(|child| self.heirs(*child))),
@@ -136,7 +136,9 @@ impl<'a> Families<'a> {
                 cuts.push((parent.index, child, argument));
                 continue;
             }
-            let (found, unknown) = self.cuts_past_ends(chosen, self.heirs((parent, key)), ask);
+            let may_keep_removed = !chosen.has_state() || options.give_up.contains(&child);
+            let (found, unknown) =
+                self.cuts_past_ends(group, self.heirs((parent, key)), may_keep_removed, ask);
             if !unknown.is_empty() {
                 return Err(RecoverError::UnknownSplit { parent: group, child, crc });
             }
@@ -148,7 +150,7 @@ impl<'a> Families<'a> {
             orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
         };
         let orphans = self.orphans.iter().filter(may_predate).copied().collect();
-        let (found, unknown) = self.cuts_past_ends(chosen, orphans, ask);
+        let (found, unknown) = self.cuts_past_ends(group, orphans, !chosen.has_state(), ask);
         cuts.extend(found);
         may_overlap.extend(unknown.into_iter().map(|orphan| (group, orphan)));
         cuts.sort_unstable();

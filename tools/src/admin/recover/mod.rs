@@ -299,7 +299,7 @@ fn failure(error: &RecoverError, help: &str) -> Failure {
             "fix that or choose another --entries-dir, and repeat this command. To go on and lose those entries, add --delete-unsaved"
         }
         RecoverError::UnknownSplit { .. } => {
-            "restart the nodes of the group that was split off, and repeat this command. If its copies are unusable, name it in --give-up and add --empty-lost, which loses its writes"
+            "restart the nodes of the group that was split off, and repeat this command. If its copies are unusable, name it in --give-up and add --empty-lost, which loses its writes. If it was removed, name it in --give-up, which may bring older data of it back"
         }
         _ => help,
     };
