@@ -10,6 +10,9 @@ use super::types::{RecoverError, RecoverOptions};
 use crate::mutant;
 use crate::wire::groups::Parent;
 
+/// The index of a split, its child and its argument.
+type Cut = (LogIndex, GroupId, Vec<u8>);
+
 /// Whether a parent's log has the split that was reserved at `reserved`.
 pub(super) fn has_cut(parent: &Survivor, reserved: LogIndex) -> bool {
     parent.report.committed_membership > reserved.0
@@ -72,7 +75,7 @@ impl<'a> Families<'a> {
         mut open: Vec<(Parent, &'a GroupKey)>,
         may_keep_removed: bool,
         ask: impl Fn(GroupId, u32) -> Option<Vec<u8>>,
-    ) -> (Vec<(LogIndex, GroupId, Vec<u8>)>, BTreeSet<GroupId>) {
+    ) -> (Vec<Cut>, BTreeSet<GroupId>) {
         let lives = |group: GroupId| {
             !self.lost_merges.contains(&group) && self.census.replicas_of(group).any(Survivor::has_state)
         };
