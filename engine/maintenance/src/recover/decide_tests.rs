@@ -184,14 +184,31 @@ fn older_state_keeps_a_removed_child_only_if_that_is_given_up() {
 }
 
 #[test]
-fn child_that_a_founding_group_has_absorbed_needs_no_argument() {
+fn removed_descendant_is_named_and_given_up_by_its_own_id() {
+    let groups = vec![
+        ((PARENT, Vec::new()), vec![survivor(1, &[(2, 10)], None)]),
+        (child_key(CHILD, PARENT, RESERVED_AT), vec![tombstone(Some(Intent::Remove))]),
+        (child_key(GRANDCHILD, CHILD, LogIndex(25)), vec![tombstone(Some(Intent::Remove))]),
+    ];
+    let mut options = RecoverOptions::new(&[]);
+    options.give_up = vec![CHILD];
+    let refused = plan(groups.clone(), &options);
+    assert!(matches!(refused, Err(RecoverError::UnknownSplit { child: GRANDCHILD, .. })));
+    options.give_up.push(GRANDCHILD);
+    assert!(plan(groups, &options).unwrap().groups[0].cuts.is_empty());
+}
+
+#[test]
+fn older_state_does_not_keep_what_another_family_has_absorbed() {
     let (absorbed_at, frozen_at) = (LogIndex(40), LogIndex(30));
     let end = Intent::Merged { left: ABSORBER, absorbed_at, frozen_at, is_removal: true };
     let child = (child_key(CHILD, PARENT, RESERVED_AT), vec![tombstone(Some(end))]);
     let mut living = survivor(2, &[(2, 50)], None);
     living.report.committed_membership = 41;
     let relatives = vec![child, ((ABSORBER, Vec::new()), vec![living])];
-    assert_eq!(cuts_of(survivor(1, &[(2, 15)], None), relatives, &[]).unwrap(), [GRANDCHILD]);
+    let refused = cuts_of(survivor(1, &[(2, 15)], None), relatives.clone(), &[]);
+    assert!(matches!(refused, Err(RecoverError::UnknownSplit { child: CHILD, .. })));
+    assert_eq!(cuts_of(tombstone(None), relatives, &[]).unwrap(), [GRANDCHILD]);
 }
 
 #[test]
@@ -208,7 +225,7 @@ fn child_that_a_living_group_has_absorbed_is_cut_where_that_begins() {
     let mut living = survivor(2, &[(2, 50)], None);
     living.report.committed_membership = 41;
     assert_eq!(cuts_if(living.clone(), &[ABSORBER]).unwrap(), [ABSORBER, GRANDCHILD]);
-    assert!(matches!(cuts_if(living.clone(), &[]), Err(RecoverError::UnknownSplit { child: CHILD, .. })));
+    assert!(matches!(cuts_if(living.clone(), &[]), Err(RecoverError::UnknownSplit { child: ABSORBER, .. })));
     living.details.held = Held::Absorbed;
     assert_eq!(cuts_if(living, &[]).unwrap(), [GRANDCHILD]);
     assert_eq!(cuts_if(tombstone(Some(MERGED)), &[]).unwrap(), [GRANDCHILD]);

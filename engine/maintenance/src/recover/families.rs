@@ -66,20 +66,20 @@ impl<'a> Families<'a> {
         heirs
     }
 
-    /// The cuts in `group` for these heirs, and the groups whose argument is unknown. Nobody may know any more where one began that has
-    /// ended. The cuts for its children then do, with one for the living group that has its data. A removed one is passed only if
-    /// `may_keep_removed`, as an older state would bring its data back.
+    /// The cuts in `chosen` for these heirs, and the groups whose argument is unknown, each with its checksum. Nobody may know any more
+    /// where one began that has ended. The cuts for its children then do, with one for the living group that has its data. If no cut
+    /// takes that data out of an older state, the group must be in `given_up`.
     fn cuts_past_ends(
         &self,
-        group: GroupId,
+        (own, chosen): (&GroupKey, &Survivor),
         mut open: Vec<(Parent, &'a GroupKey)>,
-        may_keep_removed: bool,
+        given_up: &[GroupId],
         ask: impl Fn(GroupId, u32) -> Option<Vec<u8>>,
-    ) -> (Vec<Cut>, BTreeSet<GroupId>) {
+    ) -> (Vec<Cut>, BTreeMap<GroupId, u32>) {
         let lives = |group: GroupId| {
             !self.lost_merges.contains(&group) && self.census.replicas_of(group).any(Survivor::has_state)
         };
-        let (mut seen, mut cuts, mut unknown) = (BTreeSet::new(), Vec::new(), BTreeSet::new());
+        let (mut seen, mut cuts, mut unknown) = (BTreeSet::new(), Vec::new(), BTreeMap::new());
         while let Some((split, key @ &(heir, _))) = open.pop() {
             if !seen.insert(key) {
                 continue;
@@ -88,17 +88,20 @@ impl<'a> Families<'a> {
                 cuts.push((split.index, heir, argument));
                 continue;
             }
+            let may_keep = !chosen.has_state() || given_up.contains(&heir);
             let needs_no_cut = match self.merges.last_absorber(self.census, heir) {
-                Some(last) if last != group && lives(last) => {
-                    open.extend(self.census.with_id(last).find_map(|it| Some((parent_of(it.0)?, it.0))));
-                    true
+                Some(last) if last != own.0 && lives(last) => {
+                    let absorber = self.census.with_id(last).find_map(|it| Some((parent_of(it.0)?, it.0)));
+                    open.extend(absorber);
+                    // A root has the family's lowest keys, so its span shows what it has absorbed.
+                    absorber.is_some() || may_keep || (last == root_of(own) && chosen.span().is_some())
                 }
                 Some(_) => true,
-                None => may_keep_removed && is_removed(&self.census.groups[key]),
+                None => may_keep && is_removed(&self.census.groups[key]),
             };
             match needs_no_cut {
                 true => open.extend(self.children_of(heir).iter().flat_map(|child| self.heirs(*child))),
-                false => _ = unknown.insert(heir),
+                false => _ = unknown.insert(heir, split.argument_crc),
             }
         }
         (cuts, unknown)
@@ -112,7 +115,7 @@ impl<'a> Families<'a> {
         options: &RecoverOptions,
         may_overlap: &mut Vec<(GroupId, GroupId)>,
     ) -> Result<Vec<(GroupId, Vec<u8>)>, RecoverError> {
-        let (group, mut cuts) = (key.0, Vec::new());
+        let (group, own, mut cuts) = (key.0, (key, chosen), Vec::new());
         let ask = |child, crc| {
             (options.split_argument)(group, child, crc)
                 .filter(|argument| argument.len() <= LONG_ARGUMENT_BYTES_MAX)
@@ -139,10 +142,8 @@ impl<'a> Families<'a> {
                 cuts.push((parent.index, child, argument));
                 continue;
             }
-            let may_keep_removed = !chosen.has_state() || options.give_up.contains(&child);
-            let (found, unknown) =
-                self.cuts_past_ends(group, self.heirs((parent, key)), may_keep_removed, ask);
-            if !unknown.is_empty() {
+            let (found, unknown) = self.cuts_past_ends(own, self.heirs((parent, key)), &options.give_up, ask);
+            if let Some((child, crc)) = unknown.into_iter().next() {
                 return Err(RecoverError::UnknownSplit { parent: group, child, crc });
             }
             cuts.extend(found);
@@ -153,9 +154,9 @@ impl<'a> Families<'a> {
             orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
         };
         let orphans = self.orphans.iter().filter(may_predate).copied().collect();
-        let (found, unknown) = self.cuts_past_ends(group, orphans, !chosen.has_state(), ask);
+        let (found, unknown) = self.cuts_past_ends(own, orphans, &options.give_up, ask);
         cuts.extend(found);
-        may_overlap.extend(unknown.into_iter().map(|orphan| (group, orphan)));
+        may_overlap.extend(unknown.into_keys().map(|orphan| (group, orphan)));
         cuts.sort_unstable();
         cuts.dedup();
         Ok(cuts.into_iter().map(|(_, child, argument)| (child, argument)).collect())

@@ -19,7 +19,8 @@ pub struct RecoverOptions {
     /// Gives up the groups that have no survivor. A configured group starts again as empty, and a dynamic one is removed.
     pub discard_lost_groups: bool,
     /// Groups of [`RecoveryPlan::hindered`] whose hindered copies are deleted. They continue from an older copy, or have no survivor.
-    /// A removed child that is named here needs no [`split_argument`](Self::split_argument): its parent keeps what older copy it has.
+    /// A child that has ended and is named here needs no [`split_argument`](Self::split_argument). Without one, its parent keeps what older
+    /// copy it has.
     pub give_up: Vec<GroupId>,
     /// A parent whose survivor missed a split has to be cut again. The engine keeps only a checksum of the argument, so it asks here.
     /// Without an answer, there is no plan. If the child has no survivor, it first asks about the child's living descendants, so that the
@@ -259,7 +260,7 @@ pub enum RecoverError {
     UnknownSplit {
         /// The parent.
         parent: GroupId,
-        /// The child.
+        /// The child, or a group that got some of its data by a later split or merge.
         child: GroupId,
         /// The checksum of the argument.
         crc: u32,

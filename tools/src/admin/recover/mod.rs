@@ -48,6 +48,7 @@ pub(crate) struct Args {
     #[arg(long, visible_alias = "empty-lost")]
     empty_lost_slots: bool,
     /// Delete the copies of these groups that the plan lists as unusable. Each continues from an older copy, or has no survivor.
+    /// For a group that has ended, accept that its parent may bring older data of it back.
     #[arg(long, value_name = "GROUP,...", value_delimiter = ',')]
     give_up: Vec<u64>,
     /// Where on this machine to save the intact entries that follow damage in a log.
@@ -299,7 +300,7 @@ fn failure(error: &RecoverError, help: &str) -> Failure {
             "fix that or choose another --entries-dir, and repeat this command. To go on and lose those entries, add --delete-unsaved"
         }
         RecoverError::UnknownSplit { .. } => {
-            "restart the nodes of the group that was split off, and repeat this command. If its copies are unusable, name it in --give-up and add --empty-lost, which loses its writes. If it was removed, name it in --give-up, which may bring older data of it back"
+            "restart the nodes of the group that was split off, and repeat this command. If its copies are unusable, name it in --give-up and add --empty-lost, which loses its writes. If it was removed or merged away, name it in --give-up, which may bring older data of it back"
         }
         _ => help,
     };
