@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use crate::cluster::{Cluster, Host};
 use crate::report::{retry, say, sleep_ms};
-use crate::workloads::{Load, cuts};
+use crate::workloads::{Load, cuts, is_among_spans};
 
 pub(super) fn damage(cluster: &mut Cluster, load: &Load) -> Result<String> {
     let cut = cluster.rng.choice(cuts(cluster.options)).context("there are no keys")?;
@@ -51,8 +51,10 @@ fn flip_before(cluster: &mut Cluster, at: usize, cut: &str, merges: bool) -> Res
     } else {
         cluster.split(cut)?
     };
-    let (client, key) = (cluster.client("probes"), format!("{cut}-probe"));
-    retry(cluster.options.long_patience(), || client.put(&key, ""))?;
+    if !is_among_spans(cut) {
+        let (client, key) = (cluster.client("probes"), format!("{cut}-probe"));
+        retry(cluster.options.long_patience(), || client.put(&key, ""))?;
+    }
     sleep_ms(cluster.one_of(&[0, 2000, 6000]));
     let signal = cluster.one_of(&[Signal::TERM, Signal::KILL]);
     cluster.hosts[at].stop(signal);

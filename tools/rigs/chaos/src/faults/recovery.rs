@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, Group, listed};
 use crate::operator::Operator;
 use crate::options::Operation;
 use crate::report::{count, now, say, should_stop, sleep_ms};
-use crate::workloads::{Load, cuts, wait_for_service};
+use crate::workloads::{Load, cuts, is_among_spans, wait_for_service};
 
 /// For about this long after a recovery, a merge with a recovered range makes a new request id `Unknown`. See
 /// "Request ids" in `docs/reference/database.md`.
@@ -128,7 +128,8 @@ pub(super) fn leave_stale_survivor(cluster: &mut Cluster, cut: &str) -> Result<L
     let range = cluster.merge(cut)?;
     let (survivor, lost) = spare_one(cluster, &range)?;
     let moves_lower = cluster.chance(75);
-    let last_rows = LastRows::read(&cluster.client("audits"), &range, cut)?;
+    let read = || LastRows::read(&cluster.client("audits"), &range, cut);
+    let last_rows = (!is_among_spans(cut)).then(read).transpose()?;
     let (at, mut loss) = (cluster.indexes(&[survivor])[0], Loss::prepare(cluster)?);
     // After SIGKILL, it could lack entries that it has applied.
     cluster.hosts[at].stop(Signal::TERM);
@@ -141,7 +142,7 @@ pub(super) fn leave_stale_survivor(cluster: &mut Cluster, cut: &str) -> Result<L
         let half = if moves_lower { &first } else { cut };
         cluster.move_range(half, &voters)?;
         // If it is still a voter of the parent, the rows must be served.
-        loss.last_rows = moves_lower.then_some(last_rows);
+        loss.last_rows = last_rows.filter(|_| moves_lower);
         say(format_args!(
             "node {survivor} has missed a split at {cut}, and a move of the half from {half:?} on"
         ));

@@ -23,5 +23,5 @@ pub(crate) use pipelines::Pipelines;
 pub(crate) use queues::Queues;
 pub(crate) use random_commands::RandomCommands;
 pub(crate) use registers::Registers;
-pub(crate) use tags::{cuts, first_ruled_key, operator_cuts, tags};
+pub(crate) use tags::{cuts, first_ruled_key, is_among_spans, operator_cuts, tags};
 pub(crate) use transactions::{Transactions, run_as_victim};

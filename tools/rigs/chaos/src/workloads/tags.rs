@@ -31,6 +31,11 @@ pub(super) fn span_partition(number: u32) -> String {
     format!("span-{number:02}/")
 }
 
+/// Whether a fault must write nothing beside this cut: the workload of spans changes, deletes and checks every row there.
+pub(crate) fn is_among_spans(cut: &str) -> bool {
+    (0..SPAN_PARTITIONS).any(|number| span_partition(number) == cut)
+}
+
 /// Where ranges of rows are split: between the keys of the workloads, and among the loaded rows.
 pub(crate) fn cuts(options: &Options) -> Vec<String> {
     if options.transactions {
