@@ -208,7 +208,11 @@ fn older_state_does_not_keep_what_another_family_has_absorbed() {
     let relatives = vec![child, ((ABSORBER, Vec::new()), vec![living])];
     let refused = cuts_of(survivor(1, &[(2, 15)], None), relatives.clone(), &[]);
     assert!(matches!(refused, Err(RecoverError::UnknownSplit { child: CHILD, .. })));
-    assert_eq!(cuts_of(tombstone(None), relatives, &[]).unwrap(), [GRANDCHILD]);
+    assert_eq!(cuts_of(tombstone(None), relatives.clone(), &[]).unwrap(), [GRANDCHILD]);
+    let mut options = RecoverOptions::new(&[]);
+    options.give_up = vec![CHILD];
+    let groups = [vec![((PARENT, Vec::new()), vec![survivor(1, &[(2, 15)], None)])], relatives].concat();
+    assert_eq!(plan(groups, &options).unwrap().may_overlap, [(PARENT, ABSORBER)]);
 }
 
 #[test]

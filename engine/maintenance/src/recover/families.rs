@@ -67,13 +67,14 @@ impl<'a> Families<'a> {
     }
 
     /// The cuts in `chosen` for these heirs, and the groups whose argument is unknown, each with its checksum. Nobody may know any more
-    /// where one began that has ended. The cuts for its children then do, with one for the living group that has its data. If no cut
-    /// takes that data out of an older state, the group must be in `given_up`.
+    /// where one began that has ended. The cuts for its children then do, with one for the living group that has its data. No cut can
+    /// take out of an older state what was removed, or what a group without a parent has absorbed. Such an heir must be in `given_up`.
     fn cuts_past_ends(
         &self,
         (own, chosen): (&GroupKey, &Survivor),
         mut open: Vec<(Parent, &'a GroupKey)>,
         given_up: &[GroupId],
+        may_overlap: &mut Vec<(GroupId, GroupId)>,
         ask: impl Fn(GroupId, u32) -> Option<Vec<u8>>,
     ) -> (Vec<Cut>, BTreeMap<GroupId, u32>) {
         let lives = |group: GroupId| {
@@ -94,7 +95,10 @@ impl<'a> Families<'a> {
                     let absorber = self.census.with_id(last).find_map(|it| Some((parent_of(it.0)?, it.0)));
                     open.extend(absorber);
                     // A root has the family's lowest keys, so its span shows what it has absorbed.
-                    absorber.is_some() || may_keep || (last == root_of(own) && chosen.span().is_some())
+                    let is_shown = last == root_of(own) && (chosen.span().is_some() || !chosen.has_state());
+                    let is_settled = absorber.is_some() || is_shown;
+                    may_overlap.extend((!is_settled && may_keep).then_some((own.0, last)));
+                    is_settled || may_keep
                 }
                 Some(_) => true,
                 None => may_keep && is_removed(&self.census.groups[key]),
@@ -142,7 +146,8 @@ impl<'a> Families<'a> {
                 cuts.push((parent.index, child, argument));
                 continue;
             }
-            let (found, unknown) = self.cuts_past_ends(own, self.heirs((parent, key)), &options.give_up, ask);
+            let heirs = self.heirs((parent, key));
+            let (found, unknown) = self.cuts_past_ends(own, heirs, &options.give_up, may_overlap, ask);
             if let Some((child, crc)) = unknown.into_iter().next() {
                 return Err(RecoverError::UnknownSplit { parent: group, child, crc });
             }
@@ -154,7 +159,7 @@ impl<'a> Families<'a> {
             orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
         };
         let orphans = self.orphans.iter().filter(may_predate).copied().collect();
-        let (found, unknown) = self.cuts_past_ends(own, orphans, &options.give_up, ask);
+        let (found, unknown) = self.cuts_past_ends(own, orphans, &options.give_up, may_overlap, ask);
         cuts.extend(found);
         may_overlap.extend(unknown.into_keys().map(|orphan| (group, orphan)));
         cuts.sort_unstable();

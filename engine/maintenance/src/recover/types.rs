@@ -26,7 +26,8 @@ pub struct RecoverOptions {
     /// Without an answer, there is no plan. If the child has no survivor, it first asks about the child's living descendants, so that the
     /// parent can keep the rest; see also [`RecoveryPlan::may_overlap`]. A cut that `accepts_split` refuses is skipped. If the child may have
     /// absorbed its lower neighbour since, answer with where it begins now: the argument of its split would leave that data in both groups.
-    /// For a child that was merged away, answers about its children and about the living group that has its data do as well.
+    /// For a child that was merged away, answers about its children and about the living group that has its data do as well, if that
+    /// group was split off too.
     pub split_argument: SplitArgument,
     /// Goes on if a state of [`RecoveryPlan::set_aside`] has an obstacle, or cannot be written. Keys that only it has are then lost.
     pub deletes_unsaved: bool,
@@ -84,7 +85,8 @@ pub struct RecoveryPlan {
     /// The children of splits that the parent's survivor has not reached. Their splits are called off, and the parents keep the data.
     pub unborn: Vec<GroupId>,
     /// Pairs of a recovered group and a relative whose parent left no trace, and for which no argument was given. If the first missed
-    /// that parent's split, both have the same data, which only the program can tell.
+    /// that parent's split, both have the same data, which only the program can tell. The second may also be a group without a parent
+    /// that has absorbed a child of the first, if that child was given up or the first starts again as empty.
     pub may_overlap: Vec<(GroupId, GroupId)>,
     /// The states that are cut, replaced or ended, and may have the last copy of some keys.
     pub set_aside: Vec<SetAside>,
@@ -254,8 +256,8 @@ pub enum RecoverError {
     },
     /// [`RecoverOptions::split_argument`] gave no argument.
     #[error(
-        "the survivor of group {parent} missed the split of group {child}, and would hold that group's data too: supply the split's \
-         argument, whose CRC-32C is {crc:#010x}"
+        "the survivor of group {parent} missed a split, and would hold data of group {child} too: supply an argument that cuts where \
+         that group begins now. The argument of its own split has the CRC-32C {crc:#010x}"
     )]
     UnknownSplit {
         /// The parent.
