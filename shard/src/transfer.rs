@@ -43,6 +43,16 @@ impl Group {
     /// # Errors
     /// As [`Group::transfer_leadership`], and [`Refused::NobodyToTakeOver`].
     pub fn transfer_to_best<S: Sink>(&mut self, env: &mut Env<'_, S>) -> Result<NodeId, Refused> {
+        self.transfer_to_best_of(env, |_| true)
+    }
+
+    /// Like [`Group::transfer_to_best`], among the voters that are fit.
+    #[doc(hidden)]
+    pub fn transfer_to_best_of<S: Sink>(
+        &mut self,
+        env: &mut Env<'_, S>,
+        is_fit: impl Fn(NodeId) -> bool,
+    ) -> Result<NodeId, Refused> {
         if !self.is_leader() {
             return Err(Refused::NotLeader { leader: self.leader });
         }
@@ -51,7 +61,7 @@ impl Group {
         }
         let candidates = (0..self.peers())
             .filter(|&peer| self.is_voter(peer) && self.alive.contains(peer) && self.has_route(peer))
-            .filter(|&peer| env.sink.takes_leadership(self.id(peer)));
+            .filter(|&peer| env.sink.takes_leadership(self.id(peer)) && is_fit(self.id(peer)));
         let best = candidates.max_by_key(|&peer| {
             let (node, matched) = (self.id(peer), self.progress(peer).map_or(LogIndex(0), |p| p.matched));
             let wanted = (self.priority(node), node == self.cold.preferred);
@@ -309,6 +319,9 @@ mod tests {
         led.matched(3, 2);
         let best = led.step(|group, env| group.transfer_to_best(env));
         assert_eq!(best, Ok(NodeId(3)), "node 2 lacks what is committed");
+        led.step(|group, env| group.cancel_transfer(env));
+        let best = led.step(|group, env| group.transfer_to_best_of(env, |node| node != NodeId(3)));
+        assert_eq!(best, Ok(NodeId(2)), "node 3 is not fit");
         led.step(|group, env| group.cancel_transfer(env));
         led.step(|group, env| group.on_contact(env, NodeId(3), false));
         let best = led.step(|group, env| group.transfer_to_best(env));

@@ -312,5 +312,10 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
             "--seed 8111027 --profile swarm --ticks 1200 --merges --recover --levels 7",
             &["groups merged", "groups recovered"],
         ),
+        // A leader moves to another core while a voter waits for another group's snapshot, and does not know that it is behind.
+        (
+            "--seed 94003410 --profile default --ticks 3000 --dynamic-groups --machine kv --merges --core-moves --catalog --levels 1,8",
+            &["core moves: refused"],
+        ),
     ]);
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use logdrive_shard::{Group, Moment, NodeId};
 
 use super::handler::LeadershipHandler;
-use crate::activities::snapshots::retention::resuming_nodes;
+use crate::activities::snapshots::retention::nodes_catching_up;
 use crate::consensus::fitness::{chosen_leader, is_misplaced, is_stuck, queue_all_leaders, seeks_successor};
 use crate::consensus::pulses::pulse_all;
 use crate::consensus::step::end_step;
@@ -51,11 +51,7 @@ impl LeadershipHandler<'_> {
         if self.parts.now < self.parts.balancer.next_round() {
             return;
         }
-        let snapshots = &*self.snapshots;
-        let snapshot_receivers = snapshots
-            .snapshot_receivers()
-            .chain(resuming_nodes(self.rafts, snapshots, self.parts.now))
-            .collect();
+        let snapshot_receivers = nodes_catching_up(self.rafts, self.snapshots, self.parts.now);
         let urgent = self.parts.sheds_leaders();
         for _ in 0..self.parts.balancer.begin_round(self.parts.now, self.rafts, snapshot_receivers, urgent) {
             let Some(slot) = self.parts.balancer.begin_check(urgent) else { break };

@@ -7,6 +7,7 @@ use logdrive_shard::{GroupId, HardState, LogIndex, SnapshotMeta};
 
 use super::handler::RehomeHandler;
 use crate::activities::snapshots::queue::want_snapshot;
+use crate::activities::snapshots::retention::nodes_catching_up;
 use crate::api::is_system_group;
 use crate::base::passage::{Cargo, CoreMoveError, Passage, Piece, Step};
 use crate::base::whereabouts::{Mark, Stay};
@@ -163,7 +164,11 @@ impl RehomeHandler<'_> {
                 && raft.transferring().is_none()
                 && *next_transfer <= now
             {
-                let begun = self.rafts.step(self.parts, slot, |group, env| group.transfer_to_best(env));
+                let mut behind = nodes_catching_up(self.rafts, self.snapshots, now);
+                behind.extend(raft.membership().members().filter(|it| self.parts.peers.is_behind(slot, *it)));
+                let is_fit = |node| !behind.contains(&node);
+                let begun =
+                    self.rafts.step(self.parts, slot, |group, env| group.transfer_to_best_of(env, is_fit));
                 end_step(self.parts, self.rafts, slot);
                 *next_transfer =
                     if begun.is_ok() { after_elections(&self.parts.config, now, 1) } else { now };

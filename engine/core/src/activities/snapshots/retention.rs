@@ -4,6 +4,8 @@
 //! transfer that makes no progress retains nothing. A transfer exceeds `transfer_bytes_per_s` if the retained entries, or the writes of other
 //! groups, would otherwise outgrow its share of the log ([`is_urgent`]). And once the log is seven eighths full, the entries are discarded.
 
+use std::collections::BTreeSet;
+
 use logdrive_shard::{Group, LogIndex, Moment, NodeId};
 
 use super::handler::SnapshotHandler;
@@ -111,18 +113,16 @@ pub(crate) fn renew_retentions(
     snapshots.transfers.retentions = retentions;
 }
 
-/// Nodes that have just received a snapshot, and none of the entries after it yet.
-pub(crate) fn resuming_nodes(
-    rafts: &[Group],
-    snapshots: &Snapshots,
-    now: Moment,
-) -> impl Iterator<Item = NodeId> {
+/// Nodes that need a snapshot from this core, or have just received one and none of the entries after it yet. They may not know that
+/// they are behind.
+pub(crate) fn nodes_catching_up(rafts: &[Group], snapshots: &Snapshots, now: Moment) -> BTreeSet<NodeId> {
     let waits = move |hold: &&Retention| {
         let group = &rafts[hold.slot as usize];
         let is_open = hold.until > now && group.is_leader() && group.commit() > hold.index;
         is_open && matched(rafts, hold.slot, hold.to) <= hold.index
     };
-    snapshots.transfers.retentions.iter().filter(waits).map(|hold| hold.to)
+    let resuming = snapshots.transfers.retentions.iter().filter(waits).map(|hold| hold.to);
+    snapshots.snapshot_receivers().chain(resuming).collect()
 }
 
 /// A member's match index, in a group that this node leads.
