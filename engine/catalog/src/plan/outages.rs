@@ -106,8 +106,17 @@ impl World {
         let before = self.moved;
         for _ in 0..ticks {
             self.now += 1;
-            for operation in Vec::from_iter(self.catalog.under_way().cloned()) {
-                assert_eq!(operation.phase, Phase::Running, "more moves than the limit");
+            // A move off a node that has returned is no repair any more, so repairs queue behind it.
+            let is_lost = |node: &u32| self.down.get(node).is_some_and(|since| self.now > since + PATIENCE);
+            let repairs = self.catalog.under_way().filter(|it| it.before.voters.iter().any(is_lost)).count();
+            let running =
+                Vec::from_iter(self.catalog.under_way().filter(|it| it.phase != Phase::Queued).cloned());
+            assert!(
+                running.len().max(repairs) <= self.catalog.moves_max().into(),
+                "more moves than the limit"
+            );
+            for operation in running {
+                assert_eq!(operation.phase, Phase::Running);
                 if self.one_in(3) {
                     self.perform(&operation);
                 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use logdrive_shard::Moment;
 use logdrive_testkit_base::sweep::sweep;
 
+use super::balance::SHIFTED_MAX;
 use super::round::EXAMINED_MAX;
 use super::{Conditions, Round, Schedule, Situation, round};
 use crate::command::{Command, Update};
@@ -293,7 +294,19 @@ impl World {
         println!(
             "{ranges} ranges after {operations} operations, {copies} of them copies: bytes differ by {bytes:.2}, load by {load:.2}"
         );
-        assert!(bytes < 1.2 && load < 1.2);
+        // A node keeps a range that would only move the excess to another.
+        let idlest = nodes().map(|(node, it)| led(node) / f64::from(it.weight)).fold(f64::MAX, f64::min);
+        for (node, it) in nodes().filter(|(node, it)| led(node) / f64::from(it.weight) >= 1.2 * idlest) {
+            let ranges = self.ranges.iter().filter(|(group, range)| range.leader(**group) == *node);
+            let loads =
+                ranges.map(|(_, range)| self.load[range.cells().end] - self.load[range.cells().start]);
+            let (least, lead) = (loads.min().unwrap(), led(node) - idlest * f64::from(it.weight));
+            assert!(
+                least as f64 > SHIFTED_MAX * lead,
+                "node {node} leads by {lead}, and keeps a load of {least}"
+            );
+        }
+        assert!(bytes < 1.2 && load < 1.3);
     }
 
     fn request(&mut self, edit: impl FnOnce(&mut crate::Request)) {

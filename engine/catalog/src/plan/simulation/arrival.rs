@@ -179,15 +179,16 @@ impl Model {
     /// The groups that lack healthy replicas, or break their rule.
     fn misplaced(&self) -> Vec<(&u64, &GroupRecord)> {
         let regions = |nodes: &[u32]| BTreeSet::from_iter(nodes.iter().map(|node| region(*node).to_owned()));
-        let is_placed = |record: &GroupRecord| {
-            record.voters.iter().filter(|node| self.is_healthy(node)).count() >= 3
+        let is_placed = |group: u64, record: &GroupRecord| {
+            let wanted = if group == OWN { self.catalog.nodes.len().min(3) } else { 3 };
+            record.voters.iter().filter(|node| self.is_healthy(node)).count() >= wanted
                 && self.catalog.rule_of(record).is_none_or(|rule| {
                     record.members().all(|node| self.is_healthy(&node))
                         && regions(&record.voters) == rule.voters.iter().cloned().collect()
                         && regions(&record.copies) == rule.copies.iter().cloned().collect()
                 })
         };
-        self.catalog.groups.iter().filter(|(_, record)| !is_placed(record)).collect()
+        self.catalog.groups.iter().filter(|(group, record)| !is_placed(**group, record)).collect()
     }
 
     fn any_node(&mut self) -> u32 {
@@ -255,7 +256,8 @@ impl Model {
         for _ in 0..BOUND {
             self.run(1);
             let waits = self.schedule.waits.clone().unwrap();
-            if waits.is_empty() && self.down.iter().all(|node| self.count(*node) == 0) {
+            let is_left = |record: &GroupRecord| record.members().any(|node| self.down.contains(&node));
+            if waits.is_empty() && !self.catalog.groups.values().any(is_left) {
                 return;
             }
             let Some(wait) = waits.iter().find(|it| !it.hold.ends_by_itself() && it.hold != Hold::NodeDown)
