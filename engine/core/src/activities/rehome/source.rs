@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logdrive_shard::{GroupId, HardState, LogIndex, SnapshotMeta};
+use logdrive_shard::{GroupId, HardState, LogIndex, NodeId, SnapshotMeta};
 
 use super::handler::RehomeHandler;
 use crate::activities::snapshots::queue::want_snapshot;
@@ -165,7 +165,9 @@ impl RehomeHandler<'_> {
                 && *next_transfer <= now
             {
                 let mut behind = nodes_catching_up(self.rafts, self.snapshots, now);
-                behind.extend(raft.membership().members().filter(|it| self.parts.peers.is_behind(slot, *it)));
+                let lags =
+                    |node: &NodeId| !raft.peer_caught_up(*node) || self.parts.peers.is_behind(slot, *node);
+                behind.extend(raft.membership().members().filter(lags));
                 let is_fit = |node| !behind.contains(&node);
                 let begun =
                     self.rafts.step(self.parts, slot, |group, env| group.transfer_to_best_of(env, is_fit));
