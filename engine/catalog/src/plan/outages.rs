@@ -106,7 +106,7 @@ impl World {
         let before = self.moved;
         for _ in 0..ticks {
             self.now += 1;
-            // A move off a node that has returned is no repair any more, so repairs queue behind it.
+            // A move off a node that has returned is no repair any more. Below feature level 8, repairs queue behind it.
             let is_lost = |node: &u32| self.down.get(node).is_some_and(|since| self.now > since + PATIENCE);
             let repairs = self.catalog.under_way().filter(|it| it.before.voters.iter().any(is_lost)).count();
             let running =

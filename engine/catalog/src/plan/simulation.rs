@@ -295,16 +295,14 @@ impl World {
             "{ranges} ranges after {operations} operations, {copies} of them copies: bytes differ by {bytes:.2}, load by {load:.2}"
         );
         // A node keeps a range that would only move the excess to another.
-        let idlest = nodes().map(|(node, it)| led(node) / f64::from(it.weight)).fold(f64::MAX, f64::min);
-        for (node, it) in nodes().filter(|(node, it)| led(node) / f64::from(it.weight) >= 1.2 * idlest) {
-            let ranges = self.ranges.iter().filter(|(group, range)| range.leader(**group) == *node);
-            let loads =
-                ranges.map(|(_, range)| self.load[range.cells().end] - self.load[range.cells().start]);
-            let (least, lead) = (loads.min().unwrap(), led(node) - idlest * f64::from(it.weight));
-            assert!(
-                least as f64 > SHIFTED_MAX * lead,
-                "node {node} leads by {lead}, and keeps a load of {least}"
-            );
+        let shares =
+            || nodes().map(|(node, it)| (*node, led(node) / f64::from(it.weight), f64::from(it.weight)));
+        let (_, idlest, idlest_weight) = shares().min_by(|a, b| a.1.total_cmp(&b.1)).unwrap();
+        for (node, share, weight) in shares().filter(|it| it.1 >= 1.2 * idlest) {
+            let cells = self.ranges.iter().filter(|it| it.1.leader(*it.0) == node).map(|it| it.1.cells());
+            let least = cells.map(|cells| self.load[cells.end] - self.load[cells.start]).min().unwrap();
+            let shifted = least as f64 * weight.recip().midpoint(idlest_weight.recip());
+            assert!(shifted > SHIFTED_MAX * (share - idlest), "node {node} keeps a load of {least}");
         }
         assert!(bytes < 1.2 && load < 1.3);
     }

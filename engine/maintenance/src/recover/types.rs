@@ -257,7 +257,7 @@ pub enum RecoverError {
     /// [`RecoverOptions::split_argument`] gave no argument.
     #[error(
         "the survivor of group {parent} missed a split, and would hold data of group {child} too: supply an argument that cuts where \
-         that group begins now. The argument of its own split has the CRC-32C {crc:#010x}"
+         that group begins, or last began. The argument of its own split has the CRC-32C {crc:#010x}"
     )]
     UnknownSplit {
         /// The parent.
