@@ -63,6 +63,11 @@ fn seeds_with_configured_groups_reach_their_cases() {
             "--seed 66100241 --profile swarm --ticks 1500 --auto-timing --links-on-demand --levels 7",
             &["lone nodes idle for ten timeouts"],
         ),
+        // A preferred leader is appended between the commit of a change of members and its answer.
+        (
+            "--seed 94006539 --profile membership --ticks 3000 --programs --comparisons --levels 8",
+            &["changes answered", "operations: leaders preferred"],
+        ),
     ]);
 }
 

@@ -65,6 +65,7 @@ pub(crate) struct GroupRecord {
     /// gets no clients, and need not be available.
     pub(crate) is_contested: bool,
     pub(crate) is_removal_requested: bool,
+    pub(crate) is_leader_requested: bool,
     /// The index of its committed removal.
     pub(crate) removed_at: Option<LogIndex>,
     /// The voters of its committed configurations.

@@ -127,6 +127,7 @@ impl GroupOperations<'_> {
     /// Prefers any node as a group's leader, or none.
     pub(crate) fn prefer_leader(&mut self, group: GroupId) {
         let node = NodeId(self.group_operator.below(self.cluster.nodes.len() + 1) as u32);
+        self.cluster.directory[group].is_leader_requested = true;
         self.request(group, GroupOperation::PreferLeader { node });
     }
 
