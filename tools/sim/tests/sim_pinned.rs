@@ -218,6 +218,11 @@ fn seeds_with_merges_reach_their_cases() {
 #[ignore = "long"]
 fn catalog_goes_on_after_a_recovery() {
     reach(&[
+        // The ranges have two voters, and two zones are left for the catalog's three. This case has no mark of its own.
+        (
+            "--seed 94006711 --profile disk --ticks 3000 --dynamic-groups --merges --backups --recover --core-moves --catalog --levels 8",
+            &[],
+        ),
         // The survivor has left the lost catalog, and has forgotten it at a restart.
         (
             "--seed 46 --ticks 1500 --cores 1 --recover --catalog --clients 2",

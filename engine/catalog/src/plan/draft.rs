@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use logdrive_shard::VOTERS_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::sites::{Goal, Site, Sites};
@@ -92,6 +93,8 @@ pub(super) struct Draft<'a> {
     /// The nodes that may get replicas. Empty if they are too few, and there are no rules.
     pub(super) hosts: BTreeMap<u32, Host>,
     per_zone: usize,
+    /// By the size of a group: the fewest voters per zone that the cluster allows while all its nodes are up.
+    least_per_zone: [usize; VOTERS_MAX + 1],
     /// The voters that a group without a rule should have.
     replicas: usize,
     pub(super) busy: BTreeSet<u64>,
@@ -121,11 +124,14 @@ impl<'a> Draft<'a> {
             let replicas = share.map_or(0, |share| share.bytes.groups.len() as i64);
             (site.node, Host { site, totals: totals.map(|total| total as f64), replicas, room })
         };
+        let all_up = Goal { allows_zone_majority: true, ..Goal::default() };
+        let least = |size| if size > replicas { Sites::of(catalog, &all_up, size).ok() } else { None };
         let mut draft = Draft {
             catalog,
             situation,
             hosts: sites.into_iter().map(host).collect(),
             per_zone,
+            least_per_zone: std::array::from_fn(|size| least(size).map_or(0, |sites| sites.per_zone)),
             busy: catalog.under_way().flat_map(Operation::groups).collect(),
             replicas,
             moves_left: 0,
@@ -228,7 +234,8 @@ impl<'a> Draft<'a> {
     /// Whether the zones let `node` vote beside `others`, in a group of `size` voters.
     pub(super) fn fits(&self, others: impl Iterator<Item = u32>, node: u32, size: usize) -> bool {
         let zone = |node| self.hosts.get(&node).map(|host| host.site.zone);
-        let per_zone = if size > self.replicas { self.per_zone.max(size / 2) } else { self.per_zone };
+        let least = self.least_per_zone.get(size).copied().unwrap_or(0).max(size / 2);
+        let per_zone = if size > self.replicas { self.per_zone.max(least) } else { self.per_zone };
         zone(node).is_some() && others.filter(|other| zone(*other) == zone(node)).count() < per_zone
     }
 

@@ -297,6 +297,16 @@ fn pinned_catalog_is_restored_and_a_drain_is_left_to_the_operator() {
 }
 
 #[test]
+fn catalog_with_more_voters_than_the_ranges_is_restored_in_two_zones() {
+    let (mut world, own) = (World::new(4, 2, 3), CATALOG_GROUPS.start);
+    let record = GroupRecord { voters: vec![1, 2, 4], ..GroupRecord::default() };
+    world.update(Update { groups: [(own, record)].into(), nodes: [(4, None)].into(), ..Update::default() });
+    (world.catalog.is_pinned, world.catalog.replicas) = (true, Some(2));
+    let steps = round(&world.catalog, &Situation::default()).steps;
+    assert_eq!(steps[0].change, Change::Move { group: own, voters: vec![1, 2, 3] });
+}
+
+#[test]
 fn stalled_drain_gives_its_slots_to_a_queued_repair() {
     let mut world = World::new(6, 0, 1);
     let request = Request { draining: [(1, true)].into(), ..world.catalog.request(1) };
