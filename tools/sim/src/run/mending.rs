@@ -123,7 +123,8 @@ fn mend_slots(world: &mut World, done: &RecoveryPlan, random: &mut Random) -> Ch
         let reply = call(world, group, Request::write(command.encode()))?;
         let reply: Option<logdrive_catalog::Reply> = reply.and_then(|it| serde_json::from_slice(&it).ok());
         lost_nodes.retain(|_| !matches!(reply, Some(Ok(_))));
-        Ok(Some(format!("{command:?} got {reply:?}")))
+        let (unlisted, open) = (owners.iter().find(|it| !is_listed(it)), catalog.under_way().next());
+        Ok(Some(format!("{command:?} got {reply:?}; not listed: {unlisted:?}; under way: {open:?}")))
     })?;
     Ok(has_lost_keys)
 }
