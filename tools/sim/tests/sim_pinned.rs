@@ -218,6 +218,11 @@ fn seeds_with_merges_reach_their_cases() {
 #[ignore = "long"]
 fn catalog_goes_on_after_a_recovery() {
     reach(&[
+        // A sole voter changes its core while the operator asks for its slots.
+        (
+            "--seed 94007450 --profile network --ticks 3000 --dynamic-groups --machine kv --merges --recover --comparisons --core-moves --regions --catalog --levels 7,8",
+            &["catalog: lost keys served again"],
+        ),
         // The ranges have two voters, and two zones are left for the catalog's three. This case has no mark of its own.
         (
             "--seed 94006711 --profile disk --ticks 3000 --dynamic-groups --merges --backups --recover --core-moves --catalog --levels 8",

@@ -95,8 +95,11 @@ fn mend_slots(world: &mut World, done: &RecoveryPlan, random: &mut Random) -> Ch
             };
             // The query follows an attempt number, and its reply a counter.
             let query = [&[u8::MAX; 8], OWNERSHIP_QUERY].concat();
-            let reply = ask(world, leader, id, LOCAL_READ, &query)?.and_then(Result::ok);
-            owners.extend(reply.and_then(|reply| Some((id.0, Ownership::decode(&reply[8..])?))));
+            match ask(world, leader, id, LOCAL_READ, &query)? {
+                Some(Ok(reply)) => owners.extend(Ownership::decode(&reply[8..]).map(|own| (id.0, own))),
+                // Its slots would count as lost.
+                other => return Ok(Some(format!("group {id} answers {other:?}"))),
+            }
         }
         owners.sort_by_key(|(_, own)| own.slots().start);
         let is_listed =
