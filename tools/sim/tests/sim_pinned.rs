@@ -223,6 +223,11 @@ fn catalog_goes_on_after_a_recovery() {
             "--seed 94007450 --profile network --ticks 3000 --dynamic-groups --machine kv --merges --recover --comparisons --core-moves --regions --catalog --levels 7,8",
             &["catalog: lost keys served again"],
         ),
+        // The new catalog splits groups while the operator looks for lost ones.
+        (
+            "--seed 94009026 --profile default --ticks 3000 --dynamic-groups --machine kv --merges --programs --backups --recover --links-on-demand --comparisons --catalog --levels 6,7",
+            &["catalog: replaced"],
+        ),
         // The ranges have two voters, and two zones are left for the catalog's three. This case has no mark of its own.
         (
             "--seed 94006711 --profile disk --ticks 3000 --dynamic-groups --merges --backups --recover --core-moves --catalog --levels 8",

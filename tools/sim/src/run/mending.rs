@@ -106,11 +106,11 @@ fn mend_slots(world: &mut World, done: &RecoveryPlan, random: &mut Random) -> Ch
             |(id, own): &(u64, Ownership)| catalog.groups.get(id).is_some_and(|it| it.slots == own.slots());
         let mut request = catalog.request(random.next_u64());
         request.lost_nodes.extend(lost_nodes.iter().map(|node| node.0));
-        request.lost_groups.extend(catalog.groups.keys().filter(|id| !is_held(world, GroupId(**id))));
+        request.lost_groups.extend(catalog.groups.keys().filter(|id| is_lost(world, GroupId(**id))));
         for (at, &(group, own)) in owners.iter().enumerate() {
             let above = owners.get(at + 1);
             let (end, next) = (above.map_or(SLOTS, |(_, it)| it.slots().start), above.map(|(id, _)| *id));
-            if let Some(GroupId(lost)) = own.next().filter(|it| own.slots().end < end && !is_held(world, *it))
+            if let Some(GroupId(lost)) = own.next().filter(|it| own.slots().end < end && is_lost(world, *it))
             {
                 request.lost_groups.insert(lost);
                 // Until the catalog lists all groups, it could give out the id of one.
@@ -160,6 +160,12 @@ fn call(world: &mut World, group: GroupId, request: Request) -> Checked<Option<V
     let client = host.ok_or_else(|| Violation::new("a survivor runs", String::new()))?.client(group);
     let answer = wait(world, client.call(request, Duration::from_secs(1)))?;
     Ok(answer.ok().filter(|answer| answer.group == group).map(|answer| answer.reply))
+}
+
+/// As for `logdrive recover`, an empty replica counts: it may belong to a split that is under way.
+fn is_lost(world: &World, group: GroupId) -> bool {
+    let hosts = |node| world.replica(node, group).is_some() || world.cluster.is_between_cores(node, group);
+    !(0..world.nodes()).any(hosts)
 }
 
 fn data_groups(world: &World) -> Vec<GroupId> {
