@@ -75,6 +75,16 @@ fn seeds_with_configured_groups_reach_their_cases() {
 #[ignore = "long"]
 fn seeds_with_dynamic_groups_reach_their_cases() {
     reach(&[
+        // A clean stop commits a split. This case has no mark of its own.
+        (
+            "--seed 94009613 --profile swarm --ticks 3000 --dynamic-groups --merges --programs --long-tasks --core-moves --levels 8",
+            &[],
+        ),
+        // A region hears another only late after the last power loss. This case has no mark of its own.
+        (
+            "--seed 94009583 --profile swarm --ticks 3000 --dynamic-groups --merges --programs --backups --regions --catalog --levels 8",
+            &[],
+        ),
         // An order to campaign leaves after its transfer has ended.
         (
             "--seed 66200707 --profile disk --ticks 1000 --on-disk --levels 7 --clients 5",

@@ -1,6 +1,7 @@
 //! Enters what cores have committed and applied in the directory of groups.
 
 use logdrive::api::GroupEvent;
+use logdrive::core::Slot;
 use logdrive_shard::{Intent, Term};
 
 use super::directory::{GroupRecord, Stage};
@@ -108,6 +109,17 @@ pub(crate) fn note_stages(
     }
     reached.tally_by("groups established", established);
     reached.tally_by("groups removed", removed);
+}
+
+/// Enters the splits that a start finds committed. A clean stop may have committed one after its last turn.
+pub(crate) fn note_splits_at_start(cluster: &mut Cluster, at: CoreAt) {
+    let Some(live) = &cluster.cores[at.0].live else { return };
+    for (slot, summary) in (0..).zip(&live.summaries) {
+        let (membership, index) = live.core.committed_membership(Slot(slot));
+        if let Some(Intent::Split { child, .. }) = membership.intent().filter(|_| index <= summary.commit) {
+            cluster.directory[*child].cut_at.get_or_insert(index);
+        }
+    }
 }
 
 /// Enters the refoundings that a turn has committed, and returns their slots.

@@ -367,6 +367,10 @@ pub(super) fn await_cleanup(world: &mut World) -> CheckResult {
         (0..world.cluster.nodes.len()).try_for_each(|node| stop_node(world, node, Stop::PowerLoss))?;
         heal_the_rest(world)?;
         settle(world, world.setup.longest_heal())?;
+        // A link that no group needs may return 400 ms late. Until then a region counts as cut off.
+        if world.setup.shape.has_regions {
+            run_for(world, SECOND)?;
+        }
     }
     let kept_for = if world.plan().has_backups() { BACKUP_LEASE } else { 0 };
     let began = world.timeline.now();

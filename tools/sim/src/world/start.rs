@@ -24,7 +24,7 @@ use crate::cluster::coverage::{
 use crate::cluster::crashes::{clear_read_corruption, take_startup_crash};
 use crate::cluster::disk::{DiskEvents, WatchedDisk};
 use crate::cluster::node::{CoreAt, Jobs, RunningCore, SimCore};
-use crate::cluster::stages::{note_cuts, note_stages, take_events};
+use crate::cluster::stages::{note_cuts, note_splits_at_start, note_stages, take_events};
 use crate::cluster::startup::empty_registry;
 use crate::cluster::stores::open_store;
 use crate::counts::Tally;
@@ -345,6 +345,7 @@ fn run_core(world: &mut World, opened: OpenedCore) -> CheckResult {
     world.cluster.update_slots(&world.setup, at);
     let events = take_events(&world.setup, &mut world.cluster, at);
     note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &[], &events);
+    note_splits_at_start(&mut world.cluster, at);
     note_cuts(&mut world.cluster, &mut world.reached)?;
     show_disk(world, at)?;
     for applied in &replayed {
