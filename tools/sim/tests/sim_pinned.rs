@@ -347,5 +347,10 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
             "--seed 94003410 --profile default --ticks 3000 --dynamic-groups --machine kv --merges --core-moves --catalog --levels 1,8",
             &["core moves: refused"],
         ),
+        // A new voter replays a split whose child is gone, while its members keep changing.
+        (
+            "--seed 94010762 --profile network --ticks 3000 --dynamic-groups --on-disk --machine kv --bursts --shortages --levels 8",
+            &["groups removed"],
+        ),
     ]);
 }

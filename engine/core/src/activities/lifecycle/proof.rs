@@ -51,9 +51,10 @@ impl LifecycleHandler<'_> {
             _ => {}
         }
         let state = (group, self.rank(slot));
-        let known = self.parts.retirements.searches.remove(&slot);
-        let known = known.filter(|it| it.state == state && (it.proof.is_none() || it.configured_at >= index));
-        let mut search = known.unwrap_or_else(|| OwnerSearch::new(state, index, heir.unwrap_or(group), now));
+        let mut search = match self.parts.retirements.searches.remove(&slot) {
+            Some(it) if it.state == state && (it.proof.is_none() || it.configured_at >= index) => it,
+            earlier => OwnerSearch::new(state, index, heir.unwrap_or(group), now).after(earlier),
+        };
         search.wanted_at = now;
         if search.unproven.is_none() {
             search.configured_at = search.configured_at.max(index);
@@ -177,7 +178,8 @@ impl LifecycleHandler<'_> {
         }
         let search = self.parts.retirements.searches.get(&slot)?;
         // What the store cannot open, it cannot export, and each attempt would pause the core's snapshots.
-        if is_overdue(self.parts, search.since) && !(search.is_unread && self.backend.disk.is_some()) {
+        if is_overdue(self.parts, search.waits_since()) && !(search.is_unread && self.backend.disk.is_some())
+        {
             begin_refill(self.parts, self.snapshots, slot)?.is_for_recovery = true;
         }
         None
@@ -234,7 +236,8 @@ impl LifecycleHandler<'_> {
             let is_wanted = self.parts.now
                 < after_elections(&self.parts.config, search.wanted_at, UNWANTED_ELECTIONS)
                 || is_getting_snapshot(self.parts, self.snapshots, slot);
-            if is_wanted && search.state == (self.parts.groups.id(slot), self.rank(slot)) {
+            let state = is_wanted.then(|| (self.parts.groups.id(slot), self.rank(slot)));
+            if state == Some(search.state) {
                 self.advance_search(slot, &mut search);
                 if !search.heirs.is_empty() && is_copy(self.parts, self.rafts[slot as usize].membership()) {
                     // Offers may come too rarely to keep another core's glimpse fresh.
@@ -244,8 +247,14 @@ impl LifecycleHandler<'_> {
                     self.parts.retirements.expedite(&mut self.parts.groups, slot);
                 }
                 self.parts.retirements.searches.insert(slot, search);
-            } else if self.parts.retirements.kept.contains_key(&slot) {
+                continue;
+            }
+            if self.parts.retirements.kept.contains_key(&slot) {
                 self.parts.retirements.expedite(&mut self.parts.groups, slot);
+            }
+            if state.is_some_and(|state| search.is_open_for(state)) {
+                // The next search takes over its time.
+                self.parts.retirements.searches.insert(slot, search);
             }
         }
     }

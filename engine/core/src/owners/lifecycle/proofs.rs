@@ -51,6 +51,8 @@ pub(crate) struct OwnerSearch {
     pub(crate) since: Moment,
     pub(crate) ask_at: Moment,
     pub(crate) wanted_at: Moment,
+    /// The `since` of the first search that found no proof for the same data, if this one began again after it.
+    earlier: Option<Moment>,
 }
 
 /// A group that has some of a state's keys now.
@@ -98,7 +100,25 @@ impl OwnerSearch {
             since: now,
             ask_at: now,
             wanted_at: now,
+            earlier: None,
         }
+    }
+
+    /// Counts the time of the search that this one replaces. Each change of members gives a state a new rank, and so a new search.
+    pub(crate) fn after(self, earlier: Option<OwnerSearch>) -> OwnerSearch {
+        let earlier = earlier.filter(|it| it.is_open_for(self.state));
+        let since = earlier.and_then(|it| it.earlier.or(it.unproven.is_some().then_some(it.since)));
+        OwnerSearch { earlier: since, ..self }
+    }
+
+    /// Whether it lacks a proof for the data of this state, whatever its configuration.
+    pub(crate) fn is_open_for(&self, (group, rank): (GroupId, Rank)) -> bool {
+        self.proof.is_none() && (self.state.0, self.state.1.index) == (group, rank.index)
+    }
+
+    /// Since when the data has waited in vain.
+    pub(crate) fn waits_since(&self) -> Moment {
+        self.earlier.unwrap_or(self.since)
     }
 
     pub(crate) fn assume_any_keys(&mut self) {
@@ -198,6 +218,21 @@ mod tests {
         let lower = Span { end: Some(vec![4]), ..Span::default() };
         search.hear(Moment(0), GroupId(1), &Custody::Holds(lower, rank(20)));
         assert_eq!((search.proof, search.is_dead_end), (None, true));
+    }
+
+    #[test]
+    fn wait_outlasts_changes_of_members_but_not_of_the_data() {
+        let search = |applied, configured_at, now| {
+            let rank = Rank::new(LogIndex(applied), LogIndex(configured_at), None);
+            OwnerSearch::new((GroupId(1), rank), LogIndex(6), GroupId(1), Moment(now))
+        };
+        let mut first = search(5, 20, 100);
+        first.assume_any_keys();
+        let third = search(5, 22, 300).after(Some(search(5, 21, 200).after(Some(first))));
+        assert_eq!(third.waits_since(), Moment(100));
+        assert_eq!(search(9, 22, 400).after(Some(third)).waits_since(), Moment(400));
+        // The keys were still being read.
+        assert_eq!(search(5, 21, 200).after(Some(search(5, 20, 100))).waits_since(), Moment(200));
     }
 
     #[test]
