@@ -404,9 +404,7 @@ fn decide_stateless<'a>(
     if (!has_replica && !has_left) || parent.is_some_and(is_hindered) {
         return;
     }
-    let splits = |survivor: &Survivor| {
-        survivor.membership.intent().and_then(Intent::split).is_some_and(|split| split.0 == key.0)
-    };
+    let splits = |survivor: &Survivor| survivor.splits(key.0);
     let recovered = parent.and_then(|parent| {
         let at = decision.choices.binary_search_by_key(&parent.group, |choice| choice.key.0).ok()?;
         Some((parent, &decision.choices[at]))

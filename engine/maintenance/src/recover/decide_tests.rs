@@ -513,6 +513,18 @@ fn empty_child_is_not_lost_while_its_parent_replays() {
 }
 
 #[test]
+fn empty_child_is_counted_twice_before_it_is_lost() {
+    let census = |intent| {
+        let child = (child_key(CHILD, PARENT, RESERVED_AT), vec![survivor(1, &[(0, 0)], None)]);
+        census_of(vec![((PARENT, Vec::new()), vec![survivor(1, &[(2, 19)], intent)]), child])
+    };
+    let split = Intent::Split { child: CHILD, argument: b"m".to_vec(), reserved_at: RESERVED_AT };
+    let (healthy, mut suspects) = (BTreeSet::from([(PARENT, Vec::new())]), BTreeSet::new());
+    let found = [None, Some(split), None, None].map(|it| census(it).needs_recount(&healthy, &mut suspects));
+    assert_eq!(found, [true, false, true, false]);
+}
+
+#[test]
 fn merged_group_that_a_feed_keeps_running_is_revived_if_its_neighbour_lacks_its_keys() {
     for (applied, end, is_revived) in
         [(25, Some("m"), true), (1 << 50, Some("m"), true), (1 << 50, None, false)]

@@ -38,7 +38,6 @@ use super::jump::recovery_start;
 use super::transport::Transport;
 use crate::ids::CoreId;
 use crate::mutant;
-use crate::wire::maintenance::common::Held;
 use crate::wire::maintenance::copies::EndCopy;
 use crate::wire::maintenance::recovery::{Fence, Forgive, Position, Probe, Refound};
 
@@ -50,7 +49,7 @@ const POLLS_PER_ELECTION: u32 = 10;
 const LOST_PATIENCE: Duration = Duration::from_secs(2);
 /// The most times that groups are fenced in one run.
 const ROUNDS_MAX: u32 = 6;
-/// How often, and at what interval, a census is repeated while stores are being asked for their keys.
+/// How often, and at what interval, a census is repeated while it may show a passing state.
 const RECOUNTS_MAX: u32 = 20;
 const RECOUNT_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a long wait is reported.
@@ -205,6 +204,8 @@ struct Run<'a> {
     healthy: BTreeSet<GroupKey>,
     /// The groups that this run has given a new log.
     refounded: BTreeSet<GroupKey>,
+    /// The children that the last census found without a state, and without a parent that would give them one.
+    suspects: BTreeSet<GroupKey>,
 }
 
 impl<'a> Run<'a> {
@@ -250,6 +251,7 @@ impl<'a> Run<'a> {
             election,
             healthy: BTreeSet::new(),
             refounded: BTreeSet::new(),
+            suspects: BTreeSet::new(),
         })
     }
 
@@ -306,10 +308,7 @@ impl<'a> Run<'a> {
     fn census(&mut self) -> Result<Census, RecoverError> {
         let mut census = take_census(self.transport, &self.cores)?;
         for _ in 0..RECOUNTS_MAX {
-            let is_pending = |it: &Survivor| {
-                it.details.held == Held::Pending && !it.is_busy() && it.report.problem.is_none()
-            };
-            if !census.groups.values().flatten().any(is_pending) {
+            if !census.needs_recount(&self.healthy, &mut self.suspects) {
                 break;
             }
             self.transport.sleep(RECOUNT_INTERVAL);

@@ -69,6 +69,11 @@ impl Survivor {
             && report.is_durable
     }
 
+    /// Whether its log ends within the split of this child.
+    pub(super) fn splits(&self, child: GroupId) -> bool {
+        self.membership.intent().and_then(Intent::split).is_some_and(|split| split.0 == child)
+    }
+
     /// The group for which it has frozen, or that has absorbed it.
     pub(super) fn merges_into(&self) -> Option<GroupId> {
         match self.membership.intent()? {
@@ -224,6 +229,34 @@ impl Census {
                 && parent.report.committed_membership > parent.details.applied.max(split.index.0)
                 && self.groups[key].iter().filter(is_empty).any(|it| it.node() == parent.node())
         })
+    }
+
+    /// The children without any state whose `healthy` parents show no split that would give them one.
+    fn abandoned_children(&self, healthy: &BTreeSet<GroupKey>) -> BTreeSet<GroupKey> {
+        let is_abandoned = |key: &GroupKey, survivors: &[Survivor]| {
+            let is_left = |parent: Parent| {
+                let mut parents = self.with_id(parent.group);
+                parents
+                    .any(|(parent, all)| healthy.contains(parent) && !all.iter().any(|it| it.splits(key.0)))
+            };
+            survivors.iter().any(|it| it.number().is_some())
+                && !survivors.iter().any(Survivor::has_state)
+                && parent_of(key).is_some_and(is_left)
+        };
+        self.groups.iter().filter(|(key, all)| is_abandoned(key, all)).map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Whether it may show a passing state. A split can begin or end between the surveys of parent and child, so a child counts as
+    /// abandoned only if the census before found it so. `suspects` carries those from one to the next.
+    pub(super) fn needs_recount(
+        &self,
+        healthy: &BTreeSet<GroupKey>,
+        suspects: &mut BTreeSet<GroupKey>,
+    ) -> bool {
+        let is_pending =
+            |it: &Survivor| it.details.held == Held::Pending && !it.is_busy() && it.report.problem.is_none();
+        let earlier = std::mem::replace(suspects, self.abandoned_children(healthy));
+        !suspects.is_subset(&earlier) || self.groups.values().flatten().any(is_pending)
     }
 
     /// The groups with a copy that is to be given up.
