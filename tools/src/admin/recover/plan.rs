@@ -39,6 +39,8 @@ pub(super) struct Plan {
     unborn: Vec<u64>,
     /// The groups that continue from a quarantined replica, including the catalog.
     from_quarantined: Vec<u64>,
+    /// See [`RecoveryPlan::may_overlap`].
+    may_overlap: Vec<(u64, u64)>,
     pub(super) catalog: CatalogFate,
     pub(super) set_aside: Vec<Aside>,
     earlier_files: Vec<EarlierFile>,
@@ -208,6 +210,7 @@ impl Plan {
             without_survivor: gone.into_iter().map(|(group, slots)| Unrecoverable { group, slots }).collect(),
             unborn,
             from_quarantined: doubtful.map(|planned| planned.group.0).collect(),
+            may_overlap: plan.may_overlap.iter().map(|(old, other)| (old.0, other.0)).collect(),
             catalog,
             set_aside: plan.set_aside.iter().cloned().map(aside).collect(),
             earlier_files: Vec::new(),
@@ -259,6 +262,14 @@ impl Plan {
                 "\nThese groups have only QUARANTINED survivors, whose data differed from the other members' and may be wrong: {}\n\
                  The recovery ends their quarantine. A backup may be the better choice.",
                 listed(&self.from_quarantined)
+            );
+        }
+        if let Some((old, other)) = self.may_overlap.first() {
+            let _ = writeln!(
+                text,
+                "\nPairs of groups that may both have some keys: {}. For example, group {old} may keep an OLDER COPY of keys that \
+                 group {other} has now.\nCompare their keys in `group list` afterwards. A backup may be the better choice.",
+                self.may_overlap.len()
             );
         }
         if !self.hindered.is_empty() {
@@ -558,6 +569,12 @@ mod tests {
         let groups = vec![Recovered { group: 7, node: 3, quarantined: vec![3], ..Recovered::default() }];
         let text = Plan { groups, from_quarantined: vec![7], ..Plan::default() }.text(false, false);
         assert!(text.contains("node 3 is quarantined") && text.contains("may be wrong: 7\n"), "{text}");
+    }
+
+    #[test]
+    fn plan_names_groups_that_may_share_keys() {
+        let text = Plan { may_overlap: vec![(1, 102)], ..Plan::default() }.text(false, false);
+        assert!(text.contains("group 1 may keep an OLDER COPY of keys that group 102 has"), "{text}");
     }
 
     #[test]
