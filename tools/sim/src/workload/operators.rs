@@ -215,9 +215,10 @@ impl Changes<'_> {
         let Some((core, slot)) = self.cluster.replica(self.cluster.node_of(at), group) else { return Ok(()) };
         let (_, in_force) = core.membership(slot);
         // An operation on the group may have followed this change, and got far while a store was still applying.
-        let has_operations = self.setup.shape.is_dynamic || self.cluster.directory[group].is_leader_requested;
-        let others = others || (has_operations && in_force > index);
         let commit = core.group_status(slot).raft.commit;
+        let is_complete = index <= commit && !core.committed_membership(slot).0.is_joint();
+        let prefers_leader = is_complete && self.cluster.directory[group].is_leader_requested;
+        let others = others || ((self.setup.shape.is_dynamic || prefers_leader) && in_force > index);
         ensure(others || in_force <= commit, "a membership change is answered only when complete", || {
             format!("answered with {index}; {in_force} is in force, {commit} is committed")
         })
