@@ -520,8 +520,18 @@ fn empty_child_is_counted_twice_before_it_is_lost() {
     };
     let split = Intent::Split { child: CHILD, argument: b"m".to_vec(), reserved_at: RESERVED_AT };
     let (healthy, mut suspects) = (BTreeSet::from([(PARENT, Vec::new())]), BTreeSet::new());
-    let found = [None, Some(split), None, None].map(|it| census(it).needs_recount(&healthy, &mut suspects));
-    assert_eq!(found, [true, false, true, false]);
+    let rounds = [
+        (None, true, vec![]),
+        (Some(split), false, vec![]),
+        (None, true, vec![]),
+        (None, false, vec![CHILD]),
+    ];
+    for (intent, is_partial, lost) in rounds {
+        let mut census = census(intent);
+        assert_eq!(census.drop_unconfirmed(&healthy, &mut suspects), is_partial);
+        let decision = decide(&census, &healthy, &NODES, &RecoverOptions::new(&[])).unwrap();
+        assert_eq!(decision.plan.without_survivor, lost);
+    }
 }
 
 #[test]

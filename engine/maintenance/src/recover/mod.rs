@@ -307,8 +307,9 @@ impl<'a> Run<'a> {
 
     fn census(&mut self) -> Result<Census, RecoverError> {
         let mut census = take_census(self.transport, &self.cores)?;
-        for _ in 0..RECOUNTS_MAX {
-            if !census.needs_recount(&self.healthy, &mut self.suspects) {
+        for recounts in 0.. {
+            let is_partial = census.drop_unconfirmed(&self.healthy, &mut self.suspects);
+            if recounts == RECOUNTS_MAX || !(is_partial || census.awaits_keys()) {
                 break;
             }
             self.transport.sleep(RECOUNT_INTERVAL);

@@ -246,17 +246,23 @@ impl Census {
         self.groups.iter().filter(|(key, all)| is_abandoned(key, all)).map(|(key, _)| key.clone()).collect()
     }
 
-    /// Whether it may show a passing state. A split can begin or end between the surveys of parent and child, so a child counts as
-    /// abandoned only if the census before found it so. `suspects` carries those from one to the next.
-    pub(super) fn needs_recount(
-        &self,
+    /// Leaves out the abandoned children that the census before did not find so, and returns whether there were any. A split can begin
+    /// or end between the surveys of parent and child. `suspects` carries them from one census to the next.
+    pub(super) fn drop_unconfirmed(
+        &mut self,
         healthy: &BTreeSet<GroupKey>,
         suspects: &mut BTreeSet<GroupKey>,
     ) -> bool {
+        let earlier = std::mem::replace(suspects, self.abandoned_children(healthy));
+        self.groups.retain(|key, _| !suspects.contains(key) || earlier.contains(key));
+        !suspects.is_subset(&earlier)
+    }
+
+    /// Whether a store is still being asked for its keys.
+    pub(super) fn awaits_keys(&self) -> bool {
         let is_pending =
             |it: &Survivor| it.details.held == Held::Pending && !it.is_busy() && it.report.problem.is_none();
-        let earlier = std::mem::replace(suspects, self.abandoned_children(healthy));
-        !suspects.is_subset(&earlier) || self.groups.values().flatten().any(is_pending)
+        self.groups.values().flatten().any(is_pending)
     }
 
     /// The groups with a copy that is to be given up.
