@@ -317,8 +317,9 @@ pub(crate) fn is_remnant(parts: &Parts, slot: u32) -> bool {
 pub(crate) fn kept_states(parts: &Parts) -> Vec<String> {
     let known = &parts.retirements;
     let open = known.searches.iter().filter(|(_, search)| search.proof.is_none());
-    let kept = BTreeMap::from_iter(open.map(|(slot, search)| (slot, &search.since)).chain(&known.kept));
-    let overdue = kept.into_iter().filter(|(_, since)| is_overdue(parts, **since));
+    let waits = open.map(|(slot, search)| (slot, search.waits_since()));
+    let kept = BTreeMap::from_iter(waits.chain(known.kept.iter().map(|(slot, since)| (slot, *since))));
+    let overdue = kept.into_iter().filter(|(_, since)| is_overdue(parts, *since));
     let describe = |(slot, _): (&u32, _)| {
         let group = parts.groups.id(*slot);
         let owner = known.searches.get(slot).map_or(group, |search| search.expected);
