@@ -267,6 +267,7 @@ fn conclusion(
     if !losses.is_empty() {
         text += &losses.text(done.product.keyspace, are_emptied, common);
     }
+    text += &done.overlaps_text();
     if !done.set_aside.is_empty() {
         text += &format!("\n{}\n", done.files_text());
     }

@@ -264,14 +264,7 @@ impl Plan {
                 listed(&self.from_quarantined)
             );
         }
-        if let Some((old, other)) = self.may_overlap.first() {
-            let _ = writeln!(
-                text,
-                "\nPairs of groups that may both have some keys: {}. For example, group {old} may keep an OLDER COPY of keys that \
-                 group {other} has now.\nCompare their keys in `group list` afterwards. A backup may be the better choice.",
-                self.may_overlap.len()
-            );
-        }
+        text += &self.overlaps_text();
         if !self.hindered.is_empty() {
             let _ = write!(text, "\n{}", self.hindered_text());
         }
@@ -293,6 +286,20 @@ impl Plan {
             text += "\nMake sure that the lost nodes stay off. They serve their own clients until they reach a survivor.\n";
         }
         text
+    }
+
+    pub(super) fn overlaps_text(&self) -> String {
+        if self.may_overlap.is_empty() {
+            return String::new();
+        }
+        let shown = self.may_overlap.iter().take(SHOWN_MAX);
+        let pairs = Vec::from_iter(shown.map(|(recovered, other)| format!("{recovered} and {other}")));
+        let more = if self.may_overlap.len() > SHOWN_MAX { "; --json has the others" } else { "" };
+        format!(
+            "\nThese groups may CLAIM THE SAME KEYS, because no survivor knows where they were split: {}{more}\n\
+             The second of each pair has the newer data. A backup may be the better choice.\n",
+            pairs.join(", ")
+        )
     }
 
     fn groups_text(&self) -> String {
@@ -574,7 +581,7 @@ mod tests {
     #[test]
     fn plan_names_groups_that_may_share_keys() {
         let text = Plan { may_overlap: vec![(1, 102)], ..Plan::default() }.text(false, false);
-        assert!(text.contains("group 1 may keep an OLDER COPY of keys that group 102 has"), "{text}");
+        assert!(text.contains("SAME KEYS") && text.contains("split: 1 and 102\n"), "{text}");
     }
 
     #[test]
