@@ -167,6 +167,25 @@ impl Program {
         self.serve(1);
         self.until_done("status");
     }
+
+    /// Then makes it another, from the backup's snapshot of one group.
+    fn restore_file_of(&mut self, group: u64) {
+        self.node(1).stop();
+        edit(
+            &self.secured.cluster.nodes[0].config,
+            "cluster = 8\nnode = 1\ndirectory = \"new\"",
+            "cluster = 9\nnode = 1\ndirectory = \"lone\"",
+        );
+        std::fs::remove_dir_all(self.secured.dir.join("certs")).unwrap();
+        self.secured.run(0, "cert --config node-1.toml");
+        let folders = self.secured.dir.join("backups").read_dir().unwrap().flatten();
+        let mut files = folders.flat_map(|folder| folder.path().read_dir()).flatten().flatten();
+        let is_state = |name: &str| name.starts_with(&format!("{group:x}-")) && name.ends_with(".state");
+        let file = files.find(|file| is_state(&file.file_name().to_string_lossy())).unwrap().path();
+        let file = file.strip_prefix(&self.secured.dir).unwrap().display();
+        assert_has(&self.own(0, &format!("restore --config node-1.toml {file}")), &["recover --dry-run"]);
+        self.serve(1);
+    }
 }
 
 /// With hashes that are quick to check, and the same each time: many nodes start in these tests, and each checks them again.
@@ -295,6 +314,10 @@ fn key_ranges_are_operated_with_the_stock_commands() {
 
     shelf.restore_alone();
     assert_eq!(values(&shelf), ["ripe"; 3]);
+
+    shelf.restore_file_of(2);
+    shelf.until_exit(0, "recover --dry-run", r#"ONLY THE KEYS "medlar".."#);
+    assert_has(&shelf.stock(5, "recover --empty-lost --yes"), &["cannot get others"]);
 }
 
 struct Hooks;

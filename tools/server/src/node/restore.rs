@@ -12,6 +12,7 @@ use super::failures::start_failure;
 use crate::base::backups::{self, Progress};
 use crate::base::failure::{Exit, Failure};
 use crate::base::output::{count, note, printable, say};
+use crate::base::product::Keyspace;
 use crate::base::units::Bytes;
 use crate::config::NodeConfig;
 
@@ -78,8 +79,12 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
             backups::utc(backup.unix_ms)
         ),
     };
-    if let Some(lacks) = backup.lacks.as_deref().map(printable) {
-        let product = &config.program.product;
+    let product = &config.program.product;
+    if args.dir.is_file() && product.keyspace == Keyspace::Ranges {
+        say(format_args!(
+            "the file has one range; once the nodes run, `logdrive recover --dry-run` shows its keys"
+        ));
+    } else if let Some(lacks) = backup.lacks.as_deref().map(printable) {
         let (parts, flag) =
             (if product.is_redis() { "slots" } else { "groups" }, product.keyspace.empty_lost_flag());
         say(format_args!(

@@ -46,7 +46,17 @@ impl KeyMap {
         self.keys.get(&group).map_or_else(|| "unknown".to_owned(), Keys::to_string)
     }
 
+    /// The keys of a cluster that was restored from the file of one range, unless they begin with the first key. It can get no others.
+    pub(super) fn lone_range(&self) -> Option<&Keys> {
+        self.keys.get(&1).filter(|keys| !keys.start.is_empty())
+    }
+
     pub(super) fn losses_text(&self, has_lost_nodes: bool) -> String {
+        if let Some(keys) = self.lone_range() {
+            return format!(
+                "\nThis cluster was restored from one range's file, and has ONLY THE KEYS {keys}\n"
+            );
+        }
         let lost = &self.keys_without_survivor;
         let more = if lost.len() > SHOWN_MAX { ", and more; --json lists all" } else { "" };
         match Vec::from_iter(lost.iter().take(SHOWN_MAX).map(Keys::to_string)).join(", ") {

@@ -27,7 +27,7 @@ pub(super) struct Plan {
     #[serde(skip)]
     pub(super) product: Product,
     #[serde(flatten)]
-    keys: KeyMap,
+    pub(super) keys: KeyMap,
     pub(super) lost: Vec<u32>,
     pub(super) survivors: Vec<u32>,
     /// The groups that can still commit, apart from the catalog.
