@@ -143,7 +143,7 @@ impl ClusterStatus {
             text += &crate::admin::placement::nodes::summary(overview);
         } else if self.nodes.iter().flat_map(|node| &node.report).any(|report| report.has_catalog) {
             text +=
-                "the catalog has no leader: data is served without it, but groups cannot be moved or split\n";
+                "the catalog has no leader: groups that have one still serve, but cannot be moved or split\n";
         }
         text + &self.backpressure() + &self.problems()
     }
