@@ -228,6 +228,11 @@ fn seeds_with_merges_reach_their_cases() {
 #[ignore = "long"]
 fn catalog_goes_on_after_a_recovery() {
     reach(&[
+        // A merged group stays for a feed while the operator asks for its slots.
+        (
+            "--seed 94014836 --profile network --ticks 3000 --dynamic-groups --on-disk --machine kv --merges --programs --recover --comparisons --catalog --levels 8",
+            &["groups merged", "groups recovered"],
+        ),
         // A sole voter changes its core while the operator asks for its slots.
         (
             "--seed 94007450 --profile network --ticks 3000 --dynamic-groups --machine kv --merges --recover --comparisons --core-moves --regions --catalog --levels 7,8",

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use logdrive::api::{Caller, GroupOperation, ReadPolicy, Request};
+use logdrive::api::{Caller, Error, GroupOperation, ReadPolicy, Request};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership, SLOTS};
 use logdrive::maintenance::{RecoverOptions, RecoveryPlan};
 use logdrive_catalog::{CATALOG_GROUPS, Catalog, Change, Command, Hold, Host};
@@ -97,6 +97,8 @@ fn mend_slots(world: &mut World, done: &RecoveryPlan, random: &mut Random) -> Ch
             let query = [&[u8::MAX; 8], OWNERSHIP_QUERY].concat();
             match ask(world, leader, id, LOCAL_READ, &query)? {
                 Some(Ok(reply)) => owners.extend(Ownership::decode(&reply[8..]).map(|own| (id.0, own))),
+                // It was merged, and stays for a feed.
+                Some(Err(Error::Moved { .. })) => {}
                 // Its slots would count as lost.
                 other => return Ok(Some(format!("group {id} answers {other:?}"))),
             }
