@@ -41,7 +41,7 @@ pub(crate) fn of_call(failure: CallError, dials: &DialFailures) -> Error {
         Reason::Moved { group } if group == failure.group && group.0 == 1 => Error::new(
             kind,
             "this key has moved out of the first range. A cluster that was restored from a state set aside has only that state's \
-             keys, which `logdrive recover --dry-run` shows",
+             keys: see `logdrive recover --dry-run`",
         ),
         Reason::QueryFailed => Error::new(
             kind,

@@ -82,7 +82,7 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
     let product = &config.program.product;
     if args.dir.is_file() && product.keyspace == Keyspace::Ranges {
         say(format_args!(
-            "the file has one range; once the nodes run, `logdrive recover --dry-run` shows its keys"
+            "the file has one range; once the nodes run, `logdrive recover --dry-run` shows which keys it has or lacks"
         ));
     } else if let Some(lacks) = backup.lacks.as_deref().map(printable) {
         let (parts, flag) =

@@ -17,6 +17,9 @@ pub(super) struct KeyMap {
     keys: BTreeMap<u64, Keys>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     keys_without_survivor: Vec<Keys>,
+    /// All keys of a cluster that was restored from the file of any range but the first. It can get no others.
+    #[serde(skip)]
+    pub(super) lone_range: Option<Keys>,
 }
 
 impl KeyMap {
@@ -37,6 +40,12 @@ impl KeyMap {
             {
                 map.keys_without_survivor.push(keys.clone());
             }
+            if span.has_state && span.group.0 == 1 && !keys.start.is_empty() {
+                map.lone_range = Some(keys.clone());
+            } else if let Some(lone) = map.lone_range.as_mut().filter(|_| span.has_state) {
+                // It has been split since.
+                lone.end.clone_from(&keys.end);
+            }
             map.keys.insert(span.group.0, keys);
         }
         map
@@ -46,13 +55,8 @@ impl KeyMap {
         self.keys.get(&group).map_or_else(|| "unknown".to_owned(), Keys::to_string)
     }
 
-    /// The keys of a cluster that was restored from the file of one range, unless they begin with the first key. It can get no others.
-    pub(super) fn lone_range(&self) -> Option<&Keys> {
-        self.keys.get(&1).filter(|keys| !keys.start.is_empty())
-    }
-
     pub(super) fn losses_text(&self, has_lost_nodes: bool) -> String {
-        if let Some(keys) = self.lone_range() {
+        if let Some(keys) = &self.lone_range {
             return format!(
                 "\nThis cluster was restored from one range's file, and has ONLY THE KEYS {keys}\n"
             );

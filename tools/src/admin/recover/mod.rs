@@ -153,7 +153,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
             let what = "the other groups are recovered, but lost keys cannot be found while one is hindered";
             return Err(Failure::with_help(Exit::Unhealthy, what, done.hindered_text()));
         }
-        Keyspace::Ranges if let Some(keys) = done.keys.lone_range() => {
+        Keyspace::Ranges if let Some(keys) = &done.keys.lone_range => {
             let what = format!("this cluster serves the keys {keys}, and cannot get others");
             let help = "read those keys, write them to the cluster that has lost them, and delete this one";
             return Err(Failure::with_help(Exit::Unhealthy, what, help));
