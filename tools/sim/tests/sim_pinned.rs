@@ -233,6 +233,11 @@ fn catalog_goes_on_after_a_recovery() {
             "--seed 94014836 --profile network --ticks 3000 --dynamic-groups --on-disk --machine kv --merges --programs --recover --comparisons --catalog --levels 8",
             &["groups merged", "groups recovered"],
         ),
+        // The catalog still has a split of a group that starts again as empty, and so with more slots.
+        (
+            "--seed 94015733 --profile swarm --ticks 3000 --dynamic-groups --machine kv --merges --recover --comparisons --core-moves --catalog --levels 8",
+            &["groups without a survivor"],
+        ),
         // A sole voter changes its core while the operator asks for its slots.
         (
             "--seed 94007450 --profile network --ticks 3000 --dynamic-groups --machine kv --merges --recover --comparisons --core-moves --regions --catalog --levels 7,8",

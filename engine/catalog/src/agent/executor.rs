@@ -103,6 +103,11 @@ impl Agent {
                 let node = operation.leader.filter(|_| is_only_for_leader)?;
                 return self.bulletin(node)?.refuses_leaders.then(|| format!("node {node} takes no leaders"));
             }
+            Change::Split { .. } if has_regained_slots(led, before) => {
+                return Some(format!(
+                    "group {group} has more slots than when the split was asked for; split again"
+                ));
+            }
             Change::SplitAt { key, .. } => {
                 led.next != operation.new_group && !led.record.range()?.contains(key)
             }
@@ -189,6 +194,7 @@ impl Agent {
                 Job::Run(id),
                 GroupOperation::Split { child: GroupId(operation.new_group?), argument: key.to_vec() },
             ),
+            Change::Split { .. } if has_regained_slots(led?, &operation.before) => return None,
             Change::Split { at, .. } if led?.next != operation.new_group => {
                 let argument = Split::new(operation.before.slots.clone(), *at)?.encode();
                 (Job::Run(id), GroupOperation::Split { child: GroupId(operation.new_group?), argument })
@@ -285,6 +291,12 @@ fn step_towards(
     let kept = now.copies.iter().filter(|node| is_whole || voters.contains(node));
     let both = Vec::from_iter(BTreeSet::from_iter(kept.chain(copies).copied()));
     Some(GroupOperation::SetCopies { nodes: node_ids(&both) })
+}
+
+/// Whether a group may be back before its first split, as after a recovery. It would then believe the slots that a split names, and
+/// those above them would be nobody's.
+fn has_regained_slots(led: &GroupReport, before: &GroupRecord) -> bool {
+    led.next.is_none() && led.record.slots.end > before.slots.end
 }
 
 fn has_begun(operation: &Operation, underway: Option<&Underway>) -> bool {
@@ -390,6 +402,26 @@ mod tests {
             agent.run_operations();
             assert_eq!(agent.own.outcomes.contains_key(&merge.id), is_refused);
             assert_eq!(agent.is_in_flight(Job::Gather(merge.id)), !is_refused);
+        }
+    }
+
+    #[test]
+    fn split_ends_if_a_recovery_has_given_its_group_more_slots() {
+        let mut catalog = Catalog::default();
+        let with = |slots| GroupRecord { voters: vec![1], slots, ..GroupRecord::default() };
+        catalog.nodes.insert(1, crate::NodeRecord::default());
+        catalog.set_group(1, Some(with(0..10)));
+        let changes = vec![Change::Split { group: 1, at: 5 }];
+        catalog.execute(Command::Request(Request { changes, ..catalog.request(1) })).unwrap();
+        for (end, is_settled, expected) in
+            [(10, true, (true, false)), (20, false, (false, false)), (20, true, (false, true))]
+        {
+            let mut agent = Agent::new(Options { node: 1, groups: 1, ..Options::default() });
+            let report =
+                GroupReport { record: with(0..end), next: None, is_settled, underway: None, merges: true };
+            agent.own.leads.insert(1, report);
+            let split = &catalog.operations[0];
+            assert_eq!((agent.next_step(split).is_some(), agent.objection(split).is_some()), expected);
         }
     }
 
