@@ -50,6 +50,8 @@ enum Kind {
 
 impl Split {
     /// Gives the child the slots from `at` on. `None` unless both groups get at least one.
+    ///
+    /// After a recovery, read the group's slots again. It may be back before its first split, and would believe the old ones.
     pub fn new(slots: Range<u16>, at: u16) -> Option<Split> {
         can_split(&slots, at).then_some(Split { first: slots.start, at, end: slots.end, kind: Kind::Divide })
     }
