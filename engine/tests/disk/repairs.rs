@@ -139,6 +139,45 @@ fn load_on_full_disk_is_retried_from_file() {
     assert_eq!(cluster.core(3).snapshot_counters().installed, 1);
 }
 
+/// A store may have room for a load, and yet too little to recover.
+#[test]
+fn load_is_retried_although_the_store_does_not_recover() {
+    let (mut cluster, _) = with_member_behind(with_short_logs(3));
+    cluster.store(3).failures_are_full_disks = true;
+    cluster.store(3).failures.insert(b"load".to_vec(), 1);
+    cluster.start(3);
+    cluster.run_until(ms(5_000), |cluster| has_fault(cluster, 3, 1) == Some(DiskFault::Full));
+    cluster.run_for(ms(11_000));
+    assert_eq!((has_fault(&mut cluster, 3, 1), cluster.store(3).recoveries), (None, 0));
+    assert_eq!(cluster.local_count(3, 1, 1), Ok(2));
+}
+
+/// The log of a refilled group may be whole, so the group could go back to its start.
+#[test]
+fn read_between_two_attempts_to_load_applies_nothing_twice() {
+    let mut setup = scrubbed(on_disk(3));
+    setup.settings.snapshots.keep_trailing_entries = 1_000;
+    let mut cluster = started(setup);
+    let mut client = Client::new(&mut cluster, 1);
+    client.write(&mut cluster, 0..5);
+    cluster.store(3).can_recover = true;
+    cluster.store(3).failures_are_full_disks = true;
+    cluster.store(3).failures.insert(b"load".to_vec(), u32::MAX);
+    cluster.store(3).damaged.insert(1);
+    cluster.run_until(ms(9_000), |cluster| cluster.store(3).recoveries > 0);
+    cluster.store(3).can_recover = false;
+    cluster.run_for(ms(200));
+    assert_eq!(has_fault(&mut cluster, 3, 1), Some(DiskFault::Full));
+    assert!(matches!(cluster.local_count(3, 1, 1), Err(Error::Busy { .. })));
+    cluster.store(3).failures.clear();
+    cluster.store(3).can_recover = true;
+    cluster.run_for(ms(2_000));
+    client.write(&mut cluster, 0..5);
+    cluster.run_for(ms(500));
+    assert_eq!(cluster.local_count(3, 1, 1), Ok(2));
+    assert_eq!(cluster.core(3).snapshot_counters().installed, 1, "no second refill has mended it");
+}
+
 #[test]
 fn damaged_leader_hands_over_and_is_refilled_even_when_idle() {
     for (trailing, is_writing) in [(0, false), (0, true), (1_000, false), (1_000, true)] {

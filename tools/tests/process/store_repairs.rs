@@ -106,6 +106,11 @@ fn a_full_follower_keeps_room_to_delete_and_replaces_a_file_that_it_cannot_load(
     let installs = || count("installed a snapshot") + count("refilling the group");
     keys(0..112).iter().zip(0..).for_each(|(key, n)| retry("a write", || client.set(key, value(n))));
     cluster.wait_for_equal_digests();
+    // A follower that fell behind has a file, whose room must not come back later.
+    wait_for("no snapshot file", || {
+        let files = std::fs::read_dir(follower.dir.join("snapshots-0")).unwrap();
+        files.flatten().all(|file| file.metadata().is_ok_and(|it| it.len() < 64 << 10)).then_some(())
+    });
     std::fs::write(&other, vec![7; 3 << 20]).unwrap();
     let system = rustix::fs::statvfs(&disks[2].root).unwrap();
     disks[2].fill_except((12 << 20) + (system.f_bfree - system.f_bavail) * system.f_frsize);

@@ -7,7 +7,7 @@ use super::progress::end_range;
 use crate::activities::install::reset::note_membership;
 use crate::activities::snapshots::cancel::end_restore;
 use crate::activities::snapshots::queue::note_unsynced;
-use crate::activities::store::damage::stop_on_disk;
+use crate::activities::store::damage::{awaits_load, stop_on_disk};
 use crate::activities::store::faults::on_scrubbed;
 use crate::api::{DiskFault, Error, MergeRefusal, StateMachine};
 use crate::base::slot::SlotFlags;
@@ -97,6 +97,8 @@ impl ApplyHandler<'_> {
         match &outcome {
             Ok(Some(summary)) if is_current => self.note_summary(slot, *summary),
             Ok(_) => {}
+            // The stop has said why the store lacks the group.
+            Err(why) if why.remainder.is_some() && awaits_load(self.backend, slot) => {}
             Err(why) if why.is_of_store() && !self.backend.on_disk().faults.admit_warning(self.parts.now) => {
             }
             Err(why) => tracing::warn!(%group, %why, "a call of the state machine failed"),

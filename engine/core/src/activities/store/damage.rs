@@ -85,6 +85,11 @@ pub(super) fn resumes_from_store(backend: &Backend, slot: u32) -> bool {
     faults_of(backend).is_some_and(|faults| matches!(faults.waiting.get(&slot), Some(None)))
 }
 
+/// Whether a stopped group waits to load its file again. The store has nothing of it meanwhile.
+pub(crate) fn awaits_load(backend: &Backend, slot: u32) -> bool {
+    faults_of(backend).is_some_and(|faults| matches!(faults.waiting.get(&slot), Some(Some(_))))
+}
+
 /// Marks a group as damaged if that is what the failure says.
 pub(crate) fn note_damage(parts: &mut Parts, rafts: &[Group], slot: u32, failure: &Failure) {
     if failure.fault != Some(DiskFault::Damaged) || parts.problems.is_store_damaged(slot) {

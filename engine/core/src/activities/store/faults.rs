@@ -3,6 +3,7 @@
 //! **A store that takes no writes.** Groups stop as they meet the failure, and *wait*. The core asks the machine to recover until it has.
 //! That begins a new *run* of the store, which may lack the commits since the last good sync. So a sync counts for a group only once
 //! the group was opened in the same run, and a group that is found at an earlier index goes back there. Its log still has the entries.
+//! A load that lacked room is also tried again without a recovery, which needs more room than a load does.
 //! If only a read or background work has met the failure, the group goes on, and is opened anew after one attempt to recover.
 //!
 //! **Damage.** The replica keeps serving what it can read, because it may be the best copy left. But it does not lead if another member
@@ -18,7 +19,7 @@ use std::time::Duration;
 use logdrive_shard::{Group, GroupId, LogIndex, Moment};
 
 use super::backpressure::fail_disk_reads;
-use super::damage::{faults_of, note_damage};
+use super::damage::{awaits_load, faults_of, note_damage};
 use super::handler::StoreHandler;
 use crate::activities::snapshots::cancel::{forget_syncs_after, reset_applied_membership};
 use crate::activities::snapshots::queries::is_getting_snapshot;
@@ -93,7 +94,9 @@ impl StoreHandler<'_> {
     /// Reacts to the fault of a job or of one of its reads. Returns whether the group has gone back to an earlier index.
     #[cold]
     pub(crate) fn on_job_failed(&mut self, slot: u32, task: &Task, failure: &Failure) -> bool {
-        if self.parts.problems.is_restoring(slot) || matches!(task, Task::Wipe) {
+        // The file is the group's state, whatever the store has.
+        let is_loading = self.parts.problems.is_restoring(slot) || awaits_load(self.backend, slot);
+        if is_loading || matches!(task, Task::Wipe) {
             return false;
         }
         if failure.remainder.as_ref().is_some_and(|remainder| self.rewind(slot, remainder)) {
@@ -118,7 +121,8 @@ impl StoreHandler<'_> {
                 self.reopen(slot);
             }
         }
-        let (Some(run), faults) = (run, &mut self.backend.on_disk().faults) else { return };
+        let Some(run) = run else { return self.retry_loads() };
+        let faults = &mut self.backend.on_disk().faults;
         faults.note_run(run);
         let waiting = std::mem::take(&mut faults.waiting);
         tracing::info!(
@@ -132,6 +136,18 @@ impl StoreHandler<'_> {
                 Some(file) => self.begin_restore(slot, file),
                 None => self.reopen(slot),
             }
+        }
+    }
+
+    fn retry_loads(&mut self) {
+        let faults = &self.backend.on_disk().faults;
+        if self.parts.now < faults.next_load {
+            return;
+        }
+        let files = faults.waiting.iter().filter(|(slot, _)| lacks_room(self.parts, **slot));
+        for (slot, file) in Vec::from_iter(files.filter_map(|(slot, file)| Some((*slot, file.clone()?)))) {
+            lift_stop(self.parts, slot);
+            self.begin_restore(slot, file);
         }
     }
 
@@ -171,13 +187,11 @@ impl StoreHandler<'_> {
         }
         let file = faults_of(self.backend).and_then(|faults| faults.waiting.get(&slot)?.as_ref());
         let own_bytes = file.map_or(self.machine.state_bytes(slot), state_bytes_in);
-        let lacks_room =
-            self.parts.stops.failure(slot).and_then(|failure| failure.disk_fault()) == Some(DiskFault::Full);
         let (first, last) =
             match (self.parts.problems.is_store_damaged(slot), self.parts.level >= levels::REFILLS) {
                 (true, true) => (0, NUMBER_LIMIT - 1),
                 (true, false) => (1, 1),
-                (false, true) if lacks_room && own_bytes > 1 => {
+                (false, true) if lacks_room(self.parts, slot) && own_bytes > 1 => {
                     (0, own_bytes - own_bytes.div_ceil(SHRINKAGE_DIVISOR))
                 }
                 (false, _) => return,
@@ -191,6 +205,10 @@ impl StoreHandler<'_> {
             self.parts.peers[at].frame().fetch(to, LogIndex(first), LogIndex(last));
         }
     }
+}
+
+fn lacks_room(parts: &Parts, slot: u32) -> bool {
+    parts.stops.failure(slot).and_then(|failure| failure.disk_fault()) == Some(DiskFault::Full)
 }
 
 /// The part of a snapshot that is comparable with [`StateMachine::state_bytes`].

@@ -3,6 +3,8 @@
 //! The file is durable and verified, so it is the group's state from the moment the log is moved. The store catches up afterwards, in
 //! place, while the group's entries wait. The file stays until then, and a start that finds it ahead of the store begins again.
 
+use std::time::Duration;
+
 use logdrive_shard::{Group, Membership, SnapshotMeta};
 
 use super::backpressure::fail_disk_reads;
@@ -26,6 +28,8 @@ const READING_MAX: usize = 2;
 const WAITING_MAX: usize = 16;
 /// A job loads up to this much of ordered rows. Other machines get the pieces as they are read.
 const LOAD_BYTES: usize = 256 << 10;
+/// How often loads that lacked room are tried again while the store does not recover.
+const LOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 impl StoreHandler<'_> {
     pub(crate) fn begin_restore(&mut self, slot: u32, header: SnapshotHeader) {
@@ -106,6 +110,11 @@ impl StoreHandler<'_> {
             (format!("cannot load the snapshot before it: {}", failure.why), failure.is_of_store());
         stop_on_disk(self.parts, self.rafts, self.backend, slot, Failure { why, ..failure });
         if is_of_store {
+            // A later failure does not put off the others' attempt.
+            let (now, faults) = (self.parts.now, &mut self.backend.on_disk().faults);
+            if faults.next_load <= now {
+                faults.next_load = now.after(LOAD_INTERVAL);
+            }
             await_recovery(self.backend, slot, file);
         }
     }

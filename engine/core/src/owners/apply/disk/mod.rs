@@ -262,6 +262,7 @@ pub(crate) struct Faults {
     pub(crate) next_recovery: Moment,
     pub(crate) next_scrub: Moment,
     pub(crate) next_ask: Moment,
+    pub(crate) next_load: Moment,
     /// A store that takes no writes fails call after call. Until then, those are not logged.
     next_warning: Moment,
     /// `NEVER` unless a sync is in flight.
@@ -285,6 +286,7 @@ impl Faults {
             next_recovery: now,
             next_scrub: if interval.is_zero() { Moment::NEVER } else { now.after(interval) },
             next_ask: now,
+            next_load: now,
             next_warning: now,
             next_hang_check: Moment::NEVER,
             sync_began: now,
