@@ -8,7 +8,7 @@ use logdrive::kv::slots::{SLOTS, Split};
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 use logdrive_testkit::simulated::counting_machine::number;
 use logdrive_testkit::threads::{Cluster, get, increment};
-use logdrive_testkit_base::wait::{eventually, until};
+use logdrive_testkit_base::wait::{eventually, now, patience, retry, until};
 
 use crate::engine_client::{later, operate};
 use crate::restore::common::{Machines, add, count, new_cluster, options, restore_all};
@@ -65,6 +65,51 @@ fn clients_with_old_maps_follow_merges() {
     assert_eq!((read.group, Reply::decode(&read.reply)), (GroupId(1), Ok(Reply::Value(b"4"))));
     let removal = block_on(client(11).operate_by(GroupOperation::Move { voters: vec![NodeId(1)] }, later()));
     assert!(removal.is_err(), "an operation does not follow the merge");
+}
+
+/// With the default retention, which is 4,096 groups and 256 election timeouts.
+#[test]
+#[ignore = "long"]
+fn nodes_forget_a_merged_group_after_thousands_have_ended() {
+    let mut cluster = Cluster::new(2, 1, 1);
+    cluster.settings[1].cores = 2;
+    let (mut machines, voters) = (Machines::new(false), || vec![NodeId(1), NodeId(2)]);
+    machines.restart(&mut cluster);
+    let client = |group| cluster.engine(1).client(GroupId(group));
+    for (group, key) in [(10, b'a'), (11, b'z')] {
+        operate(&client(group), GroupOperation::Create { voters: voters() });
+        add(&cluster, group, key);
+    }
+    merge(&cluster, 10, 11).unwrap();
+    let remembering =
+        |cluster: &Cluster| cluster.running().filter(|it| it.1.merged_into(GroupId(11)).is_some()).count();
+    until("only the left group remains", || {
+        cluster.running().all(|it| it.1.dynamic_groups() == [GroupId(10)])
+    });
+    assert_eq!(remembering(&cluster), 2);
+    std::thread::scope(|scope| {
+        for first in 100..164 {
+            scope.spawn(move || {
+                for group in (first..4_900).step_by(64) {
+                    for operation in [GroupOperation::Create { voters: voters() }, GroupOperation::Remove] {
+                        retry("an operation", || {
+                            block_on(client(group).operate_by(operation.clone(), later()))
+                        });
+                    }
+                }
+            });
+        }
+    });
+    let deadline = now() + 10 * patience();
+    while remembering(&cluster) > 0 {
+        assert!(now() < deadline, "{} nodes remember it", remembering(&cluster));
+        std::thread::sleep(std::time::Duration::from_millis(200));
+    }
+    machines.restart(&mut cluster);
+    let created = block_on(cluster.engine(2).create_group(GroupId(11), &[NodeId(2)]));
+    assert_eq!(created, Err(Error::GroupRemoved { group: GroupId(11) }));
+    assert_eq!(count(&cluster, 10, b'z'), (10, 1));
+    take_backup(&cluster, tempfile::tempdir().unwrap().path());
 }
 
 /// A sole node has no pulses, so only the other core can wake the one that has to freeze.

@@ -20,6 +20,7 @@ mod core_echoes;
 mod core_failover;
 mod core_failures;
 mod core_fences;
+mod core_forgetting;
 mod core_full;
 mod core_groups;
 mod core_held_moves;

@@ -360,6 +360,17 @@ impl Index {
         StreamSlot(slot)
     }
 
+    pub(crate) fn find(&self, id: StreamId) -> Option<StreamSlot> {
+        self.slots.get(&id.0).copied().map(StreamSlot)
+    }
+
+    /// Gives the slot of a stream without any record to a new one.
+    pub(crate) fn reuse(&mut self, slot: StreamSlot, id: StreamId) {
+        let old = std::mem::replace(self.stream_mut(slot), Stream::new(id));
+        self.slots.remove(&old.id.0);
+        self.slots.insert(id.0, slot.0);
+    }
+
     pub(crate) fn stream(&self, slot: StreamSlot) -> &Stream {
         &self.streams[slot.0 as usize]
     }

@@ -166,9 +166,11 @@ impl<D: Disk> Wal<D> {
 
     /// Returns a stream's handle, creating the stream if needed. This is a hash lookup, so keep the handle.
     pub fn stream(&mut self, id: StreamId) -> StreamSlot {
-        let known = self.index.streams.len();
-        let slot = self.index.slot(id);
-        if self.losses.unknown && slot.0 as usize == known {
+        if let Some(slot) = self.index.find(id) {
+            return slot;
+        }
+        let slot = self.reuse_slot(id).unwrap_or_else(|| self.index.slot(id));
+        if self.losses.unknown {
             self.taint_new_stream(slot);
         }
         slot

@@ -7,6 +7,7 @@ use logdrive_shard::{Config as ShardConfig, GroupId, Moment};
 use logdrive_wal::{Disk, ErasedDisk};
 
 use crate::activities::apply::crashes::stop_after_crashes;
+use crate::activities::lifecycle::forget::retain_tombstones;
 use crate::activities::lifecycle::slots::register_alone;
 use crate::activities::splits::seeds::add_seed;
 use crate::api::StateMachine;
@@ -23,6 +24,7 @@ use crate::owners::apply::disk::worker::store::DiskStore;
 use crate::owners::backup::Backups;
 use crate::owners::dynamic::Dynamic;
 use crate::owners::feeds::Feeds;
+use crate::owners::lifecycle::forgetting::Retention;
 use crate::owners::log::promise::Promises;
 use crate::owners::machine::crash_marker::CrashMarker;
 use crate::owners::machine::panic_guard::PanicGuard;
@@ -189,6 +191,7 @@ fn open(
     }
     inner.parts.rehoming.departures = departures;
     register_alone(&mut inner.parts, &inner.rafts, &inner.machine);
+    retain_tombstones(&mut inner.parts, Retention::default());
     inner.snapshot_handler().note_sizes(&loaded, &peaks);
     seeds.into_iter().for_each(|(parent, seed)| add_seed(&mut inner.parts, parent, seed));
     cancelled

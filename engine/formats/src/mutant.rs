@@ -90,6 +90,10 @@ pub const RESERVE_FIXED: Mutant = Mutant("reserve_fixed");
 pub const PULSES_UNREAD: Mutant = Mutant("pulses_unread");
 /// A dynamic group leaves no tombstone, so its first replica can be created again (tikv#5852).
 pub const GROUP_FORGOTTEN: Mutant = Mutant("group_forgotten");
+/// A tombstone goes although some node still has a replica.
+pub const FORGETS_USED_ID: Mutant = Mutant("forgets_used_id");
+/// A tombstone goes before all nodes know that its group has ended.
+pub const FORGETS_ALONE: Mutant = Mutant("forgets_alone");
 /// Two groups that were created with the same id talk to each other (tikv#15439).
 pub const ORIGIN_IGNORED: Mutant = Mutant("origin_ignored");
 /// A slot is reused while writes of its previous group are in flight.

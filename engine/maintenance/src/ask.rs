@@ -1,12 +1,14 @@
 //! Typed questions over a [`Transport`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use logdrive_shard::NodeId;
+use logdrive_shard::{GroupId, NodeId};
 
 use super::transport::{Transport, TransportError};
 use crate::api::Error;
 use crate::ids::CoreId;
+use crate::wire::maintenance::backup::HaveEnded;
 use crate::wire::maintenance::common::{Describe, Description};
 use crate::wire::maintenance::{Question, decode};
 
@@ -45,6 +47,19 @@ pub(super) fn ask_if_known<Q: Question>(
 /// The same question for each of these nodes.
 pub(super) fn for_nodes<Q: Clone>(nodes: &[NodeId], question: &Q) -> Vec<(Place, Q)> {
     nodes.iter().map(|node| ((*node, CoreId(0)), question.clone())).collect()
+}
+
+/// Those of `groups` that ended so long ago that their tombstones may be gone. Before one goes, all nodes know.
+pub(super) fn long_ended(
+    transport: &mut dyn Transport,
+    nodes: &[NodeId],
+    groups: BTreeSet<GroupId>,
+) -> BTreeSet<GroupId> {
+    if groups.is_empty() {
+        return groups;
+    }
+    let questions = for_nodes(nodes, &HaveEnded { groups: groups.iter().map(|group| group.0).collect() });
+    ask(transport, &questions, PATIENCE).into_iter().flatten().flatten().map(GroupId).collect()
 }
 
 /// Asks each node to describe itself. One that has another id counts as not answering.

@@ -24,6 +24,7 @@ mod trim;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use self::ended::Ended;
 use self::pressure::{Outlook, Pressure};
 pub(super) use self::rewrite::LastRewrite;
 use self::rewrite::Rewriter;
@@ -107,6 +108,7 @@ pub(super) struct Reclaim {
     owner_start_bytes: u64,
     round: Option<ReclaimRound>,
     rewriter: Rewriter,
+    ended: Ended,
 }
 
 impl Reclaim {
@@ -137,6 +139,7 @@ impl Reclaim {
             owner_start_bytes: 0,
             round: None,
             rewriter: Rewriter::default(),
+            ended: Ended::default(),
         }
     }
 

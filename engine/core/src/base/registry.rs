@@ -13,6 +13,7 @@ use super::whereabouts::{Finding, Stay, decide};
 use crate::api::{Error, StateRoom};
 use crate::ids::{CoreId, GROUP_ID_MAX};
 use crate::placement::Placement;
+use crate::wire::ended::{BLOCK_IDS, IdBits, block_of};
 use crate::wire::groups::{GroupOrigin, IdStatus, Parent, Stage};
 
 /// The dynamic groups of a node, shared by its cores. It is rebuilt from their logs at each start.
@@ -42,6 +43,12 @@ pub struct GroupRegistry {
     /// The cluster has gone on without this node.
     is_left_out: AtomicBool,
     checks_routes: AtomicBool,
+    /// By block: the groups that some log of this node durably records as ended. They get no replica here any more.
+    ended: RwLock<BTreeMap<GroupId, IdBits>>,
+    /// Counts the changes to those.
+    ended_version: AtomicU64,
+    /// The other groups of each core's splits and merges.
+    awaited: Mutex<BTreeMap<CoreId, Vec<GroupId>>>,
 }
 
 /// By group: each core's finding, and the registration if that counts.
@@ -97,7 +104,13 @@ impl KnownOrigin {
 
 impl Entry {
     fn new(core: CoreId) -> Entry {
-        let known = Registration { core, is_hosted: false, leader: NodeId::NONE, merged_into: None };
+        let known = Registration {
+            core,
+            is_hosted: false,
+            is_retiring: false,
+            leader: NodeId::NONE,
+            merged_into: None,
+        };
         Entry { known, life: None, origin: None }
     }
 }
@@ -108,6 +121,8 @@ pub struct Registration {
     pub core: CoreId,
     /// The core has a replica, and not just a tombstone.
     pub is_hosted: bool,
+    /// It had one, and has yet to release the slot. Until then, the tombstone may not be durable.
+    pub(crate) is_retiring: bool,
     pub leader: NodeId,
     pub(crate) merged_into: Option<GroupId>,
 }
@@ -130,6 +145,9 @@ impl GroupRegistry {
             awaits_recovery: AtomicBool::new(false),
             is_left_out: AtomicBool::new(false),
             checks_routes: AtomicBool::new(false),
+            ended: RwLock::default(),
+            ended_version: AtomicU64::new(0),
+            awaited: Mutex::default(),
         }
     }
 
@@ -293,9 +311,56 @@ impl GroupRegistry {
         self.stripe(group).version.0.load(Ordering::Acquire)
     }
 
-    /// Gives an id to `core`. Returns false if another core has it.
+    /// Gives an id to `core`. Returns false if another core has it, or its group has ended.
     pub(crate) fn claim(&self, group: GroupId, core: CoreId) -> bool {
-        self.write(group, |groups| groups.entry(group).or_insert(Entry::new(core)).known.core == core)
+        // Under the lock, so that no survey finds the id both ended and unused before it is entered.
+        self.write(group, |groups| {
+            !self.has_ended(group) && groups.entry(group).or_insert(Entry::new(core)).known.core == core
+        })
+    }
+
+    /// Whether a group ended so long ago that its tombstones may be gone.
+    #[doc(hidden)]
+    pub fn has_ended(&self, group: GroupId) -> bool {
+        let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
+        ended.get(&block_of(group)).is_some_and(|bits| bits.contains(group))
+    }
+
+    pub(crate) fn note_ended(&self, block: GroupId, bits: &IdBits) {
+        if self.ended.write().unwrap_or_else(PoisonError::into_inner).entry(block).or_default().add(bits) {
+            self.ended_version.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    pub(crate) fn ended_version(&self) -> u64 {
+        self.ended_version.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_awaited(&self, core: CoreId, groups: Vec<GroupId>) {
+        self.awaited.lock().unwrap_or_else(PoisonError::into_inner).insert(core, groups);
+    }
+
+    /// The ids of a block that have ended, and those that this node uses.
+    pub(crate) fn survey_block(&self, block: GroupId) -> (IdBits, IdBits) {
+        let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner).get(&block).cloned();
+        let awaited = self.awaited.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut in_use: IdBits =
+            awaited.into_values().flatten().filter(|it| block_of(*it) == block).collect();
+        for stripe in &self.stripes {
+            let groups = stripe.groups.0.read().unwrap_or_else(PoisonError::into_inner);
+            for (group, entry) in groups.range(block..GroupId(block.0.saturating_add(BLOCK_IDS))) {
+                let is_being_bound = entry.origin.is_none() && entry.life.is_none();
+                if entry.known.is_hosted || entry.known.is_retiring || is_being_bound {
+                    in_use.insert(*group);
+                }
+            }
+        }
+        (ended.unwrap_or_default(), in_use)
+    }
+
+    /// Drops the registration of a group that has ended.
+    pub(crate) fn forget(&self, group: GroupId) {
+        self.write(group, |groups| groups.remove(&group));
     }
 
     #[doc(hidden)]

@@ -11,6 +11,7 @@ use crate::activities::dynamic::room::set_state_room;
 use crate::activities::leadership::pledges::{PledgedLease, take_lease};
 use crate::activities::lifecycle::copies::begin_copy;
 use crate::activities::lifecycle::damage::has_unknown_losses;
+use crate::activities::lifecycle::forget::{retain_tombstones, set_nodes};
 use crate::activities::lifecycle::slots::set_registry;
 use crate::api::{Error, GroupCounters, GroupEvent, GroupOperation, StateMachine, StateRoom};
 use crate::base::passage::CoreMoveError;
@@ -20,6 +21,7 @@ use crate::consensus::hosting::resolve;
 use crate::consensus::numbers::set_level;
 use crate::consensus::refusals::check_leader;
 use crate::ids::{CoreId, PortId, Slot};
+use crate::owners::lifecycle::forgetting::Retention;
 use crate::sink::StepSink;
 use crate::state::Core;
 
@@ -81,6 +83,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// handles an event.
     pub fn set_registry(&mut self, registry: Arc<GroupRegistry>) {
         set_registry(&mut self.inner.parts, &self.inner.rafts, &self.inner.machine, registry);
+    }
+
+    /// Names all nodes of the cluster. Without them, the core keeps every tombstone.
+    #[doc(hidden)]
+    pub fn set_nodes(&mut self, nodes: Vec<NodeId>) {
+        set_nodes(&mut self.inner.parts, nodes);
+    }
+
+    /// For tests: keeps the tombstones of so many `groups`, and all of them for so many `elections` after a node's return.
+    #[doc(hidden)]
+    pub fn retain_tombstones(&mut self, groups: usize, elections: u32) {
+        retain_tombstones(&mut self.inner.parts, Retention { groups, elections });
     }
 
     /// Drops the replicas that the node's logs together give to other cores. If replicas may have moved, call it on each core once all

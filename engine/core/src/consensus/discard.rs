@@ -30,7 +30,7 @@ pub(crate) fn discard_unborn_everywhere(
     }
 }
 
-/// Removes a group whose other members have all left the cluster, so that this replica can never commit the removal.
+/// Removes a group that has long ended, or whose other members have all left the cluster, so that this replica can never commit the removal.
 pub(crate) fn remove_if_left_behind(parts: &mut Parts, rafts: &mut Rafts, slot: u32) -> bool {
     let (raft, me) = (&rafts[slot as usize], parts.me);
     let Some(founding) = parts.groups.table().origin(slot).map(GroupOrigin::founding) else {
@@ -40,7 +40,8 @@ pub(crate) fn remove_if_left_behind(parts: &mut Parts, rafts: &mut Rafts, slot: 
     let is_left_behind = parts.level >= levels::DISCARDS
         && known.voters() != [me]
         && !hears(&parts.peers, parts.now, raft.leader())
-        && known.members().all(|node| node == me || parts.dynamic.registry.is_removed(node));
+        && (known.members().all(|node| node == me || parts.dynamic.registry.is_removed(node))
+            || parts.dynamic.registry.has_ended(parts.groups.id(slot)));
     if is_left_behind {
         // If the group lives on elsewhere, it has a later configuration, and its replicas ignore this removal.
         let index = raft.committed_membership().0.max(UNBORN).next();

@@ -27,6 +27,11 @@ pub(crate) fn retired_by(groups: &Groups, group: GroupId) -> Option<Box<Committe
     replica_or_tombstone(groups, group)?.retired_by
 }
 
+/// Whether a tombstone says that its group goes on, although it has ended. The tombstones that say how may be gone.
+pub(crate) fn is_outdated(parts: &Parts, group: GroupId, retired_by: &CommittedMembership) -> bool {
+    !retired_by.1.is_removal() && parts.dynamic.registry.has_ended(group)
+}
+
 pub(crate) fn replica_or_tombstone(groups: &Groups, group: GroupId) -> Option<LocalReplica> {
     let own = groups.slot_of(group).map(|slot| groups.replica(slot).clone());
     own.or_else(|| Some(decode_state(&groups.table().tombstones().get(&group)?.state)?.2))
@@ -63,6 +68,9 @@ pub(crate) fn id_status(
     let tombstone = table.tombstones().get(&group);
     if let Some((origin, state)) = tombstone.and_then(|tombstone| decode_origin(&tombstone.state)) {
         return Some(IdStatus::Used(origin, stage_of(&decode_state(state)?.2)));
+    }
+    if parts.dynamic.registry.has_ended(group) {
+        return Some(IdStatus::Ended);
     }
     if let Some(known) = parts.dynamic.registry.foreign_status(group, parts.core_id) {
         return known;
@@ -122,8 +130,11 @@ pub(crate) fn is_child_at_risk(
     let split = child_of(&parts.groups, slot, index, applied)
         .filter(|_| matches!(applied.intent(), Some(Intent::Split { .. })));
     // Waiting for the closing entry could deadlock: a full log has room for it only after a snapshot.
-    split.is_some_and(|(child, origin)| !matches!(id_status(parts, rafts, machine, child), Some(IdStatus::Used(known, stage)) if known == origin && stage >= Stage::Established))
-&& !mutant::SNAPSHOT_DURING_SPLIT.on()
+    let is_safe = |child, origin| match id_status(parts, rafts, machine, child) {
+        Some(IdStatus::Used(known, stage)) => known == origin && stage >= Stage::Established,
+        status => status == Some(IdStatus::Ended),
+    };
+    split.is_some_and(|(child, origin)| !is_safe(child, origin)) && !mutant::SNAPSHOT_DURING_SPLIT.on()
 }
 
 /// Whether this core is the one to bind an id that it has no record of.

@@ -78,10 +78,9 @@ pub(crate) fn on_replica_changed(parts: &mut Parts, slot: u32) {
     let is_hosted = replica.number.is_some();
     let is_removed = replica.retired_by.as_ref().is_some_and(|by| by.1.is_removal());
     let merged_into = replica.retired_by.as_ref().and_then(|by| by.1.merged_into());
-    parts
-        .dynamic
-        .registry
-        .update(group, |known| (known.is_hosted, known.merged_into) = (is_hosted, merged_into));
+    parts.dynamic.registry.update(group, |known| {
+        (known.is_hosted, known.is_retiring, known.merged_into) = (is_hosted, !is_hosted, merged_into)
+    });
     if let Some(origin) = parts.groups.table().origin(slot).filter(|_| is_removed) {
         parts.dynamic.registry.note_origin(group, origin, Stage::Removed);
     }

@@ -28,10 +28,13 @@
 //! | 41 | `AskCustody` | |
 //! | 42 | `Custody`: holds | index (8), index of the configuration (8), next group (8), 1 for hash slots (2), first key and end, each after its length (2) |
 //! | 43 to 45 | `Custody`: merged, removed, keyless | for 43, the absorbing group (8) |
+//! | 46 | `Report`: ended | |
+//! | 47, 48 | `AskEnded`, `Ended`: for the 4,096 ids from the group's on | round (8), checksum of the nodes (4), a bit for each that has ended (512), and for each in use (512) |
 //!
 //! Kinds 12 to 17 (since f22f8d2) and 20 to 22 are sent from feature level 6 on, and for configured groups too. Kinds 18 and 19 need frame version 7.
 //! Kinds 23 to 28 and 40 are sent from level 7 on, and for configured groups too. Kinds 29 and 30 are sent from level 7 on.
 //! Kinds 41 to 45 (0.1.4, not released yet) are for configured groups too. Earlier builds ignore them.
+//! Kinds 46 to 48 are sent from level 8 on.
 //!
 //! An origin is the number of founders (1) and of copies (1), the ids of both (4 each) and the parent (8; 0 for none). A parent is followed
 //! by the root (8), the index (8) and the argument's CRC32C (4). Only a child has copies, and only from level 7 on.
@@ -41,6 +44,7 @@ use logdrive_shard::{
 };
 
 use super::bytes::{Put, Reader};
+use super::ended::BlockReport;
 use super::owners::Custody;
 use super::records::NUMBER_LIMIT;
 use crate::api::Shortage;
@@ -145,6 +149,8 @@ pub enum IdStatus {
     Unable,
     /// The id is durably bound to this origin.
     Used(GroupOrigin, Stage),
+    /// Its group has ended, and the node keeps no tombstone.
+    Ended,
 }
 
 /// How far a group has come.
@@ -326,6 +332,9 @@ pub enum GroupMessage {
     /// Asks which keys the receiver's node holds for the group. Any of its cores answers, unless the node cannot vouch for any.
     AskCustody,
     Custody(Custody),
+    /// Asks any core for its node's report on a block of ids. The receiver adopts the ids that have ended.
+    AskEnded(BlockReport),
+    Ended(BlockReport),
 }
 
 impl GroupMessage {
@@ -354,6 +363,9 @@ impl GroupMessage {
             GroupMessage::AskCustody => (41, None),
             GroupMessage::Custody(custody) => (custody.kind(), None),
             GroupMessage::Compare(message) => (message.kind(), None),
+            GroupMessage::Report(IdStatus::Ended) => (46, None),
+            GroupMessage::AskEnded(_) => (47, None),
+            GroupMessage::Ended(_) => (48, None),
         };
         let mut out = Vec::new();
         out.put_u16(kind);
@@ -392,6 +404,7 @@ impl GroupMessage {
             }
             GroupMessage::Compare(message) => message.encode(&mut out),
             GroupMessage::Custody(custody) => custody.encode(&mut out),
+            GroupMessage::AskEnded(report) | GroupMessage::Ended(report) => report.encode(&mut out),
             _ => {}
         }
         if let Some(origin) = origin {
@@ -461,6 +474,9 @@ impl GroupMessage {
             40 => GroupMessage::Frozen { prepared_at: LogIndex(from.u64()?), checksum: from.u32()? },
             41 => GroupMessage::AskCustody,
             42..=45 => GroupMessage::Custody(Custody::decode(kind, from)?),
+            46 => GroupMessage::Report(IdStatus::Ended),
+            47 => GroupMessage::AskEnded(BlockReport::decode(from)?),
+            48 => GroupMessage::Ended(BlockReport::decode(from)?),
             _ => GroupMessage::Compare(CompareMessage::decode(kind, from)?),
         };
         (from.left() == 0).then_some((group, message))
@@ -523,6 +539,13 @@ mod tests {
             GroupMessage::Compare(CompareMessage::Refill { after: LogIndex(9) }),
             GroupMessage::Frozen { prepared_at: LogIndex(7), checksum: 5 },
             GroupMessage::AskCustody,
+            GroupMessage::Report(IdStatus::Ended),
+            GroupMessage::Ended(BlockReport {
+                round: 3,
+                nodes_crc: 5,
+                ended: [GroupId(7), GroupId(4095)].into_iter().collect(),
+                in_use: [GroupId(64)].into_iter().collect(),
+            }),
             GroupMessage::Custody(Custody::MergedInto(GroupId(4))),
             GroupMessage::Custody(Custody::Holds(
                 Span { start: vec![1], end: Some(vec![2, 3]), next: 4, are_slots: false },

@@ -8,7 +8,7 @@
 //! - `short`: short records for the commonest messages.
 //! - `payloads`: large payloads, which frames share with the entry cache, and their checksums.
 //! - `replicas`, `snapshots`: replica updates and snapshot transfers, carried in the same frames.
-//! - `groups`: the replica updates of dynamic groups.
+//! - `groups`: the replica updates of dynamic groups. `ended`: those about blocks of ids.
 //! - `handshake`: the exchange before the first frame. `boots`: detecting restored backups.
 //! - `gossip`: the feature level and node list, sent after a `Hello` and between frames.
 //! - `program`: which program a cluster runs, and its version.
@@ -21,6 +21,9 @@ mod appends;
 pub mod boots;
 #[doc(hidden)]
 pub mod bytes;
+#[doc(hidden)]
+#[cfg(feature = "node")]
+pub mod ended;
 #[cfg(feature = "node")]
 mod error;
 #[doc(hidden)]

@@ -64,6 +64,11 @@ impl Nodes {
         Ok(nodes)
     }
 
+    #[cfg(test)]
+    pub(super) fn of(node: NodeId) -> Nodes {
+        Nodes { ids: vec![node], ..Nodes::default() }
+    }
+
     pub(super) fn survey_again(self, transport: &mut dyn Transport) -> Nodes {
         let Nodes { ids, home, cluster, configured_groups, last_seen, mut replicas, .. } = self;
         let ids = transport.nodes().unwrap_or(ids);

@@ -10,9 +10,10 @@ use super::census::Nodes;
 use super::roll::{Present, Roll};
 use crate::api::is_system_group;
 use crate::archive::{Completeness, Misfit, Proof, Spans, misfits};
-use crate::ask::{Place, ask_if_known};
+use crate::ask::{Place, ask_if_known, long_ended};
 use crate::mutant;
 use crate::transport::Transport;
+use crate::wire::ended::LEVEL_WITH_ENDED_IDS;
 use crate::wire::maintenance::backup::{Inspect, Inspected};
 use crate::wire::maintenance::common::Held;
 
@@ -50,6 +51,14 @@ pub(super) fn prove(
     let (mut spans, keyless) = read_states(transport, roll);
     let present: BTreeSet<GroupId> = roll.present.iter().map(|group| group.key.group).collect();
     let has_all_keys = present.iter().all(|group| is_system_group(*group) || spans.contains_key(group));
+    if nodes.level >= LEVEL_WITH_ENDED_IDS {
+        let named = spans.values().map(|span| GroupId(span.next)).chain(nodes.down.iter().copied());
+        let roots = roll.present.iter().filter_map(|it| Some(it.key.decode_origin()?.parent?.root));
+        let unknown =
+            named.chain(roots).filter(|it| it.0 > 0 && !present.contains(it) && !roll.ended.contains(it));
+        let ended = long_ended(transport, &nodes.answering(), unknown.collect());
+        roll.ended.extend(ended);
+    }
     let is_accounted_for = |group: &GroupId| present.contains(group) || roll.ended.contains(group);
     if !has_all_keys {
         let down = nodes.down.iter().filter(|group| !is_accounted_for(group) && !is_system_group(**group));
@@ -136,8 +145,9 @@ mod tests {
     use crate::archive::GroupKey;
     use crate::ids::CoreId;
     use crate::transport::TransportError;
+    use crate::wire::maintenance::backup::HaveEnded;
     use crate::wire::maintenance::common::Span;
-    use crate::wire::maintenance::encode;
+    use crate::wire::maintenance::{Question, encode};
 
     /// One core, whose group 1 ends where group 2 began.
     struct Core;
@@ -149,9 +159,12 @@ mod tests {
 
         fn exchange(
             &mut self,
-            _: Vec<(NodeId, Vec<u8>)>,
+            requests: Vec<(NodeId, Vec<u8>)>,
             _: Duration,
         ) -> Vec<Result<Vec<u8>, TransportError>> {
+            if requests[0].1[1] == HaveEnded::KIND {
+                return vec![Ok(encode(&vec![2_u64]))];
+            }
             let span = Span { end: Some(b"m".to_vec()), next: 2, ..Span::default() };
             let inspected = |(group, held)| Inspected {
                 group,
@@ -176,20 +189,26 @@ mod tests {
         }
     }
 
-    fn proof(groups: &[u64], last: u64, is_lenient: bool) -> Result<Proof, BackupError> {
+    fn roll(groups: &[u64], last: u64) -> Roll {
         let present = |group: &u64| {
             let key = GroupKey { group: GroupId(*group), origin: Vec::new() };
             Present { key, term: 1, last, commit: last, leader: (NodeId(1), CoreId(0)), sources: Vec::new() }
         };
         let (present, ended) = (groups.iter().map(present).collect(), [GroupId(2)].into());
-        let mut roll = Roll {
-            present,
-            missing: BTreeMap::new(),
-            ended,
-            silent_nodes: Vec::new(),
-            may_hide_groups: false,
-        };
-        prove(&mut Core, &Nodes::default(), &mut roll, is_lenient)
+        Roll { present, missing: BTreeMap::new(), ended, silent_nodes: Vec::new(), may_hide_groups: false }
+    }
+
+    fn proof(groups: &[u64], last: u64, is_lenient: bool) -> Result<Proof, BackupError> {
+        prove(&mut Core, &Nodes::default(), &mut roll(groups, last), is_lenient)
+    }
+
+    #[test]
+    fn removed_range_is_no_gap_once_its_tombstones_are_gone() {
+        let mut nodes = Nodes::of(NodeId(1));
+        let roll = || Roll { ended: BTreeSet::new(), ..roll(&[1], 9) };
+        assert!(prove(&mut Core, &nodes, &mut roll(), false).is_err());
+        nodes.level = LEVEL_WITH_ENDED_IDS;
+        assert_eq!(prove(&mut Core, &nodes, &mut roll(), false).unwrap().completeness, Completeness::Keys);
     }
 
     #[test]

@@ -309,6 +309,15 @@ fn holding(node: u32, applied: u64, start: &str, end: Option<&str>) -> Survivor 
     Survivor { details, ..survivor(node, &[(2, applied)], None) }
 }
 
+#[test]
+fn range_is_not_suspected_of_the_keys_of_one_that_has_outlived_its_parent() {
+    let upper = (child_key(GRANDCHILD, CHILD, LogIndex(50)), vec![holding(2, 60, "m", None)]);
+    let mut census = census_of(vec![((PARENT, Vec::new()), vec![holding(1, 10, "", Some("m"))]), upper]);
+    census.forgotten.insert(CHILD);
+    let decision = decide(&census, &BTreeSet::new(), &NODES, &RecoverOptions::new(&[])).unwrap();
+    assert_eq!((decision.plan.groups.len(), decision.plan.may_overlap), (2, Vec::new()));
+}
+
 fn set_aside(plan: &RecoveryPlan) -> Vec<(u64, u32)> {
     plan.set_aside.iter().map(|state| (state.group.0, state.node.0)).collect()
 }

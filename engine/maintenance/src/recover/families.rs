@@ -29,6 +29,8 @@ pub(super) struct Families<'a> {
     children: BTreeMap<GroupId, Vec<(Parent, &'a GroupKey)>>,
     /// The living groups whose parent has left no trace on any survivor.
     orphans: Vec<(Parent, &'a GroupKey)>,
+    /// Those of them whose parent ended long ago.
+    outlived: BTreeSet<&'a GroupKey>,
 }
 
 impl<'a> Families<'a> {
@@ -40,11 +42,20 @@ impl<'a> Families<'a> {
         children.values_mut().for_each(|children| children.sort_by_key(|child| child.0.index));
         let lost = census.groups.iter().filter(|(key, survivors)| merges.is_lost(census, key.0, survivors));
         let lost_merges = lost.map(|(key, _)| key.0).collect();
-        let families = Families { census, merges, lost_merges, children, orphans: Vec::new() };
+        let families = Families {
+            census,
+            merges,
+            lost_merges,
+            children,
+            orphans: Vec::new(),
+            outlived: BTreeSet::new(),
+        };
         let untraced =
             families.children.iter().filter(|(parent, _)| census.replicas_of(**parent).next().is_none());
         let orphans = untraced.flat_map(|(_, children)| children).flat_map(|child| families.heirs(*child));
-        Families { orphans: orphans.collect(), ..families }
+        let forgotten = census.forgotten.iter().flat_map(|parent| families.children_of(*parent));
+        let outlived = forgotten.flat_map(|child| families.heirs(*child)).map(|heir| heir.1).collect();
+        Families { orphans: orphans.collect(), outlived, ..families }
     }
 
     fn children_of(&self, group: GroupId) -> &[(Parent, &'a GroupKey)] {
@@ -158,7 +169,10 @@ impl<'a> Families<'a> {
         let may_predate = |orphan: &&(Parent, &GroupKey)| {
             orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
         };
-        let orphans = self.orphans.iter().filter(may_predate).copied().collect();
+        // Most groups of an old cluster have outlived their parents. If the survivor names its keys, they show what it has missed.
+        let is_shown =
+            |orphan: &&(Parent, &GroupKey)| chosen.span().is_some() && self.outlived.contains(orphan.1);
+        let orphans = self.orphans.iter().filter(|it| may_predate(it) && !is_shown(it)).copied().collect();
         let (found, unknown) = self.cuts_past_ends(own, orphans, &options.give_up, may_overlap, ask);
         cuts.extend(found);
         may_overlap.extend(unknown.into_keys().map(|orphan| (group, orphan)));

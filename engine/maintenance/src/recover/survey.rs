@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use logdrive_shard::{GroupId, Intent, LogEnd, LogIndex, Membership, NodeId, ReplicaNumber, Term};
 
 use super::types::RecoverError;
-use crate::ask::{PATIENCE, Place, ask, ask_if_known};
+use crate::ask::{PATIENCE, Place, ask, ask_if_known, long_ended};
 use crate::transport::Transport;
 use crate::wire::bytes::Reader;
 use crate::wire::groups::{GroupOrigin, Parent};
@@ -198,6 +198,8 @@ pub(super) struct Census {
     pub(super) free_bytes: BTreeMap<Place, u64>,
     /// The cores that take no new groups, because their logs may have lost all records of one.
     pub(super) with_unknown_losses: BTreeSet<Place>,
+    /// The parents of those groups that ended so long ago that they have left no trace.
+    pub(super) forgotten: BTreeSet<GroupId>,
 }
 
 impl Census {
@@ -316,6 +318,10 @@ pub(super) fn take_census(transport: &mut dyn Transport, cores: &[Place]) -> Res
         }
     }
     census.groups.values_mut().for_each(|survivors| survivors.sort_by_key(|survivor| survivor.place));
+    let parents = census.groups.keys().filter_map(|key| Some(parent_of(key)?.group));
+    let untraced = parents.filter(|it| census.with_id(*it).next().is_none());
+    let nodes = Vec::from_iter(cores.iter().filter(|place| place.1.0 == 0).map(|place| place.0));
+    census.forgotten = long_ended(transport, &nodes, untraced.collect());
     Ok(census)
 }
 

@@ -67,7 +67,12 @@ pub(crate) fn send_to_all(task: &CoreTask, authenticator: &Authenticator) {
     task.level.set(level);
     task.with_core(|core| core.set_level(level));
     follow_leader_rule(task, authenticator);
-    task.with_core(|core| core.set_node_count(task.base.node.known_nodes.nodes().len()));
+    let known = &task.base.node.known_nodes;
+    task.with_core(|core| core.set_node_count(known.nodes().len()));
+    // A node that is only hinted at may return with its replicas.
+    task.with_core(|core| {
+        core.set_nodes(known.ids().into_iter().filter(|it| !known.is_removed(*it)).collect())
+    });
     task.base.turn.notify();
 }
 

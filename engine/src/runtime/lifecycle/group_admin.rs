@@ -131,7 +131,7 @@ impl Engine {
         operate(self.node.clone(), left, GroupOperation::Merge { right })
     }
 
-    /// The group that has absorbed this one, if this node had a replica and has learnt of the merge.
+    /// The group that has absorbed this one, if this node had a replica, has learnt of the merge, and still keeps its tombstone.
     pub fn merged_into(&self, group: GroupId) -> Option<GroupId> {
         self.node.registry.merged_into(group)
     }

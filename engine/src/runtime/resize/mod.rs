@@ -262,7 +262,7 @@ impl<V: Volume> Resize<'_, V> {
             let dir = dirs_of_core(&self.settings.dir, core).log;
             let mut copied = old.copy(&mut volume.open(&dir)?, &mut logs, &home);
             if core == 0 {
-                copied = copied.and_then(|()| LogContents::copy_promise(&plan.logs, &mut logs));
+                copied = copied.and_then(|()| LogContents::copy_shared(&plan.logs, &mut logs));
             }
             copied.map_err(|error| match error {
                 CopyError::Read(error) => CoresError::Log { dir, error },

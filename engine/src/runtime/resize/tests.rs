@@ -30,6 +30,7 @@ const DRIVES: [&str; 4] = ["/node", "/a", "/b", "/c"];
 const ROOTS: [(u64, u64); 8] = [(1, 1), (2, 2), (3, 3), (4, 4), (100, 100), (101, 101), (102, 100), (103, 2)];
 const CATALOG_KEY: [u8; 10] = [0xff; 10];
 const PROMISE: u64 = 1 << 32;
+const ENDED_IDS: u64 = 2 << 32;
 const DYNAMIC: u64 = 1 << 47;
 
 fn home(group: u64, cores: u16) -> u16 {
@@ -123,6 +124,7 @@ struct Node {
     model: Model,
     /// The highest end that a log of its first cores had.
     end: u64,
+    first_cores: u16,
 }
 
 impl Node {
@@ -135,6 +137,7 @@ impl Node {
             wanted: RefCell::default(),
             model: Model::default(),
             end: 0,
+            first_cores: cores,
         };
         node.open(cores, &[NodeId(1)]).unwrap();
         let mut random = Random::new(seed);
@@ -144,6 +147,8 @@ impl Node {
             let mut wal = node.wal(core);
             let stream = wal.stream(StreamId(PROMISE));
             wal.put_state(stream, &promise(if core == cores / 2 { 5_000 } else { 300 })).unwrap();
+            let stream = wal.stream(StreamId(ENDED_IDS));
+            wal.put_state(stream, &[&[1, 1 << core][..], &[0; 511]].concat()).unwrap();
             for turn in 0..12 {
                 for (group, root) in ROOTS.into_iter().filter(|(group, _)| home(*group, cores) == core) {
                     let life = (if group > CONFIGURED { DYNAMIC } else { 0 }) + ((turn / 8) << 32);
@@ -283,6 +288,8 @@ impl Node {
             logdrive_wal::replay(&mut self.volume.open(&log).unwrap(), &mut found).unwrap();
             let promised = found.0.remove(&PROMISE).unwrap().state;
             assert!(base == 0 || (base >= self.end && promised == promise(5_000)), "{base} {promised:?}");
+            let ended = found.0.remove(&ENDED_IDS).unwrap().state[1];
+            assert!(base == 0 || ended == (1 << self.first_cores) - 1, "{ended:b}");
             let own = self.model.0.iter().filter(|(id, _)| home(**id as u32 as u64, cores) == core);
             assert_eq!(found, Model(own.map(|(id, stream)| (*id, stream.clone())).collect()), "core {core}");
         }

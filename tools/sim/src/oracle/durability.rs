@@ -88,8 +88,10 @@ impl Durability {
     /// Checks, at each segment change, that all needed records are in segments that still exist.
     fn check_segments(&self, world: &World, at: CoreAt) -> CheckResult {
         let Some(oldest) = DurableLog::oldest(world.device(at)) else { return Ok(()) };
+        let registry = &world.cluster.nodes[world.node_of(at)].registry;
         for (group, member) in &self.cores[at.0].members {
-            let needs = member.needs_from();
+            // A bit stands in for that tombstone. `check_forgotten` checks that it suffices.
+            let needs = member.needs_from().filter(|_| member.has_replica || !registry.has_ended(*group));
             ensure(needs.is_none_or(|needs| needs >= oldest), "only unneeded segments are recycled", || {
                 format!("the record at {needs:?} is needed, but the oldest segment begins at {oldest}")
             })
@@ -453,6 +455,7 @@ impl Observer for Durability {
         let node = world.node_id(at);
         durable_groups::check_slots(&self.cores, world, at)?;
         durable_groups::check_moves(&self.cores, world, at)?;
+        durable_groups::check_forgotten(&self.cores, world, at)?;
         for changed in changed {
             self.check(world, at, changed).map_err(|broken| broken.in_group(changed.now.id).on_node(node))?;
         }

@@ -23,6 +23,27 @@ pub(super) fn check_slots(cores: &[DurableCore], world: &World, at: CoreAt) -> C
     })
 }
 
+/// Checks that no node has a replica of a group whose records this one has dropped.
+pub(super) fn check_forgotten(cores: &[DurableCore], world: &World, at: CoreAt) -> CheckResult {
+    if !world.setup.plan.has_forgetting() {
+        return Ok(());
+    }
+    let registry = &world.cluster.nodes[world.node_of(at)].registry;
+    let forgotten =
+        cores[at.0].members.keys().filter(|it| registry.has_ended(**it) && registry.get(**it).is_none());
+    forgotten.into_iter().try_for_each(|group| {
+        world.mark("tombstones dropped", true);
+        let has_replica = |at: &CoreAt| {
+            world
+                .core(*at)
+                .is_some_and(|core| core.slot_of(*group).is_some_and(|slot| core.replica(slot).0.is_some()))
+        };
+        let host = world.cores().find(has_replica);
+        ensure(host.is_none(), "a forgotten group has no replica", || format!("{host:?}"))
+            .map_err(|broken| broken.in_group(*group).on_node(world.node_id(at)))
+    })
+}
+
 /// Checks that a power loss would leave each replica that has moved in exactly one of its node's logs.
 pub(super) fn check_moves(cores: &[DurableCore], world: &World, at: CoreAt) -> CheckResult {
     if !world.setup.plan.has_core_moves() {

@@ -197,6 +197,7 @@ const CATALOG: &str = "--catalog";
 const ROWS: &str = "--rows";
 const RESTORE: &str = "--restore";
 const SHORTAGES: &str = "--shortages";
+const FORGETTING: &str = "--forgetting";
 const LEVELS: &str = "--levels ";
 
 /// The highest feature level of each release.
@@ -375,6 +376,16 @@ impl Plan {
 
     pub(crate) fn has_core_moves(&self) -> bool {
         self.has(CORE_MOVES)
+    }
+
+    /// The same run, if it has dynamic groups, in which nodes keep hardly any tombstones of those that have ended.
+    #[must_use]
+    pub fn with_forgetting(self) -> Plan {
+        self.with(FORGETTING)
+    }
+
+    pub(crate) fn has_forgetting(&self) -> bool {
+        self.has(FORGETTING)
     }
 
     /// The same run, if it has dynamic groups, in which they have copies. With the catalog, nodes have regions, and operators set rules.

@@ -133,6 +133,7 @@ const MORE_PATHS: &[&str] = &[
     "store: crashes inside a job",
     "store: unsynced calls lost",
     "timed session commands for absent groups",
+    "tombstones dropped",
     "upgrades from level 1",
     "upgrades from level 5",
     "upgrades from level 6",

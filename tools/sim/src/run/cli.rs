@@ -132,6 +132,9 @@ pub struct Options {
     /// Also move replicas between the cores of their nodes. Implies `--dynamic-groups`.
     #[arg(long)]
     pub core_moves: bool,
+    /// Let nodes drop the tombstones of ended groups within seconds. Implies `--dynamic-groups`.
+    #[arg(long)]
+    pub forgetting: bool,
     /// Also give groups copies; with `--catalog`, by the rules of regions. Implies `--dynamic-groups`.
     #[arg(long)]
     pub regions: bool,
@@ -171,7 +174,7 @@ impl Options {
     fn given_plan(&self, seed: u64) -> Plan {
         let catalog = self.catalog || self.rows;
         let merges = self.merges || catalog;
-        let new = match self.dynamic_groups || merges || self.core_moves || self.regions {
+        let new = match self.dynamic_groups || merges || self.core_moves || self.regions || self.forgetting {
             _ if self.on_disk || self.rows => Plan::on_disk,
             true => Plan::with_dynamic_groups,
             false => Plan::new,
@@ -193,6 +196,7 @@ impl Options {
             (self.rows, Plan::with_rows),
             (self.restore, Plan::with_restore),
             (self.shortages, Plan::with_shortages),
+            (self.forgetting, Plan::with_forgetting),
         ] {
             plan = if is_on { add(plan) } else { plan };
         }
@@ -208,8 +212,13 @@ impl Options {
         let is_wide = configured.nodes as usize > VOTERS_MAX;
         // Dynamic groups would replace the sizes that make these runs extreme.
         all.dynamic_groups |= draw(66) && !configured.is_heavy() && !is_wide;
-        let is_dynamic =
-            all.dynamic_groups || all.merges || all.on_disk || all.catalog || all.core_moves || all.regions;
+        let is_dynamic = all.dynamic_groups
+            || all.merges
+            || all.on_disk
+            || all.catalog
+            || all.core_moves
+            || all.regions
+            || all.forgetting;
         all.on_disk |= draw(40) && is_dynamic;
         all.merges |= draw(60) && is_dynamic;
         if draw(50) && is_dynamic {
@@ -229,6 +238,7 @@ impl Options {
         all.core_moves |= draw(25) && is_dynamic;
         all.regions |= draw(30) && is_dynamic;
         all.shortages |= draw(5) && has_few_groups;
+        all.forgetting |= draw(30) && is_dynamic;
         if all.levels.is_empty() {
             all.levels = draw_levels(&mut level_stream(seed));
         }

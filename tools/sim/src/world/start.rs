@@ -9,7 +9,7 @@ use logdrive::api::CoreSettings;
 use logdrive::core::{Core, CoreOptions, Disks, OpenError};
 use logdrive::mesh::Mesh;
 use logdrive::wire::BootName;
-use logdrive_shard::{Moment, Random};
+use logdrive_shard::{Moment, NodeId, Random};
 
 use super::jobs::stop_store;
 use super::services::start_service;
@@ -290,6 +290,12 @@ fn open_core(world: &mut World, at: CoreAt) -> Result<Result<OpenedCore, OpenErr
         core.set_auto_timing(Some(world.setup.settings.shard.election_base / 2));
     }
     core.set_node_count(world.setup.plan.nodes as usize);
+    if world.setup.plan.has_forgetting() {
+        let disaster = &world.cluster.disaster;
+        let is_removed = |id: &NodeId| disaster.informed.contains(&state.node) && disaster.lost.contains(id);
+        core.set_nodes((1..=world.setup.plan.nodes).map(NodeId).filter(|id| !is_removed(id)).collect());
+        core.retain_tombstones((world.setup.plan.seed % 3 / 2) as usize, (world.setup.plan.seed % 2) as u32);
+    }
     if world.setup.plan.has_comparisons() {
         core.set_compare_interval(COMPARE_INTERVAL);
     }

@@ -1,6 +1,6 @@
 //! Passing each question of a backup to its procedure.
 
-use logdrive_shard::LogIndex;
+use logdrive_shard::{GroupId, LogIndex};
 
 use super::bases::read_base;
 use super::cut::{on_hold, on_release};
@@ -8,8 +8,8 @@ use super::handler::BackupHandler;
 use super::survey::{find_replica, survey};
 use crate::ids::PortId;
 use crate::wire::maintenance::backup::{
-    CALM_MAX, Calm, Finish, Hold, Inspect, OpenBase, ReadBase, ReadLog, Refusal, Release, Renew, Survey,
-    SurveyPart,
+    CALM_MAX, Calm, Finish, HaveEnded, Hold, Inspect, OpenBase, ReadBase, ReadLog, Refusal, Release, Renew,
+    Survey, SurveyPart,
 };
 use crate::wire::maintenance::recovery::ReadRemains;
 use crate::wire::maintenance::{Question, Request, encode};
@@ -29,6 +29,10 @@ impl BackupHandler<'_> {
             SurveyPart::KIND => {
                 answer(request, |part: SurveyPart| Some(survey(self.parts, self.rafts, self.backups, &part)))
             }
+            HaveEnded::KIND => answer(request, |HaveEnded { mut groups }| {
+                groups.retain(|group| self.parts.dynamic.registry.has_ended(GroupId(*group)));
+                Some(groups)
+            }),
             Hold::KIND => {
                 answer(request, |hold: Hold| Some(on_hold(self.parts, self.rafts, self.backups, &hold)))
             }

@@ -8,6 +8,7 @@ use crate::api::StateMachine;
 use crate::base::replica::CommittedMembership;
 use crate::base::slot::SlotFlags;
 use crate::consensus::hosting::is_hosted;
+use crate::consensus::identity::is_outdated;
 use crate::owners::backup::Backups;
 use crate::owners::groups::Groups;
 use crate::owners::log::record::{decode_origin, decode_state};
@@ -58,7 +59,8 @@ pub(super) fn survey(
         Some(departure(id, table.origin(slot)?, groups.replica(slot).retired_by.as_deref()?))
     });
     let buried = tombstones.take(count).filter_map(|(id, tombstone)| {
-        let retired_by = decode_state(&tombstone.state)?.2.retired_by?;
+        let retired_by = decode_state(&tombstone.state)?.2.retired_by;
+        let retired_by = retired_by.filter(|by| !is_outdated(parts, *id, by))?;
         Some(departure(*id, &decode_origin(&tombstone.state)?.0, &retired_by))
     });
     let kept = table.dynamic().filter_map(|(slot, id)| {

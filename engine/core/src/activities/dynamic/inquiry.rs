@@ -29,6 +29,8 @@ pub(super) struct Findings {
     pub(super) used: Vec<(NodeId, GroupOrigin, Stage)>,
     /// A node that has the id on a core where the group does not belong, and so for another group.
     pub(super) other_core: Option<NodeId>,
+    /// A node knows no more than that the id's group has ended.
+    has_ended: bool,
     pub(super) unable: Vec<NodeId>,
     pub(super) unreachable: Vec<NodeId>,
     /// A node in contact has yet to answer.
@@ -38,7 +40,8 @@ pub(super) struct Findings {
 impl Findings {
     /// The furthest stage that any node reports for the group.
     pub(super) fn stage(&self, is_ours: impl Fn(&GroupOrigin) -> bool) -> Option<Stage> {
-        self.used.iter().filter(|used| is_ours(&used.1)).map(|used| used.2).max()
+        let stages = self.used.iter().filter(|used| is_ours(&used.1)).map(|used| used.2);
+        stages.chain(self.has_ended.then_some(Stage::Removed)).max()
     }
 
     /// Checks that the id belongs to neither another group nor a removed one.
@@ -70,7 +73,7 @@ impl Answer for IdStatus {
     }
 
     fn is_final(&self) -> bool {
-        matches!(self, IdStatus::Used(..))
+        matches!(self, IdStatus::Used(..) | IdStatus::Ended)
     }
 }
 
@@ -120,6 +123,7 @@ impl DynamicHandler<'_> {
             });
             match used {
                 Some(IdStatus::Used(origin, stage)) => findings.used.push((node, origin.clone(), *stage)),
+                _ if reports.contains(&Some(IdStatus::Ended)) => findings.has_ended = true,
                 _ if reports.is_empty() => {
                     findings.unreachable.push(node);
                     if is_on_other_core(self.parts, (group, root), node) {

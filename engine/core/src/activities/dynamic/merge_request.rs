@@ -66,7 +66,10 @@ impl DynamicHandler<'_> {
             after_elections(&self.parts.config, self.parts.now, STALL_ELECTIONS - 1) < progress.stalls_at;
         let elsewhere =
             if is_patient { Ok(false) } else { Err(Error::MergeRefused { why: MergeRefusal::OtherVoters }) };
-        let Some(seen) = watch(self.parts, slot, right) else { return elsewhere };
+        let Some(seen) = watch(self.parts, slot, right) else {
+            let has_ended = self.parts.dynamic.registry.has_ended(right);
+            return if has_ended { Err(Error::GroupRemoved { group: right }) } else { elsewhere };
+        };
         match seen.members.merged_into() {
             Some(successor) if successor == group => return Ok(true),
             None if !seen.members.is_removal() => {}

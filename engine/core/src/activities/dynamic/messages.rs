@@ -4,6 +4,7 @@ use logdrive_shard::GroupId;
 
 use super::handler::DynamicHandler;
 use super::inquiry::{on_report, on_room_answer};
+use crate::activities::lifecycle::forget::on_block_report;
 use crate::activities::lifecycle::proof::on_custody;
 use crate::activities::merges::in_place::on_frozen;
 use crate::activities::merges::steps::conclude;
@@ -32,6 +33,8 @@ impl DynamicHandler<'_> {
                     | GroupMessage::Compare(_)
                     | GroupMessage::AskCustody
                     | GroupMessage::Custody(_)
+                    | GroupMessage::AskEnded(_)
+                    | GroupMessage::Ended(_)
             ) || (self.parts.level >= LEVEL_WITH_GROUPS && self.parts.dynamic.registry.is_dynamic(*group))
         };
         let Some((group, message)) = GroupMessage::decode(bytes).filter(is_allowed) else {
@@ -66,6 +69,8 @@ impl DynamicHandler<'_> {
             ) => self.parts.counters.ignored += 1,
             (GroupMessage::AskCustody, _) => self.lifecycle_handler().send_custody(at, group),
             (GroupMessage::Custody(custody), _) => on_custody(self.parts, group, &custody),
+            (GroupMessage::AskEnded(report), _) => on_block_report(self.parts, at, group, report, false),
+            (GroupMessage::Ended(report), _) => on_block_report(self.parts, at, group, report, true),
             (GroupMessage::Query, _) => self.send_report(at, group, None),
             (GroupMessage::Create(origin), _) => self.send_report(at, group, Some(&origin)),
             (GroupMessage::Discard(origin), _) => discard_unborn(self.parts, self.rafts, group, &origin),

@@ -234,7 +234,9 @@ impl DynamicHandler<'_> {
 
     fn poll_remove(&mut self, group: GroupId, progress: &mut Progress) -> Result<bool, Error> {
         let Some(slot) = hosted_slot(&self.parts.groups, group) else {
-            return if has_committed_removal(&self.parts.groups, group) {
+            return if has_committed_removal(&self.parts.groups, group)
+                || self.parts.dynamic.registry.has_ended(group)
+            {
                 Ok(true)
             } else {
                 Err(Error::NoSuchGroup)

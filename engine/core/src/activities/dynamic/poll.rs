@@ -46,9 +46,11 @@ impl DynamicHandler<'_> {
         end_merge_steps(self.parts, self.rafts);
         end_inquiries(&mut self.parts.dynamic);
         self.lifecycle_handler().release_vacant_slots();
+        self.lifecycle_handler().poll_forgetting();
         search_when_due(self.parts, self.rafts);
         if self.parts.dynamic.is_idle() && self.parts.retirements.searches.is_empty() {
-            self.parts.dynamic.next_poll = self.parts.dynamic.search.due;
+            self.parts.dynamic.next_poll =
+                self.parts.dynamic.search.due.min(self.parts.dynamic.forgetting.next_work());
         }
     }
 }

@@ -40,7 +40,10 @@ impl LifecycleHandler<'_> {
         let cores = match registry.get(group) {
             Some(known) => known.core.0..known.core.0 + 1,
             None if (1..=registry.configured).contains(&group.0) => 0..registry.cores,
-            None => return Some(Glimpse::default()),
+            None => {
+                let custody = registry.has_ended(group).then_some(Custody::Removed);
+                return Some(Glimpse { custody, ..Glimpse::default() });
+            }
         };
         let mut glimpses = registry.board.glimpses();
         glimpses.wanted.insert(group);

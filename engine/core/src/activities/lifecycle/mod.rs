@@ -3,6 +3,7 @@
 pub(crate) mod copies;
 mod custody;
 pub(crate) mod damage;
+pub(crate) mod forget;
 pub(crate) mod handler;
 pub(crate) mod proof;
 pub(crate) mod refound;

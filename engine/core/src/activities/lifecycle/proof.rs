@@ -202,7 +202,8 @@ impl LifecycleHandler<'_> {
         if self.rafts[slot as usize].is_being_refounded() || mutant::SPLIT_REPLAY_DROPS_CHILD.on() {
             return true;
         }
-        if self.parts.dynamic.registry.get(child).is_some_and(|known| !known.is_hosted) {
+        let registry = &self.parts.dynamic.registry;
+        if registry.get(child).map_or(registry.has_ended(child), |known| !known.is_hosted) {
             return self.prove_or_set_aside(slot, split).is_some();
         }
         // The child may be on another core by now, or be a later replica.

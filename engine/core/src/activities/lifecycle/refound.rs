@@ -9,6 +9,7 @@ use crate::base::replica::LocalReplica;
 use crate::base::slot::SlotFlags;
 use crate::consensus::discard::discard_unborn;
 use crate::consensus::hosting::hosted_slot;
+use crate::consensus::identity::is_outdated;
 use crate::consensus::numbers::on_removal_reported;
 use crate::consensus::step::end_step;
 use crate::ids::Slot;
@@ -162,6 +163,9 @@ fn report_replica(group: GroupId, origin: Option<&GroupOrigin>, replica: &LocalR
 fn report_tombstone(parts: &Parts, group: GroupId) -> Option<ReplicaReport> {
     let (origin, state) = decode_origin(&parts.groups.table().tombstones().get(&group)?.state)?;
     let (state, _, replica) = decode_state(state)?;
+    if replica.retired_by.as_ref().is_some_and(|by| is_outdated(parts, group, by)) {
+        return None;
+    }
     Some(ReplicaReport { term: state.term.0, ..report_replica(group, Some(&origin), &replica) })
 }
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use logdrive_shard::{Group, GroupId, HardState, LogIndex, LogState, NodeId, ReplicaNumber, Setup};
 
 use super::copies::maybe_hold_back;
+use super::forget::on_buried;
 use super::handler::LifecycleHandler;
 use super::proof::is_remnant;
 use crate::api::{GroupCounters, StateMachine};
@@ -181,6 +182,7 @@ impl LifecycleHandler<'_> {
     }
 
     fn release_slot(&mut self, slot: u32) {
+        let group = self.parts.groups.id(slot);
         if self.parts.groups.table().is_free(slot) {
             // Its group is on another core, and a machine that was replaced since does not know the slot.
             self.parts.groups.table_mut().free(slot);
@@ -188,14 +190,16 @@ impl LifecycleHandler<'_> {
             unshare_everywhere(&self.parts.groups, &mut self.parts.peers, slot);
             let (groups, state) = (&self.parts.groups, self.rafts[slot as usize].hard_state());
             let state = state_of(groups, slot, state, groups.replica(slot))[..].into();
-            self.parts.peers.demand.forget_group(groups.id(slot));
+            self.parts.peers.demand.forget_group(group);
             let tombstone = Tombstone { generation: self.parts.log.generation(slot), state };
             self.parts.groups.table_mut().release(slot, tombstone);
             self.machine.forget(slot);
+            self.parts.dynamic.registry.update(group, |known| known.is_retiring = false);
+            on_buried(self.parts, group);
         }
         self.parts.rehoming.pledges.remove(&slot);
         self.clear_replica(slot);
-        self.parts.log.release_slot(slot);
+        self.parts.log.release_slot(&mut self.parts.groups, slot);
         self.parts.requests.release_slot(slot);
         self.parts.clocks.release_slot(slot);
         self.parts.dynamic.vacant.remove(&slot);
@@ -217,6 +221,7 @@ pub(crate) fn set_registry(
     parts.dynamic.registry = registry;
     let (registry, groups, core) = (&parts.dynamic.registry, &parts.groups, parts.core_id);
     let table = groups.table();
+    parts.log.ended_ids.0.iter().for_each(|(block, bits)| registry.note_ended(*block, bits));
     for group in table.dynamic().map(|(_, group)| group).chain(table.tombstones().keys().copied()) {
         let finding = match (table.slot_of(group), table.tombstones().get(&group)) {
             (Some(slot), _) => Finding {

@@ -63,6 +63,11 @@ impl RehomeHandler<'_> {
         }
         self.parts.rehoming.departures = Vec::new();
         registry.on_settled();
+        if registry.ended_version() > 0 {
+            // Another core's log may say that a group of this one has ended.
+            self.parts.dynamic.forgetting.version = 0;
+            poll_dynamic_soon(&mut self.parts.dynamic, self.parts.now);
+        }
     }
 
     /// Forgets a replica in memory, and leaves its disks alone. Returns its handle in the store, if it is open.

@@ -144,7 +144,10 @@ impl StoreHandler<'_> {
         if self.parts.now < faults.next_load {
             return;
         }
-        let files = faults.waiting.iter().filter(|(slot, _)| lacks_room(self.parts, **slot));
+        // A snapshot on its way is smaller, and a load would make the group drop it.
+        let is_due =
+            |slot| lacks_room(self.parts, slot) && !is_getting_snapshot(self.parts, self.snapshots, slot);
+        let files = faults.waiting.iter().filter(|(slot, _)| is_due(**slot));
         for (slot, file) in Vec::from_iter(files.filter_map(|(slot, file)| Some((*slot, file.clone()?)))) {
             lift_stop(self.parts, slot);
             self.begin_restore(slot, file);

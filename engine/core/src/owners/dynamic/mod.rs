@@ -17,6 +17,7 @@ use crate::base::registry::GroupRegistry;
 use crate::base::room::{Claimed, Need};
 use crate::ids::{CoreId, PortId, Slot};
 use crate::owners::feeds::ChangeBatch;
+use crate::owners::lifecycle::forgetting::Forgetting;
 use crate::owners::machine::split::Seed;
 use crate::wire::groups::{GroupOrigin, IdStatus, RoomAnswer};
 
@@ -52,6 +53,7 @@ pub(crate) struct Dynamic {
     /// Set by any core that has news for this one on the board.
     pub(crate) bell: Arc<AtomicBool>,
     pub(crate) search: Search,
+    pub(crate) forgetting: Forgetting,
     /// Slots whose first state record, or inherited term, is not durable yet, with its ticket once the log has accepted it.
     pub(crate) binding: BTreeMap<u32, Option<Ticket>>,
     /// Slots without a replica: when each may be released, and the ticket that covers its last write.
@@ -89,6 +91,7 @@ impl Dynamic {
             seeds: BTreeMap::new(),
             claims: Claims::default(),
             search: Search::NONE,
+            forgetting: Forgetting::default(),
             binding: BTreeMap::new(),
             vacant: BTreeMap::new(),
             events: None,
@@ -167,6 +170,7 @@ impl Dynamic {
             && self.binding.is_empty()
             && self.vacant.is_empty()
             && self.untouched.is_empty()
+            && self.forgetting.unpublished.is_empty()
     }
 }
 

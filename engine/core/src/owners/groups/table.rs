@@ -104,6 +104,21 @@ impl SlotTable {
         &self.tombstones
     }
 
+    /// The groups that have a tombstone, or are on another core.
+    pub(crate) fn without_slot(&self) -> impl Iterator<Item = GroupId> {
+        self.tombstones.keys().chain(self.departed.keys()).copied()
+    }
+
+    /// Whether a group is one of those.
+    pub(crate) fn has_record(&self, group: GroupId) -> bool {
+        self.tombstones.contains_key(&group) || self.departed.contains_key(&group)
+    }
+
+    pub(crate) fn forget(&mut self, group: GroupId) {
+        self.tombstones.remove(&group);
+        self.departed.remove(&group);
+    }
+
     /// Gives a slot to a group that has none, in exchange for its tombstone.
     pub(crate) fn assign(&mut self, group: GroupId) -> (u32, Option<Tombstone>) {
         let slot = self.reserve();

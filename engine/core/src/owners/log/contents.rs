@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use logdrive_shard::GroupId;
 use logdrive_wal::{AppendError, Disk, EntryHeader, OpenError, Recovery, StreamId, StreamSlot};
 
+use super::ended_ids::EndedIds;
 use super::promise::{self, RecordedPromise};
 use super::record::{RECORD_BYTES, decode_mark, decode_origin};
 use super::restored::RestoredLog;
@@ -127,7 +128,7 @@ impl LogContents {
     }
 
     fn of_all_groups(&self) -> Vec<(GroupId, Generation, StreamId, &Stream)> {
-        let streams = self.streams.iter().filter(|(id, _)| !RecordedPromise::is_in(**id));
+        let streams = self.streams.iter().filter(|(id, _)| generation_of(**id).0 != GroupId(0));
         let mut streams: Vec<_> =
             streams.map(|(id, stream)| (generation_of(*id).0, generation_of(*id).1, *id, stream)).collect();
         streams.sort_unstable_by_key(|(group, generation, ..)| (*group, *generation));
@@ -154,18 +155,28 @@ impl LogContents {
         groups
     }
 
-    /// Gives each new log the longest promise of the old ones, since a group may come from any of them.
-    pub fn copy_promise<D: Disk>(old: &[LogContents], new: &mut [RestoredLog<D>]) -> Result<(), CopyError> {
-        let records = old.iter().filter_map(|log| log.streams.get(&promise::STREAM)?.state.as_deref());
-        let Some(longest) = records.max_by_key(|record| RecordedPromise::duration_in(record)) else {
-            return Ok(());
-        };
-        for (at, log) in new.iter_mut().enumerate() {
-            let written = log.write(|wal| {
-                let stream = wal.stream(promise::STREAM);
-                wal.put_state(stream, longest)
-            });
-            written.map_err(|error| CopyError::Write(at, error))?;
+    /// What each new log gets, since a group may come from any old one: the longest promise, and all ids that have ended.
+    fn shared_records(old: &[LogContents]) -> Vec<(StreamId, Vec<u8>)> {
+        let promises = old.iter().filter_map(|log| log.streams.get(&promise::STREAM)?.state.clone());
+        let longest = promises.max_by_key(|record| RecordedPromise::duration_in(record));
+        let mut ended = EndedIds::default();
+        for (id, stream) in old.iter().flat_map(|log| &log.streams) {
+            EndedIds::block_in(*id)
+                .zip(stream.state.as_deref())
+                .map(|(block, state)| ended.read(block, state));
+        }
+        let blocks = ended.0.iter().map(|(block, bits)| EndedIds::record(*block, bits));
+        longest.map(|state| (promise::STREAM, state)).into_iter().chain(blocks).collect()
+    }
+
+    /// Writes the records that belong to no group.
+    pub fn copy_shared<D: Disk>(old: &[LogContents], new: &mut [RestoredLog<D>]) -> Result<(), CopyError> {
+        for (id, state) in LogContents::shared_records(old) {
+            for (at, log) in new.iter_mut().enumerate() {
+                let stream = log.stream(id);
+                log.write(|wal| wal.put_state(stream, &state))
+                    .map_err(|error| CopyError::Write(at, error))?;
+            }
         }
         Ok(())
     }
@@ -193,15 +204,14 @@ impl LogContents {
         if copier.read.ended(end, is_whole) == *self { copier.result } else { Err(CopyError::Unsteady) }
     }
 
-    /// Whether this log has all that the `old` ones hold of the groups that belong `here`, and a promise if they have.
+    /// Whether this log has all that the `old` ones hold of the groups that belong `here`, and the records of no group.
     pub fn is_copy_of(&self, old: &[LogContents], here: &dyn Fn(GroupId) -> bool) -> bool {
         let empty = Stream::default();
         let has = |(group, _, id, stream): (GroupId, Generation, StreamId, &Stream)| {
             !here(group) || self.streams.get(&id).unwrap_or(&empty).outline() == stream.outline()
         };
-        let has_promise = |log: &LogContents| log.streams.contains_key(&promise::STREAM);
         !self.has_losses
-            && (has_promise(self) || !old.iter().any(has_promise))
+            && LogContents::shared_records(old).iter().all(|(id, _)| self.streams.contains_key(id))
             && old.iter().flat_map(LogContents::of_groups).all(has)
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use logdrive_shard::GroupId;
-use logdrive_wal::{Disk, StreamSlot, Wal};
+use logdrive_wal::{Disk, StreamId, StreamSlot, Wal};
 
 use crate::base::generation::{Generation, generation_of, stream_of};
 
@@ -25,8 +25,6 @@ const LAST_GENERATION: Generation = Generation { life: u16::MAX, log: u16::MAX }
 pub(super) struct Lives {
     /// Those that are examined, and not forgotten.
     streams: BTreeSet<(GroupId, Generation)>,
-    /// The number of the log's streams that are examined.
-    examined: u32,
 }
 
 impl Lives {
@@ -36,9 +34,13 @@ impl Lives {
         wal: &mut Wal<D>,
         is_in_use: impl Fn(GroupId, StreamSlot) -> bool,
     ) {
-        for slot in (self.examined..wal.stream_count()).take(STREAMS_PER_TURN) {
-            let (group, generation) = generation_of(wal.stream_id(StreamSlot(slot)));
-            self.examined = slot + 1;
+        for _ in 0..STREAMS_PER_TURN {
+            let Some(new) = wal.pop_new_stream() else { return };
+            let (group, generation) = generation_of(wal.stream_id(new));
+            if group == GroupId(0) {
+                // The core's own streams have no lives.
+                continue;
+            }
             self.streams.insert((group, generation));
             for old in self.superseded(wal, group) {
                 let stream = wal.stream(stream_of(group, old));
@@ -52,6 +54,26 @@ impl Lives {
                 }
             }
         }
+    }
+
+    /// A group's streams, oldest first. `None` until all of the log's are examined.
+    pub(super) fn of_group<D: Disk>(&self, wal: &Wal<D>, group: GroupId) -> Option<Vec<StreamId>> {
+        let known = self.streams.range((group, Generation::default())..=(group, LAST_GENERATION));
+        (!wal.has_new_streams()).then(|| known.map(|it| stream_of(group, it.1)).collect())
+    }
+
+    /// Forgets all `streams` of a group, or returns false.
+    pub(super) fn forget<D: Disk>(&mut self, wal: &mut Wal<D>, group: GroupId, streams: &[StreamId]) -> bool {
+        let slots = Vec::from_iter(streams.iter().map(|id| wal.stream(*id)));
+        // A start that found an old life without the state that ends it would revive the replica. So that state has to go last.
+        let last = slots.iter().copied().rfind(|stream| wal.has_state(*stream));
+        let may_go = slots.iter().all(|stream| wal.entries(*stream).is_none() && wal.heal(*stream).is_ok())
+            && last.is_none_or(|last| wal.repeat_state(last).is_ok());
+        if may_go && slots.into_iter().all(|stream| wal.forget(stream)) {
+            streams.iter().for_each(|id| _ = self.streams.remove(&(group, generation_of(*id).1)));
+            return true;
+        }
+        false
     }
 
     /// A group's generations before the lives that stay.

@@ -7,6 +7,7 @@ mod backlog;
 pub(crate) mod cache;
 pub(crate) mod cold_reads;
 pub(crate) mod contents;
+pub(crate) mod ended_ids;
 pub(crate) mod intake;
 pub(crate) mod lives;
 mod pacing;
@@ -31,6 +32,7 @@ use logdrive_wal::{Disk, DiskError, ErasedDisk, Health, Point, StreamId, StreamS
 use self::awaiting_durable::AwaitingDurable;
 use self::cache::EntryCache;
 use self::cold_reads::ColdReads;
+use self::ended_ids::EndedIds;
 use self::intake::Intake;
 use self::lives::Lives;
 use self::throttle::Throttle;
@@ -63,6 +65,7 @@ pub(crate) struct Log {
     /// The logs of retired replicas that trail like other entries, if the machine hands data over. See `recovery/remnants.rs`.
     ended: Option<BTreeSet<StreamId>>,
     lives: Lives,
+    pub(crate) ended_ids: EndedIds,
     /// Bytes reserved for entries from other leaders; see `space`.
     headroom: u64,
     /// The most that a live replica's hard state takes in the log.
@@ -125,6 +128,7 @@ impl Log {
             undiscarded: BTreeSet::new(),
             ended: None,
             lives: Lives::default(),
+            ended_ids: EndedIds::default(),
             retry_at: Moment::NEVER,
             blocked_check_at: Moment::NEVER,
             blocked: Vec::new(),

@@ -7,6 +7,7 @@ use logdrive_wal::{AppendError, EntryHeader, StreamId, StreamSlot, Ticket};
 
 use super::Log;
 use super::cold_reads::ReadPurpose;
+use super::promise;
 use super::record::{RECORD_BYTES, state_of};
 use crate::base::generation::{Generation, generation_of, stream_of};
 use crate::base::replica::LocalReplica;
@@ -28,9 +29,11 @@ impl Log {
         stream
     }
 
-    /// Drops entries that were read for the slot's group and never applied.
-    pub(crate) fn release_slot(&mut self, slot: u32) {
+    /// Drops entries that were read for the slot's group and never applied. Its stream's handle may go to another stream.
+    pub(crate) fn release_slot(&mut self, groups: &mut Groups, slot: u32) {
         self.cold_reads.discard(slot, ReadPurpose::Apply);
+        let stream = self.wal.stream(promise::STREAM);
+        (self.streams[slot as usize], groups[slot].stream) = (stream, stream);
     }
 
     /// Discards a group's entries up to `index` on disk.
@@ -209,6 +212,18 @@ impl Log {
         });
     }
 
+    /// Lets all records of a group without a slot leave the log. Returns false if that has to wait.
+    pub(crate) fn forget_group(&mut self, groups: &Groups, group: GroupId) -> bool {
+        let Some(streams) = self.lives.of_group(&self.wal, group) else { return false };
+        self.discard_superseded(groups, streams.iter().copied());
+        let is_forgotten = self.has_ample_room() && self.lives.forget(&mut self.wal, group, &streams);
+        for stream in streams.iter().filter(|_| is_forgotten) {
+            self.undiscarded.remove(stream);
+            self.ended.as_mut().map(|ended| ended.remove(stream));
+        }
+        is_forgotten
+    }
+
     /// The group whose current generation is in `stream`.
     pub(super) fn slot_of_stream(&self, groups: &Groups, stream: StreamSlot) -> Option<u32> {
         let (group, _) = generation_of(self.wal.stream_id(stream));
@@ -248,7 +263,11 @@ impl Log {
         generation: Generation,
         state: &[u8],
     ) -> Result<Ticket, AppendError> {
-        let stream = self.wal.stream(stream_of(group, generation));
+        self.write_whole_state(stream_of(group, generation), state)
+    }
+
+    pub(super) fn write_whole_state(&mut self, id: StreamId, state: &[u8]) -> Result<Ticket, AppendError> {
+        let stream = self.wal.stream(id);
         let ticket = self.wal.put_state(stream, state)?;
         // If this fails, the next start finds the stream in doubt, which is safe.
         Ok(self.wal.heal(stream).unwrap_or(ticket))

@@ -90,6 +90,7 @@ pub(crate) fn recover(
         groups: groups.collect(),
         applier: Applier::new(machine, Sessions::new(options.groups.len()), now, guard.catches_panics()),
         promised: RecordedPromise::default(),
+        ended_ids: Default::default(),
         foreign_records: 0,
         unknown: None,
         unsupported: None,
@@ -126,7 +127,7 @@ pub(crate) fn recover(
             "the log has records of groups that this core does not host"
         );
     }
-    let Replay { table, groups: replayed, mut applier, promised, has_unknown_losses, .. } = replay;
+    let Replay { table, groups: replayed, mut applier, promised, ended_ids, has_unknown_losses, .. } = replay;
     for (group, tombstone) in table.tombstones() {
         store.forget(*group, tombstone.generation.number() - 1);
     }
@@ -141,6 +142,7 @@ pub(crate) fn recover(
     let states = states.collect();
     let groups = Groups::new(now, table, states);
     let mut log = Log::new(wal, &groups, replayed.iter().map(|group| group.generation).collect(), settings);
+    log.take_ended_ids(ended_ids);
     let Applier { machine, sessions, applied, peaks, mut leftovers, .. } = applier;
     if hands_data_over {
         log.keep_ended_logs(&mut leftovers.superseded);
@@ -179,7 +181,7 @@ fn take_seeds(applier: &mut Applier, table: &SlotTable, replayed: &[RecoveredGro
     for (_, seed) in &mut applier.unsaved_seeds {
         let has_begun = match table.slot_of(seed.child) {
             Some(slot) => replayed[slot as usize].log_last() > LogIndex(0),
-            None => table.tombstones().contains_key(&seed.child) || table.departed(seed.child).is_some(),
+            None => table.has_record(seed.child),
         };
         if has_begun {
             seed.state = SeedState::Unneeded;

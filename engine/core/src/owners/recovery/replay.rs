@@ -12,6 +12,7 @@ use crate::base::slot::put;
 use crate::base::whereabouts::Mark;
 use crate::ids::GROUP_ID_MAX;
 use crate::owners::groups::table::{SlotTable, Tombstone};
+use crate::owners::log::ended_ids::EndedIds;
 use crate::owners::log::promise::RecordedPromise;
 use crate::owners::log::record::{STATE_VERSION, decode_mark, decode_origin, decode_state};
 
@@ -22,6 +23,7 @@ pub(super) struct Replay<'a> {
     pub(super) applier: Applier,
     /// The promise duration that earlier runs recorded in the log.
     pub(super) promised: RecordedPromise,
+    pub(super) ended_ids: EndedIds,
     /// The number of records of groups that this core does not host.
     pub(super) foreign_records: u64,
     /// Set if a record has an unknown format.
@@ -37,6 +39,11 @@ impl Replay<'_> {
     /// The slot of a stream; `None` for groups that this core does not host, and for earlier generations.
     fn slot(&mut self, stream: StreamId) -> Option<usize> {
         if RecordedPromise::is_in(stream) {
+            return None;
+        }
+        if let Some(block) = EndedIds::block_in(stream) {
+            // Its state may be lost, and must then be written again.
+            self.ended_ids.0.entry(block).or_default();
             return None;
         }
         let (group, generation) = generation_of(stream);
@@ -125,8 +132,15 @@ impl Replay<'_> {
         self.follow_marks();
         let nameless: Vec<_> =
             self.table.dynamic().filter(|(slot, _)| self.table.origin(*slot).is_none()).collect();
+        let is_behind = self.groups.iter().any(RecoveredGroup::may_reshape);
         for (slot, group) in nameless {
-            tracing::error!(%group, "the disk lost every state record of the group; its other members must restore it");
+            let generation = &mut self.groups[slot as usize].generation;
+            if !self.ended_ids.contains(group) {
+                tracing::error!(%group, "the disk lost every state record of the group; its other members must restore it");
+            } else if !is_behind {
+                // Its files and rows go with its life. Those of a store that has gone back may be needed, and wait for a later start.
+                *generation = generation.next().unwrap_or(*generation);
+            }
             self.release(slot, &[]);
         }
         for slot in 0..self.groups.len() {
@@ -187,6 +201,12 @@ impl Recovery for Replay<'_> {
     fn state(&mut self, stream: StreamId, state: &[u8]) {
         if RecordedPromise::is_in(stream) {
             if !self.promised.read(state) {
+                self.refuse(stream, state);
+            }
+            return;
+        }
+        if let Some(block) = EndedIds::block_in(stream) {
+            if !self.ended_ids.read(block, state) {
                 self.refuse(stream, state);
             }
             return;

@@ -22,6 +22,7 @@ questions! {
     24 Inspect -> Vec<Inspected>,
     25 Calm -> (),
     26 SurveyPart -> (Census, Option<u64>),
+    27 HaveEnded -> Vec<u64>,
 }
 
 /// How long a core keeps files and entries for a silent coordinator.
@@ -49,6 +50,12 @@ pub struct Survey;
 pub struct SurveyPart {
     pub from: u64,
     pub tombstones_max: u32,
+}
+
+/// Asks a node which of these groups ended so long ago that their tombstones may be gone. Builds without feature level 8 cannot read this.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug)]
+pub struct HaveEnded {
+    pub groups: Vec<u64>,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug)]

@@ -253,6 +253,7 @@ impl Cluster {
         let (latency, level, auto_timing) =
             (self.setup.disk_latency.clone(), self.setup.level, self.setup.auto_timing);
         let (now, panics_at, keeps) = (self.now, self.setup.panics_at, self.setup.keeps);
+        let (nodes, tombstones_kept) = (self.setup.nodes, self.setup.tombstones_kept);
         let identity = (node, self.setup.digest_scheme);
         let this = self.node(node);
         this.store.state().identity = identity;
@@ -280,6 +281,10 @@ impl Cluster {
         };
         let mut core = core.unwrap_or_else(|error| panic!("node {node} does not open: {error}"));
         core.set_level(level);
+        if let Some(groups) = tombstones_kept {
+            core.set_nodes((1..=nodes).map(NodeId).collect());
+            core.retain_tombstones(groups, 0);
+        }
         if auto_timing {
             core.set_auto_timing(None);
         }

@@ -44,6 +44,8 @@ pub struct Setup {
     /// Pulses carry echo delays, as between real nodes.
     pub measures_round_trips: bool,
     pub auto_timing: bool,
+    /// If set, nodes keep the tombstones of only so many groups that have ended.
+    pub tombstones_kept: Option<usize>,
     /// What the state machines of nodes started from now on report.
     pub digest_scheme: DigestScheme,
 }
@@ -89,6 +91,7 @@ impl Default for Setup {
             link_delay: Duration::from_micros(200),
             measures_round_trips: false,
             auto_timing: false,
+            tombstones_kept: None,
             digest_scheme: DigestScheme::Unversioned,
         }
     }
