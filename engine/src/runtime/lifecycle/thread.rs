@@ -200,6 +200,10 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         }
     };
     core.set_registry(node.registry.clone());
+    // No test of processes ends thousands of groups.
+    if let Some(groups) = std::env::var("LOGDRIVE_TEST_TOMBSTONES").ok().and_then(|it| it.parse().ok()) {
+        core.retain_tombstones(groups, 1);
+    }
     let waking = Arc::downgrade(&node);
     // A core that has stopped needs no turn.
     node.registry

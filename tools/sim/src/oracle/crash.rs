@@ -63,6 +63,7 @@ pub(super) fn check(core: &DurableCore, world: &World, at: CoreAt) -> CheckResul
     // This disk type is the cores', so the log is compiled only once.
     let log = Wal::open(WatchedDisk::new(disk, None), options, world.now(), &mut recovered);
     drop(log.map_err(|error| unreadable(error.to_string()))?);
+    let registry = &world.cluster.nodes[world.node_of(at)].registry;
     for (group, member) in &core.members {
         let replica = world.core(at).and_then(|core| Some((core, core.slot_of(*group)?)));
         // With rows, the entries stay until their space is wanted, so that a repaired store can replay them.
@@ -70,6 +71,10 @@ pub(super) fn check(core: &DurableCore, world: &World, at: CoreAt) -> CheckResul
             let left = recovered.entries.keys().find(|(stream, _)| life_of(*stream).0 == *group);
             ensure(left.is_none(), "the log keeps no entry of a group that left", || format!("{left:x?}"))
                 .map_err(|broken| broken.in_group(*group))?;
+        }
+        if !member.has_replica && registry.has_ended(*group) {
+            // Its records may go.
+            continue;
         }
         // A compaction may be durable before the log sees its completion.
         let cut = replica.map_or(0, |(core, slot)| core.snapshot_status(slot).log_first.0.saturating_sub(1));

@@ -213,6 +213,13 @@ fn end_round(parts: &mut Parts) -> GroupId {
         }
         record(parts, block, &ended);
     }
+    if dropped > 0 {
+        tracing::info!(
+            core = parts.core_id.0,
+            groups = dropped,
+            "dropped the tombstones of groups that ended long ago"
+        );
+    }
     next
 }
 
