@@ -179,6 +179,25 @@ fn read_between_two_attempts_to_load_applies_nothing_twice() {
 }
 
 #[test]
+fn read_after_a_load_that_has_failed_for_good_finds_no_empty_state() {
+    let mut setup = scrubbed(on_disk(3));
+    setup.settings.snapshots.keep_trailing_entries = 1_000;
+    let mut cluster = started(setup);
+    Client::new(&mut cluster, 1).write(&mut cluster, 0..5);
+    cluster.store(3).can_recover = true;
+    cluster.store(3).failures_are_full_disks = true;
+    cluster.store(3).failures.insert(b"load".to_vec(), u32::MAX);
+    cluster.store(3).damaged.insert(1);
+    cluster.run_until(ms(9_000), |cluster| cluster.store(3).recoveries > 0);
+    cluster.store(3).failures_are_full_disks = false;
+    cluster.run_for(ms(2_000));
+    assert!(cluster.failure(3, 1).is_some() && has_fault(&mut cluster, 3, 1).is_none());
+    for _ in 0..2 {
+        assert_eq!(cluster.local_count(3, 1, 1), Err(Error::QueryFailed));
+    }
+}
+
+#[test]
 fn damaged_leader_hands_over_and_is_refilled_even_when_idle() {
     for (trailing, is_writing) in [(0, false), (0, true), (1_000, false), (1_000, true)] {
         // Below that level, it takes a leader that has cut its log.

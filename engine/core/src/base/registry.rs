@@ -361,6 +361,7 @@ impl GroupRegistry {
     /// Drops the registration of a group that has ended.
     pub(crate) fn forget(&self, group: GroupId) {
         self.write(group, |groups| groups.remove(&group));
+        self.board.glimpses().wanted.remove(&group);
     }
 
     #[doc(hidden)]

@@ -41,7 +41,7 @@ pub(crate) fn remove_if_left_behind(parts: &mut Parts, rafts: &mut Rafts, slot: 
         && known.voters() != [me]
         && !hears(&parts.peers, parts.now, raft.leader())
         && (known.members().all(|node| node == me || parts.dynamic.registry.is_removed(node))
-            || parts.dynamic.registry.has_ended(parts.groups.id(slot)));
+            || (!raft.is_leader() && parts.dynamic.registry.has_ended(parts.groups.id(slot))));
     if is_left_behind {
         // If the group lives on elsewhere, it has a later configuration, and its replicas ignore this removal.
         let index = raft.committed_membership().0.max(UNBORN).next();

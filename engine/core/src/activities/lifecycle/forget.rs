@@ -25,6 +25,8 @@ const ROUND_ELECTIONS: u32 = 1;
 /// The most blocks of ids in one round, and the most groups dropped in it.
 const BLOCKS_MAX: usize = 16;
 const DROPPED_MAX: usize = 1024;
+/// A warning comes each time that the waiting tombstones have doubled from here.
+const WARNED_MIN: usize = 2048;
 
 impl LifecycleHandler<'_> {
     pub(crate) fn poll_forgetting(&mut self) {
@@ -121,6 +123,16 @@ fn begin_round(parts: &mut Parts, first: GroupId) {
     let links: Option<Vec<usize>> =
         state.nodes.iter().filter(|node| **node != parts.me).map(link_to).collect();
     let Some(links) = links.filter(|_| state.nodes.contains(&parts.me)) else {
+        if state.due.len() >= 2 * state.warned_at.max(WARNED_MIN) {
+            state.warned_at = state.due.len();
+            let away = state.nodes.iter().filter(|node| **node != parts.me && link_to(node).is_none());
+            tracing::warn!(
+                core = parts.core_id.0,
+                groups = state.due.len(),
+                nodes = ?Vec::from_iter(away.map(|node| node.0)),
+                "old tombstones take memory and log while these nodes are away; start them, or remove them from the cluster"
+            );
+        }
         return state.whole_since = None;
     };
     let since = *state.whole_since.get_or_insert(parts.now);

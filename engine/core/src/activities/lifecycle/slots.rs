@@ -246,6 +246,9 @@ pub(crate) fn set_registry(
             is_hosted,
             retired_by(groups, group).and_then(|by| by.1.merged_into()),
         );
+        if table.slot_of(group).is_some() && !is_hosted {
+            registry.update(group, |known| known.is_retiring = known.core == core);
+        }
         if let Some(IdStatus::Used(origin, stage)) = id_status(parts, rafts, machine, group) {
             registry.note_origin(group, &origin, stage);
             if !is_home(&parts.dynamic, groups, core, origin.root(group)) {

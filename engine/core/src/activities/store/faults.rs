@@ -19,7 +19,7 @@ use std::time::Duration;
 use logdrive_shard::{Group, GroupId, LogIndex, Moment};
 
 use super::backpressure::fail_disk_reads;
-use super::damage::{awaits_load, faults_of, note_damage};
+use super::damage::{awaits_load, faults_of, note_damage, resumes_from_store};
 use super::handler::StoreHandler;
 use crate::activities::snapshots::cancel::{forget_syncs_after, reset_applied_membership};
 use crate::activities::snapshots::queries::is_getting_snapshot;
@@ -94,7 +94,7 @@ impl StoreHandler<'_> {
     /// Reacts to the fault of a job or of one of its reads. Returns whether the group has gone back to an earlier index.
     #[cold]
     pub(crate) fn on_job_failed(&mut self, slot: u32, task: &Task, failure: &Failure) -> bool {
-        // The file is the group's state, whatever the store has.
+        // A wipe may have failed too, and left an older state.
         let is_loading = self.parts.problems.is_restoring(slot) || awaits_load(self.backend, slot);
         if is_loading || matches!(task, Task::Wipe) {
             return false;
@@ -158,6 +158,13 @@ impl StoreHandler<'_> {
     fn rewind(&mut self, slot: u32, remainder: &Remainder) -> bool {
         let base = if let Remainder::At(base) = remainder { Some((**base).clone()) } else { None };
         let index = base.as_ref().map_or(LogIndex(0), |base| base.index);
+        // A failed load leaves the store without the group, whose state is in the file.
+        if base.is_none()
+            && self.parts.stops.failure(slot).is_some()
+            && !resumes_from_store(self.backend, slot)
+        {
+            return false;
+        }
         if self.backend.on_disk().faults.run == 0 || self.rafts[slot as usize].first_index() > index.next() {
             return false;
         }

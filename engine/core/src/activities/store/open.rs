@@ -81,9 +81,13 @@ impl StoreHandler<'_> {
 
     /// Deletes the data of groups that the previous run had left, and that have no slot any more.
     fn wipe_buried(&mut self, records: &BTreeMap<GroupId, Record>) {
-        for (&group, &Record { life, .. }) in records {
+        for (&group, &Record { life, ref base, .. }) in records {
             let tombstone = self.parts.groups.table().tombstones().get(&group);
-            let is_buried = tombstone.is_some_and(|tombstone| life < tombstone.generation.life);
+            // Without a tombstone, only a deletion that has begun is finished. A store that has gone back may need whole rows for a merge.
+            let is_forgotten =
+                self.parts.log.ended_ids.contains(group) && self.parts.groups.slot_of(group).is_none();
+            let is_buried = tombstone.is_some_and(|tombstone| life < tombstone.generation.life)
+                || (is_forgotten && base.is_none());
             let is_nameless = tombstone.is_some_and(|tombstone| tombstone.state.is_empty());
             let has_departed = self.parts.groups.table().departed(group).is_some();
             let OnDisk { store, owner, .. } = self.backend.on_disk();

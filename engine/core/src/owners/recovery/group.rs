@@ -149,12 +149,6 @@ impl RecoveredGroup {
         self.lacks_state() || later.any(|known| matches!(known.1.intent(), Some(Intent::Split { .. })))
     }
 
-    /// Whether its state may be from before a split or a merge.
-    pub(super) fn may_reshape(&self) -> bool {
-        let mut later = self.memberships.iter().filter(|known| known.0.0 > self.applied);
-        self.may_have_split() || later.any(|known| matches!(known.1.intent(), Some(Intent::Absorb { .. })))
-    }
-
     /// Whether its log begins beyond its state.
     pub(super) fn lacks_state(&self) -> bool {
         self.log.first.0 > self.applied + 1

@@ -129,7 +129,8 @@ pub(crate) fn recover(
     }
     let Replay { table, groups: replayed, mut applier, promised, ended_ids, has_unknown_losses, .. } = replay;
     for (group, tombstone) in table.tombstones() {
-        store.forget(*group, tombstone.generation.number() - 1);
+        let is_forgotten = tombstone.state.is_empty() && ended_ids.contains(*group);
+        store.forget(*group, if is_forgotten { u32::MAX } else { tombstone.generation.number() - 1 });
     }
     guard.suspects = std::mem::take(&mut applier.suspects);
     let has_panicked = guard.replace_broken(&mut applier.machine, applier.panicked.take(), &table);

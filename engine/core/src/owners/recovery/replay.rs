@@ -132,14 +132,10 @@ impl Replay<'_> {
         self.follow_marks();
         let nameless: Vec<_> =
             self.table.dynamic().filter(|(slot, _)| self.table.origin(*slot).is_none()).collect();
-        let is_behind = self.groups.iter().any(RecoveredGroup::may_reshape);
         for (slot, group) in nameless {
-            let generation = &mut self.groups[slot as usize].generation;
+            // A bundle or an older store may still have a group whose tombstone is gone.
             if !self.ended_ids.contains(group) {
                 tracing::error!(%group, "the disk lost every state record of the group; its other members must restore it");
-            } else if !is_behind {
-                // Its files and rows go with its life. Those of a store that has gone back may be needed, and wait for a later start.
-                *generation = generation.next().unwrap_or(*generation);
             }
             self.release(slot, &[]);
         }
