@@ -27,6 +27,8 @@ const BLOCKS_MAX: usize = 16;
 const DROPPED_MAX: usize = 1024;
 /// A warning comes each time that the waiting tombstones have doubled from here.
 const WARNED_MIN: usize = 2048;
+/// No link is up at a start.
+const WARNED_AFTER_ROUNDS: u32 = 64;
 
 impl LifecycleHandler<'_> {
     pub(crate) fn poll_forgetting(&mut self) {
@@ -122,8 +124,10 @@ fn begin_round(parts: &mut Parts, first: GroupId) {
     let link_to = |node: &NodeId| peers.iter().position(|link| link.node() == *node && link.in_contact());
     let links: Option<Vec<usize>> =
         state.nodes.iter().filter(|node| **node != parts.me).map(link_to).collect();
-    let Some(links) = links.filter(|_| state.nodes.contains(&parts.me)) else {
-        if state.due.len() >= 2 * state.warned_at.max(WARNED_MIN) {
+    let Some(links) = links else {
+        state.missed_rounds = state.missed_rounds.saturating_add(1);
+        if state.missed_rounds > WARNED_AFTER_ROUNDS && state.due.len() >= 2 * state.warned_at.max(WARNED_MIN)
+        {
             state.warned_at = state.due.len();
             let away = state.nodes.iter().filter(|node| **node != parts.me && link_to(node).is_none());
             tracing::warn!(
@@ -135,8 +139,10 @@ fn begin_round(parts: &mut Parts, first: GroupId) {
         }
         return state.whole_since = None;
     };
+    state.missed_rounds = 0;
     let since = *state.whole_since.get_or_insert(parts.now);
     if parts.now < after_elections(&parts.config, since, state.retention.elections)
+        || !state.nodes.contains(&parts.me)
         || parts.level < LEVEL_WITH_ENDED_IDS
         || is_apart(parts)
     {

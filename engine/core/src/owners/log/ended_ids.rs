@@ -1,7 +1,8 @@
 //! The ids of the groups that have ended, recorded in a core's log. `activities/lifecycle/forget.rs` says when one is added.
 //!
 //! Each block of 4,096 ids is the state of a stream of group 0. The upper half of the stream's id is the block's number plus 2. The state
-//! is the version (1 byte, 1) and 512 bytes, with a bit for each id. Logs have these from feature level 8 on (0.1.4, not released yet).
+//! is the version (1 byte, 1) and 512 bytes, with a bit for each id.
+//! Logs have these from feature level 8 on (0.1.4, not released yet). Commit 774596b9 first wrote version 1.
 
 use std::collections::BTreeMap;
 
