@@ -24,12 +24,11 @@ mod trim;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use self::ended::Ended;
 use self::pressure::{Outlook, Pressure};
 pub(super) use self::rewrite::LastRewrite;
 use self::rewrite::Rewriter;
 use self::trim::TrimStage;
-use super::{StreamSlot, Wal};
+use super::{StreamId, StreamSlot, Wal};
 use crate::disk::Disk;
 use crate::format::{BLOCK, Lsn, SegmentId};
 use crate::mutant;
@@ -70,6 +69,17 @@ struct CompactionRequest {
     bytes: u64,
     /// The request stands while the stream has entries before this position.
     before: Lsn,
+}
+
+/// The streams that have ended, and those that have their slots.
+#[derive(Debug, Default)]
+struct Ended {
+    /// The forgotten streams, each with the last segment that may have a record of it.
+    forgotten: VecDeque<(StreamSlot, StreamId, SegmentId)>,
+    /// The slots below this were reported as new.
+    reported: u32,
+    /// Those of them that have another stream since.
+    reused: Vec<StreamSlot>,
 }
 
 /// The state of reclaim.

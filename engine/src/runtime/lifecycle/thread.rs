@@ -200,7 +200,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         }
     };
     core.set_registry(node.registry.clone());
-    // No test of processes ends thousands of groups.
+    // The process test ends too few groups to exceed the usual retention.
     if let Some(groups) = std::env::var("LOGDRIVE_TEST_TOMBSTONES").ok().and_then(|it| it.parse().ok()) {
         core.retain_tombstones(groups, 1);
     }

@@ -1,20 +1,7 @@
 //! For an owner whose streams end.
 
-use std::collections::VecDeque;
-
 use crate::disk::Disk;
-use crate::format::SegmentId;
 use crate::wal::{AppendError, StreamId, StreamSlot, Ticket, Wal};
-
-#[derive(Debug, Default)]
-pub(super) struct Ended {
-    /// The forgotten streams, each with the last segment that may have a record of it.
-    forgotten: VecDeque<(StreamSlot, StreamId, SegmentId)>,
-    /// The slots below this were reported as new.
-    reported: u32,
-    /// Those of them that have another stream since.
-    reused: Vec<StreamSlot>,
-}
 
 impl<D: Disk> Wal<D> {
     /// The number of streams in memory. Their slots count up from 0.

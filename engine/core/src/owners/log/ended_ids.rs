@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 
 use logdrive_shard::GroupId;
-use logdrive_wal::{StreamId, Ticket};
+use logdrive_wal::StreamId;
 
-use super::Log;
 use crate::wire::bytes::Reader;
 use crate::wire::ended::{BLOCK_IDS, IdBits, block_of};
 
@@ -48,34 +47,6 @@ impl EndedIds {
         let mut state = vec![VERSION];
         bits.encode(&mut state);
         (StreamId((block.0 / BLOCK_IDS + FIRST_STREAM) << 32), state)
-    }
-}
-
-impl Log {
-    /// Takes what a start has found, and clears the marks of damage. Bits that are lost count as tombstones that are.
-    pub(crate) fn take_ended_ids(&mut self, found: EndedIds) {
-        for (block, bits) in &found.0 {
-            let (id, state) = EndedIds::record(*block, bits);
-            let stream = self.wal.stream(id);
-            if self.wal.is_state_in_doubt(stream) || self.wal.is_tainted(stream).is_some() {
-                // Without room, the next start tries again.
-                let _ = self.write_whole_state(id, &state);
-            }
-        }
-        self.ended_ids = found;
-    }
-
-    /// Records more ids. Returns a ticket that covers them, unless there are none, or the log has no room to spare.
-    pub(crate) fn record_ended(&mut self, block: GroupId, new: &IdBits) -> Option<Ticket> {
-        let mut bits = self.ended_ids.0.get(&block).cloned().unwrap_or_default();
-        if !bits.add(new) {
-            return None;
-        }
-        let (stream, state) = EndedIds::record(block, &bits);
-        self.admit_beside_headroom(state.len() as u64).ok()?;
-        let ticket = self.write_whole_state(stream, &state).ok()?;
-        self.ended_ids.0.insert(block, bits);
-        Some(ticket)
     }
 }
 

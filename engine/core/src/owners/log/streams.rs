@@ -7,6 +7,7 @@ use logdrive_wal::{AppendError, EntryHeader, StreamId, StreamSlot, Ticket};
 
 use super::Log;
 use super::cold_reads::ReadPurpose;
+use super::ended_ids::EndedIds;
 use super::promise;
 use super::record::{RECORD_BYTES, state_of};
 use crate::base::generation::{Generation, generation_of, stream_of};
@@ -14,6 +15,7 @@ use crate::base::replica::LocalReplica;
 use crate::base::slot::{SlotFlags, put};
 use crate::mutant;
 use crate::owners::groups::Groups;
+use crate::wire::ended::IdBits;
 
 impl Log {
     pub(crate) fn generation(&self, slot: u32) -> Generation {
@@ -266,7 +268,33 @@ impl Log {
         self.write_whole_state(stream_of(group, generation), state)
     }
 
-    pub(super) fn write_whole_state(&mut self, id: StreamId, state: &[u8]) -> Result<Ticket, AppendError> {
+    /// Takes the ended ids that a start has found, and clears the marks of damage. Bits that are lost count as tombstones that are.
+    pub(crate) fn take_ended_ids(&mut self, found: EndedIds) {
+        for (block, bits) in &found.0 {
+            let (id, state) = EndedIds::record(*block, bits);
+            let stream = self.wal.stream(id);
+            if self.wal.is_state_in_doubt(stream) || self.wal.is_tainted(stream).is_some() {
+                // Without room, the next start tries again.
+                let _ = self.write_whole_state(id, &state);
+            }
+        }
+        self.ended_ids = found;
+    }
+
+    /// Records more ids as ended. Returns a ticket that covers them, unless there are none, or the log has no room to spare.
+    pub(crate) fn record_ended(&mut self, block: GroupId, new: &IdBits) -> Option<Ticket> {
+        let mut bits = self.ended_ids.0.get(&block).cloned().unwrap_or_default();
+        if !bits.add(new) {
+            return None;
+        }
+        let (stream, state) = EndedIds::record(block, &bits);
+        self.admit_beside_headroom(state.len() as u64).ok()?;
+        let ticket = self.write_whole_state(stream, &state).ok()?;
+        self.ended_ids.0.insert(block, bits);
+        Some(ticket)
+    }
+
+    fn write_whole_state(&mut self, id: StreamId, state: &[u8]) -> Result<Ticket, AppendError> {
         let stream = self.wal.stream(id);
         let ticket = self.wal.put_state(stream, state)?;
         // If this fails, the next start finds the stream in doubt, which is safe.
