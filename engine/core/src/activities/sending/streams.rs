@@ -65,7 +65,7 @@ impl SendHandler<'_> {
     pub(crate) fn stream_task(&mut self, slot: u32) -> Option<Task> {
         let (&id, _) =
             self.snapshots.stored.streams.iter().find(|(_, it)| it.of.0 == slot && it.index.is_none())?;
-        let meta = self.store_handler().meta_to_freeze(slot);
+        let meta = self.store_handler().meta_to_freeze(slot).filter(|meta| !meta.membership.is_empty());
         let stream = self.snapshots.stored.streams.get_mut(&id)?;
         (stream.index, stream.has_failed) = (Some(self.parts.groups[slot].applied), meta.is_none());
         Some(Task::Stream(Box::new(StreamFreeze { id, meta: meta?, states: None })))

@@ -1,6 +1,6 @@
 //! Questions about the snapshots of a group. Nothing here changes any state.
 
-use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Moment, NodeId};
+use logdrive_shard::{Config as ShardConfig, Group, LogIndex, Membership, Moment, NodeId};
 
 pub(crate) use crate::activities::feeds::reach::bytes_after;
 use crate::api::CoreSettings;
@@ -17,6 +17,7 @@ use crate::owners::log::Log;
 use crate::owners::machine::outcomes::GroupOutcomes;
 use crate::owners::machine::sessions::Sessions;
 use crate::owners::snapshots::Snapshots;
+use crate::owners::snapshots::digests::RefillStage;
 use crate::owners::snapshots::jobs::Writing;
 use crate::owners::snapshots::status::{SnapshotCounters, SnapshotStatus, TransferStatus, TransferStep};
 use crate::owners::snapshots::transfers::Outgoing;
@@ -174,6 +175,31 @@ pub(crate) fn is_writing_seed(rafts: &[Group], snapshots: &Snapshots, slot: u32)
 pub(crate) fn applied_membership_bytes(snapshots: &Snapshots, slot: u32) -> Vec<u8> {
     let membership = &snapshots.groups[slot as usize].membership;
     if membership.is_empty() { Vec::new() } else { membership.encode_abridged(crc32c::crc32c) }
+}
+
+/// Whether a group's applied state can become a file. A member that replays a log from its start knows no configuration at first, and
+/// nothing could start from such a snapshot.
+pub(crate) fn may_become_file(snapshots: &Snapshots, slot: u32) -> bool {
+    !snapshots.groups[slot as usize].membership.is_empty() || wants_evidence(snapshots, slot)
+}
+
+/// Completes the header of a file that begins now. Evidence without a configuration names this node, since a restore chooses its own
+/// members. `None` for any other file without one.
+pub(crate) fn configured(
+    parts: &Parts,
+    snapshots: &Snapshots,
+    slot: u32,
+    mut meta: SnapshotMeta,
+) -> Option<SnapshotMeta> {
+    if meta.membership.is_empty() {
+        let alone = Membership::founding(&[parts.me]).ok().filter(|_| wants_evidence(snapshots, slot))?;
+        meta.membership = alone.encode();
+    }
+    Some(meta)
+}
+
+fn wants_evidence(snapshots: &Snapshots, slot: u32) -> bool {
+    snapshots.refill_stage(slot) == Some(RefillStage::WantsEvidence)
 }
 
 pub(crate) fn applied_membership_index(snapshots: &Snapshots, slot: u32) -> LogIndex {

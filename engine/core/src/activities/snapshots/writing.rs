@@ -6,7 +6,10 @@ use logdrive_shard::{Group, LogIndex, Moment};
 
 use super::handler::SnapshotHandler;
 use super::lost_files::awaits_probe;
-use super::queries::{due_jump, is_getting_snapshot, must_await_child, renumbered};
+use super::queries::{
+    applied_membership_bytes, configured, due_jump, is_getting_snapshot, may_become_file, must_await_child,
+    renumbered,
+};
 use super::queue::{answer_waiters, on_snapshot_failed, sync_store_by, want_snapshot};
 use crate::api::{Error, StateMachine};
 use crate::base::buggify::CROWDED;
@@ -54,7 +57,7 @@ impl SnapshotHandler<'_> {
         let term = self.rafts[at].term_at(applied);
         let is_new =
             applied > state.index || is_evidence || (is_in_memory && self.lacks_jump_file(slot, applied));
-        let (Some(term), true) = (term, is_new && !state.membership.is_empty()) else {
+        let (Some(term), true) = (term, is_new && may_become_file(self.snapshots, slot)) else {
             if awaits_probe(self.parts, self.backend, self.snapshots, slot) {
                 return;
             }
@@ -78,12 +81,13 @@ impl SnapshotHandler<'_> {
             index: applied,
             term,
             membership_index: state.membership_index,
-            membership: state.membership.encode_abridged(crc32c::crc32c),
+            membership: applied_membership_bytes(self.snapshots, slot),
             sessions: match self.parts.level >= levels::SAVED_OUTCOMES {
                 true => self.sessions.encoded_with_outcomes(slot, self.kept_for_feeds(slot)),
                 false => self.sessions.encoded(slot),
             },
         };
+        let Some(meta) = configured(self.parts, self.snapshots, slot, meta) else { return };
         let meta = renumbered(self.parts, &self.rafts[at], slot, meta);
         let (state_bytes, file_bytes) = (self.machine.state_bytes(slot), self.next_file_bytes(slot));
         let begun = match self.bundle_due(slot).filter(|_| !is_evidence) {

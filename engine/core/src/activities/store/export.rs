@@ -4,7 +4,9 @@
 use super::damage::note_damage;
 use super::handler::StoreHandler;
 use crate::activities::snapshots::cancel::{abandon_writing, discard_stream, end_export};
-use crate::activities::snapshots::queries::{must_await_child, renumbered};
+use crate::activities::snapshots::queries::{
+    applied_membership_bytes, configured, may_become_file, must_await_child, renumbered,
+};
 use crate::activities::snapshots::queue::on_snapshot_failed;
 use crate::api::{SnapshotStream, StateMachine};
 use crate::owners::apply::disk::worker::job::{Pull, Work};
@@ -73,7 +75,7 @@ impl StoreHandler<'_> {
     pub(crate) fn meta_to_freeze(&self, slot: u32) -> Option<SnapshotMeta> {
         let (state, index) = (&self.snapshots.groups[slot as usize], self.parts.groups[slot].applied);
         let is_possible = !state.is_busy
-            && !state.membership.is_empty()
+            && may_become_file(self.snapshots, slot)
             && !must_await_child(self.parts, self.rafts, self.machine, self.snapshots, slot);
         let term = self.rafts[slot as usize].term_at(index).filter(|_| is_possible)?;
         Some(SnapshotMeta {
@@ -82,7 +84,7 @@ impl StoreHandler<'_> {
             index,
             term,
             membership_index: state.membership_index,
-            membership: state.membership.encode_abridged(crc32c::crc32c),
+            membership: applied_membership_bytes(self.snapshots, slot),
             sessions: Vec::new(),
         })
     }
@@ -91,6 +93,9 @@ impl StoreHandler<'_> {
         let export = self.snapshots.stored.exports.remove(&slot);
         let (Some(Export::Freezing(meta)), false) = (export, self.snapshots.groups[slot as usize].is_busy)
         else {
+            return discard_stream(self.backend, Some(stream));
+        };
+        let Some(meta) = configured(self.parts, self.snapshots, slot, meta) else {
             return discard_stream(self.backend, Some(stream));
         };
         let index = meta.index;
