@@ -306,6 +306,30 @@ fn recovery_stops_if_a_file_that_is_set_aside_does_not_grow() {
 }
 
 #[test]
+fn recovery_stops_waiting_for_a_load_that_never_ends() {
+    let mut cluster = Cluster::settled(Setup { groups: 2, level: LEVEL_MAX, ..Setup::default() });
+    lose(&mut cluster, &[2, 3]);
+    let loading = |kind, reply: Vec<u8>| {
+        if kind != SurveyDetails::KIND {
+            return Ok(reply);
+        }
+        let mut answer: Detailed = decode(&reply).unwrap();
+        answer.surveyed.replicas.iter_mut().for_each(|it| it.is_loading |= it.group == 2);
+        Ok(encode(&answer))
+    };
+    let (mut transport, mut options) = (Altered(cluster.transport(), loading), options(&[2, 3]));
+    options.patience = ms(200);
+    let plan = plan_recovery(&mut transport, &options).unwrap();
+    let done = recover(&mut transport, &options, &plan).unwrap();
+    assert_eq!(outcome(&done), (vec![1], vec![2]));
+    assert!(
+        done.hindered[0].why.contains("loading a snapshot after") && done.hindered[0].only_waits,
+        "{done:?}"
+    );
+    assert_eq!(outcome(&run(&mut cluster, &options)), (vec![2], vec![]));
+}
+
+#[test]
 fn recovery_names_a_node_that_still_takes_no_new_groups() {
     let mut cluster = on_disk(3);
     lose(&mut cluster, &[2, 3]);

@@ -201,6 +201,16 @@ fn seeds_with_merges_reach_their_cases() {
             "--seed 58 --ticks 1200 --nodes 3 --cores 1 --merges --recover --levels 7 --faults tests/faults/wounded-survivor.faults",
             &["restarts to set a state aside"],
         ),
+        // The state is that of a new member, which has applied entries but no configuration.
+        (
+            "--seed 17990872282032 --profile default --ticks 3000 --dynamic-groups --machine kv --recover --long-tasks --comparisons --core-moves --levels 8",
+            &["states set aside by a recovery"],
+        ),
+        // The survivor of a parent replays a split, whose child has lost its snapshot but kept a later log.
+        (
+            "--seed 95003171 --profile swarm --ticks 3000 --dynamic-groups --merges --recover --long-tasks --comparisons --levels 5,6,7",
+            &["groups recovered", "groups without a survivor"],
+        ),
         // A session repeats a command that ran in a group that was then absorbed.
         (
             "--seed 8200535 --profile swarm --ticks 3000 --dynamic-groups --merges --programs --links-on-demand --long-tasks --core-moves --levels 7",

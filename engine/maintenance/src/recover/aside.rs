@@ -16,7 +16,7 @@ use crate::wire::maintenance::recovery::{self, Aside};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A state that does not get on may wait for the large file of another group, or for its own sync. It has this many times the patience.
-const WRITING_PATIENCES: u32 = 20;
+pub(super) const WRITING_PATIENCES: u32 = 20;
 pub(super) const OLDER_BUILD: &str = "its node runs an older build";
 
 /// The survivors of a group that may hold keys which it lacks once it continues from `chosen`.

@@ -1,7 +1,7 @@
 //! The way back from a lost majority.
 //!
 //! 1. Every survivor moves to a new history (`history.rs`) and removes the lost nodes, durably.
-//! 2. Each group gets a few election timeouts to commit an entry. That also outlasts any lease of a lost leader.
+//! 2. Each group gets a few election timeouts to commit an entry (`commits.rs`). That also outlasts any lease of a lost leader.
 //! 3. All survivors of the other groups are fenced, so that their logs stand still (`shard/src/refound.rs`). States that will be cut,
 //!    replaced or ended are then written to files (`aside.rs`). Entries that follow damage are saved before the fence (`remains.rs`).
 //! 4. Replicas that have no future are deleted (`delete.rs`), and one survivor of each other group is refounded (`decide.rs`).
@@ -10,6 +10,7 @@
 //! nothing: after an interruption, the next run finds each group in one of these steps.
 
 mod aside;
+mod commits;
 mod decide;
 mod delete;
 mod families;
@@ -39,11 +40,9 @@ use super::transport::Transport;
 use crate::ids::CoreId;
 use crate::mutant;
 use crate::wire::maintenance::copies::EndCopy;
-use crate::wire::maintenance::recovery::{Fence, Forgive, Position, Probe, Refound};
+use crate::wire::maintenance::recovery::{Fence, Forgive, Position, Refound};
 
-/// The longest election timeouts that may pass without any group's first commit, before the rest count as stuck.
-const ELECTIONS_AWAITED: u32 = 4;
-/// How often the survivors are asked in each of them.
+/// How often the survivors are asked in each election timeout.
 const POLLS_PER_ELECTION: u32 = 10;
 /// How long a node that is named as lost has to answer.
 const LOST_PATIENCE: Duration = Duration::from_secs(2);
@@ -52,8 +51,6 @@ const ROUNDS_MAX: u32 = 6;
 /// How often, and at what interval, a census is repeated while it may show a passing state.
 const RECOUNTS_MAX: u32 = 20;
 const RECOUNT_INTERVAL: Duration = Duration::from_millis(10);
-/// How often a long wait is reported.
-const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Finds out what [`recover`] would do. It changes and deletes no data, but appends an empty entry to each group that has a leader. The removed
 /// replicas that it finds stay for an hour, or until a recovery ends. It takes four election timeouts if any group is stuck.
@@ -317,112 +314,6 @@ impl<'a> Run<'a> {
         }
         census.give_up(|key| self.options.give_up.contains(&key.0) && !self.healthy.contains(key));
         Ok(census)
-    }
-
-    /// Waits until every group with a survivor has committed an entry, or none has for a while. Refoundings and loads are waited for,
-    /// unless one is hindered and none finishes within the patience.
-    fn await_commits(&mut self) -> Result<Census, RecoverError> {
-        (self.options.on_step)("waiting for each group to commit an entry");
-        let mut probes = BTreeMap::<(Place, u64), Position>::new();
-        // When each group that commits was first seen at each applied index.
-        let mut applied_at = BTreeMap::new();
-        let began = self.transport.now();
-        let (mut progress_at, mut unhindered_at, mut reported_at) = (began, began, began);
-        let (mut busy_before, mut backlog_before) = (0, 0);
-        loop {
-            let (mut census, now) = (self.census()?, self.transport.now());
-            let mut open = BTreeMap::<Place, Vec<u64>>::new();
-            let (mut is_waiting, mut busy) = (false, Vec::new());
-            for (key, survivors) in &census.groups {
-                let probe_of = |survivor: &Survivor| {
-                    probes.get(&(survivor.place, key.0.0)).filter(|probe| probe.term == survivor.report.term)
-                };
-                let has_committed = |survivor: &Survivor| {
-                    probe_of(survivor).is_some_and(|probe| probe.index <= survivor.commit().index.0)
-                };
-                // A group commits even if no member can apply that.
-                let applies = |it: &&Survivor| {
-                    !it.is_broken() || probe_of(it).is_some_and(|probe| probe.index <= it.details.applied)
-                };
-                if survivors.iter().filter(applies).any(has_committed) && self.healthy.insert(key.clone()) {
-                    progress_at = now;
-                }
-                let applied = survivors.iter().map(|it| it.details.applied).max();
-                let has_stopped = survivors.iter().any(has_committed)
-                    && survivors.iter().all(|it| it.is_broken() || !it.number().is_some())
-                    && now.since(*applied_at.entry((key.0, applied)).or_insert(now)) >= self.election;
-                if self.healthy.contains(key) || is_removed(survivors) || has_stopped {
-                    continue;
-                }
-                for survivor in survivors.iter().filter(|survivor| survivor.number().is_some()) {
-                    is_waiting = true;
-                    if survivor.is_busy() {
-                        busy.push((key.0, survivor));
-                    }
-                    if probe_of(survivor).is_none() {
-                        open.entry(survivor.place).or_default().push(key.0.0);
-                    }
-                }
-            }
-            if census.given_up().any(|(key, _)| self.healthy.contains(key)) {
-                // Such a group gives up nothing, so count again.
-                continue;
-            }
-            let backlog = self.backlog(&census);
-            if backlog < std::mem::replace(&mut backlog_before, backlog) {
-                progress_at = now;
-            }
-            // A failed snapshot pauses the others on its core, so those may wait without a problem of their own.
-            let why = busy.iter().find_map(|(_, survivor)| survivor.report.problem.clone());
-            if why.is_none() || std::mem::replace(&mut busy_before, busy.len()) != busy.len() {
-                unhindered_at = now;
-            }
-            let is_patient = now.since(unhindered_at) < self.options.patience;
-            if let Some((group, survivor)) = busy.first().filter(|_| is_patient) {
-                progress_at = now;
-                if now.since(reported_at) >= REPORT_INTERVAL {
-                    let (count, node) = (busy.len(), survivor.node());
-                    let cause =
-                        why.as_ref().map_or_else(String::new, |why| format!(". One of them fails: {why}"));
-                    (self.options.on_step)(&format!(
-                        "replicas that still apply their logs, or write or load a snapshot: {count}, such as group {group} on node {node}{cause}"
-                    ));
-                    reported_at = now;
-                }
-            }
-            let elections = ELECTIONS_AWAITED * if self.expects_leader(&census) { 4 } else { 1 };
-            if !is_waiting || now.since(progress_at) >= self.election * elections {
-                let unfinished = census.groups.values_mut().flatten().filter(|survivor| survivor.is_busy());
-                for survivor in unfinished.filter(|survivor| survivor.report.problem.is_none()) {
-                    survivor.report.problem =
-                        why.as_ref().map(|why| format!("it waits for another group: {why}"));
-                }
-                return Ok(census);
-            }
-            let questions: Vec<_> =
-                open.into_iter().map(|(place, groups)| (place, Probe { groups })).collect();
-            for ((place, _), appended) in questions.iter().zip(ask_all(self.transport, &questions)?) {
-                probes.extend(appended.into_iter().map(|probe| ((*place, probe.group), probe)));
-            }
-            self.transport.sleep(self.election / POLLS_PER_ELECTION);
-        }
-    }
-
-    /// Refounded groups need no lost node, so a slow election is no reason to force them again.
-    fn expects_leader(&self, census: &Census) -> bool {
-        let may_lead =
-            |all: &Vec<Survivor>| !is_removed(all) && all.iter().all(|it| it.report.problem.is_none());
-        self.refounded.difference(&self.healthy).any(|key| census.groups.get(key).is_some_and(may_lead))
-    }
-
-    /// The entries that stuck groups must apply until their states show every committed merge, and parents until their children have a state.
-    fn backlog(&self, census: &Census) -> u64 {
-        let stuck = census.groups.iter().filter(|(key, _)| !self.healthy.contains(*key));
-        let behind = |it: &Survivor| it.report.committed_membership.saturating_sub(it.details.applied);
-        stuck
-            .flat_map(|(key, survivors)| survivors.iter().chain(census.replaying_parent(key)))
-            .map(behind)
-            .fold(0, u64::saturating_add)
     }
 
     /// Fences groups. Returns their floors, and a census in which every fence is durable.

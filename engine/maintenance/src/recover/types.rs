@@ -34,6 +34,7 @@ pub struct RecoverOptions {
     /// An existing directory on this machine for [`RecoveryPlan::saved_entries`]. Without one, those entries are lost.
     pub entries_dir: Option<PathBuf>,
     /// How long the chosen survivor may fail to apply its log or to write its snapshot before it counts as hindered; 30 s by default.
+    /// Replicas that report no failure get 20 times as long, counted from when one last finished.
     pub patience: Duration,
     /// Is told each step as it begins, in words.
     pub on_step: Box<dyn Fn(&str)>,
@@ -143,7 +144,7 @@ pub struct HinderedGroup {
     pub node: NodeId,
     /// What the node reports.
     pub why: String,
-    /// The copy is intact, and only waits for room on its node.
+    /// The copy is intact, and only waits for its node's disk, usually for room.
     pub only_waits: bool,
 }
 

@@ -343,7 +343,7 @@ impl Plan {
         );
         text += "\nFix the cause and repeat this command.";
         if !waiting.is_empty() {
-            let _ = write!(text, " Copies that only wait for room, and are intact: {}.", waiting.len());
+            let _ = write!(text, " Copies that only wait for their disk, and are intact: {}.", waiting.len());
         }
         if !broken.is_empty() {
             text += " To delete a broken copy instead, add --give-up GROUP.";

@@ -9,7 +9,7 @@ use crate::base::replica::LocalReplica;
 use crate::base::slot::SlotFlags;
 use crate::consensus::discard::discard_unborn;
 use crate::consensus::hosting::hosted_slot;
-use crate::consensus::identity::is_outdated;
+use crate::consensus::identity::{awaited_children, is_outdated};
 use crate::consensus::numbers::on_removal_reported;
 use crate::consensus::step::end_step;
 use crate::ids::Slot;
@@ -206,7 +206,12 @@ pub(super) fn problem(parts: &Parts, rafts: &Rafts, slot: u32) -> Option<String>
             "the node's log is full; free disk space, or restart it with a larger `[log] budget_bytes`"
                 .into(),
         ),
-        None => parts.problems.snapshot_failure(slot).filter(|_| raft.is_being_refounded()).map(Into::into),
+        None if raft.is_being_refounded() => {
+            // Its snapshot waits for theirs.
+            let children = awaited_children(parts, slot).filter_map(|child| parts.groups.slot_of(child));
+            children.chain([slot]).find_map(|slot| parts.problems.snapshot_failure(slot)).map(Into::into)
+        }
+        None => None,
     }
 }
 
