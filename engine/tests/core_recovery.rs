@@ -326,7 +326,45 @@ fn recovery_stops_waiting_for_a_load_that_never_ends() {
         done.hindered[0].why.contains("loading a snapshot after") && done.hindered[0].only_waits,
         "{done:?}"
     );
+    drop(transport);
     assert_eq!(outcome(&run(&mut cluster, &options)), (vec![2], vec![]));
+}
+
+#[test]
+fn child_that_has_lost_its_snapshot_continues_from_the_split_that_ends_its_parents_log() {
+    let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(3) });
+    cluster.begin(1, 10, split(11, 5));
+    let is_ahead = |cluster: &mut Cluster, node| {
+        let last = |group| cluster.replica_status(node, group).map(|it| it.raft.durable);
+        cluster.intent(node, 10).is_some() && last(11) > last(10)
+    };
+    cluster.run_until(ms(1_000), |cluster| is_ahead(cluster, 1));
+    (1..=3).for_each(|node| cluster.kill(node));
+    let files = cluster.node(1).snapshots.list();
+    assert!(files.iter().all(|file| cluster.node(1).snapshots.remove(&file.0)) && !files.is_empty());
+    cluster.start(1);
+    cluster.run_for(ms(3_000));
+    let mut options = options(&[2, 3]);
+    options.discard_lost_groups = true;
+    let done = run(&mut cluster, &options);
+    assert_eq!((outcome(&done), done.without_survivor), ((vec![1, 10, 11], vec![]), vec![]));
+    assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(1)));
+}
+
+#[test]
+fn child_that_cannot_be_stored_hinders_its_parent_and_is_not_given_up() {
+    let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(3) });
+    cluster.node(3).snapshots.set_capacity(0);
+    cluster.must_operate(10, split(11, 5));
+    cluster.run_for(ms(10));
+    lose(&mut cluster, &[1, 2]);
+    let mut options = options(&[1, 2]);
+    options.discard_lost_groups = true;
+    let done = run(&mut cluster, &options);
+    assert!(done.hindered.iter().any(|it| it.group == GroupId(10) && it.only_waits), "{done:?}");
+    cluster.node(3).snapshots.set_capacity(256 << 20);
+    assert_eq!(run(&mut cluster, &options).without_survivor, []);
+    assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(1)));
 }
 
 #[test]

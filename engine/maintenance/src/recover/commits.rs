@@ -43,7 +43,7 @@ impl Run<'_> {
                     !it.is_broken() || probe_of(it).is_some_and(|probe| probe.index <= it.details.applied)
                 };
                 if survivors.iter().filter(applies).any(has_committed) && self.healthy.insert(key.clone()) {
-                    progress_at = now;
+                    (progress_at, busy_wait.moved_at) = (now, now);
                 }
                 let applied = survivors.iter().map(|it| it.details.applied).max();
                 let has_stopped = survivors.iter().any(has_committed)
@@ -67,16 +67,16 @@ impl Run<'_> {
                 continue;
             }
             let backlog = self.backlog(&census);
-            let has_applied = backlog < std::mem::replace(&mut backlog_before, backlog);
-            if busy_wait.goes_on(&busy, self.options, now) || has_applied {
+            if backlog < std::mem::replace(&mut backlog_before, backlog) {
+                (progress_at, busy_wait.moved_at) = (now, now);
+            }
+            if busy_wait.goes_on(&busy, self.options, now) {
                 progress_at = now;
             }
             let elections = ELECTIONS_AWAITED * if self.expects_leader(&census) { 4 } else { 1 };
             if !is_waiting || now.since(progress_at) >= self.election * elections {
-                let unfinished = census.groups.values_mut().flatten().filter(|survivor| survivor.is_busy());
-                for survivor in unfinished.filter(|survivor| survivor.report.problem.is_none()) {
-                    survivor.report.problem.clone_from(&busy_wait.verdict);
-                }
+                self.verdict = busy_wait.verdict;
+                census.hinder_busy(&self.verdict);
                 return Ok(census);
             }
             let questions: Vec<_> =

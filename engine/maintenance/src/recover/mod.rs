@@ -123,10 +123,12 @@ pub fn recover(
             continue;
         }
         run.healthy.retain(|key| !decision.continues(key));
-        let (floors, census) = run.fence(&census, decision.choices.iter().map(Fencing::of))?;
+        let (floors, mut census) = run.fence(&census, decision.choices.iter().map(Fencing::of))?;
         if census.given_up().next().is_some() {
             continue;
         }
+        // Otherwise a child that still waits for its parent would count as lost.
+        census.hinder_busy(&run.verdict);
         let mut decision = decide(&census, &run.healthy, &run.nodes, options)?;
         decision
             .choices
@@ -203,6 +205,8 @@ struct Run<'a> {
     refounded: BTreeSet<GroupKey>,
     /// The children that the last census found without a state, and without a parent that would give them one.
     suspects: BTreeSet<GroupKey>,
+    /// Why the last wait for commits has left replicas busy, if it has.
+    verdict: Option<String>,
 }
 
 impl<'a> Run<'a> {
@@ -249,6 +253,7 @@ impl<'a> Run<'a> {
             healthy: BTreeSet::new(),
             refounded: BTreeSet::new(),
             suspects: BTreeSet::new(),
+            verdict: None,
         })
     }
 

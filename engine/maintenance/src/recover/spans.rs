@@ -165,6 +165,7 @@ pub(super) fn lost_neighbours(census: &Census) -> impl Iterator<Item = GroupId> 
         .filter_map(|survivors| survivors.iter().max_by_key(|survivor| survivor.details.applied)?.span());
     newest.map(|span| GroupId(span.next)).filter(|next| {
         next.0 != 0
+            && !census.forgotten.contains(next)
             && !census
                 .with_id(*next)
                 .any(|(_, survivors)| is_removed(survivors) || survivors.iter().any(Survivor::has_state))

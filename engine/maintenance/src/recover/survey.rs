@@ -198,7 +198,7 @@ pub(super) struct Census {
     pub(super) free_bytes: BTreeMap<Place, u64>,
     /// The cores that take no new groups, because their logs may have lost all records of one.
     pub(super) with_unknown_losses: BTreeSet<Place>,
-    /// The parents of those groups that ended so long ago that they have left no trace.
+    /// Those parents and upper neighbours of the groups that ended so long ago that they have left no trace.
     pub(super) forgotten: BTreeSet<GroupId>,
 }
 
@@ -267,6 +267,13 @@ impl Census {
         self.groups.values().flatten().any(is_pending)
     }
 
+    /// Gives this problem to the busy replicas that report none.
+    pub(super) fn hinder_busy(&mut self, why: &Option<String>) {
+        let busy =
+            self.groups.values_mut().flatten().filter(|it| it.is_busy() && it.report.problem.is_none());
+        busy.for_each(|survivor| survivor.report.problem.clone_from(why));
+    }
+
     /// The groups with a copy that is to be given up.
     pub(super) fn given_up(&self) -> impl Iterator<Item = (&GroupKey, &Vec<Survivor>)> {
         self.groups.iter().filter(|(_, survivors)| survivors.iter().any(|it| it.given_up.is_some()))
@@ -319,7 +326,8 @@ pub(super) fn take_census(transport: &mut dyn Transport, cores: &[Place]) -> Res
     }
     census.groups.values_mut().for_each(|survivors| survivors.sort_by_key(|survivor| survivor.place));
     let parents = census.groups.keys().filter_map(|key| Some(parent_of(key)?.group));
-    let untraced = parents.filter(|it| census.with_id(*it).next().is_none());
+    let neighbours = census.groups.values().flatten().filter_map(|it| Some(GroupId(it.span()?.next)));
+    let untraced = parents.chain(neighbours).filter(|it| it.0 != 0 && census.with_id(*it).next().is_none());
     let nodes = Vec::from_iter(cores.iter().filter(|place| place.1.0 == 0).map(|place| place.0));
     census.forgotten = long_ended(transport, &nodes, untraced.collect());
     Ok(census)

@@ -1,6 +1,8 @@
 //! A core's part in a recovery or a restore. `shard/src/refound.rs` has the steps, and `maintenance/recover/` the coordinator.
 
-use logdrive_shard::{Group, GroupId, LogEnd, LogIndex, Membership, ReplicaNumber, SessionTable, Term};
+use logdrive_shard::{
+    Group, GroupId, Intent, LogEnd, LogIndex, Membership, ReplicaNumber, SessionTable, Term,
+};
 
 use super::damage::give_up_untouched_log;
 use super::handler::LifecycleHandler;
@@ -70,6 +72,9 @@ impl LifecycleHandler<'_> {
             let Ok(entries) = entries.iter().map(|entry| Membership::decode(entry)).collect() else {
                 continue;
             };
+            if !self.make_way_for_seed(slot) {
+                continue;
+            }
             let last = self.rafts[slot as usize].last_index();
             if self.rafts.step(self.parts, slot, |group, env| group.force(env, floor, entries)) {
                 self.parts.retirements.forget(slot);
@@ -82,6 +87,15 @@ impl LifecycleHandler<'_> {
             }
             end_step(self.parts, self.rafts, slot);
         }
+    }
+
+    /// The plan has a child continue from its split if the parent's log ends there. So one that has lost its state in memory gives up its
+    /// later entries; a store would apply them. Returns false if that has to wait.
+    fn make_way_for_seed(&mut self, parent: u32) -> bool {
+        let split = self.rafts[parent as usize].membership().intent().and_then(Intent::split);
+        let child = split.and_then(|split| hosted_slot(&self.parts.groups, split.0));
+        !self.backend.restarts_from_snapshots()
+            || child.is_none_or(|child| give_up_untouched_log(self.parts, self.rafts, child))
     }
 
     pub(crate) fn discard(&mut self, Discard { groups }: Discard) {
@@ -206,6 +220,7 @@ pub(super) fn problem(parts: &Parts, rafts: &Rafts, slot: u32) -> Option<String>
             "the node's log is full; free disk space, or restart it with a larger `[log] budget_bytes`"
                 .into(),
         ),
+        None if raft.is_being_refounded() && parts.problems.has_hung_disk() => Some("its disk hangs".into()),
         None if raft.is_being_refounded() => {
             // Its snapshot waits for theirs.
             let children = awaited_children(parts, slot).filter_map(|child| parts.groups.slot_of(child));

@@ -156,7 +156,7 @@ impl LifecycleHandler<'_> {
             .into_iter()
             .for_each(|refill| refill.is_for_recovery = true);
         let own = snapshots.writings.iter().find(|writing| writing.slot == slot);
-        let progress = applied.0 + own.map_or(0, |writing| writing.taken_bytes);
+        let progress = wanted.0 + own.map_or(0, |writing| writing.taken_bytes);
         match why.or_else(|| self.parts.problems.snapshot_failure(slot).map(Into::into)) {
             None if !snapshots.writings.is_empty() => Aside::Writing(progress),
             why => Aside::Waiting(why),

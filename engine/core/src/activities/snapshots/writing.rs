@@ -49,7 +49,9 @@ impl SnapshotHandler<'_> {
         // It would overtake the leader's, but the log is shared with other groups.
         let is_arriving =
             || is_getting_snapshot(self.parts, self.snapshots, slot) && self.parts.log.has_ample_room();
-        let yields = refill == Some(RefillStage::Fetching) && (!state.under_pressure || is_arriving());
+        let yields = refill == Some(RefillStage::Fetching)
+            && (!state.under_pressure || is_arriving())
+            && !self.rafts[at].is_being_refounded();
         if state.is_busy || self.guard.is_behind(slot) || yields {
             return;
         }
