@@ -1,8 +1,11 @@
 //! Dropping the tombstones of groups that ended long ago.
 
-use logdrive::api::Error;
+use std::ops::ControlFlow;
+
 use logdrive::api::GroupOperation::Remove;
-use logdrive_shard::GroupId;
+use logdrive::api::{DiskSettings, Error};
+use logdrive::maintenance::{BackupOptions, RecoverOptions, backup, plan_recovery, recover};
+use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::simulated::groups::{create, dynamic, merge, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, ms};
 use logdrive_wal::StreamSlot;
@@ -127,6 +130,38 @@ fn memory_and_log_stop_growing_while_ranges_come_and_go() {
             Err(Error::GroupRemoved { group: GroupId(child) })
         );
     }
+}
+
+#[test]
+fn tombstone_stays_until_a_start_has_deleted_the_rows_that_a_store_could_not() {
+    let mut cluster = Cluster::with_group(Setup { on_disk: Some(DiskSettings::default()), ..keeping(0, 3) });
+    cluster.run_for(ms(2_000));
+    let leader = cluster.leading(10).unwrap();
+    let node = leader % 3 + 1;
+    cluster.store(node).refuses = Some(Vec::new());
+    cluster.must_operate(10, Remove);
+    cluster.run_for(ms(10_000));
+    cluster.store(node).refuses = None;
+    cluster.run_for(ms(60_000));
+    assert_eq!((remembering(&mut cluster, 10), cluster.has_stored(node, 10)), (vec![node], true));
+    cluster.power_cycle_node(node);
+    await_forgetting(&mut cluster, 10);
+    assert!(!cluster.has_stored(node, 10));
+}
+
+#[test]
+fn backups_go_on_after_a_recovery_beside_a_forgotten_neighbour() {
+    let mut cluster = Cluster::with_group(keeping(0, 3));
+    cluster.must_operate(10, split(11, 5));
+    cluster.must_operate(11, Remove);
+    await_forgetting(&mut cluster, 11);
+    (2..=3).for_each(|node| cluster.kill(node));
+    cluster.run_for(ms(3_000));
+    let options = RecoverOptions::new(&[NodeId(2), NodeId(3)]);
+    let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
+    recover(&mut cluster.transport(), &options, &plan).unwrap();
+    let (dir, options) = (tempfile::tempdir().unwrap(), BackupOptions::default());
+    backup(&mut cluster.transport(), dir.path(), &options, &mut |_| ControlFlow::Continue(())).unwrap();
 }
 
 #[test]

@@ -199,6 +199,10 @@ impl<V: Volume> Resize<'_, V> {
         if let Some((group, _)) = compacted.pop_first() {
             return Err(CoresError::MissingState { group });
         }
+        // Each log and bundle loses the traces of a forgotten group in its own time.
+        let has_ended = LogContents::long_ended(&plan.logs);
+        let matters = |group| plan.homes.contains_key(&group) || !has_ended(group);
+        plan.snapshots = plan.snapshots.into_iter().filter_map(|file| file.only(&matters)).collect();
         let mut with_data = plan
             .snapshots
             .iter()
@@ -206,7 +210,7 @@ impl<V: Volume> Resize<'_, V> {
             .map(|(group, _)| group)
             .chain(recorded)
             .chain(moved);
-        match with_data.find(|group| !plan.homes.contains_key(group)) {
+        match with_data.find(|group| !plan.homes.contains_key(group) && !has_ended(*group)) {
             Some(group) => Err(CoresError::UnknownOrigin { group }),
             None => Ok(plan),
         }

@@ -406,6 +406,21 @@ fn refused_change_leaves_the_old_cores() {
 }
 
 #[test]
+fn mark_of_a_move_that_outlives_its_forgotten_group_is_left_out() {
+    let node = Node::new(2, 1);
+    let put = |core, id, state: &[u8]| {
+        let mut wal = node.wal(core);
+        let stream = wal.stream(StreamId(id));
+        wal.put_state(stream, state).unwrap();
+        wal.close(1).unwrap();
+    };
+    put(1, DYNAMIC | 4096, &[&[5, 0, 0, 0, 1, 0][..], &state(4096, 4096, 1)].concat());
+    assert!(matches!(node.refusal(&settings(3)), CoresError::UnknownOrigin { group: GroupId(4096) }));
+    put(0, ENDED_IDS + (1 << 32), &[&[1, 1][..], &[0; 511]].concat());
+    node.start_with(&settings(3)).unwrap();
+}
+
+#[test]
 fn damage_is_refused_until_it_is_repaired() {
     let mut node = Node::new(1, 1);
     let (mut wal, id) = (node.wal(0), StreamId(1 << 32 | 1));

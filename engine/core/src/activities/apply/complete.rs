@@ -189,7 +189,9 @@ impl ApplyHandler<'_> {
                 stop_on_disk(self.parts, self.rafts, self.backend, slot, why)
             }
             // Data that a wipe left behind is deleted when the group is next opened, or at the next start.
-            (Task::Open | Task::Tidy | Task::Wipe | Task::BeginLoad | Task::Load(_), _) => {}
+            (Task::Wipe, Err(_)) => _ = self.parts.dynamic.forgetting.unwiped.insert(group),
+            (Task::Wipe, Ok(_)) => _ = self.parts.dynamic.forgetting.unwiped.remove(&group),
+            (Task::Open | Task::Tidy | Task::BeginLoad | Task::Load(_), _) => {}
         }
     }
 

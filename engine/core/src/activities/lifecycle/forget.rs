@@ -25,6 +25,8 @@ const ROUND_ELECTIONS: u32 = 1;
 /// The most blocks of ids in one round, and the most groups dropped in it.
 const BLOCKS_MAX: usize = 16;
 const DROPPED_MAX: usize = 1024;
+/// A round takes no further block once it has looked at this many groups.
+const EXAMINED_MAX: usize = 4096;
 /// A warning comes each time that the waiting tombstones have doubled from here.
 const WARNED_MIN: usize = 2048;
 /// No link is up at a start.
@@ -202,8 +204,11 @@ pub(crate) fn on_block_report(
 
 /// Acts on the blocks for which all nodes have answered. Returns where the next round begins.
 fn end_round(parts: &mut Parts) -> GroupId {
-    let (mut next, mut dropped) = (GroupId(0), 0);
+    let (mut next, mut dropped, mut examined) = (GroupId(0), 0, 0);
     for (block, mut reports) in std::mem::take(&mut parts.dynamic.forgetting.reports) {
+        if examined >= EXAMINED_MAX {
+            break;
+        }
         next = GroupId(block.0 + BLOCK_IDS);
         reports.insert(parts.me, own_report(parts, block, 0));
         if !parts.dynamic.forgetting.nodes.iter().all(|node| reports.contains_key(node)) {
@@ -211,6 +216,7 @@ fn end_round(parts: &mut Parts) -> GroupId {
         }
         let mut ended = IdBits::default();
         for group in Vec::from_iter(parts.dynamic.forgetting.due.range(block..next).copied()) {
+            examined += 1;
             let has_bit = |report: &BlockReport| report.ended.contains(group);
             let is_in_use = reports.values().any(|it| it.in_use.contains(group));
             if parts.groups.slot_of(group).is_some() || !parts.groups.table().has_record(group) {
@@ -246,6 +252,7 @@ fn drop_records(parts: &mut Parts, group: GroupId) -> bool {
     // A start needs the bit in this log, to know files and rows that were not deleted.
     let is_dropped = parts.log.ended_ids.contains(group)
         && !parts.dynamic.forgetting.unpublished.contains_key(&block_of(group))
+        && !parts.dynamic.forgetting.unwiped.contains(&group)
         && !parts.rehoming.leftovers.iter().any(|leftover| leftover.group == group)
         && parts.log.forget_group(&parts.groups, group);
     if is_dropped {

@@ -100,6 +100,7 @@ impl StoreHandler<'_> {
             });
             if let Err(why) = deleted {
                 tracing::warn!(%group, %why, "cannot delete the data of a group that left this node; will retry at the next start");
+                self.parts.dynamic.forgetting.unwiped.insert(group);
             }
         }
     }

@@ -37,6 +37,8 @@ pub(crate) struct Forgetting {
     pub(crate) unpublished: BTreeMap<GroupId, Ticket>,
     /// The groups that this core's splits and merges wait for, as the registry has them.
     pub(crate) awaited: Vec<GroupId>,
+    /// The groups whose data a store could not delete. Their tombstones make the next start try again.
+    pub(crate) unwiped: BTreeSet<GroupId>,
     /// The rounds in a row in which a node was away.
     pub(crate) missed_rounds: u32,
     /// How many were due at the last warning.

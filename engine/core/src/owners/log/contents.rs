@@ -155,16 +155,27 @@ impl LogContents {
         groups
     }
 
-    /// What each new log gets, since a group may come from any old one: the longest promise, and all ids that have ended.
-    fn shared_records(old: &[LogContents]) -> Vec<(StreamId, Vec<u8>)> {
-        let promises = old.iter().filter_map(|log| log.streams.get(&promise::STREAM)?.state.clone());
-        let longest = promises.max_by_key(|record| RecordedPromise::duration_in(record));
+    fn ended_ids(logs: &[LogContents]) -> EndedIds {
         let mut ended = EndedIds::default();
-        for (id, stream) in old.iter().flat_map(|log| &log.streams) {
+        for (id, stream) in logs.iter().flat_map(|log| &log.streams) {
             EndedIds::block_in(*id)
                 .zip(stream.state.as_deref())
                 .map(|(block, state)| ended.read(block, state));
         }
+        ended
+    }
+
+    /// Tells whether any of these logs records that a group ended long ago. Its tombstone may then be gone.
+    pub fn long_ended(logs: &[LogContents]) -> impl Fn(GroupId) -> bool + use<> {
+        let ended = LogContents::ended_ids(logs);
+        move |group| ended.contains(group)
+    }
+
+    /// What each new log gets, since a group may come from any old one: the longest promise, and all ids that have ended.
+    fn shared_records(old: &[LogContents]) -> Vec<(StreamId, Vec<u8>)> {
+        let promises = old.iter().filter_map(|log| log.streams.get(&promise::STREAM)?.state.clone());
+        let longest = promises.max_by_key(|record| RecordedPromise::duration_in(record));
+        let ended = LogContents::ended_ids(old);
         let blocks = ended.0.iter().map(|(block, bits)| EndedIds::record(*block, bits));
         longest.map(|state| (promise::STREAM, state)).into_iter().chain(blocks).collect()
     }
