@@ -122,9 +122,9 @@ impl RangeClient {
         mender
             .give_up(recovered.without_survivor.iter().map(|group| group.0).filter(|id| *id > configured))
             .await?;
-        mender.give_up(mender.lost_without_keys(configured).await?.into_iter()).await?;
-
         let survivors = mender.survivors().await?;
+        mender.give_up(mender.unlinked_losses(configured, &survivors).await?.into_iter()).await?;
+
         let (mut lost, mut first) = (Vec::new(), Some(GroupId(1)));
         if recovered.without_survivor.contains(&GroupId(1)) {
             // The engine has started it again as empty, or left it down.
@@ -216,9 +216,15 @@ impl Mender<'_> {
         Ok(replicas.filter(|replicas| *replicas > 0))
     }
 
-    /// The lost groups that have no keys. No range leads to them, and no survivor may have heard of them, so only the catalog tells.
-    /// The `configured` ones are never given up, and one that stays down would not answer.
-    async fn lost_without_keys(&self, configured: u64) -> Result<BTreeSet<u64>, MendError> {
+    /// The lost groups to which no range leads: those without keys, and those whose keys a survivor has, because it never made their
+    /// split. No survivor may have heard of them, so only the catalog tells. The `configured` ones are never given up, and one that stays
+    /// down would not answer.
+    async fn unlinked_losses(
+        &self,
+        configured: u64,
+        survivors: &BTreeMap<Key, GroupId>,
+    ) -> Result<BTreeSet<u64>, MendError> {
+        let living = BTreeSet::from_iter(self.living().map(|group| group.0));
         let (mut groups, mut position) = (BTreeSet::new(), Position::default());
         loop {
             let request = Request::read(ReadPolicy::Linearizable, Query::Changes(position).encode());
@@ -229,18 +235,32 @@ impl Mender<'_> {
                 .await?;
             position = Position { epoch, number: piece.last };
             for (group, record) in piece.groups.range(..CATALOG_GROUPS.start) {
-                if *group > configured
-                    && record.as_ref().is_some_and(|it| it.range().is_none())
-                    && !self.living().any(|living| living.0 == *group)
-                    && self.ask(GroupId(*group)).await?.is_none()
-                {
-                    groups.insert(*group);
-                }
+                let Some(record) = record.as_ref().filter(|_| *group > configured && !living.contains(group))
+                else {
+                    continue;
+                };
+                let is_lost = match record.range() {
+                    None => self.ask(GroupId(*group)).await?.is_none(),
+                    Some(keys) => self.is_undone(GroupId(*group), &keys.start, survivors).await?,
+                };
+                groups.extend(is_lost.then_some(*group));
             }
             if excerpt.is_some() {
                 return Ok(groups);
             }
         }
+    }
+
+    /// Whether a survivor has the first key of a group that has no replica, and has not been merged.
+    async fn is_undone(
+        &self,
+        group: GroupId,
+        start: &Key,
+        survivors: &BTreeMap<Key, GroupId>,
+    ) -> Result<bool, MendError> {
+        let Some((_, &lower)) = survivors.range::<Key, _>(..=start).next_back() else { return Ok(false) };
+        Ok(self.range_of(lower).await?.is_some_and(|range| range.contains(start))
+            && self.answer(group).await?.is_none())
     }
 
     /// The ranges in the plan, by their first keys.
@@ -324,9 +344,14 @@ impl Mender<'_> {
 
     /// `None` if the group has no replica, and otherwise its range.
     async fn ask(&self, group: GroupId) -> Result<Option<Option<KeyRange>>, MendError> {
+        Ok(self.answer(group).await?.and_then(|(served, range)| (served == group).then_some(range)))
+    }
+
+    /// [`RangeClient::probe`] with retries; `None` if neither the group nor an heir of it has a replica.
+    async fn answer(&self, group: GroupId) -> Result<Option<(GroupId, Option<KeyRange>)>, MendError> {
         self.retry(&format!("group {group}"), async || {
             match self.client.probe(group, ReadPolicy::Linearizable).await {
-                Ok((served, range)) => Ok(Some((served == group).then_some(range))),
+                Ok(answer) => Ok(Some(Some(answer))),
                 Err(CallError { error: Error::NoSuchGroup | Error::GroupRemoved { .. }, .. }) => {
                     Ok(Some(None))
                 }
