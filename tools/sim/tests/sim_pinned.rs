@@ -211,6 +211,16 @@ fn seeds_with_merges_reach_their_cases() {
             "--seed 95003171 --profile swarm --ticks 3000 --dynamic-groups --merges --recover --long-tasks --comparisons --levels 5,6,7",
             &["groups recovered", "groups without a survivor"],
         ),
+        // A node crashes in the turn that commits a refounding.
+        (
+            "--seed 95004868 --profile scale --ticks 3000 --dynamic-groups --machine kv --merges --recover --forgetting --levels 8",
+            &["recoveries interrupted"],
+        ),
+        // The only survivor has lost the snapshot that it was loading.
+        (
+            "--seed 95004887 --profile swarm --ticks 3000 --dynamic-groups --on-disk --auto-timing --recover --forgetting --levels 8",
+            &["groups with a hindered survivor", "groups without a survivor"],
+        ),
         // A session repeats a command that ran in a group that was then absorbed.
         (
             "--seed 8200535 --profile swarm --ticks 3000 --dynamic-groups --merges --programs --links-on-demand --long-tasks --core-moves --levels 7",
@@ -247,6 +257,11 @@ fn catalog_goes_on_after_a_recovery() {
         (
             "--seed 94015733 --profile swarm --ticks 3000 --dynamic-groups --machine kv --merges --recover --comparisons --core-moves --catalog --levels 8",
             &["groups without a survivor"],
+        ),
+        // The catalog lists the child of a split that the recovery calls off, but not yet its parent's new end.
+        (
+            "--seed 95004552 --profile default --ticks 3000 --dynamic-groups --on-disk --merges --auto-timing --recover --regions --catalog --forgetting --levels 8",
+            &["splits called off by a recovery"],
         ),
         // A sole voter changes its core while the operator asks for its slots.
         (

@@ -48,7 +48,8 @@ pub(super) struct Survived {
 
 impl Survived {
     pub(super) fn take(world: &mut World, plan: &RecoveryPlan) -> Survived {
-        let groups: Vec<_> = world.cluster.directory.ids().filter(|group| is_held(world, *group)).collect();
+        let groups: Vec<_> =
+            world.cluster.directory.ids().filter(|group| has_usable_replica(world, *group)).collect();
         let (mut keys, mut applied) = (BTreeMap::new(), BTreeMap::new());
         let is_stuck = |group: &&GroupId| **group != CATALOG && !plan.healthy.contains(group);
         for (&group, node) in groups
@@ -140,6 +141,16 @@ fn mask(ranges: impl IntoIterator<Item = Range<u32>>) -> u16 {
 pub(super) fn is_held(world: &World, group: GroupId) -> bool {
     let mut replicas = (0..world.nodes()).filter_map(|node| world.replica(node, group));
     replicas.any(|(core, slot)| core.group_status(slot).raft.last > LogIndex(0))
+}
+
+/// The same without the replicas that damage has stopped, which may have lost the snapshot before their log.
+fn has_usable_replica(world: &World, group: GroupId) -> bool {
+    (0..world.nodes()).any(|node| {
+        world.replica(node, group).is_some_and(|(core, slot)| {
+            core.group_status(slot).raft.last > LogIndex(0)
+                && !(world.disk_lied(node) && core.apply_failure(slot).is_some())
+        })
+    })
 }
 
 /// Starts the lost nodes whose disks are intact. They must stop serving, and neither side may take the other's data.
